@@ -3,8 +3,8 @@
 //!
 //! A *lane* is a logical worker that owns a range of data blocks. A *clock* is one step of all lanes, after
 //! which their updates to the shared tables are combined. Under the `rotation` strategies, tables are split
-//! into *row blocks* that circulate among the lanes. A *visit* is the stay of one row block at one lane, and
-//! in each epoch every row block visits every lane once.
+//! into *row blocks* that circulate among the lanes. During a *visit*, one lane trains on one row block. In a
+//! *ring pass*, every row block visits every lane once, and an epoch is one ring pass.
 
 pub mod metadata;
 pub mod serial;
@@ -66,7 +66,7 @@ pub struct Unit<'a> {
 
 impl<'a> Unit<'a> {
     /// Returns a unit for the first epoch of a single lane that has `block` and all table rows.
-    pub fn alone(block: &'a Block) -> Unit<'a> {
+    pub fn single_lane(block: &'a Block) -> Unit<'a> {
         Unit {
             block,
             epoch: 0,
@@ -147,20 +147,21 @@ pub struct TrainingContext<'a> {
     pub lanes: usize,
     /// Maximum number of epochs.
     pub epochs: usize,
-    /// Whether a process has all rows in memory. If not (`--memory`), the data must be partitioned by rows.
+    /// Whether the training data is in memory. If not (`--memory`), the data must be partitioned by rows.
     #[doc(alias = "in_memory")]
     pub at_hand: bool,
 }
 
 impl<'a> TrainingContext<'a> {
     /// Returns the context of a single lane with all rows in memory.
-    pub fn alone(strategy: StrategyKind, shape: &'a Shape) -> TrainingContext<'a> {
+    pub fn single_lane(strategy: StrategyKind, shape: &'a Shape) -> TrainingContext<'a> {
         TrainingContext { shape, strategy, staleness: Some(0), lanes: 1, epochs: 1, at_hand: true }
     }
 }
 
 /// The partitioning of the data across lanes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[doc(alias = "Partitioning")]
 pub enum Cut {
     /// Each lane has some rows with all columns.
     #[default]
@@ -188,11 +189,13 @@ pub struct Plan {
     /// [`Axis::Output`](crate::Axis::Output) tables plus any columns beyond the features. Features that a
     /// worker's data does not touch then need not be sent to it, and read as zero there. Units with
     /// [`Unit::counts_rows`] may read everything.
+    #[doc(alias = "has_sparse_access")]
     pub keeps_to_its_features: bool,
     /// Whether a clock may process part of a block. If so, and there are more clocks per epoch than blocks
     /// per lane, `step` is called several times per block and epoch ([`Unit::visits`]) and must use different
     /// samples each time. `begin` should then only inspect the samples. If this is false, the clocks for
     /// which no block is left do nothing.
+    #[doc(alias = "splits_blocks")]
     pub in_parts: bool,
     /// The tables to replicate, if the model allows each lane its own parameters.
     pub replicas: Option<Replicated>,
@@ -250,13 +253,15 @@ impl From<Vec<(&'static str, f64)>> for Measured {
 /// Document each field with its meaning, unit, range and default, and reject unknown keys with
 /// `#[serde(deny_unknown_fields, default)]`. The methods are called before any data is read.
 pub trait Settings: Serialize + DeserializeOwned + Default + Clone + Send + Sync {
-    /// Applies settings that affect how data is read, such as a file of pairs. Models never open files
-    /// themselves.
+    /// Adjusts the read options for settings that affect how data is read, such as a file of pairs. Models
+    /// never open files themselves.
+    #[doc(alias = "adjust_read_options")]
     fn reading(&self, _options: &mut ReadOptions) {}
 
     /// Returns whether several workers on one machine train data of this shape faster than one. For `None`,
     /// returns whether any such data exists. The answer must depend only on sizes, so that a given run is
     /// always parallelized the same way.
+    #[doc(alias = "benefits_from_parallelism")]
     fn gains_from_workers(&self, _shape: Option<&Shape>) -> bool {
         false
     }
@@ -282,6 +287,7 @@ pub trait Build<A: Algorithm>: Settings {
 /// lane nothing is copied, and the calls amount to the serial algorithm.
 pub trait Algorithm: Sized + Send + Sync + 'static {
     /// Static metadata of the model.
+    #[doc(alias = "metadata")]
     const ABOUT: &'static ModelInfo;
     /// The user-facing settings.
     type Config: Settings;
@@ -302,12 +308,14 @@ pub trait Algorithm: Sized + Send + Sync + 'static {
     ///
     /// # Errors
     /// Returns [`Error::Data`] or [`Error::Usage`] with the problem and its fix, or any error from `blocks`.
+    #[doc(alias = "inspect_data")]
     fn survey(&self, _lanes: usize, _seed: u64, _blocks: &mut LaneBlocks) -> Result<usize> {
         Ok(1)
     }
 
     /// Reorders the rows of a training block for `step`. Called once before `begin`, and not for test blocks.
     /// The order must depend only on the block and the seed.
+    #[doc(alias = "reorder_rows")]
     fn arrange(&self, _block: &mut Block, _seed: u64) {}
 
     /// Creates a block's local state, and may write to the tables. In round r > 0, `local` is the state from
@@ -315,6 +323,7 @@ pub trait Algorithm: Sized + Send + Sync + 'static {
     ///
     /// # Errors
     /// Returns [`Error::Data`] if the block cannot be used.
+    #[doc(alias = "initialize")]
     fn begin(&self, unit: &Unit, params: &mut Params, local: Option<Self::Local>) -> Result<Self::Local>;
 
     /// Returns whether [`Algorithm::begin`] reads or writes any table. If not, `rotation` sends no row blocks
@@ -427,6 +436,7 @@ pub trait Algorithm: Sized + Send + Sync + 'static {
 
     /// Calls `out(file name, text)` for each human-readable file to save next to the model. The shape and
     /// names are those of the training data.
+    #[doc(alias = "export_text")]
     fn readable(&self, _shape: &Shape, _names: &Names, _params: &Params, _out: &mut dyn FnMut(&str, String)) {
     }
 }

@@ -24,7 +24,7 @@ mod writer;
 pub(crate) use contents::FileContents;
 pub use manifest::{FileEntry, Manifest};
 pub use peer_transfer::find;
-pub use writer::{CheckpointWriter, Done};
+pub use writer::{CheckpointWriter, CompletedCheckpoint};
 pub(crate) use writer::{delete, write_start};
 
 use crate::table::io;
@@ -75,6 +75,7 @@ pub struct LaneState {
     /// index, first row, bytes). The bytes include the padding of each row.
     pub rows: Vec<(u16, u64, Vec<u8>)>,
     /// The lane's quantization residuals or its replica, as (table index, bytes including row padding).
+    #[doc(alias = "residuals")]
     pub carries: Vec<(u16, Vec<u8>)>,
 }
 
@@ -116,14 +117,14 @@ fn list(dir: &Path) -> Vec<PathBuf> {
     checkpoints
 }
 
-/// Returns whether the run directory `out` contains any checkpoint, intact or not.
-pub fn any(out: &Path) -> bool {
-    !list(&out.join("checkpoints")).is_empty()
+/// Returns whether the run directory `run_dir` contains any checkpoint, intact or not.
+pub fn any(run_dir: &Path) -> bool {
+    !list(&run_dir.join("checkpoints")).is_empty()
 }
 
-/// Returns the name of the newest checkpoint in the run directory `out`, intact or not.
-pub fn last(out: &Path) -> Option<String> {
-    let last = list(&out.join("checkpoints")).pop()?;
+/// Returns the name of the newest checkpoint in the run directory `run_dir`, intact or not.
+pub fn last(run_dir: &Path) -> Option<String> {
+    let last = list(&run_dir.join("checkpoints")).pop()?;
     Some(last.file_name()?.to_string_lossy().into_owned())
 }
 
@@ -137,15 +138,15 @@ pub struct VerifiedCheckpoint {
     _temp_dir: Option<TempDir>,
 }
 
-/// Returns the newest intact checkpoint in the run directory `out`, and an error message for each newer one
-/// that was skipped. Returns `None` if there are no checkpoints.
+/// Returns the newest intact checkpoint in the run directory `run_dir`, and an error message for each newer
+/// one that was skipped. Returns `None` if there are no checkpoints.
 ///
 /// # Errors
 /// Returns [`Error::Damaged`] if checkpoints exist but none is intact. Returns [`Error::Usage`] if the newest
 /// has an unsupported format, without falling back to an older one.
-pub fn newest(out: &Path) -> Result<Option<(VerifiedCheckpoint, Vec<String>)>> {
+pub fn newest(run_dir: &Path) -> Result<Option<(VerifiedCheckpoint, Vec<String>)>> {
     let mut problems = Vec::new();
-    for dir in list(&out.join("checkpoints")).into_iter().rev() {
+    for dir in list(&run_dir.join("checkpoints")).into_iter().rev() {
         match open(&dir) {
             Ok(manifest) => {
                 return Ok(Some((VerifiedCheckpoint { manifest, dir, _temp_dir: None }, problems)));
@@ -182,9 +183,9 @@ fn read_file(dir: &Path, entry: &FileEntry) -> Result<Vec<u8>> {
     Ok(bytes)
 }
 
-/// Returns the newest readable manifest in the run directory `out`, without verifying its files.
-pub fn newest_manifest(out: &Path) -> Option<Manifest> {
-    list(&out.join("checkpoints")).into_iter().rev().find_map(|dir| {
+/// Returns the newest readable manifest in the run directory `run_dir`, without verifying its files.
+pub fn newest_manifest(run_dir: &Path) -> Option<Manifest> {
+    list(&run_dir.join("checkpoints")).into_iter().rev().find_map(|dir| {
         let text = std::fs::read(dir.join("manifest.json")).ok()?;
         Manifest::from_text("", &text).ok()
     })
@@ -197,7 +198,7 @@ impl VerifiedCheckpoint {
     }
 
     /// Returns the checkpoint's directory.
-    pub fn folder(&self) -> &Path {
+    pub fn dir(&self) -> &Path {
         &self.dir
     }
 
@@ -224,7 +225,9 @@ impl VerifiedCheckpoint {
         mut store_rows: impl FnMut(usize, usize, Vec<u8>) -> bool,
     ) -> Result<LaneState> {
         let name = lane_file(lane);
-        let damaged = |what: String| Error::Damaged(format!("{}: {what}", self.dir.join(&name).display()));
+        let damaged = |description: String| {
+            Error::Damaged(format!("{}: {description}", self.dir.join(&name).display()))
+        };
         let mut state = contents::decode_lane(self.file(&name)?).map_err(|e| damaged(e.to_string()))?;
         for (table, first, bytes) in std::mem::take(&mut state.rows) {
             if !store_rows(usize::from(table), first as usize, bytes) {
@@ -257,7 +260,7 @@ impl VerifiedCheckpoint {
 
 // Aliases for the names of earlier releases.
 #[doc(hidden)]
-pub use self::{CheckpointWriter as Writing, VerifiedCheckpoint as Found};
+pub use self::{CheckpointWriter as Writing, CompletedCheckpoint as Done, VerifiedCheckpoint as Found};
 
 #[cfg(test)]
 mod tests {

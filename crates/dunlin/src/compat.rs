@@ -43,7 +43,8 @@ pub mod earlier {
 #[doc(hidden)]
 pub mod event {
     pub use crate::run::event::{
-        DataFacts, EPOCHS_USED_UP, Event, KeptBy, Outcome, WorkerTimes, peak_rss_mb, reason_in_words,
+        BestEpoch as KeptBy, DataSummary as DataFacts, EPOCH_LIMIT_REACHED as EPOCHS_USED_UP, Event, Outcome,
+        WorkerTimes, describe_stop_reason as reason_in_words, peak_rss_mb,
     };
 }
 
@@ -52,7 +53,9 @@ pub mod fit {}
 
 #[doc(hidden)]
 pub mod hosting {
-    pub use crate::placement::{Due, Placement as Hosting, block_order, due, share};
+    pub use crate::placement::{
+        ClockWork as Due, Placement as Hosting, block_order, clock_work as due, share,
+    };
 }
 
 #[doc(hidden)]
@@ -67,7 +70,7 @@ pub mod member {
 
 #[doc(hidden)]
 pub mod memory {
-    pub use crate::run::memory::{Estimate, Needs, limit, scratch_folder};
+    pub use crate::run::memory::{Estimate, MemoryInputs as Needs, limit, scratch_folder};
 }
 
 #[doc(hidden)]
@@ -77,7 +80,7 @@ pub mod passing {
 
 #[doc(hidden)]
 pub mod report {
-    pub use crate::util::stats::{Managed, REPLICAS, Report, mean_and_variance};
+    pub use crate::util::stats::{BandwidthUsage as Managed, REPLICAS, Report, mean_and_variance};
 }
 
 #[doc(hidden)]
@@ -110,7 +113,7 @@ pub mod transfer {
 
 #[doc(hidden)]
 pub mod update {
-    pub use crate::codec::update::{Afterwards, ErrorFeedback as Carry};
+    pub use crate::codec::update::{AfterExtraction as Afterwards, ErrorFeedback as Carry};
 }
 
 #[doc(hidden)]
@@ -123,17 +126,21 @@ pub mod words {
 /// Forwarding methods with the names of earlier releases.
 mod methods {
     use crate::Result;
-    use crate::algorithm::metadata::ModelInfo;
-    use crate::algorithm::strategy_spec::{StrategyKind, StrategySpec};
-    use crate::checkpoint::Position;
-    use crate::data::Data;
+    use crate::algorithm::metadata::{MetricNote, ModelInfo, Predicted};
+    use crate::algorithm::strategy_spec::{Staleness, StrategyKind, StrategySpec};
+    use crate::algorithm::{TrainingContext, Unit};
+    use crate::checkpoint::{Position, VerifiedCheckpoint};
+    use crate::codec::quantization::Format;
+    use crate::codec::update::ErrorFeedback;
+    use crate::data::{Block, Data, DetectedFormat, Shape};
     use crate::data_parallel::DataParallel;
     use crate::replica::Mailbox;
-    use crate::run::Run;
     use crate::run::best_model::{Best, MetricValues};
-    use crate::run::event::KeptBy;
-    use crate::run::memory::{Estimate, Needs};
+    use crate::run::event::BestEpoch;
+    use crate::run::memory::{Estimate, MemoryInputs};
+    use crate::run::{CheckpointPolicy, Keep, Run};
     use crate::strategy::async_rotation::AsyncRotation;
+    use crate::strategy::ps::ParameterServer;
     use crate::strategy::replicas::Replicas;
     use crate::strategy::rotation::Rotation;
     use crate::strategy::scheduled::Scheduled;
@@ -158,6 +165,10 @@ mod methods {
         pub fn left_at(&self) -> Option<u64> {
             self.recovered_clock()
         }
+
+        pub fn read_as(self, detected_format: DetectedFormat) -> Source {
+            self.with_detected_format(detected_format)
+        }
     }
 
     #[doc(hidden)]
@@ -168,6 +179,10 @@ mod methods {
 
         pub fn is_limited(&self) -> bool {
             self.has_memory_limit()
+        }
+
+        pub fn compares(&self) -> bool {
+            self.tracks_best()
         }
     }
 
@@ -224,14 +239,18 @@ mod methods {
     }
 
     #[doc(hidden)]
-    impl Needs {
+    impl MemoryInputs {
         pub fn most_lanes(&self, run: &Run) -> usize {
             self.max_lanes(run)
+        }
+
+        pub fn model_here(&self, run: &Run) -> f64 {
+            self.model_bytes_on_host(run)
         }
     }
 
     #[doc(hidden)]
-    impl KeptBy {
+    impl BestEpoch {
         pub fn words(&self) -> String {
             self.describe()
         }
@@ -249,6 +268,14 @@ mod methods {
         pub fn told(self) -> &'static str {
             self.display_names()
         }
+
+        pub fn word(self) -> &'static str {
+            self.name()
+        }
+
+        pub fn words(self) -> Vec<&'static str> {
+            self.examples()
+        }
     }
 
     #[doc(hidden)]
@@ -256,12 +283,24 @@ mod methods {
         pub fn repeats(&self) -> bool {
             self.is_reproducible()
         }
+
+        pub fn suits(&self, format: Format) -> bool {
+            self.supports(format)
+        }
     }
 
     #[doc(hidden)]
     impl Scheduled {
         pub fn all_told(&mut self) {
             self.clear_changes()
+        }
+
+        pub fn is_first_of(&mut self, lane: usize) -> bool {
+            self.take_first_use(lane)
+        }
+
+        pub fn numbers(&self) -> [usize; 2] {
+            self.sum_lengths()
         }
     }
 
@@ -273,6 +312,18 @@ mod methods {
 
         pub fn with_post(self, mailbox: Mailbox) -> Replicas {
             self.with_mailbox(mailbox)
+        }
+
+        pub fn after(self, init_clocks: u64) -> Replicas {
+            self.with_init_clocks(init_clocks)
+        }
+
+        pub fn without_waiting(self) -> Replicas {
+            self.with_straggler_skipping()
+        }
+
+        pub fn renew(&mut self, index: usize, is_copy: bool) {
+            self.reset_lane(index, is_copy)
         }
     }
 
@@ -291,6 +342,69 @@ mod methods {
     impl AsyncRotation {
         pub fn with_reach(self, usage: Option<FeatureUsage>) -> AsyncRotation {
             self.with_sparse_transfer(usage)
+        }
+    }
+
+    #[doc(hidden)]
+    impl Keep {
+        pub fn word(self) -> &'static str {
+            self.name()
+        }
+    }
+
+    #[doc(hidden)]
+    impl CheckpointPolicy {
+        pub fn is_asked(&self) -> bool {
+            self.is_explicit()
+        }
+    }
+
+    #[doc(hidden)]
+    impl Staleness {
+        pub fn of(&self, name: &str) -> u64 {
+            self.for_table(name)
+        }
+    }
+
+    #[doc(hidden)]
+    impl VerifiedCheckpoint {
+        pub fn folder(&self) -> &Path {
+            self.dir()
+        }
+    }
+
+    #[doc(hidden)]
+    impl Predicted {
+        pub fn is_of_classes(self) -> bool {
+            self.is_classification()
+        }
+    }
+
+    #[doc(hidden)]
+    impl MetricNote {
+        pub fn rises(&self) -> bool {
+            self.higher_is_better()
+        }
+    }
+
+    #[doc(hidden)]
+    impl<'a> Unit<'a> {
+        pub fn alone(block: &'a Block) -> Unit<'a> {
+            Self::single_lane(block)
+        }
+    }
+
+    #[doc(hidden)]
+    impl<'a> TrainingContext<'a> {
+        pub fn alone(strategy: StrategyKind, shape: &'a Shape) -> TrainingContext<'a> {
+            Self::single_lane(strategy, shape)
+        }
+    }
+
+    #[doc(hidden)]
+    impl ParameterServer {
+        pub fn carry_mut(&mut self, lane: usize) -> &mut ErrorFeedback {
+            self.error_feedback_mut(lane)
         }
     }
 }

@@ -121,18 +121,20 @@ fn left_group_error() -> Error {
 /// A membership change: a rank has failed, or new ranks are joining.
 #[derive(Clone, Copy, Debug)]
 enum MembershipChange {
-    Lost(usize),
+    Failed(usize),
     Joining,
 }
 
 /// Returns the membership change behind `error`, if the group can recover from it.
 fn membership_change(error: &Error) -> Option<MembershipChange> {
     match error {
-        Error::Comm(comm::Error::Lost(lost)) if lost.status == RankFailure::JOINING => {
+        Error::Comm(comm::Error::Lost(failure)) if failure.status == RankFailure::JOINING => {
             Some(MembershipChange::Joining)
         }
-        Error::Comm(comm::Error::Lost(lost)) if lost.status == RankFailure::GONE && lost.rank > 0 => {
-            Some(MembershipChange::Lost(lost.rank))
+        Error::Comm(comm::Error::Lost(failure))
+            if failure.status == RankFailure::GONE && failure.rank > 0 =>
+        {
+            Some(MembershipChange::Failed(failure.rank))
         }
         _ => None,
     }
@@ -175,12 +177,12 @@ impl DataParallel {
     ) -> Result<DataParallel> {
         let hosts = Hosts { goes_on: true, return_within: timeout.min(MAX_RECOVERY_WAIT), ..hosts };
         let sync = new_sync(strategy)?;
-        if !strategy.suits(format) {
+        if !strategy.supports(format) {
             return Err(Error::Usage(format!(
                 "{strategy}: this strategy does not support the requested transfer format"
             )));
         }
-        let mut this = DataParallel {
+        let mut group = DataParallel {
             hosts,
             id: 0,
             min_ranks: 1,
@@ -209,16 +211,16 @@ impl DataParallel {
             may_admit: true,
         };
         loop {
-            let joined = this.first_rendezvous();
+            let joined = group.first_rendezvous();
             // A late rank retries if the others are in the middle of a step or the membership changes again.
-            let is_late = this.views.len() > 1;
+            let is_late = group.views.len() > 1;
             match joined {
-                Ok(true) => return Ok(this),
+                Ok(true) => return Ok(group),
                 Err(error) if !is_late || membership_change(&error).is_none() => return Err(error),
                 Ok(false) | Err(_) => {}
             }
-            this.comm = None;
-            this.views.clear();
+            group.comm = None;
+            group.views.clear();
             sleep(JOIN_RETRY_DELAY);
         }
     }
@@ -265,9 +267,9 @@ impl DataParallel {
     /// # Errors
     /// Returns the errors of [`DataParallel::gradients`].
     pub fn admit(&mut self) -> Result<()> {
-        let before = std::mem::replace(&mut self.may_admit, true);
+        let previous_may_admit = std::mem::replace(&mut self.may_admit, true);
         let outcome = self.admit_pending(&mut []);
-        self.may_admit = before;
+        self.may_admit = previous_may_admit;
         outcome
     }
 
@@ -286,16 +288,16 @@ impl DataParallel {
         self.step
     }
 
-    /// Broadcasts `numbers` from rank 0 to all ranks.
+    /// Broadcasts `values` from rank 0 to all ranks.
     ///
     /// # Blocking
     /// Waits for rank 0.
     ///
     /// # Errors
     /// Returns an error if a rank fails. There is no recovery, because training has not started.
-    pub fn begin(&mut self, numbers: &mut [f32]) -> Result<()> {
-        let message = self.comm()?.broadcast(0, Message::new(&(), Buffer::from(&*numbers)))?;
-        numbers.copy_from_slice(message.numbers(0, numbers.len())?);
+    pub fn begin(&mut self, values: &mut [f32]) -> Result<()> {
+        let message = self.comm()?.broadcast(0, Message::new(&(), Buffer::from(&*values)))?;
+        values.copy_from_slice(message.numbers(0, values.len())?);
         Ok(())
     }
 
@@ -387,14 +389,14 @@ impl DataParallel {
     ///
     /// # Errors
     /// Returns the errors of [`DataParallel::gradients`].
-    pub fn average(&mut self, numbers: &mut [f32]) -> Result<()> {
+    pub fn average(&mut self, values: &mut [f32]) -> Result<()> {
         loop {
             let comm = self.comm()?;
-            let (mut sum, size) = (numbers.to_vec(), comm.size() as f32);
+            let (mut sum, size) = (values.to_vec(), comm.size() as f32);
             let reduced = all_reduce_f32(comm, &mut sum);
             match catch_change(reduced)? {
                 Ok(()) => {
-                    divide(numbers, &sum, size);
+                    divide(values, &sum, size);
                     return Ok(());
                 }
                 Err(change) => self.regroup(change, SyncPoint::Parameters, &mut [])?,
@@ -432,13 +434,13 @@ impl DataParallel {
             seed: self.seed,
             format: self.format,
         };
-        let (gradient, kept) = (&mut self.gradient[..], &mut self.sync_state);
-        work(&mut *self.sync, &mut group, &mut [Replica { lane, parameters, gradient, kept }])
+        let (gradient, state) = (&mut self.gradient[..], &mut self.sync_state);
+        work(&mut *self.sync, &mut group, &mut [Replica { lane, parameters, gradient, kept: state }])
     }
 
     /// Synchronizes at `point`. Returns false if a membership change interrupted it and it must be retried.
     fn synchronize(&mut self, point: SyncPoint, parameters: &mut [f32]) -> Result<bool> {
-        let (step, before) = (self.step, self.mailbox.sums);
+        let (step, previous_sums) = (self.step, self.mailbox.sums);
         // Under `gossip:pairs`, a rank that is behind skips the exchange until it has caught up, because
         // partners at different steps would deadlock.
         if step < self.latest_step
@@ -453,7 +455,7 @@ impl DataParallel {
         if let Err(change) = catch_change(outcome)? {
             return self.regroup(change, point, parameters);
         }
-        if self.mailbox.sums > before {
+        if self.mailbox.sums > previous_sums {
             self.reductions += 1;
             if self.strategy == StrategySpec::AllReduce {
                 return Ok(true); // The result stays in `gradient` until the next step.

@@ -191,7 +191,7 @@ impl CheckpointPolicy {
     }
 
     /// Returns whether the user requested checkpoints explicitly.
-    pub fn is_asked(&self) -> bool {
+    pub fn is_explicit(&self) -> bool {
         self.epochs > 0 || self.explicit_seconds().is_some()
     }
 }

@@ -150,9 +150,9 @@ impl ShardGroup<'_> {
     /// # Errors
     /// Returns an error if communication fails.
     pub fn reduce<const N: usize>(&mut self, vectors: &mut [Vec<[f64; N]>]) -> Result<()> {
-        let (shards, first) = (self.shards, self.exchange.hosted().start);
+        let (shards, first_lane) = (self.shards, self.exchange.hosted().start);
         let inbox = self.exchange.all_to_all(&mut |lane, owner, out: &mut Vec<f64>| {
-            if owner != first + lane {
+            if owner != first_lane + lane {
                 let values = vectors[lane][shards[lane].training.requested[owner].clone()].as_flattened();
                 // Statistics that only a few features have are mostly trailing zeros.
                 let length = values.iter().rposition(|value| *value != 0.0).map_or(0, |last| last / N + 1);
@@ -160,8 +160,8 @@ impl ShardGroup<'_> {
             }
         })?;
         for (lane, (vector, shard)) in vectors.iter_mut().zip(shards).enumerate() {
-            for (user, served) in shard.training.served.iter().enumerate() {
-                let (values, _) = inbox.get::<f64>(lane, user, 0..=served.len() * N)?.as_chunks::<N>();
+            for (reader, served) in shard.training.served.iter().enumerate() {
+                let (values, _) = inbox.get::<f64>(lane, reader, 0..=served.len() * N)?.as_chunks::<N>();
                 for (index, values) in served.iter().zip(values) {
                     vector[*index as usize].iter_mut().zip(values).for_each(|(sum, value)| *sum += value);
                 }
@@ -178,10 +178,10 @@ impl ShardGroup<'_> {
     pub fn distribute(&mut self, vectors: &mut [Vec<f32>]) -> Result<()> {
         let routes: Vec<&Routes> = self.shards.iter().map(|shard| &shard.training).collect();
         let inbox = self.send_owned(&routes, vectors)?;
-        let first = self.exchange.hosted().start;
+        let first_lane = self.exchange.hosted().start;
         for (lane, (vector, routes)) in vectors.iter_mut().zip(routes).enumerate() {
             for (owner, range) in
-                routes.requested.iter().enumerate().filter(|(owner, _)| *owner != first + lane)
+                routes.requested.iter().enumerate().filter(|(owner, _)| *owner != first_lane + lane)
             {
                 vector[range.clone()].copy_from_slice(inbox.get(lane, owner, range.len()..=range.len())?);
             }
@@ -191,8 +191,8 @@ impl ShardGroup<'_> {
 
     /// Sends each lane the entries of `owned` that it has requested in `routes`.
     fn send_owned<T: Pod>(&mut self, routes: &[&Routes], owned: &[Vec<T>]) -> Result<exchange::Inbox> {
-        self.exchange.all_to_all(&mut |lane, user, out: &mut Vec<T>| {
-            out.extend(routes[lane].served[user].iter().map(|index| owned[lane][*index as usize]));
+        self.exchange.all_to_all(&mut |lane, reader, out: &mut Vec<T>| {
+            out.extend(routes[lane].served[reader].iter().map(|index| owned[lane][*index as usize]));
         })
     }
 

@@ -12,8 +12,8 @@
 //! - The *lane tree* is a fixed binary tree whose leaves are the lanes. Sums over lanes follow it, so that
 //!   they do not depend on the placement of the lanes.
 //! - At a *synchronization point*, all lanes stop for an evaluation or a checkpoint ([`Strategy::meet`]).
-//! - Under rotation, a *lap* is one visit of every row block to every lane, and a *slot* is the index of a
-//!   table among the rotating tables.
+//! - Under rotation, a *ring pass*, or *pass* for short, is one visit of every row block to every lane, and a
+//!   *slot* is the index of a table among the rotating tables.
 //! - A table is *partitioned* if its row blocks are distributed over the workers and no worker holds all of
 //!   it.
 
@@ -30,7 +30,7 @@ pub mod solo;
 pub(crate) mod sparse_transfer;
 
 pub use crate::algorithm::strategy_spec::{DEFAULT_STALENESS, Staleness, StrategySpec};
-pub use crate::util::stats::{Managed, Report, mean_and_variance};
+pub use crate::util::stats::{BandwidthUsage, Report, mean_and_variance};
 
 use crate::placement::Placement;
 use crate::replica::overlap::OverlappedReduce;
@@ -57,9 +57,9 @@ pub struct Lanes {
 
 impl Lanes {
     /// Creates the view of worker `rank`, with all of its lanes at `clock`.
-    pub fn new(hosting: Placement, rank: usize, clock: u64) -> Lanes {
-        let hosted = hosting.lanes_of(rank);
-        Lanes { total: hosting.lanes(), clocks: vec![clock; hosted.len()], hosted, hosting }
+    pub fn new(placement: Placement, rank: usize, clock: u64) -> Lanes {
+        let hosted = placement.lanes_of(rank);
+        Lanes { total: placement.lanes(), clocks: vec![clock; hosted.len()], hosted, hosting: placement }
     }
 
     /// Returns the least advanced hosted lane and its clock. Ties go to the lowest lane.
@@ -83,7 +83,7 @@ pub enum Task {
         /// The visiting row block; 0 if all rows are available.
         row_block: usize,
         /// Number of clocks that the lane has completed. Under `rotation:async`, this counts the clocks of
-        /// earlier laps and the visits in this lap.
+        /// earlier ring passes and the visits in the current one.
         clock: u64,
         /// The entry for the visit log, under strategies whose order of visits varies between runs.
         visit: Option<Visit>,
@@ -136,6 +136,7 @@ pub struct StrategyState<'a> {
 pub trait Strategy: Send {
     /// Returns an upper bound on the `clock` of the next task. The default is the clock of the most advanced
     /// hosted lane. The stop protocol uses it to choose a clock that no lane has passed.
+    #[doc(alias = "max_clock")]
     fn furthest(&mut self, lanes: &Lanes) -> u64 {
         lanes.clocks.iter().copied().max().unwrap_or(0)
     }
@@ -157,18 +158,19 @@ pub trait Strategy: Send {
     }
 
     /// Notifies the strategy that `lane` has written to the tables in `clock`, so that it can send and
-    /// receive updates. `done` holds the clock's sums at the end of the clock and is `None` between units of
-    /// work. Never blocks.
+    /// receive updates. `clock_sums` holds the clock's sums at the end of the clock and is `None` between
+    /// units of work. Never blocks.
     ///
     /// # Errors
     /// Returns the same errors as [`Strategy::next`].
+    #[doc(alias = "on_write")]
     fn wrote(
         &mut self,
         comm: &mut Comm,
         params: &mut Params,
         lane: usize,
         clock: u64,
-        done: Option<Sums>,
+        clock_sums: Option<Sums>,
     ) -> Result<()>;
 
     /// Synchronizes the workers, so that the ranks given by `target` hold the complete, current tables. All
@@ -225,7 +227,9 @@ pub trait Strategy: Send {
 
 // Aliases for the names of earlier releases.
 #[doc(hidden)]
-pub use self::{GatherTarget as Whole, LaneProgress as Stage, StrategyState as Kept};
+pub use self::{
+    BandwidthUsage as Managed, GatherTarget as Whole, LaneProgress as Stage, StrategyState as Kept,
+};
 
 #[doc(hidden)]
 pub mod tokens {

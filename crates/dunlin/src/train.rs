@@ -11,7 +11,7 @@
 //! The rotation strategies add these terms:
 //!
 //! - A *row block* is a range of table rows that circulates among the lanes.
-//! - A *lap* is the period in which every row block visits every lane once. An epoch is one lap.
+//! - A *ring pass* is the period in which every row block visits every lane once. An epoch is one ring pass.
 //! - A *cell* holds the entries of one data block whose columns belong to one row block.
 //! - Rotating tables are *partitioned* if no worker ever holds them in full during training.
 //!
@@ -61,7 +61,7 @@ mod tables;
 mod warnings;
 mod worker;
 
-pub use interrupt::{INTERRUPTED, JOINING, StopToken, give_up, has_begun};
+pub use interrupt::{INTERRUPTED, JOINING, StopToken, has_training_started, try_abandon_run};
 pub use observer::Observer;
 pub use source::Source;
 
@@ -119,7 +119,7 @@ impl Model {
     /// Returns [`crate::Error::Usage`] if the model's default strategy cannot be parsed, which is a bug in
     /// the model.
     pub fn run(&self, train: &str) -> Result<Run> {
-        let strategy = self.strategies.first().map_or("bsp", |kind| kind.word()).parse()?;
+        let strategy = self.strategies.first().map_or("bsp", |kind| kind.name()).parse()?;
         let settings = (self.defaults)();
         let read = self.reading(&settings, ReadOptions::default())?;
         Ok(Run { model: self.name.into(), train: train.into(), strategy, read, settings, ..Run::default() })
@@ -166,7 +166,7 @@ pub(crate) fn train_model(
     };
     let checkpoint = match recovery_plan {
         Some(_) => None,
-        None => checkpoint::find(comm, run, resume::wanted_files(run, comm.rank()))?,
+        None => checkpoint::find(comm, run, resume::needed_files(run, comm.rank()))?,
     };
     if comm.rank() >= run.workers {
         return dedicated_server::serve(&*algorithm, run, comm, checkpoint);
@@ -182,3 +182,7 @@ pub(crate) fn train_model(
     }
     outcome
 }
+
+// Aliases for the names of earlier releases.
+#[doc(hidden)]
+pub use self::{has_training_started as has_begun, try_abandon_run as give_up};

@@ -29,7 +29,7 @@ const EPOCHS: usize = 8;
 /// other rows in every step.
 struct StepTest {
     /// The steps completed by each lane of this rank.
-    done: Mutex<BTreeMap<usize, i64>>,
+    completed_steps: Mutex<BTreeMap<usize, i64>>,
 }
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -49,23 +49,28 @@ impl Algorithm for StepTest {
     fn new(_: &NoSettings, _: &TrainingContext) -> Result<(StepTest, Plan)> {
         let counts = TableSpec::new("counts", LANES, 600).axis(Axis::Whole);
         let floats = TableSpec { name: "floats".into(), ..counts.clone() };
-        Ok((StepTest { done: Mutex::default() }, Plan::new(vec![counts.element(Type::I32), floats])))
+        Ok((
+            StepTest { completed_steps: Mutex::default() },
+            Plan::new(vec![counts.element(Type::I32), floats]),
+        ))
     }
     fn begin(&self, _: &Unit, _: &mut Params, _: Option<ReadStats>) -> Result<ReadStats> {
         Ok(ReadStats::default())
     }
     fn step(&self, unit: &Unit, params: &mut Params, local: &mut ReadStats, _: &mut Sums) -> Result<()> {
         let (lane, clock) = (unit.lane, unit.clock as i64);
-        let mut done = self.done.lock().unwrap();
-        let done = done.entry(lane).or_default();
+        let mut completed_steps = self.completed_steps.lock().unwrap();
+        let completed_steps = completed_steps.entry(lane).or_default();
         for other in 0..LANES {
             let (counts, floats) = (params.table::<i32>(0).row(other), params.table::<f32>(1).row(other));
             let (count, float) = (i64::from(counts[0]), floats[0] as i64);
-            let torn = counts.iter().any(|n| *n != counts[0]) || floats.iter().any(|n| *n != floats[0]);
-            let wrong = torn || count > EPOCHS as i64 * STEPS || float > EPOCHS as i64 * STEPS;
-            if wrong || (other == lane && (count != *done || float != *done)) {
-                let what = format!("lane {lane} after {done} steps saw {count} and {float} of lane {other}");
-                return Err(Error::Data(what));
+            let is_torn = counts.iter().any(|n| *n != counts[0]) || floats.iter().any(|n| *n != floats[0]);
+            let is_invalid = is_torn || count > EPOCHS as i64 * STEPS || float > EPOCHS as i64 * STEPS;
+            if is_invalid || (other == lane && (count != *completed_steps || float != *completed_steps)) {
+                let description = format!(
+                    "lane {lane} after {completed_steps} steps saw {count} and {float} of lane {other}"
+                );
+                return Err(Error::Data(description));
             }
             if other != lane {
                 local.max_staleness = local.max_staleness.max(clock - count.min(float) / STEPS);
@@ -74,21 +79,21 @@ impl Algorithm for StepTest {
         }
         params.table_mut::<i32>(0).row_mut(lane).iter_mut().for_each(|n| *n += 1);
         params.table_mut::<f32>(1).row_mut(lane).iter_mut().for_each(|n| *n += 1.0);
-        *done += 1;
+        *completed_steps += 1;
         Ok(())
     }
     fn measure(&self, _: &Unit, _: &Params, local: Option<&ReadStats>, sums: &mut Sums) {
-        let seen = local.cloned().unwrap_or_default();
-        sums.add("mid_clock_reads", seen.mid_clock_reads as f64);
-        sums.add("too_stale", if seen.max_staleness > 2 { 1.0 } else { 0.0 });
+        let stats = local.cloned().unwrap_or_default();
+        sums.add("mid_clock_reads", stats.mid_clock_reads as f64);
+        sums.add("too_stale", if stats.max_staleness > 2 { 1.0 } else { 0.0 });
     }
     fn metrics(&self, train: &Sums, _: Option<&Sums>, params: &Params) -> Measured {
         let counts = params.table::<i32>(0);
         let floats = params.table::<f32>(1);
-        let wrong = (0..LANES).filter(|lane| floats.row(*lane)[599] != counts.row(*lane)[599] as f32);
+        let mismatched = (0..LANES).filter(|lane| floats.row(*lane)[599] != counts.row(*lane)[599] as f32);
         vec![
             ("steps", (0..LANES).map(|lane| f64::from(counts.row(lane)[599])).sum()),
-            ("wrong", wrong.count() as f64),
+            ("wrong", mismatched.count() as f64),
             ("mid_clock_reads", train.get("mid_clock_reads")),
             ("too_stale", train.get("too_stale")),
         ]
@@ -163,8 +168,8 @@ fn early_updates_apply_exactly_once_within_the_staleness_bound() {
             Ok(results) => {
                 succeeded += 1;
                 mid_clock_reads += check_counts(&run, &results[0], &context);
-                let managed = results[0].report.managed;
-                assert!(managed.clock_bytes > 0 && managed.budget_bytes > 0.0, "{context}: {managed:?}");
+                let usage = results[0].report.managed;
+                assert!(usage.clock_bytes > 0 && usage.budget_bytes > 0.0, "{context}: {usage:?}");
             }
             Err(CommError::Lost(failure)) => {
                 let failed_ranks: Vec<usize> = report.fired.iter().filter_map(Fault::loses).collect();
@@ -215,16 +220,20 @@ fn early_updates_reach_the_target_sooner_on_a_slow_network() {
     for (clocks, eval_every) in [(1, 10), (2, 5)] {
         for seed in 1..=3 {
             let until = Some("train_objective<=0.6".parse().unwrap());
-            let plain = Run {
+            let baseline = Run {
                 clocks_per_epoch: Some(clocks),
                 eval_every,
                 compute_ns: 200_000.0,
                 stop: Stop { epochs: 200, until, seconds: None },
                 ..run("tiny-mf", "ssp:4", 4, LANES, 200)
             };
-            let with_budget = Run { bandwidth: Some(625_000), ..plain.clone() };
-            let [(without, _), (with, loss)] = [plain, with_budget].map(|run| seconds_to_target(&run, seed));
-            assert!(with < 0.6 * without, "seed {seed}: {with} s with early updates, {without} s without");
+            let with_budget = Run { bandwidth: Some(625_000), ..baseline.clone() };
+            let [(without_seconds, _), (with_seconds, loss)] =
+                [baseline, with_budget].map(|run| seconds_to_target(&run, seed));
+            assert!(
+                with_seconds < 0.6 * without_seconds,
+                "seed {seed}: {with_seconds} s with early updates, {without_seconds} s without"
+            );
             assert!(loss < 0.6, "seed {seed}: {loss}");
         }
     }

@@ -42,8 +42,8 @@ fn every_read_satisfies_the_staleness_bound() {
                     (clocks, clocks),
                     "{context}: updates were lost or duplicated"
                 );
-                let worst = trained.staleness.iter().map(|(clocks, _)| *clocks).max().unwrap_or(0);
-                assert!(bound < 0 || worst <= bound, "{context}: staleness {:?}", trained.staleness);
+                let max_staleness = trained.staleness.iter().map(|(clocks, _)| *clocks).max().unwrap_or(0);
+                assert!(bound < 0 || max_staleness <= bound, "{context}: staleness {:?}", trained.staleness);
             }
         }
     }
@@ -57,8 +57,8 @@ fn without_a_bound_a_straggler_falls_behind() {
     let slow = vec![Slow::Rank { rank: 2, factor: 20.0 }];
     let unbounded = Run { slow: slow.clone(), eval_every: 6, ..clock_run("asp", -1, false, 3, 3) };
     let trained = train_on(cluster, &unbounded).unwrap();
-    let worst = trained.staleness.iter().map(|(clocks, _)| *clocks).max().unwrap();
-    assert!(worst > 4, "asp: {:?}", trained.staleness);
+    let max_staleness = trained.staleness.iter().map(|(clocks, _)| *clocks).max().unwrap();
+    assert!(max_staleness > 4, "asp: {:?}", trained.staleness);
     let error =
         train_on(cluster, &Run { slow, eval_every: 6, ..clock_run("asp", 2, false, 3, 3) }).unwrap_err();
     assert!(error.to_string().contains("S = 2"), "the model must detect the violation: {error}");

@@ -120,11 +120,11 @@ fn surviving_ranks_continue() {
 
 /// Trains for six steps, and returns the parameter bits and whether overlap is still enabled.
 ///
-/// `overlaps` overlaps the gradient reduction, `changes` makes rank 1 modify a gradient that it has already
-/// released, and `fails` makes rank 2 fail in step 3.
+/// `overlaps` overlaps the gradient reduction, `modifies_gradient` makes rank 1 modify a gradient that it has
+/// already released, and `fails` makes rank 2 fail in step 3.
 fn train_with_overlap(
     hosts: Hosts,
-    (overlaps, changes, fails): (bool, bool, bool),
+    (overlaps, modifies_gradient, fails): (bool, bool, bool),
 ) -> Result<(Vec<u32>, bool)> {
     let length = 2 * BUCKET_LEN + 7;
     let mut member = DataParallel::join(hosts, &"allreduce".parse()?, Format::F32, 3)?;
@@ -141,7 +141,7 @@ fn train_with_overlap(
                 return Ok(Default::default());
             }
         }
-        if changes && rank == 1 {
+        if modifies_gradient && rank == 1 {
             gradient[length - 2] += 1.0;
         }
         let samples = member.gradients(&mut parameters, &mut gradient, 3.0)?;
@@ -162,18 +162,25 @@ fn train_with_overlap(
 fn gradient_overlap_gives_identical_results() {
     // These loopback addresses count as other hosts, because connections to them come from 127.0.0.1.
     let remote = ["127.0.0.2", "127.0.0.3", "127.0.0.4", "127.0.0.5"];
-    for changes in [false, true] {
-        let plain =
-            run_ranks(["127.0.0.1"; 4], move |hosts| train_with_overlap(hosts, (false, changes, false)));
-        let overlapped = run_ranks(remote, move |hosts| train_with_overlap(hosts, (true, changes, false)));
-        assert!(overlapped.iter().all(|rank| rank.0 == plain[0].0), "gradient modified: {changes}");
-        assert_eq!(overlapped.iter().map(|rank| rank.1).collect::<Vec<_>>(), [!changes; 4]);
+    for modifies_gradient in [false, true] {
+        let baseline = run_ranks(["127.0.0.1"; 4], move |hosts| {
+            train_with_overlap(hosts, (false, modifies_gradient, false))
+        });
+        let overlapped =
+            run_ranks(remote, move |hosts| train_with_overlap(hosts, (true, modifies_gradient, false)));
+        assert!(
+            overlapped.iter().all(|rank| rank.0 == baseline[0].0),
+            "gradient modified: {modifies_gradient}"
+        );
+        assert_eq!(overlapped.iter().map(|rank| rank.1).collect::<Vec<_>>(), [!modifies_gradient; 4]);
     }
-    let [plain, overlapped] = [(["127.0.0.1"; 4], false), (remote, true)].map(|(addresses, overlaps)| {
+    let [baseline, overlapped] = [(["127.0.0.1"; 4], false), (remote, true)].map(|(addresses, overlaps)| {
         run_ranks(addresses, move |hosts| train_with_overlap(hosts, (overlaps, false, true)))
     });
     for rank in [0, 1, 3] {
-        assert!(overlapped[rank].0 == plain[0].0 && plain[rank].0 == plain[0].0 && overlapped[rank].1);
+        assert!(
+            overlapped[rank].0 == baseline[0].0 && baseline[rank].0 == baseline[0].0 && overlapped[rank].1
+        );
     }
 }
 

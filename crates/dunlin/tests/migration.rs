@@ -24,9 +24,9 @@ fn train_sim(run: &Run, seed: u64) -> Trained {
 
 #[test]
 fn migration_from_a_straggler_gives_identical_results() {
-    let skewed = straggler_run("rotation", 8);
-    let migrated = train_sim(&skewed, 3);
-    let baseline = train_sim(&Run { rehost: false, ..skewed.clone() }, 3);
+    let with_straggler = straggler_run("rotation", 8);
+    let migrated = train_sim(&with_straggler, 3);
+    let baseline = train_sim(&Run { rehost: false, ..with_straggler.clone() }, 3);
     let [cuts] = &migrated.migrations[..] else {
         panic!("expected one migration, got {:?}", migrated.migrations)
     };
@@ -39,17 +39,17 @@ fn migration_from_a_straggler_gives_identical_results() {
         migrated.seconds,
         baseline.seconds
     );
-    let even = Run { slow: Vec::new(), ..skewed };
-    assert_eq!(train_sim(&even, 3).migrations, Vec::<Vec<usize>>::new());
+    let without_straggler = Run { slow: Vec::new(), ..with_straggler };
+    assert_eq!(train_sim(&without_straggler, 3).migrations, Vec::<Vec<usize>>::new());
 }
 
 #[test]
 fn lanes_migrate_between_threads_and_between_processes() {
     let baseline = train_sim(&Run { rehost: false, ..straggler_run("rotation", 8) }, 3);
     let straggler = Slow::Rank { rank: 2, factor: 200.0 };
-    let real = Run { slow: vec![straggler], compute_ns: 1.0, ..straggler_run("rotation", 8) };
+    let real_time_run = Run { slow: vec![straggler], compute_ns: 1.0, ..straggler_run("rotation", 8) };
     for (name, cluster) in clusters(4).into_iter().filter(|(name, _)| *name != "sim") {
-        let migrated = train_on(&cluster, &real).unwrap();
+        let migrated = train_on(&cluster, &real_time_run).unwrap();
         assert_eq!((migrated.hash, &migrated.metric_bits), (baseline.hash, &baseline.metric_bits), "{name}");
         assert!(!migrated.migrations.is_empty(), "{name}");
     }
@@ -93,10 +93,10 @@ fn on_disk_lanes_migrate() {
 fn on_disk_lanes_migrate_between_threads_and_between_processes() {
     let baseline = train_sim(&Run { rehost: false, ..straggler_run("rotation", 8) }, 3);
     let straggler = Slow::Rank { rank: 1, factor: 200.0 };
-    let real =
+    let real_time_run =
         Run { slow: vec![straggler], compute_ns: 1.0, memory: AMPLE_MEMORY, ..straggler_run("rotation", 8) };
     for (name, cluster) in clusters(4).into_iter().filter(|(name, _)| *name != "sim") {
-        let migrated = train_on(&cluster, &real).unwrap();
+        let migrated = train_on(&cluster, &real_time_run).unwrap();
         assert_eq!((migrated.hash, &migrated.metric_bits), (baseline.hash, &baseline.metric_bits), "{name}");
         assert!(!migrated.migrations.is_empty(), "{name}");
     }
@@ -105,12 +105,14 @@ fn on_disk_lanes_migrate_between_threads_and_between_processes() {
 #[test]
 fn insufficient_memory_prevents_migration_and_warns_once() {
     let baseline = train_sim(&Run { rehost: false, ..straggler_run("rotation", 12) }, 3);
-    let tight = train_sim(&Run { memory: Some(1_000_000), ..straggler_run("rotation", 12) }, 3);
+    let low_memory = train_sim(&Run { memory: Some(1_000_000), ..straggler_run("rotation", 12) }, 3);
     assert_eq!(
-        (tight.hash, &tight.metric_bits, tight.migrations.len()),
+        (low_memory.hash, &low_memory.metric_bits, low_memory.migrations.len()),
         (baseline.hash, &baseline.metric_bits, 0)
     );
-    let [warning] = &tight.warnings[..] else { panic!("expected one warning, got {:?}", tight.warnings) };
+    let [warning] = &low_memory.warnings[..] else {
+        panic!("expected one warning, got {:?}", low_memory.warnings)
+    };
     let message = "worker 2 is 2.0 x slower, but within --memory 1.0 MB no other worker has room for enough of \
          its lanes";
     assert!(warning.contains(message), "{warning}");

@@ -37,7 +37,7 @@ impl ReplicaSync for NoLoCo {
         if !(step + 1).is_multiple_of(self.every) {
             return Ok(());
         }
-        let partners = Pairs::of(group, step);
+        let partners = Pairs::partners(group, step);
         for replica in replicas.iter() {
             let slow = &replica.kept[..replica.parameters.len()];
             group.send(replica.lane, partners[replica.lane], 0.0, &[replica.parameters, slow].concat())?;

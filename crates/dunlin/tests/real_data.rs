@@ -78,10 +78,10 @@ fn svmlight_files_have_the_sizes_of_the_readme() {
     let adult = load(&dir, "a9a/a9a.train.svm.gz", None);
     assert_eq!(sizes(&adult), (32_561, 123, 451_592));
     assert_eq!(adult.shape.classes, [-1, 1]);
-    let money = load(&dir, "reuters-money-fx/reuters.train.svm.gz", None);
-    assert_eq!(sizes(&money), (7_770, 8_315, 339_837));
-    let extreme = load(&dir, "lshtc1-small/rdf.train.svm.gz", None);
-    assert_eq!((sizes(&extreme), extreme.shape.classes.len()), ((4_463, 26_969, 57_495), 1_139));
+    let reuters = load(&dir, "reuters-money-fx/reuters.train.svm.gz", None);
+    assert_eq!(sizes(&reuters), (7_770, 8_315, 339_837));
+    let lshtc = load(&dir, "lshtc1-small/rdf.train.svm.gz", None);
+    assert_eq!((sizes(&lshtc), lshtc.shape.classes.len()), ((4_463, 26_969, 57_495), 1_139));
 }
 
 #[test]

@@ -1,8 +1,8 @@
 //! Tests that `rotation` is bitwise identical to a serial loop over lanes and row blocks, on any number of
 //! workers and every cluster backend.
 //!
-//! A *lap* is the period in which every row block visits every lane once. A *cell* holds the entries of one
-//! data block whose columns belong to one row block.
+//! A *ring pass* is the period in which every row block visits every lane once. A *cell* holds the entries of
+//! one data block whose columns belong to one row block.
 
 use crate::common::{Tiny, Trained, clusters, hash, ratings, run, train_on};
 use dunlin::Sums;
@@ -17,7 +17,7 @@ use dunlin::table::{Axis, Params, Replica, Storage};
 use dunlin_os::temp_dir::TempDir;
 
 /// The index of `bias`, the only table that does not rotate or stay with one lane. The lanes' updates to it
-/// are merged after each lap.
+/// are merged after each pass.
 const BIAS: usize = 3;
 
 fn bias(params: &Params) -> Vec<f64> {
@@ -36,7 +36,7 @@ fn reference(lanes: usize, epochs: usize) -> u64 {
     let mut replicas: Vec<Replica> =
         Tiny::<false>::plan().tables.into_iter().map(|t| Replica::new(t, false)).collect();
     for (table, replica) in replicas.iter_mut().enumerate() {
-        replica.initialise(table, seed, 0..replica.spec.rows);
+        replica.initialize(table, seed, 0..replica.spec.rows);
     }
     let mut params = Params { replicas, lanes };
     let row_blocks = 2 * lanes;
@@ -46,20 +46,21 @@ fn reference(lanes: usize, epochs: usize) -> u64 {
     let mut views = vec![bias(&params); lanes];
     for sub_step in 0..row_blocks * (1 + epochs) {
         for (lane, view) in views.iter_mut().enumerate() {
-            let master = bias(&params);
+            let shared_bias = bias(&params);
             set_bias(&mut params, view);
             let row_block = (2 * lane + sub_step) % row_blocks;
             let owned = share(cells.len(), lanes, lane);
-            let lap = sub_step / row_blocks;
-            let (epoch, clock) = if lap == 0 { (0, 0) } else { (lap - 1, sub_step - row_blocks) };
-            let order = match lap {
+            let pass = sub_step / row_blocks;
+            let (epoch, clock) = if pass == 0 { (0, 0) } else { (pass - 1, sub_step - row_blocks) };
+            let order = match pass {
                 0 => (0..owned.len()).collect(),
                 _ => block_order(seed, lane, epoch, owned.len()),
             };
             for index in order.into_iter().map(|offset| owned.start + offset) {
-                let base = Unit { epoch, clock, lane, lanes, seed, ..Unit::alone(&cells[index][row_block]) };
+                let base =
+                    Unit { epoch, clock, lane, lanes, seed, ..Unit::single_lane(&cells[index][row_block]) };
                 let unit = Unit { row_block, visit: sub_step % row_blocks, visits: row_blocks, ..base };
-                if lap == 0 {
+                if pass == 0 {
                     let local = locals[index].take();
                     locals[index] = Some(algorithm.begin(&unit, &mut params, local).unwrap());
                 } else {
@@ -68,7 +69,7 @@ fn reference(lanes: usize, epochs: usize) -> u64 {
                 }
             }
             *view = bias(&params);
-            set_bias(&mut params, &master);
+            set_bias(&mut params, &shared_bias);
         }
         if (sub_step + 1) % row_blocks == 0 {
             let start = bias(&params);

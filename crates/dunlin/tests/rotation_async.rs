@@ -1,7 +1,7 @@
 //! Tests of `rotation:async`. Every execution equals some serial order that can be replayed bit for bit, and
 //! no fault causes lost updates, duplicated updates or a hang.
 //!
-//! A *lap* is one visit of every row block to every lane.
+//! A *pass* is one visit of every row block to every lane.
 
 use crate::common::{Trained, run, simulate_run, train_on};
 use dunlin::comm::link::sim::Stragglers;
@@ -13,7 +13,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 const ASYNC: &str = "rotation:async";
 
-/// Returns the lane, row block and lap of each line of a visit log.
+/// Returns the lane, row block and pass of each line of a visit log.
 fn visits(text: &str) -> Vec<[u64; 3]> {
     let line = |line: &str| {
         let numbers: Vec<u64> = line.split('\t').map(|field| field.parse().unwrap()).collect();
@@ -22,24 +22,25 @@ fn visits(text: &str) -> Vec<[u64; 3]> {
     text.lines().skip(2).map(line).collect()
 }
 
-/// Asserts that each row block visits each lane once per lap, and that no lane is two laps ahead of its
-/// oldest unfinished lap. Returns the number of visits that were one lap ahead.
-fn check_order(context: &str, text: &str, lanes: u64, row_blocks: u64, laps: u64) -> usize {
+/// Asserts that each row block visits each lane once per pass, and that no lane is two passes ahead of its
+/// oldest unfinished pass. Returns the number of visits that were one pass ahead.
+fn check_order(context: &str, text: &str, lanes: u64, row_blocks: u64, passes: u64) -> usize {
     let visits = visits(text);
     let all: BTreeSet<[u64; 3]> = visits.iter().copied().collect();
-    assert_eq!((visits.len(), all.len() as u64), (all.len(), lanes * row_blocks * laps), "{context}");
+    assert_eq!((visits.len(), all.len() as u64), (all.len(), lanes * row_blocks * passes), "{context}");
     let mut visits_ahead = 0;
     for lane in 0..lanes {
         let mut visited: BTreeMap<u64, u64> = BTreeMap::new();
-        for [_, _, lap] in visits.iter().filter(|visit| visit[0] == lane) {
-            let unfinished =
-                (0..laps).find(|lap| visited.get(lap).is_none_or(|visited| *visited < row_blocks)).unwrap();
+        for [_, _, pass] in visits.iter().filter(|visit| visit[0] == lane) {
+            let unfinished = (0..passes)
+                .find(|pass| visited.get(pass).is_none_or(|visited| *visited < row_blocks))
+                .unwrap();
             assert!(
-                *lap <= unfinished + 1,
-                "{context}: lane {lane} is in lap {lap} before finishing lap {unfinished}"
+                *pass <= unfinished + 1,
+                "{context}: lane {lane} is in pass {pass} before finishing pass {unfinished}"
             );
-            visits_ahead += usize::from(*lap > unfinished);
-            *visited.entry(*lap).or_default() += 1;
+            visits_ahead += usize::from(*pass > unfinished);
+            *visited.entry(*pass).or_default() += 1;
         }
     }
     visits_ahead
@@ -54,9 +55,9 @@ fn replay_reproduces_any_run() {
         let lanes = 3 + rng.below(4);
         let order = dir.path().join(format!("{seed}.order"));
         let eval_every = 1 + rng.below(4);
-        // Half of the runs use partitioned tables, for which each evaluation takes an extra lap.
+        // Half of the runs use partitioned tables, for which each evaluation takes an extra pass.
         let is_partitioned = seed % 8 >= 4;
-        let evaluation_laps = if is_partitioned { 4u64.div_ceil(eval_every as u64) } else { 0 };
+        let evaluation_passes = if is_partitioned { 4u64.div_ceil(eval_every as u64) } else { 0 };
         let model = match (is_partitioned, seed % 16 >= 8) {
             (false, false) => "tiny-mf",
             (true, false) => "tiny-partitioned",
@@ -76,7 +77,7 @@ fn replay_reproduces_any_run() {
         let context = format!("seed {seed}, {lanes} lanes, evaluated every {eval_every}");
         let text = std::fs::read_to_string(&order).unwrap();
         let row_blocks = (40 / lanes).min(8) * lanes;
-        visits_ahead += check_order(&context, &text, lanes as u64, row_blocks as u64, 5 + evaluation_laps);
+        visits_ahead += check_order(&context, &text, lanes as u64, row_blocks as u64, 5 + evaluation_passes);
         let replay = Run { workers: 1, replay: Some(order), ..base };
         let replayed = train_on(&Cluster::Threads(1), &replay).unwrap();
         assert_eq!(replayed.hash, trained.hash, "{context}: the tables differ");
@@ -85,7 +86,7 @@ fn replay_reproduces_any_run() {
     }
     assert!(
         visits_ahead > 100 && orders.len() > 30,
-        "{visits_ahead} visits a lap ahead, {} orders",
+        "{visits_ahead} visits a pass ahead, {} orders",
         orders.len()
     );
 }

@@ -1,6 +1,7 @@
 //! Counts the visits of `rotation` and `rotation:async`. Each (data block, row block) pair, or *cell*, must
-//! be visited exactly once per *lap*, which is an epoch or the initialization round. Each row must contain
-//! the writes of its previous visitor. Both must hold on any number of workers and every cluster backend.
+//! be visited exactly once per *ring pass*, which is an epoch or the initialization round. Each row must
+//! contain the writes of its previous visitor. Both must hold on any number of workers and every cluster
+//! backend.
 
 use crate::common::{clusters, run};
 use dunlin::Sums;
@@ -29,7 +30,7 @@ struct Ledger {
 #[serde(deny_unknown_fields, default)]
 struct Settings {
     rows: usize,
-    /// Adds a table that does not rotate. Merging its updates makes lanes wait at the end of a lap.
+    /// Adds a table that does not rotate. Merging its updates makes lanes wait at the end of a pass.
     merged: bool,
     /// Uses dense data, which cannot be split by column.
     dense: bool,
@@ -44,25 +45,25 @@ impl Ledger {
         &self,
         unit: &Unit,
         params: &mut Params,
-        pairs: &mut Vec<u32>,
+        visit_counts: &mut Vec<u32>,
         expected: u32,
     ) -> Result<()> {
-        pairs.resize(pairs.len().max(unit.row_block + 1), 0);
+        visit_counts.resize(visit_counts.len().max(unit.row_block + 1), 0);
         let context = format!("block {}, row block {}, pass {expected}", unit.block.id, unit.row_block);
-        if pairs[unit.row_block] != expected {
-            return Err(Error::Data(format!("{context}: {} visits before", pairs[unit.row_block])));
+        if visit_counts[unit.row_block] != expected {
+            return Err(Error::Data(format!("{context}: {} visits before", visit_counts[unit.row_block])));
         }
-        pairs[unit.row_block] += 1;
+        visit_counts[unit.row_block] += 1;
         let first = params.replicas[0].first;
         let stride = params.replicas[0].spec.stride();
         let mut visits = params.table_mut::<i32>(0);
         let count = visits.flat_mut().len() / stride;
         for row in first..first + count {
-            let seen = &mut visits.row_mut(row)[unit.block.id as usize];
-            if *seen != expected as i32 {
-                return Err(Error::Data(format!("{context}: row {row} has {seen} visits")));
+            let row_visits = &mut visits.row_mut(row)[unit.block.id as usize];
+            if *row_visits != expected as i32 {
+                return Err(Error::Data(format!("{context}: row {row} has {row_visits} visits")));
             }
-            *seen += 1;
+            *row_visits += 1;
         }
         if let Contents::Ratings(ratings) = &unit.block.contents
             && let Some(item) =
@@ -95,16 +96,22 @@ impl Algorithm for Ledger {
         Ok((Ledger { settings: settings.clone() }, plan))
     }
     fn begin(&self, unit: &Unit, params: &mut Params, local: Option<Vec<u32>>) -> Result<Vec<u32>> {
-        let mut pairs = local.unwrap_or_default();
-        self.record_visit(unit, params, &mut pairs, 0)?;
-        Ok(pairs)
+        let mut visit_counts = local.unwrap_or_default();
+        self.record_visit(unit, params, &mut visit_counts, 0)?;
+        Ok(visit_counts)
     }
-    fn step(&self, unit: &Unit, params: &mut Params, pairs: &mut Vec<u32>, _: &mut Sums) -> Result<()> {
-        self.record_visit(unit, params, pairs, unit.epoch as u32 + 1)
+    fn step(
+        &self,
+        unit: &Unit,
+        params: &mut Params,
+        visit_counts: &mut Vec<u32>,
+        _: &mut Sums,
+    ) -> Result<()> {
+        self.record_visit(unit, params, visit_counts, unit.epoch as u32 + 1)
     }
-    fn measure(&self, _: &Unit, _: &Params, pairs: Option<&Vec<u32>>, sums: &mut Sums) {
-        let pairs = pairs.into_iter().flatten();
-        pairs.for_each(|visits| sums.add("visits", f64::from(*visits)));
+    fn measure(&self, _: &Unit, _: &Params, visit_counts: Option<&Vec<u32>>, sums: &mut Sums) {
+        let visit_counts = visit_counts.into_iter().flatten();
+        visit_counts.for_each(|visits| sums.add("visits", f64::from(*visits)));
         sums.add("cells", 1.0);
     }
     fn metrics(&self, train: &Sums, _: Option<&Sums>, params: &Params) -> Measured {
@@ -199,21 +206,21 @@ fn ledger_run(strategy: &str, workers: usize, lanes: usize, settings: &Settings)
 
 const STRATEGIES: [&str; 2] = ["rotation", "rotation:async"];
 
-/// Asserts that all pairs and rows were visited once per lap, in `begin` and in each epoch.
+/// Asserts that all pairs and rows were visited once per pass, in `begin` and in each epoch.
 fn check(strategy: &str, context: &str, out: [f64; 5], lanes: usize, settings: &Settings) {
     let [visits, rows, merged, epochs, cells] = out;
     let per_lane = if strategy == "rotation" { 2 } else { (settings.rows / lanes).clamp(1, 8) };
-    let (row_blocks, laps, blocks) = ((per_lane * lanes) as f64, 1.0 + epochs, BLOCKS as f64);
+    let (row_blocks, passes, blocks) = ((per_lane * lanes) as f64, 1.0 + epochs, BLOCKS as f64);
     assert_eq!(cells, blocks * row_blocks, "{context}: cells");
     // A block is evaluated once per cell and reports all of its visits each time.
-    assert_eq!(visits, blocks * row_blocks * laps * row_blocks, "{context}: visits of pairs");
-    assert_eq!(rows, blocks * settings.rows as f64 * laps, "{context}: visits of rows");
-    let expected = if settings.merged { blocks * row_blocks * laps } else { 0.0 };
+    assert_eq!(visits, blocks * row_blocks * passes * row_blocks, "{context}: visits of pairs");
+    assert_eq!(rows, blocks * settings.rows as f64 * passes, "{context}: visits of rows");
+    let expected = if settings.merged { blocks * row_blocks * passes } else { 0.0 };
     assert_eq!(merged, expected, "{context}: updates of the merged table");
 }
 
 #[test]
-fn every_pair_is_visited_once_a_lap() {
+fn every_pair_is_visited_once_per_ring_pass() {
     STRATEGIES.iter().for_each(|strategy| pairs_are_visited_once(strategy));
 }
 
@@ -240,14 +247,14 @@ fn pairs_are_visited_once(strategy: &str) {
     }
 }
 
-/// Whenever the time limit expires, all lanes must stop at the end of the same lap, including those that are
+/// Whenever the time limit expires, all lanes must stop at the end of the same pass, including those that are
 /// ahead on their rank.
 #[test]
-fn stopped_run_ends_all_lanes_at_the_same_lap() {
-    STRATEGIES.iter().for_each(|strategy| stops_at_the_end_of_a_lap(strategy));
+fn stopped_run_ends_all_lanes_at_the_same_pass() {
+    STRATEGIES.iter().for_each(|strategy| stops_at_the_end_of_a_pass(strategy));
 }
 
-fn stops_at_the_end_of_a_lap(strategy: &str) {
+fn stops_at_the_end_of_a_pass(strategy: &str) {
     let mut stopped_early = 0;
     for seed in 0..300u64 {
         let mut rng = stream(seed, "stopped", &[]);
@@ -287,13 +294,13 @@ fn dense_data_is_rejected_before_training() {
 #[test]
 fn rank_that_sends_an_unexpected_message_is_named() {
     let settings = Settings { rows: 20, sends_bad_message: true, ..Settings::default() };
-    for (strategy, what) in
+    for (strategy, description) in
         STRATEGIES.into_iter().zip(["unexpected rows of table 7 for lane 0", "row block 77 for lane 0"])
     {
         let job = LedgerJob(serde_json::to_vec(&ledger_run(strategy, 2, 4, &settings)).unwrap());
         for (name, cluster) in clusters(2) {
             let text = cluster.run(&job).unwrap_err().to_string();
-            assert!(text.contains(&format!("rank 1 sent a bad message: {what}")), "{name}: {text}");
+            assert!(text.contains(&format!("rank 1 sent a bad message: {description}")), "{name}: {text}");
         }
     }
 }

@@ -65,8 +65,8 @@ fn unchecked_updates_of_many_correlated_variables_diverge_and_checked_ones_desce
         ] {
             let run = Run { seed, eval_every: 1, ..lasso(strategy, 1, 2, 40) };
             let objectives = objectives(&train_on(&Cluster::Threads(1), &run).unwrap());
-            let rises = objectives.windows(2).any(|pair| pair[1] > pair[0] * (1.0 + 1e-12));
-            assert!(!rises, "seed {seed}, {strategy}: {objectives:?}");
+            let has_increase = objectives.windows(2).any(|pair| pair[1] > pair[0] * (1.0 + 1e-12));
+            assert!(!has_increase, "seed {seed}, {strategy}: {objectives:?}");
         }
     }
 }
@@ -209,6 +209,6 @@ fn in_the_simulator_the_same_seed_replays_the_same_bytes_and_depth_hides_latency
         assert!(transcript == train(7).1, "{strategy}: the same seed gave different transcripts");
         seconds
     };
-    let [one, four] = ["scheduled:random,want=2", "scheduled:random,want=2,depth=4"].map(seconds);
-    assert!(four < 0.8 * one, "{one} s with depth 1, {four} s with depth 4");
+    let [depth_one, depth_four] = ["scheduled:random,want=2", "scheduled:random,want=2,depth=4"].map(seconds);
+    assert!(depth_four < 0.8 * depth_one, "{depth_one} s with depth 1, {depth_four} s with depth 4");
 }

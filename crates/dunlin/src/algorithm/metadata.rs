@@ -16,6 +16,7 @@ pub struct Setting {
     pub meaning: &'static str,
     /// The value that reproduces the behavior of releases that did not have this setting, in `--set` syntax.
     /// If the meaning of `auto` has changed, this is the value that `auto` used to select.
+    #[doc(alias = "legacy_value")]
     pub before: Option<&'static str>,
     /// A hint shown at the start of runs that keep the default, for settings where the default matters.
     pub hint: Option<&'static str>,
@@ -58,8 +59,7 @@ pub struct MetricNote {
 
 impl MetricNote {
     /// Returns whether higher values are better.
-    #[doc(alias = "higher_is_better")]
-    pub fn rises(&self) -> bool {
+    pub fn higher_is_better(&self) -> bool {
         self.meaning.contains("higher is better") || self.meaning.contains("rises")
     }
 }
@@ -89,7 +89,7 @@ pub enum Predicted {
 
 impl Predicted {
     /// Returns whether the values select a class.
-    pub fn is_of_classes(self) -> bool {
+    pub fn is_classification(self) -> bool {
         matches!(self, Predicted::Classes | Predicted::Margins)
     }
 }
@@ -113,12 +113,14 @@ pub struct ModelInfo {
     /// Whether, under `rotation`, [`Algorithm::measure`](crate::Algorithm::measure) needs only one row block
     /// at a time and `metrics` reads no rotating table. Rotating tables then stay partitioned during
     /// training, so the model may exceed a worker's memory.
+    #[doc(alias = "evaluates_by_row_block")]
     pub measures_by_lap: bool,
     /// Whether the model supports sample weights ([`Block::weights`](crate::Block::weights)). A row of weight
     /// w counts as w rows.
     pub takes_weights: bool,
     /// Whether evaluating a test block needs the training block with the same rows
     /// ([`Unit::beside`](crate::Unit::beside)).
+    #[doc(alias = "needs_training_block")]
     pub measures_beside: bool,
     /// Under `rotation:async`: whether a lane may start an epoch before it has finished the previous one, so
     /// that units of two values of [`Unit::epoch`](crate::Unit::epoch) alternate on a block. Use false for
@@ -190,15 +192,20 @@ impl ModelInfo {
     /// a loss reflects every change.
     pub fn held_out_metrics(&self) -> Vec<&'static str> {
         let mut notes: Vec<&MetricNote> = self.metrics.iter().filter(|note| note.needs_test).collect();
-        notes.sort_by_key(|note| note.rises());
+        notes.sort_by_key(|note| note.higher_is_better());
         notes.into_iter().map(|note| note.name).collect()
     }
 }
 
 /// Completes and migrates the settings that an earlier run stored. A missing setting gets its
-/// [`Setting::before`] value, or else its default. If `is_old` is true, the value `auto` is also replaced by
-/// the [`Setting::before`] value, if there is one.
-pub(crate) fn migrate_settings(stored: &Value, defaults: Value, settings: &[Setting], is_old: bool) -> Value {
+/// [`Setting::before`] value, or else its default. If `is_old_format` is true, the value `auto` is also
+/// replaced by the [`Setting::before`] value, if there is one.
+pub(crate) fn migrate_settings(
+    stored: &Value,
+    defaults: Value,
+    settings: &[Setting],
+    is_old_format: bool,
+) -> Value {
     let legacy_value = |name: &str| {
         let text = settings.iter().find(|setting| setting.name == name)?.before?;
         Some(serde_json::from_str(text).unwrap_or_else(|_| Value::String(text.into())))
@@ -206,7 +213,7 @@ pub(crate) fn migrate_settings(stored: &Value, defaults: Value, settings: &[Sett
     let Value::Object(defaults) = defaults else { return stored.clone() };
     let migrated = defaults.into_iter().map(|(name, default)| {
         let value = match stored.get(&name) {
-            Some(Value::String(value_text)) if is_old && value_text == "auto" => {
+            Some(Value::String(value_text)) if is_old_format && value_text == "auto" => {
                 legacy_value(&name).unwrap_or("auto".into())
             }
             Some(value) => value.clone(),
@@ -237,7 +244,9 @@ mod tests {
             setting("c", None),
         ];
         let defaults = json!({"sampler": "auto", "solver": "auto", "rate": 0.1, "c": 1.0});
-        let migrated = |stored: Value, is_old| migrate_settings(&stored, defaults.clone(), &settings, is_old);
+        let migrated = |stored: Value, is_old_format| {
+            migrate_settings(&stored, defaults.clone(), &settings, is_old_format)
+        };
         let expected = json!({"sampler": "sparse", "solver": "dual", "rate": 0.5, "c": 1.0});
         assert_eq!(migrated(json!({"solver": "auto", "rate": 0.5}), true), expected);
         assert_eq!(

@@ -7,7 +7,7 @@
 use crate::Sums;
 use crate::algorithm::{Algorithm, Measured, Plan, TrainingContext, Unit};
 use crate::data::{Block, Data};
-use crate::placement::{Due, block_order, due, share};
+use crate::placement::{ClockWork, block_order, clock_work, share};
 use crate::table::{Axis, Element, Merge, Params, Replica, Storage};
 use crate::{Error, Result};
 use dunlin_comm::collective::{Node, TreeReducer};
@@ -42,16 +42,16 @@ impl<A: Algorithm> Serial<A> {
         seed: u64,
     ) -> Result<Serial<A>> {
         // Always partition by rows, as for on-disk data.
-        let single_lane_context = TrainingContext::alone(A::ABOUT.strategies[0], &data.shape);
+        let single_lane_context = TrainingContext::single_lane(A::ABOUT.strategies[0], &data.shape);
         let (algorithm, Plan { tables, rounds, in_parts, .. }) =
             A::new(config, &TrainingContext { lanes, at_hand: false, ..single_lane_context })?;
         let mut replicas: Vec<Replica> = tables.into_iter().map(|spec| Replica::new(spec, false)).collect();
         for (table, replica) in replicas.iter_mut().enumerate() {
-            replica.initialise(table, seed, 0..replica.spec.rows);
+            replica.initialize(table, seed, 0..replica.spec.rows);
         }
         algorithm.survey(lanes, seed, &mut |lane, visit| {
-            let owned = &data.blocks[share(data.blocks.len(), lanes, lane)];
-            let _ = owned.iter().try_for_each(visit);
+            let lane_blocks = &data.blocks[share(data.blocks.len(), lanes, lane)];
+            let _ = lane_blocks.iter().try_for_each(visit);
             Ok(())
         })?;
         data.blocks.iter_mut().for_each(|block| algorithm.arrange(block, seed));
@@ -103,12 +103,17 @@ impl<A: Algorithm> Serial<A> {
     pub fn measure(&self, test: Option<&Data>) -> Measured {
         let (mut train, mut held_out) = (Sums::default(), Sums::default());
         for (index, (block, local)) in self.data.blocks.iter().zip(&self.locals).enumerate() {
-            let unit = Unit { counts_rows: index == 0, ..Unit::alone(block) };
+            let unit = Unit { counts_rows: index == 0, ..Unit::single_lane(block) };
             self.algorithm.measure(&unit, &self.params, Some(local), &mut train);
         }
         for block in test.iter().flat_map(|test| &test.blocks) {
-            let beside = self.data.blocks.get(block.id as usize).filter(|_| A::ABOUT.measures_beside);
-            self.algorithm.measure(&Unit { beside, ..Unit::alone(block) }, &self.params, None, &mut held_out);
+            let training_block = self.data.blocks.get(block.id as usize).filter(|_| A::ABOUT.measures_beside);
+            self.algorithm.measure(
+                &Unit { beside: training_block, ..Unit::single_lane(block) },
+                &self.params,
+                None,
+                &mut held_out,
+            );
         }
         self.algorithm.metrics(&train, test.map(|_| &held_out), &self.params)
     }
@@ -133,23 +138,23 @@ impl<A: Algorithm> Serial<A> {
             return Err(Error::Usage(format!("{lanes} lanes for {blocks} blocks of data")));
         }
         let mut reducer = TreeReducer::new(lanes);
-        let start = (lanes > 1).then(|| self.params.replicas.clone());
+        let initial_tables = (lanes > 1).then(|| self.params.replicas.clone());
         let mut all_sums = TreeReducer::new(lanes);
         for lane in 0..lanes {
             let mut sums = Sums::default();
-            let owned = share(blocks, lanes, lane);
-            let order = block_order(self.seed, lane, epoch, owned.len());
-            let Due { blocks: positions, visits: [visit, visits] } =
-                due(owned.len(), parts, part, self.in_parts);
+            let lane_blocks = share(blocks, lanes, lane);
+            let order = block_order(self.seed, lane, epoch, lane_blocks.len());
+            let ClockWork { blocks: positions, visits: [visit, visits] } =
+                clock_work(lane_blocks.len(), parts, part, self.in_parts);
             for index in &order[positions] {
-                let block = &self.data.blocks[owned.start + index];
-                let base = Unit { epoch, clock, lane, lanes, seed: self.seed, ..Unit::alone(block) };
+                let block = &self.data.blocks[lane_blocks.start + index];
+                let base = Unit { epoch, clock, lane, lanes, seed: self.seed, ..Unit::single_lane(block) };
                 let unit = Unit { visit, visits, ..base };
                 work(&self.algorithm, &unit, &mut self.params, &mut sums)?;
             }
             all_sums.push(Node::leaf(lane), sums, |left, right| left.merge(&right));
-            if let Some(start) = &start {
-                let updates = take_updates(&mut self.params.replicas, start, lanes);
+            if let Some(initial_tables) = &initial_tables {
+                let updates = take_updates(&mut self.params.replicas, initial_tables, lanes);
                 reducer.push(Node::leaf(lane), updates, |left, right| {
                     left.iter_mut().zip(&right).for_each(|(left, right)| apply_elementwise(left, right, Add));
                 });
@@ -165,18 +170,18 @@ impl<A: Algorithm> Serial<A> {
     }
 }
 
-/// Returns a lane's update to each table, which is the current values minus those in `start`, and resets the
-/// values to `start`. Updates to averaged tables are divided by the lane count. Tables with one row per
-/// training example are left unchanged, because each row belongs to one lane.
-fn take_updates(replicas: &mut [Replica], start: &[Replica], lanes: usize) -> Vec<Storage> {
+/// Returns a lane's update to each table, which is the current values minus those in `initial_tables`, and
+/// resets the values to `initial_tables`. Updates to averaged tables are divided by the lane count. Tables
+/// with one row per training example are left unchanged, because each row belongs to one lane.
+fn take_updates(replicas: &mut [Replica], initial_tables: &[Replica], lanes: usize) -> Vec<Storage> {
     let mut updates = Vec::new();
-    for (replica, start) in replicas.iter_mut().zip(start) {
+    for (replica, initial_tables) in replicas.iter_mut().zip(initial_tables) {
         if replica.spec.axis == Axis::Example {
             updates.push(Storage::zeroed(replica.spec.element, replica.spec.rows * replica.spec.stride()));
             continue;
         }
-        let mut update = std::mem::replace(&mut replica.values, start.values.clone());
-        apply_elementwise(&mut update, &start.values, Subtract);
+        let mut update = std::mem::replace(&mut replica.values, initial_tables.values.clone());
+        apply_elementwise(&mut update, &initial_tables.values, Subtract);
         if replica.spec.merge == Merge::Mean {
             let divisor = update.clone();
             apply_elementwise(&mut update, &divisor, Divide(lanes));

@@ -33,8 +33,7 @@ pub enum StrategyKind {
 
 impl StrategyKind {
     /// Returns the family's name.
-    #[doc(alias = "name")]
-    pub fn word(self) -> &'static str {
+    pub fn name(self) -> &'static str {
         match self {
             StrategyKind::Bsp => "bsp",
             StrategyKind::Ssp => "ssp",
@@ -51,17 +50,16 @@ impl StrategyKind {
     pub fn display_names(self) -> &'static str {
         match self {
             StrategyKind::Replicas => "allreduce:every, gossip, easgd, downpour, auto",
-            kind => kind.word(),
+            kind => kind.name(),
         }
     }
 
     /// Returns one example of each strategy in the family, in `--strategy` syntax.
-    #[doc(alias = "examples")]
-    pub fn words(self) -> Vec<&'static str> {
+    pub fn examples(self) -> Vec<&'static str> {
         match self {
             StrategyKind::Rotation => vec!["rotation", "rotation:async"],
-            StrategyKind::Replicas => crate::replica::spec::WORDS.to_vec(),
-            kind => vec![kind.word()],
+            StrategyKind::Replicas => crate::replica::spec::EXAMPLES.to_vec(),
+            kind => vec![kind.name()],
         }
     }
 }
@@ -120,7 +118,7 @@ pub struct Staleness {
 
 impl Staleness {
     /// Returns the bound of the table `name`.
-    pub fn of(&self, name: &str) -> u64 {
+    pub fn for_table(&self, name: &str) -> u64 {
         self.tables.get(name).copied().unwrap_or(self.clocks)
     }
 }
@@ -169,8 +167,8 @@ impl StrategySpec {
     }
 
     /// Returns whether replicas can exchange values in `format` under this strategy.
-    pub fn suits(&self, format: crate::codec::quantization::Format) -> bool {
-        !matches!(self, StrategySpec::Replicas(spec) if !spec.suits(format))
+    pub fn supports(&self, format: crate::codec::quantization::Format) -> bool {
+        !matches!(self, StrategySpec::Replicas(spec) if !spec.supports(format))
     }
 
     /// Returns the strategy's family.
@@ -193,13 +191,13 @@ impl Display for StrategySpec {
         if let StrategySpec::Replicas(spec) = self {
             return spec.fmt(f);
         }
-        f.write_str(self.kind().word())?;
+        f.write_str(self.kind().name())?;
         if *self == StrategySpec::RotationAsync {
             return f.write_str(":async");
         }
         if let StrategySpec::Scheduled(schedule) = self {
-            let is_plain = *schedule == Schedule::default();
-            return if is_plain { Ok(()) } else { write!(f, ":{schedule}") };
+            let is_default = *schedule == Schedule::default();
+            return if is_default { Ok(()) } else { write!(f, ":{schedule}") };
         }
         let (StrategySpec::Ssp(staleness) | StrategySpec::Essp(staleness)) = self else { return Ok(()) };
         write!(f, ":{}", staleness.clocks)?;
@@ -216,7 +214,7 @@ impl FromStr for StrategySpec {
     fn from_str(text: &str) -> Result<StrategySpec> {
         let (name, options) =
             text.split_once(':').map_or((text, None), |(name, options)| (name, Some(options)));
-        let plain = |spec| match options {
+        let without_options = |spec| match options {
             None => Ok(spec),
             Some(options) => Err(Error::Usage(format!("strategy {text}: {name} takes no \":{options}\""))),
         };
@@ -225,9 +223,9 @@ impl FromStr for StrategySpec {
             return spec.map(StrategySpec::Replicas).map_err(invalid);
         }
         match name {
-            "bsp" => plain(StrategySpec::Bsp),
-            "asp" => plain(StrategySpec::Asp),
-            "allreduce" => plain(StrategySpec::AllReduce),
+            "bsp" => without_options(StrategySpec::Bsp),
+            "asp" => without_options(StrategySpec::Asp),
+            "allreduce" => without_options(StrategySpec::AllReduce),
             "rotation" => match options {
                 None => Ok(StrategySpec::Rotation),
                 Some("async") => Ok(StrategySpec::RotationAsync),

@@ -25,12 +25,12 @@ impl<'a> FileContents<'a> {
     pub(crate) fn of_lane(
         locals: Vec<(u32, Vec<u8>)>,
         rows: Vec<(u16, u64, &'a [u8])>,
-        carries: Vec<(u16, &'a [u8])>,
+        lane_tables: Vec<(u16, &'a [u8])>,
     ) -> Result<FileContents<'a>> {
         let mut contents = FileContents::default();
         contents.push_list(locals.into_iter().map(|(block, bytes)| (block, bytes.into())))?;
         contents.push_list(rows.into_iter().map(|(table, first, bytes)| ((table, first), bytes.into())))?;
-        contents.push_list(carries.into_iter().map(|(table, bytes)| (table, bytes.into())))?;
+        contents.push_list(lane_tables.into_iter().map(|(table, bytes)| (table, bytes.into())))?;
         Ok(contents)
     }
 
@@ -87,7 +87,7 @@ impl<'a> FileContents<'a> {
 /// Decodes a lane's file. The file shrinks as its parts are copied, so that the state is never in memory twice.
 pub(super) fn decode_lane(mut file: Vec<u8>) -> postcard::Result<LaneState> {
     type Fields<'a> = (Vec<(u32, &'a [u8])>, Vec<(u16, u64, &'a [u8])>, Vec<(u16, &'a [u8])>);
-    let (locals, rows, carries): Fields = postcard::from_bytes(&file)?;
+    let (locals, rows, lane_tables): Fields = postcard::from_bytes(&file)?;
     let mut ranges = Vec::new();
     let mut defer = |bytes: &[u8]| {
         let start = bytes.as_ptr().addr() - file.as_ptr().addr();
@@ -97,7 +97,7 @@ pub(super) fn decode_lane(mut file: Vec<u8>) -> postcard::Result<LaneState> {
     let mut state = LaneState {
         locals: locals.into_iter().map(|(block, bytes)| (block, defer(bytes))).collect(),
         rows: rows.into_iter().map(|(table, first, bytes)| (table, first, defer(bytes))).collect(),
-        carries: carries.into_iter().map(|(table, bytes)| (table, defer(bytes))).collect(),
+        carries: lane_tables.into_iter().map(|(table, bytes)| (table, defer(bytes))).collect(),
     };
     let parts = (state.locals.iter_mut().map(|(_, bytes)| bytes))
         .chain(state.rows.iter_mut().map(|(.., bytes)| bytes))
@@ -116,7 +116,7 @@ mod tests {
 
     #[test]
     fn lane_files_have_the_derived_encoding() {
-        let bytes = |length: usize| (0..length).map(|at| (at * 7) as u8).collect::<Vec<u8>>();
+        let bytes = |length: usize| (0..length).map(|index| (index * 7) as u8).collect::<Vec<u8>>();
         let state = LaneState {
             locals: vec![(3, bytes(5)), (70_000, Vec::new())],
             rows: vec![(0, 1 << 40, bytes(20_000)), (300, 0, bytes(128))],

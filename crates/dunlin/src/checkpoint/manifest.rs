@@ -97,7 +97,7 @@ impl Manifest {
     /// # Errors
     /// Returns [`Error::Usage`] for an unsupported format, or [`Error::Damaged`] for invalid contents.
     pub fn from_text(source: &str, text: &[u8]) -> Result<Manifest> {
-        let damaged = |what: String| Error::Damaged(format!("{source}: {what}"));
+        let damaged = |description: String| Error::Damaged(format!("{source}: {description}"));
         let VersionHeader { version, program } =
             serde_json::from_slice(text).map_err(|error| damaged(error.to_string()))?;
         if !(OLDEST_FORMAT..=FORMAT).contains(&version) {

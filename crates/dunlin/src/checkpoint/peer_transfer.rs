@@ -94,7 +94,7 @@ fn read_chunk(dir: &Path, name: &str, offset: u64, limit: u64) -> Result<Vec<u8>
 
 /// Returns rank 0's checkpoint to resume from, or `None` if there is none. On rank 0, also returns an error
 /// message for each newer checkpoint that was skipped. All ranks must call this. A rank that does not see the
-/// checkpoint at the same path downloads the files that `wanted` accepts.
+/// checkpoint at the same path downloads the files that `is_needed` accepts.
 ///
 /// # Blocking
 /// Waits for rank 0, which waits for all other ranks.
@@ -104,14 +104,14 @@ fn read_chunk(dir: &Path, name: &str, offset: u64, limit: u64) -> Result<Vec<u8>
 pub fn find(
     comm: &mut Comm,
     run: &Run,
-    wanted: impl Fn(&Manifest, &str) -> bool,
+    is_needed: impl Fn(&Manifest, &str) -> bool,
 ) -> Result<Option<(VerifiedCheckpoint, Vec<String>)>> {
-    let Some(out) = run.checkpoint_dir().filter(|_| run.resume) else { return Ok(None) };
+    let Some(run_dir) = run.checkpoint_dir().filter(|_| run.resume) else { return Ok(None) };
     if comm.locality().is_one_process() || comm.size() == 1 {
-        return newest(out);
+        return newest(run_dir);
     }
     if comm.rank() == 0 {
-        let checkpoint = newest(out)?;
+        let checkpoint = newest(run_dir)?;
         let announcement = match &checkpoint {
             None => None,
             Some((checkpoint, _)) => {
@@ -122,8 +122,8 @@ pub fn find(
             comm.send(rank, FILES, Message::new(&announcement, Buffer::new()))?;
         }
         if let Some((checkpoint, _)) = &checkpoint {
-            let others = comm.size() - 1;
-            serve_files(comm, others, |name, offset, limit| {
+            let requesters = comm.size() - 1;
+            serve_files(comm, requesters, |name, offset, limit| {
                 read_chunk(&checkpoint.dir, name, offset, limit)
             })?;
         }
@@ -132,7 +132,7 @@ pub fn find(
     let message = comm.recv(FILES, Some(0), "the checkpoint to resume from")?;
     let Some((name, text)) = message.head::<Option<(String, String)>>()? else { return Ok(None) };
     let manifest = Manifest::from_text("the manifest of rank 0", text.as_bytes())?;
-    let dir = out.join("checkpoints").join(&name);
+    let dir = run_dir.join("checkpoints").join(&name);
     let local = std::fs::read(dir.join("manifest.json")).ok();
     let local = local.and_then(|text| Manifest::from_text("", &text).ok());
     if local.is_some_and(|local| local.files == manifest.files && local.data == manifest.data) {
@@ -142,7 +142,7 @@ pub fn find(
     let temp_dir = TempDir::new("resume")?;
     let dir = temp_dir.path().to_path_buf();
     let files: Vec<FileEntry> =
-        manifest.files.iter().filter(|file| wanted(&manifest, &file.name)).cloned().collect();
+        manifest.files.iter().filter(|file| is_needed(&manifest, &file.name)).cloned().collect();
     fetch(comm, 0, &files, &dir)?;
     Ok(Some((VerifiedCheckpoint { manifest, dir, _temp_dir: Some(temp_dir) }, Vec::new())))
 }

@@ -32,14 +32,14 @@ impl RunMetadata {
         RunMetadata { format: FORMAT, run: run.clone(), data: Some(data.into()) }
     }
 
-    /// Reads `run.json` from the run directory `out` and migrates its settings, using the known `models`.
+    /// Reads `run.json` from the run directory `run_dir` and migrates its settings, using the known `models`.
     /// Returns `None` if the file does not exist.
     ///
     /// # Errors
     /// Returns [`Error::Io`] or [`Error::Damaged`] naming the file, or [`Error::Usage`] if a newer release
     /// wrote it.
-    pub fn read(out: &Path, models: &[Model]) -> Result<Option<RunMetadata>> {
-        let path = out.join("run.json");
+    pub fn read(run_dir: &Path, models: &[Model]) -> Result<Option<RunMetadata>> {
+        let path = run_dir.join("run.json");
         let file_name = path.display();
         let text = match std::fs::read(&path) {
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
@@ -62,15 +62,15 @@ impl RunMetadata {
     }
 }
 
-/// Returns the run stored in the directory `out` with migrated settings, from its newest checkpoint or else
-/// from `run.json`. Returns `None` if there is no run. `models` lists the known models.
+/// Returns the run stored in the directory `run_dir` with migrated settings, from its newest checkpoint or
+/// else from `run.json`. Returns `None` if there is no run. `models` lists the known models.
 ///
 /// # Errors
 /// Returns the errors of [`RunMetadata::read`].
-pub fn previous_run(out: &Path, models: &[Model]) -> Result<Option<Run>> {
-    match checkpoint::newest_manifest(out) {
+pub fn previous_run(run_dir: &Path, models: &[Model]) -> Result<Option<Run>> {
+    match checkpoint::newest_manifest(run_dir) {
         Some(manifest) => Ok(Some(with_migrated_settings(&manifest.run, models, manifest.is_old()))),
-        None => Ok(RunMetadata::read(out, models)?.map(|metadata| metadata.run)),
+        None => Ok(RunMetadata::read(run_dir, models)?.map(|metadata| metadata.run)),
     }
 }
 

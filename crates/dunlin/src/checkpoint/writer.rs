@@ -79,12 +79,12 @@ pub struct CheckpointWriter {
     publishing: Option<BackgroundTask<()>>,
     name: String,
     start: Time,
-    held_seconds: f64,
+    paused_seconds: f64,
 }
 
 /// A completed checkpoint.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Done {
+pub struct CompletedCheckpoint {
     /// Name of its directory.
     pub folder: String,
     /// Seconds from the copy to the rename.
@@ -94,9 +94,9 @@ pub struct Done {
 }
 
 impl CheckpointWriter {
-    /// Starts writing a checkpoint into the run directory `out`. All workers must call this at the same clock
-    /// with the same manifest. `parts` holds the names and contents of this rank's files, and `start` is the
-    /// time at which training paused.
+    /// Starts writing a checkpoint into the run directory `run_dir`. All workers must call this at the same
+    /// clock with the same manifest. `files_to_write` holds the names and contents of this rank's files, and
+    /// `start` is the time at which training paused.
     ///
     /// # Blocking
     /// Waits for rank 0 to create the directory.
@@ -105,24 +105,24 @@ impl CheckpointWriter {
     /// Returns [`Error::Io`] naming the directory. Earlier checkpoints are unaffected.
     pub fn begin(
         comm: &mut Comm,
-        out: &Path,
+        run_dir: &Path,
         manifest: Manifest,
-        parts: Vec<(String, Vec<u8>)>,
+        files_to_write: Vec<(String, Vec<u8>)>,
         start: Time,
     ) -> Result<CheckpointWriter> {
-        let parts = parts.into_iter().map(|(name, bytes)| (name, bytes.into())).collect();
-        CheckpointWriter::begin_borrowed(comm, out, manifest, parts, start)
+        let files_to_write = files_to_write.into_iter().map(|(name, bytes)| (name, bytes.into())).collect();
+        CheckpointWriter::begin_borrowed(comm, run_dir, manifest, files_to_write, start)
     }
 
     /// Works like [`CheckpointWriter::begin`], and copies the contents only if the run has no memory limit.
     pub(crate) fn begin_borrowed(
         comm: &mut Comm,
-        out: &Path,
+        run_dir: &Path,
         manifest: Manifest,
-        parts: Vec<(String, FileContents)>,
+        files_to_write: Vec<(String, FileContents)>,
         start: Time,
     ) -> Result<CheckpointWriter> {
-        let (dir, name) = (out.join("checkpoints"), manifest.position.name());
+        let (dir, name) = (run_dir.join("checkpoints"), manifest.position.name());
         let staging_dir = staging_dir(&dir, &name);
         let mut reports = vec![None; manifest.run.workers];
         if comm.rank() == 0 {
@@ -132,10 +132,10 @@ impl CheckpointWriter {
         }
         let is_shared = match comm.locality().is_one_process() {
             true => comm.barrier().map(|()| true)?,
-            false => upload_unless_shared(comm, &staging_dir, &parts, &mut reports)?,
+            false => upload_unless_shared(comm, &staging_dir, &files_to_write, &mut reports)?,
         };
         if !is_shared {
-            let held_seconds = comm.now().since(start).as_secs_f64();
+            let paused_seconds = comm.now().since(start).as_secs_f64();
             let (files, manifest, publishing) = (None, Some(manifest), None);
             return Ok(CheckpointWriter {
                 files,
@@ -145,18 +145,19 @@ impl CheckpointWriter {
                 publishing,
                 name,
                 start,
-                held_seconds,
+                paused_seconds,
             });
         }
         let files = Some(if manifest.run.has_memory_limit() {
-            BackgroundTask::Done(write_files(&staging_dir, &parts))
+            BackgroundTask::Done(write_files(&staging_dir, &files_to_write))
         } else {
-            let parts: Vec<_> = parts.into_iter().map(|(name, part)| (name, part.into_owned())).collect();
-            BackgroundTask::start(comm, move || write_files(&staging_dir, &parts))?
+            let files_to_write: Vec<_> =
+                files_to_write.into_iter().map(|(name, part)| (name, part.into_owned())).collect();
+            BackgroundTask::start(comm, move || write_files(&staging_dir, &files_to_write))?
         });
-        let held_seconds = comm.now().since(start).as_secs_f64();
+        let paused_seconds = comm.now().since(start).as_secs_f64();
         let manifest = Some(manifest);
-        Ok(CheckpointWriter { files, dir, manifest, reports, publishing: None, name, start, held_seconds })
+        Ok(CheckpointWriter { files, dir, manifest, reports, publishing: None, name, start, paused_seconds })
     }
 
     /// Advances the write without blocking. On rank 0, returns the result once the checkpoint is complete.
@@ -164,7 +165,7 @@ impl CheckpointWriter {
     /// # Errors
     /// Once all ranks have reported, rank 0 returns the error of the lowest rank whose write failed. Other
     /// ranks return an error only on a worker failure.
-    pub fn poll(&mut self, comm: &mut Comm) -> Result<Option<Done>> {
+    pub fn poll(&mut self, comm: &mut Comm) -> Result<Option<CompletedCheckpoint>> {
         if let Some(files) = self.files.take_if(|files| files.is_done()) {
             self.send_report(comm, files.take())?;
         }
@@ -190,7 +191,7 @@ impl CheckpointWriter {
     ///
     /// # Errors
     /// Returns the errors of [`CheckpointWriter::poll`].
-    pub fn wait(mut self, comm: &mut Comm) -> Result<Option<Done>> {
+    pub fn wait(mut self, comm: &mut Comm) -> Result<Option<CompletedCheckpoint>> {
         if let Some(files) = self.files.take() {
             let files = wait_for(comm, files)?;
             self.send_report(comm, files)?;
@@ -249,9 +250,13 @@ impl CheckpointWriter {
         Ok(())
     }
 
-    fn completion(&self, comm: &Comm, published: Result<()>) -> Result<Done> {
+    fn completion(&self, comm: &Comm, published: Result<()>) -> Result<CompletedCheckpoint> {
         let seconds = comm.now().since(self.start).as_secs_f64();
-        published.map(|()| Done { folder: self.name.clone(), seconds, held_seconds: self.held_seconds })
+        published.map(|()| CompletedCheckpoint {
+            folder: self.name.clone(),
+            seconds,
+            held_seconds: self.paused_seconds,
+        })
     }
 }
 
@@ -264,11 +269,11 @@ fn wait_for<T: Send + 'static>(comm: &mut Comm, work: BackgroundTask<T>) -> Resu
 }
 
 /// Returns whether this rank sees the directory `staging_dir` that rank 0 created. Ranks that do not see it
-/// send their `parts` to rank 0, which records their reports.
+/// send their `files_to_write` to rank 0, which records their reports.
 fn upload_unless_shared(
     comm: &mut Comm,
     staging_dir: &Path,
-    parts: &[(String, FileContents)],
+    files_to_write: &[(String, FileContents)],
     reports: &mut [Option<WriteReport>],
 ) -> Result<bool> {
     // Use a unique marker, because another host may have a directory of the same name from a killed run.
@@ -281,7 +286,7 @@ fn upload_unless_shared(
     }
     comm.barrier()?;
     let is_shared = marker_path.exists();
-    let uploads: Option<Vec<FileEntry>> = (!is_shared).then(|| parts.iter().map(entry).collect());
+    let uploads: Option<Vec<FileEntry>> = (!is_shared).then(|| files_to_write.iter().map(entry).collect());
     let messages = comm.all_gather(Message::new(&uploads, Buffer::new()))?;
     if comm.rank() == 0 {
         let _ = std::fs::remove_file(&marker_path); // Files that are not in the manifest are harmless.
@@ -298,7 +303,7 @@ fn upload_unless_shared(
         }
     } else if !is_shared {
         serve_files(comm, 1, |name, offset, limit| {
-            let part = parts.iter().find(|(part, _)| part == name);
+            let part = files_to_write.iter().find(|(part, _)| part == name);
             Ok(part.map(|(_, contents)| contents.read(offset as usize, limit as usize)).unwrap_or_default())
         })?;
     }
@@ -306,8 +311,8 @@ fn upload_unless_shared(
 }
 
 /// Writes the initial checkpoint of a run, which consists only of `manifest`.
-pub(crate) fn write_start(out: &Path, manifest: &Manifest) -> Result<()> {
-    let (dir, name) = (out.join("checkpoints"), manifest.position.name());
+pub(crate) fn write_start(run_dir: &Path, manifest: &Manifest) -> Result<()> {
+    let (dir, name) = (run_dir.join("checkpoints"), manifest.position.name());
     let staging_dir = staging_dir(&dir, &name);
     std::fs::create_dir_all(&staging_dir)
         .map_err(Error::io(format!("cannot create {}", staging_dir.display())))?;
@@ -315,8 +320,8 @@ pub(crate) fn write_start(out: &Path, manifest: &Manifest) -> Result<()> {
 }
 
 /// Deletes the checkpoint at `position`, if it exists, because its state has diverged.
-pub(crate) fn delete(out: &Path, position: Position) -> Result<()> {
-    let path = out.join("checkpoints").join(position.name());
+pub(crate) fn delete(run_dir: &Path, position: Position) -> Result<()> {
+    let path = run_dir.join("checkpoints").join(position.name());
     remove(&path).map_err(Error::io(format!("cannot remove {}", path.display())))
 }
 
@@ -338,12 +343,12 @@ fn entry((name, contents): &(String, FileContents)) -> FileEntry {
     FileEntry { name: name.clone(), bytes: contents.size(), xxh3: contents.checksum() }
 }
 
-fn write_files(dir: &Path, parts: &[(String, FileContents)]) -> Result<Vec<FileEntry>> {
-    for (name, contents) in parts {
+fn write_files(dir: &Path, files: &[(String, FileContents)]) -> Result<Vec<FileEntry>> {
+    for (name, contents) in files {
         let path = dir.join(name);
         contents.write(&path).map_err(Error::io(format!("cannot write {}", path.display())))?;
     }
-    Ok(parts.iter().map(entry).collect())
+    Ok(files.iter().map(entry).collect())
 }
 
 /// Writes the manifest into `staging_dir`, renames it to `path` and deletes all but the two newest

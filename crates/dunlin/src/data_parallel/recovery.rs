@@ -71,7 +71,7 @@ impl DataParallel {
         loop {
             self.comm = None;
             self.reduced.clear();
-            if let MembershipChange::Lost(rank) = change {
+            if let MembershipChange::Failed(rank) = change {
                 let Some(Cluster::Hosts(hosts)) = Cluster::Hosts(self.hosts.clone()).without(rank) else {
                     return Err(Error::Usage("recovery is supported only for clusters of hosts".into()));
                 };
@@ -179,26 +179,27 @@ impl DataParallel {
         let (local_reductions, rank) = (self.reductions, self.comm()?.rank());
         if donor == rank {
             let is_in_gradient = self.strategy == StrategySpec::AllReduce && point == SyncPoint::Parameters;
-            let last = if is_in_gradient { &self.gradient } else { &self.last_reduction };
-            let [last, sync_state] =
-                [last, &self.sync_state].map(|numbers| Message::new(&(), Buffer::from(&numbers[..])));
+            let last_result = if is_in_gradient { &self.gradient } else { &self.last_reduction };
+            let [last_result, sync_state] =
+                [last_result, &self.sync_state].map(|values| Message::new(&(), Buffer::from(&values[..])));
             let comm = self.comm()?;
-            for behind in (0..reduction_counts.len()).filter(|other| reduction_counts[*other] < latest) {
-                comm.send(behind, MIGRATION, last.clone())?;
-                comm.send(behind, MIGRATION, sync_state.clone())?;
+            for lagging_rank in (0..reduction_counts.len()).filter(|other| reduction_counts[*other] < latest)
+            {
+                comm.send(lagging_rank, MIGRATION, last_result.clone())?;
+                comm.send(lagging_rank, MIGRATION, sync_state.clone())?;
             }
         }
         if local_reductions == latest {
             return Ok(false);
         }
         let comm = self.comm()?;
-        let [last, sync_state] =
+        let [last_result, sync_state] =
             [(); 2].map(|()| comm.recv(MIGRATION, Some(donor), "the result of the last reduction"));
-        let (last, sync_state) = (last?, sync_state?);
+        let (last_result, sync_state) = (last_result?, sync_state?);
         let target = if point == SyncPoint::Gradients { &mut self.gradient[..] } else { parameters };
-        target.copy_from_slice(last.numbers(0, target.len())?);
+        target.copy_from_slice(last_result.numbers(0, target.len())?);
         self.sync_state = sync_state.numbers(0, sync_state.body.len() / size_of::<f32>())?.to_vec();
-        self.last_reduction = last.numbers(0, target.len())?.to_vec();
+        self.last_reduction = last_result.numbers(0, target.len())?.to_vec();
         self.reductions = latest;
         Ok(true)
     }

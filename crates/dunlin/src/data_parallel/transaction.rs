@@ -29,8 +29,8 @@ impl DataParallel {
     /// # Errors
     /// Returns an error if rank 0 fails or a wait times out.
     pub fn try_all_gather(&mut self, bytes: &[u8]) -> Result<Option<Vec<Vec<u8>>>> {
-        self.attempt(|this| {
-            let messages = this.comm()?.all_gather(Message::new(&(), Buffer::from(bytes)))?;
+        self.attempt(|group| {
+            let messages = group.comm()?.all_gather(Message::new(&(), Buffer::from(bytes)))?;
             Ok(messages.iter().map(|message| message.body.bytes().to_vec()).collect())
         })
     }
@@ -44,7 +44,7 @@ impl DataParallel {
     /// # Errors
     /// Returns the errors of [`DataParallel::try_all_gather`].
     pub fn try_sum<T: Number>(&mut self, values: &mut [T]) -> Result<bool> {
-        Ok(self.attempt(|this| Ok(this.comm()?.all_reduce(values, Op::Sum)?))?.is_some())
+        Ok(self.attempt(|group| Ok(group.comm()?.all_reduce(values, Op::Sum)?))?.is_some())
     }
 
     /// Sums like [`DataParallel::try_sum`], but in the transfer format. `residuals` carries the quantization
@@ -60,8 +60,8 @@ impl DataParallel {
                 residuals.len()
             )));
         }
-        let outcome = self.attempt(|this| {
-            this.with_replica(&mut [], |_, lanes, _| lanes.sum_rounded(&mut [values], &mut [residuals]))
+        let outcome = self.attempt(|group| {
+            group.with_replica(&mut [], |_, lanes, _| lanes.sum_quantized(&mut [values], &mut [residuals]))
         });
         Ok(outcome?.is_some())
     }
@@ -75,7 +75,7 @@ impl DataParallel {
     /// # Errors
     /// Returns an error if rank 0 fails, too few ranks survive or a wait times out.
     pub fn commit(&mut self) -> Result<bool> {
-        self.attempt(|this| Ok(this.comm()?.barrier()?))?;
+        self.attempt(|group| Ok(group.comm()?.barrier()?))?;
         if let Some(change) = self.transactions.interruption.take() {
             self.regroup(change, SyncPoint::Parameters, &mut [])?;
             if self.transactions.committed_anywhere <= self.transactions.committed {

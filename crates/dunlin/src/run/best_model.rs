@@ -19,6 +19,7 @@ pub struct Best {
     /// The monitored metric.
     pub metric: String,
     /// Whether higher values are better.
+    #[doc(alias = "higher_is_better")]
     pub rises: bool,
     /// Completed epochs at the best evaluation.
     pub epochs: usize,
@@ -27,8 +28,10 @@ pub struct Best {
     #[serde(with = "non_finite_as_null")]
     pub metrics: MetricValues,
     /// Number of evaluations since the best one, except repeated evaluations of an unchanged model.
+    #[doc(alias = "evaluations_since_best")]
     pub since: usize,
     /// Completed epochs at the last evaluation.
+    #[doc(alias = "last_evaluated_epoch")]
     pub seen: usize,
 }
 
@@ -38,7 +41,7 @@ impl Best {
     }
 
     /// Returns whether `metrics` are better. Any number is better than NaN.
-    fn is_beaten_by(&self, metrics: &MetricValues) -> bool {
+    fn is_improved_by(&self, metrics: &MetricValues) -> bool {
         let (best_value, new_value) = (self.value(&self.metrics), self.value(metrics));
         let is_better = if self.rises { new_value > best_value } else { new_value < best_value };
         is_better || (best_value.is_nan() && !new_value.is_nan())
@@ -89,11 +92,11 @@ impl Best {
     /// `best` is `None` or monitors another metric.
     pub fn record(
         best: &mut Option<Best>,
-        (metric, rises): (String, bool),
+        (metric, higher_is_better): (String, bool),
         epochs: usize,
         metrics: &MetricValues,
     ) -> bool {
-        match best.as_mut().filter(|best| best.metric == metric && !best.is_beaten_by(metrics)) {
+        match best.as_mut().filter(|best| best.metric == metric && !best.is_improved_by(metrics)) {
             Some(best) => {
                 // An epoch may be evaluated again after a resume or recovery.
                 best.since += usize::from(epochs > best.seen);
@@ -102,7 +105,8 @@ impl Best {
             }
             None => {
                 let metrics = metrics.clone();
-                *best = Some(Best { metric, rises, epochs, metrics, since: 0, seen: epochs });
+                *best =
+                    Some(Best { metric, rises: higher_is_better, epochs, metrics, since: 0, seen: epochs });
                 true
             }
         }
@@ -124,10 +128,10 @@ pub fn monitored_metric(run: &Run, info: &ModelInfo, metrics: &MetricValues) -> 
         };
         validation.or_else(|| names.map(String::from).find(is_reported)).or_else(|| undescribed().cloned())
     };
-    let named = run.patience.as_ref().and_then(|patience| patience.metric.clone());
-    let metric = named.or_else(preferred)?;
-    let rises = info.metric(&metric).is_some_and(|note| note.rises());
-    Some((metric, rises))
+    let requested = run.patience.as_ref().and_then(|patience| patience.metric.clone());
+    let metric = requested.or_else(preferred)?;
+    let higher_is_better = info.metric(&metric).is_some_and(|note| note.higher_is_better());
+    Some((metric, higher_is_better))
 }
 
 /// Serializes non-finite metrics as `null`, because JSON cannot represent them.
@@ -172,13 +176,13 @@ mod tests {
 
     #[test]
     fn patience_counts_from_the_best_in_either_direction() {
-        for rises in [false, true] {
-            let (mut best, sign) = (None, if rises { -1.0 } else { 1.0 });
+        for higher_is_better in [false, true] {
+            let (mut best, sign) = (None, if higher_is_better { -1.0 } else { 1.0 });
             let values = [f64::NAN, 5.0, 4.0, 4.0, f64::NAN, 4.5, 3.0, 9.0].map(|value| sign * value);
             let history = values.iter().zip(1..).map(|(value, epochs)| {
                 let is_best = Best::record(
                     &mut best,
-                    ("loss".into(), rises),
+                    ("loss".into(), higher_is_better),
                     epochs,
                     &metric_values(&[("loss", *value)]),
                 );
@@ -189,7 +193,12 @@ mod tests {
             let expected =
                 expected.iter().zip(1..).map(|((epochs, since), seen)| (*since == 0, *epochs, *since, seen));
             assert_eq!(history.collect::<Vec<_>>(), expected.collect::<Vec<_>>());
-            Best::record(&mut best, ("loss".into(), rises), 8, &metric_values(&[("loss", sign * 9.0)]));
+            Best::record(
+                &mut best,
+                ("loss".into(), higher_is_better),
+                8,
+                &metric_values(&[("loss", sign * 9.0)]),
+            );
             assert_eq!(best.unwrap().since, 1, "a repeated epoch is not counted");
         }
     }

@@ -73,7 +73,7 @@ pub enum Keep {
 
 impl Keep {
     /// Returns the option value.
-    pub fn word(self) -> &'static str {
+    pub fn name(self) -> &'static str {
         match self {
             Keep::Last => "last",
             Keep::Best => "best",
@@ -85,7 +85,7 @@ impl FromStr for Keep {
     type Err = Error;
 
     fn from_str(text: &str) -> Result<Keep> {
-        let found = [Keep::Last, Keep::Best].into_iter().find(|keep| keep.word() == text);
+        let found = [Keep::Last, Keep::Best].into_iter().find(|keep| keep.name() == text);
         found.ok_or_else(|| Error::Usage(format!("--keep {text}: expected best or last")))
     }
 }
@@ -97,13 +97,13 @@ impl Run {
     }
 
     /// Returns whether the run tracks its best evaluation.
-    pub fn compares(&self) -> bool {
+    pub fn tracks_best(&self) -> bool {
         self.patience.is_some() || self.keeps_best()
     }
 
     /// Returns the validation split, if there is one.
     pub fn held_out(&self) -> Option<HoldOut> {
-        self.validation.map(|share| HoldOut { share, seed: self.seed })
+        self.validation.map(|fraction| HoldOut { share: fraction, seed: self.seed })
     }
 
     /// Checks the validation fraction.
@@ -111,10 +111,10 @@ impl Run {
     /// # Errors
     /// Returns [`Error::Usage`] unless it is strictly between 0 and 1.
     pub fn check_validation(&self) -> Result<()> {
-        match self.validation.filter(|share| !(*share > 0.0 && *share < 1.0)) {
+        match self.validation.filter(|fraction| !(*fraction > 0.0 && *fraction < 1.0)) {
             None => Ok(()),
-            Some(share) => Err(Error::Usage(format!(
-                "--validation {share}: expected a fraction of the training data above 0 and below 1, \
+            Some(fraction) => Err(Error::Usage(format!(
+                "--validation {fraction}: expected a fraction of the training data above 0 and below 1, \
                  such as 0.1"
             ))),
         }

@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 /// [`DetectedFormat`](crate::data::DetectedFormat) are repeated here because postcard cannot serialize a
 /// flattened struct.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct DataFacts {
+pub struct DataSummary {
     /// Number of rows, users or documents.
     pub rows: usize,
     /// Number of features, items or words.
@@ -164,14 +164,14 @@ pub struct WorkerTimes {
 
 /// The evaluation whose model a run saved.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct KeptBy {
+pub struct BestEpoch {
     /// Completed epochs at that evaluation.
     pub epochs: usize,
     /// The monitored metric.
     pub metric: String,
 }
 
-impl KeptBy {
+impl BestEpoch {
     /// Returns a description such as "from epoch 3, the best by test_rmse".
     pub fn describe(&self) -> String {
         format!("from epoch {}, the best by {}", self.epochs, self.metric)
@@ -191,7 +191,7 @@ pub struct Outcome {
     pub reason: String,
     /// A summary of the training data.
     #[serde(default)]
-    pub data: DataFacts,
+    pub data: DataSummary,
     /// Completed epochs.
     pub epochs: usize,
     /// Completed clocks of the current epoch; nonzero if the run was stopped within it.
@@ -211,7 +211,7 @@ pub struct Outcome {
     pub metrics: BTreeMap<String, f64>,
     /// The evaluation of the saved model, if the best was saved rather than the last.
     #[serde(default)]
-    pub kept: Option<KeptBy>,
+    pub kept: Option<BestEpoch>,
     /// Bytes sent by all ranks, including framing.
     pub bytes_sent: u64,
     /// Mean throughput over `seconds`.
@@ -227,12 +227,12 @@ pub struct Outcome {
 }
 
 /// The [`Outcome::reason`] of a run that reached its epoch limit before converging.
-pub const EPOCHS_USED_UP: &str = "epochs_used_up";
+pub const EPOCH_LIMIT_REACHED: &str = "epochs_used_up";
 
 /// Returns the display form of an [`Outcome::reason`].
-pub fn reason_in_words(reason: &str) -> &str {
+pub fn describe_stop_reason(reason: &str) -> &str {
     match reason {
-        EPOCHS_USED_UP => "epochs, not converged",
+        EPOCH_LIMIT_REACHED => "epochs, not converged",
         "patience" => "patience, no further improvement",
         reason => reason,
     }

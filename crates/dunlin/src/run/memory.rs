@@ -46,10 +46,11 @@ pub fn blocks_within(budget: u64, input_bytes: u64, lanes: usize, default: usize
 
 /// The inputs of a memory estimate, other than the [`Run`].
 #[derive(Clone, Debug)]
-pub struct Needs {
+pub struct MemoryInputs {
     /// The model's tables.
     pub tables: Vec<TableSpec>,
     /// Whether rotating tables stay partitioned across workers.
+    #[doc(alias = "is_partitioned")]
     pub spreads: bool,
     /// Whether lanes may have their own replicas.
     pub replicas: bool,
@@ -65,36 +66,45 @@ pub struct Needs {
     pub names: f64,
 }
 
-impl Needs {
+impl MemoryInputs {
     /// Collects the inputs from a plan and the shape and names of the data.
     pub fn new(
         &Plan { ref tables, local_bytes, replicas, .. }: &Plan,
-        spreads: bool,
+        is_partitioned: bool,
         largest_block: usize,
         (shape, names): (&Shape, &Names),
-    ) -> Needs {
+    ) -> MemoryInputs {
         // A `String`, its heap allocation and the allocator's overhead.
         let string_bytes = |name: &String| 24.0 + ((name.len() + 8).next_multiple_of(16).max(32)) as f64;
         let names =
             [&names.rows, &names.columns, &names.classes].into_iter().flatten().map(string_bytes).sum();
         let (kind, rows, tables, replicas) = (shape.kind, shape.rows, tables.clone(), replicas.is_some());
-        Needs { tables, spreads, replicas, local_bytes, largest_block, kind, rows, names }
+        MemoryInputs {
+            tables,
+            spreads: is_partitioned,
+            replicas,
+            local_bytes,
+            largest_block,
+            kind,
+            rows,
+            names,
+        }
     }
 
     /// Estimates the memory of each of `workers` workers.
     pub fn estimate(&self, run: &Run, workers: usize) -> Estimate {
         let lanes = run.lanes.max(workers);
-        self.estimate_hosting(run, workers, [lanes.div_ceil(workers), lanes])
+        self.estimate_with_lanes(run, workers, [lanes.div_ceil(workers), lanes])
     }
 
     /// Estimates the memory of one of `workers` workers that hosts `hosted` of `lanes` lanes.
-    fn estimate_hosting(&self, run: &Run, workers: usize, [hosted, lanes]: [usize; 2]) -> Estimate {
-        let (share, block) = (hosted as f64 / lanes as f64, self.largest_block as f64);
-        let process_share = if is_one_process(run) { 1.0 / workers as f64 } else { 1.0 };
+    fn estimate_with_lanes(&self, run: &Run, workers: usize, [hosted, lanes]: [usize; 2]) -> Estimate {
+        let (lane_fraction, block_bytes) = (hosted as f64 / lanes as f64, self.largest_block as f64);
+        let process_fraction = if is_one_process(run) { 1.0 / workers as f64 } else { 1.0 };
         let mut estimate = Estimate {
-            program: (PROCESS_BYTES + self.names) * process_share,
-            data: BLOCKS_IN_MEMORY as f64 * block,
-            locals: self.local_bytes * share,
+            program: (PROCESS_BYTES + self.names) * process_fraction,
+            data: BLOCKS_IN_MEMORY as f64 * block_bytes,
+            locals: self.local_bytes * lane_fraction,
             ..Estimate::default()
         };
         let bytes_per_row = match self.kind {
@@ -103,7 +113,7 @@ impl Needs {
             Kind::Ratings => 24.0,
         };
         estimate.reading =
-            (READ_BUFFER_BYTES + bytes_per_row * self.rows as f64 + 3.0 * block) * process_share;
+            (READ_BUFFER_BYTES + bytes_per_row * self.rows as f64 + 3.0 * block_bytes) * process_fraction;
         for spec in &self.tables {
             let full_size = spec.rows as f64 * (spec.bytes_per_row() as f64 + 1.0);
             if run.keeps_best() && spec.saved {
@@ -117,15 +127,19 @@ impl Needs {
             }
             let is_partitioned = self.spreads && run.strategy.rotates() && lanes > 1;
             let (tables, exchange) = match is_partitioned && spec.axis != Axis::Whole {
-                true => (full_size * share, self.partitioned_exchange(spec, run, lanes) * full_size * share),
-                false => table_bytes(spec, &run.strategy, lanes, full_size, share),
+                true => (
+                    full_size * lane_fraction,
+                    self.partitioned_exchange(spec, run, lanes) * full_size * lane_fraction,
+                ),
+                false => table_bytes(spec, &run.strategy, lanes, full_size, lane_fraction),
             };
             estimate.tables += tables;
             if spec.axis != Axis::Example
                 && run.strategy.has_servers()
-                && run.transfer.of(spec) != Format::F32
+                && run.transfer.format_of(spec) != Format::F32
             {
-                estimate.exchange += full_size * (lanes as f64 * share).ceil(); // Quantization residuals of each lane.
+                // The quantization residuals of each lane.
+                estimate.exchange += full_size * (lanes as f64 * lane_fraction).ceil();
             }
             estimate.exchange += exchange;
         }
@@ -148,7 +162,7 @@ impl Needs {
     /// Estimates the bytes that the model takes on this machine, for all workers unless they are on other
     /// hosts. Only half of the exchange memory is counted, because updates usually touch a subset of the
     /// rows.
-    pub fn model_here(&self, run: &Run) -> f64 {
+    pub fn model_bytes_on_host(&self, run: &Run) -> f64 {
         self.model_bytes(run, if run.cluster.starts_with("hosts") { 1 } else { run.workers })
     }
 
@@ -175,7 +189,7 @@ impl Needs {
         let (Some(budget), lanes) = (run.memory, run.lanes) else { return run.lanes };
         let migration_bytes = (MIGRATION_BLOCKS * self.largest_block) as f64;
         let total = |hosted: usize| {
-            let estimate = self.estimate_hosting(run, run.workers, [hosted, lanes]);
+            let estimate = self.estimate_with_lanes(run, run.workers, [hosted, lanes]);
             Estimate { data: estimate.data + migration_bytes, ..estimate }.total()
         };
         (1..=lanes).rev().find(|hosted| total(*hosted) <= budget as f64).unwrap_or(0)
@@ -219,7 +233,7 @@ fn table_bytes(
     strategy: &StrategySpec,
     lanes: usize,
     full_size: f64,
-    share: f64,
+    lane_fraction: f64,
 ) -> (f64, f64) {
     if spec.axis == Axis::Example {
         // Rank 0 gathers all rows at the end to save them.
@@ -228,13 +242,13 @@ fn table_bytes(
     match strategy {
         _ if lanes == 1 => (full_size, 0.0),
         // In addition to the table, a worker holds one visiting row block and one in transit.
-        StrategySpec::Rotation if spec.axis.rotates() => (full_size, 2.0 * full_size * share),
+        StrategySpec::Rotation if spec.axis.rotates() => (full_size, 2.0 * full_size * lane_fraction),
         // The table is held twice: its current values and a copy from the start of the clock. The exchange
         // needs the local update and the sum of all updates.
         StrategySpec::Rotation | StrategySpec::AllReduce => (2.0 * full_size, 2.0 * full_size),
         // The table is held twice, as above. The exchange needs an update in flight, and this worker's
         // parameter-server shard with its pending updates.
-        _ => (2.0 * full_size, full_size + 2.0 * full_size * share),
+        _ => (2.0 * full_size, full_size + 2.0 * full_size * lane_fraction),
     }
 }
 
@@ -243,7 +257,8 @@ fn table_bytes(
 pub struct Estimate {
     /// The executable and the names of rows and columns, counted once per process.
     pub program: f64,
-    /// Per-row bookkeeping and the block under construction. This is freed before training starts.
+    /// The memory for loading the data: per-row bookkeeping and the block under construction. This is freed
+    /// before training starts.
     pub reading: f64,
     /// The data blocks that are in memory at the same time.
     pub data: f64,
@@ -273,7 +288,7 @@ impl Estimate {
         let parts: Vec<String> = parts
             .iter()
             .filter(|(_, bytes)| *bytes > 0.0)
-            .map(|(what, bytes)| format!("{what} {}", format_bytes(*bytes)))
+            .map(|(description, bytes)| format!("{description} {}", format_bytes(*bytes)))
             .collect();
         format!(
             "{} ({}; while reading {})",
@@ -316,7 +331,8 @@ mod tests {
     /// Each of four workers on one machine has the table, its start-of-clock copy and updates in flight.
     #[test]
     fn every_copy_of_a_table_is_counted() {
-        let needs = Needs { tables: vec![TableSpec::new("t", 1 << 20, 16)], local_bytes: 0.0, ..needs(0, 0) };
+        let inputs =
+            MemoryInputs { tables: vec![TableSpec::new("t", 1 << 20, 16)], local_bytes: 0.0, ..inputs(0, 0) };
         let run = |workers, cluster: &str| Run {
             workers,
             lanes: workers,
@@ -324,9 +340,9 @@ mod tests {
             ..Run::default()
         };
         let table = 65.0 * (1 << 20) as f64;
-        assert_eq!(needs.model_here(&run(1, "threads")), table);
-        assert_eq!(needs.model_here(&run(4, "threads")), 11.0 * table);
-        assert_eq!(needs.model_here(&run(4, "hosts:a")) * 4.0, 11.0 * table);
+        assert_eq!(inputs.model_bytes_on_host(&run(1, "threads")), table);
+        assert_eq!(inputs.model_bytes_on_host(&run(4, "threads")), 11.0 * table);
+        assert_eq!(inputs.model_bytes_on_host(&run(4, "hosts:a")) * 4.0, 11.0 * table);
     }
 
     #[test]
@@ -337,17 +353,17 @@ mod tests {
         assert_eq!(blocks_within(1, 1 << 40, 1, 1), 1_000_000);
     }
 
-    fn needs(rows: usize, block: usize) -> Needs {
+    fn inputs(rows: usize, block_bytes: usize) -> MemoryInputs {
         let tables = vec![
             TableSpec::new("users", rows, 32).axis(Axis::Example),
             TableSpec::new("items", 1_000_000, 32),
         ];
-        Needs {
+        MemoryInputs {
             tables,
             replicas: false,
             spreads: false,
             local_bytes: 1e9,
-            largest_block: block,
+            largest_block: block_bytes,
             kind: Kind::Ratings,
             rows,
             names: 0.0,
@@ -364,13 +380,13 @@ mod tests {
             workers: 2,
             ..Run::default()
         };
-        let needs = needs(1000, 1_000_000);
-        assert!(needs.check(&run(4_000_000_000)).is_ok());
-        let error = needs.check(&run(400_000_000)).unwrap_err().to_string();
+        let inputs = inputs(1000, 1_000_000);
+        assert!(inputs.check(&run(4_000_000_000)).is_ok());
+        let error = inputs.check(&run(400_000_000)).unwrap_err().to_string();
         assert!(error.contains("each of 2 workers needs about") && error.contains("--workers"), "{error}");
         let suggested: usize =
             error.rsplit("--workers ").next().unwrap().split(' ').next().unwrap().parse().unwrap();
-        let total = |workers| needs.estimate(&run(1), workers).total();
+        let total = |workers| inputs.estimate(&run(1), workers).total();
         assert!(total(suggested) <= 4e8 && total(suggested - 1) > 4e8, "{error}");
     }
 
@@ -383,9 +399,9 @@ mod tests {
             workers,
             ..Run::default()
         };
-        let needs = Needs { spreads: true, local_bytes: 0.0, ..needs(1000, 0) };
+        let inputs = MemoryInputs { spreads: true, local_bytes: 0.0, ..inputs(1000, 0) };
         let model = |workers| {
-            let estimate = needs.estimate(&run(workers), workers);
+            let estimate = inputs.estimate(&run(workers), workers);
             estimate.tables + estimate.exchange
         };
         assert!((model(8) * 8.0 - model(2) * 2.0).abs() < 1.0, "{} and {}", model(8), model(2));
@@ -395,15 +411,15 @@ mod tests {
     #[test]
     fn large_shares_queue_a_fixed_number_of_row_blocks() {
         let tables = vec![TableSpec::new("weights", 4000, 250_000).axis(Axis::Output)];
-        let needs = Needs { tables, spreads: true, ..needs(1000, 0) };
+        let inputs = MemoryInputs { tables, spreads: true, ..inputs(1000, 0) };
         for (cluster, megabytes) in [("processes", 625.0), ("hosts:a", 1125.0), ("threads", 1500.0)] {
             let run = Run { cluster: cluster.into(), strategy: StrategySpec::Rotation, ..Run::default() };
-            assert_eq!((needs.estimate(&run, 8).exchange / 1e6).round(), megabytes, "{cluster}");
+            assert_eq!((inputs.estimate(&run, 8).exchange / 1e6).round(), megabytes, "{cluster}");
         }
     }
 
     #[test]
-    fn a_worker_may_host_as_many_lanes_as_fit() {
+    fn max_lanes_is_the_largest_count_within_the_budget() {
         let run = |memory| Run {
             memory,
             cluster: "processes".into(),
@@ -412,24 +428,24 @@ mod tests {
             workers: 3,
             ..Run::default()
         };
-        let needs = Needs { spreads: true, ..needs(1000, 1_000_000) };
-        assert_eq!(needs.max_lanes(&run(None)), 12);
-        let total = |hosted| needs.estimate_hosting(&run(None), 3, [hosted, 12]).total();
-        let room = (MIGRATION_BLOCKS * 1_000_000) as f64;
+        let inputs = MemoryInputs { spreads: true, ..inputs(1000, 1_000_000) };
+        assert_eq!(inputs.max_lanes(&run(None)), 12);
+        let total = |hosted| inputs.estimate_with_lanes(&run(None), 3, [hosted, 12]).total();
+        let migration_bytes = (MIGRATION_BLOCKS * 1_000_000) as f64;
         for hosted in 1..12 {
             let budget = |bytes: f64| run(Some(bytes as u64));
-            assert_eq!(needs.max_lanes(&budget(total(hosted) + room + 1.0)), hosted);
+            assert_eq!(inputs.max_lanes(&budget(total(hosted) + migration_bytes + 1.0)), hosted);
             assert_eq!(
-                needs.max_lanes(&budget(total(hosted) + room - 1.0)),
+                inputs.max_lanes(&budget(total(hosted) + migration_bytes - 1.0)),
                 hosted - 1,
                 "no room to migrate"
             );
         }
-        assert_eq!(needs.estimate(&run(None), 3), needs.estimate_hosting(&run(None), 3, [4, 12]));
+        assert_eq!(inputs.estimate(&run(None), 3), inputs.estimate_with_lanes(&run(None), 3, [4, 12]));
         let uneven = Run { lanes: 10, ..run(None) };
         assert_eq!(
-            needs.estimate(&uneven, 3),
-            needs.estimate_hosting(&uneven, 3, [4, 10]),
+            inputs.estimate(&uneven, 3),
+            inputs.estimate_with_lanes(&uneven, 3, [4, 10]),
             "the worker with the most lanes"
         );
     }
@@ -444,11 +460,12 @@ mod tests {
             workers: 2,
             ..Run::default()
         };
-        let rejection =
-            |needs: Needs, strategy, memory| needs.check(&run(strategy, memory)).unwrap_err().to_string();
-        let error = rejection(needs(1000, 1_000_000), "bsp", 200_000_000);
+        let rejection = |inputs: MemoryInputs, strategy, memory| {
+            inputs.check(&run(strategy, memory)).unwrap_err().to_string()
+        };
+        let error = rejection(inputs(1000, 1_000_000), "bsp", 200_000_000);
         assert!(error.contains("no number of workers") && error.contains("--strategy bsp"), "{error}");
-        let data = Needs { tables: Vec::new(), ..needs(1000, 100_000_000) };
+        let data = MemoryInputs { tables: Vec::new(), ..inputs(1000, 100_000_000) };
         let error = rejection(data, "bsp", 200_000_000);
         assert!(error.contains("no number of workers") && error.contains("more --blocks"), "{error}");
     }

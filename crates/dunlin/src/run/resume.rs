@@ -26,12 +26,12 @@ impl Run {
             ]
         };
         let mut pairs = options(self).into_iter().zip(options(previous));
-        if let Some(((what, current), (_, earlier))) =
+        if let Some(((option, current), (_, earlier))) =
             pairs.find(|((_, current), (_, earlier))| current != earlier)
         {
-            return Some((what, current, earlier));
+            return Some((option, current, earlier));
         }
-        let differing = |run: &Run, other: &Run| {
+        let differing_settings = |run: &Run, other: &Run| {
             let settings = run.settings.as_object().into_iter().flatten();
             let differs = |(name, value): &(&String, &Value)| {
                 !other.settings.get(name.as_str()).is_some_and(|other| is_same(value, other))
@@ -40,7 +40,7 @@ impl Run {
                 settings.filter(differs).map(|(name, value)| (name.clone(), value.clone())).collect();
             Value::Object(found).to_string()
         };
-        let (current, earlier) = (differing(self, previous), differing(previous, self));
+        let (current, earlier) = (differing_settings(self, previous), differing_settings(previous, self));
         (current != "{}" || earlier != "{}").then_some(("the settings", current, earlier))
     }
 }
@@ -55,9 +55,9 @@ mod tests {
         let run = |settings: Value| Run { settings, ..Run::default() };
         let current = run(json!({"rank": 8, "rate": 1}));
         assert_eq!(current.first_difference(&run(json!({"rate": 1.0, "rank": 8}))), None);
-        let (what, current, earlier) =
+        let (option, current, earlier) =
             current.first_difference(&run(json!({"rank": 32, "rate": 1.0}))).unwrap();
-        assert_eq!((what, &*current, &*earlier), ("the settings", "{\"rank\":8}", "{\"rank\":32}"));
+        assert_eq!((option, &*current, &*earlier), ("the settings", "{\"rank\":8}", "{\"rank\":32}"));
         let (_, current, earlier) = run(json!({})).first_difference(&run(json!({"removed": 1}))).unwrap();
         assert_eq!((&*current, &*earlier), ("{}", "{\"removed\":1}"));
     }

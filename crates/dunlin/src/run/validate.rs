@@ -164,7 +164,7 @@ impl Run {
                 "rotation sends the rows themselves, so quantization errors could not be fed back"
             }
             StrategyKind::Scheduled => "the messages are f64 sums",
-            _ if !transfer.suits_servers() => {
+            _ if !transfer.is_supported_by_servers() => {
                 return Err(Error::Usage(format!(
                     "--transfer {transfer} with --strategy {strategy}: expected f32, bf16 or f16"
                 )));
@@ -180,7 +180,7 @@ impl Run {
     /// Checks the format for a replica strategy, which sends a single array.
     fn check_replica_transfer(&self) -> Result<()> {
         let Run { transfer, strategy, .. } = self;
-        let reason = match (transfer.tables.is_empty(), strategy.suits(transfer.format)) {
+        let reason = match (transfer.tables.is_empty(), strategy.supports(transfer.format)) {
             (true, true) => return Ok(()),
             (true, false) => {
                 "auto supports only f32; the other strategies also support bf16, f16 and int8; top \

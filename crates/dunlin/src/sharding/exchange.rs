@@ -44,9 +44,9 @@ impl Inbox {
         }
     }
 
-    /// Returns the error for a message in which lane `sender` sent `what`.
-    pub(super) fn invalid(&self, sender: usize, what: &str) -> crate::Error {
-        self.messages[self.placement.owner(sender)].0.bad(format!("lane {sender} sent {what}")).into()
+    /// Returns the error for a message in which lane `sender` sent `description`.
+    pub(super) fn invalid(&self, sender: usize, description: &str) -> crate::Error {
+        self.messages[self.placement.owner(sender)].0.bad(format!("lane {sender} sent {description}")).into()
     }
 }
 

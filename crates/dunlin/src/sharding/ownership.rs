@@ -36,7 +36,7 @@ pub(crate) struct Shard {
     /// The training blocks without their features.
     pub(crate) labels: Vec<Block>,
     /// Number of features in the dataset.
-    total: usize,
+    feature_count: usize,
 }
 
 /// Iterates over the positions of the set bits, in ascending order.
@@ -62,13 +62,13 @@ fn without_features(block: &Block) -> Block {
     }
 }
 
-/// Returns the bitmap of the features below `total` that the hosted lane `lane` uses, and whether it also has
-/// larger indices.
-fn usage(blocks: HostedBlocks, lane: usize, total: usize) -> Result<(Vec<u64>, bool)> {
-    let (mut words, mut has_unknown) = (vec![0u64; total.div_ceil(64)], false);
+/// Returns the bitmap of the features below `feature_count` that the hosted lane `lane` uses, and whether it
+/// also has larger indices.
+fn usage(blocks: HostedBlocks, lane: usize, feature_count: usize) -> Result<(Vec<u64>, bool)> {
+    let (mut words, mut has_unknown) = (vec![0u64; feature_count.div_ceil(64)], false);
     blocks(lane, &mut |block| {
         for feature in stored_features(block).iter().map(|feature| *feature as usize) {
-            match feature < total {
+            match feature < feature_count {
                 true => words[feature / 64] |= 1 << (feature % 64),
                 false => has_unknown = true,
             }
@@ -113,25 +113,30 @@ impl Routes {
 }
 
 impl Shard {
-    /// Assigns the `total` features to lanes and returns the shards of the hosted ones, to which their
+    /// Assigns `feature_count` features to lanes and returns the shards of the hosted ones, to which their
     /// blocks must then be [added](Shard::add_block). This is a collective.
     ///
     /// # Errors
-    /// Returns [`Error::Data`] if a training row has a feature index of `total` or more, or an error if
-    /// communication fails.
+    /// Returns [`Error::Data`] if a training row has a feature index of `feature_count` or more, or an error
+    /// if communication fails.
     pub(crate) fn assign(
         exchange: &mut Exchange,
         [training, held_out]: [HostedBlocks; 2],
-        total: usize,
+        feature_count: usize,
     ) -> Result<Vec<Shard>> {
-        let (hosted, lanes, words) = (exchange.hosted(), exchange.placement.lanes(), total.div_ceil(64));
+        let (hosted, lanes, words) =
+            (exchange.hosted(), exchange.placement.lanes(), feature_count.div_ceil(64));
         let mut bitmaps: Vec<Vec<[u64; 2]>> = Vec::new();
         for lane in 0..hosted.len() {
-            let (used, has_unknown) = usage(training, lane, total)?;
+            let (used, has_unknown) = usage(training, lane, feature_count)?;
             if has_unknown {
-                return Err(Error::Data(format!("a training row has a column index of {total} or more")));
+                return Err(Error::Data(format!(
+                    "a training row has a column index of {feature_count} or more"
+                )));
             }
-            bitmaps.push(used.into_iter().zip(usage(held_out, lane, total)?.0).map(Into::into).collect());
+            bitmaps.push(
+                used.into_iter().zip(usage(held_out, lane, feature_count)?.0).map(Into::into).collect(),
+            );
         }
 
         let inbox = exchange.all_to_all::<[u64; 2]>(&mut |lane, directory, out| {
@@ -140,14 +145,14 @@ impl Shard {
         let mut replies = Vec::new();
         for (lane, directory) in hosted.clone().enumerate() {
             let count = (directory..words).step_by(lanes).len();
-            let received = (0..lanes).map(|user| inbox.get::<[u64; 2]>(lane, user, count..=count));
+            let received = (0..lanes).map(|reader| inbox.get::<[u64; 2]>(lane, reader, count..=count));
             replies.push(assign(directory, &received.collect::<Result<Vec<_>>>()?));
         }
 
         let inbox =
-            exchange.all_to_all(&mut |lane, user, out| std::mem::swap(out, &mut replies[lane][user]))?;
+            exchange.all_to_all(&mut |lane, reader, out| std::mem::swap(out, &mut replies[lane][reader]))?;
         let mut shards = Vec::new();
-        for (lane, number) in hosted.clone().enumerate() {
+        for (lane, lane_id) in hosted.clone().enumerate() {
             let owners =
                 (0..lanes).map(|directory| Ok(inbox.get::<u32>(lane, directory, 0..=usize::MAX)?.iter()));
             let mut owners = owners.collect::<Result<Vec<_>>>()?;
@@ -166,9 +171,16 @@ impl Shard {
                     }
                 }
             }
-            let owned = by_owner[0][number].len();
-            let [training, held_out] = by_owner.map(|by_owner| Routes::new(number, &by_owner));
-            shards.push(Shard { owned, training, held_out, columns: Vec::new(), labels: Vec::new(), total });
+            let owned = by_owner[0][lane_id].len();
+            let [training, held_out] = by_owner.map(|by_owner| Routes::new(lane_id, &by_owner));
+            shards.push(Shard {
+                owned,
+                training,
+                held_out,
+                columns: Vec::new(),
+                labels: Vec::new(),
+                feature_count,
+            });
         }
 
         let training_requests = exchange.all_to_all::<u32>(&mut |lane, owner, out| {
@@ -189,10 +201,10 @@ impl Shard {
                 (owned.get(index as usize) == Some(feature)).then_some(index)
             };
             let [for_training, for_held_out] = [&training_requests, &held_out_requests].map(|inbox| {
-                let served = (0..lanes).map(|user| {
-                    let indices = inbox.get::<u32>(lane, user, 0..=owned.len())?.iter().map(local_index);
+                let served = (0..lanes).map(|reader| {
+                    let indices = inbox.get::<u32>(lane, reader, 0..=owned.len())?.iter().map(local_index);
                     let indices: Option<Vec<u32>> = indices.collect();
-                    indices.ok_or_else(|| inbox.invalid(user, "a request for another lane's feature"))
+                    indices.ok_or_else(|| inbox.invalid(reader, "a request for another lane's feature"))
                 });
                 served.collect::<Result<Vec<_>>>()
             });
@@ -232,7 +244,7 @@ impl Shard {
 
     /// Returns the local index of every feature in the dataset, or 0 if the lane does not use it.
     pub(crate) fn local_indices(&self) -> Vec<u32> {
-        let mut indices = vec![0; self.total];
+        let mut indices = vec![0; self.feature_count];
         for (index, feature) in self.training.features.iter().enumerate() {
             indices[*feature as usize] = index as u32;
         }
@@ -245,7 +257,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_first_user_from_the_directory_on_owns_a_feature() {
+    fn owner_is_the_first_lane_from_the_directory_that_uses_the_feature() {
         // Lane 1 is the directory. Feature 3 occurs only in the held-out rows of lane 0.
         let replies = assign(1, &[&[[0b0111, 0b1010]], &[[0b0001, 0]], &[[0b0011, 0]]]);
         assert_eq!(replies, [vec![1, 2, 0, 2, NO_OWNER], vec![1], vec![1, 2]]);

@@ -7,8 +7,8 @@
 
 use super::ps::place_shards;
 use super::{GatherTarget, Lanes, Report, Strategy, Task};
-use crate::codec::update::Afterwards;
-use crate::codec::{Entry, Part, add_neighbours};
+use crate::codec::update::AfterExtraction;
+use crate::codec::{Entry, Part, sum_subtrees};
 use crate::table::{Axis, Geometry, Params};
 use crate::{Result, Sums};
 use dunlin_comm::collective::{Node, TreeReducer};
@@ -25,7 +25,7 @@ pub struct AllReduce {
     /// Updates of the hosted lanes in the current clock. They are split in the same way as for
     /// parameter-server shards, so that no part is too large for a message.
     updates: Vec<Vec<(Node, Part)>>,
-    spare: Vec<Buffer>,
+    free_buffers: Vec<Buffer>,
     sums: Vec<(Node, Sums)>,
     reduced_clocks: u64,
     report: Report,
@@ -39,7 +39,7 @@ impl AllReduce {
             lanes: lanes.total,
             hosted: lanes.hosted.len(),
             updates: vec![Vec::new(); place_shards(params, 0..1).len()],
-            spare: Vec::new(),
+            free_buffers: Vec::new(),
             sums: Vec::new(),
             reduced_clocks: clock,
             report: Report::default(),
@@ -51,16 +51,16 @@ impl AllReduce {
         let mut groups = Vec::new();
         for updates in &mut self.updates {
             let updates = std::mem::take(updates);
-            groups.push(add_neighbours(updates, self.lanes, &self.geometry, &mut self.spare));
+            groups.push(sum_subtrees(updates, self.lanes, &self.geometry, &mut self.free_buffers));
         }
         // This worker's counters: the size of its updates in bytes, followed by one flag per table that is 1
         // if the table was updated.
-        let mut local = vec![0; 1 + self.geometry.len()];
+        let mut counters = vec![0; 1 + self.geometry.len()];
         for (_, part) in groups.iter().flatten() {
-            local[0] += part.body.len() as u64;
-            part.entries.iter().for_each(|entry| local[1 + usize::from(entry.table)] = 1);
+            counters[0] += part.body.len() as u64;
+            part.entries.iter().for_each(|entry| counters[1 + usize::from(entry.table)] = 1);
         }
-        let (sums, totals) = gather_sums(comm, self.lanes, &(std::mem::take(&mut self.sums), local))?;
+        let (sums, totals) = gather_sums(comm, self.lanes, &(std::mem::take(&mut self.sums), counters))?;
         if MIN_SPARSE_RATIO * totals[0] <= dense_bytes(params, &totals[1..]) {
             let parts = gather_parts(comm, groups, &self.geometry)?;
             params.add(&parts, &self.geometry);
@@ -74,7 +74,7 @@ impl AllReduce {
             all_reduce_table(comm, params, table_index, &groups, self.lanes, &self.geometry)?;
         }
         let parts = groups.into_iter().flatten();
-        self.spare.extend(parts.filter_map(|(_, part)| Arc::into_inner(part.body)));
+        self.free_buffers.extend(parts.filter_map(|(_, part)| Arc::into_inner(part.body)));
         Ok(sums)
     }
 }
@@ -95,20 +95,20 @@ fn gather_parts(
     groups: Vec<Vec<(Node, Part)>>,
     geometry: &[Geometry],
 ) -> Result<Vec<(Node, Part)>> {
-    let (mut heads, mut body): (Vec<(Node, Vec<Entry>)>, _) = (Vec::new(), Buffer::new());
+    let (mut headers, mut body): (Vec<(Node, Vec<Entry>)>, _) = (Vec::new(), Buffer::new());
     for (node, part) in groups.into_iter().flatten() {
         body.resize(body.len().next_multiple_of(8));
         let start = body.len() as u32;
-        let moved = part.entries.iter().map(|entry| Entry { offset: entry.offset + start, ..*entry });
-        match heads.iter_mut().find(|(other, _)| *other == node) {
-            Some((_, entries)) => entries.extend(moved),
-            None => heads.push((node, moved.collect())),
+        let shifted = part.entries.iter().map(|entry| Entry { offset: entry.offset + start, ..*entry });
+        match headers.iter_mut().find(|(other, _)| *other == node) {
+            Some((_, entries)) => entries.extend(shifted),
+            None => headers.push((node, shifted.collect())),
         }
         body.extend(part.body.bytes());
     }
-    heads.iter_mut().for_each(|(_, entries)| entries.sort_unstable_by_key(Entry::key));
+    headers.iter_mut().for_each(|(_, entries)| entries.sort_unstable_by_key(Entry::key));
     let mut parts = Vec::new();
-    for message in comm.all_gather(Message::new(&heads, body))? {
+    for message in comm.all_gather(Message::new(&headers, body))? {
         for (node, entries) in message.head::<Vec<(Node, Vec<Entry>)>>()? {
             let mut local = Message { from: message.from, head: Vec::new(), body: message.body.clone() };
             parts.push((node, Part::received(&mut local, entries, geometry)?));
@@ -136,21 +136,21 @@ fn gather_sums(
     lanes: usize,
     local: &(Vec<(Node, Sums)>, Vec<u64>),
 ) -> Result<(Sums, Vec<u64>)> {
-    let mut all: Vec<(Node, Sums)> = Vec::with_capacity(lanes);
+    let mut lane_sums: Vec<(Node, Sums)> = Vec::with_capacity(lanes);
     let mut totals = vec![0; local.1.len()];
     for message in comm.all_gather(Message::new(local, Buffer::new()))? {
         let (sums, counters) = message.head::<(Vec<(Node, Sums)>, Vec<u64>)>()?;
-        all.extend(sums);
+        lane_sums.extend(sums);
         totals.iter_mut().zip(counters).for_each(|(total, counter)| *total += counter);
     }
-    Ok((fold_sums(lanes, all), totals))
+    Ok((fold_sums(lanes, lane_sums), totals))
 }
 
 /// Adds the sums of all `lanes` along the lane tree.
-pub(super) fn fold_sums(lanes: usize, mut all: Vec<(Node, Sums)>) -> Sums {
-    all.sort_by_key(|(node, _)| node.start);
+pub(super) fn fold_sums(lanes: usize, mut lane_sums: Vec<(Node, Sums)>) -> Sums {
+    lane_sums.sort_by_key(|(node, _)| node.start);
     let mut reducer = TreeReducer::new(lanes);
-    all.into_iter().for_each(|(node, sums)| reducer.push(node, sums, |left, right| left.merge(&right)));
+    lane_sums.into_iter().for_each(|(node, sums)| reducer.push(node, sums, |left, right| left.merge(&right)));
     reducer.into_parts().pop().map(|(_, sums)| sums).unwrap_or_default()
 }
 
@@ -173,12 +173,13 @@ impl Strategy for AllReduce {
         params: &mut Params,
         lane: usize,
         _: u64,
-        done: Option<Sums>,
+        clock_sums: Option<Sums>,
     ) -> Result<()> {
-        let Some(sums) = done else { return Ok(()) };
-        let last = self.updates[0].len() + 1 == self.hosted;
-        let afterwards = if last { Afterwards::Leave } else { Afterwards::Restore };
-        let parts = params.take_updates(&self.geometry, self.updates.len(), afterwards, &mut self.spare);
+        let Some(sums) = clock_sums else { return Ok(()) };
+        let is_last_lane = self.updates[0].len() + 1 == self.hosted;
+        let after_extraction = if is_last_lane { AfterExtraction::Leave } else { AfterExtraction::Restore };
+        let parts =
+            params.take_updates(&self.geometry, self.updates.len(), after_extraction, &mut self.free_buffers);
         self.updates.iter_mut().zip(parts).for_each(|(updates, part)| updates.push((Node::leaf(lane), part)));
         self.sums.push((Node::leaf(lane), sums));
         Ok(())

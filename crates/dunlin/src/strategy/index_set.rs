@@ -45,12 +45,12 @@ impl IndexSet {
     }
 
     /// Returns the intersection with `other`.
-    pub(crate) fn and(&self, other: &IndexSet) -> IndexSet {
+    pub(crate) fn intersection(&self, other: &IndexSet) -> IndexSet {
         IndexSet(self.0.iter().zip(&other.0).map(|(word, other)| word & other).collect())
     }
 
     /// Returns the indices that are not in `other`.
-    pub(crate) fn without(&self, other: &IndexSet) -> IndexSet {
+    pub(crate) fn difference(&self, other: &IndexSet) -> IndexSet {
         IndexSet(self.0.iter().zip(&other.0).map(|(word, other)| word & !other).collect())
     }
 
@@ -66,25 +66,25 @@ impl IndexSet {
         runs
     }
 
-    /// Returns the first index at or after `start` whose membership equals `is_in`.
-    fn next(&self, start: usize, is_in: bool) -> Option<usize> {
-        let flip = if is_in { 0 } else { u64::MAX };
-        let mut beyond = u64::MAX << (start % 64);
+    /// Returns the first index at or after `start` whose membership equals `is_member`.
+    fn next(&self, start: usize, is_member: bool) -> Option<usize> {
+        let flip = if is_member { 0 } else { u64::MAX };
+        let mut mask = u64::MAX << (start % 64);
         for (word_index, word) in self.0.iter().enumerate().skip(start / 64) {
-            let found = (word ^ flip) & beyond;
+            let found = (word ^ flip) & mask;
             if found != 0 {
                 return Some(word_index * 64 + found.trailing_zeros() as usize);
             }
-            beyond = u64::MAX;
+            mask = u64::MAX;
         }
         None
     }
 
     /// Returns whether this is a valid set for `bound`. Used to validate received sets.
     pub(crate) fn is_below(&self, bound: usize) -> bool {
-        let beyond =
+        let excess_bits =
             self.0.last().map_or(0, |last| if bound.is_multiple_of(64) { 0 } else { last >> (bound % 64) });
-        self.0.len() == bound.div_ceil(64) && beyond == 0
+        self.0.len() == bound.div_ceil(64) && excess_bits == 0
     }
 }
 
@@ -99,27 +99,28 @@ mod tests {
             let mut rng = stream(seed, "set", &[]);
             let bound = rng.below(300) + 1;
             let mut draw = || {
-                let one_in = 1 + rng.below(5);
-                let flags: Vec<bool> = (0..bound).map(|_| rng.below(one_in) == 0).collect();
+                let inverse_density = 1 + rng.below(5);
+                let flags: Vec<bool> = (0..bound).map(|_| rng.below(inverse_density) == 0).collect();
                 let mut set = IndexSet::new(bound);
                 (0..bound).filter(|index| flags[*index]).for_each(|index| set.insert(index));
                 (flags, set)
             };
-            let ((a, one), (b, other)) = (draw(), draw());
+            let ((a, left), (b, right)) = (draw(), draw());
             let matches = |set: &IndexSet, expected: &dyn Fn(usize) -> bool| {
                 (0..bound).all(|index| set.contains(index) == expected(index)) && set.is_below(bound)
             };
             assert!(
-                matches(&one, &|index| a[index]) && matches(&one.and(&other), &|index| a[index] && b[index]),
+                matches(&left, &|index| a[index])
+                    && matches(&left.intersection(&right), &|index| a[index] && b[index]),
                 "seed {seed}"
             );
-            assert!(matches(&one.without(&other), &|index| a[index] && !b[index]), "seed {seed}");
+            assert!(matches(&left.difference(&right), &|index| a[index] && !b[index]), "seed {seed}");
             assert!(matches(&IndexSet::all(bound), &|_| true), "seed {seed}");
-            assert_eq!(one.count(), a.iter().filter(|flag| **flag).count(), "seed {seed}");
-            assert_eq!(one.is_empty(), one.count() == 0, "seed {seed}");
+            assert_eq!(left.count(), a.iter().filter(|flag| **flag).count(), "seed {seed}");
+            assert_eq!(left.is_empty(), left.count() == 0, "seed {seed}");
             let start = rng.below(bound);
             let range = start..start + rng.below(bound - start + 1);
-            let runs = one.runs(range.clone());
+            let runs = left.runs(range.clone());
             let listed: Vec<usize> = runs.iter().cloned().flatten().collect();
             assert_eq!(listed, range.filter(|index| a[*index]).collect::<Vec<_>>(), "seed {seed}");
             assert!(runs.windows(2).all(|pair| pair[0].end < pair[1].start), "seed {seed}");

@@ -17,8 +17,8 @@ use super::allreduce::fold_sums;
 use super::server::{FROM_SHARD, FromShard, ToShard};
 use super::{GatherTarget, Lanes, Report, Strategy, StrategySpec, StrategyState, Task};
 use crate::codec::quantization::{Format, Transfer};
-use crate::codec::update::{Afterwards, ErrorFeedback};
-use crate::codec::{Entry, Part, add_neighbours};
+use crate::codec::update::{AfterExtraction, ErrorFeedback};
+use crate::codec::{Entry, Part, sum_subtrees};
 use crate::table::Geometry;
 use crate::table::{Axis, Params, Replica};
 use crate::{Result, Sums};
@@ -35,7 +35,7 @@ enum Consistency {
     /// The worker pulls new values when its copy is too stale (`ssp`).
     Pull,
     /// The worker waits for values that the shards push (`essp`).
-    Pushed,
+    Push,
     /// Values are pulled without waiting (`asp`).
     Unbounded,
 }
@@ -57,7 +57,7 @@ struct PendingUpdate {
     lane: usize,
     clock: u64,
     /// Sequence number among the clock's messages to that shard. The final message has the largest number.
-    number: u32,
+    sequence: u32,
     part: Part,
 }
 
@@ -65,7 +65,7 @@ impl View {
     /// Returns whether this view includes `update`.
     fn includes(&self, update: &PendingUpdate) -> bool {
         let early = self.early.get(update.lane).copied().unwrap_or(0);
-        (update.clock, update.number) < (self.committed[update.lane], early)
+        (update.clock, update.sequence) < (self.committed[update.lane], early)
     }
 }
 
@@ -97,7 +97,7 @@ pub struct ParameterServer {
     budget: Option<Budget>,
     shared_tables: Vec<usize>,
     /// Reusable buffers.
-    spare: Vec<Buffer>,
+    free_buffers: Vec<Buffer>,
     report: Report,
 }
 
@@ -117,7 +117,7 @@ impl ParameterServer {
         install_shards(spec, comm, params, workers, lanes.total, &shard_ranks, clock);
         let (consistency, bound) = match spec {
             StrategySpec::Ssp(staleness) => (Consistency::Pull, Some(staleness)),
-            StrategySpec::Essp(staleness) => (Consistency::Pushed, Some(staleness)),
+            StrategySpec::Essp(staleness) => (Consistency::Push, Some(staleness)),
             StrategySpec::Asp => (Consistency::Unbounded, None),
             StrategySpec::Bsp
             | StrategySpec::AllReduce
@@ -127,7 +127,7 @@ impl ParameterServer {
             | StrategySpec::Replicas(_) => (Consistency::LockStep, None),
         };
         let staleness_bound =
-            |replica: &Replica| bound.map_or(u64::MAX, |bound| bound.of(&replica.spec.name));
+            |replica: &Replica| bound.map_or(u64::MAX, |bound| bound.for_table(&replica.spec.name));
         let shards = shard_ranks.len();
         let view = View {
             version: 0,
@@ -153,7 +153,7 @@ impl ParameterServer {
             shared_tables: (0..geometry.len()).filter(shared).collect(),
             geometry,
             shard_ranks,
-            spare: Vec::new(),
+            free_buffers: Vec::new(),
             report: Report::default(),
         }
     }
@@ -161,7 +161,7 @@ impl ParameterServer {
     /// Quantizes updates as specified by `transfer`.
     pub fn with_transfer(self, transfer: &Transfer, params: &Params) -> ParameterServer {
         let specs = || params.replicas.iter().map(|replica| &replica.spec);
-        let formats = specs().map(|spec| transfer.of(spec)).collect();
+        let formats = specs().map(|spec| transfer.format_of(spec)).collect();
         let error_feedback = self.hosted.clone().map(|_| ErrorFeedback::new(transfer, specs())).collect();
         ParameterServer { formats, error_feedback, ..self }
     }
@@ -172,14 +172,14 @@ impl ParameterServer {
         let shards = self.shard_ranks.len();
         // An update goes to its shard and from there to all other workers. If workers host the shards, one of
         // these hops is local.
-        let copies = if self.shard_ranks.iter().any(|rank| *rank < workers) { workers - 1 } else { workers };
-        let budget = bytes_per_second.map(|bytes| Budget::new(bytes, copies, shards));
+        let transmissions =
+            if self.shard_ranks.iter().any(|rank| *rank < workers) { workers - 1 } else { workers };
+        let budget = bytes_per_second.map(|bytes| Budget::new(bytes, transmissions, shards));
         ParameterServer { budget, ..self }
     }
 
     /// Returns the quantization residuals of a hosted lane.
-    #[doc(alias = "error_feedback_mut")]
-    pub fn carry_mut(&mut self, lane: usize) -> &mut ErrorFeedback {
+    pub fn error_feedback_mut(&mut self, lane: usize) -> &mut ErrorFeedback {
         &mut self.error_feedback[lane - self.hosted.start]
     }
 
@@ -201,9 +201,9 @@ impl ParameterServer {
             params.add(&parts, &self.geometry); // Shards own disjoint chunks, so their order does not matter.
             // The last worker to release a buffer reuses it for the next clock.
             let buffers = parts.into_iter().filter_map(|(_, part)| Arc::into_inner(part.body));
-            self.spare.extend(buffers);
+            self.free_buffers.extend(buffers);
         }
-        self.spare.truncate(2 * self.shard_ranks.len());
+        self.free_buffers.truncate(2 * self.shard_ranks.len());
         self.applied_clocks += 1;
         Some(fold_sums(self.lanes, std::mem::take(&mut self.sums)))
     }
@@ -246,9 +246,20 @@ impl ParameterServer {
     }
 
     /// Extracts the updates of `lane`, split by shard.
-    fn extract_updates(&mut self, params: &mut Params, lane: usize, afterwards: Afterwards) -> Vec<Part> {
+    fn extract_updates(
+        &mut self,
+        params: &mut Params,
+        lane: usize,
+        after_extraction: AfterExtraction,
+    ) -> Vec<Part> {
         let (shards, feedback) = (self.shard_ranks.len(), &mut self.error_feedback[lane - self.hosted.start]);
-        params.take_rounded(&self.geometry, shards, afterwards, feedback, &mut self.spare)
+        params.take_quantized_updates(
+            &self.geometry,
+            shards,
+            after_extraction,
+            feedback,
+            &mut self.free_buffers,
+        )
     }
 
     /// Encodes `part` in its wire format and records its size.
@@ -273,8 +284,8 @@ impl ParameterServer {
             budget.early_counts[shard] = 0;
             self.report.managed.clock_bytes += body.len() as u64;
         }
-        let head = ToShard::Push { shard: shard as u16, lanes, clock, sums, entries };
-        Ok(comm.call(self.shard_ranks[shard], Message::shared(&head, body))?)
+        let header = ToShard::Push { shard: shard as u16, lanes, clock, sums, entries };
+        Ok(comm.call(self.shard_ranks[shard], Message::shared(&header, body))?)
     }
 
     /// Sends the most important updates that `lane` has written so far, up to `bytes`.
@@ -289,19 +300,24 @@ impl ParameterServer {
         if chosen.iter().all(Vec::is_empty) {
             return Ok(());
         }
-        let others = select_rows(params, &chosen);
-        let parts = self.extract_updates(params, lane, Afterwards::Keep);
-        params.replicas.iter_mut().zip(others).for_each(|(replica, others)| replica.touched = others);
+        let deferred_rows = select_rows(params, &chosen);
+        let parts = self.extract_updates(params, lane, AfterExtraction::Keep);
+        params
+            .replicas
+            .iter_mut()
+            .zip(deferred_rows)
+            .for_each(|(replica, deferred_rows)| replica.touched = deferred_rows);
         for (shard, part) in parts.into_iter().enumerate().filter(|(_, part)| !part.entries.is_empty()) {
             let Some(budget) = &mut self.budget else { return Ok(()) };
-            let number = budget.early_counts[shard];
+            let sequence = budget.early_counts[shard];
             budget.early_counts[shard] += 1;
-            self.unconfirmed[shard].push(PendingUpdate { lane, clock, number, part: part.clone() });
+            self.unconfirmed[shard].push(PendingUpdate { lane, clock, sequence, part: part.clone() });
             let Part { entries, body } = self.pack(part);
             self.report.managed.early_bytes += body.len() as u64;
             self.budget.iter_mut().for_each(|budget| budget.spend(comm, body.len()));
-            let head = ToShard::Early { shard: shard as u16, lane: lane as u32, clock, number, entries };
-            comm.call(self.shard_ranks[shard], Message::shared(&head, body))?;
+            let header =
+                ToShard::Early { shard: shard as u16, lane: lane as u32, clock, number: sequence, entries };
+            comm.call(self.shard_ranks[shard], Message::shared(&header, body))?;
         }
         Ok(())
     }
@@ -314,17 +330,17 @@ impl ParameterServer {
                 self.sums.extend(sums);
                 self.combined.push((clock, shard, lanes, part));
             }
-            FromShard::Fresh { shard, table, version, committed, early, answer, entries } => {
+            FromShard::Fresh { shard, table, version, committed, early, answer: is_reply, entries } => {
                 let (shard, table) = (usize::from(shard), usize::from(table));
-                let known = self.views.get(shard).is_some_and(|tables| table < tables.len());
-                if !known || committed.len() != self.lanes || ![0, self.lanes].contains(&early.len()) {
+                let is_known = self.views.get(shard).is_some_and(|tables| table < tables.len());
+                if !is_known || committed.len() != self.lanes || ![0, self.lanes].contains(&early.len()) {
                     return Err(message
                         .bad(format!("invalid values of table {table} from shard {shard}"))
                         .into());
                 }
                 let part = Part::received(&mut message, entries, &self.geometry)?;
                 let view = View { version, committed, early, is_pull_pending: false };
-                self.refresh(shard, table, view, answer, &part, params);
+                self.refresh(shard, table, view, is_reply, &part, params);
             }
             FromShard::Early { shard, version, entries } => {
                 let part = Part::received(&mut message, entries, &self.geometry)?;
@@ -333,7 +349,7 @@ impl ParameterServer {
                 };
                 // Skip updates that newer values already include.
                 let is_new = |entry: &Entry| views[usize::from(entry.table)].version < version;
-                params.add_under(&part, is_new, &self.geometry);
+                params.add_keeping_writes(&part, is_new, &self.geometry);
             }
         }
         Ok(())
@@ -344,28 +360,28 @@ impl ParameterServer {
         &mut self,
         shard: usize,
         table: usize,
-        new: View,
-        answer: bool,
+        new_view: View,
+        is_reply: bool,
         part: &Part,
         params: &mut Params,
     ) {
         let view = &mut self.views[shard][table];
-        let is_pull_pending = view.is_pull_pending & !answer;
-        if new.version < view.version {
+        let is_pull_pending = view.is_pull_pending & !is_reply;
+        if new_view.version < view.version {
             view.is_pull_pending = is_pull_pending;
             return; // A newer push overtook this reply.
         }
-        *view = View { is_pull_pending, ..new };
+        *view = View { is_pull_pending, ..new_view };
         let is_mid_clock = self.budget.is_some(); // With a budget, a lane may be in the middle of a clock.
         match is_mid_clock {
-            true => params.set_under(part, &self.geometry),
+            true => params.set_keeping_writes(part, &self.geometry),
             false => params.set(part, &self.geometry),
         }
         let is_in_part =
             |entry: &Entry| part.entries.binary_search_by_key(&entry.key(), |entry| entry.key()).is_ok();
         for update in self.unconfirmed[shard].iter().filter(|update| !view.includes(update)) {
             match is_mid_clock {
-                true => params.add_under(&update.part, is_in_part, &self.geometry),
+                true => params.add_keeping_writes(&update.part, is_in_part, &self.geometry),
                 false => params.add_part(&update.part, is_in_part, &self.geometry),
             }
         }
@@ -373,12 +389,12 @@ impl ParameterServer {
         self.unconfirmed[shard].retain(|update| tables.iter().any(|table| !views[*table].includes(update)));
     }
 
-    /// Returns the (shard, table) pairs whose values lack `wanted(table)` clocks of some lane.
-    fn stale_views(&self, wanted: impl Fn(usize) -> u64) -> Vec<(usize, usize)> {
+    /// Returns the (shard, table) pairs whose values lack `min_clock(table)` clocks of some lane.
+    fn stale_views(&self, min_clock: impl Fn(usize) -> u64) -> Vec<(usize, usize)> {
         let mut stale = Vec::new();
         for (shard, tables) in self.views.iter().enumerate() {
             for table in self.shared_tables.iter().copied() {
-                if tables[table].committed.iter().any(|committed| *committed < wanted(table)) {
+                if tables[table].committed.iter().any(|committed| *committed < min_clock(table)) {
                     stale.push((shard, table));
                 }
             }
@@ -386,20 +402,25 @@ impl ParameterServer {
         stale
     }
 
-    fn pull(&mut self, comm: &mut Comm, shard: usize, table: usize, wanted: u64) -> Result<()> {
+    fn pull(&mut self, comm: &mut Comm, shard: usize, table: usize, min_clock: u64) -> Result<()> {
         let view = &mut self.views[shard][table];
         if view.is_pull_pending {
             return Ok(());
         }
         view.is_pull_pending = true;
-        let head = ToShard::Pull { shard: shard as u16, table: table as u16, wanted, version: view.version };
-        Ok(comm.call(self.shard_ranks[shard], Message::new(&head, Default::default()))?)
+        let header = ToShard::Pull {
+            shard: shard as u16,
+            table: table as u16,
+            wanted: min_clock,
+            version: view.version,
+        };
+        Ok(comm.call(self.shard_ranks[shard], Message::new(&header, Default::default()))?)
     }
 
     /// Waits for the next shard message and handles it.
-    fn wait(&mut self, comm: &mut Comm, params: &mut Params, what: &str) -> Result<()> {
+    fn wait(&mut self, comm: &mut Comm, params: &mut Params, description: &str) -> Result<()> {
         let start = comm.now();
-        let message = comm.recv(FROM_SHARD, None, what);
+        let message = comm.recv(FROM_SHARD, None, description);
         self.report.blocked_seconds += comm.now().since(start).as_secs_f64();
         self.handle_message(message?, params)
     }
@@ -413,30 +434,31 @@ impl ParameterServer {
         Ok(())
     }
 
-    /// Waits until every table includes `wanted(table)` clocks of every lane.
+    /// Waits until every table includes `min_clock(table)` clocks of every lane.
     fn wait_until_fresh(
         &mut self,
         comm: &mut Comm,
         params: &mut Params,
-        pull: bool,
-        wanted: impl Fn(usize) -> u64,
+        should_pull: bool,
+        min_clock: impl Fn(usize) -> u64,
     ) -> Result<()> {
         loop {
-            let stale = self.stale_views(&wanted);
+            let stale = self.stale_views(&min_clock);
             let Some((shard, table)) = stale.first().copied() else { return Ok(()) };
-            if pull {
+            if should_pull {
                 for (shard, table) in stale {
-                    self.pull(comm, shard, table, wanted(table))?;
+                    self.pull(comm, shard, table, min_clock(table))?;
                 }
             }
             let committed = self.views[shard][table].committed.iter().enumerate();
             let slowest = committed.min_by_key(|(lane, clock)| (**clock, *lane)).unwrap_or((0, &0));
-            let (wanted, name) = (wanted(table), &params.replicas[table].spec.name);
-            let what = format!(
-                "clock {wanted} of table {name} at shard {shard}; lane {} is furthest behind, last seen at clock {}",
+            let (min_clock, name) = (min_clock(table), &params.replicas[table].spec.name);
+            let description = format!(
+                "clock {min_clock} of table {name} at shard {shard}; lane {} is furthest behind, last \
+                 seen at clock {}",
                 slowest.0, slowest.1
             );
-            self.wait(comm, params, &what)?;
+            self.wait(comm, params, &description)?;
         }
     }
 }
@@ -450,19 +472,21 @@ impl Strategy for ParameterServer {
                     if let Some(sums) = self.advance(params) {
                         return Ok(Task::EndClock(sums));
                     }
-                    let what = format!("the end of clock {} on all lanes", self.applied_clocks);
-                    self.wait(comm, params, &what)?;
+                    let description = format!("the end of clock {} on all lanes", self.applied_clocks);
+                    self.wait(comm, params, &description)?;
                 }
                 if clock >= until {
                     return Ok(Task::Reached);
                 }
             }
             _ if clock >= until => return Ok(Task::Reached),
-            Consistency::Pull | Consistency::Pushed => {
+            Consistency::Pull | Consistency::Push => {
                 self.poll_shards(comm, params)?;
                 let bounds = self.staleness.clone();
-                let pull = self.consistency == Consistency::Pull;
-                self.wait_until_fresh(comm, params, pull, |table| clock.saturating_sub(bounds[table]))?;
+                let should_pull = self.consistency == Consistency::Pull;
+                self.wait_until_fresh(comm, params, should_pull, |table| {
+                    clock.saturating_sub(bounds[table])
+                })?;
             }
             Consistency::Unbounded => {
                 self.poll_shards(comm, params)?;
@@ -485,28 +509,28 @@ impl Strategy for ParameterServer {
         params: &mut Params,
         lane: usize,
         clock: u64,
-        done: Option<Sums>,
+        clock_sums: Option<Sums>,
     ) -> Result<()> {
-        let Some(sums) = done else { return self.send_within_budget(comm, params, lane, clock) };
+        let Some(sums) = clock_sums else { return self.send_within_budget(comm, params, lane, clock) };
         let shards = self.shard_ranks.len();
         if self.consistency != Consistency::LockStep {
-            let parts = self.extract_updates(params, lane, Afterwards::Keep);
+            let parts = self.extract_updates(params, lane, AfterExtraction::Keep);
             for (shard, part) in parts.into_iter().enumerate() {
                 self.send(comm, shard, (Node::leaf(lane), clock), Vec::new(), part.clone())?;
-                self.unconfirmed[shard].push(PendingUpdate { lane, clock, number: u32::MAX, part });
+                self.unconfirmed[shard].push(PendingUpdate { lane, clock, sequence: u32::MAX, part });
             }
             return Ok(());
         }
-        let last = self.updates[0].len() + 1 == self.hosted.len();
-        let afterwards = if last { Afterwards::Leave } else { Afterwards::Restore };
-        let parts = self.extract_updates(params, lane, afterwards);
+        let is_last_lane = self.updates[0].len() + 1 == self.hosted.len();
+        let after_extraction = if is_last_lane { AfterExtraction::Leave } else { AfterExtraction::Restore };
+        let parts = self.extract_updates(params, lane, after_extraction);
         for (updates, part) in self.updates.iter_mut().zip(parts) {
             updates.push((Node::leaf(lane), part));
         }
         self.sums.push((Node::leaf(lane), sums));
-        for shard in 0..if last { shards } else { 0 } {
+        for shard in 0..if is_last_lane { shards } else { 0 } {
             let updates = std::mem::take(&mut self.updates[shard]);
-            for (lanes, part) in add_neighbours(updates, self.lanes, &self.geometry, &mut self.spare) {
+            for (lanes, part) in sum_subtrees(updates, self.lanes, &self.geometry, &mut self.free_buffers) {
                 let sums = std::mem::take(&mut self.sums);
                 self.send(comm, shard, (lanes, clock), sums, part)?;
             }

@@ -48,14 +48,15 @@ pub struct Replicas {
     placement: Placement,
     hosted: Vec<LaneReplica>,
     /// The first hosted lane.
-    first: usize,
+    first_lane: usize,
     /// The lane whose tables the model sees, or `None` if it sees the mean.
     active: Option<usize>,
     /// Clocks before the first step.
     init_clocks: u64,
-    /// Number of lanes that have computed this clock; `ended` counts those that have applied their optimizer.
-    worked: usize,
-    ended: usize,
+    /// Number of lanes that have computed this clock; `stepped_lanes` counts those that have applied their
+    /// optimizer.
+    computed_lanes: usize,
+    stepped_lanes: usize,
     mailbox: Mailbox,
     seed: u64,
     format: Format,
@@ -85,11 +86,11 @@ impl Replicas {
             widths: [tables.parameters, tables.gradient].map(|table| params.replicas[table].spec.width),
             placement: lanes.hosting.clone(),
             hosted,
-            first: lanes.hosted.start,
+            first_lane: lanes.hosted.start,
             active: None,
             init_clocks: 0,
-            worked: 0,
-            ended: 0,
+            computed_lanes: 0,
+            stepped_lanes: 0,
             mailbox: Mailbox::default(),
             seed,
             format: Format::F32,
@@ -101,7 +102,7 @@ impl Replicas {
 
     /// Sets the number of initialization clocks before the first step.
     #[must_use]
-    pub fn after(self, init_clocks: u64) -> Replicas {
+    pub fn with_init_clocks(self, init_clocks: u64) -> Replicas {
         Replicas { init_clocks, ..self }
     }
 
@@ -114,7 +115,7 @@ impl Replicas {
     /// Lets a straggler skip its remaining clocks once half of the workers have reached the synchronization
     /// point.
     #[must_use]
-    pub fn without_waiting(self) -> Replicas {
+    pub fn with_straggler_skipping(self) -> Replicas {
         Replicas { stragglers: Some(StragglerTracker::default()), ..self }
     }
 
@@ -165,7 +166,7 @@ impl Replicas {
 
     /// Resets the algorithm state of the hosted lane at index `index` after a worker failure, which drops all
     /// messages in flight. `is_copy` is true if the lane adopted the state of another.
-    pub fn renew(&mut self, index: usize, is_copy: bool) {
+    pub fn reset_lane(&mut self, index: usize, is_copy: bool) {
         if let Some(lane_replica) = self.hosted.get_mut(index) {
             self.sync.renew(&mut lane_replica.sync_state, is_copy);
         }
@@ -200,7 +201,7 @@ impl Replicas {
         work: impl FnOnce(&mut dyn ReplicaSync, &mut LaneGroup, &mut [Replica]) -> Result<T>,
     ) -> Result<T> {
         self.deactivate(params);
-        let first = self.first;
+        let first_lane = self.first_lane;
         let Replicated { parameters, gradient } = self.tables;
         let mut replicas = Vec::with_capacity(self.hosted.len());
         for (index, lane_replica) in self.hosted.iter_mut().enumerate() {
@@ -213,7 +214,7 @@ impl Replicas {
             let parameters = &mut parameters.as_mut_slice()[..self.widths[0]];
             let gradient = &mut gradient.as_mut_slice()[..self.widths[1]];
             replicas.push(Replica {
-                lane: first + index,
+                lane: first_lane + index,
                 parameters,
                 gradient,
                 kept: &mut lane_replica.sync_state,
@@ -231,15 +232,15 @@ impl Replicas {
 
     /// Returns the mean of `table` over all lanes. It is bitwise equal to the replicas if they are identical.
     fn mean(&mut self, comm: &mut Comm, table: usize) -> Result<Storage> {
-        let mut all = TreeReducer::new(self.placement.lanes());
+        let mut reducer = TreeReducer::new(self.placement.lanes());
         let mut length = 0;
         for (index, lane_replica) in self.hosted.iter().enumerate() {
             let values = f32::slot(&lane_replica.tables[table]).map_or(&[][..], |array| array.as_slice());
             length = values.len();
-            all.push(Node::leaf(self.first + index), Buffer::from(&widen(values)[..]), add_f64);
+            reducer.push(Node::leaf(self.first_lane + index), Buffer::from(&widen(values)[..]), add_f64);
         }
         let lanes = self.placement.lanes();
-        let mean = all_reduce_f64(comm, all.into_parts(), lanes, length, Op::Mean)?;
+        let mean = all_reduce_f64(comm, reducer.into_parts(), lanes, length, Op::Mean)?;
         let mean = mean.slice::<f64>(0, length).unwrap_or_default();
         Ok(Storage::from_buffer(Type::F32, Buffer::from(&narrow(mean)[..])))
     }
@@ -247,10 +248,10 @@ impl Replicas {
     /// Records the relative distance of each hosted replica from `mean`.
     fn record_divergence(&mut self, mean: &Storage) {
         for lane_replica in &self.hosted {
-            let [distance, size] =
+            let [distance, norm] =
                 lane_replica.tables[self.tables.parameters].distance(mean).unwrap_or_default();
-            let seen = self.mailbox.report.merge_error.entry(REPLICAS.into()).or_default();
-            *seen = (seen.0 + distance / size.max(f64::MIN_POSITIVE), seen.1 + 1);
+            let error = self.mailbox.report.merge_error.entry(REPLICAS.into()).or_default();
+            *error = (error.0 + distance / norm.max(f64::MIN_POSITIVE), error.1 + 1);
         }
     }
 }
@@ -258,23 +259,29 @@ impl Replicas {
 impl Strategy for Replicas {
     fn next(&mut self, comm: &mut Comm, params: &mut Params, lanes: &Lanes, until: u64) -> Result<Task> {
         let Some((lane, clock)) = lanes.slowest() else { return Ok(Task::Reached) };
-        if self.worked == self.hosted.len() {
+        if self.computed_lanes == self.hosted.len() {
             let step = clock.checked_sub(self.init_clocks + 1);
-            if let (0, Some(step)) = (self.ended, step) {
-                self.with_replicas(comm, params, |sync, group, all| sync.gradients(group, step, all))?;
+            if let (0, Some(step)) = (self.stepped_lanes, step) {
+                self.with_replicas(comm, params, |sync, group, replicas| {
+                    sync.gradients(group, step, replicas)
+                })?;
             }
-            if let Some(sums) = self.hosted.get_mut(self.ended).map(|lane_replica| lane_replica.sums.take()) {
-                self.activate(params, self.ended);
-                self.ended += 1;
+            if let Some(sums) =
+                self.hosted.get_mut(self.stepped_lanes).map(|lane_replica| lane_replica.sums.take())
+            {
+                self.activate(params, self.stepped_lanes);
+                self.stepped_lanes += 1;
                 return Ok(Task::EndClock(sums.unwrap_or_default()));
             }
             if let Some(step) = step {
-                self.with_replicas(comm, params, |sync, group, all| sync.parameters(group, step, all))?;
+                self.with_replicas(comm, params, |sync, group, replicas| {
+                    sync.parameters(group, step, replicas)
+                })?;
             }
-            (self.worked, self.ended) = (0, 0);
+            (self.computed_lanes, self.stepped_lanes) = (0, 0);
         }
         if let Some(stragglers) =
-            self.stragglers.as_mut().filter(|_| clock >= self.init_clocks && self.worked == 0)
+            self.stragglers.as_mut().filter(|_| clock >= self.init_clocks && self.computed_lanes == 0)
             && stragglers.should_skip(comm, self.placement.workers(), clock, until)?
         {
             self.mailbox.report.left_out += lanes.clocks.iter().map(|clock| until - clock).sum::<u64>();
@@ -284,13 +291,13 @@ impl Strategy for Replicas {
             return Ok(Task::Reached);
         }
         if let Some(backup) = &mut self.backup {
-            if clock > self.init_clocks && self.worked > 0 && backup.should_skip(comm, clock + 1)? {
+            if clock > self.init_clocks && self.computed_lanes > 0 && backup.should_skip(comm, clock + 1)? {
                 // Skipped lanes reuse a computed lane's sums, so that all optimizers get the same input.
                 let sums = self.hosted.iter().find_map(|lane_replica| lane_replica.sums.clone());
                 let skipped = self.hosted.iter_mut().filter(|lane_replica| lane_replica.sums.is_none());
                 self.mailbox.report.left_out +=
                     skipped.map(|lane_replica| lane_replica.sums.clone_from(&sums)).count() as u64;
-                self.worked = self.hosted.len();
+                self.computed_lanes = self.hosted.len();
                 return Ok(Task::LeaveOut(clock + 1));
             }
             // Rotate the starting lane, so that the same data is not always skipped.
@@ -303,8 +310,8 @@ impl Strategy for Replicas {
     }
 
     fn ahead<'a>(&'a mut self, comm: &'a mut Comm) -> Option<OverlappedReduce<'a>> {
-        let is_plain_all_reduce = !self.may_differ && self.backup.is_none();
-        (is_plain_all_reduce && self.mailbox.uses_buckets)
+        let is_exact_all_reduce = !self.may_differ && self.backup.is_none();
+        (is_exact_all_reduce && self.mailbox.uses_buckets)
             .then_some(OverlappedReduce { comm, sums: &mut self.mailbox.reduced })
     }
 
@@ -314,14 +321,14 @@ impl Strategy for Replicas {
         _: &mut Params,
         lane: usize,
         clock: u64,
-        done: Option<Sums>,
+        clock_sums: Option<Sums>,
     ) -> Result<()> {
-        if done.is_some() {
-            self.hosted[lane - self.first].sums = done;
-            self.worked += 1;
+        if clock_sums.is_some() {
+            self.hosted[lane - self.first_lane].sums = clock_sums;
+            self.computed_lanes += 1;
         }
         match &self.backup {
-            Some(_) if self.worked == self.hosted.len() => {
+            Some(_) if self.computed_lanes == self.hosted.len() => {
                 announce(comm, self.placement.workers(), clock + 1)
             }
             _ => Ok(()),
@@ -352,15 +359,15 @@ impl Strategy for Replicas {
     }
 
     fn keep(&self, lane: usize) -> StrategyState<'_> {
-        let Some(lane_replica) = self.hosted.get(lane - self.first).filter(|_| self.may_differ) else {
+        let Some(lane_replica) = self.hosted.get(lane - self.first_lane).filter(|_| self.may_differ) else {
             return StrategyState::default();
         };
         let tables =
             lane_replica.tables.iter().enumerate().filter(|(table, _)| *table != self.tables.gradient);
-        let mut carries: Vec<(u16, &[u8])> =
+        let mut lane_tables: Vec<(u16, &[u8])> =
             tables.map(|(table, storage)| (table as u16, storage.bytes())).collect();
-        carries.push((lane_replica.tables.len() as u16, bytemuck::cast_slice(&lane_replica.sync_state)));
-        StrategyState { carries, ..StrategyState::default() }
+        lane_tables.push((lane_replica.tables.len() as u16, bytemuck::cast_slice(&lane_replica.sync_state)));
+        StrategyState { carries: lane_tables, ..StrategyState::default() }
     }
 
     fn break_off(&mut self, params: &mut Params, lanes: &Lanes) -> Option<Vec<LaneProgress>> {
@@ -368,11 +375,11 @@ impl Strategy for Replicas {
         self.may_differ = true;
         let (_, clock) = lanes.slowest()?;
         // A clock that only some hosted lanes have computed has changed nothing but gradients.
-        let is_clock_computed = self.worked == self.hosted.len();
-        let done = clock - u64::from(is_clock_computed && clock > 0);
-        let progress = |index| match is_clock_computed && index < self.ended {
-            true => LaneProgress { clock: done + 1, has_agreed: false, sums: self.mailbox.sums },
-            false => LaneProgress { clock: done, has_agreed: true, sums: self.mailbox.sums },
+        let is_clock_computed = self.computed_lanes == self.hosted.len();
+        let completed_clocks = clock - u64::from(is_clock_computed && clock > 0);
+        let progress = |index| match is_clock_computed && index < self.stepped_lanes {
+            true => LaneProgress { clock: completed_clocks + 1, has_agreed: false, sums: self.mailbox.sums },
+            false => LaneProgress { clock: completed_clocks, has_agreed: true, sums: self.mailbox.sums },
         };
         Some((0..self.hosted.len()).map(progress).collect())
     }
@@ -410,7 +417,7 @@ mod tests {
             let mut lanes = Lanes::new(Placement::even(3, 1), 0, 0);
             let tables = Replicated { parameters: 0, gradient: 1 };
             let mut strategy = Replicas::new(Box::new(LengthCheck), tables, &params, &lanes, 1);
-            let mut worked = Vec::new();
+            let mut tasks = Vec::new();
             loop {
                 match strategy.next(comm, &mut params, &lanes, 4)? {
                     Task::Work { lane, clock, .. } => {
@@ -418,7 +425,7 @@ mod tests {
                         params.table_mut::<f32>(0).row_mut(0)[0] += lane as f32;
                         strategy.wrote(comm, &mut params, lane, clock, Some(Sums::default()))?;
                         *lanes.clock_mut(lane) += 1;
-                        worked.push((clock, lane));
+                        tasks.push((clock, lane));
                     }
                     Task::EndClock(_) => {}
                     _ => break,
@@ -426,7 +433,7 @@ mod tests {
             }
             strategy.meet(comm, &mut params, 4, GatherTarget::Everywhere)?;
             assert_eq!(params.table::<f32>(0).row(0)[0], 4.0, "the mean of 0, 4 and 8");
-            assert_eq!(worked, (0..12).map(|index| (index / 3, index as usize % 3)).collect::<Vec<_>>());
+            assert_eq!(tasks, (0..12).map(|index| (index / 3, index as usize % 3)).collect::<Vec<_>>());
             Ok(())
         };
         let failed = |error: Error| dunlin_comm::Error::Body(error.to_string());

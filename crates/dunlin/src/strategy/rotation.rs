@@ -4,16 +4,17 @@
 //!
 //! At clock s, lane l holds row block (m·l + s) mod R and processes its data entries in the corresponding
 //! columns. The block then moves to lane l − 1, which needs it at clock s + m. Every (data block, row block)
-//! pair is thus visited once in R clocks, which make up one *lap*. No row is ever in two places, nothing is
-//! copied, and m − 1 blocks per lane are in transit while one is processed. Row blocks are row ranges with
-//! roughly equal numbers of entries.
+//! pair is thus visited once in R clocks, which make up one *ring pass*. No row is ever in two places,
+//! nothing is copied, and m − 1 blocks per lane are in transit while one is processed. Row blocks are row
+//! ranges with roughly equal numbers of entries.
 //!
 //! Between ranks that share memory, a block moves as a pointer. Otherwise it moves as one frame, or in pieces
 //! if the receiver's data touches only part of it (`strategy/sparse_transfer.rs`). Counts are compressed.
 //!
 //! Tables with one row per training example stay with their lane. Tables on the `Whole` axis are merged once
-//! per lap (`row_blocks/merged.rs`), and only they make lanes wait for each other at the end of a lap. Unless
-//! ranks share memory, a lane runs at most two clocks ahead of its receiver (`rotation/backpressure.rs`).
+//! per pass (`row_blocks/merged.rs`), and only they make lanes wait for each other at the end of a pass.
+//! Unless ranks share memory, a lane runs at most two clocks ahead of its receiver
+//! (`rotation/backpressure.rs`).
 //!
 //! The order in which lanes visit a block does not depend on their placement, so the same number of lanes
 //! gives bitwise identical results.
@@ -48,12 +49,12 @@ use std::sync::Arc;
 enum Packet {
     /// A row block of `table`, or a piece of one, for the visit to `lane` at `clock`.
     Visit { lane: u32, clock: u64, table: u16, entries: Vec<Entry> },
-    /// The updates of `lanes` to the merged tables in `lap`.
-    Merge { lap: u64, lanes: Node, entries: Vec<Entry> },
+    /// The updates of `lanes` to the merged tables in `pass`.
+    Merge { pass: u64, lanes: Node, entries: Vec<Entry> },
     /// A copy of a row block of `table` after `clock` clocks.
     Copy { clock: u64, table: u16, row_block: u32, entries: Vec<Entry> },
     /// `lane` has completed `clock` clocks.
-    Done { lane: u32, clock: u64 },
+    ClockCompleted { lane: u32, clock: u64 },
 }
 
 /// A part of a row block.
@@ -82,9 +83,9 @@ pub struct Rotation {
     geometry: Vec<Geometry>,
     /// Local row blocks by the lane and clock of their visit, with one entry per rotating table once it has
     /// arrived.
-    held: BTreeMap<(usize, u64), Vec<Option<Storage>>>,
+    resident: BTreeMap<(usize, u64), Vec<Option<Storage>>>,
     /// The features that each worker touches, if sparse transfer is enabled.
-    usage: Option<FeatureUsage>,
+    feature_usage: Option<FeatureUsage>,
     /// Received pieces of incomplete row blocks, by the clock of their visit.
     pieces: BTreeMap<u64, Vec<Piece>>,
     /// Copies of other workers' row blocks, for a synchronization point.
@@ -115,7 +116,7 @@ impl Rotation {
         mut partitioned: Option<MakeRows>,
     ) -> Result<Rotation> {
         let per_lane = row_blocks.len() / lanes.total.max(1);
-        let laps = clock / row_blocks.len().max(1) as u64;
+        let passes = clock / row_blocks.len().max(1) as u64;
         let rotates = |table: &usize| params.replicas[*table].spec.axis.rotates();
         let mut rotation = Rotation {
             lanes: lanes.total,
@@ -125,11 +126,11 @@ impl Rotation {
             row_blocks,
             per_lane,
             geometry: params.geometry(),
-            held: BTreeMap::new(),
-            usage: None,
+            resident: BTreeMap::new(),
+            feature_usage: None,
             pieces: BTreeMap::new(),
             rotating: (0..params.replicas.len()).filter(rotates).collect(),
-            merged: MergedTables::new(params, lanes, (laps, 0), false),
+            merged: MergedTables::new(params, lanes, (passes, 0), false),
             copies: Copies::default(),
             is_synced: true,
             defers_assembly: false,
@@ -141,9 +142,9 @@ impl Rotation {
         for (lane, clock) in rotation.upcoming_visits(clock) {
             let rows = rotation.row_blocks[rotation.row_block(lane, clock)].clone();
             let make = |table: &usize| rows_of(params, &mut partitioned, *table, rows.clone()).map(Some);
-            let held = rotation.rotating.iter().map(make);
-            let held = held.collect::<Result<_>>()?;
-            rotation.held.insert((lane, clock), held);
+            let resident = rotation.rotating.iter().map(make);
+            let resident = resident.collect::<Result<_>>()?;
+            rotation.resident.insert((lane, clock), resident);
         }
         Ok(rotation)
     }
@@ -160,20 +161,20 @@ impl Rotation {
 
     /// Returns the visits of hosted lanes whose row blocks are present or in transit at `clock`.
     fn upcoming_visits(&self, clock: u64) -> Vec<(usize, u64)> {
-        let ahead = clock..clock + self.per_lane as u64;
-        self.hosted.clone().flat_map(|lane| ahead.clone().map(move |clock| (lane, clock))).collect()
+        let upcoming_clocks = clock..clock + self.per_lane as u64;
+        self.hosted.clone().flat_map(|lane| upcoming_clocks.clone().map(move |clock| (lane, clock))).collect()
     }
 
     /// Returns all workers except `rank`.
-    fn others(&self, rank: usize) -> impl Iterator<Item = usize> + use<> {
+    fn other_workers(&self, rank: usize) -> impl Iterator<Item = usize> + use<> {
         (0..self.placement.workers()).filter(move |worker| *worker != rank)
     }
 
-    fn is_held(&self, lane: usize, clock: u64) -> bool {
-        self.held.get(&(lane, clock)).is_some_and(|tables| tables.iter().all(Option::is_some))
+    fn is_resident(&self, lane: usize, clock: u64) -> bool {
+        self.resident.get(&(lane, clock)).is_some_and(|tables| tables.iter().all(Option::is_some))
     }
 
-    fn lap_of(&self, clock: u64) -> u64 {
+    fn pass_of(&self, clock: u64) -> u64 {
         clock / self.row_blocks.len() as u64
     }
 
@@ -182,8 +183,8 @@ impl Rotation {
         let clocks = lanes.hosted.clone().zip(lanes.clocks.iter().copied());
         clocks
             .filter(|(lane, clock)| {
-                let is_merged = self.merged.allows(self.lap_of(*clock));
-                *clock < until && is_merged && self.is_held(*lane, *clock) && self.has_room(*lane, *clock)
+                let is_merged = self.merged.allows_pass(self.pass_of(*clock));
+                *clock < until && is_merged && self.is_resident(*lane, *clock) && self.has_room(*lane, *clock)
             })
             .min_by_key(|(lane, clock)| (*clock, *lane))
     }
@@ -191,15 +192,15 @@ impl Rotation {
     fn begin_visit(&mut self, params: &mut Params, lane: usize, clock: u64) {
         (self.is_synced, self.is_assembled) = (false, false);
         let row_block = self.row_block(lane, clock);
-        let held = self.held.remove(&(lane, clock)).unwrap_or_default();
-        for (table, values) in self.rotating.iter().zip(held) {
+        let resident = self.resident.remove(&(lane, clock)).unwrap_or_default();
+        for (table, values) in self.rotating.iter().zip(resident) {
             let replica = &mut params.replicas[*table];
             replica.first = self.row_blocks[row_block].start;
             values.into_iter().for_each(|values| replica.values = values);
         }
-        let lap = self.lap_of(clock);
-        self.merged.open(params, lane, lap, None);
-        self.merged.swap(params, lane, lap);
+        let pass = self.pass_of(clock);
+        self.merged.open_view(params, lane, pass, None);
+        self.merged.swap_view(params, lane, pass);
     }
 
     /// Forwards the row block that visited `lane` at `clock` to the next lane.
@@ -211,11 +212,11 @@ impl Rotation {
             let empty = Storage::zeroed(replica.spec.element, 0);
             let values = std::mem::replace(&mut replica.values, empty);
             if self.hosted.contains(&next) {
-                self.hold(next, next_clock, slot, values);
+                self.store_row_block(next, next_clock, slot, values);
                 continue;
             }
             self.report.update_bytes[0] += values.bytes().len() as u64;
-            match self.usage {
+            match self.feature_usage {
                 None => self.send(comm, next, next_clock, slot, values.into_buffer().into())?,
                 Some(_) => self.send_pieces(comm, (lane, clock), slot, &values)?,
             }
@@ -235,23 +236,23 @@ impl Rotation {
         let table = self.rotating[slot];
         let Part { entries, body } = encode_rows(comm, self.geometry[table].element, numbers);
         self.report.update_bytes[1] += body.len() as u64;
-        let head = Packet::Visit { lane: lane as u32, clock, table: table as u16, entries };
-        Ok(comm.send(self.placement.owner(lane), ROTATION, Message::shared(&head, body))?)
+        let header = Packet::Visit { lane: lane as u32, clock, table: table as u16, entries };
+        Ok(comm.send(self.placement.owner(lane), ROTATION, Message::shared(&header, body))?)
     }
 
-    fn hold(&mut self, lane: usize, clock: u64, slot: usize, values: Storage) {
+    fn store_row_block(&mut self, lane: usize, clock: u64, slot: usize, values: Storage) {
         let count = self.rotating.len();
-        let tables = self.held.entry((lane, clock)).or_insert_with(|| (0..count).map(|_| None).collect());
+        let tables = self.resident.entry((lane, clock)).or_insert_with(|| (0..count).map(|_| None).collect());
         tables[slot] = Some(values);
     }
 
-    /// Records that `lane` has finished a lap. Once all hosted lanes have, sends their merged-table updates
+    /// Records that `lane` has finished a pass. Once all hosted lanes have, sends their merged-table updates
     /// to the other workers.
-    fn end_lap(&mut self, comm: &mut Comm, params: &mut Params, lane: usize, lap: u64) -> Result<()> {
-        for (lanes, part) in self.merged.end_lap(params, &self.geometry, lane, lap) {
-            let head = Packet::Merge { lap, lanes, entries: part.entries.clone() };
-            for worker in self.others(comm.rank()) {
-                comm.send(worker, ROTATION, Message::shared(&head, part.body.clone()))?;
+    fn end_pass(&mut self, comm: &mut Comm, params: &mut Params, lane: usize, pass: u64) -> Result<()> {
+        for (lanes, part) in self.merged.end_pass(params, &self.geometry, lane, pass) {
+            let header = Packet::Merge { pass, lanes, entries: part.entries.clone() };
+            for worker in self.other_workers(comm.rank()) {
+                comm.send(worker, ROTATION, Message::shared(&header, part.body.clone()))?;
             }
         }
         self.merged.merge(params, &self.geometry, &mut self.report);
@@ -259,9 +260,9 @@ impl Rotation {
     }
 
     /// Waits for the next message and handles it.
-    fn wait(&mut self, comm: &mut Comm, params: &mut Params, what: &str) -> Result<()> {
+    fn wait(&mut self, comm: &mut Comm, params: &mut Params, description: &str) -> Result<()> {
         let start = comm.now();
-        let message = comm.recv(ROTATION, None, what);
+        let message = comm.recv(ROTATION, None, description);
         self.report.blocked_seconds += comm.now().since(start).as_secs_f64();
         self.handle_message(message?, params)
     }
@@ -269,7 +270,7 @@ impl Rotation {
     /// Describes what the least advanced lane is waiting for.
     fn describe_wait(&self, lanes: &Lanes) -> String {
         let Some((lane, clock)) = lanes.slowest() else { return "nothing".into() };
-        if !self.is_held(lane, clock) {
+        if !self.is_resident(lane, clock) {
             return self.describe_visit(lane, clock);
         }
         match self.has_room(lane, clock) {
@@ -308,8 +309,8 @@ impl Strategy for Rotation {
             if lanes.clocks.iter().all(|clock| *clock >= until) {
                 return Ok(Task::Reached);
             }
-            let what = self.describe_wait(lanes);
-            self.wait(comm, params, &what)?;
+            let description = self.describe_wait(lanes);
+            self.wait(comm, params, &description)?;
         }
     }
 
@@ -319,18 +320,18 @@ impl Strategy for Rotation {
         params: &mut Params,
         lane: usize,
         clock: u64,
-        done: Option<Sums>,
+        clock_sums: Option<Sums>,
     ) -> Result<()> {
-        if done.is_none() {
+        if clock_sums.is_none() {
             return Ok(());
         }
         self.forward(comm, params, lane, clock)?;
         self.clocks[lane - self.hosted.start] = clock + 1;
         self.report_clock(comm, lane, clock + 1)?;
-        let lap = self.lap_of(clock);
-        self.merged.swap(params, lane, lap);
-        match self.lap_of(clock + 1) > lap {
-            true => self.end_lap(comm, params, lane, lap),
+        let pass = self.pass_of(clock);
+        self.merged.swap_view(params, lane, pass);
+        match self.pass_of(clock + 1) > pass {
+            true => self.end_pass(comm, params, lane, pass),
             false => Ok(()),
         }
     }
@@ -357,11 +358,11 @@ impl Strategy for Rotation {
         let clock = self.clocks[lane - self.hosted.start];
         for clock in clock..clock + self.per_lane as u64 {
             let first = self.row_blocks[self.row_block(lane, clock)].start;
-            let Some(held) = self.held.get_mut(&(lane, clock)) else { continue };
-            let mut firsts = vec![first; held.len()];
+            let Some(resident) = self.resident.get_mut(&(lane, clock)) else { continue };
+            let mut first_rows = vec![first; resident.len()];
             let mut swap = |params: &mut Params| {
                 for ((table, values), first) in
-                    self.rotating.iter().zip(held.iter_mut().flatten()).zip(&mut firsts)
+                    self.rotating.iter().zip(resident.iter_mut().flatten()).zip(&mut first_rows)
                 {
                     std::mem::swap(&mut params.replicas[*table].values, values);
                     std::mem::swap(&mut params.replicas[*table].first, first);

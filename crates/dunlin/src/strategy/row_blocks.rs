@@ -1,8 +1,9 @@
 //! Creation and encoding of the row blocks that move between lanes, shared by `rotation` and
 //! `rotation:async`.
 //!
-//! The two strategies have separate engines over these helpers. A common engine would lose what the ring
-//! knows in advance: which lane needs a piece next, and that lanes advance in step.
+//! The two strategies share only these helpers. A common implementation could not rely on the fixed ring
+//! order of `rotation`, in which the next receiver of each row is known in advance and lanes advance in
+//! lockstep.
 
 pub(super) mod copies;
 pub(super) mod merged;
@@ -17,15 +18,15 @@ use std::sync::Arc;
 /// A function that creates the given rows of a partitioned table.
 pub type MakeRows<'a> = &'a mut dyn FnMut(usize, Range<usize>) -> Result<Storage>;
 
-/// Returns rows of a table from `make`, or copies them from `params` if the table is complete.
+/// Returns rows of a table from `make_rows`, or copies them from `params` if the table is complete.
 pub(super) fn rows_of(
     params: &Params,
-    make: &mut Option<MakeRows>,
+    make_rows: &mut Option<MakeRows>,
     table: usize,
     rows: Range<usize>,
 ) -> Result<Storage> {
-    if let Some(make) = make {
-        return make(table, rows);
+    if let Some(make_rows) = make_rows {
+        return make_rows(table, rows);
     }
     let replica = &params.replicas[table];
     Ok(Storage::from_buffer(replica.spec.element, Buffer::from(replica.row_bytes(rows))))

@@ -11,7 +11,7 @@
 //! nothing is sent, and the variables of a round are updated sequentially.
 
 use super::allreduce::AllReduce;
-use super::solo::Solo;
+use super::solo::SingleLane;
 use super::{GatherTarget, Lanes, Report, Strategy, Task};
 use crate::schedule::{Change, Exchange, Pipeline, Plan, Round, Scheduler};
 use crate::table::{Params, Replica, Storage, TableSpec, Type};
@@ -41,25 +41,26 @@ type Parts = Vec<(Node, Arc<Buffer>)>;
 pub struct Scheduled {
     lanes: usize,
     /// The last hosted lane.
-    last: usize,
+    last_lane: usize,
     workers: usize,
     /// Number of partial sums per variable.
     partials: usize,
     exchange: Option<Box<dyn Exchange>>,
     plan: Plan,
     pipeline: Pipeline,
-    /// The strategy that runs the initialization clocks. There are `start_clocks` of them, and `started`
-    /// counts those that have ended.
+    /// The strategy that runs the initialization clocks. There are `init_clocks` of them, and
+    /// `ended_init_clocks` counts those that have ended.
     init_strategy: Box<dyn Strategy>,
-    start_clocks: u64,
-    started: u64,
+    init_clocks: u64,
+    ended_init_clocks: u64,
     is_initialized: bool,
     /// The clock of the next round.
-    next: u64,
+    next_round_clock: u64,
     /// Lanes that have not yet taken part in a round.
-    unprepared: Vec<usize>,
-    /// The current round; `sum_lengths` holds the lengths of its sums; see [`Scheduled::numbers`].
+    unprepared_lanes: Vec<usize>,
+    /// The current round.
     round: Round,
+    /// The lengths of the current round's sums; see [`Scheduled::sum_lengths`].
     sum_lengths: [usize; 2],
     local: TreeReducer<Buffer>,
     /// This worker's sums for the rounds in flight.
@@ -72,7 +73,7 @@ pub struct Scheduled {
 }
 
 impl Scheduled {
-    /// Creates the strategy for lanes that have completed `clock` clocks. The first `start_clocks` clocks of
+    /// Creates the strategy for lanes that have completed `clock` clocks. The first `init_clocks` clocks of
     /// the run are initialization. `partials` is the number of partial sums per variable.
     pub fn new(
         params: &Params,
@@ -81,10 +82,10 @@ impl Scheduled {
         lanes: &Lanes,
         partials: usize,
         seed: u64,
-        [start_clocks, clock]: [u64; 2],
+        [init_clocks, clock]: [u64; 2],
     ) -> Scheduled {
         let init_strategy: Box<dyn Strategy> = match lanes.total {
-            1 => Box::new(Solo::default()),
+            1 => Box::new(SingleLane::default()),
             _ => Box::new(AllReduce::new(params, lanes, clock)),
         };
         let state = params.replicas.last().filter(|last| last.spec.name == TABLE).map(|last| &last.values);
@@ -94,18 +95,18 @@ impl Scheduled {
         };
         Scheduled {
             lanes: lanes.total,
-            last: lanes.hosted.end.saturating_sub(1),
+            last_lane: lanes.hosted.end.saturating_sub(1),
             workers,
             partials,
             exchange: None,
             plan: plan.clone(),
             pipeline: Pipeline::new(plan, seed, state),
             init_strategy,
-            start_clocks,
-            started: clock.min(start_clocks),
+            init_clocks,
+            ended_init_clocks: clock.min(init_clocks),
             is_initialized: false,
-            next: clock.max(start_clocks),
-            unprepared: lanes.hosted.clone().collect(),
+            next_round_clock: clock.max(init_clocks),
+            unprepared_lanes: lanes.hosted.clone().collect(),
             round: Round::default(),
             sum_lengths: [0; 2],
             local: TreeReducer::new(lanes.total),
@@ -123,7 +124,7 @@ impl Scheduled {
 
     /// Ends initialization. From here on all workers write identical values, so no table needs a base copy.
     fn end_initialization(&mut self, params: &mut Params) {
-        (self.init_strategy, self.is_initialized) = (Box::new(Solo::default()), true);
+        (self.init_strategy, self.is_initialized) = (Box::new(SingleLane::default()), true);
         for replica in &mut params.replicas {
             (replica.tracked, replica.left) = (false, Vec::new());
             replica.base = Storage::zeroed(replica.spec.element, 0);
@@ -137,20 +138,20 @@ impl Scheduled {
     }
 
     /// Returns true on the first call for `lane` since this strategy was created.
-    pub fn is_first_of(&mut self, lane: usize) -> bool {
-        let is_first = self.unprepared.contains(&lane);
-        self.unprepared.retain(|other| *other != lane);
+    pub fn take_first_use(&mut self, lane: usize) -> bool {
+        let is_first = self.unprepared_lanes.contains(&lane);
+        self.unprepared_lanes.retain(|other| *other != lane);
         is_first
     }
 
     /// Returns the lengths of the current round's sums: first for the picked variables, then for the pairs of
     /// candidates whose correlation is computed.
-    pub fn numbers(&self) -> [usize; 2] {
+    pub fn sum_lengths(&self) -> [usize; 2] {
         self.sum_lengths
     }
 
-    fn begin(&mut self, number: u64, params: &Params) {
-        let round = self.pipeline.begin(number);
+    fn begin(&mut self, round_number: u64, params: &Params) {
+        let round = self.pipeline.begin(round_number);
         self.sum_lengths = match &self.exchange {
             Some(exchange) => exchange.numbers(round, params),
             None => [round.picks.len() * self.partials, round.pairs.len()],
@@ -185,7 +186,7 @@ impl Scheduled {
     /// Receives the total sums of the oldest round in flight.
     fn receive(&mut self, comm: &mut Comm) -> Result<Arc<Buffer>> {
         let parts = self.sent.pop_front().unwrap_or_default();
-        let number = self.pipeline.oldest().map_or(0, |round| round.number);
+        let round_number = self.pipeline.oldest().map_or(0, |round| round.number);
         let length = parts.first().map_or(0, |(_, sums)| sums.len() / size_of::<f64>());
         if self.workers == 1 {
             return Ok(parts.into_iter().next().map(|(_, sums)| sums).unwrap_or_default());
@@ -195,19 +196,21 @@ impl Scheduled {
             let parts = parts.into_iter().map(local).collect();
             return all_reduce_f64(comm, parts, self.lanes, length, Op::Sum);
         }
-        let (mut all, rank) = (parts, comm.rank());
+        let (mut all_parts, rank) = (parts, comm.rank());
         for from in (0..self.workers).filter(|from| *from != rank) {
-            self.receive_from(comm, from, number, length, &mut all)?;
+            self.receive_from(comm, from, round_number, length, &mut all_parts)?;
         }
-        all.sort_by_key(|(node, _)| node.start);
+        all_parts.sort_by_key(|(node, _)| node.start);
         let mut reducer = TreeReducer::new(self.lanes);
-        all.into_iter().for_each(|(node, sums)| reducer.push(node, Arc::unwrap_or_clone(sums), add_f64));
+        all_parts
+            .into_iter()
+            .for_each(|(node, sums)| reducer.push(node, Arc::unwrap_or_clone(sums), add_f64));
         match reducer.into_parts().pop() {
             Some((node, sums)) if node.start == 0 && node.end as usize == self.lanes => Ok(Arc::new(sums)),
             _ => Err(dunlin_comm::Error::BadMessage {
                 from: 0,
                 what: format!(
-                    "the partial sums of round {number} do not cover each of the {} lanes exactly once",
+                    "the partial sums of round {round_number} do not cover each of the {} lanes exactly once",
                     self.lanes
                 ),
             }
@@ -225,26 +228,28 @@ impl Scheduled {
         Arc::new(buffer)
     }
 
-    /// Receives the sums of worker `from` for round `number`. Rounds arrive in order.
+    /// Receives the sums of worker `from` for round `round_number`. Rounds arrive in order.
     fn receive_from(
         &mut self,
         comm: &mut Comm,
         from: usize,
-        number: u64,
+        round_number: u64,
         length: usize,
-        all: &mut Parts,
+        all_parts: &mut Parts,
     ) -> Result<()> {
-        let what = format!("the partial sums of round {number} from rank {from}");
-        let mut missing = None;
-        while missing != Some(0) {
-            let message = comm.recv(SCHEDULE, Some(from), &what)?;
-            let (sent, node, count): (u64, Node, u32) = message.head()?;
-            if sent != number {
-                return Err(message.bad(format!("partial sums of round {sent}, not {number}")).into());
+        let description = format!("the partial sums of round {round_number} from rank {from}");
+        let mut remaining_messages = None;
+        while remaining_messages != Some(0) {
+            let message = comm.recv(SCHEDULE, Some(from), &description)?;
+            let (sent_round, node, count): (u64, Node, u32) = message.head()?;
+            if sent_round != round_number {
+                return Err(message
+                    .bad(format!("partial sums of round {sent_round}, not {round_number}"))
+                    .into());
             }
             message.numbers::<f64>(0, length)?;
-            missing = Some(missing.unwrap_or(count).saturating_sub(1));
-            all.push((node, message.body));
+            remaining_messages = Some(remaining_messages.unwrap_or(count).saturating_sub(1));
+            all_parts.push((node, message.body));
         }
         Ok(())
     }
@@ -257,8 +262,8 @@ impl Scheduled {
         if self.plan.depth > 1 {
             for to in (0..self.workers).filter(|to| *to != rank) {
                 for (node, sums) in &local {
-                    let head = (self.round.number, *node, local.len() as u32);
-                    comm.send(to, SCHEDULE, Message::shared(&head, sums.clone()))?;
+                    let header = (self.round.number, *node, local.len() as u32);
+                    comm.send(to, SCHEDULE, Message::shared(&header, sums.clone()))?;
                 }
             }
         }
@@ -270,20 +275,20 @@ impl Scheduled {
 impl Strategy for Scheduled {
     fn next(&mut self, comm: &mut Comm, params: &mut Params, lanes: &Lanes, until: u64) -> Result<Task> {
         let Some((lane, clock)) = lanes.slowest() else { return Ok(Task::Reached) };
-        if self.started < self.start_clocks {
+        if self.ended_init_clocks < self.init_clocks {
             let task = self.init_strategy.next(comm, params, lanes, until)?;
             self.report.blocked_seconds = self.init_strategy.report().blocked_seconds;
-            self.started += u64::from(matches!(task, Task::EndClock(_)));
+            self.ended_init_clocks += u64::from(matches!(task, Task::EndClock(_)));
             return Ok(task);
         }
         if !self.is_initialized {
             self.end_initialization(params);
         }
-        if clock < self.next {
+        if clock < self.next_round_clock {
             return Ok(Task::Work { lane, row_block: 0, clock, visit: None });
         }
-        let number = clock - self.start_clocks;
-        if self.pipeline.rounds_in_flight() > self.pipeline.max_in_flight(number) {
+        let round_number = clock - self.init_clocks;
+        if self.pipeline.rounds_in_flight() > self.pipeline.max_in_flight(round_number) {
             let start = comm.now();
             let sums = self.receive(comm);
             self.report.blocked_seconds += comm.now().since(start).as_secs_f64();
@@ -293,8 +298,8 @@ impl Strategy for Scheduled {
         if clock >= until {
             return Ok(Task::Reached);
         }
-        self.begin(number, params);
-        self.next = clock + 1;
+        self.begin(round_number, params);
+        self.next_round_clock = clock + 1;
         Ok(Task::Work { lane, row_block: 0, clock, visit: None })
     }
 
@@ -304,12 +309,12 @@ impl Strategy for Scheduled {
         params: &mut Params,
         lane: usize,
         clock: u64,
-        done: Option<Sums>,
+        clock_sums: Option<Sums>,
     ) -> Result<()> {
-        if clock < self.start_clocks {
-            return self.init_strategy.wrote(comm, params, lane, clock, done);
+        if clock < self.init_clocks {
+            return self.init_strategy.wrote(comm, params, lane, clock, clock_sums);
         }
-        if done.is_some() && self.lanes > 1 && lane == self.last {
+        if clock_sums.is_some() && self.lanes > 1 && lane == self.last_lane {
             self.clear_changes();
             self.send(comm)?;
         }
@@ -317,7 +322,7 @@ impl Strategy for Scheduled {
     }
 
     fn meet(&mut self, _: &mut Comm, params: &mut Params, clock: u64, _: GatherTarget) -> Result<()> {
-        if clock < self.start_clocks || self.started < self.start_clocks {
+        if clock < self.init_clocks || self.ended_init_clocks < self.init_clocks {
             return Ok(());
         }
         let state = self.pipeline.save();
@@ -331,7 +336,7 @@ impl Strategy for Scheduled {
     }
 
     fn rounds(&mut self) -> Option<&mut Scheduled> {
-        (self.started == self.start_clocks).then_some(self)
+        (self.ended_init_clocks == self.init_clocks).then_some(self)
     }
 
     fn report(&self) -> &Report {

@@ -15,7 +15,7 @@
 
 pub use crate::util::channel::FROM_SHARD;
 
-use crate::codec::{Entry, Part, add_neighbours};
+use crate::codec::{Entry, Part, sum_subtrees};
 use crate::table::Geometry;
 use crate::table::Params;
 use crate::{Result, Sums};
@@ -150,10 +150,10 @@ pub struct Shard {
     sums: Vec<(Node, Sums)>,
     values: Option<Params>,
     /// Version of the last change, by table and chunk.
-    changed: Vec<Vec<u64>>,
+    chunk_versions: Vec<Vec<u64>>,
     version: u64,
     /// Version of the last push, by worker and table.
-    pushed: Vec<Vec<u64>>,
+    pushed_versions: Vec<Vec<u64>>,
     pending_pulls: Vec<PendingPull>,
 }
 
@@ -168,8 +168,8 @@ impl Shard {
         mode: Mode,
         values: Option<Params>,
     ) -> Shard {
-        let changed = geometry.iter().map(|table| vec![0; table.chunks]).collect();
-        let pushed = vec![vec![0; geometry.len()]; workers];
+        let chunk_versions = geometry.iter().map(|table| vec![0; table.chunks]).collect();
+        let pushed_versions = vec![vec![0; geometry.len()]; workers];
         let (committed, pending, pending_pulls) = (vec![0; lanes], BTreeMap::new(), Vec::new());
         Shard {
             number,
@@ -181,9 +181,9 @@ impl Shard {
             pending,
             sums: Vec::new(),
             values,
-            changed,
+            chunk_versions,
             version: 0,
-            pushed,
+            pushed_versions,
             pending_pulls,
         }
     }
@@ -193,7 +193,7 @@ impl Shard {
         self.committed.fill(clock);
     }
 
-    fn slowest(&self) -> u64 {
+    fn slowest_clock(&self) -> u64 {
         self.committed.iter().copied().min().unwrap_or(0)
     }
 
@@ -213,10 +213,11 @@ impl Shard {
             return Ok(()); // A duplicate.
         }
         if committed.iter().any(|committed| *committed != clock) {
-            let what = format!("clock {clock} of lanes {range:?}, which have committed {committed:?} clocks");
-            return Err(message.bad(what).into());
+            let description =
+                format!("clock {clock} of lanes {range:?}, which have committed {committed:?} clocks");
+            return Err(message.bad(description).into());
         }
-        let before = self.slowest();
+        let previous_slowest = self.slowest_clock();
         let part = Part::received(message, entries, &self.geometry)?;
         self.early.get_mut(range.clone()).into_iter().for_each(|early| early.fill(0));
         self.committed[range].fill(clock + 1);
@@ -224,13 +225,13 @@ impl Shard {
             Mode::LockStep { relay } => {
                 self.pending.entry(clock).or_default().push((lanes, part));
                 self.sums.extend(sums);
-                if self.slowest() > before {
+                if self.slowest_clock() > previous_slowest {
                     self.combine(clock, relay, out);
                 }
             }
             Mode::Arrival { eager } => {
                 self.apply(&part);
-                if self.slowest() > before {
+                if self.slowest_clock() > previous_slowest {
                     self.answer_pending_pulls(out);
                     if eager {
                         self.push_all(out);
@@ -245,13 +246,14 @@ impl Shard {
     fn handle_early(
         &mut self,
         message: &mut Message,
-        (lane, clock, number): (usize, u64, u32),
+        (lane, clock, sequence): (usize, u64, u32),
         entries: Vec<Entry>,
         out: &mut Outbox,
     ) -> Result<()> {
-        let reject = |what: &str| {
-            let what = format!("early update {number} of lane {lane} in clock {clock}: {what}");
-            Err(message.bad(what).into())
+        let reject = |description: &str| {
+            let description =
+                format!("early update {sequence} of lane {lane} in clock {clock}: {description}");
+            Err(message.bad(description).into())
         };
         let Some(committed) = self.committed.get(lane) else { return reject("no such lane") };
         if self.values.is_none() {
@@ -259,10 +261,10 @@ impl Shard {
         }
         self.early.resize(self.committed.len(), 0);
         let next = (*committed, self.early[lane]);
-        if (clock, number) < next {
+        if (clock, sequence) < next {
             return Ok(()); // A duplicate.
         }
-        if (clock, number) != next {
+        if (clock, sequence) != next {
             return reject(&format!(
                 "earlier messages are missing; expected update {} in clock {}",
                 next.1, next.0
@@ -272,8 +274,8 @@ impl Shard {
         let part = Part::received(message, entries.clone(), &self.geometry)?;
         self.early[lane] += 1;
         self.apply(&part);
-        let head = FromShard::Early { shard: self.number as u16, version: self.version, entries };
-        let forwarded = Message::shared(&head, body);
+        let header = FromShard::Early { shard: self.number as u16, version: self.version, entries };
+        let forwarded = Message::shared(&header, body);
         let others = (0..self.workers).filter(|worker| *worker != from);
         out.extend(others.map(|worker| (worker, FROM_SHARD, forwarded.clone())));
         Ok(())
@@ -284,12 +286,12 @@ impl Shard {
         let mut parts = self.pending.remove(&clock).unwrap_or_default();
         parts.sort_by_key(|(node, _)| node.start);
         if !relay {
-            parts = add_neighbours(parts, self.committed.len(), &self.geometry, &mut Vec::new());
+            parts = sum_subtrees(parts, self.committed.len(), &self.geometry, &mut Vec::new());
         }
         for (lanes, Part { entries, body }) in parts {
             let sums = std::mem::take(&mut self.sums);
-            let head = FromShard::Combined { shard: self.number as u16, clock, lanes, sums, entries };
-            let message = Message::shared(&head, body);
+            let header = FromShard::Combined { shard: self.number as u16, clock, lanes, sums, entries };
+            let message = Message::shared(&header, body);
             out.extend((0..self.workers).map(|worker| (worker, FROM_SHARD, message.clone())));
         }
     }
@@ -300,12 +302,12 @@ impl Shard {
             values.add_part(part, |_| true, &self.geometry);
         }
         for entry in &part.entries {
-            self.changed[usize::from(entry.table)][entry.chunk as usize] = self.version;
+            self.chunk_versions[usize::from(entry.table)][entry.chunk as usize] = self.version;
         }
     }
 
     fn answer_pending_pulls(&mut self, out: &mut Outbox) {
-        let slowest = self.slowest();
+        let slowest = self.slowest_clock();
         let (ready, pending_pulls) =
             std::mem::take(&mut self.pending_pulls).into_iter().partition(|pull| pull.wanted <= slowest);
         self.pending_pulls = pending_pulls;
@@ -317,7 +319,7 @@ impl Shard {
     fn push_all(&mut self, out: &mut Outbox) {
         for worker in 0..self.workers {
             for table in 0..self.geometry.len() {
-                let version = std::mem::replace(&mut self.pushed[worker][table], self.version);
+                let version = std::mem::replace(&mut self.pushed_versions[worker][table], self.version);
                 out.push(self.changed_chunks(worker, table as u16, version, false));
             }
         }
@@ -329,17 +331,20 @@ impl Shard {
         worker: usize,
         table: u16,
         version: u64,
-        answer: bool,
+        is_reply: bool,
     ) -> (usize, Channel, Message) {
         let table_index = usize::from(table);
-        let newer = self.changed[table_index].iter().enumerate().filter(|(_, changed)| **changed > version);
-        let wanted = newer.map(|(chunk, _)| (table_index, chunk));
-        let part = self.values.as_ref().map(|values| values.read(wanted, &self.geometry));
+        let newer = self.chunk_versions[table_index]
+            .iter()
+            .enumerate()
+            .filter(|(_, chunk_version)| **chunk_version > version);
+        let chunks = newer.map(|(chunk, _)| (table_index, chunk));
+        let part = self.values.as_ref().map(|values| values.read(chunks, &self.geometry));
         let Part { entries, body } = part.unwrap_or_default();
         let (shard, version) = (self.number as u16, self.version);
         let (committed, early) = (self.committed.clone(), self.early.clone());
-        let head = FromShard::Fresh { shard, table, version, committed, early, answer, entries };
-        (worker, FROM_SHARD, Message::shared(&head, body))
+        let header = FromShard::Fresh { shard, table, version, committed, early, answer: is_reply, entries };
+        (worker, FROM_SHARD, Message::shared(&header, body))
     }
 
     /// Handles one message from a worker and appends any resulting messages to `out`.
@@ -351,17 +356,22 @@ impl Shard {
             ToShard::Push { lanes, clock, sums, entries, .. } => {
                 self.push(message, (lanes, clock), sums, entries, out)
             }
-            ToShard::Early { lane, clock, number, entries, .. } => {
-                self.handle_early(message, (lane as usize, clock, number), entries, out)
+            ToShard::Early { lane, clock, number: sequence, entries, .. } => {
+                self.handle_early(message, (lane as usize, clock, sequence), entries, out)
             }
-            ToShard::Pull { table, wanted, version, .. } => {
+            ToShard::Pull { table, wanted: min_clock, version, .. } => {
                 if usize::from(table) >= self.geometry.len() || message.from >= self.workers {
                     return Err(message.bad(format!("an invalid pull of table {table}")).into());
                 }
-                if wanted <= self.slowest() {
+                if min_clock <= self.slowest_clock() {
                     out.push(self.changed_chunks(message.from, table, version, true));
                 } else {
-                    self.pending_pulls.push(PendingPull { worker: message.from, table, wanted, version });
+                    self.pending_pulls.push(PendingPull {
+                        worker: message.from,
+                        table,
+                        wanted: min_clock,
+                        version,
+                    });
                 }
                 Ok(())
             }

@@ -8,14 +8,14 @@ use dunlin_comm::Comm;
 /// The strategy of every run with one lane, regardless of the requested strategy. It also orders the clocks
 /// of solvers with [sharded features](crate::sharding), which exchange their values themselves.
 #[derive(Debug, Default)]
-pub struct Solo {
-    ended: Option<Sums>,
+pub struct SingleLane {
+    finished_sums: Option<Sums>,
     report: Report,
 }
 
-impl Strategy for Solo {
+impl Strategy for SingleLane {
     fn next(&mut self, _: &mut Comm, _: &mut Params, lanes: &Lanes, until: u64) -> Result<Task> {
-        if let Some(sums) = self.ended.take() {
+        if let Some(sums) = self.finished_sums.take() {
             return Ok(Task::EndClock(sums));
         }
         Ok(match lanes.slowest() {
@@ -24,8 +24,15 @@ impl Strategy for Solo {
         })
     }
 
-    fn wrote(&mut self, _: &mut Comm, _: &mut Params, _: usize, _: u64, done: Option<Sums>) -> Result<()> {
-        self.ended = done;
+    fn wrote(
+        &mut self,
+        _: &mut Comm,
+        _: &mut Params,
+        _: usize,
+        _: u64,
+        clock_sums: Option<Sums>,
+    ) -> Result<()> {
+        self.finished_sums = clock_sums;
         Ok(())
     }
 
@@ -37,3 +44,7 @@ impl Strategy for Solo {
         &self.report
     }
 }
+
+// Aliases for the names of earlier releases.
+#[doc(hidden)]
+pub use self::SingleLane as Solo;

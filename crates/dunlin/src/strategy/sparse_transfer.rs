@@ -4,13 +4,13 @@
 //! rated. If the model guarantees that a visit leaves all other features alone
 //! ([`crate::algorithm::Plan::keeps_to_its_features`]), the rest of a row block can bypass that worker. Each
 //! feature goes directly to the next worker that uses it, so a row block arrives in pieces from several
-//! workers. Its *home* worker, where it starts each lap and rests at synchronization points, receives all
-//! features, including unused ones. The block is complete there, so synchronization, checkpoints and
+//! workers. Its *home* worker, where it starts each ring pass and rests at synchronization points, receives
+//! all features, including unused ones. The block is complete there, so synchronization, checkpoints and
 //! migration never see pieces.
 //!
-//! If each of P workers touches a fraction t of the features, a lap transfers 1 + (P − 1) t times the model
-//! size instead of P times. Every feature visits the same lanes in the same order as with full row blocks, so
-//! results are bitwise identical.
+//! If each of P workers touches a fraction t of the features, a ring pass transfers 1 + (P − 1) t times the
+//! model size instead of P times. Every feature visits the same lanes in the same order as with full row
+//! blocks, so results are bitwise identical.
 //!
 //! A feature is a row of a feature-axis table, or a column of an output-axis table, whose rows are classes.
 //! Every worker touches the entries beyond the features, such as a bias.
@@ -50,14 +50,14 @@ struct Layout {
     stride: usize,
     width: usize,
     /// Four-byte words per element.
-    element: usize,
+    words_per_element: usize,
 }
 
 impl Layout {
     fn new(spec: &TableSpec) -> Layout {
-        let element = spec.element.bytes() / WORD_BYTES;
-        let (stride, width) = (spec.stride() * element, spec.width * element);
-        Layout { by_columns: spec.axis == Axis::Output, stride, width, element }
+        let words_per_element = spec.element.bytes() / WORD_BYTES;
+        let (stride, width) = (spec.stride() * words_per_element, spec.width * words_per_element);
+        Layout { by_columns: spec.axis == Axis::Output, stride, width, words_per_element }
     }
 
     fn features(&self, spec: &TableSpec) -> usize {
@@ -94,7 +94,7 @@ impl TouchedFeatures {
         let specs = rotating.iter().map(|table| &params.replicas[*table].spec);
         let bound = specs.map(|spec| Layout::new(spec).features(spec)).max().unwrap_or(0);
         let mut set = IndexSet::new(bound);
-        (features..bound).for_each(|beyond| set.insert(beyond));
+        (features..bound).for_each(|column| set.insert(column));
         TouchedFeatures { set, features: features.min(bound), bound }
     }
 
@@ -110,7 +110,8 @@ impl TouchedFeatures {
             }
         };
         // Test data may contain features that the training data lacks.
-        let known = touched.iter().map(|feature| *feature as usize).filter(|known| *known < self.features);
+        let known =
+            touched.iter().map(|feature| *feature as usize).filter(|feature| *feature < self.features);
         known.for_each(|feature| self.set.insert(feature));
     }
 }
@@ -216,8 +217,8 @@ impl FeatureUsage {
         let (mut pieces, mut remaining, mut worker) = (Vec::new(), self.features_for(start, home), start);
         loop {
             worker = (worker + step) % self.workers();
-            let piece = remaining.and(&self.features_for(worker, home));
-            remaining = remaining.without(&piece);
+            let piece = remaining.intersection(&self.features_for(worker, home));
+            remaining = remaining.difference(&piece);
             if pieces.is_empty() || !piece.is_empty() {
                 pieces.push((worker, piece));
             }
@@ -228,31 +229,38 @@ impl FeatureUsage {
     }
 
     /// Returns the row ranges, relative to the start of `rows`, and the word ranges within each row that hold
-    /// the features `set`.
-    fn ranges_of(&self, slot: usize, rows: &Range<usize>, set: &IndexSet) -> [Vec<Range<usize>>; 2] {
-        let Layout { by_columns, width, element, .. } = self.layouts[slot];
+    /// `features`.
+    fn ranges_of(&self, slot: usize, rows: &Range<usize>, features: &IndexSet) -> [Vec<Range<usize>>; 2] {
+        let Layout { by_columns, width, words_per_element, .. } = self.layouts[slot];
         if by_columns {
-            let runs = set.runs(0..width / element);
-            let words = runs.into_iter().map(|run| run.start * element..run.end * element);
+            let runs = features.runs(0..width / words_per_element);
+            let words =
+                runs.into_iter().map(|run| run.start * words_per_element..run.end * words_per_element);
             return [once(0..rows.len()).collect(), words.collect()];
         }
-        let runs = set.runs(rows.clone()).into_iter();
+        let runs = features.runs(rows.clone()).into_iter();
         [runs.map(|run| run.start - rows.start..run.end - rows.start).collect(), once(0..width).collect()]
     }
 
-    /// Returns the size in bytes of the features `set` in `rows` of rotating table `slot`.
-    pub(super) fn bytes(&self, slot: usize, rows: &Range<usize>, set: &IndexSet) -> usize {
+    /// Returns the size in bytes of `features` in `rows` of rotating table `slot`.
+    pub(super) fn bytes(&self, slot: usize, rows: &Range<usize>, features: &IndexSet) -> usize {
         let length = |ranges: &[Range<usize>]| ranges.iter().map(Range::len).sum::<usize>();
-        let [rows, words] = self.ranges_of(slot, rows, set);
+        let [rows, words] = self.ranges_of(slot, rows, features);
         length(&rows) * length(&words) * WORD_BYTES
     }
 
-    /// Extracts the features `set`, without padding, from `values`, which holds `rows` of rotating table
+    /// Extracts `features`, without padding, from `values`, which holds `rows` of rotating table
     /// `slot`.
-    pub(super) fn extract(&self, slot: usize, rows: &Range<usize>, set: &IndexSet, values: &[u8]) -> Buffer {
-        let mut piece = Buffer::zeroed(self.bytes(slot, rows, set));
+    pub(super) fn extract(
+        &self,
+        slot: usize,
+        rows: &Range<usize>,
+        features: &IndexSet,
+        values: &[u8],
+    ) -> Buffer {
+        let mut piece = Buffer::zeroed(self.bytes(slot, rows, features));
         let (values, mut rest): (&[u32], _) = (cast_slice(values), words_mut(&mut piece));
-        self.for_each_run(slot, rows, set, |start, length| {
+        self.for_each_run(slot, rows, features, |start, length| {
             let (run, others) = std::mem::take(&mut rest).split_at_mut(length);
             copy(run, &values[start..start + length]);
             rest = others;
@@ -262,34 +270,34 @@ impl FeatureUsage {
 
     /// Writes a piece from [`FeatureUsage::extract`] back into `values`. Its size must equal
     /// [`FeatureUsage::bytes`].
-    pub(super) fn paste(
+    pub(super) fn scatter(
         &self,
         slot: usize,
         rows: &Range<usize>,
-        set: &IndexSet,
+        features: &IndexSet,
         piece: &Buffer,
         values: &mut [u8],
     ) {
         let (mut rest, values): (&[u32], &mut [u32]) =
             (cast_slice(piece.bytes()), bytemuck::cast_slice_mut(values));
-        self.for_each_run(slot, rows, set, |start, length| {
+        self.for_each_run(slot, rows, features, |start, length| {
             let (run, others) = rest.split_at(length);
             copy(&mut values[start..start + length], run);
             rest = others;
         });
     }
 
-    /// Calls `run` with the offset and length in words of every run of the features `set`, row by row.
+    /// Calls `run` with the offset and length in words of every run of `features`, row by row.
     #[inline(always)]
     fn for_each_run(
         &self,
         slot: usize,
         rows: &Range<usize>,
-        set: &IndexSet,
+        features: &IndexSet,
         mut run: impl FnMut(usize, usize),
     ) {
         let stride = self.layouts[slot].stride;
-        let [rows, words] = self.ranges_of(slot, rows, set);
+        let [rows, words] = self.ranges_of(slot, rows, features);
         for row in rows.into_iter().flatten() {
             words.iter().for_each(|words| run(row * stride + words.start, words.len()));
         }

@@ -80,25 +80,25 @@ impl Blocks {
 }
 
 /// Idle blocks in a form that can be sent to another thread.
-pub(super) enum Detached {
+pub(super) enum DetachedBlocks {
     Memory(Vec<Block>),
     Disk(Arc<BlockStore>, Range<usize>),
 }
 
 impl Blocks {
-    pub(super) fn detach(self) -> Detached {
+    pub(super) fn detach(self) -> DetachedBlocks {
         match self {
-            Blocks::Memory(blocks) => Detached::Memory(blocks),
-            Blocks::Disk(cache, range) => Detached::Disk(Arc::clone(&cache.store), range),
+            Blocks::Memory(blocks) => DetachedBlocks::Memory(blocks),
+            Blocks::Disk(cache, range) => DetachedBlocks::Disk(Arc::clone(&cache.store), range),
         }
     }
 }
 
-impl Detached {
+impl DetachedBlocks {
     pub(super) fn attach(self) -> Blocks {
         match self {
-            Detached::Memory(blocks) => Blocks::Memory(blocks),
-            Detached::Disk(store, range) => {
+            DetachedBlocks::Memory(blocks) => Blocks::Memory(blocks),
+            DetachedBlocks::Disk(store, range) => {
                 Blocks::Disk(Rc::new(BlockCache { store, state: RefCell::default() }), range)
             }
         }
@@ -162,7 +162,7 @@ struct State {
     in_flight: VecDeque<usize>,
     prefetched: Vec<(usize, Block)>,
     /// Buffers of released blocks, for reuse.
-    spare: Vec<Contents>,
+    free_buffers: Vec<Contents>,
     prefetcher: Option<Prefetcher>,
 }
 
@@ -178,8 +178,8 @@ impl Prefetcher {
         let (requests, request_receiver) = channel::<(usize, Option<Contents>)>();
         let (result_sender, results) = channel();
         let work = move || {
-            for (index, spare) in request_receiver {
-                if result_sender.send(store.load(index, spare)).is_err() {
+            for (index, free_buffer) in request_receiver {
+                if result_sender.send(store.load(index, free_buffer)).is_err() {
                     break;
                 }
             }
@@ -227,7 +227,7 @@ impl BlockCache {
                 break state.prefetched.swap_remove(position).1;
             }
             if !state.in_flight.contains(&index) {
-                break self.store.load(index, state.spare.pop())?;
+                break self.store.load(index, state.free_buffers.pop())?;
             }
             state.receive()?;
         };
@@ -246,8 +246,9 @@ impl State {
             };
             let Some(next) = self.upcoming.iter().copied().find(|index| !is_requested(index)) else { return };
             let prefetcher = self.prefetcher.get_or_insert_with(|| Prefetcher::new(Arc::clone(store)));
-            let spare = self.spare.pop();
-            if prefetcher.requests.as_ref().is_none_or(|requests| requests.send((next, spare)).is_err()) {
+            let free_buffer = self.free_buffers.pop();
+            if prefetcher.requests.as_ref().is_none_or(|requests| requests.send((next, free_buffer)).is_err())
+            {
                 return; // The block will be read on demand.
             }
             self.in_flight.push_back(next);
@@ -263,8 +264,8 @@ impl State {
     }
 
     fn recycle(&mut self, contents: Contents) {
-        if self.spare.len() <= PREFETCH_BLOCKS {
-            self.spare.push(contents);
+        if self.free_buffers.len() <= PREFETCH_BLOCKS {
+            self.free_buffers.push(contents);
         }
     }
 }
@@ -300,7 +301,7 @@ mod tests {
                 let state = cache.state.borrow();
                 let resident = state.in_flight.len() + state.prefetched.len();
                 assert!(
-                    resident <= PREFETCH_BLOCKS && state.spare.len() <= PREFETCH_BLOCKS + 1,
+                    resident <= PREFETCH_BLOCKS && state.free_buffers.len() <= PREFETCH_BLOCKS + 1,
                     "round {round}: {resident}"
                 );
             }
@@ -317,15 +318,15 @@ mod tests {
             Rc::new(BlockCache::new(store))
         };
         let (first, second) = (cache(&data.blocks[..6]), cache(&data.blocks[6..]));
-        let mut all = [
+        let mut lanes = [
             (Blocks::Disk(Rc::clone(&first), 1..3), 1..3),
             (Blocks::Disk(Rc::clone(&second), 3..3), 0..0),
             (Blocks::Disk(second, 0..3), 6..9),
             (Blocks::Disk(first, 5..6), 5..6),
         ];
-        merge_caches(&mut all.iter_mut().map(|(blocks, _)| blocks).collect::<Vec<_>>());
+        merge_caches(&mut lanes.iter_mut().map(|(blocks, _)| blocks).collect::<Vec<_>>());
         let mut ids = Vec::new();
-        for (blocks, expected) in &all {
+        for (blocks, expected) in &lanes {
             let Blocks::Disk(cache, _) = blocks else { panic!("expected on-disk blocks") };
             assert_eq!((cache.store.len(), Rc::strong_count(cache)), (6, 4));
             ids.extend(expected.clone());

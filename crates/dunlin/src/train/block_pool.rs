@@ -155,7 +155,7 @@ impl BlockPool {
     pub(super) fn largest_block(&self) -> Option<usize> {
         match &self.backing {
             Backing::Memory(_) => None,
-            Backing::Disk(disk) => Some(disk.largest),
+            Backing::Disk(disk) => Some(disk.largest_block_bytes),
         }
     }
 

@@ -9,7 +9,7 @@ use super::early_stopping::BestModel;
 use super::interrupt::InterruptGuard;
 use super::lane_state::LaneSerializer;
 use super::state::TrainingState;
-use crate::checkpoint::{self, CheckpointWriter, Done, Manifest, Position};
+use crate::checkpoint::{self, CheckpointWriter, CompletedCheckpoint, Manifest, Position};
 use crate::run::Run;
 use crate::run::event::Event;
 use crate::table::Axis;
@@ -60,19 +60,19 @@ impl CheckpointTimer {
         }
     }
 
-    /// Returns whether the next gap is long enough that a checkpoint should precede it. `since` is the number
-    /// of seconds since the last checkpoint. At the end of an epoch the gap may be an evaluation.
-    fn precedes_long_gap(&self, since: f64, is_epoch_end: bool) -> bool {
+    /// Returns whether the next gap is long enough that a checkpoint should precede it. `elapsed_seconds` is
+    /// the number of seconds since the last checkpoint. At the end of an epoch the gap may be an evaluation.
+    fn precedes_long_gap(&self, elapsed_seconds: f64, is_epoch_end: bool) -> bool {
         let next_gap_seconds =
             if is_epoch_end { self.gap_seconds.max(self.evaluation_seconds) } else { self.gap_seconds };
         next_gap_seconds >= LONG_GAP_SECONDS
-            && since >= LONG_GAP_SECONDS.max(LONG_GAP_COST_RATIO * self.write_seconds)
+            && elapsed_seconds >= LONG_GAP_SECONDS.max(LONG_GAP_COST_RATIO * self.write_seconds)
     }
 
-    /// Returns whether a recovery checkpoint is due. `since` is the number of seconds since the last
-    /// checkpoint.
-    fn is_recovery_due(&self, since: f64) -> bool {
-        since >= RECOVERY_INTERVAL_SECONDS.max(RECOVERY_COST_RATIO * self.write_seconds)
+    /// Returns whether a recovery checkpoint is due. `elapsed_seconds` is the number of seconds since the
+    /// last checkpoint.
+    fn is_recovery_due(&self, elapsed_seconds: f64) -> bool {
+        elapsed_seconds >= RECOVERY_INTERVAL_SECONDS.max(RECOVERY_COST_RATIO * self.write_seconds)
     }
 }
 
@@ -154,21 +154,23 @@ impl<'a> Checkpointer<'a> {
     /// Returns whether a time-based checkpoint is due at position `now` and no write is in progress. In the
     /// simulator, only an explicitly requested interval counts.
     pub(super) fn is_due(&self, comm: &Comm, now: Position, is_epoch_end: bool) -> bool {
-        let Some(every) = self.run.checkpoint.seconds else { return false };
-        let since = now.seconds - self.last_started.seconds;
-        let is_time = match comm.locality() {
-            Locality::Simulator => self.run.checkpoint.explicit_seconds().is_some_and(|every| since >= every),
+        let Some(interval) = self.run.checkpoint.seconds else { return false };
+        let elapsed_seconds = now.seconds - self.last_started.seconds;
+        let is_due = match comm.locality() {
+            Locality::Simulator => {
+                self.run.checkpoint.explicit_seconds().is_some_and(|interval| elapsed_seconds >= interval)
+            }
             // Evaluation time counts toward the interval, because users think in wall-clock time.
             _ => {
                 let evaluation_seconds = now.evaluation_seconds - self.last_started.evaluation_seconds;
                 let can_fail = comm.size() > 1 && !comm.locality().is_one_process();
                 let is_explicit = self.run.checkpoint.explicit_seconds().is_some();
-                since + evaluation_seconds >= every
-                    || self.timer.precedes_long_gap(since, is_epoch_end)
-                    || (can_fail && !is_explicit && self.timer.is_recovery_due(since))
+                elapsed_seconds + evaluation_seconds >= interval
+                    || self.timer.precedes_long_gap(elapsed_seconds, is_epoch_end)
+                    || (can_fail && !is_explicit && self.timer.is_recovery_due(elapsed_seconds))
             }
         };
-        is_time && self.run.checkpoint_dir().is_some() && self.writer.is_none() && !self.is_disabled
+        is_due && self.run.checkpoint_dir().is_some() && self.writer.is_none() && !self.is_disabled
     }
 
     /// Waits for the previous checkpoint, and starts writing the current state.
@@ -179,7 +181,7 @@ impl<'a> Checkpointer<'a> {
         best_model: &BestModel,
         stop_reason: Option<&str>,
     ) -> Result<()> {
-        let Some(out) = self.run.checkpoint_dir() else { return Ok(()) };
+        let Some(run_dir) = self.run.checkpoint_dir() else { return Ok(()) };
         let start = state.comm.now();
         self.wait(state.comm, state.observer)?;
         super::model_export::complete_tables(state)?;
@@ -204,7 +206,7 @@ impl<'a> Checkpointer<'a> {
             Manifest::new(self.run, &state.source.fingerprint, state.position, state.plan.clocks_per_epoch);
         let manifest = Manifest { ended, best: best_model.best.clone(), ..manifest };
         self.last_started = manifest.position;
-        self.writer = Some(CheckpointWriter::begin_borrowed(state.comm, out, manifest, parts, start)?);
+        self.writer = Some(CheckpointWriter::begin_borrowed(state.comm, run_dir, manifest, parts, start)?);
         if state.comm.locality() == Locality::Simulator {
             self.wait(state.comm, state.observer)?;
         }
@@ -215,10 +217,10 @@ impl<'a> Checkpointer<'a> {
     pub(super) fn poll(&mut self, comm: &mut Comm, observer: &mut dyn Observer) -> Result<()> {
         let Some(writer) = &mut self.writer else { return Ok(()) };
         let outcome = writer.poll(comm);
-        if let Some(done) = self.tolerate_recovery_failure(outcome, observer)? {
+        if let Some(completed) = self.tolerate_recovery_failure(outcome, observer)? {
             self.writer = None;
             self.mark_complete();
-            self.report(done, observer);
+            self.report(completed, observer);
         }
         Ok(())
     }
@@ -228,8 +230,8 @@ impl<'a> Checkpointer<'a> {
         let is_rank0_writing = comm.broadcast(0, Message::new(&self.writer.is_some(), Buffer::new()))?;
         if let Some(writer) = self.writer.take() {
             let outcome = writer.wait(comm);
-            if let Some(done) = self.tolerate_recovery_failure(outcome, observer)? {
-                self.report(done, observer);
+            if let Some(completed) = self.tolerate_recovery_failure(outcome, observer)? {
+                self.report(completed, observer);
             }
         }
         if is_rank0_writing.head()? {
@@ -244,8 +246,8 @@ impl<'a> Checkpointer<'a> {
     pub(super) fn discard_diverged(&mut self, comm: &mut Comm, position: Position) -> Result<()> {
         if self.complete.is_some_and(|complete| is_same_clock(complete, position)) {
             self.complete = self.previous_complete;
-            if let (0, Some(out)) = (comm.rank(), self.run.checkpoint_dir()) {
-                checkpoint::delete(out, position)?;
+            if let (0, Some(run_dir)) = (comm.rank(), self.run.checkpoint_dir()) {
+                checkpoint::delete(run_dir, position)?;
             }
         }
         self.complete = comm.broadcast(0, Message::new(&self.complete, Buffer::new()))?.head()?;
@@ -267,9 +269,9 @@ impl<'a> Checkpointer<'a> {
     /// warning, and training continues without such checkpoints.
     fn tolerate_recovery_failure(
         &mut self,
-        outcome: Result<Option<Done>>,
+        outcome: Result<Option<CompletedCheckpoint>>,
         observer: &mut dyn Observer,
-    ) -> Result<Option<Done>> {
+    ) -> Result<Option<CompletedCheckpoint>> {
         match outcome {
             Err(error @ (Error::Io { .. } | Error::Comm(comm::Error::Failed { .. })))
                 if self.run.out.is_none() =>
@@ -291,14 +293,14 @@ impl<'a> Checkpointer<'a> {
         InterruptGuard::record_checkpoint(self.last_started);
     }
 
-    fn report(&mut self, done: Done, observer: &mut dyn Observer) {
-        self.timer.write_seconds = done.seconds;
+    fn report(&mut self, completed: CompletedCheckpoint, observer: &mut dyn Observer) {
+        self.timer.write_seconds = completed.seconds;
         if self.run.out.is_none() {
             return; // Temporary recovery checkpoints are not announced.
         }
         let Position { epochs, clock, .. } = self.last_started;
-        let Done { folder, seconds, held_seconds } = done;
-        observer.event(&Event::Checkpoint { epochs, clock, folder, seconds, held_seconds });
+        let CompletedCheckpoint { folder, seconds, held_seconds: paused_seconds } = completed;
+        observer.event(&Event::Checkpoint { epochs, clock, folder, seconds, held_seconds: paused_seconds });
     }
 }
 

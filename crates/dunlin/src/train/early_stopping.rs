@@ -39,7 +39,7 @@ impl<'a> EarlyStopping<'a> {
     /// Waits for all workers if the model is retained.
     pub(super) fn record(&mut self, state: &mut TrainingState, metrics: &MetricValues) -> Result<()> {
         let (info, epochs) = (state.algorithm.model().details, state.position.epochs);
-        let monitored = if self.run.compares() { monitored_metric(self.run, info, metrics) } else { None };
+        let monitored = if self.run.tracks_best() { monitored_metric(self.run, info, metrics) } else { None };
         let is_best = monitored
             .is_some_and(|monitored| Best::track(&mut self.best_model.best, monitored, epochs, metrics));
         if is_best
@@ -53,8 +53,8 @@ impl<'a> EarlyStopping<'a> {
 
     /// Returns whether the metric has not improved for `--patience` evaluations.
     pub(super) fn is_out_of_patience(&self) -> bool {
-        let since = self.best_model.best.as_ref().map_or(0, |best| best.since);
-        self.run.patience.as_ref().is_some_and(|patience| since >= patience.evaluations)
+        let evaluations_since_best = self.best_model.best.as_ref().map_or(0, |best| best.since);
+        self.run.patience.as_ref().is_some_and(|patience| evaluations_since_best >= patience.evaluations)
     }
 
     /// Returns whether the checkpoint at `position` was written just before a scheduled evaluation. The
@@ -63,14 +63,14 @@ impl<'a> EarlyStopping<'a> {
         let is_due =
             position.epochs.is_multiple_of(self.run.eval_every) || position.epochs == self.run.stop.epochs;
         let is_evaluated = self.best_model.best.as_ref().is_some_and(|best| best.seen >= position.epochs);
-        self.run.compares() && position.epochs > 0 && position.clock == 0 && is_due && !is_evaluated
+        self.run.tracks_best() && position.epochs > 0 && position.clock == 0 && is_due && !is_evaluated
     }
 
     /// Restores the best evaluation from a checkpoint.
     pub(super) fn resume(&mut self, checkpoint: &VerifiedCheckpoint, rank: usize) -> Result<()> {
         // Load the retained tables only if this run maintains them; otherwise they would become stale.
-        let is_wanted = rank == 0 && self.run.keeps_best() && checkpoint.has_best();
-        let tables = if is_wanted { Some(checkpoint.best_tables()?) } else { None };
+        let needs_tables = rank == 0 && self.run.keeps_best() && checkpoint.has_best();
+        let tables = if needs_tables { Some(checkpoint.best_tables()?) } else { None };
         let best_model = BestModel { best: checkpoint.manifest.best.clone(), tables: tables.map(Arc::new) };
         self.restore(best_model, checkpoint.has_best());
         Ok(())
@@ -124,9 +124,9 @@ pub(super) fn check_supported(state: &TrainingState) -> Result<()> {
             epochs + 1
         )));
     }
-    let is_named = run.patience.as_ref().is_some_and(|patience| patience.metric.is_some());
+    let has_named_metric = run.patience.as_ref().is_some_and(|patience| patience.metric.is_some());
     let has_held_out = state.source.pool.has_test() || state.source.pool.has_validation();
-    if run.compares() && !is_named && !has_held_out {
+    if run.tracks_best() && !has_named_metric && !has_held_out {
         return Err(Error::Usage(format!(
             "{option}: there is no held-out data to measure improvement on; add --validation 0.1 or \
              --test, or name a metric, such as --patience 3,train_objective"

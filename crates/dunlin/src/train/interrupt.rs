@@ -3,7 +3,8 @@
 //! Once all lanes finish their current clock, the run is checkpointed and only then evaluated. The requester
 //! may not be able to wait long: cloud providers preempt an instance about 30 seconds after the preemption
 //! notice. A run therefore checkpoints before long clocks and evaluations (`train/checkpointing.rs`), and a
-//! signal handler can call [`give_up`] to abandon a clock that takes too long, losing only that clock.
+//! signal handler can call [`try_abandon_run`] to abandon a clock that takes too long, losing only that
+//! clock.
 
 use super::state::TrainingState;
 use crate::checkpoint::{self, Manifest, Position};
@@ -57,13 +58,13 @@ enum Phase {
 
 /// The state that would remain if the run were abandoned now.
 struct SavedProgress {
-    out: Option<PathBuf>,
+    run_dir: Option<PathBuf>,
     /// Whether periodic checkpoints are enabled, so that the last one is recent.
     has_periodic_checkpoints: bool,
     /// On rank 0: the manifest of the initial checkpoint, which can be written at any time.
-    start: Option<Manifest>,
+    initial_manifest: Option<Manifest>,
     /// The latest complete checkpoint.
-    last: Option<Position>,
+    last_checkpoint: Option<Position>,
     /// Whether the final state is already being saved.
     is_saving: bool,
 }
@@ -73,7 +74,7 @@ fn phase() -> MutexGuard<'static, Phase> {
 }
 
 /// Returns whether training has started in this process.
-pub fn has_begun() -> bool {
+pub fn has_training_started() -> bool {
     !matches!(*phase(), Phase::NotStarted)
 }
 
@@ -82,39 +83,40 @@ pub fn has_begun() -> bool {
 /// Returns `None` if the caller should keep waiting, because the run is being saved or has no periodic
 /// checkpoints to fall back on. Otherwise returns a message for the user, and the process may exit
 /// immediately. If the run has a directory, it then contains a checkpoint to resume from.
-pub fn give_up() -> Option<String> {
+pub fn try_abandon_run() -> Option<String> {
     let phase = phase();
     let Phase::Training(progress) = &*phase else { return None };
-    let SavedProgress { out, has_periodic_checkpoints, start, last, is_saving } = &**progress;
+    let SavedProgress { run_dir, has_periodic_checkpoints, initial_manifest, last_checkpoint, is_saving } =
+        &**progress;
     if *is_saving {
         return None;
     }
-    let Some(out) = out else {
+    let Some(run_dir) = run_dir else {
         return Some("interrupted; nothing was saved because --out is not set".into());
     };
     if !has_periodic_checkpoints {
         return None;
     }
-    let Some(start) = start else {
-        let out = out.display();
+    let Some(initial_manifest) = initial_manifest else {
+        let run_dir = run_dir.display();
         return Some(format!(
-            "interrupted; abandoned a long-running clock; resume with --out {out} --resume"
+            "interrupted; abandoned a long-running clock; resume with --out {run_dir} --resume"
         ));
     };
-    if last.is_none()
-        && let Err(error) = checkpoint::write_start(out, start)
+    if last_checkpoint.is_none()
+        && let Err(error) = checkpoint::write_start(run_dir, initial_manifest)
     {
         return Some(format!("interrupted; there is no checkpoint: {error}"));
     }
-    let position = last.unwrap_or_default().describe();
-    let out = out.display();
+    let position = last_checkpoint.unwrap_or_default().describe();
+    let run_dir = run_dir.display();
     Some(format!(
         "interrupted after {position}; abandoned a long-running clock that started later; resume with --out \
-         {out} --resume"
+         {run_dir} --resume"
     ))
 }
 
-/// A guard that publishes the state of a run for [`give_up`] while it trains.
+/// A guard that publishes the state of a run for [`try_abandon_run`] while it trains.
 pub(super) struct InterruptGuard {
     is_registered: bool,
 }
@@ -126,7 +128,7 @@ impl InterruptGuard {
         let (run, rank) = (state.run, state.comm.rank());
         let is_registered = rank == 0 || !state.comm.locality().is_one_process();
         if is_registered {
-            let start = || {
+            let initial_manifest = || {
                 Manifest::new(
                     run,
                     &state.source.fingerprint,
@@ -135,10 +137,10 @@ impl InterruptGuard {
                 )
             };
             *phase() = Phase::Training(Box::new(SavedProgress {
-                out: run.out.clone(),
+                run_dir: run.out.clone(),
                 has_periodic_checkpoints: writes_periodic_checkpoints(run),
-                start: (rank == 0).then(start),
-                last: checkpoint,
+                initial_manifest: (rank == 0).then(initial_manifest),
+                last_checkpoint: checkpoint,
                 is_saving: false,
             }));
         }
@@ -155,7 +157,7 @@ impl InterruptGuard {
     /// Records that the checkpoint at `position` is complete.
     pub(super) fn record_checkpoint(position: Position) {
         if let Phase::Training(progress) = &mut *phase() {
-            progress.last = Some(position);
+            progress.last_checkpoint = Some(position);
         }
     }
 }

@@ -32,7 +32,7 @@ use crate::model::DynAlgorithm;
 use crate::placement::Placement;
 use crate::run::Run;
 use crate::run::event::Event;
-use crate::run::memory::Needs;
+use crate::run::memory::MemoryInputs;
 use crate::strategy::{Lanes, Report};
 use crate::table::{Axis, Storage};
 use crate::util::humanize::format_bytes;
@@ -71,8 +71,9 @@ impl<'a> Migrator<'a> {
     ) -> Migrator<'a> {
         let load_balancer = if run.has_memory_limit() {
             let (shape, names, block) = (&source.shape, &source.names, source.largest_block().unwrap_or(0));
-            let needs = Needs::new(algorithm.plan(), algorithm.model().spreads, block, (shape, names));
-            LoadBalancer::with_max_lanes(needs.max_lanes(run))
+            let inputs =
+                MemoryInputs::new(algorithm.plan(), algorithm.model().spreads, block, (shape, names));
+            LoadBalancer::with_max_lanes(inputs.max_lanes(run))
         } else {
             LoadBalancer::default()
         };
@@ -120,9 +121,11 @@ impl<'a> Migrator<'a> {
     /// for invalid lane data, or [`crate::Error::Io`] if a scratch file cannot be written.
     pub(super) fn migrate(&mut self, state: &mut TrainingState, rebalance: Rebalance) -> Result<()> {
         let (start, rank, old) = (state.comm.now(), state.comm.rank(), state.clocks.hosting.clone());
-        let Some(new) = Placement::from_cuts(rebalance.cuts.clone(), old.lanes(), old.workers()) else {
-            let what = format!("invalid lane boundaries {:?} for {} workers", rebalance.cuts, old.workers());
-            return Err(dunlin_comm::Error::BadMessage { from: 0, what }.into());
+        let Some(new) = Placement::from_boundaries(rebalance.boundaries.clone(), old.lanes(), old.workers())
+        else {
+            let description =
+                format!("invalid lane boundaries {:?} for {} workers", rebalance.boundaries, old.workers());
+            return Err(dunlin_comm::Error::BadMessage { from: 0, what: description }.into());
         };
         let clock = state.slowest_clock();
         state.strategy.assemble(state.comm, &mut state.params, clock)?;
@@ -134,9 +137,17 @@ impl<'a> Migrator<'a> {
         let seconds = state.comm.now().since(start).as_secs_f64();
         state.position.seconds += seconds;
         if rank == 0 {
-            let (lanes, had) = (old.lanes(), old.lanes_of(rebalance.worker).len());
-            let (epochs, Rebalance { cuts, worker, slower }) = (state.position.epochs, rebalance);
-            state.observer.event(&Event::Rehosted { epochs, worker, slower, had, lanes, cuts, seconds });
+            let (lanes, previous_lanes) = (old.lanes(), old.lanes_of(rebalance.worker).len());
+            let (epochs, Rebalance { boundaries, worker, slowdown }) = (state.position.epochs, rebalance);
+            state.observer.event(&Event::Rehosted {
+                epochs,
+                worker,
+                slower: slowdown,
+                had: previous_lanes,
+                lanes,
+                cuts: boundaries,
+                seconds,
+            });
         }
         Ok(())
     }
@@ -155,8 +166,9 @@ impl<'a> Migrator<'a> {
                 state.comm.describe(&format!("lane {number}, which was migrating to rank {to}"));
                 send_lane(state, lane, to)?;
             } else {
-                let what = format!("no data yet for lane {number}, which was migrating from rank {from}");
-                state.comm.describe(&what);
+                let description =
+                    format!("no data yet for lane {number}, which was migrating from rank {from}");
+                state.comm.describe(&description);
                 lanes.insert(number, receive_lane(state, number, from, self.cells)?);
             }
         }
@@ -227,7 +239,7 @@ mod tests {
                 all.truncate(workers - 1);
                 all.extend([0, lanes]);
                 all.sort_unstable();
-                Placement::from_cuts(all, lanes, workers).unwrap()
+                Placement::from_boundaries(all, lanes, workers).unwrap()
             };
             let (old, new) = (random_placement(), random_placement());
             let mut pending: Vec<_> = (0..workers).map(|rank| transfers_of(&old, &new, rank, true)).collect();

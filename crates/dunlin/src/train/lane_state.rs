@@ -47,8 +47,8 @@ impl<'a> LaneSerializer<'a> {
     pub(super) fn file_contents(&self, lane: &Lane) -> Result<FileContents<'a>> {
         let locals = lane.locals_by_block();
         let locals = locals.map(|(block, local)| Ok((block, self.algorithm.serialize_local(local)?)));
-        let carries = self.strategy.keep(lane.number).carries;
-        FileContents::of_lane(locals.collect::<Result<_>>()?, self.rows(lane), carries)
+        let lane_tables = self.strategy.keep(lane.number).carries;
+        FileContents::of_lane(locals.collect::<Result<_>>()?, self.rows(lane), lane_tables)
     }
 
     /// Returns a copy of the state of `lane`.

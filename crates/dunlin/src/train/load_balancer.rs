@@ -46,8 +46,8 @@ pub(super) struct LoadBalancer {
 /// A straggler that must keep its lanes.
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum BlockedStraggler {
-    /// Not reported yet. `slower` is its slowdown factor relative to the fastest worker.
-    Detected { worker: usize, slower: f64 },
+    /// Not reported yet. `slowdown` is its slowdown factor relative to the fastest worker.
+    Detected { worker: usize, slowdown: f64 },
     /// The warning has been emitted.
     Reported,
 }
@@ -63,11 +63,11 @@ struct Interval {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(super) struct Rebalance {
     /// Boundaries of the new [`Placement`].
-    pub(super) cuts: Vec<usize>,
+    pub(super) boundaries: Vec<usize>,
     /// The worker whose number of lanes changes most.
     pub(super) worker: usize,
     /// That worker's slowdown factor relative to the fastest worker.
-    pub(super) slower: f64,
+    pub(super) slowdown: f64,
 }
 
 impl LoadBalancer {
@@ -78,10 +78,10 @@ impl LoadBalancer {
 
     /// Returns a warning, at most once per run, if memory limits keep a straggler's lanes from migrating.
     pub(super) fn take_warning(&mut self, budget: &str) -> Option<String> {
-        let Some(BlockedStraggler::Detected { worker, slower }) = self.blocked else { return None };
+        let Some(BlockedStraggler::Detected { worker, slowdown }) = self.blocked else { return None };
         self.blocked = Some(BlockedStraggler::Reported);
         Some(format!(
-            "worker {worker} is {slower:.1} x slower, but within --memory {budget} no other worker has \
+            "worker {worker} is {slowdown:.1} x slower, but within --memory {budget} no other worker has \
              room for enough of its lanes; lanes will not be migrated"
         ))
     }
@@ -109,8 +109,8 @@ impl LoadBalancer {
         let required_gain = (MIN_GAIN * (1 + self.migrations) as f64).min(MAX_REQUIRED_GAIN);
         let is_worthwhile = |balanced: &Placement| {
             let is_shorter = |interval: &Interval| {
-                let lap = |placement: &Placement| placement.lap(&interval.work, &interval.speeds);
-                lap(balanced) < (1.0 - required_gain) * lap(placement)
+                let makespan = |placement: &Placement| placement.makespan(&interval.work, &interval.speeds);
+                makespan(balanced) < (1.0 - required_gain) * makespan(placement)
             };
             is_shorter(&interval) && is_shorter(&previous)
         };
@@ -128,9 +128,9 @@ impl LoadBalancer {
         // Break ties in favor of the slowest worker.
         let order = |a: &usize, b: &usize| change(a).cmp(&change(b)).then(speeds[*b].total_cmp(&speeds[*a]));
         let worker = (0..speeds.len()).max_by(order)?;
-        let slower = fastest / speeds[worker];
+        let slowdown = fastest / speeds[worker];
         let Some(balanced) = balanced else {
-            self.blocked.get_or_insert(BlockedStraggler::Detected { worker, slower });
+            self.blocked.get_or_insert(BlockedStraggler::Detected { worker, slowdown });
             return None;
         };
         *self = LoadBalancer {
@@ -139,7 +139,7 @@ impl LoadBalancer {
             migrations: self.migrations + 1,
             ..LoadBalancer::default()
         };
-        Some(Rebalance { cuts: balanced.cuts().to_vec(), worker, slower })
+        Some(Rebalance { boundaries: balanced.boundaries().to_vec(), worker, slowdown })
     }
 
     /// Returns the measurements of the current interval if it is long enough.
@@ -164,16 +164,16 @@ impl LoadBalancer {
 mod tests {
     use super::*;
 
-    /// Returns the lane loads after `laps` epochs with 100 samples per lane. `seconds(worker, lap)` is the
-    /// time that each lane of `worker` takes in epoch `lap`.
+    /// Returns the lane loads after `epochs` epochs with 100 samples per lane. `seconds(worker, epoch)` is
+    /// the time that each lane of `worker` takes in epoch `epoch`.
     fn lane_loads(
         placement: &Placement,
-        laps: usize,
+        epochs: usize,
         seconds: impl Fn(usize, usize) -> f64,
     ) -> Vec<Vec<LaneLoad>> {
         let counters = |worker: usize| LaneLoad {
-            seconds: (0..laps).map(|lap| seconds(worker, lap)).sum(),
-            samples: 100.0 * laps as f64,
+            seconds: (0..epochs).map(|epoch| seconds(worker, epoch)).sum(),
+            samples: 100.0 * epochs as f64,
         };
         (0..placement.workers())
             .map(|worker| vec![counters(worker); placement.lanes_of(worker).len()])
@@ -187,15 +187,13 @@ mod tests {
         let mut load_balancer = LoadBalancer::default();
         assert_eq!(load_balancer.rebalance(&lane_loads(&placement, 1, slow), &placement), None);
         let rebalance = load_balancer.rebalance(&lane_loads(&placement, 2, slow), &placement).unwrap();
-        assert_eq!((rebalance.cuts, rebalance.worker), (vec![0, 7, 10, 17, 24], 1));
-        assert!((rebalance.slower - 2.0).abs() < 1e-9);
-        let once = |worker: usize, lap: usize| if (worker, lap) == (1, 1) { 1.0 } else { 0.1 };
+        assert_eq!((rebalance.boundaries, rebalance.worker), (vec![0, 7, 10, 17, 24], 1));
+        assert!((rebalance.slowdown - 2.0).abs() < 1e-9);
+        let one_pause = |worker: usize, epoch: usize| if (worker, epoch) == (1, 1) { 1.0 } else { 0.1 };
         let mut load_balancer = LoadBalancer::default();
-        assert!(
-            (1..9).all(|laps| load_balancer
-                .rebalance(&lane_loads(&placement, laps, once), &placement)
-                .is_none())
-        );
+        assert!((1..9).all(|epochs| {
+            load_balancer.rebalance(&lane_loads(&placement, epochs, one_pause), &placement).is_none()
+        }));
     }
 
     #[test]
@@ -204,8 +202,8 @@ mod tests {
         let slow = |worker: usize, _: usize| if worker == 1 { 0.2 } else { 0.1 };
         let decisions = |load_balancer: &mut LoadBalancer| {
             (1..7)
-                .find_map(|laps| load_balancer.rebalance(&lane_loads(&placement, laps, slow), &placement))
-                .map(|rebalance| rebalance.cuts)
+                .find_map(|epochs| load_balancer.rebalance(&lane_loads(&placement, epochs, slow), &placement))
+                .map(|rebalance| rebalance.boundaries)
         };
         assert_eq!(decisions(&mut LoadBalancer::with_max_lanes(7)), Some(vec![0, 7, 10, 17, 24]));
         // The optimum is 7 lanes per fast worker. With room for at most 6, the straggler keeps all of its
@@ -222,20 +220,23 @@ mod tests {
             assert_eq!((decisions(&mut load_balancer), load_balancer.take_warning("40 MB")), (None, None));
         }
         let mut load_balancer = LoadBalancer::with_max_lanes(6);
-        assert!((1..7).all(|laps| {
-            load_balancer.rebalance(&lane_loads(&placement, laps, |_, _| 0.1), &placement).is_none()
+        assert!((1..7).all(|epochs| {
+            load_balancer.rebalance(&lane_loads(&placement, epochs, |_, _| 0.1), &placement).is_none()
         }));
         assert_eq!(load_balancer.take_warning(""), None, "no worker is slow");
     }
 
     #[test]
     fn lanes_return_to_a_worker_that_speeds_up() {
-        let placement = Placement::from_cuts(vec![0, 7, 10, 17, 24], 24, 4).unwrap();
+        let placement = Placement::from_boundaries(vec![0, 7, 10, 17, 24], 24, 4).unwrap();
         let mut load_balancer = LoadBalancer::default();
-        let decisions =
-            [1, 2].map(|laps| load_balancer.rebalance(&lane_loads(&placement, laps, |_, _| 0.1), &placement));
+        let decisions = [1, 2]
+            .map(|epochs| load_balancer.rebalance(&lane_loads(&placement, epochs, |_, _| 0.1), &placement));
         let [None, Some(rebalance)] = decisions else { panic!("{decisions:?}") };
-        assert_eq!((rebalance.cuts.as_slice(), rebalance.worker), (Placement::even(24, 4).cuts(), 1));
+        assert_eq!(
+            (rebalance.boundaries.as_slice(), rebalance.worker),
+            (Placement::even(24, 4).boundaries(), 1)
+        );
     }
 
     #[test]
@@ -243,18 +244,17 @@ mod tests {
         let placement = Placement::even(16, 4);
         let mut load_balancer = LoadBalancer::default();
         let short = |worker: usize, _: usize| if worker == 0 { 0.002 } else { 0.001 };
-        assert!(
-            (1..6).all(|laps| load_balancer
-                .rebalance(&lane_loads(&placement, laps, short), &placement)
-                .is_none())
-        );
+        assert!((1..6).all(|epochs| {
+            load_balancer.rebalance(&lane_loads(&placement, epochs, short), &placement).is_none()
+        }));
         for seed in 0..50 {
             let mut load_balancer = LoadBalancer::default();
-            let noise = |worker: usize, lap: usize| {
-                0.1 + 0.01 * crate::rng::stream(seed, "noise", &[worker as u64, lap as u64]).unit()
+            let noise = |worker: usize, epoch: usize| {
+                0.1 + 0.01 * crate::rng::stream(seed, "noise", &[worker as u64, epoch as u64]).unit()
             };
-            let decisions = (1..9)
-                .find_map(|laps| load_balancer.rebalance(&lane_loads(&placement, laps, noise), &placement));
+            let decisions = (1..9).find_map(|epochs| {
+                load_balancer.rebalance(&lane_loads(&placement, epochs, noise), &placement)
+            });
             assert_eq!(decisions, None, "seed {seed}");
         }
     }

@@ -35,10 +35,11 @@ pub(super) struct Plan {
 fn column_partition_notice(shape: &Shape) -> String {
     let with_separators = |number: usize| {
         let digits = number.to_string();
-        let group = |(at, digit): (usize, char)| match at > 0 && (digits.len() - at).is_multiple_of(3) {
-            true => format!(",{digit}"),
-            false => digit.to_string(),
-        };
+        let group =
+            |(index, digit): (usize, char)| match index > 0 && (digits.len() - index).is_multiple_of(3) {
+                true => format!(",{digit}"),
+                false => digit.to_string(),
+            };
         digits.chars().enumerate().map(group).collect::<String>()
     };
     let sign = if shape.columns > shape.rows { ">" } else { "<=" };
@@ -100,8 +101,10 @@ impl Plan {
         let classes = tables.iter().filter(|table| table.axis == Axis::Output).map(|table| table.rows);
         let classes = classes.max().unwrap_or(0);
         // With fewer classes than row blocks, the empty blocks come last.
-        let filled = count.min(classes).max(1);
-        let part = |part| if part < filled { share(classes, filled, part) } else { classes..classes };
+        let nonempty_blocks = count.min(classes).max(1);
+        let part = |part| {
+            if part < nonempty_blocks { share(classes, nonempty_blocks, part) } else { classes..classes }
+        };
         Plan { clocks_per_epoch: count, row_blocks: (0..count).map(part).collect(), ..Plan::default() }
     }
 

@@ -10,7 +10,7 @@
 
 mod replicas;
 
-use super::block_cache::Detached;
+use super::block_cache::DetachedBlocks;
 use super::lane::Lane;
 use super::plan::Plan;
 use super::source::Source;
@@ -72,7 +72,7 @@ pub(super) struct PreservedLanes {
 /// A lane without its learned state.
 struct LaneData {
     number: usize,
-    blocks: [Detached; 2],
+    blocks: [DetachedBlocks; 2],
     cells: [usize; 2],
     block_count: usize,
     rows: Range<usize>,
@@ -119,11 +119,11 @@ impl RecoveryState {
 
     /// Returns whether the preserved lanes are exactly those that `rank` hosts in `run`.
     pub(super) fn has_lanes(&self, run: &Run, rank: usize) -> bool {
-        let wanted = Placement::even(run.lanes, run.workers).lanes_of(rank);
+        let hosted = Placement::even(run.lanes, run.workers).lanes_of(rank);
         self.lock()
             .lanes
             .as_ref()
-            .is_some_and(|preserved| preserved.lanes.iter().map(|lane| lane.number).eq(wanted))
+            .is_some_and(|preserved| preserved.lanes.iter().map(|lane| lane.number).eq(hosted))
     }
 
     /// Takes the preserved lanes, and returns them if `rank` hosts exactly those in `run`.

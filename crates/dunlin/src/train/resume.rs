@@ -13,7 +13,7 @@ use crate::{Error, Result};
 /// Returns a filter for the checkpoint files that `rank` reads: the shared tables and the files of its own
 /// lanes. If the checkpoint used another strategy, rows may be in any lane's file, so the rank reads them
 /// all.
-pub(super) fn wanted_files(run: &Run, rank: usize) -> impl Fn(&Manifest, &str) -> bool {
+pub(super) fn needed_files(run: &Run, rank: usize) -> impl Fn(&Manifest, &str) -> bool {
     let hosted = Placement::even(run.lanes, run.workers).lanes_of(rank);
     move |manifest, name| {
         let is_hosted = hosted.clone().any(|lane| name == checkpoint::lane_file(lane));
@@ -30,7 +30,7 @@ pub(super) fn check_compatible(state: &TrainingState, checkpoint: &VerifiedCheck
     let manifest = &checkpoint.manifest;
     let settings = state.algorithm.model().migrate_settings(&manifest.run.settings, manifest.is_old());
     let previous = &Run { settings, ..manifest.run.clone() };
-    let dir = checkpoint.folder().display();
+    let dir = checkpoint.dir().display();
     let is_scheduled = |run: &Run| run.strategy.kind() == StrategyKind::Scheduled;
     if previous.strategy != state.run.strategy && (is_scheduled(previous) || is_scheduled(state.run)) {
         return Err(Error::Usage(format!(
@@ -43,9 +43,9 @@ pub(super) fn check_compatible(state: &TrainingState, checkpoint: &VerifiedCheck
     // release.
     let settings = state.algorithm.model().migrate_settings(&state.run.settings, false);
     let current = Run { settings, ..state.run.clone() };
-    if let Some((what, current, previous)) = current.first_difference(previous) {
+    if let Some((option, current, previous)) = current.first_difference(previous) {
         return Err(Error::Usage(format!(
-            "--resume: {what} of this run: {current}; {dir} was written with {previous}; resume with the \
+            "--resume: {option} of this run: {current}; {dir} was written with {previous}; resume with the \
              same value"
         )));
     }
@@ -85,7 +85,7 @@ fn block_count_hint(state: &TrainingState, previous: &Run) -> String {
 /// Checks that this run can continue from the checkpoint's position.
 fn check_position(state: &TrainingState, checkpoint: &VerifiedCheckpoint) -> Result<()> {
     let (position, previous, dir) =
-        (checkpoint.manifest.position, &checkpoint.manifest.run, checkpoint.folder().display());
+        (checkpoint.manifest.position, &checkpoint.manifest.run, checkpoint.dir().display());
     let (max_epochs, clocks) = (state.run.stop.epochs, checkpoint.manifest.clocks_per_epoch);
     if position.epochs > max_epochs || (position.epochs == max_epochs && position.clock > 0) {
         return Err(Error::Usage(format!(
@@ -155,7 +155,7 @@ fn load_partitioned(checkpoint: &VerifiedCheckpoint, lanes: usize, params: &mut 
 
 /// Restores local states and the rows that belong to individual lanes.
 fn restore_lanes(state: &mut TrainingState, checkpoint: &VerifiedCheckpoint) -> Result<()> {
-    let dir = checkpoint.folder().display();
+    let dir = checkpoint.dir().display();
     let has_same_layout = checkpoint.manifest.run.strategy == state.run.strategy;
     let restores_strategy_state = restores_strategy_state(state, checkpoint);
     for lane in &mut state.lanes {

@@ -112,7 +112,7 @@ fn prepare(
     lane: &mut Lane,
     params: &Params,
 ) -> Result<()> {
-    match rounds.is_first_of(lane.number) {
+    match rounds.take_first_use(lane.number) {
         true => lane.for_each_block(|block, local| model.prepare(block, params, local)),
         false => Ok(()),
     }
@@ -125,7 +125,7 @@ fn push(
     lane: &mut Lane,
     params: &Params,
 ) -> Result<()> {
-    let [partials_len, products_len] = rounds.numbers();
+    let [partials_len, products_len] = rounds.sum_lengths();
     let (round, changes) = rounds.current();
     let mut sums = Buffer::zeroed((partials_len + products_len) * size_of::<f64>());
     let (partials, products) = match sums.slice_mut::<f64>(0, partials_len + products_len) {

@@ -8,7 +8,7 @@ use super::state::TrainingState;
 use crate::Result;
 use crate::data::Block;
 use crate::model::LocalState;
-use crate::run::memory::Needs;
+use crate::run::memory::MemoryInputs;
 use crate::sharding::{Exchange, Shard, ShardGroup, Sharded};
 use crate::table::Params;
 use std::rc::Rc;
@@ -25,9 +25,10 @@ pub(super) struct Sharding {
 }
 
 impl Sharding {
-    /// Returns training block `index` of the hosted lane `slot` without its features, or `None` unless the features are sharded.
-    pub(super) fn labels(&self, slot: usize, index: usize) -> Option<&Block> {
-        self.shards.get(slot).map(|shard| &shard.labels[index])
+    /// Returns training block `index` of the hosted lane `hosted_index` without its features, or `None`
+    /// unless the features are sharded.
+    pub(super) fn labels(&self, hosted_index: usize, index: usize) -> Option<&Block> {
+        self.shards.get(hosted_index).map(|shard| &shard.labels[index])
     }
 }
 
@@ -81,10 +82,14 @@ fn check_memory(state: &TrainingState, shards: &[Shard]) -> Result<()> {
         |shard: &Shard| solver.feature_bytes(shard.used(), shard.owned) + size_of::<u32>() * shard.used();
     let per_lane = shards.iter().map(bytes).sum::<usize>() as f64 / shards.len().max(1) as f64;
     // The original blocks and the renumbered ones have separate caches.
-    let mut needs =
-        Needs::new(state.algorithm.plan(), false, 2 * block, (&state.source.shape, &state.source.names));
-    needs.local_bytes += per_lane * state.run.lanes as f64;
-    needs.check(state.run).map(drop)
+    let mut inputs = MemoryInputs::new(
+        state.algorithm.plan(),
+        false,
+        2 * block,
+        (&state.source.shape, &state.source.names),
+    );
+    inputs.local_bytes += per_lane * state.run.lanes as f64;
+    inputs.check(state.run).map(drop)
 }
 
 /// Runs `work` with the solver and the hosted lanes, and returns the seconds that it waited for other workers.
@@ -96,8 +101,8 @@ fn with_group(
     let mut blocked_seconds = if needs_shards { create_shards(state)? } else { 0.0 };
     let Some(solver) = state.algorithm.sharded() else { return Ok(0.0) };
     let (mut blocks, mut locals) = (Vec::new(), Vec::new());
-    for (slot, Lane { blocks: original, locals: states, .. }) in state.lanes.iter_mut().enumerate() {
-        blocks.push(state.sharding.renumbered.get(slot).unwrap_or(original));
+    for (hosted_index, Lane { blocks: original, locals: states, .. }) in state.lanes.iter_mut().enumerate() {
+        blocks.push(state.sharding.renumbered.get(hosted_index).unwrap_or(original));
         locals.push(states.iter_mut().flatten().collect());
     }
     let training = |lane: usize, visit: &mut dyn FnMut(&Block)| visit_blocks(blocks[lane], visit);

@@ -16,7 +16,7 @@ use crate::data::{
 };
 use crate::model::DynAlgorithm;
 use crate::run::Run;
-use crate::run::event::DataFacts;
+use crate::run::event::DataSummary;
 use crate::{Error, Result};
 use dunlin_comm::{Buffer, Comm, Message};
 use std::ops::{ControlFlow, Range};
@@ -123,7 +123,8 @@ impl Source {
             None => pool,
         };
         let fingerprint = blockwise.map_or_else(|| sequential_fingerprint(&pool, group), Ok)?;
-        let source = Source::from_pool(metadata, pool, fingerprint).read_as(format).with_schema(schema);
+        let source =
+            Source::from_pool(metadata, pool, fingerprint).with_detected_format(format).with_schema(schema);
         Ok(Source { is_distributed: group.size() > 1, ..source })
     }
 
@@ -229,7 +230,7 @@ impl Source {
 
     /// Attaches the detected format of the training data, which is reported in the
     /// [`Outcome`](crate::run::event::Outcome).
-    pub fn read_as(self, detected_format: DetectedFormat) -> Source {
+    pub fn with_detected_format(self, detected_format: DetectedFormat) -> Source {
         Source { detected_format, ..self }
     }
 
@@ -278,13 +279,13 @@ impl Source {
         self.recovery.clock()
     }
 
-    pub(super) fn summary(&self) -> DataFacts {
+    pub(super) fn summary(&self) -> DataSummary {
         let Shape { rows, columns, classes, .. } = &self.shape;
         let labels =
             (0..classes.len().min(20)).map(|class| self.names.class_name(&self.shape, class)).collect();
         let DetectedFormat { header, label, encoding, remarks } = self.detected_format.clone();
         let (rows, columns, classes) = (*rows, *columns, classes.len());
-        DataFacts { rows, columns, classes, labels, header, label, encoding, remarks }
+        DataSummary { rows, columns, classes, labels, header, label, encoding, remarks }
     }
 
     /// Returns the shape of the training data.
@@ -427,12 +428,12 @@ mod tests {
         let dir = TempDir::new("packed").unwrap();
         let path = dir.path().join("blocks");
         let pairs = ReadOptions { pairing: Pairing::Adjacent, blocks: 7, ..ReadOptions::default() };
-        let plain = ReadOptions { blocks: 7, ..ReadOptions::default() };
+        let unpaired = ReadOptions { blocks: 7, ..ReadOptions::default() };
         for (source, options) in [
-            ("sample:digits", &plain),
-            ("synth:softmax?n=300&columns=50&nonzeros=5&classes=4", &plain),
-            ("synth:mf?n=900&users=50&items=20", &plain),
-            ("synth:lda?docs=40&words=60&length=30", &plain),
+            ("sample:digits", &unpaired),
+            ("synth:softmax?n=300&columns=50&nonzeros=5&classes=4", &unpaired),
+            ("synth:mf?n=900&users=50&items=20", &unpaired),
+            ("synth:lda?docs=40&words=60&length=30", &unpaired),
             ("synth:dml?n=200", &pairs),
         ] {
             let data = read(source, options, None).unwrap();

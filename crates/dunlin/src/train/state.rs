@@ -14,7 +14,7 @@ use crate::model::DynAlgorithm;
 use crate::placement::Placement;
 use crate::run::Run;
 use crate::strategy::async_rotation::order::{self, Visit};
-use crate::strategy::solo::Solo;
+use crate::strategy::solo::SingleLane;
 use crate::strategy::{Lanes, Strategy};
 use crate::table::{Axis, Params, Replica};
 use dunlin_comm::{Comm, Locality};
@@ -77,7 +77,7 @@ impl<'a> TrainingState<'a> {
             params,
             lanes,
             clocks,
-            strategy: Box::new(Solo::default()),
+            strategy: Box::new(SingleLane::default()),
             restored: RestoredState::default(),
             sharding: Sharding::default(),
             init_clocks,
@@ -146,9 +146,9 @@ impl<'a> TrainingState<'a> {
     }
 
     /// Returns the header that identifies this run in a visit log.
-    pub(super) fn visit_log_header(&self) -> order::Head<'_> {
+    pub(super) fn visit_log_header(&self) -> order::LogHeader<'_> {
         let (lanes, row_blocks, seed) = (self.run.lanes, self.plan.row_blocks.len(), self.run.seed);
-        order::Head { lanes, row_blocks, seed, data: &self.source.fingerprint }
+        order::LogHeader { lanes, row_blocks, seed, data: &self.source.fingerprint }
     }
 
     /// Writes the visit order if `--log-order` is set.

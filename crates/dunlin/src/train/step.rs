@@ -4,7 +4,7 @@ use super::lane::Lane;
 use super::state::TrainingState;
 use super::{scheduled_rounds, sharded_epochs};
 use crate::algorithm::Unit;
-use crate::placement::{Due, block_order, due};
+use crate::placement::{ClockWork, block_order, clock_work};
 use crate::run::Slow;
 use crate::run::event::WorkerTimes;
 use crate::run::memory::PREFETCH_BLOCKS;
@@ -69,16 +69,16 @@ pub(super) fn initialize_lane(
     row_block: usize,
     clock: usize,
 ) -> Result<Sums> {
-    let slot = lane - state.clocks.hosted.start;
+    let hosted_index = lane - state.clocks.hosted.start;
     let visits = state.plan.row_blocks.len().max(1);
     let (round, visit) = (clock / visits, clock % visits);
-    let indices: Vec<usize> = (0..state.lanes[slot].locals.len()).collect();
-    prefetch(state, slot, row_block, clock, &indices);
+    let indices: Vec<usize> = (0..state.lanes[hosted_index].locals.len()).collect();
+    prefetch(state, hosted_index, row_block, clock, &indices);
     for index in indices {
         let (lanes, seed) = (state.run.lanes, state.run.seed);
-        let Lane { blocks, locals, cells, .. } = &mut state.lanes[slot];
+        let Lane { blocks, locals, cells, .. } = &mut state.lanes[hosted_index];
         let block = blocks.get(index * *cells + row_block % *cells)?;
-        let base = Unit { epoch: round, clock: round, lane, lanes, seed, ..Unit::alone(&block) };
+        let base = Unit { epoch: round, clock: round, lane, lanes, seed, ..Unit::single_lane(&block) };
         let unit = Unit { row_block, visit, visits, ..base };
         let local = locals[index].take();
         locals[index] = Some(state.algorithm.begin(&unit, &mut state.params, local)?);
@@ -98,38 +98,38 @@ fn train_lane(
     clock: usize,
     strategy_clock: u64,
 ) -> Result<Sums> {
-    let slot = lane - state.clocks.hosted.start;
+    let hosted_index = lane - state.clocks.hosted.start;
     let (epoch, part) = (clock / state.plan.clocks_per_epoch, clock % state.plan.clocks_per_epoch);
     let mut sums = Sums::default();
     if state.algorithm.sharded().is_some() {
-        if (slot, part) == (0, 0) {
+        if (hosted_index, part) == (0, 0) {
             sharded_epochs::run_epoch(state)?;
         }
         return Ok(sums);
     }
-    let blocks = state.lanes[slot].locals.len();
+    let blocks = state.lanes[hosted_index].locals.len();
     let order = block_order(state.run.seed, lane, epoch, blocks);
-    let Due { blocks: due, visits: [visit, visits] } = due_work(state, blocks, part);
-    prefetch(state, slot, row_block, clock, &order[due.clone()]);
-    let last = due.end.wrapping_sub(1);
+    let ClockWork { blocks: due, visits: [visit, visits] } = work_in_clock(state, blocks, part);
+    prefetch(state, hosted_index, row_block, clock, &order[due.clone()]);
+    let last_position = due.end.wrapping_sub(1);
     for (position, index) in due.clone().zip(order[due].iter().copied()) {
         let (lanes, seed) = (state.run.lanes, state.run.seed);
-        let Lane { blocks, locals, cells, .. } = &mut state.lanes[slot];
+        let Lane { blocks, locals, cells, .. } = &mut state.lanes[hosted_index];
         let block = blocks.get(index * *cells + row_block % *cells)?;
-        let base = Unit { epoch, clock, lane, lanes, seed, ..Unit::alone(&block) };
+        let base = Unit { epoch, clock, lane, lanes, seed, ..Unit::single_lane(&block) };
         let unit = Unit { row_block, visit, visits, ..base };
         let Some(local) = &mut locals[index] else { continue };
         let mut work = |unit: &Unit| state.algorithm.step(unit, &mut state.params, local, &mut sums);
-        match state.strategy.ahead(state.comm).filter(|_| position == last) {
+        match state.strategy.ahead(state.comm).filter(|_| position == last_position) {
             Some(overlap) => overlap.run(|sender| work(&Unit { leaving: Some(sender), ..unit }))?,
             None => work(&unit)?,
         }
         let parts = if state.plan.row_blocks.is_empty() { visits } else { 1 };
         let samples = block.samples() as f64 / parts as f64;
         drop(block);
-        state.lanes[slot].load.samples += samples;
+        state.lanes[hosted_index].load.samples += samples;
         state.charge_compute(samples)?;
-        if position < last {
+        if position < last_position {
             state.strategy.wrote(state.comm, &mut state.params, lane, strategy_clock, None)?;
         }
     }
@@ -137,10 +137,10 @@ fn train_lane(
 }
 
 /// Returns the work that a lane with `blocks` blocks does in the clock with index `part` within an epoch.
-fn due_work(state: &TrainingState, blocks: usize, part: usize) -> Due {
+fn work_in_clock(state: &TrainingState, blocks: usize, part: usize) -> ClockWork {
     match state.plan.row_blocks.len() {
-        0 => due(blocks, state.plan.clocks_per_epoch, part, state.algorithm.plan().in_parts),
-        visits => Due { blocks: 0..blocks, visits: [if visits > 1 { part } else { 0 }, visits] },
+        0 => clock_work(blocks, state.plan.clocks_per_epoch, part, state.algorithm.plan().in_parts),
+        visits => ClockWork { blocks: 0..blocks, visits: [if visits > 1 { part } else { 0 }, visits] },
     }
 }
 
@@ -148,29 +148,29 @@ fn due_work(state: &TrainingState, blocks: usize, part: usize) -> Due {
 fn inject_delay(state: &mut TrainingState, clock: u64, compute_seconds: f64) {
     let (rank, workers, seed) = (state.comm.rank(), state.run.workers, state.run.seed);
     let delay = |slow: &Slow| slow.extra_seconds(rank, workers, clock, compute_seconds, seed);
-    let extra: f64 = state.run.slow.iter().map(delay).sum();
-    if extra > 0.0 {
-        state.comm.pause(Duration::from_secs_f64(extra));
+    let delay_seconds: f64 = state.run.slow.iter().map(delay).sum();
+    if delay_seconds > 0.0 {
+        state.comm.pause(Duration::from_secs_f64(delay_seconds));
     }
 }
 
 /// Prefetches the blocks of this step, followed by those of the next step in round-robin lane order.
-fn prefetch(state: &TrainingState, slot: usize, row_block: usize, clock: usize, due: &[usize]) {
-    let Some((cache, start)) = state.lanes[slot].blocks.cache_offset() else { return };
-    let cells = state.lanes[slot].cells;
+fn prefetch(state: &TrainingState, hosted_index: usize, row_block: usize, clock: usize, due: &[usize]) {
+    let Some((cache, start)) = state.lanes[hosted_index].blocks.cache_offset() else { return };
+    let cells = state.lanes[hosted_index].cells;
     let mut keys: VecDeque<usize> =
         due.iter().map(|index| start + index * cells + row_block % cells).collect();
-    let next = (slot + 1) % state.lanes.len();
+    let next = (hosted_index + 1) % state.lanes.len();
     let clock = clock + usize::from(next == 0);
     let (epoch, part) = (clock / state.plan.clocks_per_epoch, clock % state.plan.clocks_per_epoch);
     let Lane { number, blocks, locals, .. } = &state.lanes[next];
     let order = block_order(state.run.seed, *number, epoch, locals.len());
     let row_blocks = state.plan.row_blocks.len();
     let (row_block, due) = match row_blocks {
-        0 => (0, due_work(state, locals.len(), part).blocks),
+        0 => (0, work_in_clock(state, locals.len(), part).blocks),
         _ => {
             let per_lane = row_blocks / state.run.lanes;
-            let offset = per_lane * (number + state.run.lanes - state.lanes[slot].number);
+            let offset = per_lane * (number + state.run.lanes - state.lanes[hosted_index].number);
             ((row_block + offset + usize::from(next == 0)) % row_blocks, 0..locals.len())
         }
     };

@@ -1,14 +1,14 @@
 //! The protocol by which all lanes agree to stop at a common clock while they are at different clocks and
 //! waiting for each other.
 //!
-//! A rank that needs to stop sends a request to rank 0, which tells every rank to *hold*. A holding rank
+//! A rank that needs to stop sends a request to rank 0, which tells every rank to *pause*. A paused rank
 //! starts no clock beyond the latest that it has already started, and reports that clock. Rank 0 broadcasts
 //! the maximum, and all ranks continue up to it. One such exchange is a *round*. It takes only one round trip
 //! to every rank, because each rank's [`Service`] handles the messages even while the rank is blocked on a
 //! peer, as it does for parameter-server messages.
 //!
 //! ```text
-//! rank 2 ── Request ──▶ rank 0 ── Hold ──▶ all ── Started(clock) ──▶ rank 0 ── Stop(latest) ──▶ all
+//! rank 2 ── Request ──▶ rank 0 ── Pause ──▶ all ── Started(clock) ──▶ rank 0 ── Stop(latest) ──▶ all
 //! ```
 //! Any synchronization point, scheduled or requested, satisfies all earlier requests, so rank 0 ends the
 //! current round there.
@@ -28,7 +28,7 @@ enum StopMessage {
     /// To rank 0: the sender needs to stop.
     Request,
     /// From rank 0: do not start another clock.
-    Hold { round: u64 },
+    Pause { round: u64 },
     /// To rank 0: the sender has started `clocks` clocks.
     Started { round: u64, clocks: u64 },
     /// From rank 0: stop after completing `clocks` clocks.
@@ -46,12 +46,12 @@ impl StopMessage {
 struct State {
     /// Number of clocks that this rank's fastest lane has started.
     started: u64,
-    /// The round in which this rank is holding, and the stop clock once it is known.
-    held: Option<(u64, Option<u64>)>,
+    /// The round in which this rank is paused, and the stop clock once it is known.
+    paused: Option<(u64, Option<u64>)>,
     /// The latest round that has ended.
     ended_round: u64,
     /// The first clock at which a stop is possible, and the distance between such clocks.
-    stops: (u64, u64),
+    stop_points: (u64, u64),
     /// On rank 0: the latest round and, while it is open, each rank's reported clock.
     round: u64,
     reported_clocks: Option<Vec<Option<u64>>>,
@@ -68,15 +68,15 @@ impl State {
             StopMessage::Request if self.reported_clocks.is_none() => {
                 self.round += 1;
                 self.reported_clocks = Some(vec![None; workers]);
-                (0..workers).map(|worker| (worker, StopMessage::Hold { round: self.round })).collect()
+                (0..workers).map(|worker| (worker, StopMessage::Pause { round: self.round })).collect()
             }
-            StopMessage::Hold { round } if round > self.ended_round => {
-                self.held = Some((round, None));
+            StopMessage::Pause { round } if round > self.ended_round => {
+                self.paused = Some((round, None));
                 vec![(0, StopMessage::Started { round, clocks: self.started })]
             }
             StopMessage::Started { round, clocks } if round == self.round => self.collect(from, clocks),
             StopMessage::Stop { round, clocks } if round > self.ended_round => {
-                self.held = Some((round, Some(clocks)));
+                self.paused = Some((round, Some(clocks)));
                 Vec::new()
             }
             _ => Vec::new(), // The message belongs to a round that has ended.
@@ -84,15 +84,15 @@ impl State {
     }
 
     /// Implements [`StopProtocol::limit`]. Returns `None` while the rank must wait.
-    fn limit(&mut self, slowest: u64, furthest: u64) -> Option<ClockLimit> {
-        match self.held {
+    fn limit(&mut self, slowest: u64, fastest: u64) -> Option<ClockLimit> {
+        match self.paused {
             None => {
-                self.started = self.started.max(furthest + 1);
-                Some(ClockLimit::Free)
+                self.started = self.started.max(fastest + 1);
+                Some(ClockLimit::Unlimited)
             }
             Some((_, None)) => (slowest < self.started).then_some(ClockLimit::UpTo(self.started)),
             Some((_, Some(stop))) => {
-                self.started = self.started.max((furthest + 1).min(stop));
+                self.started = self.started.max((fastest + 1).min(stop));
                 Some(ClockLimit::Stop(stop))
             }
         }
@@ -107,7 +107,7 @@ impl State {
         let Some(reported) = reported_clocks.iter().copied().collect::<Option<Vec<u64>>>() else {
             return Vec::new();
         };
-        let (first, step) = self.stops;
+        let (first, step) = self.stop_points;
         let latest = reported.iter().copied().max().unwrap_or(0);
         let clocks = first + latest.saturating_sub(first).next_multiple_of(step.max(1));
         let stop_message = StopMessage::Stop { round: self.round, clocks };
@@ -119,7 +119,7 @@ impl State {
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(super) enum ClockLimit {
     /// Up to the next scheduled synchronization point.
-    Free,
+    Unlimited,
     /// Up to this clock, until the stop clock is known.
     UpTo(u64),
     /// Up to this clock, where all ranks stop.
@@ -167,9 +167,14 @@ pub(super) struct StopProtocol {
 
 impl StopProtocol {
     /// Wraps the rank's service with the protocol handler, for a run that starts at clock `started`. Stops
-    /// are possible at clock `stops.0` and every `stops.1` clocks after it.
-    pub(super) fn install(comm: &mut Comm, workers: usize, started: u64, stops: (u64, u64)) -> StopProtocol {
-        let state = Arc::new(Mutex::new(State { started, stops, ..State::default() }));
+    /// are possible at clock `stop_points.0` and every `stop_points.1` clocks after it.
+    pub(super) fn install(
+        comm: &mut Comm,
+        workers: usize,
+        started: u64,
+        stop_points: (u64, u64),
+    ) -> StopProtocol {
+        let state = Arc::new(Mutex::new(State { started, stop_points, ..State::default() }));
         let (rank, shared) = (comm.rank(), state.clone());
         comm.install(|shard| Box::new(StopService { rank, workers, state: shared, shard }));
         StopProtocol { state, has_requested: false }
@@ -187,20 +192,20 @@ impl StopProtocol {
     }
 
     /// Returns how far the local lanes may advance, given that the slowest has completed `slowest` clocks and
-    /// the fastest `furthest`. The strategy may pick any lane next, so the fastest lane's next clock counts
-    /// as started.
+    /// the fastest has completed `fastest`. The strategy may pick any lane next, so the fastest lane's next
+    /// clock counts as started.
     ///
     /// # Blocking
-    /// Waits for the stop clock if this rank is holding and has finished the clocks that it started.
+    /// Waits for the stop clock if this rank is paused and has finished the clocks that it started.
     ///
     /// # Errors
     /// Returns an error on a worker failure or timeout.
-    pub(super) fn limit(&self, comm: &mut Comm, slowest: u64, furthest: u64) -> Result<ClockLimit> {
+    pub(super) fn limit(&self, comm: &mut Comm, slowest: u64, fastest: u64) -> Result<ClockLimit> {
         if comm.locality() == Locality::Threads {
             comm.poll()?; // Other backends poll after every block.
         }
         loop {
-            let limit = lock(&self.state).limit(slowest, furthest);
+            let limit = lock(&self.state).limit(slowest, fastest);
             match limit {
                 Some(limit) => return Ok(limit),
                 None => drop(comm.recv(WAKE, None, "the common stop clock")?),
@@ -226,7 +231,7 @@ impl StopProtocol {
     pub(super) fn finish_round(&mut self, round: u64) {
         let mut state = lock(&self.state);
         state.ended_round = round;
-        state.held = state.held.filter(|(held, _)| *held > round);
+        state.paused = state.paused.filter(|(paused_round, _)| *paused_round > round);
         self.has_requested = false;
     }
 
@@ -263,15 +268,15 @@ mod tests {
                     .extend(replies.into_iter().map(|(receiver, stop_message)| (to, receiver, stop_message)));
                 let advancing = rng.below(workers);
                 let state = &mut states[advancing];
-                match state.held {
+                match state.paused {
                     None => state.started += 1,
                     Some((_, Some(stop))) if state.started < stop => state.started += 1,
                     _ => {}
                 }
             }
-            let stops: Vec<_> = states.iter().map(|state| state.held).collect();
-            assert!(stops.iter().all(|stop| *stop == stops[0]), "seed {seed}: {stops:?}");
-            let Some((1, Some(stop))) = stops[0] else { panic!("seed {seed}: {stops:?}") };
+            let pauses: Vec<_> = states.iter().map(|state| state.paused).collect();
+            assert!(pauses.iter().all(|stop| *stop == pauses[0]), "seed {seed}: {pauses:?}");
+            let Some((1, Some(stop))) = pauses[0] else { panic!("seed {seed}: {pauses:?}") };
             assert!(states.iter().all(|state| state.started <= stop), "seed {seed}: {states:?}");
         }
     }
@@ -279,11 +284,11 @@ mod tests {
     #[test]
     fn messages_of_ended_rounds_are_ignored() {
         let mut state = State { ended_round: 3, started: 7, ..State::default() };
-        assert_eq!(state.handle(StopMessage::Hold { round: 3 }, 0, 2), []);
+        assert_eq!(state.handle(StopMessage::Pause { round: 3 }, 0, 2), []);
         assert_eq!(state.handle(StopMessage::Stop { round: 3, clocks: 9 }, 0, 2), []);
-        assert_eq!(state.held, None);
+        assert_eq!(state.paused, None);
         assert_eq!(
-            state.handle(StopMessage::Hold { round: 4 }, 0, 2),
+            state.handle(StopMessage::Pause { round: 4 }, 0, 2),
             [(0, StopMessage::Started { round: 4, clocks: 7 })]
         );
         let stop_protocol = StopProtocol { state: Arc::new(Mutex::new(state)), has_requested: false };
@@ -291,7 +296,7 @@ mod tests {
         let mut closed = lock(&stop_protocol.state);
         let late = [
             StopMessage::Request,
-            StopMessage::Hold { round: 5 },
+            StopMessage::Pause { round: 5 },
             StopMessage::Started { round: 0, clocks: 1 },
         ];
         late.into_iter()

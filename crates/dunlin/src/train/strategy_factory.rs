@@ -8,12 +8,12 @@ use crate::replica::{self, Mailbox, ReplicaSpec, ReplicaSync};
 use crate::run::Run;
 use crate::strategy::allreduce::AllReduce;
 use crate::strategy::async_rotation::AsyncRotation;
-use crate::strategy::async_rotation::order::Script;
+use crate::strategy::async_rotation::order::ReplayLog;
 use crate::strategy::ps::{ParameterServer, place_shards};
 use crate::strategy::replicas::Replicas;
 use crate::strategy::rotation::{MakeRows, Rotation};
 use crate::strategy::scheduled::Scheduled;
-use crate::strategy::solo::Solo;
+use crate::strategy::solo::SingleLane;
 use crate::strategy::sparse_transfer::{FeatureUsage, TouchedFeatures};
 use crate::strategy::{Strategy, StrategySpec};
 use crate::table::Storage;
@@ -79,7 +79,7 @@ fn make_strategy(state: &mut TrainingState) -> Result<Box<dyn Strategy>> {
         return Ok(Box::new(strategy.with_exchange(model.exchange())));
     }
     if run.lanes == 1 || state.algorithm.sharded().is_some() {
-        return Ok(Box::new(Solo::default()));
+        return Ok(Box::new(SingleLane::default()));
     }
     let clock = state.clocks.clocks[0];
     if let Some(tables) = state.algorithm.plan().replicas.filter(|_| has_replicas(run, &*state.algorithm)) {
@@ -118,7 +118,7 @@ fn make_parameter_server(state: &mut TrainingState, clock: u64) -> Result<Parame
     .with_budget(run.bandwidth, run.workers);
     for (lane, residuals) in std::mem::take(&mut state.restored.lane_tables) {
         for (table, bytes) in residuals {
-            if !strategy.carry_mut(lane).set(table, &bytes) {
+            if !strategy.error_feedback_mut(lane).set(table, &bytes) {
                 let bytes = bytes.len();
                 return Err(Error::Damaged(format!(
                     "checkpoint: the {bytes} bytes of quantization residuals in lane {lane} do not \
@@ -137,24 +137,24 @@ fn make_replicas(state: &mut TrainingState, tables: Replicated) -> Result<Replic
         _ => Box::new(replica::AllReduce),
     };
     let replicas = Replicas::new(sync, tables, &state.params, &state.clocks, state.run.seed);
-    let replicas = replicas.after(state.init_clocks).with_format(state.run.transfer.format);
+    let replicas = replicas.with_init_clocks(state.init_clocks).with_format(state.run.transfer.format);
     let mut replicas = match &state.run.strategy {
         StrategySpec::AllReduce if state.run.transfer.is_exact() => {
             replicas.identical().with_mailbox(Mailbox::new(state.comm, &state.clocks.hosting)?)
         }
-        StrategySpec::Replicas(spec) if spec.is_asynchronous() => replicas.without_waiting(),
+        StrategySpec::Replicas(spec) if spec.is_asynchronous() => replicas.with_straggler_skipping(),
         StrategySpec::Replicas(ReplicaSpec::Backup { count }) => {
             let replicas = replicas.with_backup(*count);
             if state.run.transfer.is_exact() { replicas.identical() } else { replicas }
         }
         _ => replicas,
     };
-    let first = state.clocks.hosted.start;
+    let first_lane = state.clocks.hosted.start;
     for (lane, tables) in std::mem::take(&mut state.restored.lane_tables) {
-        tables.iter().try_for_each(|(table, bytes)| replicas.restore(lane - first, *table, bytes))?;
+        tables.iter().try_for_each(|(table, bytes)| replicas.restore(lane - first_lane, *table, bytes))?;
     }
     for (lane, is_copy) in std::mem::take(&mut state.restored.recovered_lanes) {
-        replicas.renew(lane - first, is_copy);
+        replicas.reset_lane(lane - first_lane, is_copy);
     }
     Ok(replicas)
 }
@@ -162,9 +162,9 @@ fn make_replicas(state: &mut TrainingState, tables: Replicated) -> Result<Replic
 /// Creates a rotation strategy for lanes that have completed `clock` clocks.
 fn make_rotation(state: &mut TrainingState, clock: u64) -> Result<Box<dyn Strategy>> {
     let usage = feature_usage(state)?;
-    let asynchronous = state.run.strategy == StrategySpec::RotationAsync;
-    let visit_log = state.run.replay.as_deref().filter(|_| asynchronous);
-    let script = visit_log.map(|path| Script::read(path, &state.visit_log_header())).transpose()?;
+    let is_async = state.run.strategy == StrategySpec::RotationAsync;
+    let visit_log = state.run.replay.as_deref().filter(|_| is_async);
+    let replay_log = visit_log.map(|path| ReplayLog::read(path, &state.visit_log_header())).transpose()?;
     let is_partitioned = state.is_partitioned();
     let (params, restored) = (&state.params, &mut state.restored.rows);
     let mut initial_rows = |table: usize, rows: Range<usize>| {
@@ -172,7 +172,7 @@ fn make_rotation(state: &mut TrainingState, clock: u64) -> Result<Box<dyn Strate
         // An empty row block may start at the same row as the next one.
         let saved = if rows.is_empty() { None } else { restored.remove(&(table, rows.start)) };
         match saved {
-            None => Ok(spec.started(table, state.run.seed, rows)),
+            None => Ok(spec.initial_values(table, state.run.seed, rows)),
             Some(bytes) if bytes.len() == rows.len() * spec.bytes_per_row() => {
                 Ok(Storage::from_buffer(spec.element, Buffer::from(&bytes[..])))
             }
@@ -196,9 +196,9 @@ fn make_rotation(state: &mut TrainingState, clock: u64) -> Result<Box<dyn Strate
     }
     let interleaves = state.algorithm.model().interleaves_passes;
     let rotation =
-        AsyncRotation::new(params, run, &state.clocks, row_blocks, interleaves, script, partitioned)?;
+        AsyncRotation::new(params, run, &state.clocks, row_blocks, interleaves, replay_log, partitioned)?;
     let rotation =
-        if state.algorithm.needs_merged_tables() { rotation.waiting_for_merges() } else { rotation };
+        if state.algorithm.needs_merged_tables() { rotation.with_merge_barrier() } else { rotation };
     Ok(Box::new(rotation.with_sparse_transfer(usage)))
 }
 

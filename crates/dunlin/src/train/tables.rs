@@ -33,9 +33,9 @@ pub(super) fn make_tables(algorithm: &dyn DynAlgorithm, run: &Run, rows: Range<u
         let mut replica = Replica::new(spec, is_shared);
         let rows = if is_per_example { rows.clone() } else { 0..replica.spec.rows };
         if replica.tracked {
-            replica.map();
+            replica.prefault();
         }
-        replica.initialise(table, run.seed, rows);
+        replica.initialize(table, run.seed, rows);
         if replica.spec.init != Init::Zero {
             replica.rebase();
         }

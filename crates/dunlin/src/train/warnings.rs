@@ -3,7 +3,7 @@
 use crate::Shape;
 use crate::data::LabelKind;
 use crate::run::Run;
-use crate::run::event::{EPOCHS_USED_UP, Event, Outcome};
+use crate::run::event::{EPOCH_LIMIT_REACHED, Event, Outcome};
 
 /// The relative duality gap above which a model counts as far from the optimum.
 const LARGE_GAP: f64 = 0.01;
@@ -22,7 +22,7 @@ pub(super) fn label_warning(run: &Run, shape: &Shape) -> Option<String> {
 /// had at least the model's default number of epochs. Otherwise it is a remark. The Python package recognizes
 /// the message by its prefix "not converged".
 pub(super) fn convergence_warning(run: &Run, default_epochs: usize, outcome: &Outcome) -> Option<Event> {
-    if outcome.reason != EPOCHS_USED_UP {
+    if outcome.reason != EPOCH_LIMIT_REACHED {
         return None;
     }
     let gap = outcome.metrics.get("relative_gap").copied();

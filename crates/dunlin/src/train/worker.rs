@@ -19,7 +19,7 @@ use super::{resume, scheduled_rounds, step};
 use crate::checkpoint::{Position, VerifiedCheckpoint};
 use crate::run::Until;
 use crate::run::best_model::{Best, MetricValues};
-use crate::run::event::{EPOCHS_USED_UP, Event, KeptBy, Outcome, WorkerTimes};
+use crate::run::event::{BestEpoch, EPOCH_LIMIT_REACHED, Event, Outcome, WorkerTimes};
 use crate::strategy::{GatherTarget, StrategySpec, Task};
 use crate::{Error, Result};
 use dunlin_comm::{Buffer, Message, RankFailure, Time};
@@ -102,11 +102,12 @@ impl<'a> Worker<'a> {
         }
         let resumes_from_disk = checkpoint.as_ref().is_some_and(|checkpoint| !checkpoint.is_start());
         let is_resumed = recovered_clock.is_some() || resumes_from_disk;
-        // A lap returns every row block to the lane where it started, so the ring can begin after those laps.
-        let skips_init_laps =
+        // A ring pass returns every row block to the lane where it started, so the passes of initialization
+        // can be skipped.
+        let skips_init_ring_passes =
             self.state.run.strategy == StrategySpec::Rotation && !self.state.algorithm.begin_uses_tables();
         let first_clock =
-            if is_resumed || skips_init_laps { self.state.clock_of(self.state.position) } else { 0 };
+            if is_resumed || skips_init_ring_passes { self.state.clock_of(self.state.position) } else { 0 };
         let clock = recovered_clock.unwrap_or(first_clock);
         self.last_sync = self.state.position;
         self.early_stopping.commit();
@@ -114,20 +115,25 @@ impl<'a> Worker<'a> {
         install_strategy(&mut self.state)?;
         // A run can stop only at clocks where all workers hold the same tables: under rotation, after every
         // row block has visited every lane, and under `scheduled`, when the scheduler's pipeline is empty.
-        // `stops` is the first such clock and the distance between them.
-        let schedule_stops =
-            self.state.plan.schedule.as_ref().map(|plan| (self.state.init_clocks, plan.stretch() as u64));
-        let stops = schedule_stops.unwrap_or((0, self.state.plan.row_blocks.len() as u64));
-        self.stop_protocol = StopProtocol::install(self.state.comm, self.state.run.workers, clock, stops);
+        // `stop_points` is the first such clock and the distance between them.
+        let schedule_stop_points = self
+            .state
+            .plan
+            .schedule
+            .as_ref()
+            .map(|plan| (self.state.init_clocks, plan.segment_clocks() as u64));
+        let stop_points = schedule_stop_points.unwrap_or((0, self.state.plan.row_blocks.len() as u64));
+        self.stop_protocol =
+            StopProtocol::install(self.state.comm, self.state.run.workers, clock, stop_points);
         self.state.comm.barrier()?;
         self.state.source.recovery.clear_snapshot();
         if are_metrics_known {
             self.report_start(is_resumed, &skipped_checkpoints);
         }
         self.running_since = self.state.comm.now();
-        self.checkpointer.start_timer(stops.1, clock, self.running_since);
+        self.checkpointer.start_timer(stop_points.1, clock, self.running_since);
         if !is_resumed {
-            match skips_init_laps {
+            match skips_init_ring_passes {
                 true => self.times.compute_seconds += step::initialize_in_place(&mut self.state)?,
                 false => self.run_init_rounds()?,
             }
@@ -239,9 +245,9 @@ impl<'a> Worker<'a> {
             let start = state.comm.now();
             let mut bound = until;
             if let Some((_, clock)) = state.clocks.slowest().filter(|(_, clock)| *clock < until) {
-                let furthest = state.strategy.furthest(&state.clocks).min(until - 1);
-                match self.stop_protocol.limit(state.comm, clock, furthest)? {
-                    ClockLimit::Free => {}
+                let fastest = state.strategy.furthest(&state.clocks).min(until - 1);
+                match self.stop_protocol.limit(state.comm, clock, fastest)? {
+                    ClockLimit::Unlimited => {}
                     ClockLimit::UpTo(started) => bound = started.min(until),
                     ClockLimit::Stop(stop) => (until, bound) = (stop.min(until), stop.min(until)),
                 }
@@ -259,7 +265,7 @@ impl<'a> Worker<'a> {
                 Task::EndClock(_) if scheduled_rounds::pull(state) => {}
                 Task::EndClock(sums) => {
                     state.algorithm.end_clock(&sums, &mut state.params)?;
-                    state.params.settle();
+                    state.params.commit();
                 }
                 Task::LookAround => {}
                 Task::LeaveOut(clock) => state.clocks.clocks.fill(clock),
@@ -462,7 +468,7 @@ impl<'a> Worker<'a> {
             && state.position.epochs >= self.checkpointer.last_started().epochs + policy.epochs;
         // Short runs skip the final checkpoint unless the user requested checkpoints.
         let wants_final =
-            policy.is_asked() || policy.seconds.is_some_and(|every| state.position.seconds >= every);
+            policy.is_explicit() || policy.seconds.is_some_and(|interval| state.position.seconds >= interval);
         let is_final = stop_reason.is_some() || state.position.epochs >= stop.epochs;
         let is_requested = stop_reason == Some("interrupted") || (wants_final && is_final);
         let is_saved = self.checkpointer.is_started_at(state.position);
@@ -483,13 +489,13 @@ impl<'a> Worker<'a> {
             Some(evaluation) => evaluation,
             None => evaluate(&mut self.state, &self.stop_protocol)?,
         };
-        let retained = self.early_stopping.take_best_model();
-        let best = retained.as_ref().and_then(|retained| retained.best.clone());
+        let best_model = self.early_stopping.take_best_model();
+        let best = best_model.as_ref().and_then(|best_model| best_model.best.clone());
         let metrics = best.as_ref().map_or(last_metrics, Best::best_metrics);
-        let kept_by = best.map(|Best { epochs, metric, .. }| KeptBy { epochs, metric });
+        let best_epoch = best.map(|Best { epochs, metric, .. }| BestEpoch { epochs, metric });
         let reason = if reason == "epochs" { epoch_limit_reason(converged).to_string() } else { reason };
         let ClusterStatus { report, bytes_sent, .. } = self.gather_status()?;
-        save_model(&mut self.state, retained)?;
+        save_model(&mut self.state, best_model)?;
         if self.state.comm.rank() > 0 {
             self.state.comm.waits.stall_timeout = self.state.comm.waits.stall_timeout.max(SAVE_TIMEOUT);
             self.state.comm.waits.warn = None;
@@ -497,7 +503,7 @@ impl<'a> Worker<'a> {
         self.state.write_visit_log()?;
         let peak_rss_mb_per_process = gather_peak_memory(self.state.comm, self.times.process)?;
         let Position { epochs, clock, seconds, evaluation_seconds } = self.state.position;
-        let passes = epochs as f64 + clock as f64 / self.state.plan.clocks_per_epoch as f64;
+        let fractional_epochs = epochs as f64 + clock as f64 / self.state.plan.clocks_per_epoch as f64;
         let outcome = Outcome {
             data: self.state.source.summary(),
             reason: reason.clone(),
@@ -508,9 +514,10 @@ impl<'a> Worker<'a> {
             evaluation_seconds,
             blocked_seconds: report.blocked_seconds,
             metrics,
-            kept: kept_by,
+            kept: best_epoch,
             bytes_sent,
-            samples_per_second: passes * self.state.source.shape.samples as f64 / seconds.max(1e-9),
+            samples_per_second: fractional_epochs * self.state.source.shape.samples as f64
+                / seconds.max(1e-9),
             clocks_per_epoch: self.state.plan.clocks_per_epoch,
             peak_rss_mb: peak_rss_mb_per_process.iter().sum(),
             peak_rss_mb_per_process,
@@ -568,7 +575,7 @@ struct Decision {
 fn epoch_limit_reason(converged: Option<bool>) -> &'static str {
     match converged {
         Some(true) => "converged",
-        Some(false) => EPOCHS_USED_UP,
+        Some(false) => EPOCH_LIMIT_REACHED,
         None => "epochs",
     }
 }

@@ -125,20 +125,20 @@ pub fn correlated() -> Data {
         let is_new = column == 0 || rng.unit() >= 0.9;
         let noise = if is_new { 1.0 } else { 0.3 };
         let values = (0..ROWS).map(|row| {
-            let before = if is_new { 0.0 } else { columns[column - 1][row] };
-            0.95 * before + noise * rng.normal()
+            let previous_value = if is_new { 0.0 } else { columns[column - 1][row] };
+            0.95 * previous_value + noise * rng.normal()
         });
         let values = values.collect();
         columns.push(values);
     }
-    let truth: Vec<f64> =
+    let true_beta: Vec<f64> =
         (0..COLUMNS).map(|_| if rng.unit() < 0.15 { 2.0 * rng.normal() } else { 0.0 }).collect();
     let blocks = (0..12).map(|id| {
         let (first_row, end_row) = (ROWS * id / 12, ROWS * (id + 1) / 12);
         let mut rows = DenseRows { width: COLUMNS + 1, ..DenseRows::default() };
         for row in first_row..end_row {
             rows.values.extend(columns.iter().map(|column| column[row] as f32));
-            let target: f64 = columns.iter().zip(&truth).map(|(column, beta)| column[row] * beta).sum();
+            let target: f64 = columns.iter().zip(&true_beta).map(|(column, beta)| column[row] * beta).sum();
             rows.values.push((target + 0.5 * rng.normal()) as f32);
             rows.classes.push(0);
         }

@@ -46,7 +46,7 @@ impl Settings for NoSettings {}
 
 const USERS: usize = 0;
 const ITEMS: usize = 1;
-const SEEN: usize = 2;
+const ITEM_COUNTS: usize = 2;
 const BIAS: usize = 3;
 const WIDE_ITEMS: usize = 4;
 
@@ -91,7 +91,7 @@ impl<const PARTITIONED: bool, const WIDE: usize> Algorithm for Tiny<PARTITIONED,
         let Contents::Ratings(ratings) = &unit.block.contents else {
             return Err(Error::Data("ratings".into()));
         };
-        let mut seen = params.table_mut::<i32>(SEEN);
+        let mut seen = params.table_mut::<i32>(ITEM_COUNTS);
         ratings.items.iter().for_each(|item| seen.row_mut(*item as usize)[0] += 1);
         Ok(local.unwrap_or(0))
     }
@@ -121,7 +121,7 @@ impl<const PARTITIONED: bool, const WIDE: usize> Algorithm for Tiny<PARTITIONED,
     }
     fn measure(&self, unit: &Unit, params: &Params, local: Option<&u64>, sums: &mut Sums) {
         if unit.counts_rows {
-            let seen = params.table::<i32>(SEEN);
+            let seen = params.table::<i32>(ITEM_COUNTS);
             seen.range().for_each(|item| sums.add("seen", f64::from(seen.row(item)[0])));
         }
         let Contents::Ratings(ratings) = &unit.block.contents else { return };
@@ -219,10 +219,10 @@ impl Algorithm for ClockTest {
         for other in 0..self.lanes {
             let seen = i64::from(params.table::<i32>(0).row(other)[3]);
             let is_same_lane = other == unit.lane;
-            let wrong = (is_same_lane && seen != clock)
+            let is_violation = (is_same_lane && seen != clock)
                 || (self.bound >= 0 && seen < clock - self.bound)
                 || (self.exact && seen != clock);
-            if wrong {
+            if is_violation {
                 let (lane, bound) = (unit.lane, self.bound);
                 return Err(Error::Data(format!(
                     "lane {lane} at clock {clock} saw lane {other} at {seen}, S = {bound}"

@@ -1,14 +1,15 @@
 //! The visit log: recorded by every rank and replayed by a single worker.
 //!
-//! A visit has a position in its lane's sequence (the order of the lines) and in its token's sequence (lap,
+//! A visit has a position in its lane's sequence (the order of the lines) and in its token's sequence (pass,
 //! then hop). Any order that preserves both sequences, and creates each view of the merged tables after the
 //! same number of merges, gives a bitwise identical result.
-//!
 //! ```text
 //! dunlin order 2: 4 lanes, 32 row blocks, seed 7, data 0c5d17a2b3e4f601, 160 visits
-//! lane  row_block  lap  hop  merged                 (tab-separated; laps include those of `begin`)
+//! lane  row_block  lap  hop  merged                 (tab-separated)
 //! 0     3          0    0    0
 //! ```
+//!
+//! The column `lap` holds the index of the pass, counting the initialization passes of `Algorithm::begin`.
 
 use crate::rng::Stream;
 use crate::{Error, Result};
@@ -24,11 +25,12 @@ pub struct Visit {
     pub lane: usize,
     /// The row block.
     pub row_block: usize,
-    /// The index of the lap.
+    /// The index of the ring pass, in which every row block visits every lane once.
+    #[doc(alias = "pass")]
     pub lap: u64,
-    /// Number of lanes that the row block had already visited in this lap.
+    /// Number of lanes that the row block had already visited in this pass.
     pub hop: usize,
-    /// Number of laps that were merged when the lane's view of the merged tables was created.
+    /// Number of passes that were merged when the lane's view of the merged tables was created.
     pub merged: u64,
 }
 
@@ -71,7 +73,7 @@ fn from_numbers(numbers: &[u64]) -> Vec<Visit> {
 
 /// The header of a visit log. A run can replay the log only if all fields match.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Head<'a> {
+pub struct LogHeader<'a> {
     /// Number of lanes.
     pub lanes: usize,
     /// Number of row blocks.
@@ -82,10 +84,10 @@ pub struct Head<'a> {
     pub data: &'a str,
 }
 
-impl Head<'_> {
+impl LogHeader<'_> {
     /// Returns the first line of the log, without the visit count.
     fn line(&self) -> String {
-        let Head { lanes, row_blocks, seed, data } = self;
+        let LogHeader { lanes, row_blocks, seed, data } = self;
         format!("dunlin order 2: {lanes} lanes, {row_blocks} row blocks, seed {seed}, data {data}")
     }
 }
@@ -94,45 +96,45 @@ impl Head<'_> {
 ///
 /// # Errors
 /// Returns [`Error::Io`] if the file cannot be written.
-pub fn write(path: &Path, head: &Head, visits: &[Visit]) -> Result<()> {
-    let (head, count) = (head.line(), visits.len());
-    let mut text = format!("{head}, {count} visits\nlane\trow_block\tlap\thop\tmerged\n");
-    for Visit { lane, row_block, lap, hop, merged } in visits {
-        let _ = writeln!(text, "{lane}\t{row_block}\t{lap}\t{hop}\t{merged}");
+pub fn write(path: &Path, header: &LogHeader, visits: &[Visit]) -> Result<()> {
+    let (header, count) = (header.line(), visits.len());
+    let mut text = format!("{header}, {count} visits\nlane\trow_block\tlap\thop\tmerged\n");
+    for Visit { lane, row_block, lap: pass, hop, merged } in visits {
+        let _ = writeln!(text, "{lane}\t{row_block}\t{pass}\t{hop}\t{merged}");
     }
     std::fs::write(path, text).map_err(Error::io(format!("writing {}", path.display())))
 }
 
 /// The remaining visits of a log that is being replayed.
 #[derive(Clone, Debug)]
-pub struct Script {
+pub struct ReplayLog {
     lanes: Vec<VecDeque<Visit>>,
     file_name: String,
     /// Chooses among the runnable visits. Every choice gives the same result.
     rng: Stream,
 }
 
-impl Script {
-    /// Reads a visit log whose header must match `head`.
+impl ReplayLog {
+    /// Reads a visit log whose header must match `header`.
     ///
     /// # Errors
     /// Returns [`Error::Usage`] or [`Error::Data`] with the file, the line and the problem.
-    pub fn read(path: &Path, head: &Head) -> Result<Script> {
+    pub fn read(path: &Path, header: &LogHeader) -> Result<ReplayLog> {
         let file_name = path.display().to_string();
-        let invalid = |what: String| Error::Data(format!("--replay {file_name}: {what}"));
+        let invalid = |description: String| Error::Data(format!("--replay {file_name}: {description}"));
         let bytes = std::fs::read(path).map_err(|error| invalid(format!("cannot read it: {error}")))?;
         let text = String::from_utf8(bytes)
             .map_err(|_| invalid("not a text file; pass a file written by --log-order".into()))?;
         let mut lines = text.lines().enumerate();
-        let count = parse_header(lines.next().map_or("", |(_, line)| line), &file_name, head)?;
-        let Head { lanes, row_blocks, seed, .. } = *head;
+        let count = parse_header(lines.next().map_or("", |(_, line)| line), &file_name, header)?;
+        let LogHeader { lanes, row_blocks, seed, .. } = *header;
         let mut by_lane = vec![VecDeque::new(); lanes];
         for (line, text) in lines.skip(1) {
             let visit = parse(text).filter(|visit| visit.lane < lanes && visit.row_block < row_blocks);
             let Some(visit) = visit else {
-                let given: String = text.chars().take(100).collect();
+                let excerpt: String = text.chars().take(100).collect();
                 return Err(Error::Data(format!(
-                    "--replay {file_name}:{}: \"{given}\"; expected five integers, starting with a lane \
+                    "--replay {file_name}:{}: \"{excerpt}\"; expected five integers, starting with a lane \
                      below {lanes} and a row block below {row_blocks}",
                     line + 1
                 )));
@@ -146,46 +148,47 @@ impl Script {
                  {found}"
             )));
         }
-        Ok(Script { lanes: by_lane, file_name, rng: crate::rng::stream(seed, "replay", &[]) })
+        Ok(ReplayLog { lanes: by_lane, file_name, rng: crate::rng::stream(seed, "replay", &[]) })
     }
 
     /// Removes and returns the next visit of a random lane for which `is_runnable` is true.
     pub(super) fn take(&mut self, is_runnable: impl Fn(&Visit) -> bool) -> Option<Visit> {
-        let heads = self.lanes.iter().filter_map(VecDeque::front);
-        let ready: Vec<usize> = heads.filter(|visit| is_runnable(visit)).map(|visit| visit.lane).collect();
+        let next_visits = self.lanes.iter().filter_map(VecDeque::front);
+        let ready: Vec<usize> =
+            next_visits.filter(|visit| is_runnable(visit)).map(|visit| visit.lane).collect();
         let lane = *ready.get(self.rng.below(ready.len().max(1)))?;
         self.lanes[lane].pop_front()
     }
 
     /// Returns the error for a replay that cannot proceed.
     pub(super) fn stuck_error(&self) -> Error {
-        let what = match self.lanes.iter().filter_map(VecDeque::front).min_by_key(|visit| visit.lap) {
+        let description = match self.lanes.iter().filter_map(VecDeque::front).min_by_key(|visit| visit.lap) {
             None => "the log ends before this run does; use fewer --epochs".to_string(),
-            Some(Visit { lane, row_block, lap, hop, .. }) => format!(
-                "lane {lane} cannot receive row block {row_block} next, as visit {} of lap {lap}; \
+            Some(Visit { lane, row_block, lap: pass, hop, .. }) => format!(
+                "lane {lane} cannot receive row block {row_block} next, as visit {} of pass {pass}; \
                  replay with the --eval-every of the run that wrote the log",
                 hop + 1
             ),
         };
-        Error::Usage(format!("--replay {}: {what}", self.file_name))
+        Error::Usage(format!("--replay {}: {description}", self.file_name))
     }
 }
 
-/// Checks the first line of a log against `head` and returns its visit count.
-fn parse_header(first: &str, file_name: &str, head: &Head) -> Result<usize> {
+/// Checks the first line of a log against `header` and returns its visit count.
+fn parse_header(first: &str, file_name: &str, header: &LogHeader) -> Result<usize> {
     if first.starts_with("dunlin order 1:") {
         return Err(Error::Usage(format!(
             "--replay {file_name}:1: the log is from an older dunlin and does not identify its data; record \
              it again with --log-order"
         )));
     }
-    let expected = head.line();
+    let expected = header.line();
     let count =
         first.strip_prefix(&expected).and_then(|rest| rest.strip_prefix(", ")?.strip_suffix(" visits"));
     count.and_then(|count| count.parse().ok()).ok_or_else(|| {
-        let given: String = first.chars().take(120).collect();
+        let excerpt: String = first.chars().take(120).collect();
         Error::Usage(format!(
-            "--replay {file_name}:1: found \"{given}\", but this run writes \"{expected}\"; replay with the \
+            "--replay {file_name}:1: found \"{excerpt}\", but this run writes \"{expected}\"; replay with the \
              same data, settings, lanes and seed"
         ))
     })
@@ -203,3 +206,7 @@ fn parse(line: &str) -> Option<Visit> {
     };
     numbers.next().is_none().then_some(visit)
 }
+
+// Aliases for the names of earlier releases.
+#[doc(hidden)]
+pub use self::{LogHeader as Head, ReplayLog as Script};

@@ -21,14 +21,14 @@ const BATCH_WAIT: Duration = Duration::from_micros(200);
 const BATCH_BYTES: usize = 64 << 10;
 
 impl AsyncRotation {
-    /// Sends the updates of `lane` to the merged tables for the laps that it has finished, and merges all
-    /// complete laps.
-    pub(super) fn end_laps(&mut self, comm: &mut Comm, params: &mut Params, lane: usize) -> Result<()> {
-        while let Some(lap) = self.histories[lane - self.hosted.start].end_lap(self.row_blocks.len()) {
-            for (lanes, part) in self.merged.end_lap(params, &self.geometry, lane, lap) {
-                let head = Packet::Merge { lap, lanes, entries: part.entries.clone() };
-                for worker in self.others(comm.rank()) {
-                    comm.send(worker, ROTATION, Message::shared(&head, part.body.clone()))?;
+    /// Sends the updates of `lane` to the merged tables for the passes that it has finished, and merges all
+    /// complete passes.
+    pub(super) fn end_passes(&mut self, comm: &mut Comm, params: &mut Params, lane: usize) -> Result<()> {
+        while let Some(pass) = self.histories[lane - self.hosted.start].end_pass(self.row_blocks.len()) {
+            for (lanes, part) in self.merged.end_pass(params, &self.geometry, lane, pass) {
+                let header = Packet::Merge { pass, lanes, entries: part.entries.clone() };
+                for worker in self.other_workers(comm.rank()) {
+                    comm.send(worker, ROTATION, Message::shared(&header, part.body.clone()))?;
                 }
             }
             self.merged.merge(params, &self.geometry, &mut self.report);
@@ -36,18 +36,18 @@ impl AsyncRotation {
         Ok(())
     }
 
-    /// Chooses the next lane for `token` among those not yet visited in this lap. Within a lap, local lanes
+    /// Chooses the next lane for `token` among those not yet visited in this pass. Within a pass, local lanes
     /// come first because they need no message. Otherwise the shortest known queue wins.
     pub(super) fn next_lane(&self, token_id: u32, token: &Token) -> usize {
         let hops = token.visited.count() as u64;
-        let first = stream(self.seed, "token", &[token.lap, u64::from(token_id), hops]).below(self.lanes);
+        let first = stream(self.seed, "token", &[token.pass, u64::from(token_id), hops]).below(self.lanes);
         let rank = self.placement.owner(self.hosted.start);
         let queue_lengths = self.mean_queue_lengths();
         let cost = |lane: &usize| {
             let worker = self.placement.owner(*lane);
-            let is_away = hops > 0 && worker != rank;
+            let is_remote = hops > 0 && worker != rank;
             (
-                is_away,
+                is_remote,
                 queue_lengths[worker],
                 self.queue_lengths[*lane],
                 (lane + self.lanes - first) % self.lanes,
@@ -72,7 +72,7 @@ impl AsyncRotation {
         token.lane = self.next_lane(token_id, &token);
         let worker = self.placement.owner(token.lane);
         if self.hosted.contains(&token.lane) {
-            self.hold(token_id, token);
+            self.enqueue(token_id, token);
             return Ok(());
         }
         self.queue_lengths[token.lane] += 1;
@@ -121,13 +121,13 @@ impl AsyncRotation {
 
     /// Sends `tokens` with one message per rotating table.
     fn send(&mut self, comm: &mut Comm, worker: usize, mut tokens: Vec<(u32, Token)>) -> Result<()> {
-        let head = |(token_id, token): &(u32, Token)| TokenHeader {
+        let header = |(token_id, token): &(u32, Token)| TokenHeader {
             token: *token_id,
             lane: token.lane as u32,
-            lap: token.lap,
+            pass: token.pass,
             visited: token.visited.clone(),
         };
-        let heads: Vec<TokenHeader> = tokens.iter().map(head).collect();
+        let headers: Vec<TokenHeader> = tokens.iter().map(header).collect();
         let queue_lengths = self.queue_lengths[self.hosted.clone()].to_vec();
         for slot in 0..self.rotating.len() {
             let element = self.geometry[self.rotating[slot]].element;
@@ -135,7 +135,7 @@ impl AsyncRotation {
             for (token_id, token) in &mut tokens {
                 let values = std::mem::replace(&mut token.values[slot], Storage::zeroed(element, 0));
                 self.report.update_bytes[0] += values.bytes().len() as u64;
-                rows.push(match self.usage {
+                rows.push(match self.feature_usage {
                     None => values.into_buffer(),
                     Some(_) => self.split_off(comm, (*token_id, token.lane), slot, values)?,
                 });
@@ -149,9 +149,9 @@ impl AsyncRotation {
             };
             let Part { entries, body } = encode_rows(comm, element, body.into());
             self.report.update_bytes[1] += body.len() as u64;
-            let (tokens, queue_lengths) = (heads.clone(), queue_lengths.clone());
-            let head = Packet::Visit { slot: slot as u16, tokens, queue_lengths, entries };
-            comm.send(worker, ROTATION, Message::shared(&head, body))?;
+            let (tokens, queue_lengths) = (headers.clone(), queue_lengths.clone());
+            let header = Packet::Visit { slot: slot as u16, tokens, queue_lengths, entries };
+            comm.send(worker, ROTATION, Message::shared(&header, body))?;
         }
         Ok(())
     }

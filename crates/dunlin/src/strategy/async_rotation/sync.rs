@@ -7,7 +7,7 @@
 //! once they have all notified it. Until then it may still receive a token that was forwarded before its
 //! sender knew about the synchronization point. Each lane then has exactly its own rows, ready to be
 //! checkpointed or migrated. A finished worker continues training, so a token that arrives with a visit
-//! already recorded belongs to the next lap, and waits.
+//! already recorded belongs to the next pass, and waits.
 
 use super::{AsyncRotation, Packet, Token};
 use crate::Result;
@@ -25,61 +25,62 @@ impl AsyncRotation {
         if self.is_synced {
             return Ok(()); // Nothing has changed since the last synchronization.
         }
-        let lap = self.lap_of(clock);
+        let pass = self.pass_of(clock);
         if self.returns_tokens_home() {
-            self.return_tokens_home(comm, params, lap)?;
+            self.return_tokens_home(comm, params, pass)?;
         }
         if !self.partitioned {
             let mut local = BTreeSet::new();
             loop {
-                self.broadcast_copies(comm, lap, &mut local)?;
+                self.broadcast_copies(comm, pass, &mut local)?;
                 let expected = (self.row_blocks.len() - local.len()) * self.rotating.len();
-                let received = self.copies.count(lap, |row_block| local.contains(&(row_block as u32)));
-                if self.merged.has(lap) && received >= expected {
+                let received = self.copies.count(pass, |row_block| local.contains(&(row_block as u32)));
+                if self.merged.has_merged_before(pass) && received >= expected {
                     break;
                 }
                 self.wait(comm, params, "copies of row blocks at a synchronization point")?;
             }
             self.assemble(params, &local)?;
         }
-        (self.synced_lap, self.is_synced) = (lap, true);
+        (self.synced_pass, self.is_synced) = (pass, true);
         Ok(())
     }
 
-    /// Sends the other workers a copy of every held token that is at the start of `lap` and not yet in
+    /// Sends the other workers a copy of every resident token that is at the start of `pass` and not yet in
     /// `copied`.
-    fn broadcast_copies(&self, comm: &mut Comm, lap: u64, copied: &mut BTreeSet<u32>) -> Result<()> {
-        let others: Vec<usize> = self.others(comm.rank()).collect();
-        let held = self.held.iter().filter(|(_, token)| token.lap == lap && token.visited.count() == 0);
-        for (token_id, _) in held {
+    fn broadcast_copies(&self, comm: &mut Comm, pass: u64, copied: &mut BTreeSet<u32>) -> Result<()> {
+        let others: Vec<usize> = self.other_workers(comm.rank()).collect();
+        let resident =
+            self.resident.iter().filter(|(_, token)| token.pass == pass && token.visited.count() == 0);
+        for (token_id, _) in resident {
             if copied.insert(*token_id) {
-                self.send_copies(comm, &others, *token_id, lap)?;
+                self.send_copies(comm, &others, *token_id, pass)?;
             }
         }
         Ok(())
     }
 
-    /// Sends `workers` a copy of a held token at the start of `lap`.
-    fn send_copies(&self, comm: &mut Comm, workers: &[usize], token_id: u32, lap: u64) -> Result<()> {
-        let values = self.held.get(&token_id).into_iter().flat_map(|token| &token.values);
+    /// Sends `workers` a copy of a resident token at the start of `pass`.
+    fn send_copies(&self, comm: &mut Comm, workers: &[usize], token_id: u32, pass: u64) -> Result<()> {
+        let values = self.resident.get(&token_id).into_iter().flat_map(|token| &token.values);
         for (slot, values) in values.enumerate().filter(|_| !workers.is_empty()) {
             let Part { entries, body } =
                 encode_rows(comm, values.element(), Buffer::from(values.bytes()).into());
-            let head = Packet::Copy { lap, token: token_id, slot: slot as u16, entries };
+            let header = Packet::Copy { pass, token: token_id, slot: slot as u16, entries };
             for worker in workers {
-                comm.send(*worker, ROTATION, Message::shared(&head, body.clone()))?;
+                comm.send(*worker, ROTATION, Message::shared(&header, body.clone()))?;
             }
         }
         Ok(())
     }
 
-    /// Gathers the partitioned tables on rank 0, at the synchronization point before `lap`.
-    pub(super) fn gather_on_rank0(&mut self, comm: &mut Comm, params: &mut Params, lap: u64) -> Result<()> {
-        let local: BTreeSet<u32> = self.held.keys().copied().collect();
+    /// Gathers the partitioned tables on rank 0, at the synchronization point before `pass`.
+    pub(super) fn gather_on_rank0(&mut self, comm: &mut Comm, params: &mut Params, pass: u64) -> Result<()> {
+        let local: BTreeSet<u32> = self.resident.keys().copied().collect();
         if comm.rank() > 0 {
-            return local.iter().try_for_each(|token_id| self.send_copies(comm, &[0], *token_id, lap));
+            return local.iter().try_for_each(|token_id| self.send_copies(comm, &[0], *token_id, pass));
         }
-        while self.copies.count(lap, |_| false) < (self.row_blocks.len() - local.len()) * self.rotating.len()
+        while self.copies.count(pass, |_| false) < (self.row_blocks.len() - local.len()) * self.rotating.len()
         {
             self.wait(comm, params, "copies of row blocks for saving the model")?;
         }
@@ -89,25 +90,26 @@ impl AsyncRotation {
     /// Assembles the rotating tables from the tokens `local` and the copies of all others.
     fn assemble(&mut self, params: &mut Params, local: &BTreeSet<u32>) -> Result<()> {
         let mut copies = std::mem::take(&mut self.copies);
-        let held = local.iter().filter_map(|token_id| Some((*token_id as usize, self.held.get(token_id)?)));
-        let held = held.flat_map(|(token_id, token)| {
+        let resident =
+            local.iter().filter_map(|token_id| Some((*token_id as usize, self.resident.get(token_id)?)));
+        let resident = resident.flat_map(|(token_id, token)| {
             let tables = token.values.iter().enumerate();
             tables.map(move |(slot, values)| (token_id, slot, values.bytes()))
         });
-        copies.assemble(params, &self.rotating, &self.row_blocks, held)
+        copies.assemble(params, &self.rotating, &self.row_blocks, resident)
     }
 
     /// Returns the bytes of rows held outside the model's tables.
-    pub(super) fn held_bytes(&self) -> usize {
-        let tokens = self.held.values().chain(self.unfilled.values().map(|(_, token)| token));
+    pub(super) fn resident_bytes(&self) -> usize {
+        let tokens = self.resident.values().chain(self.awaiting_fill.values().map(|(_, token)| token));
         let tokens = tokens.map(|token| &token.values);
-        let rows = tokens.chain(self.retained_at_home.values().map(|(_, values)| values)).flatten();
+        let rows = tokens.chain(self.rows_left_at_home.values().map(|(_, values)| values)).flatten();
         rows.map(|values| values.bytes().len()).sum()
     }
 
     /// Returns whether tokens return home at synchronization points.
     pub(super) fn returns_tokens_home(&self) -> bool {
-        self.partitioned || self.usage.is_some()
+        self.partitioned || self.feature_usage.is_some()
     }
 
     /// Returns the home lane of `token`.
@@ -116,29 +118,36 @@ impl AsyncRotation {
         (0..self.lanes).find(|lane| share(tokens, self.lanes, *lane).contains(&token)).unwrap_or(0)
     }
 
-    /// Waits until all tokens are home at the start of `lap` and all earlier laps are merged.
+    /// Waits until all tokens are home at the start of `pass` and all earlier passes are merged.
     pub(super) fn return_tokens_home(
         &mut self,
         comm: &mut Comm,
         params: &mut Params,
-        lap: u64,
+        pass: u64,
     ) -> Result<()> {
         let workers = self.outbox.len();
         let mut has_notified = false;
         loop {
             self.send_home(comm)?;
-            if !has_notified && self.is_home(lap) {
-                for worker in self.others(comm.rank()) {
-                    comm.send(worker, ROTATION, Message::new(&Packet::Settled { lap }, Buffer::new()))?;
+            if !has_notified && self.is_home(pass) {
+                for worker in self.other_workers(comm.rank()) {
+                    comm.send(
+                        worker,
+                        ROTATION,
+                        Message::new(&Packet::AllTokensHome { pass }, Buffer::new()),
+                    )?;
                 }
                 has_notified = true;
             }
-            if has_notified && self.merged.has(lap) && self.settled.len() + 1 == workers {
+            if has_notified
+                && self.merged.has_merged_before(pass)
+                && self.workers_with_tokens_home.len() + 1 == workers
+            {
                 break;
             }
             self.wait(comm, params, "row blocks to return home at a synchronization point")?;
         }
-        self.settled.clear();
+        self.workers_with_tokens_home.clear();
         self.requeue_at_home();
         Ok(())
     }
@@ -146,7 +155,7 @@ impl AsyncRotation {
     /// Sends tokens that belong to other workers home.
     fn send_home(&mut self, comm: &mut Comm) -> Result<()> {
         for token_id in self.tokens_to_send_home() {
-            let Some(token) = self.held.remove(&token_id) else { continue };
+            let Some(token) = self.resident.remove(&token_id) else { continue };
             self.queue.retain(|entry| entry.3 != token_id);
             let lane = self.home(token_id as usize);
             self.outbox[self.placement.owner(lane)].push((token_id, Token { lane, ..token }));
@@ -154,46 +163,50 @@ impl AsyncRotation {
         self.flush_all(comm)
     }
 
-    /// Returns the held tokens that belong to other workers and have not started their next lap.
+    /// Returns the resident tokens that belong to other workers and have not started their next pass.
     pub(super) fn tokens_to_send_home(&self) -> Vec<u32> {
-        let tokens = self.held.iter().filter(|(token_id, token)| {
+        let tokens = self.resident.iter().filter(|(token_id, token)| {
             token.visited.is_empty() && !self.hosted.contains(&self.home(**token_id as usize))
         });
         tokens.map(|(token_id, _)| *token_id).collect()
     }
 
-    /// Returns whether all tokens of this worker's lanes are here at the start of `lap`.
-    pub(super) fn is_home(&self, lap: u64) -> bool {
+    /// Returns whether all tokens of this worker's lanes are here at the start of `pass`.
+    pub(super) fn is_home(&self, pass: u64) -> bool {
         let tokens = self.row_blocks.len();
         let mut local = self.hosted.clone().flat_map(|lane| share(tokens, self.lanes, lane));
         local.all(|token| {
-            let held = self.held.get(&(token as u32));
-            held.is_some_and(|token| token.lap == lap && token.visited.count() == 0)
+            let resident = self.resident.get(&(token as u32));
+            resident.is_some_and(|token| token.pass == pass && token.visited.count() == 0)
         })
     }
 
     /// Requeues all tokens at their home lanes, as at the start of a run, except those that have already
-    /// started the next lap.
+    /// started the next pass.
     pub(super) fn requeue_at_home(&mut self) {
         self.queue.clear();
         let tokens = self.row_blocks.len();
-        for (token_id, token) in std::mem::take(&mut self.held) {
+        for (token_id, token) in std::mem::take(&mut self.resident) {
             let lane = if token.visited.is_empty() { self.home(token_id as usize) } else { token.lane };
-            self.hold(token_id, Token { lane, ..token });
+            self.enqueue(token_id, Token { lane, ..token });
         }
         self.queue_lengths =
             (0..self.lanes).map(|lane| share(tokens, self.lanes, lane).len() as u32).collect();
     }
 
     /// Handles the notice that the sender's tokens are home.
-    pub(super) fn handle_settled(&mut self, message: &Message, lap: u64) -> Result<()> {
-        let oldest = self.oldest_lap();
-        let is_current = lap > self.synced_lap && lap.checked_sub(oldest).is_some_and(|ahead| ahead <= 1);
+    pub(super) fn handle_all_tokens_home(&mut self, message: &Message, pass: u64) -> Result<()> {
+        let oldest = self.oldest_pass();
+        let is_current = pass > self.synced_pass && pass.checked_sub(oldest).is_some_and(|ahead| ahead <= 1);
         let is_worker = !self.lanes_of(message.from).is_empty();
-        match self.returns_tokens_home() && is_current && is_worker && self.settled.insert(message.from) {
+        match self.returns_tokens_home()
+            && is_current
+            && is_worker
+            && self.workers_with_tokens_home.insert(message.from)
+        {
             true => Ok(()),
             false => Err(message
-                .bad(format!("an unexpected notice that its row blocks are home before lap {lap}"))
+                .bad(format!("an unexpected notice that its row blocks are home before pass {pass}"))
                 .into()),
         }
     }
@@ -205,8 +218,8 @@ impl AsyncRotation {
             return Vec::new();
         }
         let local = share(self.row_blocks.len(), self.lanes, lane);
-        let held = local.filter_map(|token_id| Some((token_id, self.held.get(&(token_id as u32))?)));
-        let rows = held.flat_map(|(token_id, token)| {
+        let resident = local.filter_map(|token_id| Some((token_id, self.resident.get(&(token_id as u32))?)));
+        let rows = resident.flat_map(|(token_id, token)| {
             let first = self.row_blocks[token_id].start;
             let tables = self.rotating.iter().zip(&token.values);
             tables.map(move |(table, values)| (*table, first, values.bytes()))

@@ -24,13 +24,13 @@ pub(super) struct Budget {
     bytes_per_second: f64,
     /// Number of times that each byte of an early update is transmitted: to its shard, and from there to the
     /// other workers.
-    copies: f64,
+    transmissions: f64,
     /// Bytes that may be sent now; negative while mandatory traffic exceeds the budget.
     allowance: f64,
     /// The time and byte count at the last refill; `None` after a synchronization point.
-    last: Option<(Time, u64)>,
+    last_refill: Option<(Time, u64)>,
     /// Bytes of updates passed through shared memory, which count as if they had been sent.
-    unsent_bytes: u64,
+    shared_memory_bytes: u64,
     /// Per shard, the number of early messages in the current clock.
     pub(super) early_counts: Vec<u32>,
     /// Total bytes granted and total bytes sent.
@@ -38,14 +38,15 @@ pub(super) struct Budget {
 }
 
 impl Budget {
-    /// Creates a budget. `copies` is the number of times that each byte of an early update is transmitted.
-    pub(super) fn new(bytes_per_second: u64, copies: usize, shards: usize) -> Budget {
+    /// Creates a budget. `transmissions` is the number of times that each byte of an early update is
+    /// transmitted.
+    pub(super) fn new(bytes_per_second: u64, transmissions: usize, shards: usize) -> Budget {
         Budget {
             bytes_per_second: bytes_per_second as f64,
-            copies: copies.max(1) as f64,
+            transmissions: transmissions.max(1) as f64,
             allowance: 0.0,
-            last: None,
-            unsent_bytes: 0,
+            last_refill: None,
+            shared_memory_bytes: 0,
             early_counts: vec![0; shards],
             totals: [0.0; 2],
         }
@@ -53,10 +54,10 @@ impl Budget {
 
     /// Updates the allowance from the elapsed time and the bytes sent.
     pub(super) fn refill(&mut self, comm: &Comm) {
-        let (now, sent) = (comm.now(), comm.counters().bytes_sent + self.unsent_bytes);
-        if let Some((last_time, before)) = self.last.replace((now, sent)) {
+        let (now, sent) = (comm.now(), comm.counters().bytes_sent + self.shared_memory_bytes);
+        if let Some((last_time, previously_sent)) = self.last_refill.replace((now, sent)) {
             let earned = self.bytes_per_second * now.since(last_time).as_secs_f64();
-            let used = sent.saturating_sub(before) as f64;
+            let used = sent.saturating_sub(previously_sent) as f64;
             // Unused allowance expires. Saving it would cause bursts that delay other traffic.
             self.allowance = (self.allowance + earned - used).min(earned.max(self.burst()));
             self.totals[0] += earned;
@@ -66,7 +67,7 @@ impl Budget {
 
     /// Starts a clock. Time spent waiting earns no allowance, because other workers were using the network.
     pub(super) fn begin(&mut self, comm: &Comm) {
-        if self.last.is_some() {
+        if self.last_refill.is_some() {
             self.refill(comm);
         }
         self.allowance = self.allowance.min(self.burst());
@@ -75,27 +76,27 @@ impl Budget {
     /// Returns the allowance that may accumulate between refills, so that a small budget can still afford a
     /// message.
     fn burst(&self) -> f64 {
-        2.0 * MIN_MESSAGE_BYTES * self.copies
+        2.0 * MIN_MESSAGE_BYTES * self.transmissions
     }
 
     /// Clears any surplus or deficit at a synchronization point.
     pub(super) fn reset(&mut self, comm: &Comm) {
-        if self.last.is_some() {
+        if self.last_refill.is_some() {
             self.refill(comm);
         }
-        (self.allowance, self.last) = (0.0, None);
+        (self.allowance, self.last_refill) = (0.0, None);
     }
 
     /// Records that `bytes` of updates were sent.
     pub(super) fn spend(&mut self, comm: &Comm, bytes: usize) {
         if comm.locality() == Locality::Threads {
-            self.unsent_bytes += bytes as u64;
+            self.shared_memory_bytes += bytes as u64;
         }
     }
 
     /// Returns the bytes of updates that may be sent now, if that is enough for a message.
     pub(super) fn available(&self) -> Option<f64> {
-        Some(self.allowance / self.copies).filter(|bytes| *bytes >= MIN_MESSAGE_BYTES)
+        Some(self.allowance / self.transmissions).filter(|bytes| *bytes >= MIN_MESSAGE_BYTES)
     }
 }
 
@@ -131,14 +132,14 @@ pub(super) fn most_important(params: &Params, formats: &[Format], bytes: f64) ->
 /// other rows.
 pub(super) fn select_rows(params: &mut Params, chosen: &[Vec<usize>]) -> Vec<Vec<u8>> {
     let tables = params.replicas.iter_mut().zip(chosen);
-    let marks = tables.map(|(replica, chosen)| {
-        let mut only = vec![0; replica.touched.len()];
-        chosen.iter().for_each(|row| only[*row] = 1);
-        let mut others = std::mem::replace(&mut replica.touched, only);
-        chosen.iter().for_each(|row| others[*row] = 0);
-        others
+    let deferred_flags = tables.map(|(replica, chosen)| {
+        let mut selected = vec![0; replica.touched.len()];
+        chosen.iter().for_each(|row| selected[*row] = 1);
+        let mut deferred = std::mem::replace(&mut replica.touched, selected);
+        chosen.iter().for_each(|row| deferred[*row] = 0);
+        deferred
     });
-    marks.collect()
+    deferred_flags.collect()
 }
 
 #[cfg(test)]
@@ -162,7 +163,7 @@ mod tests {
         for row in 0..6 {
             params.table_mut::<f32>(0).row_mut(row).fill(10.0);
         }
-        params.settle();
+        params.commit();
         for row in [1, 2, 4, 5] {
             // Relative changes of 0.1, 0.2, 0.4 and 0.5, averaged over 8 elements.
             params.table_mut::<f32>(0).row_mut(row)[0] += row as f32;
@@ -172,8 +173,8 @@ mod tests {
         params.table_mut::<f64>(2).row_mut(3)[0] = 0.3; // The base is 0, so the update itself counts, over 2 elements.
         let formats = |format| [format, Format::F32, Format::F32];
         let chosen = |bytes, format| most_important(&params, &formats(format), bytes);
-        let none: Vec<usize> = Vec::new();
-        assert_eq!(chosen(15.0, Format::F32), [vec![], vec![], none.clone()]);
+        let no_rows: Vec<usize> = Vec::new();
+        assert_eq!(chosen(15.0, Format::F32), [vec![], vec![], no_rows.clone()]);
         assert_eq!(chosen(16.0, Format::F32), [vec![], vec![], vec![3]]);
         assert_eq!(chosen(16.0 + 32.0, Format::F32), [vec![4], vec![], vec![3]]);
         assert_eq!(chosen(16.0 + 32.0, Format::F16), [vec![4, 2], vec![], vec![3]]);
@@ -186,8 +187,8 @@ mod tests {
         for row in [0, 2, 5] {
             params.table_mut::<f32>(0).row_mut(row)[0] = 1.0;
         }
-        let others = select_rows(&mut params, &[vec![2], vec![], vec![]]);
+        let deferred = select_rows(&mut params, &[vec![2], vec![], vec![]]);
         assert_eq!(params.replicas[0].touched, [0, 0, 1, 0, 0, 0]);
-        assert_eq!(others, [vec![1, 0, 0, 0, 0, 1], vec![0; 6], vec![0; 4]]);
+        assert_eq!(deferred, [vec![1, 0, 0, 0, 0, 1], vec![0; 6], vec![0; 4]]);
     }
 }

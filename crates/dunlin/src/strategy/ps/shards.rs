@@ -18,8 +18,8 @@ const RELAY_WORKERS: usize = 4;
 pub fn place_shards(params: &Params, ranks: std::ops::Range<usize>) -> Vec<usize> {
     let shared = params.replicas.iter().filter(|replica| replica.spec.axis != Axis::Example);
     let bytes: usize = shared.map(|table| table.spec.rows * table.spec.bytes_per_row()).sum();
-    let rounds = bytes.div_ceil(SHARD_BYTES * ranks.len().max(1)).max(1);
-    std::iter::repeat_n(ranks, rounds).flatten().collect()
+    let shards_per_rank = bytes.div_ceil(SHARD_BYTES * ranks.len().max(1)).max(1);
+    std::iter::repeat_n(ranks, shards_per_rank).flatten().collect()
 }
 
 /// Installs this rank's shards, if it has any. Dedicated server ranks call this too.

@@ -19,28 +19,28 @@ pub(super) struct Backup {
     /// Number of workers that a step does not wait for.
     count: usize,
     /// The clocks that the other workers have reached.
-    others: Vec<u64>,
+    peer_clocks: Vec<u64>,
 }
 
 impl Backup {
     pub(super) fn new(workers: usize, count: usize) -> Backup {
         // Failures may have left fewer workers than the run started with.
-        Backup { count: count.min(workers.saturating_sub(1)), others: vec![0; workers] }
+        Backup { count: count.min(workers.saturating_sub(1)), peer_clocks: vec![0; workers] }
     }
 
     /// Returns whether enough workers have reached `clock` that this one should skip its remaining lanes.
     pub(super) fn should_skip(&mut self, comm: &mut Comm, clock: u64) -> Result<bool> {
-        receive_progress(comm, &mut self.others)?;
-        let arrived = self.others.iter().filter(|other| **other >= clock).count();
-        Ok(arrived + self.count >= self.others.len())
+        receive_progress(comm, &mut self.peer_clocks)?;
+        let arrived = self.peer_clocks.iter().filter(|other| **other >= clock).count();
+        Ok(arrived + self.count >= self.peer_clocks.len())
     }
 
     /// Returns the next lane that has not computed `clock`, searching from an offset that rotates with the
     /// clock.
     pub(super) fn next(&self, lanes: &Lanes, clock: u64) -> usize {
         let count = lanes.clocks.len();
-        let from = clock as usize % count;
-        let order = (from..from + count).map(|index| index % count);
+        let offset = clock as usize % count;
+        let order = (offset..offset + count).map(|index| index % count);
         let next = order.into_iter().find(|index| lanes.clocks[*index] <= clock);
         lanes.hosted.start + next.unwrap_or(0)
     }

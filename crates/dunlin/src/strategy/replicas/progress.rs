@@ -7,16 +7,16 @@ use dunlin_comm::{Buffer, Comm, Message, Time};
 /// Announces to the other workers that this one has reached `clock`.
 pub(super) fn announce(comm: &mut Comm, workers: usize, clock: u64) -> Result<()> {
     let rank = comm.rank();
-    let mut others = (0..workers).filter(|worker| *worker != rank);
-    Ok(others.try_for_each(|worker| comm.send(worker, PROGRESS, Message::new(&clock, Buffer::new())))?)
+    let mut peers = (0..workers).filter(|worker| *worker != rank);
+    Ok(peers.try_for_each(|worker| comm.send(worker, PROGRESS, Message::new(&clock, Buffer::new())))?)
 }
 
-/// Updates `others` with the clocks that other workers have announced.
-pub(super) fn receive_progress(comm: &mut Comm, others: &mut [u64]) -> Result<()> {
+/// Updates `peer_clocks` with the clocks that other workers have announced.
+pub(super) fn receive_progress(comm: &mut Comm, peer_clocks: &mut [u64]) -> Result<()> {
     let now = comm.now();
     while let Some(message) = comm.recv_deadline(PROGRESS, None, now)? {
         let reached = message.head()?;
-        others.get_mut(message.from).into_iter().for_each(|clock| *clock = reached);
+        peer_clocks.get_mut(message.from).into_iter().for_each(|clock| *clock = reached);
     }
     Ok(())
 }
@@ -26,9 +26,9 @@ pub(super) fn receive_progress(comm: &mut Comm, others: &mut [u64]) -> Result<()
 pub(super) struct StragglerTracker {
     /// The time at which this worker started the current interval.
     start: Option<Time>,
-    /// The last clock that this worker announced; `others` holds those of the other workers.
+    /// The last clock that this worker announced; `peer_clocks` holds those of the other workers.
     announced: u64,
-    others: Vec<u64>,
+    peer_clocks: Vec<u64>,
     /// The time at which half of the workers had arrived.
     half_arrived_at: Option<Time>,
 }
@@ -52,15 +52,15 @@ impl StragglerTracker {
     ) -> Result<bool> {
         let now = comm.now();
         let start = *self.start.get_or_insert(now);
-        self.others.resize(workers, 0);
-        receive_progress(comm, &mut self.others)?;
+        self.peer_clocks.resize(workers, 0);
+        receive_progress(comm, &mut self.peer_clocks)?;
         if clock >= until {
             if std::mem::replace(&mut self.announced, clock) < clock {
                 announce(comm, workers, clock)?;
             }
             return Ok(false);
         }
-        if 2 * self.others.iter().filter(|reached| **reached >= until).count() < workers {
+        if 2 * self.peer_clocks.iter().filter(|reached| **reached >= until).count() < workers {
             return Ok(false);
         }
         let half_arrived_at = *self.half_arrived_at.get_or_insert(now);

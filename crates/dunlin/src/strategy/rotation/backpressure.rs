@@ -1,11 +1,11 @@
 //! Backpressure, which bounds how far a lane may run ahead of the lane that receives its row blocks.
 //!
-//! The ring alone only keeps lanes within one lap of each other. All row blocks could queue up at a slow
-//! lane, whose worker would then need memory for the whole model. That is harmless between threads, which
-//! share memory. On other backends, a lane starts clock c only after its receiver has completed clock c − 2.
-//! With m row blocks per lane, at most m + 2 are then at or in transit to any lane, so a worker's
-//! share of the model shrinks with the number of workers. The least advanced lane never waits for this rule,
-//! which rules out deadlock.
+//! The ring alone only keeps lanes within one ring pass of each other. All row blocks could queue up at a
+//! slow lane, whose worker would then need memory for the whole model. That is harmless between threads,
+//! which share memory. On other backends, a lane starts clock c only after its receiver has completed clock c
+//! − 2. With m row blocks per lane, at most m + 2 are then at or in transit to any lane, so a worker's share
+//! of the model shrinks with the number of workers. The least advanced lane never waits for this rule, which
+//! rules out deadlock.
 
 use super::{Packet, Rotation};
 use crate::Result;
@@ -14,10 +14,10 @@ use crate::util::channel::ROTATION;
 use dunlin_comm::{Buffer, Comm, Message};
 
 impl Rotation {
-    /// Enables backpressure if `paced` is true, which is appropriate unless ranks share memory. All workers
-    /// must pass the same value while all lanes are at the same clock.
-    pub fn with_backpressure(self, paced: bool) -> Rotation {
-        let receiver_clock = self.clocks.first().copied().filter(|_| paced);
+    /// Enables backpressure if `is_enabled` is true, which is appropriate unless ranks share memory. All
+    /// workers must pass the same value while all lanes are at the same clock.
+    pub fn with_backpressure(self, is_enabled: bool) -> Rotation {
+        let receiver_clock = self.clocks.first().copied().filter(|_| is_enabled);
         Rotation { receiver_clock, ..self }
     }
 
@@ -46,8 +46,8 @@ impl Rotation {
         if self.receiver_clock.is_none() || self.hosted.contains(&sender) {
             return Ok(());
         }
-        let head = Packet::Done { lane: lane as u32, clock };
-        Ok(comm.send(self.placement.owner(sender), ROTATION, Message::new(&head, Buffer::new()))?)
+        let header = Packet::ClockCompleted { lane: lane as u32, clock };
+        Ok(comm.send(self.placement.owner(sender), ROTATION, Message::new(&header, Buffer::new()))?)
     }
 
     /// Describes the wait for the receiver's report of `clock`, or returns `None` if no report is
@@ -70,7 +70,12 @@ impl Rotation {
     }
 
     /// Handles the report that `lane` has completed `clock` clocks.
-    pub(super) fn handle_done(&mut self, message: &Message, lane: usize, clock: u64) -> Result<()> {
+    pub(super) fn handle_clock_completed(
+        &mut self,
+        message: &Message,
+        lane: usize,
+        clock: u64,
+    ) -> Result<()> {
         let (receiver, max_clock) = (self.receiver(self.hosted.start), self.clocks[0] + self.per_lane as u64);
         let is_owner = !self.hosted.contains(&receiver) && self.placement.owner(receiver) == message.from;
         match self.receiver_clock {

@@ -1,9 +1,9 @@
 //! Validation and handling of incoming messages.
 //!
 //! The ring bounds what can be in flight. With m row blocks per lane, a lane can start clock c only after the
-//! next lane has completed clock c − m, and so on around the ring. No lane is therefore a full lap ahead of
-//! another, and every row block is in one place. The updates that end a lap arrive before those of the next
-//! lap can be sent, and the same holds for the copies of a synchronization point.
+//! next lane has completed clock c − m, and so on around the ring. No lane is therefore a full pass ahead of
+//! another, and every row block is in one place. The updates that end a pass arrive before those of the next
+//! pass can be sent, and the same holds for the copies of a synchronization point.
 //!
 //! Any other message is rejected with an error that names its sender. This bounds the received data to one
 //! copy of the tables plus one update per lane.
@@ -16,7 +16,7 @@ use dunlin_comm::{Buffer, Message};
 use std::sync::Arc;
 
 impl Rotation {
-    /// Handles one message, and merges a lap if this completes its updates.
+    /// Handles one message, and merges a pass if this completes its updates.
     ///
     /// # Errors
     /// Returns [`dunlin_comm::Error::BadMessage`] if the message is impossible in this run.
@@ -25,13 +25,15 @@ impl Rotation {
             Packet::Visit { lane, clock, table, entries } => {
                 self.handle_visit(message, lane as usize, clock, (table, entries))?;
             }
-            Packet::Merge { lap, lanes, entries } => {
-                self.merged.handle_updates(&mut message, (lap, lanes), entries, &self.geometry)?;
+            Packet::Merge { pass, lanes, entries } => {
+                self.merged.handle_updates(&mut message, (pass, lanes), entries, &self.geometry)?;
             }
             Packet::Copy { clock, table, row_block, entries } => {
                 self.handle_copy(message, clock, row_block as usize, (table, entries))?;
             }
-            Packet::Done { lane, clock } => self.handle_done(&message, lane as usize, clock)?,
+            Packet::ClockCompleted { lane, clock } => {
+                self.handle_clock_completed(&message, lane as usize, clock)?
+            }
         }
         self.merged.merge(params, &self.geometry, &mut self.report);
         Ok(())
@@ -44,31 +46,31 @@ impl Rotation {
         clock: u64,
         (table, entries): (u16, Vec<Entry>),
     ) -> Result<()> {
-        if self.usage.is_some() {
+        if self.feature_usage.is_some() {
             return self.handle_piece(message, (lane, clock), table, entries);
         }
         let Some(slot) = self.expected_visit(message.from, lane, clock, table) else {
-            let what = format!("unexpected rows of table {table} for lane {lane} at clock {clock}");
-            return Err(message.bad(what).into());
+            let description = format!("unexpected rows of table {table} for lane {lane} at clock {clock}");
+            return Err(message.bad(description).into());
         };
         let body = self.decode_row_block(&mut message, entries, slot, self.row_block(lane, clock))?;
         let element = self.geometry[usize::from(table)].element;
-        self.hold(lane, clock, slot, Storage::from_buffer(element, Arc::unwrap_or_clone(body)));
+        self.store_row_block(lane, clock, slot, Storage::from_buffer(element, Arc::unwrap_or_clone(body)));
         Ok(())
     }
 
     /// Returns the index of `table` in `rotating`, if rank `from` may send its rows for this visit.
     fn expected_visit(&self, from: usize, lane: usize, clock: u64, table: u16) -> Option<usize> {
-        let done = *self.clocks.get(lane.checked_sub(self.hosted.start)?)?;
-        let ahead = clock.checked_sub(done)?;
+        let completed_clocks = *self.clocks.get(lane.checked_sub(self.hosted.start)?)?;
+        let clocks_ahead = clock.checked_sub(completed_clocks)?;
         let slot = self.slot_of(table)?;
         let row_block = self.row_block(lane, clock);
-        let is_away = self.held.iter().all(|(visit, tables)| match *visit == (lane, clock) {
+        let is_absent = self.resident.iter().all(|(visit, tables)| match *visit == (lane, clock) {
             true => tables[slot].is_none(),
             false => self.row_block(visit.0, visit.1) != row_block,
         });
         let is_sender = from == self.placement.owner((lane + 1) % self.lanes);
-        (is_sender && is_away && ahead < self.max_lead()).then_some(slot)
+        (is_sender && is_absent && clocks_ahead < self.max_lead()).then_some(slot)
     }
 
     fn handle_copy(
@@ -79,9 +81,9 @@ impl Rotation {
         (table, entries): (u16, Vec<Entry>),
     ) -> Result<()> {
         let Some(slot) = self.expected_copy(message.from, clock, table, row_block) else {
-            let what =
+            let description =
                 format!("an unexpected copy of row block {row_block} of table {table} at clock {clock}");
-            return Err(message.bad(what).into());
+            return Err(message.bad(description).into());
         };
         let body = self.decode_row_block(&mut message, entries, slot, row_block)?;
         self.copies.insert(clock, (row_block, slot), body);
@@ -96,8 +98,8 @@ impl Rotation {
         let is_in_window =
             clock >= *last && clock - first < count as u64 && clock.is_multiple_of(count as u64);
         let slot = self.slot_of(table).filter(|_| is_in_window && row_block < count)?;
-        let is_new = !self.copies.has(clock, row_block, slot);
-        // At the end of a lap, each lane holds the `per_lane` row blocks that it started with.
+        let is_new = !self.copies.contains(clock, row_block, slot);
+        // At the end of a pass, each lane holds the `per_lane` row blocks that it started with.
         let lane = row_block / self.per_lane;
         let is_owner = self.placement.owner(lane) == from && !self.hosted.contains(&lane);
         (is_new && is_owner).then_some(slot)

@@ -15,33 +15,33 @@ impl Rotation {
         if self.is_synced {
             return Ok(()); // Nothing has changed, and a second set of copies would be mistaken for the first.
         }
-        let lap = self.lap_of(clock);
+        let pass = self.pass_of(clock);
         let upcoming_visits = self.upcoming_visits(clock);
         loop {
             self.assemble_pieces(self.per_lane);
-            let missing = upcoming_visits.iter().find(|(lane, visit)| !self.is_held(*lane, *visit));
+            let missing = upcoming_visits.iter().find(|(lane, visit)| !self.is_resident(*lane, *visit));
             let Some((lane, visit)) = missing else { break };
-            let what = self.describe_visit(*lane, *visit);
-            self.wait(comm, params, &what)?;
+            let description = self.describe_visit(*lane, *visit);
+            self.wait(comm, params, &description)?;
         }
-        while let Some(what) = self.pending_report(clock) {
-            self.wait(comm, params, &what)?;
+        while let Some(description) = self.pending_report(clock) {
+            self.wait(comm, params, &description)?;
         }
-        while !self.merged.has(lap) {
-            let what = self.merged.describe_wait();
-            self.wait(comm, params, &what)?;
+        while !self.merged.has_merged_before(pass) {
+            let description = self.merged.describe_wait();
+            self.wait(comm, params, &description)?;
         }
         if !self.partitioned && !self.defers_assembly {
             self.exchange_copies(comm, params, clock)?;
         }
-        self.report.held_bytes = self.held_bytes();
+        self.report.held_bytes = self.resident_bytes();
         self.is_synced = true;
         Ok(())
     }
 
     /// Completes the rotating tables on every worker.
     pub(super) fn exchange_copies(&mut self, comm: &mut Comm, params: &mut Params, clock: u64) -> Result<()> {
-        let others: Vec<usize> = self.others(comm.rank()).collect();
+        let others: Vec<usize> = self.other_workers(comm.rank()).collect();
         self.send_copies(comm, &others, clock)?;
         self.receive_copies(comm, params, clock)?;
         self.is_assembled = true;
@@ -57,10 +57,10 @@ impl Rotation {
     }
 
     /// Returns the row blocks that this worker holds once all lanes have completed `clock` clocks.
-    fn local_parts(&self, clock: u64) -> impl Iterator<Item = copies::Part<'_>> {
+    fn local_parts(&self, clock: u64) -> impl Iterator<Item = copies::BlockPart<'_>> {
         self.upcoming_visits(clock).into_iter().flat_map(move |(lane, visit)| {
             let row_block = self.row_block(lane, visit);
-            let tables = self.held.get(&(lane, visit)).into_iter().flatten().enumerate();
+            let tables = self.resident.get(&(lane, visit)).into_iter().flatten().enumerate();
             tables.filter_map(move |(slot, values)| Some((row_block, slot, values.as_ref()?.bytes())))
         })
     }
@@ -71,9 +71,9 @@ impl Rotation {
             let table = self.rotating[slot];
             let Part { entries, body } =
                 encode_rows(comm, self.geometry[table].element, Buffer::from(numbers).into());
-            let head = Packet::Copy { clock, table: table as u16, row_block: row_block as u32, entries };
+            let header = Packet::Copy { clock, table: table as u16, row_block: row_block as u32, entries };
             for worker in workers {
-                comm.send(*worker, ROTATION, Message::shared(&head, body.clone()))?;
+                comm.send(*worker, ROTATION, Message::shared(&header, body.clone()))?;
             }
         }
         Ok(())
@@ -95,8 +95,8 @@ impl Rotation {
         if !self.partitioned {
             return Vec::new();
         }
-        let held = self.held.iter().filter(|((holder, _), _)| *holder == lane);
-        let rows = held.flat_map(|((lane, clock), tables)| {
+        let resident = self.resident.iter().filter(|((holder, _), _)| *holder == lane);
+        let rows = resident.flat_map(|((lane, clock), tables)| {
             let first = self.row_blocks[self.row_block(*lane, *clock)].start;
             let tables_and_values = self.rotating.iter().zip(tables);
             tables_and_values
@@ -107,8 +107,9 @@ impl Rotation {
     }
 
     /// Returns the bytes of rows held outside the model's tables.
-    fn held_bytes(&self) -> usize {
-        let held: usize = self.held.values().flatten().flatten().map(|values| values.bytes().len()).sum();
-        held + self.pieces.values().flatten().map(|piece| piece.body.len()).sum::<usize>()
+    fn resident_bytes(&self) -> usize {
+        let resident: usize =
+            self.resident.values().flatten().flatten().map(|values| values.bytes().len()).sum();
+        resident + self.pieces.values().flatten().map(|piece| piece.body.len()).sum::<usize>()
     }
 }

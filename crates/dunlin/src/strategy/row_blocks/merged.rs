@@ -1,16 +1,17 @@
-//! Merged tables: tables that do not rotate but that all lanes read and write. They are merged once per lap.
+//! Merged tables: tables that do not rotate but that all lanes read and write. They are merged once per ring
+//! pass, in which every row block visits every lane.
 //!
-//! A lane has a separate view for each lap that it is working on, so that every update is attributed to the
-//! right lap. The view of lap k starts from the tables as merged when the lane begins that lap. The lane's
-//! update is the view's difference from that start. Once all lanes have finished the lap, their updates are
+//! A lane has a separate view for each pass that it is working on, so that every update is attributed to the
+//! right pass. The view of pass k starts from the tables as merged when the lane begins that pass. The lane's
+//! update is the view's difference from that start. Once all lanes have finished the pass, their updates are
 //! summed along the lane tree.
 //!
-//! In lockstep, all laps before k are merged by then. If lanes may run a lap ahead, lap k − 1 may still be
-//! unmerged, and the lane's own updates from it are added to the start.
+//! In lockstep, all passes before k are merged by then. If lanes may run a pass ahead, pass k − 1 may still
+//! be unmerged, and the lane's own updates from it are added to the start.
 
 use crate::Result;
-use crate::codec::update::Afterwards;
-use crate::codec::{Entry, Part, add_neighbours};
+use crate::codec::update::AfterExtraction;
+use crate::codec::{Entry, Part, sum_subtrees};
 use crate::placement::Placement;
 use crate::strategy::{Lanes, Report};
 use crate::table::{Axis, Geometry, Params, Storage};
@@ -20,7 +21,7 @@ use dunlin_params::arithmetic::add_changes;
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-/// A lane's copy of one merged table during a lap.
+/// A lane's copy of one merged table during a pass.
 #[derive(Clone, Debug)]
 struct TableCopy {
     values: Storage,
@@ -28,57 +29,57 @@ struct TableCopy {
     touched: Vec<u8>,
 }
 
-/// A lane's copy of all merged tables during a lap.
+/// A lane's copy of all merged tables during a pass.
 #[derive(Clone, Debug)]
 struct View {
     tables: Vec<TableCopy>,
-    /// Number of laps that were merged when the view was created.
-    merged: u64,
+    /// Number of passes that were merged when the view was created.
+    merged_passes: u64,
 }
 
 /// The merged tables on one worker.
 #[derive(Debug)]
 pub(in crate::strategy) struct MergedTables {
     pub(in crate::strategy) tables: Vec<usize>,
-    /// Number of merged laps.
-    pub(in crate::strategy) laps: u64,
-    /// Number of laps, 0 or 1, that a lane may run ahead of the merged laps.
-    pub(in crate::strategy) ahead: u64,
-    /// Number of laps by which received updates may be ahead of the merged laps.
-    window: u64,
+    /// Number of merged passes.
+    pub(in crate::strategy) passes: u64,
+    /// Number of passes, 0 or 1, that a lane may run ahead of the merged passes.
+    pub(in crate::strategy) max_lookahead: u64,
+    /// Number of passes by which received updates may be ahead of the merged passes.
+    max_update_lead: u64,
     placement: Placement,
     hosted: Range<usize>,
-    /// Views by lane and lap, kept until the lap is merged.
+    /// Views by lane and pass, kept until the pass is merged.
     views: BTreeMap<(usize, u64), View>,
-    /// Updates of hosted lanes, by lap.
+    /// Updates of hosted lanes, by pass.
     updates: BTreeMap<u64, Vec<(Node, Part)>>,
-    /// Received updates of all lanes, as (lap, lanes, update).
-    pub(in crate::strategy) arrived: Vec<(u64, Node, Part)>,
-    /// In a replay: snapshots of the tables for the most recent laps, keyed by the number of merged laps.
+    /// Received updates of all lanes, as (pass, lanes, update).
+    pub(in crate::strategy) received_updates: Vec<(u64, Node, Part)>,
+    /// In a replay: snapshots of the tables for the most recent passes, keyed by the number of merged passes.
     history: Option<BTreeMap<u64, Vec<Storage>>>,
 }
 
 impl MergedTables {
-    /// Creates the state for a run that has completed `laps` laps and whose lanes may run `ahead` laps ahead.
-    /// If `replays` is true, earlier versions of the tables are kept.
+    /// Creates the state for a run that has completed `passes` passes and whose lanes may run `max_lookahead`
+    /// passes ahead. If `is_replay` is true, earlier versions of the tables are kept.
     pub(in crate::strategy) fn new(
         params: &Params,
         lanes: &Lanes,
-        (laps, ahead): (u64, u64),
-        replays: bool,
+        (passes, max_lookahead): (u64, u64),
+        is_replay: bool,
     ) -> MergedTables {
         let is_merged = |table: &usize| params.replicas[*table].spec.axis == Axis::Whole;
         let mut merged = MergedTables {
             tables: (0..params.replicas.len()).filter(is_merged).collect(),
-            laps,
-            ahead,
-            window: 2 * ahead,
+            passes,
+            max_lookahead,
+            max_update_lead: 2 * max_lookahead,
             placement: lanes.hosting.clone(),
             hosted: lanes.hosted.clone(),
             views: BTreeMap::new(),
             updates: BTreeMap::new(),
-            arrived: Vec::new(),
-            history: replays.then(BTreeMap::new),
+            received_updates: Vec::new(),
+            history: is_replay.then(BTreeMap::new),
         };
         merged.record_history(params);
         merged
@@ -87,45 +88,45 @@ impl MergedTables {
     fn record_history(&mut self, params: &Params) {
         let Some(history) = &mut self.history else { return };
         let tables = self.tables.iter().map(|table| params.replicas[*table].values.clone());
-        history.insert(self.laps, tables.collect());
-        history.retain(|laps, _| laps + 2 >= self.laps);
+        history.insert(self.passes, tables.collect());
+        history.retain(|passes, _| passes + 2 >= self.passes);
     }
 
-    /// Returns whether the merged tables allow a lane to work on `lap`.
-    pub(in crate::strategy) fn allows(&self, lap: u64) -> bool {
-        self.has(lap.saturating_sub(self.ahead))
+    /// Returns whether the merged tables allow a lane to work on `pass`.
+    pub(in crate::strategy) fn allows_pass(&self, pass: u64) -> bool {
+        self.has_merged_before(pass.saturating_sub(self.max_lookahead))
     }
 
-    /// Returns whether all laps before `lap` are merged.
-    pub(in crate::strategy) fn has(&self, lap: u64) -> bool {
-        self.tables.is_empty() || self.laps >= lap
+    /// Returns whether all passes before `pass` are merged.
+    pub(in crate::strategy) fn has_merged_before(&self, pass: u64) -> bool {
+        self.tables.is_empty() || self.passes >= pass
     }
 
     /// Describes the wait for the next merge.
     pub(in crate::strategy) fn describe_wait(&self) -> String {
-        format!("the end of lap {} on all lanes", self.laps)
+        format!("the end of pass {} on all lanes", self.passes)
     }
 
-    /// Creates the view of `lane` in `lap` unless it exists, from the tables after `replayed_laps` laps or
-    /// else the current ones. Returns the number of laps that were merged when the view was created.
-    pub(in crate::strategy) fn open(
+    /// Creates the view of `lane` in `pass` unless it exists, from the tables after `replayed_passes` passes
+    /// or else the current ones. Returns the number of passes that were merged when the view was created.
+    pub(in crate::strategy) fn open_view(
         &mut self,
         params: &Params,
         lane: usize,
-        lap: u64,
-        replayed_laps: Option<u64>,
+        pass: u64,
+        replayed_passes: Option<u64>,
     ) -> u64 {
         if self.tables.is_empty() {
             return 0;
         }
-        if let Some(view) = self.views.get(&(lane, lap)) {
-            return view.merged;
+        if let Some(view) = self.views.get(&(lane, pass)) {
+            return view.merged_passes;
         }
-        let merged = replayed_laps.unwrap_or(self.laps);
-        let snapshot = self.history.as_ref().and_then(|history| history.get(&merged));
-        let previous_view = lap.checked_sub(1).filter(|previous_lap| merged <= *previous_lap);
-        let previous_view = previous_view.and_then(|previous_lap| self.views.get(&(lane, previous_lap)));
-        let start = |(index, table): (usize, &usize)| {
+        let merged_passes = replayed_passes.unwrap_or(self.passes);
+        let snapshot = self.history.as_ref().and_then(|history| history.get(&merged_passes));
+        let previous_view = pass.checked_sub(1).filter(|previous_pass| merged_passes <= *previous_pass);
+        let previous_view = previous_view.and_then(|previous_pass| self.views.get(&(lane, previous_pass)));
+        let initial_copy = |(index, table): (usize, &usize)| {
             let replica = &params.replicas[*table];
             let mut values = snapshot.map_or(&replica.values, |snapshot| &snapshot[index]).clone();
             if let Some(previous_view) = previous_view {
@@ -134,70 +135,73 @@ impl MergedTables {
             }
             TableCopy { base: values.clone(), values, touched: vec![0; replica.spec.rows] }
         };
-        let tables = self.tables.iter().enumerate().map(start).collect();
-        self.views.insert((lane, lap), View { tables, merged });
-        merged
+        let tables = self.tables.iter().enumerate().map(initial_copy).collect();
+        self.views.insert((lane, pass), View { tables, merged_passes });
+        merged_passes
     }
 
-    /// Swaps the view of `lane` in `lap` into or out of the tables.
-    pub(in crate::strategy) fn swap(&mut self, params: &mut Params, lane: usize, lap: u64) {
-        if let Some(view) = self.views.get_mut(&(lane, lap)) {
+    /// Swaps the view of `lane` in `pass` into or out of the tables.
+    pub(in crate::strategy) fn swap_view(&mut self, params: &mut Params, lane: usize, pass: u64) {
+        if let Some(view) = self.views.get_mut(&(lane, pass)) {
             swap(view, &self.tables, params);
         }
     }
 
-    /// Records that `lane` has finished `lap`. Once all hosted lanes have, returns their updates for all
+    /// Records that `lane` has finished `pass`. Once all hosted lanes have, returns their updates for all
     /// workers.
-    pub(in crate::strategy) fn end_lap(
+    pub(in crate::strategy) fn end_pass(
         &mut self,
         params: &mut Params,
         geometry: &[Geometry],
         lane: usize,
-        lap: u64,
+        pass: u64,
     ) -> Vec<(Node, Part)> {
         if self.tables.is_empty() {
             return Vec::new();
         }
-        // Work on a copy, because the next lap's view may start from this one.
-        let mut view = self.views.get(&(lane, lap)).cloned();
+        // Work on a copy, because the next pass's view may start from this one.
+        let mut view = self.views.get(&(lane, pass)).cloned();
         view.iter_mut().for_each(|view| swap(view, &self.tables, params));
-        let part = params.take_updates(geometry, 1, Afterwards::Restore, &mut Vec::new()).pop();
+        let part = params.take_updates(geometry, 1, AfterExtraction::Restore, &mut Vec::new()).pop();
         view.iter_mut().for_each(|view| swap(view, &self.tables, params));
-        let updates = self.updates.entry(lap).or_default();
+        let updates = self.updates.entry(pass).or_default();
         updates.push((Node::leaf(lane), part.unwrap_or_default()));
         if updates.len() < self.hosted.len() {
             return Vec::new();
         }
-        let mut updates = self.updates.remove(&lap).unwrap_or_default();
+        let mut updates = self.updates.remove(&pass).unwrap_or_default();
         updates.sort_by_key(|(node, _)| node.start);
-        let parts = add_neighbours(updates, self.placement.lanes(), geometry, &mut Vec::new());
-        self.arrived.extend(parts.iter().map(|(lanes, part)| (lap, *lanes, part.clone())));
+        let parts = sum_subtrees(updates, self.placement.lanes(), geometry, &mut Vec::new());
+        self.received_updates.extend(parts.iter().map(|(lanes, part)| (pass, *lanes, part.clone())));
         parts
     }
 
-    /// Stores the updates of another worker's `lanes` in `lap`.
+    /// Stores the updates of another worker's `lanes` in `pass`.
     ///
     /// # Errors
     /// Returns [`dunlin_comm::Error::BadMessage`] if the message is impossible in this run.
     pub(in crate::strategy) fn handle_updates(
         &mut self,
         message: &mut Message,
-        (lap, lanes): (u64, Node),
+        (pass, lanes): (u64, Node),
         entries: Vec<Entry>,
         geometry: &[Geometry],
     ) -> Result<()> {
-        let is_new = !self.arrived.iter().any(|(other_lap, other, _)| (*other_lap, *other) == (lap, lanes));
-        let is_current = lap.checked_sub(self.laps).is_some_and(|ahead| ahead <= self.window);
+        let is_new = !self
+            .received_updates
+            .iter()
+            .any(|(other_pass, other, _)| (*other_pass, *other) == (pass, lanes));
+        let is_current = pass.checked_sub(self.passes).is_some_and(|ahead| ahead <= self.max_update_lead);
         if !is_current || !is_new || !self.nodes_of(message.from).contains(&lanes) {
             let Node { start, end } = lanes;
-            let what = format!("unexpected updates of lanes {start}..{end} in lap {lap}");
-            return Err(message.bad(what).into());
+            let description = format!("unexpected updates of lanes {start}..{end} in pass {pass}");
+            return Err(message.bad(description).into());
         }
         if let Some(entry) = entries.iter().find(|entry| !self.tables.contains(&usize::from(entry.table))) {
             return Err(message.bad(format!("updates of table {}, which is not merged", entry.table)).into());
         }
         let part = Part::received(message, entries, geometry)?;
-        self.arrived.push((lap, lanes, part));
+        self.received_updates.push((pass, lanes, part));
         Ok(())
     }
 
@@ -211,7 +215,7 @@ impl MergedTables {
         reducer.into_parts().into_iter().map(|(node, ())| node).collect()
     }
 
-    /// Merges, in order, every lap for which the updates of all lanes have arrived.
+    /// Merges, in order, every pass for which the updates of all lanes have arrived.
     pub(in crate::strategy) fn merge(
         &mut self,
         params: &mut Params,
@@ -219,33 +223,33 @@ impl MergedTables {
         report: &mut Report,
     ) {
         while !self.tables.is_empty() {
-            let lap = self.laps;
-            let updates = self.arrived.iter().filter(|(other, ..)| *other == lap);
+            let pass = self.passes;
+            let updates = self.received_updates.iter().filter(|(other, ..)| *other == pass);
             let lanes: usize = updates.map(|(_, lanes, _)| (lanes.end - lanes.start) as usize).sum();
             if lanes < self.placement.lanes() {
                 return;
             }
-            let updates = self.arrived.extract_if(.., |(other, ..)| *other == lap);
+            let updates = self.received_updates.extract_if(.., |(other, ..)| *other == pass);
             let mut parts: Vec<(Node, Part)> = updates.map(|(_, lanes, part)| (lanes, part)).collect();
             parts.sort_by_key(|(node, _)| node.start);
             params.add(&parts, geometry);
             self.record_merge_errors(params, report);
-            self.laps += 1;
-            // A replay may merge a lap before creating a view that originally did not include it.
-            let retained_laps = if self.history.is_some() { 2 } else { 0 };
-            self.views.retain(|(_, lap), _| *lap + retained_laps >= self.laps);
+            self.passes += 1;
+            // A replay may merge a pass before creating a view that originally did not include it.
+            let retained_passes = if self.history.is_some() { 2 } else { 0 };
+            self.views.retain(|(_, pass), _| *pass + retained_passes >= self.passes);
             self.record_history(params);
         }
     }
 
     /// Records the relative distance between each lane's view and the merged result.
     fn record_merge_errors(&self, params: &Params, report: &mut Report) {
-        let views = self.views.iter().filter(|((_, lap), _)| *lap == self.laps);
+        let views = self.views.iter().filter(|((_, pass), _)| *pass == self.passes);
         for (view, table) in views.flat_map(|(_, view)| view.tables.iter().zip(&self.tables)) {
             let replica = &params.replicas[*table];
-            let Some([distance, size]) = view.values.distance(&replica.values) else { continue };
+            let Some([distance, norm]) = view.values.distance(&replica.values) else { continue };
             let error = report.merge_error.entry(replica.spec.name.clone()).or_default();
-            *error = (error.0 + distance / size.max(f64::MIN_POSITIVE), error.1 + 1);
+            *error = (error.0 + distance / norm.max(f64::MIN_POSITIVE), error.1 + 1);
         }
     }
 }

@@ -12,9 +12,9 @@ pub(in crate::strategy) fn random_usage(
     specs: &[&TableSpec],
 ) -> FeatureUsage {
     let touched = |rng: &mut Stream| {
-        let one_in = 1 + rng.below(6);
+        let inverse_density = 1 + rng.below(6);
         let mut set = IndexSet::new(bound);
-        (0..bound).filter(|_| rng.below(one_in) == 0).for_each(|feature| set.insert(feature));
+        (0..bound).filter(|_| rng.below(inverse_density) == 0).for_each(|feature| set.insert(feature));
         set
     };
     let mut touched: Vec<IndexSet> = (0..workers).map(|_| touched(rng)).collect();
@@ -67,7 +67,7 @@ fn each_feature_is_routed_to_its_next_user() {
 }
 
 #[test]
-fn extract_and_paste_round_trip() {
+fn extract_and_scatter_round_trip() {
     let specs = [
         TableSpec::new("items", 50, 5),
         TableSpec::new("weights", 7, 50).axis(Axis::Output),
@@ -86,22 +86,26 @@ fn extract_and_paste_round_trip() {
         let piece = usage.extract(slot, &rows, set, values.bytes());
         assert_eq!(piece.len(), usage.bytes(slot, &rows, set), "seed {seed}");
         let mut restored = Buffer::zeroed(bytes);
-        usage.paste(slot, &rows, set, &piece, restored.bytes_mut());
+        usage.scatter(slot, &rows, set, &piece, restored.bytes_mut());
         let (size, by_columns) = (spec.element.bytes(), spec.axis == Axis::Output);
-        for (at, (restored, value)) in
+        for (index, (restored, value)) in
             restored.bytes().chunks(size).zip(values.bytes().chunks(size)).enumerate()
         {
-            let (row, column) = (at / spec.stride(), at % spec.stride());
+            let (row, column) = (index / spec.stride(), index % spec.stride());
             let feature = if by_columns { column } else { rows.start + row };
-            let is_in = column < spec.width && set.contains(feature);
-            assert_eq!(restored, if is_in { value } else { &[0; 8][..size] }, "seed {seed}: {row}, {column}");
+            let is_selected = column < spec.width && set.contains(feature);
+            assert_eq!(
+                restored,
+                if is_selected { value } else { &[0; 8][..size] },
+                "seed {seed}: {row}, {column}"
+            );
         }
     }
 }
 
 #[test]
 fn sparse_transfer_is_enabled_only_when_it_saves_bytes() {
-    let plain = TableSpec::new("items", 100, 32);
+    let unpadded = TableSpec::new("items", 100, 32);
     let first_features = |count: usize| {
         let mut set = IndexSet::new(100);
         (0..count).for_each(|feature| set.insert(feature));
@@ -110,9 +114,9 @@ fn sparse_transfer_is_enabled_only_when_it_saves_bytes() {
     let usage = |counts: [usize; 2], spec: &TableSpec, is_one_host: bool| {
         FeatureUsage::new(counts.map(first_features).into(), 100, &[spec], is_one_host)
     };
-    assert!(usage([80, 100], &plain, false).is_none(), "both workers touch most features");
-    assert!(usage([60, 100], &plain, false).is_some() && usage([60, 100], &plain, true).is_none());
-    let uneven = usage([80, 30], &plain, true).expect("one worker touches few features");
+    assert!(usage([80, 100], &unpadded, false).is_none(), "both workers touch most features");
+    assert!(usage([60, 100], &unpadded, false).is_some() && usage([60, 100], &unpadded, true).is_none());
+    let uneven = usage([80, 30], &unpadded, true).expect("one worker touches few features");
     assert_eq!(
         (
             uneven.features_for(0, 5).count(),

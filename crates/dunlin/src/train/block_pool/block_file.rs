@@ -162,7 +162,7 @@ impl BlockRef {
         let block: Block = self.file.read(self.extent, blocks::deserialize)?;
         match validation_error(&block, &self.shape, self.is_held_out) {
             None => Ok(block),
-            Some(fault) => Err(self.file.damaged(&fault)),
+            Some(problem) => Err(self.file.damaged(&problem)),
         }
     }
 }

@@ -17,7 +17,7 @@ use std::sync::Mutex;
 type Stores = (BlockStore, [Option<BlockStore>; 2]);
 
 /// Returns the size of the largest block in bytes.
-fn largest(store: &BlockStore) -> usize {
+fn largest_block_bytes(store: &BlockStore) -> usize {
     (0..store.len()).map(|index| store.block_bytes(index)).max().unwrap_or(0)
 }
 
@@ -32,7 +32,7 @@ pub(in crate::train) struct OnDisk {
     pub(super) has_test: bool,
     pub(super) has_validation: bool,
     /// Size of the largest block in bytes.
-    pub(super) largest: usize,
+    pub(super) largest_block_bytes: usize,
     /// Number of lanes that have claimed their blocks.
     claimed: Mutex<usize>,
 }
@@ -44,14 +44,16 @@ impl OnDisk {
             blocks: train.len(),
             has_test: test.is_some(),
             has_validation: false,
-            largest: largest(&train).max(test.as_ref().map_or(0, largest)),
+            largest_block_bytes: largest_block_bytes(&train)
+                .max(test.as_ref().map_or(0, largest_block_bytes)),
             stores: Mutex::new(Some((train, [test, None]))),
             claimed: Mutex::new(0),
         }
     }
 
     pub(super) fn set_validation(&mut self, store: BlockStore) {
-        (self.has_validation, self.largest) = (true, self.largest.max(largest(&store)));
+        (self.has_validation, self.largest_block_bytes) =
+            (true, self.largest_block_bytes.max(largest_block_bytes(&store)));
         if let Some((_, [_, validation])) = &mut *lock(&self.stores) {
             *validation = Some(store);
         }
@@ -67,13 +69,13 @@ impl OnDisk {
         range: Range<usize>,
         visit: &mut dyn FnMut(&Block) -> ControlFlow<()>,
     ) -> Result<()> {
-        let (store, mut spare) = (self.stores()?.0, None);
+        let (store, mut free_buffer) = (self.stores()?.0, None);
         for index in range {
-            let block = store.load(index, spare.take())?;
+            let block = store.load(index, free_buffer.take())?;
             if visit(&block).is_break() {
                 break;
             }
-            spare = Some(block.contents);
+            free_buffer = Some(block.contents);
         }
         Ok(())
     }

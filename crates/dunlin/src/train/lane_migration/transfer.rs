@@ -102,8 +102,8 @@ impl LaneTransfer {
     }
 
     fn wait_for_ack(&mut self, comm: &mut Comm) -> Result<()> {
-        let what = format!("acknowledgment of migrating lane {}", self.lane);
-        let message = comm.recv(MIGRATION, Some(self.peer), &what)?;
+        let description = format!("acknowledgment of migrating lane {}", self.lane);
+        let message = comm.recv(MIGRATION, Some(self.peer), &description)?;
         let Header { lane, chunk, .. } = message.head()?;
         if (lane as usize, chunk) != (self.lane, Chunk::Ack) {
             return Err(message.bad(format!("{chunk:?} of lane {lane} instead of an acknowledgment")).into());
@@ -117,15 +117,15 @@ impl LaneTransfer {
     /// # Blocking
     /// Waits for the peer.
     fn receive(&mut self, comm: &mut Comm) -> Result<(Message, Chunk)> {
-        let what = format!("migrating lane {}", self.lane);
+        let description = format!("migrating lane {}", self.lane);
         let mut bytes: Option<Buffer> = None;
         loop {
-            let mut message = comm.recv(MIGRATION, Some(self.peer), &what)?;
+            let mut message = comm.recv(MIGRATION, Some(self.peer), &description)?;
             let Header { lane, chunk, has_more } = message.head()?;
             if lane as usize != self.lane {
                 let expected = self.lane;
-                let what = format!("a chunk of lane {lane} instead of lane {expected}");
-                return Err(message.bad(what).into());
+                let description = format!("a chunk of lane {lane} instead of lane {expected}");
+                return Err(message.bad(description).into());
             }
             match (&mut bytes, has_more) {
                 (None, false) => {}
@@ -202,39 +202,39 @@ impl IncomingLane {
 
 /// Sends `lane` with its state, data and recorded visits to worker `to`.
 pub(super) fn send_lane(state: &mut TrainingState, lane: Lane, to: usize) -> Result<()> {
-    let number = lane.number;
-    let mut transfer = LaneTransfer::new(number, to, state.run.has_memory_limit());
+    let lane_id = lane.number;
+    let mut transfer = LaneTransfer::new(lane_id, to, state.run.has_memory_limit());
     let serializer = LaneSerializer::new(&*state.algorithm, &state.params, &*state.strategy);
     serializer.visit_parts(&lane, &mut |part, bytes| transfer.send(state.comm, Chunk::State(part), bytes))?;
     for (blocks, chunk) in [(&lane.blocks, Chunk::Train), (&lane.held_out, Chunk::HeldOut)] {
         blocks.prefetch(std::iter::empty());
         for index in 0..blocks.len() {
             let bytes = dunlin_params::blocks::serialize(&*blocks.get(index)?).map_err(|error| {
-                Error::Damaged(format!("cannot serialize lane {number} for migration: {error}"))
+                Error::Damaged(format!("cannot serialize lane {lane_id} for migration: {error}"))
             })?;
             transfer.send(state.comm, chunk, &bytes)?;
         }
     }
     let (remaining, departing): (Vec<_>, Vec<_>) =
-        std::mem::take(&mut state.visits).into_iter().partition(|visit| visit.lane != number);
+        std::mem::take(&mut state.visits).into_iter().partition(|visit| visit.lane != lane_id);
     state.visits = remaining;
     transfer.send(state.comm, Chunk::Visits, order::to_message(&departing).body.bytes())?;
     transfer.end(state.comm)
 }
 
-/// Receives the lane with index `number` from worker `from`. Each of its training blocks has `cells` cells,
+/// Receives the lane with index `lane_id` from worker `from`. Each of its training blocks has `cells` cells,
 /// and each held-out block has `held_out_cells`. Under a memory limit, the cells are written to a per-lane
 /// file as they arrive.
 pub(super) fn receive_lane(
     state: &mut TrainingState,
-    number: usize,
+    lane_id: usize,
     from: usize,
     (cells, held_out_cells): (usize, usize),
 ) -> Result<Lane> {
-    let mut transfer = LaneTransfer::new(number, from, state.run.has_memory_limit());
-    let expected = share(state.source.blocks(), state.run.lanes, number);
+    let mut transfer = LaneTransfer::new(lane_id, from, state.run.has_memory_limit());
+    let expected = share(state.source.blocks(), state.run.lanes, lane_id);
     let mut lane = IncomingLane {
-        number,
+        number: lane_id,
         expected,
         cells: [cells, held_out_cells],
         locals: Vec::new(),
@@ -247,9 +247,9 @@ pub(super) fn receive_lane(
         match chunk {
             Chunk::State(Part::Local { .. }) if lane.locals.len() < lane.expected.len() => {
                 let local = state.algorithm.deserialize_local(message.body.bytes());
-                let bad =
-                    || message.bad(format!("a local state of lane {number} that does not match this model"));
-                lane.locals.push(local.ok_or_else(bad)?);
+                let invalid =
+                    || message.bad(format!("a local state of lane {lane_id} that does not match this model"));
+                lane.locals.push(local.ok_or_else(invalid)?);
             }
             Chunk::Train if lane.train.len() < lane.expected.len() * cells && lane.held_out.is_empty() => {
                 let block = decode_block(state, &message, lane.train.len() % cells, cells, false)?;
@@ -267,14 +267,14 @@ pub(super) fn receive_lane(
             }
             Chunk::State(Part::Rows { table, first }) => store_rows(state, &message, table, first)?,
             Chunk::State(Part::Residuals { table }) => {
-                let residuals = state.restored.lane_tables.entry(number).or_default();
+                let residuals = state.restored.lane_tables.entry(lane_id).or_default();
                 residuals.push((table, message.body.bytes().to_vec()));
             }
             Chunk::Visits => state.visits.extend(order::from_body(&message)?),
-            Chunk::End => return Ok(lane.into_lane().map_err(|what| message.bad(what))?),
+            Chunk::End => return Ok(lane.into_lane().map_err(|description| message.bad(description))?),
             Chunk::State(Part::Local { .. }) | Chunk::Train | Chunk::Ack => {
                 return Err(message
-                    .bad(format!("an unexpected extra part of lane {number}: {chunk:?}"))
+                    .bad(format!("an unexpected extra part of lane {lane_id}: {chunk:?}"))
                     .into());
             }
         }
@@ -295,7 +295,7 @@ fn decode_block(
     let columns = if cells > 1 { state.plan.row_blocks[cell].clone() } else { 0..shape.columns };
     match block.fault(shape, &columns, is_held_out) {
         None => Ok(block),
-        Some(fault) => Err(message.bad(fault).into()),
+        Some(problem) => Err(message.bad(problem).into()),
     }
 }
 

@@ -98,13 +98,13 @@ fn donors(
     lanes: usize,
     strategy: &StrategySpec,
 ) -> Vec<usize> {
-    let furthest = lane_progress.values().max();
+    let max_progress = lane_progress.values().max();
     let latest_round = lane_progress.values().map(|progress| progress.sums).max();
     let is_usable = |lane: &usize| {
         lane_progress.get(lane).is_some_and(|progress| match strategy {
             StrategySpec::Replicas(spec) if !spec.is_lockstep() => true,
             StrategySpec::Replicas(spec) if spec.is_reproducible() => Some(progress.sums) == latest_round,
-            _ => Some(progress) == furthest,
+            _ => Some(progress) == max_progress,
         })
     };
     let usable: Vec<usize> = (0..lanes).filter(is_usable).collect();
@@ -224,14 +224,14 @@ fn send_state(comm: &mut Comm, to: usize, state: &LaneState) -> Result<()> {
 }
 
 fn receive_state(comm: &mut Comm, from: usize) -> Result<LaneState> {
-    let what = "the state of a recovered lane";
-    let (locals, count): (_, usize) = comm.recv(MIGRATION, Some(from), what)?.head()?;
-    let mut carries = Vec::new();
+    let description = "the state of a recovered lane";
+    let (locals, count): (_, usize) = comm.recv(MIGRATION, Some(from), description)?.head()?;
+    let mut lane_tables = Vec::new();
     for _ in 0..count {
-        let message = comm.recv(MIGRATION, Some(from), what)?;
-        carries.push((message.head()?, message.body.bytes().to_vec()));
+        let message = comm.recv(MIGRATION, Some(from), description)?;
+        lane_tables.push((message.head()?, message.body.bytes().to_vec()));
     }
-    Ok(LaneState { locals, rows: Vec::new(), carries })
+    Ok(LaneState { locals, rows: Vec::new(), carries: lane_tables })
 }
 
 #[cfg(test)]
@@ -240,7 +240,8 @@ mod tests {
 
     #[test]
     fn missing_or_lagging_lanes_adopt_another_state() {
-        let progress = |clock, has_agreed, sums| LaneProgress { clock, has_agreed, sums };
+        let progress =
+            |clock, is_synchronized, sums| LaneProgress { clock, has_agreed: is_synchronized, sums };
         let (first, behind) = (progress(9, false, 4), [progress(8, true, 4), progress(9, false, 3)]);
         for behind in behind {
             let lane_progress = BTreeMap::from([(1, first), (2, behind), (4, first)]);
