@@ -144,5 +144,5 @@ fn invalid_validation_options_are_rejected() {
     )
     .assert_exit(0);
     let other = dir.run_line("train --out run --resume --validation 0.2 --epochs 3");
-    other.assert_rejected(&["--resume: --validation of this run: 0.2", "was written with 0.1"]);
+    other.assert_rejected(&["--resume: ", "was written with --validation 0.1, but this run has 0.2"]);
 }

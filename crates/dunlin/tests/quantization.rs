@@ -86,6 +86,9 @@ fn resumed_run_is_identical() {
         assert_eq!((resumed.hash, &resumed.metrics), (full.hash, &full.metrics), "{transfer}");
         let other = Run { transfer: "f32".parse().unwrap(), ..second };
         let error = train_on(&clusters(3)[1].1, &other).unwrap_err().to_string();
-        assert!(error.contains("--transfer of this run: f32") && error.contains("with the same"), "{error}");
+        assert!(
+            error.contains(&format!("was written with --transfer {transfer}, but this run has f32;")),
+            "{error}"
+        );
     }
 }

@@ -45,8 +45,8 @@ pub(super) fn check_compatible(state: &TrainingState, checkpoint: &VerifiedCheck
     let current = Run { settings, ..state.run.clone() };
     if let Some((option, current, previous)) = current.first_difference(previous) {
         return Err(Error::Usage(format!(
-            "--resume: {option} of this run: {current}; {dir} was written with {previous}; resume with the \
-             same value"
+            "--resume: {dir} was written with {option} {previous}, but this run has {current}; resume with \
+             the same value"
         )));
     }
     check_position(state, checkpoint)?;
