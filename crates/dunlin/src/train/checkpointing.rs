@@ -15,6 +15,7 @@ use crate::run::event::Event;
 use crate::table::Axis;
 use crate::table::io;
 use crate::{Error, Result};
+use dunlin_comm::collective::Op;
 use dunlin_comm::{self as comm, Buffer, Comm, Locality, Message, Time};
 
 /// Gap in seconds between checkpoint opportunities that counts as long. A checkpoint is written before such a
@@ -225,18 +226,23 @@ impl<'a> Checkpointer<'a> {
         Ok(())
     }
 
-    /// Waits at a synchronization point until all ranks know that the checkpoint in progress is complete.
+    /// Waits at a synchronization point until all ranks know whether the checkpoint in progress is complete.
     pub(super) fn wait(&mut self, comm: &mut Comm, observer: &mut dyn Observer) -> Result<()> {
         let is_rank0_writing = comm.broadcast(0, Message::new(&self.writer.is_some(), Buffer::new()))?;
+        // Only rank 0 learns whether the write succeeded.
+        let mut is_published = [0u64];
         if let Some(writer) = self.writer.take() {
             let outcome = writer.wait(comm);
             if let Some(completed) = self.tolerate_recovery_failure(outcome, observer)? {
+                is_published = [1];
                 self.report(completed, observer);
             }
         }
         if is_rank0_writing.head()? {
-            self.mark_complete();
-            comm.barrier()?;
+            comm.all_reduce(&mut is_published, Op::Sum)?;
+            if is_published != [0] {
+                self.mark_complete();
+            }
         }
         Ok(())
     }
@@ -307,4 +313,36 @@ impl<'a> Checkpointer<'a> {
 /// Returns whether two positions are at the same clock, ignoring their times.
 fn is_same_clock(left: Position, right: Position) -> bool {
     (left.epochs, left.clock) == (right.epochs, right.clock)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::util::temp_dir::TempDir;
+    use dunlin_comm::Cluster;
+
+    #[test]
+    fn failed_recovery_checkpoint_is_not_recorded_as_complete() {
+        let dir = TempDir::new("failed-checkpoint").unwrap();
+        let run = Run { workers: 2, lanes: 2, spare: Some(dir.path().into()), ..Run::default() };
+        let after_epoch = |epochs| Position { epochs, ..Position::default() };
+        let body = |comm: &mut Comm| -> Result<()> {
+            let mut checkpointer = Checkpointer::new(&run);
+            for epochs in [1, 2] {
+                // In epoch 2, the write of rank 1 fails because its file is in a missing directory.
+                let prefix = if (epochs, comm.rank()) == (2, 1) { "missing/" } else { "" };
+                let files = vec![(format!("{prefix}{}", checkpoint::lane_file(comm.rank())), vec![7])];
+                let (manifest, start) = (Manifest::new(&run, "", after_epoch(epochs), 1), comm.now());
+                checkpointer.last_started = manifest.position;
+                checkpointer.writer =
+                    Some(CheckpointWriter::begin(comm, dir.path(), manifest, files, start)?);
+                checkpointer.wait(comm, &mut ())?;
+                assert_eq!(checkpointer.complete(), Some(after_epoch(1)), "epoch {epochs}");
+            }
+            assert_eq!(checkpointer.is_disabled, comm.rank() == 0);
+            Ok(())
+        };
+        Cluster::Threads(2).run_closure(|comm| Ok(body(comm)?)).unwrap();
+        assert_eq!(checkpoint::last(dir.path()), Some(after_epoch(1).name()));
+    }
 }
