@@ -33,7 +33,7 @@ fn every_model_loads_after_training_under_any_strategy() {
             _ => "sample:digits",
         };
         for strategy in model.strategies {
-            let (name, strategy) = (model.name, strategy.word());
+            let (name, strategy) = (model.name, strategy.name());
             let out = format!("{name}-{strategy}");
             let train = format!("train {name} --train {data} --strategy {strategy} --lanes 2 --epochs 1");
             dunlin(&dir, &format!("{train} --quiet --out {out}")).assert_exit(0);

@@ -135,7 +135,11 @@ impl Model {
     /// # Errors
     /// Returns [`Error::Usage`] with the invalid setting, its value and the allowed values.
     pub fn tables(&self, settings: &Value, shape: &Shape) -> Result<Vec<TableSpec>> {
-        Ok(self.create(settings, &TrainingContext::alone(self.strategies[0], shape))?.plan().tables.clone())
+        Ok(self
+            .create(settings, &TrainingContext::single_lane(self.strategies[0], shape))?
+            .plan()
+            .tables
+            .clone())
     }
 
     /// Returns the default settings with the (key, value) `pairs` applied. A value is parsed as JSON if

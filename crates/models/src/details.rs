@@ -2,7 +2,7 @@
 //! `details.rs`. Tests check these lists against what the model actually has.
 //!
 //! A metric's description must contain "higher is better" if and only if that is true, because
-//! [`MetricNote::rises`] looks for it.
+//! [`MetricNote::higher_is_better`] looks for it.
 
 use dunlin::algorithm::metadata::{MetricNote, Setting, TableNote};
 

@@ -408,7 +408,7 @@ impl Algorithm for Dml {
         config.check(shape.columns)?;
         let is_sync = is_synchronous(strategy);
         if config.solver == Solver::Closed && !is_sync {
-            let strategy_name = strategy.word();
+            let strategy_name = strategy.name();
             return Err(Error::Usage(format!(
                 "dml: solver=closed requires the strategy bsp or allreduce, not {strategy_name}"
             )));

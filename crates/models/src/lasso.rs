@@ -152,7 +152,7 @@ impl Lasso {
             ));
         }
         config.check()?;
-        let strategy_name = strategy.word();
+        let strategy_name = strategy.name();
         let is_synchronous = matches!(strategy, StrategyKind::AllReduce | StrategyKind::Scheduled);
         let solver = match config.solver {
             Solver::Auto if is_synchronous => Solver::WorkingSet,

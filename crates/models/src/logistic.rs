@@ -305,7 +305,7 @@ impl Logistic {
 }
 
 fn strategy_error<T>(context: &TrainingContext, text: &str) -> Result<T> {
-    Err(Error::Usage(format!("logistic: --strategy {}: {text}", context.strategy.word())))
+    Err(Error::Usage(format!("logistic: --strategy {}: {text}", context.strategy.name())))
 }
 
 fn requires_scheduled_error() -> Error {

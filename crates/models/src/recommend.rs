@@ -114,7 +114,8 @@ impl Scorer {
             }
             "implicit" => {
                 let options: implicit::Options = settings(saved)?;
-                let (model, _) = options.build(&TrainingContext::alone(StrategyKind::AllReduce, shape))?;
+                let (model, _) =
+                    options.build(&TrainingContext::single_lane(StrategyKind::AllReduce, shape))?;
                 let penalty = f64::from(model.penalty(&saved.params));
                 (options.config.rank, 0.0, Objective::Implicit([options.config.alpha, penalty]))
             }

@@ -53,7 +53,7 @@ pub(crate) fn data(rows: &[Vec<f32>], blocks: usize, dense: bool, classes: &[i64
 
 /// Returns the context of a single lane under `allreduce`.
 pub(crate) fn context(shape: &Shape) -> TrainingContext<'_> {
-    TrainingContext::alone(StrategyKind::AllReduce, shape)
+    TrainingContext::single_lane(StrategyKind::AllReduce, shape)
 }
 
 /// Trains for `epochs` epochs, panicking on an error.

@@ -135,7 +135,7 @@ impl<'a> PredictionFormatter<'a> {
                     let _ =
                         serde_json::to_writer(&mut *line, &self.to_json(input_row(&dropped, row), values));
                 }
-                PredictionFormat::Table if self.predicted.is_of_classes() => {
+                PredictionFormat::Table if self.predicted.is_classification() => {
                     let (class, score) = best_class(values);
                     line.extend_from_slice(self.label_cells.get(class).map_or("", String::as_str).as_bytes());
                     line.push(b'\t');
@@ -183,7 +183,7 @@ impl<'a> PredictionFormatter<'a> {
     /// Lists the class labels in order, unless there are too many to read.
     pub fn label_list(&self) -> String {
         match self.labels.len() {
-            1..=20 if self.predicted.is_of_classes() => {
+            1..=20 if self.predicted.is_classification() => {
                 format!("; labels: {}", self.labels.join(", ").replace(char::is_control, " "))
             }
             _ => String::new(),
@@ -223,7 +223,7 @@ impl<'a> PredictionFormatter<'a> {
         }
         let mut object = json!({"row": row});
         object["values"] = values_by_name.into();
-        if self.predicted.is_of_classes() {
+        if self.predicted.is_classification() {
             object["label"] = self.most_likely(values).into();
         }
         object

@@ -4,7 +4,7 @@
 use crate::format::lane_migration;
 use crate::html::Curve;
 use dunlin::run::Run;
-use dunlin::run::event::{EPOCHS_USED_UP, Event, Outcome, WorkerTimes, reason_in_words};
+use dunlin::run::event::{EPOCH_LIMIT_REACHED, Event, Outcome, WorkerTimes, describe_stop_reason};
 use dunlin::strategy::Report;
 use dunlin::{Error, Result};
 use serde_json::Value;
@@ -180,7 +180,11 @@ impl RunState {
                 self.end = Status::Failed(text);
             }
             Event::Ended { reason, outcome } => {
-                self.log.push(format!("epoch {}: ended by {}", outcome.epochs, reason_in_words(&reason)));
+                self.log.push(format!(
+                    "epoch {}: ended by {}",
+                    outcome.epochs,
+                    describe_stop_reason(&reason)
+                ));
                 (self.report, self.bytes_sent) = (outcome.report.clone(), outcome.bytes_sent);
                 self.evaluation_seconds = outcome.evaluation_seconds;
                 self.end = Status::Ended(outcome);
@@ -278,7 +282,7 @@ fn describe_stop_reason(reason: &str, start: Option<&Start>) -> String {
     match (reason, stop) {
         ("until", Some(dunlin::run::Stop { until: Some(until), .. })) => format!("--until {until}"),
         ("epochs", Some(stop)) => format!("--epochs {}", stop.epochs),
-        (EPOCHS_USED_UP, Some(stop)) => format!("--epochs {}, not converged", stop.epochs),
+        (EPOCH_LIMIT_REACHED, Some(stop)) => format!("--epochs {}, not converged", stop.epochs),
         ("seconds", Some(dunlin::run::Stop { seconds: Some(limit), .. })) => format!("--seconds {limit}"),
         ("patience", _) => match start.and_then(|start| start.run.patience.as_ref()) {
             Some(patience) => format!("--patience {patience}"),
@@ -286,7 +290,7 @@ fn describe_stop_reason(reason: &str, start: Option<&Start>) -> String {
         },
         ("converged", _) => "convergence (the model's tolerance)".into(),
         ("interrupted", _) => "interrupt; continue with --resume".into(),
-        _ => reason_in_words(reason).into(),
+        _ => describe_stop_reason(reason).into(),
     }
 }
 

@@ -107,7 +107,7 @@ pub fn target(rows: &[Row], metric: Option<&str>, until: Option<Until>) -> Resul
 /// Returns whether higher values of `metric` are better for `model`.
 fn higher_is_better(model: &str, metric: &str) -> bool {
     let info = dunlin_models::find(model).ok().and_then(|model| model.details.metric(metric));
-    info.is_some_and(MetricNote::rises)
+    info.is_some_and(MetricNote::higher_is_better)
 }
 
 #[cfg(test)]

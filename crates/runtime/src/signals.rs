@@ -13,7 +13,7 @@ use crate::timeouts::Timeouts;
 use dunlin::comm::rendezvous::processes::VARIABLE;
 use dunlin::comm::time::{Clock, sleep};
 use dunlin::comm::{RankFailure, Time, failure_detector};
-use dunlin::train::{INTERRUPTED, give_up, has_begun};
+use dunlin::train::{INTERRUPTED, has_training_started, try_abandon_run};
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 use signal_hook::iterator::Signals;
 use std::sync::Once;
@@ -82,11 +82,11 @@ fn install_handlers(is_main_process: bool) {
 /// Exits the process if the run does not reach a checkpoint within the grace period.
 fn enforce_stop_timeout(timeouts: &Timeouts) {
     sleep(Duration::from_secs_f64(timeouts.startup_grace));
-    if !has_begun() {
+    if !has_training_started() {
         exit_interrupted("interrupted before training began; no progress was lost");
     }
     sleep(Duration::from_secs_f64((timeouts.stop_grace - timeouts.startup_grace).max(0.0)));
-    if let Some(reason) = give_up() {
+    if let Some(reason) = try_abandon_run() {
         exit_interrupted(&reason);
     }
 }
@@ -95,7 +95,7 @@ fn enforce_stop_timeout(timeouts: &Timeouts) {
 /// failure.
 fn enforce_drain_timeout(timeouts: &Timeouts) {
     sleep(Duration::from_secs_f64(timeouts.stop_grace));
-    if give_up().is_some() {
+    if try_abandon_run().is_some() {
         log_line("dunlin: drain timed out; exiting, and the other workers will repeat the current clock");
         std::process::exit(0);
     }

@@ -26,7 +26,7 @@ use dunlin::run::event::{Event, Outcome};
 use dunlin::run::{CHECKPOINT_SECONDS, Run};
 use dunlin::table::Params;
 use dunlin::train::staging::stage_inputs;
-use dunlin::train::{INTERRUPTED, Observer, Source, has_begun};
+use dunlin::train::{INTERRUPTED, Observer, Source, has_training_started};
 use dunlin::{Error, Result};
 use dunlin_os::temp_dir::TempDir;
 use input::{Loader, resumed_fingerprint};
@@ -210,7 +210,7 @@ impl TrainJob {
             job.notify(|controller| controller.fail(&error));
             return Err(match error {
                 // A signal to the process group can kill a new process before it installs its handlers.
-                comm::Error::Lost(_) if INTERRUPTED.load(Ordering::Relaxed) && !has_begun() => {
+                comm::Error::Lost(_) if INTERRUPTED.load(Ordering::Relaxed) && !has_training_started() => {
                     Error::Interrupted("interrupted before training began; no progress was lost".into())
                 }
                 comm::Error::Failed { status: comm::RankFailure::INTERRUPTED, .. } if job.is_restart => {

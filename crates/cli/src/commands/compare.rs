@@ -66,7 +66,7 @@ impl Compare {
         let strategies = self.strategies()?;
         let fixes_clocks = |strategy: &String| {
             let name = strategy.split(':').next().unwrap_or_default();
-            name == StrategyKind::Rotation.word() || name == StrategyKind::Scheduled.word()
+            name == StrategyKind::Rotation.name() || name == StrategyKind::Scheduled.name()
         };
         // The rotation and scheduled strategies determine their own number of clocks (synchronization steps)
         // per epoch. If the list also has other strategies, `--clocks-per-epoch` applies only to those.
@@ -107,7 +107,7 @@ impl Compare {
             None => {
                 let flags = TrainFlags { strategy: None, ..self.flags.clone() };
                 let model = dunlin_models::find(&flags.check()?.run.model)?;
-                let names = model.strategies.iter().flat_map(|kind| kind.words());
+                let names = model.strategies.iter().flat_map(|kind| kind.examples());
                 names.map(str::to_string).collect()
             }
         };

@@ -41,7 +41,7 @@ fn kind(model: &Model) -> String {
 }
 
 fn strategies(model: &Model) -> Vec<&'static str> {
-    model.strategies.iter().map(|kind| kind.word()).collect()
+    model.strategies.iter().map(|kind| kind.name()).collect()
 }
 
 /// Lists the values that `--strategy` accepts, starting with the default.

@@ -90,7 +90,7 @@ impl Plan {
 
     fn strategies(&self, model: &Model) -> Result<Vec<String>> {
         let Some(text) = &self.strategies else {
-            let names = model.strategies.iter().flat_map(|kind| kind.words());
+            let names = model.strategies.iter().flat_map(|kind| kind.examples());
             return Ok(names.filter(|name| *name != "auto").map(String::from).collect());
         };
         let strategies = crate::commands::compare::split(text);

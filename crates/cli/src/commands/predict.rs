@@ -61,9 +61,10 @@ impl Predict {
         let (saved, scratch) = (predictor.model(), predictor.scratch());
         let options = self.reading.apply_to(saved.prediction_options())?;
         let model_details = &dunlin_models::find(&saved.card.model)?.details;
-        let is_regression = model_details.predicted.is_of_classes() && !saved.predicted().is_of_classes();
+        let is_regression =
+            model_details.predicted.is_classification() && !saved.predicted().is_classification();
         let predicts = if is_regression { "the predicted target" } else { model_details.predicts };
-        if self.labels && !saved.predicted().is_of_classes() {
+        if self.labels && !saved.predicted().is_classification() {
             let text = format!(
                 "--labels: {} does not predict classes; each line contains {predicts}",
                 saved.card.model

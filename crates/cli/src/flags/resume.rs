@@ -76,7 +76,7 @@ fn saved_flags(run: &Run, flags: &TrainFlags) -> TrainFlags {
         epochs: Some(run.stop.epochs),
         until: run.stop.until.as_ref().map(ToString::to_string),
         patience: run.patience.as_ref().map(ToString::to_string),
-        keep: run.keep.map(|keep| keep.word().into()),
+        keep: run.keep.map(|keep| keep.name().into()),
         checkpoint_epochs: Some(run.checkpoint.epochs),
         checkpoint_seconds: run.checkpoint.seconds,
         ..TrainFlags::default()

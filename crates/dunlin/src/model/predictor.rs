@@ -296,12 +296,12 @@ impl Predictor {
                 (_, Some(seen)) => this.measure_ranking(&block, seen, &mut sums)?,
                 (TableAccess::ClassBlocks(size), None) => {
                     this.for_each_class_block(size, &mut |params, visit, visits| {
-                        let unit = Unit { row_block: visit, visit, visits, ..Unit::alone(&block) };
+                        let unit = Unit { row_block: visit, visit, visits, ..Unit::single_lane(&block) };
                         algorithm.measure(&unit, params, None, &mut sums);
                     })?
                 }
                 _ => this.with_rated_rows(&block, &mut |block, params| {
-                    algorithm.measure(&Unit::alone(block), params, None, &mut sums);
+                    algorithm.measure(&Unit::single_lane(block), params, None, &mut sums);
                     Ok(())
                 })?,
             }
@@ -325,7 +325,7 @@ impl Predictor {
                 params.replicas[table] = tables::partial(spec, block.first_row, values);
             }
         }
-        let unit = Unit { beside: Some(&seen), ..Unit::alone(block) };
+        let unit = Unit { beside: Some(&seen), ..Unit::single_lane(block) };
         self.saved.algorithm.measure(&unit, partial.as_ref().unwrap_or(&self.saved.params), None, sums);
         Ok(())
     }

@@ -291,7 +291,7 @@ impl SavedModel {
     /// Returns the meaning of the predicted values, which for `mlp` depends on the task.
     pub fn predicted(&self) -> Predicted {
         let predicted = self.algorithm.model().details.predicted;
-        if self.card.run.read.targets && predicted.is_of_classes() {
+        if self.card.run.read.targets && predicted.is_classification() {
             Predicted::Named(&["target"])
         } else {
             predicted
@@ -316,7 +316,12 @@ impl SavedModel {
         let mut sums = Sums::default();
         for (index, block) in data.blocks.iter().enumerate() {
             let beside = trained.and_then(|trained| trained.blocks.get(index));
-            self.algorithm.measure(&Unit { beside, ..Unit::alone(block) }, &self.params, None, &mut sums);
+            self.algorithm.measure(
+                &Unit { beside, ..Unit::single_lane(block) },
+                &self.params,
+                None,
+                &mut sums,
+            );
         }
         Ok(self.test_metrics(&sums))
     }
@@ -422,7 +427,7 @@ impl Model {
     /// Constructs the algorithm of a saved model for inference.
     fn create_for_inference(&self, card: &Card) -> Result<Box<dyn DynAlgorithm>> {
         let strategy = card.run.strategy.as_ref().map_or(self.strategies[0], StrategySpec::kind);
-        self.create(&card.settings, &TrainingContext::alone(strategy, &card.shape))
+        self.create(&card.settings, &TrainingContext::single_lane(strategy, &card.shape))
     }
 }
 

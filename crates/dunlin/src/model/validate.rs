@@ -4,7 +4,7 @@ use super::Model;
 use crate::algorithm::StrategyKind;
 use crate::data::{Names, Shape};
 use crate::run::Run;
-use crate::run::memory::{self, Estimate, Needs};
+use crate::run::memory::{self, Estimate, MemoryInputs};
 use crate::table::TableSpec;
 use crate::util::humanize::format_bytes;
 use crate::{Error, Result};
@@ -30,7 +30,7 @@ impl Model {
         };
         let (name, rows, width) = (largest.name.clone(), largest.rows, largest.width);
         let table_bytes: f64 = specs.iter().map(bytes).sum();
-        let needs = Needs::new(algorithm.plan(), self.spreads, 0, (shape, names));
+        let needs = MemoryInputs::new(algorithm.plan(), self.spreads, 0, (shape, names));
         let in_process = needs.model_in_process(run);
         if let Some(limit) =
             dunlin_os::memory::address_space_limit().filter(|limit| in_process > *limit as f64)
@@ -43,7 +43,7 @@ impl Model {
                 format_bytes(limit as f64)
             )));
         }
-        let on_machine = needs.model_here(run);
+        let on_machine = needs.model_bytes_on_host(run);
         if on_machine <= memory as f64 {
             return Ok(());
         }
@@ -68,7 +68,7 @@ impl Model {
     /// Returns [`Error::Usage`] with advice if the estimate exceeds the limit.
     pub fn check_budget(&self, run: &Run, data: (&Shape, &Names), block: usize) -> Result<Estimate> {
         let algorithm = self.create(&run.settings, &run.training_context(data.0, false))?;
-        let mut needs = Needs::new(algorithm.plan(), self.spreads, block, data);
+        let mut needs = MemoryInputs::new(algorithm.plan(), self.spreads, block, data);
         if let (shape, Names { columns, categories, .. }) = data
             && !categories.is_empty()
             && run.read.hash_bits().is_none()
@@ -89,7 +89,7 @@ impl Model {
         let allowed = self.strategies.iter().map(|kind| kind.display_names()).collect::<Vec<_>>().join(", ");
         let (name, strategy) = match kind {
             StrategyKind::Replicas => (self.name, "a replica strategy for neural networks"),
-            kind => (self.name, kind.word()),
+            kind => (self.name, kind.name()),
         };
         Err(Error::Usage(format!("{name} does not support {strategy}; supported strategies: {allowed}")))
     }

@@ -205,7 +205,7 @@ fn evaluate_complete_tables(state: &TrainingState) -> Result<Vec<SplitSums>> {
             let has_training_block = needs_training_block && counts[split] < lane.blocks.len();
             let beside = has_training_block.then(|| lane.blocks.get(counts[split])).transpose()?;
             counts[split] += 1;
-            let unit = Unit { beside: beside.as_deref(), ..Unit::alone(&block) };
+            let unit = Unit { beside: beside.as_deref(), ..Unit::single_lane(&block) };
             state.algorithm.measure(&unit, &state.params, None, &mut sums[split]);
         }
         Ok(sums)
@@ -294,6 +294,6 @@ fn evaluation_unit<'b>(
         visit,
         visits,
         seed: state.run.seed,
-        ..Unit::alone(block)
+        ..Unit::single_lane(block)
     }
 }

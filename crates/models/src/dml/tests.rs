@@ -295,7 +295,7 @@ fn auto_selects_closed_form_for_few_rows_or_many_features() {
             .contains("requires labels")
     );
     let with_strategy =
-        |config: &Config, strategy| Dml::new(config, &TrainingContext::alone(strategy, &shape(90, 2)));
+        |config: &Config, strategy| Dml::new(config, &TrainingContext::single_lane(strategy, &shape(90, 2)));
     assert!(!with_strategy(&reference, StrategyKind::Ssp).unwrap().0.is_closed_form);
     let closed_config = Config { solver: Solver::Closed, ..reference };
     assert!(
@@ -322,7 +322,7 @@ fn eight_workers_match_one_on_a_tiny_dataset() {
 /// Returns the scaled differences of the pairs of block 0, in the order of epoch 0.
 fn differences(model: &Serial<Dml>) -> Vec<(Vec<f32>, bool)> {
     let block = &model.blocks()[0];
-    let unit = Unit { seed: 4, ..Unit::alone(block) };
+    let unit = Unit { seed: 4, ..Unit::single_lane(block) };
     let (pairs, rows) = (&model.locals[0], Rows::of(block).unwrap());
     let scales = model.algorithm.scales(&model.params);
     let order = pairs::order(&unit, pairs.trained());

@@ -213,7 +213,7 @@ pub(super) fn select_locally(selector: &Lasso, lanes: usize, blocks: &mut LaneBl
             blocks(lane, &mut |block| {
                 // Treat each block as a lane, regardless of how the run partitions the data.
                 block_count += usize::from(clock == 0);
-                let unit = Unit { epoch: clock, lanes: block_count, ..Unit::alone(block) };
+                let unit = Unit { epoch: clock, lanes: block_count, ..Unit::single_lane(block) };
                 if result.is_ok() {
                     result = match clock < rounds {
                         true => selector.begin(&unit, &mut params, None).map(drop),

@@ -179,7 +179,11 @@ fn run_stops_at_plateau_or_reports_epoch_limit() {
     assert!(reason == "converged" && epochs < 400, "{reason} after {epochs} epochs");
     assert_eq!(stop_reason("lda", epochs + 5, 0.0), ("epochs".into(), epochs + 5));
     for model in ["lda", "lda-vb"] {
-        assert_eq!(stop_reason(model, 5, 0.01), (dunlin::run::event::EPOCHS_USED_UP.into(), 5), "{model}");
+        assert_eq!(
+            stop_reason(model, 5, 0.01),
+            (dunlin::run::event::EPOCH_LIMIT_REACHED.into(), 5),
+            "{model}"
+        );
     }
 }
 
@@ -490,7 +494,7 @@ fn gibbs_samplers_draw_from_the_conditional_distribution() {
         let mut drawn = vec![0.0; topics];
         for epoch in 0..trials {
             let block = &serial.blocks()[0].clone();
-            let unit = Unit { epoch, clock: epoch, seed, ..Unit::alone(block) };
+            let unit = Unit { epoch, clock: epoch, seed, ..Unit::single_lane(block) };
             let (params, local) = (&mut serial.params, &mut serial.locals[0]);
             serial.algorithm.step(&unit, params, local, &mut Sums::default()).unwrap();
             drawn[usize::from(local.cells[0].topics[0])] += 1.0;

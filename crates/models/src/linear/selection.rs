@@ -143,7 +143,7 @@ impl<C> Extended<C> {
             }
             // Coordinate descent does not depend on the units of the features.
             StrategyKind::Scheduled if !is_required => return Ok(None),
-            other => (format!("under --strategy {}", other.word()), "use --strategy allreduce", "proximal"),
+            other => (format!("under --strategy {}", other.name()), "use --strategy allreduce", "proximal"),
         };
         if is_required {
             return fail(format!("solver=plbfgs and standardise=true are not supported {situation}; {fix}"));

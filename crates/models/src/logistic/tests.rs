@@ -236,7 +236,7 @@ fn derivatives_agree_with_finite_differences() {
     let block = &data.blocks[0];
     let mut rng = stream(5, "test", &[]);
     let point: Vec<f64> = (0..21).map(|_| 0.3 * rng.normal()).collect();
-    let unit = |epoch| Unit { epoch, clock: epoch, seed: 3, ..Unit::alone(block) };
+    let unit = |epoch| Unit { epoch, clock: epoch, seed: 3, ..Unit::single_lane(block) };
     let mut gradient = |point: &[f64]| -> (f64, Vec<f64>, Vec<f64>) {
         let mut weights = params.table_mut::<f32>(WEIGHTS);
         weights.flat_mut().iter_mut().zip(point).for_each(|(w, p)| *w = *p as f32);

@@ -115,7 +115,7 @@ fn lbfgs_gradient_agrees_with_finite_differences() {
     let run = serial(config, reference_data(1, false), 1);
     let (model, mut params) = (run.algorithm, run.params);
     let data = reference_data(1, false);
-    let unit = Unit { seed: 3, ..Unit::alone(&data.blocks[0]) };
+    let unit = Unit { seed: 3, ..Unit::single_lane(&data.blocks[0]) };
     let mut rng = stream(5, "test", &[]);
     let stride = params.table::<f32>(WEIGHTS).stride();
     let mut table = params.table_mut::<f32>(WEIGHTS);

@@ -27,7 +27,7 @@ pub(super) fn write(
     context: &str,
 ) -> Result<()> {
     let PredictionInput { data, ids, .. } = input;
-    let has_label = formatter.predicted.is_of_classes();
+    let has_label = formatter.predicted.is_classification();
     // A row is a sequence of 4-byte words: the class, if there is one, and then the values.
     let encode = |_: usize, values: &[f32], row: &mut Vec<u8>| {
         let (class, score) = best_class(values);
@@ -131,7 +131,7 @@ impl Output<'_> {
             let words = self.pending.as_chunks::<4>().0[index..].iter().step_by(stride);
             let classes = words.clone().map(|word| u32::from_le_bytes(*word) as usize);
             let values = words.map(|word| f32::from_le_bytes(*word));
-            let is_label = index == 0 && formatter.predicted.is_of_classes();
+            let is_label = index == 0 && formatter.predicted.is_classification();
             let array: ArrayRef = if is_label && saved.names.classes.is_empty() {
                 Arc::new(Int64Array::from_iter_values(classes.map(|class| saved.card.shape.classes[class])))
             } else if is_label {

@@ -89,7 +89,7 @@ impl ProgressPrinter {
 
     fn started(&mut self, run: &Run, isa: &str, clocks_per_epoch: usize, samples: usize) {
         self.epochs = run.stop.epochs;
-        self.logs_checkpoints = run.checkpoint.is_asked();
+        self.logs_checkpoints = run.checkpoint.is_explicit();
         let (workers, lanes) = (run.workers, run.lanes);
         self.line(&format!(
             "training {} on {} {}, {lanes} {}{}, {}, {}, {samples} samples, {isa}",

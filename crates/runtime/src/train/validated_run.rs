@@ -173,7 +173,7 @@ pub fn select_strategy(model: &Model, requested: Option<&str>, needs_servers: bo
     // which is the fastest strategy of equal accuracy.
     let has_auto = model.strategies.contains(&StrategyKind::Replicas);
     let requested = requested.filter(|name| *name != "auto" || has_auto);
-    let strategy: StrategySpec = requested.unwrap_or(preferred.map_or("bsp", |kind| kind.word())).parse()?;
+    let strategy: StrategySpec = requested.unwrap_or(preferred.map_or("bsp", |kind| kind.name())).parse()?;
     model.check_strategy(strategy.kind())?;
     Ok(strategy)
 }

@@ -167,7 +167,8 @@ fn auto_keeps_dual_ascent_where_pcg_would_need_more_memory() {
     let shape = dunlin::Shape { columns: 100_000, ..load(&run).shape().clone() };
     for (rows, uses_pcg) in [(400_000, false), (600_000, true)] {
         let shape = dunlin::Shape { rows, ..shape.clone() };
-        let context = TrainingContext { lanes: 2, ..TrainingContext::alone(StrategyKind::Rotation, &shape) };
+        let context =
+            TrainingContext { lanes: 2, ..TrainingContext::single_lane(StrategyKind::Rotation, &shape) };
         assert_eq!(Extended::<Config>::default().build(&context).unwrap().0.uses_pcg, uses_pcg);
     }
 }

@@ -142,7 +142,7 @@ fn unsupported_column_partitioning_is_rejected() {
     assert!(error.contains("cut = columns: 3 columns for 4 lanes; use fewer --lanes"), "{error}");
     let config = Config { cut: Cut::Columns, ..Config::default() };
     let source = source(DENSE, 2);
-    let alone = TrainingContext::alone(StrategyKind::Scheduled, source.shape());
+    let alone = TrainingContext::single_lane(StrategyKind::Scheduled, source.shape());
     let on_disk = TrainingContext { lanes: 2, at_hand: false, ..alone };
     let error = Lasso::new(&config, &on_disk).expect_err("rejected").to_string();
     assert!(error.contains("needs all rows in memory; remove --memory"), "{error}");
