@@ -150,7 +150,7 @@ impl<C> ExtendedConfig<C> {
             }
             // Coordinate descent does not depend on the units of the features.
             StrategyKind::Scheduled if !is_required => return Ok(None),
-            other => (format!("under --strategy {}", other.word()), "use --strategy allreduce", "proximal"),
+            other => (format!("under --strategy {}", other.name()), "use --strategy allreduce", "proximal"),
         };
         if is_required {
             return usage_error(format!(

@@ -144,7 +144,7 @@ fn unsupported_column_partitioning_is_rejected() {
     assert!(error.contains("cut = columns: 3 columns for 4 lanes; use fewer --lanes"), "{error}");
     let config = Config { cut: Cut::Columns, ..Config::default() };
     let source = source(DENSE, 2);
-    let single_lane_context = TrainingContext::alone(StrategyKind::Scheduled, source.shape());
+    let single_lane_context = TrainingContext::single_lane(StrategyKind::Scheduled, source.shape());
     let on_disk = TrainingContext { lanes: 2, at_hand: false, ..single_lane_context };
     let error = Lasso::new(&config, &on_disk).expect_err("rejected").to_string();
     assert!(error.contains("needs all rows in memory; remove --memory"), "{error}");
