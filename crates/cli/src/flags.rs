@@ -25,6 +25,12 @@ use kinds::{Flag, Scope, Value};
 use serde::Deserialize;
 use std::path::PathBuf;
 
+/// The last section of the help of `train` and `compare`. Scripts take the flags that start a line of the
+/// help as the supported ones, so each former name starts a line here.
+pub(crate) const FORMER_FLAG_NAMES: &str = "Former names, still accepted as flags and in run files:
+  --transfer    same as --compression
+  --lost-after  same as --heartbeat-timeout";
+
 /// Generates a flag struct and its helper methods. Entries before the first group are positional arguments.
 macro_rules! flags {
     (
@@ -250,9 +256,9 @@ flags_with_data_options! {
         /// Update compression for bsp, ssp, essp and asp: f32, bf16 or f16; bf16,TABLE=f32 overrides one
         /// table. Neural networks support these with any strategy, plus int8 and top (the largest 1%).
         /// Quantization error is added to the next update [default: f32]
-        #[arg(visible_alias = "compression", value_name = "FORMAT")]
-        #[serde(alias = "compression")]
-        transfer: Option<String>, Anywhere;
+        #[arg(visible_alias = "transfer", value_name = "FORMAT")]
+        #[serde(alias = "transfer")]
+        compression: Option<String>, Anywhere;
         /// Bandwidth budget per worker for ssp, essp and asp, such as 50MB/s. Spare bandwidth sends the most
         /// important updates before the clock ends [default: send all updates at the end of the clock]
         #[arg(value_name = "SIZE/s")]
@@ -317,9 +323,9 @@ flags_with_data_options! {
         /// with --cluster join or --min-workers]
         stall_timeout: Option<f64>, Anywhere;
         /// Multi-host: heartbeat timeout in seconds. All ranks use the value set on rank 0 [default: 10]
-        #[arg(visible_alias = "heartbeat-timeout", value_name = "SECONDS")]
-        #[serde(alias = "heartbeat_timeout")]
-        lost_after: Option<f64>, Hosts;
+        #[arg(visible_alias = "lost-after", value_name = "SECONDS")]
+        #[serde(alias = "lost_after")]
+        heartbeat_timeout: Option<f64>, Hosts;
         /// Multi-host: elect the leader through etcd://HOST:PORT,...[/NAME], so that the run survives the
         /// failure of rank 0. Requires --cluster join and an --out on shared storage [default name: the value
         /// of --out]
@@ -350,7 +356,7 @@ impl TrainFlags {
     /// so the run may use a single worker if more would not be faster.
     pub(crate) fn workers_are_only_a_hint(&self) -> bool {
         let options =
-            [&self.strategy, &self.cluster, &self.transfer, &self.bandwidth, &self.memory, &self.rehost];
+            [&self.strategy, &self.cluster, &self.compression, &self.bandwidth, &self.memory, &self.rehost];
         let counts = [self.lanes, self.servers, self.clocks_per_epoch];
         let all_unset = options.iter().all(|option| option.is_none()) && counts.iter().all(Option::is_none);
         all_unset && self.slow.is_empty() && !self.resume

@@ -89,3 +89,37 @@ fn printable_arguments() -> Vec<String> {
     }
     arguments
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::flags::TrainFlags;
+
+    #[test]
+    fn former_flag_names_are_aliases_of_the_standard_ones() {
+        let parse = |line: &str| format!("{:?}", Arguments::try_parse_from(line.split(' ')).unwrap());
+        for (command, standard, former, rest) in [
+            ("train", "--compression", "--transfer", "f16"),
+            ("train", "--heartbeat-timeout", "--lost-after", "3"),
+            ("run -n 2", "--min-workers", "--least", "1 --replace -- true"),
+            ("spot run", "--non-preemptible", "--stays", "-- true"),
+        ] {
+            assert_eq!(
+                parse(&format!("dunlin {command} {standard} {rest}")),
+                parse(&format!("dunlin {command} {former} {rest}"))
+            );
+            let error = Arguments::try_parse_from(format!("dunlin {command} --help").split(' ')).unwrap_err();
+            let help = error.to_string();
+            assert!(help.lines().any(|line| line.trim_start().starts_with(standard)), "{help}");
+            assert!(help.contains(&format!("{former}]")), "{help}");
+        }
+    }
+
+    #[test]
+    fn run_files_accept_standard_and_former_keys() {
+        for text in ["compression = 'f16'\nheartbeat_timeout = 3.0", "transfer = 'f16'\nlost_after = 3.0"] {
+            let flags: TrainFlags = toml::from_str(text).unwrap();
+            assert_eq!((flags.compression.as_deref(), flags.heartbeat_timeout), (Some("f16"), Some(3.0)));
+        }
+    }
+}

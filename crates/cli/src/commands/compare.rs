@@ -1,7 +1,7 @@
 //! `dunlin compare`: trains the same run with several strategies and compares the results.
 
 use crate::commands::show::save;
-use crate::flags::TrainFlags;
+use crate::flags::{FORMER_FLAG_NAMES, TrainFlags};
 use dunlin::algorithm::StrategyKind;
 use dunlin::run::Until;
 use dunlin::{Error, Result};
@@ -12,10 +12,12 @@ use dunlin_runtime::{compare, output_paths};
 use std::path::PathBuf;
 
 #[derive(Debug, clap::Args)]
-#[command(after_help = "Examples:
+#[command(after_help = format!("Examples:
   dunlin compare softmax --train sample:digits --workers 2 --strategies bsp,allreduce
   dunlin compare mf --train ratings.tsv --test test.tsv --cluster sim:4 --slow rotating:4 \\
-      --strategies bsp,ssp:1,ssp:4,asp --until 'test_rmse<=0.95' --html compare.html")]
+      --strategies bsp,ssp:1,ssp:4,asp --until 'test_rmse<=0.95' --html compare.html
+
+{FORMER_FLAG_NAMES}"))]
 pub(crate) struct Compare {
     #[command(flatten)]
     flags: TrainFlags,

@@ -26,10 +26,10 @@ pub(crate) struct RunCommand {
     #[arg(short = 'n', long, value_name = "RANKS", conflicts_with = "hosts")]
     ranks: Option<usize>,
     /// With `-n`: continue after a failure as long as this many ranks remain [default: all]
-    #[arg(long, visible_alias = "min-workers", value_name = "RANKS", requires = "ranks")]
-    least: Option<usize>,
+    #[arg(long, visible_alias = "least", value_name = "RANKS", requires = "ranks")]
+    min_workers: Option<usize>,
     /// With `--min-workers`: replace killed processes. With `dunlin.join`, the replacement joins at the next step
-    #[arg(long, requires = "least")]
+    #[arg(long, requires = "min_workers")]
     replace: bool,
     /// Internal: run COMMAND as a child of the launcher with this process ID
     #[arg(long, hide = true)]
@@ -56,7 +56,7 @@ impl RunCommand {
         let code = match (&self.hosts, self.ranks) {
             (Some(hosts), _) => self.on_hosts(hosts)?,
             (None, Some(ranks)) => {
-                local::run(ranks, self.least.unwrap_or(ranks), self.replace, &self.command)?
+                local::run(ranks, self.min_workers.unwrap_or(ranks), self.replace, &self.command)?
             }
             (None, None) => {
                 let text = "specify --hosts FILE to run on remote hosts, or -n RANKS to run locally";
@@ -71,7 +71,7 @@ impl RunCommand {
 
     /// Trains on the hosts in the file `hosts` and returns the exit code of rank 0.
     fn on_hosts(&self, hosts: &str) -> Result<i32> {
-        if self.least.is_some() || self.replace {
+        if self.min_workers.is_some() || self.replace {
             log_line(
                 "dunlin: warning: --min-workers and --replace before `--` apply only to -n, and are ignored with --hosts",
             );
@@ -112,8 +112,14 @@ fn parse_train_flags(arguments: &[String]) -> Result<TrainFlags> {
 /// cluster of hosts are validated later, on the hosts.
 fn check_locally(flags: TrainFlags) -> Result<Run> {
     let cluster = Some("threads".into());
-    let local =
-        TrainFlags { cluster, insecure: false, lost_after: None, elastic: None, min_workers: None, ..flags };
+    let local = TrainFlags {
+        cluster,
+        insecure: false,
+        heartbeat_timeout: None,
+        elastic: None,
+        min_workers: None,
+        ..flags
+    };
     Ok(local.check()?.run)
 }
 

@@ -1,6 +1,6 @@
 //! `dunlin train`: trains a model configured by flags or a run file, and prints the result.
 
-use crate::flags::TrainFlags;
+use crate::flags::{FORMER_FLAG_NAMES, TrainFlags};
 use dunlin::isa;
 use dunlin::run::Run;
 use dunlin::run::event::Outcome;
@@ -10,14 +10,16 @@ use dunlin_runtime::console::{log_line, print_line};
 use dunlin_runtime::train::{Completion, Output};
 
 #[derive(Clone, Debug, Default, clap::Args)]
-#[command(after_help = "Examples:
+#[command(after_help = format!("Examples:
   dunlin train mf --train ratings.tsv --test test.tsv --workers 4 --strategy ssp:3
   dunlin train lda --train docword.kos.txt.gz --set topics=100 --epochs 100 --out runs-out/kos
   dunlin train softmax --train a.svm.gz --until 'relative_gap<=1e-4' --cluster processes --workers 2
   dunlin train run.toml --seed 2
 
 A run file is a TOML file whose keys are flag names (model, train, workers, clocks_per_epoch, ...), with model
-settings in a [set] table. Flags override the file.")]
+settings in a [set] table. Flags override the file.
+
+{FORMER_FLAG_NAMES}"))]
 pub(crate) struct Train {
     #[command(flatten)]
     pub(crate) flags: TrainFlags,

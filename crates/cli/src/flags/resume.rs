@@ -69,7 +69,7 @@ fn saved_flags(run: &Run, flags: &TrainFlags) -> TrainFlags {
         lanes: Some(run.lanes),
         seed: Some(run.seed),
         strategy: Some(run.strategy.to_string()),
-        transfer: Some(run.transfer.to_string()),
+        compression: Some(run.transfer.to_string()),
         bandwidth: run.bandwidth.map(|bytes| format!("{bytes}B/s")).filter(|_| same_strategy),
         clocks_per_epoch: run.clocks_per_epoch.filter(|_| same_strategy),
         eval_every: Some(run.eval_every).filter(|_| same_strategy),

@@ -31,7 +31,7 @@ pub fn run(ranks: usize, min_ranks: usize, replace_killed: bool, command: &[Stri
     }
     if !(1..=ranks).contains(&min_ranks) {
         return Err(Error::Usage(format!(
-            "invalid value '{min_ranks}' for --least (--min-workers): expected 1 to {ranks}, the value of -n"
+            "invalid value '{min_ranks}' for --min-workers: expected 1 to {ranks}, the value of -n"
         )));
     }
     let (signals, timeouts) = (StopSignals::install()?, Timeouts::from_env()?);

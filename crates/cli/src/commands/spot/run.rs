@@ -64,8 +64,8 @@ pub(crate) struct Run {
     #[arg(long, value_parser = parse_name)]
     zone: Option<String>,
     /// Treat this machine as an on-demand instance that is never preempted
-    #[arg(long, visible_alias = "non-preemptible")]
-    stays: bool,
+    #[arg(long, visible_alias = "stays")]
+    non_preemptible: bool,
     /// Inject faults: start and kill workers according to an availability trace, given as TRACE@SPEEDUP. The
     /// trace's peak is scaled to --workers
     #[arg(long, value_name = "TRACE")]
@@ -122,7 +122,7 @@ impl Run {
         launcher.on_demand_price = self.on_demand_price;
         launcher.name = self.name;
         launcher.zone = self.zone;
-        launcher.non_preemptible = self.stays;
+        launcher.non_preemptible = self.non_preemptible;
         launcher.chaos = self.chaos;
         launcher.grace = self.grace;
         launcher.seed = self.seed;
