@@ -91,7 +91,7 @@ impl TrainFlags {
             resume: flags.resume,
             log_order: flags.log_order.clone(),
             replay: flags.replay.clone(),
-            transfer: flags.transfer.as_deref().map_or(Ok(Transfer::default()), str::parse)?,
+            transfer: flags.compression.as_deref().map_or(Ok(Transfer::default()), str::parse)?,
             bandwidth: flags.bandwidth.as_deref().map(parse_bandwidth).transpose()?,
             rehost: parse_auto_or_off("--rehost", flags.rehost.as_deref())?,
             memory,
@@ -150,7 +150,7 @@ impl TrainFlags {
         options.rendezvous_timeout = self.stall_timeout;
         options.coordinator = coordinator.transpose()?;
         options.min_ranks = self.min_workers.map(|workers| workers + self.servers.unwrap_or(0));
-        options.heartbeat_timeout = positive("--lost-after", self.lost_after)?;
+        options.heartbeat_timeout = positive("--heartbeat-timeout", self.heartbeat_timeout)?;
         options.seed = seed;
         options.accepts_joins = is_elastic && self.out.is_some() && self.log_order.is_none();
         options.is_elastic = is_elastic;
@@ -230,7 +230,7 @@ impl TrainFlags {
     fn strategy_for(&self, model: &Model) -> Result<StrategySpec> {
         // These flags require a parameter server strategy, so they affect which strategy is the default.
         let needs_servers = self.servers.is_some()
-            || self.transfer.is_some()
+            || self.compression.is_some()
             || self.bandwidth.is_some()
             || self.clocks_per_epoch.is_some();
         let strategy = select_strategy(model, self.strategy.as_deref(), needs_servers)?;
