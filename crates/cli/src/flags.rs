@@ -81,46 +81,52 @@ macro_rules! flags_with_data_options {
         flags! {
             $($start)*
             "Data options" {
-                /// Data format: svmlight, ratings, docword, idx, csv or mtx [default: auto-detected]
+                /// Data format: svmlight, ratings, docword, idx, csv or mtx. Parquet and Arrow files are
+                /// recognized by their contents [default: auto-detected]
                 format: Option<String>, Anywhere, "a format name";
-                /// Text encoding, such as utf-8, utf-16le, windows-1251 or shift_jis [default: auto-detected]
+                /// Text files: character encoding, such as utf-8, utf-16le, windows-1251 or shift_jis
+                /// [default: auto-detected]
                 encoding: Option<String>, Anywhere, "an encoding name";
-                /// CSV label column, by name or zero-based position; use none for unlabeled data
+                /// CSV, Parquet and Arrow: label column, by name or zero-based position; use none for
+                /// unlabeled data
                 #[arg(value_name = "COLUMN")]
                 label: Option<String>, Rows, "a column name or position";
-                /// CSV column with sample weights, by name or zero-based position; a row of weight 2 counts
-                /// as two rows [default: equal weights]
+                /// CSV, Parquet and Arrow: column with sample weights, by name or zero-based position; a row
+                /// of weight 2 counts as two rows [default: equal weights]
                 #[arg(value_name = "COLUMN")]
                 weight: Option<String>, Rows, "a column name or position";
-                /// Comma-separated names of CSV columns to ignore
+                /// CSV, Parquet and Arrow: comma-separated names of columns to ignore
                 #[arg(value_delimiter = ',', value_name = "A,B,...")]
                 #[serde(deserialize_with = "run_file::list")]
                 ignore: Vec<String>, Anywhere;
-                /// CSV columns to one-hot encode: names, auto for all text columns, or both
+                /// CSV, Parquet and Arrow: columns to one-hot encode, given as names, auto for all text
+                /// columns, or both
                 #[arg(value_delimiter = ',', value_name = "A,B,...|auto")]
                 #[serde(deserialize_with = "run_file::list")]
                 categorical: Vec<String>, Rows;
-                /// Numeric CSV columns, in which any non-numeric value, such as "unknown", counts as missing
+                /// CSV, Parquet and Arrow: numeric columns, in which any non-numeric value, such as
+                /// "unknown", counts as missing
                 #[arg(value_delimiter = ',', value_name = "A,B,...")]
                 #[serde(deserialize_with = "run_file::list")]
                 numeric: Vec<String>, Rows;
-                /// Hash the values of categorical columns into 2^BITS features instead of one-hot encoding them
+                /// CSV, Parquet and Arrow: hash the values of categorical columns into 2^BITS features
+                /// instead of one-hot encoding them
                 #[arg(value_name = "BITS")]
                 hash_bits: Option<usize>, Rows, "1 to 30";
-                /// Missing values: mean imputes features and drops rows without a label, drop drops every incomplete row
-                /// [default: an error]
+                /// CSV, Parquet and Arrow: handling of missing values, also in ratings. mean imputes features
+                /// and drops rows without a label, drop drops every incomplete row [default: an error]
                 #[arg(value_name = "mean|drop")]
                 missing: Option<String>, Anywhere, "mean or drop";
-                /// Whether the first line contains column names [default: auto-detected; required if
-                /// ambiguous]
+                /// Text files: whether the first line contains column names [default: auto-detected; required
+                /// if ambiguous]
                 #[arg(value_name = "yes|no")]
                 header: Option<String>, Anywhere, "yes or no";
-                /// Decimal separator: comma as in 1,5 or point as in 1,500.5 [default: auto-detected;
-                /// required if ambiguous]
+                /// Decimal separator in text files, and in text columns of Parquet and Arrow tables: comma as
+                /// in 1,5 or point as in 1,500.5 [default: auto-detected; required if ambiguous]
                 #[arg(value_name = "comma|point")]
                 decimal: Option<String>, Anywhere, "comma or point";
-                /// Column roles in a ratings file: user=NAME,item=NAME,rating=NAME,time=NAME [default:
-                /// auto-detected]
+                /// Column roles in a text, Parquet or Arrow file of ratings:
+                /// user=NAME,item=NAME,rating=NAME,time=NAME [default: auto-detected]
                 #[arg(value_delimiter = ',', value_name = "user=A,...")]
                 #[serde(deserialize_with = "run_file::pairs")]
                 columns: Vec<String>, Ratings;
