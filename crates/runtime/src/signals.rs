@@ -17,8 +17,18 @@ use dunlin::train::{INTERRUPTED, give_up, has_begun};
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 use signal_hook::iterator::Signals;
 use std::sync::Once;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
+
+/// Whether the latest stop signal was Ctrl-C (`SIGINT`).
+static LAST_SIGNAL_WAS_CTRL_C: AtomicBool = AtomicBool::new(false);
+
+/// Logs `message` in response to a stop signal. After Ctrl-C, also explains how to abort.
+pub(crate) fn log_stop_request(message: &str) {
+    let is_ctrl_c = LAST_SIGNAL_WAS_CTRL_C.load(Ordering::Relaxed);
+    let hint = if is_ctrl_c { "; press Ctrl-C again to abort" } else { "" };
+    log_line(&format!("dunlin: {message}{hint}"));
+}
 
 /// Installs the signal handlers in the process that the user started.
 pub(crate) fn install() {
@@ -55,6 +65,7 @@ fn install_handlers(is_main_process: bool) {
             for signal in signals.forever() {
                 let (control, now) = (RunControl::current(), clock.now());
                 let timeouts = control.timeouts;
+                LAST_SIGNAL_WAS_CTRL_C.store(signal == SIGINT, Ordering::Relaxed);
                 if signal == SIGINT
                     && now.since(*first_ctrl_c.get_or_insert(now)).as_secs_f64() >= timeouts.abort_delay
                 {
@@ -65,13 +76,13 @@ fn install_handlers(is_main_process: bool) {
                 }
                 if control.should_drain(signal == SIGINT) {
                     if control.request_drain() {
-                        log_line("dunlin: leaving the run, which will continue; press Ctrl-C again to abort");
+                        log_stop_request("leaving the run, which will continue");
                         std::thread::spawn(move || enforce_drain_timeout(&timeouts));
                     }
                     continue;
                 }
                 if !INTERRUPTED.swap(true, Ordering::Relaxed) && is_main_process {
-                    log_line("dunlin: stopping after this clock; press Ctrl-C again to abort");
+                    log_stop_request("stopping after this clock");
                     std::thread::spawn(move || enforce_stop_timeout(&timeouts));
                 }
             }

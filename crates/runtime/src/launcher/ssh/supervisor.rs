@@ -248,7 +248,7 @@ fn supervise(
     let status = loop {
         let is_stopped = INTERRUPTED.load(Ordering::Relaxed);
         if is_stopped && leader.stdin.is_some() {
-            log_line("dunlin: stopping; press Ctrl-C again to abort");
+            signals::log_stop_request("stopping");
             drop(leader.stdin.take());
             ranks.iter_mut().filter_map(Rank::child).for_each(|child| drop(child.stdin.take()));
         }
