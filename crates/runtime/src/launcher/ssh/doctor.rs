@@ -164,7 +164,7 @@ impl Findings {
         let mut text = format!("{:width$}   CPU cores     memory  free disk  instructions\n", "machine");
         for (rank, info) in &self.hosts {
             let memory = info.memory.map_or("?".into(), format_bytes);
-            let (cores, disk, isa) = (info.cores, format_bytes(info.disk), &info.isa);
+            let (cores, disk, isa) = (info.cores, info.free_disk.map_or("?".into(), format_bytes), &info.isa);
             let _ = writeln!(text, "{:width$}  {cores:>10}  {memory:>9}  {disk:>9}  {isa}", name(*rank));
         }
         let working: Vec<(usize, &LinkInfo)> =
@@ -232,10 +232,10 @@ impl Findings {
                     clock_skew.abs()
                 ));
             }
-            if info.disk < MIN_FREE_DISK {
+            if let Some(free_disk) = info.free_disk.filter(|bytes| *bytes < MIN_FREE_DISK) {
                 problems.push(format!(
                     "{name}: only {} of disk space is free for the executable and data",
-                    format_bytes(info.disk)
+                    format_bytes(free_disk)
                 ));
             }
         }
@@ -252,4 +252,19 @@ fn median(values: impl Iterator<Item = f64>) -> Option<f64> {
 
 fn mbits(bandwidth: f64) -> String {
     format!("{:.0} Mbit/s", bandwidth * 8.0 / 1e6)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn unknown_free_disk_space_is_not_a_problem() {
+        let members = [Member { login: "a".into(), address: "a:7000".into() }];
+        for (free_disk, expected_problems) in [(None, 0), (Some(0.0), 1), (Some(MIN_FREE_DISK), 0)] {
+            let hosts = BTreeMap::from([(0, HostInfo { free_disk, ..HostInfo::default() })]);
+            let (text, problems) = Findings { hosts, ..Findings::default() }.report(&members);
+            assert_eq!(problems, expected_problems, "{text}");
+        }
+    }
 }

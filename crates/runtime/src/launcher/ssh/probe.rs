@@ -32,8 +32,9 @@ pub(super) struct HostInfo {
     pub(super) cores: usize,
     /// The memory limit in bytes, if known.
     pub(super) memory: Option<f64>,
-    /// The free disk space in the remote directory, in bytes.
-    pub(super) disk: f64,
+    /// The free disk space in the remote directory in bytes, if known.
+    #[serde(rename = "disk")]
+    pub(super) free_disk: Option<f64>,
     /// The SIMD instruction set that training would use.
     pub(super) isa: String,
     /// The host's time as a Unix timestamp.
@@ -78,11 +79,11 @@ pub fn run_probe(rank: usize) -> Result<()> {
             }
             Err(error) => Some(error.to_string()),
         };
-    let disk = rustix::fs::statvfs(".").map_or(0.0, |disk| disk.f_bavail as f64 * disk.f_frsize as f64);
+    let free_disk = rustix::fs::statvfs(".").ok().map(|stats| stats.f_bavail as f64 * stats.f_frsize as f64);
     let info = HostInfo {
         cores: std::thread::available_parallelism().map_or(1, usize::from),
         memory: limit().map(|bytes| bytes as f64),
-        disk,
+        free_disk,
         isa: isa::level().word().into(),
         clock: unix_seconds(),
         listen_error,
