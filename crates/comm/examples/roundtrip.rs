@@ -135,11 +135,11 @@ fn raw_throughput(comm: &mut Comm, stream: &mut TcpStream, bytes: usize) -> Resu
             stream.read_exact(&mut chunk).map_err(Error::io("reading"))?;
         }
     }
-    let mut end = [0];
+    let mut acknowledgment = [0];
     if comm.rank() == 0 {
-        stream.read_exact(&mut end).map_err(Error::io("reading"))?;
+        stream.read_exact(&mut acknowledgment).map_err(Error::io("reading"))?;
     } else {
-        stream.write_all(&end).map_err(Error::io("writing"))?;
+        stream.write_all(&acknowledgment).map_err(Error::io("writing"))?;
     }
     Ok(STREAM_BYTES as f64 / clock.now().seconds() * 1e-9)
 }
@@ -177,7 +177,7 @@ fn comm_throughput(comm: &mut Comm, bytes: usize) -> Result<f64> {
 fn main() -> Result<()> {
     child(&[job::<Bench>()]);
     let job = Bench { measures_throughput: std::env::args().nth(1).as_deref() != Some("trips") };
-    let cores = std::thread::available_parallelism().map_or(1, |p| p.get());
+    let cores = std::thread::available_parallelism().map_or(1, |cores| cores.get());
     // With more ranks than cores, no rank spins.
     for (name, ranks) in [("spin", 2), ("sleep", cores + 1)] {
         for line in Cluster::processes(ranks).run(&job)?.swap_remove(0) {

@@ -86,7 +86,7 @@ fn run_threads<T: Send>(ranks: usize, body: &(impl Fn(&mut Comm) -> Result<T> + 
                 let mut comm = Comm::new(Box::new(link), rank, ranks);
                 let outcome = catch_panic(|| body(&mut comm).and_then(|out| comm.finish().map(|()| out)));
                 if let Err(error) = &outcome {
-                    hub.lose(rank, format!("its work failed: {error}"), error.status());
+                    hub.record_failure(rank, format!("its work failed: {error}"), error.status());
                 }
                 outcome
             })
@@ -94,7 +94,7 @@ fn run_threads<T: Send>(ranks: usize, body: &(impl Fn(&mut Comm) -> Result<T> + 
         let threads: Vec<_> = links.into_iter().enumerate().map(start).collect();
         threads
             .into_iter()
-            .map(|t| t.join().unwrap_or_else(|_| Err(Error::Body("it panicked".into()))))
+            .map(|thread| thread.join().unwrap_or_else(|_| Err(Error::Body("it panicked".into()))))
             .collect()
     });
     results_or_root_cause(outcomes)
@@ -111,8 +111,8 @@ fn results_or_root_cause<T>(outcomes: Vec<Result<T>>) -> Result<Vec<T>> {
             Err(error) => errors.push(error),
         }
     }
-    let root = errors.iter().position(|error| !matches!(error, Error::Lost(_))).unwrap_or(0);
-    if errors.is_empty() { Ok(results) } else { Err(errors.swap_remove(root)) }
+    let root_cause = errors.iter().position(|error| !matches!(error, Error::Lost(_))).unwrap_or(0);
+    if errors.is_empty() { Ok(results) } else { Err(errors.swap_remove(root_cause)) }
 }
 
 /// Runs `body` on every rank of a simulated cluster. Returns the results in rank order and a report of the
@@ -143,7 +143,7 @@ pub fn run_sim<T: Send>(
         Err(error) => return (Err(error), Report::default()),
     };
     let core = current_core();
-    let run = |(rank, mut link): (usize, SimLink)| {
+    let run_rank = |(rank, mut link): (usize, SimLink)| {
         pin_to(core);
         let mut time = Time(0);
         let outcome = catch_panic(|| {
@@ -153,15 +153,15 @@ pub fn run_sim<T: Send>(
             time = comm.now();
             outcome
         });
-        hub.leave(rank, time, outcome.as_ref().err().map(|error| format!("its work failed: {error}")));
+        hub.record_exit(rank, time, outcome.as_ref().err().map(|error| format!("its work failed: {error}")));
         outcome
     };
     let outcomes: Vec<Result<T>> = std::thread::scope(|scope| {
         let start = |(rank, link)| {
             let builder = std::thread::Builder::new().name(format!("rank {rank}"));
-            let thread = builder.spawn_scoped(scope, move || run((rank, link)));
+            let thread = builder.spawn_scoped(scope, move || run_rank((rank, link)));
             thread.map_err(|error| {
-                hub.absent(rank, format!("its thread did not start: {error}"));
+                hub.record_start_failure(rank, format!("its thread did not start: {error}"));
                 Error::Launch(format!(
                     "cannot start a thread for simulated rank {rank} of {}: {error}",
                     config.ranks
@@ -178,7 +178,7 @@ pub fn run_sim<T: Send>(
 
 /// Returns all results, or the error of the rank whose failure was detected first.
 fn results_or_earliest_error<T>(mut outcomes: Vec<Result<T>>, hub: &sim::Hub) -> Result<Vec<T>> {
-    let Some(failure) = hub.lost() else { return results_or_root_cause(outcomes) };
+    let Some(failure) = hub.first_failure() else { return results_or_root_cause(outcomes) };
     match outcomes.swap_remove(failure.rank) {
         Err(error) if !matches!(error, Error::Lost(_)) => Err(error),
         _ => Err(Error::Lost(failure)),

@@ -21,9 +21,9 @@ pub use tree::{Node, Number, Op, TreeReducer};
 #[doc(hidden)]
 pub use self::TreeReducer as Folder;
 
-/// Arrays up to this size in bytes are sent whole to every rank. A larger array is split into one *shard* per
-/// rank, and each rank reduces its own shard.
-const SMALL_BYTES: usize = 32 << 10;
+/// Arrays up to this size in bytes are sent in full to every rank. A larger array is split into one *shard*
+/// per rank, and each rank reduces its own shard.
+const SMALL_ARRAY_BYTES: usize = 32 << 10;
 /// Up to this many ranks, small arrays are exchanged all-to-all in one step. That takes a quadratic number of
 /// messages, so larger clusters use a tree of ranks: two messages per rank, in 2·log2(ranks) steps.
 const MAX_ALL_TO_ALL_RANKS: usize = 32;
@@ -51,7 +51,7 @@ impl Comm {
         if self.rank() != root {
             return self.recv(Channel::COLLECTIVE, Some(root), "broadcast");
         }
-        for rank in self.others() {
+        for rank in self.other_ranks() {
             self.send(rank, Channel::COLLECTIVE, message.clone())?;
         }
         Ok(Message { from: root, ..message })
@@ -80,29 +80,29 @@ impl Comm {
     /// # Errors
     /// Returns [`crate::Error::Timeout`] or [`crate::Error::Lost`].
     pub fn all_gather(&mut self, message: Message) -> Result<Vec<Message>> {
-        for rank in self.others() {
+        for rank in self.other_ranks() {
             self.send(rank, Channel::COLLECTIVE, message.clone())?;
         }
         self.receive_from_all(message, "all_gather")
     }
 
     /// Returns the ranks of the other members.
-    fn others(&self) -> Vec<usize> {
-        self.indexed_others().into_iter().map(|(_, rank)| rank).collect()
+    fn other_ranks(&self) -> Vec<usize> {
+        self.other_members().into_iter().map(|(_, rank)| rank).collect()
     }
 
     /// Returns the member index and rank of each other member.
-    fn indexed_others(&self) -> Vec<(usize, usize)> {
+    fn other_members(&self) -> Vec<(usize, usize)> {
         self.members().iter().copied().enumerate().filter(|(_, rank)| *rank != self.rank()).collect()
     }
 
     /// Collects one message per member in rank order, using `local` for this rank.
-    fn receive_from_all(&mut self, local: Message, what: &str) -> Result<Vec<Message>> {
+    fn receive_from_all(&mut self, local: Message, operation: &str) -> Result<Vec<Message>> {
         let rank = self.rank();
         let (mut local, members) = (Some(Message { from: rank, ..local }), self.members().to_vec());
         let message = |from: usize| match local.take_if(|_| from == rank) {
             Some(message) => Ok(message),
-            None => self.recv(Channel::COLLECTIVE, Some(from), what),
+            None => self.recv(Channel::COLLECTIVE, Some(from), operation),
         };
         members.into_iter().map(message).collect()
     }
@@ -127,7 +127,7 @@ impl Comm {
     /// assert_eq!(sums.unwrap(), [[3.0, 3.0]; 3]);
     /// ```
     pub fn all_reduce<T: Number>(&mut self, values: &mut [T], op: Op) -> Result<()> {
-        if size_of_val(values) > SMALL_BYTES
+        if size_of_val(values) > SMALL_ARRAY_BYTES
             && self.members().len() > 1
             && self.locality() != Locality::Threads
         {
@@ -161,13 +161,14 @@ impl Comm {
         length: usize,
         op: Op,
     ) -> Result<Arc<Buffer>> {
-        let parts: Vec<(Node, Arc<Buffer>)> = parts.into_iter().map(|(n, b)| (n, Arc::new(b))).collect();
-        let is_small = length * size_of::<T>() <= SMALL_BYTES;
+        let parts: Vec<(Node, Arc<Buffer>)> =
+            parts.into_iter().map(|(node, part)| (node, Arc::new(part))).collect();
+        let is_small = length * size_of::<T>() <= SMALL_ARRAY_BYTES;
         if is_small && self.members().len() > MAX_ALL_TO_ALL_RANKS {
             return self.reduce_along_rank_tree::<T>(parts, leaves, length, op);
         }
         if is_small || self.members().len() == 1 {
-            let all_parts = self.exchange(&parts, 0)?;
+            let all_parts = self.exchange_parts(&parts, 0)?;
             return combine::<T>(all_parts, leaves, length, op).map(Arc::new);
         }
         if self.locality() != Locality::Threads {
@@ -181,9 +182,9 @@ impl Comm {
         let size = members.len();
         let shard =
             move |member_index: usize| length * member_index / size..length * (member_index + 1) / size;
-        let local_shard = self.exchange(&parts, shard(member_index).start * size_of::<T>())?;
+        let local_shard = self.exchange_parts(&parts, shard(member_index).start * size_of::<T>())?;
         let local_shard = Arc::new(combine::<T>(local_shard, leaves, shard(member_index).len(), op)?);
-        for to in self.others() {
+        for to in self.other_ranks() {
             self.send(to, Channel::COLLECTIVE, Message::shared(&Vec::<Node>::new(), local_shard.clone()))?;
         }
         let mut result = Buffer::zeroed(length * size_of::<T>());
@@ -206,9 +207,9 @@ impl Comm {
 
     /// Exchanges parts all-to-all and returns those of all ranks. `start` is the byte offset of the values
     /// that this rank needs.
-    fn exchange(&mut self, parts: &[(Node, Arc<Buffer>)], start: usize) -> Result<Vec<Part>> {
+    fn exchange_parts(&mut self, parts: &[(Node, Arc<Buffer>)], start: usize) -> Result<Vec<Part>> {
         let (rank, count) = (self.rank(), parts.len() as u32);
-        for to in self.others() {
+        for to in self.other_ranks() {
             for (node, part) in parts {
                 self.send(to, Channel::COLLECTIVE, Message::shared(&(*node, count), part.clone()))?;
             }
@@ -217,7 +218,7 @@ impl Comm {
             (*node, Message { from: rank, head: Vec::new(), body: part.clone() }, start)
         };
         let mut all_parts: Vec<Part> = parts.iter().map(local_part).collect();
-        for from in self.others() {
+        for from in self.other_ranks() {
             self.receive_parts(from, start, &mut all_parts)?;
         }
         sort_by_leaf(&mut all_parts);

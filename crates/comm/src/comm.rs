@@ -23,8 +23,10 @@ pub struct Comm {
     size: usize,
     inbox: BTreeMap<Channel, VecDeque<Message>>,
     service: Option<Box<dyn Service>>,
-    sent: Vec<u64>,
-    received: Vec<u64>,
+    /// The sequence number of the last frame sent to each rank.
+    sent_sequences: Vec<u64>,
+    /// The sequence number of the last frame received from each rank.
+    received_sequences: Vec<u64>,
     counters: Counters,
     /// The ranks that take part in collectives, in ascending order.
     members: Vec<usize>,
@@ -58,8 +60,8 @@ impl Comm {
             size,
             inbox: BTreeMap::new(),
             service: None,
-            sent: vec![0; size],
-            received: vec![0; size],
+            sent_sequences: vec![0; size],
+            received_sequences: vec![0; size],
             counters: Counters::default(),
             members: (0..size).collect(),
             member_index: rank,
@@ -112,13 +114,16 @@ impl Comm {
     /// let sums = Cluster::Threads(4).run_closure(|comm| {
     ///     let half = if comm.rank() < 2 { [0, 1] } else { [2, 3] };
     ///     let mut sum = [comm.rank() as u64];
-    ///     comm.among(&half, |comm| comm.all_reduce(&mut sum, Op::Sum))?;
+    ///     comm.with_subgroup(&half, |comm| comm.all_reduce(&mut sum, Op::Sum))?;
     ///     Ok(sum[0])
     /// });
     /// assert_eq!(sums.unwrap(), [1, 1, 5, 5]);
     /// ```
-    #[doc(alias = "subgroup")]
-    pub fn among<T>(&mut self, ranks: &[usize], work: impl FnOnce(&mut Comm) -> Result<T>) -> Result<T> {
+    pub fn with_subgroup<T>(
+        &mut self,
+        ranks: &[usize],
+        work: impl FnOnce(&mut Comm) -> Result<T>,
+    ) -> Result<T> {
         let is_ascending = ranks.is_sorted_by(|left, right| left < right);
         let member_index = ranks.iter().position(|rank| *rank == self.rank);
         let (Some(member_index), true) =
@@ -161,8 +166,7 @@ impl Comm {
     }
 
     /// Sets this rank's status, which appears in failure and timeout messages. Counts as progress.
-    #[doc(alias = "set_status")]
-    pub fn describe(&mut self, status: &str) {
+    pub fn set_status(&mut self, status: &str) {
         self.link.describe(status);
     }
 
@@ -172,21 +176,21 @@ impl Comm {
     }
 
     /// Installs the [`Service`] (request handler) that receives the messages on [`Channel::SERVICE`] on this
-    /// rank. `make` receives the previous service, if any, and may wrap it.
-    pub fn install(&mut self, make: impl FnOnce(Option<Box<dyn Service>>) -> Box<dyn Service>) {
+    /// rank. `make_service` receives the previous service, if any, and may wrap it.
+    pub fn install(&mut self, make_service: impl FnOnce(Option<Box<dyn Service>>) -> Box<dyn Service>) {
         match self.link.services() {
             Some(services) => {
                 let mut slot = services[self.rank].lock().unwrap_or_else(PoisonError::into_inner);
-                *slot = Some(make(slot.take()));
+                *slot = Some(make_service(slot.take()));
             }
             None => {
-                let mut make = Some(make);
-                let mut make_once = |old| match make.take() {
-                    Some(make) => make(old),
+                let mut make_service = Some(make_service);
+                let mut make_service_once = |previous| match make_service.take() {
+                    Some(make_service) => make_service(previous),
                     None => unreachable!("a link installs a service once"),
                 };
-                if !self.link.install(&mut make_once) {
-                    self.service = Some(make_once(self.service.take()));
+                if !self.link.install(&mut make_service_once) {
+                    self.service = Some(make_service_once(self.service.take()));
                 }
             }
         }
@@ -203,14 +207,14 @@ impl Comm {
             message.from = self.rank;
             return self.deliver(channel, message);
         }
-        self.sent[to] += 1;
+        self.sent_sequences[to] += 1;
         self.link.send(Frame {
             kind: Kind::Data,
             from: self.rank as u16,
             to: to as u16,
             channel: channel.0,
             rest: 0,
-            sequence: self.sent[to],
+            sequence: self.sent_sequences[to],
             head: message.head,
             body: message.body,
         })
@@ -230,9 +234,9 @@ impl Comm {
             drop(slot); // The service is not installed yet, so rank `to` handles the message when it next polls.
             return self.send(to, Channel::SERVICE, message);
         };
-        let mut out = Outbox::new();
-        service.handle(message, &mut out)?;
-        out.into_iter().try_for_each(|(to, channel, message)| self.send(to, channel, message))
+        let mut outbox = Outbox::new();
+        service.handle(message, &mut outbox)?;
+        outbox.into_iter().try_for_each(|(to, channel, message)| self.send(to, channel, message))
     }
 
     /// Receives all pending messages and lets the service handle its requests. Never blocks.
@@ -286,13 +290,13 @@ impl Comm {
         from: Option<usize>,
         deadline: Time,
     ) -> Result<Option<Message>> {
-        if let Some(message) = self.take(channel, from) {
+        if let Some(message) = self.take_from_inbox(channel, from) {
             return Ok(Some(message));
         }
         let start = self.now();
         // A rank with a service must receive from all peers, because any of them may send it a request.
         let only_peer = from.filter(|from| self.service.is_none() && *from != self.rank);
-        let found = loop {
+        let received = loop {
             let frame = match only_peer {
                 Some(from) => self.link.receive_from(from, deadline)?,
                 None => self.link.receive(deadline)?,
@@ -300,7 +304,7 @@ impl Comm {
             match frame {
                 Some(frame) => {
                     self.accept(frame)?;
-                    if let Some(message) = self.take(channel, from) {
+                    if let Some(message) = self.take_from_inbox(channel, from) {
                         break Some(message);
                     }
                 }
@@ -309,7 +313,7 @@ impl Comm {
             }
         };
         self.counters.waited_nanos += self.now().since(start).as_nanos() as u64;
-        Ok(found)
+        Ok(received)
     }
 
     /// Cleanly shuts down a communicator created by [`Hosts::open`](crate::Hosts::open).
@@ -350,20 +354,20 @@ impl Comm {
             return self
                 .deliver(Channel(frame.channel), Message { from, head: frame.head, body: frame.body });
         }
-        if frame.sequence <= self.received[from] {
+        if frame.sequence <= self.received_sequences[from] {
             self.counters.duplicates += 1;
             return Ok(());
         }
-        if frame.sequence != self.received[from] + 1 {
+        if frame.sequence != self.received_sequences[from] + 1 {
             return Err(Error::BadMessage {
                 from,
                 what: format!(
                     "frames are missing: received frame {} after frame {}",
-                    frame.sequence, self.received[from]
+                    frame.sequence, self.received_sequences[from]
                 ),
             });
         }
-        self.received[from] = frame.sequence;
+        self.received_sequences[from] = frame.sequence;
         self.deliver(Channel(frame.channel), Message { from, head: frame.head, body: frame.body })
     }
 
@@ -372,27 +376,29 @@ impl Comm {
             self.inbox.entry(channel).or_default().push_back(message);
             return Ok(());
         }
-        let mut out = Outbox::new();
+        let mut outbox = Outbox::new();
         match self.link.services().cloned() {
             Some(services) => {
                 let mut slot = services[self.rank].lock().unwrap_or_else(PoisonError::into_inner);
                 let Some(service) = slot.as_mut() else { return Err(no_service(&message)) };
-                service.handle(message, &mut out)?;
-                out.into_iter().try_for_each(|(to, channel, message)| self.send(to, channel, message))
+                service.handle(message, &mut outbox)?;
+                outbox.into_iter().try_for_each(|(to, channel, message)| self.send(to, channel, message))
             }
             None => {
                 let Some(service) = self.service.as_mut() else { return Err(no_service(&message)) };
-                service.handle(message, &mut out)?;
-                out.into_iter().try_for_each(|(to, channel, message)| self.send(to, channel, message))
+                service.handle(message, &mut outbox)?;
+                outbox.into_iter().try_for_each(|(to, channel, message)| self.send(to, channel, message))
             }
         }
     }
 
-    fn take(&mut self, channel: Channel, from: Option<usize>) -> Option<Message> {
+    fn take_from_inbox(&mut self, channel: Channel, from: Option<usize>) -> Option<Message> {
         let queue = self.inbox.get_mut(&channel)?;
         match from {
             None => queue.pop_front(),
-            Some(rank) => queue.iter().position(|m| m.from == rank).and_then(|index| queue.remove(index)),
+            Some(rank) => {
+                queue.iter().position(|message| message.from == rank).and_then(|index| queue.remove(index))
+            }
         }
     }
 }

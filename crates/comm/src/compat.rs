@@ -1,6 +1,7 @@
 //! Hidden aliases that keep the names of earlier releases working.
 
-use crate::{Comm, Endpoint, Hosts, Locality, MemberInfo, Result};
+use crate::link::{memory, sim};
+use crate::{Channel, Comm, Endpoint, Fault, Hosts, Locality, MemberInfo, RankFailure, Result, Time};
 use std::net::SocketAddr;
 
 #[doc(hidden)]
@@ -40,7 +41,9 @@ pub mod launch {
     }
 
     pub mod processes {
-        pub use crate::rendezvous::processes::{JobEntry, Processes, VARIABLE, child, job, random_token};
+        pub use crate::rendezvous::processes::{
+            JobEntry, Processes, RANK_VARIABLE as VARIABLE, child, job, random_token,
+        };
     }
 }
 
@@ -54,7 +57,53 @@ pub mod task {
     pub use crate::job::Job;
 }
 
+impl Channel {
+    #[doc(hidden)]
+    pub const KEPT: Channel = Channel::UNPOOLED;
+}
+
+impl Fault {
+    #[doc(hidden)]
+    pub fn loses(&self) -> Option<usize> {
+        self.failed_rank()
+    }
+}
+
+impl memory::Hub {
+    #[doc(hidden)]
+    pub fn lose(&self, rank: usize, cause: String, status: u8) {
+        self.record_failure(rank, cause, status);
+    }
+}
+
+impl sim::Hub {
+    #[doc(hidden)]
+    pub fn leave(&self, rank: usize, time: Time, failure: Option<String>) {
+        self.record_exit(rank, time, failure);
+    }
+
+    #[doc(hidden)]
+    pub fn absent(&self, rank: usize, cause: String) {
+        self.record_start_failure(rank, cause);
+    }
+
+    #[doc(hidden)]
+    pub fn lost(&self) -> Option<RankFailure> {
+        self.first_failure()
+    }
+}
+
 impl Comm {
+    #[doc(hidden)]
+    pub fn among<T>(&mut self, ranks: &[usize], work: impl FnOnce(&mut Comm) -> Result<T>) -> Result<T> {
+        self.with_subgroup(ranks, work)
+    }
+
+    #[doc(hidden)]
+    pub fn describe(&mut self, status: &str) {
+        self.set_status(status);
+    }
+
     #[doc(hidden)]
     pub fn place(&self) -> Locality {
         self.locality()

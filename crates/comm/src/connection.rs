@@ -8,8 +8,8 @@ mod reader;
 
 use crate::wire::{Frame, HEADER_BYTES, Kind};
 use crate::{Buffer, Error, Result};
-pub(crate) use reader::Pool;
-use reader::{Reader, Source};
+pub(crate) use reader::ReceivePool;
+use reader::{Reader, SocketSource};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::net::{RecvFlags, SendAncillaryBuffer, SendFlags, send, sendmsg};
 use std::collections::VecDeque;
@@ -24,17 +24,17 @@ use std::time::Duration;
 const MAX_FRAMES_PER_WRITE: usize = if cfg!(target_os = "macos") { 7 } else { 8 };
 /// Frames up to this size are copied into one buffer, which is cheaper than a vectored write of the header,
 /// head and body.
-const SMALL_BYTES: usize = 1 << 10;
-/// Approximate timeout of [`Connection::fill_blocking`]. The kernel rounds it to timer ticks.
+const SMALL_FRAME_BYTES: usize = 1 << 10;
+/// Approximate timeout of [`Connection::read_frames_blocking`]. The kernel rounds it to timer ticks.
 pub(crate) const READ_TIMEOUT: Duration = Duration::from_millis(4);
 
 /// The result of reading from a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Progress {
+pub(crate) enum ReadOutcome {
     /// Some bytes arrived.
-    Some,
+    Data,
     /// Nothing has arrived.
-    Nothing,
+    WouldBlock,
     /// The peer has closed the connection.
     Closed,
 }
@@ -42,8 +42,8 @@ pub(crate) enum Progress {
 /// Waits until one of `sources` is ready or `timeout` has passed. An interrupted wait counts as ready.
 pub(crate) fn wait(sources: &mut [PollFd<'_>], timeout: Duration) {
     let timeout = timeout.min(Duration::from_secs(3600)); // Very long timeouts overflow the OS type.
-    let limit = Timespec { tv_sec: timeout.as_secs() as i64, tv_nsec: i64::from(timeout.subsec_nanos()) };
-    let _ = poll(sources, Some(&limit)); // Errors surface when the source is read.
+    let timespec = Timespec { tv_sec: timeout.as_secs() as i64, tv_nsec: i64::from(timeout.subsec_nanos()) };
+    let _ = poll(sources, Some(&timespec)); // Errors surface when the source is read.
 }
 
 /// Creates a pair of connected Unix sockets.
@@ -87,13 +87,13 @@ const SEND_FLAGS: SendFlags = SendFlags::DONTWAIT.union(SendFlags::NOSIGNAL);
 #[cfg(target_os = "macos")]
 const SEND_FLAGS: SendFlags = SendFlags::empty();
 
-/// Whether sockets stay in blocking mode, which saves [`Connection::fill_blocking`] a system call. All other
-/// reads and writes then pass `MSG_DONTWAIT`. That does not work on macOS, which ignores the flag when a send
-/// buffer is full.
+/// Whether sockets stay in blocking mode, which saves [`Connection::read_frames_blocking`] a system call. All
+/// other reads and writes then pass `MSG_DONTWAIT`. That does not work on macOS, which ignores the flag when
+/// a send buffer is full.
 const BLOCKING_SOCKETS: bool = !cfg!(target_os = "macos");
 
 /// Returns the number of bytes that a write accepted, or 0 if it would block.
-fn written(outcome: rustix::io::Result<usize>) -> Result<usize> {
+fn accepted_bytes(outcome: rustix::io::Result<usize>) -> Result<usize> {
     match outcome {
         Ok(count) => Ok(count),
         Err(rustix::io::Errno::INTR | rustix::io::Errno::AGAIN) => Ok(0),
@@ -143,7 +143,7 @@ impl Connection {
     pub(crate) fn push(&mut self, frame: Frame) -> Result<()> {
         let header = frame.encode_header()?;
         let was_empty = self.queue.is_empty();
-        let written = if was_empty && frame.wire_bytes() <= SMALL_BYTES {
+        let written = if was_empty && frame.wire_bytes() <= SMALL_FRAME_BYTES {
             self.write_small(&header, &frame)?
         } else {
             0
@@ -157,13 +157,13 @@ impl Connection {
 
     /// Writes a small frame from one contiguous buffer and returns the number of bytes written.
     fn write_small(&mut self, header: &[u8; HEADER_BYTES], frame: &Frame) -> Result<usize> {
-        let mut bytes = [0; SMALL_BYTES];
+        let mut bytes = [0; SMALL_FRAME_BYTES];
         let (head, body) = (&frame.head[..], frame.body.bytes());
         let body_start = HEADER_BYTES + head.len();
         bytes[..HEADER_BYTES].copy_from_slice(header);
         bytes[HEADER_BYTES..body_start].copy_from_slice(head);
         bytes[body_start..][..body.len()].copy_from_slice(body);
-        written(send(&self.stream, &bytes[..body_start + body.len()], SEND_FLAGS))
+        accepted_bytes(send(&self.stream, &bytes[..body_start + body.len()], SEND_FLAGS))
     }
 
     /// Writes as much of the queue as the socket accepts.
@@ -173,13 +173,13 @@ impl Connection {
     pub(crate) fn flush(&mut self) -> Result<()> {
         while !self.queue.is_empty() {
             let mut slices = [IoSlice::new(&[]); 3 * MAX_FRAMES_PER_WRITE];
-            let mut used = 0;
+            let mut slice_count = 0;
             for bytes in self.queue.iter().take(MAX_FRAMES_PER_WRITE).flat_map(Outgoing::slices_to_write) {
-                slices[used] = IoSlice::new(bytes);
-                used += 1;
+                slices[slice_count] = IoSlice::new(bytes);
+                slice_count += 1;
             }
             let mut ancillary = SendAncillaryBuffer::default();
-            match written(sendmsg(&self.stream, &slices[..used], &mut ancillary, SEND_FLAGS))? {
+            match accepted_bytes(sendmsg(&self.stream, &slices[..slice_count], &mut ancillary, SEND_FLAGS))? {
                 0 => break,
                 count => self.advance_queue(count),
             }
@@ -206,29 +206,37 @@ impl Connection {
     }
 
     /// Discards the write queue.
-    pub(crate) fn discard(&mut self) {
+    pub(crate) fn discard_queue(&mut self) {
         self.queue.clear();
     }
 
     /// Reads once without blocking and appends the complete frames to `ready`.
     ///
     /// # Errors
-    /// Returns the errors of [`Reader::fill`].
-    pub(crate) fn fill(&mut self, pool: &mut Pool, ready: &mut VecDeque<Frame>) -> Result<Progress> {
-        let mut source = Source { stream: &self.stream, flags: RecvFlags::DONTWAIT };
-        self.reader.fill(&mut source, pool, ready)
+    /// Returns the errors of [`Reader::read_frames`].
+    pub(crate) fn read_frames(
+        &mut self,
+        pool: &mut ReceivePool,
+        ready: &mut VecDeque<Frame>,
+    ) -> Result<ReadOutcome> {
+        let mut source = SocketSource { stream: &self.stream, flags: RecvFlags::DONTWAIT };
+        self.reader.read_frames(&mut source, pool, ready)
     }
 
-    /// Reads like [`Connection::fill`], but blocks until data arrives or [`READ_TIMEOUT`] passes.
+    /// Reads like [`Connection::read_frames`], but blocks until data arrives or [`READ_TIMEOUT`] passes.
     ///
     /// # Errors
-    /// Returns the errors of [`Reader::fill`].
-    pub(crate) fn fill_blocking(&mut self, pool: &mut Pool, ready: &mut VecDeque<Frame>) -> Result<Progress> {
+    /// Returns the errors of [`Reader::read_frames`].
+    pub(crate) fn read_frames_blocking(
+        &mut self,
+        pool: &mut ReceivePool,
+        ready: &mut VecDeque<Frame>,
+    ) -> Result<ReadOutcome> {
         if !BLOCKING_SOCKETS {
             wait(&mut [PollFd::new(&self.stream, PollFlags::IN)], READ_TIMEOUT);
         }
-        let mut source = Source { stream: &self.stream, flags: RecvFlags::empty() };
-        self.reader.fill(&mut source, pool, ready)
+        let mut source = SocketSource { stream: &self.stream, flags: RecvFlags::empty() };
+        self.reader.read_frames(&mut source, pool, ready)
     }
 
     pub(crate) fn stream(&self) -> &TcpStream {

@@ -13,7 +13,7 @@
 //! `host:port/id`, where the ID distinguishes successive processes at one address. A plain `host:port` refers
 //! to whichever process listens at that address.
 
-use crate::connection::{Connection, Pool, Progress, control_frame, wait};
+use crate::connection::{Connection, ReadOutcome, ReceivePool, control_frame, wait};
 use crate::failure_detector::{self, drain_waker, wake};
 use crate::message::{Channel, Message};
 use crate::rendezvous::handshake::{
@@ -79,11 +79,11 @@ enum Command {
         peer: String,
         stream: Result<TcpStream>,
     },
-    Forget {
+    CloseConnection {
         peer: String,
     },
     /// Flush queued messages and stop.
-    End,
+    Shutdown,
 }
 
 impl Hosts {
@@ -128,17 +128,17 @@ impl Endpoint {
         let (commands, command_receiver) = unbounded();
         let (event_sender, events) = unbounded();
         let name = identity.address.clone();
-        let self_sender = (commands.clone(), waker.try_clone().map_err(Error::io("cloning a socket"))?);
+        let connect_results = (commands.clone(), waker.try_clone().map_err(Error::io("cloning a socket"))?);
         let io_thread = IoThread {
             identity,
             listener,
             commands: command_receiver,
             waker: thread_waker,
-            self_sender,
+            connect_results,
             events: event_sender,
             outgoing: BTreeMap::new(),
             incoming: Vec::new(),
-            pool: Pool::default(),
+            pool: ReceivePool::default(),
             clock: Clock::start(),
             heartbeat_timeout,
         };
@@ -165,7 +165,7 @@ impl Endpoint {
 
     /// Closes the outgoing connection to the named peer. The next message opens a new one.
     pub fn forget(&self, peer: &str) {
-        let _ = self.commands.send(Command::Forget { peer: peer.into() });
+        let _ = self.commands.send(Command::CloseConnection { peer: peer.into() });
         wake(&self.waker);
     }
 
@@ -178,7 +178,7 @@ impl Endpoint {
 /// Flushes queued messages.
 impl Drop for Endpoint {
     fn drop(&mut self) {
-        let _ = self.commands.send(Command::End);
+        let _ = self.commands.send(Command::Shutdown);
         wake(&self.waker);
         if let Some(io_thread) = self.io_thread.take() {
             let _ = io_thread.join();
@@ -216,11 +216,11 @@ struct IoThread {
     waker: UnixStream,
     /// The command sender and waker through which the threads that open connections return their result to
     /// this thread.
-    self_sender: (Sender<Command>, UnixStream),
+    connect_results: (Sender<Command>, UnixStream),
     events: Sender<EndpointEvent>,
     outgoing: BTreeMap<String, Outgoing>,
     incoming: Vec<Incoming>,
-    pool: Pool,
+    pool: ReceivePool,
     clock: Clock,
     heartbeat_timeout: Duration,
 }
@@ -241,8 +241,8 @@ impl IoThread {
                 match command {
                     Command::Send { to, frames } => self.send(to, frames),
                     Command::Connected { peer, stream } => self.on_connected(peer, stream),
-                    Command::Forget { peer } => drop(self.outgoing.remove(&peer)),
-                    Command::End => shutdown_deadline = Some(self.clock.now() + SHUTDOWN_GRACE),
+                    Command::CloseConnection { peer } => drop(self.outgoing.remove(&peer)),
+                    Command::Shutdown => shutdown_deadline = Some(self.clock.now() + SHUTDOWN_GRACE),
                 }
             }
             self.write(&writable);
@@ -275,8 +275,8 @@ impl IoThread {
         let mut names = Vec::new();
         for (name, outgoing) in &self.outgoing {
             if let Outgoing::Open { connection, .. } = outgoing {
-                let out = if connection.is_writing() { PollFlags::OUT } else { PollFlags::empty() };
-                sources.push(PollFd::new(connection.stream(), PollFlags::IN | out));
+                let write_flag = if connection.is_writing() { PollFlags::OUT } else { PollFlags::empty() };
+                sources.push(PollFd::new(connection.stream(), PollFlags::IN | write_flag));
                 names.push(name);
             }
         }
@@ -293,11 +293,11 @@ impl IoThread {
     fn send(&mut self, to: String, frames: Vec<Frame>) {
         let now = self.clock.now();
         match self.outgoing.get_mut(&to) {
-            Some(Outgoing::Connecting(waiting)) => waiting.extend(frames),
+            Some(Outgoing::Connecting(queued_frames)) => queued_frames.extend(frames),
             Some(Outgoing::Open { connection, last_sent }) => {
                 *last_sent = now;
-                let sent = frames.into_iter().try_for_each(|frame| connection.push(frame));
-                if let Err(error) = sent {
+                let outcome = frames.into_iter().try_for_each(|frame| connection.push(frame));
+                if let Err(error) = outcome {
                     self.disconnect(to, error.to_string());
                 }
             }
@@ -310,11 +310,11 @@ impl IoThread {
 
     /// Connects to the named peer on a separate thread, because it can take a long time.
     fn connect(&self, peer: String) {
-        let (commands, waker) = (self.self_sender.0.clone(), self.self_sender.1.try_clone());
+        let (commands, waker) = (self.connect_results.0.clone(), self.connect_results.1.try_clone());
         let mut identity = self.identity.clone();
         identity.job = if peer.contains('/') { peer.clone() } else { String::new() };
         let name = peer.clone();
-        let work = move || {
+        let connect_and_report = move || {
             let address = peer.split('/').next().unwrap_or_default();
             let stream = resolve(address).and_then(|address| {
                 connect("the peer", address, Role::Data, &identity, Deadline::start(CONNECT_TIMEOUT), || {
@@ -324,22 +324,22 @@ impl IoThread {
             let _ = commands.send(Command::Connected { peer, stream }); // Fails only if the endpoint has shut down.
             let _ = waker.map(|waker| wake(&waker));
         };
-        let thread = std::thread::Builder::new().name("dunlin-connect".into()).spawn(work);
+        let thread = std::thread::Builder::new().name("dunlin-connect".into()).spawn(connect_and_report);
         if let Err(error) = thread.map_err(Error::io("starting a thread to connect")) {
             // The send cannot fail, because this thread holds the receiver.
-            let _ = self.self_sender.0.send(Command::Connected { peer: name, stream: Err(error) });
+            let _ = self.connect_results.0.send(Command::Connected { peer: name, stream: Err(error) });
         }
     }
 
     fn on_connected(&mut self, peer: String, stream: Result<TcpStream>) {
         // An earlier connection attempt may already have succeeded.
-        let Some(Outgoing::Connecting(waiting)) = self.outgoing.get_mut(&peer) else { return };
-        let waiting = std::mem::take(waiting);
+        let Some(Outgoing::Connecting(queued_frames)) = self.outgoing.get_mut(&peer) else { return };
+        let queued_frames = std::mem::take(queued_frames);
         match stream.and_then(Connection::new).map(Box::new) {
             Ok(connection) => {
                 self.outgoing
                     .insert(peer.clone(), Outgoing::Open { connection, last_sent: self.clock.now() });
-                self.send(peer, waiting);
+                self.send(peer, queued_frames);
             }
             Err(error) => self.disconnect(peer, error.to_string()),
         }
@@ -414,26 +414,26 @@ impl IoThread {
 }
 
 /// Checks an outgoing connection for a rejection or EOF. The peer sends nothing else on it.
-fn check_rejection(connection: &mut Connection, pool: &mut Pool) -> Result<()> {
+fn check_rejection(connection: &mut Connection, pool: &mut ReceivePool) -> Result<()> {
     let mut frames = VecDeque::new();
-    let progress = connection.fill(pool, &mut frames)?;
+    let read_outcome = connection.read_frames(pool, &mut frames)?;
     if let Some(frame) = frames.pop_front() {
         let reply = postcard::from_bytes::<std::result::Result<Welcome, String>>(&frame.head);
         let reason = reply.ok().and_then(std::result::Result::err).unwrap_or_default();
         return Err(Error::Body(format!("it rejected this process: {reason}")));
     }
-    match progress {
-        Progress::Closed => Err(Error::Body("its connection closed".into())),
+    match read_outcome {
+        ReadOutcome::Closed => Err(Error::Body("its connection closed".into())),
         _ => Ok(()),
     }
 }
 
 impl Incoming {
     /// Reads all available frames.
-    fn read(&mut self, now: Time, pool: &mut Pool, events: &Sender<EndpointEvent>) -> Result<()> {
+    fn read(&mut self, now: Time, pool: &mut ReceivePool, events: &Sender<EndpointEvent>) -> Result<()> {
         let mut frames = VecDeque::new();
         loop {
-            let progress = self.connection.fill(pool, &mut frames)?;
+            let read_outcome = self.connection.read_frames(pool, &mut frames)?;
             for frame in frames.drain(..).filter(|frame| frame.kind == Kind::Data) {
                 if let Some(Frame { channel, head, body, .. }) = frame.join(&mut self.partial)? {
                     let (from, channel) = (self.peer.clone(), Channel(channel));
@@ -444,10 +444,10 @@ impl Incoming {
                     });
                 }
             }
-            match progress {
-                Progress::Some => self.last_received = now,
-                Progress::Nothing => return Ok(()),
-                Progress::Closed => return Err(Error::Body("its connection closed".into())),
+            match read_outcome {
+                ReadOutcome::Data => self.last_received = now,
+                ReadOutcome::WouldBlock => return Ok(()),
+                ReadOutcome::Closed => return Err(Error::Body("its connection closed".into())),
             }
         }
     }

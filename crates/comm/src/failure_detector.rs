@@ -35,14 +35,14 @@ use std::time::Duration;
 /// Maximum length of a rank's status in bytes.
 const MAX_STATUS_BYTES: usize = 1 << 10;
 
-/// Writes `dunlin: WHAT` to standard error in a single write, so that lines of concurrent processes do not
+/// Writes `dunlin: MESSAGE` to standard error in a single write, so that lines of concurrent processes do not
 /// interleave. Write errors are ignored.
-pub fn print_error(what: &impl std::fmt::Display) {
-    let _ = std::io::stderr().write_all(format!("dunlin: {what}\n").as_bytes());
+pub fn print_error(message: &impl std::fmt::Display) {
+    let _ = std::io::stderr().write_all(format!("dunlin: {message}\n").as_bytes());
 }
 
 /// The failure detector of this process's current run, for [`abort_cluster`].
-static CURRENT: Mutex<Weak<Shared>> = Mutex::new(Weak::new());
+static CURRENT_DETECTOR: Mutex<Weak<DetectorState>> = Mutex::new(Weak::new());
 
 /// Notifies the ranks in other processes that the run is ending with the exit status `status`. Intended for a
 /// thread that cannot wait for the rank's thread to finish a long computation. The caller must then exit the
@@ -51,8 +51,8 @@ static CURRENT: Mutex<Weak<Shared>> = Mutex::new(Weak::new());
 /// # Blocking
 /// Sleeps briefly so that the notification can be sent.
 pub fn abort_cluster(reason: &str, status: u8) {
-    let Some(shared) = lock(&CURRENT).upgrade() else { return };
-    shared.fail(reason.into(), status);
+    let Some(shared) = lock(&CURRENT_DETECTOR).upgrade() else { return };
+    shared.report_own_failure(reason.into(), status);
     crate::time::sleep(Duration::from_millis(200));
 }
 
@@ -82,7 +82,7 @@ struct Status {
 }
 
 /// The state shared by the rank's thread and the heartbeat thread. Every lock is held only briefly.
-pub(crate) struct Shared {
+pub(crate) struct DetectorState {
     rank: usize,
     clock: Clock,
     failure: Mutex<Option<RankFailure>>,
@@ -128,7 +128,7 @@ pub(crate) fn drain_waker(mut waker: &UnixStream) {
     while waker.read(&mut bytes).is_ok_and(|count| count == bytes.len()) {}
 }
 
-impl Shared {
+impl DetectorState {
     /// Checks for a failure and marks it as observed.
     ///
     /// # Errors
@@ -154,12 +154,12 @@ impl Shared {
         self.is_waiting.store(is_waiting, Ordering::Relaxed);
     }
 
-    /// Turns updates of [`Shared::peer_progress`] on or off, starting with the next heartbeat.
-    pub(crate) fn watch(&self, on: bool) {
-        if on && self.rank != 0 {
+    /// Turns updates of [`DetectorState::peer_progress`] on or off, starting with the next heartbeat.
+    pub(crate) fn watch_peer_progress(&self, enabled: bool) {
+        if enabled && self.rank != 0 {
             lock(&self.peer_progress).iter_mut().for_each(|peer| *peer = None); // Discard stale entries.
         }
-        if self.wants_progress.swap(on, Ordering::AcqRel) != on {
+        if self.wants_progress.swap(enabled, Ordering::AcqRel) != enabled {
             wake(&self.heartbeat_waker);
         }
     }
@@ -194,7 +194,7 @@ impl Shared {
     }
 
     /// Sets the rank's status, which the heartbeat thread sends shortly afterwards.
-    pub(crate) fn describe(&self, text: &str) {
+    pub(crate) fn set_status(&self, text: &str) {
         let text = truncate(text, MAX_STATUS_BYTES);
         let mut status = lock(&self.status);
         if status.text != text {
@@ -204,14 +204,15 @@ impl Shared {
         }
     }
 
-    /// Reports that `rank` appears to have failed. The final decision is returned by [`Shared::check`].
+    /// Reports that `rank` appears to have failed. The final decision is returned by
+    /// [`DetectorState::check`].
     pub(crate) fn suspect(&self, rank: usize, cause: String) {
         self.request(Request::Suspect { rank, cause });
     }
 
     /// Reports that this rank has failed, unless another failed first. The report is sent before the control
     /// connections close.
-    pub(crate) fn fail(&self, cause: String, status: u8) {
+    pub(crate) fn report_own_failure(&self, cause: String, status: u8) {
         self.request(Request::Fail { cause, status });
     }
 
@@ -224,7 +225,7 @@ impl Shared {
         lock(&self.status).text.clone()
     }
 
-    fn publish(&self, failure: RankFailure) {
+    fn publish_failure(&self, failure: RankFailure) {
         lock(&self.failure).get_or_insert(failure);
         self.has_failed.store(true, Ordering::Release);
         wake(&self.rank_waker);
@@ -233,7 +234,7 @@ impl Shared {
 
 /// A rank's handle on its heartbeat thread. Dropping it closes the control connections.
 pub(crate) struct FailureDetector {
-    pub(crate) shared: Arc<Shared>,
+    pub(crate) shared: Arc<DetectorState>,
     /// Becomes readable when a rank fails.
     pub(crate) waker: UnixStream,
     thread: Option<JoinHandle<()>>,
@@ -289,7 +290,7 @@ impl FailureDetector {
     ) -> Result<FailureDetector> {
         let (heartbeat_waker, thread_waker) = waker_pair()?;
         let (rank_waker, waker) = waker_pair()?;
-        let shared = Arc::new(Shared {
+        let shared = Arc::new(DetectorState {
             rank,
             clock: Clock::start(),
             failure: Mutex::default(),
@@ -304,7 +305,7 @@ impl FailureDetector {
             heartbeat_waker,
             rank_waker,
         });
-        *lock(&CURRENT) = Arc::downgrade(&shared);
+        *lock(&CURRENT_DETECTOR) = Arc::downgrade(&shared);
         let monitor = heartbeat::HeartbeatMonitor::new(
             shared.clone(),
             thread_waker,

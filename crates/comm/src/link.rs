@@ -81,11 +81,13 @@ pub trait Link: Send {
 
     /// Notifies all ranks that this rank is ending the cluster, with the reason and exit status. Does nothing
     /// on backends that cannot be reopened.
+    #[doc(alias = "abort_cluster")]
     fn end(&mut self, _reason: &str, _status: u8) {}
 
     /// Turns updates of [`Link::standings`] on or off. Only links that must request the progress of other
     /// ranks from rank 0 need to implement this.
-    fn watch(&mut self, _on: bool) {}
+    #[doc(alias = "watch_peer_progress")]
+    fn watch(&mut self, _enabled: bool) {}
 
     /// Returns the known progress of the other ranks.
     #[doc(alias = "peer_progress")]
@@ -96,14 +98,18 @@ pub trait Link: Send {
         None
     }
 
-    /// Installs the service that `make` builds from the previous one. Returns false, without installing it,
-    /// if this link does not run services itself.
-    fn install(&mut self, _make: &mut dyn FnMut(Option<Box<dyn Service>>) -> Box<dyn Service>) -> bool {
+    /// Installs the service that `_make_service` builds from the previous one. Returns false, without
+    /// installing it, if this link does not run services itself.
+    fn install(
+        &mut self,
+        _make_service: &mut dyn FnMut(Option<Box<dyn Service>>) -> Box<dyn Service>,
+    ) -> bool {
         false
     }
 
     /// Returns whether services can run outside the rank's thread. If so, messages from the rank to itself
     /// also go through the link, so that they cannot overtake messages from its service.
+    #[doc(alias = "runs_services_concurrently")]
     fn serves(&self) -> bool {
         self.services().is_some()
     }

@@ -16,13 +16,13 @@ impl Channel {
     /// The results of ranks in other processes.
     pub(crate) const RESULT: Channel = Channel(2);
     /// Replies to [`crate::SnapshotSlot::read`].
-    pub(crate) const PUBLISHED: Channel = Channel(3);
+    pub(crate) const SNAPSHOT: Channel = Channel(3);
     /// The first channel available to users of this crate.
     pub const USER: Channel = Channel(16);
     /// The first of the user channels on which the receiver owns the message body exclusively, and so can
     /// keep or forward it without a copy ([`Arc::unwrap_or_clone`]). On lower channels, a TCP link keeps a
     /// reference to large bodies in order to reuse their memory.
-    pub const KEPT: Channel = Channel(1 << 15);
+    pub const UNPOOLED: Channel = Channel(1 << 15);
 }
 
 /// A message with a *head* of small serialized metadata and a *body* of bulk data. Clones share the body.
@@ -54,7 +54,7 @@ impl Message {
     /// # Errors
     /// Returns [`Error::BadMessage`] if the head is not a valid `H`.
     pub fn head<H: DeserializeOwned>(&self) -> Result<H> {
-        postcard::from_bytes(&self.head).map_err(|e| self.bad(format!("cannot decode its head: {e}")))
+        postcard::from_bytes(&self.head).map_err(|error| self.bad(format!("cannot decode its head: {error}")))
     }
 
     /// Returns `count` numbers starting at byte `offset` of the body.

@@ -28,7 +28,7 @@ pub struct RankProgress {
     #[serde(skip)]
     #[doc(alias = "last_progress")]
     pub moved_at: Time,
-    /// The rank's last status, as set by [`crate::Comm::describe`]. May be empty.
+    /// The rank's last status, as set by [`crate::Comm::set_status`]. May be empty.
     #[doc(alias = "status")]
     pub held: String,
 }
@@ -75,15 +75,23 @@ mod tests {
     #[test]
     fn slowest_prefers_working_ranks_to_waiting_ranks() {
         let rank_progress =
-            |rank, doing, progress| RankProgress { doing, progress, ..RankProgress::new(rank) };
-        let (works, waits, ended) = (Activity::Works, Activity::Waits, Activity::Ended);
-        let rank = |ranks| slowest(ranks).map(|s| s.rank);
+            |rank, activity, progress| RankProgress { doing: activity, progress, ..RankProgress::new(rank) };
+        let (working, waiting, ended) = (Activity::Works, Activity::Waits, Activity::Ended);
+        let rank = |ranks| slowest(ranks).map(|peer| peer.rank);
         assert_eq!(
-            rank(vec![rank_progress(0, waits, 1), rank_progress(1, works, 9), rank_progress(2, works, 8)]),
+            rank(vec![
+                rank_progress(0, waiting, 1),
+                rank_progress(1, working, 9),
+                rank_progress(2, working, 8)
+            ]),
             Some(2)
         );
         assert_eq!(
-            rank(vec![rank_progress(0, waits, 5), rank_progress(1, waits, 4), rank_progress(2, ended, 0)]),
+            rank(vec![
+                rank_progress(0, waiting, 5),
+                rank_progress(1, waiting, 4),
+                rank_progress(2, ended, 0)
+            ]),
             Some(1)
         );
         assert_eq!(rank(vec![rank_progress(2, ended, 0)]), None);
@@ -99,7 +107,7 @@ mod tests {
         let (outcome, _) = run_sim(&SimConfig::new(4, 3), |comm| {
             match comm.rank() {
                 0 => comm.pause(Duration::from_secs(2)),
-                1 => comm.describe("a shard"),
+                1 => comm.set_status("a shard"),
                 2 => return Ok(()),
                 _ => comm.pause(Duration::from_secs(9)),
             }
@@ -108,12 +116,12 @@ mod tests {
             } else if comm.rank() == 0 {
                 comm.poll()?; // The time is now 2 s.
                 let ranks: Vec<_> =
-                    comm.peer_progress().into_iter().map(|s| (s.rank, s.doing, s.held)).collect();
+                    comm.peer_progress().into_iter().map(|peer| (peer.rank, peer.doing, peer.held)).collect();
                 let expected =
                     [(1, Activity::Waits, "a shard"), (2, Activity::Ended, ""), (3, Activity::Works, "")]
                         .map(|(peer, activity, status)| (peer, activity, status.into()));
                 assert_eq!(ranks, expected);
-                assert_eq!(slowest(comm.peer_progress()).map(|s| s.rank), Some(3));
+                assert_eq!(slowest(comm.peer_progress()).map(|peer| peer.rank), Some(3));
                 comm.send(1, Channel::USER, Message::default())?;
             }
             Ok(())

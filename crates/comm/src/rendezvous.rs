@@ -24,7 +24,8 @@ mod peer_credentials;
 pub mod processes;
 
 use crate::connection::Connection;
-use crate::failure_detector::{AbortPolicy, FailureDetector, HeartbeatTimeout, Shared};
+use crate::error::unreported_failure;
+use crate::failure_detector::{AbortPolicy, DetectorState, FailureDetector, HeartbeatTimeout};
 use crate::job::{Job, catch_panic};
 use crate::link::tcp::TcpLink;
 use crate::message::{Channel, Message};
@@ -93,20 +94,22 @@ impl Rendezvous {
         let mut joined: BTreeMap<usize, PendingJoin> =
             pending_joins.into_iter().map(|pending| (pending.1.rank, pending)).collect();
         let min_ranks = quorum.min_ranks.unwrap_or(identity.size);
-        let (mut count, mut since_arrival) = (0, Clock::start());
+        let (mut joined_count, mut since_last_join) = (0, Clock::start());
         loop {
             joined.retain(|_, pending| membership::is_connected(pending));
-            if joined.len() + 1 > std::mem::replace(&mut count, joined.len() + 1) {
-                since_arrival = Clock::start();
+            if joined.len() + 1 > std::mem::replace(&mut joined_count, joined.len() + 1) {
+                since_last_join = Clock::start();
             }
             let has_joined = |member_id: &usize| *member_id == 0 || joined.contains_key(member_id);
             let all_rejoined =
                 || quorum.expected.as_ref().is_some_and(|expected| expected.iter().all(has_joined));
             let has_settled = || {
-                since_arrival.now().seconds()
+                since_last_join.now().seconds()
                     >= quorum.settle_time.unwrap_or(DEFAULT_SETTLE_TIME).as_secs_f64()
             };
-            if count >= identity.size || (count >= min_ranks && (all_rejoined() || has_settled())) {
+            if joined_count >= identity.size
+                || (joined_count >= min_ranks && (all_rejoined() || has_settled()))
+            {
                 break;
             }
             check(&joined)?;
@@ -138,7 +141,9 @@ impl Rendezvous {
             std::iter::once((0, identity.label.clone())).chain(labels).collect();
         let joined: Vec<(usize, PendingJoin)> = (1..).zip(joined.into_values()).collect();
         let (job, cluster) = (Arc::new(job), (&identity, &*addresses, heartbeat_timeout));
-        joined.iter().try_for_each(|(rank, pending)| welcome(*rank, pending, cluster, &job, deadline))?;
+        joined
+            .iter()
+            .try_for_each(|(rank, pending)| send_welcome(*rank, pending, cluster, &job, deadline))?;
         let connect = |(rank, (stream, _)): (usize, PendingJoin)| Ok((rank, Connection::new(stream)?));
         let connections = joined.into_iter().map(connect).collect::<Result<_>>()?;
         let detector =
@@ -178,16 +183,16 @@ impl Rendezvous {
                  the same --token to all ranks"
             )));
         }
-        let rank_and_size = (welcome.rank, welcome.addresses.len());
-        if !(1..rank_and_size.1).contains(&rank_and_size.0) || rank_and_size.1 > identity.size {
-            let (expected, reported) = (identity.size, rank_and_size.1);
+        let (rank, size) = (welcome.rank, welcome.addresses.len());
+        if !(1..size).contains(&rank) || size > identity.size {
+            let (expected, reported) = (identity.size, size);
             return Err(Error::Launch(format!(
                 "rank 0 reports {reported} ranks, but this process expects {expected}"
             )));
         }
         let identity = Identity { rank: welcome.rank, ..identity };
         let detector = FailureDetector::start(
-            rank_and_size,
+            (rank, size),
             vec![(0, Connection::new(stream)?)],
             HeartbeatTimeout(welcome.heartbeat_timeout),
             abort_policy,
@@ -206,7 +211,7 @@ impl Rendezvous {
     }
 
     /// Builds the data mesh. Every wait ends early if a rank fails.
-    fn mesh(&mut self) -> Result<Vec<(usize, Connection)>> {
+    fn build_mesh(&mut self) -> Result<Vec<(usize, Connection)>> {
         let shared = self.detector.shared.clone();
         let mut connections = BTreeMap::new();
         for rank in 0..self.identity.rank {
@@ -254,7 +259,7 @@ impl Rendezvous {
     pub(crate) fn open(mut self) -> Result<Comm> {
         let (rank, size) = (self.identity.rank, self.addresses.len());
         let shared = self.detector.shared.clone();
-        let connections = self.mesh().map_err(|error| report_root_cause(error, &shared))?;
+        let connections = self.build_mesh().map_err(|error| report_root_cause(error, &shared))?;
         let Rendezvous { identity, listener, detector, should_busy_poll, join_policy, .. } = self;
         // Keep the port bound during the run, so that no other process can claim this rank.
         let listener_guard: Box<dyn Send> = match join_policy {
@@ -310,7 +315,7 @@ fn admit(
 }
 
 /// Sends a joined process its `rank`, the addresses of all ranks and the job.
-fn welcome(
+fn send_welcome(
     rank: usize,
     (stream, hello): &PendingJoin,
     (identity, addresses, heartbeat_timeout): (&Identity, &[String], HeartbeatTimeout),
@@ -328,13 +333,13 @@ fn welcome(
     // If the reply cannot be sent, the peer has failed since its hello.
     reply_to_hello(stream, &Ok(welcome), job, deadline.remaining()).map_err(|error| {
         let cause = format!("its connection closed during the rendezvous ({error})");
-        Error::Lost(RankFailure { rank, cause, held: String::new(), status: RankFailure::GONE })
+        Error::Lost(unreported_failure(rank, cause))
     })
 }
 
 /// Returns an earlier failure of another rank if there is one. Otherwise reports `error` to the other ranks
 /// and returns it.
-fn report_root_cause(error: Error, shared: &Shared) -> Error {
+fn report_root_cause(error: Error, shared: &DetectorState) -> Error {
     if let Err(failure) = shared.check() {
         return match failure {
             Error::Lost(failure) if failure.cause.starts_with(RankFailure::JOB_FAILED_PREFIX) => {
@@ -348,7 +353,7 @@ fn report_root_cause(error: Error, shared: &Shared) -> Error {
             failure => failure,
         };
     }
-    shared.fail(format!("{}{error}", RankFailure::JOB_FAILED_PREFIX), error.status());
+    shared.report_own_failure(format!("{}{error}", RankFailure::JOB_FAILED_PREFIX), error.status());
     error
 }
 
@@ -359,7 +364,7 @@ fn gather_results<Out: serde::Serialize + serde::de::DeserializeOwned>(
 ) -> Result<Vec<Out>> {
     if comm.rank() != 0 {
         let bytes = postcard::to_stdvec(&out)
-            .map_err(|e| Error::Body(format!("cannot serialize the result: {e}")))?;
+            .map_err(|error| Error::Body(format!("cannot serialize the result: {error}")))?;
         comm.send(0, Channel::RESULT, Message::new(&(), Buffer::from(&bytes[..])))?;
         return Ok(Vec::new());
     }
@@ -374,7 +379,7 @@ fn gather_results<Out: serde::Serialize + serde::de::DeserializeOwned>(
             }
         };
         let out = postcard::from_bytes(message.body.bytes());
-        results.push(out.map_err(|e| message.bad(format!("cannot decode its result: {e}")))?);
+        results.push(out.map_err(|error| message.bad(format!("cannot decode its result: {error}")))?);
     }
     Ok(results)
 }
@@ -407,9 +412,10 @@ fn timeout_error(
 }
 
 pub(crate) fn resolve(address: &str) -> Result<SocketAddr> {
-    let unknown = |reason: String| Error::Launch(format!("cannot resolve the address {address:?}: {reason}"));
-    let mut found = address.to_socket_addrs().map_err(|error| unknown(error.to_string()))?;
-    found.next().ok_or_else(|| unknown("no IP address found".into()))
+    let resolve_error =
+        |reason: String| Error::Launch(format!("cannot resolve the address {address:?}: {reason}"));
+    let mut candidates = address.to_socket_addrs().map_err(|error| resolve_error(error.to_string()))?;
+    candidates.next().ok_or_else(|| resolve_error("no IP address found".into()))
 }
 
 fn check_size(ranks: usize) -> Result<()> {
@@ -421,11 +427,12 @@ fn check_size(ranks: usize) -> Result<()> {
 
 fn encode_job<J: Job>(job: &J) -> Result<Buffer> {
     let bytes = postcard::to_stdvec(job)
-        .map_err(|e| Error::Launch(format!("cannot serialize the job {:?}: {e}", J::NAME)))?;
+        .map_err(|error| Error::Launch(format!("cannot serialize the job {:?}: {error}", J::NAME)))?;
     Ok(Buffer::from(&bytes[..]))
 }
 
 fn decode_job<J: Job>(bytes: &Buffer) -> Result<J> {
-    postcard::from_bytes(bytes.bytes())
-        .map_err(|e| Error::Launch(format!("cannot decode the job {:?} sent by rank 0: {e}", J::NAME)))
+    postcard::from_bytes(bytes.bytes()).map_err(|error| {
+        Error::Launch(format!("cannot decode the job {:?} sent by rank 0: {error}", J::NAME))
+    })
 }

@@ -14,15 +14,15 @@ type Snapshot = Option<(u64, Arc<Buffer>)>;
 /// # Examples
 /// ```
 /// use dunlin_comm::{SnapshotSlot, Buffer, Cluster};
-/// let read = Cluster::Threads(2).run_closure(|comm| {
+/// let snapshots = Cluster::Threads(2).run_closure(|comm| {
 ///     let slot = SnapshotSlot::install(comm);
 ///     slot.publish(7, Buffer::from(&[comm.rank() as f32][..]));
 ///     comm.barrier()?;
-///     let (number, snapshot) = SnapshotSlot::read(comm, 1 - comm.rank())?.unwrap_or_default();
+///     let (version, snapshot) = SnapshotSlot::read(comm, 1 - comm.rank())?.unwrap_or_default();
 ///     comm.barrier()?;
-///     Ok((number, snapshot.slice::<f32>(0, 1).unwrap_or_default().to_vec()))
+///     Ok((version, snapshot.slice::<f32>(0, 1).unwrap_or_default().to_vec()))
 /// });
-/// assert_eq!(read.unwrap(), [(7, vec![1.0]), (7, vec![0.0])]);
+/// assert_eq!(snapshots.unwrap(), [(7, vec![1.0]), (7, vec![0.0])]);
 /// ```
 #[derive(Clone, Debug, Default)]
 pub struct SnapshotSlot(Arc<Mutex<Snapshot>>);
@@ -40,13 +40,13 @@ impl SnapshotSlot {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Replaces the published buffer with `snapshot`, whose version is `number`. Reads in progress still
+    /// Replaces the published buffer with `snapshot`, whose version is `version`. Reads in progress still
     /// receive the complete previous buffer.
-    pub fn publish(&self, number: u64, snapshot: Buffer) {
-        *self.lock() = Some((number, Arc::new(snapshot)));
+    pub fn publish(&self, version: u64, snapshot: Buffer) {
+        *self.lock() = Some((version, Arc::new(snapshot)));
     }
 
-    /// Returns the latest buffer that rank `from` published and its number, or `None` if there is none yet.
+    /// Returns the latest buffer that rank `from` published and its version, or `None` if there is none yet.
     ///
     /// # Blocking
     /// Takes one round trip and does not involve the thread of rank `from`. In the simulator, that rank
@@ -58,9 +58,9 @@ impl SnapshotSlot {
         comm.call(from, Message::new(&REQUEST_TAG, Buffer::new()))?;
         // Accept any sender: with shared memory, the reply appears to come from this rank. Only one request
         // is outstanding at a time.
-        let message = comm.recv(Channel::PUBLISHED, None, "a snapshot")?;
-        let number: Option<u64> = message.head()?;
-        Ok(number.map(|number| (number, message.body)))
+        let message = comm.recv(Channel::SNAPSHOT, None, "a snapshot")?;
+        let version: Option<u64> = message.head()?;
+        Ok(version.map(|version| (version, message.body)))
     }
 }
 
@@ -81,7 +81,7 @@ impl Service for SnapshotService {
         let snapshot = self.slot.lock().clone();
         let version = snapshot.as_ref().map(|(version, _)| *version);
         let body = snapshot.map(|(_, snapshot)| snapshot).unwrap_or_default();
-        out.push((message.from, Channel::PUBLISHED, Message::shared(&version, body)));
+        out.push((message.from, Channel::SNAPSHOT, Message::shared(&version, body)));
         Ok(())
     }
 }

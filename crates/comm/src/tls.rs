@@ -68,16 +68,17 @@ static CONFIGS: LazyLock<std::result::Result<Configs, String>> =
 )]
 fn configs() -> std::result::Result<Configs, Box<dyn std::error::Error>> {
     let provider = Arc::new(rustls::crypto::ring::default_provider());
-    let pair = signature::Ed25519KeyPair::generate_pkcs8(&rand::SystemRandom::new())
+    let key_pair = signature::Ed25519KeyPair::generate_pkcs8(&rand::SystemRandom::new())
         .map_err(|_| "cannot generate a TLS key: no source of randomness")?;
-    let key =
-        rustls::crypto::ring::sign::any_supported_type(&PrivateKeyDer::Pkcs8(pair.as_ref().to_vec().into()))?;
-    let public = key.public_key().ok_or("the TLS key has no public key")?.to_vec();
-    let certified = Arc::new(CertifiedKey::new(vec![CertificateDer::from(public)], key));
+    let key = rustls::crypto::ring::sign::any_supported_type(&PrivateKeyDer::Pkcs8(
+        key_pair.as_ref().to_vec().into(),
+    ))?;
+    let public_key = key.public_key().ok_or("the TLS key has no public key")?.to_vec();
+    let certified_key = Arc::new(CertifiedKey::new(vec![CertificateDer::from(public_key)], key));
     let server = ServerConfig::builder_with_provider(provider.clone()).with_protocol_versions(&[&TLS13])?;
     let server = server
         .with_no_client_auth()
-        .with_cert_resolver(Arc::new(AlwaysResolvesServerRawPublicKeys::new(certified)));
+        .with_cert_resolver(Arc::new(AlwaysResolvesServerRawPublicKeys::new(certified_key)));
     let client = ClientConfig::builder_with_provider(provider.clone()).with_protocol_versions(&[&TLS13])?;
     let client = client
         .dangerous()
@@ -150,11 +151,11 @@ pub(crate) fn wrap(stream: TcpStream, side: Side, token: &str) -> Result<TcpStre
         Side::Client => Some(handshake(&stream, side, &token).map_err(handshake_error)?),
         Side::Server => None,
     };
-    let (inner, plain) = socket_pair()?;
-    let work = move || {
+    let (proxy_socket, plaintext_socket) = socket_pair()?;
+    let run_proxy = move || {
         // Any error surfaces as a closed connection.
         if let Ok(tls) = tls.map_or_else(|| handshake(&stream, side, &token), Ok) {
-            let _ = proxy::run(tls, &stream, &inner);
+            let _ = proxy::run(tls, &stream, &proxy_socket);
         }
     };
     let mut threads = PROXY_THREADS.lock().unwrap_or_else(PoisonError::into_inner);
@@ -162,9 +163,9 @@ pub(crate) fn wrap(stream: TcpStream, side: Side, token: &str) -> Result<TcpStre
     if threads.len() >= MAX_CONNECTIONS {
         return Err(Error::Launch(format!("too many TLS connections; the limit is {MAX_CONNECTIONS}")));
     }
-    let thread = std::thread::Builder::new().name("dunlin-tls".into()).spawn(work);
+    let thread = std::thread::Builder::new().name("dunlin-tls".into()).spawn(run_proxy);
     threads.push(thread.map_err(Error::io("starting a TLS proxy thread"))?);
-    Ok(TcpStream::from(OwnedFd::from(plain)))
+    Ok(TcpStream::from(OwnedFd::from(plaintext_socket)))
 }
 
 /// Separates transient handshake failures from configuration errors.
@@ -291,9 +292,9 @@ mod tests {
                     writer.shutdown(Shutdown::Write).unwrap();
                 });
                 scope.spawn(move || {
-                    let mut found = Vec::new();
-                    reader.read_to_end(&mut found).unwrap();
-                    assert!(found == *bytes);
+                    let mut received = Vec::new();
+                    reader.read_to_end(&mut received).unwrap();
+                    assert!(received == *bytes);
                 });
             }
         });
@@ -330,9 +331,9 @@ mod tests {
         });
         let mut client = wrap(client, Side::Client, TOKEN).unwrap();
         client.write_all(b"ringed plover").unwrap();
-        let mut found = [0; 13];
-        server.read_exact(&mut found).unwrap();
-        assert_eq!(&found, b"ringed plover");
+        let mut received = [0; 13];
+        server.read_exact(&mut received).unwrap();
+        assert_eq!(&received, b"ringed plover");
         drop((client, server));
         let captured = String::from_utf8_lossy(&captured.join().unwrap()).into_owned();
         assert!(

@@ -121,11 +121,11 @@ impl Frame {
     }
 
     fn append(&mut self, next: &Frame) -> Result<()> {
-        let (found, expected) =
+        let (actual, expected) =
             ((next.kind, next.channel, next.rest), (self.kind, self.channel, self.rest - 1));
-        if found != expected {
+        if actual != expected {
             return Err(Error::BadFrame(format!(
-                "a split message continues with kind, channel and remaining frames {found:?}; expected {expected:?}"
+                "a split message continues with kind, channel and remaining frames {actual:?}; expected {expected:?}"
             )));
         }
         if self.wire_bytes() as u64 + next.wire_bytes() as u64 > MAX_MESSAGE_BYTES {
@@ -183,14 +183,14 @@ impl Frame {
 }
 
 /// Frames up to this size are hashed in one call, which is cheaper than setting up a streaming hasher.
-const SMALL_BYTES: usize = 512;
+const SMALL_FRAME_BYTES: usize = 512;
 /// Number of header bytes that the checksum covers.
 const HASHED_HEADER_BYTES: usize = 32;
 
 fn checksum(header: &[u8], head: &[u8], body: &[u8]) -> u64 {
     let length = header.len() + head.len() + body.len();
-    if length <= SMALL_BYTES {
-        let mut bytes = [0; SMALL_BYTES];
+    if length <= SMALL_FRAME_BYTES {
+        let mut bytes = [0; SMALL_FRAME_BYTES];
         bytes[..header.len()].copy_from_slice(header);
         bytes[header.len()..][..head.len()].copy_from_slice(head);
         bytes[header.len() + head.len()..length].copy_from_slice(body);
@@ -251,7 +251,7 @@ impl Header {
     /// Returns whether the frame is small enough that [`Header::finish`] is faster than a streaming
     /// [`Header::hasher`].
     pub fn is_small(&self) -> bool {
-        HASHED_HEADER_BYTES + self.head_bytes + self.body_bytes <= SMALL_BYTES
+        HASHED_HEADER_BYTES + self.head_bytes + self.body_bytes <= SMALL_FRAME_BYTES
     }
 
     /// Returns a streaming hasher initialized with this header. Feed it the head and body as they arrive,
@@ -267,34 +267,38 @@ impl Header {
     /// # Errors
     /// Returns [`Error::BadFrame`] if a length or the checksum does not match.
     pub fn finish(&self, head: Vec<u8>, body: Buffer) -> Result<Frame> {
-        let found = checksum(&self.bytes[..HASHED_HEADER_BYTES], &head, body.bytes());
-        self.finish_hashed(head, body, found)
+        let computed = checksum(&self.bytes[..HASHED_HEADER_BYTES], &head, body.bytes());
+        self.finish_hashed(head, body, computed)
     }
 
-    /// Assembles the frame like [`Header::finish`], using the checksum `found` that a [`Header::hasher`]
+    /// Assembles the frame like [`Header::finish`], using the checksum `computed` that a [`Header::hasher`]
     /// computed.
     ///
     /// # Errors
     /// Returns [`Error::BadFrame`] if a length or the checksum does not match.
-    pub fn finish_hashed(&self, head: Vec<u8>, body: Buffer, found: u64) -> Result<Frame> {
+    pub fn finish_hashed(&self, head: Vec<u8>, body: Buffer, computed: u64) -> Result<Frame> {
         if head.len() != self.head_bytes || body.len() != self.body_bytes {
             return Err(Error::BadFrame("head or body is incomplete".into()));
         }
-        let b = &self.bytes;
-        let sent = u64::from_le_bytes([b[32], b[33], b[34], b[35], b[36], b[37], b[38], b[39]]);
-        if found != sent {
+        let bytes = &self.bytes;
+        let expected = u64::from_le_bytes([
+            bytes[32], bytes[33], bytes[34], bytes[35], bytes[36], bytes[37], bytes[38], bytes[39],
+        ]);
+        if computed != expected {
             return Err(Error::BadFrame(format!(
-                "checksum mismatch: computed {found:016x}, expected {sent:016x}"
+                "checksum mismatch: computed {computed:016x}, expected {expected:016x}"
             )));
         }
-        let u16_at = |offset: usize| u16::from_le_bytes([b[offset], b[offset + 1]]);
+        let u16_at = |offset: usize| u16::from_le_bytes([bytes[offset], bytes[offset + 1]]);
         Ok(Frame {
             kind: self.kind,
             channel: u16_at(6),
             from: u16_at(8),
             to: u16_at(10),
-            rest: u32::from_le_bytes([b[12], b[13], b[14], b[15]]),
-            sequence: u64::from_le_bytes([b[16], b[17], b[18], b[19], b[20], b[21], b[22], b[23]]),
+            rest: u32::from_le_bytes([bytes[12], bytes[13], bytes[14], bytes[15]]),
+            sequence: u64::from_le_bytes([
+                bytes[16], bytes[17], bytes[18], bytes[19], bytes[20], bytes[21], bytes[22], bytes[23],
+            ]),
             head,
             body: Arc::new(body),
         })

@@ -41,7 +41,7 @@ fn start(hosts: Hosts) -> JoinHandle<Result<Vec<u64>>> {
     spawn(move || Cluster::Hosts(hosts).run(&SumJob))
 }
 
-fn rank(rank: usize, addresses: &[String]) -> Hosts {
+fn listed_member(rank: usize, addresses: &[String]) -> Hosts {
     let token = "grey plover".into();
     Hosts { rank: Some(rank), token, patience: Duration::from_secs(20), ..Hosts::new(addresses.to_vec()) }
 }
@@ -64,7 +64,7 @@ fn connect(address: &str) -> TcpStream {
 #[test]
 fn rank_0_gathers_all_results() {
     let addresses = addresses(3);
-    let runs: Vec<_> = [2, 0, 1].into_iter().map(|r| start(rank(r, &addresses))).collect();
+    let runs: Vec<_> = [2, 0, 1].into_iter().map(|index| start(listed_member(index, &addresses))).collect();
     let mut results: Vec<_> = runs.into_iter().map(|run| run.join().unwrap().unwrap()).collect();
     results.sort();
     assert_eq!(results, [vec![], vec![], vec![111; 3]]);
@@ -93,20 +93,23 @@ fn dynamic_cluster_needs_only_one_address() {
     let runs: Vec<_> = (0..4).map(|_| start(dynamic_member(address, 4))).collect();
     let results: Vec<_> = runs.into_iter().flat_map(|run| run.join().unwrap().unwrap()).collect();
     assert_eq!(results, [1111; 4]);
-    let ranked = [2, 0, 1].map(|rank| start(Hosts { rank: Some(rank), ..dynamic_member(address, 3) }));
-    let results = ranked.map(|run| run.join().unwrap().unwrap());
+    let ranked_runs = [2, 0, 1].map(|rank| start(Hosts { rank: Some(rank), ..dynamic_member(address, 3) }));
+    let results = ranked_runs.map(|run| run.join().unwrap().unwrap());
     assert_eq!(results, [vec![], vec![111; 3], vec![]], "each process keeps its configured rank");
 }
 
 #[test]
 fn run_starts_with_the_minimum_number_of_ranks() {
     let address = &addresses(1)[0];
-    let return_within = Duration::from_millis(50);
-    let runs = [(); 2].map(|()| start(Hosts { least: Some(2), return_within, ..dynamic_member(address, 5) }));
+    let rejoin_timeout = Duration::from_millis(50);
+    let runs = [(); 2].map(|()| {
+        start(Hosts { least: Some(2), return_within: rejoin_timeout, ..dynamic_member(address, 5) })
+    });
     let results: Vec<_> = runs.into_iter().flat_map(|run| run.join().unwrap().unwrap()).collect();
     assert_eq!(results, [11; 2]);
-    let patience = Duration::from_millis(100);
-    let error = error_message(start(Hosts { least: Some(2), patience, ..dynamic_member(address, 5) }));
+    let join_timeout = Duration::from_millis(100);
+    let error =
+        error_message(start(Hosts { least: Some(2), patience: join_timeout, ..dynamic_member(address, 5) }));
     assert!(error.contains("1 of at least 2 ranks joined within 0.1 s"), "{error}");
 }
 
@@ -136,28 +139,28 @@ fn communicator_is_reopened_after_a_failure() {
         let second = sum(&mut comm)?;
         comm.close().map(|()| [first, second])
     };
-    let start = |r| {
-        let hosts = Hosts { goes_on: true, ..rank(r, &addresses) };
+    let start_rank = |index| {
+        let hosts = Hosts { goes_on: true, ..rank(index, &addresses) };
         spawn(move || body(hosts))
     };
-    let results = [2, 1, 0].map(start).map(|run| run.join().unwrap().unwrap());
+    let results = [2, 1, 0].map(start_rank).map(|run| run.join().unwrap().unwrap());
     assert_eq!(results, [[9, 4], [9, 0], [9, 4]]);
 }
 
 #[test]
 fn invalid_connections_do_not_end_the_run() {
     let addresses = addresses(2);
-    let leader = start(rank(0, &addresses));
-    let silent = connect(&addresses[0]);
+    let leader = start(listed_member(0, &addresses));
+    let idle_connection = connect(&addresses[0]);
     for garbage in [&b"GET / HTTP/1.1\r\n\r\n"[..], &[0xff; 100_000], &[0; 40], b"DLNf", b""] {
         let _ = connect(&addresses[0]).write_all(garbage); // The server may close the connection during the write.
     }
-    let huge = Frame { head: vec![0; 1 << 20], ..malformed_hello() }.encode().unwrap();
-    let _ = connect(&addresses[0]).write_all(&huge);
-    let other = start(rank(1, &addresses));
+    let oversized_hello = Frame { head: vec![0; 1 << 20], ..malformed_hello() }.encode().unwrap();
+    let _ = connect(&addresses[0]).write_all(&oversized_hello);
+    let other = start(listed_member(1, &addresses));
     assert_eq!(leader.join().unwrap().unwrap(), [11; 2]);
     assert!(other.join().unwrap().unwrap().is_empty());
-    drop(silent);
+    drop(idle_connection);
 }
 
 fn malformed_hello() -> Frame {
@@ -168,21 +171,21 @@ fn malformed_hello() -> Frame {
 #[test]
 fn duplicate_rank_is_rejected() {
     let addresses = addresses(4);
-    let (listed, spare) = (addresses[..3].to_vec(), addresses[3].clone());
+    let (host_list, spare_address) = (addresses[..3].to_vec(), addresses[3].clone());
     static HAS_JOINED: AtomicBool = AtomicBool::new(false);
     let record_join = |status: RendezvousStatus| {
         HAS_JOINED.fetch_or(matches!(status, RendezvousStatus::Others { here: 2, .. }), Ordering::Relaxed);
         false
     };
-    let leader = start(Hosts { waits: record_join, ..rank(0, &listed) });
-    let first = start(rank(1, &listed));
+    let leader = start(Hosts { waits: record_join, ..rank(0, &host_list) });
+    let first = start(listed_member(1, &host_list));
     while !HAS_JOINED.load(Ordering::Relaxed) && !leader.is_finished() {
         sleep(Duration::from_millis(5));
     }
-    let duplicate = start(rank(1, &[listed[0].clone(), spare, listed[2].clone()]));
+    let duplicate = start(listed_member(1, &[host_list[0].clone(), spare_address, host_list[2].clone()]));
     let error = error_message(duplicate);
     assert!(error.contains("rank 1 has already joined from 127.0.0.1"), "{error}");
-    let last = start(rank(2, &listed));
+    let last = start(listed_member(2, &host_list));
     assert_eq!(leader.join().unwrap().unwrap(), [111; 3], "the run continues");
     assert!(first.join().unwrap().is_ok() && last.join().unwrap().is_ok());
 }
@@ -200,8 +203,8 @@ fn wire_version_mismatch_is_reported_on_both_sides() {
     assert_eq!(&reply[..5], [b'D', b'L', b'N', b'f', VERSION], "the reply carries the local version");
     let error = error_message(leader);
     assert!(error.contains("expected 3 ranks, 1 joined within 2 s; ranks 1, 2 are missing"), "{error}");
-    let both = format!("wire version {}, but this process uses {VERSION}", VERSION + 1);
-    assert!(error.contains(&both), "{error}");
+    let expected = format!("wire version {}, but this process uses {VERSION}", VERSION + 1);
+    assert!(error.contains(&expected), "{error}");
 }
 
 #[test]
@@ -216,17 +219,17 @@ fn interrupt_aborts_the_rendezvous() {
 #[test]
 fn wrong_token_is_rejected() {
     let addresses = addresses(2);
-    let leader = start(rank(0, &addresses));
+    let leader = start(listed_member(0, &addresses));
     let error = error_message(start(Hosts { token: "ruff".into(), ..rank(1, &addresses) }));
     assert!(error.contains("rejected this process") && error.contains("token"), "{error}");
     assert!(!error.contains("plover") && !error.contains("ruff"), "errors must not reveal tokens: {error}");
-    let authorized = start(rank(1, &addresses));
+    let authorized = start(listed_member(1, &addresses));
     assert_eq!(leader.join().unwrap().unwrap(), [11; 2]);
     authorized.join().unwrap().unwrap();
 }
 
 #[test]
-fn a_missing_rank_0_is_named() {
+fn error_names_an_unreachable_rank_0() {
     let addresses = addresses(2);
     let error = error_message(start(Hosts { patience: Duration::from_millis(100), ..rank(1, &addresses) }));
     assert!(error.contains("cannot reach rank 0 at 127.0.0.1") && error.contains("within 0.1 s"), "{error}");
@@ -234,20 +237,20 @@ fn a_missing_rank_0_is_named() {
 
 #[test]
 fn addresses_are_checked() {
-    let taken = TcpListener::bind("127.0.0.1:0").unwrap();
-    let list = [taken.local_addr().unwrap().to_string()];
-    let error = error_message(start(rank(0, &list)));
+    let occupied_listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let list = [occupied_listener.local_addr().unwrap().to_string()];
+    let error = error_message(start(listed_member(0, &list)));
     assert!(error.contains(&list[0]) && error.contains("another program uses this port"), "{error}");
-    let error = error_message(start(rank(0, &["192.0.2.1:7000".into()])));
+    let error = error_message(start(listed_member(0, &["192.0.2.1:7000".into()])));
     assert!(error.contains("192.0.2.1:7000 of rank 0") && error.contains("--insecure"), "{error}");
     let error = error_message(start(Hosts { insecure: true, ..rank(0, &["192.0.2.1:7000".into()]) }));
     assert!(error.contains("does not belong to this host"), "{error}");
-    let error = error_message(start(rank(3, &list)));
+    let error = error_message(start(listed_member(3, &list)));
     assert!(error.contains("rank 3") && error.contains("1 addresses"), "{error}");
 }
 
 #[test]
-fn bad_lines_of_a_host_file_are_named() {
+fn host_file_errors_name_the_line() {
     for (text, expected) in [
         ("a:1\nb\n", "hosts.txt:2: \"b\" is not host:port"),
         ("a:1\n\n# c\nd:99999", "hosts.txt:4"),
@@ -267,12 +270,12 @@ const NAMESPACES: [&str; 2] = ["dunlin-test-0", "dunlin-test-1"];
 #[test]
 #[ignore = "run by another test"]
 fn rank_in_a_namespace() {
-    let Ok(own_rank) = std::env::var(RANK_VARIABLE) else { return };
+    let Ok(local_rank) = std::env::var(RANK_VARIABLE) else { return };
     let list = [0, 1].map(|rank| format!("10.213.7.{}:7000", rank + 1));
     let token = "grey plover, golden plover".into();
     let hosts = Hosts { rank: None, token, ..rank(0, &list) };
     let results = Cluster::Hosts(hosts).run(&SumJob).unwrap();
-    assert_eq!(results, if own_rank == "0" { vec![11; 2] } else { vec![] });
+    assert_eq!(results, if local_rank == "0" { vec![11; 2] } else { vec![] });
 }
 
 fn ip(arguments: &str) -> bool {

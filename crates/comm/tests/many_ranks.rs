@@ -79,7 +79,7 @@ fn subgroups_run_independent_collectives() {
         let body = |comm: &mut Comm| {
             let group: Vec<usize> = (0..ranks).filter(|rank| rank % 2 == comm.rank() % 2).collect();
             let mut sum = vec![comm.rank() as u64; length];
-            let gathered = comm.among(&group, |comm| {
+            let gathered = comm.with_subgroup(&group, |comm| {
                 comm.all_reduce(&mut sum, Op::Sum)?;
                 let all = comm.all_gather(Message::new(&comm.rank(), Buffer::new()))?;
                 all.iter().map(|message| message.head()).collect::<Result<Vec<usize>>>()
@@ -87,7 +87,7 @@ fn subgroups_run_independent_collectives() {
             assert_eq!(gathered, group);
             assert_eq!(sum, vec![group.iter().sum::<usize>() as u64; length]);
             comm.barrier()?;
-            Ok(comm.among(&[0], |_| Ok(())).is_ok())
+            Ok(comm.with_subgroup(&[0], |_| Ok(())).is_ok())
         };
         let mut only_rank_0 = vec![false; ranks];
         only_rank_0[0] = true;

@@ -38,11 +38,11 @@ impl Job for SumJob {
 
 /// A job in which every rank sends a large body to every other rank before receiving.
 #[derive(Serialize, Deserialize)]
-struct Exchange {
+struct ExchangeJob {
     bytes: usize,
 }
 
-impl Job for Exchange {
+impl Job for ExchangeJob {
     const NAME: &'static str = "exchange";
     type Out = usize;
     fn body(&self, comm: &mut Comm) -> Result<usize> {
@@ -63,21 +63,21 @@ impl Job for Exchange {
     }
 }
 
-/// A job that runs until a rank fails. The `computing` ranks never poll their link.
+/// A job that runs until a rank fails. The `busy_ranks` ranks never poll their link.
 #[derive(Serialize, Deserialize)]
-struct Endless {
+struct EndlessJob {
     dir: PathBuf,
-    computing: Vec<usize>,
+    busy_ranks: Vec<usize>,
 }
 
-impl Job for Endless {
+impl Job for EndlessJob {
     const NAME: &'static str = "endless";
     type Out = ();
     fn body(&self, comm: &mut Comm) -> Result<()> {
-        comm.describe(&format!("part {} of the work", comm.rank()));
+        comm.set_status(&format!("part {} of the work", comm.rank()));
         comm.barrier()?;
         write_pid(&self.dir, comm.rank());
-        if self.computing.contains(&comm.rank()) {
+        if self.busy_ranks.contains(&comm.rank()) {
             sleep(Duration::from_secs(60));
         }
         loop {
@@ -89,11 +89,11 @@ impl Job for Endless {
 
 /// A job that fails on rank 1.
 #[derive(Serialize, Deserialize)]
-struct Failing {
+struct FailingJob {
     panics: bool,
 }
 
-impl Job for Failing {
+impl Job for FailingJob {
     const NAME: &'static str = "failing";
     type Out = ();
     fn body(&self, comm: &mut Comm) -> Result<()> {
@@ -108,11 +108,11 @@ impl Job for Failing {
 
 /// A job in which some ranks abort. The others return how many runs their process has taken part in.
 #[derive(Serialize, Deserialize)]
-struct Aborting {
+struct AbortingJob {
     aborting_ranks: Vec<usize>,
 }
 
-impl Job for Aborting {
+impl Job for AbortingJob {
     const NAME: &'static str = "aborting";
     type Out = usize;
     fn body(&self, comm: &mut Comm) -> Result<usize> {
@@ -167,10 +167,10 @@ impl Job for BusySender {
 
 const JOBS: [dunlin_comm::JobEntry; 7] = [
     job::<SumJob>(),
-    job::<Exchange>(),
-    job::<Endless>(),
-    job::<Failing>(),
-    job::<Aborting>(),
+    job::<ExchangeJob>(),
+    job::<EndlessJob>(),
+    job::<FailingJob>(),
+    job::<AbortingJob>(),
     job::<BusySender>(),
     job::<crate::services::CallPeers>(),
 ];
@@ -194,11 +194,11 @@ fn results_are_bitwise_identical_to_threads() {
             let on_processes = cluster(ranks).run(&job).unwrap();
             let on_threads = Cluster::Threads(ranks).run(&job).unwrap();
             assert_eq!(on_processes.len(), ranks);
-            for (rank, (a, b)) in on_processes.iter().zip(&on_threads).enumerate() {
-                assert_eq!(a.0, rank);
-                assert_eq!(a.1, b.1, "{ranks} ranks, {count} numbers");
-                assert!(a.1.iter().all(|v| v.is_finite()));
-                assert_eq!(a.2 > 0, ranks > 1, "{} framed bytes", a.2);
+            for (rank, (process_result, thread_result)) in on_processes.iter().zip(&on_threads).enumerate() {
+                assert_eq!(process_result.0, rank);
+                assert_eq!(process_result.1, thread_result.1, "{ranks} ranks, {count} numbers");
+                assert!(process_result.1.iter().all(|v| v.is_finite()));
+                assert_eq!(process_result.2 > 0, ranks > 1, "{} framed bytes", process_result.2);
             }
         }
     }
@@ -206,9 +206,9 @@ fn results_are_bitwise_identical_to_threads() {
 
 #[test]
 fn large_bodies_both_ways_do_not_block() {
-    assert_eq!(cluster(2).run(&Exchange { bytes: 64 << 20 }).unwrap(), [64 << 20; 2]);
-    assert_eq!(cluster(3).run(&Exchange { bytes: 5_000_001 }).unwrap(), [10_000_002; 3]);
-    assert_eq!(cluster(2).run(&Exchange { bytes: 260 << 20 }).unwrap(), [260 << 20; 2], "in two frames");
+    assert_eq!(cluster(2).run(&ExchangeJob { bytes: 64 << 20 }).unwrap(), [64 << 20; 2]);
+    assert_eq!(cluster(3).run(&ExchangeJob { bytes: 5_000_001 }).unwrap(), [10_000_002; 3]);
+    assert_eq!(cluster(2).run(&ExchangeJob { bytes: 260 << 20 }).unwrap(), [260 << 20; 2], "in two frames");
 }
 
 #[test]
@@ -216,16 +216,16 @@ fn surviving_processes_take_part_in_the_next_run() {
     let Cluster::Processes(processes) = cluster(4) else { panic!("expected a process cluster") };
     let mut cluster = Cluster::Processes(Processes { goes_on: true, ..processes });
     for aborting_ranks in [vec![2], vec![1, 3]] {
-        let Err(Error::Lost(failure)) = cluster.run(&Aborting { aborting_ranks: aborting_ranks.clone() })
+        let Err(Error::Lost(failure)) = cluster.run(&AbortingJob { aborting_ranks: aborting_ranks.clone() })
         else {
             panic!("expected a rank failure")
         };
         assert!(aborting_ranks.contains(&failure.rank), "{failure}");
         cluster = cluster.without(failure.rank).unwrap();
     }
-    assert_eq!(cluster.run(&Aborting { aborting_ranks: vec![] }).unwrap(), [0, 1, 2, 1]);
+    assert_eq!(cluster.run(&AbortingJob { aborting_ranks: vec![] }).unwrap(), [0, 1, 2, 1]);
     assert_eq!(
-        cluster.run(&Aborting { aborting_ranks: vec![] }).unwrap(),
+        cluster.run(&AbortingJob { aborting_ranks: vec![] }).unwrap(),
         [0, 1, 1, 1],
         "all children exited after the previous run"
     );
@@ -244,15 +244,15 @@ fn closures_are_rejected() {
 
 #[test]
 fn error_of_a_failing_rank_is_propagated() {
-    let error = cluster(3).run(&Failing { panics: false }).unwrap_err();
+    let error = cluster(3).run(&FailingJob { panics: false }).unwrap_err();
     assert!(matches!(error, Error::Failed { status: 1, .. }), "{error:?}");
     assert_eq!(error.to_string(), "rank 1: ratings.tsv:17: no number");
-    let error = cluster(3).run(&Failing { panics: true }).unwrap_err().to_string();
+    let error = cluster(3).run(&FailingJob { panics: true }).unwrap_err().to_string();
     assert!(error.contains("rank 1: internal error") && error.contains("on purpose"), "{error}");
 }
 
 #[test]
-fn a_child_that_does_not_join_is_named() {
+fn error_names_a_child_that_exits_before_joining() {
     // Without arguments, a child would run all tests. With these, it runs none and exits.
     let arguments = vec!["--exact".into(), "no such test".into()];
     let cluster = Cluster::Processes(Processes { arguments, ..Processes::new(3) });
@@ -261,17 +261,17 @@ fn a_child_that_does_not_join_is_named() {
 }
 
 #[test]
-fn an_unknown_job_is_named() {
+fn error_names_an_unregistered_job() {
     #[derive(Serialize, Deserialize)]
-    struct Unknown;
-    impl Job for Unknown {
+    struct UnknownJob;
+    impl Job for UnknownJob {
         const NAME: &'static str = "unknown";
         type Out = ();
         fn body(&self, comm: &mut Comm) -> Result<()> {
             comm.barrier()
         }
     }
-    let error = cluster(2).run(&Unknown).unwrap_err().to_string();
+    let error = cluster(2).run(&UnknownJob).unwrap_err().to_string();
     assert!(error.contains("the job \"unknown\" is not registered") && error.contains("sum"), "{error}");
 }
 
@@ -285,9 +285,9 @@ const DIR_VARIABLE: &str = "DUNLIN_TEST_DIR";
 fn launcher() {
     let Some(dir) = std::env::var_os(DIR_VARIABLE) else { return };
     let ranks = std::env::var("DUNLIN_TEST_RANKS").unwrap().parse().unwrap();
-    let computing = std::env::var("DUNLIN_TEST_COMPUTING").unwrap();
-    let computing = computing.split_whitespace().map(|rank| rank.parse().unwrap()).collect();
-    let Err(error) = cluster(ranks).run(&Endless { dir: dir.into(), computing }) else { return };
+    let busy_ranks = std::env::var("DUNLIN_TEST_COMPUTING").unwrap();
+    let busy_ranks = busy_ranks.split_whitespace().map(|rank| rank.parse().unwrap()).collect();
+    let Err(error) = cluster(ranks).run(&EndlessJob { dir: dir.into(), busy_ranks }) else { return };
     print_error(&error);
     std::process::exit(if matches!(error, Error::Lost(_)) { 4 } else { 1 });
 }
@@ -296,23 +296,23 @@ fn write_pid(dir: &Path, rank: usize) {
     write_atomically(&dir.join(rank.to_string()), std::process::id().to_string().as_bytes()).unwrap();
 }
 
-/// Runs [`Endless`], calls `act` with the process IDs once all ranks are working, and returns the launcher's
-/// output. Panics if a rank is still alive a few seconds later.
-fn observe(name: &str, ranks: usize, computing: &str, act: impl FnOnce(&[Pid])) -> Output {
+/// Runs [`EndlessJob`], calls `inject_fault` with the process IDs once all ranks are working, and returns the
+/// launcher's output. Panics if a rank is still alive a few seconds later.
+fn run_with_fault(name: &str, ranks: usize, busy_ranks: &str, inject_fault: impl FnOnce(&[Pid])) -> Output {
     let temp_dir = TempDir::new(name).unwrap();
     let dir = temp_dir.path();
     let launcher = Command::new(std::env::current_exe().unwrap())
         .args(["--exact", "processes::launcher", "--ignored", "--nocapture"])
         .env(DIR_VARIABLE, dir)
         .env("DUNLIN_TEST_RANKS", ranks.to_string())
-        .env("DUNLIN_TEST_COMPUTING", computing)
+        .env("DUNLIN_TEST_COMPUTING", busy_ranks)
         .stdout(Stdio::null())
         .stderr(Stdio::piped())
         .spawn()
         .unwrap();
     let pids: Vec<Pid> = (0..ranks).map(|rank| wait_for_pid(&dir.join(rank.to_string()))).collect();
     sleep(Duration::from_millis(300)); // Let the ranks start working and send their status.
-    act(&pids);
+    inject_fault(&pids);
     let output = launcher.wait_with_output().unwrap();
     let clock = Clock::start();
     while let Some(rank) = pids.iter().position(|pid| !has_exited(pid.as_raw_nonzero().get().unsigned_abs()))
@@ -342,7 +342,7 @@ fn error_lines(output: &Output) -> Vec<String> {
 
 #[test]
 fn killed_rank_is_reported_once() {
-    let output = observe("killed", 4, "", |pids| kill_process(pids[2], Signal::KILL).unwrap());
+    let output = run_with_fault("killed", 4, "", |pids| kill_process(pids[2], Signal::KILL).unwrap());
     assert_eq!(output.status.code(), Some(4));
     let expected = "dunlin: rank 2 failed: its connection closed; last status: part 2 of the work";
     assert_eq!(error_lines(&output), [expected], "only rank 0 prints the failure");
@@ -350,7 +350,7 @@ fn killed_rank_is_reported_once() {
 
 #[test]
 fn killed_rank_aborts_busy_ranks() {
-    let output = observe("computing", 3, "0 1", |pids| kill_process(pids[2], Signal::KILL).unwrap());
+    let output = run_with_fault("computing", 3, "0 1", |pids| kill_process(pids[2], Signal::KILL).unwrap());
     assert_eq!(output.status.code(), Some(4));
     let expected = "dunlin: rank 2 failed: its connection closed; last status: part 2 of the work";
     assert_eq!(error_lines(&output), [expected]);
@@ -358,7 +358,7 @@ fn killed_rank_aborts_busy_ranks() {
 
 #[test]
 fn stopped_rank_is_detected_by_heartbeat_timeout() {
-    let output = observe("stopped", 3, "", |pids| kill_process(pids[1], Signal::STOP).unwrap());
+    let output = run_with_fault("stopped", 3, "", |pids| kill_process(pids[1], Signal::STOP).unwrap());
     assert_eq!(output.status.code(), Some(4));
     let expected = "dunlin: rank 1 failed: no heartbeat for 1.5 s; last status: part 1 of the work";
     assert_eq!(error_lines(&output), [expected], "the stopped rank was killed");
@@ -366,7 +366,7 @@ fn stopped_rank_is_detected_by_heartbeat_timeout() {
 
 #[test]
 fn children_exit_when_the_launcher_dies() {
-    let output = observe("launcher", 3, "1", |pids| kill_process(pids[0], Signal::KILL).unwrap());
+    let output = run_with_fault("launcher", 3, "1", |pids| kill_process(pids[0], Signal::KILL).unwrap());
     assert_eq!(output.status.code(), None, "killed");
     let expected = "dunlin: rank 0 failed: its connection closed; last status: part 0 of the work";
     assert_eq!(error_lines(&output), [expected; 2]);
@@ -374,7 +374,7 @@ fn children_exit_when_the_launcher_dies() {
 
 #[test]
 fn stopped_child_exits_when_the_launcher_dies() {
-    let output = observe("orphan", 3, "", |pids| {
+    let output = run_with_fault("orphan", 3, "", |pids| {
         kill_process(pids[1], Signal::STOP).unwrap();
         kill_process(pids[0], Signal::KILL).unwrap();
     });

@@ -48,7 +48,7 @@ fn mixed_workload(comm: &mut Comm, rounds: u64) -> Result<u64> {
     comm.barrier()?;
     let (mut total, mut messages) = (0, 0);
     for round in 0..rounds {
-        comm.describe(&format!("round {round}"));
+        comm.set_status(&format!("round {round}"));
         comm.pause(Duration::from_micros(100 + 137 * ((rank as u64 + round) % 5)));
         let bulk = vec![round + rank as u64; 1 + 100 * ((rank + round as usize) % 7)];
         comm.send((rank + 1) % size, Channel(20), message(&bulk))?;
@@ -256,19 +256,19 @@ fn poll_sees_all_frames_delivered_so_far() {
     let mut config = jitter_free(2);
     config.network =
         Network { bandwidth_bits_per_second: f64::INFINITY, latency_seconds: 0.001, jitter: 0.0 };
-    let (found, _) = run_sim(&config, |comm| {
+    let (has_message, _) = run_sim(&config, |comm| {
         if comm.rank() == 0 {
             comm.pause(Duration::from_millis(1));
             comm.send(1, MESSAGES, message(&[]))?;
             return Ok([false; 2]);
         }
         comm.pause(Duration::from_nanos(1_990_000));
-        let early = comm.recv_deadline(MESSAGES, None, Time(0))?.is_some();
-        let rest = Time(2_000_000).since(comm.now());
-        comm.pause(rest);
-        Ok([early, comm.recv_deadline(MESSAGES, None, Time(0))?.is_some()])
+        let arrived_early = comm.recv_deadline(MESSAGES, None, Time(0))?.is_some();
+        let remaining = Time(2_000_000).since(comm.now());
+        comm.pause(remaining);
+        Ok([arrived_early, comm.recv_deadline(MESSAGES, None, Time(0))?.is_some()])
     });
-    assert_eq!(found.unwrap()[1], [false, true]);
+    assert_eq!(has_message.unwrap()[1], [false, true]);
 }
 
 /// Prints the cost of a context switch:

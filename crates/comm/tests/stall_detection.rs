@@ -14,13 +14,13 @@ const PROCESS_STALL_TIMEOUT: Duration = Duration::from_secs(3);
 /// A job in which rank `waiter` waits for rank 1, with the stall timeout `timeout`. Rank 1 replies only after
 /// 5/3 of that time. If `makes_progress` is set, rank 1 updates its status in the meantime.
 #[derive(Serialize, Deserialize)]
-struct Slow {
+struct SlowReplyJob {
     waiter: usize,
     makes_progress: bool,
     timeout: Duration,
 }
 
-impl Job for Slow {
+impl Job for SlowReplyJob {
     const NAME: &'static str = "slow";
     type Out = ();
     fn body(&self, comm: &mut Comm) -> Result<()> {
@@ -28,7 +28,7 @@ impl Job for Slow {
         if comm.rank() == 1 {
             for clock in 0..10 {
                 if self.makes_progress || clock == 0 {
-                    comm.describe(&format!("lane 5 at clock {clock}"));
+                    comm.set_status(&format!("lane 5 at clock {clock}"));
                 }
                 comm.pause(self.timeout / 6);
             }
@@ -44,16 +44,19 @@ impl Job for Slow {
 
 #[test]
 fn entry() {
-    child(&[job::<Slow>()]);
+    child(&[job::<SlowReplyJob>()]);
 }
 
 fn check_stall_detection(cluster: &Cluster, timeout: Duration) {
     std::thread::scope(|scope| {
         for waiter in [0, 2] {
-            scope.spawn(move || cluster.run(&Slow { waiter, timeout, makes_progress: true }).unwrap());
+            scope
+                .spawn(move || cluster.run(&SlowReplyJob { waiter, timeout, makes_progress: true }).unwrap());
             scope.spawn(move || {
-                let error =
-                    cluster.run(&Slow { waiter, timeout, makes_progress: false }).unwrap_err().to_string();
+                let error = cluster
+                    .run(&SlowReplyJob { waiter, timeout, makes_progress: false })
+                    .unwrap_err()
+                    .to_string();
                 assert!(error.contains("for rank 1 (an answer)"), "waiter {waiter}: {error}");
                 assert!(
                     error.contains("rank 1 (lane 5 at clock 0) last made progress"),
@@ -94,12 +97,12 @@ fn indirect_wait_names_the_slowest_rank() {
         match comm.rank() {
             0 => comm.recv(Channel::USER, Some(1), "a row").map(drop),
             1 => {
-                (0..9).for_each(|_| comm.describe("a shard"));
+                (0..9).for_each(|_| comm.set_status("a shard"));
                 comm.recv(Channel::USER, Some(2), "a commit")?;
                 comm.send(0, Channel::USER, Message::default())
             }
             _ => {
-                comm.describe("lane 2 at clock 4");
+                comm.set_status("lane 2 at clock 4");
                 comm.pause(2 * STALL_TIMEOUT);
                 comm.send(1, Channel::USER, Message::default())
             }

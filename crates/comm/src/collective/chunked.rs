@@ -29,17 +29,17 @@ struct BufferPool(Vec<Arc<Buffer>>);
 impl BufferPool {
     /// Copies `values` into an unshared buffer.
     fn copy<T: Number>(&mut self, values: &[T]) -> Arc<Buffer> {
-        let free = self.0.iter_mut().position(|buffer| Arc::get_mut(buffer).is_some());
-        let mut buffer = free.map(|index| self.0.swap_remove(index)).unwrap_or_default();
-        if let Some(free) = Arc::get_mut(&mut buffer) {
-            free.clear();
-            free.extend(values);
+        let free_index = self.0.iter_mut().position(|buffer| Arc::get_mut(buffer).is_some());
+        let mut buffer = free_index.map(|index| self.0.swap_remove(index)).unwrap_or_default();
+        if let Some(unshared) = Arc::get_mut(&mut buffer) {
+            unshared.clear();
+            unshared.extend(values);
         }
         buffer
     }
 
     /// Copies `values` into a buffer for sending, and keeps a reference for later reuse.
-    fn outgoing<T: Number>(&mut self, values: &[T]) -> Arc<Buffer> {
+    fn copy_for_sending<T: Number>(&mut self, values: &[T]) -> Arc<Buffer> {
         let buffer = self.copy(values);
         self.0.push(buffer.clone());
         buffer
@@ -67,17 +67,17 @@ impl Comm {
             let start = (length * member_index / size + round * chunk_length).min(end);
             start..(start + chunk_length).min(end)
         };
-        let others = self.indexed_others();
+        let peers = self.other_members();
         let mut pool = BufferPool::default();
         for round in 0..rounds + 2 * PIPELINE_DEPTH {
-            for (peer_index, to) in others.iter().filter(|_| round < rounds) {
+            for (peer_index, to) in peers.iter().filter(|_| round < rounds) {
                 let range = chunk(*peer_index, round);
                 for (node, part) in local_parts {
                     let body = match part {
-                        None => pool.outgoing(&values[range.clone()]),
+                        None => pool.copy_for_sending(&values[range.clone()]),
                         Some(part) => {
                             let start = range.start * size_of::<T>();
-                            pool.outgoing(part.slice::<T>(start, range.len()).unwrap_or_default())
+                            pool.copy_for_sending(part.slice::<T>(start, range.len()).unwrap_or_default())
                         }
                     };
                     self.send(
@@ -97,18 +97,18 @@ impl Comm {
                     };
                     all_parts.push((*node, Message { from: rank, head: Vec::new(), body }, start));
                 }
-                for (_, from) in &others {
+                for (_, from) in &peers {
                     self.receive_parts(*from, 0, &mut all_parts)?;
                 }
                 sort_by_leaf(&mut all_parts);
                 let sum = Arc::new(combine::<T>(all_parts, leaves, range.len(), op)?);
-                for (_, to) in &others {
+                for (_, to) in &peers {
                     self.send(*to, Channel::COLLECTIVE, Message::shared(&(), sum.clone()))?;
                 }
                 values[range.clone()].copy_from_slice(sum.slice(0, range.len()).unwrap_or_default());
                 pool.0.push(sum);
             }
-            for (peer_index, from) in others.iter().filter(|_| round >= 2 * PIPELINE_DEPTH) {
+            for (peer_index, from) in peers.iter().filter(|_| round >= 2 * PIPELINE_DEPTH) {
                 let range = chunk(*peer_index, round - 2 * PIPELINE_DEPTH);
                 let message = self.recv(Channel::COLLECTIVE, Some(*from), "all_reduce")?;
                 values[range.clone()].copy_from_slice(message.numbers(0, range.len())?);

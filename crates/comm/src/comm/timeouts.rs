@@ -52,8 +52,8 @@ impl Comm {
                 let seconds = now.since(start).as_secs_f64();
                 return Err(Error::Timeout { whom: peer, what: what.into(), seconds, standing: diagnosis });
             }
-            let until = if may_warn { deadline.min(warn_at) } else { deadline };
-            if let Some(message) = self.recv_deadline(channel, from, until)? {
+            let wake_at = if may_warn { deadline.min(warn_at) } else { deadline };
+            if let Some(message) = self.recv_deadline(channel, from, wake_at)? {
                 return Ok(message);
             }
             if may_warn && self.now() >= warn_at {

@@ -1,6 +1,6 @@
 //! Incremental decoding of frames from a byte stream.
 
-use super::Progress;
+use super::ReadOutcome;
 use crate::wire::{Frame, HEADER_BYTES, Header};
 use crate::{Buffer, Channel, Error, Result};
 use rustix::net::{RecvAncillaryBuffer, RecvFlags, recv, recvmsg};
@@ -20,12 +20,12 @@ const CHUNK_BYTES: usize = 256 << 10;
 /// A pool of receive buffers. It keeps a reference to each delivered buffer and reuses those that the
 /// receiver has dropped.
 #[derive(Default)]
-pub(crate) struct Pool {
+pub(crate) struct ReceivePool {
     buffers: VecDeque<Arc<Buffer>>,
     bytes: usize,
 }
 
-impl Pool {
+impl ReceivePool {
     /// Smaller buffers are left to the allocator.
     pub(super) const MIN_BUFFER_BYTES: usize = 16 << 10;
     /// Maximum total size of the pool: enough for two bodies of 64 MiB.
@@ -35,13 +35,16 @@ impl Pool {
 
     /// Returns a buffer of `length` bytes with unspecified contents.
     pub(super) fn take(&mut self, length: usize) -> Buffer {
-        let fits = |b: &Arc<Buffer>| {
-            Arc::strong_count(b) == 1 && b.len() >= length / 2 && b.len() <= length.saturating_mul(2)
+        let is_reusable = |buffer: &Arc<Buffer>| {
+            Arc::strong_count(buffer) == 1
+                && buffer.len() >= length / 2
+                && buffer.len() <= length.saturating_mul(2)
         };
-        let found = if length < Self::MIN_BUFFER_BYTES { None } else { self.buffers.iter().position(fits) };
-        let shared = found.and_then(|index| self.buffers.remove(index));
-        self.bytes -= shared.as_ref().map_or(0, |b| b.len());
-        match shared.and_then(Arc::into_inner) {
+        let index =
+            if length < Self::MIN_BUFFER_BYTES { None } else { self.buffers.iter().position(is_reusable) };
+        let reused = index.and_then(|index| self.buffers.remove(index));
+        self.bytes -= reused.as_ref().map_or(0, |buffer| buffer.len());
+        match reused.and_then(Arc::into_inner) {
             Some(mut buffer) => {
                 buffer.resize(length);
                 buffer
@@ -58,7 +61,7 @@ impl Pool {
         self.buffers.push_back(buffer.clone());
         self.bytes += buffer.len();
         while self.bytes > Self::MAX_BYTES || self.buffers.len() > Self::MAX_BUFFERS {
-            self.bytes -= self.buffers.pop_front().map_or(self.bytes, |b| b.len());
+            self.bytes -= self.buffers.pop_front().map_or(self.bytes, |buffer| buffer.len());
         }
     }
 }
@@ -74,7 +77,7 @@ struct PartialFrame {
 }
 
 impl PartialFrame {
-    fn new(header: Header, pool: &mut Pool) -> PartialFrame {
+    fn new(header: Header, pool: &mut ReceivePool) -> PartialFrame {
         let body = pool.take(header.body_bytes);
         let head = Vec::with_capacity(header.head_bytes);
         let hasher = (!header.is_small()).then(|| header.hasher());
@@ -88,18 +91,18 @@ impl PartialFrame {
             hasher.write(head);
         }
         self.head.extend_from_slice(head);
-        let body = &rest[..rest.len().min(self.body_missing())];
+        let body = &rest[..rest.len().min(self.missing_body_bytes())];
         self.body.bytes_mut()[self.body_filled..][..body.len()].copy_from_slice(body);
-        self.body_arrived(body.len());
+        self.record_body_bytes(body.len());
         head.len() + body.len()
     }
 
-    fn body_missing(&self) -> usize {
+    fn missing_body_bytes(&self) -> usize {
         self.body.len() - self.body_filled
     }
 
     /// Accounts for `length` bytes that were written into the body.
-    fn body_arrived(&mut self, length: usize) {
+    fn record_body_bytes(&mut self, length: usize) {
         if let Some(hasher) = &mut self.hasher {
             hasher.write(&self.body.bytes()[self.body_filled..][..length]);
         }
@@ -111,7 +114,7 @@ impl PartialFrame {
     }
 
     fn is_complete(&self) -> bool {
-        self.head_is_complete() && self.body_missing() == 0
+        self.head_is_complete() && self.missing_body_bytes() == 0
     }
 
     /// Verifies the checksum and returns the complete frame.
@@ -124,12 +127,12 @@ impl PartialFrame {
 }
 
 /// The receiving side of a socket.
-pub(super) struct Source<'a> {
+pub(super) struct SocketSource<'a> {
     pub(super) stream: &'a TcpStream,
     pub(super) flags: RecvFlags,
 }
 
-impl Read for Source<'_> {
+impl Read for SocketSource<'_> {
     fn read(&mut self, into: &mut [u8]) -> std::io::Result<usize> {
         Ok(recv(self.stream, into, self.flags)?.1)
     }
@@ -158,12 +161,12 @@ impl Reader {
     ///
     /// # Errors
     /// Returns [`Error::BadFrame`] for invalid data, or [`Error::Io`]. The reader is unusable after an error.
-    pub(crate) fn fill(
+    pub(crate) fn read_frames(
         &mut self,
         source: &mut impl Read,
-        pool: &mut Pool,
+        pool: &mut ReceivePool,
         ready: &mut VecDeque<Frame>,
-    ) -> Result<Progress> {
+    ) -> Result<ReadOutcome> {
         let reads_into_body = self.partial.as_ref().is_some_and(PartialFrame::head_is_complete);
         let outcome = loop {
             let outcome = if reads_into_body { self.read_body(source) } else { self.read_staging(source) };
@@ -173,9 +176,9 @@ impl Reader {
             }
         };
         match outcome {
-            Ok(0) => Ok(Progress::Closed),
-            Ok(_) => self.parse_staged(pool, ready).map(|()| Progress::Some),
-            Err(error) if error.kind() == ErrorKind::WouldBlock => Ok(Progress::Nothing),
+            Ok(0) => Ok(ReadOutcome::Closed),
+            Ok(_) => self.parse_staged(pool, ready).map(|()| ReadOutcome::Data),
+            Err(error) if error.kind() == ErrorKind::WouldBlock => Ok(ReadOutcome::WouldBlock),
             Err(source) => Err(Error::Io { what: "reading".into(), source }),
         }
     }
@@ -189,7 +192,7 @@ impl Reader {
     /// Reads into the body of the partial frame. Any following bytes go into the staging buffer.
     fn read_body(&mut self, source: &mut impl Read) -> std::io::Result<usize> {
         let Some(partial) = &mut self.partial else { return self.read_staging(source) };
-        let missing = partial.body_missing();
+        let missing = partial.missing_body_bytes();
         let limit = missing.min(CHUNK_BYTES);
         let rest = &mut partial.body.bytes_mut()[partial.body_filled..][..limit];
         let count = if limit == missing {
@@ -197,13 +200,13 @@ impl Reader {
         } else {
             source.read(rest)?
         };
-        partial.body_arrived(count.min(limit));
+        partial.record_body_bytes(count.min(limit));
         self.staged = count.saturating_sub(limit);
         Ok(count)
     }
 
     /// Parses the staged bytes and appends the complete frames to `ready`.
-    fn parse_staged(&mut self, pool: &mut Pool, ready: &mut VecDeque<Frame>) -> Result<()> {
+    fn parse_staged(&mut self, pool: &mut ReceivePool, ready: &mut VecDeque<Frame>) -> Result<()> {
         let mut start = 0;
         loop {
             let mut partial = match self.partial.take() {
@@ -222,7 +225,7 @@ impl Reader {
                 break;
             }
             let frame = partial.finish()?;
-            if frame.channel < Channel::KEPT.0 {
+            if frame.channel < Channel::UNPOOLED.0 {
                 pool.track(&frame.body);
             }
             ready.push_back(frame);

@@ -63,10 +63,10 @@ impl Read for ChunkedSource<'_> {
 /// Returns all frames in `bytes`, and the error that stopped reading, if any.
 fn read_all(bytes: &[u8], seed: u64) -> (Vec<Frame>, Option<Error>) {
     let mut source = ChunkedSource { bytes, rng: Rng(seed) };
-    let (mut reader, mut pool, mut ready) = (Reader::new(), Pool::default(), VecDeque::new());
+    let (mut reader, mut pool, mut ready) = (Reader::new(), ReceivePool::default(), VecDeque::new());
     let error = loop {
-        match reader.fill(&mut source, &mut pool, &mut ready) {
-            Ok(Progress::Closed) => break None,
+        match reader.read_frames(&mut source, &mut pool, &mut ready) {
+            Ok(ReadOutcome::Closed) => break None,
             Ok(_) => {}
             Err(error) => break Some(error),
         }
@@ -74,10 +74,10 @@ fn read_all(bytes: &[u8], seed: u64) -> (Vec<Frame>, Option<Error>) {
     (ready.into(), error)
 }
 
-fn assert_same(sent: &Frame, found: &Frame, seed: u64) {
-    assert_eq!(sent.sequence, found.sequence, "seed {seed}");
-    assert_eq!((sent.from, sent.to, sent.kind), (found.from, found.to, found.kind), "seed {seed}");
-    assert!(sent.head == found.head && sent.body.bytes() == found.body.bytes(), "seed {seed}");
+fn assert_same(sent: &Frame, received: &Frame, seed: u64) {
+    assert_eq!(sent.sequence, received.sequence, "seed {seed}");
+    assert_eq!((sent.from, sent.to, sent.kind), (received.from, received.to, received.kind), "seed {seed}");
+    assert!(sent.head == received.head && sent.body.bytes() == received.body.bytes(), "seed {seed}");
 }
 
 #[test]
@@ -86,10 +86,10 @@ fn frames_are_reassembled_from_arbitrary_chunks() {
         let mut rng = Rng(seed);
         let sent: Vec<Frame> = (1..12).map(|sequence| rng.frame(sequence)).collect();
         let bytes: Vec<u8> = sent.iter().flat_map(|frame| frame.encode().unwrap()).collect();
-        let (found, error) = read_all(&bytes, seed);
+        let (received, error) = read_all(&bytes, seed);
         assert!(error.is_none(), "seed {seed}: {error:?}");
-        assert_eq!(found.len(), sent.len(), "seed {seed}");
-        sent.iter().zip(&found).for_each(|(a, b)| assert_same(a, b, seed));
+        assert_eq!(received.len(), sent.len(), "seed {seed}");
+        sent.iter().zip(&received).for_each(|(a, b)| assert_same(a, b, seed));
     }
 }
 
@@ -103,8 +103,8 @@ fn random_bytes_are_rejected() {
             bytes[..6].copy_from_slice(b"DLNf\x01\x00");
             bytes[24..32].copy_from_slice(&[7, 0, 0, 0, 9, 0, 0, 0]);
         }
-        let (found, error) = read_all(&bytes, seed);
-        assert!(found.is_empty(), "seed {seed}");
+        let (received, error) = read_all(&bytes, seed);
+        assert!(received.is_empty(), "seed {seed}");
         assert!(
             error.is_some() || bytes.len() < HEADER_BYTES + 16,
             "seed {seed}: the reader is still waiting for data"
@@ -120,20 +120,20 @@ fn truncated_and_corrupted_frames_are_not_delivered() {
     let frame = Frame { body, sequence: 9, ..control_frame(Kind::Data, 1, 2, head) };
     let bytes = frame.encode().unwrap();
     for end in 0..bytes.len() {
-        let (found, error) = read_all(&bytes[..end], end as u64);
-        assert!(found.is_empty() && error.is_none(), "truncated at {end}: {error:?}");
+        let (received, error) = read_all(&bytes[..end], end as u64);
+        assert!(received.is_empty() && error.is_none(), "truncated at {end}: {error:?}");
     }
     for bit in 0..bytes.len() * 8 {
         let mut bytes = bytes.clone();
         bytes[bit / 8] ^= 1 << (bit % 8);
-        let (found, _) = read_all(&bytes, bit as u64);
-        assert!(found.is_empty(), "flipping bit {bit} went undetected");
+        let (received, _) = read_all(&bytes, bit as u64);
+        assert!(received.is_empty(), "flipping bit {bit} went undetected");
     }
 }
 
 #[test]
 fn released_buffers_are_reused() {
-    let mut pool = Pool::default();
+    let mut pool = ReceivePool::default();
     let first = Arc::new(pool.take(100_000));
     pool.track(&first);
     let address = first.bytes().as_ptr();
@@ -142,17 +142,17 @@ fn released_buffers_are_reused() {
     assert_eq!(pool.take(90_000).bytes().as_ptr(), address);
 }
 
-/// The pool keeps no reference to bodies on channels from [`Channel::KEPT`] upward.
+/// The pool keeps no reference to bodies on channels from [`Channel::UNPOOLED`] upward.
 #[test]
-fn bodies_on_kept_channels_are_not_pooled() {
-    for (channel, references) in [(Channel::USER.0, 2), (Channel::KEPT.0, 1), (u16::MAX, 1)] {
-        let body = Arc::new(Buffer::zeroed(2 * Pool::MIN_BUFFER_BYTES));
+fn bodies_on_unpooled_channels_have_a_single_owner() {
+    for (channel, references) in [(Channel::USER.0, 2), (Channel::UNPOOLED.0, 1), (u16::MAX, 1)] {
+        let body = Arc::new(Buffer::zeroed(2 * ReceivePool::MIN_BUFFER_BYTES));
         let frame = Frame { body, channel, sequence: 1, ..control_frame(Kind::Data, 0, 1, Vec::new()) };
         let bytes = frame.encode().unwrap();
-        let (mut reader, mut pool, mut ready) = (Reader::new(), Pool::default(), VecDeque::new());
+        let (mut reader, mut pool, mut ready) = (Reader::new(), ReceivePool::default(), VecDeque::new());
         let mut source = &bytes[..];
-        while reader.fill(&mut source, &mut pool, &mut ready).unwrap() == Progress::Some {}
-        let found = ready.pop_front().unwrap();
-        assert_eq!((found.channel, Arc::strong_count(&found.body)), (channel, references));
+        while reader.read_frames(&mut source, &mut pool, &mut ready).unwrap() == ReadOutcome::Data {}
+        let received = ready.pop_front().unwrap();
+        assert_eq!((received.channel, Arc::strong_count(&received.body)), (channel, references));
     }
 }

@@ -1,8 +1,9 @@
 //! The background thread that sends heartbeats, detects failed peers and reports them to the *rank's thread*,
 //! which runs the job. The parent module describes the protocol.
 
-use super::{AbortPolicy, HeartbeatTimeout, Request, Shared, drain_waker, lock, print_error};
-use crate::connection::{Connection, Pool, Progress, control_frame, wait};
+use super::{AbortPolicy, DetectorState, HeartbeatTimeout, Request, drain_waker, lock, print_error};
+use crate::connection::{Connection, ReadOutcome, ReceivePool, control_frame, wait};
+use crate::error::unreported_failure;
 use crate::progress::{Activity, RankProgress, truncate};
 use crate::wire::{Frame, Kind};
 use crate::{Error, RankFailure, Time};
@@ -41,7 +42,7 @@ struct Heartbeat {
     /// The rank's status, if it has changed.
     status: Option<String>,
     /// The progress of all ranks, sent by rank 0 on request.
-    others: Vec<RankProgress>,
+    relayed_progress: Vec<RankProgress>,
 }
 
 /// The peer of one control connection.
@@ -67,13 +68,13 @@ struct Suspicion {
 
 /// The state of the heartbeat thread.
 pub(super) struct HeartbeatMonitor {
-    shared: Arc<Shared>,
+    shared: Arc<DetectorState>,
     waker: UnixStream,
     peers: Vec<Peer>,
-    pool: Pool,
+    pool: ReceivePool,
     heartbeat_timeout: Duration,
     abort_policy: AbortPolicy,
-    sent_version: u64,
+    sent_status_version: u64,
     /// The progress counter in the last heartbeat.
     sent_progress: u64,
     sent_wants_progress: bool,
@@ -81,12 +82,12 @@ pub(super) struct HeartbeatMonitor {
     suspicion: Option<Suspicion>,
     /// The deadline for the rank's thread to observe the failure.
     abort_deadline: Option<Time>,
-    closing_until: Option<Time>,
+    close_deadline: Option<Time>,
 }
 
 impl HeartbeatMonitor {
     pub(super) fn new(
-        shared: Arc<Shared>,
+        shared: Arc<DetectorState>,
         waker: UnixStream,
         connections: Vec<(usize, Connection)>,
         HeartbeatTimeout(heartbeat_timeout): HeartbeatTimeout,
@@ -105,16 +106,16 @@ impl HeartbeatMonitor {
             shared,
             waker,
             peers: connections.into_iter().map(peer).collect(),
-            pool: Pool::default(),
+            pool: ReceivePool::default(),
             heartbeat_timeout,
             abort_policy,
-            sent_version: 0,
+            sent_status_version: 0,
             sent_progress: 0,
             sent_wants_progress: false,
             next_heartbeat: Time(0),
             suspicion: None,
             abort_deadline: None,
-            closing_until: None,
+            close_deadline: None,
         }
     }
 
@@ -145,21 +146,21 @@ impl HeartbeatMonitor {
         let now = self.shared.clock.now();
         let deadlines = [
             self.abort_deadline,
-            self.closing_until,
+            self.close_deadline,
             self.suspicion.as_ref().map(|suspicion| suspicion.deadline),
         ];
-        let next = deadlines
+        let next_deadline = deadlines
             .into_iter()
             .flatten()
             .fold(self.next_heartbeat.min(now + STATUS_POLL_INTERVAL), Time::min);
         let mut sources = vec![PollFd::new(&self.waker, PollFlags::IN)];
         for peer in self.peers.iter().filter(|peer| !peer.is_closed) {
-            let writing = if peer.connection.is_writing() { PollFlags::OUT } else { PollFlags::empty() };
-            sources.push(PollFd::new(peer.connection.stream(), PollFlags::IN | writing));
+            let write_flag = if peer.connection.is_writing() { PollFlags::OUT } else { PollFlags::empty() };
+            sources.push(PollFd::new(peer.connection.stream(), PollFlags::IN | write_flag));
         }
         // Add a small margin, because OS timers are coarser than the clock and the wait must not end before
         // the deadline.
-        wait(&mut sources, next.since(now) + Duration::from_micros(50));
+        wait(&mut sources, next_deadline.since(now) + Duration::from_micros(50));
         drain_waker(&self.waker);
     }
 
@@ -175,7 +176,7 @@ impl HeartbeatMonitor {
                 if self.shared.rank != 0 && !self.shared.has_failed.load(Ordering::Acquire) {
                     self.broadcast(Kind::Lost, &failure);
                 }
-                self.decide(failure, now);
+                self.confirm_failure(failure, now);
             }
             Request::Close { goodbye } => {
                 if goodbye {
@@ -185,7 +186,7 @@ impl HeartbeatMonitor {
                     // Unsent data is dropped: a peer that does not read must not delay the shutdown.
                     let _ = peer.connection.stream().shutdown(Shutdown::Write);
                 }
-                self.closing_until = Some(now + CLOSE_TIMEOUT);
+                self.close_deadline = Some(now + CLOSE_TIMEOUT);
             }
         }
     }
@@ -211,15 +212,15 @@ impl HeartbeatMonitor {
             let rank = peer.rank;
             // Read first, because frames sent before a close are still valid. A write error also surfaces in
             // the read.
-            let outcome = peer.connection.fill(&mut self.pool, &mut frames);
+            let outcome = peer.connection.read_frames(&mut self.pool, &mut frames);
             let _ = peer.connection.flush();
             let close_cause = match outcome {
-                Ok(Progress::Some) => {
+                Ok(ReadOutcome::Data) => {
                     peer.since_heartbeat = Duration::ZERO;
                     None
                 }
-                Ok(Progress::Nothing) => return,
-                Ok(Progress::Closed) | Err(Error::Io { .. }) => Some("its connection closed".to_string()),
+                Ok(ReadOutcome::WouldBlock) => return,
+                Ok(ReadOutcome::Closed) | Err(Error::Io { .. }) => Some("its connection closed".to_string()),
                 Err(error) => Some(format!("it sent a {error}")),
             };
             for frame in frames.drain(..) {
@@ -228,9 +229,9 @@ impl HeartbeatMonitor {
             if let Some(cause) = close_cause {
                 let peer = &mut self.peers[index];
                 peer.is_closed = true;
-                peer.connection.discard();
+                peer.connection.discard_queue();
                 if !peer.sent_goodbye {
-                    self.decide(unreported_failure(rank, cause), now);
+                    self.confirm_failure(unreported_failure(rank, cause), now);
                 }
             }
         }
@@ -253,7 +254,9 @@ impl HeartbeatMonitor {
                 self.shared.update_progress(from, progress, Activity::Ended, None, now);
             }
             Kind::Lost => match postcard::from_bytes::<RankFailure>(&frame.head) {
-                Ok(failure) if self.shared.rank != 0 || failure.rank == from => self.decide(failure, now),
+                Ok(failure) if self.shared.rank != 0 || failure.rank == from => {
+                    self.confirm_failure(failure, now)
+                }
                 Ok(failure) => self.suspect(failure, now),
                 Err(_) => {}
             },
@@ -280,8 +283,14 @@ impl HeartbeatMonitor {
         if let Some(status) = heartbeat.status {
             peer.status = status;
         }
-        for other in heartbeat.others {
-            self.shared.update_progress(other.rank, other.progress, other.doing, Some(&other.held), now);
+        for relayed in heartbeat.relayed_progress {
+            self.shared.update_progress(
+                relayed.rank,
+                relayed.progress,
+                relayed.doing,
+                Some(&relayed.held),
+                now,
+            );
         }
     }
 
@@ -289,21 +298,21 @@ impl HeartbeatMonitor {
     fn check_timeouts(&mut self, elapsed: Duration, now: Time) {
         for index in 0..self.peers.len() {
             let peer = &mut self.peers[index];
-            if peer.sent_goodbye || peer.is_closed || self.closing_until.is_some() {
+            if peer.sent_goodbye || peer.is_closed || self.close_deadline.is_some() {
                 continue;
             }
             peer.since_heartbeat += elapsed;
             if peer.since_heartbeat >= self.heartbeat_timeout {
                 let cause = format!("no heartbeat for {:.1} s", self.heartbeat_timeout.as_secs_f64());
                 let rank = peer.rank;
-                self.decide(unreported_failure(rank, cause), now);
+                self.confirm_failure(unreported_failure(rank, cause), now);
             }
         }
         if self.suspicion.as_ref().is_some_and(|suspicion| now >= suspicion.deadline) {
             let suspicion = self.suspicion.take();
-            suspicion.into_iter().for_each(|suspicion| self.decide(suspicion.failure, now));
+            suspicion.into_iter().for_each(|suspicion| self.confirm_failure(suspicion.failure, now));
         }
-        if self.abort_deadline.is_some_and(|deadline| now >= deadline) && self.closing_until.is_none() {
+        if self.abort_deadline.is_some_and(|deadline| now >= deadline) && self.close_deadline.is_none() {
             self.abort_deadline = None;
             if !self.shared.is_observed.load(Ordering::Acquire) {
                 self.abort_process();
@@ -313,8 +322,8 @@ impl HeartbeatMonitor {
 
     /// Records `failure` as the cause that ends the run, unless one is already recorded. Rank 0 broadcasts it
     /// before the job on rank 0 can react to it.
-    fn decide(&mut self, mut failure: RankFailure, now: Time) {
-        if self.closing_until.is_some() || self.shared.has_failed.load(Ordering::Acquire) {
+    fn confirm_failure(&mut self, mut failure: RankFailure, now: Time) {
+        if self.close_deadline.is_some() || self.shared.has_failed.load(Ordering::Acquire) {
             return;
         }
         if failure.held.is_empty() {
@@ -328,21 +337,21 @@ impl HeartbeatMonitor {
             self.broadcast(Kind::Lost, &failure);
         }
         self.abort_deadline = Some(now + self.abort_policy.timeout(&failure));
-        self.shared.publish(failure);
+        self.shared.publish_failure(failure);
     }
 
     fn send_heartbeat(&mut self, now: Time) {
         let status = {
             let status = lock(&self.shared.status);
-            (status.version != self.sent_version).then(|| (status.text.clone(), status.version))
+            (status.version != self.sent_status_version).then(|| (status.text.clone(), status.version))
         };
         let wants_progress = self.shared.wants_progress.load(Ordering::Acquire);
         let has_changed = status.is_some() || wants_progress != self.sent_wants_progress;
-        if self.closing_until.is_some() || (now < self.next_heartbeat && !has_changed) {
+        if self.close_deadline.is_some() || (now < self.next_heartbeat && !has_changed) {
             return;
         }
         self.sent_wants_progress = wants_progress;
-        self.sent_version = status.as_ref().map_or(self.sent_version, |(_, version)| *version);
+        self.sent_status_version = status.as_ref().map_or(self.sent_status_version, |(_, version)| *version);
         let progress = self.shared.progress.load(Ordering::Relaxed);
         let mut heartbeat = Heartbeat {
             progress,
@@ -350,7 +359,7 @@ impl HeartbeatMonitor {
             is_waiting: self.shared.is_waiting.load(Ordering::Relaxed) && progress == self.sent_progress,
             wants_progress,
             status: status.map(|(text, _)| text),
-            others: Vec::new(),
+            relayed_progress: Vec::new(),
         };
         self.sent_progress = progress;
         self.next_heartbeat = now + HEARTBEAT_INTERVAL;
@@ -361,7 +370,7 @@ impl HeartbeatMonitor {
         self.shared.update_progress(0, progress, activity, heartbeat.status.as_deref(), now);
         self.send_to(Kind::Heartbeat, &heartbeat, |peer| !peer.wants_progress);
         if self.peers.iter().any(|peer| peer.wants_progress) {
-            heartbeat.others =
+            heartbeat.relayed_progress =
                 lock(&self.shared.peer_progress).iter().flatten().map(truncate_status).collect();
             self.send_to(Kind::Heartbeat, &heartbeat, |peer| peer.wants_progress);
         }
@@ -384,7 +393,8 @@ impl HeartbeatMonitor {
     }
 
     fn has_ended(&self, now: Time) -> bool {
-        self.closing_until.is_some_and(|until| now >= until || self.peers.iter().all(|peer| peer.is_closed))
+        self.close_deadline
+            .is_some_and(|deadline| now >= deadline || self.peers.iter().all(|peer| peer.is_closed))
     }
 
     /// Reports the failure and exits, because the rank's thread is still computing and has not observed it.
@@ -397,12 +407,6 @@ impl HeartbeatMonitor {
         }
         std::process::exit(failure.status.into())
     }
-}
-
-/// Builds the failure report for a rank that did not report its own failure. The rank's last status is filled
-/// in later.
-fn unreported_failure(rank: usize, cause: String) -> RankFailure {
-    RankFailure { rank, cause, held: String::new(), status: RankFailure::GONE }
 }
 
 /// Truncates the status so that the progress of all ranks fits in one heartbeat.

@@ -4,7 +4,7 @@
 //! waking a sleeping thread. If each rank has its own core, the rank spins for longer, about 1.5 times the
 //! wake-up latency.
 
-use super::spin::{Spin, has_core_per_rank};
+use super::spin::{SpinPolicy, has_core_per_rank};
 use super::{Link, Locality, SharedServices};
 use crate::time::Clock;
 use crate::wire::Frame;
@@ -19,7 +19,7 @@ use std::time::Duration;
 enum MailboxItem {
     Frame(Frame),
     /// A rank has failed; see [`Hub::failure`].
-    Wake,
+    Failure,
 }
 
 /// The progress that a rank shares with the other ranks.
@@ -36,14 +36,20 @@ struct SharedProgress {
 
 impl SharedProgress {
     fn snapshot(&self, rank: usize) -> RankProgress {
-        let doing = match (self.has_ended.load(Relaxed), self.is_waiting.load(Relaxed)) {
+        let activity = match (self.has_ended.load(Relaxed), self.is_waiting.load(Relaxed)) {
             (true, _) => Activity::Ended,
             (false, true) => Activity::Waits,
             (false, false) => Activity::Works,
         };
-        let held = self.status.lock().unwrap_or_else(PoisonError::into_inner).clone();
-        let moved_at = Time(self.last_progress_nanos.load(Relaxed));
-        RankProgress { rank, doing, progress: self.progress.load(Relaxed), moved_at, held }
+        let last_status = self.status.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let last_progress = Time(self.last_progress_nanos.load(Relaxed));
+        RankProgress {
+            rank,
+            doing: activity,
+            progress: self.progress.load(Relaxed),
+            moved_at: last_progress,
+            held: last_status,
+        }
     }
 }
 
@@ -68,23 +74,23 @@ impl Hub {
             failure: Mutex::new(None),
         });
         let should_busy_poll = has_core_per_rank(ranks);
-        let spin = || Spin::new(should_busy_poll, LONG_SPIN, PREEMPTION_BACKOFF);
+        let spin = || SpinPolicy::new(should_busy_poll, LONG_SPIN, PREEMPTION_BACKOFF);
         let link = |(rank, inbox)| MemoryLink { rank, hub: hub.clone(), inbox, spin: spin() };
         let links = receivers.into_iter().enumerate().map(link).collect();
         (hub, links)
     }
 
     /// Records the failure of `rank` if it is the first, and wakes all ranks.
-    pub fn lose(&self, rank: usize, cause: String, status: u8) {
-        let held = self.ranks[rank].status.lock().unwrap_or_else(PoisonError::into_inner).clone();
+    pub fn record_failure(&self, rank: usize, cause: String, status: u8) {
+        let last_status = self.ranks[rank].status.lock().unwrap_or_else(PoisonError::into_inner).clone();
         self.failure.lock().unwrap_or_else(PoisonError::into_inner).get_or_insert(RankFailure {
             rank,
             cause,
-            held,
+            held: last_status,
             status,
         });
         for mailbox in &self.mailboxes {
-            let _ = mailbox.send(MailboxItem::Wake); // Fails only if that rank has finished.
+            let _ = mailbox.send(MailboxItem::Failure); // Fails only if that rank has finished.
         }
     }
 
@@ -101,12 +107,12 @@ pub struct MemoryLink {
     rank: usize,
     hub: Arc<Hub>,
     inbox: Receiver<MailboxItem>,
-    spin: Spin,
+    spin: SpinPolicy,
 }
 
 /// The result of polling: `Break` with a frame, `Break(None)` at the deadline, or `Continue` if nothing has
 /// arrived yet.
-type Polled = ControlFlow<Option<Frame>>;
+type PollOutcome = ControlFlow<Option<Frame>>;
 
 /// Number of times a waiting rank polls its mailbox before it sleeps. This takes about 10 µs, less than a
 /// wake-up.
@@ -128,16 +134,16 @@ impl MemoryLink {
     }
 
     fn await_frame(&mut self, deadline: Time) -> Result<Option<Frame>> {
-        if let Break(found) = self.spin_for_frame(deadline)? {
-            return Ok(found);
+        if let Break(received) = self.spin_for_frame(deadline)? {
+            return Ok(received);
         }
         self.shared_progress().is_waiting.store(true, Relaxed);
         loop {
             let remaining = deadline.since(self.hub.clock.now());
             match self.inbox.recv_timeout(remaining) {
-                Ok(item) => match self.unpack(item)? {
+                Ok(item) => match self.frame_or_failure(item)? {
                     None => continue,
-                    found => return Ok(found),
+                    received => return Ok(received),
                 },
                 Err(RecvTimeoutError::Timeout | RecvTimeoutError::Disconnected) => {
                     self.hub.check()?;
@@ -148,44 +154,44 @@ impl MemoryLink {
     }
 
     /// Polls the mailbox without sleeping, for as long as the spinning policy allows.
-    fn spin_for_frame(&mut self, deadline: Time) -> Result<Polled> {
+    fn spin_for_frame(&mut self, deadline: Time) -> Result<PollOutcome> {
         for _ in 0..MIN_SPIN_POLLS {
-            if let Break(found) = self.poll_once(deadline)? {
-                return Ok(Break(found));
+            if let Break(received) = self.poll_once(deadline)? {
+                return Ok(Break(received));
             }
         }
         let Some(budget) = self.spin.budget() else { return Ok(Continue(())) };
-        let mut last = self.hub.clock.now();
-        let (end, mut longest_gap) = (last + budget, Duration::ZERO);
+        let mut last_poll = self.hub.clock.now();
+        let (spin_deadline, mut longest_gap) = (last_poll + budget, Duration::ZERO);
         loop {
-            let polled = self.poll_once(deadline)?;
+            let outcome = self.poll_once(deadline)?;
             let now = self.hub.clock.now();
-            longest_gap = longest_gap.max(now.since(last));
-            last = now;
-            if polled.is_break() || now >= end {
-                self.spin.record_spin(polled.is_break(), longest_gap);
-                return Ok(polled);
+            longest_gap = longest_gap.max(now.since(last_poll));
+            last_poll = now;
+            if outcome.is_break() || now >= spin_deadline {
+                self.spin.record_spin(outcome.is_break(), longest_gap);
+                return Ok(outcome);
             }
         }
     }
 
     /// Polls the mailbox once.
-    fn poll_once(&self, deadline: Time) -> Result<Polled> {
-        let found = match self.inbox.try_recv() {
-            Ok(item) => self.unpack(item)?,
+    fn poll_once(&self, deadline: Time) -> Result<PollOutcome> {
+        let received = match self.inbox.try_recv() {
+            Ok(item) => self.frame_or_failure(item)?,
             Err(_) if self.hub.clock.now() >= deadline => return Ok(Break(None)),
             Err(_) => None,
         };
-        if found.is_none() {
+        if received.is_none() {
             std::hint::spin_loop();
         }
-        Ok(found.map_or(Continue(()), |frame| Break(Some(frame))))
+        Ok(received.map_or(Continue(()), |frame| Break(Some(frame))))
     }
 
-    fn unpack(&self, item: MailboxItem) -> Result<Option<Frame>> {
+    fn frame_or_failure(&self, item: MailboxItem) -> Result<Option<Frame>> {
         match item {
             MailboxItem::Frame(frame) => Ok(Some(frame)),
-            MailboxItem::Wake => self.hub.check().map(|()| None),
+            MailboxItem::Failure => self.hub.check().map(|()| None),
         }
     }
 }
@@ -200,12 +206,12 @@ impl Link for MemoryLink {
     }
 
     fn receive(&mut self, deadline: Time) -> Result<Option<Frame>> {
-        let found = self.await_frame(deadline);
+        let received = self.await_frame(deadline);
         self.shared_progress().is_waiting.store(false, Relaxed);
-        if let Ok(Some(_)) = &found {
+        if let Ok(Some(_)) = &received {
             self.record_progress();
         }
-        found
+        received
     }
 
     fn now(&self) -> Time {

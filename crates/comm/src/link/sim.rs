@@ -1,16 +1,16 @@
 //! A deterministic simulator that runs unmodified rank code in virtual time.
 //!
 //! Every rank is a thread, all pinned to one core. Scheduling is cooperative: only the rank that holds the
-//! *baton*, a permission passed between the ranks, may run. A rank keeps the baton while it computes and
-//! sends. When it waits or polls, it yields the baton if another rank or a frame is earlier in virtual time.
+//! *run permit* may run. A rank keeps the permit while it computes and
+//! sends. When it waits or polls, it yields the permit if another rank or a frame is earlier in virtual time.
 //! The order of events thus depends only on the [`SimConfig`], and a seed that finds a bug reproduces it.
 //! Each yield costs a context switch of a few microseconds.
 //!
 //! Rank code must block only in [`crate::Comm`]. A rank that waits for another rank through a lock or a
-//! thread keeps the baton and deadlocks.
+//! thread keeps the permit and deadlocks.
 //!
 //! [`SimConfig`] and [`Fault`] describe the simulation, `network` models frame delivery, and `world`
-//! schedules the ranks. This file implements the baton and the link.
+//! schedules the ranks. This file implements the permit and the link.
 
 mod config;
 mod faults;
@@ -25,7 +25,7 @@ pub use world::Report;
 use super::{Link, Locality};
 use crate::wire::Frame;
 use crate::{RankFailure, RankProgress, Result, Time};
-use random::{Purpose, Random};
+use random::{Purpose, Rng};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use world::World;
@@ -36,36 +36,36 @@ const POLL_COST: Duration = Duration::from_micros(1);
 /// for minutes of virtual time does not take millions of iterations.
 const POLLS_PER_STEP: u32 = 16;
 
-/// A rank's permission to run. The yielding rank sets the flag and the owner clears it; the lock is held for
-/// nothing else.
+/// A rank's permission to run. The rank that yields sets the flag and the owner clears it; the lock is held
+/// for nothing else.
 #[derive(Default)]
-struct Baton {
-    is_held: Mutex<bool>,
-    handed_over: Condvar,
+struct RunPermit {
+    is_granted: Mutex<bool>,
+    granted: Condvar,
 }
 
-impl Baton {
-    fn hand_over(&self) {
-        *self.is_held.lock().unwrap_or_else(PoisonError::into_inner) = true;
-        self.handed_over.notify_one();
+impl RunPermit {
+    fn grant(&self) {
+        *self.is_granted.lock().unwrap_or_else(PoisonError::into_inner) = true;
+        self.granted.notify_one();
     }
 
     fn wait(&self) {
-        let mut is_held = self.is_held.lock().unwrap_or_else(PoisonError::into_inner);
-        while !*is_held {
-            is_held = self.handed_over.wait(is_held).unwrap_or_else(PoisonError::into_inner);
+        let mut is_granted = self.is_granted.lock().unwrap_or_else(PoisonError::into_inner);
+        while !*is_granted {
+            is_granted = self.granted.wait(is_granted).unwrap_or_else(PoisonError::into_inner);
         }
-        *is_held = false;
+        *is_granted = false;
     }
 }
 
 /// The state shared by the ranks of a simulation.
 pub struct Hub {
     config: SimConfig,
-    /// Locked only by the rank that holds the baton, which unlocks it before yielding, so it is never
+    /// Locked only by the rank that holds the permit, which unlocks it before yielding, so it is never
     /// contended.
     world: Mutex<World>,
-    batons: Vec<Baton>,
+    permits: Vec<RunPermit>,
 }
 
 impl Hub {
@@ -78,13 +78,13 @@ impl Hub {
         let hub = Arc::new(Hub {
             config: config.clone(),
             world: Mutex::new(World::new(config)),
-            batons: (0..config.ranks).map(|_| Baton::default()).collect(),
+            permits: (0..config.ranks).map(|_| RunPermit::default()).collect(),
         });
         let link = |rank| SimLink {
             rank,
             hub: hub.clone(),
             time: Time(0),
-            random: Random::new(config.seed, Purpose::Compute, rank),
+            rng: Rng::new(config.seed, Purpose::Compute, rank),
             empty_polls: 0,
             bytes_sent: 0,
         };
@@ -92,29 +92,30 @@ impl Hub {
         Ok((hub, links))
     }
 
-    /// Hands the baton to the first rank. Call it once all threads were started.
+    /// Grants the permit to the first rank. Call it once all threads were started.
     pub fn start(&self) {
         let next = self.world().schedule();
-        self.hand_over(next);
+        self.switch_to(next);
     }
 
-    /// Records that `rank` returned at `time`, and passes the baton on. With a `failure`, the rank counts as
+    /// Records that `rank` returned at `time`, and passes the permit on. With a `failure`, the rank counts as
     /// failed.
-    pub fn leave(&self, rank: usize, time: Time, failure: Option<String>) {
+    pub fn record_exit(&self, rank: usize, time: Time, failure: Option<String>) {
         let mut world = self.world();
-        world.end(rank, time, failure);
+        world.record_exit(rank, time, failure);
         let next = world.schedule();
         drop(world);
-        self.hand_over(next);
+        self.switch_to(next);
     }
 
-    /// Records that `rank` could not be started. Use it instead of [`Hub::leave`] before [`Hub::start`].
-    pub fn absent(&self, rank: usize, cause: String) {
-        self.world().end(rank, Time(0), Some(cause));
+    /// Records that `rank` could not be started. Use it instead of [`Hub::record_exit`] before
+    /// [`Hub::start`].
+    pub fn record_start_failure(&self, rank: usize, cause: String) {
+        self.world().record_exit(rank, Time(0), Some(cause));
     }
 
     /// Returns the first detected failure, if any.
-    pub fn lost(&self) -> Option<RankFailure> {
+    pub fn first_failure(&self) -> Option<RankFailure> {
         self.world().failure().cloned()
     }
 
@@ -127,9 +128,9 @@ impl Hub {
         self.world.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn hand_over(&self, next: Option<usize>) {
+    fn switch_to(&self, next: Option<usize>) {
         if let Some(rank) = next {
-            self.batons[rank].hand_over();
+            self.permits[rank].grant();
         }
     }
 
@@ -148,8 +149,8 @@ impl Hub {
             return world;
         }
         drop(world);
-        self.hand_over(next);
-        self.batons[rank].wait();
+        self.switch_to(next);
+        self.permits[rank].wait();
         self.world()
     }
 }
@@ -159,7 +160,7 @@ pub struct SimLink {
     rank: usize,
     hub: Arc<Hub>,
     time: Time,
-    random: Random,
+    rng: Rng,
     /// Number of consecutive empty polls.
     empty_polls: u32,
     bytes_sent: u64,
@@ -171,7 +172,7 @@ impl SimLink {
     /// # Errors
     /// Returns [`crate::Error::Lost`] if another rank could not be started.
     pub fn enter(&mut self) -> Result<()> {
-        self.hub.batons[self.rank].wait();
+        self.hub.permits[self.rank].wait();
         self.hub.world().check(self.rank)
     }
 }
@@ -189,21 +190,21 @@ impl Link for SimLink {
         let is_polling = deadline <= self.time;
         let mut world = self.hub.world();
         match is_polling && self.empty_polls > 0 {
-            true => world.limit_polling(self.rank, self.time),
-            false => world.progressed(self.time),
+            true => world.check_polling_deadlock(self.rank, self.time),
+            false => world.record_activity(self.time),
         }
         let mut world = self.hub.park(self.rank, world, (self.time, deadline), false);
         self.time = world.time(self.rank);
         world.check(self.rank)?;
-        let found = world.take(self.rank);
+        let received = world.take_frame(self.rank);
         drop(world);
-        if found.is_some() || !is_polling {
+        if received.is_some() || !is_polling {
             self.empty_polls = 0;
         } else {
             self.time = self.time + POLL_COST * (1 + self.empty_polls / POLLS_PER_STEP);
             self.empty_polls = self.empty_polls.saturating_add(1);
         }
-        Ok(found)
+        Ok(received)
     }
 
     fn now(&self) -> Time {
@@ -211,8 +212,8 @@ impl Link for SimLink {
     }
 
     fn compute(&mut self, cost: Duration) {
-        let jitter = 1.0 + self.hub.config.compute_jitter * (2.0 * self.random.unit() - 1.0);
-        let factor = self.hub.config.stragglers.factor(self.rank, &mut self.random);
+        let jitter = 1.0 + self.hub.config.compute_jitter * (2.0 * self.rng.uniform() - 1.0);
+        let factor = self.hub.config.stragglers.factor(self.rank, &mut self.rng);
         self.time = self.time + Duration::from_nanos((cost.as_nanos() as f64 * factor * jitter) as u64);
         self.empty_polls = 0;
     }
@@ -222,7 +223,7 @@ impl Link for SimLink {
     }
 
     fn describe(&mut self, status: &str) {
-        self.hub.world().describe(self.rank, self.time, status);
+        self.hub.world().set_status(self.rank, self.time, status);
     }
 
     fn standings(&self) -> Vec<RankProgress> {
@@ -234,14 +235,14 @@ impl Link for SimLink {
     }
 
     fn finish(&mut self) -> Result<()> {
-        let mut drained = self.time;
+        let mut sends_done_at = self.time;
         for _ in 0..2 {
             // The first iteration waits for the sent frames to enter the simulated network interface, and the
             // second for them to leave it.
-            let world = self.hub.park(self.rank, self.hub.world(), (self.time, drained), true);
+            let world = self.hub.park(self.rank, self.hub.world(), (self.time, sends_done_at), true);
             self.time = world.time(self.rank);
             world.check(self.rank)?;
-            drained = world.drained(self.rank);
+            sends_done_at = world.send_completion_time(self.rank);
         }
         Ok(())
     }

@@ -13,12 +13,12 @@ pub(crate) fn has_core_per_rank(ranks: usize) -> bool {
 /// The spinning policy of one rank. It backs off when other programs need the core or frames arrive late, and
 /// retries occasionally.
 #[derive(Debug)]
-pub(super) struct Spin {
+pub(super) struct SpinPolicy {
     is_allowed: bool,
     /// How long a wait may spin.
     budget: Duration,
     /// Number of upcoming waits that sleep without spinning.
-    skip: u32,
+    waits_to_skip: u32,
     /// Number of consecutive spins that received no frame.
     misses: u32,
     /// Number of waits to skip after the next preemption. It grows while preemptions continue.
@@ -27,17 +27,24 @@ pub(super) struct Spin {
     penalty_range: (u32, u32),
 }
 
-impl Spin {
+impl SpinPolicy {
     /// Creates a policy that spins for `budget` if `is_allowed`. `penalty_range` bounds the number of waits
     /// that skip spinning after a preemption.
-    pub(super) fn new(is_allowed: bool, budget: Duration, penalty_range: (u32, u32)) -> Spin {
-        Spin { is_allowed, budget, skip: 0, misses: 0, penalty: penalty_range.0, penalty_range }
+    pub(super) fn new(is_allowed: bool, budget: Duration, penalty_range: (u32, u32)) -> SpinPolicy {
+        SpinPolicy {
+            is_allowed,
+            budget,
+            waits_to_skip: 0,
+            misses: 0,
+            penalty: penalty_range.0,
+            penalty_range,
+        }
     }
 
     /// Returns how long the next wait may spin, or `None` if it should sleep immediately.
     pub(super) fn budget(&mut self) -> Option<Duration> {
-        if self.skip > 0 {
-            self.skip -= 1;
+        if self.waits_to_skip > 0 {
+            self.waits_to_skip -= 1;
             return None;
         }
         self.is_allowed.then_some(self.budget)
@@ -49,10 +56,10 @@ impl Spin {
         self.misses = if received { 0 } else { (self.misses + 1).min(6) };
         let (min, max) = self.penalty_range;
         if longest_gap > PREEMPTION_GAP {
-            self.skip = self.penalty;
+            self.waits_to_skip = self.penalty;
             self.penalty = (self.penalty * 2).min(max);
         } else {
-            self.skip = (1 << self.misses) - 1;
+            self.waits_to_skip = (1 << self.misses) - 1;
             self.penalty = self.penalty.saturating_sub(1).max(min);
         }
     }
@@ -62,14 +69,14 @@ impl Spin {
 mod tests {
     use super::*;
 
-    const FAST: Duration = Duration::from_micros(1);
+    const SHORT_GAP: Duration = Duration::from_micros(1);
 
-    fn spin() -> Spin {
-        Spin::new(true, Duration::from_micros(60), (3, 10))
+    fn spin() -> SpinPolicy {
+        SpinPolicy::new(true, Duration::from_micros(60), (3, 10))
     }
 
     /// Counts the waits that sleep before the next one spins.
-    fn skipped_waits(spin: &mut Spin) -> usize {
+    fn skipped_waits(spin: &mut SpinPolicy) -> usize {
         (0..).take_while(|_| spin.budget().is_none()).count()
     }
 
@@ -78,16 +85,16 @@ mod tests {
         let mut spin = spin();
         for _ in 0..5 {
             assert_eq!(spin.budget(), Some(Duration::from_micros(60)));
-            spin.record_spin(true, FAST);
+            spin.record_spin(true, SHORT_GAP);
         }
-        assert_eq!(Spin::new(false, FAST, (3, 10)).budget(), None);
+        assert_eq!(SpinPolicy::new(false, SHORT_GAP, (3, 10)).budget(), None);
     }
 
     #[test]
     fn misses_cause_bounded_exponential_backoff() {
         let mut spin = spin();
         let skipped_waits: Vec<usize> =
-            (0..8).map(|_| (skipped_waits(&mut spin), spin.record_spin(false, FAST)).0).collect();
+            (0..8).map(|_| (skipped_waits(&mut spin), spin.record_spin(false, SHORT_GAP)).0).collect();
         assert_eq!(skipped_waits, [0, 1, 3, 7, 15, 31, 63, 63]);
     }
 
@@ -98,9 +105,9 @@ mod tests {
             .map(|_| (skipped_waits(&mut spin), spin.record_spin(true, 2 * PREEMPTION_GAP)).0)
             .collect();
         assert_eq!(skipped_waits, [0, 3, 6, 10]);
-        spin.skip = 0;
-        (0..20).for_each(|_| spin.record_spin(true, FAST));
+        spin.waits_to_skip = 0;
+        (0..20).for_each(|_| spin.record_spin(true, SHORT_GAP));
         spin.record_spin(true, 2 * PREEMPTION_GAP);
-        assert_eq!(spin.skip, 3, "the penalty should decay to its minimum");
+        assert_eq!(spin.waits_to_skip, 3, "the penalty should decay to its minimum");
     }
 }

@@ -14,7 +14,7 @@
 mod io_thread;
 mod mesh;
 
-use super::spin::Spin;
+use super::spin::SpinPolicy;
 use super::{Link, Locality};
 use crate::connection::{Connection, READ_TIMEOUT};
 use crate::failure_detector::FailureDetector;
@@ -22,7 +22,7 @@ use crate::message::Service;
 use crate::time::Clock;
 use crate::wire::Frame;
 use crate::{RankProgress, Result, Time};
-use io_thread::ServedMesh;
+use io_thread::SharedMesh;
 use mesh::Mesh;
 use std::time::Duration;
 
@@ -36,10 +36,10 @@ const PREEMPTION_BACKOFF: (u32, u32) = (200, 20_000);
 pub struct TcpLink {
     detector: FailureDetector,
     clock: Clock,
-    spin: Spin,
+    spin: SpinPolicy,
     is_single_host: bool,
     /// Dropped last, so that the connections stay open until the failure detector has closed.
-    mesh: ServedMesh,
+    mesh: SharedMesh,
 }
 
 impl TcpLink {
@@ -56,39 +56,39 @@ impl TcpLink {
     ) -> Result<TcpLink> {
         let is_single_host = connections.iter().all(|(_, connection)| connection.is_same_host());
         let clock = detector.shared.clock();
-        let mesh = ServedMesh::start(Mesh::new(rank, connections, detector.shared.clone()))?;
-        let spin = Spin::new(should_busy_poll && is_single_host, SPIN_BUDGET, PREEMPTION_BACKOFF);
+        let mesh = SharedMesh::start(Mesh::new(rank, connections, detector.shared.clone()))?;
+        let spin = SpinPolicy::new(should_busy_poll && is_single_host, SPIN_BUDGET, PREEMPTION_BACKOFF);
         Ok(TcpLink { mesh, detector, clock, spin, is_single_host })
     }
 
     /// Receives the next frame, prioritizing rank `from` if given.
     fn receive_any(&mut self, from: Option<usize>, deadline: Time) -> Result<Option<Frame>> {
         let TcpLink { mesh, detector, clock, spin, .. } = self;
-        let found = mesh.with(|mesh| {
+        let received = mesh.with_lock(|mesh| {
             let from = from.filter(|_| !mesh.has_service()); // A rank with a service must receive requests from all peers.
             if mesh.ready.is_empty() {
                 detector.shared.set_waiting(true);
             }
-            Wait { mesh, detector, clock, spin }.for_frame(from, deadline)
+            FrameWait { mesh, detector, clock, spin }.next_frame(from, deadline)
         });
         detector.shared.set_waiting(false);
-        if let Ok(Some(_)) = &found {
+        if let Ok(Some(_)) = &received {
             detector.shared.record_progress();
         }
-        found
+        received
     }
 }
 
 /// A wait in progress. The rank's thread holds the mesh lock throughout.
-struct Wait<'a> {
+struct FrameWait<'a> {
     mesh: &'a mut Mesh,
     detector: &'a FailureDetector,
     clock: &'a Clock,
-    spin: &'a mut Spin,
+    spin: &'a mut SpinPolicy,
 }
 
-impl Wait<'_> {
-    fn for_frame(&mut self, from: Option<usize>, deadline: Time) -> Result<Option<Frame>> {
+impl FrameWait<'_> {
+    fn next_frame(&mut self, from: Option<usize>, deadline: Time) -> Result<Option<Frame>> {
         let mut may_sleep_in_read = true;
         loop {
             self.detector.shared.check()?;
@@ -121,20 +121,21 @@ impl Wait<'_> {
     /// Spins until a frame arrives or the budget is spent. Returns whether a frame is ready.
     fn spin(&mut self, deadline: Time) -> bool {
         let Some(budget) = self.spin.budget() else { return false };
-        let mut last = self.clock.now();
-        let mut end = (last + budget).min(deadline);
+        let mut last_poll = self.clock.now();
+        let mut spin_deadline = (last_poll + budget).min(deadline);
         let mut longest_gap = Duration::ZERO;
-        while self.mesh.ready.is_empty() && last < end && self.detector.shared.check().is_ok() {
+        while self.mesh.ready.is_empty() && last_poll < spin_deadline && self.detector.shared.check().is_ok()
+        {
             let is_active = self.mesh.poll();
             let now = self.clock.now();
             // Record the gap even if a frame arrived, since preemption may have delayed it.
-            longest_gap = longest_gap.max(now.since(last));
+            longest_gap = longest_gap.max(now.since(last_poll));
             if is_active {
-                end = (now + budget).min(deadline);
+                spin_deadline = (now + budget).min(deadline);
             } else {
                 std::thread::yield_now(); // The peer may be running on this core.
             }
-            last = now;
+            last_poll = now;
         }
         self.spin.record_spin(!self.mesh.ready.is_empty(), longest_gap);
         !self.mesh.ready.is_empty()
@@ -145,7 +146,7 @@ impl Link for TcpLink {
     fn send(&mut self, frame: Frame) -> Result<()> {
         self.detector.shared.check()?;
         self.detector.shared.record_progress();
-        self.mesh.with(|mesh| mesh.push(frame))
+        self.mesh.with_lock(|mesh| mesh.push(frame))
     }
 
     fn receive(&mut self, deadline: Time) -> Result<Option<Frame>> {
@@ -162,15 +163,15 @@ impl Link for TcpLink {
 
     fn describe(&mut self, status: &str) {
         self.detector.shared.record_progress();
-        self.detector.shared.describe(status);
+        self.detector.shared.set_status(status);
     }
 
     fn end(&mut self, reason: &str, status: u8) {
-        self.detector.shared.fail(reason.into(), status);
+        self.detector.shared.report_own_failure(reason.into(), status);
     }
 
-    fn watch(&mut self, on: bool) {
-        self.detector.shared.watch(on);
+    fn watch(&mut self, enabled: bool) {
+        self.detector.shared.watch_peer_progress(enabled);
     }
 
     fn standings(&self) -> Vec<RankProgress> {
@@ -181,8 +182,11 @@ impl Link for TcpLink {
         if self.is_single_host { Locality::Host } else { Locality::Network }
     }
 
-    fn install(&mut self, make: &mut dyn FnMut(Option<Box<dyn Service>>) -> Box<dyn Service>) -> bool {
-        self.mesh.with(|mesh| mesh.install(make));
+    fn install(
+        &mut self,
+        make_service: &mut dyn FnMut(Option<Box<dyn Service>>) -> Box<dyn Service>,
+    ) -> bool {
+        self.mesh.with_lock(|mesh| mesh.install(make_service));
         true
     }
 
@@ -191,14 +195,14 @@ impl Link for TcpLink {
     }
 
     fn bytes_sent(&self) -> u64 {
-        self.mesh.with(|mesh| mesh.bytes_sent)
+        self.mesh.with_lock(|mesh| mesh.bytes_sent)
     }
 
     /// Shuts down the link after every peer has announced its own shutdown, so that no connection closes
     /// while data is still needed. Peers may take any amount of time as long as their heartbeats continue.
     fn finish(&mut self) -> Result<()> {
         self.detector.shared.set_waiting(true);
-        self.mesh.with(|mesh| -> Result<()> {
+        self.mesh.with_lock(|mesh| -> Result<()> {
             mesh.send_goodbye()?;
             while !mesh.is_done() {
                 self.detector.shared.check()?;

@@ -3,10 +3,11 @@
 
 use super::handshake::{HandshakeListener, Identity};
 use super::membership::{JoinPolicy, SharedMembership};
-use super::processes::{Processes, VARIABLE};
+use super::processes::{Processes, RANK_VARIABLE};
 use super::resolve;
+use crate::error::unreported_failure;
 use crate::time::{Clock, sleep};
-use crate::{Error, RankFailure, Result};
+use crate::{Error, Result};
 use std::net::SocketAddr;
 use std::process::{Child, Command, Stdio};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -58,13 +59,13 @@ impl Children {
     pub(super) fn take_listener(&self) -> Option<(HandshakeListener, String)> {
         let listener = self.membership.lock().listener.take();
         if listener.is_none() {
-            self.end(Duration::ZERO);
+            self.wait_or_kill(Duration::ZERO);
         }
         listener.map(|listener| (listener, lock(&self.set.token).clone()))
     }
 
     /// Kills the child of `failed_rank`, which may only be hung.
-    pub(super) fn forget(&self, failed_rank: usize) {
+    pub(super) fn kill_failed(&self, failed_rank: usize) {
         let mut children = lock(&self.set.children);
         children
             .iter_mut()
@@ -80,7 +81,7 @@ impl Children {
         children.iter_mut().for_each(|child| child.is_new = false);
         for rank in 1..cluster.ranks {
             if !children.iter().any(|child| child.rank == rank) {
-                children.push(start(cluster, identity, rank)?);
+                children.push(spawn_child(cluster, identity, rank)?);
             }
         }
         Ok(())
@@ -110,15 +111,10 @@ impl Children {
             if child.is_new {
                 let when = if has_joined { "before all ranks had joined" } else { "before it joined" };
                 let (rank, cause) = (child.rank, format!("it exited {when}: {status}"));
-                return Err(Error::Lost(RankFailure {
-                    rank,
-                    cause,
-                    held: String::new(),
-                    status: RankFailure::GONE,
-                }));
+                return Err(Error::Lost(unreported_failure(rank, cause)));
             }
             kill_and_wait(&mut child.process);
-            *child = start(cluster, identity, child.rank)?;
+            *child = spawn_child(cluster, identity, child.rank)?;
         }
         Ok(())
     }
@@ -130,23 +126,23 @@ impl Children {
     }
 
     /// Waits for all children to exit, and kills any that remain after `timeout`.
-    pub(super) fn end(&self, timeout: Duration) {
-        self.set.end(timeout);
+    pub(super) fn wait_or_kill(&self, timeout: Duration) {
+        self.set.wait_or_kill(timeout);
     }
 }
 
 impl ChildSet {
-    fn end(&self, timeout: Duration) {
+    fn wait_or_kill(&self, timeout: Duration) {
         let mut children = lock(&self.children);
         let clock = Clock::start();
-        let mut pause = Duration::from_micros(200);
+        let mut poll_interval = Duration::from_micros(200);
         loop {
             children.retain_mut(|child| matches!(child.process.try_wait(), Ok(None)));
             if children.is_empty() || Duration::from_nanos(clock.now().0) >= timeout {
                 break;
             }
-            sleep(pause);
-            pause = (pause * 2).min(Duration::from_millis(10));
+            sleep(poll_interval);
+            poll_interval = (poll_interval * 2).min(Duration::from_millis(10));
         }
         children.drain(..).for_each(|mut child| kill_and_wait(&mut child.process));
     }
@@ -154,7 +150,7 @@ impl ChildSet {
 
 impl Drop for ChildSet {
     fn drop(&mut self) {
-        self.end(SHUTDOWN_GRACE);
+        self.wait_or_kill(SHUTDOWN_GRACE);
     }
 }
 
@@ -163,11 +159,11 @@ fn kill_and_wait(process: &mut Child) {
     let _ = process.wait();
 }
 
-fn start(cluster: &Processes, identity: &Identity, rank: usize) -> Result<RankProcess> {
+fn spawn_child(cluster: &Processes, identity: &Identity, rank: usize) -> Result<RankProcess> {
     let program = std::env::current_exe().map_err(Error::io("locating the current executable"))?;
     let process = Command::new(&program)
         .args(&cluster.arguments)
-        .env(VARIABLE, ChildSpec::encode(cluster, identity, rank))
+        .env(RANK_VARIABLE, ChildSpec::encode(cluster, identity, rank))
         .stdin(Stdio::null())
         .stdout(Stdio::null())
         .spawn()
@@ -208,8 +204,9 @@ impl ChildSpec {
             Some((numbers, recovers == "1", address, token.to_string()))
         };
         let invalid = || {
-            let text =
-                format!("{VARIABLE} is reserved for the launcher and has an invalid value; do not set it");
+            let text = format!(
+                "{RANK_VARIABLE} is reserved for the launcher and has an invalid value; do not set it"
+            );
             Error::Launch(text)
         };
         let ((rank, size, launcher), recovers, address, token): ((usize, usize, u32), bool, &str, String) =

@@ -10,6 +10,7 @@ type Result<T> = std::result::Result<T, String>;
 #[derive(Clone, Debug, PartialEq)]
 pub struct LauncherEnv {
     /// The name of the launcher.
+    #[doc(alias = "launcher")]
     pub by: &'static str,
     /// The rank of this process.
     pub rank: usize,
@@ -20,7 +21,7 @@ pub struct LauncherEnv {
 }
 
 /// A function that looks up an environment variable.
-type Variables<'a> = &'a dyn Fn(&str) -> Option<String>;
+type EnvLookup<'a> = &'a dyn Fn(&str) -> Option<String>;
 
 /// The names of the variables that one launcher sets.
 struct Launcher {
@@ -84,46 +85,45 @@ const PORT_COUNT: u64 = 10_000;
 /// # Errors
 /// Returns a message that names the missing or invalid variable.
 pub fn from_env() -> Result<Option<LauncherEnv>> {
-    find(&|name| std::env::var(name).ok().filter(|text| !text.is_empty()))
+    detect_launcher(&|name| std::env::var(name).ok().filter(|text| !text.is_empty()))
 }
 
-fn find(variable: Variables) -> Result<Option<LauncherEnv>> {
-    let is_set =
-        |launcher: &&Launcher| variable(launcher.rank).is_some() && variable(launcher.ranks).is_some();
+fn detect_launcher(lookup: EnvLookup) -> Result<Option<LauncherEnv>> {
+    let is_set = |launcher: &&Launcher| lookup(launcher.rank).is_some() && lookup(launcher.ranks).is_some();
     let Some(launcher) = LAUNCHERS.iter().find(is_set) else { return Ok(None) };
-    let by = launcher.name;
-    let rank = number(variable, launcher.rank)?.unwrap_or(0);
-    let ranks = number(variable, launcher.ranks)?.unwrap_or(1);
+    let launcher_name = launcher.name;
+    let rank = parse_variable(lookup, launcher.rank)?.unwrap_or(0);
+    let ranks = parse_variable(lookup, launcher.ranks)?.unwrap_or(1);
     if rank >= ranks {
         let name = launcher.rank;
         return Err(format!("invalid {name}={rank}: expected a zero-based rank below {ranks}"));
     }
     let (local, total) = (launcher.local_count, launcher.total_count);
-    let total = if total.is_empty() { Some(1) } else { number(variable, total)? };
-    let is_one_host = ranks == 1 || number(variable, local)?.is_some_and(|local| Some(local) == total);
-    let nodes = ["SLURM_STEP_NODELIST", "SLURM_JOB_NODELIST"].iter().find_map(|name| variable(name));
-    let host = match (variable("MASTER_ADDR"), nodes) {
+    let total = if total.is_empty() { Some(1) } else { parse_variable(lookup, total)? };
+    let is_one_host = ranks == 1 || parse_variable(lookup, local)?.is_some_and(|local| Some(local) == total);
+    let nodes = ["SLURM_STEP_NODELIST", "SLURM_JOB_NODELIST"].iter().find_map(|name| lookup(name));
+    let host = match (lookup("MASTER_ADDR"), nodes) {
         (Some(host), _) => host,
         (None, _) if is_one_host => "127.0.0.1".into(),
-        (None, Some(nodes)) if by == "Slurm" => first_host(&nodes),
+        (None, Some(nodes)) if launcher_name == "Slurm" => first_host(&nodes),
         (None, _) => {
             let text = "the host of rank 0 is unknown; set MASTER_ADDR to its name on all ranks";
-            return Err(format!("{by}: {text}"));
+            return Err(format!("{launcher_name}: {text}"));
         }
     };
-    let port = match (number(variable, "MASTER_PORT")?, variable(launcher.run_id)) {
+    let port = match (parse_variable(lookup, "MASTER_PORT")?, lookup(launcher.run_id)) {
         // The torchrun agent itself listens on MASTER_PORT, so use the next port in that case.
         (Some(port), _) => {
-            port + usize::from(variable("TORCHELASTIC_USE_AGENT_STORE").as_deref() == Some("True"))
+            port + usize::from(lookup("TORCHELASTIC_USE_AGENT_STORE").as_deref() == Some("True"))
         }
         (None, Some(run_id)) => (FIRST_PORT + fnv1a(&run_id) % PORT_COUNT) as usize,
         (None, None) => FIRST_PORT as usize,
     };
-    Ok(Some(LauncherEnv { by, rank, ranks, address: format!("{host}:{port}") }))
+    Ok(Some(LauncherEnv { by: launcher_name, rank, ranks, address: format!("{host}:{port}") }))
 }
 
-fn number(variable: Variables, name: &str) -> Result<Option<usize>> {
-    let Some(text) = variable(name) else { return Ok(None) };
+fn parse_variable(lookup: EnvLookup, name: &str) -> Result<Option<usize>> {
+    let Some(text) = lookup(name) else { return Ok(None) };
     let invalid = |_| format!("invalid {name}={text}: expected a non-negative integer");
     text.trim().parse().map(Some).map_err(invalid)
 }
@@ -156,7 +156,9 @@ mod tests {
     fn parse_env(text: &str) -> Result<Option<LauncherEnv>> {
         let pairs: Vec<(&str, &str)> =
             text.split_whitespace().filter_map(|pair| pair.split_once('=')).collect();
-        find(&|name| pairs.iter().find(|(key, _)| *key == name).map(|(_, value)| value.to_string()))
+        detect_launcher(&|name| {
+            pairs.iter().find(|(key, _)| *key == name).map(|(_, value)| value.to_string())
+        })
     }
 
     #[test]
@@ -189,8 +191,8 @@ mod tests {
                 "127.0.0.1:20000",
             ),
         ] {
-            let found = parse_env(text).unwrap().unwrap();
-            assert_eq!((found.rank, found.ranks, &*found.address), (rank, ranks, address), "{text}");
+            let launcher = parse_env(text).unwrap().unwrap();
+            assert_eq!((launcher.rank, launcher.ranks, &*launcher.address), (rank, ranks, address), "{text}");
         }
         assert_eq!(
             parse_env("SLURM_PROCID=0 WORLD_SIZE=3").unwrap(),

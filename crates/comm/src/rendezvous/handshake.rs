@@ -131,16 +131,16 @@ impl Identity {
 #[derive(Clone, Copy)]
 pub(crate) struct Deadline {
     clock: Clock,
-    total: Duration,
+    timeout: Duration,
 }
 
 impl Deadline {
-    pub(crate) fn start(total: Duration) -> Deadline {
-        Deadline { clock: Clock::start(), total }
+    pub(crate) fn start(timeout: Duration) -> Deadline {
+        Deadline { clock: Clock::start(), timeout }
     }
 
     pub(crate) fn remaining(&self) -> Duration {
-        self.total.saturating_sub(Duration::from_nanos(self.clock.now().0))
+        self.timeout.saturating_sub(Duration::from_nanos(self.clock.now().0))
     }
 
     pub(crate) fn has_passed(&self) -> bool {
@@ -148,7 +148,7 @@ impl Deadline {
     }
 
     pub(crate) fn seconds(&self) -> f64 {
-        self.total.as_secs_f64()
+        self.timeout.as_secs_f64()
     }
 }
 
@@ -183,7 +183,8 @@ impl FrameReader {
             };
             let start = self.bytes.len();
             if start == end {
-                return decode(&std::mem::take(&mut self.bytes)).map(|found| found.map(|(frame, _)| frame));
+                return decode(&std::mem::take(&mut self.bytes))
+                    .map(|decoded| decoded.map(|(frame, _)| frame));
             }
             // Grow the buffer as bytes arrive instead of trusting the length in the header.
             self.bytes.resize(end.min(start + (64 << 10)), 0);
@@ -192,8 +193,8 @@ impl FrameReader {
             match outcome {
                 Ok(0) => return Err(Error::BadFrame("the connection closed during the handshake".into())),
                 Ok(_) => {}
-                Err(e) if e.kind() == ErrorKind::WouldBlock => return Ok(None),
-                Err(e) if e.kind() == ErrorKind::Interrupted => {}
+                Err(error) if error.kind() == ErrorKind::WouldBlock => return Ok(None),
+                Err(error) if error.kind() == ErrorKind::Interrupted => {}
                 Err(source) => return Err(Error::Io { what: "reading the handshake".into(), source }),
             }
         }
@@ -245,10 +246,14 @@ impl HandshakeListener {
     }
 
     /// Waits briefly for connections and returns those with a valid hello. The wait also ends when one of
-    /// `others` becomes readable.
-    pub(crate) fn poll(&mut self, identity: &Identity, others: &[&TcpStream]) -> Vec<(TcpStream, Hello)> {
+    /// `other_streams` becomes readable.
+    pub(crate) fn poll(
+        &mut self,
+        identity: &Identity,
+        other_streams: &[&TcpStream],
+    ) -> Vec<(TcpStream, Hello)> {
         let mut sources = self.sources();
-        sources.extend(others.iter().map(|stream| PollFd::new(*stream, PollFlags::IN)));
+        sources.extend(other_streams.iter().map(|stream| PollFd::new(*stream, PollFlags::IN)));
         wait(&mut sources, POLL_INTERVAL);
         self.admit(identity)
     }
@@ -337,7 +342,7 @@ pub(crate) fn reply_to_hello(
     timeout: Duration,
 ) -> Result<()> {
     let head = postcard::to_stdvec(reply)
-        .map_err(|e| Error::Launch(format!("cannot serialize the address list: {e}")))?;
+        .map_err(|error| Error::Launch(format!("cannot serialize the address list: {error}")))?;
     let mut frame = control_frame(Kind::Welcome, 0, 0, head);
     frame.body = job.clone();
     frame.split().try_for_each(|frame| write_blocking(stream, &frame, timeout))

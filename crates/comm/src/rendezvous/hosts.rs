@@ -52,6 +52,7 @@ pub struct Hosts {
     pub return_within: Duration,
     /// A callback invoked periodically during the rendezvous. Returning true aborts the wait, for example
     /// after Ctrl-C.
+    #[doc(alias = "should_abort")]
     pub waits: fn(RendezvousStatus) -> bool,
     /// Whether the caller restarts the cluster with the surviving ranks after a failure, using
     /// [`Cluster::without`](crate::Cluster::without). If so, this rank gets time to notice the failure.
@@ -77,10 +78,12 @@ pub struct Hosts {
 pub struct MemberInfo {
     /// The member ID. Unlike the rank, it does not change at a restart, as long as both the process and the
     /// leader are alive.
+    #[doc(alias = "member_id")]
     pub number: usize,
     /// Its [`Hosts::label`].
     pub label: String,
     /// Whether the process is still waiting to join.
+    #[doc(alias = "is_pending")]
     pub waits: bool,
 }
 
@@ -165,13 +168,31 @@ impl Hosts {
         self.meets.unwrap_or(self.addresses.len())
     }
 
+    /// Returns whether ranks connect to a rendezvous address instead of using a host list.
+    fn is_dynamic(&self) -> bool {
+        self.meets.is_some()
+    }
+
+    /// Returns whether a new leader can take over when rank 0 fails.
+    fn has_failover(&self) -> bool {
+        self.leader_resolver().is_some()
+    }
+
+    fn leader_resolver(&self) -> Option<&LeaderResolver> {
+        self.chair.as_ref()
+    }
+
+    fn membership(&self) -> &SharedMembership {
+        &self.kept
+    }
+
     /// Binds the address of this process, to check that it is available.
     ///
     /// # Errors
     /// Returns [`Error::Launch`] if the address cannot be resolved or bound.
     pub fn listen(&self) -> Result<TcpListener> {
         let resolved = self.resolve(Deadline::start(Duration::ZERO), || Ok(()))?;
-        self.listen_as(&resolved)?.1.into_listener()
+        self.bind_listener(&resolved)?.1.into_listener()
     }
 
     /// Parses a host file with one `host:port` per line, in rank order. `#` starts a comment, and blank lines
@@ -190,7 +211,7 @@ impl Hosts {
     /// # Ok::<(), dunlin_comm::Error>(())
     /// ```
     pub fn parse(name: &str, text: &str) -> Result<Vec<String>> {
-        let mut found: Vec<(usize, &str)> = Vec::new();
+        let mut entries: Vec<(usize, &str)> = Vec::new();
         for (line_number, line) in (1..).zip(text.lines()) {
             let entry = line.split('#').next().unwrap_or_default().trim();
             if entry.is_empty() {
@@ -202,26 +223,26 @@ impl Hosts {
                     "{name}:{line_number}: {entry:?} is not host:port with a port of 1 to 65535"
                 )));
             }
-            if let Some((first, _)) = found.iter().find(|(_, other)| *other == entry) {
+            if let Some((first, _)) = entries.iter().find(|(_, other)| *other == entry) {
                 return Err(Error::Launch(format!(
                     "{name}:{line_number}: {entry} already appears on line {first}; each rank needs its own \
                      address"
                 )));
             }
-            found.push((line_number, entry));
+            entries.push((line_number, entry));
         }
-        if found.is_empty() {
+        if entries.is_empty() {
             return Err(Error::Launch(format!(
                 "{name}: no addresses; list one host:port per line, starting with rank 0"
             )));
         }
-        Ok(found.into_iter().map(|(_, entry)| entry.to_string()).collect())
+        Ok(entries.into_iter().map(|(_, entry)| entry.to_string()).collect())
     }
 
     /// Returns whether a worker is waiting to join and a slot is free. Meaningful only on rank 0, while a job
     /// runs or the communicator from [`Hosts::open`] is open.
     pub fn has_pending_join(&self) -> bool {
-        let state = self.kept.lock();
+        let state = self.membership().lock();
         !state.pending_joins.is_empty() && state.members.len() < self.size()
     }
 
@@ -229,7 +250,7 @@ impl Hosts {
     /// full. Meaningful only on rank 0, while a job runs or the communicator from [`Hosts::open`] is open.
     /// The list is empty on other ranks.
     pub fn members(&self) -> Vec<MemberInfo> {
-        let state = self.kept.lock();
+        let state = self.membership().lock();
         let members = state.labels.iter().map(|(member_id, label)| MemberInfo {
             number: *member_id,
             label: label.clone(),
@@ -264,8 +285,8 @@ impl Hosts {
             outcome => outcome,
         };
         if outcome.is_ok() {
-            let waiting = std::mem::take(&mut self.kept.lock().pending_joins);
-            for (stream, _) in waiting {
+            let pending_joins = std::mem::take(&mut self.membership().lock().pending_joins);
+            for (stream, _) in pending_joins {
                 let _ = reply_to_hello(
                     &stream,
                     &Err(RUN_FINISHED.into()),
@@ -279,7 +300,7 @@ impl Hosts {
     }
 
     /// Determines the identity of this process and opens its listener.
-    fn identify(
+    fn prepare_local_node(
         &self,
         job: &str,
         deadline: Deadline,
@@ -288,22 +309,22 @@ impl Hosts {
         let resolved = self.resolve(deadline, || check(RendezvousStatus::Beginning))?;
         self.check_addresses(&resolved)?;
         let (mut rank, mut leader) = (0, resolved[0]);
-        let (local_rank, listener, address) = self.listen_as(&resolved)?;
-        match &self.chair {
+        let (local_rank, listener, address) = self.bind_listener(&resolved)?;
+        match self.leader_resolver() {
             None => rank = local_rank,
             Some(resolver) => {
                 leader = dynamic::find_leader(&**resolver, &address, deadline, || {
                     check(RendezvousStatus::Beginning)
                 })?;
-                let mut state = self.kept.lock();
+                let mut state = self.membership().lock();
                 state.set_leader(leader);
                 if resolve(&address)? != leader {
-                    rank = state.own_id.unwrap_or(UNASSIGNED_RANK);
+                    rank = state.local_member_id.unwrap_or(UNASSIGNED_RANK);
                 }
             }
         }
         if rank != UNASSIGNED_RANK {
-            self.kept.lock().own_id = Some(rank);
+            self.membership().lock().local_member_id = Some(rank);
         }
         let identity = Identity {
             rank,
@@ -313,7 +334,7 @@ impl Hosts {
             job: job.into(),
             label: self.label.clone(),
             uses_tls: self.is_remote(&resolved) && !self.insecure,
-            is_dynamic: self.meets.is_some(),
+            is_dynamic: self.is_dynamic(),
         };
         Ok(LocalNode { identity, listener, leader, resolved })
     }
@@ -360,37 +381,49 @@ impl Hosts {
         name: &str,
         job: &dyn Fn() -> Result<Buffer>,
     ) -> Result<(Rendezvous, Option<Buffer>)> {
+        let &Hosts {
+            least: configured_min_ranks,
+            patience: join_timeout,
+            lost_after: heartbeat_timeout,
+            return_within: rejoin_timeout,
+            waits: should_abort,
+            goes_on: recovers,
+            knocked: on_join_request,
+            ..
+        } = self;
         let size = self.size();
         check_size(size)?;
-        let deadline = Deadline::start(self.patience);
-        let check = |status: RendezvousStatus| match (self.waits)(status) {
+        let deadline = Deadline::start(join_timeout);
+        let check = |status: RendezvousStatus| match should_abort(status) {
             true => Err(Error::Failed {
                 status: RankFailure::INTERRUPTED,
                 text: "interrupted during the rendezvous; the run did not start".into(),
             }),
             false => Ok(()),
         };
-        let LocalNode { identity, listener, leader, resolved } = self.identify(name, deadline, &check)?;
+        let LocalNode { identity, listener, leader, resolved } =
+            self.prepare_local_node(name, deadline, &check)?;
         let rank = identity.rank;
         let should_busy_poll = |addresses: &[String], local_address: &str| {
             has_core_per_rank(self.count_local_ranks(&resolved, addresses, local_address))
         };
-        let mut abort_policy = AbortPolicy::new(self.goes_on, |_| true);
-        abort_policy.has_failover = self.chair.is_some();
+        let mut abort_policy = AbortPolicy::new(recovers, |_| true);
+        abort_policy.has_failover = self.has_failover();
         let local_address = identity.address.clone();
-        let mut check_leader = dynamic::watch_leader(self.chair.as_deref(), &local_address, leader);
+        let mut check_leader =
+            dynamic::watch_leader(self.leader_resolver().map(Arc::as_ref), &local_address, leader);
         if rank == 0 {
-            let (job_bytes, heartbeat_timeout) = (job()?, HeartbeatTimeout(self.lost_after));
+            let (job_bytes, heartbeat_timeout) = (job()?, HeartbeatTimeout(heartbeat_timeout));
             let (expected, has_run) = {
-                let state = self.kept.lock();
-                (state.expected(), state.has_run)
+                let state = self.membership().lock();
+                (state.expected_members(), state.has_run)
             };
-            let min_ranks = self.least.or(has_run.then_some(1));
+            let min_ranks = configured_min_ranks.or(has_run.then_some(1));
             let quorum = Quorum {
                 expected,
                 min_ranks,
-                settle_time: Some(self.return_within),
-                membership: self.kept.clone(),
+                settle_time: Some(rejoin_timeout),
+                membership: self.membership().clone(),
             };
             let (rendezvous, members) = Rendezvous::gather(
                 identity,
@@ -408,10 +441,10 @@ impl Hosts {
                     })
                 },
             )?;
-            self.kept.lock().start_run(members);
+            self.membership().lock().start_run(members);
             let join_policy = Some(JoinPolicy {
-                membership: self.kept.clone(),
-                on_join_request: self.knocked,
+                membership: self.membership().clone(),
+                on_join_request,
                 accepts_during_run: true,
             });
             return Ok((
@@ -432,7 +465,7 @@ impl Hosts {
                     RendezvousStatus::Beginning
                 })
             })?;
-        self.kept.lock().join_run(welcome.member_id);
+        self.membership().lock().join_run(welcome.member_id);
         if let Some(text) = self.host_list_conflict(&welcome.addresses, rank) {
             return Err(rendezvous.fail(Error::Launch(text)));
         }
@@ -453,31 +486,31 @@ impl Hosts {
             true => received[*index] != self.addresses[*index],
             false => !self.addresses.contains(&received[*index]),
         };
-        let other = (0..received.len()).find(|rank| self.meets.is_none() && differs(rank))?;
+        let conflicting_rank = (0..received.len()).find(|rank| !self.is_dynamic() && differs(rank))?;
         Some(format!(
-            "the host lists differ: rank {other} is at {} according to rank 0, but at {} according to \
+            "the host lists differ: rank {conflicting_rank} is at {} according to rank 0, but at {} according to \
              rank {rank}",
-            received[other], self.addresses[other]
+            received[conflicting_rank], self.addresses[conflicting_rank]
         ))
     }
 
     /// Returns the cluster without `failed_rank`, or `None` if rank 0 failed and there is no leader
     /// discovery.
     pub(crate) fn without(&self, failed_rank: usize) -> Option<Hosts> {
-        self.kept.forget(failed_rank);
-        (failed_rank != 0 || self.chair.is_some()).then(|| self.clone())
+        self.membership().remove_member(failed_rank);
+        (failed_rank != 0 || self.has_failover()).then(|| self.clone())
     }
 
     /// Binds the address of the configured rank, or the first one available. Returns the rank, the listener
     /// and the address to advertise.
-    fn listen_as(&self, resolved: &[SocketAddr]) -> Result<(usize, HandshakeListener, String)> {
+    fn bind_listener(&self, resolved: &[SocketAddr]) -> Result<(usize, HandshakeListener, String)> {
         let (local_rank, listener) = {
-            let mut state = self.kept.lock();
-            (state.own_id.or(self.rank), state.listener.take())
+            let mut state = self.membership().lock();
+            (state.local_member_id.or(self.rank), state.listener.take())
         };
         let is_remote = self.is_remote(resolved);
-        if self.meets.is_some() {
-            let local_rank = if self.chair.is_some() { Some(UNASSIGNED_RANK) } else { local_rank };
+        if self.is_dynamic() {
+            let local_rank = if self.has_failover() { Some(UNASSIGNED_RANK) } else { local_rank };
             return dynamic::open((resolved[0], &self.addresses[0]), local_rank, listener, is_remote);
         }
         if let (Some(local_rank), Some(listener)) = (local_rank, listener) {
@@ -514,9 +547,9 @@ impl Hosts {
         mut check: impl FnMut() -> Result<()>,
     ) -> Result<Vec<SocketAddr>> {
         loop {
-            let found: Result<Vec<_>> = self.addresses.iter().map(|address| resolve(address)).collect();
-            if found.is_ok() || self.meets.is_none() || deadline.has_passed() {
-                return found;
+            let resolved: Result<Vec<_>> = self.addresses.iter().map(|address| resolve(address)).collect();
+            if resolved.is_ok() || !self.is_dynamic() || deadline.has_passed() {
+                return resolved;
             }
             check()?;
             sleep(Duration::from_millis(500).min(deadline.remaining()));

@@ -27,7 +27,7 @@ pub struct SharedMembership(Arc<Mutex<Membership>>);
 #[derive(Default)]
 pub(crate) struct Membership {
     /// The member ID of this process: its index in the host list, or the ID that rank 0 assigned.
-    pub(crate) own_id: Option<usize>,
+    pub(crate) local_member_id: Option<usize>,
     /// The leader's last known address, if the leader can change. Member IDs are valid for one leader only.
     pub(crate) leader: Option<SocketAddr>,
     /// Whether this process has taken part in a run.
@@ -46,7 +46,7 @@ pub(crate) struct Membership {
 
 impl Membership {
     /// Returns the member IDs expected in the next run, or `None` before the first run.
-    pub(crate) fn expected(&self) -> Option<BTreeSet<usize>> {
+    pub(crate) fn expected_members(&self) -> Option<BTreeSet<usize>> {
         let pending_joins = self.pending_joins.iter().map(|(_, hello)| hello.rank);
         (!self.members.is_empty()).then(|| self.members.iter().copied().chain(pending_joins).collect())
     }
@@ -67,7 +67,7 @@ impl Membership {
 
     /// Records on another rank that it joined a run as `member_id`.
     pub(crate) fn join_run(&mut self, member_id: usize) {
-        (self.own_id, self.has_run) = (Some(member_id), true);
+        (self.local_member_id, self.has_run) = (Some(member_id), true);
     }
 
     /// Allocates a member ID above the IDs `0..size` of the initial ranks.
@@ -83,7 +83,7 @@ impl SharedMembership {
     }
 
     /// Removes rank `failed_rank` of the last run from the expected members.
-    pub(crate) fn forget(&self, failed_rank: usize) {
+    pub(crate) fn remove_member(&self, failed_rank: usize) {
         let members = &mut self.lock().members;
         if failed_rank < members.len() {
             members.remove(failed_rank);
@@ -161,7 +161,7 @@ impl JoinAcceptor {
             });
         }
         let should_stop = stop.clone();
-        let work = move || {
+        let accept_joins = move || {
             let mut listener = listener;
             while !should_stop.load(Ordering::Relaxed) {
                 for (stream, hello) in listener.poll(&identity, &[]) {
@@ -173,7 +173,7 @@ impl JoinAcceptor {
             }
             join_policy.membership.lock().listener = Some(listener);
         };
-        let thread = std::thread::Builder::new().name("dunlin-accept".into()).spawn(work);
+        let thread = std::thread::Builder::new().name("dunlin-accept".into()).spawn(accept_joins);
         let thread = thread.map_err(Error::io("starting the thread that accepts workers"))?;
         Ok(JoinAcceptor { stop, thread: Some(thread), idle_listener: None })
     }

@@ -22,7 +22,7 @@ fn peer_uid(stream: &TcpStream) -> Option<u32> {
     let table = if peer.ip().to_canonical().is_ipv4() { "/proc/net/tcp" } else { "/proc/net/tcp6" };
     // The kernel takes milliseconds to generate the whole table, so reading stops at the peer's line.
     let lines = BufReader::with_capacity(READ_BYTES, File::open(table).ok()?).lines();
-    lines.map_while(Result::ok).find_map(|line| find(&line, peer, local))
+    lines.map_while(Result::ok).find_map(|line| find_uid(&line, peer, local))
 }
 
 /// Returns whether the peer is known to belong to a different user than this process.
@@ -64,11 +64,11 @@ fn listing_has_peer(listing: &str, local: SocketAddr, peer: SocketAddr) -> Optio
 }
 
 /// Returns the user ID of the socket from `local` to `remote` in the socket table.
-fn find(table: &str, local: SocketAddr, remote: SocketAddr) -> Option<u32> {
-    let wanted = [format_address(local), format_address(remote)];
+fn find_uid(table: &str, local: SocketAddr, remote: SocketAddr) -> Option<u32> {
+    let endpoints = [format_address(local), format_address(remote)];
     table.lines().find_map(|line| {
         let fields: Vec<&str> = line.split_whitespace().collect();
-        (fields.get(1..3)? == wanted).then(|| fields.get(7)?.parse().ok())?
+        (fields.get(1..3)? == endpoints).then(|| fields.get(7)?.parse().ok())?
     })
 }
 
@@ -126,8 +126,11 @@ mod tests {
         let [server, client]: [SocketAddr; 2] =
             ["127.0.0.1:7000", "127.0.0.1:50000"].map(|text| text.parse().unwrap());
         if cfg!(target_endian = "little") {
-            assert_eq!([find(table, server, client), find(table, client, server)], [Some(1000), Some(1001)]);
+            assert_eq!(
+                [find_uid(table, server, client), find_uid(table, client, server)],
+                [Some(1000), Some(1001)]
+            );
         }
-        assert_eq!(find(table, server, server), None);
+        assert_eq!(find_uid(table, server, server), None);
     }
 }

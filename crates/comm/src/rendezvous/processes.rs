@@ -18,7 +18,7 @@ use std::time::Duration;
 
 /// The environment variable that passes a child its rank and launcher. It is internal, and only a launcher
 /// may set it.
-pub const VARIABLE: &str = "DUNLIN_RANK";
+pub const RANK_VARIABLE: &str = "DUNLIN_RANK";
 
 /// Ranks as processes of this host. The calling process is rank 0.
 ///
@@ -55,20 +55,21 @@ impl Processes {
 
     /// Returns the cluster in which a new process replaces `failed_rank`.
     pub(crate) fn without(&self, failed_rank: usize) -> Processes {
-        self.children.forget(failed_rank);
+        self.children.kill_failed(failed_rank);
         self.clone()
     }
 
     pub(crate) fn run<J: Job>(&self, job: &J) -> Result<Vec<J::Out>> {
         check_size(self.ranks)?;
-        if std::env::var_os(VARIABLE).is_some() {
+        if std::env::var_os(RANK_VARIABLE).is_some() {
             return Err(Error::Launch(format!(
-                "this process was started as a rank ({VARIABLE} is set) and may not start others; \
+                "this process was started as a rank ({RANK_VARIABLE} is set) and may not start others; \
                  call dunlin_comm::child as the first line of main"
             )));
         }
-        let deadline = Deadline::start(self.patience);
-        let children = if self.goes_on { self.children.clone() } else { Children::default() };
+        let (join_timeout, recovers) = (self.patience, self.goes_on);
+        let deadline = Deadline::start(join_timeout);
+        let children = if recovers { self.children.clone() } else { Children::default() };
         let (listener, token) = match children.take_listener() {
             Some(previous) => previous,
             None => (HandshakeListener::open(SocketAddr::from((Ipv4Addr::LOCALHOST, 0)))?, random_token()?),
@@ -84,9 +85,9 @@ impl Processes {
             is_dynamic: false,
         };
         children.start_missing(self, &identity)?;
-        let on_abort = children.clone();
-        let abort_policy = AbortPolicy::new(self.goes_on, move |_| {
-            on_abort.end(SHUTDOWN_GRACE / 3);
+        let children_on_abort = children.clone();
+        let abort_policy = AbortPolicy::new(recovers, move |_| {
+            children_on_abort.wait_or_kill(SHUTDOWN_GRACE / 3);
             true
         });
         let detection = (HeartbeatTimeout::ONE_HOST, abort_policy);
@@ -97,12 +98,12 @@ impl Processes {
             Rendezvous::gather(identity, listener, deadline, job_bytes, detection, quorum, &mut |joined| {
                 children.supervise(self, &leader_identity, clock, |rank| joined.contains_key(&rank))
             })?;
-        let join_policy = self.goes_on.then(|| children.join_policy(self.ranks));
+        let join_policy = recovers.then(|| children.join_policy(self.ranks));
         let outcome =
             Rendezvous { should_busy_poll: has_core_per_rank(self.ranks), join_policy, ..rendezvous }
                 .run(job);
-        if outcome.is_ok() || !self.goes_on {
-            children.end(SHUTDOWN_GRACE);
+        if outcome.is_ok() || !recovers {
+            children.wait_or_kill(SHUTDOWN_GRACE);
         }
         outcome
     }
@@ -138,8 +139,8 @@ pub const fn job<J: Job>() -> JobEntry {
 /// The exit code is 0 or the [`Error::status`] of the first error, which is 4 if a rank died. Rank 0 prints
 /// the cause to standard error on behalf of all ranks. If rank 0 itself failed, every other rank prints it.
 pub fn child(jobs: &[JobEntry]) {
-    let Ok(text) = std::env::var(VARIABLE) else { return };
-    let code = match serve(&text, jobs) {
+    let Ok(text) = std::env::var(RANK_VARIABLE) else { return };
+    let code = match run_child(&text, jobs) {
         Ok(()) => 0,
         Err(error) => {
             // Rank 0 reports job errors and rank failures, except for its own failure.
@@ -163,7 +164,7 @@ fn must_report(failure: &RankFailure) -> bool {
     failure.rank == 0 && failure.status != RankFailure::INTERRUPTED
 }
 
-fn serve(text: &str, jobs: &[JobEntry]) -> Result<()> {
+fn run_child(text: &str, jobs: &[JobEntry]) -> Result<()> {
     let spec = ChildSpec::parse(text)?;
     // A child suspended by SIGSTOP cannot notice that its launcher died, so request SIGCONT for that case. A
     // running child notices without a signal.
@@ -213,10 +214,10 @@ fn run_job((rendezvous, welcome, bytes): (Rendezvous, Welcome, Buffer), jobs: &[
             &bytes,
         ),
         None => {
-            let known: Vec<_> = jobs.iter().map(|entry| entry.name).collect();
+            let registered: Vec<_> = jobs.iter().map(|entry| entry.name).collect();
             let job = welcome.job;
             Err(rendezvous.fail(Error::Launch(format!(
-                "the job {job:?} is not registered with child(); the registered jobs are {known:?}"
+                "the job {job:?} is not registered with child(); the registered jobs are {registered:?}"
             ))))
         }
     }

@@ -1,4 +1,4 @@
-//! Copies bytes between a TLS stream and a plain socket.
+//! Copies bytes between a TLS stream and a plaintext socket.
 
 use crate::connection::wait;
 use rustix::event::{PollFd, PollFlags};
@@ -32,8 +32,8 @@ impl Incoming {
         self.start == self.end
     }
 
-    /// Forwards as much decrypted data as `plain` accepts. Returns false once the TLS stream has ended.
-    fn forward(&mut self, tls: &mut Connection, mut plain: &UnixStream) -> std::io::Result<bool> {
+    /// Forwards as much decrypted data as `plaintext` accepts. Returns false once the TLS stream has ended.
+    fn forward(&mut self, tls: &mut Connection, mut plaintext: &UnixStream) -> std::io::Result<bool> {
         loop {
             if self.is_empty() {
                 match tls.reader().read(&mut self.bytes) {
@@ -43,7 +43,7 @@ impl Incoming {
                     Err(_) => return Ok(false), // The peer closed without a close_notify.
                 }
             }
-            match plain.write(&self.bytes[self.start..self.end]) {
+            match plaintext.write(&self.bytes[self.start..self.end]) {
                 Ok(count) => self.start += count,
                 Err(error) if should_retry(&error) => return Ok(true),
                 Err(error) => return Err(error),
@@ -52,16 +52,16 @@ impl Incoming {
     }
 }
 
-/// Copies bytes between the TLS `stream` and `plain` until both are closed.
-pub(super) fn run(mut tls: Connection, stream: &TcpStream, plain: &UnixStream) -> std::io::Result<()> {
+/// Copies bytes between the TLS `stream` and `plaintext` until both are closed.
+pub(super) fn run(mut tls: Connection, stream: &TcpStream, plaintext: &UnixStream) -> std::io::Result<()> {
     stream.set_nonblocking(true)?;
-    plain.set_nonblocking(true)?;
+    plaintext.set_nonblocking(true)?;
     tls.set_buffer_limit(None); // At most one chunk is buffered at a time.
-    let (mut socket, mut inner) = (stream, plain);
+    let (mut socket, mut plaintext_reader) = (stream, plaintext);
     let (mut outgoing, mut incoming) = (vec![0; CHUNK_BYTES], Incoming::new());
-    let (mut plain_open, mut stream_open) = (true, true);
+    let (mut is_plaintext_open, mut is_stream_open) = (true, true);
     loop {
-        stream_open &= incoming.forward(&mut tls, plain)?;
+        is_stream_open &= incoming.forward(&mut tls, plaintext)?;
         while tls.wants_write() {
             match tls.write_tls(&mut socket) {
                 Ok(_) => {}
@@ -70,26 +70,26 @@ pub(super) fn run(mut tls: Connection, stream: &TcpStream, plain: &UnixStream) -
             }
         }
         let (is_full, is_writing) = (!incoming.is_empty(), tls.wants_write());
-        if !stream_open && !is_full {
-            let _ = plain.shutdown(Shutdown::Write); // It may already be closed.
+        if !is_stream_open && !is_full {
+            let _ = plaintext.shutdown(Shutdown::Write); // It may already be closed.
         }
-        if !plain_open && !is_writing {
+        if !is_plaintext_open && !is_writing {
             let _ = stream.shutdown(Shutdown::Write);
-            if !stream_open {
+            if !is_stream_open {
                 return Ok(());
             }
         }
         let mut sources = [
-            PollFd::new(stream, flags(stream_open && !is_full, is_writing)),
-            PollFd::new(plain, flags(plain_open && !is_writing, is_full)),
+            PollFd::new(stream, poll_flags(is_stream_open && !is_full, is_writing)),
+            PollFd::new(plaintext, poll_flags(is_plaintext_open && !is_writing, is_full)),
         ];
         wait(&mut sources, Duration::from_secs(3600));
-        let [stream_events, plain_events] = sources.map(|source| source.revents());
-        if !plain_open && !is_writing && plain_events.contains(PollFlags::HUP) {
+        let [stream_events, plaintext_events] = sources.map(|source| source.revents());
+        if !is_plaintext_open && !is_writing && plaintext_events.contains(PollFlags::HUP) {
             return Ok(()); // The local side has closed and will read nothing more.
         }
         if stream_events.intersects(PollFlags::IN | PollFlags::HUP | PollFlags::ERR)
-            && stream_open
+            && is_stream_open
             && !is_full
         {
             match tls.read_tls(&mut socket) {
@@ -100,10 +100,10 @@ pub(super) fn run(mut tls: Connection, stream: &TcpStream, plain: &UnixStream) -
                 Err(error) => return Err(error),
             }
         }
-        if plain_events.intersects(PollFlags::IN | PollFlags::HUP) && plain_open && !is_writing {
-            match inner.read(&mut outgoing) {
+        if plaintext_events.intersects(PollFlags::IN | PollFlags::HUP) && is_plaintext_open && !is_writing {
+            match plaintext_reader.read(&mut outgoing) {
                 Ok(0) => {
-                    plain_open = false;
+                    is_plaintext_open = false;
                     tls.send_close_notify();
                 }
                 Ok(count) => tls.writer().write_all(&outgoing[..count])?,
@@ -114,7 +114,7 @@ pub(super) fn run(mut tls: Connection, stream: &TcpStream, plain: &UnixStream) -
     }
 }
 
-fn flags(reads: bool, writes: bool) -> PollFlags {
+fn poll_flags(reads: bool, writes: bool) -> PollFlags {
     let reads = if reads { PollFlags::IN } else { PollFlags::empty() };
     reads | if writes { PollFlags::OUT } else { PollFlags::empty() }
 }

@@ -1,6 +1,6 @@
 //! Tests of messages that exceed the size limit of a frame's head, of its body or of both.
 
-use super::{addresses, dynamic_member, rank};
+use super::{addresses, dynamic_member, listed_member};
 use dunlin_comm::wire::{MAX_BODY, MAX_HEAD};
 use dunlin_comm::{Buffer, Channel, Cluster, Comm, EndpointEvent, Job, Message, Result};
 use serde::{Deserialize, Serialize};
@@ -28,9 +28,9 @@ fn assert_intact(message: &Message, (head, body): (usize, usize)) {
 
 /// A job that is itself larger than a frame.
 #[derive(Serialize, Deserialize)]
-struct Exchange(String);
+struct ExchangeJob(String);
 
-impl Job for Exchange {
+impl Job for ExchangeJob {
     const NAME: &'static str = "exchange";
     type Out = usize;
 
@@ -48,9 +48,9 @@ impl Job for Exchange {
 #[test]
 fn large_jobs_and_messages_reach_other_ranks() {
     let addresses = addresses(2);
-    let [leader, worker] = [0, 1].map(|index| Cluster::Hosts(rank(index, &addresses)));
-    let job = Exchange("x".repeat(MAX_BODY + 1));
-    let worker = std::thread::spawn(move || worker.run(&Exchange(String::new())));
+    let [leader, worker] = [0, 1].map(|index| Cluster::Hosts(listed_member(index, &addresses)));
+    let job = ExchangeJob("x".repeat(MAX_BODY + 1));
+    let worker = std::thread::spawn(move || worker.run(&ExchangeJob(String::new())));
     assert_eq!(leader.run(&job).unwrap(), [MAX_BODY + 1; 2]);
     worker.join().unwrap().unwrap();
 }

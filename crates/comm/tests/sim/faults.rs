@@ -26,7 +26,12 @@ fn check_outcome(seed: u64, config: &SimConfig, outcome: &Result<Vec<(u64, u64)>
             assert!(duplicates <= report.frames_doubled as u64, "seed {seed}");
         }
         (Err(Error::Lost(failure)), Some((_, fault))) => {
-            assert_eq!(Some(failure.rank), fault.loses(), "seed {seed}: {failure} after {:?}", report.fired);
+            assert_eq!(
+                Some(failure.rank),
+                fault.failed_rank(),
+                "seed {seed}: {failure} after {:?}",
+                report.fired
+            );
             let cause = match fault {
                 Fault::Crash { .. } => "it crashed".to_string(),
                 Fault::Silence { .. } => "no heartbeat for 1.5 s".to_string(),
@@ -51,9 +56,9 @@ fn random_faults_reproducibly_succeed_or_report_the_first_failure() {
         let run = || run_sim(&config, |comm| Ok((mixed_workload(comm, 6)?, comm.counters().duplicates)));
         let (outcome, report) = run();
         check_outcome(seed, &config, &outcome, &report);
-        let (again, replayed) = run();
+        let (replayed_outcome, replayed) = run();
         assert_eq!(replayed, report, "seed {seed}");
-        assert_eq!(format!("{again:?}"), format!("{outcome:?}"), "seed {seed}");
+        assert_eq!(format!("{replayed_outcome:?}"), format!("{outcome:?}"), "seed {seed}");
 
         report.fired.iter().for_each(|fault| *fired.entry(fault.kind()).or_insert(0) += 1);
         (resent, duplicated) = (resent + report.frames_resent, duplicated + report.frames_doubled);
@@ -62,8 +67,8 @@ fn random_faults_reproducibly_succeed_or_report_the_first_failure() {
                 successes += 1;
                 duplicates += results.iter().map(|(_, duplicates)| duplicates).sum::<u64>();
             }
-            Err(Error::Lost(RankFailure { held: text, .. })) => {
-                with_status += usize::from(text.starts_with("round"))
+            Err(Error::Lost(RankFailure { held: status, .. })) => {
+                with_status += usize::from(status.starts_with("round"))
             }
             Err(_) => {}
         }
@@ -80,12 +85,12 @@ fn random_faults_reproducibly_succeed_or_report_the_first_failure() {
 }
 
 #[test]
-fn panic_or_error_releases_the_baton_and_is_reported() {
+fn panic_or_error_releases_the_run_permit_and_is_reported() {
     let errors = Mutex::new(Vec::new());
     let fail = |trigger: fn() -> Result<()>| {
         let (outcome, _) = run_sim(&SimConfig::new(3, 1), |comm| {
             if comm.rank() == 1 {
-                comm.describe("lane 7");
+                comm.set_status("lane 7");
                 comm.pause(Duration::from_millis(3));
                 trigger()?;
             }
@@ -110,7 +115,7 @@ fn panic_or_error_releases_the_baton_and_is_reported() {
 fn deadlock_is_reported_to_all_ranks_with_their_states() {
     let errors = Mutex::new(Vec::new());
     let (outcome, _) = run_sim(&SimConfig::new(3, 1), |comm| {
-        comm.describe(&format!("lane {}", comm.rank()));
+        comm.set_status(&format!("lane {}", comm.rank()));
         if comm.rank() == 2 {
             return Ok(());
         }
@@ -170,11 +175,11 @@ fn delay_and_reconnect_shift_arrival_times() {
         assert!(close && actual.len() == expected.len(), "{actual:?} is not {expected:?}");
     };
     let (from, until) = (Time(0), Time(1_000_000));
-    let late = Fault::Delay { a: 1, b: 0, from, until, extra_seconds: 1.0 };
-    assert_close(arrivals(late, &[0, 2]), &[1.0081, 1.0161]); // The second frame is not delayed but must not overtake.
-    let broken = Fault::Reconnect { a: 1, b: 0, at: Time(4_000_000) };
-    assert_close(arrivals(broken.clone(), &[0]), &[0.0161]); // The first attempt still occupies the NIC in full.
-    assert_close(arrivals(broken, &[5]), &[0.0131]); // The frame is sent after the reconnect.
+    let delay = Fault::Delay { a: 1, b: 0, from, until, extra_seconds: 1.0 };
+    assert_close(arrivals(delay, &[0, 2]), &[1.0081, 1.0161]); // The second frame is not delayed but must not overtake.
+    let reconnect = Fault::Reconnect { a: 1, b: 0, at: Time(4_000_000) };
+    assert_close(arrivals(reconnect.clone(), &[0]), &[0.0161]); // The first attempt still occupies the NIC in full.
+    assert_close(arrivals(reconnect, &[5]), &[0.0131]); // The frame is sent after the reconnect.
     let duplicating = Fault::Reconnect { a: 1, b: 0, at: Time(50_000_000) };
     assert_close(arrivals(duplicating, &[0, 51]), &[0.0081, 0.0662]); // A handshake, then a duplicate of the first frame.
 }
@@ -189,21 +194,21 @@ fn stopped_rank_sends_nothing_and_is_reported_as_failed() {
         config.record = true;
         config.network.latency_seconds = 0.5;
         config.faults = vec![fault];
-        let seen = Mutex::new(0);
+        let received_count = Mutex::new(0);
         let (outcome, report) = run_sim(&config, |comm| {
             if comm.rank() == 0 {
                 comm.send(1, MESSAGES, message(&[1]))?;
                 comm.pause(Duration::from_millis(10)); // The fault occurs during this pause.
                 comm.send(1, MESSAGES, message(&[2]))?;
                 comm.recv(MESSAGES, Some(1), "an answer")?;
-                *seen.lock().unwrap() += 1;
+                *received_count.lock().unwrap() += 1;
                 return Ok(());
             }
             comm.recv(MESSAGES, Some(0), "the message sent before the fault")?;
             comm.send(0, MESSAGES, message(&[3]))?;
             comm.recv(MESSAGES, Some(0), "the message sent after the fault").map(drop)
         });
-        assert_eq!(*seen.lock().unwrap(), 0, "a stopped rank must not receive messages");
+        assert_eq!(*received_count.lock().unwrap(), 0, "a stopped rank must not receive messages");
         assert_eq!(report.transcript.lines().filter(|line| line.contains(" 0>1 ")).count(), 1);
         let text = outcome.expect_err("rank 0 should fail").to_string();
         assert!(text.starts_with(&format!("rank 0 failed: {cause}")), "{text}");

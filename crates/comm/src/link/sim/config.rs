@@ -1,7 +1,7 @@
 //! Simulator configuration: the network, stragglers, and parsers for their command-line options.
 
 use super::faults::Fault;
-use super::random::Random;
+use super::random::Rng;
 use crate::{Error, Result, Time};
 
 /// The configuration of a simulated cluster. Equal configurations produce identical runs.
@@ -99,8 +99,8 @@ impl Network {
     /// assert_eq!(network.jitter, 0.05);
     /// ```
     pub fn parse(text: &str) -> Result<Network> {
-        /// The suffix, the index into `found` and the scale of each unit. Longer suffixes come first, because
-        /// `ms` ends in `s`.
+        /// The suffix, the index into `values` and the scale of each unit. Longer suffixes come first,
+        /// because `ms` ends in `s`.
         const UNITS: [(&str, usize, f64); 8] = [
             ("kbit", 0, 1e3),
             ("mbit", 0, 1e6),
@@ -113,25 +113,26 @@ impl Network {
         ];
         const EXPECTED: &str = "expected a comma-separated bandwidth (1gbit), latency (0.5ms) and jitter (10%), each at most \
          once";
-        let mut found = [None; 3];
+        let mut values = [None; 3];
         for item in text.split(',') {
             let item = item.trim();
-            let invalid =
-                |what: &str| config_error(format!("invalid network {text:?}: {item:?} {what}; {EXPECTED}"));
+            let invalid = |reason: &str| {
+                config_error(format!("invalid network {text:?}: {item:?} {reason}; {EXPECTED}"))
+            };
             let unit = UNITS
                 .iter()
                 .find_map(|(unit, field, scale)| Some((item.strip_suffix(unit)?.trim_end(), *field, *scale)));
             let (number, field, scale) = unit.ok_or_else(|| invalid("has no known unit"))?;
             let number: f64 = number.parse().map_err(|_| invalid("does not start with a number"))?;
-            if found[field].replace(number * scale).is_some() {
+            if values[field].replace(number * scale).is_some() {
                 return Err(invalid("repeats an earlier setting"));
             }
         }
         let default = Network::default();
         let network = Network {
-            bandwidth_bits_per_second: found[0].unwrap_or(default.bandwidth_bits_per_second),
-            latency_seconds: found[1].unwrap_or(default.latency_seconds),
-            jitter: found[2].unwrap_or(default.jitter),
+            bandwidth_bits_per_second: values[0].unwrap_or(default.bandwidth_bits_per_second),
+            latency_seconds: values[1].unwrap_or(default.latency_seconds),
+            jitter: values[2].unwrap_or(default.jitter),
         };
         network.check().map(|()| network)
     }
@@ -193,21 +194,22 @@ impl Stragglers {
     pub fn parse(text: &str) -> Result<Stragglers> {
         const EXPECTED: &str =
             "expected none, 0.1:5x (probability:factor), rotating:4x or rank3:2x,rank5:10x";
-        let invalid = |what: String| config_error(format!("invalid stragglers {text:?}: {what}; {EXPECTED}"));
+        let invalid =
+            |reason: String| config_error(format!("invalid stragglers {text:?}: {reason}; {EXPECTED}"));
         if text.trim() == "none" {
             return Ok(Stragglers::None);
         }
-        let mut fixed = Vec::new();
+        let mut slow_ranks = Vec::new();
         let items: Vec<&str> = text.split(',').map(str::trim).collect();
         for item in &items {
             let (target, factor) =
                 item.split_once(':').ok_or_else(|| invalid(format!("{item:?} has no colon")))?;
             let factor: f64 = (factor.strip_suffix('x').unwrap_or(factor).parse())
                 .map_err(|_| invalid(format!("{factor:?} is not a factor")))?;
-            let single = match (target, target.strip_prefix("rank")) {
+            let stragglers = match (target, target.strip_prefix("rank")) {
                 (_, Some(rank)) => {
                     let rank = rank.parse().map_err(|_| invalid(format!("{target:?} is not a rank")))?;
-                    fixed.push((rank, factor));
+                    slow_ranks.push((rank, factor));
                     continue;
                 }
                 ("rotating", _) => Stragglers::Rotating { factor },
@@ -223,10 +225,10 @@ impl Stragglers {
                     "{item:?} must be used alone, because only ranks can be listed"
                 )));
             }
-            return single.check(usize::MAX).map(|()| single);
+            return stragglers.check(usize::MAX).map(|()| stragglers);
         }
-        let fixed = Stragglers::Fixed(fixed);
-        fixed.check(usize::MAX).map(|()| fixed)
+        let stragglers = Stragglers::Fixed(slow_ranks);
+        stragglers.check(usize::MAX).map(|()| stragglers)
     }
 
     fn check(&self, ranks: usize) -> Result<()> {
@@ -255,13 +257,13 @@ impl Stragglers {
     }
 
     /// Returns the slowdown factor for the next computation of `rank`.
-    pub(super) fn factor(&self, rank: usize, random: &mut Random) -> f64 {
+    pub(super) fn factor(&self, rank: usize, rng: &mut Rng) -> f64 {
         match self {
             Stragglers::None | Stragglers::Rotating { .. } => 1.0,
             Stragglers::Fixed(list) => {
-                list.iter().filter(|(target, _)| *target == rank).map(|(_, f)| f).product()
+                list.iter().filter(|(target, _)| *target == rank).map(|(_, factor)| factor).product()
             }
-            Stragglers::Random { probability, factor } => match random.unit() < *probability {
+            Stragglers::Random { probability, factor } => match rng.uniform() < *probability {
                 true => *factor,
                 false => 1.0,
             },
@@ -269,8 +271,8 @@ impl Stragglers {
     }
 }
 
-pub(super) fn config_error(what: String) -> Error {
-    Error::Launch(what)
+pub(super) fn config_error(reason: String) -> Error {
+    Error::Launch(reason)
 }
 
 /// Converts `seconds` to nanoseconds of virtual time, saturating at the ends of the range.

@@ -1,7 +1,7 @@
 //! Fault injection for the simulator.
 
 use super::config::config_error;
-use super::random::{Purpose, Random};
+use super::random::{Purpose, Rng};
 use crate::{Result, Time};
 
 /// Virtual time between two heartbeats, in seconds.
@@ -80,8 +80,7 @@ impl Fault {
     }
 
     /// Returns the rank that fails because of this fault, if any.
-    #[doc(alias = "failed_rank")]
-    pub fn loses(&self) -> Option<usize> {
+    pub fn failed_rank(&self) -> Option<usize> {
         match *self {
             Fault::Crash { rank, .. } | Fault::Silence { rank, .. } => Some(rank),
             Fault::Cut { a, b, .. } => Some(a.max(b)),
@@ -92,30 +91,30 @@ impl Fault {
     /// Draws up to two delays, up to two reconnects and, in about half of all cases, one or two fatal faults,
     /// all before `horizon`. The same `seed` yields the same faults.
     pub fn random(seed: u64, ranks: usize, horizon: Time) -> Vec<Fault> {
-        let mut random = Random::new(seed, Purpose::Faults, 0);
+        let mut rng = Rng::new(seed, Purpose::Faults, 0);
         let mut faults = Vec::new();
-        let random_time = |random: &mut Random| Time((random.unit() * horizon.0 as f64) as u64);
+        let random_time = |rng: &mut Rng| Time((rng.uniform() * horizon.0 as f64) as u64);
         if ranks > 1 {
-            for _ in 0..random.below(3) {
-                let (a, b) = pair(&mut random, ranks);
-                let from = random_time(&mut random);
+            for _ in 0..rng.below(3) {
+                let (a, b) = random_rank_pair(&mut rng, ranks);
+                let from = random_time(&mut rng);
                 let until = Time(from.0.saturating_add(horizon.0 / 4));
-                let extra_seconds = random.unit() * horizon.seconds() / 4.0;
+                let extra_seconds = rng.uniform() * horizon.seconds() / 4.0;
                 faults.push(Fault::Delay { a, b, from, until, extra_seconds });
             }
-            for _ in 0..random.below(3) {
-                let (a, b) = pair(&mut random, ranks);
-                faults.push(Fault::Reconnect { a, b, at: random_time(&mut random) });
+            for _ in 0..rng.below(3) {
+                let (a, b) = random_rank_pair(&mut rng, ranks);
+                faults.push(Fault::Reconnect { a, b, at: random_time(&mut rng) });
             }
         }
-        for _ in 0..random.below(4).saturating_sub(1) {
-            let at = random_time(&mut random);
-            let rank = random.below(ranks);
-            faults.push(match random.below(if ranks > 1 { 3 } else { 2 }) {
+        for _ in 0..rng.below(4).saturating_sub(1) {
+            let at = random_time(&mut rng);
+            let rank = rng.below(ranks);
+            faults.push(match rng.below(if ranks > 1 { 3 } else { 2 }) {
                 0 => Fault::Crash { rank, at },
                 1 => Fault::Silence { rank, at },
                 _ => {
-                    let (a, b) = pair(&mut random, ranks);
+                    let (a, b) = random_rank_pair(&mut rng, ranks);
                     Fault::Cut { a, b, at }
                 }
             });
@@ -148,7 +147,7 @@ impl Fault {
     }
 
     /// Returns the start time of the fault.
-    pub(super) fn at(&self) -> Time {
+    pub(super) fn start_time(&self) -> Time {
         match *self {
             Fault::Crash { at, .. } | Fault::Silence { at, .. } => at,
             Fault::Cut { at, .. } | Fault::Reconnect { at, .. } => at,
@@ -158,9 +157,9 @@ impl Fault {
 }
 
 /// Draws two different ranks.
-fn pair(random: &mut Random, ranks: usize) -> (usize, usize) {
-    let a = random.below(ranks);
-    (a, (a + 1 + random.below(ranks - 1)) % ranks)
+fn random_rank_pair(rng: &mut Rng, ranks: usize) -> (usize, usize) {
+    let a = rng.below(ranks);
+    (a, (a + 1 + rng.below(ranks - 1)) % ranks)
 }
 
 #[cfg(test)]
@@ -176,7 +175,7 @@ mod tests {
             assert_eq!(faults, Fault::random(seed, ranks, Time(1_000_000)), "seed {seed}");
             for fault in &faults {
                 fault.check(ranks).unwrap_or_else(|e| panic!("seed {seed}: {e}"));
-                assert!(fault.at() < Time(1_000_000), "seed {seed}: {fault:?}");
+                assert!(fault.start_time() < Time(1_000_000), "seed {seed}: {fault:?}");
                 kinds.insert(fault.kind());
             }
         }

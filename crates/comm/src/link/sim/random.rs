@@ -3,28 +3,28 @@
 
 /// A stream of random numbers.
 #[derive(Clone, Debug)]
-pub(super) struct Random(u64);
+pub(super) struct Rng(u64);
 
-impl Random {
+impl Rng {
     /// Creates the stream for `purpose` and the rank or link `id`.
-    pub(super) fn new(seed: u64, purpose: Purpose, id: usize) -> Random {
-        Random(mix(seed ^ mix(purpose as u64 ^ mix(id as u64))))
+    pub(super) fn new(seed: u64, purpose: Purpose, id: usize) -> Rng {
+        Rng(mix(seed ^ mix(purpose as u64 ^ mix(id as u64))))
     }
 
     /// Returns the next 64 bits.
-    pub(super) fn next(&mut self) -> u64 {
+    pub(super) fn next_u64(&mut self) -> u64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         mix(self.0)
     }
 
     /// Returns a uniform number in [0, 1).
-    pub(super) fn unit(&mut self) -> f64 {
-        (self.next() >> 11) as f64 / (1u64 << 53) as f64
+    pub(super) fn uniform(&mut self) -> f64 {
+        (self.next_u64() >> 11) as f64 / (1u64 << 53) as f64
     }
 
     /// Returns a number in `0..count`. The bias of 2^-64 · count is negligible here.
     pub(super) fn below(&mut self, count: usize) -> usize {
-        (self.unit() * count as f64) as usize
+        (self.uniform() * count as f64) as usize
     }
 }
 

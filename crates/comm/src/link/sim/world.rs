@@ -1,12 +1,12 @@
 //! The simulator's scheduler and shared state.
 //!
-//! Runs are reproducible because a rank gets the baton (the permission to run) only when no other rank or
+//! Runs are reproducible because a rank gets the run permit only when no other rank or
 //! event is earlier in virtual time. Its inbox then cannot depend on what other ranks do later. At equal
 //! times, events come before ranks, and the seed breaks the remaining ties.
 
 use super::config::SimConfig;
 use super::faults::{Fault, HEARTBEAT_SECONDS, MISSED_HEARTBEATS};
-use super::network::{Event, NetworkState, Queue, tie_breaker};
+use super::network::{Event, EventQueue, NetworkState, tie_breaker};
 use crate::wire::Frame;
 use crate::{Activity, Error, RankFailure, RankProgress, Result, Time};
 use std::collections::VecDeque;
@@ -43,19 +43,20 @@ const HISTORY_RESOLUTION: Duration = Duration::from_millis(1);
 /// Maximum length of the progress history.
 const HISTORY_LENGTH: usize = 1024;
 
-/// The scheduling state of a rank. A rank that is *parked* has yielded the baton and waits for its next turn.
+/// The scheduling state of a rank. A rank that is *parked* has yielded the run permit and waits for its next
+/// turn.
 #[derive(Clone, Copy, Debug, PartialEq)]
-enum State {
-    /// The rank holds the baton.
+enum RunState {
+    /// The rank holds the run permit.
     Running,
-    /// The rank resumes at `wake`, or when a frame is delivered unless it `ignores_frames`.
-    Parked { wake: Time, ignores_frames: bool },
+    /// The rank resumes at `wake_at`, or when a frame is delivered unless it `ignores_frames`.
+    Parked { wake_at: Time, ignores_frames: bool },
     /// The rank has returned.
     Ended,
 }
 
-struct Rank {
-    state: State,
+struct RankState {
+    state: RunState,
     /// The rank's virtual time when it last parked or ended.
     time: Time,
     inbox: VecDeque<Frame>,
@@ -66,12 +67,12 @@ struct Rank {
     /// The latest time alone is not enough, because another rank that is behind in virtual time must see only
     /// the progress made up to its own time.
     progress_times: VecDeque<Time>,
-    crashed: bool,
+    has_crashed: bool,
     is_hung: bool,
     deadlock: Option<String>,
 }
 
-impl Rank {
+impl RankState {
     fn record_progress(&mut self, time: Time) {
         self.progress_count += 1;
         if self.progress_times.back().is_none_or(|last| time.since(*last) >= HISTORY_RESOLUTION) {
@@ -84,47 +85,53 @@ impl Rank {
 
     /// Returns the progress of this rank as of `now`.
     fn progress_at(&self, rank: usize, now: Time) -> RankProgress {
-        let doing = match self.state {
-            State::Ended => Activity::Ended,
-            State::Parked { .. } if self.time <= now => Activity::Waits,
+        let activity = match self.state {
+            RunState::Ended => Activity::Ended,
+            RunState::Parked { .. } if self.time <= now => Activity::Waits,
             _ => Activity::Works, // A rank parked at a later time is still computing at `now`.
         };
-        let moved_at =
+        let last_progress =
             self.progress_times.iter().rev().find(|time| **time <= now).copied().unwrap_or_default();
-        RankProgress { rank, doing, progress: self.progress_count, moved_at, held: self.status.clone() }
+        RankProgress {
+            rank,
+            doing: activity,
+            progress: self.progress_count,
+            moved_at: last_progress,
+            held: self.status.clone(),
+        }
     }
 }
 
-/// The state of a simulated cluster. Only the rank that holds the baton modifies it.
+/// The state of a simulated cluster. Only the rank that holds the run permit modifies it.
 pub(super) struct World {
     config: SimConfig,
-    ranks: Vec<Rank>,
+    ranks: Vec<RankState>,
     network: NetworkState,
-    queue: Queue,
+    queue: EventQueue,
     failure: Option<RankFailure>,
     running: Option<usize>,
     /// The latest time at which any rank did something other than poll.
-    progress: Time,
+    last_activity: Time,
     pub(super) report: Report,
 }
 
 impl World {
     pub(super) fn new(config: &SimConfig) -> World {
-        let rank = || Rank {
-            state: State::Parked { wake: Time(0), ignores_frames: true },
+        let rank = || RankState {
+            state: RunState::Parked { wake_at: Time(0), ignores_frames: true },
             time: Time(0),
             inbox: VecDeque::new(),
             status: String::new(),
             progress_count: 0,
             progress_times: VecDeque::new(),
-            crashed: false,
+            has_crashed: false,
             is_hung: false,
             deadlock: None,
         };
-        let mut queue = Queue::new(config.seed);
+        let mut queue = EventQueue::new(config.seed);
         for (index, fault) in config.faults.iter().enumerate() {
             if !matches!(fault, Fault::Delay { .. }) {
-                queue.push(fault.at(), Event::Fault(index));
+                queue.push(fault.start_time(), Event::Fault(index));
             }
         }
         World {
@@ -133,7 +140,7 @@ impl World {
             queue,
             failure: None,
             running: None,
-            progress: Time(0),
+            last_activity: Time(0),
             report: Report::default(),
             config: config.clone(),
         }
@@ -148,36 +155,36 @@ impl World {
     }
 
     /// Removes the next frame from the inbox of `rank`.
-    pub(super) fn take(&mut self, rank: usize) -> Option<Frame> {
-        let node = &mut self.ranks[rank];
-        let frame = node.inbox.pop_front()?;
-        node.record_progress(node.time);
+    pub(super) fn take_frame(&mut self, rank: usize) -> Option<Frame> {
+        let rank_state = &mut self.ranks[rank];
+        let frame = rank_state.inbox.pop_front()?;
+        rank_state.record_progress(rank_state.time);
         Some(frame)
     }
 
-    /// Returns the time at which `rank` last got the baton.
+    /// Returns the time at which `rank` last got the run permit.
     pub(super) fn time(&self, rank: usize) -> Time {
         self.ranks[rank].time
     }
 
     /// Sets the status of `rank` at `time`.
-    pub(super) fn describe(&mut self, rank: usize, time: Time, status: &str) {
-        let node = &mut self.ranks[rank];
-        node.record_progress(time);
-        node.status.clear();
-        node.status.push_str(status);
+    pub(super) fn set_status(&mut self, rank: usize, time: Time, status: &str) {
+        let rank_state = &mut self.ranks[rank];
+        rank_state.record_progress(time);
+        rank_state.status.clear();
+        rank_state.status.push_str(status);
     }
 
     /// Returns the progress of all ranks except `rank` as of `now`. Counters and statuses are the latest
     /// ones, even for a rank that has run ahead in virtual time.
     pub(super) fn peer_progress(&self, rank: usize, now: Time) -> Vec<RankProgress> {
         let others = self.ranks.iter().enumerate().filter(|(other, _)| *other != rank);
-        others.map(|(other, node)| node.progress_at(other, now)).collect()
+        others.map(|(other, rank_state)| rank_state.progress_at(other, now)).collect()
     }
 
     /// Returns when all frames that `rank` has submitted will have left its NIC.
-    pub(super) fn drained(&self, rank: usize) -> Time {
-        self.network.drained(rank)
+    pub(super) fn send_completion_time(&self, rank: usize) -> Time {
+        self.network.send_completion_time(rank)
     }
 
     /// Returns the first failure, once it has been detected.
@@ -187,16 +194,16 @@ impl World {
 
     /// Returns an error if `rank` must stop.
     pub(super) fn check(&self, rank: usize) -> Result<()> {
-        let node = &self.ranks[rank];
-        if node.crashed {
+        let rank_state = &self.ranks[rank];
+        if rank_state.has_crashed {
             return Err(Error::Lost(self.build_failure(rank, "it crashed".into())));
         }
-        if let Some(what) = &node.deadlock {
-            let latest = self.ranks.iter().map(|r| r.time).max().unwrap_or_default();
-            let seconds = latest.since(node.time).as_secs_f64();
+        if let Some(description) = &rank_state.deadlock {
+            let latest = self.ranks.iter().map(|rank| rank.time).max().unwrap_or_default();
+            let seconds = latest.since(rank_state.time).as_secs_f64();
             return Err(Error::Timeout {
                 whom: "any rank".into(),
-                what: what.clone(),
+                what: description.clone(),
                 seconds,
                 standing: String::new(),
             });
@@ -207,29 +214,32 @@ impl World {
     /// Suspends `rank` at `time` until `deadline`, or until a frame arrives unless `ignores_frames` is set.
     pub(super) fn park(&mut self, rank: usize, time: Time, deadline: Time, ignores_frames: bool) {
         let must_stop = self.failure.is_some() || self.ranks[rank].deadlock.is_some();
-        let node = &mut self.ranks[rank];
-        node.time = time;
-        let is_ready = must_stop || node.crashed || (!ignores_frames && !node.inbox.is_empty());
-        node.state = State::Parked { wake: if is_ready { time } else { deadline.max(time) }, ignores_frames };
+        let rank_state = &mut self.ranks[rank];
+        rank_state.time = time;
+        let is_ready =
+            must_stop || rank_state.has_crashed || (!ignores_frames && !rank_state.inbox.is_empty());
+        rank_state.state =
+            RunState::Parked { wake_at: if is_ready { time } else { deadline.max(time) }, ignores_frames };
     }
 
     /// Records activity at `time`, so that polling ranks are not considered deadlocked.
-    pub(super) fn progressed(&mut self, time: Time) {
-        self.progress = self.progress.max(time);
+    pub(super) fn record_activity(&mut self, time: Time) {
+        self.last_activity = self.last_activity.max(time);
     }
 
     /// Marks `rank` as deadlocked if all ranks have only polled for too long.
-    pub(super) fn limit_polling(&mut self, rank: usize, time: Time) {
-        if time.since(self.progress) > POLLING_LIMIT && self.ranks[rank].deadlock.is_none() {
-            let text = format!("all ranks have only been polling since {}", seconds(self.progress));
+    pub(super) fn check_polling_deadlock(&mut self, rank: usize, time: Time) {
+        if time.since(self.last_activity) > POLLING_LIMIT && self.ranks[rank].deadlock.is_none() {
+            let text =
+                format!("all ranks have only been polling since {}", format_seconds(self.last_activity));
             self.ranks[rank].deadlock = Some(format!("{text}: {}", self.describe_ranks()));
         }
     }
 
     /// Records that `rank` returned at `time`. The other ranks are notified of a `failure` one latency later.
-    pub(super) fn end(&mut self, rank: usize, time: Time, failure: Option<String>) {
+    pub(super) fn record_exit(&mut self, rank: usize, time: Time, failure: Option<String>) {
         self.ranks[rank].time = time;
-        self.ranks[rank].state = State::Ended;
+        self.ranks[rank].state = RunState::Ended;
         self.report.end = self.report.end.max(time);
         if let Some(cause) = failure {
             let failure = self.build_failure(rank, cause);
@@ -241,20 +251,20 @@ impl World {
     /// once all ranks have ended.
     pub(super) fn schedule(&mut self) -> Option<usize> {
         loop {
-            let (rank, wake) = self.earliest()?;
-            if self.queue.next_time().is_some_and(|time| time <= wake) {
+            let (rank, wake_at) = self.next_parked_rank()?;
+            if self.queue.next_time().is_some_and(|time| time <= wake_at) {
                 if let Some((time, event)) = self.queue.pop() {
                     self.apply_event(time, event);
                 }
-            } else if wake == Time::NEVER {
-                self.deadlock();
+            } else if wake_at == Time::NEVER {
+                self.report_deadlock();
             } else {
-                let node = &mut self.ranks[rank];
-                if wake > node.time {
-                    self.progress = self.progress.max(wake);
+                let rank_state = &mut self.ranks[rank];
+                if wake_at > rank_state.time {
+                    self.last_activity = self.last_activity.max(wake_at);
                 }
-                node.time = wake;
-                node.state = State::Running;
+                rank_state.time = wake_at;
+                rank_state.state = RunState::Running;
                 if self.running.replace(rank) != Some(rank) {
                     self.report.hand_overs += 1;
                 }
@@ -264,19 +274,19 @@ impl World {
     }
 
     /// Returns the parked rank that resumes first. The seed breaks ties.
-    fn earliest(&self) -> Option<(usize, Time)> {
-        let mut best: Option<(usize, Time)> = None;
-        let order = |rank: usize, wake| tie_breaker(self.config.seed, wake, 5 << 40 | rank as u64);
-        for (rank, state) in self.ranks.iter().map(|r| r.state).enumerate() {
-            let State::Parked { wake, .. } = state else { continue };
-            let is_earlier = best.is_none_or(|(other, earliest)| {
-                wake < earliest || (wake == earliest && order(rank, wake) < order(other, earliest))
+    fn next_parked_rank(&self) -> Option<(usize, Time)> {
+        let mut next_rank: Option<(usize, Time)> = None;
+        let order = |rank: usize, wake_at| tie_breaker(self.config.seed, wake_at, 5 << 40 | rank as u64);
+        for (rank, state) in self.ranks.iter().map(|rank| rank.state).enumerate() {
+            let RunState::Parked { wake_at, .. } = state else { continue };
+            let is_earlier = next_rank.is_none_or(|(other, earliest)| {
+                wake_at < earliest || (wake_at == earliest && order(rank, wake_at) < order(other, earliest))
             });
             if is_earlier {
-                best = Some((rank, wake));
+                next_rank = Some((rank, wake_at));
             }
         }
-        best
+        next_rank
     }
 
     /// Builds the failure report of `rank`, including its last status.
@@ -285,14 +295,14 @@ impl World {
     }
 
     /// Wakes all waiting ranks with a deadlock error.
-    fn deadlock(&mut self) {
+    fn report_deadlock(&mut self) {
         let text =
             format!("deadlock: all ranks are waiting and no frames are in flight: {}", self.describe_ranks());
         for rank in 0..self.ranks.len() {
-            let node = &mut self.ranks[rank];
-            if let State::Parked { wake, .. } = &mut node.state {
-                *wake = node.time;
-                node.deadlock = Some(text.clone());
+            let rank_state = &mut self.ranks[rank];
+            if let RunState::Parked { wake_at, .. } = &mut rank_state.state {
+                *wake_at = rank_state.time;
+                rank_state.deadlock = Some(text.clone());
             }
         }
     }
@@ -300,13 +310,13 @@ impl World {
     /// Describes the state of each rank for error messages.
     fn describe_ranks(&self) -> String {
         const MAX_SHOWN: usize = 16;
-        let line = |(index, rank): (usize, &Rank)| {
-            let time = seconds(rank.time);
+        let line = |(index, rank): (usize, &RankState)| {
+            let time = format_seconds(rank.time);
             let status = if rank.status.is_empty() { String::new() } else { format!(" ({})", rank.status) };
             match rank.state {
-                State::Ended => format!("rank {index} ended at {time}"),
-                State::Running => format!("rank {index} is running at {time}{status}"),
-                State::Parked { .. } => format!("rank {index} has been waiting since {time}{status}"),
+                RunState::Ended => format!("rank {index} ended at {time}"),
+                RunState::Running => format!("rank {index} is running at {time}{status}"),
+                RunState::Parked { .. } => format!("rank {index} has been waiting since {time}{status}"),
             }
         };
         let mut lines: Vec<String> = self.ranks.iter().enumerate().take(MAX_SHOWN).map(line).collect();
@@ -320,9 +330,11 @@ impl World {
     fn apply_event(&mut self, now: Time, event: Event) {
         match event {
             Event::Submit(frame) => self.submit(now, frame),
-            Event::Arrive { ends, connection } => self.network.arrive(now, ends, connection, &mut self.queue),
-            Event::Deliver { ends, connection } => {
-                if let Some(frame) = self.network.deliver(ends, connection) {
+            Event::Arrive { link_id, connection } => {
+                self.network.arrive(now, link_id, connection, &mut self.queue)
+            }
+            Event::Deliver { link_id, connection } => {
+                if let Some(frame) = self.network.deliver(link_id, connection) {
                     self.deliver(now, frame);
                 }
             }
@@ -333,7 +345,7 @@ impl World {
                 }
             }
             Event::PartitionDetected { a, b } => {
-                let has_ended = |rank: usize| self.ranks[rank].state == State::Ended;
+                let has_ended = |rank: usize| self.ranks[rank].state == RunState::Ended;
                 if !(has_ended(a) && has_ended(b)) {
                     self.announce(
                         now,
@@ -355,21 +367,21 @@ impl World {
 
     fn submit(&mut self, now: Time, frame: Frame) {
         let (from, to) = (usize::from(frame.from), usize::from(frame.to));
-        if self.ranks[from].crashed || self.ranks[from].is_hung {
+        if self.ranks[from].has_crashed || self.ranks[from].is_hung {
             return;
         }
-        let mut extra = 0.0;
+        let mut extra_delay = 0.0;
         for index in 0..self.config.faults.len() {
             let fault = &self.config.faults[index];
             let Fault::Delay { a, b, from: start, until, extra_seconds } = *fault else { continue };
             if ((a, b) == (from, to) || (b, a) == (from, to)) && (start..until).contains(&now) {
-                extra += extra_seconds;
+                extra_delay += extra_seconds;
                 if !self.report.fired.contains(fault) {
                     self.record_fault(now, fault.clone());
                 }
             }
         }
-        self.network.submit(now, frame, Duration::from_secs_f64(extra), &mut self.queue);
+        self.network.submit(now, frame, Duration::from_secs_f64(extra_delay), &mut self.queue);
     }
 
     fn deliver(&mut self, now: Time, frame: Frame) {
@@ -384,13 +396,13 @@ impl World {
             // Writing to a String cannot fail.
             let _ = writeln!(transcript, "{} {from}>{to} {channel} {bytes} {checksum:016x}", now.0);
         }
-        self.progressed(now);
-        let to = &mut self.ranks[usize::from(frame.to)];
-        to.inbox.push_back(frame);
-        if let State::Parked { wake, ignores_frames: false } = &mut to.state
-            && !to.is_hung
+        self.record_activity(now);
+        let receiver = &mut self.ranks[usize::from(frame.to)];
+        receiver.inbox.push_back(frame);
+        if let RunState::Parked { wake_at, ignores_frames: false } = &mut receiver.state
+            && !receiver.is_hung
         {
-            *wake = (*wake).min(to.time.max(now));
+            *wake_at = (*wake_at).min(receiver.time.max(now));
         }
     }
 
@@ -400,22 +412,22 @@ impl World {
             Fault::Crash { rank, .. } => self.stop_rank(now, rank, true),
             Fault::Silence { rank, .. } => self.stop_rank(now, rank, false),
             Fault::Cut { a, b, .. } => {
-                let connected = self.connected(a, b);
-                if connected {
+                let is_connected = self.are_connected(a, b);
+                if is_connected {
                     self.network.cut((a, b));
                     self.network.cut((b, a));
                     self.queue.push(now + heartbeat_timeout(), Event::PartitionDetected { a, b });
                 }
-                connected
+                is_connected
             }
             Fault::Reconnect { a, b, .. } => {
-                let connected = self.connected(a, b);
-                for ends in [(a, b), (b, a)].into_iter().filter(|_| connected) {
-                    let (resent, duplicated) = self.network.reconnect(now, ends, &mut self.queue);
+                let is_connected = self.are_connected(a, b);
+                for link_id in [(a, b), (b, a)].into_iter().filter(|_| is_connected) {
+                    let (resent, duplicated) = self.network.reconnect(now, link_id, &mut self.queue);
                     self.report.frames_resent += resent;
                     self.report.frames_doubled += duplicated;
                 }
-                connected
+                is_connected
             }
             Fault::Delay { .. } => false, // Delays are applied per frame in `submit`.
         }
@@ -423,21 +435,21 @@ impl World {
 
     /// Makes `rank` crash or hang. Returns false if it has already done so or has ended.
     fn stop_rank(&mut self, now: Time, rank: usize, crash: bool) -> bool {
-        let node = &mut self.ranks[rank];
+        let rank_state = &mut self.ranks[rank];
         // A rank that ended at a later virtual time ran ahead of the fault, so the fault still applies.
-        let ended = node.state == State::Ended && node.time <= now;
-        if ended || node.crashed || node.is_hung {
+        let has_ended = rank_state.state == RunState::Ended && rank_state.time <= now;
+        if has_ended || rank_state.has_crashed || rank_state.is_hung {
             return false;
         }
         if crash {
-            node.crashed = true;
+            rank_state.has_crashed = true;
             self.wake_rank(rank, now);
             let failure = self.build_failure(rank, "it crashed".into());
             self.queue.push(now + self.network.latency(), Event::Announce(failure));
         } else {
-            node.is_hung = true;
-            if let State::Parked { wake, .. } = &mut node.state {
-                *wake = Time::NEVER;
+            rank_state.is_hung = true;
+            if let RunState::Parked { wake_at, .. } = &mut rank_state.state {
+                *wake_at = Time::NEVER;
             }
             let failure =
                 self.build_failure(rank, format!("no heartbeat for {} s", heartbeat_timeout().as_secs_f64()));
@@ -447,10 +459,10 @@ impl World {
     }
 
     /// Returns whether both ranks are still running. A rank that has ended has closed its connections.
-    fn connected(&self, a: usize, b: usize) -> bool {
+    fn are_connected(&self, a: usize, b: usize) -> bool {
         [a, b].iter().all(|rank| {
             let rank = &self.ranks[*rank];
-            rank.state != State::Ended && !rank.crashed
+            rank.state != RunState::Ended && !rank.has_crashed
         })
     }
 
@@ -463,9 +475,9 @@ impl World {
 
     /// Wakes `rank` no later than `now`, so that it observes the failure.
     fn wake_rank(&mut self, rank: usize, now: Time) {
-        let node = &mut self.ranks[rank];
-        if let State::Parked { wake, .. } = &mut node.state {
-            *wake = (*wake).min(node.time.max(now));
+        let rank_state = &mut self.ranks[rank];
+        if let RunState::Parked { wake_at, .. } = &mut rank_state.state {
+            *wake_at = (*wake_at).min(rank_state.time.max(now));
         }
     }
 }
@@ -475,6 +487,6 @@ fn heartbeat_timeout() -> Duration {
     Duration::from_secs_f64(HEARTBEAT_SECONDS) * MISSED_HEARTBEATS
 }
 
-fn seconds(time: Time) -> String {
+fn format_seconds(time: Time) -> String {
     format!("{:.6} s", time.seconds())
 }

@@ -1,9 +1,10 @@
 //! A background thread that performs socket I/O and runs the rank's service (its request handler) while the
 //! rank computes.
 //!
-//! A rank that sends or waits does its own I/O. While it keeps using the mesh, this thread only checks on it
-//! periodically. Once the rank has left the mesh alone for one such interval, this thread serves the connections
-//! whenever one is ready. It uses no CPU time while the rank is blocked or the connections are idle.
+//! A rank that sends or waits does its own I/O. While it keeps using the mesh, this thread only checks
+//! periodically whether it still does. Once the rank has not used the mesh for one such interval, this thread
+//! serves the connections whenever one is ready. It uses no CPU time while the rank is blocked or the
+//! connections are idle.
 
 use super::mesh::Mesh;
 use crate::connection::{socket_pair, wait};
@@ -26,7 +27,7 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(1);
 struct State {
     mesh: Mutex<Mesh>,
     /// Incremented each time the rank's thread locks the mesh.
-    uses: AtomicU64,
+    lock_count: AtomicU64,
     /// Whether the I/O thread is waiting for the connections, and so does not know about newly queued data.
     is_waiting: AtomicBool,
     is_stopped: AtomicBool,
@@ -42,24 +43,24 @@ impl State {
 }
 
 /// A mesh and its I/O thread, which stops when this is dropped.
-pub(super) struct ServedMesh {
+pub(super) struct SharedMesh {
     state: Arc<State>,
     thread: Option<JoinHandle<()>>,
 }
 
-impl ServedMesh {
+impl SharedMesh {
     /// Starts the thread.
     ///
     /// # Errors
     /// Returns [`Error::Io`] if the thread cannot be started.
-    pub(super) fn start(mesh: Mesh) -> Result<ServedMesh> {
+    pub(super) fn start(mesh: Mesh) -> Result<SharedMesh> {
         let (wake_sender, wake_receiver) = socket_pair()?;
         for socket in [&wake_sender, &wake_receiver] {
             socket.set_nonblocking(true).map_err(Error::io("setting up the I/O thread"))?;
         }
         let state = Arc::new(State {
             mesh: Mutex::new(mesh),
-            uses: AtomicU64::new(0),
+            lock_count: AtomicU64::new(0),
             is_waiting: AtomicBool::new(false),
             is_stopped: AtomicBool::new(false),
             wake_sender,
@@ -67,11 +68,11 @@ impl ServedMesh {
         });
         let shared = state.clone();
         let thread = std::thread::Builder::new().name("dunlin-io".into()).spawn(move || run(&shared));
-        Ok(ServedMesh { state, thread: Some(thread.map_err(Error::io("starting the I/O thread"))?) })
+        Ok(SharedMesh { state, thread: Some(thread.map_err(Error::io("starting the I/O thread"))?) })
     }
 
     /// Runs `work` on the mesh, on behalf of the rank's thread.
-    pub(super) fn with<T>(&self, work: impl FnOnce(&mut Mesh) -> T) -> T {
+    pub(super) fn with_lock<T>(&self, work: impl FnOnce(&mut Mesh) -> T) -> T {
         let mut mesh = self.lock();
         let result = work(&mut mesh);
         if self.state.is_waiting.load(Ordering::Relaxed) && mesh.is_writing() {
@@ -82,17 +83,17 @@ impl ServedMesh {
     }
 
     fn lock(&self) -> MutexGuard<'_, Mesh> {
-        self.state.uses.fetch_add(1, Ordering::Relaxed);
+        self.state.lock_count.fetch_add(1, Ordering::Relaxed);
         let is_poisoned = self.state.mesh.is_poisoned();
         let mut mesh = self.state.mesh.lock().unwrap_or_else(PoisonError::into_inner);
         if is_poisoned {
-            mesh.fail(Error::Body("internal error: a service panicked".into()));
+            mesh.store_error(Error::Body("internal error: a service panicked".into()));
         }
         mesh
     }
 }
 
-impl Drop for ServedMesh {
+impl Drop for SharedMesh {
     fn drop(&mut self) {
         self.state.is_stopped.store(true, Ordering::SeqCst);
         self.state.wake();
@@ -103,15 +104,15 @@ impl Drop for ServedMesh {
 }
 
 fn run(state: &State) {
-    let (mut seen_uses, mut has_service) = (0, true);
+    let (mut previous_lock_count, mut has_service) = (0, true);
     while !state.is_stopped.load(Ordering::SeqCst) {
-        let uses = state.uses.load(Ordering::Relaxed);
+        let lock_count = state.lock_count.load(Ordering::Relaxed);
         let (mut interests, mut timeout) = (Vec::new(), CHECK_INTERVALS[usize::from(has_service)]);
-        if std::mem::replace(&mut seen_uses, uses) == uses {
+        if std::mem::replace(&mut previous_lock_count, lock_count) == lock_count {
             // This blocks for as long as the rank waits for a frame.
             let Ok(mut mesh) = state.mesh.lock() else { return };
             has_service = mesh.has_service();
-            if state.uses.load(Ordering::Relaxed) == uses {
+            if state.lock_count.load(Ordering::Relaxed) == lock_count {
                 mesh.poll();
                 (interests, timeout) = (mesh.interests(), IDLE_TIMEOUT);
                 // The lock orders this store before the rank's next use of the mesh.

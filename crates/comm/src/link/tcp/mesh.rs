@@ -4,8 +4,8 @@
 //! [`Service`] (its request handler). That is the rank's own thread while it sends or waits, and the
 //! background I/O thread otherwise.
 
-use crate::connection::{Connection, Pool, Progress, control_frame, wait};
-use crate::failure_detector::{Shared, drain_waker};
+use crate::connection::{Connection, ReadOutcome, ReceivePool, control_frame, wait};
+use crate::failure_detector::{DetectorState, drain_waker};
 use crate::message::{Channel, Message, Outbox, Service};
 use crate::wire::{Frame, Kind};
 use crate::{Error, Result};
@@ -42,8 +42,8 @@ pub(super) struct Mesh {
     peers: Vec<Peer>,
     /// Index of each rank in `peers`, or `None` for this rank.
     peer_indices: Vec<Option<usize>>,
-    shared: Arc<Shared>,
-    pool: Pool,
+    shared: Arc<DetectorState>,
+    pool: ReceivePool,
     /// Received frames, excluding those that the service handled.
     pub(super) ready: VecDeque<Frame>,
     service: Option<Box<dyn Service>>,
@@ -53,7 +53,11 @@ pub(super) struct Mesh {
 }
 
 impl Mesh {
-    pub(super) fn new(rank: usize, connections: Vec<(usize, Connection)>, shared: Arc<Shared>) -> Mesh {
+    pub(super) fn new(
+        rank: usize,
+        connections: Vec<(usize, Connection)>,
+        shared: Arc<DetectorState>,
+    ) -> Mesh {
         let mut peer_indices = vec![None; connections.len() + 1];
         let peer = |(index, (rank, connection)): (usize, (usize, Connection))| {
             peer_indices[rank] = Some(index);
@@ -73,7 +77,7 @@ impl Mesh {
             peers,
             peer_indices,
             shared,
-            pool: Pool::default(),
+            pool: ReceivePool::default(),
             ready: VecDeque::new(),
             service: None,
             error: None,
@@ -87,7 +91,7 @@ impl Mesh {
     }
 
     /// Stores `error` for the rank's thread, unless another error is pending.
-    pub(super) fn fail(&mut self, error: Error) {
+    pub(super) fn store_error(&mut self, error: Error) {
         self.error.get_or_insert(error);
     }
 
@@ -95,13 +99,17 @@ impl Mesh {
         self.service.is_some()
     }
 
-    /// Installs the service that `make` builds from the previous one, and passes it the requests that arrived
-    /// earlier.
-    pub(super) fn install(&mut self, make: &mut dyn FnMut(Option<Box<dyn Service>>) -> Box<dyn Service>) {
-        self.service = Some(make(self.service.take()));
-        let (early, rest) = std::mem::take(&mut self.ready).into_iter().partition(is_service_request);
+    /// Installs the service that `make_service` builds from the previous one, and passes it the requests that
+    /// arrived earlier.
+    pub(super) fn install(
+        &mut self,
+        make_service: &mut dyn FnMut(Option<Box<dyn Service>>) -> Box<dyn Service>,
+    ) {
+        self.service = Some(make_service(self.service.take()));
+        let (early_requests, rest) =
+            std::mem::take(&mut self.ready).into_iter().partition(is_service_request);
         self.ready = rest;
-        for frame in early {
+        for frame in early_requests {
             self.dispatch(frame);
         }
     }
@@ -121,19 +129,20 @@ impl Mesh {
         if self.peers.len() > MAX_PEERS_POLLED_BY_READ {
             return self.wait(Duration::ZERO, None);
         }
-        let active = (0..self.peers.len()).filter(|&index| self.serve(index)).count();
-        active > 0
+        let active_peers = (0..self.peers.len()).filter(|&index| self.poll_peer(index)).count();
+        active_peers > 0
     }
 
-    /// Waits until a connection is ready, the `waker` is signaled or `timeout` passes, then serves the ready
-    /// connections. Returns whether anything arrived.
+    /// Waits until a connection is ready, the `waker` is signaled or `timeout` passes, then reads and writes
+    /// the ready connections. Returns whether anything arrived.
     pub(super) fn wait(&mut self, timeout: Duration, waker: Option<&UnixStream>) -> bool {
-        let open: Vec<usize> = (0..self.peers.len()).filter(|&index| !self.peers[index].is_closed).collect();
-        let mut sources = Vec::with_capacity(open.len() + 1);
-        for &index in &open {
+        let open_peers: Vec<usize> =
+            (0..self.peers.len()).filter(|&index| !self.peers[index].is_closed).collect();
+        let mut sources = Vec::with_capacity(open_peers.len() + 1);
+        for &index in &open_peers {
             let connection = &self.peers[index].connection;
-            let writing = if connection.is_writing() { PollFlags::OUT } else { PollFlags::empty() };
-            sources.push(PollFd::new(connection.stream(), PollFlags::IN | writing));
+            let write_flag = if connection.is_writing() { PollFlags::OUT } else { PollFlags::empty() };
+            sources.push(PollFd::new(connection.stream(), PollFlags::IN | write_flag));
         }
         sources.extend(waker.map(|waker| PollFd::new(waker, PollFlags::IN)));
         wait(&mut sources, timeout);
@@ -142,8 +151,12 @@ impl Mesh {
         if let (Some(waker), Some(true)) = (waker, ready.last()) {
             drain_waker(waker);
         }
-        let active = open.into_iter().zip(ready).filter(|&(index, ready)| ready && self.serve(index)).count();
-        active > 0
+        let active_peers = open_peers
+            .into_iter()
+            .zip(ready)
+            .filter(|&(index, ready)| ready && self.poll_peer(index))
+            .count();
+        active_peers > 0
     }
 
     /// Returns the index of the peer on which a wait for `from` (or for any rank) may block in a read.
@@ -162,7 +175,7 @@ impl Mesh {
 
     /// Writes and reads one connection without blocking, and reports it if it is broken. Returns whether
     /// anything arrived.
-    fn serve(&mut self, index: usize) -> bool {
+    fn poll_peer(&mut self, index: usize) -> bool {
         let peer = &mut self.peers[index];
         if peer.is_closed {
             return false;
@@ -171,30 +184,30 @@ impl Mesh {
         // detect.
         let _ = peer.connection.flush();
         let first_new = self.ready.len();
-        let outcome = peer.connection.fill(&mut self.pool, &mut self.ready);
+        let outcome = peer.connection.read_frames(&mut self.pool, &mut self.ready);
         self.handle_read(index, first_new, outcome)
     }
 
     /// Blocks in a read from peer `index` for at most [`READ_TIMEOUT`](crate::connection::READ_TIMEOUT).
     pub(super) fn read_blocking(&mut self, index: usize) {
         let first_new = self.ready.len();
-        let outcome = self.peers[index].connection.fill_blocking(&mut self.pool, &mut self.ready);
+        let outcome = self.peers[index].connection.read_frames_blocking(&mut self.pool, &mut self.ready);
         self.handle_read(index, first_new, outcome);
     }
 
     /// Handles the `outcome` of a read from peer `index`, whose frames start at `ready[first_new]`. Returns
     /// whether anything arrived.
-    fn handle_read(&mut self, index: usize, first_new: usize, outcome: Result<Progress>) -> bool {
+    fn handle_read(&mut self, index: usize, first_new: usize, outcome: Result<ReadOutcome>) -> bool {
         let cause = match outcome {
-            Ok(Progress::Nothing) => return false,
-            Ok(Progress::Some) => self.accept_frames(index, first_new).err(),
-            Ok(Progress::Closed) | Err(Error::Io { .. }) => Some("its connection closed".to_string()),
+            Ok(ReadOutcome::WouldBlock) => return false,
+            Ok(ReadOutcome::Data) => self.accept_frames(index, first_new).err(),
+            Ok(ReadOutcome::Closed) | Err(Error::Io { .. }) => Some("its connection closed".to_string()),
             Err(error) => Some(format!("it sent rank {} a {error}", self.rank)),
         };
         let Some(cause) = cause else { return true };
         let peer = &mut self.peers[index];
         peer.is_closed = true;
-        peer.connection.discard();
+        peer.connection.discard_queue();
         if !peer.sent_goodbye {
             self.shared.suspect(peer.rank, cause);
         }
@@ -236,11 +249,11 @@ impl Mesh {
                 let (kind, from, sequence, received) =
                     (frame.kind, frame.from, frame.sequence, peer.received);
                 self.ready.truncate(position);
-                let what = format!("it sent rank {rank} a frame of kind {kind:?} from rank {from}");
+                let description = format!("it sent rank {rank} a frame of kind {kind:?} from rank {from}");
                 return Err(if is_data {
-                    format!("{what} with sequence number {sequence} after {received}")
+                    format!("{description} with sequence number {sequence} after {received}")
                 } else {
-                    what
+                    description
                 });
             }
         }
@@ -252,10 +265,10 @@ impl Mesh {
         let mut requests = VecDeque::from([frame]);
         while let Some(Frame { from, head, body, .. }) = requests.pop_front() {
             let Some(service) = &mut self.service else { return };
-            let mut out = Outbox::new();
-            let outcome = service.handle(Message { from: from.into(), head, body }, &mut out);
+            let mut outbox = Outbox::new();
+            let outcome = service.handle(Message { from: from.into(), head, body }, &mut outbox);
             let outcome = outcome.and_then(|()| {
-                out.into_iter().try_for_each(|(to, channel, message)| {
+                outbox.into_iter().try_for_each(|(to, channel, message)| {
                     let frame = data_frame(self.rank, to, channel, message);
                     if to == self.rank && channel == Channel::SERVICE {
                         requests.push_back(frame);
@@ -264,7 +277,7 @@ impl Mesh {
                     self.push(frame)
                 })
             });
-            outcome.unwrap_or_else(|error| self.fail(error));
+            outcome.unwrap_or_else(|error| self.store_error(error));
         }
     }
 

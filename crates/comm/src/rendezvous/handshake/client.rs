@@ -3,10 +3,11 @@
 
 use super::{Deadline, FrameReader, Identity, POLL_INTERVAL, RUN_FINISHED, Role, Welcome, write_blocking};
 use crate::connection::{control_frame, wait};
+use crate::error::unreported_failure;
 use crate::time::{Clock, sleep};
 use crate::tls::{self, Side};
 use crate::wire::{Frame, Kind, VERSION};
-use crate::{Buffer, Error, RankFailure, Result};
+use crate::{Buffer, Error, Result};
 use rustix::event::{PollFd, PollFlags};
 use rustix::net::sockopt;
 use std::net::{SocketAddr, TcpStream};
@@ -35,11 +36,11 @@ pub(crate) fn connect(
 ) -> Result<TcpStream> {
     loop {
         check()?;
-        let limit = deadline.remaining().clamp(Duration::from_millis(1), Duration::from_secs(1));
-        let error = match TcpStream::connect_timeout(&peer, limit) {
+        let attempt_timeout = deadline.remaining().clamp(Duration::from_millis(1), Duration::from_secs(1));
+        let error = match TcpStream::connect_timeout(&peer, attempt_timeout) {
             // Connecting to an unused local port can connect the socket to itself.
             Ok(stream) if stream.local_addr().ok() != stream.peer_addr().ok() => {
-                match handshake(stream, role, identity, limit) {
+                match handshake(stream, role, identity, attempt_timeout) {
                     Ok(stream) => return Ok(stream),
                     Err(Error::Launch(reason)) => {
                         return Err(Error::Launch(format!("cannot connect to {name} at {peer}: {reason}")));
@@ -69,7 +70,7 @@ fn handshake(stream: TcpStream, role: Role, identity: &Identity, timeout: Durati
         false => stream,
     };
     let head = postcard::to_stdvec(&identity.hello(role))
-        .map_err(|e| Error::Launch(format!("cannot serialize the hello: {e}")))?;
+        .map_err(|error| Error::Launch(format!("cannot serialize the hello: {error}")))?;
     write_blocking(&stream, &control_frame(Kind::Hello, identity.rank, 0, head), timeout)?;
     Ok(stream)
 }
@@ -110,7 +111,7 @@ pub(crate) fn receive_welcome(
         let frame = reader.advance(&mut &*stream).map_err(|error| match stream.peek(&mut [0]) {
             Ok(0) => {
                 let cause = "its connection closed before this process had joined".into();
-                Error::Lost(RankFailure { rank: 0, cause, held: String::new(), status: RankFailure::GONE })
+                Error::Lost(unreported_failure(0, cause))
             }
             _ => Error::Launch(format!("the handshake with rank 0 failed: {error}")),
         })?;

@@ -35,10 +35,10 @@ impl Hosts {
 
     /// Returns whether some ranks may be on other hosts.
     pub(crate) fn is_remote(&self, resolved: &[SocketAddr]) -> bool {
-        match self.meets {
+        match self.is_dynamic() {
             // Check the literal address, because a host's own name may resolve to loopback on that host.
-            Some(_) => !is_loopback_literal(&self.addresses[0]),
-            None => resolved.iter().any(|address| !address.ip().is_loopback()),
+            true => !is_loopback_literal(&self.addresses[0]),
+            false => resolved.iter().any(|address| !address.ip().is_loopback()),
         }
     }
 

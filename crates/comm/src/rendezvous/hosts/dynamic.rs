@@ -2,10 +2,11 @@
 //! ports.
 
 use super::addresses::{bind_address, wildcard_ip};
+use crate::error::unreported_failure;
 use crate::rendezvous::handshake::{Deadline, HandshakeListener, UNASSIGNED_RANK};
 use crate::rendezvous::resolve;
 use crate::time::sleep;
-use crate::{Error, RankFailure, Result};
+use crate::{Error, Result};
 use std::net::{IpAddr, SocketAddr, TcpStream, UdpSocket};
 use std::time::Duration;
 
@@ -43,10 +44,11 @@ pub(crate) fn open(
         }
     }
     let local = SocketAddr::new(local_ip_for(leader)?, leader.port());
-    let advertised = |port: u16| named_address(port).unwrap_or(SocketAddr::new(local.ip(), port).to_string());
+    let advertised_address =
+        |port: u16| named_address(port).unwrap_or(SocketAddr::new(local.ip(), port).to_string());
     if let Some(listener) = listener {
         let port = listener.address()?.port();
-        return Ok((UNASSIGNED_RANK, listener, advertised(port)));
+        return Ok((UNASSIGNED_RANK, listener, advertised_address(port)));
     }
     // Skip the leader's port, because rank 0 may start later on this host.
     let ports = leader.port().saturating_add(1)..=leader.port().saturating_add(WORKER_PORTS);
@@ -61,7 +63,7 @@ pub(crate) fn open(
         None => HandshakeListener::open(SocketAddr::new(local.ip(), 0))?,
     };
     let port = listener.address()?.port();
-    Ok((rank.unwrap_or(UNASSIGNED_RANK), listener, advertised(port)))
+    Ok((rank.unwrap_or(UNASSIGNED_RANK), listener, advertised_address(port)))
 }
 
 /// Waits until `resolver` names a reachable leader and returns its address. `local_address` is the address of
@@ -77,13 +79,13 @@ pub(super) fn find_leader(
 ) -> Result<SocketAddr> {
     loop {
         if let Some(address) = resolver(local_address) {
-            let found = resolve(&address);
+            let resolved = resolve(&address);
             // Check that the leader is reachable, because a failed leader keeps its lease for a few seconds.
             let is_reachable = |candidate: &SocketAddr| {
                 TcpStream::connect_timeout(candidate, Duration::from_secs(1)).is_ok()
             };
             if let Some(candidate) =
-                found.ok().filter(|candidate| address == local_address || is_reachable(candidate))
+                resolved.ok().filter(|candidate| address == local_address || is_reachable(candidate))
             {
                 return Ok(candidate);
             }
@@ -113,7 +115,7 @@ pub(super) fn watch_leader(
             return Ok(());
         }
         let cause = "another leader was elected during the rendezvous".into();
-        Err(Error::Lost(RankFailure { rank: 0, cause, held: String::new(), status: RankFailure::GONE }))
+        Err(Error::Lost(unreported_failure(0, cause)))
     }
 }
 
