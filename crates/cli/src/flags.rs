@@ -21,7 +21,7 @@ use crate::run_file;
 use dunlin::data::{Kind, ReadOptions};
 use dunlin::{Error, Result};
 use dunlin_runtime::cluster::ClusterSpec;
-use kinds::{Flag, Scope, Value};
+use kinds::{Flag, FlagValue, Scope};
 use serde::Deserialize;
 use std::path::PathBuf;
 
@@ -90,11 +90,11 @@ macro_rules! flags_with_data_options {
                 /// CSV, Parquet and Arrow: label column, by name or zero-based position; use none for
                 /// unlabeled data
                 #[arg(value_name = "COLUMN")]
-                label: Option<String>, Rows, "a column name or position";
+                label: Option<String>, LabeledRows, "a column name or position";
                 /// CSV, Parquet and Arrow: column with sample weights, by name or zero-based position; a row
                 /// of weight 2 counts as two rows [default: equal weights]
                 #[arg(value_name = "COLUMN")]
-                weight: Option<String>, Rows, "a column name or position";
+                weight: Option<String>, LabeledRows, "a column name or position";
                 /// CSV, Parquet and Arrow: comma-separated names of columns to ignore
                 #[arg(value_delimiter = ',', value_name = "A,B,...")]
                 #[serde(deserialize_with = "run_file::list")]
@@ -103,16 +103,16 @@ macro_rules! flags_with_data_options {
                 /// columns, or both
                 #[arg(value_delimiter = ',', value_name = "A,B,...|auto")]
                 #[serde(deserialize_with = "run_file::list")]
-                categorical: Vec<String>, Rows;
+                categorical: Vec<String>, LabeledRows;
                 /// CSV, Parquet and Arrow: numeric columns, in which any non-numeric value, such as
                 /// "unknown", counts as missing
                 #[arg(value_delimiter = ',', value_name = "A,B,...")]
                 #[serde(deserialize_with = "run_file::list")]
-                numeric: Vec<String>, Rows;
+                numeric: Vec<String>, LabeledRows;
                 /// CSV, Parquet and Arrow: hash the values of categorical columns into 2^BITS features
                 /// instead of one-hot encoding them
                 #[arg(value_name = "BITS")]
-                hash_bits: Option<usize>, Rows, "1 to 30";
+                hash_bits: Option<usize>, LabeledRows, "1 to 30";
                 /// CSV, Parquet and Arrow: handling of missing values, also in ratings. mean imputes features
                 /// and drops rows without a label, drop drops every incomplete row [default: an error]
                 #[arg(value_name = "mean|drop")]
@@ -131,7 +131,7 @@ macro_rules! flags_with_data_options {
                 #[serde(deserialize_with = "run_file::pairs")]
                 columns: Vec<String>, Ratings;
                 /// Treat svmlight feature indices as zero-based
-                zero_based: bool, Rows;
+                zero_based: bool, LabeledRows;
                 /// Vocabulary file for docword, or column names for mtx [default: vocab.NAME.txt next to
                 /// docword.NAME.txt]
                 #[arg(value_name = "FILE")]
@@ -223,7 +223,7 @@ flags_with_data_options! {
         workers: Option<usize>, Anywhere;
         /// Multi-host: minimum number of workers; others can join later [default: all to start, one after a
         /// failure]
-        min_workers: Option<usize>, Hosts;
+        min_workers: Option<usize>, MultiHost;
         /// Number of lanes, the logical workers that the data is partitioned across [default: the number of
         /// workers]
         lanes: Option<usize>, Anywhere;
@@ -331,22 +331,22 @@ flags_with_data_options! {
         /// Multi-host: heartbeat timeout in seconds. All ranks use the value set on rank 0 [default: 10]
         #[arg(visible_alias = "lost-after", value_name = "SECONDS")]
         #[serde(alias = "lost_after")]
-        heartbeat_timeout: Option<f64>, Hosts;
+        heartbeat_timeout: Option<f64>, MultiHost;
         /// Multi-host: elect the leader through etcd://HOST:PORT,...[/NAME], so that the run survives the
         /// failure of rank 0. Requires --cluster join and an --out on shared storage [default name: the value
         /// of --out]
         #[arg(value_name = "ETCD")]
-        coordinator: Option<String>, Hosts, "etcd://HOST:PORT";
+        coordinator: Option<String>, MultiHost, "etcd://HOST:PORT";
         /// Multi-host: rank of this process, as a zero-based line of the host file [default: the first free
         /// local address]
-        rank: Option<usize>, Hosts;
+        rank: Option<usize>, MultiHost;
         /// Multi-host: shared secret that authenticates the processes of the run
-        token: Option<String>, Hosts, "a shared secret";
+        token: Option<String>, MultiHost, "a shared secret";
         /// Multi-host: file containing the shared secret, which keeps it out of process listings
         #[arg(value_name = "FILE")]
-        token_file: Option<PathBuf>, Hosts, "a file containing the shared secret";
+        token_file: Option<PathBuf>, MultiHost, "a file containing the shared secret";
         /// Multi-host: disable TLS, which is otherwise used for all connections beyond loopback
-        insecure: bool, Hosts;
+        insecure: bool, MultiHost;
     }
 }
 

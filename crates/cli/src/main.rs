@@ -32,7 +32,7 @@ fn main() -> ExitCode {
     };
     match outcome {
         Ok(()) => ExitCode::SUCCESS,
-        Err(error) => report(&error),
+        Err(error) => report_error(&error),
     }
 }
 
@@ -65,7 +65,7 @@ fn one_line_message(error: &clap::Error) -> String {
     format!("{}; see --help for usage", text.replace(":; ", ": "))
 }
 
-fn report(error: &Error) -> ExitCode {
+fn report_error(error: &Error) -> ExitCode {
     if matches!(error, Error::Io { source, .. } if source.kind() == std::io::ErrorKind::BrokenPipe) {
         return ExitCode::SUCCESS; // the reader, such as `head`, has all the output it needs
     }

@@ -55,11 +55,14 @@ impl AdmissionController {
         let launcher_events =
             File::options().create(true).append(true).open(var("DUNLIN_SPOT_EVENTS").ok()?).ok()?;
         let host = var("DUNLIN_HOST").unwrap_or_else(|_| host_name());
-        let machine =
-            Machine { host: host.clone(), zone: var("DUNLIN_ZONE").ok(), stays: var("DUNLIN_STAYS").is_ok() };
+        let is_on_demand = var("DUNLIN_STAYS").is_ok();
+        let machine = Machine { host: host.clone(), zone: var("DUNLIN_ZONE").ok(), stays: is_on_demand };
         hosts.label = json!(Label { machine }).to_string();
-        hosts.knocked = hosts.knocked.and(Some(|| ()));
-        if hosts.chair.is_some() {
+        // Keep accepting join requests, but with a callback that does not restart the run.
+        let on_join_request = &mut hosts.knocked;
+        *on_join_request = on_join_request.and(Some(|| ()));
+        let has_failover = hosts.chair.is_some();
+        if has_failover {
             control.enable_failover();
         }
         Some(AdmissionController {
@@ -74,59 +77,63 @@ impl AdmissionController {
         })
     }
 
-    pub(crate) fn event(&mut self, event: &TrainingEvent) {
+    pub(crate) fn on_event(&mut self, event: &TrainingEvent) {
         let events = match (event, &mut self.scaler) {
-            (TrainingEvent::Started { run, samples, .. }, _) => self.begin(run, *samples as f64),
+            (TrainingEvent::Started { run, samples, .. }, _) => {
+                self.on_training_started(run, *samples as f64)
+            }
             // Short epochs emit no progress events, so also decide after evaluations and checkpoints.
             (
                 TrainingEvent::Evaluated { epochs, .. } | TrainingEvent::Checkpoint { epochs, .. },
                 Some(scaler),
-            ) => scaler.decide(&self.hosts, *epochs as f64),
-            (TrainingEvent::Progress { epochs, .. }, Some(scaler)) => scaler.decide(&self.hosts, *epochs),
+            ) => scaler.update_plan(&self.hosts, *epochs as f64),
+            (TrainingEvent::Progress { epochs, .. }, Some(scaler)) => {
+                scaler.update_plan(&self.hosts, *epochs)
+            }
             _ => return,
         };
-        events.into_iter().for_each(|event| self.write(event));
+        events.into_iter().for_each(|event| self.record_event(event));
     }
 
     /// Records that training was aborted and will restart with the current members.
-    pub(crate) fn pause(&mut self, error: &Error) {
+    pub(crate) fn record_restart(&mut self, error: &Error) {
         self.last_failure = (error.status() != RankFailure::JOINING).then(|| error.to_string());
         self.ledger = None;
         self.scaler.take_if(|_| self.hosts.members().is_empty()); // another process is the leader now
     }
 
     /// Records that this process leaves while the run continues.
-    pub(crate) fn hand_over(&mut self) {
-        let gone = |scaler: &Scaler| Event::Gone {
+    pub(crate) fn record_drain(&mut self) {
+        let departure = |scaler: &Scaler| Event::Gone {
             worker: scaler.worker_id,
             handed_over: true,
             why: "it has left".into(),
         };
-        self.close(self.scaler.as_ref().map(gone), HANDED_OVER);
+        self.close_ledger(self.scaler.as_ref().map(departure), HANDED_OVER);
     }
 
     /// Records that the run finished or was interrupted.
-    pub(crate) fn end(&mut self, reason: &str) {
+    pub(crate) fn record_end(&mut self, reason: &str) {
         let deadline =
             self.scaler.as_ref().and_then(|scaler| scaler.deadline).filter(|_| reason != "interrupted");
-        self.close(deadline.map(deadline_summary), reason);
+        self.close_ledger(deadline.map(deadline_summary), reason);
     }
 
-    pub(crate) fn fail(&mut self, error: &Error) {
-        self.close(None, &format!("failed: {error}"));
+    pub(crate) fn record_failure(&mut self, error: &Error) {
+        self.close_ledger(None, &format!("failed: {error}"));
     }
 
-    fn close(&mut self, last: Option<Event>, reason: &str) {
+    fn close_ledger(&mut self, final_event: Option<Event>, reason: &str) {
         if self.scaler.is_some() && !self.hosts.members().is_empty() {
             self.ledger = self.ledger.take().or_else(|| Ledger::open(&self.out).ok());
-            last.into_iter().for_each(|event| self.write(event));
-            self.write(Event::Ended { step: 0, reason: reason.into() });
+            final_event.into_iter().for_each(|event| self.record_event(event));
+            self.record_event(Event::Ended { step: 0, reason: reason.into() });
         }
         self.ledger = None;
     }
 
-    fn begin(&mut self, run: &Run, samples: f64) -> Vec<Event> {
-        let lines = self.open().unwrap_or_else(|error| {
+    fn on_training_started(&mut self, run: &Run, samples: f64) -> Vec<Event> {
+        let lines = self.open_ledger().unwrap_or_else(|error| {
             log_line(&format!("dunlin: warning: training continues without a ledger: {error}"));
             Vec::new()
         });
@@ -134,34 +141,39 @@ impl AdmissionController {
             self.notify_launcher(
                 &json!({"event": "elected", "text": "this machine leads", "process": std::process::id()}),
             );
-            let scaler = |spot_options| Scaler::new(run, samples, spot_options, &self.host, &lines);
+            let new_scaler = |spot_options| Scaler::new(run, samples, spot_options, &self.host, &lines);
             let without_prices = SpotOptions { prices: None, ..self.spot_options.clone() };
             let warn =
                 |error: &Error| log_line(&format!("dunlin: warning: planning without prices: {error}"));
-            self.scaler =
-                scaler(&self.spot_options).inspect_err(warn).or_else(|_| scaler(&without_prices)).ok();
+            self.scaler = new_scaler(&self.spot_options)
+                .inspect_err(warn)
+                .or_else(|_| new_scaler(&without_prices))
+                .ok();
         }
         self.scaler
             .iter_mut()
-            .flat_map(|scaler| scaler.begin(&self.hosts, run.workers, self.last_failure.as_deref()))
+            .flat_map(|scaler| scaler.start_attempt(&self.hosts, run.workers, self.last_failure.as_deref()))
             .collect()
     }
 
     /// Opens the ledger. Returns its existing entries if this process is taking over as the leader.
-    fn open(&mut self) -> Result<Vec<Line>> {
+    fn open_ledger(&mut self) -> Result<Vec<Line>> {
         let ledger = self.ledger.insert(Ledger::open(&self.out)?);
         if self.scaler.is_some() {
             return Ok(Vec::new());
         }
         let mut lines = ledger::read(&self.out)?.unwrap_or_default().lines;
-        let missing = missing_end_entries(&lines);
-        missing.iter().try_for_each(|line| ledger.append(line))?;
-        missing.first().into_iter().for_each(|gone| self.notify_launcher(&gone.event.to_json()));
-        lines.extend(missing);
+        let missing_entries = missing_end_entries(&lines);
+        missing_entries.iter().try_for_each(|line| ledger.append(line))?;
+        missing_entries
+            .first()
+            .into_iter()
+            .for_each(|departure| self.notify_launcher(&departure.event.to_json()));
+        lines.extend(missing_entries);
         Ok(lines)
     }
 
-    fn write(&mut self, event: Event) {
+    fn record_event(&mut self, event: Event) {
         let message = event.to_json();
         if let (Some(text), false) = (message["text"].as_str(), matches!(event, Event::Decided { .. })) {
             // The training job already logs joins, departures and the end of the run.
@@ -183,14 +195,17 @@ impl AdmissionController {
 /// Returns the entries that record the failure of the previous leader, if it never wrote an end entry. They
 /// reuse the timestamp of its last entry, which may be days old.
 fn missing_end_entries(lines: &[Line]) -> Vec<Line> {
-    let last_term = lines.rsplit(|line| matches!(line.event, Event::Ended { .. })).next().unwrap_or_default();
+    let last_leader_term =
+        lines.rsplit(|line| matches!(line.event, Event::Ended { .. })).next().unwrap_or_default();
     let (Some(Line { event: Event::Came { worker, .. }, .. }), Some(last)) =
-        (last_term.first(), last_term.last())
+        (last_leader_term.first(), last_leader_term.last())
     else {
         return Vec::new();
     };
-    let gone = Event::Gone { worker: *worker, handed_over: false, why: LEAD_LOST.into() };
-    [gone, Event::Ended { step: 0, reason: LEAD_LOST.into() }].map(|event| Line { at: last.at, event }).into()
+    let departure = Event::Gone { worker: *worker, handed_over: false, why: LEAD_LOST.into() };
+    [departure, Event::Ended { step: 0, reason: LEAD_LOST.into() }]
+        .map(|event| Line { at: last.at, event })
+        .into()
 }
 
 /// The time after which a pending worker is admitted regardless of the plan, in seconds. The worker itself
@@ -259,7 +274,7 @@ impl Scaler {
                 run.out.as_deref(),
                 lines,
             )?,
-            members: MemberList::after(last_worker_id),
+            members: MemberList::starting_after(last_worker_id),
             clock: Clock::start(),
             workers: 1,
             samples_per_epoch: samples,
@@ -271,7 +286,7 @@ impl Scaler {
 
     /// Records that training starts with `workers` workers, possibly after a failure. Returns the ledger
     /// events.
-    fn begin(&mut self, hosts: &Hosts, workers: usize, failure: Option<&str>) -> Vec<Event> {
+    fn start_attempt(&mut self, hosts: &Hosts, workers: usize, failure: Option<&str>) -> Vec<Event> {
         let now = self.clock.now().seconds();
         (self.workers, self.pending_since) = (workers as u32, now);
         self.last_measurement
@@ -283,7 +298,7 @@ impl Scaler {
 
     /// Updates the plan after `epochs` epochs and admits pending workers if that is worthwhile. Returns the
     /// ledger events.
-    fn decide(&mut self, hosts: &Hosts, epochs: f64) -> Vec<Event> {
+    fn update_plan(&mut self, hosts: &Hosts, epochs: f64) -> Vec<Event> {
         let (now, layout) = (self.clock.now().seconds(), Layout::new(self.workers, 1));
         let (last_time, last_epochs) = *self.last_measurement.get_or_insert((now, epochs));
         if now - last_time < MIN_MEASUREMENT_SECONDS || epochs <= last_epochs {
@@ -291,14 +306,16 @@ impl Scaler {
         }
         self.last_measurement = Some((now, epochs));
         self.planner.measure(layout, self.samples_per_epoch * (epochs - last_epochs), now - last_time);
-        let current = hosts.members();
-        let events = self.members.update(&current, None);
-        let (available, waiting) = (self.members.available(), self.members.waiting());
+        let current_members = hosts.members();
+        let events = self.members.update(&current_members, None);
+        let (available_workers, pending_count) =
+            (self.members.available_workers(), self.members.pending_count());
         let samples = self.samples_per_epoch * (self.max_epochs - epochs).max(0.0);
-        let (wanted, _) = self.planner.choose(&ClusterState { there: available, layout, samples, now });
-        if waiting == 0 || current.len() - waiting >= hosts.size() {
+        let (planned_layout, _) =
+            self.planner.choose(&ClusterState { there: available_workers, layout, samples, now });
+        if pending_count == 0 || current_members.len() - pending_count >= hosts.size() {
             self.pending_since = now;
-        } else if wanted.machines() > self.workers || now - self.pending_since > MAX_PENDING_SECONDS {
+        } else if planned_layout.machines() > self.workers || now - self.pending_since > MAX_PENDING_SECONDS {
             JOINING.store(true, Ordering::Relaxed);
         }
         [events, self.planner.events()].concat()
@@ -320,13 +337,14 @@ impl Label {
 
 /// The active and pending members, with the IDs that they have in the ledger.
 struct MemberList {
-    /// The current members, keyed by their rendezvous ID.
+    /// The current members, keyed by their member ID.
     members: BTreeMap<usize, TrackedMember>,
     /// The highest ledger ID assigned so far.
     last_id: u64,
 }
 
 struct TrackedMember {
+    /// The ID of the member in the ledger.
     worker: u64,
     machine: Machine,
     is_pending: bool,
@@ -334,15 +352,17 @@ struct TrackedMember {
 
 impl MemberList {
     /// Creates an empty list that assigns ledger IDs above `last_id`.
-    fn after(last_id: u64) -> MemberList {
+    fn starting_after(last_id: u64) -> MemberList {
         MemberList { members: BTreeMap::new(), last_id }
     }
 
-    /// Updates the list from `current` and returns the join and departure events. `failure` is the failure
-    /// that aborted training since the last update, if any.
-    fn update(&mut self, current: &[MemberInfo], failure: Option<&str>) -> Vec<Event> {
-        let gone = self.members.extract_if(.., |number, _| current.iter().all(|info| info.number != *number));
-        let gone = gone.map(|(_, TrackedMember { worker, is_pending, .. })| {
+    /// Updates the list from `current_members` and returns the join and departure events. `failure` is the
+    /// failure that aborted training since the last update, if any.
+    fn update(&mut self, current_members: &[MemberInfo], failure: Option<&str>) -> Vec<Event> {
+        let departures = self
+            .members
+            .extract_if(.., |member_id, _| current_members.iter().all(|info| info.number != *member_id));
+        let departures = departures.map(|(_, TrackedMember { worker, is_pending, .. })| {
             let failure = failure.filter(|_| !is_pending);
             Event::Gone {
                 worker,
@@ -350,23 +370,23 @@ impl MemberList {
                 why: failure.unwrap_or("it has left").into(),
             }
         });
-        let mut events: Vec<Event> = gone.collect();
-        for info @ MemberInfo { number, waits, .. } in current {
-            let entry = self.members.entry(*number).or_insert_with(|| {
+        let mut events: Vec<Event> = departures.collect();
+        for info @ MemberInfo { number: member_id, waits: is_pending, .. } in current_members {
+            let entry = self.members.entry(*member_id).or_insert_with(|| {
                 self.last_id += 1;
                 let Label { machine } = Label::parse(info);
-                let Machine { host, zone, stays } = machine.clone();
-                events.push(Event::Came { worker: self.last_id, host, zone, stays });
-                TrackedMember { worker: self.last_id, machine, is_pending: *waits }
+                let Machine { host, zone, stays: is_on_demand } = machine.clone();
+                events.push(Event::Came { worker: self.last_id, host, zone, stays: is_on_demand });
+                TrackedMember { worker: self.last_id, machine, is_pending: *is_pending }
             });
-            entry.is_pending = *waits;
+            entry.is_pending = *is_pending;
         }
         events
     }
 
     /// Returns the members in the planner's format. No member is marked busy, because a node trains for as
     /// long as it is rented and drains when it is shut down.
-    fn available(&self) -> BTreeMap<u64, AvailableWorker> {
+    fn available_workers(&self) -> BTreeMap<u64, AvailableWorker> {
         self.members
             .values()
             .map(|member| {
@@ -376,7 +396,7 @@ impl MemberList {
     }
 
     /// Returns the number of members that are waiting to be admitted.
-    fn waiting(&self) -> usize {
+    fn pending_count(&self) -> usize {
         self.members.values().filter(|member| member.is_pending).count()
     }
 }

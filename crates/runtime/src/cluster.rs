@@ -120,7 +120,7 @@ impl ClusterSpec {
         match self {
             ClusterSpec::Sim(workers) => Ok(*workers),
             ClusterSpec::Hosts(file) => {
-                let ranks = addresses(file)?.len();
+                let ranks = read_addresses(file)?.len();
                 count_workers(ranks, servers, &format!("{file}: {ranks} hosts"))
             }
             ClusterSpec::Env(LauncherEnv { ranks, by: launcher, .. }) => {
@@ -139,14 +139,14 @@ impl ClusterSpec {
     ///
     /// # Errors
     /// Returns [`Error::Usage`] if the options or the host file are invalid for this backend.
-    pub(crate) fn cluster(
+    pub(crate) fn build_cluster(
         &self,
         ranks: usize,
         options: &ClusterOptions,
         control: &Arc<RunControl>,
     ) -> Result<Cluster> {
-        let simulated = matches!(self, ClusterSpec::Sim(_));
-        if !simulated && (options.network.is_some() || options.stragglers.is_some()) {
+        let is_simulated = matches!(self, ClusterSpec::Sim(_));
+        if !is_simulated && (options.network.is_some() || options.stragglers.is_some()) {
             return Err(Error::Usage(
                 "--net and --stragglers require a simulated cluster; add --cluster sim:N".into(),
             ));
@@ -156,7 +156,7 @@ impl ClusterSpec {
             ClusterSpec::Processes => {
                 Cluster::Processes(Processes { goes_on: options.is_elastic, ..Processes::new(ranks) })
             }
-            ClusterSpec::Hosts(file) => options.hosts(Hosts::new(addresses(file)?), control),
+            ClusterSpec::Hosts(file) => options.configure_hosts(Hosts::new(read_addresses(file)?), control),
             ClusterSpec::Join(address) => {
                 let (address, leader_resolver) = match (address, &options.coordinator) {
                     (Some(address), None) => (address.clone(), None),
@@ -169,28 +169,33 @@ impl ClusterSpec {
                         return Err(Error::Usage(format!("--cluster join: {text}")));
                     }
                 };
-                let timeout = Duration::from_secs_f64(DYNAMIC_RENDEZVOUS_TIMEOUT);
-                options.hosts(
-                    Hosts { patience: timeout, chair: leader_resolver, ..Hosts::dynamic(address, ranks) },
+                let join_timeout = Duration::from_secs_f64(DYNAMIC_RENDEZVOUS_TIMEOUT);
+                options.configure_hosts(
+                    Hosts {
+                        patience: join_timeout,
+                        chair: leader_resolver,
+                        ..Hosts::dynamic(address, ranks)
+                    },
                     control,
                 )
             }
             ClusterSpec::Env(launcher) => {
-                let (rank, timeout) =
+                let (rank, join_timeout) =
                     (Some(launcher.rank), Duration::from_secs_f64(LAUNCHER_RENDEZVOUS_TIMEOUT));
-                options.hosts(
-                    Hosts { rank, patience: timeout, ..Hosts::dynamic(launcher.address.clone(), ranks) },
+                options.configure_hosts(
+                    Hosts { rank, patience: join_timeout, ..Hosts::dynamic(launcher.address.clone(), ranks) },
                     control,
                 )
             }
             ClusterSpec::Sim(_) => {
                 let mut config = SimConfig::new(ranks, options.seed);
                 if let Some(network) = &options.network {
-                    config.network = Network::parse(network).map_err(|error| invalid("--net", &error))?;
+                    config.network =
+                        Network::parse(network).map_err(|error| invalid_flag("--net", &error))?;
                 }
                 if let Some(stragglers) = &options.stragglers {
                     let parsed = Stragglers::parse(stragglers);
-                    config.stragglers = parsed.map_err(|error| invalid("--stragglers", &error))?;
+                    config.stragglers = parsed.map_err(|error| invalid_flag("--stragglers", &error))?;
                 }
                 Cluster::Sim(config)
             }
@@ -200,16 +205,16 @@ impl ClusterSpec {
 
 impl ClusterOptions {
     /// Applies these options to `hosts`.
-    fn hosts(&self, hosts: Hosts, control: &RunControl) -> Cluster {
+    fn configure_hosts(&self, hosts: Hosts, control: &RunControl) -> Cluster {
         let on_join_request: Option<fn()> = Some(|| JOINING.store(true, Ordering::Relaxed));
-        let timeout = self.rendezvous_timeout.or(self.min_ranks.map(|_| DYNAMIC_RENDEZVOUS_TIMEOUT));
+        let join_timeout = self.rendezvous_timeout.or(self.min_ranks.map(|_| DYNAMIC_RENDEZVOUS_TIMEOUT));
         Cluster::Hosts(Hosts {
             rank: self.rank.or(hosts.rank),
             insecure: self.insecure,
             token: self.token.clone().unwrap_or_default(),
             waits: |status| RunControl::current().poll_rendezvous(status),
             return_within: Duration::from_secs_f64(control.timeouts.settle),
-            patience: timeout.map_or(hosts.patience, Duration::from_secs_f64),
+            patience: join_timeout.map_or(hosts.patience, Duration::from_secs_f64),
             lost_after: self.heartbeat_timeout.map_or(hosts.lost_after, Duration::from_secs_f64),
             goes_on: self.is_elastic,
             knocked: on_join_request.filter(|_| self.accepts_joins),
@@ -252,12 +257,12 @@ fn rendezvous_address(text: &str) -> Result<String> {
         .ok_or_else(invalid)
 }
 
-fn invalid(flag: &str, error: &dunlin::comm::Error) -> Error {
+fn invalid_flag(flag: &str, error: &dunlin::comm::Error) -> Error {
     Error::Usage(format!("{flag}: {error}"))
 }
 
 /// Returns the addresses in a host file.
-fn addresses(file: &str) -> Result<Vec<String>> {
+fn read_addresses(file: &str) -> Result<Vec<String>> {
     Hosts::parse(file, &read_host_file(file)?).map_err(|error| Error::Usage(error.to_string()))
 }
 
@@ -280,17 +285,17 @@ mod tests {
         let dir = dunlin_os::temp_dir::TempDir::new("hosts").unwrap();
         let path = dir.path().join("hosts.txt");
         let name = path.to_string_lossy().into_owned();
-        let plain = "10.0.0.1:7000 # rank 0\r\n10.0.0.2:7000\r\n";
-        let utf16: Vec<u8> = format!("\u{feff}{plain}").encode_utf16().flat_map(u16::to_le_bytes).collect();
+        let text = "10.0.0.1:7000 # rank 0\r\n10.0.0.2:7000\r\n";
+        let utf16: Vec<u8> = format!("\u{feff}{text}").encode_utf16().flat_map(u16::to_le_bytes).collect();
         for bytes in [
-            plain.as_bytes().to_vec(),
-            format!("\u{feff}{plain}").into_bytes(),
+            text.as_bytes().to_vec(),
+            format!("\u{feff}{text}").into_bytes(),
             utf16,
             b"10.0.0.1:7000\r10.0.0.2:7000\r".to_vec(),
             b"\"10.0.0.1:7000\",\n\"10.0.0.2:7000\",\n,\n".to_vec(),
         ] {
             std::fs::write(&path, bytes).unwrap();
-            assert_eq!(addresses(&name).unwrap(), ["10.0.0.1:7000", "10.0.0.2:7000"]);
+            assert_eq!(read_addresses(&name).unwrap(), ["10.0.0.1:7000", "10.0.0.2:7000"]);
         }
     }
 }

@@ -58,18 +58,22 @@ pub fn train_all(runs: Vec<ValidatedRun>, out: Option<&Path>, quiet: bool) -> Re
 pub fn check_metric(run: &Run, metric: &str) -> Result<()> {
     let metrics = dunlin_models::find(&run.model)?.details.metrics;
     let is_available = |info: &&MetricNote| run.test.is_some() || !info.needs_test;
-    let held_out = metrics.iter().filter(|info| info.needs_test && run.validation.is_some());
-    let held_out = held_out.map(|info| validation_name(info.name));
-    let names: Vec<String> =
-        metrics.iter().filter(is_available).map(|info| info.name.to_string()).chain(held_out).collect();
+    let validation_metrics = metrics.iter().filter(|info| info.needs_test && run.validation.is_some());
+    let validation_metrics = validation_metrics.map(|info| validation_name(info.name));
+    let names: Vec<String> = metrics
+        .iter()
+        .filter(is_available)
+        .map(|info| info.name.to_string())
+        .chain(validation_metrics)
+        .collect();
     if metrics.is_empty() || names.iter().any(|name| name == metric) {
         return Ok(());
     }
     let suggestion = did_you_mean(metric, &names);
-    let test = if run.test.is_some() { "" } else { "; test metrics require --test" };
+    let hint = if run.test.is_some() { "" } else { "; test metrics require --test" };
     let names = names.join(", ");
     Err(Error::Usage(format!(
-        "unknown metric '{metric}' for --metric{suggestion} (expected one of {names}{test})"
+        "unknown metric '{metric}' for --metric{suggestion} (expected one of {names}{hint})"
     )))
 }
 
@@ -81,11 +85,11 @@ pub fn check_metric(run: &Run, metric: &str) -> Result<()> {
 pub fn target(rows: &[Row], metric: Option<&str>, until: Option<Until>) -> Result<Target> {
     let outcomes: Vec<&Outcome> = rows.iter().filter_map(|row| row.outcome.as_ref().ok()).collect();
     let names: Vec<&String> = outcomes.iter().flat_map(|outcome| outcome.metrics.keys()).collect();
-    let if_reported = |name: &str| names.iter().any(|known| *known == name).then(|| name.to_string());
+    let if_reported = |name: &str| names.iter().any(|reported| *reported == name).then(|| name.to_string());
     let metric = match (metric, &until) {
         (Some(metric), _) => if_reported(metric).ok_or_else(|| {
-            let known: BTreeSet<&String> = names.iter().copied().collect();
-            Error::Usage(format!("unknown metric '{metric}' for --metric: expected one of {known:?}"))
+            let reported: BTreeSet<&String> = names.iter().copied().collect();
+            Error::Usage(format!("unknown metric '{metric}' for --metric: expected one of {reported:?}"))
         })?,
         (None, Some(until)) => until.metric.clone(),
         (None, None) => if_reported("train_objective")
@@ -99,9 +103,9 @@ pub fn target(rows: &[Row], metric: Option<&str>, until: Option<Until>) -> Resul
     let run = rows.iter().find_map(|row| row.run_state.run());
     let at_most = !run.is_some_and(|run| higher_is_better(&run.model, &metric));
     let final_values = outcomes.iter().filter_map(|outcome| outcome.metrics.get(&metric).copied());
-    let worst =
+    let worst_value =
         final_values.filter(|value| value.is_finite()).reduce(if at_most { f64::max } else { f64::min });
-    Ok(Target::new(metric, at_most, worst))
+    Ok(Target::new(metric, at_most, worst_value))
 }
 
 /// Returns whether higher values of `metric` are better for `model`.

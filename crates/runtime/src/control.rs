@@ -8,7 +8,7 @@
 //! The engine reads stop and restart requests from its public statics [`INTERRUPTED`] and [`JOINING`], so
 //! those two flags are process-wide.
 
-use crate::loading::Loading;
+use crate::loading::LoadingMode;
 use crate::rendezvous_log::RendezvousLog;
 use crate::timeouts::Timeouts;
 use dunlin::comm::RendezvousStatus;
@@ -21,7 +21,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
 /// The handle of the run that this process started last.
-static CURRENT: Mutex<Option<Arc<RunControl>>> = Mutex::new(None);
+static CURRENT_CONTROL: Mutex<Option<Arc<RunControl>>> = Mutex::new(None);
 
 /// The control handle of a run. Its locks are held only briefly, and never during communication.
 #[derive(Default)]
@@ -47,11 +47,11 @@ pub(crate) struct RunControl {
 #[derive(Default)]
 pub(crate) struct ValidationState {
     /// The run described by this process's own flags, until it has passed validation.
-    pub(crate) unchecked: Option<Run>,
+    pub(crate) unvalidated_run: Option<Run>,
     /// The checksum of each input file when this process first became the leader.
     pub(crate) input_checksums: Option<BTreeMap<String, String>>,
     /// The way in which the run loads its data, once the ranks have agreed on it.
-    pub(crate) loading: Option<Loading>,
+    pub(crate) loading_mode: Option<LoadingMode>,
     /// The error to exit with if this process was rejected from a run that continues.
     pub(crate) rejection: Option<Error>,
 }
@@ -72,14 +72,14 @@ impl RunControl {
     /// Returns the error of [`Timeouts::from_env`].
     pub(crate) fn start() -> Result<Arc<RunControl>> {
         let control = RunControl::new(Timeouts::from_env()?);
-        *lock(&CURRENT) = Some(control.clone());
+        *lock(&CURRENT_CONTROL) = Some(control.clone());
         Ok(control)
     }
 
     /// Returns the current handle. A child of `--cluster processes` gets one on first use; its parent has
     /// already validated the timeouts.
     pub(crate) fn current() -> Arc<RunControl> {
-        lock(&CURRENT)
+        lock(&CURRENT_CONTROL)
             .get_or_insert_with(|| RunControl::new(Timeouts::from_env().unwrap_or_default()))
             .clone()
     }

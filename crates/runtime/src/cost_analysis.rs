@@ -16,8 +16,11 @@ use std::path::Path;
 /// inputs are explained in the notes of the result.
 pub fn analyze(run_dir: &Path, ledger: &RunLedger, price_file: Option<&str>) -> Result<CostAnalysis> {
     let saved_prices = run_dir.join(options::PRICES);
-    let prices = price_file.or(saved_prices.to_str().filter(|_| saved_prices.exists()));
-    let series = prices.map(read_prices).transpose()?.map(|series| series.begun_at(ledger.audit.began));
+    let prices_path = price_file.or(saved_prices.to_str().filter(|_| saved_prices.exists()));
+    let price_series = prices_path
+        .map(read_prices)
+        .transpose()?
+        .map(|price_series| price_series.begun_at(ledger.audit.began));
     let mut costs = CostAnalysis::default();
     let audit = &ledger.audit;
     let profile = match measured_profile(run_dir) {
@@ -27,7 +30,7 @@ pub fn analyze(run_dir: &Path, ledger: &RunLedger, price_file: Option<&str>) -> 
             None
         }
     };
-    if profile.is_none() && series.is_none() {
+    if profile.is_none() && price_series.is_none() {
         return Ok(costs);
     }
     let recorded_prices = ledger.lines.iter().rev().find_map(|line| match line.event {
@@ -35,13 +38,13 @@ pub fn analyze(run_dir: &Path, ledger: &RunLedger, price_file: Option<&str>) -> 
         _ => None,
     });
     let known_prices = profile.as_ref().map(|profile| profile.dollars_per_hour).or(recorded_prices);
-    let dollars = known_prices.unwrap_or(Dollars { spot: 0.0, on_demand: 0.0 });
+    let hourly_prices = known_prices.unwrap_or(Dollars { spot: 0.0, on_demand: 0.0 });
     if known_prices.is_none() && audit.machines.iter().any(|machine| machine.stays) {
         costs.notes.push(
             "on-demand machines are counted as free, because there is no profile with their price".into(),
         );
     }
-    let bill = match audit.bill(dollars, series.as_ref()) {
+    let bill = match audit.bill(hourly_prices, price_series.as_ref()) {
         // A problem with prices that the user did not pass must not block the audit.
         Err(error) if price_file.is_none() => {
             costs.notes.push(format!("cost unavailable: {error}"));

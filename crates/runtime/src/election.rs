@@ -31,7 +31,7 @@ pub(crate) struct Election {
     /// same address.
     candidate_id: String,
     /// The file from which workers read the leader's address.
-    file: PathBuf,
+    leader_file: PathBuf,
     leader_id: String,
     leader_updates: Receiver<String>,
     /// The campaign thread and the channel that stops it. A thread is needed because etcd can take seconds to
@@ -41,41 +41,41 @@ pub(crate) struct Election {
 
 impl Election {
     /// Enters this machine in the election, with `address` as its address if it wins. Workers read the
-    /// leader's address from `file`, and create a sibling file ending in `.missed` when they lose contact
-    /// with the leader.
+    /// leader's address from `leader_file`, and create a sibling file ending in `.missed` when they lose
+    /// contact with the leader.
     pub(crate) fn start(
         coordinator: &Coordinator,
         address: &str,
-        file: PathBuf,
+        leader_file: PathBuf,
         timeouts: Timeouts,
     ) -> Election {
         let candidate_id = format!("{address}/{}-{}", std::process::id(), unix_time());
-        let ((sender, leader_updates), (stop, stopped)) = (channel(), channel());
-        let (resolve_leader, name, leader_lost_file) = (
+        let ((sender, leader_updates), (stop_sender, stop_receiver)) = (channel(), channel());
+        let (resolve_leader, local_id, leader_lost_file) = (
             coordinator.leader_resolver(&RunControl::new(timeouts)),
             candidate_id.clone(),
-            file.with_extension("missed"),
+            leader_file.with_extension("missed"),
         );
         let run_campaign = move || {
             let mut is_follower = false;
             loop {
                 if (std::fs::remove_file(&leader_lost_file).is_ok() || !is_follower)
-                    && let Some(leader_id) = resolve_leader(&name)
+                    && let Some(leader_id) = resolve_leader(&local_id)
                 {
-                    is_follower = leader_id != name;
+                    is_follower = leader_id != local_id;
                     let _ = sender.send(leader_id); // the receiver outlives this thread
                 }
-                if stopped.recv_timeout(POLL_INTERVAL) != Err(RecvTimeoutError::Timeout) {
+                if stop_receiver.recv_timeout(POLL_INTERVAL) != Err(RecvTimeoutError::Timeout) {
                     return;
                 }
             }
         };
         Election {
             candidate_id,
-            file,
+            leader_file,
             leader_id: String::new(),
             leader_updates,
-            campaign: Some((std::thread::spawn(run_campaign), stop)),
+            campaign: Some((std::thread::spawn(run_campaign), stop_sender)),
         }
     }
 
@@ -89,15 +89,15 @@ impl Election {
         };
         self.leader_id = leader_id;
         let address = self.leader_id.split('/').next().unwrap_or_default();
-        dunlin_pipeline::write_atomic(&self.file, address.as_bytes())?;
+        dunlin_pipeline::write_atomic(&self.leader_file, address.as_bytes())?;
         Ok(Some((address, self.leader_id == self.candidate_id)))
     }
 }
 
 impl Drop for Election {
     fn drop(&mut self) {
-        if let Some((thread, stop)) = self.campaign.take() {
-            drop(stop);
+        if let Some((thread, stop_sender)) = self.campaign.take() {
+            drop(stop_sender);
             let _ = thread.join(); // if it panicked, the lease expires by itself
         }
     }

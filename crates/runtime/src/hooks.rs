@@ -39,7 +39,7 @@ fn start(command: &str, event: &Value) -> std::io::Result<Child> {
     let mut input = anonymous_file("event")?;
     input.write_all(format!("{event}\n").as_bytes())?;
     input.rewind()?;
-    let text = |name: &str| -> String {
+    let variable_value = |name: &str| -> String {
         event[name]
             .as_str()
             .unwrap_or_default()
@@ -49,7 +49,10 @@ fn start(command: &str, event: &Value) -> std::io::Result<Child> {
             .collect()
     };
     let mut shell = Command::new("sh");
-    shell.args(["-c", command]).env("DUNLIN_EVENT", text("event")).env("DUNLIN_TEXT", text("text"));
+    shell
+        .args(["-c", command])
+        .env("DUNLIN_EVENT", variable_value("event"))
+        .env("DUNLIN_TEXT", variable_value("text"));
     shell.stdin(input).stdout(Stdio::from(std::io::stderr())).process_group(0).spawn()
 }
 
@@ -111,8 +114,8 @@ mod tests {
             &event,
             60.0,
         );
-        let found = read(&path);
-        assert_eq!(found, format!("taken|{}|{event}\nend\n", text.replace('\0', "")));
+        let output = read(&path);
+        assert_eq!(output, format!("taken|{}|{event}\nend\n", text.replace('\0', "")));
     }
 
     #[test]

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 /// The way in which a run loads its data. It stays fixed when workers fail or join, so the dataset cannot change.
 #[derive(Clone, Serialize, Deserialize)]
-pub(crate) enum Loading {
+pub(crate) enum LoadingMode {
     /// Every rank reads all the data.
     Replicated,
     /// Each rank reads only its share of the listed files.

@@ -36,7 +36,7 @@ static PROVIDERS: [Provider; 5] =
 
 /// The number of consecutive failed polls before an outage is logged, for a service that has responded
 /// before. Brief outages are normal.
-const MAX_MISSED_POLLS: usize = 3;
+const MAX_FAILED_POLLS: usize = 3;
 
 /// A cloud provider or scheduler that sends preemption notices.
 #[derive(Debug)]
@@ -46,13 +46,13 @@ struct Provider {
     /// The documented URL of the metadata service, or `None` if the provider sends signals.
     address: Option<&'static str>,
     /// The documented default time from the notice to termination, in seconds.
-    seconds: f64,
+    notice_seconds: f64,
     /// The delay between a response and the next poll.
     poll_interval: Duration,
     /// A troubleshooting hint for when the service does not respond.
     hint: &'static str,
     /// Creates a poller for the given address, which signal-based providers ignore.
-    open: fn(&str) -> Result<Box<dyn Poller>>,
+    new_poller: fn(&str) -> Result<Box<dyn Poller>>,
 }
 
 /// A client that queries the preemption status of this instance.
@@ -67,7 +67,7 @@ trait Poller: Send {
 struct Status {
     preemption: Option<Preemption>,
     /// The reason for an elevated risk of preemption, if there is one.
-    at_risk: Option<String>,
+    risk_reason: Option<String>,
 }
 
 /// A scheduled preemption of this instance.
@@ -129,8 +129,8 @@ impl NoticeSource {
     }
 
     /// Returns the provider's documented time from the notice to termination, in seconds.
-    pub(crate) fn seconds(&self) -> f64 {
-        self.provider.seconds
+    pub(crate) fn notice_seconds(&self) -> f64 {
+        self.provider.notice_seconds
     }
 }
 
@@ -146,7 +146,7 @@ pub(crate) enum PreemptionEvent {
     /// The instance will be preempted.
     Preemption {
         /// The seconds until termination, if known.
-        within: Option<f64>,
+        seconds_left: Option<f64>,
         reason: String,
     },
     /// The risk of preemption is elevated. This informs forecasts but is no reason to drain.
@@ -160,20 +160,20 @@ pub(crate) enum PreemptionEvent {
 ///
 /// Signals reach this listener and every other handler in the process. Once all handlers are removed, the
 /// signal is ignored and no longer terminates the process.
-pub(crate) struct Listener {
+pub(crate) struct NoticeListener {
     events: Receiver<PreemptionEvent>,
     /// Never used for sending. The thread stops when this channel closes.
     _stop: Sender<()>,
 }
 
-impl Listener {
+impl NoticeListener {
     /// Starts polling. An unresponsive service is not an error: the listener logs it and keeps polling.
     ///
     /// # Errors
     /// Returns [`Error::Io`] if the signal handlers cannot be installed.
-    pub(crate) fn start(source: &NoticeSource) -> Result<Listener> {
-        let mut poller = (source.provider.open)(&source.address)?;
-        let ((sender, events), (stop, stopped)) = (channel(), channel());
+    pub(crate) fn start(source: &NoticeSource) -> Result<NoticeListener> {
+        let mut poller = (source.provider.new_poller)(&source.address)?;
+        let ((sender, events), (stop, stop_receiver)) = (channel(), channel());
         let source = source.clone();
         std::thread::spawn(move || {
             let (mut previous, mut failures) = (Status::default(), FailureLog::default());
@@ -184,19 +184,21 @@ impl Listener {
                     log_line(&format!("dunlin: {message}"));
                 }
                 if let Ok(current) = result {
-                    let all_sent =
-                        changes(&previous, &current).into_iter().all(|change| sender.send(change).is_ok());
+                    let all_sent = status_events(&previous, &current)
+                        .into_iter()
+                        .all(|event| sender.send(event).is_ok());
                     if !all_sent {
                         return;
                     }
                     previous = current;
                 }
-                if stopped.recv_timeout(source.provider.poll_interval) != Err(RecvTimeoutError::Timeout) {
+                if stop_receiver.recv_timeout(source.provider.poll_interval) != Err(RecvTimeoutError::Timeout)
+                {
                     return;
                 }
             }
         });
-        Ok(Listener { events, _stop: stop })
+        Ok(NoticeListener { events, _stop: stop })
     }
 
     /// Returns the next pending event without blocking.
@@ -207,19 +209,19 @@ impl Listener {
 
 /// Returns the events that lead from `previous` to `current`. A notice whose time or reason changes is not a
 /// new notice.
-fn changes(previous: &Status, current: &Status) -> Vec<PreemptionEvent> {
+fn status_events(previous: &Status, current: &Status) -> Vec<PreemptionEvent> {
     let mut events = Vec::new();
     match (&previous.preemption, &current.preemption) {
         (None, Some(Preemption { time, reason })) => {
             events.push(PreemptionEvent::Preemption {
-                within: time.map(|time| (time - unix_time()).max(0.0)),
+                seconds_left: time.map(|time| (time - unix_time()).max(0.0)),
                 reason: reason.clone(),
             });
         }
         (Some(_), None) => events.push(PreemptionEvent::Withdrawn),
         _ => {}
     }
-    if let (None, Some(reason)) = (&previous.at_risk, &current.at_risk) {
+    if let (None, Some(reason)) = (&previous.risk_reason, &current.risk_reason) {
         events.push(PreemptionEvent::AtRisk { reason: reason.clone() });
     }
     events
@@ -230,7 +232,7 @@ fn changes(previous: &Status, current: &Status) -> Vec<PreemptionEvent> {
 struct FailureLog {
     has_responded: bool,
     /// The number of consecutive polls without a response.
-    misses: usize,
+    failed_polls: usize,
     /// Whether the current outage has been logged.
     outage_logged: bool,
     /// Whether an unexpected response has been logged.
@@ -247,8 +249,9 @@ impl FailureLog {
     ) -> Option<String> {
         let NoticeSource { provider: Provider { name, hint, .. }, address } = source;
         if let Err(PollError::Unavailable(reason)) = result {
-            self.misses += 1;
-            let should_log = !self.outage_logged && (!self.has_responded || self.misses >= MAX_MISSED_POLLS);
+            self.failed_polls += 1;
+            let should_log =
+                !self.outage_logged && (!self.has_responded || self.failed_polls >= MAX_FAILED_POLLS);
             self.outage_logged |= should_log;
             return should_log.then(|| {
                 format!(
@@ -258,7 +261,7 @@ impl FailureLog {
                 )
             });
         }
-        (self.has_responded, self.misses) = (true, 0);
+        (self.has_responded, self.failed_polls) = (true, 0);
         if let Err(PollError::UnexpectedResponse(response)) = result {
             let should_log = !std::mem::replace(&mut self.bad_response_logged, true);
             return should_log

@@ -60,7 +60,7 @@ impl RunDir {
     }
 
     /// Appends an event. The start event also writes `run.json`, which marks the directory as used.
-    pub(crate) fn event(&mut self, event: &Event) {
+    pub(crate) fn record_event(&mut self, event: &Event) {
         self.has_started |= matches!(event, Event::Started { .. });
         self.evaluations += usize::from(matches!(event, Event::Evaluated { .. }));
         self.checkpoints += usize::from(matches!(event, Event::Checkpoint { .. }));
@@ -72,9 +72,9 @@ impl RunDir {
         let metadata_written = if is_start { self.write_metadata() } else { Ok(()) };
         let line = serde_json::to_string(event).unwrap_or_default();
         let context = || format!("cannot write {}", self.path.join("events.jsonl").display());
-        let written = writeln!(self.events, "{line}").and_then(|()| self.events.flush());
-        let written = metadata_written.and(written.map_err(Error::io(context())));
-        if let (Err(error), false) = (written, self.write_error_logged) {
+        let write_result = writeln!(self.events, "{line}").and_then(|()| self.events.flush());
+        let write_result = metadata_written.and(write_result.map_err(Error::io(context())));
+        if let (Err(error), false) = (write_result, self.write_error_logged) {
             self.write_error_logged = true; // a logging failure must not stop training; warn once
             log_line(&format!("dunlin: warning: {error}; training continues"));
         }
@@ -82,12 +82,12 @@ impl RunDir {
 
     /// Records that the run ended with `error`. If it was rejected or diverged right away, the directory is
     /// released for a corrected run.
-    pub(crate) fn failed(&mut self, error: &Error) {
+    pub(crate) fn record_failure(&mut self, error: &Error) {
         // Status 2 is invalid input and status 5 is divergence, which is detected by the second evaluation at
         // the latest.
         let failed_immediately =
             matches!(error.status(), 2 | 5) && self.evaluations <= 2 && self.checkpoints == 0;
-        if !self.has_started || self.had_previous_run || !failed_immediately || self.check().is_err() {
+        if !self.has_started || self.had_previous_run || !failed_immediately || self.check_exists().is_err() {
             return;
         }
         self.has_started = false;
@@ -100,20 +100,20 @@ impl RunDir {
     ///
     /// # Errors
     /// Returns [`Error::Io`] if the directory was deleted, moved or replaced.
-    pub(crate) fn check(&self) -> Result<()> {
+    pub(crate) fn check_exists(&self) -> Result<()> {
         let events = self.path.join("events.jsonl");
-        let deleted = || {
+        let deleted_error = || {
             let text = "it was deleted or moved during the run";
             Err(std::io::Error::new(ErrorKind::NotFound, text))
         };
-        let same = match (std::fs::metadata(&events), self.events.get_ref().metadata()) {
+        let result = match (std::fs::metadata(&events), self.events.get_ref().metadata()) {
             (Ok(on_disk), Ok(opened)) if (on_disk.dev(), on_disk.ino()) == (opened.dev(), opened.ino()) => {
                 Ok(())
             }
             (Err(error), _) if error.kind() != ErrorKind::NotFound => Err(error),
-            _ => deleted(),
+            _ => deleted_error(),
         };
-        same.map_err(Error::io(format!("cannot continue writing {}", events.display())))
+        result.map_err(Error::io(format!("cannot continue writing {}", events.display())))
     }
 
     fn write_metadata(&self) -> Result<()> {
@@ -123,7 +123,12 @@ impl RunDir {
     }
 
     /// Saves the model, and its human-readable files if `exports` is set.
-    pub(crate) fn finished(&mut self, params: Option<&Params>, source: &Source, exports: bool) -> Result<()> {
+    pub(crate) fn save_model(
+        &mut self,
+        params: Option<&Params>,
+        source: &Source,
+        exports: bool,
+    ) -> Result<()> {
         dunlin_models::find(&self.run.model)?.save_with_exports(
             &self.path,
             &self.run,

@@ -28,7 +28,8 @@ pub struct Estimate {
     /// The speedup over one machine.
     pub speedup: f64,
     /// The fraction of machine time spent waiting.
-    pub waiting: f64,
+    #[serde(rename = "waiting")]
+    pub wait_fraction: f64,
     /// The megabytes that each machine sends per epoch.
     pub sent_mb: f64,
     /// The cost per epoch in dollars.
@@ -47,7 +48,7 @@ struct Measurement {
     sample_seconds: f64,
     /// The startup time before the first step, in seconds.
     start_seconds: f64,
-    waiting: f64,
+    wait_fraction: f64,
     sent_mb: f64,
 }
 
@@ -61,7 +62,7 @@ impl Measurement {
             epoch_seconds: seconds / epochs,
             sample_seconds: seconds / samples.max(1.0),
             start_seconds: outcome.start_seconds,
-            waiting: (outcome.blocked_seconds / (outcome.seconds * ranks as f64)).min(1.0),
+            wait_fraction: (outcome.blocked_seconds / (outcome.seconds * ranks as f64)).min(1.0),
             sent_mb: outcome.bytes_sent as f64 / 1e6 / epochs / ranks as f64,
         })
     }
@@ -111,11 +112,11 @@ impl Estimator {
             let seconds = (MEASUREMENT_SECONDS + self.baseline.start_seconds) / ranks as f64;
             let mut cache = None;
             for strategy in strategies {
-                let measured = simulated_run(ranks, strategy).and_then(|validated| {
+                let measurement = simulated_run(ranks, strategy).and_then(|validated| {
                     measure(&validated, cached_source(&mut cache, &validated)?, seconds)
                 });
-                let estimate = match measured {
-                    Ok(measured) => self.extrapolate(ranks, strategy, &measured),
+                let estimate = match measurement {
+                    Ok(measurement) => self.extrapolate(ranks, strategy, &measurement),
                     Err(error) => Estimate {
                         ranks,
                         strategy: strategy.clone(),
@@ -130,14 +131,14 @@ impl Estimator {
         Ok(estimates)
     }
 
-    fn extrapolate(&self, ranks: usize, strategy: &str, measured: &Measurement) -> Estimate {
-        let &Measurement { epoch_seconds, waiting, sent_mb, .. } = measured;
+    fn extrapolate(&self, ranks: usize, strategy: &str, measurement: &Measurement) -> Estimate {
+        let &Measurement { epoch_seconds, wait_fraction, sent_mb, .. } = measurement;
         Estimate {
             ranks,
             strategy: strategy.into(),
             epoch_seconds,
             speedup: self.baseline.epoch_seconds / epoch_seconds,
-            waiting,
+            wait_fraction,
             sent_mb,
             cost: self.price.map(|price| price * ranks as f64 * epoch_seconds / 3600.0),
             error: None,
@@ -170,8 +171,8 @@ fn measure(validated: &ValidatedRun, source: &Source, seconds: f64) -> Result<Me
     for factor in [1.0, 4.0, 16.0] {
         run.stop.seconds = Some(factor * seconds);
         let outcome = dunlin_models::train(&validated.local_cluster()?, &run, source)?;
-        if let Some(measured) = Measurement::from_outcome(&outcome, run.workers) {
-            return Ok(measured);
+        if let Some(measurement) = Measurement::from_outcome(&outcome, run.workers) {
+            return Ok(measurement);
         }
     }
     Err(Error::Usage(format!("{} did not complete a step within about a minute", run.model)))

@@ -10,7 +10,7 @@
 use crate::console::log_line;
 use crate::control::RunControl;
 use crate::timeouts::Timeouts;
-use dunlin::comm::rendezvous::processes::VARIABLE;
+use dunlin::comm::rendezvous::processes::RANK_VARIABLE;
 use dunlin::comm::time::{Clock, sleep};
 use dunlin::comm::{RankFailure, Time, failure_detector};
 use dunlin::train::{INTERRUPTED, give_up, has_begun};
@@ -43,7 +43,7 @@ pub(crate) fn install_in_launcher() {
 /// Installs the signal handlers if this process is a rank started by `--cluster processes`. The rank stops
 /// like any other, but only its parent logs the request.
 pub(crate) fn install_in_child() {
-    if std::env::var_os(VARIABLE).is_some() {
+    if std::env::var_os(RANK_VARIABLE).is_some() {
         install_handlers(false);
     }
 }

@@ -8,7 +8,7 @@ use dunlin::{Error, Result};
 use serde::Deserialize;
 
 /// The environment variable with the overrides.
-const VARIABLE: &str = "DUNLIN_TEST_TIMEOUTS";
+const OVERRIDES_VARIABLE: &str = "DUNLIN_TEST_TIMEOUTS";
 
 /// A set of durations, all in seconds.
 #[derive(Clone, Copy, Debug, PartialEq, Deserialize)]
@@ -73,11 +73,11 @@ impl Timeouts {
     /// # Errors
     /// Returns [`Error::Usage`] if an override is invalid.
     pub(crate) fn from_env() -> Result<Timeouts> {
-        Timeouts::parse(&std::env::var(VARIABLE).unwrap_or_default())
+        Timeouts::parse(&std::env::var(OVERRIDES_VARIABLE).unwrap_or_default())
     }
 
     fn parse(overrides: &str) -> Result<Timeouts> {
-        let invalid = |reason: String| Error::Usage(format!("{VARIABLE}: {reason}"));
+        let invalid = |reason: String| Error::Usage(format!("{OVERRIDES_VARIABLE}: {reason}"));
         let mut fields = serde_json::Map::new();
         for entry in overrides.split_terminator(',') {
             let (name, value) = entry.split_once('=').unwrap_or((entry, ""));
@@ -102,7 +102,10 @@ mod tests {
         let expected = Timeouts { settle: 0.5, hook: 2.0, ..Timeouts::default() };
         assert_eq!(Timeouts::parse("settle=0.5,hook=2").unwrap(), expected);
         for invalid in ["setle=1", "settle", "settle=0", "settle=nan"] {
-            assert!(Timeouts::parse(invalid).unwrap_err().to_string().contains(VARIABLE), "{invalid}");
+            assert!(
+                Timeouts::parse(invalid).unwrap_err().to_string().contains(OVERRIDES_VARIABLE),
+                "{invalid}"
+            );
         }
     }
 }

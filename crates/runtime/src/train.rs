@@ -21,7 +21,7 @@ use crate::output_paths::{check_file, invalid_out_dir};
 use crate::run_dir::RunDir;
 use crate::signals;
 use dunlin::comm::Job;
-use dunlin::comm::{self, Cluster, Comm};
+use dunlin::comm::{self, Cluster, Comm, Hosts};
 use dunlin::run::event::{Event, Outcome};
 use dunlin::run::{CHECKPOINT_SECONDS, Run};
 use dunlin::table::Params;
@@ -71,12 +71,12 @@ fn run(
     output: Output,
     control: &Arc<RunControl>,
 ) -> Result<Option<Outcome>> {
-    let cluster = backend.cluster(run.workers + run.servers, options, control)?;
+    let cluster = backend.build_cluster(run.workers + run.servers, options, control)?;
     let _registration = match (&options.coordinator, &cluster) {
-        (Some(coordinator), Cluster::Hosts(hosts)) if hosts.chair.is_some() => {
+        (Some(coordinator), Cluster::Hosts(Hosts { chair: Some(_), patience: join_timeout, .. })) => {
             let signature = Signature::with_data(run);
-            Some(coordinator.register(&signature.encode(), hosts.patience, control, |active| {
-                signature.check_encoded(active)
+            Some(coordinator.register(&signature.encode(), *join_timeout, control, |active_signature| {
+                signature.check_encoded(active_signature)
             })?)
         }
         _ => None,
@@ -106,7 +106,7 @@ struct TrainJob {
     #[serde(skip)]
     source: Option<Arc<Source>>,
     /// Whether the ranks agree on how to load the data, because none was loaded before they started.
-    loads_together: bool,
+    ranks_load_data: bool,
     /// The fingerprint of the data of the run that is resumed. Other hosts may not see its directory.
     resumed_fingerprint: Option<String>,
     /// Whether the run continues after a worker fails.
@@ -159,7 +159,7 @@ impl TrainJob {
             quiet,
             events,
             exports,
-            loads_together: source.is_none(),
+            ranks_load_data: source.is_none(),
             resumed_fingerprint: resumed_fingerprint(&run),
             can_recover,
             source: source.map(Arc::new),
@@ -175,8 +175,8 @@ impl TrainJob {
             let error = match result {
                 Ok(outcomes) => {
                     let outcome = outcomes.into_iter().next();
-                    job.notify(|controller| {
-                        outcome.iter().for_each(|outcome| controller.end(&outcome.reason))
+                    job.notify_admission(|controller| {
+                        outcome.iter().for_each(|outcome| controller.record_end(&outcome.reason))
                     });
                     return Ok(outcome);
                 }
@@ -186,7 +186,7 @@ impl TrainJob {
                 return Err(rejection);
             }
             if control.is_draining() {
-                job.notify(AdmissionController::hand_over);
+                job.notify_admission(AdmissionController::record_drain);
                 return Ok(None);
             }
             let clock =
@@ -194,7 +194,7 @@ impl TrainJob {
             let next_attempt =
                 if is_elastic { retries.next_attempt(&error, clock, &run, &cluster) } else { None };
             if let Some(attempt) = next_attempt {
-                job.notify(|controller| controller.pause(&error));
+                job.notify_admission(|controller| controller.record_restart(&error));
                 (run, cluster) = attempt;
                 job.validation.iter_mut().for_each(|validation| validation.restart(&run));
                 let resumed_fingerprint = resumed_fingerprint(&run).or(job.resumed_fingerprint);
@@ -207,7 +207,7 @@ impl TrainJob {
                 };
                 continue;
             }
-            job.notify(|controller| controller.fail(&error));
+            job.notify_admission(|controller| controller.record_failure(&error));
             return Err(match error {
                 // A signal to the process group can kill a new process before it installs its handlers.
                 comm::Error::Lost(_) if INTERRUPTED.load(Ordering::Relaxed) && !has_begun() => {
@@ -221,19 +221,23 @@ impl TrainJob {
                         hint.unwrap_or_default()
                     ))
                 }
-                comm::Error::Lost(lost)
-                    if lost.rank == 0 && job.admission.is_none() && matches!(cluster, Cluster::Hosts(_)) =>
+                comm::Error::Lost(failure)
+                    if failure.rank == 0
+                        && job.admission.is_none()
+                        && matches!(cluster, Cluster::Hosts(_)) =>
                 {
-                    let cause =
-                        format!("{}; to resume, run the same command with --resume on all hosts", lost.cause);
-                    comm::Error::Lost(comm::RankFailure { cause, ..lost }).into()
+                    let cause = format!(
+                        "{}; to resume, run the same command with --resume on all hosts",
+                        failure.cause
+                    );
+                    comm::Error::Lost(comm::RankFailure { cause, ..failure }).into()
                 }
                 error => error.into(),
             });
         }
     }
 
-    fn notify(&self, action: impl FnOnce(&mut AdmissionController)) {
+    fn notify_admission(&self, action: impl FnOnce(&mut AdmissionController)) {
         if let Some(controller) = &self.admission {
             action(&mut controller.lock().unwrap_or_else(PoisonError::into_inner));
         }
@@ -259,8 +263,8 @@ impl TrainJob {
             Some(recovery_state) => Arc::new(source.recover_from(recovery_state)),
             None => Arc::new(source),
         };
-        comm.describe("loading the data");
-        if self.loads_together
+        comm.set_status("loading the data");
+        if self.ranks_load_data
             && let Some(source) = partitioned::load(
                 loader,
                 comm,
@@ -271,9 +275,9 @@ impl TrainJob {
         {
             return Ok(with_recovery_state(source));
         }
-        let reusable =
+        let reusable_source =
             recovery_state.clone().filter(|recovery_state| recovery_state.has_lanes(run, comm.rank()));
-        let load = |run: &Run| match &reusable {
+        let load = |run: &Run| match &reusable_source {
             Some(source) => Ok(source.clone()),
             None => {
                 recovery_state.iter().for_each(|recovery_state| recovery_state.forget_lanes());
@@ -282,9 +286,9 @@ impl TrainJob {
         };
         let Some(validation) = &self.validation else { return load(run) };
         validation.check_configuration(comm, run)?;
-        let staged = stage_inputs(comm, run, reusable.is_none(), |what| {
+        let staged = stage_inputs(comm, run, reusable_source.is_none(), |message| {
             if log_format {
-                log_line(&format!("dunlin: {what}"));
+                log_line(&format!("dunlin: {message}"));
             }
         });
         let staged = staged.map_err(|error| validation.reject(comm, error))?;
@@ -302,12 +306,12 @@ impl TrainJob {
         let can_drain = comm.rank() > 0 && run.cluster.starts_with("join") && run.out.is_some();
         self.control.set_can_drain(can_drain);
         comm.waits.warn = Some(Box::new(|text| log_line(&format!("dunlin: warning: {text}"))));
-        let shared = self.source(&run, comm)?;
+        let shared_source = self.source(&run, comm)?;
         // The new source has adopted the recovery state. Dropping the old one frees its copies of the blocks.
-        if let Some(earlier) = self.control.recovery_state().as_mut().filter(|_| self.is_restart) {
-            *earlier = shared.clone();
+        if let Some(recovery_state) = self.control.recovery_state().as_mut().filter(|_| self.is_restart) {
+            *recovery_state = shared_source.clone();
         }
-        let source = &*shared;
+        let source = &*shared_source;
         let memory_check = model.check_copies(&run, source.shape(), source.compact_names());
         match &self.validation {
             Some(validation) => validation.finish(comm, memory_check)?,
@@ -336,14 +340,15 @@ impl TrainJob {
                 _ => None,
             },
         };
-        if let (Some(order), 0) = (&run.log_order, comm.rank()) {
-            check_file("--log-order", order)?; // the file may be inside the run directory, which exists only now
+        if let (Some(order_file), 0) = (&run.log_order, comm.rank()) {
+            check_file("--log-order", order_file)?; // the file may be inside the run directory, which exists only now
         }
         let outcome = model.train(&run, source, comm, &mut observer);
         if let Err(error) = &outcome {
-            *self.control.recovery_state() = Some(shared).filter(|_| !comm.locality().is_one_process());
+            *self.control.recovery_state() =
+                Some(shared_source).filter(|_| !comm.locality().is_one_process());
             observer.event(&Event::Failed { text: error.to_string() });
-            observer.run_dir.iter_mut().for_each(|run_dir| run_dir.failed(error));
+            observer.run_dir.iter_mut().for_each(|run_dir| run_dir.record_failure(error));
         }
         if outcome.as_ref().is_ok_and(|outcome| outcome.reason == "interrupted") {
             self.control.mark_interrupted();
@@ -381,15 +386,15 @@ impl Observer for EventSink {
         if self.prints_events && print_line(&line()).is_err() {
             INTERRUPTED.store(true, Ordering::Relaxed); // the parent process has closed the pipe
         }
-        self.console.iter_mut().for_each(|console| console.event(event));
-        self.run_dir.iter_mut().for_each(|run_dir| run_dir.event(event));
+        self.console.iter_mut().for_each(|console| console.print_event(event));
+        self.run_dir.iter_mut().for_each(|run_dir| run_dir.record_event(event));
         if let Some(controller) = &self.admission {
-            controller.lock().unwrap_or_else(PoisonError::into_inner).event(event);
+            controller.lock().unwrap_or_else(PoisonError::into_inner).on_event(event);
         }
     }
 
     fn check(&mut self) -> Result<()> {
-        self.run_dir.as_ref().map_or(Ok(()), RunDir::check)
+        self.run_dir.as_ref().map_or(Ok(()), RunDir::check_exists)
     }
 
     fn wants_model(&self) -> bool {
@@ -401,6 +406,6 @@ impl Observer for EventSink {
     }
 
     fn finished(&mut self, params: Option<&Params>, source: &Source) -> Result<()> {
-        self.run_dir.iter_mut().try_for_each(|run_dir| run_dir.finished(params, source, self.exports))
+        self.run_dir.iter_mut().try_for_each(|run_dir| run_dir.save_model(params, source, self.exports))
     }
 }

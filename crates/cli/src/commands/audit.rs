@@ -50,8 +50,8 @@ impl Audit {
             print_line(&audit::to_text(&ledger, &costs).trim_end())?;
         }
         match &ledger.audit.proof {
-            Proof::Broken(fault) => Err(Error::Damaged(format!(
-                "{}: the ledger does not prove that every sample was trained on once: {fault}",
+            Proof::Broken(violation) => Err(Error::Damaged(format!(
+                "{}: the ledger does not prove that every sample was trained on once: {violation}",
                 self.run.display()
             ))),
             _ if self.replay => self.replay_decisions(&ledger),
@@ -60,8 +60,8 @@ impl Audit {
     }
 
     fn replay_decisions(&self, ledger: &RunLedger) -> Result<()> {
-        let pairs = planner::replay(&ledger.lines)?;
-        for (line, replayed) in &pairs {
+        let replayed_decisions = planner::replay(&ledger.lines)?;
+        for (line, replayed) in &replayed_decisions {
             if let Event::Decided { to, .. } = &line.event
                 && *to != replayed.to_string()
             {
@@ -73,7 +73,7 @@ impl Audit {
             }
         }
         let total = plural(ledger.audit.decisions.len(), "decision");
-        log_line(&format!("dunlin: replayed {} of {total} with identical results", pairs.len()));
+        log_line(&format!("dunlin: replayed {} of {total} with identical results", replayed_decisions.len()));
         Ok(())
     }
 }

@@ -1,6 +1,6 @@
 //! `dunlin compare`: trains the same run with several strategies and compares the results.
 
-use crate::commands::show::save;
+use crate::commands::show::save_html;
 use crate::flags::{FORMER_FLAG_NAMES, TrainFlags};
 use dunlin::algorithm::StrategyKind;
 use dunlin::run::Until;
@@ -40,7 +40,7 @@ pub(crate) struct Compare {
 
 impl Compare {
     pub(crate) fn run(self) -> Result<()> {
-        let runs = self.check()?;
+        let runs = self.validated_runs()?;
         if let Some(metric) = &self.metric {
             compare::check_metric(&TrainFlags { strategy: None, ..self.flags.clone() }.check()?.run, metric)?;
         }
@@ -49,50 +49,50 @@ impl Compare {
     }
 
     /// Validates the run for every strategy before any of them starts.
-    fn check(&self) -> Result<Vec<ValidatedRun>> {
-        let usage = |text: String| Err(Error::Usage(text));
+    fn validated_runs(&self) -> Result<Vec<ValidatedRun>> {
+        let usage_error = |text: String| Err(Error::Usage(text));
         if let Some(strategy) = &self.flags.strategy {
-            return usage(format!(
+            return usage_error(format!(
                 "--strategy {strategy} is not supported by compare; use --strategies A,B,..."
             ));
         }
         if self.flags.resume {
-            return usage(
+            return usage_error(
                 "--resume is not supported by compare, which trains every strategy from scratch".into(),
             );
         }
         if self.flags.log_order.is_some() || self.flags.replay.is_some() {
-            return usage("--log-order and --replay apply to a single run; use `dunlin train`".into());
+            return usage_error("--log-order and --replay apply to a single run; use `dunlin train`".into());
         }
         let mut runs = Vec::new();
         let strategies = self.strategies()?;
-        let fixes_clocks = |strategy: &String| {
+        let sets_clock_count = |strategy: &String| {
             let name = strategy.split(':').next().unwrap_or_default();
             name == StrategyKind::Rotation.word() || name == StrategyKind::Scheduled.word()
         };
         // The rotation and scheduled strategies determine their own number of clocks (synchronization steps)
         // per epoch. If the list also has other strategies, `--clocks-per-epoch` applies only to those.
-        let all_fix_clocks = strategies.iter().all(fixes_clocks);
+        let all_set_clock_count = strategies.iter().all(sets_clock_count);
         let allows_staleness =
             |strategy: &String| ["ssp", "essp", "asp"].iter().any(|name| strategy.starts_with(name));
         let any_allows_staleness = strategies.iter().any(allows_staleness);
         for strategy in strategies {
             let clocks_per_epoch =
-                self.flags.clocks_per_epoch.filter(|_| all_fix_clocks || !fixes_clocks(&strategy));
+                self.flags.clocks_per_epoch.filter(|_| all_set_clock_count || !sets_clock_count(&strategy));
             let bandwidth =
                 self.flags.bandwidth.clone().filter(|_| !any_allows_staleness || allows_staleness(&strategy));
             let flags =
                 TrainFlags { strategy: Some(strategy), clocks_per_epoch, bandwidth, ..self.flags.clone() };
             let validated = flags.check()?;
             if validated.is_multi_host() {
-                return usage(
+                return usage_error(
                     "compare does not support multi-host clusters; use --cluster threads, processes or \
                      sim:N"
                         .into(),
                 );
             }
             if validated.run.train == "-" || validated.run.test.as_deref() == Some("-") {
-                return usage(
+                return usage_error(
                     "compare reads the data once per strategy, so it cannot use standard input; pass a \
                      file"
                         .into(),
@@ -105,7 +105,7 @@ impl Compare {
 
     fn strategies(&self) -> Result<Vec<String>> {
         let strategies = match &self.strategies {
-            Some(text) => split(text),
+            Some(text) => split_strategies(text),
             None => {
                 let flags = TrainFlags { strategy: None, ..self.flags.clone() };
                 let model = dunlin_models::find(&flags.check()?.run.model)?;
@@ -124,7 +124,7 @@ impl Compare {
     }
 
     fn report(&self, mut rows: Vec<Row>) -> Result<()> {
-        let interrupted =
+        let was_interrupted =
             rows.iter().any(|row| matches!(&row.outcome, Ok(outcome) if outcome.reason == "interrupted"));
         if rows.iter().all(|row| row.outcome.is_err()) {
             let first = rows.swap_remove(0);
@@ -139,9 +139,9 @@ impl Compare {
             print_line(&comparison.to_text().trim_end())?;
         }
         if let Some(file) = &self.html {
-            save(file, &comparison.to_html(), self.json)?;
+            save_html(file, &comparison.to_html(), self.json)?;
         }
-        match interrupted {
+        match was_interrupted {
             true => {
                 Err(Error::Interrupted("interrupted; the table shows only the strategies that ran".into()))
             }
@@ -152,7 +152,7 @@ impl Compare {
 
 /// Splits a list of strategies at commas, keeping options with their strategy: `bsp,ssp:4,totals=0` has two
 /// entries.
-pub(crate) fn split(text: &str) -> Vec<String> {
+pub(crate) fn split_strategies(text: &str) -> Vec<String> {
     let mut strategies: Vec<String> = Vec::new();
     for part in text.split(',') {
         match strategies.last_mut() {
@@ -172,11 +172,11 @@ mod tests {
 
     #[test]
     fn split_keeps_options_with_their_strategy() {
-        assert_eq!(split("bsp,ssp:4,totals=0,x=1,asp"), ["bsp", "ssp:4,totals=0,x=1", "asp"]);
-        assert_eq!(split("bsp,,asp"), ["bsp", "", "asp"]);
+        assert_eq!(split_strategies("bsp,ssp:4,totals=0,x=1,asp"), ["bsp", "ssp:4,totals=0,x=1", "asp"]);
+        assert_eq!(split_strategies("bsp,,asp"), ["bsp", "", "asp"]);
         let local = "allreduce:every=8,momentum=0.9";
         assert_eq!(
-            split(&format!("allreduce,{local},gossip:every=2")),
+            split_strategies(&format!("allreduce,{local},gossip:every=2")),
             ["allreduce", local, "gossip:every=2"]
         );
     }

@@ -15,7 +15,7 @@ pub(crate) struct DataCommand {
     /// A file (optionally .gz or .zst), - for standard input, sample:digits or synth:KIND?key=value&...
     source: String,
     #[command(flatten)]
-    reading: ReadArgs,
+    read_args: ReadArgs,
     /// Treat labels as regression targets, as for lasso, instead of classes
     #[arg(long)]
     targets: bool,
@@ -30,7 +30,8 @@ pub(crate) struct DataCommand {
 impl DataCommand {
     pub(crate) fn run(self) -> Result<()> {
         self.write.iter().try_for_each(|path| dunlin_runtime::output_paths::check_file("--write", path))?;
-        let options = ReadOptions { targets: self.targets, ..self.reading.apply_to(ReadOptions::default())? };
+        let options =
+            ReadOptions { targets: self.targets, ..self.read_args.apply_to(ReadOptions::default())? };
         let (data, notes) = read_with_notes(&self.source, &options, None)?;
         if let Some(path) = &self.write {
             let format = match data.shape.kind {

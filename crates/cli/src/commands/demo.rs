@@ -34,19 +34,19 @@ impl Demo {
             };
             let outcome = Train { flags, json: false, quiet: true, events: false }.train()?.into_outcome();
             let metric = |name: &str| outcome.metrics.get(name).copied().unwrap_or(f64::NAN);
-            let time = if cluster.starts_with("sim") { "virtual seconds" } else { "seconds" };
+            let time_unit = if cluster.starts_with("sim") { "virtual seconds" } else { "seconds" };
             print_line(&format!(
-                "{strategy:<10} {cluster:<10} test accuracy {:.4}  objective {:.6}  in {:.3} {time}",
+                "{strategy:<10} {cluster:<10} test accuracy {:.4}  objective {:.6}  in {:.3} {time_unit}",
                 metric("test_accuracy"),
                 metric("train_objective"),
                 outcome.seconds
             ))?;
             objectives.push(metric("train_objective").to_bits());
         }
-        let same = objectives.windows(2).all(|pair| pair[0] == pair[1]);
+        let are_identical = objectives.windows(2).all(|pair| pair[0] == pair[1]);
         print_line(&format!(
             "\nAll four objectives {}.",
-            if same { "are bitwise identical" } else { "DIFFER; this is a bug" }
+            if are_identical { "are bitwise identical" } else { "DIFFER; this is a bug" }
         ))?;
         print_line(&"Next:")?;
         print_line(

@@ -18,25 +18,30 @@ pub(crate) struct Models {
 
 impl Models {
     pub(crate) fn run(self) -> Result<()> {
-        let chosen = match &self.model {
+        let selected = match &self.model {
             Some(name) => std::slice::from_ref(dunlin_models::find(name)?),
             None => MODELS,
         };
         if self.json {
-            return chosen.iter().try_for_each(|model| print_line(&to_json(model)));
+            return selected.iter().try_for_each(|model| print_line(&to_json(model)));
         }
         if self.model.is_some() {
-            return chosen.iter().try_for_each(|model| print_line(&describe(model).trim_end()));
+            return selected.iter().try_for_each(|model| print_line(&describe(model).trim_end()));
         }
-        for model in chosen {
+        for model in selected {
             let strategies = strategies(model).join(", ");
-            print_line(&format!("{:<10} {} ({} data; {strategies})", model.name, model.about, kind(model)))?;
+            print_line(&format!(
+                "{:<10} {} ({} data; {strategies})",
+                model.name,
+                model.about,
+                data_kind(model)
+            ))?;
         }
         print_line(&"\nRun `dunlin models NAME` for a model's settings, tables and metrics")
     }
 }
 
-fn kind(model: &Model) -> String {
+fn data_kind(model: &Model) -> String {
     format!("{:?}", model.data).to_lowercase()
 }
 
@@ -82,7 +87,7 @@ fn to_json(model: &Model) -> Value {
         |metric| json!({"name": metric.name, "meaning": metric.meaning, "needs_test": metric.needs_test}),
     );
     json!({
-        "model": model.name, "about": model.about, "data": kind(model), "strategies": strategies(model), "epochs": model.epochs,
+        "model": model.name, "about": model.about, "data": data_kind(model), "strategies": strategies(model), "epochs": model.epochs,
         "takes_weights": details.takes_weights,
         "settings": defaults, "about_settings": settings.collect::<Vec<_>>(),
         "tables": tables.collect::<Vec<_>>(), "metrics": metrics.collect::<Vec<_>>(),
@@ -98,7 +103,7 @@ fn describe(model: &Model) -> String {
         let _ = writeln!(text, "{}", line.trim_end()); // writing to a String cannot fail
     };
     let weights = if details.takes_weights { "; rows may have weights (--weight COLUMN)" } else { "" };
-    line(format!("\ndata        {}{weights}", kind(model)));
+    line(format!("\ndata        {}{weights}", data_kind(model)));
     line(format!("strategies  {}", strategy_list(model)));
     line(format!("epochs      at most {}, unless --epochs is set", model.epochs));
     // Users' scripts find the settings between the words "settings," and "tables", so keep both.
@@ -107,8 +112,8 @@ fn describe(model: &Model) -> String {
         let value = &defaults[setting.name];
         let default = value.as_str().map_or_else(|| value.to_string(), String::from);
         let range_implies_type = matches!(value, Value::Bool(_) | Value::String(_));
-        let kind = if range_implies_type { String::new() } else { format!("{}, ", type_name(value)) };
-        line(format!("  {:<15} {default:<9} {kind}{}", setting.name, setting.range));
+        let type_prefix = if range_implies_type { String::new() } else { format!("{}, ", type_name(value)) };
+        line(format!("  {:<15} {default:<9} {type_prefix}{}", setting.name, setting.range));
         line(format!("  {:<15} {:<9} {}", "", "", setting.meaning));
     }
     line("\ntables: shape, contents of a row".into());

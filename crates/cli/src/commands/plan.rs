@@ -33,15 +33,15 @@ impl Plan {
         self.check(&flags)?;
         // The network and straggler options apply only to the simulated cluster, not to the local
         // measurement.
-        let local = TrainFlags {
+        let local_run = TrainFlags {
             net: None,
             stragglers: None,
             slow: Vec::new(),
             seconds: Some(MEASUREMENT_SECONDS),
             ..flags.clone()
         };
-        let local = local.check()?;
-        let strategies = self.strategies(dunlin_models::find(&local.run.model)?)?;
+        let local_run = local_run.check()?;
+        let strategies = self.strategies(dunlin_models::find(&local_run.run.model)?)?;
         // Reject invalid simulator options before spending time on training.
         let simulation = TrainFlags { cluster: Some("sim:2".into()), ..flags.clone() }.check()?;
         simulation.check_cluster()?;
@@ -50,36 +50,39 @@ impl Plan {
                 "dunlin: training locally for {MEASUREMENT_SECONDS} seconds to measure the time per sample"
             ));
         }
-        let estimator = Estimator::calibrate(&local, self.price)?;
+        let estimator = Estimator::calibrate(&local_run, self.price)?;
         let compute_ns = estimator.compute_ns();
         let simulated_run = |ranks: usize, strategy: &str| {
             let (cluster, strategy) = (Some(format!("sim:{ranks}")), Some(strategy.into()));
             TrainFlags { cluster, strategy, compute_ns: Some(compute_ns), ..flags.clone() }.check()
         };
-        self.show(&self.heading())?;
-        let rows =
-            estimator.estimate(&self.ranks, &strategies, simulated_run, |row| self.show(&format_row(row)))?;
+        self.print_table_line(&self.heading())?;
+        let rows = estimator.estimate(&self.ranks, &strategies, simulated_run, |row| {
+            self.print_table_line(&format_row(row))
+        })?;
         self.summarize(&rows, compute_ns)
     }
 
     /// Rejects options that do not apply to planning, whether they come from flags or a run file.
     fn check(&self, flags: &TrainFlags) -> Result<()> {
-        let usage = |text: String| Err(Error::Usage(text));
+        let usage_error = |text: String| Err(Error::Usage(text));
         if let Some(ranks) = self.ranks.iter().find(|ranks| !(2..=1000).contains(*ranks)) {
-            return usage(format!(
+            return usage_error(format!(
                 "invalid value '{ranks}' for --ranks: expected 2 to 1000 (a single machine is always \
                  measured)"
             ));
         }
         if let Some(price) = self.price.filter(|price| !(*price > 0.0 && *price < 1e6)) {
-            return usage(format!("invalid value '{price}' for --price: expected dollars per hour, above 0"));
+            return usage_error(format!(
+                "invalid value '{price}' for --price: expected dollars per hour, above 0"
+            ));
         }
         if flags.workers.is_some()
             || flags.cluster.is_some()
             || flags.out.is_some()
             || flags.strategy.is_some()
         {
-            return usage(
+            return usage_error(
                 "plan does not support --workers, --cluster, --strategy or --out; it runs --ranks and \
                  --strategies in the simulator and saves nothing"
                     .into(),
@@ -93,7 +96,7 @@ impl Plan {
             let names = model.strategies.iter().flat_map(|kind| kind.words());
             return Ok(names.filter(|name| *name != "auto").map(String::from).collect());
         };
-        let strategies = crate::commands::compare::split(text);
+        let strategies = crate::commands::compare::split_strategies(text);
         for strategy in &strategies {
             model.check_strategy(strategy.parse::<dunlin::strategy::StrategySpec>()?.kind())?;
         }
@@ -108,7 +111,7 @@ impl Plan {
     }
 
     /// Prints a line of the table unless `--json` is set.
-    fn show(&self, line: &str) -> Result<()> {
+    fn print_table_line(&self, line: &str) -> Result<()> {
         if self.json { Ok(()) } else { print_line(&line) }
     }
 
@@ -129,12 +132,13 @@ impl Plan {
 }
 
 fn format_row(row: &Estimate) -> String {
-    let Estimate { ranks, strategy, epoch_seconds, speedup, waiting, sent_mb, cost, error, .. } = row;
+    let Estimate { ranks, strategy, epoch_seconds, speedup, wait_fraction, sent_mb, cost, error, .. } = row;
     if let Some(error) = error {
         return format!("{ranks:>8}  {strategy:<24}  {error}");
     }
-    let (waiting, cost) = (100.0 * waiting, cost.map_or(String::new(), |cost| format!("{cost:>14.6}")));
+    let (wait_percent, cost) =
+        (100.0 * wait_fraction, cost.map_or(String::new(), |cost| format!("{cost:>14.6}")));
     format!(
-        "{ranks:>8}  {strategy:<24}{epoch_seconds:>12.3}{speedup:>8.1} x{waiting:>8.0} %{sent_mb:>14.1}{cost}"
+        "{ranks:>8}  {strategy:<24}{epoch_seconds:>12.3}{speedup:>8.1} x{wait_percent:>8.0} %{sent_mb:>14.1}{cost}"
     )
 }

@@ -17,7 +17,7 @@ pub(crate) struct Predict {
     /// Input data
     file: String,
     #[command(flatten)]
-    reading: ReadArgs,
+    read_args: ReadArgs,
     /// Print only the most likely label for each row
     #[arg(long, conflicts_with = "json")]
     labels: bool,
@@ -44,7 +44,7 @@ pub(crate) struct Eval {
     /// Test data
     file: String,
     #[command(flatten)]
-    reading: ReadArgs,
+    read_args: ReadArgs,
     #[command(flatten)]
     seen: SeenItemsArgs,
     #[command(flatten)]
@@ -58,15 +58,16 @@ impl Predict {
     pub(crate) fn run(self) -> Result<()> {
         self.output.as_deref().map_or(Ok(()), |output| self.check_output(output))?;
         let predictor = self.limits.open(&self.run)?;
-        let (saved, scratch) = (predictor.model(), predictor.scratch());
-        let options = self.reading.apply_to(saved.prediction_options())?;
-        let model_details = &dunlin_models::find(&saved.card.model)?.details;
-        let is_regression = model_details.predicted.is_of_classes() && !saved.predicted().is_of_classes();
-        let predicts = if is_regression { "the predicted target" } else { model_details.predicts };
-        if self.labels && !saved.predicted().is_of_classes() {
+        let (saved_model, scratch) = (predictor.model(), predictor.scratch());
+        let options = self.read_args.apply_to(saved_model.prediction_options())?;
+        let model_details = &dunlin_models::find(&saved_model.card.model)?.details;
+        let is_regression =
+            model_details.predicted.is_of_classes() && !saved_model.predicted().is_of_classes();
+        let output_description = if is_regression { "the predicted target" } else { model_details.predicts };
+        if self.labels && !saved_model.predicted().is_of_classes() {
             let text = format!(
-                "--labels: {} does not predict classes; each line contains {predicts}",
-                saved.card.model
+                "--labels: {} does not predict classes; each line contains {output_description}",
+                saved_model.card.model
             );
             return Err(Error::Usage(text));
         }
@@ -74,7 +75,7 @@ impl Predict {
             .then(|| IdColumns::new(&self.id_columns, scratch.as_ref()))
             .transpose()?;
         let (data, notes) = Reader::new(&options)
-            .for_prediction(&saved.like(), saved.schema())
+            .for_prediction(&saved_model.like(), saved_model.schema())
             .with_id_columns(ids.as_ref())
             .read_batches(&self.file, scratch.as_ref())?;
         log_data_warnings(&self.file, &notes);
@@ -89,7 +90,7 @@ impl Predict {
         let formatter = PredictionFormatter::new(&predictor);
         // Describe the output columns only on a terminal, so that piped output keeps a fixed format.
         if format == PredictionFormat::Values && self.output.is_none() && std::io::stdout().is_terminal() {
-            log_line(&format!("dunlin: {predicts}{}", formatter.label_list()));
+            log_line(&format!("dunlin: {output_description}{}", formatter.label_list()));
         }
         formatter.write(PredictionInput::new(data, notes, ids), format, self.output.as_deref())
     }
@@ -115,13 +116,14 @@ impl Predict {
 impl Eval {
     pub(crate) fn run(self) -> Result<()> {
         let mut predictor = self.limits.open(&self.run)?;
-        let saved = predictor.model();
-        let (options, model) = (self.reading.apply_to(saved.evaluation_options())?, saved.card.model.clone());
+        let saved_model = predictor.model();
+        let (options, model) =
+            (self.read_args.apply_to(saved_model.evaluation_options())?, saved_model.card.model.clone());
         let ranks_items = dunlin_models::find(&model)?.details.measures_beside;
         let (data, notes) = Reader::new(&options)
             .for_evaluation(
-                &if ranks_items { predictor.like_by_user() } else { saved.like() },
-                saved.schema(),
+                &if ranks_items { predictor.like_by_user() } else { saved_model.like() },
+                saved_model.schema(),
             )
             .read_batches(&self.file, predictor.scratch().as_ref())?;
         log_data_warnings(&self.file, &notes);

@@ -52,40 +52,41 @@ pub(crate) struct Recommend {
     #[command(flatten)]
     limits: LimitArgs,
     #[command(flatten)]
-    reading: ReadArgs,
+    read_args: ReadArgs,
 }
 
 impl Recommend {
     pub(crate) fn run(self) -> Result<()> {
         let predictor = self.limits.open(&self.run)?;
-        let (saved, model) = (predictor.model(), StreamedRecommender::new(&predictor)?);
-        let mut lists = RecommendationPrinter::new(saved, self.json);
+        let (saved_model, recommender) = (predictor.model(), StreamedRecommender::new(&predictor)?);
+        let mut printer = RecommendationPrinter::new(saved_model, self.json);
         if let Some(item) = &self.similar {
-            let index = saved.names.find_columns([item.as_str()])[0]
-                .ok_or_else(|| unknown("item", item, &saved.names.columns))?;
-            lists.write("item", item, &model.similar(index, self.n)?);
+            let index = saved_model.names.find_columns([item.as_str()])[0]
+                .ok_or_else(|| unknown_id_error("item", item, &saved_model.names.columns))?;
+            printer.write("item", item, &recommender.similar(index, self.n)?);
         } else if let Some(file) = &self.new {
-            let (names, ratings): (Vec<_>, Vec<_>) = self.read_new_users(saved, file)?.into_iter().unzip();
-            model.best_for_new_users(&ratings, self.n, &mut |(index, best)| {
-                lists.write("user", &names[index], &best);
+            let (names, ratings): (Vec<_>, Vec<_>) =
+                self.read_new_users(saved_model, file)?.into_iter().unzip();
+            recommender.best_for_new_users(&ratings, self.n, &mut |(index, top_items)| {
+                printer.write("user", &names[index], &top_items);
                 Ok(())
             })?;
         } else {
-            let (names, users) = self.requested_users(saved)?;
+            let (names, users) = self.requested_users(saved_model)?;
             let seen = self.seen.read_all(&self.run, &predictor)?;
-            model.best_for_users(&users, self.n, &seen, &mut |(index, best)| {
-                lists.write("user", &names[index], &best);
+            recommender.best_for_users(&users, self.n, &seen, &mut |(index, top_items)| {
+                printer.write("user", &names[index], &top_items);
                 Ok(())
             })?;
         }
-        lists.finish()
+        printer.finish()
     }
 
     /// Returns the names and indices of the requested users.
-    fn requested_users(&self, saved: &SavedModel) -> Result<(Vec<String>, Vec<u32>)> {
-        let known = &saved.names.rows;
+    fn requested_users(&self, saved_model: &SavedModel) -> Result<(Vec<String>, Vec<u32>)> {
+        let known_ids = &saved_model.names.rows;
         if self.all {
-            return Ok((known.clone(), (0..known.len() as u32).collect()));
+            return Ok((known_ids.clone(), (0..known_ids.len() as u32).collect()));
         }
         let mut requested = self.user.clone();
         if let Some(file) = &self.users {
@@ -104,29 +105,34 @@ impl Recommend {
                 "no users specified; pass user IDs, --users FILE, --all, --new DATA or --similar ITEM".into(),
             ));
         };
-        let indices = saved.names.find_rows(requested.iter().map(String::as_str));
+        let indices = saved_model.names.find_rows(requested.iter().map(String::as_str));
         if indices.iter().all(Option::is_none) {
-            return Err(unknown("user", first, known));
+            return Err(unknown_id_error("user", first, known_ids));
         }
-        let (found, missing): (Vec<_>, Vec<_>) =
+        let (known_users, unknown_users): (Vec<_>, Vec<_>) =
             requested.iter().zip(indices).partition(|(_, index)| index.is_some());
-        if !missing.is_empty() {
+        if !unknown_users.is_empty() {
             let names: Vec<&str> =
-                missing.iter().take(MAX_LISTED_USERS).map(|(name, _)| name.as_str()).collect();
-            let more = if missing.len() > MAX_LISTED_USERS { ", ..." } else { "" };
-            let (count, names) = (plural(missing.len(), "user"), names.join(", "));
+                unknown_users.iter().take(MAX_LISTED_USERS).map(|(name, _)| name.as_str()).collect();
+            let ellipsis = if unknown_users.len() > MAX_LISTED_USERS { ", ..." } else { "" };
+            let (count, names) = (plural(unknown_users.len(), "user"), names.join(", "));
             log_line(&format!(
-                "dunlin: {count} not seen in training: {names}{more}; use --new DATA for new users"
+                "dunlin: {count} not seen in training: {names}{ellipsis}; use --new DATA for new users"
             ));
         }
-        Ok(found.into_iter().filter_map(|(name, index)| Some((name.clone(), index?))).unzip())
+        Ok(known_users.into_iter().filter_map(|(name, index)| Some((name.clone(), index?))).unzip())
     }
 
     /// Reads the ratings of each user in `file`, skipping unknown items.
-    fn read_new_users(&self, saved: &SavedModel, file: &str) -> Result<BTreeMap<String, Vec<(u32, f32)>>> {
-        let options = ReadOptions { blocks: 1, ..self.reading.apply_to(saved.evaluation_options())? };
-        let Loaded { data, mut notes, .. } = Reader::new(&options).with_schema(saved.schema()).read(file)?;
-        let (by_user, unknown_items) = ratings_by_user(saved, &data, options.deeds);
+    fn read_new_users(
+        &self,
+        saved_model: &SavedModel,
+        file: &str,
+    ) -> Result<BTreeMap<String, Vec<(u32, f32)>>> {
+        let options = ReadOptions { blocks: 1, ..self.read_args.apply_to(saved_model.evaluation_options())? };
+        let Loaded { data, mut notes, .. } =
+            Reader::new(&options).with_schema(saved_model.schema()).read(file)?;
+        let (by_user, unknown_items) = ratings_by_user(saved_model, &data, options.deeds);
         notes.unknown_columns += unknown_items;
         notes.understood.remarks.clear();
         log_data_warnings(file, &notes);
@@ -134,13 +140,13 @@ impl Recommend {
     }
 }
 
-fn unknown(kind: &str, name: &str, known: &[String]) -> Error {
-    let suggestion = if known.len() < 100_000 { did_you_mean(name, known) } else { String::new() };
-    let new = if kind == "user" {
+fn unknown_id_error(kind: &str, name: &str, known_ids: &[String]) -> Error {
+    let suggestion = if known_ids.len() < 100_000 { did_you_mean(name, known_ids) } else { String::new() };
+    let hint = if kind == "user" {
         "; use --new DATA to recommend for new users from their interactions"
     } else {
         ""
     };
-    let count = plural(known.len(), kind);
-    Error::Usage(format!("{kind} {name:?} is not among the {count} in the training data{suggestion}{new}"))
+    let count = plural(known_ids.len(), kind);
+    Error::Usage(format!("{kind} {name:?} is not among the {count} in the training data{suggestion}{hint}"))
 }

@@ -32,8 +32,8 @@ pub(crate) struct RunCommand {
     #[arg(long, requires = "min_workers")]
     replace: bool,
     /// Internal: run COMMAND as a child of the launcher with this process ID
-    #[arg(long, hide = true)]
-    beneath: Option<i32>,
+    #[arg(long = "beneath", hide = true)]
+    launcher_pid: Option<i32>,
     #[command(flatten)]
     remote: RemoteArgs,
     /// Command to run: `train` and its flags with --hosts, or any command with -n
@@ -50,11 +50,11 @@ struct TrainArguments {
 
 impl RunCommand {
     pub(crate) fn run(self) -> Result<()> {
-        if let Some(launcher_pid) = self.beneath {
+        if let Some(launcher_pid) = self.launcher_pid {
             return launcher::exec_child(launcher_pid, &self.command);
         }
         let code = match (&self.hosts, self.ranks) {
-            (Some(hosts), _) => self.on_hosts(hosts)?,
+            (Some(hosts), _) => self.run_on_hosts(hosts)?,
             (None, Some(ranks)) => {
                 local::run(ranks, self.min_workers.unwrap_or(ranks), self.replace, &self.command)?
             }
@@ -70,7 +70,7 @@ impl RunCommand {
     }
 
     /// Trains on the hosts in the file `hosts` and returns the exit code of rank 0.
-    fn on_hosts(&self, hosts: &str) -> Result<i32> {
+    fn run_on_hosts(&self, hosts: &str) -> Result<i32> {
         if self.min_workers.is_some() || self.replace {
             log_line(
                 "dunlin: warning: --min-workers and --replace before `--` apply only to -n, and are ignored with --hosts",

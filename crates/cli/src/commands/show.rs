@@ -38,15 +38,15 @@ impl Show {
         if let Some(file) = &self.html {
             let file = file.clone().unwrap_or_else(|| self.run.join("report.html"));
             output_paths::check_file("--html", &file)?;
-            save(&file, &report.to_html(&self.run.display().to_string()), self.json)?;
+            save_html(&file, &report.to_html(&self.run.display().to_string()), self.json)?;
         }
         Ok(())
     }
 }
 
 /// Writes an HTML report and prints its path, to standard error if standard output carries JSON.
-pub(crate) fn save(file: &Path, page: &str, is_json: bool) -> Result<()> {
-    write_atomically(file, page.as_bytes())?;
+pub(crate) fn save_html(file: &Path, html: &str, is_json: bool) -> Result<()> {
+    write_atomically(file, html.as_bytes())?;
     let line = format!("wrote {}", file.display());
     if is_json {
         log_line(&line);

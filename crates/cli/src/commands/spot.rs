@@ -72,7 +72,7 @@ impl PlannerArgs {
     ///
     /// # Errors
     /// Returns an error if the profile cannot be read or an option has an unknown value.
-    fn costs(&self) -> Result<CostModel> {
+    fn cost_model(&self) -> Result<CostModel> {
         let (notice, rules) = (self.notice()?, Rules::parse(&self.rules).map_err(spot_error)?);
         let profile = read_profile(self.model.as_deref(), self.profile.as_deref())?;
         let profile = profile.with_gpus(self.gpus).map_err(spot_error)?;

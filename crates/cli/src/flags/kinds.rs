@@ -9,10 +9,10 @@ use std::path::PathBuf;
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(super) enum Scope {
     Anywhere,
-    Hosts,
+    MultiHost,
     MultiProcess,
     Sim,
-    Rows,
+    LabeledRows,
     Ratings,
 }
 
@@ -20,10 +20,10 @@ impl Scope {
     pub(super) fn applies(self, backend: &ClusterSpec, data: Kind) -> bool {
         match self {
             Scope::Anywhere => true,
-            Scope::Hosts => backend.is_multi_host(),
+            Scope::MultiHost => backend.is_multi_host(),
             Scope::MultiProcess => *backend == ClusterSpec::Processes || backend.is_multi_host(),
             Scope::Sim => matches!(backend, ClusterSpec::Sim(_)),
-            Scope::Rows => data == Kind::Labelled,
+            Scope::LabeledRows => data == Kind::Labelled,
             Scope::Ratings => data == Kind::Ratings,
         }
     }
@@ -31,19 +31,19 @@ impl Scope {
     pub(super) fn description(self) -> &'static str {
         match self {
             Scope::Anywhere => "any run",
-            Scope::Hosts => "multi-host runs (--cluster hosts:FILE, join:HOST:PORT or env)",
+            Scope::MultiHost => "multi-host runs (--cluster hosts:FILE, join:HOST:PORT or env)",
             Scope::MultiProcess => {
                 "multi-process runs (--cluster processes, hosts:FILE, join:HOST:PORT or env)"
             }
             Scope::Sim => "simulated clusters (--cluster sim:N)",
-            Scope::Rows => "models trained on labeled rows",
+            Scope::LabeledRows => "models trained on labeled rows",
             Scope::Ratings => "models trained on ratings",
         }
     }
 }
 
 /// The value of a flag.
-pub(super) trait Value: Sized {
+pub(super) trait FlagValue: Sized {
     fn is_given(&self) -> bool;
     /// Returns whether the flag was given an empty value.
     fn is_blank(&self) -> bool {
@@ -55,7 +55,7 @@ pub(super) trait Value: Sized {
     }
 }
 
-impl Value for bool {
+impl FlagValue for bool {
     fn is_given(&self) -> bool {
         *self
     }
@@ -84,7 +84,7 @@ impl Scalar for PathBuf {
     }
 }
 
-impl<T: Scalar> Value for Option<T> {
+impl<T: Scalar> FlagValue for Option<T> {
     fn is_given(&self) -> bool {
         self.is_some()
     }
@@ -93,7 +93,7 @@ impl<T: Scalar> Value for Option<T> {
     }
 }
 
-impl Value for Vec<String> {
+impl FlagValue for Vec<String> {
     fn is_given(&self) -> bool {
         !self.is_empty()
     }

@@ -26,7 +26,7 @@ impl TrainFlags {
 fn saved_flags(run: &Run, flags: &TrainFlags) -> TrainFlags {
     let to_text = |value: &serde_json::Value| value.as_str().map_or_else(|| value.to_string(), String::from);
     let settings = run.settings.as_object().into_iter().flatten();
-    let format = |wanted: Format| Format::NAMES.iter().find(|(_, format)| *format == wanted);
+    let find_format = |format: Format| Format::NAMES.iter().find(|(_, candidate)| *candidate == format);
     let missing = match run.read.missing {
         Missing::Refuse => None,
         Missing::Mean => Some("mean".into()),
@@ -42,7 +42,7 @@ fn saved_flags(run: &Run, flags: &TrainFlags) -> TrainFlags {
         test: run.test.iter().cloned().collect(),
         validation: run.validation,
         set: settings.map(|(key, value)| format!("{key}={}", to_text(value))).collect(),
-        format: run.read.format.and_then(format).map(|(name, _)| name.to_string()),
+        format: run.read.format.and_then(find_format).map(|(name, _)| name.to_string()),
         encoding: run.read.encoding.clone(),
         label: run.read.label.clone(),
         weight: run.read.weight.clone(),

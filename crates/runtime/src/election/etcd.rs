@@ -100,11 +100,11 @@ impl Coordinator {
     pub(crate) fn leader_resolver(&self, control: &Arc<RunControl>) -> LeaderResolver {
         let key = self.key("dunlin", &control.timeouts);
         let (control, interval) = (control.clone(), Duration::from_secs_f64(control.timeouts.lease_renewal));
-        let weak = Arc::downgrade(&key);
-        std::thread::spawn(move || renew_lease(&weak, interval));
-        Arc::new(move |own_address: &str| {
-            let holder = key.holder(own_address)?;
-            if holder != own_address {
+        let weak_key = Arc::downgrade(&key);
+        std::thread::spawn(move || renew_lease(&weak_key, interval));
+        Arc::new(move |local_address: &str| {
+            let holder = key.holder(local_address)?;
+            if holder != local_address {
                 // This process is about to join the leader, so a pending request to step down is obsolete.
                 *key.held_lease() = None;
                 control.clear_restart_request();
@@ -141,7 +141,7 @@ fn renew_lease(key: &Weak<EtcdKey>, interval: Duration) {
         sleep(interval);
         let Some(key) = key.upgrade() else { return };
         let held_lease = key.held_lease().clone();
-        let Some((lease, own_address)) = held_lease else { continue };
+        let Some((lease, local_address)) = held_lease else { continue };
         match key.request("lease/keepalive", &json!({"ID": lease})) {
             Ok(response) if response["result"]["TTL"].is_string() => {
                 key.outage_logged.store(false, Ordering::Relaxed)
@@ -149,7 +149,7 @@ fn renew_lease(key: &Weak<EtcdKey>, interval: Duration) {
             // The lease has expired. Try to reacquire the key. If another process holds it, discard the lease
             // and request one restart, in which this process steps down as the leader.
             Ok(_) => {
-                if key.holder(&own_address).is_some_and(|holder| holder != own_address) {
+                if key.holder(&local_address).is_some_and(|holder| holder != local_address) {
                     let mut held_lease = key.held_lease();
                     if held_lease.take_if(|(current, _)| *current == lease).is_some() {
                         JOINING.store(true, Ordering::Relaxed);
@@ -173,10 +173,10 @@ impl EtcdKey {
         }
     }
 
-    /// Returns the leader's address, acquiring the key for `own_address` if it is free. Returns `None` if
+    /// Returns the leader's address, acquiring the key for `local_address` if it is free. Returns `None` if
     /// etcd is unavailable.
-    fn holder(&self, own_address: &str) -> Option<String> {
-        match self.claim(own_address) {
+    fn holder(&self, local_address: &str) -> Option<String> {
+        match self.claim(local_address) {
             Ok(holder) => {
                 self.outage_logged.store(false, Ordering::Relaxed);
                 Some(holder)
@@ -188,18 +188,18 @@ impl EtcdKey {
         }
     }
 
-    fn claim(&self, own_address: &str) -> std::result::Result<String, String> {
-        let is_held = self.held_lease().as_ref().is_some_and(|(_, address)| address == own_address);
+    fn claim(&self, local_address: &str) -> std::result::Result<String, String> {
+        let is_held = self.held_lease().as_ref().is_some_and(|(_, address)| address == local_address);
         let previous = match self.get()? {
-            Some(entry) if entry.value != own_address || is_held => return Ok(entry.value),
+            Some(entry) if entry.value != local_address || is_held => return Ok(entry.value),
             // An earlier process at this address wrote the key. Replace its lease; otherwise the key would
             // expire and a second leader could acquire it.
-            Some(_) => Some(own_address),
+            Some(_) => Some(local_address),
             None => None,
         };
-        let Entry { value, lease } = self.compare_and_swap(previous, own_address)?;
-        if value == own_address {
-            *self.held_lease() = Some((lease, own_address.into()));
+        let Entry { value, lease } = self.compare_and_swap(previous, local_address)?;
+        if value == local_address {
+            *self.held_lease() = Some((lease, local_address.into()));
         }
         Ok(value)
     }
@@ -211,7 +211,7 @@ impl EtcdKey {
     /// Stores `value` under a new lease if the key still has the `previous` value. Returns the resulting
     /// entry either way.
     fn compare_and_swap(&self, previous: Option<&str>, value: &str) -> std::result::Result<Entry, String> {
-        let unchanged = match previous.map(|previous| BASE64_STANDARD.encode(previous)) {
+        let condition = match previous.map(|previous| BASE64_STANDARD.encode(previous)) {
             Some(previous) => {
                 json!({"key": self.key, "target": "VALUE", "result": "EQUAL", "value": previous})
             }
@@ -222,7 +222,7 @@ impl EtcdKey {
         let response = self.request(
             "kv/txn",
             &json!({
-                "compare": [unchanged],
+                "compare": [condition],
                 "success": [{"request_put": {"key": self.key, "value": BASE64_STANDARD.encode(value), "lease": lease}}],
                 "failure": [{"request_range": {"key": self.key}}],
             }),
@@ -267,13 +267,13 @@ mod tests {
 
     #[test]
     fn parses_nodes_and_run_name_and_rejects_invalid_urls() {
-        let read = |text: &str| Coordinator::parse(text, "runs/a");
-        let both = read("etcd://a:2379,b:2379/x").unwrap();
-        assert_eq!((both.host(), &*both.name, both.nodes.len()), ("a", "x", 2));
-        assert_eq!(read("etcd://a:2379").unwrap().name, "runs/a");
-        assert_eq!(read("etcd://a:1,b:2").unwrap().to_string(), "etcd://a:1,b:2/runs/a");
+        let parse = |text: &str| Coordinator::parse(text, "runs/a");
+        let coordinator = parse("etcd://a:2379,b:2379/x").unwrap();
+        assert_eq!((coordinator.host(), &*coordinator.name, coordinator.nodes.len()), ("a", "x", 2));
+        assert_eq!(parse("etcd://a:2379").unwrap().name, "runs/a");
+        assert_eq!(parse("etcd://a:1,b:2").unwrap().to_string(), "etcd://a:1,b:2/runs/a");
         for text in ["a:2379", "etcd://", "etcd://a", "etcd://a:1,:2"] {
-            assert!(read(text).unwrap_err().to_string().contains("etcd://HOST:PORT"), "{text}");
+            assert!(parse(text).unwrap_err().to_string().contains("etcd://HOST:PORT"), "{text}");
         }
     }
 }

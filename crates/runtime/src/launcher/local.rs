@@ -40,8 +40,11 @@ pub fn run(ranks: usize, min_ranks: usize, replace_killed: bool, command: &[Stri
     let program = std::env::current_exe().map_err(Error::io("cannot locate the dunlin executable"))?;
     let start = |rank: usize| {
         let launcher_pid = std::process::id().to_string();
-        let mut shim = Command::new(&program);
-        shim.args(["run", "--beneath", &launcher_pid, "--"]).args(command).env("MASTER_ADDR", "127.0.0.1");
+        let mut child_command = Command::new(&program);
+        child_command
+            .args(["run", "--beneath", &launcher_pid, "--"])
+            .args(command)
+            .env("MASTER_ADDR", "127.0.0.1");
         // Set the variables that torchrun sets on a single node.
         for (name, value) in [
             ("RANK", rank),
@@ -53,16 +56,17 @@ pub fn run(ranks: usize, min_ranks: usize, replace_killed: bool, command: &[Stri
             ("ROLE_WORLD_SIZE", ranks),
             ("GROUP_WORLD_SIZE", 1),
         ] {
-            shim.env(name, value.to_string());
+            child_command.env(name, value.to_string());
         }
         // Limit the threads, because every PyTorch process would otherwise start one per core.
         if ranks > 1 && std::env::var_os("OMP_NUM_THREADS").is_none() {
-            shim.env("OMP_NUM_THREADS", "1");
+            child_command.env("OMP_NUM_THREADS", "1");
         }
-        shim.env("MASTER_PORT", ports[0].to_string())
+        child_command
+            .env("MASTER_PORT", ports[0].to_string())
             .env("DUNLIN_PORT", ports[1].to_string())
             .env("DUNLIN_CLUSTER", "env");
-        shim.spawn().map_err(Error::io(format!("cannot start rank {rank}")))
+        child_command.spawn().map_err(Error::io(format!("cannot start rank {rank}")))
     };
     let mut children = Vec::new();
     for rank in 0..ranks {
@@ -79,73 +83,74 @@ pub fn run(ranks: usize, min_ranks: usize, replace_killed: bool, command: &[Stri
 
 /// Waits for all ranks, and stops them if a failure leaves fewer than `min_ranks`.
 ///
-/// A rank killed by a signal is restarted with `replace`. A rank that exits with an error is not, because it
-/// would fail again.
+/// A rank killed by a signal is restarted with `start_replacement`. A rank that exits with an error is not,
+/// because it would fail again.
 fn supervise(
     mut children: Vec<(usize, Child)>,
     min_ranks: usize,
-    replace: Option<&dyn Fn(usize) -> Result<Child>>,
+    start_replacement: Option<&dyn Fn(usize) -> Result<Child>>,
     StopSignals { terminated, interrupted }: &StopSignals,
     timeouts: &Timeouts,
 ) -> Result<i32> {
-    let (clock, mut failed, mut is_stopping) = (Clock::start(), None::<(i32, f64)>, false);
-    let (mut running, mut replaced, mut finished_at) = (children.len(), Vec::new(), None::<f64>);
+    let (clock, mut failure, mut is_stopping) = (Clock::start(), None::<(i32, f64)>, false);
+    let (mut running_count, mut replaced_ranks, mut finished_at) = (children.len(), Vec::new(), None::<f64>);
     while !children.is_empty() {
         if terminated.swap(false, Ordering::Relaxed) {
             is_stopping = true;
             signal_all(&children, Signal::TERM);
         }
-        let (mut alive, mut first_failure) = (Vec::new(), None);
+        let (mut running_children, mut first_failure) = (Vec::new(), None);
         for (rank, mut child) in children {
             match child.try_wait().map_err(Error::io(format!("cannot wait for rank {rank}")))? {
-                None => alive.push((rank, child)),
-                Some(status) if status.success() || failed.is_some() => {
-                    running -= 1;
+                None => running_children.push((rank, child)),
+                Some(status) if status.success() || failure.is_some() => {
+                    running_count -= 1;
                     finished_at = finished_at.or((rank == 0).then(|| clock.now().seconds()));
                 }
                 // A replacement that started after the run finished had nothing to join.
-                Some(_) if finished_at.is_some() && replaced.contains(&rank) => running -= 1,
-                Some(status) if running > min_ranks && rank > 0 => {
-                    let is_exhausted =
-                        replaced.iter().filter(|other| **other == rank).count() >= MAX_RESTARTS;
+                Some(_) if finished_at.is_some() && replaced_ranks.contains(&rank) => running_count -= 1,
+                Some(status) if running_count > min_ranks && rank > 0 => {
+                    let has_no_restarts_left =
+                        replaced_ranks.iter().filter(|other| **other == rank).count() >= MAX_RESTARTS;
                     let must_not_restart = is_stopping
                         || interrupted.load(Ordering::Relaxed)
                         || status.signal().is_none()
-                        || is_exhausted;
-                    if let Some(replace) = replace.filter(|_| !must_not_restart) {
+                        || has_no_restarts_left;
+                    if let Some(start_replacement) = start_replacement.filter(|_| !must_not_restart) {
                         log_line(&format!("dunlin: rank {rank} exited ({status}); starting a replacement"));
-                        alive.push((rank, replace(rank)?));
-                        replaced.push(rank);
+                        running_children.push((rank, start_replacement(rank)?));
+                        replaced_ranks.push(rank);
                         continue;
                     }
-                    running -= 1;
+                    running_count -= 1;
                     log_line(&format!("dunlin: rank {rank} exited ({status}); the other ranks continue"));
                 }
                 Some(status) => {
-                    failed = Some((exit_code(status), clock.now().seconds()));
+                    failure = Some((exit_code(status), clock.now().seconds()));
                     first_failure = Some((rank, status));
                 }
             }
         }
-        if let (Some((rank, status)), false) = (first_failure, alive.is_empty()) {
+        if let (Some((rank, status)), false) = (first_failure, running_children.is_empty()) {
             if !is_stopping && !interrupted.load(Ordering::Relaxed) {
                 log_line(&format!("dunlin: rank {rank} exited ({status}); stopping the other ranks"));
             }
-            signal_all(&alive, Signal::TERM);
+            signal_all(&running_children, Signal::TERM);
         }
-        if failed.is_some_and(|(_, since)| clock.now().seconds() - since > timeouts.child_exit_grace) {
-            signal_all(&alive, Signal::KILL);
+        if failure.is_some_and(|(_, failed_at)| clock.now().seconds() - failed_at > timeouts.child_exit_grace)
+        {
+            signal_all(&running_children, Signal::KILL);
         }
-        if finished_at.is_some_and(|since| clock.now().seconds() - since > REPLACEMENT_GRACE) {
-            alive
+        if finished_at.is_some_and(|finished_at| clock.now().seconds() - finished_at > REPLACEMENT_GRACE) {
+            running_children
                 .iter()
-                .filter(|(rank, _)| replaced.contains(rank))
+                .filter(|(rank, _)| replaced_ranks.contains(rank))
                 .for_each(|(_, child)| signal_child(child, Signal::TERM));
         }
-        children = alive;
+        children = running_children;
         sleep(Duration::from_millis(10));
     }
-    Ok(failed.map_or(0, |(code, _)| code))
+    Ok(failure.map_or(0, |(code, _)| code))
 }
 
 fn signal_all(children: &[(usize, Child)], signal: Signal) {

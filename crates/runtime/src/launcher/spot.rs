@@ -17,7 +17,7 @@ use crate::cluster::DEFAULT_PORT;
 use crate::console::log_line;
 use crate::election::Election;
 use crate::election::etcd::Coordinator;
-use crate::preemption::{Listener, NoticeSource, PreemptionEvent};
+use crate::preemption::{NoticeListener, NoticeSource, PreemptionEvent};
 use crate::timeouts::Timeouts;
 use chaos::Chaos;
 use dunlin::comm::Hosts;
@@ -118,13 +118,18 @@ impl SpotLauncher {
         let mut chaos =
             self.chaos.as_deref().map(|trace| Chaos::read(trace, workers, self.seed)).transpose()?;
         let StopSignals { terminated, interrupted } = StopSignals::install()?;
-        let listener = self.notice.as_ref().map(Listener::start).transpose()?;
+        let listener = self.notice.as_ref().map(NoticeListener::start).transpose()?;
         let timeouts = Timeouts::from_env()?;
         let mut relay = EventRelay::new(self.on_event.clone(), timeouts.hook)?;
-        let wanted = chaos.as_ref().map_or(workers, |chaos| chaos.wanted(0.0));
+        let target_workers = chaos.as_ref().map_or(workers, |chaos| chaos.target_workers(0.0));
         let rendezvous = self.rendezvous_address()?;
-        let mut supervisor =
-            Supervisor::new(self, rendezvous.clone(), (wanted, workers), &relay, timeouts.child_exit_grace)?;
+        let mut supervisor = Supervisor::new(
+            self,
+            rendezvous.clone(),
+            (target_workers, workers),
+            &relay,
+            timeouts.child_exit_grace,
+        )?;
         // The workers of `dunlin train` query the coordinator themselves.
         let mut election = self
             .coordinator()?
@@ -132,7 +137,7 @@ impl SpotLauncher {
             .map(|coordinator| Election::start(&coordinator, &rendezvous, relay.leader_file(), timeouts));
         let clock = Clock::start();
         let now = || clock.now().seconds();
-        supervisor.scale_up_to(wanted)?;
+        supervisor.scale_up_to(target_workers)?;
         // The time at which draining began, and whether a stop was requested.
         let (mut draining_since, mut is_stopping) = (None::<f64>, false);
         loop {
@@ -151,9 +156,9 @@ impl SpotLauncher {
                     && !is_stopping
                     && let Some((address, is_local)) = election.poll_leader()?
                 {
-                    let who = if is_local { "this" } else { "another" };
-                    relay.emit("elected", &format!("{who} machine leads, at {address}"));
-                    supervisor.elect(is_local)?;
+                    let which = if is_local { "this" } else { "another" };
+                    relay.emit("elected", &format!("{which} machine leads, at {address}"));
+                    supervisor.apply_election(is_local)?;
                 }
             }
             if ((self.coordinator.is_none() && terminated.swap(false, Ordering::Relaxed))
@@ -163,13 +168,14 @@ impl SpotLauncher {
                 is_stopping = true;
                 supervisor.stop();
             }
-            while let Some(received) = listener.as_ref().and_then(Listener::next) {
-                match received {
-                    PreemptionEvent::Preemption { within, reason } => {
-                        let when = within.map_or(String::new(), |within| format!(" within {within:.0} s"));
+            while let Some(event) = listener.as_ref().and_then(NoticeListener::next) {
+                match event {
+                    PreemptionEvent::Preemption { seconds_left, reason } => {
+                        let when = seconds_left
+                            .map_or(String::new(), |seconds_left| format!(" within {seconds_left:.0} s"));
                         relay.emit("taken", &format!("this machine will be preempted{when}: {reason}"));
                         draining_since = Some(now());
-                        supervisor.drain(within)?;
+                        supervisor.drain(seconds_left)?;
                     }
                     PreemptionEvent::AtRisk { reason } => relay.emit(
                         "at_risk",
@@ -183,28 +189,28 @@ impl SpotLauncher {
                     }
                 }
             }
-            let ended = supervisor.poll(now(), draining_since.is_some() || is_stopping)?;
+            let status = supervisor.poll(now(), draining_since.is_some() || is_stopping)?;
             for event in relay.read_new() {
                 supervisor.handle_event(&event);
                 relay.forward(&event);
             }
-            if let RunStatus::Exited(code) = ended {
+            if let RunStatus::Exited(code) = status {
                 return Ok(code);
             }
-            if is_stopping && supervisor.is_empty() {
+            if is_stopping && supervisor.have_all_exited() {
                 return Ok(0); // the leader is on another machine, and the run continues
             }
-            if let Some(since) = draining_since.filter(|_| supervisor.is_empty()) {
+            if let Some(since) = draining_since.filter(|_| supervisor.have_all_exited()) {
                 let seconds = now() - since;
                 relay.emit("left", &format!("all work was handed over {seconds:.1} s after the notice"));
                 return Ok(0);
             }
             if let (Some(chaos), false) = (&mut chaos, is_stopping || supervisor.has_ended()) {
-                let wanted = chaos.wanted(now()).max(supervisor.min_workers());
-                while supervisor.len() > wanted {
+                let target_workers = chaos.target_workers(now()).max(supervisor.min_workers());
+                while supervisor.worker_count() > target_workers {
                     supervisor.preempt_worker(chaos, self.grace, now())?;
                 }
-                supervisor.scale_up_to(wanted)?;
+                supervisor.scale_up_to(target_workers)?;
             }
             sleep(POLL_INTERVAL);
         }
@@ -220,8 +226,9 @@ impl SpotLauncher {
             log_line(&format!("dunlin: {}, one per {device}", plural(workers, "worker")));
             return Ok(workers);
         };
-        let may_only_lead = self.listen.is_some() && self.coordinator.is_none() && !self.is_built_in_model();
-        let minimum = usize::from(!may_only_lead);
+        let allows_zero_workers =
+            self.listen.is_some() && self.coordinator.is_none() && !self.is_built_in_model();
+        let minimum = usize::from(!allows_zero_workers);
         if !(minimum..=1000).contains(&workers) {
             return Err(Error::Usage(format!(
                 "invalid value '{workers}' for --workers: expected auto or {minimum} to 1000"

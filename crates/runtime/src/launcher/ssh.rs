@@ -105,14 +105,14 @@ impl RemoteCluster {
                 AttemptResult::Exited(code) => return Ok(code),
                 AttemptResult::LeaderFailed { leader, advice } => (leader, advice),
             };
-            let saved = out.and_then(checkpoint::last);
-            failures = if saved == last_checkpoint { failures + 1 } else { 1 };
-            last_checkpoint = saved;
+            let new_checkpoint = out.and_then(checkpoint::last);
+            failures = if new_checkpoint == last_checkpoint { failures + 1 } else { 1 };
+            last_checkpoint = new_checkpoint;
             let survivors = match (&last_checkpoint, job.is_elastic) {
                 (Some(_), true)
                     if failures <= MAX_LEADER_RESTARTS && !INTERRUPTED.load(Ordering::Relaxed) =>
                 {
-                    reachable(&RemoteHost::from_members(&self.options, &self.members))
+                    reachable_logins(&RemoteHost::from_members(&self.options, &self.members))
                 }
                 _ => Vec::new(),
             };
@@ -143,7 +143,7 @@ impl RemoteCluster {
         files.sort();
         files.dedup();
         check_remote_paths(run, &files)?;
-        let quoted = arguments
+        let quoted_arguments = arguments
             .iter()
             .map(|argument| shell::quote(&remote_argument(argument, &files, out.as_deref())))
             .collect::<Vec<_>>();
@@ -155,7 +155,7 @@ impl RemoteCluster {
             files: files.into_iter().filter(|file| !data.contains(file)).collect(),
             data,
             rendezvous_files: rendezvous_files.directory.clone(),
-            arguments: quoted.join(" "),
+            arguments: quoted_arguments.join(" "),
             work_dir: rendezvous_files.work_dir.clone(),
         });
         let hosts = RemoteHost::from_members(&self.options, &self.members);
@@ -211,7 +211,7 @@ fn check_remote_paths(run: &Run, files: &[PathBuf]) -> Result<()> {
 }
 
 /// Returns the logins of the `hosts` that are reachable.
-fn reachable(hosts: &[RemoteHost]) -> Vec<String> {
+fn reachable_logins(hosts: &[RemoteHost]) -> Vec<String> {
     let is_reachable = RemoteHost::in_parallel(hosts, |host| Ok(host.is_reachable()));
     let reachable =
         hosts.iter().zip(is_reachable).filter(|(_, is_reachable)| matches!(is_reachable, Ok(true)));
@@ -227,9 +227,9 @@ fn remote_argument(argument: &str, files: &[PathBuf], out: Option<&Path>) -> Str
     };
     let path = Path::new(value);
     let directory = if value.contains(['*', '?', '[']) { path.parent().unwrap_or(path) } else { path };
-    let holds_files = || files.iter().any(|file| file.starts_with(directory));
+    let contains_inputs = || files.iter().any(|file| file.starts_with(directory));
     let is_outside = path.is_absolute() || path.components().any(|part| part == Component::ParentDir);
-    match is_outside && (out == Some(path) || holds_files()) {
+    match is_outside && (out == Some(path) || contains_inputs()) {
         true => format!("{flag}{}", to_relative_path(path).display()),
         false => argument.into(),
     }

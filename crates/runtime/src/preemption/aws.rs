@@ -20,11 +20,13 @@ use std::time::Duration;
 pub(super) const PROVIDER: Provider = Provider {
     name: "aws",
     address: Some("http://169.254.169.254"),
-    seconds: 120.0,
+    notice_seconds: 120.0,
     poll_interval: Duration::from_secs(5),
     hint: "check that this is an EC2 instance with the metadata service enabled; containers need a hop limit \
      of 2",
-    open: |address| Ok(Box::new(Aws { client: Client::new(address), clock: Clock::start(), token: None })),
+    new_poller: |address| {
+        Ok(Box::new(Aws { client: Client::new(address), clock: Clock::start(), token: None }))
+    },
 };
 
 /// The requested token lifetime, which is the maximum that EC2 allows.
@@ -41,22 +43,22 @@ struct Aws {
 
 impl Poller for Aws {
     fn poll(&mut self) -> Result<Status, PollError> {
-        if let Some(action) = self.item("spot/instance-action")? {
+        if let Some(action) = self.fetch_item("spot/instance-action")? {
             // The notice is valid even if its timestamp cannot be parsed.
-            let time = action["time"].as_str().and_then(date::read);
+            let time = action["time"].as_str().and_then(date::parse);
             let reason =
                 format!("EC2 will {} this instance", action["action"].as_str().unwrap_or("interrupt"));
-            return Ok(Status { preemption: Some(Preemption { time, reason }), at_risk: None });
+            return Ok(Status { preemption: Some(Preemption { time, reason }), risk_reason: None });
         }
-        let recommendation = self.item("events/recommendations/rebalance")?;
-        let at_risk = recommendation.map(|_| "EC2 recommends moving to another instance".to_string());
-        Ok(Status { preemption: None, at_risk })
+        let recommendation = self.fetch_item("events/recommendations/rebalance")?;
+        let risk_reason = recommendation.map(|_| "EC2 recommends moving to another instance".to_string());
+        Ok(Status { preemption: None, risk_reason })
     }
 }
 
 impl Aws {
     /// Fetches a metadata item, or returns `None` if it does not exist.
-    fn item(&mut self, name: &str) -> Result<Option<Value>, PollError> {
+    fn fetch_item(&mut self, name: &str) -> Result<Option<Value>, PollError> {
         let mut response = self.get(name)?;
         if response.status == 401 {
             self.token = None;

@@ -19,10 +19,10 @@ use std::time::Duration;
 pub(super) const PROVIDER: Provider = Provider {
     name: "azure",
     address: Some("http://169.254.169.254"),
-    seconds: 30.0,
+    notice_seconds: 30.0,
     poll_interval: Duration::from_secs(1),
     hint: "check that this is an Azure VM in a virtual network",
-    open: |address| Ok(Box::new(Azure { client: Client::new(address), name: None, is_enabled: false })),
+    new_poller: |address| Ok(Box::new(Azure { client: Client::new(address), name: None, is_enabled: false })),
 };
 
 /// The header that the service requires on every request.
@@ -40,7 +40,7 @@ struct Azure {
 
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
-struct List {
+struct EventList {
     events: Vec<Event>,
 }
 
@@ -60,7 +60,7 @@ impl Poller for Azure {
         let timeout = if self.is_enabled { REQUEST_TIMEOUT } else { FIRST_REQUEST_TIMEOUT };
         let path = "/metadata/scheduledevents?api-version=2020-07-01";
         let response = self.client.get(path, &HEADERS, timeout)?;
-        let (200, Ok(List { events })) = (response.status, serde_json::from_str(&response.text)) else {
+        let (200, Ok(EventList { events })) = (response.status, serde_json::from_str(&response.text)) else {
             return Err(response.unexpected());
         };
         self.is_enabled = true;
@@ -69,10 +69,14 @@ impl Poller for Azure {
             is_termination && event.resources.iter().any(|resource| resource.eq_ignore_ascii_case(&name))
         };
         let preemption = events.iter().find(terminates_this_vm).map(|event| Preemption {
-            time: if event.not_before.is_empty() { Some(unix_time()) } else { date::read(&event.not_before) },
+            time: if event.not_before.is_empty() {
+                Some(unix_time())
+            } else {
+                date::parse(&event.not_before)
+            },
             reason: format!("Azure has scheduled the event {} for this VM", event.event_type),
         });
-        Ok(Status { preemption, at_risk: None })
+        Ok(Status { preemption, risk_reason: None })
     }
 }
 

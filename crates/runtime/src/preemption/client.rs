@@ -61,7 +61,7 @@ impl Client {
         headers: Headers<'_>,
         timeout: Duration,
     ) -> Result<HttpResponse, PollError> {
-        read(configure(self.agent.get(self.url(path)), headers, timeout).call())
+        read_response(configure(self.agent.get(self.url(path)), headers, timeout).call())
     }
 
     /// Sends a PUT request for `path` with an empty body.
@@ -71,7 +71,7 @@ impl Client {
         headers: Headers<'_>,
         timeout: Duration,
     ) -> Result<HttpResponse, PollError> {
-        read(configure(self.agent.put(self.url(path)), headers, timeout).send_empty())
+        read_response(configure(self.agent.put(self.url(path)), headers, timeout).send_empty())
     }
 
     fn url(&self, path: &str) -> String {
@@ -84,7 +84,7 @@ fn configure<B>(request: RequestBuilder<B>, headers: Headers<'_>, timeout: Durat
     headers.iter().fold(request, |request, (name, value)| request.header(*name, *value))
 }
 
-fn read(response: Result<Response<Body>, ureq::Error>) -> Result<HttpResponse, PollError> {
+fn read_response(response: Result<Response<Body>, ureq::Error>) -> Result<HttpResponse, PollError> {
     let unavailable = |error: ureq::Error| PollError::Unavailable(error.to_string());
     let mut response = response.map_err(unavailable)?;
     let status = response.status().as_u16();

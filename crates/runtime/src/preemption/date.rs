@@ -4,7 +4,7 @@
 use chrono::{DateTime, Utc};
 
 /// Parses either format as a Unix timestamp. Returns `None` for any other input.
-pub(super) fn read(text: &str) -> Option<f64> {
+pub(super) fn parse(text: &str) -> Option<f64> {
     let time =
         DateTime::parse_from_rfc3339(text).or_else(|_| DateTime::parse_from_rfc2822(without_weekday(text)));
     Some(time.ok()?.timestamp_millis() as f64 / 1000.0)
@@ -16,12 +16,12 @@ fn without_weekday(text: &str) -> &str {
 }
 
 /// Formats a Unix timestamp in ISO 8601.
-pub(super) fn iso(seconds: u64) -> String {
+pub(super) fn format_iso(seconds: u64) -> String {
     utc(seconds).format("%Y-%m-%dT%H:%M:%SZ").to_string()
 }
 
 /// Formats a Unix timestamp as an HTTP date.
-pub(super) fn http(seconds: u64) -> String {
+pub(super) fn format_http(seconds: u64) -> String {
     utc(seconds).format("%a, %d %b %Y %H:%M:%S GMT").to_string()
 }
 
@@ -31,7 +31,7 @@ fn utc(seconds: u64) -> DateTime<Utc> {
 
 #[cfg(test)]
 mod tests {
-    use super::{http, iso, read};
+    use super::{format_http, format_iso, parse};
 
     #[test]
     fn parses_both_formats_and_rejects_others() {
@@ -42,8 +42,11 @@ mod tests {
             ("Mon, 19 Sep 2016 18:29:47 GMT", 1_474_309_787.0),
             ("Mon, 01 Mar 2100 00:00:00 GMT", 4_107_542_400.0),
         ] {
-            assert_eq!(read(text), Some(seconds), "{text}");
-            assert!([iso(seconds as u64), http(seconds as u64)].contains(&text.to_string()), "{text}");
+            assert_eq!(parse(text), Some(seconds), "{text}");
+            assert!(
+                [format_iso(seconds as u64), format_http(seconds as u64)].contains(&text.to_string()),
+                "{text}"
+            );
         }
         for text in [
             "",
@@ -54,7 +57,7 @@ mod tests {
             "2017-09-18 08:22:00",
             "Mon, 19 GMT",
         ] {
-            assert_eq!(read(text), None, "{text}");
+            assert_eq!(parse(text), None, "{text}");
         }
     }
 }

@@ -20,11 +20,11 @@ use std::time::Duration;
 pub(super) const PROVIDER: Provider = Provider {
     name: "gcp",
     address: Some("http://metadata.google.internal"),
-    seconds: 30.0,
+    notice_seconds: 30.0,
     // Requests are long polls. This delay matters only if the service responds immediately.
     poll_interval: Duration::from_secs(1),
     hint: "check that this is a Compute Engine VM",
-    open: |address| Ok(Box::new(Gcp { client: Client::new(address), etag: "0".into() })),
+    new_poller: |address| Ok(Box::new(Gcp { client: Client::new(address), etag: "0".into() })),
 };
 
 /// The duration of a long poll, which is also how long a broken connection can go unnoticed.
@@ -38,16 +38,16 @@ struct Gcp {
 
 impl Poller for Gcp {
     fn poll(&mut self) -> Result<Status, PollError> {
-        let (wait, etag) = (LONG_POLL_DURATION.as_secs(), &self.etag);
+        let (timeout_seconds, etag) = (LONG_POLL_DURATION.as_secs(), &self.etag);
         let path = format!(
-            "/computeMetadata/v1/instance/preempted?wait_for_change=true&timeout_sec={wait}&last_etag={etag}"
+            "/computeMetadata/v1/instance/preempted?wait_for_change=true&timeout_sec={timeout_seconds}&last_etag={etag}"
         );
         let response =
             self.client.get(&path, &[("Metadata-Flavor", "Google")], LONG_POLL_DURATION + REQUEST_TIMEOUT)?;
         let preemption = match (response.status, response.text.trim()) {
             (200, "FALSE") => None,
             (200, "TRUE") => {
-                let time = Some(unix_time() + PROVIDER.seconds);
+                let time = Some(unix_time() + PROVIDER.notice_seconds);
                 Some(Preemption { time, reason: "Compute Engine is preempting this VM".into() })
             }
             _ => return Err(response.unexpected()),
@@ -55,6 +55,6 @@ impl Poller for Gcp {
         // The ETag goes into the next URL, so accept only letters and digits.
         let etag = response.etag.filter(|etag| etag.bytes().all(|byte| byte.is_ascii_alphanumeric()));
         self.etag = etag.unwrap_or_else(|| "0".into());
-        Ok(Status { preemption, at_risk: None })
+        Ok(Status { preemption, risk_reason: None })
     }
 }

@@ -14,7 +14,7 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 /// The name of this VM in Azure events.
-const NAME: &str = "mock_0";
+const VM_NAME: &str = "mock_0";
 /// The size limit for a request.
 const MAX_BYTES: u64 = 16 << 10;
 
@@ -37,7 +37,7 @@ struct State {
     /// The scheduled termination time as a Unix timestamp.
     preemption: Option<u64>,
     /// The time of the rebalance recommendation.
-    recommended: Option<u64>,
+    rebalance_time: Option<u64>,
     /// The number of state changes so far.
     version: u64,
     /// The oldest token that is still valid.
@@ -74,7 +74,7 @@ impl Request {
     }
 
     /// Returns a query parameter, or an empty string if it is absent.
-    fn value(&self, name: &str) -> &str {
+    fn query_parameter(&self, name: &str) -> &str {
         let pairs = self.path.split(['?', '&']).skip(1).filter_map(|pair| pair.split_once('='));
         pairs.into_iter().find(|(key, _)| *key == name).map_or("", |(_, value)| value)
     }
@@ -111,15 +111,15 @@ impl Mock {
         NoticeSource { address: format!("http://{}", self.address), ..source.clone() }
     }
 
-    /// Sends a notice to a [`Listener`](super::Listener) in this process, as `source` would and with its
-    /// documented notice period. For a metadata service, the notice is issued right after a poll, which is
-    /// the worst case for the detection latency.
+    /// Sends a notice to a [`NoticeListener`](super::NoticeListener) in this process, as `source` would and
+    /// with its documented notice period. For a metadata service, the notice is issued right after a poll,
+    /// which is the worst case for the detection latency.
     pub(crate) fn send_notice(&self, source: &NoticeSource) {
         match source.provider.address {
             Some(_) => {
                 let timeout = Duration::from_secs(10);
                 drop(self.shared.wait(timeout, |state| state.polls == 0));
-                self.schedule_preemption(source.seconds());
+                self.schedule_preemption(source.notice_seconds());
             }
             None => {
                 let _ = kill_process(getpid(), Signal::TERM); // a process can always signal itself
@@ -129,31 +129,31 @@ impl Mock {
 
     /// Schedules a preemption `seconds` from now.
     pub(super) fn schedule_preemption(&self, seconds: f64) {
-        self.shared.change(|state| state.preemption = Some((unix_time() + seconds) as u64));
+        self.shared.update(|state| state.preemption = Some((unix_time() + seconds) as u64));
     }
 
     /// Withdraws the notice.
     #[cfg(test)]
     pub(super) fn withdraw(&self) {
-        self.shared.change(|state| state.preemption = None);
+        self.shared.update(|state| state.preemption = None);
     }
 
     /// Issues a rebalance recommendation.
     #[cfg(test)]
-    pub(super) fn recommend(&self) {
-        self.shared.change(|state| state.recommended = Some(unix_time() as u64));
+    pub(super) fn recommend_rebalance(&self) {
+        self.shared.update(|state| state.rebalance_time = Some(unix_time() as u64));
     }
 
     /// Expires all tokens.
     #[cfg(test)]
     pub(super) fn expire_tokens(&self) {
-        self.shared.change(|state| state.oldest_token = state.newest_token + 1);
+        self.shared.update(|state| state.oldest_token = state.newest_token + 1);
     }
 }
 
 impl Drop for Mock {
     fn drop(&mut self) {
-        self.shared.change(|state| state.is_stopped = true);
+        self.shared.update(|state| state.is_stopped = true);
         let _ = TcpStream::connect(self.address); // wakes the accept loop
     }
 }
@@ -163,19 +163,19 @@ impl Shared {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn change(&self, change: impl FnOnce(&mut State)) {
+    fn update(&self, update: impl FnOnce(&mut State)) {
         let mut state = self.state();
-        change(&mut state);
+        update(&mut state);
         state.version += 1;
         self.changed.notify_all();
     }
 
     /// Blocks while `condition` is true, for at most `timeout`, and returns the state.
     fn wait(&self, timeout: Duration, mut condition: impl FnMut(&State) -> bool) -> MutexGuard<'_, State> {
-        let waited = self
+        let wait_result = self
             .changed
             .wait_timeout_while(self.state(), timeout, |state| !state.is_stopped && condition(state));
-        waited.unwrap_or_else(PoisonError::into_inner).0
+        wait_result.unwrap_or_else(PoisonError::into_inner).0
     }
 
     fn serve(&self, mut stream: &TcpStream) {
@@ -216,10 +216,10 @@ impl Shared {
                 self.count_poll(&mut state);
                 state
                     .preemption
-                    .map(|time| format!(r#"{{"action": "terminate", "time": "{}"}}"#, date::iso(time)))
+                    .map(|time| format!(r#"{{"action": "terminate", "time": "{}"}}"#, date::format_iso(time)))
             }
             Some("events/recommendations/rebalance") => {
-                state.recommended.map(|time| format!(r#"{{"noticeTime": "{}"}}"#, date::iso(time)))
+                state.rebalance_time.map(|time| format!(r#"{{"noticeTime": "{}"}}"#, date::format_iso(time)))
             }
             _ => None,
         };
@@ -236,10 +236,10 @@ impl Shared {
         self.count_poll(&mut self.state());
         let etag = |state: &State| format!("e{}", state.version);
         let mut state = self.state();
-        if request.value("wait_for_change") == "true" {
-            let seen_etag = request.value("last_etag").to_string();
+        if request.query_parameter("wait_for_change") == "true" {
+            let seen_etag = request.query_parameter("last_etag").to_string();
             let seen_etag = if seen_etag.is_empty() { etag(&state) } else { seen_etag };
-            let timeout = Duration::from_secs(request.value("timeout_sec").parse().unwrap_or(3600));
+            let timeout = Duration::from_secs(request.query_parameter("timeout_sec").parse().unwrap_or(3600));
             drop(state);
             state = self.wait(timeout, |state| etag(state) == seen_etag);
         }
@@ -248,16 +248,16 @@ impl Shared {
     }
 
     fn azure(&self, request: &Request) -> Response {
-        if request.header("metadata") != "true" || request.value("api-version").is_empty() {
+        if request.header("metadata") != "true" || request.query_parameter("api-version").is_empty() {
             return (400, r#"{"error": "Bad request"}"#.into());
         }
         let mut state = self.state();
         match request.path.split('?').next() {
-            Some("/metadata/instance/compute/name") => (200, NAME.into()),
+            Some("/metadata/instance/compute/name") => (200, VM_NAME.into()),
             Some("/metadata/scheduledevents") => {
                 self.count_poll(&mut state);
                 let event = |(id, kind, name, time)| {
-                    let time = date::http(time);
+                    let time = date::format_http(time);
                     serde_json::json!({
                         "EventId": id, "EventType": kind, "ResourceType": "VirtualMachine", "Resources": [name],
                         "EventStatus": "Scheduled", "NotBefore": time, "Description": "", "EventSource": "Platform",
@@ -265,10 +265,10 @@ impl Shared {
                     })
                 };
                 // Every VM also sees events for other VMs and events that do not terminate it.
-                let others =
-                    [("1", "Freeze", NAME, 4_102_444_800), ("2", "Preempt", "mock_1", 4_102_444_800)];
-                let preemption = state.preemption.map(|time| ("3", "Preempt", NAME, time));
-                let events: Vec<_> = others.into_iter().chain(preemption).map(event).collect();
+                let unrelated_events =
+                    [("1", "Freeze", VM_NAME, 4_102_444_800), ("2", "Preempt", "mock_1", 4_102_444_800)];
+                let preemption = state.preemption.map(|time| ("3", "Preempt", VM_NAME, time));
+                let events: Vec<_> = unrelated_events.into_iter().chain(preemption).map(event).collect();
                 (200, serde_json::json!({"DocumentIncarnation": state.version, "Events": events}).to_string())
             }
             _ => (404, "Not Found".into()),

@@ -20,19 +20,19 @@ use std::time::Duration;
 pub(super) const KUBERNETES: Provider = Provider {
     name: "kubernetes",
     address: None,
-    seconds: 30.0,
+    notice_seconds: 30.0,
     poll_interval: POLL_INTERVAL,
     hint: "",
-    open: |_| subscribe(&[SIGTERM], "Kubernetes is terminating this pod"),
+    new_poller: |_| subscribe(&[SIGTERM], "Kubernetes is terminating this pod"),
 };
 
 pub(super) const SLURM: Provider = Provider {
     name: "slurm",
     address: None,
-    seconds: 30.0,
+    notice_seconds: 30.0,
     poll_interval: POLL_INTERVAL,
     hint: "",
-    open: |_| subscribe(&[SIGTERM, SIGUSR1], "Slurm is terminating this job"),
+    new_poller: |_| subscribe(&[SIGTERM, SIGUSR1], "Slurm is terminating this job"),
 };
 
 /// The time between checks for pending signals. It is short because the check is cheap.
@@ -53,6 +53,6 @@ impl Poller for SignalPoller {
     fn poll(&mut self) -> std::result::Result<Status, PollError> {
         self.received |= self.signals.pending().count() > 0;
         let preemption = self.received.then(|| Preemption { time: None, reason: self.reason.into() });
-        Ok(Status { preemption, at_risk: None })
+        Ok(Status { preemption, risk_reason: None })
     }
 }

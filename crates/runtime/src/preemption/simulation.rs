@@ -1,7 +1,7 @@
 //! Simulates a preemption notice locally, to check that a worker could drain in time.
 
 use super::mock::Mock;
-use super::{Listener, NoticeSource, PreemptionEvent};
+use super::{NoticeListener, NoticeSource, PreemptionEvent};
 use crate::timeouts::Timeouts;
 use dunlin::comm::time::{Clock, sleep};
 use dunlin::{Error, Result};
@@ -20,16 +20,17 @@ pub fn simulate_notice(source: &NoticeSource) -> Result<String> {
             "the notice is simulated locally, so no address is needed; use --notice {source}"
         )));
     }
-    let (mock, timeout) = (Mock::start()?, source.seconds());
-    let listener = Listener::start(&mock.redirect(source))?;
+    let (mock, timeout) = (Mock::start()?, source.notice_seconds());
+    let listener = NoticeListener::start(&mock.redirect(source))?;
     mock.send_notice(source);
     let is_detected = || matches!(listener.next(), Some(PreemptionEvent::Preemption { .. }));
-    let Some(detection) = seconds_until(timeout, is_detected) else {
+    let Some(detection_seconds) = seconds_until(timeout, is_detected) else {
         return Err(Error::Usage(format!(
             "the simulated {source} notice was not detected within {timeout} s"
         )));
     };
-    let Some(shutdown) = time_shutdown((timeout - detection).min(Timeouts::from_env()?.simulated_shutdown))?
+    let Some(shutdown_seconds) =
+        time_shutdown((timeout - detection_seconds).min(Timeouts::from_env()?.simulated_shutdown))?
     else {
         return Err(Error::Usage(
             "the test worker did not exit, because SIGTERM is ignored in this environment; check the \
@@ -38,8 +39,8 @@ pub fn simulate_notice(source: &NoticeSource) -> Result<String> {
         ));
     };
     Ok(format!(
-        "{source} gives {timeout} s of notice. The notice was detected after {detection:.1} s, and the \
-         test worker exited {shutdown:.1} s later"
+        "{source} gives {timeout} s of notice. The notice was detected after {detection_seconds:.1} s, and the \
+         test worker exited {shutdown_seconds:.1} s later"
     ))
 }
 
@@ -47,16 +48,16 @@ pub fn simulate_notice(source: &NoticeSource) -> Result<String> {
 fn time_shutdown(timeout: f64) -> Result<Option<f64>> {
     let mut worker = Command::new("sleep").arg("600").spawn().map_err(Error::io("cannot start `sleep`"))?;
     let _ = kill_process(Pid::from_child(&worker), Signal::TERM); // a failure shows up as a timeout below
-    let shutdown = seconds_until(timeout, || !matches!(worker.try_wait(), Ok(None)));
+    let shutdown_seconds = seconds_until(timeout, || !matches!(worker.try_wait(), Ok(None)));
     let _ = worker.kill(); // fails only if it has exited
     let _ = worker.wait();
-    Ok(shutdown)
+    Ok(shutdown_seconds)
 }
 
-/// Returns the seconds until `done` becomes true, or `None` after `timeout` seconds.
-fn seconds_until(timeout: f64, mut done: impl FnMut() -> bool) -> Option<f64> {
+/// Returns the seconds until `is_done` becomes true, or `None` after `timeout` seconds.
+fn seconds_until(timeout: f64, mut is_done: impl FnMut() -> bool) -> Option<f64> {
     let clock = Clock::start();
-    while !done() {
+    while !is_done() {
         if clock.now().seconds() > timeout {
             return None;
         }

@@ -11,10 +11,10 @@ fn source(text: &str) -> NoticeSource {
 }
 
 /// Returns a mock service and a poller for the named provider that queries it.
-fn mocked(name: &str) -> (Mock, Box<dyn Poller>) {
+fn mock_and_poller(name: &str) -> (Mock, Box<dyn Poller>) {
     let mock = Mock::start().unwrap();
     let source = mock.redirect(&source(name));
-    let poller = (source.provider.open)(&source.address).unwrap();
+    let poller = (source.provider.new_poller)(&source.address).unwrap();
     (mock, poller)
 }
 
@@ -50,7 +50,7 @@ fn parses_sources_and_rejects_invalid_ones() {
 #[test]
 fn every_provider_reports_a_notice_and_its_withdrawal() {
     for (name, seconds) in [("aws", 120.0), ("gcp", 30.0), ("azure", 30.0)] {
-        let (mock, mut poller) = mocked(name);
+        let (mock, mut poller) = mock_and_poller(name);
         assert_eq!(poller.poll(), Ok(Status::default()), "{name}");
         mock.schedule_preemption(seconds);
         let preemption =
@@ -64,18 +64,18 @@ fn every_provider_reports_a_notice_and_its_withdrawal() {
 
 #[test]
 fn aws_renews_expired_token_and_reports_rebalance_recommendation() {
-    let (mock, mut poller) = mocked("aws");
+    let (mock, mut poller) = mock_and_poller("aws");
     assert_eq!(poller.poll(), Ok(Status::default()));
     mock.expire_tokens();
-    mock.recommend();
+    mock.recommend_rebalance();
     let status = poller.poll().unwrap();
-    assert!(status.preemption.is_none() && status.at_risk.is_some(), "{status:?}");
+    assert!(status.preemption.is_none() && status.risk_reason.is_some(), "{status:?}");
 }
 
 #[test]
 fn listener_reports_each_change_once() {
     let mock = Mock::start().unwrap();
-    let listener = Listener::start(&mock.redirect(&source("gcp"))).unwrap();
+    let listener = NoticeListener::start(&mock.redirect(&source("gcp"))).unwrap();
     let next = || {
         let clock = Clock::start();
         loop {
@@ -90,7 +90,7 @@ fn listener_reports_each_change_once() {
     mock.send_notice(&source("gcp"));
     let event = next();
     assert!(
-        matches!(event, PreemptionEvent::Preemption { within: Some(seconds), .. } if seconds > 20.0),
+        matches!(event, PreemptionEvent::Preemption { seconds_left: Some(seconds), .. } if seconds > 20.0),
         "{event:?}"
     );
     mock.withdraw();
@@ -101,18 +101,19 @@ fn listener_reports_each_change_once() {
 fn only_status_changes_produce_events() {
     let preemption = |reason: &str| Status {
         preemption: Some(Preemption { time: None, reason: reason.into() }),
-        at_risk: None,
+        risk_reason: None,
     };
-    let (healthy, risky) = (Status::default(), Status { preemption: None, at_risk: Some("crowded".into()) });
+    let (healthy, at_risk) =
+        (Status::default(), Status { preemption: None, risk_reason: Some("crowded".into()) });
     assert_eq!(
-        changes(&healthy, &preemption("a")),
-        [PreemptionEvent::Preemption { within: None, reason: "a".into() }]
+        status_events(&healthy, &preemption("a")),
+        [PreemptionEvent::Preemption { seconds_left: None, reason: "a".into() }]
     );
-    assert_eq!(changes(&preemption("a"), &preemption("b")), []);
-    assert_eq!(changes(&healthy, &risky), [PreemptionEvent::AtRisk { reason: "crowded".into() }]);
-    assert_eq!(changes(&risky, &healthy), []);
+    assert_eq!(status_events(&preemption("a"), &preemption("b")), []);
+    assert_eq!(status_events(&healthy, &at_risk), [PreemptionEvent::AtRisk { reason: "crowded".into() }]);
+    assert_eq!(status_events(&at_risk, &healthy), []);
     assert_eq!(
-        changes(&preemption("a"), &risky),
+        status_events(&preemption("a"), &at_risk),
         [PreemptionEvent::Withdrawn, PreemptionEvent::AtRisk { reason: "crowded".into() }]
     );
 }
@@ -120,7 +121,7 @@ fn only_status_changes_produce_events() {
 #[test]
 fn each_polling_failure_is_logged_once() {
     let (source, mut failures) = (source("aws=http://127.0.0.1:1"), FailureLog::default());
-    let mut record = |answer| failures.record(&source, &answer, 2.0).unwrap_or_default();
+    let mut record = |result| failures.record(&source, &result, 2.0).unwrap_or_default();
     let unavailable = || Err(PollError::Unavailable("timeout".into()));
     let first = record(unavailable());
     for part in ["aws is not responding at http://127.0.0.1:1", "timeout", "after 2.0 s", "EC2"] {
@@ -151,22 +152,22 @@ fn server(text: String) -> String {
 fn invalid_responses_are_poll_errors() {
     let poll = |address: &str| {
         let source = source(&format!("gcp={address}"));
-        (source.provider.open)(&source.address).unwrap().poll().unwrap_err()
+        (source.provider.new_poller)(&source.address).unwrap().poll().unwrap_err()
     };
-    let answer = |head: &str, text: &str| {
+    let poll_with_response = |head: &str, text: &str| {
         poll(&server(format!("HTTP/1.1 {head}\r\nContent-Length: {}\r\n\r\n{text}", text.len())))
     };
-    let page = answer("200 OK", "<html>Log in\nfirst");
+    let page = poll_with_response("200 OK", "<html>Log in\nfirst");
     assert_eq!(page, PollError::UnexpectedResponse("status 200, \"<html>Log in\\nfirst\"".into()));
-    assert_eq!(answer("503 -", ""), PollError::Unavailable("status 503".into()));
-    let long = answer("200 OK", &"x".repeat(2 << 20));
+    assert_eq!(poll_with_response("503 -", ""), PollError::Unavailable("status 503".into()));
+    let oversized = poll_with_response("200 OK", &"x".repeat(2 << 20));
     assert!(
-        matches!(&long, PollError::UnexpectedResponse(excerpt) if excerpt.contains("more than")),
-        "{long:?}"
+        matches!(&oversized, PollError::UnexpectedResponse(excerpt) if excerpt.contains("more than")),
+        "{oversized:?}"
     );
     // Redirects are not followed.
-    let elsewhere = server("HTTP/1.1 200 OK\r\nContent-Length: 4\r\n\r\nTRUE".into());
-    let redirected = answer(&format!("302 Found\r\nLocation: {elsewhere}/"), "");
+    let redirect_target = server("HTTP/1.1 200 OK\r\nContent-Length: 4\r\n\r\nTRUE".into());
+    let redirected = poll_with_response(&format!("302 Found\r\nLocation: {redirect_target}/"), "");
     assert!(
         matches!(&redirected, PollError::UnexpectedResponse(excerpt) if excerpt.contains("302")),
         "{redirected:?}"

@@ -58,14 +58,14 @@ pub(super) fn acquire(path: &Path, run: &Run, fingerprint: &str, control: &RunCo
 
 /// Creates the directory `path` and opens the file `events` in it.
 fn open(path: &Path, events: &Path) -> Result<File> {
-    let mut tries = 0;
+    let mut attempts = 0;
     loop {
         std::fs::create_dir_all(path).map_err(Error::io(format!("cannot create {}", path.display())))?;
-        tries += 1;
+        attempts += 1;
         match OpenOptions::new().create(true).append(true).open(events) {
             // Retry, because a concurrent run may have just created the directory as a check and removed it
             // again.
-            Err(error) if error.kind() == ErrorKind::NotFound && tries < 100 => {}
+            Err(error) if error.kind() == ErrorKind::NotFound && attempts < 100 => {}
             file => return file.map_err(Error::io(format!("cannot write {}", events.display()))),
         }
     }
@@ -83,7 +83,7 @@ fn ends_in_failure(events: &Path) -> bool {
 fn lock(file: &File, path: &Path, is_failover: bool, control: &RunControl) -> Result<()> {
     let timeout = Duration::from_secs_f64(control.timeouts.stale_lock);
     let mut has_logged = false;
-    let keep_waiting = |waited: Duration| {
+    let should_keep_waiting = |waited: Duration| {
         if is_failover && waited.as_secs() >= 1 && !std::mem::replace(&mut has_logged, true) {
             log_line(&format!(
                 "dunlin: waiting up to {} s for the previous leader to release its lock on {}",
@@ -93,7 +93,7 @@ fn lock(file: &File, path: &Path, is_failover: bool, control: &RunControl) -> Re
         }
         is_failover && waited < timeout && !control.stop_requested()
     };
-    if dunlin_os::fs::lock(file, keep_waiting)
+    if dunlin_os::fs::lock(file, should_keep_waiting)
         .map_err(Error::io(format!("cannot lock {}", path.display())))?
     {
         return Ok(());
@@ -119,7 +119,7 @@ pub(crate) fn check_no_foreign_files(path: &Path, run: &Run) -> Result<()> {
         .filter(|name| RUN_FILES.contains(&name.as_str()) || name.ends_with(".tsv") || name.ends_with(".txt"))
         .collect();
     names.sort_unstable();
-    let named = match &names[..] {
+    let listing = match &names[..] {
         [] => return Ok(()),
         [name] => name.clone(),
         [first, last] => format!("{first} and {last}"),
@@ -127,7 +127,7 @@ pub(crate) fn check_no_foreign_files(path: &Path, run: &Run) -> Result<()> {
         [first, second, third, more @ ..] => format!("{first}, {second}, {third} and {} more", more.len()),
     };
     Err(Error::Usage(format!(
-        "--out {}: {named} would be overwritten but no run wrote them; choose another directory or move \
+        "--out {}: {listing} would be overwritten but no run wrote them; choose another directory or move \
          them (a run writes .tsv and .txt files and {})",
         path.display(),
         RUN_FILES.join(", ")

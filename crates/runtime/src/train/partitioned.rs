@@ -9,7 +9,7 @@ use super::input_files::mismatch;
 use super::validation::Validation;
 use crate::console::log_line;
 use crate::control::RunControl;
-use crate::loading::{Loading, Manifests};
+use crate::loading::{LoadingMode, Manifests};
 use dunlin::comm::Comm;
 use dunlin::data::distributed::{FileSet, Group, Inputs};
 use dunlin::run::Run;
@@ -29,11 +29,12 @@ pub(super) struct InputFiles {
 impl InputFiles {
     /// Lists the files of `run`, or only those in `manifests`. Returns `None` unless all of its data are in files.
     pub(super) fn list(run: &Run, manifests: Option<&Manifests>, group: Group) -> Result<Option<InputFiles>> {
-        let Some(train) = FileSet::list(&run.train, manifests.map(|known| &known.train), group)? else {
+        let Some(train) = FileSet::list(&run.train, manifests.map(|manifests| &manifests.train), group)?
+        else {
             return Ok(None);
         };
         let Some(test) = &run.test else { return Ok(Some(InputFiles { train, test: None })) };
-        let test = FileSet::list(test, manifests.and_then(|known| known.test.as_ref()), group)?;
+        let test = FileSet::list(test, manifests.and_then(|manifests| manifests.test.as_ref()), group)?;
         Ok(test.map(|test| InputFiles { train, test: Some(test) }))
     }
 
@@ -75,16 +76,16 @@ pub(super) fn load(
     validation: Option<&Validation>,
     control: &RunControl,
 ) -> Result<Option<Source>> {
-    let (run, known) = (loader.run, control.validation().loading.clone());
-    let earlier = with_group(comm, run, |group| {
-        group.all_reduce(known, |first, later| *first = first.take().or(later))
+    let (run, local_mode) = (loader.run, control.validation().loading_mode.clone());
+    let agreed_mode = with_group(comm, run, |group| {
+        group.all_reduce(local_mode, |first, later| *first = first.take().or(later))
     })?;
-    let (loading, files) = match earlier {
-        Some(loading) => (loading, None),
-        None => with_group(comm, run, |group| choose(run, group))?,
+    let (mode, files) = match agreed_mode {
+        Some(mode) => (mode, None),
+        None => with_group(comm, run, |group| choose_mode(run, group))?,
     };
-    control.validation().loading = Some(loading.clone());
-    let Loading::Partitioned(manifests) = loading else { return Ok(None) };
+    control.validation().loading_mode = Some(mode.clone());
+    let LoadingMode::Partitioned(manifests) = mode else { return Ok(None) };
     files.iter().try_for_each(|files| check_copies(files, comm, run, validation))?;
     validation.map_or(Ok(()), |validation| validation.check_partitioned(comm, run, &manifests))?;
     previous.inspect(|previous| previous.forget_lanes());
@@ -109,14 +110,14 @@ pub(super) fn load(
 }
 
 /// Decides how a new run loads its data, and returns its files if that is in parts.
-fn choose(run: &Run, group: Group) -> Result<(Loading, Option<InputFiles>)> {
+fn choose_mode(run: &Run, group: Group) -> Result<(LoadingMode, Option<InputFiles>)> {
     match InputFiles::list(run, None, group)? {
         Some(files) if files.should_split(run, group)? => {
             let manifests =
                 Manifests { train: files.train.manifest(), test: files.test.as_ref().map(FileSet::manifest) };
-            Ok((Loading::Partitioned(manifests), Some(files)))
+            Ok((LoadingMode::Partitioned(manifests), Some(files)))
         }
-        _ => Ok((Loading::Replicated, None)),
+        _ => Ok((LoadingMode::Replicated, None)),
     }
 }
 

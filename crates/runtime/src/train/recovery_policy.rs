@@ -26,10 +26,10 @@ const MAX_RESTARTS: usize = 5;
 #[derive(Debug, Default)]
 pub(crate) struct RetryBudget {
     /// The number of failures without progress.
-    count: usize,
+    failures: usize,
     /// The progress at the last failure: the latest checkpoint, and the clock of the surviving lanes if they
     /// can continue from it.
-    last: (Option<String>, Option<u64>),
+    last_progress: (Option<String>, Option<u64>),
 }
 
 impl RetryBudget {
@@ -42,7 +42,7 @@ impl RetryBudget {
         run: &Run,
         cluster: &Cluster,
     ) -> Option<(Run, Cluster)> {
-        let resumed = || Run { resume: run.checkpoint_dir().is_some(), ..run.clone() };
+        let resumed_run = || Run { resume: run.checkpoint_dir().is_some(), ..run.clone() };
         if let Error::Lost(RankFailure { rank: rank @ 1.., cause, status: RankFailure::JOINING, .. }) = error
         {
             // A worker was rejected before training started, so repeat the same attempt without it.
@@ -54,7 +54,7 @@ impl RetryBudget {
                 "dunlin: cluster membership changed; continuing with the current workers from a new \
                  checkpoint",
             );
-            return Some((resumed(), cluster.clone()));
+            return Some((resumed_run(), cluster.clone()));
         }
         let Error::Lost(failure) = error else { return None };
         // A run with `--log-order` cannot recover, because its log would lack the visits before the failure.
@@ -64,13 +64,13 @@ impl RetryBudget {
         {
             return None;
         }
-        let next = cluster.without(failure.rank)?;
-        let last = (run.checkpoint_dir().and_then(checkpoint::last), clock);
-        if last != self.last {
-            (self.count, self.last) = (0, last.clone());
+        let next_cluster = cluster.without(failure.rank)?;
+        let progress = (run.checkpoint_dir().and_then(checkpoint::last), clock);
+        if progress != self.last_progress {
+            (self.failures, self.last_progress) = (0, progress.clone());
         }
-        self.count += 1;
-        if self.count > MAX_RESTARTS {
+        self.failures += 1;
+        if self.failures > MAX_RESTARTS {
             let text = format!(
                 "giving up after {MAX_RESTARTS} restarts without progress; check whether workers are running \
                  out of memory"
@@ -78,19 +78,19 @@ impl RetryBudget {
             log_line(&format!("dunlin: {text}"));
             return None;
         }
-        let workers = match next {
+        let workers = match next_cluster {
             Cluster::Hosts(_) => "with the surviving workers",
             _ => "with a replacement process",
         };
-        let starting_point = match (run.checkpoint_dir(), &last.0) {
+        let starting_point = match (run.checkpoint_dir(), &progress.0) {
             _ if clock.is_some() => "from the current state".into(),
-            (Some(_), Some(last)) => format!("from checkpoint {last}"),
+            (Some(_), Some(name)) => format!("from checkpoint {name}"),
             (Some(out), None) if out.exists() => "from the start, because there is no checkpoint yet".into(),
             (Some(_), None) => "from the latest checkpoint".into(), // only rank 0 can see it
             (None, _) => "from the start".into(),
         };
         log_line(&format!("dunlin: {failure}; recovering {workers}, {starting_point}"));
-        Some((resumed(), next))
+        Some((resumed_run(), next_cluster))
     }
 }
 
@@ -99,7 +99,7 @@ mod tests {
     use super::*;
     use dunlin::comm::{Hosts, Processes};
 
-    fn lost(rank: usize, status: u8) -> Error {
+    fn rank_failure(rank: usize, status: u8) -> Error {
         Error::Lost(RankFailure { rank, cause: "its connection closed".into(), held: String::new(), status })
     }
 
@@ -109,16 +109,19 @@ mod tests {
         let processes = Cluster::Processes(Processes::new(4));
         let hosts = Cluster::Hosts(Hosts::new(["a:1", "b:1", "c:1", "d:1"].map(String::from).to_vec()));
         let next_attempt = |error, cluster| RetryBudget::default().next_attempt(&error, None, &run, cluster);
-        let (next, cluster) = next_attempt(lost(1, RankFailure::GONE), &processes).unwrap();
-        assert_eq!((next.workers, next.resume, cluster.ranks()), (3, false, 4));
-        assert!(next_attempt(lost(1, RankFailure::GONE), &hosts).is_some());
-        assert!(next_attempt(lost(0, RankFailure::GONE), &hosts).is_none(), "rank 0 holds the results");
-        assert!(next_attempt(lost(1, RankFailure::GONE), &Cluster::Threads(4)).is_none());
-        assert!(next_attempt(lost(1, RankFailure::INTERRUPTED), &processes).is_none());
-        assert!(next_attempt(lost(1, 5), &processes).is_none(), "an error in the job is not retried");
-        assert!(next_attempt(lost(0, RankFailure::JOINING), &hosts).is_some());
+        let (next_run, cluster) = next_attempt(rank_failure(1, RankFailure::GONE), &processes).unwrap();
+        assert_eq!((next_run.workers, next_run.resume, cluster.ranks()), (3, false, 4));
+        assert!(next_attempt(rank_failure(1, RankFailure::GONE), &hosts).is_some());
         assert!(
-            next_attempt(lost(1, RankFailure::JOINING), &hosts).is_some(),
+            next_attempt(rank_failure(0, RankFailure::GONE), &hosts).is_none(),
+            "rank 0 holds the results"
+        );
+        assert!(next_attempt(rank_failure(1, RankFailure::GONE), &Cluster::Threads(4)).is_none());
+        assert!(next_attempt(rank_failure(1, RankFailure::INTERRUPTED), &processes).is_none());
+        assert!(next_attempt(rank_failure(1, 5), &processes).is_none(), "an error in the job is not retried");
+        assert!(next_attempt(rank_failure(0, RankFailure::JOINING), &hosts).is_some());
+        assert!(
+            next_attempt(rank_failure(1, RankFailure::JOINING), &hosts).is_some(),
             "a rejected worker does not end the run"
         );
     }
@@ -127,8 +130,9 @@ mod tests {
     fn failures_without_progress_exhaust_the_budget() {
         let (run, processes) = (Run { workers: 2, ..Run::default() }, Cluster::Processes(Processes::new(2)));
         let mut retries = RetryBudget::default();
-        let mut next_attempt =
-            |clock| retries.next_attempt(&lost(1, RankFailure::GONE), clock, &run, &processes).is_some();
+        let mut next_attempt = |clock| {
+            retries.next_attempt(&rank_failure(1, RankFailure::GONE), clock, &run, &processes).is_some()
+        };
         assert!((0..9).all(|clock| next_attempt(Some(clock))), "progress resets the budget");
         assert_eq!((0..9).take_while(|_| next_attempt(Some(8))).count(), MAX_RESTARTS - 1);
     }

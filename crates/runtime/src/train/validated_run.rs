@@ -77,7 +77,11 @@ impl ValidatedRun {
 
     /// Builds a single-host cluster that receives no signals.
     pub(crate) fn local_cluster(&self) -> Result<Cluster> {
-        self.backend.cluster(self.run.workers + self.run.servers, &self.cluster_options, &Arc::default())
+        self.backend.build_cluster(
+            self.run.workers + self.run.servers,
+            &self.cluster_options,
+            &Arc::default(),
+        )
     }
 
     /// Installs the signal handlers, loads the data and trains. If the run falls back to one worker, that

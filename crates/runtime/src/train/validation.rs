@@ -10,7 +10,7 @@ use crate::console::log_line;
 use crate::control::RunControl;
 use crate::loading::Manifests;
 use dunlin::comm::rendezvous::environment::host_name;
-use dunlin::comm::{self, Buffer, Cluster, Comm, Message, RankFailure, failure_detector};
+use dunlin::comm::{self, Buffer, Cluster, Comm, Hosts, Message, RankFailure, failure_detector};
 use dunlin::run::Run;
 use dunlin::train::Source;
 use dunlin::{Error, Result, checkpoint};
@@ -36,11 +36,12 @@ impl Validation {
     /// processes.
     pub(super) fn new(run: &Run, cluster: &Cluster, control: &Arc<RunControl>) -> Option<Validation> {
         let Cluster::Hosts(hosts) = cluster else { return None };
-        control.validation().unchecked = Some(run.clone());
+        let Hosts { goes_on: recovers, least: min_ranks, chair: leader_resolver, .. } = hosts;
+        control.validation().unvalidated_run = Some(run.clone());
         Some(Validation {
-            can_shrink: hosts.goes_on && hosts.least.is_some_and(|minimum| minimum < hosts.size()),
+            can_shrink: *recovers && min_ranks.is_some_and(|min_ranks| min_ranks < hosts.size()),
             has_started: run.resume && run.checkpoint_dir().is_some_and(checkpoint::any),
-            has_failover: hosts.chair.is_some(),
+            has_failover: leader_resolver.is_some(),
             control: control.clone(),
         })
     }
@@ -57,31 +58,34 @@ impl Validation {
     pub(super) fn check_configuration(&self, comm: &mut Comm, run: &Run) -> Result<()> {
         if comm.rank() == 0 {
             let cached = self.control.validation().input_checksums.clone().map(Inputs);
-            let progress = || comm.describe("loading the data");
-            let inputs = cached.map_or_else(|| Inputs::scan(run, progress), Ok)?;
+            let report_progress = || comm.set_status("loading the data");
+            let inputs = cached.map_or_else(|| Inputs::scan(run, report_progress), Ok)?;
             comm.broadcast(0, Message::new(&inputs, Buffer::new()))?;
             self.control.validation().input_checksums = Some(inputs.0);
             return Ok(());
         }
         let inputs: Inputs = comm.broadcast(0, Message::default())?.head()?;
-        let Some(local) = self.control.validation().unchecked.clone() else { return Ok(()) };
-        inputs.check_nothing_skipped([run, &local]).map_err(|error| self.reject_extra_data(comm, error))?;
-        let checked = inputs.check_test_files(run).and_then(|()| inputs.check_objects(run));
-        let checked = checked.and_then(|()| self.check_flags(&local, run));
-        checked.map_err(|error| self.reject(comm, error))?;
-        self.control.validation().unchecked = None;
+        let Some(local_run) = self.control.validation().unvalidated_run.clone() else { return Ok(()) };
+        inputs
+            .check_nothing_skipped([run, &local_run])
+            .map_err(|error| self.reject_extra_data(comm, error))?;
+        let result = inputs.check_test_files(run).and_then(|()| inputs.check_objects(run));
+        let result = result.and_then(|()| self.check_flags(&local_run, run));
+        result.map_err(|error| self.reject(comm, error))?;
+        self.control.validation().unvalidated_run = None;
         Ok(())
     }
 
     /// Compares this worker's flags and files with those of the leader's `run`, which loads its data in parts.
     pub(super) fn check_partitioned(&self, comm: &Comm, run: &Run, manifests: &Manifests) -> Result<()> {
-        let Some(local) = self.control.validation().unchecked.clone().filter(|_| comm.rank() > 0) else {
+        let Some(local_run) = self.control.validation().unvalidated_run.clone().filter(|_| comm.rank() > 0)
+        else {
             return Ok(());
         };
-        let checked = manifests.check_complete(run).and_then(|()| manifests.check_complete(&local));
-        checked.map_err(|error| self.reject_extra_data(comm, error))?;
-        self.check_flags(&local, run).map_err(|error| self.reject(comm, error))?;
-        self.control.validation().unchecked = None;
+        let result = manifests.check_complete(run).and_then(|()| manifests.check_complete(&local_run));
+        result.map_err(|error| self.reject_extra_data(comm, error))?;
+        self.check_flags(&local_run, run).map_err(|error| self.reject(comm, error))?;
+        self.control.validation().unvalidated_run = None;
         Ok(())
     }
 
@@ -91,13 +95,14 @@ impl Validation {
         if self.has_started { self.reject(comm, error) } else { with_host(comm, &error) }
     }
 
-    fn check_flags(&self, local: &Run, run: &Run) -> Result<()> {
-        let (local, active) = (Signature::from_flags(local), Signature::from_flags(run));
+    fn check_flags(&self, local_run: &Run, run: &Run) -> Result<()> {
+        let (local_signature, leader_signature) =
+            (Signature::from_flags(local_run), Signature::from_flags(run));
         if self.has_failover {
-            return local.check(&active);
+            return local_signature.check(&leader_signature);
         }
         // Launchers such as the Python package start workers with placeholder flags.
-        if let Some(names) = local.differences(&active).filter(|_| run.cluster != "env") {
+        if let Some(names) = local_signature.differences(&leader_signature).filter(|_| run.cluster != "env") {
             log_line(&format!(
                 "dunlin: warning: this worker differs from rank 0 in {names}; using the values of rank 0"
             ));

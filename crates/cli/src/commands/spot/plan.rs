@@ -38,7 +38,7 @@ pub(crate) struct Plan {
 
 impl Plan {
     pub(crate) fn run(self) -> Result<()> {
-        let costs = self.planner.costs()?;
+        let cost_model = self.planner.cost_model()?;
         let (notice, interval_ms) = (self.planner.notice()?, self.planner.interval_ms()?);
         if let Some(count) = self.history.iter().find(|machines| **machines > MAX_MACHINES) {
             return Err(Error::Usage(format!(
@@ -46,16 +46,16 @@ impl Plan {
             )));
         }
         let history = Availability::from_counts(interval_ms, &self.history);
-        let mut decider = self.decider(&costs, notice)?;
+        let mut decider = self.decider(&cost_model, notice)?;
         let current = self.layout.as_deref().map(parse_layout).transpose()?;
-        let next = NextLayout::decide(decider.as_mut(), costs.profile(), &history, notice, current)
+        let next = NextLayout::decide(decider.as_mut(), cost_model.profile(), &history, notice, current)
             .map_err(spot_error)?;
-        let report = PlanReport::new(&next, &self.policy, &costs, notice);
+        let report = PlanReport::new(&next, &self.policy, &cost_model, notice);
         if self.json { print_line(&report.to_json()) } else { print_line(&report.to_text()) }
     }
 
-    fn decider<'a>(&self, costs: &'a CostModel, notice: Notice) -> Result<Box<dyn Decider + 'a>> {
-        let decider = |name: &str, interval| policy::decider(name, costs, interval, notice);
+    fn decider<'a>(&self, cost_model: &'a CostModel, notice: Notice) -> Result<Box<dyn Decider + 'a>> {
+        let decider = |name: &str, interval| policy::decider(name, cost_model, interval, notice);
         decider(&self.policy, self.planner.interval).map_err(spot_error)?.ok_or_else(|| {
             let names = POLICIES.iter().map(|policy| policy.word);
             let names: Vec<&str> = names.filter(|name| matches!(decider(name, 60.0), Ok(Some(_)))).collect();

@@ -70,18 +70,18 @@ impl Profile {
 
     fn table(&self) -> Result<LayerTable> {
         let name = self.layers.as_str();
-        let read = match LayerTable::shipped(name) {
-            Some(shipped) => shipped,
+        let table = match LayerTable::shipped(name) {
+            Some(built_in) => built_in,
             None if name == "-" => LayerTable::read(stdin().lock(), "standard input"),
             None => {
-                let known = LayerTable::shipped_names().collect::<Vec<_>>().join(", ");
+                let built_in_names = LayerTable::shipped_names().collect::<Vec<_>>().join(", ");
                 let not_found = format!(
-                    "cannot read the layer table {name}: no such file (the built-in tables are {known})"
+                    "cannot read the layer table {name}: no such file (the built-in tables are {built_in_names})"
                 );
                 LayerTable::read(open(Path::new(name), not_found)?, name)
             }
         };
-        read.map_err(spot_error)
+        table.map_err(spot_error)
     }
 }
 

@@ -1,7 +1,7 @@
 //! `dunlin spot replay`: simulates scaling policies on an availability trace.
 
 use super::PlannerArgs;
-use crate::commands::show::save;
+use crate::commands::show::save_html;
 use dunlin::{Error, Result};
 use dunlin_report::replay::ReplayReport;
 use dunlin_runtime::console::{log_line, print_line};
@@ -76,12 +76,12 @@ impl Replay {
             output_paths::check_file("--html", file)?;
         }
         let policies = self.policy_names()?;
-        let costs = self.planner.costs()?;
+        let cost_model = self.planner.cost_model()?;
         let (trace, zones) = self.availability()?;
         let objective = self.parse_objective()?;
         let prices = self.prices.as_deref().map(read_prices).transpose()?;
 
-        let mut experiment = Experiment::new(&trace, &costs, notice);
+        let mut experiment = Experiment::new(&trace, &cost_model, notice);
         experiment.objective = objective;
         experiment.supply = Supply { on_demand: self.on_demand, boot_s: self.boot };
         experiment.prices = prices.as_ref();
@@ -98,7 +98,7 @@ impl Replay {
             print_line(&report.to_text())?;
         }
         let Some(file) = &self.html else { return Ok(()) };
-        save(file, &report.to_html(), self.json)
+        save_html(file, &report.to_html(), self.json)
     }
 
     /// Parses `--objective` and checks that `--draws` is valid for it.

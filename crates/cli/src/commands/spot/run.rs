@@ -93,8 +93,8 @@ fn parse_duration(text: &str) -> std::result::Result<f64, String> {
 /// Validates the name of a machine or zone. It must be short enough for the handshake message and must not
 /// contain line breaks.
 fn parse_name(text: &str) -> std::result::Result<String, &'static str> {
-    let fits = (1..=255).contains(&text.len()) && !text.contains(char::is_control);
-    fits.then(|| text.into()).ok_or("expected 1 to 255 bytes on one line")
+    let is_valid = (1..=255).contains(&text.len()) && !text.contains(char::is_control);
+    is_valid.then(|| text.into()).ok_or("expected 1 to 255 bytes on one line")
 }
 
 impl Run {

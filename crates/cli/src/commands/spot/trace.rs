@@ -2,7 +2,7 @@
 //! trace.
 
 use super::milliseconds;
-use crate::commands::show::save;
+use crate::commands::show::save_html;
 use dunlin::{Error, Result};
 use dunlin_report::trace::TraceReport;
 use dunlin_runtime::console::print_line;
@@ -77,8 +77,8 @@ impl TraceCommand {
     }
 
     fn show(&self, file: &str) -> Result<()> {
-        if let Some(page) = &self.html {
-            output_paths::check_file("--html", page)?;
+        if let Some(html_path) = &self.html {
+            output_paths::check_file("--html", html_path)?;
         }
         let report = self.report(file)?;
         if self.json {
@@ -87,7 +87,7 @@ impl TraceCommand {
             print_line(&report.to_text().trim_end())?;
         }
         match &self.html {
-            Some(file) => save(file, &report.to_html(), self.json),
+            Some(file) => save_html(file, &report.to_html(), self.json),
             None => Ok(()),
         }
     }
@@ -95,8 +95,8 @@ impl TraceCommand {
     fn report(&self, file: &str) -> Result<TraceReport> {
         let interval_ms = milliseconds("--interval", self.interval)?;
         let source = read_trace(file, &self.options()?)?;
-        let full = source.availability(interval_ms).map_err(spot_error)?;
-        let availability = self.select_segment(&full)?;
+        let full_trace = source.availability(interval_ms).map_err(spot_error)?;
+        let availability = self.select_segment(&full_trace)?;
         let statistics = match (&source.content, &self.segment) {
             (Content::Events(trace), None) => Statistics::of_trace(trace, interval_ms).map_err(spot_error)?,
             _ => Statistics::of(&availability),
@@ -115,8 +115,8 @@ impl TraceCommand {
     }
 
     /// Returns the intervals that `--segment` selects.
-    fn select_segment(&self, full: &Availability) -> Result<Availability> {
-        let Some(segment) = &self.segment else { return Ok(full.clone()) };
+    fn select_segment(&self, full_trace: &Availability) -> Result<Availability> {
+        let Some(segment) = &self.segment else { return Ok(full_trace.clone()) };
         let bounds =
             segment.split_once("..").and_then(|(from, to)| Some((from.parse().ok()?, to.parse().ok()?)));
         let (from, to) = bounds.ok_or_else(|| {
@@ -124,15 +124,15 @@ impl TraceCommand {
                 "invalid value '{segment}' for --segment: expected a range of intervals such as 330..390"
             ))
         })?;
-        full.segment(from, to).map_err(spot_error)
+        full_trace.segment(from, to).map_err(spot_error)
     }
 
     /// Writes a generated trace to standard output.
     fn write_generated(&self, generator: &str, fit: &str) -> Result<()> {
         let generator = Generator::named(generator).map_err(spot_error)?;
         let interval_ms = milliseconds("--interval", self.interval)?;
-        let full = read_trace(fit, &self.options()?)?.availability(interval_ms).map_err(spot_error)?;
-        let reference = self.select_segment(&full)?;
+        let full_trace = read_trace(fit, &self.options()?)?.availability(interval_ms).map_err(spot_error)?;
+        let reference = self.select_segment(&full_trace)?;
         let capacity = self.capacity.unwrap_or_else(|| reference.highest());
         let intervals = self.intervals.unwrap_or(reference.intervals.len());
         let trace = generator.generate(&reference, capacity, intervals, self.seed).map_err(spot_error)?;

@@ -39,7 +39,7 @@ impl Coordinator {
         let timeouts = control.timeouts;
         let key = self.key("dunlin-signature", &timeouts);
         let (clock, mut first_mismatch) = (Clock::start(), None);
-        let accepted = loop {
+        let active_signature = loop {
             let now = clock.now().seconds();
             match get_or_insert(&key, signature) {
                 Ok(entry) => match check(&entry.value) {
@@ -63,16 +63,17 @@ impl Coordinator {
             }
             sleep(Duration::from_millis(200));
         };
-        let (_stop, stopped) = channel();
+        let (_stop, stop_receiver) = channel();
         std::thread::spawn(move || {
             loop {
                 // Failures are retried in the next round; the leader reports outages.
-                if let Some(entry) =
-                    get_or_insert(&key, &accepted).ok().filter(|entry| entry.value == accepted)
+                if let Some(entry) = get_or_insert(&key, &active_signature)
+                    .ok()
+                    .filter(|entry| entry.value == active_signature)
                 {
                     let _ = key.request("lease/keepalive", &json!({"ID": entry.lease}));
                 }
-                if stopped.recv_timeout(Duration::from_secs_f64(timeouts.lease_renewal))
+                if stop_receiver.recv_timeout(Duration::from_secs_f64(timeouts.lease_renewal))
                     != Err(RecvTimeoutError::Timeout)
                 {
                     return;

@@ -13,7 +13,7 @@ pub(super) struct Chaos {
     /// The number of workers in each interval.
     counts: Vec<usize>,
     interval_s: f64,
-    random: Stream,
+    rng: Stream,
 }
 
 impl Chaos {
@@ -39,23 +39,23 @@ impl Chaos {
         if peak == 0 {
             return Err(Error::Data(format!("{name}: the trace has no machines")));
         }
-        let scaled = |count: &u32| (f64::from(*count) * workers as f64 / f64::from(peak)).round() as usize;
+        let scale = |count: &u32| (f64::from(*count) * workers as f64 / f64::from(peak)).round() as usize;
         Ok(Chaos {
-            counts: counts.iter().map(scaled).collect(),
+            counts: counts.iter().map(scale).collect(),
             interval_s: INTERVAL_MS as f64 / 1e3 / speed,
-            random: stream(seed, "chaos", &[]),
+            rng: stream(seed, "chaos", &[]),
         })
     }
 
     /// Returns the target number of workers after `seconds`. The last value applies after the trace ends.
-    pub(super) fn wanted(&self, seconds: f64) -> usize {
+    pub(super) fn target_workers(&self, seconds: f64) -> usize {
         let index = ((seconds / self.interval_s) as usize).min(self.counts.len() - 1);
         self.counts[index]
     }
 
     /// Returns the index of a random worker to kill, which is below `candidates`.
-    pub(super) fn victim(&mut self, candidates: usize) -> usize {
-        self.random.below(candidates)
+    pub(super) fn choose_victim(&mut self, candidates: usize) -> usize {
+        self.rng.below(candidates)
     }
 }
 
@@ -68,7 +68,7 @@ mod tests {
         let chaos = Chaos::read("sample:p3@60", 6, 0).unwrap();
         assert_eq!(chaos.counts.iter().max(), Some(&6));
         assert!((chaos.interval_s - 10.0 / 60.0).abs() < 1e-9);
-        assert_eq!(chaos.wanted(1e9), *chaos.counts.last().unwrap());
+        assert_eq!(chaos.target_workers(1e9), *chaos.counts.last().unwrap());
         for (invalid, expected) in [("sample:p3@0", "a speed from"), ("no-such-file", "no such file")] {
             let error = Chaos::read(invalid, 6, 0).err().unwrap().to_string();
             assert!(error.contains(expected), "{error}");

@@ -94,7 +94,7 @@ impl SpotLauncher {
     /// Returns the environment for processes that rendezvous at `rendezvous`, with `initial_workers` initial
     /// workers.
     ///
-    /// Some names need explanation. `DUNLIN_SPOT_TERMS` holds the deadline and price options as JSON,
+    /// `DUNLIN_SPOT_TERMS` holds the deadline and price options as JSON,
     /// `DUNLIN_SPOT_CHAIR` is the path of the file with the leader's address, and `DUNLIN_STAYS` marks a
     /// non-preemptible machine.
     pub(super) fn variables(
@@ -106,8 +106,8 @@ impl SpotLauncher {
         let mut variables = vec![
             ("DUNLIN_SPOT", rendezvous.into()),
             ("DUNLIN_SPOT_WORKERS", initial_workers.to_string()),
-            ("DUNLIN_SPOT_NOTICE", relay.notice().display().to_string()),
-            ("DUNLIN_SPOT_EVENTS", relay.events().display().to_string()),
+            ("DUNLIN_SPOT_NOTICE", relay.notice_file().display().to_string()),
+            ("DUNLIN_SPOT_EVENTS", relay.events_file().display().to_string()),
             ("DUNLIN_SPOT_TERMS", json!(self.spot_options()?).to_string()),
             ("DUNLIN_TOKEN", self.token()?),
         ];
@@ -120,8 +120,9 @@ impl SpotLauncher {
         variables.extend(self.name.clone().map(|name| ("DUNLIN_HOST", name)));
         variables.extend(self.zone.clone().map(|zone| ("DUNLIN_ZONE", zone)));
         variables.extend(self.non_preemptible.then(|| ("DUNLIN_STAYS", "1".into())));
-        let unset = DEFAULT_VARIABLES.into_iter().filter(|(name, _)| std::env::var_os(name).is_none());
-        variables.extend(unset.map(|(name, value)| (name, value.into())));
+        let unset_defaults =
+            DEFAULT_VARIABLES.into_iter().filter(|(name, _)| std::env::var_os(name).is_none());
+        variables.extend(unset_defaults.map(|(name, value)| (name, value.into())));
         Ok(variables)
     }
 
@@ -153,11 +154,11 @@ impl SpotLauncher {
                 "--price-file {file}: expected a regular file, because it is reread during the run"
             )));
         }
-        let series = read_prices(file)?;
-        if series.zone_of(self.zone.as_deref()).is_none() && !self.non_preemptible {
+        let price_series = read_prices(file)?;
+        if price_series.zone_of(self.zone.as_deref()).is_none() && !self.non_preemptible {
             return Err(Error::Usage(format!(
                 "{file} has prices for the zones {}; select one with --zone, or pass --non-preemptible",
-                series.zones().collect::<Vec<_>>().join(", ")
+                price_series.zones().collect::<Vec<_>>().join(", ")
             )));
         }
         if self.on_event.is_none() && self.join.is_none() {

@@ -33,7 +33,7 @@ impl EventRelay {
     }
 
     /// Returns the path of the file to which the leader appends events.
-    pub(super) fn events(&self) -> PathBuf {
+    pub(super) fn events_file(&self) -> PathBuf {
         self.directory.path().join("events")
     }
 
@@ -43,7 +43,7 @@ impl EventRelay {
     }
 
     /// Returns the path of the file from which workers read a preemption notice.
-    pub(super) fn notice(&self) -> PathBuf {
+    pub(super) fn notice_file(&self) -> PathBuf {
         self.directory.path().join("notice")
     }
 
@@ -63,13 +63,14 @@ impl EventRelay {
     /// Returns the events that the leader has written since the last call.
     pub(super) fn read_new(&mut self) -> Vec<Value> {
         if self.events.is_none() {
-            self.events = File::open(self.events()).ok();
+            self.events = File::open(self.events_file()).ok();
         }
         if let Some(file) = &mut self.events {
             let _ = file.read_to_end(&mut self.partial_line); // the next call reads the rest
         }
-        let complete = self.partial_line.iter().rposition(|byte| *byte == b'\n').map_or(0, |index| index + 1);
-        let lines: Vec<u8> = self.partial_line.drain(..complete).collect();
+        let complete_bytes =
+            self.partial_line.iter().rposition(|byte| *byte == b'\n').map_or(0, |index| index + 1);
+        let lines: Vec<u8> = self.partial_line.drain(..complete_bytes).collect();
         lines.split(|byte| *byte == b'\n').filter_map(|line| serde_json::from_slice(line).ok()).collect()
     }
 }

@@ -44,7 +44,7 @@ impl RemoteCluster {
 
 /// The results of all probes, keyed by rank.
 #[derive(Default)]
-struct Findings {
+struct ProbeResults {
     /// The errors of hosts that could not be probed, keyed by login.
     unreachable: BTreeMap<String, String>,
     hosts: BTreeMap<usize, HostInfo>,
@@ -85,7 +85,7 @@ impl Probe {
 }
 
 /// Runs a probe on every host, which reports its resources and then measures its links.
-fn probe_hosts(members: &[Member], hosts: &[RemoteHost], options: &RemoteOptions) -> Result<Findings> {
+fn probe_hosts(members: &[Member], hosts: &[RemoteHost], options: &RemoteOptions) -> Result<ProbeResults> {
     let program = std::env::current_exe().map_err(Error::io("cannot locate the dunlin executable"))?;
     let rendezvous_files = RendezvousFiles::write(members, options)?;
     let deployment = Deployment {
@@ -97,12 +97,12 @@ fn probe_hosts(members: &[Member], hosts: &[RemoteHost], options: &RemoteOptions
         arguments: String::new(),
         work_dir: rendezvous_files.work_dir.clone(),
     };
-    let mut findings = Findings::default();
-    let installed = RemoteHost::in_parallel(hosts, |host| host.install(&deployment));
+    let mut results = ProbeResults::default();
+    let install_results = RemoteHost::in_parallel(hosts, |host| host.install(&deployment));
     let mut probes = Vec::new();
-    for (host, installed) in hosts.iter().zip(&installed) {
-        if let Err(error) = installed {
-            findings.unreachable.insert(host.login.clone(), error.to_string());
+    for (host, result) in hosts.iter().zip(&install_results) {
+        if let Err(error) = result {
+            results.unreachable.insert(host.login.clone(), error.to_string());
             continue;
         }
         for rank in &host.ranks {
@@ -113,7 +113,7 @@ fn probe_hosts(members: &[Member], hosts: &[RemoteHost], options: &RemoteOptions
             ));
         }
     }
-    findings.collect(&mut probes);
+    results.collect(&mut probes);
     for Probe { mut child, .. } in probes {
         drop(child.stdin.take());
         let clock = Clock::start();
@@ -123,19 +123,19 @@ fn probe_hosts(members: &[Member], hosts: &[RemoteHost], options: &RemoteOptions
         let _ = child.kill(); // fails only if it has exited
         let _ = child.wait();
     }
-    let installed = hosts.iter().zip(&installed).filter(|(_, installed)| installed.is_ok());
-    installed.for_each(|(host, _)| host.clean(&deployment.work_dir));
-    Ok(findings)
+    let installed_hosts = hosts.iter().zip(&install_results).filter(|(_, result)| result.is_ok());
+    installed_hosts.for_each(|(host, _)| host.remove_work_dir(&deployment.work_dir));
+    Ok(results)
 }
 
-impl Findings {
+impl ProbeResults {
     /// Collects the resources of all hosts, and then their link measurements.
     fn collect(&mut self, probes: &mut [Probe]) {
         let clock = Clock::start();
         for probe in &*probes {
             match probe.receive::<HostInfo>(PROBE_TIMEOUT - clock.now().seconds()) {
                 Some(info) => {
-                    self.clock_skew.insert(probe.rank, info.clock as i64 - unix_seconds() as i64);
+                    self.clock_skew.insert(probe.rank, info.unix_time as i64 - unix_seconds() as i64);
                     self.hosts.insert(probe.rank, info);
                 }
                 None => {
@@ -167,17 +167,17 @@ impl Findings {
             let (cores, disk, isa) = (info.cores, info.free_disk.map_or("?".into(), format_bytes), &info.isa);
             let _ = writeln!(text, "{:width$}  {cores:>10}  {memory:>9}  {disk:>9}  {isa}", name(*rank));
         }
-        let working: Vec<(usize, &LinkInfo)> =
+        let all_links: Vec<(usize, &LinkInfo)> =
             self.links.iter().flat_map(|(from, links)| links.iter().map(|link| (*from, link))).collect();
-        let broken: Vec<(usize, &LinkInfo)> =
-            working.iter().copied().filter(|(_, link)| link.failure.is_some()).collect();
-        let working: Vec<(usize, &LinkInfo)> =
-            working.into_iter().filter(|(_, link)| link.failure.is_none()).collect();
+        let failed_links: Vec<(usize, &LinkInfo)> =
+            all_links.iter().copied().filter(|(_, link)| link.failure.is_some()).collect();
+        let working_links: Vec<(usize, &LinkInfo)> =
+            all_links.into_iter().filter(|(_, link)| link.failure.is_none()).collect();
         let mut problems: Vec<String> = self.unreachable.values().cloned().collect();
         problems.extend(self.host_problems(members));
-        for to in broken.iter().map(|(_, link)| link.to).collect::<BTreeSet<usize>>() {
+        for to in failed_links.iter().map(|(_, link)| link.to).collect::<BTreeSet<usize>>() {
             let failures: Vec<&(usize, &LinkInfo)> =
-                broken.iter().filter(|(_, link)| link.to == to).collect();
+                failed_links.iter().filter(|(_, link)| link.to == to).collect();
             let (first, link) = failures[0];
             let subject = match failures.len() {
                 1 => format!("{} cannot reach", name(*first)),
@@ -192,20 +192,22 @@ impl Findings {
                 ));
             }
         }
-        let (bandwidths, latencies) =
-            (working.iter().map(|(_, link)| link.bandwidth), working.iter().map(|(_, link)| link.latency));
+        let (bandwidths, latencies) = (
+            working_links.iter().map(|(_, link)| link.bandwidth),
+            working_links.iter().map(|(_, link)| link.latency),
+        );
         if let (Some(bandwidth), Some(latency)) = (median(bandwidths), median(latencies)) {
-            let summary = format!("{}, {:.2} ms round trip", mbits(bandwidth), latency * 1e3);
+            let summary = format!("{}, {:.2} ms round trip", format_mbits(bandwidth), latency * 1e3);
             let _ = writeln!(text, "\nmedian link: {summary}");
             for rank in self.hosts.keys() {
-                let host_links = working.iter().filter(|(from, link)| from == rank || link.to == *rank);
-                if let Some(host_links) = median(host_links.map(|(_, link)| link.bandwidth))
-                    .filter(|host_links| host_links * SLOW_LINK_FACTOR < bandwidth)
+                let host_links = working_links.iter().filter(|(from, link)| from == rank || link.to == *rank);
+                if let Some(host_bandwidth) = median(host_links.map(|(_, link)| link.bandwidth))
+                    .filter(|host_bandwidth| host_bandwidth * SLOW_LINK_FACTOR < bandwidth)
                 {
                     problems.push(format!(
                         "{}: only {} to and from other hosts; it will slow down training",
                         name(*rank),
-                        mbits(host_links)
+                        format_mbits(host_bandwidth)
                     ));
                 }
             }
@@ -250,7 +252,7 @@ fn median(values: impl Iterator<Item = f64>) -> Option<f64> {
     values.get(values.len() / 2).copied()
 }
 
-fn mbits(bandwidth: f64) -> String {
+fn format_mbits(bandwidth: f64) -> String {
     format!("{:.0} Mbit/s", bandwidth * 8.0 / 1e6)
 }
 
@@ -263,7 +265,7 @@ mod tests {
         let members = [Member { login: "a".into(), address: "a:7000".into() }];
         for (free_disk, expected_problems) in [(None, 0), (Some(0.0), 1), (Some(MIN_FREE_DISK), 0)] {
             let hosts = BTreeMap::from([(0, HostInfo { free_disk, ..HostInfo::default() })]);
-            let (text, problems) = Findings { hosts, ..Findings::default() }.report(&members);
+            let (text, problems) = ProbeResults { hosts, ..ProbeResults::default() }.report(&members);
             assert_eq!(problems, expected_problems, "{text}");
         }
     }

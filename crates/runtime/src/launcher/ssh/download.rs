@@ -21,7 +21,7 @@ const LIST_CHECKSUMS: &str = "find . -type f -exec cksum {} +";
 /// # Errors
 /// Returns an error if the transfer or the verification fails. The caller must then keep the remote
 /// directory.
-pub(super) fn verified(host: &RemoteHost, remote: &str, out: &Path) -> Result<bool> {
+pub(super) fn verified_directory(host: &RemoteHost, remote: &str, out: &Path) -> Result<bool> {
     let directory = quote(remote);
     let script =
         format!("if test -e {directory}; then cd {directory} && {LIST_CHECKSUMS}; else echo absent; fi");
@@ -29,7 +29,7 @@ pub(super) fn verified(host: &RemoteHost, remote: &str, out: &Path) -> Result<bo
     if expected.lines().next() == Some("absent") {
         return Ok(false);
     }
-    let staging = Staging::download(host, remote, out)?;
+    let staging = StagingDir::download(host, remote, out)?;
     let actual = Command::new("sh").args(["-c", LIST_CHECKSUMS]).current_dir(&staging.0).output();
     let actual = actual.map_err(Error::io("computing checksums of the download"))?;
     let actual = String::from_utf8_lossy(&actual.stdout);
@@ -49,7 +49,7 @@ pub(super) fn latest_checkpoint(host: &RemoteHost, remote: &str, out: &Path) -> 
     let listing = host.run(&format!("ls {}/checkpoints", quote(remote)), Stdio::null())?;
     match listing.lines().rfind(|name| name.starts_with("epochs-")) {
         Some(latest) if !out.join("checkpoints").join(latest).exists() => {
-            Staging::download(host, remote, out)?.commit(out)
+            StagingDir::download(host, remote, out)?.commit(out)
         }
         _ => Ok(()),
     }
@@ -66,17 +66,17 @@ fn checksums(listing: &str) -> BTreeSet<(&str, &str)> {
 
 /// A directory that holds a download until it is committed. It is inside the destination because renames
 /// cannot cross file systems.
-struct Staging(PathBuf);
+struct StagingDir(PathBuf);
 
-impl Staging {
-    fn download(host: &RemoteHost, remote: &str, out: &Path) -> Result<Staging> {
-        let staging = Staging(out.join(".download.tmp"));
+impl StagingDir {
+    fn download(host: &RemoteHost, remote: &str, out: &Path) -> Result<StagingDir> {
+        let staging = StagingDir(out.join(".download.tmp"));
         let _ = fs::remove_dir_all(&staging.0); // exists only if an earlier launcher was killed
         fs::create_dir_all(&staging.0).map_err(Error::io(format!("cannot create {}", out.display())))?;
-        let mut sender = host.spawn_piped(&format!("tar -C {} -cf - .", quote(remote)))?;
-        let extracted = sender.stdout.take().map(|stdout| extract(script_output(stdout)?, &staging.0));
-        let _ = sender.kill(); // fails only if it has exited
-        let _ = sender.wait();
+        let mut remote_tar = host.spawn_piped(&format!("tar -C {} -cf - .", quote(remote)))?;
+        let extracted = remote_tar.stdout.take().map(|stdout| extract(script_output(stdout)?, &staging.0));
+        let _ = remote_tar.kill(); // fails only if it has exited
+        let _ = remote_tar.wait();
         extracted.transpose().map_err(Error::io(format!("cannot download {}", out.display())))?;
         Ok(staging)
     }
@@ -86,7 +86,7 @@ impl Staging {
     }
 }
 
-impl Drop for Staging {
+impl Drop for StagingDir {
     fn drop(&mut self) {
         let _ = fs::remove_dir_all(&self.0); // the next download tries again
     }

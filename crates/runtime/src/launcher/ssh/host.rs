@@ -132,14 +132,14 @@ impl RemoteHost {
     /// Uploads the executable, or checks the installed one if `--remote-program` is given.
     fn install_program(&self, deployment: &Deployment) -> Result<()> {
         let set_program = self.set_program(deployment);
-        if let Some(installed) = &self.options.remote_program {
+        if let Some(installed_path) = &self.options.remote_program {
             let version = self.run(&format!(r#"{set_program}; "$program" --version"#), Stdio::null())?;
-            let (found, expected) =
+            let (actual, expected) =
                 (version.lines().next().unwrap_or_default(), concat!("dunlin ", env!("CARGO_PKG_VERSION")));
-            return match found == expected {
+            return match actual == expected {
                 true => Ok(()),
                 false => Err(Error::Usage(format!(
-                    "{}: --remote-program {installed} is {found:?}; install {expected} on this host",
+                    "{}: --remote-program {installed_path} is {actual:?}; install {expected} on this host",
                     self.login
                 ))),
             };
@@ -169,11 +169,11 @@ impl RemoteHost {
              test -f {work_dir}/token.txt || echo files"
         );
         let missing = self.run(&list_missing, Stdio::null())?;
-        let lacks = |what: &str| missing.lines().any(|line| line == what);
-        if lacks("program") || self.options.remote_program.is_some() {
+        let is_missing = |what: &str| missing.lines().any(|line| line == what);
+        if is_missing("program") || self.options.remote_program.is_some() {
             self.install_program(deployment)?;
         }
-        if !lacks("files") {
+        if !is_missing("files") {
             return Ok(());
         }
         let mut tar = Command::new("tar");
@@ -191,10 +191,10 @@ impl RemoteHost {
         let tar = tar.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::null()).spawn();
         let mut tar = tar.map_err(Error::io("cannot start tar"))?;
         let files = tar.stdout.take().map_or_else(Stdio::null, Stdio::from);
-        let unpacked = self.run(&format!("tar -C {work_dir} -xf -"), files);
-        let packed = tar.wait().map_err(Error::io("cannot wait for tar"))?;
-        unpacked?;
-        match packed.success() {
+        let extraction = self.run(&format!("tar -C {work_dir} -xf -"), files);
+        let tar_status = tar.wait().map_err(Error::io("cannot wait for tar"))?;
+        extraction?;
+        match tar_status.success() {
             true => Ok(()),
             false => Err(Error::Usage("tar cannot read the data files; check that they all exist".into())),
         }
@@ -231,7 +231,7 @@ impl RemoteHost {
     }
 
     /// Deletes the remote working directory. It remains on a host that is unreachable.
-    pub(crate) fn clean(&self, work_dir: &str) {
+    pub(crate) fn remove_work_dir(&self, work_dir: &str) {
         let _ = self.run(&format!("rm -rf {}", quote(work_dir)), Stdio::null());
     }
 }

@@ -25,8 +25,8 @@ impl<'a> Entry<'a> {
             Some((rest, Ok(port))) => (rest, Some(port)),
             _ => (line, None),
         };
-        let is_host = |word: &str| !word.starts_with('-') && !word.contains('=');
-        let is_address = |word: &str| is_host(word) && word.parse::<u32>().is_err();
+        let is_host = |field: &str| !field.starts_with('-') && !field.contains('=');
+        let is_address = |field: &str| is_host(field) && field.parse::<u32>().is_err();
         match line.split_whitespace().collect::<Vec<_>>()[..] {
             [login] if is_host(login) => Some(Entry { login, address: None, port }),
             [login, address] if is_host(login) && is_address(address) => {
@@ -58,9 +58,9 @@ pub(crate) fn read(path: &str, options: &RemoteOptions) -> Result<Vec<Member>> {
     for entry in &entries {
         let resolved = aliases.get(entry.ssh_host()).map(String::as_str);
         let host = entry.address.or(resolved).unwrap_or(entry.ssh_host());
-        let earlier = members.iter().filter(|member| member.login == entry.login).count();
+        let earlier_workers = members.iter().filter(|member| member.login == entry.login).count();
         let is_free = |port: &u16| members.iter().all(|member| member.address != format!("{host}:{port}"));
-        let port = entry.port.or_else(|| (DEFAULT_PORT..=u16::MAX).skip(earlier).find(is_free));
+        let port = entry.port.or_else(|| (DEFAULT_PORT..=u16::MAX).skip(earlier_workers).find(is_free));
         let address = format!("{host}:{}", port.unwrap_or(DEFAULT_PORT));
         members.push(Member { login: entry.login.into(), address });
     }

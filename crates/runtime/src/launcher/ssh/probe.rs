@@ -38,7 +38,8 @@ pub(super) struct HostInfo {
     /// The SIMD instruction set that training would use.
     pub(super) isa: String,
     /// The host's time as a Unix timestamp.
-    pub(super) clock: u64,
+    #[serde(rename = "clock")]
+    pub(super) unix_time: u64,
     /// The reason why the host cannot listen on its address, if any.
     #[serde(rename = "deaf")]
     pub(super) listen_error: Option<String>,
@@ -85,15 +86,15 @@ pub fn run_probe(rank: usize) -> Result<()> {
         memory: limit().map(|bytes| bytes as f64),
         free_disk,
         isa: isa::level().word().into(),
-        clock: unix_seconds(),
+        unix_time: unix_seconds(),
         listen_error,
     };
     print_json(&info)?;
     let mut lines = std::io::stdin().lock().lines();
     let line = lines.next().and_then(std::result::Result::ok).unwrap_or_default();
-    let others: Vec<usize> = line.split_whitespace().filter_map(|token| token.parse().ok()).collect();
+    let live_ranks: Vec<usize> = line.split_whitespace().filter_map(|rank| rank.parse().ok()).collect();
     // Each rank starts with its successor, so that few probes measure the same peer at once.
-    let (before, after): (Vec<usize>, Vec<usize>) = others.into_iter().partition(|other| *other <= rank);
+    let (before, after): (Vec<usize>, Vec<usize>) = live_ranks.into_iter().partition(|other| *other <= rank);
     let peers = after.into_iter().chain(before).filter(|other| *other != rank && *other < addresses.len());
     let links: Vec<LinkInfo> = peers.map(|to| probe_link(to, &addresses[to], &token)).collect();
     print_json(&links)?;
@@ -127,7 +128,7 @@ fn probe_link(to: usize, address: &str, token: &str) -> LinkInfo {
 
 /// Returns the round-trip time in seconds and the bandwidth in bytes per second.
 fn measure(address: &str, token: &str) -> std::io::Result<(f64, f64)> {
-    let peer = address.to_socket_addrs().ok().and_then(|mut info| info.next());
+    let peer = address.to_socket_addrs().ok().and_then(|mut candidates| candidates.next());
     let peer = peer.ok_or_else(|| std::io::Error::other("the host name cannot be resolved"))?;
     let mut stream = TcpStream::connect_timeout(&peer, TIMEOUT)?;
     stream.set_nodelay(true)?;
@@ -140,9 +141,9 @@ fn measure(address: &str, token: &str) -> std::io::Result<(f64, f64)> {
         let (mut remaining, chunk) = (bytes as usize, vec![0; 64 << 10]);
         stream.write_all(&(remaining as u64).to_le_bytes())?;
         while remaining > 0 {
-            let next = remaining.min(chunk.len());
-            stream.write_all(&chunk[..next])?;
-            remaining -= next;
+            let chunk_bytes = remaining.min(chunk.len());
+            stream.write_all(&chunk[..chunk_bytes])?;
+            remaining -= chunk_bytes;
         }
         stream.read_exact(&mut [0])?;
         Ok(clock.now().since(start).as_secs_f64().max(1e-6))
@@ -177,9 +178,9 @@ fn serve_client(mut stream: TcpStream, token: &[u8]) -> std::io::Result<()> {
         stream.read_exact(&mut size)?;
         let mut remaining = u64::from_le_bytes(size).min(MAX_MESSAGE_BYTES) as usize;
         while remaining > 0 {
-            let next = remaining.min(chunk.len());
-            stream.read_exact(&mut chunk[..next])?;
-            remaining -= next;
+            let chunk_bytes = remaining.min(chunk.len());
+            stream.read_exact(&mut chunk[..chunk_bytes])?;
+            remaining -= chunk_bytes;
         }
         stream.write_all(&[0])?;
     }

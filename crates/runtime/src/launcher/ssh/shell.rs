@@ -57,7 +57,7 @@ impl Ssh {
         // tar prints the cause before a summary line.
         let is_reason = |line: &&str| !line.is_empty() && !line.starts_with("tar: Exiting with failure");
         let reason = stderr.lines().map(str::trim).rfind(is_reason).unwrap_or(&status);
-        let is_denied = ["denied", "verification failed"].iter().any(|word| reason.contains(word));
+        let is_denied = ["denied", "verification failed"].iter().any(|phrase| reason.contains(phrase));
         Err(Error::Usage(match output.status.code() {
             Some(255) if is_denied => {
                 format!("{login}: {reason}; `{self} {login}` must work without a password")

@@ -77,14 +77,15 @@ pub(crate) fn train(
     timeouts: &Timeouts,
 ) -> Result<AttemptResult> {
     signals::install_in_launcher();
-    let installed: Result<()> =
+    let installation: Result<()> =
         RemoteHost::in_parallel(hosts, |host| host.install(deployment)).into_iter().collect();
-    let clean = |hosts: &[RemoteHost]| hosts.iter().for_each(|host| host.clean(&deployment.work_dir));
+    let clean_up =
+        |hosts: &[RemoteHost]| hosts.iter().for_each(|host| host.remove_work_dir(&deployment.work_dir));
     if INTERRUPTED.load(Ordering::Relaxed) {
-        clean(hosts);
+        clean_up(hosts);
         return Err(Error::Interrupted("interrupted during the upload; training had not started".into()));
     }
-    installed.inspect_err(|_| clean(hosts))?;
+    installation.inspect_err(|_| clean_up(hosts))?;
     let status = supervise(
         hosts,
         deployment,
@@ -96,24 +97,25 @@ pub(crate) fn train(
     let login = &hosts[0].login;
     let remote_path = format!("{}/{remote_out}", deployment.work_dir);
     let succeeded = status.as_ref().is_ok_and(ExitStatus::success);
-    let downloaded = out.map_or(Ok(false), |out| match download::verified(&hosts[0], &remote_path, out)? {
-        false if succeeded => {
-            Err(Error::Usage("training finished, but the run directory was not found".into()))
-        }
-        exists => Ok(exists),
-    });
+    let download_result =
+        out.map_or(Ok(false), |out| match download::verified_directory(&hosts[0], &remote_path, out)? {
+            false if succeeded => {
+                Err(Error::Usage("training finished, but the run directory was not found".into()))
+            }
+            exists => Ok(exists),
+        });
     // After a failed download, delete nothing on any host, because the hosts may share a home directory.
-    if downloaded.is_ok() {
-        clean(hosts);
+    if download_result.is_ok() {
+        clean_up(hosts);
     }
     let code = status?.code().filter(|code| (0..128).contains(code));
     let with_remote_path =
         |error: &Error| format!("{error}; the remote files were kept at {login}:{remote_path}");
-    match (code, downloaded) {
+    match (code, download_result) {
         (Some(code), Ok(_)) => Ok(AttemptResult::Exited(code)),
         (Some(_), Err(error)) => Err(Error::Usage(with_remote_path(&error))),
-        (None, downloaded) => {
-            let advice = match (downloaded, out) {
+        (None, download_result) => {
+            let advice = match (download_result, out) {
                 (Ok(true), Some(out)) => format!("resume with --out {} --resume", out.display()),
                 (Err(error), _) => with_remote_path(&error),
                 _ => "there is no checkpoint to resume from".into(),
@@ -161,15 +163,15 @@ impl Drop for CheckpointSync {
 }
 
 /// A rank other than rank 0.
-struct Rank<'a> {
+struct RemoteRank<'a> {
     index: usize,
     host: &'a RemoteHost,
-    state: State,
+    state: RankState,
     /// The number of restarts so far.
     restarts: usize,
 }
 
-enum State {
+enum RankState {
     Running(Child),
     /// The rank was found to have failed at this time, in seconds.
     Failed(f64),
@@ -177,62 +179,64 @@ enum State {
     Restarting(JoinHandle<Result<Child>>),
 }
 
-impl Rank<'_> {
+impl RemoteRank<'_> {
     /// Checks the rank at time `now`, and restarts it if it has failed and its backoff has elapsed.
     fn supervise(&mut self, deployment: &Arc<Deployment>, now: f64, timeouts: &Timeouts) -> Result<()> {
-        let wait = BACKOFF_FACTORS.get(self.restarts).map(|factor| factor * timeouts.restart_backoff);
-        let next = match &mut self.state {
-            State::Running(child) => match try_wait(child)? {
-                Some(status) if !status.success() => State::Failed(now),
+        let backoff = BACKOFF_FACTORS.get(self.restarts).map(|factor| factor * timeouts.restart_backoff);
+        let next_state = match &mut self.state {
+            RankState::Running(child) => match try_wait(child)? {
+                Some(status) if !status.success() => RankState::Failed(now),
                 _ => return Ok(()),
             },
-            State::Failed(since) if wait.is_some_and(|wait| now - *since >= wait) => {
+            RankState::Failed(failed_at) if backoff.is_some_and(|backoff| now - *failed_at >= backoff) => {
                 self.restarts += 1;
                 let (host, deployment, index) = (self.host.clone(), deployment.clone(), self.index);
                 log_line(&format!("dunlin: restarting rank {index} at {}", host.login));
                 let start = move || host.install(&deployment).and_then(|()| host.start(index, &deployment));
-                State::Restarting(std::thread::spawn(start))
+                RankState::Restarting(std::thread::spawn(start))
             }
-            State::Restarting(thread) if thread.is_finished() => {
-                let State::Restarting(thread) = std::mem::replace(&mut self.state, State::Failed(now)) else {
+            RankState::Restarting(thread) if thread.is_finished() => {
+                let RankState::Restarting(thread) =
+                    std::mem::replace(&mut self.state, RankState::Failed(now))
+                else {
                     return Ok(());
                 };
                 match thread.join() {
-                    Ok(Ok(child)) => State::Running(child),
+                    Ok(Ok(child)) => RankState::Running(child),
                     outcome => {
                         let reason = match outcome {
                             Ok(Err(error)) => error.to_string(),
                             _ => "the restart thread panicked".into(),
                         };
-                        let advice = match wait {
-                            Some(wait) => format!("retrying in {wait} s"),
+                        let advice = match backoff {
+                            Some(backoff) => format!("retrying in {backoff} s"),
                             None => "giving up on this rank".into(),
                         };
                         log_line(&format!("dunlin: cannot restart rank {}: {reason}; {advice}", self.index));
-                        State::Failed(now)
+                        RankState::Failed(now)
                     }
                 }
             }
             _ => return Ok(()),
         };
-        self.state = next;
+        self.state = next_state;
         Ok(())
     }
 
     fn child(&mut self) -> Option<&mut Child> {
         match &mut self.state {
-            State::Running(child) => Some(child),
+            RankState::Running(child) => Some(child),
             _ => None,
         }
     }
 }
 
-/// Starts all ranks and returns the exit status of rank 0, forwarding any interrupt. If `sync` is given,
-/// also downloads checkpoints and restarts failed ranks.
+/// Starts all ranks and returns the exit status of rank 0, forwarding any interrupt. If `checkpoint_sync` is
+/// given, also downloads checkpoints and restarts failed ranks.
 fn supervise(
     hosts: &[RemoteHost],
     deployment: &Arc<Deployment>,
-    mut sync: Option<CheckpointSync>,
+    mut checkpoint_sync: Option<CheckpointSync>,
     timeouts: &Timeouts,
 ) -> Result<ExitStatus> {
     let mut leader = hosts[0].start(0, deployment)?;
@@ -240,36 +244,36 @@ fn supervise(
     let mut ranks = Vec::new();
     for host in hosts {
         for index in host.ranks.iter().copied().filter(|rank| *rank > 0) {
-            let state = State::Running(host.start(index, deployment)?);
-            ranks.push(Rank { index, host, state, restarts: 0 });
+            let state = RankState::Running(host.start(index, deployment)?);
+            ranks.push(RemoteRank { index, host, state, restarts: 0 });
         }
     }
     let clock = Clock::start();
     let status = loop {
-        let is_stopped = INTERRUPTED.load(Ordering::Relaxed);
-        if is_stopped && leader.stdin.is_some() {
+        let is_stopping = INTERRUPTED.load(Ordering::Relaxed);
+        if is_stopping && leader.stdin.is_some() {
             signals::log_stop_request("stopping");
             drop(leader.stdin.take());
-            ranks.iter_mut().filter_map(Rank::child).for_each(|child| drop(child.stdin.take()));
+            ranks.iter_mut().filter_map(RemoteRank::child).for_each(|child| drop(child.stdin.take()));
         }
         if let Some(status) = try_wait(&mut leader)? {
             break status;
         }
         let now = clock.now().seconds();
-        if let (Some(sync), false) = (&mut sync, is_stopped) {
-            sync.poll(now);
+        if let (Some(checkpoint_sync), false) = (&mut checkpoint_sync, is_stopping) {
+            checkpoint_sync.poll(now);
             ranks.iter_mut().try_for_each(|rank| rank.supervise(deployment, now, timeouts))?;
         }
         sleep(Duration::from_millis(20));
     };
-    let end = clock.now().seconds();
+    let leader_exit_time = clock.now().seconds();
     let is_running = |child: &mut Child| matches!(try_wait(child), Ok(None));
-    while clock.now().seconds() - end < timeouts.remote_exit_grace
-        && ranks.iter_mut().filter_map(Rank::child).any(is_running)
+    while clock.now().seconds() - leader_exit_time < timeouts.remote_exit_grace
+        && ranks.iter_mut().filter_map(RemoteRank::child).any(is_running)
     {
         sleep(Duration::from_millis(20));
     }
-    for child in ranks.iter_mut().filter_map(Rank::child) {
+    for child in ranks.iter_mut().filter_map(RemoteRank::child) {
         let _ = child.kill(); // fails only if it has exited
         let _ = child.wait();
     }
