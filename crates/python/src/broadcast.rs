@@ -1,7 +1,7 @@
 //! Sends the trained model from rank 0 to the other processes that a launcher such as torchrun started.
 
 use crate::errors::to_py_err;
-use crate::model::{Serialized, Trained};
+use crate::model::{SerializedModel, TrainedModel};
 use dunlin::Result;
 use dunlin::comm::rendezvous::environment;
 use dunlin::comm::time::{Clock, sleep};
@@ -19,8 +19,8 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 /// Returns the rank of this process and the world size, or `None` if no launcher started it.
 #[pyfunction]
 pub(crate) fn rank_and_world_size() -> PyResult<Option<(usize, usize)>> {
-    let launch = environment::from_env().map_err(PyValueError::new_err)?;
-    Ok(launch.map(|launch| (launch.rank, launch.ranks)))
+    let launcher_env = environment::from_env().map_err(PyValueError::new_err)?;
+    Ok(launcher_env.map(|launcher_env| (launcher_env.rank, launcher_env.ranks)))
 }
 
 /// Returns the model of rank 0 in every process, or `None` if rank 0 has none. Processes that do not connect
@@ -29,12 +29,12 @@ pub(crate) fn rank_and_world_size() -> PyResult<Option<(usize, usize)>> {
 #[pyo3(signature = (model, timeout))]
 pub(crate) fn broadcast_model(
     py: Python,
-    model: Option<&Bound<Trained>>,
+    model: Option<&Bound<TrainedModel>>,
     timeout: f64,
-) -> PyResult<Option<Trained>> {
-    let local = model.map(|model| model.get().serialize()).transpose()?;
+) -> PyResult<Option<TrainedModel>> {
+    let local_model = model.map(|model| model.get().serialize()).transpose()?;
     let exchange = || {
-        let Some(hosts) = Hosts::from_env()? else { return Ok(local) };
+        let Some(hosts) = Hosts::from_env()? else { return Ok(local_model) };
         let token = std::env::var("DUNLIN_TOKEN").unwrap_or_default();
         let timeout = Duration::from_secs_f64(timeout);
         let (hosts, clock) = (Hosts { patience: timeout, token, least: Some(1), ..hosts }, Clock::start());
@@ -45,26 +45,26 @@ pub(crate) fn broadcast_model(
                 comm => break comm?,
             }
         };
-        let received = broadcast_files(&mut comm, local)?;
+        let received = broadcast_files(&mut comm, local_model)?;
         comm.close()?;
         Ok(received)
     };
     let received = py.detach(exchange).map_err(to_py_err)?;
-    received.map(|(files, record)| Trained::restore(files, record)).transpose()
+    received.map(|(files, record)| TrainedModel::restore(files, record)).transpose()
 }
 
 /// Broadcasts the file names and sizes, and then the contents of the files in chunks.
-fn broadcast_files(comm: &mut Comm, local: Option<Serialized>) -> Result<Option<Serialized>> {
-    let manifest = |(files, record): &Serialized| {
+fn broadcast_files(comm: &mut Comm, local_model: Option<SerializedModel>) -> Result<Option<SerializedModel>> {
+    let manifest = |(files, record): &SerializedModel| {
         let files = files.iter().map(|(name, bytes)| (name.clone(), bytes.len() as u64));
         (files.collect::<Vec<_>>(), record.clone())
     };
-    let header = Message::new(&local.as_ref().map(manifest), Buffer::new());
+    let header = Message::new(&local_model.as_ref().map(manifest), Buffer::new());
     let header: Option<(Vec<(String, u64)>, String)> = comm.broadcast(0, header)?.head()?;
     let Some((manifest, record)) = header else { return Ok(None) };
     let mut files = HashMap::new();
     for (name, length) in manifest {
-        let contents = local.as_ref().and_then(|(files, _)| files.get(&name));
+        let contents = local_model.as_ref().and_then(|(files, _)| files.get(&name));
         let mut bytes = Vec::new();
         while (bytes.len() as u64) < length {
             let rest = contents.map_or(&[][..], |contents| &contents[bytes.len()..]);

@@ -98,12 +98,16 @@ impl Member {
             let (strategy, format) = (strategy.parse()?, transfer.parse::<Transfer>()?.format);
             let Some(hosts) = Hosts::from_env()? else { return Ok(None) };
             let token = std::env::var("DUNLIN_TOKEN").unwrap_or_default();
+            let join_timeout = timeout.max(MIN_RENDEZVOUS_TIMEOUT);
+            // Accept join requests without acting on them. The training loop admits workers with `admit`.
+            let on_join_request: fn() = || {};
+            let should_abort = |_| Python::attach(|py| py.check_signals().is_err());
             let hosts = Hosts {
                 addresses: vec![rendezvous_address(&hosts.addresses[0])?],
-                patience: timeout.max(MIN_RENDEZVOUS_TIMEOUT),
+                patience: join_timeout,
                 token,
-                knocked: Some(|| {}),
-                waits: |_| Python::attach(|py| py.check_signals().is_err()),
+                knocked: Some(on_join_request),
+                waits: should_abort,
                 ..hosts
             };
             let member =

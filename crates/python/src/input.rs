@@ -151,13 +151,13 @@ fn read_table(py: Python, table: &Table, options: &ReadOptions, purpose: Purpose
             other => to_py_err(other),
         })?;
     let mut warnings = loaded.notes.warnings();
-    let is_guess =
+    let is_label_guessed =
         options.label.is_none() && training_label.is_none() && options.kind == Some(Kind::Labelled);
     match (purpose, &loaded.data.names.label) {
-        (Purpose::Training, Some(label)) if is_guess && label != "label" => {
+        (Purpose::Training, Some(label)) if is_label_guessed && label != "label" => {
             warnings.push(format!("column {label:?} is used as the label; label={label:?} confirms this"));
         }
-        (Purpose::Evaluation(..), _) if is_guess && !options.any_labels => {
+        (Purpose::Evaluation(..), _) if is_label_guessed && !options.any_labels => {
             warnings.push("the label column was guessed; name it with `label`, or pass (X, y)".into());
         }
         (Purpose::Prediction(..), _) => {
@@ -189,7 +189,7 @@ fn from_arrays(
         Some(LabelArray::Classes(classes)) => Labels::Classes(classes.as_slice()?),
         Some(LabelArray::Targets(targets)) => {
             let targets = targets.as_slice()?;
-            // Treat whole numbers as class labels unless the model expects targets, because labels are often
+            // Treat integer values as class labels unless the model expects targets, because labels are often
             // stored as floats.
             match !options.targets
                 && targets.iter().all(|target| target.fract() == 0.0 && target.abs() < 1e15)
@@ -221,11 +221,11 @@ fn from_arrays(
         }
         Arrays::SparseF32(offsets, columns, values, width) => {
             let parts = (offsets.as_slice()?, columns.as_slice()?, values.as_slice()?);
-            py.detach(|| sparse(parts, *width, labels, options, reference))
+            py.detach(|| from_sparse(parts, *width, labels, options, reference))
         }
         Arrays::SparseF64(offsets, columns, values, width) => {
             let parts = (offsets.as_slice()?, columns.as_slice()?, values.as_slice()?);
-            py.detach(|| sparse(parts, *width, labels, options, reference))
+            py.detach(|| from_sparse(parts, *width, labels, options, reference))
         }
         Arrays::Ratings(users, items, ratings, rows, columns) => {
             let (users, items) = (users.as_slice()?.to_vec(), items.as_slice()?.to_vec());
@@ -245,7 +245,7 @@ fn from_arrays(
     }
 }
 
-fn sparse<T: Copy + Into<f64>>(
+fn from_sparse<T: Copy + Into<f64>>(
     (offsets, columns, values): (&[i64], &[i32], &[T]),
     width: usize,
     labels: WeightedLabels,

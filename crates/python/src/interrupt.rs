@@ -34,23 +34,24 @@ pub(crate) fn run_interruptibly<T: Send>(
             let _guard = CompletionGuard(&state);
             work()
         });
-        let mut raised = Ok(());
+        let mut signal_result = Ok(());
         while !py.detach(|| wait_for_completion(&state)) {
             // Python runs signal handlers only in its main thread, and only when asked to check for signals.
             if let Err(error) = py.check_signals() {
                 stop.stop();
-                raised = raised.and(Err(error));
+                signal_result = signal_result.and(Err(error));
             }
         }
         let outcome = py.detach(|| worker.join());
-        raised?;
+        signal_result?;
         outcome.map_err(|panic| std::panic::resume_unwind(panic))
     })
 }
 
 /// Waits for at most one polling interval and returns whether the work has finished.
-fn wait_for_completion((ended, changed): &(Mutex<bool>, Condvar)) -> bool {
-    let ended = ended.lock().unwrap_or_else(PoisonError::into_inner);
-    let waited = changed.wait_timeout_while(ended, SIGNAL_POLL_INTERVAL, |ended| !*ended);
-    *waited.unwrap_or_else(PoisonError::into_inner).0
+fn wait_for_completion((is_finished, condvar): &(Mutex<bool>, Condvar)) -> bool {
+    let is_finished = is_finished.lock().unwrap_or_else(PoisonError::into_inner);
+    let wait_result =
+        condvar.wait_timeout_while(is_finished, SIGNAL_POLL_INTERVAL, |is_finished| !*is_finished);
+    *wait_result.unwrap_or_else(PoisonError::into_inner).0
 }

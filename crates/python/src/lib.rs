@@ -23,7 +23,7 @@ mod _core {
     #[pymodule_export]
     use crate::data_parallel::Member;
     #[pymodule_export]
-    use crate::model::Trained;
+    use crate::model::TrainedModel;
     #[pymodule_export]
     use crate::options::split_fix;
     #[pymodule_export]

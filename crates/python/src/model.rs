@@ -20,12 +20,12 @@ use std::path::PathBuf;
 use std::sync::OnceLock;
 
 /// The contents of a pickled model: its files by name, and the run record.
-pub(crate) type Serialized = (HashMap<String, Vec<u8>>, String);
+pub(crate) type SerializedModel = (HashMap<String, Vec<u8>>, String);
 
 /// A trained model and the JSON record of its training run.
-#[pyclass(frozen, module = "dunlin._core")]
-pub(crate) struct Trained {
-    saved: SavedModel,
+#[pyclass(frozen, name = "Trained", module = "dunlin._core")]
+pub(crate) struct TrainedModel {
+    saved_model: SavedModel,
     #[pyo3(get)]
     record: String,
     /// The training data, for models whose evaluation needs them. A loaded model has none.
@@ -36,26 +36,32 @@ pub(crate) struct Trained {
     recommender: OnceLock<Recommender>,
 }
 
-impl Trained {
-    pub(crate) fn new(saved: SavedModel, record: String) -> Trained {
-        Trained { saved, record, training_data: None, directory: None, recommender: OnceLock::new() }
+impl TrainedModel {
+    pub(crate) fn new(saved_model: SavedModel, record: String) -> TrainedModel {
+        TrainedModel {
+            saved_model,
+            record,
+            training_data: None,
+            directory: None,
+            recommender: OnceLock::new(),
+        }
     }
 
     /// Attaches the training data for use in evaluation.
-    pub(crate) fn with_training_data(self, training_data: Option<Data>) -> Trained {
-        Trained { training_data, ..self }
+    pub(crate) fn with_training_data(self, training_data: Option<Data>) -> TrainedModel {
+        TrainedModel { training_data, ..self }
     }
 
-    /// Returns the arguments for [`Trained::restore`].
-    pub(crate) fn serialize(&self) -> PyResult<Serialized> {
-        let files = self.saved.files().map_err(to_py_err)?;
+    /// Returns the arguments for [`TrainedModel::restore`].
+    pub(crate) fn serialize(&self) -> PyResult<SerializedModel> {
+        let files = self.saved_model.files().map_err(to_py_err)?;
         Ok((files.into_iter().map(|(name, bytes)| (name.into(), bytes)).collect(), self.record.clone()))
     }
 
     /// Reads the user-item pairs that a loaded model was trained on, as `dunlin eval` does.
     fn read_training_pairs(&self, py: Python) -> PyResult<Data> {
         let pairs = match &self.directory {
-            Some(directory) => py.detach(|| fitted_ratings(directory, &self.saved)),
+            Some(directory) => py.detach(|| fitted_ratings(directory, &self.saved_model)),
             None => Err(Error::Usage("a pickled model does not contain them".into())),
         };
         pairs.map_err(|error| {
@@ -69,105 +75,108 @@ impl Trained {
         if let Some(model) = self.recommender.get() {
             return Ok(model);
         }
-        let model = Recommender::new(&self.saved).map_err(to_py_err)?;
+        let model = Recommender::new(&self.saved_model).map_err(to_py_err)?;
         Ok(self.recommender.get_or_init(|| model))
     }
 }
 
-/// Returns a model's `stored` reading options, adapted to `input` and overridden by `flags`.
-fn read_options(stored: ReadOptions, input: &Input, flags: &Flags) -> PyResult<ReadOptions> {
-    let blocks = if matches!(input, Input::Arrays(_)) { 1 } else { stored.blocks };
-    with_flags(ReadOptions { blocks, ..stored }, flags).map_err(to_py_err)
+/// Returns a model's `saved_options` for reading data, adapted to `input` and overridden by `flags`.
+fn read_options(saved_options: ReadOptions, input: &Input, flags: &Flags) -> PyResult<ReadOptions> {
+    let blocks = if matches!(input, Input::Arrays(_)) { 1 } else { saved_options.blocks };
+    with_flags(ReadOptions { blocks, ..saved_options }, flags).map_err(to_py_err)
 }
 
 #[pymethods]
-impl Trained {
+impl TrainedModel {
     /// Loads the model in a run directory and attaches the given run record.
     #[staticmethod]
     #[pyo3(signature = (path, record="{}"))]
-    fn load(py: Python, path: PathBuf, record: &str) -> PyResult<Trained> {
-        let saved = py.detach(|| SavedModel::load(&path, MODELS)).map_err(to_py_err)?;
-        Ok(Trained { directory: Some(path), ..Trained::new(saved, record.into()) })
+    fn load(py: Python, path: PathBuf, record: &str) -> PyResult<TrainedModel> {
+        let saved_model = py.detach(|| SavedModel::load(&path, MODELS)).map_err(to_py_err)?;
+        Ok(TrainedModel { directory: Some(path), ..TrainedModel::new(saved_model, record.into()) })
     }
 
     fn save(&self, py: Python, path: PathBuf) -> PyResult<()> {
-        py.detach(|| self.saved.save(&path)).map_err(to_py_err)
+        py.detach(|| self.saved_model.save(&path)).map_err(to_py_err)
     }
 
     /// Returns the function and arguments with which `pickle` restores the model.
-    fn __reduce__(slf: &Bound<'_, Self>) -> PyResult<(Py<PyAny>, Serialized)> {
+    fn __reduce__(slf: &Bound<'_, Self>) -> PyResult<(Py<PyAny>, SerializedModel)> {
         Ok((slf.get_type().getattr("restore")?.unbind(), slf.get().serialize()?))
     }
 
     #[staticmethod]
-    pub(crate) fn restore(files: HashMap<String, Vec<u8>>, record: String) -> PyResult<Trained> {
+    pub(crate) fn restore(files: HashMap<String, Vec<u8>>, record: String) -> PyResult<TrainedModel> {
         let missing = |name: &str| Error::Damaged(format!("the pickled model is missing {name}"));
         let find = |name: &str| -> Result<Vec<u8>> { files.get(name).cloned().ok_or_else(|| missing(name)) };
-        Ok(Trained::new(SavedModel::from_files("a pickled model", &find, MODELS).map_err(to_py_err)?, record))
+        Ok(TrainedModel::new(
+            SavedModel::from_files("a pickled model", &find, MODELS).map_err(to_py_err)?,
+            record,
+        ))
     }
 
     /// Returns the name of the model.
     #[getter]
     fn model(&self) -> String {
-        self.saved.card.model.clone()
+        self.saved_model.card.model.clone()
     }
 
     /// Returns all settings as JSON.
     #[getter]
     fn settings(&self) -> String {
-        self.saved.card.settings.to_string()
+        self.saved_model.card.settings.to_string()
     }
 
     /// Returns the names of the users or rows, or an empty list if they are only numbered.
     fn row_names(&self) -> Vec<String> {
-        self.saved.names.rows.clone()
+        self.saved_model.names.rows.clone()
     }
 
     /// Returns the names of the items, words or features, or an empty list if they are only numbered.
     fn column_names(&self) -> Vec<String> {
-        self.saved.names.columns.clone()
+        self.saved_model.names.columns.clone()
     }
 
     /// Returns the offset subtracted from each column before training, or an empty list if there are none.
     fn origins(&self) -> Vec<f64> {
-        self.saved.names.origins.clone()
+        self.saved_model.names.origins.clone()
     }
 
     /// Returns the class names in the order of the prediction columns, or an empty list for numeric labels.
     fn class_names(&self) -> Vec<String> {
-        self.saved.names.classes.clone()
+        self.saved_model.names.classes.clone()
     }
 
     /// Returns the numeric labels in the order of the prediction columns.
     fn labels(&self) -> Vec<i64> {
-        self.saved.card.shape.classes.clone()
+        self.saved_model.card.shape.classes.clone()
     }
 
     /// Returns whether evaluation uses columns other than the features.
     fn reads_labels_or_weights(&self) -> bool {
-        let names = &self.saved.names;
-        !self.saved.card.run.read.any_labels || names.label.is_some() || names.weight.is_some()
+        let names = &self.saved_model.names;
+        !self.saved_model.card.run.read.any_labels || names.label.is_some() || names.weight.is_some()
     }
 
     /// Returns the names of the saved parameter tables.
     fn tables(&self) -> Vec<String> {
-        let stored = self.saved.params.replicas.iter().filter(|table| table.spec.saved);
-        stored.map(|table| table.spec.name.clone()).collect()
+        let saved_tables = self.saved_model.params.replicas.iter().filter(|table| table.spec.saved);
+        saved_tables.map(|table| table.spec.name.clone()).collect()
     }
 
     /// Returns a parameter table as an array of its element type.
     fn table<'py>(&self, py: Python<'py>, name: &str) -> PyResult<Bound<'py, PyAny>> {
-        let stored =
-            self.saved.params.replicas.iter().find(|table| table.spec.saved && table.spec.name == name);
-        let table = stored.ok_or_else(|| {
+        let table =
+            self.saved_model.params.replicas.iter().find(|table| table.spec.saved && table.spec.name == name);
+        let table = table.ok_or_else(|| {
             let available = self.tables().join(", ");
             PyValueError::new_err(format!("unknown table {name:?} (available: {available})"))
         })?;
         let (spec, size) = (&table.spec, [table.spec.rows, table.spec.width]);
         Ok(match &table.values {
-            Storage::F32(rows) => unpadded(py, rows.as_slice(), spec.stride(), size)?.into_any(),
-            Storage::F64(rows) => unpadded(py, rows.as_slice(), spec.stride(), size)?.into_any(),
-            Storage::I32(rows) => unpadded(py, rows.as_slice(), spec.stride(), size)?.into_any(),
+            Storage::F32(rows) => to_unpadded_array(py, rows.as_slice(), spec.stride(), size)?.into_any(),
+            Storage::F64(rows) => to_unpadded_array(py, rows.as_slice(), spec.stride(), size)?.into_any(),
+            Storage::I32(rows) => to_unpadded_array(py, rows.as_slice(), spec.stride(), size)?.into_any(),
         })
     }
 
@@ -179,13 +188,14 @@ impl Trained {
         flags: Flags,
         warn: &Bound<PyAny>,
     ) -> PyResult<Bound<'py, PyAny>> {
-        let saved = &self.saved;
-        let (options, reference) = (read_options(saved.prediction_options(), &input, &flags)?, saved.like());
-        let purpose = Purpose::Prediction(&reference, saved.schema());
+        let saved_model = &self.saved_model;
+        let (options, reference) =
+            (read_options(saved_model.prediction_options(), &input, &flags)?, saved_model.like());
+        let purpose = Purpose::Prediction(&reference, saved_model.schema());
         let data = read(py, &(input, None, None), &options, purpose)?.emit_warnings(warn)?.data;
-        match saved.target_origin() == 0.0 {
-            true => collect_rows(py, |out| saved.predict(&data, out)),
-            false => collect_rows(py, |out| saved.predict_f64(&data, out)),
+        match saved_model.target_origin() == 0.0 {
+            true => collect_rows(py, |out| saved_model.predict(&data, out)),
+            false => collect_rows(py, |out| saved_model.predict_f64(&data, out)),
         }
     }
 
@@ -197,18 +207,19 @@ impl Trained {
         flags: Flags,
         warn: &Bound<PyAny>,
     ) -> PyResult<HashMap<&'static str, f64>> {
-        let model = dunlin_models::find(&self.saved.card.model).map_err(to_py_err)?;
-        let reread = (self.training_data.is_none() && model.details.measures_beside)
+        let model = dunlin_models::find(&self.saved_model.card.model).map_err(to_py_err)?;
+        let reloaded_pairs = (self.training_data.is_none() && model.details.measures_beside)
             .then(|| self.read_training_pairs(py))
             .transpose()?;
-        let training_data = self.training_data.as_ref().or(reread.as_ref());
+        let training_data = self.training_data.as_ref().or(reloaded_pairs.as_ref());
         let (options, reference) =
-            (read_options(self.saved.evaluation_options(), &input.0, &flags)?, self.saved.like());
+            (read_options(self.saved_model.evaluation_options(), &input.0, &flags)?, self.saved_model.like());
         let reference = training_data.unwrap_or(&reference);
-        let data = read(py, &input, &options, Purpose::Evaluation(reference, self.saved.schema()))?
+        let data = read(py, &input, &options, Purpose::Evaluation(reference, self.saved_model.schema()))?
             .emit_warnings(warn)?
             .data;
-        let metrics = py.detach(|| self.saved.evaluate_beside(&data, training_data)).map_err(to_py_err)?;
+        let metrics =
+            py.detach(|| self.saved_model.evaluate_beside(&data, training_data)).map_err(to_py_err)?;
         Ok(metrics.into_iter().collect())
     }
 
@@ -219,7 +230,7 @@ impl Trained {
         run: PathBuf,
         source: Option<&str>,
     ) -> PyResult<(Indices<'py>, Indices<'py>)> {
-        let mut data = py.detach(|| training_ratings(&run, &self.saved, source)).map_err(to_py_err)?;
+        let mut data = py.detach(|| training_ratings(&run, &self.saved_model, source)).map_err(to_py_err)?;
         let Some(Contents::Ratings(ratings)) = data.blocks.pop().map(|block| block.contents) else {
             return Err(PyValueError::new_err("seen: the data are not pairs of users and items"));
         };
@@ -235,7 +246,7 @@ impl Trained {
         seen: Option<(PyReadonlyArray1<i64>, PyReadonlyArray1<u32>)>,
     ) -> PyResult<Ranking<'py>> {
         let users = users.as_slice()?;
-        check_indices(users, self.saved.card.shape.rows)?;
+        check_indices(users, self.saved_model.card.shape.rows)?;
         let seen = match &seen {
             Some((starts, items)) => (starts.as_slice()?, items.as_slice()?),
             None => Default::default(),
@@ -252,18 +263,18 @@ impl Trained {
         n: usize,
     ) -> PyResult<Ranking<'py>> {
         let seen: Vec<u32> = ratings.iter().map(|(item, _)| *item).collect();
-        check_indices(&seen, self.saved.card.shape.columns)?;
-        let (model, mut best) = (self.recommender()?, Vec::new());
+        check_indices(&seen, self.saved_model.card.shape.columns)?;
+        let (model, mut top_items) = (self.recommender()?, Vec::new());
         py.detach(|| {
             let values = model.row_of(&ratings);
-            model.best(&Factors { width: values.len(), values }, n, |_| &seen, |_, items| best = items);
+            model.best(&Factors { width: values.len(), values }, n, |_| &seen, |_, items| top_items = items);
         });
-        Ok(to_arrays(py, &best))
+        Ok(to_arrays(py, &top_items))
     }
 
     /// Returns the `n` items that are most similar to `item`.
     fn similar<'py>(&self, py: Python<'py>, item: u32, n: usize) -> PyResult<Ranking<'py>> {
-        check_indices(&[item], self.saved.card.shape.columns)?;
+        check_indices(&[item], self.saved_model.card.shape.columns)?;
         let model = self.recommender()?;
         Ok(to_arrays(py, &py.detach(|| model.similar(item, n))))
     }
@@ -285,7 +296,7 @@ fn collect_rows<T: numpy::Element + Copy>(
 }
 
 /// Copies `values` into a `rows` by `width` array, dropping the padding that extends each row to `stride`.
-fn unpadded<'py, T: numpy::Element + Copy>(
+fn to_unpadded_array<'py, T: numpy::Element + Copy>(
     py: Python<'py>,
     values: &[T],
     stride: usize,

@@ -46,9 +46,9 @@ pub(crate) fn best_items(
         let seen: Option<Vec<&[u32]>> = users.iter().map(seen_by).collect();
         let seen =
             seen.ok_or_else(|| PyValueError::new_err("the stored seen items do not match the model"))?;
-        let append = |position: usize, best: Vec<Scored>| {
-            let missing = n - best.len();
-            output.extend(best);
+        let append = |position: usize, top_items: Vec<Scored>| {
+            let missing = n - top_items.len();
+            output.extend(top_items);
             if missing > 0 {
                 let padding = BTreeSet::from_iter(seen[position]).into_iter().take(missing);
                 output.extend(padding.map(|item| Scored { item: *item, score: f32::NEG_INFINITY }));
@@ -61,8 +61,8 @@ pub(crate) fn best_items(
 }
 
 /// Converts scored items to arrays.
-pub(crate) fn to_arrays<'py>(py: Python<'py>, best: &[Scored]) -> Ranking<'py> {
-    let (items, scores) = best.iter().map(|scored| (scored.item, scored.score)).unzip();
+pub(crate) fn to_arrays<'py>(py: Python<'py>, top_items: &[Scored]) -> Ranking<'py> {
+    let (items, scores) = top_items.iter().map(|scored| (scored.item, scored.score)).unzip();
     (PyArray1::from_vec(py, items), PyArray1::from_vec(py, scores))
 }
 

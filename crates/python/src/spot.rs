@@ -25,7 +25,7 @@ const LEADER_TIMEOUT: Duration = Duration::from_secs(600);
 struct PyModel {
     object: Py<PyAny>,
     /// The exception that the object raised, if any.
-    raised: Option<PyErr>,
+    exception: Option<PyErr>,
 }
 
 type Bytes<'py> = PyReadonlyArray1<'py, u8>;
@@ -48,14 +48,14 @@ impl PyModel {
         Python::attach(|py| {
             work(py, self.object.bind(py)).map_err(|error| {
                 let text = error.to_string();
-                self.raised = Some(error);
+                self.exception = Some(error);
                 comm::Error::Failed { status: 1, text }
             })
         })
     }
 
     /// Calls a method that inspects `bytes` and returns a description of a problem, or `None`.
-    fn inspect(&mut self, method: &str, bytes: &[u8]) -> comm::Result<Option<String>> {
+    fn find_problem(&mut self, method: &str, bytes: &[u8]) -> comm::Result<Option<String>> {
         self.with_object(|py, object| {
             object.call_method1(method, (PyArray1::from_slice(py, bytes),))?.extract()
         })
@@ -171,7 +171,7 @@ impl LayeredModel for PyModel {
     }
 
     fn compare_fingerprint(&mut self, fingerprint: &[u8]) -> comm::Result<Option<String>> {
-        self.inspect("compare_fingerprint", fingerprint)
+        self.find_problem("compare_fingerprint", fingerprint)
     }
 
     fn checksum(&mut self, layers: Range<u32>) -> comm::Result<Buffer> {
@@ -181,11 +181,11 @@ impl LayeredModel for PyModel {
     }
 
     fn compare_checksum(&mut self, checksum: &[u8]) -> comm::Result<Option<String>> {
-        self.inspect("compare_checksum", checksum)
+        self.find_problem("compare_checksum", checksum)
     }
 
     fn find_damage(&mut self, state: &[u8]) -> comm::Result<Option<String>> {
-        self.inspect("find_damage", state)
+        self.find_problem("find_damage", state)
     }
 }
 
@@ -208,8 +208,8 @@ impl RunHooks for PyHooks {
             self.0.bind(py).call_method0("next_request")?.extract::<Option<(String, Option<f64>)>>()
         });
         let request = request.map_err(|error| comm::Error::Failed { status: 3, text: error.to_string() })?;
-        Ok(request.map(|(action, within)| match action.as_str() {
-            "leave" => ControlRequest::Leave(within),
+        Ok(request.map(|(action, seconds_left)| match action.as_str() {
+            "leave" => ControlRequest::Leave(seconds_left),
             "stay" => ControlRequest::Stay,
             _ => ControlRequest::Stop,
         }))
@@ -222,11 +222,11 @@ fn run_without_gil<T: Send>(
     (model, hooks): (Py<PyAny>, Py<PyAny>),
     work: impl FnOnce(&mut PyModel, &mut PyHooks) -> comm::Result<T> + Send,
 ) -> PyResult<T> {
-    let mut model = PyModel { object: model, raised: None };
+    let mut model = PyModel { object: model, exception: None };
     let mut hooks = PyHooks(hooks);
     let outcome = py.detach(|| work(&mut model, &mut hooks));
-    outcome.map_err(|error| match model.raised.take() {
-        Some(raised) => raised,
+    outcome.map_err(|error| match model.exception.take() {
+        Some(exception) => exception,
         // This exit code tells `dunlin spot run` that a new leader can resume from the checkpoint.
         None if error.status() == comm::RankFailure::GONE => {
             hooks.tell(&Event::Remark { text: error.to_string() });
@@ -290,7 +290,7 @@ pub(crate) fn run_spot_leader(
     if !(0.0..).contains(&save_every) {
         return Err(PyValueError::new_err(format!("save_every={save_every}: expected at least 0 seconds")));
     }
-    let terms = serde_json::from_str(terms)
+    let spot_options = serde_json::from_str(terms)
         .map_err(|error| PyValueError::new_err(format!("DUNLIN_SPOT_TERMS: {error}")))?;
     let mut spec = TrainingSpec {
         samples,
@@ -328,7 +328,7 @@ pub(crate) fn run_spot_leader(
         course: spec,
         out,
         save_every,
-        terms,
+        terms: spot_options,
     };
     run_without_gil(py, (model, hooks), move |model, hooks| {
         let completed = dunlin_pipeline::run_leader(&setup, Planner::new(profile)?, model, hooks)?;
@@ -349,9 +349,10 @@ pub(crate) fn run_spot_worker(
 ) -> PyResult<u8> {
     let (host, zone, is_on_demand) = machine;
     let machine = Machine { host, zone, stays: is_on_demand };
-    let finder = hooks.clone_ref(py);
-    let find_leader =
-        move |_: &str| Python::attach(|py| finder.bind(py).call_method0("find_leader").ok()?.extract().ok());
+    let leader_hooks = hooks.clone_ref(py);
+    let find_leader = move |_: &str| {
+        Python::attach(|py| leader_hooks.bind(py).call_method0("find_leader").ok()?.extract().ok())
+    };
     let hosts = Hosts { chair: Some(Arc::new(find_leader)), ..to_hosts(rendezvous) };
     run_without_gil(py, (model, hooks), move |model, hooks| {
         match dunlin_pipeline::run_worker(&hosts, (machine, dataset_digest), model, hooks) {

@@ -3,7 +3,7 @@
 use crate::errors::to_py_err;
 use crate::input::{Dataset, LabeledInput, Purpose, read};
 use crate::interrupt::run_interruptibly;
-use crate::model::Trained;
+use crate::model::TrainedModel;
 use crate::options::{Flags, with_flags};
 use dunlin::algorithm::StrategyKind;
 use dunlin::comm::Cluster;
@@ -99,7 +99,7 @@ impl Options {
 }
 
 /// The training, test and validation data of a run.
-struct Prepared {
+struct Datasets {
     train: Data,
     schema: Schema,
     test: Option<Data>,
@@ -115,7 +115,7 @@ fn prepare(
     (model, options, may_use_one_worker): (&Model, &Options, bool),
     train: &LabeledInput,
     test: Option<Bound<PyAny>>,
-) -> PyResult<(Run, Prepared)> {
+) -> PyResult<(Run, Datasets)> {
     let mut run = options.to_run(model, options.workers).map_err(to_py_err)?;
     if may_use_one_worker && !model.gains_from_workers(&run.settings, None).map_err(to_py_err)? {
         run = options.to_run(model, 1).map_err(to_py_err)?;
@@ -153,7 +153,7 @@ fn prepare(
         Ok(read(py, &test.extract()?, &run.read, purpose)?.emit_warnings(warn)?.data)
     };
     let test = test.map(read_test).transpose()?;
-    Ok((run, Prepared { train: train_data, schema, test, validation }))
+    Ok((run, Datasets { train: train_data, schema, test, validation }))
 }
 
 /// Trains a model. `callback` receives each evaluation as JSON and can stop training by returning a truthy
@@ -166,7 +166,7 @@ pub(crate) fn train(
     train: LabeledInput,
     test: Option<Bound<PyAny>>,
     callback: Option<Py<PyAny>>,
-) -> PyResult<Trained> {
+) -> PyResult<TrainedModel> {
     let model = dunlin_models::find(&options.model).map_err(to_py_err)?;
     let (run, data) = prepare(py, (model, &options, options.may_use_one_worker()), &train, test)?;
     let training_data = model.details.measures_beside.then(|| data.train.clone());
@@ -199,15 +199,15 @@ pub(crate) fn train(
         history.push(entry);
     };
     let fit = || model.fit(&Cluster::Threads(run.workers), &run, &source, &mut on_event);
-    let fitted = run_interruptibly(py, &stop, fit)?;
+    let fit_result = run_interruptibly(py, &stop, fit)?;
     if let Some(error) = callback_error {
         return Err(error);
     }
-    let (outcome, saved) = fitted.map_err(to_py_err)?;
+    let (outcome, saved) = fit_result.map_err(to_py_err)?;
     let record = json!({
         "outcome": outcome, "history": history, "workers": run.workers, "lanes": run.lanes, "warnings": warnings,
     });
-    Ok(Trained::new(saved, record.to_string()).with_training_data(training_data))
+    Ok(TrainedModel::new(saved, record.to_string()).with_training_data(training_data))
 }
 
 /// Serializes the data to the file `path`, from which the CLI trains the same model as `train` would.
