@@ -12,7 +12,7 @@ pub struct RankFailure {
     pub rank: usize,
     /// The cause, such as "its connection closed" or "no heartbeat for 3.0 s".
     pub cause: String,
-    /// The rank's last status, as set by `Comm::describe`. May be empty.
+    /// The rank's last status, as set by `Comm::set_status`. May be empty.
     pub held: String,
     /// The exit status for all ranks: [`RankFailure::GONE`], or the status of the error that the job
     /// returned.

@@ -14,7 +14,7 @@ pub const NEVER: Channel = Channel(Channel::USER.0 + 3);
 /// Wakes a rank that is waiting for the stop protocol to choose the clock at which all ranks stop.
 pub const WAKE: Channel = Channel(Channel::USER.0 + 4);
 /// Row blocks that move between lanes under `rotation`. Their ownership passes to the receiver.
-pub const ROTATION: Channel = Channel(Channel::KEPT.0);
+pub const ROTATION: Channel = Channel(Channel::UNPOOLED.0);
 /// Lane state that moves to another worker.
 pub const MIGRATION: Channel = Channel(Channel::USER.0 + 7);
 /// The sets of features that occur in each worker's data.

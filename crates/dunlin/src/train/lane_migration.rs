@@ -152,11 +152,11 @@ impl<'a> Migrator<'a> {
             .for_each(|lane| stash_partitioned_rows(state, *lane));
         for [number, from, to] in transfers_of(old, new, rank, has_memory_limit) {
             if let Some(lane) = lanes.remove(&number) {
-                state.comm.describe(&format!("lane {number}, which was migrating to rank {to}"));
+                state.comm.set_status(&format!("lane {number}, which was migrating to rank {to}"));
                 send_lane(state, lane, to)?;
             } else {
                 let what = format!("no data yet for lane {number}, which was migrating from rank {from}");
-                state.comm.describe(&what);
+                state.comm.set_status(&what);
                 lanes.insert(number, receive_lane(state, number, from, self.cells)?);
             }
         }

@@ -162,7 +162,7 @@ fn stream_model(state: &mut TrainingState) -> Result<()> {
     let mut senders = Vec::new();
     for (worker, report) in reports.iter().enumerate().skip(1) {
         let written: Option<Vec<WrittenRange>> = report.head()?;
-        state.comm.describe("verifying the saved model");
+        state.comm.set_status("verifying the saved model");
         if !file.as_ref().zip(written).is_some_and(|(file, written)| file.contains(&written)) {
             senders.push(worker);
         }

@@ -27,7 +27,7 @@ pub(super) fn run_clock(
         0 => String::new(),
         _ => format!(" with row block {row_block}"),
     };
-    state.comm.describe(&format!("lane {lane}{rows} at clock {clock}"));
+    state.comm.set_status(&format!("lane {lane}{rows} at clock {clock}"));
     let blocked_before = state.sharding.blocked_seconds;
     let sums = match clock.checked_sub(state.init_clocks) {
         None => initialize_lane(state, lane, row_block, clock as usize)?,
@@ -55,7 +55,7 @@ pub(super) fn initialize_in_place(state: &mut TrainingState) -> Result<f64> {
     let (start, row_blocks) = (state.comm.now(), state.plan.row_blocks.len().max(1));
     for clock in 0..state.init_clocks as usize {
         for lane in state.clocks.hosted.clone() {
-            state.comm.describe(&format!("initializing lane {lane}"));
+            state.comm.set_status(&format!("initializing lane {lane}"));
             initialize_lane(state, lane, (row_blocks / state.run.lanes * lane + clock) % row_blocks, clock)?;
         }
     }

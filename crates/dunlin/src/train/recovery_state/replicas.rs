@@ -161,7 +161,9 @@ impl RecoveryPlan {
         for (lane, donor) in donors.iter().enumerate() {
             let from = holders[donor].0;
             if placement.owner(lane) == rank && from != rank {
-                comm.describe(&format!("no data yet for lane {lane}, which was migrating from rank {from}"));
+                comm.set_status(&format!(
+                    "no data yet for lane {lane}, which was migrating from rank {from}"
+                ));
                 lanes.insert(lane, (receive_state(comm, from)?, lane != *donor));
             }
         }
