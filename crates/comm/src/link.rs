@@ -98,12 +98,9 @@ pub trait Link: Send {
         None
     }
 
-    /// Installs the service that `_make_service` builds from the previous one. Returns false, without
+    /// Installs the service that the callback builds from the previous one. Returns false, without
     /// installing it, if this link does not run services itself.
-    fn install(
-        &mut self,
-        _make_service: &mut dyn FnMut(Option<Box<dyn Service>>) -> Box<dyn Service>,
-    ) -> bool {
+    fn install(&mut self, _make: &mut dyn FnMut(Option<Box<dyn Service>>) -> Box<dyn Service>) -> bool {
         false
     }
 

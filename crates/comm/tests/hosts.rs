@@ -73,7 +73,7 @@ fn rank_0_gathers_all_results() {
 #[test]
 fn rank_is_detected_from_the_host_list() {
     let addresses = addresses(3);
-    let runs: Vec<_> = (0..3).map(|_| start(Hosts { rank: None, ..rank(0, &addresses) })).collect();
+    let runs: Vec<_> = (0..3).map(|_| start(Hosts { rank: None, ..listed_member(0, &addresses) })).collect();
     let results: Vec<_> = runs.into_iter().flat_map(|run| run.join().unwrap().unwrap()).collect();
     assert_eq!(results, [111; 3]);
 }
@@ -140,7 +140,7 @@ fn communicator_is_reopened_after_a_failure() {
         comm.close().map(|()| [first, second])
     };
     let start_rank = |index| {
-        let hosts = Hosts { goes_on: true, ..rank(index, &addresses) };
+        let hosts = Hosts { goes_on: true, ..listed_member(index, &addresses) };
         spawn(move || body(hosts))
     };
     let results = [2, 1, 0].map(start_rank).map(|run| run.join().unwrap().unwrap());
@@ -177,7 +177,7 @@ fn duplicate_rank_is_rejected() {
         HAS_JOINED.fetch_or(matches!(status, RendezvousStatus::Others { here: 2, .. }), Ordering::Relaxed);
         false
     };
-    let leader = start(Hosts { waits: record_join, ..rank(0, &host_list) });
+    let leader = start(Hosts { waits: record_join, ..listed_member(0, &host_list) });
     let first = start(listed_member(1, &host_list));
     while !HAS_JOINED.load(Ordering::Relaxed) && !leader.is_finished() {
         sleep(Duration::from_millis(5));
@@ -193,7 +193,7 @@ fn duplicate_rank_is_rejected() {
 #[test]
 fn wire_version_mismatch_is_reported_on_both_sides() {
     let addresses = addresses(3);
-    let leader = start(Hosts { patience: Duration::from_secs(2), ..rank(0, &addresses) });
+    let leader = start(Hosts { patience: Duration::from_secs(2), ..listed_member(0, &addresses) });
     let mut bytes = malformed_hello().encode().unwrap();
     bytes[4] = VERSION + 1;
     let mut stream = connect(&addresses[0]);
@@ -211,7 +211,8 @@ fn wire_version_mismatch_is_reported_on_both_sides() {
 fn interrupt_aborts_the_rendezvous() {
     let addresses = addresses(3);
     for index in 0..3 {
-        let error = start(Hosts { waits: |_| true, ..rank(index, &addresses) }).join().unwrap().unwrap_err();
+        let error =
+            start(Hosts { waits: |_| true, ..listed_member(index, &addresses) }).join().unwrap().unwrap_err();
         assert!(error.status() == 3 && error.to_string().contains("interrupted"), "{error:?}");
     }
 }
@@ -220,7 +221,7 @@ fn interrupt_aborts_the_rendezvous() {
 fn wrong_token_is_rejected() {
     let addresses = addresses(2);
     let leader = start(listed_member(0, &addresses));
-    let error = error_message(start(Hosts { token: "ruff".into(), ..rank(1, &addresses) }));
+    let error = error_message(start(Hosts { token: "ruff".into(), ..listed_member(1, &addresses) }));
     assert!(error.contains("rejected this process") && error.contains("token"), "{error}");
     assert!(!error.contains("plover") && !error.contains("ruff"), "errors must not reveal tokens: {error}");
     let authorized = start(listed_member(1, &addresses));
@@ -231,7 +232,8 @@ fn wrong_token_is_rejected() {
 #[test]
 fn error_names_an_unreachable_rank_0() {
     let addresses = addresses(2);
-    let error = error_message(start(Hosts { patience: Duration::from_millis(100), ..rank(1, &addresses) }));
+    let error =
+        error_message(start(Hosts { patience: Duration::from_millis(100), ..listed_member(1, &addresses) }));
     assert!(error.contains("cannot reach rank 0 at 127.0.0.1") && error.contains("within 0.1 s"), "{error}");
 }
 
@@ -243,7 +245,8 @@ fn addresses_are_checked() {
     assert!(error.contains(&list[0]) && error.contains("another program uses this port"), "{error}");
     let error = error_message(start(listed_member(0, &["192.0.2.1:7000".into()])));
     assert!(error.contains("192.0.2.1:7000 of rank 0") && error.contains("--insecure"), "{error}");
-    let error = error_message(start(Hosts { insecure: true, ..rank(0, &["192.0.2.1:7000".into()]) }));
+    let error =
+        error_message(start(Hosts { insecure: true, ..listed_member(0, &["192.0.2.1:7000".into()]) }));
     assert!(error.contains("does not belong to this host"), "{error}");
     let error = error_message(start(listed_member(3, &list)));
     assert!(error.contains("rank 3") && error.contains("1 addresses"), "{error}");
@@ -273,7 +276,7 @@ fn rank_in_a_namespace() {
     let Ok(local_rank) = std::env::var(RANK_VARIABLE) else { return };
     let list = [0, 1].map(|rank| format!("10.213.7.{}:7000", rank + 1));
     let token = "grey plover, golden plover".into();
-    let hosts = Hosts { rank: None, token, ..rank(0, &list) };
+    let hosts = Hosts { rank: None, token, ..listed_member(0, &list) };
     let results = Cluster::Hosts(hosts).run(&SumJob).unwrap();
     assert_eq!(results, if local_rank == "0" { vec![11; 2] } else { vec![] });
 }

@@ -63,7 +63,7 @@ impl Job for ExchangeJob {
     }
 }
 
-/// A job that runs until a rank fails. The `busy_ranks` ranks never poll their link.
+/// A job that runs until a rank fails. The `busy_ranks` never poll their link.
 #[derive(Serialize, Deserialize)]
 struct EndlessJob {
     dir: PathBuf,

@@ -181,7 +181,7 @@ impl NetworkState {
         self.send_idle_at[rank]
     }
 
-    /// Queues a frame in its sender's NIC, with an additional delay of `extra_delay`.
+    /// Queues a frame in its sender's NIC, delayed by `extra_delay`.
     pub(super) fn submit(&mut self, now: Time, frame: Frame, extra_delay: Duration, queue: &mut EventQueue) {
         let link_id = (usize::from(frame.from), usize::from(frame.to));
         let (transmission_time, network) = (self.transmission_time(frame.wire_bytes()), self.network);

@@ -1,6 +1,6 @@
 //! The simulator's scheduler and shared state.
 //!
-//! Runs are reproducible because a rank gets the run permit only when no other rank or
+//! Runs are reproducible because a rank runs (holds the *run permit*) only when no other rank or
 //! event is earlier in virtual time. Its inbox then cannot depend on what other ranks do later. At equal
 //! times, events come before ranks, and the seed breaks the remaining ties.
 

@@ -1,10 +1,9 @@
 //! A background thread that performs socket I/O and runs the rank's service (its request handler) while the
 //! rank computes.
 //!
-//! A rank that sends or waits does its own I/O. While it keeps using the mesh, this thread only checks
-//! periodically whether it still does. Once the rank has not used the mesh for one such interval, this thread
-//! serves the connections whenever one is ready. It uses no CPU time while the rank is blocked or the
-//! connections are idle.
+//! A rank that sends or waits does its own I/O. This thread periodically checks whether the rank has used the
+//! mesh. After one interval without use, this thread reads and writes each connection whenever it is ready.
+//! It uses no CPU time while the rank is blocked or the connections are idle.
 
 use super::mesh::Mesh;
 use crate::connection::{socket_pair, wait};

@@ -80,7 +80,7 @@ pub(super) struct Supervisor {
 }
 
 impl Supervisor {
-    /// Creates a supervisor for a run that starts with `initial_workers` workers and has at most
+    /// Creates a supervisor for a run that starts with `initial_workers` and has at most
     /// `max_workers`, and starts the leader if it belongs on this machine.
     pub(super) fn new(
         launcher: &SpotLauncher,
@@ -286,7 +286,7 @@ impl Supervisor {
             .for_each(|child| signal_child(child, signal));
     }
 
-    /// Reaps exited processes and restarts those that were killed, unless this machine is `is_leaving`.
+    /// Reaps exited processes and restarts those that were killed, unless this machine is leaving the run.
     pub(super) fn poll(&mut self, now: f64, is_leaving: bool) -> Result<RunStatus> {
         if now - self.last_restart > RESTART_RESET_SECONDS {
             self.restarts = 0;
