@@ -21,9 +21,15 @@ use crate::run_file;
 use dunlin::data::{Kind, ReadOptions};
 use dunlin::{Error, Result};
 use dunlin_runtime::cluster::ClusterSpec;
-use kinds::{Flag, Scope, Value};
+use kinds::{Flag, FlagValue, Scope};
 use serde::Deserialize;
 use std::path::PathBuf;
+
+/// The last section of the help of `train` and `compare`. Scripts take the flags that start a line of the
+/// help as the supported ones, so each former name starts a line here.
+pub(crate) const FORMER_FLAG_NAMES: &str = "Former names, still accepted as flags and in run files:
+  --transfer    same as --compression
+  --lost-after  same as --heartbeat-timeout";
 
 /// Generates a flag struct and its helper methods. Entries before the first group are positional arguments.
 macro_rules! flags {
@@ -75,51 +81,57 @@ macro_rules! flags_with_data_options {
         flags! {
             $($start)*
             "Data options" {
-                /// Data format: svmlight, ratings, docword, idx, csv or mtx [default: auto-detected]
+                /// Data format: svmlight, ratings, docword, idx, csv or mtx. Parquet and Arrow files are
+                /// recognized by their contents [default: auto-detected]
                 format: Option<String>, Anywhere, "a format name";
-                /// Text encoding, such as utf-8, utf-16le, windows-1251 or shift_jis [default: auto-detected]
+                /// Text files: character encoding, such as utf-8, utf-16le, windows-1251 or shift_jis
+                /// [default: auto-detected]
                 encoding: Option<String>, Anywhere, "an encoding name";
-                /// CSV label column, by name or zero-based position; use none for unlabeled data
+                /// CSV, Parquet and Arrow: label column, by name or zero-based position; use none for
+                /// unlabeled data
                 #[arg(value_name = "COLUMN")]
-                label: Option<String>, Rows, "a column name or position";
-                /// CSV column with sample weights, by name or zero-based position; a row of weight 2 counts
-                /// as two rows [default: equal weights]
+                label: Option<String>, LabeledRows, "a column name or position";
+                /// CSV, Parquet and Arrow: column with sample weights, by name or zero-based position; a row
+                /// of weight 2 counts as two rows [default: equal weights]
                 #[arg(value_name = "COLUMN")]
-                weight: Option<String>, Rows, "a column name or position";
-                /// Comma-separated names of CSV columns to ignore
+                weight: Option<String>, LabeledRows, "a column name or position";
+                /// CSV, Parquet and Arrow: comma-separated names of columns to ignore
                 #[arg(value_delimiter = ',', value_name = "A,B,...")]
                 #[serde(deserialize_with = "run_file::list")]
                 ignore: Vec<String>, Anywhere;
-                /// CSV columns to one-hot encode: names, auto for all text columns, or both
+                /// CSV, Parquet and Arrow: columns to one-hot encode, given as names, auto for all text
+                /// columns, or both
                 #[arg(value_delimiter = ',', value_name = "A,B,...|auto")]
                 #[serde(deserialize_with = "run_file::list")]
-                categorical: Vec<String>, Rows;
-                /// Numeric CSV columns, in which any non-numeric value, such as "unknown", counts as missing
+                categorical: Vec<String>, LabeledRows;
+                /// CSV, Parquet and Arrow: numeric columns, in which any non-numeric value, such as
+                /// "unknown", counts as missing
                 #[arg(value_delimiter = ',', value_name = "A,B,...")]
                 #[serde(deserialize_with = "run_file::list")]
-                numeric: Vec<String>, Rows;
-                /// Hash the values of categorical columns into 2^BITS features instead of one-hot encoding them
+                numeric: Vec<String>, LabeledRows;
+                /// CSV, Parquet and Arrow: hash the values of categorical columns into 2^BITS features
+                /// instead of one-hot encoding them
                 #[arg(value_name = "BITS")]
-                hash_bits: Option<usize>, Rows, "1 to 30";
-                /// Missing values: mean imputes features and drops rows without a label, drop drops every incomplete row
-                /// [default: an error]
+                hash_bits: Option<usize>, LabeledRows, "1 to 30";
+                /// CSV, Parquet and Arrow: handling of missing values, also in ratings. mean imputes features
+                /// and drops rows without a label, drop drops every incomplete row [default: an error]
                 #[arg(value_name = "mean|drop")]
                 missing: Option<String>, Anywhere, "mean or drop";
-                /// Whether the first line contains column names [default: auto-detected; required if
-                /// ambiguous]
+                /// Text files: whether the first line contains column names [default: auto-detected; required
+                /// if ambiguous]
                 #[arg(value_name = "yes|no")]
                 header: Option<String>, Anywhere, "yes or no";
-                /// Decimal separator: comma as in 1,5 or point as in 1,500.5 [default: auto-detected;
-                /// required if ambiguous]
+                /// Decimal separator in text files, and in text columns of Parquet and Arrow tables: comma as
+                /// in 1,5 or point as in 1,500.5 [default: auto-detected; required if ambiguous]
                 #[arg(value_name = "comma|point")]
                 decimal: Option<String>, Anywhere, "comma or point";
-                /// Column roles in a ratings file: user=NAME,item=NAME,rating=NAME,time=NAME [default:
-                /// auto-detected]
+                /// Column roles in a text, Parquet or Arrow file of ratings:
+                /// user=NAME,item=NAME,rating=NAME,time=NAME [default: auto-detected]
                 #[arg(value_delimiter = ',', value_name = "user=A,...")]
                 #[serde(deserialize_with = "run_file::pairs")]
                 columns: Vec<String>, Ratings;
                 /// Treat svmlight feature indices as zero-based
-                zero_based: bool, Rows;
+                zero_based: bool, LabeledRows;
                 /// Vocabulary file for docword, or column names for mtx [default: vocab.NAME.txt next to
                 /// docword.NAME.txt]
                 #[arg(value_name = "FILE")]
@@ -211,7 +223,7 @@ flags_with_data_options! {
         workers: Option<usize>, Anywhere;
         /// Multi-host: minimum number of workers; others can join later [default: all to start, one after a
         /// failure]
-        min_workers: Option<usize>, Hosts;
+        min_workers: Option<usize>, MultiHost;
         /// Number of lanes, the logical workers that the data is partitioned across [default: the number of
         /// workers]
         lanes: Option<usize>, Anywhere;
@@ -250,9 +262,9 @@ flags_with_data_options! {
         /// Update compression for bsp, ssp, essp and asp: f32, bf16 or f16; bf16,TABLE=f32 overrides one
         /// table. Neural networks support these with any strategy, plus int8 and top (the largest 1%).
         /// Quantization error is added to the next update [default: f32]
-        #[arg(visible_alias = "compression", value_name = "FORMAT")]
-        #[serde(alias = "compression")]
-        transfer: Option<String>, Anywhere;
+        #[arg(visible_alias = "transfer", value_name = "FORMAT")]
+        #[serde(alias = "transfer")]
+        compression: Option<String>, Anywhere;
         /// Bandwidth budget per worker for ssp, essp and asp, such as 50MB/s. Spare bandwidth sends the most
         /// important updates before the clock ends [default: send all updates at the end of the clock]
         #[arg(value_name = "SIZE/s")]
@@ -317,24 +329,24 @@ flags_with_data_options! {
         /// with --cluster join or --min-workers]
         stall_timeout: Option<f64>, Anywhere;
         /// Multi-host: heartbeat timeout in seconds. All ranks use the value set on rank 0 [default: 10]
-        #[arg(visible_alias = "heartbeat-timeout", value_name = "SECONDS")]
-        #[serde(alias = "heartbeat_timeout")]
-        lost_after: Option<f64>, Hosts;
+        #[arg(visible_alias = "lost-after", value_name = "SECONDS")]
+        #[serde(alias = "lost_after")]
+        heartbeat_timeout: Option<f64>, MultiHost;
         /// Multi-host: elect the leader through etcd://HOST:PORT,...[/NAME], so that the run survives the
         /// failure of rank 0. Requires --cluster join and an --out on shared storage [default name: the value
         /// of --out]
         #[arg(value_name = "ETCD")]
-        coordinator: Option<String>, Hosts, "etcd://HOST:PORT";
+        coordinator: Option<String>, MultiHost, "etcd://HOST:PORT";
         /// Multi-host: rank of this process, as a zero-based line of the host file [default: the first free
         /// local address]
-        rank: Option<usize>, Hosts;
+        rank: Option<usize>, MultiHost;
         /// Multi-host: shared secret that authenticates the processes of the run
-        token: Option<String>, Hosts, "a shared secret";
+        token: Option<String>, MultiHost, "a shared secret";
         /// Multi-host: file containing the shared secret, which keeps it out of process listings
         #[arg(value_name = "FILE")]
-        token_file: Option<PathBuf>, Hosts, "a file containing the shared secret";
+        token_file: Option<PathBuf>, MultiHost, "a file containing the shared secret";
         /// Multi-host: disable TLS, which is otherwise used for all connections beyond loopback
-        insecure: bool, Hosts;
+        insecure: bool, MultiHost;
     }
 }
 
@@ -350,7 +362,7 @@ impl TrainFlags {
     /// so the run may use a single worker if more would not be faster.
     pub(crate) fn workers_are_only_a_hint(&self) -> bool {
         let options =
-            [&self.strategy, &self.cluster, &self.transfer, &self.bandwidth, &self.memory, &self.rehost];
+            [&self.strategy, &self.cluster, &self.compression, &self.bandwidth, &self.memory, &self.rehost];
         let counts = [self.lanes, self.servers, self.clocks_per_epoch];
         let all_unset = options.iter().all(|option| option.is_none()) && counts.iter().all(Option::is_none);
         all_unset && self.slow.is_empty() && !self.resume
