@@ -5,10 +5,10 @@
 
 #![allow(clippy::print_stdout, reason = "it prints tables")]
 
-use dunlin_spot::account::{Account, Standing};
+use dunlin_spot::account::{Account, PlanState};
 use dunlin_spot::cost::CostModel;
-use dunlin_spot::forecast::{Kind, Outlook, Settings};
-use dunlin_spot::plan::{Planner, Prices, Stochastic, Timing};
+use dunlin_spot::forecast::{ForecasterKind, IntervalForecast, Settings};
+use dunlin_spot::plan::{CostCache, DecisionTiming, Planner, StochasticPlanner};
 use dunlin_spot::profile::{BUILT_IN, Profile, synthetic};
 use dunlin_spot::trace::{Availability, ReadOptions, read};
 use dunlin_spot::{Interval, Result};
@@ -28,22 +28,22 @@ fn milliseconds<T>(run: impl FnOnce() -> T) -> (f64, T) {
 /// Repeats `run` for about 400 ms and returns the minimum of each of its two times (first and second
 /// decision), to filter out interference from other processes.
 fn fastest(run: impl Fn() -> [f64; 2]) -> [f64; 2] {
-    let (mut best, mut spent) = (run(), 0.0);
-    while spent < 400.0 {
+    let (mut best, mut elapsed_ms) = (run(), 0.0);
+    while elapsed_ms < 400.0 {
         let repeat = run();
-        spent += repeat[0] + repeat[1];
+        elapsed_ms += repeat[0] + repeat[1];
         best = [best[0].min(repeat[0]), best[1].min(repeat[1])];
     }
     best
 }
 
-/// Returns an outlook that resembles the sample trace.
-fn outlook(event_probability: f64) -> Outlook {
+/// Returns a forecast that resembles the sample trace.
+fn sample_forecast(event_probability: f64) -> IntervalForecast {
     let sizes: [f64; 6] = [0.5, 0.25, 0.12, 0.06, 0.04, 0.03];
     let distribution = |event_probability: f64| {
         std::iter::once(1.0 - event_probability).chain(sizes.map(|size| size * event_probability)).collect()
     };
-    Outlook { lost: distribution(event_probability), gained: distribution(event_probability) }
+    IntervalForecast { lost: distribution(event_probability), gained: distribution(event_probability) }
 }
 
 /// Returns a path with some preemptions and arrivals, starting from `machines`.
@@ -57,36 +57,42 @@ fn path(machines: u32) -> Vec<Interval> {
 }
 
 /// Prints one row of latencies. For each planner, it times a cold decision and then a second one with one
-/// machine fewer and a slightly different outlook, which can reuse cached results.
+/// machine fewer and a slightly different forecast, which can reuse cached results.
 fn print_latencies(profile: &Profile, machines: u32) {
     let costs = CostModel::new(profile);
-    let now = machines - machines / 16;
-    let standing = Standing { layout: profile.best(now - 4), owed_ms: 0.0 };
-    let paths = [path(now), path(now - 1)];
+    let available = machines - machines / 16;
+    let plan_state = PlanState { layout: profile.best(available - 4), owed_ms: 0.0 };
+    let paths = [path(available), path(available - 1)];
     let point_forecast = fastest(|| {
         let mut planner = Planner::new(&costs, 60.0);
-        [0, 1].map(|call| milliseconds(|| planner.plan(standing, &paths[call])).0)
+        [0, 1].map(|call| milliseconds(|| planner.plan(plan_state, &paths[call])).0)
     });
-    let outlooks = [0.15, 0.17].map(|event| vec![outlook(event); HORIZON]);
-    let stochastic_times = |timing: Timing| {
+    let forecasts = [0.15, 0.17].map(|event| vec![sample_forecast(event); HORIZON]);
+    let stochastic_times = |timing: DecisionTiming| {
         fastest(|| {
-            let mut planner = Stochastic::new(Prices::new(&costs), 60.0, HORIZON, timing);
+            let mut planner = StochasticPlanner::new(CostCache::new(&costs), 60.0, HORIZON, timing);
             [0, 1].map(|call| {
-                let certain = if timing == Timing::BeforeDraw { &[] } else { &paths[call][..1] };
-                let decide =
-                    || planner.candidates(standing, paths[call][0].before, certain, &outlooks[call]).len();
+                let known_intervals =
+                    if timing == DecisionTiming::BeforeDraw { &[] } else { &paths[call][..1] };
+                let decide = || {
+                    planner
+                        .candidates(plan_state, paths[call][0].before, known_intervals, &forecasts[call])
+                        .len()
+                };
                 milliseconds(decide).0
             })
         })
     };
-    let (before, after) = (stochastic_times(Timing::BeforeDraw), stochastic_times(Timing::AfterDraw));
-    let mut planner = Stochastic::new(Prices::new(&costs), 60.0, HORIZON, Timing::BeforeDraw);
-    planner.candidates(standing, now, &[], &outlooks[0]);
+    let (before, after) =
+        (stochastic_times(DecisionTiming::BeforeDraw), stochastic_times(DecisionTiming::AfterDraw));
+    let mut planner =
+        StochasticPlanner::new(CostCache::new(&costs), 60.0, HORIZON, DecisionTiming::BeforeDraw);
+    planner.candidates(plan_state, available, &[], &forecasts[0]);
     println!(
         "| {} | {machines} | {} | {} | {:.2} ({:.2}) | {:.1} ({:.2}) | {:.1} ({:.2}) |",
         profile.name,
         profile.layouts().len(),
-        planner.considered(),
+        planner.layouts_considered(),
         point_forecast[0],
         point_forecast[1],
         before[0],
@@ -105,46 +111,53 @@ fn scaled_trace(full: &Availability, offset: u32, multiplier: u32) -> Availabili
 /// Replays `trace` with and without pruning, and prints the relative loss in samples trained and in plan
 /// value from the same state. Migration constants are scaled by `factor`, because at large sizes the
 /// synthetic profile's migrations outlast an interval.
-fn loss(machines: u32, factor: f64, name: &str, trace: &Availability, timing: Timing) -> Result<()> {
+fn print_pruning_loss(
+    machines: u32,
+    factor: f64,
+    name: &str,
+    trace: &Availability,
+    timing: DecisionTiming,
+) -> Result<()> {
     let mut profile = synthetic(machines)?;
     profile.costs = profile.costs.scaled(factor);
     let costs = CostModel::new(&profile);
     let planner = |threshold: Option<usize>| {
-        let planner = Stochastic::new(Prices::new(&costs), 60.0, HORIZON, timing);
-        threshold.map_or(planner.clone(), |threshold| planner.considering(threshold))
+        let planner = StochasticPlanner::new(CostCache::new(&costs), 60.0, HORIZON, timing);
+        threshold.map_or(planner.clone(), |threshold| planner.with_pruning_threshold(threshold))
     };
     let (mut pruned, mut exhaustive) = (planner(None), planner(Some(usize::MAX)));
-    let mut forecaster = Kind::named("hazard")?.make(&Settings::default())?;
+    let mut forecaster = ForecasterKind::named("hazard")?.make(&Settings::default())?;
     let mut accounts = [Account::new(&costs, 60.0), Account::new(&costs, 60.0)];
     let (mut samples, mut worst, mut sum) = ([0.0; 2], 0.0f64, 0.0);
-    let known_intervals = usize::from(timing == Timing::AfterDraw);
-    for (now, &interval) in trace.intervals.iter().enumerate() {
-        let certain = if now == 0 || known_intervals == 1 { &trace.intervals[now..=now] } else { &[] };
-        let known = certain.last().map_or(interval.before, Interval::after);
-        if known_intervals == 1 {
+    let notice_intervals = usize::from(timing == DecisionTiming::AfterDraw);
+    for (index, &interval) in trace.intervals.iter().enumerate() {
+        let known_intervals =
+            if index == 0 || notice_intervals == 1 { &trace.intervals[index..=index] } else { &[] };
+        let known = known_intervals.last().map_or(interval.before, Interval::after);
+        if notice_intervals == 1 {
             forecaster.observe(interval);
         }
-        let outlooks = forecaster.outlook(known, HORIZON);
-        let best = |planner: &mut Stochastic<'_>, standing| {
-            planner.candidates(standing, interval.before, certain, &outlooks)[0]
+        let forecasts = forecaster.outlook(known, HORIZON);
+        let best = |planner: &mut StochasticPlanner<'_>, plan_state| {
+            planner.candidates(plan_state, interval.before, known_intervals, &forecasts)[0]
         };
-        let state = accounts[0].standing();
+        let state = accounts[0].plan_state();
         let pruned_choice = best(&mut pruned, state);
         let value_loss = 1.0 - pruned_choice.samples / best(&mut exhaustive, state).samples;
         (worst, sum) = (worst.max(value_loss), sum + value_loss);
-        let exhaustive_choice = best(&mut exhaustive, accounts[1].standing());
+        let exhaustive_choice = best(&mut exhaustive, accounts[1].plan_state());
         samples[0] += accounts[0].migrate(interval, pruned_choice.layout).samples;
         samples[1] += accounts[1].migrate(interval, exhaustive_choice.layout).samples;
-        if known_intervals == 0 {
+        if notice_intervals == 0 {
             forecaster.observe(interval);
         }
     }
     println!(
         "| {} | {factor} | {name} | {} | {} | {} | {:.3} % | {:.3} % | {:.3} % |",
         profile.name,
-        if known_intervals == 1 { "at-event" } else { "none" },
-        pruned.considered(),
-        exhaustive.considered(),
+        if notice_intervals == 1 { "at-event" } else { "none" },
+        pruned.layouts_considered(),
+        exhaustive.layouts_considered(),
         100.0 * sum / trace.intervals.len() as f64,
         100.0 * worst,
         100.0 * (1.0 - samples[0] / samples[1]),
@@ -178,17 +191,17 @@ fn main() -> Result<()> {
     );
     let full = read(TRACE, "p3_minutes.csv", &ReadOptions::default())?.availability(60_000)?;
     let minutes = |trace: Availability, from, to| trace.segment(from, if smoke { from + 3 } else { to });
-    for timing in [Timing::BeforeDraw, Timing::AfterDraw] {
+    for timing in [DecisionTiming::BeforeDraw, DecisionTiming::AfterDraw] {
         let segment_of = |offset, multiplier, length: usize| {
             minutes(scaled_trace(&full, offset, multiplier), 330, 330 + length)
         };
-        loss(128, 1.0, "p3 + 96, 120 min", &segment_of(96, 1, 120)?, timing)?;
+        print_pruning_loss(128, 1.0, "p3 + 96, 120 min", &segment_of(96, 1, 120)?, timing)?;
         if smoke {
             return Ok(());
         }
-        loss(128, 1.0, "p3 x 4, 120 min", &segment_of(0, 4, 120)?, timing)?;
-        loss(512, 0.1, "p3 + 480, 20 min", &segment_of(480, 1, 20)?, timing)?;
-        loss(1024, 0.05, "p3 + 992, 24 min", &segment_of(992, 1, 24)?, timing)?;
+        print_pruning_loss(128, 1.0, "p3 x 4, 120 min", &segment_of(0, 4, 120)?, timing)?;
+        print_pruning_loss(512, 0.1, "p3 + 480, 20 min", &segment_of(480, 1, 20)?, timing)?;
+        print_pruning_loss(1024, 0.05, "p3 + 992, 24 min", &segment_of(992, 1, 24)?, timing)?;
     }
     Ok(())
 }

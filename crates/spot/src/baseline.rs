@@ -3,7 +3,7 @@
 //!
 //! [`Varuna`], [`Bamboo`] and [`Oobleck`] apply each system's approach to any measured profile on an elastic
 //! cluster. The real systems have not been measured on these profiles, so always display their results with
-//! [`LABEL`].
+//! [`CAVEAT`].
 //!
 //! Each `step` method returns the interval's time breakdown and an explanation. Work counts as useful when it
 //! is done and is subtracted in the interval in which it is lost. One interval's samples and useful seconds
@@ -21,8 +21,11 @@ pub use bamboo::{Bamboo, BambooRules};
 pub use oobleck::{Oobleck, OobleckRules};
 pub use varuna::{Varuna, VarunaRules};
 
+#[doc(hidden)]
+pub use crate::compat::baseline::*;
+
 /// The caveat to display with every result of [`Varuna`], [`Bamboo`] and [`Oobleck`].
-pub const LABEL: &str = "modelled, unchecked";
+pub const CAVEAT: &str = "modelled, unchecked";
 
 /// Seconds of overhead that must elapse before training continues.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]

@@ -9,9 +9,9 @@ use crate::cost::CostModel;
 use crate::market::{Market, PriceSeries};
 use crate::objective::Objective;
 use crate::policy::Notice;
-use crate::replay::{Replay, Supply, Terms, replay, replay_on};
+use crate::replay::{Replay, ReplayOptions, Supply, replay, replay_with_options};
 use crate::trace::generate::Bootstrap;
-use crate::trace::{Availability, ByZone};
+use crate::trace::{Availability, ZoneCounts};
 
 /// The conditions under which policies are compared.
 #[derive(Clone, Copy, Debug)]
@@ -30,7 +30,7 @@ pub struct Experiment<'a> {
     /// Spot prices over time. Default: the profile's constant price.
     pub prices: Option<&'a PriceSeries>,
     /// The zones of the trace's machines, which are matched with the zones of `prices`. Default: unknown.
-    pub zones: Option<&'a ByZone>,
+    pub zones: Option<&'a ZoneCounts>,
     /// Number of bootstrapped traces from which to estimate the probability of meeting a deadline. Default:
     /// 0.
     pub draws: u64,
@@ -86,7 +86,7 @@ impl<'a> Experiment<'a> {
     /// Replays each of `policies` and compares the results.
     ///
     /// # Errors
-    /// Returns the errors of [`Market::new`] and [`replay_on`].
+    /// Returns the errors of [`Market::new`] and [`replay_with_options`].
     pub fn run(&self, policies: &[&str]) -> Result<Comparison> {
         let market = self.market(self.trace, self.zones)?;
         let replay_policy = |policy: &&str| self.replay(policy, self.trace, market.as_ref());
@@ -102,12 +102,12 @@ impl<'a> Experiment<'a> {
     }
 
     fn replay(&self, policy: &str, trace: &Availability, market: Option<&Market>) -> Result<Replay> {
-        let terms = Terms { objective: self.objective, supply: self.supply, market };
-        replay_on(policy, trace, self.costs, self.notice, terms)
+        let options = ReplayOptions { objective: self.objective, supply: self.supply, market };
+        replay_with_options(policy, trace, self.costs, self.notice, options)
     }
 
     /// Returns the market for `trace`, if there are prices.
-    fn market(&self, trace: &Availability, zones: Option<&ByZone>) -> Result<Option<Market>> {
+    fn market(&self, trace: &Availability, zones: Option<&ZoneCounts>) -> Result<Option<Market>> {
         let dollars = self.costs.profile().dollars_per_hour;
         self.prices.map(|prices| Market::new(Some(prices), trace, zones, dollars, self.supply)).transpose()
     }
@@ -118,14 +118,14 @@ impl<'a> Experiment<'a> {
             return Ok(None);
         }
         let intervals = (seconds * 1000.0 / self.trace.interval_ms as f64).ceil() as usize;
-        let bootstrap = Bootstrap::fit(self.trace, self.trace.highest());
+        let bootstrap = Bootstrap::fit(self.trace, self.trace.peak());
         let mut successes = vec![0u32; policies.len()];
         for seed in 0..self.draws {
             let trace = bootstrap.generate(intervals, seed);
             let market = self.market(&trace, None)?;
             for (policy, count) in policies.iter().zip(&mut successes) {
                 let replay = self.replay(policy, &trace, market.as_ref())?;
-                *count += u32::from(replay.finish.is_some_and(|finish| finish.seconds.is_some()));
+                *count += u32::from(replay.finish.is_some_and(|outcome| outcome.seconds.is_some()));
             }
         }
         Ok(Some(successes.into_iter().map(|count| f64::from(count) / self.draws as f64).collect()))
@@ -151,8 +151,8 @@ impl Comparison {
 
 impl References {
     fn new(trace: &Availability, costs: &CostModel, replays: &[Replay]) -> Result<References> {
-        // In the published results, Parcae plans an interval without knowing its preemptions, so `parcae` is
-        // replayed again without a notice. The other references do not depend on the notice.
+        // In its paper, Parcae plans an interval without knowing its preemptions, so `parcae` is replayed
+        // again without a notice. The other references do not depend on the notice.
         Ok(References {
             ideal: throughput("ideal", trace, costs, Notice::None, replays)?,
             parcae: throughput("parcae", trace, costs, Notice::None, &[])?,
@@ -190,13 +190,13 @@ impl Ablation {
         }
         let live = rate("reactive-live", Notice::None)?;
         let live_with_notice = rate("reactive-live", Notice::AtEvent)?;
-        let planned = rate("dunlin", Notice::None)?;
-        let planned_with_notice = rate("dunlin", Notice::AtEvent)?;
+        let dunlin = rate("dunlin", Notice::None)?;
+        let dunlin_with_notice = rate("dunlin", Notice::AtEvent)?;
         Ok(Some(Ablation {
             live_migration: (live - reactive) / gap,
             notice: (live_with_notice - live) / gap,
-            planning_with_notice: (planned_with_notice - live_with_notice) / gap,
-            planning_without_notice: (planned - live) / gap,
+            planning_with_notice: (dunlin_with_notice - live_with_notice) / gap,
+            planning_without_notice: (dunlin - live) / gap,
         }))
     }
 }

@@ -1,9 +1,9 @@
 //! Forecasts of machine availability.
 //!
 //! A [`Forecaster`] observes one [`Interval`] at a time, has no other input, and can be queried at any point.
-//! It returns either a point forecast of machine counts, which the published planner uses, or distributions
-//! of preemptions and arrivals per interval. [`FORECASTERS`] lists the implementations and [`score`]
-//! evaluates them.
+//! It returns either a point forecast of machine counts, which Parcae's planner uses, or distributions of
+//! preemptions and arrivals per interval. [`FORECASTERS`] lists the implementations and [`score`] evaluates
+//! them.
 //!
 //! Throughout this module, H is the length of the history window ([`Settings::history`]), and the *ceiling*
 //! is the maximum machine count.
@@ -19,34 +19,36 @@ mod smoothing;
 pub use arima::{Arima, Autoregression};
 pub use benchmark::Benchmark;
 pub use hazard::Hazard;
-pub use parcae::{Parcae, history_for};
-pub use score::{Score, Scoring, distributions, score};
+pub use parcae::{Parcae, parcae_history_length};
+pub use score::{Score, ScoringSchedule, count_distributions, score};
 pub use smoothing::{DampedHolt, Mean, Persistence, Smoothing};
 
 use crate::{Error, Interval, Result};
+
+#[doc(hidden)]
+pub use crate::compat::forecast::*;
 
 /// The distributions of preemptions and arrivals in one future interval.
 ///
 /// Each sums to 1. They are assumed independent of each other and of the machine count, except that the count
 /// stays between zero and the ceiling.
 #[derive(Clone, Debug, PartialEq)]
-#[doc(alias = "ProbabilisticForecast")]
-pub struct Outlook {
+pub struct IntervalForecast {
     /// Probability of losing 0, 1, 2, ... machines.
     pub lost: Vec<f64>,
     /// Probability of gaining 0, 1, 2, ... machines.
     pub gained: Vec<f64>,
 }
 
-impl Outlook {
-    /// Creates an outlook in which the given counts have probability 1.
-    pub fn certain(lost: u32, gained: u32) -> Outlook {
+impl IntervalForecast {
+    /// Creates a forecast in which the given counts have probability 1.
+    pub fn certain(lost: u32, gained: u32) -> IntervalForecast {
         let point_mass = |count: u32| {
             let mut probabilities = vec![0.0; count as usize + 1];
             probabilities[count as usize] = 1.0;
             probabilities
         };
-        Outlook { lost: point_mass(lost), gained: point_mass(gained) }
+        IntervalForecast { lost: point_mass(lost), gained: point_mass(gained) }
     }
 }
 
@@ -56,6 +58,7 @@ pub trait Forecaster: Send {
     fn name(&self) -> &'static str;
 
     /// Returns the maximum machine count, if known. The default is `None`.
+    #[doc(alias = "max_machines")]
     fn ceiling(&self) -> Option<u32> {
         None
     }
@@ -67,12 +70,14 @@ pub trait Forecaster: Send {
     /// the first observation.
     fn counts(&mut self, horizon: usize) -> Vec<u32>;
 
-    /// Predicts the distributions for the next `horizon` intervals, starting from `now` machines. The default
-    /// treats [`counts`](Self::counts) as certain.
-    fn outlook(&mut self, now: u32, horizon: usize) -> Vec<Outlook> {
-        let mut before = now;
+    /// Predicts the distributions for the next `horizon` intervals, starting from `machines` machines. The
+    /// default treats [`counts`](Self::counts) as certain.
+    #[doc(alias = "probabilistic_forecast")]
+    fn outlook(&mut self, machines: u32, horizon: usize) -> Vec<IntervalForecast> {
+        let mut before = machines;
         let changes = self.counts(horizon).into_iter().map(|after| {
-            let change = Outlook::certain(before.saturating_sub(after), after.saturating_sub(before));
+            let change =
+                IntervalForecast::certain(before.saturating_sub(after), after.saturating_sub(before));
             before = after;
             change
         });
@@ -83,13 +88,14 @@ pub trait Forecaster: Send {
 /// The configuration of a forecaster.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Settings {
-    /// Length of the history window (H), in intervals. Default: [`history_for`] for `parcae`, otherwise 12.
+    /// Length of the history window (H), in intervals. Default: [`parcae_history_length`] for `parcae`,
+    /// otherwise 12.
     pub history: Option<usize>,
     /// Upper bound on predicted machine counts. Default: unknown.
     pub capacity: Option<u32>,
     /// For `parcae` only: the range to which predictions are clipped. Default: 8 to 32.
     pub clip: (u32, u32),
-    /// For `parcae` only: a lower bound on predictions. Default: 0; the published plans for one model use 12.
+    /// For `parcae` only: a lower bound on predictions. Default: 0; Parcae's plans for one model use 12.
     pub lowest: u32,
     /// Seed for randomized forecasters.
     pub seed: u64,
@@ -107,10 +113,10 @@ impl Settings {
     /// # Errors
     /// Returns [`Error::Usage`] if `history` or `clip` is out of range.
     pub fn check(&self) -> Result<()> {
-        if self.history.is_some_and(|history| !(1..=MOST_HISTORY).contains(&history)) {
+        if self.history.is_some_and(|history| !(1..=MAX_HISTORY).contains(&history)) {
             let history = self.history.unwrap_or(0);
             return Err(Error::usage(format!(
-                "a history of {history} intervals is invalid: expected 1 to {MOST_HISTORY}"
+                "a history of {history} intervals is invalid: expected 1 to {MAX_HISTORY}"
             )));
         }
         if self.clip.0 > self.clip.1 {
@@ -124,12 +130,10 @@ impl Settings {
 }
 
 /// Maximum length of the history window, in intervals.
-#[doc(alias = "MAX_HISTORY")]
-pub const MOST_HISTORY: usize = 1000;
+pub const MAX_HISTORY: usize = 1000;
 
 /// A named forecaster type.
-#[doc(alias = "ForecasterKind")]
-pub struct Kind {
+pub struct ForecasterKind {
     /// The name used in tables and on the command line.
     pub name: &'static str,
     /// A one-line description.
@@ -138,47 +142,55 @@ pub struct Kind {
 }
 
 /// All forecasters.
-pub const FORECASTERS: &[Kind] = &[
-    Kind { name: "persistence", summary: "the last machine count", make: |s| Box::new(Persistence::new(s)) },
-    Kind { name: "mean", summary: "the mean of the last H counts", make: |s| Box::new(Mean::new(s)) },
-    Kind {
+pub const FORECASTERS: &[ForecasterKind] = &[
+    ForecasterKind {
+        name: "persistence",
+        summary: "the last machine count",
+        make: |s| Box::new(Persistence::new(s)),
+    },
+    ForecasterKind {
+        name: "mean",
+        summary: "the mean of the last H counts",
+        make: |s| Box::new(Mean::new(s)),
+    },
+    ForecasterKind {
         name: "smoothing",
         summary: "exponential smoothing, fitted to the last H counts",
         make: |s| Box::new(Smoothing::new(s)),
     },
-    Kind {
+    ForecasterKind {
         name: "holt",
         summary: "Holt's damped linear trend, fitted to the last H counts",
         make: |s| Box::new(DampedHolt::new(s)),
     },
-    Kind {
+    ForecasterKind {
         name: "arima",
         summary: "ARIMA(1,1,0) with drift, fitted to the last H counts",
         make: |s| Box::new(Arima::new(s, true)),
     },
-    Kind {
+    ForecasterKind {
         name: "arima-nodrift",
         summary: "ARIMA(1,1,0) without drift, fitted to the last H counts",
         make: |s| Box::new(Arima::new(s, false)),
     },
-    Kind {
+    ForecasterKind {
         name: "parcae",
         summary: "ARIMA with drift and all of Parcae's corrections",
         make: |s| Box::new(Parcae::new(s)),
     },
-    Kind {
+    ForecasterKind {
         name: "hazard",
         summary: "hazard rates and batch sizes of preemptions and arrivals, learned online",
         make: |s| Box::new(Hazard::new(s)),
     },
 ];
 
-impl Kind {
+impl ForecasterKind {
     /// Looks up a forecaster by name.
     ///
     /// # Errors
     /// Returns [`Error::Usage`] if the name is unknown.
-    pub fn named(name: &str) -> Result<&'static Kind> {
+    pub fn named(name: &str) -> Result<&'static ForecasterKind> {
         let names = || FORECASTERS.iter().map(|kind| kind.name).collect::<Vec<_>>().join(", ");
         let found = FORECASTERS.iter().find(|kind| kind.name == name);
         found.ok_or_else(|| Error::usage(format!("unknown forecaster `{name}`: expected one of {}", names())))

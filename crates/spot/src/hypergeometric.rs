@@ -2,19 +2,18 @@
 
 /// A calculator of hypergeometric probabilities. It uses log-factorials to avoid overflow.
 #[derive(Clone, Debug)]
-#[doc(alias = "Hypergeometric")]
-pub struct Chances {
+pub struct Hypergeometric {
     ln_factorial: Vec<f64>,
 }
 
-impl Chances {
+impl Hypergeometric {
     /// Creates a calculator for up to `machines` machines.
-    pub fn new(machines: u32) -> Chances {
+    pub fn new(machines: u32) -> Hypergeometric {
         let mut ln_factorial = vec![0.0; machines as usize + 1];
         for n in 1..ln_factorial.len() {
             ln_factorial[n] = ln_factorial[n - 1] + (n as f64).ln();
         }
-        Chances { ln_factorial }
+        Hypergeometric { ln_factorial }
     }
 
     fn ln_choose(&self, n: u32, k: u32) -> f64 {
@@ -22,21 +21,26 @@ impl Chances {
         ln_factorial_of(n) - ln_factorial_of(k) - ln_factorial_of(n - k)
     }
 
-    /// Returns the probability that exactly `hit` of `drawn` machines, sampled uniformly from `total`, are
-    /// among `marked` given machines: C(marked, hit) C(total - marked, drawn - hit) / C(total, drawn).
+    /// Returns the probability that exactly k = `successes` of `drawn` machines, sampled uniformly from
+    /// `total`, are among `marked` given machines: C(marked, k) C(total - marked, drawn - k) / C(total,
+    /// drawn).
     ///
     /// # Examples
     /// ```
-    /// let table = dunlin_spot::hypergeometric::Chances::new(10);
-    /// assert!((table.hit(4, 2, 1, 1) - 0.5).abs() < 1e-12); // One draw from four, two of them marked.
-    /// assert_eq!(table.hit(4, 2, 1, 2), 0.0);
+    /// let table = dunlin_spot::hypergeometric::Hypergeometric::new(10);
+    /// assert!((table.pmf(4, 2, 1, 1) - 0.5).abs() < 1e-12); // One draw from four, two of them marked.
+    /// assert_eq!(table.pmf(4, 2, 1, 2), 0.0);
     /// ```
-    #[doc(alias = "pmf")]
-    pub fn hit(&self, total: u32, marked: u32, drawn: u32, hit: u32) -> f64 {
-        if hit > marked || hit > drawn || drawn > total || marked > total || drawn - hit > total - marked {
+    pub fn pmf(&self, total: u32, marked: u32, drawn: u32, successes: u32) -> f64 {
+        if successes > marked
+            || successes > drawn
+            || drawn > total
+            || marked > total
+            || drawn - successes > total - marked
+        {
             return 0.0;
         }
-        let ln = self.ln_choose(marked, hit) + self.ln_choose(total - marked, drawn - hit)
+        let ln = self.ln_choose(marked, successes) + self.ln_choose(total - marked, drawn - successes)
             - self.ln_choose(total, drawn);
         ln.exp()
     }
@@ -53,11 +57,11 @@ impl Chances {
     ///
     /// # Examples
     /// ```
-    /// let table = dunlin_spot::hypergeometric::Chances::new(10);
-    /// assert!((table.falls(2, 2, &[1, 1]) - 2.0 / 3.0).abs() < 1e-12); // Two of four, in different stages.
+    /// let table = dunlin_spot::hypergeometric::Hypergeometric::new(10);
+    /// // Two of four machines, in different stages.
+    /// assert!((table.pattern_probability(2, 2, &[1, 1]) - 2.0 / 3.0).abs() < 1e-12);
     /// ```
-    #[doc(alias = "pattern_probability")]
-    pub fn falls(&self, size: u32, stages: u32, parts: &[u32]) -> f64 {
+    pub fn pattern_probability(&self, size: u32, stages: u32, parts: &[u32]) -> f64 {
         let drawn: u32 = parts.iter().sum();
         if parts.len() > stages as usize || parts.iter().any(|&part| part > size) {
             return 0.0;
@@ -76,7 +80,12 @@ impl Chances {
     /// no limit.
     ///
     /// Conditional on the earlier stages, the number of preemptions in each stage is hypergeometric.
-    pub fn all_within(&self, total: u32, drawn: u32, stages: impl Iterator<Item = (u32, u32)>) -> f64 {
+    pub fn probability_within_limits(
+        &self,
+        total: u32,
+        drawn: u32,
+        stages: impl Iterator<Item = (u32, u32)>,
+    ) -> f64 {
         let mut unvisited = total; // Machines not yet visited.
         // Distribution of the number of preemptions in the stages visited so far.
         let mut by_victims = vec![0.0; drawn as usize + 1];
@@ -86,7 +95,7 @@ impl Chances {
             for (victims, &probability) in by_victims.iter().enumerate().filter(|(_, p)| **p > 0.0) {
                 let remaining = drawn - victims as u32;
                 for lost in 0..=limit.min(size).min(remaining) {
-                    next[victims + lost as usize] += probability * self.hit(unvisited, size, remaining, lost);
+                    next[victims + lost as usize] += probability * self.pmf(unvisited, size, remaining, lost);
                 }
             }
             by_victims = next;

@@ -3,6 +3,9 @@
 
 use serde::{Deserialize, Serialize};
 
+#[doc(hidden)]
+pub use crate::compat::interval::*;
+
 /// One time interval: the initial machine count and the total arrivals and preemptions during it.
 ///
 /// # Examples
@@ -35,17 +38,16 @@ impl Interval {
 
 /// A group of pipelines with the same depth (number of stages).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-#[doc(alias = "PipelineGroup")]
-pub struct Run {
+pub struct PipelineGroup {
     /// Number of pipelines.
     pub pipelines: u32,
     /// Stages per pipeline.
     pub stages: u32,
 }
 
-impl Run {
+impl PipelineGroup {
     /// The empty group of pipelines.
-    pub const NONE: Run = Run { pipelines: 0, stages: 0 };
+    pub const NONE: PipelineGroup = PipelineGroup { pipelines: 0, stages: 0 };
 
     /// Returns the number of active machines.
     pub fn machines(&self) -> u32 {
@@ -53,7 +55,7 @@ impl Run {
     }
 
     fn is_none(&self) -> bool {
-        *self == Run::NONE
+        *self == PipelineGroup::NONE
     }
 }
 
@@ -66,8 +68,8 @@ pub struct Layout {
     /// Stages of each pipeline (P): parts of the model.
     pub stages: u32,
     /// Additional, deeper pipelines. Empty unless the layout is mixed.
-    #[serde(default, skip_serializing_if = "Run::is_none")]
-    pub deeper: Run,
+    #[serde(default, skip_serializing_if = "PipelineGroup::is_none")]
+    pub deeper: PipelineGroup,
 }
 
 impl Layout {
@@ -76,7 +78,7 @@ impl Layout {
 
     /// Creates a layout of a single depth.
     pub const fn new(pipelines: u32, stages: u32) -> Layout {
-        Layout { pipelines, stages, deeper: Run::NONE }
+        Layout { pipelines, stages, deeper: PipelineGroup::NONE }
     }
 
     /// Creates a layout from two (pipelines, stages) pairs in any order. It has a single depth if one pair is
@@ -100,39 +102,43 @@ impl Layout {
         if shallow.1 == deep.1 {
             return Layout::new(shallow.0 + deep.0, shallow.1);
         }
-        Layout { pipelines: shallow.0, stages: shallow.1, deeper: Run { pipelines: deep.0, stages: deep.1 } }
+        Layout {
+            pipelines: shallow.0,
+            stages: shallow.1,
+            deeper: PipelineGroup { pipelines: deep.0, stages: deep.1 },
+        }
     }
 
     /// Parses `3x7` or `3x7+1x9` (ascending depths). Returns `None` for any other form.
     pub fn parse(text: &str) -> Option<Layout> {
-        let run = |text: &str| {
+        let parse_group = |text: &str| {
             let (pipelines, stages) = text.split_once('x')?;
             Some((pipelines.parse::<u16>().ok()?.into(), stages.parse::<u16>().ok()?.into()))
         };
         let layout = match text.split_once('+') {
             None => {
-                let (pipelines, stages) = run(text)?;
+                let (pipelines, stages) = parse_group(text)?;
                 Layout::new(pipelines, stages)
             }
-            Some((shallow, deep)) => Layout::mixed(run(shallow)?, run(deep)?),
+            Some((shallow, deep)) => Layout::mixed(parse_group(shallow)?, parse_group(deep)?),
         };
         (layout.to_string() == text).then_some(layout)
     }
 
     /// Returns the pipelines grouped by depth, in at most two groups.
-    pub fn runs(&self) -> impl Iterator<Item = Run> + use<> {
-        let first = Run { pipelines: self.pipelines, stages: self.stages };
-        [first, self.deeper].into_iter().filter(|run| run.machines() > 0)
+    pub fn groups(&self) -> impl Iterator<Item = PipelineGroup> + use<> {
+        let first = PipelineGroup { pipelines: self.pipelines, stages: self.stages };
+        [first, self.deeper].into_iter().filter(|group| group.machines() > 0)
     }
 
     /// Returns the number of pipelines with the given depth.
     pub fn pipelines_of(&self, stages: u32) -> u32 {
-        self.runs().find(|run| run.stages == stages).map_or(0, |run| run.pipelines)
+        self.groups().find(|group| group.stages == stages).map_or(0, |group| group.pipelines)
     }
 
     /// Returns the total number of pipelines.
-    pub fn all_pipelines(&self) -> u32 {
-        self.runs().map(|run| run.pipelines).sum()
+    pub fn total_pipelines(&self) -> u32 {
+        self.groups().map(|group| group.pipelines).sum()
     }
 
     /// Returns whether the layout has two depths.
@@ -141,9 +147,13 @@ impl Layout {
     }
 
     /// Returns the pipelines that both layouts contain.
-    pub fn common(&self, other: Layout) -> Layout {
-        let shared = |run: Run| (run.pipelines.min(other.pipelines_of(run.stages)), run.stages);
-        Layout::mixed(shared(Run { pipelines: self.pipelines, stages: self.stages }), shared(self.deeper))
+    pub fn intersection(&self, other: Layout) -> Layout {
+        let shared =
+            |group: PipelineGroup| (group.pipelines.min(other.pipelines_of(group.stages)), group.stages);
+        Layout::mixed(
+            shared(PipelineGroup { pipelines: self.pipelines, stages: self.stages }),
+            shared(self.deeper),
+        )
     }
 
     /// Returns the number of active machines.
@@ -164,8 +174,8 @@ impl std::fmt::Display for Layout {
         }
         write!(f, "{}x{}", self.pipelines, self.stages)?;
         match self.deeper {
-            Run::NONE => Ok(()),
-            Run { pipelines, stages } => write!(f, "+{pipelines}x{stages}"),
+            PipelineGroup::NONE => Ok(()),
+            PipelineGroup { pipelines, stages } => write!(f, "+{pipelines}x{stages}"),
         }
     }
 }

@@ -10,11 +10,11 @@
 //! interval. Start with [`interval`], [`trace`] and [`forecast`].
 //!
 //! The *depth* of a pipeline is its number of stages. A machine is *active* if it holds a stage, and a
-//! *victim* is a preempted machine. A *shape* is a layout whose throughput was simulated, not measured. A
-//! *mixed* layout has pipelines of two depths.
+//! *victim* is a preempted machine. The throughput of a layout is either *measured* or *simulated*. A *mixed*
+//! layout has pipelines of two depths.
 //!
-//! *Published* refers to the paper and code of Parcae (Duan et al., NSDI 2024), whose planner, cost model and
-//! measurements this crate reproduces and extends.
+//! This crate reproduces and extends the planner, cost model and measurements of Parcae (Duan et al., NSDI
+//! 2024), a system for training on spot instances.
 
 pub mod account;
 pub mod assignment;
@@ -37,9 +37,9 @@ pub mod supply;
 pub mod trace;
 
 #[doc(hidden)]
-pub use compat::chance;
+pub use compat::{Run, chance};
 pub use error::{Error, Result};
-pub use interval::{Interval, Layout, Run};
+pub use interval::{Interval, Layout, PipelineGroup};
 
 /// Returns the FNV-1a hash of `bytes`. Reports print it to identify their inputs.
 pub fn fingerprint(bytes: &[u8]) -> u64 {

@@ -7,7 +7,7 @@ mod series;
 
 use crate::profile::Dollars;
 use crate::supply::Supply;
-use crate::trace::{Availability, ByZone};
+use crate::trace::{Availability, ZoneCounts};
 use crate::{Error, Interval, Result};
 pub use series::PriceSeries;
 
@@ -18,7 +18,7 @@ pub use series::PriceSeries;
 /// use dunlin_spot::market::Bill;
 /// let bill = Bill::new(vec![(4, 3.0), (8, 1.0)]);
 /// assert_eq!(bill.dollars_per_hour(10), 8.0 + 2.0 * 3.0);
-/// assert_eq!(bill.of_all(), 20.0);
+/// assert_eq!(bill.total_dollars_per_hour(), 20.0);
 /// ```
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Bill {
@@ -50,8 +50,7 @@ impl Bill {
     }
 
     /// Returns the hourly cost of all available machines.
-    #[doc(alias = "total_dollars_per_hour")]
-    pub fn of_all(&self) -> f64 {
+    pub fn total_dollars_per_hour(&self) -> f64 {
         self.groups.iter().map(|&(count, dollars)| f64::from(count) * dollars).sum()
     }
 
@@ -80,7 +79,7 @@ impl Market {
     pub fn new(
         series: Option<&PriceSeries>,
         trace: &Availability,
-        zones: Option<&ByZone>,
+        zones: Option<&ZoneCounts>,
         dollars: Dollars,
         supply: Supply,
     ) -> Result<Market> {
@@ -119,11 +118,11 @@ impl Market {
 struct ZonePrices<'a> {
     series: &'a PriceSeries,
     single_zone: Option<&'a str>,
-    zones: Option<&'a ByZone>,
+    zones: Option<&'a ZoneCounts>,
 }
 
 /// Matches the zones of a trace to the zones of a price series.
-fn match_zones<'a>(series: &'a PriceSeries, zones: Option<&'a ByZone>) -> Result<ZonePrices<'a>> {
+fn match_zones<'a>(series: &'a PriceSeries, zones: Option<&'a ZoneCounts>) -> Result<ZonePrices<'a>> {
     let names: Vec<&str> = series.zones().collect();
     let zones = zones.filter(|zones| zones.names().next().is_some());
     let (single_zone, zones) = match (names.as_slice(), zones) {
@@ -139,7 +138,7 @@ fn match_zones<'a>(series: &'a PriceSeries, zones: Option<&'a ByZone>) -> Result
         (_, Some(zones)) => (None, Some(zones)),
     };
     if let Some(zones) = zones {
-        if zones.some_unnamed() {
+        if zones.has_unknown_zone() {
             return Err(Error::usage(
                 "some machines of the trace have a zone and others do not; specify a zone for all or none",
             ));

@@ -10,24 +10,26 @@
 //! ```
 //!
 //! *Dollars.* The plan that minimizes cost per sample also maximizes λ s − $ when λ equals that minimum
-//! (Dinkelbach 1967). λ is [`HEADROOM`] times the cost per sample so far. To make that defined from the
-//! start, the totals begin with one hour of the layout that is cheapest at that time. Without the headroom,
-//! training would be worth no more than waiting, so a plan with a one-hour horizon could never recover its
-//! startup cost. A user who knows the value of a sample can set λ directly.
+//! (Dinkelbach 1967). λ is [`SAMPLE_VALUE_FACTOR`] times the cost per sample so far. To make that defined
+//! from the start, the totals begin with one hour of the layout that is cheapest at that time. With a factor
+//! of 1, training would be worth no more than waiting, so a plan with a one-hour horizon could never recover
+//! its startup cost. A user who knows the value of a sample can set λ directly.
 //!
 //! *Deadline.* The probability of finishing dominates, and the cost only decides between plans with nearly
 //! equal probabilities. "Maximum dollars" is the cost of all machines for the whole period, so a plan gives
-//! up at most [`MONEY`] of probability to save cost. A run is abandoned if its probability of finishing is
-//! below its cost term.
+//! up at most [`COST_WEIGHT`] of probability to save cost. A run is abandoned if its probability of finishing
+//! is below its cost term.
 
 use crate::{Error, Result};
 
+#[doc(hidden)]
+pub use crate::compat::objective::*;
+
 /// The ratio of λ to the cost per sample so far.
-pub const HEADROOM: f64 = 1.1;
+pub const SAMPLE_VALUE_FACTOR: f64 = 1.1;
 /// The weight of the cost term in the deadline objective: the probability that is worth as much as the
 /// maximum cost.
-#[doc(alias = "COST_WEIGHT")]
-pub const MONEY: f64 = 0.01;
+pub const COST_WEIGHT: f64 = 0.01;
 /// Maximum sample count or value in an objective.
 const MAX_VALUE: f64 = 1e15;
 /// Maximum time to a deadline, in hours (eleven years).

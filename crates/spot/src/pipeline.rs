@@ -1,8 +1,9 @@
 //! Simulates the throughput of every layout from a layer table, for `dunlin spot profile`.
 //!
-//! For D pipelines of P stages, the layers are partitioned into P contiguous stages ([`Cut`]). Each pipeline
-//! processes ceil(batch / (micro-batch x D)) micro-batches on a 1F1B schedule ([`schedule`]), followed by the
-//! gradient all-reduce and the optimizer step. The slowest machine determines the iteration time:
+//! For D pipelines of P stages, the layers are partitioned into P contiguous stages ([`Partitioning`]). Each
+//! pipeline processes ceil(batch / (micro-batch x D)) micro-batches on a 1F1B schedule ([`schedule`]),
+//! followed by the gradient all-reduce and the optimizer step. The slowest machine determines the iteration
+//! time:
 //!
 //! ```text
 //! iteration = max over stages s of  end of its last backward pass
@@ -13,33 +14,33 @@
 //!
 //! One parameter, a scale factor on all compute times, can be fitted to measured iterations ([`fit()`]). The
 //! model follows the simulator released with Parcae (NSDI 2024). Two details that this simulator leaves open
-//! were chosen to match Parcae's published throughputs: sends do not block the sender ([`schedule`]), and
-//! stages are balanced.
+//! were chosen to match the throughputs that Parcae reports: sends do not block the sender ([`schedule`]),
+//! and stages are balanced.
 
 pub(crate) mod calibration;
 pub mod mixed;
 pub mod network;
 mod partition;
 pub mod schedule;
-pub mod shapes;
+pub mod simulated_layouts;
 pub mod table;
 #[cfg(test)]
 mod tests;
 
-#[doc(hidden)]
-pub use crate::compat::{cut, fit};
 use crate::{Error, Layout, Result};
-pub use calibration::{Fit, Measured, fit};
-pub use mixed::{Fleet, Mixed};
+pub use calibration::{Calibration, Measurement, fit};
+pub use mixed::{MixedIteration, MixedLayoutSimulator};
 pub use network::Network;
-pub use partition::Cut;
+pub use partition::Partitioning;
 use schedule::{Stage, one_forward_one_backward};
-pub use shapes::{Shape, shapes};
+pub use simulated_layouts::{SimulatedLayout, simulate_unmeasured_layouts};
 pub use table::{Layer, LayerTable};
 
+#[doc(hidden)]
+pub use crate::compat::pipeline::*;
+
 /// Maximum number of machines to simulate.
-#[doc(alias = "MAX_MACHINES")]
-pub const MOST_MACHINES: u32 = 1024;
+pub const MAX_MACHINES: u32 = 1024;
 /// Maximum number of micro-batches per pipeline.
 const MAX_MICRO_BATCHES: u32 = 16_384;
 /// The ratio between consecutive binary units, such as MiB per GiB.
@@ -62,7 +63,7 @@ impl Recompute {
     ///
     /// # Errors
     /// Returns [`Error::Usage`] for any other value.
-    pub fn from_word(name: &str) -> Result<Recompute> {
+    pub fn parse(name: &str) -> Result<Recompute> {
         match name {
             "rule" => Ok(Recompute::Rule),
             "always" => Ok(Recompute::Always),
@@ -76,7 +77,7 @@ impl Recompute {
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Settings {
     /// How layers are partitioned into stages.
-    pub cut: Cut,
+    pub cut: Partitioning,
     /// When activations are recomputed.
     pub recompute: Recompute,
     /// Scale factor on all compute times in the layer table. 0.5 models machines that are twice as fast.
@@ -85,13 +86,13 @@ pub struct Settings {
 
 impl Default for Settings {
     fn default() -> Settings {
-        Settings { cut: Cut::Balanced, recompute: Recompute::Rule, compute_scale: 1.0 }
+        Settings { cut: Partitioning::Balanced, recompute: Recompute::Rule, compute_scale: 1.0 }
     }
 }
 
 /// The simulation result for one layout.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Entry {
+pub struct LayoutEstimate {
     /// Pipelines and stages.
     pub layout: Layout,
     /// Duration of one iteration over the global batch in milliseconds, or `None` if the layout does not fit.
@@ -101,11 +102,12 @@ pub struct Entry {
     pub memory_gib: f64,
     /// Number of stages that recompute activations.
     pub recomputing: u32,
-    /// Why the layout does not fit.
+    /// Why the layout does not fit, or `None` if it fits.
+    #[doc(alias = "rejection_reason")]
     pub refused: Option<String>,
 }
 
-impl Entry {
+impl LayoutEstimate {
     /// Returns the throughput, or 0 if the layout does not fit.
     pub fn samples_per_second(&self, global_batch: u32) -> f64 {
         self.iteration_ms.map_or(0.0, |ms| f64::from(global_batch) * 1e3 / ms)
@@ -118,10 +120,14 @@ impl Entry {
 /// # Errors
 /// Returns [`Error::Usage`] if `machines` or the compute scale is out of range, and [`Error::Data`] if there
 /// are too many micro-batches to simulate.
-pub fn profile(table: &LayerTable, settings: &Settings, machines: u32) -> Result<Vec<Entry>> {
-    if !(1..=MOST_MACHINES).contains(&machines) {
+pub fn simulate_all_layouts(
+    table: &LayerTable,
+    settings: &Settings,
+    machines: u32,
+) -> Result<Vec<LayoutEstimate>> {
+    if !(1..=MAX_MACHINES).contains(&machines) {
         return Err(Error::usage(format!(
-            "machines {machines} is out of range: expected 1 to {MOST_MACHINES}"
+            "machines {machines} is out of range: expected 1 to {MAX_MACHINES}"
         )));
     }
     let max_depth = machines.min(u32::try_from(table.layers.len()).unwrap_or(u32::MAX));
@@ -130,7 +136,7 @@ pub fn profile(table: &LayerTable, settings: &Settings, machines: u32) -> Result
     for pipelines in 1..=machines {
         for stages in 1..=max_depth.min(machines / pipelines) {
             let layout = Layout::new(pipelines, stages);
-            entries.push(entry(table, settings, layout, &boundaries[stages as usize - 1])?);
+            entries.push(simulate_partition(table, settings, layout, &boundaries[stages as usize - 1])?);
         }
     }
     Ok(entries)
@@ -139,9 +145,9 @@ pub fn profile(table: &LayerTable, settings: &Settings, machines: u32) -> Result
 /// Simulates one layout.
 ///
 /// # Errors
-/// Returns the errors of [`profile`], and [`Error::Usage`] if the layout is idle or has more stages than
-/// layers.
-pub fn layout(table: &LayerTable, settings: &Settings, layout: Layout) -> Result<Entry> {
+/// Returns the errors of [`simulate_all_layouts`], and [`Error::Usage`] if the layout is idle or has more
+/// stages than layers.
+pub fn simulate_layout(table: &LayerTable, settings: &Settings, layout: Layout) -> Result<LayoutEstimate> {
     let stages = layout.stages as usize;
     if layout.is_idle() || stages > table.layers.len() {
         return Err(Error::usage(format!(
@@ -150,24 +156,24 @@ pub fn layout(table: &LayerTable, settings: &Settings, layout: Layout) -> Result
         )));
     }
     let boundaries = settings.cut.boundaries_by_depth(&table.weights(), stages);
-    entry(table, settings, layout, &boundaries[stages - 1])
+    simulate_partition(table, settings, layout, &boundaries[stages - 1])
 }
 
 /// Returns each stage's layers and whether it needs activation recomputation to fit in memory. The result
 /// does not depend on the number of pipelines.
 ///
 /// # Errors
-/// Returns the errors of [`layout()`].
-pub fn stages(
+/// Returns the errors of [`simulate_layout`].
+pub fn partition_stages(
     table: &LayerTable,
     settings: &Settings,
     stages: u32,
 ) -> Result<Vec<(std::ops::Range<usize>, bool)>> {
-    layout(table, settings, Layout::new(1, stages))?;
+    simulate_layout(table, settings, Layout::new(1, stages))?;
     let boundaries = settings.cut.boundaries_by_depth(&table.weights(), stages as usize);
-    let stage = |(at, ends): (usize, &[usize])| {
+    let stage = |(index, ends): (usize, &[usize])| {
         let totals = StageTotals::new(&table.layers[ends[0]..ends[1]]);
-        let unsegmented = totals.memory(table, Recompute::Never, stages - at as u32);
+        let unsegmented = totals.memory(table, Recompute::Never, stages - index as u32);
         (ends[0]..ends[1], unsegmented.gib > table.memory_gib)
     };
     Ok(boundaries[stages as usize - 1].windows(2).enumerate().map(stage).collect())
@@ -175,20 +181,25 @@ pub fn stages(
 
 /// Returns the fastest entry that fits for each machine count from 1 to `machines`, or `None` if none fits.
 /// Ties go to fewer machines, then fewer stages.
-pub fn best(entries: &[Entry], machines: u32) -> Vec<Option<&Entry>> {
+pub fn fastest_by_machine_count(entries: &[LayoutEstimate], machines: u32) -> Vec<Option<&LayoutEstimate>> {
     let fits = |available: u32| {
-        let fitting = entries.iter().filter(move |e| e.layout.machines() <= available);
-        let timed = fitting.filter_map(|e| e.iteration_ms.map(|ms| (ms, e)));
+        let fitting = entries.iter().filter(move |entry| entry.layout.machines() <= available);
+        let timed = fitting.filter_map(|entry| entry.iteration_ms.map(|ms| (ms, entry)));
         timed.min_by(|(a, x), (b, y)| {
-            let order = |e: &Entry| (e.layout.machines(), e.layout.stages);
+            let order = |entry: &LayoutEstimate| (entry.layout.machines(), entry.layout.stages);
             a.total_cmp(b).then(order(x).cmp(&order(y)))
         })
     };
-    (1..=machines).map(|available| fits(available).map(|(_, e)| e)).collect()
+    (1..=machines).map(|available| fits(available).map(|(_, entry)| entry)).collect()
 }
 
 /// Simulates `layout` with the P + 1 stage boundaries `boundaries`.
-fn entry(table: &LayerTable, settings: &Settings, layout: Layout, boundaries: &[usize]) -> Result<Entry> {
+fn simulate_partition(
+    table: &LayerTable,
+    settings: &Settings,
+    layout: Layout,
+    boundaries: &[usize],
+) -> Result<LayoutEstimate> {
     let scale = settings.compute_scale;
     if !(scale.is_finite() && scale > 0.0) {
         return Err(Error::usage(format!("compute scale {scale} is invalid: expected a positive number")));
@@ -219,7 +230,7 @@ fn entry(table: &LayerTable, settings: &Settings, layout: Layout, boundaries: &[
             backward_ms: (totals.backward_ms + recompute_ms) * scale,
         });
     }
-    let refused = overflow.map(|(stage, gib)| {
+    let rejection_reason = overflow.map(|(stage, gib)| {
         format!(
             "stage {} of {} needs {gib:.1} GiB, a machine has {}",
             stage + 1,
@@ -227,7 +238,7 @@ fn entry(table: &LayerTable, settings: &Settings, layout: Layout, boundaries: &[
             table.memory_gib
         )
     });
-    let iteration_ms = refused.is_none().then(|| {
+    let iteration_ms = rejection_reason.is_none().then(|| {
         let ends = one_forward_one_backward(&stages, micro_batches as usize, table.hop_ms());
         let update_ms = stage_totals.iter().enumerate().map(|(index, totals)| {
             let ranks = layout.pipelines
@@ -236,7 +247,7 @@ fn entry(table: &LayerTable, settings: &Settings, layout: Layout, boundaries: &[
         });
         ends.into_iter().zip(update_ms).map(|(end, update_ms)| end + update_ms).fold(0.0, f64::max)
     });
-    Ok(Entry { layout, iteration_ms, memory_gib, recomputing, refused })
+    Ok(LayoutEstimate { layout, iteration_ms, memory_gib, recomputing, refused: rejection_reason })
 }
 
 /// Totals over the layers of one stage.

@@ -1,13 +1,13 @@
 //! The profile of a model on one machine type: the throughput of each layout and the migration constants.
 //!
 //! The five built-in profiles ([`BUILT_IN`]) were measured on AWS p3.2xlarge by the authors of Parcae
-//! (NSDI 2024) and published with their code. Custom profiles are JSON files in the same format; see
+//! (NSDI 2024) and released with their code. Custom profiles are JSON files in the same format; see
 //! [`Profile::parse`]. Measurements are not smoothed, so a larger layout can be slower.
 
 mod constants;
 mod csv;
 mod multi_gpu;
-mod shapes;
+mod simulated_layouts;
 mod synthetic;
 
 use crate::{Error, Layout, Result};
@@ -61,7 +61,8 @@ struct ProfileFile {
     network: Network,
     throughput: Vec<(u32, u32, f64)>,
     #[serde(default)]
-    shapes: BTreeMap<String, f64>,
+    #[serde(rename = "shapes")]
+    simulated_rates: BTreeMap<String, f64>,
 }
 
 /// Returns the bytes for an fp32 weight and Adam's two moments.
@@ -107,9 +108,9 @@ pub struct Profile {
     /// Samples per second of every measured layout.
     rates: BTreeMap<Layout, f64>,
     /// Samples per second of the simulated layouts.
-    shapes: BTreeMap<Layout, f64>,
+    simulated_rates: BTreeMap<Layout, f64>,
     /// Whether the simulated layouts are enabled.
-    shapes_enabled: bool,
+    uses_simulated_layouts: bool,
     /// GPUs per machine. If there are several, `on_gpus` maps machine layouts to GPU layouts.
     gpus: u32,
     on_gpus: BTreeMap<Layout, Layout>,
@@ -136,8 +137,8 @@ impl Profile {
             Error::usage(format!("unknown model '{name}': expected one of {names}, or use --profile FILE"))
         })?;
         let mut profile = Profile::parse(text, name)?;
-        profile.shapes =
-            shapes::built_in(name).map_err(|problem| Error::data(format!("profile {name}: {problem}")))?;
+        profile.simulated_rates = simulated_layouts::built_in(name)
+            .map_err(|problem| Error::data(format!("profile {name}: {problem}")))?;
         Ok(profile)
     }
 
@@ -150,7 +151,7 @@ impl Profile {
     /// The optional keys are `description`, `source`, `dollars_per_hour`, `allowed`, `costs`,
     /// `bytes_per_parameter` (default 12), `cut_points`, `redundancy_overhead`, `network` (rows `[bytes,
     /// microseconds]`, default 10 Gb/s) and `shapes` (samples per second for the layouts that
-    /// [`Profile::with_shapes`] adds, with keys such as `3x7+1x9`).
+    /// [`Profile::with_simulated_layouts`] adds, with keys such as `3x7+1x9`).
     ///
     /// # Errors
     /// Returns [`Error::Data`] if the JSON is malformed, a value is out of range, or no layout is usable.
@@ -195,8 +196,8 @@ impl Profile {
             ));
         }
         sort(&mut layouts);
-        let mut shapes = shapes::check(&file.shapes, layers.len())?;
-        shapes.retain(|layout, _| !rates.contains_key(layout));
+        let mut simulated_rates = simulated_layouts::check(&file.simulated_rates, layers.len())?;
+        simulated_rates.retain(|layout, _| !rates.contains_key(layout));
         Ok(Profile {
             name: file.name,
             description: file.description,
@@ -212,37 +213,38 @@ impl Profile {
             network: file.network,
             layouts,
             rates,
-            shapes,
-            shapes_enabled: false,
+            simulated_rates,
+            uses_simulated_layouts: false,
             gpus: 1,
             on_gpus: BTreeMap::new(),
             fingerprint: crate::fingerprint(text.as_bytes()),
         })
     }
 
-    /// Returns a copy that includes simulated layouts ([`crate::pipeline::shapes()`]), which exist for models
-    /// with a layer table. All single-depth layouts become selectable, as do mixed layouts that are nearly
-    /// the fastest for their machine count.
+    /// Returns a copy that includes simulated layouts ([`crate::pipeline::simulate_unmeasured_layouts`]),
+    /// which exist for models with a layer table. All single-depth layouts become selectable, as do mixed
+    /// layouts that are nearly the fastest for their machine count.
     ///
     /// # Examples
     /// ```
     /// use dunlin_spot::{Layout, profile::Profile};
     /// let gpt = Profile::built_in("gpt-6.7b").unwrap();
     /// assert_eq!(gpt.best(19), Layout::new(1, 16)); // A measured layout.
-    /// assert_eq!(gpt.with_shapes().best(31), Layout::mixed((1, 13), (1, 18)));
+    /// assert_eq!(gpt.with_simulated_layouts().best(31), Layout::mixed((1, 13), (1, 18)));
     /// ```
-    pub fn with_shapes(&self) -> Profile {
-        let mut profile = Profile { shapes_enabled: true, ..self.clone() };
-        let measured = self.without_shapes().layouts;
-        profile.layouts =
-            shapes::selectable(&measured, &self.shapes, |layout| profile.samples_per_second(layout));
+    pub fn with_simulated_layouts(&self) -> Profile {
+        let mut profile = Profile { uses_simulated_layouts: true, ..self.clone() };
+        let measured = self.without_simulated_layouts().layouts;
+        profile.layouts = simulated_layouts::selectable(&measured, &self.simulated_rates, |layout| {
+            profile.samples_per_second(layout)
+        });
         profile
     }
 
     /// Returns a copy without simulated layouts.
-    pub fn without_shapes(&self) -> Profile {
-        let mut profile = Profile { shapes_enabled: false, ..self.clone() };
-        profile.layouts.retain(|layout| !self.shapes.contains_key(layout));
+    pub fn without_simulated_layouts(&self) -> Profile {
+        let mut profile = Profile { uses_simulated_layouts: false, ..self.clone() };
+        profile.layouts.retain(|layout| !self.simulated_rates.contains_key(layout));
         profile
     }
 
@@ -259,12 +261,12 @@ impl Profile {
     /// Returns a layout's measured throughput, or its simulated throughput if enabled. Returns 0 for an idle
     /// or unknown layout.
     pub fn samples_per_second(&self, layout: Layout) -> f64 {
-        let simulated = || self.shapes.get(&layout).filter(|_| self.shapes_enabled);
+        let simulated = || self.simulated_rates.get(&layout).filter(|_| self.uses_simulated_layouts);
         self.rates.get(&layout).or_else(simulated).copied().unwrap_or(0.0)
     }
 
     /// Returns the fastest layout that fits on `machines`, or idle if none fits. Ties go to more machines, as
-    /// in the published plans.
+    /// in Parcae's plans.
     pub fn best(&self, machines: u32) -> Layout {
         let mut best = (Layout::IDLE, 0.0);
         for &layout in self.layouts.iter().filter(|layout| layout.machines() <= machines) {
@@ -276,14 +278,14 @@ impl Profile {
     }
 
     /// Returns the size of the smallest layout.
-    pub fn fewest_machines(&self) -> u32 {
+    pub fn min_machines(&self) -> u32 {
         self.layouts[0].machines()
     }
 
     /// Partitions the layers into `stages` contiguous ranges of nearly equal length, longer ones first. With
     /// several GPUs per machine, `stages` counts machines, and each range covers the layers of all GPUs of
     /// one machine.
-    pub fn cut(&self, stages: u32) -> Vec<std::ops::Range<usize>> {
+    pub fn partition(&self, stages: u32) -> Vec<std::ops::Range<usize>> {
         let (count, machines, gpus) = (self.layers.len(), stages.max(1) as usize, self.gpus as usize);
         let stages = if gpus > 1 { self.stages_on(stages.max(1)) as usize } else { machines };
         let (per_stage, longer) = (count / stages, count % stages);
@@ -307,7 +309,7 @@ impl Profile {
 
 /// Sorts layouts by machines and then by pipelines.
 fn sort(layouts: &mut [Layout]) {
-    layouts.sort_by_key(|layout| (layout.machines(), layout.all_pipelines(), *layout));
+    layouts.sort_by_key(|layout| (layout.machines(), layout.total_pipelines(), *layout));
 }
 
 /// Validates the throughput table.

@@ -9,24 +9,25 @@ pub mod read;
 pub mod statistics;
 pub mod zones;
 
-pub use read::{Content, ReadOptions, Source, read};
+pub use read::{Content, ReadOptions, TraceFile, read};
 pub use statistics::Statistics;
-pub use zones::ByZone;
+pub use zones::ZoneCounts;
 
 use crate::{Error, Interval, Result};
 use std::collections::BTreeMap;
 use std::io::Write;
 
+#[doc(hidden)]
+pub use crate::compat::trace::*;
+
 /// A sample trace for [`read()`]: per-minute counts over 11.4 hours of a request for 32 AWS p3.2xlarge spot
-/// instances. It comes from the trace published by the authors of Parcae (MIT license).
+/// instances. It comes from the trace released by the authors of Parcae (MIT license).
 pub const SAMPLE: &str = include_str!("../data/p3_minutes.csv");
 /// Maximum number of intervals in an [`Availability`].
-#[doc(alias = "MAX_INTERVALS")]
-pub const MOST_INTERVALS: u64 = 10_000_000;
+pub const MAX_INTERVALS: u64 = 10_000_000;
 /// Maximum number of machines at any time.
-#[doc(alias = "MAX_MACHINES")]
-pub const MOST_MACHINES: u32 = 1_000_000;
-/// Maximum arrivals or preemptions per interval, so that sums with [`MOST_MACHINES`] do not overflow.
+pub const MAX_MACHINES: u32 = 1_000_000;
+/// Maximum arrivals or preemptions per interval, so that sums with [`MAX_MACHINES`] do not overflow.
 const MAX_CHANGES: u32 = 1_000_000_000;
 
 /// The machine count over time, in intervals of equal length.
@@ -90,7 +91,7 @@ impl Availability {
     }
 
     /// Returns the highest end-of-interval count.
-    pub fn highest(&self) -> u32 {
+    pub fn peak(&self) -> u32 {
         self.intervals.iter().map(Interval::after).max().unwrap_or(0)
     }
 
@@ -114,15 +115,15 @@ impl Availability {
     /// summed within each new one. The last interval can extend past the end of the trace.
     ///
     /// # Errors
-    /// Returns [`Error::Usage`] if `interval_ms` is 0 or yields more than [`MOST_INTERVALS`] intervals.
+    /// Returns [`Error::Usage`] if `interval_ms` is 0 or yields more than [`MAX_INTERVALS`] intervals.
     pub fn resample(&self, interval_ms: u64) -> Result<Availability> {
         if interval_ms == self.interval_ms {
             return Ok(self.clone());
         }
         let end_ms = self.interval_ms.saturating_mul(self.intervals.len() as u64);
         let before = self.intervals.first().map_or(0, |first| first.before);
-        let changes = (0..).zip(&self.intervals).map(|(at, interval)| {
-            (self.interval_ms.saturating_mul(at), u64::from(interval.added), u64::from(interval.removed))
+        let changes = (0..).zip(&self.intervals).map(|(index, interval)| {
+            (self.interval_ms.saturating_mul(index), u64::from(interval.added), u64::from(interval.removed))
         });
         aggregate(interval_ms, end_ms, before, changes)
     }
@@ -139,10 +140,10 @@ fn aggregate(
         return Err(Error::usage("an interval of 0 ms is invalid: expected at least 1 ms"));
     }
     let length = end_ms.div_ceil(interval_ms);
-    if length > MOST_INTERVALS {
+    if length > MAX_INTERVALS {
         return Err(Error::usage(format!(
             "{length} intervals of {interval_ms} ms in {end_ms} ms exceed the limit of \
-             {MOST_INTERVALS}; use a longer interval"
+             {MAX_INTERVALS}; use a longer interval"
         )));
     }
     let mut sums = vec![(0u64, 0u64); length as usize];
@@ -203,10 +204,10 @@ impl Trace {
     /// Returns [`Error::Data`] with the 1-based number of the first invalid event.
     pub fn new(events: Vec<Event>, end_ms: u64) -> Result<Trace> {
         let mut present = PresentMachines::default();
-        for (at, event) in events.iter().enumerate() {
+        for (index, event) in events.iter().enumerate() {
             present
-                .apply(event, MOST_MACHINES)
-                .map_err(|problem| Error::data(format!("event {}: {problem}", at + 1)))?;
+                .apply(event, MAX_MACHINES)
+                .map_err(|problem| Error::data(format!("event {}: {problem}", index + 1)))?;
         }
         Ok(Trace::from_validated(events, end_ms))
     }
@@ -231,7 +232,7 @@ impl Trace {
     /// trace's last millisecond.
     ///
     /// # Errors
-    /// Returns [`Error::Usage`] if `interval_ms` is 0 or yields more than [`MOST_INTERVALS`] intervals.
+    /// Returns [`Error::Usage`] if `interval_ms` is 0 or yields more than [`MAX_INTERVALS`] intervals.
     ///
     /// # Examples
     /// ```
@@ -264,15 +265,15 @@ impl Trace {
         let first = self.events.partition_point(|event| event.ms < from_ms);
         let last = self.events.partition_point(|event| event.ms < to_ms);
         let mut present = BTreeMap::new();
-        for (at, event) in self.events[..first].iter().enumerate() {
+        for (index, event) in self.events[..first].iter().enumerate() {
             match event.change {
-                Change::Add => present.insert(&event.machine, at),
+                Change::Add => present.insert(&event.machine, index),
                 Change::Remove => present.remove(&event.machine),
             };
         }
         let mut initial: Vec<usize> = present.into_values().collect();
         initial.sort_unstable(); // Restore arrival order.
-        let initial = initial.into_iter().map(|at| Event { ms: 0, ..self.events[at].clone() });
+        let initial = initial.into_iter().map(|index| Event { ms: 0, ..self.events[index].clone() });
         let within = self.events[first..last].iter();
         let within = within.map(|event| Event { ms: event.ms - from_ms, ..event.clone() });
         Ok(Trace::from_validated(initial.chain(within).collect(), to_ms.min(self.end_ms) - from_ms))

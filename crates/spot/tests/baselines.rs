@@ -1,12 +1,12 @@
 //! Tests of the baseline models on the p3 trace with the measured V100 profiles.
 //!
-//! No published results exist, so only invariants are checked: the time breakdown adds up, and no system
+//! No reference results exist, so only invariants are checked: the time breakdown adds up, and no system
 //! beats the best layout with free migration (Oobleck may slightly, by mixing depths).
 
 #![allow(clippy::unwrap_used, reason = "a test")]
 
 use crate::common::external_data;
-use dunlin_spot::account::Spent;
+use dunlin_spot::account::TimeBreakdown;
 use dunlin_spot::baseline::{Bamboo, BambooRules, Oobleck, OobleckRules, Varuna, VarunaRules};
 use dunlin_spot::{Interval, Layout};
 
@@ -23,12 +23,12 @@ fn minutes(text: &str) -> Vec<Interval> {
 }
 
 /// Returns the mean throughput, and the useful, redone, migrating and idle hours in that order.
-fn replay(trace: &[Interval], mut step: impl FnMut(Interval) -> Spent) -> (f64, [f64; 4]) {
+fn replay(trace: &[Interval], mut step: impl FnMut(Interval) -> TimeBreakdown) -> (f64, [f64; 4]) {
     let (mut samples, mut hours) = (0.0, [0.0; 4]);
     for interval in trace {
-        let spent = step(*interval);
-        samples += spent.samples;
-        let seconds = [spent.useful_s, spent.redone_s, spent.migrating_s, spent.idle_s];
+        let breakdown = step(*interval);
+        samples += breakdown.samples;
+        let seconds = [breakdown.useful_s, breakdown.redone_s, breakdown.migrating_s, breakdown.idle_s];
         hours.iter_mut().zip(seconds).for_each(|(sum, seconds)| *sum += seconds / 3600.0);
     }
     (samples / (60.0 * trace.len() as f64), hours)
@@ -74,8 +74,8 @@ fn modeled_systems_stay_below_the_ideal() {
                 "{model:<10} ideal {ideal:>9.2} {name:<8} {rate:>9.2} {:.2} of it, hours useful/redone/migrating/idle {hours:.2?}",
                 rate / ideal
             );
-            let ceiling = if name == "oobleck" { 1.1 } else { 1.0 };
-            assert!(rate >= 0.0 && rate <= ceiling * ideal, "{model} {name}: {rate} of {ideal}");
+            let max_ratio = if name == "oobleck" { 1.1 } else { 1.0 };
+            assert!(rate >= 0.0 && rate <= max_ratio * ideal, "{model} {name}: {rate} of {ideal}");
             assert!(
                 (hours.iter().sum::<f64>() - trace.len() as f64 / 60.0).abs() < 1e-6,
                 "{model} {name}: {hours:?}"

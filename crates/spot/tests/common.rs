@@ -4,9 +4,9 @@
 use dunlin_spot::trace::{Availability, ReadOptions, SAMPLE, read};
 use std::path::Path;
 
-/// The runs published with Parcae (NSDI 2024), as (model, whether it uses the variant of the trace that stays
+/// The runs in the Parcae paper (NSDI 2024), as (model, whether it uses the variant of the trace that stays
 /// at or above 12 machines, trace length in minutes).
-pub(crate) const PUBLISHED_RUNS: [(&str, bool, usize); 5] = [
+pub(crate) const PARCAE_RUNS: [(&str, bool, usize); 5] = [
     ("resnet152", true, 683),
     ("vgg19", false, 666),
     ("bert", false, 683),

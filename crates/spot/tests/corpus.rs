@@ -4,7 +4,7 @@
 #![allow(clippy::unwrap_used, reason = "a test")]
 
 use dunlin_rng::{Stream, stream};
-use dunlin_spot::cost::{Change, CostModel};
+use dunlin_spot::cost::{CostModel, MembershipChange};
 use dunlin_spot::market::PriceSeries;
 use dunlin_spot::profile::Profile;
 use dunlin_spot::trace::{Content, ReadOptions, Statistics, read};
@@ -30,13 +30,13 @@ fn feed_trace(bytes: &[u8]) {
 
 fn mutate(rng: &mut Stream, bytes: &mut Vec<u8>) {
     for _ in 0..1 + rng.below(5) {
-        let at = rng.below(bytes.len().max(1));
+        let index = rng.below(bytes.len().max(1));
         match rng.below(4) {
             _ if bytes.is_empty() => bytes.push(rng.next() as u8),
-            0 => bytes[at] = rng.next() as u8,
-            1 => bytes[at] ^= 1 << rng.below(8),
-            2 => bytes.truncate(at),
-            _ => bytes.insert(at, b"\n\t ,:;\"-19.e\0\xff"[rng.below(14)]),
+            0 => bytes[index] = rng.next() as u8,
+            1 => bytes[index] ^= 1 << rng.below(8),
+            2 => bytes.truncate(index),
+            _ => bytes.insert(index, b"\n\t ,:;\"-19.e\0\xff"[rng.below(14)]),
         }
     }
 }
@@ -49,7 +49,7 @@ fn feed_profile(bytes: &[u8]) {
         let costs = CostModel::new(&profile);
         for &layout in profile.layouts() {
             let rate = profile.samples_per_second(layout);
-            let start = costs.restart_ms(layout, Change::Add) + costs.fetch_ms(layout.stages);
+            let start = costs.restart_ms(layout, MembershipChange::Add) + costs.fetch_ms(layout.stages);
             assert!(
                 rate.is_finite() && rate > 0.0 && start.is_finite() && start >= 0.0,
                 "{layout}: {rate} {start}"
@@ -74,12 +74,12 @@ fn assert_never_panics(corpus: &str, files: usize, feed: fn(&[u8])) {
     let mut names: Vec<_> = std::fs::read_dir(dir).unwrap().map(|file| file.unwrap().path()).collect();
     names.sort();
     assert!(names.len() >= files, "{names:?}");
-    for (at, path) in names.iter().enumerate() {
+    for (index, path) in names.iter().enumerate() {
         let valid = std::fs::read(path).unwrap();
         feed(&valid);
         for seed in 0..500 {
             let mut bytes = valid.clone();
-            mutate(&mut stream(seed, "corpus", &[at as u64]), &mut bytes);
+            mutate(&mut stream(seed, "corpus", &[index as u64]), &mut bytes);
             let outcome = std::panic::catch_unwind(|| feed(&bytes));
             assert!(outcome.is_ok(), "{}, seed {seed}: {bytes:?}", path.display());
         }

@@ -3,12 +3,12 @@
 
 #![allow(clippy::unwrap_used, clippy::print_stdout, reason = "a test")]
 
-use crate::common::PUBLISHED_RUNS;
-use dunlin_spot::account::Standing;
-use dunlin_spot::cost::{CostModel, Rules, Step};
-use dunlin_spot::policy::{Notice, Sight, decider};
+use crate::common::PARCAE_RUNS;
+use dunlin_spot::account::PlanState;
+use dunlin_spot::cost::{CostModel, Migration, Rules};
+use dunlin_spot::policy::{Notice, Observation, online_policy};
 use dunlin_spot::profile::Profile;
-use dunlin_spot::replay::{ceiling, replay, told_the_future};
+use dunlin_spot::replay::{oracle_throughput, replay, throughput_upper_bound};
 use dunlin_spot::trace::Availability;
 use dunlin_spot::{Interval, Layout};
 
@@ -32,36 +32,36 @@ fn rate(policy: &str, trace: &Availability, costs: &CostModel, notice: Notice) -
 }
 
 fn models(scale: f64) -> impl Iterator<Item = (Profile, Availability)> {
-    PUBLISHED_RUNS.into_iter().map(move |(model, stays_above_12, minutes)| {
+    PARCAE_RUNS.into_iter().map(move |(model, stays_above_12, minutes)| {
         let mut profile = Profile::built_in(model).unwrap();
         profile.costs = profile.costs.scaled(scale);
         (profile, p3(stays_above_12, minutes))
     })
 }
 
-/// Throughputs under corrected rules.
+/// Throughputs under the corrected cost model.
 struct Throughputs {
     name: String,
     ideal: f64,
-    /// The published planner with perfect foresight, on measured layouts (`truth`) and on all layouts
+    /// Parcae's planner with perfect foresight, on measured layouts (`parcae_truth`) and on all layouts
     /// (`oracle`).
-    truth: f64,
+    parcae_truth: f64,
     oracle: f64,
     /// The upper bound on any plan.
-    ceiling: f64,
+    upper_bound: f64,
     dunlin: f64,
 }
 
 impl Throughputs {
     fn measure(profile: &Profile, trace: &Availability, notice: Notice) -> Throughputs {
-        let costs = CostModel::with_rules(profile, Rules::Corrected).handing_over(notice.hands_over());
+        let costs = CostModel::with_rules(profile, Rules::Corrected).with_draining(notice.allows_draining());
         let rate = |policy| rate(policy, trace, &costs, notice);
         Throughputs {
-            name: format!("{} {}", profile.name, notice.word()),
+            name: format!("{} {}", profile.name, notice.name()),
             ideal: rate("ideal"),
-            truth: rate("parcae-truth"),
-            oracle: told_the_future(trace, &costs).unwrap(),
-            ceiling: ceiling(trace, &costs).unwrap(),
+            parcae_truth: rate("parcae-truth"),
+            oracle: oracle_throughput(trace, &costs).unwrap(),
+            upper_bound: throughput_upper_bound(trace, &costs).unwrap(),
             dunlin: rate("dunlin"),
         }
     }
@@ -72,14 +72,14 @@ impl Throughputs {
     }
 
     fn print(&self) {
-        let Throughputs { name, ideal, truth, oracle, ceiling, dunlin } = self;
+        let Throughputs { name, ideal, parcae_truth, oracle, upper_bound, dunlin } = self;
         println!(
-            "{name}: ideal {ideal:.4}, truth {truth:.4} (with all layouts {oracle:.4}), ceiling \
-             {ceiling:.4}, dunlin {dunlin:.4}: closes {:.3} of the gap from truth to ideal; with all \
+            "{name}: ideal {ideal:.4}, truth {parcae_truth:.4} (with all layouts {oracle:.4}), ceiling \
+             {upper_bound:.4}, dunlin {dunlin:.4}: closes {:.3} of the gap from truth to ideal; with all \
              layouts {:.3}, of an attainable {:.3}",
-            self.gap_closed(*truth, *dunlin),
+            self.gap_closed(*parcae_truth, *dunlin),
             self.gap_closed(*oracle, *dunlin),
-            self.gap_closed(*oracle, *ceiling)
+            self.gap_closed(*oracle, *upper_bound)
         );
     }
 }
@@ -91,22 +91,24 @@ fn simulated_layouts_narrow_the_gap_to_ideal() {
     for (profile, trace) in models(1.0) {
         let run = Throughputs::measure(&profile, &trace, Notice::AtEvent);
         run.print();
-        pooled.0 += (run.dunlin - run.truth) / run.ideal;
-        pooled.1 += (run.ideal - run.truth) / run.ideal;
+        pooled.0 += (run.dunlin - run.parcae_truth) / run.ideal;
+        pooled.1 += (run.ideal - run.parcae_truth) / run.ideal;
         let has_layers = profile.name.starts_with("gpt");
-        assert!(run.dunlin <= run.ceiling && run.oracle <= run.ceiling && run.ceiling < run.ideal);
         assert!(
-            run.gap_closed(run.truth, run.dunlin) >= if has_layers { 0.30 } else { -0.1 },
+            run.dunlin <= run.upper_bound && run.oracle <= run.upper_bound && run.upper_bound < run.ideal
+        );
+        assert!(
+            run.gap_closed(run.parcae_truth, run.dunlin) >= if has_layers { 0.30 } else { -0.1 },
             "{}",
             run.name
         );
         // With equal layouts, almost no gap is left to close: foresight of 12 intervals is as good as knowing
         // the whole trace.
-        assert!(run.gap_closed(run.oracle, run.ceiling) <= 0.02, "{}", run.name);
+        assert!(run.gap_closed(run.oracle, run.upper_bound) <= 0.02, "{}", run.name);
         assert!(run.gap_closed(run.oracle, run.dunlin) >= -0.1, "{}", run.name);
-        // Compare with the published cost model, counting all improvements together.
-        let published = rate("parcae-truth", &trace, &CostModel::new(&profile), Notice::None);
-        assert!(run.gap_closed(published, run.dunlin) >= 0.30, "{}: {published}", run.name);
+        // Compare with Parcae's cost model, counting all improvements together.
+        let parcae_rate = rate("parcae-truth", &trace, &CostModel::new(&profile), Notice::None);
+        assert!(run.gap_closed(parcae_rate, run.dunlin) >= 0.30, "{}: {parcae_rate}", run.name);
     }
     println!("pooled over the models {:.3}", pooled.0 / pooled.1);
     assert!(pooled.0 / pooled.1 >= 0.30);
@@ -116,10 +118,10 @@ fn simulated_layouts_narrow_the_gap_to_ideal() {
 #[ignore = "minutes: prints the table over all notices"]
 fn gap_closed_with_every_notice() {
     for (profile, trace) in models(1.0) {
-        for (_, notice) in Notice::WORDS {
+        for (_, notice) in Notice::NAMES {
             let run = Throughputs::measure(&profile, &trace, notice);
             run.print();
-            assert!(run.dunlin <= run.ceiling, "{}", run.name);
+            assert!(run.dunlin <= run.upper_bound, "{}", run.name);
         }
     }
 }
@@ -138,8 +140,8 @@ fn check_scaled_constants(minutes: usize) {
                     println!(
                         "x {scale} {} {} {}: reactive {reactive:.4}, persistence {persistence:.4}, dunlin {dunlin:.4} ({:+.2} %)",
                         profile.name,
-                        rules.word(),
-                        notice.word(),
+                        rules.name(),
+                        notice.name(),
                         100.0 * (dunlin / persistence - 1.0)
                     );
                     assert!(dunlin >= 0.99 * persistence && dunlin >= reactive);
@@ -163,7 +165,7 @@ fn policy_ranking_holds_on_full_traces() {
 
 fn change_ms(costs: &CostModel, machines: u32, lost: u32, from: (u32, u32), to: (u32, u32)) -> f64 {
     let (from, to) = (Layout::new(from.0, from.1), Layout::new(to.0, to.1));
-    costs.expected_ms(Step { machines, lost, from, to })
+    costs.expected_ms(Migration { machines, lost, from, to })
 }
 
 #[test]
@@ -179,7 +181,7 @@ fn single_changes_match_the_cost_formulas() {
     // A single pipeline has no replica of the lost stage, so it stops while a spare fetches the stage from
     // the server.
     let copies: Vec<f64> =
-        gpt.cut(8).into_iter().map(|stage| gpt.network.transfer_ms(gpt.bytes(stage))).collect();
+        gpt.partition(8).into_iter().map(|stage| gpt.network.transfer_ms(gpt.bytes(stage))).collect();
     let lost = change_ms(&costs, 9, 1, (1, 8), (1, 8));
     let cost_with_copy = |copy: f64| 8.0 / 9.0 * (gpt.costs.build_ms(8) + copy + pause);
     let (min_copy, max_copy) =
@@ -194,7 +196,8 @@ fn single_changes_match_the_cost_formulas() {
     let waited = change_ms(&costs, 30, 0, (3, 10), (4, 8));
     assert!(waited > grown[0] && waited < grown[0] + 6600.0, "{waited} {grown:?}");
     // A start fetches the model over one link.
-    let start = costs.expected_ms(Step { machines: 8, lost: 0, from: Layout::IDLE, to: Layout::new(1, 8) });
+    let start =
+        costs.expected_ms(Migration { machines: 8, lost: 0, from: Layout::IDLE, to: Layout::new(1, 8) });
     let model_transfer = gpt.network.transfer_ms(gpt.bytes(0..gpt.layers.len()));
     assert!((start - (gpt.costs.build_ms(8) + model_transfer + pause)).abs() < 1e-6, "{start}");
 }
@@ -207,8 +210,8 @@ fn costs_lie_between_zero_and_a_cold_start() {
             for &to in profile.layouts().iter().step_by(4) {
                 for lost in [0, 1, 3, 12] {
                     let (idle, machines) = (Layout::IDLE, 32);
-                    let ms = costs.expected_ms(Step { machines, lost, from, to });
-                    let start = costs.expected_ms(Step { machines, lost, from: idle, to });
+                    let ms = costs.expected_ms(Migration { machines, lost, from, to });
+                    let start = costs.expected_ms(Migration { machines, lost, from: idle, to });
                     assert!(
                         ms >= 0.0 && ms <= start + 1e-6,
                         "{from} to {to}, {lost} lost: {ms}, start {start}"
@@ -237,14 +240,14 @@ fn many_layouts() -> Profile {
 
 fn assert_decision_fits(profile: &Profile, machines: u32) {
     let costs = CostModel::with_rules(profile, Rules::Corrected);
-    let mut decider = decider("dunlin", &costs, 60.0, Notice::AtEvent).unwrap().unwrap();
+    let mut policy = online_policy("dunlin", &costs, 60.0, Notice::AtEvent).unwrap().unwrap();
     let mut counts: Vec<u32> = (0..40).map(|minute| machines - minute % 3).collect();
     counts.push(machines - 4);
     let history = Availability::from_counts(60_000, &counts).intervals;
-    history.iter().for_each(|&interval| decider.observe(interval));
-    let standing = Standing { layout: profile.best(machines - 1), owed_ms: 0.0 };
+    history.iter().for_each(|&interval| policy.observe(interval));
+    let plan_state = PlanState { layout: profile.best(machines - 1), owed_ms: 0.0 };
     let last = history[history.len() - 1];
-    let decision = decider.decide(standing, Sight { machines: last.before, certain: &[last] });
+    let decision = policy.decide(plan_state, Observation { machines: last.before, certain: &[last] });
     assert!(decision.layout.machines() <= machines - 4 && !decision.layout.is_idle(), "{decision:?}");
 }
 
@@ -262,23 +265,24 @@ fn decision_fits_on_128_machines() {
 fn draining_never_increases_cost() {
     for (profile, _) in models(1.0) {
         for rules in [Rules::Published, Rules::Corrected] {
-            let plain = CostModel::with_rules(&profile, rules);
-            let draining = plain.clone().handing_over(true);
+            let without_draining = CostModel::with_rules(&profile, rules);
+            let draining = without_draining.clone().with_draining(true);
             let mut cheaper = 0;
             for &from in profile.layouts().iter().step_by(3) {
                 for &to in profile.layouts().iter().step_by(2) {
-                    let step = Step { machines: 32, lost: 3, from, to };
-                    let (before, after) = (plain.expected_ms(step), draining.expected_ms(step));
+                    let migration = Migration { machines: 32, lost: 3, from, to };
+                    let (before, after) =
+                        (without_draining.expected_ms(migration), draining.expected_ms(migration));
                     let slack = 1e-6;
                     assert!(after <= before + slack, "{from} to {to}: {after}, without {before}");
                     cheaper += usize::from(after < before - 1.0);
                 }
             }
-            // Under published rules, draining helps only if two stages lose all replicas, which three
+            // In Parcae's cost model, draining helps only if two stages lose all replicas, which three
             // preemptions cannot do to stages of two machines.
             let can_gain =
                 rules == Rules::Corrected || profile.layouts().iter().any(|layout| layout.pipelines == 1);
-            assert!(cheaper > 0 || !can_gain, "{} {}", profile.name, rules.word());
+            assert!(cheaper > 0 || !can_gain, "{} {}", profile.name, rules.name());
         }
     }
 }

@@ -8,7 +8,7 @@ use dunlin_spot::market::{Market, PriceSeries};
 use dunlin_spot::objective::Objective;
 use dunlin_spot::policy::Notice;
 use dunlin_spot::profile::Profile;
-use dunlin_spot::replay::{Replay, Supply, Terms, replay, replay_on};
+use dunlin_spot::replay::{Replay, ReplayOptions, Supply, replay, replay_with_options};
 use dunlin_spot::trace::Availability;
 
 /// The price of one machine in the `bert` profile.
@@ -24,20 +24,21 @@ fn market(trace: &Availability, costs: &CostModel, rows: &str) -> Market {
 }
 
 fn replay_objective(trace: &Availability, costs: &CostModel, spec: &str, market: Option<&Market>) -> Replay {
-    let terms = Terms { objective: Objective::parse(spec).unwrap(), market, ..Terms::default() };
-    replay_on("dunlin", trace, costs, Notice::AtEvent, terms).unwrap()
+    let options =
+        ReplayOptions { objective: Objective::parse(spec).unwrap(), market, ..ReplayOptions::default() };
+    replay_with_options("dunlin", trace, costs, Notice::AtEvent, options).unwrap()
 }
 
 #[test]
-fn default_terms_match_plain_replay() {
+fn default_options_match_basic_replay() {
     let (trace, costs) = (sample_trace(120), bert());
-    let (plain, same) = (
+    let (basic, with_options) = (
         replay("dunlin", &trace, &costs, Notice::AtEvent).unwrap(),
         replay_objective(&trace, &costs, "samples", None),
     );
-    assert_eq!(plain.samples_per_second.to_bits(), same.samples_per_second.to_bits());
-    assert_eq!(plain.dollars_per_million_samples, same.dollars_per_million_samples);
-    assert_eq!(plain.relayouts, same.relayouts);
+    assert_eq!(basic.samples_per_second.to_bits(), with_options.samples_per_second.to_bits());
+    assert_eq!(basic.dollars_per_million_samples, with_options.dollars_per_million_samples);
+    assert_eq!(basic.relayouts, with_options.relayouts);
 }
 
 #[test]
@@ -45,7 +46,7 @@ fn cost_objective_selects_cheapest_layout_per_sample() {
     // One pipeline of two stages (1x2) has the highest throughput per machine, 34.09 samples/s.
     let (trace, costs) = (Availability::from_counts(60_000, &[16; 60]), bert());
     let result = replay_objective(&trace, &costs, "dollars", None);
-    assert!(result.turns.iter().all(|turn| turn.spent.layout.to_string() == "1x2"));
+    assert!(result.turns.iter().all(|record| record.spent.layout.to_string() == "1x2"));
     let closed_form = 2.0 * SPOT_DOLLARS_PER_HOUR
         / 3600.0
         / costs.profile().samples_per_second(result.turns[0].spent.layout)
@@ -118,13 +119,13 @@ fn easy_and_impossible_deadlines_have_probability_one_and_zero() {
     let easy = easy.finish.unwrap();
     assert!(easy.chance.unwrap() > 0.999 && easy.seconds.unwrap() <= 3600.0, "{easy:?}");
     let hard = replay_objective(&trace, &costs, &format!("deadline:{}@2", 9.0 * samples_per_hour), None);
-    let finish = hard.finish.unwrap();
-    assert_eq!((finish.chance, finish.seconds, finish.dollars), (Some(0.0), None, 0.0));
+    let outcome = hard.finish.unwrap();
+    assert_eq!((outcome.chance, outcome.seconds, outcome.dollars), (Some(0.0), None, 0.0));
     // Closed form: sixteen machines train at full speed and are charged until the target is reached.
     let tight = replay_objective(&trace, &costs, &format!("deadline:{}@2", 1.95 * samples_per_hour), None);
-    let finish = tight.finish.unwrap();
-    assert!((1.95 * 3600.0 - 1.0..=7200.0).contains(&finish.seconds.unwrap()), "{finish:?}");
-    assert!((finish.dollars - 1.95 * 16.0 * SPOT_DOLLARS_PER_HOUR).abs() < 0.5, "{finish:?}");
+    let outcome = tight.finish.unwrap();
+    assert!((1.95 * 3600.0 - 1.0..=7200.0).contains(&outcome.seconds.unwrap()), "{outcome:?}");
+    assert!((outcome.dollars - 1.95 * 16.0 * SPOT_DOLLARS_PER_HOUR).abs() < 0.5, "{outcome:?}");
 }
 
 #[test]
@@ -135,8 +136,8 @@ fn on_demand_machines_cover_a_spot_shortage() {
     let objective = Objective::Deadline { samples: 1.2 * samples_per_hour, seconds: 7200.0 };
     let replay_on_demand = |on_demand| {
         let supply = Supply { on_demand, boot_s: 0.0 };
-        let terms = Terms { objective, supply, market: None };
-        replay_on("dunlin", &trace, &costs, Notice::AtEvent, terms).unwrap()
+        let options = ReplayOptions { objective, supply, market: None };
+        replay_with_options("dunlin", &trace, &costs, Notice::AtEvent, options).unwrap()
     };
     assert_eq!(replay_on_demand(0).finish.unwrap().seconds, None);
     let with_on_demand = replay_on_demand(16);
@@ -158,15 +159,17 @@ fn on_demand_machines_cover_a_spot_shortage() {
 #[test]
 fn invalid_replays_are_rejected_and_zero_machines_cost_nothing() {
     let (trace, costs) = (sample_trace(60), bert());
-    let terms = Terms { objective: Objective::parse("deadline:1e6@2").unwrap(), ..Terms::default() };
-    let error = replay_on("dunlin", &trace, &costs, Notice::None, terms).unwrap_err().to_string();
+    let options =
+        ReplayOptions { objective: Objective::parse("deadline:1e6@2").unwrap(), ..ReplayOptions::default() };
+    let error = replay_with_options("dunlin", &trace, &costs, Notice::None, options).unwrap_err().to_string();
     assert_eq!(
         error,
         "the deadline is at 2 h, but the trace has 1.00 h; use an earlier deadline or a longer trace"
     );
     let empty = Availability { interval_ms: 60_000, intervals: Vec::new() };
-    let terms = Terms { objective: Objective::Dollars { per_million: None }, ..Terms::default() };
-    assert!(replay_on("dunlin", &empty, &costs, Notice::None, terms).is_err());
+    let options =
+        ReplayOptions { objective: Objective::Dollars { per_million: None }, ..ReplayOptions::default() };
+    assert!(replay_with_options("dunlin", &empty, &costs, Notice::None, options).is_err());
     // With no machines for an hour, the policy waits and pays nothing.
     let no_machines = Availability::from_counts(60_000, &[0; 60]);
     for spec in ["dollars", "dollars:5", "deadline:1e6@1"] {

@@ -7,7 +7,7 @@ use crate::common::sample_trace;
 use dunlin_spot::cost::CostModel;
 use dunlin_spot::policy::Notice;
 use dunlin_spot::profile::Profile;
-use dunlin_spot::replay::{Supply, replay, replay_with};
+use dunlin_spot::replay::{Supply, replay, replay_with_supply};
 use dunlin_spot::trace::Availability;
 use dunlin_spot::trace::generate::GENERATORS;
 
@@ -28,14 +28,14 @@ fn dunlin_keeps_up_with_baselines_on_synthetic_traces() {
         let costs = CostModel::new(&profile);
         let source = GENERATORS.iter().find(|source| source.name == generator).unwrap();
         let generated = source
-            .generate(&reference, reference.highest(), MINUTES, seed)
+            .generate(&reference, reference.peak(), MINUTES, seed)
             .unwrap()
             .availability(60_000)
             .unwrap();
         for notice in [Notice::None, Notice::AtEvent] {
             let rate = |policy: &str| replay(policy, &generated, &costs, notice).unwrap().samples_per_second;
             let (dunlin, persistence, reactive) = (rate("dunlin"), rate("persistence"), rate("reactive"));
-            let context = format!("{model} {generator} seed {seed} costs x {factor} {}", notice.word());
+            let context = format!("{model} {generator} seed {seed} costs x {factor} {}", notice.name());
             assert!(dunlin >= 0.99 * persistence, "{context}: {dunlin:.3}, persistence {persistence:.3}");
             assert!(dunlin >= reactive, "{context}: {dunlin:.3}, reactive {reactive:.3}");
         }
@@ -47,19 +47,19 @@ fn on_demand_machines_add_throughput_and_cost() {
     let reference = sample_trace(120);
     let costs = CostModel::new(&Profile::built_in("gpt-1.5b").unwrap());
     let replay_supply = |on_demand: u32, boot_s: f64| {
-        replay_with("dunlin", &reference, &costs, Notice::None, Supply { on_demand, boot_s }).unwrap()
+        replay_with_supply("dunlin", &reference, &costs, Notice::None, Supply { on_demand, boot_s }).unwrap()
     };
-    let (plain, with_on_demand, slow_boot) =
+    let (spot_only, with_on_demand, slow_boot) =
         (replay_supply(0, 0.0), replay_supply(8, 0.0), replay_supply(0, 180.0));
-    assert!(with_on_demand.samples_per_second > plain.samples_per_second);
-    assert!(slow_boot.samples_per_second < plain.samples_per_second);
+    assert!(with_on_demand.samples_per_second > spot_only.samples_per_second);
+    assert!(slow_boot.samples_per_second < spot_only.samples_per_second);
     // Booting machines are charged too. Costs are in dollars per million seconds.
     let cost =
         |r: &dunlin_spot::replay::Replay| r.dollars_per_million_samples.unwrap() * r.samples_per_second;
-    assert!((cost(&slow_boot) / cost(&plain) - 1.0).abs() < 1e-9);
+    assert!((cost(&slow_boot) / cost(&spot_only) - 1.0).abs() < 1e-9);
     let price = costs.profile().dollars_per_hour;
     let on_demand_cost = 8.0 * price.on_demand / 3600.0 * 1e6;
-    assert!((cost(&with_on_demand) - cost(&plain) - on_demand_cost).abs() < 1e-6 * cost(&with_on_demand));
+    assert!((cost(&with_on_demand) - cost(&spot_only) - on_demand_cost).abs() < 1e-6 * cost(&with_on_demand));
 }
 
 #[test]

@@ -20,7 +20,7 @@ use dunlin_spot::trace::{Availability, ReadOptions, read};
 const TRACE: &[u8] = include_bytes!("../../data/p3_minutes.csv");
 /// Length of the tuning set: minutes 0 to 329.
 const FIRST_HALF: usize = 330;
-/// The runs published with Parcae (NSDI 2024), as (model, whether it uses the variant of the trace that stays
+/// The runs in the Parcae paper (NSDI 2024), as (model, whether it uses the variant of the trace that stays
 /// at or above 12 machines, trace length in minutes).
 const RUNS: [(&str, bool, usize); 5] = [
     ("resnet152", true, 683),
@@ -98,8 +98,8 @@ fn main() -> std::result::Result<(), Box<dyn std::error::Error>> {
     let parts: [(&str, Part); 5] = [
         ("halves", tables::halves),
         ("costs", tables::costs),
-        ("others", tables::others),
-        ("boot", tables::boot),
+        ("others", tables::other_generators),
+        ("boot", tables::bootstrap),
         ("time", time::times),
     ];
     for (_, part) in parts.iter().filter(|part| study.includes(part.0)) {

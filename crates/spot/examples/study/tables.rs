@@ -16,13 +16,20 @@ pub(crate) fn halves(study: &Study) -> Result<()> {
     let runs = study.runs()?;
     let middle = if study.smoke { 30 } else { FIRST_HALF };
     for &notice in &study.notices {
-        for second in [false, true] {
+        for is_second_half in [false, true] {
             let part = |trace: &Availability| {
-                if second { trace.segment(middle, trace.intervals.len()) } else { trace.segment(0, middle) }
+                if is_second_half {
+                    trace.segment(middle, trace.intervals.len())
+                } else {
+                    trace.segment(0, middle)
+                }
             };
-            let name =
-                if second { format!("from minute {middle} on") } else { format!("minutes 0-{}", middle - 1) };
-            println!("\n### {name}, notice {}: samples/s (share of the gap)\n", notice.word());
+            let name = if is_second_half {
+                format!("from minute {middle} on")
+            } else {
+                format!("minutes 0-{}", middle - 1)
+            };
+            println!("\n### {name}, notice {}: samples/s (share of the gap)\n", notice.name());
             gap_table(&runs, notice, |profile, trace| Ok((CostModel::new(profile), part(trace)?)))?;
         }
     }
@@ -36,7 +43,7 @@ pub(crate) fn costs(study: &Study) -> Result<()> {
         for factor in [0.5, 1.0, 1.5] {
             println!(
                 "\n### whole trace, notice {}, costs x {factor}: samples/s (share of the gap)\n",
-                notice.word()
+                notice.name()
             );
             gap_table(&runs, notice, |profile, trace| {
                 let mut profile = profile.clone();
@@ -74,12 +81,12 @@ fn gap_table(
 }
 
 /// Evaluates on bootstrapped traces.
-pub(crate) fn boot(study: &Study) -> Result<()> {
+pub(crate) fn bootstrap(study: &Study) -> Result<()> {
     synthetic(study, "bootstrap", study.seeds)
 }
 
 /// Evaluates on a few traces from each of the other generators.
-pub(crate) fn others(study: &Study) -> Result<()> {
+pub(crate) fn other_generators(study: &Study) -> Result<()> {
     let seeds = study.seeds.div_ceil(20);
     ["poisson", "batched", "diurnal", "zones"].iter().try_for_each(|name| synthetic(study, name, seeds))
 }
@@ -91,7 +98,7 @@ fn synthetic(study: &Study, name: &str, seeds: u64) -> Result<()> {
         .find(|generator| generator.name == name)
         .ok_or_else(|| Error::usage(format!("no generator {name}")))?;
     for &notice in &study.notices {
-        println!("\n### {name}, {seeds} traces, notice {}\n", notice.word());
+        println!("\n### {name}, {seeds} traces, notice {}\n", notice.name());
         println!(
             "| model | >= persistence | worst / persistence (seed) | mean / persistence | worst / reactive | below reactive |"
         );
@@ -103,9 +110,8 @@ fn synthetic(study: &Study, name: &str, seeds: u64) -> Result<()> {
             let first_seed = if study.tune { 10_000 } else { 1 };
             let mut ratios = Vec::new();
             for seed in first_seed..first_seed + seeds {
-                let generated = generator
-                    .generate(&reference, reference.highest(), length, seed)?
-                    .availability(60_000)?;
+                let generated =
+                    generator.generate(&reference, reference.peak(), length, seed)?.availability(60_000)?;
                 let throughputs = rates(&["dunlin", "persistence", "reactive"], &generated, &costs, notice)?;
                 ratios.push((throughputs[0] / throughputs[1], throughputs[0] / throughputs[2], seed));
             }

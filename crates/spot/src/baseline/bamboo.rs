@@ -23,7 +23,7 @@
 
 use super::throughput::ThroughputTable;
 use super::{PendingOverhead, describe_events};
-use crate::account::Spent;
+use crate::account::TimeBreakdown;
 use crate::{Error, Interval, Layout, Result};
 
 /// Parameters of [`Bamboo`].
@@ -111,8 +111,8 @@ impl Bamboo {
     }
 
     /// Simulates an interval of `seconds`, with preemptions and arrivals at its start.
-    pub fn step(&mut self, interval: Interval, seconds: f64) -> (Spent, String) {
-        let mut spent = Spent::default();
+    pub fn step(&mut self, interval: Interval, seconds: f64) -> (TimeBreakdown, String) {
+        let mut breakdown = TimeBreakdown::default();
         let mut reasons = vec![describe_events(interval)];
         if interval.added > 0 {
             (self.joining, self.join_remaining_s) = (self.joining + interval.added, self.rules.join_s);
@@ -125,7 +125,7 @@ impl Bamboo {
         let mut remaining_s = seconds.max(0.0);
         if self.joining > 0 {
             let until_joined_s = self.join_remaining_s.min(remaining_s);
-            self.advance(until_joined_s, &mut spent);
+            self.advance(until_joined_s, &mut breakdown);
             self.join_remaining_s -= until_joined_s;
             remaining_s -= until_joined_s;
         }
@@ -133,13 +133,13 @@ impl Bamboo {
             (self.ready, self.joining) = (interval.after(), 0);
             self.scale_up(&mut reasons);
         }
-        self.advance(remaining_s, &mut spent);
-        spent.layout = self.running.map_or(Layout::IDLE, |(layout, _)| layout);
-        spent.machines = spent.layout.machines();
+        self.advance(remaining_s, &mut breakdown);
+        breakdown.layout = self.running.map_or(Layout::IDLE, |(layout, _)| layout);
+        breakdown.machines = breakdown.layout.machines();
         if self.depth.is_none() {
             reasons.push("no profiled depth leaves room for the redundant stage".into());
         }
-        (spent, reasons.join(", "))
+        (breakdown, reasons.join(", "))
     }
 
     fn best(&self, machines: u32) -> Option<(Layout, f64)> {
@@ -187,18 +187,18 @@ impl Bamboo {
         self.running = target;
     }
 
-    fn advance(&mut self, seconds: f64, spent: &mut Spent) {
+    fn advance(&mut self, seconds: f64, breakdown: &mut TimeBreakdown) {
         let Some((_, speed)) = self.running else {
-            spent.idle_s += seconds;
+            breakdown.idle_s += seconds;
             return;
         };
         let migrating = self.pending_migration.consume(seconds);
         let redone = self.pending_redo.consume(seconds - migrating);
         let useful = seconds - migrating - redone;
-        spent.migrating_s += migrating;
-        spent.redone_s += redone;
-        spent.useful_s += useful;
-        spent.samples += useful * speed;
+        breakdown.migrating_s += migrating;
+        breakdown.redone_s += redone;
+        breakdown.useful_s += useful;
+        breakdown.samples += useful * speed;
     }
 }
 

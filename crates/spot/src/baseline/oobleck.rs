@@ -25,7 +25,7 @@
 use super::bamboo::miss_probability;
 use super::throughput::ThroughputTable;
 use super::{PendingOverhead, describe_events};
-use crate::account::Spent;
+use crate::account::TimeBreakdown;
 use crate::{Error, Interval, Layout, Result};
 
 /// Parameters of [`Oobleck`].
@@ -47,7 +47,7 @@ pub struct OobleckRules {
 impl OobleckRules {
     /// Returns the parameters for a model of the given size.
     ///
-    /// Reconfiguration takes 1.6 s plus 1.3 s per billion parameters (published: 2 s for 345 million, 10 s
+    /// Reconfiguration takes 1.6 s plus 1.3 s per billion parameters (reported: 2 s for 345 million, 10 s
     /// for 6.7 billion). Copying one of `stages` stages moves 12 bytes per parameter at 0.9 GB/s. A restart
     /// takes 75 s, checkpoints are 10 iterations apart, and f = 1.
     pub fn for_model(parameters: f64, stages: u32) -> OobleckRules {
@@ -63,13 +63,13 @@ impl OobleckRules {
 
 /// A set of pipelines of one or two depths, with its throughput in samples per second.
 #[derive(Clone, Copy, Debug, PartialEq)]
-struct Mix {
+struct PipelineMix {
     /// The shallower and the deeper pipelines, each as (count, depth). The deeper group may be empty.
     groups: [(u32, u32); 2],
     speed: f64,
 }
 
-impl Mix {
+impl PipelineMix {
     fn pipelines(&self) -> u32 {
         self.groups[0].0 + self.groups[1].0
     }
@@ -88,7 +88,7 @@ impl Mix {
     }
 }
 
-impl std::fmt::Display for Mix {
+impl std::fmt::Display for PipelineMix {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let used = self.groups.iter().filter(|(pipelines, _)| *pipelines > 0);
         let labels: Vec<String> = used.map(|(pipelines, depth)| format!("{pipelines}x{depth}")).collect();
@@ -101,7 +101,7 @@ impl std::fmt::Display for Mix {
 pub struct Oobleck {
     speeds: ThroughputTable,
     rules: OobleckRules,
-    running: Option<Mix>,
+    running: Option<PipelineMix>,
     pending_migration: PendingOverhead,
     /// Seconds trained since the last iteration ended.
     in_iteration_s: f64,
@@ -135,29 +135,29 @@ impl Oobleck {
     }
 
     /// Simulates an interval of `seconds`, with preemptions and arrivals at its start.
-    pub fn step(&mut self, interval: Interval, seconds: f64) -> (Spent, String) {
-        let mut spent = Spent::default();
-        let why = format!("{}: {}", describe_events(interval), self.reconfigure(interval, &mut spent));
-        self.advance(seconds.max(0.0), &mut spent);
-        spent.layout = self.running.map_or(Layout::IDLE, |mix| mix.layout());
-        spent.machines = self.running.map_or(0, |mix| mix.machines());
-        (spent, why)
+    pub fn step(&mut self, interval: Interval, seconds: f64) -> (TimeBreakdown, String) {
+        let mut breakdown = TimeBreakdown::default();
+        let reason = format!("{}: {}", describe_events(interval), self.reconfigure(interval, &mut breakdown));
+        self.advance(seconds.max(0.0), &mut breakdown);
+        breakdown.layout = self.running.map_or(Layout::IDLE, |mix| mix.layout());
+        breakdown.machines = self.running.map_or(0, |mix| mix.machines());
+        (breakdown, reason)
     }
 
     /// Returns the fastest mix that fits on `machines`, preferring mixes with more than `fault_threshold`
     /// pipelines.
-    fn best(&self, machines: u32) -> Option<Mix> {
+    fn best(&self, machines: u32) -> Option<PipelineMix> {
         let min_pipelines = self.rules.fault_threshold.saturating_add(1);
         self.fastest(machines, min_pipelines).or_else(|| self.fastest(machines, 1))
     }
 
-    fn fastest(&self, machines: u32, min_pipelines: u32) -> Option<Mix> {
+    fn fastest(&self, machines: u32, min_pipelines: u32) -> Option<PipelineMix> {
         let depths = self.speeds.depths();
         let max_pipelines = machines / depths[0];
         let mixes = (min_pipelines..=max_pipelines).flat_map(|pipelines| {
             let depths = &depths;
             (0..depths.len())
-                .filter_map(move |at| self.mix(machines, pipelines, depths[at], depths.get(at + 1)))
+                .filter_map(move |index| self.mix(machines, pipelines, depths[index], depths.get(index + 1)))
         });
         mixes.max_by(|a, b| a.speed.total_cmp(&b.speed).then(b.machines().cmp(&a.machines())))
     }
@@ -165,11 +165,13 @@ impl Oobleck {
     /// Returns a mix of `pipelines` pipelines of depth `depth`. If it is faster, as many of them as the spare
     /// machines allow get the larger depth `next` instead. The throughputs of pipelines add up, so it is
     /// optimal to deepen either as many as possible or none.
-    fn mix(&self, machines: u32, pipelines: u32, depth: u32, next: Option<&u32>) -> Option<Mix> {
+    fn mix(&self, machines: u32, pipelines: u32, depth: u32, next: Option<&u32>) -> Option<PipelineMix> {
         let spare = machines.checked_sub(pipelines.checked_mul(depth)?)?;
         let pipeline_speed = self.speeds.per_pipeline(pipelines, depth)?;
-        let uniform =
-            Mix { groups: [(pipelines, depth), (0, depth)], speed: f64::from(pipelines) * pipeline_speed };
+        let uniform = PipelineMix {
+            groups: [(pipelines, depth), (0, depth)],
+            speed: f64::from(pipelines) * pipeline_speed,
+        };
         let Some((next_depth, next_speed)) =
             next.and_then(|next| Some((*next, self.speeds.per_pipeline(pipelines, *next)?)))
         else {
@@ -178,15 +180,15 @@ impl Oobleck {
         let extended = (spare / (next_depth - depth)).min(pipelines);
         let groups = [(pipelines - extended, depth), (extended, next_depth)];
         let speed = f64::from(pipelines - extended) * pipeline_speed + f64::from(extended) * next_speed;
-        Some(if speed > uniform.speed { Mix { groups, speed } } else { uniform })
+        Some(if speed > uniform.speed { PipelineMix { groups, speed } } else { uniform })
     }
 
-    fn reconfigure(&mut self, interval: Interval, spent: &mut Spent) -> String {
+    fn reconfigure(&mut self, interval: Interval, breakdown: &mut TimeBreakdown) -> String {
         let target = self.best(interval.after());
         let reconfigure_s = self.rules.reconfigure_s + self.rules.copy_s;
         let reason = match (self.running, target) {
             (Some(mix), _) if interval.removed > 0 => {
-                self.handle_preemption(mix, interval, target.is_some(), spent)
+                self.handle_preemption(mix, interval, target.is_some(), breakdown)
             }
             (Some(mix), Some(better)) if better.speed > mix.speed => {
                 self.pending_migration.0 += reconfigure_s;
@@ -215,10 +217,10 @@ impl Oobleck {
 
     fn handle_preemption(
         &mut self,
-        mix: Mix,
+        mix: PipelineMix,
         interval: Interval,
         can_continue: bool,
-        spent: &mut Spent,
+        breakdown: &mut TimeBreakdown,
     ) -> String {
         let machines = f64::from(interval.before) + f64::from(interval.added);
         let active_lost = 1.0 - miss_probability(machines, f64::from(mix.machines()), interval.removed);
@@ -228,9 +230,9 @@ impl Oobleck {
             false => 1.0, // Training stops, and it later resumes from a checkpoint.
         };
         let lost_s = (active_lost - state_lost).max(0.0) * self.in_iteration_s + state_lost * self.at_risk_s;
-        spent.samples -= lost_s * mix.speed;
-        spent.useful_s -= lost_s;
-        spent.redone_s += lost_s;
+        breakdown.samples -= lost_s * mix.speed;
+        breakdown.useful_s -= lost_s;
+        breakdown.redone_s += lost_s;
         self.at_risk_s -= lost_s;
         self.in_iteration_s = 0.0;
         let reconfigure_s = self.rules.reconfigure_s + self.rules.copy_s;
@@ -240,17 +242,17 @@ impl Oobleck {
         )
     }
 
-    fn advance(&mut self, seconds: f64, spent: &mut Spent) {
+    fn advance(&mut self, seconds: f64, breakdown: &mut TimeBreakdown) {
         let Some(mix) = self.running else {
             self.pending_migration = PendingOverhead(0.0);
-            spent.idle_s += seconds;
+            breakdown.idle_s += seconds;
             return;
         };
         let migrating = self.pending_migration.consume(seconds);
         let useful = seconds - migrating;
-        spent.migrating_s += migrating;
-        spent.useful_s += useful;
-        spent.samples += useful * mix.speed;
+        breakdown.migrating_s += migrating;
+        breakdown.useful_s += useful;
+        breakdown.samples += useful * mix.speed;
         let iteration_s = (self.speeds.global_batch / mix.speed).max(1e-6);
         self.in_iteration_s = (self.in_iteration_s + useful) % iteration_s;
         self.at_risk_s =

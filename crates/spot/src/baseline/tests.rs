@@ -172,12 +172,12 @@ fn time_breakdown_sums_to_the_interval() {
             policies.1.step(interval, seconds).0,
             policies.2.step(interval, seconds).0,
         ];
-        for (spent, total) in breakdowns.iter().zip(&mut samples) {
-            let sum = spent.useful_s + spent.redone_s + spent.migrating_s + spent.idle_s;
-            assert!((sum - seconds).abs() < 1e-6, "seed 11, minute {minute}: {spent:?}, {seconds} s");
-            assert!(spent.machines <= machines, "seed 11, minute {minute}: {spent:?} of {machines}");
-            assert!(spent.migrating_s >= 0.0 && spent.idle_s >= 0.0 && spent.redone_s >= 0.0);
-            *total += spent.samples;
+        for (breakdown, total) in breakdowns.iter().zip(&mut samples) {
+            let sum = breakdown.useful_s + breakdown.redone_s + breakdown.migrating_s + breakdown.idle_s;
+            assert!((sum - seconds).abs() < 1e-6, "seed 11, minute {minute}: {breakdown:?}, {seconds} s");
+            assert!(breakdown.machines <= machines, "seed 11, minute {minute}: {breakdown:?} of {machines}");
+            assert!(breakdown.migrating_s >= 0.0 && breakdown.idle_s >= 0.0 && breakdown.redone_s >= 0.0);
+            *total += breakdown.samples;
             assert!(*total > -1e-6, "seed 11, minute {minute}: more was lost than was trained");
         }
     }

@@ -12,7 +12,7 @@
 
 use super::throughput::ThroughputTable;
 use super::{PendingOverhead, describe_events};
-use crate::account::Spent;
+use crate::account::TimeBreakdown;
 use crate::{Error, Interval, Layout, Result};
 
 /// Minimum time between checkpoints, in seconds.
@@ -101,17 +101,17 @@ impl Varuna {
     }
 
     /// Simulates an interval of `seconds`, with preemptions and arrivals at its start.
-    pub fn step(&mut self, interval: Interval, seconds: f64) -> (Spent, String) {
-        let mut spent = Spent::default();
+    pub fn step(&mut self, interval: Interval, seconds: f64) -> (TimeBreakdown, String) {
+        let mut breakdown = TimeBreakdown::default();
         let machines = interval.after();
         let cut_points = self.rules.cut_points;
         let target = self.speeds.best(machines, |depth| cut_points == 0 || cut_points.is_multiple_of(depth));
-        let why =
-            format!("{}: {}", describe_events(interval), self.reconfigure(interval, target, &mut spent));
-        self.advance(seconds.max(0.0), &mut spent);
-        spent.layout = self.running.map_or(Layout::IDLE, |(layout, _)| layout);
-        spent.machines = spent.layout.machines();
-        (spent, why)
+        let reason =
+            format!("{}: {}", describe_events(interval), self.reconfigure(interval, target, &mut breakdown));
+        self.advance(seconds.max(0.0), &mut breakdown);
+        breakdown.layout = self.running.map_or(Layout::IDLE, |(layout, _)| layout);
+        breakdown.machines = breakdown.layout.machines();
+        (breakdown, reason)
     }
 
     /// Stops and restarts training if the interval requires it, and returns an explanation.
@@ -119,16 +119,16 @@ impl Varuna {
         &mut self,
         interval: Interval,
         target: Option<(Layout, f64)>,
-        spent: &mut Spent,
+        breakdown: &mut TimeBreakdown,
     ) -> String {
         let layout = |choice: Option<(Layout, f64)>| choice.map(|(layout, _)| layout);
         let restart_s = self.rules.restart_s;
         let (cost_s, action) = match self.running {
             Some((_, speed)) if interval.removed > 0 => {
                 let lost_s = self.at_risk_s;
-                spent.samples -= lost_s * speed;
-                spent.useful_s -= lost_s;
-                spent.redone_s += lost_s;
+                breakdown.samples -= lost_s * speed;
+                breakdown.useful_s -= lost_s;
+                breakdown.redone_s += lost_s;
                 (
                     restart_s,
                     format!("training stops and loses the {lost_s:.0} s of work since the last checkpoint"),
@@ -151,24 +151,24 @@ impl Varuna {
         }
     }
 
-    fn advance(&mut self, mut seconds: f64, spent: &mut Spent) {
+    fn advance(&mut self, mut seconds: f64, breakdown: &mut TimeBreakdown) {
         let Some((_, speed)) = self.running else {
-            spent.idle_s += seconds;
+            breakdown.idle_s += seconds;
             return;
         };
         let iteration_s = self.speeds.global_batch / speed;
         let period_s = (f64::from(self.rules.checkpoint_iterations) * iteration_s).max(MIN_PERIOD_S);
         while seconds > 0.0 {
             let overhead_s = self.pending_migration.consume(seconds);
-            spent.migrating_s += overhead_s;
+            breakdown.migrating_s += overhead_s;
             seconds -= overhead_s;
             let mut trained = seconds;
             match self.copying {
                 Some(copy) => trained = trained.min(copy.remaining_s),
                 None => trained = trained.min((period_s - self.since_snapshot_s).max(0.0)),
             }
-            spent.useful_s += trained;
-            spent.samples += trained * speed;
+            breakdown.useful_s += trained;
+            breakdown.samples += trained * speed;
             seconds -= trained;
             self.at_risk_s += trained;
             self.since_snapshot_s += trained;

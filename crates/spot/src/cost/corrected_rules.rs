@@ -6,17 +6,17 @@
 //! complete pipelines, where D_v is the smallest number of survivors in any stage.
 //!
 //! Costs are milliseconds of lost training *at the new layout's throughput*. The model differs from Parcae's
-//! published one as follows:
-//! - *Bytes.* Every byte that a machine lacks is sent, for all stages and pipelines. The published model
-//!   counts only the longest copy or that of the last stage. Stages are assigned to survivors so that the
-//!   fewest bytes move. All machines receive concurrently, and the survivors of an old stage share the
-//!   sending evenly. Data that several machines need is forwarded along a chain, so its source sends it once.
-//!   State with no surviving copy comes from the parameter server over a single link. The slowest link
-//!   determines the transfer time T.
+//! as follows:
+//! - *Bytes.* Every byte that a machine lacks is sent, for all stages and pipelines. Parcae's model counts
+//!   only the longest copy or that of the last stage. Stages are assigned to survivors so that the fewest
+//!   bytes move. All machines receive concurrently, and the survivors of an old stage share the sending
+//!   evenly. Data that several machines need is forwarded along a chain, so its source sends it once. State
+//!   with no surviving copy comes from the parameter server over a single link. The slowest link determines
+//!   the transfer time T.
 //! - *Overlap.* During the transfer, the old layout trains on its D_v complete pipelines. The transfer then
-//!   gets [`LINK_SHARE`] of each link, and training slows down by the fraction [`SLOWED`]. The gradients of
-//!   those steps are sent afterward so that the receiver can replay them. If pausing is cheaper, training
-//!   pauses for T.
+//!   gets [`LINK_SHARE`] of each link, and training slows down by the fraction σ = [`TRANSFER_SLOWDOWN`]. The
+//!   gradients of those steps are sent afterward so that the receiver can replay them. If pausing is cheaper,
+//!   training pauses for T.
 //! - *Communication groups* are created in advance. Only their fixed part (`base_group_ms`) and `process_ms`
 //!   are charged. Their sum is the pause F.
 //! - *Joining machines* rendezvous (`rendezvous_ms + extra_add_ms`, called `wait` below) and build their
@@ -25,8 +25,9 @@
 //! - *Building* a stage (`build_ms`, called `build` below) is charged when a machine's stage changes. If P is
 //!   unchanged, that machine is not training, so building overlaps with training. If P changes, training
 //!   pauses, and the received state is also loaded from host memory, which takes the time `load`.
-//! - *Layouts* include simulated depths and mixed layouts ([`crate::profile::Profile::with_shapes`]). Only
-//!   `parcae` and `parcae-truth` are restricted to measured layouts, like the published planner.
+//! - *Layouts* include simulated depths and mixed layouts
+//!   ([`crate::profile::Profile::with_simulated_layouts`]). Only `parcae` and `parcae-truth` are restricted
+//!   to measured layouts, like Parcae's planner.
 //!
 //! Let s = min(1, rate(D_v, P) / rate(to)) be the relative throughput during the migration, and L the
 //! duration of a transfer that overlaps with training. The cost in each case is:
@@ -34,8 +35,8 @@
 //! ```text
 //! no change                 0
 //! P' = P, D' <= D_v         F
-//! P' = P, D' > D_v          [F if preempted] + (wait + build) (1 - s) + min(T, L (1 - (1 - SLOWED) s)) + F
-//! P' != P                   [F if preempted] + wait (1 - s) + min(T, L (1 - (1 - SLOWED) s)) + build + load + F
+//! P' = P, D' > D_v          [F if preempted] + (wait + build) (1 - s) + min(T, L (1 - (1 - σ) s)) + F
+//! P' != P                   [F if preempted] + wait (1 - s) + min(T, L (1 - (1 - σ) s)) + build + load + F
 //! D_v = 0, or if cheaper    wait + build + T + F
 //! ```
 //!
@@ -48,7 +49,7 @@
 //! stages, both with exact probabilities. For each number, only the four most likely distributions over the
 //! stages are kept. Which stages each of them affects is sampled once, with a fixed seed.
 //!
-//! With a preemption notice of at least 25 s ([`CostModel::handing_over`]), draining machines also send, so
+//! With a preemption notice of at least 25 s ([`CostModel::with_draining`]), draining machines also send, so
 //! no state is lost. If building and transfer fit in those 25 s, the entire old layout trains meanwhile.
 //!
 //! Both cost models handle these edge cases alike:
@@ -61,8 +62,8 @@
 mod scenarios;
 pub(super) mod stage_assignment;
 
-use super::{CostModel, Step};
-use crate::{Layout, Run};
+use super::{CostModel, Migration};
+use crate::{Layout, PipelineGroup};
 use scenarios::Scenario;
 use stage_assignment::{TransferBytes, mixed::Span};
 
@@ -72,7 +73,7 @@ pub const LINK_SHARE: f64 = 0.5;
 /// Fractional slowdown of training during a transfer, from link contention and host-device copies. Overlapped
 /// checkpoints reportedly cost at most 3.5% (CheckFreq, FAST 2021); this is about three times that because a
 /// transfer also uses the network.
-pub const SLOWED: f64 = 0.1;
+pub const TRANSFER_SLOWDOWN: f64 = 0.1;
 /// Maximum duration of an overlapped transfer, in milliseconds. Membership is likely to change during a
 /// longer one.
 const MAX_OVERLAP_MS: f64 = 60_000.0;
@@ -100,30 +101,37 @@ impl MigrationCost {
 }
 
 impl CostModel {
-    /// Returns the mean cost of `step` over all possible sets of preempted machines.
-    pub(super) fn corrected_ms(&self, step: Step) -> f64 {
-        let ready = |hit| self.ready(step.machines, step.lost, hit, step.from);
-        let hits = self.hits(step.machines, step.lost, step.from);
-        let costs_for = |hit| self.costs_after_preemption(hit, step.from, std::iter::once(step.to));
-        hits.iter()
-            .map(|&(hit, probability)| probability * costs_for(hit)[0].for_layout(ready(hit), step.to))
+    /// Returns the mean cost of `migration` over all possible sets of preempted machines.
+    pub(super) fn corrected_ms(&self, migration: Migration) -> f64 {
+        let ready_machines = |active_lost| {
+            self.ready_machines(migration.machines, migration.lost, active_lost, migration.from)
+        };
+        let distribution = self.active_lost_distribution(migration.machines, migration.lost, migration.from);
+        let costs_for = |active_lost| {
+            self.costs_after_preemption(active_lost, migration.from, std::iter::once(migration.to))
+        };
+        distribution
+            .iter()
+            .map(|&(active_lost, probability)| {
+                probability * costs_for(active_lost)[0].for_layout(ready_machines(active_lost), migration.to)
+            })
             .sum()
     }
 
     /// Returns each possible number of preempted machines that were active in `from`, with its probability,
     /// when `lost` of `machines` are preempted.
-    pub(crate) fn hits(&self, machines: u32, lost: u32, from: Layout) -> Vec<(u32, f64)> {
-        scenarios::hits(self.chances(), machines, lost, from)
+    pub(crate) fn active_lost_distribution(&self, machines: u32, lost: u32, from: Layout) -> Vec<(u32, f64)> {
+        scenarios::active_lost_distribution(self.hypergeometric(), machines, lost, from)
     }
 
-    /// Returns the cost of changing to each of `targets` after `from` has lost `hit` machines.
+    /// Returns the cost of changing to each of `targets` after `from` has lost `active_lost` machines.
     pub(crate) fn costs_after_preemption(
         &self,
-        hit: u32,
+        active_lost: u32,
         from: Layout,
         targets: impl Iterator<Item = Layout>,
     ) -> Vec<MigrationCost> {
-        let scenarios = scenarios::scenarios(self.chances(), hit, from);
+        let scenarios = scenarios::scenarios(self.hypergeometric(), active_lost, from);
         let mean = |to: Layout| {
             let mut mean = MigrationCost { ready_ms: 0.0, waiting_ms: 0.0 };
             for scenario in &scenarios {
@@ -158,44 +166,46 @@ impl CostModel {
         to: Layout,
     ) -> MigrationCost {
         let fixed = |ms: f64| MigrationCost { ready_ms: ms, waiting_ms: ms };
-        if to.is_idle() || (to == from && scenario.hit == 0) {
+        if to.is_idle() || (to == from && scenario.active_lost == 0) {
             return fixed(0.0);
         }
         let intact = complete_pipelines(scenario, from);
-        if intact.common(to) == to {
+        if intact.intersection(to) == to {
             return fixed(self.intra_stage_ms(to));
         }
-        let moved = self.moved(drains, scenario, from, to);
+        let volumes = self.transfer_bytes(drains, scenario, from, to);
         let costs = &self.profile.costs;
-        let cost_after_wait =
-            |wait_ms: f64| self.migration_ms(drains, scenario.hit, intact, wait_ms, &moved, from, to);
+        let cost_after_wait = |wait_ms: f64| {
+            self.migration_ms(drains, scenario.active_lost, intact, wait_ms, &volumes, from, to)
+        };
         MigrationCost {
             ready_ms: cost_after_wait(0.0),
             waiting_ms: cost_after_wait(costs.rendezvous_ms + costs.extra_add_ms),
         }
     }
 
-    /// Returns the cost of transferring `moved` after `wait_ms`, when the old layout has lost `hit` machines
-    /// and the pipelines `intact` are complete.
+    /// Returns the cost of transferring `volumes` after `wait_ms`, when the old layout has lost `active_lost`
+    /// machines and the pipelines `intact` are complete.
     #[expect(clippy::too_many_arguments, reason = "the arguments together describe one layout change")]
     fn migration_ms(
         &self,
         drains: bool,
-        hit: u32,
+        active_lost: u32,
         intact: Layout,
         wait_ms: f64,
-        moved: &TransferBytes,
+        volumes: &TransferBytes,
         from: Layout,
         to: Layout,
     ) -> f64 {
         let pause_ms = self.intra_stage_ms(to);
-        let stages = |run: Run| self.profile.on_gpus(Layout::new(run.pipelines, run.stages)).stages;
-        let build = |run: Run| self.profile.costs.build_ms(stages(run));
-        let build = to.runs().map(build).fold(0.0, f64::max);
-        let transfer = self.transfer_ms(moved);
-        let stop_training_ms = wait_ms + build + transfer + pause_ms;
-        let fits_in_notice = drains && wait_ms + build + transfer / LINK_SHARE <= DRAIN_NOTICE_MS;
-        let (running, regroup_ms) = match hit {
+        let stages =
+            |group: PipelineGroup| self.profile.on_gpus(Layout::new(group.pipelines, group.stages)).stages;
+        let build_ms = |group: PipelineGroup| self.profile.costs.build_ms(stages(group));
+        let build_ms = to.groups().map(build_ms).fold(0.0, f64::max);
+        let transfer_ms = self.transfer_ms(volumes);
+        let stop_training_ms = wait_ms + build_ms + transfer_ms + pause_ms;
+        let fits_in_notice = drains && wait_ms + build_ms + transfer_ms / LINK_SHARE <= DRAIN_NOTICE_MS;
+        let (running, regroup_ms) = match active_lost {
             0 => (intact, 0.0),
             _ if fits_in_notice => (from, 0.0),
             _ => (intact, pause_ms),
@@ -205,21 +215,21 @@ impl CostModel {
         if target_rate <= 0.0 {
             return stop_training_ms;
         }
-        let shared = running.common(to);
+        let shared = running.intersection(to);
         // The pipelines that both layouts share keep training during the whole migration. The other pipelines
         // either stop immediately or train until the transfer ends.
         let overlapped_ms = |layout: Layout| {
             let rate = self.profile.samples_per_second(layout);
-            (rate > 0.0).then(|| self.overlapped_transfer_ms(transfer, relative_rate(layout), rate))
+            (rate > 0.0).then(|| self.overlapped_transfer_ms(transfer_ms, relative_rate(layout), rate))
         };
         let stop_others_now_ms = overlapped_ms(shared).map_or(stop_training_ms, |overlapped_ms| {
-            regroup_ms + (wait_ms + build) * (1.0 - relative_rate(shared)) + overlapped_ms + pause_ms
+            regroup_ms + (wait_ms + build_ms) * (1.0 - relative_rate(shared)) + overlapped_ms + pause_ms
         });
         if shared == running {
             return stop_training_ms.min(stop_others_now_ms);
         }
         let build_and_load_ms =
-            (build + moved.max_received / HOST_BYTES_PER_MS) * (1.0 - relative_rate(shared));
+            (build_ms + volumes.max_received / HOST_BYTES_PER_MS) * (1.0 - relative_rate(shared));
         let stop_others_later_ms = overlapped_ms(running).map_or(stop_training_ms, |overlapped_ms| {
             regroup_ms
                 + wait_ms * (1.0 - relative_rate(running))
@@ -231,27 +241,33 @@ impl CostModel {
     }
 
     /// Returns the bytes moved under the optimal stage assignment. If no state survives, everything moves.
-    fn moved(&self, drains: bool, scenario: &Scenario, from: Layout, to: Layout) -> TransferBytes {
+    fn transfer_bytes(&self, drains: bool, scenario: &Scenario, from: Layout, to: Layout) -> TransferBytes {
         let ends = |stages: u32| self.stages.get(&stages).map_or(&[][..], |stages| &stages.ends);
         if from.is_mixed() || to.is_mixed() {
             let old_spans = spans(from, &scenario.survivors, ends);
             let senders: Vec<u32> = match drains {
-                true => from.runs().flat_map(|run| vec![run.pipelines; run.stages as usize]).collect(),
+                true => {
+                    from.groups().flat_map(|group| vec![group.pipelines; group.stages as usize]).collect()
+                }
                 false => scenario.survivors.clone(),
             };
             let required: Vec<u32> =
-                to.runs().flat_map(|run| vec![run.pipelines; run.stages as usize]).collect();
-            return stage_assignment::mixed::moved(&old_spans, &senders, &spans(to, &required, ends));
+                to.groups().flat_map(|group| vec![group.pipelines; group.stages as usize]).collect();
+            return stage_assignment::mixed::transfer_bytes(
+                &old_spans,
+                &senders,
+                &spans(to, &required, ends),
+            );
         }
         let old = ends(from.stages);
         let survivors = if old.is_empty() { &[] } else { scenario.survivors.as_slice() };
         let draining_senders = if drains { from.pipelines } else { 0 };
-        stage_assignment::moved(old, survivors, draining_senders, ends(to.stages), to.pipelines)
+        stage_assignment::transfer_bytes(old, survivors, draining_senders, ends(to.stages), to.pipelines)
     }
 
     /// Returns T, the transfer time on the busiest link.
-    fn transfer_ms(&self, moved: &TransferBytes) -> f64 {
-        let busiest = moved.max_received.max(moved.max_sent).max(moved.orphaned);
+    fn transfer_ms(&self, volumes: &TransferBytes) -> f64 {
+        let busiest = volumes.max_received.max(volumes.max_sent).max(volumes.orphaned);
         self.profile.network.transfer_ms(busiest)
     }
 
@@ -266,7 +282,7 @@ impl CostModel {
         if link_share <= 0.0 || overlapped_ms > MAX_OVERLAP_MS {
             return transfer_ms;
         }
-        transfer_ms.min(overlapped_ms * (1.0 - (1.0 - SLOWED) * relative_rate))
+        transfer_ms.min(overlapped_ms * (1.0 - (1.0 - TRANSFER_SLOWDOWN) * relative_rate))
     }
 }
 
@@ -274,24 +290,24 @@ impl CostModel {
 /// in any stage.
 fn complete_pipelines(scenario: &Scenario, from: Layout) -> Layout {
     let mut stages = scenario.survivors.as_slice();
-    let mut runs = from.runs().map(|run| {
-        let (group_stages, rest) = stages.split_at(stages.len().min(run.stages as usize));
+    let mut groups = from.groups().map(|group| {
+        let (group_stages, rest) = stages.split_at(stages.len().min(group.stages as usize));
         stages = rest;
-        (group_stages.iter().copied().min().unwrap_or(0), run.stages)
+        (group_stages.iter().copied().min().unwrap_or(0), group.stages)
     });
-    let (first, second) = (runs.next().unwrap_or_default(), runs.next().unwrap_or_default());
+    let (first, second) = (groups.next().unwrap_or_default(), groups.next().unwrap_or_default());
     Layout::mixed(first, second)
 }
 
 /// Returns a layout's stages as byte ranges, starting with those of the shallower pipelines. `machines` holds
 /// the machine count of each stage, and `ends` returns the end offsets of the stages for a given depth.
 fn spans<'e>(layout: Layout, machines: &[u32], ends: impl Fn(u32) -> &'e [f64]) -> Vec<Span> {
-    let group_spans = |run: Run| {
-        let ends = ends(run.stages);
+    let group_spans = |group: PipelineGroup| {
+        let ends = ends(group.stages);
         let start = move |stage: usize| if stage == 0 { 0.0 } else { ends[stage - 1] };
         ends.iter().enumerate().map(move |(stage, &end)| Span { start: start(stage), end, machines: 0 })
     };
-    let mut spans: Vec<Span> = layout.runs().flat_map(group_spans).collect();
+    let mut spans: Vec<Span> = layout.groups().flat_map(group_spans).collect();
     spans.iter_mut().zip(machines).for_each(|(span, &machines)| span.machines = machines);
     spans
 }

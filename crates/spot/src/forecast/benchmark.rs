@@ -1,6 +1,6 @@
 //! Scores every forecaster on one trace, for `dunlin spot trace --forecasts`.
 
-use super::{FORECASTERS, Kind, Score, Scoring, Settings, score};
+use super::{FORECASTERS, ForecasterKind, Score, ScoringSchedule, Settings, score};
 use crate::trace::Availability;
 use crate::{Error, Result};
 
@@ -34,10 +34,10 @@ impl Benchmark {
             )));
         }
         let stride = (length / MAX_FORECASTS).max(3);
-        let score_at = |kind: &Kind, horizon: usize| -> Result<Score> {
+        let score_at = |kind: &ForecasterKind, horizon: usize| -> Result<Score> {
             let mut forecaster =
                 kind.make(&Settings { history: Some(horizon), capacity, ..Settings::default() })?;
-            let scoring = Scoring { stride, ..Scoring::published(horizon, horizon) };
+            let scoring = ScoringSchedule { stride, ..ScoringSchedule::parcae(horizon, horizon) };
             Ok(score(forecaster.as_mut(), &trace.intervals, &scoring))
         };
         let scores =

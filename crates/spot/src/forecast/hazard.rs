@@ -8,8 +8,8 @@
 mod change_detection;
 mod event_process;
 
-use super::score::{apply_arrivals, apply_preemptions, distributions, quantile};
-use super::{Forecaster, Outlook, Settings};
+use super::score::{apply_arrivals, apply_preemptions, count_distributions, quantile};
+use super::{Forecaster, IntervalForecast, Settings};
 use crate::Interval;
 use event_process::EventProcess;
 
@@ -21,13 +21,13 @@ const CEILING_SIGNIFICANCE: f64 = 0.05;
 const NEGLIGIBLE: f64 = 1e-9;
 
 /// A forecaster of the distributions of preemptions and arrivals. An observation takes well under a
-/// microsecond, and a 12-interval outlook takes tens of microseconds.
+/// microsecond, and a 12-interval forecast takes tens of microseconds.
 #[derive(Clone, Debug)]
 pub struct Hazard {
     preemptions: EventProcess,
     arrivals: EventProcess,
-    now: u32,
-    highest: u32,
+    machines: u32,
+    max_observed: u32,
     capacity: Option<u32>,
     /// Log-probability of seeing no arrivals while at the highest count, assuming there is no ceiling.
     ln_no_arrivals: f64,
@@ -40,8 +40,8 @@ impl Hazard {
         Hazard {
             preemptions: EventProcess::new(),
             arrivals: EventProcess::new(),
-            now: 0,
-            highest: 0,
+            machines: 0,
+            max_observed: 0,
             capacity: settings.capacity,
             ln_no_arrivals: 0.0,
             is_new: true,
@@ -57,14 +57,14 @@ impl Hazard {
         self.preemptions.observe(interval.removed.min(interval.before), interval.before > 0);
         let at_ceiling = match self.capacity {
             Some(capacity) => interval.before >= capacity,
-            None => interval.before >= self.highest,
+            None => interval.before >= self.max_observed,
         };
         if at_ceiling && interval.added == 0 && interval.removed == 0 {
             self.ln_no_arrivals += (1.0 - self.arrivals.probability()).ln();
         }
         // At the highest count arrivals may be impossible, so their absence is uninformative.
         self.arrivals.observe(interval.added, !at_ceiling || interval.added > 0);
-        if interval.before + interval.added > self.highest {
+        if interval.before + interval.added > self.max_observed {
             self.ln_no_arrivals = 0.0;
         }
     }
@@ -76,7 +76,8 @@ impl Forecaster for Hazard {
     }
 
     fn ceiling(&self) -> Option<u32> {
-        self.capacity.or_else(|| (self.ln_no_arrivals < CEILING_SIGNIFICANCE.ln()).then_some(self.highest))
+        self.capacity
+            .or_else(|| (self.ln_no_arrivals < CEILING_SIGNIFICANCE.ln()).then_some(self.max_observed))
     }
 
     fn observe(&mut self, interval: Interval) {
@@ -85,8 +86,8 @@ impl Forecaster for Hazard {
             self.learn(interval);
         }
         self.is_new = false;
-        self.now = interval.after();
-        self.highest = self.highest.max(self.now);
+        self.machines = interval.after();
+        self.max_observed = self.max_observed.max(self.machines);
     }
 
     /// Returns the median counts.
@@ -94,22 +95,22 @@ impl Forecaster for Hazard {
         if self.is_new {
             return vec![0; horizon];
         }
-        let outlook = self.outlook(self.now, horizon);
-        let probabilities = distributions(self.now, self.ceiling(), &outlook);
+        let forecasts = self.outlook(self.machines, horizon);
+        let probabilities = count_distributions(self.machines, self.ceiling(), &forecasts);
         probabilities.iter().map(|probabilities| quantile(probabilities, 0.5) as u32).collect()
     }
 
     /// Returns the distributions averaged over the possible machine counts. Preemptions are capped by the
     /// count, and arrivals by the free capacity at the start of the interval.
-    fn outlook(&mut self, now: u32, horizon: usize) -> Vec<Outlook> {
-        let ceiling = self.ceiling().map(|ceiling| ceiling.max(now) as usize);
-        let (preemptions, arrivals) = (self.preemptions.outlook(horizon), self.arrivals.outlook(horizon));
-        let mut count_probabilities = vec![0.0; now as usize];
+    fn outlook(&mut self, machines: u32, horizon: usize) -> Vec<IntervalForecast> {
+        let ceiling = self.ceiling().map(|ceiling| ceiling.max(machines) as usize);
+        let (preemptions, arrivals) = (self.preemptions.forecast(horizon), self.arrivals.forecast(horizon));
+        let mut count_probabilities = vec![0.0; machines as usize];
         count_probabilities.push(1.0);
         let outlooks = preemptions.zip(arrivals).map(|(lost, gained)| {
             // A preempted machine cannot be replaced within the same interval.
             let gained = match ceiling {
-                Some(ceiling) => bounded(
+                Some(ceiling) => clip_distribution(
                     &gained,
                     count_probabilities
                         .iter()
@@ -119,20 +120,20 @@ impl Forecaster for Hazard {
                 None => gained,
             };
             let after_preemptions = apply_preemptions(&count_probabilities, &lost);
-            let lost = bounded(&lost, count_probabilities.iter().copied().enumerate());
+            let lost = clip_distribution(&lost, count_probabilities.iter().copied().enumerate());
             count_probabilities = apply_arrivals(&after_preemptions, &gained, ceiling);
             count_probabilities
                 .iter_mut()
                 .filter(|probability| **probability < NEGLIGIBLE)
                 .for_each(|probability| *probability = 0.0);
-            Outlook { lost, gained }
+            IntervalForecast { lost, gained }
         });
         outlooks.collect()
     }
 }
 
 /// Returns the distribution of min(X, B), where X follows `probabilities` and B follows `bounds`.
-fn bounded(probabilities: &[f64], bounds: impl Iterator<Item = (usize, f64)>) -> Vec<f64> {
+fn clip_distribution(probabilities: &[f64], bounds: impl Iterator<Item = (usize, f64)>) -> Vec<f64> {
     // `bound_mass[k]` is the probability that the bound is k. Larger bounds count toward the last entry.
     let last = probabilities.len() - 1;
     let mut bound_mass = vec![0.0; probabilities.len()];
@@ -156,9 +157,9 @@ mod tests {
     #[test]
     fn mass_above_a_bound_moves_to_the_bound() {
         let probabilities = [0.5, 0.3, 0.2];
-        assert_eq!(bounded(&probabilities, [(0, 1.0)].into_iter()), [1.0, 0.0, 0.0]);
-        assert_eq!(bounded(&probabilities, [(7, 1.0)].into_iter()), probabilities);
-        let mixed = bounded(&probabilities, [(1, 0.5), (2, 0.5)].into_iter());
+        assert_eq!(clip_distribution(&probabilities, [(0, 1.0)].into_iter()), [1.0, 0.0, 0.0]);
+        assert_eq!(clip_distribution(&probabilities, [(7, 1.0)].into_iter()), probabilities);
+        let mixed = clip_distribution(&probabilities, [(1, 0.5), (2, 0.5)].into_iter());
         for (actual, expected) in mixed.iter().zip([0.5, 0.4, 0.1]) {
             assert!((actual - expected).abs() < 1e-12, "{mixed:?}");
         }

@@ -3,7 +3,7 @@
 
 use super::arima;
 use super::history::History;
-use super::{Forecaster, MOST_HISTORY, Settings};
+use super::{Forecaster, MAX_HISTORY, Settings};
 use crate::Interval;
 use crate::trace::generate::poisson;
 use dunlin_rng::stream;
@@ -33,8 +33,8 @@ pub struct Parcae {
     observations: u64,
 }
 
-/// Returns the published history length for `horizon`, or `horizon` itself if none was published.
-pub fn history_for(horizon: usize) -> usize {
+/// Returns the history length that Parcae uses for `horizon`, or `horizon` itself if Parcae specifies none.
+pub fn parcae_history_length(horizon: usize) -> usize {
     match horizon {
         5 => 10,
         7 => 8,
@@ -46,7 +46,7 @@ pub fn history_for(horizon: usize) -> usize {
 impl Parcae {
     /// Creates a forecaster with no observations.
     pub fn new(settings: &Settings) -> Parcae {
-        let history = History::new(MOST_HISTORY, settings);
+        let history = History::new(MAX_HISTORY, settings);
         Parcae { history, settings: *settings, factors: (1.0, 1.0), observations: 0 }
     }
 
@@ -68,7 +68,7 @@ impl Parcae {
     /// Scales the changes in `path`, limits its deviation and clips it (corrections 3, 4 and 5 of
     /// [`Parcae`]).
     fn damped(&self, path: &[u32]) -> Vec<u32> {
-        let (mut before, mut now, mut first) =
+        let (mut before, mut damped_count, mut first) =
             (i64::from(self.history.last()), i64::from(self.history.last()), None);
         let clip =
             |count: i64| count.clamp(i64::from(self.settings.clip.0), i64::from(self.settings.clip.1)) as u32;
@@ -76,9 +76,9 @@ impl Parcae {
             let change = (i64::from(*count) - before) as f64;
             before = i64::from(*count);
             let factor = if change > 0.0 { self.factors.0 } else { self.factors.1 };
-            now += (change * factor).round() as i64;
-            let first = *first.get_or_insert(now);
-            clip(now.clamp(first - MAX_DEVIATION, first + MAX_DEVIATION)).max(self.settings.lowest)
+            damped_count += (change * factor).round() as i64;
+            let first = *first.get_or_insert(damped_count);
+            clip(damped_count.clamp(first - MAX_DEVIATION, first + MAX_DEVIATION)).max(self.settings.lowest)
         });
         damped.collect()
     }
@@ -141,12 +141,13 @@ impl Forecaster for Parcae {
     }
 
     fn counts(&mut self, horizon: usize) -> Vec<u32> {
-        let length = self.settings.history.unwrap_or_else(|| history_for(horizon)).clamp(1, MOST_HISTORY);
+        let length =
+            self.settings.history.unwrap_or_else(|| parcae_history_length(horizon)).clamp(1, MAX_HISTORY);
         let raw = self.history.newest(length);
         let is_flat = |window: &[f64]| window.iter().all(|count| *count == window[0]);
         if raw.len() < length || is_flat(&raw) {
-            let lowest = self.settings.lowest;
-            return self.history.repeat(horizon).into_iter().map(|count| count.max(lowest)).collect();
+            let min_machines = self.settings.lowest;
+            return self.history.repeat(horizon).into_iter().map(|count| count.max(min_machines)).collect();
         }
         let mut window = raw.clone();
         remove_excursions(&mut window);

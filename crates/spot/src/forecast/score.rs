@@ -1,14 +1,14 @@
 //! Measures the accuracy of a forecaster on a trace: the error of its point forecasts, and the continuous
 //! ranked probability score (CRPS) and coverage of its distributions.
 
-use super::{Forecaster, Outlook};
+use super::{Forecaster, IntervalForecast};
 use crate::Interval;
 use serde::Serialize;
 
 /// The evaluation schedule. Forecasts are made after interval `first` and then every `stride` intervals,
 /// while `horizon` intervals remain.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Scoring {
+pub struct ScoringSchedule {
     /// Index of the interval after which the first forecast is made.
     pub first: usize,
     /// Number of intervals that each forecast covers; at least 1.
@@ -17,11 +17,11 @@ pub struct Scoring {
     pub stride: usize,
 }
 
-impl Scoring {
-    /// Returns the schedule that Parcae's published forecast errors use: every third interval, starting after
+impl ScoringSchedule {
+    /// Returns the schedule on which Parcae reports its forecast errors: every third interval, starting after
     /// `history` intervals.
-    pub fn published(history: usize, horizon: usize) -> Scoring {
-        Scoring { first: history.saturating_sub(1), horizon, stride: 3 }
+    pub fn parcae(history: usize, horizon: usize) -> ScoringSchedule {
+        ScoringSchedule { first: history.saturating_sub(1), horizon, stride: 3 }
     }
 }
 
@@ -64,7 +64,7 @@ fn mean(values: &[f64]) -> f64 {
 }
 
 /// Feeds `intervals` to a new forecaster and scores its forecasts. All metrics are 0 if no forecast is made.
-pub fn score(forecaster: &mut dyn Forecaster, intervals: &[Interval], scoring: &Scoring) -> Score {
+pub fn score(forecaster: &mut dyn Forecaster, intervals: &[Interval], scoring: &ScoringSchedule) -> Score {
     let horizon = scoring.horizon.max(1);
     let mut score = Score {
         forecasts: 0,
@@ -93,10 +93,10 @@ pub fn score(forecaster: &mut dyn Forecaster, intervals: &[Interval], scoring: &
 }
 
 impl Score {
-    fn add(&mut self, forecaster: &mut dyn Forecaster, now: u32, future: &[Interval]) {
+    fn add(&mut self, forecaster: &mut dyn Forecaster, machines: u32, future: &[Interval]) {
         let path = forecaster.counts(future.len());
-        let outlook = forecaster.outlook(now, future.len());
-        let probabilities = distributions(now, forecaster.ceiling(), &outlook);
+        let forecasts = forecaster.outlook(machines, future.len());
+        let probabilities = count_distributions(machines, forecaster.ceiling(), &forecasts);
         let errors =
             path.iter().zip(future).map(|(count, observed)| f64::from(count.abs_diff(observed.after())));
         self.error += errors.sum::<f64>() / future.len() as f64;
@@ -136,21 +136,25 @@ pub(super) fn quantile(probabilities: &[f64], level: f64) -> usize {
     reached.unwrap_or(probabilities.len().saturating_sub(1))
 }
 
-/// Returns the distribution of the machine count at the end of each interval of `outlook`, starting from
-/// `now`. Preemptions apply before arrivals. The count stays between zero and the larger of `ceiling` and
-/// `now`.
+/// Returns the distribution of the machine count at the end of each interval of `forecasts`, starting from
+/// `machines`. Preemptions apply before arrivals. The count stays between zero and the larger of `ceiling`
+/// and `machines`.
 ///
 /// # Examples
 /// ```
-/// use dunlin_spot::forecast::{Outlook, distributions};
-/// let next = Outlook { lost: vec![0.5, 0.5], gained: vec![0.5, 0.5] };
-/// assert_eq!(distributions(1, Some(1), &[next]), [[0.25, 0.75]]);
+/// use dunlin_spot::forecast::{IntervalForecast, count_distributions};
+/// let next = IntervalForecast { lost: vec![0.5, 0.5], gained: vec![0.5, 0.5] };
+/// assert_eq!(count_distributions(1, Some(1), &[next]), [[0.25, 0.75]]);
 /// ```
-pub fn distributions(now: u32, ceiling: Option<u32>, outlook: &[Outlook]) -> Vec<Vec<f64>> {
-    let mut probabilities = vec![0.0; now as usize];
+pub fn count_distributions(
+    machines: u32,
+    ceiling: Option<u32>,
+    forecasts: &[IntervalForecast],
+) -> Vec<Vec<f64>> {
+    let mut probabilities = vec![0.0; machines as usize];
     probabilities.push(1.0);
-    let ceiling = ceiling.map(|ceiling| ceiling.max(now) as usize);
-    let steps = outlook.iter().map(|next| {
+    let ceiling = ceiling.map(|ceiling| ceiling.max(machines) as usize);
+    let steps = forecasts.iter().map(|next| {
         probabilities = apply_arrivals(&apply_preemptions(&probabilities, &next.lost), &next.gained, ceiling);
         probabilities.clone()
     });

@@ -127,7 +127,7 @@ impl DampedHolt {
 
 /// Constants of Holt's method.
 #[derive(Clone, Copy)]
-struct Constants {
+struct HoltParams {
     level: f64,
     trend: f64,
     damping: f64,
@@ -135,7 +135,7 @@ struct Constants {
 
 /// Advances three filters by one step and returns their errors. The first tracks the data. The others get
 /// zero input and start at unit level and unit trend, which gives the sensitivity to the initial state.
-fn step(constants: Constants, value: f64, levels: &mut [f64; 3], trends: &mut [f64; 3]) -> [f64; 3] {
+fn step(constants: HoltParams, value: f64, levels: &mut [f64; 3], trends: &mut [f64; 3]) -> [f64; 3] {
     let values = [value, 0.0, 0.0];
     std::array::from_fn(|filter| {
         let forecast = levels[filter] + constants.damping * trends[filter];
@@ -147,7 +147,7 @@ fn step(constants: Constants, value: f64, levels: &mut [f64; 3], trends: &mut [f
 }
 
 /// Returns the squared error, final level and final trend for the optimal initial state.
-fn holt(window: &[f64], constants: Constants) -> (f64, f64, f64) {
+fn holt(window: &[f64], constants: HoltParams) -> (f64, f64, f64) {
     let (mut levels, mut trends) = ([0.0, 1.0, 0.0], [0.0, 0.0, 1.0]);
     let mut products = [[0.0; 3]; 3];
     for value in window {
@@ -192,7 +192,7 @@ impl Forecaster for DampedHolt {
         for level in RATES {
             for trend in RATES {
                 for damping in DAMPINGS {
-                    let (squares, last, slope) = holt(&window, Constants { level, trend, damping });
+                    let (squares, last, slope) = holt(&window, HoltParams { level, trend, damping });
                     if squares < best.0 - 1e-9 {
                         best = (squares, last, slope, damping);
                     }

@@ -9,15 +9,15 @@ fn p3() -> Availability {
     read(text.as_bytes(), "p3", &ReadOptions::default()).unwrap().availability(60_000).unwrap()
 }
 
-/// Returns the error on the p3 trace under the published evaluation schedule.
+/// Returns the error on the p3 trace under Parcae's evaluation schedule.
 fn error(name: &str, history: usize, horizon: usize) -> f64 {
     error_after(name, history, history, horizon)
 }
 
 fn error_after(name: &str, window: usize, warm_up: usize, horizon: usize) -> f64 {
     let settings = Settings { history: Some(window), ..Settings::default() };
-    let mut forecaster = Kind::named(name).unwrap().make(&settings).unwrap();
-    score(forecaster.as_mut(), &p3().intervals, &Scoring::published(warm_up, horizon)).error
+    let mut forecaster = ForecasterKind::named(name).unwrap().make(&settings).unwrap();
+    score(forecaster.as_mut(), &p3().intervals, &ScoringSchedule::parcae(warm_up, horizon)).error
 }
 
 #[test]
@@ -50,8 +50,8 @@ fn errors_on_the_p3_trace_match_the_reference() {
 
 /// Returns the scores of `name` on minutes 330 to 682, after observing the earlier ones.
 fn second_half(name: &str) -> Score {
-    let mut forecaster = Kind::named(name).unwrap().make(&Settings::default()).unwrap();
-    score(forecaster.as_mut(), &p3().intervals, &Scoring { first: 330, horizon: 12, stride: 1 })
+    let mut forecaster = ForecasterKind::named(name).unwrap().make(&Settings::default()).unwrap();
+    score(forecaster.as_mut(), &p3().intervals, &ScoringSchedule { first: 330, horizon: 12, stride: 1 })
 }
 
 #[test]
@@ -82,7 +82,7 @@ fn probabilistic_forecast_beats_point_forecasts() {
 fn every_forecaster_returns_valid_distributions() {
     let quiet = Availability::from_counts(60_000, &[5; 40]);
     let zero = Availability::from_counts(60_000, &[0; 40]);
-    let jumps: Vec<u32> = (0..60).map(|at| if at % 7 < 3 { 1000 } else { 0 }).collect();
+    let jumps: Vec<u32> = (0..60).map(|index| if index % 7 < 3 { 1000 } else { 0 }).collect();
     let jumps = Availability::from_counts(60_000, &jumps);
     let short = Availability::from_counts(60_000, &[3]);
     for kind in FORECASTERS {
@@ -92,15 +92,15 @@ fn every_forecaster_returns_valid_distributions() {
                 let mut forecaster = kind.make(&settings).unwrap();
                 assert_eq!(forecaster.name(), kind.name);
                 assert_eq!(forecaster.counts(3), [0, 0, 0], "{}: before the first observation", kind.name);
-                for (at, interval) in trace.intervals.iter().enumerate() {
+                for (index, interval) in trace.intervals.iter().enumerate() {
                     forecaster.observe(*interval);
-                    let horizon = if at < 60 { at % 9 } else { 0 };
+                    let horizon = if index < 60 { index % 9 } else { 0 };
                     assert_eq!(forecaster.counts(horizon).len(), horizon, "{}", kind.name);
                 }
-                let now = trace.intervals.last().unwrap().after();
-                let outlook = forecaster.outlook(now, 12);
-                assert_eq!(outlook.len(), 12);
-                for next in &outlook {
+                let machines = trace.intervals.last().unwrap().after();
+                let forecasts = forecaster.outlook(machines, 12);
+                assert_eq!(forecasts.len(), 12);
+                for next in &forecasts {
                     for probabilities in [&next.lost, &next.gained] {
                         assert!(
                             (probabilities.iter().sum::<f64>() - 1.0).abs() < 1e-9,
@@ -110,13 +110,13 @@ fn every_forecaster_returns_valid_distributions() {
                         assert!(probabilities.iter().all(|probability| *probability >= 0.0));
                     }
                 }
-                for probabilities in distributions(now, forecaster.ceiling(), &outlook) {
+                for probabilities in count_distributions(machines, forecaster.ceiling(), &forecasts) {
                     assert!((probabilities.iter().sum::<f64>() - 1.0).abs() < 1e-9, "{}", kind.name);
                 }
             }
         }
         let mut flat = kind.make(&Settings::default()).unwrap();
-        (0..40).for_each(|at| flat.observe(quiet.intervals[at]));
+        (0..40).for_each(|index| flat.observe(quiet.intervals[index]));
         assert_eq!(flat.counts(4), [5; 4], "{}: a constant history predicts a constant", kind.name);
     }
 }
@@ -146,7 +146,7 @@ fn invalid_settings_are_rejected() {
         let message = FORECASTERS[0].make(&settings).err().unwrap().to_string();
         assert!(message.contains(part), "{message}");
     }
-    let message = Kind::named("oracle").err().unwrap().to_string();
+    let message = ForecasterKind::named("oracle").err().unwrap().to_string();
     assert!(message.contains("`oracle`") && message.contains("hazard"), "{message}");
 }
 

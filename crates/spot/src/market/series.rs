@@ -1,6 +1,6 @@
 //! Price histories and their CSV reader.
 
-use crate::trace::read::{Table, days, excerpt, read_text, time_of_day};
+use crate::trace::read::{Table, excerpt, parse_days, parse_time_of_day, read_text};
 use crate::{Error, Result};
 use std::collections::BTreeMap;
 use std::io::BufRead;
@@ -63,22 +63,24 @@ impl PriceSeries {
     pub fn read(reader: impl BufRead, name: &str) -> Result<PriceSeries> {
         let (text, notes) = read_text(reader, name)?;
         let table = Table::new(&text, name)?;
-        let invalid = |line: usize, invalid: String| Error::data(format!("{name}:{line}: {invalid}"));
+        let error_at = |line: usize, problem: String| Error::data(format!("{name}:{line}: {problem}"));
         let (line, header) = table.first_line();
         if header.is_empty() {
             return Err(Error::data(format!("{name}: no rows; {FORMAT_HINT}")));
         }
         if table.names().is_empty() {
-            return Err(invalid(line, format!("`{}` is not a header; {FORMAT_HINT}", excerpt(header))));
+            return Err(error_at(line, format!("`{}` is not a header; {FORMAT_HINT}", excerpt(header))));
         }
-        let columns = columns(table.names()).map_err(|text| invalid(line, text))?;
+        let columns = parse_columns(table.names()).map_err(|text| error_at(line, text))?;
         let mut rows = Vec::new();
         for fields in table.rows() {
             let fields = fields?;
             if rows.len() == MAX_ROWS {
-                return Err(invalid(fields.line, format!("more than {MAX_ROWS} rows")));
+                return Err(error_at(fields.line, format!("more than {MAX_ROWS} rows")));
             }
-            rows.push(row(&fields.fields, columns, &table).map_err(|text| invalid(fields.line, text))?);
+            rows.push(
+                parse_row(&fields.fields, columns, &table).map_err(|text| error_at(fields.line, text))?,
+            );
         }
         if rows.is_empty() {
             return Err(Error::data(format!("{name}: no row after the header; add at least one price")));
@@ -127,10 +129,11 @@ impl PriceSeries {
     /// ```
     /// use dunlin_spot::market::PriceSeries;
     /// let rows = "date,dollars_per_hour\n1970-01-02T00:00,1\n1970-01-03T00:00,2\n";
-    /// let series = PriceSeries::read(rows.as_bytes(), "rows").unwrap().begun_at(2.0 * 86_400.0 - 30.0);
+    /// let series = PriceSeries::read(rows.as_bytes(), "rows").unwrap();
+    /// let series = series.aligned_to_start(2.0 * 86_400.0 - 30.0);
     /// assert_eq!(series.mean("", 0.0, 60.0), Some(1.5));
     /// ```
-    pub fn begun_at(mut self, unix: f64) -> PriceSeries {
+    pub fn aligned_to_start(mut self, unix: f64) -> PriceSeries {
         if let Some(start) = &mut self.start_unix {
             let shift = std::mem::replace(start, unix) - unix;
             self.zones.values_mut().flatten().for_each(|(seconds, _)| *seconds += shift);
@@ -180,7 +183,7 @@ impl PriceSeries {
 const FORMAT_HINT: &str =
     "expected the header seconds (or date),zone,dollars_per_hour and rows such as 3600,us-east-1a,0.918";
 
-fn columns(names: &[String]) -> std::result::Result<Columns, String> {
+fn parse_columns(names: &[String]) -> std::result::Result<Columns, String> {
     let names: Vec<String> = names.iter().map(|name| name.to_ascii_lowercase().replace(' ', "_")).collect();
     let position = |expected: &str| names.iter().position(|name| name == expected);
     // Reject other columns: they might distinguish instance types, whose prices must not be mixed.
@@ -212,13 +215,13 @@ fn columns(names: &[String]) -> std::result::Result<Columns, String> {
     }
 }
 
-fn row(fields: &[String], columns: Columns, table: &Table) -> std::result::Result<Row, String> {
+fn parse_row(fields: &[String], columns: Columns, table: &Table) -> std::result::Result<Row, String> {
     if fields.len() != columns.count {
         return Err(format!("{} columns, but the header has {}", fields.len(), columns.count));
     }
     let time = fields[columns.time].as_str();
     let seconds = if columns.is_date {
-        date(time).ok_or_else(|| {
+        parse_timestamp(time).ok_or_else(|| {
             format!("date `{}` is invalid: expected a date such as 2024-05-31T13:45", excerpt(time))
         })?
     } else {
@@ -243,9 +246,12 @@ fn row(fields: &[String], columns: Columns, table: &Table) -> std::result::Resul
 
 /// Parses a date such as 2024-05-31T13:45:10Z as Unix time. Seconds and the suffix (Z or +00:00) are
 /// optional.
-fn date(text: &str) -> Option<f64> {
+fn parse_timestamp(text: &str) -> Option<f64> {
     let (day, time) = text.split_once([' ', 'T'])?;
-    Some((days(day)? * 86_400_000 + time_of_day(time.trim().trim_end_matches("+00:00"))?) as f64 / 1000.0)
+    Some(
+        (parse_days(day)? * 86_400_000 + parse_time_of_day(time.trim().trim_end_matches("+00:00"))?) as f64
+            / 1000.0,
+    )
 }
 
 #[cfg(test)]
@@ -308,14 +314,14 @@ mod tests {
 
     #[test]
     fn spreadsheet_exports_are_parsed() {
-        let plain = read("seconds,zone,dollars_per_hour\n0,a b,0.918\n60,a b,1.5\n").unwrap();
+        let expected = read("seconds,zone,dollars_per_hour\n0,a b,0.918\n60,a b,1.5\n").unwrap();
         for text in [
             "Seconds,Zone,Dollars per hour,Remarks\n0,a b,0.918,usual\n60,a b,1.5,dear\n",
             "seconds;zone;dollars_per_hour\r\n0;a b;0,918\r\n60;a b;1,5\r\n",
             "\"zone\",\"dollars_per_hour\",\"seconds\"\n\"a b\",\"0.918\",\"0\"\n\"a b\",\"1.5\",\"60\"\n,,\n",
             "seconds\tzone\tdollars_per_hour\t\r0\ta b\t0.918\t\r60\ta b\t1.5\t\r",
         ] {
-            assert_eq!(read(text).unwrap(), plain, "{text}");
+            assert_eq!(read(text).unwrap(), expected, "{text}");
         }
     }
 }

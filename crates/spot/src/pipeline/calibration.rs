@@ -1,7 +1,7 @@
 //! Calibrates the pipeline simulator: fits the factor by which it scales all compute times so that its
 //! iteration times match measured ones.
 
-use super::{LayerTable, Settings, layout};
+use super::{LayerTable, Settings, simulate_layout};
 use crate::{Error, Layout, Result};
 use std::collections::BTreeMap;
 use std::io::BufRead;
@@ -11,20 +11,20 @@ const MAX_ROWS: usize = 1_000_000;
 
 /// A measured iteration.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub struct Measured {
+pub struct Measurement {
     /// Pipelines and stages.
     pub layout: Layout,
     /// Duration of the iteration, in milliseconds.
     pub iteration_ms: f64,
 }
 
-impl Measured {
+impl Measurement {
     /// Reads the rows for `model` from CSV with the columns
     /// `model,global_batch,micro_batch,dp,pp,iter_ms,...`.
     ///
     /// # Errors
     /// Returns [`Error::Data`] if a row is invalid or the file has no rows for `model`.
-    pub fn read(input: impl BufRead, name: &str, model: &str) -> Result<Vec<Measured>> {
+    pub fn read(input: impl BufRead, name: &str, model: &str) -> Result<Vec<Measurement>> {
         let mut rows = Vec::new();
         for (line_index, line) in input.lines().enumerate() {
             let location = format!("{name}:{}", line_index + 1);
@@ -37,7 +37,7 @@ impl Measured {
                 continue;
             }
             if fields.first() == Some(&model) {
-                rows.push(Measured::row(&fields).ok_or_else(|| {
+                rows.push(Measurement::parse_row(&fields).ok_or_else(|| {
                     Error::data(format!(
                         "{location}: {line:?} is invalid: expected \
                          model,global_batch,micro_batch,dp,pp,iter_ms with positive dp, pp and iter_ms"
@@ -54,18 +54,18 @@ impl Measured {
         }
     }
 
-    fn row(fields: &[&str]) -> Option<Measured> {
+    fn parse_row(fields: &[&str]) -> Option<Measurement> {
         let [_, _, _, pipelines, stages, time, ..] = fields else { return None };
         let size = |text: &str| text.parse::<u32>().ok().filter(|size| (1..=65_536).contains(size));
         let layout = Layout::new(size(pipelines)?, size(stages)?);
         let iteration_ms = time.parse::<f64>().ok().filter(|ms| ms.is_finite() && *ms > 0.0)?;
-        Some(Measured { layout, iteration_ms })
+        Some(Measurement { layout, iteration_ms })
     }
 }
 
 /// How well the simulated iterations match measured ones.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Fit {
+pub struct Calibration {
     /// The fitted [`Settings::compute_scale`].
     pub compute_scale: f64,
     /// Median over the layouts of |simulated / measured - 1|.
@@ -89,20 +89,20 @@ pub struct Fit {
 ///
 /// # Errors
 /// Returns [`Error::Data`] if `measured` is empty or none of its layouts fits, and the errors of
-/// [`layout`](super::layout()).
-pub fn fit(table: &LayerTable, settings: &Settings, measured: &[Measured]) -> Result<Fit> {
-    let simulate = |compute_scale: f64, rows: &[Measured]| -> Result<Vec<Option<f64>>> {
+/// [`simulate_layout`].
+pub fn fit(table: &LayerTable, settings: &Settings, measured: &[Measurement]) -> Result<Calibration> {
+    let simulate = |compute_scale: f64, rows: &[Measurement]| -> Result<Vec<Option<f64>>> {
         let settings = Settings { compute_scale, ..*settings };
-        rows.iter().map(|row| Ok(layout(table, &settings, row.layout)?.iteration_ms)).collect()
+        rows.iter().map(|row| Ok(simulate_layout(table, &settings, row.layout)?.iteration_ms)).collect()
     };
     let max_depth = table.layers.len() as u32;
-    let (usable, mut refused): (Vec<Measured>, Vec<Measured>) =
+    let (usable, mut rejected): (Vec<Measurement>, Vec<Measurement>) =
         measured.iter().partition(|row| row.layout.stages <= max_depth && !row.layout.is_idle());
     let times = simulate(settings.compute_scale, &usable)?;
     let (fitting, too_large): (Vec<_>, Vec<_>) =
         usable.into_iter().zip(times).partition(|(_, ms)| ms.is_some());
-    refused.extend(too_large.into_iter().map(|(row, _)| row));
-    let rows: Vec<Measured> = fitting.into_iter().map(|(row, _)| row).collect();
+    rejected.extend(too_large.into_iter().map(|(row, _)| row));
+    let rows: Vec<Measurement> = fitting.into_iter().map(|(row, _)| row).collect();
     if rows.is_empty() {
         return Err(Error::data(format!("none of {} measured layouts fits in memory", measured.len())));
     }
@@ -129,14 +129,14 @@ pub fn fit(table: &LayerTable, settings: &Settings, measured: &[Measured]) -> Re
         try_scale(coarse * 1.0025f64.powi(step))?;
     }
     let (times, errors) = errors(best.1)?;
-    Ok(Fit {
+    Ok(Calibration {
         compute_scale: best.1,
         median_error: best.0,
         worst_error: errors[errors.len() - 1],
         rank_correlation: spearman(&times, &rows),
         by_pipelines: by_pipelines(&times, &rows),
         regret: regret(&times, &rows),
-        refused: refused.into_iter().map(|row| row.layout).collect(),
+        refused: rejected.into_iter().map(|row| row.layout).collect(),
     })
 }
 
@@ -145,7 +145,7 @@ fn median(sorted: &[f64]) -> f64 {
     (sorted[(sorted.len() - 1) / 2] + sorted[sorted.len() / 2]) / 2.0
 }
 
-fn spearman(times: &[f64], rows: &[Measured]) -> f64 {
+fn spearman(times: &[f64], rows: &[Measurement]) -> f64 {
     let measured: Vec<f64> = rows.iter().map(|row| row.iteration_ms).collect();
     let (a, b) = (ranks(times), ranks(&measured));
     let mean = (a.len() as f64 + 1.0) / 2.0;
@@ -164,8 +164,8 @@ fn ranks(values: &[f64]) -> Vec<f64> {
     values.iter().map(rank).collect()
 }
 
-fn by_pipelines(times: &[f64], rows: &[Measured]) -> Vec<(u32, f64)> {
-    let mut groups: BTreeMap<u32, (Vec<f64>, Vec<Measured>)> = BTreeMap::new();
+fn by_pipelines(times: &[f64], rows: &[Measurement]) -> Vec<(u32, f64)> {
+    let mut groups: BTreeMap<u32, (Vec<f64>, Vec<Measurement>)> = BTreeMap::new();
     for (time, row) in times.iter().zip(rows) {
         let group = groups.entry(row.layout.pipelines).or_default();
         group.0.push(*time);
@@ -175,7 +175,7 @@ fn by_pipelines(times: &[f64], rows: &[Measured]) -> Vec<(u32, f64)> {
     groups.map(|(pipelines, (times, rows))| (pipelines, spearman(&times, &rows))).collect()
 }
 
-fn regret(times: &[f64], rows: &[Measured]) -> Vec<(u32, f64)> {
+fn regret(times: &[f64], rows: &[Measurement]) -> Vec<(u32, f64)> {
     let max_machines = rows.iter().map(|row| row.layout.machines()).max().unwrap_or(0);
     let regret_at = |machines: u32| {
         let fitting = || times.iter().zip(rows).filter(move |(_, row)| row.layout.machines() <= machines);

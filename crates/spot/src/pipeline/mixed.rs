@@ -10,16 +10,19 @@
 //! ```
 //!
 //! A first stage with a tied embedding reduces over 2 D ranks. For a single depth, the result equals that of
-//! [`super::layout()`].
+//! [`super::simulate_layout`].
 
 use super::{LayerTable, Settings, Stage, StageTotals, one_forward_one_backward};
-use crate::{Layout, Run};
+use crate::{Layout, PipelineGroup};
 use std::collections::HashMap;
 use std::sync::Arc;
 
+#[doc(hidden)]
+pub use crate::compat::mixed::*;
+
 /// An iteration of pipelines of one or two depths.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Mixed {
+pub struct MixedIteration {
     /// Duration of the iteration, in milliseconds.
     pub iteration_ms: f64,
     /// Micro-batches per pipeline, for each depth of the layout.
@@ -27,35 +30,34 @@ pub struct Mixed {
 }
 
 /// The stage boundaries and per-stage totals for one depth.
-struct Depth {
+struct DepthPartition {
     boundaries: Vec<usize>,
     stage_totals: Vec<StageTotals>,
 }
 
 /// A simulator of mixed layouts for one model, which caches each pipeline's schedule.
-#[doc(alias = "MixedLayoutSimulator")]
-pub struct Fleet<'t> {
+pub struct MixedLayoutSimulator<'t> {
     table: &'t LayerTable,
     settings: Settings,
     /// The partition for each pipeline depth, indexed by depth minus 1.
-    depths: Vec<Depth>,
+    depths: Vec<DepthPartition>,
     /// The end time of each stage's last backward pass by (stages, micro-batches), or `None` if the pipeline
     /// does not fit in memory.
     ends: HashMap<(u32, u32), Option<Arc<[f64]>>>,
 }
 
-impl<'t> Fleet<'t> {
+impl<'t> MixedLayoutSimulator<'t> {
     /// Creates a simulator for depths up to `max_depth`, capped at the number of layers.
-    pub fn new(table: &'t LayerTable, settings: &Settings, max_depth: u32) -> Fleet<'t> {
+    pub fn new(table: &'t LayerTable, settings: &Settings, max_depth: u32) -> MixedLayoutSimulator<'t> {
         let max_depth = (max_depth as usize).min(table.layers.len());
         let depth = |boundaries: Vec<usize>| {
             let stage_totals =
                 boundaries.windows(2).map(|ends| StageTotals::new(&table.layers[ends[0]..ends[1]])).collect();
-            Depth { boundaries, stage_totals }
+            DepthPartition { boundaries, stage_totals }
         };
         let depths =
             settings.cut.boundaries_by_depth(&table.weights(), max_depth).into_iter().map(depth).collect();
-        Fleet { table, settings: *settings, depths, ends: HashMap::new() }
+        MixedLayoutSimulator { table, settings: *settings, depths, ends: HashMap::new() }
     }
 
     /// Returns the number of micro-batches per iteration.
@@ -66,24 +68,24 @@ impl<'t> Fleet<'t> {
     /// Returns the shortest iteration of `layout`, scaling the times of a pipeline of P stages by
     /// `slowdown(P)`. Returns `None` if the layout does not fit in memory, is idle, or has more stages than
     /// layers or more pipelines than micro-batches.
-    pub fn iteration(&mut self, layout: Layout, slowdown: impl Fn(u32) -> f64) -> Option<Mixed> {
-        let runs: Vec<Run> = layout.runs().collect();
-        if runs.iter().any(|run| run.stages as usize > self.depths.len()) {
+    pub fn iteration(&mut self, layout: Layout, slowdown: impl Fn(u32) -> f64) -> Option<MixedIteration> {
+        let groups: Vec<PipelineGroup> = layout.groups().collect();
+        if groups.iter().any(|group| group.stages as usize > self.depths.len()) {
             return None;
         }
         let total_micro_batches = self.micro_batches();
-        let splits = match runs.as_slice() {
-            [run] => vec![vec![total_micro_batches.div_ceil(run.pipelines)]],
-            [shallow, deep] if layout.all_pipelines() <= total_micro_batches => {
+        let splits = match groups.as_slice() {
+            [group] => vec![vec![total_micro_batches.div_ceil(group.pipelines)]],
+            [shallow, deep] if layout.total_pipelines() <= total_micro_batches => {
                 self.splits(*shallow, *deep, &slowdown)?
             }
             _ => return None,
         };
-        let mut best: Option<Mixed> = None;
+        let mut best: Option<MixedIteration> = None;
         for micro_batches in splits {
-            let iteration_ms = self.time(&runs, &micro_batches, &slowdown)?;
+            let iteration_ms = self.iteration_ms(&groups, &micro_batches, &slowdown)?;
             if best.as_ref().is_none_or(|best| iteration_ms < best.iteration_ms) {
-                best = Some(Mixed { iteration_ms, micro_batches });
+                best = Some(MixedIteration { iteration_ms, micro_batches });
             }
         }
         best
@@ -91,18 +93,24 @@ impl<'t> Fleet<'t> {
 
     /// Returns up to two ways to divide the micro-batches, each as the number per shallow pipeline and the
     /// number per deep pipeline. They lie on either side of the point where both depths take equally long.
-    fn splits(&mut self, shallow: Run, deep: Run, slowdown: &impl Fn(u32) -> f64) -> Option<Vec<Vec<u32>>> {
+    fn splits(
+        &mut self,
+        shallow: PipelineGroup,
+        deep: PipelineGroup,
+        slowdown: &impl Fn(u32) -> f64,
+    ) -> Option<Vec<Vec<u32>>> {
         let total_micro_batches = self.micro_batches();
-        let deep_share =
-            |share: u32| (total_micro_batches - shallow.pipelines * share).div_ceil(deep.pipelines);
-        let mut finish_ms = |run: Run, share: u32| {
-            let ends = self.ends(run.stages, share)?;
-            Some(ends.iter().copied().fold(0.0, f64::max) * slowdown(run.stages))
+        let per_deep_pipeline = |per_pipeline: u32| {
+            (total_micro_batches - shallow.pipelines * per_pipeline).div_ceil(deep.pipelines)
+        };
+        let mut finish_ms = |group: PipelineGroup, per_pipeline: u32| {
+            let ends = self.backward_end_times(group.stages, per_pipeline)?;
+            Some(ends.iter().copied().fold(0.0, f64::max) * slowdown(group.stages))
         };
         let (mut from, mut to) = (1, (total_micro_batches - 1) / shallow.pipelines); // The other depth gets at least one micro-batch.
         while from < to {
             let middle = (from + to) / 2;
-            if finish_ms(shallow, middle)? < finish_ms(deep, deep_share(middle))? {
+            if finish_ms(shallow, middle)? < finish_ms(deep, per_deep_pipeline(middle))? {
                 from = middle + 1
             } else {
                 to = middle
@@ -111,13 +119,13 @@ impl<'t> Fleet<'t> {
         Some(
             [from - 1, from]
                 .into_iter()
-                .filter(|&share| share > 0)
-                .map(|share| vec![share, deep_share(share)])
+                .filter(|&per_pipeline| per_pipeline > 0)
+                .map(|per_pipeline| vec![per_pipeline, per_deep_pipeline(per_pipeline)])
                 .collect(),
         )
     }
 
-    fn ends(&mut self, stages: u32, micro_batches: u32) -> Option<Arc<[f64]>> {
+    fn backward_end_times(&mut self, stages: u32, micro_batches: u32) -> Option<Arc<[f64]>> {
         let (table, settings) = (self.table, &self.settings);
         let stage_totals = &self.depths[stages as usize - 1].stage_totals;
         let simulate = || {
@@ -139,28 +147,33 @@ impl<'t> Fleet<'t> {
         self.ends.entry((stages, micro_batches)).or_insert_with(simulate).clone()
     }
 
-    fn time(&mut self, runs: &[Run], micro_batches: &[u32], slowdown: &impl Fn(u32) -> f64) -> Option<f64> {
+    fn iteration_ms(
+        &mut self,
+        groups: &[PipelineGroup],
+        micro_batches: &[u32],
+        slowdown: &impl Fn(u32) -> f64,
+    ) -> Option<f64> {
         let mut ready = vec![0.0f64; self.table.layers.len()];
-        for (run, &share) in runs.iter().zip(micro_batches) {
-            let ends = self.ends(run.stages, share)?;
-            let boundaries = &self.depths[run.stages as usize - 1].boundaries;
+        for (group, &per_pipeline) in groups.iter().zip(micro_batches) {
+            let ends = self.backward_end_times(group.stages, per_pipeline)?;
+            let boundaries = &self.depths[group.stages as usize - 1].boundaries;
             for (bounds, end) in boundaries.windows(2).zip(ends.iter()) {
-                let end = end * slowdown(run.stages);
+                let end = end * slowdown(group.stages);
                 ready[bounds[0]..bounds[1]].iter_mut().for_each(|ready| *ready = ready.max(end));
             }
         }
-        let pipelines: u32 = runs.iter().map(|run| run.pipelines).sum();
+        let pipelines: u32 = groups.iter().map(|group| group.pipelines).sum();
         let mut longest = 0.0f64;
-        for run in runs {
-            let depth = &self.depths[run.stages as usize - 1];
+        for group in groups {
+            let depth = &self.depths[group.stages as usize - 1];
             for (index, (bounds, totals)) in depth.boundaries.windows(2).zip(&depth.stage_totals).enumerate()
             {
-                let tied = index == 0 && self.table.tied_embedding && run.stages > 1;
+                let tied = index == 0 && self.table.tied_embedding && group.stages > 1;
                 let ranks = pipelines * if tied { 2 } else { 1 };
                 let update_ms = self.table.all_reduce_ms(totals.parameters * 2.0, ranks)
                     + totals.optimizer_ms * self.settings.compute_scale;
                 let ready = ready[bounds[0]..bounds[1]].iter().copied().fold(0.0, f64::max);
-                longest = longest.max(ready + update_ms * slowdown(run.stages));
+                longest = longest.max(ready + update_ms * slowdown(group.stages));
             }
         }
         Some(longest)

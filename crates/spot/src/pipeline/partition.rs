@@ -4,8 +4,7 @@ use crate::{Error, Result};
 
 /// A method of partitioning layers into stages.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[doc(alias = "Partition")]
-pub enum Cut {
+pub enum Partitioning {
     /// Minimizes the time of the slowest stage.
     #[default]
     Balanced,
@@ -13,15 +12,15 @@ pub enum Cut {
     Even,
 }
 
-impl Cut {
+impl Partitioning {
     /// Parses `balanced` or `even`.
     ///
     /// # Errors
     /// Returns [`Error::Usage`] for any other value.
-    pub fn from_word(name: &str) -> Result<Cut> {
+    pub fn parse(name: &str) -> Result<Partitioning> {
         match name {
-            "balanced" => Ok(Cut::Balanced),
-            "even" => Ok(Cut::Even),
+            "balanced" => Ok(Partitioning::Balanced),
+            "even" => Ok(Partitioning::Even),
             _ => Err(Error::usage(format!("cut {name} is invalid: expected balanced or even"))),
         }
     }
@@ -31,8 +30,8 @@ impl Cut {
     /// exceed their number.
     pub(crate) fn boundaries_by_depth(self, weights: &[f64], max_depth: usize) -> Vec<Vec<usize>> {
         match self {
-            Cut::Balanced => balanced(weights, max_depth),
-            Cut::Even => (1..=max_depth).map(|stages| even(weights.len(), stages)).collect(),
+            Partitioning::Balanced => balanced(weights, max_depth),
+            Partitioning::Even => (1..=max_depth).map(|stages| even(weights.len(), stages)).collect(),
         }
     }
 }
@@ -74,7 +73,7 @@ fn balanced(weights: &[f64], max_depth: usize) -> Vec<Vec<usize>> {
         best = next;
         starts.push(from);
     }
-    (1..=max_depth).map(|stages| bounds(&starts[..stages], layers)).collect()
+    (1..=max_depth).map(|stages| backtrack_boundaries(&starts[..stages], layers)).collect()
 }
 
 /// Returns the length of the prefix of `low..high` for which `before` holds.
@@ -87,7 +86,7 @@ fn partition_point(low: usize, high: usize, before: impl Fn(usize) -> bool) -> u
     from - low
 }
 
-fn bounds(starts: &[Vec<usize>], layers: usize) -> Vec<usize> {
+fn backtrack_boundaries(starts: &[Vec<usize>], layers: usize) -> Vec<usize> {
     let mut bounds = vec![layers];
     let mut end = layers;
     for from in starts.iter().rev() {

@@ -84,7 +84,7 @@ pub struct LayerTable {
 
 impl LayerTable {
     /// Returns the names of the built-in tables.
-    pub fn shipped_names() -> impl Iterator<Item = &'static str> {
+    pub fn built_in_names() -> impl Iterator<Item = &'static str> {
         BUILT_IN.iter().map(|(name, _)| *name)
     }
 
@@ -92,8 +92,7 @@ impl LayerTable {
     ///
     /// # Errors
     /// Fails only if a built-in table is malformed, which a test rules out.
-    #[doc(alias = "built_in")]
-    pub fn shipped(name: &str) -> Option<Result<LayerTable>> {
+    pub fn built_in(name: &str) -> Option<Result<LayerTable>> {
         let (_, text) = BUILT_IN.iter().find(|(known, _)| *known == name)?;
         Some(LayerTable::read(text.as_bytes(), name))
     }
@@ -107,7 +106,7 @@ impl LayerTable {
         for (line_index, line) in input.lines().enumerate() {
             let line = line.map_err(|error| Error::data(format!("{name}:{}: {error}", line_index + 1)))?;
             reader
-                .line(&line)
+                .parse_line(&line)
                 .map_err(|problem| Error::data(format!("{name}:{}: {problem}", line_index + 1)))?;
         }
         reader.finish().map_err(|problem| Error::data(format!("{name}: {problem}")))
@@ -161,7 +160,7 @@ struct Reader {
 }
 
 impl Reader {
-    fn line(&mut self, line: &str) -> std::result::Result<(), String> {
+    fn parse_line(&mut self, line: &str) -> std::result::Result<(), String> {
         if line.len() > MAX_LINE_BYTES {
             return Err(format!("a line of {} bytes exceeds the limit of {MAX_LINE_BYTES}", line.len()));
         }
@@ -171,15 +170,15 @@ impl Reader {
         }
         let fields: Vec<&str> = line.split(',').map(str::trim).collect();
         match (self.in_layers, fields[0]) {
-            (true, _) => self.layer(&fields),
+            (true, _) => self.parse_layer(&fields),
             (false, "layer") if fields.join(",") == HEADER => {
                 self.in_layers = true;
                 Ok(())
             }
             (false, "layer") => Err(format!("header {line:?} is invalid: expected {HEADER}")),
-            (false, "network") => self.network(&fields),
+            (false, "network") => self.parse_network(&fields),
             (false, name) => match fields.as_slice() {
-                [_, value] => self.setting(name, value),
+                [_, value] => self.parse_setting(name, value),
                 _ => Err(format!(
                     "{line:?} is invalid: expected a setting as name,value, or the layer header {HEADER}"
                 )),
@@ -187,7 +186,7 @@ impl Reader {
         }
     }
 
-    fn setting(&mut self, name: &str, value: &str) -> std::result::Result<(), String> {
+    fn parse_setting(&mut self, name: &str, value: &str) -> std::result::Result<(), String> {
         let partial = &mut self.partial;
         if let Some(slot) = INTEGER_SETTINGS.iter().position(|setting| *setting == name) {
             let number = value.parse::<u32>().ok().filter(|number| *number > 0);
@@ -197,9 +196,11 @@ impl Reader {
         match name {
             "model" if value.is_empty() => Err("the model name is empty".into()),
             "model" => set_once(&mut partial.model, value.to_string(), name),
-            "memory_gib" => set_once(&mut partial.memory_gib, positive(name, value)?, name),
-            "bytes_per_parameter" => set_once(&mut partial.bytes_per_parameter, positive(name, value)?, name),
-            "all_reduce_gbit" => set_once(&mut partial.all_reduce_gbit, positive(name, value)?, name),
+            "memory_gib" => set_once(&mut partial.memory_gib, parse_positive(name, value)?, name),
+            "bytes_per_parameter" => {
+                set_once(&mut partial.bytes_per_parameter, parse_positive(name, value)?, name)
+            }
+            "all_reduce_gbit" => set_once(&mut partial.all_reduce_gbit, parse_positive(name, value)?, name),
             "tied_embedding" => match value {
                 "yes" => set_once(&mut partial.tied_embedding, true, name),
                 "no" => set_once(&mut partial.tied_embedding, false, name),
@@ -213,10 +214,10 @@ impl Reader {
         }
     }
 
-    fn network(&mut self, fields: &[&str]) -> std::result::Result<(), String> {
+    fn parse_network(&mut self, fields: &[&str]) -> std::result::Result<(), String> {
         match fields {
             [_, bytes, time] => {
-                let point = (number("bytes", bytes)?, number("microseconds", time)? / 1e3);
+                let point = (parse_number("bytes", bytes)?, parse_number("microseconds", time)? / 1e3);
                 self.partial.network.push(point);
                 Ok(())
             }
@@ -224,7 +225,7 @@ impl Reader {
         }
     }
 
-    fn layer(&mut self, fields: &[&str]) -> std::result::Result<(), String> {
+    fn parse_layer(&mut self, fields: &[&str]) -> std::result::Result<(), String> {
         let [name, count, forward, backward, optimizer, activation, parameters] = fields else {
             return Err(format!("{} fields, but a layer needs 7: {HEADER}", fields.len()));
         };
@@ -236,11 +237,11 @@ impl Reader {
         }
         let layer = Layer {
             name: (*name).to_string(),
-            forward_ms: number("forward_ms", forward)?,
-            backward_ms: number("backward_ms", backward)?,
-            optimizer_ms: number("optimizer_ms", optimizer)?,
-            activation_mib: number("activation_mib", activation)?,
-            parameters: number("parameters", parameters)?,
+            forward_ms: parse_number("forward_ms", forward)?,
+            backward_ms: parse_number("backward_ms", backward)?,
+            optimizer_ms: parse_number("optimizer_ms", optimizer)?,
+            activation_mib: parse_number("activation_mib", activation)?,
+            parameters: parse_number("parameters", parameters)?,
         };
         self.partial.layers.extend(std::iter::repeat_n(layer, count));
         Ok(())
@@ -286,13 +287,13 @@ fn set_once<T>(slot: &mut Option<T>, value: T, name: &str) -> std::result::Resul
     }
 }
 
-fn number(name: &str, value: &str) -> std::result::Result<f64, String> {
+fn parse_number(name: &str, value: &str) -> std::result::Result<f64, String> {
     let number = value.parse::<f64>().ok().filter(|number| (0.0..=1e15).contains(number));
     number.ok_or(format!("{name} {value:?} is invalid: expected a number from 0 to 1e15"))
 }
 
-fn positive(name: &str, value: &str) -> std::result::Result<f64, String> {
-    match number(name, value)? {
+fn parse_positive(name: &str, value: &str) -> std::result::Result<f64, String> {
+    match parse_number(name, value)? {
         0.0 => Err(format!("{name} 0 is invalid: expected a positive number")),
         number => Ok(number),
     }

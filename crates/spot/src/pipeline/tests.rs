@@ -1,6 +1,6 @@
 //! Tests of the pipeline simulation against closed forms and brute force, and of its input validation.
 
-use super::partition::Cut;
+use super::partition::Partitioning;
 use super::schedule::{Stage, one_forward_one_backward};
 use super::*;
 use dunlin_rng::stream;
@@ -43,8 +43,8 @@ fn balanced_partition_is_optimal() {
     for case in 0..60 {
         let layers = 1 + rng.below(9);
         let weights: Vec<f64> = (0..layers).map(|_| rng.below(5) as f64).collect();
-        let cuts = Cut::Balanced.boundaries_by_depth(&weights, layers);
-        for (stages, bounds) in (1..=layers).zip(&cuts) {
+        let partitions = Partitioning::Balanced.boundaries_by_depth(&weights, layers);
+        for (stages, bounds) in (1..=layers).zip(&partitions) {
             assert_eq!((bounds.len(), bounds[0], bounds[stages]), (stages + 1, 0, layers));
             assert!(
                 bounds.windows(2).all(|pair| pair[0] < pair[1]),
@@ -71,13 +71,14 @@ fn balanced_partition_is_optimal() {
 
 #[test]
 fn even_partition_gives_the_remainder_to_early_stages() {
-    assert_eq!(Cut::Even.boundaries_by_depth(&[1.0; 7], 3)[2], [0, 3, 5, 7]);
+    assert_eq!(Partitioning::Even.boundaries_by_depth(&[1.0; 7], 3)[2], [0, 3, 5, 7]);
 }
 
 #[test]
 fn profile_contains_every_feasible_layout() {
-    let entries = profile(&tiny(), &Settings::default(), 6).unwrap();
-    let layouts: Vec<(u32, u32)> = entries.iter().map(|e| (e.layout.pipelines, e.layout.stages)).collect();
+    let entries = simulate_all_layouts(&tiny(), &Settings::default(), 6).unwrap();
+    let layouts: Vec<(u32, u32)> =
+        entries.iter().map(|entry| (entry.layout.pipelines, entry.layout.stages)).collect();
     assert_eq!(
         layouts,
         [(1, 1), (1, 2), (1, 3), (1, 4), (2, 1), (2, 2), (2, 3), (3, 1), (3, 2), (4, 1), (5, 1), (6, 1)]
@@ -85,7 +86,7 @@ fn profile_contains_every_feasible_layout() {
     assert_eq!(entries[0].iteration_ms, Some(96.0), "8 samples x 4 layers x 3 ms");
     assert_eq!(entries[3].iteration_ms, Some(33.0), "8 + 3 slots of 3 ms");
     assert_eq!(entries[3].samples_per_second(8), 8.0 * 1e3 / 33.0);
-    let best = best(&entries, 6);
+    let best = fastest_by_machine_count(&entries, 6);
     assert_eq!(best[0].unwrap().layout, Layout::new(1, 1));
     assert_eq!(best[3].unwrap().layout, Layout::new(4, 1), "data parallelism has no pipeline bubble");
     assert_eq!(best[4].unwrap().layout, Layout::new(4, 1), "a fifth machine would not shorten ceil(8 / D)");
@@ -97,7 +98,7 @@ fn memory_limit_triggers_recomputation_or_rejection() {
     table.memory_gib = 5.0;
     let four_stages = Layout::new(1, 4);
     let simulate = |table: &LayerTable, rule| {
-        layout(table, &Settings { recompute: rule, ..Settings::default() }, four_stages).unwrap()
+        simulate_layout(table, &Settings { recompute: rule, ..Settings::default() }, four_stages).unwrap()
     };
     let entry = simulate(&table, Recompute::Rule);
     assert_eq!((entry.memory_gib, entry.recomputing), (4.0, 0), "4 micro-batches in flight, 1 GiB each");
@@ -118,12 +119,12 @@ fn memory_limit_triggers_recomputation_or_rejection() {
 
 #[test]
 fn fit_recovers_the_compute_scale() {
-    let table = LayerTable::shipped("gpt-2").unwrap().unwrap();
+    let table = LayerTable::built_in("gpt-2").unwrap().unwrap();
     let settings = Settings { compute_scale: 0.02 * 1.05f64.powi(70), ..Settings::default() };
-    let entries = profile(&table, &settings, 12).unwrap();
-    let measured: Vec<Measured> = entries
+    let entries = simulate_all_layouts(&table, &settings, 12).unwrap();
+    let measured: Vec<Measurement> = entries
         .iter()
-        .filter_map(|e| Some(Measured { layout: e.layout, iteration_ms: e.iteration_ms? }))
+        .filter_map(|entry| Some(Measurement { layout: entry.layout, iteration_ms: entry.iteration_ms? }))
         .collect();
     let fit = fit(&table, &Settings::default(), &measured).unwrap();
     assert!((fit.compute_scale / settings.compute_scale - 1.0).abs() < 1e-9, "{fit:?}");
@@ -140,11 +141,11 @@ fn built_in_tables_and_network_parse() {
         ("gpt-2.7b", 34, 2.7812e9),
         ("gpt-6.7b", 38, 7.67855e9),
     ] {
-        let table = LayerTable::shipped(name).unwrap().unwrap();
+        let table = LayerTable::built_in(name).unwrap().unwrap();
         assert_eq!((table.model.as_str(), table.layers.len()), (name, layers));
         assert!((table.parameters() / parameters - 1.0).abs() < 1e-3, "{name}: {}", table.parameters());
     }
-    assert_eq!(LayerTable::shipped_names().count(), 4);
+    assert_eq!(LayerTable::built_in_names().count(), 4);
     let network = Network::ten_gigabit();
     assert!((network.time_ms(1048576.0) - 1.428108).abs() < 1e-9);
     assert!((network.time_ms(1.5 * 1048576.0) - (1.428108 + 3.006771) / 2.0).abs() < 1e-9);
@@ -200,22 +201,22 @@ fn invalid_settings_are_rejected() {
     let table = tiny();
     let settings = Settings::default();
     for machines in [0, 1025] {
-        assert!(profile(&table, &settings, machines).is_err());
+        assert!(simulate_all_layouts(&table, &settings, machines).is_err());
     }
     for compute_scale in [0.0, -1.0, f64::NAN, f64::INFINITY] {
-        assert!(profile(&table, &Settings { compute_scale, ..settings }, 4).is_err());
+        assert!(simulate_all_layouts(&table, &Settings { compute_scale, ..settings }, 4).is_err());
     }
-    assert!(layout(&table, &settings, Layout::IDLE).is_err());
-    assert!(layout(&table, &settings, Layout::new(1, 5)).is_err(), "5 stages of 4 layers");
+    assert!(simulate_layout(&table, &settings, Layout::IDLE).is_err());
+    assert!(simulate_layout(&table, &settings, Layout::new(1, 5)).is_err(), "5 stages of 4 layers");
     let many = LayerTable { global_batch: 1_000_000, ..table.clone() };
-    assert!(profile(&many, &settings, 2).unwrap_err().to_string().contains("limit of 16384"));
+    assert!(simulate_all_layouts(&many, &settings, 2).unwrap_err().to_string().contains("limit of 16384"));
     assert!(fit(&table, &settings, &[]).is_err());
-    assert!(Cut::from_word("best").is_err() && Recompute::from_word("maybe").is_err());
+    assert!(Partitioning::parse("best").is_err() && Recompute::parse("maybe").is_err());
     let rows = "model,global_batch,micro_batch,dp,pp,iter_ms\ntiny,8,1,0,2,5\n";
-    let error = Measured::read(rows.as_bytes(), "f", "tiny").unwrap_err().to_string();
+    let error = Measurement::read(rows.as_bytes(), "f", "tiny").unwrap_err().to_string();
     assert!(error.starts_with("f:2: "), "{error}");
     assert!(
-        Measured::read(rows.as_bytes(), "f", "other")
+        Measurement::read(rows.as_bytes(), "f", "other")
             .unwrap_err()
             .to_string()
             .contains("no row of model other")

@@ -1,48 +1,47 @@
-//! A cache of the time that it takes to migrate between layouts, for the planners. "Published" and
-//! "corrected" name the two cost models ([`Rules`]).
+//! A cache of the time that it takes to migrate between layouts, for the planners. It supports both Parcae's
+//! cost model and the corrected one ([`Rules`]).
 
 use crate::Layout;
 use crate::cost::{CostModel, FetchCache, MigrationCost, Rules, SourceCosts, TargetCosts};
 use std::collections::HashMap;
 
 /// A cache of a profile's layouts, their throughputs and the migration costs between them. Costs are in
-/// milliseconds, not money.
+/// milliseconds.
 ///
-/// Index 0 is the idle layout, and the rest are sorted by machine count. Costs are computed on demand. Under
-/// published rules, the terms that several changes share are cached too.
+/// Index 0 is the idle layout, and the rest are sorted by machine count. Costs are computed on demand. With
+/// Parcae's cost model, the terms that several changes share are cached too.
 #[derive(Clone, Debug)]
-#[doc(alias = "CostCache")]
-pub struct Prices<'a> {
+pub struct CostCache<'a> {
     costs: &'a CostModel,
     layouts: Vec<Layout>,
     rates: Vec<f64>,
     indices: HashMap<Layout, usize>,
     targets: Vec<TargetCosts>,
     fetches: FetchCache,
-    /// The costs of changes from each layout, keyed by (machines, machines preempted, layout index). Under
-    /// published rules without preemptions, the machine count is irrelevant and stored as 0.
+    /// The costs of changes from each layout, keyed by (machines, machines preempted, layout index). With
+    /// Parcae's cost model and no preemptions, the machine count is irrelevant and stored as 0.
     rows: HashMap<(u32, u32, usize), CostRow>,
-    /// Costs computed so far under corrected rules, keyed by (active machines preempted, source layout
-    /// index).
+    /// Costs computed so far with the corrected cost model, keyed by (active machines preempted, source
+    /// layout index).
     corrected_costs: HashMap<(u32, usize), Vec<Option<MigrationCost>>>,
 }
 
 /// The costs of changes from one layout.
 #[derive(Clone, Debug)]
 pub(super) enum CostRow {
-    Published(SourceCosts),
+    Parcae(SourceCosts),
     Corrected(Vec<f64>),
 }
 
-impl<'a> Prices<'a> {
+impl<'a> CostCache<'a> {
     /// Creates an empty cache.
-    pub fn new(costs: &'a CostModel) -> Prices<'a> {
+    pub fn new(costs: &'a CostModel) -> CostCache<'a> {
         let layouts: Vec<Layout> =
             std::iter::once(Layout::IDLE).chain(costs.profile().layouts().iter().copied()).collect();
         let rates = layouts.iter().map(|&layout| costs.profile().samples_per_second(layout)).collect();
         let indices = layouts.iter().enumerate().map(|(index, &layout)| (layout, index)).collect();
-        let targets = layouts.iter().map(|&layout| costs.target(layout)).collect();
-        Prices {
+        let targets = layouts.iter().map(|&layout| costs.target_costs(layout)).collect();
+        CostCache {
             costs,
             layouts,
             rates,
@@ -82,39 +81,39 @@ impl<'a> Prices<'a> {
 
     /// Returns the cost in milliseconds of changing from layout `from` to each of `destinations`, when `lost`
     /// of `machines` are preempted.
-    pub fn of(&mut self, machines: u32, lost: u32, from: usize, destinations: &[usize]) -> Vec<f64> {
+    pub fn costs_from(&mut self, machines: u32, lost: u32, from: usize, destinations: &[usize]) -> Vec<f64> {
         if self.costs.rules() == Rules::Corrected {
             return self.corrected(machines, lost, from, destinations);
         }
         let mut row = self.take(machines, lost, from);
-        let prices = destinations.iter().map(|&to| self.price(&mut row, to)).collect();
+        let costs_ms = destinations.iter().map(|&to| self.cost_ms(&mut row, to)).collect();
         self.put(machines, lost, from, row);
-        prices
+        costs_ms
     }
 
     /// Returns the cost of changing from the source layout of `cached` to `to`.
-    pub(super) fn price(&mut self, cached: &mut CostRow, to: usize) -> f64 {
+    pub(super) fn cost_ms(&mut self, cached: &mut CostRow, to: usize) -> f64 {
         match cached {
-            CostRow::Published(row) => row.cost_ms(self.costs, &mut self.fetches, &self.targets[to]),
-            CostRow::Corrected(prices) => prices[to],
+            CostRow::Parcae(row) => row.cost_ms(self.costs, &mut self.fetches, &self.targets[to]),
+            CostRow::Corrected(costs_ms) => costs_ms[to],
         }
     }
 
     /// Removes the costs of changes from `from` from the cache and returns them, creating them if necessary.
-    /// The caller gives them back with [`Prices::put`].
+    /// The caller gives them back with [`CostCache::put`].
     pub(super) fn take(&mut self, machines: u32, lost: u32, from: usize) -> CostRow {
         let cached = self.rows.remove(&self.key(machines, lost, from));
         cached.unwrap_or_else(|| match self.costs.rules() {
-            Rules::Published => CostRow::Published(SourceCosts::new(machines, lost, self.layouts[from])),
+            Rules::Published => CostRow::Parcae(SourceCosts::new(machines, lost, self.layouts[from])),
             Rules::Corrected => {
-                let all: Vec<usize> = (0..self.layouts.len()).collect();
-                CostRow::Corrected(self.corrected(machines, lost, from, &all))
+                let all_layouts: Vec<usize> = (0..self.layouts.len()).collect();
+                CostRow::Corrected(self.corrected(machines, lost, from, &all_layouts))
             }
         })
     }
 
     pub(super) fn put(&mut self, machines: u32, lost: u32, from: usize, mut cached: CostRow) {
-        if let CostRow::Published(row) = &mut cached {
+        if let CostRow::Parcae(row) = &mut cached {
             row.trim();
         }
         self.rows.insert(self.key(machines, lost, from), cached);
@@ -141,22 +140,27 @@ impl<'a> Prices<'a> {
         self.targets[to].lower_bound_ms()
     }
 
-    /// Returns costs under corrected rules. They depend only on the number of active machines preempted and
-    /// on whether the run waits for arrivals, so cached entries serve all machine counts.
+    /// Returns costs from the corrected cost model. They depend only on the number of active machines
+    /// preempted and on whether the run waits for arrivals, so cached entries serve all machine counts.
     fn corrected(&mut self, machines: u32, lost: u32, from: usize, destinations: &[usize]) -> Vec<f64> {
         let (costs, layouts) = (self.costs, &self.layouts);
         let mut means = vec![0.0; destinations.len()];
-        for (hit, probability) in costs.hits(machines, lost, layouts[from]) {
-            let row = self.corrected_costs.entry((hit, from)).or_insert_with(|| vec![None; layouts.len()]);
+        for (active_lost, probability) in costs.active_lost_distribution(machines, lost, layouts[from]) {
+            let row =
+                self.corrected_costs.entry((active_lost, from)).or_insert_with(|| vec![None; layouts.len()]);
             let missing: Vec<usize> = destinations.iter().copied().filter(|&to| row[to].is_none()).collect();
             if !missing.is_empty() {
-                let prices =
-                    costs.costs_after_preemption(hit, layouts[from], missing.iter().map(|&to| layouts[to]));
-                missing.iter().zip(prices).for_each(|(&to, price)| row[to] = Some(price));
+                let costs_ms = costs.costs_after_preemption(
+                    active_lost,
+                    layouts[from],
+                    missing.iter().map(|&to| layouts[to]),
+                );
+                missing.iter().zip(costs_ms).for_each(|(&to, cost)| row[to] = Some(cost));
             }
-            let ready = costs.ready(machines, lost, hit, layouts[from]);
+            let ready_machines = costs.ready_machines(machines, lost, active_lost, layouts[from]);
             for (mean, &to) in means.iter_mut().zip(destinations) {
-                *mean += probability * row[to].map_or(0.0, |price| price.for_layout(ready, layouts[to]));
+                *mean +=
+                    probability * row[to].map_or(0.0, |cost| cost.for_layout(ready_machines, layouts[to]));
             }
         }
         means

@@ -1,19 +1,19 @@
 //! Layout selection under uncertain preemptions and arrivals.
 //!
 //! The problem is a Markov decision process whose state is the machine count m and the layout c. Each
-//! interval has a random *draw* of preemptions and arrivals from an [`Outlook`], which leaves m' machines.
-//! The next layout a, or *action*, is chosen before the draw (no preemption notice) or after it (with
-//! notice).
+//! interval has a random *draw* of preemptions and arrivals from an [`IntervalForecast`], which leaves m'
+//! machines. The next layout a, or *action*, is chosen before the draw (no preemption notice) or after it
+//! (with notice).
 //!
 //! Let R_r(c, a) be the samples of an interval that changes from layout c to a after r active machines of c
 //! were preempted. The expected samples over the next h intervals, V_h, are:
 //!
 //! ```text
 //! after the draw:  V_h(m, c) = E_{m', r} [ max_{a fits m'} R_r(c, a) + V_{h-1}(m', a) ]
-//! before the draw: V_h(m, c) = max_a E_{m', r} [ R_r(c, a') + V_{h-1}(m', a') ],   a' = a adapted to m'
+//! before the draw: V_h(m, c) = max_a E_{m', r} [ R_r(c, a') + V_{h-1}(m', a') ],   a' = a shrunk to fit m'
 //! ```
 //!
-//! V is cached until the outlook changes. Migration costs depend on r but not on m, so R_r is computed once
+//! V is cached until the forecast changes. Migration costs depend on r but not on m, so R_r is computed once
 //! for all machine counts. The first interval's reward includes migration time carried over from earlier
 //! intervals. V itself does not carry migration time over. Instead, a migration that is longer than its
 //! interval gives that interval a negative reward.
@@ -24,10 +24,10 @@
 mod pruning;
 mod state_space;
 
-use super::{Aim, Due, Prices};
-use crate::account::{Standing, adapt, total_ms};
-use crate::cost::Step;
-use crate::forecast::Outlook;
+use super::{CostCache, RemainingWork, Reward};
+use crate::account::{PlanState, shrink_to_fit, total_migration_ms};
+use crate::cost::Migration;
+use crate::forecast::IntervalForecast;
 use crate::{Interval, Layout};
 use state_space::{PreemptionTables, StateSpace};
 use std::ops::RangeInclusive;
@@ -43,7 +43,7 @@ const PRUNING_THRESHOLD: usize = 80;
 
 /// When a layout is chosen.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Timing {
+pub enum DecisionTiming {
     /// Before the interval's preemptions and arrivals are known.
     BeforeDraw,
     /// After they are known.
@@ -53,25 +53,25 @@ pub enum Timing {
 /// The state space and the long-range value function.
 #[derive(Clone, Debug)]
 struct Solution {
-    /// The outlook for which V was computed.
-    outlook: Outlook,
+    /// The forecast for which V was computed.
+    forecast: IntervalForecast,
     space: StateSpace,
     /// The per-layout costs for which V was computed.
     layout_costs: Vec<f64>,
-    /// `far_values[h]` holds each state's expected samples over h intervals under `outlook`.
+    /// `far_values[h]` holds each state's expected samples over h intervals under `forecast`.
     far_values: Vec<Vec<f64>>,
 }
 
 /// A planner that maximizes expected reward under a probabilistic forecast.
 #[derive(Clone, Debug)]
-pub struct Stochastic<'a> {
-    prices: Prices<'a>,
+pub struct StochasticPlanner<'a> {
+    cost_cache: CostCache<'a>,
     interval_s: f64,
     horizon: usize,
-    timing: Timing,
+    timing: DecisionTiming,
     /// Number of layouts above which candidates are pruned.
     pruning_threshold: usize,
-    aim: Aim,
+    reward_fn: Reward,
     preemption_probabilities: PreemptionTables,
     solution: Option<Solution>,
     /// Each state's V at the start of the first interval whose preemptions are not yet announced.
@@ -87,17 +87,22 @@ pub struct Candidate {
     pub samples: f64,
 }
 
-impl<'a> Stochastic<'a> {
+impl<'a> StochasticPlanner<'a> {
     /// Creates a planner for intervals of `interval_s` seconds. A `horizon` below 3 intervals is raised to 3.
-    pub fn new(prices: Prices<'a>, interval_s: f64, horizon: usize, timing: Timing) -> Stochastic<'a> {
+    pub fn new(
+        cost_cache: CostCache<'a>,
+        interval_s: f64,
+        horizon: usize,
+        timing: DecisionTiming,
+    ) -> StochasticPlanner<'a> {
         let horizon = horizon.max(NEAR_INTERVALS + 2);
-        Stochastic {
-            prices,
+        StochasticPlanner {
+            cost_cache,
             interval_s,
             horizon,
             timing,
             pruning_threshold: PRUNING_THRESHOLD,
-            aim: Aim::Samples,
+            reward_fn: Reward::Samples,
             preemption_probabilities: PreemptionTables::default(),
             solution: None,
             near_values: Vec::new(),
@@ -109,141 +114,154 @@ impl<'a> Stochastic<'a> {
     /// If more layouts fit, it keeps those that are within 10% of the best throughput for their size, and the
     /// layouts that these become after preemptions. When it maximizes samples, it also drops layouts that
     /// leave room for another pipeline at every machine count considered.
-    pub fn considering(self, layouts: usize) -> Stochastic<'a> {
-        Stochastic { pruning_threshold: layouts, solution: None, ..self }
+    pub fn with_pruning_threshold(self, layouts: usize) -> StochasticPlanner<'a> {
+        StochasticPlanner { pruning_threshold: layouts, solution: None, ..self }
     }
 
     /// Returns the number of layouts that the last decision considered.
-    pub fn considered(&self) -> usize {
+    pub fn layouts_considered(&self) -> usize {
         self.solution.as_ref().map_or(0, |solution| solution.space.layouts.len())
     }
 
-    /// Sets the reward function. [`Candidate::samples`] is then in the units of that [`Aim`].
-    pub fn aim(&mut self, aim: Aim) {
-        self.aim = aim;
+    /// Sets the reward function. [`Candidate::samples`] is then in the units of that [`Reward`].
+    pub fn set_reward(&mut self, reward_fn: Reward) {
+        self.reward_fn = reward_fn;
     }
 
     /// Returns the cache of layouts, throughputs and migration costs.
-    pub fn prices(&self) -> &Prices<'a> {
-        &self.prices
+    pub fn cost_cache(&self) -> &CostCache<'a> {
+        &self.cost_cache
     }
 
     /// Returns the candidate layouts for the next interval, best first. The result is never empty.
     ///
-    /// `certain` holds the known future intervals: none before the draw, and one or two after it. `outlooks`
-    /// covers the following intervals and must not be empty; its last entry applies to all later ones.
+    /// `known_intervals` holds the known future intervals: none before the draw, and one or two after it.
+    /// `forecasts` covers the following intervals and must not be empty; its last entry applies to all later
+    /// ones.
     pub fn candidates(
         &mut self,
-        standing: Standing,
+        plan_state: PlanState,
         machines: u32,
-        certain: &[Interval],
-        outlooks: &[Outlook],
+        known_intervals: &[Interval],
+        forecasts: &[IntervalForecast],
     ) -> Vec<Candidate> {
-        let known_machines = certain.last().map_or(machines, Interval::after);
-        let far_outlook = &outlooks[outlooks.len() - 1];
-        self.solve_far(known_machines, standing.layout, far_outlook);
-        let mut ranked = match certain {
+        let known_machines = known_intervals.last().map_or(machines, Interval::after);
+        let far_forecast = &forecasts[forecasts.len() - 1];
+        self.solve_far(known_machines, plan_state.layout, far_forecast);
+        let mut ranked = match known_intervals {
             [] => {
-                let highest = self.solution.as_ref().map_or(machines, |solution| solution.space.highest);
-                let draws = draws(&outlooks[0], machines, highest);
+                let max_machines =
+                    self.solution.as_ref().map_or(machines, |solution| solution.space.max_machines);
+                let draws = draws(&forecasts[0], machines, max_machines);
                 let extreme_count =
                     |select: fn(u32, u32) -> u32| draws.iter().map(|draw| draw.2).reduce(select);
                 let reachable =
                     extreme_count(u32::min).unwrap_or(machines)..=extreme_count(u32::max).unwrap_or(machines);
-                let next = &outlooks[1.min(outlooks.len() - 1)];
-                self.solve_near(next, self.horizon - 1, reachable, Some(standing.layout));
-                self.before_draw(standing, machines, &draws)
+                let next_forecast = &forecasts[1.min(forecasts.len() - 1)];
+                self.solve_near(next_forecast, self.horizon - 1, reachable, Some(plan_state.layout));
+                self.before_draw(plan_state, machines, &draws)
             }
             [first, later_intervals @ ..] => {
                 self.solve_near(
-                    &outlooks[0],
-                    self.horizon - certain.len(),
+                    &forecasts[0],
+                    self.horizon - known_intervals.len(),
                     known_machines..=known_machines,
                     None,
                 );
-                self.after_draw(standing, *first, later_intervals, self.aim.due())
+                self.after_draw(plan_state, *first, later_intervals, self.reward_fn.remaining_work())
             }
         };
         ranked.sort_by(|a, b| b.samples.total_cmp(&a.samples));
         ranked
     }
 
-    /// Returns the samples trained in the first interval if it begins with the layout change `step`, which
-    /// costs `cost_ms`. `index` is the index of the target layout.
-    fn reward(&self, standing: Standing, step: Step, index: usize, cost_ms: f64) -> f64 {
-        let total = total_ms(self.prices.costs(), standing.owed_ms, step.to, cost_ms, step.change());
-        self.prices.rate(index) * (self.interval_s - total / 1000.0)
+    /// Returns the samples trained in the first interval if it begins with the layout change `migration`,
+    /// which costs `cost_ms`. `index` is the index of the target layout.
+    fn reward(&self, plan_state: PlanState, migration: Migration, index: usize, cost_ms: f64) -> f64 {
+        let total = total_migration_ms(
+            self.cost_cache.costs(),
+            plan_state.owed_ms,
+            migration.to,
+            cost_ms,
+            migration.membership_change(),
+        );
+        self.cost_cache.rate(index) * (self.interval_s - total / 1000.0)
     }
 
     /// Shrinks `layout`, whose index is `index`, to fit on `machines`. Returns the index of the result and
     /// its V.
-    fn adapted_value(&self, index: usize, layout: Layout, machines: u32) -> (usize, f64) {
+    fn shrunk_value(&self, index: usize, layout: Layout, machines: u32) -> (usize, f64) {
         let space = self.solution.as_ref().map(|solution| &solution.space);
         let known = space.and_then(|space| {
             let position = space.layouts.binary_search(&index).ok()?;
-            let (adapted, first) = space.adapted(machines)?;
-            Some((space.layouts[adapted[position]], self.near_values[first + adapted[position]]))
+            let (shrunk_positions, first) = space.shrunk_positions(machines)?;
+            Some((
+                space.layouts[shrunk_positions[position]],
+                self.near_values[first + shrunk_positions[position]],
+            ))
         });
         known.unwrap_or_else(|| {
-            let to = adapt(self.prices.costs(), layout, machines);
-            (self.prices.index(to), self.value(machines, to))
+            let to = shrink_to_fit(self.cost_cache.costs(), layout, machines);
+            (self.cost_cache.index(to), self.value(machines, to))
         })
     }
 
     /// Evaluates the candidates over `draws` of (probability, preemptions, resulting machine count).
     fn before_draw(
         &mut self,
-        standing: Standing,
+        plan_state: PlanState,
         machines: u32,
         draws: &[(f64, u32, u32)],
     ) -> Vec<Candidate> {
-        let from = self.prices.index(standing.layout);
+        let from = self.cost_cache.index(plan_state.layout);
         let max_lost = draws.iter().map(|draw| draw.1).max().unwrap_or(0);
         let mut cost_rows: Vec<_> =
-            (0..=max_lost).map(|lost| self.prices.take(machines, lost, from)).collect();
-        let highest = self.solution.as_ref().map_or(machines, |solution| solution.space.highest);
+            (0..=max_lost).map(|lost| self.cost_cache.take(machines, lost, from)).collect();
+        let max_machines = self.solution.as_ref().map_or(machines, |solution| solution.space.max_machines);
         let mut candidates = Vec::new();
-        for action in self.actions(highest, standing.layout) {
-            let index = self.prices.index(action);
+        for action in self.actions(max_machines, plan_state.layout) {
+            let index = self.cost_cache.index(action);
             let mut samples = 0.0;
             for &(probability, lost, after) in draws {
-                let (index, value) = self.adapted_value(index, action, after);
-                let to = self.prices.layouts()[index];
-                let step = Step { machines, lost, from: standing.layout, to };
-                let cost_ms = self.prices.price(&mut cost_rows[lost as usize], index);
-                let reward = self.reward(standing, step, index, cost_ms);
-                let (reward, due) = self.aim.immediate(index, reward, self.aim.due());
-                samples += probability * (reward + self.future_value(after, value, due));
+                let (index, value) = self.shrunk_value(index, action, after);
+                let to = self.cost_cache.layouts()[index];
+                let migration = Migration { machines, lost, from: plan_state.layout, to };
+                let cost_ms = self.cost_cache.cost_ms(&mut cost_rows[lost as usize], index);
+                let reward = self.reward(plan_state, migration, index, cost_ms);
+                let (reward, remaining) =
+                    self.reward_fn.immediate(index, reward, self.reward_fn.remaining_work());
+                samples += probability * (reward + self.future_value(after, value, remaining));
             }
             candidates.push(Candidate { layout: action, samples });
         }
-        (0..).zip(cost_rows).for_each(|(lost, row)| self.prices.put(machines, lost, from, row));
+        (0..).zip(cost_rows).for_each(|(lost, row)| self.cost_cache.put(machines, lost, from, row));
         candidates
     }
 
     fn after_draw(
         &mut self,
-        standing: Standing,
+        plan_state: PlanState,
         first: Interval,
         later_intervals: &[Interval],
-        due: Due,
+        remaining: RemainingWork,
     ) -> Vec<Candidate> {
-        let current = adapt(self.prices.costs(), standing.layout, first.after());
-        let from = self.prices.index(standing.layout);
+        let current = shrink_to_fit(self.cost_cache.costs(), plan_state.layout, first.after());
+        let from = self.cost_cache.index(plan_state.layout);
         let actions = self.actions(first.after(), current);
-        let indices: Vec<usize> = actions.iter().map(|&to| self.prices.index(to)).collect();
-        let row = self.prices.of(first.before, first.removed, from, &indices);
+        let indices: Vec<usize> = actions.iter().map(|&to| self.cost_cache.index(to)).collect();
+        let row = self.cost_cache.costs_from(first.before, first.removed, from, &indices);
         let evaluated = actions.into_iter().zip(row).map(|(to, cost_ms)| {
-            let step = Step { machines: first.before, lost: first.removed, from: standing.layout, to };
-            let index = self.prices.index(to);
-            let reward = self.reward(standing, step, index, cost_ms);
-            let (mut samples, due) = self.aim.immediate(index, reward, due);
-            let standing = Standing { layout: to, owed_ms: 0.0 };
+            let migration =
+                Migration { machines: first.before, lost: first.removed, from: plan_state.layout, to };
+            let index = self.cost_cache.index(to);
+            let reward = self.reward(plan_state, migration, index, cost_ms);
+            let (mut samples, remaining) = self.reward_fn.immediate(index, reward, remaining);
+            let plan_state = PlanState { layout: to, owed_ms: 0.0 };
             samples += match later_intervals.split_first() {
-                None => self.future_value(first.after(), self.value(first.after(), to), due),
+                None => self.future_value(first.after(), self.value(first.after(), to), remaining),
                 Some((second, later_intervals)) => {
                     let best = self
-                        .after_draw(standing, *second, later_intervals, due)
+                        .after_draw(plan_state, *second, later_intervals, remaining)
                         .into_iter()
                         .map(|next| next.samples);
                     best.fold(f64::NEG_INFINITY, f64::max)
@@ -258,12 +276,14 @@ impl<'a> Stochastic<'a> {
     fn actions(&self, machines: u32, current: Layout) -> Vec<Layout> {
         let Some(solution) = &self.solution else { return vec![Layout::IDLE] };
         let fitting = solution.space.fitting(machines);
-        let mut actions: Vec<Layout> =
-            fitting.iter().map(|&position| self.prices.layouts()[solution.space.layouts[position]]).collect();
+        let mut actions: Vec<Layout> = fitting
+            .iter()
+            .map(|&position| self.cost_cache.layouts()[solution.space.layouts[position]])
+            .collect();
         if !current.is_idle() && !actions.contains(&current) {
             actions.push(current);
         }
-        if self.aim.may_wait() && !actions.contains(&Layout::IDLE) {
+        if self.reward_fn.may_wait() && !actions.contains(&Layout::IDLE) {
             actions.push(Layout::IDLE);
         }
         actions
@@ -272,58 +292,58 @@ impl<'a> Stochastic<'a> {
     /// Returns V for the first interval after the known ones, using the nearest computed state.
     fn value(&self, machines: u32, layout: Layout) -> f64 {
         let Some(solution) = &self.solution else { return 0.0 };
-        let state = solution.space.state(machines, self.prices.index(layout));
+        let state = solution.space.state(machines, self.cost_cache.index(layout));
         state.map_or(0.0, |state| self.near_values[state])
     }
 
     /// Returns the future value on `machines` of a layout whose V is `value`.
-    fn future_value(&self, machines: u32, value: f64, due: Due) -> f64 {
+    fn future_value(&self, machines: u32, value: f64, remaining: RemainingWork) -> f64 {
         let best_samples = || {
-            let layouts = self.prices.layouts();
+            let layouts = self.cost_cache.layouts();
             let fitting = self.solution.iter().flat_map(|solution| {
                 let positions = solution.space.fitting(machines).iter();
                 positions.map(|&position| layouts[solution.space.layouts[position]])
             });
             fitting.map(|layout| self.value(machines, layout)).fold(0.0, f64::max)
         };
-        self.aim.future_value(machines, value, best_samples, due)
+        self.reward_fn.future_value(machines, value, best_samples, remaining)
     }
 
     /// Returns whether `cached_costs` matches the current per-layout costs to within 1% of the largest one.
     fn layout_costs_match(&self, cached_costs: &[f64]) -> bool {
-        let current = self.aim.layout_costs();
+        let current = self.reward_fn.layout_costs();
         let tolerance = 0.01 * current.iter().copied().fold(0.0, f64::max);
         current.len() == cached_costs.len()
             && current.iter().zip(cached_costs).all(|(current, cached)| (current - cached).abs() <= tolerance)
     }
 
     /// Recomputes the long-range V unless the cached one is still valid.
-    fn solve_far(&mut self, machines: u32, current_layout: Layout, outlook: &Outlook) {
-        let index = self.prices.index(current_layout);
+    fn solve_far(&mut self, machines: u32, current_layout: Layout, forecast: &IntervalForecast) {
+        let index = self.cost_cache.index(current_layout);
         let is_valid = |solution: &Solution| {
             let space = &solution.space;
-            (space.lowest == 0 || space.lowest + 6 <= machines)
-                && machines + 4 <= space.highest
+            (space.min_machines == 0 || space.min_machines + 6 <= machines)
+                && machines + 4 <= space.max_machines
                 && space.layouts.contains(&index)
                 && self.layout_costs_match(&solution.layout_costs)
-                && distance(&solution.outlook, outlook) < 0.05
+                && distance(&solution.forecast, forecast) < 0.05
         };
         if self.solution.as_ref().is_some_and(is_valid) {
             return;
         }
         let space = StateSpace::new(
-            &mut self.prices,
+            &mut self.cost_cache,
             self.interval_s,
             machines,
             current_layout,
             self.pruning_threshold,
-            &self.aim,
+            &self.reward_fn,
         );
         let mut far_values = vec![vec![0.0; space.states()]];
         let transitions = space.transitions(
-            &self.prices,
+            &self.cost_cache,
             &mut self.preemption_probabilities,
-            outlook,
+            forecast,
             self.timing,
             space.machine_counts(),
             None,
@@ -331,15 +351,15 @@ impl<'a> Stochastic<'a> {
         for h in 0..self.horizon {
             far_values.push(space.backup(self.timing, &transitions, &far_values[h]));
         }
-        let layout_costs = self.aim.layout_costs().to_vec();
-        self.solution = Some(Solution { outlook: outlook.clone(), space, layout_costs, far_values });
+        let layout_costs = self.reward_fn.layout_costs().to_vec();
+        self.solution = Some(Solution { forecast: forecast.clone(), space, layout_costs, far_values });
     }
 
-    /// Computes V over `horizon` intervals for the machine counts `machine_counts`, using `outlook` for the
+    /// Computes V over `horizon` intervals for the machine counts `machine_counts`, using `forecast` for the
     /// first. If `current_layout` is given, only states reachable from it are computed.
     fn solve_near(
         &mut self,
-        outlook: &Outlook,
+        forecast: &IntervalForecast,
         horizon: usize,
         machine_counts: RangeInclusive<u32>,
         current_layout: Option<Layout>,
@@ -347,9 +367,9 @@ impl<'a> Stochastic<'a> {
         let Some(Solution { space, far_values, .. }) = &self.solution else { return };
         let values = &far_values[horizon - NEAR_INTERVALS];
         let transitions = space.transitions(
-            &self.prices,
+            &self.cost_cache,
             &mut self.preemption_probabilities,
-            outlook,
+            forecast,
             self.timing,
             machine_counts,
             current_layout,
@@ -358,8 +378,8 @@ impl<'a> Stochastic<'a> {
     }
 }
 
-/// Returns the total variation distance between two outlooks, summed over preemptions and arrivals.
-fn distance(a: &Outlook, b: &Outlook) -> f64 {
+/// Returns the total variation distance between two forecasts, summed over preemptions and arrivals.
+fn distance(a: &IntervalForecast, b: &IntervalForecast) -> f64 {
     let total_variation = |a: &[f64], b: &[f64]| -> f64 {
         let mass = |probabilities: &[f64], k: usize| probabilities.get(k).copied().unwrap_or(0.0);
         (0..a.len().max(b.len())).map(|k| (mass(a, k) - mass(b, k)).abs()).sum::<f64>() / 2.0
@@ -368,18 +388,18 @@ fn distance(a: &Outlook, b: &Outlook) -> f64 {
 }
 
 /// Returns an interval's outcomes as (probability, preemptions, resulting machine count), with the count
-/// capped at `highest`.
-fn draws(outlook: &Outlook, machines: u32, highest: u32) -> Vec<(f64, u32, u32)> {
+/// capped at `max_machines`.
+fn draws(forecast: &IntervalForecast, machines: u32, max_machines: u32) -> Vec<(f64, u32, u32)> {
     let mut outcomes = Vec::new();
-    for (lost, &loss_probability) in outlook.lost.iter().enumerate() {
-        for (gained, &gain_probability) in outlook.gained.iter().enumerate() {
+    for (lost, &loss_probability) in forecast.lost.iter().enumerate() {
+        for (gained, &gain_probability) in forecast.gained.iter().enumerate() {
             let probability = loss_probability * gain_probability;
             if probability >= NEGLIGIBLE {
                 let lost = (lost as u32).min(machines);
                 outcomes.push((
                     probability,
                     lost,
-                    (machines - lost + gained as u32).min(highest.max(machines)),
+                    (machines - lost + gained as u32).min(max_machines.max(machines)),
                 ));
             }
         }

@@ -1,9 +1,9 @@
 //! Tests of the planners against exhaustive search, and of the bounds used for pruning.
 
 use super::*;
-use crate::account::total_ms;
-use crate::cost::{Rules, Step};
-use crate::forecast::Outlook;
+use crate::account::total_migration_ms;
+use crate::cost::{Migration, Rules};
+use crate::forecast::IntervalForecast;
 use crate::profile::{Profile, synthetic};
 use dunlin_rng::stream;
 use std::collections::HashMap;
@@ -23,20 +23,21 @@ fn path(seed: u64, machines: u32, capacity: u32) -> Vec<Interval> {
 }
 
 /// Returns the maximum samples along `path`, without pruning.
-fn exhaustive_search(costs: &CostModel, standing: Standing, path: &[Interval]) -> f64 {
+fn exhaustive_search(costs: &CostModel, plan_state: PlanState, path: &[Interval]) -> f64 {
     let layouts: Vec<Layout> =
         std::iter::once(Layout::IDLE).chain(costs.profile().layouts().iter().copied()).collect();
-    let mut cached: HashMap<Step, f64> = HashMap::new();
-    let mut plans = vec![(standing.layout, 0.0, standing.owed_ms)];
+    let mut cached: HashMap<Migration, f64> = HashMap::new();
+    let mut plans = vec![(plan_state.layout, 0.0, plan_state.owed_ms)];
     for interval in path {
         let mut next: HashMap<(Layout, bool), (f64, f64)> = HashMap::new();
         let fits = |layout: &&Layout| !layout.is_idle() && layout.machines() <= interval.after();
         let fitting: Vec<Layout> = layouts.iter().filter(fits).copied().collect();
         for &(from, samples, owed_ms) in &plans {
             for &to in if fitting.is_empty() { &[Layout::IDLE] } else { &fitting[..] } {
-                let step = Step { machines: interval.before, lost: interval.removed, from, to };
-                let cost_ms = *cached.entry(step).or_insert_with(|| costs.expected_ms(step));
-                let training_s = 60.0 - total_ms(costs, owed_ms, to, cost_ms, step.change()) / 1000.0;
+                let migration = Migration { machines: interval.before, lost: interval.removed, from, to };
+                let cost_ms = *cached.entry(migration).or_insert_with(|| costs.expected_ms(migration));
+                let training_s = 60.0
+                    - total_migration_ms(costs, owed_ms, to, cost_ms, migration.membership_change()) / 1000.0;
                 let rate = costs.profile().samples_per_second(to);
                 let partial = (samples + rate * training_s.max(0.0), (-training_s * 1000.0).max(0.0));
                 let slot = next.entry((to, partial.1 > 0.0)).or_insert(partial);
@@ -64,9 +65,9 @@ fn pruned_search_matches_exhaustive_search() {
         for seed in seeds {
             let path = path(seed, machines, 72);
             for owed_ms in [0.0, 5000.0] {
-                let standing = Standing { layout: profile.best(machines), owed_ms };
-                let actual = Planner::new(&costs, 60.0).plan(standing, &path).samples;
-                let expected = exhaustive_search(&costs, standing, &path);
+                let plan_state = PlanState { layout: profile.best(machines), owed_ms };
+                let actual = Planner::new(&costs, 60.0).plan(plan_state, &path).samples;
+                let expected = exhaustive_search(&costs, plan_state, &path);
                 assert!(
                     expected > 0.0 && (actual / expected - 1.0).abs() < 1e-12,
                     "{} seed {seed}: {actual} samples, {expected} by exhaustive search",
@@ -83,19 +84,19 @@ fn pruning_bounds_never_exceed_the_cost() {
         let profile = Profile::built_in(name).unwrap();
         let variants = [(Rules::Published, false), (Rules::Corrected, false), (Rules::Corrected, true)];
         for (rules, drains) in variants {
-            let costs = CostModel::with_rules(&profile, rules).handing_over(drains);
-            let mut prices = Prices::new(&costs);
-            let indices: Vec<usize> = (0..prices.layouts().len()).collect();
+            let costs = CostModel::with_rules(&profile, rules).with_draining(drains);
+            let mut cost_cache = CostCache::new(&costs);
+            let indices: Vec<usize> = (0..cost_cache.layouts().len()).collect();
             for (from, lost) in indices.iter().flat_map(|&from| [(from, 0), (from, 1), (from, 4)]) {
-                let machines = prices.layouts()[from].machines() + 2;
-                let row = prices.of(machines, lost.min(machines), from, &indices);
+                let machines = cost_cache.layouts()[from].machines() + 2;
+                let row = cost_cache.costs_from(machines, lost.min(machines), from, &indices);
                 for (&to, cost_ms) in indices.iter().zip(row).filter(|(to, _)| **to != from) {
-                    let lower_bound = prices.lower_bound(lost.min(machines), from, to);
-                    let layouts = prices.layouts();
+                    let lower_bound = cost_cache.lower_bound(lost.min(machines), from, to);
+                    let layouts = cost_cache.layouts();
                     let context =
                         format!("{name} {rules:?} {} to {} lost {lost}", layouts[from], layouts[to]);
                     assert!(lower_bound <= cost_ms, "{context}: {lower_bound} of {cost_ms} ms");
-                    assert!(prices.global_lower_bound(to) <= lower_bound, "{context}");
+                    assert!(cost_cache.global_lower_bound(to) <= lower_bound, "{context}");
                 }
             }
         }
@@ -106,13 +107,14 @@ fn pruning_bounds_never_exceed_the_cost() {
 fn cached_costs_match_direct_costs() {
     let profile = synthetic(40).unwrap();
     let costs = CostModel::new(&profile);
-    let mut prices = Prices::new(&costs);
-    let indices: Vec<usize> = (0..prices.layouts().len()).collect();
+    let mut cost_cache = CostCache::new(&costs);
+    let indices: Vec<usize> = (0..cost_cache.layouts().len()).collect();
     for (from, lost) in indices.iter().step_by(3).flat_map(|&from| [(from, 0), (from, 2), (from, 5)]) {
-        let layouts = prices.layouts().to_vec();
+        let layouts = cost_cache.layouts().to_vec();
         let machines = layouts[from].machines() + 6;
-        for (&to, cached) in indices.iter().zip(prices.of(machines, lost, from, &indices)) {
-            let direct = costs.expected_ms(Step { machines, lost, from: layouts[from], to: layouts[to] });
+        for (&to, cached) in indices.iter().zip(cost_cache.costs_from(machines, lost, from, &indices)) {
+            let direct =
+                costs.expected_ms(Migration { machines, lost, from: layouts[from], to: layouts[to] });
             assert!((cached - direct).abs() <= 1e-12 * direct, "{} to {}", layouts[from], layouts[to]);
         }
     }
@@ -122,23 +124,25 @@ fn cached_costs_match_direct_costs() {
 fn pruning_layouts_loses_little_value() {
     let sizes: [f64; 4] = [0.5, 0.25, 0.15, 0.1];
     let distribution: Vec<f64> = std::iter::once(0.8).chain(sizes.map(|size| 0.2 * size)).collect();
-    let outlooks = vec![Outlook { lost: distribution.clone(), gained: distribution }; 12];
+    let forecasts = vec![IntervalForecast { lost: distribution.clone(), gained: distribution }; 12];
     let profile = synthetic(112).unwrap();
     let costs = CostModel::new(&profile);
-    for (timing, machines) in [(Timing::BeforeDraw, 104), (Timing::BeforeDraw, 71), (Timing::AfterDraw, 96)] {
-        let planner = Stochastic::new(Prices::new(&costs), 60.0, 12, timing);
-        let mut exhaustive = planner.clone().considering(usize::MAX);
+    for (timing, machines) in
+        [(DecisionTiming::BeforeDraw, 104), (DecisionTiming::BeforeDraw, 71), (DecisionTiming::AfterDraw, 96)]
+    {
+        let planner = StochasticPlanner::new(CostCache::new(&costs), 60.0, 12, timing);
+        let mut exhaustive = planner.clone().with_pruning_threshold(usize::MAX);
         let mut pruned = planner;
-        let certain = [Interval { before: machines, added: 0, removed: 2 }];
-        let certain = if timing == Timing::BeforeDraw { &[][..] } else { &certain };
-        let standing = Standing { layout: profile.best(machines - 3), owed_ms: 0.0 };
-        let best = pruned.candidates(standing, machines, certain, &outlooks)[0].samples;
-        let expected = exhaustive.candidates(standing, machines, certain, &outlooks)[0].samples;
-        assert!(pruned.considered() <= 80, "{} layouts considered", pruned.considered());
+        let known_intervals = [Interval { before: machines, added: 0, removed: 2 }];
+        let known_intervals = if timing == DecisionTiming::BeforeDraw { &[][..] } else { &known_intervals };
+        let plan_state = PlanState { layout: profile.best(machines - 3), owed_ms: 0.0 };
+        let best = pruned.candidates(plan_state, machines, known_intervals, &forecasts)[0].samples;
+        let expected = exhaustive.candidates(plan_state, machines, known_intervals, &forecasts)[0].samples;
+        assert!(pruned.layouts_considered() <= 80, "{} layouts considered", pruned.layouts_considered());
         assert!(
-            exhaustive.considered() > 2 * pruned.considered(),
+            exhaustive.layouts_considered() > 2 * pruned.layouts_considered(),
             "{} layouts without pruning",
-            exhaustive.considered()
+            exhaustive.layouts_considered()
         );
         assert!(
             best >= 0.98 * expected,
@@ -151,9 +155,17 @@ fn pruning_layouts_loses_little_value() {
 fn layouts_considered_stay_few_on_a_thousand_machines() {
     let profile = synthetic(1024).unwrap();
     let costs = CostModel::new(&profile);
-    let mut planner = Stochastic::new(Prices::new(&costs), 60.0, 12, Timing::BeforeDraw);
-    let standing = Standing { layout: profile.best(1000), owed_ms: 0.0 };
-    let candidates = planner.candidates(standing, 1000, &[], &vec![Outlook::certain(0, 0); 12]);
-    assert!(planner.considered() <= 80, "{} of {}", planner.considered(), profile.layouts().len());
-    assert_eq!(candidates[0].layout, standing.layout, "a constant cluster keeps its layout: {candidates:?}");
+    let mut planner = StochasticPlanner::new(CostCache::new(&costs), 60.0, 12, DecisionTiming::BeforeDraw);
+    let plan_state = PlanState { layout: profile.best(1000), owed_ms: 0.0 };
+    let candidates = planner.candidates(plan_state, 1000, &[], &vec![IntervalForecast::certain(0, 0); 12]);
+    assert!(
+        planner.layouts_considered() <= 80,
+        "{} of {}",
+        planner.layouts_considered(),
+        profile.layouts().len()
+    );
+    assert_eq!(
+        candidates[0].layout, plan_state.layout,
+        "a constant cluster keeps its layout: {candidates:?}"
+    );
 }

@@ -1,11 +1,11 @@
 //! The policy named `dunlin`, which maximizes the expected number of samples under a probabilistic forecast
 //! of preemptions and arrivals.
 
-use super::{Decider, Decision, Notice, Sight};
-use crate::account::{Standing, adapt};
+use super::{Decision, Notice, Observation, OnlinePolicy};
+use crate::account::{PlanState, shrink_to_fit};
 use crate::cost::CostModel;
 use crate::forecast::Forecaster;
-use crate::plan::{Candidate, Planner, Prices, Stochastic, Timing};
+use crate::plan::{Candidate, CostCache, DecisionTiming, Planner, StochasticPlanner};
 use crate::{Interval, Layout};
 
 /// Planning horizon, in intervals.
@@ -17,43 +17,48 @@ const HORIZON: usize = 12;
 const MARGIN_S: f64 = 6.0;
 
 /// A policy that plans with preemption and arrival probabilities learned online.
-#[doc(alias = "StochasticPolicy")]
-pub struct Chances<'a> {
+pub struct StochasticPolicy<'a> {
     costs: &'a CostModel,
     forecaster: Box<dyn Forecaster>,
-    planner: Stochastic<'a>,
+    planner: StochasticPlanner<'a>,
     /// A planner that assumes a constant machine count. It is present only if [`MARGIN_S`] applies.
     baseline: Option<Planner<'a>>,
 }
 
-impl<'a> Chances<'a> {
-    /// Creates a policy that uses the outlooks of `forecaster`.
+impl<'a> StochasticPolicy<'a> {
+    /// Creates a policy that uses the probabilistic forecasts of `forecaster`.
     pub fn new(
         forecaster: Box<dyn Forecaster>,
         costs: &'a CostModel,
         interval_s: f64,
         notice: Notice,
-    ) -> Chances<'a> {
-        let timing = if notice == Notice::None { Timing::BeforeDraw } else { Timing::AfterDraw };
-        Chances {
+    ) -> StochasticPolicy<'a> {
+        let timing =
+            if notice == Notice::None { DecisionTiming::BeforeDraw } else { DecisionTiming::AfterDraw };
+        StochasticPolicy {
             costs,
             forecaster,
             baseline: (notice != Notice::None).then(|| Planner::new(costs, interval_s)),
-            planner: Stochastic::new(Prices::new(costs), interval_s, HORIZON, timing),
+            planner: StochasticPlanner::new(CostCache::new(costs), interval_s, HORIZON, timing),
         }
     }
 }
 
-impl Chances<'_> {
+impl StochasticPolicy<'_> {
     /// Returns the constant-count plan if it is within the margin of the best candidate, and otherwise the
     /// best candidate.
-    fn choose(&mut self, candidates: &[Candidate], standing: Standing, observation: Sight<'_>) -> Candidate {
+    fn choose(
+        &mut self,
+        candidates: &[Candidate],
+        plan_state: PlanState,
+        observation: Observation<'_>,
+    ) -> Candidate {
         let best = candidates[0];
         let Some(baseline) = &mut self.baseline else { return best };
         let before = observation.known_machines();
         let mut path = observation.certain.to_vec();
         path.resize(HORIZON.max(path.len()), Interval { before, added: 0, removed: 0 });
-        let baseline = baseline.plan(standing, &path).layout;
+        let baseline = baseline.plan(plan_state, &path).layout;
         let margin = MARGIN_S * self.costs.profile().samples_per_second(best.layout);
         let within_margin =
             |other: &&Candidate| other.layout == baseline && best.samples - other.samples < margin;
@@ -61,18 +66,18 @@ impl Chances<'_> {
     }
 }
 
-impl Decider for Chances<'_> {
+impl OnlinePolicy for StochasticPolicy<'_> {
     fn observe(&mut self, interval: Interval) {
         self.forecaster.observe(interval);
     }
 
-    fn decide(&mut self, standing: Standing, observation: Sight<'_>) -> Decision {
-        let outlooks = self.forecaster.outlook(observation.known_machines(), HORIZON);
+    fn decide(&mut self, plan_state: PlanState, observation: Observation<'_>) -> Decision {
+        let forecasts = self.forecaster.outlook(observation.known_machines(), HORIZON);
         let candidates =
-            self.planner.candidates(standing, observation.machines, observation.certain, &outlooks);
+            self.planner.candidates(plan_state, observation.machines, observation.certain, &forecasts);
         let first = observation.certain.first().map_or(observation.machines, Interval::after);
-        let current = adapt(self.costs, standing.layout, first);
-        let best = self.choose(&candidates, standing, observation);
+        let current = shrink_to_fit(self.costs, plan_state.layout, first);
+        let best = self.choose(&candidates, plan_state, observation);
         if best.samples <= 0.0 && current.is_idle() {
             let why = format!("no layout fits on {} machines; waiting", observation.known_machines());
             return Decision { layout: Layout::IDLE, why, forecast: Vec::new() };

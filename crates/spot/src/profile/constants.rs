@@ -4,7 +4,7 @@ use crate::Layout;
 use serde::Deserialize;
 
 /// A validation result. The caller adds the location to the message.
-type Checked = std::result::Result<(), String>;
+type CheckResult = std::result::Result<(), String>;
 
 /// Upper bound on all constants, which keeps their sums and products finite.
 pub(super) const MAX_CONSTANT: f64 = 1e15;
@@ -31,7 +31,7 @@ impl Default for Dollars {
 }
 
 impl Dollars {
-    pub(super) fn check(&self) -> Checked {
+    pub(super) fn check(&self) -> CheckResult {
         if is_in_range(self.spot) && is_in_range(self.on_demand) {
             return Ok(());
         }
@@ -79,15 +79,16 @@ impl Layers {
 }
 
 /// Returns the parameter count of each layer.
-pub(super) fn expand(runs: &[Layers], max_layers: usize) -> std::result::Result<Vec<f64>, String> {
-    let total = runs.iter().try_fold(0usize, |sum, run| sum.checked_add(run.count)).unwrap_or(usize::MAX);
+pub(super) fn expand(groups: &[Layers], max_layers: usize) -> std::result::Result<Vec<f64>, String> {
+    let total =
+        groups.iter().try_fold(0usize, |sum, group| sum.checked_add(group.count)).unwrap_or(usize::MAX);
     if total == 0 || total > max_layers {
         return Err(format!("the model has {total} layers; expected 1 to {max_layers}"));
     }
-    if let Some(run) = runs.iter().find(|run| !is_in_range(run.parameters)) {
-        return Err(format!("a layer has {} parameters; expected 0 to {MAX_CONSTANT:e}", run.parameters));
+    if let Some(group) = groups.iter().find(|group| !is_in_range(group.parameters)) {
+        return Err(format!("a layer has {} parameters; expected 0 to {MAX_CONSTANT:e}", group.parameters));
     }
-    Ok(runs.iter().flat_map(|run| std::iter::repeat_n(run.parameters, run.count)).collect())
+    Ok(groups.iter().flat_map(|group| std::iter::repeat_n(group.parameters, group.count)).collect())
 }
 
 /// How the time to create communication groups scales with the layout.
@@ -153,7 +154,7 @@ impl Default for Costs {
 }
 
 impl Costs {
-    pub(super) fn check(&self) -> Checked {
+    pub(super) fn check(&self) -> CheckResult {
         let groups_valid = match &self.groups {
             Groups::ByGroup { add_ms, remove_ms } | Groups::ByMachine { add_ms, remove_ms } => {
                 is_in_range(*add_ms) && is_in_range(*remove_ms)
@@ -228,7 +229,7 @@ impl Default for Network {
 }
 
 impl Network {
-    pub(super) fn check(&self) -> Checked {
+    pub(super) fn check(&self) -> CheckResult {
         let ascending = self.rows.windows(2).all(|pair| pair[0].0 < pair[1].0);
         // Extrapolation divides by the last row's size.
         let can_extrapolate = self.rows.last().is_some_and(|row| row.0 >= 1.0);

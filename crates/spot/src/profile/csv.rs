@@ -34,7 +34,7 @@ pub(super) fn parse(text: &str, model: Option<&str>) -> Result<ProfileFile, Stri
             .map_err(|_| at_line(format!("samples_per_s is {}; expected a number", fields[6])))?;
         let file = match &mut file {
             Some(file) => file,
-            None => file.insert(empty(fields[0], integer(1)?, integer(2)?)),
+            None => file.insert(empty_profile(fields[0], integer(1)?, integer(2)?)),
         };
         if file.name != fields[0] {
             return Err(at_line(format!(
@@ -57,7 +57,7 @@ pub(super) fn parse(text: &str, model: Option<&str>) -> Result<ProfileFile, Stri
 
 /// Returns a profile with an empty throughput table. Its other values come from the built-in profile called
 /// `name` or, if there is none, from the defaults.
-fn empty(name: &str, global_batch: u32, micro_batch: u32) -> ProfileFile {
+fn empty_profile(name: &str, global_batch: u32, micro_batch: u32) -> ProfileFile {
     let built_in = BUILT_IN.iter().find(|(known, _)| *known == name);
     let built_in = built_in.and_then(|(_, text)| serde_json::from_str::<ProfileFile>(text).ok());
     match built_in {
@@ -83,7 +83,7 @@ fn empty(name: &str, global_batch: u32, micro_batch: u32) -> ProfileFile {
             layers: Vec::new(),
             network: Network::default(),
             throughput: Vec::new(),
-            shapes: Default::default(),
+            simulated_rates: Default::default(),
         },
     }
 }

@@ -22,8 +22,8 @@ impl Profile {
     /// Returns the profile for machines with `gpus` GPUs, at `gpus` times the price. Layouts become rows x
     /// machines per row, and [`Profile::on_gpus`] converts them to the GPU layouts that determine throughput.
     ///
-    /// Simulated layouts ([`Profile::with_shapes`]) are dropped. Among depths that need the same number Q > 1
-    /// of machines, the largest is used; among those that fit on one machine, the fastest.
+    /// Simulated layouts ([`Profile::with_simulated_layouts`]) are dropped. Among depths that need the same
+    /// number Q > 1 of machines, the largest is used; among those that fit on one machine, the fastest.
     ///
     /// # Errors
     /// Returns [`Error::Usage`] unless `gpus` is 1 to 64, and [`Error::Data`] if no allowed layout fits.
@@ -44,10 +44,10 @@ impl Profile {
                 "{gpus} GPUs per machine is out of range: expected 1 to {MAX_GPUS}"
             )));
         }
-        let per_gpu = self.without_shapes();
+        let per_gpu = self.without_simulated_layouts();
         let (allowed, measured) = (
-            per_gpu.rows(gpus, &per_gpu.layouts),
-            per_gpu.rows(gpus, &per_gpu.rates.keys().copied().collect::<Vec<_>>()),
+            per_gpu.machine_layouts(gpus, &per_gpu.layouts),
+            per_gpu.machine_layouts(gpus, &per_gpu.rates.keys().copied().collect::<Vec<_>>()),
         );
         if allowed.is_empty() {
             let text =
@@ -60,7 +60,8 @@ impl Profile {
         on_gpus.extend(allowed);
         let rates =
             on_gpus.iter().map(|(&row, gpu_layout)| (row, per_gpu.samples_per_second(*gpu_layout))).collect();
-        let mut profile = Profile { layouts, rates, on_gpus, gpus, shapes: BTreeMap::new(), ..per_gpu };
+        let mut profile =
+            Profile { layouts, rates, on_gpus, gpus, simulated_rates: BTreeMap::new(), ..per_gpu };
         profile.dollars_per_hour.spot *= f64::from(gpus);
         profile.dollars_per_hour.on_demand *= f64::from(gpus);
         Ok(profile)
@@ -81,7 +82,7 @@ impl Profile {
     }
 
     /// Maps each machine layout to its GPU layout in `gpu_layouts`.
-    fn rows(&self, gpus: u32, gpu_layouts: &[Layout]) -> BTreeMap<Layout, Layout> {
+    fn machine_layouts(&self, gpus: u32, gpu_layouts: &[Layout]) -> BTreeMap<Layout, Layout> {
         let machines = |layout: &Layout| layout.stages.div_ceil(gpus);
         let max_depth = |machine_count: u32| {
             gpu_layouts
@@ -117,20 +118,24 @@ impl Profile {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cost::{CostModel, Rules, Step};
+    use crate::cost::{CostModel, Migration, Rules};
     use crate::profile::BUILT_IN;
 
     #[test]
     fn one_gpu_leaves_the_profile_unchanged() {
         for (name, _) in BUILT_IN {
-            let plain = Profile::built_in(name).unwrap();
-            let one = plain.with_gpus(1).unwrap();
-            assert_eq!((one.layouts(), one.measured()), (plain.layouts(), plain.measured()));
+            let original = Profile::built_in(name).unwrap();
+            let converted = original.with_gpus(1).unwrap();
+            assert_eq!(
+                (converted.layouts(), converted.measured()),
+                (original.layouts(), original.measured())
+            );
             for rules in [Rules::Published, Rules::Corrected] {
-                let (a, b) = (CostModel::with_rules(&plain, rules), CostModel::with_rules(&one, rules));
-                let (from, to) = (plain.best(20), plain.best(24));
-                let step = Step { machines: 24, lost: 3, from, to };
-                assert_eq!(a.expected_ms(step).to_bits(), b.expected_ms(step).to_bits(), "{name}");
+                let (a, b) =
+                    (CostModel::with_rules(&original, rules), CostModel::with_rules(&converted, rules));
+                let (from, to) = (original.best(20), original.best(24));
+                let migration = Migration { machines: 24, lost: 3, from, to };
+                assert_eq!(a.expected_ms(migration).to_bits(), b.expected_ms(migration).to_bits(), "{name}");
             }
         }
     }
@@ -142,7 +147,7 @@ mod tests {
         // Depths 13 and 16 both need four machines, so the larger is used. A machine holds the layers of its
         // stages.
         assert_eq!(gpt_on_4_gpus.on_gpus(Layout::new(1, 4)), Layout::new(1, 16));
-        let (by_machine, by_gpu) = (gpt_on_4_gpus.cut(4), gpt.cut(16));
+        let (by_machine, by_gpu) = (gpt_on_4_gpus.partition(4), gpt.partition(16));
         for (machine, layers) in by_machine.iter().enumerate() {
             assert_eq!(*layers, by_gpu[4 * machine].start..by_gpu[4 * machine + 3].end);
         }

@@ -33,7 +33,7 @@ const STAGES: (u32, u32) = (4, 48);
 /// # Examples
 /// ```
 /// let profile = dunlin_spot::profile::synthetic(64).unwrap();
-/// assert_eq!(profile.fewest_machines(), 4);
+/// assert_eq!(profile.min_machines(), 4);
 /// assert!(profile.best(64).machines() <= 64);
 /// ```
 pub fn synthetic(machines: u32) -> Result<Profile> {
@@ -63,7 +63,7 @@ pub fn synthetic(machines: u32) -> Result<Profile> {
         layers: vec![Layers::new(LAYERS.0 as usize, LAYERS.1)],
         network: Network::default(),
         throughput,
-        shapes: Default::default(),
+        simulated_rates: Default::default(),
     };
     let name = file.name.clone();
     Profile::check(file, &name).map_err(|problem| Error::data(format!("profile {name}: {problem}")))

@@ -1,12 +1,11 @@
 //! The outcome of a replay with a deadline.
 
-use super::{Replay, Turn};
+use super::{IntervalRecord, Replay};
 use serde::Serialize;
 
 /// A replay's outcome relative to a deadline.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize)]
-#[doc(alias = "DeadlineOutcome")]
-pub struct Finish {
+pub struct DeadlineOutcome {
     /// Seconds until the target was reached, or `None` if the deadline was missed.
     pub seconds: Option<f64>,
     /// Dollars paid until then, or until the deadline.
@@ -14,46 +13,61 @@ pub struct Finish {
     /// Samples trained until then.
     pub samples: f64,
     /// The policy's initial estimate of the probability of meeting the deadline, if it makes one.
+    #[doc(alias = "probability")]
     pub chance: Option<f64>,
 }
 
-impl Finish {
+impl DeadlineOutcome {
     /// Finds when `replay` first reaches `samples` within `seconds`. Each interval migrates before it trains,
     /// and its cost accrues uniformly.
-    pub(super) fn from_replay(replay: &Replay, samples: f64, seconds: f64, interval_s: f64) -> Finish {
-        let mut finish = Finish { seconds: None, dollars: 0.0, samples: 0.0, chance: None };
+    pub(super) fn from_replay(
+        replay: &Replay,
+        samples: f64,
+        seconds: f64,
+        interval_s: f64,
+    ) -> DeadlineOutcome {
+        let mut outcome = DeadlineOutcome { seconds: None, dollars: 0.0, samples: 0.0, chance: None };
         let interval_count = replay.turns.len().max(1) as f64;
-        for (index, turn) in replay.turns.iter().enumerate() {
+        for (index, record) in replay.turns.iter().enumerate() {
             let start_s = index as f64 * interval_s;
             let available_s = (seconds - start_s).min(interval_s);
             if available_s <= 0.0 {
                 break;
             }
             let dollars = replay.dollars_each.get(index).copied().unwrap_or(replay.dollars / interval_count);
-            let remaining = samples - finish.samples;
+            let remaining = samples - outcome.samples;
             let finish_s =
-                time_to_train(turn, remaining).filter(|finish_s| *finish_s <= available_s * (1.0 + 1e-9));
+                time_to_train(record, remaining).filter(|finish_s| *finish_s <= available_s * (1.0 + 1e-9));
             if let Some(finish_s) = finish_s {
                 let seconds = Some(start_s + finish_s);
                 // If the policy stopped at the target, `dollars` already covers only the time up to that
                 // point.
-                let stops = turn.spent.samples <= remaining * (1.0 + 1e-12);
+                let stops = record.spent.samples <= remaining * (1.0 + 1e-12);
                 let fraction = if stops { 1.0 } else { finish_s / interval_s };
-                return Finish { seconds, dollars: finish.dollars + dollars * fraction, samples, ..finish };
+                return DeadlineOutcome {
+                    seconds,
+                    dollars: outcome.dollars + dollars * fraction,
+                    samples,
+                    ..outcome
+                };
             }
             let fraction = available_s / interval_s;
-            finish.dollars += dollars * fraction;
-            finish.samples += turn.spent.samples * fraction;
+            outcome.dollars += dollars * fraction;
+            outcome.samples += record.spent.samples * fraction;
         }
-        finish
+        outcome
     }
 }
 
 /// Returns the seconds into the interval at which it has trained `remaining` samples.
-fn time_to_train(turn: &Turn, remaining: f64) -> Option<f64> {
-    let spent = &turn.spent;
-    if spent.samples < remaining * (1.0 - 1e-12) || spent.samples <= 0.0 {
+fn time_to_train(record: &IntervalRecord, remaining: f64) -> Option<f64> {
+    let breakdown = &record.spent;
+    if breakdown.samples < remaining * (1.0 - 1e-12) || breakdown.samples <= 0.0 {
         return None;
     }
-    Some(spent.migrating_s + spent.redone_s + spent.useful_s * (remaining / spent.samples).min(1.0))
+    Some(
+        breakdown.migrating_s
+            + breakdown.redone_s
+            + breakdown.useful_s * (remaining / breakdown.samples).min(1.0),
+    )
 }

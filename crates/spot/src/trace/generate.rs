@@ -20,12 +20,15 @@ pub use independent::{Batched, Poisson};
 pub(crate) use sampling::poisson;
 pub use zones::Zones;
 
-use super::{Availability, Change, Event, MOST_INTERVALS, Trace};
+use super::{Availability, Change, Event, MAX_INTERVALS, Trace};
 use crate::{Error, Interval, Result};
 use dunlin_rng::stream;
 
+#[doc(hidden)]
+pub use crate::compat::generate::*;
+
 /// Fits and generates a trace from (reference, capacity, intervals, seed).
-type Make = fn(&Availability, u32, usize, u64) -> Result<Trace>;
+type GenerateFn = fn(&Availability, u32, usize, u64) -> Result<Trace>;
 
 /// A named trace generator.
 pub struct Generator {
@@ -33,7 +36,7 @@ pub struct Generator {
     pub name: &'static str,
     /// A one-line description.
     pub summary: &'static str,
-    make: Make,
+    make: GenerateFn,
 }
 
 /// All generators.
@@ -42,21 +45,21 @@ pub const GENERATORS: &[Generator] = &[
         name: "poisson",
         summary: "independent arrivals and preemptions at the trace's rates",
         make: |reference, capacity, length, seed| {
-            named(&Poisson::fit(reference, capacity).generate(length, seed), seed)
+            assign_machine_names(&Poisson::fit(reference, capacity).generate(length, seed), seed)
         },
     },
     Generator {
         name: "batched",
         summary: "batched arrivals and preemptions with the trace's batch sizes",
         make: |reference, capacity, length, seed| {
-            named(&Batched::fit(reference, capacity).generate(length, seed), seed)
+            assign_machine_names(&Batched::fit(reference, capacity).generate(length, seed), seed)
         },
     },
     Generator {
         name: "diurnal",
         summary: "fluctuation around a daily cycle",
         make: |reference, capacity, length, seed| {
-            named(&Diurnal::fit(reference, capacity).generate(length, seed), seed)
+            assign_machine_names(&Diurnal::fit(reference, capacity).generate(length, seed), seed)
         },
     },
     Generator {
@@ -68,7 +71,7 @@ pub const GENERATORS: &[Generator] = &[
         name: "bootstrap",
         summary: "resampled blocks of the trace",
         make: |reference, capacity, length, seed| {
-            named(&Bootstrap::fit(reference, capacity).generate(length, seed), seed)
+            assign_machine_names(&Bootstrap::fit(reference, capacity).generate(length, seed), seed)
         },
     },
 ];
@@ -102,14 +105,14 @@ impl Generator {
                 "the reference trace and the generated trace each need at least one interval",
             ));
         }
-        if capacity < reference.highest() {
+        if capacity < reference.peak() {
             return Err(Error::usage(format!(
                 "capacity {capacity} is below the trace's peak of {} machines",
-                reference.highest()
+                reference.peak()
             )));
         }
-        if intervals as u64 > MOST_INTERVALS {
-            return Err(Error::usage(format!("{intervals} intervals exceed the limit of {MOST_INTERVALS}")));
+        if intervals as u64 > MAX_INTERVALS {
+            return Err(Error::usage(format!("{intervals} intervals exceed the limit of {MAX_INTERVALS}")));
         }
         (self.make)(reference, capacity, intervals, seed)
     }
@@ -120,12 +123,12 @@ impl Generator {
 /// preemptions before arrivals.
 ///
 /// # Errors
-/// Returns [`Error::Usage`] if there are more than [`MOST_INTERVALS`] events.
-pub fn named(availability: &Availability, seed: u64) -> Result<Trace> {
+/// Returns [`Error::Usage`] if there are more than [`MAX_INTERVALS`] events.
+pub fn assign_machine_names(availability: &Availability, seed: u64) -> Result<Trace> {
     let events: u64 = availability.intervals.iter().map(|i| u64::from(i.added) + u64::from(i.removed)).sum();
-    if events > MOST_INTERVALS {
+    if events > MAX_INTERVALS {
         return Err(Error::usage(format!(
-            "{events} events exceed the limit of {MOST_INTERVALS} for a trace with machine names"
+            "{events} events exceed the limit of {MAX_INTERVALS} for a trace with machine names"
         )));
     }
     let mut rng = stream(seed, "trace-names", &[]);
@@ -133,8 +136,8 @@ pub fn named(availability: &Availability, seed: u64) -> Result<Trace> {
     for _ in 0..availability.intervals.first().map_or(0, |first| first.before) {
         builder.add(0, None);
     }
-    for (at, interval) in (0u64..).zip(&availability.intervals) {
-        let ms = availability.interval_ms.saturating_mul(at);
+    for (index, interval) in (0u64..).zip(&availability.intervals) {
+        let ms = availability.interval_ms.saturating_mul(index);
         let first = interval.removed.min(interval.before);
         for _ in 0..first {
             builder.remove(ms, rng.below(builder.present.len()));
@@ -165,16 +168,16 @@ impl TraceBuilder {
         self.present.push((machine, zone));
     }
 
-    /// Removes the machine at index `at` of `present`, moving the last one into its place.
-    fn remove(&mut self, ms: u64, at: usize) {
-        let (machine, zone) = self.present.swap_remove(at);
+    /// Removes the machine at `index` in `present`, moving the last one into its place.
+    fn remove(&mut self, ms: u64, index: usize) {
+        let (machine, zone) = self.present.swap_remove(index);
         self.events.push(Event { ms, change: Change::Remove, machine, zone });
     }
 }
 
 /// The parameters that generated traces share with their reference.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub struct Frame {
+pub struct CommonParams {
     /// Length of an interval, milliseconds.
     pub interval_ms: u64,
     /// Machines at the end of the first interval.
@@ -183,18 +186,18 @@ pub struct Frame {
     pub capacity: u32,
 }
 
-impl Frame {
-    fn from_reference(reference: &Availability, capacity: u32) -> Frame {
+impl CommonParams {
+    fn from_reference(reference: &Availability, capacity: u32) -> CommonParams {
         let start = reference.intervals.first().map_or(0, Interval::after);
-        Frame { interval_ms: reference.interval_ms, start, capacity: capacity.max(reference.highest()) }
+        CommonParams { interval_ms: reference.interval_ms, start, capacity: capacity.max(reference.peak()) }
     }
 
     /// Builds intervals from `change(interval, machines)`, which returns (added, removed). Counts are clamped
     /// between zero and the capacity. The first interval adds the initial machines.
     fn simulate(&self, length: usize, mut change: impl FnMut(usize, u32) -> (u32, u32)) -> Availability {
         let mut before = 0;
-        let intervals = (0..length).map(|at| {
-            let (added, removed) = if at == 0 { (self.start, 0) } else { change(at, before) };
+        let intervals = (0..length).map(|index| {
+            let (added, removed) = if index == 0 { (self.start, 0) } else { change(index, before) };
             let removed = removed.min(before);
             let added = added.min(self.capacity - (before - removed));
             let interval = Interval { before, added, removed };

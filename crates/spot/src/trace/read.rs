@@ -12,7 +12,7 @@
 //! ignored.
 //!
 //! Rows in the first two formats must be in time order. Polls are sorted by time, and of several polls with
-//! the same timestamp only the last is kept. [`Source::notes`] reports both corrections.
+//! the same timestamp only the last is kept. [`TraceFile::notes`] reports both corrections.
 
 mod events;
 mod minutes;
@@ -20,12 +20,15 @@ mod polls;
 mod series;
 mod table;
 
-use super::{Availability, MOST_MACHINES, Trace};
+use super::{Availability, MAX_MACHINES, Trace};
 use crate::{Error, Result};
 use dunlin_text::{Decimals, parse_number};
-pub(crate) use polls::{days, time_of_day};
+pub(crate) use polls::{parse_days, parse_time_of_day};
 use std::io::BufRead;
 pub(crate) use table::{Table, read_text};
+
+#[doc(hidden)]
+pub use crate::compat::read::*;
 
 /// The default interval for formats that specify none, in milliseconds.
 pub const MINUTE_MS: u64 = 60_000;
@@ -42,13 +45,13 @@ pub struct ReadOptions {
     /// The interval length in milliseconds, for formats that do not specify one. A bare JSON array requires
     /// it, and polls default to one minute.
     pub interval_ms: Option<u64>,
-    /// Maximum machine count; a larger count is an error. Default: [`MOST_MACHINES`].
+    /// Maximum machine count; a larger count is an error. Default: [`MAX_MACHINES`].
     pub capacity: Option<u32>,
 }
 
 impl ReadOptions {
     fn capacity(&self) -> u32 {
-        self.capacity.unwrap_or(MOST_MACHINES).min(MOST_MACHINES)
+        self.capacity.unwrap_or(MAX_MACHINES).min(MAX_MACHINES)
     }
 
     /// Rejects a count above the capacity.
@@ -70,8 +73,9 @@ pub enum Content {
 
 /// A parsed trace file.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Source {
+pub struct TraceFile {
     /// The detected format: "event rows", "minutes", "polls" or "JSON series".
+    #[doc(alias = "format")]
     pub form: &'static str,
     /// The parsed data.
     pub content: Content,
@@ -79,7 +83,7 @@ pub struct Source {
     pub notes: Vec<String>,
 }
 
-impl Source {
+impl TraceFile {
     /// Returns the counts in intervals of `interval_ms`.
     ///
     /// # Errors
@@ -95,7 +99,7 @@ impl Source {
 /// A parser for a row-based format. The caller prefixes its errors with the file and line.
 trait RowParser {
     fn row(&mut self, fields: &[&str]) -> std::result::Result<(), String>;
-    fn finish(self: Box<Self>) -> std::result::Result<Source, String>;
+    fn finish(self: Box<Self>) -> std::result::Result<TraceFile, String>;
 }
 
 /// Reads a trace in any supported format. `name` identifies the input in errors.
@@ -103,7 +107,7 @@ trait RowParser {
 /// # Errors
 /// Returns [`Error::Data`] with the file and line if the input is invalid, and [`Error::Usage`] if the
 /// interval is out of range.
-pub fn read(reader: impl BufRead, name: &str, options: &ReadOptions) -> Result<Source> {
+pub fn read(reader: impl BufRead, name: &str, options: &ReadOptions) -> Result<TraceFile> {
     if let Some(interval_ms) =
         options.interval_ms.filter(|interval| !(1..=MAX_INTERVAL_MS).contains(interval))
     {
@@ -113,7 +117,7 @@ pub fn read(reader: impl BufRead, name: &str, options: &ReadOptions) -> Result<S
     }
     let (text, notes) = read_text(reader, name)?;
     let mut source = if text.trim_start().starts_with(['{', '[']) {
-        series::read(text.trim(), options).map_err(|invalid| Error::data(format!("{name}: {invalid}")))?
+        series::read(text.trim(), options).map_err(|problem| Error::data(format!("{name}: {problem}")))?
     } else {
         read_table(&Table::new(&text, name)?, name, options)?
     };
@@ -121,10 +125,10 @@ pub fn read(reader: impl BufRead, name: &str, options: &ReadOptions) -> Result<S
     Ok(source)
 }
 
-fn read_table(table: &Table, name: &str, options: &ReadOptions) -> Result<Source> {
-    let invalid = |line: usize, invalid: String| Error::data(format!("{name}:{line}: {invalid}"));
+fn read_table(table: &Table, name: &str, options: &ReadOptions) -> Result<TraceFile> {
+    let error_at = |line: usize, problem: String| Error::data(format!("{name}:{line}: {problem}"));
     let column_order = column_order(table.names());
-    let mut rows: Option<Box<dyn RowParser>> = None;
+    let mut parser: Option<Box<dyn RowParser>> = None;
     for row in table.rows() {
         let row = row?;
         let field = |column: &usize| row.fields.get(*column).map_or("", String::as_str);
@@ -134,19 +138,20 @@ fn read_table(table: &Table, name: &str, options: &ReadOptions) -> Result<Source
             }
             _ => row.fields.iter().map(String::as_str).collect(),
         };
-        if rows.is_none() {
-            let known = detect_format(&fields, options);
-            rows = Some(known.ok_or_else(|| invalid(row.line, unknown_format_error(table.line(row.line))))?);
+        if parser.is_none() {
+            let detected = detect_format(&fields, options);
+            parser =
+                Some(detected.ok_or_else(|| error_at(row.line, unknown_format_error(table.line(row.line))))?);
         }
-        if let Some(rows) = &mut rows {
-            rows.row(&fields).map_err(|text| invalid(row.line, text))?;
+        if let Some(parser) = &mut parser {
+            parser.row(&fields).map_err(|text| error_at(row.line, text))?;
         }
     }
     let (line, first) = table.first_line();
-    match rows {
-        Some(rows) => rows.finish().map_err(|text| Error::data(format!("{name}: {text}"))),
+    match parser {
+        Some(parser) => parser.finish().map_err(|text| Error::data(format!("{name}: {text}"))),
         None if first.is_empty() => Err(Error::data(format!("{name}: no rows; a trace needs at least one"))),
-        None => Err(invalid(line, format!("no rows after `{}`", excerpt(first)))),
+        None => Err(error_at(line, format!("no rows after `{}`", excerpt(first)))),
     }
 }
 
@@ -169,14 +174,14 @@ fn column_order(names: &[String]) -> Option<Vec<usize>> {
 
 fn detect_format(fields: &[&str], options: &ReadOptions) -> Option<Box<dyn RowParser>> {
     let is_number = |field: &&str| parse_number(field, Decimals::Point).is_some();
-    let is_word = |field: &str| field.starts_with(|c: char| c.is_ascii_alphabetic());
+    let starts_with_letter = |field: &str| field.starts_with(|c: char| c.is_ascii_alphabetic());
     match fields {
-        [_, change, _] | [_, change, _, _] if is_word(change) => {
-            Some(Box::new(events::Events::new(*options)))
+        [_, change, _] | [_, change, _, _] if starts_with_letter(change) => {
+            Some(Box::new(events::EventParser::new(*options)))
         }
-        [date, ..] if polls::is_date(date) => Some(Box::new(polls::Polls::new(*options))),
+        [date, ..] if polls::is_date(date) => Some(Box::new(polls::PollParser::new(*options))),
         [_, _] | [_, _, _, _] if fields.iter().all(is_number) => {
-            Some(Box::new(minutes::Minutes::new(*options)))
+            Some(Box::new(minutes::MinuteParser::new(*options)))
         }
         _ => None,
     }
@@ -193,13 +198,13 @@ fn unknown_format_error(row: &str) -> String {
 
 /// Truncates user input for an error message.
 pub(crate) fn excerpt(text: &str) -> String {
-    let cut: String = text.chars().take(60).collect();
-    if cut.len() < text.len() { format!("{cut}...") } else { cut }
+    let prefix: String = text.chars().take(60).collect();
+    if prefix.len() < text.len() { format!("{prefix}...") } else { prefix }
 }
 
 /// Parses a nonnegative integer, also accepting `60000.0`, `6E+04` and `60,000`. Rejects `60.000`, which
 /// could mean sixty or sixty thousand.
-fn integer(field: &str, column: &str) -> std::result::Result<u64, String> {
+fn parse_integer(field: &str, column: &str) -> std::result::Result<u64, String> {
     let is_ambiguous = field.rsplit_once('.').is_some_and(|(_, decimals)| decimals.len() == 3);
     let is_integer =
         |value: &f64| value.fract() == 0.0 && (0.0..=MAX_EXACT_INTEGER).contains(value) && !is_ambiguous;

@@ -64,7 +64,7 @@ impl Statistics {
         let (additions, removals): (u64, u64) =
             (sum(|interval| interval.added), sum(|interval| interval.removed));
         let removal_indices: Vec<usize> =
-            (0..intervals.len()).filter(|at| intervals[*at].removed > 0).collect();
+            (0..intervals.len()).filter(|index| intervals[*index].removed > 0).collect();
         let addition_sizes = histogram(rest.iter().map(|interval| interval.added));
         let changes: Vec<f64> =
             rest.iter().map(|interval| f64::from(interval.added) - f64::from(interval.removed)).collect();
@@ -73,7 +73,7 @@ impl Statistics {
             intervals: intervals.len(),
             time_average: availability.mean(),
             lowest: intervals.iter().map(Interval::after).min().unwrap_or(0),
-            highest: availability.highest(),
+            highest: availability.peak(),
             events: additions + removals,
             additions,
             at_start: intervals.first().map_or(0, |first| first.before + first.added),

@@ -1,12 +1,12 @@
 //! Tests of reading, resampling and generating availability traces.
 
-use super::generate::{Batched, Bootstrap, Diurnal, GENERATORS, Generator, Poisson, named};
+use super::generate::{Batched, Bootstrap, Diurnal, GENERATORS, Generator, Poisson, assign_machine_names};
 use super::*;
 
 /// The per-minute sample trace.
 const P3: &str = include_str!("../../data/p3_minutes.csv");
 
-fn parse(text: &str) -> Result<Source> {
+fn parse(text: &str) -> Result<TraceFile> {
     read(text.as_bytes(), "t.csv", &ReadOptions::default())
 }
 
@@ -262,7 +262,7 @@ fn generated_traces_resemble_the_reference() {
             );
             let generated = trace.availability(60_000).unwrap();
             assert_eq!(generated.intervals.len(), 683);
-            assert!(generated.highest() <= 32, "{} {seed}", generator.name);
+            assert!(generated.peak() <= 32, "{} {seed}", generator.name);
             let statistics = Statistics::of(&generated);
             assert_eq!(statistics.at_start, 18);
             let ratio = statistics.events as f64 / reference_statistics.events as f64;
@@ -326,6 +326,6 @@ fn short_lived_machines_get_names() {
     let intervals =
         vec![Interval { before: 2, added: 3, removed: 4 }, Interval { before: 1, added: 0, removed: 0 }];
     let availability = Availability { interval_ms: 1000, intervals };
-    let trace = named(&availability, 1).unwrap();
+    let trace = assign_machine_names(&availability, 1).unwrap();
     assert_eq!(trace.availability(1000).unwrap().counts(), [1, 1]);
 }

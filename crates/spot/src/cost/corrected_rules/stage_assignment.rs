@@ -26,7 +26,7 @@ pub(in crate::cost) struct TransferBytes {
 
 /// An old and a new stage with bytes in common.
 #[derive(Clone, Copy, Debug)]
-struct Pair {
+struct StagePair {
     old: usize,
     new: usize,
     bytes: f64,
@@ -34,7 +34,7 @@ struct Pair {
 
 /// The stage that a pair shares with the next pair.
 #[derive(Clone, Copy, Debug, PartialEq)]
-enum Shared {
+enum SharedStage {
     Old,
     New,
     Neither,
@@ -45,7 +45,7 @@ enum Shared {
 /// `old` and `new` are the stages' end offsets in bytes, and `survivors` holds the number of surviving
 /// machines in each old stage. Draining machines can send state although they do not survive, so every old
 /// stage is assumed to have at least `min_senders` senders.
-pub(in crate::cost) fn moved(
+pub(in crate::cost) fn transfer_bytes(
     old: &[f64],
     survivors: &[u32],
     min_senders: u32,
@@ -55,45 +55,45 @@ pub(in crate::cost) fn moved(
     let pairs = staircase(old, new);
     let assigned = assign(&pairs, survivors, pipelines);
     let size = |stage: usize| new[stage] - if stage == 0 { 0.0 } else { new[stage - 1] };
-    let mut moved = TransferBytes {
+    let mut volumes = TransferBytes {
         total: f64::from(pipelines) * new.last().copied().unwrap_or(0.0),
         ..TransferBytes::default()
     };
     let mut bytes_to_send = vec![0.0; old.len()];
     let mut filled = vec![0; new.len()];
     for (pair, &machines) in pairs.iter().zip(&assigned) {
-        moved.total -= f64::from(machines) * pair.bytes;
+        volumes.total -= f64::from(machines) * pair.bytes;
         filled[pair.new] += machines;
         if machines > 0 {
-            moved.max_received = moved.max_received.max(size(pair.new) - pair.bytes);
+            volumes.max_received = volumes.max_received.max(size(pair.new) - pair.bytes);
         }
         if machines < pipelines {
             bytes_to_send[pair.old] += pair.bytes;
         }
     }
     let unfilled = (0..new.len()).filter(|&stage| filled[stage] < pipelines);
-    moved.max_received = unfilled.map(size).fold(moved.max_received, f64::max);
+    volumes.max_received = unfilled.map(size).fold(volumes.max_received, f64::max);
     for (bytes, &senders) in bytes_to_send.iter().zip(survivors) {
         let senders = senders.max(min_senders);
         if senders == 0 {
-            moved.orphaned += bytes;
+            volumes.orphaned += bytes;
         } else {
-            moved.max_sent = moved.max_sent.max(bytes / f64::from(senders));
+            volumes.max_sent = volumes.max_sent.max(bytes / f64::from(senders));
         }
     }
     if old.is_empty() {
-        moved.orphaned = new.last().copied().unwrap_or(0.0);
+        volumes.orphaned = new.last().copied().unwrap_or(0.0);
     }
-    moved
+    volumes
 }
 
 /// Returns the overlapping pairs in layer order.
-fn staircase(old: &[f64], new: &[f64]) -> Vec<Pair> {
+fn staircase(old: &[f64], new: &[f64]) -> Vec<StagePair> {
     let mut pairs = Vec::with_capacity(old.len() + new.len());
     let (mut s, mut t, mut start) = (0, 0, 0.0);
     while s < old.len() && t < new.len() {
         let end = old[s].min(new[t]);
-        pairs.push(Pair { old: s, new: t, bytes: end - start });
+        pairs.push(StagePair { old: s, new: t, bytes: end - start });
         start = end;
         let (old_ends, new_ends) = (old[s] <= end, new[t] <= end);
         s += usize::from(old_ends);
@@ -103,9 +103,9 @@ fn staircase(old: &[f64], new: &[f64]) -> Vec<Pair> {
 }
 
 /// Returns the number of machines for each pair that maximizes the bytes saved.
-fn assign(pairs: &[Pair], survivors: &[u32], pipelines: u32) -> Vec<u32> {
-    let capacity = |pair: &Pair, shared: Shared| match shared {
-        Shared::Old => survivors[pair.old],
+fn assign(pairs: &[StagePair], survivors: &[u32], pipelines: u32) -> Vec<u32> {
+    let capacity = |pair: &StagePair, shared: SharedStage| match shared {
+        SharedStage::Old => survivors[pair.old],
         _ => pipelines,
     };
     // `best[c]` is the most bytes saved so far if the shared stage has at least c machines or slots left.
@@ -116,19 +116,19 @@ fn assign(pairs: &[Pair], survivors: &[u32], pipelines: u32) -> Vec<u32> {
     // For each pair, its offset in `choices` and whether it shares the same stage with both neighbors.
     let mut links = Vec::with_capacity(pairs.len());
     let mut next_best = Vec::new();
-    let mut previous = Shared::Neither;
+    let mut previous = SharedStage::Neither;
     for (k, pair) in pairs.iter().enumerate() {
-        if previous == Shared::Neither {
+        if previous == SharedStage::Neither {
             let saved = best.first().copied().unwrap_or(0.0);
             best.clear();
             best.resize(survivors[pair.old] as usize + 1, saved);
-            previous = Shared::Old;
+            previous = SharedStage::Old;
         }
-        let other = if previous == Shared::Old { Shared::New } else { Shared::Old };
+        let other = if previous == SharedStage::Old { SharedStage::New } else { SharedStage::Old };
         let (supply, demand) = (capacity(pair, previous), capacity(pair, other));
         let next = shared_stage(pair, pairs.get(k + 1));
         let same_shared = next == previous;
-        let max_spare = if next == Shared::Neither {
+        let max_spare = if next == SharedStage::Neither {
             0
         } else if same_shared {
             supply
@@ -160,14 +160,14 @@ fn assign(pairs: &[Pair], survivors: &[u32], pipelines: u32) -> Vec<u32> {
 }
 
 /// Recovers the assignment by backtracking from the last pair.
-fn backtrack(pairs: &[Pair], choices: &[u32], links: &[(usize, bool)]) -> Vec<u32> {
+fn backtrack(pairs: &[StagePair], choices: &[u32], links: &[(usize, bool)]) -> Vec<u32> {
     let mut spare = 0;
     let mut assigned = vec![0; pairs.len()];
     for k in (0..pairs.len()).rev() {
         let (begin, same_shared) = links[k];
         assigned[k] = choices[begin + spare];
         spare = assigned[k] as usize + if same_shared { spare } else { 0 };
-        if k > 0 && shared_stage(&pairs[k - 1], pairs.get(k)) == Shared::Neither {
+        if k > 0 && shared_stage(&pairs[k - 1], pairs.get(k)) == SharedStage::Neither {
             spare = 0;
         }
     }
@@ -175,11 +175,11 @@ fn backtrack(pairs: &[Pair], choices: &[u32], links: &[(usize, bool)]) -> Vec<u3
 }
 
 /// Returns the stage that `pair` shares with `next`.
-fn shared_stage(pair: &Pair, next: Option<&Pair>) -> Shared {
+fn shared_stage(pair: &StagePair, next: Option<&StagePair>) -> SharedStage {
     match next {
-        Some(next) if next.old == pair.old => Shared::Old,
-        Some(next) if next.new == pair.new => Shared::New,
-        _ => Shared::Neither,
+        Some(next) if next.old == pair.old => SharedStage::Old,
+        Some(next) if next.new == pair.new => SharedStage::New,
+        _ => SharedStage::Neither,
     }
 }
 
@@ -228,7 +228,7 @@ mod tests {
             let slots: Vec<usize> = (0..new_depth).flat_map(|t| std::iter::repeat_n(t, pipelines)).collect();
             let total_bytes = pipelines as f64 * new[new_depth - 1];
             let minimum = total_bytes - brute_force(&overlap, &mut survivors, &slots);
-            let actual = moved(&old, &survivors, 0, &new, pipelines as u32);
+            let actual = transfer_bytes(&old, &survivors, 0, &new, pipelines as u32);
             let assigned = assign(&staircase(&old, &new), &survivors, pipelines as u32);
             assert!(
                 (actual.total - minimum).abs() < 1e-9,
@@ -249,16 +249,16 @@ mod tests {
     #[test]
     fn transfers_cover_missing_state() {
         // Two stages of 10 bytes, two machines each; the second stage loses both of its machines.
-        let moved = moved(&[10.0, 20.0], &[2, 0], 0, &[10.0, 20.0], 2);
-        assert_eq!(moved, TransferBytes { total: 20.0, max_received: 10.0, max_sent: 0.0, orphaned: 10.0 });
+        let volumes = transfer_bytes(&[10.0, 20.0], &[2, 0], 0, &[10.0, 20.0], 2);
+        assert_eq!(volumes, TransferBytes { total: 20.0, max_received: 10.0, max_sent: 0.0, orphaned: 10.0 });
         // Draining machines send the lost stage.
-        let moved = super::moved(&[10.0, 20.0], &[2, 0], 2, &[10.0, 20.0], 2);
-        assert_eq!((moved.max_sent, moved.orphaned), (5.0, 0.0));
+        let volumes = super::transfer_bytes(&[10.0, 20.0], &[2, 0], 2, &[10.0, 20.0], 2);
+        assert_eq!((volumes.max_sent, volumes.orphaned), (5.0, 0.0));
         // One machine is left of the first stage and one of the second: both stages copy once.
-        let moved = super::moved(&[10.0, 20.0], &[1, 1], 0, &[10.0, 20.0], 2);
-        assert_eq!(moved, TransferBytes { total: 20.0, max_received: 10.0, max_sent: 10.0, orphaned: 0.0 });
+        let volumes = super::transfer_bytes(&[10.0, 20.0], &[1, 1], 0, &[10.0, 20.0], 2);
+        assert_eq!(volumes, TransferBytes { total: 20.0, max_received: 10.0, max_sent: 10.0, orphaned: 0.0 });
         // No machine holds any state.
-        let moved = super::moved(&[], &[], 0, &[10.0, 20.0], 2);
-        assert_eq!((moved.total, moved.max_received, moved.orphaned), (40.0, 10.0, 20.0));
+        let volumes = super::transfer_bytes(&[], &[], 0, &[10.0, 20.0], 2);
+        assert_eq!((volumes.total, volumes.max_received, volumes.orphaned), (40.0, 10.0, 20.0));
     }
 }

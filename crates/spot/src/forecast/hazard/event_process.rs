@@ -136,7 +136,7 @@ impl EventProcess {
 
     /// Returns the distribution of affected machines in each of the next `horizon` intervals. The age is a
     /// Markov chain that resets to 0 on an event.
-    pub(super) fn outlook(&self, horizon: usize) -> impl Iterator<Item = Vec<f64>> + use<> {
+    pub(super) fn forecast(&self, horizon: usize) -> impl Iterator<Item = Vec<f64>> + use<> {
         let (probabilities, sizes) = (self.probabilities(), self.size_probabilities());
         let mut ages = [0.0; AGES];
         ages[self.age] = 1.0;

@@ -4,12 +4,12 @@
 //! range considered, and a *position* is an index into the layouts considered.
 
 use super::pruning::{considered_layouts, selectable_layouts};
-use super::{NEGLIGIBLE, Timing, draws};
+use super::{DecisionTiming, NEGLIGIBLE, draws};
 use crate::Layout;
-use crate::account::adapt;
-use crate::forecast::Outlook;
-use crate::hypergeometric::Chances;
-use crate::plan::{Aim, Prices};
+use crate::account::shrink_to_fit;
+use crate::forecast::IntervalForecast;
+use crate::hypergeometric::Hypergeometric;
+use crate::plan::{CostCache, Reward};
 use std::collections::HashMap;
 use std::ops::RangeInclusive;
 
@@ -29,10 +29,10 @@ const ROW_LENGTH: usize = MAX_VICTIMS as usize + 1;
 impl PreemptionTables {
     /// Returns a table whose entry `k * ROW_LENGTH + r` is the probability that r of k preempted machines
     /// were active.
-    fn table(&mut self, chances: &Chances, machines: u32, active: u32) -> &[f64] {
+    fn table(&mut self, hypergeometric: &Hypergeometric, machines: u32, active: u32) -> &[f64] {
         self.0.entry((machines, active)).or_insert_with(|| {
             let cells = (0..ROW_LENGTH * ROW_LENGTH).map(|cell| {
-                chances.hit(machines, active, (cell / ROW_LENGTH) as u32, (cell % ROW_LENGTH) as u32)
+                hypergeometric.pmf(machines, active, (cell / ROW_LENGTH) as u32, (cell % ROW_LENGTH) as u32)
             });
             cells.collect()
         })
@@ -44,7 +44,7 @@ impl PreemptionTables {
 pub(super) struct Outcome {
     probability: f64,
     /// Number of active machines preempted.
-    hit: usize,
+    active_lost: usize,
     /// Row of the resulting machine count.
     row: usize,
 }
@@ -68,9 +68,9 @@ pub(super) struct Transitions {
 /// The state space. The state with a given row and position has the index `row * layouts + position`.
 #[derive(Clone, Debug)]
 pub(super) struct StateSpace {
-    pub(super) lowest: u32,
-    pub(super) highest: u32,
-    /// Indices in `Prices` of the layouts considered, sorted by machine count. Idle is at position 0.
+    pub(super) min_machines: u32,
+    pub(super) max_machines: u32,
+    /// Indices in `CostCache` of the layouts considered, sorted by machine count. Idle is at position 0.
     pub(super) layouts: Vec<usize>,
     /// Positions of the selectable layouts, sorted by machine count. The others are reached only by
     /// shrinking. Idle is included only if waiting is allowed or nothing else fits.
@@ -87,60 +87,70 @@ pub(super) struct StateSpace {
     rewards: Vec<Vec<f64>>,
     /// The rewards restricted to the actions, with action i at `action_rewards[r][c * actions + i]`.
     action_rewards: Vec<Vec<f64>>,
-    /// `adapted[row * layouts + a]` is the layout to which a shrinks in that row.
-    adapted: Vec<usize>,
+    /// `shrunk_positions[row * layouts + a]` is the layout to which a shrinks in that row.
+    shrunk_positions: Vec<usize>,
 }
 
 impl StateSpace {
-    /// Builds the space around `machines` with the rewards of `aim`, pruning if there are more than
+    /// Builds the space around `machines` with the rewards of `reward_fn`, pruning if there are more than
     /// `pruning_threshold` layouts.
     pub(super) fn new(
-        prices: &mut Prices<'_>,
+        cost_cache: &mut CostCache<'_>,
         interval_s: f64,
         machines: u32,
         current_layout: Layout,
         pruning_threshold: usize,
-        aim: &Aim,
+        reward_fn: &Reward,
     ) -> StateSpace {
-        let (lowest, highest) = (machines.saturating_sub(RANGE_BELOW), machines + RANGE_ABOVE);
-        let layouts =
-            considered_layouts(prices, lowest..=highest, current_layout, pruning_threshold, aim.may_wait());
-        let mut rewards = rewards(prices, interval_s, &layouts);
-        if !aim.layout_costs().is_empty() {
-            let layout_costs: Vec<f64> = layouts.iter().map(|&index| aim.layout_costs()[index]).collect();
+        let (min_machines, max_machines) = (machines.saturating_sub(RANGE_BELOW), machines + RANGE_ABOVE);
+        let layouts = considered_layouts(
+            cost_cache,
+            min_machines..=max_machines,
+            current_layout,
+            pruning_threshold,
+            reward_fn.may_wait(),
+        );
+        let mut rewards = rewards(cost_cache, interval_s, &layouts);
+        if !reward_fn.layout_costs().is_empty() {
+            let layout_costs: Vec<f64> =
+                layouts.iter().map(|&index| reward_fn.layout_costs()[index]).collect();
             let rows = rewards.iter_mut().flat_map(|rewards| rewards.chunks_mut(layouts.len()));
             rows.flat_map(|row| row.iter_mut().zip(&layout_costs))
                 .for_each(|(reward, layout_cost)| *reward -= layout_cost);
         }
-        let prices: &Prices<'_> = prices;
-        let position = |layout: Layout| layouts.binary_search(&prices.index(layout)).unwrap_or(0);
+        let cost_cache: &CostCache<'_> = cost_cache;
+        let position = |layout: Layout| layouts.binary_search(&cost_cache.index(layout)).unwrap_or(0);
         let row = |machines: u32| {
-            let adapt_layout =
-                move |&index: &usize| position(adapt(prices.costs(), prices.layouts()[index], machines));
-            layouts.iter().map(adapt_layout).collect::<Vec<usize>>()
+            let shrink = move |&index: &usize| {
+                position(shrink_to_fit(cost_cache.costs(), cost_cache.layouts()[index], machines))
+            };
+            layouts.iter().map(shrink).collect::<Vec<usize>>()
         };
-        let adapted = (lowest..=highest).flat_map(row).collect();
-        let actions = selectable_layouts(prices, &layouts, aim.may_wait());
-        let for_actions = |all: &Vec<f64>| {
-            all.chunks(layouts.len()).flat_map(|row| actions.iter().map(|&a| row[a])).collect::<Vec<f64>>()
+        let shrunk_positions = (min_machines..=max_machines).flat_map(row).collect();
+        let actions = selectable_layouts(cost_cache, &layouts, reward_fn.may_wait());
+        let for_actions = |rewards: &Vec<f64>| {
+            rewards
+                .chunks(layouts.len())
+                .flat_map(|row| actions.iter().map(|&a| row[a]))
+                .collect::<Vec<f64>>()
         };
         let action_rewards = rewards.iter().map(for_actions).collect();
         let mut size_classes = vec![0; layouts.len()];
         for position in 1..layouts.len() {
-            let machines = |position: usize| prices.layouts()[layouts[position]].machines();
+            let machines = |position: usize| cost_cache.layouts()[layouts[position]].machines();
             size_classes[position] =
                 size_classes[position - 1] + usize::from(machines(position) != machines(position - 1));
         }
-        let machines_of = |&position: &usize| prices.layouts()[layouts[position]].machines();
-        let fitting_actions = (lowest..=highest)
+        let machines_of = |&position: &usize| cost_cache.layouts()[layouts[position]].machines();
+        let fitting_actions = (min_machines..=max_machines)
             .map(|machines| actions.partition_point(|position| machines_of(position) <= machines))
             .collect();
-        let distinct_actions = (lowest..=highest)
-            .map(|max_count| distinct_actions(prices, &layouts, &actions, max_count))
+        let distinct_actions = (min_machines..=max_machines)
+            .map(|max_count| distinct_actions(cost_cache, &layouts, &actions, max_count))
             .collect();
         StateSpace {
-            lowest,
-            highest,
+            min_machines,
+            max_machines,
             layouts,
             actions,
             size_classes,
@@ -148,12 +158,12 @@ impl StateSpace {
             distinct_actions,
             rewards,
             action_rewards,
-            adapted,
+            shrunk_positions,
         }
     }
 
     pub(super) fn states(&self) -> usize {
-        (self.highest - self.lowest + 1) as usize * self.layouts.len()
+        (self.max_machines - self.min_machines + 1) as usize * self.layouts.len()
     }
 
     /// Returns the state for layout index `index` at the nearest machine count, or `None` if the layout is
@@ -164,7 +174,7 @@ impl StateSpace {
     }
 
     fn row(&self, machines: u32) -> usize {
-        (machines.clamp(self.lowest, self.highest) - self.lowest) as usize
+        (machines.clamp(self.min_machines, self.max_machines) - self.min_machines) as usize
     }
 
     /// Returns the positions of the actions that fit at the nearest machine count, or idle if none fits.
@@ -173,18 +183,18 @@ impl StateSpace {
         if end == 0 { &[0] } else { &self.actions[..end] }
     }
 
-    /// Returns the adapted position of each layout on `machines` and the row's first state, or `None` if the
-    /// count is out of range.
-    pub(super) fn adapted(&self, machines: u32) -> Option<(&[usize], usize)> {
-        let (row, count) = (self.row(machines), self.layouts.len());
+    /// Returns the position to which each layout shrinks on `machines`, and the row's first state, or `None`
+    /// if the count is out of range.
+    pub(super) fn shrunk_positions(&self, machines: u32) -> Option<(&[usize], usize)> {
+        let (row, layout_count) = (self.row(machines), self.layouts.len());
         self.machine_counts()
             .contains(&machines)
-            .then(|| (&self.adapted[row * count..][..count], row * count))
+            .then(|| (&self.shrunk_positions[row * layout_count..][..layout_count], row * layout_count))
     }
 
     /// Returns the range of machine counts considered.
     pub(super) fn machine_counts(&self) -> RangeInclusive<u32> {
-        self.lowest..=self.highest
+        self.min_machines..=self.max_machines
     }
 
     /// Computes the transitions for the machine counts `counts`, clamped to the range considered. Other
@@ -192,38 +202,40 @@ impl StateSpace {
     /// included.
     pub(super) fn transitions(
         &self,
-        prices: &Prices<'_>,
+        cost_cache: &CostCache<'_>,
         preemption_probabilities: &mut PreemptionTables,
-        outlook: &Outlook,
-        timing: Timing,
+        forecast: &IntervalForecast,
+        timing: DecisionTiming,
         counts: RangeInclusive<u32>,
         current_layout: Option<Layout>,
     ) -> Transitions {
-        let (count, size_classes) = (self.layouts.len(), self.size_classes[self.size_classes.len() - 1] + 1);
-        let considered = |machines: &u32| (*machines).clamp(self.lowest, self.highest);
-        let counts = considered(counts.start())..=considered(counts.end());
-        let needed = self.needed(counts.clone(), current_layout.map(|layout| prices.index(layout)));
+        let (layout_count, size_classes) =
+            (self.layouts.len(), self.size_classes[self.size_classes.len() - 1] + 1);
+        let clamp = |machines: &u32| (*machines).clamp(self.min_machines, self.max_machines);
+        let counts = clamp(counts.start())..=clamp(counts.end());
+        let needed = self.needed(counts.clone(), current_layout.map(|layout| cost_cache.index(layout)));
         let mut rows = vec![Vec::new(); self.fitting_actions.len()];
         let mut outcomes = vec![Vec::new(); rows.len() * size_classes];
         for machines in counts {
-            let (row, draws) = (self.row(machines), draws(outlook, machines, self.highest));
+            let (row, draws) = (self.row(machines), draws(forecast, machines, self.max_machines));
             let mut next_counts = vec![0.0; rows.len()];
             draws
                 .iter()
                 .for_each(|&(probability, _, machines)| next_counts[self.row(machines)] += probability);
             let possible = next_counts.into_iter().enumerate().filter(|(_, probability)| *probability > 0.0);
             rows[row] = possible.map(|(row, probability)| (probability, row)).collect();
-            for position in (0..count).filter(|position| needed[row * count + position]) {
+            for position in (0..layout_count).filter(|position| needed[row * layout_count + position]) {
                 let outcomes = &mut outcomes[row * size_classes + self.size_classes[position]];
                 if outcomes.is_empty() {
-                    let active = prices.layouts()[self.layouts[position]].machines().min(machines);
-                    let table = preemption_probabilities.table(prices.costs().chances(), machines, active);
+                    let active = cost_cache.layouts()[self.layouts[position]].machines().min(machines);
+                    let table =
+                        preemption_probabilities.table(cost_cache.costs().hypergeometric(), machines, active);
                     *outcomes = self.outcomes_of(table, &draws);
                 }
             }
         }
         let mut transitions = Transitions { outcomes, rows, rewards: Vec::new(), needed };
-        if timing == Timing::BeforeDraw {
+        if timing == DecisionTiming::BeforeDraw {
             transitions.rewards = self.mean_rewards(&transitions);
         }
         transitions
@@ -233,17 +245,20 @@ impl StateSpace {
     /// that is all of them or, if `current_layout` is given, those that the actions and `current_layout`
     /// shrink to.
     fn needed(&self, counts: RangeInclusive<u32>, current_layout: Option<usize>) -> Vec<bool> {
-        let count = self.layouts.len();
+        let layout_count = self.layouts.len();
         let mut needed = vec![false; self.states()];
         for row in counts.map(|machines| self.row(machines)) {
-            let needed = &mut needed[row * count..][..count];
+            let needed = &mut needed[row * layout_count..][..layout_count];
             let Some(index) = current_layout else {
                 needed.fill(true);
                 continue;
             };
             let position = self.layouts.binary_search(&index).unwrap_or(0);
-            let adapted = &self.adapted[row * count..][..count];
-            self.actions.iter().chain([&position]).for_each(|&position| needed[adapted[position]] = true);
+            let shrunk_positions = &self.shrunk_positions[row * layout_count..][..layout_count];
+            self.actions
+                .iter()
+                .chain([&position])
+                .for_each(|&position| needed[shrunk_positions[position]] = true);
         }
         needed
     }
@@ -256,30 +271,36 @@ impl StateSpace {
         let rows = draws.iter().map(row_of).max().unwrap_or(0) + 1 - first;
         let mut probabilities = vec![0.0; ROW_LENGTH * rows];
         for draw in draws {
-            let hit_probabilities = &table[draw.1.min(MAX_VICTIMS) as usize * ROW_LENGTH..][..ROW_LENGTH];
-            for (hit, hit_probability) in hit_probabilities
+            let active_lost_probabilities =
+                &table[draw.1.min(MAX_VICTIMS) as usize * ROW_LENGTH..][..ROW_LENGTH];
+            for (active_lost, conditional) in active_lost_probabilities
                 .iter()
                 .enumerate()
-                .filter(|(_, hit_probability)| draw.0 * **hit_probability >= NEGLIGIBLE)
+                .filter(|(_, conditional)| draw.0 * **conditional >= NEGLIGIBLE)
             {
-                probabilities[hit * rows + row_of(draw) - first] += draw.0 * hit_probability;
+                probabilities[active_lost * rows + row_of(draw) - first] += draw.0 * conditional;
             }
         }
         let likely = probabilities.into_iter().enumerate().filter(|(_, probability)| *probability > 0.0);
         likely
-            .map(|(cell, probability)| Outcome { probability, hit: cell / rows, row: first + cell % rows })
+            .map(|(cell, probability)| Outcome {
+                probability,
+                active_lost: cell / rows,
+                row: first + cell % rows,
+            })
             .collect()
     }
 
     /// Returns the outcomes of a state.
     fn outcomes<'c>(&self, transitions: &'c [Vec<Outcome>], state: usize) -> &'c [Outcome] {
-        let (count, size_classes) = (self.layouts.len(), self.size_classes[self.size_classes.len() - 1] + 1);
-        &transitions[state / count * size_classes + self.size_classes[state % count]]
+        let (layout_count, size_classes) =
+            (self.layouts.len(), self.size_classes[self.size_classes.len() - 1] + 1);
+        &transitions[state / layout_count * size_classes + self.size_classes[state % layout_count]]
     }
 
     /// Returns the mean of R_r(c, a') for every needed state and every action.
     fn mean_rewards(&self, transitions: &Transitions) -> Vec<f64> {
-        let (count, actions) = (self.layouts.len(), self.actions.len());
+        let (layout_count, actions) = (self.layouts.len(), self.actions.len());
         let mut means = vec![0.0; self.states() * actions];
         for (state, means) in
             means.chunks_mut(actions).enumerate().filter(|(state, _)| transitions.needed[*state])
@@ -293,55 +314,64 @@ impl StateSpace {
             }
             let (means, redundant) = means.split_at_mut(self.distinct_actions[max_row]);
             redundant.fill(f64::NEG_INFINITY);
-            let (c, fitting_actions) = (state % count, self.fitting_actions[min_row]);
+            let (c, fitting_actions) = (state % layout_count, self.fitting_actions[min_row]);
             // Distribution of the number of active machines preempted.
             let mut victim_probabilities = [0.0; ROW_LENGTH];
-            outcomes.iter().for_each(|outcome| victim_probabilities[outcome.hit] += outcome.probability);
-            for (probability, rewards_for_hit) in victim_probabilities
+            outcomes
+                .iter()
+                .for_each(|outcome| victim_probabilities[outcome.active_lost] += outcome.probability);
+            for (probability, case_rewards) in victim_probabilities
                 .iter()
                 .zip(&self.action_rewards)
                 .filter(|(probability, _)| **probability > 0.0)
             {
-                add(&mut means[..fitting_actions], *probability, &rewards_for_hit[c * actions..]);
+                add_scaled(&mut means[..fitting_actions], *probability, &case_rewards[c * actions..]);
             }
             // The remaining actions shrink in outcomes where they do not fit.
-            for &Outcome { probability, hit, row } in outcomes {
+            for &Outcome { probability, active_lost, row } in outcomes {
                 let fitting_here = self.fitting_actions[row].max(fitting_actions);
-                add(
+                add_scaled(
                     &mut means[fitting_actions..fitting_here],
                     probability,
-                    &self.action_rewards[hit][c * actions + fitting_actions..],
+                    &self.action_rewards[active_lost][c * actions + fitting_actions..],
                 );
-                let (adapted, rewards) =
-                    (&self.adapted[row * count..][..count], &self.rewards[hit][c * count..][..count]);
+                let (shrunk_positions, rewards) = (
+                    &self.shrunk_positions[row * layout_count..][..layout_count],
+                    &self.rewards[active_lost][c * layout_count..][..layout_count],
+                );
                 let shrinking = means[fitting_here..].iter_mut().zip(&self.actions[fitting_here..]);
-                shrinking.for_each(|(mean, &a)| *mean += probability * rewards[adapted[a]]);
+                shrinking.for_each(|(mean, &a)| *mean += probability * rewards[shrunk_positions[a]]);
             }
         }
         means
     }
 
     /// Returns V one interval earlier than `values`.
-    pub(super) fn backup(&self, timing: Timing, transitions: &Transitions, values: &[f64]) -> Vec<f64> {
+    pub(super) fn backup(
+        &self,
+        timing: DecisionTiming,
+        transitions: &Transitions,
+        values: &[f64],
+    ) -> Vec<f64> {
         match timing {
-            Timing::AfterDraw => self.backup_after_draw(transitions, values),
-            Timing::BeforeDraw => self.backup_before_draw(transitions, values),
+            DecisionTiming::AfterDraw => self.backup_after_draw(transitions, values),
+            DecisionTiming::BeforeDraw => self.backup_before_draw(transitions, values),
         }
     }
 
     fn backup_after_draw(&self, transitions: &Transitions, values: &[f64]) -> Vec<f64> {
-        let (count, actions) = (self.layouts.len(), self.actions.len());
+        let (layout_count, actions) = (self.layouts.len(), self.actions.len());
         let for_actions: Vec<f64> =
-            values.chunks(count).flat_map(|row| self.actions.iter().map(|&a| row[a])).collect();
+            values.chunks(layout_count).flat_map(|row| self.actions.iter().map(|&a| row[a])).collect();
         let fitting_actions = &self.fitting_actions;
         // Caches the maximum over a of R_r(c, a) + V(row, a).
         let mut cached = vec![f64::NAN; self.rewards.len() * values.len()];
-        let mut best = |hit: usize, row: usize, c: usize| {
-            let slot = &mut cached[hit * values.len() + row * count + c];
+        let mut best = |active_lost: usize, row: usize, c: usize| {
+            let slot = &mut cached[active_lost * values.len() + row * layout_count + c];
             if slot.is_nan() {
-                let rewards = &self.action_rewards[hit][c * actions..][..fitting_actions[row]];
+                let rewards = &self.action_rewards[active_lost][c * actions..][..fitting_actions[row]];
                 let choice = max_sum(rewards, &for_actions[row * actions..][..fitting_actions[row]]);
-                let still_fits = self.adapted[row * count + c] == c;
+                let still_fits = self.shrunk_positions[row * layout_count + c] == c;
                 let fallback = if still_fits {
                     c
                 } else if fitting_actions[row] == 0 {
@@ -349,29 +379,33 @@ impl StateSpace {
                 } else {
                     self.actions[0]
                 };
-                *slot = choice.max(self.rewards[hit][c * count + fallback] + values[row * count + fallback]);
+                *slot = choice.max(
+                    self.rewards[active_lost][c * layout_count + fallback]
+                        + values[row * layout_count + fallback],
+                );
             }
             *slot
         };
-        let mut earlier = Vec::with_capacity(values.len());
+        let mut earlier_values = Vec::with_capacity(values.len());
         for state in 0..values.len() {
             let outcomes = self.outcomes(&transitions.outcomes, state);
-            let value =
-                |outcome: &Outcome| outcome.probability * best(outcome.hit, outcome.row, state % count);
-            earlier.push(outcomes.iter().map(value).sum());
+            let value = |outcome: &Outcome| {
+                outcome.probability * best(outcome.active_lost, outcome.row, state % layout_count)
+            };
+            earlier_values.push(outcomes.iter().map(value).sum());
         }
-        earlier
+        earlier_values
     }
 
     /// Backs up V for decisions before the draw. The future value is independent of the previous layout, and
     /// the reward is independent of the future, so they are summed separately.
     fn backup_before_draw(&self, transitions: &Transitions, values: &[f64]) -> Vec<f64> {
-        let (count, actions) = (self.layouts.len(), self.actions.len());
+        let (layout_count, actions) = (self.layouts.len(), self.actions.len());
         // The value of each action at each resulting machine count.
         let action_values: Vec<f64> = values
-            .chunks(count)
-            .zip(self.adapted.chunks(count))
-            .flat_map(|(row, adapted)| self.actions.iter().map(|&a| row[adapted[a]]))
+            .chunks(layout_count)
+            .zip(self.shrunk_positions.chunks(layout_count))
+            .flat_map(|(row, shrunk_positions)| self.actions.iter().map(|&a| row[shrunk_positions[a]]))
             .collect();
         let mut expected_values = vec![0.0; transitions.rows.len() * actions];
         for (rows, sums) in transitions.rows.iter().zip(expected_values.chunks_mut(actions)) {
@@ -386,7 +420,7 @@ impl StateSpace {
             }
             let (immediate, future) = (
                 &transitions.rewards[state * actions..][..actions],
-                &expected_values[state / count * actions..][..actions],
+                &expected_values[state / layout_count * actions..][..actions],
             );
             max_sum(immediate, future)
         };
@@ -396,8 +430,13 @@ impl StateSpace {
 
 /// Returns the number of distinct actions on at most `max_count` machines. Trailing actions shrink to the
 /// same layouts as smaller actions of the same depth.
-fn distinct_actions(prices: &Prices<'_>, layouts: &[usize], actions: &[usize], max_count: u32) -> usize {
-    let layout = |position: &usize| prices.layouts()[layouts[*position]];
+fn distinct_actions(
+    cost_cache: &CostCache<'_>,
+    layouts: &[usize],
+    actions: &[usize],
+    max_count: u32,
+) -> usize {
+    let layout = |position: &usize| cost_cache.layouts()[layouts[*position]];
     let redundant = |action: usize| {
         let large = layout(&actions[action]);
         let subsumes = |other: Layout| {
@@ -411,35 +450,35 @@ fn distinct_actions(prices: &Prices<'_>, layouts: &[usize], actions: &[usize], m
 }
 
 /// Adds `factor` times the leading `values` to `sums`.
-fn add(sums: &mut [f64], factor: f64, values: &[f64]) {
+fn add_scaled(sums: &mut [f64], factor: f64, values: &[f64]) {
     sums.iter_mut().zip(values).for_each(|(sum, value)| *sum += factor * value);
 }
 
 /// Returns the maximum of `a[i] + b[i]`, in chunks of eight so that it vectorizes.
 fn max_sum(a: &[f64], b: &[f64]) -> f64 {
-    let higher = |a: f64, b: f64| if a > b { a } else { b };
+    let max = |a: f64, b: f64| if a > b { a } else { b };
     let (a, b) = (a.chunks_exact(8), b.chunks_exact(8));
     let rest = a.remainder().iter().zip(b.remainder()).map(|(a, b)| a + b);
-    let rest = rest.fold(f64::NEG_INFINITY, higher);
+    let rest = rest.fold(f64::NEG_INFINITY, max);
     let mut best = [f64::NEG_INFINITY; 8];
     for (a, b) in a.zip(b) {
         for lane in 0..8 {
-            best[lane] = higher(a[lane] + b[lane], best[lane]);
+            best[lane] = max(a[lane] + b[lane], best[lane]);
         }
     }
-    best.into_iter().fold(rest, higher)
+    best.into_iter().fold(rest, max)
 }
 
 /// Returns R_r(c, a) for r up to [`MAX_VICTIMS`]: the samples of an interval at whose start r active machines
 /// are preempted.
-fn rewards(prices: &mut Prices<'_>, interval_s: f64, layouts: &[usize]) -> Vec<Vec<f64>> {
+fn rewards(cost_cache: &mut CostCache<'_>, interval_s: f64, layouts: &[usize]) -> Vec<Vec<f64>> {
     let rewards_after = |lost: u32| {
         let mut rewards = Vec::with_capacity(layouts.len() * layouts.len());
         for &from in layouts {
-            let active = prices.layouts()[from].machines();
-            let row = prices.of(active, lost.min(active), from, layouts);
+            let active = cost_cache.layouts()[from].machines();
+            let row = cost_cache.costs_from(active, lost.min(active), from, layouts);
             let destinations = layouts.iter().zip(row);
-            rewards.extend(destinations.map(|(&to, ms)| prices.rate(to) * (interval_s - ms / 1000.0)));
+            rewards.extend(destinations.map(|(&to, ms)| cost_cache.rate(to) * (interval_s - ms / 1000.0)));
         }
         rewards
     };

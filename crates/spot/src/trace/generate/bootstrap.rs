@@ -1,7 +1,7 @@
 //! Generates synthetic availability traces by resampling blocks of consecutive intervals from a reference
 //! trace.
 
-use super::{Frame, after_first};
+use super::{CommonParams, after_first};
 use crate::Interval;
 use crate::trace::Availability;
 use dunlin_rng::stream;
@@ -16,7 +16,7 @@ const BLOCK: usize = 30;
 #[derive(Clone, Debug, PartialEq)]
 pub struct Bootstrap {
     /// The interval length, initial machine count and capacity.
-    pub frame: Frame,
+    pub frame: CommonParams,
     /// Minimum machine count. Default: 0.
     pub lowest: u32,
     /// Block length in intervals. Default: 30, or the trace's length if shorter.
@@ -31,7 +31,7 @@ impl Bootstrap {
         let changes: Vec<(u32, u32)> =
             after_first(reference).iter().map(|Interval { added, removed, .. }| (*added, *removed)).collect();
         let block = BLOCK.min(changes.len().max(1));
-        Bootstrap { frame: Frame::from_reference(reference, capacity), lowest: 0, block, changes }
+        Bootstrap { frame: CommonParams::from_reference(reference, capacity), lowest: 0, block, changes }
     }
 
     /// Generates `intervals` intervals.
@@ -40,13 +40,13 @@ impl Bootstrap {
         let block = self.block.clamp(1, self.changes.len().max(1));
         let starts = self.changes.len().saturating_sub(block) + 1;
         let mut block_start = 0;
-        self.frame.simulate(intervals, |at, now| {
-            let offset = (at - 1) % block;
+        self.frame.simulate(intervals, |index, machines| {
+            let offset = (index - 1) % block;
             if offset == 0 {
                 block_start = rng.below(starts);
             }
             let Some(&(added, removed)) = self.changes.get(block_start + offset) else { return (0, 0) };
-            let after = i64::from(now) + i64::from(added) - i64::from(removed);
+            let after = i64::from(machines) + i64::from(added) - i64::from(removed);
             if (i64::from(self.lowest)..=i64::from(self.frame.capacity)).contains(&after) {
                 (added, removed)
             } else {

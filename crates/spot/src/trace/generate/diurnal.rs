@@ -1,7 +1,7 @@
 //! Generates synthetic availability traces that follow a daily cycle.
 
 use super::sampling::poisson;
-use super::{Frame, after_first, ratio};
+use super::{CommonParams, after_first, ratio};
 use crate::Interval;
 use crate::trace::Availability;
 use crate::trace::statistics::autocorrelation;
@@ -21,7 +21,7 @@ const DAY_MS: f64 = 86_400_000.0;
 #[derive(Clone, Debug, PartialEq)]
 pub struct Diurnal {
     /// The interval length, initial machine count and capacity.
-    pub frame: Frame,
+    pub frame: CommonParams,
     /// Mean level, machines.
     pub mean: f64,
     /// Amplitude of the cycle, in machines.
@@ -31,6 +31,7 @@ pub struct Diurnal {
     /// Period of the cycle, in intervals.
     pub period: f64,
     /// Fraction of the gap to the level that closes per interval.
+    #[doc(alias = "reversion_rate")]
     pub pull: f64,
     /// Background rate of both arrivals and preemptions, per interval.
     pub churn: f64,
@@ -49,12 +50,13 @@ impl Diurnal {
         let window = ((length / period).floor() * period).max(1.0) as usize;
         let fourier_coefficient = |basis: fn(f64) -> f64| -> f64 {
             let samples = counts.iter().take(window).enumerate();
-            samples.map(|(at, count)| (count - mean) * basis(TAU * at as f64 / period)).sum::<f64>() * 2.0
+            samples.map(|(index, count)| (count - mean) * basis(TAU * index as f64 / period)).sum::<f64>()
+                * 2.0
                 / window as f64
         };
         let (cosine, sine) = (fourier_coefficient(f64::cos), fourier_coefficient(f64::sin));
         let mut fitted = Diurnal {
-            frame: Frame::from_reference(reference, capacity),
+            frame: CommonParams::from_reference(reference, capacity),
             mean,
             amplitude: cosine.hypot(sine),
             peak: sine.atan2(cosine).rem_euclid(TAU) / TAU * period,
@@ -68,7 +70,7 @@ impl Diurnal {
 
     fn fit_changes(&mut self, reference: &Availability, counts: &[f64]) {
         let residuals: Vec<f64> =
-            counts.iter().enumerate().map(|(at, count)| count - self.level(at)).collect();
+            counts.iter().enumerate().map(|(index, count)| count - self.level(index)).collect();
         self.pull = (1.0 - autocorrelation(&residuals, 1).first().copied().unwrap_or(0.0)).clamp(0.0, 1.0);
         let changes = |interval: &Interval| f64::from(interval.added + interval.removed) / 2.0;
         let changes =
@@ -79,16 +81,16 @@ impl Diurnal {
         self.churn = (changes - reversion_changes).max(0.0);
     }
 
-    /// Returns the target machine count at interval `at`.
-    pub fn level(&self, at: usize) -> f64 {
-        self.mean + self.amplitude * (TAU * (at as f64 - self.peak) / self.period).cos()
+    /// Returns the target machine count at interval `index`.
+    pub fn level(&self, index: usize) -> f64 {
+        self.mean + self.amplitude * (TAU * (index as f64 - self.peak) / self.period).cos()
     }
 
     /// Generates `intervals` intervals.
     pub fn generate(&self, intervals: usize, seed: u64) -> Availability {
         let mut rng = stream(seed, "trace-diurnal", &[]);
-        self.frame.simulate(intervals, |at, now| {
-            let deviation = f64::from(now) - self.level(at);
+        self.frame.simulate(intervals, |index, machines| {
+            let deviation = f64::from(machines) - self.level(index);
             let removed = poisson(&mut rng, self.churn + self.pull * deviation.max(0.0));
             (poisson(&mut rng, self.churn + self.pull * (-deviation).max(0.0)), removed)
         })

@@ -2,7 +2,7 @@
 //! independent of earlier ones.
 
 use super::sampling::{binomial, poisson, sample_size};
-use super::{Frame, after_first, ratio};
+use super::{CommonParams, after_first, ratio};
 use crate::trace::{Availability, Statistics};
 use dunlin_rng::stream;
 use std::collections::BTreeMap;
@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 #[derive(Clone, Debug, PartialEq)]
 pub struct Poisson {
     /// The interval length, initial machine count and capacity.
-    pub frame: Frame,
+    pub frame: CommonParams,
     /// Mean arrivals per interval while below capacity.
     pub additions: f64,
     /// Probability that a machine is preempted in an interval.
@@ -21,7 +21,7 @@ pub struct Poisson {
 impl Poisson {
     /// Fits the rates to `reference`.
     pub fn fit(reference: &Availability, capacity: u32) -> Poisson {
-        let frame = Frame::from_reference(reference, capacity);
+        let frame = CommonParams::from_reference(reference, capacity);
         let below_capacity =
             after_first(reference).iter().filter(|interval| interval.before < frame.capacity).count();
         let (mut added, mut removed, mut machines) = (0.0, 0.0, 0.0);
@@ -40,8 +40,8 @@ impl Poisson {
     /// Generates `intervals` intervals.
     pub fn generate(&self, intervals: usize, seed: u64) -> Availability {
         let mut rng = stream(seed, "trace-poisson", &[]);
-        self.frame.simulate(intervals, |_, now| {
-            let removed = binomial(&mut rng, now, self.hazard);
+        self.frame.simulate(intervals, |_, machines| {
+            let removed = binomial(&mut rng, machines, self.hazard);
             (poisson(&mut rng, self.additions), removed)
         })
     }
@@ -51,7 +51,7 @@ impl Poisson {
 #[derive(Clone, Debug, PartialEq)]
 pub struct Batched {
     /// The interval length, initial machine count and capacity.
-    pub frame: Frame,
+    pub frame: CommonParams,
     /// Probability of an arrival batch per interval while below capacity.
     pub addition_chance: f64,
     /// Probability of a preemption batch per interval.
@@ -65,7 +65,7 @@ pub struct Batched {
 impl Batched {
     /// Fits the probabilities and sizes to `reference`.
     pub fn fit(reference: &Availability, capacity: u32) -> Batched {
-        let frame = Frame::from_reference(reference, capacity);
+        let frame = CommonParams::from_reference(reference, capacity);
         let statistics = Statistics::of(reference);
         let below_capacity =
             after_first(reference).iter().filter(|interval| interval.before < frame.capacity).count();

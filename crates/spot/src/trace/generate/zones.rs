@@ -1,7 +1,7 @@
 //! Generates synthetic availability traces in which machines of the same zone tend to be preempted together.
 
 use super::sampling::{binomial, sample_size};
-use super::{Batched, Frame, TraceBuilder, after_first, ratio};
+use super::{Batched, CommonParams, TraceBuilder, after_first, ratio};
 use crate::trace::{Availability, Trace};
 use crate::{Interval, Result};
 use dunlin_rng::{Stream, stream};
@@ -17,8 +17,10 @@ pub struct Zones {
     /// Probability that a machine is preempted independently in an interval.
     pub hazard: f64,
     /// Probability per interval of a zone-wide event in a random zone.
+    #[doc(alias = "zone_event_probability")]
     pub strike: f64,
     /// Probability that a machine in the affected zone is preempted.
+    #[doc(alias = "preemption_probability")]
     pub loss: f64,
 }
 
@@ -48,13 +50,13 @@ impl Zones {
     /// A fitted generator does not fail; an invalid event would be a bug.
     pub fn generate(&self, intervals: usize, seed: u64) -> Result<Trace> {
         let mut rng = stream(seed, "trace-zones", &[]);
-        let Frame { interval_ms, start, .. } = self.arrivals.frame;
+        let CommonParams { interval_ms, start, .. } = self.arrivals.frame;
         let mut builder = TraceBuilder::default();
         for index in 0..start {
             builder.add(0, Some(zone(index % self.zones)));
         }
-        for at in 1..intervals {
-            let ms = interval_ms.saturating_mul(at as u64);
+        for index in 1..intervals {
+            let ms = interval_ms.saturating_mul(index as u64);
             self.preempt(&mut rng, &mut builder, ms);
             self.add_arrivals(&mut rng, &mut builder, ms);
         }
@@ -69,9 +71,9 @@ impl Zones {
             return;
         }
         let affected_zone = zone(rng.below(self.zones as usize) as u32);
-        for at in (0..builder.present.len()).rev() {
-            if builder.present[at].1.as_ref() == Some(&affected_zone) && rng.unit() < self.loss {
-                builder.remove(ms, at);
+        for index in (0..builder.present.len()).rev() {
+            if builder.present[index].1.as_ref() == Some(&affected_zone) && rng.unit() < self.loss {
+                builder.remove(ms, index);
             }
         }
     }

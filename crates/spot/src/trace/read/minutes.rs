@@ -1,21 +1,21 @@
 //! Parses traces with one row per minute: `minute,count[,added,removed]`.
 
-use super::{Content, MINUTE_MS, ReadOptions, RowParser, Source, integer};
+use super::{Content, MINUTE_MS, ReadOptions, RowParser, TraceFile, parse_integer};
 use crate::Interval;
-use crate::trace::{Availability, MOST_INTERVALS};
+use crate::trace::{Availability, MAX_INTERVALS};
 
 /// Maximum first minute, large enough for minutes since 1970.
 const MAX_FIRST_MINUTE: u64 = 1_000_000_000;
 
-pub(super) struct Minutes {
+pub(super) struct MinuteParser {
     options: ReadOptions,
     first: u64,
     intervals: Vec<Interval>,
 }
 
-impl Minutes {
-    pub(super) fn new(options: ReadOptions) -> Minutes {
-        Minutes { options, first: 0, intervals: Vec::new() }
+impl MinuteParser {
+    pub(super) fn new(options: ReadOptions) -> MinuteParser {
+        MinuteParser { options, first: 0, intervals: Vec::new() }
     }
 
     fn check_minute(&mut self, minute: u64) -> Result<(), String> {
@@ -34,22 +34,22 @@ impl Minutes {
                 expected - 1
             ));
         }
-        if self.intervals.len() as u64 >= MOST_INTERVALS {
-            return Err(format!("more than {MOST_INTERVALS} minutes"));
+        if self.intervals.len() as u64 >= MAX_INTERVALS {
+            return Err(format!("more than {MAX_INTERVALS} minutes"));
         }
         Ok(())
     }
 }
 
-impl RowParser for Minutes {
+impl RowParser for MinuteParser {
     fn row(&mut self, fields: &[&str]) -> Result<(), String> {
         let (minute, count, changes) = match fields {
             [minute, count] => (minute, count, None),
             [minute, count, added, removed] => (minute, count, Some((added, removed))),
             _ => return Err(format!("{} columns; expected minute,count[,added,removed]", fields.len())),
         };
-        self.check_minute(integer(minute, "minute")?)?;
-        let count = self.options.check(integer(count, "count")?)?;
+        self.check_minute(parse_integer(minute, "minute")?)?;
+        let count = self.options.check(parse_integer(count, "count")?)?;
         let before = self.intervals.last().map(Interval::after);
         let Some((added, removed)) = changes else {
             let before = before.unwrap_or(0);
@@ -58,8 +58,8 @@ impl RowParser for Minutes {
             return Ok(());
         };
         let (added, removed) = (
-            self.options.check(integer(added, "added")?)?,
-            self.options.check(integer(removed, "removed")?)?,
+            self.options.check(parse_integer(added, "added")?)?,
+            self.options.check(parse_integer(removed, "removed")?)?,
         );
         // The first row has no previous row, so the count before it is derived from its own changes.
         let before = before.map_or(i64::from(count) + i64::from(removed) - i64::from(added), i64::from);
@@ -73,12 +73,12 @@ impl RowParser for Minutes {
         Ok(())
     }
 
-    fn finish(self: Box<Self>) -> Result<Source, String> {
+    fn finish(self: Box<Self>) -> Result<TraceFile, String> {
         let mut notes = Vec::new();
         if self.first > 0 {
             notes.push(format!("the first minute is {}; it counts as 0", self.first));
         }
         let counts = Availability { interval_ms: MINUTE_MS, intervals: self.intervals };
-        Ok(Source { form: "minutes", content: Content::Counts(counts), notes })
+        Ok(TraceFile { form: "minutes", content: Content::Counts(counts), notes })
     }
 }

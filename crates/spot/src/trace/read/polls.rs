@@ -1,19 +1,19 @@
 //! Parses traces of *polls*, which are machine counts sampled at arbitrary times: `date,time,count` or
 //! `date time,count`. A count applies until the next poll.
 
-use super::{Content, MINUTE_MS, ReadOptions, RowParser, Source, excerpt, integer};
-use crate::trace::{MOST_INTERVALS, aggregate};
+use super::{Content, MINUTE_MS, ReadOptions, RowParser, TraceFile, excerpt, parse_integer};
+use crate::trace::{MAX_INTERVALS, aggregate};
 
-pub(super) struct Polls {
+pub(super) struct PollParser {
     options: ReadOptions,
     /// The polls read so far, as (milliseconds since 1970, machine count).
     polls: Vec<(i64, u32)>,
     out_of_order: usize,
 }
 
-impl Polls {
-    pub(super) fn new(options: ReadOptions) -> Polls {
-        Polls { options, polls: Vec::new(), out_of_order: 0 }
+impl PollParser {
+    pub(super) fn new(options: ReadOptions) -> PollParser {
+        PollParser { options, polls: Vec::new(), out_of_order: 0 }
     }
 }
 
@@ -24,7 +24,7 @@ pub(super) fn is_date(field: &str) -> bool {
 }
 
 /// Parses a date in years 1 to 9999 as days since 1970-01-01. Returns `None` if it is invalid.
-pub(crate) fn days(text: &str) -> Option<i64> {
+pub(crate) fn parse_days(text: &str) -> Option<i64> {
     let mut parts = text.split(['-', '/']).map(|part| part.parse::<u16>().ok());
     let (year, month, day) = (parts.next()??, parts.next()??, parts.next()??);
     let date = chrono::NaiveDate::from_ymd_opt(year.into(), month.into(), day.into())?;
@@ -32,11 +32,11 @@ pub(crate) fn days(text: &str) -> Option<i64> {
 }
 
 /// Parses 13:45, 13:45:10 or 13:45:10.250 as milliseconds since midnight.
-pub(crate) fn time_of_day(text: &str) -> Option<i64> {
+pub(crate) fn parse_time_of_day(text: &str) -> Option<i64> {
     let mut parts = text.trim_end_matches('Z').split(':');
-    let mut integer =
+    let mut next_part =
         |max: u16| parts.next()?.parse::<u16>().ok().filter(|value| *value <= max).map(i64::from);
-    let minutes = integer(23)? * 60 + integer(59)?;
+    let minutes = next_part(23)? * 60 + next_part(59)?;
     let seconds = match parts.next() {
         None => 0.0,
         Some(text) => text.parse::<f64>().ok().filter(|seconds| (0.0..61.0).contains(seconds))?,
@@ -44,7 +44,7 @@ pub(crate) fn time_of_day(text: &str) -> Option<i64> {
     parts.next().is_none().then_some(minutes * 60_000 + (seconds * 1000.0) as i64)
 }
 
-impl RowParser for Polls {
+impl RowParser for PollParser {
     fn row(&mut self, fields: &[&str]) -> Result<(), String> {
         let (date, time, count) = match fields {
             [date, time, count] => (*date, *time, count),
@@ -54,20 +54,20 @@ impl RowParser for Polls {
             }
             _ => return Err(format!("{} columns; expected date,time,count", fields.len())),
         };
-        let day = days(date).ok_or_else(|| {
+        let day = parse_days(date).ok_or_else(|| {
             format!("date `{}` is invalid: expected a date such as 2024-05-31", excerpt(date))
         })?;
-        let time = time_of_day(time).ok_or_else(|| {
+        let time = parse_time_of_day(time).ok_or_else(|| {
             format!("time `{}` is invalid: expected a time such as 13:45 or 13:45:10", excerpt(time))
         })?;
-        let count = self.options.check(integer(count, "count")?)?;
+        let count = self.options.check(parse_integer(count, "count")?)?;
         let ms = day * 86_400_000 + time;
         self.out_of_order += usize::from(self.polls.last().is_some_and(|last| ms < last.0));
         self.polls.push((ms, count));
         Ok(())
     }
 
-    fn finish(mut self: Box<Self>) -> Result<Source, String> {
+    fn finish(mut self: Box<Self>) -> Result<TraceFile, String> {
         let mut notes = Vec::new();
         let pluralize =
             |count: usize, noun: &str| format!("{count} {noun}{}", if count == 1 { "" } else { "s" });
@@ -95,9 +95,9 @@ impl RowParser for Polls {
         let start = unique.first().map_or(0, |poll| poll.0);
         let end_ms = unique.last().map_or(0, |poll| (poll.0 - start) as u64 + 1);
         let interval_ms = self.options.interval_ms.unwrap_or(MINUTE_MS);
-        if end_ms.div_ceil(interval_ms) > MOST_INTERVALS {
+        if end_ms.div_ceil(interval_ms) > MAX_INTERVALS {
             return Err(format!(
-                "the polls span {end_ms} ms, which exceeds the limit of {MOST_INTERVALS} intervals of \
+                "the polls span {end_ms} ms, which exceeds the limit of {MAX_INTERVALS} intervals of \
                  {interval_ms} ms"
             ));
         }
@@ -108,6 +108,6 @@ impl RowParser for Polls {
             ((ms - start) as u64, u64::from(gained), u64::from(lost))
         });
         let counts = aggregate(interval_ms, end_ms, 0, changes).map_err(|error| error.to_string())?;
-        Ok(Source { form: "polls", content: Content::Counts(counts), notes })
+        Ok(TraceFile { form: "polls", content: Content::Counts(counts), notes })
     }
 }

@@ -7,8 +7,7 @@ use dunlin_text::{
 };
 use std::io::{Cursor, ErrorKind, Read};
 
-/// Maximum input size in bytes, enough for any trace of [`MOST_INTERVALS`](crate::trace::MOST_INTERVALS)
-/// rows.
+/// Maximum input size in bytes, enough for any trace of [`MAX_INTERVALS`](crate::trace::MAX_INTERVALS) rows.
 const MAX_BYTES: u64 = 1 << 30;
 /// Maximum field size, in bytes.
 const MAX_FIELD_BYTES: usize = 4096;
@@ -18,11 +17,11 @@ const MAX_FIELD_BYTES: usize = 4096;
 /// # Errors
 /// Returns [`Error::Data`] if the input is unreadable, binary or too large.
 pub(crate) fn read_text(reader: impl Read, name: &str) -> Result<(String, Vec<String>)> {
-    let failed = |error: std::io::Error| Error::data(format!("{name}: cannot be read: {error}"));
+    let read_error = |error: std::io::Error| Error::data(format!("{name}: cannot be read: {error}"));
     let mut bytes = Vec::new();
-    reader.take(MAX_BYTES + 1).read_to_end(&mut bytes).map_err(failed)?;
-    let unpacked = decompress(Box::new(Cursor::new(bytes))).map_err(failed)?;
-    let mut decoded = DecodingReader::new(unpacked.reader, None).map_err(failed)?;
+    reader.take(MAX_BYTES + 1).read_to_end(&mut bytes).map_err(read_error)?;
+    let decompressed = decompress(Box::new(Cursor::new(bytes))).map_err(read_error)?;
+    let mut decoded = DecodingReader::new(decompressed.reader, None).map_err(read_error)?;
     let mut text = Vec::new();
     if let Err(error) = decoded.by_ref().take(MAX_BYTES + 1).read_to_end(&mut text) {
         let line = 1 + text.iter().filter(|byte| **byte == b'\n').count();
@@ -74,7 +73,7 @@ impl<'a> Table<'a> {
     pub(crate) fn first_line(&self) -> (usize, &'a str) {
         let is_row = |line: &str| !line.trim().is_empty() && !line.starts_with('#');
         let mut lines = (1..).zip(self.text.lines());
-        lines.find(|(_, line)| is_row(line)).map_or((1, ""), |(at, line)| (at, line.trim()))
+        lines.find(|(_, line)| is_row(line)).map_or((1, ""), |(number, line)| (number, line.trim()))
     }
 
     /// Returns the line with the 1-based `number`.
@@ -90,9 +89,9 @@ impl<'a> Table<'a> {
         let is_comment = |row: &Row| row.fields[0].starts_with('#') && !is_missing(&row.fields[0]);
         let rows = rows(self.text, &self.dialect).filter(move |row| !row.as_ref().is_ok_and(is_comment));
         rows.map(move |row| {
-            let mut row = row.map_err(|invalid| {
+            let mut row = row.map_err(|problem| {
                 let location =
-                    invalid.strip_prefix("line ").map_or_else(|| format!(" {invalid}"), String::from);
+                    problem.strip_prefix("line ").map_or_else(|| format!(" {problem}"), String::from);
                 Error::data(format!("{}:{location}", self.name))
             })?;
             if row.fields.iter().any(|field| field.len() > MAX_FIELD_BYTES) {

@@ -38,21 +38,22 @@ impl Span {
 }
 
 /// Returns the transfer volumes for changing from `old` to `new`. Stage `old[i]` has `senders[i]` senders.
-pub(in crate::cost) fn moved(old: &[Span], senders: &[u32], new: &[Span]) -> TransferBytes {
+pub(in crate::cost) fn transfer_bytes(old: &[Span], senders: &[u32], new: &[Span]) -> TransferBytes {
     let assigned = assign(old, new);
-    let mut moved = TransferBytes {
+    let mut volumes = TransferBytes {
         total: new.iter().map(|stage| f64::from(stage.machines) * stage.bytes()).sum(),
         ..TransferBytes::default()
     };
     let mut unfilled: Vec<u32> = new.iter().map(|stage| stage.machines).collect();
     for &(from, to, machines) in &assigned {
         let common = old[from].overlap(&new[to]);
-        moved.total -= f64::from(machines) * common;
-        moved.max_received = moved.max_received.max(new[to].bytes() - common);
+        volumes.total -= f64::from(machines) * common;
+        volumes.max_received = volumes.max_received.max(new[to].bytes() - common);
         unfilled[to] -= machines;
     }
     let unfilled_stages = new.iter().zip(&unfilled).filter(|(_, unfilled)| **unfilled > 0);
-    moved.max_received = unfilled_stages.map(|(stage, _)| stage.bytes()).fold(moved.max_received, f64::max);
+    volumes.max_received =
+        unfilled_stages.map(|(stage, _)| stage.bytes()).fold(volumes.max_received, f64::max);
     let segments = Segments::new(old, new);
     let mut needed = vec![false; segments.ends.len()];
     let mut mark_needed =
@@ -79,12 +80,12 @@ pub(in crate::cost) fn moved(old: &[Span], senders: &[u32], new: &[Span]) -> Tra
         })
         .collect();
     let orphans = (0..segments.ends.len()).filter(|&segment| needed[segment] && sender_count[segment] == 0);
-    moved.orphaned = orphans.map(|segment| segments.bytes(segment)).sum();
+    volumes.orphaned = orphans.map(|segment| segments.bytes(segment)).sum();
     for (holder, _) in old.iter().zip(senders).filter(|(_, senders)| **senders > 0) {
         let (first, end) = segments.range(holder);
-        moved.max_sent = moved.max_sent.max(bytes_per_sender[first..end].iter().sum());
+        volumes.max_sent = volumes.max_sent.max(bytes_per_sender[first..end].iter().sum());
     }
-    moved
+    volumes
 }
 
 /// The model divided into segments at every stage boundary.
@@ -216,7 +217,7 @@ mod tests {
             let mut free: Vec<u32> = old.iter().map(|span| span.machines).collect();
             let total_bytes: f64 = slots.iter().map(|&stage| new[stage].bytes()).sum();
             let minimum = total_bytes - brute_force(&old, &mut free, &new, &slots);
-            let actual = moved(&old, &free, &new);
+            let actual = transfer_bytes(&old, &free, &new);
             assert!((actual.total - minimum).abs() < 1e-9, "seed {seed}: {actual:?}, minimum {minimum}");
             // No machine or slot is assigned twice.
             let assigned = assign(&old, &new);
@@ -244,8 +245,8 @@ mod tests {
             (vec![8.0, 20.0], [3, 2], vec![5.0, 12.0, 20.0], 1),
         ] {
             let required = vec![pipelines; new.len()];
-            let actual = moved(&spans(&old, &survivors), &survivors, &spans(&new, &required));
-            assert_eq!(actual, super::super::moved(&old, &survivors, 0, &new, pipelines));
+            let actual = transfer_bytes(&spans(&old, &survivors), &survivors, &spans(&new, &required));
+            assert_eq!(actual, super::super::transfer_bytes(&old, &survivors, 0, &new, pipelines));
         }
     }
 
@@ -257,8 +258,8 @@ mod tests {
         let halves = [span((0.0, 6.0), 1), span((6.0, 12.0), 1)];
         let old = [&halves[..], &[span(thirds[0], 1), span(thirds[1], 1), span(thirds[2], 0)]].concat();
         let new = [&halves[..], &thirds.map(|third| span(third, 1))].concat();
-        let moved = moved(&old, &[1, 1, 1, 1, 0], &new);
+        let volumes = transfer_bytes(&old, &[1, 1, 1, 1, 0], &new);
         // Only the machine with the second half can send it.
-        assert_eq!(moved, TransferBytes { total: 4.0, max_received: 4.0, max_sent: 4.0, orphaned: 0.0 });
+        assert_eq!(volumes, TransferBytes { total: 4.0, max_received: 4.0, max_sent: 4.0, orphaned: 0.0 });
     }
 }

@@ -1,10 +1,10 @@
-//! The cost, in Parcae's published model, of a change that keeps the number of stages per pipeline. Such a
-//! change is free, only regroups the surviving machines (*intra-stage*), or copies stages to other machines
+//! The cost, in Parcae's model, of a change that keeps the number of stages per pipeline. Such a change is
+//! free, only regroups the surviving machines (*intra-stage*), or copies stages to other machines
 //! (*inter-stage*). A *victim* is a preempted machine.
 
 use super::{SourceCosts, TargetCosts};
-use crate::cost::{CostModel, Stages};
-use crate::hypergeometric::Chances;
+use crate::cost::{CostModel, StageTable};
+use crate::hypergeometric::Hypergeometric;
 use std::collections::BTreeMap;
 
 /// Maximum number of victims for which per-stage probabilities are cached.
@@ -25,8 +25,8 @@ pub(super) struct SameDepthCache {
     /// expected copy time. The index is 1 + the number of machines that a stage may lose. Index 0 is for
     /// targets with more pipelines.
     cached: Vec<Option<(f64, f64)>>,
-    /// Cached results of `SourceCosts::hit_probability`, at index `(stage * n + remaining) * n + hit`, where
-    /// n is the number of victims plus 1.
+    /// Cached results of `SourceCosts::stage_lost_probability`, at index `(stage * n + remaining) * n +
+    /// stage_lost`, where n is the number of victims plus 1.
     probabilities: Vec<f64>,
 }
 
@@ -57,7 +57,7 @@ impl SourceCosts {
         let (all_stages_suffice, copy_ms) = cached.unwrap_or_else(|| self.shortage(costs, new_pipelines));
         self.same_depth.cached[cache_index] = Some((all_stages_suffice, copy_ms));
         let unchanged = if old_pipelines == new_pipelines {
-            self.layout_intact_probability(costs.chances())
+            self.layout_intact_probability(costs.hypergeometric())
         } else {
             0.0
         };
@@ -66,34 +66,37 @@ impl SourceCosts {
         if shortage <= 1e-12 { intra } else { intra + shortage * self.restart_ms(to) + copy_ms }
     }
 
-    fn layout_intact_probability(&mut self, chances: &Chances) -> f64 {
-        let (machines, lost, working) = (self.machines, self.lost, self.from.machines());
-        let hit = || if lost == 0 { 1.0 } else { chances.hit(machines, working, lost, 0) };
-        *self.same_depth.layout_intact_probability.get_or_insert_with(hit)
+    fn layout_intact_probability(&mut self, hypergeometric: &Hypergeometric) -> f64 {
+        let (machines, lost, active) = (self.machines, self.lost, self.from.machines());
+        let compute = || if lost == 0 { 1.0 } else { hypergeometric.pmf(machines, active, lost, 0) };
+        *self.same_depth.layout_intact_probability.get_or_insert_with(compute)
     }
 
     /// Returns the probability that every stage keeps `new_pipelines` machines, and the mean copy time over
     /// all sets of victims (zero for sets that leave no stage short).
     fn shortage(&mut self, costs: &CostModel, new_pipelines: u32) -> (f64, f64) {
-        let longest = |stages: &Stages| stages.max_copy_ms;
+        let max_copy_ms = |stages: &StageTable| stages.max_copy_ms;
         let stages = costs.stages.get(&self.from.stages);
         if self.lost == 0 {
             let grows = new_pipelines > self.from.pipelines;
-            let copies = if grows { stages.map_or(0.0, longest) } else { 0.0 };
-            return (if grows { 0.0 } else { 1.0 }, copies);
+            let copy_ms = if grows { stages.map_or(0.0, max_copy_ms) } else { 0.0 };
+            return (if grows { 0.0 } else { 1.0 }, copy_ms);
         }
-        self.cache_probabilities(costs.chances());
+        self.cache_probabilities(costs.hypergeometric());
         let limit = self.from.pipelines.checked_sub(new_pipelines);
-        let within = limit.map_or(0.0, |limit| self.all_within(costs.chances(), limit));
-        let copies = match stages {
-            Some(stages) if 1.0 - within > 1e-12 => self.mean_copy_ms(costs, stages, new_pipelines),
+        let no_shortage_probability =
+            limit.map_or(0.0, |limit| self.probability_within_limits(costs.hypergeometric(), limit));
+        let copy_ms = match stages {
+            Some(stages) if 1.0 - no_shortage_probability > 1e-12 => {
+                self.mean_copy_ms(costs, stages, new_pipelines)
+            }
             _ => 0.0,
         };
-        (within, copies)
+        (no_shortage_probability, copy_ms)
     }
 
     /// Caches the per-stage probabilities if there are few victims.
-    fn cache_probabilities(&mut self, chances: &Chances) {
+    fn cache_probabilities(&mut self, hypergeometric: &Hypergeometric) {
         if self.lost > MAX_CACHED_VICTIMS || !self.same_depth.probabilities.is_empty() {
             return;
         }
@@ -102,28 +105,35 @@ impl SourceCosts {
         for stage in 0..self.from.stages {
             let unvisited = self.machines.saturating_sub(stage * self.from.pipelines);
             for remaining in 0..victim_counts {
-                table.extend(
-                    (0..victim_counts).map(|hit| chances.hit(unvisited, self.from.pipelines, remaining, hit)),
-                );
+                table.extend((0..victim_counts).map(|stage_lost| {
+                    hypergeometric.pmf(unvisited, self.from.pipelines, remaining, stage_lost)
+                }));
             }
         }
         self.same_depth.probabilities = table;
     }
 
-    /// Returns the probability that `stage` loses `hit` machines when `remaining` victims remain after the
-    /// earlier stages.
-    fn hit_probability(&self, chances: &Chances, stage: usize, remaining: u32, hit: u32) -> f64 {
+    /// Returns the probability that `stage` loses `stage_lost` machines when `remaining` victims remain after
+    /// the earlier stages.
+    fn stage_lost_probability(
+        &self,
+        hypergeometric: &Hypergeometric,
+        stage: usize,
+        remaining: u32,
+        stage_lost: u32,
+    ) -> f64 {
         if self.same_depth.probabilities.is_empty() {
             let unvisited = self.machines.saturating_sub(stage as u32 * self.from.pipelines);
-            return chances.hit(unvisited, self.from.pipelines, remaining, hit);
+            return hypergeometric.pmf(unvisited, self.from.pipelines, remaining, stage_lost);
         }
         let victim_counts = self.lost as usize + 1;
         self.same_depth.probabilities
-            [(stage * victim_counts + remaining as usize) * victim_counts + hit as usize]
+            [(stage * victim_counts + remaining as usize) * victim_counts + stage_lost as usize]
     }
 
-    /// Returns the probability that no stage loses more than `limit` machines, as in [`Chances::all_within`].
-    fn all_within(&self, chances: &Chances, limit: u32) -> f64 {
+    /// Returns the probability that no stage loses more than `limit` machines, as in
+    /// [`Hypergeometric::probability_within_limits`].
+    fn probability_within_limits(&self, hypergeometric: &Hypergeometric, limit: u32) -> f64 {
         // The distribution of the number of victims in the stages visited so far.
         let mut by_victims = vec![0.0; self.lost as usize + 1];
         by_victims[0] = 1.0;
@@ -132,9 +142,9 @@ impl SourceCosts {
             next.fill(0.0);
             for (victims, &probability) in by_victims.iter().enumerate().filter(|(_, p)| **p > 0.0) {
                 let remaining = self.lost - victims as u32;
-                for hit in 0..=limit.min(remaining) {
-                    next[victims + hit as usize] +=
-                        probability * self.hit_probability(chances, stage, remaining, hit);
+                for stage_lost in 0..=limit.min(remaining) {
+                    next[victims + stage_lost as usize] += probability
+                        * self.stage_lost_probability(hypergeometric, stage, remaining, stage_lost);
                 }
             }
             std::mem::swap(&mut by_victims, &mut next);
@@ -142,25 +152,30 @@ impl SourceCosts {
         by_victims.iter().sum()
     }
 
-    fn mean_copy_ms(&self, costs: &CostModel, stages: &Stages, new_pipelines: u32) -> f64 {
+    fn mean_copy_ms(&self, costs: &CostModel, stages: &StageTable, new_pipelines: u32) -> f64 {
         if costs.drains || self.from.pipelines > self.lost {
-            return self.copies_from_survivors_ms(costs.chances(), stages, new_pipelines);
+            return self.copies_from_survivors_ms(costs.hypergeometric(), stages, new_pipelines);
         }
         let mut states: BTreeMap<PrefixState, f64> = [((0, 0, 0), 1.0)].into();
         for (stage, &copy_ms) in stages.copy_ms.iter().enumerate() {
             let mut next = BTreeMap::new();
             for ((victims, longest, orphaned), probability) in states {
-                self.for_each_victim_count(costs.chances(), stage, victims, |hit, conditional| {
-                    let (mut longest, mut orphaned) = (f64::from_bits(longest), f64::from_bits(orphaned));
-                    if self.from.pipelines - hit < new_pipelines {
-                        longest = longest.max(copy_ms);
-                    }
-                    if self.from.pipelines == hit {
-                        orphaned += copy_ms;
-                    }
-                    let key = (victims + hit, longest.to_bits(), orphaned.to_bits());
-                    *next.entry(key).or_insert(0.0) += probability * conditional;
-                });
+                self.for_each_victim_count(
+                    costs.hypergeometric(),
+                    stage,
+                    victims,
+                    |stage_lost, conditional| {
+                        let (mut longest, mut orphaned) = (f64::from_bits(longest), f64::from_bits(orphaned));
+                        if self.from.pipelines - stage_lost < new_pipelines {
+                            longest = longest.max(copy_ms);
+                        }
+                        if self.from.pipelines == stage_lost {
+                            orphaned += copy_ms;
+                        }
+                        let key = (victims + stage_lost, longest.to_bits(), orphaned.to_bits());
+                        *next.entry(key).or_insert(0.0) += probability * conditional;
+                    },
+                );
             }
             states = next;
         }
@@ -169,7 +184,12 @@ impl SourceCosts {
     }
 
     /// Returns the mean copy time when every stage has a surviving copy.
-    fn copies_from_survivors_ms(&self, chances: &Chances, stages: &Stages, new_pipelines: u32) -> f64 {
+    fn copies_from_survivors_ms(
+        &self,
+        hypergeometric: &Hypergeometric,
+        stages: &StageTable,
+        new_pipelines: u32,
+    ) -> f64 {
         let times = &stages.copy_times;
         // `states` holds the probability of each combination of the number of victims so far and the longest
         // copy so far, indexed in that order.
@@ -180,11 +200,17 @@ impl SourceCosts {
             next.fill(0.0);
             for (state, &probability) in states.iter().enumerate().filter(|(_, p)| **p > 0.0) {
                 let (victims, longest) = (state / times.len(), state % times.len());
-                self.for_each_victim_count(chances, stage, victims as u32, |hit, conditional| {
-                    let is_short = self.from.pipelines - hit < new_pipelines;
-                    let longest = if is_short { longest.max(time) } else { longest };
-                    next[(victims + hit as usize) * times.len() + longest] += probability * conditional;
-                });
+                self.for_each_victim_count(
+                    hypergeometric,
+                    stage,
+                    victims as u32,
+                    |stage_lost, conditional| {
+                        let is_short = self.from.pipelines - stage_lost < new_pipelines;
+                        let longest = if is_short { longest.max(time) } else { longest };
+                        next[(victims + stage_lost as usize) * times.len() + longest] +=
+                            probability * conditional;
+                    },
+                );
             }
             std::mem::swap(&mut states, &mut next);
         }
@@ -195,16 +221,16 @@ impl SourceCosts {
     /// earlier stages.
     fn for_each_victim_count(
         &self,
-        chances: &Chances,
+        hypergeometric: &Hypergeometric,
         stage: usize,
         victims: u32,
         mut visit: impl FnMut(u32, f64),
     ) {
         let remaining = self.lost - victims;
-        for hit in 0..=self.from.pipelines.min(remaining) {
-            let conditional = self.hit_probability(chances, stage, remaining, hit);
+        for stage_lost in 0..=self.from.pipelines.min(remaining) {
+            let conditional = self.stage_lost_probability(hypergeometric, stage, remaining, stage_lost);
             if conditional != 0.0 {
-                visit(hit, conditional);
+                visit(stage_lost, conditional);
             }
         }
     }

@@ -1,13 +1,13 @@
-//! The cost of migrating to pipelines with a different number of stages. Parcae's published model charges
-//! only for fetching the layers that the machine of the *last* new stage lacks.
+//! The cost of migrating to pipelines with a different number of stages. Parcae's model charges only for
+//! fetching the layers that the machine of the *last* new stage lacks.
 //!
 //! The new stages are assigned in order, each to the unassigned surviving machine that already holds most of
 //! its layers. The fetch time depends only on the two depths and on how many machines survive in the last old
 //! stages, so it is cached.
 
 use super::SourceCosts;
-use crate::cost::{CostModel, Stages};
-use crate::hypergeometric::Chances;
+use crate::cost::{CostModel, StageTable};
+use crate::hypergeometric::Hypergeometric;
 use std::collections::HashMap;
 use std::ops::Range;
 
@@ -65,8 +65,8 @@ impl SourceCosts {
         &mut self,
         costs: &CostModel,
         fetches: &mut FetchCache,
-        old: &Stages,
-        new: &Stages,
+        old: &StageTable,
+        new: &StageTable,
         depth_index: usize,
     ) -> f64 {
         if self.fetch_ms.is_empty() {
@@ -82,18 +82,18 @@ impl SourceCosts {
         &mut self,
         costs: &CostModel,
         fetches: &mut FetchCache,
-        old: &Stages,
-        new: &Stages,
+        old: &StageTable,
+        new: &StageTable,
     ) -> f64 {
         let replicas = self.from.pipelines;
         let fetch = fetches.get_or_insert(old, new, replicas);
         // If every stage is certain to keep as many machines as the new stages need from it, the preemptions
         // do not affect the fetch time.
         if self.lost == 0 || replicas.saturating_sub(self.lost) >= fetch.max_overlaps {
-            return fetch.ms(costs, old, new, replicas, [0; TRACKED_STAGES]);
+            return fetch.time_ms(costs, old, new, replicas, [0; TRACKED_STAGES]);
         }
         if self.patterns.is_empty() {
-            self.patterns = self.patterns(costs.chances());
+            self.patterns = self.patterns(costs.hypergeometric());
         }
         let mut sums = [0.0; TRACKED_STAGES]; // Nested partial sums, one per tracked stage.
         let mut previous = self.patterns.first().map_or([0; TRACKED_STAGES], |pattern| pattern.lost);
@@ -108,29 +108,29 @@ impl SourceCosts {
                 sums[level - 1] += std::mem::take(&mut sums[level]);
             }
             sums[TRACKED_STAGES - 1] +=
-                pattern.probability * fetch.ms(costs, old, new, replicas, pattern.lost);
+                pattern.probability * fetch.time_ms(costs, old, new, replicas, pattern.lost);
             previous = pattern.lost;
         }
         sums.into_iter().rev().fold(0.0, |inner, sum| sum + inner)
     }
 
     /// Enumerates the ways in which the preemptions can fall on the tracked stages.
-    fn patterns(&self, chances: &Chances) -> Vec<VictimPattern> {
+    fn patterns(&self, hypergeometric: &Hypergeometric) -> Vec<VictimPattern> {
         let mut patterns =
             vec![(VictimPattern { lost: [0; TRACKED_STAGES], probability: 1.0 }, self.machines, self.lost)];
         let replicas = self.from.pipelines;
         for level in 0..TRACKED_STAGES.min(self.from.stages as usize) {
             let mut next = Vec::with_capacity(4 * patterns.len());
             for (pattern, total, unplaced) in patterns {
-                for hit in 0..=replicas.min(unplaced) {
-                    let probability = chances.hit(total, replicas, unplaced, hit);
+                for stage_lost in 0..=replicas.min(unplaced) {
+                    let probability = hypergeometric.pmf(total, replicas, unplaced, stage_lost);
                     if probability * pattern.probability < 1e-9 {
                         continue;
                     }
                     let mut lost = pattern.lost;
-                    lost[level] = hit;
+                    lost[level] = stage_lost;
                     let pattern = VictimPattern { lost, probability: pattern.probability * probability };
-                    next.push((pattern, total.saturating_sub(replicas), unplaced - hit));
+                    next.push((pattern, total.saturating_sub(replicas), unplaced - stage_lost));
                 }
             }
             patterns = next;
@@ -140,13 +140,13 @@ impl SourceCosts {
 }
 
 /// Returns the number of new stages that overlap `layers`.
-fn overlapping(layers: &Range<usize>, new: &Stages) -> u32 {
+fn overlapping(layers: &Range<usize>, new: &StageTable) -> u32 {
     new.layer_ranges.iter().filter(|other| other.start < layers.end && layers.start < other.end).count()
         as u32
 }
 
 impl FetchCache {
-    fn get_or_insert(&mut self, old: &Stages, new: &Stages, replicas: u32) -> &mut FetchTimes {
+    fn get_or_insert(&mut self, old: &StageTable, new: &StageTable, replicas: u32) -> &mut FetchTimes {
         // Each new stage needs at most one machine, so further replicas do not change the result.
         let replicas = replicas.min(new.layer_ranges.len() as u32);
         let key = (old.layer_ranges.len() as u32, new.layer_ranges.len() as u32, replicas);
@@ -155,7 +155,7 @@ impl FetchCache {
 }
 
 impl FetchTimes {
-    fn new(old: &Stages, new: &Stages, replicas: u32) -> FetchTimes {
+    fn new(old: &StageTable, new: &StageTable, replicas: u32) -> FetchTimes {
         let first_tracked = old.layer_ranges.len().saturating_sub(TRACKED_STAGES);
         let max_overlaps = old.layer_ranges.iter().map(|layers| overlapping(layers, new)).max().unwrap_or(0);
         // The untracked stages are assumed to supply machines for the new stages that overlap them. A tracked
@@ -191,11 +191,11 @@ impl FetchTimes {
     }
 
     /// Returns the fetch time when tracked stage i has lost `lost[i]` of its `replicas` machines.
-    fn ms(
+    fn time_ms(
         &mut self,
         costs: &CostModel,
-        old: &Stages,
-        new: &Stages,
+        old: &StageTable,
+        new: &StageTable,
         replicas: u32,
         lost: [u32; TRACKED_STAGES],
     ) -> f64 {
@@ -222,7 +222,7 @@ impl FetchTimes {
 
 impl Assignment {
     /// Returns the old stage that supplies a machine for the next new stage, if any machine is free.
-    fn next(&mut self, old: &Stages, new: &Stages) -> Option<usize> {
+    fn next(&mut self, old: &StageTable, new: &StageTable) -> Option<usize> {
         let layers = &new.layer_ranges[self.count];
         while self.first_overlapping < self.free.len()
             && old.layer_ranges[self.first_overlapping].end <= layers.start
@@ -254,7 +254,7 @@ impl Assignment {
 
 impl CostModel {
     /// Completes the assignment and returns the time to fetch the layers that the last stage's machine lacks.
-    fn last_fetch_ms(&self, old: &Stages, new: &Stages, mut assignment: Assignment) -> f64 {
+    fn last_fetch_ms(&self, old: &StageTable, new: &StageTable, mut assignment: Assignment) -> f64 {
         let mut source_stage = None;
         while assignment.count < new.layer_ranges.len() {
             source_stage = assignment.next(old, new);

@@ -1,6 +1,6 @@
-//! Loads and validates a profile's *shapes*: layouts whose throughput was simulated instead of measured. They
-//! have other pipeline depths than the measured layouts, or are *mixed* layouts of two depths. Only the
-//! corrected cost model ([`crate::cost::Rules::Corrected`]) uses them.
+//! Loads and validates the layouts whose throughput was simulated instead of measured. Profile files list
+//! them under the key "shapes". They have other pipeline depths than the measured layouts, or are *mixed*
+//! layouts of two depths. Only the corrected cost model ([`crate::cost::Rules::Corrected`]) uses them.
 
 use super::{MAX_THROUGHPUT, MIN_THROUGHPUT};
 use crate::Layout;
@@ -14,7 +14,7 @@ const BUILT_IN: [(&str, &str); 2] = [
 
 /// Maximum number of machines in a simulated layout. The limit is low because stages are assigned to the
 /// machines of a mixed layout one by one, which is slow.
-const MAX_SHAPE_MACHINES: u32 = 256;
+const MAX_SIMULATED_MACHINES: u32 = 256;
 /// A mixed layout is selectable if it reaches this fraction of the throughput of the fastest layout that uses
 /// at most as many machines.
 const NEAR_BEST: f64 = 0.99;
@@ -34,7 +34,7 @@ pub(super) fn built_in(name: &str) -> Result<BTreeMap<Layout, f64>, String> {
 
 /// Parses and validates throughputs keyed by layout name, for a model with `layers` layers.
 pub(super) fn check(rows: &BTreeMap<String, f64>, layers: usize) -> Result<BTreeMap<Layout, f64>, String> {
-    let mut shapes = BTreeMap::new();
+    let mut simulated_rates = BTreeMap::new();
     for (name, &rate) in rows {
         let layout = Layout::parse(name).filter(|layout| !layout.is_idle());
         let layout = layout.ok_or_else(|| {
@@ -43,16 +43,16 @@ pub(super) fn check(rows: &BTreeMap<String, f64>, layers: usize) -> Result<BTree
                  depth, such as 3x7+1x9"
             )
         })?;
-        if layout.machines() > MAX_SHAPE_MACHINES {
+        if layout.machines() > MAX_SIMULATED_MACHINES {
             return Err(format!(
-                "shape {name} has {} machines; the maximum is {MAX_SHAPE_MACHINES}",
+                "shape {name} has {} machines; the maximum is {MAX_SIMULATED_MACHINES}",
                 layout.machines()
             ));
         }
-        if let Some(deep) = layout.runs().find(|run| run.stages as usize > layers) {
+        if let Some(too_deep) = layout.groups().find(|group| group.stages as usize > layers) {
             return Err(format!(
                 "shape {name} has {} stages, but the model has only {layers} layers",
-                deep.stages
+                too_deep.stages
             ));
         }
         if !(MIN_THROUGHPUT..=MAX_THROUGHPUT).contains(&rate) {
@@ -60,18 +60,19 @@ pub(super) fn check(rows: &BTreeMap<String, f64>, layers: usize) -> Result<BTree
                 "shape {name} trains {rate} samples/s; expected {MIN_THROUGHPUT:e} to {MAX_THROUGHPUT:e}"
             ));
         }
-        shapes.insert(layout, rate);
+        simulated_rates.insert(layout, rate);
     }
-    Ok(shapes)
+    Ok(simulated_rates)
 }
 
-/// Returns `layouts` plus the selectable `shapes` (single-depth or near-optimal), sorted by machine count.
+/// Returns `layouts` plus the selectable layouts in `simulated_rates` (single-depth or near-optimal), sorted
+/// by machine count.
 pub(super) fn selectable(
     layouts: &[Layout],
-    shapes: &BTreeMap<Layout, f64>,
+    simulated_rates: &BTreeMap<Layout, f64>,
     rate: impl Fn(Layout) -> f64,
 ) -> Vec<Layout> {
-    let mut candidates: Vec<Layout> = layouts.iter().chain(shapes.keys()).copied().collect();
+    let mut candidates: Vec<Layout> = layouts.iter().chain(simulated_rates.keys()).copied().collect();
     super::sort(&mut candidates);
     let (mut best, mut selectable) = (0.0f64, Vec::new());
     for same_size in candidates.chunk_by(|a, b| a.machines() == b.machines()) {

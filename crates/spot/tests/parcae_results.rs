@@ -1,11 +1,10 @@
-//! Compares replays of the plans and the cost model published with Parcae (NSDI 2024) against reference
-//! results.
+//! Compares replays of the plans and the cost model of Parcae (NSDI 2024) against reference results.
 
 #![allow(clippy::unwrap_used, clippy::print_stdout, reason = "a test")]
 
-use crate::common::{PUBLISHED_RUNS, external_data};
+use crate::common::{PARCAE_RUNS, external_data};
 use dunlin_spot::account::Account;
-use dunlin_spot::cost::{Change, CostModel};
+use dunlin_spot::cost::{CostModel, MembershipChange};
 use dunlin_spot::policy::Notice;
 use dunlin_spot::profile::Profile;
 use dunlin_spot::replay::replay;
@@ -22,7 +21,7 @@ fn interval(value: &Value) -> Interval {
     Interval { before: field(0), added: field(1), removed: field(2) }
 }
 
-fn published_plans() -> Vec<(&'static str, Vec<Value>)> {
+fn parcae_plans() -> Vec<(&'static str, Vec<Value>)> {
     let files = [
         ("resnet152", "resnet152_gbs2048_mbs32"),
         ("bert", "bert_p3_gbs1024_mbs8"),
@@ -46,7 +45,7 @@ fn reference_of(model: &str, policy: &str, segment: &str) -> f64 {
 }
 
 #[test]
-fn cost_model_matches_published_examples() {
+fn cost_model_matches_parcae_examples() {
     let Some(text) = external_data("derived/parcae_cost_constants.json") else { return };
     let constants: Value = serde_json::from_str(&text).unwrap();
     let mut checked = 0;
@@ -59,13 +58,13 @@ fn cost_model_matches_published_examples() {
             let layout = Layout::new(pipelines.parse().unwrap(), stages.parse().unwrap());
             for (key, actual) in [
                 ("intra_ms", costs.intra_stage_ms(layout)),
-                ("restart_remove_ms", costs.restart_ms(layout, Change::Remove)),
-                ("restart_add_ms", costs.restart_ms(layout, Change::Add)),
+                ("restart_remove_ms", costs.restart_ms(layout, MembershipChange::Remove)),
+                ("restart_add_ms", costs.restart_ms(layout, MembershipChange::Add)),
             ] {
-                let published = times[key].as_f64().unwrap();
+                let parcae = times[key].as_f64().unwrap();
                 assert!(
-                    (actual - published).abs() < 1.0,
-                    "{model} {name} {key}: {actual} ms, published {published} ms"
+                    (actual - parcae).abs() < 1.0,
+                    "{model} {name} {key}: {actual} ms, Parcae {parcae} ms"
                 );
                 checked += 1;
             }
@@ -75,8 +74,8 @@ fn cost_model_matches_published_examples() {
 }
 
 #[test]
-fn fastest_layouts_match_the_published_ones() {
-    for (model, entries) in published_plans() {
+fn fastest_layouts_match_parcae() {
+    for (model, entries) in parcae_plans() {
         let profile = Profile::built_in(model).unwrap();
         for (minute, entry) in entries.iter().enumerate() {
             let available = interval(&entry["interval"]).after();
@@ -86,8 +85,8 @@ fn fastest_layouts_match_the_published_ones() {
 }
 
 #[test]
-fn published_plans_match_the_reference() {
-    for (model, entries) in published_plans() {
+fn parcae_plans_match_the_reference() {
+    for (model, entries) in parcae_plans() {
         let profile = Profile::built_in(model).unwrap();
         let costs = CostModel::new(&profile);
         for plan in ["liveput-truth", "liveput-predict"] {
@@ -131,23 +130,19 @@ fn trace_of(stays_above_12: bool, minutes: usize) -> Option<Availability> {
 }
 
 #[test]
-fn perfect_foresight_matches_the_published_plans() {
-    for (model, stays_above_12, minutes) in PUBLISHED_RUNS {
+fn perfect_foresight_matches_parcae_plans() {
+    for (model, stays_above_12, minutes) in PARCAE_RUNS {
         let Some(trace) = trace_of(stays_above_12, minutes) else { return };
         let costs = CostModel::new(&Profile::built_in(model).unwrap());
         let actual = replay("parcae-truth", &trace, &costs, Notice::None).unwrap();
         let (rate, expected) = (actual.samples_per_second, reference(model, "liveput-truth"));
         assert!(rate >= 0.995 * expected, "{model}: {rate:.3} samples/s, reference {expected:.3}");
-        let Some((_, entries)) = published_plans().into_iter().find(|(name, _)| *name == model) else {
+        let Some((_, entries)) = parcae_plans().into_iter().find(|(name, _)| *name == model) else {
             continue;
         };
-        let published = entries.iter().map(|entry| layout(&entry["liveput-truth"]));
-        let agree = actual
-            .turns
-            .iter()
-            .zip(published)
-            .filter(|(actual, published)| actual.spent.layout == *published)
-            .count();
+        let parcae = entries.iter().map(|entry| layout(&entry["liveput-truth"]));
+        let agree =
+            actual.turns.iter().zip(parcae).filter(|(actual, parcae)| actual.spent.layout == *parcae).count();
         if model != "gpt-1.5b" {
             assert!(
                 agree as f64 >= 0.99 * entries.len() as f64,
@@ -160,14 +155,14 @@ fn perfect_foresight_matches_the_published_plans() {
 
 #[test]
 fn ideal_and_reactive_match_the_reference_on_every_segment() {
-    for (model, stays_above_12, minutes) in PUBLISHED_RUNS {
+    for (model, stays_above_12, minutes) in PARCAE_RUNS {
         let Some(trace) = trace_of(stays_above_12, minutes) else { return };
         let costs = CostModel::new(&Profile::built_in(model).unwrap());
-        for (policy, published, tolerance) in [("ideal", "ideal", 6e-5), ("reactive", "tput-opt", 0.005)] {
+        for (policy, parcae, tolerance) in [("ideal", "ideal", 6e-5), ("reactive", "tput-opt", 0.005)] {
             let actual = replay(policy, &trace, &costs, Notice::None).unwrap();
             for (segment, from, to) in SEGMENTS {
                 let (rate, expected) =
-                    (actual.rate(from..to.min(minutes)), reference_of(model, published, segment));
+                    (actual.rate(from..to.min(minutes)), reference_of(model, parcae, segment));
                 let relative_error = rate / expected - 1.0;
                 assert!(
                     relative_error.abs() < tolerance,
@@ -178,22 +173,19 @@ fn ideal_and_reactive_match_the_reference_on_every_segment() {
     }
 }
 
-/// Returns whether `policy` beats the published plans by `factor` in each of the 25 (model, segment) cells.
+/// Returns whether `policy` beats Parcae's plans by `factor` in each of the 25 (model, segment) cells.
 /// Each model's first segment is the full trace.
 fn wins(policy: &str, notice: Notice, factor: f64) -> Vec<bool> {
     let mut wins = Vec::new();
-    for (model, stays_above_12, minutes) in PUBLISHED_RUNS {
+    for (model, stays_above_12, minutes) in PARCAE_RUNS {
         let Some(trace) = trace_of(stays_above_12, minutes) else { return Vec::new() };
         let costs = CostModel::new(&Profile::built_in(model).unwrap());
         let actual = replay(policy, &trace, &costs, notice).unwrap();
         for (segment, from, to) in SEGMENTS {
-            let (rate, published) =
+            let (rate, parcae) =
                 (actual.rate(from..to.min(minutes)), reference_of(model, "liveput-predict", segment));
-            println!(
-                "{model} {segment} {policy} {}: {rate:.3} samples/s, published {published:.3}",
-                notice.word()
-            );
-            wins.push(rate > factor * published);
+            println!("{model} {segment} {policy} {}: {rate:.3} samples/s, Parcae {parcae:.3}", notice.name());
+            wins.push(rate > factor * parcae);
         }
     }
     wins
@@ -201,7 +193,7 @@ fn wins(policy: &str, notice: Notice, factor: f64) -> Vec<bool> {
 
 #[test]
 #[ignore = "half a minute: ./check long"]
-fn stochastic_policy_beats_published_forecast_on_segments() {
+fn stochastic_policy_beats_parcae_forecast_on_segments() {
     let wins_at_event = wins("dunlin", Notice::AtEvent, 1.0);
     assert!(wins_at_event.chunks(5).all(|model| model[0]), "all full traces: {wins_at_event:?}");
     let cells = wins_at_event.chunks(5).flat_map(|model| &model[1..]).filter(|won| **won).count();
@@ -214,15 +206,15 @@ fn stochastic_policy_beats_published_forecast_on_segments() {
 fn stochastic_policy_closes_over_half_the_gap_to_the_oracle() {
     for (notice, minimum) in [(Notice::None, 0.52), (Notice::AtEvent, 0.97)] {
         let mut shares = Vec::new();
-        for (model, stays_above_12, minutes) in PUBLISHED_RUNS {
+        for (model, stays_above_12, minutes) in PARCAE_RUNS {
             let Some(trace) = trace_of(stays_above_12, minutes) else { return };
             let costs = CostModel::new(&Profile::built_in(model).unwrap());
             let actual = replay("dunlin", &trace, &costs, notice).unwrap().samples_per_second;
             let (low, high) = (reference(model, "liveput-predict"), reference(model, "liveput-truth"));
             assert!(
                 actual > low,
-                "{model} {}: {actual:.3} samples/s, the published forecast {low:.3}",
-                notice.word()
+                "{model} {}: {actual:.3} samples/s, Parcae's forecast {low:.3}",
+                notice.name()
             );
             shares.push((actual - low) / (high - low));
         }
@@ -230,7 +222,7 @@ fn stochastic_policy_closes_over_half_the_gap_to_the_oracle() {
         assert!(
             share >= minimum,
             "{}: {share:.3} of the gap, expected at least {minimum}: {shares:.3?}",
-            notice.word()
+            notice.name()
         );
     }
 }

@@ -1,5 +1,5 @@
-//! Estimates the throughput of layouts that were not measured (*shapes*): those with other pipeline depths,
-//! and *mixed* layouts, which combine two depths.
+//! Estimates the throughput of layouts that were not measured: those with other pipeline depths, and *mixed*
+//! layouts, which combine two depths.
 //!
 //! Simulated times are calibrated against measurements. The simulated time of a pipeline of P stages in a
 //! layout of D pipelines is multiplied by
@@ -12,15 +12,14 @@
 //! A measured layout therefore keeps its measured throughput, and the slowdown of a mixed layout lies between
 //! the slowdowns of its two depths.
 
-use super::mixed::Fleet;
-use super::{LayerTable, MOST_MACHINES, Measured, Settings};
+use super::mixed::MixedLayoutSimulator;
+use super::{LayerTable, MAX_MACHINES, Measurement, Settings};
 use crate::{Error, Layout, Result};
 use std::collections::BTreeMap;
 
-/// A layout that was not measured.
+/// A layout with its simulated throughput.
 #[derive(Clone, Debug, PartialEq)]
-#[doc(alias = "SimulatedLayout")]
-pub struct Shape {
+pub struct SimulatedLayout {
     /// Pipelines of one or two depths.
     pub layout: Layout,
     /// Samples per second.
@@ -32,18 +31,18 @@ pub struct Shape {
 ///
 /// # Errors
 /// Returns [`Error::Usage`] if `machines` is out of range, and [`Error::Data`] if no measured layout fits.
-pub fn shapes(
+pub fn simulate_unmeasured_layouts(
     table: &LayerTable,
     settings: &Settings,
-    measured: &[Measured],
+    measured: &[Measurement],
     machines: u32,
-) -> Result<Vec<Shape>> {
-    if !(1..=MOST_MACHINES).contains(&machines) {
+) -> Result<Vec<SimulatedLayout>> {
+    if !(1..=MAX_MACHINES).contains(&machines) {
         return Err(Error::usage(format!(
-            "machines {machines} is out of range: expected 1 to {MOST_MACHINES}"
+            "machines {machines} is out of range: expected 1 to {MAX_MACHINES}"
         )));
     }
-    let mut simulator = Fleet::new(table, settings, machines);
+    let mut simulator = MixedLayoutSimulator::new(table, settings, machines);
     let factors = SlowdownFactors::new(&mut simulator, measured)?;
     let max_depth = machines.min(table.layers.len() as u32);
     let known: Vec<Layout> = measured.iter().map(|row| row.layout).collect();
@@ -52,13 +51,13 @@ pub fn shapes(
         if known.contains(&layout) {
             continue;
         }
-        let pipelines = layout.all_pipelines();
-        if let Some(mixed) = simulator.iteration(layout, |stages| factors.ratio(pipelines, stages)) {
-            let samples_per_second = f64::from(table.global_batch) * 1e3 / mixed.iteration_ms;
-            simulated.push(Shape { layout, samples_per_second });
+        let pipelines = layout.total_pipelines();
+        if let Some(iteration) = simulator.iteration(layout, |stages| factors.ratio(pipelines, stages)) {
+            let samples_per_second = f64::from(table.global_batch) * 1e3 / iteration.iteration_ms;
+            simulated.push(SimulatedLayout { layout, samples_per_second });
         }
     }
-    simulated.sort_by_key(|shape| (shape.layout.machines(), shape.layout));
+    simulated.sort_by_key(|entry| (entry.layout.machines(), entry.layout));
     Ok(simulated)
 }
 
@@ -89,7 +88,7 @@ struct SlowdownFactors {
 }
 
 impl SlowdownFactors {
-    fn new(simulator: &mut Fleet<'_>, measured: &[Measured]) -> Result<SlowdownFactors> {
+    fn new(simulator: &mut MixedLayoutSimulator<'_>, measured: &[Measurement]) -> Result<SlowdownFactors> {
         let mut ratio = BTreeMap::new();
         let mut by_pipelines: BTreeMap<u32, Vec<f64>> = BTreeMap::new();
         for row in measured.iter().filter(|row| !row.layout.is_mixed()) {

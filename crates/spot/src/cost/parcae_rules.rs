@@ -1,4 +1,4 @@
-//! The published cost model ([`super::Rules::Published`]), which follows Parcae's released code.
+//! Parcae's cost model ([`super::Rules::Published`]), as its released code computes it.
 //!
 //! A change goes from a *source* layout to a *target* layout. [`SourceCosts`] caches the terms that all
 //! changes from one source share, and [`TargetCosts`] holds the terms that depend only on the target.
@@ -6,7 +6,7 @@
 mod depth_change;
 mod same_depth;
 
-use super::{Change, CostModel};
+use super::{CostModel, MembershipChange};
 use crate::Layout;
 pub(crate) use depth_change::FetchCache;
 use depth_change::VictimPattern;
@@ -45,13 +45,13 @@ pub(crate) struct SourceCosts {
 
 impl CostModel {
     /// Computes the cost terms shared by all changes to `layout`.
-    pub(crate) fn target(&self, layout: Layout) -> TargetCosts {
-        let add_ms = self.restart_ms(layout, Change::Add);
+    pub(crate) fn target_costs(&self, layout: Layout) -> TargetCosts {
+        let add_ms = self.restart_ms(layout, MembershipChange::Add);
         let stages_entry = self.stages.get(&layout.stages);
         TargetCosts {
             layout,
             add_ms,
-            remove_ms: self.restart_ms(layout, Change::Remove),
+            remove_ms: self.restart_ms(layout, MembershipChange::Remove),
             intra_ms: self.intra_stage_ms(layout),
             start_ms: add_ms + self.fetch_ms(layout.stages),
             replicate_ms: stages_entry
