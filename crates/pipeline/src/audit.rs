@@ -1,8 +1,8 @@
 //! Analysis of a run from its ledger (event log) alone, without any I/O.
 //!
-//! [`Audit::of`] verifies that every sample was trained on once per epoch ([`Proof`]) and accounts for the
-//! time of every [`Machine`]. [`Audit::bill`] adds costs, and [`Audit::baselines`] estimates other policies
-//! on the same machines.
+//! [`Audit::of`] verifies that every sample was trained on once per epoch ([`Verification`]) and accounts for
+//! the time of every [`Machine`]. [`Audit::bill`] adds costs, and [`Audit::baselines`] estimates other
+//! policies on the same machines.
 //!
 //! All times are seconds since the first line of the ledger. They never decrease, even if the clocks of the
 //! ledger's writers disagreed.
@@ -19,31 +19,33 @@ use crate::ledger::{Event, Line};
 use crate::model::TrainingSpec;
 pub use baselines::Baseline;
 pub use cost::Bill;
-pub use exactly_once::{Fault, Proof};
-pub use machines::{End, Machine, Part};
+pub use exactly_once::{Verification, VerificationFailure};
+pub use machines::{ActivePeriod, End, Machine};
 use serde::Serialize;
-pub use utilization::{Seconds, Span, Use};
+pub use utilization::{Activity, MachineSeconds, Span};
 
-// The released name of this type.
 #[doc(hidden)]
-pub use self::Baseline as Instead;
+pub use crate::compat::audit_aliases::*;
 
 /// The analysis of a run.
 #[derive(Clone, Debug, Serialize)]
 pub struct Audit {
     /// The Unix time of the first line, or 0 for an empty ledger.
+    #[doc(alias = "started_at")]
     pub began: f64,
     /// The training settings. `None` before training starts, and for commands such as `dunlin train` that
     /// record their steps elsewhere.
-    pub plan: Option<Plan>,
+    pub plan: Option<TrainingSettings>,
     /// Whether every sample was trained on once per epoch.
-    pub proof: Proof,
+    #[doc(alias = "verification")]
+    pub proof: Verification,
     /// The committed steps.
     pub steps: Vec<Step>,
     /// All machines, in the order in which they joined.
     pub machines: Vec<Machine>,
     /// The periods in which the run was active. There are several if it was stopped and resumed.
-    pub parts: Vec<Part>,
+    #[doc(alias = "active_periods")]
+    pub parts: Vec<ActivePeriod>,
     /// The layouts, in order.
     pub layouts: Vec<Layout>,
     /// The planner's decisions.
@@ -56,7 +58,7 @@ pub struct Audit {
 
 /// The training settings from the last [`Event::Begun`].
 #[derive(Clone, Debug, PartialEq, Serialize)]
-pub struct Plan {
+pub struct TrainingSettings {
     /// Number of samples in the dataset.
     pub samples: u32,
     /// Number of samples per step. The last step of an epoch takes the remainder.
@@ -71,15 +73,15 @@ pub struct Plan {
     pub version: String,
 }
 
-impl Plan {
+impl TrainingSettings {
     /// Returns the number of steps per epoch, or 0 if the dataset or batch size is zero.
     pub fn steps_per_epoch(&self) -> u64 {
-        self.course().map_or(0, |spec| spec.steps_per_epoch())
+        self.to_spec().map_or(0, |spec| spec.steps_per_epoch())
     }
 
-    /// Converts the plan to a [`TrainingSpec`], or returns `None` if the dataset or batch size is zero.
-    pub fn course(&self) -> Option<TrainingSpec> {
-        let Plan { samples, batch, steps, seed, layers, .. } = *self;
+    /// Converts the settings to a [`TrainingSpec`], or returns `None` if the dataset or batch size is zero.
+    pub fn to_spec(&self) -> Option<TrainingSpec> {
+        let TrainingSettings { samples, batch, steps, seed, layers, .. } = *self;
         let spec = TrainingSpec { samples, batch, lanes: 1, steps, seed, layers, data: 0 };
         (samples > 0 && batch > 0).then_some(spec)
     }
@@ -145,7 +147,7 @@ impl Audit {
     ///
     /// # Examples
     /// ```
-    /// use dunlin_pipeline::{audit::{Audit, Proof}, ledger::{Event, Line}, sampler};
+    /// use dunlin_pipeline::{audit::{Audit, Verification}, ledger::{Event, Line}, sampler};
     /// let begun = Event::Begun {
     ///     version: "1".into(), samples: 5, batch: 3, lanes: 1, steps: 2, seed: None, layers: 4, step: 0, run: 0,
     /// };
@@ -154,43 +156,43 @@ impl Audit {
     /// };
     /// let events = [begun, step(0, &[0, 1, 2]), step(1, &[3, 4])];
     /// let lines: Vec<Line> = events.into_iter().zip(0..).map(|(event, at)| Line { at: at.into(), event }).collect();
-    /// assert_eq!(Audit::of(&lines).proof, Proof::Holds { epochs: 1, samples_beyond: 0 });
-    /// assert!(matches!(Audit::of(&lines[..1]).proof, Proof::NoSteps));
+    /// assert_eq!(Audit::of(&lines).proof, Verification::Holds { epochs: 1, samples_beyond: 0 });
+    /// assert!(matches!(Audit::of(&lines[..1]).proof, Verification::NoSteps));
     /// ```
     pub fn of(lines: &[Line]) -> Audit {
-        let began = lines.first().map_or(0.0, |first| first.at);
+        let started_at = lines.first().map_or(0.0, |first| first.at);
         let mut latest_at = 0.0f64;
         let mut entries = Vec::with_capacity(lines.len());
         for line in lines {
-            latest_at = latest_at.max(line.at - began);
+            latest_at = latest_at.max(line.at - started_at);
             entries.push(TimedEvent { at: latest_at, event: &line.event });
         }
-        let plan = entries.iter().rev().find_map(|entry| plan(entry.event));
+        let settings = entries.iter().rev().find_map(|entry| training_settings(entry.event));
         let committed = exactly_once::committed(&entries);
-        let (mut machines, parts) = machines::lifetimes(&entries);
-        let mut lines = committed.clone();
-        lines.sort_unstable();
-        let phases = utilization::phases(&entries, &lines);
+        let (mut machines, periods) = machines::lifetimes(&entries);
+        let mut committed_lines = committed.clone();
+        committed_lines.sort_unstable();
+        let phases = utilization::phases(&entries, &committed_lines);
         for machine in &mut machines {
             machine.uses = utilization::spans_of(machine, &phases);
         }
         Audit {
-            began,
-            proof: exactly_once::verify(plan.as_ref(), &entries, &committed),
-            plan,
-            steps: committed.iter().filter_map(|at| step(&entries[*at])).collect(),
+            began: started_at,
+            proof: exactly_once::verify(settings.as_ref(), &entries, &committed),
+            plan: settings,
+            steps: committed.iter().filter_map(|index| step(&entries[*index])).collect(),
             machines,
-            parts,
+            parts: periods,
             layouts: entries.iter().filter_map(layout).collect(),
             decisions: entries.iter().filter_map(decision).collect(),
-            ended: ended(&entries),
+            ended: end_reason(&entries),
             interval_seconds: baselines::interval(&entries),
         }
     }
 
     /// Returns the machine-seconds of all machines by activity.
-    pub fn seconds(&self) -> Seconds {
-        Seconds::of(self.machines.iter().flat_map(|machine| &machine.uses))
+    pub fn seconds(&self) -> MachineSeconds {
+        MachineSeconds::of(self.machines.iter().flat_map(|machine| &machine.uses))
     }
 
     /// Returns the number of samples in committed steps.
@@ -201,13 +203,13 @@ impl Audit {
     /// Returns how many seconds the run had been active at time `at`, excluding the time during which it was
     /// stopped.
     pub fn running_seconds(&self, at: f64) -> f64 {
-        self.parts.iter().map(|part| (at.min(part.to) - part.from).max(0.0)).sum()
+        self.parts.iter().map(|period| (at.min(period.to) - period.from).max(0.0)).sum()
     }
 }
 
-fn plan(event: &Event) -> Option<Plan> {
+fn training_settings(event: &Event) -> Option<TrainingSettings> {
     let Event::Begun { version, samples, batch, steps, seed, layers, .. } = event else { return None };
-    Some(Plan {
+    Some(TrainingSettings {
         samples: *samples,
         batch: *batch,
         steps: *steps,
@@ -245,7 +247,7 @@ fn decision(entry: &TimedEvent<'_>) -> Option<Decision> {
 }
 
 /// Returns why the run last ended, unless there was activity afterwards.
-fn ended(entries: &[TimedEvent<'_>]) -> Option<String> {
+fn end_reason(entries: &[TimedEvent<'_>]) -> Option<String> {
     let last = entries.iter().rev().find(|entry| {
         matches!(
             entry.event,

@@ -15,14 +15,14 @@ impl<T: Send + 'static> BackgroundTask<T> {
         self.0.is_some()
     }
 
-    /// Starts `work`. If no thread can be created, the task is dropped and produces no result.
-    pub(crate) fn start(&mut self, work: impl FnOnce() -> T + Send + 'static) {
-        self.0 = std::thread::Builder::new().name("dunlin-task".into()).spawn(work).ok();
+    /// Starts `task`. If no thread can be created, the task is dropped and produces no result.
+    pub(crate) fn start(&mut self, task: impl FnOnce() -> T + Send + 'static) {
+        self.0 = std::thread::Builder::new().name("dunlin-task".into()).spawn(task).ok();
     }
 
     /// Takes the result if the task has finished.
     pub(crate) fn take(&mut self) -> Option<T> {
-        self.0.take_if(|work| work.is_finished())?.join().ok()
+        self.0.take_if(|task| task.is_finished())?.join().ok()
     }
 
     /// Waits for the task and takes its result.

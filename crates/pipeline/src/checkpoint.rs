@@ -51,9 +51,9 @@ pub(crate) fn restore(
     spec: &TrainingSpec,
     model: &mut dyn LayeredModel,
 ) -> Result<(Progress, Vec<String>)> {
-    let (saved, mut skipped) = (run_dir.join("saved"), Vec::new());
+    let (checkpoints_dir, mut skipped) = (run_dir.join("saved"), Vec::new());
     for steps in checkpoint_steps(run_dir).into_iter().rev() {
-        let directory = saved.join(steps.to_string());
+        let directory = checkpoints_dir.join(steps.to_string());
         match read(&directory, steps, model) {
             Ok(checkpoint) => {
                 check_same_run(run_dir, &checkpoint.spec, spec, steps)?;
@@ -71,7 +71,7 @@ pub(crate) fn restore(
     let text = format!(
         "every checkpoint is damaged ({}); restore a backup, or delete {} to train from scratch",
         skipped.join("; "),
-        saved.display()
+        checkpoints_dir.display()
     );
     Err(Error::Failed { status: 2, text })
 }
@@ -115,10 +115,10 @@ fn read(
     Ok(Checkpoint { global_values: verified("settled")?, layers, spec: manifest.spec })
 }
 
-/// Renames the damaged checkpoints after step `intact`, so that pruning does not keep them in place of intact
-/// ones.
-fn quarantine_newer(run_dir: &Path, intact: u64) -> Result<()> {
-    for steps in checkpoint_steps(run_dir).into_iter().filter(|steps| *steps > intact) {
+/// Renames the damaged checkpoints after step `intact_step`, so that pruning does not keep them in place of
+/// intact ones.
+fn quarantine_newer(run_dir: &Path, intact_step: u64) -> Result<()> {
+    for steps in checkpoint_steps(run_dir).into_iter().filter(|steps| *steps > intact_step) {
         let from = run_dir.join("saved").join(steps.to_string());
         let to = from.with_file_name(format!("damaged-{steps}"));
         let _ = std::fs::remove_dir_all(&to); // Usually there is nothing to remove.
@@ -165,10 +165,10 @@ fn describe(spec: &TrainingSpec) -> String {
 pub(crate) struct CheckpointWriter {
     run_dir: PathBuf,
     interval_s: f64,
-    last: f64,
+    last_started_at: f64,
     /// The step count of the last checkpoint.
     steps: Option<u64>,
-    writing: Option<JoinHandle<Result<(u64, f64)>>>,
+    pending_write: Option<JoinHandle<Result<(u64, f64)>>>,
 }
 
 impl CheckpointWriter {
@@ -180,12 +180,18 @@ impl CheckpointWriter {
                 let _ = std::fs::remove_dir_all(entry.path()); // A leftover directory only wastes space.
             }
         }
-        CheckpointWriter { run_dir: run_dir.into(), interval_s, last: now, steps: None, writing: None }
+        CheckpointWriter {
+            run_dir: run_dir.into(),
+            interval_s,
+            last_started_at: now,
+            steps: None,
+            pending_write: None,
+        }
     }
 
     /// Returns whether the next checkpoint is due.
     pub(crate) fn is_due(&self, now: f64) -> bool {
-        self.writing.is_none() && now - self.last >= self.interval_s
+        self.pending_write.is_none() && now - self.last_started_at >= self.interval_s
     }
 
     /// Returns whether `steps` differs from the step count of the last checkpoint.
@@ -204,16 +210,16 @@ impl CheckpointWriter {
         model: &mut dyn LayeredModel,
         now: f64,
     ) -> Result<()> {
-        (self.last, self.steps) = (now, Some(progress.0));
+        (self.last_started_at, self.steps) = (now, Some(progress.0));
         let states = (0..spec.layers).map(|layer| model.state(layer)).collect::<Result<Vec<_>>>()?;
         let (run_dir, spec) = (self.run_dir.clone(), spec.clone());
-        let work = move || {
+        let task = move || {
             let clock = Clock::start();
             write(&run_dir, &spec, &progress, &states)?;
             Ok((progress.0, clock.now().seconds()))
         };
-        let writing = std::thread::Builder::new().name("dunlin-saver".into()).spawn(work);
-        self.writing = Some(writing.map_err(Error::io("starting the checkpoint thread"))?);
+        let pending_write = std::thread::Builder::new().name("dunlin-saver".into()).spawn(task);
+        self.pending_write = Some(pending_write.map_err(Error::io("starting the checkpoint thread"))?);
         Ok(())
     }
 
@@ -223,10 +229,15 @@ impl CheckpointWriter {
     /// # Errors
     /// Returns an error if the write failed.
     pub(crate) fn take_result(&mut self, wait: bool) -> Result<Option<(u64, f64)>> {
-        let Some(writing) = self.writing.take_if(|writing| wait || writing.is_finished()) else {
+        let Some(pending_write) =
+            self.pending_write.take_if(|pending_write| wait || pending_write.is_finished())
+        else {
             return Ok(None);
         };
-        writing.join().unwrap_or_else(|_| Err(Error::Body("the checkpoint thread panicked".into()))).map(Some)
+        pending_write
+            .join()
+            .unwrap_or_else(|_| Err(Error::Body("the checkpoint thread panicked".into())))
+            .map(Some)
     }
 }
 
@@ -246,7 +257,7 @@ fn write_files(
     (steps, global_values): &Progress,
     states: &[Buffer],
 ) -> Result<()> {
-    let saved = run_dir.join("saved");
+    let checkpoints_dir = run_dir.join("saved");
     let write_error = |path: &Path| Error::io(format!("writing {}", path.display()));
     std::fs::create_dir_all(temporary).map_err(write_error(temporary))?;
     let write_file = |name: &str, bytes: &[u8]| {
@@ -262,13 +273,13 @@ fn write_files(
         write_file(&name, contents.bytes())?;
     }
     write_file(manifest::FILE, &serde_json::to_vec_pretty(&manifest).unwrap_or_default())?;
-    let directory = saved.join(steps.to_string());
+    let directory = checkpoints_dir.join(steps.to_string());
     let _ = std::fs::remove_dir_all(&directory); // A failed leader may have saved the same step.
     std::fs::rename(temporary, &directory).map_err(write_error(&directory))?;
-    let old = checkpoint_steps(run_dir);
-    for steps in &old[..old.len().saturating_sub(2)] {
+    let existing_steps = checkpoint_steps(run_dir);
+    for steps in &existing_steps[..existing_steps.len().saturating_sub(2)] {
         // An old checkpoint that cannot be deleted is harmless.
-        let _ = std::fs::remove_dir_all(saved.join(steps.to_string()));
+        let _ = std::fs::remove_dir_all(checkpoints_dir.join(steps.to_string()));
     }
     Ok(())
 }

@@ -1,6 +1,6 @@
 //! Hidden aliases that keep the names of earlier releases working.
 
-use crate::audit::{Audit, Baseline, Bill, Plan};
+use crate::audit::{Audit, Baseline, Bill, MachineSeconds, TrainingSettings};
 use crate::ledger::{Event, Goal, Line};
 use crate::model::TrainingSpec;
 use crate::options::SpotOptions;
@@ -13,14 +13,15 @@ use std::path::Path;
 pub use crate::{
     AvailableWorker as Present, BackgroundPlanner as Adviser, ClusterState as Situation,
     ControlRequest as Wish, ForwardOutput as Passed, LayeredModel as Network, LayoutPolicy as Choose,
-    RunHooks as Watch, TrainingSpec as Course, run_leader as lead, run_worker as work,
-    write_atomic as replace,
+    LeaderConfig as Setup, MicroBatch as Pass, RunHooks as Watch, TrainingSpec as Course, run_leader as lead,
+    run_worker as work, write_atomic as replace,
 };
 
 #[doc(hidden)]
 pub mod network {
     pub use crate::model::{
-        ForwardOutput as Passed, Gradient, LayeredModel as Network, Pass, TrainingSpec as Course, part,
+        ForwardOutput as Passed, Gradient, LayeredModel as Network, MicroBatch as Pass,
+        TrainingSpec as Course, split_range as part,
     };
 }
 
@@ -41,7 +42,21 @@ pub mod survey {
 
 #[doc(hidden)]
 pub mod terms {
-    pub use crate::options::{PRICES, SpotOptions as Terms, deadline_summary as verdict};
+    pub use crate::options::{PRICES_FILE as PRICES, SpotOptions as Terms, deadline_summary as verdict};
+}
+
+// The former names in `audit` and `ledger`, which those modules re-export.
+pub(crate) mod audit_aliases {
+    pub use crate::audit::{
+        ActivePeriod as Part, Activity as Use, Baseline as Instead, MachineSeconds as Seconds,
+        TrainingSettings as Plan, Verification as Proof, VerificationFailure as Fault,
+    };
+}
+
+pub(crate) mod ledger_aliases {
+    pub use crate::ledger::{
+        LEADER_FAILED as LEAD_LOST, LEADER_RESIGNED as HANDED_OVER, LedgerContents as Read,
+    };
 }
 
 impl Audit {
@@ -70,7 +85,12 @@ impl Event {
     }
 }
 
-impl Plan {
+impl TrainingSettings {
+    #[doc(hidden)]
+    pub fn course(&self) -> Option<TrainingSpec> {
+        self.to_spec()
+    }
+
     #[doc(hidden)]
     pub fn steps_an_epoch(&self) -> u64 {
         self.steps_per_epoch()
@@ -109,7 +129,19 @@ impl SpotOptions {
 
 impl TrainingSpec {
     #[doc(hidden)]
+    pub fn lanes_of(&self, step: u64) -> u32 {
+        self.lane_count(step)
+    }
+
+    #[doc(hidden)]
     pub fn places(&self, step: u64) -> Range<u32> {
         self.positions(step)
+    }
+}
+
+impl MachineSeconds {
+    #[doc(hidden)]
+    pub fn each(&self) -> [f64; 4] {
+        self.to_array()
     }
 }

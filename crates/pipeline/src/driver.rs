@@ -52,7 +52,7 @@ pub trait RunHooks {
 
 /// The leader's configuration.
 #[derive(Clone, Debug)]
-pub struct Setup {
+pub struct LeaderConfig {
     /// The cluster to lead, or `None` to train in this process alone.
     pub hosts: Option<Hosts>,
     /// The name of this host, as its workers report it.
@@ -65,6 +65,7 @@ pub struct Setup {
     #[doc(alias = "spec")]
     pub course: TrainingSpec,
     /// The run directory, which holds the ledger, the profile and checkpoints.
+    #[doc(alias = "run_dir")]
     pub out: Option<PathBuf>,
     /// Seconds between checkpoints.
     pub save_every: f64,
@@ -83,28 +84,28 @@ pub struct Setup {
 /// Returns an error if this process or a worker fails, if another process is the leader, or if the directory
 /// holds a different run.
 pub fn run_leader(
-    setup: &Setup,
+    config: &LeaderConfig,
     planner: Planner,
     model: &mut dyn LayeredModel,
     hooks: &mut dyn RunHooks,
 ) -> Result<Option<u64>> {
-    let spec = &setup.course;
-    let (mut recorder, lines) = Recorder::open(setup, &planner, hooks)?;
+    let spec = &config.course;
+    let (mut recorder, lines) = Recorder::open(config, &planner, hooks)?;
     if recorder.is_finished {
         return Ok(None);
     }
-    let (progress, skipped) = match &setup.out {
-        Some(out) => checkpoint::restore(out, spec, model)?,
+    let (progress, damaged_checkpoints) = match &config.out {
+        Some(run_dir) => checkpoint::restore(run_dir, spec, model)?,
         None => Default::default(),
     };
-    let endpoint = setup.hosts.as_ref().map(|hosts| hosts.endpoint(true)).transpose()?;
+    let endpoint = config.hosts.as_ref().map(|hosts| hosts.endpoint(true)).transpose()?;
     let name = endpoint.as_ref().map_or("alone".into(), |endpoint| endpoint.name().to_string());
     let clock = Clock::start();
     let now = || clock.now().seconds();
     let policy =
-        Box::new(setup.terms.background_planner(planner, &setup.host, setup.out.as_deref(), &lines)?);
+        Box::new(config.terms.background_planner(planner, &config.host, config.out.as_deref(), &lines)?);
     drop(lines); // Free the memory, since the ledger has a line for every step.
-    let expected_workers = endpoint.as_ref().map(|_| setup.wanted);
+    let expected_workers = endpoint.as_ref().map(|_| config.wanted);
     let leader = Leader::new((spec.clone(), recorder.run), policy, expected_workers, recorder.prior, now());
     recorder.write(
         hooks,
@@ -120,20 +121,21 @@ pub fn run_leader(
             run: recorder.run,
         },
     )?;
-    for damage in skipped {
+    for damage in damaged_checkpoints {
         let text = format!("skipped damaged checkpoint {damage}; resuming after step {}", progress.0);
         recorder.write(hooks, Event::Remark { text })?;
     }
     let full_replica =
         Worker::new((name.clone(), name.clone()), Machine::default(), 0..spec.layers, progress);
     let mut node = LeaderNode::new(name, leader, full_replica, model, now())?;
-    let mut writer = setup.out.as_ref().map(|out| CheckpointWriter::new(out, setup.save_every, now()));
+    let mut writer =
+        config.out.as_ref().map(|run_dir| CheckpointWriter::new(run_dir, config.save_every, now()));
     let outcome = loop {
-        let done = poll_once(&mut node, endpoint.as_ref(), model, hooks, &now);
+        let poll_result = poll_once(&mut node, endpoint.as_ref(), model, hooks, &now);
         // Record a commit in the ledger before any worker learns of it.
         let events = std::mem::take(&mut node.leader.events);
         let written = events.into_iter().try_for_each(|event| recorder.write(hooks, event));
-        if let Err(error) = done.and(written) {
+        if let Err(error) = poll_result.and(written) {
             node.leader.fail(&error.to_string(), error.status());
             send_all(endpoint.as_ref(), &mut node.leader.outbox);
             for event in std::mem::take(&mut node.leader.events) {
@@ -146,8 +148,8 @@ pub fn run_leader(
             break Ok(Some(node.leader.steps()));
         }
         if let Some(writer) = &mut writer {
-            let saved = checkpoint_if_due(&node, writer, spec, model, now())?;
-            saved.into_iter().try_for_each(|event| recorder.write(hooks, event))?;
+            let saved_event = checkpoint_if_due(&node, writer, spec, model, now())?;
+            saved_event.into_iter().try_for_each(|event| recorder.write(hooks, event))?;
         }
     };
     if let (Ok(_), Some(writer)) = (&outcome, &mut writer) {
@@ -157,7 +159,7 @@ pub fn run_leader(
             writer.save(spec, progress, model, now())?;
         }
         let event = match writer.take_result(true) {
-            Ok(done) => done.map(|(step, seconds)| Event::Saved { step, seconds }),
+            Ok(completed_write) => completed_write.map(|(step, seconds)| Event::Saved { step, seconds }),
             // This failure is not fatal, because the caller still has the trained model. The Python package
             // matches on the start of this text.
             Err(error) => Some(Event::Remark { text: format!("failed to save a checkpoint: {error}") }),
@@ -185,7 +187,7 @@ fn poll_once(
         Some(ControlRequest::Leave(_)) => node.leader.resign(),
         Some(ControlRequest::Stay) | None => {}
     }
-    let mut timeout = if node.work(model, now())? { Duration::ZERO } else { IDLE_TIMEOUT };
+    let mut timeout = if node.poll(model, now())? { Duration::ZERO } else { IDLE_TIMEOUT };
     let Some(endpoint) = endpoint else { return Ok(()) };
     // Workers may be waiting for the outbox, so send it before blocking on the next message.
     if !node.outbox.is_empty() || !node.leader.events.is_empty() {
@@ -196,7 +198,7 @@ fn poll_once(
         match event {
             EndpointEvent::Gone { who, why } => node.handle_failure(model, &who, &why, now())?,
             EndpointEvent::Message { from, message, .. } => match message.head::<PipelineMessage>() {
-                Ok(head) => node.handle(model, (&from, head, message.body), now())?,
+                Ok(header) => node.handle(model, (&from, header, message.body), now())?,
                 Err(error) => node.handle_failure(model, &from, &error.to_string(), now())?,
             },
         }
@@ -216,8 +218,8 @@ fn checkpoint_if_due(
     model: &mut dyn LayeredModel,
     now: f64,
 ) -> Result<Option<Event>> {
-    let done = match writer.take_result(false) {
-        Ok(done) => done.map(|(step, seconds)| Event::Saved { step, seconds }),
+    let completed_write = match writer.take_result(false) {
+        Ok(completed_write) => completed_write.map(|(step, seconds)| Event::Saved { step, seconds }),
         Err(error) => {
             let text = format!("failed to save a checkpoint, will retry: {error}");
             Some(Event::Remark { text })
@@ -229,13 +231,13 @@ fn checkpoint_if_due(
     {
         writer.save(spec, progress, model, now)?;
     }
-    Ok(done)
+    Ok(completed_write)
 }
 
 fn send_all(endpoint: Option<&Endpoint>, outbox: &mut Vec<Envelope>) {
-    for Envelope { to, head, body } in outbox.drain(..) {
+    for Envelope { to, header, body } in outbox.drain(..) {
         if let Some(endpoint) = endpoint {
-            endpoint.send(&to, CHANNEL, &Message::shared(&head, body));
+            endpoint.send(&to, CHANNEL, &Message::shared(&header, body));
         }
     }
 }

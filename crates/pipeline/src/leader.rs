@@ -21,7 +21,7 @@ mod link_probe;
 mod recovery;
 
 use crate::layout_policy::{AvailableWorker, ClusterState, LayoutPolicy};
-use crate::ledger::{Event, HANDED_OVER};
+use crate::ledger::{Event, LEADER_RESIGNED};
 use crate::model::TrainingSpec;
 use crate::protocol::{Envelope, Machine, PipelineMessage, Role, Verdict, WorkerState};
 use dunlin_comm::{Buffer, Error, Result};
@@ -121,12 +121,12 @@ pub(crate) struct Leader {
     unreachable_reports: Vec<(f64, u64, (u64, String))>,
     policy: Box<dyn LayoutPolicy>,
     /// Whether the full-model replica trains without workers.
-    is_alone: bool,
+    is_single_machine: bool,
     /// Number of workers to wait for at the start.
     expected_workers: usize,
     members: BTreeMap<u64, Member>,
     prober: LinkProber,
-    last_worker: u64,
+    last_worker_id: u64,
     /// Number of steps committed before this leader started.
     prior_steps: u64,
     view: u64,
@@ -153,13 +153,13 @@ pub(crate) struct Leader {
 
 impl Leader {
     /// Creates a leader at time `now`, in seconds. It waits briefly for `expected_workers` workers, or trains
-    /// alone if that is `None`. `last_worker` and `prior_steps` are the highest worker ID and the committed
-    /// steps of earlier leaders.
+    /// alone if that is `None`. `last_worker_id` and `prior_steps` are the highest worker ID and the
+    /// committed steps of earlier leaders.
     pub(crate) fn new(
         (spec, run): (TrainingSpec, u64),
         policy: Box<dyn LayoutPolicy>,
         expected_workers: Option<usize>,
-        (last_worker, prior_steps): (u64, u64),
+        (last_worker_id, prior_steps): (u64, u64),
         now: f64,
     ) -> Leader {
         Leader {
@@ -168,11 +168,11 @@ impl Leader {
             unreachable_count: 0,
             unreachable_reports: Vec::new(),
             policy,
-            is_alone: expected_workers.is_none(),
+            is_single_machine: expected_workers.is_none(),
             expected_workers: expected_workers.unwrap_or(0),
             members: BTreeMap::new(),
             prober: LinkProber::default(),
-            last_worker,
+            last_worker_id,
             prior_steps,
             view: 0,
             highest_view: 0,
@@ -207,7 +207,7 @@ impl Leader {
 
     /// Steps down after the current step. The workers then wait for a new leader.
     pub(crate) fn resign(&mut self) {
-        self.end_after_step(HANDED_OVER);
+        self.end_after_step(LEADER_RESIGNED);
     }
 
     fn end_after_step(&mut self, reason: &'static str) {
@@ -220,15 +220,15 @@ impl Leader {
     /// Returns the workers that can take a role.
     fn eligible(&self) -> impl Iterator<Item = (&u64, &Member)> {
         self.members.iter().filter(|(id, member)| {
-            (**id == FULL_REPLICA) == self.is_alone
+            (**id == FULL_REPLICA) == self.is_single_machine
                 && !member.is_draining
                 && !self.prober.is_pending(&member.name)
         })
     }
 
-    fn send(&mut self, to: u64, head: PipelineMessage, body: &Arc<Buffer>) {
+    fn send(&mut self, to: u64, header: PipelineMessage, body: &Arc<Buffer>) {
         if let Some(member) = self.members.get(&to) {
-            self.outbox.push(Envelope { to: member.name.clone(), head, body: body.clone() });
+            self.outbox.push(Envelope { to: member.name.clone(), header, body: body.clone() });
         }
     }
 
@@ -243,18 +243,18 @@ impl Leader {
     pub(crate) fn handle(
         &mut self,
         from: &str,
-        head: PipelineMessage,
+        header: PipelineMessage,
         body: Arc<Buffer>,
         now: f64,
     ) -> Result<()> {
         if self.is_finished() {
             return Ok(());
         }
-        if let PipelineMessage::Join { machine, worker_state, .. } = head {
+        if let PipelineMessage::Join { machine, worker_state, .. } = header {
             return self.admit(from, machine, worker_state, body, now);
         }
         let Some(id) = self.worker_id(from) else { return Ok(()) };
-        match (head, &mut self.phase) {
+        match (header, &mut self.phase) {
             (
                 PipelineMessage::Ready { view, bytes, lanes },
                 Phase::Migrating { pending, bytes: total_bytes, salvage },
@@ -290,8 +290,8 @@ impl Leader {
                 }
             }
             (PipelineMessage::ProbeReply, _) => {
-                if let Some(wire) = self.prober.on_reply(id, now) {
-                    self.policy.wired(id, wire);
+                if let Some(link) = self.prober.on_reply(id, now) {
+                    self.policy.wired(id, link);
                     self.events.extend(self.policy.events());
                 }
                 self.tick(now)?;
@@ -302,10 +302,10 @@ impl Leader {
             (PipelineMessage::PeerUnreachable { peer }, Phase::Migrating { .. } | Phase::Training { .. }) => {
                 self.unreachable_reports.push((now + FAILURE_GRACE_S, self.view, (id, peer)));
             }
-            (PipelineMessage::Draining { within }, _) => {
+            (PipelineMessage::Draining { notice_s }, _) => {
                 if let Some(member) = self.members.get_mut(&id).filter(|member| !member.is_draining) {
                     member.is_draining = true;
-                    self.events.push(Event::Noticed { worker: id, within });
+                    self.events.push(Event::Noticed { worker: id, within: notice_s });
                 }
                 if matches!(self.phase, Phase::Waiting) {
                     self.release_drained();
@@ -387,7 +387,7 @@ impl Leader {
             return self.start_layout(now);
         }
         if matches!(self.phase, Phase::Training { .. })
-            && !self.is_alone
+            && !self.is_single_machine
             && now - self.last_query >= POLICY_INTERVAL_S
         {
             self.query_policy(now);
@@ -398,7 +398,7 @@ impl Leader {
         {
             self.reconcile_steps();
             // If committed steps are missing, keep waiting, since a worker that has them may still join.
-            if self.steps >= self.prior_steps || is_late || self.is_alone {
+            if self.steps >= self.prior_steps || is_late || self.is_single_machine {
                 return self.start_layout(now);
             }
         }
@@ -435,7 +435,7 @@ impl Leader {
         self.pause.get_or_insert(Pause::since(now));
         let eligible: Vec<u64> = self.eligible().map(|(id, _)| *id).collect();
         let machines = eligible.len() as u32;
-        let (layout, why) = match self.is_alone {
+        let (layout, why) = match self.is_single_machine {
             true => (Layout::new(1, 1), "training on a single machine".to_string()),
             false => self.query_policy(now),
         };
@@ -484,14 +484,14 @@ impl Leader {
         let pause = self.pause.take().unwrap_or(Pause::since(now));
         let since = if self.layout.is_idle() { now } else { pause.since };
         let salvaged_fraction = f64::from(salvage.holders(self.layout.stages)) / f64::from(pause.workers);
-        let kept_seconds = pause.aborted_s * salvaged_fraction.min(1.0);
+        let salvaged_seconds = pause.aborted_s * salvaged_fraction.min(1.0);
         if std::mem::replace(&mut self.has_trained, !self.layout.is_idle()) && !self.layout.is_idle() {
             self.policy.paused(now - since);
         }
         let workers = self
             .members
             .iter()
-            .filter(|(id, member)| (**id != FULL_REPLICA || self.is_alone) && member.role.is_some());
+            .filter(|(id, member)| (**id != FULL_REPLICA || self.is_single_machine) && member.role.is_some());
         self.events.push(Event::Layout {
             view: self.view,
             step: self.steps,
@@ -500,8 +500,8 @@ impl Leader {
             workers: workers.map(|(id, _)| *id).collect(),
             why: self.layout_reason.clone(),
             kept_lanes: salvage.lanes(self.layout.stages).len() as u32,
-            kept_seconds,
-            repeated_seconds: pause.aborted_s - kept_seconds,
+            kept_seconds: salvaged_seconds,
+            repeated_seconds: pause.aborted_s - salvaged_seconds,
             paused_seconds: now - since,
             moved_bytes,
         });
@@ -528,12 +528,12 @@ impl Leader {
         let (salvaged, mut pending) = (salvage.by_stage(self.layout.stages), BTreeSet::new());
         for (id, member) in &self.members {
             let Some(role) = &member.role else { continue };
-            let head = PipelineMessage::StartStep {
+            let header = PipelineMessage::StartStep {
                 view: self.view,
                 step: self.steps,
                 salvaged: salvaged[role.stage as usize].clone(),
             };
-            self.outbox.push(Envelope { to: member.name.clone(), head, body: self.global_values.clone() });
+            self.outbox.push(Envelope { to: member.name.clone(), header, body: self.global_values.clone() });
             pending.insert(*id);
         }
         let is_full_step = salvaged.iter().all(|salvaged| salvaged.in_all_stages.is_empty());
@@ -618,7 +618,7 @@ impl Leader {
             self.end(reason);
             return Ok(());
         }
-        if !self.is_alone && (self.query_policy(now).0 != self.layout || self.needs_reassignment()) {
+        if !self.is_single_machine && (self.query_policy(now).0 != self.layout || self.needs_reassignment()) {
             return self.start_layout(now);
         }
         self.release_drained();
@@ -638,7 +638,7 @@ impl Leader {
     fn end(&mut self, reason: &str) {
         let (steps, global_values) = (self.steps, self.global_values.clone());
         let recipients =
-            self.members.keys().copied().filter(|id| *id == FULL_REPLICA || reason != HANDED_OVER);
+            self.members.keys().copied().filter(|id| *id == FULL_REPLICA || reason != LEADER_RESIGNED);
         for id in recipients.collect::<Vec<_>>() {
             self.send(id, PipelineMessage::Finished { steps }, &global_values);
         }

@@ -46,10 +46,10 @@ impl LeaderNode {
     pub(crate) fn handle(
         &mut self,
         model: &mut dyn LayeredModel,
-        (from, head, mut body): (&str, PipelineMessage, Arc<Buffer>),
+        (from, header, mut body): (&str, PipelineMessage, Arc<Buffer>),
         now: f64,
     ) -> Result<()> {
-        if let PipelineMessage::Join { machine, fingerprint_bytes, .. } = &head {
+        if let PipelineMessage::Join { machine, fingerprint_bytes, .. } = &header {
             let (fingerprint, global_values) = body.bytes().split_at(body.len().min(*fingerprint_bytes));
             if let Some(reason) = model.compare_fingerprint(fingerprint)? {
                 self.leader.reject(from, &machine.host, &reason);
@@ -57,9 +57,9 @@ impl LeaderNode {
             }
             body = Arc::new(Buffer::from(global_values));
         }
-        match head.is_for_leader() {
-            true => self.leader.handle(from, head, body, now)?,
-            false => self.full_replica.handle(model, from, head, body)?,
+        match header.is_for_leader() {
+            true => self.leader.handle(from, header, body, now)?,
+            false => self.full_replica.handle(model, from, header, body)?,
         }
         self.route(model, now)
     }
@@ -83,9 +83,9 @@ impl LeaderNode {
     ///
     /// # Errors
     /// Returns the errors of [`LeaderNode::handle`].
-    pub(crate) fn work(&mut self, model: &mut dyn LayeredModel, now: f64) -> Result<bool> {
+    pub(crate) fn poll(&mut self, model: &mut dyn LayeredModel, now: f64) -> Result<bool> {
         self.leader.tick(now)?;
-        let has_worked = self.full_replica.work(model)?;
+        let has_worked = self.full_replica.run_next_pass(model)?;
         self.route(model, now)?;
         Ok(has_worked)
     }
@@ -108,10 +108,10 @@ impl LeaderNode {
                 self.local = local;
                 return Ok(());
             }
-            for Envelope { head, body, .. } in local {
-                match head.is_for_leader() {
-                    true => self.leader.handle(&self.name, head, body, now)?,
-                    false => self.full_replica.handle(model, &self.name, head, body)?,
+            for Envelope { header, body, .. } in local {
+                match header.is_for_leader() {
+                    true => self.leader.handle(&self.name, header, body, now)?,
+                    false => self.full_replica.handle(model, &self.name, header, body)?,
                 }
             }
         }

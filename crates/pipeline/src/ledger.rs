@@ -14,13 +14,16 @@ use std::fs::{File, OpenOptions};
 use std::io::{ErrorKind, Write};
 use std::path::{Path, PathBuf};
 
+#[doc(hidden)]
+pub use crate::compat::ledger_aliases::*;
+
 /// The file name of the ledger in the run directory.
 pub const FILE: &str = "ledger.jsonl";
 
 /// The stored [`Event::Ended`] reason when the leader stepped down and another will continue the run.
-pub const HANDED_OVER: &str = "the lead is handed over";
+pub const LEADER_RESIGNED: &str = "the lead is handed over";
 /// The stored [`Event::Ended`] reason when the leader failed and another will continue the run.
-pub const LEAD_LOST: &str = "whoever led was lost";
+pub const LEADER_FAILED: &str = "whoever led was lost";
 
 /// A line of the ledger.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -72,6 +75,7 @@ pub enum Event {
         zone: Option<String>,
         /// Whether the machine is on-demand and priced accordingly.
         #[serde(default)]
+        #[doc(alias = "on_demand")]
         stays: bool,
     },
     /// A worker received a preemption notice.
@@ -89,6 +93,7 @@ pub enum Event {
         /// The worker ID.
         worker: u64,
         /// Whether it was drained first.
+        #[doc(alias = "drained")]
         handed_over: bool,
         /// A description of the cause.
         why: String,
@@ -109,10 +114,12 @@ pub enum Event {
         why: String,
         /// Number of lanes of an aborted step that had finished and need not be recomputed.
         #[serde(default)]
+        #[doc(alias = "salvaged_lanes")]
         kept_lanes: u32,
         /// The seconds of the aborted step that count as useful: its duration, multiplied by the fraction of
         /// its workers that hold such lanes.
         #[serde(default)]
+        #[doc(alias = "salvaged_seconds")]
         kept_seconds: f64,
         /// The rest of the aborted step's duration, which is repeated.
         repeated_seconds: f64,
@@ -131,7 +138,7 @@ pub enum Event {
         /// them.
         digest: String,
         /// The mean loss. A non-finite loss is stored as `null` and read as NaN.
-        #[serde(deserialize_with = "or_nan")]
+        #[serde(deserialize_with = "deserialize_or_nan")]
         loss: f64,
         /// The duration of the step.
         seconds: f64,
@@ -225,6 +232,7 @@ pub enum Event {
     #[doc(alias = "MachineRequested")]
     Wanted {
         /// Whether it should be an on-demand machine.
+        #[doc(alias = "on_demand")]
         stays: bool,
         /// The zone, if the request replaces a machine that was released there.
         zone: Option<String>,
@@ -248,8 +256,8 @@ pub enum Event {
     Ended {
         /// Number of committed steps.
         step: u64,
-        /// The reason: "steps" if all are done, "interrupted", "failed: ...", [`HANDED_OVER`] or
-        /// [`LEAD_LOST`].
+        /// The reason: "steps" if all are done, "interrupted", "failed: ...", [`LEADER_RESIGNED`] or
+        /// [`LEADER_FAILED`].
         reason: String,
     },
 }
@@ -262,12 +270,13 @@ pub struct Goal {
     /// Seconds until the deadline.
     pub seconds: f64,
     /// Number of on-demand machines.
+    #[doc(alias = "on_demand")]
     pub stay: u32,
     /// The price of each machine in dollars per hour, or empty if unknown.
     pub prices: Vec<f64>,
 }
 
-fn or_nan<'de, D: serde::Deserializer<'de>>(number: D) -> std::result::Result<f64, D::Error> {
+fn deserialize_or_nan<'de, D: serde::Deserializer<'de>>(number: D) -> std::result::Result<f64, D::Error> {
     Ok(Option::<f64>::deserialize(number)?.unwrap_or(f64::NAN))
 }
 
@@ -324,8 +333,11 @@ impl Ledger {
 }
 
 /// Returns the `lines` since the run last ended for a reason other than a leader change.
-pub(crate) fn ongoing(lines: &[Line]) -> &[Line] {
-    let is_end = |line: &Line| matches!(&line.event, Event::Ended { reason, .. } if ![HANDED_OVER, LEAD_LOST].contains(&&**reason));
+pub(crate) fn lines_since_last_end(lines: &[Line]) -> &[Line] {
+    let is_end = |line: &Line| match &line.event {
+        Event::Ended { reason, .. } => reason != LEADER_RESIGNED && reason != LEADER_FAILED,
+        _ => false,
+    };
     lines.rsplit(is_end).next().unwrap_or_default()
 }
 
@@ -337,7 +349,7 @@ pub fn last_worker(lines: &[Line]) -> u64 {
 
 /// The parsed contents of a ledger.
 #[derive(Clone, Debug, Default)]
-pub struct Read {
+pub struct LedgerContents {
     /// The valid lines.
     pub lines: Vec<Line>,
     /// The one-based numbers of invalid lines, such as the last line of a killed process.
@@ -348,7 +360,7 @@ pub struct Read {
 ///
 /// # Errors
 /// Returns [`Error::Io`] if the file cannot be read.
-pub fn read(run_dir: &Path) -> Result<Option<Read>> {
+pub fn read(run_dir: &Path) -> Result<Option<LedgerContents>> {
     let path = run_dir.join(FILE);
     let bytes = match std::fs::read(&path) {
         Ok(bytes) => bytes,
@@ -357,15 +369,15 @@ pub fn read(run_dir: &Path) -> Result<Option<Read>> {
         }
         Err(error) => return Err(Error::io(format!("cannot read {}", path.display()))(error)),
     };
-    let mut read = Read::default();
+    let mut contents = LedgerContents::default();
     for (number, text) in (1..).zip(bytes.split(|byte| *byte == b'\n')) {
         match serde_json::from_slice(text) {
-            Ok(line) => read.lines.push(line),
+            Ok(line) => contents.lines.push(line),
             Err(_) if text.iter().all(u8::is_ascii_whitespace) => {}
-            Err(_) => read.damaged.push(number),
+            Err(_) => contents.damaged.push(number),
         }
     }
-    Ok(Some(read))
+    Ok(Some(contents))
 }
 
 #[cfg(test)]
@@ -396,7 +408,7 @@ mod tests {
         drop(ledger);
         let step = Event::Step { step: 0, samples: 1, digest: "0".into(), loss: f64::NAN, seconds: 1.0 };
         Ledger::open(&run_dir).unwrap().write(step).unwrap();
-        let Read { lines, damaged } = read(&run_dir).unwrap().unwrap();
+        let LedgerContents { lines, damaged } = read(&run_dir).unwrap().unwrap();
         assert_eq!((lines.len(), damaged), (2, vec![2]), "{lines:?}");
         assert!(
             matches!(lines[1].event, Event::Step { loss, .. } if loss.is_nan()),

@@ -38,8 +38,8 @@ mod worker;
 
 pub use checkpoint::write_atomic;
 pub use compat::*;
-pub use driver::{ControlRequest, RunHooks, Setup, run_leader, run_worker};
+pub use driver::{ControlRequest, LeaderConfig, RunHooks, run_leader, run_worker};
 pub use layout_policy::{AvailableWorker, ClusterState, LayoutPolicy, Stage};
-pub use model::{ForwardOutput, Gradient, LayeredModel, Pass, Review, TrainingSpec};
+pub use model::{ForwardOutput, Gradient, LayeredModel, MicroBatch, Review, TrainingSpec};
 pub use planner::{BackgroundPlanner, Planner};
 pub use protocol::Machine;

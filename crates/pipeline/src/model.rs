@@ -11,7 +11,7 @@ use std::sync::Arc;
 
 /// One micro-batch (lane) of a step.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Pass {
+pub struct MicroBatch {
     /// The zero-based step.
     pub step: u64,
     /// The zero-based lane within the step.
@@ -19,6 +19,7 @@ pub struct Pass {
     /// The dataset indices of its samples.
     pub samples: Vec<u32>,
     /// The fraction of the step's samples that this lane holds.
+    #[doc(alias = "sample_fraction")]
     pub share: f64,
 }
 
@@ -72,8 +73,8 @@ pub enum Review {
     Repeat(Buffer),
 }
 
-/// A model whose layers are numbered from 0. The same layers, state and pass must give bitwise identical
-/// results on every machine.
+/// A model whose layers are numbered from 0. The same layers, state and micro-batch must give bitwise
+/// identical results on every machine.
 pub trait LayeredModel {
     /// Runs the forward pass of `layers`. `input` is the output of the preceding layer, or `None` for the
     /// first stage, which reads the samples. With `recompute`, only the input is stored and the backward pass
@@ -83,7 +84,7 @@ pub trait LayeredModel {
     /// Returns any error of the model, which ends the run.
     fn forward(
         &mut self,
-        pass: &Pass,
+        micro_batch: &MicroBatch,
         layers: Range<u32>,
         input: Option<Arc<Buffer>>,
         recompute: bool,
@@ -92,7 +93,7 @@ pub trait LayeredModel {
     /// Runs the backward pass of `layers` after their forward pass. `gradient` is the gradient of their
     /// output, or `None` for the last stage.
     ///
-    /// Writes the parameter gradients of the lane's mean loss, multiplied by [`Pass::share`], to
+    /// Writes the parameter gradients of the lane's mean loss, multiplied by [`MicroBatch::share`], to
     /// `accumulator`. Every lane must write the same number of values. Returns the gradient of the input, or
     /// `None` for the first stage.
     ///
@@ -100,7 +101,7 @@ pub trait LayeredModel {
     /// Returns any error of the model, which ends the run.
     fn backward(
         &mut self,
-        pass: &Pass,
+        micro_batch: &MicroBatch,
         layers: Range<u32>,
         gradient: Option<Arc<Buffer>>,
         accumulator: &mut Gradient,
@@ -141,6 +142,7 @@ pub trait LayeredModel {
     fn restore(&mut self, layer: u32, state: &Buffer) -> Result<()>;
 
     /// Releases all layers outside `layers`, and all passes in progress.
+    #[doc(alias = "retain_layers")]
     fn keep(&mut self, layers: Range<u32>);
 
     /// Starts an attempt at a step. The correction is empty unless the attempt follows a [`Review::Repeat`].
@@ -251,40 +253,40 @@ impl TrainingSpec {
 
     /// Returns the number of lanes in `step`. Each lane has at least one sample. If a full batch has two or
     /// more samples per lane, a smaller batch uses fewer lanes in order to keep two samples in each.
-    pub fn lanes_of(&self, step: u64) -> u32 {
+    pub fn lane_count(&self, step: u64) -> u32 {
         let min_samples = if self.batch >= 2 * self.lanes { 2 } else { 1 };
         self.lanes.min((self.positions(step).len() as u32 / min_samples).max(1))
     }
 }
 
 /// Returns the range of part `index` when `length` items are split evenly into `parts`.
-pub fn part(length: usize, index: usize, parts: usize) -> Range<usize> {
+pub fn split_range(length: usize, index: usize, parts: usize) -> Range<usize> {
     length * index / parts..length * (index + 1) / parts
 }
 
-/// A generator of passes that caches the sample order of the current epoch.
-pub(crate) struct Passes {
+/// A generator of micro-batches that caches the sample order of the current epoch.
+pub(crate) struct MicroBatches {
     pub(crate) spec: TrainingSpec,
     order: Option<(u64, Vec<u32>)>,
 }
 
-impl Passes {
-    pub(crate) fn new(spec: TrainingSpec) -> Passes {
-        Passes { spec, order: None }
+impl MicroBatches {
+    pub(crate) fn new(spec: TrainingSpec) -> MicroBatches {
+        MicroBatches { spec, order: None }
     }
 
-    pub(crate) fn get(&mut self, step: u64, lane: u32) -> Pass {
+    pub(crate) fn get(&mut self, step: u64, lane: u32) -> MicroBatch {
         let spec = &self.spec;
         let epoch = step / spec.steps_per_epoch();
         if self.order.as_ref().is_none_or(|(cached, _)| *cached != epoch) {
             self.order = Some((epoch, crate::sampler::epoch(spec.seed, epoch, spec.samples)));
         }
         let positions = spec.positions(step);
-        let lane_range = part(positions.len(), lane as usize, spec.lanes_of(step) as usize);
+        let lane_range = split_range(positions.len(), lane as usize, spec.lane_count(step) as usize);
         let order = self.order.as_ref().map_or(&[][..], |(_, order)| order);
         let samples = order[positions.start as usize..positions.end as usize][lane_range].to_vec();
         let share = samples.len() as f64 / positions.len() as f64;
-        Pass { step, lane, samples, share }
+        MicroBatch { step, lane, samples, share }
     }
 }
 
@@ -298,18 +300,21 @@ mod tests {
             [(10, 4, 2), (9, 4, 2), (13, 4, 2), (1, 4, 2), (5, 8, 4), (7, 1, 1), (70, 16, 4)]
         {
             let spec = TrainingSpec { samples, batch, lanes, steps: 9, seed: Some(1), layers: 1, data: 0 };
-            let mut passes = Passes::new(spec.clone());
+            let mut micro_batches = MicroBatches::new(spec.clone());
             let mut seen = Vec::new();
             for step in 0..spec.steps_per_epoch() {
-                let step_passes: Vec<Pass> =
-                    (0..spec.lanes_of(step)).map(|lane| passes.get(step, lane)).collect();
-                assert!((step_passes.iter().map(|pass| pass.share).sum::<f64>() - 1.0).abs() < 1e-12);
+                let step_micro_batches: Vec<MicroBatch> =
+                    (0..spec.lane_count(step)).map(|lane| micro_batches.get(step, lane)).collect();
+                assert!(
+                    (step_micro_batches.iter().map(|micro_batch| micro_batch.share).sum::<f64>() - 1.0).abs()
+                        < 1e-12
+                );
                 let min_samples = if batch >= 2 * lanes && samples > 1 { 2 } else { 1 };
                 assert!(
-                    step_passes.iter().all(|pass| pass.samples.len() >= min_samples),
-                    "{spec:?}: {step_passes:?}"
+                    step_micro_batches.iter().all(|micro_batch| micro_batch.samples.len() >= min_samples),
+                    "{spec:?}: {step_micro_batches:?}"
                 );
-                seen.extend(step_passes.into_iter().flat_map(|pass| pass.samples));
+                seen.extend(step_micro_batches.into_iter().flat_map(|micro_batch| micro_batch.samples));
             }
             seen.sort_unstable();
             assert_eq!(seen, (0..samples).collect::<Vec<u32>>(), "{spec:?}");

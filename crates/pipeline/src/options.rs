@@ -2,7 +2,7 @@
 
 use crate::background::BackgroundTask;
 use crate::checkpoint::write_atomic;
-use crate::ledger::{Event, Line, format_duration, ongoing};
+use crate::ledger::{Event, Line, format_duration, lines_since_last_end};
 use crate::planner::{BackgroundPlanner, Budget, Planner, Prices, planning_error};
 use crate::protocol::Machine;
 use dunlin_comm::time::unix_time;
@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 /// The file name of the copy of the price file in the run directory.
-pub const PRICES: &str = "ledger.prices";
+pub const PRICES_FILE: &str = "ledger.prices";
 
 /// The default on-demand price, as a multiple of the highest spot price at the start.
 const ON_DEMAND_FACTOR: f64 = 3.0;
@@ -41,7 +41,7 @@ impl SpotOptions {
     /// Returns the deadline as a Unix time, preferring an earlier one recorded in the ledger `lines`. The two
     /// can differ because each machine resolves a relative deadline, such as "6h", from its own start time.
     pub fn effective_deadline(&self, lines: &[Line]) -> Option<f64> {
-        let recorded = ongoing(lines).iter().filter_map(|line| match line.event {
+        let recorded = lines_since_last_end(lines).iter().filter_map(|line| match line.event {
             Event::Due { seconds, .. } if self.name.is_some() => Some(line.at + seconds),
             _ => None,
         });
@@ -83,7 +83,7 @@ pub fn deadline_summary(deadline: f64) -> Event {
 struct PriceFile {
     source: PriceSource,
     /// The task that reloads the file. It runs in the background, because the file may be on a network disk.
-    reading: BackgroundTask<(PriceSource, Result<Option<PriceSeries>>)>,
+    pending_reload: BackgroundTask<(PriceSource, Result<Option<PriceSeries>>)>,
     series: PriceSeries,
     on_demand: f64,
     /// Seconds that the run had lasted when this process became the leader.
@@ -108,7 +108,7 @@ impl PriceSource {
         if let Some(copy) = &self.copy {
             write_atomic(copy, &self.text)?;
         }
-        Ok(series.begun_at(self.started_at))
+        Ok(series.aligned_to_start(self.started_at))
     }
 
     /// Reloads the prices if the file has changed. A missing file counts as unchanged, since it may be being
@@ -128,12 +128,12 @@ impl PriceFile {
         let Some(path) = options.prices.clone() else { return Ok(None) };
         let text = std::fs::read(&path).map_err(Error::io(format!("reading {}", path.display())))?.into();
         let source =
-            PriceSource { path, copy: run_dir.map(|run_dir| run_dir.join(PRICES)), text, started_at };
+            PriceSource { path, copy: run_dir.map(|run_dir| run_dir.join(PRICES_FILE)), text, started_at };
         let series = source.load()?;
         let on_demand = options.on_demand_price.unwrap_or(ON_DEMAND_FACTOR * highest_price(&series, 0.0));
         Ok(Some(PriceFile {
             source,
-            reading: BackgroundTask::new(),
+            pending_reload: BackgroundTask::new(),
             series,
             on_demand,
             elapsed_s: unix_time() - started_at,
@@ -160,9 +160,9 @@ impl Prices for PriceFile {
     }
 
     fn renew(&mut self) {
-        if !self.reading.is_busy() {
+        if !self.pending_reload.is_busy() {
             let mut source = self.source.clone();
-            self.reading.start(move || {
+            self.pending_reload.start(move || {
                 let series = source.reload().transpose();
                 (source, series)
             });
@@ -170,7 +170,7 @@ impl Prices for PriceFile {
     }
 
     fn news(&mut self) -> Option<String> {
-        let (source, series) = self.reading.take()?;
+        let (source, series) = self.pending_reload.take()?;
         self.source = source;
         match series {
             Ok(series) => self.series = series?,
@@ -187,7 +187,7 @@ mod tests {
 
     fn reload_and_wait(file: &mut PriceFile) -> Option<String> {
         file.renew();
-        std::iter::from_fn(|| file.reading.is_busy().then(|| file.news())).last()?
+        std::iter::from_fn(|| file.pending_reload.is_busy().then(|| file.news())).last()?
     }
 
     #[test]
@@ -200,7 +200,11 @@ mod tests {
         write("");
         let options = SpotOptions { prices: Some(path.clone()), ..SpotOptions::default() };
         let mut file = PriceFile::open(&options, None, unix_time() - 5000.0).unwrap().unwrap();
-        let machine = |zone: &str, stays| Machine { zone: Some(zone.into()), stays, ..Machine::default() };
+        let machine = |zone: &str, is_on_demand| Machine {
+            zone: Some(zone.into()),
+            stays: is_on_demand,
+            ..Machine::default()
+        };
         let machines = [machine("a", false), machine("unknown", false), machine("a", true)];
         let prices = |file: &PriceFile| machines.each_ref().map(|machine| file.of(machine, 0.0));
         assert_eq!(prices(&file), [1.0, 2.0, 6.0]);

@@ -16,11 +16,13 @@ use crate::profile::{LinkProfile, ModelProfile};
 pub use background::BackgroundPlanner;
 pub use budget::{Budget, Prices};
 use dunlin_comm::{Error, Result};
-use dunlin_spot::account::Standing;
+use dunlin_spot::account::PlanState;
 use dunlin_spot::cost::CostModel;
-use dunlin_spot::forecast::{FORECASTERS, Forecaster, Kind, Scoring, Settings as Forecast, score};
-use dunlin_spot::pipeline::{Entry, LayerTable, MOST_MACHINES, Settings, profile};
-use dunlin_spot::policy::{Chances, Decider, Notice, Sight};
+use dunlin_spot::forecast::{
+    FORECASTERS, Forecaster, ForecasterKind, ScoringSchedule, Settings as ForecastSettings, score,
+};
+use dunlin_spot::pipeline::{LayerTable, LayoutEstimate, MAX_MACHINES, Settings, simulate_all_layouts};
+use dunlin_spot::policy::{Notice, Observation, OnlinePolicy, StochasticPolicy};
 use dunlin_spot::profile::{Dollars, Profile};
 use dunlin_spot::{Interval, Layout};
 use serde_json::json;
@@ -119,13 +121,13 @@ impl Planner {
 
     /// Extends the estimates to layouts of up to `machines` machines.
     fn extend_to(&mut self, machines: u32) {
-        if machines.min(MOST_MACHINES) > self.max_machines {
-            self.max_machines = machines.min(MOST_MACHINES).next_power_of_two();
+        if machines.min(MAX_MACHINES) > self.max_machines {
+            self.max_machines = machines.min(MAX_MACHINES).next_power_of_two();
         }
     }
 
     /// Adopts the estimates of a `copy` of this planner, if they are still current.
-    pub(crate) fn adopt(&mut self, copy: Planner) {
+    pub(crate) fn adopt_estimates(&mut self, copy: Planner) {
         if copy.estimated_for == (self.link, self.max_machines) {
             (self.table, self.estimated, self.estimated_for) =
                 (copy.table, copy.estimated, copy.estimated_for);
@@ -143,14 +145,14 @@ impl Planner {
         }
         let (model_profile, link) = (&self.model_profile, self.link.unwrap_or(LinkProfile::ASSUMED));
         self.table = model_profile.table(link).map_err(planning_error)?;
-        let replica_transfer_ms = link.ms(4.0 * model_profile.parameters());
-        let entries =
-            profile(&self.table, &Settings::default(), self.max_machines).map_err(planning_error)?;
-        let allowed = entries.into_iter().filter(|Entry { layout, .. }| {
+        let replica_transfer_ms = link.transfer_ms(4.0 * model_profile.parameters());
+        let entries = simulate_all_layouts(&self.table, &Settings::default(), self.max_machines)
+            .map_err(planning_error)?;
+        let allowed = entries.into_iter().filter(|LayoutEstimate { layout, .. }| {
             layout.pipelines <= model_profile.lanes
                 && model_profile.stages.is_none_or(|stages| stages == layout.stages)
         });
-        let rate = |entry: Entry| {
+        let rate = |entry: LayoutEstimate| {
             Some((
                 entry.layout,
                 1e3 * f64::from(model_profile.batch) / (entry.iteration_ms? + replica_transfer_ms),
@@ -260,22 +262,31 @@ impl Planner {
         self.extend_to(machines);
         self.estimate()?;
         let profile = Profile::parse(&self.profile(), "of this run").map_err(planning_error)?;
-        if profile.fewest_machines() > machines {
+        if profile.min_machines() > machines {
             return Ok((Layout::IDLE, self.idle_reason(machines)));
         }
         let costs = CostModel::new(&profile);
         let history = &self.intervals[self.intervals.len().saturating_sub(HISTORY_INTERVALS)..];
-        let settings =
-            Forecast { lowest: profile.fewest_machines(), history: Some(12), ..Forecast::default() };
+        let settings = ForecastSettings {
+            lowest: profile.min_machines(),
+            history: Some(12),
+            ..ForecastSettings::default()
+        };
         let forecaster = best_forecaster(history, &settings).map_err(planning_error)?;
-        let (standing, sight) = (Standing { layout: from, owed_ms: 0.0 }, Sight { machines, certain: &[] });
+        let (plan_state, observation) =
+            (PlanState { layout: from, owed_ms: 0.0 }, Observation { machines, certain: &[] });
         let decision = match goal {
-            Some(goal) => self.decide_for_deadline(forecaster, &costs.releasing(), (standing, sight), goal),
+            Some(goal) => self.decide_for_deadline(
+                forecaster,
+                &costs.releasing_unused(),
+                (plan_state, observation),
+                goal,
+            ),
             None => {
-                let mut decider =
-                    Chances::new(forecaster, &costs, self.model_profile.interval_s, Notice::None);
-                history.iter().for_each(|interval| decider.observe(*interval));
-                decider.decide(standing, sight)
+                let mut policy =
+                    StochasticPolicy::new(forecaster, &costs, self.model_profile.interval_s, Notice::None);
+                history.iter().for_each(|interval| policy.observe(*interval));
+                policy.decide(plan_state, observation)
             }
         };
         if decision.layout.machines() <= machines {
@@ -323,10 +334,13 @@ pub fn replay(lines: &[Line]) -> Result<Vec<(&Line, Layout)>> {
 
 /// Returns the forecaster with the best score on `history`, or the hazard forecaster while the history is too
 /// short.
-fn best_forecaster(history: &[Interval], settings: &Forecast) -> dunlin_spot::Result<Box<dyn Forecaster>> {
-    let mut best = (Kind::named("hazard")?, f64::INFINITY);
+fn best_forecaster(
+    history: &[Interval],
+    settings: &ForecastSettings,
+) -> dunlin_spot::Result<Box<dyn Forecaster>> {
+    let mut best = (ForecasterKind::named("hazard")?, f64::INFINITY);
     if history.len() >= MIN_SCORING_INTERVALS && history.iter().any(|interval| !interval.is_quiet()) {
-        let scoring = Scoring { first: MIN_SCORING_INTERVALS / 3, horizon: 6, stride: 3 };
+        let scoring = ScoringSchedule { first: MIN_SCORING_INTERVALS / 3, horizon: 6, stride: 3 };
         for kind in FORECASTERS {
             let crps = score(&mut *kind.make(settings)?, history, &scoring).mean_crps();
             if crps < best.1 {

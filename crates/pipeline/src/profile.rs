@@ -55,7 +55,7 @@ impl LinkProfile {
     pub(crate) const ASSUMED: LinkProfile = LinkProfile { latency_seconds: 1.4e-4, bytes_per_second: 1.25e9 };
 
     /// Returns the transfer time of `bytes` in milliseconds.
-    pub(crate) fn ms(self, bytes: f64) -> f64 {
+    pub(crate) fn transfer_ms(self, bytes: f64) -> f64 {
         1e3 * (self.latency_seconds + bytes / self.bytes_per_second)
     }
 }
@@ -92,7 +92,7 @@ impl ModelProfile {
             // The layer table assumes 2 bytes per gradient value and this crate sends 4, so halve the
             // bandwidth.
             all_reduce_gbit: 8e-9 * link.bytes_per_second / 2.0,
-            network: Network::new([0.0, 1e9].map(|bytes| (bytes, link.ms(bytes))).to_vec())?,
+            network: Network::new([0.0, 1e9].map(|bytes| (bytes, link.transfer_ms(bytes))).to_vec())?,
             layers: self.layers.iter().map(layer).collect(),
         })
     }

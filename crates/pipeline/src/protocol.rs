@@ -93,7 +93,7 @@ pub(crate) enum Verdict {
     Diverged { worker: String, reason: String },
 }
 
-/// The head of a protocol message.
+/// The header of a protocol message.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) enum PipelineMessage {
     /// Worker to leader: a request to join. Body: its fingerprint, followed by the last global values that
@@ -186,7 +186,7 @@ pub(crate) enum PipelineMessage {
     /// Worker to leader: a preemption notice, with the seconds remaining. [`PipelineMessage::CancelDrain`]
     /// withdraws it.
     Draining {
-        within: Option<f64>,
+        notice_s: Option<f64>,
     },
     CancelDrain,
     /// Leader to worker: exit, because the worker is no longer needed.
@@ -236,6 +236,6 @@ impl PipelineMessage {
 #[derive(Clone, Debug)]
 pub(crate) struct Envelope {
     pub(crate) to: String,
-    pub(crate) head: PipelineMessage,
+    pub(crate) header: PipelineMessage,
     pub(crate) body: Arc<Buffer>,
 }

@@ -7,16 +7,16 @@ use crate::layout_policy::{ClusterState, LayoutPolicy, Stage};
 use crate::leader::Leader;
 use crate::leader_node::LeaderNode;
 use crate::ledger::Event;
-use crate::model::{LayeredModel, TrainingSpec, part};
+use crate::model::{LayeredModel, TrainingSpec, split_range};
 use crate::protocol::{Envelope, Machine, PipelineMessage};
 use crate::sampler;
-use crate::worker::{End, Worker};
+use crate::worker::{StopReason, Worker};
 use dunlin_comm::Buffer;
 use dunlin_rng::{Stream, cases, stream};
 use dunlin_spot::Layout;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
-use toy::{LAYERS, Toy};
+use toy::{LAYERS, ToyModel};
 
 const LEADER: &str = "home";
 /// The value of [`TrainingSpec::data`] that selects a model that repeats every other step.
@@ -42,7 +42,7 @@ impl LayoutPolicy for RandomPolicy {
     }
 
     fn cut(&self, stages: u32) -> Vec<Stage> {
-        let stage = |index| part(LAYERS as usize, index as usize, stages as usize);
+        let stage = |index| split_range(LAYERS as usize, index as usize, stages as usize);
         (0..stages)
             .map(|index| Stage {
                 layers: stage(index).start as u32..stage(index).end as u32,
@@ -84,12 +84,12 @@ type Checkpoint = (u64, Arc<Buffer>, Vec<Buffer>);
 /// The messages in flight from one process to another.
 type Queue = VecDeque<(PipelineMessage, Arc<Buffer>)>;
 
-struct World {
+struct Simulation {
     spec: TrainingSpec,
     seed: u64,
     node: LeaderNode,
-    full_replica: Toy,
-    workers: BTreeMap<String, (Worker, Toy)>,
+    full_replica: ToyModel,
+    workers: BTreeMap<String, (Worker, ToyModel)>,
     links: BTreeMap<(String, String), Queue>,
     events: Vec<Event>,
     checkpoint: Checkpoint,
@@ -103,8 +103,8 @@ fn start_leader(
     expected_workers: Option<usize>,
     checkpoint: &Checkpoint,
     last_id: u64,
-) -> (LeaderNode, Toy) {
-    let mut full_replica = Toy::new();
+) -> (LeaderNode, ToyModel) {
+    let mut full_replica = ToyModel::new();
     full_replica.repeats = spec.data == REPEATING;
     for (layer, state) in checkpoint.2.iter().enumerate() {
         full_replica.restore(layer as u32, state).unwrap();
@@ -124,11 +124,11 @@ fn start_leader(
     (node, full_replica)
 }
 
-impl World {
-    fn new(spec: TrainingSpec, seed: u64, expected_workers: Option<usize>) -> World {
+impl Simulation {
+    fn new(spec: TrainingSpec, seed: u64, expected_workers: Option<usize>) -> Simulation {
         let checkpoint = (0, Arc::default(), Vec::new());
         let (node, full_replica) = start_leader(&spec, (seed, None), expected_workers, &checkpoint, 0);
-        World {
+        Simulation {
             spec,
             seed,
             node,
@@ -153,7 +153,7 @@ impl World {
             Worker::new((name.clone(), LEADER.into()), Machine::default(), 0..0, (0, Arc::default()));
         worker.fingerprint = fingerprint;
         worker.join();
-        self.workers.insert(name.clone(), (worker, Toy::new()));
+        self.workers.insert(name.clone(), (worker, ToyModel::new()));
         self.flush_outbox(&name);
     }
 
@@ -163,9 +163,9 @@ impl World {
             Some((worker, _)) => std::mem::take(&mut worker.outbox),
             None => std::mem::take(&mut self.node.outbox),
         };
-        for Envelope { to, head, body } in outbox {
+        for Envelope { to, header, body } in outbox {
             if to == LEADER || self.workers.contains_key(&to) {
-                self.links.entry((name.into(), to)).or_default().push_back((head, body));
+                self.links.entry((name.into(), to)).or_default().push_back((header, body));
             }
         }
         self.events.append(&mut self.node.leader.events);
@@ -205,9 +205,10 @@ impl World {
     /// Fails the leader and starts a new one from the checkpoint.
     fn fail_leader(&mut self) {
         self.links.retain(|(from, to), _| from != LEADER && to != LEADER);
-        let known = self.events.iter().filter(|event| matches!(event, Event::Came { .. })).count() as u64;
+        let joined_count =
+            self.events.iter().filter(|event| matches!(event, Event::Came { .. })).count() as u64;
         (self.node, self.full_replica) =
-            start_leader(&self.spec, (self.seed, None), Some(2), &self.checkpoint, known);
+            start_leader(&self.spec, (self.seed, None), Some(2), &self.checkpoint, joined_count);
         // The workers rejoin in any order.
         for name in self.workers.keys().cloned().collect::<Vec<_>>() {
             self.workers.get_mut(&name).unwrap().0.join();
@@ -233,23 +234,22 @@ impl World {
             .collect();
         if !busy_links.is_empty() && stream.below(3) > 0 {
             let link = &busy_links[stream.below(busy_links.len())];
-            let (head, body) = self.links.get_mut(link).unwrap().pop_front().unwrap();
+            let (header, body) = self.links.get_mut(link).unwrap().pop_front().unwrap();
             // Check that every message survives serialization.
-            let head: PipelineMessage = postcard::from_bytes(&postcard::to_stdvec(&head).unwrap()).unwrap();
+            let header: PipelineMessage =
+                postcard::from_bytes(&postcard::to_stdvec(&header).unwrap()).unwrap();
             match self.workers.get_mut(&link.1) {
-                Some((worker, toy)) => worker.handle(toy, &link.0, head, body).unwrap(),
+                Some((worker, toy)) => worker.handle(toy, &link.0, header, body).unwrap(),
                 None => {
-                    let outcome = self.node.handle(&mut self.full_replica, (&link.0, head, body), self.now);
+                    let outcome = self.node.handle(&mut self.full_replica, (&link.0, header, body), self.now);
                     self.flush_outbox(LEADER);
                     self.recover(outcome);
                 }
             }
             self.flush_outbox(&link.1.clone());
-            if self
-                .workers
-                .get(&link.1)
-                .is_some_and(|(worker, _)| matches!(worker.end, Some(End::Left | End::Rejected(_))))
-            {
+            if self.workers.get(&link.1).is_some_and(|(worker, _)| {
+                matches!(worker.stop_reason, Some(StopReason::Left | StopReason::Rejected(_)))
+            }) {
                 self.kill(&link.1.clone());
             }
             return;
@@ -257,9 +257,9 @@ impl World {
         let names: Vec<String> = self.workers.keys().cloned().chain([LEADER.to_string()]).collect();
         let name = &names[stream.below(names.len())];
         match self.workers.get_mut(name) {
-            Some((worker, toy)) => worker.work(toy).map(|_| ()).unwrap(),
+            Some((worker, toy)) => worker.run_next_pass(toy).map(|_| ()).unwrap(),
             None => {
-                let worked = self.node.work(&mut self.full_replica, self.now);
+                let worked = self.node.poll(&mut self.full_replica, self.now);
                 self.flush_outbox(LEADER);
                 self.recover(worked.map(|_| ()));
             }
@@ -301,17 +301,17 @@ fn spec() -> TrainingSpec {
 }
 
 /// Trains on a single machine and returns the reference result.
-fn train_alone() -> (Vec<u32>, World) {
+fn train_alone() -> (Vec<u32>, Simulation) {
     train_alone_with(spec())
 }
 
-fn train_alone_with(spec: TrainingSpec) -> (Vec<u32>, World) {
-    let mut world = World::new(spec, 0, None);
-    while !world.node.is_finished() {
-        world.advance(&mut stream(0, "alone", &[]));
+fn train_alone_with(spec: TrainingSpec) -> (Vec<u32>, Simulation) {
+    let mut simulation = Simulation::new(spec, 0, None);
+    while !simulation.node.is_finished() {
+        simulation.advance(&mut stream(0, "alone", &[]));
     }
-    world.check_digests();
-    (world.full_replica.bits(), world)
+    simulation.check_digests();
+    (simulation.full_replica.bits(), simulation)
 }
 
 #[test]
@@ -336,55 +336,59 @@ fn check_random_faults(spec: &TrainingSpec) {
     let (expected, reference) = train_alone_with(spec.clone());
     for seed in 0..cases(300, 20_000) as u64 {
         let mut stream = stream(seed, "faults", &[]);
-        let mut world = World::new(spec.clone(), seed, Some(3));
-        (0..3).for_each(|_| world.join());
+        let mut simulation = Simulation::new(spec.clone(), seed, Some(3));
+        (0..3).for_each(|_| simulation.join());
         let (mut iterations, mut faults) = (0, 0);
         // The iterations at which workers withdraw their preemption notices, possibly too late.
         let mut withdrawn: Vec<(usize, String)> = Vec::new();
-        while !world.node.is_finished() {
+        while !simulation.node.is_finished() {
             iterations += 1;
-            assert!(iterations < 200_000, "seed {seed} does not finish: {}", world.describe());
-            world.advance(&mut stream);
+            assert!(iterations < 200_000, "seed {seed} does not finish: {}", simulation.describe());
+            simulation.advance(&mut stream);
             if stream.below(150) == 0 && faults < 12 {
                 faults += 1;
-                let names: Vec<String> = world.workers.keys().cloned().collect();
+                let names: Vec<String> = simulation.workers.keys().cloned().collect();
                 let victim = names.get(stream.below(names.len().max(1))).cloned();
                 match (stream.below(11), victim) {
-                    (0..3, Some(victim)) => world.kill(&victim),
+                    (0..3, Some(victim)) => simulation.kill(&victim),
                     (3..5, Some(victim)) => {
-                        world.workers.get_mut(&victim).unwrap().0.drain(Some(5.0));
+                        simulation.workers.get_mut(&victim).unwrap().0.drain(Some(5.0));
                         withdrawn.extend(
                             (stream.below(2) == 0).then(|| (iterations + stream.below(200), victim.clone())),
                         );
-                        world.flush_outbox(&victim);
+                        simulation.flush_outbox(&victim);
                     }
                     (5, _) => {
                         if let Some((steps, global_values)) =
-                            world.node.full_replica.full_model_progress(LAYERS)
+                            simulation.node.full_replica.full_model_progress(LAYERS)
                         {
-                            let states = (0..LAYERS).map(|layer| world.full_replica.state(layer).unwrap());
-                            world.checkpoint = (steps, global_values, states.collect());
+                            let states =
+                                (0..LAYERS).map(|layer| simulation.full_replica.state(layer).unwrap());
+                            simulation.checkpoint = (steps, global_values, states.collect());
                         }
                     }
-                    (6, _) => world.fail_leader(),
-                    (7..9, Some(_)) => world.break_random_link(&mut stream),
-                    _ => world.join(),
+                    (6, _) => simulation.fail_leader(),
+                    (7..9, Some(_)) => simulation.break_random_link(&mut stream),
+                    _ => simulation.join(),
                 }
             }
             for (_, name) in withdrawn.extract_if(.., |(at, _)| *at <= iterations) {
-                if let Some((worker, _)) = world.workers.get_mut(&name) {
+                if let Some((worker, _)) = simulation.workers.get_mut(&name) {
                     worker.cancel_drain();
-                    world.flush_outbox(&name);
+                    simulation.flush_outbox(&name);
                 }
             }
-            if world.workers.len() < 2 {
-                world.join();
+            if simulation.workers.len() < 2 {
+                simulation.join();
             }
         }
-        world.check_digests();
-        assert_eq!(rejections(&world), 0, "seed {seed}");
-        assert!(world.full_replica.bits() == expected, "seed {seed}: the result is not bitwise identical");
-        assert_eq!(world.losses(), reference.losses(), "seed {seed}");
+        simulation.check_digests();
+        assert_eq!(rejections(&simulation), 0, "seed {seed}");
+        assert!(
+            simulation.full_replica.bits() == expected,
+            "seed {seed}: the result is not bitwise identical"
+        );
+        assert_eq!(simulation.losses(), reference.losses(), "seed {seed}");
     }
 }
 
@@ -393,25 +397,25 @@ fn drained_worker_leaves_without_repeating_a_step() {
     let expected = train_alone().0;
     for seed in 0..50 {
         let mut stream = stream(seed, "notices", &[]);
-        let mut world = World::new(spec(), seed, Some(4));
-        (0..4).for_each(|_| world.join());
-        while !world.node.is_finished() {
-            if world.node.leader.steps() == 5 && world.workers.contains_key("w2") {
-                world.workers.get_mut("w2").unwrap().0.drain(None);
-                world.flush_outbox("w2");
-                while world.workers.contains_key("w2") && !world.node.is_finished() {
-                    world.advance(&mut stream);
+        let mut simulation = Simulation::new(spec(), seed, Some(4));
+        (0..4).for_each(|_| simulation.join());
+        while !simulation.node.is_finished() {
+            if simulation.node.leader.steps() == 5 && simulation.workers.contains_key("w2") {
+                simulation.workers.get_mut("w2").unwrap().0.drain(None);
+                simulation.flush_outbox("w2");
+                while simulation.workers.contains_key("w2") && !simulation.node.is_finished() {
+                    simulation.advance(&mut stream);
                 }
             }
-            world.advance(&mut stream);
+            simulation.advance(&mut stream);
         }
-        let repeated = world
+        let repeated = simulation
             .events
             .iter()
             .any(|event| matches!(event, Event::Layout { repeated_seconds, .. } if *repeated_seconds > 0.0));
         assert!(!repeated, "seed {seed}");
-        assert!(world.events.iter().any(|event| matches!(event, Event::Gone { handed_over: true, .. })));
-        assert!(world.full_replica.bits() == expected);
+        assert!(simulation.events.iter().any(|event| matches!(event, Event::Gone { handed_over: true, .. })));
+        assert!(simulation.full_replica.bits() == expected);
     }
 }
 
@@ -421,40 +425,43 @@ fn only_lanes_of_failed_workers_are_recomputed() {
     let mut salvaging_layouts = [0; 3];
     for seed in 0..cases(300, 20_000) as u64 {
         let (mut stream, stages) = (stream(seed, "kept", &[]), 1 + seed as u32 % 3);
-        let (mut world, machines) = (World::new(spec(), seed, None), 2 * stages as usize + 1);
-        (world.node, world.full_replica) =
-            start_leader(&spec(), (seed, Some(stages)), Some(machines), &world.checkpoint, 0);
-        (0..machines).for_each(|_| world.join());
+        let (mut simulation, machines) = (Simulation::new(spec(), seed, None), 2 * stages as usize + 1);
+        (simulation.node, simulation.full_replica) =
+            start_leader(&spec(), (seed, Some(stages)), Some(machines), &simulation.checkpoint, 0);
+        (0..machines).for_each(|_| simulation.join());
         // `passes_before_step` holds each worker's backward passes at the start of the current step.
         // `passes_of_failed` counts the backward passes that failed workers ran in committed steps.
         let (mut passes_before_step, mut steps, mut passes_of_failed) = (BTreeMap::new(), 0, 0);
-        while !world.node.is_finished() {
-            world.advance(&mut stream);
-            if std::mem::replace(&mut steps, world.node.leader.steps()) != steps {
-                passes_before_step = world
+        while !simulation.node.is_finished() {
+            simulation.advance(&mut stream);
+            if std::mem::replace(&mut steps, simulation.node.leader.steps()) != steps {
+                passes_before_step = simulation
                     .workers
                     .iter()
                     .map(|(name, (_, toy))| (name.clone(), toy.backward_passes))
                     .collect();
             }
             if steps > 0 && stream.below(60 * stages as usize) == 0 {
-                let victim = world.workers.keys().nth(stream.below(machines)).unwrap().clone();
+                let victim = simulation.workers.keys().nth(stream.below(machines)).unwrap().clone();
                 passes_of_failed += passes_before_step.remove(&victim).unwrap_or(0);
-                world.kill(&victim);
-                world.join();
+                simulation.kill(&victim);
+                simulation.join();
             }
         }
-        world.check_digests();
-        assert!(world.full_replica.bits() == expected && world.losses() == reference.losses(), "seed {seed}");
+        simulation.check_digests();
+        assert!(
+            simulation.full_replica.bits() == expected && simulation.losses() == reference.losses(),
+            "seed {seed}"
+        );
         let backward_passes =
-            passes_of_failed + world.workers.values().map(|(_, toy)| toy.backward_passes).sum::<usize>();
+            passes_of_failed + simulation.workers.values().map(|(_, toy)| toy.backward_passes).sum::<usize>();
         assert!(
             stages > 1 || backward_passes == reference.full_replica.backward_passes,
             "seed {seed}: {backward_passes} lanes for {}",
             reference.full_replica.backward_passes
         );
         let has_salvaged = |event: &&Event| matches!(event, Event::Layout { kept_lanes: 1.., .. });
-        salvaging_layouts[stages as usize - 1] += world.events.iter().filter(has_salvaged).count();
+        salvaging_layouts[stages as usize - 1] += simulation.events.iter().filter(has_salvaged).count();
     }
     assert!(salvaging_layouts.iter().all(|layouts| *layouts > 100), "{salvaging_layouts:?}");
 }
@@ -464,36 +471,41 @@ fn message_lost_before_its_receiver_has_the_layout_triggers_recovery() {
     let expected = train_alone().0;
     let mut lost = 0;
     for seed in 0..200 {
-        let (mut world, mut stream) = (World::new(spec(), seed, Some(4)), stream(seed, "early", &[]));
-        (0..4).for_each(|_| world.join());
+        let (mut simulation, mut stream) =
+            (Simulation::new(spec(), seed, Some(4)), stream(seed, "early", &[]));
+        (0..4).for_each(|_| simulation.join());
         let lost_before = lost;
-        while !world.node.is_finished() {
-            assert!(world.now < 200.0, "seed {seed} does not finish: {}", world.describe());
-            world.advance(&mut stream);
-            let messages =
-                || world.links.iter().flat_map(|(ends, link)| link.iter().map(move |(head, _)| (ends, head)));
+        while !simulation.node.is_finished() {
+            assert!(simulation.now < 200.0, "seed {seed} does not finish: {}", simulation.describe());
+            simulation.advance(&mut stream);
+            let messages = || {
+                simulation
+                    .links
+                    .iter()
+                    .flat_map(|(ends, link)| link.iter().map(move |(header, _)| (ends, header)))
+            };
             let is_behind = |name: &String| {
                 messages()
-                    .any(|(ends, head)| ends.1 == *name && matches!(head, PipelineMessage::Layout { .. }))
+                    .any(|(ends, header)| ends.1 == *name && matches!(header, PipelineMessage::Layout { .. }))
             };
-            let early_fetch = messages().find(|(ends, head)| {
-                matches!(head, PipelineMessage::FetchLayer { .. }) && is_behind(&ends.1)
+            let early_fetch = messages().find(|(ends, header)| {
+                matches!(header, PipelineMessage::FetchLayer { .. }) && is_behind(&ends.1)
             });
             if let (Some(ends), true) = (early_fetch.map(|(ends, _)| ends.clone()), lost == lost_before) {
-                world.break_link(ends);
+                simulation.break_link(ends);
                 lost += 1;
             }
         }
-        assert!(world.full_replica.bits() == expected, "seed {seed}");
+        assert!(simulation.full_replica.bits() == expected, "seed {seed}");
     }
     assert!(lost > 10, "{lost}");
 }
 
 /// Returns the number of workers that the leader has rejected.
-fn rejections(world: &World) -> usize {
+fn rejections(simulation: &Simulation) -> usize {
     let is_rejection =
         |event: &&Event| matches!(event, Event::Remark { text } if text.starts_with("rejected"));
-    world.events.iter().filter(is_rejection).count()
+    simulation.events.iter().filter(is_rejection).count()
 }
 
 #[test]
@@ -501,19 +513,25 @@ fn mismatched_and_diverged_workers_do_not_affect_the_result() {
     let (expected, reference) = train_alone();
     for seed in 0..60 {
         let (mut stream, stages) = (stream(seed, "diverged", &[]), 1 + seed as u32 % 3);
-        let mut world = World::new(spec(), seed, None);
-        (world.node, world.full_replica) =
-            start_leader(&spec(), (seed, Some(stages)), Some(6), &world.checkpoint, 0);
-        (0..6).for_each(|_| world.join());
-        world.join_with(Buffer::from(&b"another script"[..]));
-        world.workers.get_mut("w2").unwrap().1.diverges_at = Some(seed % 9);
-        while !world.node.is_finished() {
-            assert!(world.now < 200.0, "seed {seed} does not finish: {}", world.describe());
-            world.advance(&mut stream);
+        let mut simulation = Simulation::new(spec(), seed, None);
+        (simulation.node, simulation.full_replica) =
+            start_leader(&spec(), (seed, Some(stages)), Some(6), &simulation.checkpoint, 0);
+        (0..6).for_each(|_| simulation.join());
+        simulation.join_with(Buffer::from(&b"another script"[..]));
+        simulation.workers.get_mut("w2").unwrap().1.diverges_at = Some(seed % 9);
+        while !simulation.node.is_finished() {
+            assert!(simulation.now < 200.0, "seed {seed} does not finish: {}", simulation.describe());
+            simulation.advance(&mut stream);
         }
-        world.check_digests();
-        assert!(world.full_replica.bits() == expected && world.losses() == reference.losses(), "seed {seed}");
-        assert_eq!(rejections(&world), 2, "seed {seed}");
-        assert!(!world.workers.contains_key("w2") && !world.workers.contains_key("w7"), "seed {seed}");
+        simulation.check_digests();
+        assert!(
+            simulation.full_replica.bits() == expected && simulation.losses() == reference.losses(),
+            "seed {seed}"
+        );
+        assert_eq!(rejections(&simulation), 2, "seed {seed}");
+        assert!(
+            !simulation.workers.contains_key("w2") && !simulation.workers.contains_key("w7"),
+            "seed {seed}"
+        );
     }
 }

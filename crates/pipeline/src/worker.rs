@@ -3,13 +3,13 @@
 //! values*.
 //!
 //! Messages enter through [`Worker::handle`] and leave through [`Worker::outbox`]. In between,
-//! [`Worker::work`] runs one pass at a time. The worker uses no sockets or clocks.
+//! [`Worker::run_next_pass`] runs one pass at a time. The worker uses no sockets or clocks.
 
 mod accumulator;
 mod review;
 mod step;
 
-use crate::model::{LayeredModel, Passes};
+use crate::model::{LayeredModel, MicroBatches};
 use crate::protocol::{Envelope, Machine, PipelineMessage, Role, StepTag, WorkerState};
 use accumulator::Accumulator;
 use dunlin_comm::{Buffer, Error, RankFailure, Result};
@@ -26,7 +26,7 @@ pub(crate) struct Worker {
     machine: Machine,
     /// See [`LayeredModel::fingerprint`].
     pub(crate) fingerprint: Buffer,
-    passes: Option<Passes>,
+    micro_batches: Option<MicroBatches>,
     /// The run ID.
     run: u64,
     view: u64,
@@ -43,7 +43,7 @@ pub(crate) struct Worker {
     global_values: Arc<Buffer>,
     /// The pending preemption notice, with the seconds remaining if known.
     notice: Option<Option<f64>>,
-    active: Option<StepState>,
+    current_step: Option<StepState>,
     accumulator: Accumulator,
     /// See [`WorkerState::discard_view`].
     discard_view: u64,
@@ -52,12 +52,12 @@ pub(crate) struct Worker {
     /// Messages for a future view or step.
     deferred: Vec<(String, PipelineMessage, Arc<Buffer>)>,
     pub(crate) outbox: Vec<Envelope>,
-    pub(crate) end: Option<End>,
+    pub(crate) stop_reason: Option<StopReason>,
 }
 
 /// The reason why a worker has stopped.
 #[derive(Clone, Debug, PartialEq)]
-pub(crate) enum End {
+pub(crate) enum StopReason {
     /// All steps are done.
     Finished,
     /// The run continues without this worker.
@@ -81,7 +81,7 @@ impl Worker {
             leader,
             machine,
             fingerprint: Buffer::new(),
-            passes: None,
+            micro_batches: None,
             run: 0,
             view: 0,
             steps,
@@ -93,13 +93,13 @@ impl Worker {
             pending_gradient: None,
             global_values,
             notice: None,
-            active: None,
+            current_step: None,
             accumulator: Accumulator::default(),
             discard_view: 0,
             correction: Arc::default(),
             deferred: Vec::new(),
             outbox: Vec::new(),
-            end: None,
+            stop_reason: None,
         }
     }
 
@@ -121,7 +121,7 @@ impl Worker {
 
     /// Abandons any work in progress and sends a join request to the leader.
     pub(crate) fn join(&mut self) {
-        self.active = None;
+        self.current_step = None;
         self.role = None;
         self.accumulator = Accumulator::default();
         self.correction = Arc::default();
@@ -133,22 +133,22 @@ impl Worker {
             has_pending_gradient: self.pending_gradient.is_some(),
             discard_view: self.discard_view,
         };
-        let head = PipelineMessage::Join {
+        let header = PipelineMessage::Join {
             machine: self.machine.clone(),
             worker_state,
             fingerprint_bytes: self.fingerprint.len(),
         };
         let body = [self.fingerprint.bytes(), self.global_values.bytes()].concat();
-        self.send_to_leader(head, Arc::new(Buffer::from(&body[..])));
-        if let Some(within) = self.notice {
-            self.drain(within); // A new leader may not know about the notice.
+        self.send_to_leader(header, Arc::new(Buffer::from(&body[..])));
+        if let Some(notice_s) = self.notice {
+            self.drain(notice_s); // A new leader may not know about the notice.
         }
     }
 
     /// Reports a preemption notice, with the seconds remaining if known.
-    pub(crate) fn drain(&mut self, within: Option<f64>) {
-        self.notice = Some(within);
-        self.send_to_leader(PipelineMessage::Draining { within }, Arc::default());
+    pub(crate) fn drain(&mut self, notice_s: Option<f64>) {
+        self.notice = Some(notice_s);
+        self.send_to_leader(PipelineMessage::Draining { notice_s }, Arc::default());
     }
 
     /// Withdraws the preemption notice.
@@ -162,8 +162,8 @@ impl Worker {
         self.send_to_leader(PipelineMessage::PeerUnreachable { peer }, Arc::default());
     }
 
-    fn send_to_leader(&mut self, head: PipelineMessage, body: Arc<Buffer>) {
-        self.outbox.push(Envelope { to: self.leader.clone(), head, body });
+    fn send_to_leader(&mut self, header: PipelineMessage, body: Arc<Buffer>) {
+        self.outbox.push(Envelope { to: self.leader.clone(), header, body });
     }
 
     /// Sends a message to a worker, or handles it directly if it is for this one.
@@ -171,13 +171,13 @@ impl Worker {
         &mut self,
         model: &mut dyn LayeredModel,
         to: &str,
-        head: PipelineMessage,
+        header: PipelineMessage,
         body: Arc<Buffer>,
     ) -> Result<()> {
         if to == self.name {
-            return self.handle(model, &self.name.clone(), head, body);
+            return self.handle(model, &self.name.clone(), header, body);
         }
-        self.outbox.push(Envelope { to: to.into(), head, body });
+        self.outbox.push(Envelope { to: to.into(), header, body });
         Ok(())
     }
 
@@ -189,21 +189,21 @@ impl Worker {
         &mut self,
         model: &mut dyn LayeredModel,
         from: &str,
-        head: PipelineMessage,
+        header: PipelineMessage,
         body: Arc<Buffer>,
     ) -> Result<()> {
-        let (current, tag) = (self.tag(), tag_of(&head));
+        let (current, tag) = (self.tag(), tag_of(&header));
         match tag {
             Some(tag) if tag < current => return Ok(()), // The view or step is obsolete.
             Some(tag) if tag > current => {
-                self.deferred.push((from.into(), head, body));
+                self.deferred.push((from.into(), header, body));
                 return Ok(());
             }
             _ => {}
         }
-        match head {
+        match header {
             PipelineMessage::Welcome { spec, run } => {
-                (self.passes, self.run) = (Some(Passes::new(spec)), run)
+                (self.micro_batches, self.run) = (Some(MicroBatches::new(spec)), run)
             }
             PipelineMessage::Probe => self.send_to_leader(PipelineMessage::ProbeReply, Arc::default()),
             PipelineMessage::Layout { view, steps, role, fetch } if view > self.view => {
@@ -224,37 +224,38 @@ impl Worker {
                 self.start_step(model, (step, salvaged), &body)?
             }
             PipelineMessage::Activation { lane, .. } => {
-                self.with_step(|active| active.inputs.insert(lane, body))
+                self.with_step(|current_step| current_step.inputs.insert(lane, body))
             }
             PipelineMessage::ActivationGradient { lane, .. } => {
-                self.with_step(|active| active.output_gradients.insert(lane, body))
+                self.with_step(|current_step| current_step.output_gradients.insert(lane, body))
             }
             PipelineMessage::PartialSum { pipeline, nodes, .. } => {
-                self.with_step(|active| active.parts.insert(pipeline, (nodes, body)));
+                self.with_step(|current_step| current_step.partial_sums.insert(pipeline, (nodes, body)));
                 self.reduce_shard(model)?;
             }
             PipelineMessage::ReducedShard { stage, shard, .. } => {
-                self.with_step(|active| active.totals.insert((stage, shard), body));
+                self.with_step(|current_step| current_step.reduced_shards.insert((stage, shard), body));
                 self.finish_step(model)?;
             }
             PipelineMessage::Report { .. } => {
-                self.with_step(|active| active.reports.insert(from.into(), body));
+                self.with_step(|current_step| current_step.reports.insert(from.into(), body));
                 self.finish_step(model)?;
             }
             PipelineMessage::Discard { view } if view > self.view => {
                 (self.view, self.discard_view, self.correction) = (view, view, body);
-                (self.active, self.pending_gradient, self.accumulator) = (None, None, Accumulator::default());
+                (self.current_step, self.pending_gradient, self.accumulator) =
+                    (None, None, Accumulator::default());
             }
-            PipelineMessage::Rejected { reason } => self.end = Some(End::Rejected(reason)),
-            PipelineMessage::Exit => self.end = Some(End::Left),
+            PipelineMessage::Rejected { reason } => self.stop_reason = Some(StopReason::Rejected(reason)),
+            PipelineMessage::Exit => self.stop_reason = Some(StopReason::Left),
             PipelineMessage::Finished { steps } => {
                 self.advance_to(model, steps, &body)?;
-                self.end = Some(End::Finished);
+                self.stop_reason = Some(StopReason::Finished);
             }
             // The leader lost state that it cannot recover in memory. Wait for the next leader, which resumes
             // from the checkpoint.
             PipelineMessage::Failed { status: RankFailure::GONE, .. } => {}
-            PipelineMessage::Failed { status, .. } => self.end = Some(End::Failed(status)),
+            PipelineMessage::Failed { status, .. } => self.stop_reason = Some(StopReason::Failed(status)),
             _ => {}
         }
         Ok(())
@@ -263,13 +264,16 @@ impl Worker {
     /// Returns the tag of the current step. Its `step` field is the step index plus one, or 0 if no step has
     /// started in the current view, so that layer transfers sort before all steps.
     fn tag(&self) -> StepTag {
-        StepTag { view: self.view, step: self.active.as_ref().map_or(0, |active| active.step + 1) }
+        StepTag {
+            view: self.view,
+            step: self.current_step.as_ref().map_or(0, |current_step| current_step.step + 1),
+        }
     }
 
     /// Updates the step in progress, if there is one.
-    fn with_step<T>(&mut self, work: impl FnOnce(&mut StepState) -> T) {
-        if let Some(active) = &mut self.active {
-            work(active);
+    fn with_step<T>(&mut self, update: impl FnOnce(&mut StepState) -> T) {
+        if let Some(current_step) = &mut self.current_step {
+            update(current_step);
         }
     }
 
@@ -304,7 +308,7 @@ impl Worker {
         fetch: Vec<(u32, String)>,
         global_values: Arc<Buffer>,
     ) -> Result<()> {
-        self.active = None;
+        self.current_step = None;
         (self.view, self.role, self.is_ready, self.fetched_bytes) = (view, role, false, 0);
         self.advance_to(model, steps, &global_values)?;
         self.fetching = fetch.iter().map(|(layer, _)| *layer).collect();
@@ -317,20 +321,20 @@ impl Worker {
 
     /// Retries the deferred messages.
     fn handle_deferred(&mut self, model: &mut dyn LayeredModel) -> Result<()> {
-        for (from, head, body) in std::mem::take(&mut self.deferred) {
-            self.handle(model, &from, head, body)?;
+        for (from, header, body) in std::mem::take(&mut self.deferred) {
+            self.handle(model, &from, header, body)?;
         }
         Ok(())
     }
 
     fn notify_if_ready(&mut self) {
         if self.fetching.is_empty() && !std::mem::replace(&mut self.is_ready, true) {
-            let head = PipelineMessage::Ready {
+            let header = PipelineMessage::Ready {
                 view: self.view,
                 bytes: self.fetched_bytes,
                 lanes: self.accumulator.lanes(),
             };
-            self.send_to_leader(head, Arc::default());
+            self.send_to_leader(header, Arc::default());
         }
     }
 }
@@ -341,8 +345,8 @@ fn as_floats(buffer: &Buffer) -> &[f32] {
 }
 
 /// Returns the tag of a message, if it has one. Layer transfers precede all steps of their view.
-fn tag_of(head: &PipelineMessage) -> Option<StepTag> {
-    match head {
+fn tag_of(header: &PipelineMessage) -> Option<StepTag> {
+    match header {
         PipelineMessage::FetchLayer { view, .. } | PipelineMessage::LayerState { view, .. } => {
             Some(StepTag { view: *view, step: 0 })
         }
@@ -360,11 +364,11 @@ fn tag_of(head: &PipelineMessage) -> Option<StepTag> {
 impl std::fmt::Debug for Worker {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "{} in view {} after {} steps with {:?}, ", self.name, self.view, self.steps, self.layers)?;
-        write!(f, "fetching {:?}, at {:?}, role {:?}", self.fetching, self.active, self.role)
+        write!(f, "fetching {:?}, at {:?}, role {:?}", self.fetching, self.current_step, self.role)
     }
 }
 
 /// Returns the error for a failure from which the run cannot recover in memory.
-pub(crate) fn unrecoverable(text: String) -> Error {
+pub(crate) fn unrecoverable_error(text: String) -> Error {
     Error::Failed { status: RankFailure::GONE, text }
 }

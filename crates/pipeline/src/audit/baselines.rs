@@ -1,10 +1,10 @@
 //! Estimates how other policies would have done on the same machines. Each policy is replayed on the run's
 //! availability trace, with the throughput and migration costs that the run measured.
 //!
-//! A run that was stopped and resumed is replayed separately for each period in which it was active (a
-//! [`Part`]), so that a stop does not count as a preemption.
+//! A run that was stopped and resumed is replayed separately for each period in which it was active (an
+//! [`ActivePeriod`]), so that a stop does not count as a preemption.
 
-use super::{Audit, Bill, End, Part, TimedEvent};
+use super::{ActivePeriod, Audit, Bill, End, TimedEvent};
 use crate::ledger::Event;
 use dunlin_spot::Result;
 use dunlin_spot::cost::CostModel;
@@ -36,6 +36,7 @@ pub struct Baseline {
     /// The policy's name in `dunlin spot replay`.
     pub policy: &'static str,
     /// A short description for display.
+    #[doc(alias = "description")]
     pub about: &'static str,
     /// Number of samples in committed steps.
     pub samples: f64,
@@ -44,14 +45,15 @@ pub struct Baseline {
 }
 
 impl Audit {
-    /// Returns the number of machines in each interval of `part`. The last interval may extend past its end.
+    /// Returns the number of machines in each interval of `period`. The last interval may extend past its
+    /// end.
     ///
     /// # Errors
     /// Returns an error if the trace would have too many intervals or machines.
-    pub fn availability(&self, part: Part, interval_ms: u64) -> Result<Availability> {
-        let ms = |at: f64| ((at - part.from) * 1000.0) as u64;
+    pub fn availability(&self, period: ActivePeriod, interval_ms: u64) -> Result<Availability> {
+        let ms = |at: f64| ((at - period.from) * 1000.0) as u64;
         let mut events = Vec::new();
-        let within = |from: f64, to: f64| from >= part.from && to <= part.to;
+        let within = |from: f64, to: f64| from >= period.from && to <= period.to;
         for (index, machine) in self.machines.iter().enumerate().filter(|(_, m)| within(m.from, m.to)) {
             let event = |at, change| trace::Event {
                 ms: ms(at),
@@ -65,7 +67,7 @@ impl Audit {
             }
         }
         events.sort_by_key(|event| event.ms); // The sort is stable, so a join precedes a simultaneous exit.
-        Trace::new(events, ms(part.to))?.availability(interval_ms)
+        Trace::new(events, ms(period.to))?.availability(interval_ms)
     }
 
     /// Estimates the results with on-demand machines, with checkpoints only, without a forecast, and with
@@ -74,19 +76,19 @@ impl Audit {
     pub fn baselines(&self, profile: &Profile, bill: &Bill) -> Result<Vec<Baseline>> {
         let costs = CostModel::new(profile);
         let interval_ms = (self.interval_seconds * 1000.0).max(1.0) as u64;
-        let parts = self.parts.iter().filter(|part| part.seconds() > 0.0);
-        let traces: Vec<(f64, Availability)> = parts
-            .map(|part| Ok((part.seconds(), self.availability(*part, interval_ms)?)))
+        let periods = self.parts.iter().filter(|period| period.seconds() > 0.0);
+        let traces: Vec<(f64, Availability)> = periods
+            .map(|period| Ok((period.seconds(), self.availability(*period, interval_ms)?)))
             .collect::<Result<_>>()?;
-        let estimate = |(policy, about)| {
+        let estimate = |(policy, description)| {
             let (mut samples, mut on_demand_cost) = (0.0, 0.0);
             for (seconds, trace) in &traces {
                 samples += seconds * replay(policy, trace, &costs, Notice::AtEvent)?.samples_per_second;
                 on_demand_cost +=
-                    f64::from(trace.highest()) * seconds / 3600.0 * profile.dollars_per_hour.on_demand;
+                    f64::from(trace.peak()) * seconds / 3600.0 * profile.dollars_per_hour.on_demand;
             }
             let dollars = if policy == ON_DEMAND { on_demand_cost } else { bill.sum() };
-            Ok(Baseline { policy, about, samples, dollars })
+            Ok(Baseline { policy, about: description, samples, dollars })
         };
         BASELINES.into_iter().map(estimate).collect()
     }

@@ -3,7 +3,7 @@
 //! Workers record a digest of the sample indices that they read. The expected indices follow from the seed
 //! alone, so the two can be compared for each step.
 
-use super::{Plan, TimedEvent};
+use super::{TimedEvent, TrainingSettings};
 use crate::ledger::Event;
 use crate::sampler;
 use serde::Serialize;
@@ -13,11 +13,11 @@ use std::fmt;
 /// The result of verifying the committed steps.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 #[serde(tag = "result", rename_all = "snake_case")]
-#[doc(alias = "Verification")]
-pub enum Proof {
+pub enum Verification {
     /// There are no committed steps.
     NoSteps,
     /// Every sample was trained on exactly once in each complete epoch, and at most once in the next.
+    #[doc(alias = "Passed")]
     Holds {
         /// Number of complete epochs.
         epochs: u64,
@@ -25,42 +25,44 @@ pub enum Proof {
         samples_beyond: u32,
     },
     /// The guarantee was violated, or the ledger is incomplete.
-    Broken(Fault),
+    #[doc(alias = "Failed")]
+    Broken(VerificationFailure),
 }
 
 /// The first step that fails verification.
 #[derive(Clone, Debug, PartialEq, Serialize)]
-pub struct Fault {
+pub struct VerificationFailure {
     /// The zero-based step.
     pub step: u64,
     /// A description of what the ledger contains.
     pub found: String,
     /// A description of what it should contain.
+    #[doc(alias = "expected")]
     pub wanted: String,
 }
 
-impl fmt::Display for Fault {
+impl fmt::Display for VerificationFailure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "step {}: found {}, expected {}", self.step, self.found, self.wanted)
     }
 }
 
-impl fmt::Display for Proof {
+impl fmt::Display for Verification {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Proof::NoSteps => f.write_str("nothing to verify: the ledger has no steps"),
-            Proof::Holds { epochs: 0, samples_beyond } => {
-                write!(f, "{samples_beyond} samples of the first epoch so far, none twice")
+            Verification::NoSteps => f.write_str("nothing to verify: the ledger has no steps"),
+            Verification::Holds { epochs: 0, samples_beyond: extra_samples } => {
+                write!(f, "{extra_samples} samples of the first epoch so far, none twice")
             }
-            Proof::Holds { epochs, samples_beyond } => {
+            Verification::Holds { epochs, samples_beyond: extra_samples } => {
                 let s = if *epochs == 1 { "" } else { "s" };
                 write!(f, "every sample exactly once in {epochs} complete epoch{s}")?;
-                match samples_beyond {
+                match extra_samples {
                     0 => Ok(()),
-                    beyond => write!(f, "; {beyond} samples of the next, none twice"),
+                    extra_samples => write!(f, "; {extra_samples} samples of the next, none twice"),
                 }
             }
-            Proof::Broken(fault) => write!(f, "verification failed at {fault}"),
+            Verification::Broken(failure) => write!(f, "verification failed at {failure}"),
         }
     }
 }
@@ -92,38 +94,42 @@ pub(super) fn committed(entries: &[TimedEvent<'_>]) -> Vec<usize> {
     steps.into_iter().map(|(_, index)| index).collect()
 }
 
-/// Checks that the `committed` lines are steps 0, 1, 2, ... of `plan`.
-pub(super) fn verify(plan: Option<&Plan>, entries: &[TimedEvent<'_>], committed: &[usize]) -> Proof {
+/// Checks that the `committed` lines are steps 0, 1, 2, ... of `settings`.
+pub(super) fn verify(
+    settings: Option<&TrainingSettings>,
+    entries: &[TimedEvent<'_>],
+    committed: &[usize],
+) -> Verification {
     let steps = committed.len() as u64;
-    let Some(plan) = plan else {
+    let Some(settings) = settings else {
         return match steps {
-            0 => Proof::NoSteps,
-            _ => broken(0, "no line with the training settings", "one before the first step"),
+            0 => Verification::NoSteps,
+            _ => verification_failure(0, "no line with the training settings", "one before the first step"),
         };
     };
-    let mut order = Order { plan, epoch: u64::MAX, samples: Vec::new() };
+    let mut order = SampleOrder { settings, epoch: u64::MAX, samples: Vec::new() };
     for (expected_step, index) in (0..).zip(committed) {
-        if let Err(fault) = order.check(expected_step, entries[*index].event) {
-            return Proof::Broken(fault);
+        if let Err(failure) = order.check(expected_step, entries[*index].event) {
+            return Verification::Broken(failure);
         }
     }
     // A missing final step leaves no gap in the sequence, so also compare with the step count in the line
     // that ended or resumed the run.
     if let Some(reported) = reported_steps(entries).filter(|reported| *reported > steps) {
-        return broken(
+        return verification_failure(
             steps,
             "no line",
             &format!("one because the ledger reports {reported} committed steps"),
         );
     }
     if steps == 0 {
-        return Proof::NoSteps;
+        return Verification::NoSteps;
     }
-    let steps_per_epoch = plan.steps_per_epoch();
+    let steps_per_epoch = settings.steps_per_epoch();
     // The incomplete epoch has only full batches, because only the last step of an epoch can have a different
     // size.
-    let beyond = (steps % steps_per_epoch) * u64::from(plan.batch);
-    Proof::Holds { epochs: steps / steps_per_epoch, samples_beyond: beyond as u32 }
+    let extra_samples = (steps % steps_per_epoch) * u64::from(settings.batch);
+    Verification::Holds { epochs: steps / steps_per_epoch, samples_beyond: extra_samples as u32 }
 }
 
 /// Returns the step count in the last [`Event::Ended`] or [`Event::Begun`], or `None` if a later layout may
@@ -137,44 +143,45 @@ fn reported_steps(entries: &[TimedEvent<'_>]) -> Option<u64> {
     }
 }
 
-fn broken(step: u64, found: &str, expected: &str) -> Proof {
-    Proof::Broken(Fault { step, found: found.into(), wanted: expected.into() })
+fn verification_failure(step: u64, found: &str, expected: &str) -> Verification {
+    Verification::Broken(VerificationFailure { step, found: found.into(), wanted: expected.into() })
 }
 
 /// The sample order, cached for one epoch.
-struct Order<'p> {
-    plan: &'p Plan,
+struct SampleOrder<'p> {
+    settings: &'p TrainingSettings,
     /// The epoch to which `samples` belongs.
     epoch: u64,
     samples: Vec<u32>,
 }
 
-impl Order<'_> {
+impl SampleOrder<'_> {
     /// Verifies that `event` is step `expected_step` and has the expected samples.
-    fn check(&mut self, expected_step: u64, event: &Event) -> Result<(), Fault> {
-        let fault =
-            |found: String, expected: String| Err(Fault { step: expected_step, found, wanted: expected });
+    fn check(&mut self, expected_step: u64, event: &Event) -> Result<(), VerificationFailure> {
+        let failure = |found: String, expected: String| {
+            Err(VerificationFailure { step: expected_step, found, wanted: expected })
+        };
         let Event::Step { step, samples, digest, .. } = event else { return Ok(()) };
         if *step != expected_step {
-            return fault(format!("step {step} instead"), "every step once, in order".into());
+            return failure(format!("step {step} instead"), "every step once, in order".into());
         }
-        let Some(spec) = self.plan.course() else {
-            return fault("a step".into(), "none because the dataset or batch size is zero".into());
+        let Some(spec) = self.settings.to_spec() else {
+            return failure("a step".into(), "none because the dataset or batch size is zero".into());
         };
         let epoch = expected_step / spec.steps_per_epoch();
         if self.epoch != epoch {
-            self.samples = sampler::epoch(self.plan.seed, epoch, self.plan.samples);
+            self.samples = sampler::epoch(self.settings.seed, epoch, self.settings.samples);
             self.epoch = epoch;
         }
         let positions = spec.positions(expected_step);
         let (from, to) = (positions.start as usize, positions.end as usize);
         let batch = &self.samples[from..to];
         if *samples as usize != batch.len() {
-            return fault(format!("{samples} samples"), format!("{}", batch.len()));
+            return failure(format!("{samples} samples"), format!("{}", batch.len()));
         }
         let expected_digest = sampler::digest(batch);
         if u64::from_str_radix(digest, 16) != Ok(expected_digest) {
-            return fault(
+            return failure(
                 format!("different samples (digest {digest})"),
                 format!(
                     "those at positions {from} to {} of epoch {epoch} (digest {expected_digest:016x})",

@@ -15,6 +15,7 @@ pub struct Machine {
     /// The availability zone, if known.
     pub zone: Option<String>,
     /// Whether the machine is on-demand and priced accordingly.
+    #[doc(alias = "on_demand")]
     pub stays: bool,
     /// The time at which it joined.
     pub from: f64,
@@ -25,6 +26,7 @@ pub struct Machine {
     /// How it left the run.
     pub end: End,
     /// Its activities, which cover its lifetime without gaps.
+    #[doc(alias = "activities")]
     pub uses: Vec<Span>,
 }
 
@@ -48,14 +50,14 @@ pub enum End {
 
 /// A period in which the run was active.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize)]
-pub struct Part {
+pub struct ActivePeriod {
     /// The start time.
     pub from: f64,
     /// The end time.
     pub to: f64,
 }
 
-impl Part {
+impl ActivePeriod {
     /// Returns the duration in seconds.
     pub fn seconds(&self) -> f64 {
         self.to - self.from
@@ -68,14 +70,14 @@ struct Scan {
     machines: Vec<Machine>,
     /// The index in `machines` of each running worker, by worker ID.
     running: BTreeMap<u64, usize>,
-    parts: Vec<Part>,
+    periods: Vec<ActivePeriod>,
     is_active: bool,
-    /// The time of the last step or layout in the current [`Part`].
+    /// The time of the last step or layout in the current [`ActivePeriod`].
     last_trained: Option<f64>,
 }
 
 /// Returns all machines, without their activities, and the active periods of the run.
-pub(super) fn lifetimes(entries: &[TimedEvent<'_>]) -> (Vec<Machine>, Vec<Part>) {
+pub(super) fn lifetimes(entries: &[TimedEvent<'_>]) -> (Vec<Machine>, Vec<ActivePeriod>) {
     let last_mention = last_mention(entries);
     let mut scan = Scan::default();
     for (line_index, TimedEvent { at, event }) in entries.iter().enumerate() {
@@ -87,8 +89,8 @@ pub(super) fn lifetimes(entries: &[TimedEvent<'_>]) -> (Vec<Machine>, Vec<Part>)
                     scan.machines[*index].noticed.get_or_insert(*at);
                 }
             }
-            Event::Gone { worker, handed_over, why } => {
-                let end = End::Gone { handed_over: *handed_over, why: why.clone() };
+            Event::Gone { worker, handed_over: was_drained, why } => {
+                let end = End::Gone { handed_over: *was_drained, why: why.clone() };
                 scan.leave(*worker, *at, end);
             }
             Event::Step { .. } | Event::Layout { .. } => scan.last_trained = Some(*at),
@@ -97,7 +99,7 @@ pub(super) fn lifetimes(entries: &[TimedEvent<'_>]) -> (Vec<Machine>, Vec<Part>)
             _ => {}
         }
     }
-    (scan.machines, scan.parts)
+    (scan.machines, scan.periods)
 }
 
 /// Returns the index of the last line that mentions each worker.
@@ -116,14 +118,14 @@ fn last_mention(entries: &[TimedEvent<'_>]) -> BTreeMap<u64, usize> {
 }
 
 impl Scan {
-    /// Extends the current part and all running machines to time `at`.
+    /// Extends the current period and all running machines to time `at`.
     fn advance_to(&mut self, at: f64, event: &Event) {
         if !self.is_active && matches!(event, Event::Came { .. } | Event::Begun { .. }) {
-            self.parts.push(Part { from: at, to: at });
+            self.periods.push(ActivePeriod { from: at, to: at });
             self.is_active = true;
         }
-        if let Some(part) = self.parts.last_mut().filter(|_| self.is_active) {
-            part.to = at;
+        if let Some(period) = self.periods.last_mut().filter(|_| self.is_active) {
+            period.to = at;
         }
         for index in self.running.values() {
             self.machines[*index].to = at;
@@ -131,14 +133,14 @@ impl Scan {
     }
 
     fn join(&mut self, at: f64, event: &Event) {
-        let Event::Came { worker, host, zone, stays } = event else { return };
+        let Event::Came { worker, host, zone, stays: is_on_demand } = event else { return };
         // A new leader may log a worker that is already running, which must not create a second entry.
         self.running.entry(*worker).or_insert_with(|| {
             self.machines.push(Machine {
                 worker: *worker,
                 host: host.clone(),
                 zone: zone.clone(),
-                stays: *stays,
+                stays: *is_on_demand,
                 from: at,
                 to: at,
                 noticed: None,
@@ -165,7 +167,7 @@ impl Scan {
     ///
     /// If a later line mentions any of the machines that were running, they all count as survivors. Otherwise
     /// they failed together with the leader, which could not record that. Their lifetimes and the current
-    /// [`Part`] then end at the last step, because the run may have been restarted much later.
+    /// [`ActivePeriod`] then end at the last step, because the run may have been restarted much later.
     fn restart(&mut self, at: f64, is_mentioned_again: impl Fn(u64) -> bool) {
         let Some(last_trained) = self.last_trained else { return };
         let previous_workers: Vec<u64> = self
@@ -180,10 +182,10 @@ impl Scan {
         for worker in previous_workers {
             self.leave(worker, last_trained, End::Stopped);
         }
-        if let Some(part) = self.parts.last_mut() {
-            part.to = last_trained;
+        if let Some(period) = self.periods.last_mut() {
+            period.to = last_trained;
         }
-        let part_start = self.running.values().map(|index| self.machines[*index].from).fold(at, f64::min);
-        self.parts.push(Part { from: part_start, to: at });
+        let period_start = self.running.values().map(|index| self.machines[*index].from).fold(at, f64::min);
+        self.periods.push(ActivePeriod { from: period_start, to: at });
     }
 }

@@ -66,9 +66,9 @@ impl LedgerBuilder {
         self.at += seconds;
         let (samples, batch, seed) = (self.samples, self.batch, self.seed);
         let spec = TrainingSpec { samples, batch, lanes: 1, steps: 100, seed, layers: 4, data: 0 };
-        let all = sampler::epoch(seed, step / spec.steps_per_epoch(), samples);
+        let order = sampler::epoch(seed, step / spec.steps_per_epoch(), samples);
         let positions = spec.positions(step);
-        let indices = &all[positions.start as usize..positions.end as usize];
+        let indices = &order[positions.start as usize..positions.end as usize];
         let digest = format!("{:016x}", sampler::digest(indices));
         self.write(Event::Step { step, samples: indices.len() as u32, digest, loss: 1.0, seconds });
     }
@@ -82,13 +82,14 @@ impl LedgerBuilder {
     }
 }
 
-fn assert_close(found: Seconds, expected: [f64; 4]) {
-    let is_near = found.each().iter().zip(expected).all(|(found, expected)| (found - expected).abs() < 1e-4);
+fn assert_close(found: MachineSeconds, expected: [f64; 4]) {
+    let is_near =
+        found.to_array().iter().zip(expected).all(|(found, expected)| (found - expected).abs() < 1e-4);
     assert!(is_near, "{found:?}, expected {expected:?}");
 }
 
 /// Builds a run of two machines. One fails during a step, which the other repeats, while a third is idle.
-fn with_a_failure() -> LedgerBuilder {
+fn run_with_a_failure() -> LedgerBuilder {
     let mut builder = LedgerBuilder::new(10, 4, Some(7));
     builder.start(0);
     builder.join(1);
@@ -109,8 +110,8 @@ fn with_a_failure() -> LedgerBuilder {
 
 #[test]
 fn all_machine_time_is_accounted_for_once() {
-    let audit = with_a_failure().audit();
-    assert_eq!(audit.proof, Proof::Holds { epochs: 1, samples_beyond: 4 });
+    let audit = run_with_a_failure().audit();
+    assert_eq!(audit.proof, Verification::Holds { epochs: 1, samples_beyond: 4 });
     // The useful time is two steps on two machines plus two 2 s steps on one. Machine 3 waits for 6.5 s, and
     // machine 2 fails after 0.5 s of repeated work.
     assert_close(audit.seconds(), [8.0, 1.0, 8.0, 6.5]);
@@ -121,10 +122,12 @@ fn all_machine_time_is_accounted_for_once() {
 
 #[test]
 fn salvaged_work_counts_as_useful() {
-    let mut builder = with_a_failure();
+    let mut builder = run_with_a_failure();
     for line in &mut builder.lines {
-        if let Event::Layout { step: 2, kept_seconds, repeated_seconds, .. } = &mut line.event {
-            (*kept_seconds, *repeated_seconds) = (0.25, 0.25);
+        if let Event::Layout { step: 2, kept_seconds: salvaged_seconds, repeated_seconds, .. } =
+            &mut line.event
+        {
+            (*salvaged_seconds, *repeated_seconds) = (0.25, 0.25);
         }
     }
     assert_close(builder.audit().seconds(), [8.5, 0.5, 8.0, 6.5]);
@@ -132,14 +135,14 @@ fn salvaged_work_counts_as_useful() {
 
 #[test]
 fn rolled_back_steps_count_as_repeated() {
-    let mut builder = with_a_failure();
+    let mut builder = run_with_a_failure();
     builder.layout(1, &[1], 0.0, 0.0);
     for step in 1..6 {
         builder.step(step, 1.0);
     }
     builder.ended(6, "steps");
     let audit = builder.audit();
-    assert_eq!(audit.proof, Proof::Holds { epochs: 2, samples_beyond: 0 });
+    assert_eq!(audit.proof, Verification::Holds { epochs: 2, samples_beyond: 0 });
     // Step 0 stays committed; steps 1 to 3 are rolled back.
     assert_close(audit.seconds(), [7.0, 7.0, 8.0, 11.5]);
     assert_eq!(audit.ended.as_deref(), Some("steps"));
@@ -147,25 +150,25 @@ fn rolled_back_steps_count_as_repeated() {
 
 #[test]
 fn rolled_back_steps_are_restored_from_surviving_workers() {
-    let mut builder = with_a_failure();
+    let mut builder = run_with_a_failure();
     builder.start(1);
     builder.layout(1, &[1], 0.0, 0.0);
     builder.step(1, 1.0);
     builder.start(1);
     builder.layout(4, &[1, 3], 0.0, 0.0);
     builder.step(4, 1.0);
-    assert_eq!(builder.audit().proof, Proof::Holds { epochs: 1, samples_beyond: 8 });
+    assert_eq!(builder.audit().proof, Verification::Holds { epochs: 1, samples_beyond: 8 });
 }
 
 #[test]
 fn first_verification_failure_is_described() {
-    let fault = |change: fn(&mut Vec<Line>)| {
-        let mut builder = with_a_failure();
+    let failure = |change: fn(&mut Vec<Line>)| {
+        let mut builder = run_with_a_failure();
         builder.ended(4, "steps");
         change(&mut builder.lines);
         match builder.audit().proof {
-            Proof::Broken(fault) => fault.to_string(),
-            proof => panic!("{proof:?}"),
+            Verification::Broken(failure) => failure.to_string(),
+            verification => panic!("{verification:?}"),
         }
     };
     fn step(lines: &mut [Line], expected: u64) -> (&mut u64, &mut u32, &mut String) {
@@ -176,27 +179,27 @@ fn first_verification_failure_is_described() {
         found.unwrap()
     }
     assert_eq!(
-        fault(|lines| *step(lines, 1).0 = 2),
+        failure(|lines| *step(lines, 1).0 = 2),
         "step 1: found step 2 instead, expected every step once, in order"
     );
-    assert_eq!(fault(|lines| *step(lines, 2).1 = 4), "step 2: found 4 samples, expected 2");
-    let other = fault(|lines| {
+    assert_eq!(failure(|lines| *step(lines, 2).1 = 4), "step 2: found 4 samples, expected 2");
+    let other = failure(|lines| {
         let digest = step(lines, 0).2.clone();
         *step(lines, 1).2 = digest;
     });
     assert!(other.starts_with("step 1: found different samples (digest "), "{other}");
     assert!(other.contains("expected those at positions 4 to 7 of epoch 0 (digest "), "{other}");
     assert_eq!(
-        fault(|lines| lines.retain(|line| !matches!(line.event, Event::Step { step: 3, .. }))),
+        failure(|lines| lines.retain(|line| !matches!(line.event, Event::Step { step: 3, .. }))),
         "step 3: found no line, expected one because the ledger reports 4 committed steps"
     );
-    let without_settings = fault(|lines| lines.retain(|line| !matches!(line.event, Event::Begun { .. })));
+    let without_settings = failure(|lines| lines.retain(|line| !matches!(line.event, Event::Begun { .. })));
     assert!(without_settings.contains("no line with the training settings"), "{without_settings}");
 }
 
 #[test]
 fn machines_of_a_killed_run_stop_with_it() {
-    let mut builder = with_a_failure();
+    let mut builder = run_with_a_failure();
     let killed = builder.at;
     builder.at += 86_400.0;
     builder.join(4);
@@ -209,7 +212,7 @@ fn machines_of_a_killed_run_stop_with_it() {
     assert_eq!(audit.machines[0].end, End::Stopped);
     assert_close(audit.seconds(), [9.0, 1.0, 8.0, 6.5]);
     // With a leader failover instead, the machines remain and training pauses.
-    let mut builder = with_a_failure();
+    let mut builder = run_with_a_failure();
     builder.at += 10.0;
     builder.start(4);
     builder.layout(4, &[1], 0.0, 0.0);
@@ -329,20 +332,27 @@ fn random_histories_verify_and_account_for_all_time() {
         let mut random = stream(1, "ledgers", &[case]);
         let (mut builder, steps, machine_seconds) = random_history(&mut random);
         let audit = builder.audit();
-        assert!(!matches!(audit.proof, Proof::Broken(_)), "case {case}: {}", audit.proof);
+        assert!(!matches!(audit.proof, Verification::Broken(_)), "case {case}: {}", audit.proof);
         assert_eq!(audit.steps.len() as u64, steps, "case {case}");
         let sum = audit.seconds().sum();
         assert!((sum - machine_seconds).abs() < 1e-3, "case {case}: {sum}, expected {machine_seconds}");
         // Any prefix of a ledger is the ledger of a run in progress.
-        let cut = random.below(builder.lines.len() + 1);
-        let part = Audit::of(&builder.lines[..cut]);
-        assert!(!matches!(part.proof, Proof::Broken(_)), "case {case}, {cut} lines: {}", part.proof);
+        let prefix_length = random.below(builder.lines.len() + 1);
+        let prefix = Audit::of(&builder.lines[..prefix_length]);
+        assert!(
+            !matches!(prefix.proof, Verification::Broken(_)),
+            "case {case}, {prefix_length} lines: {}",
+            prefix.proof
+        );
         // Removing any committed step except the last must fail verification.
         let Some(removed) = audit.steps.len().checked_sub(2).map(|max| random.below(max + 1) as u64) else {
             continue;
         };
         let is_removed = |line: &Line| matches!(line.event, Event::Step { step, .. } if step == removed);
         builder.lines.retain(|line| !is_removed(line));
-        assert!(matches!(builder.audit().proof, Proof::Broken(_)), "case {case}: without step {removed}");
+        assert!(
+            matches!(builder.audit().proof, Verification::Broken(_)),
+            "case {case}: without step {removed}"
+        );
     }
 }

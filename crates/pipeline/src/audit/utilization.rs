@@ -11,8 +11,7 @@ use serde::Serialize;
 /// The activity of a machine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
-#[doc(alias = "Activity")]
-pub enum Use {
+pub enum Activity {
     /// Training in a step that was committed.
     Useful,
     /// Training that had to be repeated.
@@ -24,9 +23,10 @@ pub enum Use {
     Waiting,
 }
 
-impl Use {
+impl Activity {
     /// All activities.
-    pub const ALL: [Use; 4] = [Use::Useful, Use::Repeated, Use::Migrating, Use::Waiting];
+    pub const ALL: [Activity; 4] =
+        [Activity::Useful, Activity::Repeated, Activity::Migrating, Activity::Waiting];
 }
 
 /// A time interval with one activity.
@@ -37,45 +37,46 @@ pub struct Span {
     /// The end time.
     pub to: f64,
     /// The activity.
-    pub on: Use,
+    #[doc(alias = "activity")]
+    pub on: Activity,
 }
 
 /// Machine-seconds by activity.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize)]
-pub struct Seconds {
-    /// See [`Use::Useful`].
+pub struct MachineSeconds {
+    /// See [`Activity::Useful`].
     pub useful: f64,
-    /// See [`Use::Repeated`].
+    /// See [`Activity::Repeated`].
     pub repeated: f64,
-    /// See [`Use::Migrating`].
+    /// See [`Activity::Migrating`].
     pub migrating: f64,
-    /// See [`Use::Waiting`].
+    /// See [`Activity::Waiting`].
     pub waiting: f64,
 }
 
-impl Seconds {
-    pub(super) fn of<'s>(spans: impl Iterator<Item = &'s Span>) -> Seconds {
-        let mut seconds = Seconds::default();
+impl MachineSeconds {
+    pub(super) fn of<'s>(spans: impl Iterator<Item = &'s Span>) -> MachineSeconds {
+        let mut seconds = MachineSeconds::default();
         for span in spans {
             let sum = match span.on {
-                Use::Useful => &mut seconds.useful,
-                Use::Repeated => &mut seconds.repeated,
-                Use::Migrating => &mut seconds.migrating,
-                Use::Waiting => &mut seconds.waiting,
+                Activity::Useful => &mut seconds.useful,
+                Activity::Repeated => &mut seconds.repeated,
+                Activity::Migrating => &mut seconds.migrating,
+                Activity::Waiting => &mut seconds.waiting,
             };
             *sum += span.to - span.from;
         }
         seconds
     }
 
-    /// Returns the values in the order of [`Use::ALL`].
-    pub fn each(&self) -> [f64; 4] {
+    /// Returns the values in the order of [`Activity::ALL`].
+    pub fn to_array(&self) -> [f64; 4] {
         [self.useful, self.repeated, self.migrating, self.waiting]
     }
 
     /// Returns the total machine-seconds.
     pub fn sum(&self) -> f64 {
-        self.each().iter().sum()
+        self.to_array().iter().sum()
     }
 }
 
@@ -96,8 +97,8 @@ struct PhaseBuilder {
 }
 
 impl PhaseBuilder {
-    /// Attributes the time up to `to` to the activity `on`.
-    fn attribute(&mut self, to: f64, on: Use, workers: Vec<u64>) {
+    /// Attributes the time up to `to` to `activity`.
+    fn attribute(&mut self, to: f64, activity: Activity, workers: Vec<u64>) {
         let from = self.since;
         if to <= from {
             return;
@@ -105,8 +106,8 @@ impl PhaseBuilder {
         self.since = to;
         // Extend the previous phase if nothing has changed, since a run may have millions of steps.
         match self.phases.last_mut() {
-            Some(last) if last.span.on == on && last.workers == workers => last.span.to = to,
-            _ => self.phases.push(Phase { span: Span { from, to, on }, workers }),
+            Some(last) if last.span.on == activity && last.workers == workers => last.span.to = to,
+            _ => self.phases.push(Phase { span: Span { from, to, on: activity }, workers }),
         }
     }
 }
@@ -124,30 +125,40 @@ pub(super) fn phases(entries: &[TimedEvent<'_>], committed: &[usize]) -> Vec<Pha
         match event {
             Event::Step { .. } => {
                 let is_committed = committed.binary_search(&index).is_ok();
-                builder.attribute(*at, if is_committed { Use::Useful } else { Use::Repeated }, previous);
+                builder.attribute(
+                    *at,
+                    if is_committed { Activity::Useful } else { Activity::Repeated },
+                    previous,
+                );
             }
             // If no machine has a role, the run has too few machines. That time counts as waiting until the
             // last required machine has joined.
-            Event::Came { .. } if previous.is_empty() => builder.attribute(*at, Use::Waiting, previous),
-            Event::Layout { workers, kept_seconds, repeated_seconds, paused_seconds, .. } => {
+            Event::Came { .. } if previous.is_empty() => builder.attribute(*at, Activity::Waiting, previous),
+            Event::Layout {
+                workers,
+                kept_seconds: salvaged_seconds,
+                repeated_seconds,
+                paused_seconds,
+                ..
+            } => {
                 let pause_start = at - paused_seconds;
                 builder.attribute(
-                    pause_start - repeated_seconds - kept_seconds,
-                    Use::Migrating,
+                    pause_start - repeated_seconds - salvaged_seconds,
+                    Activity::Migrating,
                     previous.clone(),
                 );
-                builder.attribute(pause_start - repeated_seconds, Use::Useful, previous.clone());
-                builder.attribute(pause_start, Use::Repeated, previous.clone());
+                builder.attribute(pause_start - repeated_seconds, Activity::Useful, previous.clone());
+                builder.attribute(pause_start, Activity::Repeated, previous.clone());
                 let mut current = workers.clone();
                 current.sort_unstable();
                 let mut participants = [previous, current.clone()].concat();
                 participants.sort_unstable();
                 participants.dedup();
-                builder.attribute(*at, Use::Migrating, participants);
+                builder.attribute(*at, Activity::Migrating, participants);
                 builder.workers = current;
             }
             Event::Ended { .. } => {
-                builder.attribute(*at, Use::Migrating, previous);
+                builder.attribute(*at, Activity::Migrating, previous);
                 builder.workers.clear();
             }
             _ => {}
@@ -155,7 +166,7 @@ pub(super) fn phases(entries: &[TimedEvent<'_>], committed: &[usize]) -> Vec<Pha
     }
     // Assume that a step in progress will be committed.
     let (end, current) = (entries.last().map_or(0.0, |last| last.at), builder.workers.clone());
-    builder.attribute(end, Use::Useful, current);
+    builder.attribute(end, Activity::Useful, current);
     builder.phases
 }
 
@@ -165,11 +176,11 @@ pub(super) fn spans_of(machine: &Machine, phases: &[Phase]) -> Vec<Span> {
     let mut spans: Vec<Span> = Vec::new();
     for phase in phases[first..].iter().take_while(|phase| phase.span.from < machine.to) {
         let has_role = phase.workers.binary_search(&machine.worker).is_ok();
-        let on = if has_role { phase.span.on } else { Use::Waiting };
+        let activity = if has_role { phase.span.on } else { Activity::Waiting };
         let (from, to) = (phase.span.from.max(machine.from), phase.span.to.min(machine.to));
         match spans.last_mut() {
-            Some(last) if last.on == on => last.to = to,
-            _ => spans.push(Span { from, to, on }),
+            Some(last) if last.on == activity => last.to = to,
+            _ => spans.push(Span { from, to, on: activity }),
         }
     }
     spans

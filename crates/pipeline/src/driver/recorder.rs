@@ -1,10 +1,10 @@
 //! Writes the ledger (the event log) and `profile.json` (the measured throughput and costs) to the run
 //! directory, and restores what earlier leaders recorded there.
 
-use super::{RunHooks, Setup};
+use super::{LeaderConfig, RunHooks};
 use crate::background::BackgroundTask;
 use crate::checkpoint::write_atomic;
-use crate::ledger::{self, Event, HANDED_OVER, Ledger, Line};
+use crate::ledger::{self, Event, LEADER_RESIGNED, Ledger, Line};
 use crate::planner::Planner;
 use dunlin_comm::time::{Clock, sleep, unix_time};
 use dunlin_comm::{Error, Result};
@@ -21,7 +21,7 @@ pub(super) struct Recorder {
     /// A copy of the planner that observes the same events as the planner that makes the decisions. It is
     /// used only to write the profile.
     planner: Planner,
-    writing: BackgroundTask<Result<Planner>>,
+    pending_write: BackgroundTask<Result<Planner>>,
     /// Whether the profile has changed since the last write started.
     is_dirty: bool,
     /// The highest worker ID and the number of committed steps before this leader started.
@@ -40,33 +40,33 @@ impl Recorder {
     /// # Errors
     /// Returns an error if the ledger cannot be opened or read.
     pub(super) fn open(
-        setup: &Setup,
+        config: &LeaderConfig,
         planner: &Planner,
         hooks: &mut dyn RunHooks,
     ) -> Result<(Recorder, Vec<Line>)> {
-        let name = setup.terms.name.as_ref();
+        let name = config.terms.name.as_ref();
         let mut recorder = Recorder {
             ledger: None,
             planner: planner.clone(),
-            writing: BackgroundTask::new(),
+            pending_write: BackgroundTask::new(),
             is_dirty: false,
             prior: (0, 0),
             run: name.map_or(unix_time().to_bits(), |name| XxHash3_64::oneshot(name.as_bytes())),
-            deadline: setup.terms.deadline,
+            deadline: config.terms.deadline,
             is_finished: false,
         };
-        let Some(out) = &setup.out else { return Ok((recorder, Vec::new())) };
-        let ledger = if name.is_some() { take_over(out, hooks) } else { Ledger::open(out) }?;
-        recorder.ledger = Some((ledger, out.clone()));
-        let lines = ledger::read(out)?.unwrap_or_default().lines;
+        let Some(run_dir) = &config.out else { return Ok((recorder, Vec::new())) };
+        let ledger = if name.is_some() { open_when_unlocked(run_dir, hooks) } else { Ledger::open(run_dir) }?;
+        recorder.ledger = Some((ledger, run_dir.clone()));
+        let lines = ledger::read(run_dir)?.unwrap_or_default().lines;
         (recorder.deadline, recorder.prior.0) =
-            (setup.terms.effective_deadline(&lines), ledger::last_worker(&lines));
-        let (started, mut has_ended) = (setup.terms.started, false);
+            (config.terms.effective_deadline(&lines), ledger::last_worker(&lines));
+        let (started, mut has_ended) = (config.terms.started, false);
         for Line { at, event } in &lines {
             match *event {
                 Event::Begun { run, .. } if name.is_none() => recorder.run = run,
                 Event::Step { step, .. } => recorder.prior.1 = step + 1,
-                Event::Ended { ref reason, .. } if reason != HANDED_OVER => {
+                Event::Ended { ref reason, .. } if reason != LEADER_RESIGNED => {
                     has_ended = name.is_some() && *at > started && !reason.starts_with("failed");
                 }
                 Event::Saved { .. } => recorder.is_finished = std::mem::take(&mut has_ended),
@@ -86,12 +86,12 @@ impl Recorder {
             Event::Begun { .. } | Event::Priced { .. } | Event::Wired { .. } | Event::Measured { .. }
         );
         ledger.write(event)?;
-        if let Some(copy) = self.writing.take() {
-            self.planner.adopt(copy?);
+        if let Some(copy) = self.pending_write.take() {
+            self.planner.adopt_estimates(copy?);
         }
-        if !self.writing.is_busy() && std::mem::take(&mut self.is_dirty) {
+        if !self.pending_write.is_busy() && std::mem::take(&mut self.is_dirty) {
             let (mut planner, run_dir) = (self.planner.clone(), run_dir.clone());
-            self.writing.start(move || write_profile(&mut planner, &run_dir).map(|()| planner));
+            self.pending_write.start(move || write_profile(&mut planner, &run_dir).map(|()| planner));
         }
         Ok(())
     }
@@ -100,7 +100,7 @@ impl Recorder {
 /// Brings the profile up to date before the ledger's lock is released.
 impl Drop for Recorder {
     fn drop(&mut self) {
-        self.writing.finish();
+        self.pending_write.finish();
         if let (Some((_, run_dir)), true) = (&self.ledger, self.is_dirty) {
             let _ = write_profile(&mut self.planner, run_dir); // The previous profile is an adequate fallback.
         }
@@ -113,7 +113,7 @@ fn write_profile(planner: &mut Planner, run_dir: &Path) -> Result<()> {
 }
 
 /// Opens the ledger once the previous leader has released its lock.
-fn take_over(run_dir: &Path, hooks: &mut dyn RunHooks) -> Result<Ledger> {
+fn open_when_unlocked(run_dir: &Path, hooks: &mut dyn RunHooks) -> Result<Ledger> {
     let (clock, mut has_logged) = (Clock::start(), false);
     loop {
         match Ledger::open(run_dir) {

@@ -4,7 +4,7 @@ use super::{ControlRequest, IDLE_TIMEOUT, RunHooks, send_all};
 use crate::ledger::Event;
 use crate::model::LayeredModel;
 use crate::protocol::{Envelope, Machine, PipelineMessage};
-use crate::worker::{End, Worker};
+use crate::worker::{StopReason, Worker};
 use dunlin_comm::time::{Clock, sleep};
 use dunlin_comm::{Endpoint, EndpointEvent, Error, Hosts, RankFailure, Result};
 use std::sync::Arc;
@@ -47,16 +47,16 @@ pub fn run_worker(
         leader: LeaderStatus::Disconnected(Clock::start(), String::new()),
     };
     driver.worker.join();
-    while driver.worker.end.is_none() && driver.should_continue(hosts, hooks)? {
+    while driver.worker.stop_reason.is_none() && driver.should_continue(hosts, hooks)? {
         driver.poll_once(model)?;
     }
     send_all(Some(&driver.endpoint), &mut driver.worker.outbox);
-    match driver.worker.end {
-        Some(End::Rejected(reason)) => {
+    match driver.worker.stop_reason {
+        Some(StopReason::Rejected(reason)) => {
             Err(Error::Failed { status: 2, text: format!("the leader rejected this worker: {reason}") })
         }
-        Some(End::Failed(status)) => Ok(status),
-        Some(End::Finished | End::Left) | None => Ok(0),
+        Some(StopReason::Failed(status)) => Ok(status),
+        Some(StopReason::Finished | StopReason::Left) | None => Ok(0),
     }
 }
 
@@ -87,7 +87,7 @@ impl WorkerDriver {
             if disconnected_for > DRAIN_TIMEOUT && worker.is_draining() {
                 return Ok(false); // Without a leader, nothing can move this worker's layers elsewhere.
             }
-            let own_address = endpoint.name().split('/').next().unwrap_or_default();
+            let listen_address = endpoint.name().split('/').next().unwrap_or_default();
             if disconnected_for > LOG_AFTER && !std::mem::replace(&mut self.has_logged, true) {
                 let text = format!(
                     "waiting up to {} s for the leader at {}{last_error}",
@@ -100,14 +100,14 @@ impl WorkerDriver {
                 let (address, seconds) = (&worker.leader, hosts.patience.as_secs());
                 let text = format!(
                     "no leader at {address} admitted this worker within {seconds} s; the worker listens \
-                     at {own_address}{last_error}"
+                     at {listen_address}{last_error}"
                 );
                 return Err(Error::Failed { status: RankFailure::GONE, text });
             }
             if let Some(next) = hosts
                 .chair
                 .as_ref()
-                .and_then(|chair| chair(own_address))
+                .and_then(|resolve_leader| resolve_leader(listen_address))
                 .filter(|next| *next != worker.leader)
             {
                 endpoint.forget(&std::mem::replace(&mut worker.leader, next));
@@ -123,7 +123,7 @@ impl WorkerDriver {
             {
                 return Ok(false);
             }
-            Some(ControlRequest::Leave(within)) => worker.drain(within),
+            Some(ControlRequest::Leave(notice_s)) => worker.drain(notice_s),
             Some(ControlRequest::Stay) => worker.cancel_drain(),
             None => {}
         }
@@ -135,14 +135,14 @@ impl WorkerDriver {
     fn poll_once(&mut self, model: &mut dyn LayeredModel) -> Result<()> {
         send_all(Some(&self.endpoint), &mut self.worker.outbox);
         let event = self.endpoint.next(Duration::ZERO);
-        if event.is_none() && self.worker.work(model).inspect_err(|error| self.fail(error))? {
+        if event.is_none() && self.worker.run_next_pass(model).inspect_err(|error| self.fail(error))? {
             return Ok(());
         }
         match event.or_else(|| self.endpoint.next(IDLE_TIMEOUT)) {
             None => {}
             Some(EndpointEvent::Message { from, message, .. }) => {
-                let head = message.head::<PipelineMessage>()?;
-                if let PipelineMessage::Welcome { spec, .. } = &head {
+                let header = message.head::<PipelineMessage>()?;
+                if let PipelineMessage::Welcome { spec, .. } = &header {
                     (self.leader, self.has_logged) = (LeaderStatus::Connected(from.clone()), false);
                     if spec.data != self.data {
                         let text = "this worker's dataset differs from the leader's; use a fixed seed when \
@@ -150,7 +150,9 @@ impl WorkerDriver {
                         return Err(Error::Failed { status: 2, text: text.into() });
                     }
                 }
-                self.worker.handle(model, &from, head, message.body).inspect_err(|error| self.fail(error))?;
+                self.worker
+                    .handle(model, &from, header, message.body)
+                    .inspect_err(|error| self.fail(error))?;
             }
             Some(EndpointEvent::Gone { who: peer, why }) => self.handle_disconnect(peer, &why),
         }
@@ -178,10 +180,10 @@ impl WorkerDriver {
 
     /// Reports an error that ends the entire run.
     fn fail(&self, error: &Error) {
-        let head = PipelineMessage::Failed { text: error.to_string(), status: error.status() };
+        let header = PipelineMessage::Failed { text: error.to_string(), status: error.status() };
         send_all(
             Some(&self.endpoint),
-            &mut vec![Envelope { to: self.worker.leader.clone(), head, body: Arc::default() }],
+            &mut vec![Envelope { to: self.worker.leader.clone(), header, body: Arc::default() }],
         );
     }
 }

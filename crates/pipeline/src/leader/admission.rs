@@ -22,15 +22,19 @@ impl Leader {
         if ![0, self.run].contains(&worker_state.run) && !self.members.is_empty() {
             // The worker's state belongs to another run, and the worker may even be running a different
             // script, so tell it to exit.
-            self.outbox.push(Envelope { to: from.into(), head: PipelineMessage::Exit, body: Arc::default() });
+            self.outbox.push(Envelope {
+                to: from.into(),
+                header: PipelineMessage::Exit,
+                body: Arc::default(),
+            });
             return Ok(());
         }
-        let id = if self.members.is_empty() { FULL_REPLICA } else { self.last_worker + 1 };
+        let id = if self.members.is_empty() { FULL_REPLICA } else { self.last_worker_id + 1 };
         if id != FULL_REPLICA {
-            self.last_worker = id;
-            let Machine { host, zone, stays } = machine.clone();
+            self.last_worker_id = id;
+            let Machine { host, zone, stays: is_on_demand } = machine.clone();
             self.prober.add_worker(id, from);
-            self.events.push(Event::Came { worker: id, host, zone, stays });
+            self.events.push(Event::Came { worker: id, host, zone, stays: is_on_demand });
         }
         self.highest_view = self.highest_view.max(worker_state.view);
         self.prior_steps = self.prior_steps.max(worker_state.steps);
@@ -58,8 +62,8 @@ impl Leader {
     /// Makes the worker `name` on `host` exit with an error, and logs the reason.
     pub(crate) fn reject(&mut self, name: &str, host: &str, reason: &str) {
         self.events.push(Event::Remark { text: format!("rejected a worker on {host}: {reason}") });
-        let head = PipelineMessage::Rejected { reason: reason.into() };
-        self.outbox.push(Envelope { to: name.into(), head, body: Arc::default() });
+        let header = PipelineMessage::Rejected { reason: reason.into() };
+        self.outbox.push(Envelope { to: name.into(), header, body: Arc::default() });
     }
 
     /// Sets the committed step count to the highest one for which all layers are available. A failed leader

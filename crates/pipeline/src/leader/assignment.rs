@@ -5,7 +5,7 @@ use super::{FULL_REPLICA, Leader};
 use crate::layout_policy::Stage;
 use crate::matching::min_cost_assignment;
 use crate::protocol::Role;
-use crate::worker::unrecoverable;
+use crate::worker::unrecoverable_error;
 use dunlin_comm::Result;
 use dunlin_spot::Layout;
 use std::collections::BTreeMap;
@@ -94,7 +94,7 @@ impl Leader {
                 a.0.total_cmp(&b.0).then(a.1.cmp(&b.1))
             });
             let Some((from, holder)) = from else {
-                return Err(unrecoverable(format!(
+                return Err(unrecoverable_error(format!(
                     "no surviving worker holds layer {layer} as of step {}; rerun the same command to \
                      resume from the last checkpoint",
                     self.steps

@@ -1,6 +1,6 @@
 //! Human-readable descriptions of ledger events.
 
-use super::{Event, HANDED_OVER, LEAD_LOST};
+use super::{Event, LEADER_FAILED, LEADER_RESIGNED};
 
 impl Event {
     /// Describes the event, naming machines with `name`. Returns `None` for frequent events and for those
@@ -15,17 +15,17 @@ impl Event {
                 return None;
             }
             Event::Begun { step, .. } => format!("training starts at step {step}"),
-            Event::Came { worker, zone, stays, .. } => {
+            Event::Came { worker, zone, stays: is_on_demand, .. } => {
                 let zone = zone.as_ref().map_or(String::new(), |zone| format!(", {zone}"));
-                format!("{} joined{zone}{}", name(worker), if *stays { ", on-demand" } else { "" })
+                format!("{} joined{zone}{}", name(worker), if *is_on_demand { ", on-demand" } else { "" })
             }
-            Event::Noticed { worker, within } => {
-                let within = within.map_or(String::new(), |seconds| format!(" in {seconds:.0} s"));
-                format!("{} will be preempted{within}", name(worker))
+            Event::Noticed { worker, within: time_left } => {
+                let time_left = time_left.map_or(String::new(), |seconds| format!(" in {seconds:.0} s"));
+                format!("{} will be preempted{time_left}", name(worker))
             }
-            Event::Gone { worker, handed_over, why } => {
-                let handed_over = if *handed_over { "; it had been drained" } else { "" };
-                format!("{} left: {why}{handed_over}", name(worker))
+            Event::Gone { worker, handed_over: was_drained, why } => {
+                let note = if *was_drained { "; it had been drained" } else { "" };
+                format!("{} left: {why}{note}", name(worker))
             }
             Event::Layout { step, pipelines, stages, why, .. } => {
                 format!("layout {} from step {step}: {why}", dunlin_spot::Layout::new(*pipelines, *stages))
@@ -37,21 +37,21 @@ impl Event {
                 format!("the planner chose {to} instead of {from}: {why}")
             }
             Event::Due { seconds: ..=0.0, .. } => "the deadline has passed; training continues".into(),
-            Event::Due { seconds, chance, more } => {
-                let more = match more {
+            Event::Due { seconds, chance: probability, more: extra_machines } => {
+                let advice = match extra_machines {
                     Some(0) => String::new(),
                     Some(1) => "; one more on-demand machine would make it likely".into(),
-                    Some(more) => format!("; {more} more on-demand machines would make it likely"),
+                    Some(count) => format!("; {count} more on-demand machines would make it likely"),
                     None => "; more machines would not make it likely".into(),
                 };
                 format!(
-                    "the probability of finishing within {} is {:.0}%{more}",
+                    "the probability of finishing within {} is {:.0}%{advice}",
                     format_duration(*seconds),
-                    100.0 * chance
+                    100.0 * probability
                 )
             }
-            Event::Wired { worker, wire } => {
-                let (rate, ms) = (8e-6 * wire.bytes_per_second, 1e3 * wire.latency_seconds);
+            Event::Wired { worker, wire: link } => {
+                let (rate, ms) = (8e-6 * link.bytes_per_second, 1e3 * link.latency_seconds);
                 format!("the link to {} has {rate:.0} Mb/s bandwidth and {ms:.2} ms latency", name(worker))
             }
             Event::Priced { spot, on_demand } => {
@@ -68,8 +68,8 @@ impl Event {
                      ${dollars_per_hour:.3} per hour"
                 )
             }
-            Event::Wanted { stays, zone, dollars_per_hour } => {
-                let kind = if *stays { "on-demand machine" } else { "spot machine" };
+            Event::Wanted { stays: is_on_demand, zone, dollars_per_hour } => {
+                let kind = if *is_on_demand { "on-demand machine" } else { "spot machine" };
                 let zone = zone.as_ref().map_or(String::new(), |zone| format!(" in {zone}"));
                 format!("requesting one more {kind}{zone} at ${dollars_per_hour:.3} per hour")
             }
@@ -96,8 +96,8 @@ impl Event {
 /// Returns the display text for a stored [`Event::Ended`] reason.
 fn describe_reason(reason: &str) -> &str {
     match reason {
-        HANDED_OVER => "the leader stepped down",
-        LEAD_LOST => "the leader failed",
+        LEADER_RESIGNED => "the leader stepped down",
+        LEADER_FAILED => "the leader failed",
         other => other,
     }
 }

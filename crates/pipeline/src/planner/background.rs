@@ -7,7 +7,7 @@ use crate::ledger::{Event, Goal};
 use crate::profile::{LayerProfile, LinkProfile};
 use crate::protocol::Machine;
 use dunlin_comm::Result;
-use dunlin_spot::pipeline::{Settings, stages};
+use dunlin_spot::pipeline::{Settings, partition_stages};
 use dunlin_spot::{Interval, Layout};
 use std::collections::VecDeque;
 
@@ -57,7 +57,8 @@ impl BackgroundPlanner {
     /// `budget` for meeting it at minimum cost.
     pub fn new(planner: Planner, deadline: Option<f64>, budget: Option<Budget>) -> BackgroundPlanner {
         let priced = budget.as_ref().map(|budget| {
-            let price = |stays| budget.prices.of(&Machine { stays, ..Machine::default() }, 0.0);
+            let price =
+                |is_on_demand| budget.prices.of(&Machine { stays: is_on_demand, ..Machine::default() }, 0.0);
             Event::Priced { spot: price(false), on_demand: price(true) }
         });
         let mut policy = BackgroundPlanner {
@@ -124,19 +125,20 @@ impl BackgroundPlanner {
 
     /// Collects finished background results.
     fn collect_results(&mut self, now: f64) {
-        if let Some((seconds, (chance, more))) = self.pending_estimate.take()
-            && self.last_estimate.is_none_or(|(last_chance, last_more)| {
-                (last_chance - chance).abs() >= MIN_PROBABILITY_CHANGE || last_more != more
+        if let Some((seconds, (probability, extra_machines))) = self.pending_estimate.take()
+            && self.last_estimate.is_none_or(|(last_probability, last_extra_machines)| {
+                (last_probability - probability).abs() >= MIN_PROBABILITY_CHANGE
+                    || last_extra_machines != extra_machines
             })
         {
-            self.last_estimate = Some((chance, more));
-            self.events.push(Event::Due { seconds, chance, more });
+            self.last_estimate = Some((probability, extra_machines));
+            self.events.push(Event::Due { seconds, chance: probability, more: extra_machines });
         }
         let Some(QueryResult { planner, machines, from, had_goal, decision }) = self.pending_decision.take()
         else {
             return;
         };
-        self.planner.adopt(planner);
+        self.planner.adopt_estimates(planner);
         let (to, why) = match decision {
             Ok(decision) => decision,
             Err(error) => {
@@ -152,7 +154,7 @@ impl BackgroundPlanner {
         if let (Some(budget), true) = (&mut self.budget, had_goal) {
             // If no layout fits, keep all machines until more arrive.
             let needed = if self.planner.best(machines).is_idle() { machines } else { to.machines() };
-            budget.plan((needed, machines), now, self.planner.model_profile.interval_s);
+            budget.record_plan((needed, machines), now, self.planner.model_profile.interval_s);
         }
         self.last_decision = Some((machines, to, why));
     }
@@ -246,21 +248,26 @@ impl LayoutPolicy for BackgroundPlanner {
 
     fn cut(&self, count: u32) -> Vec<Stage> {
         let Planner { model_profile, table, .. } = &self.planner;
-        let partition = stages(table, &Settings::default(), count).unwrap_or_default();
+        let partition = partition_stages(table, &Settings::default(), count).unwrap_or_default();
         let stages =
-            partition.into_iter().zip((1..=count).rev()).map(|((layers, lean), remaining_stages)| {
-                // With only one lane in flight per remaining stage, every message delay and slow pass stalls the
-                // pipeline. Allow twice as many lanes, which hides both, if their activations fit in memory.
+            partition.into_iter().zip((1..=count).rev()).map(|((layers, recompute), remaining_stages)| {
+                // With only one lane in flight per remaining stage, every message delay and slow pass stalls
+                // the pipeline. Allow twice as many lanes, which hides both, if their activations fit in
+                // memory.
                 let bytes = |layer: &LayerProfile| {
                     layer.bytes + f64::from(2 * remaining_stages) * layer.activation_mib * 2f64.powi(20)
                 };
                 let gib = model_profile.layers[layers.clone()].iter().map(bytes).sum::<f64>() / 2f64.powi(30);
-                let ahead = if remaining_stages > 1 && gib <= model_profile.memory_gib / 2.0 {
+                let max_in_flight = if remaining_stages > 1 && gib <= model_profile.memory_gib / 2.0 {
                     2 * remaining_stages
                 } else {
                     remaining_stages
                 };
-                Stage { layers: layers.start as u32..layers.end as u32, lean, ahead }
+                Stage {
+                    layers: layers.start as u32..layers.end as u32,
+                    lean: recompute,
+                    ahead: max_in_flight,
+                }
             });
         stages.collect()
     }
@@ -283,13 +290,13 @@ impl LayoutPolicy for BackgroundPlanner {
         self.pause_s = 0.7 * self.pause_s + 0.3 * seconds;
     }
 
-    fn wired(&mut self, worker: u64, wire: LinkProfile) {
-        self.record(Event::Wired { worker, wire });
+    fn wired(&mut self, worker: u64, link: LinkProfile) {
+        self.record(Event::Wired { worker, wire: link });
         self.has_changed = true;
     }
 
     fn shuns(&self, worker: u64) -> bool {
-        self.budget.as_ref().is_some_and(|budget| budget.shuns(worker))
+        self.budget.as_ref().is_some_and(|budget| budget.is_deprioritized(worker))
     }
 
     fn events(&mut self) -> Vec<Event> {

@@ -7,7 +7,7 @@
 //! again, until a request goes unanswered.
 
 use crate::layout_policy::{AvailableWorker, ClusterState};
-use crate::ledger::{Event, Line, ongoing};
+use crate::ledger::{Event, Line, lines_since_last_end};
 use crate::protocol::Machine;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -87,10 +87,14 @@ impl Budget {
     /// released count as available.
     pub fn resume(mut self, lines: &[Line]) -> Budget {
         let mut running = BTreeMap::new();
-        for Line { event, .. } in ongoing(lines) {
+        for Line { event, .. } in lines_since_last_end(lines) {
             match event.clone() {
-                Event::Came { worker, host, zone, stays } => {
-                    self.on_join(running.entry(worker).or_insert(Machine { host, zone, stays }));
+                Event::Came { worker, host, zone, stays: is_on_demand } => {
+                    self.on_join(running.entry(worker).or_insert(Machine {
+                        host,
+                        zone,
+                        stays: is_on_demand,
+                    }));
                 }
                 Event::Released { worker, .. } => self.ever_released.extend([worker]),
                 Event::Gone { worker, .. } => {
@@ -153,12 +157,12 @@ impl Budget {
         self.absent.iter().map(|(machine, _)| machine)
     }
 
-    pub(super) fn shuns(&self, worker: u64) -> bool {
+    pub(super) fn is_deprioritized(&self, worker: u64) -> bool {
         self.deprioritized.contains(&worker)
     }
 
     /// Records a plan that uses `machines` of the `offered` machines.
-    pub(super) fn plan(&mut self, (machines, offered): (u32, u32), now: f64, interval_s: f64) {
+    pub(super) fn record_plan(&mut self, (machines, offered): (u32, u32), now: f64, interval_s: f64) {
         self.offered = offered as usize;
         self.plans.retain(|(at, _)| now - at < RETENTION_INTERVALS * interval_s);
         self.plans.push_back((now, machines));
@@ -174,8 +178,8 @@ impl Budget {
         let before = std::mem::replace(&mut self.running, cluster.there.clone());
         let departed = before.iter().filter(|(id, _)| !cluster.there.contains_key(id));
         departed.for_each(|(id, entry)| self.on_leave(*id, &entry.machine));
-        let new = cluster.there.iter().filter(|(id, _)| !before.contains_key(id));
-        new.for_each(|(_, entry)| self.on_join(&entry.machine));
+        let joined = cluster.there.iter().filter(|(id, _)| !before.contains_key(id));
+        joined.for_each(|(_, entry)| self.on_join(&entry.machine));
         let is_late = |(_, requested_at): &(Machine, Option<f64>)| {
             requested_at.is_some_and(|at| cluster.now - at > REQUEST_TIMEOUT_S)
         };
@@ -246,7 +250,7 @@ impl Budget {
         let absent = absent.map(|(index, (machine, requested_at))| {
             (Candidate::Absent(index), machine, requested_at.is_some(), false)
         });
-        let mut all: Vec<_> = running
+        let mut ranked: Vec<_> = running
             .chain(absent)
             .map(|(candidate, machine, is_paid, is_busy)| {
                 let price = self.prices.of(machine, now);
@@ -260,7 +264,7 @@ impl Budget {
                 (weight * price, !is_busy, (candidate, price))
             })
             .collect();
-        all.sort_by(|a, b| a.0.total_cmp(&b.0).then(a.1.cmp(&b.1)));
-        all.into_iter().map(|(.., priced)| priced).collect()
+        ranked.sort_by(|a, b| a.0.total_cmp(&b.0).then(a.1.cmp(&b.1)));
+        ranked.into_iter().map(|(.., priced)| priced).collect()
     }
 }

@@ -3,13 +3,13 @@
 use super::Planner;
 use crate::ledger::Goal;
 use dunlin_spot::Layout;
-use dunlin_spot::account::Standing;
+use dunlin_spot::account::PlanState;
 use dunlin_spot::cost::CostModel;
 use dunlin_spot::forecast::Forecaster;
 use dunlin_spot::market::Bill;
 use dunlin_spot::objective::Objective;
-use dunlin_spot::plan::{Drift, Odds, Use};
-use dunlin_spot::policy::{Aimed, Books, Decision, Notice, Sight, Walk};
+use dunlin_spot::plan::{Allocation, AvailabilityModel, DeadlineTable};
+use dunlin_spot::policy::{AvailabilityEstimator, Decision, Notice, ObjectivePolicy, Observation, RunTotals};
 
 /// The probability at which meeting a deadline counts as likely.
 const LIKELY_PROBABILITY: f64 = 0.9;
@@ -35,31 +35,37 @@ impl Planner {
             return (0.0, None);
         }
         let interval_s = self.model_profile.interval_s;
-        let mut drift_estimator = Walk::new(goal.stay, interval_s);
+        let mut drift_estimator = AvailabilityEstimator::new(goal.stay, interval_s);
         self.intervals.iter().for_each(|interval| drift_estimator.observe(interval.after()));
-        let (drift, intervals) = (drift_estimator.drift(machines), goal.seconds / interval_s);
-        let mut sizes: Vec<Use> = Vec::new();
+        let (availability, intervals) = (drift_estimator.estimate(machines), goal.seconds / interval_s);
+        let mut sizes: Vec<Allocation> = Vec::new();
         let rates = self.rates();
         for machines in 1..=self.max_machines {
             let fits = rates.iter().filter(|(layout, _)| layout.machines() == machines);
             let samples = fits.map(|(_, rate)| rate * interval_s).fold(0.0, f64::max);
             if samples > sizes.last().map_or(0.0, |smaller| smaller.samples) {
-                sizes.push(Use { machines, samples, money: 0.0 });
+                sizes.push(Allocation { machines, samples, money: 0.0 });
             }
         }
         let probability_with = |extra: u32| {
-            let mean = drift.mean + f64::from(extra);
-            let drift = Drift { mean, lowest: drift.lowest + extra, highest: drift.highest + extra, ..drift };
-            Odds::new(drift, &sizes, goal.samples, intervals)
+            let mean = availability.mean + f64::from(extra);
+            let availability = AvailabilityModel {
+                mean,
+                lowest: availability.lowest + extra,
+                highest: availability.highest + extra,
+                ..availability
+            };
+            DeadlineTable::new(availability, &sizes, goal.samples, intervals)
                 .at(intervals, machines + extra, goal.samples)
                 .chance
         };
-        let chance = probability_with(0);
+        let probability = probability_with(0);
         let mut candidates = (0..=MAX_EXTRA_MACHINES).filter(|extra| extra.count_ones() <= 1);
         (
-            chance,
+            probability,
             candidates.find(|extra| {
-                chance >= LIKELY_PROBABILITY || (*extra > 0 && probability_with(*extra) >= LIKELY_PROBABILITY)
+                probability >= LIKELY_PROBABILITY
+                    || (*extra > 0 && probability_with(*extra) >= LIKELY_PROBABILITY)
             }),
         )
     }
@@ -84,29 +90,33 @@ impl Planner {
         &self,
         forecaster: Box<dyn Forecaster>,
         costs: &CostModel,
-        (standing, sight): (Standing, Sight<'_>),
+        (plan_state, observation): (PlanState, Observation<'_>),
         goal: &Goal,
     ) -> Decision {
         let interval_s = self.model_profile.interval_s;
         let seconds = SAFETY_MARGIN.0 * goal.seconds - SAFETY_MARGIN.1 * interval_s;
         let objective = Objective::Deadline { samples: goal.samples, seconds };
-        let mut decider = Aimed::new(forecaster, costs, interval_s, Notice::None, objective, goal.stay);
-        self.intervals.iter().for_each(|interval| decider.observe(*interval));
+        let mut policy =
+            ObjectivePolicy::new(forecaster, costs, interval_s, Notice::None, objective, goal.stay);
+        self.intervals.iter().for_each(|interval| policy.observe(*interval));
         let bill = &Bill::new(goal.prices.iter().map(|price| (1, *price)).collect());
-        let books = Books { samples: 0.0, dollars: 0.0, seconds: 0.0, useful_s: 0.0, working_s: 0.0, bill };
-        let decision = decider.decide(standing, sight, &books);
-        if decider.chance().is_some_and(|chance| chance >= AT_RISK_PROBABILITY) {
+        let totals =
+            RunTotals { samples: 0.0, dollars: 0.0, seconds: 0.0, useful_s: 0.0, working_s: 0.0, bill };
+        let decision = policy.decide(plan_state, observation, &totals);
+        if policy.deadline_probability().is_some_and(|probability| probability >= AT_RISK_PROBABILITY) {
             let cheapest_layout = self
                 .cheapest_layout(goal, bill)
                 .filter(|layout| layout.machines() > decision.layout.machines());
             let why = "the fastest of the layouts with the lowest cost per sample".into();
             return cheapest_layout.map_or(decision, |layout| Decision { layout, why, forecast: Vec::new() });
         }
-        let rate = self.rates().get(&standing.layout).copied().unwrap_or(0.0);
+        let rate = self.rates().get(&plan_state.layout).copied().unwrap_or(0.0);
         let (layout, why) =
             match seconds < interval_s && rate * SAFETY_MARGIN.0 * goal.seconds >= goal.samples {
-                true => (standing.layout, "the run is nearly finished"),
-                false => (self.best(sight.machines), "the deadline is at risk, so using the fastest layout"),
+                true => (plan_state.layout, "the run is nearly finished"),
+                false => {
+                    (self.best(observation.machines), "the deadline is at risk, so using the fastest layout")
+                }
             };
         Decision { layout, why: why.into(), forecast: Vec::new() }
     }

@@ -75,10 +75,10 @@ impl Cloud {
         }
     }
 
-    fn add(&mut self, count: usize, stays: bool) {
+    fn add(&mut self, count: usize, is_on_demand: bool) {
         for _ in 0..count {
             self.last_id += 1;
-            let machine = Machine { host: self.last_id.to_string(), zone: None, stays };
+            let machine = Machine { host: self.last_id.to_string(), zone: None, stays: is_on_demand };
             self.cluster.there.insert(self.last_id, AvailableWorker { machine, is_busy: false });
         }
     }
@@ -105,22 +105,22 @@ impl Cloud {
                     assert!(whole_host);
                     assert!(!self.cluster.there.remove(&worker).unwrap().is_busy)
                 }
-                Event::Wanted { stays, .. } if stays || self.has_spot => {
-                    self.requested.push((now + 90.0, stays))
+                Event::Wanted { stays: is_on_demand, .. } if is_on_demand || self.has_spot => {
+                    self.requested.push((now + 90.0, is_on_demand))
                 }
                 _ => {}
             }
             self.lines.push(Line { at: now, event });
         }
-        for (_, stays) in self.requested.extract_if(.., |(at, _)| *at <= now).collect::<Vec<_>>() {
-            self.add(1, stays);
+        for (_, is_on_demand) in self.requested.extract_if(.., |(at, _)| *at <= now).collect::<Vec<_>>() {
+            self.add(1, is_on_demand);
         }
     }
 
     fn step(&mut self) {
-        let ClusterState { there, layout, samples, now } = &mut self.cluster;
-        assert!(layout.machines() as usize <= there.len(), "{layout} on {there:?}");
-        let mut by_priority: Vec<_> = there.iter_mut().collect();
+        let ClusterState { there: workers, layout, samples, now } = &mut self.cluster;
+        assert!(layout.machines() as usize <= workers.len(), "{layout} on {workers:?}");
+        let mut by_priority: Vec<_> = workers.iter_mut().collect();
         by_priority.sort_by_key(|(id, worker)| (self.policy.shuns(**id), !worker.is_busy));
         for (index, (_, worker)) in (0..).zip(by_priority) {
             worker.is_busy = index < layout.machines();
@@ -168,7 +168,7 @@ fn failure_shrinks_the_layout_immediately_and_decisions_replay() {
 
 #[test]
 fn expensive_machines_are_released_when_time_allows() {
-    let [all, with_budget] = [None, Some(0)].map(|on_demand| {
+    let [without_budget, with_budget] = [None, Some(0)].map(|on_demand| {
         let mut cloud = Cloud::new(1.5, on_demand);
         cloud.add(4, true);
         cloud.add(4, false);
@@ -176,7 +176,12 @@ fn expensive_machines_are_released_when_time_allows() {
         assert!(cloud.cluster.samples <= 0.0, "late: {:?}", cloud.cluster);
         cloud
     });
-    assert!(with_budget.dollars < 0.7 * all.dollars, "{} and {}", with_budget.dollars, all.dollars);
+    assert!(
+        with_budget.dollars < 0.7 * without_budget.dollars,
+        "{} and {}",
+        with_budget.dollars,
+        without_budget.dollars
+    );
     with_budget.check_replay();
 }
 
@@ -257,8 +262,11 @@ fn deadline_estimate_counts_the_missing_machines() {
         planner.deadline_probability(4, &Goal { samples, seconds: HOUR, stay: 0, prices: Vec::new() })
     };
     assert_eq!(estimate(0.7 * four).1, Some(0));
-    let (chance, more) = estimate(0.5 * (four + eight));
-    assert!(chance < 0.5 && more.is_some_and(|more| (1..=8).contains(&more)), "{chance} {more:?}");
+    let (probability, extra_machines) = estimate(0.5 * (four + eight));
+    assert!(
+        probability < 0.5 && extra_machines.is_some_and(|extra_machines| (1..=8).contains(&extra_machines)),
+        "{probability} {extra_machines:?}"
+    );
     assert_eq!(estimate(1e3 * eight), (0.0, None));
 }
 

@@ -1,7 +1,7 @@
 //! A minimal model whose exact result depends on the order of operations. Each layer multiplies elementwise
 //! by its weights.
 
-use crate::model::{ForwardOutput, Gradient, LayeredModel, Pass, Review};
+use crate::model::{ForwardOutput, Gradient, LayeredModel, MicroBatch, Review};
 use dunlin_comm::{Buffer, Result};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -10,11 +10,11 @@ use std::sync::Arc;
 pub(super) const LAYERS: u32 = 7;
 const WIDTH: usize = 5;
 
-pub(super) struct Toy {
+pub(super) struct ToyModel {
     /// The weights and momentum of each layer.
     layers: Vec<[f32; 2 * WIDTH]>,
     /// Inputs of all layers of a stage, by lane.
-    passes: BTreeMap<u32, Vec<Vec<f32>>>,
+    saved_inputs: BTreeMap<u32, Vec<Vec<f32>>>,
     /// Number of backward passes run.
     pub(super) backward_passes: usize,
     /// Whether odd steps are repeated with a correction, which scales the gradient.
@@ -26,15 +26,15 @@ pub(super) struct Toy {
     pub(super) diverges_at: Option<u64>,
 }
 
-impl Toy {
+impl ToyModel {
     /// Creates the initial model. Later state reaches a worker only through the protocol.
-    pub(super) fn new() -> Toy {
+    pub(super) fn new() -> ToyModel {
         let layer = |index: u32| {
             std::array::from_fn(|i| if i < WIDTH { 0.7 + 0.01 * (index as f32 + i as f32) } else { 0.0 })
         };
-        Toy {
+        ToyModel {
             layers: (0..LAYERS).map(layer).collect(),
-            passes: BTreeMap::new(),
+            saved_inputs: BTreeMap::new(),
             backward_passes: 0,
             repeats: false,
             correction: None,
@@ -52,17 +52,18 @@ fn floats(buffer: &Buffer) -> Vec<f32> {
     buffer.slice::<f32>(0, buffer.len() / 4).unwrap().to_vec()
 }
 
-impl LayeredModel for Toy {
+impl LayeredModel for ToyModel {
     fn forward(
         &mut self,
-        pass: &Pass,
+        micro_batch: &MicroBatch,
         layers: Range<u32>,
         input: Option<Arc<Buffer>>,
         _: bool,
     ) -> Result<ForwardOutput> {
         let feature = |sample: u32, i: usize| 0.3 + ((sample * 7 + i as u32 * 3) % 11) as f32 * 0.1;
-        let read_samples =
-            || pass.samples.iter().flat_map(|sample| (0..WIDTH).map(|i| feature(*sample, i))).collect();
+        let read_samples = || {
+            micro_batch.samples.iter().flat_map(|sample| (0..WIDTH).map(|i| feature(*sample, i))).collect()
+        };
         let mut values: Vec<f32> = input.map_or_else(read_samples, |input| floats(&input));
         let mut inputs = Vec::new();
         for layer in layers.clone() {
@@ -72,26 +73,27 @@ impl LayeredModel for Toy {
             inputs.push(std::mem::replace(&mut values, next));
         }
         inputs.push(values.clone());
-        self.passes.insert(pass.lane, inputs);
+        self.saved_inputs.insert(micro_batch.lane, inputs);
         if layers.end < LAYERS {
             return Ok(ForwardOutput::On(Buffer::from(&values[..])));
         }
         let loss: f64 = values.iter().map(|value| f64::from((value - 1.0) * (value - 1.0))).sum();
-        Ok(ForwardOutput::Loss(loss / pass.samples.len() as f64))
+        Ok(ForwardOutput::Loss(loss / micro_batch.samples.len() as f64))
     }
 
     fn backward(
         &mut self,
-        pass: &Pass,
+        micro_batch: &MicroBatch,
         layers: Range<u32>,
         gradient: Option<Arc<Buffer>>,
         accumulator: &mut Gradient,
     ) -> Result<Option<Buffer>> {
-        let mut inputs = self.passes.remove(&pass.lane).unwrap();
+        let mut inputs = self.saved_inputs.remove(&micro_batch.lane).unwrap();
         self.backward_passes += 1;
-        self.report = [pass.step as u8, pass.lane as u8];
+        self.report = [micro_batch.step as u8, micro_batch.lane as u8];
         let output = inputs.pop().unwrap();
-        let scale = self.correction.unwrap_or(2.0) * pass.share as f32 / pass.samples.len() as f32;
+        let scale =
+            self.correction.unwrap_or(2.0) * micro_batch.share as f32 / micro_batch.samples.len() as f32;
         let mut values: Vec<f32> = gradient.map_or_else(
             || output.iter().map(|value| scale * (value - 1.0)).collect(),
             |buffer| floats(&buffer),
@@ -173,7 +175,7 @@ impl LayeredModel for Toy {
     }
 
     fn keep(&mut self, layers: Range<u32>) {
-        self.passes.clear();
+        self.saved_inputs.clear();
         for layer in (0..LAYERS).filter(|layer| !layers.contains(layer)) {
             self.layers[layer as usize] = [f32::NAN; 2 * WIDTH];
         }

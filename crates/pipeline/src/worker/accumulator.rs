@@ -1,20 +1,20 @@
 //! Gradient accumulation over the lanes (micro-batches) that a stage has finished. The sums survive a layout
 //! change, because a lane's result does not depend on which worker computed it.
 
-use crate::model::{Gradient, Pass};
+use crate::model::{Gradient, MicroBatch};
 use dunlin_comm::collective::{Node, TreeReducer};
 use dunlin_comm::{Buffer, Error, Result};
 use std::ops::Range;
 
 /// Gradient sums over ranges of lanes, ordered by first lane. Each range is a subtree of the fixed reduction
 /// tree over the lanes of a step.
-pub(super) type Sums = Vec<(Node, Vec<f32>)>;
+pub(super) type GradientSums = Vec<(Node, Vec<f32>)>;
 
 #[derive(Default)]
 pub(super) struct Accumulator {
     step: u64,
     layers: Range<u32>,
-    pub(super) sums: Sums,
+    pub(super) sums: GradientSums,
     /// The weighted losses of the finished lanes, in the last stage only.
     pub(super) losses: Vec<(u32, f64)>,
     /// The digest of the finished lanes' samples, in the first stage only.
@@ -38,20 +38,21 @@ impl Accumulator {
         self.sums.iter().flat_map(|(node, _)| node.start..node.end).collect()
     }
 
-    /// Runs `backward` for `pass`, one of `lane_count` lanes, and accumulates its gradient and mean `loss`.
+    /// Runs `backward` for `micro_batch`, one of `lane_count` lanes, and accumulates its gradient and mean
+    /// `loss`.
     ///
     /// # Errors
     /// Returns the error of `backward`, or an error if the gradient's length differs from that of the
     /// previous lane.
     pub(super) fn add<T>(
         &mut self,
-        (pass, lane_count): (&Pass, u32),
+        (micro_batch, lane_count): (&MicroBatch, u32),
         loss: Option<f64>,
         backward: impl FnOnce(&mut Gradient) -> Result<T>,
     ) -> Result<T> {
         // If this lane completes a node of the reduction tree, add its gradient directly to the sum of its
         // sibling, which avoids a copy.
-        let leaf = Node::leaf(pass.lane as usize);
+        let leaf = Node::leaf(micro_batch.lane as usize);
         let mut parents = self.sums.iter().map(|(left, _)| left.join(leaf, lane_count as usize)).enumerate();
         let (node, mut gradient) = match parents.find_map(|(index, parent)| Some((index, parent?))) {
             Some((index, parent)) => (parent, Gradient::adding_to(self.sums.remove(index).1)),
@@ -61,21 +62,21 @@ impl Accumulator {
         if !gradient.has_consistent_length() {
             return Err(Error::Body(format!(
                 "the gradient of layers {:?} has a different length in lane {} than in earlier lanes",
-                self.layers, pass.lane
+                self.layers, micro_batch.lane
             )));
         }
         self.sums.push((node, gradient.values));
-        self.sums = fold(std::mem::take(&mut self.sums), lane_count);
-        self.losses.extend(loss.map(|loss| (pass.lane, loss * pass.share)));
+        self.sums = merge_sums(std::mem::take(&mut self.sums), lane_count);
+        self.losses.extend(loss.map(|loss| (micro_batch.lane, loss * micro_batch.share)));
         if self.layers.start == 0 {
-            self.digest = self.digest.wrapping_add(crate::sampler::digest(&pass.samples));
+            self.digest = self.digest.wrapping_add(crate::sampler::digest(&micro_batch.samples));
         }
         Ok(input_gradient)
     }
 }
 
 /// Combines `sums`, given in any order, as far as the tree over `lane_count` lanes allows.
-pub(super) fn fold(mut sums: Sums, lane_count: u32) -> Sums {
+pub(super) fn merge_sums(mut sums: GradientSums, lane_count: u32) -> GradientSums {
     sums.sort_by_key(|(node, _)| *node);
     let mut reducer = TreeReducer::new(lane_count as usize);
     for (node, sum) in sums {

@@ -1,10 +1,10 @@
 //! A worker's part of a step: the forward and backward passes of its lanes (micro-batches), followed by an
 //! all-reduce across pipelines in which each replica sums one shard.
 
-use super::accumulator::{Sums, fold};
+use super::accumulator::{GradientSums, merge_sums};
 use super::review::review;
 use super::{Worker, as_floats};
-use crate::model::{ForwardOutput, Gradient, LayeredModel, part};
+use crate::model::{ForwardOutput, Gradient, LayeredModel, split_range};
 use crate::protocol::{PipelineMessage, SalvagedLanes};
 use dunlin_comm::collective::Node;
 use dunlin_comm::{Buffer, Error, Result};
@@ -26,9 +26,9 @@ pub(super) struct StepState {
     pub(super) inputs: BTreeMap<u32, Arc<Buffer>>,
     pub(super) output_gradients: BTreeMap<u32, Arc<Buffer>>,
     /// Partial sums of this worker's gradient shard, by pipeline.
-    pub(super) parts: BTreeMap<u32, (Vec<Node>, Arc<Buffer>)>,
+    pub(super) partial_sums: BTreeMap<u32, (Vec<Node>, Arc<Buffer>)>,
     /// Gradient shards summed over all lanes, by stage and shard.
-    pub(super) totals: BTreeMap<(u32, u32), Arc<Buffer>>,
+    pub(super) reduced_shards: BTreeMap<(u32, u32), Arc<Buffer>>,
     /// On the full-model replica, the step reports by worker name.
     pub(super) reports: BTreeMap<String, Arc<Buffer>>,
 }
@@ -42,7 +42,7 @@ impl Worker {
         global_values: &Arc<Buffer>,
     ) -> Result<()> {
         self.advance_to(model, step, global_values)?;
-        let (Some(role), Some(passes)) = (&self.role, &self.passes) else { return Ok(()) };
+        let (Some(role), Some(micro_batches)) = (&self.role, &self.micro_batches) else { return Ok(()) };
         if !role.layers.clone().all(|layer| self.layers.contains(&layer)) {
             let text = format!(
                 "step {step} requires layers {:?}, but this worker is missing some of them",
@@ -50,7 +50,7 @@ impl Worker {
             );
             return Err(Error::Body(text));
         }
-        if self.active.is_none() {
+        if self.current_step.is_none() {
             // This is the first step of a layout, so release the layers outside this role. The role does not
             // change until the next layout.
             self.layers = role.layers.clone().collect();
@@ -59,13 +59,14 @@ impl Worker {
         let correction = std::mem::take(&mut self.correction);
         self.accumulator.is_corrected = !correction.is_empty();
         model.begin_step(&correction)?;
-        let remaining: Vec<u32> = (0..passes.spec.lanes_of(step))
+        let remaining: Vec<u32> = (0..micro_batches.spec.lane_count(step))
             .filter(|lane| salvaged.in_all_stages.binary_search(lane).is_err())
             .collect();
-        let assigned =
-            role.pipeline.map(|pipeline| part(remaining.len(), pipeline as usize, role.pipelines as usize));
+        let assigned = role
+            .pipeline
+            .map(|pipeline| split_range(remaining.len(), pipeline as usize, role.pipelines as usize));
         let lanes = remaining[assigned.unwrap_or_default()].to_vec();
-        self.active = Some(StepState {
+        self.current_step = Some(StepState {
             step,
             lanes,
             already_accumulated: salvaged.in_this_stage,
@@ -82,16 +83,15 @@ impl Worker {
     ///
     /// # Errors
     /// Returns the errors of the model.
-    pub(crate) fn work(&mut self, model: &mut dyn LayeredModel) -> Result<bool> {
-        let (Some(active), Some(role)) = (&self.active, &self.role) else { return Ok(false) };
-        let next_lane = active
-            .lanes
-            .get(active.forward_count)
-            .filter(|_| active.forward_count - active.backward_count < role.max_in_flight as usize);
-        if next_lane.is_some_and(|lane| role.stage == 0 || active.inputs.contains_key(lane)) {
+    pub(crate) fn run_next_pass(&mut self, model: &mut dyn LayeredModel) -> Result<bool> {
+        let (Some(current_step), Some(role)) = (&self.current_step, &self.role) else { return Ok(false) };
+        let next_lane = current_step.lanes.get(current_step.forward_count).filter(|_| {
+            current_step.forward_count - current_step.backward_count < role.max_in_flight as usize
+        });
+        if next_lane.is_some_and(|lane| role.stage == 0 || current_step.inputs.contains_key(lane)) {
             self.run_forward(model)?;
-        } else if active.backward_count < active.forward_count
-            && active.output_gradients.contains_key(&active.lanes[active.backward_count])
+        } else if current_step.backward_count < current_step.forward_count
+            && current_step.output_gradients.contains_key(&current_step.lanes[current_step.backward_count])
         {
             self.run_backward(model, None)?;
         } else {
@@ -101,14 +101,16 @@ impl Worker {
     }
 
     fn run_forward(&mut self, model: &mut dyn LayeredModel) -> Result<()> {
-        let (Some(active), Some(role), Some(passes)) = (&mut self.active, &self.role, &mut self.passes)
+        let (Some(current_step), Some(role), Some(micro_batches)) =
+            (&mut self.current_step, &self.role, &mut self.micro_batches)
         else {
             return Ok(());
         };
-        let lane = active.lanes[active.forward_count];
-        active.forward_count += 1;
-        let (pass, input) = (passes.get(active.step, lane), active.inputs.remove(&lane));
-        match model.forward(&pass, role.layers.clone(), input, role.recompute)? {
+        let lane = current_step.lanes[current_step.forward_count];
+        current_step.forward_count += 1;
+        let (micro_batch, input) =
+            (micro_batches.get(current_step.step, lane), current_step.inputs.remove(&lane));
+        match model.forward(&micro_batch, role.layers.clone(), input, role.recompute)? {
             // Run the backward pass before handling any message, since a layout change would discard a
             // half-finished lane.
             ForwardOutput::Loss(loss) => self.run_backward(model, Some(loss)),
@@ -125,21 +127,26 @@ impl Worker {
     }
 
     fn run_backward(&mut self, model: &mut dyn LayeredModel, loss: Option<f64>) -> Result<()> {
-        let (Some(active), Some(role), Some(passes)) = (&mut self.active, &self.role, &mut self.passes)
+        let (Some(current_step), Some(role), Some(micro_batches)) =
+            (&mut self.current_step, &self.role, &mut self.micro_batches)
         else {
             return Ok(());
         };
-        let lane = active.lanes[active.backward_count];
-        active.backward_count += 1;
-        let (pass, output_gradient) = (passes.get(active.step, lane), active.output_gradients.remove(&lane));
+        let lane = current_step.lanes[current_step.backward_count];
+        current_step.backward_count += 1;
+        let (micro_batch, output_gradient) =
+            (micro_batches.get(current_step.step, lane), current_step.output_gradients.remove(&lane));
         let backward = |accumulator: &mut Gradient| {
-            model.backward(&pass, role.layers.clone(), output_gradient, accumulator)
+            model.backward(&micro_batch, role.layers.clone(), output_gradient, accumulator)
         };
-        let input_gradient = match active.already_accumulated.binary_search(&lane) {
+        let input_gradient = match current_step.already_accumulated.binary_search(&lane) {
             Ok(_) => backward(&mut Gradient::default())?,
             Err(_) => {
-                let input_gradient =
-                    self.accumulator.add((&pass, passes.spec.lanes_of(active.step)), loss, backward)?;
+                let input_gradient = self.accumulator.add(
+                    (&micro_batch, micro_batches.spec.lane_count(current_step.step)),
+                    loss,
+                    backward,
+                )?;
                 self.accumulator.reports.push(model.lane_report()?);
                 input_gradient
             }
@@ -157,8 +164,10 @@ impl Worker {
 
     /// Sends each replica of the stage its shard of the sums, once all lanes of this pipeline have finished.
     fn scatter_if_finished(&mut self, model: &mut dyn LayeredModel) -> Result<()> {
-        let (Some(active), Some(role)) = (&self.active, &self.role) else { return Ok(()) };
-        let Some(pipeline) = role.pipeline.filter(|_| active.backward_count == active.lanes.len()) else {
+        let (Some(current_step), Some(role)) = (&self.current_step, &self.role) else { return Ok(()) };
+        let Some(pipeline) =
+            role.pipeline.filter(|_| current_step.backward_count == current_step.lanes.len())
+        else {
             return Ok(());
         };
         if let (1, [(_, sum)]) = (role.pipelines, &self.accumulator.sums[..]) {
@@ -167,7 +176,8 @@ impl Worker {
         let (tag, replicas) = (self.tag(), role.replicas.clone());
         for (shard, replica) in replicas.iter().enumerate() {
             let sums = &self.accumulator.sums;
-            let body = concatenate(sums.iter().map(|(_, sum)| &sum[part(sum.len(), shard, replicas.len())]));
+            let body =
+                concatenate(sums.iter().map(|(_, sum)| &sum[split_range(sum.len(), shard, replicas.len())]));
             let nodes = sums.iter().map(|(node, _)| *node).collect();
             self.send(model, replica, PipelineMessage::PartialSum { tag, pipeline, nodes }, body)?;
         }
@@ -177,22 +187,23 @@ impl Worker {
     /// Sums this worker's shard in the order of the reduction tree, once the partial sums of all pipelines
     /// have arrived.
     pub(super) fn reduce_shard(&mut self, model: &mut dyn LayeredModel) -> Result<()> {
-        let (Some(active), Some(role), Some(passes)) = (&mut self.active, &self.role, &self.passes) else {
+        let (Some(current_step), Some(role), Some(micro_batches)) =
+            (&mut self.current_step, &self.role, &self.micro_batches)
+        else {
             return Ok(());
         };
-        let Some(shard) = role.pipeline.filter(|_| active.parts.len() == role.pipelines as usize) else {
+        let Some(shard) =
+            role.pipeline.filter(|_| current_step.partial_sums.len() == role.pipelines as usize)
+        else {
             return Ok(());
         };
-        let (lane_count, mut sums) = (passes.spec.lanes_of(active.step), Sums::new());
-        for (nodes, body) in std::mem::take(&mut active.parts).into_values() {
+        let (lane_count, mut sums) = (micro_batches.spec.lane_count(current_step.step), GradientSums::new());
+        for (nodes, body) in std::mem::take(&mut current_step.partial_sums).into_values() {
             let values = as_floats(&body);
-            sums.extend(
-                nodes
-                    .iter()
-                    .enumerate()
-                    .map(|(index, node)| (*node, values[part(values.len(), index, nodes.len())].to_vec())),
-            );
-            sums = fold(sums, lane_count);
+            sums.extend(nodes.iter().enumerate().map(|(index, node)| {
+                (*node, values[split_range(values.len(), index, nodes.len())].to_vec())
+            }));
+            sums = merge_sums(sums, lane_count);
         }
         match &sums[..] {
             [(Node { start: 0, end }, sum)] if *end == lane_count => {
@@ -200,7 +211,7 @@ impl Worker {
             }
             _ => Err(Error::Body(format!(
                 "the partial sums of step {} do not cover every lane exactly once",
-                active.step
+                current_step.step
             ))),
         }
     }
@@ -210,38 +221,43 @@ impl Worker {
         &mut self,
         model: &mut dyn LayeredModel,
         shard: u32,
-        total: Arc<Buffer>,
+        reduced_shard: Arc<Buffer>,
     ) -> Result<()> {
         let Some(role) = &self.role else { return Ok(()) };
-        let head = PipelineMessage::ReducedShard { tag: self.tag(), stage: role.stage, shard };
+        let header = PipelineMessage::ReducedShard { tag: self.tag(), stage: role.stage, shard };
         let mut recipients = role.replicas.clone();
         recipients.push(role.full_replica.clone());
         recipients.dedup(); // When training alone, this worker is also the full-model replica.
         for recipient in recipients {
-            self.send(model, &recipient, head.clone(), total.clone())?;
+            self.send(model, &recipient, header.clone(), reduced_shard.clone())?;
         }
         self.send_report(model)
     }
 
     /// Assembles the gradient once all shards have arrived, and notifies the leader.
     pub(super) fn finish_step(&mut self, model: &mut dyn LayeredModel) -> Result<()> {
-        let (Some(active), Some(role)) = (&mut self.active, &self.role) else { return Ok(()) };
+        let (Some(current_step), Some(role)) = (&mut self.current_step, &self.role) else { return Ok(()) };
         let stages = if role.pipeline.is_some() { 1 } else { role.stages };
         let (senders, is_full_replica) = ((stages * role.pipelines) as usize, role.full_replica == self.name);
-        if active.totals.len() < senders || (is_full_replica && active.reports.len() < senders) {
+        if current_step.reduced_shards.len() < senders
+            || (is_full_replica && current_step.reports.len() < senders)
+        {
             return Ok(());
         }
-        let mut totals: Vec<Arc<Buffer>> = std::mem::take(&mut active.totals).into_values().collect();
-        let gradient = match totals.len() {
-            1 => totals.remove(0),
-            _ => concatenate(totals.iter().map(|total| as_floats(total))),
+        let mut reduced_shards: Vec<Arc<Buffer>> =
+            std::mem::take(&mut current_step.reduced_shards).into_values().collect();
+        let gradient = match reduced_shards.len() {
+            1 => reduced_shards.remove(0),
+            _ => concatenate(reduced_shards.iter().map(|reduced_shard| as_floats(reduced_shard))),
         };
-        let reviewed = is_full_replica.then(|| review(model, active.step, &gradient, &active.reports));
+        let reviewed =
+            is_full_replica.then(|| review(model, current_step.step, &gradient, &current_step.reports));
         let (verdict, body) = reviewed.transpose()?.unzip();
         let (losses, digest) = (self.accumulator.losses.clone(), self.accumulator.digest);
-        let head = PipelineMessage::StepDone { view: self.view, step: active.step, losses, digest, verdict };
+        let header =
+            PipelineMessage::StepDone { view: self.view, step: current_step.step, losses, digest, verdict };
         self.pending_gradient = Some(gradient);
-        self.send_to_leader(head, Arc::new(body.unwrap_or_default()));
+        self.send_to_leader(header, Arc::new(body.unwrap_or_default()));
         Ok(())
     }
 }
