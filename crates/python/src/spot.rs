@@ -7,8 +7,8 @@ use dunlin::comm::{self, Buffer, Hosts};
 use dunlin_pipeline::ledger::Event;
 use dunlin_pipeline::profile::{LayerProfile, ModelProfile};
 use dunlin_pipeline::{
-    ControlRequest, ForwardOutput, Gradient, LayeredModel, Machine, Pass, Planner, Review, RunHooks, Setup,
-    TrainingSpec,
+    ControlRequest, ForwardOutput, Gradient, LayeredModel, LeaderConfig, Machine, MicroBatch, Planner,
+    Review, RunHooks, TrainingSpec,
 };
 use numpy::{PyArray1, PyReadonlyArray1};
 use pyo3::exceptions::{PySystemExit, PyValueError};
@@ -65,7 +65,7 @@ impl PyModel {
 impl LayeredModel for PyModel {
     fn forward(
         &mut self,
-        pass: &Pass,
+        pass: &MicroBatch,
         layers: Range<u32>,
         input: Option<Arc<Buffer>>,
         recompute: bool,
@@ -86,7 +86,7 @@ impl LayeredModel for PyModel {
 
     fn backward(
         &mut self,
-        pass: &Pass,
+        pass: &MicroBatch,
         layers: Range<u32>,
         gradient: Option<Arc<Buffer>>,
         accumulator: &mut Gradient,
@@ -312,7 +312,7 @@ pub(crate) fn run_spot_leader(
     let profile = ModelProfile {
         name,
         batch: batch.min(samples),
-        lanes: spec.lanes_of(0),
+        lanes: spec.lane_count(0),
         hidden,
         memory_gib,
         interval_s: interval,
@@ -321,7 +321,7 @@ pub(crate) fn run_spot_leader(
     };
     spec.steps = steps.unwrap_or(epochs * spec.steps_per_epoch());
     let total_steps = spec.steps;
-    let setup = Setup {
+    let setup = LeaderConfig {
         hosts: rendezvous.map(to_hosts),
         host,
         wanted: workers,

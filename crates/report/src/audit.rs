@@ -3,7 +3,7 @@
 
 use crate::format::{plural, row};
 use crate::ledger::{RunLedger, facts};
-use dunlin_pipeline::audit::{Baseline, Bill, Seconds};
+use dunlin_pipeline::audit::{Baseline, Bill, MachineSeconds};
 use serde_json::{Value, json};
 use std::fmt::Write as _;
 
@@ -64,7 +64,7 @@ pub fn to_text(ledger: &RunLedger, costs: &CostAnalysis) -> String {
 }
 
 /// Appends the machine time by activity, as totals and percentages.
-fn append_machine_time(text: &mut String, seconds: Seconds) {
+fn append_machine_time(text: &mut String, seconds: MachineSeconds) {
     let sum = seconds.sum();
     if sum <= 0.0 {
         return;
@@ -76,7 +76,7 @@ fn append_machine_time(text: &mut String, seconds: Seconds) {
         "\n{name:<17} {:>10} {:>10} {:>10} {:>10} {:>10}",
         "useful", "repeated", "migrating", "waiting", "all"
     );
-    let values = seconds.each().into_iter().chain([sum]);
+    let values = seconds.to_array().into_iter().chain([sum]);
     let (amounts, shares): (String, String) = values
         .map(|part| (format!(" {:>10.2}", part / unit), format!(" {:>9.1}%", 100.0 * part / sum)))
         .unzip();

@@ -6,8 +6,8 @@ use crate::html::Page;
 use crate::timeline::{self, activity_name};
 use dunlin::comm::time::unix_time;
 use dunlin::{Error, Result};
-use dunlin_pipeline::audit::{Audit, End, Machine, Use};
-use dunlin_pipeline::ledger::{self, Event, Line, Read};
+use dunlin_pipeline::audit::{Activity, Audit, End, Machine};
+use dunlin_pipeline::ledger::{self, Event, LedgerContents, Line};
 use serde_json::{Value, json};
 use std::fmt::Write as _;
 use std::path::Path;
@@ -30,7 +30,7 @@ impl RunLedger {
     /// Returns an error if the file cannot be read, and [`Error::Data`] if it has lines but none of them is
     /// valid.
     pub fn read(directory: &Path) -> Result<Option<RunLedger>> {
-        let Some(Read { lines, damaged }) = ledger::read(directory)? else { return Ok(None) };
+        let Some(LedgerContents { lines, damaged }) = ledger::read(directory)? else { return Ok(None) };
         if lines.is_empty() && !damaged.is_empty() {
             return Err(Error::Data(format!(
                 "{}: none of its lines ({}) is a valid ledger entry for this version",
@@ -201,8 +201,8 @@ pub(crate) fn section(page: &mut Page, ledger: &RunLedger) {
     let seconds = ledger.audit.seconds();
     if seconds.sum() > 0.0 {
         let mut shares = String::from("Share of machine time:");
-        for (activity, activity_seconds) in Use::ALL.into_iter().zip(seconds.each()) {
-            let comma = if activity == Use::Useful { "" } else { "," };
+        for (activity, activity_seconds) in Activity::ALL.into_iter().zip(seconds.to_array()) {
+            let comma = if activity == Activity::Useful { "" } else { "," };
             let _ = write!(
                 shares,
                 "{comma} {:.1} % {}",
@@ -212,7 +212,7 @@ pub(crate) fn section(page: &mut Page, ledger: &RunLedger) {
         }
         page.text("muted", &shares);
         let title = "Machines over time (▼ preemption notice, ✕ left or failed)";
-        page.figure(title, &Use::ALL.map(activity_name), &timeline::draw(&ledger.audit));
+        page.figure(title, &Activity::ALL.map(activity_name), &timeline::draw(&ledger.audit));
     }
     let events_by_time = events(ledger);
     let truncation =

@@ -53,15 +53,15 @@ impl<'a> PlanReport<'a> {
         let profile = self.costs.profile();
         json!({
             "model": profile.name,
-            "notice": self.notice.word(),
-            "rules": self.costs.rules().word(),
+            "notice": self.notice.name(),
+            "rules": self.costs.rules().name(),
             "policy": self.policy,
             "gpus": profile.gpus(),
             "machines": machines,
             "from": dimensions(*current),
             "layout": dimensions(decision.layout),
             "samples_per_second": profile.samples_per_second(decision.layout),
-            "wait_for_machines": decision.layout.is_idle().then(|| profile.fewest_machines()),
+            "wait_for_machines": decision.layout.is_idle().then(|| profile.min_machines()),
             "why": decision.why,
             "forecast": decision.forecast,
         })
@@ -73,6 +73,6 @@ fn dimensions(layout: Layout) -> Vec<u32> {
     if layout.is_idle() {
         vec![0, 0]
     } else {
-        layout.runs().flat_map(|run| [run.pipelines, run.stages]).collect()
+        layout.groups().flat_map(|run| [run.pipelines, run.stages]).collect()
     }
 }

@@ -1,15 +1,15 @@
 //! The report on a pipeline simulation: the throughput of every layout, and the best layout for each machine
 //! count.
 
-use dunlin_spot::pipeline::{self, Entry, Fit, LayerTable, Settings};
+use dunlin_spot::pipeline::{self, Calibration, LayerTable, LayoutEstimate, Settings};
 use serde_json::json;
 
 /// Simulated layouts with the inputs of the simulation.
 pub struct ProfileReport<'a> {
     table: &'a LayerTable,
     settings: &'a Settings,
-    fit: Option<&'a Fit>,
-    entries: &'a [Entry],
+    fit: Option<&'a Calibration>,
+    entries: &'a [LayoutEstimate],
     machines: u32,
 }
 
@@ -19,8 +19,8 @@ impl<'a> ProfileReport<'a> {
     pub fn new(
         table: &'a LayerTable,
         settings: &'a Settings,
-        fit: Option<&'a Fit>,
-        entries: &'a [Entry],
+        fit: Option<&'a Calibration>,
+        entries: &'a [LayoutEstimate],
         machines: u32,
     ) -> ProfileReport<'a> {
         ProfileReport { table, settings, fit, entries, machines }
@@ -44,8 +44,8 @@ impl<'a> ProfileReport<'a> {
     /// Returns the report as one JSON object.
     pub fn to_json(&self) -> serde_json::Value {
         let ProfileReport { table, settings, fit, entries, machines } = *self;
-        let best = pipeline::best(entries, machines);
-        let rate = |entry: &Entry| entry.samples_per_second(table.global_batch);
+        let best = pipeline::fastest_by_machine_count(entries, machines);
+        let rate = |entry: &LayoutEstimate| entry.samples_per_second(table.global_batch);
         let layouts = entries.iter().map(|entry| {
             json!({
                 "dp": entry.layout.pipelines, "pp": entry.layout.stages, "iter_ms": entry.iteration_ms,
@@ -74,7 +74,7 @@ impl<'a> ProfileReport<'a> {
     /// Returns the report as text.
     pub fn to_text(&self) -> String {
         let ProfileReport { table, settings, fit, entries, machines } = *self;
-        let best = pipeline::best(entries, machines);
+        let best = pipeline::fastest_by_machine_count(entries, machines);
         let mut lines = vec![format!(
             "{}: {} layers, {:.3} billion parameters, batch {} in micro-batches of {}, {} GiB per machine, \
              compute scale {:.4}",
@@ -108,7 +108,7 @@ impl<'a> ProfileReport<'a> {
     }
 }
 
-fn row(table: &LayerTable, entry: &Entry) -> String {
+fn row(table: &LayerTable, entry: &LayoutEstimate) -> String {
     let (pipelines, stages) = (entry.layout.pipelines, entry.layout.stages);
     let (time, rate) = match entry.iteration_ms {
         Some(ms) => (format!("{ms:.1}"), format!("{:.3}", entry.samples_per_second(table.global_batch))),

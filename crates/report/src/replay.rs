@@ -3,7 +3,7 @@
 
 mod html;
 
-use dunlin_spot::baseline::LABEL;
+use dunlin_spot::baseline::CAVEAT;
 use dunlin_spot::comparison::{Ablation, Comparison, Experiment};
 use dunlin_spot::objective::Objective;
 use dunlin_spot::policy::POLICIES;
@@ -119,8 +119,8 @@ impl<'a> ReplayReport<'a> {
         json!({
             "trace": self.trace_name,
             "model": profile.name,
-            "notice": experiment.notice.word(),
-            "rules": experiment.costs.rules().word(),
+            "notice": experiment.notice.name(),
+            "rules": experiment.costs.rules().name(),
             "on_demand": experiment.supply.on_demand,
             "boot_seconds": experiment.supply.boot_s,
             "gpus": profile.gpus(),
@@ -153,10 +153,10 @@ impl<'a> ReplayReport<'a> {
                 self.trace_name,
                 self.interval_s,
                 trace.mean(),
-                trace.highest(),
+                trace.peak(),
                 self.non_default_options(),
-                self.experiment.notice.word(),
-                costs.rules().word()
+                self.experiment.notice.name(),
+                costs.rules().name()
             ),
             format!("trace {:016x} · profile {:016x}", trace.fingerprint(), profile.fingerprint()),
         ]
@@ -246,7 +246,7 @@ impl<'a> ReplayReport<'a> {
         ];
         if self.comparison.replays.iter().any(|replay| is_modeled(replay.policy)) {
             notes.push(format!(
-                "*: {LABEL}; this system has not been measured on such a profile and uses its own accounting."
+                "*: {CAVEAT}; this system has not been measured on such a profile and uses its own accounting."
             ));
         }
         notes.extend(self.objective_footnotes());
@@ -295,7 +295,7 @@ fn describe_ablation(ablation: &Ablation) -> String {
 
 /// Returns whether `policy` is a model of another system that has not been measured on a comparable profile.
 fn is_modeled(policy: &str) -> bool {
-    POLICIES.iter().any(|known| known.word == policy && known.about.contains(LABEL))
+    POLICIES.iter().any(|known| known.word == policy && known.about.contains(CAVEAT))
 }
 
 /// Formats a number with four significant digits, in scientific notation if it is very large or small.

@@ -2,7 +2,7 @@
 //! time axis.
 
 use crate::svg::{Line, Scale, escape, horizontal_grid, path, vertical_grid};
-use dunlin_pipeline::audit::{Audit, End, Machine, Step, Use};
+use dunlin_pipeline::audit::{Activity, Audit, End, Machine, Step};
 use std::fmt::Write as _;
 
 const WIDTH: f64 = 900.0;
@@ -263,12 +263,12 @@ fn points(audit: &Audit) -> Vec<Point> {
 }
 
 /// Returns the display name of a machine's activity.
-pub(crate) fn activity_name(activity: Use) -> &'static str {
+pub(crate) fn activity_name(activity: Activity) -> &'static str {
     match activity {
-        Use::Useful => "training",
-        Use::Repeated => "repeating lost work",
-        Use::Migrating => "migrating",
-        Use::Waiting => "waiting",
+        Activity::Useful => "training",
+        Activity::Repeated => "repeating lost work",
+        Activity::Migrating => "migrating",
+        Activity::Waiting => "waiting",
     }
 }
 

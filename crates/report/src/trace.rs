@@ -6,7 +6,7 @@ mod html;
 use crate::format::duration;
 use dunlin_spot::Interval;
 use dunlin_spot::forecast::{Benchmark, FORECASTERS, Score};
-use dunlin_spot::trace::{Availability, Source, Statistics};
+use dunlin_spot::trace::{Availability, Statistics, TraceFile};
 use serde_json::json;
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -35,12 +35,12 @@ impl TraceReport {
     /// statistics and any forecast scores.
     pub fn new(
         name: &str,
-        source: Source,
+        source: TraceFile,
         availability: Availability,
         statistics: Statistics,
         benchmark: Option<Benchmark>,
     ) -> TraceReport {
-        let Source { form, notes, .. } = source;
+        let TraceFile { form, notes, .. } = source;
         TraceReport { name: name.into(), form, notes, availability, statistics, benchmark }
     }
 

@@ -15,7 +15,7 @@ use dunlin::comm::{Cluster, Error, Hosts, MemberInfo, RankFailure, Result};
 use dunlin::run::Run;
 use dunlin::run::event::Event as TrainingEvent;
 use dunlin::train::JOINING;
-use dunlin_pipeline::ledger::{self, Event, HANDED_OVER, LEAD_LOST, Ledger, Line, last_worker};
+use dunlin_pipeline::ledger::{self, Event, LEADER_FAILED, LEADER_RESIGNED, Ledger, Line, last_worker};
 use dunlin_pipeline::options::{SpotOptions, deadline_summary};
 use dunlin_pipeline::profile::{LayerProfile, ModelProfile};
 use dunlin_pipeline::{AvailableWorker, BackgroundPlanner, ClusterState, LayoutPolicy, Machine, Planner};
@@ -102,7 +102,7 @@ impl AdmissionController {
             handed_over: true,
             why: "it has left".into(),
         };
-        self.close(self.scaler.as_ref().map(gone), HANDED_OVER);
+        self.close(self.scaler.as_ref().map(gone), LEADER_RESIGNED);
     }
 
     /// Records that the run finished or was interrupted.
@@ -189,8 +189,10 @@ fn missing_end_entries(lines: &[Line]) -> Vec<Line> {
     else {
         return Vec::new();
     };
-    let gone = Event::Gone { worker: *worker, handed_over: false, why: LEAD_LOST.into() };
-    [gone, Event::Ended { step: 0, reason: LEAD_LOST.into() }].map(|event| Line { at: last.at, event }).into()
+    let gone = Event::Gone { worker: *worker, handed_over: false, why: LEADER_FAILED.into() };
+    [gone, Event::Ended { step: 0, reason: LEADER_FAILED.into() }]
+        .map(|event| Line { at: last.at, event })
+        .into()
 }
 
 /// The time after which a pending worker is admitted regardless of the plan, in seconds. The worker itself

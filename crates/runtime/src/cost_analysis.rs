@@ -15,9 +15,10 @@ use std::path::Path;
 /// Returns an error if the prices cannot be read, or if `price_file` does not cover the run. Other missing
 /// inputs are explained in the notes of the result.
 pub fn analyze(run_dir: &Path, ledger: &RunLedger, price_file: Option<&str>) -> Result<CostAnalysis> {
-    let saved_prices = run_dir.join(options::PRICES);
+    let saved_prices = run_dir.join(options::PRICES_FILE);
     let prices = price_file.or(saved_prices.to_str().filter(|_| saved_prices.exists()));
-    let series = prices.map(read_prices).transpose()?.map(|series| series.begun_at(ledger.audit.began));
+    let series =
+        prices.map(read_prices).transpose()?.map(|series| series.aligned_to_start(ledger.audit.began));
     let mut costs = CostAnalysis::default();
     let audit = &ledger.audit;
     let profile = match measured_profile(run_dir) {

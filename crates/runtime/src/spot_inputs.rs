@@ -6,7 +6,7 @@ use crate::console::log_line;
 use dunlin::{Error, Result};
 use dunlin_spot::market::PriceSeries;
 use dunlin_spot::profile::{BUILT_IN, Profile};
-use dunlin_spot::trace::{ReadOptions, Source, read};
+use dunlin_spot::trace::{ReadOptions, TraceFile, read};
 use std::io::{BufRead, BufReader, ErrorKind, Read};
 
 /// The name that selects [`dunlin_spot::trace::SAMPLE`].
@@ -49,7 +49,7 @@ fn open(source: &str) -> Result<Box<dyn BufRead>> {
 ///
 /// # Errors
 /// Returns an error if the trace cannot be opened or parsed.
-pub fn read_trace(source: &str, options: &ReadOptions) -> Result<Source> {
+pub fn read_trace(source: &str, options: &ReadOptions) -> Result<TraceFile> {
     let name = if source == "-" { "standard input" } else { source };
     read(open(source)?, name, options).map_err(spot_error)
 }

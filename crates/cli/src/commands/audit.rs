@@ -1,7 +1,7 @@
 //! `dunlin audit`: verifies a spot run from its ledger and reports machine usage and cost.
 
 use dunlin::{Error, Result};
-use dunlin_pipeline::audit::Proof;
+use dunlin_pipeline::audit::Verification;
 use dunlin_pipeline::ledger::Event;
 use dunlin_pipeline::planner;
 use dunlin_report::RunLedger;
@@ -50,7 +50,7 @@ impl Audit {
             print_line(&audit::to_text(&ledger, &costs).trim_end())?;
         }
         match &ledger.audit.proof {
-            Proof::Broken(fault) => Err(Error::Damaged(format!(
+            Verification::Broken(fault) => Err(Error::Damaged(format!(
                 "{}: the ledger does not prove that every sample was trained on once: {fault}",
                 self.run.display()
             ))),

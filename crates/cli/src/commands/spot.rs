@@ -76,7 +76,7 @@ impl PlannerArgs {
         let (notice, rules) = (self.notice()?, Rules::parse(&self.rules).map_err(spot_error)?);
         let profile = read_profile(self.model.as_deref(), self.profile.as_deref())?;
         let profile = profile.with_gpus(self.gpus).map_err(spot_error)?;
-        Ok(CostModel::with_rules(&profile, rules).handing_over(notice.hands_over()))
+        Ok(CostModel::with_rules(&profile, rules).with_draining(notice.allows_draining()))
     }
 
     fn notice(&self) -> Result<Notice> {

@@ -3,9 +3,9 @@
 use super::ReplayReport;
 use crate::html::{Curve, Page};
 use crate::svg;
-use dunlin_spot::forecast::{Kind, Settings, distributions};
+use dunlin_spot::forecast::{ForecasterKind, Settings, count_distributions};
 use dunlin_spot::policy::POLICIES;
-use dunlin_spot::replay::{Replay, Turn};
+use dunlin_spot::replay::{IntervalRecord, Replay};
 use dunlin_spot::trace::Availability;
 
 /// The horizon of the plotted forecasts, in intervals.
@@ -35,7 +35,7 @@ pub(super) fn page(report: &ReplayReport<'_>) -> String {
     page.chart("machines at the end of each interval", &[machines(trace)]);
     page.chart(
         &format!("machines, with the 50 % and 90 % bands forecast {HORIZON} intervals earlier"),
-        &forecast_bands(trace, profile.fewest_machines()),
+        &forecast_bands(trace, profile.min_machines()),
     );
     for replay in replays.iter().filter(|replay| replay.turns.iter().any(|turn| !turn.forecast.is_empty())) {
         let title =
@@ -77,7 +77,7 @@ fn forecast_bands(trace: &Availability, min_machines: u32) -> Vec<Curve> {
     const QUANTILES: [(&str, f64); 4] = [("5 %", 0.05), ("25 %", 0.25), ("75 %", 0.75), ("95 %", 0.95)];
     let mut curves = vec![machines(trace)];
     let settings = Settings { lowest: min_machines, ..Settings::default() };
-    let Ok(mut forecaster) = Kind::named("hazard").and_then(|kind| kind.make(&settings)) else {
+    let Ok(mut forecaster) = ForecasterKind::named("hazard").and_then(|kind| kind.make(&settings)) else {
         return curves;
     };
     let mut bounds: [Vec<(f64, f64, f64)>; 4] = Default::default();
@@ -89,7 +89,7 @@ fn forecast_bands(trace: &Availability, min_machines: u32) -> Vec<Curve> {
             continue;
         }
         let outlook = forecaster.outlook(interval.after(), HORIZON);
-        let probabilities = distributions(interval.after(), forecaster.ceiling(), &outlook);
+        let probabilities = count_distributions(interval.after(), forecaster.ceiling(), &outlook);
         let Some(probabilities) = probabilities.last() else { continue };
         for (bound, (_, level)) in bounds.iter_mut().zip(QUANTILES) {
             bound.push((hours_at(trace, target), target as f64, quantile(probabilities, level)));
@@ -113,7 +113,7 @@ fn quantile(probabilities: &[f64], level: f64) -> f64 {
 
 /// Returns the forecast for each interval that was made `HORIZON` intervals before its end. The first entry
 /// of a forecast is for the current interval.
-fn point_forecast(trace: &Availability, turns: &[Turn]) -> Curve {
+fn point_forecast(trace: &Availability, turns: &[IntervalRecord]) -> Curve {
     let points = turns.iter().enumerate().filter_map(|(index, turn)| {
         let target = index + HORIZON - 1;
         let value = turn.forecast.get(HORIZON - 1).filter(|_| target < turns.len())?;
@@ -144,15 +144,15 @@ fn policy_section(page: &mut Page, trace: &Availability, replay: &Replay) {
 
 /// Adds a table of the intervals in which the machines or the layout changed, a migration ran, or a change
 /// was considered.
-fn decisions(page: &mut Page, turns: &[Turn]) {
-    let is_notable = |(index, turn): &(usize, &Turn)| {
+fn decisions(page: &mut Page, turns: &[IntervalRecord]) {
+    let is_notable = |(index, turn): &(usize, &IntervalRecord)| {
         let before = index.checked_sub(1).map(|before| turns[before].spent.layout);
         !turn.interval.is_quiet()
             || before != Some(turn.spent.layout)
             || turn.spent.migrating_s > 0.0
             || turn.why.contains("below the threshold")
     };
-    let notable: Vec<(usize, &Turn)> = turns.iter().enumerate().filter(is_notable).collect();
+    let notable: Vec<(usize, &IntervalRecord)> = turns.iter().enumerate().filter(is_notable).collect();
     let truncation =
         if notable.len() > MAX_ROWS { format!(" (the first {MAX_ROWS})") } else { String::new() };
     page.begin_details(&format!("{} of {} decisions, with reasons{truncation}", notable.len(), turns.len()));

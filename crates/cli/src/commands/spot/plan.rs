@@ -7,7 +7,7 @@ use dunlin_runtime::console::print_line;
 use dunlin_runtime::spot_inputs::spot_error;
 use dunlin_spot::Layout;
 use dunlin_spot::cost::CostModel;
-use dunlin_spot::policy::{self, Decider, NextLayout, Notice, POLICIES};
+use dunlin_spot::policy::{self, NextLayout, Notice, OnlinePolicy, POLICIES};
 use dunlin_spot::profile::MAX_MACHINES;
 use dunlin_spot::trace::Availability;
 
@@ -54,8 +54,8 @@ impl Plan {
         if self.json { print_line(&report.to_json()) } else { print_line(&report.to_text()) }
     }
 
-    fn decider<'a>(&self, costs: &'a CostModel, notice: Notice) -> Result<Box<dyn Decider + 'a>> {
-        let decider = |name: &str, interval| policy::decider(name, costs, interval, notice);
+    fn decider<'a>(&self, costs: &'a CostModel, notice: Notice) -> Result<Box<dyn OnlinePolicy + 'a>> {
+        let decider = |name: &str, interval| policy::online_policy(name, costs, interval, notice);
         decider(&self.policy, self.planner.interval).map_err(spot_error)?.ok_or_else(|| {
             let names = POLICIES.iter().map(|policy| policy.word);
             let names: Vec<&str> = names.filter(|name| matches!(decider(name, 60.0), Ok(Some(_)))).collect();

@@ -4,7 +4,7 @@ use dunlin::{Error, Result};
 use dunlin_report::profile::ProfileReport;
 use dunlin_runtime::console::print_line;
 use dunlin_runtime::spot_inputs::spot_error;
-use dunlin_spot::pipeline::{self, Cut, Fit, LayerTable, Measured, Recompute, Settings};
+use dunlin_spot::pipeline::{self, Calibration, LayerTable, Measurement, Partitioning, Recompute, Settings};
 use std::fs::File;
 use std::io::{BufReader, stdin};
 use std::path::{Path, PathBuf};
@@ -49,15 +49,15 @@ impl Profile {
     pub(crate) fn run(self) -> Result<()> {
         let table = self.table()?;
         let mut settings = Settings {
-            cut: Cut::from_word(&self.cut).map_err(spot_error)?,
-            recompute: Recompute::from_word(&self.recompute).map_err(spot_error)?,
+            cut: Partitioning::parse(&self.cut).map_err(spot_error)?,
+            recompute: Recompute::parse(&self.recompute).map_err(spot_error)?,
             compute_scale: self.compute_scale,
         };
         let fit = self.fit.as_ref().map(|path| fit_to_file(&table, &settings, path)).transpose()?;
         if let Some(fit) = &fit {
             settings.compute_scale = fit.compute_scale;
         }
-        let entries = pipeline::profile(&table, &settings, self.machines).map_err(spot_error)?;
+        let entries = pipeline::simulate_all_layouts(&table, &settings, self.machines).map_err(spot_error)?;
         let report = ProfileReport::new(&table, &settings, fit.as_ref(), &entries, self.machines);
         if self.csv {
             print_line(&report.to_csv())
@@ -70,11 +70,11 @@ impl Profile {
 
     fn table(&self) -> Result<LayerTable> {
         let name = self.layers.as_str();
-        let read = match LayerTable::shipped(name) {
+        let read = match LayerTable::built_in(name) {
             Some(shipped) => shipped,
             None if name == "-" => LayerTable::read(stdin().lock(), "standard input"),
             None => {
-                let known = LayerTable::shipped_names().collect::<Vec<_>>().join(", ");
+                let known = LayerTable::built_in_names().collect::<Vec<_>>().join(", ");
                 let not_found = format!(
                     "cannot read the layer table {name}: no such file (the built-in tables are {known})"
                 );
@@ -94,9 +94,9 @@ fn open(path: &Path, not_found: String) -> Result<BufReader<File>> {
     }
 }
 
-fn fit_to_file(table: &LayerTable, settings: &Settings, path: &Path) -> Result<Fit> {
+fn fit_to_file(table: &LayerTable, settings: &Settings, path: &Path) -> Result<Calibration> {
     let name = path.display().to_string();
     let file = open(path, format!("--fit {name}: no such file"))?;
-    let measured = Measured::read(file, &name, &table.model).map_err(spot_error)?;
+    let measured = Measurement::read(file, &name, &table.model).map_err(spot_error)?;
     pipeline::fit(table, settings, &measured).map_err(spot_error)
 }

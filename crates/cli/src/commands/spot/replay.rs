@@ -12,7 +12,7 @@ use dunlin_spot::objective::Objective;
 use dunlin_spot::policy::POLICIES;
 use dunlin_spot::profile::MAX_MACHINES;
 use dunlin_spot::supply::Supply;
-use dunlin_spot::trace::{Availability, ByZone, Content, ReadOptions};
+use dunlin_spot::trace::{Availability, Content, ReadOptions, ZoneCounts};
 use std::path::PathBuf;
 
 /// The maximum value of `--draws`.
@@ -131,7 +131,7 @@ impl Replay {
     }
 
     /// Returns the trace, and its breakdown by zone if prices are given and the trace has zones.
-    fn availability(&self) -> Result<(Availability, Option<ByZone>)> {
+    fn availability(&self) -> Result<(Availability, Option<ZoneCounts>)> {
         let interval_ms = self.planner.interval_ms()?;
         let options = ReadOptions { interval_ms: Some(interval_ms), capacity: Some(MAX_MACHINES) };
         let source = read_trace(&self.trace, &options)?;
@@ -145,8 +145,8 @@ impl Replay {
         };
         if let Some(variant) = &self.variant {
             let minimum = variant.strip_prefix("min").and_then(|number| number.parse().ok());
-            let minimum = minimum.filter(|minimum| *minimum <= trace.highest()).ok_or_else(|| {
-                let maximum = trace.highest();
+            let minimum = minimum.filter(|minimum| *minimum <= trace.peak()).ok_or_else(|| {
+                let maximum = trace.peak();
                 Error::Usage(format!(
                     "invalid value '{variant}' for --variant: expected minK with K at most {maximum}, the \
                      trace's maximum"

@@ -133,7 +133,7 @@ impl TraceCommand {
         let interval_ms = milliseconds("--interval", self.interval)?;
         let full = read_trace(fit, &self.options()?)?.availability(interval_ms).map_err(spot_error)?;
         let reference = self.select_segment(&full)?;
-        let capacity = self.capacity.unwrap_or_else(|| reference.highest());
+        let capacity = self.capacity.unwrap_or_else(|| reference.peak());
         let intervals = self.intervals.unwrap_or(reference.intervals.len());
         let trace = generator.generate(&reference, capacity, intervals, self.seed).map_err(spot_error)?;
         let mut rows = BufWriter::new(std::io::stdout().lock());
