@@ -108,7 +108,7 @@ impl PriceSource {
         if let Some(copy) = &self.copy {
             write_atomic(copy, &self.text)?;
         }
-        Ok(series.begun_at(self.started_at))
+        Ok(series.aligned_to_start(self.started_at))
     }
 
     /// Reloads the prices if the file has changed. A missing file counts as unchanged, since it may be being

@@ -155,7 +155,7 @@ pub const POLICIES: [PolicyInfo; 12] = [
 ///
 /// # Errors
 /// Returns the errors of [`Settings::check`].
-pub fn decider<'a>(
+pub fn online_policy<'a>(
     policy: &str,
     costs: &'a CostModel,
     interval_s: f64,

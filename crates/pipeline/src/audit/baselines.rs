@@ -85,7 +85,7 @@ impl Audit {
             for (seconds, trace) in &traces {
                 samples += seconds * replay(policy, trace, &costs, Notice::AtEvent)?.samples_per_second;
                 on_demand_cost +=
-                    f64::from(trace.highest()) * seconds / 3600.0 * profile.dollars_per_hour.on_demand;
+                    f64::from(trace.peak()) * seconds / 3600.0 * profile.dollars_per_hour.on_demand;
             }
             let dollars = if policy == ON_DEMAND { on_demand_cost } else { bill.sum() };
             Ok(Baseline { policy, about: description, samples, dollars })

@@ -40,7 +40,7 @@ impl<'a> CostCache<'a> {
             std::iter::once(Layout::IDLE).chain(costs.profile().layouts().iter().copied()).collect();
         let rates = layouts.iter().map(|&layout| costs.profile().samples_per_second(layout)).collect();
         let indices = layouts.iter().enumerate().map(|(index, &layout)| (layout, index)).collect();
-        let targets = layouts.iter().map(|&layout| costs.target(layout)).collect();
+        let targets = layouts.iter().map(|&layout| costs.target_costs(layout)).collect();
         CostCache {
             costs,
             layouts,
