@@ -44,7 +44,7 @@ pub mod earlier {
 pub mod event {
     pub use crate::run::event::{
         BestEpoch as KeptBy, DataSummary as DataFacts, EPOCH_LIMIT_REACHED as EPOCHS_USED_UP, Event, Outcome,
-        WorkerTimes, describe_stop_reason as reason_in_words, peak_rss_mb,
+        WorkerTimes, peak_rss_mb, stop_reason_text as reason_in_words,
     };
 }
 

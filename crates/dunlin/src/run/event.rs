@@ -230,7 +230,7 @@ pub struct Outcome {
 pub const EPOCH_LIMIT_REACHED: &str = "epochs_used_up";
 
 /// Returns the display form of an [`Outcome::reason`].
-pub fn describe_stop_reason(reason: &str) -> &str {
+pub fn stop_reason_text(reason: &str) -> &str {
     match reason {
         EPOCH_LIMIT_REACHED => "epochs, not converged",
         "patience" => "patience, no further improvement",
