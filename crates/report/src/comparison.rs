@@ -5,7 +5,7 @@ mod html;
 use crate::format::file_list;
 use crate::run_state::RunState;
 use dunlin::run::Run;
-use dunlin::run::event::{Outcome, describe_stop_reason};
+use dunlin::run::event::{Outcome, stop_reason_text};
 use dunlin::strategy::mean_and_variance;
 use dunlin::{Error, Result};
 use serde_json::{Value, json};
@@ -136,7 +136,7 @@ impl Comparison {
                     format!("{:.3}", outcome.blocked_seconds),
                     format!("{:.3}", outcome.bytes_sent as f64 / 1e6),
                     staleness(outcome).map_or("-".into(), |mean| format!("{mean:.3}")),
-                    describe_stop_reason(&outcome.reason).to_string(),
+                    stop_reason_text(&outcome.reason).to_string(),
                 ],
                 Err(error) => {
                     let (epochs, seconds) = row.run_state.elapsed();

@@ -4,7 +4,7 @@
 use crate::format::lane_migration;
 use crate::html::Curve;
 use dunlin::run::Run;
-use dunlin::run::event::{EPOCH_LIMIT_REACHED, Event, Outcome, WorkerTimes, describe_stop_reason};
+use dunlin::run::event::{EPOCH_LIMIT_REACHED, Event, Outcome, WorkerTimes, stop_reason_text};
 use dunlin::strategy::Report;
 use dunlin::{Error, Result};
 use serde_json::Value;
@@ -180,11 +180,7 @@ impl RunState {
                 self.end = Status::Failed(text);
             }
             Event::Ended { reason, outcome } => {
-                self.log.push(format!(
-                    "epoch {}: ended by {}",
-                    outcome.epochs,
-                    describe_stop_reason(&reason)
-                ));
+                self.log.push(format!("epoch {}: ended by {}", outcome.epochs, stop_reason_text(&reason)));
                 (self.report, self.bytes_sent) = (outcome.report.clone(), outcome.bytes_sent);
                 self.evaluation_seconds = outcome.evaluation_seconds;
                 self.end = Status::Ended(outcome);
@@ -290,7 +286,7 @@ fn describe_stop_reason(reason: &str, start: Option<&Start>) -> String {
         },
         ("converged", _) => "convergence (the model's tolerance)".into(),
         ("interrupted", _) => "interrupt; continue with --resume".into(),
-        _ => describe_stop_reason(reason).into(),
+        _ => stop_reason_text(reason).into(),
     }
 }
 

@@ -3,7 +3,7 @@
 use crate::format::{epoch_structure, figure, file_list, plural, quantity, row};
 use crate::run_state::{RunState, Start, Status, date};
 use crate::svg::bins;
-use dunlin::run::event::{Outcome, WorkerTimes, describe_stop_reason};
+use dunlin::run::event::{Outcome, WorkerTimes, stop_reason_text};
 use dunlin::strategy::mean_and_variance;
 use dunlin::util::humanize::format_bytes;
 use dunlin::util::stats::REPLICAS;
@@ -167,7 +167,7 @@ pub fn outcome_table(outcome: &Outcome) -> String {
     for (name, value) in &outcome.metrics {
         row(name, figure(*value));
     }
-    row("epochs", format!("{} (ended by: {})", outcome.epochs, describe_stop_reason(&outcome.reason)));
+    row("epochs", format!("{} (ended by: {})", outcome.epochs, stop_reason_text(&outcome.reason)));
     if let Some(kept) = &outcome.kept {
         row("model", kept.describe());
     }
