@@ -4,7 +4,7 @@
 use crate::format::lane_migration;
 use crate::html::Curve;
 use dunlin::run::Run;
-use dunlin::run::event::{EPOCH_LIMIT_REACHED, Event, Outcome, WorkerTimes, describe_stop_reason};
+use dunlin::run::event::{EPOCH_LIMIT_REACHED, Event, Outcome, WorkerTimes, stop_reason_text};
 use dunlin::strategy::Report;
 use dunlin::{Error, Result};
 use serde_json::Value;
@@ -193,11 +193,7 @@ impl RunState {
                 self.status = Status::Failed(text);
             }
             Event::Ended { reason, outcome } => {
-                self.log.push(format!(
-                    "epoch {}: ended by {}",
-                    outcome.epochs,
-                    describe_stop_reason(&reason)
-                ));
+                self.log.push(format!("epoch {}: ended by {}", outcome.epochs, stop_reason_text(&reason)));
                 (self.strategy_stats, self.bytes_sent) = (outcome.report.clone(), outcome.bytes_sent);
                 self.evaluation_seconds = outcome.evaluation_seconds;
                 self.status = Status::Ended(outcome);
@@ -303,7 +299,7 @@ fn describe_stop_reason(reason: &str, start: Option<&StartInfo>) -> String {
         },
         ("converged", _) => "convergence (the model's tolerance)".into(),
         ("interrupted", _) => "interrupt; continue with --resume".into(),
-        _ => describe_stop_reason(reason).into(),
+        _ => stop_reason_text(reason).into(),
     }
 }
 

@@ -3,7 +3,7 @@
 use crate::format::{append_row, epoch_structure, file_list, metric_value, plural, with_si_prefix};
 use crate::run_state::{RunState, StartInfo, Status, format_date};
 use crate::svg::bins;
-use dunlin::run::event::{Outcome, WorkerTimes, describe_stop_reason};
+use dunlin::run::event::{Outcome, WorkerTimes, stop_reason_text};
 use dunlin::strategy::mean_and_variance;
 use dunlin::util::humanize::format_bytes;
 use dunlin::util::stats::REPLICAS;
@@ -178,7 +178,7 @@ pub fn outcome_table(outcome: &Outcome) -> String {
     for (name, value) in &outcome.metrics {
         row(name, metric_value(*value));
     }
-    row("epochs", format!("{} (ended by: {})", outcome.epochs, describe_stop_reason(&outcome.reason)));
+    row("epochs", format!("{} (ended by: {})", outcome.epochs, stop_reason_text(&outcome.reason)));
     if let Some(saved_model) = &outcome.kept {
         row("model", saved_model.describe());
     }
