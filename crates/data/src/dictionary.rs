@@ -1,9 +1,10 @@
 //! Dictionary encoding of text values, such as categories and IDs.
 
+use crate::UNKNOWN;
 use crate::collective::{Indexer, Keys, malformed_message};
 use dunlin_error::Result;
+use dunlin_os::memory::prefetch;
 use foldhash::fast::RandomState;
-use hashbrown::HashTable;
 use serde::{Deserialize, Serialize};
 use std::hash::BuildHasher;
 use twox_hash::XxHash3_64;
@@ -12,13 +13,16 @@ use twox_hash::XxHash3_64;
 /// length touches no other memory.
 const INLINE_BYTES: usize = 8;
 
+/// The number of lookups by which a loop over many values prefetches ahead.
+pub(crate) const PREFETCH_DISTANCE: usize = 12;
+
 /// The distinct values of one or more columns. All columns share one sequence of indices, which are assigned
 /// in order of first appearance.
 #[derive(Debug)]
 pub(crate) struct Dictionary {
     entries: Entries,
     /// One table per column, so that columns with few values stay in the CPU cache.
-    tables: Vec<HashTable<Slot>>,
+    tables: Vec<HashTable>,
     hasher: RandomState,
 }
 
@@ -32,11 +36,65 @@ pub(crate) struct Entries {
     columns: Vec<u32>,
 }
 
-#[derive(Debug)]
+/// A hash table with linear probing.
+///
+/// Looking up the categories of a large table is dominated by cache misses. In this table, a lookup usually reads
+/// one cache line, whose address the hash determines, so it can be prefetched. `hashbrown` reads two and offers no
+/// prefetching.
+#[derive(Clone, Debug)]
+struct HashTable {
+    /// The number of slots is a power of two, and at least a quarter of them are empty.
+    slots: Vec<Slot>,
+    len: usize,
+}
+
+#[derive(Clone, Copy, Debug)]
 struct Slot {
     prefix: u64,
     length: u32,
+    /// The index of the entry, or [`UNKNOWN`] if the slot is empty.
     index: u32,
+}
+
+impl HashTable {
+    const MIN_SLOTS: usize = 8;
+
+    fn with_slots(count: usize) -> HashTable {
+        HashTable { slots: vec![Slot { prefix: 0, length: 0, index: UNKNOWN }; count], len: 0 }
+    }
+
+    #[inline(always)]
+    fn first_position(&self, hash: u64) -> usize {
+        hash as usize & (self.slots.len() - 1)
+    }
+
+    /// Returns the position of the slot with this `hash` that `matches`, or of the empty slot where it belongs.
+    #[inline(always)]
+    fn probe(&self, hash: u64, matches: impl Fn(&Slot) -> bool) -> usize {
+        let mut position = self.first_position(hash);
+        while self.slots[position].index != UNKNOWN && !matches(&self.slots[position]) {
+            position = (position + 1) & (self.slots.len() - 1);
+        }
+        position
+    }
+
+    /// Adds a slot that the table does not contain yet. `hash_of` returns the hash of any slot.
+    fn insert(&mut self, slot: Slot, hash_of: &impl Fn(&Slot) -> u64) {
+        if 4 * (self.len + 1) > 3 * self.slots.len() {
+            let full = std::mem::replace(self, HashTable::with_slots(2 * self.slots.len()));
+            for slot in full.slots.into_iter().filter(|slot| slot.index != UNKNOWN) {
+                self.place(slot, hash_of(&slot));
+            }
+        }
+        self.place(slot, hash_of(&slot));
+    }
+
+    #[inline(always)]
+    fn place(&mut self, slot: Slot, hash: u64) {
+        let position = self.probe(hash, |_| false);
+        self.slots[position] = slot;
+        self.len += 1;
+    }
 }
 
 impl Entries {
@@ -128,7 +186,7 @@ fn hash(hasher: &RandomState, prefix: u64, value: &[u8]) -> u64 {
 
 impl Dictionary {
     pub(crate) fn new(columns: usize) -> Dictionary {
-        let tables = (0..columns).map(|_| HashTable::new()).collect();
+        let tables = vec![HashTable::with_slots(HashTable::MIN_SLOTS); columns];
         Dictionary { entries: Entries::default(), tables, hasher: RandomState::default() }
     }
 
@@ -144,6 +202,13 @@ impl Dictionary {
         self.entries
     }
 
+    /// Starts to load the memory that a lookup of `value` will read.
+    #[inline(always)]
+    pub(crate) fn prefetch(&self, column: usize, value: &[u8]) {
+        let table = &self.tables[column];
+        prefetch(&table.slots[table.first_position(hash(&self.hasher, prefix(value), value))..]);
+    }
+
     #[inline(always)]
     pub(crate) fn get(&self, column: usize, value: &[u8]) -> Option<u32> {
         let prefix = prefix(value);
@@ -153,7 +218,9 @@ impl Dictionary {
                 && (value.len() <= INLINE_BYTES
                     || self.entries.value(slot.index as usize).as_bytes() == value)
         };
-        self.tables[column].find(hash(&self.hasher, prefix, value), matches).map(|slot| slot.index)
+        let table = &self.tables[column];
+        let index = table.slots[table.probe(hash(&self.hasher, prefix, value), matches)].index;
+        (index != UNKNOWN).then_some(index)
     }
 
     /// Returns the index of `value`, adding it if it is new.
@@ -164,12 +231,11 @@ impl Dictionary {
         let (index, prefix) = (self.len() as u32, prefix(value.as_bytes()));
         let Dictionary { entries, tables, hasher } = self;
         entries.push(column, value);
-        let rehash = |slot: &Slot| match slot.length as usize <= INLINE_BYTES {
+        let hash_of = |slot: &Slot| match slot.length as usize <= INLINE_BYTES {
             true => hasher.hash_one(slot.prefix),
             false => hash(hasher, slot.prefix, entries.value(slot.index as usize).as_bytes()),
         };
-        let slot = Slot { prefix, length: value.len() as u32, index };
-        tables[column].insert_unique(hash(hasher, prefix, value.as_bytes()), slot, rehash);
+        tables[column].insert(Slot { prefix, length: value.len() as u32, index }, &hash_of);
         index
     }
 }
@@ -179,7 +245,14 @@ impl Indexer for Dictionary {
 
     fn insert_all(&mut self, keys: Entries) -> Result<Vec<u32>> {
         keys.check(self.tables.len())?;
-        Ok(keys.iter().map(|(column, value)| self.get_or_insert(column, value)).collect())
+        let mut upcoming = keys.iter().skip(PREFETCH_DISTANCE);
+        let insert = |(column, value)| {
+            if let Some((column, value)) = upcoming.next() {
+                self.prefetch(column, value.as_bytes());
+            }
+            self.get_or_insert(column, value)
+        };
+        Ok(keys.iter().map(insert).collect())
     }
 }
 

@@ -1,4 +1,4 @@
-//! Memory limits, memory usage and huge pages.
+//! Memory limits, memory usage, huge pages and prefetching.
 
 use rustix::process::{Resource, getrlimit};
 use std::path::{Path, PathBuf};
@@ -78,6 +78,19 @@ pub fn with_huge_pages(count: usize) -> Vec<f32> {
         };
     }
     buffer
+}
+
+/// Prefetches the cache line at the start of `data`.
+#[inline(always)]
+#[allow(unsafe_code)]
+pub fn prefetch<T>(data: &[T]) {
+    #[cfg(target_arch = "x86_64")]
+    // SAFETY: a prefetch is a hint that cannot fault, whatever the address; SSE is part of x86-64.
+    unsafe {
+        std::arch::x86_64::_mm_prefetch::<{ std::arch::x86_64::_MM_HINT_T0 }>(data.as_ptr().cast());
+    }
+    #[cfg(not(target_arch = "x86_64"))]
+    let _ = data;
 }
 
 #[cfg(not(target_os = "macos"))]

@@ -12,9 +12,10 @@ pub mod io;
 mod storage;
 pub mod sums;
 
+pub use dunlin_os::memory::prefetch;
 pub(crate) use geometry::with_type;
 pub use geometry::{CHUNK_BYTES, Geometry, shard_of};
-pub use handle::{Table, TableMut, prefetch};
+pub use handle::{Table, TableMut};
 pub use storage::{AlignedVec, Element, Storage};
 
 use serde::{Deserialize, Serialize};

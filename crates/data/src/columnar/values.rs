@@ -319,9 +319,14 @@ impl Scalars {
                 .1
                 .clone(),
         };
-        let keys = Values::decode(encoded.keys())?;
-        let indices =
-            (0..keys.len).map(|row| keys.get(row).integer().map_or(NULL, |key| key as u32)).collect();
+        let indices = match encoded.keys().as_primitive_opt::<Int32Type>() {
+            // The Parquet decoder always returns keys of this type.
+            Some(keys) if keys.null_count() == 0 => keys.values().iter().map(|key| *key as u32).collect(),
+            _ => {
+                let keys = Values::decode(encoded.keys())?;
+                (0..keys.len).map(|row| keys.get(row).integer().map_or(NULL, |key| key as u32)).collect()
+            }
+        };
         Ok(Scalars { values, indices: Some(indices), is_dictionary: true })
     }
 

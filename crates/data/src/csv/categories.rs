@@ -96,18 +96,24 @@ impl Encoder {
         }
     }
 
-    /// Returns the ID of a value that has occurred before, or that can be hashed without further checks.
+    /// Starts to load the memory that a lookup of `value` will read.
     #[inline(always)]
-    pub(super) fn get(&mut self, column: usize, value: &[u8]) -> Option<u32> {
-        if let Some(hashing) = &self.hashing {
-            return can_hash_directly(value).then(|| hashing.feature(column, value));
+    pub(super) fn prefetch(&self, column: usize, value: &[u8]) {
+        if self.hashing.is_none() {
+            self.dictionary.prefetch(column, value);
         }
-        let id = self.dictionary.get(column, value)?;
-        self.occurrences.iter_mut().for_each(|counts| counts[id as usize] += 1);
-        Some(id)
     }
 
-    /// Counts another occurrence of a value whose ID the caller has cached.
+    /// Returns the ID of a value that has occurred before, or that can be hashed without further checks.
+    #[inline(always)]
+    pub(super) fn get(&self, column: usize, value: &[u8]) -> Option<u32> {
+        match &self.hashing {
+            Some(hashing) => can_hash_directly(value).then(|| hashing.feature(column, value)),
+            None => self.dictionary.get(column, value),
+        }
+    }
+
+    /// Counts another occurrence of a value whose ID is known.
     #[inline(always)]
     pub(super) fn count(&mut self, id: u32) {
         if let (Some(counts), None) = (&mut self.occurrences, &self.hashing) {

@@ -15,6 +15,7 @@ use crate::reader::{Purpose, Reader};
 use crate::row_builder::RowBuilder;
 use crate::{Missing, UNKNOWN};
 use dunlin_text::{Decimals, is_missing};
+use std::ops::Range;
 pub(super) use typed::BatchParser;
 
 /// The error for a row to predict that has no values.
@@ -46,6 +47,15 @@ enum FastColumn {
     /// Categorical values, with their index in [`Names::categories`](crate::Names::categories).
     Category(usize),
     Other,
+}
+
+/// A categorical field that has been located but not yet looked up.
+struct DeferredCategory {
+    /// The position of the field in its row.
+    position: usize,
+    category: usize,
+    /// The location of the field in its line.
+    bytes: Range<usize>,
 }
 
 /// The rows of one split, and what was found while parsing them.
@@ -82,6 +92,8 @@ pub(super) struct RowParser<'a> {
     is_dropped: bool,
     categories: Encoder,
     fast_columns: Vec<FastColumn>,
+    /// The fields of the current row whose lookup is deferred while their dictionary slots are prefetched.
+    deferred_categories: Vec<DeferredCategory>,
     /// The number of lines read.
     lines: u64,
     /// The first line and the count of the empty rows since the last row with values. They become rows of
@@ -129,6 +141,7 @@ impl<'a> RowParser<'a> {
             is_dropped: false,
             categories: Encoder::new(plan, reader),
             fast_columns: fast_columns.collect(),
+            deferred_categories: Vec::new(),
             lines: 0,
             pending_empty_rows: None,
             footnotes: None,
@@ -256,22 +269,44 @@ impl<'a> RowParser<'a> {
                     self.values[column as usize] = self.subtract_origin(column as usize, value);
                     offset = end + 1;
                 }
+                (FastColumn::Category(category), _) => {
+                    let bytes = offset..field_end(line, offset, separator);
+                    offset = bytes.end + 1;
+                    self.categories.prefetch(category, &line[bytes.clone()]);
+                    self.deferred_categories.push(DeferredCategory { position, category, bytes });
+                }
                 _ => {
+                    // Parse the deferred fields first, so that an error names the first invalid field.
+                    self.parse_deferred_categories(line)?;
                     let end = field_end(line, offset, separator);
-                    let field = line[offset..end].trim_ascii();
-                    if let FastColumn::Category(category) = column
-                        && let Some(id) = self.categories.get(category, field)
-                    {
-                        self.one_hot.push(id);
-                    } else {
-                        self.parse_field(position, field)?;
-                    }
+                    self.parse_field(position, line[offset..end].trim_ascii())?;
                     offset = end + 1;
                 }
             }
             position += 1;
         }
+        self.parse_deferred_categories(line)?;
         self.end_row(position)
+    }
+
+    fn parse_deferred_categories(&mut self, line: &[u8]) -> ParseResult<()> {
+        let mut deferred = std::mem::take(&mut self.deferred_categories);
+        for DeferredCategory { position, category, bytes } in deferred.drain(..) {
+            let field = line[bytes].trim_ascii();
+            match self.categories.get(category, field) {
+                Some(id) => self.add_category(id),
+                None => self.parse_field(position, field)?,
+            }
+        }
+        self.deferred_categories = deferred;
+        Ok(())
+    }
+
+    /// Adds a categorical value whose ID is known.
+    #[inline(always)]
+    fn add_category(&mut self, id: u32) {
+        self.categories.count(id);
+        self.one_hot.push(id);
     }
 
     /// Parses a row that is already split into fields.
@@ -520,7 +555,7 @@ impl RowParser<'_> {
     /// One-hot encodes a categorical value. A missing or unseen value sets none of the column's features.
     fn parse_category(&mut self, position: usize, category: usize, field: &str) -> ParseResult<()> {
         if let Some(id) = self.categories.get(category, field.as_bytes()) {
-            self.one_hot.push(id);
+            self.add_category(id);
         } else if is_missing(field) || self.reader.legacy_rules && is_legacy_marker(field) {
             if self.missing == Missing::Refuse {
                 let marker =

@@ -1,6 +1,7 @@
 //! Typed handles through which a model reads and writes table rows.
 
 use super::Element;
+use dunlin_os::memory::prefetch;
 use std::ops::Range;
 
 /// A read handle for a (rows, width) table.
@@ -142,17 +143,4 @@ impl<T: Element> TableMut<'_, T> {
 #[cold]
 fn wrong_width(width: usize) -> ! {
     panic!("rows are shorter than {width}")
-}
-
-/// Prefetches the cache line at the start of `data`.
-#[inline(always)]
-#[allow(unsafe_code)]
-pub fn prefetch<T>(data: &[T]) {
-    #[cfg(target_arch = "x86_64")]
-    // SAFETY: a prefetch is a hint that cannot fault, whatever the address; SSE is part of x86-64.
-    unsafe {
-        std::arch::x86_64::_mm_prefetch::<{ std::arch::x86_64::_MM_HINT_T0 }>(data.as_ptr().cast());
-    }
-    #[cfg(not(target_arch = "x86_64"))]
-    let _ = data;
 }

@@ -8,6 +8,7 @@ use crate::UNKNOWN;
 use crate::columnar::{Batch, Cell, Column, IdCache, RowError, Scalars, Vectors, widen_via_decimal};
 use crate::csv::columns::{Columns, Plan, Role};
 use crate::csv::layout::Layout;
+use crate::dictionary::PREFETCH_DISTANCE;
 use crate::messages::excerpt;
 use crate::parse::ParseResult;
 use crate::reader::Purpose;
@@ -105,7 +106,11 @@ impl<'a> BatchParser<'a> {
             (0..batch.rows).map(|row| cache.get(column, row)).collect()
         };
         match plan.roles[position] {
-            Role::Categorical(_) => PreparedColumn::Category(ids()),
+            Role::Categorical(category) => {
+                let mut ids: Vec<u32> = ids();
+                self.look_up_categories(index, column, category, &mut ids);
+                PreparedColumn::Category(ids)
+            }
             Role::Label if !self.parser.is_regression => PreparedColumn::Class(ids()),
             Role::Label => PreparedColumn::Target(self.numbers(column, position, None)),
             Role::Number(feature) => {
@@ -119,21 +124,43 @@ impl<'a> BatchParser<'a> {
         }
     }
 
+    /// Replaces each [`UNKNOWN`] in `ids` by the ID of its text, if that occurred in an earlier batch. New values
+    /// remain unknown, because they must be numbered in row order.
+    fn look_up_categories(&mut self, index: usize, column: &Scalars, category: usize, ids: &mut [u32]) {
+        let (encoder, cache) = (&self.parser.categories, &mut self.caches[index]);
+        let unknown_text = |(row, id): (usize, &u32)| match (*id == UNKNOWN).then(|| column.get(row))? {
+            Cell::Text(text) => Some((row, text.as_bytes())),
+            _ => None,
+        };
+        let unknown: Vec<(usize, &[u8])> = ids.iter().enumerate().filter_map(unknown_text).collect();
+        let mut upcoming = unknown.iter().skip(PREFETCH_DISTANCE);
+        for (row, text) in &unknown {
+            upcoming.next().into_iter().for_each(|(_, text)| encoder.prefetch(category, text));
+            if let Some(id) = encoder.get(category, text) {
+                ids[*row] = id;
+                cache.insert(column, *row, id);
+            }
+        }
+    }
+
     /// Returns the numbers of a column minus its `origin`, with NaN for each value that must be parsed as
     /// text. `origin` is `None` if it has not been chosen yet.
     fn numbers(&mut self, column: &Scalars, position: usize, origin: Option<f64>) -> Vec<f64> {
         let (plan, rejects_text) = (self.parser.plan, self.rejects_text(position));
         let (has_unit, is_shifted) = (!plan.formats[position].unit.is_empty(), origin != Some(0.0));
         let (origin, buffer) = (origin.unwrap_or(0.0), &mut self.buffer);
-        column.to_numbers(|cell| {
-            let value = match cell {
-                Cell::Text(text) if !rejects_text => plan.number(position, text).unwrap_or(f64::NAN),
-                _ if has_unit => f64::NAN,
-                Cell::Single(value) if is_shifted => widen_via_decimal(value, buffer),
-                other => other.number(),
-            };
-            if (value as f32).is_finite() { value - origin } else { f64::NAN }
-        })
+        column.to_numbers(
+            #[inline(always)]
+            |cell| {
+                let value = match cell {
+                    Cell::Text(text) if !rejects_text => plan.number(position, text).unwrap_or(f64::NAN),
+                    _ if has_unit => f64::NAN,
+                    Cell::Single(value) if is_shifted => widen_via_decimal(value, buffer),
+                    other => other.number(),
+                };
+                if (value as f32).is_finite() { value - origin } else { f64::NAN }
+            },
+        )
     }
 
     /// Returns whether a column is declared as text but must supply a numeric feature. Any value in it that
@@ -254,14 +281,5 @@ impl<'a> BatchParser<'a> {
             }
         }
         Ok(())
-    }
-}
-
-impl RowParser<'_> {
-    /// Adds a categorical value whose ID is known.
-    #[inline(always)]
-    fn add_category(&mut self, id: u32) {
-        self.categories.count(id);
-        self.one_hot.push(id);
     }
 }
