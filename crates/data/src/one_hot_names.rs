@@ -49,12 +49,13 @@ impl<'a> OneHotNames<'a> {
         }
     }
 
-    /// Returns the complete names. If `only` is given, one-hot features that it does not list may get empty
-    /// names.
+    /// Returns the complete names. If `only` is given, one-hot features that it does not list may have
+    /// no name.
     pub fn expand(self, only: Option<&[usize]>) -> Cow<'a, Names> {
         let Some(values) = self.compact else { return Cow::Borrowed(self.names) };
         let (mut names, first) = (self.names.clone(), self.names.columns.len());
-        names.columns.resize(first + values.len(), String::new());
+        let end = only.map_or(usize::MAX, |features| features.iter().max().map_or(0, |last| last + 1));
+        names.columns.resize(end.clamp(first, first + values.len()), String::new());
         let mut add = |index: usize| {
             let (category, value) =
                 (&mut names.categories[values.columns()[index] as usize], values.value(index));
@@ -230,6 +231,7 @@ mod tests {
         assert_eq!(complete.columns, ["size", "city=Oslo", "shop=a", "city=Lima"]);
         assert_eq!(complete.categories[0].words, [("Oslo".into(), 1), ("Lima".into(), 3)]);
         assert_eq!(names.expand(Some(&[0, 3, 4])).columns, ["size", "", "", "city=Lima"]);
+        assert_eq!(names.expand(Some(&[1])).columns, ["size", "city=Oslo"]);
         assert_eq!(OneHotNames::new(&complete, Some(&schema)).expand(None), complete);
     }
 }

@@ -108,6 +108,12 @@ impl<'a> Reader<'a> {
         }
     }
 
+    /// Leaves the names of one-hot features out of [`Data::names`], which saves time and memory if there are
+    /// millions. [`OneHotNames`](super::OneHotNames) recovers them from the schema.
+    pub fn with_compact_names(self) -> Reader<'a> {
+        Reader { keeps_names_compact: true, ..self }
+    }
+
     /// Reads labeled rows with the features, categories and classes of `training_data`.
     pub fn for_evaluation(self, training_data: &'a Data, schema: &'a Schema) -> Reader<'a> {
         Reader {

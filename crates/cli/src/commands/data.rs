@@ -1,7 +1,7 @@
 //! `dunlin data`: summarizes a dataset, or writes synthetic data to a file for use by other programs.
 
 use crate::flags::ReadArgs;
-use dunlin::data::{Format, ReadOptions, describe_data, read_with_notes, summary, write};
+use dunlin::data::{Format, LoadedData, ReadOptions, Reader, describe_data, summary, write};
 use dunlin::{Error, Result};
 use dunlin_runtime::console::print_line;
 use std::io::{BufWriter, Write};
@@ -32,7 +32,7 @@ impl DataCommand {
         self.write.iter().try_for_each(|path| dunlin_runtime::output_paths::check_file("--write", path))?;
         let options =
             ReadOptions { targets: self.targets, ..self.read_args.apply_to(ReadOptions::default())? };
-        let (data, notes) = read_with_notes(&self.source, &options, None)?;
+        let LoadedData { data, notes, .. } = Reader::new(&options).with_compact_names().read(&self.source)?;
         if let Some(path) = &self.write {
             let format = match data.shape.kind {
                 dunlin::data::Kind::Labelled => Format::Svmlight,

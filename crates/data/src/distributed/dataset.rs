@@ -51,7 +51,7 @@ impl Dataset {
         scratch: Option<&Scratch>,
         group: Group,
     ) -> Result<(Dataset, Report)> {
-        let reader = Reader { keeps_names_compact: true, ..reader };
+        let reader = reader.with_compact_names();
         let (LoadedData { data, notes, schema }, store) = reader.read_part(train, scratch, group)?;
         let (description, full_shape) = (describe_data(&data, &notes), data.shape.clone());
         let mut report = Report { description, full_shape, test_notes: Notes::default() };
