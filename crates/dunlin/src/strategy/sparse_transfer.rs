@@ -40,6 +40,9 @@ const MAX_PADDING_FRACTION: f64 = 0.125;
 
 /// The unit of extraction in bytes. An element occupies one or two words.
 const WORD_BYTES: usize = 4;
+/// Runs that are shorter than this on average are copied word by word, which avoids a `memcpy` call and a
+/// mispredicted branch per run.
+const MIN_MEAN_RUN_WORDS: usize = 8;
 
 /// The memory layout of a rotating table.
 #[derive(Clone, Debug)]
@@ -260,11 +263,17 @@ impl FeatureUsage {
     ) -> Buffer {
         let mut piece = Buffer::zeroed(self.bytes(slot, rows, features));
         let (values, mut rest): (&[u32], _) = (cast_slice(values), words_mut(&mut piece));
-        self.for_each_run(slot, rows, features, |start, length| {
-            let (run, others) = std::mem::take(&mut rest).split_at_mut(length);
-            copy(run, &values[start..start + length]);
-            rest = others;
-        });
+        self.for_each_run(
+            slot,
+            rows,
+            features,
+            #[inline(always)]
+            |start, length| {
+                let (run, others) = std::mem::take(&mut rest).split_at_mut(length);
+                run.copy_from_slice(&values[start..start + length]);
+                rest = others;
+            },
+        );
         piece
     }
 
@@ -280,11 +289,17 @@ impl FeatureUsage {
     ) {
         let (mut rest, values): (&[u32], &mut [u32]) =
             (cast_slice(piece.bytes()), bytemuck::cast_slice_mut(values));
-        self.for_each_run(slot, rows, features, |start, length| {
-            let (run, others) = rest.split_at(length);
-            copy(&mut values[start..start + length], run);
-            rest = others;
-        });
+        self.for_each_run(
+            slot,
+            rows,
+            features,
+            #[inline(always)]
+            |start, length| {
+                let (run, others) = rest.split_at(length);
+                values[start..start + length].copy_from_slice(run);
+                rest = others;
+            },
+        );
     }
 
     /// Calls `run` with the offset and length in words of every run of `features`, row by row.
@@ -298,23 +313,22 @@ impl FeatureUsage {
     ) {
         let stride = self.layouts[slot].stride;
         let [rows, words] = self.ranges_of(slot, rows, features);
-        for row in rows.into_iter().flatten() {
-            words.iter().for_each(|words| run(row * stride + words.start, words.len()));
+        let rows = rows.into_iter().flatten();
+        if words.iter().map(Range::len).sum::<usize>() >= MIN_MEAN_RUN_WORDS * words.len() {
+            return rows
+                .for_each(|row| words.iter().for_each(|words| run(row * stride + words.start, words.len())));
+        }
+        let offsets: Vec<usize> = words.into_iter().flatten().collect();
+        for row in rows {
+            for offset in &offsets {
+                run(row * stride + offset, 1);
+            }
         }
     }
 }
 
 fn words_mut(buffer: &mut Buffer) -> &mut [u32] {
     bytemuck::cast_slice_mut(buffer.bytes_mut())
-}
-
-/// Copies words, inline for short runs where a `memcpy` call would dominate.
-#[inline(always)]
-fn copy(to: &mut [u32], from: &[u32]) {
-    match from.len() {
-        0..=4 => to.iter_mut().zip(from).for_each(|(to, from)| *to = *from),
-        _ => to.copy_from_slice(from),
-    }
 }
 
 #[cfg(test)]
