@@ -282,14 +282,15 @@ pub(crate) fn weights_tsv(
 /// Returns all indices if there are at most 2 `n` values.
 pub(crate) fn extreme_indices(values: &[f32], n: usize) -> Vec<usize> {
     let descending = |a: &usize, b: &usize| values[*b].total_cmp(&values[*a]).then(a.cmp(b));
-    let mut indices: Vec<usize> = (0..values.len()).collect();
-    if indices.len() > 2 * n {
-        indices.select_nth_unstable_by(n, descending);
-        let middle = indices.len() - n;
-        indices[n..].select_nth_unstable_by(middle - n, descending);
-        indices.drain(n..middle);
-    }
+    // `indices` holds the extremes so far. Nearly all later values lie between its two halves and are skipped.
+    let mut indices: Vec<usize> = (0..values.len().min(2 * n)).collect();
     indices.sort_unstable_by(descending);
+    for index in (2 * n..values.len()).filter(|_| n > 0) {
+        if descending(&index, &indices[n - 1]).is_lt() || descending(&index, &indices[n]).is_gt() {
+            indices.insert(indices.partition_point(|other| descending(other, &index).is_lt()), index);
+            indices.remove(n);
+        }
+    }
     indices
 }
 
@@ -318,4 +319,24 @@ pub(crate) fn squared_norms(rows: &mut Rows, row_count: usize, has_bias: bool) -
         (sum_of_squares + f64::from(u8::from(has_bias))) as f32
     };
     (0..row_count).map(squared_norm).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::extreme_indices;
+
+    #[test]
+    fn extreme_indices_are_both_ends_of_a_stable_sort() {
+        let mut rng = dunlin::rng::stream(1, "extreme indices", &[]);
+        for _ in 0..500 {
+            let (n, distinct) = (rng.below(6), 1 + rng.below(30));
+            let values: Vec<f32> = (0..rng.below(40)).map(|_| rng.below(distinct) as f32 - 5.0).collect();
+            let mut expected: Vec<usize> = (0..values.len()).collect();
+            expected.sort_by(|a, b| values[*b].total_cmp(&values[*a]));
+            if values.len() > 2 * n {
+                expected.drain(n..values.len() - n);
+            }
+            assert_eq!(extreme_indices(&values, n), expected, "{values:?}, {n}");
+        }
+    }
 }

@@ -234,7 +234,11 @@ impl Algorithm for Mf {
             if fits_in_cache {
                 rng.shuffle(run);
             } else {
-                run.sort_unstable_by_key(|at| (ratings.items[*at as usize], *at));
+                // Sorting plain integers is several times as fast as looking up a key for each comparison.
+                let key = |index: &u32| u64::from(ratings.items[*index as usize]) << 32 | u64::from(*index);
+                let mut keys: Vec<u64> = run.iter().map(key).collect();
+                keys.sort_unstable();
+                run.iter_mut().zip(keys).for_each(|(index, key)| *index = key as u32);
             }
         }
         ratings.users = order.iter().map(|at| ratings.users[*at as usize]).collect();
