@@ -81,6 +81,8 @@ fn install_handlers(is_main_process: bool) {
                     }
                     continue;
                 }
+                // The run may end as soon as it sees the request. The lock keeps its last message after this one.
+                let _stderr = std::io::stderr().lock();
                 if !INTERRUPTED.swap(true, Ordering::Relaxed) && is_main_process {
                     log_stop_request("stopping after this clock");
                     std::thread::spawn(move || enforce_stop_timeout(&timeouts));
