@@ -7,7 +7,6 @@ use dunlin::comm::Hosts;
 use dunlin::comm::time::sleep;
 use dunlin::data_parallel::{DataParallel, View};
 use dunlin::replica::overlap::BUCKET_LEN;
-use std::net::TcpListener;
 use std::sync::{Arc, Mutex};
 use std::thread::spawn;
 use std::time::Duration;
@@ -61,10 +60,9 @@ fn run_ranks<T: Send + 'static>(
     addresses: [&str; 4],
     work: impl Fn(Hosts) -> Result<T> + Copy + Send + 'static,
 ) -> Vec<T> {
-    let listeners = addresses.map(|address| TcpListener::bind((address, 0)).unwrap());
+    let ports = crate::ports::reserve(4)..;
     let addresses: Vec<String> =
-        listeners.iter().map(|listener| listener.local_addr().unwrap().to_string()).collect();
-    drop(listeners);
+        addresses.iter().zip(ports).map(|(host, port)| format!("{host}:{port}")).collect();
     let start = |rank| {
         let hosts = Hosts { rank: Some(rank), token: "grey plover".into(), ..Hosts::new(addresses.clone()) };
         spawn(move || work(hosts).unwrap())

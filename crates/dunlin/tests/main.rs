@@ -11,6 +11,9 @@ mod data_parallel;
 mod determinism;
 mod migration;
 mod noloco;
+#[allow(dead_code, reason = "shared with other test binaries")]
+#[path = "../../comm/tests/ports.rs"]
+mod ports;
 mod quantization;
 mod real_data;
 mod replicas;
