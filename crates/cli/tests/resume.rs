@@ -174,7 +174,7 @@ fn checkpoints_convert_between_sync_and_async_rotation() {
     }
 }
 
-/// Only one rank is killed. The others abort, and the run resumes from the last saved lap (one full rotation
+/// Only one rank is killed. The others abort, and the run resumes from the last saved ring pass (one full rotation
 /// of the row blocks, which is an epoch).
 #[test]
 fn rank_failure_under_rotation_loses_at_most_one_lap() {
@@ -438,7 +438,7 @@ fn finished_run_without_a_checkpoint_is_not_restarted() {
     assert!(files() == before, "a rejected run must change nothing");
 }
 
-/// All lanes stop at the end of a lap, which is one full rotation of the row blocks and equals an epoch.
+/// All lanes stop at the end of a ring pass, which is one full rotation of the row blocks and equals an epoch.
 #[test]
 fn rotation_stops_at_the_end_of_a_lap() {
     let dir = TestDir::new();

@@ -87,7 +87,7 @@ fn resumed_run_is_identical() {
         let other = Run { transfer: "f32".parse().unwrap(), ..second };
         let error = train_on(&clusters(3)[1].1, &other).unwrap_err().to_string();
         assert!(
-            error.contains(&format!("was written with --transfer {transfer}, but this run has f32;")),
+            error.contains(&format!("was written with --compression {transfer}, but this run has f32;")),
             "{error}"
         );
     }

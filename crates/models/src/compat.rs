@@ -2,9 +2,10 @@
 //! in the modules that define them.
 
 use crate::dml::{Dml, Pairs};
+use crate::mf::Mf;
 use crate::ranking::{Factors, ScoredItem};
 use crate::recommend::Recommender;
-use dunlin::Params;
+use dunlin::{Block, Params};
 use dunlin_math::isa::Isa;
 
 #[doc(hidden)]
@@ -47,5 +48,16 @@ impl Recommender {
 
     pub fn similar(&self, item: u32, n: usize) -> Vec<ScoredItem> {
         self.similar_items(item, n)
+    }
+}
+
+#[doc(hidden)]
+impl Mf {
+    pub fn at_level(self, isa: Isa) -> Mf {
+        self.with_isa(isa)
+    }
+
+    pub fn hottest_updates_per_epoch<'a>(&self, blocks: impl IntoIterator<Item = &'a Block>) -> usize {
+        self.max_item_updates(blocks)
     }
 }

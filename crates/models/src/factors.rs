@@ -69,7 +69,9 @@ pub(crate) fn check_initial(
     let is_invalid = |row: &Vec<f32>| row.len() != features || row.iter().any(|value| !value.is_finite());
     match initial.iter().position(is_invalid) {
         _ if initial.len() != count => Err(format!("initial has {} lists; expected {count}", initial.len())),
-        Some(at) => Err(format!("initial: list {at} must have {features} finite numbers, one per feature")),
+        Some(index) => {
+            Err(format!("initial: list {index} must have {features} finite numbers, one per feature"))
+        }
         None => Ok(()),
     }
 }
@@ -130,15 +132,15 @@ macro_rules! for_each_entry {
 /// of each.
 macro_rules! for_each_panel {
     ($width:expr, $self:ident . $work:ident) => {{
-        let mut at = 0;
-        while at < $width {
-            at += match $width - at {
-                32.. => $self.$work::<32>(at),
-                16.. => $self.$work::<16>(at),
-                8.. => $self.$work::<8>(at),
-                4.. => $self.$work::<4>(at),
-                2.. => $self.$work::<2>(at),
-                _ => $self.$work::<1>(at),
+        let mut first = 0;
+        while first < $width {
+            first += match $width - first {
+                32.. => $self.$work::<32>(first),
+                16.. => $self.$work::<16>(first),
+                8.. => $self.$work::<8>(first),
+                4.. => $self.$work::<4>(first),
+                2.. => $self.$work::<2>(first),
+                _ => $self.$work::<1>(first),
             };
         }
     }};
@@ -168,10 +170,10 @@ impl Kernel for Products<'_> {
 }
 
 impl Products<'_> {
-    /// Computes columns `at..at + P` of the products and returns P.
+    /// Computes columns `first..first + P` of the products and returns P.
     #[inline(always)]
-    fn panel<const P: usize>(&mut self, at: usize) -> usize {
-        let (factors, stride) = (&self.factors[at..], self.stride);
+    fn panel<const P: usize>(&mut self, first: usize) -> usize {
+        let (factors, stride) = (&self.factors[first..], self.stride);
         for row in 0..self.rows.count() {
             let mut sums = [0.0f32; P];
             for_each_entry!(self.rows, row, |column, value| {
@@ -182,7 +184,7 @@ impl Products<'_> {
                     }
                 }
             });
-            self.out[row * stride + at..][..P].copy_from_slice(&sums);
+            self.out[row * stride + first..][..P].copy_from_slice(&sums);
         }
         P
     }
@@ -213,12 +215,12 @@ impl Kernel for AddProducts<'_, '_, '_> {
 
 impl AddProducts<'_, '_, '_> {
     #[inline(always)]
-    fn panel<const P: usize>(&mut self, at: usize) -> usize {
+    fn panel<const P: usize>(&mut self, first: usize) -> usize {
         for row in 0..self.rows.count() {
             let coefficients = &self.coefficients[row * self.width..][..self.width];
             let mut factors = [0.0f64; P];
             let mut is_zero = true;
-            for (factor, coefficient) in factors.iter_mut().zip(coefficients.get(at..).unwrap_or(&[])) {
+            for (factor, coefficient) in factors.iter_mut().zip(coefficients.get(first..).unwrap_or(&[])) {
                 *factor = f64::from(*coefficient);
                 is_zero &= *coefficient == 0.0;
             }
@@ -227,7 +229,7 @@ impl AddProducts<'_, '_, '_> {
                 continue;
             }
             for_each_entry!(self.rows, row, |column, value| {
-                if let Some(total) = self.totals.padded_mut(column)[at..].first_chunk_mut::<P>() {
+                if let Some(total) = self.totals.padded_mut(column)[first..].first_chunk_mut::<P>() {
                     let value = f64::from(*value);
                     for p in 0..P {
                         total[p] += value * factors[p];

@@ -29,7 +29,7 @@ mod settings;
 mod tests;
 
 use crate::exports::factors_tsv;
-use als::{Layout, Sides};
+use als::{AlsState, Layout};
 use dunlin::algorithm::metadata::ModelInfo;
 use dunlin::algorithm::{LaneBlocks, Measured, Plan, Settings, StrategyKind, TableAccess, TrainingContext};
 use dunlin::data::{Contents, Kind, Names, Ratings};
@@ -37,7 +37,7 @@ use dunlin::{Algorithm, Axis, Block, Error, Init, Params, Result, Shape, Sums, T
 use dunlin_math::isa::Isa;
 use kernel::Pass;
 use predict::{Model, Rows, predict};
-pub(crate) use settings::unit;
+pub(crate) use settings::rating_scale;
 pub use settings::{Config, Schedule, Solver};
 use std::ops::ControlFlow;
 
@@ -59,7 +59,7 @@ const GROUP_BYTES: [usize; 2] = [32 << 10, 256 << 10];
 #[derive(Clone, Debug)]
 pub struct Mf {
     config: Config,
-    level: Isa,
+    isa: Isa,
     users: usize,
     items: usize,
     mean: f32,
@@ -80,13 +80,12 @@ impl Mf {
     }
 
     /// Returns this model with a different instruction set. Results are bitwise identical.
-    pub fn at_level(self, level: Isa) -> Mf {
-        Mf { level, ..self }
+    pub fn with_isa(self, isa: Isa) -> Mf {
+        Mf { isa, ..self }
     }
 
     /// Returns the maximum number of updates that any item receives per epoch from one lane's `blocks`.
-    #[doc(alias = "max_item_updates")]
-    pub fn hottest_updates_per_epoch<'a>(&self, blocks: impl IntoIterator<Item = &'a Block>) -> usize {
+    pub fn max_item_updates<'a>(&self, blocks: impl IntoIterator<Item = &'a Block>) -> usize {
         let mut counts = vec![0; self.items];
         blocks.into_iter().for_each(|block| count_items(block, &mut counts));
         counts.into_iter().max().unwrap_or(0)
@@ -95,17 +94,17 @@ impl Mf {
     /// Returns the number of clocks per epoch that keeps the summed updates of `lanes` lanes from diverging.
     ///
     /// The condition is lanes · (1 − (1 − rate)^n) ≤ 1.5, where n is the number of updates of the most
-    /// frequent item per lane and clock. `hottest` is the maximum of [`Mf::hottest_updates_per_epoch`] over
-    /// all lanes. The result is 1 if any clock length is safe, and `hottest` (one update per clock) if there
+    /// frequent item per lane and clock. `max_updates` is the maximum of [`Mf::max_item_updates`] over
+    /// all lanes. The result is 1 if any clock length is safe, and `max_updates` (one update per clock) if there
     /// are too many lanes to meet the condition.
-    pub fn suggested_clocks(&self, lanes: usize, hottest: usize) -> usize {
+    pub fn suggested_clocks(&self, lanes: usize, max_updates: usize) -> usize {
         let max_gain_per_lane = 1.5 / lanes as f64;
         let rate = self.config.rate_at(0).min(1.0);
-        if max_gain_per_lane >= 1.0 || hottest == 0 {
+        if max_gain_per_lane >= 1.0 || max_updates == 0 {
             return 1;
         }
         let updates = (1.0 - max_gain_per_lane).ln() / (1.0 - rate).ln();
-        (hottest as f64 / updates.max(1.0)).ceil() as usize
+        (max_updates as f64 / updates.max(1.0)).ceil() as usize
     }
 
     fn layout(&self) -> Layout {
@@ -171,7 +170,7 @@ impl Settings for Config {
 impl Algorithm for Mf {
     const ABOUT: &'static ModelInfo = &details::ABOUT;
     type Config = Config;
-    type Local = Sides;
+    type Local = AlsState;
 
     fn new(
         config: &Config,
@@ -183,12 +182,12 @@ impl Algorithm for Mf {
         }
         let model = Mf {
             config: config.clone(),
-            level: dunlin_math::isa::level(),
+            isa: dunlin_math::isa::level(),
             users: shape.rows,
             items: shape.columns,
             mean: shape.mean_target as f32,
             range: (shape.min_target, shape.max_target),
-            unit: if config.unit > 0.0 { config.unit as f32 } else { unit(shape) },
+            unit: if config.unit > 0.0 { config.unit as f32 } else { rating_scale(shape) },
             rotates: strategy == StrategyKind::Rotation,
         };
         let plan = model.plan();
@@ -201,16 +200,16 @@ impl Algorithm for Mf {
         if self.config.solver == Solver::Als || self.rotates {
             return Ok(1);
         }
-        let mut hottest = 0;
+        let mut max_updates = 0;
         for lane in 0..lanes {
             let mut counts = vec![0; self.items];
             blocks(lane, &mut |block| {
                 count_items(block, &mut counts);
                 ControlFlow::Continue(())
             })?;
-            hottest = counts.into_iter().max().unwrap_or(0).max(hottest);
+            max_updates = counts.into_iter().max().unwrap_or(0).max(max_updates);
         }
-        Ok(self.suggested_clocks(lanes, hottest))
+        Ok(self.suggested_clocks(lanes, max_updates))
     }
 
     /// Orders ratings by groups of users whose rows fit in the L1 or L2 cache.
@@ -224,9 +223,10 @@ impl Algorithm for Mf {
         }
         let (id, first_row, fits_in_cache) = (u64::from(block.id), block.first_row, self.fits_in_cache());
         let row_bytes = self.specs()[USERS].stride() * size_of::<f32>();
-        let group = (GROUP_BYTES[usize::from(!fits_in_cache)] / row_bytes).max(1);
+        let users_per_group = (GROUP_BYTES[usize::from(!fits_in_cache)] / row_bytes).max(1);
         let Contents::Ratings(ratings) = &mut block.contents else { return };
-        let group_of = |at: u32| (ratings.users[at as usize] as usize).saturating_sub(first_row) / group;
+        let group_of =
+            |index: u32| (ratings.users[index as usize] as usize).saturating_sub(first_row) / users_per_group;
         let mut order: Vec<u32> = (0..ratings.ratings.len() as u32).collect();
         let mut rng = dunlin::rng::stream(seed, "mf-order", &[id]);
         // Users are sorted, so each group is contiguous.
@@ -241,12 +241,12 @@ impl Algorithm for Mf {
                 run.iter_mut().zip(keys).for_each(|(index, key)| *index = key as u32);
             }
         }
-        ratings.users = order.iter().map(|at| ratings.users[*at as usize]).collect();
-        ratings.items = order.iter().map(|at| ratings.items[*at as usize]).collect();
-        ratings.ratings = order.iter().map(|at| ratings.ratings[*at as usize]).collect();
+        ratings.users = order.iter().map(|index| ratings.users[*index as usize]).collect();
+        ratings.items = order.iter().map(|index| ratings.items[*index as usize]).collect();
+        ratings.ratings = order.iter().map(|index| ratings.ratings[*index as usize]).collect();
     }
 
-    fn begin(&self, unit: &Unit, params: &mut Params, local: Option<Sides>) -> Result<Sides> {
+    fn begin(&self, unit: &Unit, params: &mut Params, local: Option<AlsState>) -> Result<AlsState> {
         let Some(ratings) = ratings(unit.block) else {
             return Err(Error::Data(format!("mf: block {} contains no ratings", unit.block.id)));
         };
@@ -278,7 +278,7 @@ impl Algorithm for Mf {
     }
 
     /// Trains on one block and adds `squared_error` (measured before each update) and `ratings` to `sums`.
-    fn step(&self, unit: &Unit, params: &mut Params, local: &mut Sides, sums: &mut Sums) -> Result<()> {
+    fn step(&self, unit: &Unit, params: &mut Params, local: &mut AlsState, sums: &mut Sums) -> Result<()> {
         let Some(ratings) = ratings(unit.block) else { return Ok(()) };
         if self.config.solver == Solver::Als {
             let (user_sums, orders) = local.orders(unit, ratings);
@@ -298,13 +298,13 @@ impl Algorithm for Mf {
             mean: self.mean,
             rate: rate as f32,
             factor_rate: rate as f32 / self.unit,
-            keep: (1.0 - rate * self.config.regularisation) as f32,
+            shrinkage: (1.0 - rate * self.config.regularisation) as f32,
             prefetches: !self.fits_in_cache(),
         };
-        let loss = kernel::run(self.level, &pass, params.tables_mut([USERS, ITEMS]));
+        let loss = kernel::run(self.isa, &pass, params.tables_mut([USERS, ITEMS]));
         let count = ratings.ratings.len() as f64;
-        let width = f64::from(self.range.1 - self.range.0).max(f64::from(self.unit));
-        if !loss.is_finite() || loss > count * (100.0 * width).powi(2) {
+        let rating_span = f64::from(self.range.1 - self.range.0).max(f64::from(self.unit));
+        if !loss.is_finite() || loss > count * (100.0 * rating_span).powi(2) {
             return Err(Error::Diverged(format!(
                 "mf: squared error per rating reached {:.3e} in epoch {} with rate = {rate}; use \
                  a lower rate or more clocks per epoch",
@@ -317,7 +317,7 @@ impl Algorithm for Mf {
         Ok(())
     }
 
-    fn measure(&self, unit: &Unit, params: &Params, local: Option<&Sides>, sums: &mut Sums) {
+    fn measure(&self, unit: &Unit, params: &Params, local: Option<&AlsState>, sums: &mut Sums) {
         let Some(ratings) = ratings(unit.block) else { return };
         let (low, high) = self.range;
         let (mut clipped, mut squared) = (0.0, 0.0);
@@ -330,8 +330,7 @@ impl Algorithm for Mf {
                     (clipped + clipped_error * clipped_error, squared + error * error)
                 });
         };
-        let norms =
-            predict(self.level, self.model(params), [&ratings.users, &ratings.items], &mut add_errors);
+        let norms = predict(self.isa, self.model(params), [&ratings.users, &ratings.items], &mut add_errors);
         if local.is_some() {
             let penalty = f64::from(self.unit) * norms.factors + norms.biases;
             sums.add("objective", 0.5 * (squared + self.config.regularisation * penalty));
@@ -361,16 +360,11 @@ impl Algorithm for Mf {
             ));
         };
         let (low, high) = self.range;
-        predict(
-            self.level,
-            self.model(params),
-            [&ratings.users, &ratings.items],
-            &mut |start, predictions| {
-                for (row, predicted) in (start..).zip(predictions) {
-                    out(row, &[predicted.clamp(low, high)]);
-                }
-            },
-        );
+        predict(self.isa, self.model(params), [&ratings.users, &ratings.items], &mut |start, predictions| {
+            for (row, predicted) in (start..).zip(predictions) {
+                out(row, &[predicted.clamp(low, high)]);
+            }
+        });
         Ok(())
     }
 

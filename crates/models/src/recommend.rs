@@ -107,7 +107,7 @@ impl Scorer {
         let (rank, mean, objective) = match saved.card.model.as_str() {
             "mf" => {
                 let config: mf::Config = settings(saved)?;
-                let unit = if config.unit > 0.0 { config.unit } else { f64::from(mf::unit(shape)) };
+                let unit = if config.unit > 0.0 { config.unit } else { f64::from(mf::rating_scale(shape)) };
                 let penalties = [config.regularisation * unit, config.regularisation];
                 (config.rank, shape.mean_target as f32, Objective::Explicit { penalties })
             }
@@ -136,7 +136,7 @@ impl Scorer {
             let mut gram = vec![0.0; self.rank * self.rank];
             items.for_each_block(&mut |_, block| block.add_gram_to(&mut gram))?;
             for (i, row) in gram.chunks_exact(self.rank).enumerate() {
-                (0..=i).for_each(|j| sums[layout.at(i, j)] = row[j]);
+                (0..=i).for_each(|j| sums[layout.matrix_offset(i, j)] = row[j]);
             }
         }
         Ok(sums)
@@ -156,8 +156,8 @@ impl Scorer {
         let mut add = |item: &[f32], weight: f32, target: f32| {
             let x = |index: usize| if index == self.rank { 1.0 } else { item[index] };
             for i in 0..item.len() {
-                (0..=i).for_each(|j| sums[layout.at(i, j)] += weight * x(i) * x(j));
-                sums[layout.right() + i] += target * x(i);
+                (0..=i).for_each(|j| sums[layout.matrix_offset(i, j)] += weight * x(i) * x(j));
+                sums[layout.rhs_offset() + i] += target * x(i);
             }
         };
         let penalties = match self.objective {
@@ -167,7 +167,7 @@ impl Scorer {
                     let bias = if has_bias { item[self.rank] } else { 0.0 };
                     add(&item, 1.0, rating - self.mean - bias);
                 }
-                sums[layout.count()] = ratings.len() as f32;
+                sums[layout.count_offset()] = ratings.len() as f32;
                 penalties
             }
             Objective::Implicit { alpha, penalty } => {
@@ -177,7 +177,7 @@ impl Scorer {
                     let weight = alpha as f32 * count;
                     add(&items.select(&[item])?.values, weight, 1.0 + weight);
                 }
-                sums[layout.count()] = 1.0;
+                sums[layout.count_offset()] = 1.0;
                 [penalty; 2]
             }
         };

@@ -145,7 +145,8 @@ impl SparseCoding {
         let (mut objective, mut nonzeros) = (0.0, 0usize);
         for (row, code) in codes.values.chunks_exact(atom_count).enumerate() {
             let l1_norm: f64 = code.iter().map(|value| f64::from(value.abs())).sum();
-            objective += 0.5 * codes.squared_error(row, rows.squared_norm(row)) + self.config.lambda * l1_norm;
+            objective +=
+                0.5 * codes.squared_error(row, rows.squared_norm(row)) + self.config.lambda * l1_norm;
             nonzeros += code.iter().filter(|value| **value != 0.0).count();
         }
         sums.add("objective", objective);

@@ -267,7 +267,12 @@ impl TrainedModel {
         let (model, mut top_items) = (self.recommender()?, Vec::new());
         py.detach(|| {
             let values = model.fold_in(&ratings);
-            model.recommend(&Factors { width: values.len(), values }, n, |_| &seen, |_, items| top_items = items);
+            model.recommend(
+                &Factors { width: values.len(), values },
+                n,
+                |_| &seen,
+                |_, items| top_items = items,
+            );
         });
         Ok(to_arrays(py, &top_items))
     }

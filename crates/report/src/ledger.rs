@@ -30,7 +30,9 @@ impl RunLedger {
     /// Returns an error if the file cannot be read, and [`Error::Data`] if it has lines but none of them is
     /// valid.
     pub fn read(directory: &Path) -> Result<Option<RunLedger>> {
-        let Some(LedgerContents { lines, damaged: invalid_lines }) = ledger::read(directory)? else { return Ok(None) };
+        let Some(LedgerContents { lines, damaged: invalid_lines }) = ledger::read(directory)? else {
+            return Ok(None);
+        };
         if lines.is_empty() && !invalid_lines.is_empty() {
             return Err(Error::Data(format!(
                 "{}: none of its lines ({}) is a valid ledger entry for this version",

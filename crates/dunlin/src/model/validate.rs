@@ -94,7 +94,7 @@ impl Model {
         Err(Error::Usage(format!("{name} does not support {strategy}; supported strategies: {allowed}")))
     }
 
-    /// Checks the part of `--transfer` that depends on the model, which [`Run::check_strategy`] cannot check.
+    /// Checks the part of `--compression` that depends on the model, which [`Run::check_strategy`] cannot check.
     /// Under `allreduce`, quantization is supported only for models that exchange gradients between replicas.
     ///
     /// # Errors
@@ -107,7 +107,7 @@ impl Model {
             return Ok(());
         }
         Err(Error::Usage(format!(
-            "--transfer {} with --strategy allreduce: the messages are sums of several lanes' updates, \
+            "--compression {} with --strategy allreduce: the messages are sums of several lanes' updates, \
              which do not fit in 16 bits; {} supports it under bsp, ssp, essp or asp",
             run.transfer, self.name
         )))

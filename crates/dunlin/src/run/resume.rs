@@ -21,7 +21,7 @@ impl Run {
                 ("the model", run.model.clone()),
                 ("--lanes", run.lanes.to_string()),
                 ("--seed", run.seed.to_string()),
-                ("--transfer", run.transfer.to_string()),
+                ("--compression", run.transfer.to_string()),
                 ("--validation", run.validation.map_or("nothing".into(), |share| share.to_string())),
             ]
         };

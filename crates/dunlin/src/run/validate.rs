@@ -166,13 +166,13 @@ impl Run {
             StrategyKind::Scheduled => "the messages are f64 sums",
             _ if !transfer.is_supported_by_servers() => {
                 return Err(Error::Usage(format!(
-                    "--transfer {transfer} with --strategy {strategy}: expected f32, bf16 or f16"
+                    "--compression {transfer} with --strategy {strategy}: expected f32, bf16 or f16"
                 )));
             }
             StrategyKind::Bsp | StrategyKind::Ssp | StrategyKind::Essp | StrategyKind::Asp => return Ok(()),
         };
         Err(Error::Usage(format!(
-            "--transfer {transfer} with --lanes {lanes} and --strategy {strategy}: {reason}; quantization \
+            "--compression {transfer} with --lanes {lanes} and --strategy {strategy}: {reason}; quantization \
              needs at least two lanes and bsp, ssp, essp or asp"
         )))
     }
@@ -188,7 +188,7 @@ impl Run {
             }
             (false, _) => "replicas send a single array, so per-table formats are not supported",
         };
-        Err(Error::Usage(format!("--transfer {transfer} with --strategy {strategy}: {reason}")))
+        Err(Error::Usage(format!("--compression {transfer} with --strategy {strategy}: {reason}")))
     }
 
     /// Checks that early updates are possible, which requires stale reads and another worker.

@@ -1,7 +1,7 @@
 //! Evaluation and divergence detection.
 //!
-//! The model is evaluated on complete tables or, if they are partitioned across workers, in one *lap*, in
-//! which every row block visits every lane once. An evaluation lap uses the training strategy to move the
+//! The model is evaluated on complete tables or, if they are partitioned across workers, in one *ring pass*, in
+//! which every row block visits every lane once. An evaluation ring pass uses the training strategy to move the
 //! rows but does not modify them, so no second mechanism for moving rows is needed.
 
 use super::block_cache::BlockGuard;
@@ -119,7 +119,7 @@ fn split_index(block: &Block) -> usize {
     1 + usize::from(is_validation(block))
 }
 
-/// The [`Sums::carried`] values of each block, kept between the visits of an evaluation lap. The first list
+/// The [`Sums::carried`] values of each block, kept between the visits of an evaluation ring pass. The first list
 /// is for a lane's training blocks and the second for its held-out blocks.
 struct CarriedState([Vec<Vec<f32>>; 2]);
 
@@ -135,7 +135,7 @@ pub(super) fn evaluate(state: &mut TrainingState, stop_protocol: &StopProtocol) 
     let statistics = scheduled_rounds::reduce_statistics(state)?;
     sharded_epochs::fetch_held_out_weights(state)?;
     let mut sums = match state.is_partitioned() {
-        true => evaluate_by_lap(state, stop_protocol)?,
+        true => evaluate_by_ring_pass(state, stop_protocol)?,
         false => evaluate_complete_tables(state)?,
     };
     for (lane, [train, ..]) in state.lanes.iter().zip(&mut sums) {
@@ -213,8 +213,8 @@ fn evaluate_complete_tables(state: &TrainingState) -> Result<Vec<SplitSums>> {
     state.lanes.iter().map(evaluate_lane).collect()
 }
 
-/// Returns the sums of each hosted lane, computed in one read-only lap of the row blocks.
-fn evaluate_by_lap(state: &mut TrainingState, stop_protocol: &StopProtocol) -> Result<Vec<SplitSums>> {
+/// Returns the sums of each hosted lane, computed in one read-only ring pass of the row blocks.
+fn evaluate_by_ring_pass(state: &mut TrainingState, stop_protocol: &StopProtocol) -> Result<Vec<SplitSums>> {
     let mut carried: Vec<CarriedState> = state.lanes.iter().map(CarriedState::new).collect();
     let mut sums: Vec<SplitSums> = state.lanes.iter().map(|_| SplitSums::default()).collect();
     let from = state.slowest_clock();
@@ -231,11 +231,13 @@ fn evaluate_by_lap(state: &mut TrainingState, stop_protocol: &StopProtocol) -> R
                 state.strategy.wrote(state.comm, &mut state.params, lane, clock, Some(Sums::default()))?;
                 *state.clocks.clock_mut(lane) += 1;
             }
-            // No stop request may end an evaluation lap early, and the whole lap is already marked as
+            // No stop request may end an evaluation ring pass early, and the whole ring pass is already marked as
             // started. The strategy's bound on the next clock is therefore not needed.
             Task::LookAround => drop(state.strategy.furthest(&state.clocks)),
             Task::EndClock(_) | Task::LeaveOut(_) => {
-                return Err(Error::Usage("evaluation by lap requires a rotation strategy".into()));
+                return Err(Error::Usage(
+                    "evaluation of partitioned tables requires a rotation strategy".into(),
+                ));
             }
             Task::Reached => break,
         }
@@ -260,7 +262,7 @@ fn evaluate_row_block(
     for (index, (local, carried)) in lane.locals.iter().zip(train_state).enumerate() {
         let block = lane.blocks.get(index * lane.cells + row_block % lane.cells)?;
         let mut unit = evaluation_unit(state, lane, &block, row_block, [visit, visits]);
-        // Every lane visits every row block once per lap, so this counts each row exactly once.
+        // Every lane visits every row block once per ring pass, so this counts each row exactly once.
         unit.counts_rows = index == 0 && row_block * state.run.lanes / visits == lane.number;
         std::mem::swap(&mut sums[0].carried, carried);
         state.algorithm.measure(&unit, &state.params, local.as_ref(), &mut sums[0]);

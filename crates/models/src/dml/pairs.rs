@@ -75,7 +75,8 @@ impl Pairs {
     /// draws, which occur if there is only one class or no class has two rows.
     pub(super) fn sample(rows: &Rows, count: usize, rng: &mut Stream) -> Pairs {
         let by_class = ClassIndex::new(rows.classes());
-        let pairable: Vec<usize> = (0..by_class.len()).filter(|anchor| by_class.has_positive(*anchor)).collect();
+        let pairable: Vec<usize> =
+            (0..by_class.len()).filter(|anchor| by_class.has_positive(*anchor)).collect();
         let mut pairs = Pairs::default();
         for draw in 0..count {
             let similar = draw % 2 == 0;
@@ -84,8 +85,11 @@ impl Pairs {
                 choices if similar => pairable[rng.below(choices)],
                 choices => rng.below(choices),
             };
-            let partner =
-                if similar { by_class.sample_positive(anchor, rng) } else { by_class.sample_negative(anchor, rng) };
+            let partner = if similar {
+                by_class.sample_positive(anchor, rng)
+            } else {
+                by_class.sample_negative(anchor, rng)
+            };
             if let Some(partner) = partner {
                 pairs.push(by_class.row(anchor), partner, similar);
             }

@@ -51,8 +51,11 @@ impl isa::Kernel for ResolveTies<'_> {
         let (mut scores, mut nearest) = (Vec::new(), Vec::with_capacity(self.approximate.len()));
         for (row, approximate) in self.selected.iter().map(|row| *row as usize).zip(self.approximate) {
             let ApproximateNearest { cluster, score, runner_up_score } = *approximate;
-            let margin =
-                self.centers.rounding_margin(self.squared_norms[row] as f32, score, self.rows.entry_count(row));
+            let margin = self.centers.rounding_margin(
+                self.squared_norms[row] as f32,
+                score,
+                self.rows.entry_count(row),
+            );
             if runner_up_score > score + margin || !score.is_finite() {
                 nearest.push(Nearest { cluster, score: f64::from(score), runner_up_score });
                 continue;

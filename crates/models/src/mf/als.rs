@@ -39,43 +39,43 @@ impl Layout {
 
     /// Returns the total length of one row's sums.
     pub(crate) fn width(&self) -> usize {
-        self.count() + 1
+        self.count_offset() + 1
     }
 
     /// Returns the offset of the rating count.
-    pub(crate) fn count(&self) -> usize {
-        self.right() + self.padded
+    pub(crate) fn count_offset(&self) -> usize {
+        self.rhs_offset() + self.padded
     }
 
     /// Returns the offset of the right-hand side Σ t x.
     #[inline(always)]
-    pub(crate) fn right(&self) -> usize {
-        self.chunk(self.padded / CHUNK_LEN)
+    pub(crate) fn rhs_offset(&self) -> usize {
+        self.chunk_offset(self.padded / CHUNK_LEN)
     }
 
     /// Returns the offset of the first row of Σ x xᵀ in the given `chunk` of [`CHUNK_LEN`] rows. The rows of
     /// chunk c have `padded - CHUNK_LEN * c` columns.
     #[inline(always)]
-    fn chunk(&self, chunk: usize) -> usize {
+    fn chunk_offset(&self, chunk: usize) -> usize {
         CHUNK_LEN * (chunk * self.padded - CHUNK_LEN * chunk * chunk.saturating_sub(1) / 2)
     }
 
     /// Returns the offset of element (`i`, `j`) of Σ x xᵀ, for j ≤ i.
-    pub(crate) fn at(&self, i: usize, j: usize) -> usize {
+    pub(crate) fn matrix_offset(&self, i: usize, j: usize) -> usize {
         let chunk = j / CHUNK_LEN;
-        self.chunk(chunk) + (j % CHUNK_LEN) * (self.padded - CHUNK_LEN * chunk) + i - CHUNK_LEN * chunk
+        self.chunk_offset(chunk) + (j % CHUNK_LEN) * (self.padded - CHUNK_LEN * chunk) + i - CHUNK_LEN * chunk
     }
 }
 
 /// The indices of a cell's ratings, grouped by row.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Order(Vec<u32>);
+pub(super) struct RowGroups(Vec<u32>);
 
-impl Order {
-    fn group_by(rows: &[u32]) -> Order {
+impl RowGroups {
+    fn group_by(rows: &[u32]) -> RowGroups {
         let mut order: Vec<u32> = (0..rows.len() as u32).collect();
-        order.sort_by_key(|at| rows[*at as usize]);
-        Order(order)
+        order.sort_by_key(|index| rows[*index as usize]);
+        RowGroups(order)
     }
 }
 
@@ -87,7 +87,7 @@ struct Accumulate<'a, Fixed, Sums> {
     row_ids: &'a [u32],
     fixed_ids: &'a [u32],
     /// The ratings grouped by `row_ids`.
-    order: &'a Order,
+    order: &'a RowGroups,
     mean: f32,
     /// Returns the factors and bias of a fixed row.
     fixed: Fixed,
@@ -121,16 +121,16 @@ where
         }
         for group in self.order.0.chunk_by(|a, b| self.row_ids[*a as usize] == self.row_ids[*b as usize]) {
             sums.fill(0.0);
-            let (matrix, rest) = sums.split_at_mut(layout.right());
-            for at in group.iter().map(|at| *at as usize) {
-                let row = (self.fixed)(self.fixed_ids[at]);
+            let (matrix, rest) = sums.split_at_mut(layout.rhs_offset());
+            for index in group.iter().map(|index| *index as usize) {
+                let row = (self.fixed)(self.fixed_ids[index]);
                 x[..layout.rank].copy_from_slice(&row[..layout.rank]);
                 let bias = if layout.bias { row[layout.rank] } else { 0.0 };
-                let target = self.ratings.ratings[at] - self.mean - bias;
+                let target = self.ratings.ratings[index] - self.mean - bias;
                 add_outer_product(matrix, &x);
                 rest[..layout.padded].iter_mut().zip(&x).for_each(|(sum, x)| *sum += target * x);
             }
-            sums[layout.count()] = group.len() as f32;
+            sums[layout.count_offset()] = group.len() as f32;
             (self.add)(self.row_ids[group[0] as usize], &sums);
         }
     }
@@ -159,24 +159,24 @@ fn add_outer_product(mut matrix: &mut [f32], x: &[f32]) {
 /// ratings do not determine are set to 0.
 pub(crate) fn solve(layout: Layout, sums: &[f32], penalties: [f64; 2], row: &mut [f32]) {
     let size = layout.rank + usize::from(layout.bias);
-    let ridges = penalties.map(|weight| weight * f64::from(sums[layout.count()]));
+    let ridges = penalties.map(|weight| weight * f64::from(sums[layout.count_offset()]));
     let mut factor = vec![0.0f64; size * size];
     let mut x = vec![0.0f64; size];
     // Cholesky factorization, interleaved with forward substitution.
     for i in 0..size {
         for j in 0..=i {
             let products = (0..j).map(|k| factor[i * size + k] * factor[j * size + k]);
-            let remainder = f64::from(sums[layout.at(i, j)]) - products.sum::<f64>();
+            let remainder = f64::from(sums[layout.matrix_offset(i, j)]) - products.sum::<f64>();
             factor[i * size + j] = if i > j {
                 remainder * factor[j * size + j]
             } else {
                 let pivot = remainder + ridges[usize::from(i == layout.rank)];
-                let min_pivot = 1e-6 * f64::from(sums[layout.at(i, i)]);
+                let min_pivot = 1e-6 * f64::from(sums[layout.matrix_offset(i, i)]);
                 if pivot > min_pivot { pivot.sqrt().recip() } else { 0.0 } // The diagonal stores reciprocals.
             };
         }
         let products = (0..i).map(|k| factor[i * size + k] * x[k]);
-        x[i] = (f64::from(sums[layout.right() + i]) - products.sum::<f64>()) * factor[i * size + i];
+        x[i] = (f64::from(sums[layout.rhs_offset() + i]) - products.sum::<f64>()) * factor[i * size + i];
     }
     for i in (0..size).rev() {
         let products = (i + 1..size).map(|k| factor[k * size + i] * x[k]);
@@ -187,22 +187,23 @@ pub(crate) fn solve(layout: Layout, sums: &[f32], penalties: [f64; 2], row: &mut
 
 /// Per-block state of the ALS solver.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub struct Sides {
+pub struct AlsState {
     /// Sums of the block's users, accumulated during an epoch. Empty between epochs.
     #[serde(skip)]
     user_sums: Vec<f32>,
     /// Each cell's ratings grouped by user and by item, computed on first use.
     #[serde(skip)]
-    orders: Vec<Option<[Order; 2]>>,
+    orders: Vec<Option<[RowGroups; 2]>>,
 }
 
-impl Sides {
+impl AlsState {
     /// Returns the users' sums and the groupings of the current cell.
-    pub(super) fn orders(&mut self, unit: &Unit, ratings: &Ratings) -> (&mut Vec<f32>, &[Order; 2]) {
+    pub(super) fn orders(&mut self, unit: &Unit, ratings: &Ratings) -> (&mut Vec<f32>, &[RowGroups; 2]) {
         self.orders.resize(self.orders.len().max(unit.row_block + 1), None);
         let orders = &mut self.orders[unit.row_block];
-        let orders =
-            orders.get_or_insert_with(|| [Order::group_by(&ratings.users), Order::group_by(&ratings.items)]);
+        let orders = orders.get_or_insert_with(|| {
+            [RowGroups::group_by(&ratings.users), RowGroups::group_by(&ratings.items)]
+        });
         (&mut self.user_sums, orders)
     }
 }
@@ -219,7 +220,7 @@ impl Mf {
         unit: &Unit,
         ratings: &Ratings,
         params: &mut Params,
-        (sums, orders): (&mut Vec<f32>, &[Order; 2]),
+        (sums, orders): (&mut Vec<f32>, &[RowGroups; 2]),
     ) {
         let (layout, first) = (self.layout(), unit.block.first_row);
         let width = layout.width();
@@ -244,7 +245,7 @@ impl Mf {
         }
         let mut users = params.table_mut::<f32>(USERS);
         for (user, sums) in
-            sums.chunks_exact(width).enumerate().filter(|(_, sums)| sums[layout.count()] > 0.0)
+            sums.chunks_exact(width).enumerate().filter(|(_, sums)| sums[layout.count_offset()] > 0.0)
         {
             solve(layout, sums, self.penalties(), users.row_mut(first + user));
         }
@@ -252,7 +253,7 @@ impl Mf {
     }
 
     /// Adds a cell's ratings to its items' sums, and solves for each item whose ratings are now complete.
-    pub(super) fn solve_items(&self, ratings: &Ratings, params: &mut Params, order: &Order) {
+    pub(super) fn solve_items(&self, ratings: &Ratings, params: &mut Params, order: &RowGroups) {
         let layout = self.layout();
         let [mut item_sums, mut items, users] = params.tables_mut::<f32, 3>([ITEM_SUMS, ITEMS, USERS]);
         let accumulate = Accumulate {
@@ -267,7 +268,7 @@ impl Mf {
                 let sums = item_sums.row_mut(item as usize);
                 sums.iter_mut().zip(partial_sums).for_each(|(sum, value)| *sum += value);
                 let (sums, total) = sums.split_at_mut(layout.width());
-                if sums[layout.count()] == total[0] {
+                if sums[layout.count_offset()] == total[0] {
                     solve(layout, sums, self.penalties(), items.row_mut(item as usize));
                     sums.fill(0.0);
                 }
@@ -295,7 +296,7 @@ mod tests {
             let values: Vec<f32> = (0..ratings).map(|_| 3.0 + rng.normal() as f32).collect();
             let row_ids = vec![7u32; ratings];
             let fixed_ids: Vec<u32> = (0..ratings as u32).collect();
-            let (layout, order) = (Layout::new(rank, bias), Order::group_by(&row_ids));
+            let (layout, order) = (Layout::new(rank, bias), RowGroups::group_by(&row_ids));
             let data = Ratings { users: row_ids.clone(), items: fixed_ids.clone(), ratings: values.clone() };
             let mut sums = Vec::new();
             let fixed = |row: u32| &rows[row as usize][..];
@@ -305,7 +306,7 @@ mod tests {
                 sums = solution.to_vec();
             };
             Accumulate { layout, ratings, row_ids, fixed_ids, order, mean: 2.5, fixed, add }.run();
-            assert_eq!(sums[layout.count()], rows.len() as f32);
+            assert_eq!(sums[layout.count_offset()], rows.len() as f32);
             let mut solution = vec![0.0; size];
             solve(layout, &sums, [0.3, 0.1], &mut solution);
             for k in 0..size {
@@ -333,9 +334,9 @@ mod tests {
     fn undetermined_directions_are_zero() {
         let layout = Layout::new(2, false);
         let mut sums = vec![0.0; layout.width()];
-        sums[layout.at(0, 0)] = 4.0;
-        sums[layout.right()] = 8.0;
-        sums[layout.count()] = 1.0;
+        sums[layout.matrix_offset(0, 0)] = 4.0;
+        sums[layout.rhs_offset()] = 8.0;
+        sums[layout.count_offset()] = 1.0;
         let mut row = [9.0, 9.0];
         solve(layout, &sums, [0.0; 2], &mut row);
         assert_eq!(row, [2.0, 0.0]);

@@ -28,7 +28,7 @@ pub(super) struct Pass<'a> {
     /// The learning rate for factors.
     pub(super) factor_rate: f32,
     /// The weight-decay multiplier, 1 − rate · λ.
-    pub(super) keep: f32,
+    pub(super) shrinkage: f32,
     /// Whether to prefetch rows, which helps when the tables exceed the cache.
     pub(super) prefetches: bool,
 }
@@ -37,16 +37,16 @@ pub(super) struct Pass<'a> {
 pub(super) type Tables<'a> = [TableMut<'a, f32>; 2];
 
 /// Applies one update per rating and returns the sum of squared errors, each measured before its update.
-pub(super) fn run(level: Isa, pass: &Pass, tables: Tables) -> f64 {
-    match level {
+pub(super) fn run(isa: Isa, pass: &Pass, tables: Tables) -> f64 {
+    match isa {
         #[cfg(target_arch = "x86_64")]
         #[allow(unsafe_code)]
         // SAFETY: the guard checks that the CPU supports this instruction set.
-        Isa::Avx512 if Isa::detected() >= level => unsafe { run_avx512(pass, tables) },
+        Isa::Avx512 if Isa::detected() >= isa => unsafe { run_avx512(pass, tables) },
         #[cfg(target_arch = "x86_64")]
         #[allow(unsafe_code)]
         // SAFETY: as above.
-        Isa::Avx2 if Isa::detected() >= level => unsafe { run_avx2(pass, tables) },
+        Isa::Avx2 if Isa::detected() >= isa => unsafe { run_avx2(pass, tables) },
         // x86-64 CPUs without AVX2 are rare, so one loop serves all their ranks.
         _ if cfg!(target_arch = "x86_64") => any_rank::<Portable>(pass, tables),
         _ => dispatch_rank::<Portable>(pass, tables),
@@ -98,21 +98,21 @@ fn fixed_rank_loop<D: Dot, const F: usize, const W: usize, const PREFETCH: bool>
     pass: &Pass,
     [mut users, mut items]: Tables,
 ) -> f64 {
-    let Pass { mean, rate, factor_rate, keep, .. } = *pass;
+    let Pass { mean, rate, factor_rate, shrinkage, .. } = *pass;
     let count = pass.ratings.len();
     let (user_ids, item_ids) = (&pass.users[..count], &pass.items[..count]);
     let mut loss = 0.0;
-    for at in 0..count {
-        if PREFETCH && at + PREFETCH_DISTANCE < count {
-            prefetch_row::<W>(&users, user_ids[at + PREFETCH_DISTANCE]);
-            prefetch_row::<W>(&items, item_ids[at + PREFETCH_DISTANCE]);
+    for index in 0..count {
+        if PREFETCH && index + PREFETCH_DISTANCE < count {
+            prefetch_row::<W>(&users, user_ids[index + PREFETCH_DISTANCE]);
+            prefetch_row::<W>(&items, item_ids[index + PREFETCH_DISTANCE]);
         }
-        let p = users.array_mut::<W>(user_ids[at] as usize);
-        let q = items.array_mut::<W>(item_ids[at] as usize);
+        let p = users.array_mut::<W>(user_ids[index] as usize);
+        let q = items.array_mut::<W>(item_ids[index] as usize);
         // Subtract the terms that do not depend on the dot product first, to hide its latency.
         let bias = if W > F { mean + p[F] + q[F] } else { mean };
-        let error = (pass.ratings[at] - bias) - D::dot(&p[..F], &q[..F]);
-        update::<F, W>(p, q, [factor_rate * error, rate * error], keep);
+        let error = (pass.ratings[index] - bias) - D::dot(&p[..F], &q[..F]);
+        update::<F, W>(p, q, [factor_rate * error, rate * error], shrinkage);
         loss += f64::from(error) * f64::from(error);
     }
     loss
@@ -132,10 +132,10 @@ fn any_rank<D: Dot>(pass: &Pass, [mut users, mut items]: Tables) -> f64 {
         let error = (rating - bias) - D::dot(p, q);
         let (step, bias_step) = (pass.factor_rate * error, pass.rate * error);
         for (p, q) in p.iter_mut().zip(q) {
-            (*p, *q) = (step.mul_add(*q, pass.keep * *p), step.mul_add(*p, pass.keep * *q));
+            (*p, *q) = (step.mul_add(*q, pass.shrinkage * *p), step.mul_add(*p, pass.shrinkage * *q));
         }
         for bias in p_bias.iter_mut().chain(q_bias) {
-            *bias = pass.keep.mul_add(*bias, bias_step);
+            *bias = pass.shrinkage.mul_add(*bias, bias_step);
         }
         loss += f64::from(error) * f64::from(error);
     }
@@ -146,8 +146,8 @@ fn any_rank<D: Dot>(pass: &Pass, [mut users, mut items]: Tables) -> f64 {
 #[inline(always)]
 fn prefetch_row<const W: usize>(table: &TableMut<f32>, row: u32) {
     let row = table.row(row as usize);
-    for at in (0..W).step_by(16) {
-        if let Some(line) = row.get(at..) {
+    for index in (0..W).step_by(16) {
+        if let Some(line) = row.get(index..) {
             prefetch(line);
         }
     }
@@ -156,18 +156,23 @@ fn prefetch_row<const W: usize>(table: &TableMut<f32>, row: u32) {
 /// Updates the factors p and q from their old values, and both biases b:
 ///
 /// ```text
-/// p ← keep · p + step · q        q ← keep · q + step · p        b ← keep · b + bias_step
+/// p ← shrinkage · p + step · q        q ← shrinkage · q + step · p        b ← shrinkage · b + bias_step
 /// ```
 #[inline(always)]
-fn update<const F: usize, const W: usize>(p: &mut [f32; W], q: &mut [f32; W], steps: [f32; 2], keep: f32) {
+fn update<const F: usize, const W: usize>(
+    p: &mut [f32; W],
+    q: &mut [f32; W],
+    steps: [f32; 2],
+    shrinkage: f32,
+) {
     let [step, bias_step] = steps;
     for c in 0..F {
         let (old_p, old_q) = (p[c], q[c]);
-        p[c] = step.mul_add(old_q, keep * old_p);
-        q[c] = step.mul_add(old_p, keep * old_q);
+        p[c] = step.mul_add(old_q, shrinkage * old_p);
+        q[c] = step.mul_add(old_p, shrinkage * old_q);
     }
     if W > F {
-        p[F] = keep.mul_add(p[F], bias_step);
-        q[F] = keep.mul_add(q[F], bias_step);
+        p[F] = shrinkage.mul_add(p[F], bias_step);
+        q[F] = shrinkage.mul_add(q[F], bias_step);
     }
 }

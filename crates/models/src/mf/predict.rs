@@ -84,12 +84,12 @@ pub(super) struct SquaredNorms {
 pub(super) type Predictions<'a> = &'a mut dyn FnMut(usize, &[f32]);
 
 /// Predicts each (user, item) pair in order, without clipping. An unseen user or item has no factors and no bias.
-pub(super) fn predict(level: Isa, model: Model, pairs: [&[u32]; 2], out: Predictions) -> SquaredNorms {
-    match level {
+pub(super) fn predict(isa: Isa, model: Model, pairs: [&[u32]; 2], out: Predictions) -> SquaredNorms {
+    match isa {
         #[cfg(target_arch = "x86_64")]
         #[allow(unsafe_code)]
-        // SAFETY: the guard checks that the CPU supports this level, which includes AVX2 and FMA.
-        Isa::Avx2 | Isa::Avx512 if Isa::detected() >= level => unsafe { predict_avx2(model, pairs, out) },
+        // SAFETY: the guard checks that the CPU supports this instruction set, which includes AVX2 and FMA.
+        Isa::Avx2 | Isa::Avx512 if Isa::detected() >= isa => unsafe { predict_avx2(model, pairs, out) },
         // x86-64 CPUs without AVX2 are rare, so one loop serves all their ranks.
         _ if cfg!(target_arch = "x86_64") => predict_batches::<Portable>(model, pairs, out),
         _ => dispatch_rank::<Portable>(model, pairs, out),
@@ -127,13 +127,13 @@ fn predict_batches<D: Dot>(
     for start in (0..count).step_by(BATCH) {
         let batch = &mut batch[..BATCH.min(count - start)];
         let (mut user_squares, mut item_squares, mut bias_squares) = (D::zero(), D::zero(), 0.0f32);
-        for (at, predicted) in (start..count).zip(&mut *batch) {
-            let ahead = at + PREFETCH_DISTANCE;
+        for (index, predicted) in (start..count).zip(&mut *batch) {
+            let ahead = index + PREFETCH_DISTANCE;
             if ahead < count {
                 users.prefetch(user_ids[ahead], width);
                 items.prefetch(item_ids[ahead], width);
             }
-            *predicted = match (users.get(user_ids[at], width), items.get(item_ids[at], width)) {
+            *predicted = match (users.get(user_ids[index], width), items.get(item_ids[index], width)) {
                 (Some(user), Some(item)) => {
                     let (p, q, user_bias, item_bias) = (&user[..rank], &item[..rank], bias(user), bias(item));
                     user_squares = D::accumulate(user_squares, p, p);

@@ -127,7 +127,7 @@ impl Config {
 ///
 /// The standard deviation is about 1 for ratings from 1 to 5, and never exceeds
 /// √((max − mean) (mean − min)) (Bhatia and Davis 2000).
-pub(crate) fn unit(shape: &Shape) -> f32 {
+pub(crate) fn rating_scale(shape: &Shape) -> f32 {
     let (low, high, mean) = (f64::from(shape.min_target), f64::from(shape.max_target), shape.mean_target);
     let max_deviation = ((high - mean) * (mean - low)).max(0.0).sqrt();
     let deviation = (shape.mean_square - mean * mean).max(0.0).sqrt();

@@ -101,9 +101,9 @@ fn one_lane_matches_scalar_reference_for_every_rank_and_isa() {
         let train = synthetic(31, 17, 6, 2, 5);
         let mean = train.shape.mean_target as f32;
         let mut expected: Option<[Vec<Vec<f32>>; 2]> = None;
-        for level in Isa::available() {
+        for isa in Isa::available() {
             let mut model = Serial::<Mf>::new(&config, train.clone(), 1, 1, 7).unwrap();
-            model.algorithm = model.algorithm.clone().at_level(level);
+            model.algorithm = model.algorithm.clone().with_isa(isa);
             let rows = |model: &Serial<Mf>| {
                 [(USERS, 31), (ITEMS, 17)].map(|(table, rows)| -> Vec<Vec<f32>> {
                     (0..rows).map(|row| model.params.table(table).row(row).to_vec()).collect()
@@ -126,7 +126,7 @@ fn one_lane_matches_scalar_reference_for_every_rank_and_isa() {
                 .flatten()
                 .flatten()
                 .map(|v| v.to_bits()));
-            assert!(same, "rank {rank}, bias {bias}, {level:?}");
+            assert!(same, "rank {rank}, bias {bias}, {isa:?}");
             assert!(expected.iter().flatten().flatten().all(|v| v.is_finite()));
         }
     }
@@ -138,15 +138,15 @@ fn predictions_agree_on_all_levels() {
         let config = Config { rank, ..Config::default() };
         let mut model = Serial::<Mf>::new(&config, synthetic(31, 17, 6, 1, 5), 1, 1, 7).unwrap();
         model.epoch().unwrap();
-        let predictions = Isa::available().into_iter().map(|level| {
-            let algorithm = model.algorithm.clone().at_level(level);
+        let predictions = Isa::available().into_iter().map(|isa| {
+            let algorithm = model.algorithm.clone().with_isa(isa);
             let mut bits = Vec::new();
             let block = &model.blocks()[0];
             algorithm.predict(block, &model.params, &mut |_, values| bits.push(values[0].to_bits())).unwrap();
             bits
         });
         let levels: Vec<Vec<u32>> = predictions.collect();
-        assert!(levels.iter().all(|level| *level == levels[0] && level.len() == 31 * 6));
+        assert!(levels.iter().all(|isa| *isa == levels[0] && isa.len() == 31 * 6));
     }
 }
 
@@ -176,9 +176,9 @@ fn training_metrics_match_double_precision_on_all_levels() {
             let found = metric(&model, None, name);
             assert!((found / expected - 1.0).abs() < 1e-6, "rank {rank}: {name} is {found}, not {expected}");
         }
-        for level in Isa::available() {
-            model.algorithm = model.algorithm.clone().at_level(level);
-            assert_eq!(model.metrics(None), metrics, "rank {rank}, {level:?}");
+        for isa in Isa::available() {
+            model.algorithm = model.algorithm.clone().with_isa(isa);
+            assert_eq!(model.metrics(None), metrics, "rank {rank}, {isa:?}");
         }
     }
 }
@@ -238,8 +238,8 @@ fn converges_on_one_two_and_four_lanes() {
         let train = synthetic(200, 60, 20, 16, 11);
         let (planner, _) = Mf::new(&config, &context(&train.shape)).unwrap();
         let lane = |lane| &train.blocks[share(16, lanes, lane)];
-        let hottest = (0..lanes).map(|at| planner.hottest_updates_per_epoch(lane(at))).max().unwrap();
-        let clocks = planner.suggested_clocks(lanes, hottest);
+        let max_updates = (0..lanes).map(|at| planner.max_item_updates(lane(at))).max().unwrap();
+        let clocks = planner.suggested_clocks(lanes, max_updates);
         assert!(lanes > 1 || clocks == 1);
         let mut model = Serial::<Mf>::new(&config, train.clone(), lanes, clocks, 1).unwrap();
         let start = metric(&model, None, "train_objective");
@@ -255,13 +255,13 @@ fn suggested_clocks_satisfy_contraction_bound() {
     let shape = synthetic(5, 5, 1, 1, 1).shape;
     let config = Config { rate: 0.03, schedule: Schedule::Constant, ..Config::default() };
     let (model, _) = Mf::new(&config, &context(&shape)).unwrap();
-    for (lanes, hottest) in [(2, 484), (6, 80), (16, 80)] {
-        let clocks = model.suggested_clocks(lanes, hottest);
+    for (lanes, max_updates) in [(2, 484), (6, 80), (16, 80)] {
+        let clocks = model.suggested_clocks(lanes, max_updates);
         let gain = |clocks: usize| {
-            let updates = hottest as f64 / clocks as f64;
+            let updates = max_updates as f64 / clocks as f64;
             lanes as f64 * (1.0 - (1.0f64 - 0.03).powf(updates))
         };
-        assert!(gain(clocks) <= 1.5 && gain(clocks - 1) > 1.5, "{lanes} {hottest} {clocks}");
+        assert!(gain(clocks) <= 1.5 && gain(clocks - 1) > 1.5, "{lanes} {max_updates} {clocks}");
     }
     assert_eq!(model.suggested_clocks(1, 1000), 1);
     assert_eq!(model.suggested_clocks(8, 0), 1);
@@ -390,8 +390,8 @@ fn movielens_reaches_the_published_error() {
     for (lanes, epochs) in [(1, 10), (2, 12), (4, 14)] {
         let (planner, _) = Mf::new(&Config::default(), &context(&train.shape)).unwrap();
         let lane = |lane| &train.blocks[share(128, lanes, lane)];
-        let hottest = (0..lanes).map(|at| planner.hottest_updates_per_epoch(lane(at))).max().unwrap();
-        let clocks = planner.suggested_clocks(lanes, hottest);
+        let max_updates = (0..lanes).map(|at| planner.max_item_updates(lane(at))).max().unwrap();
+        let clocks = planner.suggested_clocks(lanes, max_updates);
         let mut model = Serial::<Mf>::new(&Config::default(), train.clone(), lanes, clocks, 1).unwrap();
         let reached = (1..=epochs).find(|_| {
             model.epoch().unwrap();
@@ -491,7 +491,7 @@ fn star_ratings_stay_unscaled_and_outliers_do_not_diverge() {
     ] {
         (shape.min_target, shape.mean_target, shape.max_target) = (low, mean, high);
         shape.mean_square = f64::powi(deviation, 2) + f64::powi(mean, 2);
-        assert_eq!(unit(&shape), expected, "{low} to {high}");
+        assert_eq!(rating_scale(&shape), expected, "{low} to {high}");
     }
     // Play counts: all are 1, except for one of 10,000.
     let mut rows: Vec<_> = (0..400).map(|at| (at / 10, at % 10, 1.0f32)).collect();

@@ -1,4 +1,4 @@
-//! Gradient and update quantization (`--transfer`).
+//! Gradient and update quantization (`--compression`).
 //!
 //! Rounding an update to 16 bits introduces an error. With *error feedback*, the lane keeps that residual and
 //! adds it to its next update of the same element ([`crate::codec::update::ErrorFeedback`]). At any time, the
@@ -192,7 +192,7 @@ impl Transfer {
     /// Returns [`Error::Usage`] if it names a table that does not exist or cannot be quantized, or if it
     /// would quantize no table.
     pub fn check(&self, model: &str, tables: &[TableSpec]) -> Result<()> {
-        let invalid = |description: String| Err(Error::Usage(format!("--transfer {self}: {description}")));
+        let invalid = |description: String| Err(Error::Usage(format!("--compression {self}: {description}")));
         let names: Vec<String> = tables.iter().map(|table| table.name.clone()).collect();
         for (name, format) in &self.tables {
             let Some(table) = tables.iter().find(|table| table.name == *name) else {
@@ -243,7 +243,7 @@ impl FromStr for Transfer {
         let format = |name: &str| {
             Format::parse(name).ok_or_else(|| {
                 Error::Usage(format!(
-                    "--transfer {text}: unknown format \"{name}\"; expected f32, bf16 or f16, with \
+                    "--compression {text}: unknown format \"{name}\"; expected f32, bf16 or f16, with \
                      optional tables as in bf16,totals=f32; neural networks also support int8 and top"
                 ))
             })
@@ -254,7 +254,9 @@ impl FromStr for Transfer {
                 Some((table, name)) => drop(transfer.tables.insert(table.into(), format(name)?)),
                 None if index == 0 => transfer.format = format(part)?,
                 None => {
-                    return Err(Error::Usage(format!("--transfer {text}: \"{part}\" after another format")));
+                    return Err(Error::Usage(format!(
+                        "--compression {text}: \"{part}\" after another format"
+                    )));
                 }
             }
         }
@@ -362,7 +364,7 @@ mod tests {
         }
         for text in ["", "f8", "bf16,f16", "bf16,items=", "bf16,", "BF16"] {
             let message = text.parse::<Transfer>().unwrap_err().to_string();
-            assert!(message.contains("--transfer"), "{text}: {message}");
+            assert!(message.contains("--compression"), "{text}: {message}");
         }
         assert!("f64".parse::<Transfer>().unwrap_err().to_string().contains("expected f32, bf16 or f16"));
     }

@@ -1,4 +1,4 @@
-//! Compression of the messages between replicas (`--transfer`).
+//! Compression of the messages between replicas (`--compression`).
 //!
 //! ```text
 //! f32   4 bytes per value
