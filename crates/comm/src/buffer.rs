@@ -37,9 +37,13 @@ impl Buffer {
     }
 
     /// Creates a buffer of `length` zero bytes. Pages are mapped on first write.
+    ///
+    /// # Panics
+    /// Panics if the memory cannot be allocated.
     pub fn zeroed(length: usize) -> Buffer {
         let count = if length == 0 { 0 } else { 4 * length.div_ceil(CACHE_LINE) + 3 };
-        let blocks: Vec<Block> = bytemuck::allocation::zeroed_vec(count);
+        let blocks: Vec<Block> = bytemuck::allocation::try_zeroed_vec(count)
+            .unwrap_or_else(|()| panic!("out of memory: cannot allocate {length} bytes"));
         let padding = blocks.as_ptr().addr().wrapping_neg() % CACHE_LINE;
         Buffer { start: (padding / size_of::<Block>()).min(count), blocks, length }
     }

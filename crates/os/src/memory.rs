@@ -80,6 +80,25 @@ pub fn with_huge_pages(count: usize) -> Vec<f32> {
     buffer
 }
 
+/// Makes the allocator return every large allocation to the OS when it is freed, for the rest of the process.
+///
+/// By default, glibc moves allocations of up to 32 MiB to its heap once one of that size has been freed. That avoids
+/// page faults, but the freed space stays resident and cannot serve larger allocations, which matters under a memory
+/// limit.
+#[allow(unsafe_code)]
+pub fn release_large_allocations_when_freed() {
+    #[cfg(all(target_os = "linux", target_env = "gnu"))]
+    {
+        const MIN_RELEASED_BYTES: libc::c_int = 4 << 20;
+        // SAFETY: `mallopt` takes the allocator's lock, and these parameters affect only where later allocations go
+        // and when free memory is returned.
+        unsafe {
+            libc::mallopt(libc::M_MMAP_THRESHOLD, MIN_RELEASED_BYTES);
+            libc::mallopt(libc::M_TRIM_THRESHOLD, 2 * MIN_RELEASED_BYTES);
+        }
+    }
+}
+
 /// Prefetches the cache line at the start of `data`.
 #[inline(always)]
 #[allow(unsafe_code)]

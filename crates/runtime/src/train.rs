@@ -302,6 +302,9 @@ impl TrainJob {
         let workers = comm.size().saturating_sub(run.servers).max(1);
         let run = Run { workers, servers: comm.size() - workers, ..run };
         let model = dunlin_models::find(&run.model)?;
+        if run.memory.is_some() {
+            dunlin_os::memory::release_large_allocations_when_freed();
+        }
         // A worker may leave only if workers can also join at any time.
         let can_drain = comm.rank() > 0 && run.cluster.starts_with("join") && run.out.is_some();
         self.control.set_can_drain(can_drain);
