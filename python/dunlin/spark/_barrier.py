@@ -54,6 +54,7 @@ class Statistics:
             other.label_mean = float((weights * labels).sum() / (other.weight or 1))
             other.label_scatter = float((weights * np.square(labels - other.label_mean)).sum())
         if "features" in names:
+            _columns.to_numpy(batch["features"].field("values").flatten(), "feature")
             other.sizes = np.unique(_columns.vector_sizes(batch["features"])).tolist()
         self.add(other)
 

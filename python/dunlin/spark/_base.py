@@ -110,15 +110,21 @@ class Model(ml.Model, CommonParams, util.MLReadable, util.MLWritable):
         if existing := [name for name in columns if name in dataset.columns]:
             raise ValueError(f"the output column {existing[0]!r} already exists; rename it or set another name")
         arrays, kept = dataset.sparkSession.sparkContext.broadcast(self._arrays), len(dataset.columns)
+        vector_names = _columns.vector_columns(dataset)
 
         def add_values(batches: Iterator[Any]) -> Iterator[Any]:
             for batch in batches:
                 values = np.asarray(predict(arrays.value, *batch.columns[kept:]), np.float64)
-                names = [*batch.schema.names[:kept], temporary]
-                yield pa.record_batch([*batch.columns[:kept], _columns.to_lists(values)], names=names)
+                names = batch.schema.names[:kept]
+                originals = [
+                    _columns.restore_vectors(array) if name in vector_names else array
+                    for name, array in zip(names, batch.columns, strict=False)
+                ]
+                yield pa.record_batch([*originals, _columns.to_lists(values)], names=[*names, temporary])
 
         schema = types.StructType([*dataset.schema, types.StructField(temporary, types.ArrayType(types.DoubleType()))])
         extended = dataset.select("*", *(value.alias(f"{temporary}{index}") for index, value in enumerate(inputs)))
+        extended = extended.withColumns({name: _columns.vectors(dataset, name) for name in vector_names})
         return extended.mapInArrow(add_values, schema).withColumns(columns).drop(temporary)
 
     def _features(self, dataset: DataFrame) -> list[Column]:

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 import pyarrow as pa
 import scipy.sparse
-from pyspark.ml.functions import array_to_vector
+from pyarrow import compute
 from pyspark.ml.linalg import VectorUDT
 from pyspark.sql import Column, DataFrame, functions, types
 
@@ -52,13 +52,40 @@ def ids(dataset: DataFrame, name: str) -> Column:
 
 
 def vectors(dataset: DataFrame, name: str) -> Column:
-    """Returns a column of vectors or numeric arrays as the struct in which Spark stores a vector."""
-    found = _type_of(dataset, name)
-    if isinstance(found, types.ArrayType) and isinstance(found.elementType, types.NumericType):
-        return functions.unwrap_udt(array_to_vector(column(name)))
-    if not isinstance(found, VectorUDT):
+    """Returns a column of vectors or numeric arrays as the struct in which Spark stores a vector.
+
+    Dense vectors get empty `indices` instead of null. Spark converts a run of null lists to Arrow in quadratic time,
+    which would take five times as long as the values do.
+    """
+    found, value = _type_of(dataset, name), column(name)
+    no_indices = functions.array().cast("array<int>")
+    if isinstance(found, VectorUDT):
+        struct = functions.unwrap_udt(value)
+        return struct.withField("indices", functions.coalesce(struct["indices"], no_indices))
+    if not isinstance(found, types.ArrayType) or not isinstance(found.elementType, types.NumericType):
         raise _wrong_type(name, found, "pyspark.ml vectors, as from VectorAssembler")
-    return functions.unwrap_udt(column(name))
+    struct = functions.struct(
+        functions.lit(_DENSE).cast("byte").alias("type"),
+        functions.lit(None).cast("int").alias("size"),
+        no_indices.alias("indices"),
+        value.cast("array<double>").alias("values"),
+    )
+    return functions.when(value.isNotNull(), struct)
+
+
+def vector_columns(dataset: DataFrame) -> list[str]:
+    """Returns the columns of vectors whose names are unambiguous."""
+    names = [name.lower() for name in dataset.columns]
+    fields = [field for field in dataset.schema if isinstance(field.dataType, VectorUDT)]
+    return [field.name for field in fields if names.count(field.name.lower()) == 1]
+
+
+def restore_vectors(array: Any) -> Any:
+    """Converts the Arrow form of a result of `vectors` back to that of a Spark vector."""
+    fields = {field.name: array.field(field.name) for field in array.type}
+    is_dense = compute.equal(fields["type"], _DENSE)
+    fields["indices"] = compute.if_else(is_dense, pa.scalar(None, fields["indices"].type), fields["indices"])
+    return pa.StructArray.from_arrays(list(fields.values()), fields=list(array.type), mask=array.is_null())
 
 
 def to_numpy(array: Any, role: str) -> NDArray[Any]:

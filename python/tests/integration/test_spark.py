@@ -223,3 +223,39 @@ def test_unsupported_parameters_are_rejected():
 def test_invalid_input_is_reported_on_the_driver(rows, estimator, condition, message):
     with pytest.raises(ValueError, match=message):
         estimator.fit(rows.where(condition))
+
+
+def test_transform_keeps_vector_columns_unchanged(spark):
+    features = [Vectors.dense(1, 2), Vectors.sparse(2, {1: 3}), Vectors.sparse(2, {}), Vectors.dense(0, -4)]
+    others = [None, Vectors.dense(5), Vectors.sparse(9, {7: 1}), Vectors.dense([])]
+    rows = [
+        (index, vector, other, index % 2) for index, (vector, other) in enumerate(zip(features, others, strict=True))
+    ]
+    frame = spark.createDataFrame(rows, ["id", "features", "other.vector", "label"])
+    result = LinearRegression(regParam=0.1).fit(frame).transform(frame).drop("prediction")
+    assert result.schema == frame.schema
+    stored = [functions.unwrap_udt(name) for name in ("features", "`other.vector`")]
+    assert result.orderBy("id").select(*stored).collect() == frame.orderBy("id").select(*stored).collect()
+
+
+def test_arrays_train_like_vectors(spark):
+    frame = spark.createDataFrame(
+        [([x, x % 3], 2.0 * x - x % 3) for x in range(20)], "features array<int>, label double"
+    )
+    model = LinearRegression().fit(frame)
+    np.testing.assert_allclose(model.coefficients.toArray(), [2, -1], atol=1e-3)
+    assert model.transform(frame).selectExpr("max(abs(prediction - label))").first()[0] < 0.01
+
+
+@pytest.mark.parametrize(
+    ("features", "message"),
+    [
+        ([1.0, None], "a feature is null"),
+        ([1.0, float("nan")], "a feature is null"),
+        (None, "a feature vector is null"),
+    ],
+)
+def test_missing_features_are_rejected(spark, features, message):
+    rows = [([0.0, 1.0], 0.0), ([2.0, 1.0], 1.0), (features, 1.0)]
+    with pytest.raises(ValueError, match=message):
+        LinearRegression().fit(spark.createDataFrame(rows, "features array<double>, label double"))
