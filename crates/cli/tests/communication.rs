@@ -1,4 +1,4 @@
-//! Tests of `--transfer` and `--bandwidth` in flags, run files, reports and errors.
+//! Tests of `--compression` (formerly `--transfer`) and `--bandwidth` in flags, run files, reports and errors.
 
 use crate::common::{TestDir, dunlin};
 

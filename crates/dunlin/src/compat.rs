@@ -305,6 +305,13 @@ mod methods {
     }
 
     #[doc(hidden)]
+    impl crate::model::SavedModel {
+        pub fn like(&self) -> crate::data::Data {
+            self.training_metadata()
+        }
+    }
+
+    #[doc(hidden)]
     impl Replicas {
         pub fn all_the_same(self) -> Replicas {
             self.identical()

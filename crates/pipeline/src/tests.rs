@@ -78,7 +78,7 @@ impl LayoutPolicy for FixedDepth {
     }
 }
 
-/// A checkpoint: the step count, the last global values and each layer's state.
+/// A checkpoint: the step count, the latest whole-model reductions (such as the gradient norm) and each layer's state.
 type Checkpoint = (u64, Arc<Buffer>, Vec<Buffer>);
 
 /// The messages in flight from one process to another.
@@ -328,7 +328,10 @@ fn random_faults_give_the_single_machine_result_bitwise() {
 #[test]
 fn repeated_steps_survive_random_faults() {
     let repeating = TrainingSpec { data: REPEATING, ..spec() };
-    assert!(train_alone_with(repeating.clone()).0 != train_alone().0, "corrections change the result");
+    assert!(
+        train_alone_with(repeating.clone()).0 != train_alone().0,
+        "repeating a step must change the result"
+    );
     check_random_faults(&repeating);
 }
 

@@ -95,7 +95,10 @@ impl Member {
         save_state: Py<PyAny>,
     ) -> PyResult<Option<Member>> {
         let join = || {
-            let (strategy, format) = (strategy.parse()?, transfer.parse::<Transfer>()?.format);
+            let rename_flag =
+                |error: Error| Error::Usage(error.to_string().replace("--compression ", "transfer="));
+            let (strategy, format) =
+                (strategy.parse()?, transfer.parse::<Transfer>().map_err(rename_flag)?.format);
             let Some(hosts) = Hosts::from_env()? else { return Ok(None) };
             let token = std::env::var("DUNLIN_TOKEN").unwrap_or_default();
             let join_timeout = timeout.max(MIN_RENDEZVOUS_TIMEOUT);

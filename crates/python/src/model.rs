@@ -189,8 +189,10 @@ impl TrainedModel {
         warn: &Bound<PyAny>,
     ) -> PyResult<Bound<'py, PyAny>> {
         let saved_model = &self.saved_model;
-        let (options, reference) =
-            (read_options(saved_model.prediction_options(), &input, &flags)?, saved_model.like());
+        let (options, reference) = (
+            read_options(saved_model.prediction_options(), &input, &flags)?,
+            saved_model.training_metadata(),
+        );
         let purpose = Purpose::Prediction(&reference, saved_model.schema());
         let data = read(py, &(input, None, None), &options, purpose)?.emit_warnings(warn)?.data;
         match saved_model.target_origin() == 0.0 {
@@ -212,8 +214,10 @@ impl TrainedModel {
             .then(|| self.read_training_pairs(py))
             .transpose()?;
         let training_data = self.training_data.as_ref().or(reloaded_pairs.as_ref());
-        let (options, reference) =
-            (read_options(self.saved_model.evaluation_options(), &input.0, &flags)?, self.saved_model.like());
+        let (options, reference) = (
+            read_options(self.saved_model.evaluation_options(), &input.0, &flags)?,
+            self.saved_model.training_metadata(),
+        );
         let reference = training_data.unwrap_or(&reference);
         let data = read(py, &input, &options, Purpose::Evaluation(reference, self.saved_model.schema()))?
             .emit_warnings(warn)?

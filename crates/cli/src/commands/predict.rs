@@ -75,7 +75,7 @@ impl Predict {
             .then(|| IdColumns::new(&self.id_columns, scratch.as_ref()))
             .transpose()?;
         let (data, notes) = Reader::new(&options)
-            .for_prediction(&saved_model.like(), saved_model.schema())
+            .for_prediction(&saved_model.training_metadata(), saved_model.schema())
             .with_id_columns(ids.as_ref())
             .read_batches(&self.file, scratch.as_ref())?;
         log_data_warnings(&self.file, &notes);
@@ -122,7 +122,11 @@ impl Eval {
         let ranks_items = dunlin_models::find(&model)?.details.measures_beside;
         let (data, notes) = Reader::new(&options)
             .for_evaluation(
-                &if ranks_items { predictor.like_by_user() } else { saved_model.like() },
+                &if ranks_items {
+                    predictor.metadata_with_user_blocks()
+                } else {
+                    saved_model.training_metadata()
+                },
                 saved_model.schema(),
             )
             .read_batches(&self.file, predictor.scratch().as_ref())?;

@@ -113,8 +113,9 @@ impl Predictor {
         self.limits.memory.map(|_| Scratch::new(&scratch_folder()))
     }
 
-    /// Returns a reference for the reader with which ratings are grouped into blocks of users.
-    pub fn like_by_user(&self) -> Data {
+    /// Returns [`SavedModel::training_metadata`] with empty blocks that divide the users into ranges. A reader that
+    /// is given this as its training data groups the ratings into the same ranges.
+    pub fn metadata_with_user_blocks(&self) -> Data {
         let users = self.saved.card.shape.rows;
         let block = |(first_row, id): (usize, u32)| Block {
             id,
@@ -124,7 +125,7 @@ impl Predictor {
         };
         Data {
             blocks: (0..users).step_by(USERS_PER_BLOCK).zip(0..).map(block).collect(),
-            ..self.saved.like()
+            ..self.saved.training_metadata()
         }
     }
 
@@ -180,7 +181,8 @@ impl Predictor {
         (tasks, 2 * largest + model.sum::<usize>())
     }
 
-    /// Calls `visit` with tables that together have all classes, their index and their number.
+    /// Divides the classes into blocks of `size`, unless the whole model is in memory. Calls `visit` for each block
+    /// with its tables, its index and the number of blocks.
     fn for_each_class_block(&self, size: usize, visit: &mut dyn FnMut(&Params, usize, usize)) -> Result<()> {
         if !self.is_streamed {
             visit(&self.saved.params, 0, 1);
@@ -279,7 +281,7 @@ impl Predictor {
     }
 
     /// Returns the test metrics on `data`. A model that ranks items needs the `seen` ratings to exclude, and both
-    /// must have been read with [`Predictor::like_by_user`], unless `seen` is a single block.
+    /// must have been read with [`Predictor::metadata_with_user_blocks`], unless `seen` is a single block.
     ///
     /// # Errors
     /// Returns an error if a file cannot be read, or [`Error::Usage`] if the budget is too small.

@@ -232,9 +232,9 @@ impl SavedModel {
         Ok(SavedModel { card, names, params, algorithm, schema })
     }
 
-    /// Returns the shape and names of the training data, without blocks. Readers use it as a reference, so
-    /// that test data gets the same column and class indices.
-    pub fn like(&self) -> Data {
+    /// Returns the shape and names of the training data, without blocks. Pass it to a reader, so that
+    /// test data gets the same column and class indices.
+    pub fn training_metadata(&self) -> Data {
         Data { shape: self.card.shape.clone(), names: self.names.clone(), blocks: Vec::new() }
     }
 

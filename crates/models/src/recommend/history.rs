@@ -13,7 +13,7 @@ use std::path::Path;
 pub fn no_ratings(saved: &SavedModel) -> Data {
     let contents = Contents::Ratings(Default::default());
     let block = Block { id: 0, first_row: 0, end_row: saved.card.shape.rows, contents };
-    Data { blocks: vec![block], ..saved.like() }
+    Data { blocks: vec![block], ..saved.training_metadata() }
 }
 
 /// Reads all training ratings of the run directory `run`, or the ratings in `source` if it is given.
@@ -34,7 +34,7 @@ pub fn training_ratings(run: &Path, saved: &SavedModel, source: Option<&str>) ->
 pub fn seen_batches(run: &Path, predictor: &Predictor, source: Option<&str>) -> Result<Batches> {
     let read =
         |reader: Reader, source: &str| Ok(reader.read_batches(source, predictor.scratch().as_ref())?.0);
-    read_history(run, predictor.model(), source, &predictor.like_by_user(), &read)
+    read_history(run, predictor.model(), source, &predictor.metadata_with_user_blocks(), &read)
 }
 
 /// Reads the ratings of [`fitted_ratings`] as [`seen_batches`] does. A validation split is reproduced in

@@ -25,7 +25,7 @@ fn saved_model_matches_in_memory_model() {
         });
         let (outcome, model) = fitted.unwrap();
         assert_eq!((outcome.epochs, ended_events), (1, 1), "{name}");
-        let test = read(sample_datasets(name)[1], &run.read, Some(&model.like())).unwrap();
+        let test = read(sample_datasets(name)[1], &run.read, Some(&model.training_metadata())).unwrap();
         let (metrics, expected) = (model.evaluate(&test).unwrap(), predictions(&model, &test));
         assert!(!metrics.is_empty() && expected.len() >= test.shape.rows.min(10), "{name}");
 

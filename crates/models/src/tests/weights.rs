@@ -78,7 +78,9 @@ fn train(
 
 fn predictions(model: &SavedModel, rows: &Rows) -> Vec<f32> {
     let options = ReadOptions { kind: Some(Kind::Labelled), any_labels: true, ..ReadOptions::default() };
-    let data = Data::from_dense(&rows.values, COLUMNS, Labels::None, &options, Some(&model.like())).unwrap();
+    let data =
+        Data::from_dense(&rows.values, COLUMNS, Labels::None, &options, Some(&model.training_metadata()))
+            .unwrap();
     let mut outputs = Vec::new();
     model.predict(&data, &mut |_, values| outputs.extend_from_slice(values)).unwrap();
     outputs

@@ -34,7 +34,7 @@ impl Signature {
             ("--lanes", json!(run.lanes)),
             ("--seed", json!(run.seed)),
             ("--strategy", json!(run.strategy)),
-            ("--compression", json!(run.transfer)),
+            ("--transfer", json!(run.transfer)),
             ("--clocks-per-epoch", json!(run.clocks_per_epoch)),
             ("--eval-every", json!(run.eval_every)),
             ("--epochs", json!(run.stop.epochs)),

@@ -290,7 +290,8 @@ fn memory_limit_does_not_change_the_saved_model() {
     crate::find("ds-softmax").unwrap().save(directory.path(), &run, (shape, names), None).unwrap();
     let saved = SavedModel::load(directory.path(), crate::MODELS).unwrap();
     assert_eq!(weights(&saved), weights(&expected.model));
-    let metrics = saved.evaluate(&read(MANY_CLASSES, &run.read, Some(&saved.like())).unwrap()).unwrap();
+    let metrics =
+        saved.evaluate(&read(MANY_CLASSES, &run.read, Some(&saved.training_metadata())).unwrap()).unwrap();
     let accuracy = metrics.iter().find(|(name, _)| *name == "test_accuracy").unwrap().1;
     assert_eq!(accuracy, outcome.metrics["train_accuracy"]);
 }

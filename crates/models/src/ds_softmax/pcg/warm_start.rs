@@ -4,8 +4,8 @@
 //! As in `ds_softmax/dual.rs`, the iterate is V_k = C Σ_i r_ik x_i, where the residual r_ik is the one-hot
 //! label minus the dual variable. Each row also caches its *mass* Σ exp(V_k·x) for every tile of classes, as
 //! of the tile's last visit. A visit normalizes the resident classes against the cached mass of all others,
-//! and moves their dual variables toward the resulting probabilities. No mass has to pass through a reserve,
-//! so progress per ring pass is close to that of one lane.
+//! and moves their dual variables toward the resulting probabilities. Unlike in `solver=dual`, probability
+//! moves directly between class blocks, so progress per ring pass is close to that of one lane.
 //!
 //! The iterate oscillates as a class block passes from lane to lane, so the weights are its mean over the
 //! ring pass. Stale masses also let all classes drift by a common vector, which differs between data blocks
