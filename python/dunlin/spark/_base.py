@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import json
 import os
 from collections.abc import Callable, Iterator, Mapping
@@ -11,6 +12,7 @@ import numpy as np
 import pyarrow as pa
 from pyspark import ml
 from pyspark.ml import util
+from pyspark.ml.linalg import VectorUDT
 from pyspark.sql import Column, DataFrame, functions, types
 
 from .. import _core, _data
@@ -109,22 +111,24 @@ class Model(ml.Model, CommonParams, util.MLReadable, util.MLWritable):
         columns = {name: value for name, value in outputs(functions.col(temporary)).items() if name}
         if existing := [name for name in columns if name in dataset.columns]:
             raise ValueError(f"the output column {existing[0]!r} already exists; rename it or set another name")
-        arrays, kept = dataset.sparkSession.sparkContext.broadcast(self._arrays), len(dataset.columns)
-        vector_names = _columns.vector_columns(dataset)
+        arrays, names = dataset.sparkSession.sparkContext.broadcast(self._arrays), dataset.columns
+        is_vector = [isinstance(field.dataType, VectorUDT) for field in dataset.schema]
 
         def add_values(batches: Iterator[Any]) -> Iterator[Any]:
             for batch in batches:
-                values = np.asarray(predict(arrays.value, *batch.columns[kept:]), np.float64)
-                names = batch.schema.names[:kept]
+                values = np.asarray(predict(arrays.value, *batch.columns[len(names) :]), np.float64)
                 originals = [
-                    _columns.restore_vectors(array) if name in vector_names else array
-                    for name, array in zip(names, batch.columns, strict=False)
+                    _columns.restore_vectors(batch[index]) if is_vector[index] else batch[index]
+                    for index in range(len(names))
                 ]
                 yield pa.record_batch([*originals, _columns.to_lists(values)], names=[*names, temporary])
 
+        # `mapInArrow` cannot resolve column names that contain dots, so the columns are named by position.
+        positions = [f"_{index}" for index in range(len(names) + len(inputs))]
+        extended = dataset.select("*", *inputs).toDF(*positions)
+        vector_names = itertools.compress(positions, is_vector)
+        extended = extended.withColumns({name: _columns.vectors(extended, name) for name in vector_names})
         schema = types.StructType([*dataset.schema, types.StructField(temporary, types.ArrayType(types.DoubleType()))])
-        extended = dataset.select("*", *(value.alias(f"{temporary}{index}") for index, value in enumerate(inputs)))
-        extended = extended.withColumns({name: _columns.vectors(dataset, name) for name in vector_names})
         return extended.mapInArrow(add_values, schema).withColumns(columns).drop(temporary)
 
     def _features(self, dataset: DataFrame) -> list[Column]:

@@ -73,13 +73,6 @@ def vectors(dataset: DataFrame, name: str) -> Column:
     return functions.when(value.isNotNull(), struct)
 
 
-def vector_columns(dataset: DataFrame) -> list[str]:
-    """Returns the columns of vectors whose names are unambiguous."""
-    names = [name.lower() for name in dataset.columns]
-    fields = [field for field in dataset.schema if isinstance(field.dataType, VectorUDT)]
-    return [field.name for field in fields if names.count(field.name.lower()) == 1]
-
-
 def restore_vectors(array: Any) -> Any:
     """Converts the Arrow form of a result of `vectors` back to that of a Spark vector."""
     fields = {field.name: array.field(field.name) for field in array.type}
