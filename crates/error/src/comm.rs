@@ -32,6 +32,9 @@ impl RankFailure {
     pub const INTERRUPTED: u8 = 3;
     /// The exit status when no rank failed, but the cluster must restart to admit joining workers.
     pub const JOINING: u8 = 6;
+    /// The status when another leader has taken over the run. It is not an exit status: the ranks join the new
+    /// leader or, if there is no election, exit with status 2.
+    pub const DEPOSED: u8 = 7;
 }
 
 impl std::fmt::Display for RankFailure {
@@ -115,6 +118,11 @@ impl Error {
             Error::Failed { status, .. } => *status,
             _ => 1,
         }
+    }
+
+    /// Returns the error with which a leader stops because another has taken over, as `text` explains.
+    pub fn deposed(text: impl Into<String>) -> Error {
+        Error::Failed { status: RankFailure::DEPOSED, text: text.into() }
     }
 
     /// Returns a function that wraps an I/O error in [`Error::Io`], with `what` as the attempted operation.
