@@ -12,6 +12,7 @@ mod recommend;
 mod spot;
 mod table;
 mod train;
+mod watchdog;
 
 use pyo3::prelude::pymodule;
 
@@ -32,6 +33,8 @@ mod _core {
     use crate::spot::{run_spot_leader, run_spot_worker};
     #[pymodule_export]
     use crate::train::{models, needs_labels, pack, train};
+    #[pymodule_export]
+    use crate::watchdog::StallTimer;
 
     #[pymodule_export]
     const VERSION: &str = env!("CARGO_PKG_VERSION");

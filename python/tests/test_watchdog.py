@@ -1,0 +1,70 @@
+"""The watchdog ends hung processes and leaves working ones alone."""
+
+import signal
+import subprocess
+import sys
+import textwrap
+
+import pytest
+
+PROLOGUE = """
+import ctypes, multiprocessing, os, signal, threading, time
+from dunlin._watchdog import Watchdog
+
+def user_code():
+{body}
+
+with Watchdog(1.5, lambda seconds, stack: print(stack, flush=True)) as watchdog:
+    watchdog.arm()
+    user_code()
+"""
+
+HANGS = {
+    "sleep": "time.sleep(1e9)",
+    "deadlock": "lock = threading.Lock(); lock.acquire(); lock.acquire()",
+    "polling": "while True: time.sleep(0.01)",
+    "spinning": "while not (lambda: False)(): pass",
+    "polling in the standard library": "multiprocessing.Queue().get(timeout=1e6)",
+    "holding the GIL": "ctypes.PyDLL(None).sleep(1000)",
+}
+WORK = {
+    "loop": "for batch in range(30): time.sleep(0.1)",
+    "disarmed": "watchdog.disarm(); ctypes.PyDLL(None).sleep(3)",
+    "forked": "if not os.fork(): watchdog.arm(); time.sleep(3); os._exit(0)\n"
+    "watchdog.disarm(); assert not os.wait()[1]",
+    "suspended": "if not os.fork(): time.sleep(3); os.kill(os.getppid(), signal.SIGCONT); os._exit(0)\n"
+    "os.kill(os.getpid(), signal.SIGSTOP); time.sleep(0.3)",
+}
+
+
+@pytest.fixture(scope="module")
+def processes():
+    """Start all scripts at once, since they mostly sleep."""
+    started = {
+        name: subprocess.Popen(
+            [sys.executable, "-c", PROLOGUE.format(body=textwrap.indent(body, "    "))],
+            stdout=subprocess.PIPE,
+            stderr=subprocess.PIPE,
+            text=True,
+        )
+        for name, body in (HANGS | WORK).items()
+    }
+    yield started
+    for process in started.values():
+        process.send_signal(signal.SIGKILL)
+        process.communicate()
+
+
+@pytest.mark.parametrize("name", HANGS)
+def test_hang_is_reported_and_ends_the_process(processes, name):
+    reported, errors = processes[name].communicate(timeout=120)
+    assert processes[name].returncode == 4, errors
+    assert "no progress in Python code for 1.5 s" in errors
+    assert "in user_code" in errors
+    assert "in user_code" in reported or name == "holding the GIL"
+
+
+@pytest.mark.parametrize("name", WORK)
+def test_work_is_not_a_hang(processes, name):
+    _, errors = processes[name].communicate(timeout=120)
+    assert processes[name].returncode == 0, errors
