@@ -34,8 +34,8 @@ fn crates_depend_only_on_earlier_crates() {
     assert_eq!(
         order,
         [
-            "rng", "error", "text", "math", "os", "comm", "data", "spot", "pipeline", "params", "dunlin",
-            "models", "report", "runtime", "cli", "python"
+            "rng", "error", "text", "math", "os", "store", "comm", "data", "spot", "pipeline", "params",
+            "dunlin", "models", "report", "runtime", "cli", "python"
         ],
         "the crate list of ARCHITECTURE.md"
     );

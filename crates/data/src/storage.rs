@@ -4,35 +4,19 @@
 //! ([`list_objects`]) or looking an object up again ([`refresh`]) *pins* the current version of each object in this
 //! process. [`metadata`] then needs no request, and reads fail if the object has been replaced since.
 
-mod bucket;
-mod failure;
 mod listing;
-#[cfg(test)]
-mod mock;
-mod object_reader;
-mod provider;
+mod pins;
 #[cfg(test)]
 mod tests;
-mod transport;
 
-use bucket::Bucket;
 use dunlin_error::{Error, Result};
-use failure::Failure;
+pub(crate) use dunlin_store::bucket::Metadata;
+use dunlin_store::bucket::{Bucket, Failure, ObjectReader};
 pub(crate) use listing::list_objects;
-use object_reader::ObjectReader;
-use provider::Provider;
 use std::io::{ErrorKind, Read, Seek, SeekFrom};
 use std::ops::Range;
 use std::path::Path;
 use std::time::UNIX_EPOCH;
-
-/// The size and version of a file.
-#[derive(Clone, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
-pub(crate) struct Metadata {
-    pub(crate) bytes: u64,
-    /// A value that changes whenever the file is written.
-    pub(crate) version: String,
-}
 
 /// Returns whether `name` is a URL in an object store from which input data can be read.
 ///
@@ -42,7 +26,7 @@ pub(crate) struct Metadata {
 /// assert!(is_remote("s3://bucket/day-*.csv") && !is_remote("data/day-1.csv"));
 /// ```
 pub fn is_remote(name: &str) -> bool {
-    Provider::of(name).is_some()
+    dunlin_store::is_url(name)
 }
 
 /// Returns true for hidden files, documentation, and markers such as Spark's `_SUCCESS`.
@@ -62,7 +46,7 @@ pub(crate) fn is_partition(name: &str) -> bool {
 /// Returns the metadata of `name`, or `None` if it is not a regular file.
 pub(crate) fn metadata(name: &str) -> Result<Option<Metadata>> {
     if is_remote(name) {
-        return bucket::pinned(name).map_or_else(|| refresh(name), |pinned| Ok(Some(pinned)));
+        return pins::pinned(name).map_or_else(|| refresh(name), |pinned| Ok(Some(pinned)));
     }
     let metadata = match std::fs::metadata(name) {
         Ok(metadata) if metadata.is_file() => metadata,
@@ -80,7 +64,7 @@ pub(crate) fn refresh(name: &str) -> Result<Option<Metadata>> {
         return metadata(name);
     }
     let (bucket, key) = Bucket::open(name)?;
-    bucket.head(key).map_err(|failure| failure.into_error(name))
+    pins::head(&bucket, key).map_err(|failure| failure.into_error(name))
 }
 
 /// Returns whether the optional file `name`, such as a vocabulary, exists.

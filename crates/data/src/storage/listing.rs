@@ -1,8 +1,8 @@
 //! The objects that a prefix or a glob pattern selects.
 
-use super::bucket::Bucket;
-use super::{Metadata, is_metadata, is_partition};
+use super::{Metadata, is_metadata, is_partition, pins};
 use dunlin_error::{Error, Result};
+use dunlin_store::bucket::{Bucket, Listing};
 use glob::{MatchOptions, Pattern};
 
 const WILDCARDS: [char; 3] = ['*', '?', '['];
@@ -17,7 +17,7 @@ type Objects = Vec<(String, Metadata)>;
 /// Returns [`Error::Data`] if `source` selects nothing or would skip a subdirectory, or the error of a request.
 pub(crate) fn list_objects(source: &str) -> Result<Option<Vec<String>>> {
     let (bucket, key) = Bucket::open(source)?;
-    let object = match bucket.head(key) {
+    let object = match pins::head(&bucket, key) {
         Ok(Some(object)) if object.bytes > 0 => return Ok(None),
         // After a 3xx or 4xx status, try the listing anyway: the credentials may cover only the keys below
         // this prefix. If the listing fails too, its error is more specific.
@@ -28,7 +28,9 @@ pub(crate) fn list_objects(source: &str) -> Result<Option<Vec<String>>> {
     let objects =
         if is_pattern { match_pattern(source, &bucket, key)? } else { list_prefix(source, &bucket, key)? };
     if !objects.is_empty() {
-        return Ok(Some(objects.into_iter().map(|(key, metadata)| bucket.pin(&key, metadata)).collect()));
+        return Ok(Some(
+            objects.into_iter().map(|(key, metadata)| pins::pin(&bucket, &key, metadata)).collect(),
+        ));
     }
     if is_pattern {
         return Err(Error::Data(format!("{source}: no objects match this pattern")));
@@ -41,10 +43,18 @@ pub(crate) fn list_objects(source: &str) -> Result<Option<Vec<String>>> {
     }
 }
 
+/// Lists the non-empty objects whose keys start with `prefix`. Empty objects have no rows, and many tools create them
+/// to mark directories.
+fn list(source: &str, bucket: &Bucket, prefix: &str, is_recursive: bool) -> Result<Listing> {
+    let mut listing = bucket.list(prefix, is_recursive).map_err(|failure| failure.into_error(source))?;
+    listing.objects.retain(|(_, object)| object.bytes > 0);
+    Ok(listing)
+}
+
 fn list_prefix(source: &str, bucket: &Bucket, directory: &str) -> Result<Objects> {
     let prefix = if directory.is_empty() { String::new() } else { format!("{directory}/") };
     let mut objects = Vec::new();
-    for (key, metadata) in bucket.list(&prefix, true).map_err(|failure| failure.into_error(source))?.objects {
+    for (key, metadata) in list(source, bucket, &prefix, true)?.objects {
         if key.starts_with(&prefix) && is_data(source, bucket, &key, prefix.len())? {
             objects.push((key, metadata));
         }
@@ -59,12 +69,9 @@ fn match_pattern(source: &str, bucket: &Bucket, pattern: &str) -> Result<Objects
     let pattern = Pattern::new(pattern).map_err(|error| Error::Usage(format!("{source}: {error}")))?;
     let options = MatchOptions { require_literal_separator: true, ..MatchOptions::new() };
     let matches = |key: &str| pattern.matches_with(key, options);
-    let list = |prefix: &str, is_recursive| {
-        bucket.list(prefix, is_recursive).map_err(|failure| failure.into_error(source))
-    };
-    let mut listing = list(prefix, is_recursive)?;
+    let mut listing = list(source, bucket, prefix, is_recursive)?;
     for directory in listing.directories.iter().filter(|directory| matches(directory)) {
-        listing.objects.extend(list(&format!("{directory}/"), true)?.objects);
+        listing.objects.extend(list(source, bucket, &format!("{directory}/"), true)?.objects);
     }
     let mut objects = Vec::new();
     for (key, metadata) in listing.objects {

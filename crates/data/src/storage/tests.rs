@@ -1,11 +1,12 @@
 //! Tests of reading from object stores, against a mock server.
 
-use super::mock::{Fault, MockStore, SECRET};
 use super::*;
 use crate::collective::Group;
 use crate::input::Input;
 use crate::splits::FileSet;
 use crate::{ReadOptions, multi_file, object_versions, read, source_files};
+use dunlin_store::bucket::Provider;
+use dunlin_store::mock::{Fault, MockStore, SECRET};
 
 /// Returns test data that varies with the position, so that reading the wrong range is detected.
 fn numbers(bytes: usize) -> Vec<u8> {
@@ -165,16 +166,6 @@ fn errors_give_a_fix_and_no_secret() {
     assert_error(list_objects(&url), &["AWS_ALLOW_HTTP=true"]);
     store.set("AWS_ENDPOINT_URL", &store.headers("host")[0]);
     assert_error(list_objects(&url), &["AWS_ENDPOINT_URL must be a URL"]);
-}
-
-#[test]
-fn a_failure_before_any_request_is_reported_as_missing_credentials() {
-    let error = object_store::Error::Generic { store: "S3", source: SECRET.into() };
-    let failure = Failure::new(Provider::S3, &error, &transport::RequestTrace::default());
-    assert_error::<()>(
-        Err(failure.into_error("s3://b/k")),
-        &["s3://b/k", "AWS_ACCESS_KEY_ID", "AWS_SKIP_SIGNATURE"],
-    );
 }
 
 /// Lists a prefix and reads a range, and returns the query of the listing and the authorization of the read.

@@ -7,11 +7,13 @@ use bytes::Bytes;
 use http::header::CONTENT_LENGTH;
 use http::{Method, Uri};
 use http_body::Frame;
+use http_body_util::BodyExt;
 use object_store::client::{
     HttpClient, HttpConnector, HttpError, HttpErrorKind, HttpRequest, HttpResponse, HttpResponseBody,
     HttpService,
 };
 use object_store::{ClientConfigKey, ClientOptions};
+use std::cell::RefCell;
 use std::io::{ErrorKind, Read};
 use std::net::IpAddr;
 use std::pin::Pin;
@@ -32,13 +34,31 @@ const MAX_IDLE_CONNECTIONS: usize = 64;
 
 /// The result of a request, without any text that could contain a credential.
 #[derive(Clone, Debug)]
-pub(super) enum Outcome {
-    /// The server responded, possibly with an error code such as `NoSuchBucket` and the region of the bucket.
-    Response { status: u16, code: Option<String>, region: Option<String> },
+#[non_exhaustive]
+pub enum Outcome {
+    /// The server responded.
+    Response {
+        /// The HTTP status.
+        status: u16,
+        /// An error code such as `NoSuchBucket`.
+        code: Option<String>,
+        /// The region of the bucket.
+        region: Option<String>,
+    },
     /// The endpoint does not use TLS, and that has not been allowed.
     Unencrypted,
-    /// The connection failed for this reason.
-    Failed(String),
+    /// The connection failed.
+    Failed {
+        /// A description of the failure.
+        reason: String,
+        /// Whether a later attempt may succeed.
+        is_transient: bool,
+    },
+}
+
+thread_local! {
+    /// The trace of the requests on this thread that carry none.
+    static AMBIENT_TRACE: RefCell<Option<RequestTrace>> = const { RefCell::new(None) };
 }
 
 /// A request extension that receives the outcome of the latest attempt. Requests for credentials do not carry it.
@@ -52,6 +72,14 @@ impl RequestTrace {
         extensions
     }
 
+    /// Traces every request that `operation` sends.
+    pub(super) fn during<T>(&self, operation: impl FnOnce() -> T) -> T {
+        AMBIENT_TRACE.set(Some(self.clone()));
+        let result = operation();
+        AMBIENT_TRACE.set(None);
+        result
+    }
+
     /// Returns `None` if no request was sent to the store.
     pub(super) fn outcome(&self) -> Option<Outcome> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).clone()
@@ -62,7 +90,7 @@ impl RequestTrace {
     }
 
     fn fail(&self, kind: HttpErrorKind, reason: String) -> HttpError {
-        self.record(Outcome::Failed(reason.clone()));
+        self.record(Outcome::Failed { reason: reason.clone(), is_transient: kind != HttpErrorKind::Unknown });
         HttpError::new_boxed(kind, reason.into())
     }
 }
@@ -129,29 +157,27 @@ struct Service {
 #[async_trait::async_trait]
 impl HttpService for Service {
     async fn call(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
-        self.send(request)
+        let (head, body) = request.into_parts();
+        self.send(head, &body.collect().await?.to_bytes())
     }
 }
 
 impl Service {
-    fn send(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
-        let (mut head, body) = request.into_parts();
-        let trace = head.extensions.remove::<RequestTrace>().unwrap_or_default();
+    fn send(&self, mut head: http::request::Parts, body: &[u8]) -> Result<HttpResponse, HttpError> {
+        let trace = head.extensions.remove::<RequestTrace>();
+        let trace = trace.or_else(|| AMBIENT_TRACE.with_borrow(Clone::clone)).unwrap_or_default();
         if head.uri.scheme_str() != Some("https") && !self.allows_http {
             trace.record(Outcome::Unencrypted);
             return Err(HttpError::new_boxed(HttpErrorKind::Unknown, "HTTP is not allowed".into()));
         }
-        let Some(body) = body.as_bytes() else {
-            return Err(trace.fail(HttpErrorKind::Unknown, "uploads are not supported".into()));
-        };
         let agent = if is_on_this_machine(&head.uri) { &self.direct } else { &self.proxied };
         let server = head.uri.authority().map_or("", |server| server.as_str());
         let server = server.rsplit('@').next().unwrap_or_default().to_string();
-        let sent = if head.method == Method::GET || head.method == Method::HEAD {
+        let sent = if [Method::GET, Method::HEAD, Method::DELETE].contains(&head.method) {
             head.headers.remove(CONTENT_LENGTH);
             agent.run(http::Request::from_parts(head, ()))
         } else {
-            agent.run(http::Request::from_parts(head, &body[..]))
+            agent.run(http::Request::from_parts(head, body))
         };
         let (head, body) = sent.map_err(|error| self.explain(&error, &server, &trace))?.into_parts();
         self.has_responded.store(true, Ordering::Relaxed);

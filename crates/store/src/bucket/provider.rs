@@ -1,22 +1,32 @@
 //! The supported object stores and their configuration from environment variables.
 
 use super::transport::Connector;
+#[cfg(any(test, feature = "mock"))]
+use crate::mock::settings as mock_settings;
 use object_store::aws::AmazonS3Builder;
 use object_store::azure::MicrosoftAzureBuilder;
 use object_store::gcp::GoogleCloudStorageBuilder;
 use object_store::list::PaginatedListStore;
+use object_store::multipart::MultipartStore;
 use object_store::{BackoffConfig, ObjectStore, RetryConfig};
 use std::sync::Arc;
 use std::time::Duration;
 
 const RETRY: RetryConfig = RetryConfig {
     backoff: BackoffConfig {
-        init_backoff: Duration::from_millis(if cfg!(test) { 1 } else { 200 }),
-        max_backoff: Duration::from_millis(if cfg!(test) { 5 } else { 10_000 }),
+        init_backoff: Duration::from_millis(200),
+        max_backoff: Duration::from_secs(10),
         base: 3.0,
     },
     max_retries: 10,
     retry_timeout: Duration::from_secs(90),
+};
+
+/// The backoff for a mock server.
+const MOCK_BACKOFF: BackoffConfig = BackoffConfig {
+    init_backoff: Duration::from_millis(1),
+    max_backoff: Duration::from_millis(5),
+    base: 3.0,
 };
 
 /// The variables that hold the URL of a store.
@@ -30,24 +40,28 @@ const ENDPOINT_VARIABLES: [&str; 6] = [
 ];
 
 /// A client for one bucket.
-pub(super) trait Client: ObjectStore + PaginatedListStore {}
+pub(super) trait Client: ObjectStore + PaginatedListStore + MultipartStore {}
 
-impl<T: ObjectStore + PaginatedListStore> Client for T {}
+impl<T: ObjectStore + PaginatedListStore + MultipartStore> Client for T {}
 
 /// The names and values of environment variables.
-pub(super) type Settings = Vec<(String, String)>;
+pub(crate) type Settings = Vec<(String, String)>;
 
 /// A kind of object store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Provider {
+#[non_exhaustive]
+pub enum Provider {
+    /// Amazon S3 and compatible servers.
     S3,
+    /// Google Cloud Storage.
     Gcs,
+    /// Azure Blob Storage.
     Azure,
 }
 
 impl Provider {
     /// Returns the store that the URL `name` refers to, if any.
-    pub(super) fn of(name: &str) -> Option<Provider> {
+    pub fn of(name: &str) -> Option<Provider> {
         match name.split_once("://")?.0 {
             "s3" | "s3a" => Some(Provider::S3),
             "gs" => Some(Provider::Gcs),
@@ -57,7 +71,7 @@ impl Provider {
     }
 
     /// Returns the prefix of the store's environment variables.
-    pub(super) fn prefix(self) -> &'static str {
+    pub fn prefix(self) -> &'static str {
         match self {
             Provider::S3 => "AWS_",
             Provider::Gcs => "GOOGLE_",
@@ -65,7 +79,7 @@ impl Provider {
         }
     }
 
-    pub(super) fn endpoint_variable(self) -> &'static str {
+    pub(crate) fn endpoint_variable(self) -> &'static str {
         match self {
             Provider::S3 => "AWS_ENDPOINT_URL",
             Provider::Gcs => "GOOGLE_BASE_URL",
@@ -87,8 +101,10 @@ impl Provider {
     }
 
     /// Returns the non-empty environment variables that configure the client for a bucket.
-    #[cfg(not(test))]
-    pub(super) fn settings(self, _bucket: &str) -> Settings {
+    pub(super) fn settings(self, bucket: &str) -> Settings {
+        if let Some(settings) = mock_settings(bucket) {
+            return settings;
+        }
         let relevant = std::env::vars_os().filter_map(|(name, value)| {
             let (name, value) = (name.to_str()?, value.to_str()?.trim());
             let applies =
@@ -96,12 +112,6 @@ impl Provider {
             (applies && !value.is_empty()).then(|| (name.to_string(), value.to_string()))
         });
         relevant.collect()
-    }
-
-    /// Returns the settings of the mock server for `bucket`, so that tests cannot reach a real store.
-    #[cfg(test)]
-    pub(super) fn settings(self, bucket: &str) -> Settings {
-        super::mock::settings(bucket)
     }
 
     /// Creates a client for `bucket`, a URL without a path. This sends no requests.
@@ -117,6 +127,11 @@ impl Provider {
                 return Err(format!("{name} must be a URL such as https://HOST:PORT"));
             }
         }
+        let retry = if mock_settings(bucket).is_some() {
+            RetryConfig { backoff: MOCK_BACKOFF, ..RETRY }
+        } else {
+            RETRY
+        };
         macro_rules! build {
             ($builder:ty) => {{
                 let mut builder = <$builder>::new();
@@ -126,7 +141,7 @@ impl Provider {
                     }
                 }
                 let client =
-                    builder.with_url(bucket).with_retry(RETRY).with_http_connector(Connector).build();
+                    builder.with_url(bucket).with_retry(retry).with_http_connector(Connector).build();
                 client.map(|client| Arc::new(client) as Arc<dyn Client>)
             }};
         }
@@ -148,6 +163,11 @@ impl Provider {
             )
         })
     }
+}
+
+#[cfg(not(any(test, feature = "mock")))]
+fn mock_settings(_bucket: &str) -> Option<Settings> {
+    None
 }
 
 /// Replaces the values of `settings` in `text` with their names, and drops what a JSON parser quotes from a key file.

@@ -1,9 +1,19 @@
-//! Requests to a bucket, and the clients and object versions that a process remembers.
+//! The client for S3, Google Cloud Storage and Azure Blob Storage. Prefer a [`Store`](crate::Store) unless you need the
+//! versions of objects.
 
-use super::Metadata;
-use super::failure::{Failure, RequestResult};
-use super::provider::{Client, Provider, Settings};
-use super::transport::RequestTrace;
+mod failure;
+mod object_reader;
+mod provider;
+mod transport;
+mod writes;
+
+pub use failure::{Failure, RequestResult};
+pub use object_reader::ObjectReader;
+pub use provider::Provider;
+pub(crate) use provider::Settings;
+pub use transport::Outcome;
+
+use crate::process_local::ProcessLocal;
 use bytes::Bytes;
 use dunlin_error::{Error, Result};
 use futures_util::StreamExt;
@@ -11,67 +21,60 @@ use futures_util::stream::BoxStream;
 use object_store::list::PaginatedListOptions;
 use object_store::path::Path;
 use object_store::{GetOptions, ObjectMeta};
+use provider::Client;
 use std::collections::HashMap;
 use std::ops::Range;
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::Arc;
 use tokio::runtime::Runtime;
+use transport::RequestTrace;
 
 /// The maximum number of objects that one listing may return, before they are filtered.
 const MAX_LISTED_OBJECTS: usize = 5_000_000;
 /// The prefix of the version string of an object that has no strong ETag. Its modification time follows.
 const MODIFIED_TIME_PREFIX: &str = "modified at ";
 
-#[derive(Default)]
-struct Cache {
-    /// The client of each bucket, and the settings with which it was created.
-    clients: HashMap<String, (Settings, Arc<dyn Client>)>,
-    /// The pinned version of each object, by URL.
-    pins: HashMap<String, Metadata>,
+/// The client of each bucket, and the settings with which it was created.
+type Clients = HashMap<String, (Settings, Arc<dyn Client>)>;
+
+static CLIENTS: ProcessLocal<Clients> = ProcessLocal::new();
+
+/// Returns whether `location` is a URL in a supported object store.
+///
+/// # Examples
+/// ```
+/// assert!(dunlin_store::is_url("s3://bucket/run") && !dunlin_store::is_url("runs/first"));
+/// ```
+pub fn is_url(location: &str) -> bool {
+    Provider::of(location).is_some()
 }
 
-/// The cache of one process. A forked child appends its own, since it must use neither the connections of its parent
-/// nor a lock that another thread held during the fork.
-struct ProcessCache {
-    process: u32,
-    cache: Mutex<Cache>,
-    child: OnceLock<Box<ProcessCache>>,
-}
-
-fn cache() -> MutexGuard<'static, Cache> {
-    static FIRST: OnceLock<Box<ProcessCache>> = OnceLock::new();
-    let (process, mut slot) = (std::process::id(), &FIRST);
-    loop {
-        let entry = slot.get_or_init(|| {
-            Box::new(ProcessCache { process, cache: Mutex::default(), child: OnceLock::new() })
-        });
-        if entry.process == process {
-            return entry.cache.lock().unwrap_or_else(PoisonError::into_inner);
-        }
-        slot = &entry.child;
-    }
-}
-
-/// Returns the metadata that the object `name` had when it was last listed or looked up.
-pub(super) fn pinned(name: &str) -> Option<Metadata> {
-    cache().pins.get(name).cloned()
+/// The size and version of a file.
+#[derive(Clone, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+pub struct Metadata {
+    /// The size in bytes.
+    pub bytes: u64,
+    /// A value that changes whenever the file is written.
+    pub version: String,
 }
 
 /// The keys that a listing found.
 #[derive(Default)]
-pub(super) struct Listing {
-    pub(super) objects: Vec<(String, Metadata)>,
+#[non_exhaustive]
+pub struct Listing {
+    /// The keys of the objects, with their metadata.
+    pub objects: Vec<(String, Metadata)>,
     /// The "directories" of a listing that is not recursive, without a trailing slash.
-    pub(super) directories: Vec<String>,
+    pub directories: Vec<String>,
 }
 
 /// The body of a response.
-pub(super) struct Download {
+struct Download {
     frames: BoxStream<'static, object_store::Result<Bytes>>,
     trace: RequestTrace,
 }
 
 /// A blocking client for a bucket.
-pub(super) struct Bucket {
+pub struct Bucket {
     provider: Provider,
     /// The URL of the bucket, without a trailing slash.
     url: String,
@@ -82,7 +85,7 @@ pub(super) struct Bucket {
 
 impl Bucket {
     /// Returns the bucket of the URL `name` and the key within it. Keys are not percent-encoded.
-    pub(super) fn open(name: &str) -> Result<(Bucket, &str)> {
+    pub fn open(name: &str) -> Result<(Bucket, &str)> {
         let invalid = |problem: &str| Error::Usage(format!("{name}: {problem}"));
         let (provider, (scheme, rest)) = Provider::of(name)
             .zip(name.split_once("://"))
@@ -114,12 +117,12 @@ impl Bucket {
         let url = format!("{scheme}://{bucket}");
         let settings = provider.settings(&url);
         let cached =
-            cache().clients.get(&url).filter(|cached| cached.0 == settings).map(|cached| cached.1.clone());
+            CLIENTS.lock().get(&url).filter(|cached| cached.0 == settings).map(|cached| cached.1.clone());
         let client = match cached {
             Some(client) => client,
             None => {
                 let client = provider.connect(&url, &settings).map_err(|problem| invalid(&problem))?;
-                cache().clients.insert(url.clone(), (settings, client.clone()));
+                CLIENTS.lock().insert(url.clone(), (settings, client.clone()));
                 client
             }
         };
@@ -128,41 +131,41 @@ impl Bucket {
     }
 
     /// Returns the URL of `key`.
-    pub(super) fn url_of(&self, key: &str) -> String {
+    pub fn url_of(&self, key: &str) -> String {
         format!("{}/{key}", self.url)
     }
 
-    /// Makes later reads of `key` expect this version, and returns its URL.
-    pub(super) fn pin(&self, key: &str, metadata: Metadata) -> String {
-        let url = self.url_of(key);
-        cache().pins.insert(url.clone(), metadata);
-        url
-    }
-
-    /// Looks up `key` and pins its current version. Returns `None` if the object or the bucket does not exist.
-    pub(super) fn head(&self, key: &str) -> RequestResult<Option<Metadata>> {
+    /// Looks up `key`. Returns `None` if the object or the bucket does not exist.
+    pub fn head(&self, key: &str) -> RequestResult<Option<Metadata>> {
         if key.is_empty() || key.ends_with('/') {
             return Ok(None);
         }
         let (path, trace) = (self.path(key)?, RequestTrace::default());
         let options = GetOptions { head: true, extensions: trace.extensions(), ..GetOptions::default() };
         match self.wait(&trace, self.client.get_opts(&path, options)) {
-            Ok(response) => {
-                let metadata = to_metadata(&response.meta);
-                self.pin(key, metadata.clone());
-                Ok(Some(metadata))
-            }
-            Err(failure) if failure.status() == Some(404) => {
-                cache().pins.remove(&self.url_of(key));
-                Ok(None)
-            }
+            Ok(response) => Ok(Some(to_metadata(&response.meta))),
+            Err(failure) if failure.status() == Some(404) => Ok(None),
             Err(failure) => Err(failure),
         }
     }
 
-    /// Lists the non-empty objects whose keys start with `prefix`. Empty objects have no rows, and many tools create
-    /// them to mark directories.
-    pub(super) fn list(&self, prefix: &str, is_recursive: bool) -> RequestResult<Listing> {
+    /// Returns the contents of `key`, or `None` if the bucket has no such object.
+    pub(crate) fn get_all(&self, key: &str) -> RequestResult<Option<Vec<u8>>> {
+        let (path, trace) = (self.path(key)?, RequestTrace::default());
+        let options = GetOptions { extensions: trace.extensions(), ..GetOptions::default() };
+        let response = match self.wait(&trace, self.client.get_opts(&path, options)) {
+            Err(failure) if failure.is_missing_object() => return Ok(None),
+            response => response?,
+        };
+        let (mut download, mut bytes) = (Download { frames: response.into_stream(), trace }, Vec::new());
+        while let Some(frame) = self.receive(&mut download)? {
+            bytes.extend_from_slice(&frame);
+        }
+        Ok(Some(bytes))
+    }
+
+    /// Lists the objects whose keys start with `prefix`.
+    pub fn list(&self, prefix: &str, is_recursive: bool) -> RequestResult<Listing> {
         let (mut listing, mut page_token) = (Listing::default(), None);
         loop {
             let trace = RequestTrace::default();
@@ -174,7 +177,7 @@ impl Bucket {
             };
             let prefix = Some(prefix).filter(|prefix| !prefix.is_empty());
             let page = self.wait(&trace, self.client.list_paginated(prefix, options))?;
-            let objects = page.result.objects.iter().filter(|object| object.size > 0);
+            let objects = page.result.objects.iter();
             listing.objects.extend(objects.map(|object| (object.location.to_string(), to_metadata(object))));
             listing.directories.extend(page.result.common_prefixes.iter().map(Path::to_string));
             if listing.objects.len() > MAX_LISTED_OBJECTS {
@@ -188,7 +191,7 @@ impl Bucket {
     }
 
     /// Requests the `bytes` of `key`, provided that the object still has the `expected` version.
-    pub(super) fn get(&self, key: &str, expected: &Metadata, bytes: Range<u64>) -> RequestResult<Download> {
+    fn get(&self, key: &str, expected: &Metadata, bytes: Range<u64>) -> RequestResult<Download> {
         let (path, trace) = (self.path(key)?, RequestTrace::default());
         let has_etag = !expected.version.starts_with(MODIFIED_TIME_PREFIX);
         let options = GetOptions {
@@ -209,7 +212,7 @@ impl Bucket {
     }
 
     /// Returns the next part of `download`, or `None` at its end.
-    pub(super) fn receive(&self, download: &mut Download) -> RequestResult<Option<Bytes>> {
+    fn receive(&self, download: &mut Download) -> RequestResult<Option<Bytes>> {
         let Download { frames, trace } = download;
         self.wait(trace, async { frames.next().await.transpose() }).map_err(Failure::for_pinned_object)
     }

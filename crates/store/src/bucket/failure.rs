@@ -7,19 +7,34 @@ use object_store::client::HttpError;
 use std::fmt;
 use std::io::ErrorKind;
 
-pub(super) type RequestResult<T> = Result<T, Failure>;
+/// The error codes for a request whose body arrived incomplete or altered.
+const DAMAGED_UPLOAD_CODES: [&str; 5] =
+    ["IncompleteBody", "RequestTimeout", "BadDigest", "XAmzContentSHA256Mismatch", "EntityTooSmall"];
+
+/// The result of a request.
+pub type RequestResult<T> = Result<T, Failure>;
 
 /// The reason why a request failed, after all retries. Its text never contains a credential.
 #[derive(Debug)]
-pub(super) enum Failure {
+#[non_exhaustive]
+pub enum Failure {
     /// The object no longer has its pinned version.
     Changed,
     /// No credentials could be obtained, possibly because a connection failed for the given reason.
     NoCredentials(Provider, Option<String>),
+    /// The server reported an error, or could not be reached.
     Request(Provider, Outcome),
     /// The server reported success, but its response cannot be used.
     InvalidResponse(Provider, String),
+    /// A listing exceeded this number of objects.
     TooManyObjects(usize),
+    /// The server acknowledged an upload, but the object has another size.
+    Truncated {
+        /// The size of the upload in bytes.
+        sent: u64,
+        /// The size of the object in bytes.
+        stored: u64,
+    },
 }
 
 impl Failure {
@@ -46,18 +61,42 @@ impl Failure {
     }
 
     /// Returns the HTTP status, if the store responded.
-    pub(super) fn status(&self) -> Option<u16> {
+    pub fn status(&self) -> Option<u16> {
         match self {
             Failure::Request(_, Outcome::Response { status, .. }) => Some(*status),
             _ => None,
         }
     }
 
-    /// Converts the failure into an error about the URL `name`.
-    pub(super) fn into_error(self, name: &str) -> Error {
+    /// Returns whether the bucket exists but the object does not.
+    pub(super) fn is_missing_object(&self) -> bool {
+        matches!(self, Failure::Request(_, Outcome::Response { status: 404, code, .. })
+            if !matches!(code.as_deref(), Some("NoSuchBucket" | "ContainerNotFound")))
+    }
+
+    /// Returns whether repeating the whole operation may succeed.
+    pub(crate) fn is_transient(&self) -> bool {
         match self {
-            Failure::Request(_, Outcome::Failed(_) | Outcome::Response { status: 408 | 429 | 500.., .. })
-            | Failure::InvalidResponse(..) => Error::io(name)(self.into()),
+            Failure::Request(_, Outcome::Failed { is_transient, .. }) => *is_transient,
+            Failure::Request(_, Outcome::Response { status: 400, code: Some(code), .. }) => {
+                DAMAGED_UPLOAD_CODES.contains(&code.as_str())
+            }
+            Failure::Request(_, Outcome::Response { status, .. }) => {
+                matches!(status, 408 | 409 | 429 | 500 | 502..)
+            }
+            Failure::Changed | Failure::InvalidResponse(..) | Failure::Truncated { .. } => true,
+            _ => false,
+        }
+    }
+
+    /// Converts the failure into an error about the URL `name`.
+    pub fn into_error(self, name: &str) -> Error {
+        match self {
+            Failure::Changed | Failure::Request(_, Outcome::Response { status: 501, .. }) => {
+                Error::Data(format!("{name}: {self}"))
+            }
+            Failure::Request(_, Outcome::Failed { .. }) => Error::io(name)(self.into()),
+            _ if self.is_transient() => Error::io(name)(self.into()),
             _ => Error::Data(format!("{name}: {self}")),
         }
     }
@@ -88,7 +127,7 @@ impl fmt::Display for Failure {
                 "the endpoint does not use TLS; use an https:// endpoint, or set {}ALLOW_HTTP=true",
                 provider.prefix()
             ),
-            Failure::Request(provider, Outcome::Failed(reason)) => {
+            Failure::Request(provider, Outcome::Failed { reason, .. }) => {
                 write!(f, "{reason}; check the network and {}", provider.endpoint_variable())?;
                 if reason.contains("certificate") {
                     write!(f, ", or set SSL_CERT_FILE to the certificate of a private authority")?;
@@ -106,6 +145,9 @@ impl fmt::Display for Failure {
                     "the server's response is invalid ({reason}); check {}",
                     provider.endpoint_variable()
                 )
+            }
+            Failure::Truncated { sent, stored } => {
+                write!(f, "the server stored {stored} of {sent} bytes; check the server and any proxy")
             }
             Failure::TooManyObjects(limit) => {
                 write!(f, "more than {limit} objects have this prefix; use a longer one")
@@ -130,10 +172,28 @@ fn explain_status(
         (_, Some("RequestTimeTooSkewed")) => ("the request was rejected", "correct the system clock".into()),
         (401 | 403, _) | (400, Some("ExpiredToken" | "InvalidToken")) => (
             "access is denied",
-            format!("check {credentials}, and that the credentials permit listing and reading these objects"),
+            format!(
+                "check {credentials}, and that the credentials permit listing and reading these objects, and writing and deleting those of a run"
+            ),
         ),
         (404, _) => ("the bucket does not exist", format!("check its name and {endpoint}")),
+        (501, _) => {
+            ("the server does not support the request", "a run needs a store with conditional writes".into())
+        }
         (408 | 429 | 500.., _) => ("the server failed repeatedly", "try again later".into()),
         _ => ("the request was rejected", format!("check the URL, {endpoint} and the credentials")),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_failure_before_any_request_is_reported_as_missing_credentials() {
+        let error = object_store::Error::Generic { store: "S3", source: "a secret".into() };
+        let message = Failure::new(Provider::S3, &error, &RequestTrace::default()).to_string();
+        assert!(message.contains("AWS_ACCESS_KEY_ID") && message.contains("AWS_SKIP_SIGNATURE"), "{message}");
+        assert!(!message.contains("a secret"), "{message}");
     }
 }

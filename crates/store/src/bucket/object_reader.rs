@@ -1,8 +1,6 @@
 //! Sequential reading of a range of an object.
 
-use super::Metadata;
-use super::bucket::{Bucket, Download};
-use super::failure::{Failure, RequestResult};
+use super::{Bucket, Download, Failure, Metadata, RequestResult};
 use bytes::{Buf, Bytes};
 use dunlin_error::Result;
 use std::io::Read;
@@ -15,7 +13,7 @@ const REQUEST_GROWTH: u64 = 8;
 const MAX_REQUEST_BYTES: u64 = 64 << 20;
 
 /// A reader for one version of an object. It streams the responses to a sequence of range requests.
-pub(super) struct ObjectReader {
+pub struct ObjectReader {
     bucket: Bucket,
     key: String,
     expected: Metadata,
@@ -31,7 +29,7 @@ pub(super) struct ObjectReader {
 
 impl ObjectReader {
     /// Opens the `bytes` of the object `name`, which must have the `expected` version, and receives the first of them.
-    pub(super) fn open(name: &str, expected: Metadata, bytes: Range<u64>) -> Result<ObjectReader> {
+    pub fn open(name: &str, expected: Metadata, bytes: Range<u64>) -> Result<ObjectReader> {
         let (bucket, key) = Bucket::open(name)?;
         let mut reader = ObjectReader {
             bucket,
