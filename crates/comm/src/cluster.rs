@@ -6,6 +6,7 @@ use crate::job::{Job, catch_panic};
 use crate::link::memory::Hub;
 use crate::link::sim::{self, Report, SimConfig, SimLink, current_core, pin_to};
 use crate::rendezvous::{hosts::Hosts, processes::Processes};
+use crate::session::{Group, Interruption, Role};
 use crate::{Error, Result, Time};
 
 /// A cluster backend. The ranks run the same code on every backend.
@@ -73,6 +74,24 @@ impl Cluster {
             Cluster::Threads(_) | Cluster::Sim(_) => self.run_closure(|comm| job.body(comm)),
             Cluster::Processes(processes) => processes.run(job),
             Cluster::Hosts(hosts) => hosts.run(job),
+        }
+    }
+}
+
+impl Group for Cluster {
+    fn role(&self) -> Option<Role> {
+        match self {
+            Cluster::Processes(processes) => processes.goes_on.then_some(Role::new(true, false)),
+            Cluster::Hosts(hosts) => hosts.role(),
+            Cluster::Threads(_) | Cluster::Sim(_) => None,
+        }
+    }
+
+    fn prepare_recovery(&self, interruption: &Interruption) {
+        match (self, interruption.failure()) {
+            (Cluster::Hosts(hosts), _) => hosts.prepare_recovery(interruption),
+            (_, Some(failure)) => drop(self.without(failure.rank)),
+            (_, None) => {}
         }
     }
 }

@@ -14,14 +14,14 @@
 //! to whichever process listens at that address.
 
 use crate::connection::{Connection, ReadOutcome, ReceivePool, control_frame, wait};
-use crate::failure_detector::{self, drain_waker, wake};
+use crate::failure_detector::{self, FailureDetector, drain_waker, wake};
+use crate::membership::NodeId;
 use crate::message::{Channel, Message};
 use crate::rendezvous::handshake::{
     Deadline, HandshakeListener, Identity, Role, UNASSIGNED_RANK, Welcome, connect,
 };
 use crate::rendezvous::hosts::{Hosts, dynamic};
-use crate::rendezvous::resolve;
-use crate::time::{Clock, unix_time};
+use crate::time::Clock;
 use crate::wire::{Frame, Kind};
 use crate::{Error, Result, Time, tls};
 use crossbeam_channel::{Receiver, Sender, unbounded};
@@ -31,7 +31,6 @@ use std::net::TcpStream;
 use std::os::unix::net::UnixStream;
 use std::thread::JoinHandle;
 use std::time::Duration;
-use twox_hash::XxHash3_64;
 
 /// How long to keep trying to connect to a peer.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -101,18 +100,14 @@ impl Hosts {
         let (_, listener, address) =
             dynamic::open((resolved[0], &self.addresses[0]), requested_rank, None, is_remote)?;
         // Make the name unique, because a new process may reuse the port of a failed one.
-        let instance = format!("{address} {} {}", std::process::id(), unix_time());
-        let instance_id = XxHash3_64::oneshot(instance.as_bytes());
-        let name = format!("{address}/{:08x}", instance_id as u32);
+        let node = NodeId::random();
+        let name = format!("{address}/{:.8}", node.to_string());
         let identity = Identity {
-            rank: instance_id as usize,
-            size: self.size(),
-            token: self.token.clone(),
             address: name.clone(),
             job: name,
-            label: String::new(),
             uses_tls: is_remote && !self.insecure,
             is_dynamic: true,
+            ..Identity::new(node, UNASSIGNED_RANK, self.size(), self.token.clone())
         };
         Endpoint::start(identity, listener, self.lost_after)
     }
@@ -140,6 +135,7 @@ impl Endpoint {
             incoming: Vec::new(),
             pool: ReceivePool::default(),
             clock: Clock::start(),
+            detector: FailureDetector::new(heartbeat_timeout, Time(0)),
             heartbeat_timeout,
         };
         let thread =
@@ -202,8 +198,6 @@ enum Outgoing {
 struct Incoming {
     peer: String,
     connection: Connection,
-    /// When data last arrived.
-    last_received: Time,
     /// A split message that is still being received.
     partial: Option<Frame>,
 }
@@ -222,6 +216,7 @@ struct IoThread {
     incoming: Vec<Incoming>,
     pool: ReceivePool,
     clock: Clock,
+    detector: FailureDetector<String>,
     heartbeat_timeout: Duration,
 }
 
@@ -316,11 +311,8 @@ impl IoThread {
         let name = peer.clone();
         let connect_and_report = move || {
             let address = peer.split('/').next().unwrap_or_default();
-            let stream = resolve(address).and_then(|address| {
-                connect("the peer", address, Role::Data, &identity, Deadline::start(CONNECT_TIMEOUT), || {
-                    Ok(())
-                })
-            });
+            let deadline = Deadline::start(CONNECT_TIMEOUT);
+            let stream = connect("the peer", address, Role::Data, &identity, deadline, || Ok(()));
             let _ = commands.send(Command::Connected { peer, stream }); // Fails only if the endpoint has shut down.
             let _ = waker.map(|waker| wake(&waker));
         };
@@ -370,32 +362,22 @@ impl IoThread {
     fn read(&mut self, ready: &[bool]) {
         let now = self.clock.now();
         let mut failed = Vec::new();
-        for (index, incoming) in self.incoming.iter_mut().enumerate() {
-            let outcome = match ready.get(index) {
-                Some(true) => incoming.read(now, &mut self.pool, &self.events),
-                _ if now.since(incoming.last_received) > self.heartbeat_timeout => Err(Error::Body(format!(
-                    "no heartbeat for {:.1} s",
-                    now.since(incoming.last_received).as_secs_f64()
-                ))),
-                _ => Ok(()),
-            };
-            if let Err(error) = outcome {
-                failed.push((incoming.peer.clone(), error.to_string()));
+        for (incoming, _) in self.incoming.iter_mut().zip(ready).filter(|(_, is_ready)| **is_ready) {
+            match incoming.read(&mut self.pool, &self.events) {
+                Ok(true) => self.detector.record_heartbeat(incoming.peer.clone(), now),
+                Ok(false) => {}
+                Err(error) => failed.push((incoming.peer.clone(), error.to_string())),
             }
         }
+        failed.extend(self.detector.poll(now));
         failed.into_iter().for_each(|(peer, reason)| self.disconnect(peer, reason));
     }
 
     fn accept(&mut self) {
-        let last_received = self.clock.now();
         for (stream, hello) in self.listener.admit(&self.identity) {
             if let Ok(connection) = Connection::new(stream) {
-                self.incoming.push(Incoming {
-                    peer: hello.address,
-                    connection,
-                    last_received,
-                    partial: None,
-                });
+                self.detector.record_heartbeat(hello.address.clone(), self.clock.now());
+                self.incoming.push(Incoming { peer: hello.address, connection, partial: None });
             }
         }
     }
@@ -404,6 +386,7 @@ impl IoThread {
     /// connections close.
     fn disconnect(&mut self, peer: String, reason: String) {
         self.outgoing.remove(&peer);
+        self.detector.forget(&peer);
         self.incoming.retain(|incoming| incoming.peer != peer);
         self.emit(EndpointEvent::Gone { who: peer, why: reason });
     }
@@ -429,9 +412,9 @@ fn check_rejection(connection: &mut Connection, pool: &mut ReceivePool) -> Resul
 }
 
 impl Incoming {
-    /// Reads all available frames.
-    fn read(&mut self, now: Time, pool: &mut ReceivePool, events: &Sender<EndpointEvent>) -> Result<()> {
-        let mut frames = VecDeque::new();
+    /// Reads all available frames, and returns whether any data arrived.
+    fn read(&mut self, pool: &mut ReceivePool, events: &Sender<EndpointEvent>) -> Result<bool> {
+        let (mut frames, mut has_data) = (VecDeque::new(), false);
         loop {
             let read_outcome = self.connection.read_frames(pool, &mut frames)?;
             for frame in frames.drain(..).filter(|frame| frame.kind == Kind::Data) {
@@ -445,8 +428,8 @@ impl Incoming {
                 }
             }
             match read_outcome {
-                ReadOutcome::Data => self.last_received = now,
-                ReadOutcome::WouldBlock => return Ok(()),
+                ReadOutcome::Data => has_data = true,
+                ReadOutcome::WouldBlock => return Ok(has_data),
                 ReadOutcome::Closed => return Err(Error::Body("its connection closed".into())),
             }
         }

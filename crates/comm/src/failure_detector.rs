@@ -17,9 +17,13 @@
 //! for a long time. That rank can then keep waiting while its peers advance, and can name a peer that has
 //! stalled.
 //!
-//! This file has the interface for the rank's thread; `heartbeat` has the heartbeat thread.
+//! This file has the interface for the rank's thread, and `heartbeat` has the heartbeat thread. The timeouts are
+//! tracked by a [`FailureDetector`], which an [`Endpoint`](crate::Endpoint) uses too.
 
+mod detector;
 mod heartbeat;
+
+pub use detector::FailureDetector;
 
 use crate::connection::{Connection, socket_pair};
 use crate::progress::{Activity, RankProgress, truncate};
@@ -233,7 +237,7 @@ impl DetectorState {
 }
 
 /// A rank's handle on its heartbeat thread. Dropping it closes the control connections.
-pub(crate) struct FailureDetector {
+pub(crate) struct HeartbeatThread {
     pub(crate) shared: Arc<DetectorState>,
     /// Becomes readable when a rank fails.
     pub(crate) waker: UnixStream,
@@ -268,15 +272,20 @@ impl AbortPolicy {
     }
 
     /// Returns how long the rank may take to observe this failure. That is at most one second if the failure
-    /// ends the run, as an error, an interrupt or a leader failure without failover does.
+    /// ends the run, as an error, an interrupt or the exit of a leader without failover does.
     fn timeout(&self, failure: &RankFailure) -> Duration {
-        let is_fatal = (failure.rank == 0 && !self.has_failover)
-            || ![RankFailure::GONE, RankFailure::JOINING].contains(&failure.status);
-        if is_fatal { self.timeout.min(FATAL_FAILURE_TIMEOUT) } else { self.timeout }
+        let is_recoverable = match failure.status {
+            RankFailure::GONE => {
+                failure.rank > 0 || self.has_failover || failure.cause.starts_with(detector::NO_HEARTBEAT)
+            }
+            RankFailure::DEPOSED => self.has_failover,
+            status => status == RankFailure::JOINING,
+        };
+        if is_recoverable { self.timeout } else { self.timeout.min(FATAL_FAILURE_TIMEOUT) }
     }
 }
 
-impl FailureDetector {
+impl HeartbeatThread {
     /// Starts the heartbeat thread of `rank`. `connections` holds the connection to rank 0 or, on rank 0,
     /// those to all other ranks.
     ///
@@ -287,7 +296,7 @@ impl FailureDetector {
         connections: Vec<(usize, Connection)>,
         timeout: HeartbeatTimeout,
         abort_policy: AbortPolicy,
-    ) -> Result<FailureDetector> {
+    ) -> Result<HeartbeatThread> {
         let (heartbeat_waker, thread_waker) = waker_pair()?;
         let (rank_waker, waker) = waker_pair()?;
         let shared = Arc::new(DetectorState {
@@ -317,7 +326,7 @@ impl FailureDetector {
             .name("dunlin-control".into())
             .spawn(move || monitor.run())
             .map_err(Error::io("starting the heartbeat thread"))?;
-        Ok(FailureDetector { shared, waker, thread: Some(thread) })
+        Ok(HeartbeatThread { shared, waker, thread: Some(thread) })
     }
 
     /// Closes the control connections, optionally after a goodbye, and waits up to about a second for the
@@ -330,7 +339,7 @@ impl FailureDetector {
     }
 }
 
-impl Drop for FailureDetector {
+impl Drop for HeartbeatThread {
     fn drop(&mut self) {
         self.close(false);
     }

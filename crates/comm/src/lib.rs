@@ -11,6 +11,7 @@
 //!   remotely).
 //! - Monitoring: [`failure_detector`] (heartbeats) and [`progress`] (stall diagnosis).
 //! - Startup: [`rendezvous`] and [`cluster`].
+//! - Fault tolerance: [`session`] (membership, elections and recovery) and [`supervisor`] (process restarts).
 //!
 //! A [`Comm`] has a fixed set of ranks and ends at the first failure. [`endpoint`] provides messaging between
 //! named processes that join and leave at any time.
@@ -21,15 +22,19 @@ pub mod collective;
 pub mod comm;
 mod compat;
 mod connection;
+mod election;
 pub mod endpoint;
 pub mod error;
 pub mod failure_detector;
 mod job;
 pub mod link;
+mod membership;
 pub mod message;
 pub mod progress;
 pub mod rendezvous;
+pub mod session;
 pub mod snapshot;
+pub mod supervisor;
 mod tls;
 pub mod wire;
 
@@ -38,6 +43,7 @@ pub use cluster::Cluster;
 pub use comm::Comm;
 pub use compat::*;
 pub use dunlin_os::time;
+pub use election::LeaderResolver;
 pub use endpoint::{Endpoint, EndpointEvent};
 pub use error::{Error, RankFailure, Result};
 pub use job::Job;
@@ -45,7 +51,7 @@ pub use link::Locality;
 pub use link::sim::{Fault, Network, SimConfig, Stragglers};
 pub use message::{Channel, Message, Outbox, Service};
 pub use progress::{Activity, RankProgress};
-pub use rendezvous::hosts::{Hosts, LeaderResolver, MemberInfo, RendezvousStatus};
+pub use rendezvous::hosts::{Hosts, MemberInfo, RendezvousStatus};
 pub use rendezvous::processes::{JobEntry, Processes, child, job};
 pub use snapshot::SnapshotSlot;
 pub use time::Time;

@@ -8,34 +8,32 @@
 //! 4. Rank 0 gathers the results.
 //!
 //! To recover from a failure, the surviving processes repeat the rendezvous. Rank 0 keeps listening in
-//! between, and every process that is connected when the run restarts takes part in it. The rank of a process
-//! may then change, but its *member ID* stays the same.
+//! between, and every process that is connected when the run restarts takes part in it. Each rendezvous starts a
+//! new [generation](crate::session::Generation), in which the rank of a process may differ.
 //!
-//! This crate does not elect a leader. Rank 0 is chosen by the launcher, by which process can bind the
-//! rendezvous address, or by a [`LeaderResolver`](crate::LeaderResolver). A new leader inherits no state and
-//! restarts the run with the ranks that connect to it.
+//! Rank 0 is chosen by the launcher, by which process can bind the rendezvous address, or by an
+//! [`Election`](crate::session::Election).
 
 mod children;
 pub mod environment;
 pub(crate) mod handshake;
 pub mod hosts;
-pub(crate) mod membership;
 mod peer_credentials;
 pub mod processes;
+mod state;
 
 use crate::connection::Connection;
 use crate::error::unreported_failure;
-use crate::failure_detector::{AbortPolicy, DetectorState, FailureDetector, HeartbeatTimeout};
+use crate::failure_detector::{AbortPolicy, DetectorState, HeartbeatThread, HeartbeatTimeout};
 use crate::job::{Job, catch_panic};
 use crate::link::tcp::TcpLink;
+use crate::membership::Quorum;
 use crate::message::{Channel, Message};
-use crate::time::Clock;
 use crate::{Buffer, Comm, Error, RankFailure, Result};
 use handshake::{
-    Deadline, HandshakeListener, Identity, Role, UNASSIGNED_RANK, Welcome, acknowledge_hello, connect,
-    receive_welcome, reply_to_hello,
+    Deadline, HandshakeListener, Identity, Role, Welcome, connect, receive_welcome, reply_to_hello,
 };
-use membership::{JoinAcceptor, JoinPolicy, PendingJoin, SharedMembership};
+use state::{JoinAcceptor, JoinPolicy, SharedState};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{SocketAddr, TcpStream, ToSocketAddrs};
 use std::sync::Arc;
@@ -45,6 +43,8 @@ use std::time::Duration;
 pub const DEFAULT_JOIN_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a restarting run waits for its previous members. Later arrivals join as new workers.
 const DEFAULT_SETTLE_TIME: Duration = Duration::from_secs(3);
+/// How long a worker keeps trying to reconnect to an unreachable leader that cannot be replaced.
+const RECONNECT_TIMEOUT: Duration = Duration::from_secs(600);
 /// Maximum number of ranks in a TCP cluster.
 pub const MAX_RANKS: usize = 1024;
 
@@ -52,7 +52,7 @@ pub const MAX_RANKS: usize = 1024;
 pub(crate) struct Rendezvous {
     identity: Identity,
     listener: HandshakeListener,
-    detector: FailureDetector,
+    detector: HeartbeatThread,
     /// The addresses of the participating ranks, in rank order. There may be fewer than in the host list.
     addresses: Vec<String>,
     deadline: Deadline,
@@ -62,104 +62,49 @@ pub(crate) struct Rendezvous {
     pub(crate) join_policy: Option<JoinPolicy>,
 }
 
-/// The conditions under which rank 0 stops waiting and starts the run.
-#[derive(Default)]
-pub(crate) struct Quorum {
-    /// The member IDs of the previous run, or `None` before the first run.
-    pub(crate) expected: Option<BTreeSet<usize>>,
-    /// Minimum number of ranks. `None` requires all of them.
-    pub(crate) min_ranks: Option<usize>,
-    /// How long to wait after the latest rank has joined before starting with fewer than all ranks.
-    pub(crate) settle_time: Option<Duration>,
-    /// The membership state, including join requests that are already pending.
-    pub(crate) membership: SharedMembership,
-}
-
-/// A check that rank 0 runs while it waits, for example to detect that a child process has exited.
-pub(crate) type WaitCheck<'a> = &'a mut dyn FnMut(&BTreeMap<usize, PendingJoin>) -> Result<()>;
+/// A check that rank 0 runs while it waits, for example to detect that a child process has exited. It receives the
+/// member numbers of the workers that have joined.
+pub(crate) type WaitCheck<'a> = &'a mut dyn FnMut(&BTreeSet<usize>) -> Result<()>;
 
 impl Rendezvous {
-    /// Runs the rendezvous on rank 0: waits until all or enough ranks have joined, then sends them the
-    /// address list and the job. Also returns the member IDs in rank order.
+    /// Runs the rendezvous on rank 0: waits until the ranks that have joined satisfy `quorum`, then sends them the
+    /// address list and the `job`.
     pub(crate) fn gather(
         identity: Identity,
         mut listener: HandshakeListener,
         deadline: Deadline,
         job: Buffer,
         (heartbeat_timeout, abort_policy): (HeartbeatTimeout, AbortPolicy),
-        quorum: Quorum,
+        (quorum, state): (Quorum, &SharedState),
         check: WaitCheck<'_>,
-    ) -> Result<(Rendezvous, Vec<usize>)> {
-        let pending_joins = std::mem::take(&mut quorum.membership.lock().pending_joins);
-        let mut joined: BTreeMap<usize, PendingJoin> =
-            pending_joins.into_iter().map(|pending| (pending.1.rank, pending)).collect();
-        let min_ranks = quorum.min_ranks.unwrap_or(identity.size);
-        let (mut joined_count, mut since_last_join) = (0, Clock::start());
-        loop {
-            joined.retain(|_, pending| membership::is_connected(pending));
-            if joined.len() + 1 > std::mem::replace(&mut joined_count, joined.len() + 1) {
-                since_last_join = Clock::start();
-            }
-            let has_joined = |member_id: &usize| *member_id == 0 || joined.contains_key(member_id);
-            let all_rejoined =
-                || quorum.expected.as_ref().is_some_and(|expected| expected.iter().all(has_joined));
-            let has_settled = || {
-                since_last_join.now().seconds()
-                    >= quorum.settle_time.unwrap_or(DEFAULT_SETTLE_TIME).as_secs_f64()
-            };
-            if joined_count >= identity.size
-                || (joined_count >= min_ranks && (all_rejoined() || has_settled()))
-            {
-                break;
-            }
-            check(&joined)?;
-            if deadline.has_passed() {
-                return Err(timeout_error(&identity, min_ranks, &joined, &listener, deadline));
-            }
-            let streams: Vec<&TcpStream> = joined.values().map(|(stream, _)| stream).collect();
-            for (stream, mut hello) in listener.poll(&identity, &streams) {
-                // Assign a new member ID if the process has none, or if another process already has its ID.
-                // The latter happens if a previous leader at this address assigned that ID.
-                let is_taken = |member_id: usize| {
-                    member_id >= identity.size
-                        && joined.get(&member_id).is_some_and(|(_, other)| other.address != hello.address)
-                };
-                while hello.rank == UNASSIGNED_RANK || is_taken(hello.rank) {
-                    hello.rank = quorum.membership.lock().new_member_id(identity.size);
-                }
-                admit(&mut listener, identity.size, &mut joined, (stream, hello));
-            }
+    ) -> Result<Rendezvous> {
+        state.lock().lead(&identity);
+        let started = wait_for_quorum(&identity, &mut listener, deadline, (quorum, state), check);
+        let (mut welcome, streams) = started.inspect_err(|_| drop(state.lock().take_connections()))?;
+        welcome.heartbeat_timeout = heartbeat_timeout.0;
+        state.lock().enter(&welcome);
+        let (job, mut connections) = (Arc::new(job), Vec::new());
+        for (rank, stream) in (1..).zip(streams) {
+            // If the reply cannot be sent, the peer has failed since its hello.
+            let reply = Ok(Welcome { rank, ..welcome.clone() });
+            reply_to_hello(&stream, &reply, &job, deadline.remaining()).map_err(|error| {
+                let cause = format!("its connection closed during the rendezvous ({error})");
+                Error::Lost(unreported_failure(rank, cause))
+            })?;
+            connections.push((rank, Connection::new(stream)?));
         }
-        while joined.len() + 1 > identity.size {
-            quorum.membership.lock().pending_joins.extend(joined.pop_last().map(|(_, surplus)| surplus));
-        }
-        let mut addresses = vec![identity.address.clone()];
-        addresses.extend(joined.values().map(|(_, hello)| hello.address.clone()));
-        let member_ids: Vec<usize> = std::iter::once(0).chain(joined.keys().copied()).collect();
-        let labels = joined.iter().map(|(member_id, (_, hello))| (*member_id, hello.label.clone()));
-        quorum.membership.lock().labels =
-            std::iter::once((0, identity.label.clone())).chain(labels).collect();
-        let joined: Vec<(usize, PendingJoin)> = (1..).zip(joined.into_values()).collect();
-        let (job, cluster) = (Arc::new(job), (&identity, &*addresses, heartbeat_timeout));
-        joined
-            .iter()
-            .try_for_each(|(rank, pending)| send_welcome(*rank, pending, cluster, &job, deadline))?;
-        let connect = |(rank, (stream, _)): (usize, PendingJoin)| Ok((rank, Connection::new(stream)?));
-        let connections = joined.into_iter().map(connect).collect::<Result<_>>()?;
+        let Welcome { generation, addresses, .. } = welcome;
         let detector =
-            FailureDetector::start((0, member_ids.len()), connections, heartbeat_timeout, abort_policy)?;
-        Ok((
-            Rendezvous {
-                identity,
-                listener,
-                detector,
-                addresses,
-                deadline,
-                should_busy_poll: false,
-                join_policy: None,
-            },
-            member_ids,
-        ))
+            HeartbeatThread::start((0, addresses.len()), connections, heartbeat_timeout, abort_policy)?;
+        Ok(Rendezvous {
+            identity: Identity { generation, ..identity },
+            listener,
+            detector,
+            addresses,
+            deadline,
+            should_busy_poll: false,
+            join_policy: None,
+        })
     }
 
     /// Joins the leader at the address `leader`. Returns the rendezvous, the leader's welcome and the encoded
@@ -171,11 +116,15 @@ impl Rendezvous {
         identity: Identity,
         listener: HandshakeListener,
         deadline: Deadline,
-        leader: SocketAddr,
+        leader: &str,
         abort_policy: AbortPolicy,
         mut check: impl FnMut(Option<bool>) -> Result<()>,
     ) -> Result<(Rendezvous, Welcome, Buffer)> {
-        let stream = connect("rank 0", leader, Role::Control, &identity, deadline, || check(None))?;
+        let connect_deadline = match identity.is_reconnecting && deadline.remaining() > RECONNECT_TIMEOUT {
+            true => Deadline::start(RECONNECT_TIMEOUT),
+            false => deadline,
+        };
+        let stream = connect("rank 0", leader, Role::Control, &identity, connect_deadline, || check(None))?;
         let (welcome, job) = receive_welcome(&stream, &identity, deadline, |is_full| check(Some(is_full)))?;
         if identity.token.is_empty() && peer_credentials::is_other_user(&stream) {
             return Err(Error::Launch(format!(
@@ -190,8 +139,8 @@ impl Rendezvous {
                 "rank 0 reports {reported} ranks, but this process expects {expected}"
             )));
         }
-        let identity = Identity { rank: welcome.rank, ..identity };
-        let detector = FailureDetector::start(
+        let identity = Identity { rank, generation: welcome.generation, is_reconnecting: false, ..identity };
+        let detector = HeartbeatThread::start(
             (rank, size),
             vec![(0, Connection::new(stream)?)],
             HeartbeatTimeout(welcome.heartbeat_timeout),
@@ -216,7 +165,7 @@ impl Rendezvous {
         let mut connections = BTreeMap::new();
         for rank in 0..self.identity.rank {
             let name = format!("rank {rank}");
-            let peer = resolve(&self.addresses[rank])?;
+            let peer = &self.addresses[rank];
             let stream = connect(&name, peer, Role::Data, &self.identity, self.deadline, || shared.check())?;
             connections.insert(rank, Connection::new(stream)?);
         }
@@ -228,14 +177,19 @@ impl Rendezvous {
                     "timed out waiting for data connections; only ranks {connected:?} connected"
                 )));
             }
-            for (stream, hello) in self.listener.poll(&self.identity, &[]) {
-                let is_expected = hello.role == Role::Data && hello.rank > self.identity.rank;
+            for (stream, hello) in self.listener.poll(&self.identity) {
+                let is_expected = hello.role == Role::Data
+                    && hello.generation == self.identity.generation
+                    && (self.identity.rank + 1..self.addresses.len()).contains(&hello.rank);
                 if is_expected && !connections.contains_key(&hello.rank) {
                     connections.insert(hello.rank, Connection::new(stream)?);
                 } else if let (Some(join_policy), Role::Control) = (&self.join_policy, hello.role) {
                     join_policy.receive(&mut self.listener, self.identity.size, (stream, hello));
                 } else {
-                    self.listener.reject(&stream, "this rank is already connected");
+                    self.listener.reject(
+                        &stream,
+                        "this rank is already connected, or belongs to an earlier generation",
+                    );
                 }
             }
         }
@@ -289,52 +243,36 @@ impl Rendezvous {
     }
 }
 
-/// Adds a connected process to `joined`, or rejects it.
-fn admit(
+/// Accepts join requests until they satisfy `quorum`, and starts a generation. Returns its description and the
+/// control connections of its workers in rank order.
+fn wait_for_quorum(
+    identity: &Identity,
     listener: &mut HandshakeListener,
-    size: usize,
-    joined: &mut BTreeMap<usize, PendingJoin>,
-    (stream, hello): PendingJoin,
-) {
-    match joined.get(&hello.rank) {
-        Some((_, first)) => {
-            let (rank, first) = (hello.rank, &first.address);
-            listener.reject(
-                &stream,
-                &format!("rank {rank} has already joined from {first}; each process needs a different rank"),
-            );
+    deadline: Deadline,
+    (quorum, state): (Quorum, &SharedState),
+    check: WaitCheck<'_>,
+) -> Result<(Welcome, Vec<TcpStream>)> {
+    loop {
+        if let Some(started) = state.lock().start_generation_if_ready(&quorum, &identity.job) {
+            return Ok(started);
         }
-        None if hello.role != Role::Control => {
-            listener.reject(&stream, "received a data connection before the control connection")
+        let joined = state.lock().waiting_workers();
+        check(&joined)?;
+        if deadline.has_passed() {
+            return Err(timeout_error(identity, quorum.min_nodes(), &joined, listener, deadline));
         }
-        None => {
-            acknowledge_hello(&stream, joined.len() + 1 < size);
-            joined.insert(hello.rank, (stream, hello));
+        for (stream, hello) in listener.poll(identity) {
+            if hello.role != Role::Control {
+                listener.reject(&stream, "received a data connection before the control connection");
+            } else if hello.generation.term > identity.generation.term {
+                return Err(Error::deposed("a joining worker has seen a later election"));
+            } else {
+                let mut state = state.lock();
+                let has_slot = state.waiting_workers().len() + 1 < identity.size;
+                state.queue(listener, (stream, hello), has_slot);
+            }
         }
     }
-}
-
-/// Sends a joined process its `rank`, the addresses of all ranks and the job.
-fn send_welcome(
-    rank: usize,
-    (stream, hello): &PendingJoin,
-    (identity, addresses, heartbeat_timeout): (&Identity, &[String], HeartbeatTimeout),
-    job: &Arc<Buffer>,
-    deadline: Deadline,
-) -> Result<()> {
-    let (addresses, job_name) = (addresses.to_vec(), identity.job.clone());
-    let welcome = Welcome {
-        rank,
-        member_id: hello.rank,
-        addresses,
-        job: job_name,
-        heartbeat_timeout: heartbeat_timeout.0,
-    };
-    // If the reply cannot be sent, the peer has failed since its hello.
-    reply_to_hello(stream, &Ok(welcome), job, deadline.remaining()).map_err(|error| {
-        let cause = format!("its connection closed during the rendezvous ({error})");
-        Error::Lost(unreported_failure(rank, cause))
-    })
 }
 
 /// Returns an earlier failure of another rank if there is one. Otherwise reports `error` to the other ranks
@@ -387,12 +325,12 @@ fn gather_results<Out: serde::Serialize + serde::de::DeserializeOwned>(
 fn timeout_error(
     identity: &Identity,
     min_ranks: usize,
-    joined: &BTreeMap<usize, PendingJoin>,
+    joined: &BTreeSet<usize>,
     listener: &HandshakeListener,
     deadline: Deadline,
 ) -> Error {
     let missing: Vec<String> =
-        (1..identity.size).filter(|rank| !joined.contains_key(rank)).map(|rank| rank.to_string()).collect();
+        (1..identity.size).filter(|rank| !joined.contains(rank)).map(|rank| rank.to_string()).collect();
     let (noun, verb) = if missing.len() == 1 { ("rank", "is") } else { ("ranks", "are") };
     let notes: String = listener.rejections.iter().map(|note| format!("; {note}")).collect();
     if identity.is_dynamic || min_ranks < identity.size {

@@ -27,7 +27,7 @@ use twox_hash::XxHash3_64 as Xxh3;
 /// "DLNf", read as a little-endian number.
 pub const MAGIC: u32 = u32::from_le_bytes(*b"DLNf");
 /// Version of the frame format. The handshake rejects peers with a different version.
-pub const VERSION: u8 = 4;
+pub const VERSION: u8 = 5;
 /// Size of a frame header in bytes.
 pub const HEADER_BYTES: usize = 40;
 /// Maximum size of a frame's head in bytes. A larger head is split across frames.

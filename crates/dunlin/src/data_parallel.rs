@@ -21,8 +21,9 @@ use crate::placement::Placement;
 use crate::replica::overlap::ReducedBuckets;
 use crate::replica::{AllReduce, LaneGroup, Mailbox, Replica, ReplicaSpec, ReplicaSync, drain};
 use crate::{Error, Result};
+use dunlin_comm::session::{Interruption, Session};
 use dunlin_comm::time::sleep;
-use dunlin_comm::{self as comm, Buffer, Comm, Hosts, Message, RankFailure};
+use dunlin_comm::{self as comm, Buffer, Comm, Hosts, Message};
 use dunlin_params::arithmetic::{all_reduce_f32, divide, extend_scaled};
 use overlap::BackgroundReduce;
 use serde::{Deserialize, Serialize};
@@ -54,7 +55,7 @@ type StateProvider = Box<dyn FnMut() -> Result<Vec<u8>> + Send>;
 
 /// One rank's handle on a fault-tolerant data-parallel group.
 pub struct DataParallel {
-    hosts: Hosts,
+    session: Session<Hosts>,
     /// This rank's ID, which is its rank at the start.
     id: usize,
     /// Minimum number of ranks that must survive a failure.
@@ -118,33 +119,11 @@ fn left_group_error() -> Error {
     Error::Usage("this rank has left the group".into())
 }
 
-/// A membership change: a rank has failed, or new ranks are joining.
-#[derive(Clone, Copy, Debug)]
-enum MembershipChange {
-    Failed(usize),
-    Joining,
-}
-
-/// Returns the membership change behind `error`, if the group can recover from it.
-fn membership_change(error: &Error) -> Option<MembershipChange> {
-    match error {
-        Error::Comm(comm::Error::Lost(failure)) if failure.status == RankFailure::JOINING => {
-            Some(MembershipChange::Joining)
-        }
-        Error::Comm(comm::Error::Lost(failure))
-            if failure.status == RankFailure::GONE && failure.rank > 0 =>
-        {
-            Some(MembershipChange::Failed(failure.rank))
-        }
-        _ => None,
-    }
-}
-
-/// Separates recoverable membership changes from other errors.
-fn catch_change<T>(outcome: Result<T>) -> Result<std::result::Result<T, MembershipChange>> {
-    match outcome.as_ref().err().and_then(membership_change) {
-        Some(change) => Ok(Err(change)),
-        None => outcome.map(Ok),
+/// Separates the errors that report a membership change, which the session may recover from, from other errors.
+fn catch_change<T>(outcome: Result<T>) -> Result<comm::Result<T>> {
+    match outcome {
+        Err(Error::Comm(error)) if Interruption::of(&error).is_some() => Ok(Err(error)),
+        outcome => outcome.map(Ok),
     }
 }
 
@@ -183,7 +162,7 @@ impl DataParallel {
             )));
         }
         let mut group = DataParallel {
-            hosts,
+            session: Session::new(hosts),
             id: 0,
             min_ranks: 1,
             state_provider: None,
@@ -214,9 +193,9 @@ impl DataParallel {
             let joined = group.first_rendezvous();
             // A late rank retries if the others are in the middle of a step or the membership changes again.
             let is_late = group.views.len() > 1;
-            match joined {
+            match catch_change(joined)? {
                 Ok(true) => return Ok(group),
-                Err(error) if !is_late || membership_change(&error).is_none() => return Err(error),
+                Err(error) if !is_late => return Err(error.into()),
                 Ok(false) | Err(_) => {}
             }
             group.comm = None;
@@ -255,7 +234,7 @@ impl DataParallel {
 
     /// Returns true on rank 0 if a worker is waiting to join and there is room for it.
     pub fn has_pending_join(&self) -> bool {
-        self.hosts.has_pending_join()
+        self.session.group().has_pending_join()
     }
 
     /// Admits the workers that are waiting to join. Call it between two steps; it has an effect only on rank

@@ -24,11 +24,12 @@ use crate::layout_policy::{AvailableWorker, ClusterState, LayoutPolicy};
 use crate::ledger::{Event, LEADER_RESIGNED};
 use crate::model::TrainingSpec;
 use crate::protocol::{Envelope, Machine, PipelineMessage, Role, Verdict, WorkerState};
+use dunlin_comm::session::{Membership, NodeId};
 use dunlin_comm::{Buffer, Error, Result};
 use dunlin_spot::Layout;
 use link_probe::LinkProber;
 use recovery::Salvage;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 /// The worker ID of the full-model replica.
@@ -58,7 +59,6 @@ struct Member {
     /// The layers that it holds as of the committed steps.
     layers: BTreeSet<u32>,
     role: Option<Role>,
-    is_draining: bool,
     /// Whether it has been told to exit.
     is_released: bool,
 }
@@ -124,15 +124,11 @@ pub(crate) struct Leader {
     is_single_machine: bool,
     /// Number of workers to wait for at the start.
     expected_workers: usize,
-    members: BTreeMap<u64, Member>,
+    /// The connected workers by ID. The sequence number of their generation is the view.
+    members: Membership<Member>,
     prober: LinkProber,
-    last_worker_id: u64,
     /// Number of steps committed before this leader started.
     prior_steps: u64,
-    view: u64,
-    /// The highest view that any worker has reported. It can exceed `view` if the worker trained under an
-    /// earlier leader.
-    highest_view: u64,
     /// Number of committed steps.
     steps: u64,
     global_values: Arc<Buffer>,
@@ -170,12 +166,9 @@ impl Leader {
             policy,
             is_single_machine: expected_workers.is_none(),
             expected_workers: expected_workers.unwrap_or(0),
-            members: BTreeMap::new(),
+            members: Membership::new(last_worker_id + 1),
             prober: LinkProber::default(),
-            last_worker_id,
             prior_steps,
-            view: 0,
-            highest_view: 0,
             steps: 0,
             global_values: Arc::default(),
             phase: Phase::Gathering { since: now },
@@ -218,22 +211,26 @@ impl Leader {
     }
 
     /// Returns the workers that can take a role.
-    fn eligible(&self) -> impl Iterator<Item = (&u64, &Member)> {
+    fn eligible(&self) -> impl Iterator<Item = (u64, &Member)> {
         self.members.iter().filter(|(id, member)| {
-            (**id == FULL_REPLICA) == self.is_single_machine
-                && !member.is_draining
+            (*id == FULL_REPLICA) == self.is_single_machine
+                && !self.members.is_draining(*id)
                 && !self.prober.is_pending(&member.name)
         })
     }
 
     fn send(&mut self, to: u64, header: PipelineMessage, body: &Arc<Buffer>) {
-        if let Some(member) = self.members.get(&to) {
+        if let Some(member) = self.members.get(to) {
             self.outbox.push(Envelope { to: member.name.clone(), header, body: body.clone() });
         }
     }
 
     fn worker_id(&self, name: &str) -> Option<u64> {
-        self.members.iter().find(|(_, member)| member.name == name).map(|(id, _)| *id)
+        self.members.number_of(NodeId::from_name(name))
+    }
+
+    fn view(&self) -> u64 {
+        self.members.generation().sequence
     }
 
     /// Handles a message from `from` at time `now`. The full-model replica must be the first to join.
@@ -254,12 +251,13 @@ impl Leader {
             return self.admit(from, machine, worker_state, body, now);
         }
         let Some(id) = self.worker_id(from) else { return Ok(()) };
+        let current_view = self.view();
         match (header, &mut self.phase) {
             (
                 PipelineMessage::Ready { view, bytes, lanes },
                 Phase::Migrating { pending, bytes: total_bytes, salvage },
-            ) if view == self.view => {
-                if let Some(Member { layers, role: Some(role), .. }) = self.members.get_mut(&id) {
+            ) if view == current_view => {
+                if let Some(Member { layers, role: Some(role), .. }) = self.members.get_mut(id) {
                     layers.extend(role.layers.clone());
                     salvage.add(role.stage, lanes);
                 }
@@ -278,7 +276,7 @@ impl Leader {
                     ..
                 },
                 Phase::Training { pending, losses, digest, global_values, verdict, .. },
-            ) if view == self.view => {
+            ) if view == current_view => {
                 losses.extend(worker_losses);
                 *digest = digest.wrapping_add(worker_digest);
                 if id == FULL_REPLICA {
@@ -300,11 +298,10 @@ impl Leader {
             // detect that directly. Record the report under the leader's view, because the lost messages may
             // belong to that view even if the reporting worker has not entered it yet.
             (PipelineMessage::PeerUnreachable { peer }, Phase::Migrating { .. } | Phase::Training { .. }) => {
-                self.unreachable_reports.push((now + FAILURE_GRACE_S, self.view, (id, peer)));
+                self.unreachable_reports.push((now + FAILURE_GRACE_S, current_view, (id, peer)));
             }
             (PipelineMessage::Draining { notice_s }, _) => {
-                if let Some(member) = self.members.get_mut(&id).filter(|member| !member.is_draining) {
-                    member.is_draining = true;
+                if self.members.set_draining(id, true) {
                     self.events.push(Event::Noticed { worker: id, within: notice_s });
                 }
                 if matches!(self.phase, Phase::Waiting) {
@@ -312,7 +309,7 @@ impl Leader {
                 }
             }
             (PipelineMessage::CancelDrain, _) => {
-                self.members.entry(id).and_modify(|member| member.is_draining = false);
+                self.members.set_draining(id, false);
                 self.events
                     .push(Event::Remark { text: format!("machine {id} withdrew its preemption notice") });
             }
@@ -332,7 +329,7 @@ impl Leader {
     /// are lost, so the layout is rebuilt.
     fn handle_unreachable(&mut self, id: u64, peer: &str, now: f64) -> Result<()> {
         let other = self.worker_id(peer).filter(|other| *other != FULL_REPLICA);
-        let (Some(other), true) = (other, self.members.contains_key(&id)) else { return Ok(()) };
+        let (Some(other), true) = (other, self.members.get(id).is_some()) else { return Ok(()) };
         self.unreachable_count += 1;
         let text = format!("the connection between machine {id} and machine {other} failed");
         self.events.push(Event::Remark { text });
@@ -359,7 +356,7 @@ impl Leader {
         let Some(id) = self.worker_id(name).filter(|id| *id != FULL_REPLICA && !self.is_finished()) else {
             return Ok(());
         };
-        let Some(member) = self.members.remove(&id) else { return Ok(()) };
+        let Some(member) = self.members.remove(id) else { return Ok(()) };
         self.prober.forget(id);
         let why = if member.is_released { "it exited" } else { why }.to_string();
         self.events.push(Event::Gone { worker: id, handed_over: member.is_released, why });
@@ -376,7 +373,7 @@ impl Leader {
     /// Returns the errors of [`Leader::handle`].
     pub(crate) fn tick(&mut self, now: f64) -> Result<()> {
         while let Some((_, view, (id, peer))) = self.unreachable_reports.pop_if(|(at, ..)| *at <= now) {
-            if view == self.view && !self.is_finished() {
+            if view == self.view() && !self.is_finished() {
                 self.handle_unreachable(id, &peer, now)?;
             }
         }
@@ -394,7 +391,7 @@ impl Leader {
         }
         let Phase::Gathering { since } = self.phase else { return Ok(()) };
         let (available, is_late) = (self.eligible().count(), now - since > GATHER_TIMEOUT_S);
-        if self.members.contains_key(&FULL_REPLICA) && (available >= self.expected_workers.max(1) || is_late)
+        if self.members.get(FULL_REPLICA).is_some() && (available >= self.expected_workers.max(1) || is_late)
         {
             self.reconcile_steps();
             // If committed steps are missing, keep waiting, since a worker that has them may still join.
@@ -412,7 +409,7 @@ impl Leader {
             machine: member.machine.clone(),
             is_busy: member.role.is_some() || is_migrating,
         };
-        let available = self.eligible().map(|(id, member)| (*id, describe(member))).collect();
+        let available = self.eligible().map(|(id, member)| (id, describe(member))).collect();
         let samples = self.spec.steps.saturating_sub(self.steps) as f64 * self.full_batch();
         let choice =
             self.policy.choose(&ClusterState { there: available, layout: self.layout, samples, now });
@@ -427,13 +424,13 @@ impl Leader {
 
     /// Chooses a layout, assigns its roles and starts the layer transfers.
     fn start_layout(&mut self, now: f64) -> Result<()> {
-        let replica_layers = self.members.get(&FULL_REPLICA).map_or(0, |replica| replica.layers.len());
+        let replica_layers = self.members.get(FULL_REPLICA).map_or(0, |replica| replica.layers.len());
         if self.steps >= self.spec.steps && replica_layers == self.spec.layers as usize {
             self.end("steps"); // The run had already finished when it was started again.
             return Ok(());
         }
         self.pause.get_or_insert(Pause::since(now));
-        let eligible: Vec<u64> = self.eligible().map(|(id, _)| *id).collect();
+        let eligible: Vec<u64> = self.eligible().map(|(id, _)| id).collect();
         let machines = eligible.len() as u32;
         let (layout, why) = match self.is_single_machine {
             true => (Layout::new(1, 1), "training on a single machine".to_string()),
@@ -448,7 +445,7 @@ impl Leader {
             self.release_drained();
             return Ok(());
         }
-        self.view = self.view.max(self.highest_view) + 1;
+        self.members.advance();
         let mut roles = self.roles(&eligible, layout);
         let mut sources = self.sources(&roles)?;
         self.phase = Phase::Migrating {
@@ -456,10 +453,10 @@ impl Leader {
             bytes: 0,
             salvage: Salvage::default(),
         };
-        let (view, steps, global_values) = (self.view, self.steps, self.global_values.clone());
-        for id in self.members.keys().copied().collect::<Vec<_>>() {
+        let (view, steps, global_values) = (self.view(), self.steps, self.global_values.clone());
+        for id in self.members.numbers() {
             let (role, fetch) = (roles.remove(&id), sources.remove(&id).unwrap_or_default());
-            self.members.entry(id).and_modify(|member| member.role = role.clone());
+            self.members.get_mut(id).into_iter().for_each(|member| member.role = role.clone());
             self.send(id, PipelineMessage::Layout { view, steps, role, fetch }, &global_values);
         }
         Ok(())
@@ -491,13 +488,13 @@ impl Leader {
         let workers = self
             .members
             .iter()
-            .filter(|(id, member)| (**id != FULL_REPLICA || self.is_single_machine) && member.role.is_some());
+            .filter(|(id, member)| (*id != FULL_REPLICA || self.is_single_machine) && member.role.is_some());
         self.events.push(Event::Layout {
-            view: self.view,
+            view: self.view(),
             step: self.steps,
             pipelines: self.layout.pipelines,
             stages: self.layout.stages,
-            workers: workers.map(|(id, _)| *id).collect(),
+            workers: workers.map(|(id, _)| id).collect(),
             why: self.layout_reason.clone(),
             kept_lanes: salvage.lanes(self.layout.stages).len() as u32,
             kept_seconds: salvaged_seconds,
@@ -512,29 +509,28 @@ impl Leader {
 
     /// Tells draining workers that have no role to exit.
     fn release_drained(&mut self) {
-        let idle = |member: &Member| member.is_draining && !member.is_released && member.role.is_none();
-        let idle: Vec<u64> =
-            self.members.iter().filter(|(_, member)| idle(member)).map(|(id, _)| *id).collect();
+        let idle = self.members.iter().filter(|(_, member)| !member.is_released && member.role.is_none());
+        let idle: Vec<u64> = idle.map(|(id, _)| id).filter(|id| self.members.is_draining(*id)).collect();
         idle.into_iter().for_each(|id| self.release(id));
     }
 
     fn release(&mut self, id: u64) {
         self.send(id, PipelineMessage::Exit, &Arc::default());
-        self.members.entry(id).and_modify(|member| member.is_released = true);
+        self.members.get_mut(id).into_iter().for_each(|member| member.is_released = true);
     }
 
     /// Starts the next step, or its remaining lanes.
     fn start_step(&mut self, now: f64, salvage: &Salvage) {
         let (salvaged, mut pending) = (salvage.by_stage(self.layout.stages), BTreeSet::new());
-        for (id, member) in &self.members {
+        for (id, member) in self.members.iter() {
             let Some(role) = &member.role else { continue };
             let header = PipelineMessage::StartStep {
-                view: self.view,
+                view: self.view(),
                 step: self.steps,
                 salvaged: salvaged[role.stage as usize].clone(),
             };
             self.outbox.push(Envelope { to: member.name.clone(), header, body: self.global_values.clone() });
-            pending.insert(*id);
+            pending.insert(id);
         }
         let is_full_step = salvaged.iter().all(|salvaged| salvaged.in_all_stages.is_empty());
         self.phase = Phase::Training {
@@ -562,7 +558,7 @@ impl Leader {
             Some(Verdict::Diverged { worker, reason }) => {
                 // The diverged worker's activations have reached other stages, so no lane can be salvaged.
                 self.discard(&Arc::default());
-                let member = self.worker_id(&worker).and_then(|id| self.members.get(&id));
+                let member = self.worker_id(&worker).and_then(|id| self.members.get(id));
                 let Some(host) = member.map(|member| member.machine.host.clone()) else {
                     return self.abort_step(now);
                 };
@@ -576,10 +572,10 @@ impl Leader {
     /// Makes all workers drop their results for the current step, and sends them the `correction` for the
     /// next attempt (see [`crate::LayeredModel::begin_step`]). The new view invalidates messages in flight.
     fn discard(&mut self, correction: &Arc<Buffer>) {
-        self.view = self.view.max(self.highest_view) + 1;
+        self.members.advance();
         let active = self.members.iter().filter(|(_, member)| member.role.is_some());
-        for id in active.map(|(id, _)| *id).collect::<Vec<_>>() {
-            self.send(id, PipelineMessage::Discard { view: self.view }, correction);
+        for id in active.map(|(id, _)| id).collect::<Vec<_>>() {
+            self.send(id, PipelineMessage::Discard { view: self.view() }, correction);
         }
     }
 
@@ -628,7 +624,7 @@ impl Leader {
 
     /// Ends the run on all workers with an error.
     pub(crate) fn fail(&mut self, text: &str, status: u8) {
-        for id in self.members.keys().copied().filter(|id| *id != FULL_REPLICA).collect::<Vec<_>>() {
+        for id in self.members.numbers().into_iter().filter(|id| *id != FULL_REPLICA) {
             self.send(id, PipelineMessage::Failed { text: text.into(), status }, &Arc::default());
         }
         self.events.push(Event::Ended { step: self.steps, reason: format!("failed: {text}") });
@@ -638,8 +634,8 @@ impl Leader {
     fn end(&mut self, reason: &str) {
         let (steps, global_values) = (self.steps, self.global_values.clone());
         let recipients =
-            self.members.keys().copied().filter(|id| *id == FULL_REPLICA || reason != LEADER_RESIGNED);
-        for id in recipients.collect::<Vec<_>>() {
+            self.members.numbers().into_iter().filter(|id| *id == FULL_REPLICA || reason != LEADER_RESIGNED);
+        for id in recipients {
             self.send(id, PipelineMessage::Finished { steps }, &global_values);
         }
         self.events.push(Event::Ended { step: steps, reason: reason.into() });
@@ -653,10 +649,10 @@ impl std::fmt::Debug for Leader {
         write!(
             f,
             "view {} after {} steps, {} on {:?}, ",
-            self.view,
+            self.view(),
             self.steps,
             self.layout,
-            self.members.keys()
+            self.members.numbers()
         )?;
         write!(f, "{:?}", self.phase)
     }

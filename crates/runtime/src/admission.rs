@@ -10,6 +10,7 @@
 use crate::console::log_line;
 use crate::control::RunControl;
 use dunlin::comm::rendezvous::environment::host_name;
+use dunlin::comm::session::Interruption;
 use dunlin::comm::time::Clock;
 use dunlin::comm::{Cluster, Error, Hosts, MemberInfo, RankFailure, Result};
 use dunlin::run::Run;
@@ -96,8 +97,9 @@ impl AdmissionController {
     }
 
     /// Records that training was aborted and will restart with the current members.
-    pub(crate) fn record_restart(&mut self, error: &Error) {
-        self.last_failure = (error.status() != RankFailure::JOINING).then(|| error.to_string());
+    pub(crate) fn record_restart(&mut self, interruption: &Interruption) {
+        let failure = interruption.failure().filter(|failure| failure.status == RankFailure::GONE);
+        self.last_failure = failure.map(RankFailure::to_string);
         self.ledger = None;
         self.scaler.take_if(|_| self.hosts.members().is_empty()); // another process is the leader now
     }

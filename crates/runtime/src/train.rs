@@ -1,11 +1,10 @@
-//! The training job that every rank runs, and the loop that restarts it after a failure or a membership
-//! change.
+//! The training job that every rank runs.
 
 mod input;
 mod input_files;
 mod partitioned;
 mod progress;
-mod recovery_policy;
+mod recovery;
 mod signature;
 mod validated_run;
 mod validation;
@@ -21,17 +20,18 @@ use crate::output_paths::{check_file, invalid_out_dir};
 use crate::run_dir::RunDir;
 use crate::signals;
 use dunlin::comm::Job;
+use dunlin::comm::session::Session;
 use dunlin::comm::{self, Cluster, Comm, Hosts};
 use dunlin::run::event::{Event, Outcome};
 use dunlin::run::{CHECKPOINT_SECONDS, Run};
 use dunlin::table::Params;
 use dunlin::train::staging::stage_inputs;
-use dunlin::train::{INTERRUPTED, Observer, Source, has_training_started};
+use dunlin::train::{INTERRUPTED, Observer, Source};
 use dunlin::{Error, Result};
 use dunlin_os::temp_dir::TempDir;
 use input::{Loader, resumed_fingerprint};
 use progress::ProgressPrinter;
-use recovery_policy::RetryBudget;
+use recovery::TrainingRun;
 use serde::{Deserialize, Serialize};
 use signature::Signature;
 use std::sync::atomic::Ordering;
@@ -111,6 +111,8 @@ struct TrainJob {
     resumed_fingerprint: Option<String>,
     /// Whether the run continues after a worker fails.
     can_recover: bool,
+    /// Whether a stop signal makes a worker leave while the run continues.
+    workers_can_leave: bool,
     /// Whether this attempt follows a failure, in which case the data format has already been logged.
     is_restart: bool,
     /// How workers on other hosts are validated. Processes on one host share their flags and files.
@@ -131,7 +133,7 @@ impl TrainJob {
     /// Returns the first error of any rank.
     fn run(
         run: &Run,
-        cluster: Cluster,
+        mut cluster: Cluster,
         source: Option<Source>,
         Output { quiet, events, exports }: Output,
         is_elastic: bool,
@@ -150,91 +152,30 @@ impl TrainJob {
             run.spare = Some(directory.path().into());
             run.checkpoint.seconds = Some(CHECKPOINT_SECONDS);
         }
-        let (mut cluster, mut retries) = (cluster, RetryBudget::default());
-        let to_json = |run: &Run| serde_json::to_string(run).map_err(|error| Error::Usage(error.to_string()));
+        // A worker may leave only if workers can also join at any time.
+        let has_min_workers = matches!(cluster, Cluster::Hosts(Hosts { least: Some(_), .. }));
+        let workers_can_leave = run.out.is_some()
+            && (run.cluster.starts_with("join") || (run.cluster == "env" && can_recover && has_min_workers));
         let admission = AdmissionController::new(&run, &mut cluster, control)
             .map(|controller| Arc::new(Mutex::new(controller)));
-        let mut job = TrainJob {
-            run: to_json(&run)?,
+        let job = TrainJob {
+            run: String::new(),
             quiet,
             events,
             exports,
             ranks_load_data: source.is_none(),
             resumed_fingerprint: resumed_fingerprint(&run),
             can_recover,
+            workers_can_leave,
             source: source.map(Arc::new),
             is_restart: false,
             validation: Validation::new(&run, &cluster, control),
             admission,
             control: control.clone(),
         };
-        loop {
-            control.clear_restart_request();
-            let result = cluster.run(&job);
-            control.set_can_drain(false);
-            let error = match result {
-                Ok(outcomes) => {
-                    let outcome = outcomes.into_iter().next();
-                    job.notify_admission(|controller| {
-                        outcome.iter().for_each(|outcome| controller.record_end(&outcome.reason))
-                    });
-                    return Ok(outcome);
-                }
-                Err(error) => error,
-            };
-            if let Some(rejection) = control.validation().rejection.take() {
-                return Err(rejection);
-            }
-            if control.is_draining() {
-                job.notify_admission(AdmissionController::record_drain);
-                return Ok(None);
-            }
-            let clock =
-                control.recovery_state().as_ref().and_then(|recovery_state| recovery_state.recovered_clock());
-            let next_attempt =
-                if is_elastic { retries.next_attempt(&error, clock, &run, &cluster) } else { None };
-            if let Some(attempt) = next_attempt {
-                job.notify_admission(|controller| controller.record_restart(&error));
-                (run, cluster) = attempt;
-                job.validation.iter_mut().for_each(|validation| validation.restart(&run));
-                let resumed_fingerprint = resumed_fingerprint(&run).or(job.resumed_fingerprint);
-                job = TrainJob {
-                    run: to_json(&run)?,
-                    resumed_fingerprint,
-                    source: None,
-                    is_restart: true,
-                    ..job
-                };
-                continue;
-            }
-            job.notify_admission(|controller| controller.record_failure(&error));
-            return Err(match error {
-                // A signal to the process group can kill a new process before it installs its handlers.
-                comm::Error::Lost(_) if INTERRUPTED.load(Ordering::Relaxed) && !has_training_started() => {
-                    Error::Interrupted("interrupted before training began; no progress was lost".into())
-                }
-                comm::Error::Failed { status: comm::RankFailure::INTERRUPTED, .. } if job.is_restart => {
-                    let hint =
-                        run.out.as_ref().map(|out| format!("; resume with --out {} --resume", out.display()));
-                    Error::Interrupted(format!(
-                        "interrupted while the ranks were reconnecting{}",
-                        hint.unwrap_or_default()
-                    ))
-                }
-                comm::Error::Lost(failure)
-                    if failure.rank == 0
-                        && job.admission.is_none()
-                        && matches!(cluster, Cluster::Hosts(_)) =>
-                {
-                    let cause = format!(
-                        "{}; to resume, run the same command with --resume on all hosts",
-                        failure.cause
-                    );
-                    comm::Error::Lost(comm::RankFailure { cause, ..failure }).into()
-                }
-                error => error.into(),
-            });
-        }
+        let mut training = TrainingRun::new(run, job, &cluster);
+        let result = Session::new(cluster).run(&mut training);
+        training.finish(result)
     }
 
     fn notify_admission(&self, action: impl FnOnce(&mut AdmissionController)) {
@@ -305,9 +246,7 @@ impl TrainJob {
         if run.memory.is_some() {
             dunlin_os::memory::release_large_allocations_when_freed();
         }
-        // A worker may leave only if workers can also join at any time.
-        let can_drain = comm.rank() > 0 && run.cluster.starts_with("join") && run.out.is_some();
-        self.control.set_can_drain(can_drain);
+        self.control.set_can_drain(comm.rank() > 0 && self.workers_can_leave);
         comm.waits.warn = Some(Box::new(|text| log_line(&format!("dunlin: warning: {text}"))));
         let shared_source = self.source(&run, comm)?;
         // The new source has adopted the recovery state. Dropping the old one frees its copies of the blocks.

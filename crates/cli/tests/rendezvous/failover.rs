@@ -26,7 +26,8 @@ fn a_former_leader_rejoins_once() {
     let mut successor = etcd.start_client(&dir, &command(&etcd), "");
     former_leader.wait_for_stderr(" 2 workers");
     former_leader.signal(Signal::STOP);
-    successor.wait_for_stderr("1 of 2 ranks connected");
+    successor.wait_for_stderr("rank 0 failed");
+    successor.wait_for_stderr(" 1 worker");
     former_leader.signal(Signal::CONT);
     successor.wait_for_stderr(" 2 workers");
     // These epochs span many of the former leader's renewal intervals, none of which may cause a restart.

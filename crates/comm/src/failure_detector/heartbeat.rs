@@ -1,7 +1,9 @@
 //! The background thread that sends heartbeats, detects failed peers and reports them to the *rank's thread*,
 //! which runs the job. The parent module describes the protocol.
 
-use super::{AbortPolicy, DetectorState, HeartbeatTimeout, Request, drain_waker, lock, print_error};
+use super::{
+    AbortPolicy, DetectorState, FailureDetector, HeartbeatTimeout, Request, drain_waker, lock, print_error,
+};
 use crate::connection::{Connection, ReadOutcome, ReceivePool, control_frame, wait};
 use crate::error::unreported_failure;
 use crate::progress::{Activity, RankProgress, truncate};
@@ -49,9 +51,6 @@ struct Heartbeat {
 struct Peer {
     rank: usize,
     connection: Connection,
-    /// Time since the last heartbeat. Only time during which this thread ran counts, so that a process that
-    /// was itself suspended does not blame its peers.
-    since_heartbeat: Duration,
     status: String,
     /// Whether the peer requests the progress of all ranks.
     wants_progress: bool,
@@ -72,7 +71,7 @@ pub(super) struct HeartbeatMonitor {
     waker: UnixStream,
     peers: Vec<Peer>,
     pool: ReceivePool,
-    heartbeat_timeout: Duration,
+    detector: FailureDetector<usize>,
     abort_policy: AbortPolicy,
     sent_status_version: u64,
     /// The progress counter in the last heartbeat.
@@ -93,10 +92,12 @@ impl HeartbeatMonitor {
         HeartbeatTimeout(heartbeat_timeout): HeartbeatTimeout,
         abort_policy: AbortPolicy,
     ) -> HeartbeatMonitor {
+        let now = shared.clock.now();
+        let mut detector = FailureDetector::new(heartbeat_timeout, now);
+        connections.iter().for_each(|(rank, _)| detector.record_heartbeat(*rank, now));
         let peer = |(rank, connection)| Peer {
             rank,
             connection,
-            since_heartbeat: Duration::ZERO,
             status: String::new(),
             wants_progress: false,
             sent_goodbye: false,
@@ -107,7 +108,7 @@ impl HeartbeatMonitor {
             waker,
             peers: connections.into_iter().map(peer).collect(),
             pool: ReceivePool::default(),
-            heartbeat_timeout,
+            detector,
             abort_policy,
             sent_status_version: 0,
             sent_progress: 0,
@@ -121,7 +122,6 @@ impl HeartbeatMonitor {
 
     /// Runs until the rank's thread requests a shutdown.
     pub(super) fn run(mut self) {
-        let mut last_check = self.shared.clock.now();
         loop {
             self.wait();
             let now = self.shared.clock.now();
@@ -132,8 +132,7 @@ impl HeartbeatMonitor {
             for index in 0..self.peers.len() {
                 self.read_peer(index, now);
             }
-            self.check_timeouts(now.since(last_check).min(HEARTBEAT_INTERVAL), now);
-            last_check = now;
+            self.check_timeouts(now);
             self.send_heartbeat(now);
             if self.has_ended(now) {
                 return;
@@ -216,7 +215,7 @@ impl HeartbeatMonitor {
             let _ = peer.connection.flush();
             let close_cause = match outcome {
                 Ok(ReadOutcome::Data) => {
-                    peer.since_heartbeat = Duration::ZERO;
+                    self.detector.record_heartbeat(rank, now);
                     None
                 }
                 Ok(ReadOutcome::WouldBlock) => return,
@@ -294,17 +293,10 @@ impl HeartbeatMonitor {
         }
     }
 
-    /// Checks for heartbeat timeouts and expired deadlines. `elapsed` is the time since the last check.
-    fn check_timeouts(&mut self, elapsed: Duration, now: Time) {
-        for index in 0..self.peers.len() {
-            let peer = &mut self.peers[index];
-            if peer.sent_goodbye || peer.is_closed || self.close_deadline.is_some() {
-                continue;
-            }
-            peer.since_heartbeat += elapsed;
-            if peer.since_heartbeat >= self.heartbeat_timeout {
-                let cause = format!("no heartbeat for {:.1} s", self.heartbeat_timeout.as_secs_f64());
-                let rank = peer.rank;
+    /// Checks for heartbeat timeouts and expired deadlines.
+    fn check_timeouts(&mut self, now: Time) {
+        for (rank, cause) in self.detector.poll(now) {
+            if self.peers.iter().any(|peer| peer.rank == rank && !peer.sent_goodbye && !peer.is_closed) {
                 self.confirm_failure(unreported_failure(rank, cause), now);
             }
         }

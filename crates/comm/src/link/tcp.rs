@@ -17,7 +17,7 @@ mod mesh;
 use super::spin::SpinPolicy;
 use super::{Link, Locality};
 use crate::connection::{Connection, READ_TIMEOUT};
-use crate::failure_detector::FailureDetector;
+use crate::failure_detector::HeartbeatThread;
 use crate::message::Service;
 use crate::time::Clock;
 use crate::wire::Frame;
@@ -34,7 +34,7 @@ const PREEMPTION_BACKOFF: (u32, u32) = (200, 20_000);
 
 /// One process's link to the TCP mesh.
 pub struct TcpLink {
-    detector: FailureDetector,
+    detector: HeartbeatThread,
     clock: Clock,
     spin: SpinPolicy,
     is_single_host: bool,
@@ -51,7 +51,7 @@ impl TcpLink {
     pub(crate) fn new(
         rank: usize,
         connections: Vec<(usize, Connection)>,
-        detector: FailureDetector,
+        detector: HeartbeatThread,
         should_busy_poll: bool,
     ) -> Result<TcpLink> {
         let is_single_host = connections.iter().all(|(_, connection)| connection.is_same_host());
@@ -82,7 +82,7 @@ impl TcpLink {
 /// A wait in progress. The rank's thread holds the mesh lock throughout.
 struct FrameWait<'a> {
     mesh: &'a mut Mesh,
-    detector: &'a FailureDetector,
+    detector: &'a HeartbeatThread,
     clock: &'a Clock,
     spin: &'a mut SpinPolicy,
 }

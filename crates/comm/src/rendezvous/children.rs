@@ -2,13 +2,12 @@
 //! process replaces the failed one.
 
 use super::handshake::{HandshakeListener, Identity};
-use super::membership::{JoinPolicy, SharedMembership};
 use super::processes::{Processes, RANK_VARIABLE};
-use super::resolve;
+use super::state::{JoinPolicy, SharedState};
 use crate::error::unreported_failure;
+use crate::membership::NodeId;
 use crate::time::{Clock, sleep};
 use crate::{Error, Result};
-use std::net::SocketAddr;
 use std::process::{Child, Command, Stdio};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -24,7 +23,7 @@ const REJOIN_TIMEOUT: Duration = Duration::from_secs(5);
 pub struct Children {
     /// The listener and the pending joins. Dropped before the processes are killed, so that waiting children
     /// exit on their own.
-    pub(super) membership: SharedMembership,
+    pub(super) state: SharedState,
     set: Arc<ChildSet>,
 }
 
@@ -57,7 +56,7 @@ impl Children {
     /// Takes the listener and token of the previous run. If there is no listener, kills all children and
     /// returns `None`.
     pub(super) fn take_listener(&self) -> Option<(HandshakeListener, String)> {
-        let listener = self.membership.lock().listener.take();
+        let listener = self.state.lock().listener.take();
         if listener.is_none() {
             self.wait_or_kill(Duration::ZERO);
         }
@@ -119,10 +118,9 @@ impl Children {
         Ok(())
     }
 
-    /// Records the start of a run with `ranks` ranks and returns its join policy.
-    pub(super) fn join_policy(&self, ranks: usize) -> JoinPolicy {
-        self.membership.lock().start_run((0..ranks).collect());
-        JoinPolicy { membership: self.membership.clone(), on_join_request: None, accepts_during_run: false }
+    /// Returns the join policy of a run.
+    pub(super) fn join_policy(&self) -> JoinPolicy {
+        JoinPolicy { state: self.state.clone(), on_join_request: None, accepts_during_run: false }
     }
 
     /// Waits for all children to exit, and kills any that remain after `timeout`.
@@ -180,7 +178,7 @@ pub(super) struct ChildSpec {
     /// Whether the surviving ranks recover from a failure.
     pub(super) recovers: bool,
     /// The address of rank 0.
-    pub(super) leader: SocketAddr,
+    pub(super) leader: String,
 }
 
 impl ChildSpec {
@@ -211,17 +209,7 @@ impl ChildSpec {
         };
         let ((rank, size, launcher), recovers, address, token): ((usize, usize, u32), bool, &str, String) =
             fields().filter(|((rank, size, _), ..)| (1..*size).contains(rank)).ok_or_else(invalid)?;
-        let (local_address, job) = (String::new(), String::new());
-        let identity = Identity {
-            rank,
-            size,
-            token,
-            address: local_address,
-            job,
-            label: String::new(),
-            uses_tls: false,
-            is_dynamic: false,
-        };
-        Ok(ChildSpec { identity, launcher, recovers, leader: resolve(address)? })
+        let identity = Identity::new(NodeId::random(), rank, size, token);
+        Ok(ChildSpec { identity, launcher, recovers, leader: address.into() })
     }
 }

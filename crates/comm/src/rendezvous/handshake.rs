@@ -8,6 +8,7 @@ mod client;
 
 use super::{MAX_RANKS, peer_credentials};
 use crate::connection::{control_frame, wait};
+use crate::membership::{Generation, NodeId};
 use crate::time::Clock;
 use crate::tls::{self, Side};
 use crate::wire::{Frame, HEADER_BYTES, Header, Kind, decode};
@@ -45,6 +46,10 @@ pub(crate) enum Role {
 pub(crate) struct Hello {
     version: String,
     pub(crate) role: Role,
+    pub(crate) node: NodeId,
+    /// See [`Identity::generation`].
+    pub(crate) generation: Generation,
+    /// On a control connection, the rank that the sender requests. On a data connection, its rank in the run.
     pub(crate) rank: usize,
     pub(crate) size: usize,
     token: String,
@@ -56,12 +61,13 @@ pub(crate) struct Hello {
 }
 
 /// The reply of rank 0 to an admitted process. The job is in the body of the frame.
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Welcome {
     /// The recipient's rank in this run.
     pub(crate) rank: usize,
-    /// The member ID with which the recipient rejoins after a restart.
-    pub(crate) member_id: usize,
+    pub(crate) generation: Generation,
+    /// The node of each rank.
+    pub(crate) nodes: Vec<NodeId>,
     /// The address of each rank.
     pub(crate) addresses: Vec<String>,
     pub(crate) job: String,
@@ -72,6 +78,12 @@ pub(crate) struct Welcome {
 /// The identity and credentials that this process uses in handshakes.
 #[derive(Clone, Debug)]
 pub(crate) struct Identity {
+    pub(crate) node: NodeId,
+    /// The generation of the run. Before the welcome, it is the last one in which this process took part, with the
+    /// term of the leader that it wants to join.
+    pub(crate) generation: Generation,
+    /// Whether this process is reconnecting to a leader that has admitted it before.
+    pub(crate) is_reconnecting: bool,
     pub(crate) rank: usize,
     pub(crate) size: usize,
     pub(crate) token: String,
@@ -87,10 +99,31 @@ pub(crate) struct Identity {
 }
 
 impl Identity {
+    /// Returns the identity of a new process on this host, without an address or a job.
+    pub(crate) fn new(node: NodeId, rank: usize, size: usize, token: String) -> Identity {
+        let (generation, address, job, label) = Default::default();
+        let (is_reconnecting, uses_tls, is_dynamic) = (false, false, false);
+        Identity {
+            node,
+            generation,
+            is_reconnecting,
+            rank,
+            size,
+            token,
+            address,
+            job,
+            label,
+            uses_tls,
+            is_dynamic,
+        }
+    }
+
     fn hello(&self, role: Role) -> Hello {
         Hello {
             version: CRATE_VERSION.into(),
             role,
+            node: self.node,
+            generation: self.generation,
             rank: self.rank,
             size: self.size,
             token: self.token.clone(),
@@ -114,7 +147,11 @@ impl Identity {
         if *size != self.size {
             return Some(format!("it expects {size} ranks, but this run has {}", self.size));
         }
-        if (*rank >= self.size && !self.is_dynamic) || *rank == self.rank {
+        let is_valid = match *rank {
+            UNASSIGNED_RANK => self.is_dynamic,
+            rank => rank < self.size && rank != self.rank,
+        };
+        if !is_valid {
             return Some(format!(
                 "it claims rank {rank}, which is invalid for a peer of rank {} in a cluster of {size}",
                 self.rank
@@ -228,6 +265,15 @@ impl HandshakeListener {
         Ok(HandshakeListener { listener, pending: Vec::new(), rejections: Vec::new() })
     }
 
+    /// Returns a second handle on the listening socket, without the pending connections.
+    ///
+    /// # Errors
+    /// Returns [`Error::Io`] if the process has too many open files.
+    pub(crate) fn try_clone(&self) -> Result<HandshakeListener> {
+        let listener = self.listener.try_clone().map_err(Error::io("duplicating a listener"))?;
+        Ok(HandshakeListener { listener, pending: Vec::new(), rejections: Vec::new() })
+    }
+
     /// Returns the underlying listener in blocking mode.
     ///
     /// # Errors
@@ -245,16 +291,9 @@ impl HandshakeListener {
         self.listener.local_addr().map_err(Error::io("getting the listener's address"))
     }
 
-    /// Waits briefly for connections and returns those with a valid hello. The wait also ends when one of
-    /// `other_streams` becomes readable.
-    pub(crate) fn poll(
-        &mut self,
-        identity: &Identity,
-        other_streams: &[&TcpStream],
-    ) -> Vec<(TcpStream, Hello)> {
-        let mut sources = self.sources();
-        sources.extend(other_streams.iter().map(|stream| PollFd::new(*stream, PollFlags::IN)));
-        wait(&mut sources, POLL_INTERVAL);
+    /// Waits briefly for connections and returns those with a valid hello.
+    pub(crate) fn poll(&mut self, identity: &Identity) -> Vec<(TcpStream, Hello)> {
+        wait(&mut self.sources(), POLL_INTERVAL);
         self.admit(identity)
     }
 
@@ -367,16 +406,7 @@ mod tests {
 
     #[test]
     fn version_mismatch_names_both_versions() {
-        let identity = |rank| Identity {
-            label: String::new(),
-            rank,
-            size: 2,
-            token: "t".into(),
-            address: String::new(),
-            job: String::new(),
-            uses_tls: false,
-            is_dynamic: false,
-        };
+        let identity = |rank| Identity::new(NodeId::random(), rank, 2, "t".into());
         let hello = identity(1).hello(Role::Control);
         assert_eq!(identity(0).rejection_reason(&hello), None);
         let text =

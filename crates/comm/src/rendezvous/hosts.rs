@@ -8,11 +8,15 @@ use super::environment::{self, LauncherEnv};
 use super::handshake::{
     Deadline, HandshakeListener, Identity, RUN_FINISHED, UNASSIGNED_RANK, reply_to_hello,
 };
-use super::membership::{JoinPolicy, SharedMembership, is_connected};
-use super::{DEFAULT_JOIN_TIMEOUT, DEFAULT_SETTLE_TIME, Quorum, Rendezvous, check_size, encode_job, resolve};
+use super::state::{JoinPolicy, SharedState};
+use super::{DEFAULT_JOIN_TIMEOUT, DEFAULT_SETTLE_TIME, Rendezvous, check_size, encode_job, resolve};
+pub use crate::election::LeaderResolver;
+use crate::election::{Election, Leader};
 use crate::failure_detector::{AbortPolicy, HeartbeatTimeout};
 use crate::job::Job;
 use crate::link::spin::has_core_per_rank;
+use crate::membership::{Generation, Quorum};
+use crate::session::{Group, Interruption, Role};
 use crate::time::sleep;
 use crate::{Buffer, Comm, Error, RankFailure, Result, tls};
 use addresses::bind_address;
@@ -63,21 +67,21 @@ pub struct Hosts {
     #[doc(alias = "on_join_request")]
     pub knocked: Option<fn()>,
     /// Leader discovery for a dynamic cluster whose leader can change. If set, `addresses` holds any address
-    /// that all hosts can reach.
+    /// that all hosts can reach. [`Hosts::with_election`] sets it.
     #[doc(alias = "leader_resolver")]
     pub chair: Option<LeaderResolver>,
     /// A description of this process, of at most 2 KiB, that rank 0 reads through [`Hosts::members`].
     pub label: String,
     /// The membership state, preserved across restarts.
     #[doc(alias = "membership")]
-    pub kept: SharedMembership,
+    pub kept: SharedState,
 }
 
 /// An active or pending member of the cluster.
 #[derive(Clone, Debug)]
 pub struct MemberInfo {
-    /// The member ID. Unlike the rank, it does not change at a restart, as long as both the process and the
-    /// leader are alive.
+    /// The member number. Unlike the rank, it does not change at a restart, unless the process or the leader has
+    /// failed.
     #[doc(alias = "member_id")]
     pub number: usize,
     /// Its [`Hosts::label`].
@@ -113,15 +117,10 @@ struct LocalNode {
     /// The identity of this process, whose rank may still be unassigned.
     identity: Identity,
     listener: HandshakeListener,
-    /// The address of rank 0.
-    leader: SocketAddr,
+    leader: Leader,
     /// The resolved [`Hosts::addresses`].
     resolved: Vec<SocketAddr>,
 }
-
-/// A callback that receives the address of this process and returns the leader's, or `None` while there is no
-/// leader. This process is the leader if the two are equal.
-pub type LeaderResolver = Arc<dyn Fn(&str) -> Option<String> + Send + Sync>;
 
 /// The default for [`Hosts::lost_after`]. Networks and hosts can both pause for several seconds.
 pub const DEFAULT_HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -130,6 +129,18 @@ pub const DEFAULT_HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(10);
 impl std::fmt::Debug for Hosts {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "Hosts {{ addresses: {:?}, rank: {:?}, .. }}", self.addresses, self.rank)
+    }
+}
+
+impl Group for Hosts {
+    fn role(&self) -> Option<Role> {
+        self.goes_on.then(|| Role::new(self.state().lock().table.is_some(), self.has_failover()))
+    }
+
+    fn prepare_recovery(&self, interruption: &Interruption) {
+        let mut state = self.state().lock();
+        state.is_recovering = state.generation.is_some();
+        interruption.failure().into_iter().for_each(|failure| state.fail(failure.rank));
     }
 }
 
@@ -152,7 +163,7 @@ impl Hosts {
             knocked: None,
             chair: None,
             label: String::new(),
-            kept: SharedMembership::default(),
+            kept: SharedState::default(),
         }
     }
 
@@ -173,16 +184,30 @@ impl Hosts {
         self.meets.is_some()
     }
 
+    /// Lets `election` choose the leader of this [dynamic](Hosts::dynamic) cluster, so that the run survives the
+    /// failure of rank 0.
+    #[must_use]
+    pub fn with_election(self, election: Arc<dyn Election>) -> Hosts {
+        self.state().lock().election = Some(election.clone());
+        Hosts { chair: Some(Arc::new(move |address| Some(election.campaign(address)?.address))), ..self }
+    }
+
     /// Returns whether a new leader can take over when rank 0 fails.
-    fn has_failover(&self) -> bool {
-        self.leader_resolver().is_some()
+    pub fn has_failover(&self) -> bool {
+        self.chair.is_some()
     }
 
-    fn leader_resolver(&self) -> Option<&LeaderResolver> {
-        self.chair.as_ref()
+    /// Returns the last generation in which this process took part, if any.
+    pub fn generation(&self) -> Option<Generation> {
+        self.state().lock().generation
     }
 
-    fn membership(&self) -> &SharedMembership {
+    fn election(&self) -> Option<Arc<dyn Election>> {
+        let resolver = self.chair.clone()?;
+        Some(self.state().lock().election.clone().unwrap_or_else(|| Arc::new(resolver)))
+    }
+
+    fn state(&self) -> &SharedState {
         &self.kept
     }
 
@@ -242,31 +267,25 @@ impl Hosts {
     /// Returns whether a worker is waiting to join and a slot is free. Meaningful only on rank 0, while a job
     /// runs or the communicator from [`Hosts::open`] is open.
     pub fn has_pending_join(&self) -> bool {
-        let state = self.membership().lock();
-        !state.pending_joins.is_empty() && state.members.len() < self.size()
+        let mut state = self.state().lock();
+        !state.waiting_workers().is_empty() && state.active_count() < self.size()
     }
 
     /// Returns the active members in rank order, followed by all pending workers, even if the cluster is
     /// full. Meaningful only on rank 0, while a job runs or the communicator from [`Hosts::open`] is open.
     /// The list is empty on other ranks.
     pub fn members(&self) -> Vec<MemberInfo> {
-        let state = self.membership().lock();
-        let members = state.labels.iter().map(|(member_id, label)| MemberInfo {
-            number: *member_id,
-            label: label.clone(),
-            waits: false,
-        });
-        let pending_joins = state
-            .pending_joins
-            .iter()
-            .filter(|pending| is_connected(pending) && !state.members.contains(&pending.1.rank));
+        let mut state = self.state().lock();
+        let Some(table) = state.current_table() else { return Vec::new() };
+        let mut members: Vec<MemberInfo> = (table.iter())
+            .map(|(number, peer)| MemberInfo {
+                number: number as usize,
+                label: peer.label.clone(),
+                waits: !table.is_active(number),
+            })
+            .collect();
+        members.sort_by_key(|member| member.waits);
         members
-            .chain(pending_joins.map(|(_, hello)| MemberInfo {
-                number: hello.rank,
-                label: hello.label.clone(),
-                waits: true,
-            }))
-            .collect()
     }
 
     /// Returns the local IP address that routes to `address`, a `host:port`, combined with the same port. No
@@ -285,8 +304,8 @@ impl Hosts {
             outcome => outcome,
         };
         if outcome.is_ok() {
-            let pending_joins = std::mem::take(&mut self.membership().lock().pending_joins);
-            for (stream, _) in pending_joins {
+            let connections = self.state().lock().take_connections();
+            for stream in connections {
                 let _ = reply_to_hello(
                     &stream,
                     &Err(RUN_FINISHED.into()),
@@ -308,33 +327,36 @@ impl Hosts {
     ) -> Result<LocalNode> {
         let resolved = self.resolve(deadline, || check(RendezvousStatus::Beginning))?;
         self.check_addresses(&resolved)?;
-        let (mut rank, mut leader) = (0, resolved[0]);
-        let (local_rank, listener, address) = self.bind_listener(&resolved)?;
-        match self.leader_resolver() {
-            None => rank = local_rank,
-            Some(resolver) => {
-                leader = dynamic::find_leader(&**resolver, &address, deadline, || {
+        let (requested_rank, listener, address) = self.bind_listener(&resolved)?;
+        let (rank, leader) = match self.election() {
+            None => (requested_rank, Leader::new(&self.addresses[0], 0)),
+            Some(election) => {
+                let leader = dynamic::find_leader(&*election, &address, deadline, || {
                     check(RendezvousStatus::Beginning)
                 })?;
-                let mut state = self.membership().lock();
-                state.set_leader(leader);
-                if resolve(&address)? != leader {
-                    rank = state.local_member_id.unwrap_or(UNASSIGNED_RANK);
-                }
+                (
+                    if dynamic::is_same_address(&leader.address, &address) { 0 } else { UNASSIGNED_RANK },
+                    leader,
+                )
             }
-        }
-        if rank != UNASSIGNED_RANK {
-            self.membership().lock().local_member_id = Some(rank);
+        };
+        let mut state = self.state().lock();
+        state.requested_rank = Some(rank);
+        if rank != 0 {
+            state.follow();
+        } else if self.goes_on {
+            // Keep listening if the rendezvous fails, because workers take a closed port for the leader's exit.
+            state.listener = Some(listener.try_clone()?);
         }
         let identity = Identity {
-            rank,
-            size: self.size(),
-            token: self.token.clone(),
+            generation: Generation { term: leader.term, ..state.generation.unwrap_or_default() },
+            is_reconnecting: rank != 0 && std::mem::take(&mut state.is_recovering) && !self.has_failover(),
             address,
             job: job.into(),
             label: self.label.clone(),
             uses_tls: self.is_remote(&resolved) && !self.insecure,
             is_dynamic: self.is_dynamic(),
+            ..Identity::new(state.node, rank, self.size(), self.token.clone())
         };
         Ok(LocalNode { identity, listener, leader, resolved })
     }
@@ -362,8 +384,9 @@ impl Hosts {
     /// Joins the cluster and returns a communicator, for programs that do not use [`Job`]. Shut it down with
     /// [`Comm::close`].
     ///
-    /// To recover from a failure, set [`Hosts::goes_on`], drop the communicator, and open the cluster that
-    /// [`Cluster::without`](crate::Cluster::without) returns.
+    /// To recover from failures, set [`Hosts::goes_on`] and call this from the workload of a
+    /// [`Session`](crate::session::Session). Alternatively, drop the communicator after a failure and open the cluster
+    /// that [`Cluster::without`](crate::Cluster::without) returns.
     ///
     /// # Blocking
     /// Blocks until all or enough ranks have joined.
@@ -410,43 +433,25 @@ impl Hosts {
         let mut abort_policy = AbortPolicy::new(recovers, |_| true);
         abort_policy.has_failover = self.has_failover();
         let local_address = identity.address.clone();
-        let mut check_leader =
-            dynamic::watch_leader(self.leader_resolver().map(Arc::as_ref), &local_address, leader);
+        let mut check_leader = dynamic::watch_leader(self.election(), &local_address, &leader);
         if rank == 0 {
             let (job_bytes, heartbeat_timeout) = (job()?, HeartbeatTimeout(heartbeat_timeout));
-            let (expected, has_run) = {
-                let state = self.membership().lock();
-                (state.expected_members(), state.has_run)
-            };
-            let min_ranks = configured_min_ranks.or(has_run.then_some(1));
-            let quorum = Quorum {
-                expected,
-                min_ranks,
-                settle_time: Some(rejoin_timeout),
-                membership: self.membership().clone(),
-            };
-            let (rendezvous, members) = Rendezvous::gather(
+            let min_ranks =
+                configured_min_ranks.unwrap_or(if self.generation().is_some() { 1 } else { size });
+            let rendezvous = Rendezvous::gather(
                 identity,
                 listener,
                 deadline,
                 job_bytes,
                 (heartbeat_timeout, abort_policy),
-                quorum,
+                (Quorum::new(min_ranks, size, rejoin_timeout), self.state()),
                 &mut |joined| {
                     check_leader()?;
-                    check(RendezvousStatus::Others {
-                        here: joined.len() + 1,
-                        least: min_ranks.unwrap_or(size),
-                        most: size,
-                    })
+                    check(RendezvousStatus::Others { here: joined.len() + 1, least: min_ranks, most: size })
                 },
             )?;
-            self.membership().lock().start_run(members);
-            let join_policy = Some(JoinPolicy {
-                membership: self.membership().clone(),
-                on_join_request,
-                accepts_during_run: true,
-            });
+            let join_policy =
+                Some(JoinPolicy { state: self.state().clone(), on_join_request, accepts_during_run: true });
             return Ok((
                 Rendezvous {
                     should_busy_poll: should_busy_poll(&rendezvous.addresses, &local_address),
@@ -457,7 +462,7 @@ impl Hosts {
             ));
         }
         let (rendezvous, welcome, bytes) =
-            Rendezvous::join(identity, listener, deadline, leader, abort_policy, |is_full| {
+            Rendezvous::join(identity, listener, deadline, &leader.address, abort_policy, |is_full| {
                 check_leader()?;
                 check(if is_full == Some(true) {
                     RendezvousStatus::Place
@@ -465,7 +470,7 @@ impl Hosts {
                     RendezvousStatus::Beginning
                 })
             })?;
-        self.membership().lock().join_run(welcome.member_id);
+        self.state().lock().enter(&welcome);
         if let Some(text) = self.host_list_conflict(&welcome.addresses, rank) {
             return Err(rendezvous.fail(Error::Launch(text)));
         }
@@ -497,7 +502,7 @@ impl Hosts {
     /// Returns the cluster without `failed_rank`, or `None` if rank 0 failed and there is no leader
     /// discovery.
     pub(crate) fn without(&self, failed_rank: usize) -> Option<Hosts> {
-        self.membership().remove_member(failed_rank);
+        self.state().lock().fail(failed_rank);
         (failed_rank != 0 || self.has_failover()).then(|| self.clone())
     }
 
@@ -505,8 +510,8 @@ impl Hosts {
     /// and the address to advertise.
     fn bind_listener(&self, resolved: &[SocketAddr]) -> Result<(usize, HandshakeListener, String)> {
         let (local_rank, listener) = {
-            let mut state = self.membership().lock();
-            (state.local_member_id.or(self.rank), state.listener.take())
+            let mut state = self.state().lock();
+            (state.requested_rank.or(self.rank), state.listener.take())
         };
         let is_remote = self.is_remote(resolved);
         if self.is_dynamic() {

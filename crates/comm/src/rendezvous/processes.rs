@@ -5,10 +5,12 @@
 
 use super::children::{ChildSpec, Children, SHUTDOWN_GRACE};
 use super::handshake::{Deadline, HandshakeListener, Identity, Welcome};
-use super::{DEFAULT_JOIN_TIMEOUT, Quorum, Rendezvous, check_size, encode_job};
+use super::{DEFAULT_JOIN_TIMEOUT, Rendezvous, check_size, encode_job};
 use crate::failure_detector::{AbortPolicy, HeartbeatTimeout, print_error};
 use crate::job::Job;
 use crate::link::spin::has_core_per_rank;
+use crate::membership::Quorum;
+use crate::session::{Group, Interruption, Role, Session, Workload};
 use crate::time::Clock;
 use crate::{Buffer, Error, RankFailure, Result};
 use std::io::Read;
@@ -75,14 +77,9 @@ impl Processes {
             None => (HandshakeListener::open(SocketAddr::from((Ipv4Addr::LOCALHOST, 0)))?, random_token()?),
         };
         let identity = Identity {
-            rank: 0,
-            size: self.ranks,
-            token,
             address: listener.address()?.to_string(),
             job: J::NAME.into(),
-            label: String::new(),
-            uses_tls: false,
-            is_dynamic: false,
+            ..Identity::new(children.state.lock().node, 0, self.ranks, token)
         };
         children.start_missing(self, &identity)?;
         let children_on_abort = children.clone();
@@ -92,13 +89,13 @@ impl Processes {
         });
         let detection = (HeartbeatTimeout::ONE_HOST, abort_policy);
         let job_bytes = encode_job(job)?;
-        let quorum = Quorum { membership: children.membership.clone(), ..Quorum::default() };
+        let quorum = (Quorum::new(self.ranks, self.ranks, Duration::ZERO), &children.state);
         let (leader_identity, clock) = (identity.clone(), Clock::start());
-        let (rendezvous, _) =
+        let rendezvous =
             Rendezvous::gather(identity, listener, deadline, job_bytes, detection, quorum, &mut |joined| {
-                children.supervise(self, &leader_identity, clock, |rank| joined.contains_key(&rank))
+                children.supervise(self, &leader_identity, clock, |rank| joined.contains(&rank))
             })?;
-        let join_policy = recovers.then(|| children.join_policy(self.ranks));
+        let join_policy = recovers.then(|| children.join_policy());
         let outcome =
             Rendezvous { should_busy_poll: has_core_per_rank(self.ranks), join_policy, ..rendezvous }
                 .run(job);
@@ -169,26 +166,43 @@ fn run_child(text: &str, jobs: &[JobEntry]) -> Result<()> {
     // A child suspended by SIGSTOP cannot notice that its launcher died, so request SIGCONT for that case. A
     // running child notices without a signal.
     let _ = dunlin_os::process::signal_on_parent_exit(rustix::process::Signal::CONT);
-    let mut outcome = run_job(join(&spec)?, jobs);
-    while let Err(Error::Lost(failure)) = &outcome
-        && spec.recovers
-        && (failure.status, failure.rank == 0) == (RankFailure::GONE, false)
-    {
-        // Retry the join, because rank 0 may be busy and not have noticed the failure yet. If rank 0 does not
-        // restart the run, report the original failure.
-        outcome = match join(&spec) {
-            Ok(joined) => run_job(joined, jobs),
-            Err(Error::Launch(_)) if parent_id() == spec.launcher => continue,
-            Err(_) => return outcome,
-        };
+    Session::new(spec).run(&mut ChildJobs { jobs, is_reconnecting: false })
+}
+
+impl Group for ChildSpec {
+    fn role(&self) -> Option<Role> {
+        self.recovers.then_some(Role::new(false, false))
     }
-    outcome
+
+    fn prepare_recovery(&self, _: &Interruption) {}
+}
+
+/// The workload of a child: whichever of `jobs` the launcher sends.
+struct ChildJobs<'a> {
+    jobs: &'a [JobEntry],
+    is_reconnecting: bool,
+}
+
+impl Workload<ChildSpec> for ChildJobs<'_> {
+    type Output = ();
+
+    fn resume(&mut self, spec: &ChildSpec) -> Result<()> {
+        let is_reconnecting = std::mem::replace(&mut self.is_reconnecting, true);
+        loop {
+            match join(spec, is_reconnecting) {
+                // Keep waiting, because rank 0 may be busy and not have noticed the failure yet.
+                Err(Error::Launch(_)) if is_reconnecting && parent_id() == spec.launcher => {}
+                joined => return run_job(joined?, self.jobs),
+            }
+        }
+    }
 }
 
 /// Joins the launcher and receives the job.
-fn join(spec: &ChildSpec) -> Result<(Rendezvous, Welcome, Buffer)> {
+fn join(spec: &ChildSpec, is_reconnecting: bool) -> Result<(Rendezvous, Welcome, Buffer)> {
     let listener = HandshakeListener::open(SocketAddr::from((Ipv4Addr::LOCALHOST, 0)))?;
-    let identity = Identity { address: listener.address()?.to_string(), ..spec.identity.clone() };
+    let identity =
+        Identity { address: listener.address()?.to_string(), is_reconnecting, ..spec.identity.clone() };
     // Check explicitly that the launcher is alive, because no connection closes if it dies before this
     // process connects. It may even die before this process can query its parent, which is why the launcher
     // passes its process ID.
@@ -201,7 +215,7 @@ fn join(spec: &ChildSpec) -> Result<(Rendezvous, Welcome, Buffer)> {
         identity,
         listener,
         Deadline::start(DEFAULT_JOIN_TIMEOUT),
-        spec.leader,
+        &spec.leader,
         abort_policy,
         check_launcher,
     )

@@ -1,12 +1,13 @@
 //! Forming the group and transferring state: at the start, after a failure and when ranks join.
 
-use super::{DataParallel, MembershipChange, SyncPoint, View, catch_change, new_sync};
+use super::{DataParallel, SyncPoint, View, catch_change, new_sync};
 use crate::algorithm::strategy_spec::StrategySpec;
 use crate::placement::Placement;
 use crate::replica::Mailbox;
 use crate::util::channel::MIGRATION;
 use crate::{Error, Result};
-use dunlin_comm::{self as comm, Buffer, Cluster, Comm, Message, RankFailure};
+use dunlin_comm::session::Workload;
+use dunlin_comm::{self as comm, Buffer, Comm, Hosts, Message, RankFailure};
 use serde::{Deserialize, Serialize};
 
 /// The status that each rank shares at a rendezvous.
@@ -22,6 +23,32 @@ struct RankStatus {
     is_between_steps: bool,
     is_overlap_disabled: bool,
     views: Vec<View>,
+}
+
+/// The recovery of a group whose synchronization was interrupted at `point`.
+struct Regrouping<'a> {
+    group: &'a mut DataParallel,
+    point: SyncPoint,
+    parameters: &'a mut [f32],
+}
+
+impl Workload<Hosts> for Regrouping<'_> {
+    /// The result of [`DataParallel::regroup`].
+    type Output = Result<bool>;
+
+    fn resume(&mut self, _: &Hosts) -> comm::Result<Result<bool>> {
+        let Regrouping { group, point, parameters } = self;
+        group.comm = None;
+        group.reduced.clear();
+        match group.rendezvous(*point).and_then(|statuses| group.catch_up(&statuses, *point, parameters)) {
+            Err(Error::Comm(error)) => Err(error),
+            outcome => Ok(outcome),
+        }
+    }
+
+    fn progress(&self) -> u64 {
+        self.group.step + self.group.transactions.committed
+    }
 }
 
 impl DataParallel {
@@ -51,7 +78,7 @@ impl DataParallel {
             let change = match catch_change(self.comm().map(drop))? {
                 Ok(()) => {
                     self.comm.take().into_iter().for_each(Comm::restart_for_join);
-                    MembershipChange::Joining
+                    comm::Error::Failed { status: RankFailure::JOINING, text: "workers are joining".into() }
                 }
                 Err(change) => change,
             };
@@ -64,31 +91,20 @@ impl DataParallel {
     /// synchronization that was interrupted at `point`.
     pub(super) fn regroup(
         &mut self,
-        mut change: MembershipChange,
+        change: comm::Error,
         point: SyncPoint,
         parameters: &mut [f32],
     ) -> Result<bool> {
-        loop {
-            self.comm = None;
-            self.reduced.clear();
-            if let MembershipChange::Failed(rank) = change {
-                let Some(Cluster::Hosts(hosts)) = Cluster::Hosts(self.hosts.clone()).without(rank) else {
-                    return Err(Error::Usage("recovery is supported only for clusters of hosts".into()));
-                };
-                self.hosts = hosts;
-            }
-            let outcome =
-                self.rendezvous(point).and_then(|statuses| self.catch_up(&statuses, point, parameters));
-            match catch_change(outcome)? {
-                Ok(is_synchronized) => return Ok(is_synchronized),
-                Err(next) => change = next, // The membership changed again.
-            }
-        }
+        // The workload borrows all of `self`, so it cannot also lend the session.
+        let mut session = self.session.clone();
+        let outcome = session.recover(change, &mut Regrouping { group: self, point, parameters });
+        self.session = session;
+        outcome?
     }
 
     /// Opens the cluster and exchanges the status of all ranks.
     fn rendezvous(&mut self, point: SyncPoint) -> Result<Vec<RankStatus>> {
-        let mut comm = self.hosts.open()?;
+        let mut comm = self.session.group().open()?;
         comm.waits.stall_timeout = self.timeout;
         let (rank, size) = (comm.rank(), comm.size());
         let status = RankStatus {

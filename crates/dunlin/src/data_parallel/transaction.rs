@@ -4,7 +4,7 @@
 //! rank can pass the barrier only when every rank has all results. After a failure the survivors therefore
 //! keep their results if any of them has passed it, and otherwise all repeat the transaction.
 
-use super::{DataParallel, MembershipChange, SyncPoint, catch_change};
+use super::{DataParallel, SyncPoint, catch_change};
 use crate::{Error, Result};
 use dunlin_comm::collective::{Number, Op};
 use dunlin_comm::{Buffer, Message};
@@ -16,7 +16,7 @@ pub(super) struct Transactions {
     /// The highest `committed` count of any rank at the last rendezvous.
     pub(super) committed_anywhere: u64,
     /// The membership change that interrupted the current transaction.
-    interruption: Option<MembershipChange>,
+    interruption: Option<dunlin_comm::Error>,
 }
 
 impl DataParallel {
@@ -92,7 +92,6 @@ impl DataParallel {
             return Ok(None);
         }
         let outcome = catch_change(collective(self))?;
-        self.transactions.interruption = outcome.as_ref().err().copied();
-        Ok(outcome.ok())
+        Ok(outcome.map_err(|change| self.transactions.interruption = Some(change)).ok())
     }
 }

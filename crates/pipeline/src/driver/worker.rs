@@ -5,6 +5,7 @@ use crate::ledger::Event;
 use crate::model::LayeredModel;
 use crate::protocol::{Envelope, Machine, PipelineMessage};
 use crate::worker::{StopReason, Worker};
+use dunlin_comm::session::{Interruption, Session, Workload};
 use dunlin_comm::time::{Clock, sleep};
 use dunlin_comm::{Endpoint, EndpointEvent, Error, Hosts, RankFailure, Result};
 use std::sync::Arc;
@@ -45,11 +46,10 @@ pub fn run_worker(
         data,
         has_logged: false,
         leader: LeaderStatus::Disconnected(Clock::start(), String::new()),
+        model,
+        hooks,
     };
-    driver.worker.join();
-    while driver.worker.stop_reason.is_none() && driver.should_continue(hosts, hooks)? {
-        driver.poll_once(model)?;
-    }
+    Session::new(Hosts { goes_on: true, ..hosts.clone() }).run(&mut driver)?;
     send_all(Some(&driver.endpoint), &mut driver.worker.outbox);
     match driver.worker.stop_reason {
         Some(StopReason::Rejected(reason)) => {
@@ -61,8 +61,10 @@ pub fn run_worker(
 }
 
 /// A worker and its endpoint.
-struct WorkerDriver {
+struct WorkerDriver<'a> {
     endpoint: Endpoint,
+    model: &'a mut dyn LayeredModel,
+    hooks: &'a mut dyn RunHooks,
     worker: Worker,
     data: u64,
     leader: LeaderStatus,
@@ -77,11 +79,41 @@ enum LeaderStatus {
     Disconnected(Clock, String),
 }
 
-impl WorkerDriver {
+/// Pipelines keep their connections when the layout changes, so only a failure of the leader interrupts a worker.
+impl Workload<Hosts> for WorkerDriver<'_> {
+    type Output = ();
+
+    fn resume(&mut self, hosts: &Hosts) -> Result<()> {
+        self.worker.join();
+        while self.worker.stop_reason.is_none() && self.should_continue(hosts)? {
+            self.poll_once()?;
+        }
+        Ok(())
+    }
+
+    fn suspend(&mut self, interruption: &Interruption) -> bool {
+        let Interruption::LeaderFailed(failure) = interruption else { return false };
+        let last_error = format!("; last error: {}", failure.cause);
+        match &mut self.leader {
+            LeaderStatus::Connected(_) => {
+                self.leader = LeaderStatus::Disconnected(Clock::start(), last_error)
+            }
+            LeaderStatus::Disconnected(_, stored_error) => *stored_error = last_error,
+        }
+        sleep(RECONNECT_DELAY);
+        // Drop the queued events. They belong to an obsolete layout, or report the same failure for the
+        // connection in the other direction.
+        while self.endpoint.next(Duration::ZERO).is_some() {}
+        self.endpoint.forget(&self.worker.leader);
+        true
+    }
+}
+
+impl WorkerDriver<'_> {
     /// Searches for a leader if there is none, and handles control requests. Returns false if the process
     /// should exit.
-    fn should_continue(&mut self, hosts: &Hosts, hooks: &mut dyn RunHooks) -> Result<bool> {
-        let WorkerDriver { endpoint, worker, .. } = self;
+    fn should_continue(&mut self, hosts: &Hosts) -> Result<bool> {
+        let WorkerDriver { endpoint, worker, hooks, .. } = self;
         if let LeaderStatus::Disconnected(clock, last_error) = &self.leader {
             let disconnected_for = Duration::from_secs_f64(clock.now().seconds());
             if disconnected_for > DRAIN_TIMEOUT && worker.is_draining() {
@@ -132,10 +164,10 @@ impl WorkerDriver {
 
     /// Handles one message or, if there is none, runs one forward or backward pass. Messages come first
     /// because they may cancel work or unblock other workers.
-    fn poll_once(&mut self, model: &mut dyn LayeredModel) -> Result<()> {
+    fn poll_once(&mut self) -> Result<()> {
         send_all(Some(&self.endpoint), &mut self.worker.outbox);
         let event = self.endpoint.next(Duration::ZERO);
-        if event.is_none() && self.worker.run_next_pass(model).inspect_err(|error| self.fail(error))? {
+        if event.is_none() && self.worker.run_next_pass(self.model).inspect_err(|error| self.fail(error))? {
             return Ok(());
         }
         match event.or_else(|| self.endpoint.next(IDLE_TIMEOUT)) {
@@ -151,31 +183,28 @@ impl WorkerDriver {
                     }
                 }
                 self.worker
-                    .handle(model, &from, header, message.body)
+                    .handle(self.model, &from, header, message.body)
                     .inspect_err(|error| self.fail(error))?;
             }
-            Some(EndpointEvent::Gone { who: peer, why }) => self.handle_disconnect(peer, &why),
+            Some(EndpointEvent::Gone { who: peer, why }) => self.handle_disconnect(peer, why)?,
         }
         Ok(())
     }
 
-    fn handle_disconnect(&mut self, peer: String, why: &str) {
-        let last_error = format!("; last error: {why}");
-        match &mut self.leader {
-            LeaderStatus::Connected(name) if peer == *name || peer == self.worker.leader => {
-                self.leader = LeaderStatus::Disconnected(Clock::start(), last_error)
-            }
-            LeaderStatus::Disconnected(_, stored_error) if peer == self.worker.leader => {
-                *stored_error = last_error
-            }
-            _ => return self.worker.report_unreachable(peer), // The leader decides how to recover.
+    /// Handles a broken connection. Returns [`Error::Lost`] if `peer` is the leader.
+    fn handle_disconnect(&mut self, peer: String, cause: String) -> Result<()> {
+        if peer == self.worker.leader
+            || matches!(&self.leader, LeaderStatus::Connected(name) if peer == *name)
+        {
+            return Err(Error::Lost(RankFailure {
+                rank: 0,
+                cause,
+                held: String::new(),
+                status: RankFailure::GONE,
+            }));
         }
-        sleep(RECONNECT_DELAY);
-        // Drop the queued events. They belong to an obsolete layout, or report the same failure for the
-        // connection in the other direction.
-        while self.endpoint.next(Duration::ZERO).is_some() {}
-        self.endpoint.forget(&self.worker.leader);
-        self.worker.join();
+        self.worker.report_unreachable(peer); // The leader decides how to recover.
+        Ok(())
     }
 
     /// Reports an error that ends the entire run.

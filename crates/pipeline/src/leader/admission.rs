@@ -4,7 +4,8 @@
 use super::{FULL_REPLICA, Leader, Member, Phase};
 use crate::ledger::Event;
 use crate::protocol::{Envelope, Machine, PipelineMessage, WorkerState};
-use dunlin_comm::{Buffer, Result};
+use dunlin_comm::session::NodeId;
+use dunlin_comm::{Buffer, Result, Time};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
@@ -19,7 +20,8 @@ impl Leader {
         now: f64,
     ) -> Result<()> {
         self.handle_failure(from, "it rejoined", now)?;
-        if ![0, self.run].contains(&worker_state.run) && !self.members.is_empty() {
+        let is_full_replica = self.members.get(FULL_REPLICA).is_none();
+        if ![0, self.run].contains(&worker_state.run) && !is_full_replica {
             // The worker's state belongs to another run, and the worker may even be running a different
             // script, so tell it to exit.
             self.outbox.push(Envelope {
@@ -29,29 +31,20 @@ impl Leader {
             });
             return Ok(());
         }
-        let id = if self.members.is_empty() { FULL_REPLICA } else { self.last_worker_id + 1 };
-        if id != FULL_REPLICA {
-            self.last_worker_id = id;
-            let Machine { host, zone, stays: is_on_demand } = machine.clone();
-            self.prober.add_worker(id, from);
-            self.events.push(Event::Came { worker: id, host, zone, stays: is_on_demand });
-        }
-        self.highest_view = self.highest_view.max(worker_state.view);
+        let Machine { host, zone, stays: is_on_demand } = machine.clone();
+        self.members.observe_sequence(worker_state.view);
         self.prior_steps = self.prior_steps.max(worker_state.steps);
         let is_current = worker_state.steps == self.steps && !matches!(self.phase, Phase::Gathering { .. });
         let layers = if is_current { worker_state.layers.iter().copied().collect() } else { BTreeSet::new() };
         let name = from.to_string();
-        let member = Member {
-            name,
-            machine,
-            worker_state,
-            global_values,
-            layers,
-            role: None,
-            is_draining: false,
-            is_released: false,
-        };
-        self.members.insert(id, member);
+        let member =
+            Member { name, machine, worker_state, global_values, layers, role: None, is_released: false };
+        let requested_id = is_full_replica.then_some(FULL_REPLICA);
+        let id = self.members.join(NodeId::from_name(from), requested_id, member, Time::from_seconds(now));
+        if !is_full_replica {
+            self.prober.add_worker(id, from);
+            self.events.push(Event::Came { worker: id, host, zone, stays: is_on_demand });
+        }
         self.send(id, PipelineMessage::Welcome { spec: self.spec.clone(), run: self.run }, &Arc::default());
         if matches!(self.phase, Phase::Training { .. }) {
             self.query_policy(now); // Start planning now, so that the decision is ready at the end of this step.

@@ -14,23 +14,23 @@ impl Leader {
     /// Returns whether a role should move to another worker. That is the case if its worker is draining, or
     /// if the policy has deprioritized its worker and a spare one is available.
     pub(super) fn needs_reassignment(&self) -> bool {
-        let has_spare = self.eligible().any(|(id, member)| member.role.is_none() && !self.policy.shuns(*id));
+        let has_spare = self.eligible().any(|(id, member)| member.role.is_none() && !self.policy.shuns(id));
         let mut assigned =
-            self.members.iter().filter(|(id, member)| **id != FULL_REPLICA && member.role.is_some());
-        assigned.any(|(id, member)| member.is_draining || (has_spare && self.policy.shuns(*id)))
+            self.members.iter().filter(|(id, member)| *id != FULL_REPLICA && member.role.is_some());
+        assigned.any(|(id, _)| self.members.is_draining(id) || (has_spare && self.policy.shuns(id)))
     }
 
     /// Assigns the roles of `layout` so that the fewest bytes move, avoiding deprioritized workers where
     /// possible.
     pub(super) fn roles(&self, eligible: &[u64], layout: Layout) -> BTreeMap<u64, Role> {
-        let name = |id: &u64| self.members.get(id).map(|member| member.name.clone()).unwrap_or_default();
+        let name = |id: &u64| self.members.get(*id).map(|member| member.name.clone()).unwrap_or_default();
         let (stages, pipelines) = (self.policy.cut(layout.stages), layout.pipelines as usize);
         let slots = (0..layout.machines() as usize).map(|slot| (slot / pipelines, slot % pipelines));
         let slots: Vec<(usize, usize)> = slots.collect();
         let bytes = |layer: u32| self.policy.bytes(layer);
         let prohibitive_cost = 1.0 + (0..self.spec.layers).map(bytes).sum::<f64>() * pipelines as f64;
         let transfer_cost = |id: &u64, stage: usize| -> f64 {
-            let held = self.members.get(id).map(|member| &member.layers);
+            let held = self.members.get(*id).map(|member| &member.layers);
             let lacks = |layer: &u32| held.is_none_or(|held| !held.contains(layer));
             let penalty = if self.policy.shuns(*id) { prohibitive_cost } else { 0.0 };
             penalty + stages[stage].layers.clone().filter(lacks).map(bytes).sum::<f64>()
@@ -83,8 +83,9 @@ impl Leader {
     pub(super) fn sources(&self, roles: &BTreeMap<u64, Role>) -> Result<BTreeMap<u64, Vec<(u32, String)>>> {
         let mut bytes_sent: BTreeMap<u64, f64> = BTreeMap::new();
         let mut sources: BTreeMap<u64, Vec<(u32, String)>> = BTreeMap::new();
-        let lacks =
-            |id: &u64, layer: u32| !self.members.get(id).is_some_and(|member| member.layers.contains(&layer));
+        let lacks = |id: &u64, layer: u32| {
+            !self.members.get(*id).is_some_and(|member| member.layers.contains(&layer))
+        };
         let required = roles.iter().flat_map(|(id, role)| role.layers.clone().map(move |layer| (id, layer)));
         for (id, layer) in required.filter(|(id, layer)| lacks(id, *layer)) {
             let holders = self.members.iter().filter(|(_, other)| other.layers.contains(&layer));
@@ -100,7 +101,7 @@ impl Leader {
                     self.steps
                 )));
             };
-            *bytes_sent.entry(*from).or_default() += self.policy.bytes(layer);
+            *bytes_sent.entry(from).or_default() += self.policy.bytes(layer);
             sources.entry(*id).or_default().push((layer, holder.name.clone()));
         }
         Ok(sources)

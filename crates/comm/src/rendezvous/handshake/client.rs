@@ -4,12 +4,15 @@
 use super::{Deadline, FrameReader, Identity, POLL_INTERVAL, RUN_FINISHED, Role, Welcome, write_blocking};
 use crate::connection::{control_frame, wait};
 use crate::error::unreported_failure;
+use crate::rendezvous::resolve;
+use crate::session::{CLOSED_BEFORE_WELCOME, LEADER_EXITED};
 use crate::time::{Clock, sleep};
 use crate::tls::{self, Side};
 use crate::wire::{Frame, Kind, VERSION};
 use crate::{Buffer, Error, Result};
 use rustix::event::{PollFd, PollFlags};
 use rustix::net::sockopt;
+use std::io::ErrorKind;
 use std::net::{SocketAddr, TcpStream};
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,28 +21,34 @@ use std::time::Duration;
 /// would send something else.
 const ACK_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Connects to `peer` and sends a hello. Retries if the connection is refused, or if the handshake times out
-/// or is reset. `name` identifies the peer in errors.
+/// The delay between attempts to reach a host by name, each of which queries DNS.
+const DNS_RETRY_INTERVAL: Duration = Duration::from_millis(250);
+
+/// Connects to `peer`, a `host:port`, and sends a hello. Retries if the connection is refused, or if the handshake
+/// times out or is reset. Each attempt resolves the host again, because a restarted pod keeps its name but gets a new
+/// address. `name` identifies the peer in errors.
 ///
 /// # Blocking
 /// Blocks until connected or until `deadline`. `check` is called periodically and may abort the wait.
 ///
 /// # Errors
-/// Returns [`Error::Launch`] if the peer cannot be reached, or the error of `check`.
+/// Returns [`Error::Launch`] if the peer cannot be reached, [`Error::Lost`] if this process is reconnecting and the
+/// leader has exited, or the error of `check`.
 pub(crate) fn connect(
     name: &str,
-    peer: SocketAddr,
+    peer: &str,
     role: Role,
     identity: &Identity,
     deadline: Deadline,
     mut check: impl FnMut() -> Result<()>,
 ) -> Result<TcpStream> {
+    let retry_interval = if peer.parse::<SocketAddr>().is_ok() { POLL_INTERVAL } else { DNS_RETRY_INTERVAL };
     loop {
         check()?;
         let attempt_timeout = deadline.remaining().clamp(Duration::from_millis(1), Duration::from_secs(1));
-        let error = match TcpStream::connect_timeout(&peer, attempt_timeout) {
+        let error = match resolve(peer).map(|address| TcpStream::connect_timeout(&address, attempt_timeout)) {
             // Connecting to an unused local port can connect the socket to itself.
-            Ok(stream) if stream.local_addr().ok() != stream.peer_addr().ok() => {
+            Ok(Ok(stream)) if stream.local_addr().ok() != stream.peer_addr().ok() => {
                 match handshake(stream, role, identity, attempt_timeout) {
                     Ok(stream) => return Ok(stream),
                     Err(Error::Launch(reason)) => {
@@ -49,14 +58,19 @@ pub(crate) fn connect(
                     Err(error) => return Err(error),
                 }
             }
-            Ok(_) => "no process is listening there".to_string(),
+            Ok(Ok(_)) => "no process is listening there".to_string(),
+            Ok(Err(error)) if error.kind() == ErrorKind::ConnectionRefused && identity.is_reconnecting => {
+                return Err(Error::Lost(unreported_failure(0, LEADER_EXITED.into())));
+            }
+            Ok(Err(error)) => error.to_string(),
+            Err(Error::Launch(reason)) => reason,
             Err(error) => error.to_string(),
         };
         if deadline.has_passed() {
             let seconds = deadline.seconds();
             return Err(Error::Launch(format!("cannot reach {name} at {peer} within {seconds} s: {error}")));
         }
-        sleep(POLL_INTERVAL.min(deadline.remaining()));
+        sleep(retry_interval.min(deadline.remaining()));
     }
 }
 
@@ -104,14 +118,14 @@ pub(crate) fn receive_welcome(
     let mut reader = FrameReader::new(crate::wire::MAX_HEAD + crate::wire::MAX_BODY);
     let mut partial = None;
     // The acknowledgment timeout only detects an unrelated program on the port. It does not apply with TLS,
-    // which has already authenticated the leader, or to elastic workers without a fixed rank, which must be
-    // able to wait for a paused leader.
-    let expects_prompt_reply = !identity.uses_tls && identity.rank < identity.size;
+    // which has already authenticated the leader, or to workers that reconnect or have no fixed rank, which
+    // must be able to wait for a paused leader.
+    let expects_prompt_reply =
+        !identity.uses_tls && identity.rank < identity.size && !identity.is_reconnecting;
     loop {
-        let frame = reader.advance(&mut &*stream).map_err(|error| match stream.peek(&mut [0]) {
-            Ok(0) => {
-                let cause = "its connection closed before this process had joined".into();
-                Error::Lost(unreported_failure(0, cause))
+        let frame = reader.advance(&mut &*stream).map_err(|error| match (&error, stream.peek(&mut [0])) {
+            (Error::Io { .. }, _) | (_, Ok(0)) => {
+                Error::Lost(unreported_failure(0, CLOSED_BEFORE_WELCOME.into()))
             }
             _ => Error::Launch(format!("the handshake with rank 0 failed: {error}")),
         })?;
@@ -148,30 +162,23 @@ pub(crate) fn receive_welcome(
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::membership::NodeId;
     use crate::rendezvous::handshake::HandshakeListener;
     use std::thread::{JoinHandle, spawn};
 
     fn identity(rank: usize, uses_tls: bool) -> Identity {
-        let (address, job, label) = Default::default();
-        Identity {
-            rank,
-            size: 2,
-            token: "a sufficiently long token".into(),
-            address,
-            job,
-            label,
-            uses_tls,
-            is_dynamic: true,
-        }
+        let identity = Identity::new(NodeId::random(), rank, 2, "a sufficiently long token".into());
+        Identity { uses_tls, is_dynamic: true, ..identity }
     }
 
     /// Opens a listener and starts a TLS client that tries to connect for `seconds`.
     fn start_client(seconds: u64) -> (HandshakeListener, JoinHandle<Result<TcpStream>>) {
         let listener = HandshakeListener::open(([127, 0, 0, 1], 0).into()).unwrap();
-        let (peer, deadline) = (listener.address().unwrap(), Deadline::start(Duration::from_secs(seconds)));
+        let (peer, deadline) =
+            (listener.address().unwrap().to_string(), Deadline::start(Duration::from_secs(seconds)));
         (
             listener,
-            spawn(move || connect("rank 0", peer, Role::Control, &identity(1, true), deadline, || Ok(()))),
+            spawn(move || connect("rank 0", &peer, Role::Control, &identity(1, true), deadline, || Ok(()))),
         )
     }
 
@@ -181,7 +188,7 @@ mod tests {
         server: &Identity,
     ) -> Result<TcpStream> {
         while !client.is_finished() {
-            listener.poll(server, &[]);
+            listener.poll(server);
         }
         client.join().unwrap()
     }

@@ -2,16 +2,21 @@
 //! ports.
 
 use super::addresses::{bind_address, wildcard_ip};
+use crate::election::{Election, Leader};
 use crate::error::unreported_failure;
 use crate::rendezvous::handshake::{Deadline, HandshakeListener, UNASSIGNED_RANK};
 use crate::rendezvous::resolve;
 use crate::time::sleep;
 use crate::{Error, Result};
+use std::io::ErrorKind;
 use std::net::{IpAddr, SocketAddr, TcpStream, UdpSocket};
+use std::sync::Arc;
 use std::time::Duration;
 
 /// Number of ports after the leader's port that workers try. A firewall must allow this range.
 const WORKER_PORTS: u16 = 100;
+/// Interval between campaigns while there is no reachable leader.
+const ELECTION_POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Interval between checks for a new leader during rendezvous.
 const LEADER_POLL_INTERVAL: Duration = Duration::from_secs(2);
 
@@ -66,28 +71,29 @@ pub(crate) fn open(
     Ok((rank.unwrap_or(UNASSIGNED_RANK), listener, advertised_address(port)))
 }
 
-/// Waits until `resolver` names a reachable leader and returns its address. `local_address` is the address of
-/// this process.
+/// Waits until `election` names a reachable leader. `local_address` is the address of this process.
 ///
 /// # Errors
 /// Returns [`Error::Launch`] if there is no leader by `deadline`, or the error of `check`.
 pub(super) fn find_leader(
-    resolver: &(dyn Fn(&str) -> Option<String> + Send + Sync),
+    election: &dyn Election,
     local_address: &str,
     deadline: Deadline,
     mut check: impl FnMut() -> Result<()>,
-) -> Result<SocketAddr> {
+) -> Result<Leader> {
+    let mut last_dead = None;
     loop {
-        if let Some(address) = resolver(local_address) {
-            let resolved = resolve(&address);
+        if let Some(leader) = election.campaign(local_address) {
             // Check that the leader is reachable, because a failed leader keeps its lease for a few seconds.
-            let is_reachable = |candidate: &SocketAddr| {
-                TcpStream::connect_timeout(candidate, Duration::from_secs(1)).is_ok()
-            };
-            if let Some(candidate) =
-                resolved.ok().filter(|candidate| address == local_address || is_reachable(candidate))
-            {
-                return Ok(candidate);
+            let connected = if leader.address == local_address { Ok(()) } else { probe(&leader) };
+            if connected.is_ok() {
+                return Ok(leader);
+            }
+            if connected == Err(ErrorKind::ConnectionRefused) {
+                election.report_dead(&leader);
+                if last_dead.replace(leader.clone()) != Some(leader) {
+                    continue; // The next campaign can win at once.
+                }
             }
         }
         check()?;
@@ -95,23 +101,34 @@ pub(super) fn find_leader(
             let seconds = deadline.seconds();
             return Err(Error::Launch(format!("no leader was elected within {seconds} s")));
         }
-        sleep(Duration::from_millis(200));
+        sleep(ELECTION_POLL_INTERVAL);
     }
 }
 
-/// Returns a check that fails with [`Error::Lost`] once `resolver` names a leader other than `leader`. It
-/// ends the rendezvous on a leader that has been replaced, and on the workers that wait for that leader.
+/// Checks that `leader` accepts connections.
+fn probe(leader: &Leader) -> std::result::Result<(), ErrorKind> {
+    let address = resolve(&leader.address).map_err(|_| ErrorKind::NotFound)?;
+    TcpStream::connect_timeout(&address, Duration::from_secs(1)).map(drop).map_err(|error| error.kind())
+}
+
+/// Returns whether two `host:port` strings name the same socket.
+pub(super) fn is_same_address(left: &str, right: &str) -> bool {
+    left == right || resolve(left).is_ok_and(|left| resolve(right).is_ok_and(|right| left == right))
+}
+
+/// Returns a check that fails with [`Error::Lost`] once `election` names a leader other than `leader`. It ends the
+/// rendezvous on a leader that has been replaced, and on the workers that wait for that leader.
 pub(super) fn watch_leader(
-    resolver: Option<impl Fn(&str) -> Option<String>>,
+    election: Option<Arc<dyn Election>>,
     local_address: &str,
-    leader: SocketAddr,
+    leader: &Leader,
 ) -> impl FnMut() -> Result<()> {
     let mut next_poll = Deadline::start(LEADER_POLL_INTERVAL);
     move || {
-        let Some(resolver) = resolver.as_ref().filter(|_| next_poll.has_passed()) else { return Ok(()) };
-        let current = resolver(local_address).and_then(|address| resolve(&address).ok());
+        let Some(election) = election.as_ref().filter(|_| next_poll.has_passed()) else { return Ok(()) };
+        let current = election.campaign(local_address);
         next_poll = Deadline::start(LEADER_POLL_INTERVAL);
-        if current.is_none_or(|current| current == leader) {
+        if current.is_none_or(|current| is_same_address(&current.address, &leader.address)) {
             return Ok(());
         }
         let cause = "another leader was elected during the rendezvous".into();

@@ -1,0 +1,166 @@
+//! The training of a built-in model as the workload of a [`Session`](dunlin::comm::session::Session).
+//!
+//! All ranks learn of the same failure or join request, abort their current work, and restart the run in the same
+//! processes. A multi-host run continues without the failed rank, which can be replaced later; a local run starts a
+//! replacement process.
+//!
+//! Surviving ranks keep the data of their lanes. Lanes with their own replica of the model continue from
+//! their current state, and other models resume from the latest checkpoint, as with `--resume`. The result
+//! depends on the lanes and not on the workers that host them, so synchronous strategies remain bitwise
+//! reproducible.
+
+use super::TrainJob;
+use super::input::resumed_fingerprint;
+use crate::admission::AdmissionController;
+use crate::console::log_line;
+use dunlin::comm::session::{Interruption, Workload};
+use dunlin::comm::{self, Cluster, RankFailure};
+use dunlin::run::Run;
+use dunlin::run::event::Outcome;
+use dunlin::train::{INTERRUPTED, has_training_started};
+use dunlin::{Error, Result, checkpoint};
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
+use std::sync::atomic::Ordering;
+
+/// A run and the job for its next attempt.
+pub(super) struct TrainingRun {
+    run: Run,
+    job: TrainJob,
+    is_multi_host: bool,
+    has_failover: bool,
+}
+
+impl Workload<Cluster> for TrainingRun {
+    /// The outcome of each rank. It is empty if this process is not rank 0.
+    type Output = Vec<Outcome>;
+
+    fn resume(&mut self, cluster: &Cluster) -> comm::Result<Vec<Outcome>> {
+        self.job.run = serde_json::to_string(&self.run).map_err(|error| Error::Usage(error.to_string()))?;
+        self.job.control.clear_restart_request();
+        let result = cluster.run(&self.job);
+        self.job.control.set_can_drain(false);
+        result
+    }
+
+    fn progress(&self) -> u64 {
+        BuildHasherDefault::<DefaultHasher>::default()
+            .hash_one((self.last_checkpoint(), self.recovered_clock()))
+    }
+
+    fn suspend(&mut self, interruption: &Interruption) -> bool {
+        let control = &self.job.control;
+        let is_failure =
+            matches!(interruption, Interruption::WorkerFailed(_) | Interruption::LeaderFailed(_));
+        // A run with `--log-order` cannot recover, because its log would lack the visits before the failure.
+        let must_stop = is_failure && (INTERRUPTED.load(Ordering::Relaxed) || self.run.log_order.is_some());
+        if must_stop || control.is_draining() || control.validation().rejection.is_some() {
+            return false;
+        }
+        log_line(&format!("dunlin: {}", self.describe(interruption)));
+        self.job.notify_admission(|controller| controller.record_restart(interruption));
+        // A worker is rejected before training starts, so the same attempt is repeated without it.
+        if !matches!(interruption, Interruption::WorkerRejected(_)) {
+            self.run.resume = self.run.checkpoint_dir().is_some();
+        }
+        self.job.validation.iter_mut().for_each(|validation| validation.restart(&self.run));
+        self.job.resumed_fingerprint = resumed_fingerprint(&self.run).or(self.job.resumed_fingerprint.take());
+        (self.job.source, self.job.is_restart) = (None, true);
+        true
+    }
+}
+
+impl TrainingRun {
+    pub(super) fn new(run: Run, job: TrainJob, cluster: &Cluster) -> TrainingRun {
+        let has_failover = matches!(cluster, Cluster::Hosts(hosts) if hosts.has_failover());
+        TrainingRun { run, job, is_multi_host: matches!(cluster, Cluster::Hosts(_)), has_failover }
+    }
+
+    fn last_checkpoint(&self) -> Option<String> {
+        self.run.checkpoint_dir().and_then(checkpoint::last)
+    }
+
+    /// Returns the progress of the surviving lanes, if they can continue without a checkpoint.
+    fn recovered_clock(&self) -> Option<u64> {
+        self.job.control.recovery_state().as_ref()?.recovered_clock()
+    }
+
+    /// Returns the log message about how the run continues after `interruption`.
+    fn describe(&self, interruption: &Interruption) -> String {
+        let failure = match interruption {
+            Interruption::WorkerRejected(failure) => {
+                return format!("warning: {}; continuing without that worker", failure.cause);
+            }
+            Interruption::LeaderFailed(failure) if !self.has_failover => {
+                return format!("lost contact with rank 0 ({}); reconnecting", failure.cause);
+            }
+            Interruption::WorkerFailed(failure) | Interruption::LeaderFailed(failure) => failure,
+            Interruption::LeaderDeposed => return "another leader has taken over the run; joining it".into(),
+            _ => {
+                return "cluster membership changed; continuing with the current workers from a new checkpoint".into();
+            }
+        };
+        let workers =
+            if self.is_multi_host { "with the surviving workers" } else { "with a replacement process" };
+        let starting_point = match (self.run.checkpoint_dir(), self.last_checkpoint()) {
+            _ if self.recovered_clock().is_some() => "from the current state".into(),
+            (Some(_), Some(name)) => format!("from checkpoint {name}"),
+            (Some(out), None) if out.exists() => "from the start, because there is no checkpoint yet".into(),
+            (Some(_), None) => "from the latest checkpoint".into(), // only rank 0 can see it
+            (None, _) => "from the start".into(),
+        };
+        format!("{failure}; recovering {workers}, {starting_point}")
+    }
+
+    /// Records how the session ended, and returns this process's outcome if it has one.
+    pub(super) fn finish(self, result: comm::Result<Vec<Outcome>>) -> Result<Option<Outcome>> {
+        let job = &self.job;
+        let error = match result {
+            Ok(outcomes) => {
+                let outcome = outcomes.into_iter().next();
+                job.notify_admission(|controller| {
+                    outcome.iter().for_each(|outcome| controller.record_end(&outcome.reason))
+                });
+                return Ok(outcome);
+            }
+            Err(error) => error,
+        };
+        if let Some(rejection) = job.control.validation().rejection.take() {
+            return Err(rejection);
+        }
+        if job.control.is_draining() {
+            job.notify_admission(AdmissionController::record_drain);
+            return Ok(None);
+        }
+        job.notify_admission(|controller| controller.record_failure(&error));
+        Err(self.add_advice(error))
+    }
+
+    /// Explains how to continue after `error`.
+    fn add_advice(&self, error: comm::Error) -> Error {
+        match error {
+            // A signal to the process group can kill a new process before it installs its handlers.
+            comm::Error::Lost(_) if INTERRUPTED.load(Ordering::Relaxed) && !has_training_started() => {
+                Error::Interrupted("interrupted before training began; no progress was lost".into())
+            }
+            comm::Error::Failed { status: RankFailure::INTERRUPTED, .. } if self.job.is_restart => {
+                let hint = self
+                    .run
+                    .out
+                    .as_ref()
+                    .map(|out| format!("; resume with --out {} --resume", out.display()));
+                Error::Interrupted(format!(
+                    "interrupted while the ranks were reconnecting{}",
+                    hint.unwrap_or_default()
+                ))
+            }
+            comm::Error::Lost(failure)
+                if failure.rank == 0 && self.job.admission.is_none() && self.is_multi_host =>
+            {
+                let cause =
+                    format!("{}; to resume, run the same command with --resume on all hosts", failure.cause);
+                comm::Error::Lost(RankFailure { cause, ..failure }).into()
+            }
+            error => error.into(),
+        }
+    }
+}
