@@ -26,6 +26,13 @@ pub fn ignores_signal(signal: i32) -> bool {
     }
 }
 
+/// Makes this process ignore `signal`. Programs that it executes inherit the setting.
+#[expect(unsafe_code, reason = "no safe interface ignores a signal")]
+pub fn ignore_signal(signal: i32) {
+    // SAFETY: `SIG_IGN` installs no handler, and the call has no effect if `signal` is invalid.
+    unsafe { libc::signal(signal, libc::SIG_IGN) };
+}
+
 /// Arranges for this process to receive `signal` when its parent exits, even after an `exec`.
 ///
 /// The parent may have exited before this call, so the caller must check that afterward.

@@ -42,6 +42,8 @@ pub(crate) struct Timeouts {
     pub(crate) restart_backoff: f64,
     /// The initial interval between downloads of remote checkpoints.
     pub(crate) download_interval: f64,
+    /// The time without any data after which a command or transfer over SSH fails.
+    pub(crate) ssh_stall: f64,
     /// The time that the test worker of `dunlin doctor --notice` has to exit.
     pub(crate) simulated_shutdown: f64,
 }
@@ -62,6 +64,7 @@ impl Default for Timeouts {
             remote_exit_grace: 5.0,
             restart_backoff: 5.0,
             download_interval: 5.0,
+            ssh_stall: 120.0,
             simulated_shutdown: 5.0,
         }
     }
