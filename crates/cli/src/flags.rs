@@ -332,11 +332,16 @@ flags_with_data_options! {
         #[arg(visible_alias = "lost-after", value_name = "SECONDS")]
         #[serde(alias = "lost_after")]
         heartbeat_timeout: Option<f64>, MultiHost;
-        /// Multi-host: elect the leader through etcd://HOST:PORT,...[/NAME], so that the run survives the
-        /// failure of rank 0. Requires --cluster join and an --out on shared storage [default name: the value
-        /// of --out]
-        #[arg(value_name = "ETCD")]
-        coordinator: Option<String>, MultiHost, "etcd://HOST:PORT";
+        /// Multi-host: elect the leader through a bucket (s3://BUCKET/RUN, gs://, az://), a shared directory
+        /// (file:///PATH) or etcd (etcd://HOST:PORT,...[/NAME], etcds:// for TLS), so that the run survives
+        /// the failure of rank 0. Requires --cluster join and an --out on shared storage [default NAME: the
+        /// value of --out]
+        #[arg(value_name = "URL")]
+        coordinator: Option<String>, MultiHost, "etcd://HOST:PORT or the URL of a bucket";
+        /// With --coordinator: IP address or host name at which other hosts reach this one [default:
+        /// DUNLIN_ADVERTISE_ADDRESS, or the local address that routes to the coordinator]
+        #[arg(value_name = "HOST")]
+        advertise_address: Option<String>, MultiHost, "an IP address or host name";
         /// Multi-host: rank of this process, as a zero-based line of the host file [default: the first free
         /// local address]
         rank: Option<usize>, MultiHost;

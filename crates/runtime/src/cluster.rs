@@ -1,8 +1,9 @@
 //! Parses `--cluster` and builds the corresponding cluster backend.
 
-pub use crate::election::etcd::Coordinator;
+pub use crate::election::Coordinator;
 
 use crate::control::RunControl;
+use crate::election::DEFAULT_PORT;
 use dunlin::comm::rendezvous::environment::{self, LauncherEnv};
 use dunlin::comm::{Cluster, Hosts, Network, Processes, SimConfig, Stragglers};
 use dunlin::train::JOINING;
@@ -36,8 +37,6 @@ pub enum ClusterSpec {
 const DYNAMIC_RENDEZVOUS_TIMEOUT: f64 = 3600.0;
 /// The rendezvous timeout for processes started by a launcher, in seconds.
 const LAUNCHER_RENDEZVOUS_TIMEOUT: f64 = 300.0;
-/// The default port for `join:HOST`.
-pub(crate) const DEFAULT_PORT: u16 = 7000;
 
 /// Options that apply only to some cluster backends.
 #[derive(Clone, Debug, Default)]
@@ -57,7 +56,7 @@ pub struct ClusterOptions {
     pub rendezvous_timeout: Option<f64>,
     /// The minimum number of ranks needed to start, or to continue after a failure.
     pub min_ranks: Option<usize>,
-    /// The etcd cluster that elects the leader.
+    /// The service that elects the leader.
     pub coordinator: Option<Coordinator>,
     /// The heartbeat timeout in seconds, if it overrides the default.
     pub heartbeat_timeout: Option<f64>,
@@ -135,7 +134,7 @@ impl ClusterSpec {
         matches!(self, ClusterSpec::Hosts(_) | ClusterSpec::Join(_) | ClusterSpec::Env(_))
     }
 
-    /// Builds a cluster of `ranks` ranks.
+    /// Builds a cluster of `ranks` ranks whose leader is not elected.
     ///
     /// # Errors
     /// Returns [`Error::Usage`] if the options or the host file are invalid for this backend.
@@ -157,27 +156,12 @@ impl ClusterSpec {
                 Cluster::Processes(Processes { goes_on: options.is_elastic, ..Processes::new(ranks) })
             }
             ClusterSpec::Hosts(file) => options.configure_hosts(Hosts::new(read_addresses(file)?), control),
-            ClusterSpec::Join(address) => {
-                let (address, leader_resolver) = match (address, &options.coordinator) {
-                    (Some(address), None) => (address.clone(), None),
-                    (None, Some(coordinator)) => (
-                        format!("{}:{}", coordinator.host(), base_port()?),
-                        Some(coordinator.leader_resolver(control)),
-                    ),
-                    _ => {
-                        let text = "specify the leader with either join:HOST:PORT or --coordinator";
-                        return Err(Error::Usage(format!("--cluster join: {text}")));
-                    }
-                };
-                let join_timeout = Duration::from_secs_f64(DYNAMIC_RENDEZVOUS_TIMEOUT);
-                options.configure_hosts(
-                    Hosts {
-                        patience: join_timeout,
-                        chair: leader_resolver,
-                        ..Hosts::dynamic(address, ranks)
-                    },
-                    control,
-                )
+            ClusterSpec::Join(Some(address)) if options.coordinator.is_none() => {
+                options.configure_dynamic_hosts(Hosts::dynamic(address.clone(), ranks), control)
+            }
+            ClusterSpec::Join(_) => {
+                let text = "specify the leader with either join:HOST:PORT or --coordinator";
+                return Err(Error::Usage(format!("--cluster join: {text}")));
             }
             ClusterSpec::Env(launcher) => {
                 let (rank, join_timeout) =
@@ -204,6 +188,12 @@ impl ClusterSpec {
 }
 
 impl ClusterOptions {
+    /// Applies these options to the `hosts` of `--cluster join`.
+    pub(crate) fn configure_dynamic_hosts(&self, hosts: Hosts, control: &RunControl) -> Cluster {
+        let join_timeout = Duration::from_secs_f64(DYNAMIC_RENDEZVOUS_TIMEOUT);
+        self.configure_hosts(Hosts { patience: join_timeout, ..hosts }, control)
+    }
+
     /// Applies these options to `hosts`.
     fn configure_hosts(&self, hosts: Hosts, control: &RunControl) -> Cluster {
         let on_join_request: Option<fn()> = Some(|| JOINING.store(true, Ordering::Relaxed));
@@ -222,13 +212,6 @@ impl ClusterOptions {
             ..hosts
         })
     }
-}
-
-/// Returns the base port: when a coordinator elects the leader, workers listen on the ports just above it.
-/// Tests that run at the same time select disjoint ranges with `DUNLIN_TEST_BASE_PORT`.
-fn base_port() -> Result<u16> {
-    let Ok(port) = std::env::var("DUNLIN_TEST_BASE_PORT") else { return Ok(DEFAULT_PORT) };
-    port.parse().map_err(|_| Error::Usage(format!("DUNLIN_TEST_BASE_PORT: '{port}' is not a port number")))
 }
 
 /// Returns the number of `ranks` that are not servers. `description` describes the ranks in the error

@@ -35,6 +35,8 @@ pub(crate) struct RunControl {
     is_draining: AtomicBool,
     /// Whether the run ended because some rank was asked to stop.
     was_interrupted: AtomicBool,
+    /// Whether the election has shown that this process will never find a leader.
+    is_rendezvous_canceled: AtomicBool,
     /// The run directory that this process claimed. It claims the directory again after a failure.
     claimed_directory: OnceLock<PathBuf>,
     recovery_state: Mutex<Option<Arc<Source>>>,
@@ -155,8 +157,16 @@ impl RunControl {
         lock(&self.validation)
     }
 
+    /// Aborts the current rendezvous and any later one.
+    pub(crate) fn cancel_rendezvous(&self) {
+        self.is_rendezvous_canceled.store(true, Ordering::Relaxed);
+    }
+
     /// Logs the `status` of a rendezvous in progress, and returns whether to abort it.
     pub(crate) fn poll_rendezvous(&self, status: RendezvousStatus) -> bool {
+        if self.is_rendezvous_canceled.load(Ordering::Relaxed) {
+            return true;
+        }
         lock(&self.rendezvous_log).update(status, self.timeouts.rendezvous_log_delay);
         self.stop_requested()
     }

@@ -25,10 +25,10 @@ pub(crate) struct Timeouts {
     pub(crate) settle: f64,
     /// The time after which a rendezvous starts logging its status.
     pub(crate) rendezvous_log_delay: f64,
-    /// The duration of an etcd lease, rounded up to whole seconds. The key of a failed leader expires after
-    /// this time.
+    /// The time after which a leader that has stopped renewing its lease is replaced. etcd rounds it up to
+    /// whole seconds.
     pub(crate) lease: f64,
-    /// The interval between lease renewals, which must be well below `lease`.
+    /// The interval between lease renewals, which must be below half of `lease`.
     pub(crate) lease_renewal: f64,
     /// The time to wait for a failed leader's lock on the run directory. An NFS lease lasts 90 seconds.
     pub(crate) stale_lock: f64,

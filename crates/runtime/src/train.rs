@@ -1,5 +1,6 @@
 //! The training job that every rank runs.
 
+mod elected;
 mod input;
 mod input_files;
 mod partitioned;
@@ -16,6 +17,7 @@ use crate::admission::AdmissionController;
 use crate::cluster::{ClusterOptions, ClusterSpec};
 use crate::console::{log_line, print_line};
 use crate::control::RunControl;
+use crate::election::Signature;
 use crate::output_paths::{check_file, invalid_out_dir};
 use crate::run_dir::RunDir;
 use crate::signals;
@@ -33,7 +35,6 @@ use input::{Loader, resumed_fingerprint};
 use progress::ProgressPrinter;
 use recovery::TrainingRun;
 use serde::{Deserialize, Serialize};
-use signature::Signature;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, PoisonError};
 use validation::Validation;
@@ -71,17 +72,13 @@ fn run(
     output: Output,
     control: &Arc<RunControl>,
 ) -> Result<Option<Outcome>> {
-    let cluster = backend.build_cluster(run.workers + run.servers, options, control)?;
-    let _registration = match (&options.coordinator, &cluster) {
-        (Some(coordinator), Cluster::Hosts(Hosts { chair: Some(_), patience: join_timeout, .. })) => {
-            let signature = Signature::with_data(run);
-            Some(coordinator.register(&signature.encode(), *join_timeout, control, |active_signature| {
-                signature.check_encoded(active_signature)
-            })?)
+    let train = |cluster| TrainJob::run(run, cluster, source, output, options.is_elastic, control);
+    match (backend, &options.coordinator) {
+        (ClusterSpec::Join(None), Some(coordinator)) => {
+            elected::run(run, coordinator, options, control, train)
         }
-        _ => None,
-    };
-    TrainJob::run(run, cluster, source, output, options.is_elastic, control)
+        _ => train(backend.build_cluster(run.workers + run.servers, options, control)?),
+    }
 }
 
 /// Runs the training job and exits if this process is a rank started by [`ClusterSpec::Processes`], and

@@ -135,7 +135,10 @@ impl TrainFlags {
     fn cluster_options(self, seed: u64) -> Result<ClusterOptions> {
         let is_elastic = parse_auto_or_off("--elastic", self.elastic.as_deref())?;
         let name = self.out.as_ref().map_or("run".into(), |out| out.display().to_string());
-        let coordinator = self.coordinator.map(|text| Coordinator::parse(&text, &name));
+        if self.coordinator.is_none() && self.advertise_address.is_some() {
+            return Err(Error::Usage("--advertise-address requires --coordinator".into()));
+        }
+        let coordinator = self.coordinator.map(|text| Coordinator::parse(&text, &name)).transpose()?;
         let mut options = ClusterOptions::default();
         options.network = self.net;
         options.stragglers = self.stragglers;
@@ -143,7 +146,7 @@ impl TrainFlags {
         options.token = read_token(self.token, self.token_file.as_deref())?;
         options.insecure = self.insecure;
         options.rendezvous_timeout = self.stall_timeout;
-        options.coordinator = coordinator.transpose()?;
+        options.coordinator = coordinator.map(|coordinator| coordinator.advertise(self.advertise_address));
         options.min_ranks = self.min_workers.map(|workers| workers + self.servers.unwrap_or(0));
         options.heartbeat_timeout = require_positive("--heartbeat-timeout", self.heartbeat_timeout)?;
         options.seed = seed;

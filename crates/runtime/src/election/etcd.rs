@@ -1,279 +1,136 @@
-//! Leader election through a lease in [etcd](https://etcd.io).
+//! The leader lease in [etcd](https://etcd.io).
 //!
-//! Rank 0 is the process that holds the run's key. The key expires a few seconds after its holder fails, and
-//! the next process to ask acquires it. The client uses the JSON gateway of etcd 3.4 and later
-//! (<https://etcd.io/docs/v3.5/dev-guide/api_grpc_gateway/>).
+//! The key `dunlin-claim/NAME` holds the latest claim, and its revision is the term. It outlives its leader,
+//! so that the job's signature still protects a run that is between leaders. The key `dunlin/NAME` holds the
+//! leader's address under an etcd lease, and disappears when that expires.
 
-mod registration;
+mod client;
+mod endpoints;
+mod tls;
 
-use crate::console::log_line;
-use crate::control::RunControl;
-use crate::timeouts::Timeouts;
+pub(super) use endpoints::Endpoints;
+
+use super::lease::{Claim, Entry, Lease, Liveness};
 use base64::prelude::{BASE64_STANDARD, Engine as _};
-use dunlin::comm::LeaderResolver;
-use dunlin::comm::time::sleep;
-use dunlin::train::JOINING;
+use client::Client;
+use dunlin::comm::Time;
 use dunlin::{Error, Result};
 use serde_json::{Value, json};
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, PoisonError, Weak};
-use std::time::Duration;
 
-/// The timeout for one request to an etcd node.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
+/// The time for which a released claim is kept, in seconds. A worker that was cut off looks for its leader
+/// for that long.
+const RELEASED_CLAIM_SECONDS: u64 = 3600;
+/// The seconds by which etcd may be late in expiring a lease.
+const EXPIRY_MARGIN: f64 = 2.0;
 
-/// A client for one key in etcd.
-struct EtcdKey {
-    /// The `host:port` of each etcd node.
-    nodes: Vec<String>,
-    /// The index of the node that responded last. It is tried first, because the lease is too short to wait
-    /// for an unresponsive node on every request.
-    last_responsive: AtomicUsize,
-    key: String,
-    agent: ureq::Agent,
-    /// The duration of new leases.
+/// One run's lease in etcd.
+pub(super) struct EtcdLease {
+    client: Client,
+    /// The keys, in the Base64 encoding of the API.
+    claim_key: String,
+    leader_key: String,
     lease_seconds: u64,
-    /// The lease ID and the stored address, while this process holds the key.
-    held_lease: Mutex<Option<(String, String)>>,
-    /// Whether the current outage has been logged.
-    outage_logged: AtomicBool,
+    /// The ID of the etcd lease and the address that this process wrote last.
+    held: (Value, String),
+    /// The term that was read last, and the time since which it has been read without an error.
+    watched: Option<(u64, Time)>,
 }
 
-/// The value of a key, and the lease that keeps it alive.
-struct Entry {
-    value: String,
-    lease: String,
-}
-
-impl Entry {
-    fn parse(range: &Value) -> Option<Entry> {
-        let entry = &range["kvs"][0];
-        let value = String::from_utf8(BASE64_STANDARD.decode(entry["value"].as_str()?).ok()?).ok()?;
-        Some(Entry { value, lease: entry["lease"].as_str().unwrap_or("0").into() })
-    }
-}
-
-/// The etcd nodes and run name given by `--coordinator etcd://HOST:PORT,HOST:PORT/NAME`.
-#[derive(Clone, Debug, PartialEq)]
-#[non_exhaustive]
-pub struct Coordinator {
-    nodes: Vec<String>,
-    name: String,
-}
-
-impl Coordinator {
-    /// Parses a coordinator URL. The run is called `name` unless the URL includes a name.
+impl EtcdLease {
+    /// Creates the lease of the run `name`. This sends no request.
     ///
     /// # Errors
-    /// Returns [`Error::Usage`] if `text` is not a valid URL.
-    pub fn parse(text: &str, name: &str) -> Result<Coordinator> {
-        let invalid = || {
-            Error::Usage(format!(
-                "invalid value '{text}' for --coordinator: expected \
-                 etcd://HOST:PORT[,HOST:PORT...][/NAME]"
-            ))
-        };
-        let rest = text.strip_prefix("etcd://").ok_or_else(invalid)?;
-        let (nodes, name) = rest.split_once('/').unwrap_or((rest, name));
-        let nodes: Vec<String> = nodes.split(',').map(String::from).collect();
-        let is_node = |node: &String| {
-            node.rsplit_once(':').is_some_and(|(host, port)| !host.is_empty() && port.parse::<u16>().is_ok())
-        };
-        match nodes.iter().all(is_node) {
-            true => Ok(Coordinator { nodes, name: name.into() }),
-            false => Err(invalid()),
-        }
-    }
-
-    /// Returns the host of the first etcd node, which all ranks can reach.
-    pub(crate) fn host(&self) -> &str {
-        self.nodes[0].rsplit_once(':').map_or("", |(host, _)| host)
-    }
-
-    /// Returns the name of the run in etcd.
-    pub(crate) fn name(&self) -> &str {
-        &self.name
-    }
-
-    /// Returns a callback that looks up the leader's address and makes this process the leader if there is
-    /// none. Dropping the callback releases the lease.
-    pub(crate) fn leader_resolver(&self, control: &Arc<RunControl>) -> LeaderResolver {
-        let key = self.key("dunlin", &control.timeouts);
-        let (control, interval) = (control.clone(), Duration::from_secs_f64(control.timeouts.lease_renewal));
-        let weak_key = Arc::downgrade(&key);
-        std::thread::spawn(move || renew_lease(&weak_key, interval));
-        Arc::new(move |local_address: &str| {
-            let holder = key.holder(local_address)?;
-            if holder != local_address {
-                // This process is about to join the leader, so a pending request to step down is obsolete.
-                *key.held_lease() = None;
-                control.clear_restart_request();
-            }
-            Some(holder)
+    /// Returns [`Error::Usage`] if the `ETCDCTL_*` variables are invalid.
+    pub(super) fn new(endpoints: &Endpoints, name: &str, lease_seconds: f64) -> Result<EtcdLease> {
+        Ok(EtcdLease {
+            client: Client::new(endpoints)?,
+            claim_key: BASE64_STANDARD.encode(format!("dunlin-claim/{name}")),
+            leader_key: BASE64_STANDARD.encode(format!("dunlin/{name}")),
+            lease_seconds: lease_seconds.ceil() as u64,
+            held: Default::default(),
+            watched: None,
         })
     }
 
-    /// Returns a client for this run's key under `prefix`.
-    fn key(&self, prefix: &str, timeouts: &Timeouts) -> Arc<EtcdKey> {
-        let agent = ureq::Agent::config_builder().timeout_global(Some(REQUEST_TIMEOUT)).proxy(None).build();
-        Arc::new(EtcdKey {
-            nodes: self.nodes.clone(),
-            last_responsive: AtomicUsize::new(0),
-            key: BASE64_STANDARD.encode(format!("{prefix}/{}", self.name)),
-            agent: agent.into(),
-            lease_seconds: timeouts.lease.ceil() as u64,
-            held_lease: Mutex::new(None),
-            outage_logged: AtomicBool::new(false),
-        })
+    /// Returns the `HOST:PORT` at which each member of the etcd cluster listens for the others.
+    pub(super) fn peer_addresses(&mut self) -> Result<Vec<String>> {
+        let response = self.client.request("cluster/member/list", &json!({}))?;
+        let members = response["members"].as_array().into_iter().flatten();
+        let address = |member: &Value| Some(member["peerURLs"][0].as_str()?.split_once("://")?.1.into());
+        Ok(members.filter_map(address).collect())
+    }
+
+    /// Returns the ID of a new etcd lease.
+    fn grant(&mut self, seconds: u64) -> Result<Value> {
+        let response = self.client.request("lease/grant", &json!({"TTL": seconds}))?;
+        number(&response["ID"]).map(|_| response["ID"].clone())
+    }
+
+    /// Applies `operations` if the claim still has `term`, and then returns their revision.
+    fn apply_in_term(&mut self, term: u64, operations: &[Value]) -> Result<Option<u64>> {
+        let condition =
+            json!({"key": self.claim_key, "target": "MOD", "result": "EQUAL", "mod_revision": term});
+        let response =
+            self.client.request("kv/txn", &json!({"compare": [condition], "success": operations}))?;
+        (response["succeeded"] == true).then(|| number(&response["header"]["revision"])).transpose()
     }
 }
 
-/// Formats the URL that [`Coordinator::parse`] accepts, including the run name.
-impl std::fmt::Display for Coordinator {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "etcd://{}/{}", self.nodes.join(","), self.name)
-    }
-}
-
-/// Renews the lease until the client is dropped.
-fn renew_lease(key: &Weak<EtcdKey>, interval: Duration) {
-    loop {
-        sleep(interval);
-        let Some(key) = key.upgrade() else { return };
-        let held_lease = key.held_lease().clone();
-        let Some((lease, local_address)) = held_lease else { continue };
-        match key.request("lease/keepalive", &json!({"ID": lease})) {
-            Ok(response) if response["result"]["TTL"].is_string() => {
-                key.outage_logged.store(false, Ordering::Relaxed)
-            }
-            // The lease has expired. Try to reacquire the key. If another process holds it, discard the lease
-            // and request one restart, in which this process steps down as the leader.
-            Ok(_) => {
-                if key.holder(&local_address).is_some_and(|holder| holder != local_address) {
-                    let mut held_lease = key.held_lease();
-                    if held_lease.take_if(|(current, _)| *current == lease).is_some() {
-                        JOINING.store(true, Ordering::Relaxed);
-                    }
-                }
-            }
-            Err(error) => key.log_outage(&error, "training continues, but leader failover is unavailable"),
-        }
-    }
-}
-
-impl EtcdKey {
-    fn held_lease(&self) -> std::sync::MutexGuard<'_, Option<(String, String)>> {
-        self.held_lease.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    /// Logs an etcd outage and its consequence, once per outage.
-    fn log_outage(&self, error: &str, consequence: &str) {
-        if !self.outage_logged.swap(true, Ordering::Relaxed) {
-            log_line(&format!("dunlin: etcd is not responding ({error}); {consequence}"));
-        }
-    }
-
-    /// Returns the leader's address, acquiring the key for `local_address` if it is free. Returns `None` if
-    /// etcd is unavailable.
-    fn holder(&self, local_address: &str) -> Option<String> {
-        match self.claim(local_address) {
-            Ok(holder) => {
-                self.outage_logged.store(false, Ordering::Relaxed);
-                Some(holder)
-            }
-            Err(error) => {
-                self.log_outage(&error, "retrying");
-                None
-            }
-        }
-    }
-
-    fn claim(&self, local_address: &str) -> std::result::Result<String, String> {
-        let is_held = self.held_lease().as_ref().is_some_and(|(_, address)| address == local_address);
-        let previous = match self.get()? {
-            Some(entry) if entry.value != local_address || is_held => return Ok(entry.value),
-            // An earlier process at this address wrote the key. Replace its lease; otherwise the key would
-            // expire and a second leader could acquire it.
-            Some(_) => Some(local_address),
-            None => None,
+impl Lease for EtcdLease {
+    fn read(&mut self, now: Time) -> Result<Option<Entry>> {
+        let watched = self.watched.take();
+        let reads = [&self.claim_key, &self.leader_key].map(|key| json!({"request_range": {"key": key}}));
+        let response = self.client.request("kv/txn", &json!({"success": reads}))?;
+        let [stored, leader] = [0, 1].map(|index| &response["responses"][index]["response_range"]["kvs"][0]);
+        let Some(value) = stored["value"].as_str() else { return Ok(None) };
+        let claim = BASE64_STANDARD.decode(value).ok().and_then(|bytes| serde_json::from_slice(&bytes).ok());
+        let claim = claim.ok_or_else(|| {
+            Error::Damaged("the run's key under dunlin-claim/ in etcd is invalid; delete it".into())
+        })?;
+        let term = number(&stored["mod_revision"])?;
+        let since = watched.filter(|(watched_term, _)| *watched_term == term).map_or(now, |(_, since)| since);
+        self.watched = Some((term, since));
+        let has_outlived_lease = now.since(since).as_secs_f64() > self.lease_seconds as f64 + EXPIRY_MARGIN;
+        let liveness = match (leader.is_null(), has_outlived_lease) {
+            (true, _) => Liveness::Expired,
+            (false, true) => Liveness::Renewed,
+            (false, false) => Liveness::Unknown,
         };
-        let Entry { value, lease } = self.compare_and_swap(previous, local_address)?;
-        if value == local_address {
-            *self.held_lease() = Some((lease, local_address.into()));
-        }
-        Ok(value)
+        Ok(Some(Entry { term, claim, liveness }))
     }
 
-    fn get(&self) -> std::result::Result<Option<Entry>, String> {
-        Ok(Entry::parse(&self.request("kv/range", &json!({"key": self.key}))?))
-    }
-
-    /// Stores `value` under a new lease if the key still has the `previous` value. Returns the resulting
-    /// entry either way.
-    fn compare_and_swap(&self, previous: Option<&str>, value: &str) -> std::result::Result<Entry, String> {
-        let condition = match previous.map(|previous| BASE64_STANDARD.encode(previous)) {
-            Some(previous) => {
-                json!({"key": self.key, "target": "VALUE", "result": "EQUAL", "value": previous})
-            }
-            None => json!({"key": self.key, "target": "CREATE", "result": "EQUAL", "create_revision": 0}),
+    fn replace(&mut self, previous: u64, claim: &Claim) -> Result<Option<u64>> {
+        let value = json!(claim).to_string();
+        // A lease that ends up unused expires by itself.
+        let operations = if claim.release.is_some() {
+            let lease = self.grant(RELEASED_CLAIM_SECONDS)?;
+            [put(&self.claim_key, &value, &lease), json!({"request_delete_range": {"key": self.leader_key}})]
+        } else {
+            self.held = (self.grant(self.lease_seconds)?, claim.address.clone());
+            [put(&self.claim_key, &value, &json!(0)), put(&self.leader_key, &claim.address, &self.held.0)]
         };
-        let lease = self.request("lease/grant", &json!({"TTL": self.lease_seconds}))?;
-        let lease = lease["ID"].as_str().ok_or("no lease was granted")?.to_string();
-        let response = self.request(
-            "kv/txn",
-            &json!({
-                "compare": [condition],
-                "success": [{"request_put": {"key": self.key, "value": BASE64_STANDARD.encode(value), "lease": lease}}],
-                "failure": [{"request_range": {"key": self.key}}],
-            }),
-        )?;
-        if response["succeeded"] == true {
-            return Ok(Entry { value: value.into(), lease });
-        }
-        let _ = self.request("lease/revoke", &json!({"ID": lease})); // otherwise the lease expires
-        Entry::parse(&response["responses"][0]["response_range"])
-            .ok_or_else(|| "the response does not include the leader".into())
+        self.apply_in_term(previous, &operations)
     }
 
-    /// Sends a request to each node in turn and returns the first response.
-    fn request(&self, endpoint: &str, body: &Value) -> std::result::Result<Value, String> {
-        let mut last_error = String::new();
-        let nodes = self.nodes.iter().enumerate().cycle().skip(self.last_responsive.load(Ordering::Relaxed));
-        for (index, node) in nodes.take(self.nodes.len()) {
-            let response = self.agent.post(format!("http://{node}/v3/{endpoint}")).send_json(body);
-            match response.and_then(|mut response| response.body_mut().read_json()) {
-                Ok(response) => {
-                    self.last_responsive.store(index, Ordering::Relaxed);
-                    return Ok(response);
-                }
-                Err(error) => last_error = format!("{node}: {error}"),
-            }
+    fn renew(&mut self, term: u64) -> Result<()> {
+        let response = self.client.request("lease/keepalive", &json!({"ID": self.held.0}))?;
+        if response["result"]["TTL"].is_null() {
+            // The lease has expired, but the term continues unless another candidate has taken over.
+            let lease = self.grant(self.lease_seconds)?;
+            self.apply_in_term(term, &[put(&self.leader_key, &self.held.1, &lease)])?;
+            self.held.0 = lease;
         }
-        Err(last_error)
+        Ok(())
     }
 }
 
-impl Drop for EtcdKey {
-    fn drop(&mut self) {
-        if let Some((lease, _)) = self.held_lease().take() {
-            let _ = self.request("lease/revoke", &json!({"ID": lease})); // otherwise the lease expires
-        }
-    }
+/// Returns the operation that stores `value` under `lease`, which is zero for none.
+fn put(key: &str, value: &str, lease: &Value) -> Value {
+    json!({"request_put": {"key": key, "value": BASE64_STANDARD.encode(value), "lease": lease}})
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn parses_nodes_and_run_name_and_rejects_invalid_urls() {
-        let parse = |text: &str| Coordinator::parse(text, "runs/a");
-        let coordinator = parse("etcd://a:2379,b:2379/x").unwrap();
-        assert_eq!((coordinator.host(), &*coordinator.name, coordinator.nodes.len()), ("a", "x", 2));
-        assert_eq!(parse("etcd://a:2379").unwrap().name, "runs/a");
-        assert_eq!(parse("etcd://a:1,b:2").unwrap().to_string(), "etcd://a:1,b:2/runs/a");
-        for text in ["a:2379", "etcd://", "etcd://a", "etcd://a:1,:2"] {
-            assert!(parse(text).unwrap_err().to_string().contains("etcd://HOST:PORT"), "{text}");
-        }
-    }
+/// Parses a 64-bit integer, which the API encodes as a string.
+fn number(value: &Value) -> Result<u64> {
+    let parsed = value.as_str().and_then(|text| text.parse().ok());
+    parsed.ok_or_else(|| Error::Damaged("the coordinator's response is not that of etcd 3.4 or later".into()))
 }

@@ -8,19 +8,19 @@
 //! it needs, so that only the user's `--on-event` hook deals with cloud accounts, images and quotas.
 
 mod chaos;
+mod coordinator;
+mod departure;
 mod environment;
 mod events;
 mod supervisor;
 
 use super::process::{StopSignals, find_port};
-use crate::cluster::DEFAULT_PORT;
 use crate::console::log_line;
-use crate::election::Election;
-use crate::election::etcd::Coordinator;
+use crate::election::lease::Release;
+use crate::election::{LeaderFile, Verdict};
 use crate::preemption::{NoticeListener, NoticeSource, PreemptionEvent};
 use crate::timeouts::Timeouts;
 use chaos::Chaos;
-use dunlin::comm::Hosts;
 use dunlin::comm::time::{Clock, sleep};
 use dunlin::{Error, Result};
 use dunlin_report::format::plural;
@@ -44,8 +44,10 @@ pub struct SpotLauncher {
     pub join: Option<String>,
     /// The address at which this machine runs the leader.
     pub listen: Option<String>,
-    /// The etcd URL for leader election.
+    /// The URL of the service that elects the leader. See [`Coordinator::parse`](crate::cluster::Coordinator::parse).
     pub coordinator: Option<String>,
+    /// With a coordinator, the IP address or host name at which other machines reach this one.
+    pub advertise_address: Option<String>,
     /// The file that contains the shared secret.
     pub token_file: Option<PathBuf>,
     /// Whether to disable TLS between machines.
@@ -86,6 +88,7 @@ impl SpotLauncher {
             join: None,
             listen: None,
             coordinator: None,
+            advertise_address: None,
             token_file: None,
             insecure: false,
             notice: None,
@@ -106,8 +109,13 @@ impl SpotLauncher {
     /// Supervises the processes until they exit, and returns the exit code.
     ///
     /// # Errors
-    /// Returns [`Error::Usage`] if the options are invalid, and [`Error::Io`] if a process cannot be started.
+    /// Returns [`Error::Usage`] if the options are invalid, [`Error::Io`] if a process cannot be started, and
+    /// [`Error::Interrupted`] if this machine left a run that is incomplete and does not continue elsewhere.
     pub fn run(&self) -> Result<i32> {
+        self.with_default_coordinator()?.supervise()
+    }
+
+    fn supervise(&self) -> Result<i32> {
         let workers = self.worker_count()?;
         if !(0.0..=3600.0).contains(&self.grace) {
             return Err(Error::Usage(format!(
@@ -123,6 +131,10 @@ impl SpotLauncher {
         let mut relay = EventRelay::new(self.on_event.clone(), timeouts.hook)?;
         let target_workers = chaos.as_ref().map_or(workers, |chaos| chaos.target_workers(0.0));
         let rendezvous = self.rendezvous_address()?;
+        let elector = self.enter_election(timeouts)?;
+        if let Some(verdict) = elector.as_ref().and_then(|elector| elector.take_verdict()) {
+            return self.apply_verdict(verdict);
+        }
         let mut supervisor = Supervisor::new(
             self,
             rendezvous.clone(),
@@ -131,31 +143,35 @@ impl SpotLauncher {
             timeouts.child_exit_grace,
         )?;
         // The workers of `dunlin train` query the coordinator themselves.
-        let mut election = self
-            .coordinator()?
-            .filter(|_| !self.is_built_in_model())
-            .map(|coordinator| Election::start(&coordinator, &rendezvous, relay.leader_file(), timeouts));
+        let mut leader_file = (elector.clone().filter(|_| !self.is_built_in_model()))
+            .map(|elector| LeaderFile::start(elector, &rendezvous, relay.leader_file()))
+            .transpose()?;
         let clock = Clock::start();
         let now = || clock.now().seconds();
         supervisor.scale_up_to(target_workers)?;
         // The time at which draining began, and whether a stop was requested.
         let (mut draining_since, mut is_stopping) = (None::<f64>, false);
-        loop {
+        let (mut verdict, mut has_trained) = (None::<Verdict>, false);
+        let code = loop {
             if self.coordinator.is_some()
                 && terminated.swap(false, Ordering::Relaxed)
                 && draining_since.is_none()
             {
-                log_line("dunlin: leaving the run, which will continue");
+                log_line("dunlin: leaving the run, which will continue if it has other machines");
                 draining_since = Some(now());
                 supervisor.drain(None)?;
             }
-            if let Some(election) = &mut election {
+            if let (Some(leader_file), Some(elector), None) = (&mut leader_file, &elector, &verdict) {
                 // A draining machine ignores leader changes, which matter to it only if its preemption notice
                 // is withdrawn.
-                if draining_since.is_none()
-                    && !is_stopping
-                    && let Some((address, is_local)) = election.poll_leader()?
-                {
+                let is_leaving = draining_since.is_some() || is_stopping;
+                leader_file.pause(is_leaving);
+                verdict = elector.take_verdict();
+                if verdict.is_some() {
+                    leader_file.stop();
+                    supervisor.apply_election(false)?;
+                    supervisor.drain(None)?;
+                } else if !is_leaving && let Some((address, is_local)) = leader_file.poll_leader()? {
                     let which = if is_local { "this" } else { "another" };
                     relay.emit("elected", &format!("{which} machine leads, at {address}"));
                     supervisor.apply_election(is_local)?;
@@ -189,23 +205,24 @@ impl SpotLauncher {
                     }
                 }
             }
-            let status = supervisor.poll(now(), draining_since.is_some() || is_stopping)?;
+            let is_leaving = draining_since.is_some() || is_stopping || verdict.is_some();
+            let status = supervisor.poll(now(), is_leaving)?;
             for event in relay.read_new() {
+                has_trained |= event["reason"] == "steps";
                 supervisor.handle_event(&event);
                 relay.forward(&event);
             }
             if let RunStatus::Exited(code) = status {
-                return Ok(code);
+                break code;
             }
-            if is_stopping && supervisor.have_all_exited() {
-                return Ok(0); // the leader is on another machine, and the run continues
+            if is_leaving && supervisor.have_all_exited() {
+                if let Some(since) = draining_since.filter(|_| !is_stopping) {
+                    let seconds = now() - since;
+                    relay.emit("left", &format!("all work was handed over {seconds:.1} s after the notice"));
+                }
+                break 0;
             }
-            if let Some(since) = draining_since.filter(|_| supervisor.have_all_exited()) {
-                let seconds = now() - since;
-                relay.emit("left", &format!("all work was handed over {seconds:.1} s after the notice"));
-                return Ok(0);
-            }
-            if let (Some(chaos), false) = (&mut chaos, is_stopping || supervisor.has_ended()) {
+            if let (Some(chaos), false) = (&mut chaos, is_leaving || supervisor.has_ended()) {
                 let target_workers = chaos.target_workers(now()).max(supervisor.min_workers());
                 while supervisor.worker_count() > target_workers {
                     supervisor.preempt_worker(chaos, self.grace, now())?;
@@ -213,7 +230,23 @@ impl SpotLauncher {
                 supervisor.scale_up_to(target_workers)?;
             }
             sleep(POLL_INTERVAL);
+        };
+        if let Some(verdict) = verdict {
+            return self.apply_verdict(verdict);
         }
+        let has_finished = has_trained && code == 0;
+        if let (Some(mut leader_file), Some(elector)) = (leader_file, &elector) {
+            leader_file.stop();
+            elector.release(match draining_since {
+                _ if has_finished => Release::Finished,
+                Some(_) if !is_stopping => Release::Resigned,
+                _ => Release::Stopped,
+            });
+        }
+        if code == 0 && !has_finished && (draining_since.is_some() || is_stopping) {
+            departure::check_run_continues(elector.as_deref(), self.join.as_deref(), timeouts.lease)?;
+        }
+        Ok(code)
     }
 
     /// Returns the number of workers to run on this machine.
@@ -251,17 +284,9 @@ impl SpotLauncher {
                 Ok(address.clone())
             }
             None => match self.coordinator()? {
-                Some(coordinator) => {
-                    Ok(Hosts::local_address_for(&format!("{}:{DEFAULT_PORT}", coordinator.host()))?
-                        .to_string())
-                }
+                Some(coordinator) => coordinator.local_address(),
                 None => Ok(format!("127.0.0.1:{}", find_port()?)),
             },
         }
-    }
-
-    /// Returns the coordinator. A run without an explicit name is identified by its command.
-    fn coordinator(&self) -> Result<Option<Coordinator>> {
-        self.coordinator.as_deref().map(|text| Coordinator::parse(text, &self.command.join(" "))).transpose()
     }
 }

@@ -10,7 +10,7 @@ use std::path::PathBuf;
   dunlin spot run -- python train.py                                    (train.py calls dunlin.spot.train)
   dunlin spot run --listen 10.0.0.1:7000 --token-file secret -- python train.py
   dunlin spot run --join 10.0.0.1:7000 --token-file secret --notice aws -- python train.py      (on every other machine)
-  dunlin spot run --coordinator etcd://db:2379/gpt --token-file secret -- python train.py       (on all machines; any can become the leader)
+  dunlin spot run --coordinator s3://bucket/gpt --token-file secret -- python train.py          (on all machines; any can become the leader)
   dunlin spot run --deadline 6h --price-file prices.csv --on-demand 8 --on-event ./rent.sh -- python train.py
   dunlin spot run --workers 6 --chaos sample:p3@10 -- python train.py       (kills real workers according to a recorded trace)
   dunlin spot run --workers 4 -- train lda --train docs.txt --out run")]
@@ -25,9 +25,15 @@ pub(crate) struct Run {
     /// Run the leader at this address, so that other machines can join [default: this machine only]
     #[arg(long, value_name = "ADDRESS")]
     listen: Option<String>,
-    /// Elect the leader, and fail over, through etcd://HOST:PORT/NAME; use the same value on all machines
+    /// Elect the leader, and fail over, through a bucket (s3://BUCKET/RUN, gs://, az://), a shared directory
+    /// (file:///PATH) or etcd (etcd://HOST:PORT/NAME, etcds:// for TLS); use the same value on all machines
+    /// [default: the --out of `train` if that is a URL, unless --listen or --join is given]
     #[arg(long, value_name = "URL", conflicts_with = "join")]
     coordinator: Option<String>,
+    /// With a coordinator: IP address or host name at which other machines reach this one [default:
+    /// DUNLIN_ADVERTISE_ADDRESS, or the local address that routes to the coordinator]
+    #[arg(long, value_name = "HOST", conflicts_with_all = ["listen", "join"])]
+    advertise_address: Option<String>,
     /// File containing the shared secret of the run, at least 16 characters long
     #[arg(long, value_name = "FILE")]
     token_file: Option<PathBuf>,
@@ -112,6 +118,7 @@ impl Run {
         launcher.join = self.join;
         launcher.listen = self.listen;
         launcher.coordinator = self.coordinator;
+        launcher.advertise_address = self.advertise_address;
         launcher.token_file = self.token_file;
         launcher.insecure = self.insecure;
         launcher.notice = self.notice;

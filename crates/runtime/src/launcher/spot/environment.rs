@@ -3,6 +3,7 @@
 use super::SpotLauncher;
 use super::events::EventRelay;
 use crate::console::log_line;
+use crate::election::Coordinator;
 use crate::run_dir::contains_run;
 use crate::spot_inputs::read_prices;
 use dunlin::comm::time::unix_time;
@@ -59,7 +60,9 @@ impl SpotLauncher {
             && !command.iter().any(|argument| argument == "--resume")
         {
             command.push("--resume".into());
-            if self.join.is_none() && contains_run(out.as_ref()) {
+            // A coordinator in storage records that a run has finished, and its workers then exit at once.
+            let records_end = self.coordinator()?.is_some_and(|coordinator| coordinator.store().is_some());
+            if self.join.is_none() && !records_end && contains_run(out.as_ref()) {
                 if Path::new(&out).join("model.json").exists() && !checkpoint::any(out.as_ref()) {
                     return reject(&format!(
                         "the run in {out} has finished; choose another directory with --out to start a \
@@ -116,6 +119,7 @@ impl SpotLauncher {
                 .as_ref()
                 .map(|_| ("DUNLIN_SPOT_CHAIR", relay.leader_file().display().to_string())),
         );
+        variables.extend(self.coordinator()?.iter().flat_map(Coordinator::variables));
         variables.extend(self.insecure.then(|| ("DUNLIN_INSECURE", "1".into())));
         variables.extend(self.name.clone().map(|name| ("DUNLIN_HOST", name)));
         variables.extend(self.zone.clone().map(|zone| ("DUNLIN_ZONE", zone)));
@@ -174,7 +178,7 @@ impl SpotLauncher {
     }
 
     /// Returns the shared secret, or an empty string if there is none.
-    fn token(&self) -> Result<String> {
+    pub(super) fn token(&self) -> Result<String> {
         let Some(file) = &self.token_file else {
             return Ok(std::env::var("DUNLIN_TOKEN").unwrap_or_default());
         };
@@ -185,7 +189,7 @@ impl SpotLauncher {
 }
 
 /// Returns the value of `flag` in `command`, written as `--flag value` or `--flag=value`.
-fn flag_value(command: &[String], flag: &str) -> Option<String> {
+pub(super) fn flag_value(command: &[String], flag: &str) -> Option<String> {
     let index =
         command.iter().position(|argument| argument == flag || argument.starts_with(&format!("{flag}=")))?;
     match command[index].split_once('=') {
