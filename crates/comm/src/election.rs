@@ -1,6 +1,7 @@
 //! The interface to a leader election. This crate has no consensus protocol: implementations rely on a service
 //! such as etcd, or on conditional writes to storage.
 
+use crate::Result;
 use std::sync::Arc;
 
 /// An elected leader.
@@ -20,7 +21,8 @@ impl Leader {
     }
 }
 
-/// One process's access to an election. It is consulted during every rendezvous, and never during training.
+/// One process's access to an election. The coordinator is consulted during every rendezvous, and never during
+/// training.
 pub trait Election: Send + Sync {
     /// Returns the leader, and elects the candidate at `address` if there is none. Returns `None` while the
     /// coordinator is unavailable.
@@ -29,6 +31,23 @@ pub trait Election: Send + Sync {
     /// Reports that the address of `leader` refused a connection. Its process has exited, so its lease need not be
     /// awaited.
     fn report_dead(&self, _leader: &Leader) {}
+
+    /// Checks whether further campaigns can find a leader.
+    ///
+    /// # Errors
+    /// Returns an error that ends the rendezvous. Its status is 0 if the run has finished.
+    fn check(&self) -> Result<()> {
+        Ok(())
+    }
+
+    /// Returns whether this process has been replaced as the leader since its last campaign. Never blocks.
+    fn is_deposed(&self) -> bool {
+        false
+    }
+
+    /// Records that the run has finished, if this process is the leader. The run's other candidates then fail
+    /// [`Election::check`] instead of taking over.
+    fn finish(&self) {}
 }
 
 /// A callback that receives the address of this process and returns the leader's, or `None` while there is no

@@ -12,6 +12,7 @@ mod address;
 pub(crate) mod candidate;
 mod coordinator;
 mod elector;
+mod embedded;
 mod etcd;
 mod leader_file;
 pub(crate) mod lease;

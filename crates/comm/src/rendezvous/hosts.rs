@@ -202,7 +202,16 @@ impl Hosts {
         self.state().lock().generation
     }
 
-    fn election(&self) -> Option<Arc<dyn Election>> {
+    /// Closes the leader's port and forgets its members, so that they elect another leader. Drop the communicator
+    /// first. This has no effect on a worker.
+    pub fn step_down(&self) {
+        let mut state = self.state().lock();
+        state.follow();
+        state.listener = None;
+    }
+
+    /// Returns the election, if the cluster has one.
+    pub fn election(&self) -> Option<Arc<dyn Election>> {
         let resolver = self.chair.clone()?;
         Some(self.state().lock().election.clone().unwrap_or_else(|| Arc::new(resolver)))
     }

@@ -2,6 +2,7 @@
 
 use super::address::{self, ADVERTISE_VARIABLE};
 use super::candidate::{Candidate, JobIdentity, is_loopback};
+use super::embedded::EmbeddedElection;
 use super::etcd::{Endpoints, EtcdLease};
 use super::lease::Lease;
 use super::storage::{StorageLease, TimeLimited};
@@ -12,7 +13,7 @@ use crate::timeouts::Timeouts;
 use dunlin::comm::Hosts;
 use dunlin::comm::rendezvous::environment::host_name;
 use dunlin::comm::rendezvous::hosts::DEFAULT_HEARTBEAT_TIMEOUT;
-use dunlin::comm::session::NodeId;
+use dunlin::comm::session::{Election, NodeId};
 use dunlin::{Error, Result};
 use dunlin_store::{Store, is_url};
 use std::sync::Arc;
@@ -82,11 +83,11 @@ impl Coordinator {
     pub fn hosts(&self, max_ranks: usize) -> Result<Hosts> {
         let (signature, control) = (Signature::new("dunlin.join"), RunControl::new(Timeouts::from_env()?));
         let elector = self.enter(signature, DEFAULT_HEARTBEAT_TIMEOUT, false, &control)?;
-        self.hosts_with(max_ranks, elector)
+        self.hosts_with(max_ranks, Arc::new(EmbeddedElection(elector)))
     }
 
     /// Returns a dynamic cluster of at most `max_ranks` ranks whose leader `elector` finds.
-    pub(crate) fn hosts_with(&self, max_ranks: usize, elector: Arc<Elector>) -> Result<Hosts> {
+    pub(crate) fn hosts_with(&self, max_ranks: usize, elector: Arc<dyn Election>) -> Result<Hosts> {
         Ok(Hosts::dynamic(self.local_address()?, max_ranks).with_election(elector))
     }
 

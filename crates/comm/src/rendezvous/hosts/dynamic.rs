@@ -97,6 +97,7 @@ pub(super) fn find_leader(
             }
         }
         check()?;
+        election.check()?;
         if deadline.has_passed() {
             let seconds = deadline.seconds();
             return Err(Error::Launch(format!("no leader was elected within {seconds} s")));
@@ -127,6 +128,7 @@ pub(super) fn watch_leader(
     move || {
         let Some(election) = election.as_ref().filter(|_| next_poll.has_passed()) else { return Ok(()) };
         let current = election.campaign(local_address);
+        election.check()?;
         next_poll = Deadline::start(LEADER_POLL_INTERVAL);
         if current.is_none_or(|current| is_same_address(&current.address, &leader.address)) {
             return Ok(());

@@ -1,0 +1,42 @@
+//! The election of a program with its own training loop, such as a script that calls `dunlin.join`.
+//!
+//! No launcher or runtime loop watches the [`Elector`] there, so its verdicts pass through the [`Election`] trait.
+
+use super::lease::Release;
+use super::{Elector, Verdict};
+use dunlin::comm::session::{Election, Leader};
+use dunlin::comm::{Error, Result};
+use dunlin::train::JOINING;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+/// An [`Elector`] that only its cluster uses.
+pub(super) struct EmbeddedElection(pub(super) Arc<Elector>);
+
+impl Election for EmbeddedElection {
+    fn campaign(&self, address: &str) -> Option<Leader> {
+        self.0.campaign(address).inspect(|_| JOINING.store(false, Ordering::Relaxed))
+    }
+
+    fn report_dead(&self, leader: &Leader) {
+        self.0.report_dead(leader);
+    }
+
+    fn check(&self) -> Result<()> {
+        match self.0.take_verdict() {
+            None => Ok(()),
+            Some(Verdict::Finished) => {
+                Err(Error::Failed { status: 0, text: "the job has finished without this process".into() })
+            }
+            Some(Verdict::Rejected(error)) => Err(error.into()),
+        }
+    }
+
+    fn is_deposed(&self) -> bool {
+        JOINING.load(Ordering::Relaxed) // The elector requests a restart when it is deposed.
+    }
+
+    fn finish(&self) {
+        self.0.release(Release::Finished);
+    }
+}
