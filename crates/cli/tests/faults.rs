@@ -331,6 +331,26 @@ fn hosts_agree_with_threads() {
 }
 
 #[test]
+fn a_stalled_host_is_evicted_and_the_others_finish() {
+    let dir = TestDir::new();
+    // Find a seed for which rank 1 pauses for a long time in its second clock, and rank 0 never pauses.
+    let slow = dunlin::run::Slow::Random { probability: 0.1, max_ms: 60_000.0 };
+    let pause = |rank, clock, seed| slow.extra_seconds(rank, 2, clock, 0.0, seed);
+    let seed = (0..10_000)
+        .find(|&seed| pause(1, 1, seed) > 50.0 && (0..8).all(|clock| pause(0, clock, seed) == 0.0));
+    let flags = format!("--epochs 2 --clocks-per-epoch 2 --lanes 2 --seed {} --json", seed.unwrap());
+    let line = format!("train mf --train synth:mf?n=3000 {flags}");
+    let expected = dir.run_line(&line).assert_exit(0).json();
+    dir.write("hosts.txt", addresses(2).join("\n"));
+    let line = format!("{line} --cluster hosts:hosts.txt --slow {slow}");
+    let stalled = dir.start_line(&format!("{line} --rank 1"));
+    let output = dir.run_line(&format!("{line} --rank 0 --stall-timeout 5")).assert_exit(0);
+    assert!(output.err.contains("rank 1 failed: no progress for 5 s"), "{output}");
+    assert_eq!(output.json()["metrics"], expected["metrics"]);
+    stalled.wait().assert_exit(4).assert_error(&["no progress for 5 s"]);
+}
+
+#[test]
 fn ctrl_c_interrupts_the_rendezvous() {
     let dir = TestDir::new();
     dir.write("hosts.txt", addresses(2).join("\n"));

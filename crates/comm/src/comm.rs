@@ -259,7 +259,8 @@ impl Comm {
     /// # Errors
     /// Returns [`Error::Lost`] as soon as any rank fails. Returns [`Error::Timeout`] if rank `from` makes no
     /// progress for the stall timeout. If that rank is itself waiting, or `from` is `None`, progress on any
-    /// other rank counts.
+    /// other rank counts. If the cluster can recover without the stalled rank, that rank is evicted instead, and
+    /// the error is [`Error::Lost`].
     pub fn recv(&mut self, channel: Channel, from: Option<usize>, what: &str) -> Result<Message> {
         let start = self.now();
         // Tracking the progress of peers has a cost, so wait without it first and turn it on only if that

@@ -15,7 +15,8 @@
 //!
 //! Heartbeats also carry progress. Rank 0 relays the progress of all ranks to any rank that has been waiting
 //! for a long time. That rank can then keep waiting while its peers advance, and can name a peer that has
-//! stalled.
+//! stalled. If the cluster recovers from failures, it reports that peer to rank 0 when its wait times out. Rank 0
+//! then *evicts* the peer: it declares it failed, and the peer's heartbeat thread exits the process.
 //!
 //! This file has the interface for the rank's thread, and `heartbeat` has the heartbeat thread. The timeouts are
 //! tracked by a [`FailureDetector`], which an [`Endpoint`](crate::Endpoint) uses too.
@@ -32,12 +33,14 @@ use crate::{Error, RankFailure, Result, Time};
 use std::io::{Read, Write};
 use std::os::unix::net::UnixStream;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
 /// Maximum length of a rank's status in bytes.
-const MAX_STATUS_BYTES: usize = 1 << 10;
+const MAX_STATUS_BYTES: usize = 4 << 10;
+/// The beginning of the cause with which a stalled rank is evicted.
+const NO_PROGRESS: &str = "no progress for";
 
 /// Writes `dunlin: MESSAGE` to standard error in a single write, so that lines of concurrent processes do not
 /// interleave. Write errors are ignored.
@@ -45,7 +48,7 @@ pub fn print_error(message: &impl std::fmt::Display) {
     let _ = std::io::stderr().write_all(format!("dunlin: {message}\n").as_bytes());
 }
 
-/// The failure detector of this process's current run, for [`abort_cluster`].
+/// The failure detector of this process's current run, for threads other than the rank's.
 static CURRENT_DETECTOR: Mutex<Weak<DetectorState>> = Mutex::new(Weak::new());
 
 /// Notifies the ranks in other processes that the run is ending with the exit status `status`. Intended for a
@@ -58,6 +61,31 @@ pub fn abort_cluster(reason: &str, status: u8) {
     let Some(shared) = lock(&CURRENT_DETECTOR).upgrade() else { return };
     shared.report_own_failure(reason.into(), status);
     crate::time::sleep(Duration::from_millis(200));
+}
+
+/// Records that the rank of this process is making progress, so that other ranks keep waiting for it. Intended for
+/// a thread that watches a long computation of the rank's thread.
+pub fn report_progress() {
+    lock(&CURRENT_DETECTOR).upgrade().iter().for_each(|shared| shared.record_progress());
+}
+
+/// Sets the status of this process's rank like [`Comm::set_status`](crate::Comm::set_status), but from any thread
+/// and without counting as progress. Lines after the first hold details, such as a stack trace.
+pub fn report_status(status: &str) {
+    lock(&CURRENT_DETECTOR).upgrade().iter().for_each(|shared| shared.set_status(status));
+}
+
+static EVICTION_HANDLER: OnceLock<fn() -> !> = OnceLock::new();
+
+/// Makes `handler` end this process if its rank is evicted, for example to print a stack trace first. It should exit
+/// with [`RankFailure::GONE`]. Only the first call has an effect.
+pub fn set_eviction_handler(handler: fn() -> !) {
+    let _ = EVICTION_HANDLER.set(handler);
+}
+
+/// Returns whether `failure` is the eviction of `rank` after a stall.
+fn is_eviction_of(failure: &RankFailure, rank: usize) -> bool {
+    failure.rank == rank && failure.cause.starts_with(NO_PROGRESS)
 }
 
 /// The time without a heartbeat after which a peer counts as failed.
@@ -242,6 +270,8 @@ pub(crate) struct HeartbeatThread {
     /// Becomes readable when a rank fails.
     pub(crate) waker: UnixStream,
     thread: Option<JoinHandle<()>>,
+    /// The ranks from this one on can fail without ending the run.
+    first_replaceable_rank: Option<usize>,
 }
 
 /// How long a rank may take to observe a failure that ends the run.
@@ -271,10 +301,16 @@ impl AbortPolicy {
         }
     }
 
-    /// Returns how long the rank may take to observe this failure. That is at most one second if the failure
-    /// ends the run, as an error, an interrupt or the exit of a leader without failover does.
-    fn timeout(&self, failure: &RankFailure) -> Duration {
+    fn recovers(&self) -> bool {
+        self.timeout > FATAL_FAILURE_TIMEOUT
+    }
+
+    /// Returns how long `rank` may take to observe this failure. That is at most one second if the failure
+    /// ends the run, as an error, an interrupt or the exit of a leader without failover does, or if it is the eviction
+    /// of `rank` itself.
+    fn timeout(&self, failure: &RankFailure, rank: usize) -> Duration {
         let is_recoverable = match failure.status {
+            _ if is_eviction_of(failure, rank) => false,
             RankFailure::GONE => {
                 failure.rank > 0 || self.has_failover || failure.cause.starts_with(detector::NO_HEARTBEAT)
             }
@@ -315,6 +351,8 @@ impl HeartbeatThread {
             rank_waker,
         });
         *lock(&CURRENT_DETECTOR) = Arc::downgrade(&shared);
+        let first_replaceable_rank =
+            abort_policy.recovers().then_some(usize::from(!abort_policy.has_failover));
         let monitor = heartbeat::HeartbeatMonitor::new(
             shared.clone(),
             thread_waker,
@@ -326,7 +364,18 @@ impl HeartbeatThread {
             .name("dunlin-control".into())
             .spawn(move || monitor.run())
             .map_err(Error::io("starting the heartbeat thread"))?;
-        Ok(HeartbeatThread { shared, waker, thread: Some(thread) })
+        Ok(HeartbeatThread { shared, waker, thread: Some(thread), first_replaceable_rank })
+    }
+
+    /// Asks rank 0 to evict `rank`, which has made no progress for `timeout`. Returns false instead if the run cannot
+    /// continue without that rank.
+    pub(crate) fn evict(&self, rank: usize, timeout: Duration) -> bool {
+        let is_replaceable = self.first_replaceable_rank.is_some_and(|first| rank >= first);
+        if is_replaceable {
+            let seconds = timeout.as_secs_f64();
+            self.shared.suspect(rank, format!("{NO_PROGRESS} {seconds} s while other ranks waited for it"));
+        }
+        is_replaceable
     }
 
     /// Closes the control connections, optionally after a goodbye, and waits up to about a second for the

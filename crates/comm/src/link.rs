@@ -84,6 +84,12 @@ pub trait Link: Send {
     #[doc(alias = "abort_cluster")]
     fn end(&mut self, _reason: &str, _status: u8) {}
 
+    /// Has `rank` declared failed because it has made no progress for `timeout`. Returns false if the cluster cannot
+    /// recover without that rank.
+    fn evict(&mut self, _rank: usize, _timeout: Duration) -> bool {
+        false
+    }
+
     /// Turns updates of [`Link::standings`] on or off. Only links that must request the progress of other
     /// ranks from rank 0 need to implement this.
     #[doc(alias = "watch_peer_progress")]

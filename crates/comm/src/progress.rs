@@ -38,13 +38,23 @@ impl RankProgress {
     pub(crate) fn new(rank: usize) -> RankProgress {
         RankProgress { rank, doing: Activity::Works, progress: 0, moved_at: Time(0), held: String::new() }
     }
+
+    /// Returns the first line of the status.
+    pub(crate) fn summary(&self) -> &str {
+        self.held.split('\n').next().unwrap_or_default()
+    }
+
+    /// Returns the rest of the status, which is empty or starts with a line break.
+    pub(crate) fn details(&self) -> &str {
+        &self.held[self.summary().len()..]
+    }
 }
 
 impl std::fmt::Display for RankProgress {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "rank {}", self.rank)?;
         if !self.held.is_empty() {
-            write!(f, " ({})", self.held)?;
+            write!(f, " ({})", self.summary())?;
         }
         Ok(())
     }

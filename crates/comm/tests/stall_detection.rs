@@ -82,6 +82,16 @@ fn progress_extends_the_timeout_across_processes() {
 }
 
 #[test]
+fn cluster_that_recovers_evicts_the_stalled_rank() {
+    let arguments = ["--exact", "stall_detection::entry", "--nocapture"].map(String::from).to_vec();
+    let cluster = Cluster::Processes(Processes { arguments, goes_on: true, ..Processes::new(3) });
+    let job = SlowReplyJob { waiter: 2, timeout: PROCESS_STALL_TIMEOUT, makes_progress: false };
+    let Err(Error::Lost(failure)) = cluster.run(&job) else { panic!("rank 1 must be evicted") };
+    assert_eq!((failure.rank, failure.status, &*failure.held), (1, 4, "lane 5 at clock 0"));
+    assert!(failure.cause.starts_with("no progress for 3 s"), "{failure}");
+}
+
+#[test]
 fn progress_extends_the_timeout_in_the_simulator() {
     for seed in 0..50 {
         check_stall_detection(&Cluster::Sim(SimConfig::new(3, seed)), STALL_TIMEOUT);

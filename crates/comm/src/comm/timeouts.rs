@@ -1,4 +1,4 @@
-//! Stall warnings and timeouts for long waits.
+//! Stall warnings, evictions and timeouts for long waits.
 
 use super::Comm;
 use crate::link::Locality;
@@ -14,8 +14,8 @@ pub type Warn = Box<dyn FnMut(&str) + Send>;
 pub struct Waits {
     /// How long a wait may last while the awaited ranks make no progress.
     pub stall_timeout: Duration,
-    /// Called once for every wait that exceeds 5 seconds. Never called in the simulator, where waiting takes
-    /// no real time.
+    /// Called when the awaited ranks have made no progress for 5 seconds. Never called in the simulator, where
+    /// waiting takes no real time.
     pub warn: Option<Warn>,
 }
 
@@ -27,13 +27,19 @@ impl Default for Waits {
 
 /// How long a wait lasts before it triggers a warning.
 pub(super) const WARN_AFTER: Duration = Duration::from_secs(5);
+/// The factor by which a stall must be longer than the previous one in the same wait to trigger another warning.
+const WARNING_BACKOFF: u32 = 4;
+/// A wait that wakes up later than this was suspended, perhaps with the whole job, so its timeout starts again.
+const MAX_WAKEUP_DELAY: Duration = Duration::from_secs(2);
+/// How long a rank waits for the eviction that it has requested.
+const EVICTION_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The default for [`Waits::stall_timeout`].
 pub const DEFAULT_STALL_TIMEOUT: Duration = Duration::from_secs(120);
 
 impl Comm {
-    /// Continues a wait that began at `start`. Warns once, and times out when the awaited ranks stop making
-    /// progress.
+    /// Continues a wait that began at `start`. When the awaited ranks stop making progress, it warns, and later
+    /// evicts the stalled rank or times out.
     #[cold]
     pub(super) fn recv_long(
         &mut self,
@@ -42,31 +48,52 @@ impl Comm {
         what: &str,
         start: Time,
     ) -> Result<Message> {
-        let warn_at = start + self.warn_after;
-        let mut may_warn = self.waits.warn.is_some() && self.locality() != Locality::Simulator;
-        loop {
-            let deadline = start.max(self.last_progress_time(from)) + self.waits.stall_timeout;
-            let now = self.now();
+        let is_simulated = self.locality() == Locality::Simulator;
+        let (mut watched_since, mut warn_after, mut warned_about) = (start, self.warn_after, None);
+        let deadline = loop {
+            let (now, idle_since) = (self.now(), watched_since.max(self.last_progress_time(from)));
+            let deadline = idle_since + self.waits.stall_timeout;
             if now >= deadline {
-                let (peer, diagnosis) = (peer_name(from), self.diagnosis(from));
-                let seconds = now.since(start).as_secs_f64();
-                return Err(Error::Timeout { whom: peer, what: what.into(), seconds, standing: diagnosis });
+                break deadline;
             }
-            let wake_at = if may_warn { deadline.min(warn_at) } else { deadline };
+            if !is_simulated && now >= idle_since + warn_after {
+                let stalled = self.stalled_peer(from).map(|peer| (peer.rank, peer.moved_at, peer.held));
+                if warned_about.as_ref() != Some(&stalled) {
+                    self.warn(from, what, warn_after);
+                    (warned_about, warn_after) = (Some(stalled), warn_after * WARNING_BACKOFF);
+                }
+            }
+            let wake_at = if is_simulated { deadline } else { deadline.min(now + self.warn_after / 10) };
             if let Some(message) = self.recv_deadline(channel, from, wake_at)? {
                 return Ok(message);
             }
-            if may_warn && self.now() >= warn_at {
-                may_warn = false;
-                let (rank, peer, diagnosis) = (self.rank, peer_name(from), self.diagnosis(from));
-                let (waited, limit) = (self.warn_after.as_secs_f64(), self.waits.stall_timeout.as_secs_f64());
-                let text = format!(
-                    "rank {rank} has waited {waited} s for {peer} ({what}){diagnosis}; it will time out after \
-                     {limit} s without progress"
-                );
-                self.waits.warn.iter_mut().for_each(|warn| warn(&text));
+            if !is_simulated && self.now() > wake_at + MAX_WAKEUP_DELAY {
+                watched_since = self.now();
             }
+        };
+        let stalled = self.stalled_peer(from);
+        if let Some(peer) = stalled.as_ref().filter(|peer| peer.doing == Activity::Works)
+            && self.link.evict(peer.rank, self.waits.stall_timeout)
+            && let Some(message) = self.recv_deadline(channel, from, self.now() + EVICTION_TIMEOUT)?
+        {
+            return Ok(message);
         }
+        let standing = self.diagnosis(from) + stalled.as_ref().map_or("", RankProgress::details);
+        let seconds = deadline.since(start).as_secs_f64();
+        Err(Error::Timeout { whom: peer_name(from), what: what.into(), seconds, standing })
+    }
+
+    /// Warns that the wait for `from` has lasted for `waited` without progress.
+    fn warn(&mut self, from: Option<usize>, what: &str, waited: Duration) {
+        let (rank, peer, diagnosis) = (self.rank, peer_name(from), self.diagnosis(from));
+        let (waited, limit) = (waited.as_secs_f64(), self.waits.stall_timeout.as_secs_f64());
+        let stalled = self.stalled_peer(from);
+        let details = stalled.as_ref().map_or("", RankProgress::details);
+        let text = format!(
+            "rank {rank} has waited {waited} s for {peer} ({what}){diagnosis}; it will time out after {limit} s \
+             without progress{details}"
+        );
+        self.waits.warn.iter_mut().for_each(|warn| warn(&text));
     }
 
     /// Returns the known progress of the other ranks. It is exact on threads and in the simulator. Over TCP
@@ -86,17 +113,23 @@ impl Comm {
         }
     }
 
+    /// Returns the rank that is most likely to blame for a long wait for `from`.
+    fn stalled_peer(&self, from: Option<usize>) -> Option<RankProgress> {
+        let peers = self.peer_progress();
+        let awaited = peers.iter().find(|peer| Some(peer.rank) == from && peer.doing != Activity::Waits);
+        awaited.cloned().or_else(|| progress::slowest(peers))
+    }
+
     /// Describes the likely cause of a long wait for `from`. Returns an empty string if it is unknown.
     fn diagnosis(&self, from: Option<usize>) -> String {
-        let peers = self.peer_progress();
-        match peers.iter().find(|peer| Some(peer.rank) == from) {
-            Some(peer) if peer.doing == Activity::Works => {
+        match self.stalled_peer(from) {
+            Some(peer) if peer.doing == Activity::Ended => format!("; {peer} has already finished"),
+            Some(peer) if peer.doing == Activity::Works && Some(peer.rank) == from => {
                 let seconds = self.now().since(peer.moved_at).as_secs_f64();
                 format!("; {peer} last made progress {seconds:.1} s ago")
             }
-            Some(peer) if peer.doing == Activity::Ended => format!("; {peer} has already finished"),
-            _ => progress::slowest(peers)
-                .map_or(String::new(), |peer| format!("; {peer} has made the least progress")),
+            Some(peer) => format!("; {peer} has made the least progress"),
+            None => String::new(),
         }
     }
 }

@@ -1,8 +1,10 @@
 //! The background thread that sends heartbeats, detects failed peers and reports them to the *rank's thread*,
 //! which runs the job. The parent module describes the protocol.
 
+use super::detector::NO_HEARTBEAT;
 use super::{
-    AbortPolicy, DetectorState, FailureDetector, HeartbeatTimeout, Request, drain_waker, lock, print_error,
+    AbortPolicy, DetectorState, EVICTION_HANDLER, FATAL_FAILURE_TIMEOUT, FailureDetector, HeartbeatTimeout,
+    Request, drain_waker, is_eviction_of, lock, print_error,
 };
 use crate::connection::{Connection, ReadOutcome, ReceivePool, control_frame, wait};
 use crate::error::unreported_failure;
@@ -31,6 +33,8 @@ const DECISION_TIMEOUT: Duration = Duration::from_secs(1);
 const CLOSE_TIMEOUT: Duration = Duration::from_millis(500);
 /// Maximum length in bytes of each status when rank 0 relays the progress of all ranks.
 const MAX_RELAYED_STATUS_BYTES: usize = 200;
+/// The number of working ranks whose status is relayed in full if it has details.
+const MAX_RELAYED_DETAILS: usize = 8;
 
 /// The contents of a heartbeat frame.
 #[derive(Serialize, Deserialize)]
@@ -81,6 +85,8 @@ pub(super) struct HeartbeatMonitor {
     suspicion: Option<Suspicion>,
     /// The deadline for the rank's thread to observe the failure.
     abort_deadline: Option<Time>,
+    /// The time that the rank's thread has for that.
+    abort_timeout: Duration,
     close_deadline: Option<Time>,
 }
 
@@ -116,6 +122,7 @@ impl HeartbeatMonitor {
             next_heartbeat: Time(0),
             suspicion: None,
             abort_deadline: None,
+            abort_timeout: Duration::ZERO,
             close_deadline: None,
         }
     }
@@ -256,6 +263,14 @@ impl HeartbeatMonitor {
                 Ok(failure) if self.shared.rank != 0 || failure.rank == from => {
                     self.confirm_failure(failure, now)
                 }
+                // Rank 0 was paused, and the peer is already reconnecting. No rank has failed.
+                Ok(failure)
+                    if failure.rank == 0
+                        && failure.cause.starts_with(NO_HEARTBEAT)
+                        && self.abort_policy.recovers() =>
+                {
+                    self.confirm_failure(RankFailure { status: RankFailure::JOINING, ..failure }, now)
+                }
                 Ok(failure) => self.suspect(failure, now),
                 Err(_) => {}
             },
@@ -297,12 +312,22 @@ impl HeartbeatMonitor {
     fn check_timeouts(&mut self, now: Time) {
         for (rank, cause) in self.detector.poll(now) {
             if self.peers.iter().any(|peer| peer.rank == rank && !peer.sent_goodbye && !peer.is_closed) {
-                self.confirm_failure(unreported_failure(rank, cause), now);
+                let failure = unreported_failure(rank, cause);
+                if rank == 0 {
+                    self.broadcast(Kind::Lost, &failure); // If rank 0 resumes, it must not blame this rank.
+                }
+                self.confirm_failure(failure, now);
             }
         }
         if self.suspicion.as_ref().is_some_and(|suspicion| now >= suspicion.deadline) {
             let suspicion = self.suspicion.take();
             suspicion.into_iter().for_each(|suspicion| self.confirm_failure(suspicion.failure, now));
+        }
+        // If the run can recover, a rank that is making progress may finish its computation first.
+        if self.abort_timeout > FATAL_FAILURE_TIMEOUT
+            && self.shared.progress.load(Ordering::Relaxed) != self.sent_progress
+        {
+            self.abort_deadline = Some(now + self.abort_timeout);
         }
         if self.abort_deadline.is_some_and(|deadline| now >= deadline) && self.close_deadline.is_none() {
             self.abort_deadline = None;
@@ -328,7 +353,8 @@ impl HeartbeatMonitor {
         if self.shared.rank == 0 {
             self.broadcast(Kind::Lost, &failure);
         }
-        self.abort_deadline = Some(now + self.abort_policy.timeout(&failure));
+        self.abort_timeout = self.abort_policy.timeout(&failure, self.shared.rank);
+        self.abort_deadline = Some(now + self.abort_timeout);
         self.shared.publish_failure(failure);
     }
 
@@ -347,8 +373,10 @@ impl HeartbeatMonitor {
         let progress = self.shared.progress.load(Ordering::Relaxed);
         let mut heartbeat = Heartbeat {
             progress,
-            // A rank that made progress since the last heartbeat does not count as waiting.
-            is_waiting: self.shared.is_waiting.load(Ordering::Relaxed) && progress == self.sent_progress,
+            // A rank that made progress since the last heartbeat does not count as waiting. One that watches its
+            // peers does, even while it examines their progress.
+            is_waiting: (wants_progress || self.shared.is_waiting.load(Ordering::Relaxed))
+                && progress == self.sent_progress,
             wants_progress,
             status: status.map(|(text, _)| text),
             relayed_progress: Vec::new(),
@@ -362,8 +390,7 @@ impl HeartbeatMonitor {
         self.shared.update_progress(0, progress, activity, heartbeat.status.as_deref(), now);
         self.send_to(Kind::Heartbeat, &heartbeat, |peer| !peer.wants_progress);
         if self.peers.iter().any(|peer| peer.wants_progress) {
-            heartbeat.relayed_progress =
-                lock(&self.shared.peer_progress).iter().flatten().map(truncate_status).collect();
+            heartbeat.relayed_progress = truncate_statuses(&lock(&self.shared.peer_progress));
             self.send_to(Kind::Heartbeat, &heartbeat, |peer| peer.wants_progress);
         }
     }
@@ -397,11 +424,24 @@ impl HeartbeatMonitor {
         if (self.abort_policy.before_exit)(&failure) {
             print_error(&failure);
         }
-        std::process::exit(failure.status.into())
+        match EVICTION_HANDLER.get() {
+            Some(handler) if is_eviction_of(&failure, self.shared.rank) => handler(),
+            _ => std::process::exit(failure.status.into()),
+        }
     }
 }
 
-/// Truncates the status so that the progress of all ranks fits in one heartbeat.
-fn truncate_status(progress: &RankProgress) -> RankProgress {
-    RankProgress { held: truncate(&progress.held, MAX_RELAYED_STATUS_BYTES).into(), ..*progress }
+/// Truncates the statuses so that the progress of all ranks fits in one heartbeat.
+fn truncate_statuses(ranks: &[Option<RankProgress>]) -> Vec<RankProgress> {
+    let mut detailed = 0..MAX_RELAYED_DETAILS;
+    let shorten = |progress: &RankProgress| match progress.doing == Activity::Works
+        && !progress.details().is_empty()
+        && detailed.next().is_some()
+    {
+        true => progress.clone(),
+        false => {
+            RankProgress { held: truncate(progress.summary(), MAX_RELAYED_STATUS_BYTES).into(), ..*progress }
+        }
+    };
+    ranks.iter().flatten().map(shorten).collect()
 }

@@ -170,6 +170,10 @@ impl Link for TcpLink {
         self.detector.shared.report_own_failure(reason.into(), status);
     }
 
+    fn evict(&mut self, rank: usize, timeout: Duration) -> bool {
+        self.detector.evict(rank, timeout)
+    }
+
     fn watch(&mut self, enabled: bool) {
         self.detector.shared.watch_peer_progress(enabled);
     }
