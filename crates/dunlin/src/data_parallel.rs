@@ -10,7 +10,12 @@
 //! During the backward pass, `reduce_finished()` starts reducing the finished part of the gradient. In
 //! lockstep, a failure may leave one rank with the result of a reduction that another was still waiting for.
 //! The rank that has the result then forwards it, so that no step is applied by only some ranks.
+//!
+//! The *leader* is the rank that hosts the rendezvous. With an [election](Hosts::with_election) it can fail like any
+//! other rank. A rank that the others have continued without is *evicted*: all its further calls return an error
+//! that [`is_eviction`] recognizes, and only a new process can take its place.
 
+mod admission;
 mod overlap;
 mod recovery;
 mod transaction;
@@ -21,12 +26,13 @@ use crate::placement::Placement;
 use crate::replica::overlap::ReducedBuckets;
 use crate::replica::{AllReduce, LaneGroup, Mailbox, Replica, ReplicaSpec, ReplicaSync, drain};
 use crate::{Error, Result};
-use dunlin_comm::session::{Interruption, Session};
-use dunlin_comm::time::sleep;
+use admission::Origin;
+use dunlin_comm::session::{Generation, Interruption, Session};
 use dunlin_comm::{self as comm, Buffer, Comm, Hosts, Message};
 use dunlin_params::arithmetic::{all_reduce_f32, divide, extend_scaled};
 use overlap::BackgroundReduce;
 use serde::{Deserialize, Serialize};
+use std::sync::Arc;
 use std::time::Duration;
 use transaction::Transactions;
 
@@ -40,15 +46,18 @@ pub struct View {
     pub members: Vec<usize>,
 }
 
-/// The longest that rank 0 waits for a rank to reconnect during recovery. No heartbeats are sent in that
+/// The longest that the leader waits for a rank to reconnect during recovery. No heartbeats are sent in that
 /// phase, so a second failure is detected only after this time.
 const MAX_RECOVERY_WAIT: Duration = Duration::from_secs(120);
 
-/// How long a collective waits for a busy rank.
+/// How long a collective waits for a rank that makes no progress.
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// The delay before a joining rank retries after arriving in the middle of a step.
-const JOIN_RETRY_DELAY: Duration = Duration::from_millis(300);
+/// The beginning of an evicted rank's error.
+const EVICTED: &str = "this process was evicted from the group";
+
+/// A callback that receives the warning about a stalled rank.
+type StallWarning = Arc<dyn Fn(&str) + Send + Sync>;
 
 /// A callback that serializes the training state for joining ranks.
 type StateProvider = Box<dyn FnMut() -> Result<Vec<u8>> + Send>;
@@ -60,6 +69,12 @@ pub struct DataParallel {
     id: usize,
     /// Minimum number of ranks that must survive a failure.
     min_ranks: usize,
+    /// Minimum number of ranks with which training starts.
+    initial_ranks: usize,
+    origin: Origin,
+    /// The reason for which this rank was evicted, if it was.
+    eviction: Option<String>,
+    stall_warning: Option<StallWarning>,
     /// The source of the state sent to joining ranks; `received_state` is the state that this rank received.
     state_provider: Option<StateProvider>,
     received_state: Option<Vec<u8>>,
@@ -90,6 +105,8 @@ pub struct DataParallel {
     /// The step of the most advanced rank at the last membership change.
     latest_step: u64,
     views: Vec<View>,
+    /// The generation in which the last view began.
+    generation: Generation,
     transactions: Transactions,
     timeout: Duration,
     /// Whether joining workers may be admitted now.
@@ -113,6 +130,12 @@ fn new_sync(strategy: &StrategySpec) -> Result<Box<dyn ReplicaSync>> {
              or auto"
         ))),
     }
+}
+
+/// Returns whether `error` means that the other ranks have continued without this one. The process should then exit
+/// with the error's status, so that its launcher replaces it.
+pub fn is_eviction(error: &Error) -> bool {
+    matches!(error, Error::Comm(comm::Error::Failed { text, .. }) if text.starts_with(EVICTED))
 }
 
 fn left_group_error() -> Error {
@@ -142,8 +165,8 @@ impl DataParallel {
         DataParallel::join_with_timeout(hosts, strategy, format, seed, DEFAULT_TIMEOUT)
     }
 
-    /// Joins like [`DataParallel::join`]. `timeout` limits every later wait for a rank that is alive but
-    /// busy, for example with an evaluation.
+    /// Joins like [`DataParallel::join`]. A rank is evicted if it makes no progress for `timeout` while others
+    /// wait for it. During a long computation, call [`report_progress`](comm::failure_detector::report_progress).
     ///
     /// # Errors
     /// Returns the errors of [`DataParallel::join`].
@@ -154,7 +177,36 @@ impl DataParallel {
         seed: u64,
         timeout: Duration,
     ) -> Result<DataParallel> {
-        let hosts = Hosts { goes_on: true, return_within: timeout.min(MAX_RECOVERY_WAIT), ..hosts };
+        DataParallel::connect(hosts, strategy, format, seed, timeout, Origin::Unknown)
+    }
+
+    /// Joins like [`DataParallel::join_with_timeout`], in place of a failed process.
+    ///
+    /// # Errors
+    /// Returns the errors of [`DataParallel::join`]. If only replacements remain, it returns an error instead of
+    /// starting from scratch.
+    pub fn join_as_replacement(
+        hosts: Hosts,
+        strategy: &StrategySpec,
+        format: Format,
+        seed: u64,
+        timeout: Duration,
+    ) -> Result<DataParallel> {
+        DataParallel::connect(hosts, strategy, format, seed, timeout, Origin::Replacement)
+    }
+
+    fn connect(
+        hosts: Hosts,
+        strategy: &StrategySpec,
+        format: Format,
+        seed: u64,
+        timeout: Duration,
+        origin: Origin,
+    ) -> Result<DataParallel> {
+        let initial_ranks = hosts.least.unwrap_or(hosts.size());
+        // A replacement that wins an election must meet the survivors, however few they are.
+        let least = hosts.least.or(hosts.has_failover().then_some(1));
+        let hosts = Hosts { least, goes_on: true, return_within: timeout.min(MAX_RECOVERY_WAIT), ..hosts };
         let sync = new_sync(strategy)?;
         if !strategy.supports(format) {
             return Err(Error::Usage(format!(
@@ -165,6 +217,10 @@ impl DataParallel {
             session: Session::new(hosts),
             id: 0,
             min_ranks: 1,
+            initial_ranks,
+            origin,
+            eviction: None,
+            stall_warning: None,
             state_provider: None,
             received_state: None,
             comm: None,
@@ -185,26 +241,17 @@ impl DataParallel {
             step: 0,
             latest_step: 0,
             views: Vec::new(),
+            generation: Generation::default(),
             transactions: Transactions::default(),
             timeout,
             may_admit: true,
         };
-        loop {
-            let joined = group.first_rendezvous();
-            // A late rank retries if the others are in the middle of a step or the membership changes again.
-            let is_late = group.views.len() > 1;
-            match catch_change(joined)? {
-                Ok(true) => return Ok(group),
-                Err(error) if !is_late => return Err(error.into()),
-                Ok(false) | Err(_) => {}
-            }
-            group.comm = None;
-            group.views.clear();
-            sleep(JOIN_RETRY_DELAY);
-        }
+        group.enter()?;
+        Ok(group)
     }
 
-    /// Sets the callback with which rank 0 serializes the training state for ranks that join later.
+    /// Sets the callback that serializes the training state for ranks that join later. With an election, any rank
+    /// may have to provide it.
     #[must_use]
     pub fn with_state_provider(
         self,
@@ -213,7 +260,19 @@ impl DataParallel {
         DataParallel { state_provider: Some(Box::new(state_provider)), ..self }
     }
 
-    /// Takes the state received from rank 0, if this rank joined during training. It then need not call
+    /// Sets the callback that receives a warning when this rank waits for one that makes no progress.
+    pub fn set_stall_warning(&mut self, warn: impl Fn(&str) + Send + Sync + 'static) {
+        self.stall_warning = Some(Arc::new(warn));
+        self.install_stall_warning();
+    }
+
+    fn install_stall_warning(&mut self) {
+        if let (Some(comm), Some(warn)) = (&mut self.comm, self.stall_warning.clone()) {
+            comm.waits.warn = Some(Box::new(move |text| warn(text)));
+        }
+    }
+
+    /// Takes the state received from another rank, if this rank joined during training. It then need not call
     /// [`begin`](DataParallel::begin).
     pub fn take_received_state(&mut self) -> Option<Vec<u8>> {
         self.received_state.take()
@@ -232,13 +291,15 @@ impl DataParallel {
         DataParallel { may_admit: false, ..self }
     }
 
-    /// Returns true on rank 0 if a worker is waiting to join and there is room for it.
+    /// Returns true on the leader if a worker is waiting to join and there is room for it, or if another process
+    /// has been elected. In both cases, the group must repeat the rendezvous.
     pub fn has_pending_join(&self) -> bool {
-        self.session.group().has_pending_join()
+        let hosts = self.session.group();
+        hosts.has_pending_join() || hosts.election().is_some_and(|election| election.is_deposed())
     }
 
-    /// Admits the workers that are waiting to join. Call it between two steps; it has an effect only on rank
-    /// 0.
+    /// Admits the workers that are waiting to join. Call it between two steps; it has an effect only on the
+    /// leader.
     ///
     /// # Blocking
     /// If a worker is waiting, blocks until every rank next communicates.
@@ -267,15 +328,17 @@ impl DataParallel {
         self.step
     }
 
-    /// Broadcasts `values` from rank 0 to all ranks.
+    /// Broadcasts `values` from the rank with the lowest ID to all ranks.
     ///
     /// # Blocking
-    /// Waits for rank 0.
+    /// Waits for that rank.
     ///
     /// # Errors
     /// Returns an error if a rank fails. There is no recovery, because training has not started.
     pub fn begin(&mut self, values: &mut [f32]) -> Result<()> {
-        let message = self.comm()?.broadcast(0, Message::new(&(), Buffer::from(&*values)))?;
+        let members = self.views.last().into_iter().flat_map(|view| &view.members);
+        let root = members.enumerate().min_by_key(|(_, id)| **id).map_or(0, |(rank, _)| rank);
+        let message = self.comm()?.broadcast(root, Message::new(&(), Buffer::from(&*values)))?;
         values.copy_from_slice(message.numbers(0, values.len())?);
         Ok(())
     }
@@ -287,7 +350,7 @@ impl DataParallel {
     /// Waits for the other ranks under a lockstep strategy.
     ///
     /// # Errors
-    /// Returns an error if rank 0 fails or a wait times out.
+    /// Returns an error if this rank is evicted, the leader fails without an election, or a wait times out.
     pub fn gradients(&mut self, parameters: &mut [f32], gradient: &mut [f32], samples: f32) -> Result<f32> {
         let final_from = self.final_from.take();
         let has_changed = final_from.is_some_and(|final_from| {
@@ -390,8 +453,9 @@ impl DataParallel {
     /// Waits until all ranks leave.
     ///
     /// # Errors
-    /// Returns an error if the wait times out.
+    /// Returns an error if the wait times out, or if this rank has been evicted.
     pub fn leave(mut self) -> Result<()> {
+        self.record_finish()?;
         let closed = self.comm().map(drop).and_then(|()| Ok(self.comm.take().map_or(Ok(()), Comm::close)?));
         match closed {
             Err(Error::Comm(comm::Error::Lost(_))) => Ok(()),

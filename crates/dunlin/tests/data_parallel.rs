@@ -1,6 +1,8 @@
 //! Tests of [`DataParallel`] in user-written training loops. Each rank is a thread with its own connections,
 //! like a separate process.
 
+mod failover;
+
 use dunlin::Result;
 use dunlin::codec::quantization::Format;
 use dunlin::comm::Hosts;

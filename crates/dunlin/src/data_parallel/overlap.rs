@@ -65,6 +65,7 @@ impl DataParallel {
 
     /// Waits for any background reduction and returns the communicator.
     pub(super) fn comm(&mut self) -> Result<&mut Comm> {
+        self.check_eviction()?;
         if let Some(BackgroundReduce { sender, thread }) = self.background.take() {
             drop(sender);
             let (comm, reduced) = thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));

@@ -1,28 +1,25 @@
 //! Forming the group and transferring state: at the start, after a failure and when ranks join.
 
-use super::{DataParallel, SyncPoint, View, catch_change, new_sync};
+use super::admission::{Origin, RankStatus, Rejection, Verdict, decide};
+use super::{DataParallel, EVICTED, SyncPoint, View, catch_change, new_sync};
 use crate::algorithm::strategy_spec::StrategySpec;
 use crate::placement::Placement;
 use crate::replica::Mailbox;
 use crate::util::channel::MIGRATION;
 use crate::{Error, Result};
-use dunlin_comm::session::Workload;
+use dunlin_comm::session::{Group, Interruption, Workload};
+use dunlin_comm::time::{Clock, sleep};
 use dunlin_comm::{self as comm, Buffer, Comm, Hosts, Message, RankFailure};
-use serde::{Deserialize, Serialize};
+use std::time::Duration;
 
-/// The status that each rank shares at a rendezvous.
-#[derive(Clone, Serialize, Deserialize)]
-struct RankStatus {
-    /// Its ID, or `None` for a joining rank.
-    id: Option<usize>,
-    reductions: u64,
-    step: u64,
-    /// The number of transactions that it has committed.
-    committed: u64,
-    /// Whether it is between two steps, about to synchronize gradients.
-    is_between_steps: bool,
-    is_overlap_disabled: bool,
-    views: Vec<View>,
+/// The delay before a joining rank tries again. In the meantime, the others form a group without it.
+const JOIN_RETRY_DELAY: Duration = Duration::from_millis(700);
+
+/// The ranks of a newly formed group.
+struct Roster {
+    statuses: Vec<RankStatus>,
+    /// The rank that has the training state for joining ranks, unless training is only starting.
+    source: Option<usize>,
 }
 
 /// The recovery of a group whose synchronization was interrupted at `point`.
@@ -38,9 +35,8 @@ impl Workload<Hosts> for Regrouping<'_> {
 
     fn resume(&mut self, _: &Hosts) -> comm::Result<Result<bool>> {
         let Regrouping { group, point, parameters } = self;
-        group.comm = None;
         group.reduced.clear();
-        match group.rendezvous(*point).and_then(|statuses| group.catch_up(&statuses, *point, parameters)) {
+        match group.rendezvous(*point).and_then(|roster| group.catch_up(&roster, *point, parameters)) {
             Err(Error::Comm(error)) => Err(error),
             outcome => Ok(outcome),
         }
@@ -49,41 +45,93 @@ impl Workload<Hosts> for Regrouping<'_> {
     fn progress(&self) -> u64 {
         self.group.step + self.group.transactions.committed
     }
+
+    fn suspend(&mut self, interruption: &Interruption) -> bool {
+        let rank = self.group.comm.take().map(|comm| comm.rank());
+        let own_failure = interruption.failure().filter(|failure| Some(failure.rank) == rank);
+        self.group.eviction = own_failure.map(|failure| failure.cause.clone());
+        own_failure.is_none()
+    }
+}
+
+/// Returns the error with which a rank repeats the rendezvous.
+fn reconfiguration(text: &str) -> comm::Error {
+    comm::Error::Failed { status: RankFailure::JOINING, text: text.into() }
 }
 
 impl DataParallel {
-    /// Performs this rank's first rendezvous. Returns false if the group is at a point where it cannot be
-    /// joined.
-    pub(super) fn first_rendezvous(&mut self) -> Result<bool> {
-        let statuses = self.rendezvous(SyncPoint::Gradients)?;
-        let Some(first) = statuses.iter().find(|state| state.id.is_some()) else { return Ok(true) };
-        if !can_admit(&statuses) {
-            return Ok(false);
+    /// Joins the group for the first time. A late rank retries until the others are between two steps.
+    pub(super) fn enter(&mut self) -> Result<()> {
+        let (clock, hosts) = (Clock::start(), self.session.group().clone());
+        loop {
+            let joined = self.rendezvous(SyncPoint::Gradients).and_then(|roster| self.receive_state(&roster));
+            let Err(change) = catch_change(joined)? else { return Ok(()) };
+            self.comm = None;
+            self.views.clear();
+            let interruption = Interruption::of(&change);
+            let is_fatal = match interruption {
+                Some(Interruption::LeaderFailed(_)) => true,
+                Some(Interruption::WorkerFailed(_)) => self.origin == Origin::Unknown,
+                _ => false,
+            };
+            if is_fatal && !hosts.has_failover() {
+                return Err(change.into());
+            }
+            if clock.now().seconds() > hosts.patience.as_secs_f64() {
+                let seconds = hosts.patience.as_secs_f64();
+                return Err(comm::Error::Launch(format!("not admitted within {seconds} s: {change}")).into());
+            }
+            // The ranks that have the state cannot continue under a leader that they must turn away.
+            if self.origin == Origin::Late {
+                hosts.step_down();
+            }
+            interruption.iter().for_each(|interruption| hosts.prepare_recovery(interruption));
+            sleep(JOIN_RETRY_DELAY);
         }
-        (self.reductions, self.step) = (first.reductions, first.step);
-        self.transactions.committed = first.committed;
+    }
+
+    /// Receives the training state, if this rank has joined a running group.
+    fn receive_state(&mut self, Roster { statuses, source }: &Roster) -> Result<()> {
+        let Some(source) = *source else { return Ok(()) };
+        (self.reductions, self.step) = (statuses[source].reductions, statuses[source].step);
+        self.transactions.committed = statuses[source].committed;
         let comm = self.comm()?;
-        let [state, sync_state] =
-            [(); 2].map(|()| comm.recv(MIGRATION, Some(0), "the training state from rank 0"));
+        let [state, sync_state] = [(); 2].map(|()| comm.recv(MIGRATION, Some(source), "the training state"));
         let (state, sync_state) = (state?, sync_state?);
         self.received_state = Some(state.body.bytes().to_vec());
         self.sync_state = sync_state.numbers(0, sync_state.body.len() / size_of::<f32>())?.to_vec();
         self.sync.renew(&mut self.sync_state, true);
-        Ok(true)
+        Ok(())
     }
 
-    /// Admits waiting ranks. Has an effect only on rank 0, between two steps.
+    /// Admits waiting ranks. Has an effect only on the leader, between two steps.
     pub(super) fn admit_pending(&mut self, parameters: &mut [f32]) -> Result<()> {
         if self.may_admit && self.has_pending_join() {
-            let change = match catch_change(self.comm().map(drop))? {
-                Ok(()) => {
-                    self.comm.take().into_iter().for_each(Comm::restart_for_join);
-                    comm::Error::Failed { status: RankFailure::JOINING, text: "workers are joining".into() }
-                }
-                Err(change) => change,
-            };
-            self.regroup(change, SyncPoint::Gradients, parameters)?;
+            self.restart(SyncPoint::Gradients, parameters)?;
         }
+        Ok(())
+    }
+
+    /// Makes all ranks repeat the rendezvous. Only the leader may call this.
+    fn restart(&mut self, point: SyncPoint, parameters: &mut [f32]) -> Result<()> {
+        let change = catch_change(self.comm().map(drop))?.err().unwrap_or_else(|| {
+            self.comm.take().into_iter().for_each(Comm::restart_for_join);
+            reconfiguration("workers are joining")
+        });
+        self.regroup(change, point, parameters).map(drop)
+    }
+
+    /// Records with the coordinator, if there is one, that this group has finished training. A rank that was cut off
+    /// can then no longer win an election and finish a second time.
+    pub(super) fn record_finish(&mut self) -> Result<()> {
+        let Some(election) = self.session.group().election() else { return Ok(()) };
+        while !self.commit()? {}
+        // A rank that was excluded may have taken over. The rendezvous finds the current leader.
+        if self.comm()?.rank() == 0 && self.views.len() > 1 {
+            self.restart(SyncPoint::Parameters, &mut [])?;
+        }
+        while !self.commit()? {}
+        election.finish();
         Ok(())
     }
 
@@ -99,69 +147,148 @@ impl DataParallel {
         let mut session = self.session.clone();
         let outcome = session.recover(change, &mut Regrouping { group: self, point, parameters });
         self.session = session;
+        if let Err(comm::Error::Failed { status: 0, .. }) = outcome {
+            self.eviction = Some("the others have finished training without it".into());
+        }
+        self.check_eviction()?;
         outcome?
     }
 
-    /// Opens the cluster and exchanges the status of all ranks.
-    fn rendezvous(&mut self, point: SyncPoint) -> Result<Vec<RankStatus>> {
+    /// Returns the error of an evicted rank, if this is one.
+    pub(super) fn check_eviction(&self) -> Result<()> {
+        let Some(cause) = &self.eviction else { return Ok(()) };
+        let text = format!("{EVICTED}: {cause}. Its state is out of date; start a new process to replace it");
+        Err(comm::Error::Failed { status: RankFailure::GONE, text }.into())
+    }
+
+    /// Opens the cluster, and forms a group with the ranks that belong to it.
+    fn rendezvous(&mut self, point: SyncPoint) -> Result<Roster> {
         let mut comm = self.session.group().open()?;
         comm.waits.stall_timeout = self.timeout;
-        let (rank, size) = (comm.rank(), comm.size());
+        self.comm = Some(comm);
+        self.install_stall_warning();
+        let statuses = self.exchange_statuses(point)?;
+        let (rank, size) = (self.comm()?.rank(), statuses.len());
+        if statuses.iter().any(|status| status.id.is_some()) {
+            self.origin = Origin::Late;
+        }
+        let (history, members, source) = match decide(&statuses, self.initial_ranks) {
+            Verdict::Form { .. } if size < self.min_ranks => {
+                let text = format!("only {size} ranks remain, but at least {} are required", self.min_ranks);
+                return Err(self.disband(RankFailure::GONE, text));
+            }
+            Verdict::Form { history, members, source } => (history, members, source),
+            Verdict::Reject(rejections) => return Err(self.reject(&rejections)),
+            Verdict::Wait => {
+                let text = format!("only {size} of {} ranks have arrived", self.initial_ranks);
+                return Err(self.disband(RankFailure::JOINING, text));
+            }
+            Verdict::Fail(text) => return Err(self.disband(1, text)),
+        };
+        let survivors = || statuses.iter().filter(|status| status.id.is_some());
+        self.id = members[rank];
+        self.latest_step = survivors().map(|status| status.step).max().unwrap_or(0);
+        self.transactions.committed_anywhere = survivors().map(|status| status.committed).max().unwrap_or(0);
+        self.is_overlap_disabled = survivors().any(|status| status.is_overlap_disabled);
+        let from = if history.is_empty() { 0 } else { self.latest_step + 1 };
+        self.views = history;
+        self.views.push(View { from, members });
+        self.generation = self.session.group().generation().unwrap_or_default();
+        let placement = Placement::even(size, size);
+        self.mailbox = match self.is_exact() {
+            true => Mailbox::new(self.comm()?, &placement)?,
+            false => Mailbox::default(),
+        };
+        self.placement = placement;
+        Ok(Roster { statuses, source })
+    }
+
+    /// Returns the status of every rank. They pass through the leader, so that it knows the verdict before any
+    /// rank acts on it.
+    fn exchange_statuses(&mut self, point: SyncPoint) -> Result<Vec<RankStatus>> {
         let status = RankStatus {
             id: (!self.views.is_empty()).then_some(self.id),
+            launcher_rank: self.session.group().rank,
+            origin: self.origin,
+            settings: self.settings(),
             reductions: self.reductions,
             step: self.step,
             committed: self.transactions.committed,
             is_between_steps: self.may_admit && point == SyncPoint::Gradients,
             is_overlap_disabled: self.is_overlap_disabled,
             views: self.views.clone(),
+            generation: self.generation,
         };
-        let status = comm.all_gather(Message::new(&status, Buffer::new()));
-        self.placement = Placement::even(size, size);
-        let mailbox = match self.is_exact() {
-            true => Mailbox::new(&mut comm, &self.placement),
-            false => Ok(Mailbox::default()),
-        };
-        self.comm = Some(comm);
-        let statuses: Vec<RankStatus> = status?.iter().map(Message::head).collect::<comm::Result<_>>()?;
-        self.mailbox = mailbox?;
-        if size < self.min_ranks {
-            let text = format!("only {size} ranks remain, but at least {} are required", self.min_ranks);
-            return Err(comm::Error::Failed { status: RankFailure::GONE, text }.into());
+        let comm = self.comm()?;
+        let gathered = comm.gather(0, Message::new(&status, Buffer::new()))?;
+        let statuses: Vec<RankStatus> = gathered.iter().map(Message::head).collect::<comm::Result<_>>()?;
+        let message = comm.broadcast(0, Message::new(&statuses, Buffer::new()))?;
+        let statuses: Vec<RankStatus> = message.head()?;
+        match statuses.len() == comm.size() {
+            true => Ok(statuses),
+            false => Err(message.bad("expected one status for each rank").into()),
         }
-        // Some ranks may have seen one more membership change than others.
-        let views = statuses.iter().map(|status| &status.views).max_by_key(|views| views.len());
-        self.views = views.cloned().unwrap_or_default();
-        let max_id = self.views.iter().flat_map(|view| &view.members).max();
-        let mut unused_ids = max_id.map_or(0, |last| last + 1)..;
-        let members: Vec<usize> =
-            statuses.iter().filter_map(|status| status.id.or_else(|| unused_ids.next())).collect();
-        self.id = members[rank];
-        self.latest_step = statuses.iter().map(|status| status.step).max().unwrap_or(0);
-        self.transactions.committed_anywhere =
-            statuses.iter().map(|status| status.committed).max().unwrap_or(0);
-        self.is_overlap_disabled = statuses.iter().any(|status| status.is_overlap_disabled);
-        let from = if self.views.is_empty() { 0 } else { self.latest_step + 1 };
-        self.views.push(View { from, members });
-        Ok(statuses)
     }
 
-    /// Brings all ranks up to the latest reduction. Rank 0 also sends the training state to joining ranks.
-    fn catch_up(
-        &mut self,
-        statuses: &[RankStatus],
-        point: SyncPoint,
-        parameters: &mut [f32],
-    ) -> Result<bool> {
+    /// Describes the settings that must be the same on all ranks.
+    fn settings(&self) -> String {
+        format!("the strategy {} with the transfer format {}", self.strategy, self.format.name())
+    }
+
+    /// Ends a rendezvous that forms no group. Returns an error with `status` and `text` once all ranks know of it.
+    fn disband(&mut self, status: u8, text: String) -> Error {
+        let _ = self.comm.take().map(Comm::close); // A further failure does not change the verdict.
+        comm::Error::Failed { status, text }.into()
+    }
+
+    /// Ends a rendezvous from which the ranks in `rejections` must withdraw, and returns this rank's error.
+    fn reject(&mut self, rejections: &[(usize, Rejection)]) -> Error {
+        let Some(mut comm) = self.comm.take() else { return super::left_group_error() };
+        let Some((_, rejection)) = rejections.iter().find(|(rank, _)| *rank == comm.rank()) else {
+            // Only the first withdrawal is reported, but the next rendezvous must not wait for any of these ranks.
+            for &(rank, _) in rejections {
+                let failure = RankFailure {
+                    rank,
+                    cause: String::new(),
+                    held: String::new(),
+                    status: RankFailure::JOINING,
+                };
+                self.session.group().prepare_recovery(&Interruption::WorkerRejected(failure));
+            }
+            let withdrawal = comm.recv(MIGRATION, Some(rejections[0].0), "its withdrawal");
+            return withdrawal
+                .map_or_else(|change| change, |message| message.bad("expected no message"))
+                .into();
+        };
+        comm.restart_for_join();
+        if *rejection != Rejection::Early {
+            self.session.group().step_down();
+        }
+        match rejection {
+            Rejection::Early => reconfiguration("the others are in the middle of a step").into(),
+            Rejection::Stale => {
+                self.eviction = Some("the others have continued without it".into());
+                comm::Error::Body(EVICTED.into()).into()
+            }
+            Rejection::Mismatch(settings) => Error::Usage(format!(
+                "this process has {}, but the running job has {settings}; use the same settings in all processes",
+                self.settings()
+            )),
+        }
+    }
+
+    /// Brings all ranks up to the latest reduction, and sends the training state to joining ranks.
+    fn catch_up(&mut self, roster: &Roster, point: SyncPoint, parameters: &mut [f32]) -> Result<bool> {
+        let (statuses, source) = (&roster.statuses, roster.source.unwrap_or(0));
         self.sync = new_sync(&self.strategy)?;
         // After a membership change, each rank owns a different shard of the center variable of `easgd` and
         // `downpour`.
         self.sync.renew(&mut self.sync_state, true);
         let joining: Vec<usize> = (0..statuses.len()).filter(|rank| statuses[*rank].id.is_none()).collect();
-        if self.comm()?.rank() == 0 && can_admit(statuses) && !joining.is_empty() {
+        if self.comm()?.rank() == source && !joining.is_empty() {
             let state =
                 self.state_provider.as_mut().map_or(Ok(Vec::new()), |state_provider| state_provider())?;
-            // Rank 0's quantization residuals must be sent only once, so joining ranks do not inherit them.
+            // The source's quantization residuals must be sent only once, so joining ranks do not inherit them.
             let sync_state =
                 if self.strategy == StrategySpec::AllReduce { &[][..] } else { &self.sync_state };
             let [state, sync_state] =
@@ -172,10 +299,10 @@ impl DataParallel {
                 comm.send(*rank, MIGRATION, sync_state.clone())?;
             }
         }
-        // Joining ranks start with the reduction count of rank 0.
+        // Joining ranks start with the reduction count of the source.
         let counts = statuses
             .iter()
-            .map(|status| if status.id.is_some() { status.reductions } else { statuses[0].reductions });
+            .map(|status| if status.id.is_some() { status.reductions } else { statuses[source].reductions });
         match self.strategy.is_lockstep() {
             true => self.forward_last_reduction(&counts.collect::<Vec<_>>(), point, parameters),
             false => Ok(false),
@@ -219,12 +346,4 @@ impl DataParallel {
         self.reductions = latest;
         Ok(true)
     }
-}
-
-/// Returns whether new ranks can start from rank 0, which must be between two steps and have the latest
-/// reduction.
-fn can_admit(statuses: &[RankStatus]) -> bool {
-    statuses.first().is_some_and(|first| {
-        first.is_between_steps && statuses.iter().all(|status| status.reductions <= first.reductions)
-    })
 }

@@ -27,7 +27,7 @@ impl DataParallel {
     /// Waits for all ranks.
     ///
     /// # Errors
-    /// Returns an error if rank 0 fails or a wait times out.
+    /// Returns an error if this rank has been evicted or a wait times out.
     pub fn try_all_gather(&mut self, bytes: &[u8]) -> Result<Option<Vec<Vec<u8>>>> {
         self.attempt(|group| {
             let messages = group.comm()?.all_gather(Message::new(&(), Buffer::from(bytes)))?;
@@ -73,7 +73,8 @@ impl DataParallel {
     /// Waits for all ranks.
     ///
     /// # Errors
-    /// Returns an error if rank 0 fails, too few ranks survive or a wait times out.
+    /// Returns an error if this rank is evicted, the leader fails without an election, too few ranks survive or a
+    /// wait times out.
     pub fn commit(&mut self) -> Result<bool> {
         self.attempt(|group| Ok(group.comm()?.barrier()?))?;
         if let Some(change) = self.transactions.interruption.take() {
