@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from contextlib import AbstractContextManager
 from typing import TYPE_CHECKING, Any
 
@@ -25,6 +26,7 @@ def join(
     seed: int = 0,
     timeout: float = _DEFAULT_TIMEOUT,
     check_every: int = _DEFAULT_CHECK_EVERY,
+    coordinator: str | None = None,
 ) -> Flock:
     """Train `model` together with the other processes of this job.
 
@@ -54,14 +56,19 @@ def join(
     transfer
         The wire format: ``f32``, ``bf16``, ``f16``, ``int8``, or for ``allreduce`` also ``top``.
     min_workers
-        Training continues after a failure while rank 0 and at least this many processes remain.
+        Training continues after a failure while at least this many processes remain. Without a `coordinator`, rank 0
+        must be one of them.
     seed
         The seed of the sample order, the same in all processes.
     timeout
-        Seconds to wait for a process that is alive but busy, for example with an evaluation.
+        Seconds for which a process may make no progress while others wait for it. It is then evicted and exits with
+        code 4. A loop such as an evaluation makes progress however long it runs; a single call does not.
     check_every
         Under ``allreduce``, compare checksums of the replicas at this interval of optimizer steps and in
         `Flock.leave`. 0 disables the comparison.
+    coordinator
+        The URL of etcd, a bucket or a shared directory, such as ``etcd://HOST:2379/NAME``, through which the processes
+        elect a replacement if rank 0 fails. The default is ``$DUNLIN_COORDINATOR``. See `Flock.is_leader`.
     """
     return Flock(
         model,
@@ -72,6 +79,7 @@ def join(
         seed=seed,
         timeout=timeout,
         check_every=check_every,
+        coordinator=coordinator,
     )
 
 
@@ -89,19 +97,30 @@ class Flock:
         seed: int,
         timeout: float = _DEFAULT_TIMEOUT,
         check_every: int = _DEFAULT_CHECK_EVERY,
+        coordinator: str | None = None,
     ) -> None:
         # Imported here because `import dunlin` must work without PyTorch.
         from ._parallel.group import Options
         from ._parallel.session import Session
 
         self._model, self._seed = model, seed
-        options = Options(strategy, transfer, min_workers, seed, timeout, check_every)
+        if coordinator is None:
+            coordinator = os.environ.get("DUNLIN_COORDINATOR") or None
+        options = Options(strategy, transfer, min_workers, seed, timeout, check_every, coordinator)
         self._session, self._model_id = Session.join(model, optimizer, options)
 
     @property
     def rank(self) -> int:
         """The ID of this process, from 0. It never changes, not even after `leave`."""
         return self._session.sampler.rank
+
+    @property
+    def is_leader(self) -> bool:
+        """Whether this process should save and log: rank 0 or, once that has failed, the lowest surviving rank.
+
+        It keeps its last value after `leave`.
+        """
+        return self._session.is_leader
 
     @property
     def size(self) -> int:

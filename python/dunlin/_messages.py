@@ -10,6 +10,7 @@ import sys
 import warnings
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
+from functools import partial
 from typing import Any
 
 from . import _core
@@ -32,6 +33,8 @@ _STRING_FLAGS = (
     *("label", "weight", "missing", "header", "decimal", "format", "encoding", "vocabulary"),
     *("strategy", "until", "keep", "out", "train", "test"),
 )
+#: CLI flags that only some functions have an argument for.
+_OPTIONAL_FLAGS = ("compression", "coordinator")
 _QUOTED = r'"(?:[^"\\]|\\.)*"'
 #: Matches the value that follows a flag in a message, but not an ordinary word of the sentence.
 _VALUE = "|".join(
@@ -44,7 +47,7 @@ _VALUE = "|".join(
         r"(?!(?:and|or|with|without) )\w[\w-]*(?=[:;)]|$| --)",
     ]
 )
-_FLAG_NAMES = "|".join(_LIST_FLAGS + _MAPPING_FLAGS + _NUMBER_FLAGS + _SWITCH_FLAGS + _STRING_FLAGS)
+_FLAG_NAMES = "|".join(_LIST_FLAGS + _MAPPING_FLAGS + _NUMBER_FLAGS + _SWITCH_FLAGS + _STRING_FLAGS + _OPTIONAL_FLAGS)
 #: Matches a flag and its value. It also matches quoted text, so that a flag inside a data value or a column name is
 #: skipped.
 _FLAG = re.compile(rf"{_QUOTED}|(?<![\w/-])--({_FLAG_NAMES})(?![\w-])(?: ({_VALUE}))?")
@@ -62,23 +65,25 @@ def warn(message: str, category: type[Warning] = DataWarning) -> None:
     warnings.warn(translate(message), category, stacklevel=level)
 
 
-def translate(message: str) -> str:
-    """Rewrites the CLI flags in a message as keyword arguments.
+def translate(message: str, **arguments: str) -> str:
+    """Rewrites the CLI flags in a message as keyword arguments. `arguments` names those of `_OPTIONAL_FLAGS`.
 
     >>> translate('--missing drop skips such rows; --ignore "unit price" skips the column')
     'missing="drop" skips such rows; ignore=["unit price"] skips the column'
     >>> translate("omit --label or --weight")
     'omit `label` or `weight`'
+    >>> translate("--compression f8: unknown format", compression="transfer")
+    'transfer="f8": unknown format'
     """
-    message = _FLAG.sub(_keyword_argument, message).replace("`dunlin predict`", "`predict`")
+    message = _FLAG.sub(partial(_keyword_argument, arguments), message).replace("`dunlin predict`", "`predict`")
     return re.sub(r"`dunlin train ([\w-]+)`", r'dunlin.train("\1", ...)', message)
 
 
-def _keyword_argument(match: re.Match[str]) -> str:
+def _keyword_argument(arguments: Mapping[str, str], match: re.Match[str]) -> str:
     flag, text = match.groups()
-    if flag is None:
+    if flag is None or (flag in _OPTIONAL_FLAGS and flag not in arguments):
         return match[0]
-    name = flag.replace("-", "_")
+    name = arguments.get(flag, flag.replace("-", "_"))
     if flag in _SWITCH_FLAGS:
         return f"{name}=True {text or ''}".rstrip()
     if text is None:

@@ -11,7 +11,6 @@ sleep, a deadlock or a wait for a hung data loader worker, and neither does a po
 from __future__ import annotations
 
 import faulthandler
-import math
 import signal
 import sys
 import threading
@@ -21,12 +20,8 @@ from types import FrameType
 
 from ._core import StallTimer
 
-#: Seconds without progress after which a stall is reported.
-_REPORT_AFTER = 5.0
 #: Seconds between two samples of the stack.
 _SAMPLE_INTERVAL = 0.5
-#: The signal with which the native timer prints the Python stacks without the GIL. Schedulers do not send it.
-_DUMP_SIGNAL = signal.SIGVTALRM
 
 #: The identity of each frame's code and the frame's current instruction.
 _Position = tuple[tuple[int, int], ...]
@@ -35,9 +30,9 @@ _Position = tuple[tuple[int, int], ...]
 class Watchdog:
     """A context manager that watches the code between `arm` and `disarm`.
 
-    After 5 seconds without progress, or half of `timeout` if that is shorter, it calls ``on_stall(seconds, stack)``
-    once. After `timeout` seconds, which may be infinite, it prints the Python stacks and exits with code 4. Time during
-    which the process is suspended does not count, and forked children are not watched.
+    After `report_after` seconds without progress, or half of `timeout` if that is shorter, it calls
+    ``on_stall(seconds, stack)`` once. After `timeout` seconds, which may be infinite, it prints the Python stacks and
+    exits with code 4. Time during which the process is suspended does not count, and forked children are not watched.
 
     `on_progress` is called whenever the watchdog has observed progress, including calls of `arm` and `disarm`. Both
     callbacks run in the background thread and must not block. They cannot run while hung code holds the GIL, but the
@@ -49,15 +44,16 @@ class Watchdog:
         timeout: float,
         on_stall: Callable[[float, str], None],
         on_progress: Callable[[], None] = lambda: None,
+        report_after: float = 5.0,
     ) -> None:
         if not timeout > 0:
             raise ValueError(f"timeout={timeout!r}; expected a positive number of seconds")
         self._on_stall, self._on_progress = on_stall, on_progress
-        self._report_after = min(_REPORT_AFTER, timeout / 2)
-        self._interval = min(_SAMPLE_INTERVAL, timeout / 10)
-        if math.isfinite(timeout):
-            faulthandler.register(_DUMP_SIGNAL, file=2)
-        self._timer = StallTimer(timeout, _DUMP_SIGNAL)
+        self._report_after = min(report_after, timeout / 2)
+        self._interval = min(_SAMPLE_INTERVAL, self._report_after / 4)
+        # Native code raises this signal to print the stacks without the GIL. Schedulers do not send it.
+        faulthandler.register(signal.SIGVTALRM, file=2)
+        self._timer = StallTimer(timeout)
         self._watched_thread: int | None = None
         #: The number of calls of `arm` and `disarm`.
         self._calls = 0

@@ -5,9 +5,11 @@
 
 use crate::errors::to_py_err;
 use dunlin::codec::quantization::Transfer;
-use dunlin::comm::Hosts;
+use dunlin::comm::failure_detector::abort_cluster;
+use dunlin::comm::{self, Hosts};
 use dunlin::data_parallel::DataParallel;
 use dunlin::{Error, Result};
+use dunlin_runtime::cluster::Coordinator;
 use numpy::{PyArray1, PyReadwriteArray1};
 use pyo3::prelude::*;
 use pyo3::types::PyBytes;
@@ -19,7 +21,10 @@ use std::time::Duration;
 /// rank.
 const MIN_RENDEZVOUS_TIMEOUT: Duration = Duration::from_secs(180);
 
-/// The cluster from this process's latest call of `dunlin.join`. The next call reuses its listener and member
+/// The variable that `dunlin run --replace` sets in a process that replaces a failed one.
+const REPLACEMENT_VARIABLE: &str = "DUNLIN_REPLACEMENT";
+
+/// The cluster from this process's latest call of `dunlin.join` without a coordinator. The next call reuses its listener and member
 /// list, for two reasons: other ranks may reconnect before rank 0 has left the previous group, and the port
 /// cannot be bound again while forked data loader workers hold it open.
 static LATEST_HOSTS: Mutex<Option<Hosts>> = Mutex::new(None);
@@ -75,7 +80,13 @@ impl Member {
                     .ok_or_else(|| Error::Usage("this process has already left the group".into()))?,
             )
         };
-        py.detach(work).map_err(to_py_err)
+        // A stalled rank that cannot be evicted ends the job, and must not outlive it.
+        let abort_on_timeout = |error: &Error| {
+            if let Error::Comm(comm::Error::Timeout { .. }) = error {
+                abort_cluster(&error.to_string(), error.status());
+            }
+        };
+        py.detach(|| work().inspect_err(abort_on_timeout)).map_err(to_py_err)
     }
 }
 
@@ -85,6 +96,7 @@ impl Member {
     ///
     /// `min_ranks` is the minimum number of ranks, and `save_state` serializes the state for a joining worker.
     #[staticmethod]
+    #[expect(clippy::too_many_arguments, reason = "these are the arguments of `dunlin.join`")]
     fn join(
         py: Python,
         strategy: &str,
@@ -92,29 +104,37 @@ impl Member {
         seed: u64,
         min_ranks: usize,
         timeout: Duration,
+        coordinator: Option<&str>,
         save_state: Py<PyAny>,
     ) -> PyResult<Option<Member>> {
         let join = || {
-            let rename_flag =
-                |error: Error| Error::Usage(error.to_string().replace("--compression ", "transfer="));
-            let (strategy, format) =
-                (strategy.parse()?, transfer.parse::<Transfer>().map_err(rename_flag)?.format);
-            let Some(hosts) = Hosts::from_env()? else { return Ok(None) };
+            let (strategy, format) = (strategy.parse()?, transfer.parse::<Transfer>()?.format);
+            let Some(launched) = Hosts::from_env()? else { return Ok(None) };
+            let address = rendezvous_address(&launched.addresses[0])?;
+            let hosts = match coordinator {
+                // The launcher's address distinguishes this job from others that use the same etcd.
+                Some(url) => Hosts {
+                    rank: launched.rank,
+                    ..Coordinator::parse(url, &address)?.hosts(launched.size())?
+                },
+                None => reuse_listener(Hosts { addresses: vec![address], ..launched }),
+            };
             let token = std::env::var("DUNLIN_TOKEN").unwrap_or_default();
             let join_timeout = timeout.max(MIN_RENDEZVOUS_TIMEOUT);
             // Accept join requests without acting on them. The training loop admits workers with `admit`.
             let on_join_request: fn() = || {};
             let should_abort = |_| Python::attach(|py| py.check_signals().is_err());
             let hosts = Hosts {
-                addresses: vec![rendezvous_address(&hosts.addresses[0])?],
                 patience: join_timeout,
                 token,
                 knocked: Some(on_join_request),
                 waits: should_abort,
                 ..hosts
             };
-            let member =
-                DataParallel::join_with_timeout(reuse_listener(hosts), &strategy, format, seed, timeout)?;
+            let member = match std::env::var_os(REPLACEMENT_VARIABLE) {
+                Some(_) => DataParallel::join_as_replacement(hosts, &strategy, format, seed, timeout)?,
+                None => DataParallel::join_with_timeout(hosts, &strategy, format, seed, timeout)?,
+            };
             Ok(Some(member.with_min_ranks(min_ranks).with_manual_admission().with_state_provider(
                 move || {
                     let state = Python::attach(|py| save_state.call0(py)?.extract(py));
@@ -126,6 +146,21 @@ impl Member {
         };
         let member = py.detach(join).map_err(to_py_err)?;
         Ok(member.map(|member| Member(Mutex::new(Some(member)))))
+    }
+
+    /// Sets the callback that receives a warning when this process waits for one that makes no progress.
+    fn set_stall_warning(&self, py: Python, warn: Py<PyAny>) -> PyResult<()> {
+        let warn = move |text: &str| {
+            Python::attach(|py| {
+                if let Err(error) = warn.call1(py, (text,)) {
+                    error.write_unraisable(py, None);
+                }
+            })
+        };
+        self.with_member(py, |member| {
+            member.set_stall_warning(warn);
+            Ok(())
+        })
     }
 
     /// Returns the initial rank of this process.
@@ -141,12 +176,12 @@ impl Member {
         })
     }
 
-    /// Takes the state that rank 0 sent to this process, if it joined a running group.
+    /// Takes the state that another rank sent to this process, if it joined a running group.
     fn take_received_state(&self, py: Python) -> PyResult<Option<Cow<'static, [u8]>>> {
         self.with_member(py, |member| Ok(member.take_received_state().map(Cow::Owned)))
     }
 
-    /// Returns true on rank 0 if a worker is waiting to join.
+    /// Returns true on the leader if a worker is waiting to join.
     fn has_pending_join(&self, py: Python) -> PyResult<bool> {
         self.with_member(py, |member| Ok(member.has_pending_join()))
     }
@@ -228,7 +263,12 @@ impl Member {
 
     /// Disconnects without waiting. The other ranks treat this as a failure.
     fn abort(&self, py: Python) {
-        py.detach(|| drop(self.0.lock().unwrap_or_else(PoisonError::into_inner).take()));
+        py.detach(|| {
+            if self.0.lock().unwrap_or_else(PoisonError::into_inner).take().is_some() {
+                // Close the listener too, because workers keep reconnecting to a leader whose port is open.
+                LATEST_HOSTS.lock().unwrap_or_else(PoisonError::into_inner).take();
+            }
+        });
     }
 
     /// Leaves the group gracefully.

@@ -34,7 +34,7 @@ mod _core {
     #[pymodule_export]
     use crate::train::{models, needs_labels, pack, train};
     #[pymodule_export]
-    use crate::watchdog::StallTimer;
+    use crate::watchdog::{StallTimer, report_progress, report_status};
 
     #[pymodule_export]
     const VERSION: &str = env!("CARGO_PKG_VERSION");

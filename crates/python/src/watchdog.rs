@@ -1,9 +1,11 @@
 //! The timer of `dunlin._watchdog`. It runs in a native thread, so it expires even if hung code holds the GIL.
+//! This file also passes the watchdog's observations on to the heartbeats of `dunlin.join`.
 
 use dunlin::comm::RankFailure;
-use dunlin::comm::failure_detector::print_error;
+use dunlin::comm::failure_detector::{self, print_error};
 use dunlin::comm::time::sleep;
 use pyo3::prelude::*;
+use signal_hook::consts::SIGVTALRM;
 use signal_hook::low_level;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
@@ -23,21 +25,39 @@ fn update(ticks: &AtomicU32, change: fn(u32) -> u32) -> Option<u32> {
     ticks.fetch_update(Relaxed, Relaxed, |count| (count != STOPPED).then(|| change(count))).ok()
 }
 
+/// Prints the Python stacks through the signal handler that `dunlin._watchdog` installs, and exits.
+fn exit_with_stacks() -> ! {
+    let _ = low_level::raise(SIGVTALRM);
+    // Skip the exit handlers, which could wait for the hung thread.
+    low_level::exit(RankFailure::GONE.into())
+}
+
+/// Tells the ranks that wait for this process that it is making progress.
+#[pyfunction]
+pub(crate) fn report_progress() {
+    failure_detector::report_progress();
+}
+
+/// Sets the status with which other ranks describe this process if it stalls.
+#[pyfunction]
+pub(crate) fn report_status(status: &str) {
+    failure_detector::report_status(status);
+}
+
 #[pymethods]
 impl StallTimer {
-    /// Creates a stopped timer that expires after `timeout` seconds, which may be infinite. The handler of
-    /// `dump_signal` must print the Python stacks.
+    /// Creates a stopped timer that expires after `timeout` seconds, which may be infinite. From now on, an eviction
+    /// ends the process in the same way.
     #[new]
-    fn new(timeout: f64, dump_signal: i32) -> PyResult<StallTimer> {
+    fn new(timeout: f64) -> PyResult<StallTimer> {
+        failure_detector::set_eviction_handler(exit_with_stacks);
         let ticks = Arc::new(AtomicU32::new(STOPPED));
         let weak = Arc::downgrade(&ticks);
         std::thread::Builder::new().name("dunlin-watchdog".into()).spawn(move || {
             while let Some(count) = weak.upgrade().map(|ticks| update(&ticks, |count| count + 1)) {
                 if count.is_some_and(|count| (TICK * count).as_secs_f64() >= timeout) {
                     print_error(&format!("no progress in Python code for {timeout} s; exiting"));
-                    let _ = low_level::raise(dump_signal);
-                    // Exit handlers could wait for the hung thread.
-                    low_level::exit(RankFailure::GONE.into());
+                    exit_with_stacks();
                 }
                 sleep(TICK);
             }

@@ -1,5 +1,6 @@
 """The implementation of `dunlin.join`. Most of these modules need PyTorch.
 
+The *leader* is the lowest rank in the group; it need not be the process that won the engine's election.
 A *late joiner* is a process that joins after training has started, such as the replacement of a failed one. A
 *transaction* is a sequence of collectives that all surviving workers either commit or repeat. A *header* is a worker's
 description of the operation that it is about to perform. The *engine* is the Rust extension module. A
@@ -7,6 +8,7 @@ description of the operation that it is about to perform. The *engine* is the Ru
 
 The modules, in import order:
 
+- `stalls`: reports progress, and the stack of a hung worker
 - `group`: collectives that survive the failure of a worker
 - `sampler`: which worker gets which samples, and the weight of each batch
 - `replica`: the joined models, their parameters and their optimizers

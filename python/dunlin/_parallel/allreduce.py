@@ -9,6 +9,7 @@ A *slot* holds a parameter and the state of its gradient. A *late joiner* is a w
 
 from __future__ import annotations
 
+import warnings
 from collections import Counter
 from collections.abc import Callable
 from typing import Any
@@ -58,6 +59,8 @@ class AllReduce(Strategy):
         self._next_check = 0
         self._is_between_steps = False
         self._is_admission_due = False
+        #: On a late joiner: whether its own schedulers have set other hyperparameters than the leader's.
+        self._is_schedule_behind = False
 
     @property
     def size(self) -> int:
@@ -77,7 +80,7 @@ class AllReduce(Strategy):
         )
 
     def broadcast_initial_state(self) -> None:
-        self._run_round(_JOIN, setup=self._describe_setup())
+        self._run_round(_JOIN, setup=self.describe_setup(), source=self.group.leader)
 
     def before_batch(self, epoch: Epoch) -> None:
         self.replica.refresh()
@@ -142,10 +145,7 @@ class AllReduce(Strategy):
             self.group.fail("optimizer.step() inside a backward hook is unsupported; call it after backward()")
         self._hook_new_parameters(adopts=False)
         if self.group.late_joiners.intersection(self.group.participants):
-            # A late joiner's learning rate schedulers have missed steps, so it copies the hyperparameters.
-            headers = self._run_round(_STEP, groups=state.hyperparameters(optimizer))
-            if self.group.rank in self.group.late_joiners:
-                state.load_hyperparameters(optimizer, headers[0]["groups"])
+            self._copy_hyperparameters(optimizer)
         if closure is None:
             self._average_remaining(optimizer)
             return None
@@ -173,6 +173,24 @@ class AllReduce(Strategy):
         fields, missed_rounds = self._describe_replica(), 0
         while self._run_round(operation, missed=missed_rounds, **fields)[0]["operation"] != operation:
             missed_rounds += 1
+
+    def _copy_hyperparameters(self, optimizer: Optimizer) -> None:
+        """Give late joiners the leader's hyperparameters, since their learning rate schedulers have missed steps."""
+        groups = state.hyperparameters(optimizer)
+        leader = self._run_round(_STEP, groups=groups)[0]
+        if leader["rank"] != self.group.rank:
+            if self.group.rank in self.group.late_joiners and leader["groups"] != groups:
+                self._is_schedule_behind = True
+                state.load_hyperparameters(optimizer, leader["groups"])
+        elif self._is_schedule_behind:
+            self._is_schedule_behind = False
+            warnings.warn(
+                f"dunlin.join: all initial processes have failed, so the learning rates now come from rank "
+                f"{self.group.rank}, whose scheduler has missed the steps before it joined. Step the scheduler once "
+                "per epoch, or restart from a checkpoint",
+                RuntimeWarning,
+                stacklevel=1,
+            )
 
     def _pending_slots(self) -> list[Slot]:
         """Return the slots whose gradients have local contributions that may be averaged now."""
@@ -287,7 +305,7 @@ class AllReduce(Strategy):
                 "flock.loader; iterate in the training thread, and pass num_workers= to prefetch"
             )
         self._warn_about_local_buffers(headers)
-        self._is_admission_due, self._is_between_steps = headers[0]["admits"], False
+        self._is_admission_due, self._is_between_steps = any(header["admits"] for header in headers), False
         self.sampler.commit(ranks)
         return headers
 
@@ -387,7 +405,7 @@ class AllReduce(Strategy):
             progress = [(-header["missed"], header["steps"]) for header in all_headers]
             furthest = max(progress)
             return [header for header, position in zip(all_headers, progress, strict=True) if position == furthest]
-        if all(header["rank"] in self.group.late_joiners for header in active):
+        if active[0] is not all_headers[0] and all(header["rank"] in self.group.late_joiners for header in active):
             consistency.evict(self.group, {header["rank"]: "they have finished training" for header in active})
         return active
 

@@ -54,11 +54,16 @@ class Averaging(Strategy):
         self._flat = np.zeros(sum(slot.parameter.numel() for slot in slots), np.float32)
         self._views = _split(torch.from_numpy(self._flat), slots)
 
+    def describe_setup(self) -> list[str]:
+        return [*super().describe_setup(), f"{self._flat.size} trainable values"]
+
     def broadcast_initial_state(self) -> None:
+        source = self.group.leader
+
         def broadcast() -> bytes | None:
-            setup = [*self._describe_setup(), f"{self._flat.size} trainable values"]
-            consistency.check(self.group, self.group.gather_headers(operation="join()", steps=0, setup=setup))
-            return self.group.broadcast(0, lambda: dumps(state.model_state(self.replica)))
+            headers = self.group.gather_headers(operation="join()", steps=0, setup=self.describe_setup(), source=source)
+            consistency.check(self.group, headers)
+            return self.group.broadcast(source, lambda: dumps(state.model_state(self.replica)))
 
         if (data := self.group.transaction(broadcast)) is not None:
             state.load_model_state(self.replica, loads(data))
@@ -94,7 +99,7 @@ class Averaging(Strategy):
         self.steps += 1
         self._has_stepped = self._is_between_steps = True
         self.group.refresh()
-        members = self.group.members_at_step if self.options.splits_batches else self.group.members
+        members = self.group.members_at_step if self.options.splits_batches else sorted(self.group.members)
         self.sampler.commit(members)
         if not self.sampler.current:
             self._can_admit()  # Called for its warning: without a loader, a waiting worker cannot be admitted.
@@ -122,12 +127,12 @@ class Averaging(Strategy):
             )
 
     def _average_buffers(self, buffers: dict[str, Tensor]) -> dict[str, Tensor]:
-        """Return the means of the floating-point buffers, and rank 0's values of the others."""
+        """Return the means of the floating-point buffers, and the leader's values of the others."""
         floats = [
             name for name, buffer in buffers.items() if buffer.is_floating_point() and buffer.layout == torch.strided
         ]
         others = {name: buffer.detach() for name, buffer in buffers.items() if name not in floats}
-        data = self.group.broadcast(0, lambda: dumps(others))
+        data = self.group.broadcast(self.group.leader, lambda: dumps(others))
         result: dict[str, Tensor] = {} if data is None else loads(data)
         for name in floats:
             values = buffers[name].detach().cpu().double().numpy().flatten()

@@ -6,16 +6,31 @@ from itertools import zip_longest
 
 from .group import Group, Header, Interrupted, Mismatch
 
+_SAME_SETUP = "All processes must join the same model with the same arguments"
+
 
 def check(group: Group, headers: list[Header]) -> None:
     """Compare `headers`. A late joiner that disagrees fails alone; any other disagreement fails all workers."""
     reference = min(headers, key=lambda header: header["rank"])
+    for header in headers:
+        if header.get("source", reference["rank"]) < reference["rank"]:
+            raise Mismatch(
+                f"rank {header['source']} failed in join(), before the others had received its initial state"
+            )
     reasons = {header["rank"]: reason for header in headers if (reason := _difference(reference, header))}
     for rank, reason in reasons.items():
         if rank not in group.late_joiners:
             raise Mismatch(reason)
     if reasons:
         evict(group, reasons)
+
+
+def check_setup(group: Group, expected: list[str], setup: list[str]) -> None:
+    """Fail a late joiner whose `setup` differs from that of the others."""
+    if difference := _first_difference(expected, setup):
+        group.fail(
+            f"this process joined late and has {difference[1]}, but the others have {difference[0]}. {_SAME_SETUP}"
+        )
 
 
 def evict(group: Group, reasons: dict[int, str]) -> None:
@@ -28,6 +43,12 @@ def evict(group: Group, reasons: dict[int, str]) -> None:
     raise Interrupted
 
 
+def _first_difference(first: list[str], second: list[str]) -> tuple[str, str] | None:
+    return next(
+        (pair for pair in zip_longest(first, second, fillvalue="no further parameter") if pair[0] != pair[1]), None
+    )
+
+
 def _difference(first: Header, second: Header) -> str | None:
     def contrast(verb: str, value: object, other_value: object) -> str:
         return f"rank {first['rank']} {verb} {value}, but rank {second['rank']} {verb} {other_value}"
@@ -38,13 +59,8 @@ def _difference(first: Header, second: Header) -> str | None:
             f"{contrast('is in', *calls)}. All processes must make the same calls to backward(), step() and mean(); "
             "put a backward pass that only some of them run inside flock.no_sync()"
         )
-    for value, other_value in zip_longest(
-        first.get("setup", []), second.get("setup", []), fillvalue="no further parameter"
-    ):
-        if value != other_value:
-            return (
-                f"{contrast('has', value, other_value)}. All processes must join the same model with the same arguments"
-            )
+    if difference := _first_difference(first.get("setup", []), second.get("setup", [])):
+        return f"{contrast('has', *difference)}. {_SAME_SETUP}"
     if first.get("layout") != second.get("layout"):
         return (
             f"ranks {first['rank']} and {second['rank']} have parameters of different names, shapes or types. "

@@ -6,6 +6,7 @@ import json
 import logging
 import warnings
 from collections.abc import Callable
+from contextlib import ExitStack
 from dataclasses import dataclass
 from datetime import timedelta
 from typing import Any, ClassVar, NoReturn, TypeVar
@@ -14,6 +15,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from .._core import Member
+from .._messages import translate
+from . import stalls
 
 T = TypeVar("T")
 
@@ -21,6 +24,7 @@ T = TypeVar("T")
 Header = dict[str, Any]
 
 _MAX_TIMEOUT = 365 * 24 * 3600
+_LOG = logging.getLogger("dunlin")
 
 
 @dataclass(frozen=True)
@@ -33,12 +37,15 @@ class Options:
     seed: int
     timeout: float
     check_every: int
+    coordinator: str | None
 
     def __post_init__(self) -> None:
         if not isinstance(self.timeout, int | float) or not 0 < self.timeout <= _MAX_TIMEOUT:
             raise ValueError(f"join: timeout={self.timeout!r}; expected a positive number of seconds, at most a year")
         if not isinstance(self.check_every, int) or self.check_every < 0:
             raise ValueError(f"join: check_every={self.check_every!r}; expected a number of steps, or 0 for no checks")
+        if not isinstance(self.coordinator, str | None):
+            raise ValueError(f"join: coordinator={self.coordinator!r}; expected a URL such as 'etcd://HOST:2379/NAME'")
 
     @property
     def splits_batches(self) -> bool:
@@ -59,7 +66,7 @@ class Group:
 
     _count: ClassVar[int] = 0
 
-    def __init__(self, member: Member) -> None:
+    def __init__(self, member: Member, timeout: float) -> None:
         #: The number of groups that this process joined before this one. A replacement process starts again from 0.
         self.ordinal, Group._count = Group._count, Group._count + 1
         #: The Rust object that performs the communication.
@@ -69,6 +76,12 @@ class Group:
         self._warned: set[str] = set()
         #: The ranks in the group.
         self.members: list[int] = []
+        #: The number of memberships so far.
+        self.generation = 0
+        self._resources = ExitStack()
+        self.watchdog = self._resources.enter_context(stalls.StallReporter(self.rank, timeout))
+        self.watchdog.arm()
+        member.set_stall_warning(self._warn_about_stall)
         self.refresh()
         #: The participants of the latest transaction. All workers agree on them, whereas a worker that was slow to
         #: commit may already see the next change in `members`.
@@ -76,26 +89,38 @@ class Group:
 
     @classmethod
     def connect(cls, options: Options, snapshot: Callable[[], bytes]) -> Group | None:
-        """Connect to the workers that a launcher has started. Rank 0 sends `snapshot()` to late joiners."""
+        """Connect to the workers that a launcher has started. Late joiners receive one worker's `snapshot()`."""
         timeout = timedelta(seconds=options.timeout)
-        member = Member.join(options.strategy, options.transfer, options.seed, options.min_workers, timeout, snapshot)
-        return None if member is None else cls(member)
+        settings = (options.strategy, options.transfer, options.seed, options.min_workers, timeout, options.coordinator)
+        try:
+            member = Member.join(*settings, snapshot)
+        except ValueError as error:
+            error.args = (translate(str(error), compression="transfer", coordinator="coordinator"),)
+            raise
+        return None if member is None else cls(member, options.timeout)
+
+    @property
+    def leader(self) -> int:
+        """The lowest rank, which has been in the group longest."""
+        return min(self.members)
 
     def refresh(self) -> None:
         """Read the membership, which any communication may have changed."""
         # Each view is one membership: the step from which it applies, and its ranks.
         step, views = self.member.views()
-        self.generation = len(views)
+        if self.generation != len(views):
+            self.generation = len(views)
+            self.watchdog.introduce()
         failed, self.members = sorted(set(self.members) - set(views[-1][1])), views[-1][1]
-        for rank in failed if self.rank == 0 else []:
-            logging.getLogger("dunlin").warning(
+        for rank in failed if self.rank == self.leader else []:
+            _LOG.warning(
                 "dunlin.join: rank %d failed or exited without leave(); training continues without it. "
                 "Its remaining samples are skipped unless they come from flock.loader",
                 rank,
             )
         self.late_joiners = {rank for _, members in views for rank in members} - set(views[0][1])
         # Workers that do not communicate at every step apply a change at an agreed later step.
-        self.members_at_step = [members for since, members in views if since <= step][-1]
+        self.members_at_step = sorted([members for since, members in views if since <= step][-1])
 
     def transaction(self, collectives: Callable[[], T]) -> T:
         """Repeat `collectives` until it completes on all surviving workers. Apply its result only afterwards."""
@@ -117,8 +142,13 @@ class Group:
     def fail(self, reason: str) -> NoReturn:
         """Disconnect and raise. Later transactions raise too, so that catching the error cannot hide it."""
         self.error = f"dunlin.join: {reason}"
-        self.member.abort()
+        self.close()
         raise RuntimeError(self.error) from None
+
+    def close(self) -> None:
+        """Disconnect without waiting. Unless this worker has left, the others treat that as a failure."""
+        self.member.abort()
+        self._resources.close()
 
     def warn_once(self, topic: str, message: str) -> None:
         """Issue the first warning about `topic`, unless this worker is alone."""
@@ -154,6 +184,11 @@ class Group:
             completed = self.member.sum_f32(values)
         if not completed:
             raise Interrupted
+
+    def _warn_about_stall(self, warning: str) -> None:
+        """Log a warning that every waiting worker receives, on the leader unless that has stalled itself."""
+        if self.rank == self.leader or stalls.describe(self.leader) in warning:
+            _LOG.warning("dunlin.join: %s", warning)
 
     def _commit(self) -> bool:
         committed = self.member.commit()

@@ -1,19 +1,19 @@
 """The life cycle of a process in a job: joining, joining late, and leaving.
 
 A late joiner runs the script from its start. Its loaders skip the epochs that the others have finished, and it loads
-rank 0's snapshot when it reaches the epoch that they are in.
+another worker's snapshot when it reaches the epoch that they are in.
 """
 
 from __future__ import annotations
 
 from threading import current_thread
-from typing import ClassVar
+from typing import ClassVar, NoReturn
 
 from torch import nn
 from torch.optim import Optimizer
 
 from .._torch_state import dumps, loads
-from . import averaging, replica, state
+from . import averaging, consistency, replica, state
 from .allreduce import AllReduce
 from .group import Group, Options
 from .hooks import Closure, StepHooks
@@ -21,8 +21,8 @@ from .sampler import Cursor, Epoch, Sampler
 from .strategy import Strategy
 
 _POSITION_NOT_FOUND = (
-    "this process joined late and did not reach the epoch that the others are in; "
-    "it must iterate over flock.loader in the same sequence as they did"
+    "this process joined late and did not reach the epoch that the others are in, with {}; "
+    "it must iterate over flock.loader with the same dataset and seed, in the same sequence as they did"
 )
 
 
@@ -37,10 +37,13 @@ class Session:
         self._strategy: Strategy | None = None
         #: The thread of the training loop: the caller of `join`, and later of the optimizer.
         self.thread = current_thread()
-        # On a late joiner: rank 0's state, the epochs to skip, and the epochs to resume.
+        # On a late joiner: the others' state, the epochs to skip, and the epochs to resume.
         self._snapshot: state.State = {}
         self._skipped_epochs: set[str] = set()
         self._cursors: dict[str, state.State] = {}
+        #: The description of the first model and the options, with which late joiners must agree.
+        self._setup: list[str] = []
+        self._was_leader = True
         group = Group.connect(options, self._take_snapshot)
         if group is None:
             if (size := replica.torch_world_size()) > 1:
@@ -50,7 +53,7 @@ class Session:
                 )
             self.sampler = Sampler(0, [0])
             return
-        self.sampler = Sampler(group.rank, group.members_at_step if options.splits_batches else group.members)
+        self.sampler = Sampler(group.rank, group.members_at_step if options.splits_batches else sorted(group.members))
         strategy_class = AllReduce if options.strategy == "allreduce" else averaging.Averaging
         self._strategy = strategy_class(group, self.replica, self.sampler, options)
         if (data := group.member.take_received_state()) is not None:
@@ -79,6 +82,11 @@ class Session:
     def size(self) -> int:
         """The number of connected workers."""
         return 1 if self._strategy is None else self._strategy.size
+
+    @property
+    def is_leader(self) -> bool:
+        """Whether this is the lowest rank in the group, or was when it left."""
+        return self._was_leader if self._strategy is None else self._strategy.group.leader == self.sampler.rank
 
     def begin_epoch(self, epoch: Epoch) -> None:
         """On a late joiner, move `epoch` to the position of the other workers."""
@@ -128,7 +136,7 @@ class Session:
             if not strategy.is_catching_up:
                 strategy.synchronize(is_leaving=True)
             elif is_last:
-                strategy.group.fail(_POSITION_NOT_FOUND)
+                self._fail_to_catch_up(strategy.group)
             if is_last:
                 strategy.group.member.leave()
         finally:
@@ -141,7 +149,13 @@ class Session:
     def _has_failed(self) -> bool:
         return self._strategy is not None and self._strategy.group.error is not None
 
+    def _fail_to_catch_up(self, group: Group) -> NoReturn:
+        streams = sorted({key.partition("/")[0] for key in self._cursors})
+        group.fail(_POSITION_NOT_FOUND.format(" and ".join(streams)))
+
     def _check_shareable(self, options: Options) -> None:
+        if options.coordinator != self.options.coordinator:
+            raise ValueError("join: coordinator= differs from that of an earlier join(); pass the same value")
         if {options.strategy, self.options.strategy} != {"allreduce"}:
             raise ValueError(
                 "join: several joined models need strategy='allreduce'; "
@@ -159,7 +173,9 @@ class Session:
         if self._strategy is not None:
             self._step_hooks.wrap_step(optimizer)
             self._strategy.models_changed()
+            self._setup = self._setup or self._strategy.describe_setup()
             if self._strategy.is_catching_up:
+                consistency.check_setup(self._strategy.group, self._snapshot["setup"], self._setup)
                 state.load_model_state(self.replica, self._snapshot)
             else:
                 self._strategy.broadcast_initial_state()
@@ -170,7 +186,8 @@ class Session:
         for model_id in list(self.replica.models):
             self.replica.remove(model_id)
         self._strategy.models_changed()
-        self._strategy.group.member.abort()
+        self._was_leader = self.is_leader
+        self._strategy.group.close()
         self._step_hooks.remove()
         self.sampler.members = [self.sampler.rank]
         self._strategy = Session._connected_session = None
@@ -187,11 +204,12 @@ class Session:
                 )
             return closure
         self.thread = current_thread()
+        self._strategy.group.watchdog.arm()
         if not self._strategy.is_catching_up:
             return self._strategy.before_step(optimizer, closure)
         self.sampler.begin_backward()
         if self.sampler.current:
-            self._strategy.group.fail(_POSITION_NOT_FOUND)
+            self._fail_to_catch_up(self._strategy.group)
         return closure
 
     def _after_step(self, optimizer: Optimizer) -> None:
@@ -200,5 +218,8 @@ class Session:
 
     def _take_snapshot(self) -> bytes:
         assert self._strategy is not None
-        counters = {"steps": self._strategy.steps, "ordinal": self._strategy.group.ordinal}
-        return dumps(state.training_state(self.replica) | self.sampler.progress() | counters)
+        counters = {"steps": self._strategy.steps, "ordinal": self._strategy.group.ordinal, "setup": self._setup}
+        progress = self.sampler.progress()
+        # If this process joined late too, it has not trained on the earlier epochs itself.
+        progress["skip"] += sorted(self._skipped_epochs | (self._cursors.keys() - progress["cursors"].keys()))
+        return dumps(state.training_state(self.replica) | progress | counters)

@@ -38,7 +38,7 @@ class Strategy(ABC):
 
     @abstractmethod
     def broadcast_initial_state(self) -> None:
-        """Check that all workers have joined the same model, and copy rank 0's state."""
+        """Check that all workers have joined the same model, and copy the leader's state."""
 
     @abstractmethod
     def before_batch(self, epoch: Epoch) -> None:
@@ -56,7 +56,7 @@ class Strategy(ABC):
     def synchronize(self, *, is_leaving: bool) -> None:
         """Make the replicas identical."""
 
-    def _describe_setup(self) -> list[str]:
+    def describe_setup(self) -> list[str]:
         """Describe everything that must be the same in all workers at the start."""
         arguments = [f"{name}={getattr(self.options, name)!r}" for name in ("strategy", "transfer", "check_every")]
         return [f"left {self.group.ordinal} times before", *arguments, *self.replica.layout()]

@@ -27,14 +27,15 @@ class Failure(str):
     """The traceback of a rank that raised."""
 
 
-def launch(function, *args, ranks=2, address="127.0.0.1", replace=False, may_fail=False):
-    """Return the result of `function(*args)` on each rank. A killed rank gives ``None``, unless `replace` is set."""
+def launch(function, *args, ranks=2, address="127.0.0.1", replace=False, may_fail=False, may_evict=False):
+    """Return the result of `function(*args)` on each rank. A killed or evicted rank gives ``None``, unless replaced."""
     with ExitStack() as stack:
         master_port, dunlin_port = _reserve_ports_or_skip(stack, address)
         environment = {
             "MASTER_ADDR": address,
             "MASTER_PORT": str(master_port),
             "DUNLIN_PORT": str(dunlin_port),
+            "DUNLIN_TEST_BASE_PORT": str(dunlin_port),
             "WORLD_SIZE": str(ranks),
             "DUNLIN_TOKEN": "a token of 16 characters",
             "GLOO_SOCKET_IFNAME": fork_server.LOOPBACK,
@@ -56,7 +57,7 @@ def launch(function, *args, ranks=2, address="127.0.0.1", replace=False, may_fai
                 rank, process = running.pop(ended[0])
                 exit_code, result = fork_server.exit_code(process), _result(paths[rank])
                 assert may_fail or not isinstance(result, Failure), f"rank {rank}: {result}"
-                assert exit_code in (0, -signal.SIGKILL)
+                assert exit_code in (0, -signal.SIGKILL) or (may_evict and exit_code == 4)
                 if replace and exit_code:
                     start(rank)
         finally:
@@ -96,11 +97,11 @@ def die():
 
 
 def await_joiner(flock, size, *, repeatedly=False):
-    """Block rank 0 until a replacement is waiting, so that no test depends on how fast a process starts."""
+    """Block the rendezvous host until a replacement is waiting, so that no test depends on its startup time."""
     was_below_size, flock.is_below_size = getattr(flock, "is_below_size", False), flock.size < size
     if (
-        flock.rank == 0
-        and flock.is_below_size
+        flock.is_below_size
+        and flock.rank == flock._session._strategy.group.members[0]
         and not was_below_size
         and (repeatedly or not hasattr(flock, "has_waited"))
     ):

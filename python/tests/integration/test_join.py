@@ -449,19 +449,16 @@ def test_without_checks_leave_copies_rank_0():
     assert_identical([mlp().state_dict(), *launch(run_loop, drift_at_the_end, dunlin.join, {"check_every": 0})])
 
 
-def stalled(marker):
+def stalled():
     model = mlp()
-    flock = dunlin.join(model, sgd(model), timeout=3)
-    while flock.rank == 1 and not marker.exists():
+    flock = dunlin.join(model, sgd(model), timeout=3, min_workers=2)
+    while flock.rank == 1:
         time.sleep(0.05)
-    try:
-        flock.leave()
-    finally:
-        marker.touch()
+    flock.leave()
 
 
-def test_timeout_names_the_stalled_rank(tmp_path):
-    assert "for rank 1" in launch(stalled, tmp_path / "marker", may_fail=True)[0]
+def test_an_eviction_respects_min_workers():
+    assert "at least 2 are required" in launch(stalled, may_fail=True, may_evict=True)[0]
 
 
 @pytest.mark.parametrize(
@@ -470,6 +467,7 @@ def test_timeout_names_the_stalled_rank(tmp_path):
         (nn.LazyLinear(2), {}, "weight is lazy"),
         (nn.Linear(2, 2).half(), {"strategy": "gossip"}, "weight is torch.float16"),
         (nn.Linear(2, 2), {"timeout": 0}, "timeout=0"),
+        (nn.Linear(2, 2), {"transfer": "f8"}, 'transfer="f8": unknown format'),
         (nn.Linear(2, 2), {"check_every": -1}, "check_every=-1"),
     ],
 )

@@ -1,0 +1,108 @@
+"""Workers of `dunlin.join` that hang or mismatch, and the failure of rank 0 under a coordinator."""
+
+import io
+import logging
+import socket
+import time
+from collections import defaultdict
+from types import SimpleNamespace
+
+import dunlin
+import pytest
+import torch
+from join_support import assert_identical, await_joiner, classification, die, launch, mlp, sgd, train
+
+SAMPLES, EPOCHS, FAULTY_STEP = 48, 3, 5
+
+
+def run(directory, fault, options):
+    """Train, and call `fault(flock)` before one step. Record the samples of each step in `directory`."""
+    logging.getLogger("dunlin").addHandler(logging.StreamHandler(log := io.StringIO()))
+    model = mlp()
+    optimizer = torch.optim.Adam(model.parameters(), lr=0.01)
+    flock = dunlin.join(model, optimizer, **options)
+    for epoch in range(EPOCHS):
+        for batch in flock.loader(classification(SAMPLES), 4, weighted=True):
+            if int(optimizer.state[model[0].bias].get("step", 0)) == FAULTY_STEP:
+                fault(flock)
+            if "coordinator" in options:
+                await_joiner(flock, 3)
+            train(model, optimizer, [batch])
+            step = int(optimizer.state[model[0].bias]["step"])
+            torch.save(batch[2].tolist(), directory / f"{step}-{epoch}-{flock.rank}.step")
+    flock.leave()
+    return SimpleNamespace(state=model.state_dict(), log=log.getvalue(), rank=flock.rank, is_leader=flock.is_leader)
+
+
+def assert_matches_a_single_process(directory, results):
+    steps, epochs = defaultdict(list), defaultdict(list)
+    for path in directory.glob("*.step"):
+        step, epoch, _ = map(int, path.stem.split("-"))
+        steps[step] += torch.load(path)
+        epochs[epoch] += torch.load(path)
+    assert [sorted(samples) for samples in epochs.values()] == [list(range(SAMPLES))] * EPOCHS
+    model = mlp()
+    batches = [classification(SAMPLES)[steps[step]] for step in sorted(steps)]
+    train(model, torch.optim.Adam(model.parameters(), lr=0.01), batches)
+    assert_identical([result.state for result in results])
+    torch.testing.assert_close(results[0].state, model.state_dict())
+
+
+def hang_on_rank_1(flock):
+    while flock.rank == 1:
+        time.sleep(1)
+
+
+def test_a_hung_worker_is_named_and_evicted(tmp_path):
+    first, hung, last = launch(run, tmp_path, hang_on_rank_1, {"timeout": 7}, ranks=3, may_evict=True)
+    assert hung is None
+    assert f"flock.rank 1 on host {socket.gethostname()}" in first.log
+    assert "in hang_on_rank_1" in first.log
+    assert_matches_a_single_process(tmp_path, [first, last])
+
+
+def evaluate_on_rank_1(flock):
+    for _batch in range(60 if flock.rank == 1 else 0):
+        time.sleep(0.1)
+
+
+def test_an_evaluation_may_outlast_the_timeout(tmp_path):
+    assert_matches_a_single_process(tmp_path, launch(run, tmp_path, evaluate_on_rank_1, {"timeout": 4}))
+
+
+def kill_rank_0(flock):
+    if flock.rank == 0:
+        die()
+
+
+def test_rank_0_is_replaced_with_a_coordinator(tmp_path):
+    options = {"coordinator": (tmp_path / "coordinator").as_uri()}
+    results = launch(run, tmp_path, kill_rank_0, options, ranks=3, replace=True)
+    assert [(result.rank, result.is_leader) for result in results] == [(3, False), (1, True), (2, False)]
+    assert_matches_a_single_process(tmp_path, results)
+
+
+def mismatched_replacement(marker, strategy, width, samples):
+    is_replacement = marker.exists()
+    model = mlp(width=width if is_replacement else 16)
+    optimizer = sgd(model)
+    flock = dunlin.join(model, optimizer, strategy)
+    for step, batch in enumerate(flock.loader(classification(samples if is_replacement else 96), 4)):
+        if (flock.rank, step) == (1, 2):
+            marker.touch()
+            die()
+        await_joiner(flock, 2)
+        train(model, optimizer, [batch])
+    flock.leave()
+    return step
+
+
+@pytest.mark.parametrize(
+    ("strategy", "width", "samples", "message"),
+    [("allreduce:every=2", 8, 96, "but the others have 0.weight [16, 6]"), ("allreduce", 16, 90, "with 96 samples")],
+)
+def test_a_mismatched_replacement_fails_alone(tmp_path, strategy, width, samples, message):
+    arguments = (tmp_path / "marker", strategy, width, samples)
+    first, late = launch(mismatched_replacement, *arguments, replace=True, may_fail=True)
+    assert isinstance(first, int)
+    assert message in late
