@@ -1,26 +1,29 @@
 //! Computes the cost of a spot run from its ledger, and what other scaling policies would have cost.
 
-use crate::spot_inputs::{read_prices, read_profile, spot_error};
+use crate::console::log_line;
+use crate::spot_inputs::{read_prices, spot_error};
 use dunlin::Result;
 use dunlin_pipeline::ledger::Event;
 use dunlin_pipeline::options;
 use dunlin_report::RunLedger;
 use dunlin_report::audit::CostAnalysis;
+use dunlin_spot::market::PriceSeries;
 use dunlin_spot::profile::{Dollars, Profile};
+use dunlin_store::{Storage, Store};
 use std::path::Path;
 
-/// Analyzes the cost of the run in `run_dir`. `price_file` overrides the prices that the run saved.
+/// Analyzes the cost of the run in `run_dir`, a path or URL. `price_file` overrides the prices that the run saved.
 ///
 /// # Errors
 /// Returns an error if the prices cannot be read, or if `price_file` does not cover the run. Other missing
 /// inputs are explained in the notes of the result.
 pub fn analyze(run_dir: &Path, ledger: &RunLedger, price_file: Option<&str>) -> Result<CostAnalysis> {
-    let saved_prices = run_dir.join(options::PRICES_FILE);
-    let prices_path = price_file.or(saved_prices.to_str().filter(|_| saved_prices.exists()));
-    let price_series = prices_path
-        .map(read_prices)
-        .transpose()?
-        .map(|price_series| price_series.aligned_to_start(ledger.audit.began));
+    let run_dir = &Store::open(run_dir)?;
+    let price_series = match price_file {
+        Some(file) => Some(read_prices(file)?),
+        None => saved_prices(run_dir)?,
+    };
+    let price_series = price_series.map(|price_series| price_series.aligned_to_start(ledger.audit.began));
     let mut costs = CostAnalysis::default();
     let audit = &ledger.audit;
     let profile = match measured_profile(run_dir) {
@@ -63,15 +66,24 @@ pub fn analyze(run_dir: &Path, ledger: &RunLedger, price_file: Option<&str>) -> 
     Ok(costs)
 }
 
+/// Returns the run's copy of its price file, if it has one, and logs any warnings.
+fn saved_prices(run_dir: &Store) -> Result<Option<PriceSeries>> {
+    let Some(bytes) = run_dir.get(options::PRICES_FILE)? else { return Ok(None) };
+    let name = run_dir.join(options::PRICES_FILE).to_string();
+    let series = PriceSeries::read(&bytes[..], &name).map_err(spot_error)?;
+    series.notes().iter().for_each(|line| log_line(line));
+    Ok(Some(series))
+}
+
 /// Returns the profile that the run measured, or the reason why there is none.
-fn measured_profile(run_dir: &Path) -> std::result::Result<Profile, String> {
-    let file = run_dir.join("profile.json");
-    if !file.exists() {
+fn measured_profile(run_dir: &Store) -> std::result::Result<Profile, String> {
+    let file = run_dir.join("profile.json").to_string();
+    let unavailable = |error| format!("comparison unavailable: {error}");
+    let Some(bytes) = run_dir.get("profile.json").map_err(unavailable)? else {
         return Err(format!(
-            "{} not found: other policies cannot be compared, and prices come only from --prices or \
-                 the run's --price-file",
-            file.display()
+            "{file} not found: other policies cannot be compared, and prices come only from --prices or \
+                 the run's --price-file"
         ));
-    }
-    read_profile(None, file.to_str()).map_err(|error| format!("comparison unavailable: {error}"))
+    };
+    Profile::read(&String::from_utf8_lossy(&bytes), &file, None).map_err(spot_error).map_err(unavailable)
 }
