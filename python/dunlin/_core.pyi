@@ -136,6 +136,7 @@ Rendezvous = tuple[str, str, bool]
 def run_spot_leader(
     model: object,
     hooks: object,
+    monitor: object,
     *,
     rendezvous: Rendezvous | None,
     host: str,
@@ -149,14 +150,19 @@ def run_spot_leader(
     dataset_digest: int,
     layers: list[tuple[str, float, float, float, float, float]],
     hidden: int,
-    memory_gib: float,
+    memory_gib: float | None,
     name: str,
     stages: int | None,
     interval: float,
     save_every: float,
-    out: PathLike[str] | None,
+    out: str | None,
     terms: str,
 ) -> tuple[int | None, int]: ...
 def run_spot_worker(
-    model: object, hooks: object, rendezvous: Rendezvous, machine: tuple[str, str | None, bool], dataset_digest: int
+    model: object,
+    hooks: object,
+    monitor: object,
+    rendezvous: Rendezvous,
+    machine: tuple[str, str | None, bool],
+    dataset_digest: int,
 ) -> int: ...
