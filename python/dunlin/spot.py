@@ -8,6 +8,7 @@ process. Launch the script with ``dunlin spot run -- python train.py``.
 from __future__ import annotations
 
 import json
+import math
 import os
 import signal
 import socket
@@ -16,14 +17,15 @@ import threading
 import time
 import warnings
 from collections.abc import Callable, Iterable
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from ._core import run_spot_leader, run_spot_worker
-from ._paths import local_path
+from ._paths import input_path
+from ._spot.stalls import StallMonitor
 
 if TYPE_CHECKING:
     from torch import Tensor, nn
@@ -42,12 +44,19 @@ _HAS_BEEN_LEADER = threading.Event()
 #: The time between progress lines.
 _PROGRESS_SECONDS = 2.0
 
+#: The default number of seconds after which a process of a distributed run exits if it hangs.
+_DEFAULT_TIMEOUT = 120.0
+
 #: Prefixes of the log messages that are reported even if the run is not verbose.
 _WARNING_PREFIXES = (
     "skipped damaged checkpoint",
     "rejected a worker",
     "the leader rejected",
     "failed to save a checkpoint",
+    "failed to write the ledger",
+    "retrying micro-batch",
+    "lost the steps",
+    "stepping down",
 )
 
 
@@ -83,6 +92,7 @@ def train(
     memory: float | None = None,
     verbose: bool | None = None,
     strict: bool = True,
+    timeout: float | None = None,
 ) -> Result:
     """Trains `layers` in place, as a sequential model, on all available workers.
 
@@ -116,7 +126,8 @@ def train(
     epochs, steps
         The length of the run, in passes over the dataset or in steps. `steps` takes precedence.
     out
-        The run directory, which holds checkpoints and the ledger that `dunlin show` and `dunlin audit` read.
+        The run directory, which holds checkpoints and the ledger that `dunlin show` and `dunlin audit` read. It may be
+        the URL of an object store, such as ``s3://bucket/run``.
     schedule
         Returns the learning rate multiplier for a zero-based step, as in `LambdaLR`. It may be called several times
         per step, so it must depend only on its argument.
@@ -139,6 +150,10 @@ def train(
     strict
         One step is compared with plain PyTorch at startup. A difference raises `ValueError`, or only a warning if this
         is false.
+    timeout
+        The time in seconds after which a process that is stuck in the dataset, a layer or the optimizer exits with code
+        4, so that the others can continue. Slow code that keeps advancing is not stuck. The default is 120 under
+        ``dunlin spot run``, and otherwise `math.inf`, which only logs the stack.
     """
     from ._spot.dataset_digest import checkpoint_digest
     from ._spot.fingerprint import take_fingerprint
@@ -152,6 +167,8 @@ def train(
             raise ValueError(f"{name} must be at least 1, got {count}")
     if clip is not None and not clip >= 0:
         raise ValueError(f"clip must be a non-negative gradient norm or None, got {clip}")
+    if timeout is not None and not timeout > 0:
+        raise ValueError(f"timeout must be a positive number of seconds or math.inf, got {timeout}")
     if schedule is not None and not callable(schedule):
         raise TypeError(
             f"schedule must be a function from the step to a learning rate multiplier, got {type(schedule).__name__}"
@@ -166,7 +183,7 @@ def train(
     samples = len(dataset)
     if samples < 1:
         raise ValueError("the dataset is empty")
-    run_directory = None if out is None else Path(local_path(out, "out"))
+    run_directory = None if out is None else _run_location(out)
     env = os.environ
     rendezvous = (
         (env["DUNLIN_SPOT"], env.get("DUNLIN_TOKEN", ""), "DUNLIN_INSECURE" in env) if "DUNLIN_SPOT" in env else None
@@ -190,14 +207,16 @@ def train(
         "shuffle": shuffle,
         "exact": exact,
     }
+    monitor = StallMonitor(timeout or (_DEFAULT_TIMEOUT if rendezvous else math.inf), host, _print)
     with hooks, ExitStack() as cleanup:
+        cleanup.enter_context(monitor.watchdog).arm()
         model = Model(layers, loss, dataset, optimizer or AdamW(lr=3e-4), seed)
         cleanup.callback(model.ties.restore)
         make_replica = partial(Replica, model, schedule=schedule, clip=clip, exact=exact)
         if is_worker and rendezvous:
             machine = host, env.get("DUNLIN_ZONE"), "DUNLIN_STAYS" in env
             worker = make_replica(fingerprint=take_fingerprint(model, micro_batch, settings))
-            sys.exit(run_spot_worker(worker, hooks, rendezvous, machine, checkpoint_digest(model)))
+            sys.exit(run_spot_worker(worker, hooks, monitor, rendezvous, machine, checkpoint_digest(model)))
         workers = int(env.get("DUNLIN_SPOT_WORKERS", "1"))
         plan = prepare(
             model,
@@ -217,6 +236,7 @@ def train(
         completed, total = run_spot_leader(
             make_replica(policy=plan.policy, fingerprint=fingerprint),
             hooks,
+            monitor,
             rendezvous=rendezvous,
             host=host,
             workers=workers,
@@ -229,7 +249,7 @@ def train(
             dataset_digest=checkpoint_digest(model),
             layers=list(plan.profiles),
             hidden=plan.width,
-            memory_gib=memory or _memory_per_worker(workers),
+            memory_gib=memory or _gpu_memory(),
             name=Path(sys.argv[0]).stem or "network",
             stages=plan.stages,
             interval=interval,
@@ -238,15 +258,17 @@ def train(
             terms=env.get("DUNLIN_SPOT_TERMS", "{}"),
         )
     if completed is None:
-        print("dunlin: another leader has finished the run; rerun the command to load the model", file=sys.stderr)
+        _print("another leader has finished the run; rerun the command to load the model")
         sys.exit(0)
     if completed < total:
         if hooks.has_resigned:
+            _discard_unwritable_output()
             sys.exit(0)
         text = f"stopped after {completed} of {total} steps" + ("; rerun the command to resume" if out else "")
         if rendezvous is None:
             raise KeyboardInterrupt(text)
-        print(f"dunlin: {text}", file=sys.stderr)
+        _print(text)
+        _discard_unwritable_output()
         sys.exit(3)
     if not hooks.losses:
         text = f"{out} already has {completed} completed steps, so nothing was trained; choose another `out` to restart"
@@ -276,13 +298,31 @@ def _optimizer(name: str, settings: dict[str, Any], parameters: list[Any]) -> Op
     return optimizer
 
 
-def _memory_per_worker(workers: int) -> float:
-    """Returns the memory of a worker in GiB, assuming that all hosts are like this one."""
+def _run_location(out: str | os.PathLike[str]) -> str:
+    """Returns the path or URL of a run directory. For a cloud path object, `os.fspath` would return a local cache."""
+    return str(out) if "://" in str(out) else input_path(out)
+
+
+def _gpu_memory() -> float | None:
+    """Returns the memory of this host's first GPU in GiB, if it has one."""
     import torch
 
-    if torch.cuda.is_available():
-        return float(torch.cuda.get_device_properties(0).total_memory) / 2**30
-    return os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES") / 2**30 / max(workers, 1)
+    return float(torch.cuda.get_device_properties(0).total_memory) / 2**30 if torch.cuda.is_available() else None
+
+
+def _print(text: str) -> None:
+    """Prints a message, unless the terminal is closed or the log's disk is full."""
+    with suppress(OSError):
+        print(f"dunlin: {text}", file=sys.stderr, flush=True)
+
+
+def _discard_unwritable_output() -> None:
+    """Drops the output for a closed terminal or pipe. Python would otherwise replace the exit code with 120."""
+    for stream in (sys.stdout, sys.stderr):
+        try:
+            stream.flush()
+        except OSError:
+            os.dup2(os.open(os.devnull, os.O_WRONLY), stream.fileno())
 
 
 class _RunHooks:
@@ -292,6 +332,7 @@ class _RunHooks:
         self._is_worker, self._verbose = is_worker, verbose
         self.losses: list[float] = []
         self.has_resigned = False
+        self._has_started = False
         # The file in which the launcher writes the leader's address, if the leader is elected.
         self._leader_file = os.environ.get("DUNLIN_SPOT_CHAIR")
         self._requests: list[tuple[str, float | None]] = []
@@ -303,7 +344,8 @@ class _RunHooks:
 
     def __enter__(self) -> None:
         if threading.current_thread() is threading.main_thread():
-            for signum in (signal.SIGTERM, signal.SIGINT):
+            is_nohup = signal.getsignal(signal.SIGHUP) == signal.SIG_IGN
+            for signum in [signal.SIGTERM, signal.SIGINT] + ([] if is_nohup else [signal.SIGHUP]):
                 self._previous_handlers[signum] = signal.signal(signum, self._handle_signal)
             # Slurm sends this signal to every process, but only the launcher acts on it.
             self._previous_handlers[signal.SIGUSR1] = signal.signal(signal.SIGUSR1, signal.SIG_IGN)
@@ -314,9 +356,9 @@ class _RunHooks:
 
     def _handle_signal(self, signum: int, _: object) -> None:
         if not self._is_worker:
-            self.has_resigned = self._leader_file is not None and signum == signal.SIGTERM
+            self.has_resigned = self._leader_file is not None and signum != signal.SIGINT
             self._requests.append(("leave" if self.has_resigned else "stop", None))
-        elif signum == signal.SIGTERM:  # only the leader acts on Ctrl-C
+        elif signum != signal.SIGINT:  # only the leader acts on Ctrl-C
             self._requests.append(_read_preemption_notice())
 
     def next_request(self) -> tuple[str, float | None] | None:
@@ -335,16 +377,20 @@ class _RunHooks:
         """Handles a ledger event in JSON."""
         event = json.loads(encoded)
         if event["event"] == "step":
-            return self._on_step(event)
+            # A new leader first records the steps that its predecessor left out of the ledger.
+            return self._on_step(event) if self._has_started else None
         if event["event"] == "begun":
             self._total_steps = event["steps"]
         text = _format_event(event)
         if text is None:
             return None
         if event["event"] == "layout":
+            if not self._has_started:
+                self.log(f"resuming after step {event['step']}" if event["step"] else "starting from step 0")
+            self._has_started = True
             self._layout = f" · {event['pipelines']}x{event['stages']}" if event["workers"] else ""
         if self._events_file is not None:
-            with self._events_file.open("a") as file:
+            with suppress(OSError), self._events_file.open("a") as file:
                 file.write(json.dumps({**event, "text": text}) + "\n")
         if text.startswith(_WARNING_PREFIXES) and not self._verbose:
             warnings.warn(text, stacklevel=3)
@@ -365,7 +411,7 @@ class _RunHooks:
     def log(self, text: str) -> None:
         """Prints a line of progress, if the run is verbose."""
         if self._verbose:
-            print(f"dunlin: {text}", file=sys.stderr, flush=True)
+            _print(text)
 
 
 def _format_event(event: dict[str, Any]) -> str | None:

@@ -2,29 +2,45 @@
 //!
 //! `saved/STEPS/` in the run directory contains the serialized layers (`layer-0`, `layer-1`, ...), `settled`
 //! (the [global values](LayeredModel::settle) of the last step, such as its gradient norm) and `course.json`
-//! (the manifest). The directory gets its final name once it is complete, and the latest two are kept. A
-//! damaged checkpoint is skipped and renamed to `damaged-STEPS`.
+//! (the manifest). A checkpoint becomes valid through the run's commit log, so a deposed leader cannot add
+//! one, and the latest two are kept. A damaged checkpoint is skipped and, in a local directory, renamed to
+//! `damaged-STEPS`.
 
 mod manifest;
 
 use crate::model::{LayeredModel, TrainingSpec};
-use dunlin_comm::time::{Clock, unix_time};
+use dunlin_comm::time::Clock;
 use dunlin_comm::{Buffer, Error, Result};
+use dunlin_store::{EventFile, RunReader, RunWriter, Series, Storage, Store};
 use manifest::Manifest;
-use std::fs::File;
-use std::io::{ErrorKind, Write};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 use std::thread::JoinHandle;
+
+const DIRECTORY: &str = "saved";
+pub(crate) const SERIES: Series = Series::new(DIRECTORY, "");
 
 /// The number of committed steps and the [global values](LayeredModel::settle) of the last one.
 pub(crate) type Progress = (u64, Arc<Buffer>);
 
-fn checkpoint_steps(run_dir: &Path) -> Vec<u64> {
-    let entries = std::fs::read_dir(run_dir.join("saved")).into_iter().flatten().flatten();
-    let mut steps: Vec<u64> = entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok()).collect();
-    steps.sort_unstable();
-    steps
+/// Returns the step count and directory of each checkpoint, newest first.
+fn list(run: &RunReader) -> Result<Vec<(u64, Store)>> {
+    let checkpoints = run.checkpoints(SERIES)?.into_iter().rev();
+    Ok(checkpoints.filter_map(|checkpoint| Some((checkpoint.name.parse().ok()?, checkpoint.store))).collect())
+}
+
+/// Returns the settings and the step count in the newest intact manifest, if there is one.
+///
+/// # Errors
+/// Returns an error if the run cannot be read.
+pub(crate) fn latest_settings(run: &RunReader) -> Result<Option<(TrainingSpec, u64)>> {
+    for (steps, directory) in list(run)? {
+        if let Some(Ok(manifest)) = directory.get(manifest::FILE)?.map(|bytes| Manifest::parse(&bytes, steps))
+        {
+            return Ok(Some((manifest.spec, steps)));
+        }
+    }
+    Ok(None)
 }
 
 /// The verified contents of a checkpoint.
@@ -40,28 +56,31 @@ enum ReadError {
     Fatal(Error),
 }
 
-/// Loads the newest intact checkpoint in `run_dir` into `model`. Returns its progress (zero steps if there is
-/// no checkpoint) and a description of each damaged checkpoint that was skipped.
+/// Loads the newest intact checkpoint into `model`. Returns its progress (zero steps if there is no
+/// checkpoint) and a description of each damaged checkpoint that was skipped.
 ///
 /// # Errors
 /// Returns an error if all checkpoints are damaged, or if one is unreadable, has a newer format or belongs to
 /// another run.
 pub(crate) fn restore(
-    run_dir: &Path,
+    writer: &RunWriter,
     spec: &TrainingSpec,
     model: &mut dyn LayeredModel,
 ) -> Result<(Progress, Vec<String>)> {
-    let (checkpoints_dir, mut skipped) = (run_dir.join("saved"), Vec::new());
-    for steps in checkpoint_steps(run_dir).into_iter().rev() {
-        let directory = checkpoints_dir.join(steps.to_string());
-        match read(&directory, steps, model) {
+    let (run_dir, mut skipped) = (writer.store(), Vec::new());
+    let checkpoints = list(&RunReader::open(run_dir.location())?)?;
+    for (steps, directory) in &checkpoints {
+        match read(directory, *steps, model) {
             Ok(checkpoint) => {
-                check_same_run(run_dir, &checkpoint.spec, spec, steps)?;
+                check_same_run(run_dir.location(), &checkpoint.spec, spec, *steps)?;
                 (0..).zip(&checkpoint.layers).try_for_each(|(layer, state)| model.restore(layer, state))?;
-                quarantine_newer(run_dir, steps)?;
-                return Ok(((steps, Arc::new(checkpoint.global_values)), skipped));
+                // Pruning would otherwise keep the damaged checkpoints in place of intact ones.
+                for (damaged, _) in &checkpoints[..skipped.len()] {
+                    writer.discard_checkpoint(&damaged.to_string(), Some(&format!("damaged-{damaged}")))?;
+                }
+                return Ok(((*steps, Arc::new(checkpoint.global_values)), skipped));
             }
-            Err(ReadError::Damaged(reason)) => skipped.push(format!("{}: {reason}", directory.display())),
+            Err(ReadError::Damaged(reason)) => skipped.push(format!("{directory}: {reason}")),
             Err(ReadError::Fatal(error)) => return Err(error),
         }
     }
@@ -71,28 +90,25 @@ pub(crate) fn restore(
     let text = format!(
         "every checkpoint is damaged ({}); restore a backup, or delete {} to train from scratch",
         skipped.join("; "),
-        checkpoints_dir.display()
+        // In an object store, the commit log would still list the deleted checkpoints.
+        if run_dir.local_dir().is_some() { run_dir.join(DIRECTORY) } else { run_dir.clone() }
     );
     Err(Error::Failed { status: 2, text })
 }
 
 fn read(
-    directory: &Path,
+    directory: &Store,
     steps: u64,
     model: &mut dyn LayeredModel,
 ) -> std::result::Result<Checkpoint, ReadError> {
     let file = |name: &str| {
-        let path = directory.join(name);
-        std::fs::read(&path).map_err(|error| match error.kind() {
-            ErrorKind::NotFound => ReadError::Damaged(format!("{name} is missing")),
-            _ => ReadError::Fatal(Error::io(format!("reading {}", path.display()))(error)),
-        })
+        let bytes = directory.get(name).map_err(|error| ReadError::Fatal(error.into()))?;
+        bytes.ok_or_else(|| ReadError::Damaged(format!("{name} is missing")))
     };
     let bytes = file(manifest::FILE)?;
     if let Some(format) = Manifest::format_of(&bytes).filter(|format| *format > manifest::FORMAT) {
         let text = format!(
-            "{}: checkpoint format {format} is newer than the supported format {}; upgrade Dunlin",
-            directory.display(),
+            "{directory}: checkpoint format {format} is newer than the supported format {}; upgrade Dunlin",
             manifest::FORMAT
         );
         return Err(ReadError::Fatal(Error::Failed { status: 2, text }));
@@ -115,20 +131,13 @@ fn read(
     Ok(Checkpoint { global_values: verified("settled")?, layers, spec: manifest.spec })
 }
 
-/// Renames the damaged checkpoints after step `intact_step`, so that pruning does not keep them in place of
-/// intact ones.
-fn quarantine_newer(run_dir: &Path, intact_step: u64) -> Result<()> {
-    for steps in checkpoint_steps(run_dir).into_iter().filter(|steps| *steps > intact_step) {
-        let from = run_dir.join("saved").join(steps.to_string());
-        let to = from.with_file_name(format!("damaged-{steps}"));
-        let _ = std::fs::remove_dir_all(&to); // Usually there is nothing to remove.
-        std::fs::rename(&from, to).map_err(Error::io(format!("renaming {}", from.display())))?;
-    }
-    Ok(())
-}
-
 /// Checks that `spec` continues the stored run. Only the total number of steps may change.
-fn check_same_run(run_dir: &Path, stored: &TrainingSpec, spec: &TrainingSpec, steps: u64) -> Result<()> {
+pub(crate) fn check_same_run(
+    run_dir: &Path,
+    stored: &TrainingSpec,
+    spec: &TrainingSpec,
+    steps: u64,
+) -> Result<()> {
     if (TrainingSpec { steps: spec.steps, ..stored.clone() }) != *spec {
         let text = format!(
             "{}: this directory holds a different run, with {}, but this run has {}; resume with the \
@@ -154,16 +163,16 @@ fn check_same_run(run_dir: &Path, stored: &TrainingSpec, spec: &TrainingSpec, st
 fn describe(spec: &TrainingSpec) -> String {
     let TrainingSpec { samples, batch, lanes, layers, seed, .. } = spec;
     let seed = seed.map_or("none".into(), |seed| seed.to_string());
-    let digest = spec.data;
+    let digest = if spec.data == 0 { String::new() } else { format!(" (digest {:x})", spec.data) };
     format!(
-        "{layers} layers, {samples} samples (digest {digest:x}), batch size {batch} in {lanes} \
-         micro-batches, seed {seed}"
+        "{layers} layers, {samples} samples{digest}, batch size {batch} in {lanes} micro-batches, seed {seed}"
     )
 }
 
 /// A writer of periodic checkpoints that works in the background.
 pub(crate) struct CheckpointWriter {
-    run_dir: PathBuf,
+    run: RunWriter,
+    ledger: Arc<EventFile>,
     interval_s: f64,
     last_started_at: f64,
     /// The step count of the last checkpoint.
@@ -172,21 +181,9 @@ pub(crate) struct CheckpointWriter {
 }
 
 impl CheckpointWriter {
-    /// Creates a writer and deletes incomplete checkpoints. No other process can still be writing them,
-    /// because a run has only one leader.
-    pub(crate) fn new(run_dir: &Path, interval_s: f64, now: f64) -> CheckpointWriter {
-        for entry in std::fs::read_dir(run_dir.join("saved")).into_iter().flatten().flatten() {
-            if entry.file_name().to_string_lossy().starts_with("new-") {
-                let _ = std::fs::remove_dir_all(entry.path()); // A leftover directory only wastes space.
-            }
-        }
-        CheckpointWriter {
-            run_dir: run_dir.into(),
-            interval_s,
-            last_started_at: now,
-            steps: None,
-            pending_write: None,
-        }
+    /// Creates a writer whose first checkpoint is due `interval_s` seconds after `now`.
+    pub(crate) fn new(run: RunWriter, ledger: Arc<EventFile>, interval_s: f64, now: f64) -> CheckpointWriter {
+        CheckpointWriter { run, ledger, interval_s, last_started_at: now, steps: None, pending_write: None }
     }
 
     /// Returns whether the next checkpoint is due.
@@ -212,10 +209,11 @@ impl CheckpointWriter {
     ) -> Result<()> {
         (self.last_started_at, self.steps) = (now, Some(progress.0));
         let states = (0..spec.layers).map(|layer| model.state(layer)).collect::<Result<Vec<_>>>()?;
-        let (run_dir, spec) = (self.run_dir.clone(), spec.clone());
+        let (run, ledger, spec) = (self.run.clone(), self.ledger.clone(), spec.clone());
         let task = move || {
             let clock = Clock::start();
-            write(&run_dir, &spec, &progress, &states)?;
+            ledger.flush()?; // A run must never resume from steps that are missing from its ledger.
+            write(&run, &spec, &progress, &states)?;
             Ok((progress.0, clock.now().seconds()))
         };
         let pending_write = std::thread::Builder::new().name("dunlin-saver".into()).spawn(task);
@@ -234,54 +232,26 @@ impl CheckpointWriter {
         else {
             return Ok(None);
         };
-        pending_write
-            .join()
-            .unwrap_or_else(|_| Err(Error::Body("the checkpoint thread panicked".into())))
-            .map(Some)
+        let outcome = pending_write.join();
+        let outcome = outcome.unwrap_or_else(|_| Err(Error::Body("the checkpoint thread panicked".into())));
+        outcome.inspect_err(|_| self.steps = None).map(Some)
     }
 }
 
-fn write(run_dir: &Path, spec: &TrainingSpec, progress: &Progress, states: &[Buffer]) -> Result<()> {
-    let temporary = run_dir.join("saved").join(format!("new-{}", (unix_time() * 1e3) as u64));
-    let written = write_files(run_dir, &temporary, spec, progress, states);
-    if written.is_err() {
-        let _ = std::fs::remove_dir_all(&temporary); // Free the space, in case the disk is full.
-    }
-    written
-}
-
-fn write_files(
-    run_dir: &Path,
-    temporary: &Path,
+fn write(
+    run: &RunWriter,
     spec: &TrainingSpec,
     (steps, global_values): &Progress,
     states: &[Buffer],
 ) -> Result<()> {
-    let checkpoints_dir = run_dir.join("saved");
-    let write_error = |path: &Path| Error::io(format!("writing {}", path.display()));
-    std::fs::create_dir_all(temporary).map_err(write_error(temporary))?;
-    let write_file = |name: &str, bytes: &[u8]| {
-        let path = temporary.join(name);
-        let written =
-            File::create(&path).and_then(|mut file| file.write_all(bytes).and_then(|()| file.sync_all()));
-        written.map_err(write_error(&path))
-    };
-    let mut manifest = Manifest::new(spec, *steps);
+    let (staged, mut manifest) = (run.stage_checkpoint(&steps.to_string())?, Manifest::new(spec, *steps));
     let layers = states.iter().enumerate().map(|(layer, state)| (format!("layer-{layer}"), state));
     for (name, contents) in layers.chain([("settled".to_string(), &**global_values)]) {
         manifest.add(&name, contents.bytes());
-        write_file(&name, contents.bytes())?;
+        staged.store().put(&name, contents.bytes())?;
     }
-    write_file(manifest::FILE, &serde_json::to_vec_pretty(&manifest).unwrap_or_default())?;
-    let directory = checkpoints_dir.join(steps.to_string());
-    let _ = std::fs::remove_dir_all(&directory); // A failed leader may have saved the same step.
-    std::fs::rename(temporary, &directory).map_err(write_error(&directory))?;
-    let existing_steps = checkpoint_steps(run_dir);
-    for steps in &existing_steps[..existing_steps.len().saturating_sub(2)] {
-        // An old checkpoint that cannot be deleted is harmless.
-        let _ = std::fs::remove_dir_all(checkpoints_dir.join(steps.to_string()));
-    }
-    Ok(())
+    staged.store().put(manifest::FILE, &serde_json::to_vec_pretty(&manifest).unwrap_or_default())?;
+    Ok(run.commit(staged)?)
 }
 
 /// Replaces a small file atomically, so that a concurrent reader sees either the old or the new contents.

@@ -2,9 +2,11 @@
 //! files.
 
 mod recorder;
+mod stall;
+mod takeover;
 mod worker;
 
-use crate::checkpoint::{self, CheckpointWriter};
+use crate::checkpoint::{self, CheckpointWriter, Progress};
 use crate::leader::Leader;
 use crate::leader_node::LeaderNode;
 use crate::ledger::Event;
@@ -14,8 +16,9 @@ use crate::planner::Planner;
 use crate::protocol::{CHANNEL, Envelope, Machine, PipelineMessage};
 use crate::worker::Worker;
 use dunlin_comm::time::Clock;
-use dunlin_comm::{Endpoint, EndpointEvent, Hosts, Message, Result};
+use dunlin_comm::{Endpoint, EndpointEvent, Error, Hosts, Message, RankFailure, Result};
 use recorder::Recorder;
+pub use stall::StallReporter;
 use std::path::PathBuf;
 use std::time::Duration;
 pub use worker::run_worker;
@@ -48,6 +51,9 @@ pub trait RunHooks {
     /// Returns an error to end the run.
     #[doc(alias = "poll_request")]
     fn wish(&mut self) -> Result<Option<ControlRequest>>;
+
+    /// Receives the handle through which a watchdog notifies the leader that has just admitted this worker.
+    fn on_admitted(&mut self, _reporter: StallReporter) {}
 }
 
 /// The leader's configuration.
@@ -64,7 +70,8 @@ pub struct LeaderConfig {
     /// The training settings.
     #[doc(alias = "spec")]
     pub course: TrainingSpec,
-    /// The run directory, which holds the ledger, the profile and checkpoints.
+    /// The run directory, which holds the ledger, the profile and checkpoints. It may be the URL of an
+    /// object store.
     #[doc(alias = "run_dir")]
     pub out: Option<PathBuf>,
     /// Seconds between checkpoints.
@@ -82,7 +89,7 @@ pub struct LeaderConfig {
 ///
 /// # Errors
 /// Returns an error if this process or a worker fails, if another process is the leader, or if the directory
-/// holds a different run.
+/// holds a different run. Returns [`Error::deposed`] if another leader takes over the directory.
 pub fn run_leader(
     config: &LeaderConfig,
     planner: Planner,
@@ -90,12 +97,12 @@ pub fn run_leader(
     hooks: &mut dyn RunHooks,
 ) -> Result<Option<u64>> {
     let spec = &config.course;
-    let (mut recorder, lines) = Recorder::open(config, &planner, hooks)?;
+    let (mut recorder, lines) = Recorder::open(config, &planner)?;
     if recorder.is_finished {
         return Ok(None);
     }
-    let (progress, damaged_checkpoints) = match &config.out {
-        Some(run_dir) => checkpoint::restore(run_dir, spec, model)?,
+    let (progress, damaged_checkpoints) = match &recorder.directory {
+        Some(directory) => checkpoint::restore(&directory.writer, spec, model)?,
         None => Default::default(),
     };
     let endpoint = config.hosts.as_ref().map(|hosts| hosts.endpoint(true)).transpose()?;
@@ -106,7 +113,9 @@ pub fn run_leader(
         Box::new(config.terms.background_planner(planner, &config.host, config.out.as_deref(), &lines)?);
     drop(lines); // Free the memory, since the ledger has a line for every step.
     let expected_workers = endpoint.as_ref().map(|_| config.wanted);
-    let leader = Leader::new((spec.clone(), recorder.run), policy, expected_workers, recorder.prior, now());
+    let term = recorder.directory.as_ref().map(|directory| directory.term).unwrap_or_default();
+    let leader =
+        Leader::new((spec.clone(), recorder.run, term), policy, expected_workers, recorder.prior, now());
     recorder.write(
         hooks,
         Event::Begun {
@@ -125,52 +134,67 @@ pub fn run_leader(
         let text = format!("skipped damaged checkpoint {damage}; resuming after step {}", progress.0);
         recorder.write(hooks, Event::Remark { text })?;
     }
-    let full_replica =
-        Worker::new((name.clone(), name.clone()), Machine::default(), 0..spec.layers, progress);
+    let machine = Machine { host: config.host.clone(), ..Machine::default() };
+    let full_replica = Worker::new((name.clone(), name.clone()), machine, 0..spec.layers, progress);
     let mut node = LeaderNode::new(name, leader, full_replica, model, now())?;
-    let mut writer =
-        config.out.as_ref().map(|run_dir| CheckpointWriter::new(run_dir, config.save_every, now()));
-    let outcome = loop {
-        let poll_result = poll_once(&mut node, endpoint.as_ref(), model, hooks, &now);
-        // Record a commit in the ledger before any worker learns of it.
-        let events = std::mem::take(&mut node.leader.events);
-        let written = events.into_iter().try_for_each(|event| recorder.write(hooks, event));
-        if let Err(error) = poll_result.and(written) {
-            node.leader.fail(&error.to_string(), error.status());
-            send_all(endpoint.as_ref(), &mut node.leader.outbox);
-            for event in std::mem::take(&mut node.leader.events) {
-                let _ = recorder.write(hooks, event); // Writing the ledger may be what failed.
+    let mut writer = recorder.directory.as_ref().map(|directory| {
+        let (run, ledger) = (directory.writer.clone(), directory.ledger.file().clone());
+        CheckpointWriter::new(run, ledger, config.save_every, now())
+    });
+    let mut train = || -> Result<u64> {
+        loop {
+            let poll_result = poll_once(&mut node, endpoint.as_ref(), model, hooks, &now);
+            // Record a commit in the ledger before any worker learns of it.
+            let events = std::mem::take(&mut node.leader.events);
+            events.into_iter().try_for_each(|event| recorder.write(hooks, event)).and(poll_result)?;
+            send_all(endpoint.as_ref(), &mut node.outbox);
+            if node.is_finished() {
+                return Ok(node.leader.steps());
             }
-            break Err(error);
-        }
-        send_all(endpoint.as_ref(), &mut node.outbox);
-        if node.is_finished() {
-            break Ok(Some(node.leader.steps()));
-        }
-        if let Some(writer) = &mut writer {
-            let saved_event = checkpoint_if_due(&node, writer, spec, model, now())?;
-            saved_event.into_iter().try_for_each(|event| recorder.write(hooks, event))?;
+            if let Some(writer) = &mut writer {
+                let saved_event = checkpoint_if_due(&node, writer, spec, model, now())?;
+                saved_event.into_iter().try_for_each(|event| recorder.write(hooks, event))?;
+            }
         }
     };
-    if let (Ok(_), Some(writer)) = (&outcome, &mut writer) {
-        // Ignore an error of the pending write, because the final checkpoint supersedes it.
-        let _ = writer.take_result(true);
-        if let Some(progress) = node.full_replica.full_model_progress(spec.layers) {
-            writer.save(spec, progress, model, now())?;
+    let outcome = train();
+    if let Err(error) = &outcome {
+        // The workers of a deposed leader wait for its successor, if they can find it through an election.
+        let deposed_status = if config.terms.name.is_some() { RankFailure::GONE } else { 2 };
+        node.leader.outbox.clear(); // It may announce a commit that was not recorded.
+        node.leader.fail(&error.to_string(), if is_deposed(error) { deposed_status } else { error.status() });
+        send_all(endpoint.as_ref(), &mut node.leader.outbox);
+        for event in std::mem::take(&mut node.leader.events) {
+            let _ = recorder.write(hooks, event); // Writing the ledger may be what failed.
         }
-        let event = match writer.take_result(true) {
-            Ok(completed_write) => completed_write.map(|(step, seconds)| Event::Saved { step, seconds }),
-            // This failure is not fatal, because the caller still has the trained model. The Python package
-            // matches on the start of this text.
-            Err(error) => Some(Event::Remark { text: format!("failed to save a checkpoint: {error}") }),
-        };
-        event.into_iter().try_for_each(|event| recorder.write(hooks, event))?;
     }
-    if let Some(deadline) = recorder.deadline.filter(|_| outcome.is_ok() && node.leader.steps() >= spec.steps)
-    {
-        recorder.write(hooks, deadline_summary(deadline))?;
-    }
-    outcome
+    let mut wrap_up = || -> Result<()> {
+        if let Some(writer) = &mut writer {
+            // Ignore an error of the pending write, because the final checkpoint supersedes it.
+            let _ = writer.take_result(true);
+            let progress = node.full_replica.full_model_progress(spec.layers);
+            let is_worth_saving =
+                |(steps, _): &Progress| outcome.is_ok() || (node.leader.has_given_up() && *steps > 0);
+            if let Some(progress) = progress.filter(is_worth_saving) {
+                writer.save(spec, progress, model, now())?;
+            }
+            // A failure is not fatal, because the caller still has the trained model.
+            let saved_event = checkpoint_event(writer.take_result(true), "")?;
+            saved_event.into_iter().try_for_each(|event| recorder.write(hooks, event))?;
+        }
+        if let Some(deadline) =
+            recorder.deadline.filter(|_| outcome.is_ok() && node.leader.steps() >= spec.steps)
+        {
+            recorder.write(hooks, deadline_summary(deadline))?;
+        }
+        recorder.finish(hooks)
+    };
+    let wrapped_up = wrap_up();
+    outcome.and_then(|steps| wrapped_up.map(|()| Some(steps)))
+}
+
+fn is_deposed(error: &Error) -> bool {
+    error.status() == RankFailure::DEPOSED
 }
 
 /// Runs one iteration of the leader's loop: control requests, timers, one forward or backward pass, and
@@ -218,13 +242,7 @@ fn checkpoint_if_due(
     model: &mut dyn LayeredModel,
     now: f64,
 ) -> Result<Option<Event>> {
-    let completed_write = match writer.take_result(false) {
-        Ok(completed_write) => completed_write.map(|(step, seconds)| Event::Saved { step, seconds }),
-        Err(error) => {
-            let text = format!("failed to save a checkpoint, will retry: {error}");
-            Some(Event::Remark { text })
-        }
-    };
+    let completed_write = checkpoint_event(writer.take_result(false), ", will retry")?;
     if writer.is_due(now)
         && let Some(progress) = node.full_replica.full_model_progress(spec.layers)
         && writer.is_unsaved(progress.0)
@@ -232,6 +250,21 @@ fn checkpoint_if_due(
         writer.save(spec, progress, model, now)?;
     }
     Ok(completed_write)
+}
+
+/// Returns the event for the result of a checkpoint write. The Python package matches on the start of the
+/// text for a failure.
+///
+/// # Errors
+/// Returns an error if this leader has been deposed.
+fn checkpoint_event(result: Result<Option<(u64, f64)>>, remedy: &str) -> Result<Option<Event>> {
+    match result {
+        Ok(completed_write) => Ok(completed_write.map(|(step, seconds)| Event::Saved { step, seconds })),
+        Err(error) if is_deposed(&error) => Err(error),
+        Err(error) => {
+            Ok(Some(Event::Remark { text: format!("failed to save a checkpoint{remedy}: {error}") }))
+        }
+    }
 }
 
 fn send_all(endpoint: Option<&Endpoint>, outbox: &mut Vec<Envelope>) {

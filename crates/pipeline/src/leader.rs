@@ -19,16 +19,19 @@ mod admission;
 mod assignment;
 mod link_probe;
 mod recovery;
+mod retry;
 
+use crate::history::{Commit, History};
 use crate::layout_policy::{AvailableWorker, ClusterState, LayoutPolicy};
 use crate::ledger::{Event, LEADER_RESIGNED};
 use crate::model::TrainingSpec;
-use crate::protocol::{Envelope, Machine, PipelineMessage, Role, Verdict, WorkerState};
+use crate::protocol::{Envelope, Machine, PipelineMessage, Role, Term, Verdict, WorkerState};
 use dunlin_comm::session::{Membership, NodeId};
 use dunlin_comm::{Buffer, Error, Result};
 use dunlin_spot::Layout;
 use link_probe::LinkProber;
 use recovery::Salvage;
+use retry::{Retries, Stall};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
@@ -61,6 +64,7 @@ struct Member {
     role: Option<Role>,
     /// Whether it has been told to exit.
     is_released: bool,
+    stall: Option<Stall>,
 }
 
 #[derive(Debug)]
@@ -114,6 +118,8 @@ pub(crate) struct Leader {
     spec: TrainingSpec,
     /// The run ID.
     run: u64,
+    term: Term,
+    retries: Retries,
     /// Number of unreachable-peer reports since the last committed step.
     unreachable_count: usize,
     /// The pending unreachable-peer reports. Each holds the time at which to act on it, the view in which it
@@ -129,11 +135,16 @@ pub(crate) struct Leader {
     prober: LinkProber,
     /// Number of steps committed before this leader started.
     prior_steps: u64,
+    /// Number of those steps that are in the ledger.
+    recorded_steps: u64,
     /// Number of committed steps.
     steps: u64,
+    history: History,
     global_values: Arc<Buffer>,
     phase: Phase,
     layout: Layout,
+    /// The layout that the policy chose. A retry may use fewer pipelines.
+    planned_layout: Layout,
     /// The reason for the current layout.
     layout_reason: String,
     pause: Option<Pause>,
@@ -152,7 +163,7 @@ impl Leader {
     /// alone if that is `None`. `last_worker_id` and `prior_steps` are the highest worker ID and the
     /// committed steps of earlier leaders.
     pub(crate) fn new(
-        (spec, run): (TrainingSpec, u64),
+        (spec, run, term): (TrainingSpec, u64, Term),
         policy: Box<dyn LayoutPolicy>,
         expected_workers: Option<usize>,
         (last_worker_id, prior_steps): (u64, u64),
@@ -161,6 +172,8 @@ impl Leader {
         Leader {
             spec,
             run,
+            term,
+            retries: Retries::default(),
             unreachable_count: 0,
             unreachable_reports: Vec::new(),
             policy,
@@ -169,10 +182,13 @@ impl Leader {
             members: Membership::new(last_worker_id + 1),
             prober: LinkProber::default(),
             prior_steps,
+            recorded_steps: prior_steps,
+            history: History::default(),
             steps: 0,
             global_values: Arc::default(),
             phase: Phase::Gathering { since: now },
             layout: Layout::IDLE,
+            planned_layout: Layout::IDLE,
             layout_reason: String::new(),
             pause: Some(Pause::since(now)),
             last_query: now,
@@ -236,7 +252,8 @@ impl Leader {
     /// Handles a message from `from` at time `now`. The full-model replica must be the first to join.
     ///
     /// # Errors
-    /// Returns an error if a worker reports one, or if no worker holds a required layer.
+    /// Returns an error if a worker reports one, if a retry fails, if no worker holds a required layer, or if
+    /// a worker has followed a later leader.
     pub(crate) fn handle(
         &mut self,
         from: &str,
@@ -313,6 +330,19 @@ impl Leader {
                 self.events
                     .push(Event::Remark { text: format!("machine {id} withdrew its preemption notice") });
             }
+            (PipelineMessage::MicroBatchFailed { view, lane, samples, error }, Phase::Training { .. })
+                if view == current_view =>
+            {
+                self.retry_micro_batch(id, (lane, &samples), &error, now)?;
+            }
+            (PipelineMessage::Stalled { seconds, timeout, stack }, _) => {
+                self.record_stall(id, (seconds, timeout), &stack, now);
+            }
+            (PipelineMessage::Resumed, _) => {
+                if let Some(Member { stall: Some(stall), .. }) = self.members.get_mut(id) {
+                    stall.fatal_after = None;
+                }
+            }
             (PipelineMessage::Failed { text, status }, _) => {
                 let text = match id {
                     FULL_REPLICA => text,
@@ -358,8 +388,16 @@ impl Leader {
         };
         let Some(member) = self.members.remove(id) else { return Ok(()) };
         self.prober.forget(id);
-        let why = if member.is_released { "it exited" } else { why }.to_string();
-        self.events.push(Event::Gone { worker: id, handed_over: member.is_released, why });
+        let has_hung = member.has_hung(now);
+        let why = match (member.is_released, has_hung) {
+            (true, _) => "it exited",
+            (false, true) => "it hung in user code",
+            (false, false) => why,
+        };
+        self.events.push(Event::Gone { worker: id, handed_over: member.is_released, why: why.into() });
+        if has_hung {
+            self.record_hang(&member)?;
+        }
         match &self.phase {
             Phase::Training { .. } if member.role.is_some() => self.abort_step(now),
             Phase::Migrating { .. } => self.start_layout(now),
@@ -396,6 +434,7 @@ impl Leader {
             self.reconcile_steps();
             // If committed steps are missing, keep waiting, since a worker that has them may still join.
             if self.steps >= self.prior_steps || is_late || self.is_single_machine {
+                self.report_lost_steps();
                 return self.start_layout(now);
             }
         }
@@ -412,7 +451,7 @@ impl Leader {
         let available = self.eligible().map(|(id, member)| (id, describe(member))).collect();
         let samples = self.spec.steps.saturating_sub(self.steps) as f64 * self.full_batch();
         let choice =
-            self.policy.choose(&ClusterState { there: available, layout: self.layout, samples, now });
+            self.policy.choose(&ClusterState { there: available, layout: self.planned_layout, samples, now });
         self.events.extend(self.policy.events());
         choice
     }
@@ -436,15 +475,20 @@ impl Leader {
             true => (Layout::new(1, 1), "training on a single machine".to_string()),
             false => self.query_policy(now),
         };
-        (self.layout, self.layout_reason) = (layout, why);
+        (self.planned_layout, self.layout_reason) = (layout, why);
         if layout.machines() > machines || layout.is_idle() {
-            self.layout = Layout::IDLE;
+            (self.layout, self.planned_layout) = (Layout::IDLE, Layout::IDLE);
             self.phase = Phase::Waiting;
             self.members.values_mut().for_each(|member| member.role = None);
             self.record_layout(now, 0, &Salvage::default());
             self.release_drained();
             return Ok(());
         }
+        let (eligible, layout) = self.avoid_suspects(eligible, layout);
+        if layout != self.planned_layout {
+            self.layout_reason = "retrying a micro-batch on other workers".into();
+        }
+        self.layout = layout;
         self.members.advance();
         let mut roles = self.roles(&eligible, layout);
         let mut sources = self.sources(&roles)?;
@@ -457,7 +501,8 @@ impl Leader {
         for id in self.members.numbers() {
             let (role, fetch) = (roles.remove(&id), sources.remove(&id).unwrap_or_default());
             self.members.get_mut(id).into_iter().for_each(|member| member.role = role.clone());
-            self.send(id, PipelineMessage::Layout { view, steps, role, fetch }, &global_values);
+            let history = self.history.clone();
+            self.send(id, PipelineMessage::Layout { view, steps, history, role, fetch }, &global_values);
         }
         Ok(())
     }
@@ -527,6 +572,7 @@ impl Leader {
             let header = PipelineMessage::StartStep {
                 view: self.view(),
                 step: self.steps,
+                last_commit: self.history.last(),
                 salvaged: salvaged[role.stage as usize].clone(),
             };
             self.outbox.push(Envelope { to: member.name.clone(), header, body: self.global_values.clone() });
@@ -588,20 +634,20 @@ impl Leader {
         losses.sort_by_key(|(lane, _)| *lane);
         let loss = loss_scale * losses.iter().map(|(_, loss)| loss).sum::<f64>();
         let (samples, seconds) = (self.spec.positions(self.steps).len() as u32, now - *since);
-        let event =
-            Event::Step { step: self.steps, samples, digest: format!("{digest:016x}"), loss, seconds };
+        let commit = Commit { step: self.steps, samples, digest: *digest, loss, seconds };
         self.global_values = std::mem::take(global_values);
         if *is_full_step && f64::from(samples) >= self.full_batch() {
             self.policy.measure(self.layout, samples.into(), seconds);
         }
         self.steps += 1;
-        self.unreachable_count = 0;
+        self.history.push(commit);
+        (self.unreachable_count, self.retries) = (0, Retries::default());
         // The layers of workers without a role are now stale.
         self.members
             .values_mut()
             .filter(|member| member.role.is_none())
             .for_each(|member| member.layers.clear());
-        self.events.push(event);
+        self.events.push(commit.into());
         if !loss.is_finite() {
             let text = format!("the loss of step {} is {loss}; try a smaller learning rate", self.steps - 1);
             return Err(Error::Failed { status: 5, text });

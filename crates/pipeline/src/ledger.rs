@@ -1,7 +1,8 @@
 //! The ledger: the event log of an elastic run, stored as `ledger.jsonl` in the run directory.
 //!
 //! The ledger alone suffices to verify that every sample was trained on once per epoch, and to account for
-//! every machine's time.
+//! every machine's time. A run directory may be the URL of an object store, where the ledger is uploaded in
+//! segments.
 
 mod display;
 
@@ -9,10 +10,10 @@ use crate::profile::{LinkProfile, ModelProfile};
 pub(crate) use display::format_duration;
 use dunlin_comm::time::unix_time;
 use dunlin_comm::{Error, Result};
+use dunlin_store::{EventFile, Store};
 use serde::{Deserialize, Serialize};
-use std::fs::{File, OpenOptions};
-use std::io::{ErrorKind, Write};
-use std::path::{Path, PathBuf};
+use std::path::Path;
+use std::sync::Arc;
 
 #[doc(hidden)]
 pub use crate::compat::ledger_aliases::*;
@@ -280,42 +281,52 @@ fn deserialize_or_nan<'de, D: serde::Deserializer<'de>>(number: D) -> std::resul
     Ok(Option::<f64>::deserialize(number)?.unwrap_or(f64::NAN))
 }
 
-/// An open ledger.
+/// An open ledger, to which only the current leader can append.
 pub struct Ledger {
-    path: PathBuf,
-    file: File,
+    file: Arc<EventFile>,
+    /// The writer's term, which is stored in each line.
+    pub(crate) term: Option<u64>,
+}
+
+#[derive(Serialize)]
+struct StoredLine<'a> {
+    #[serde(flatten)]
+    line: &'a Line,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    term: Option<u64>,
 }
 
 impl Ledger {
-    /// Opens and locks the ledger in `run_dir`, creating it if necessary.
+    /// Opens and locks the ledger in `run_dir`, creating it if necessary. An object store has no locks, so
+    /// there this is the same as [`Ledger::take_over`].
     ///
     /// # Errors
     /// Returns [`Error::Io`], or [`Error::Failed`] if another process holds the lock.
     pub fn open(run_dir: &Path) -> Result<Ledger> {
-        let path = run_dir.join(FILE);
-        let io_error = |what: &str| Error::io(format!("{what} {}", path.display()));
-        std::fs::create_dir_all(run_dir).map_err(io_error("creating the directory of"))?;
-        let mut file =
-            OpenOptions::new().create(true).append(true).open(&path).map_err(io_error("opening"))?;
-        if !dunlin_os::fs::lock(&file, |_| false).map_err(io_error("locking"))? {
+        let Some(file) = EventFile::open(&Store::open(run_dir)?, FILE).map_err(storage_error)? else {
             let text = format!(
                 "{}: another process is already the leader of the run in this directory",
                 run_dir.display()
             );
             return Err(Error::Failed { status: 2, text });
-        }
-        // The previous writer may have been killed in the middle of a line.
-        let text = std::fs::read(&path).map_err(io_error("reading"))?;
-        if text.last().is_some_and(|last| *last != b'\n') {
-            file.write_all(b"\n").map_err(io_error("writing"))?;
-        }
-        Ok(Ledger { path, file })
+        };
+        Ok(Ledger { file: Arc::new(file), term: None })
+    }
+
+    /// Opens the ledger for an elected leader, without waiting for its predecessor, which can then no longer
+    /// append to it.
+    ///
+    /// # Errors
+    /// Returns an error if the ledger cannot be written.
+    pub fn take_over(run_dir: &Path) -> Result<Ledger> {
+        let file = EventFile::take_over(&Store::open(run_dir)?, FILE).map_err(storage_error)?;
+        Ok(Ledger { file: Arc::new(file), term: None })
     }
 
     /// Appends `event` with the current time.
     ///
     /// # Errors
-    /// Returns [`Error::Io`] if the write fails.
+    /// Returns the errors of [`Ledger::append`].
     pub fn write(&mut self, event: Event) -> Result<()> {
         self.append(&Line { at: unix_time(), event })
     }
@@ -323,12 +334,24 @@ impl Ledger {
     /// Appends a line with its own timestamp.
     ///
     /// # Errors
-    /// Returns [`Error::Io`] if the write fails.
+    /// Returns [`Error::Io`] if the write fails, in which case the line is written along with the next one,
+    /// or [`Error::deposed`] if another leader has taken over.
     pub fn append(&mut self, line: &Line) -> Result<()> {
-        let mut line = serde_json::to_vec(line)
+        let line = serde_json::to_string(&StoredLine { line, term: self.term })
             .map_err(|error| Error::Body(format!("cannot serialize a ledger line: {error}")))?;
-        line.push(b'\n');
-        self.file.write_all(&line).map_err(Error::io(format!("writing {}", self.path.display())))
+        self.file.append(&line).map_err(storage_error)
+    }
+
+    pub(crate) fn file(&self) -> &Arc<EventFile> {
+        &self.file
+    }
+}
+
+/// Converts an error of the store, and keeps the source of an I/O error.
+fn storage_error(error: dunlin_error::Error) -> Error {
+    match error {
+        dunlin_error::Error::Io { what, source } => Error::Io { what, source },
+        other => other.into(),
     }
 }
 
@@ -361,13 +384,8 @@ pub struct LedgerContents {
 /// # Errors
 /// Returns [`Error::Io`] if the file cannot be read.
 pub fn read(run_dir: &Path) -> Result<Option<LedgerContents>> {
-    let path = run_dir.join(FILE);
-    let bytes = match std::fs::read(&path) {
-        Ok(bytes) => bytes,
-        Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => {
-            return Ok(None);
-        }
-        Err(error) => return Err(Error::io(format!("cannot read {}", path.display()))(error)),
+    let Some(bytes) = EventFile::read(&Store::open(run_dir)?, FILE).map_err(storage_error)? else {
+        return Ok(None);
     };
     let mut contents = LedgerContents::default();
     for (number, text) in (1..).zip(bytes.split(|byte| *byte == b'\n')) {
@@ -404,8 +422,9 @@ mod tests {
         let error = Ledger::open(&run_dir).err().unwrap().to_string();
         assert!(error.contains("already the leader"), "{error}");
         ledger.write(Event::Remark { text: "one".into() }).unwrap();
-        ledger.file.write_all(b"{\"at\": 1, \"\xff").unwrap();
         drop(ledger);
+        let path = run_dir.join(FILE);
+        std::fs::write(&path, [&std::fs::read(&path).unwrap()[..], b"{\"at\": 1, \"\xff"].concat()).unwrap();
         let step = Event::Step { step: 0, samples: 1, digest: "0".into(), loss: f64::NAN, seconds: 1.0 };
         Ledger::open(&run_dir).unwrap().write(step).unwrap();
         let LedgerContents { lines, damaged } = read(&run_dir).unwrap().unwrap();

@@ -11,7 +11,7 @@
 //! layers.
 //!
 //! - Model and data: [`model`] (the trait to implement) and [`sampler`] (sample order).
-//! - State machines: `protocol`, `worker`, `leader` and `leader_node`.
+//! - State machines: `protocol`, `history`, `worker`, `leader` and `leader_node`.
 //! - Layout selection: `layout_policy`, [`profile`], [`planner`] and [`matching`].
 //! - I/O: `driver`, `checkpoint` and [`options`].
 //! - Records: [`ledger`] (the event log) and [`audit`] (its analysis).
@@ -21,6 +21,7 @@ mod background;
 mod checkpoint;
 mod compat;
 mod driver;
+mod history;
 mod layout_policy;
 mod leader;
 mod leader_node;
@@ -38,7 +39,7 @@ mod worker;
 
 pub use checkpoint::write_atomic;
 pub use compat::*;
-pub use driver::{ControlRequest, LeaderConfig, RunHooks, run_leader, run_worker};
+pub use driver::{ControlRequest, LeaderConfig, RunHooks, StallReporter, run_leader, run_worker};
 pub use layout_policy::{AvailableWorker, ClusterState, LayoutPolicy, Stage};
 pub use model::{ForwardOutput, Gradient, LayeredModel, MicroBatch, Review, TrainingSpec};
 pub use planner::{BackgroundPlanner, Planner};

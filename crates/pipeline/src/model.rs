@@ -81,7 +81,8 @@ pub trait LayeredModel {
     /// recomputes the activations.
     ///
     /// # Errors
-    /// Returns any error of the model, which ends the run.
+    /// Returns any error of the model, whose state must then be as it was before the call. The micro-batch is
+    /// retried once, on another worker if there is one.
     fn forward(
         &mut self,
         micro_batch: &MicroBatch,
@@ -98,7 +99,7 @@ pub trait LayeredModel {
     /// `None` for the first stage.
     ///
     /// # Errors
-    /// Returns any error of the model, which ends the run.
+    /// Returns any error of the model, which is retried as in [`LayeredModel::forward`].
     fn backward(
         &mut self,
         micro_batch: &MicroBatch,

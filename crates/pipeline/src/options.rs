@@ -1,13 +1,13 @@
 //! Options of a spot run: the deadline, prices, and the run name that enables leader failover.
 
 use crate::background::BackgroundTask;
-use crate::checkpoint::write_atomic;
 use crate::ledger::{Event, Line, format_duration, lines_since_last_end};
 use crate::planner::{BackgroundPlanner, Budget, Planner, Prices, planning_error};
 use crate::protocol::Machine;
 use dunlin_comm::time::unix_time;
 use dunlin_comm::{Error, Result};
 use dunlin_spot::market::PriceSeries;
+use dunlin_store::{Storage, Store};
 use serde::{Deserialize, Serialize};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -93,7 +93,7 @@ struct PriceFile {
 #[derive(Clone)]
 struct PriceSource {
     path: PathBuf,
-    copy: Option<PathBuf>,
+    run_dir: Option<Store>,
     /// The contents at the last read, whether or not they were valid.
     text: Arc<[u8]>,
     /// The Unix time at which the run started.
@@ -105,8 +105,8 @@ impl PriceSource {
     fn load(&self) -> Result<PriceSeries> {
         let series =
             PriceSeries::read(&*self.text, &self.path.display().to_string()).map_err(planning_error)?;
-        if let Some(copy) = &self.copy {
-            write_atomic(copy, &self.text)?;
+        if let Some(run_dir) = &self.run_dir {
+            run_dir.put(PRICES_FILE, &self.text)?;
         }
         Ok(series.aligned_to_start(self.started_at))
     }
@@ -127,8 +127,7 @@ impl PriceFile {
     fn open(options: &SpotOptions, run_dir: Option<&Path>, started_at: f64) -> Result<Option<PriceFile>> {
         let Some(path) = options.prices.clone() else { return Ok(None) };
         let text = std::fs::read(&path).map_err(Error::io(format!("reading {}", path.display())))?.into();
-        let source =
-            PriceSource { path, copy: run_dir.map(|run_dir| run_dir.join(PRICES_FILE)), text, started_at };
+        let source = PriceSource { path, run_dir: run_dir.map(Store::open).transpose()?, text, started_at };
         let series = source.load()?;
         let on_demand = options.on_demand_price.unwrap_or(ON_DEMAND_FACTOR * highest_price(&series, 0.0));
         Ok(Some(PriceFile {

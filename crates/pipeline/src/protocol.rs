@@ -10,10 +10,27 @@ use serde::{Deserialize, Serialize};
 use std::ops::Range;
 use std::sync::Arc;
 
+use crate::history::{Commit, History};
 use crate::model::TrainingSpec;
 
 /// The channel of all pipeline messages.
 pub(crate) const CHANNEL: Channel = Channel::USER;
+
+/// A leader's tenure.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(crate) struct Term {
+    /// An ID of the run directory. The leaders of a run that has no shared directory cannot be ordered.
+    pub(crate) directory: u64,
+    /// The position of the leader's takeover in the directory's commit log.
+    pub(crate) number: u64,
+}
+
+impl Term {
+    /// Returns whether the leader of this term has deposed the leader of `other`.
+    pub(crate) fn supersedes(self, other: Term) -> bool {
+        self.directory == other.directory && self.number > other.number
+    }
+}
 
 /// A worker's description of its machine.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -32,6 +49,8 @@ pub struct Machine {
 pub(crate) struct WorkerState {
     /// The ID of its previous run, or 0 if there was none.
     pub(crate) run: u64,
+    /// The term of its last leader.
+    pub(crate) term: Term,
     /// The latest view that it knows.
     pub(crate) view: u64,
     /// Number of steps applied to its layers.
@@ -43,6 +62,8 @@ pub(crate) struct WorkerState {
     /// The view of the last [`PipelineMessage::Discard`] it received. Gradients from earlier views may be
     /// invalid.
     pub(crate) discard_view: u64,
+    /// The last of the steps applied to its layers.
+    pub(crate) history: History,
 }
 
 /// A worker's assignment in a layout.
@@ -68,9 +89,10 @@ pub(crate) struct Role {
     pub(crate) full_replica: String,
 }
 
-/// The view and step to which a message belongs. A repeated step has a new view.
+/// The term, view and step to which a message belongs. A repeated step has a new view.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct StepTag {
+    pub(crate) term: Term,
     pub(crate) view: u64,
     pub(crate) step: u64,
 }
@@ -103,10 +125,11 @@ pub(crate) enum PipelineMessage {
         worker_state: WorkerState,
         fingerprint_bytes: usize,
     },
-    /// Leader to worker: the training settings and the run ID.
+    /// Leader to worker: the training settings, the run ID and the leader's term.
     Welcome {
         spec: TrainingSpec,
         run: u64,
+        term: Term,
     },
     /// Leader to worker: a link probe, answered immediately with [`PipelineMessage::ProbeReply`]. Body:
     /// padding.
@@ -117,17 +140,18 @@ pub(crate) enum PipelineMessage {
     Layout {
         view: u64,
         steps: u64,
+        history: History,
         role: Option<Role>,
         fetch: Vec<(u32, String)>,
     },
     /// Worker to worker: a request for a layer. The body of the [`PipelineMessage::LayerState`] reply is the
     /// layer's state.
     FetchLayer {
-        view: u64,
+        tag: StepTag,
         layer: u32,
     },
     LayerState {
-        view: u64,
+        tag: StepTag,
         layer: u32,
     },
     /// Worker to leader: all layers are loaded. It fetched `bytes` bytes and already holds the gradients of
@@ -142,6 +166,7 @@ pub(crate) enum PipelineMessage {
     StartStep {
         view: u64,
         step: u64,
+        last_commit: Option<Commit>,
         salvaged: SalvagedLanes,
     },
     /// Stage to next stage. Body: the activations. [`PipelineMessage::ActivationGradient`] returns their
@@ -213,6 +238,22 @@ pub(crate) enum PipelineMessage {
     Rejected {
         reason: String,
     },
+    /// Worker to leader: the forward or backward pass of `lane` failed, and the worker has dropped its
+    /// results for the step.
+    MicroBatchFailed {
+        view: u64,
+        lane: u32,
+        samples: Vec<u32>,
+        error: String,
+    },
+    /// Worker to leader: user code has made no progress for `seconds`, and the worker will exit after
+    /// `timeout` seconds unless it sends [`PipelineMessage::Resumed`].
+    Stalled {
+        seconds: f64,
+        timeout: f64,
+        stack: String,
+    },
+    Resumed,
 }
 
 impl PipelineMessage {
@@ -228,6 +269,9 @@ impl PipelineMessage {
                 | PipelineMessage::CancelDrain
                 | PipelineMessage::PeerUnreachable { .. }
                 | PipelineMessage::Failed { .. }
+                | PipelineMessage::MicroBatchFailed { .. }
+                | PipelineMessage::Stalled { .. }
+                | PipelineMessage::Resumed
         )
     }
 }

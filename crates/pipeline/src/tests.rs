@@ -1,15 +1,17 @@
 //! Tests that simulate entire runs in one thread. A random seed determines the order of messages, forward and
 //! backward passes, failures and joins.
 
+mod fencing;
 mod toy;
+mod user_code;
 
+use crate::audit::{Audit, Verification};
 use crate::layout_policy::{ClusterState, LayoutPolicy, Stage};
 use crate::leader::Leader;
 use crate::leader_node::LeaderNode;
-use crate::ledger::Event;
+use crate::ledger::{Event, Line};
 use crate::model::{LayeredModel, TrainingSpec, split_range};
-use crate::protocol::{Envelope, Machine, PipelineMessage};
-use crate::sampler;
+use crate::protocol::{Envelope, Machine, PipelineMessage, Term};
 use crate::worker::{StopReason, Worker};
 use dunlin_comm::Buffer;
 use dunlin_rng::{Stream, cases, stream};
@@ -93,6 +95,9 @@ struct Simulation {
     links: BTreeMap<(String, String), Queue>,
     events: Vec<Event>,
     checkpoint: Checkpoint,
+    /// Number of events that are certain to survive the leader.
+    flushed_events: usize,
+    term: Term,
     now: f64,
     last_id: u64,
 }
@@ -102,7 +107,7 @@ fn start_leader(
     (seed, stages): (u64, Option<u32>),
     expected_workers: Option<usize>,
     checkpoint: &Checkpoint,
-    last_id: u64,
+    (last_id, recorded_steps, term): (u64, u64, Term),
 ) -> (LeaderNode, ToyModel) {
     let mut full_replica = ToyModel::new();
     full_replica.repeats = spec.data == REPEATING;
@@ -113,7 +118,8 @@ fn start_leader(
         Some(stages) => Box::new(FixedDepth(stages)),
         None => Box::new(RandomPolicy(stream(seed, "layouts", &[last_id]), None)),
     };
-    let leader = Leader::new((spec.clone(), 7), policy, expected_workers, (last_id, checkpoint.0), 0.0);
+    let leader =
+        Leader::new((spec.clone(), 7, term), policy, expected_workers, (last_id, recorded_steps), 0.0);
     let worker = Worker::new(
         (LEADER.into(), LEADER.into()),
         Machine::default(),
@@ -124,18 +130,48 @@ fn start_leader(
     (node, full_replica)
 }
 
+fn begun(spec: &TrainingSpec, step: u64) -> Event {
+    let TrainingSpec { samples, batch, lanes, steps, seed, layers, .. } = *spec;
+    Event::Begun { version: String::new(), samples, batch, lanes, steps, seed, layers, step, run: 7 }
+}
+
 impl Simulation {
+    /// Starts a run with `workers` workers in pipelines of `stages` stages.
+    fn with_layout(seed: u64, workers: usize, stages: u32) -> Simulation {
+        let mut simulation = Simulation::new(spec(), seed, None);
+        (simulation.node, simulation.full_replica) = start_leader(
+            &spec(),
+            (seed, Some(stages)),
+            Some(workers),
+            &simulation.checkpoint,
+            Default::default(),
+        );
+        (0..workers).for_each(|_| simulation.join());
+        simulation
+    }
+
+    /// Advances until `is_done`, or until the leader has finished.
+    fn run_until(&mut self, stream: &mut Stream, is_done: impl Fn(&Simulation) -> bool) {
+        while !self.node.is_finished() && !is_done(self) {
+            assert!(self.now < 500.0, "seed {} does not finish: {}", self.seed, self.describe());
+            self.advance(stream);
+        }
+    }
+
     fn new(spec: TrainingSpec, seed: u64, expected_workers: Option<usize>) -> Simulation {
         let checkpoint = (0, Arc::default(), Vec::new());
-        let (node, full_replica) = start_leader(&spec, (seed, None), expected_workers, &checkpoint, 0);
+        let (node, full_replica) =
+            start_leader(&spec, (seed, None), expected_workers, &checkpoint, Default::default());
         Simulation {
+            events: vec![begun(&spec, 0)],
+            flushed_events: 1,
+            term: Term::default(),
             spec,
             seed,
             node,
             full_replica,
             workers: BTreeMap::new(),
             links: BTreeMap::new(),
-            events: Vec::new(),
             checkpoint,
             now: 0.0,
             last_id: 0,
@@ -149,8 +185,8 @@ impl Simulation {
     fn join_with(&mut self, fingerprint: Buffer) {
         self.last_id += 1;
         let name = format!("w{}", self.last_id);
-        let mut worker =
-            Worker::new((name.clone(), LEADER.into()), Machine::default(), 0..0, (0, Arc::default()));
+        let machine = Machine { host: format!("host-{name}"), ..Machine::default() };
+        let mut worker = Worker::new((name.clone(), LEADER.into()), machine, 0..0, (0, Arc::default()));
         worker.fingerprint = fingerprint;
         worker.join();
         self.workers.insert(name.clone(), (worker, ToyModel::new()));
@@ -169,6 +205,9 @@ impl Simulation {
             }
         }
         self.events.append(&mut self.node.leader.events);
+        if self.node.leader.is_finished() {
+            self.flushed_events = self.events.len(); // As in the driver, before the workers are told.
+        }
     }
 
     fn kill(&mut self, name: &str) {
@@ -180,9 +219,13 @@ impl Simulation {
     }
 
     /// Restarts the leader, as its launcher would, if the last worker with newer state failed before the new
-    /// replica had caught up.
+    /// replica had caught up. Ends the run if the leader has given up.
     fn recover(&mut self, outcome: dunlin_comm::Result<()>) {
         if let Err(error) = outcome {
+            if self.node.leader.has_given_up() {
+                self.node.leader.fail(&error.to_string(), error.status());
+                return self.flush_outbox(LEADER);
+            }
             assert!(error.to_string().contains("no surviving worker holds layer"), "{error}");
             self.fail_leader();
         }
@@ -207,8 +250,20 @@ impl Simulation {
         self.links.retain(|(from, to), _| from != LEADER && to != LEADER);
         let joined_count =
             self.events.iter().filter(|event| matches!(event, Event::Came { .. })).count() as u64;
+        // With an odd seed, the ledger is written late, so the leader's last lines are lost.
+        if self.seed % 2 == 1 {
+            self.events.truncate(self.flushed_events);
+        }
+        let recorded_steps = self.events.iter().rev().find_map(|event| match event {
+            Event::Step { step, .. } => Some(step + 1),
+            _ => None,
+        });
+        self.events.push(begun(&self.spec, self.checkpoint.0));
+        self.flushed_events = self.events.len();
+        self.term.number += 1;
+        let prior = (joined_count, recorded_steps.unwrap_or(0), self.term);
         (self.node, self.full_replica) =
-            start_leader(&self.spec, (self.seed, None), Some(2), &self.checkpoint, joined_count);
+            start_leader(&self.spec, (self.seed, None), Some(2), &self.checkpoint, prior);
         // The workers rejoin in any order.
         for name in self.workers.keys().cloned().collect::<Vec<_>>() {
             self.workers.get_mut(&name).unwrap().0.join();
@@ -276,22 +331,22 @@ impl Simulation {
         BTreeMap::from_iter(losses).into_values().collect()
     }
 
-    /// Checks that the reported digests cover every sample once per epoch.
+    /// Checks that the events pass the audit, and cover all steps.
     fn check_digests(&self) {
-        // A repeated step appears more than once, and the last entry applies.
-        let mut digests = BTreeMap::new();
-        for event in &self.events {
-            if let Event::Step { step, digest, .. } = event {
-                digests.insert(*step, digest.clone());
-            }
-        }
-        assert_eq!(digests.len() as u64, self.spec.steps);
-        for (step, digest) in digests {
-            let positions = self.spec.positions(step);
-            let order = sampler::epoch(self.spec.seed, step / self.spec.steps_per_epoch(), self.spec.samples);
-            let samples = &order[positions.start as usize..positions.end as usize];
-            assert_eq!(digest, format!("{:016x}", sampler::digest(samples)), "step {step}");
-        }
+        let lines: Vec<Line> =
+            self.events.iter().map(|event| Line { at: 0.0, event: event.clone() }).collect();
+        let audit = Audit::of(&lines);
+        assert!(matches!(audit.proof, Verification::Holds { .. }), "seed {}: {}", self.seed, audit.proof);
+        assert_eq!(audit.steps.len() as u64, self.spec.steps, "seed {}", self.seed);
+    }
+
+    /// Returns the log messages and end reasons that contain `part`.
+    fn messages(&self, part: &str) -> Vec<&str> {
+        let texts = self.events.iter().filter_map(|event| match event {
+            Event::Remark { text } | Event::Ended { reason: text, .. } => Some(text.as_str()),
+            _ => None,
+        });
+        texts.filter(|text| text.contains(part)).collect()
     }
 }
 
@@ -352,7 +407,7 @@ fn check_random_faults(spec: &TrainingSpec) {
                 faults += 1;
                 let names: Vec<String> = simulation.workers.keys().cloned().collect();
                 let victim = names.get(stream.below(names.len().max(1))).cloned();
-                match (stream.below(11), victim) {
+                match (stream.below(12), victim) {
                     (0..3, Some(victim)) => simulation.kill(&victim),
                     (3..5, Some(victim)) => {
                         simulation.workers.get_mut(&victim).unwrap().0.drain(Some(5.0));
@@ -368,10 +423,12 @@ fn check_random_faults(spec: &TrainingSpec) {
                             let states =
                                 (0..LAYERS).map(|layer| simulation.full_replica.state(layer).unwrap());
                             simulation.checkpoint = (steps, global_values, states.collect());
+                            simulation.flushed_events = simulation.events.len();
                         }
                     }
                     (6, _) => simulation.fail_leader(),
                     (7..9, Some(_)) => simulation.break_random_link(&mut stream),
+                    (9, _) => simulation.flushed_events = simulation.events.len(),
                     _ => simulation.join(),
                 }
             }
@@ -386,7 +443,7 @@ fn check_random_faults(spec: &TrainingSpec) {
             }
         }
         simulation.check_digests();
-        assert_eq!(rejections(&simulation), 0, "seed {seed}");
+        assert_eq!(simulation.messages("rejected").len(), 0, "seed {seed}");
         assert!(
             simulation.full_replica.bits() == expected,
             "seed {seed}: the result is not bitwise identical"
@@ -428,10 +485,8 @@ fn only_lanes_of_failed_workers_are_recomputed() {
     let mut salvaging_layouts = [0; 3];
     for seed in 0..cases(300, 20_000) as u64 {
         let (mut stream, stages) = (stream(seed, "kept", &[]), 1 + seed as u32 % 3);
-        let (mut simulation, machines) = (Simulation::new(spec(), seed, None), 2 * stages as usize + 1);
-        (simulation.node, simulation.full_replica) =
-            start_leader(&spec(), (seed, Some(stages)), Some(machines), &simulation.checkpoint, 0);
-        (0..machines).for_each(|_| simulation.join());
+        let machines = 2 * stages as usize + 1;
+        let mut simulation = Simulation::with_layout(seed, machines, stages);
         // `passes_before_step` holds each worker's backward passes at the start of the current step.
         // `passes_of_failed` counts the backward passes that failed workers ran in committed steps.
         let (mut passes_before_step, mut steps, mut passes_of_failed) = (BTreeMap::new(), 0, 0);
@@ -504,34 +559,21 @@ fn message_lost_before_its_receiver_has_the_layout_triggers_recovery() {
     assert!(lost > 10, "{lost}");
 }
 
-/// Returns the number of workers that the leader has rejected.
-fn rejections(simulation: &Simulation) -> usize {
-    let is_rejection =
-        |event: &&Event| matches!(event, Event::Remark { text } if text.starts_with("rejected"));
-    simulation.events.iter().filter(is_rejection).count()
-}
-
 #[test]
 fn mismatched_and_diverged_workers_do_not_affect_the_result() {
     let (expected, reference) = train_alone();
     for seed in 0..60 {
         let (mut stream, stages) = (stream(seed, "diverged", &[]), 1 + seed as u32 % 3);
-        let mut simulation = Simulation::new(spec(), seed, None);
-        (simulation.node, simulation.full_replica) =
-            start_leader(&spec(), (seed, Some(stages)), Some(6), &simulation.checkpoint, 0);
-        (0..6).for_each(|_| simulation.join());
+        let mut simulation = Simulation::with_layout(seed, 6, stages);
         simulation.join_with(Buffer::from(&b"another script"[..]));
         simulation.workers.get_mut("w2").unwrap().1.diverges_at = Some(seed % 9);
-        while !simulation.node.is_finished() {
-            assert!(simulation.now < 200.0, "seed {seed} does not finish: {}", simulation.describe());
-            simulation.advance(&mut stream);
-        }
+        simulation.run_until(&mut stream, |_| false);
         simulation.check_digests();
         assert!(
             simulation.full_replica.bits() == expected && simulation.losses() == reference.losses(),
             "seed {seed}"
         );
-        assert_eq!(rejections(&simulation), 2, "seed {seed}");
+        assert_eq!(simulation.messages("rejected").len(), 2, "seed {seed}");
         assert!(
             !simulation.workers.contains_key("w2") && !simulation.workers.contains_key("w7"),
             "seed {seed}"

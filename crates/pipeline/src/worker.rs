@@ -9,8 +9,9 @@ mod accumulator;
 mod review;
 mod step;
 
+use crate::history::History;
 use crate::model::{LayeredModel, MicroBatches};
-use crate::protocol::{Envelope, Machine, PipelineMessage, Role, StepTag, WorkerState};
+use crate::protocol::{Envelope, Machine, PipelineMessage, Role, StepTag, Term, WorkerState};
 use accumulator::Accumulator;
 use dunlin_comm::{Buffer, Error, RankFailure, Result};
 use std::collections::BTreeSet;
@@ -23,6 +24,10 @@ pub(crate) struct Worker {
     name: String,
     /// The leader's name.
     pub(crate) leader: String,
+    /// The full name of the leader that has admitted this worker since its last join request, if any.
+    pub(crate) admitted_by: Option<String>,
+    /// The term of the last leader that admitted this worker.
+    term: Term,
     machine: Machine,
     /// See [`LayeredModel::fingerprint`].
     pub(crate) fingerprint: Buffer,
@@ -32,6 +37,7 @@ pub(crate) struct Worker {
     view: u64,
     /// Number of steps applied to its layers.
     steps: u64,
+    history: History,
     layers: BTreeSet<u32>,
     role: Option<Role>,
     /// Layers that have been requested but not yet received.
@@ -79,12 +85,15 @@ impl Worker {
         Worker {
             name,
             leader,
+            admitted_by: None,
+            term: Term::default(),
             machine,
             fingerprint: Buffer::new(),
             micro_batches: None,
             run: 0,
             view: 0,
             steps,
+            history: History::default(),
             layers: layers.collect(),
             role: None,
             fetching: BTreeSet::new(),
@@ -123,15 +132,18 @@ impl Worker {
     pub(crate) fn join(&mut self) {
         self.current_step = None;
         self.role = None;
+        self.admitted_by = None;
         self.accumulator = Accumulator::default();
         self.correction = Arc::default();
         let worker_state = WorkerState {
             run: self.run,
+            term: self.term,
             view: self.view,
             steps: self.steps,
             layers: self.layers.iter().copied().collect(),
             has_pending_gradient: self.pending_gradient.is_some(),
             discard_view: self.discard_view,
+            history: self.history.clone(),
         };
         let header = PipelineMessage::Join {
             machine: self.machine.clone(),
@@ -194,25 +206,30 @@ impl Worker {
     ) -> Result<()> {
         let (current, tag) = (self.tag(), tag_of(&header));
         match tag {
-            Some(tag) if tag < current => return Ok(()), // The view or step is obsolete.
-            Some(tag) if tag > current => {
+            // A peer may have been welcomed to a new term before this worker.
+            Some(tag) if tag.term != current.term || tag > current => {
                 self.deferred.push((from.into(), header, body));
                 return Ok(());
             }
+            Some(tag) if tag < current => return Ok(()), // The view or step is obsolete.
+            None if !self.obeys(from, &header) => return Ok(()),
             _ => {}
         }
         match header {
-            PipelineMessage::Welcome { spec, run } => {
-                (self.micro_batches, self.run) = (Some(MicroBatches::new(spec)), run)
+            PipelineMessage::Welcome { spec, run, term } => {
+                (self.micro_batches, self.run) = (Some(MicroBatches::new(spec)), run);
+                (self.admitted_by, self.term) = (Some(from.into()), term);
+                self.deferred.retain(|(_, header, _)| tag_of(header).is_some_and(|tag| tag.term == term));
             }
             PipelineMessage::Probe => self.send_to_leader(PipelineMessage::ProbeReply, Arc::default()),
-            PipelineMessage::Layout { view, steps, role, fetch } if view > self.view => {
+            PipelineMessage::Layout { view, steps, history, role, fetch } if view > self.view => {
+                self.history = history;
                 self.start_layout(model, (view, steps), role, fetch, body)?;
             }
             // A request for a layer that this worker lacks is ignored; the next layout names another source.
-            PipelineMessage::FetchLayer { view, layer } if self.layers.contains(&layer) => {
+            PipelineMessage::FetchLayer { tag, layer } if self.layers.contains(&layer) => {
                 let state = Arc::new(model.state(layer)?);
-                self.send(model, from, PipelineMessage::LayerState { view, layer }, state)?;
+                self.send(model, from, PipelineMessage::LayerState { tag, layer }, state)?;
             }
             PipelineMessage::LayerState { layer, .. } if self.fetching.remove(&layer) => {
                 model.restore(layer, &body)?;
@@ -220,7 +237,8 @@ impl Worker {
                 self.fetched_bytes += body.len() as u64;
                 self.notify_if_ready();
             }
-            PipelineMessage::StartStep { view, step, salvaged } if view == self.view => {
+            PipelineMessage::StartStep { view, step, last_commit, salvaged } if view == self.view => {
+                last_commit.into_iter().for_each(|commit| self.history.push(commit));
                 self.start_step(model, (step, salvaged), &body)?
             }
             PipelineMessage::Activation { lane, .. } => {
@@ -261,10 +279,20 @@ impl Worker {
         Ok(())
     }
 
+    /// Returns whether to accept a leader's message from `from`, which may have been deposed.
+    fn obeys(&self, from: &str, header: &PipelineMessage) -> bool {
+        match (header, &self.admitted_by) {
+            (_, Some(leader)) => from == leader,
+            (PipelineMessage::Welcome { term, .. }, None) => !self.term.supersedes(*term),
+            (_, None) => matches!(header, PipelineMessage::Rejected { .. } | PipelineMessage::Exit),
+        }
+    }
+
     /// Returns the tag of the current step. Its `step` field is the step index plus one, or 0 if no step has
     /// started in the current view, so that layer transfers sort before all steps.
     fn tag(&self) -> StepTag {
         StepTag {
+            term: self.term,
             view: self.view,
             step: self.current_step.as_ref().map_or(0, |current_step| current_step.step + 1),
         }
@@ -313,7 +341,7 @@ impl Worker {
         self.advance_to(model, steps, &global_values)?;
         self.fetching = fetch.iter().map(|(layer, _)| *layer).collect();
         for (layer, from) in fetch {
-            self.send(model, &from, PipelineMessage::FetchLayer { view, layer }, Arc::default())?;
+            self.send(model, &from, PipelineMessage::FetchLayer { tag: self.tag(), layer }, Arc::default())?;
         }
         self.notify_if_ready();
         self.handle_deferred(model)
@@ -344,16 +372,14 @@ fn as_floats(buffer: &Buffer) -> &[f32] {
     buffer.slice(0, buffer.len() / size_of::<f32>()).unwrap_or_default()
 }
 
-/// Returns the tag of a message, if it has one. Layer transfers precede all steps of their view.
+/// Returns the tag of a message between workers, or `None` for a message from the leader.
 fn tag_of(header: &PipelineMessage) -> Option<StepTag> {
     match header {
-        PipelineMessage::FetchLayer { view, .. } | PipelineMessage::LayerState { view, .. } => {
-            Some(StepTag { view: *view, step: 0 })
-        }
-        PipelineMessage::Activation { tag, .. } | PipelineMessage::ActivationGradient { tag, .. } => {
-            Some(*tag)
-        }
-        PipelineMessage::PartialSum { tag, .. }
+        PipelineMessage::FetchLayer { tag, .. }
+        | PipelineMessage::LayerState { tag, .. }
+        | PipelineMessage::Activation { tag, .. }
+        | PipelineMessage::ActivationGradient { tag, .. }
+        | PipelineMessage::PartialSum { tag, .. }
         | PipelineMessage::ReducedShard { tag, .. }
         | PipelineMessage::Report { tag } => Some(*tag),
         _ => None,

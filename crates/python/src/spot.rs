@@ -8,11 +8,12 @@ use dunlin_pipeline::ledger::Event;
 use dunlin_pipeline::profile::{LayerProfile, ModelProfile};
 use dunlin_pipeline::{
     ControlRequest, ForwardOutput, Gradient, LayeredModel, LeaderConfig, Machine, MicroBatch, Planner,
-    Review, RunHooks, TrainingSpec,
+    Review, RunHooks, StallReporter, TrainingSpec,
 };
 use numpy::{PyArray1, PyReadonlyArray1};
 use pyo3::exceptions::{PySystemExit, PyValueError};
 use pyo3::prelude::*;
+use pyo3::types::PyCFunction;
 use std::ops::Range;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -24,7 +25,9 @@ const LEADER_TIMEOUT: Duration = Duration::from_secs(600);
 /// A Python object with the methods of [`LayeredModel`], which take arrays in place of buffers.
 struct PyModel {
     object: Py<PyAny>,
-    /// The exception that the object raised, if any.
+    /// The `Watchdog` that is armed during every call.
+    watchdog: Py<PyAny>,
+    /// The exception that the object raised in the current attempt at a step, if any.
     exception: Option<PyErr>,
 }
 
@@ -40,18 +43,27 @@ fn to_buffer(array: &Bytes) -> PyResult<Buffer> {
 }
 
 impl PyModel {
-    /// Calls `work` with the object. An exception ends the run and is raised again afterward.
+    /// Calls `work` with the object. If an exception ends the run, it is raised again afterward.
     fn with_object<T>(
         &mut self,
         work: impl for<'py> FnOnce(Python<'py>, &Bound<'py, PyAny>) -> PyResult<T>,
     ) -> comm::Result<T> {
         Python::attach(|py| {
-            work(py, self.object.bind(py)).map_err(|error| {
+            let outcome = self.watchdog.call_method0(py, "arm").and_then(|_| work(py, self.object.bind(py)));
+            let disarmed = self.watchdog.call_method0(py, "disarm");
+            outcome.and_then(|value| disarmed.map(|_| value)).map_err(|error| {
                 let text = error.to_string();
                 self.exception = Some(error);
                 comm::Error::Failed { status: 1, text }
             })
         })
+    }
+
+    /// Prints the traceback of an exception that does not end this process, and forgets the exception.
+    fn print_exception(&mut self) {
+        if let Some(exception) = self.exception.take() {
+            Python::attach(|py| exception.display(py));
+        }
     }
 
     /// Calls a method that inspects `bytes` and returns a description of a problem, or `None`.
@@ -146,6 +158,7 @@ impl LayeredModel for PyModel {
     }
 
     fn begin_step(&mut self, correction: &Buffer) -> comm::Result<()> {
+        self.print_exception(); // The step is being retried.
         self.with_object(|py, object| {
             object.call_method1("begin_step", (PyArray1::from_slice(py, correction.bytes()),)).map(|_| ())
         })
@@ -189,14 +202,17 @@ impl LayeredModel for PyModel {
     }
 }
 
-/// The Python hooks object, which receives events as JSON.
-struct PyHooks(Py<PyAny>);
+/// The Python hooks object, which receives events as JSON, and the `StallMonitor`.
+struct PyHooks {
+    hooks: Py<PyAny>,
+    monitor: Py<PyAny>,
+}
 
 impl RunHooks for PyHooks {
     fn tell(&mut self, event: &Event) {
         let text = event.to_json().to_string();
         Python::attach(|py| {
-            if let Err(error) = self.0.bind(py).call_method1("on_event", (text,)) {
+            if let Err(error) = self.hooks.bind(py).call_method1("on_event", (text,)) {
                 error.write_unraisable(py, None);
             }
         });
@@ -205,7 +221,7 @@ impl RunHooks for PyHooks {
     fn wish(&mut self) -> comm::Result<Option<ControlRequest>> {
         let request = Python::attach(|py| {
             py.check_signals()?;
-            self.0.bind(py).call_method0("next_request")?.extract::<Option<(String, Option<f64>)>>()
+            self.hooks.bind(py).call_method0("next_request")?.extract::<Option<(String, Option<f64>)>>()
         });
         let request = request.map_err(|error| comm::Error::Failed { status: 3, text: error.to_string() })?;
         Ok(request.map(|(action, seconds_left)| match action.as_str() {
@@ -214,16 +230,35 @@ impl RunHooks for PyHooks {
             _ => ControlRequest::Stop,
         }))
     }
+
+    fn on_admitted(&mut self, reporter: StallReporter) {
+        Python::attach(|py| {
+            let notify_leader = PyCFunction::new_closure(py, None, None, move |arguments, _| {
+                match arguments.extract::<(Option<(f64, f64, String)>,)>()?.0 {
+                    Some((seconds, timeout, stack)) => reporter.report_stall(seconds, timeout, stack),
+                    None => reporter.report_progress(),
+                }
+                PyResult::Ok(())
+            });
+            if let Err(error) =
+                notify_leader.and_then(|notify| self.monitor.setattr(py, "notify_leader", notify))
+            {
+                error.write_unraisable(py, None);
+            }
+        });
+    }
 }
 
 /// Runs `work` without the GIL. An exception from the model takes precedence over the error that it caused.
 fn run_without_gil<T: Send>(
     py: Python,
-    (model, hooks): (Py<PyAny>, Py<PyAny>),
+    (model, hooks, monitor): (Py<PyAny>, Py<PyAny>, Py<PyAny>),
     work: impl FnOnce(&mut PyModel, &mut PyHooks) -> comm::Result<T> + Send,
 ) -> PyResult<T> {
-    let mut model = PyModel { object: model, exception: None };
-    let mut hooks = PyHooks(hooks);
+    let watchdog = monitor.getattr(py, "watchdog")?;
+    watchdog.call_method0(py, "disarm")?;
+    let mut model = PyModel { object: model, watchdog, exception: None };
+    let mut hooks = PyHooks { hooks, monitor };
     let outcome = py.detach(|| work(&mut model, &mut hooks));
     outcome.map_err(|error| match model.exception.take() {
         Some(exception) => exception,
@@ -254,16 +289,18 @@ type ProfileFields = (String, f64, f64, f64, f64, f64);
 
 /// Runs the leader, in a single process if `rendezvous` is `None`.
 ///
-/// `terms` holds the deadline and price options as JSON.
+/// `terms` holds the deadline and price options as JSON. Without `memory_gib`, the `workers` of each host are
+/// assumed to share as much memory as this process may use.
 ///
 /// Returns the completed steps (`None` if another leader finished the run) and the total steps.
 #[pyfunction]
 #[expect(clippy::too_many_arguments, reason = "Python passes them as keyword arguments")]
-#[pyo3(signature = (model, hooks, *, rendezvous, host, workers, samples, batch, lanes, epochs, steps, seed, dataset_digest, layers, hidden, memory_gib, name, stages, interval, save_every, out, terms))]
+#[pyo3(signature = (model, hooks, monitor, *, rendezvous, host, workers, samples, batch, lanes, epochs, steps, seed, dataset_digest, layers, hidden, memory_gib, name, stages, interval, save_every, out, terms))]
 pub(crate) fn run_spot_leader(
     py: Python,
     model: Py<PyAny>,
     hooks: Py<PyAny>,
+    monitor: Py<PyAny>,
     rendezvous: Option<Rendezvous>,
     host: String,
     workers: usize,
@@ -276,7 +313,7 @@ pub(crate) fn run_spot_leader(
     dataset_digest: u64,
     layers: Vec<ProfileFields>,
     hidden: u32,
-    memory_gib: f64,
+    memory_gib: Option<f64>,
     name: String,
     stages: Option<u32>,
     interval: f64,
@@ -292,6 +329,10 @@ pub(crate) fn run_spot_leader(
     }
     let spot_options = serde_json::from_str(terms)
         .map_err(|error| PyValueError::new_err(format!("DUNLIN_SPOT_TERMS: {error}")))?;
+    let share = |bytes: u64| bytes as f64 / 2f64.powi(30) / workers.max(1) as f64;
+    let memory_gib = memory_gib
+        .or_else(|| dunlin_os::memory::physical_limit().map(share))
+        .ok_or_else(|| PyValueError::new_err("cannot detect this host's memory; pass memory= in GiB"))?;
     let mut spec = TrainingSpec {
         samples,
         batch,
@@ -330,10 +371,23 @@ pub(crate) fn run_spot_leader(
         save_every,
         terms: spot_options,
     };
-    run_without_gil(py, (model, hooks), move |model, hooks| {
-        let completed = dunlin_pipeline::run_leader(&setup, Planner::new(profile)?, model, hooks)?;
-        Ok((completed, total_steps))
-    })
+    let is_elected = setup.terms.name.is_some();
+    let outcome =
+        run_without_gil(py, (model, hooks, monitor), move |model, hooks| match dunlin_pipeline::run_leader(
+            &setup,
+            Planner::new(profile)?,
+            model,
+            hooks,
+        ) {
+            Err(error) if error.status() == comm::RankFailure::DEPOSED => {
+                hooks.tell(&Event::Remark { text: format!("stepping down: {error}") });
+                Ok(None)
+            }
+            outcome => outcome.map(Some),
+        })?;
+    // After the exit code of a failed process, the launcher follows the election.
+    let deposed = || PySystemExit::new_err(if is_elected { comm::RankFailure::GONE } else { 2 });
+    Ok((outcome.ok_or_else(deposed)?, total_steps))
 }
 
 /// Runs a worker for the leader at `rendezvous` or `hooks.find_leader()`, until the run ends or the worker
@@ -343,6 +397,7 @@ pub(crate) fn run_spot_worker(
     py: Python,
     model: Py<PyAny>,
     hooks: Py<PyAny>,
+    monitor: Py<PyAny>,
     rendezvous: Rendezvous,
     machine: (String, Option<String>, bool),
     dataset_digest: u64,
@@ -354,7 +409,7 @@ pub(crate) fn run_spot_worker(
         Python::attach(|py| leader_hooks.bind(py).call_method0("find_leader").ok()?.extract().ok())
     };
     let hosts = Hosts { chair: Some(Arc::new(find_leader)), ..to_hosts(rendezvous) };
-    run_without_gil(py, (model, hooks), move |model, hooks| {
+    run_without_gil(py, (model, hooks, monitor), move |model, hooks| {
         match dunlin_pipeline::run_worker(&hosts, (machine, dataset_digest), model, hooks) {
             // If the leader rejects this worker, only log the reason. It is not an error in the script, so a
             // traceback would not help.
@@ -362,7 +417,7 @@ pub(crate) fn run_spot_worker(
                 hooks.tell(&Event::Remark { text });
                 Ok(2)
             }
-            outcome => outcome,
+            outcome => outcome.inspect(|_| model.print_exception()),
         }
     })
 }

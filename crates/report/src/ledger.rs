@@ -24,7 +24,7 @@ pub struct RunLedger {
 }
 
 impl RunLedger {
-    /// Reads the ledger in a run directory, or returns `None` if there is none.
+    /// Reads the ledger in a run directory or at a URL, or returns `None` if there is none.
     ///
     /// # Errors
     /// Returns an error if the file cannot be read, and [`Error::Data`] if it has lines but none of them is

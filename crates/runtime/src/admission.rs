@@ -39,8 +39,8 @@ pub(crate) struct AdmissionController {
     /// The event file that `dunlin spot run` reads.
     launcher_events: File,
     scaler: Option<Scaler>,
-    /// The event log of the run's nodes. It is open only during training, because another process may become
-    /// the leader afterward.
+    /// The event log of the run's nodes. It is opened only when training starts, because that fences the
+    /// previous leader.
     ledger: Option<Ledger>,
     /// The failure that caused the last restart, or `None` if the restart was planned.
     last_failure: Option<String>,
@@ -100,8 +100,9 @@ impl AdmissionController {
     pub(crate) fn record_restart(&mut self, interruption: &Interruption) {
         let failure = interruption.failure().filter(|failure| failure.status == RankFailure::GONE);
         self.last_failure = failure.map(RankFailure::to_string);
-        self.ledger = None;
-        self.scaler.take_if(|_| self.hosts.members().is_empty()); // another process is the leader now
+        if self.hosts.members().is_empty() {
+            (self.scaler, self.ledger) = (None, None); // another process is the leader now
+        }
     }
 
     /// Records that this process leaves while the run continues.
@@ -127,7 +128,6 @@ impl AdmissionController {
 
     fn close_ledger(&mut self, final_event: Option<Event>, reason: &str) {
         if self.scaler.is_some() && !self.hosts.members().is_empty() {
-            self.ledger = self.ledger.take().or_else(|| Ledger::open(&self.out).ok());
             final_event.into_iter().for_each(|event| self.record_event(event));
             self.record_event(Event::Ended { step: 0, reason: reason.into() });
         }
@@ -160,7 +160,8 @@ impl AdmissionController {
 
     /// Opens the ledger. Returns its existing entries if this process is taking over as the leader.
     fn open_ledger(&mut self) -> Result<Vec<Line>> {
-        let ledger = self.ledger.insert(Ledger::open(&self.out)?);
+        self.ledger = None; // uploads its remaining lines
+        let ledger = self.ledger.insert(Ledger::take_over(&self.out)?);
         if self.scaler.is_some() {
             return Ok(Vec::new());
         }

@@ -1,4 +1,4 @@
-"""The PyTorch side of `dunlin.spot.train`. Its modules import PyTorch, so import them lazily.
+"""The PyTorch side of `dunlin.spot.train`. Most modules import PyTorch, so import them lazily.
 
 `model` holds what the user passed, and `replica` trains it on behalf of `crates/pipeline`. `step_loss` combines the
 losses of the micro-batches. Before training, the leader runs `dependencies`, `profiling` and `verification`, and all

@@ -55,11 +55,7 @@ def scan(model: Model) -> dict[int, str]:
     while scanned < count:
         end = min(count, scanned + scanned // 16 + 1)
         for index in (position * stride % count for position in range(scanned, end)):
-            try:
-                sample = dataset[index]
-            except Exception as error:
-                raise RuntimeError(f"loading sample {index} of the dataset failed: {error}") from error
-            for leaf in leaves(sample):
+            for leaf in leaves(model.sample(index)):
                 digest.update(_encode(leaf))
         scanned, digests[end] = end, digest.hexdigest()
         elapsed = time.monotonic() - start

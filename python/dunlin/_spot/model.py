@@ -89,13 +89,20 @@ class Model:
         random.seed(seed)
         np.random.seed(seed % 2**32)
 
+    def sample(self, index: int) -> Any:
+        """Returns a sample of the dataset, or raises an error that names it."""
+        try:
+            return self.dataset[index]
+        except Exception as error:
+            raise RuntimeError(f"loading sample {index} of the dataset failed: {error!r}") from error
+
     def load(self, step: int, lane: int, indices: list[int]) -> tuple[Any, Any]:
         """Returns the collated inputs and targets of some samples, on the model's device."""
         self.reseed(step, lane, DATA_STREAM)
         if type(self.dataset) is TensorDataset:  # a subclass may transform single samples
             batch = self.dataset[indices]
         else:
-            batch = default_collate([self.dataset[index] for index in indices])
+            batch = default_collate([self.sample(index) for index in indices])
         if not isinstance(batch, list | tuple) or len(batch) != 2:
             raise ValueError("each sample must be a pair (input, target); either may be a tensor, a tuple or a dict")
         inputs, target = map_tensors(lambda tensor: tensor.to(self.device), batch)

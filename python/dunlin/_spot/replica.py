@@ -1,6 +1,7 @@
 """One process's copy of the model. It implements the `LayeredModel` trait of `crates/pipeline`."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import Any, cast
 
@@ -82,7 +83,7 @@ class Replica:
             buffers.Snapshot(model.layers[index], model.mutable_buffers[index]) for index in range(first, last)
         ]
         runs_last_layer = last == len(model) and self._loss.runs_last_layer
-        with torch.enable_grad():
+        with torch.enable_grad(), self._undone_on_error(in_flight):
             for index in range(first, last - runs_last_layer):
                 value = model.run_layer(index, value, step, lane, recompute)
                 if recompute:
@@ -111,7 +112,7 @@ class Replica:
         for index in in_flight.changed_buffers.keys() - in_flight.recomputed:
             in_flight.snapshots[index - first].replay()
         if pairs:
-            with self._layout.hooks_deferred():
+            with self._layout.hooks_deferred(), self._undone_on_error(in_flight):
                 torch.autograd.backward([out for out, _ in pairs], [gradient for _, gradient in pairs])
         for index in in_flight.changed_buffers:
             in_flight.snapshots[index - first].rewind()
@@ -234,6 +235,17 @@ class Replica:
         return self._checksums.compare(encoded)
 
     find_damage = staticmethod(codec.find_damage)
+
+    @contextmanager
+    def _undone_on_error(self, in_flight: _InFlight) -> Iterator[None]:
+        """Undoes a failed pass's changes to buffers and gradients, so that a retry gives the fault-free result."""
+        try:
+            yield
+        except BaseException:
+            for snapshot in in_flight.snapshots:
+                snapshot.rewind()
+            self._model.zero_grad()
+            raise
 
     def _optimizer(self, index: int) -> Optimizer:
         if index not in self._optimizers:

@@ -1,14 +1,16 @@
 """A training script with injected faults, which the tests run alone and under `dunlin spot run`.
 
-usage: spot_faulty_script.py OUT [memory=BYTES] [FAULT=COUNT]...
+usage: spot_faulty_script.py OUT [memory=BYTES] [timeout=SECONDS] [FAULT=COUNT]...
 
 Each fault happens once, in the first process that reaches it:
   work-NAME    kills a worker that has read more than COUNT samples during training
   work-notice  sends it a preemption notice instead
+  work-hang    makes it hang instead
+  work-raise   raises an exception in it instead
   lead-NAME    kills the leader after COUNT steps
   relabel      changes the label of sample COUNT on a worker
   diverge      gives a worker a wrong learning rate in step COUNT
-While there is a file OUT/slow, a step takes a second.
+While there is a file OUT/slow, a step takes a second. The variable RUN_URL replaces the run directory OUT/run.
 """
 
 import hashlib
@@ -61,6 +63,10 @@ class Points:
             return
         for fault, after in self.faults.items():
             if fault.startswith(role) and count > after and self.claim(fault):
+                if fault == "work-raise":
+                    raise OSError("the file server did not respond")
+                if fault == "work-hang":
+                    time.sleep(3600)
                 os.kill(os.getpid(), signal.SIGTERM if "notice" in fault else signal.SIGKILL)
 
 
@@ -80,7 +86,7 @@ class Head(nn.Module):
 def main() -> None:
     out = Path(sys.argv[1])
     faults = {name: int(count) for name, count in (argument.split("=") for argument in sys.argv[2:])}
-    memory = faults.pop("memory", 0) / 2**30
+    memory, timeout = faults.pop("memory", 0) / 2**30, faults.pop("timeout", None)
     if IS_WORKER:
         torch.manual_seed(os.getpid())  # initial weights may differ between workers
     else:
@@ -111,12 +117,13 @@ def main() -> None:
         global_batch=BATCH,
         micro_batches=4,
         epochs=8,
-        out=out / "run",
+        out=os.environ.get("RUN_URL", out / "run"),
         clip=1.0,
         schedule=rate,
         save_every=0.2,
         interval=1,
         memory=memory or None,
+        timeout=timeout,
     )
     state = [tensor for layer in layers for tensor in layer.state_dict().values()]
     digest = hashlib.md5(b"".join(tensor.numpy().tobytes() for tensor in state)).hexdigest()

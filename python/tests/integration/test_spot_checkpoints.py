@@ -76,7 +76,7 @@ def test_a_finished_run_is_loaded_without_training(tmp_path):
         torch.testing.assert_close(train(tmp_path, 2), ([], state), rtol=0, atol=0)
 
 
-def test_a_url_is_not_a_run_directory(tmp_path, monkeypatch):
+def test_an_unsupported_url_is_not_a_run_directory(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    with pytest.raises(ValueError, match="s3://"):
-        train("s3://bucket/run", 1)
+    with pytest.raises(ValueError, match="ftp://"):
+        train("ftp://127.0.0.1/run", 1)

@@ -15,11 +15,12 @@ use std::path::PathBuf;
 #[command(after_help = "Examples:
   dunlin audit runs-out/first
   dunlin audit runs-out/first --prices prices.csv
+  dunlin audit s3://bucket/run
   dunlin audit runs-out/first --json | jq .decisions
 
 The exit code is 0 if the committed steps used every sample exactly once per epoch, and 1 if they did not or the ledger cannot prove it.")]
 pub(crate) struct Audit {
-    /// Directory of a running or finished run
+    /// Directory or URL of a running or finished run
     run: PathBuf,
     /// Price history: CSV with the columns seconds (or date), zone and dollars_per_hour, or - for standard
     /// input [default: the run's price file, or the prices in its profile]

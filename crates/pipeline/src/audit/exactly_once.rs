@@ -70,28 +70,36 @@ impl fmt::Display for Verification {
 /// Returns the line indices of the committed steps in step order, excluding steps that were rolled back.
 ///
 /// A new leader may start from a checkpoint, which rolls back the later steps, and then find a worker that
-/// still has their result. Those steps then count as committed again.
+/// still has their result. Those steps then count as committed again. Before its first layout, the leader
+/// also records the worker's steps that are missing from the ledger.
 pub(super) fn committed(entries: &[TimedEvent<'_>]) -> Vec<usize> {
     let mut steps: Vec<(u64, usize)> = Vec::new();
-    let mut rolled_back = BTreeMap::new();
+    let (mut rolled_back, mut is_taking_over) = (BTreeMap::new(), false);
     for (index, entry) in entries.iter().enumerate() {
         match entry.event {
-            Event::Step { step, .. } => steps.push((*step, index)),
+            Event::Step { step, .. } => {
+                if is_taking_over {
+                    restore_before(*step, &mut steps, &mut rolled_back);
+                }
+                steps.push((*step, index));
+            }
             Event::Begun { step, .. } | Event::Layout { step, .. } | Event::Ended { step, .. } => {
                 while let Some((step, line)) = steps.pop_if(|last| last.0 >= *step) {
                     rolled_back.insert(step, line);
                 }
-                let next = |steps: &[(u64, usize)]| steps.last().map_or(0, |last| last.0 + 1);
-                while next(&steps) < *step
-                    && let Some(line) = rolled_back.remove(&next(&steps))
-                {
-                    steps.push((next(&steps), line));
-                }
+                restore_before(*step, &mut steps, &mut rolled_back);
+                is_taking_over = matches!(entry.event, Event::Begun { .. });
             }
             _ => {}
         }
     }
     steps.into_iter().map(|(_, index)| index).collect()
+}
+
+/// Moves the lines that continue `steps` out of `rolled_back`, up to but excluding step `end`.
+fn restore_before(end: u64, steps: &mut Vec<(u64, usize)>, rolled_back: &mut BTreeMap<u64, usize>) {
+    let next = steps.last().map_or(0, |last| last.0.saturating_add(1));
+    steps.extend((next..end).map_while(|step| Some((step, rolled_back.remove(&step)?))));
 }
 
 /// Checks that the `committed` lines are steps 0, 1, 2, ... of `settings`.

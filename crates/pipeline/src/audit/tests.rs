@@ -161,6 +161,25 @@ fn rolled_back_steps_are_restored_from_surviving_workers() {
 }
 
 #[test]
+fn a_new_leader_must_record_the_steps_that_its_predecessor_left_out() {
+    let take_over = |recorded: std::ops::Range<u64>| {
+        let mut builder = run_with_a_failure();
+        builder.start(1);
+        builder.at += 9.0;
+        recorded.for_each(|step| builder.step(step, 0.0));
+        builder.layout(6, &[1], 0.0, 0.0);
+        builder.step(6, 1.0);
+        builder.audit()
+    };
+    let complete = take_over(4..6);
+    assert_eq!(complete.proof, Verification::Holds { epochs: 2, samples_beyond: 4 });
+    assert_close(complete.seconds(), [9.0, 1.0, 17.0, 16.5]);
+    for incomplete in [4..4, 4..5, 5..6] {
+        assert!(matches!(take_over(incomplete).proof, Verification::Broken(_)));
+    }
+}
+
+#[test]
 fn first_verification_failure_is_described() {
     let failure = |change: fn(&mut Vec<Line>)| {
         let mut builder = run_with_a_failure();

@@ -120,9 +120,12 @@ impl PhaseBuilder {
 /// work that had to be repeated, and the pause.
 pub(super) fn phases(entries: &[TimedEvent<'_>], committed: &[usize]) -> Vec<Phase> {
     let mut builder = PhaseBuilder { phases: Vec::new(), since: 0.0, workers: Vec::new() };
+    let mut is_taking_over = false;
     for (index, TimedEvent { at, event }) in entries.iter().enumerate() {
         let previous = builder.workers.clone();
         match event {
+            Event::Begun { .. } => is_taking_over = true,
+            Event::Step { .. } if is_taking_over => {} // An earlier leader committed it, at an unknown time.
             Event::Step { .. } => {
                 let is_committed = committed.binary_search(&index).is_ok();
                 builder.attribute(
@@ -141,6 +144,7 @@ pub(super) fn phases(entries: &[TimedEvent<'_>], committed: &[usize]) -> Vec<Pha
                 paused_seconds,
                 ..
             } => {
+                is_taking_over = false;
                 let pause_start = at - paused_seconds;
                 builder.attribute(
                     pause_start - repeated_seconds - salvaged_seconds,

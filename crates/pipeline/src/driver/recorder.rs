@@ -1,23 +1,28 @@
 //! Writes the ledger (the event log) and `profile.json` (the measured throughput and costs) to the run
 //! directory, and restores what earlier leaders recorded there.
 
-use super::{LeaderConfig, RunHooks};
+use super::takeover::{RunDirectory, take_over};
+use super::{ControlRequest, LeaderConfig, RunHooks, is_deposed};
 use crate::background::BackgroundTask;
-use crate::checkpoint::write_atomic;
-use crate::ledger::{self, Event, LEADER_RESIGNED, Ledger, Line};
+use crate::history::HISTORY_STEPS;
+use crate::ledger::{self, Event, LEADER_RESIGNED, Line};
 use crate::planner::Planner;
 use dunlin_comm::time::{Clock, sleep, unix_time};
 use dunlin_comm::{Error, Result};
-use std::path::{Path, PathBuf};
+use dunlin_store::{Storage, Store};
 use std::time::Duration;
 use twox_hash::XxHash3_64;
 
-/// Seconds to wait for a failed leader's lock on the ledger to be released. It equals the time that workers
-/// wait for a leader, and must exceed the 90 seconds for which NFS keeps the lock of a failed host.
-const LOCK_TIMEOUT_S: f64 = 600.0;
+/// Seconds for which training may wait for a ledger that cannot be written.
+const FLUSH_TIMEOUT_S: f64 = 600.0;
+const FLUSH_RETRY_DELAY: Duration = Duration::from_millis(200);
 
 pub(super) struct Recorder {
-    ledger: Option<(Ledger, PathBuf)>,
+    pub(super) directory: Option<RunDirectory>,
+    /// Number of steps recorded since the ledger was last flushed.
+    unflushed_steps: usize,
+    /// Whether the last write to the ledger failed.
+    is_failing: bool,
     /// A copy of the planner that observes the same events as the planner that makes the decisions. It is
     /// used only to write the profile.
     planner: Planner,
@@ -35,18 +40,16 @@ pub(super) struct Recorder {
 }
 
 impl Recorder {
-    /// Opens the ledger and also returns its existing lines.
+    /// Takes over the run directory, and also returns the existing lines of its ledger.
     ///
     /// # Errors
-    /// Returns an error if the ledger cannot be opened or read.
-    pub(super) fn open(
-        config: &LeaderConfig,
-        planner: &Planner,
-        hooks: &mut dyn RunHooks,
-    ) -> Result<(Recorder, Vec<Line>)> {
+    /// Returns the errors of [`take_over`], or an error if the ledger cannot be read.
+    pub(super) fn open(config: &LeaderConfig, planner: &Planner) -> Result<(Recorder, Vec<Line>)> {
         let name = config.terms.name.as_ref();
         let mut recorder = Recorder {
-            ledger: None,
+            directory: None,
+            unflushed_steps: 0,
+            is_failing: false,
             planner: planner.clone(),
             pending_write: BackgroundTask::new(),
             is_dirty: false,
@@ -56,8 +59,7 @@ impl Recorder {
             is_finished: false,
         };
         let Some(run_dir) = &config.out else { return Ok((recorder, Vec::new())) };
-        let ledger = if name.is_some() { open_when_unlocked(run_dir, hooks) } else { Ledger::open(run_dir) }?;
-        recorder.ledger = Some((ledger, run_dir.clone()));
+        recorder.directory = Some(take_over(run_dir, &config.course, name.is_some())?);
         let lines = ledger::read(run_dir)?.unwrap_or_default().lines;
         (recorder.deadline, recorder.prior.0) =
             (config.terms.effective_deadline(&lines), ledger::last_worker(&lines));
@@ -76,58 +78,124 @@ impl Recorder {
         Ok((recorder, lines))
     }
 
-    /// Reports an event to the hooks, appends it to the ledger and updates the profile.
+    /// Appends an event to the ledger, reports it to the hooks and updates the profile.
+    ///
+    /// Training continues while the ledger cannot be written, and waits only if the workers' history would no
+    /// longer cover the unwritten steps.
+    ///
+    /// # Errors
+    /// Returns an error if this leader has been deposed, or if that wait fails.
     pub(super) fn write(&mut self, hooks: &mut dyn RunHooks, event: Event) -> Result<()> {
+        let Some(RunDirectory { ledger, .. }) = &mut self.directory else {
+            hooks.tell(&event);
+            return Ok(());
+        };
+        let mut written = ledger.write(event.clone());
+        // Other jobs check the settings in the first event. A deposed leader must not announce the last one.
+        if written.is_ok() && matches!(event, Event::Begun { .. } | Event::Ended { .. }) {
+            written = self.flush();
+        }
+        self.tolerate(hooks, written)?;
         hooks.tell(&event);
-        let Some((ledger, run_dir)) = &mut self.ledger else { return Ok(()) };
-        self.planner.observe(&event);
+        self.update_profile(&event);
+        self.unflushed_steps += usize::from(matches!(event, Event::Step { .. }));
+        if self.unflushed_steps >= HISTORY_STEPS {
+            self.wait_for_ledger(hooks)?;
+        }
+        Ok(())
+    }
+
+    /// Writes the lines that the ledger still holds in memory, and only warns if that fails.
+    ///
+    /// # Errors
+    /// Returns an error if this leader has been deposed.
+    pub(super) fn finish(&mut self, hooks: &mut dyn RunHooks) -> Result<()> {
+        match self.flush() {
+            Err(error) if !is_deposed(&error) => {
+                let text = format!("failed to write the ledger, so its last lines are missing: {error}");
+                hooks.tell(&Event::Remark { text });
+                Ok(())
+            }
+            flushed => flushed,
+        }
+    }
+
+    fn flush(&mut self) -> Result<()> {
+        self.directory.iter().try_for_each(|directory| directory.ledger.file().flush())?;
+        self.unflushed_steps = 0;
+        Ok(())
+    }
+
+    /// Logs the first of a series of failed writes, and passes on only the error of a deposed leader.
+    fn tolerate(&mut self, hooks: &mut dyn RunHooks, written: Result<()>) -> Result<()> {
+        let was_failing = std::mem::replace(&mut self.is_failing, written.is_err());
+        match written {
+            Err(error) if is_deposed(&error) => return Err(error),
+            Err(error) if !was_failing => {
+                hooks.tell(&Event::Remark {
+                    text: format!("failed to write the ledger, will retry: {error}"),
+                });
+            }
+            _ => {}
+        }
+        Ok(())
+    }
+
+    fn wait_for_ledger(&mut self, hooks: &mut dyn RunHooks) -> Result<()> {
+        let (clock, mut has_logged) = (Clock::start(), false);
+        loop {
+            let error = match self.flush() {
+                Err(error) if !is_deposed(&error) => error,
+                flushed => return flushed,
+            };
+            let must_stop = hooks.wish()?.is_some_and(|request| request != ControlRequest::Stay);
+            if must_stop || clock.now().seconds() > FLUSH_TIMEOUT_S {
+                self.unflushed_steps = 0; // The events that end the run must not wait again.
+                return Err(Error::Body(format!(
+                    "{error}; rerun the command to resume from the last checkpoint"
+                )));
+            }
+            if !std::mem::replace(&mut has_logged, true) {
+                let text =
+                    format!("failed to write the ledger; pausing for up to {FLUSH_TIMEOUT_S} s: {error}");
+                hooks.tell(&Event::Remark { text });
+            }
+            sleep(FLUSH_RETRY_DELAY);
+        }
+    }
+
+    /// Updates the profile in the background. If that fails, the previous profile is an adequate fallback.
+    fn update_profile(&mut self, event: &Event) {
+        let Some(RunDirectory { writer, .. }) = &self.directory else { return };
+        self.planner.observe(event);
         self.is_dirty |= matches!(
             event,
             Event::Begun { .. } | Event::Priced { .. } | Event::Wired { .. } | Event::Measured { .. }
         );
-        ledger.write(event)?;
-        if let Some(copy) = self.pending_write.take() {
-            self.planner.adopt_estimates(copy?);
+        if let Some(Ok(copy)) = self.pending_write.take() {
+            self.planner.adopt_estimates(copy);
         }
         if !self.pending_write.is_busy() && std::mem::take(&mut self.is_dirty) {
-            let (mut planner, run_dir) = (self.planner.clone(), run_dir.clone());
-            self.pending_write.start(move || write_profile(&mut planner, &run_dir).map(|()| planner));
+            let (mut planner, store) = (self.planner.clone(), writer.store().clone());
+            self.pending_write.start(move || write_profile(&mut planner, &store).map(|()| planner));
         }
-        Ok(())
     }
 }
 
-/// Brings the profile up to date before the ledger's lock is released.
+/// Brings the profile up to date, unless another leader has taken over.
 impl Drop for Recorder {
     fn drop(&mut self) {
-        self.pending_write.finish();
-        if let (Some((_, run_dir)), true) = (&self.ledger, self.is_dirty) {
-            let _ = write_profile(&mut self.planner, run_dir); // The previous profile is an adequate fallback.
+        let has_failed = matches!(self.pending_write.finish(), Some(Err(_)));
+        if let Some(RunDirectory { ledger, writer, .. }) = &self.directory
+            && (self.is_dirty || has_failed)
+            && ledger.file().check().is_ok()
+        {
+            let _ = write_profile(&mut self.planner, writer.store());
         }
     }
 }
 
-fn write_profile(planner: &mut Planner, run_dir: &Path) -> Result<()> {
+fn write_profile(planner: &mut Planner, store: &Store) -> Result<()> {
     planner.estimate()?;
-    write_atomic(&run_dir.join("profile.json"), planner.profile().as_bytes())
-}
-
-/// Opens the ledger once the previous leader has released its lock.
-fn open_when_unlocked(run_dir: &Path, hooks: &mut dyn RunHooks) -> Result<Ledger> {
-    let (clock, mut has_logged) = (Clock::start(), false);
-    loop {
-        match Ledger::open(run_dir) {
-            Err(Error::Failed { text, .. })
-                if clock.now().seconds() < LOCK_TIMEOUT_S && hooks.wish()?.is_none() =>
-            {
-                if !std::mem::replace(&mut has_logged, true) {
-                    hooks.tell(&Event::Remark {
-                        text: format!("{text}; waiting up to {LOCK_TIMEOUT_S} s for it to exit"),
-                    });
-                }
-                sleep(Duration::from_millis(200));
-            }
-            opened => return opened,
-        }
-    }
+    Ok(store.put("profile.json", planner.profile().as_bytes())?)
 }

@@ -1,6 +1,6 @@
 //! The event loop of a worker process.
 
-use super::{ControlRequest, IDLE_TIMEOUT, RunHooks, send_all};
+use super::{ControlRequest, IDLE_TIMEOUT, RunHooks, StallReporter, send_all};
 use crate::ledger::Event;
 use crate::model::LayeredModel;
 use crate::protocol::{Envelope, Machine, PipelineMessage};
@@ -36,7 +36,7 @@ pub fn run_worker(
     model: &mut dyn LayeredModel,
     hooks: &mut dyn RunHooks,
 ) -> Result<u8> {
-    let endpoint = hosts.endpoint(false)?;
+    let endpoint = Arc::new(hosts.endpoint(false)?);
     let names = (endpoint.name().into(), hosts.addresses[0].clone());
     let mut worker = Worker::new(names, machine, 0..0, (0, Arc::default()));
     worker.fingerprint = model.fingerprint()?;
@@ -62,7 +62,7 @@ pub fn run_worker(
 
 /// A worker and its endpoint.
 struct WorkerDriver<'a> {
-    endpoint: Endpoint,
+    endpoint: Arc<Endpoint>,
     model: &'a mut dyn LayeredModel,
     hooks: &'a mut dyn RunHooks,
     worker: Worker,
@@ -174,17 +174,23 @@ impl WorkerDriver<'_> {
             None => {}
             Some(EndpointEvent::Message { from, message, .. }) => {
                 let header = message.head::<PipelineMessage>()?;
-                if let PipelineMessage::Welcome { spec, .. } = &header {
-                    (self.leader, self.has_logged) = (LeaderStatus::Connected(from.clone()), false);
-                    if spec.data != self.data {
+                let offered_data = match &header {
+                    PipelineMessage::Welcome { spec, .. } => Some(spec.data),
+                    _ => None,
+                };
+                self.worker
+                    .handle(self.model, &from, header, message.body)
+                    .inspect_err(|error| self.fail(error))?;
+                if let Some(data) = offered_data.filter(|_| self.worker.admitted_by.as_ref() == Some(&from)) {
+                    if data != self.data {
                         let text = "this worker's dataset differs from the leader's; use a fixed seed when \
                          splitting or shuffling";
                         return Err(Error::Failed { status: 2, text: text.into() });
                     }
+                    (self.leader, self.has_logged) = (LeaderStatus::Connected(from), false);
+                    let (endpoint, leader) = (Arc::downgrade(&self.endpoint), self.worker.leader.clone());
+                    self.hooks.on_admitted(StallReporter { endpoint, leader });
                 }
-                self.worker
-                    .handle(self.model, &from, header, message.body)
-                    .inspect_err(|error| self.fail(error))?;
             }
             Some(EndpointEvent::Gone { who: peer, why }) => self.handle_disconnect(peer, why)?,
         }

@@ -5,7 +5,7 @@ use super::{FULL_REPLICA, Leader, Member, Phase};
 use crate::ledger::Event;
 use crate::protocol::{Envelope, Machine, PipelineMessage, WorkerState};
 use dunlin_comm::session::NodeId;
-use dunlin_comm::{Buffer, Result, Time};
+use dunlin_comm::{Buffer, Error, Result, Time};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
@@ -19,6 +19,12 @@ impl Leader {
         global_values: Arc<Buffer>,
         now: f64,
     ) -> Result<()> {
+        if worker_state.term.supersedes(self.term) {
+            return Err(Error::deposed(format!(
+                "another leader has taken over the run: a worker on {} is in term {}, and this leader in term {}",
+                machine.host, worker_state.term.number, self.term.number
+            )));
+        }
         self.handle_failure(from, "it rejoined", now)?;
         let is_full_replica = self.members.get(FULL_REPLICA).is_none();
         if ![0, self.run].contains(&worker_state.run) && !is_full_replica {
@@ -37,15 +43,27 @@ impl Leader {
         let is_current = worker_state.steps == self.steps && !matches!(self.phase, Phase::Gathering { .. });
         let layers = if is_current { worker_state.layers.iter().copied().collect() } else { BTreeSet::new() };
         let name = from.to_string();
-        let member =
-            Member { name, machine, worker_state, global_values, layers, role: None, is_released: false };
+        let member = Member {
+            name,
+            machine,
+            worker_state,
+            global_values,
+            layers,
+            role: None,
+            is_released: false,
+            stall: None,
+        };
         let requested_id = is_full_replica.then_some(FULL_REPLICA);
         let id = self.members.join(NodeId::from_name(from), requested_id, member, Time::from_seconds(now));
         if !is_full_replica {
             self.prober.add_worker(id, from);
             self.events.push(Event::Came { worker: id, host, zone, stays: is_on_demand });
         }
-        self.send(id, PipelineMessage::Welcome { spec: self.spec.clone(), run: self.run }, &Arc::default());
+        self.send(
+            id,
+            PipelineMessage::Welcome { spec: self.spec.clone(), run: self.run, term: self.term },
+            &Arc::default(),
+        );
         if matches!(self.phase, Phase::Training { .. }) {
             self.query_policy(now); // Start planning now, so that the decision is ready at the end of this step.
         }
@@ -84,12 +102,39 @@ impl Leader {
                     .values()
                     .find(is_at_step)
                     .map_or_else(Arc::default, |member| member.global_values.clone());
+                let histories =
+                    self.members.values().filter(is_at_step).map(|member| &member.worker_state.history);
+                self.history = histories.max_by_key(|history| history.len()).cloned().unwrap_or_default();
                 self.steps = steps;
                 for member in self.members.values_mut() {
                     member.layers = if is_up_to_date(member) { layers(member) } else { BTreeSet::new() };
                 }
-                return;
+                return self.record_missing_steps();
             }
+        }
+    }
+
+    /// Records the steps that an earlier leader committed but did not write to the ledger. The steps in the
+    /// checkpoint are never among them.
+    fn record_missing_steps(&mut self) {
+        let checkpoint = self.members.get(FULL_REPLICA).map_or(0, |replica| replica.worker_state.steps);
+        self.recorded_steps = self.recorded_steps.max(checkpoint);
+        self.events.extend(self.history.since(self.recorded_steps).map(Event::from));
+        self.recorded_steps = self.recorded_steps.max(self.steps);
+    }
+
+    /// Warns if training is about to repeat committed steps.
+    pub(super) fn report_lost_steps(&mut self) {
+        if self.steps < self.prior_steps {
+            let restart = match self.steps {
+                0 => "restarting from scratch".into(),
+                steps => format!("resuming after step {steps}"),
+            };
+            let text = format!(
+                "lost the steps up to {}, which no checkpoint or worker holds; {restart}",
+                self.prior_steps
+            );
+            self.events.push(Event::Remark { text });
         }
     }
 }

@@ -2,7 +2,7 @@
 //! by its weights.
 
 use crate::model::{ForwardOutput, Gradient, LayeredModel, MicroBatch, Review};
-use dunlin_comm::{Buffer, Result};
+use dunlin_comm::{Buffer, Error, Result};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::Arc;
@@ -24,6 +24,10 @@ pub(super) struct ToyModel {
     report: [u8; 2],
     /// The step whose update this replica gets wrong.
     pub(super) diverges_at: Option<u64>,
+    /// The step and lane whose forward pass fails.
+    pub(super) fails_at: Option<(u64, u32)>,
+    /// The number of the backward pass that fails after it has written part of its gradient.
+    pub(super) failing_backward_pass: Option<usize>,
 }
 
 impl ToyModel {
@@ -40,6 +44,8 @@ impl ToyModel {
             correction: None,
             report: [0; 2],
             diverges_at: None,
+            fails_at: None,
+            failing_backward_pass: None,
         }
     }
 
@@ -60,6 +66,9 @@ impl LayeredModel for ToyModel {
         input: Option<Arc<Buffer>>,
         _: bool,
     ) -> Result<ForwardOutput> {
+        if self.fails_at == Some((micro_batch.step, micro_batch.lane)) {
+            return Err(Error::Body("unreadable sample".into()));
+        }
         let feature = |sample: u32, i: usize| 0.3 + ((sample * 7 + i as u32 * 3) % 11) as f32 * 0.1;
         let read_samples = || {
             micro_batch.samples.iter().flat_map(|sample| (0..WIDTH).map(|i| feature(*sample, i))).collect()
@@ -106,6 +115,10 @@ impl LayeredModel for ToyModel {
                 *grad *= self.layers[layer as usize][index % WIDTH];
             }
             gradients.splice(0..0, layer_gradient);
+        }
+        if self.failing_backward_pass == Some(self.backward_passes) {
+            accumulator.put(&gradients[..3]);
+            return Err(Error::Body("out of memory".into()));
         }
         gradients.chunks(3).for_each(|chunk| accumulator.put(chunk));
         Ok((layers.start > 0).then(|| Buffer::from(&values[..])))

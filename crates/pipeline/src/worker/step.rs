@@ -1,10 +1,10 @@
 //! A worker's part of a step: the forward and backward passes of its lanes (micro-batches), followed by an
 //! all-reduce across pipelines in which each replica sums one shard.
 
-use super::accumulator::{GradientSums, merge_sums};
+use super::accumulator::{Accumulator, GradientSums, merge_sums};
 use super::review::review;
 use super::{Worker, as_floats};
-use crate::model::{ForwardOutput, Gradient, LayeredModel, split_range};
+use crate::model::{ForwardOutput, Gradient, LayeredModel, MicroBatch, split_range};
 use crate::protocol::{PipelineMessage, SalvagedLanes};
 use dunlin_comm::collective::Node;
 use dunlin_comm::{Buffer, Error, Result};
@@ -82,7 +82,7 @@ impl Worker {
     /// (1F1B).
     ///
     /// # Errors
-    /// Returns the errors of the model.
+    /// Returns the errors of the model, except those of the pass itself, which the leader retries.
     pub(crate) fn run_next_pass(&mut self, model: &mut dyn LayeredModel) -> Result<bool> {
         let (Some(current_step), Some(role)) = (&self.current_step, &self.role) else { return Ok(false) };
         let next_lane = current_step.lanes.get(current_step.forward_count).filter(|_| {
@@ -110,11 +110,15 @@ impl Worker {
         current_step.forward_count += 1;
         let (micro_batch, input) =
             (micro_batches.get(current_step.step, lane), current_step.inputs.remove(&lane));
-        match model.forward(&micro_batch, role.layers.clone(), input, role.recompute)? {
+        match model.forward(&micro_batch, role.layers.clone(), input, role.recompute) {
+            Err(error) => {
+                self.abandon_step(micro_batch, &error);
+                Ok(())
+            }
             // Run the backward pass before handling any message, since a layout change would discard a
             // half-finished lane.
-            ForwardOutput::Loss(loss) => self.run_backward(model, Some(loss)),
-            ForwardOutput::On(output) => {
+            Ok(ForwardOutput::Loss(loss)) => self.run_backward(model, Some(loss)),
+            Ok(ForwardOutput::On(output)) => {
                 let next_stage = role.next.clone().unwrap_or_default();
                 self.send(
                     model,
@@ -139,18 +143,22 @@ impl Worker {
         let backward = |accumulator: &mut Gradient| {
             model.backward(&micro_batch, role.layers.clone(), output_gradient, accumulator)
         };
-        let input_gradient = match current_step.already_accumulated.binary_search(&lane) {
-            Ok(_) => backward(&mut Gradient::default())?,
-            Err(_) => {
-                let input_gradient = self.accumulator.add(
-                    (&micro_batch, micro_batches.spec.lane_count(current_step.step)),
-                    loss,
-                    backward,
-                )?;
-                self.accumulator.reports.push(model.lane_report()?);
-                input_gradient
+        let is_new = current_step.already_accumulated.binary_search(&lane).is_err();
+        let lane_count = micro_batches.spec.lane_count(current_step.step);
+        let outcome = match is_new {
+            true => self.accumulator.add((&micro_batch, lane_count), loss, backward),
+            false => backward(&mut Gradient::default()),
+        };
+        let input_gradient = match outcome {
+            Ok(input_gradient) => input_gradient,
+            Err(error) => {
+                self.abandon_step(micro_batch, &error);
+                return Ok(());
             }
         };
+        if is_new {
+            self.accumulator.reports.push(model.lane_report()?);
+        }
         if let (Some(input_gradient), Some(previous)) = (input_gradient, role.previous.clone()) {
             self.send(
                 model,
@@ -160,6 +168,15 @@ impl Worker {
             )?;
         }
         self.scatter_if_finished(model)
+    }
+
+    /// Reports a failed pass to the leader, and waits for a new layout. The sums are dropped, because a
+    /// backward pass may have added part of its gradient to them.
+    fn abandon_step(&mut self, MicroBatch { lane, samples, .. }: MicroBatch, error: &Error) {
+        (self.current_step, self.accumulator) = (None, Accumulator::default());
+        let header =
+            PipelineMessage::MicroBatchFailed { view: self.view, lane, samples, error: error.to_string() };
+        self.send_to_leader(header, Arc::default());
     }
 
     /// Sends each replica of the stage its shard of the sums, once all lanes of this pipeline have finished.

@@ -1,0 +1,64 @@
+//! Takes over a run directory, which fences the previous leader.
+
+use crate::checkpoint;
+use crate::ledger::{self, Event, Ledger};
+use crate::model::TrainingSpec;
+use crate::protocol::Term;
+use dunlin_comm::{Error, Result};
+use dunlin_store::{CommitLog, RunReader, RunWriter};
+use std::path::Path;
+use twox_hash::XxHash3_64;
+
+/// The leader's access to the run directory.
+pub(super) struct RunDirectory {
+    pub(super) ledger: Ledger,
+    pub(super) writer: RunWriter,
+    pub(super) term: Term,
+}
+
+/// Becomes the leader of the run at `location`. A leader that was not elected respects the lock of a local
+/// directory.
+///
+/// # Errors
+/// Returns an error if the location is unusable, is locked or holds another run, whose leader then remains
+/// undisturbed.
+pub(super) fn take_over(location: &Path, spec: &TrainingSpec, is_elected: bool) -> Result<RunDirectory> {
+    let reader = RunReader::open(location)?;
+    let (store, is_remote) = (reader.store(), reader.store().local_dir().is_none());
+    if !is_remote && store.to_string().contains("://") {
+        let text = format!("{store}: unsupported URL; use a directory, or a URL with s3://, gs:// or az://");
+        return Err(Error::Failed { status: 2, text });
+    }
+    if reader.contains("run.json")? {
+        let text = format!("{store}: this directory holds a run of `dunlin train`; choose another directory");
+        return Err(Error::Failed { status: 2, text });
+    }
+    match checkpoint::latest_settings(&reader)? {
+        Some((stored, steps)) => checkpoint::check_same_run(location, &stored, spec, steps)?,
+        None if is_elected || is_remote => check_unfinished_run(location, spec)?,
+        None => {} // The lock protects a run that is still active.
+    }
+    if is_remote {
+        store.check_conditional_writes()?;
+    }
+    let mut ledger = if is_elected { Ledger::take_over(location) } else { Ledger::open(location) }?;
+    let writer = RunWriter::take_over(store, checkpoint::SERIES)?;
+    ledger.term = Some(writer.term());
+    let first_record = CommitLog::<_, serde_json::Value>::new(store.clone()).read(1)?;
+    let directory = first_record.map_or(0, |record| XxHash3_64::oneshot(record.node.as_bytes()));
+    Ok(RunDirectory { ledger, term: Term { directory, number: writer.term() }, writer })
+}
+
+/// Checks `spec` against the ledger of a run that has no checkpoint yet and may still be active.
+fn check_unfinished_run(location: &Path, spec: &TrainingSpec) -> Result<()> {
+    let lines = ledger::read(location)?.unwrap_or_default().lines;
+    let is_boundary = |event: &&Event| matches!(event, Event::Begun { .. } | Event::Ended { .. });
+    let Some(&Event::Begun { samples, batch, lanes, steps, seed, layers, .. }) =
+        lines.iter().map(|line| &line.event).rfind(is_boundary)
+    else {
+        return Ok(());
+    };
+    // The ledger does not have the dataset's digest.
+    let stored = TrainingSpec { samples, batch, lanes, steps, seed, layers, data: 0 };
+    checkpoint::check_same_run(location, &stored, &TrainingSpec { data: 0, ..spec.clone() }, 0)
+}
