@@ -16,14 +16,15 @@ pub(crate) fn row_start(row: usize) -> usize {
 /// Returns the dot product of two slices of equal length, using eight accumulators.
 #[inline(always)]
 pub(crate) fn fma_dot(a: &[f64], b: &[f64]) -> f64 {
-    let (mut left, mut right) = (a.chunks_exact(8), b.chunks_exact(8));
+    // Zipping borrowed `chunks_exact` iterators would test both for their end, and the loop would not be unrolled.
+    let ((left, left_tail), (right, right_tail)) = (a.as_chunks::<8>(), b.as_chunks::<8>());
     let mut sums = [0.0f64; 8];
-    for (left, right) in (&mut left).zip(&mut right) {
+    for (left, right) in left.iter().zip(right) {
         for lane in 0..8 {
             sums[lane] = left[lane].mul_add(right[lane], sums[lane]);
         }
     }
-    let tail = left.remainder().iter().zip(right.remainder()).map(|(a, b)| a * b).sum::<f64>();
+    let tail = left_tail.iter().zip(right_tail).map(|(a, b)| a * b).sum::<f64>();
     sums.iter().sum::<f64>() + tail
 }
 
