@@ -39,7 +39,8 @@ impl Reader<'_> {
         let blocks = self.options.blocks.max((bytes / INPUT_BYTES_PER_BLOCK) as usize);
         let options = &ReadOptions { blocks, ..self.options.clone() };
         let reader = Reader { options, chunks_ratings: true, ..self };
-        // Reuse the listing for Parquet and Arrow files, which are always read from a file set.
+        // Reuse the listing for Parquet and Arrow files, which are always read from a file set. Text would gain
+        // nothing: a file set must first be tested for being splittable, and checks each file again after reading it.
         let inputs = match &files {
             Some(files) if files.is_columnar(Group::single())? => Inputs::Files(files),
             _ => Inputs::Source(source),
