@@ -14,7 +14,16 @@ use twox_hash::XxHash3_64;
 const INLINE_BYTES: usize = 8;
 
 /// The number of lookups by which a loop over many values prefetches ahead.
-pub(crate) const PREFETCH_DISTANCE: usize = 12;
+const PREFETCH_DISTANCE: usize = 12;
+
+/// Pairs each of the `values` with the later one, if any, to prefetch before looking it up.
+#[inline(always)]
+pub(crate) fn with_upcoming<T>(
+    values: impl Iterator<Item = T> + Clone,
+) -> impl Iterator<Item = (T, Option<T>)> {
+    let mut upcoming = values.clone().skip(PREFETCH_DISTANCE);
+    values.map(move |value| (value, upcoming.next()))
+}
 
 /// The distinct values of one or more columns. All columns share one sequence of indices, which are assigned
 /// in order of first appearance.
@@ -56,6 +65,12 @@ struct Slot {
     index: u32,
 }
 
+/// The empty slot where a value that was not found belongs. It is valid until the next insertion.
+pub(crate) struct VacantSlot {
+    column: usize,
+    position: usize,
+}
+
 impl HashTable {
     const MIN_SLOTS: usize = 8;
 
@@ -78,20 +93,19 @@ impl HashTable {
         position
     }
 
-    /// Adds a slot that the table does not contain yet. `hash_of` returns the hash of any slot.
-    fn insert(&mut self, slot: Slot, hash_of: &impl Fn(&Slot) -> u64) {
-        if 4 * (self.len + 1) > 3 * self.slots.len() {
+    /// Stores `slot` at the empty `position` where it belongs. `hash_of` returns the hash of any slot.
+    fn insert(&mut self, position: usize, slot: Slot, hash_of: impl Fn(&Slot) -> u64) {
+        self.place(position, slot);
+        if 4 * self.len > 3 * self.slots.len() {
             let full = std::mem::replace(self, HashTable::with_slots(2 * self.slots.len()));
             for slot in full.slots.into_iter().filter(|slot| slot.index != UNKNOWN) {
-                self.place(slot, hash_of(&slot));
+                self.place(self.probe(hash_of(&slot), |_| false), slot);
             }
         }
-        self.place(slot, hash_of(&slot));
     }
 
     #[inline(always)]
-    fn place(&mut self, slot: Slot, hash: u64) {
-        let position = self.probe(hash, |_| false);
+    fn place(&mut self, position: usize, slot: Slot) {
         self.slots[position] = slot;
         self.len += 1;
     }
@@ -105,7 +119,7 @@ impl Entries {
     }
 
     /// Returns the column and the value of each entry.
-    pub(crate) fn iter(&self) -> impl Iterator<Item = (usize, &str)> {
+    pub(crate) fn iter(&self) -> impl Iterator<Item = (usize, &str)> + Clone {
         self.columns
             .iter()
             .zip(0..self.ends.len())
@@ -211,6 +225,12 @@ impl Dictionary {
 
     #[inline(always)]
     pub(crate) fn get(&self, column: usize, value: &[u8]) -> Option<u32> {
+        self.find(column, value).ok()
+    }
+
+    /// Returns the index of `value`, or the slot at which to [insert](Dictionary::insert) it.
+    #[inline(always)]
+    pub(crate) fn find(&self, column: usize, value: &[u8]) -> std::result::Result<u32, VacantSlot> {
         let prefix = prefix(value);
         let matches = |slot: &Slot| {
             slot.prefix == prefix
@@ -219,15 +239,20 @@ impl Dictionary {
                     || self.entries.value(slot.index as usize).as_bytes() == value)
         };
         let table = &self.tables[column];
-        let index = table.slots[table.probe(hash(&self.hasher, prefix, value), matches)].index;
-        (index != UNKNOWN).then_some(index)
+        let position = table.probe(hash(&self.hasher, prefix, value), matches);
+        match table.slots[position].index {
+            UNKNOWN => Err(VacantSlot { column, position }),
+            index => Ok(index),
+        }
     }
 
     /// Returns the index of `value`, adding it if it is new.
     pub(crate) fn get_or_insert(&mut self, column: usize, value: &str) -> u32 {
-        if let Some(index) = self.get(column, value.as_bytes()) {
-            return index;
-        }
+        self.find(column, value.as_bytes()).unwrap_or_else(|slot| self.insert(slot, value))
+    }
+
+    /// Adds `value` at the slot that [`Dictionary::find`] returned for it, and returns its index.
+    pub(crate) fn insert(&mut self, VacantSlot { column, position }: VacantSlot, value: &str) -> u32 {
         let (index, prefix) = (self.len() as u32, prefix(value.as_bytes()));
         let Dictionary { entries, tables, hasher } = self;
         entries.push(column, value);
@@ -235,7 +260,7 @@ impl Dictionary {
             true => hasher.hash_one(slot.prefix),
             false => hash(hasher, slot.prefix, entries.value(slot.index as usize).as_bytes()),
         };
-        tables[column].insert(Slot { prefix, length: value.len() as u32, index }, &hash_of);
+        tables[column].insert(position, Slot { prefix, length: value.len() as u32, index }, hash_of);
         index
     }
 }
@@ -245,14 +270,13 @@ impl Indexer for Dictionary {
 
     fn insert_all(&mut self, keys: Entries) -> Result<Vec<u32>> {
         keys.check(self.tables.len())?;
-        let mut upcoming = keys.iter().skip(PREFETCH_DISTANCE);
-        let insert = |(column, value)| {
-            if let Some((column, value)) = upcoming.next() {
+        let insert = |((column, value), upcoming): ((usize, &str), Option<(usize, &str)>)| {
+            if let Some((column, value)) = upcoming {
                 self.prefetch(column, value.as_bytes());
             }
             self.get_or_insert(column, value)
         };
-        Ok(keys.iter().map(insert).collect())
+        Ok(with_upcoming(keys.iter()).map(insert).collect())
     }
 }
 

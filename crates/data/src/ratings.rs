@@ -308,7 +308,8 @@ impl RatingsParser {
         match self.columns.width.contains(&count) {
             true => format!("{snippet:?} lacks the user, the item or the rating; add --missing drop"),
             false => format!(
-                "{snippet:?} has {count} fields, separated by {separator}; expected {}",
+                "{snippet:?} has {}, separated by {separator}; expected {}",
+                count_with_noun(count as u64, "field"),
                 self.columns.width.end()
             ),
         }
@@ -394,7 +395,8 @@ fn finish(
             }
         }
     }
-    let detected_format = DetectedFormat { header: schema.header, remarks, ..DetectedFormat::default() };
+    let header = schema.header.filter(|_| !reader.is_dataframe);
+    let detected_format = DetectedFormat { header, remarks, ..DetectedFormat::default() };
     Ok(LoadedData {
         data,
         notes: Notes {

@@ -46,7 +46,7 @@ pub struct Summary {
 /// The auto-detected header, label column and encoding of an input file.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DetectedFormat {
-    /// Whether a header was read, for formats that may have one.
+    /// Whether a header was read, for text formats that may have one.
     pub header: Option<bool>,
     /// The column that was used as the label.
     pub label: Option<String>,

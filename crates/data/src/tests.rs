@@ -334,7 +334,7 @@ fn csv_is_read_by_its_header() {
 #[test]
 fn invalid_csv_is_reported_with_its_line() {
     for (text, expected) in [
-        ("a,b\n1,2\n1\n", "x.csv:3: 1 fields; the header has 2"),
+        ("a,b\n1,2\n1\n", "x.csv:3: 1 field; the header has 2"),
         ("a,b\nx,2\n3,4\n", "x.csv:2: value \"x\" is not a number (column \"a\")"),
         ("a,b\n,2\n", "x.csv:2: no value in column \"a\""),
         ("a,b\nnan,2\n", "x.csv:2: value nan; it must be a finite number"),

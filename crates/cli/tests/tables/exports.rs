@@ -72,7 +72,7 @@ fn repeated_headers_and_footnotes_are_skipped() {
     }
     let dir = TestDir::new();
     dir.write("a.csv", format!("{table}5,6,1\n"));
-    dunlin(&dir, "data a.csv").assert_rejected(&["a.csv:6: 1 fields"]);
+    dunlin(&dir, "data a.csv").assert_rejected(&["a.csv:6: 1 field;"]);
     dir.write("a.csv", "name,b,label\nLee, Ann,2,0\nKim,4,1\nDoe,4,1\n");
     dunlin(&dir, "data a.csv --ignore name").assert_rejected(&["a.csv:2: 4 fields"]);
 }

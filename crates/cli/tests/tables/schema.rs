@@ -137,6 +137,25 @@ fn categories_match_by_value_and_unseen_ones_are_named() {
 }
 
 #[test]
+fn categories_of_dropped_rows_are_not_reported_as_unseen() {
+    let flags = "--categorical pet --missing drop";
+    let dir = trained("pet,age,label\ncat,1,0\nowl,,1\ndog,2,1\n", &format!("softmax {flags}"));
+    // The fingerprints of stored runs depend on the feature `pet=owl`.
+    assert_eq!(dunlin(&dir, &format!("data train.csv --json {flags}")).assert_exit(0).json()["columns"], 4);
+    let warnings = |rows: &str| {
+        dir.write("test.csv", format!("pet,age,label\n{rows}"));
+        dunlin(&dir, "eval run test.csv --missing drop").assert_exit(0).err
+    };
+    assert_contains(
+        &warnings("fox,,0\nemu,,1\ndog,3,1\nyak,4,0\nemu,5,0\nemu,NA,1\nyak,7,1\n"),
+        "not seen in training are treated as missing in 3 rows, such as \"yak\", \"emu\"\n",
+    );
+    let only_dropped = warnings("fox,,0\ndog,3,1\n");
+    assert_contains(&only_dropped, "1 row lacks a value");
+    assert!(!only_dropped.contains("not seen"), "{only_dropped}");
+}
+
+#[test]
 fn formatted_numbers_are_parsed_in_one_unit() {
     let dir = trained(
         "price,rate,label\n\"$1,200.50\",5%,0\n($3.25),7.5%,1\n-$4,-1%,1\n",

@@ -2,7 +2,9 @@
 //! of other writers.
 
 use crate::testing::{TestDir, assert_rejected, one_block};
-use crate::{Contents, Data, Kind, Layout, Missing, Notes, ReadOptions, Reader, read_with_notes};
+use crate::{
+    Contents, Data, Kind, Layout, Missing, Notes, ReadOptions, Reader, Schema, describe_data, read_with_notes,
+};
 use arrow_array::types::{Float64Type, Int32Type};
 use arrow_array::*;
 use arrow_schema::Field;
@@ -118,6 +120,41 @@ fn text_is_a_number_only_on_request() {
     assert_eq!(read(columns(), &options).unwrap().0.names.columns, ["zip=007", "zip=7"]);
     options.set("numeric", &["zip".into()]).unwrap();
     assert_eq!(values(&read(columns(), &options).unwrap().0), [7.0; 3]);
+}
+
+#[test]
+fn descriptions_mention_no_header() {
+    let describe = |columns, options: &ReadOptions| {
+        let (data, notes) = read(columns, options).unwrap();
+        describe_data(&data, &notes)
+    };
+    let table = vec![("x", integers(&[1, 2])), ("label", integers(&[0, 1]))];
+    assert_eq!(describe(table, &dense()), "2 rows, 1 feature, label \"label\": 2 classes");
+    let ratings =
+        vec![("user", texts(&["a", "b"])), ("item", texts(&["x", "x"])), ("rating", integers(&[4, 5]))];
+    let description = describe(ratings, &ReadOptions { kind: Some(Kind::Ratings), ..one_block() });
+    assert_eq!(description.split(';').next(), Some("2 ratings, 2 users, 1 item"));
+}
+
+#[test]
+fn categories_of_dropped_rows_are_not_reported_as_unseen() {
+    let options = ReadOptions { categorical: vec!["pet".into()], missing: Missing::Drop, ..dense() };
+    let (train, _) =
+        read(vec![("pet", texts(&["cat", "dog"])), ("label", texts(&["a", "b"]))], &options).unwrap();
+    let test = vec![
+        ("pet", texts(&["fox", "emu", "emu", "emu", "cat"])),
+        ("label", texts(&["", "a", "", "b", "a"])),
+    ];
+    let directory = TestDir::new();
+    directory.write("test", &encode(test, 3, 2));
+    let test = Reader::new(&options).for_evaluation(&train, &Schema::default()).read(&directory.path("test"));
+    assert_eq!(
+        test.unwrap().notes.warnings(),
+        [
+            "2 rows lack a value and were left out",
+            "column \"pet\": categories not seen in training are treated as missing in 2 rows, such as \"emu\""
+        ]
+    );
 }
 
 #[test]

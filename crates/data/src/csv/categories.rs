@@ -8,11 +8,12 @@ use super::columns::{Plan, Role};
 use super::parse_stats::SkippedValues;
 use super::vocabulary::{Vocabulary, canonical, has_variants};
 use crate::collective::{Assignment, Indexer, Keys};
-use crate::dictionary::{Dictionary, Entries};
+use crate::dictionary::{Dictionary, Entries, VacantSlot};
 use crate::one_hot_names::OneHotNames;
+use crate::parse::ParseResult;
 use crate::{Reader, UNKNOWN};
 use dunlin_error::{Error, Result};
-use dunlin_text::is_missing_bytes;
+use dunlin_text::{is_missing, is_missing_bytes};
 use std::collections::BTreeMap;
 use twox_hash::XxHash3_64;
 
@@ -22,12 +23,21 @@ const MAX_FEATURES: usize = 1 << 24;
 /// The encoder of one split.
 pub(super) struct Encoder {
     dictionary: Dictionary,
-    /// The number of rows with each ID. It is counted only in test or prediction data, to report values not
-    /// seen in training.
-    occurrences: Option<Vec<u64>>,
+    /// Counted only in test or prediction data, to report values not seen in training.
+    occurrences: Option<Occurrences>,
     hashing: Option<Hashing>,
     numeric_count: usize,
     skips_normalization: bool,
+    legacy_rules: bool,
+}
+
+/// The occurrences of IDs in the rows that were not dropped.
+struct Occurrences {
+    /// The number of rows with each ID.
+    rows: Vec<u64>,
+    /// The IDs that occur, in order of first appearance. A dropped row may have been the first to have a value, so
+    /// the IDs themselves can be in another order, which depends on the splits.
+    ids: Vec<u32>,
 }
 
 /// The hashing trick (Weinberger et al. 2009): a value's feature is its XXH3 hash, seeded with the hash of the
@@ -50,6 +60,12 @@ impl Hashing {
 fn can_hash_directly(value: &[u8]) -> bool {
     let is_alphanumeric = value.iter().fold(true, |all, byte| all & byte.is_ascii_alphanumeric());
     is_alphanumeric && !is_missing_bytes(value)
+}
+
+/// Returns whether `value`, such as the color `#00A`, was mistaken for the spreadsheet error `#N/A` by older
+/// releases that stored no schema.
+fn is_legacy_marker(value: &str) -> bool {
+    value.len() > 3 && value.starts_with('#') && value.ends_with('A')
 }
 
 /// Returns the number of hashed features, which is a power of two, or `None` if values are not hashed.
@@ -83,23 +99,32 @@ impl Encoder {
         }
         let seeds =
             || categories.iter().map(|category| XxHash3_64::oneshot(category.column.as_bytes())).collect();
+        let hashing = hashed_features(plan, reader).map(|count| Hashing {
+            seeds: seeds(),
+            mask: count as u64 - 1,
+            first_feature: plan.numeric_count as u32,
+        });
         Encoder {
-            occurrences: reader.training_data.map(|_| vec![0; dictionary.len()]),
+            occurrences: (!reader.is_training() && hashing.is_none())
+                .then(|| Occurrences { rows: vec![0; dictionary.len()], ids: Vec::new() }),
             dictionary,
-            hashing: hashed_features(plan, reader).map(|count| Hashing {
-                seeds: seeds(),
-                mask: count as u64 - 1,
-                first_feature: plan.numeric_count as u32,
-            }),
+            hashing,
             numeric_count: plan.numeric_count,
             skips_normalization: !reader.is_training() || reader.legacy_rules,
+            legacy_rules: reader.legacy_rules,
         }
+    }
+
+    /// Returns whether values are looked up in a dictionary instead of being hashed.
+    #[inline(always)]
+    pub(super) fn has_dictionary(&self) -> bool {
+        self.hashing.is_none()
     }
 
     /// Starts to load the memory that a lookup of `value` will read.
     #[inline(always)]
     pub(super) fn prefetch(&self, column: usize, value: &[u8]) {
-        if self.hashing.is_none() {
+        if self.has_dictionary() {
             self.dictionary.prefetch(column, value);
         }
     }
@@ -113,31 +138,54 @@ impl Encoder {
         }
     }
 
-    /// Counts another occurrence of a value whose ID is known.
+    /// Returns the ID of `value`, or `None` if it is missing. With hashing, the ID is the feature.
     #[inline(always)]
-    pub(super) fn count(&mut self, id: u32) {
-        if let (Some(counts), None) = (&mut self.occurrences, &self.hashing) {
-            counts[id as usize] += 1;
+    pub(super) fn encode(&mut self, column: usize, value: &[u8]) -> ParseResult<Option<u32>> {
+        match &self.hashing {
+            Some(hashing) if can_hash_directly(value) => Ok(Some(hashing.feature(column, value))),
+            Some(hashing) => Ok(self
+                .text_unless_missing(value)
+                .map(|text| hashing.feature(column, canonical(text).as_bytes()))),
+            None => match self.dictionary.find(column, value) {
+                Ok(id) => Ok(Some(id)),
+                Err(slot) => self.insert(slot, column, value),
+            },
         }
     }
 
-    /// Returns the ID of a value that is not missing. With hashing, the ID is the feature.
-    pub(super) fn add(&mut self, column: usize, value: &str) -> std::result::Result<u32, String> {
-        if let Some(hashing) = &self.hashing {
-            return Ok(hashing.feature(column, canonical(value).as_bytes()));
-        }
-        let id = match self.skips_normalization {
-            true => self.dictionary.get_or_insert(column, value),
-            false => self.dictionary.get_or_insert(column, &canonical(value)),
+    fn text_unless_missing<'v>(&self, value: &'v [u8]) -> Option<&'v str> {
+        let text = std::str::from_utf8(value).ok()?;
+        (!(is_missing(text) || self.legacy_rules && is_legacy_marker(text))).then_some(text)
+    }
+
+    /// Implements [`Encoder::encode`] for a `value` that is not in the dictionary and belongs in `slot`.
+    fn insert(&mut self, slot: VacantSlot, column: usize, value: &[u8]) -> ParseResult<Option<u32>> {
+        let Some(text) = self.text_unless_missing(value) else { return Ok(None) };
+        let id = match (!self.skips_normalization).then(|| canonical(text)) {
+            Some(spelling) if spelling != text => self.dictionary.get_or_insert(column, &spelling),
+            _ => self.dictionary.insert(slot, text),
         };
         match &mut self.occurrences {
-            Some(counts) => counts.push(1),
+            Some(occurrences) => occurrences.rows.push(0),
             None if self.numeric_count + self.dictionary.len() > MAX_FEATURES => {
                 return Err(too_many_values());
             }
             None => {}
         }
-        Ok(id)
+        Ok(Some(id))
+    }
+
+    /// Counts the `ids` of a row that is not dropped.
+    #[inline(always)]
+    pub(super) fn count_row(&mut self, ids: &[u32]) {
+        let Some(occurrences) = &mut self.occurrences else { return };
+        for id in ids {
+            let rows = &mut occurrences.rows[*id as usize];
+            if *rows == 0 {
+                occurrences.ids.push(*id);
+            }
+            *rows += 1;
+        }
     }
 }
 
@@ -175,7 +223,7 @@ pub(super) fn resolve(
     }
     let (mut local, mut entry_counts) = (Vec::new(), Vec::new());
     for Encoder { dictionary, occurrences, .. } in encoders {
-        entry_counts.extend(occurrences.map(|counts| (dictionary.entries().clone(), counts)));
+        entry_counts.extend(occurrences.map(|occurrences| (dictionary.entries().clone(), occurrences)));
         local.push(dictionary.into_entries());
     }
     let mut values = Entries::default();
@@ -194,12 +242,11 @@ pub(super) fn resolve(
     let position =
         |column| plan.roles.iter().position(|role| *role == Role::Categorical(column)).unwrap_or(0);
     let positions: Vec<usize> = (0..columns).map(position).collect();
-    let unseen = entry_counts.iter().zip(&features).map(|((entries, counts), features)| {
+    let unseen = entry_counts.iter().zip(&features).map(|((entries, occurrences), features)| {
         let mut unseen = BTreeMap::<usize, SkippedValues>::new();
-        for (((column, value), rows), _) in
-            entries.iter().zip(counts).zip(features).filter(|(_, feature)| **feature == UNKNOWN)
-        {
-            unseen.entry(positions[column]).or_default().add_rows(value, *rows);
+        for id in occurrences.ids.iter().map(|id| *id as usize).filter(|id| features[*id] == UNKNOWN) {
+            let position = positions[entries.columns()[id] as usize];
+            unseen.entry(position).or_default().add_rows(entries.value(id), occurrences.rows[id]);
         }
         unseen
     });

@@ -84,13 +84,14 @@ pub(super) fn finish(
     let (data, notes) =
         finish_splits((builders, &splits.assignment), &source, &labels, names, options, training_data)?;
     remarks.extend(notes.understood.remarks);
+    let header = (!reader.is_dataframe).then_some(has_header);
     let notes = Notes {
         dropped_entries: notes.dropped_entries + plan.unknown_columns as u64 * stats.rows,
         unknown_rows: notes.unknown_rows.saturating_sub(stats.unlabeled_rows),
         unknown_labels: if unknown_labels.is_empty() { notes.unknown_labels } else { unknown_labels },
         unlabelled: stats.unlabeled_rows,
         left_out: stats.dropped_rows,
-        understood: DetectedFormat { header: Some(has_header), label, remarks, ..DetectedFormat::default() },
+        understood: DetectedFormat { header, label, remarks, ..DetectedFormat::default() },
         ..notes
     };
     Ok(LoadedData { data, notes, schema })

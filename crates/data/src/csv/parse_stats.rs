@@ -27,7 +27,7 @@ pub(super) struct ParseStats {
     pub(super) unlabeled_rows: u64,
     /// Unseen categories, and text in columns that were declared numeric, by column position.
     pub(super) unusable_values: BTreeMap<usize, SkippedValues>,
-    /// Text in a data frame that counts as missing, by column position.
+    /// Text that counts as missing in a categorical column or a data frame, by column position.
     pub(super) missing_markers: BTreeMap<usize, SkippedValues>,
     pub(super) repeated_headers: u64,
     /// The number of lines of text below the table.

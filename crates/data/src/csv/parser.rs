@@ -8,7 +8,7 @@ use super::labels::{LabelSet, is_missing_class, parse_weight};
 use super::layout::{ExtraLine, Layout};
 use super::numbers::{self, FormattedNumber};
 use super::parse_stats::{ParseStats, TOTAL_ROW_LABELS};
-use crate::messages::excerpt;
+use crate::messages::{count_with_noun, excerpt};
 use crate::parse::{ParseResult, bad_number, field_end, is_blank, parse_float_until};
 use crate::precision::PrecisionCheck;
 use crate::reader::{Purpose, Reader};
@@ -207,7 +207,7 @@ impl<'a> RowParser<'a> {
 
     fn field_count_error(&self, count: usize) -> String {
         let others = if self.has_header { "the header has" } else { "other rows have" };
-        format!("{count} fields; {others} {}", self.plan.roles.len())
+        format!("{}; {others} {}", count_with_noun(count as u64, "field"), self.plan.roles.len())
     }
 
     /// Handles a line without fields, which is a row only in a table of one column.
@@ -272,8 +272,12 @@ impl<'a> RowParser<'a> {
                 (FastColumn::Category(category), _) => {
                     let bytes = offset..field_end(line, offset, separator);
                     offset = bytes.end + 1;
-                    self.categories.prefetch(category, &line[bytes.clone()]);
-                    self.deferred_categories.push(DeferredCategory { position, category, bytes });
+                    if self.categories.has_dictionary() {
+                        self.categories.prefetch(category, &line[bytes.clone()]);
+                        self.deferred_categories.push(DeferredCategory { position, category, bytes });
+                    } else {
+                        self.parse_category(position, category, line[bytes].trim_ascii())?;
+                    }
                 }
                 _ => {
                     // Parse the deferred fields first, so that an error names the first invalid field.
@@ -292,21 +296,10 @@ impl<'a> RowParser<'a> {
     fn parse_deferred_categories(&mut self, line: &[u8]) -> ParseResult<()> {
         let mut deferred = std::mem::take(&mut self.deferred_categories);
         for DeferredCategory { position, category, bytes } in deferred.drain(..) {
-            let field = line[bytes].trim_ascii();
-            match self.categories.get(category, field) {
-                Some(id) => self.add_category(id),
-                None => self.parse_field(position, field)?,
-            }
+            self.parse_category(position, category, line[bytes].trim_ascii())?;
         }
         self.deferred_categories = deferred;
         Ok(())
-    }
-
-    /// Adds a categorical value whose ID is known.
-    #[inline(always)]
-    fn add_category(&mut self, id: u32) {
-        self.categories.count(id);
-        self.one_hot.push(id);
     }
 
     /// Parses a row that is already split into fields.
@@ -362,6 +355,7 @@ impl<'a> RowParser<'a> {
         }
         self.precision.add(|column| self.values[column as usize]);
         if !self.plan.names.categories.is_empty() {
+            self.categories.count_row(&self.one_hot);
             self.rows.set_one_hot(&self.one_hot);
             self.one_hot.clear();
         }
@@ -396,19 +390,13 @@ impl<'a> RowParser<'a> {
     }
 }
 
-/// Returns whether `field`, such as the color `#00A`, was mistaken for the spreadsheet error `#N/A` by older
-/// releases that stored no schema.
-fn is_legacy_marker(field: &str) -> bool {
-    field.len() > 3 && field.starts_with('#') && field.ends_with('A')
-}
-
 impl RowParser<'_> {
     /// Parses the field at position `position` of the current row.
     fn parse_field(&mut self, position: usize, field: &[u8]) -> ParseResult<()> {
         let text = || std::str::from_utf8(field).unwrap_or("?");
         let parsed = match self.plan.roles.get(position).copied() {
             Some(Role::Number(column)) => self.parse_feature(position, column as usize, text()),
-            Some(Role::Categorical(category)) => self.parse_category(position, category, text()),
+            Some(Role::Categorical(category)) => return self.parse_category(position, category, field),
             Some(Role::Label) => self.parse_label(position, text()),
             Some(Role::Weight) => self.parse_row_weight(position, text()),
             Some(Role::Empty) if !field.is_empty() => {
@@ -419,15 +407,19 @@ impl RowParser<'_> {
             }
             Some(Role::Vector(_) | Role::Skip | Role::Empty) | None => Ok(()),
         };
-        parsed.inspect_err(|message| {
-            self.bad_value = Some(BadValue { message: message.clone(), lines_back: 0 })
-        })
+        parsed.map_err(|message| self.reject_value(message))
     }
 
-    /// Records text such as `none` that counts as missing in a training data frame, where imputation is the
-    /// default.
+    /// Records that the plan does not accept a value of the current line, and returns `message`.
+    #[cold]
+    fn reject_value(&mut self, message: String) -> String {
+        self.bad_value = Some(BadValue { message: message.clone(), lines_back: 0 });
+        message
+    }
+
+    /// Records text such as `none` that counts as missing in training data, where it may be meant as a value.
     fn record_missing_marker(&mut self, position: usize, field: &str) {
-        if self.reader.is_dataframe && self.reader.is_training() && !field.is_empty() {
+        if self.reader.is_training() && !field.is_empty() {
             self.stats.missing_markers.entry(position).or_default().add(field);
         }
     }
@@ -439,7 +431,10 @@ impl RowParser<'_> {
             return Ok(value);
         }
         if is_missing(field) {
-            self.record_missing_marker(position, field);
+            // A marker is the usual way to write a missing number in a text file, but data frames have nulls.
+            if self.reader.is_dataframe {
+                self.record_missing_marker(position, field);
+            }
             return Ok(None);
         }
         let (column_name, format) = (&self.plan.column_names[position], &self.plan.formats[position]);
@@ -553,20 +548,26 @@ impl RowParser<'_> {
     }
 
     /// One-hot encodes a categorical value. A missing or unseen value sets none of the column's features.
-    fn parse_category(&mut self, position: usize, category: usize, field: &str) -> ParseResult<()> {
-        if let Some(id) = self.categories.get(category, field.as_bytes()) {
-            self.add_category(id);
-        } else if is_missing(field) || self.reader.legacy_rules && is_legacy_marker(field) {
-            if self.missing == Missing::Refuse {
-                let marker =
-                    if field.is_empty() { String::new() } else { format!(" ({field:?} counts as missing)") };
-                return Err(format!("no value in column {:?}{marker}", self.plan.column_names[position]));
-            }
-            self.is_dropped |= self.missing == Missing::Drop;
-            self.record_missing_marker(position, field);
-        } else {
-            self.one_hot.push(self.categories.add(category, field)?);
+    #[inline(always)]
+    fn parse_category(&mut self, position: usize, category: usize, field: &[u8]) -> ParseResult<()> {
+        match self.categories.encode(category, field) {
+            Ok(Some(id)) => self.one_hot.push(id),
+            Ok(None) => self.skip_missing_category(position, field)?,
+            Err(message) => return Err(self.reject_value(message)),
         }
+        Ok(())
+    }
+
+    fn skip_missing_category(&mut self, position: usize, field: &[u8]) -> ParseResult<()> {
+        let field = std::str::from_utf8(field).unwrap_or("?");
+        if self.missing == Missing::Refuse {
+            let marker =
+                if field.is_empty() { String::new() } else { format!(" ({field:?} counts as missing)") };
+            let message = format!("no value in column {:?}{marker}", self.plan.column_names[position]);
+            return Err(self.reject_value(message));
+        }
+        self.is_dropped |= self.missing == Missing::Drop;
+        self.record_missing_marker(position, field);
         Ok(())
     }
 }

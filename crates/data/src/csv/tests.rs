@@ -303,6 +303,27 @@ fn categorical_columns_are_one_hot_encoded_on_request() {
 }
 
 #[test]
+fn text_that_counts_as_a_missing_category_is_reported() {
+    let plain = "pet,age,label\ncat,1,0\nnone,2,1\n,NA,1\nNone,4,0\nnone,5,1\n";
+    let quoted = plain.replace("none", "\"none\"");
+    let warning = "column \"pet\": text counts as missing in 3 rows, such as \"none\", \"None\"";
+    for (text, is_hashed) in [(plain, false), (&quoted, false), (plain, true)] {
+        let mut options =
+            ReadOptions { categorical: vec!["pet".into()], missing: Missing::Mean, ..one_block() };
+        if is_hashed {
+            options.set("hash-bits", &["2".into()]).unwrap();
+        }
+        let (data, notes) = parse(text.as_bytes(), &options, None).unwrap();
+        assert_eq!(notes.warnings(), [warning]);
+        let category_counts: Vec<f32> = rows(&data).0.iter().map(|(_, row)| row[1..].iter().sum()).collect();
+        assert_eq!(category_counts, [1.0, 0.0, 0.0, 0.0, 0.0]);
+        options.missing = Missing::Drop;
+        let (_, notes) = parse(text.as_bytes(), &options, None).unwrap();
+        assert_eq!(notes.warnings(), ["4 rows lack a value and were left out", warning]);
+    }
+}
+
+#[test]
 fn new_rows_are_matched_by_name() {
     let (train, _) = read("a,b,kind\n1,2,x\n3,4,y\n");
     let new = |text: &[u8]| parse(text, &one_block(), Some(&train));

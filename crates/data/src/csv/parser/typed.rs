@@ -8,7 +8,7 @@ use crate::UNKNOWN;
 use crate::columnar::{Batch, Cell, Column, IdCache, RowError, Scalars, Vectors, widen_via_decimal};
 use crate::csv::columns::{Columns, Plan, Role};
 use crate::csv::layout::Layout;
-use crate::dictionary::PREFETCH_DISTANCE;
+use crate::dictionary::with_upcoming;
 use crate::messages::excerpt;
 use crate::parse::ParseResult;
 use crate::reader::Purpose;
@@ -133,9 +133,8 @@ impl<'a> BatchParser<'a> {
             _ => None,
         };
         let unknown: Vec<(usize, &[u8])> = ids.iter().enumerate().filter_map(unknown_text).collect();
-        let mut upcoming = unknown.iter().skip(PREFETCH_DISTANCE);
-        for (row, text) in &unknown {
-            upcoming.next().into_iter().for_each(|(_, text)| encoder.prefetch(category, text));
+        for ((row, text), upcoming) in with_upcoming(unknown.iter()) {
+            upcoming.into_iter().for_each(|(_, text)| encoder.prefetch(category, text));
             if let Some(id) = encoder.get(category, text) {
                 ids[*row] = id;
                 cache.insert(column, *row, id);
@@ -178,7 +177,7 @@ impl<'a> BatchParser<'a> {
                 PreparedColumn::Feature(feature, values) if !values[row].is_nan() => {
                     parser.values[*feature] = values[row]
                 }
-                PreparedColumn::Category(ids) if ids[row] != UNKNOWN => parser.add_category(ids[row]),
+                PreparedColumn::Category(ids) if ids[row] != UNKNOWN => parser.one_hot.push(ids[row]),
                 PreparedColumn::Class(ids) if ids[row] != UNKNOWN => {
                     parser.label = Label::ClassPosition(ids[row])
                 }
@@ -223,11 +222,15 @@ impl<'a> BatchParser<'a> {
                 // An earlier row of this batch may have had the same value.
                 let id = cache.get(column, row);
                 if id != UNKNOWN {
-                    parser.add_category(id);
+                    parser.one_hot.push(id);
                     return Ok(());
                 }
                 let count = parser.one_hot.len();
-                parser.parse_category(position, category, column.get(row).text(&mut self.buffer))?;
+                parser.parse_category(
+                    position,
+                    category,
+                    column.get(row).text(&mut self.buffer).as_bytes(),
+                )?;
                 parser.one_hot.get(count).into_iter().for_each(|id| cache.insert(column, row, *id));
             }
             role => {
