@@ -79,7 +79,8 @@ class Group:
         #: The number of memberships so far.
         self.generation = 0
         self._resources = ExitStack()
-        self.watchdog = self._resources.enter_context(stalls.StallReporter(self.rank, timeout))
+        self.watchdog = stalls.StallReporter(self.rank, timeout)
+        self._resources.enter_context(self.watchdog)
         self.watchdog.arm()
         member.set_stall_warning(self._warn_about_stall)
         self.refresh()

@@ -15,7 +15,7 @@ from join_support import assert_identical, await_joiner, classification, die, la
 SAMPLES, EPOCHS, FAULTY_STEP = 48, 3, 5
 
 
-def run(directory, fault, options):
+def run(directory, fault, options, is_replaced=False):
     """Train, and call `fault(flock)` before one step. Record the samples of each step in `directory`."""
     logging.getLogger("dunlin").addHandler(logging.StreamHandler(log := io.StringIO()))
     model = mlp()
@@ -25,7 +25,7 @@ def run(directory, fault, options):
         for batch in flock.loader(classification(SAMPLES), 4, weighted=True):
             if int(optimizer.state[model[0].bias].get("step", 0)) == FAULTY_STEP:
                 fault(flock)
-            if "coordinator" in options:
+            if is_replaced:
                 await_joiner(flock, 3)
             train(model, optimizer, [batch])
             step = int(optimizer.state[model[0].bias]["step"])
@@ -77,7 +77,7 @@ def kill_rank_0(flock):
 
 def test_rank_0_is_replaced_with_a_coordinator(tmp_path):
     options = {"coordinator": (tmp_path / "coordinator").as_uri()}
-    results = launch(run, tmp_path, kill_rank_0, options, ranks=3, replace=True)
+    results = launch(run, tmp_path, kill_rank_0, options, True, ranks=3, replace=True)
     assert [(result.rank, result.is_leader) for result in results] == [(3, False), (1, True), (2, False)]
     assert_matches_a_single_process(tmp_path, results)
 

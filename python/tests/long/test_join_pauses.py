@@ -1,5 +1,6 @@
-"""Processes of `dunlin.join` that are suspended for longer than the heartbeat timeout."""
+"""Processes of `dunlin.join` that are suspended for longer than the heartbeat timeout, or hang while they hold the GIL."""
 
+import ctypes
 import os
 import signal
 import time
@@ -24,3 +25,20 @@ def test_training_continues_after_a_pause(tmp_path, rank):
     results = launch(run, tmp_path, partial(suspend, rank), {}, ranks=3, may_evict=True)
     assert [result is None for result in results] == [False, rank == 1, False]  # The others wait only for rank 0.
     assert_matches_a_single_process(tmp_path, [result for result in results if result is not None])
+
+
+def hang_on_rank_0(flock):
+    if flock.rank == 0:
+        ctypes.PyDLL(None).sleep(1000)
+
+
+def suspend_the_elected_process(flock):
+    suspend(flock._session._strategy.group.members[0], flock)
+
+
+@pytest.mark.parametrize("fault", [hang_on_rank_0, suspend_the_elected_process])
+def test_any_process_can_be_evicted_with_a_coordinator(tmp_path, fault):
+    options = {"coordinator": (tmp_path / "coordinator").as_uri(), "timeout": 20}
+    results = [result for result in launch(run, tmp_path, fault, options, ranks=3, may_evict=True) if result]
+    assert [result.is_leader for result in results] == [True, False]
+    assert_matches_a_single_process(tmp_path, results)
