@@ -44,13 +44,13 @@ fn launcher_supervises_arbitrary_commands() {
     dir.run(&["run", "-n", "3", "--least", "2", "--", "sh", "-c", script]).assert_exit(3);
     // With --replace, a killed rank is replaced, but a rank that exits with an error is not.
     let script = "if test $RANK = 1; then
-            if test -e again; then exit 7; fi; touch again; kill -9 $$
+            if test -e again; then exit 8; fi; touch again; kill -9 $$
         fi
-        until grep -q 'status: 7' .*.err; do sleep 0.05; done";
+        until grep -q 'status: 8' .*.err; do sleep 0.05; done";
     let output =
         dir.run(&["run", "-n", "3", "--least", "1", "--replace", "--", "sh", "-c", script]).assert_exit(0);
     assert_eq!(output.err.matches("starting a replacement").count(), 1, "{output}");
-    assert_eq!(output.err.matches("(exit status: 7); the other ranks continue").count(), 1, "{output}");
+    assert_eq!(output.err.matches("(exit status: 8); the other ranks continue").count(), 1, "{output}");
     dir.run(&["run", "-n", "1", "--", "no-such-program"])
         .assert_exit(2)
         .assert_error(&["cannot start no-such-program"]);
