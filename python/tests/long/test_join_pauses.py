@@ -1,4 +1,4 @@
-"""Processes of `dunlin.join` that are suspended for longer than the heartbeat timeout, or hang while they hold the GIL."""
+"""Processes of `dunlin.join` that are suspended past the heartbeat timeout, or hang while they hold the GIL."""
 
 import ctypes
 import os
