@@ -4,7 +4,8 @@ use rustix::process::{Resource, getrlimit};
 use std::path::{Path, PathBuf};
 
 /// Returns the memory available to this process in bytes: the machine's, or its cgroup's limit if that is
-/// lower, as in a container or batch job. Returns `None` if it is unknown.
+/// lower, as in a container or batch job. The limit includes `memory.high`, above which Linux throttles the
+/// process. Returns `None` if it is unknown.
 pub fn physical_limit() -> Option<u64> {
     let machine_bytes = system::total_bytes()?;
     let cgroups = std::fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
@@ -46,15 +47,15 @@ pub fn peak_resident() -> Option<u64> {
 fn cgroup_limit_files(line: &str) -> Vec<PathBuf> {
     let mut fields = line.splitn(3, ':').skip(1);
     let (Some(controllers), Some(path)) = (fields.next(), fields.next()) else { return Vec::new() };
-    let (root, name) = match controllers {
-        "" => ("/sys/fs/cgroup", "memory.max"),
+    let (root, names): (_, &[&str]) = match controllers {
+        "" => ("/sys/fs/cgroup", &["memory.max", "memory.high"]),
         list if list.split(',').any(|controller| controller == "memory") => {
-            ("/sys/fs/cgroup/memory", "memory.limit_in_bytes")
+            ("/sys/fs/cgroup/memory", &["memory.limit_in_bytes"])
         }
         _ => return Vec::new(),
     };
     let cgroups = Path::new(path.trim_start_matches('/')).ancestors();
-    cgroups.map(|group| Path::new(root).join(group).join(name)).collect()
+    cgroups.flat_map(|group| names.iter().map(move |name| Path::new(root).join(group).join(name))).collect()
 }
 
 /// The size of a huge page on x86-64 in bytes. It is a multiple of the base page size on every platform.
@@ -185,9 +186,9 @@ mod tests {
         let files = |line: &str| -> Vec<String> {
             cgroup_limit_files(line).iter().map(|file| file.display().to_string()).collect()
         };
-        let expected =
-            ["/sys/fs/cgroup/a/b/memory.max", "/sys/fs/cgroup/a/memory.max", "/sys/fs/cgroup/memory.max"];
-        assert_eq!(files("0::/a/b"), expected);
+        let expected = ["a/b/", "a/", ""]
+            .map(|group| ["max", "high"].map(|limit| format!("/sys/fs/cgroup/{group}memory.{limit}")));
+        assert_eq!(files("0::/a/b"), expected.concat());
         assert_eq!(files("4:cpu,memory:/")[..], ["/sys/fs/cgroup/memory/memory.limit_in_bytes"]);
         assert_eq!(files("7:blkio:/a"), [""; 0]);
     }
