@@ -33,7 +33,7 @@ fn assert_resumes(dir: &TestDir, out: &str) {
 #[test]
 fn back_to_back_signals_count_as_one_request() {
     let dir = TestDir::new();
-    let pairs = [[Signal::TERM, Signal::TERM], [Signal::TERM, Signal::HUP], [Signal::INT, Signal::INT]];
+    let pairs = [[Signal::TERM, Signal::HUP], [Signal::INT, Signal::INT], [Signal::USR1, Signal::USR1]];
     for (index, pair) in pairs.into_iter().enumerate() {
         for extra_flags in ["--workers 2 --lanes 2", "--workers 2 --cluster processes"] {
             let out = format!("o{index}-{}", extra_flags.len());

@@ -1,5 +1,6 @@
-//! Signal handling. `SIGTERM`, `SIGHUP` and the first Ctrl-C request a graceful stop with a checkpoint. A
-//! second Ctrl-C aborts immediately.
+//! Signal handling. `SIGTERM`, `SIGHUP`, `SIGUSR1` and the first Ctrl-C request a graceful stop with a
+//! checkpoint. A second Ctrl-C aborts immediately. `SIGUSR1` is the conventional warning that a batch job is
+//! about to reach its time limit.
 //!
 //! Signals often arrive in pairs: `timeout` signals both its child and its process group, and a closing
 //! terminal sends `SIGHUP` along with the `SIGTERM` of a system shutdown. A Ctrl-C therefore counts as the
@@ -14,7 +15,7 @@ use dunlin::comm::rendezvous::processes::RANK_VARIABLE;
 use dunlin::comm::time::{Clock, sleep};
 use dunlin::comm::{RankFailure, Time, failure_detector};
 use dunlin::train::{INTERRUPTED, has_training_started, try_abandon_run};
-use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
+use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM, SIGUSR1};
 use signal_hook::iterator::Signals;
 use std::sync::Once;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -50,7 +51,7 @@ pub(crate) fn install_in_child() {
 
 /// Returns the stop signals that were not ignored at startup.
 fn enabled_signals() -> Vec<i32> {
-    [SIGHUP, SIGINT, SIGTERM]
+    [SIGHUP, SIGINT, SIGTERM, SIGUSR1]
         .into_iter()
         .filter(|signal| !dunlin_os::process::ignores_signal(*signal))
         .collect()
