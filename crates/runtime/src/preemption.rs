@@ -38,6 +38,10 @@ static PROVIDERS: [Provider; 5] =
 /// before. Brief outages are normal.
 const MAX_FAILED_POLLS: usize = 3;
 
+/// The maximum time before a scheduled termination at which the instance drains, in seconds. Maintenance can
+/// be announced weeks in advance.
+const MAX_DRAIN_LEAD_SECONDS: f64 = 900.0;
+
 /// A cloud provider or scheduler that sends preemption notices.
 #[derive(Debug)]
 struct Provider {
@@ -68,6 +72,19 @@ struct Status {
     preemption: Option<Preemption>,
     /// The reason for an elevated risk of preemption, if there is one.
     risk_reason: Option<String>,
+}
+
+impl Status {
+    /// Returns the status for the earliest of `preemptions`, which is only a risk while it is far away.
+    fn earliest(preemptions: impl IntoIterator<Item = Preemption>) -> Status {
+        let time = |preemption: &Preemption| preemption.time.unwrap_or(0.0);
+        match preemptions.into_iter().min_by(|a, b| time(a).total_cmp(&time(b))) {
+            Some(distant) if time(&distant) > unix_time() + MAX_DRAIN_LEAD_SECONDS => {
+                Status { preemption: None, risk_reason: Some(distant.reason) }
+            }
+            preemption => Status { preemption, risk_reason: None },
+        }
+    }
 }
 
 /// A scheduled preemption of this instance.

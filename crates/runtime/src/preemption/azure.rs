@@ -1,7 +1,8 @@
 //! Azure: the metadata service lists scheduled events for this VM and the other VMs in its group.
 //!
-//! `Preempt` evicts a spot VM, and `Terminate` deletes a VM of a scale set. `NotBefore` is at least 30
-//! seconds in the future and is empty once the event has started. Canceled events disappear from the list.
+//! `Preempt` evicts a spot VM, `Terminate` deletes a VM of a scale set, and `Reboot` and `Redeploy` restart
+//! it. `Freeze` only pauses the VM for a few seconds, which a run survives. `NotBefore` is at least 30 seconds
+//! in the future and is empty once the event has started. Canceled events disappear from the list.
 //! Microsoft recommends polling every second. The first request enables the service and may take two minutes.
 //!
 //! Acknowledging an event (`StartRequests`) starts it early for all affected VMs. That would only shorten
@@ -65,10 +66,10 @@ impl Poller for Azure {
         };
         self.is_enabled = true;
         let terminates_this_vm = |event: &&Event| {
-            let is_termination = ["Preempt", "Terminate"].contains(&&*event.event_type);
+            let is_termination = ["Preempt", "Terminate", "Reboot", "Redeploy"].contains(&&*event.event_type);
             is_termination && event.resources.iter().any(|resource| resource.eq_ignore_ascii_case(&name))
         };
-        let preemption = events.iter().find(terminates_this_vm).map(|event| Preemption {
+        let preemptions = events.iter().filter(terminates_this_vm).map(|event| Preemption {
             time: if event.not_before.is_empty() {
                 Some(unix_time())
             } else {
@@ -76,7 +77,7 @@ impl Poller for Azure {
             },
             reason: format!("Azure has scheduled the event {} for this VM", event.event_type),
         });
-        Ok(Status { preemption, risk_reason: None })
+        Ok(Status::earliest(preemptions))
     }
 }
 

@@ -8,6 +8,10 @@
 //! created with a `preemptionNoticeDuration`, and the VM stops up to 30 seconds later. The service does not
 //! report which case applies, so this module assumes 30 seconds.
 //!
+//! `instance/maintenance-event` announces host maintenance. A live migration needs no action, but a VM that
+//! cannot migrate, such as one with GPUs, is stopped after a delay that depends on its machine type.
+//!
+//! - <https://cloud.google.com/compute/docs/metadata/getting-live-migration-notice>
 //! - <https://cloud.google.com/compute/docs/instances/spot#preemption-process>
 //! - <https://cloud.google.com/compute/docs/instances/create-use-spot#handle-preemption>
 //! - <https://cloud.google.com/compute/docs/metadata/querying-metadata#waitforchange>
@@ -27,6 +31,8 @@ pub(super) const PROVIDER: Provider = Provider {
     new_poller: |address| Ok(Box::new(Gcp { client: Client::new(address), etag: "0".into() })),
 };
 
+/// The header that the service requires on every request.
+const HEADERS: [(&str, &str); 1] = [("Metadata-Flavor", "Google")];
 /// The duration of a long poll, which is also how long a broken connection can go unnoticed.
 const LONG_POLL_DURATION: Duration = Duration::from_secs(5);
 
@@ -42,10 +48,9 @@ impl Poller for Gcp {
         let path = format!(
             "/computeMetadata/v1/instance/preempted?wait_for_change=true&timeout_sec={timeout_seconds}&last_etag={etag}"
         );
-        let response =
-            self.client.get(&path, &[("Metadata-Flavor", "Google")], LONG_POLL_DURATION + REQUEST_TIMEOUT)?;
+        let response = self.client.get(&path, &HEADERS, LONG_POLL_DURATION + REQUEST_TIMEOUT)?;
         let preemption = match (response.status, response.text.trim()) {
-            (200, "FALSE") => None,
+            (200, "FALSE") => self.maintenance_stop()?,
             (200, "TRUE") => {
                 let time = Some(unix_time() + PROVIDER.notice_seconds);
                 Some(Preemption { time, reason: "Compute Engine is preempting this VM".into() })
@@ -56,5 +61,21 @@ impl Poller for Gcp {
         let etag = response.etag.filter(|etag| etag.bytes().all(|byte| byte.is_ascii_alphanumeric()));
         self.etag = etag.unwrap_or_else(|| "0".into());
         Ok(Status { preemption, risk_reason: None })
+    }
+}
+
+impl Gcp {
+    /// Returns the pending stop for host maintenance, if there is one.
+    fn maintenance_stop(&self) -> Result<Option<Preemption>, PollError> {
+        let path = "/computeMetadata/v1/instance/maintenance-event";
+        let response = self.client.get(path, &HEADERS, REQUEST_TIMEOUT)?;
+        match (response.status, response.text.trim()) {
+            (200, "TERMINATE_ON_HOST_MAINTENANCE") => {
+                let reason = "Compute Engine will stop this VM for host maintenance".into();
+                Ok(Some(Preemption { time: None, reason }))
+            }
+            (200 | 404, _) => Ok(None),
+            _ => Err(response.unexpected()),
+        }
     }
 }

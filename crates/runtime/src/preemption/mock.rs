@@ -36,8 +36,10 @@ struct Shared {
 struct State {
     /// The scheduled termination time as a Unix timestamp.
     preemption: Option<u64>,
-    /// The time of the rebalance recommendation.
-    rebalance_time: Option<u64>,
+    /// Further responses, as the end of a path and the body. They take precedence.
+    items: Vec<(&'static str, String)>,
+    /// Whether EC2 issues no tokens, and accepts requests without one.
+    is_imds_v1: bool,
     /// The number of state changes so far.
     version: u64,
     /// The oldest token that is still valid.
@@ -138,10 +140,16 @@ impl Mock {
         self.shared.update(|state| state.preemption = None);
     }
 
-    /// Issues a rebalance recommendation.
+    /// Responds with `body` to authorized requests whose path ends with `path`.
     #[cfg(test)]
-    pub(super) fn recommend_rebalance(&self) {
-        self.shared.update(|state| state.rebalance_time = Some(unix_time() as u64));
+    pub(super) fn set_item(&self, path: &'static str, body: impl ToString) {
+        self.shared.update(|state| state.items.insert(0, (path, body.to_string())));
+    }
+
+    /// Makes EC2 accept requests without a token, and refuse to issue one.
+    #[cfg(test)]
+    pub(super) fn use_imds_v1(&self) {
+        self.shared.update(|state| state.is_imds_v1 = true);
     }
 
     /// Expires all tokens.
@@ -189,6 +197,10 @@ impl Shared {
             Some("metadata") => (self.azure(&request), None),
             _ => ((404, String::new()), None),
         };
+        let (status, text) = match self.item(&request) {
+            Some(item) if matches!(status, 200 | 404) => (200, item),
+            _ => (status, text),
+        };
         let etag = etag.map(|etag| format!("ETag: {etag}\r\n")).unwrap_or_default();
         let head = format!(
             "HTTP/1.1 {status} -\r\nConnection: close\r\nContent-Length: {}\r\n{etag}\r\n",
@@ -197,9 +209,17 @@ impl Shared {
         let _ = stream.write_all((head + &text).as_bytes()); // the client may have disconnected
     }
 
+    fn item(&self, request: &Request) -> Option<String> {
+        let path = request.path.split('?').next()?;
+        self.state().items.iter().find(|(end, _)| path.ends_with(end)).map(|(_, body)| body.clone())
+    }
+
     fn aws(&self, request: &Request) -> Response {
         let mut state = self.state();
         if (&*request.method, &*request.path) == ("PUT", "/latest/api/token") {
+            if state.is_imds_v1 {
+                return (403, "Forbidden".into());
+            }
             let seconds = request.header("x-aws-ec2-metadata-token-ttl-seconds").parse::<u64>();
             if !seconds.is_ok_and(|seconds| (1..=21_600).contains(&seconds)) {
                 return (400, "Bad Request".into());
@@ -208,7 +228,8 @@ impl Shared {
             return (200, format!("{}", state.newest_token));
         }
         let token = request.header("x-aws-ec2-metadata-token").parse::<u64>();
-        if !token.is_ok_and(|token| (state.oldest_token.max(1)..=state.newest_token).contains(&token)) {
+        let valid_tokens = state.oldest_token.max(1)..=state.newest_token;
+        if !token.map_or(state.is_imds_v1, |token| valid_tokens.contains(&token)) {
             return (401, "Unauthorized".into());
         }
         let item = match request.path.strip_prefix("/latest/meta-data/") {
@@ -218,9 +239,7 @@ impl Shared {
                     .preemption
                     .map(|time| format!(r#"{{"action": "terminate", "time": "{}"}}"#, date::format_iso(time)))
             }
-            Some("events/recommendations/rebalance") => {
-                state.rebalance_time.map(|time| format!(r#"{{"noticeTime": "{}"}}"#, date::format_iso(time)))
-            }
+            Some("events/maintenance/scheduled") => Some("[]".into()),
             _ => None,
         };
         item.map_or((404, "Not Found".into()), |item| (200, item))
@@ -229,6 +248,9 @@ impl Shared {
     fn gcp(&self, request: &Request) -> (Response, Option<String>) {
         if request.header("metadata-flavor") != "Google" {
             return ((403, "Forbidden".into()), None);
+        }
+        if request.path == "/computeMetadata/v1/instance/maintenance-event" {
+            return ((200, "NONE".into()), None);
         }
         if !request.path.starts_with("/computeMetadata/v1/instance/preempted") {
             return ((404, "Not Found".into()), None);

@@ -3,6 +3,7 @@
 use super::mock::Mock;
 use super::*;
 use dunlin::comm::time::sleep;
+use serde_json::json;
 use std::io::{Read, Write};
 use std::net::TcpListener;
 
@@ -67,9 +68,79 @@ fn aws_renews_expired_token_and_reports_rebalance_recommendation() {
     let (mock, mut poller) = mock_and_poller("aws");
     assert_eq!(poller.poll(), Ok(Status::default()));
     mock.expire_tokens();
-    mock.recommend_rebalance();
+    mock.set_item("events/recommendations/rebalance", json!({"noticeTime": "2020-10-27T08:22:00Z"}));
     let status = poller.poll().unwrap();
     assert!(status.preemption.is_none() && status.risk_reason.is_some(), "{status:?}");
+}
+
+#[test]
+fn aws_falls_back_to_requests_without_a_token() {
+    let (mock, mut poller) = mock_and_poller("aws");
+    mock.use_imds_v1();
+    assert_eq!(poller.poll(), Ok(Status::default()));
+    mock.schedule_preemption(120.0);
+    assert!(poller.poll().unwrap().preemption.is_some());
+}
+
+/// Returns how the named provider reacts to `body` at the metadata path that ends with `path`.
+fn reaction(name: &str, path: &'static str, body: impl ToString) -> &'static str {
+    let (mock, mut poller) = mock_and_poller(name);
+    mock.set_item(path, body);
+    match poller.poll().unwrap() {
+        Status { preemption: Some(_), .. } => "drain",
+        Status { risk_reason: Some(_), .. } => "warn",
+        _ => "ignore",
+    }
+}
+
+/// Returns the HTTP date that is `minutes` from now.
+fn date_in(minutes: f64) -> String {
+    date::format_http((unix_time() + 60.0 * minutes) as u64)
+}
+
+#[test]
+fn aws_drains_for_scale_in_and_imminent_maintenance() {
+    for (state, expected) in [("InService", "ignore"), ("Terminated", "drain"), ("Warmed:Stopped", "drain")] {
+        assert_eq!(reaction("aws", "autoscaling/target-lifecycle-state", state), expected, "{state}");
+    }
+    let event = |code: &str, state: &str, minutes: f64| {
+        // These dates have no weekday.
+        let [start, end] = [minutes, minutes + 120.0].map(|minutes| date_in(minutes).split_off(5));
+        json!({"Code": code, "State": state, "NotBefore": start, "NotAfter": end})
+    };
+    for (events, expected) in [
+        (json!([event("system-reboot", "active", 5.0)]), "drain"),
+        (json!([event("instance-stop", "active", -5.0)]), "drain"),
+        (json!([event("instance-retirement", "active", 20_000.0)]), "warn"),
+        (
+            json!([event("instance-stop", "active", 20_000.0), event("instance-reboot", "active", 5.0)]),
+            "drain",
+        ),
+        (json!([event("system-reboot", "canceled", 5.0)]), "ignore"),
+        (json!([event("system-reboot", "active", -200.0)]), "ignore"),
+        (json!([event("system-maintenance", "active", 5.0)]), "ignore"),
+    ] {
+        assert_eq!(reaction("aws", "events/maintenance/scheduled", &events), expected, "{events}");
+    }
+}
+
+#[test]
+fn azure_drains_for_events_that_end_processes() {
+    for (kind, minutes, expected) in [
+        ("Reboot", 14.0, "drain"),
+        ("Redeploy", 10.0, "drain"),
+        ("Redeploy", 10_000.0, "warn"),
+        ("Freeze", 1.0, "ignore"),
+    ] {
+        let event = json!({"EventType": kind, "Resources": ["mock_0"], "NotBefore": date_in(minutes)});
+        assert_eq!(reaction("azure", "scheduledevents", json!({"Events": [event]})), expected, "{kind}");
+    }
+}
+
+#[test]
+fn gcp_drains_for_maintenance_unless_the_vm_migrates() {
+    assert_eq!(reaction("gcp", "maintenance-event", "TERMINATE_ON_HOST_MAINTENANCE"), "drain");
+    assert_eq!(reaction("gcp", "maintenance-event", "MIGRATE_ON_HOST_MAINTENANCE"), "ignore");
 }
 
 #[test]
