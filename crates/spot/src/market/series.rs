@@ -1,16 +1,14 @@
-//! Price histories and their CSV reader.
+//! Price histories.
 
-use crate::trace::read::{Table, excerpt, parse_days, parse_time_of_day, read_text};
+mod aws;
+mod records;
+mod table;
+
+use crate::trace::read::read_text;
 use crate::{Error, Result};
+use records::{MAX_SECONDS, Records, Row};
 use std::collections::BTreeMap;
 use std::io::BufRead;
-
-/// Maximum price, in dollars per hour.
-const MAX_DOLLARS: f64 = 1e6;
-/// Maximum timestamp, in seconds (31 years).
-const MAX_SECONDS: f64 = 1e9;
-/// Maximum number of rows in a file.
-const MAX_ROWS: usize = 10_000_000;
 
 /// The price of a machine in each zone over time. A price applies until the zone's next price; the first also
 /// applies to earlier times.
@@ -32,60 +30,29 @@ pub struct PriceSeries {
     notes: Vec<String>,
 }
 
-/// Column positions.
-#[derive(Clone, Copy, Debug)]
-struct Columns {
-    count: usize,
-    time: usize,
-    is_date: bool,
-    zone: Option<usize>,
-    price: usize,
-}
-
-/// A parsed row.
-struct Row {
-    seconds: f64,
-    zone: String,
-    dollars: f64,
-}
-
 impl PriceSeries {
     /// Reads a table with the columns `seconds` or `date`, `dollars_per_hour` and, if there are several
-    /// zones, `zone`.
+    /// zones, `zone`. Also reads the output of `aws ec2 describe-spot-price-history` for one instance type
+    /// and product, as JSON, text or a table.
     ///
-    /// Seconds count from the start of the trace. Dates (`2024-05-31T13:45`, UTC; a space may replace the T)
-    /// count from the earliest one. Rows are sorted by time, and the last row for a zone and time wins;
-    /// [`PriceSeries::notes`] reports both corrections. Empty lines and lines starting with `#` are skipped.
-    /// Compression, encoding, separator and quoting are auto-detected. `name` identifies the input in errors.
+    /// Seconds count from the start of the trace. Dates (`2024-05-31T13:45`, UTC unless an offset follows; a
+    /// space may replace the T) count from the earliest one. Rows are sorted by time, and the last row for a
+    /// zone and time wins; [`PriceSeries::notes`] reports both corrections. Empty lines and lines starting
+    /// with `#` are skipped. Compression, encoding, separator and quoting are auto-detected. `name` identifies
+    /// the input in errors.
     ///
     /// # Errors
     /// Returns [`Error::Data`] with the file and line if the input is invalid.
     pub fn read(reader: impl BufRead, name: &str) -> Result<PriceSeries> {
         let (text, notes) = read_text(reader, name)?;
-        let table = Table::new(&text, name)?;
-        let error_at = |line: usize, problem: String| Error::data(format!("{name}:{line}: {problem}"));
-        let (line, header) = table.first_line();
-        if header.is_empty() {
-            return Err(Error::data(format!("{name}: no rows; {FORMAT_HINT}")));
-        }
-        if table.names().is_empty() {
-            return Err(error_at(line, format!("`{}` is not a header; {FORMAT_HINT}", excerpt(header))));
-        }
-        let columns = parse_columns(table.names()).map_err(|text| error_at(line, text))?;
-        let mut rows = Vec::new();
-        for fields in table.rows() {
-            let fields = fields?;
-            if rows.len() == MAX_ROWS {
-                return Err(error_at(fields.line, format!("more than {MAX_ROWS} rows")));
-            }
-            rows.push(
-                parse_row(&fields.fields, columns, &table).map_err(|text| error_at(fields.line, text))?,
-            );
-        }
-        if rows.is_empty() {
-            return Err(Error::data(format!("{name}: no row after the header; add at least one price")));
-        }
-        let mut series = PriceSeries::sorted(rows, columns.is_date);
+        let records = if text.trim_start().starts_with(['{', '[']) {
+            aws::read_json(&text, name)?
+        } else if aws::is_text_output(&text) {
+            aws::read_text_output(&text, name)?
+        } else {
+            table::read(&text, name)?
+        };
+        let mut series = PriceSeries::sorted(records);
         series.notes.splice(..0, notes);
         let last = series.zones.values().filter_map(|prices| prices.last()).map(|price| price.0);
         if last.fold(0.0, f64::max) > MAX_SECONDS {
@@ -94,15 +61,18 @@ impl PriceSeries {
         Ok(series)
     }
 
-    fn sorted(mut rows: Vec<Row>, is_dated: bool) -> PriceSeries {
+    fn sorted(records: Records) -> PriceSeries {
+        let (is_dated, is_aws) = (records.is_dated(), records.is_aws());
+        let mut rows = records.into_rows();
         let mut notes = Vec::new();
         let row_count = |count: usize| format!("{count} row{}", if count == 1 { "" } else { "s" });
         let out_of_order = rows.windows(2).filter(|pair| pair[1].seconds < pair[0].seconds).count();
-        if out_of_order > 0 {
+        // AWS lists the latest price first, so its order needs no note.
+        if out_of_order > 0 && !is_aws {
             notes.push(format!("the prices go back in time at {}; sorted", row_count(out_of_order)));
-            // The sort is stable, so the last duplicate stays last.
-            rows.sort_by(|a, b| a.seconds.total_cmp(&b.seconds));
         }
+        // The sort is stable, so the last duplicate stays last.
+        rows.sort_by(|a, b| a.seconds.total_cmp(&b.seconds));
         let start = if is_dated { rows.first().map_or(0.0, |row| row.seconds) } else { 0.0 };
         let total = rows.len();
         let mut zones: BTreeMap<String, Vec<(f64, f64)>> = BTreeMap::new();
@@ -179,81 +149,6 @@ impl PriceSeries {
     }
 }
 
-/// The format hint appended to errors.
-const FORMAT_HINT: &str =
-    "expected the header seconds (or date),zone,dollars_per_hour and rows such as 3600,us-east-1a,0.918";
-
-fn parse_columns(names: &[String]) -> std::result::Result<Columns, String> {
-    let names: Vec<String> = names.iter().map(|name| name.to_ascii_lowercase().replace(' ', "_")).collect();
-    let position = |expected: &str| names.iter().position(|name| name == expected);
-    // Reject other columns: they might distinguish instance types, whose prices must not be mixed.
-    let known = [
-        "seconds",
-        "date",
-        "zone",
-        "dollars_per_hour",
-        "note",
-        "notes",
-        "remark",
-        "remarks",
-        "comment",
-        "comments",
-    ];
-    let unexpected = names.iter().enumerate().find(|(index, name)| {
-        !known.contains(&name.as_str()) || names[..*index].contains(name) // Duplicate column.
-    });
-    let time = position("seconds").xor(position("date"));
-    match (unexpected, time, position("dollars_per_hour")) {
-        (None, Some(time), Some(price)) => {
-            let is_date = position("date").is_some();
-            Ok(Columns { count: names.len(), time, is_date, zone: position("zone"), price })
-        }
-        (Some((_, name)), ..) => {
-            Err(format!("column `{}` is unknown or duplicated; {FORMAT_HINT}", excerpt(name)))
-        }
-        _ => Err(format!("`{}` is not a valid header; {FORMAT_HINT}", excerpt(&names.join(",")))),
-    }
-}
-
-fn parse_row(fields: &[String], columns: Columns, table: &Table) -> std::result::Result<Row, String> {
-    if fields.len() != columns.count {
-        return Err(format!("{} columns, but the header has {}", fields.len(), columns.count));
-    }
-    let time = fields[columns.time].as_str();
-    let seconds = if columns.is_date {
-        parse_timestamp(time).ok_or_else(|| {
-            format!("date `{}` is invalid: expected a date such as 2024-05-31T13:45", excerpt(time))
-        })?
-    } else {
-        let parsed = table.number(time).filter(|seconds| (0.0..=MAX_SECONDS).contains(seconds));
-        parsed
-            .ok_or_else(|| format!("seconds `{}` is invalid: expected 0 to {MAX_SECONDS:e}", excerpt(time)))?
-    };
-    let price = fields[columns.price].as_str();
-    let dollars = table.number(price).filter(|dollars| (0.0..=MAX_DOLLARS).contains(dollars));
-    let dollars = dollars.ok_or_else(|| {
-        format!(
-            "dollars_per_hour `{}` is invalid: expected a number from 0 to {MAX_DOLLARS:e}",
-            excerpt(price)
-        )
-    })?;
-    let zone = columns.zone.map_or("", |zone| fields[zone].as_str());
-    if columns.zone.is_some() && zone.is_empty() {
-        return Err("the zone has no name; omit the column if there is only one zone".into());
-    }
-    Ok(Row { seconds, zone: zone.into(), dollars })
-}
-
-/// Parses a date such as 2024-05-31T13:45:10Z as Unix time. Seconds and the suffix (Z or +00:00) are
-/// optional.
-fn parse_timestamp(text: &str) -> Option<f64> {
-    let (day, time) = text.split_once([' ', 'T'])?;
-    Some(
-        (parse_days(day)? * 86_400_000 + parse_time_of_day(time.trim().trim_end_matches("+00:00"))?) as f64
-            / 1000.0,
-    )
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -310,6 +205,72 @@ mod tests {
         }
         assert!(read("seconds,dollars_per_hour\n0,1\n").is_ok());
         assert!(PriceSeries::read(&b"seconds,dollars_per_hour\n\xff,1\n"[..], "p").is_err());
+    }
+
+    #[test]
+    fn time_offsets_are_converted_to_utc() {
+        let read_date = |date: &str| read(&format!("date,dollars_per_hour\n{date},1\n"));
+        let expected = read_date("2024-05-31T23:30").unwrap();
+        for date in [
+            "2024-06-01T01:30:00+02:00",
+            "2024-06-01 05:00:00 +0530",
+            "2024-05-31 16:30:00-07",
+            "2024-05-31 23:30:00 UTC",
+        ] {
+            assert_eq!(read_date(date).unwrap(), expected, "{date}");
+        }
+        for time in ["12:00+2", "12:00+24:00", "12:00+02:60", "12:00 PST", "12:00Z+02:00", "12:00+-1"] {
+            assert!(read_date(&format!("2024-05-31T{time}")).is_err(), "{time}");
+        }
+    }
+
+    const AWS_JSON: &str = r#"{"SpotPriceHistory": [
+        {"AvailabilityZone": "us-east-1a", "InstanceType": "m5.large", "ProductDescription": "SUSE Linux",
+         "SpotPrice": "0.041000", "Timestamp": "2024-05-31T15:00:00+02:00"},
+        {"AvailabilityZone": "us-east-1b", "InstanceType": "m5.large", "ProductDescription": "SUSE Linux",
+         "SpotPrice": "0.035000", "Timestamp": "2024-05-31T12:00:00.000Z"}], "NextToken": ""}"#;
+    const AWS_TEXT: &str = "\
+        SPOTPRICEHISTORY\tus-east-1a\tm5.large\tSUSE Linux\t0.041000\t2024-05-31T13:00:00+00:00\n\
+        SPOTPRICEHISTORY\tus-east-1b\tuse1-az2\tm5.large\tSUSE Linux\t0.035000\t2024-05-31T12:00:00+00:00\n\
+        NEXTTOKEN\tabc\n";
+    const AWS_CSV: &str = "\
+        Timestamp,SpotPrice,AvailabilityZone,InstanceType,ProductDescription\n\
+        2024-05-31 13:00:00+00:00,0.041000,us-east-1a,m5.large,SUSE Linux\n\
+        2024-05-31 12:00:00+00:00,0.035000,us-east-1b,m5.large,SUSE Linux\n";
+
+    #[test]
+    fn aws_price_history_is_read_in_every_format() {
+        let rows = "date,zone,dollars_per_hour\n2024-05-31T12:00,us-east-1b,0.035\n2024-05-31T13:00,us-east-1a,0.041\n";
+        let bare_list = &AWS_JSON[AWS_JSON.find('[').unwrap()..=AWS_JSON.find(']').unwrap()];
+        for text in [AWS_JSON, bare_list, AWS_TEXT, AWS_CSV] {
+            assert_eq!(read(text).unwrap(), read(rows).unwrap(), "{text}");
+        }
+    }
+
+    #[test]
+    fn aws_prices_of_different_products_are_not_mixed() {
+        for (text, location) in
+            [(AWS_JSON, "p.csv: entry 2: "), (AWS_TEXT, "p.csv:2: "), (AWS_CSV, "p.csv:3: ")]
+        {
+            for (old, new, fix) in [
+                ("m5.large", "c5.large", "--instance-types"),
+                ("SUSE Linux", "Windows", "--product-descriptions"),
+            ] {
+                let error = read(&text.replacen(old, new, 1)).unwrap_err().to_string();
+                assert!(error.starts_with(location), "{error}");
+                assert!([old, new, fix].iter().all(|part| error.contains(part)), "{error}");
+            }
+        }
+        for (text, expected) in [
+            (r#"{"SpotPriceHistory": []}"#, "no prices"),
+            (r#"{"Reservations": []}"#, "describe-spot-price-history"),
+            (r#"[{"Timestamp": "2024-05-31T12:00Z"}]"#, "entry 1: missing field `SpotPrice`"),
+            (&AWS_JSON[..100], "invalid JSON"),
+            (&AWS_TEXT[..45], "p.csv:1: "),
+        ] {
+            let error = read(text).unwrap_err().to_string();
+            assert!(error.contains(expected), "{text}: {error}");
+        }
     }
 
     #[test]
