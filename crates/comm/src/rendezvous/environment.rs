@@ -77,8 +77,11 @@ const LAUNCHERS: &[Launcher] = &[
 ];
 
 /// The first port that can be derived from a run ID. Ephemeral ports start at 32768.
-const FIRST_PORT: u64 = 20_000;
+const FIRST_PORT: u16 = 20_000;
 const PORT_COUNT: u64 = 10_000;
+/// The distance between the ports of consecutive steps of a Slurm job, which may run at the same time. It
+/// leaves room for the workers' ports, and is coprime to [`PORT_COUNT`] so that no port repeats early.
+const PORTS_PER_STEP: u64 = 101;
 
 /// Reads the launcher's environment variables. Returns `None` if no launcher set them.
 ///
@@ -111,15 +114,25 @@ fn detect_launcher(lookup: EnvLookup) -> Result<Option<LauncherEnv>> {
             return Err(format!("{launcher_name}: {text}"));
         }
     };
-    let port = match (parse_variable(lookup, "MASTER_PORT")?, lookup(launcher.run_id)) {
-        // The torchrun agent itself listens on MASTER_PORT, so use the next port in that case.
-        (Some(port), _) => {
-            port + usize::from(lookup("TORCHELASTIC_USE_AGENT_STORE").as_deref() == Some("True"))
-        }
-        (None, Some(run_id)) => (FIRST_PORT + fnv1a(&run_id) % PORT_COUNT) as usize,
-        (None, None) => FIRST_PORT as usize,
-    };
+    let port = leader_port(launcher, lookup)?;
     Ok(Some(LauncherEnv { by: launcher_name, rank, ranks, address: format!("{host}:{port}") }))
+}
+
+/// Returns the port of rank 0, which all ranks must derive without communicating.
+fn leader_port(launcher: &Launcher, lookup: EnvLookup) -> Result<u16> {
+    // The torchrun agent itself listens on MASTER_PORT, so use the next port in that case.
+    let is_taken = lookup("TORCHELASTIC_USE_AGENT_STORE").as_deref() == Some("True");
+    for (name, offset) in [("DUNLIN_PORT", 0), ("MASTER_PORT", u16::from(is_taken))] {
+        let Some(value) = parse_variable(lookup, name)? else { continue };
+        let port = u16::try_from(value).ok().and_then(|port| port.checked_add(offset)).filter(|_| value > 0);
+        return port.ok_or_else(|| {
+            format!("invalid {name}={value}: expected a port from 1 to {}", u16::MAX - offset)
+        });
+    }
+    let run_offset = lookup(launcher.run_id).map_or(0, |run_id| fnv1a(&run_id) % PORT_COUNT);
+    let step = parse_variable(lookup, "SLURM_STEP_ID")?.filter(|_| launcher.name == "Slurm").unwrap_or(0);
+    let step_offset = step as u64 % PORT_COUNT * PORTS_PER_STEP;
+    Ok(FIRST_PORT + ((run_offset + step_offset) % PORT_COUNT) as u16)
 }
 
 fn parse_variable(lookup: EnvLookup, name: &str) -> Result<Option<usize>> {
@@ -171,6 +184,7 @@ mod tests {
                 4,
                 "a:10",
             ),
+            ("RANK=1 WORLD_SIZE=4 MASTER_ADDR=a MASTER_PORT=9 DUNLIN_PORT=5", 1, 4, "a:5"),
             ("RANK=0 WORLD_SIZE=2 LOCAL_WORLD_SIZE=2 MASTER_PORT=7", 0, 2, "127.0.0.1:7"),
             (
                 "SLURM_PROCID=3 SLURM_NTASKS=8 SLURM_STEP_NUM_TASKS=4 SLURM_STEP_NODELIST=n[07-09] MASTER_PORT=7",
@@ -214,10 +228,22 @@ mod tests {
     }
 
     #[test]
+    fn steps_of_one_job_have_disjoint_port_ranges() {
+        let port = |step: u64| -> u16 {
+            let text = format!("SLURM_PROCID=0 SLURM_STEP_NUM_TASKS=1 SLURM_JOB_ID=17 SLURM_STEP_ID={step}");
+            parse_env(&text).unwrap().unwrap().address.rsplit_once(':').unwrap().1.parse().unwrap()
+        };
+        let mut ports: Vec<u16> = (0..99).map(port).collect();
+        ports.sort_unstable();
+        assert!(ports.windows(2).all(|pair| pair[1] > pair[0] + 100), "{ports:?}");
+    }
+
+    #[test]
     fn errors_name_the_missing_or_invalid_variable() {
         for (text, expected) in [
             ("RANK=x WORLD_SIZE=4", "RANK=x: expected a non-negative integer"),
             ("RANK=4 WORLD_SIZE=4 MASTER_ADDR=a", "RANK=4: expected a zero-based rank below 4"),
+            ("RANK=0 WORLD_SIZE=1 MASTER_PORT=70000", "MASTER_PORT=70000: expected a port from 1 to 65535"),
             ("PMI_RANK=0 PMI_SIZE=4", "set MASTER_ADDR"),
         ] {
             let error = parse_env(text).unwrap_err();
