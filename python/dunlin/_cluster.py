@@ -9,7 +9,7 @@ from os import PathLike
 from typing import TYPE_CHECKING, Any
 
 from . import _core
-from ._partitions import Partitions, Result, Spool, free_port, is_ray_dataset
+from ._partitions import Partitions, Result, Spool, is_ray_dataset
 from ._paths import local_path
 
 if TYPE_CHECKING:
@@ -87,13 +87,6 @@ def _find_cli() -> str:
     from ._subprocess import find_cli
 
     return find_cli()
-
-
-def _run_rank(arguments: list[str], environment: dict[str, str]) -> int:
-    """Runs a rank other than 0 as a Ray task and returns its exit code."""
-    import subprocess
-
-    return subprocess.run([_find_cli(), *arguments], env={**os.environ, **environment}, capture_output=True).returncode
 
 
 class _Processes(Cluster):
@@ -174,8 +167,8 @@ class _Slurm(Cluster):
 
     @contextmanager
     def launched(self, words: list[str], folder: Path) -> Iterator[tuple[list[str], dict[str, str]]]:
-        # The surviving workers continue after a failure, so srun must not kill them.
-        srun = ["srun", "--overlap", f"--ntasks={self.workers}", "--kill-on-bad-exit=0", "--wait=0"]
+        # The surviving workers continue after a task or a node fails, so srun must not kill them.
+        srun = ["srun", "--overlap", f"--ntasks={self.workers}", "--no-kill", "--kill-on-bad-exit=0", "--wait=0"]
         yield [*srun, _find_cli(), *words, "--cluster=env"], new_token()
 
 
@@ -291,27 +284,21 @@ def from_env(*, out: str | PathLike[str] | None = None, resume: bool = False) ->
 
 
 class _Ray(Cluster):
+    def __init__(self, workers: int, out: str | PathLike[str] | None, resume: bool, placement_timeout: float) -> None:
+        super().__init__(workers, out, resume)
+        if not 0 < placement_timeout < float("inf"):
+            raise ValueError(f"placement_timeout={placement_timeout}: expected a positive number of seconds")
+        self._timeout = placement_timeout
+
     @contextmanager
     def launched(self, words: list[str], folder: Path) -> Iterator[tuple[list[str], dict[str, str]]]:
-        import ray
+        from . import _ray_data
 
-        if not ray.is_initialized():
-            ray.init()
-        address = ray.util.get_node_ip_address()
-        port = free_port(address)
-        variables = {"WORLD_SIZE": str(self.workers), "MASTER_ADDR": address, "MASTER_PORT": str(port), **new_token()}
-        as_task = ray.remote(num_cpus=1, max_retries=3, scheduling_strategy="SPREAD")
-        ray.get(as_task(_find_cli).remote())  # Fails early if the package is not installed there.
-        remote_arguments = ["train", words[1], _USE_RANK_0_DATA, "--cluster=env", "--quiet"]
-        ranks = [
-            as_task(_run_rank).remote(remote_arguments, {**variables, "RANK": str(rank)})
-            for rank in range(1, self.workers)
-        ]
-        try:
+        _ray_data.connect()
+        variables = {"WORLD_SIZE": str(self.workers), **_ray_data.leader_variables(), **new_token()}
+        worker_arguments = ["train", words[1], _USE_RANK_0_DATA, "--cluster=env", "--quiet"]
+        with _ray_data.worker_tasks(worker_arguments, variables, self.workers, self._timeout):
             yield [_find_cli(), *words, "--cluster=env"], {**variables, "RANK": "0"}
-        finally:
-            for rank in ranks:
-                ray.cancel(rank)  # The task may not have started yet.
 
     def _fit_distributed(self, options: _core.Options, datasets: dict[str, Any], verbose: bool) -> Result:
         if not all(map(is_ray_dataset, datasets.values())):
@@ -321,11 +308,16 @@ class _Ray(Cluster):
 
         self._check_workers(options)
         out = self.out and os.path.abspath(self.out)
-        return _ray_data.fit(datasets, cli_arguments(options), self.workers, new_token(), out, self.resume, verbose)
+        _ray_data.connect()
+        return _ray_data.fit(
+            datasets, cli_arguments(options), self.workers, new_token(), out, self.resume, verbose, self._timeout
+        )
 
 
-def ray(workers: int, *, out: str | PathLike[str] | None = None, resume: bool = False) -> Cluster:
-    """Returns a cluster on the Ray cluster that this process belongs to.
+def ray(
+    workers: int, *, out: str | PathLike[str] | None = None, resume: bool = False, placement_timeout: float = 30.0
+) -> Cluster:
+    """Returns a cluster on the Ray cluster that this process belongs to, or on a new local Ray instance.
 
     The package must be installed on all nodes. Rank 0 runs on this machine, and the other ranks run as Ray tasks with
     one CPU each. If the data is a Ray dataset, all ranks run on the cluster, and `out` must be on shared storage.
@@ -336,5 +328,7 @@ def ray(workers: int, *, out: str | PathLike[str] | None = None, resume: bool = 
         The number of workers.
     out, resume
         As for `processes`.
+    placement_timeout
+        The time in seconds to wait for the workers' CPUs. Raise it if an autoscaler must first add nodes.
     """
-    return _Ray(workers, out, resume)
+    return _Ray(workers, out, resume, placement_timeout)

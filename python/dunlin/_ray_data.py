@@ -1,7 +1,15 @@
-"""Training on a Ray dataset. Every rank is an actor, and the driver handles only references to the blocks."""
+"""Training on Ray. All ranks reserve their CPUs together, and a rank other than 0 is restarted if it fails.
+
+With data on the driver, rank 0 runs there and the other ranks are tasks. With a Ray dataset, every rank is an actor,
+and the driver handles only references to the blocks.
+"""
 
 from __future__ import annotations
 
+import os
+import warnings
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from typing import Any
 
 import ray
@@ -9,9 +17,84 @@ from ray.util.placement_group import placement_group, remove_placement_group
 from ray.util.scheduling_strategies import PlacementGroupSchedulingStrategy
 
 from ._partitions import Result, Spool, free_port
+from ._subprocess import INTERRUPTED, CliProcess, find_cli
 
-#: The time in seconds to wait for one free CPU per worker, which an autoscaler may first have to provide.
-PLACEMENT_TIMEOUT = 300.0
+#: The number of times that a failed rank is restarted.
+_MAX_RESTARTS = 3
+#: The time in seconds that a canceled task has to end its CLI process.
+_CANCEL_TIMEOUT = 30.0
+
+
+def connect() -> None:
+    """Connects to Ray unless the caller has. A Ray instance that this starts reports no usage statistics."""
+    if not ray.is_initialized():
+        os.environ.setdefault("RAY_USAGE_STATS_ENABLED", "0")
+        ray.init()
+
+
+@contextmanager
+def _reserve_cpus(count: int, timeout: float) -> Iterator[list[Any]]:
+    """Reserves `count` CPUs, all or none, and yields a scheduling strategy for each."""
+    if count == 0:
+        yield []
+        return
+    group = placement_group([{"CPU": 1}] * count, strategy="SPREAD")
+    try:
+        if not group.wait(timeout):
+            free, total = (cpus.get("CPU", 0) for cpus in (ray.available_resources(), ray.cluster_resources()))
+            raise RuntimeError(
+                f"{count} workers need one CPU each, but only {free:g} of Ray's {total:g} were free after {timeout:g} "
+                "seconds; use fewer workers, add nodes, or raise placement_timeout to wait for an autoscaler"
+            )
+        yield [PlacementGroupSchedulingStrategy(group, index) for index in range(count)]
+    finally:
+        remove_placement_group(group)  # This also ends its tasks and actors.
+
+
+def leader_variables() -> dict[str, str]:
+    """Returns the environment variables that place rank 0 on this node."""
+    host = ray.util.get_node_ip_address()
+    return {"MASTER_ADDR": host, "DUNLIN_PORT": str(free_port(host))}
+
+
+def _run_rank(arguments: list[str], variables: dict[str, str]) -> None:
+    """Runs the CLI, and raises `RuntimeError` if it is killed or fails in a way that a restart may fix."""
+    process = CliProcess([find_cli(), *arguments], variables, [], verbose=False)
+    process.wait(None)
+    if process.exit_code not in (0, INTERRUPTED):
+        raise process.error()
+
+
+@contextmanager
+def worker_tasks(arguments: list[str], variables: dict[str, str], workers: int, timeout: float) -> Iterator[None]:
+    """Runs the CLI with `arguments` as ranks 1 to `workers` - 1, while the body runs rank 0."""
+    with _reserve_cpus(workers - 1, timeout) as placements:
+        check = ray.remote(find_cli)  # Fails early if the package is missing on a node.
+        ray.get([check.options(scheduling_strategy=placement).remote() for placement in placements])
+        task = ray.remote(max_retries=_MAX_RESTARTS, retry_exceptions=[RuntimeError])(_run_rank)
+        ranks = [
+            task.options(scheduling_strategy=placement).remote(arguments, {**variables, "RANK": str(rank)})
+            for rank, placement in enumerate(placements, 1)
+        ]
+        try:
+            yield
+        finally:
+            _end_tasks(ranks)
+
+
+def _end_tasks(ranks: list[Any]) -> None:
+    """Cancels the tasks of ranks 1 and up, which may be waiting to rejoin, and warns about those that failed."""
+    for task in ranks:
+        ray.cancel(task)
+    ended, _ = ray.wait(ranks, num_returns=len(ranks), timeout=_CANCEL_TIMEOUT) if ranks else ([], [])
+    for task in ended:
+        try:
+            ray.get(task)
+        except ray.exceptions.RayError as error:
+            cause = getattr(error, "cause", error)
+            # Rank 0 reports invalid input itself.
+            if not isinstance(cause, ray.exceptions.TaskCancelledError | ValueError):
+                warnings.warn(f"rank {ranks.index(task) + 1} failed: {cause}", RuntimeWarning, stacklevel=1)
 
 
 class _Rank:
@@ -25,12 +108,14 @@ class _Rank:
 
     def address(self) -> dict[str, str]:
         """Returns the environment variables that make this rank the leader."""
-        host = ray.util.get_node_ip_address()
-        return {"MASTER_ADDR": host, "MASTER_PORT": str(free_port(host))}
+        return leader_variables()
 
-    def train(self, *arguments: Any) -> Result | None:
-        """Calls `Spool.train`."""
+    def train(self, restarts: int, *arguments: Any) -> Result | None:
+        """Calls `Spool.train`, and calls it again up to `restarts` times if the CLI is killed or fails."""
         with self._spool:
+            for _ in range(restarts):
+                with suppress(RuntimeError):
+                    return self._spool.train(*arguments)
             return self._spool.train(*arguments)
 
 
@@ -42,33 +127,26 @@ def fit(
     out: str | None,
     resume: bool,
     verbose: bool,
+    timeout: float,
 ) -> Result:
     """Runs the CLI with `arguments` on the training and test `datasets`. Block i goes to rank i modulo `workers`."""
     # The datasets are computed first, because their tasks need the CPUs that the ranks reserve.
     blocks = {name: list(enumerate(dataset.to_arrow_refs())) for name, dataset in datasets.items()}
-    group = placement_group([{"CPU": 1}] * workers, strategy="SPREAD")
-    try:
-        if not group.wait(PLACEMENT_TIMEOUT):
-            raise RuntimeError(
-                f"{workers} workers need one CPU each, but only {ray.available_resources().get('CPU', 0):g} were free "
-                f"after {PLACEMENT_TIMEOUT:g} seconds; use fewer workers or add nodes"
-            )
+    with _reserve_cpus(workers, timeout) as placements:
         actor = ray.remote(num_cpus=1)(_Rank)
-        ranks = [
-            actor.options(scheduling_strategy=PlacementGroupSchedulingStrategy(group, rank)).remote()
-            for rank in range(workers)
-        ]
+        ranks = [actor.options(scheduling_strategy=placement).remote() for placement in placements]
         shares = [{name: indexed[rank::workers] for name, indexed in blocks.items()} for rank in range(workers)]
-        ray.get([ranks[rank].write.remote(rank, share) for rank, share in enumerate(shares)])
-        variables = {"WORLD_SIZE": str(workers), **ray.get(ranks[0].address.remote()), **token}
-        runs = [
-            ranks[rank].train.remote(arguments, {**variables, "RANK": str(rank)}, out, resume, verbose)
-            for rank in range(workers)
-        ]
-        # Rank 0 recovers from the failure of another rank, or reports it.
-        result: Result = ray.get(runs[0])
+        try:
+            ray.get([ranks[rank].write.remote(rank, share) for rank, share in enumerate(shares)])
+            variables = {"WORLD_SIZE": str(workers), **ray.get(ranks[0].address.remote()), **token}
+            runs = [
+                ranks[rank].train.remote(
+                    _MAX_RESTARTS if rank else 0, arguments, {**variables, "RANK": str(rank)}, out, resume, verbose
+                )
+                for rank in range(workers)
+            ]
+            # Rank 0 recovers from the failure of another rank, or reports it.
+            result: Result = ray.get(runs[0])
+        except ray.exceptions.RayTaskError as error:
+            raise error.cause from None
         return result
-    except ray.exceptions.RayTaskError as error:
-        raise error.cause from None
-    finally:
-        remove_placement_group(group)  # This also ends the actors.

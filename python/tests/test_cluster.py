@@ -129,6 +129,7 @@ def test_invalid_clusters_are_rejected(monkeypatch: Any) -> None:
         (lambda: dunlin.processes(0), "at least 1"),
         (lambda: dunlin.processes(2, resume=True), "out"),
         (lambda: dunlin.ssh(["# none"]), "one host name for each worker"),
+        (lambda: dunlin.ray(2, placement_timeout=0), "positive number of seconds"),
         (dunlin.from_env, "set RANK, WORLD_SIZE"),
         (dunlin.slurm, "sbatch"),
     ]

@@ -1,6 +1,55 @@
 """The checks of `test_ray.py`, which sets the environment that keeps Ray off the network. Do not run this directly."""
 
 import os
+import threading
+import time
+import warnings
+from contextlib import contextmanager
+from pathlib import Path
+
+
+def find_rank(rank):
+    """Returns the CLI process of `rank` in this script's Ray instance, or `None`."""
+    import psutil
+
+    for process in psutil.Process().children(recursive=True):
+        try:
+            if process.name() == "dunlin" and process.environ().get("RANK") == str(rank):
+                return process
+        except psutil.Error:  # The process has exited.
+            continue
+    return None
+
+
+@contextmanager
+def killing_rank_1(out):
+    """Kills rank 1 of the run in `out` during training, and interrupts the run once that rank has rejoined."""
+    events, has_rejoined = Path(out, "events.jsonl"), threading.Event()
+
+    def starts_with_two_workers():
+        lines = events.read_text().splitlines() if events.exists() else []
+        return sum('"event":"started"' in line and '"workers":2' in line for line in lines)
+
+    def wait_for_start(count):
+        deadline = time.monotonic() + 120
+        while starts_with_two_workers() < count and time.monotonic() < deadline:
+            time.sleep(0.05)
+        return starts_with_two_workers() >= count
+
+    def inject():
+        try:
+            if wait_for_start(1):
+                find_rank(1).kill()
+                if wait_for_start(2):
+                    has_rejoined.set()
+        finally:
+            find_rank(0).terminate()
+
+    thread = threading.Thread(target=inject, daemon=True)
+    thread.start()
+    yield
+    thread.join()
+    assert has_rejoined.is_set()
 
 
 def main():
@@ -11,15 +60,26 @@ def main():
     import pytest
     import ray
     import ray.data
-    from dunlin import _ray_data
     from test_cluster import assert_same_run, make_case
 
-    ray.init(num_cpus=2, include_dashboard=False, _node_ip_address="127.0.0.1")
+    warnings.filterwarnings("error", r"rank \d+ failed")
+
+    # The first run starts Ray. It does so only if Dunlin has turned usage reporting off.
+    def init_on_loopback(init=ray.init):
+        assert os.environ.get("RAY_USAGE_STATS_ENABLED") == "0"
+        init(num_cpus=2, include_dashboard=False, _node_ip_address="127.0.0.1")
+
+    ray.init = init_on_loopback
+    del os.environ["RAY_USAGE_STATS_ENABLED"]
 
     # Arrays on the driver.
     model, data, settings = make_case("ratings")
     run = dunlin.train(model, data, epochs=3, set=settings, cluster=dunlin.ray(3))
     assert_same_run(run, dunlin.train(model, data, workers=3, lanes=3, epochs=3, set=settings))
+    with killing_rank_1("arrays"), pytest.raises(KeyboardInterrupt):
+        dunlin.train(model, data, epochs=10**7, set=settings, cluster=dunlin.ray(2, out="arrays"))
+    with pytest.raises(RuntimeError, match=r"3 workers need one CPU each, but only \d of Ray's 2 were free"):
+        dunlin.train(model, data, cluster=dunlin.ray(4, placement_timeout=0.5))
 
     # A dataset gives the model of its concatenated blocks. The tenth and later blocks test their order.
     random = np.random.default_rng(1)
@@ -39,9 +99,10 @@ def main():
         dunlin.train("logistic", dataset, label="nowhere", cluster=dunlin.ray(2))
     with pytest.raises(ValueError, match=r"needs cluster=dunlin\.ray"):
         dunlin.train("logistic", dataset, **options)
-    _ray_data.PLACEMENT_TIMEOUT = 0.5
     with pytest.raises(RuntimeError, match="3 workers need one CPU each"):
-        dunlin.train("logistic", dataset, **options, cluster=dunlin.ray(3))
+        dunlin.train("logistic", dataset, **options, cluster=dunlin.ray(3, placement_timeout=0.5))
+    with killing_rank_1("dataset"), pytest.raises(KeyboardInterrupt):
+        dunlin.train("softmax", dataset, **options, epochs=10**7, cluster=dunlin.ray(2, out="dataset"))
     ray.shutdown()
 
 
