@@ -1,4 +1,4 @@
-"""Checks the Kubernetes manifest in the documentation."""
+"""Checks that the example Kubernetes manifest is consistent. `long/test_kubernetes_job.py` runs it."""
 
 from pathlib import Path
 from typing import Any
@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 import yaml
 
-MANIFEST = Path(__file__).parents[2] / "docs" / "kubernetes.yaml"
+MANIFEST = Path(__file__).parents[2] / "examples" / "kubernetes.yaml"
 
 
 @pytest.fixture
@@ -31,9 +31,3 @@ def test_pods_can_discover_each_other(resources: Any) -> None:
     assert index == "metadata.annotations['batch.kubernetes.io/job-completion-index']"
     # Every mounted volume is defined.
     assert {mount["name"] for mount in container["volumeMounts"]} == {volume["name"] for volume in pod["volumes"]}
-
-
-def test_manifest_matches_the_kubernetes_schema(resources: Any) -> None:
-    schemas = pytest.importorskip("kubernetes_validate")  # 22 MB, so `check` does not install it.
-    for resource in resources:
-        schemas.validate(resource, "1.37", strict=True)

@@ -1,5 +1,5 @@
-# Trains one model on four workers. The headless Service gives the Job's pods the DNS names that they use to find each other.
-# Replace the image, which must contain `dunlin`, the training command and the volume claim. The volume holds the data and the run
+# Trains one model on four pods, which find each other through the headless Service. Needs Kubernetes 1.31 or later.
+# Replace the image (see Dockerfile), the training options and the volume claim. The volume holds the data and the run
 # directory. All pods mount it, so the claim must be ReadWriteMany.
 apiVersion: v1
 kind: Service
@@ -20,15 +20,34 @@ spec:
   completions: 4
   parallelism: 4
   backoffLimit: 20
+  podFailurePolicy:
+    rules:
+      # Evictions, preemptions and lost nodes do not count toward backoffLimit.
+      - action: Ignore
+        onPodConditions:
+          - type: DisruptionTarget
+      # Nor do the pods that exit because another was evicted (3) or lost (4).
+      - action: Ignore
+        onExitCodes: {operator: In, values: [3, 4]}
+      # A restart cannot fix invalid input (2) or divergence (5).
+      - action: FailJob
+        onExitCodes: {operator: In, values: [2, 5]}
+  # The run is complete when rank 0 succeeds. Kubernetes then deletes any replacement that is still waiting to join.
+  successPolicy:
+    rules:
+      - succeededIndexes: "0"
   template:
     spec:
       subdomain: dunlin
       restartPolicy: Never
       terminationGracePeriodSeconds: 60
+      securityContext:
+        fsGroup: 10001 # lets the image's user write to the volume
       containers:
         - name: dunlin
           image: registry.example/dunlin
-          command: [dunlin, train, mf, --train=/data/ratings.csv, --cluster=env, --out=/data/run, --resume]
+          command: [dunlin, train, --cluster=env, --min-workers=1, --resume]
+          args: [mf, --train=/data/ratings.csv, --out=/data/run]
           env:
             - name: RANK
               valueFrom:
