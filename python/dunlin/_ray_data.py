@@ -148,5 +148,8 @@ def fit(
             # Rank 0 recovers from the failure of another rank, or reports it.
             result: Result = ray.get(runs[0])
         except ray.exceptions.RayTaskError as error:
+            # Ray replaces the `KeyboardInterrupt` of an interrupted run.
+            if isinstance(error.cause, ray.exceptions.TaskCancelledError):
+                raise KeyboardInterrupt("the run was interrupted by a signal to one of its ranks") from None
             raise error.cause from None
         return result
