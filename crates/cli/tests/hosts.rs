@@ -100,6 +100,64 @@ fn data_on_rank_0_is_staged_to_other_hosts() {
     );
 }
 
+/// Starts a rank of a launcher that sets `variables`, which are `NAME=VALUE` pairs. Rank 0 listens at `address`.
+fn start_launched(dir: &TestDir, address: &str, variables: &str, extra_flags: &str) -> Child {
+    let (host, port) = address.rsplit_once(':').unwrap();
+    Command::new(env!("CARGO_BIN_EXE_dunlin"))
+        .args(format!("{RUN} --cluster env --quiet {extra_flags}").split_whitespace())
+        .envs(variables.split(' ').filter_map(|pair| pair.split_once('=')))
+        .envs([("MASTER_ADDR", host), ("MASTER_PORT", port)])
+        .current_dir(dir.path("a"))
+        .stdin(Stdio::null())
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped())
+        .spawn()
+        .unwrap()
+}
+
+#[test]
+fn rank_of_another_slurm_step_is_rejected() {
+    let (dir, address) = (hosts(), addresses(1).remove(0));
+    let start = |step: usize, rank: usize| {
+        let variables =
+            format!("SLURM_JOB_ID=9 SLURM_STEP_ID={step} SLURM_PROCID={rank} SLURM_STEP_NUM_TASKS=2");
+        start_launched(&dir, &address, &variables, "--epochs 2")
+    };
+    let leader = start(0, 0);
+    let [stranger] = wait_all([start(1, 1)]);
+    assert!(stderr_of(&stranger).contains("step 9.1, but this run is step 9.0"), "{}", stderr_of(&stranger));
+    for rank in wait_all([leader, start(0, 1)]) {
+        assert!(rank.status.success(), "{}", stderr_of(&rank));
+    }
+}
+
+/// A Kubernetes Job replaces an evicted pod only if it does not exit with code 0.
+#[test]
+fn launched_rank_that_leaves_exits_as_interrupted() {
+    let (dir, address) = (hosts(), addresses(1).remove(0));
+    let flags = "--epochs 100000 --slow random:1:20 --min-workers 1 --out o";
+    let [leader, worker] =
+        [0, 1].map(|rank| start_launched(&dir, &address, &format!("RANK={rank} WORLD_SIZE=2"), flags));
+    let clock = Clock::start();
+    let wait_for_workers = |workers: usize| loop {
+        let events = std::fs::read_to_string(dir.path("a/o/events.jsonl")).unwrap_or_default();
+        let latest_run = events.rsplit(r#""event":"started""#).next().unwrap();
+        if latest_run.contains(&format!(r#""workers":{workers},"#)) && latest_run.contains("evaluated") {
+            break;
+        }
+        assert!(clock.now().seconds() < TIMEOUT_SECONDS, "timed out waiting for {workers} workers: {events}");
+        sleep(Duration::from_millis(5));
+    };
+    wait_for_workers(2);
+    kill_process(Pid::from_child(&worker), Signal::TERM).unwrap();
+    let [worker] = wait_all([worker]);
+    wait_for_workers(1);
+    kill_process(Pid::from_child(&leader), Signal::TERM).unwrap();
+    let [leader] = wait_all([leader]);
+    assert_eq!([worker.status.code(), leader.status.code()], [Some(3); 2], "{}", stderr_of(&worker));
+    assert!(stderr_of(&worker).contains("has left the run"), "{}", stderr_of(&worker));
+}
+
 #[test]
 fn mismatched_data_is_rejected_with_the_host_name() {
     let dir = hosts();

@@ -31,21 +31,22 @@ pub(crate) fn log_stop_request(message: &str) {
     log_line(&format!("dunlin: {message}{hint}"));
 }
 
-/// Installs the signal handlers in the process that the user started.
-pub(crate) fn install() {
-    install_handlers(true);
+/// Installs the signal handlers in the process that the user started. The process exits with
+/// `drain_exit_code` if a drain times out.
+pub(crate) fn install(drain_exit_code: u8) {
+    install_handlers(true, drain_exit_code);
 }
 
 /// Installs the signal handlers in a launcher, which forwards and logs stop requests itself.
 pub(crate) fn install_in_launcher() {
-    install_handlers(false);
+    install_handlers(false, 0);
 }
 
 /// Installs the signal handlers if this process is a rank started by `--cluster processes`. The rank stops
 /// like any other, but only its parent logs the request.
 pub(crate) fn install_in_child() {
     if std::env::var_os(RANK_VARIABLE).is_some() {
-        install_handlers(false);
+        install_handlers(false, 0);
     }
 }
 
@@ -57,7 +58,7 @@ fn enabled_signals() -> Vec<i32> {
         .collect()
 }
 
-fn install_handlers(is_main_process: bool) {
+fn install_handlers(is_main_process: bool, drain_exit_code: u8) {
     static ONCE: Once = Once::new();
     ONCE.call_once(|| {
         let Ok(mut signals) = Signals::new(enabled_signals()) else { return }; // the default action then terminates the process
@@ -78,7 +79,7 @@ fn install_handlers(is_main_process: bool) {
                 if control.should_drain(signal == SIGINT) {
                     if control.request_drain() {
                         log_stop_request("leaving the run, which will continue");
-                        std::thread::spawn(move || enforce_drain_timeout(&timeouts));
+                        std::thread::spawn(move || enforce_drain_timeout(&timeouts, drain_exit_code));
                     }
                     continue;
                 }
@@ -107,11 +108,11 @@ fn enforce_stop_timeout(timeouts: &Timeouts) {
 
 /// Exits the process if it cannot drain within the grace period. The other ranks then recover as from a
 /// failure.
-fn enforce_drain_timeout(timeouts: &Timeouts) {
+fn enforce_drain_timeout(timeouts: &Timeouts, exit_code: u8) {
     sleep(Duration::from_secs_f64(timeouts.stop_grace));
     if try_abandon_run().is_some() {
         log_line("dunlin: drain timed out; exiting, and the other workers will repeat the current clock");
-        std::process::exit(0);
+        std::process::exit(exit_code.into());
     }
 }
 

@@ -91,6 +91,14 @@ pub fn from_env() -> Result<Option<LauncherEnv>> {
     detect_launcher(&|name| std::env::var(name).ok().filter(|text| !text.is_empty()))
 }
 
+/// Returns the Slurm step, as `JOB.STEP`, that started this process as `rank` of `ranks`. Returns `None` if
+/// the process has its position from elsewhere, in which case its peers may belong to other steps.
+pub(crate) fn slurm_step(rank: usize, ranks: usize) -> Option<String> {
+    from_env().ok()?.filter(|env| (env.by, env.rank, env.ranks) == ("Slurm", rank, ranks))?;
+    let [job, step] = ["SLURM_JOB_ID", "SLURM_STEP_ID"].map(|name| std::env::var(name).ok());
+    Some(format!("{}.{}", job?, step?))
+}
+
 fn detect_launcher(lookup: EnvLookup) -> Result<Option<LauncherEnv>> {
     let is_set = |launcher: &&Launcher| lookup(launcher.rank).is_some() && lookup(launcher.ranks).is_some();
     let Some(launcher) = LAUNCHERS.iter().find(is_set) else { return Ok(None) };

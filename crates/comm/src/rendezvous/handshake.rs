@@ -58,6 +58,7 @@ pub(crate) struct Hello {
     /// The name of the sender's job, or empty if unknown.
     pub(crate) job: String,
     pub(crate) label: String,
+    slurm_step: Option<String>,
 }
 
 /// The reply of rank 0 to an admitted process. The job is in the body of the frame.
@@ -92,6 +93,8 @@ pub(crate) struct Identity {
     pub(crate) job: String,
     /// See [`Hosts::label`](crate::Hosts::label).
     pub(crate) label: String,
+    /// The Slurm step that started all ranks, if one did. The steps of a job often share a token and a port.
+    pub(crate) slurm_step: Option<String>,
     /// Whether connections use TLS, authenticated with the token.
     pub(crate) uses_tls: bool,
     /// Whether membership is dynamic, without a host list.
@@ -113,6 +116,7 @@ impl Identity {
             address,
             job,
             label,
+            slurm_step: None,
             uses_tls,
             is_dynamic,
         }
@@ -130,6 +134,7 @@ impl Identity {
             address: self.address.clone(),
             job: self.job.clone(),
             label: self.label.clone(),
+            slurm_step: self.slurm_step.clone(),
         }
     }
 
@@ -143,6 +148,14 @@ impl Identity {
         }
         if hello.token != self.token {
             return Some("its token does not match the token of this run".into());
+        }
+        if let (Some(step), Some(local_step)) = (&hello.slurm_step, &self.slurm_step)
+            && step != local_step
+        {
+            return Some(format!(
+                "it belongs to the Slurm step {step}, but this run is step {local_step}; unset MASTER_PORT \
+                 and DUNLIN_PORT, or give each step its own port"
+            ));
         }
         if *size != self.size {
             return Some(format!("it expects {size} ranks, but this run has {}", self.size));

@@ -363,6 +363,7 @@ impl Hosts {
             address,
             job: job.into(),
             label: self.label.clone(),
+            slurm_step: self.rank.and_then(|rank| environment::slurm_step(rank, self.meets?)),
             uses_tls: self.is_remote(&resolved) && !self.insecure,
             is_dynamic: self.is_dynamic(),
             ..Identity::new(state.node, rank, self.size(), self.token.clone())

@@ -7,8 +7,8 @@ use crate::console::log_line;
 use crate::control::RunControl;
 use crate::{output_paths, signals};
 use dunlin::algorithm::StrategyKind;
-use dunlin::comm::Cluster;
 use dunlin::comm::rendezvous::environment::LauncherEnv;
+use dunlin::comm::{Cluster, RankFailure};
 use dunlin::isa::{self, Isa};
 use dunlin::model::{Model, default_eval_every};
 use dunlin::run::Run;
@@ -97,9 +97,17 @@ impl ValidatedRun {
             _ if control.was_interrupted() => {
                 Err(Error::Interrupted("interrupted; see the output of rank 0 for how to resume".into()))
             }
+            _ if control.is_draining() && self.drain_exit_code() != 0 => {
+                Err(Error::Interrupted("this rank has left the run, which continues without it".into()))
+            }
             _ if control.is_draining() => Ok(Completion::Drained),
             _ => Ok(Completion::Follower),
         }
+    }
+
+    /// Returns the exit code of a rank that leaves the run. A scheduler replaces a rank only if it fails.
+    fn drain_exit_code(&self) -> u8 {
+        if matches!(self.backend, ClusterSpec::Env(_)) { RankFailure::INTERRUPTED } else { 0 }
     }
 
     /// Loads the data and trains, logging the detected data format if `log_format` is set.
@@ -116,7 +124,7 @@ impl ValidatedRun {
             return self.load_and_train(output, log_format, control);
         }
         limit_isa(self.isa.as_deref())?;
-        signals::install();
+        signals::install(self.drain_exit_code());
         if let (Some(out), false) = (&run.out, self.is_multi_host()) {
             output_paths::check_directory("--out", out)?;
         }
