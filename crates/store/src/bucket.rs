@@ -2,6 +2,8 @@
 //! versions of objects.
 
 mod failure;
+#[cfg(any(test, feature = "mock"))]
+pub mod mock;
 mod object_reader;
 mod provider;
 mod transport;
@@ -10,7 +12,6 @@ mod writes;
 pub use failure::{Failure, RequestResult};
 pub use object_reader::ObjectReader;
 pub use provider::Provider;
-pub(crate) use provider::Settings;
 pub use transport::Outcome;
 
 use crate::process_local::ProcessLocal;
@@ -21,7 +22,7 @@ use futures_util::stream::BoxStream;
 use object_store::list::PaginatedListOptions;
 use object_store::path::Path;
 use object_store::{GetOptions, ObjectMeta};
-use provider::Client;
+use provider::{Client, Settings};
 use std::collections::HashMap;
 use std::ops::Range;
 use std::sync::Arc;

@@ -214,7 +214,7 @@ impl<S: Storage, T: Serialize + DeserializeOwned> CommitLog<S, T> {
     pub fn check(&self) -> Result<()> {
         let Leadership { term, node, position } = self.leadership()?;
         if self.read(*term)?.is_none_or(|takeover| takeover.node != *node) {
-            return Err(Error::Damaged(format!("{} was deleted or replaced during the run", key(*term))));
+            return Err(Error::Damaged(format!("{}: it was deleted or moved during the run", key(*term))));
         }
         let mut next = position + 1;
         while let Some(occupant) = self.storage.get(&key(next))? {
@@ -256,6 +256,11 @@ impl<S: Storage, T: Serialize + DeserializeOwned> CommitLog<S, T> {
             format!("another leader{successor} has taken over the run, so this one stops writing to it");
         Err(comm::Error::deposed(text).into())
     }
+}
+
+/// Returns whether `name` is the file name of a record.
+pub(crate) fn is_record(name: &str) -> bool {
+    name.strip_suffix(".json").is_some_and(|number| number.len() == 10 && number.parse::<u64>().is_ok())
 }
 
 fn key(position: u64) -> String {

@@ -47,6 +47,14 @@ impl EventFile {
         }))
     }
 
+    /// Returns whether the file `name` exists.
+    ///
+    /// # Errors
+    /// Returns the errors of [`Storage::get`].
+    pub fn exists(store: &Store, name: &str) -> Result<bool> {
+        Ok(store.size(name)?.is_some() || store.local_dir().is_none() && segments::exists(store, name)?)
+    }
+
     /// Returns the contents of the file `name`, or `None` if it does not exist.
     ///
     /// # Errors

@@ -34,8 +34,6 @@
 pub mod bucket;
 mod commit_log;
 mod event_file;
-#[cfg(any(test, feature = "mock"))]
-pub mod mock;
 mod process_local;
 mod run;
 mod store;
@@ -44,8 +42,10 @@ mod tests;
 mod unique;
 
 pub use bucket::is_url;
+#[cfg(any(test, feature = "mock"))]
+pub use bucket::mock;
 pub use commit_log::{CommitLog, Record, is_deposed};
 pub use event_file::EventFile;
 pub use process_local::ProcessLocal;
-pub use run::{Checkpoint, RunReader, RunWriter, Series, Staged};
+pub use run::{Checkpoint, RunReader, RunWriter, Series, Staged, Takeover};
 pub use store::{Storage, Store};

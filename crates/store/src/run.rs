@@ -18,7 +18,7 @@ mod reader;
 mod writer;
 
 pub use reader::{Checkpoint, RunReader};
-pub use writer::{RunWriter, Staged};
+pub use writer::{RunWriter, Staged, Takeover};
 
 use crate::commit_log::{self, CommitLog};
 use crate::store::Store;
@@ -115,14 +115,18 @@ type RunLog = CommitLog<Store, Published>;
 /// # Errors
 /// Returns [`Error::Damaged`] if the start of the log is missing, which would make the run look empty.
 fn open_log(store: &Store) -> Result<(RunLog, Published)> {
+    let directory = store.join(commit_log::DIRECTORY);
+    if directory.local_dir().is_some_and(|path| path.is_file()) {
+        return Err(Error::Usage(format!(
+            "{directory}: a run needs this name for its commit log; rename the file"
+        )));
+    }
     let mut log = RunLog::new(store.clone());
-    let has_records =
-        || store.list(commit_log::DIRECTORY).map(|names| names.iter().any(|name| name.ends_with(".json")));
+    let has_records = || directory.list("").map(|names| names.iter().any(|name| commit_log::is_record(name)));
     // The second search finds a first record that was written during the listing.
     if log.end()? == 0 && has_records()? && log.end()? == 0 {
         return Err(Error::Damaged(format!(
-            "{}: the first records are missing; restore them, and exempt the run from any rule that expires old files",
-            store.join(commit_log::DIRECTORY)
+            "{directory}: the first records are missing; restore them, and exempt the run from any rule that expires old files"
         )));
     }
     let published = log.tail()?.map(|record| record.payload).unwrap_or_default();

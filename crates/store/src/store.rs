@@ -13,7 +13,7 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-/// The object with which [`Store::check_conditional_writes`] tests a store.
+/// The prefix of the object with which [`Store::check_conditional_writes`] tests a store.
 const PROBE_PREFIX: &str = ".dunlin-probe-";
 
 /// The operations that a [`CommitLog`](crate::CommitLog) needs. Keys are relative and `/`-separated. A read sees every
@@ -77,6 +77,12 @@ impl Store {
         let Some(url) = location.to_str().filter(|location| is_url(location)) else {
             return Ok(Store { location: location.into(), is_remote: false });
         };
+        // The message omits the URL, whose query could be a shared access signature.
+        if url.contains('?') {
+            return Err(Error::Usage(
+                "the URL of a run must not contain '?'; pass credentials in environment variables".into(),
+            ));
+        }
         Bucket::open(url)?;
         Ok(Store { location: url.trim_end_matches('/').into(), is_remote: true })
     }

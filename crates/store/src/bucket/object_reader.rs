@@ -31,21 +31,25 @@ impl ObjectReader {
     /// Opens the `bytes` of the object `name`, which must have the `expected` version, and receives the first of them.
     pub fn open(name: &str, expected: Metadata, bytes: Range<u64>) -> Result<ObjectReader> {
         let (bucket, key) = Bucket::open(name)?;
-        let mut reader = ObjectReader {
+        let mut reader = ObjectReader::new(bucket, key.into(), expected, bytes);
+        reader.fill().map_err(|failure| failure.into_error(name))?;
+        Ok(reader)
+    }
+
+    pub(crate) fn new(bucket: Bucket, key: String, expected: Metadata, bytes: Range<u64>) -> ObjectReader {
+        ObjectReader {
             bucket,
-            key: key.into(),
+            key,
             remaining: bytes.start..bytes.end.min(expected.bytes),
             expected,
             request_bytes: FIRST_REQUEST_BYTES,
             download: None,
             buffer: Bytes::new(),
-        };
-        reader.fill().map_err(|failure| failure.into_error(name))?;
-        Ok(reader)
+        }
     }
 
-    /// Receives more bytes if the buffer is empty and the range has not ended.
-    fn fill(&mut self) -> RequestResult<()> {
+    /// Receives more bytes if the buffer is empty and the range has not ended. It can be called again after an error.
+    pub(crate) fn fill(&mut self) -> RequestResult<()> {
         while self.buffer.is_empty() && !self.remaining.is_empty() {
             let (mut download, requested) = match self.download.take() {
                 Some(current) => current,

@@ -1,8 +1,8 @@
 //! The supported object stores and their configuration from environment variables.
 
-use super::transport::Connector;
 #[cfg(any(test, feature = "mock"))]
-use crate::mock::settings as mock_settings;
+use super::mock::settings as mock_settings;
+use super::transport::Connector;
 use object_store::aws::AmazonS3Builder;
 use object_store::azure::MicrosoftAzureBuilder;
 use object_store::gcp::GoogleCloudStorageBuilder;
@@ -45,7 +45,7 @@ pub(super) trait Client: ObjectStore + PaginatedListStore + MultipartStore {}
 impl<T: ObjectStore + PaginatedListStore + MultipartStore> Client for T {}
 
 /// The names and values of environment variables.
-pub(crate) type Settings = Vec<(String, String)>;
+pub(super) type Settings = Vec<(String, String)>;
 
 /// A kind of object store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -79,7 +79,7 @@ impl Provider {
         }
     }
 
-    pub(crate) fn endpoint_variable(self) -> &'static str {
+    pub(super) fn endpoint_variable(self) -> &'static str {
         match self {
             Provider::S3 => "AWS_ENDPOINT_URL",
             Provider::Gcs => "GOOGLE_BASE_URL",

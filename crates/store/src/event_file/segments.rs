@@ -59,6 +59,10 @@ fn merged_key(start: u64, length: u64) -> String {
     format!("merged/{:010}-{:010}.json", start + 1, start + length)
 }
 
+pub(super) fn exists(store: &Store, name: &str) -> Result<bool> {
+    Ok(Segments::new(store, name).log.end()? > 0)
+}
+
 /// Returns the contents of the file `name`. They follow those of an ordinary object of that name, which exists if the
 /// run was copied from a local directory.
 pub(super) fn read(store: &Store, name: &str) -> Result<Option<Vec<u8>>> {

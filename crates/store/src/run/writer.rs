@@ -19,9 +19,26 @@ use std::sync::{Arc, Mutex};
 pub struct RunWriter {
     store: Store,
     series: Series,
-    term: u64,
+    takeover: Takeover,
     next_sequence: Arc<AtomicU64>,
     state: Arc<Mutex<(RunLog, Published)>>,
+}
+
+/// The identity of a [`RunWriter`], which can be sent to other processes.
+#[derive(Clone, Debug, serde::Serialize, serde::Deserialize)]
+pub struct Takeover {
+    term: u64,
+    node: String,
+}
+
+impl Takeover {
+    /// Returns whether `store` is the directory that was taken over, and not another one with the same name.
+    ///
+    /// # Errors
+    /// Returns an error if the store cannot be read.
+    pub fn is_recorded_in(&self, store: &Store) -> Result<bool> {
+        Ok(RunLog::new(store.clone()).read(self.term)?.is_some_and(|record| record.node == self.node))
+    }
 }
 
 /// A directory that is not valid until it is passed to [`RunWriter::commit`].
@@ -84,7 +101,13 @@ impl RunWriter {
             }
         }
         let (store, state) = (store.clone(), Arc::new(Mutex::new((log, published))));
-        Ok(RunWriter { store, series, term, next_sequence: Arc::default(), state })
+        Ok(RunWriter {
+            store,
+            series,
+            takeover: Takeover { term, node: takeover.node },
+            next_sequence: Arc::default(),
+            state,
+        })
     }
 
     /// Returns the run's directory.
@@ -94,7 +117,12 @@ impl RunWriter {
 
     /// Returns this leader's term.
     pub fn term(&self) -> u64 {
-        self.term
+        self.takeover.term
+    }
+
+    /// Returns this leader's identity.
+    pub fn takeover(&self) -> &Takeover {
+        &self.takeover
     }
 
     /// Checks that no other leader has taken over. This reads from the store.
@@ -122,7 +150,7 @@ impl RunWriter {
     }
 
     fn stage(&self, name: &str, main: Option<String>) -> Result<Staged> {
-        let id = Id { name: name.into(), term: self.term, sequence: self.next_sequence() };
+        let id = Id { name: name.into(), term: self.term(), sequence: self.next_sequence() };
         let directory = self.directory(main.is_none());
         let workspace = self.workspace(directory, id.sequence)?;
         let segments = [directory, workspace.as_ref().map_or("", Workspace::name), &id.to_string()];
@@ -223,7 +251,7 @@ impl RunWriter {
     /// that the next leader is certain to find it.
     fn workspace(&self, directory: &str, sequence: u64) -> Result<Option<Workspace>> {
         let parent = self.store.join(directory);
-        parent.local_dir().map(|parent| Workspace::create(parent, self.term, sequence)).transpose()
+        parent.local_dir().map(|parent| Workspace::create(parent, self.term(), sequence)).transpose()
     }
 
     /// Appends a record with the result of `change`, and returns that result.
@@ -259,7 +287,7 @@ impl RunWriter {
     /// Adds the run's location to an error of the log, which knows only keys.
     fn locate(&self, error: Error) -> Error {
         match error {
-            Error::Damaged(text) => Error::Damaged(format!("{}: {text}", self.store)),
+            Error::Damaged(text) => Error::Damaged(format!("cannot continue writing {}/{text}", self.store)),
             error if is_deposed(&error) => {
                 dunlin_error::comm::Error::deposed(format!("{}: {error}", self.store)).into()
             }

@@ -45,9 +45,9 @@ impl Remote {
         Ok(self.retry(|| self.bucket.head(&self.key))?.map(|object| object.bytes))
     }
 
-    pub(super) fn reader(&self) -> Result<Option<Box<dyn Read + Send>>> {
+    pub(super) fn reader(self) -> Result<Option<Box<dyn Read + Send>>> {
         let Some(object) = self.retry(|| self.bucket.head(&self.key))? else { return Ok(None) };
-        Ok(Some(Box::new(ObjectReader::open(&self.url, object, 0..u64::MAX)?)))
+        Ok(Some(Box::new(RetryingReader(ObjectReader::new(self.bucket, self.key, object, 0..u64::MAX)))))
     }
 
     fn prefix(&self) -> String {
@@ -125,6 +125,15 @@ impl Remote {
             Some(stored) if stored == sent => Ok(()),
             stored => Err(Failure::Truncated { sent, stored: stored.unwrap_or(0) }),
         }
+    }
+}
+
+struct RetryingReader(ObjectReader);
+
+impl Read for RetryingReader {
+    fn read(&mut self, out: &mut [u8]) -> std::io::Result<usize> {
+        retry(|| self.0.fill())?;
+        self.0.read(out)
     }
 }
 

@@ -3,7 +3,7 @@
 //! Clients in the same process find the server by the name of its bucket, and ignore the environment.
 #![allow(missing_docs, clippy::unwrap_used, reason = "test support")]
 
-use crate::bucket::{Provider, Settings};
+use super::provider::{Provider, Settings};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{TcpListener, TcpStream};
@@ -18,7 +18,7 @@ const PAGE_SIZE: usize = 3;
 static SETTINGS: Mutex<BTreeMap<String, Settings>> = Mutex::new(BTreeMap::new());
 
 /// Returns the settings for the URL `bucket` if it belongs to a [`MockStore`].
-pub(crate) fn settings(bucket: &str) -> Option<Settings> {
+pub(super) fn settings(bucket: &str) -> Option<Settings> {
     let settings = SETTINGS.lock().unwrap().get(bucket).cloned();
     assert!(settings.is_some() || !cfg!(test), "tests must use the bucket of a mock store");
     settings
