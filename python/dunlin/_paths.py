@@ -7,6 +7,7 @@ import re
 
 #: Matches a URL. It requires only one slash, because `pathlib` collapses `s3://bucket` to `s3:/bucket`.
 _URL = re.compile(r"[A-Za-z][A-Za-z0-9+.-]+:/")
+_STORE_URL = re.compile(r"(s3a?|gs|az|abfss?)://")
 _COLLAPSED_STORE_URL = re.compile(r"^(s3a?|gs|az|abfss?):/(?!/)")
 
 
@@ -25,3 +26,17 @@ def local_path(path: str | os.PathLike[str], argument: str) -> str:
                 "use a local directory or a mounted bucket, and copy the files separately"
             )
     return os.fspath(path)
+
+
+def run_location(path: str | os.PathLike[str], argument: str) -> str:
+    """Returns the directory or object store URL of a run, or raises a `ValueError` for any other URL."""
+    if _STORE_URL.match(url := input_path(str(path))):
+        return url
+    if _URL.match(url):
+        raise ValueError(f"{argument}={url!r} is an unsupported URL; use a local directory, s3://, gs:// or az://")
+    return local_path(path, argument)
+
+
+def absolute(location: str) -> str:
+    """Returns a form of the path or URL `location` that does not depend on the working directory."""
+    return location if _STORE_URL.match(location) else os.path.abspath(location)

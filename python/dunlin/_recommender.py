@@ -12,7 +12,7 @@ import numpy as np
 from . import _core, _data
 from ._ids import UNKNOWN, Ids, as_ids
 from ._messages import translate
-from ._paths import local_path
+from ._paths import local_path, run_location
 from ._train import Model, fit_ratings, load
 
 if TYPE_CHECKING:
@@ -203,12 +203,13 @@ class Recommender:
 
     @classmethod
     def load(cls, path: str | PathLike[str], *, seen: Any = None) -> Self:
-        """Loads a directory written by `save`, or the run directory of an `mf` or `implicit` model.
+        """Loads a directory written by `save`, or the run directory or URL of an `mf` or `implicit` model.
 
         `seen` holds the items that `recommend` excludes: files, or `(users, items)`. The default is the training data,
         which for a run directory are read again from their files, as `dunlin recommend` does. The IDs of a run
         directory are integers if all of them look like integers, and strings otherwise.
         """
+        path = path if os.path.isdir(path) else run_location(path, "path")
         is_saved = os.path.exists(os.path.join(path, _SETTINGS_FILE))
         loaded = cls._load_saved(path) if is_saved else cls._load_run(path)
         if (files := _data.file_list(seen)) is not None:

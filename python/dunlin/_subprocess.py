@@ -52,7 +52,7 @@ def fit(
             data = Path(directory, "data")
             _core.pack(options, train, test, data)
             arguments.append(f"--train={data}")
-        out = Path(cluster.out or Path(directory, "run"))
+        out = cluster.out or os.path.join(directory, "run")
         arguments += [f"--out={out}", "--events", "--quiet"]
         history: list[dict[str, Any]] = []
 
@@ -76,12 +76,12 @@ def fit(
         return _core.Trained.load(out, json.dumps(last_process.record))
 
 
-def _checkpoint_epochs(out: Path) -> int:
+def _checkpoint_epochs(out: str) -> int:
     """Returns the epoch count at which to end a run just after its last checkpoint, or 0 if it has none."""
-    names = sorted(path.name for path in out.glob("checkpoints/epochs-*"))
-    if not names:
+    name = _core.Trained.last_checkpoint(out)
+    if name is None:
         return 0
-    epochs, _, clocks = names[-1].removeprefix("epochs-").partition("+")
+    epochs, _, clocks = name.removeprefix("epochs-").partition("+")
     return max(1, int(epochs) + bool(clocks))
 
 

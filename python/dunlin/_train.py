@@ -17,7 +17,7 @@ from ._cluster import Cluster
 from ._messages import Code, ConvergenceWarning, python_errors, warn
 from ._options import ReadOptions, to_flags
 from ._partitions import TEST, TRAIN, is_distributed
-from ._paths import local_path
+from ._paths import local_path, run_location
 
 if TYPE_CHECKING:
     from numpy.typing import NDArray
@@ -117,8 +117,8 @@ class Model:
 
 
 def load(path: str | PathLike[str]) -> Model:
-    """Loads the model in a directory written by `Model.save` or `dunlin train --out`."""
-    return from_core(_core.Trained.load(path if os.path.isdir(path) else local_path(path, "path")))
+    """Loads the model in a directory written by `Model.save` or `dunlin train --out`, or at the URL of a run."""
+    return from_core(_core.Trained.load(path if os.path.isdir(path) else run_location(path, "path")))
 
 
 def from_core(core: _core.Trained) -> Model:
@@ -148,6 +148,8 @@ def train(
     callbacks: Iterable[Callback] = (),
     verbose: bool = False,
     cluster: Cluster | None = None,
+    out: str | PathLike[str] | None = None,
+    resume: bool = False,
     **options: Unpack[ReadOptions],
 ) -> Model:
     """Trains a model on data in memory or in files.
@@ -178,6 +180,9 @@ def train(
     `cluster` selects where the workers run: `processes`, `ssh`, `slurm`, `from_env` or `ray`. By default, they are
     threads of this process.
 
+    `out` stores the configuration, events, checkpoints and model in a directory or under a URL such as
+    ``s3://bucket/run``, and `resume` continues the run there. With `out`, threads run in a child process.
+
     >>> run = train("softmax", "sample:digits", test="sample:digits-test", set={"c": 0.1})
     >>> run.reason, run.metrics["test_accuracy"] > 0.9
     ('converged', True)
@@ -207,8 +212,14 @@ def train(
         "callbacks": Code("callbacks") if callbacks else None,
         "verbose": verbose or None,
         "cluster": cluster and Code("cluster"),
+        "out": out and str(out),
+        "resume": resume or None,
         **options,
     }
+    if out is not None or resume:
+        from ._run_dir import with_run_dir  # Imported lazily, because it is slow to import and rarely needed.
+
+        cluster = with_run_dir(cluster, workers, out, resume)
     with python_errors("dunlin.train", [model, _data.describe(train)], call_keywords):
         fit_model = fit if is_local else _fit_distributed
         trained = fit_model(model, train, test, flags, set or {}, callbacks, verbose, cluster, **arguments)

@@ -1,5 +1,8 @@
 //! Tests that a run directory has a single writer and that a run overwrites only its own files.
 
+mod bucket;
+mod failover;
+
 use crate::common::{RunningProcess, TestDir};
 use rustix::process::Signal;
 

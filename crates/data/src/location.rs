@@ -20,8 +20,14 @@ pub fn is_stream(source: &str) -> bool {
     source == "-" || std::fs::metadata(source).is_ok_and(|metadata| !metadata.is_file() && !metadata.is_dir())
 }
 
-/// Rejects an input `path` that is not [remote](is_remote) but looks like a URL.
-pub(crate) fn reject_unsupported_url(path: &Path) -> Result<()> {
+/// Rejects a `path` that is not [remote](is_remote) but looks like a URL.
+///
+/// # Errors
+/// Returns [`Error::Usage`] with the supported schemes.
+pub fn reject_unsupported_url(path: &Path) -> Result<()> {
+    if is_remote(&path.to_string_lossy()) {
+        return Ok(());
+    }
     require_local(path).map_err(|_| {
         Error::Usage(format!(
             "{}: unsupported URL; use a local path, or a URL that starts with s3://, s3a://, gs://, az://, abfs:// or \

@@ -12,10 +12,13 @@
 //!   lane-0000.bin ...      a lane's local states, table rows and quantization residuals (postcard)
 //!   manifest.json          name, size and xxh3 of each file; written last (`checkpoint/manifest.rs`)
 //! ```
-//! [`CheckpointWriter`] writes the files to a hidden directory while training continues, then syncs and
-//! renames it. The two newest checkpoints are kept.
+//! [`CheckpointWriter`] writes the files while training continues, and rank 0 commits them through the run's
+//! [`RunWriter`](dunlin_store::RunWriter), which keeps the two newest checkpoints. Wherever a function takes a run
+//! directory, it also accepts the URL of a run in a bucket.
 
+mod background;
 mod contents;
+mod download;
 mod manifest;
 mod peer_transfer;
 pub mod run_metadata;
@@ -25,12 +28,13 @@ pub(crate) use contents::FileContents;
 pub use manifest::{FileEntry, Manifest};
 pub use peer_transfer::find;
 pub use writer::{CheckpointWriter, CompletedCheckpoint};
-pub(crate) use writer::{delete, write_start};
+pub(crate) use writer::{take_over, write_start};
 
 use crate::table::io;
 use crate::table::{Axis, Params};
 use crate::util::temp_dir::TempDir;
 use crate::{Error, Result};
+use dunlin_store::{Checkpoint, RunReader, Series, Storage, Store};
 use serde::{Deserialize, Serialize};
 use std::path::{Path, PathBuf};
 
@@ -79,6 +83,11 @@ pub struct LaneState {
     pub carries: Vec<(u16, Vec<u8>)>,
 }
 
+/// The location and naming of the checkpoints in a run directory.
+pub const SERIES: Series = Series::new("checkpoints", "epochs-");
+
+const MANIFEST: &str = "manifest.json";
+
 /// Name of the file of shared tables.
 pub const TABLES: &str = "tables.safetensors";
 
@@ -102,30 +111,28 @@ impl LaneState {
     }
 }
 
-/// Returns the checkpoints in `dir`, oldest first.
-fn list(dir: &Path) -> Vec<PathBuf> {
-    let entries = std::fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path());
-    let is_checkpoint =
-        |path: &PathBuf| path.file_name().is_some_and(|name| name.to_string_lossy().starts_with("epochs-"));
-    let mut checkpoints: Vec<PathBuf> = entries.filter(is_checkpoint).collect();
-    // Sort numerically, because the numbers may exceed their zero-padded width.
-    let position = |path: &PathBuf| -> Vec<u64> {
-        let name = path.file_name().unwrap_or_default().to_string_lossy();
-        name.trim_start_matches("epochs-").split('+').map(|number| number.parse().unwrap_or(0)).collect()
-    };
-    checkpoints.sort_by_cached_key(position);
-    checkpoints
+/// Returns the checkpoints of the run in `run_dir`, newest first.
+fn list(run_dir: &Path) -> Result<impl Iterator<Item = Checkpoint> + use<>> {
+    Ok(RunReader::open(run_dir)?.checkpoints(SERIES)?.into_iter().rev())
 }
 
-/// Returns whether the run directory `run_dir` contains any checkpoint, intact or not.
+/// Returns whether the run directory `run_dir` contains any checkpoint, intact or not. A directory that cannot be
+/// read counts as containing one, so that an outage never makes a run look new.
 pub fn any(run_dir: &Path) -> bool {
-    !list(&run_dir.join("checkpoints")).is_empty()
+    !matches!(try_last(run_dir), Ok(None))
+}
+
+/// Works like [`try_last`], but also returns `None` if the directory cannot be read. Use it only to observe progress.
+pub fn last(run_dir: &Path) -> Option<String> {
+    try_last(run_dir).ok().flatten()
 }
 
 /// Returns the name of the newest checkpoint in the run directory `run_dir`, intact or not.
-pub fn last(run_dir: &Path) -> Option<String> {
-    let last = list(&run_dir.join("checkpoints")).pop()?;
-    Some(last.file_name()?.to_string_lossy().into_owned())
+///
+/// # Errors
+/// Returns an error if the directory cannot be read.
+pub fn try_last(run_dir: &Path) -> Result<Option<String>> {
+    Ok(list(run_dir)?.next().map(|checkpoint| checkpoint.name))
 }
 
 /// A checkpoint whose files match its manifest.
@@ -133,7 +140,10 @@ pub fn last(run_dir: &Path) -> Option<String> {
 pub struct VerifiedCheckpoint {
     /// Its manifest.
     pub manifest: Manifest,
+    /// The local directory of the files.
     dir: PathBuf,
+    /// The path or URL of the original, for messages.
+    location: PathBuf,
     /// Owns the directory if it is a temporary copy.
     _temp_dir: Option<TempDir>,
 }
@@ -143,41 +153,64 @@ pub struct VerifiedCheckpoint {
 ///
 /// # Errors
 /// Returns [`Error::Damaged`] if checkpoints exist but none is intact. Returns [`Error::Usage`] if the newest
-/// has an unsupported format, without falling back to an older one.
+/// has an unsupported format, and the error of a bucket that cannot be read, without falling back to an older one.
 pub fn newest(run_dir: &Path) -> Result<Option<(VerifiedCheckpoint, Vec<String>)>> {
+    newest_with(run_dir, |store, manifest| match store.local_dir() {
+        Some(dir) => {
+            manifest.files.iter().try_for_each(|entry| read_file(dir, dir, entry).map(drop))?;
+            Ok(VerifiedCheckpoint { manifest, dir: dir.into(), location: dir.into(), _temp_dir: None })
+        }
+        None => download::fetch(store, manifest, |_, _| true),
+    })
+}
+
+/// Works like [`newest`], with a function that verifies the files of a checkpoint.
+fn newest_with(
+    run_dir: &Path,
+    mut verify: impl FnMut(&Store, Manifest) -> Result<VerifiedCheckpoint>,
+) -> Result<Option<(VerifiedCheckpoint, Vec<String>)>> {
     let mut problems = Vec::new();
-    for dir in list(&run_dir.join("checkpoints")).into_iter().rev() {
-        match open(&dir) {
-            Ok(manifest) => {
-                return Ok(Some((VerifiedCheckpoint { manifest, dir, _temp_dir: None }, problems)));
-            }
-            Err(error @ Error::Usage(_)) => return Err(error),
-            Err(error) => problems.push(error.to_string()),
+    for Checkpoint { store, .. } in list(run_dir)? {
+        match read_manifest(&store).and_then(|manifest| verify(&store, manifest)) {
+            Ok(checkpoint) => return Ok(Some((checkpoint, problems))),
+            Err(error) if is_damage(&store, &error) => problems.push(error.to_string()),
+            Err(error) => return Err(error),
         }
     }
     if problems.is_empty() { Ok(None) } else { Err(Error::Damaged(problems.join("; "))) }
 }
 
-/// Reads a checkpoint's manifest and verifies all files against it.
-fn open(dir: &Path) -> Result<Manifest> {
-    let path = dir.join("manifest.json");
-    let json = std::fs::read(&path).map_err(Error::io(format!("cannot read {}", path.display())))?;
-    let manifest = Manifest::from_text(&path.display().to_string(), &json)?;
-    manifest.files.iter().try_for_each(|entry| read_file(dir, entry).map(drop))?;
-    Ok(manifest)
+/// Returns whether `error` shows that the checkpoint in `store` is damaged, as opposed to unreachable.
+fn is_damage(store: &Store, error: &Error) -> bool {
+    matches!(error, Error::Damaged(_)) || matches!(error, Error::Io { .. }) && store.local_dir().is_some()
 }
 
-fn read_file(dir: &Path, entry: &FileEntry) -> Result<Vec<u8>> {
-    if entry.name.contains(['/', '\\']) {
-        return Err(Error::Damaged(format!("{}: invalid file name {:?}", dir.display(), entry.name)));
+fn missing(store: &Store, name: &str) -> Error {
+    Error::Damaged(format!("cannot read {}: the file is missing", store.locate(name).display()))
+}
+
+fn read_manifest(store: &Store) -> Result<Manifest> {
+    let json = store.get(MANIFEST)?.ok_or_else(|| missing(store, MANIFEST))?;
+    Manifest::from_text(&store.locate(MANIFEST).display().to_string(), &json)
+}
+
+fn check_file_name(location: &Path, name: &str) -> Result<()> {
+    match name.contains(['/', '\\']) {
+        true => Err(Error::Damaged(format!("{}: invalid file name {name:?}", location.display()))),
+        false => Ok(()),
     }
+}
+
+/// Reads and verifies a file in `dir`, which is or was copied from `location`.
+fn read_file(dir: &Path, location: &Path, entry: &FileEntry) -> Result<Vec<u8>> {
+    check_file_name(location, &entry.name)?;
     let path = dir.join(&entry.name);
     let bytes = std::fs::read(&path).map_err(Error::io(format!("cannot read {}", path.display())))?;
-    let actual = (bytes.len() as u64, io::checksum(&bytes));
-    if actual != (entry.bytes, entry.xxh3.clone()) {
-        let (path, expected) = (path.display(), (entry.bytes, &entry.xxh3));
+    let (actual, expected) = ((bytes.len() as u64, io::checksum(&bytes)), (entry.bytes, entry.xxh3.clone()));
+    if actual != expected {
         return Err(Error::Damaged(format!(
-            "{path}: size and checksum are {actual:?}, but the manifest lists {expected:?}"
+            "{}: size and checksum are {actual:?}, but the manifest lists {expected:?}",
+            location.join(&entry.name).display()
         )));
     }
     Ok(bytes)
@@ -185,10 +218,18 @@ fn read_file(dir: &Path, entry: &FileEntry) -> Result<Vec<u8>> {
 
 /// Returns the newest readable manifest in the run directory `run_dir`, without verifying its files.
 pub fn newest_manifest(run_dir: &Path) -> Option<Manifest> {
-    list(&run_dir.join("checkpoints")).into_iter().rev().find_map(|dir| {
-        let text = std::fs::read(dir.join("manifest.json")).ok()?;
-        Manifest::from_text("", &text).ok()
-    })
+    try_newest_manifest(run_dir).ok().flatten()
+}
+
+/// Works like [`newest_manifest`], but returns the error of a directory that cannot be read.
+fn try_newest_manifest(run_dir: &Path) -> Result<Option<Manifest>> {
+    for Checkpoint { store, .. } in list(run_dir)? {
+        match read_manifest(&store) {
+            Err(error) if is_damage(&store, &error) || matches!(error, Error::Usage(_)) => {}
+            manifest => return manifest.map(Some),
+        }
+    }
+    Ok(None)
 }
 
 impl VerifiedCheckpoint {
@@ -197,7 +238,12 @@ impl VerifiedCheckpoint {
         self.manifest.files.is_empty()
     }
 
-    /// Returns the checkpoint's directory.
+    /// Returns the path or URL under which the checkpoint is stored.
+    pub(crate) fn location(&self) -> &Path {
+        &self.location
+    }
+
+    /// Returns the checkpoint's directory, which is a temporary copy if the checkpoint is stored elsewhere.
     pub fn dir(&self) -> &Path {
         &self.dir
     }
@@ -208,7 +254,7 @@ impl VerifiedCheckpoint {
     /// Returns [`Error::Damaged`] naming the file and table.
     pub fn load_tables(&self, params: &mut Params, filter: impl Fn(Axis) -> bool) -> Result<()> {
         let bytes = self.file(TABLES)?;
-        let path = self.dir.join(TABLES);
+        let path = self.location.join(TABLES);
         io::from_bytes(&bytes, &path.display().to_string(), params, |replica| {
             replica.spec.axis != Axis::Example && filter(replica.spec.axis)
         })
@@ -226,7 +272,7 @@ impl VerifiedCheckpoint {
     ) -> Result<LaneState> {
         let name = lane_file(lane);
         let damaged = |description: String| {
-            Error::Damaged(format!("{}: {description}", self.dir.join(&name).display()))
+            Error::Damaged(format!("{}: {description}", self.location.join(&name).display()))
         };
         let mut state = contents::decode_lane(self.file(&name)?).map_err(|e| damaged(e.to_string()))?;
         for (table, first, bytes) in std::mem::take(&mut state.rows) {
@@ -252,9 +298,10 @@ impl VerifiedCheckpoint {
 
     fn file(&self, name: &str) -> Result<Vec<u8>> {
         let entry = self.manifest.files.iter().find(|entry| entry.name == name);
-        let entry = entry
-            .ok_or_else(|| Error::Damaged(format!("{}: the checkpoint has no {name}", self.dir.display())))?;
-        read_file(&self.dir, entry)
+        let entry = entry.ok_or_else(|| {
+            Error::Damaged(format!("{}: the checkpoint has no {name}", self.location.display()))
+        })?;
+        read_file(&self.dir, &self.location, entry)
     }
 }
 
@@ -273,9 +320,9 @@ mod tests {
         let name = |epochs, clock| Position { epochs, clock, ..Position::default() }.name();
         let names =
             [name(0, 99_950), name(0, 100_000), name(1, 0), name(1, 7), name(999_999, 0), name(1_000_000, 0)];
-        names.iter().for_each(|name| std::fs::create_dir_all(dir.join(name)).unwrap());
-        let found = list(dir);
-        let found: Vec<_> = found.iter().map(|path| path.file_name().unwrap().to_str().unwrap()).collect();
+        names.iter().for_each(|name| std::fs::create_dir_all(dir.join("checkpoints").join(name)).unwrap());
+        let mut found: Vec<_> = list(dir).unwrap().map(|checkpoint| checkpoint.name).collect();
+        found.reverse();
         assert_eq!(found, names);
     }
 }

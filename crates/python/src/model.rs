@@ -96,6 +96,12 @@ impl TrainedModel {
         Ok(TrainedModel { directory: Some(path), ..TrainedModel::new(saved_model, record.into()) })
     }
 
+    /// Returns the name of the newest checkpoint in a run directory.
+    #[staticmethod]
+    fn last_checkpoint(py: Python, path: PathBuf) -> PyResult<Option<String>> {
+        py.detach(|| dunlin::checkpoint::try_last(&path)).map_err(to_py_err)
+    }
+
     fn save(&self, py: Python, path: PathBuf) -> PyResult<()> {
         py.detach(|| self.saved_model.save(&path)).map_err(to_py_err)
     }

@@ -7,10 +7,10 @@ use dunlin::run::Run;
 use dunlin::run::event::{EPOCH_LIMIT_REACHED, Event, Outcome, WorkerTimes, stop_reason_text};
 use dunlin::strategy::Report;
 use dunlin::{Error, Result};
+use dunlin_store::{EventFile, Store};
 use serde_json::Value;
 use std::collections::BTreeMap;
 use std::fs::{File, TryLockError};
-use std::io::{BufRead, BufReader, ErrorKind};
 use std::path::Path;
 
 /// The completion status of a run.
@@ -86,31 +86,24 @@ pub struct RunState {
 }
 
 impl RunState {
-    /// Reads the events in a run directory.
+    /// Reads the events in a run directory, which may be a URL.
     ///
     /// # Errors
     /// Returns [`Error::Usage`] if there are no events, and [`Error::Io`] if they cannot be read.
     pub fn read(directory: &Path) -> Result<RunState> {
         let path = directory.join("events.jsonl");
         let file_name = path.display();
-        let file = File::open(&path).map_err(|source| match source.kind() {
-            ErrorKind::NotFound | ErrorKind::NotADirectory => Error::Usage(format!(
+        let store = Store::open(directory)?;
+        let text = EventFile::read(&store, "events.jsonl")?.ok_or_else(|| {
+            Error::Usage(format!(
                 "{} is not a run directory: it has no events.jsonl; create one with `dunlin train --out`",
                 directory.display()
-            )),
-            _ => Error::Io { what: format!("cannot read {file_name}"), source },
+            ))
         })?;
-        let mut reader = BufReader::new(file);
-        let (mut run_state, mut line, mut line_number, mut event_count) =
-            (RunState::default(), Vec::new(), 0, 0);
-        loop {
-            line.clear();
-            let read = reader.read_until(b'\n', &mut line);
-            if read.map_err(Error::io(format!("cannot read {file_name}")))? == 0 {
-                break;
-            }
+        let (mut run_state, mut line_number, mut event_count) = (RunState::default(), 0, 0);
+        for line in text.split_inclusive(|byte| *byte == b'\n') {
             line_number += 1;
-            match parse(&line) {
+            match parse(line) {
                 Some(event) => {
                     event_count += 1;
                     run_state.apply(event);
@@ -120,7 +113,9 @@ impl RunState {
                 None => run_state.invalid_lines.push(line_number),
             }
         }
-        run_state.is_running = matches!(reader.get_ref().try_lock_shared(), Err(TryLockError::WouldBlock));
+        run_state.is_running = store.local_dir().is_some()
+            && File::open(&path)
+                .is_ok_and(|file| matches!(file.try_lock_shared(), Err(TryLockError::WouldBlock)));
         if event_count == 0 {
             return Err(Error::Usage(format!(
                 "{file_name}: none of its {line_number} lines is a valid event; check that this is a run directory"
@@ -374,7 +369,7 @@ mod tests {
             bytes_sent: 0,
         };
         let line = serde_json::to_vec(&event).unwrap();
-        let Some(Event::Evaluated { metrics, .. }) = parse(&line) else { panic!("{line:?}") };
+        let Some(Event::Evaluated { metrics, .. }) = parse(line) else { panic!("{line:?}") };
         assert!(metrics["train_objective"].is_nan() && metrics["b"] == 2.0, "{metrics:?}");
         assert!(parse(b"{\"event\":\"ended\"").is_none());
     }

@@ -1,11 +1,13 @@
 //! Checks that output paths are writable before any long computation starts.
 
 use dunlin::{Error, Result};
+use dunlin_store::Store;
 use std::fs::OpenOptions;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
-/// Checks that a directory can be created and written. Removes anything that the check creates.
+/// Checks that a directory can be created and written. Removes anything that the check creates. For the URL
+/// of a bucket, it also checks that the store honors conditional writes.
 ///
 /// # Errors
 /// Returns [`Error::Usage`], naming `flag`, if the directory is not writable.
@@ -13,6 +15,13 @@ pub fn check_directory(flag: &str, directory: &Path) -> Result<()> {
     let invalid = |what: &str, cause: &dyn std::fmt::Display| {
         Error::Usage(format!("{flag} {}: {what}: {cause}", directory.display()))
     };
+    let store = Store::open(directory)?;
+    if store.local_dir().is_none() {
+        return store.check_conditional_writes().map_err(|error| match error {
+            Error::Usage(text) | Error::Data(text) => Error::Usage(format!("{flag} {text}")),
+            error => error,
+        });
+    }
     let missing: Vec<PathBuf> = directory
         .ancestors()
         .take_while(|path| !path.as_os_str().is_empty() && !path.exists())
@@ -65,9 +74,12 @@ pub fn check_file(flag: &str, file: &Path) -> Result<()> {
 }
 
 /// Converts an I/O error on the run directory to a usage error, since the user must choose another `--out`.
+/// That does not apply to the outage of a bucket.
 pub(crate) fn invalid_out_dir(out: &Path, error: Error) -> Error {
     match error {
-        Error::Io { what, source } => Error::Usage(format!("--out {}: {what}: {source}", out.display())),
+        Error::Io { what, source } if !dunlin_store::is_url(&out.to_string_lossy()) => {
+            Error::Usage(format!("--out {}: {what}: {source}", out.display()))
+        }
         error => error,
     }
 }

@@ -1,33 +1,41 @@
-//! The run directory, which holds a run's configuration, events, checkpoints and model.
+//! The run directory, which holds a run's configuration, events, checkpoints and model. It is local or in a bucket.
 
 mod lock;
+mod sharing;
 
 pub(crate) use lock::check_no_foreign_files;
+pub(crate) use sharing::check_shared;
 
 use crate::console::log_line;
 use crate::control::RunControl;
+use crate::output_paths::invalid_out_dir;
 use dunlin::checkpoint::run_metadata::RunMetadata;
 use dunlin::run::Run;
 use dunlin::run::event::Event;
 use dunlin::table::Params;
-use dunlin::table::io::write_atomically;
 use dunlin::train::Source;
 use dunlin::{Error, Result, checkpoint};
-use std::fs::File;
-use std::io::{BufWriter, ErrorKind, Write};
-use std::os::unix::fs::MetadataExt;
+use dunlin_os::temp_dir::TempDir;
+use dunlin_store::{EventFile, RunWriter, Staged, Store, is_deposed};
 use std::path::{Path, PathBuf};
+
+const EVENTS: &str = "events.jsonl";
+const METADATA: &str = "run.json";
+/// The main file of the model, which is installed last.
+const CARD: &str = "model.json";
 
 /// An open run directory. Only rank 0 has one.
 pub(crate) struct RunDir {
-    path: PathBuf,
+    writer: RunWriter,
     run: Run,
     /// The fingerprint of the training data.
     fingerprint: String,
-    /// The event log. Its file lock excludes other writers while it is open.
-    events: BufWriter<File>,
+    events: EventFile,
+    /// The model that is being saved.
+    model: Option<ModelDraft>,
     /// Whether training has started. A run that is rejected earlier writes nothing.
     has_started: bool,
+    has_metadata: bool,
     /// Whether the directory already contained a run.
     had_previous_run: bool,
     /// The number of evaluations so far.
@@ -36,27 +44,73 @@ pub(crate) struct RunDir {
     write_error_logged: bool,
 }
 
+/// The files of a model before they are committed.
+struct ModelDraft {
+    staged: Staged,
+    /// The directory in which the files are written before they are uploaded, if the run is in a bucket.
+    spool: Option<TempDir>,
+}
+
+impl ModelDraft {
+    fn new(writer: &RunWriter) -> Result<ModelDraft> {
+        let spool = writer.store().local_dir().is_none().then(|| TempDir::new("model")).transpose()?;
+        Ok(ModelDraft { staged: writer.stage_files(CARD)?, spool })
+    }
+
+    fn dir(&self) -> &Path {
+        self.spool.as_ref().map_or(self.staged.store().location(), TempDir::path)
+    }
+
+    fn commit(self, writer: &RunWriter) -> Result<()> {
+        if let Some(spool) = &self.spool {
+            for name in Store::open(spool.path())?.list("")? {
+                self.staged.store().upload_file(&name, &spool.path().join(&name))?;
+            }
+        }
+        writer.commit(self.staged)
+    }
+}
+
 impl RunDir {
-    /// Creates the directory, or opens it to resume the run that it contains.
+    /// Creates the directory, or opens it to resume the run that it contains, and fences its previous leader.
+    /// `previous` is the writer of this process's previous attempt.
     ///
     /// # Errors
-    /// Returns [`Error::Usage`] if the directory contains a different run or unrelated files, and
-    /// [`Error::Io`] if it cannot be written.
-    pub(crate) fn open(path: &Path, run: &Run, source: &Source, control: &RunControl) -> Result<RunDir> {
-        let fingerprint = source.fingerprint().to_string();
-        let file = lock::acquire(path, run, &fingerprint, control)?;
-        let had_previous_run = file.metadata().is_ok_and(|events| events.len() > 0) || checkpoint::any(path);
+    /// Returns [`Error::Usage`] if the directory contains a different run or unrelated files, and an error if it cannot
+    /// be written. Without an election, a process that has been deposed does not take the run back.
+    pub(crate) fn open(
+        path: &Path,
+        run: &Run,
+        source: &Source,
+        control: &RunControl,
+        previous: Option<&RunWriter>,
+    ) -> Result<RunDir> {
+        let (store, fingerprint) = (Store::open(path)?, source.fingerprint().to_string());
+        previous.filter(|_| !has_election(run)).map_or(Ok(()), RunWriter::check)?;
+        let (events, had_previous_run) = lock::acquire(&store, run, &fingerprint, control)
+            .map_err(|error| invalid_out_dir(path, error))?;
         Ok(RunDir {
-            path: path.into(),
+            writer: RunWriter::take_over(&store, checkpoint::SERIES)?,
             run: run.clone(),
             fingerprint,
-            events: BufWriter::new(file),
+            events,
+            model: None,
             has_started: false,
+            has_metadata: false,
             had_previous_run,
             evaluations: 0,
             checkpoints: 0,
             write_error_logged: false,
         })
+    }
+
+    pub(crate) fn writer(&self) -> &RunWriter {
+        &self.writer
+    }
+
+    /// Returns whether the directory contained a run when it was opened.
+    pub(crate) fn had_previous_run(&self) -> bool {
+        self.had_previous_run
     }
 
     /// Appends an event. The start event also writes `run.json`, which marks the directory as used.
@@ -67,15 +121,19 @@ impl RunDir {
         if !self.has_started {
             return;
         }
-        // Write `run.json` first, so that a reader who sees the start event can also read the configuration.
-        let is_start = matches!(event, Event::Started { .. });
-        let metadata_written = if is_start { self.write_metadata() } else { Ok(()) };
-        let line = serde_json::to_string(event).unwrap_or_default();
-        let context = || format!("cannot write {}", self.path.join("events.jsonl").display());
-        let write_result = writeln!(self.events, "{line}").and_then(|()| self.events.flush());
-        let write_result = metadata_written.and(write_result.map_err(Error::io(context())));
-        if let (Err(error), false) = (write_result, self.write_error_logged) {
-            self.write_error_logged = true; // a logging failure must not stop training; warn once
+        // Write `run.json` first, so that a reader who sees the start event can also read the configuration. After a
+        // failure, it is retried whenever the storage is known to work.
+        let is_milestone =
+            matches!(event, Event::Started { .. } | Event::Checkpoint { .. } | Event::Ended { .. });
+        let metadata_written = if is_milestone { self.write_metadata() } else { Ok(()) };
+        let appended = self.events.append(&serde_json::to_string(event).unwrap_or_default());
+        let flushed = if matches!(event, Event::Ended { .. }) { self.events.flush() } else { Ok(()) };
+        // A logging failure must not stop training. A deposed leader stops at its next check or commit.
+        if let Err(error) = metadata_written.and(appended).and(flushed)
+            && !is_deposed(&error)
+            && self.check().is_ok()
+            && !std::mem::replace(&mut self.write_error_logged, true)
+        {
             log_line(&format!("dunlin: warning: {error}; training continues"));
         }
     }
@@ -87,39 +145,36 @@ impl RunDir {
         // the latest.
         let failed_immediately =
             matches!(error.status(), 2 | 5) && self.evaluations <= 2 && self.checkpoints == 0;
-        if !self.has_started || self.had_previous_run || !failed_immediately || self.check_exists().is_err() {
+        if !self.has_started || self.had_previous_run || !failed_immediately || self.check().is_err() {
             return;
         }
         self.has_started = false;
         // Keep the events for diagnosis until the next run starts here.
-        let _ = std::fs::remove_file(self.path.join("run.json")); // the next run reports any leftover file
+        let _ = self.writer.remove(METADATA); // the next run reports any leftover file
     }
 
-    /// Checks that the directory still exists. Writes to a deleted file succeed, so the run would otherwise
-    /// lose its output silently.
+    /// Checks that this process still writes the directory. This never waits for a bucket.
     ///
     /// # Errors
-    /// Returns [`Error::Io`] if the directory was deleted, moved or replaced.
-    pub(crate) fn check_exists(&self) -> Result<()> {
-        let events = self.path.join("events.jsonl");
-        let deleted_error = || {
-            let text = "it was deleted or moved during the run";
-            Err(std::io::Error::new(ErrorKind::NotFound, text))
-        };
-        let result = match (std::fs::metadata(&events), self.events.get_ref().metadata()) {
-            (Ok(on_disk), Ok(opened)) if (on_disk.dev(), on_disk.ino()) == (opened.dev(), opened.ino()) => {
-                Ok(())
-            }
-            (Err(error), _) if error.kind() != ErrorKind::NotFound => Err(error),
-            _ => deleted_error(),
-        };
-        result.map_err(Error::io(format!("cannot continue writing {}", events.display())))
+    /// Returns an error if the directory was deleted or moved, or if another leader has taken over.
+    pub(crate) fn check(&self) -> Result<()> {
+        self.events.check()
     }
 
-    fn write_metadata(&self) -> Result<()> {
-        let metadata = RunMetadata::new(&self.run, &self.fingerprint);
-        let json = serde_json::to_vec_pretty(&metadata).map_err(|error| Error::Damaged(error.to_string()))?;
-        write_atomically(&self.path.join("run.json"), &json)
+    fn write_metadata(&mut self) -> Result<()> {
+        if !self.has_metadata {
+            let metadata = RunMetadata::new(&self.run, &self.fingerprint);
+            let json =
+                serde_json::to_vec_pretty(&metadata).map_err(|error| Error::Damaged(error.to_string()))?;
+            self.writer.put(METADATA, &json)?;
+            self.has_metadata = true;
+        }
+        Ok(())
+    }
+
+    /// Returns the local directory to which the tables must be written if [`RunDir::save_model`] gets none.
+    pub(crate) fn model_dir(&mut self) -> Result<PathBuf> {
+        Ok(self.model.insert(ModelDraft::new(&self.writer)?).dir().into())
     }
 
     /// Saves the model, and its human-readable files if `exports` is set.
@@ -129,17 +184,40 @@ impl RunDir {
         source: &Source,
         exports: bool,
     ) -> Result<()> {
+        let draft = self.model.take().map_or_else(|| ModelDraft::new(&self.writer), Ok)?;
         dunlin_models::find(&self.run.model)?.save_with_exports(
-            &self.path,
+            draft.dir(),
             &self.run,
             (source.shape(), source.compact_names(), source.schema()),
             params,
             exports && (params.is_some() || !self.run.has_memory_limit()),
-        )
+        )?;
+        draft.commit(&self.writer)
+    }
+
+    /// Returns the error with which the run ends. A new leader removes the files that its predecessor is writing, so an
+    /// I/O error may be only the symptom of a takeover.
+    pub(crate) fn diagnose(&self, error: Error) -> Error {
+        if error.status() != 1 {
+            return error;
+        }
+        self.check().err().filter(is_deposed).unwrap_or(error)
     }
 }
 
-/// Returns whether the directory `out` contains a run.
+/// Returns whether any process of `run` can be elected as its leader.
+fn has_election(run: &Run) -> bool {
+    run.cluster == "join"
+}
+
+/// Returns whether the directory `out` contains a run. A directory that cannot be read counts as containing one, so
+/// that an outage never makes a run look new.
 pub(crate) fn contains_run(out: &Path) -> bool {
-    ["events.jsonl", "run.json", "model.json", "checkpoints"].iter().any(|name| out.join(name).exists())
+    let search = || {
+        let store = Store::open(out)?;
+        let has_files =
+            store.list("")?.iter().any(|name| [METADATA, CARD, "checkpoints"].contains(&name.as_str()));
+        Ok::<_, Error>(has_files || EventFile::exists(&store, EVENTS)?)
+    };
+    search().unwrap_or(true)
 }

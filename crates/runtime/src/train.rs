@@ -18,8 +18,8 @@ use crate::cluster::{ClusterOptions, ClusterSpec};
 use crate::console::{log_line, print_line};
 use crate::control::RunControl;
 use crate::election::Signature;
-use crate::output_paths::{check_file, invalid_out_dir};
-use crate::run_dir::RunDir;
+use crate::output_paths::check_file;
+use crate::run_dir::{RunDir, check_shared};
 use crate::signals;
 use dunlin::comm::Job;
 use dunlin::comm::session::Session;
@@ -31,10 +31,12 @@ use dunlin::train::staging::stage_inputs;
 use dunlin::train::{INTERRUPTED, Observer, Source};
 use dunlin::{Error, Result};
 use dunlin_os::temp_dir::TempDir;
+use dunlin_store::RunWriter;
 use input::{Loader, resumed_fingerprint};
 use progress::ProgressPrinter;
 use recovery::TrainingRun;
 use serde::{Deserialize, Serialize};
+use std::path::{Path, PathBuf};
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, PoisonError};
 use validation::Validation;
@@ -117,6 +119,9 @@ struct TrainJob {
     /// The admission controller, if `dunlin spot run` started this process. Only rank 0 uses it.
     #[serde(skip)]
     admission: Option<Arc<Mutex<AdmissionController>>>,
+    /// The writer of this process's latest attempt as rank 0.
+    #[serde(skip)]
+    run_writer: Mutex<Option<RunWriter>>,
     /// The control handle of the process that runs this copy of the job.
     #[serde(skip, default = "RunControl::current")]
     control: Arc<RunControl>,
@@ -168,6 +173,7 @@ impl TrainJob {
             is_restart: false,
             validation: Validation::new(&run, &cluster, control),
             admission,
+            run_writer: Mutex::default(),
             control: control.clone(),
         };
         let mut training = TrainingRun::new(run, job, &cluster);
@@ -234,6 +240,34 @@ impl TrainJob {
         validation.check_data(comm, run, loaded)
     }
 
+    /// Opens the run directory on rank 0. Also returns the warning for the case that training starts from scratch.
+    fn open_run_dir(&self, out: &Path, run: &Run, source: &Source) -> Result<(RunDir, Option<String>)> {
+        let mut previous = self.run_writer.lock().unwrap_or_else(PoisonError::into_inner);
+        let run_dir = RunDir::open(out, run, source, &self.control, previous.as_ref())?;
+        // A leader that remains has already logged the point from which it recovers.
+        let was_leader = previous.replace(run_dir.writer().clone()).is_some();
+        if was_leader || !run.resume || dunlin::checkpoint::try_last(out)?.is_some() {
+            return Ok((run_dir, None));
+        }
+        let out = out.display();
+        let warning = match (run_dir.had_previous_run(), self.is_restart) {
+            (true, _) => {
+                Some(format!("the run in {out} has no checkpoint, so training restarts from scratch"))
+            }
+            (false, true) => Some(format!(
+                "the new leader finds no run in {out}, so training restarts from scratch; to keep the progress of a \
+                 failed leader, put --out on a shared file system or in a bucket"
+            )),
+            (false, false) => {
+                if !self.quiet {
+                    log_line(&format!("dunlin: {out} has no run to resume; starting from scratch"));
+                }
+                None
+            }
+        };
+        Ok((run_dir, warning))
+    }
+
     fn train(&self, comm: &mut Comm) -> Result<Outcome> {
         let run: Run = serde_json::from_str(&self.run).map_err(|error| Error::Usage(error.to_string()))?;
         // In a dynamic cluster, the size of the run is the number of ranks that joined.
@@ -266,23 +300,32 @@ impl TrainJob {
                 log_line(&format!("dunlin: estimated memory per worker: {}", estimate.describe()));
             }
         }
+        let out = run.out.as_ref().filter(|_| comm.rank() == 0);
+        let (run_dir, restart_warning) =
+            out.map(|out| self.open_run_dir(out, &run, source)).transpose()?.unzip();
+        let reject = |comm: &Comm, error| match &self.validation {
+            Some(validation) => validation.reject(comm, error),
+            None => error,
+        };
+        if let Some(warning) = check_shared(comm, &run, run_dir.as_ref(), reject)? {
+            log_line(&format!("dunlin: warning: {warning}"));
+        }
         let mut observer = EventSink {
             console: (comm.rank() == 0 && !self.quiet).then(ProgressPrinter::new),
             admission: self.admission.clone(),
             exports: self.exports,
             prints_events: comm.rank() == 0 && self.events,
-            run_dir: match &run.out {
-                Some(out) if comm.rank() == 0 => Some(
-                    RunDir::open(out, &run, source, &self.control)
-                        .map_err(|error| invalid_out_dir(out, error))?,
-                ),
-                _ => None,
-            },
+            run_dir,
+            restart_warning: restart_warning.flatten(),
         };
         if let (Some(order_file), 0) = (&run.log_order, comm.rank()) {
             check_file("--log-order", order_file)?; // the file may be inside the run directory, which exists only now
         }
-        let outcome = model.train(&run, source, comm, &mut observer);
+        let outcome =
+            model.train(&run, source, comm, &mut observer).map_err(|error| match &observer.run_dir {
+                Some(run_dir) => run_dir.diagnose(error),
+                None => error,
+            });
         if let Err(error) = &outcome {
             *self.control.recovery_state() =
                 Some(shared_source).filter(|_| !comm.locality().is_one_process());
@@ -313,6 +356,8 @@ struct EventSink {
     prints_events: bool,
     exports: bool,
     run_dir: Option<RunDir>,
+    /// The warning that follows the start event if no progress was restored.
+    restart_warning: Option<String>,
     admission: Option<Arc<Mutex<AdmissionController>>>,
 }
 
@@ -330,10 +375,23 @@ impl Observer for EventSink {
         if let Some(controller) = &self.admission {
             controller.lock().unwrap_or_else(PoisonError::into_inner).on_event(event);
         }
+        if let Event::Started { resumed_epochs: 0, resumed_clock: 0, .. } = event
+            && let Some(text) = self.restart_warning.take()
+        {
+            self.event(&Event::Warning { text });
+        }
     }
 
     fn check(&mut self) -> Result<()> {
-        self.run_dir.as_ref().map_or(Ok(()), RunDir::check_exists)
+        self.run_dir.as_ref().map_or(Ok(()), RunDir::check)
+    }
+
+    fn run_writer(&self) -> Option<RunWriter> {
+        self.run_dir.as_ref().map(|run_dir| run_dir.writer().clone())
+    }
+
+    fn model_dir(&mut self) -> Result<Option<PathBuf>> {
+        self.run_dir.as_mut().map(RunDir::model_dir).transpose()
     }
 
     fn wants_model(&self) -> bool {

@@ -1,8 +1,10 @@
-"""Reading from S3, against a MinIO server on loopback."""
+"""Reading from S3 and storing runs there, against a MinIO server on loopback."""
 
+import json
 import multiprocessing
 import os
 import shutil
+import signal
 import subprocess
 from pathlib import Path
 
@@ -101,3 +103,41 @@ def test_errors_name_the_url_and_the_fix(monkeypatch):
     assert "SignatureDoesNotMatch" in message
     assert "AWS_SECRET_ACCESS_KEY" in message
     assert "another-secret" not in message
+
+
+def test_a_run_in_the_bucket_survives_a_killed_worker_and_a_killed_leader(minio):
+    store(minio, "input.csv", table(3, 300))
+    train = ["train", "mlp", *COLUMNS, "--lanes", "4", "--set", "schedule=constant", "--checkpoint-epochs", "1"]
+    train += ["--strategy", "bsp"]
+    url, data = "s3://data/runs/killed", "s3://data/input.csv"
+    cluster = ["--workers", "3", "--cluster", "processes", "--epochs", "100000", "--events", "--quiet"]
+    command = ["dunlin", *train, *cluster, "--train", data, "--out", url]
+    with subprocess.Popen(command, stdout=subprocess.PIPE, start_new_session=True) as leader:
+        try:
+            events = map(json.loads, leader.stdout)
+            next(event for event in events if event["event"] == "checkpoint")
+            children = subprocess.check_output(["pgrep", "-P", str(leader.pid)])
+            os.kill(int(children.split()[0]), signal.SIGKILL)
+            assert next(event for event in events if event["event"] == "started")["resumed_epochs"] > 0
+            next(event for event in events if event["event"] == "checkpoint")
+        finally:
+            os.killpg(leader.pid, signal.SIGKILL)
+    epochs = ["--epochs", str(int(dunlin._core.Trained.last_checkpoint(url).removeprefix("epochs-")[:6]) + 2)]
+    cli("train", "--out", url, "--resume", "--workers", "2", "--cluster", "processes", *epochs)
+    cli(*train, "--train", "input.csv", "--out", "local", *epochs)
+    dunlin.load(url).save("downloaded")
+    assert Path("downloaded/model.safetensors").read_bytes() == Path("local/model.safetensors").read_bytes()
+    assert cli("predict", url, data) == cli("predict", "local", "input.csv")
+    assert json.loads(cli("show", url, "--json"))["state"] == "ended"
+
+
+@pytest.mark.filterwarnings("ignore::dunlin.ConvergenceWarning")
+def test_python_stores_a_model_that_needs_a_multipart_upload():
+    rows = np.random.default_rng(0).normal(size=(8, 300_000)).astype(np.float32)
+    options = {"set": {"clusters": 8}, "epochs": 1}
+    stored = dunlin.train("kmeans", rows, out=Path("s3://data/runs/large"), **options)
+    assert sorted(stored.predict(rows).ravel()) == list(range(8))
+    with pytest.raises(ValueError, match="already contains a run"):
+        dunlin.train("kmeans", rows[:, :2], out="s3://data/runs/large", **options)
+    with pytest.raises(ValueError, match="the bucket does not exist"):
+        dunlin.load("s3://absent/run")

@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Predict {
-    /// Run directory of the trained model
+    /// Run directory of the trained model, or its URL
     run: PathBuf,
     /// Input data
     file: String,
@@ -39,7 +39,7 @@ pub(crate) struct Predict {
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Eval {
-    /// Run directory of the trained model
+    /// Run directory of the trained model, or its URL
     run: PathBuf,
     /// Test data
     file: String,

@@ -24,7 +24,7 @@ const MAX_LISTED_USERS: usize = 10;
   dunlin recommend run --new visitors.tsv        (users not seen in training)
   dunlin recommend run --similar 50")]
 pub(crate) struct Recommend {
-    /// Run directory of an mf or implicit model
+    /// Run directory of an mf or implicit model, or its URL
     run: PathBuf,
     /// User IDs from the training data
     #[arg(value_name = "USER")]

@@ -5,6 +5,7 @@ use dunlin::table::io::write_atomically;
 use dunlin_report::RunReport;
 use dunlin_runtime::console::{log_line, print_line};
 use dunlin_runtime::output_paths;
+use dunlin_store::{Storage, Store, is_url};
 use std::path::{Path, PathBuf};
 
 #[derive(Debug, clap::Args)]
@@ -13,7 +14,7 @@ use std::path::{Path, PathBuf};
   dunlin show runs-out/first --html             (writes runs-out/first/report.html)
   dunlin show runs-out/first --json | jq .metrics")]
 pub(crate) struct Show {
-    /// Run directory
+    /// Run directory, or its URL
     run: PathBuf,
     /// Print one JSON object
     #[arg(long)]
@@ -37,7 +38,9 @@ impl Show {
         }
         if let Some(file) = &self.html {
             let file = file.clone().unwrap_or_else(|| self.run.join("report.html"));
-            output_paths::check_file("--html", &file)?;
+            if !is_url(&file.to_string_lossy()) {
+                output_paths::check_file("--html", &file)?;
+            }
             save_html(&file, &report.to_html(&self.run.display().to_string()), self.json)?;
         }
         Ok(())
@@ -46,7 +49,10 @@ impl Show {
 
 /// Writes an HTML report and prints its path, to standard error if standard output carries JSON.
 pub(crate) fn save_html(file: &Path, html: &str, is_json: bool) -> Result<()> {
-    write_atomically(file, html.as_bytes())?;
+    match is_url(&file.to_string_lossy()) {
+        true => Store::open(file)?.put("", html.as_bytes())?,
+        false => write_atomically(file, html.as_bytes())?,
+    }
     let line = format!("wrote {}", file.display());
     if is_json {
         log_line(&line);

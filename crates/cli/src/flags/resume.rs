@@ -1,24 +1,31 @@
 //! Fills in omitted flags from the saved configuration when resuming a run.
 
 use crate::flags::TrainFlags;
+use dunlin::Result;
+use dunlin::checkpoint::run_metadata::previous_run;
 use dunlin::data::{Format, Missing};
 use dunlin::run::Run;
-use std::path::Path;
-
-/// Returns the configuration of the run in `out`, migrated to the current version, if it is readable. Errors
-/// are reported later, when the directory is locked.
-pub(crate) fn saved_run(out: &Path) -> Option<Run> {
-    dunlin::checkpoint::run_metadata::previous_run(out, dunlin_models::MODELS).ok().flatten()
-}
 
 impl TrainFlags {
+    /// With `--resume`, returns the configuration of the run in `--out`, migrated to the current version.
+    ///
+    /// # Errors
+    /// Returns an error if a bucket cannot be read. Errors in a local directory are reported later, when it is locked.
+    pub(crate) fn saved_run(&self) -> Result<Option<Run>> {
+        let Some(out) = self.out.as_deref().filter(|_| self.resume) else { return Ok(None) };
+        match previous_run(out, dunlin_models::MODELS) {
+            Err(_) if !dunlin_store::is_url(&out.to_string_lossy()) => Ok(None),
+            run => run,
+        }
+    }
+
     /// With `--resume`, fills in omitted flags from the run in `--out`.
-    pub(crate) fn with_saved_run(self) -> TrainFlags {
-        let Some(run) = self.out.as_deref().filter(|_| self.resume).and_then(saved_run) else { return self };
-        match &self.model {
+    pub(crate) fn with_saved_run(self) -> Result<TrainFlags> {
+        let Some(run) = self.saved_run()? else { return Ok(self) };
+        Ok(match &self.model {
             Some(model) if *model != run.model => self, // none of the settings apply; the mismatch is reported later
             _ => saved_flags(&run, &self).overridden_by(&self),
-        }
+        })
     }
 }
 

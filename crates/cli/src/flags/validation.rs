@@ -1,6 +1,5 @@
 //! Validates flags and run files and converts them to a run configuration.
 
-use super::resume::saved_run;
 use crate::flags::TrainFlags;
 use crate::run_file;
 use dunlin::codec::quantization::Transfer;
@@ -34,7 +33,10 @@ impl TrainFlags {
             return Err(missing_error("--train"));
         }
         flags.reject_empty()?;
-        flags.out.as_deref().map_or(Ok(()), dunlin::util::location::require_local)?;
+        if let Some(out) = &flags.out {
+            dunlin::util::location::reject_unsupported_url(out)?;
+            dunlin_store::Store::open(out)?;
+        }
         let cluster = flags.cluster.clone().unwrap_or_else(default_cluster);
         let backend = ClusterSpec::parse(&cluster)?;
         flags.reject_irrelevant(&backend, &cluster, model.data)?;
@@ -105,7 +107,7 @@ impl TrainFlags {
     fn read_options(&self, model: &Model, settings: &Value, blocks: usize) -> Result<ReadOptions> {
         let read = ReadOptions { blocks, ..ReadOptions::default() };
         let mut read = model.reading(settings, self.apply_to(read)?)?;
-        if let Some(previous) = self.out.as_deref().filter(|_| self.resume).and_then(saved_run) {
+        if let Some(previous) = self.saved_run()? {
             // Whether offsets (*origins*) are subtracted from the feature columns must match the earlier run,
             // because its saved parameters depend on that.
             read.from_origins = previous.read.from_origins;
@@ -163,7 +165,7 @@ impl TrainFlags {
             }
             None => self,
         };
-        let flags = flags.with_saved_run();
+        let flags = flags.with_saved_run()?;
         // `dunlin run -n` sets this variable for its children.
         let cluster = flags.cluster.or_else(|| std::env::var("DUNLIN_CLUSTER").ok());
         let flags = TrainFlags { cluster, ..flags };

@@ -4,17 +4,17 @@ use super::VALID_RATINGS;
 use crate::common::TestDir;
 
 #[test]
-fn urls_are_rejected_before_anything_is_written() {
+fn unsupported_urls_are_rejected_before_anything_is_written() {
     let dir = TestDir::new();
-    dir.write("job.toml", "model = 'mf'\ntrain = 'sample:ratings'\nout = 's3://bucket/run'\n");
+    dir.write("job.toml", "model = 'mf'\ntrain = 'sample:ratings'\nout = 'hdfs://cluster/run'\n");
     for line in [
-        "train mf --train sample:ratings --out s3://bucket/run",
+        "train mf --train sample:ratings --out hdfs://cluster/run",
         "train mf --train sample:ratings --out s3:/bucket/run",
         "train job.toml",
-        "spot run --workers 1 -- train mf --train sample:ratings --out s3://bucket/run",
+        "spot run --workers 1 -- train mf --train sample:ratings --out hdfs://cluster/run",
     ] {
-        dir.run_line(line).assert_exit(2).assert_error(&["URLs and object stores are not supported"]);
-        assert!(!dir.path("s3:").exists(), "{line}");
+        dir.run_line(line).assert_exit(2).assert_error(&["unsupported URL", "s3://"]);
+        assert!(!dir.path("s3:").exists() && !dir.path("hdfs:").exists(), "{line}");
     }
     for line in ["train mf --train hdfs://cluster/ratings.csv", "data gs:/bucket/part-*.csv"] {
         dir.run_line(line).assert_exit(2).assert_error(&["unsupported URL", "s3://"]);

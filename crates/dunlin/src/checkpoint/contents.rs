@@ -2,12 +2,9 @@
 
 use super::LaneState;
 use crate::{Error, Result};
-use dunlin_os::fs::AtomicFile;
 use serde::Serialize;
 use std::borrow::Cow;
 use std::hash::Hasher;
-use std::io::{BufWriter, Write};
-use std::path::Path;
 use twox_hash::XxHash3_64;
 
 /// The consecutive segments of a file.
@@ -71,16 +68,6 @@ impl<'a> FileContents<'a> {
             offset = offset.saturating_sub(segment.len());
         }
         bytes
-    }
-
-    /// Replaces the file `path` atomically and durably.
-    pub(super) fn write(&self, path: &Path) -> std::io::Result<()> {
-        let mut output = AtomicFile::create(path)?;
-        let mut writer = BufWriter::new(output.file());
-        self.0.iter().try_for_each(|segment| writer.write_all(segment))?;
-        writer.flush()?;
-        drop(writer);
-        output.commit()
     }
 }
 

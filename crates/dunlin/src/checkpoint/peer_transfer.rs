@@ -7,7 +7,7 @@
 //! The holder serves requests until every requester has finished. Each requester has one chunk in flight at a
 //! time.
 
-use super::{FileEntry, Manifest, VerifiedCheckpoint, newest};
+use super::{FileEntry, Manifest, VerifiedCheckpoint, download, newest};
 use crate::run::Run;
 use crate::util::channel::FILES;
 use crate::util::temp_dir::TempDir;
@@ -107,6 +107,9 @@ pub fn find(
     is_needed: impl Fn(&Manifest, &str) -> bool,
 ) -> Result<Option<(VerifiedCheckpoint, Vec<String>)>> {
     let Some(run_dir) = run.checkpoint_dir().filter(|_| run.resume) else { return Ok(None) };
+    if dunlin_store::is_url(&run_dir.to_string_lossy()) {
+        return download::find(comm, run_dir, is_needed);
+    }
     if comm.locality().is_one_process() || comm.size() == 1 {
         return newest(run_dir);
     }
@@ -137,12 +140,15 @@ pub fn find(
     let local = local.and_then(|text| Manifest::from_text("", &text).ok());
     if local.is_some_and(|local| local.files == manifest.files && local.data == manifest.data) {
         fetch(comm, 0, &[], &dir)?;
-        return Ok(Some((VerifiedCheckpoint { manifest, dir, _temp_dir: None }, Vec::new())));
+        return Ok(Some((
+            VerifiedCheckpoint { manifest, location: dir.clone(), dir, _temp_dir: None },
+            Vec::new(),
+        )));
     }
     let temp_dir = TempDir::new("resume")?;
-    let dir = temp_dir.path().to_path_buf();
+    let (location, dir) = (dir, temp_dir.path().to_path_buf());
     let files: Vec<FileEntry> =
         manifest.files.iter().filter(|file| is_needed(&manifest, &file.name)).cloned().collect();
     fetch(comm, 0, &files, &dir)?;
-    Ok(Some((VerifiedCheckpoint { manifest, dir, _temp_dir: Some(temp_dir) }, Vec::new())))
+    Ok(Some((VerifiedCheckpoint { manifest, dir, location, _temp_dir: Some(temp_dir) }, Vec::new())))
 }

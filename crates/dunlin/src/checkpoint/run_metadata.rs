@@ -3,9 +3,9 @@
 use crate::model::Model;
 use crate::run::Run;
 use crate::{Error, Result, checkpoint};
+use dunlin_store::RunReader;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
-use std::io::ErrorKind;
 use std::path::Path;
 
 /// The current format version of `run.json`. In the first format, which had no version field, the setting
@@ -41,10 +41,7 @@ impl RunMetadata {
     pub fn read(run_dir: &Path, models: &[Model]) -> Result<Option<RunMetadata>> {
         let path = run_dir.join("run.json");
         let file_name = path.display();
-        let text = match std::fs::read(&path) {
-            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
-            text => text.map_err(Error::io(format!("cannot read {file_name}")))?,
-        };
+        let Some(text) = RunReader::open(run_dir)?.get("run.json")? else { return Ok(None) };
         let damaged = |error: serde_json::Error| Error::Damaged(format!("{file_name}: {error}"));
         let value: Value = serde_json::from_slice(&text).map_err(damaged)?;
         if let Some(format) =
@@ -68,7 +65,7 @@ impl RunMetadata {
 /// # Errors
 /// Returns the errors of [`RunMetadata::read`].
 pub fn previous_run(run_dir: &Path, models: &[Model]) -> Result<Option<Run>> {
-    match checkpoint::newest_manifest(run_dir) {
+    match checkpoint::try_newest_manifest(run_dir)? {
         Some(manifest) => Ok(Some(with_migrated_settings(&manifest.run, models, manifest.is_old()))),
         None => Ok(RunMetadata::read(run_dir, models)?.map(|metadata| metadata.run)),
     }

@@ -12,9 +12,10 @@ use crate::table::{Params, Replica, Storage, TableSpec};
 use crate::util::parallel::{Emit, available_threads, map_in_order};
 use crate::{Error, Result, Sums};
 use dunlin_os::fs::AtomicFile;
+use dunlin_os::temp_dir::TempDir;
+use dunlin_store::{RunReader, Storage as _};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
-use std::io::ErrorKind;
 use std::path::Path;
 
 /// Name of the file that holds a model's metadata, its [`Card`].
@@ -87,7 +88,7 @@ pub struct SavedModel {
 }
 
 impl SavedModel {
-    /// Loads the model in the run directory `out`. `models` lists the known models.
+    /// Loads the model in the run directory `out`, which may be a URL. `models` lists the known models.
     ///
     /// # Errors
     /// Returns [`Error::Io`] or [`Error::Damaged`] naming the file, or [`Error::Usage`] if the directory has
@@ -100,26 +101,30 @@ impl SavedModel {
 
     /// Verifies the files in `out`. Returns the model without the rows of its tables, and the file that has them.
     pub(super) fn open(out: &Path, models: &[Model]) -> Result<(SavedModel, TablesReader)> {
-        let explain = |name: &str, error: Error| match &error {
-            Error::Io { source, .. }
-                if matches!(source.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) =>
-            {
-                Error::Usage(format!(
-                    "{}: {name} not found; a run directory contains it only after training has finished",
-                    out.display()
-                ))
-            }
-            _ => error,
+        crate::util::location::reject_unsupported_url(out)?;
+        let files = RunReader::open(out)?.files(CARD)?;
+        let not_found = |name: &str| {
+            Error::Usage(format!(
+                "{}: {name} not found; a run directory contains it only after training has finished",
+                out.display()
+            ))
         };
-        let read = |name: &str| {
-            let path = out.join(name);
-            let bytes = std::fs::read(&path).map_err(Error::io(format!("cannot read {}", path.display())));
-            bytes.map_err(|error| explain(name, error))
+        let read = |name: &str| files.get(name)?.ok_or_else(|| not_found(name));
+        let saved = SavedModel::without_tables(&files.to_string(), &read, models)?;
+        let source = files.locate(io::MODEL);
+        // The reader keeps the downloaded file open, so its directory can be removed.
+        let download = files.local_dir().is_none().then(|| TempDir::new("model")).transpose()?;
+        let path = download.as_ref().map_or(source.clone(), |dir| dir.path().join(io::MODEL));
+        let exists = match download {
+            Some(_) => files.download(io::MODEL, &path)?,
+            None => files.size(io::MODEL)?.is_some(),
         };
-        let (saved, path) =
-            (SavedModel::without_tables(&out.display().to_string(), &read, models)?, out.join(io::MODEL));
-        let file = TablesReader::open(&path, &|checksum| saved.verify(&path.display().to_string(), checksum));
-        Ok((saved, file.map_err(|error| explain(io::MODEL, error))?))
+        if !exists {
+            return Err(not_found(io::MODEL));
+        }
+        let file =
+            TablesReader::open(&path, &|checksum| saved.verify(&source.display().to_string(), checksum))?;
+        Ok((saved, file))
     }
 
     /// Loads the selected tables from `file`. Tables that are not saved with the model are filled with zeros.
@@ -153,6 +158,7 @@ impl SavedModel {
     /// # Errors
     /// Returns [`Error::Io`] naming the path.
     pub fn save(&self, out: &Path) -> Result<()> {
+        crate::util::location::require_local(out)?;
         std::fs::create_dir_all(out).map_err(Error::io(format!("cannot create {}", out.display())))?;
         write_model(
             out,

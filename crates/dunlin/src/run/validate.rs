@@ -47,7 +47,7 @@ impl Run {
         if self.servers > 1000 {
             return invalid(format!("--servers {}: must be from 0 to 1000", self.servers));
         }
-        self.out.as_deref().map_or(Ok(()), crate::util::location::require_local)?;
+        self.out.as_deref().map_or(Ok(()), crate::util::location::reject_unsupported_url)?;
         self.check_strategy()?;
         self.check_validation()?;
         let counts = [

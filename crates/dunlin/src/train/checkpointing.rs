@@ -17,6 +17,7 @@ use crate::table::io;
 use crate::{Error, Result};
 use dunlin_comm::collective::Op;
 use dunlin_comm::{self as comm, Buffer, Comm, Locality, Message, Time};
+use dunlin_store::RunWriter;
 
 /// Gap in seconds between checkpoint opportunities that counts as long. A checkpoint is written before such a
 /// gap, so that an interrupted run can exit promptly with a recent one.
@@ -81,6 +82,8 @@ impl CheckpointTimer {
 /// complete.
 pub(super) struct Checkpointer<'a> {
     run: &'a Run,
+    /// On rank 0: the right to commit to the run directory, once it has been taken over.
+    run_writer: Option<RunWriter>,
     timer: CheckpointTimer,
     /// Position of the last checkpoint that was started or resumed from.
     last_started: Position,
@@ -95,9 +98,10 @@ pub(super) struct Checkpointer<'a> {
 }
 
 impl<'a> Checkpointer<'a> {
-    pub(super) fn new(run: &'a Run) -> Checkpointer<'a> {
+    pub(super) fn new(run: &'a Run, run_writer: Option<RunWriter>) -> Checkpointer<'a> {
         Checkpointer {
             run,
+            run_writer,
             timer: CheckpointTimer::default(),
             last_started: Position::default(),
             writer: None,
@@ -184,7 +188,7 @@ impl<'a> Checkpointer<'a> {
     ) -> Result<()> {
         let Some(run_dir) = self.run.checkpoint_dir() else { return Ok(()) };
         let start = state.comm.now();
-        self.wait(state.comm, state.observer)?;
+        self.finish_write(state.comm, state.observer, false)?;
         super::model_export::complete_tables(state)?;
         let mut parts = Vec::new();
         let serializer = LaneSerializer::new(&*state.algorithm, &state.params, &*state.strategy);
@@ -207,7 +211,14 @@ impl<'a> Checkpointer<'a> {
             Manifest::new(self.run, &state.source.fingerprint, state.position, state.plan.clocks_per_epoch);
         let manifest = Manifest { ended, best: best_model.best.clone(), ..manifest };
         self.last_started = manifest.position;
-        self.writer = Some(CheckpointWriter::begin_borrowed(state.comm, run_dir, manifest, parts, start)?);
+        self.writer = Some(CheckpointWriter::begin_borrowed(
+            state.comm,
+            run_dir,
+            &mut self.run_writer,
+            manifest,
+            parts,
+            start,
+        )?);
         if state.comm.locality() == Locality::Simulator {
             self.wait(state.comm, state.observer)?;
         }
@@ -218,7 +229,7 @@ impl<'a> Checkpointer<'a> {
     pub(super) fn poll(&mut self, comm: &mut Comm, observer: &mut dyn Observer) -> Result<()> {
         let Some(writer) = &mut self.writer else { return Ok(()) };
         let outcome = writer.poll(comm);
-        if let Some(completed) = self.tolerate_recovery_failure(outcome, observer)? {
+        if let Some(completed) = self.tolerate_failure(outcome, observer, false)? {
             self.writer = None;
             self.mark_complete();
             self.report(completed, observer);
@@ -228,12 +239,22 @@ impl<'a> Checkpointer<'a> {
 
     /// Waits at a synchronization point until all ranks know whether the checkpoint in progress is complete.
     pub(super) fn wait(&mut self, comm: &mut Comm, observer: &mut dyn Observer) -> Result<()> {
+        self.finish_write(comm, observer, true)
+    }
+
+    /// Implements [`Checkpointer::wait`]. A checkpoint `is_required` unless another one follows.
+    fn finish_write(
+        &mut self,
+        comm: &mut Comm,
+        observer: &mut dyn Observer,
+        is_required: bool,
+    ) -> Result<()> {
         let is_rank0_writing = comm.broadcast(0, Message::new(&self.writer.is_some(), Buffer::new()))?;
         // Only rank 0 learns whether the write succeeded.
         let mut is_published = [0u64];
         if let Some(writer) = self.writer.take() {
             let outcome = writer.wait(comm);
-            if let Some(completed) = self.tolerate_recovery_failure(outcome, observer)? {
+            if let Some(completed) = self.tolerate_failure(outcome, observer, is_required)? {
                 is_published = [1];
                 self.report(completed, observer);
             }
@@ -253,7 +274,8 @@ impl<'a> Checkpointer<'a> {
         if self.complete.is_some_and(|complete| is_same_clock(complete, position)) {
             self.complete = self.previous_complete;
             if let (0, Some(run_dir)) = (comm.rank(), self.run.checkpoint_dir()) {
-                checkpoint::delete(run_dir, position)?;
+                checkpoint::take_over(run_dir, &mut self.run_writer)?
+                    .discard_checkpoint(&position.name(), None)?;
             }
         }
         self.complete = comm.broadcast(0, Message::new(&self.complete, Buffer::new()))?.head()?;
@@ -272,18 +294,30 @@ impl<'a> Checkpointer<'a> {
     }
 
     /// Passes on the result of a checkpoint write. The failure of a temporary recovery checkpoint becomes a
-    /// warning, and training continues without such checkpoints.
-    fn tolerate_recovery_failure(
+    /// warning, and training continues without such checkpoints. So does the outage of a bucket, which costs only this
+    /// checkpoint, unless it `is_required`.
+    fn tolerate_failure(
         &mut self,
         outcome: Result<Option<CompletedCheckpoint>>,
         observer: &mut dyn Observer,
+        is_required: bool,
     ) -> Result<Option<CompletedCheckpoint>> {
+        let is_remote = self.run_writer.as_ref().is_some_and(|writer| writer.store().local_dir().is_none());
         match outcome {
             Err(error @ (Error::Io { .. } | Error::Comm(comm::Error::Failed { .. })))
                 if self.run.out.is_none() =>
             {
                 (self.writer, self.is_disabled) = (None, true);
                 let text = format!("recovery checkpoints are disabled: {error}");
+                observer.event(&Event::Warning { text });
+                Ok(None)
+            }
+            Err(error @ (Error::Io { .. } | Error::Comm(comm::Error::Failed { status: 1, .. })))
+                if is_remote && !is_required =>
+            {
+                self.writer = None;
+                let position = self.last_started.describe();
+                let text = format!("the checkpoint of {position} was not saved: {error}; training continues");
                 observer.event(&Event::Warning { text });
                 Ok(None)
             }
@@ -320,6 +354,7 @@ mod tests {
     use super::*;
     use crate::util::temp_dir::TempDir;
     use dunlin_comm::Cluster;
+    use dunlin_store::mock::{Fault, MockStore};
 
     #[test]
     fn failed_recovery_checkpoint_is_not_recorded_as_complete() {
@@ -327,10 +362,10 @@ mod tests {
         let run = Run { workers: 2, lanes: 2, spare: Some(dir.path().into()), ..Run::default() };
         let after_epoch = |epochs| Position { epochs, ..Position::default() };
         let body = |comm: &mut Comm| -> Result<()> {
-            let mut checkpointer = Checkpointer::new(&run);
+            let mut checkpointer = Checkpointer::new(&run, None);
             for epochs in [1, 2] {
-                // In epoch 2, the write of rank 1 fails because its file is in a missing directory.
-                let prefix = if (epochs, comm.rank()) == (2, 1) { "missing/" } else { "" };
+                // In epoch 2, the write of rank 1 fails because its file name is too long.
+                let prefix = if (epochs, comm.rank()) == (2, 1) { "x".repeat(300) } else { String::new() };
                 let files = vec![(format!("{prefix}{}", checkpoint::lane_file(comm.rank())), vec![7])];
                 let (manifest, start) = (Manifest::new(&run, "", after_epoch(epochs), 1), comm.now());
                 checkpointer.last_started = manifest.position;
@@ -344,5 +379,36 @@ mod tests {
         };
         Cluster::Threads(2).run_closure(|comm| Ok(body(comm)?)).unwrap();
         assert_eq!(checkpoint::last(dir.path()), Some(after_epoch(1).name()));
+    }
+
+    #[test]
+    fn an_outage_of_the_bucket_fails_only_a_required_checkpoint() {
+        let bucket = MockStore::start("s3");
+        let url = std::path::PathBuf::from(bucket.url("run"));
+        let run = Run { out: Some(url.clone()), ..Run::default() };
+        let body = |comm: &mut Comm| {
+            let mut checkpointer = Checkpointer::new(&run, None);
+            let mut save = |epochs, outage, is_required| {
+                bucket.state().put_faults = vec![("lane", Fault::Status(503, "SlowDown")); outage].into();
+                let manifest = Manifest::new(&run, "", Position { epochs, ..Position::default() }, 1);
+                let (files, start) = (vec![(checkpoint::lane_file(0), vec![7].into())], comm.now());
+                checkpointer.last_started = manifest.position;
+                let run_writer = &mut checkpointer.run_writer;
+                checkpointer.writer =
+                    Some(CheckpointWriter::begin_borrowed(comm, &url, run_writer, manifest, files, start)?);
+                checkpointer.finish_write(comm, &mut (), is_required)?;
+                Ok::<_, Error>(checkpointer.complete().map(|position| position.epochs))
+            };
+            assert_eq!(save(1, 20, true)?, Some(1));
+            assert_eq!(save(2, 1000, false)?, Some(1));
+            assert!(save(3, 1000, true).unwrap_err().to_string().contains("HTTP 503"));
+            Ok(())
+        };
+        Cluster::Threads(1).run_closure(body).unwrap();
+        assert_eq!(checkpoint::newest(&url).unwrap().unwrap().0.manifest.position.epochs, 1);
+
+        bucket.state().faults = [Fault::Status(403, "AccessDenied"); 3].into();
+        assert!(checkpoint::any(&url.join("absent")) && checkpoint::newest(&url).is_err());
+        assert!(checkpoint::run_metadata::previous_run(&url, &[]).is_err());
     }
 }

@@ -9,6 +9,7 @@
 use super::state::TrainingState;
 use crate::checkpoint::{self, Manifest, Position};
 use crate::run::Run;
+use dunlin_store::RunWriter;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -59,6 +60,7 @@ enum Phase {
 /// The state that would remain if the run were abandoned now.
 struct SavedProgress {
     run_dir: Option<PathBuf>,
+    run_writer: Option<RunWriter>,
     /// Whether periodic checkpoints are enabled, so that the last one is recent.
     has_periodic_checkpoints: bool,
     /// On rank 0: the manifest of the initial checkpoint, which can be written at any time.
@@ -86,8 +88,14 @@ pub fn has_training_started() -> bool {
 pub fn try_abandon_run() -> Option<String> {
     let phase = phase();
     let Phase::Training(progress) = &*phase else { return None };
-    let SavedProgress { run_dir, has_periodic_checkpoints, initial_manifest, last_checkpoint, is_saving } =
-        &**progress;
+    let SavedProgress {
+        run_dir,
+        run_writer,
+        has_periodic_checkpoints,
+        initial_manifest,
+        last_checkpoint,
+        is_saving,
+    } = &**progress;
     if *is_saving {
         return None;
     }
@@ -104,7 +112,7 @@ pub fn try_abandon_run() -> Option<String> {
         ));
     };
     if last_checkpoint.is_none()
-        && let Err(error) = checkpoint::write_start(run_dir, initial_manifest)
+        && let Err(error) = checkpoint::write_start(run_dir, run_writer.clone(), initial_manifest)
     {
         return Some(format!("interrupted; there is no checkpoint: {error}"));
     }
@@ -138,6 +146,7 @@ impl InterruptGuard {
             };
             *phase() = Phase::Training(Box::new(SavedProgress {
                 run_dir: run.out.clone(),
+                run_writer: state.observer.run_writer(),
                 has_periodic_checkpoints: writes_periodic_checkpoints(run),
                 initial_manifest: (rank == 0).then(initial_manifest),
                 last_checkpoint: checkpoint,

@@ -9,8 +9,10 @@ use crate::strategy::GatherTarget;
 use crate::table::io::{self, RowWriter, TablesFile, WrittenRange};
 use crate::table::{Axis, Params, Storage, TableSpec};
 use crate::util::channel::CONTROL;
+use crate::util::location::require_local;
 use crate::{Error, Result};
 use dunlin_comm::{Buffer, Comm, Message};
+use std::path::PathBuf;
 use std::sync::Arc;
 
 /// Passes the model to the observer on rank 0 if it is wanted: the best model if one was retained,
@@ -137,10 +139,9 @@ fn gather_example_rows(state: &mut TrainingState) -> Result<()> {
 fn stream_model(state: &mut TrainingState) -> Result<()> {
     let specs: Vec<TableSpec> = state.params.replicas.iter().map(|replica| replica.spec.clone()).collect();
     let specs: Vec<&TableSpec> = specs.iter().collect();
-    let path = state.run.out.as_ref().map(|out| out.join(io::MODEL));
     if state.comm.rank() > 0 {
-        let token: Option<Vec<u8>> = state.comm.broadcast(0, Message::default())?.head()?;
-        let writer = path.zip(token).and_then(|(path, token)| RowWriter::join(&path, &specs, &token));
+        let shared: Option<(PathBuf, Vec<u8>)> = state.comm.broadcast(0, Message::default())?.head()?;
+        let writer = shared.and_then(|(path, token)| RowWriter::join(&path, &specs, &token));
         // An error is ignored here: rank 0 then writes this worker's rows itself, and reports its own error
         // if that fails too.
         let written = writer.and_then(|mut writer| {
@@ -153,9 +154,11 @@ fn stream_model(state: &mut TrainingState) -> Result<()> {
         let senders: Vec<usize> = state.comm.broadcast(0, Message::default())?.head()?;
         return if senders.contains(&state.comm.rank()) { send_rows(state) } else { Ok(()) };
     }
-    let mut file = path.map(|path| TablesFile::create(&path, &specs)).transpose()?;
+    let path = state.observer.model_dir()?.or_else(|| state.run.out.clone()).map(|dir| dir.join(io::MODEL));
+    path.as_deref().map_or(Ok(()), require_local)?;
+    let mut file = path.as_ref().map(|path| TablesFile::create(path, &specs)).transpose()?;
     let token = file.as_mut().map(TablesFile::share).transpose()?;
-    state.comm.broadcast(0, Message::new(&token, Buffer::new()))?;
+    state.comm.broadcast(0, Message::new(&path.zip(token), Buffer::new()))?;
     // Rank 0 writes only after the workers have finished. Nothing verifies the rows that it writes, so no
     // concurrent write may overwrite them.
     let reports = state.comm.gather(0, Message::default())?;

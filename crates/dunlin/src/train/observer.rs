@@ -4,6 +4,8 @@ use super::Source;
 use crate::Result;
 use crate::run::event::Event;
 use crate::table::Params;
+use dunlin_store::RunWriter;
+use std::path::PathBuf;
 
 /// A receiver of the events and the result of a run. It is called on rank 0.
 pub trait Observer {
@@ -16,6 +18,21 @@ pub trait Observer {
     /// An error ends the run.
     fn check(&mut self) -> Result<()> {
         Ok(())
+    }
+
+    /// Returns the writer through which checkpoints are committed, if the caller has already taken over the run
+    /// directory. Otherwise the engine takes it over at the first checkpoint.
+    fn run_writer(&self) -> Option<RunWriter> {
+        None
+    }
+
+    /// Returns the local directory to which partitioned tables are written before [`Observer::finished`], if it is
+    /// not the run directory.
+    ///
+    /// # Errors
+    /// An error ends the run.
+    fn model_dir(&mut self) -> Result<Option<PathBuf>> {
+        Ok(None)
     }
 
     /// Returns whether the trained model is needed. If not, it is not gathered from the workers.

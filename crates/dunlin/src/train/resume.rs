@@ -30,7 +30,7 @@ pub(super) fn check_compatible(state: &TrainingState, checkpoint: &VerifiedCheck
     let manifest = &checkpoint.manifest;
     let settings = state.algorithm.model().migrate_settings(&manifest.run.settings, manifest.is_old());
     let previous = &Run { settings, ..manifest.run.clone() };
-    let dir = checkpoint.dir().display();
+    let dir = checkpoint.location().display();
     let is_scheduled = |run: &Run| run.strategy.kind() == StrategyKind::Scheduled;
     if previous.strategy != state.run.strategy && (is_scheduled(previous) || is_scheduled(state.run)) {
         return Err(Error::Usage(format!(
@@ -85,7 +85,7 @@ fn block_count_hint(state: &TrainingState, previous: &Run) -> String {
 /// Checks that this run can continue from the checkpoint's position.
 fn check_position(state: &TrainingState, checkpoint: &VerifiedCheckpoint) -> Result<()> {
     let (position, previous, dir) =
-        (checkpoint.manifest.position, &checkpoint.manifest.run, checkpoint.dir().display());
+        (checkpoint.manifest.position, &checkpoint.manifest.run, checkpoint.location().display());
     let (max_epochs, clocks) = (state.run.stop.epochs, checkpoint.manifest.clocks_per_epoch);
     if position.epochs > max_epochs || (position.epochs == max_epochs && position.clock > 0) {
         return Err(Error::Usage(format!(
@@ -155,7 +155,7 @@ fn load_partitioned(checkpoint: &VerifiedCheckpoint, lanes: usize, params: &mut 
 
 /// Restores local states and the rows that belong to individual lanes.
 fn restore_lanes(state: &mut TrainingState, checkpoint: &VerifiedCheckpoint) -> Result<()> {
-    let dir = checkpoint.dir().display();
+    let dir = checkpoint.location().display();
     let has_same_layout = checkpoint.manifest.run.strategy == state.run.strategy;
     let restores_strategy_state = restores_strategy_state(state, checkpoint);
     for lane in &mut state.lanes {

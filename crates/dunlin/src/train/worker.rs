@@ -56,7 +56,7 @@ impl<'a> Worker<'a> {
     pub(super) fn new(state: TrainingState<'a>) -> Worker<'a> {
         Worker {
             stop_protocol: StopProtocol::default(),
-            checkpointer: Checkpointer::new(state.run),
+            checkpointer: Checkpointer::new(state.run, state.observer.run_writer()),
             evaluator: Evaluator::default(),
             early_stopping: EarlyStopping::new(state.run),
             migrator: Migrator::new(&*state.algorithm, state.run, state.source, &state.lanes),

@@ -1,124 +1,119 @@
-//! The single-writer lock of a run directory, and the checks that keep a run from overwriting other files.
+//! The single writer of a run directory, and the checks that keep a run from overwriting other files.
 
-use crate::console::log_line;
+use super::{CARD, EVENTS, METADATA};
 use crate::control::RunControl;
 use dunlin::checkpoint::run_metadata::RunMetadata;
 use dunlin::run::Run;
 use dunlin::{Error, Result, checkpoint};
 use dunlin_models::MODELS;
 use dunlin_report::format::file_list;
-use std::fs::{File, OpenOptions};
-use std::io::ErrorKind;
+use dunlin_store::{EventFile, RunReader, Store};
 use std::path::Path;
-use std::time::Duration;
 
 /// The fixed file names that a run writes. Models also export files ending in `.tsv` or `.txt`.
 const RUN_FILES: [&str; 6] =
     ["run.json", "events.jsonl", "model.safetensors", "model.json", "names.json", "checkpoints"];
 
-/// Opens and locks the event log in `path` for `run`, whose training data has the given `fingerprint`. The
-/// lock lasts until the file is closed or the process exits.
+/// Opens the event log in `store` for `run`, whose training data has the given `fingerprint`, and returns whether the
+/// directory already held this run. A local log stays locked until it is closed or the process exits.
+///
+/// An elected leader does not wait for the lock of its predecessor, and a bucket has no locks. In both cases, opening
+/// the log deposes its writer, so every check comes first.
 ///
 /// # Errors
 /// Returns [`Error::Usage`] if another run uses or used the directory, if the run cannot be resumed, or if it
 /// would overwrite unrelated files. Returns [`Error::Io`] if the directory cannot be written.
-pub(super) fn acquire(path: &Path, run: &Run, fingerprint: &str, control: &RunControl) -> Result<File> {
-    let events = path.join("events.jsonl");
-    if !events.exists() {
-        check_no_foreign_files(path, run)?; // check before creating anything
-    }
-    let file = open(path, &events)?;
-    lock(&file, path, run.resume && run.cluster == "join", control)?;
-    // With the lock held, no other run can change the directory.
-    let mut has_events = file.metadata().is_ok_and(|events| events.len() > 0);
-    let has_run =
-        ["run.json", "model.json"].iter().any(|name| path.join(name).exists()) || checkpoint::any(path);
-    if has_events && !has_run && ends_in_failure(&events) {
-        // Discard the events of a run that failed immediately.
-        file.set_len(0).map_err(Error::io(format!("cannot write {}", events.display())))?;
-        has_events = false;
-    }
-    match (has_events, run.resume) {
+pub(super) fn acquire(
+    store: &Store,
+    run: &Run,
+    fingerprint: &str,
+    control: &RunControl,
+) -> Result<(EventFile, bool)> {
+    let (path, is_local) = (store.location(), store.local_dir().is_some());
+    let locked = if is_local { lock(store, run)? } else { None };
+    let reader = RunReader::open(path)?;
+    let (has_checkpoint, has_model) = (checkpoint::try_last(path)?.is_some(), reader.contains(CARD)?);
+    let has_run = has_checkpoint || has_model || reader.contains(METADATA)?;
+    // The events of a run that failed immediately are discarded.
+    let events = if has_run { None } else { EventFile::read(store, EVENTS)? }.unwrap_or_default();
+    let is_discarded = ends_in_failure(&events);
+    locked.iter().filter(|_| is_discarded).try_for_each(EventFile::clear)?;
+    let is_used = match (has_run, is_local) {
+        (false, _) => !events.is_empty() && !is_discarded,
+        (true, true) => store.size(EVENTS)?.is_some_and(|bytes| bytes > 0),
+        (true, false) => true, // The first events may not have been uploaded yet.
+    };
+    match (is_used, run.resume) {
         (false, _) => check_no_foreign_files(path, run)?,
-        (true, true) if checkpoint::any(path) => {} // the checkpoint is validated when it is loaded
-        (true, true) => check_can_restart(path, run, fingerprint, control)?,
+        (true, true) if has_checkpoint && locked.is_some() => {} // the checkpoint is validated when it is loaded
+        (true, true) => {
+            if let Some(previous) = RunMetadata::read(path, MODELS)? {
+                check_same_run(&path.join(METADATA), &previous, run, fingerprint)?;
+            }
+            // If a worker failed while this process was saving, the model belongs to the attempt that is being
+            // repeated.
+            if has_model && !has_checkpoint && !control.has_claimed(path) {
+                return Err(Error::Usage(format!(
+                    "--resume: the run in {store} has finished and saved its model, but has no checkpoint. To train \
+                     further, choose another directory with --out and enable checkpoints with --checkpoint-epochs"
+                )));
+            }
+        }
         (true, false) => {
-            let has_ended = path.join("model.json").exists();
-            let hint = match has_ended && !checkpoint::any(path) {
+            let hint = match has_model && !has_checkpoint {
                 true => "it has finished, so choose another directory with --out",
                 false => "continue it with --resume, or choose another directory with --out",
             };
-            let text = format!("{}: this directory already contains a run; {hint}", path.display());
-            return Err(Error::Usage(text));
+            return Err(Error::Usage(format!("{store}: this directory already contains a run; {hint}")));
         }
     }
+    let file = match locked {
+        Some(file) => file,
+        None => {
+            let file = EventFile::take_over(store, EVENTS)?;
+            if is_discarded {
+                file.clear()?;
+            }
+            file
+        }
+    };
     control.claim_directory(path);
-    Ok(file)
+    Ok((file, is_used || has_checkpoint))
 }
 
-/// Creates the directory `path` and opens the file `events` in it.
-fn open(path: &Path, events: &Path) -> Result<File> {
-    let mut attempts = 0;
-    loop {
-        std::fs::create_dir_all(path).map_err(Error::io(format!("cannot create {}", path.display())))?;
-        attempts += 1;
-        match OpenOptions::new().create(true).append(true).open(events) {
-            // Retry, because a concurrent run may have just created the directory as a check and removed it
-            // again.
-            Err(error) if error.kind() == ErrorKind::NotFound && attempts < 100 => {}
-            file => return file.map_err(Error::io(format!("cannot write {}", events.display()))),
-        }
+/// Locks the event log of a local directory. Returns `None` if it is locked and `run` may depose its writer.
+fn lock(store: &Store, run: &Run) -> Result<Option<EventFile>> {
+    if store.size(EVENTS)?.is_none() {
+        check_no_foreign_files(store.location(), run)?; // check before creating anything
+    }
+    match EventFile::open(store, EVENTS)? {
+        None if !(run.resume && super::has_election(run)) => Err(Error::Usage(format!(
+            "{store}: another run is writing here; wait for it to finish, or choose another directory with --out"
+        ))),
+        file => Ok(file),
     }
 }
 
 /// Returns whether the log ends with a failure event, which shows that a run wrote it and is no longer
 /// active.
-fn ends_in_failure(events: &Path) -> bool {
-    let text = std::fs::read_to_string(events).unwrap_or_default();
-    let last = text.lines().last().and_then(|line| serde_json::from_str::<serde_json::Value>(line).ok());
-    last.is_some_and(|event| event["event"] == "failed")
-}
-
-/// Locks `file` in the run directory `path`. After a failover, waits for the previous leader to release it.
-fn lock(file: &File, path: &Path, is_failover: bool, control: &RunControl) -> Result<()> {
-    let timeout = Duration::from_secs_f64(control.timeouts.stale_lock);
-    let mut has_logged = false;
-    let should_keep_waiting = |waited: Duration| {
-        if is_failover && waited.as_secs() >= 1 && !std::mem::replace(&mut has_logged, true) {
-            log_line(&format!(
-                "dunlin: waiting up to {} s for the previous leader to release its lock on {}",
-                timeout.as_secs(),
-                path.display()
-            ));
-        }
-        is_failover && waited < timeout && !control.stop_requested()
-    };
-    if dunlin_os::fs::lock(file, should_keep_waiting)
-        .map_err(Error::io(format!("cannot lock {}", path.display())))?
-    {
-        return Ok(());
-    }
-    Err(Error::Usage(format!(
-        "{}: another run is writing here; wait for it to finish, or choose another directory with --out",
-        path.display()
-    )))
+fn ends_in_failure(events: &[u8]) -> bool {
+    let last = events.trim_ascii_end().rsplit(|byte| *byte == b'\n').next().unwrap_or_default();
+    serde_json::from_slice::<serde_json::Value>(last).is_ok_and(|event| event["event"] == "failed")
 }
 
 /// Fails if a directory without a run contains files that a run would overwrite.
 pub(crate) fn check_no_foreign_files(path: &Path, run: &Run) -> Result<()> {
-    if run.resume && checkpoint::any(path) {
+    if run.resume && checkpoint::try_last(path)?.is_some() {
         return Ok(()); // a run whose event log was lost
     }
-    let entries = std::fs::read_dir(path).into_iter().flatten().flatten();
-    let mut names: Vec<String> = entries
-        .filter(|entry| {
-            let is_empty = || entry.metadata().is_ok_and(|file| file.len() == 0);
-            entry.file_name() != "events.jsonl" || !is_empty() // left by a rejected run
-        })
-        .map(|entry| entry.file_name().to_string_lossy().into_owned())
-        .filter(|name| RUN_FILES.contains(&name.as_str()) || name.ends_with(".tsv") || name.ends_with(".txt"))
-        .collect();
-    names.sort_unstable();
+    let store = Store::open(path)?;
+    let mut names = store.list("")?;
+    names.retain(|name| {
+        RUN_FILES.contains(&name.as_str()) || name.ends_with(".tsv") || name.ends_with(".txt")
+    });
+    if store.size(EVENTS)? == Some(0) {
+        names.retain(|name| name != EVENTS); // left by a rejected run
+    }
     let listing = match &names[..] {
         [] => return Ok(()),
         [name] => name.clone(),
@@ -131,24 +126,6 @@ pub(crate) fn check_no_foreign_files(path: &Path, run: &Run) -> Result<()> {
          them (a run writes .tsv and .txt files and {})",
         path.display(),
         RUN_FILES.join(", ")
-    )))
-}
-
-/// Checks that a run without a checkpoint can restart from scratch: it must be the same run and must not
-/// overwrite a saved model.
-fn check_can_restart(path: &Path, run: &Run, fingerprint: &str, control: &RunControl) -> Result<()> {
-    if let Some(previous) = RunMetadata::read(path, MODELS)? {
-        check_same_run(&path.join("run.json"), &previous, run, fingerprint)?;
-    }
-    // If a worker failed while this process was saving, the model belongs to the attempt that is being
-    // repeated.
-    if !path.join("model.json").exists() || control.has_claimed(path) {
-        return Ok(()); // `model.json` is the last file written when saving a model
-    }
-    Err(Error::Usage(format!(
-        "--resume: the run in {} has finished and saved its model, but has no checkpoint. To train \
-         further, choose another directory with --out and enable checkpoints with --checkpoint-epochs",
-        path.display()
     )))
 }
 

@@ -35,7 +35,7 @@ pub(super) fn resumed_fingerprint(run: &Run) -> Option<String> {
     let out = run.out.as_deref().filter(|_| run.resume)?;
     let stored_fingerprint =
         RunMetadata::read(out, dunlin_models::MODELS).ok().flatten().and_then(|metadata| metadata.data);
-    stored_fingerprint.or_else(|| checkpoint::any(out).then(String::new))
+    stored_fingerprint.or_else(|| checkpoint::last(out).map(|_| String::new()))
 }
 
 /// The options for loading the data of a run.
@@ -141,9 +141,10 @@ impl Loader<'_> {
         Ok(Source::from_dataset(dataset, earlier_fingerprint, scratch, group)?.with_backup(backup))
     }
 
-    /// Returns the directory for data that stays on disk, which is the run directory if there is one.
+    /// Returns the directory for data that stays on disk, which is the run directory if there is a local one.
     fn scratch(self) -> Result<Option<Scratch>> {
-        match (&self.run.out, self.run.memory) {
+        let out = self.run.out.as_ref().filter(|out| !dunlin_store::is_url(&out.to_string_lossy()));
+        match (out, self.run.memory) {
             (_, None) => Ok(None),
             (None, Some(_)) => Ok(Some(Scratch::new(&scratch_folder()))),
             (Some(out), Some(_)) => {

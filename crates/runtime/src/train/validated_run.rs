@@ -125,7 +125,10 @@ impl ValidatedRun {
         }
         limit_isa(self.isa.as_deref())?;
         signals::install(self.drain_exit_code());
-        if let (Some(out), false) = (&run.out, self.is_multi_host()) {
+        // On several hosts, only the leader needs a local run directory, but every worker writes to a bucket.
+        if let Some(out) = &run.out
+            && (!self.is_multi_host() || dunlin_store::is_url(&out.to_string_lossy()))
+        {
             output_paths::check_directory("--out", out)?;
         }
         // In a multi-host run, the ranks load the data that rank 0 specifies. Local processes share a large input.
