@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 from . import _core
 from ._partitions import Partitions, Result, Spool, is_ray_dataset
-from ._paths import local_path
+from ._paths import absolute, run_location
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -39,7 +39,7 @@ class Cluster:
         if resume and out is None:
             raise ValueError("resume=True requires `out`, the directory of the run to resume")
         self.workers = workers
-        self.out = None if out is None else local_path(out, "out")
+        self.out = None if out is None else run_location(out, "out")
         self.resume = resume
 
     def __repr__(self) -> str:
@@ -307,7 +307,7 @@ class _Ray(Cluster):
         from ._subprocess import cli_arguments
 
         self._check_workers(options)
-        out = self.out and os.path.abspath(self.out)
+        out = self.out and absolute(self.out)
         _ray_data.connect()
         return _ray_data.fit(
             datasets, cli_arguments(options), self.workers, new_token(), out, self.resume, verbose, self._timeout

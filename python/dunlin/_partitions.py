@@ -20,6 +20,7 @@ from types import TracebackType
 from typing import Any
 
 from . import _core
+from ._paths import absolute
 
 #: The subdirectories of a `Spool` that hold the training and the test data.
 TRAIN, TEST = "train", "test"
@@ -141,7 +142,7 @@ class Spool:
 
         sources = [name for name in (TRAIN, TEST) if (self._directory / name).exists()]
         command = [self._cli, *arguments, *(f"--{name}={name}" for name in sources), "--cluster=env", "--quiet"]
-        run_directory = os.path.abspath(out or self._directory / "run")
+        run_directory = absolute(out or str(self._directory / "run"))
         if out is None:
             command.append("--exports=off")
         if self._rank == 0:

@@ -265,9 +265,12 @@ def test_translation_leaves_data_and_prose_unchanged():
 def test_url_is_rejected_as_an_output_path(url):
     recommender = dunlin.Recommender(factors=2, epochs=1).fit([1, 2], [1, 2], [3, 4])
     model = dunlin.train("kmeans", np.eye(3), set={"clusters": 2})
-    for write in (model.save, recommender.save, lambda out: dunlin.processes(2, out=out)):
+    for write in (model.save, recommender.save):
         with pytest.raises(ValueError, match="is a URL"):
             write(url)
+    assert dunlin.processes(2, out=url).out.endswith("://bucket/run")
+    with pytest.raises(ValueError, match="unsupported URL"):
+        dunlin.processes(2, out="hdfs://cluster/run")
     assert not list(Path().iterdir())
 
 

@@ -270,7 +270,7 @@ fn full_disk_preserves_earlier_checkpoints() {
         assert!(std::fs::write(&filler, vec![1; 2 << 20]).is_err(), "the disk must be full");
         let output =
             dir.run_line(&format!("{line} {extra_flags} --resume --epochs 4 --quiet")).assert_exit(1);
-        let output = output.assert_error(&["cannot", "disk/o/checkpoints", "No space left on device"]);
+        let output = output.assert_error(&["cannot", "disk/o/", "No space left on device"]);
         let error_lines = output.err.lines().filter(|line| !line.contains("warning: cannot write")).count();
         assert_eq!(error_lines, 1, "{output}");
         let names: Vec<_> = std::fs::read_dir(dir.path("disk/o/checkpoints")).unwrap().flatten().collect();

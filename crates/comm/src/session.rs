@@ -84,7 +84,7 @@ impl<G: Group> Session<G> {
     /// Returns the error that the session cannot recover from.
     pub fn recover<W: Workload<G>>(&mut self, mut error: Error, workload: &mut W) -> Result<W::Output> {
         loop {
-            let Some(role) = self.group.role() else { return Err(error) };
+            let Some(role) = self.group.role() else { return Err(self.policy.explain(error)) };
             let Some(interruption) = self.policy.decide(&error, role, workload.progress()) else {
                 return Err(self.policy.explain(error));
             };

@@ -24,7 +24,6 @@ pub fn train_all(runs: Vec<ValidatedRun>, out: Option<&Path>, quiet: bool) -> Re
     let parent = match out {
         Some(out) => {
             check_directory("--out", out)?;
-            std::fs::create_dir_all(out).map_err(Error::io(format!("cannot create {}", out.display())))?;
             out
         }
         None => {

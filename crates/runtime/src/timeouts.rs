@@ -30,8 +30,6 @@ pub(crate) struct Timeouts {
     pub(crate) lease: f64,
     /// The interval between lease renewals, which must be below half of `lease`.
     pub(crate) lease_renewal: f64,
-    /// The time to wait for a failed leader's lock on the run directory. An NFS lease lasts 90 seconds.
-    pub(crate) stale_lock: f64,
     /// The time after which an `--on-event` hook is killed.
     pub(crate) hook: f64,
     /// The time that a launcher's local children have to exit once the run has ended.
@@ -58,7 +56,6 @@ impl Default for Timeouts {
             rendezvous_log_delay: 2.0,
             lease: 5.0,
             lease_renewal: 5.0 / 3.0,
-            stale_lock: 120.0,
             hook: 30.0,
             child_exit_grace: 10.0,
             remote_exit_grace: 5.0,

@@ -112,10 +112,9 @@ fn a_worker_may_fail_while_the_model_is_saved() {
         dir.remove_dir("run");
         let mut running = dir.start_line(&format!("{train} --workers 2 --cluster processes"));
         let victim = running.find_child(0, 1)?;
-        running.wait_for("the first output file", |_| {
-            let mut files = std::fs::read_dir(dir.path("run")).ok()?.flatten();
-            files.find(|file| file.file_name().to_string_lossy().contains(".tsv"))
-        });
+        // The model is the second file group that the first leader stages, after run.json.
+        let has_started = || ["run/.term-1-1", "run/model.json"].iter().any(|name| dir.path(name).exists());
+        running.wait_for("the first output file", |_| has_started().then_some(()));
         let timing = kill_process(victim, Signal::KILL).map_err(|_| MissedWindow);
         running.wait().assert_exit(0);
         timing

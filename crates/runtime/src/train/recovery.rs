@@ -20,6 +20,7 @@ use dunlin::run::event::Outcome;
 use dunlin::train::{INTERRUPTED, has_training_started};
 use dunlin::{Error, Result, checkpoint};
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
+use std::path::Path;
 use std::sync::atomic::Ordering;
 
 /// A run and the job for its next attempt.
@@ -101,12 +102,15 @@ impl TrainingRun {
         };
         let workers =
             if self.is_multi_host { "with the surviving workers" } else { "with a replacement process" };
-        let starting_point = match (self.run.checkpoint_dir(), self.last_checkpoint()) {
+        let is_visible = |out: &Path| out.exists() || dunlin_store::is_url(&out.to_string_lossy());
+        let starting_point = match self.run.checkpoint_dir().map(checkpoint::try_last) {
             _ if self.recovered_clock().is_some() => "from the current state".into(),
-            (Some(_), Some(name)) => format!("from checkpoint {name}"),
-            (Some(out), None) if out.exists() => "from the start, because there is no checkpoint yet".into(),
-            (Some(_), None) => "from the latest checkpoint".into(), // only rank 0 can see it
-            (None, _) => "from the start".into(),
+            Some(Ok(Some(name))) => format!("from checkpoint {name}"),
+            Some(Ok(None)) if self.run.checkpoint_dir().is_some_and(is_visible) => {
+                "from the start, because there is no checkpoint yet".into()
+            }
+            Some(_) => "from the leader's latest checkpoint, if it has one".into(),
+            None => "from the start".into(),
         };
         format!("{failure}; recovering {workers}, {starting_point}")
     }
