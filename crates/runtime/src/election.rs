@@ -18,6 +18,8 @@ mod leader_file;
 pub(crate) mod lease;
 mod signature;
 pub(crate) mod storage;
+#[cfg(test)]
+mod tests;
 
 pub(crate) use address::{ADVERTISE_VARIABLE, DEFAULT_PORT, connect};
 pub use coordinator::Coordinator;

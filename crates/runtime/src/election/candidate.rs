@@ -44,6 +44,9 @@ pub(crate) struct Candidate {
     host: String,
     /// This candidate's term and claim, while it leads.
     held: Option<(u64, Claim)>,
+    /// The final claim of another job that had finished before this candidate took over. It is restored if this
+    /// job stops, so that a mistyped command does not make the finished job run again.
+    displaced: Option<Claim>,
     /// The term at the first successful read, or zero if there was no claim.
     first_term: Option<u64>,
     /// The term of a leader that is known to be dead.
@@ -55,7 +58,16 @@ pub(crate) struct Candidate {
 impl Candidate {
     /// Creates a candidate on the host called `host`.
     pub(crate) fn new(lease: Box<dyn Lease>, job: JobIdentity, host: String) -> Candidate {
-        Candidate { lease, job, host, held: None, first_term: None, dead_term: None, contested: None }
+        Candidate {
+            lease,
+            job,
+            host,
+            held: None,
+            displaced: None,
+            first_term: None,
+            dead_term: None,
+            contested: None,
+        }
     }
 
     /// Returns the state of the election without taking part in it.
@@ -77,6 +89,8 @@ impl Candidate {
         if status == Status::Finished || (self.held.is_some() && claim.address == address) {
             return Ok(status);
         }
+        let is_other_job = self.job.signature.differences(&claim.signature).is_some();
+        self.displaced = (is_other_job && claim.release == Some(Release::Finished)).then(|| claim.clone());
         if self.held.is_some() || matches!(claim.release, Some(Release::Stopped | Release::Finished)) {
             return self.take_over(term, address);
         }
@@ -119,7 +133,9 @@ impl Candidate {
     /// Returns the coordinator's error. The candidate then still leads.
     pub(crate) fn release(&mut self, reason: Release) -> Result<()> {
         if let Some((term, claim)) = &self.held {
-            self.lease.replace(*term, &Claim { release: Some(reason), ..claim.clone() })?;
+            let restored = self.displaced.clone().filter(|_| reason == Release::Stopped);
+            self.lease
+                .replace(*term, &restored.unwrap_or(Claim { release: Some(reason), ..claim.clone() }))?;
         }
         self.held = None;
         Ok(())

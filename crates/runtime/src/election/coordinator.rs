@@ -117,7 +117,7 @@ impl Coordinator {
         };
         let job = JobIdentity {
             signature,
-            failover_time: heartbeat_timeout + 2 * duration,
+            failover_time: heartbeat_timeout + 3 * duration,
             runs_once: runs_once && self.store().is_some(),
         };
         Elector::start(Candidate::new(lease, job, host_name()), control)

@@ -43,7 +43,6 @@ struct State {
 enum Problem {
     Outage,
     Contested,
-    Rejected,
 }
 
 impl State {
@@ -153,11 +152,8 @@ impl Election for Elector {
             Ok(Status::Finished) => Verdict::Finished,
             Err(error) => Verdict::Rejected(error),
         };
+        *lock(&self.verdict) = Some(verdict);
         self.control.cancel_rendezvous();
-        // A caller of `Coordinator::hosts` does not take the verdict, and would otherwise wait in silence.
-        if let Some(Verdict::Rejected(error)) = lock(&self.verdict).replace(verdict) {
-            state.log_once(Problem::Rejected, &error.to_string());
-        }
         None
     }
 
