@@ -1,7 +1,9 @@
 //! Tests of rendezvous without a host list: ranks started by a launcher, and hosts that join dynamically.
 
 mod admission;
+mod etcd_security;
 mod failover;
+mod storage_coordinator;
 
 use crate::common::etcd::Etcd;
 use crate::common::{ProcessOutput, RunningProcess, TestDir, addresses};

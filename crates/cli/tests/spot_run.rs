@@ -99,6 +99,18 @@ fn leader_fails_over_after_preemption_and_after_a_kill() {
 }
 
 #[test]
+fn a_machine_that_cannot_reach_the_leader_does_not_report_success() {
+    let (dir, address) = (TestDir::new(), &addresses(1)[0]);
+    // Like a worker of `dunlin.spot.train`, this program exits with code 0 when it is asked to leave.
+    dir.write("worker.sh", "trap 'exit 0' TERM; echo ready >&2; while :; do sleep 0.1; done");
+    let mut machine =
+        dir.start_with_timeouts(&format!("spot run -n 1 --join {address} -- sh worker.sh"), "lease=0.1");
+    machine.wait_for_stderr("ready");
+    machine.signal(Signal::TERM);
+    machine.wait().assert_exit(3).assert_error(&["training is incomplete"]);
+}
+
+#[test]
 fn new_workers_discover_leader_restarted_at_same_address() {
     let dir = TestDir::new();
     let Some(etcd) = Etcd::start(&dir) else {
@@ -153,6 +165,8 @@ fn invalid_options_are_rejected_before_starting() {
         ("--price-file -", "expected a regular file"),
         ("--price-file zones.csv --stays --on-demand-price nan", "expected 0 to 1000000 dollars per hour"),
         ("--coordinator db:2379", "expected etcd://HOST:PORT"),
+        ("--advertise-address 127.0.0.1", "requires --coordinator"),
+        ("--coordinator etcd://127.0.0.1:1 --advertise-address 192.0.2.1", "one of this machine's"),
     ] {
         dir.run_line(&format!("spot run -n 1 --deadline 1h {flags} -- touch started"))
             .assert_exit(2)

@@ -1,4 +1,4 @@
-//! A three-node etcd cluster on loopback.
+//! An etcd cluster on loopback.
 
 use super::{RunningProcess, TIMEOUTS_VARIABLE, TestDir, addresses, ports};
 use base64::prelude::{BASE64_STANDARD, Engine as _};
@@ -47,6 +47,23 @@ impl Etcd {
         (nodes.len() == 3).then(|| Etcd { nodes, endpoints: clients.to_vec(), base_port: ports::reserve(1) })
     }
 
+    /// Starts one node that requires TLS and client certificates at the returned address. The test itself uses
+    /// a second, unencrypted port. `dir` must contain `ca.pem`, `node.pem` and `node.key`.
+    pub fn start_with_tls(dir: &TestDir) -> Option<(Etcd, String)> {
+        let [secure, plain, peer] = addresses(3).try_into().unwrap();
+        let clients = format!("https://{secure},http://{plain}");
+        let node = Command::new("etcd")
+            .args(["--listen-client-urls", &clients, "--advertise-client-urls", &clients])
+            .args(["--listen-peer-urls", &format!("http://{peer}"), "--bcrypt-cost", "4"])
+            .args(["--cert-file", "node.pem", "--key-file", "node.key"])
+            .args(["--client-cert-auth", "--trusted-ca-file", "ca.pem"])
+            .current_dir(dir.root())
+            .stdout(Stdio::null())
+            .stderr(Stdio::null())
+            .spawn();
+        Some((Etcd { nodes: vec![node.ok()?], endpoints: vec![plain], base_port: ports::reserve(1) }, secure))
+    }
+
     /// Returns the value for `--coordinator`, without a run name.
     pub fn url(&self) -> String {
         format!("etcd://{}", self.endpoints.join(","))
@@ -55,8 +72,18 @@ impl Etcd {
     /// Starts the CLI in `dir` with the arguments in `line`, the overridden `timeouts` and this cluster's
     /// range of worker ports.
     pub fn start_client(&self, dir: &TestDir, line: &str, timeouts: &str) -> RunningProcess {
+        self.start_client_with_env(dir, line, &[(TIMEOUTS_VARIABLE, timeouts)])
+    }
+
+    /// Works like [`Etcd::start_client`], with additional environment `variables`.
+    pub fn start_client_with_env(
+        &self,
+        dir: &TestDir,
+        line: &str,
+        variables: &[(&str, &str)],
+    ) -> RunningProcess {
         let port = self.base_port.to_string();
-        let variables = [("DUNLIN_TEST_BASE_PORT", port.as_str()), (TIMEOUTS_VARIABLE, timeouts)];
+        let variables = [&[("DUNLIN_TEST_BASE_PORT", port.as_str())], variables].concat();
         dir.start_with_env(&line.split_whitespace().collect::<Vec<_>>(), &variables)
     }
 
@@ -75,9 +102,16 @@ impl Etcd {
 
     /// Sends a request to the JSON gateway of the last node.
     fn request(&self, endpoint: &str, body: &Value) -> Option<Value> {
+        self.request_as("", endpoint, body)
+    }
+
+    /// Sends a request with the authentication `token`, unless that is empty.
+    pub fn request_as(&self, token: &str, endpoint: &str, body: &Value) -> Option<Value> {
         let config = ureq::Agent::config_builder().timeout_global(Some(Duration::from_secs(5))).proxy(None);
         let url = format!("http://{}/v3/{endpoint}", self.endpoints.last()?);
-        ureq::Agent::from(config.build()).post(url).send_json(body).ok()?.body_mut().read_json().ok()
+        let request = ureq::Agent::from(config.build()).post(url);
+        let request = if token.is_empty() { request } else { request.header("Authorization", token) };
+        request.send_json(body).ok()?.body_mut().read_json().ok()
     }
 
     pub fn kill(&mut self, node: usize) {
