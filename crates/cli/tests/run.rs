@@ -1,6 +1,7 @@
 //! Tests of `dunlin run --hosts`. The remote hosts are local directories, reached through a script that
 //! replaces SSH.
 
+mod local;
 mod logins;
 
 use crate::common::{RunningProcess, TIMEOUTS_VARIABLE, TestDir, addresses, processes};

@@ -8,7 +8,7 @@ use dunlin::run::Run;
 use dunlin::{Error, Result};
 use dunlin_runtime::console::log_line;
 use dunlin_runtime::launcher::ssh::{RemoteCluster, RemoteJob};
-use dunlin_runtime::launcher::{self, local};
+use dunlin_runtime::launcher::{self, local::LocalLauncher};
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:
@@ -28,9 +28,13 @@ pub(crate) struct RunCommand {
     /// With `-n`: continue after a failure as long as this many ranks remain [default: all]
     #[arg(long, visible_alias = "least", value_name = "RANKS", requires = "ranks")]
     min_workers: Option<usize>,
-    /// With `--min-workers`: replace killed processes. With `dunlin.join`, the replacement joins at the next step
+    /// With `--min-workers`: replace killed and evicted processes. With `dunlin.join`, the replacement joins at the next step
     #[arg(long, requires = "min_workers")]
     replace: bool,
+    /// With `-n`: elect the leader of `dunlin.join` through this coordinator, so that rank 0 may fail like any
+    /// other rank [default: $DUNLIN_COORDINATOR]
+    #[arg(long, value_name = "URL", requires = "ranks", conflicts_with = "hosts")]
+    coordinator: Option<String>,
     /// Internal: run COMMAND as a child of the launcher with this process ID
     #[arg(long = "beneath", hide = true)]
     launcher_pid: Option<i32>,
@@ -56,7 +60,10 @@ impl RunCommand {
         let code = match (&self.hosts, self.ranks) {
             (Some(hosts), _) => self.run_on_hosts(hosts)?,
             (None, Some(ranks)) => {
-                local::run(ranks, self.min_workers.unwrap_or(ranks), self.replace, &self.command)?
+                let mut launcher = LocalLauncher::new(self.command, ranks);
+                launcher.min_ranks = self.min_workers.unwrap_or(ranks);
+                (launcher.replaces, launcher.coordinator) = (self.replace, self.coordinator);
+                launcher.run()?
             }
             (None, None) => {
                 let text = "specify --hosts FILE to run on remote hosts, or -n RANKS to run locally";

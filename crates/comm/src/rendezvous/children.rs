@@ -6,8 +6,10 @@ use super::processes::{Processes, RANK_VARIABLE};
 use super::state::{JoinPolicy, SharedState};
 use crate::error::unreported_failure;
 use crate::membership::NodeId;
-use crate::time::{Clock, sleep};
+use crate::supervisor::{Driver, Exit, RestartPolicy};
+use crate::time::{Clock, Time};
 use crate::{Error, Result};
+use std::collections::BTreeSet;
 use std::process::{Child, Command, Stdio};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -24,35 +26,29 @@ pub struct Children {
     /// The listener and the pending joins. Dropped before the processes are killed, so that waiting children
     /// exit on their own.
     pub(super) state: SharedState,
-    set: Arc<ChildSet>,
+    set: Arc<Mutex<ChildSet>>,
 }
 
-#[derive(Default)]
 struct ChildSet {
-    children: Mutex<Vec<RankProcess>>,
+    /// The processes, by rank. The caller's session limits the restarts, so each one is a fresh start here.
+    processes: Driver<usize>,
+    /// The ranks whose processes have not yet taken part in a run.
+    new_ranks: BTreeSet<usize>,
     /// The authentication token shared by all ranks.
-    token: Mutex<String>,
-}
-
-struct RankProcess {
-    rank: usize,
-    process: Child,
-    /// Whether the process has not yet taken part in a run.
-    is_new: bool,
+    token: String,
 }
 
 impl std::fmt::Debug for Children {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let ranks: Vec<usize> = lock(&self.set.children).iter().map(|child| child.rank).collect();
-        write!(f, "Children({ranks:?})")
+        write!(f, "Children({:?})", self.lock().processes.active_slots())
     }
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 impl Children {
+    fn lock(&self) -> MutexGuard<'_, ChildSet> {
+        self.set.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
     /// Takes the listener and token of the previous run. If there is no listener, kills all children and
     /// returns `None`.
     pub(super) fn take_listener(&self) -> Option<(HandshakeListener, String)> {
@@ -60,30 +56,20 @@ impl Children {
         if listener.is_none() {
             self.wait_or_kill(Duration::ZERO);
         }
-        listener.map(|listener| (listener, lock(&self.set.token).clone()))
+        listener.map(|listener| (listener, self.lock().token.clone()))
     }
 
     /// Kills the child of `failed_rank`, which may only be hung.
     pub(super) fn kill_failed(&self, failed_rank: usize) {
-        let mut children = lock(&self.set.children);
-        children
-            .iter_mut()
-            .filter(|child| child.rank == failed_rank)
-            .for_each(|child| kill_and_wait(&mut child.process));
-        children.retain(|child| child.rank != failed_rank);
+        self.lock().processes.wait_or_kill(&[failed_rank], Duration::ZERO);
     }
 
     /// Starts a process for every rank of `cluster` that has none.
     pub(super) fn start_missing(&self, cluster: &Processes, identity: &Identity) -> Result<()> {
-        lock(&self.set.token).clone_from(&identity.token);
-        let mut children = lock(&self.set.children);
-        children.iter_mut().for_each(|child| child.is_new = false);
-        for rank in 1..cluster.ranks {
-            if !children.iter().any(|child| child.rank == rank) {
-                children.push(spawn_child(cluster, identity, rank)?);
-            }
-        }
-        Ok(())
+        let mut set = self.lock();
+        set.token.clone_from(&identity.token);
+        set.new_ranks.clear();
+        set.start_missing(cluster, identity)
     }
 
     /// Supervises the children during a rendezvous that began at `clock`. Replaces any survivor that exits or
@@ -98,24 +84,21 @@ impl Children {
         clock: Clock,
         has_joined: impl Fn(usize) -> bool,
     ) -> Result<()> {
-        for child in lock(&self.set.children).iter_mut() {
-            let has_joined = has_joined(child.rank);
-            let is_late =
-                !child.is_new && !has_joined && clock.now().seconds() > REJOIN_TIMEOUT.as_secs_f64();
-            let status = match child.process.try_wait() {
-                Ok(Some(status)) => status.to_string(),
-                _ if is_late => String::new(),
-                _ => continue,
-            };
-            if child.is_new {
-                let when = if has_joined { "before all ranks had joined" } else { "before it joined" };
-                let (rank, cause) = (child.rank, format!("it exited {when}: {status}"));
-                return Err(Error::Lost(unreported_failure(rank, cause)));
+        let (mut set, now) = (self.lock(), clock.now());
+        while let Some(Exit { slot: rank, status, .. }) =
+            set.processes.next_exit(now).map_err(Error::io("waiting for a child process"))?
+        {
+            if set.new_ranks.contains(&rank) {
+                let when = if has_joined(rank) { "before all ranks had joined" } else { "before it joined" };
+                return Err(Error::Lost(unreported_failure(rank, format!("it exited {when}: {status}"))));
             }
-            kill_and_wait(&mut child.process);
-            *child = spawn_child(cluster, identity, child.rank)?;
         }
-        Ok(())
+        if now > Time::default() + REJOIN_TIMEOUT {
+            let is_late = |rank: &usize| !set.new_ranks.contains(rank) && !has_joined(*rank);
+            let late_ranks: Vec<usize> = (1..cluster.ranks).filter(is_late).collect();
+            set.processes.wait_or_kill(&late_ranks, Duration::ZERO);
+        }
+        set.start_missing(cluster, identity)
     }
 
     /// Returns the join policy of a run.
@@ -125,48 +108,42 @@ impl Children {
 
     /// Waits for all children to exit, and kills any that remain after `timeout`.
     pub(super) fn wait_or_kill(&self, timeout: Duration) {
-        self.set.wait_or_kill(timeout);
+        self.lock().processes.shut_down(timeout);
     }
 }
 
 impl ChildSet {
-    fn wait_or_kill(&self, timeout: Duration) {
-        let mut children = lock(&self.children);
-        let clock = Clock::start();
-        let mut poll_interval = Duration::from_micros(200);
-        loop {
-            children.retain_mut(|child| matches!(child.process.try_wait(), Ok(None)));
-            if children.is_empty() || Duration::from_nanos(clock.now().0) >= timeout {
-                break;
-            }
-            sleep(poll_interval);
-            poll_interval = (poll_interval * 2).min(Duration::from_millis(10));
-        }
-        children.drain(..).for_each(|mut child| kill_and_wait(&mut child.process));
+    fn start_missing(&mut self, cluster: &Processes, identity: &Identity) -> Result<()> {
+        (1..cluster.ranks).for_each(|rank| self.processes.start(rank));
+        self.processes.apply(Time::default(), |rank| {
+            self.new_ranks.insert(rank);
+            spawn_child(cluster, identity, rank)
+        })
+    }
+}
+
+impl Default for ChildSet {
+    fn default() -> ChildSet {
+        let processes = Driver::new(RestartPolicy::new(0));
+        ChildSet { processes, new_ranks: BTreeSet::new(), token: String::new() }
     }
 }
 
 impl Drop for ChildSet {
     fn drop(&mut self) {
-        self.wait_or_kill(SHUTDOWN_GRACE);
+        self.processes.shut_down(SHUTDOWN_GRACE);
     }
 }
 
-fn kill_and_wait(process: &mut Child) {
-    let _ = process.kill(); // Fails only if the process has already exited.
-    let _ = process.wait();
-}
-
-fn spawn_child(cluster: &Processes, identity: &Identity, rank: usize) -> Result<RankProcess> {
+fn spawn_child(cluster: &Processes, identity: &Identity, rank: usize) -> Result<Child> {
     let program = std::env::current_exe().map_err(Error::io("locating the current executable"))?;
-    let process = Command::new(&program)
+    Command::new(&program)
         .args(&cluster.arguments)
         .env(RANK_VARIABLE, ChildSpec::encode(cluster, identity, rank))
         .stdin(Stdio::null())
         .stdout(Stdio::null())
         .spawn()
-        .map_err(Error::io(format!("starting {} as rank {rank}", program.display())))?;
-    Ok(RankProcess { rank, process, is_new: true })
+        .map_err(Error::io(format!("starting {} as rank {rank}", program.display())))
 }
 
 /// The launch parameters of a child, encoded as `rank:size:launcher:recovers:address:token`. `launcher` is a

@@ -1,14 +1,23 @@
 //! Process, signal and port helpers shared by the launchers.
 
+use dunlin::comm::supervisor::RestartPolicy;
 use dunlin::{Error, Result};
-use dunlin_os::process::signal_on_parent_exit;
-use rustix::process::{Pid, Signal, getppid, kill_process};
+use dunlin_os::process::{ignore_signal, ignores_signal, signal_on_parent_exit};
+use rustix::process::{Signal, getppid};
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 use std::net::{Ipv4Addr, TcpListener};
 use std::os::unix::process::{CommandExt, ExitStatusExt};
-use std::process::{Child, Command, ExitStatus};
+use std::path::PathBuf;
+use std::process::{Command, ExitStatus};
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
+use std::time::Duration;
+
+/// The time after which a running process has its restart budget restored.
+pub(super) const STABLE_PERIOD: Duration = Duration::from_secs(600);
+/// The restart policy for local processes. A recurring cause, such as running out of memory, will not resolve
+/// itself.
+pub(super) const RESTART_POLICY: RestartPolicy = RestartPolicy::new(20).with_stable_period(STABLE_PERIOD);
 
 /// Flags that record the stop signals that a launcher has received.
 #[derive(Default)]
@@ -25,6 +34,9 @@ impl StopSignals {
         for (signal, flag) in
             [(SIGTERM, &flags.terminated), (SIGHUP, &flags.terminated), (SIGINT, &flags.interrupted)]
         {
+            if signal == SIGHUP && ignores_signal(signal) {
+                continue; // the launcher runs under `nohup`
+            }
             signal_hook::flag::register(signal, flag.clone())
                 .map_err(Error::io("cannot install signal handlers"))?;
         }
@@ -56,20 +68,31 @@ pub(super) fn exit_code(status: ExitStatus) -> i32 {
     status.code().unwrap_or_else(|| 128 + status.signal().unwrap_or(0))
 }
 
-pub(super) fn signal_child(child: &Child, signal: Signal) {
-    let _ = kill_process(Pid::from_child(child), signal); // it may have exited
+pub(super) fn current_executable() -> Result<PathBuf> {
+    std::env::current_exe().map_err(Error::io("cannot locate the dunlin executable"))
+}
+
+/// Returns a command that runs `command` through [`exec_child`].
+pub(super) fn child_command(command: &[String]) -> Result<Command> {
+    let mut child = Command::new(current_executable()?);
+    child.args(["run", "--beneath", &std::process::id().to_string(), "--"]).args(command);
+    Ok(child)
 }
 
 /// Replaces this process with `command`, which receives `SIGTERM` when the process `launcher` exits.
 ///
+/// The command ignores `SIGHUP`. A closing terminal sends that signal to the whole process group, and it would
+/// kill most programs before the launcher's `SIGTERM` lets them save their progress.
+///
 /// # Errors
 /// Returns [`Error::Usage`] if the command cannot be started.
 pub fn exec_child(launcher: i32, command: &[String]) -> Result<()> {
+    ignore_signal(SIGHUP);
     signal_on_parent_exit(Signal::TERM).map_err(Error::io("cannot monitor the launcher"))?;
     if getppid().map(|parent| parent.as_raw_nonzero().get()) != Some(launcher) {
         return Ok(()); // the launcher exited before the signal was set up
     }
-    let executable = std::env::current_exe().map_err(Error::io("cannot locate the dunlin executable"))?;
+    let executable = current_executable()?;
     let (program, arguments) = match &*command[0] {
         "dunlin" => (executable, &command[1..]),
         "train" => (executable, command),

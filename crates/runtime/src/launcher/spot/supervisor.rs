@@ -1,29 +1,22 @@
-//! The supervisor of a run's processes on one spot instance.
+//! The policy for starting, replacing and stopping a run's processes on one spot instance.
 
 use super::SpotLauncher;
 use super::chaos::Chaos;
 use super::events::EventRelay;
 use crate::console::log_line;
-use crate::launcher::process::{exit_code, signal_child};
-use dunlin::comm::time::{Clock, sleep};
+use crate::launcher::process::{RESTART_POLICY, child_command, exit_code};
+use dunlin::comm::supervisor::{Driver, Exit, is_replaceable};
+use dunlin::comm::time::{Clock, Time, sleep};
 use dunlin::{Error, Result};
 use rustix::process::Signal;
 use serde_json::{Value, json};
 use std::net::TcpStream;
-use std::os::unix::process::ExitStatusExt;
 use std::path::PathBuf;
-use std::process::{Child, Command};
+use std::process::{Child, ExitStatus};
 use std::time::Duration;
 
-/// The maximum number of consecutive restarts. A recurring cause, such as running out of memory, will not
-/// resolve itself.
-const MAX_RESTARTS: usize = 20;
-/// The number of seconds without a restart after which the restart count is reset.
-const RESTART_RESET_SECONDS: f64 = 600.0;
 /// The time to wait for the first worker to listen, in seconds.
 const LEADER_START_TIMEOUT: f64 = 10.0;
-/// The exit code of a run that lost either rank 0 or some state that only one machine held.
-const EXIT_RANK_FAILED: i32 = 4;
 
 /// The value of `DUNLIN_SPOT_ROLE` for the leader.
 const LEADER_ROLE: &str = "lead";
@@ -36,12 +29,11 @@ pub(super) enum RunStatus {
     Exited(i32),
 }
 
-struct Worker {
-    /// The rank of the worker on this machine, which is the lowest that was free when it started.
-    local_rank: usize,
-    child: Child,
-    /// The time at which fault injection will kill the worker.
-    kill_at: Option<f64>,
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Slot {
+    Leader,
+    /// A worker and its rank on this machine, which is the lowest that was free when it started.
+    Worker(usize),
 }
 
 /// The leader and worker processes on this machine.
@@ -51,8 +43,8 @@ pub(super) struct Supervisor {
     notice_file: PathBuf,
     /// Whether the command is `dunlin train`, in which one of the workers is the leader.
     is_built_in_model: bool,
-    /// With `dunlin train`, the process ID of the local worker that has reported being the leader, if any.
-    leader_pid: Option<u32>,
+    /// With `dunlin train`, the local worker that has reported being the leader, if any.
+    leading_worker: Option<Slot>,
     is_leader: bool,
     /// Whether another machine can take over as the leader.
     has_failover: bool,
@@ -66,17 +58,15 @@ pub(super) struct Supervisor {
     gpus: Vec<String>,
     /// The number of workers that finished normally.
     finished_workers: usize,
-    leader: Option<Child>,
-    workers: Vec<Worker>,
-    restarts: usize,
-    /// The time of the last restart.
-    last_restart: f64,
+    processes: Driver<Slot>,
+    /// The time of the last poll.
+    now: Time,
     /// The rendezvous address.
     rendezvous: String,
-    /// The exit code of the run and the time when it was determined.
-    exit: Option<(i32, f64)>,
-    /// The time that the remaining processes have to exit once `exit` is set, in seconds.
-    exit_grace: f64,
+    /// The exit code of the run, once it is determined.
+    exit: Option<i32>,
+    /// The time that the remaining processes have to exit once `exit` is set.
+    exit_grace: Duration,
 }
 
 impl Supervisor {
@@ -110,7 +100,7 @@ impl Supervisor {
             variables,
             notice_file: relay.notice_file(),
             is_built_in_model,
-            leader_pid: None,
+            leading_worker: None,
             is_leader: launcher.join.is_none() && !has_failover,
             has_failover,
             is_stepping_down: false,
@@ -118,16 +108,14 @@ impl Supervisor {
             accepts_joins: launcher.listen.is_some() || has_failover,
             gpus: gpus(),
             finished_workers: 0,
-            leader: None,
-            workers: Vec::new(),
-            restarts: 0,
-            last_restart: 0.0,
+            processes: Driver::new(RESTART_POLICY),
+            now: Time::default(),
             rendezvous,
             exit: None,
-            exit_grace,
+            exit_grace: Duration::from_secs_f64(exit_grace),
         };
         if supervisor.is_leader && !is_built_in_model {
-            supervisor.leader = Some(supervisor.start(LEADER_ROLE, 0)?);
+            supervisor.start(Slot::Leader)?;
         }
         Ok(supervisor)
     }
@@ -136,28 +124,44 @@ impl Supervisor {
     pub(super) fn apply_election(&mut self, is_leader: bool) -> Result<()> {
         // If the previous leader is still running, it was unreachable for so long that the run continued
         // without it, so it must be stopped.
-        if let Some(mut leader) = self.leader.take() {
-            let _ = leader.kill(); // it may have exited
-            leader.wait().map_err(Error::io("cannot wait for the previous leader"))?;
-        }
+        self.processes.wait_or_kill(&[Slot::Leader], Duration::ZERO);
         self.is_leader = is_leader && self.exit.is_none();
-        self.leader = self.is_leader.then(|| self.start(LEADER_ROLE, 0)).transpose()?;
-        Ok(())
+        if self.is_leader { self.start(Slot::Leader) } else { Ok(()) }
     }
 
-    /// Starts a process. A worker is assigned the GPU for its local rank.
-    fn start(&self, role: &str, local_rank: usize) -> Result<Child> {
-        let program = std::env::current_exe().map_err(Error::io("cannot locate the dunlin executable"))?;
-        let launcher_pid = std::process::id().to_string();
-        let mut child_command = Command::new(program);
-        child_command.args(["run", "--beneath", &launcher_pid, "--"]).args(&self.command);
-        child_command
-            .envs(self.variables.iter().map(|(name, value)| (name, value)))
-            .env("DUNLIN_SPOT_ROLE", role);
-        if role == WORKER_ROLE && !self.gpus.is_empty() {
-            child_command.env("CUDA_VISIBLE_DEVICES", &self.gpus[local_rank % self.gpus.len()]);
-        }
-        child_command.spawn().map_err(Error::io("cannot start a process"))
+    fn start(&mut self, slot: Slot) -> Result<()> {
+        self.processes.start(slot);
+        self.apply()
+    }
+
+    /// Starts, terminates and kills the processes that are due. A worker is assigned the GPU for its local rank.
+    fn apply(&mut self) -> Result<()> {
+        self.processes.apply(self.now, |slot| {
+            let mut command = child_command(&self.command)?;
+            command.envs(self.variables.iter().map(|(name, value)| (name, value)));
+            command.env("DUNLIN_SPOT_ROLE", if slot == Slot::Leader { LEADER_ROLE } else { WORKER_ROLE });
+            if let (Slot::Worker(local_rank), false) = (slot, self.gpus.is_empty()) {
+                command.env("CUDA_VISIBLE_DEVICES", &self.gpus[local_rank % self.gpus.len()]);
+            }
+            let child = command.spawn().map_err(Error::io("cannot start a process"))?;
+            if self.is_built_in_model && self.is_leader && slot == Slot::Worker(0) {
+                wait_for_leader(&self.rendezvous);
+            }
+            Ok(child)
+        })
+    }
+
+    fn workers(&self) -> Vec<Slot> {
+        self.processes.active_slots().into_iter().filter(|slot| *slot != Slot::Leader).collect()
+    }
+
+    /// Returns the workers that are not scheduled to be killed.
+    fn staying_workers(&self) -> Vec<Slot> {
+        self.workers().into_iter().filter(|slot| !self.processes.is_stop_requested(*slot)).collect()
+    }
+
+    fn signal_workers(&mut self, signal: Signal) {
+        self.workers().into_iter().for_each(|slot| self.processes.signal(slot, signal));
     }
 
     /// Returns the minimum number of workers. `dunlin train` needs one to be the leader.
@@ -167,35 +171,21 @@ impl Supervisor {
 
     /// Returns the number of workers that are not scheduled to be killed.
     pub(super) fn worker_count(&self) -> usize {
-        self.workers.iter().filter(|worker| worker.kill_at.is_none()).count()
+        self.staying_workers().len()
     }
 
     /// Returns whether all processes have exited.
     pub(super) fn have_all_exited(&self) -> bool {
-        self.workers.is_empty() && self.leader.is_none()
+        self.processes.active_slots().is_empty()
     }
 
     /// Starts workers until there are `target_workers`.
     pub(super) fn scale_up_to(&mut self, target_workers: usize) -> Result<()> {
         while self.worker_count() < target_workers && self.exit.is_none() {
-            let local_rank = (0..)
-                .find(|local_rank| self.workers.iter().all(|worker| worker.local_rank != *local_rank))
-                .unwrap_or(0);
-            let child = self.start(WORKER_ROLE, local_rank)?;
-            self.workers.push(Worker { local_rank, child, kill_at: None });
-            if self.is_built_in_model && self.is_leader && local_rank == 0 {
-                self.wait_for_leader();
-            }
+            let free_slot = (0..).map(Slot::Worker).find(|slot| !self.processes.is_active(*slot));
+            free_slot.into_iter().try_for_each(|slot| self.start(slot))?;
         }
         Ok(())
-    }
-
-    /// Waits until the first worker is listening, so that no other worker becomes the leader.
-    fn wait_for_leader(&self) {
-        let clock = Clock::start();
-        while clock.now().seconds() < LEADER_START_TIMEOUT && TcpStream::connect(&self.rendezvous).is_err() {
-            sleep(Duration::from_millis(10));
-        }
     }
 
     /// Returns whether the run has ended.
@@ -206,35 +196,36 @@ impl Supervisor {
     /// Processes an event from the local leader.
     pub(super) fn handle_event(&mut self, event: &Value) {
         self.training_finished |= event["reason"] == "steps";
-        if let Some(worker) = self.workers.iter().find(|worker| event["process"] == worker.child.id()) {
-            self.leader_pid = Some(worker.child.id());
-        }
+        let is_sender = |child: &Child| event["process"] == child.id();
+        let sender =
+            self.workers().into_iter().find(|slot| self.processes.process(*slot).is_some_and(is_sender));
+        self.leading_worker = sender.or(self.leading_worker);
     }
 
     /// Returns whether this is the `dunlin train` worker whose failure ends the run on this machine: the
     /// leader, or else the first worker.
-    fn is_primary(&self, worker: &Worker) -> bool {
-        self.is_built_in_model
-            && self.leader_pid.map_or(worker.local_rank == 0, |process| process == worker.child.id())
+    fn is_primary(&self, worker: Slot) -> bool {
+        self.is_built_in_model && worker == self.leading_worker.unwrap_or(Slot::Worker(0))
     }
 
     /// Simulates the preemption of a random worker, which is killed `grace` seconds after a notice, or
     /// immediately if `grace` is zero.
     pub(super) fn preempt_worker(&mut self, chaos: &mut Chaos, grace: f64, now: f64) -> Result<()> {
-        let is_eligible = |worker: &Worker| worker.kill_at.is_none() && !self.is_primary(worker);
-        let candidates: Vec<usize> =
-            (0..self.workers.len()).filter(|index| is_eligible(&self.workers[*index])).collect();
+        let mut candidates = self.staying_workers();
+        candidates.retain(|worker| !self.is_primary(*worker));
         if candidates.is_empty() {
             return Ok(());
         }
-        let worker = &mut self.workers[candidates[chaos.choose_victim(candidates.len())]];
-        worker.kill_at = Some(now + grace);
+        let (victim, deadline) =
+            (candidates[chaos.choose_victim(candidates.len())], Time::from_seconds(now + grace));
         if grace > 0.0 {
             std::fs::write(&self.notice_file, json!({"within": grace}).to_string())
                 .map_err(Error::io("cannot write the preemption notice"))?;
-            signal_child(&worker.child, Signal::TERM);
+            self.processes.stop(victim, deadline);
+        } else {
+            self.processes.kill_at(victim, deadline);
         }
-        Ok(())
+        self.apply()
     }
 
     /// Asks all processes to hand over their work and exit.
@@ -246,8 +237,8 @@ impl Supervisor {
         }
         self.is_stepping_down = self.has_failover;
         match self.is_stepping_down {
-            true => self.workers.iter().for_each(|worker| signal_child(&worker.child, Signal::TERM)),
-            false => self.signal_all(Signal::TERM),
+            true => self.signal_workers(Signal::TERM),
+            false => self.processes.signal_all(Signal::TERM),
         }
         Ok(())
     }
@@ -258,147 +249,132 @@ impl Supervisor {
             .map_err(Error::io("cannot write the preemption notice"))?;
         self.is_stepping_down = false;
         if !self.is_built_in_model {
-            self.workers.iter().for_each(|worker| signal_child(&worker.child, Signal::TERM));
+            self.signal_workers(Signal::TERM);
         }
         Ok(())
     }
 
     /// Stops the run after the current step, or leaves it if the leader is on another machine.
     pub(super) fn stop(&mut self) {
-        log_line(match self.is_leader || self.leader_pid.is_some() {
+        log_line(match self.is_leader || self.leading_worker.is_some() {
             true => "dunlin: stopping after this step; progress is saved if there is a run directory",
             false => "dunlin: leaving the run, which will continue",
         });
         let _ = std::fs::remove_file(&self.notice_file); // an earlier notice no longer applies
-        match &self.leader {
-            Some(leader) if self.has_failover => signal_child(leader, Signal::INT),
-            Some(leader) => signal_child(leader, Signal::TERM),
-            None if self.has_failover && self.is_built_in_model => self.signal_all(Signal::INT),
-            None => self.signal_all(Signal::TERM),
+        match self.processes.is_active(Slot::Leader) {
+            true if self.has_failover => self.processes.signal(Slot::Leader, Signal::INT),
+            true => self.processes.signal(Slot::Leader, Signal::TERM),
+            false if self.has_failover && self.is_built_in_model => self.processes.signal_all(Signal::INT),
+            false => self.processes.signal_all(Signal::TERM),
         }
     }
 
-    fn signal_all(&self, signal: Signal) {
-        self.workers
-            .iter()
-            .map(|worker| &worker.child)
-            .chain(&self.leader)
-            .for_each(|child| signal_child(child, signal));
-    }
-
-    /// Reaps exited processes and restarts those that were killed, unless this machine is leaving the run.
+    /// Reaps exited processes and replaces those that were killed or evicted, unless this machine is leaving
+    /// the run.
     pub(super) fn poll(&mut self, now: f64, is_leaving: bool) -> Result<RunStatus> {
-        if now - self.last_restart > RESTART_RESET_SECONDS {
-            self.restarts = 0;
-        }
-        if self.workers.is_empty() && std::mem::take(&mut self.is_stepping_down) && !self.training_finished {
-            self.signal_all(Signal::TERM);
-        }
-        self.poll_leader(now, is_leaving)?;
-        self.poll_workers(now, is_leaving)?;
-        let Some((code, decided_at)) = self.exit else { return Ok(RunStatus::Running) };
-        if self.have_all_exited() {
-            // `dunlin.spot.train` creates the marker file `called` when it starts.
-            if code == 0
-                && self.is_leader
-                && !self.is_built_in_model
-                && !self.notice_file.with_file_name("called").exists()
-            {
-                log_line(
-                    "dunlin: the program exited without calling dunlin.spot.train, so each process ran \
-                     it independently",
-                );
-            }
-            if code == 0 && !self.is_leader && self.leader_pid.is_none() && !is_leaving {
-                log_line(
-                    "dunlin: this machine has no more work; see the leader's output for the status of \
-                     the run",
-                );
-            }
-            return Ok(RunStatus::Exited(code));
-        }
-        if now - decided_at > self.exit_grace {
-            self.signal_all(Signal::KILL);
-        }
-        Ok(RunStatus::Running)
-    }
-
-    fn poll_leader(&mut self, now: f64, is_leaving: bool) -> Result<()> {
-        if let Some(leader) = &mut self.leader
-            && let Some(status) = leader.try_wait().map_err(Error::io("cannot wait for the leader"))?
+        self.now = Time::from_seconds(now);
+        if self.workers().is_empty() && std::mem::take(&mut self.is_stepping_down) && !self.training_finished
         {
-            self.leader = None;
-            let code = exit_code(status);
-            if (status.signal().is_some() || code == EXIT_RANK_FAILED)
-                && !is_leaving
-                && self.restarts < MAX_RESTARTS
-                && self.exit.is_none()
-            {
-                (self.restarts, self.last_restart) = (self.restarts + 1, now);
-                log_line(&format!("dunlin: the leader exited ({status}); restarting it"));
-                self.leader = Some(self.start(LEADER_ROLE, 0)?);
-                // Workers that had already finished must restart too.
-                let count = self.worker_count() + std::mem::take(&mut self.finished_workers);
-                self.scale_up_to(count)?;
-            } else {
-                self.exit.get_or_insert((code, now));
-                self.workers.iter().for_each(|worker| signal_child(&worker.child, Signal::TERM));
+            self.processes.signal_all(Signal::TERM);
+        }
+        let mut failure_code = None;
+        while let Some(Exit { slot, status, .. }) =
+            self.processes.next_exit(self.now).map_err(Error::io("cannot wait for a process"))?
+        {
+            match slot {
+                Slot::Leader => self.on_leader_exit(status, is_leaving)?,
+                Slot::Worker(_) => {
+                    failure_code = self.on_worker_exit(slot, status, is_leaving).or(failure_code)
+                }
             }
         }
+        if let (Some(code), true, false) = (failure_code, self.workers().is_empty(), self.accepts_joins) {
+            self.processes.signal(Slot::Leader, Signal::TERM);
+            self.end(code);
+        }
+        if !self.is_leader && self.workers().is_empty() && !is_leaving {
+            self.end(failure_code.unwrap_or(0));
+        }
+        self.apply()?;
+        let Some(code) = self.exit.filter(|_| self.have_all_exited()) else { return Ok(RunStatus::Running) };
+        // `dunlin.spot.train` creates the marker file `called` when it starts.
+        if code == 0
+            && self.is_leader
+            && !self.is_built_in_model
+            && !self.notice_file.with_file_name("called").exists()
+        {
+            log_line(
+                "dunlin: the program exited without calling dunlin.spot.train, so each process ran it \
+                 independently",
+            );
+        }
+        if code == 0 && !self.is_leader && self.leading_worker.is_none() && !is_leaving {
+            log_line(
+                "dunlin: this machine has no more work; see the leader's output for the status of the run",
+            );
+        }
+        Ok(RunStatus::Exited(code))
+    }
+
+    /// Ends the run with `code`, unless it has ended already. The remaining processes are killed after the
+    /// grace period.
+    fn end(&mut self, code: i32) {
+        self.exit.get_or_insert(code);
+        let deadline = self.now + self.exit_grace;
+        self.processes.active_slots().into_iter().for_each(|slot| self.processes.kill_at(slot, deadline));
+    }
+
+    fn on_leader_exit(&mut self, status: ExitStatus, is_leaving: bool) -> Result<()> {
+        if is_replaceable(status) && !is_leaving && self.processes.restart(Slot::Leader, self.now).is_some() {
+            log_line(&format!("dunlin: the leader exited ({status}); restarting it"));
+            // Workers that had already finished must restart too.
+            let count = self.worker_count() + std::mem::take(&mut self.finished_workers);
+            return self.scale_up_to(count);
+        }
+        self.signal_workers(Signal::TERM);
+        self.end(exit_code(status));
         Ok(())
     }
 
-    fn poll_workers(&mut self, now: f64, is_leaving: bool) -> Result<()> {
-        let (mut running_workers, mut killed_count, mut failure_code) = (Vec::new(), 0, None);
-        for mut worker in std::mem::take(&mut self.workers) {
-            if worker.kill_at.is_some_and(|kill_at| now >= kill_at) {
-                let _ = worker.child.kill(); // it may have drained in time
-            }
-            let Some(status) = worker.child.try_wait().map_err(Error::io("cannot wait for a worker"))? else {
-                running_workers.push(worker);
-                continue;
-            };
-            let is_primary = self.is_primary(&worker);
-            if worker.kill_at.is_some() || (status.success() && !(is_primary && self.is_leader)) {
-                self.finished_workers += usize::from(worker.kill_at.is_none());
-                continue; // an injected failure, or a normal exit
-            }
-            let can_resume = !self.is_built_in_model
-                || !is_primary
-                || self.command.iter().any(|argument| argument == "--resume");
-            let can_restart =
-                !is_leaving && self.restarts < MAX_RESTARTS && self.exit.is_none() && can_resume;
-            let has_lost_leader = self.is_built_in_model
-                && exit_code(status) == EXIT_RANK_FAILED
-                && self.leader_pid != Some(worker.child.id());
-            if (status.signal().is_some() || has_lost_leader) && can_restart {
-                // All workers exit when rank 0 fails, which counts as one failure.
-                (self.restarts, self.last_restart) =
-                    (self.restarts + usize::from(is_primary || !has_lost_leader), now);
-                self.leader_pid.take_if(|_| is_primary);
-                killed_count += 1;
-                log_line(&format!("dunlin: a worker exited ({status}); starting a replacement"));
-            } else if self.is_built_in_model && !is_primary {
-                failure_code = Some(exit_code(status)); // this worker may merely have timed out on standby
-            } else if self.leader.is_none() {
-                self.exit.get_or_insert((exit_code(status), now));
-            } else {
-                failure_code = Some(exit_code(status)); // the leader may know the cause and will end the run
-            }
+    /// Handles the exit of `worker`. Returns its exit code if it failed and the run continues without it.
+    fn on_worker_exit(&mut self, worker: Slot, status: ExitStatus, is_leaving: bool) -> Option<i32> {
+        let is_primary = self.is_primary(worker);
+        if self.processes.is_stop_requested(worker) {
+            return None; // an injected failure, or the run has ended
         }
-        self.workers = running_workers;
-        if let (Some(code), true, false) = (failure_code, self.workers.is_empty(), self.accepts_joins) {
-            self.exit.get_or_insert((code, now));
-            self.leader.iter().for_each(|leader| signal_child(leader, Signal::TERM));
+        if status.success() && !(is_primary && self.is_leader) {
+            self.finished_workers += 1;
+            return None;
         }
-        let count = self.worker_count();
-        if killed_count > 0 {
-            self.scale_up_to(count + killed_count)?;
+        let can_resume = !is_primary || self.command.iter().any(|argument| argument == "--resume");
+        // Without failover, nothing evicts the leader, so its exit code is the result of the run.
+        let has_given_up =
+            self.leading_worker == Some(worker) && !self.has_failover && status.code().is_some();
+        if is_replaceable(status)
+            && can_resume
+            && !has_given_up
+            && !is_leaving
+            && self.processes.restart(worker, self.now).is_some()
+        {
+            self.leading_worker.take_if(|_| is_primary);
+            log_line(&format!("dunlin: a worker exited ({status}); starting a replacement"));
+            return None;
         }
-        if !self.is_leader && self.workers.is_empty() && !is_leaving {
-            self.exit.get_or_insert((failure_code.unwrap_or(0), now));
+        // Another `dunlin train` worker may merely have timed out on standby, and a local leader may know the
+        // cause and will end the run.
+        if (self.is_built_in_model && !is_primary) || self.processes.is_active(Slot::Leader) {
+            return Some(exit_code(status));
         }
-        Ok(())
+        self.end(exit_code(status));
+        None
+    }
+}
+
+/// Waits until the first worker is listening at `address`, so that no other worker becomes the leader.
+fn wait_for_leader(address: &str) {
+    let clock = Clock::start();
+    while clock.now().seconds() < LEADER_START_TIMEOUT && TcpStream::connect(address).is_err() {
+        sleep(Duration::from_millis(10));
     }
 }
 

@@ -1,0 +1,46 @@
+//! Tests of the restart and stop policies of the local and spot launchers.
+
+use crate::common::TestDir;
+use rustix::process::Signal;
+
+/// Returns a script in which the process that meets `condition` exits once with code 4, and all others wait
+/// for its replacement.
+fn evicted_once(condition: &str) -> String {
+    format!(
+        "if test {condition}; then mkdir evicted 2>/dev/null && exit 4; touch replaced; fi
+        until test -e replaced; do sleep 0.05; done"
+    )
+}
+
+#[test]
+fn evicted_workers_are_replaced() {
+    for (launcher, condition) in
+        [("run -n 2 --min-workers 1 --replace", "$RANK = 1"), ("spot run -n 1", "$DUNLIN_SPOT_ROLE = work")]
+    {
+        let (launcher, script): (Vec<&str>, _) = (launcher.split(' ').collect(), evicted_once(condition));
+        let output =
+            TestDir::new().run(&[&launcher[..], &["--", "sh", "-c", &script]].concat()).assert_exit(0);
+        assert!(output.err.contains("(exit status: 4); starting a replacement"), "{output}");
+    }
+}
+
+#[test]
+fn rank_0_is_replaced_only_with_a_coordinator() {
+    let (launcher, script) =
+        (["run", "-n", "2", "--min-workers", "1", "--replace"], evicted_once("$RANK = 0"));
+    TestDir::new().run(&[&launcher[..], &["--", "sh", "-c", &script]].concat()).assert_exit(4);
+    let script = format!("echo $DUNLIN_COORDINATOR; {script}");
+    let arguments = [&launcher[..], &["--coordinator", "shared", "--", "sh", "-c", &script]].concat();
+    assert_eq!(TestDir::new().run(&arguments).assert_exit(0).out, "shared\n".repeat(3));
+}
+
+#[test]
+fn children_save_when_the_terminal_closes() {
+    let dir = TestDir::new();
+    let script = "trap 'touch saved; exit 3' TERM; echo ready >&2; while true; do sleep 0.05; done";
+    let mut running = dir.start(&["run", "-n", "1", "--", "sh", "-c", script]);
+    running.wait_for_stderr("ready");
+    running.signal_group(Signal::HUP);
+    running.wait().assert_exit(3);
+    assert!(dir.path("saved").exists());
+}
