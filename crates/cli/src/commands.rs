@@ -5,6 +5,7 @@ mod compare;
 pub(crate) mod data;
 mod demo;
 mod doctor;
+mod job;
 mod models;
 mod plan;
 mod predict;
@@ -23,6 +24,8 @@ pub(crate) enum Command {
     Train(Box<train::Train>),
     /// Train on remote hosts over SSH, or launch any command as several local ranks
     Run(run::RunCommand),
+    /// Show, follow, stop or fetch a job that runs on remote hosts
+    Job(job::JobCommand),
     /// Check hosts and their network connections before a run
     Doctor(doctor::Doctor),
     /// Make predictions with a trained model, one line per row
@@ -54,6 +57,7 @@ impl Command {
         match self {
             Command::Train(command) => command.run(),
             Command::Run(command) => command.run(),
+            Command::Job(command) => command.run(),
             Command::Doctor(command) => command.run(),
             Command::Predict(command) => command.run(),
             Command::Recommend(command) => command.run(),

@@ -1,11 +1,13 @@
 //! Tests of `dunlin run --hosts`. The remote hosts are local directories, reached through a script that
 //! replaces SSH.
 
+mod jobs;
 mod local;
 mod logins;
 
 use crate::common::{RunningProcess, TIMEOUTS_VARIABLE, TestDir, addresses, processes};
 use rustix::process::{Pid, Signal, kill_process};
+use std::path::PathBuf;
 
 /// A shell script that replaces `ssh` and maps the host NAME to the directory home-NAME.
 const LOGIN_SCRIPT: &str = "test \"$1\" != gone && test ! -e \"down-$1\" || { echo 'no route to host' >&2; exit 255; }\n\
@@ -106,7 +108,11 @@ fn surviving_hosts_resume_after_the_leader_host_fails() {
     running.wait_for("a downloaded checkpoint", |_| dunlin::checkpoint::last(&dir.path("there")));
     running.wait_for("the download to finish", |_| (!dir.path("there/.download.tmp").exists()).then_some(()));
     dir.write("down-other@localhost", "");
-    kill_process(find_rank(&dir, 0), Signal::KILL).unwrap();
+    // Kill the agent before rank 0, which it would restart, and the connection last.
+    for pattern in ["{\"Run\"", " --rank 0 ", "ReadLog"] {
+        let is_on_host = |line: &str| line.contains("/home-other@localhost/") && line.contains(pattern);
+        let _ = find_process(&dir, is_on_host).map(|pid| kill_process(pid, Signal::KILL)); // it may have exited
+    }
     running.wait_for_stderr("rank 0 at other@localhost failed; resuming from checkpoint epochs-");
     running.wait_for_stderr("hosts:hosts.txt 2 workers");
     running.signal(Signal::INT);
@@ -115,14 +121,25 @@ fn surviving_hosts_resume_after_the_leader_host_fails() {
 
 /// Returns the process ID of `rank` on the hosts of `dir`.
 fn find_rank(dir: &TestDir, rank: usize) -> Pid {
-    let (flag, dir_name) = (format!(" --rank {rank} "), dir.root().file_name().unwrap().to_string_lossy());
-    let is_rank = |process: &processes::Process| {
-        // The login shells have the same arguments, but only the uploaded executable is inside `dir`.
+    find_process(dir, |line| line.contains(&format!(" --rank {rank} "))).unwrap()
+}
+
+/// Returns a process of the uploaded executable whose command line `matches`.
+fn find_process(dir: &TestDir, matches: impl Fn(&str) -> bool) -> Option<Pid> {
+    let dir_name = format!("/{}/", dir.root().file_name().unwrap().to_string_lossy());
+    let is_match = |process: &processes::Process| {
         let line = process.command_line();
-        line.split(' ').next().is_some_and(|program| program.contains(&format!("/{dir_name}/")))
-            && line.contains(&flag)
+        line.split(' ').next().is_some_and(|program| program.contains(&dir_name)) && matches(&line)
     };
-    processes::all().into_iter().find(is_rank).unwrap().pid
+    processes::all().into_iter().find(is_match).map(|process| process.pid)
+}
+
+/// Returns the files called `name` in the working directories of all jobs on the hosts of `dir`.
+fn remote_files(dir: &TestDir, name: &str) -> Vec<PathBuf> {
+    let list =
+        |path: PathBuf| std::fs::read_dir(path).into_iter().flatten().map(|entry| entry.unwrap().path());
+    let work_dirs = list(dir.root().into()).flat_map(|home| list(home.join(".cache/dunlin")));
+    work_dirs.map(|work_dir| work_dir.join(name)).filter(|file| file.exists()).collect()
 }
 
 #[test]

@@ -1,7 +1,7 @@
 //! Launchers that start and supervise the processes of a run: on this machine ([`local`]), on remote hosts
 //! ([`ssh`]) or on a spot instance ([`spot`]).
 //!
-//! The local and spot launchers start every child through the current executable, as
+//! The launchers start every child through the current executable, as
 //! `run --beneath PID -- COMMAND`. The executable must handle these arguments by calling [`exec_child`],
 //! which ensures that the child does not outlive its launcher.
 

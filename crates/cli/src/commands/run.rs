@@ -21,6 +21,9 @@ pub(crate) struct RunCommand {
     /// Host file with one worker per line; the first prints progress and writes the run directory
     #[arg(long, value_name = "FILE")]
     hosts: Option<String>,
+    /// With `--hosts`: return once the job has started. Manage it with `dunlin job`
+    #[arg(long, requires = "hosts", conflicts_with = "ranks")]
+    detach: bool,
     /// Launch this many local ranks instead, with RANK, WORLD_SIZE, MASTER_ADDR and MASTER_PORT set. By
     /// default, the first failure stops all ranks
     #[arg(short = 'n', long, value_name = "RANKS", conflicts_with = "hosts")]
@@ -70,10 +73,7 @@ impl RunCommand {
                 return Err(Error::Usage(text.into()));
             }
         };
-        match code {
-            0 => Ok(()),
-            code => std::process::exit(code), // the child has already printed its error
-        }
+        exit_with(code)
     }
 
     /// Trains on the hosts in the file `hosts` and returns the exit code of rank 0.
@@ -90,8 +90,18 @@ impl RunCommand {
         let mut job = RemoteJob::new(arguments);
         job.is_elastic = matches!(flags.elastic.as_deref(), None | Some("auto"));
         (job.out, job.resume) = (flags.out, flags.resume);
-        cluster.train(job, |arguments| check_locally(parse_train_flags(arguments)?))
+        cluster.train(job, self.detach, &resolve_train_arguments)
     }
+}
+
+/// Exits with the `code` of a child, which has already printed its error, unless that is 0.
+pub(super) fn exit_with(code: i32) -> Result<()> {
+    if code == 0 { Ok(()) } else { std::process::exit(code) }
+}
+
+/// Parses and validates a `train` command for remote hosts.
+pub(super) fn resolve_train_arguments(arguments: &[String]) -> Result<Run> {
+    check_locally(parse_train_flags(arguments)?)
 }
 
 /// Parses a `train` command and checks that it can run on remote hosts.

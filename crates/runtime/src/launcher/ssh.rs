@@ -2,49 +2,58 @@
 //!
 //! 1. The launcher uploads the current executable to every host and the data to the first one, keeping
 //!    the relative paths.
-//! 2. Each host starts its ranks, which connect to each other. Rank 0 runs on the first host, and its
-//!    output is forwarded.
-//! 3. The launcher downloads the run directory and deletes everything on the hosts except the executable,
-//!    which is cached for later runs.
+//! 2. On each host, it starts an *agent*, which runs and restarts the ranks there. Rank 0 runs on the first
+//!    host. From then on, the job does not need the launcher.
+//! 3. An *attached* launcher forwards the output of rank 0 and downloads checkpoints. Any later launcher can
+//!    attach through the job's record in its run directory.
+//! 4. Once the job has ended, a launcher downloads the run directory and deletes everything on the hosts except
+//!    the executable, which is cached for later runs.
 //!
-//! The executable must accept the arguments of `dunlin train`, and for [`RemoteCluster::diagnose`] it must
-//! handle `doctor --probe RANK` by calling [`run_probe`].
+//! The executable must accept the arguments of `dunlin train`, and handle `job agent REQUEST` by calling
+//! [`run_agent`]. For [`RemoteCluster::diagnose`] it must handle `doctor --probe RANK` by calling [`run_probe`].
 
+mod agent;
+mod connection;
 mod doctor;
 mod download;
 mod host;
 mod host_file;
+mod job;
+mod monitor;
 mod probe;
+mod record;
 mod shell;
-mod supervisor;
+mod status;
 
+pub use agent::run_agent;
 pub use host::RemoteOptions;
+pub use job::Job;
 pub use probe::run_probe;
 pub use shell::{DEFAULT_SSH_COMMAND, Ssh};
+pub use status::JobStatus;
 
 use crate::console::log_line;
+use crate::launcher::process::current_executable;
 use crate::output_paths::check_directory;
 use crate::run_dir::{check_no_foreign_files, contains_run};
-use crate::timeouts::Timeouts;
+use agent::{AgentConfig, AgentState};
 use dunlin::checkpoint;
 use dunlin::data::to_relative_path;
 use dunlin::run::Run;
-use dunlin::table::io::checksum_of_file;
-use dunlin::train::INTERRUPTED;
+use dunlin::util::humanize::format_bytes;
 use dunlin::{Error, Result};
 use dunlin_report::format::plural;
-use host::{Deployment, Member, RemoteHost};
+use host::{Deployment, Member};
+use record::JobRecord;
+use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::path::{Component, Path, PathBuf};
-use std::sync::Arc;
-use std::sync::atomic::Ordering;
-use supervisor::{AttemptResult, EXIT_RANK_FAILED, RendezvousFiles};
 
-/// The maximum number of consecutive failures of rank 0 without a new checkpoint.
-const MAX_LEADER_RESTARTS: usize = 3;
+/// A function that parses and validates the arguments of a `train` command.
+pub type Resolver<'a> = &'a dyn Fn(&[String]) -> Result<Run>;
 
 /// A `train` command to run on remote hosts, with the options in it that the launcher needs to know.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct RemoteJob {
     arguments: Vec<String>,
@@ -60,6 +69,17 @@ impl RemoteJob {
     /// Creates an elastic job from `arguments`, which start with `train`.
     pub fn new(arguments: Vec<String>) -> RemoteJob {
         RemoteJob { arguments, out: None, resume: false, is_elastic: true }
+    }
+
+    /// Returns the run directory, unless the job has none or writes to a bucket.
+    fn local_out(&self) -> Option<&Path> {
+        self.out.as_deref().filter(|out| !dunlin_store::is_url(&out.to_string_lossy()))
+    }
+
+    /// Returns whether `other` is the same command, apart from `--resume`.
+    fn is_same_command(&self, other: &RemoteJob) -> bool {
+        let is_relevant = |argument: &&String| *argument != "--resume";
+        self.arguments.iter().filter(is_relevant).eq(other.arguments.iter().filter(is_relevant))
     }
 }
 
@@ -80,94 +100,129 @@ impl RemoteCluster {
         Ok(RemoteCluster { members: host_file::read(path, &options)?, options })
     }
 
-    /// Runs `job` and returns the exit code of rank 0. If rank 0 fails, the surviving hosts resume from its
-    /// last downloaded checkpoint.
-    ///
-    /// `resolve` parses and validates the job's arguments before each attempt.
+    /// Starts `job`, or finds it on the hosts if it resumes. Returns 0 at once if `detaches` is set, and
+    /// otherwise continues like [`Job::attach`].
     ///
     /// # Errors
     /// Returns an error if the job is invalid, or if the upload or the download fails.
-    pub fn train(mut self, mut job: RemoteJob, resolve: impl Fn(&[String]) -> Result<Run>) -> Result<i32> {
-        let out = job.out.clone();
-        let out = out.as_deref();
+    pub fn train(self, job: RemoteJob, detaches: bool, resolve: Resolver<'_>) -> Result<i32> {
+        if detaches && job.out.is_none() {
+            return Err(Error::Usage(
+                "--detach needs a run directory to identify the job; pass --out to `train`".into(),
+            ));
+        }
+        let name = job.out.clone().unwrap_or_default();
+        let has_custom_ssh = self.options.ssh != Ssh::default();
+        match self.find_earlier(&job)? {
+            Some(earlier) if !detaches => return earlier.attach(resolve),
+            Some(_) => {}
+            None if !detaches => return self.start(job, resolve)?.follow(resolve),
+            None => drop(self.start(job, resolve)?),
+        }
+        let ssh_hint = if has_custom_ssh { " and the same --ssh" } else { "" };
+        log_line(&format!(
+            "dunlin: the job is detached; manage it with `dunlin job status|logs|attach|stop|fetch {}`{ssh_hint}",
+            name.display()
+        ));
+        Ok(0)
+    }
+
+    /// Returns the earlier job with the same `--out` if it is running or has already done the work of `job`. Any
+    /// other is fetched, so that `job` resumes from its latest checkpoint.
+    fn find_earlier(&self, job: &RemoteJob) -> Result<Option<Job>> {
+        let Some(out) = &job.out else { return Ok(None) };
+        let Some(mut earlier) = Job::find(out, self.options.ssh.clone())? else { return Ok(None) };
+        let (name, login) = (out.display(), earlier.hosts[0].login.clone());
+        if !job.resume {
+            return Err(Error::Usage(format!(
+                "{name}: a job on {login} uses this run directory; continue it with --resume or `dunlin job attach \
+                 {name}`, or choose another directory with --out"
+            )));
+        }
+        earlier.lock()?;
+        let is_same_command = job.is_same_command(&earlier.record.job);
+        let state = match earlier.hosts[0].status(false) {
+            Ok(status) => status.state,
+            Err(error) if self.members.iter().any(|member| member.login == login) => {
+                return Err(Error::Usage(format!(
+                    "{error}; this host has the latest state of {name}. Retry when it is back, or remove it from the \
+                     host file to resume from the fetched files"
+                )));
+            }
+            Err(error) => {
+                log_line(&format!("dunlin: warning: {error}; abandoning the job on that host"));
+                earlier.remove(1);
+                return Ok(None);
+            }
+        };
+        log_line(&format!("dunlin: the job on {login} {}", state.describe()));
+        let has_finished = state == AgentState::Exited(Some(0));
+        if state == AgentState::Running && !is_same_command {
+            log_line(&format!(
+                "dunlin: warning: the job keeps its options; to change them, run `dunlin job stop {name}` first"
+            ));
+        }
+        if state == AgentState::Running || (has_finished && is_same_command) {
+            return Ok(Some(earlier));
+        }
+        earlier.collect(has_finished).map(|_| None)
+    }
+
+    /// Validates `job` and starts it on the hosts.
+    fn start(self, job: RemoteJob, resolve: Resolver<'_>) -> Result<Job> {
+        let out = job.local_out();
         if let Some(out) = out.filter(|out| !job.resume && contains_run(out)) {
             let text = "this directory already contains a run; continue it with --resume, or choose another \
              directory with --out";
             return Err(Error::Usage(format!("{}: {text}", out.display())));
         }
-        let mut run = resolve(&job.arguments)?;
-        if let Some(out) = out {
-            check_download_target(out, &run)?;
-        }
-        let (mut last_checkpoint, mut failures) = (out.and_then(checkpoint::last), 0);
-        loop {
-            let (leader, advice) = match self.attempt(&job, &run)? {
-                AttemptResult::Exited(code) => return Ok(code),
-                AttemptResult::LeaderFailed { leader, advice } => (leader, advice),
-            };
-            let new_checkpoint = out.and_then(checkpoint::last);
-            failures = if new_checkpoint == last_checkpoint { failures + 1 } else { 1 };
-            last_checkpoint = new_checkpoint;
-            let survivors = match (&last_checkpoint, job.is_elastic) {
-                (Some(_), true)
-                    if failures <= MAX_LEADER_RESTARTS && !INTERRUPTED.load(Ordering::Relaxed) =>
-                {
-                    reachable_logins(&RemoteHost::from_members(&self.options, &self.members))
-                }
-                _ => Vec::new(),
-            };
-            self.members.retain(|member| survivors.contains(&member.login));
-            if self.members.is_empty() {
-                log_line(&format!("dunlin: {leader} failed; {advice}"));
-                return Ok(EXIT_RANK_FAILED);
-            }
-            let checkpoint_name = last_checkpoint.as_deref().unwrap_or_default();
-            let workers = plural(self.members.len(), "worker");
-            log_line(&format!(
-                "dunlin: {leader} failed; resuming from checkpoint {checkpoint_name} with {workers}"
-            ));
-            if !std::mem::replace(&mut job.resume, true) {
-                job.arguments.push("--resume".into());
-            }
-            run = resolve(&job.arguments)?;
-        }
-    }
-
-    /// Makes one attempt to run `job`, whose arguments describe `run`.
-    fn attempt(&self, job: &RemoteJob, run: &Run) -> Result<AttemptResult> {
-        let RemoteJob { arguments, out, resume, .. } = job;
-        let data = dunlin::train::staging::files(run)?;
+        let run = resolve(&job.arguments)?;
+        out.map_or(Ok(()), |out| check_download_target(out, &run))?;
+        let data = dunlin::train::staging::files(&run)?;
         let mut files = data.clone();
-        files.extend(arguments.get(1).filter(|argument| argument.ends_with(".toml")).map(PathBuf::from));
-        files.extend(out.iter().filter(|out| *resume && out.exists()).cloned());
+        files.extend(job.arguments.get(1).filter(|argument| argument.ends_with(".toml")).map(PathBuf::from));
+        files.extend(out.filter(|out| job.resume && out.exists()).map(PathBuf::from));
         files.sort();
         files.dedup();
-        check_remote_paths(run, &files)?;
-        let quoted_arguments = arguments
-            .iter()
-            .map(|argument| shell::quote(&remote_argument(argument, &files, out.as_deref())))
-            .collect::<Vec<_>>();
-        let program = std::env::current_exe().map_err(Error::io("cannot locate the dunlin executable"))?;
-        let rendezvous_files = RendezvousFiles::write(&self.members, &self.options)?;
-        let deployment = Arc::new(Deployment {
-            hash: checksum_of_file(&program)?,
-            program,
-            files: files.into_iter().filter(|file| !data.contains(file)).collect(),
-            data,
-            rendezvous_files: rendezvous_files.directory.clone(),
-            arguments: quoted_arguments.join(" "),
-            work_dir: rendezvous_files.work_dir.clone(),
-        });
-        let hosts = RemoteHost::from_members(&self.options, &self.members);
-        log_line(&format!(
-            "dunlin: uploading {} to {}",
-            deployment.describe(),
-            plural(hosts.len(), "machine")
-        ));
-        let remote_out =
-            out.as_deref().map(|out| to_relative_path(out).display().to_string()).unwrap_or_default();
-        supervisor::train(&hosts, &deployment, (out.as_deref(), &remote_out), &Timeouts::from_env()?)
+        check_remote_paths(&run, &files)?;
+        if let Some(out) =
+            out.filter(|out| job.resume && !checkpoint::any(out) && !out.join("model.json").exists())
+        {
+            log_line(&format!(
+                "dunlin: warning: {} has no checkpoint, so the run starts from scratch",
+                out.display()
+            ));
+        }
+        let agent = AgentConfig {
+            arguments: job.arguments.iter().map(|argument| remote_argument(argument, &files, out)).collect(),
+            run_dir: out.map(to_relative_path),
+            // A rank can join only through a checkpoint, and the log of `--log-order` cannot be continued.
+            restarts: job.is_elastic && job.out.is_some() && run.log_order.is_none(),
+            ..AgentConfig::default()
+        };
+        let mut deployment = Deployment::new(self.members, &self.options)?;
+        files.retain(|file| !data.contains(file));
+        (deployment.files, deployment.data) = (files, data);
+        let machines = plural(deployment.hosts(&self.options.ssh).len(), "machine");
+        log_line(&format!("dunlin: uploading {} to {machines}", describe_upload(&deployment.data)?));
+        let directory = std::env::current_dir().map_err(Error::io("cannot locate the working directory"))?;
+        let has_custom_ssh = self.options.ssh != Ssh::default();
+        let record = JobRecord { format: record::FORMAT, directory, job, deployment, agent, has_custom_ssh };
+        Job::start(record, self.options.ssh)
     }
+}
+
+/// Describes the upload of the executable and `data`, for the log.
+fn describe_upload(data: &[PathBuf]) -> Result<String> {
+    let bytes = |path: &PathBuf| std::fs::metadata(path).map_or(0, |file| file.len());
+    let size = |files: &[PathBuf]| format_bytes(files.iter().map(bytes).sum::<u64>() as f64);
+    let program = format!("the executable ({})", size(&[current_executable()?]));
+    Ok(match data.len() {
+        0 => program,
+        count => {
+            format!("{program} and, for rank 0 only, {} of data ({})", plural(count, "file"), size(data))
+        }
+    })
 }
 
 /// Checks that the run directory can be downloaded to `out` without overwriting other files. Rank 0 cannot
@@ -208,14 +263,6 @@ fn check_remote_paths(run: &Run, files: &[PathBuf]) -> Result<()> {
         ))),
         _ => Ok(()),
     }
-}
-
-/// Returns the logins of the `hosts` that are reachable.
-fn reachable_logins(hosts: &[RemoteHost]) -> Vec<String> {
-    let is_reachable = RemoteHost::in_parallel(hosts, |host| Ok(host.is_reachable()));
-    let reachable =
-        hosts.iter().zip(is_reachable).filter(|(_, is_reachable)| matches!(is_reachable, Ok(true)));
-    reachable.map(|(host, _)| host.login.clone()).collect()
 }
 
 /// Rewrites an argument for the remote hosts. Input files, patterns and the run directory are moved into the

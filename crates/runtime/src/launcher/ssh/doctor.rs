@@ -1,15 +1,14 @@
 //! Checks remote hosts and the links between them before a run, and describes any problems.
 
 use super::RemoteCluster;
-use super::host::{Deployment, Member, RemoteHost, RemoteOptions};
+use super::host::{Deployment, Member, RemoteHost};
 use super::probe::{HostInfo, LinkInfo};
 use super::shell::script_output;
-use super::supervisor::RendezvousFiles;
 use crate::console::log_line;
+use dunlin::Result;
+use dunlin::comm::rendezvous::processes::random_token;
 use dunlin::comm::time::{Clock, sleep, unix_seconds};
-use dunlin::table::io::checksum_of_file;
 use dunlin::util::humanize::format_bytes;
-use dunlin::{Error, Result};
 use dunlin_report::format::plural;
 use serde::de::DeserializeOwned;
 use std::collections::{BTreeMap, BTreeSet};
@@ -36,9 +35,9 @@ impl RemoteCluster {
     /// # Errors
     /// Returns an error if the probes cannot be started. An unreachable host is a problem in the report.
     pub fn diagnose(&self) -> Result<(String, usize)> {
-        let hosts = RemoteHost::from_members(&self.options, &self.members);
+        let hosts = Deployment::new(self.members.clone(), &self.options)?.hosts(&self.options.ssh);
         log_line(&format!("dunlin: checking {}", plural(hosts.len(), "machine")));
-        Ok(probe_hosts(&self.members, &hosts, &self.options)?.report(&self.members))
+        Ok(probe_hosts(&hosts)?.report(&self.members))
     }
 }
 
@@ -85,20 +84,9 @@ impl Probe {
 }
 
 /// Runs a probe on every host, which reports its resources and then measures its links.
-fn probe_hosts(members: &[Member], hosts: &[RemoteHost], options: &RemoteOptions) -> Result<ProbeResults> {
-    let program = std::env::current_exe().map_err(Error::io("cannot locate the dunlin executable"))?;
-    let rendezvous_files = RendezvousFiles::write(members, options)?;
-    let deployment = Deployment {
-        hash: checksum_of_file(&program)?,
-        program,
-        files: Vec::new(),
-        data: Vec::new(),
-        rendezvous_files: rendezvous_files.directory.clone(),
-        arguments: String::new(),
-        work_dir: rendezvous_files.work_dir.clone(),
-    };
-    let mut results = ProbeResults::default();
-    let install_results = RemoteHost::in_parallel(hosts, |host| host.install(&deployment));
+fn probe_hosts(hosts: &[RemoteHost]) -> Result<ProbeResults> {
+    let (mut results, token) = (ProbeResults::default(), random_token()?);
+    let install_results = RemoteHost::in_parallel(hosts, |host| host.install(&token));
     let mut probes = Vec::new();
     for (host, result) in hosts.iter().zip(&install_results) {
         if let Err(error) = result {
@@ -109,7 +97,7 @@ fn probe_hosts(members: &[Member], hosts: &[RemoteHost], options: &RemoteOptions
             probes.push(Probe::new(
                 *rank,
                 &host.login,
-                host.spawn_program(&deployment, &format!("doctor --probe {rank}"))?,
+                host.spawn_program(&format!("doctor --probe {rank}"))?,
             ));
         }
     }
@@ -124,7 +112,7 @@ fn probe_hosts(members: &[Member], hosts: &[RemoteHost], options: &RemoteOptions
         let _ = child.wait();
     }
     let installed_hosts = hosts.iter().zip(&install_results).filter(|(_, result)| result.is_ok());
-    installed_hosts.for_each(|(host, _)| host.remove_work_dir(&deployment.work_dir));
+    installed_hosts.for_each(|(host, _)| drop(host.remove()));
     Ok(results)
 }
 

@@ -4,14 +4,21 @@
 //! earlier download.
 
 use super::host::RemoteHost;
-use super::shell::{quote, script_output};
-use dunlin::{Error, Result};
+use super::record::RECORD_DIR;
+use super::shell::quote;
+use dunlin::{Error, Result, checkpoint};
 use dunlin_os::fs::sync_dir;
 use std::collections::BTreeSet;
 use std::fs;
+use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
+use std::time::Duration;
 
+/// The name of the staging directory. It is inside the destination because renames cannot cross file systems.
+pub(super) const STAGING_DIR: &str = ".download.tmp";
+/// The lowest speed at which a host is expected to compute checksums, in bytes per second.
+const MIN_CHECKSUM_SPEED: u64 = 5 << 20;
 /// A shell command that prints the CRC, size and name of every file below the working directory.
 const LIST_CHECKSUMS: &str = "find . -type f -exec cksum {} +";
 
@@ -22,14 +29,9 @@ const LIST_CHECKSUMS: &str = "find . -type f -exec cksum {} +";
 /// Returns an error if the transfer or the verification fails. The caller must then keep the remote
 /// directory.
 pub(super) fn verified_directory(host: &RemoteHost, remote: &str, out: &Path) -> Result<bool> {
-    let directory = quote(remote);
-    let script =
-        format!("if test -e {directory}; then cd {directory} && {LIST_CHECKSUMS}; else echo absent; fi");
-    let expected = host.run(&script, Stdio::null())?;
-    if expected.lines().next() == Some("absent") {
-        return Ok(false);
-    }
-    let staging = StagingDir::download(host, remote, out)?;
+    let Some((staging, bytes)) = StagingDir::download(host, remote, out)? else { return Ok(false) };
+    let script = host.script(&format!("cd {} && {LIST_CHECKSUMS}", quote(remote)));
+    let expected = script.with_work_time(Duration::from_secs(bytes / MIN_CHECKSUM_SPEED)).output()?;
     let actual = Command::new("sh").args(["-c", LIST_CHECKSUMS]).current_dir(&staging.0).output();
     let actual = actual.map_err(Error::io("computing checksums of the download"))?;
     let actual = String::from_utf8_lossy(&actual.stdout);
@@ -42,17 +44,20 @@ pub(super) fn verified_directory(host: &RemoteHost, remote: &str, out: &Path) ->
     staging.commit(out).map(|()| true)
 }
 
-/// Downloads the directory of a running job if its latest checkpoint is not in `out` yet.
+/// Downloads the directory of a running job if its latest checkpoint is not in `out` yet. Returns the name of
+/// the latest checkpoint in `out`.
 ///
-/// The files change during the transfer and cannot be verified here. Checkpoints carry their own checksums.
-pub(super) fn latest_checkpoint(host: &RemoteHost, remote: &str, out: &Path) -> Result<()> {
-    let listing = host.run(&format!("ls {}/checkpoints", quote(remote)), Stdio::null())?;
-    match listing.lines().rfind(|name| name.starts_with("epochs-")) {
-        Some(latest) if !out.join("checkpoints").join(latest).exists() => {
-            StagingDir::download(host, remote, out)?.commit(out)
-        }
-        _ => Ok(()),
+/// The files change during the transfer, so only the checkpoint is verified, against its own checksums.
+pub(super) fn latest_checkpoint(host: &RemoteHost, remote: &str, out: &Path) -> Result<Option<String>> {
+    let listing = host.script(&format!("ls {}/checkpoints 2>/dev/null; true", quote(remote))).output()?;
+    let latest = listing.lines().rfind(|name| name.starts_with("epochs-"));
+    if latest.is_some_and(|latest| !out.join("checkpoints").join(latest).exists())
+        && let Some((staging, _)) = StagingDir::download(host, remote, out)?
+        && checkpoint::newest(&staging.0)?.is_some_and(|(_, damaged)| damaged.is_empty())
+    {
+        staging.commit(out)?;
     }
+    Ok(checkpoint::last(out))
 }
 
 /// Parses the output of [`LIST_CHECKSUMS`] into pairs of file name and checksum.
@@ -64,25 +69,37 @@ fn checksums(listing: &str) -> BTreeSet<(&str, &str)> {
         .collect()
 }
 
-/// A directory that holds a download until it is committed. It is inside the destination because renames
-/// cannot cross file systems.
+/// A directory that holds a download until it is committed.
 struct StagingDir(PathBuf);
 
 impl StagingDir {
-    fn download(host: &RemoteHost, remote: &str, out: &Path) -> Result<StagingDir> {
-        let staging = StagingDir(out.join(".download.tmp"));
+    /// Returns the download and its size in bytes, or `None` if `remote` does not exist.
+    fn download(host: &RemoteHost, remote: &str, out: &Path) -> Result<Option<(StagingDir, u64)>> {
+        let staging = StagingDir(out.join(STAGING_DIR));
         let _ = fs::remove_dir_all(&staging.0); // exists only if an earlier launcher was killed
         fs::create_dir_all(&staging.0).map_err(Error::io(format!("cannot create {}", out.display())))?;
-        let mut remote_tar = host.spawn_piped(&format!("tar -C {} -cf - .", quote(remote)))?;
-        let extracted = remote_tar.stdout.take().map(|stdout| extract(script_output(stdout)?, &staging.0));
-        let _ = remote_tar.kill(); // fails only if it has exited
-        let _ = remote_tar.wait();
-        extracted.transpose().map_err(Error::io(format!("cannot download {}", out.display())))?;
-        Ok(staging)
+        // tar fails if a running job changes a file, so the caller verifies the files instead.
+        let script =
+            format!("test -e {0} || exec echo absent; echo; tar -C {0} -cf - .; true", quote(remote));
+        let bytes = host.script(&script).read(|reader| {
+            let mut header = String::new();
+            reader.read_line(&mut header)?;
+            (header.trim() != "absent").then(|| extract(reader, &staging.0)).transpose()
+        })?;
+        Ok(bytes.map(|bytes| (staging, bytes)))
     }
 
+    /// Moves the files into `out`. The downloaded checkpoints, which are the latest two, replace all others.
     fn commit(self, out: &Path) -> Result<()> {
-        move_files(&self.0, out).map_err(Error::io(format!("cannot write {}", out.display())))
+        let _ = fs::remove_dir_all(self.0.join(RECORD_DIR)); // a host must not replace the job record
+        let local = fs::read_dir(out.join("checkpoints")).into_iter().flatten().flatten();
+        let is_obsolete = |entry: &fs::DirEntry| !self.0.join("checkpoints").join(entry.file_name()).exists();
+        let obsolete: Vec<_> = local.filter(is_obsolete).filter(|_| checkpoint::any(&self.0)).collect();
+        move_files(&self.0, out).map_err(Error::io(format!("cannot write {}", out.display())))?;
+        for entry in obsolete.iter().filter(|entry| entry.file_name().to_string_lossy().contains("epochs-")) {
+            let _ = fs::remove_dir_all(entry.path()); // the next download tries again
+        }
+        Ok(())
     }
 }
 
@@ -92,19 +109,18 @@ impl Drop for StagingDir {
     }
 }
 
-/// Extracts a tar archive into `directory`. With `-o`, the files belong to the local user, even if that is
-/// root.
-fn extract(mut archive: impl std::io::Read, directory: &Path) -> std::io::Result<()> {
+/// Extracts a tar archive into `directory` and returns its size in bytes. With `-o`, the files belong to the
+/// local user, even if that is root.
+fn extract(archive: impl io::Read, directory: &Path) -> io::Result<u64> {
     let mut tar =
         Command::new("tar").arg("-C").arg(directory).args(["-xof", "-"]).stdin(Stdio::piped()).spawn()?;
-    if let Some(mut stdin) = tar.stdin.take() {
-        // tar may close the pipe before it has read the archive's padding, so ignore write errors and rely on
-        // its exit status.
-        let _ = std::io::copy(&mut archive, &mut stdin);
-    }
-    match tar.wait()?.success() {
-        true => Ok(()),
-        false => Err(std::io::Error::other("tar could not extract the archive")),
+    let mut archive = archive.take(u64::MAX);
+    let copied = tar.stdin.take().map(|mut stdin| io::copy(&mut archive, &mut stdin));
+    match (copied, tar.wait()?.success()) {
+        // tar may close the pipe before it has read the archive's padding.
+        (Some(Err(error)), _) if error.kind() != ErrorKind::BrokenPipe => Err(error),
+        (_, true) => Ok(u64::MAX - archive.limit()),
+        (_, false) => Err(io::Error::other("tar could not extract the download")),
     }
 }
 

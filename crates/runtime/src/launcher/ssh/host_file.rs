@@ -6,7 +6,6 @@ use super::shell::{Ssh, quote};
 use crate::cluster;
 use dunlin::{Error, Result};
 use std::collections::BTreeMap;
-use std::process::Stdio;
 
 /// The port of the first worker on a host. Further workers use the following ports.
 const DEFAULT_PORT: u16 = 7000;
@@ -84,7 +83,7 @@ fn resolve_aliases<'a>(entries: &[Entry<'a>], ssh: &Ssh) -> BTreeMap<&'a str, St
         }
     }
     let lookups: Vec<String> = aliases.keys().map(|alias| format!("getent hosts {}", quote(alias))).collect();
-    let resolves_all = |entry: &Entry| ssh.run(entry.login, &lookups.join(" && "), Stdio::null()).is_ok();
+    let resolves_all = |entry: &Entry| ssh.script(entry.login, &lookups.join(" && ")).output().is_ok();
     if !aliases.is_empty() && entries.first().into_iter().chain(entries.last()).all(resolves_all) {
         aliases.clear();
     }
