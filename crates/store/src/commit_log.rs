@@ -1,6 +1,6 @@
 //! The commit log: numbered, immutable records that fence a deposed leader.
 //!
-//! Record `N` is the file `log/N.json`, and positions start at 1. A record is written with create-if-absent, and only
+//! Record `N` is the file `commits/N.json`, and positions start at 1. A record is written with create-if-absent, and only
 //! after its predecessor exists, so the log has no gaps and each position has one winner. A new leader appends a
 //! *takeover*, whose position is its *term*. The previous leader then finds its next position occupied and stops.
 //!
@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 use std::marker::PhantomData;
 
 /// The directory of the records.
-pub(crate) const DIRECTORY: &str = "log";
+pub(crate) const DIRECTORY: &str = "commits";
 /// The current format version of a record.
 const FORMAT: u32 = 1;
 /// The maximum number of positions that one takeover tries while other nodes keep appending.
@@ -66,7 +66,7 @@ struct Leadership {
 }
 
 impl<S: Storage, T: Serialize + DeserializeOwned> CommitLog<S, T> {
-    /// Returns the log under `log/` in `storage`, without reading it.
+    /// Returns the log under `commits/` in `storage`, without reading it.
     pub fn new(storage: S) -> CommitLog<S, T> {
         CommitLog { storage, end: 0, leadership: None, payload: PhantomData }
     }

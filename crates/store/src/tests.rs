@@ -98,7 +98,7 @@ fn an_unusable_store_is_an_error_and_not_an_empty_run() {
     assert!(store.check_conditional_writes().unwrap_err().to_string().contains("ignores conditional writes"));
     let writer = RunWriter::take_over(&store, SERIES).unwrap();
     writer.commit(stage(&writer, "step-1", "a")).unwrap();
-    store.delete("log/0000000001.json").unwrap();
+    store.delete("commits/0000000001.json").unwrap();
     assert!(RunReader::open(store.location()).unwrap_err().to_string().contains("first records are missing"));
     assert!(writer.commit(stage(&writer, "step-2", "a")).unwrap_err().to_string().contains("was deleted"));
 }
@@ -120,14 +120,14 @@ fn the_log_has_one_winner_per_position_and_a_cheap_tail() {
     assert_eq!((takeover.term, &*takeover.node, &*takeover.payload), (1, "first", "address"));
     assert!(mock.state().requests.len() < 20);
 
-    store.put("log/0000000101.json", b"{\"format\": 1, \"pos").unwrap();
+    store.put("commits/0000000101.json", b"{\"format\": 1, \"pos").unwrap();
     assert_eq!(reader.tail().unwrap().unwrap().position, 100);
     assert_eq!(second.take_over("second").unwrap(), 102);
     first.tail().unwrap();
     assert!(
         is_deposed(&first.append(&"late".into()).unwrap_err()) && is_deposed(&first.check().unwrap_err())
     );
-    store.put("log/0000000103.json", b"{\"format\": 2}").unwrap();
+    store.put("commits/0000000103.json", b"{\"format\": 2}").unwrap();
     assert!(reader.tail().unwrap_err().to_string().contains("use a newer version"));
 }
 

@@ -51,7 +51,7 @@ fn a_run_in_a_bucket_survives_faults_and_equals_a_local_run() {
         bucket.store.state().put_faults = [
             ("lane-0001", Fault::Status(503, "SlowDown")),
             ("lane-0001", Fault::Truncate),
-            ("log/", Fault::LoseResponse),
+            ("commits/", Fault::LoseResponse),
         ]
         .into();
         bucket.run(&format!("{train} --epochs 3 --out URL")).assert_exit(0);
@@ -111,7 +111,7 @@ fn an_unusable_bucket_is_reported_before_training() {
     assert!(!bucket.run(&format!("{train}?sig={SECRET}")).assert_exit(2).err.contains(SECRET));
 
     bucket.store.state().objects.clear();
-    bucket.store.put("run/election/log/0000000001.json", "{}");
+    bucket.store.put("run/election/commits/0000000001.json", "{}");
     let diverging = train.replace("rate=0.01", "rate=9 --set schedule=constant");
     bucket.run(&diverging).assert_exit(5);
     bucket.run(&train).assert_exit(0);
@@ -127,7 +127,7 @@ fn only_the_same_job_takes_over_and_the_deposed_leader_stops() {
     old.signal(Signal::STOP);
     bucket.run(&format!("{MF} --out URL")).assert_rejected(&["already contains a run"]);
     bucket.run(&format!("{MF} --out URL --resume --seed 9")).assert_rejected(&["--seed"]);
-    assert_eq!(bucket.keys(".json").iter().filter(|key| key.starts_with("run/log/")).count(), 2);
+    assert_eq!(bucket.keys(".json").iter().filter(|key| key.starts_with("run/commits/")).count(), 2);
 
     let new = bucket.run(&format!("{MF} --out URL --resume --epochs 2")).assert_exit(0);
     assert_contains(&new.err, "has no checkpoint, so training restarts from scratch");
