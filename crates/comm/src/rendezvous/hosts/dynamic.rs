@@ -130,7 +130,7 @@ pub(super) fn watch_leader(
         let current = election.campaign(local_address);
         election.check()?;
         next_poll = Deadline::start(LEADER_POLL_INTERVAL);
-        if current.is_none_or(|current| is_same_address(&current.address, &leader.address)) {
+        if current.is_none_or(|current| current == *leader) {
             return Ok(());
         }
         let cause = "another leader was elected during the rendezvous".into();
