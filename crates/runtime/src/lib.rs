@@ -25,6 +25,8 @@ mod rendezvous_log;
 mod run_dir;
 pub mod scaling;
 mod signals;
+#[cfg(test)]
+mod simulation;
 pub mod spot_inputs;
 mod timeouts;
 pub mod train;
