@@ -201,9 +201,9 @@ fn a_loopback_address_is_rejected_on_another_host() {
 #[test]
 fn damaged_records_do_not_block_the_election() {
     let storage = Arc::<Memory>::default();
-    storage.put("log/0000000001.json", b"{").unwrap();
+    storage.put("commits/0000000001.json", b"{").unwrap();
     assert_eq!(Node::new(&storage, A).campaign(0).unwrap(), leader(A, 2));
-    storage.put("log/0000000003.json", b"{").unwrap();
+    storage.put("commits/0000000003.json", b"{").unwrap();
     let mut second = Node::new(&storage, B);
     assert!(second.wins_in(0..100).is_some());
     assert_eq!(second.campaign(100).unwrap(), leader(B, 4));
