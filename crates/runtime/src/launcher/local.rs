@@ -54,7 +54,7 @@ impl LocalLauncher {
         let (mut is_stopping, mut finished_at) = (false, None);
         while !ranks.active_slots().is_empty() {
             let now = clock.now();
-            ranks.apply(now, |rank| self.spawn(rank, &ports))?;
+            ranks.apply(now, |rank| self.spawn(rank, &ports, replaced.contains(&rank)))?;
             sleep(Duration::from_millis(10));
             if terminated.swap(false, Ordering::Relaxed) {
                 is_stopping = true;
@@ -131,7 +131,7 @@ impl LocalLauncher {
     }
 
     /// Starts `rank`. `torch.distributed` listens on the first of `ports`, and `dunlin.join` on the second.
-    fn spawn(&self, rank: usize, ports: &[u16]) -> Result<Child> {
+    fn spawn(&self, rank: usize, ports: &[u16], is_replacement: bool) -> Result<Child> {
         let mut command = child_command(&self.command)?;
         // Set the variables that torchrun sets on a single node.
         for (name, value) in [
@@ -156,6 +156,10 @@ impl LocalLauncher {
             .env("DUNLIN_PORT", ports[1].to_string())
             .env("DUNLIN_CLUSTER", "env")
             .envs(self.coordinator.iter().map(|url| (COORDINATOR_VARIABLE, url)));
+        if is_replacement {
+            // `dunlin.join` then fails instead of starting from scratch if no process with state is left.
+            command.env("DUNLIN_REPLACEMENT", "1");
+        }
         command.spawn().map_err(Error::io(format!("cannot start rank {rank}")))
     }
 }
