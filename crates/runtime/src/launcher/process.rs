@@ -4,7 +4,7 @@ use dunlin::comm::supervisor::RestartPolicy;
 use dunlin::{Error, Result};
 use dunlin_os::process::{ignore_signal, ignores_signal, signal_on_parent_exit};
 use rustix::process::{Signal, getppid};
-use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
+use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM, SIGUSR1};
 use std::net::{Ipv4Addr, TcpListener};
 use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::path::PathBuf;
@@ -22,7 +22,7 @@ pub(super) const RESTART_POLICY: RestartPolicy = RestartPolicy::new(20).with_sta
 /// Flags that record the stop signals that a launcher has received.
 #[derive(Default)]
 pub(super) struct StopSignals {
-    /// Set by `SIGTERM` and `SIGHUP`, which the launcher must forward.
+    /// Set by `SIGTERM`, `SIGHUP` and `SIGUSR1`, which the launcher must forward.
     pub(super) terminated: Arc<AtomicBool>,
     /// Set by Ctrl-C, which the terminal also sends to the children.
     pub(super) interrupted: Arc<AtomicBool>,
@@ -31,9 +31,12 @@ pub(super) struct StopSignals {
 impl StopSignals {
     pub(super) fn install() -> Result<StopSignals> {
         let flags = StopSignals::default();
-        for (signal, flag) in
-            [(SIGTERM, &flags.terminated), (SIGHUP, &flags.terminated), (SIGINT, &flags.interrupted)]
-        {
+        for (signal, flag) in [
+            (SIGTERM, &flags.terminated),
+            (SIGHUP, &flags.terminated),
+            (SIGUSR1, &flags.terminated),
+            (SIGINT, &flags.interrupted),
+        ] {
             if signal == SIGHUP && ignores_signal(signal) {
                 continue; // the launcher runs under `nohup`
             }
@@ -88,6 +91,7 @@ pub(super) fn child_command(command: &[String]) -> Result<Command> {
 /// Returns [`Error::Usage`] if the command cannot be started.
 pub fn exec_child(launcher: i32, command: &[String]) -> Result<()> {
     ignore_signal(SIGHUP);
+    ignore_signal(SIGUSR1); // Slurm sends it to every process, but only the launcher acts on it
     signal_on_parent_exit(Signal::TERM).map_err(Error::io("cannot monitor the launcher"))?;
     if getppid().map(|parent| parent.as_raw_nonzero().get()) != Some(launcher) {
         return Ok(()); // the launcher exited before the signal was set up
