@@ -369,7 +369,7 @@ mod tests {
             bytes_sent: 0,
         };
         let line = serde_json::to_vec(&event).unwrap();
-        let Some(Event::Evaluated { metrics, .. }) = parse(line) else { panic!("{line:?}") };
+        let Some(Event::Evaluated { metrics, .. }) = parse(&line) else { panic!("{line:?}") };
         assert!(metrics["train_objective"].is_nan() && metrics["b"] == 2.0, "{metrics:?}");
         assert!(parse(b"{\"event\":\"ended\"").is_none());
     }

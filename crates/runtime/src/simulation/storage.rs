@@ -89,7 +89,7 @@ impl Storage for Client {
     }
 
     fn put(&self, key: &str, bytes: &[u8]) -> Result<()> {
-        self.request(key, |state, key| Ok(drop(state.objects.insert(key, bytes.into()))))
+        self.request(key, |state, key| Ok(state.objects.insert(key, bytes.into()))).map(drop)
     }
 
     fn create(&self, key: &str, bytes: &[u8]) -> Result<bool> {
