@@ -4,6 +4,7 @@ use super::{
     ENDLESS_RUN, LOGIN_SCRIPT, find_rank, remote_files, start_remote, start_remote_with_timeouts, test_dir,
 };
 use crate::common::{ProcessOutput, TIMEOUTS_VARIABLE, TestDir, addresses, assert_contains};
+use dunlin_store::mock::MockStore;
 use rustix::process::{Signal, kill_process};
 use std::process::{Child, Command, Stdio};
 
@@ -59,7 +60,11 @@ fn detached_job_restarts_rank_0_and_is_stopped_and_fetched() {
     assert!(remote_files(&dir, "token.txt").is_empty());
     assert_contains(&job(&dir, "status there").assert_exit(0).out, "stopped (exit code 3)");
     assert_contains(&job(&dir, "fetch there").assert_exit(0).out, "has stopped; downloaded it");
-    assert_eq!(std::fs::read_dir(dir.path("there/checkpoints")).unwrap().count(), 2);
+    assert_eq!(
+        std::fs::read_dir(dir.path("there/checkpoints")).unwrap().count(),
+        2,
+        "no partial ones remain"
+    );
     assert!(
         !dir.path("there/checkpoints").join(fetched).exists() && remote_files(&dir, "hosts.txt").is_empty()
     );
@@ -147,6 +152,22 @@ fn a_job_without_a_run_directory_stops_with_its_launcher() {
     let ranks = [0, 1, 2].map(|rank| find_rank(&dir, rank));
     running.signal(Signal::KILL);
     crate::common::assert_exited(&ranks);
+}
+
+#[test]
+fn a_job_in_a_bucket_is_recorded_in_the_state_directory() {
+    let (dir, store) = (test_dir(), MockStore::start("s3"));
+    let (url, environment, state_dir) = (store.url("run"), store.environment(), dir.path("state"));
+    let mut variables: Vec<(&str, &str)> =
+        environment.iter().map(|(name, value)| (&**name, &**value)).collect();
+    variables.push(("XDG_STATE_HOME", state_dir.to_str().unwrap()));
+    let start = ["run", "--hosts", "hosts.txt", "--ssh", SSH, "--detach", "--"];
+    let arguments = [&start[..], &SHORT_RUN.split(' ').collect::<Vec<_>>(), &["--out", &url]].concat();
+    dir.start_with_env(&arguments, &variables).wait().assert_exit(0);
+    assert!(state_dir.join("dunlin/jobs").is_dir() && !dir.path("s3:").exists());
+    dir.start_with_env(&job_arguments(SSH, &format!("attach {url}")), &variables).wait().assert_exit(0);
+    assert!(store.state().objects.keys().any(|key| key.ends_with("/model.safetensors")));
+    assert!(!state_dir.join("dunlin/jobs").exists() && remote_files(&dir, "hosts.txt").is_empty());
 }
 
 /// An SSH server on loopback that accepts only a key in the test directory. It is killed on drop.

@@ -17,6 +17,8 @@ use std::time::Duration;
 
 /// The name of the staging directory. It is inside the destination because renames cannot cross file systems.
 pub(super) const STAGING_DIR: &str = ".download.tmp";
+/// The options of `tar` that omit the files that a running leader is still writing or deleting.
+const SKIP_UNCOMMITTED: &str = "--exclude '.term-*'";
 /// The lowest speed at which a host is expected to compute checksums, in bytes per second.
 const MIN_CHECKSUM_SPEED: u64 = 5 << 20;
 /// A shell command that prints the CRC, size and name of every file below the working directory.
@@ -29,7 +31,7 @@ const LIST_CHECKSUMS: &str = "find . -type f -exec cksum {} +";
 /// Returns an error if the transfer or the verification fails. The caller must then keep the remote
 /// directory.
 pub(super) fn verified_directory(host: &RemoteHost, remote: &str, out: &Path) -> Result<bool> {
-    let Some((staging, bytes)) = StagingDir::download(host, remote, out)? else { return Ok(false) };
+    let Some((staging, bytes)) = StagingDir::download(host, remote, "", out)? else { return Ok(false) };
     let script = host.script(&format!("cd {} && {LIST_CHECKSUMS}", quote(remote)));
     let expected = script.with_work_time(Duration::from_secs(bytes / MIN_CHECKSUM_SPEED)).output()?;
     let actual = Command::new("sh").args(["-c", LIST_CHECKSUMS]).current_dir(&staging.0).output();
@@ -52,7 +54,7 @@ pub(super) fn latest_checkpoint(host: &RemoteHost, remote: &str, out: &Path) -> 
     let listing = host.script(&format!("ls {}/checkpoints 2>/dev/null; true", quote(remote))).output()?;
     let latest = listing.lines().rfind(|name| name.starts_with("epochs-"));
     if latest.is_some_and(|latest| !out.join("checkpoints").join(latest).exists())
-        && let Some((staging, _)) = StagingDir::download(host, remote, out)?
+        && let Some((staging, _)) = StagingDir::download(host, remote, SKIP_UNCOMMITTED, out)?
         && checkpoint::newest(&staging.0)?.is_some_and(|(_, damaged)| damaged.is_empty())
     {
         staging.commit(out)?;
@@ -74,13 +76,20 @@ struct StagingDir(PathBuf);
 
 impl StagingDir {
     /// Returns the download and its size in bytes, or `None` if `remote` does not exist.
-    fn download(host: &RemoteHost, remote: &str, out: &Path) -> Result<Option<(StagingDir, u64)>> {
+    fn download(
+        host: &RemoteHost,
+        remote: &str,
+        tar_options: &str,
+        out: &Path,
+    ) -> Result<Option<(StagingDir, u64)>> {
         let staging = StagingDir(out.join(STAGING_DIR));
         let _ = fs::remove_dir_all(&staging.0); // exists only if an earlier launcher was killed
         fs::create_dir_all(&staging.0).map_err(Error::io(format!("cannot create {}", out.display())))?;
         // tar fails if a running job changes a file, so the caller verifies the files instead.
-        let script =
-            format!("test -e {0} || exec echo absent; echo; tar -C {0} -cf - .; true", quote(remote));
+        let script = format!(
+            "test -e {0} || exec echo absent; echo; tar -C {0} {tar_options} -cf - .; true",
+            quote(remote)
+        );
         let bytes = host.script(&script).read(|reader| {
             let mut header = String::new();
             reader.read_line(&mut header)?;
@@ -96,7 +105,9 @@ impl StagingDir {
         let is_obsolete = |entry: &fs::DirEntry| !self.0.join("checkpoints").join(entry.file_name()).exists();
         let obsolete: Vec<_> = local.filter(is_obsolete).filter(|_| checkpoint::any(&self.0)).collect();
         move_files(&self.0, out).map_err(Error::io(format!("cannot write {}", out.display())))?;
-        for entry in obsolete.iter().filter(|entry| entry.file_name().to_string_lossy().contains("epochs-")) {
+        for entry in
+            obsolete.iter().filter(|entry| entry.file_name().to_string_lossy().starts_with("epochs-"))
+        {
             let _ = fs::remove_dir_all(entry.path()); // the next download tries again
         }
         Ok(())
