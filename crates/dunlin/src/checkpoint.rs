@@ -222,7 +222,7 @@ pub fn newest_manifest(run_dir: &Path) -> Option<Manifest> {
 }
 
 /// Works like [`newest_manifest`], but returns the error of a directory that cannot be read.
-fn try_newest_manifest(run_dir: &Path) -> Result<Option<Manifest>> {
+pub(crate) fn try_newest_manifest(run_dir: &Path) -> Result<Option<Manifest>> {
     for Checkpoint { store, .. } in list(run_dir)? {
         match read_manifest(&store) {
             Err(error) if is_damage(&store, &error) || matches!(error, Error::Usage(_)) => {}

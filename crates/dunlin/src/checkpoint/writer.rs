@@ -83,6 +83,9 @@ impl CheckpointWriter {
     /// clock with the same manifest. `files_to_write` holds the names and contents of this rank's files, and
     /// `start` is the time at which training paused.
     ///
+    /// Each call takes over the run's commit log, which fences any other process that is training in `run_dir`. The
+    /// caller must therefore be the directory's only writer.
+    ///
     /// # Blocking
     /// Waits for rank 0 to create the directory.
     ///

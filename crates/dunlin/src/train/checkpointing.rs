@@ -242,6 +242,13 @@ impl<'a> Checkpointer<'a> {
         self.finish_write(comm, observer, true)
     }
 
+    /// Works like [`Checkpointer::wait`], but returns false on all ranks if a bucket is unavailable.
+    pub(super) fn try_wait(&mut self, comm: &mut Comm, observer: &mut dyn Observer) -> Result<bool> {
+        self.finish_write(comm, observer, false)?;
+        let is_complete = self.complete == Some(self.last_started);
+        Ok(comm.broadcast(0, Message::new(&is_complete, Buffer::new()))?.head()?)
+    }
+
     /// Implements [`Checkpointer::wait`]. A checkpoint `is_required` unless another one follows.
     fn finish_write(
         &mut self,

@@ -391,7 +391,7 @@ impl<'a> Worker<'a> {
     /// cluster with them.
     fn checkpoint_before_evaluation(&mut self, status: &ClusterStatus, is_stopped: bool) -> Result<()> {
         let state = &mut self.state;
-        let has_pending_join = status.has_pending_join && !is_stopped && state.run.out.is_some();
+        let mut has_pending_join = status.has_pending_join && !is_stopped && state.run.out.is_some();
         let must_save = state.run.out.is_some() && (status.is_interrupted || has_pending_join);
         if must_save || (state.run.checkpoint_dir().is_some() && status.is_checkpoint_due) {
             if status.is_interrupted {
@@ -400,8 +400,11 @@ impl<'a> Worker<'a> {
             if !self.checkpointer.is_started_at(state.position) {
                 self.checkpointer.save(state, self.early_stopping.best_model(), None)?;
             }
-            if status.is_interrupted || has_pending_join {
+            if status.is_interrupted {
                 self.checkpointer.wait(state.comm, state.observer)?;
+            } else if has_pending_join {
+                // A restart needs the checkpoint, so during an outage the join waits.
+                has_pending_join = self.checkpointer.try_wait(state.comm, state.observer)?;
             }
         }
         if has_pending_join {

@@ -6,7 +6,7 @@
 //! adopting its state loses nothing and the result is bitwise identical to an undisturbed run. Under periodic
 //! averaging, lanes that completed the latest averaging round keep their own parameters.
 
-use crate::checkpoint::{LaneState, Position};
+use crate::checkpoint::{self, LaneState, Position};
 use crate::placement::Placement;
 use crate::run::Run;
 use crate::run::best_model::Best;
@@ -28,6 +28,9 @@ use std::sync::Arc;
 struct RunProgress {
     /// The last fully processed synchronization point.
     position: Position,
+    /// The last synchronization point that this worker has reached. No other worker can have processed a later one
+    /// together with it.
+    reached: Position,
     /// The last checkpoint that was started.
     started_checkpoint: Position,
     /// The last checkpoint that is known to be complete.
@@ -35,6 +38,13 @@ struct RunProgress {
     best: Option<Best>,
     /// Whether this worker has the tables of the best evaluation.
     has_tables: bool,
+}
+
+impl RunProgress {
+    /// Returns whether the run has processed `position` without this worker, which was paused or disconnected.
+    fn has_missed(&self, position: Position) -> bool {
+        (position.epochs, position.clock) > (self.reached.epochs, self.reached.clock)
+    }
 }
 
 /// The state of a worker's lanes when the run was aborted.
@@ -67,6 +77,7 @@ impl ReplicaSnapshot {
         let BestModel { best, tables: best_tables } = early_stopping.committed_best_model().clone();
         let progress = RunProgress {
             position,
+            reached: state.position,
             started_checkpoint: checkpointer.last_started(),
             complete_checkpoint: checkpointer.complete(),
             best,
@@ -120,19 +131,29 @@ impl RecoveryPlan {
         run: &Run,
         preserved: Option<&ReplicaSnapshot>,
     ) -> Result<Option<RecoveryPlan>> {
+        // A worker that has returned from a pause may have been elected. The run must then resume from a checkpoint,
+        // because the position and the best model come from rank 0.
+        let latest_checkpoint = match (comm.rank(), preserved, run.checkpoint_dir()) {
+            (0, Some(_), Some(run_dir)) => checkpoint::try_newest_manifest(run_dir)?,
+            _ => None,
+        };
+        let preserved = preserved.filter(|preserved| {
+            latest_checkpoint.is_none_or(|latest| !preserved.progress.has_missed(latest.position))
+        });
         let lane_progress = |preserved: &ReplicaSnapshot| {
             preserved.lanes.iter().map(|(lane, (progress, _))| (*lane, *progress)).collect()
         };
         let local: Option<(RunProgress, Vec<(usize, LaneProgress)>)> =
             preserved.as_ref().map(|preserved| (preserved.progress.clone(), lane_progress(preserved)));
         let mut holders = BTreeMap::new();
-        let mut rank0_progress = None;
+        let (mut rank0_progress, mut positions) = (None, Vec::new());
         for message in comm.all_gather(Message::new(&local, Buffer::new()))? {
             let Some((run_progress, lanes)) =
                 message.head::<Option<(RunProgress, Vec<(usize, LaneProgress)>)>>()?
             else {
                 continue;
             };
+            positions.push(run_progress.position);
             rank0_progress = rank0_progress.or((message.from == 0).then_some(run_progress));
             for (lane, progress) in lanes {
                 // A worker that rejoins may hold stale copies of lanes that others have advanced since.
@@ -143,6 +164,8 @@ impl RecoveryPlan {
         let lane_progress: BTreeMap<usize, LaneProgress> =
             holders.iter().map(|(lane, (_, progress))| (*lane, *progress)).collect();
         let donors = donors(&lane_progress, run.lanes, &run.strategy);
+        let rank0_progress = rank0_progress
+            .filter(|progress| !positions.iter().any(|position| progress.has_missed(*position)));
         let (Some(progress), false) = (rank0_progress, donors.is_empty()) else { return Ok(None) };
         let (rank, placement) = (comm.rank(), Placement::even(run.lanes, run.workers));
         let mut lanes = BTreeMap::new();
@@ -187,7 +210,7 @@ impl RecoveryPlan {
         checkpointer: &mut Checkpointer,
         early_stopping: &mut EarlyStopping,
     ) -> Result<()> {
-        let RunProgress { position, started_checkpoint, complete_checkpoint, best, has_tables } =
+        let RunProgress { position, started_checkpoint, complete_checkpoint, best, has_tables, .. } =
             self.progress;
         state.position = position;
         checkpointer.restore(started_checkpoint, complete_checkpoint);
@@ -239,6 +262,48 @@ fn receive_state(comm: &mut Comm, from: usize) -> Result<LaneState> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    /// Returns whether two workers continue from their replicas, given the epoch that each has processed and reached.
+    fn continues(run: &Run, epochs: [(usize, usize); 2]) -> bool {
+        let at = |epochs| Position { epochs, ..Position::default() };
+        let agree = |comm: &mut Comm| {
+            let (processed, reached) = epochs[comm.rank()];
+            let lane = LaneProgress { clock: reached as u64, has_agreed: false, sums: 0 };
+            let snapshot = ReplicaSnapshot {
+                progress: RunProgress {
+                    position: at(processed),
+                    reached: at(reached),
+                    ..RunProgress::default()
+                },
+                best_tables: None,
+                lanes: [(comm.rank(), (lane, LaneState { locals: vec![], rows: vec![], carries: vec![] }))]
+                    .into(),
+            };
+            Ok(RecoveryPlan::agree(comm, run, Some(&snapshot))?.is_some())
+        };
+        let decisions = dunlin_comm::Cluster::Threads(2).run_closure(agree).unwrap();
+        assert_eq!(decisions[0], decisions[1]);
+        decisions[0]
+    }
+
+    #[test]
+    fn leader_that_missed_part_of_the_run_resumes_from_a_checkpoint() {
+        let dir = crate::util::temp_dir::TempDir::new("stale-leader").unwrap();
+        let out = Some(dir.path().into());
+        let run = Run { workers: 2, lanes: 2, strategy: StrategySpec::AllReduce, out, ..Run::default() };
+        assert!(
+            continues(&run, [(9, 10), (10, 10)]),
+            "the leader was interrupted at a synchronization point"
+        );
+        assert!(continues(&run, [(50, 50), (10, 10)]), "only a worker is stale");
+        assert!(!continues(&run, [(10, 10), (50, 50)]));
+        let latest = Position { epochs: 50, ..Position::default() };
+        let checkpoint_dir = dir.path().join("checkpoints").join(latest.name());
+        std::fs::create_dir_all(&checkpoint_dir).unwrap();
+        let manifest = checkpoint::Manifest::new(&run, "", latest, 1).to_text().unwrap();
+        std::fs::write(checkpoint_dir.join("manifest.json"), manifest).unwrap();
+        assert!(continues(&run, [(50, 50), (50, 50)]) && !continues(&run, [(10, 10), (10, 10)]));
+    }
 
     #[test]
     fn missing_or_lagging_lanes_adopt_another_state() {
