@@ -89,7 +89,7 @@ impl<G: Group> Session<G> {
                 return Err(self.policy.explain(error));
             };
             if !workload.suspend(&interruption) {
-                return Err(error);
+                return Err(self.policy.explain(error));
             }
             self.group.prepare_recovery(&interruption);
             error = match workload.resume(&self.group) {

@@ -74,12 +74,12 @@ fn run(
     output: Output,
     control: &Arc<RunControl>,
 ) -> Result<Option<Outcome>> {
-    let train = |cluster| TrainJob::run(run, cluster, source, output, options.is_elastic, control);
+    let train = |run: &Run, cluster| TrainJob::run(run, cluster, source, output, options.is_elastic, control);
     match (backend, &options.coordinator) {
         (ClusterSpec::Join(None), Some(coordinator)) => {
             elected::run(run, coordinator, options, control, train)
         }
-        _ => train(backend.build_cluster(run.workers + run.servers, options, control)?),
+        _ => train(run, backend.build_cluster(run.workers + run.servers, options, control)?),
     }
 }
 

@@ -136,7 +136,10 @@ impl TrainFlags {
     /// Returns the options of the cluster backend.
     fn cluster_options(self, seed: u64) -> Result<ClusterOptions> {
         let is_elastic = parse_auto_or_off("--elastic", self.elastic.as_deref())?;
-        let name = self.out.as_ref().map_or("run".into(), |out| out.display().to_string());
+        let name = self
+            .out
+            .as_ref()
+            .map_or("run".into(), |out| out.to_string_lossy().trim_end_matches('/').to_owned());
         if self.coordinator.is_none() && self.advertise_address.is_some() {
             return Err(Error::Usage("--advertise-address requires --coordinator".into()));
         }

@@ -82,3 +82,18 @@ fn a_leader_that_was_paused_while_the_run_finished_does_not_train_again() {
     assert!(output.err.contains("nothing to train") && !output.err.contains("epoch   60 "), "{output}");
     assert!(site.dir.model("run") == model, "the model changed");
 }
+
+#[test]
+fn a_replacement_that_is_elected_continues_the_run_without_resume() {
+    let site = Site::new();
+    let url = format!("file://{}", site.dir.path("run").display());
+    let line = format!("{TRAIN} {SLOW_FLAGS} --epochs 40 --cluster join --workers 1 --coordinator {url}");
+    let arguments: Vec<&str> = line.split(' ').collect();
+    let start = || site.dir.start_with_env(&arguments, &[("DUNLIN_TEST_BASE_PORT", &*site.base_port)]);
+    let mut leader = start();
+    leader.wait_for_stderr("checkpoint epochs-");
+    leader.signal(Signal::KILL);
+    leader.wait();
+    assert_contains(&start().wait().assert_exit(0).err, "resuming after epoch");
+    start().wait().assert_exit(2).assert_error(&["already contains a run"]);
+}

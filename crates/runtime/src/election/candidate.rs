@@ -53,6 +53,7 @@ pub(crate) struct Candidate {
     dead_term: Option<u64>,
     /// The term of another job's claim, and the time since which it has been read without an error.
     contested: Option<(u64, Time)>,
+    has_seen_unfinished_job: bool,
 }
 
 impl Candidate {
@@ -67,6 +68,7 @@ impl Candidate {
             first_term: None,
             dead_term: None,
             contested: None,
+            has_seen_unfinished_job: false,
         }
     }
 
@@ -146,6 +148,11 @@ impl Candidate {
         self.held = None;
     }
 
+    /// Returns whether this job has had a leader that neither finished nor stopped it.
+    pub(crate) fn has_seen_unfinished_job(&self) -> bool {
+        self.has_seen_unfinished_job
+    }
+
     pub(crate) fn is_leader(&self) -> bool {
         self.held.is_some()
     }
@@ -154,6 +161,10 @@ impl Candidate {
         let entry = self.lease.read(now).inspect_err(|_| self.contested = None)?;
         let term = entry.as_ref().map_or(0, |entry| entry.term);
         self.first_term.get_or_insert(term);
+        self.has_seen_unfinished_job |= entry.as_ref().is_some_and(|Entry { claim, .. }| {
+            matches!(claim.release, None | Some(Release::Resigned))
+                && self.job.signature.differences(&claim.signature).is_none()
+        });
         self.held.take_if(|(held_term, _)| *held_term != term);
         Ok(entry)
     }

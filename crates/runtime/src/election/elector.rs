@@ -81,6 +81,16 @@ impl Elector {
         lock(&self.state).candidate.observe(self.clock.now()).ok()
     }
 
+    /// See [`Candidate::has_seen_unfinished_job`].
+    pub(crate) fn has_seen_unfinished_job(&self) -> bool {
+        lock(&self.state).candidate.has_seen_unfinished_job()
+    }
+
+    /// Stops renewing the lease, so that this process must win another election to lead again.
+    pub(crate) fn abandon(&self) {
+        lock(&self.state).candidate.abandon();
+    }
+
     pub(crate) fn is_leader(&self) -> bool {
         lock(&self.state).candidate.is_leader()
     }
@@ -175,6 +185,7 @@ fn renew_until_dropped(elector: &Weak<Elector>, interval: Duration) {
         let Some(elector) = elector.upgrade() else { return };
         elector.renew();
         drop(elector);
-        sleep(interval.saturating_sub(Duration::from_nanos(clock.now().0)));
+        // Always pause, so that other threads get the lock while the coordinator is slow.
+        sleep(interval.saturating_sub(Duration::from_nanos(clock.now().0)).max(interval / 10));
     }
 }

@@ -108,6 +108,12 @@ impl LeaderFile {
         Ok(Some((address, self.leader == self.address)))
     }
 
+    /// Makes [`LeaderFile::poll_leader`] report the result of the next campaign, even if the leader is the same.
+    pub(crate) fn forget_leader(&mut self) {
+        self.updates.try_iter().for_each(drop);
+        self.leader.clear();
+    }
+
     /// Stops the campaign for good, so that this machine cannot win again after releasing the lease.
     pub(crate) fn stop(&mut self) {
         if let Some((thread, stop_sender)) = self.campaign.take() {

@@ -24,7 +24,7 @@ pub(super) fn run(
     coordinator: &Coordinator,
     options: &ClusterOptions,
     control: &Arc<RunControl>,
-    train: impl FnOnce(Cluster) -> Result<Option<Outcome>>,
+    train: impl FnOnce(&Run, Cluster) -> Result<Option<Outcome>>,
 ) -> Result<Option<Outcome>> {
     let heartbeat_timeout =
         options.heartbeat_timeout.map_or(DEFAULT_HEARTBEAT_TIMEOUT, Duration::from_secs_f64);
@@ -35,7 +35,10 @@ pub(super) fn run(
     // This copy keeps the leader's port open until the release. A worker that finds it closed would take over.
     let cluster = options.configure_dynamic_hosts(hosts, control);
     let mut verdict = elector.take_verdict();
-    let result = if verdict.is_none() { train(cluster.clone()) } else { Ok(None) };
+    // This process may be elected before it has trained, and must then continue the run instead of starting it.
+    let run =
+        Run { resume: run.resume || (run.out.is_some() && elector.has_seen_unfinished_job()), ..run.clone() };
+    let result = if verdict.is_none() { train(&run, cluster.clone()) } else { Ok(None) };
     elector.release(match &result {
         Ok(Some(outcome)) if !matches!(&*outcome.reason, "" | "interrupted") => Release::Finished,
         Ok(None) => Release::Resigned,

@@ -23,12 +23,18 @@ use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::path::Path;
 use std::sync::atomic::Ordering;
 
+/// How often a leader may be deposed while it keeps winning its election. Beyond that, the run directory has a second
+/// leader from another election, and the two would depose each other forever.
+const MAX_DEPOSITIONS: usize = 2;
+
 /// A run and the job for its next attempt.
 pub(super) struct TrainingRun {
     run: Run,
     job: TrainJob,
     is_multi_host: bool,
     has_failover: bool,
+    /// The election term of the last attempt, and how often its leader has been deposed in that term.
+    depositions: (u64, usize),
 }
 
 impl Workload<Cluster> for TrainingRun {
@@ -40,6 +46,12 @@ impl Workload<Cluster> for TrainingRun {
         self.job.control.clear_restart_request();
         let result = cluster.run(&self.job);
         self.job.control.set_can_drain(false);
+        if let Cluster::Hosts(hosts) = cluster
+            && let Some(generation) =
+                hosts.generation().filter(|generation| generation.term != self.depositions.0)
+        {
+            self.depositions = (generation.term, 0);
+        }
         result
     }
 
@@ -54,7 +66,12 @@ impl Workload<Cluster> for TrainingRun {
             matches!(interruption, Interruption::WorkerFailed(_) | Interruption::LeaderFailed(_));
         // A run with `--log-order` cannot recover, because its log would lack the visits before the failure.
         let must_stop = is_failure && (INTERRUPTED.load(Ordering::Relaxed) || self.run.log_order.is_some());
-        if must_stop || control.is_draining() || control.validation().rejection.is_some() {
+        self.depositions.1 += usize::from(*interruption == Interruption::LeaderDeposed);
+        if must_stop
+            || self.depositions.1 > MAX_DEPOSITIONS
+            || control.is_draining()
+            || control.validation().rejection.is_some()
+        {
             return false;
         }
         log_line(&format!("dunlin: {}", self.describe(interruption)));
@@ -73,7 +90,13 @@ impl Workload<Cluster> for TrainingRun {
 impl TrainingRun {
     pub(super) fn new(run: Run, job: TrainJob, cluster: &Cluster) -> TrainingRun {
         let has_failover = matches!(cluster, Cluster::Hosts(hosts) if hosts.has_failover());
-        TrainingRun { run, job, is_multi_host: matches!(cluster, Cluster::Hosts(_)), has_failover }
+        TrainingRun {
+            run,
+            job,
+            is_multi_host: matches!(cluster, Cluster::Hosts(_)),
+            has_failover,
+            depositions: (0, 0),
+        }
     }
 
     fn last_checkpoint(&self) -> Option<String> {
