@@ -124,7 +124,8 @@ class _Ssh(Cluster):
         hosts = folder / "hosts.txt"
         hosts.write_text("\n".join(self._hosts) + "\n")
         ssh = [] if self._ssh is None else [f"--ssh={self._ssh}"]
-        yield [_find_cli(), "run", f"--hosts={hosts}", *ssh, "--", *words], {}
+        variables = {} if self.out else {"DUNLIN_TEMPORARY_OUT": "1"}  # the job must then end with its launcher
+        yield [_find_cli(), "run", f"--hosts={hosts}", *ssh, "--", *words], variables
 
 
 def ssh(

@@ -44,3 +44,15 @@ fn children_save_when_the_terminal_closes() {
     running.wait().assert_exit(3);
     assert!(dir.path("saved").exists());
 }
+
+#[test]
+fn a_leader_that_fails_after_training_fails_the_run() {
+    for script in [
+        // The leader fails while the other rank is shutting down, or after it has finished.
+        "test $RANK = 1 || exit 9; until grep -q 'status: 9' .*.err; do sleep 0.05; done",
+        "test $RANK = 0 || exec touch finished; until test -e finished; do sleep 0.05; done; exit 9",
+    ] {
+        let launcher = ["run", "-n", "2", "--min-workers", "1", "--coordinator", "shared"];
+        TestDir::new().run(&[&launcher[..], &["--", "sh", "-c", script]].concat()).assert_exit(9);
+    }
+}

@@ -52,6 +52,11 @@ impl LocalLauncher {
         (0..self.ranks).for_each(|rank| ranks.start(rank));
         let (mut replaced, mut failure) = (BTreeSet::new(), None);
         let (mut is_stopping, mut finished_at) = (false, None);
+        // The ranks from the oldest process to the newest. The oldest is the one that saves the result.
+        let mut by_age: Vec<usize> = (0..self.ranks).collect();
+        // The replacements that are newer than a rank that has finished, and the last error of the oldest process.
+        let (mut late_ranks, mut leader_error) = (BTreeSet::new(), None);
+        let exit_grace = Duration::from_secs_f64(timeouts.child_exit_grace);
         while !ranks.active_slots().is_empty() {
             let now = clock.now();
             ranks.apply(now, |rank| self.spawn(rank, &ports, replaced.contains(&rank)))?;
@@ -68,20 +73,25 @@ impl LocalLauncher {
                 let log = |consequence: &str| {
                     log_line(&format!("dunlin: rank {rank} exited ({status}); {consequence}"));
                 };
+                let age = by_age.iter().position(|other| *other == rank).unwrap_or(0);
                 if status.success() {
-                    let has_finished = match has_failover {
-                        true => others.iter().all(|other| replaced.contains(other)),
-                        false => rank == 0,
-                    };
-                    finished_at = finished_at.or(has_finished.then_some(now));
-                } else if failure.is_some() || (finished_at.is_some() && replaced.contains(&rank)) {
+                    if has_failover || rank == 0 {
+                        finished_at.get_or_insert(now);
+                        late_ranks.extend(by_age[age..].iter().filter(|rank| replaced.contains(*rank)));
+                    }
+                    continue;
+                }
+                by_age.retain(|other| *other != rank);
+                if failure.is_some() || late_ranks.contains(&rank) {
                     // The run has failed already, or a late replacement had nothing to join.
-                } else if others.len() < self.min_ranks || (rank == 0 && !has_failover) {
+                } else if others.len() < self.min_ranks
+                    || (age == 0 && (!has_failover || finished_at.is_some()))
+                {
                     if !is_stopping && !others.is_empty() {
                         log("stopping the other ranks");
                     }
                     failure = Some(exit_code(status));
-                    ranks.stop_all(now + Duration::from_secs_f64(timeouts.child_exit_grace));
+                    ranks.stop_all(now + exit_grace);
                 } else if self.replaces
                     && is_replaceable(status)
                     && !is_stopping
@@ -89,17 +99,22 @@ impl LocalLauncher {
                     && ranks.restart(rank, now).is_some()
                 {
                     replaced.insert(rank);
+                    by_age.push(rank);
                     log("starting a replacement");
                 } else {
+                    if age == 0 && !is_replaceable(status) {
+                        leader_error = Some((exit_code(status), now));
+                    }
                     log("the other ranks continue");
                 }
             }
             if finished_at.is_some_and(|finished_at| now.since(finished_at) > REPLACEMENT_GRACE) {
-                let deadline = now + Duration::from_secs_f64(timeouts.child_exit_grace);
-                replaced.iter().for_each(|rank| ranks.stop(*rank, deadline));
+                late_ranks.iter().for_each(|rank| ranks.stop(*rank, now + exit_grace));
             }
         }
-        Ok(failure.unwrap_or(0))
+        // If the others were only shutting down, the leader failed after training, for example while it was saving.
+        let failed_at_end = leader_error.filter(|(_, failed_at)| clock.now().since(*failed_at) < exit_grace);
+        Ok(failure.or(failed_at_end.map(|(code, _)| code)).unwrap_or(0))
     }
 
     fn validate(&self) -> Result<()> {

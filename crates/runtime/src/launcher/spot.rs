@@ -206,7 +206,12 @@ impl SpotLauncher {
                 }
             }
             let is_leaving = draining_since.is_some() || is_stopping || verdict.is_some();
+            let was_awaiting = supervisor.awaits_election();
             let status = supervisor.poll(now(), is_leaving)?;
+            if supervisor.awaits_election() && !was_awaiting {
+                leader_file.iter_mut().for_each(LeaderFile::forget_leader);
+                elector.iter().for_each(|elector| elector.abandon());
+            }
             for event in relay.read_new() {
                 has_trained |= event["reason"] == "steps";
                 supervisor.handle_event(&event);

@@ -158,9 +158,10 @@ impl RemoteCluster {
         log_line(&format!("dunlin: the job on {login} {}", state.describe()));
         let has_finished = state == AgentState::Exited(Some(0));
         if state == AgentState::Running && !is_same_command {
-            log_line(&format!(
-                "dunlin: warning: the job keeps its options; to change them, run `dunlin job stop {name}` first"
-            ));
+            return Err(Error::Usage(format!(
+                "{name}: the running job has other options; follow it with `dunlin job attach {name}`, or end it \
+                 with `dunlin job stop {name}` and resume with the new options"
+            )));
         }
         if state == AgentState::Running || (has_finished && is_same_command) {
             return Ok(Some(earlier));
@@ -196,6 +197,7 @@ impl RemoteCluster {
         let agent = AgentConfig {
             arguments: job.arguments.iter().map(|argument| remote_argument(argument, &files, out)).collect(),
             run_dir: out.map(to_relative_path),
+            run_url: job.out.clone().filter(|_| out.is_none()),
             // A rank can join only through a checkpoint, and the log of `--log-order` cannot be continued.
             restarts: job.is_elastic && job.out.is_some() && run.log_order.is_none(),
             ..AgentConfig::default()

@@ -46,6 +46,8 @@ pub(super) struct Supervisor {
     /// With `dunlin train`, the local worker that has reported being the leader, if any.
     leading_worker: Option<Slot>,
     is_leader: bool,
+    /// The exit status of the local leader, while its restart waits for an election.
+    unconfirmed_restart: Option<ExitStatus>,
     /// Whether another machine can take over as the leader.
     has_failover: bool,
     /// Whether the local leader should exit once the local workers have.
@@ -102,6 +104,7 @@ impl Supervisor {
             is_built_in_model,
             leading_worker: None,
             is_leader: launcher.join.is_none() && !has_failover,
+            unconfirmed_restart: None,
             has_failover,
             is_stepping_down: false,
             training_finished: false,
@@ -122,6 +125,9 @@ impl Supervisor {
 
     /// Applies an election result: starts a leader if this machine won, and stops any earlier one.
     pub(super) fn apply_election(&mut self, is_leader: bool) -> Result<()> {
+        if let Some(status) = self.unconfirmed_restart.take().filter(|_| is_leader) {
+            return self.restart_leader(status, false);
+        }
         // If the previous leader is still running, it was unreachable for so long that the run continued
         // without it, so it must be stopped.
         self.processes.wait_or_kill(&[Slot::Leader], Duration::ZERO);
@@ -324,7 +330,27 @@ impl Supervisor {
         self.processes.active_slots().into_iter().for_each(|slot| self.processes.kill_at(slot, deadline));
     }
 
+    /// Returns whether the local leader has exited and must win another election before it is restarted.
+    pub(super) fn awaits_election(&self) -> bool {
+        self.unconfirmed_restart.is_some()
+    }
+
     fn on_leader_exit(&mut self, status: ExitStatus, is_leaving: bool) -> Result<()> {
+        // The leader may have been deposed, and a restart would then depose its successor.
+        if self.has_failover
+            && status.code().is_some()
+            && is_replaceable(status)
+            && !is_leaving
+            && !self.has_ended()
+        {
+            self.unconfirmed_restart = Some(status);
+            return Ok(());
+        }
+        self.restart_leader(status, is_leaving)
+    }
+
+    /// Restarts the leader after it has exited with `status`, or else ends the run.
+    fn restart_leader(&mut self, status: ExitStatus, is_leaving: bool) -> Result<()> {
         if is_replaceable(status) && !is_leaving && self.processes.restart(Slot::Leader, self.now).is_some() {
             log_line(&format!("dunlin: the leader exited ({status}); restarting it"));
             // Workers that had already finished must restart too.

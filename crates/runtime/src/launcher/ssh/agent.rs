@@ -38,6 +38,8 @@ pub(super) struct AgentConfig {
     pub(super) arguments: Vec<String>,
     /// The run directory on the first host, unless the run has none or writes to a bucket.
     pub(super) run_dir: Option<PathBuf>,
+    /// The run's location if it is in a bucket instead.
+    pub(super) run_url: Option<PathBuf>,
     /// Whether failed ranks are restarted.
     pub(super) restarts: bool,
 }

@@ -107,7 +107,7 @@ impl Job {
     }
 
     fn last_checkpoint(&self) -> Option<String> {
-        self.out.as_deref().and_then(checkpoint::last)
+        self.out.as_deref().or(self.record.agent.run_url.as_deref()).and_then(checkpoint::last)
     }
 
     /// Prints the log of the host `login`, or of the first host. If `follows` is set, continues until the job

@@ -21,6 +21,9 @@ use std::sync::mpsc::{Receiver, Sender, channel};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
+/// The variable with which the Python package marks an `--out` that it deletes after the run.
+const TEMPORARY_OUT_VARIABLE: &str = "DUNLIN_TEMPORARY_OUT";
+
 /// The maximum number of consecutive attempts to reconnect to a host.
 const MAX_RECONNECTS: u32 = 20;
 const MAX_RECONNECT_DELAY: Duration = Duration::from_secs(30);
@@ -172,9 +175,9 @@ impl Monitor<'_> {
             let may_restore = is_reconnect && index > 0 && job.record.agent.restarts;
             let (first_host, config) = (job.hosts[0].clone(), job.record.agent.clone());
             let (offset, sender) = (self.offsets[index].clone(), self.sender.clone());
-            // Without `--out`, the job has no record, so no other launcher could ever stop it.
-            let mode =
-                if index == 0 && job.record.job.out.is_none() { ReadMode::Own } else { ReadMode::Follow };
+            // Without a lasting `--out`, the job has no record, so no other launcher could ever stop it.
+            let is_owned = job.record.job.out.is_none() || std::env::var_os(TEMPORARY_OUT_VARIABLE).is_some();
+            let mode = if index == 0 && is_owned { ReadMode::Own } else { ReadMode::Follow };
             Ok(RemoteTask::spawn(&job.hosts[index], move |host| {
                 if may_restore
                     && let state @ (AgentState::Missing | AgentState::Killed) = host.status(false)?.state

@@ -105,7 +105,8 @@ impl Agent<'_> {
     }
 
     fn on_leader_exit(&mut self, status: ExitStatus, now: Time) {
-        let checkpoint = self.config.run_dir.as_deref().and_then(checkpoint::last);
+        let checkpoint =
+            self.config.run_dir.as_deref().or(self.config.run_url.as_deref()).and_then(checkpoint::last);
         if std::mem::replace(&mut self.last_checkpoint, checkpoint.clone()) != checkpoint {
             self.ranks.record_progress(0);
         }
