@@ -41,7 +41,9 @@ impl Train {
         match self.train()? {
             Completion::Leader(_) if prints_json => {}
             Completion::Leader(outcome) => print_line(&outcome_table(&outcome).trim_end())?,
-            Completion::Drained => log_line("dunlin: this rank has left the run, which continues without it"),
+            Completion::Drained => {
+                log_line("dunlin: this rank has left the run, which continues if other ranks remain")
+            }
             _ => log_line("dunlin: this rank has finished; rank 0 has the result"),
         }
         Ok(())

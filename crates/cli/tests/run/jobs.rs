@@ -163,6 +163,8 @@ fn a_job_in_a_bucket_is_recorded_in_the_state_directory() {
     variables.push(("XDG_STATE_HOME", state_dir.to_str().unwrap()));
     let start = ["run", "--hosts", "hosts.txt", "--ssh", SSH, "--detach", "--"];
     let arguments = [&start[..], &SHORT_RUN.split(' ').collect::<Vec<_>>(), &["--out", &url]].concat();
+    let without_http = [&variables[..], &[("AWS_ALLOW_HTTP", "false")]].concat();
+    dir.start_with_env(&arguments, &without_http).wait().assert_exit(2).assert_error(&["AWS_ALLOW_HTTP"]);
     dir.start_with_env(&arguments, &variables).wait().assert_exit(0);
     assert!(state_dir.join("dunlin/jobs").is_dir() && !dir.path("s3:").exists());
     dir.start_with_env(&job_arguments(SSH, &format!("attach {url}")), &variables).wait().assert_exit(0);

@@ -223,7 +223,7 @@ impl SpotLauncher {
             if is_leaving && supervisor.have_all_exited() {
                 if let Some(since) = draining_since.filter(|_| !is_stopping) {
                     let seconds = now() - since;
-                    relay.emit("left", &format!("all work was handed over {seconds:.1} s after the notice"));
+                    relay.emit("left", &format!("all local workers exited {seconds:.1} s after the notice"));
                 }
                 break 0;
             }

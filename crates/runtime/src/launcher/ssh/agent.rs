@@ -12,6 +12,7 @@ pub(super) use state::{Entry, STATE_DIR};
 
 use crate::console::print_line;
 use crate::launcher::process::current_executable;
+use crate::output_paths::check_directory;
 use dunlin::comm::time::{Clock, Time, sleep};
 use dunlin::{Error, Result};
 use serde::{Deserialize, Serialize};
@@ -107,7 +108,11 @@ pub fn run_agent(request: &str) -> Result<()> {
         ))
     })?;
     match request {
-        Request::Start(config) => start(config).map_err(Error::io("cannot start the agent")),
+        Request::Start(config) => {
+            // Only the hosts have the credentials, and a detached launcher would not see a later error.
+            config.run_url.iter().try_for_each(|url| check_directory("--out", url))?;
+            start(config).map_err(Error::io("cannot start the agent"))
+        }
         Request::Run(config) => {
             let _ = rustix::process::setsid(); // leaves the login's session; fails only in a group leader
             ranks::supervise(&config)
