@@ -102,7 +102,8 @@ def main():
     with pytest.raises(RuntimeError, match="3 workers need one CPU each"):
         dunlin.train("logistic", dataset, **options, cluster=dunlin.ray(3, placement_timeout=0.5))
     with killing_rank_1("dataset"), pytest.raises(KeyboardInterrupt):
-        dunlin.train("softmax", dataset, **options, epochs=10**7, cluster=dunlin.ray(2, out="dataset"))
+        # A linear model would converge and stop before it is killed.
+        dunlin.train("mlp", dataset, **options, epochs=10**7, cluster=dunlin.ray(2, out="dataset"))
     ray.shutdown()
 
 

@@ -136,7 +136,7 @@ def test_python_stores_a_model_that_needs_a_multipart_upload():
     rows = np.random.default_rng(0).normal(size=(8, 300_000)).astype(np.float32)
     options = {"set": {"clusters": 8}, "epochs": 1}
     stored = dunlin.train("kmeans", rows, out=Path("s3://data/runs/large"), **options)
-    assert sorted(stored.predict(rows).ravel()) == list(range(8))
+    assert sorted(stored.predict(rows)[:, 0]) == list(range(8))
     with pytest.raises(ValueError, match="already contains a run"):
         dunlin.train("kmeans", rows[:, :2], out="s3://data/runs/large", **options)
     with pytest.raises(ValueError, match="the bucket does not exist"):
