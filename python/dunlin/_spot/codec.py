@@ -2,7 +2,7 @@
 
 import json
 import zipfile
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from io import BytesIO
 from itertools import accumulate
 from math import prod
@@ -40,6 +40,23 @@ def describe(value: Any, collected: list[Tensor]) -> Any:
     return [name, [describe(item, collected) for item in value]]
 
 
+def construct(structure: Any, make_tensor: Callable[[torch.dtype, list[int], bool], Tensor]) -> Any:
+    """Reverses `describe`. `make_tensor` gets the type, shape and `requires_grad` of each tensor in order."""
+
+    def build(node: Any) -> Any:
+        if not isinstance(node, list):
+            return node
+        name, content = node
+        if isinstance(content, dict):
+            return rebuild(_CONTAINERS.get(name, dict), {build(key): build(item) for key, item in content["items"]})
+        if name != "tensor":
+            return rebuild(_CONTAINERS.get(name, list), [build(item) for item in content])
+        dtype, shape, requires_grad = content
+        return make_tensor(getattr(torch, dtype), shape, requires_grad)
+
+    return build(structure)
+
+
 def pack(value: Any) -> Bytes:
     """Encodes nested tensors as a header length, a JSON header and aligned tensor data."""
     collected: list[Tensor] = []
@@ -60,23 +77,15 @@ def unpack(packed: Bytes, device: torch.device | str = "cpu") -> Any:
     header_end = _LENGTH_BYTES + int.from_bytes(packed[:_LENGTH_BYTES].tobytes(), "little")
     start = aligned(header_end)
 
-    def build(node: Any) -> Any:
+    def read(dtype: torch.dtype, shape: list[int], requires_grad: bool) -> Tensor:
         nonlocal start
-        if not isinstance(node, list):
-            return node
-        name, content = node
-        if isinstance(content, dict):
-            return rebuild(_CONTAINERS.get(name, dict), {build(key): build(item) for key, item in content["items"]})
-        if name != "tensor":
-            return rebuild(_CONTAINERS.get(name, list), [build(item) for item in content])
-        dtype, shape, requires_grad = content
-        tensor = torch.empty(0, dtype=getattr(torch, dtype))
+        tensor = torch.empty(0, dtype=dtype)
         if size := prod(shape) * tensor.element_size():
-            tensor = torch.from_numpy(packed[start : start + size]).view(tensor.dtype)
+            tensor = torch.from_numpy(packed[start : start + size]).view(dtype)
         start += aligned(size)
         return tensor.reshape(shape).to(device).requires_grad_(requires_grad)
 
-    return build(json.loads(packed[_LENGTH_BYTES:header_end].tobytes()))
+    return construct(json.loads(packed[_LENGTH_BYTES:header_end].tobytes()), read)
 
 
 def aligned(size: int) -> int:

@@ -35,6 +35,9 @@ class ComparisonMode(Interceptor):
 
     def intercept(self, name: str, function: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
         """Returns the result of a call or of its replacement."""
+        if name == "backward" and hasattr(torch.overrides, "redispatch_function"):
+            with self:  # activation checkpointing must recompute with the same replacements
+                return torch.overrides.redispatch_function(function, (), args, kwargs)
         is_attention = name == "scaled_dot_product_attention"
         if "dropout" in name or "reduction" in kwargs or name == "bernoulli" or is_attention:
             parts = [str(value) for value in args if isinstance(value, float)]

@@ -44,7 +44,7 @@ def scan(model: Model) -> dict[int, str]:
     Hosts of different speeds stop at different points, and compare the digests that both have.
     """
     dataset, count, digest = model.dataset, len(model.dataset), blake2b(digest_size=8)
-    if type(dataset) is TensorDataset:
+    if type(dataset) is TensorDataset and model.collate is None:
         for tensor in dataset.tensors:
             for chunk in tensor.split(_CHUNK_ELEMENTS // max(tensor[0].numel(), 1) + 1):
                 digest.update(_encode(chunk))
@@ -55,7 +55,8 @@ def scan(model: Model) -> dict[int, str]:
     while scanned < count:
         end = min(count, scanned + scanned // 16 + 1)
         for index in (position * stride % count for position in range(scanned, end)):
-            for leaf in leaves(model.sample(index)):
+            # A collate function may accept samples that have no stable representation, such as images.
+            for leaf in leaves(model.collate([model.sample(index)]) if model.collate else model.sample(index)):
                 digest.update(_encode(leaf))
         scanned, digests[end] = end, digest.hexdigest()
         elapsed = time.monotonic() - start

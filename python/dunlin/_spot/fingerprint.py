@@ -4,16 +4,13 @@ Scripts are compared by structure and behavior, so paths, logging and initial we
 each process runs a *probe*: it evaluates its layers and loss on the same micro-batch with the same synthetic weights.
 """
 
-from collections.abc import Iterator
-from contextlib import contextmanager
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import permutations, zip_longest
-from math import dist, hypot, prod
+from math import dist, hypot
 from typing import Any
 from zlib import crc32
 
-import numpy as np
 import torch
 from torch import Tensor, nn
 
@@ -26,6 +23,7 @@ from .interception import Interceptor
 from .loss_terms import trace
 from .model import Model
 from .nested import detached, differentiable, leaves, map_tensors, tensors
+from .placeholders import is_placeholder, synthetic_state, synthetic_values
 
 #: Attributes of standard modules whose effect the probe may miss.
 _ATTRIBUTES = ("training", "p", "dropout", "momentum", "eps", "padding_idx", "sparse")
@@ -34,6 +32,7 @@ _IGNORED_OPTIONS = ("params", "initial_lr", "foreach", "fused", "capturable")
 #: The relative difference allowed between probes: on one platform, across platforms, and with low precision.
 _SAME_PLATFORM_TOLERANCE, _CROSS_PLATFORM_TOLERANCE, _LOW_PRECISION_TOLERANCE = 1e-5, 1e-2, 1e-1
 _MAX_CONSTANT_ELEMENTS = 1024
+_CHUNK_ELEMENTS = 1 << 20
 
 
 @dataclass
@@ -129,11 +128,12 @@ def take_fingerprint(model: Model, samples: int, settings: dict[str, Any]) -> Fi
     result.is_exact_on_cpu = settings["exact"] and model.device.type == "cpu"
     with model.dry_run():
         # One pass with the real state comes first, so that no cache is filled from the synthetic one.
-        value, target = model.load(0, 0, list(range(samples)))
-        for index in range(len(model)):
-            value = model.run_layer(index, detached(value))
-        model.run_loss(value, target)
-        with _synthetic_state(model):
+        with synthetic_state(model.layers, is_placeholder):
+            value, target = model.load(0, 0, list(range(samples)))
+            for index in range(len(model)):
+                value = model.run_layer(index, detached(value))
+            model.run_loss(value, target)
+        with synthetic_state(model.layers):
             _probe(model, samples, result)
             repeated = Fingerprint(result.platform, {}, {})
             _probe(model, samples, repeated)
@@ -169,34 +169,6 @@ def _describe_optimizer(model: Model, index: int) -> str:
     return f"{type(optimizer).__name__}({', '.join(parts)})"
 
 
-def _synthetic_values(like: Tensor, seed: int = 0) -> Tensor:
-    """Returns values in [-1, 1) that are the same on every platform."""
-    values = np.random.default_rng(seed).random(like.numel(), np.float32) * 2 - 1
-    return torch.from_numpy(values).reshape(like.shape).to(like.device, like.dtype)
-
-
-@contextmanager
-def _synthetic_state(model: Model) -> Iterator[None]:
-    """Replaces parameters and buffers without writing to their memory, which the dataset or the loss may share."""
-    saved: dict[Tensor, Tensor] = {}
-    try:
-        for layer in model.layers:
-            for seed, (name, tensor) in enumerate([*layer.named_parameters(), *layer.named_buffers()], 1):
-                if tensor.layout != torch.strided:
-                    continue
-                saved.setdefault(tensor, tensor.data)
-                if not tensor.is_floating_point():
-                    tensor.data = torch.zeros_like(tensor)
-                elif tensor.ndim > 1:
-                    tensor.data = _synthetic_values(tensor, seed) * (3 / max(prod(tensor.shape[1:]), 1)) ** 0.5
-                else:  # scales and variances must be positive
-                    tensor.data = _synthetic_values(tensor, seed) / 4 + (0 if "bias" in name or "mean" in name else 1)
-        yield
-    finally:
-        for tensor, data in saved.items():
-            tensor.data = data
-
-
 def _probe(model: Model, samples: int, result: Fingerprint) -> None:
     value, target = model.load(0, 0, list(range(samples)))
     for index in range(len(model) + 1):
@@ -211,7 +183,7 @@ def _probe(model: Model, samples: int, result: Fingerprint) -> None:
                         value, terms = trace(partial(model.run_loss, map_tensors(torch.clone, inputs), target), samples)
                         mode.settings += [term.site for term, _ in terms]
                 if roots := differentiable(value):
-                    torch.autograd.backward(roots, [_synthetic_values(root) for root in roots], retain_graph=True)
+                    torch.autograd.backward(roots, [synthetic_values(root) for root in roots], retain_graph=True)
         except Exception as error:  # the synthetic state may be invalid for this layer, but then it is on every host
             result.facts[f"the result of {name}"] = type(error).__name__
             model.zero_grad()
@@ -229,7 +201,9 @@ def _summarize(value: Any) -> list[float]:
     """Returns the norm and a fixed projection of the finite values."""
     squared_norm = projection = 0.0
     for tensor in tensors(value):
-        finite = tensor.detach().to_dense().real.cpu().double().nan_to_num(0, 0, 0)
-        squared_norm += float(finite.square().sum())
-        projection += float((finite * _synthetic_values(finite)).sum())
+        flat = tensor.detach().to_dense().real.flatten()
+        for seed, chunk in enumerate(flat.split(_CHUNK_ELEMENTS)):
+            finite = chunk.cpu().double().nan_to_num(0, 0, 0)
+            squared_norm += float(finite.square().sum())
+            projection += float((finite * synthetic_values(finite, seed)).sum())
     return [squared_norm**0.5, projection]

@@ -16,6 +16,7 @@ from torch.utils.data import TensorDataset, default_collate
 from .buffers import Snapshot, overwrite
 from .codec import describe
 from .nested import call, differentiable, map_tensors, tensors
+from .placeholders import is_placeholder
 from .ties import Ties, trainable
 
 #: The sentinel layer index that selects the random stream for data loading in `Model.reseed`.
@@ -25,7 +26,11 @@ OPTIMIZER_STREAM = -1
 
 
 class Model:
-    """A sequence of layers and what is needed to train it. Call `ties.restore()` after training."""
+    """A sequence of layers and what is needed to train it. Call `ties.restore()` after training.
+
+    If the layers were derived from an ordinary model, `objective` is that model and its loss. The first layer then gets
+    the whole batch, and the last layer returns the loss.
+    """
 
     def __init__(
         self,
@@ -34,8 +39,10 @@ class Model:
         dataset: Any,
         optimizer: Callable[[list[Any]], Optimizer],
         seed: int,
+        collate: Callable[[list[Any]], Any] | None = None,
+        objective: nn.Module | None = None,
     ) -> None:
-        self.layers = list(layers)
+        self.layers, self.collate, self.objective = list(layers), collate, objective
         if not self.layers:
             raise ValueError("layers is empty")
         for index, layer in enumerate(self.layers):
@@ -67,20 +74,32 @@ class Model:
         #: Whether each micro-batch has its own random streams.
         self.has_per_microbatch_seeds = True
         #: Whether the last layer has returned a scalar, and so computes part of the loss. The startup passes set this.
-        self.last_layer_reduces = False
+        self.last_layer_reduces = objective is not None
+        #: Why an ordinary model was not split after every block, if it was not.
+        self.split_obstacle: str | None = None
         self.zero_grad()
 
     def __len__(self) -> int:
         return len(self.layers)
 
+    def name(self, index: int) -> str:
+        """Returns a layer's class name, or its name in the ordinary model."""
+        layer = self.layers[index]
+        if self.objective is None:
+            return type(layer).__name__
+        return type(layer.model).__name__ if layer is self.objective else str(layer.title)
+
     def label(self, index: int) -> str:
         """Returns a layer's description for error messages. The index `len(self)` denotes the loss."""
-        return f"layer {index}, {type(self.layers[index]).__name__}," if index < len(self) else "the loss"
+        return f"layer {index}, {self.name(index)}," if index < len(self) else "the loss"
 
     def reseed(self, step: int, lane: int, layer: int) -> None:
-        """Seeds the global generators of PyTorch, NumPy and Python. `lane` is the micro-batch's index in the step."""
-        key = f"{self.seed} {step} {lane if self.has_per_microbatch_seeds else 0} {layer}".encode()
-        seed = int.from_bytes(blake2b(key, digest_size=7).digest(), "little")
+        """Seeds the global generators for a layer. `lane` is the micro-batch's index in the step."""
+        self.seed_generators(f"{self.seed} {step} {lane if self.has_per_microbatch_seeds else 0} {layer}")
+
+    def seed_generators(self, key: str) -> None:
+        """Seeds the global generators of PyTorch, NumPy and Python."""
+        seed = int.from_bytes(blake2b(key.encode(), digest_size=7).digest(), "little")
         if self._has_gpu:
             torch.manual_seed(seed)
         else:
@@ -99,10 +118,12 @@ class Model:
     def load(self, step: int, lane: int, indices: list[int]) -> tuple[Any, Any]:
         """Returns the collated inputs and targets of some samples, on the model's device."""
         self.reseed(step, lane, DATA_STREAM)
-        if type(self.dataset) is TensorDataset:  # a subclass may transform single samples
+        if type(self.dataset) is TensorDataset and self.collate is None:  # a subclass may transform single samples
             batch = self.dataset[indices]
         else:
-            batch = default_collate([self.sample(index) for index in indices])
+            batch = (self.collate or default_collate)([self.sample(index) for index in indices])
+        if self.objective is not None:
+            batch = (batch,), ()
         if not isinstance(batch, list | tuple) or len(batch) != 2:
             raise ValueError("each sample must be a pair (input, target); either may be a tensor, a tuple or a dict")
         inputs, target = map_tensors(lambda tensor: tensor.to(self.device), batch)
@@ -172,6 +193,18 @@ class Model:
                 parameter.grad = None
 
     @contextmanager
+    def as_given(self) -> Iterator[list[nn.Module]]:
+        """Yields the user's modules with their weights tied again, and restores their training modes on exit."""
+        with self.ties.restored():
+            roots = self.layers if self.objective is None else [self.objective]
+            modes = {module: module.training for root in roots for module in root.modules()}
+            try:
+                yield roots
+            finally:
+                for module, is_training in modes.items():
+                    module.training = is_training
+
+    @contextmanager
     def dry_run(self) -> Iterator[dict[nn.Parameter, Tensor]]:
         """Allows passes that leave the model unchanged, and yields a copy of each parameter.
 
@@ -181,6 +214,7 @@ class Model:
             parameter: parameter.detach().to("cpu", copy=True)
             for layer in self.layers
             for parameter in layer.parameters()
+            if not is_placeholder(parameter)
         }
         snapshots = [Snapshot(module) for module in [*self.layers, self.loss] if isinstance(module, nn.Module)]
         flags = {

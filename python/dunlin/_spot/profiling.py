@@ -71,7 +71,7 @@ def _profile_layers(model: Model, samples: int, exact: bool) -> tuple[list[Layer
         parameters = sum(weight.numel() for weight in layer.parameters())
         # Assume 4 bytes per weight, and 8 bytes of optimizer state per trainable weight.
         state_bytes = 4 * parameters + 8 * sum(weight.numel() for weight in model.parameters[index])
-        name = f"{index} {type(layer).__name__}"
+        name = f"{index} {model.name(index)}"
         profiles.append(
             LayerProfile(
                 name, min(forward_ms), min(backward_ms), sum(activation_bytes) / 2 / 2**20, parameters, state_bytes

@@ -19,7 +19,10 @@ from .fingerprint import Fingerprint
 from .gradients import Floats, GradientLayout
 from .model import OPTIMIZER_STREAM, Model
 from .nested import differentiable
+from .optimizers import Schedule
+from .placeholders import placeholder
 from .step_loss import LaneResult, LossPolicy, StepLoss
+from .weight_files import WeightFiles
 
 #: A micro-batch's step, lane (its index within the step), sample indices, and share of the step's samples.
 MicroBatch = tuple[int, int, NDArray[np.uint32], float]
@@ -44,24 +47,23 @@ class Replica:
         self,
         model: Model,
         *,
-        schedule: Callable[[int], float] | None = None,
+        schedule: Schedule | None = None,
         clip: float | None = None,
         exact: bool = True,
         policy: LossPolicy | None = None,
         fingerprint: Fingerprint | None = None,
+        after_step: Callable[[int, float], None] | None = None,
     ) -> None:
         self._model, self._schedule, self._clip, self._fingerprint = model, schedule, clip, fingerprint
         self._loss = StepLoss(model, policy or LossPolicy())
         self._layout, self._checksums = GradientLayout(model), Checksums(model, exact)
-        # Record the shapes now, because `retain_layers` later frees the parameters of other stages.
-        self._shapes = [
-            {name: tuple(weight.shape) for name, weight in layer.named_parameters()} for layer in model.layers
-        ]
+        self._after_step = after_step
+        self._files = WeightFiles(model.layers if model.objective is None else [model.objective])
         self._optimizers: dict[int, Optimizer] = {}
         self._in_flight: dict[int, _InFlight] = {}
         self._report: list[Any] = []
-        # The results of `review`, for `prepare_update`.
-        self._scale = 1.0
+        # The results of `review`, for `prepare_update` and `apply`.
+        self._scale, self._step_loss = 1.0, 0.0
         self._new_buffers: dict[int, dict[str, Tensor]] = {}
 
     def begin_step(self, correction: Bytes) -> None:
@@ -75,7 +77,8 @@ class Replica:
     ) -> Bytes | float:
         """Runs a micro-batch through a range of layers. Returns their output, or the loss in the last stage."""
         model, (step, lane, samples, share) = self._model, batch
-        value, target = model.load(step, lane, samples.tolist()) if first == 0 or last == len(model) else (None, None)
+        needs_samples = first == 0 or (last == len(model) and model.objective is None)
+        value, target = model.load(step, lane, samples.tolist()) if needs_samples else (None, ())
         if received is not None:
             value = unpack(received, model.device)
         in_flight = self._in_flight[lane] = _InFlight(value)
@@ -116,7 +119,8 @@ class Replica:
                 torch.autograd.backward([out for out, _ in pairs], [gradient for _, gradient in pairs])
         for index in in_flight.changed_buffers:
             in_flight.snapshots[index - first].rewind()
-        self._report = [lane, share, in_flight.changed_buffers, in_flight.loss and in_flight.loss.report]
+        loss = in_flight.loss
+        self._report = [lane, share, in_flight.changed_buffers, loss and loss.report, loss.value if loss else 0.0]
         upstream = pack([tensor.grad for tensor in differentiable(in_flight.inputs)]) if first > 0 else None
         return upstream, self._layout.take(first, last)
 
@@ -127,15 +131,16 @@ class Replica:
     def review(self, reports: list[Bytes]) -> Bytes | float:
         """Returns the scale that normalizes the step's loss, or the correction with which to repeat the step."""
         lanes: dict[int, tuple[float, dict[int, dict[str, Tensor]]]] = {}
-        losses = []
-        for lane, share, changed, loss in sorted(map(unpack, reports), key=lambda report: report[0]):
+        losses, total = [], 0.0
+        for lane, share, changed, loss, value in sorted(map(unpack, reports), key=lambda report: report[0]):
+            total += share * value
             lanes.setdefault(lane, (share, {}))[1].update(changed)
             if loss is not None:
                 losses.append(loss)
         outcome = self._loss.review(losses)
         if isinstance(outcome, dict):
             return pack(outcome)
-        self._scale, self._new_buffers = outcome, {}
+        self._scale, self._step_loss, self._new_buffers = outcome, outcome * total, {}
         for index in sorted({index for _, changed in lanes.values() for index in changed}):
             results = [(share, changed.get(index, {})) for share, changed in lanes.values()]
             self._new_buffers[index] = buffers.average(self._model.layers[index], results)
@@ -164,17 +169,21 @@ class Replica:
                 optimizer = self._optimizer(index)
                 self._model.reseed(step, OPTIMIZER_STREAM, index)
                 if self._schedule is not None:
-                    for group in optimizer.param_groups:
-                        group["lr"] = group["initial_lr"] * self._schedule(step)
+                    self._schedule(optimizer, step)
                 with self._model.ties.originals(self._model.parameters[index]):
                     optimizer.step()
         self._model.zero_grad()
+        if self._after_step is not None:
+            self._after_step(step + 1, self._step_loss)
 
     def state(self, index: int) -> Bytes:
         """Returns the parameters, buffers and optimizer state of a layer."""
         layer = self._model.layers[index]
+        parameters = dict(layer.named_parameters())
+        stored = {name: found for name, parameter in parameters.items() if (found := self._files.find(parameter))}
         state = {
-            "parameters": {name: parameter.data for name, parameter in layer.named_parameters()},
+            "parameters": {name: parameter.data for name, parameter in parameters.items() if name not in stored},
+            "stored": stored,
             "buffers": {name: buffer.data for name, buffer in layer.named_buffers()},
             "running": self._model.mutable_buffers[index],
             "optimizer": self._optimizer(index).state_dict() if self._model.parameters[index] else None,
@@ -187,10 +196,15 @@ class Replica:
         local = dict([*layer.named_parameters(), *layer.named_buffers()])
         device = next((tensor.device for tensor in local.values()), self._model.device)
         state = _torch_state.loads(encoded.tobytes(), str(device))
+        for name, reference in state.get("stored", {}).items():
+            state["parameters"][name] = self._files.read(reference, local[name]) if name in local else torch.empty(0)
         # Clone the buffers, because they must be resizable and loaded tensors are not.
         saved = state["parameters"] | {name: buffer.clone() for name, buffer in state["buffers"].items()}
-        shapes = {name: tuple(parameter.shape) for name, parameter in state["parameters"].items()}
-        for expected, found in [(sorted(local), sorted(saved)), (self._shapes[index], shapes)]:
+        shapes = [
+            {name: tuple(parameter.shape) for name, parameter in parameters}
+            for parameters in (layer.named_parameters(), state["parameters"].items())
+        ]
+        for expected, found in [(sorted(local), sorted(saved)), shapes]:
             if expected != found:
                 raise ValueError(
                     f"{self._model.label(index)} has {expected}, but its saved state has {found}; "
@@ -216,7 +230,8 @@ class Replica:
             if not first <= index < last:
                 self._optimizers.pop(index, None)
                 for parameter in set(layer.parameters()) - needed:
-                    parameter.data = parameter.data.new_empty(0)
+                    if parameter.layout == torch.strided:
+                        parameter.data = placeholder(parameter)
 
     def fingerprint(self) -> Bytes:
         """Returns the description of this process's script and dataset."""

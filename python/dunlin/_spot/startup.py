@@ -40,7 +40,8 @@ def prepare(
     dependencies = find_dependencies(model, micro_batch)
     if dependencies.mutation and is_distributed:
         raise ValueError(f"{dependencies.mutation}, so workers would diverge; constrain the layer's output instead")
-    if dependencies.cross_layer and is_distributed:
+    # The segments of an ordinary model read earlier layers' tensors only in code whose results they discard.
+    if dependencies.cross_layer and is_distributed and model.objective is None:
         if stages not in (None, 1):
             raise ValueError(
                 f"{dependencies.cross_layer}, which is impossible with stages={stages}. Use stages=1, or pass the "
@@ -52,11 +53,14 @@ def prepare(
     if dependencies.external_state:
         _report(dependencies.external_state, strict)
     profiles, width = profile(model, micro_batch, exact, is_distributed)
+    container = container if model.objective is None else model.objective
     findings = verify(model, container, micro_batch, lanes, exact, sum(cost.activation_mib for cost in profiles))
     for difference in findings.differences:
         _report(difference, strict)
     if findings.skip_reasons:
         warnings.warn(f"could not compare a training step with plain PyTorch: {findings.skip_reasons[0]}", stacklevel=3)
+    if model.objective is not None:
+        stages = _check_split(model, model.objective, stages, is_distributed)
     if lanes > 1 and (index := _first_batch_norm(model)) is not None:
         warnings.warn(
             f"{model.label(index)} computes batch normalization statistics per micro-batch (size {micro_batch}), so "
@@ -64,6 +68,19 @@ def prepare(
             stacklevel=3,
         )
     return Plan(profiles, width, stages, findings.policy)
+
+
+def _check_split(model: Model, objective: nn.Module, stages: int | None, is_distributed: bool) -> int | None:
+    """Warns about an ordinary model's limitations, and returns the number of stages that it allows."""
+    name = type(objective.model).__name__
+    if not objective.model.training:
+        warnings.warn(f"{name} is in evaluation mode, so dropout is off; call model.train() first", stacklevel=4)
+    reason = f", because {model.split_obstacle}" if model.split_obstacle else ""
+    exceeds_layers = stages is not None and stages > len(model)
+    if exceeds_layers or (reason and is_distributed and stages != 1):
+        limit = "is not split and trains data-parallel" if len(model) == 1 else f"has at most {len(model)} stages"
+        warnings.warn(f"{name} {limit}{reason}", stacklevel=4)
+    return len(model) if exceeds_layers else stages
 
 
 def _first_batch_norm(model: Model) -> int | None:

@@ -11,6 +11,8 @@ from typing import Any
 
 from torch import nn
 
+from .placeholders import is_placeholder
+
 
 def trainable(module: nn.Module) -> list[nn.Parameter]:
     """Returns the parameters of `module` that require a gradient."""
@@ -85,7 +87,7 @@ class Ties:
                 self._copy_shared_modules(child, partial(setattr, module, name), seen)
 
     def _copy_parameter(self, layer: nn.Module, shared: nn.Parameter) -> None:
-        copy = deepcopy(shared)
+        copy = nn.Parameter(shared.data) if is_placeholder(shared) else deepcopy(shared)
         self._originals[copy] = shared
         for module in layer.modules():
             for name, parameter in list(module._parameters.items()):

@@ -188,8 +188,8 @@ class _Reference:
 
 
 def _compare_container(model: Model, container: Iterable[nn.Module], samples: int) -> list[str]:
-    """Checks that a module passed as `layers` does nothing but call its children in order."""
-    if not isinstance(container, nn.Module):
+    """Checks that a module passed as `layers`, or the model before it was split, equals the layers in sequence."""
+    if not isinstance(container, nn.Module) or container is model.layers[0]:
         return []
     has_hooks = container._forward_hooks or container._forward_pre_hooks
     if type(container).forward in (nn.Sequential.forward, nn.Module.forward) and not has_hooks:
@@ -197,8 +197,10 @@ def _compare_container(model: Model, container: Iterable[nn.Module], samples: in
     chained = _Reference(model, samples, is_split=True)
     with comparison_mode(model):
         container_step = _plain_step(model, samples, [container])
-    if not chained.difference(container_step) or chained.is_random:
+    if not (mismatch := chained.difference(container_step)) or chained.is_random:
         return []
+    if container is model.objective:
+        return [f"if the model is not split, {mismatch}; pass split=False to train it data-parallel"]
     name = type(container).__name__
     return [f"`layers` is a {name} whose own forward method or hooks would be skipped; move that code into a layer"]
 

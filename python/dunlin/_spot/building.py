@@ -1,0 +1,43 @@
+"""Turns the arguments of `dunlin.spot.train` into a `Model`."""
+
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from .model import Model
+from .objective import Objective
+from .optimizers import as_factory
+from .splitting import split
+
+
+def build_model(
+    given: Any,
+    loss: Callable[..., Tensor] | None,
+    dataset: Any,
+    *,
+    compute_loss: Callable[[Any, Any], Tensor] | None,
+    collate: Callable[[list[Any]], Any] | None,
+    optimizer: Any,
+    autocast: torch.dtype | None,
+    seed: int,
+    micro_batch: int,
+    may_split: bool,
+) -> Model:
+    """Uses a sequence of layers as it is, and splits any other module into layers."""
+    make = partial(Model, dataset=dataset, optimizer=as_factory(optimizer), seed=seed, collate=collate)
+    is_sequence = hasattr(type(given), "__iter__") or hasattr(type(given), "__getitem__")
+    if is_sequence and loss is not None and compute_loss is None and autocast is None and may_split:
+        return make(given, loss)
+    objective = Objective(given, loss, compute_loss, autocast)
+    whole = make([objective], _last_output, objective=objective)
+    layers, obstacle = split(whole, micro_batch) if may_split else (whole.layers, None)
+    model = make(layers, _last_output, objective=objective)
+    model.split_obstacle = obstacle
+    return model
+
+
+def _last_output(output: Tensor, _target: object) -> Tensor:
+    return output

@@ -1,0 +1,28 @@
+"""Settings and properties of accelerators."""
+
+import os
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+import torch
+
+
+@contextmanager
+def deterministic_kernels() -> Iterator[None]:
+    """Requests reproducible kernels, which GPUs do not use by default. An operation that has none only warns."""
+    was_enabled, was_benchmarking = torch.are_deterministic_algorithms_enabled(), torch.backends.cudnn.benchmark
+    os.environ.setdefault("CUBLAS_WORKSPACE_CONFIG", ":4096:8")
+    torch.backends.cudnn.benchmark = False  # processes could otherwise choose different algorithms
+    if not was_enabled:
+        torch.use_deterministic_algorithms(True, warn_only=True)
+    try:
+        yield
+    finally:
+        torch.backends.cudnn.benchmark = was_benchmarking
+        if not was_enabled:
+            torch.use_deterministic_algorithms(False)
+
+
+def memory_gib(device: torch.device) -> float | None:
+    """Returns the memory of a CUDA device, or `None` for other devices."""
+    return float(torch.cuda.get_device_properties(device).total_memory) / 2**30 if device.type == "cuda" else None

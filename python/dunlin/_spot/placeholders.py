@@ -1,0 +1,71 @@
+"""Stand-ins for the weights that a process does not hold.
+
+A *placeholder* has the shape, type and device of a parameter, but only one element of memory. That element is NaN, so
+an accidental use cannot go unnoticed. Where a process must run layers without their weights, it uses synthetic values.
+"""
+
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from math import nan, prod
+from typing import Any
+
+import numpy as np
+import torch
+from torch import Tensor, nn
+
+#: Synthetic parameters up to this size have values of their own, which reveals a script that confuses two of them.
+_MAX_UNSHARED_ELEMENTS = 1 << 14
+
+
+def placeholder(like: Tensor, device: torch.device | str | None = None) -> Tensor:
+    """Returns a placeholder for a tensor, by default on the same device."""
+    value = nan if like.is_floating_point() else 0
+    return torch.full((), value, dtype=like.dtype, device=device or like.device).expand(like.shape)
+
+
+def is_placeholder(tensor: Tensor) -> bool:
+    """Returns whether a tensor is a result of `placeholder`."""
+    if tensor.layout != torch.strided or tensor.numel() == 0 or any(tensor.stride()):
+        return False
+    return bool(tensor.detach()[(0,) * tensor.ndim].isnan())
+
+
+def synthetic_values(like: Tensor, seed: int = 0) -> Tensor:
+    """Returns values in [-1, 1) that are the same on every platform."""
+    values = torch.from_numpy(np.random.default_rng(seed).random(like.numel(), np.float32))
+    return values.mul_(2).sub_(1).reshape(like.shape).to(like.device, like.dtype)
+
+
+def _synthetic_weight(like: Tensor, seed: int, is_offset: bool) -> Tensor:
+    if not like.is_floating_point():
+        return torch.zeros_like(like)
+    if like.ndim > 1:
+        return synthetic_values(like, seed).mul_((3 / max(prod(like.shape[1:]), 1)) ** 0.5)
+    return synthetic_values(like, seed) / 4 + (0 if is_offset else 1)  # scales and variances must be positive
+
+
+@contextmanager
+def synthetic_state(layers: Sequence[nn.Module], select: Callable[[Tensor], bool] = lambda _: True) -> Iterator[None]:
+    """Replaces the selected tensors of `layers` without writing to their memory, which the dataset may share.
+
+    Large parameters of the same shape share their values, so repeated blocks need the memory of only one.
+    """
+    saved: dict[Tensor, Tensor] = {}
+    shared: dict[Any, Tensor] = {}
+    try:
+        for layer in layers:
+            for seed, (name, tensor) in enumerate([*layer.named_parameters(), *layer.named_buffers()], 1):
+                if tensor.layout != torch.strided or tensor in saved or not select(tensor):
+                    continue
+                saved[tensor], is_offset = tensor.data, "bias" in name or "mean" in name
+                if isinstance(tensor, nn.Parameter) and tensor.numel() > _MAX_UNSHARED_ELEMENTS:
+                    key = tensor.shape, tensor.dtype, tensor.device, is_offset
+                    if key not in shared:
+                        shared[key] = _synthetic_weight(tensor, seed, is_offset)
+                    tensor.data = shared[key]
+                else:
+                    tensor.data = _synthetic_weight(tensor, seed, is_offset)
+        yield
+    finally:
+        for tensor, data in saved.items():
+            tensor.data = data

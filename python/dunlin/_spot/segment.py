@@ -1,0 +1,142 @@
+"""A part of an ordinary model that acts as one layer of a pipeline.
+
+Every segment runs the model's own `forward`, so the model needs no changes and no tracing. It *replays* the earlier
+part: the units there are skipped and return NaN, while the code between them recomputes what depends only on the batch.
+The block before the segment returns the received activations, and an exception ends the pass after the segment's own.
+
+A segment passes on the batch, the activations and a *history*. That is a seed, followed by one line for each unit call
+with the structure of its output. The generators are reseeded after every call, so replayed code draws the same numbers.
+"""
+
+import json
+import random
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, field
+from math import nan
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from .codec import construct, describe
+from .nested import map_tensors
+from .units import intercept_calls
+
+
+@dataclass
+class Program:
+    """What the segments of a model have in common."""
+
+    objective: nn.Module
+    #: The name of each unit.
+    names: dict[nn.Module, str]
+    blocks: set[nn.Module]
+    #: Seeds the global generators with a key.
+    seed: Callable[[str], None]
+    device: torch.device
+
+
+@dataclass
+class Part:
+    """What distinguishes one segment."""
+
+    #: The block after which the segment ends, or `None` if it ends with the loss.
+    last: nn.Module | None
+    #: The units that it may run.
+    called: set[nn.Module] = field(default_factory=set)
+    #: The units that it holds.
+    units: list[nn.Module] = field(default_factory=list)
+    #: The other parameters and buffers that it needs, by name.
+    tensors: dict[str, Tensor] = field(default_factory=dict)
+
+
+class _EndOfSegment(BaseException):
+    """Skips the rest of the model's `forward`, even if that catches `Exception`."""
+
+
+class Segment(nn.Module):
+    """The computation between two cuts, and the weights that it needs."""
+
+    def __init__(self, program: Program, part: Part) -> None:
+        super().__init__()
+        self._program, self._part = program, part
+        #: The name for error messages and profiles.
+        self.title = "the head" if part.last is None else program.names[part.last]
+        for unit in part.units:
+            self.add_module(program.names[unit].replace(".", "/"), unit)
+        for name, tensor in part.tensors.items():
+            register = self.register_parameter if isinstance(tensor, nn.Parameter) else self.register_buffer
+            register(name.replace(".", "/"), tensor)
+        own_names = {parameter: name for name, parameter in self.named_parameters()}
+        own_modules = set(self.modules())
+        #: The other places where the model refers to this segment's parameters, which `Ties` may replace with copies.
+        self._aliases = [
+            (module, attribute, own_names[parameter])
+            for module in program.objective.modules()
+            if module not in own_modules
+            for attribute, parameter in module._parameters.items()
+            if parameter in own_names
+        ]
+
+    def forward(self, batch: Any, history: str = "", received: Any = None) -> Any:
+        """Returns the arguments of the next segment, or the loss."""
+        program, part = self._program, self._part
+        seed, *calls = history.splitlines() or [str(random.getrandbits(56))]
+        replayed, position, activations = len(calls), 0, []
+        blanks: dict[str, Any] = {}
+
+        def run_unit(unit: nn.Module, _: Any, run: Callable[[], Any]) -> Any:
+            nonlocal position
+            name = program.names[unit]
+            if position < replayed:
+                recorded_name, structure = calls[position].split("\t")
+                if name != recorded_name:
+                    raise _control_flow_error(f"called {name} in place of {recorded_name}")
+                if structure not in blanks:
+                    blanks[structure] = construct(json.loads(structure), self._blank)
+                output = received if position + 1 == replayed else blanks[structure]
+            elif unit in part.called:
+                # Rounding depends on strides, which are lost at a cut.
+                output = map_tensors(Tensor.contiguous, run()) if unit in program.blocks else run()
+                if part.last is not None:
+                    calls.append(f"{name}\t{json.dumps(describe(output, []))}")
+                if unit is part.last:
+                    activations.append(output)
+                    raise _EndOfSegment
+            else:
+                raise _control_flow_error(f"called {name} at an unexpected point")
+            position += 1
+            program.seed(f"{seed} {position}")
+            return output
+
+        versions = [buffer._version for buffer in self.buffers(recurse=False)]
+        program.seed(f"{seed} 0")
+        with self._aliases_updated(), intercept_calls(program.names, run_unit), suppress(_EndOfSegment):
+            loss = program.objective(map_tensors(torch.clone, batch))  # the model may modify its batch
+        if versions != [buffer._version for buffer in self.buffers(recurse=False)]:
+            raise _control_flow_error("modified a buffer outside its blocks")
+        if position < replayed or (part.last is not None and not activations):
+            raise _control_flow_error("skipped a block")
+        return (batch, "\n".join([seed, *calls]), activations.pop()) if activations else loss
+
+    def _blank(self, dtype: torch.dtype, shape: list[int], _requires_grad: bool) -> Tensor:
+        return torch.full(shape, nan if dtype.is_floating_point else 0, dtype=dtype, device=self._program.device)
+
+    @contextmanager
+    def _aliases_updated(self) -> Iterator[None]:
+        saved = [module._parameters[attribute] for module, attribute, _ in self._aliases]
+        try:
+            for module, attribute, name in self._aliases:
+                setattr(module, attribute, self.get_parameter(name))
+            yield
+        finally:
+            for (module, attribute, _), parameter in zip(self._aliases, saved, strict=True):
+                setattr(module, attribute, parameter)
+
+
+def _control_flow_error(event: str) -> RuntimeError:
+    return RuntimeError(
+        f"the model {event}, unlike in the pass from which it was split into stages; pass split=False to train it "
+        "data-parallel"
+    )

@@ -1,0 +1,133 @@
+"""Splits an ordinary model into segments after its repeated blocks, and drops the cuts that would change its result.
+
+Every process does this on its own, and the fingerprints confirm that they agree.
+"""
+
+from bisect import bisect_right
+from collections import Counter
+from contextlib import suppress
+from math import isclose, isnan
+from typing import Any, NamedTuple
+
+import torch
+from torch import Tensor, nn
+
+from .buffers import Snapshot
+from .dataflow import Dataflow
+from .model import Model
+from .nested import detached, map_tensors
+from .placeholders import is_placeholder, synthetic_state
+from .segment import Part, Program, Segment
+from .units import find_units
+
+#: The split model performs the same operations, so its loss can differ only through nondeterministic kernels.
+_TOLERANCE = 1e-6
+
+
+class Split(NamedTuple):
+    """The layers of a pipeline."""
+
+    layers: list[nn.Module]
+    #: Why some or all blocks are not followed by a cut.
+    obstacle: str | None = None
+
+
+def split(whole: Model, samples: int) -> Split:
+    """Splits the only layer of `whole`, which is an `Objective`, by running it on a micro-batch."""
+    units = find_units(whole.layers[0])
+    if not any(units.values()):
+        return Split(whole.layers, "it has no repeated blocks in an nn.ModuleList or nn.Sequential")
+    (batch,), _ = whole.load(0, 0, list(range(samples)))
+    # There is no backward pass, so the saved activations are discarded.
+    discard_activations = torch.autograd.graph.saved_tensors_hooks(lambda _: None, _no_activation)
+    try:
+        with whole.dry_run(), synthetic_state(whole.layers, is_placeholder), discard_activations:
+            splitter = _Splitter(whole, units, batch)
+            cuts, obstacle = splitter.choose_cuts()
+    except Exception as error:  # if the unsplit model fails too, the startup checks report that
+        return Split(whole.layers, str(error))
+    return Split(splitter.segments(cuts) if cuts else whole.layers, obstacle)
+
+
+def _no_activation(_: None) -> Tensor:
+    raise ValueError("it computes gradients in its forward pass")
+
+
+class _Splitter:
+    def __init__(self, whole: Model, units: dict[nn.Module, bool], batch: Any) -> None:
+        self._whole, self._batch, objective = whole, batch, whole.layers[0]
+        whole.run_layer(0, (batch,))  # fill the caches, which would look like tensors that bypass the blocks
+        self._state: dict[str, Tensor] = dict([*objective.named_parameters(), *objective.named_buffers()])
+        snapshot = Snapshot(objective)
+        self._flow = flow = Dataflow(objective, units, map_tensors(torch.clone, batch))
+        held = {buffer for unit in units for buffer in unit.buffers()}
+        for name in snapshot.rewind():
+            buffer, reason = self._state[name], f"its buffer {name.removeprefix('model.')} changes"
+            if buffer in flow.free_buffers or buffer not in held:
+                raise ValueError(f"{reason} outside the blocks")
+            flow.forbid(min(flow.uses[buffer], default=0), max(flow.uses[buffer], default=0), f"{reason} repeatedly")
+        names, blocks = {unit: flow.name(unit) for unit in units}, {unit for unit in units if units[unit]}
+        self._program = Program(objective, names, blocks, whole.seed_generators, whole.device)
+
+    def choose_cuts(self) -> tuple[list[int], str | None]:
+        """Returns the positions of the cuts, and the reason why the first missing one was dropped."""
+        calls, obstacles = self._flow.calls, self._flow.obstacles
+        counts = Counter(calls)
+        candidates = [position for position, unit in enumerate(calls, 1) if unit in self._program.blocks]
+        if not candidates:
+            return [], "it does not call its repeated blocks"
+        for position in candidates:
+            if counts[calls[position - 1]] > 1:
+                obstacles.setdefault(position, f"it calls {self._flow.name(calls[position - 1])} several times")
+        cuts = [position for position in candidates if position not in obstacles]
+        expected = self._loss([])
+        if not self._matches(cuts, expected):
+            cuts = [position for position in cuts if self._matches([position], expected)]
+            cuts = cuts if self._matches(cuts, expected) else []
+        dropped = [position for position in candidates if position not in cuts]
+        return cuts, obstacles.get(dropped[0], "its loss changes when it is cut") if dropped else None
+
+    def segments(self, cuts: list[int]) -> list[nn.Module]:
+        """Returns the segments between some cuts."""
+        flow = self._flow
+        parts = [Part(flow.calls[position - 1]) for position in cuts] + [Part(None)]
+        for position, unit in enumerate(flow.calls):
+            parts[bisect_right(cuts, position)].called.add(unit)
+        held: list[set[Tensor]] = [set() for _ in parts]
+        index = 0
+        for unit in self._program.names:
+            # A unit that was not called belongs where its weights were used, or else with the unit before it.
+            state = [*unit.parameters(), *unit.buffers()]
+            positions = [position for position, called in enumerate(flow.calls) if called is unit]
+            positions = positions or [position for tensor in state for position in flow.uses[tensor]]
+            index = bisect_right(cuts, min(positions)) if positions else index
+            parts[index].units.append(unit)
+            parts[index].called.add(unit)
+            held[index].update(state)
+        for name, tensor in self._state.items():
+            users = {bisect_right(cuts, position) for position in flow.uses[tensor]}
+            if tensor in flow.free_buffers:  # later segments read it during their replay
+                users.update(range(min(users), len(parts)))
+            if not users and not any(tensor in state for state in held):
+                users = {0}
+            for index in users:
+                if tensor not in held[index]:
+                    parts[index].tensors[name] = tensor
+        return [Segment(self._program, part) for part in parts]
+
+    def _matches(self, cuts: list[int], expected: float) -> bool:
+        with suppress(Exception):
+            found = self._loss(cuts)
+            return isclose(found, expected, rel_tol=_TOLERANCE) or (isnan(found) and isnan(expected))
+        return False
+
+    def _loss(self, cuts: list[int]) -> float:
+        snapshot = Snapshot(self._program.objective)
+        self._whole.reseed(0, 0, 0)
+        value: Any = (self._batch,)
+        try:
+            for segment in self.segments(cuts):
+                value = segment(*map_tensors(torch.clone, detached(value)))
+        finally:
+            snapshot.rewind()
+        return float(value.detach())

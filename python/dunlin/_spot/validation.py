@@ -1,0 +1,65 @@
+"""Computes the loss on a validation set, with the leader's copy of the model."""
+
+from copy import copy
+from functools import partial
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from . import normalization
+from .model import Model
+from .nested import call
+from .placeholders import placeholder
+from .run_hooks import RunHooks
+
+
+class Validation:
+    """The validation of a run. With `normalize`, a mean over tokens covers the tokens of the whole dataset."""
+
+    def __init__(
+        self, model: Model, dataset: Any, every: int | None, micro_batch: int, normalize: bool, hooks: RunHooks
+    ) -> None:
+        self._model = copy(model)
+        self._model.dataset = dataset
+        self._every, self._micro_batch, self._normalize, self._hooks = every, micro_batch, normalize, hooks
+        #: The results so far, by the number of completed steps.
+        self.losses: dict[int, float] = {}
+
+    def __call__(self, step: int) -> float | None:
+        """Returns the loss after a step, if it is due."""
+        is_due = step % (self._every or self._hooks.steps_per_epoch) == 0 or step == self._hooks.total_steps
+        if self._model.dataset is None or not is_due:
+            return None
+        self.losses[step] = self._dataset_loss()
+        self._hooks.log(f"step {step} · validation loss {self.losses[step]:.4f}")
+        return self.losses[step]
+
+    def _dataset_loss(self) -> float:
+        samples, values, losses = len(self._model.dataset), [], []
+        # Finding the terms of the loss needs an autograd graph, but only the scalars that it saves.
+        keep_scalars = torch.autograd.graph.saved_tensors_hooks(_without_data, lambda tensor: tensor)
+        with self._model.as_given() as layers, torch.enable_grad(), keep_scalars:
+            for layer in layers:
+                layer.eval()
+            for start in range(0, samples, self._micro_batch):
+                indices = list(range(start, min(start + self._micro_batch, samples)))
+                compute = partial(self._batch_loss, layers, indices)
+                value, loss = normalization.first_attempt(compute, len(indices), len(indices) / samples)
+                values.append(value.item())
+                losses.append(loss)
+        factors = normalization.global_factors(losses, self._normalize)
+        return sum(
+            loss.share * loss.normalized(value, loss_factors)
+            for loss, value, loss_factors in zip(losses, values, factors, strict=True)
+        )
+
+    def _batch_loss(self, layers: list[nn.Module], indices: list[int]) -> Tensor:
+        value, target = self._model.load(0, indices[0], indices)
+        for layer in layers:
+            value = call(layer, value)
+        return self._model.run_loss(value, target)
+
+
+def _without_data(tensor: Tensor) -> Tensor:
+    return tensor.detach() if tensor.numel() == 1 else placeholder(tensor)

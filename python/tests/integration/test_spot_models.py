@@ -1,0 +1,115 @@
+"""`spot.train` on unmodified Transformers and PEFT models. `long/test_spot_layouts.py` has all layouts."""
+
+import pytest
+import torch
+import transformers
+from dunlin import spot
+from dunlin._spot.building import build_model
+from dunlin._spot.placeholders import is_placeholder
+from dunlin._spot.replica import Replica
+from spot_models import BATCH, TASKS, Task, assert_layout_matches_one_process, llama, make_task, pad, sentences
+from spot_support import ledger
+
+pytestmark = pytest.mark.filterwarnings("error:could not compare", "ignore:.*batch normalization statistics")
+
+
+@pytest.mark.parametrize("name", ["gpt2", "llama", "bert", "vit", "resnet", "lora", "bf16", "checkpointed"])
+def test_training_matches_plain_pytorch(name, tmp_path):
+    found, expected = make_task(name), make_task(name)
+    tolerance = 1e-3 if name == "bf16" else 1e-5
+    torch.testing.assert_close(found.train(out=tmp_path).losses, expected.train_plain(), rtol=0, atol=tolerance)
+    torch.testing.assert_close(found.model.state_dict(), expected.model.state_dict(), rtol=0, atol=tolerance)
+    assert ledger(tmp_path, "begun")[0]["layers"] == 4
+
+
+def test_stages_and_kills_leave_the_result_bitwise_identical(tmp_path):
+    assert_layout_matches_one_process("gpt2", 2, tmp_path)
+
+
+def test_only_the_cuts_that_no_tensor_bypasses_are_kept():
+    task = TASKS["t5"](0.0)
+    with pytest.warns(UserWarning, match="at most 5 stages, because a tensor of shape .* bypasses"):
+        task.train(stages=6, micro_batches=1, steps=1)
+
+
+def test_a_router_loss_prevents_splitting():
+    config = transformers.MixtralConfig(
+        **llama(0.0).model.config.to_diff_dict() | {"model_type": "mixtral"}, output_router_logits=True
+    )
+    with pytest.warns(UserWarning, match="not split and trains data-parallel, because a tensor .* bypasses"):
+        Task(transformers.MixtralForCausalLM(config), micro_batches=1).train(stages=2, steps=1)
+
+
+def test_validation_and_callbacks_see_the_model_after_each_step(tmp_path):
+    task, validation, seen = make_task("gpt2", dropout=0.1), sentences(7), []
+
+    def record(progress):
+        assert task.model.lm_head.weight is task.model.transformer.wte.weight
+        seen.append((progress, task.model.eval()(**pad(validation)).loss.item()))
+
+    result = task.train(validation=validation, callbacks=[record], steps=6)
+    assert [progress.step for progress, _ in seen] == [1, 2, 3, 4, 5, 6]
+    assert [progress.loss for progress, _ in seen] == pytest.approx(result.losses)
+    # An epoch has four steps.
+    assert result.validation_losses == pytest.approx({4: seen[3][1], 6: seen[5][1]}, rel=1e-6)
+    assert [progress.validation_loss for progress, _ in seen] == [result.validation_losses.get(i + 1) for i in range(6)]
+    assert result.losses == make_task("gpt2", dropout=0.1).train(steps=6).losses
+
+    task.model.save_pretrained(tmp_path)
+    loaded = transformers.AutoModelForCausalLM.from_pretrained(tmp_path)
+    assert loaded(**pad(validation)).loss.item() == pytest.approx(seen[-1][1], rel=1e-6)
+
+
+@pytest.fixture
+def folder(tmp_path):
+    """A pretrained model with tied weights, in several files of 16-bit values."""
+    torch.manual_seed(1)
+    llama(0.0, tie_word_embeddings=True).model.bfloat16().save_pretrained(tmp_path / "model", max_shard_size="8KB")
+    return tmp_path / "model"
+
+
+def test_pretrained_adapters_train_in_stages_and_checkpoint_no_frozen_weights(folder, tmp_path):
+    assert_layout_matches_one_process(f"lora:{folder}", 2, tmp_path / "run")
+    checkpoint = max((tmp_path / "run/saved").iterdir())
+    saved = [name for path in checkpoint.glob("layer-*") for name in torch.load(path)["parameters"]]
+    assert saved
+    assert all("lora_" in name for name in saved)
+
+
+def replica_of(model):
+    settings = {"compute_loss": None, "collate": pad, "optimizer": spot.SGD(lr=0.1), "autocast": None, "seed": 0}
+    return Replica(build_model(model, None, sentences(), micro_batch=BATCH, may_split=True, **settings))
+
+
+def test_a_worker_holds_only_the_weights_of_its_stage(folder, monkeypatch):
+    whole = spot.pretrained(folder)
+    whole.model.layers[1].mlp.up_proj.weight.data += 1  # the leader's changes take precedence over the files
+    monkeypatch.setenv("DUNLIN_SPOT_ROLE", "work")
+    model = spot.pretrained(folder)
+    assert model.lm_head.weight is model.model.embed_tokens.weight
+    leader, worker = replica_of(whole), replica_of(model)
+
+    def held():
+        return {name: weight for name, weight in model.named_parameters() if not is_placeholder(weight)}
+
+    assert not held()
+    for layer in (1, 2):
+        worker.restore(layer, leader.state(layer))
+    worker.retain_layers(1, 2)
+    expected = dict(whole.model.layers[1].named_parameters("model.layers.1"))
+    torch.testing.assert_close(held(), expected, rtol=0, atol=0)
+
+    state = leader.state(2)
+    llama(0.0, tie_word_embeddings=True).model.bfloat16().save_pretrained(folder, max_shard_size="8KB")
+    with pytest.raises(ValueError, match=r"safetensors: the weight model\.layers\.2\..* differs"):
+        worker.restore(2, state)
+
+
+def test_pretrained_takes_a_class_and_settings(folder, tmp_path):
+    model = spot.pretrained(folder, transformers.AutoModelForSequenceClassification, num_labels=3)
+    assert (model.score.weight.shape, model.dtype, model.training) == ((3, 16), torch.float32, True)
+    with pytest.raises(TypeError, match="LlamaConfig has no setting num_lables"):
+        spot.pretrained(folder, num_lables=3)
+    model.config.save_pretrained(tmp_path)
+    with pytest.raises(OSError, match=r"cannot read model\.safetensors"):
+        spot.pretrained(tmp_path)

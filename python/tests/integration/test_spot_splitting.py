@@ -1,0 +1,227 @@
+"""`spot.train` splits an ordinary module only where that preserves its result."""
+
+from dataclasses import replace
+
+import dunlin
+import numpy as np
+import pytest
+import torch
+from dunlin import spot
+from dunlin._spot.building import build_model
+from dunlin._spot.replica import Replica
+from spot_support import assert_matches_plain, classifier
+from torch import nn
+from torch.nn import functional as F
+from torch.utils.checkpoint import checkpoint
+
+pytestmark = pytest.mark.filterwarnings("error:could not compare")
+
+
+class Net(nn.Module):
+    """Three blocks between an input and an output layer, which `function` connects."""
+
+    def __init__(self, function, dropout=0.0):
+        super().__init__()
+        self.function, self.offset = function, nn.Parameter(torch.randn(8))
+        self.stem, self.head, self.unused = nn.Linear(6, 8), nn.Linear(8, 4), nn.Linear(8, 8)
+        self.blocks = nn.ModuleList(nn.Sequential(nn.Linear(8, 8), nn.Tanh(), nn.Dropout(dropout)) for _ in range(3))
+        self.register_buffer("scale", torch.rand(8))
+
+    def forward(self, x):
+        """Calls the function."""
+        return self.function(self, x)
+
+
+def chain(net, x, run=lambda block, hidden: block(hidden)):
+    hidden = net.stem(x).relu_() + net.offset
+    for block in net.blocks:
+        hidden = run(block, hidden)
+    return hidden
+
+
+def plain(net, x):
+    return net.head(chain(net, x))
+
+
+def shared_mask(net, x):
+    mask = (x[:, :1] > 0) + net.scale
+    return net.head(chain(net, x, lambda block, hidden: block(hidden * mask)))
+
+
+def skip_connection(net, x):
+    first = net.blocks[0](net.stem(x))
+    return net.head(net.blocks[2](net.blocks[1](first)) + first)
+
+
+def frozen_mask(net, x):
+    hidden = net.blocks[0](net.stem(x))
+    return net.head(net.blocks[2](net.blocks[1](hidden)) * (hidden > 0))
+
+
+def python_scale(net, x):
+    hidden = net.blocks[1](net.blocks[0](net.stem(x)))
+    scale = 1 if hidden.isfinite().all() else 2
+    return net.head(net.blocks[2](hidden)) * scale
+
+
+def python_side_channel(net, x):
+    calls = []
+    with net.blocks[0][0].register_forward_hook(lambda *_: calls.append(1)):
+        return plain(net, x) * (1 + len(calls))
+
+
+def modifies_input(net, x):
+    x += 1
+    return plain(net, x) + x[:, :4]
+
+
+def checkpoints(wrap=lambda block: block, reentrant=False):
+    return lambda net, x: net.head(chain(net, x, lambda block, h: checkpoint(wrap(block), h, use_reentrant=reentrant)))
+
+
+#: Each model's forward function, and the number of layers into which it can be split.
+MODELS = {
+    "plain": (plain, 4),
+    "shared mask": (shared_mask, 4),
+    "modifies its input": (modifies_input, 4),
+    "functional weight tying": (lambda net, x: (chain(net, x) @ net.stem.weight)[:, :4], 4),
+    "reuses a parameter": (lambda net, x: net.head(chain(net, x) * net.offset), 4),
+    "reuses a module": (lambda net, x: net.head(chain(net, x) + net.stem(x)), 4),
+    "checkpoints blocks": (checkpoints(), 4),
+    "skip connection": (skip_connection, 2),
+    "mask from activations": (frozen_mask, 2),
+    "branches on activations": (python_scale, 3),
+    "repeats a block": (lambda net, x: net.head(net.blocks[0](chain(net, x))), 3),
+    "residual outside the blocks": (lambda net, x: net.head(chain(net, x, lambda block, h: h + block(h))), 1),
+    "python side channel": (python_side_channel, 1),
+    "checkpoints more than a block": (checkpoints(lambda block: lambda h: block(h).sin()), 1),
+    "reentrant checkpoints": (checkpoints(reentrant=True), 1),
+    "ignores its blocks": (lambda net, x: net.head(net.stem(x)), 1),
+}
+
+
+def program(function, dropout=0.0):
+    return replace(classifier(), model=Net(function, dropout), clip=0.5)
+
+
+def build(task, compute_loss=None):
+    settings = {"collate": None, "optimizer": task.optimizer, "autocast": None, "seed": 0, "may_split": True}
+    loss = None if compute_loss else task.loss
+    return build_model(task.model, loss, task.data, compute_loss=compute_loss, micro_batch=3, **settings)
+
+
+@pytest.mark.parametrize("name", MODELS)
+def test_training_matches_plain_pytorch(name):
+    function, layers = MODELS[name]
+    model = build(program(function))
+    assert len(model) == layers
+    assert (model.split_obstacle is None) == (layers == 4)
+    assert_matches_plain(lambda: program(function))
+
+
+def run_stages(function, bounds, recompute=False):
+    """Returns a micro-batch's loss and gradient, with a separate model for each stage that holds only that stage."""
+    leader, stages, value, gradient, chunks = Replica(build(program(function, 0.3))), [], None, None, []
+    for first, last in bounds:
+        task = program(function, 0.3)
+        for tensor in task.model.state_dict().values():
+            tensor.normal_()  # a worker's initial state may differ
+        stages.append(Replica(build(task)))
+        for layer in range(first, last):
+            stages[-1].restore(layer, leader.state(layer))
+        stages[-1].retain_layers(first, last)
+        value = stages[-1].forward((0, 0, np.arange(5, dtype=np.uint32), 1.0), first, last, value, recompute)
+    for stage, (first, last) in reversed(list(zip(stages, bounds, strict=True))):
+        gradient, own = stage.backward((0, 0, 1.0), first, last, gradient)
+        chunks = own + chunks
+    return value, np.concatenate(chunks).tolist()
+
+
+@pytest.mark.parametrize("name", [name for name in MODELS if MODELS[name][1] > 1])
+def test_stages_need_no_other_weights(name):
+    function, layers = MODELS[name]
+    expected, stages = run_stages(function, [(0, layers)]), [(layer, layer + 1) for layer in range(layers)]
+    assert run_stages(function, stages) == expected
+    assert run_stages(function, stages, recompute=True) == expected
+
+
+def test_every_stage_draws_the_same_noise():
+    noises = []
+
+    def denoise(net, batch):
+        noise = torch.randn(len(batch[0]), 4)
+        output = net(batch[0])
+        noises.append(noise)
+        return F.mse_loss(output, noise)
+
+    def layer_noise(net, x):
+        hidden = net.blocks[0](net.stem(x))
+        noises.append(torch.randn(len(x), 4))
+        return net.head(net.blocks[2](net.blocks[1](hidden))) + noises[-1]
+
+    model = build(program(layer_noise, dropout=0.3), denoise)
+    noises.clear()
+    Replica(model).forward((0, 0, np.arange(5, dtype=np.uint32), 1.0), 0, 4, None, False)
+    # Three of the four layers draw the inner noise, and only the last reaches the end of the loss.
+    assert len(noises) == 4
+    assert noises[0].equal(noises[1])
+    assert noises[0].equal(noises[2])
+    assert not noises[0].equal(noises[3])
+
+
+def test_control_flow_that_changes_later_is_an_error():
+    def sometimes_shallow(net, x):
+        return net.head(net.stem(x)) if len(x) == 1 else plain(net, x)
+
+    with pytest.raises(Exception, match=r"called head at an unexpected point.*split=False"):
+        program(sometimes_shallow).train(global_batch=5, micro_batches=4, strict=False)
+    assert len(program(sometimes_shallow).train(global_batch=5, micro_batches=4, strict=False, split=False)) == 9
+
+
+def test_a_callback_can_stop_training():
+    task = program(plain)
+    assert len(task.train(epochs=5, callbacks=[lambda progress: progress.step == 2])) == 3
+
+
+def test_a_list_of_layers_takes_collate_and_validation():
+    task = classifier()
+    inputs, targets = task.data.tensors
+
+    def collate(samples):
+        return 2 * torch.stack([x for x, _ in samples]), torch.stack([y for _, y in samples])
+
+    result = spot.train(list(task.model), task.loss, task.data, collate=collate, validation=task.data, global_batch=20)
+    assert result.validation_losses == pytest.approx({3: task.loss(task.model(2 * inputs), targets).item()})
+
+
+def test_an_optimizer_updates_only_its_parameters():
+    task = program(plain)
+    before = {name: weight.clone() for name, weight in task.model.named_parameters()}
+    task.train(optimizer=torch.optim.Adagrad(task.model.blocks[1].parameters()))
+    changed = [name for name, weight in task.model.named_parameters() if not weight.equal(before[name])]
+    assert changed == ["blocks.1.0.weight", "blocks.1.0.bias"]
+
+
+def scheduled(model, kind=torch.optim.lr_scheduler.LinearLR):
+    return kind(torch.optim.SGD(model.parameters(), lr=0.1))
+
+
+MISTAKES = {
+    "returned no scalar loss": lambda model: {"loss": None, "data": torch.randn(20, 6)},
+    "needs samples that are pairs": lambda model: {"data": [{"x": torch.randn(6)}] * 20},
+    "not both": lambda model: {"compute_loss": print},
+    "a list of layers needs `loss`": lambda model: {"model": [model], "loss": None},
+    "autocast must be torch.bfloat16": lambda model: {"autocast": torch.float16},
+    "pass it as schedule=": lambda model: {"optimizer": scheduled(model).optimizer},
+    "belongs to another optimizer": lambda model: {"schedule": scheduled(model)},
+    "ReduceLROnPlateau": lambda model: {"schedule": scheduled(model, torch.optim.lr_scheduler.ReduceLROnPlateau)},
+    "got EarlyStopping": lambda model: {"callbacks": [dunlin.EarlyStopping()]},
+    "pass validation=": lambda model: {"validate_every": 2},
+}
+
+
+@pytest.mark.parametrize("message", MISTAKES)
+def test_mistakes_are_explained(message):
+    task = program(plain)
+    with pytest.raises((TypeError, ValueError, RuntimeError), match=message):
+        task.train(**MISTAKES[message](task.model))
