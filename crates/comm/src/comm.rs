@@ -10,8 +10,8 @@ use crate::link::{Link, Locality};
 use crate::message::{Channel, Message, Outbox, Service};
 use crate::wire::{Frame, Kind};
 use crate::{Error, RankFailure, Result, Time};
+use dunlin_os::sync::lock;
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::PoisonError;
 use std::time::Duration;
 use timeouts::WARN_AFTER;
 pub use timeouts::{DEFAULT_STALL_TIMEOUT, Waits, Warn};
@@ -180,7 +180,7 @@ impl Comm {
     pub fn install(&mut self, make_service: impl FnOnce(Option<Box<dyn Service>>) -> Box<dyn Service>) {
         match self.link.services() {
             Some(services) => {
-                let mut slot = services[self.rank].lock().unwrap_or_else(PoisonError::into_inner);
+                let mut slot = lock(&services[self.rank]);
                 *slot = Some(make_service(slot.take()));
             }
             None => {
@@ -229,7 +229,7 @@ impl Comm {
         let Some(services) = self.link.services().cloned() else {
             return self.send(to, Channel::SERVICE, message);
         };
-        let mut slot = services[to].lock().unwrap_or_else(PoisonError::into_inner);
+        let mut slot = lock(&services[to]);
         let Some(service) = slot.as_mut() else {
             drop(slot); // The service is not installed yet, so rank `to` handles the message when it next polls.
             return self.send(to, Channel::SERVICE, message);
@@ -380,7 +380,7 @@ impl Comm {
         let mut outbox = Outbox::new();
         match self.link.services().cloned() {
             Some(services) => {
-                let mut slot = services[self.rank].lock().unwrap_or_else(PoisonError::into_inner);
+                let mut slot = lock(&services[self.rank]);
                 let Some(service) = slot.as_mut() else { return Err(no_service(&message)) };
                 service.handle(message, &mut outbox)?;
                 outbox.into_iter().try_for_each(|(to, channel, message)| self.send(to, channel, message))

@@ -27,20 +27,20 @@ mod heartbeat;
 pub use detector::FailureDetector;
 
 use crate::connection::{Connection, socket_pair};
+use crate::error::Cause;
 use crate::progress::{Activity, RankProgress, truncate};
 use crate::time::Clock;
 use crate::{Error, RankFailure, Result, Time};
+use dunlin_os::sync::lock;
 use std::io::{Read, Write};
 use std::os::unix::net::UnixStream;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
+use std::sync::{Arc, Mutex, OnceLock, Weak};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
 /// Maximum length of a rank's status in bytes.
 const MAX_STATUS_BYTES: usize = 4 << 10;
-/// The beginning of the cause with which a stalled rank is evicted.
-const NO_PROGRESS: &str = "no progress for";
 
 /// Writes `dunlin: MESSAGE` to standard error in a single write, so that lines of concurrent processes do not
 /// interleave. Write errors are ignored.
@@ -85,7 +85,7 @@ pub fn set_eviction_handler(handler: fn() -> !) {
 
 /// Returns whether `failure` is the eviction of `rank` after a stall.
 fn is_eviction_of(failure: &RankFailure, rank: usize) -> bool {
-    failure.rank == rank && failure.cause.starts_with(NO_PROGRESS)
+    failure.rank == rank && Cause::NoProgress.explains(failure)
 }
 
 /// The time without a heartbeat after which a peer counts as failed.
@@ -134,10 +134,6 @@ pub(crate) struct DetectorState {
     heartbeat_waker: UnixStream,
     /// Wakes the rank's thread.
     rank_waker: UnixStream,
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Creates a non-blocking socket pair. Calling [`wake`] on one end wakes a thread that polls the other.
@@ -312,7 +308,7 @@ impl AbortPolicy {
         let is_recoverable = match failure.status {
             _ if is_eviction_of(failure, rank) => false,
             RankFailure::GONE => {
-                failure.rank > 0 || self.has_failover || failure.cause.starts_with(detector::NO_HEARTBEAT)
+                failure.rank > 0 || self.has_failover || Cause::NoHeartbeat.explains(failure)
             }
             RankFailure::DEPOSED => self.has_failover,
             status => status == RankFailure::JOINING,
@@ -372,8 +368,8 @@ impl HeartbeatThread {
     pub(crate) fn evict(&self, rank: usize, timeout: Duration) -> bool {
         let is_replaceable = self.first_replaceable_rank.is_some_and(|first| rank >= first);
         if is_replaceable {
-            let seconds = timeout.as_secs_f64();
-            self.shared.suspect(rank, format!("{NO_PROGRESS} {seconds} s while other ranks waited for it"));
+            let (cause, seconds) = (Cause::NoProgress.text(), timeout.as_secs_f64());
+            self.shared.suspect(rank, format!("{cause} {seconds} s while other ranks waited for it"));
         }
         is_replaceable
     }

@@ -10,11 +10,10 @@
 //! position in the current generation. The rendezvous and the pipeline leader both keep their workers here.
 
 use crate::Time;
-use crate::time::unix_time;
+use dunlin_os::process::nonce;
 use ring::digest::{SHA256, digest};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
-use std::hash::{BuildHasher, RandomState};
 use std::time::Duration;
 
 /// The identity of one run of a process. A process that restarts at the same address gets a new one.
@@ -24,13 +23,7 @@ pub struct NodeId(u128);
 impl NodeId {
     /// Returns an ID that no other node has.
     pub fn random() -> NodeId {
-        // A forked process inherits the keys of `RandomState`, but not the process ID.
-        NodeId::from_name(&format!(
-            "{} {} {}",
-            RandomState::new().hash_one(()),
-            std::process::id(),
-            unix_time()
-        ))
+        NodeId(u128::from(nonce()) << 64 | u128::from(nonce()))
     }
 
     /// Returns the ID of the node with the unique `name`, such as the name of its [`Endpoint`](crate::Endpoint).

@@ -15,7 +15,6 @@ mod policy;
 pub use crate::election::{Election, Leader};
 pub use crate::failure_detector::FailureDetector;
 pub use crate::membership::{Generation, Membership, NodeId, Quorum};
-pub(crate) use policy::{CLOSED_BEFORE_WELCOME, LEADER_EXITED};
 pub use policy::{Interruption, RecoveryPolicy, Role};
 
 use crate::{Error, Result};
@@ -85,7 +84,7 @@ impl<G: Group> Session<G> {
     pub fn recover<W: Workload<G>>(&mut self, mut error: Error, workload: &mut W) -> Result<W::Output> {
         loop {
             let Some(role) = self.group.role() else { return Err(self.policy.explain(error)) };
-            let Some(interruption) = self.policy.decide(&error, role, workload.progress()) else {
+            let Some(interruption) = self.policy.decide(&error, role, || workload.progress()) else {
                 return Err(self.policy.explain(error));
             };
             if !workload.suspend(&interruption) {

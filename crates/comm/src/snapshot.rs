@@ -1,7 +1,8 @@
 //! Snapshots: each rank publishes a buffer that its peers can read while it keeps computing.
 
 use crate::{Buffer, Channel, Comm, Message, Outbox, Result, Service};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use dunlin_os::sync::lock;
+use std::sync::{Arc, Mutex, MutexGuard};
 
 /// First byte of a snapshot request. No message to another service may start with it.
 const REQUEST_TAG: u8 = 0xfe;
@@ -37,7 +38,7 @@ impl SnapshotSlot {
     }
 
     fn lock(&self) -> MutexGuard<'_, Snapshot> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0)
     }
 
     /// Replaces the published buffer with `snapshot`, whose version is `version`. Reads in progress still

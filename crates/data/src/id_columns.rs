@@ -12,9 +12,10 @@ use arrow_array::cast::AsArray;
 use arrow_array::{Array, downcast_integer_array};
 use arrow_schema::DataType;
 use dunlin_error::{Error, Result};
+use dunlin_os::sync::lock;
 use dunlin_text::{Dialect, FieldSplitter};
 use std::collections::VecDeque;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 
 /// The number of bytes at which the buffer of recorded rows is moved to the scratch file.
 const CHUNK_BYTES: usize = 1 << 20;
@@ -114,7 +115,7 @@ impl IdColumns {
     pub(crate) fn record(&self, dialect: &Dialect) -> Result<IdRecorder<'_>> {
         let header: Vec<&str> = dialect.names.iter().map(String::as_str).collect();
         let positions = self.positions(&header, dialect.width.max(header.len()))?;
-        let mut spool = self.spool.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut spool = lock(&self.spool);
         *spool = Some(Spool {
             file: self.file.clone(),
             names: self.output_names(&header, &positions),
@@ -128,7 +129,7 @@ impl IdColumns {
     /// # Errors
     /// Returns [`Error::Usage`] if `source` is not a table or lacks a column.
     pub fn finish(self, source: &str, rows: usize, dropped: &[u64]) -> Result<IdRows> {
-        let recorded = self.spool.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let recorded = lock(&self.spool).take();
         let (spool, is_integer) = match recorded {
             Some(spool) => (spool, vec![false; self.names.len()]),
             None => self.read_columnar(source)?,

@@ -10,7 +10,8 @@ use super::scratch_file::Scratch;
 use super::splits::Inputs;
 use super::{Block, Data, LoadedData, Notes, Pairing, ReadOptions, Reader};
 use dunlin_error::{Error, Result};
-use std::sync::{Arc, Mutex, PoisonError};
+use dunlin_os::sync::lock;
+use std::sync::{Arc, Mutex};
 
 /// The destination to which a reader spills its blocks; see [`ReadOptions::shelf`].
 #[derive(Clone, Debug)]
@@ -33,13 +34,13 @@ impl SpillTarget {
     /// Spills a finished block to `target` and returns its stub. Without a target, returns the block unchanged.
     pub(crate) fn store(target: Option<&SpillTarget>, block: Block) -> Result<Block> {
         let Some(target) = target else { return Ok(block) };
-        target.blocks.lock().unwrap_or_else(PoisonError::into_inner).push(&block)?;
+        lock(&target.blocks).push(&block)?;
         Ok(block.to_stub())
     }
 
     /// Returns the blocks that were spilled so far.
     pub(crate) fn blocks(&self) -> BlockStore {
-        self.blocks.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        lock(&self.blocks).clone()
     }
 }
 

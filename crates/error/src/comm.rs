@@ -125,6 +125,11 @@ impl Error {
         Error::Failed { status: RankFailure::DEPOSED, text: text.into() }
     }
 
+    /// Returns whether another leader has taken over.
+    pub fn is_deposed(&self) -> bool {
+        self.status() == RankFailure::DEPOSED
+    }
+
     /// Returns a function that wraps an I/O error in [`Error::Io`], with `what` as the attempted operation.
     pub fn io(what: impl Into<String>) -> impl FnOnce(std::io::Error) -> Error {
         let what = what.into();

@@ -58,6 +58,11 @@ impl Error {
             Error::Io { .. } | Error::Damaged(_) => 1,
         }
     }
+
+    /// Returns whether another leader has taken over.
+    pub fn is_deposed(&self) -> bool {
+        matches!(self, Error::Comm(error) if error.is_deposed())
+    }
 }
 
 impl From<Error> for comm::Error {

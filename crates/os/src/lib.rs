@@ -6,5 +6,6 @@
 pub mod fs;
 pub mod memory;
 pub mod process;
+pub mod sync;
 pub mod temp_dir;
 pub mod time;

@@ -1,12 +1,20 @@
 //! Process identity, liveness and signals.
 
+use crate::time::unix_time;
 use rustix::io::Errno;
 use rustix::process::{Pid, Signal, test_kill_process};
+use std::hash::{BuildHasher, RandomState};
 use std::io;
 
 /// Returns the name of this host.
 pub fn host_name() -> String {
     rustix::system::uname().nodename().to_string_lossy().into_owned()
+}
+
+/// Returns a random number that no other thread, process or host is likely to get. It is not a secret.
+pub fn nonce() -> u64 {
+    // A forked child inherits the keys of the hasher.
+    RandomState::new().hash_one((std::process::id(), unix_time().to_bits()))
 }
 
 /// Returns whether no process with this ID exists on this host. A zombie still exists.

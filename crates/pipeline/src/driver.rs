@@ -16,7 +16,7 @@ use crate::planner::Planner;
 use crate::protocol::{CHANNEL, Envelope, Machine, PipelineMessage};
 use crate::worker::Worker;
 use dunlin_comm::time::Clock;
-use dunlin_comm::{Endpoint, EndpointEvent, Error, Hosts, Message, RankFailure, Result};
+use dunlin_comm::{Endpoint, EndpointEvent, Hosts, Message, RankFailure, Result};
 use recorder::Recorder;
 pub use stall::StallReporter;
 use std::path::PathBuf;
@@ -162,7 +162,8 @@ pub fn run_leader(
         // The workers of a deposed leader wait for its successor, if they can find it through an election.
         let deposed_status = if config.terms.name.is_some() { RankFailure::GONE } else { 2 };
         node.leader.outbox.clear(); // It may announce a commit that was not recorded.
-        node.leader.fail(&error.to_string(), if is_deposed(error) { deposed_status } else { error.status() });
+        node.leader
+            .fail(&error.to_string(), if error.is_deposed() { deposed_status } else { error.status() });
         send_all(endpoint.as_ref(), &mut node.leader.outbox);
         for event in std::mem::take(&mut node.leader.events) {
             let _ = recorder.write(hooks, event); // Writing the ledger may be what failed.
@@ -191,10 +192,6 @@ pub fn run_leader(
     };
     let wrapped_up = wrap_up();
     outcome.and_then(|steps| wrapped_up.map(|()| Some(steps)))
-}
-
-fn is_deposed(error: &Error) -> bool {
-    error.status() == RankFailure::DEPOSED
 }
 
 /// Runs one iteration of the leader's loop: control requests, timers, one forward or backward pass, and
@@ -260,7 +257,7 @@ fn checkpoint_if_due(
 fn checkpoint_event(result: Result<Option<(u64, f64)>>, remedy: &str) -> Result<Option<Event>> {
     match result {
         Ok(completed_write) => Ok(completed_write.map(|(step, seconds)| Event::Saved { step, seconds })),
-        Err(error) if is_deposed(&error) => Err(error),
+        Err(error) if error.is_deposed() => Err(error),
         Err(error) => {
             Ok(Some(Event::Remark { text: format!("failed to save a checkpoint{remedy}: {error}") }))
         }

@@ -64,7 +64,7 @@ impl AdmissionController {
         *on_join_request = on_join_request.and(Some(|| ()));
         let has_failover = hosts.chair.is_some();
         if has_failover {
-            control.enable_failover();
+            control.allow_resignation();
         }
         Some(AdmissionController {
             hosts: hosts.clone(),

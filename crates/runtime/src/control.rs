@@ -15,10 +15,11 @@ use dunlin::comm::RendezvousStatus;
 use dunlin::run::Run;
 use dunlin::train::{INTERRUPTED, JOINING, Source};
 use dunlin::{Error, Result};
+use dunlin_os::sync::lock;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 
 /// The handle of the run that this process started last.
 static CURRENT_CONTROL: Mutex<Option<Arc<RunControl>>> = Mutex::new(None);
@@ -29,14 +30,14 @@ pub(crate) struct RunControl {
     pub(crate) timeouts: Timeouts,
     /// Whether this process can leave while the run continues.
     can_drain: AtomicBool,
-    /// Whether another node can take over as the leader.
-    has_failover: AtomicBool,
+    /// Whether any process of the run can be elected as its leader.
+    has_election: AtomicBool,
+    /// Whether this process can leave even as the leader.
+    can_resign: AtomicBool,
     /// Whether this process was asked to leave the run.
     is_draining: AtomicBool,
     /// Whether the run ended because some rank was asked to stop.
     was_interrupted: AtomicBool,
-    /// Whether the election has shown that this process will never find a leader.
-    is_rendezvous_canceled: AtomicBool,
     /// The run directory that this process claimed. It claims the directory again after a failure.
     claimed_directory: OnceLock<PathBuf>,
     recovery_state: Mutex<Option<Arc<Source>>>,
@@ -56,10 +57,6 @@ pub(crate) struct ValidationState {
     pub(crate) loading_mode: Option<LoadingMode>,
     /// The error to exit with if this process was rejected from a run that continues.
     pub(crate) rejection: Option<Error>,
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl RunControl {
@@ -92,14 +89,24 @@ impl RunControl {
     }
 
     /// Makes every stop signal except Ctrl-C drain only this process, even on rank 0.
-    pub(crate) fn enable_failover(&self) {
-        self.has_failover.store(true, Ordering::Relaxed);
+    pub(crate) fn allow_resignation(&self) {
+        self.can_resign.store(true, Ordering::Relaxed);
+    }
+
+    /// Records that this process takes part in an election.
+    pub(crate) fn enter_election(&self) {
+        self.has_election.store(true, Ordering::Relaxed);
+    }
+
+    /// Returns whether any process of the run can be elected as its leader.
+    pub(crate) fn has_election(&self) -> bool {
+        self.has_election.load(Ordering::Relaxed)
     }
 
     /// Returns whether a stop signal should drain this process instead of stopping the run.
     pub(crate) fn should_drain(&self, is_ctrl_c: bool) -> bool {
         let can_fail_over =
-            !is_ctrl_c && self.has_failover.load(Ordering::Relaxed) && !INTERRUPTED.load(Ordering::Relaxed);
+            !is_ctrl_c && self.can_resign.load(Ordering::Relaxed) && !INTERRUPTED.load(Ordering::Relaxed);
         self.can_drain.load(Ordering::Relaxed) || can_fail_over || self.is_draining()
     }
 
@@ -157,16 +164,8 @@ impl RunControl {
         lock(&self.validation)
     }
 
-    /// Aborts the current rendezvous and any later one.
-    pub(crate) fn cancel_rendezvous(&self) {
-        self.is_rendezvous_canceled.store(true, Ordering::Relaxed);
-    }
-
     /// Logs the `status` of a rendezvous in progress, and returns whether to abort it.
     pub(crate) fn poll_rendezvous(&self, status: RendezvousStatus) -> bool {
-        if self.is_rendezvous_canceled.load(Ordering::Relaxed) {
-            return true;
-        }
         lock(&self.rendezvous_log).update(status, self.timeouts.rendezvous_log_delay);
         self.stop_requested()
     }

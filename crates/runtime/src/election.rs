@@ -21,7 +21,7 @@ pub(crate) mod storage;
 #[cfg(test)]
 mod tests;
 
-pub(crate) use address::{ADVERTISE_VARIABLE, DEFAULT_PORT, connect};
+pub(crate) use address::{ADVERTISE_VARIABLE, DEFAULT_PORT};
 pub use coordinator::Coordinator;
 pub(crate) use elector::{Elector, Verdict};
 pub(crate) use leader_file::LeaderFile;

@@ -16,7 +16,7 @@ use dunlin::table::Params;
 use dunlin::train::Source;
 use dunlin::{Error, Result, checkpoint};
 use dunlin_os::temp_dir::TempDir;
-use dunlin_store::{EventFile, RunWriter, Staged, Store, is_deposed};
+use dunlin_store::{EventFile, RunWriter, Staged, Store};
 use std::path::{Path, PathBuf};
 
 const EVENTS: &str = "events.jsonl";
@@ -86,7 +86,7 @@ impl RunDir {
         previous: Option<&RunWriter>,
     ) -> Result<RunDir> {
         let (store, fingerprint) = (Store::open(path)?, source.fingerprint().to_string());
-        previous.filter(|_| !has_election(run)).map_or(Ok(()), RunWriter::check)?;
+        previous.filter(|_| !control.has_election()).map_or(Ok(()), RunWriter::check)?;
         let (events, had_previous_run) = lock::acquire(&store, run, &fingerprint, control)
             .map_err(|error| invalid_out_dir(path, error))?;
         Ok(RunDir {
@@ -130,7 +130,7 @@ impl RunDir {
         let flushed = if matches!(event, Event::Ended { .. }) { self.events.flush() } else { Ok(()) };
         // A logging failure must not stop training. A deposed leader stops at its next check or commit.
         if let Err(error) = metadata_written.and(appended).and(flushed)
-            && !is_deposed(&error)
+            && !error.is_deposed()
             && self.check().is_ok()
             && !std::mem::replace(&mut self.write_error_logged, true)
         {
@@ -201,13 +201,8 @@ impl RunDir {
         if error.status() != 1 {
             return error;
         }
-        self.check().err().filter(is_deposed).unwrap_or(error)
+        self.check().err().filter(Error::is_deposed).unwrap_or(error)
     }
-}
-
-/// Returns whether any process of `run` can be elected as its leader.
-fn has_election(run: &Run) -> bool {
-    run.cluster == "join"
 }
 
 /// Returns whether the directory `out` contains a run. A directory that cannot be read counts as containing one, so

@@ -30,6 +30,7 @@ use dunlin::table::Params;
 use dunlin::train::staging::stage_inputs;
 use dunlin::train::{INTERRUPTED, Observer, Source};
 use dunlin::{Error, Result};
+use dunlin_os::sync::lock;
 use dunlin_os::temp_dir::TempDir;
 use dunlin_store::RunWriter;
 use input::{Loader, resumed_fingerprint};
@@ -38,7 +39,7 @@ use recovery::TrainingRun;
 use serde::{Deserialize, Serialize};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use validation::Validation;
 
 /// The output that a training job prints.
@@ -183,7 +184,7 @@ impl TrainJob {
 
     fn notify_admission(&self, action: impl FnOnce(&mut AdmissionController)) {
         if let Some(controller) = &self.admission {
-            action(&mut controller.lock().unwrap_or_else(PoisonError::into_inner));
+            action(&mut lock(controller));
         }
     }
 
@@ -242,7 +243,7 @@ impl TrainJob {
 
     /// Opens the run directory on rank 0. Also returns the warning for the case that training starts from scratch.
     fn open_run_dir(&self, out: &Path, run: &Run, source: &Source) -> Result<(RunDir, Option<String>)> {
-        let mut previous = self.run_writer.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut previous = lock(&self.run_writer);
         let run_dir = RunDir::open(out, run, source, &self.control, previous.as_ref())?;
         // A leader that remains has already logged the point from which it recovers.
         let was_leader = previous.replace(run_dir.writer().clone()).is_some();
@@ -307,7 +308,9 @@ impl TrainJob {
             Some(validation) => validation.reject(comm, error),
             None => error,
         };
-        if let Some(warning) = check_shared(comm, &run, run_dir.as_ref(), reject)? {
+        if let Some(warning) =
+            check_shared(comm, &run, run_dir.as_ref(), self.control.has_election(), reject)?
+        {
             log_line(&format!("dunlin: warning: {warning}"));
         }
         let mut observer = EventSink {
@@ -373,7 +376,7 @@ impl Observer for EventSink {
         self.console.iter_mut().for_each(|console| console.print_event(event));
         self.run_dir.iter_mut().for_each(|run_dir| run_dir.record_event(event));
         if let Some(controller) = &self.admission {
-            controller.lock().unwrap_or_else(PoisonError::into_inner).on_event(event);
+            lock(controller).on_event(event);
         }
         if let Event::Started { resumed_epochs: 0, resumed_clock: 0, .. } = event
             && let Some(text) = self.restart_warning.take()

@@ -7,12 +7,17 @@
 //! Records are never deleted, because a paused leader could then write at a freed position. A record that cannot be
 //! parsed occupies its position but has no effect.
 
-use crate::store::Storage;
-use dunlin_error::comm::{self, RankFailure};
-use dunlin_error::{Error, Result};
+use crate::ProcessLocal;
+use crate::store::{Storage, Store};
+use dunlin_error::{Error, Result, comm};
+use dunlin_os::process::{host_name, nonce};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
 use std::marker::PhantomData;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 /// The directory of the records.
 pub(crate) const DIRECTORY: &str = "commits";
@@ -21,10 +26,8 @@ const FORMAT: u32 = 1;
 /// The maximum number of positions that one takeover tries while other nodes keep appending.
 const MAX_TAKEOVER_ATTEMPTS: usize = 1000;
 
-/// Returns whether `error` means that another leader has taken over.
-pub fn is_deposed(error: &Error) -> bool {
-    error.status() == RankFailure::DEPOSED
-}
+/// The last end that this process has seen of each log in a bucket.
+static END_HINTS: ProcessLocal<BTreeMap<PathBuf, Arc<AtomicU64>>> = ProcessLocal::new();
 
 /// A record of a [`CommitLog`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -53,6 +56,8 @@ pub struct CommitLog<S, T = String> {
     storage: S,
     /// The highest position that is known to be occupied.
     end: u64,
+    /// The end that some view of this log saw last. It is verified before use, because the log may have been deleted.
+    end_hint: Arc<AtomicU64>,
     leadership: Option<Leadership>,
     payload: PhantomData<fn(T) -> T>,
 }
@@ -65,10 +70,22 @@ struct Leadership {
     position: u64,
 }
 
+impl<T: Serialize + DeserializeOwned> CommitLog<Store, T> {
+    /// Works like [`CommitLog::new`]. In a bucket, the search for the end starts where this process last saw it, so that
+    /// a recovery takes no longer late in a run.
+    pub(crate) fn in_store(store: &Store) -> CommitLog<Store, T> {
+        let mut log = CommitLog::new(store.clone());
+        if store.local_dir().is_none() {
+            log.end_hint = END_HINTS.lock().entry(store.location().into()).or_default().clone();
+        }
+        log
+    }
+}
+
 impl<S: Storage, T: Serialize + DeserializeOwned> CommitLog<S, T> {
     /// Returns the log under `commits/` in `storage`, without reading it.
     pub fn new(storage: S) -> CommitLog<S, T> {
-        CommitLog { storage, end: 0, leadership: None, payload: PhantomData }
+        CommitLog { storage, end: 0, end_hint: Arc::default(), leadership: None, payload: PhantomData }
     }
 
     /// Returns the term of this node's latest takeover, which may have been superseded.
@@ -82,6 +99,10 @@ impl<S: Storage, T: Serialize + DeserializeOwned> CommitLog<S, T> {
     /// # Errors
     /// Returns the errors of the storage.
     pub fn end(&mut self) -> Result<u64> {
+        let hint = self.end_hint.load(Ordering::Relaxed);
+        if hint > self.end {
+            self.probe(hint - self.end)?;
+        }
         let mut step = 1;
         while self.probe(step)? {
             step = step.saturating_mul(2);
@@ -90,6 +111,7 @@ impl<S: Storage, T: Serialize + DeserializeOwned> CommitLog<S, T> {
             step /= 2;
             self.probe(step)?;
         }
+        self.end_hint.store(self.end, Ordering::Relaxed);
         Ok(self.end)
     }
 
@@ -150,7 +172,7 @@ impl<S: Storage, T: Serialize + DeserializeOwned> CommitLog<S, T> {
     /// returns the takeover.
     ///
     /// # Errors
-    /// Returns the errors of [`CommitLog::read`], or a [deposed](is_deposed) error if others keep winning the race.
+    /// Returns the errors of [`CommitLog::read`], or a [deposed](Error::is_deposed) error if others keep winning the race.
     pub fn take_over_with(
         &mut self,
         node: &str,
@@ -192,7 +214,7 @@ impl<S: Storage, T: Serialize + DeserializeOwned> CommitLog<S, T> {
     /// at most once.
     ///
     /// # Errors
-    /// Returns a [deposed](is_deposed) error if another node has taken over, or the errors of the storage.
+    /// Returns a [deposed](Error::is_deposed) error if another node has taken over, or the errors of the storage.
     pub fn append(&mut self, payload: &T) -> Result<u64> {
         loop {
             let mut leadership = self.leadership()?.clone();
@@ -242,6 +264,7 @@ impl<S: Storage, T: Serialize + DeserializeOwned> CommitLog<S, T> {
             }
         };
         self.end = self.end.max(position);
+        self.end_hint.fetch_max(position, Ordering::Relaxed);
         Ok(occupant)
     }
 
@@ -256,6 +279,11 @@ impl<S: Storage, T: Serialize + DeserializeOwned> CommitLog<S, T> {
             format!("another leader{successor} has taken over the run, so this one stops writing to it");
         Err(comm::Error::deposed(text).into())
     }
+}
+
+/// Returns the node name for one takeover by this process.
+pub(crate) fn unique_node() -> String {
+    format!("process {} on {}, {:016x}", std::process::id(), host_name(), nonce())
 }
 
 /// Returns whether `name` is the file name of a record.

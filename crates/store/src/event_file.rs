@@ -3,9 +3,9 @@
 mod local;
 mod segments;
 
-use crate::process_local::lock;
 use crate::store::{Storage, Store};
 use dunlin_error::Result;
+use dunlin_os::sync::lock;
 use local::LockedFile;
 use segments::Uploader;
 use std::sync::Mutex;
@@ -101,7 +101,7 @@ impl EventFile {
     /// upload.
     ///
     /// # Errors
-    /// Returns a [deposed](crate::is_deposed) error after a takeover, or an I/O error if a local file was deleted.
+    /// Returns a [deposed](dunlin_error::Error::is_deposed) error after a takeover, or an I/O error if a local file was deleted.
     pub fn check(&self) -> Result<()> {
         match &self.0 {
             Backend::Local(file) => lock(file).check(),

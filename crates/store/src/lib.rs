@@ -29,7 +29,7 @@
 //! # Ok::<(), dunlin_error::Error>(())
 //! ```
 //!
-//! A leader that has been fenced gets an error for which [`is_deposed`] is true.
+//! A leader that has been fenced gets an error for which [`Error::is_deposed`](dunlin_error::Error::is_deposed) is true.
 
 pub mod bucket;
 mod commit_log;
@@ -39,12 +39,11 @@ mod run;
 mod store;
 #[cfg(test)]
 mod tests;
-mod unique;
 
 pub use bucket::is_url;
 #[cfg(any(test, feature = "mock"))]
 pub use bucket::mock;
-pub use commit_log::{CommitLog, Record, is_deposed};
+pub use commit_log::{CommitLog, Record};
 pub use event_file::EventFile;
 pub use process_local::ProcessLocal;
 pub use run::{Checkpoint, RunReader, RunWriter, Series, Staged, Takeover};

@@ -1,6 +1,7 @@
 //! Global state that a forked process does not inherit.
 
-use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
+use dunlin_os::sync::lock;
+use std::sync::{Mutex, MutexGuard, OnceLock};
 
 /// A value of which each process has its own. A forked child must use neither the connections of its parent nor a
 /// lock that another thread held during the fork.
@@ -27,9 +28,4 @@ impl<T: Default> ProcessLocal<T> {
             self.0.get_or_init(|| Box::new(Slot { process, value: Mutex::default(), child: Self::new() }));
         if slot.process == process { lock(&slot.value) } else { slot.child.lock() }
     }
-}
-
-/// Locks `mutex`, even if a thread panicked while holding it.
-pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -121,14 +121,16 @@ fn open_log(store: &Store) -> Result<(RunLog, Published)> {
             "{directory}: a run needs this name for its commit log; rename the file"
         )));
     }
-    let mut log = RunLog::new(store.clone());
+    let mut log = RunLog::in_store(store);
     let has_records = || directory.list("").map(|names| names.iter().any(|name| commit_log::is_record(name)));
-    // The second search finds a first record that was written during the listing.
-    if log.end()? == 0 && has_records()? && log.end()? == 0 {
-        return Err(Error::Damaged(format!(
-            "{directory}: the first records are missing; restore them, and exempt the run from any rule that expires old files"
-        )));
+    let mut tail = log.tail()?;
+    if log.next_position() == 1 && has_records()? {
+        tail = log.tail()?; // The first record may have been written during the listing.
+        if log.next_position() == 1 {
+            return Err(Error::Damaged(format!(
+                "{directory}: the first records are missing; restore them, and exempt the run from any rule that expires old files"
+            )));
+        }
     }
-    let published = log.tail()?.map(|record| record.payload).unwrap_or_default();
-    Ok((log, published))
+    Ok((log, tail.map(|record| record.payload).unwrap_or_default()))
 }

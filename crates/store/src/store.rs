@@ -204,7 +204,7 @@ impl Store {
     /// # Errors
     /// Returns [`Error::Usage`] if the store ignores the condition, or the error of a request.
     pub fn check_conditional_writes(&self) -> Result<()> {
-        let key = format!("{PROBE_PREFIX}{}", crate::unique::nonce());
+        let key = format!("{PROBE_PREFIX}{:016x}", dunlin_os::process::nonce());
         self.create(&key, b"1")?;
         let is_honored = !self.create(&key, b"2")? && self.get(&key)?.is_some_and(|bytes| bytes == b"1");
         self.delete(&key)?;

@@ -2,6 +2,7 @@
 
 use crate::mock::{Fault, MockStore, SECRET};
 use crate::*;
+use dunlin_error::Error;
 use dunlin_os::temp_dir::TempDir;
 
 const SERIES: Series = Series::new("saved", "step-");
@@ -125,7 +126,7 @@ fn the_log_has_one_winner_per_position_and_a_cheap_tail() {
     assert_eq!(second.take_over("second").unwrap(), 102);
     first.tail().unwrap();
     assert!(
-        is_deposed(&first.append(&"late".into()).unwrap_err()) && is_deposed(&first.check().unwrap_err())
+        first.append(&"late".into()).unwrap_err().is_deposed() && first.check().unwrap_err().is_deposed()
     );
     store.put("commits/0000000103.json", b"{\"format\": 2}").unwrap();
     assert!(reader.tail().unwrap_err().to_string().contains("use a newer version"));
@@ -165,7 +166,10 @@ fn a_deposed_leader_cannot_commit() {
             old.remove("model.json"),
             old.discard_checkpoint("step-2", None),
         ];
-        assert!(attempts.iter().all(|attempt| attempt.as_ref().is_err_and(is_deposed)), "{attempts:?}");
+        assert!(
+            attempts.iter().all(|attempt| attempt.as_ref().is_err_and(Error::is_deposed)),
+            "{attempts:?}"
+        );
         assert_eq!(checkpoints(store), ["step-1 old", "step-2 new"]);
         assert_eq!(RunReader::open(store.location()).unwrap().get("model.json").unwrap().unwrap(), b"new");
         new.commit(in_progress).unwrap();
@@ -182,8 +186,8 @@ fn a_superseded_writer_cannot_add_events() {
         old.append("discarded").and_then(|()| old.clear()).unwrap();
         old.append("one").and_then(|()| old.flush()).unwrap();
         let new = EventFile::take_over(store, "events").unwrap();
-        assert!(is_deposed(&old.append("late").and_then(|()| old.flush()).unwrap_err()));
-        assert!(is_deposed(&old.check().unwrap_err()));
+        assert!(old.append("late").and_then(|()| old.flush()).unwrap_err().is_deposed());
+        assert!(old.check().unwrap_err().is_deposed());
         assert!(store.local_dir().is_none() || EventFile::open(store, "events").unwrap().is_none());
         new.append("two").unwrap();
         drop((old, new));
@@ -203,4 +207,21 @@ fn segments_are_stored_once_and_merged() {
     mock.state().requests.clear();
     assert_eq!(events(&store), (0..65).map(|line| format!("{line}\n")).collect::<String>());
     assert!(mock.state().requests.len() < 25);
+}
+
+#[test]
+fn reopening_a_run_takes_no_more_requests_as_its_log_grows() {
+    let (mock, store) = bucket("s3");
+    let writer = RunWriter::take_over(&store, SERIES).unwrap();
+    let requests_after = |records: usize| {
+        (0..records).for_each(|_| writer.remove("absent").unwrap());
+        let before = mock.state().requests.len();
+        RunReader::open(store.location()).unwrap();
+        mock.state().requests.len() - before
+    };
+    assert_eq!(requests_after(1), requests_after(40));
+
+    // The remembered end belongs to the deleted run.
+    store.delete_all("").unwrap();
+    assert_eq!(RunWriter::take_over(&store, SERIES).unwrap().term(), 1);
 }

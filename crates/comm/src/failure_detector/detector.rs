@@ -1,11 +1,9 @@
 //! Decides which peers have missed their heartbeats, as a state machine without sockets or clocks.
 
 use crate::Time;
+use crate::error::Cause;
 use std::collections::BTreeMap;
 use std::time::Duration;
-
-/// The start of the cause of a failure that was detected by a timeout. Such a peer may still be alive.
-pub(crate) const NO_HEARTBEAT: &str = "no heartbeat for";
 
 /// The time since each peer `K` was last heard from.
 ///
@@ -48,7 +46,9 @@ impl<K: Ord> FailureDetector<K> {
         self.advance(now);
         let (running_time, timeout) = (self.running_time, self.timeout);
         let expired = self.last_heartbeats.extract_if(.., |_, last| running_time - *last >= timeout);
-        expired.map(|(peer, _)| (peer, format!("{NO_HEARTBEAT} {:.1} s", timeout.as_secs_f64()))).collect()
+        expired
+            .map(|(peer, _)| (peer, format!("{} {:.1} s", Cause::NoHeartbeat.text(), timeout.as_secs_f64())))
+            .collect()
     }
 
     fn advance(&mut self, now: Time) {

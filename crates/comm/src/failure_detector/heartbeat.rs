@@ -1,16 +1,16 @@
 //! The background thread that sends heartbeats, detects failed peers and reports them to the *rank's thread*,
 //! which runs the job. The parent module describes the protocol.
 
-use super::detector::NO_HEARTBEAT;
 use super::{
     AbortPolicy, DetectorState, EVICTION_HANDLER, FATAL_FAILURE_TIMEOUT, FailureDetector, HeartbeatTimeout,
-    Request, drain_waker, is_eviction_of, lock, print_error,
+    Request, drain_waker, is_eviction_of, print_error,
 };
 use crate::connection::{Connection, ReadOutcome, ReceivePool, control_frame, wait};
-use crate::error::unreported_failure;
+use crate::error::{Cause, unreported_failure};
 use crate::progress::{Activity, RankProgress, truncate};
 use crate::wire::{Frame, Kind};
 use crate::{Error, RankFailure, Time};
+use dunlin_os::sync::lock;
 use rustix::event::{PollFd, PollFlags};
 use serde::{Deserialize, Serialize};
 use std::collections::VecDeque;
@@ -266,7 +266,7 @@ impl HeartbeatMonitor {
                 // Rank 0 was paused, and the peer is already reconnecting. No rank has failed.
                 Ok(failure)
                     if failure.rank == 0
-                        && failure.cause.starts_with(NO_HEARTBEAT)
+                        && Cause::NoHeartbeat.explains(&failure)
                         && self.abort_policy.recovers() =>
                 {
                     self.confirm_failure(RankFailure { status: RankFailure::JOINING, ..failure }, now)

@@ -10,9 +10,10 @@ use crate::time::Clock;
 use crate::wire::Frame;
 use crate::{Activity, Error, RankFailure, RankProgress, Result, Time};
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, unbounded};
+use dunlin_os::sync::lock;
 use std::ops::ControlFlow::{self, Break, Continue};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 /// An item in a rank's mailbox.
@@ -41,7 +42,7 @@ impl SharedProgress {
             (false, true) => Activity::Waits,
             (false, false) => Activity::Works,
         };
-        let last_status = self.status.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let last_status = lock(&self.status).clone();
         let last_progress = Time(self.last_progress_nanos.load(Relaxed));
         RankProgress {
             rank,
@@ -82,20 +83,15 @@ impl Hub {
 
     /// Records the failure of `rank` if it is the first, and wakes all ranks.
     pub fn record_failure(&self, rank: usize, cause: String, status: u8) {
-        let last_status = self.ranks[rank].status.lock().unwrap_or_else(PoisonError::into_inner).clone();
-        self.failure.lock().unwrap_or_else(PoisonError::into_inner).get_or_insert(RankFailure {
-            rank,
-            cause,
-            held: last_status,
-            status,
-        });
+        let last_status = lock(&self.ranks[rank].status).clone();
+        lock(&self.failure).get_or_insert(RankFailure { rank, cause, held: last_status, status });
         for mailbox in &self.mailboxes {
             let _ = mailbox.send(MailboxItem::Failure); // Fails only if that rank has finished.
         }
     }
 
     fn check(&self) -> Result<()> {
-        match &*self.failure.lock().unwrap_or_else(PoisonError::into_inner) {
+        match &*lock(&self.failure) {
             Some(failure) => Err(Error::Lost(failure.clone())),
             None => Ok(()),
         }
@@ -220,7 +216,7 @@ impl Link for MemoryLink {
 
     fn describe(&mut self, text: &str) {
         self.record_progress();
-        let mut status = self.shared_progress().status.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut status = lock(&self.shared_progress().status);
         status.clear();
         status.push_str(text);
     }

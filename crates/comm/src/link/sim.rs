@@ -25,6 +25,7 @@ pub use world::Report;
 use super::{Link, Locality};
 use crate::wire::Frame;
 use crate::{RankFailure, RankProgress, Result, Time};
+use dunlin_os::sync::lock;
 use random::{Purpose, Rng};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -46,12 +47,12 @@ struct RunPermit {
 
 impl RunPermit {
     fn grant(&self) {
-        *self.is_granted.lock().unwrap_or_else(PoisonError::into_inner) = true;
+        *lock(&self.is_granted) = true;
         self.granted.notify_one();
     }
 
     fn wait(&self) {
-        let mut is_granted = self.is_granted.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut is_granted = lock(&self.is_granted);
         while !*is_granted {
             is_granted = self.granted.wait(is_granted).unwrap_or_else(PoisonError::into_inner);
         }
@@ -125,7 +126,7 @@ impl Hub {
     }
 
     fn world(&self) -> MutexGuard<'_, World> {
-        self.world.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.world)
     }
 
     fn switch_to(&self, next: Option<usize>) {

@@ -9,9 +9,10 @@ use crate::membership::NodeId;
 use crate::supervisor::{Driver, Exit, RestartPolicy};
 use crate::time::{Clock, Time};
 use crate::{Error, Result};
+use dunlin_os::sync::lock;
 use std::collections::BTreeSet;
 use std::process::{Child, Command, Stdio};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 /// How long children may take to print their errors and exit after a run.
@@ -46,7 +47,7 @@ impl std::fmt::Debug for Children {
 
 impl Children {
     fn lock(&self) -> MutexGuard<'_, ChildSet> {
-        self.set.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.set)
     }
 
     /// Takes the listener and token of the previous run. If there is no listener, kills all children and

@@ -20,6 +20,7 @@ use crate::session::{Group, Interruption, Role};
 use crate::time::sleep;
 use crate::{Buffer, Comm, Error, RankFailure, Result, tls};
 use addresses::bind_address;
+pub use addresses::{is_loopback_literal, probe};
 use std::net::{SocketAddr, TcpListener};
 use std::sync::Arc;
 use std::time::Duration;
@@ -138,9 +139,7 @@ impl Group for Hosts {
     }
 
     fn prepare_recovery(&self, interruption: &Interruption) {
-        let mut state = self.state().lock();
-        state.is_recovering = state.generation.is_some();
-        interruption.failure().into_iter().for_each(|failure| state.fail(failure.rank));
+        self.prepare_recovery_without(interruption.failure().map(|failure| failure.rank));
     }
 }
 
@@ -200,6 +199,13 @@ impl Hosts {
     /// Returns the last generation in which this process took part, if any.
     pub fn generation(&self) -> Option<Generation> {
         self.state().lock().generation
+    }
+
+    /// Prepares a recovery whose rendezvous does not wait for `ranks` of the last generation. They may join again.
+    pub fn prepare_recovery_without(&self, ranks: impl IntoIterator<Item = usize>) {
+        let mut state = self.state().lock();
+        state.is_recovering = state.generation.is_some();
+        ranks.into_iter().for_each(|rank| state.fail(rank));
     }
 
     /// Closes the leader's port and forgets its members, so that they elect another leader. Drop the communicator
@@ -437,18 +443,15 @@ impl Hosts {
         let LocalNode { identity, listener, leader, resolved } =
             self.prepare_local_node(name, deadline, &check)?;
         let rank = identity.rank;
-        let should_busy_poll = |addresses: &[String], local_address: &str| {
-            has_core_per_rank(self.count_local_ranks(&resolved, addresses, local_address))
-        };
         let mut abort_policy = AbortPolicy::new(recovers, |_| true);
         abort_policy.has_failover = self.has_failover();
         let local_address = identity.address.clone();
         let mut check_leader = dynamic::watch_leader(self.election(), &local_address, &leader);
-        if rank == 0 {
+        let (mut rendezvous, received_job) = if rank == 0 {
             let (job_bytes, heartbeat_timeout) = (job()?, HeartbeatTimeout(heartbeat_timeout));
             let min_ranks =
                 configured_min_ranks.unwrap_or(if self.generation().is_some() { 1 } else { size });
-            let rendezvous = Rendezvous::gather(
+            let mut rendezvous = Rendezvous::gather(
                 identity,
                 listener,
                 deadline,
@@ -460,37 +463,28 @@ impl Hosts {
                     check(RendezvousStatus::Others { here: joined.len() + 1, least: min_ranks, most: size })
                 },
             )?;
-            let join_policy =
+            rendezvous.join_policy =
                 Some(JoinPolicy { state: self.state().clone(), on_join_request, accepts_during_run: true });
-            return Ok((
-                Rendezvous {
-                    should_busy_poll: should_busy_poll(&rendezvous.addresses, &local_address),
-                    join_policy,
-                    ..rendezvous
-                },
-                None,
-            ));
-        }
-        let (rendezvous, welcome, bytes) =
-            Rendezvous::join(identity, listener, deadline, &leader.address, abort_policy, |is_full| {
-                check_leader()?;
-                check(if is_full == Some(true) {
-                    RendezvousStatus::Place
-                } else {
-                    RendezvousStatus::Beginning
-                })
-            })?;
-        self.state().lock().enter(&welcome);
-        if let Some(text) = self.host_list_conflict(&welcome.addresses, rank) {
-            return Err(rendezvous.fail(Error::Launch(text)));
-        }
-        Ok((
-            Rendezvous {
-                should_busy_poll: should_busy_poll(&rendezvous.addresses, &local_address),
-                ..rendezvous
-            },
-            Some(bytes),
-        ))
+            (rendezvous, None)
+        } else {
+            let (rendezvous, welcome, bytes) =
+                Rendezvous::join(identity, listener, deadline, &leader.address, abort_policy, |is_full| {
+                    check_leader()?;
+                    check(if is_full == Some(true) {
+                        RendezvousStatus::Place
+                    } else {
+                        RendezvousStatus::Beginning
+                    })
+                })?;
+            self.state().lock().enter(&welcome);
+            if let Some(text) = self.host_list_conflict(&welcome.addresses, rank) {
+                return Err(rendezvous.fail(Error::Launch(text)));
+            }
+            (rendezvous, Some(bytes))
+        };
+        rendezvous.should_busy_poll =
+            has_core_per_rank(self.count_local_ranks(&resolved, &rendezvous.addresses, &local_address));
+        Ok((rendezvous, received_job))
     }
 
     /// Describes a conflict between the local host list and the list `received` from rank 0, if there is one.

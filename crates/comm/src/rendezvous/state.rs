@@ -11,10 +11,11 @@ use crate::election::Election;
 use crate::membership::{Generation, Membership, NodeId, Quorum};
 use crate::time::Clock;
 use crate::{Error, Result};
+use dunlin_os::sync::lock;
 use std::collections::BTreeSet;
 use std::net::TcpStream;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::thread::JoinHandle;
 
 /// The member number of the leader.
@@ -47,7 +48,7 @@ pub struct SharedState(Arc<Mutex<NodeState>>);
 
 impl SharedState {
     pub(crate) fn lock(&self) -> MutexGuard<'_, NodeState> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0)
     }
 }
 

@@ -1,15 +1,11 @@
 //! Decides whether a process recovers from an error, as a state machine without sockets or clocks.
 
+use crate::error::Cause;
 use crate::{Error, RankFailure};
 
 /// The maximum number of consecutive restarts without progress. A recurring cause, such as running out of memory,
 /// will not resolve itself.
 const MAX_RESTARTS: usize = 5;
-
-/// The cause of a failure of rank 0 that is final, because its port refuses connections.
-pub(crate) const LEADER_EXITED: &str = "its process has exited";
-/// The cause of a failure of rank 0 that a process sees before it has joined a generation.
-pub(crate) const CLOSED_BEFORE_WELCOME: &str = "its connection closed before this process had joined";
 
 /// The reason why a generation ended before its work was done.
 #[derive(Clone, Debug, PartialEq)]
@@ -82,17 +78,22 @@ pub struct RecoveryPolicy {
 }
 
 impl RecoveryPolicy {
-    /// Returns the interruption to recover from after `error`, or `None` to give up. `progress` changes whenever the
-    /// work gets further.
+    /// Returns the interruption to recover from after `error`, or `None` to give up. The result of `progress` changes
+    /// whenever the work gets further. It may read from storage, so it is called only when needed.
     ///
     /// Only the leader limits the restarts, because workers may not see the checkpoints that show progress. Without
     /// an election, they keep reconnecting to the leader until it has exited.
-    pub fn decide(&mut self, error: &Error, role: Role, progress: u64) -> Option<Interruption> {
+    pub fn decide(
+        &mut self,
+        error: &Error,
+        role: Role,
+        progress: impl FnOnce() -> u64,
+    ) -> Option<Interruption> {
         let interruption = Interruption::of(error)?;
         let failure = match &interruption {
             Interruption::LeaderDeposed if !role.has_election => return None,
             Interruption::LeaderFailed(failure)
-                if !role.has_election && (role.is_leader || failure.cause == LEADER_EXITED) =>
+                if !role.has_election && (role.is_leader || Cause::LeaderExited.explains(failure)) =>
             {
                 return None;
             }
@@ -102,13 +103,14 @@ impl RecoveryPolicy {
                 return Some(interruption);
             }
         };
-        if failure.cause != CLOSED_BEFORE_WELCOME || self.root_cause.is_none() {
+        if !Cause::ClosedBeforeWelcome.explains(failure) || self.root_cause.is_none() {
             self.root_cause = Some(failure.clone());
         }
-        if std::mem::replace(&mut self.last_progress, progress) != progress {
-            self.failures = 0;
+        if role.is_leader && failure.rank > 0 {
+            let progress = progress();
+            let has_advanced = std::mem::replace(&mut self.last_progress, progress) != progress;
+            self.failures = if has_advanced { 1 } else { self.failures + 1 };
         }
-        self.failures += usize::from(role.is_leader && failure.rank > 0);
         (self.failures <= MAX_RESTARTS).then_some(interruption)
     }
 
@@ -119,9 +121,7 @@ impl RecoveryPolicy {
             Error::Lost(RankFailure { cause: format!("{}; {text}", failure.cause), ..failure.clone() })
         };
         match (&error, &self.root_cause) {
-            _ if error.status() == RankFailure::DEPOSED => {
-                Error::Failed { status: 2, text: error.to_string() }
-            }
+            _ if error.is_deposed() => Error::Failed { status: 2, text: error.to_string() },
             (Error::Lost(failure), _) if self.failures > MAX_RESTARTS => extend(
                 failure,
                 &format!(
@@ -129,7 +129,7 @@ impl RecoveryPolicy {
                      out of memory"
                 ),
             ),
-            (Error::Lost(failure), Some(root_cause)) if failure.cause == LEADER_EXITED => {
+            (Error::Lost(failure), Some(root_cause)) if Cause::LeaderExited.explains(failure) => {
                 match root_cause.rank {
                     0 => Error::Lost(root_cause.clone()),
                     _ => extend(root_cause, "rank 0 has exited too"),
@@ -157,7 +157,7 @@ mod tests {
 
     #[test]
     fn only_membership_changes_are_recovered_from() {
-        let recovers = |error: Error, role| RecoveryPolicy::default().decide(&error, role, 0).is_some();
+        let recovers = |error: Error, role| RecoveryPolicy::default().decide(&error, role, || 0).is_some();
         let with_status =
             |status| Error::Lost(RankFailure { status, ..unreported_failure(1, String::new()) });
         assert!(recovers(failure(1, "no heartbeat"), LEADER) && recovers(failure(0, "no heartbeat"), WORKER));
@@ -173,10 +173,10 @@ mod tests {
     #[test]
     fn failures_without_progress_exhaust_only_the_budget_of_the_leader() {
         let (mut policy, error) = (RecoveryPolicy::default(), failure(1, "killed"));
-        assert!((0..9).all(|_| policy.decide(&error, WORKER, 0).is_some()));
-        assert!((0..9).all(|progress| policy.decide(&error, LEADER, progress).is_some()));
+        assert!((0..9).all(|_| policy.decide(&error, WORKER, || 0).is_some()));
+        assert!((0..9).all(|progress| policy.decide(&error, LEADER, || progress).is_some()));
         assert_eq!(
-            (0..9).take_while(|_| policy.decide(&error, LEADER, 8).is_some()).count(),
+            (0..9).take_while(|_| policy.decide(&error, LEADER, || 8).is_some()).count(),
             MAX_RESTARTS - 1
         );
         assert!(policy.explain(error).to_string().contains("killed; giving up after 5 restarts"));
@@ -185,11 +185,11 @@ mod tests {
     #[test]
     fn failed_recovery_reports_the_original_failure() {
         let mut policy = RecoveryPolicy::default();
-        for cause in ["no heartbeat", CLOSED_BEFORE_WELCOME] {
-            assert!(policy.decide(&failure(0, cause), WORKER, 0).is_some());
+        for cause in ["no heartbeat", Cause::ClosedBeforeWelcome.text()] {
+            assert!(policy.decide(&failure(0, cause), WORKER, || 0).is_some());
         }
-        let exited = failure(0, LEADER_EXITED);
-        assert!(policy.decide(&exited, WORKER, 0).is_none());
+        let exited = failure(0, Cause::LeaderExited.text());
+        assert!(policy.decide(&exited, WORKER, || 0).is_none());
         assert_eq!(policy.explain(exited).to_string(), "rank 0 failed: no heartbeat");
         let timeout = policy.explain(Error::Launch("timed out".into()));
         assert_eq!(timeout.to_string(), "rank 0 failed: no heartbeat; recovery failed: timed out");

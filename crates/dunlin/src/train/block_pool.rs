@@ -21,10 +21,11 @@ use crate::placement::share;
 use crate::{Error, Result};
 pub(super) use block_file::{Header, write};
 use disk::OnDisk;
+use dunlin_os::sync::lock;
 use memory::InMemory;
 use std::ops::{ControlFlow, Range};
 use std::path::Path;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::Mutex;
 
 /// The bit of a block ID that marks validation blocks among a lane's held-out blocks.
 const VALIDATION: u32 = 1 << 31;
@@ -300,10 +301,6 @@ impl BlockPool {
             Backing::Disk(disk) => disk.release(),
         }
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 fn mixed_storage_error() -> Error {

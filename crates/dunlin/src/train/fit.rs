@@ -7,6 +7,7 @@ use crate::table::Params;
 use crate::train::{Observer, Source};
 use crate::{Error, Result};
 use dunlin_comm::Cluster;
+use dunlin_os::sync::lock;
 use std::sync::{Mutex, PoisonError};
 
 impl Model {
@@ -30,7 +31,7 @@ impl Model {
         let collector = Mutex::new(ModelCollector { model: self, run, on_event, trained: None });
         let outcomes = cluster.run_closure(|comm| match comm.rank() {
             0 => {
-                let mut collector = collector.lock().unwrap_or_else(PoisonError::into_inner);
+                let mut collector = lock(&collector);
                 Ok(self.train(run, source, comm, &mut *collector)?)
             }
             _ => Ok(self.train(run, source, comm, &mut ())?),

@@ -9,10 +9,11 @@
 use super::state::TrainingState;
 use crate::checkpoint::{self, Manifest, Position};
 use crate::run::Run;
+use dunlin_os::sync::lock;
 use dunlin_store::RunWriter;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 
 /// Set when the user interrupts the process. All ranks then end the run after their current clock.
 pub static INTERRUPTED: AtomicBool = AtomicBool::new(false);
@@ -72,7 +73,7 @@ struct SavedProgress {
 }
 
 fn phase() -> MutexGuard<'static, Phase> {
-    PHASE.lock().unwrap_or_else(PoisonError::into_inner)
+    lock(&PHASE)
 }
 
 /// Returns whether training has started in this process.

@@ -21,9 +21,10 @@ use crate::placement::Placement;
 use crate::run::Run;
 use crate::{Error, Result};
 use dunlin_comm::{Comm, RankFailure};
+use dunlin_os::sync::lock;
 pub(super) use replicas::{RecoveryPlan, ReplicaSnapshot};
 use std::ops::Range;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 
 /// The state that the last run preserved in its source.
 #[derive(Default)]
@@ -114,7 +115,7 @@ impl PreservedLanes {
 
 impl RecoveryState {
     fn lock(&self) -> MutexGuard<'_, Inner> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0)
     }
 
     /// Returns whether the preserved lanes are exactly those that `rank` hosts in `run`.

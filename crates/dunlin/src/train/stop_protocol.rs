@@ -16,8 +16,9 @@
 use crate::Result;
 use crate::util::channel::WAKE;
 use dunlin_comm::{Buffer, Channel, Comm, Locality, Message, Outbox, Service};
+use dunlin_os::sync::lock;
 use serde::{Deserialize, Serialize};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 
 /// The first byte of protocol messages. No message to a parameter-server shard starts with it.
 const MESSAGE_TAG: u8 = 0xff;
@@ -152,10 +153,6 @@ impl Service for StopService {
         }
         Ok(())
     }
-}
-
-fn lock(state: &Mutex<State>) -> MutexGuard<'_, State> {
-    state.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// A worker's handle to the stop protocol.

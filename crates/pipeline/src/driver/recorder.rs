@@ -2,7 +2,7 @@
 //! directory, and restores what earlier leaders recorded there.
 
 use super::takeover::{RunDirectory, take_over};
-use super::{ControlRequest, LeaderConfig, RunHooks, is_deposed};
+use super::{ControlRequest, LeaderConfig, RunHooks};
 use crate::background::BackgroundTask;
 use crate::history::HISTORY_STEPS;
 use crate::ledger::{self, Event, LEADER_RESIGNED, Line};
@@ -111,7 +111,7 @@ impl Recorder {
     /// Returns an error if this leader has been deposed.
     pub(super) fn finish(&mut self, hooks: &mut dyn RunHooks) -> Result<()> {
         match self.flush() {
-            Err(error) if !is_deposed(&error) => {
+            Err(error) if !error.is_deposed() => {
                 let text = format!("failed to write the ledger, so its last lines are missing: {error}");
                 hooks.tell(&Event::Remark { text });
                 Ok(())
@@ -130,7 +130,7 @@ impl Recorder {
     fn tolerate(&mut self, hooks: &mut dyn RunHooks, written: Result<()>) -> Result<()> {
         let was_failing = std::mem::replace(&mut self.is_failing, written.is_err());
         match written {
-            Err(error) if is_deposed(&error) => return Err(error),
+            Err(error) if error.is_deposed() => return Err(error),
             Err(error) if !was_failing => {
                 hooks.tell(&Event::Remark {
                     text: format!("failed to write the ledger, will retry: {error}"),
@@ -145,7 +145,7 @@ impl Recorder {
         let (clock, mut has_logged) = (Clock::start(), false);
         loop {
             let error = match self.flush() {
-                Err(error) if !is_deposed(&error) => error,
+                Err(error) if !error.is_deposed() => error,
                 flushed => return flushed,
             };
             let must_stop = hooks.wish()?.is_some_and(|request| request != ControlRequest::Stay);

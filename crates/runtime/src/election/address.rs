@@ -1,12 +1,10 @@
 //! Finds the address at which the other machines of a run can reach this one.
 
-use super::candidate::is_loopback;
 use dunlin::comm::Hosts;
+use dunlin::comm::rendezvous::hosts::is_loopback_literal;
 use dunlin::{Error, Result};
 use dunlin_store::bucket::Provider;
-use std::io::ErrorKind;
-use std::net::{Ipv6Addr, TcpStream, ToSocketAddrs, UdpSocket};
-use std::time::Duration;
+use std::net::{Ipv6Addr, UdpSocket};
 use ureq::http::Uri;
 
 /// The default port of a leader.
@@ -15,7 +13,6 @@ pub(crate) const DEFAULT_PORT: u16 = 7000;
 pub(crate) const ADVERTISE_VARIABLE: &str = "DUNLIN_ADVERTISE_ADDRESS";
 /// Addresses that are reserved for documentation, so that only the default route matches them.
 const UNASSIGNED_HOSTS: [&str; 2] = ["192.0.2.1", "[2001:db8::1]"];
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Returns the base port: when a coordinator elects the leader, workers listen on the ports just above it.
 /// Tests that run at the same time select disjoint ranges with `DUNLIN_TEST_BASE_PORT`.
@@ -47,7 +44,7 @@ pub(super) fn routing_to<'a>(servers: impl IntoIterator<Item = &'a str>, port: u
         Some((local.ip().is_loopback(), if local.ip().is_loopback() { server } else { local.to_string() }))
     };
     let routes = servers.into_iter().filter_map(route);
-    let best = routes.min_by_key(|(is_local, address)| (*is_local, is_loopback(address)));
+    let best = routes.min_by_key(|(is_local, address)| (*is_local, is_loopback_literal(address)));
     best.map(|(_, address)| address)
 }
 
@@ -63,19 +60,5 @@ pub(super) fn routing_to_store(url: &str, port: u16) -> Option<String> {
     match variables.iter().find_map(|name| std::env::var(name).ok().filter(|url| !url.trim().is_empty())) {
         Some(endpoint) => routing_to([endpoint.trim()], port),
         None => routing_to(UNASSIGNED_HOSTS, port),
-    }
-}
-
-/// Checks whether a process listens at `address`.
-///
-/// # Errors
-/// Returns an error of the kind [`ErrorKind::ConnectionRefused`] if the host responds that none does.
-pub(crate) fn connect(address: &str) -> std::io::Result<()> {
-    let resolved = address.to_socket_addrs()?.next().ok_or(ErrorKind::NotFound)?;
-    let stream = TcpStream::connect_timeout(&resolved, CONNECT_TIMEOUT)?;
-    // Connecting to an unused local port can connect the socket to itself.
-    match stream.local_addr()? == resolved {
-        true => Err(ErrorKind::ConnectionRefused.into()),
-        false => Ok(()),
     }
 }

@@ -11,6 +11,7 @@
 use super::Signature;
 use super::lease::{Claim, Entry, Lease, Liveness, Release};
 use dunlin::comm::Time;
+use dunlin::comm::rendezvous::hosts::is_loopback_literal;
 use dunlin::comm::session::Leader;
 use dunlin::{Error, Result};
 use std::time::Duration;
@@ -193,6 +194,8 @@ impl Candidate {
     /// Checks that a worker at `address` belongs to the job of `claim`, and that the two can reach each other.
     fn check_compatible(&self, claim: &Claim, address: &str) -> Result<()> {
         self.job.signature.check(&claim.signature)?;
+        // A launcher appends the address of its liveness port after a slash.
+        let is_loopback = |address: &str| address.split('/').next().is_some_and(is_loopback_literal);
         let is_reachable = match claim.host == self.host {
             true => is_loopback(&claim.address) == is_loopback(address),
             false => !is_loopback(&claim.address) && !is_loopback(address) && claim.address != address,
@@ -207,9 +210,4 @@ impl Candidate {
             self.host, claim.address, claim.host
         )))
     }
-}
-
-/// Returns whether `address`, which starts with `HOST:`, is reachable only from its own host.
-pub(super) fn is_loopback(address: &str) -> bool {
-    ["127.", "[::1]:", "localhost:"].iter().any(|prefix| address.starts_with(prefix))
 }

@@ -1,7 +1,7 @@
 //! The value of `--coordinator`, and the cluster that it describes.
 
 use super::address::{self, ADVERTISE_VARIABLE};
-use super::candidate::{Candidate, JobIdentity, is_loopback};
+use super::candidate::{Candidate, JobIdentity};
 use super::embedded::EmbeddedElection;
 use super::etcd::{Endpoints, EtcdLease};
 use super::lease::Lease;
@@ -12,7 +12,7 @@ use crate::control::RunControl;
 use crate::timeouts::Timeouts;
 use dunlin::comm::Hosts;
 use dunlin::comm::rendezvous::environment::host_name;
-use dunlin::comm::rendezvous::hosts::DEFAULT_HEARTBEAT_TIMEOUT;
+use dunlin::comm::rendezvous::hosts::{DEFAULT_HEARTBEAT_TIMEOUT, is_loopback_literal};
 use dunlin::comm::session::{Election, NodeId};
 use dunlin::{Error, Result};
 use dunlin_store::{Store, is_url};
@@ -134,7 +134,7 @@ impl Coordinator {
             (None, Service::Storage(_)) => address::routing_to_store(&self.name, port),
             (None, Service::Etcd(endpoints)) => {
                 let local_address = address::routing_to(endpoints.members.iter().map(String::as_str), port);
-                if local_address.as_deref().is_some_and(is_loopback) {
+                if local_address.as_deref().is_some_and(is_loopback_literal) {
                     warn_if_members_are_remote(endpoints, port);
                 }
                 // The names may appear in DNS only while the cluster is starting, which the rendezvous awaits.
@@ -187,7 +187,7 @@ fn warn_if_members_are_remote(endpoints: &Endpoints, port: u16) {
         EtcdLease::new(endpoints, "", 0.0).and_then(|mut etcd| etcd.peer_addresses()).unwrap_or_default();
     let route = address::routing_to(peers.iter().map(String::as_str), port);
     if let Some((host, _)) =
-        route.as_deref().filter(|route| !is_loopback(route)).and_then(|route| route.rsplit_once(':'))
+        route.as_deref().filter(|route| !is_loopback_literal(route)).and_then(|route| route.rsplit_once(':'))
     {
         log_line(&format!(
             "dunlin: warning: only processes on this machine can join, because it reaches etcd on loopback; to \

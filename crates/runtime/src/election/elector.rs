@@ -7,9 +7,10 @@ use crate::control::RunControl;
 use dunlin::comm::session::{Election, Leader};
 use dunlin::comm::time::{Clock, sleep};
 use dunlin::train::JOINING;
-use dunlin::{Error, Result};
+use dunlin::{Error, Result, comm};
+use dunlin_os::sync::lock;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
 /// The delay before a failed release is repeated.
@@ -28,7 +29,6 @@ pub(crate) struct Elector {
     /// Locked during requests, each of which has a short timeout.
     state: Mutex<State>,
     verdict: Mutex<Option<Verdict>>,
-    /// The control handle through which a verdict ends the rendezvous.
     control: Arc<RunControl>,
     clock: Clock,
 }
@@ -53,10 +53,6 @@ impl State {
     }
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 impl Elector {
     /// Contacts the coordinator and starts the renewal thread.
     ///
@@ -71,6 +67,7 @@ impl Elector {
         };
         let (state, verdict) = (Mutex::new(state), Mutex::new(verdict));
         let elector = Arc::new(Elector { state, verdict, control: control.clone(), clock });
+        control.enter_election();
         let (weak, interval) = (Arc::downgrade(&elector), control.timeouts.lease_renewal);
         std::thread::spawn(move || renew_until_dropped(&weak, Duration::from_secs_f64(interval)));
         Ok(elector)
@@ -163,12 +160,20 @@ impl Election for Elector {
             Err(error) => Verdict::Rejected(error),
         };
         *lock(&self.verdict) = Some(verdict);
-        self.control.cancel_rendezvous();
         None
     }
 
     fn report_dead(&self, leader: &Leader) {
         lock(&self.state).candidate.report_dead(leader);
+    }
+
+    fn check(&self) -> comm::Result<()> {
+        let (status, text) = match &*lock(&self.verdict) {
+            None => return Ok(()),
+            Some(Verdict::Finished) => (0, "the job has finished without this process".into()),
+            Some(Verdict::Rejected(error)) => (error.status(), error.to_string()),
+        };
+        Err(comm::Error::Failed { status, text })
     }
 }
 

@@ -1,11 +1,12 @@
 //! The election of a program with its own training loop, such as a script that calls `dunlin.join`.
 //!
-//! No launcher or runtime loop watches the [`Elector`] there, so its verdicts pass through the [`Election`] trait.
+//! No launcher or runtime loop watches the [`Elector`] there, so the program learns of a deposition and reports the
+//! end of training through the [`Election`] trait.
 
+use super::Elector;
 use super::lease::Release;
-use super::{Elector, Verdict};
+use dunlin::comm::Result;
 use dunlin::comm::session::{Election, Leader};
-use dunlin::comm::{Error, Result};
 use dunlin::train::JOINING;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -23,13 +24,7 @@ impl Election for EmbeddedElection {
     }
 
     fn check(&self) -> Result<()> {
-        match self.0.take_verdict() {
-            None => Ok(()),
-            Some(Verdict::Finished) => {
-                Err(Error::Failed { status: 0, text: "the job has finished without this process".into() })
-            }
-            Some(Verdict::Rejected(error)) => Err(error.into()),
-        }
+        self.0.check()
     }
 
     fn is_deposed(&self) -> bool {

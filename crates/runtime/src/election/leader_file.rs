@@ -8,8 +8,9 @@
 //! connection there proves nothing. Each launcher therefore listens on a *liveness port* of its own, and its
 //! address in the election is `LEADER_ADDRESS/LIVENESS_ADDRESS`.
 
-use super::{Elector, connect};
+use super::Elector;
 use dunlin::comm::Hosts;
+use dunlin::comm::rendezvous::hosts::probe;
 use dunlin::comm::session::Election;
 use dunlin::{Error, Result};
 use std::io::ErrorKind;
@@ -137,7 +138,7 @@ impl Drop for LeaderFile {
 /// Returns the leader's address, and replaces a leader whose launcher has exited.
 fn find_leader(elector: &Elector, local_address: &str) -> Option<String> {
     let leader = elector.campaign(local_address)?;
-    let connection = connect(LeaderFile::liveness_address(&leader.address));
+    let connection = probe(LeaderFile::liveness_address(&leader.address));
     if !connection.is_err_and(|error| error.kind() == ErrorKind::ConnectionRefused) {
         return Some(leader.address);
     }

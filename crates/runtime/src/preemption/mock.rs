@@ -7,6 +7,7 @@
 use super::{NoticeSource, date};
 use dunlin::comm::time::unix_time;
 use dunlin::{Error, Result};
+use dunlin_os::sync::lock;
 use rustix::process::{Signal, getpid, kill_process};
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream};
@@ -168,7 +169,7 @@ impl Drop for Mock {
 
 impl Shared {
     fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.state)
     }
 
     fn update(&self, update: impl FnOnce(&mut State)) {

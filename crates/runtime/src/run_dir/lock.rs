@@ -30,9 +30,10 @@ pub(super) fn acquire(
     control: &RunControl,
 ) -> Result<(EventFile, bool)> {
     let (path, is_local) = (store.location(), store.local_dir().is_some());
-    let locked = if is_local { lock(store, run)? } else { None };
+    let locked = if is_local { lock(store, run, control)? } else { None };
     let reader = RunReader::open(path)?;
-    let (has_checkpoint, has_model) = (checkpoint::try_last(path)?.is_some(), reader.contains(CARD)?);
+    let (has_checkpoint, has_model) =
+        (!reader.checkpoints(checkpoint::SERIES)?.is_empty(), reader.contains(CARD)?);
     let has_run = has_checkpoint || has_model || reader.contains(METADATA)?;
     // The events of a run that failed immediately are discarded.
     let events = if has_run { None } else { EventFile::read(store, EVENTS)? }.unwrap_or_default();
@@ -82,12 +83,12 @@ pub(super) fn acquire(
 }
 
 /// Locks the event log of a local directory. Returns `None` if it is locked and `run` may depose its writer.
-fn lock(store: &Store, run: &Run) -> Result<Option<EventFile>> {
+fn lock(store: &Store, run: &Run, control: &RunControl) -> Result<Option<EventFile>> {
     if store.size(EVENTS)?.is_none() {
         check_no_foreign_files(store.location(), run)?; // check before creating anything
     }
     match EventFile::open(store, EVENTS)? {
-        None if !(run.resume && super::has_election(run)) => Err(Error::Usage(format!(
+        None if !(run.resume && control.has_election()) => Err(Error::Usage(format!(
             "{store}: another run is writing here; wait for it to finish, or choose another directory with --out"
         ))),
         file => Ok(file),

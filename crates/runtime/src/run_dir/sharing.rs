@@ -1,6 +1,6 @@
 //! Checks, before training starts, that the workers can reach the run directory if they need to.
 
-use super::{RunDir, has_election};
+use super::RunDir;
 use dunlin::comm::{Buffer, Comm, Message};
 use dunlin::run::Run;
 use dunlin::{Error, Result};
@@ -16,11 +16,12 @@ pub(crate) fn check_shared(
     comm: &mut Comm,
     run: &Run,
     run_dir: Option<&RunDir>,
+    has_election: bool,
     reject: impl Fn(&Comm, Error) -> Error,
 ) -> Result<Option<String>> {
     let Some(out) = run.out.as_ref().filter(|_| !comm.locality().is_one_process()) else { return Ok(None) };
     let is_remote = dunlin_store::is_url(&out.to_string_lossy());
-    if !is_remote && !has_election(run) {
+    if !is_remote && !has_election {
         return Ok(None);
     }
     let takeover = run_dir.map(|run_dir| run_dir.writer.takeover());

@@ -9,7 +9,7 @@ use crate::election::lease::Release;
 use crate::election::storage::StorageLease;
 use dunlin::comm::session::{FailureDetector, Leader, Membership, NodeId, Quorum, RecoveryPolicy, Role};
 use dunlin::comm::{Error, RankFailure, Result};
-use dunlin_store::{CommitLog, Record, is_deposed};
+use dunlin_store::{CommitLog, Record};
 use serde::{Deserialize, Serialize};
 use std::io::ErrorKind;
 use std::time::Duration;
@@ -145,7 +145,7 @@ impl Process {
             Ok(phase) => self.phase = phase,
             Err(error) => {
                 let role = Role::new(self.membership.is_some(), true);
-                let Some(interruption) = self.policy.decide(&error, role, self.progress) else {
+                let Some(interruption) = self.policy.decide(&error, role, || self.progress) else {
                     return Some(false);
                 };
                 let failed_worker = interruption.failure().filter(|failure| failure.rank > 0);
@@ -300,7 +300,7 @@ impl Process {
                     self.progress = generation.model.steps;
                     after(generation.model)
                 }
-                Err(error) if is_deposed(&error) => {
+                Err(error) if error.is_deposed() => {
                     world.refused_commits += 1;
                     return Err(error.into());
                 }

@@ -81,7 +81,11 @@ impl Workload<Cluster> for TrainingRun {
             self.run.resume = self.run.checkpoint_dir().is_some();
         }
         self.job.validation.iter_mut().for_each(|validation| validation.restart(&self.run));
-        self.job.resumed_fingerprint = resumed_fingerprint(&self.run).or(self.job.resumed_fingerprint.take());
+        // A recorded fingerprint never changes.
+        if self.job.resumed_fingerprint.as_ref().is_none_or(String::is_empty) {
+            self.job.resumed_fingerprint =
+                resumed_fingerprint(&self.run).or(self.job.resumed_fingerprint.take());
+        }
         (self.job.source, self.job.is_restart) = (None, true);
         true
     }

@@ -36,12 +36,12 @@ impl Validation {
     /// processes.
     pub(super) fn new(run: &Run, cluster: &Cluster, control: &Arc<RunControl>) -> Option<Validation> {
         let Cluster::Hosts(hosts) = cluster else { return None };
-        let Hosts { goes_on: recovers, least: min_ranks, chair: leader_resolver, .. } = hosts;
+        let Hosts { goes_on: recovers, least: min_ranks, .. } = hosts;
         control.validation().unvalidated_run = Some(run.clone());
         Some(Validation {
             can_shrink: *recovers && min_ranks.is_some_and(|min_ranks| min_ranks < hosts.size()),
             has_started: run.resume && run.checkpoint_dir().is_some_and(checkpoint::any),
-            has_failover: leader_resolver.is_some(),
+            has_failover: hosts.has_failover(),
             control: control.clone(),
         })
     }

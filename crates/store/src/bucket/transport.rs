@@ -4,6 +4,7 @@
 //! time on a runtime of its own.
 
 use bytes::Bytes;
+use dunlin_os::sync::lock;
 use http::header::CONTENT_LENGTH;
 use http::{Method, Uri};
 use http_body::Frame;
@@ -82,11 +83,11 @@ impl RequestTrace {
 
     /// Returns `None` if no request was sent to the store.
     pub(super) fn outcome(&self) -> Option<Outcome> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        lock(&self.0).clone()
     }
 
     fn record(&self, outcome: Outcome) {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Some(outcome);
+        *lock(&self.0) = Some(outcome);
     }
 
     fn fail(&self, kind: HttpErrorKind, reason: String) -> HttpError {

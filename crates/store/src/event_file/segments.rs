@@ -4,11 +4,10 @@
 //! therefore cannot add to it. To keep reading fast, the writer also stores each aligned span of 16, 256 and 4,096
 //! segments as one object under `merged/`. These objects are only a cache, and the same for every writer.
 
-use crate::commit_log::{CommitLog, is_deposed};
-use crate::process_local::lock;
+use crate::commit_log::{CommitLog, unique_node};
 use crate::store::{Storage, Store};
-use crate::unique;
 use dunlin_error::{Error, Result, comm};
+use dunlin_os::sync::lock;
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
@@ -30,7 +29,7 @@ struct Segments {
 impl Segments {
     fn new(store: &Store, name: &str) -> Segments {
         let directory = store.join(&format!("segments/{name}"));
-        Segments { log: CommitLog::new(directory.clone()), directory }
+        Segments { log: CommitLog::in_store(&directory), directory }
     }
 
     /// Returns the text of the `length` segments after position `start`.
@@ -102,7 +101,7 @@ struct Shared {
 impl Uploader {
     pub(super) fn start(store: &Store, name: &str) -> Result<Uploader> {
         let mut segments = Segments::new(store, name);
-        let term = segments.log.take_over(&unique::node())?;
+        let term = segments.log.take_over(&unique_node())?;
         let _ = segments.merge(term); // Readers fall back to the segments.
         let upload = Mutex::new((segments, String::new()));
         let shared = Arc::new(Shared { pending: Mutex::default(), upload, deposed: OnceLock::new() });
@@ -167,7 +166,7 @@ impl Shared {
                 let _ = segments.merge(position); // Readers fall back to the segments.
                 Ok(())
             }
-            Err(error) if is_deposed(&error) => {
+            Err(error) if error.is_deposed() => {
                 self.deposed.get_or_init(|| format!("{}: {error}", segments.directory));
                 self.check()
             }

@@ -2,12 +2,11 @@
 
 use super::install::Workspace;
 use super::{FILES, Id, Published, RunLog, Series, open_log};
-use crate::commit_log::is_deposed;
-use crate::process_local::lock;
+use crate::commit_log::unique_node;
 use crate::store::local::cannot;
 use crate::store::{Storage, Store};
-use crate::unique;
 use dunlin_error::{Error, Result};
+use dunlin_os::sync::lock;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
@@ -83,8 +82,8 @@ impl RunWriter {
     /// Returns an error if the commit log cannot be read or written.
     pub fn take_over(store: &Store, series: Series) -> Result<RunWriter> {
         let (mut log, _) = open_log(store)?;
-        let takeover = log
-            .take_over_with(&unique::node(), |tail| tail.map(|record| record.payload).unwrap_or_default())?;
+        let takeover =
+            log.take_over_with(&unique_node(), |tail| tail.map(|record| record.payload).unwrap_or_default())?;
         let (term, published) = (takeover.term, takeover.payload);
         if let Some(dir) = store.local_dir() {
             for workspace in Workspace::seize_all(&dir.join(series.directory), term)? {
@@ -167,7 +166,7 @@ impl RunWriter {
     /// A checkpoint replaces one of the same name, and only the newest checkpoint before it is kept.
     ///
     /// # Errors
-    /// Returns a [deposed](is_deposed) error if another leader has taken over. After any other error, the commit may or
+    /// Returns a [deposed](Error::is_deposed) error if another leader has taken over. After any other error, the commit may or
     /// may not have taken effect. Either way, the previous checkpoint is intact.
     pub fn commit(&self, mut staged: Staged) -> Result<()> {
         let (id, main) = (staged.id.clone(), staged.main.clone());
@@ -189,7 +188,7 @@ impl RunWriter {
             None => workspace.install_checkpoint(&id, self.series),
         };
         // After an error, the workspace remains for the next leader, which finishes the installation.
-        installed.map_err(|error| self.check().err().filter(is_deposed).unwrap_or(error))?;
+        installed.map_err(|error| self.check().err().filter(Error::is_deposed).unwrap_or(error))?;
         workspace.delete();
         Ok(())
     }
@@ -288,7 +287,7 @@ impl RunWriter {
     fn locate(&self, error: Error) -> Error {
         match error {
             Error::Damaged(text) => Error::Damaged(format!("cannot continue writing {}/{text}", self.store)),
-            error if is_deposed(&error) => {
+            error if error.is_deposed() => {
                 dunlin_error::comm::Error::deposed(format!("{}: {error}", self.store)).into()
             }
             error => error,

@@ -1,9 +1,9 @@
 //! The operations of a store on a local or mounted file system.
 
 use super::{ReadAt, parts};
-use crate::unique;
 use dunlin_error::{Error, Result};
 use dunlin_os::fs::sync_dir;
+use dunlin_os::process::nonce;
 use std::fs::File;
 use std::io::{self, ErrorKind, Read, Write};
 use std::path::{Path, PathBuf};
@@ -97,7 +97,7 @@ impl Draft {
     /// Creates the file, and if necessary its directory, beside `destination`.
     pub(crate) fn beside(destination: &Path) -> io::Result<Draft> {
         destination.parent().map_or(Ok(()), std::fs::create_dir_all)?;
-        let path = destination.with_file_name(format!(".{}.tmp", unique::nonce()));
+        let path = destination.with_file_name(format!(".{:016x}.tmp", nonce()));
         Ok(Draft { file: File::options().read(true).append(true).create_new(true).open(&path)?, path })
     }
 }

@@ -9,11 +9,12 @@ use super::mesh::Mesh;
 use crate::connection::{socket_pair, wait};
 use crate::failure_detector::drain_waker;
 use crate::{Error, Result};
+use dunlin_os::sync::lock;
 use rustix::event::{PollFd, PollFlags};
 use std::io::Write;
 use std::os::unix::net::UnixStream;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
@@ -84,7 +85,7 @@ impl SharedMesh {
     fn lock(&self) -> MutexGuard<'_, Mesh> {
         self.state.lock_count.fetch_add(1, Ordering::Relaxed);
         let is_poisoned = self.state.mesh.is_poisoned();
-        let mut mesh = self.state.mesh.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut mesh = lock(&self.state.mesh);
         if is_poisoned {
             mesh.store_error(Error::Body("internal error: a service panicked".into()));
         }

@@ -3,9 +3,8 @@
 
 use super::{Deadline, FrameReader, Identity, POLL_INTERVAL, RUN_FINISHED, Role, Welcome, write_blocking};
 use crate::connection::{control_frame, wait};
-use crate::error::unreported_failure;
+use crate::error::{Cause, unreported_failure};
 use crate::rendezvous::resolve;
-use crate::session::{CLOSED_BEFORE_WELCOME, LEADER_EXITED};
 use crate::time::{Clock, sleep};
 use crate::tls::{self, Side};
 use crate::wire::{Frame, Kind, VERSION};
@@ -60,7 +59,7 @@ pub(crate) fn connect(
             }
             Ok(Ok(_)) => "no process is listening there".to_string(),
             Ok(Err(error)) if error.kind() == ErrorKind::ConnectionRefused && identity.is_reconnecting => {
-                return Err(Error::Lost(unreported_failure(0, LEADER_EXITED.into())));
+                return Err(Error::Lost(unreported_failure(0, Cause::LeaderExited.text().into())));
             }
             Ok(Err(error)) => error.to_string(),
             Err(Error::Launch(reason)) => reason,
@@ -125,7 +124,7 @@ pub(crate) fn receive_welcome(
     loop {
         let frame = reader.advance(&mut &*stream).map_err(|error| match (&error, stream.peek(&mut [0])) {
             (Error::Io { .. }, _) | (_, Ok(0)) => {
-                Error::Lost(unreported_failure(0, CLOSED_BEFORE_WELCOME.into()))
+                Error::Lost(unreported_failure(0, Cause::ClosedBeforeWelcome.text().into()))
             }
             _ => Error::Launch(format!("the handshake with rank 0 failed: {error}")),
         })?;

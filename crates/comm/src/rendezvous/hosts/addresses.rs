@@ -3,7 +3,11 @@
 use super::Hosts;
 use crate::tls;
 use crate::{Error, Result};
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::io::ErrorKind;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpStream, ToSocketAddrs};
+use std::time::Duration;
+
+const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl Hosts {
     /// Checks that the addresses are mutually reachable and that remote connections are protected.
@@ -62,8 +66,22 @@ impl Hosts {
     }
 }
 
-/// Returns whether `address` is `localhost` or a loopback IP address.
-fn is_loopback_literal(address: &str) -> bool {
+/// Checks whether a process listens at `address`, a `host:port`.
+///
+/// # Errors
+/// Returns an error of the kind [`ErrorKind::ConnectionRefused`] if the host responds that none does.
+pub fn probe(address: &str) -> std::io::Result<()> {
+    let resolved = address.to_socket_addrs()?.next().ok_or(ErrorKind::NotFound)?;
+    let stream = TcpStream::connect_timeout(&resolved, PROBE_TIMEOUT)?;
+    // Connecting to an unused local port can connect the socket to itself.
+    match stream.local_addr()? == resolved {
+        true => Err(ErrorKind::ConnectionRefused.into()),
+        false => Ok(()),
+    }
+}
+
+/// Returns whether `address`, a `host:port`, names `localhost` or a loopback IP address. It is not resolved.
+pub fn is_loopback_literal(address: &str) -> bool {
     address.parse::<SocketAddr>().is_ok_and(|address| address.ip().is_loopback())
         || address.starts_with("localhost:")
 }

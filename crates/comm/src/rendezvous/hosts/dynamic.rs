@@ -1,7 +1,7 @@
 //! Rendezvous without a host list. Only the address of rank 0 is known, and the other ranks listen on free
 //! ports.
 
-use super::addresses::{bind_address, wildcard_ip};
+use super::addresses::{bind_address, probe, wildcard_ip};
 use crate::election::{Election, Leader};
 use crate::error::unreported_failure;
 use crate::rendezvous::handshake::{Deadline, HandshakeListener, UNASSIGNED_RANK};
@@ -9,7 +9,7 @@ use crate::rendezvous::resolve;
 use crate::time::sleep;
 use crate::{Error, Result};
 use std::io::ErrorKind;
-use std::net::{IpAddr, SocketAddr, TcpStream, UdpSocket};
+use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -85,11 +85,11 @@ pub(super) fn find_leader(
     loop {
         if let Some(leader) = election.campaign(local_address) {
             // Check that the leader is reachable, because a failed leader keeps its lease for a few seconds.
-            let connected = if leader.address == local_address { Ok(()) } else { probe(&leader) };
+            let connected = if leader.address == local_address { Ok(()) } else { probe(&leader.address) };
             if connected.is_ok() {
                 return Ok(leader);
             }
-            if connected == Err(ErrorKind::ConnectionRefused) {
+            if connected.is_err_and(|error| error.kind() == ErrorKind::ConnectionRefused) {
                 election.report_dead(&leader);
                 if last_dead.replace(leader.clone()) != Some(leader) {
                     continue; // The next campaign can win at once.
@@ -104,12 +104,6 @@ pub(super) fn find_leader(
         }
         sleep(ELECTION_POLL_INTERVAL);
     }
-}
-
-/// Checks that `leader` accepts connections.
-fn probe(leader: &Leader) -> std::result::Result<(), ErrorKind> {
-    let address = resolve(&leader.address).map_err(|_| ErrorKind::NotFound)?;
-    TcpStream::connect_timeout(&address, Duration::from_secs(1)).map(drop).map_err(|error| error.kind())
 }
 
 /// Returns whether two `host:port` strings name the same socket.

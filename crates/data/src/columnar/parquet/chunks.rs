@@ -4,12 +4,13 @@ use crate::columnar::file::{ReadMode, decode_error, read_more};
 use crate::storage;
 use bytes::{Buf, Bytes};
 use dunlin_error::{Error, Result};
+use dunlin_os::sync::lock;
 use parquet::errors::ParquetError;
 use parquet::file::metadata::ColumnChunkMetaData;
 use parquet::file::reader::{ChunkReader, Length};
 use std::io::Read;
 use std::ops::Range;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 
 /// The size of a read. Adjacent chunks are read together up to this size, and larger chunks in several parts.
 const READ_BYTES: u64 = 8 << 20;
@@ -94,7 +95,7 @@ impl Chunks {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0)
     }
 
     /// Returns the error that made the decoder fail, if it arose here.

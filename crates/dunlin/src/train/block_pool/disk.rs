@@ -1,7 +1,7 @@
 //! The on-disk block pool. Each worker rewrites the blocks of its lanes to private files, in the form used
 //! for training.
 
-use super::{ClaimOptions, consumed_error, lock};
+use super::{ClaimOptions, consumed_error};
 use crate::Result;
 use crate::data::{Block, BlockStore, Scratch};
 use crate::model::DynAlgorithm;
@@ -9,6 +9,7 @@ use crate::placement::share;
 use crate::train::block_cache::{BlockCache, Blocks};
 use crate::train::lane::Lane;
 use crate::train::load_balancer::LaneLoad;
+use dunlin_os::sync::lock;
 use std::ops::{ControlFlow, Range};
 use std::rc::Rc;
 use std::sync::Mutex;

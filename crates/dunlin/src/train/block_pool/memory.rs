@@ -2,7 +2,7 @@
 //! demand.
 
 use super::block_file::BlockRef;
-use super::{ClaimOptions, consumed_error, lock};
+use super::{ClaimOptions, consumed_error};
 use crate::Result;
 use crate::data::{Block, Data};
 use crate::model::DynAlgorithm;
@@ -10,6 +10,7 @@ use crate::placement::share;
 use crate::train::block_cache::Blocks;
 use crate::train::lane::Lane;
 use crate::train::load_balancer::LaneLoad;
+use dunlin_os::sync::lock;
 use std::ops::{ControlFlow, Range};
 use std::sync::Mutex;
 

@@ -5,7 +5,8 @@
 //! induction, the last machine to leave an incomplete run reports an interruption.
 
 use crate::election::candidate::Status;
-use crate::election::{Elector, LeaderFile, connect};
+use crate::election::{Elector, LeaderFile};
+use dunlin::comm::rendezvous::hosts::probe;
 use dunlin::comm::time::{Clock, sleep};
 use dunlin::{Error, Result};
 use std::time::Duration;
@@ -24,8 +25,8 @@ pub(super) fn check_run_continues(
     timeout: f64,
 ) -> Result<()> {
     let has_proof = || match elector.map(Elector::observe) {
-        None => joined_address.is_none_or(|address| connect(address).is_ok()),
-        Some(Some(Status::Leader(leader))) => connect(LeaderFile::liveness_address(&leader.address)).is_ok(),
+        None => joined_address.is_none_or(|address| probe(address).is_ok()),
+        Some(Some(Status::Leader(leader))) => probe(LeaderFile::liveness_address(&leader.address)).is_ok(),
         Some(status) => status == Some(Status::Finished),
     };
     let clock = Clock::start();

@@ -8,12 +8,13 @@ use dunlin::comm::RankFailure;
 use dunlin::comm::supervisor::{Driver, Exit, Process, RestartPolicy, is_replaceable};
 use dunlin::comm::time::{Clock, Time, sleep};
 use dunlin::{Error, Result, checkpoint};
+use dunlin_os::sync::lock;
 use rustix::process::Signal;
 use std::fs::{File, OpenOptions};
 use std::io::{self, BufRead, BufReader, Read};
 use std::path::Path;
 use std::process::{Child, ExitStatus, Stdio};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
@@ -56,7 +57,7 @@ struct Log(Arc<Mutex<File>>);
 
 impl Log {
     fn append(&self, entry: &Entry) {
-        state::append(&mut self.0.lock().unwrap_or_else(PoisonError::into_inner), entry);
+        state::append(&mut lock(&self.0), entry);
     }
 }
 
