@@ -7,7 +7,7 @@ use crate::placement::Placement;
 use crate::replica::Mailbox;
 use crate::util::channel::MIGRATION;
 use crate::{Error, Result};
-use dunlin_comm::session::{Group, Interruption, Workload};
+use dunlin_comm::session::{Interruption, Workload};
 use dunlin_comm::time::{Clock, sleep};
 use dunlin_comm::{self as comm, Buffer, Comm, Hosts, Message, RankFailure};
 use std::time::Duration;
@@ -20,6 +20,47 @@ struct Roster {
     statuses: Vec<RankStatus>,
     /// The rank that has the training state for joining ranks, unless training is only starting.
     source: Option<usize>,
+}
+
+/// The first join of a process. A late one retries until the others are between two steps.
+struct Joining<'a> {
+    group: &'a mut DataParallel,
+    clock: Clock,
+    is_retry: bool,
+}
+
+impl Joining<'_> {
+    fn has_timed_out(&self) -> bool {
+        self.clock.now().seconds() > self.group.session.group().patience.as_secs_f64()
+    }
+}
+
+impl Workload<Hosts> for Joining<'_> {
+    type Output = Result<()>;
+
+    fn resume(&mut self, _: &Hosts) -> comm::Result<Result<()>> {
+        if std::mem::replace(&mut self.is_retry, true) {
+            sleep(JOIN_RETRY_DELAY);
+        }
+        let roster = self.group.rendezvous(SyncPoint::Gradients);
+        for_session(roster.and_then(|roster| self.group.receive_state(&roster)))
+    }
+
+    fn suspend(&mut self, interruption: &Interruption) -> bool {
+        self.group.comm = None;
+        self.group.views.clear();
+        let (hosts, origin) = (self.group.session.group(), self.group.origin);
+        let is_fatal = match interruption {
+            Interruption::LeaderFailed(_) => true,
+            Interruption::WorkerFailed(_) => origin == Origin::Unknown,
+            _ => false,
+        };
+        // The ranks that have the state cannot continue under a leader that they must turn away.
+        if origin == Origin::Late {
+            hosts.step_down();
+        }
+        (!is_fatal || hosts.has_failover()) && !self.has_timed_out()
+    }
 }
 
 /// The recovery of a group whose synchronization was interrupted at `point`.
@@ -36,10 +77,7 @@ impl Workload<Hosts> for Regrouping<'_> {
     fn resume(&mut self, _: &Hosts) -> comm::Result<Result<bool>> {
         let Regrouping { group, point, parameters } = self;
         group.reduced.clear();
-        match group.rendezvous(*point).and_then(|roster| group.catch_up(&roster, *point, parameters)) {
-            Err(Error::Comm(error)) => Err(error),
-            outcome => Ok(outcome),
-        }
+        for_session(group.rendezvous(*point).and_then(|roster| group.catch_up(&roster, *point, parameters)))
     }
 
     fn progress(&self) -> u64 {
@@ -54,39 +92,31 @@ impl Workload<Hosts> for Regrouping<'_> {
     }
 }
 
+/// Passes communication errors to the session, which may recover from them, and all others to its caller.
+fn for_session<T>(outcome: Result<T>) -> comm::Result<Result<T>> {
+    match outcome {
+        Err(Error::Comm(error)) => Err(error),
+        outcome => Ok(outcome),
+    }
+}
+
 /// Returns the error with which a rank repeats the rendezvous.
 fn reconfiguration(text: &str) -> comm::Error {
     comm::Error::Failed { status: RankFailure::JOINING, text: text.into() }
 }
 
 impl DataParallel {
-    /// Joins the group for the first time. A late rank retries until the others are between two steps.
+    /// Joins the group for the first time.
     pub(super) fn enter(&mut self) -> Result<()> {
-        let (clock, hosts) = (Clock::start(), self.session.group().clone());
-        loop {
-            let joined = self.rendezvous(SyncPoint::Gradients).and_then(|roster| self.receive_state(&roster));
-            let Err(change) = catch_change(joined)? else { return Ok(()) };
-            self.comm = None;
-            self.views.clear();
-            let interruption = Interruption::of(&change);
-            let is_fatal = match interruption {
-                Some(Interruption::LeaderFailed(_)) => true,
-                Some(Interruption::WorkerFailed(_)) => self.origin == Origin::Unknown,
-                _ => false,
-            };
-            if is_fatal && !hosts.has_failover() {
-                return Err(change.into());
+        // The workload borrows all of `self`, so it cannot also lend the session.
+        let mut session = self.session.clone();
+        let mut joining = Joining { group: self, clock: Clock::start(), is_retry: false };
+        match session.run(&mut joining) {
+            Err(change) if joining.has_timed_out() && Interruption::of(&change).is_some() => {
+                let seconds = session.group().patience.as_secs_f64();
+                Err(comm::Error::Launch(format!("not admitted within {seconds} s: {change}")).into())
             }
-            if clock.now().seconds() > hosts.patience.as_secs_f64() {
-                let seconds = hosts.patience.as_secs_f64();
-                return Err(comm::Error::Launch(format!("not admitted within {seconds} s: {change}")).into());
-            }
-            // The ranks that have the state cannot continue under a leader that they must turn away.
-            if self.origin == Origin::Late {
-                hosts.step_down();
-            }
-            interruption.iter().for_each(|interruption| hosts.prepare_recovery(interruption));
-            sleep(JOIN_RETRY_DELAY);
+            outcome => outcome?,
         }
     }
 
@@ -143,7 +173,6 @@ impl DataParallel {
         point: SyncPoint,
         parameters: &mut [f32],
     ) -> Result<bool> {
-        // The workload borrows all of `self`, so it cannot also lend the session.
         let mut session = self.session.clone();
         let outcome = session.recover(change, &mut Regrouping { group: self, point, parameters });
         self.session = session;
@@ -246,15 +275,7 @@ impl DataParallel {
         let Some(mut comm) = self.comm.take() else { return super::left_group_error() };
         let Some((_, rejection)) = rejections.iter().find(|(rank, _)| *rank == comm.rank()) else {
             // Only the first withdrawal is reported, but the next rendezvous must not wait for any of these ranks.
-            for &(rank, _) in rejections {
-                let failure = RankFailure {
-                    rank,
-                    cause: String::new(),
-                    held: String::new(),
-                    status: RankFailure::JOINING,
-                };
-                self.session.group().prepare_recovery(&Interruption::WorkerRejected(failure));
-            }
+            self.session.group().prepare_recovery_without(rejections.iter().map(|(rank, _)| *rank));
             let withdrawal = comm.recv(MIGRATION, Some(rejections[0].0), "its withdrawal");
             return withdrawal
                 .map_or_else(|change| change, |message| message.bad("expected no message"))
