@@ -10,10 +10,12 @@
 
 mod proxy;
 
-use crate::connection::socket_pair;
+use crate::connection::{socket_pair, wait};
 use crate::time::{Clock, sleep};
 use crate::{Error, Result};
+use dunlin_os::sync::lock;
 use ring::{hmac, rand, signature};
+use rustix::event::{PollFd, PollFlags};
 use rustls::SignatureScheme;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::crypto::{CryptoProvider, verify_tls13_signature_with_raw_key};
@@ -27,9 +29,9 @@ use rustls::{
 use std::io::{ErrorKind, Read, Write};
 use std::net::TcpStream;
 use std::os::fd::OwnedFd;
+use std::os::unix::net::UnixStream;
 
-use std::sync::{Arc, LazyLock, Mutex, PoisonError};
-use std::thread::JoinHandle;
+use std::sync::{Arc, LazyLock, Mutex, Weak};
 use std::time::Duration;
 
 /// Minimum length of the authentication token for TLS. An attacker who records or intercepts a handshake
@@ -43,8 +45,8 @@ const FLUSH_TIMEOUT_SECONDS: f64 = 1.0;
 /// Maximum number of proxied connections, including unauthenticated ones.
 const MAX_CONNECTIONS: usize = 4096;
 
-/// The proxy threads.
-static PROXY_THREADS: Mutex<Vec<JoinHandle<()>>> = Mutex::new(Vec::new());
+/// The proxy threads' ends of the plaintext sockets. Each thread drops its socket when it ends.
+static PROXY_SOCKETS: Mutex<Vec<Weak<UnixStream>>> = Mutex::new(Vec::new());
 
 /// The side of a connection. The discriminant is part of the authentication proof.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -152,19 +154,21 @@ pub(crate) fn wrap(stream: TcpStream, side: Side, token: &str) -> Result<TcpStre
         Side::Server => None,
     };
     let (proxy_socket, plaintext_socket) = socket_pair()?;
+    let proxy_socket = Arc::new(proxy_socket);
+    let mut sockets = lock(&PROXY_SOCKETS);
+    sockets.retain(|socket| socket.strong_count() > 0);
+    if sockets.len() >= MAX_CONNECTIONS {
+        return Err(Error::Launch(format!("too many TLS connections; the limit is {MAX_CONNECTIONS}")));
+    }
+    sockets.push(Arc::downgrade(&proxy_socket));
     let run_proxy = move || {
         // Any error surfaces as a closed connection.
         if let Ok(tls) = tls.map_or_else(|| handshake(&stream, side, &token), Ok) {
             let _ = proxy::run(tls, &stream, &proxy_socket);
         }
     };
-    let mut threads = PROXY_THREADS.lock().unwrap_or_else(PoisonError::into_inner);
-    threads.retain(|thread| !thread.is_finished());
-    if threads.len() >= MAX_CONNECTIONS {
-        return Err(Error::Launch(format!("too many TLS connections; the limit is {MAX_CONNECTIONS}")));
-    }
     let thread = std::thread::Builder::new().name("dunlin-tls".into()).spawn(run_proxy);
-    threads.push(thread.map_err(Error::io("starting a TLS proxy thread"))?);
+    thread.map_err(Error::io("starting a TLS proxy thread"))?;
     Ok(TcpStream::from(OwnedFd::from(plaintext_socket)))
 }
 
@@ -183,13 +187,21 @@ fn handshake_error(error: Box<dyn std::error::Error>) -> Error {
     }
 }
 
-/// Waits up to one second for buffered data to be sent. Call it after closing all connections.
+/// Waits up to one second until the connections that this process has closed have sent their buffered data. Others stay
+/// open between generations, such as those of workers that wait to join.
 pub(crate) fn flush() {
-    let threads = std::mem::take(&mut *PROXY_THREADS.lock().unwrap_or_else(PoisonError::into_inner));
+    let is_sending =
+        || lock(&PROXY_SOCKETS).iter().filter_map(Weak::upgrade).any(|socket| is_peer_closed(&socket));
     let clock = Clock::start();
-    while clock.now().seconds() < FLUSH_TIMEOUT_SECONDS && !threads.iter().all(JoinHandle::is_finished) {
+    while clock.now().seconds() < FLUSH_TIMEOUT_SECONDS && is_sending() {
         sleep(Duration::from_micros(200));
     }
+}
+
+fn is_peer_closed(socket: &UnixStream) -> bool {
+    let mut sources = [PollFd::new(socket, PollFlags::IN)];
+    wait(&mut sources, Duration::ZERO);
+    sources[0].revents().contains(PollFlags::HUP)
 }
 
 /// Performs the TLS handshake and verifies that both sides know `token`.
@@ -298,6 +310,15 @@ mod tests {
                 });
             }
         });
+    }
+
+    #[test]
+    fn only_a_closed_connection_counts_for_a_flush() {
+        let (proxy_socket, mut plaintext_socket) = socket_pair().unwrap();
+        plaintext_socket.write_all(b"unsent").unwrap();
+        assert!(!is_peer_closed(&proxy_socket));
+        drop(plaintext_socket);
+        assert!(is_peer_closed(&proxy_socket));
     }
 
     #[test]
