@@ -1,23 +1,47 @@
 //! Temporary directories that are deleted on drop, or by a later process if their owner was killed.
 
 use crate::fs::scratch_dir;
-use crate::process::{has_exited, host_name};
-use crate::time::unix_seconds;
+use crate::process::{has_exited, host_name, nonce};
 use dunlin_error::{Error, Result};
+use std::fs::{File, TryLockError};
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicU64, Ordering};
-
-/// Number of directories that this process has created.
-static DIRECTORY_COUNT: AtomicU64 = AtomicU64::new(0);
 
 /// A temporary directory that is deleted when this value is dropped.
 #[derive(Debug)]
-pub struct TempDir(PathBuf);
+pub struct TempDir {
+    path: PathBuf,
+    /// The open directory. Its lock shows processes in other PID namespaces that the owner is alive.
+    _lock: File,
+}
 
 /// Returns the unique suffix of a directory name. It includes the host, because several hosts may share the
 /// scratch directory.
 fn name_suffix(pid: u32, number: u64) -> String {
     format!("-{}-{pid}-{number}", host_name())
+}
+
+/// Returns whether `path` is the temporary directory of a process on this host that has exited.
+fn is_orphaned(path: &Path) -> bool {
+    let name = path.file_name().unwrap_or_default().to_string_lossy();
+    let mut parts = name.rsplit('-').map(|part| part.parse::<u64>().ok());
+    let (Some(Some(number)), Some(Some(pid))) = (parts.next(), parts.next()) else { return false };
+    let pid = pid as u32;
+    let is_locked =
+        || File::open(path).is_ok_and(|dir| matches!(dir.try_lock(), Err(TryLockError::WouldBlock)));
+    name.starts_with("dunlin-")
+        && name.ends_with(&name_suffix(pid, number))
+        && has_exited(pid)
+        && !is_locked()
+}
+
+/// Creates the directory `path` and returns it locked. It gets its name only once it is locked.
+fn create_locked(path: &Path) -> std::io::Result<File> {
+    let unlocked = path.with_added_extension("new");
+    std::fs::create_dir_all(&unlocked)?;
+    let dir = File::open(&unlocked)?;
+    let _ = dir.try_lock(); // On a file system without locks, only the process ID protects the directory.
+    std::fs::rename(&unlocked, path)?;
+    Ok(dir)
 }
 
 impl TempDir {
@@ -28,34 +52,24 @@ impl TempDir {
     /// Returns [`Error::Io`] if the directory cannot be created.
     pub fn new(purpose: &str) -> Result<TempDir> {
         let scratch = scratch_dir();
-        for entry in std::fs::read_dir(&scratch).into_iter().flatten().flatten() {
-            let name = entry.file_name().to_string_lossy().into_owned();
-            let mut parts = name.rsplit('-').map(|part| part.parse::<u64>().ok());
-            let (Some(Some(number)), Some(Some(pid))) = (parts.next(), parts.next()) else { continue };
-            let pid = pid as u32;
-            let is_from_this_host = name.starts_with("dunlin-") && name.ends_with(&name_suffix(pid, number));
-            if is_from_this_host && has_exited(pid) {
-                // This fails for another user's directory, which is fine.
-                let _ = std::fs::remove_dir_all(entry.path());
-            }
+        let entries = std::fs::read_dir(&scratch).into_iter().flatten().flatten();
+        for orphan in entries.map(|entry| entry.path()).filter(|path| is_orphaned(path)) {
+            let _ = std::fs::remove_dir_all(orphan); // This fails for another user's directory, which is fine.
         }
-        // The time distinguishes this process from an earlier one with the same ID.
-        let number = unix_seconds() * 1_000_000 + DIRECTORY_COUNT.fetch_add(1, Ordering::Relaxed);
-        let dir = scratch.join(format!("dunlin-{purpose}{}", name_suffix(std::process::id(), number)));
-        let io_error = Error::io(format!("cannot create {}", dir.display()));
-        std::fs::create_dir_all(&dir).map_err(io_error)?;
-        Ok(TempDir(dir))
+        let path = scratch.join(format!("dunlin-{purpose}{}", name_suffix(std::process::id(), nonce())));
+        let lock = create_locked(&path).map_err(Error::io(format!("cannot create {}", path.display())))?;
+        Ok(TempDir { path, _lock: lock })
     }
 
     /// Returns the directory's path.
     pub fn path(&self) -> &Path {
-        &self.0
+        &self.path
     }
 }
 
 impl Drop for TempDir {
     fn drop(&mut self) {
-        let _ = std::fs::remove_dir_all(&self.0); // A leftover temporary directory is harmless.
+        let _ = std::fs::remove_dir_all(&self.path); // A leftover temporary directory is harmless.
     }
 }
 
@@ -73,5 +87,13 @@ mod tests {
         assert!(!orphaned.exists());
         drop(dir);
         assert!(!path.exists());
+    }
+
+    #[test]
+    fn directory_of_a_live_process_in_another_pid_namespace_is_kept() {
+        let path = scratch_dir().join(format!("dunlin-test{}", name_suffix(u32::MAX, nonce())));
+        let owner = TempDir { _lock: create_locked(&path).unwrap(), path };
+        TempDir::new("test").unwrap();
+        assert!(owner.path().is_dir());
     }
 }
