@@ -7,23 +7,24 @@
 //! workers) would not be spread more evenly afterward, or if the nodes are likely to be preempted soon. The
 //! pipeline planner makes this decision, treating the model as a neural network with one layer.
 
+mod members;
+
 use crate::console::log_line;
 use crate::control::RunControl;
 use dunlin::comm::rendezvous::environment::host_name;
 use dunlin::comm::session::Interruption;
-use dunlin::comm::time::Clock;
-use dunlin::comm::{Cluster, Error, Hosts, MemberInfo, RankFailure, Result};
+use dunlin::comm::time::{Clock, unix_time};
+use dunlin::comm::{Cluster, Error, Hosts, RankFailure, Result};
 use dunlin::run::Run;
 use dunlin::run::event::Event as TrainingEvent;
-use dunlin::train::JOINING;
-use dunlin_pipeline::ledger::{self, Event, LEADER_FAILED, LEADER_RESIGNED, Ledger, Line, last_worker};
+use dunlin::train::{JOINING, has_training_started};
+use dunlin_pipeline::ledger::{self, Event, LEADER_FAILED, LEADER_RESIGNED, Ledger, Line};
 use dunlin_pipeline::options::{SpotOptions, deadline_summary};
 use dunlin_pipeline::profile::{LayerProfile, ModelProfile};
-use dunlin_pipeline::{AvailableWorker, BackgroundPlanner, ClusterState, LayoutPolicy, Machine, Planner};
+use dunlin_pipeline::{BackgroundPlanner, ClusterState, LayoutPolicy, Machine, Planner};
 use dunlin_spot::Layout;
-use serde::{Deserialize, Serialize};
+use members::{Label, MemberList};
 use serde_json::{Value, json};
-use std::collections::BTreeMap;
 use std::env::var;
 use std::fs::File;
 use std::io::Write;
@@ -44,6 +45,8 @@ pub(crate) struct AdmissionController {
     ledger: Option<Ledger>,
     /// The failure that caused the last restart, or `None` if the restart was planned.
     last_failure: Option<String>,
+    /// Whether this process has trained in an earlier generation, so that the run was active until it took over.
+    is_survivor: bool,
 }
 
 impl AdmissionController {
@@ -62,8 +65,7 @@ impl AdmissionController {
         // Keep accepting join requests, but with a callback that does not restart the run.
         let on_join_request = &mut hosts.knocked;
         *on_join_request = on_join_request.and(Some(|| ()));
-        let has_failover = hosts.chair.is_some();
-        if has_failover {
+        if hosts.has_failover() {
             control.allow_resignation();
         }
         Some(AdmissionController {
@@ -75,6 +77,7 @@ impl AdmissionController {
             scaler: None,
             ledger: None,
             last_failure: None,
+            is_survivor: false,
         })
     }
 
@@ -100,6 +103,7 @@ impl AdmissionController {
     pub(crate) fn record_restart(&mut self, interruption: &Interruption) {
         let failure = interruption.failure().filter(|failure| failure.status == RankFailure::GONE);
         self.last_failure = failure.map(RankFailure::to_string);
+        self.is_survivor = has_training_started();
         if self.hosts.members().is_empty() {
             (self.scaler, self.ledger) = (None, None); // another process is the leader now
         }
@@ -107,12 +111,10 @@ impl AdmissionController {
 
     /// Records that this process leaves while the run continues.
     pub(crate) fn record_drain(&mut self) {
-        let departure = |scaler: &Scaler| Event::Gone {
-            worker: scaler.worker_id,
-            handed_over: true,
-            why: "it has left".into(),
-        };
-        self.close_ledger(self.scaler.as_ref().map(departure), LEADER_RESIGNED);
+        let worker = self.scaler.as_ref().and_then(|scaler| scaler.members.leader());
+        let departure =
+            worker.map(|worker| Event::Gone { worker, handed_over: true, why: "it has left".into() });
+        self.close_ledger(departure, LEADER_RESIGNED);
     }
 
     /// Records that the run finished or was interrupted.
@@ -143,7 +145,10 @@ impl AdmissionController {
             self.notify_launcher(
                 &json!({"event": "elected", "text": "this machine leads", "process": std::process::id()}),
             );
-            let new_scaler = |spot_options| Scaler::new(run, samples, spot_options, &self.host, &lines);
+            let new_scaler = |spot_options| {
+                let members = MemberList::continuing(&lines, self.is_survivor);
+                Scaler::new(run, samples, spot_options, &self.host, &lines, members)
+            };
             let without_prices = SpotOptions { prices: None, ..self.spot_options.clone() };
             let warn =
                 |error: &Error| log_line(&format!("dunlin: warning: planning without prices: {error}"));
@@ -166,7 +171,7 @@ impl AdmissionController {
             return Ok(Vec::new());
         }
         let mut lines = ledger::read(&self.out)?.unwrap_or_default().lines;
-        let missing_entries = missing_end_entries(&lines);
+        let missing_entries = missing_end_entries(&lines, self.is_survivor.then(unix_time));
         missing_entries.iter().try_for_each(|line| ledger.append(line))?;
         missing_entries
             .first()
@@ -195,9 +200,9 @@ impl AdmissionController {
     }
 }
 
-/// Returns the entries that record the failure of the previous leader, if it never wrote an end entry. They
-/// reuse the timestamp of its last entry, which may be days old.
-fn missing_end_entries(lines: &[Line]) -> Vec<Line> {
+/// Returns the entries that record the failure of the previous leader, if it never wrote an end entry. Unless
+/// a survivor knows the time `failed_at`, they reuse the timestamp of its last entry, which may be days old.
+fn missing_end_entries(lines: &[Line], failed_at: Option<f64>) -> Vec<Line> {
     let last_leader_term =
         lines.rsplit(|line| matches!(line.event, Event::Ended { .. })).next().unwrap_or_default();
     let (Some(Line { event: Event::Came { worker, .. }, .. }), Some(last)) =
@@ -207,7 +212,7 @@ fn missing_end_entries(lines: &[Line]) -> Vec<Line> {
     };
     let departure = Event::Gone { worker: *worker, handed_over: false, why: LEADER_FAILED.into() };
     [departure, Event::Ended { step: 0, reason: LEADER_FAILED.into() }]
-        .map(|event| Line { at: last.at, event })
+        .map(|event| Line { at: failed_at.unwrap_or(last.at), event })
         .into()
 }
 
@@ -220,8 +225,6 @@ const MIN_MEASUREMENT_SECONDS: f64 = 0.5;
 
 /// The leader's planner, which decides when admitting pending workers is worthwhile.
 struct Scaler {
-    /// The ledger ID of the leader's own worker, which is the first that this leader records.
-    worker_id: u64,
     /// The deadline as a Unix timestamp.
     deadline: Option<f64>,
     planner: BackgroundPlanner,
@@ -248,6 +251,7 @@ impl Scaler {
         spot_options: &SpotOptions,
         host: &str,
         lines: &[Line],
+        members: MemberList,
     ) -> Result<Scaler> {
         // These values are placeholders until the real time per lane is measured. Until then, only the
         // relative speeds of layouts matter.
@@ -267,9 +271,7 @@ impl Scaler {
             stages: Some(1),
             layers: vec![layer],
         };
-        let last_worker_id = last_worker(lines);
         Ok(Scaler {
-            worker_id: last_worker_id + 1,
             deadline: spot_options.effective_deadline(lines),
             planner: spot_options.background_planner(
                 Planner::new(profile)?,
@@ -277,7 +279,7 @@ impl Scaler {
                 run.out.as_deref(),
                 lines,
             )?,
-            members: MemberList::starting_after(last_worker_id),
+            members,
             clock: Clock::start(),
             workers: 1,
             samples_per_epoch: samples,
@@ -322,84 +324,5 @@ impl Scaler {
             JOINING.store(true, Ordering::Relaxed);
         }
         [events, self.planner.events()].concat()
-    }
-}
-
-/// The JSON label in a worker's handshake. A plain `dunlin train` process can also join and has an empty
-/// label.
-#[derive(Default, Serialize, Deserialize)]
-struct Label {
-    machine: Machine,
-}
-
-impl Label {
-    fn parse(info: &MemberInfo) -> Label {
-        serde_json::from_str(&info.label).unwrap_or_default()
-    }
-}
-
-/// The active and pending members, with the IDs that they have in the ledger.
-struct MemberList {
-    /// The current members, keyed by their member ID.
-    members: BTreeMap<usize, TrackedMember>,
-    /// The highest ledger ID assigned so far.
-    last_id: u64,
-}
-
-struct TrackedMember {
-    /// The ID of the member in the ledger.
-    worker: u64,
-    machine: Machine,
-    is_pending: bool,
-}
-
-impl MemberList {
-    /// Creates an empty list that assigns ledger IDs above `last_id`.
-    fn starting_after(last_id: u64) -> MemberList {
-        MemberList { members: BTreeMap::new(), last_id }
-    }
-
-    /// Updates the list from `current_members` and returns the join and departure events. `failure` is the
-    /// failure that aborted training since the last update, if any.
-    fn update(&mut self, current_members: &[MemberInfo], failure: Option<&str>) -> Vec<Event> {
-        let departures = self
-            .members
-            .extract_if(.., |member_id, _| current_members.iter().all(|info| info.number != *member_id));
-        let departures = departures.map(|(_, TrackedMember { worker, is_pending, .. })| {
-            let failure = failure.filter(|_| !is_pending);
-            Event::Gone {
-                worker,
-                handed_over: failure.is_none(),
-                why: failure.unwrap_or("it has left").into(),
-            }
-        });
-        let mut events: Vec<Event> = departures.collect();
-        for info @ MemberInfo { number: member_id, waits: is_pending, .. } in current_members {
-            let entry = self.members.entry(*member_id).or_insert_with(|| {
-                self.last_id += 1;
-                let Label { machine } = Label::parse(info);
-                let Machine { host, zone, stays: is_on_demand } = machine.clone();
-                events.push(Event::Came { worker: self.last_id, host, zone, stays: is_on_demand });
-                TrackedMember { worker: self.last_id, machine, is_pending: *is_pending }
-            });
-            entry.is_pending = *is_pending;
-        }
-        events
-    }
-
-    /// Returns the members in the planner's format. No member is marked busy, because a node trains for as
-    /// long as it is rented and drains when it is shut down.
-    fn available_workers(&self) -> BTreeMap<u64, AvailableWorker> {
-        self.members
-            .values()
-            .map(|member| {
-                (member.worker, AvailableWorker { machine: member.machine.clone(), is_busy: false })
-            })
-            .collect()
-    }
-
-    /// Returns the number of members that are waiting to be admitted.
-    fn pending_count(&self) -> usize {
-        self.members.values().filter(|member| member.is_pending).count()
     }
 }

@@ -1,7 +1,7 @@
 //! Reconstructs from the ledger when each machine joined and left, and in which periods the run was active.
 
 use super::{Span, TimedEvent};
-use crate::ledger::Event;
+use crate::ledger::{Event, LEADER_FAILED, LEADER_RESIGNED};
 use serde::Serialize;
 use std::collections::BTreeMap;
 
@@ -70,6 +70,8 @@ struct Scan {
     machines: Vec<Machine>,
     /// The index in `machines` of each running worker, by worker ID.
     running: BTreeMap<u64, usize>,
+    /// The workers that were running when the last leader failed or resigned. Its successor logs the survivors again.
+    orphaned: BTreeMap<u64, usize>,
     periods: Vec<ActivePeriod>,
     is_active: bool,
     /// The time of the last step or layout in the current [`ActivePeriod`].
@@ -95,7 +97,11 @@ pub(super) fn lifetimes(entries: &[TimedEvent<'_>]) -> (Vec<Machine>, Vec<Active
             }
             Event::Step { .. } | Event::Layout { .. } => scan.last_trained = Some(*at),
             Event::Begun { .. } => scan.restart(*at, |worker| last_mention[&worker] > line_index),
-            Event::Ended { .. } => scan.stop(*at),
+            Event::Ended { reason, .. } => {
+                let is_failover = reason == LEADER_FAILED || reason == LEADER_RESIGNED;
+                scan.orphaned = if is_failover { scan.running.clone() } else { BTreeMap::new() };
+                scan.stop(*at);
+            }
             _ => {}
         }
     }
@@ -134,6 +140,9 @@ impl Scan {
 
     fn join(&mut self, at: f64, event: &Event) {
         let Event::Came { worker, host, zone, stays: is_on_demand } = event else { return };
+        if let Some(index) = self.orphaned.remove(worker) {
+            return self.continue_after_failover(index, at);
+        }
         // A new leader may log a worker that is already running, which must not create a second entry.
         self.running.entry(*worker).or_insert_with(|| {
             self.machines.push(Machine {
@@ -149,6 +158,20 @@ impl Scan {
             });
             self.machines.len() - 1
         });
+    }
+
+    /// Records that the machine at `index` has survived its leader, so that the run was active all along.
+    fn continue_after_failover(&mut self, index: usize, at: f64) {
+        let machine = &mut self.machines[index];
+        let failover_at = std::mem::replace(&mut machine.to, at);
+        machine.end = End::There;
+        self.running.insert(machine.worker, index);
+        if let [.., previous, _] = &mut self.periods[..]
+            && previous.to == failover_at
+        {
+            previous.to = at;
+            self.periods.pop();
+        }
     }
 
     fn leave(&mut self, worker: u64, at: f64, end: End) {

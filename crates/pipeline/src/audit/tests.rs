@@ -375,3 +375,20 @@ fn random_histories_verify_and_account_for_all_time() {
         );
     }
 }
+
+#[test]
+fn survivors_of_a_failover_are_counted_once_and_without_a_gap() {
+    let mut ledger = LedgerBuilder::new(8, 4, None);
+    (1..=4).for_each(|worker| ledger.join(worker));
+    ledger.at += 100.0;
+    ledger.fail(1);
+    ledger.write(Event::Ended { step: 0, reason: crate::ledger::LEADER_FAILED.into() });
+    ledger.at += 5.0;
+    [3, 2, 5].into_iter().for_each(|worker| ledger.join(worker));
+    ledger.at += 20.0;
+    ledger.write(Event::Ended { step: 0, reason: "epochs".into() });
+    let audit = Audit::of(&ledger.lines);
+    let lifetimes: Vec<_> = audit.machines.iter().map(|machine| (machine.from, machine.to)).collect();
+    assert_eq!(lifetimes, [(0.0, 100.0), (0.0, 125.0), (0.0, 125.0), (0.0, 100.0), (105.0, 125.0)]);
+    assert_eq!(audit.parts, [ActivePeriod { from: 0.0, to: 125.0 }]);
+}
