@@ -55,7 +55,7 @@ pub(crate) struct CheckpointInfo {
 
 /// The state of a run, reconstructed from its events.
 ///
-/// After a resume, results later than the checkpoint are discarded. Timings, bytes and staleness count from
+/// After a resume, results later than the checkpoint are discarded. Blocked time, bytes and staleness count from
 /// the last resume.
 #[derive(Clone, Debug, Default)]
 #[non_exhaustive]

@@ -82,7 +82,7 @@ pub(crate) fn summary_rows(run_state: &RunState) -> Vec<(String, String)> {
     add_row("bytes sent", format!("{}B", with_si_prefix(run_state.bytes_sent as f64)));
     if run_state.resumes > 0 {
         let times = plural(run_state.resumes, "time");
-        add_row("resumed", format!("{times}; timings, bytes and staleness count from the last resume"));
+        add_row("resumed", format!("{times}; blocked time, bytes and staleness count from the last resume"));
     }
     for text in &run_state.recovered_from {
         summary_rows.push(("recovered from".into(), text.clone()));
