@@ -152,7 +152,9 @@ fn status(leader: Option<&str>) -> io::Result<AgentStatus> {
     for line in BufReader::new(File::open(state::LOG)?).split(b'\n') {
         match serde_json::from_slice(&line?) {
             Ok(Entry::Stderr(text)) => (status.last_message, has_leader_output) = (Some(text), true),
-            Ok(Entry::WorkerFailed(text)) if !has_leader_output => status.last_message = Some(text),
+            Ok(Entry::WorkerFailed(text)) if !has_leader_output => {
+                status.last_message = Some(format!("last failure: {text}")); // The rank may have been restarted since.
+            }
             Ok(Entry::Exit(code)) => status.state = AgentState::Exited(code),
             _ => {}
         }
