@@ -45,7 +45,9 @@ def ip(*commands: str) -> None:
 def create_network() -> None:
     """Connects one namespace per machine to a bridge in this namespace."""
     subprocess.run(["mount", "-t", "tmpfs", "none", "/run"], check=True)
-    ip("link set lo up", "link add bridge0 up type bridge", f"address add {SUBNET}.254/24 dev bridge0")
+    # Without an address of its own, the bridge takes that of a port, and loses it when that port is disconnected.
+    ip("link set lo up", "link add bridge0 address 02:00:00:00:00:01 up type bridge")
+    ip(f"address add {SUBNET}.254/24 dev bridge0")
     for machine in range(MACHINES):
         ip(f"netns add m{machine}", f"link add port{machine} up master bridge0 type veth peer eth0 netns m{machine}")
         ip(f"-n m{machine} address add {SUBNET}.{machine + 1}/24 dev eth0")
