@@ -4,6 +4,7 @@
 mod jobs;
 mod local;
 mod logins;
+mod torchrun;
 
 use crate::common::{RunningProcess, TIMEOUTS_VARIABLE, TestDir, addresses, processes};
 use rustix::process::{Pid, Signal, kill_process};

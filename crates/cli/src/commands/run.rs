@@ -1,5 +1,8 @@
 //! `dunlin run`: trains on remote hosts over SSH, or launches any command as several local ranks.
 
+mod python;
+mod torchrun;
+
 use crate::commands::train::Train;
 use crate::flags::{RemoteArgs, TrainFlags};
 use crate::one_line_message;
@@ -9,11 +12,16 @@ use dunlin::{Error, Result};
 use dunlin_runtime::console::log_line;
 use dunlin_runtime::launcher::ssh::{RemoteCluster, RemoteJob};
 use dunlin_runtime::launcher::{self, local::LocalLauncher};
+use dunlin_runtime::preemption::NoticeSource;
+use python::PythonArgs;
+use torchrun::TorchrunArgs;
 
 #[derive(Debug, clap::Args)]
+#[command(group = clap::ArgGroup::new("backend").multiple(true).conflicts_with_all(["replace", "coordinator"]))]
 #[command(after_help = "Examples:
   dunlin run --hosts hosts.txt -- train mf --train ratings.csv --out run
   dunlin run -n 4 -- python train.py
+  dunlin run --nproc-per-node 8 --min-workers 4 --strategy diloco:100 ddp_script.py
 
 hosts.txt has one worker per line: [USER@]HOST[:PORT], where HOST may be an SSH alias and PORT is for training traffic [default: 7000].
 If the hosts reach each other at different addresses, write [USER@]HOST ADDRESS[:PORT]. Traffic between hosts is encrypted.")]
@@ -24,11 +32,12 @@ pub(crate) struct RunCommand {
     /// With `--hosts`: return once the job has started. Manage it with `dunlin job`
     #[arg(long, requires = "hosts", conflicts_with = "ranks")]
     detach: bool,
-    /// Launch this many local ranks instead, with RANK, WORLD_SIZE, MASTER_ADDR and MASTER_PORT set. By
-    /// default, the first failure stops all ranks
+    /// Launch this many local ranks instead, with torchrun's environment variables: a number, `cpu`, `gpu`,
+    /// `xpu` or `auto`. By default, the first failure stops all ranks
     #[arg(short = 'n', long, value_name = "RANKS", conflicts_with = "hosts")]
-    ranks: Option<usize>,
-    /// With `-n`: continue after a failure as long as this many ranks remain [default: all]
+    #[arg(visible_alias = "nproc-per-node", alias = "nproc_per_node")]
+    ranks: Option<String>,
+    /// With `-n`: continue after a failure as long as this many ranks remain on all nodes together [default: all]
     #[arg(long, visible_alias = "least", value_name = "RANKS", requires = "ranks")]
     min_workers: Option<usize>,
     /// With `--min-workers`: replace killed and evicted processes. With `dunlin.join`, the replacement joins at the next step
@@ -38,14 +47,21 @@ pub(crate) struct RunCommand {
     /// other rank [default: $DUNLIN_COORDINATOR]
     #[arg(long, value_name = "URL", requires = "ranks", conflicts_with = "hosts")]
     coordinator: Option<String>,
+    /// With `-n`: send SIGTERM to the ranks on a preemption notice from aws, gcp, azure, kubernetes or slurm
+    #[arg(long, value_name = "PROVIDER", conflicts_with = "hosts")]
+    notice: Option<NoticeSource>,
     /// Internal: run COMMAND as a child of the launcher with this process ID
     #[arg(long = "beneath", hide = true)]
     launcher_pid: Option<i32>,
     #[command(flatten)]
     remote: RemoteArgs,
-    /// Command to run: `train` and its flags with --hosts, or any command with -n
+    /// Command to run: `train` and its flags with --hosts, or any command or Python script with -n
     #[arg(trailing_var_arg = true, allow_hyphen_values = true, required = true, value_name = "COMMAND")]
     command: Vec<String>,
+    #[command(flatten)]
+    python: PythonArgs,
+    #[command(flatten)]
+    torchrun: TorchrunArgs,
 }
 
 /// The arguments of a `train` command.
@@ -60,20 +76,35 @@ impl RunCommand {
         if let Some(launcher_pid) = self.launcher_pid {
             return launcher::exec_child(launcher_pid, &self.command);
         }
-        let code = match (&self.hosts, self.ranks) {
-            (Some(hosts), _) => self.run_on_hosts(hosts)?,
-            (None, Some(ranks)) => {
-                let mut launcher = LocalLauncher::new(self.command, ranks);
-                launcher.min_ranks = self.min_workers.unwrap_or(ranks);
-                (launcher.replaces, launcher.coordinator) = (self.replace, self.coordinator);
-                launcher.run()?
-            }
-            (None, None) => {
-                let text = "specify --hosts FILE to run on remote hosts, or -n RANKS to run locally";
-                return Err(Error::Usage(text.into()));
-            }
-        };
-        exit_with(code)
+        exit_with(match &self.hosts {
+            Some(hosts) => self.run_on_hosts(hosts)?,
+            None => self.local_launcher()?.run()?,
+        })
+    }
+
+    fn local_launcher(self) -> Result<LocalLauncher> {
+        if self.command[0].starts_with('-') {
+            return Err(Error::Usage(format!(
+                "unsupported option '{}'; see --help for usage",
+                self.command[0]
+            )));
+        }
+        if self.ranks.is_none() && self.torchrun.is_empty() && !self.python.omits_interpreter(&self.command) {
+            let text = "specify --hosts FILE to run on remote hosts, or -n RANKS to run locally";
+            return Err(Error::Usage(text.into()));
+        }
+        let mut command = self.python.add_interpreter(self.command);
+        let ranks = python::count_ranks(self.ranks.as_deref().unwrap_or("1"), &command)?;
+        let min_ranks = self.min_workers.unwrap_or(ranks.saturating_mul(self.torchrun.nodes()));
+        if self.python.uses_backend() {
+            self.python.add_backend(&mut command, min_ranks)?;
+        }
+        let mut launcher = LocalLauncher::new(command, ranks);
+        (launcher.min_ranks, launcher.uses_backend) = (min_ranks, self.python.uses_backend());
+        (launcher.replaces, launcher.coordinator, launcher.notice) =
+            (self.replace, self.coordinator, self.notice);
+        self.torchrun.configure(&mut launcher)?;
+        Ok(launcher)
     }
 
     /// Trains on the hosts in the file `hosts` and returns the exit code of rank 0.

@@ -1,11 +1,12 @@
 //! Launches any command as several ranks on this machine, with the environment variables that `torchrun`
-//! sets.
+//! sets. A job on several machines, or *nodes*, has one independent launcher on each.
 
 use super::process::{RESTART_POLICY, StopSignals, child_command, exit_code, find_ports};
 use crate::console::log_line;
+use crate::preemption::{NoticeListener, NoticeSource, PreemptionEvent};
 use crate::timeouts::Timeouts;
 use dunlin::comm::supervisor::{Driver, Exit, is_replaceable};
-use dunlin::comm::time::{Clock, sleep};
+use dunlin::comm::time::{Clock, sleep, unix_time};
 use dunlin::{Error, Result};
 use rustix::process::Signal;
 use std::collections::BTreeSet;
@@ -15,6 +16,8 @@ use std::time::Duration;
 
 /// The time that a replacement process may keep running after the run has finished.
 const REPLACEMENT_GRACE: Duration = Duration::from_secs(60);
+/// The time that the ranks of the `torch.distributed` backend have to save their state once the job has failed.
+const SAVE_GRACE: Duration = Duration::from_secs(300);
 /// The variable with the URL of the coordinator through which `dunlin.join` elects its leader.
 const COORDINATOR_VARIABLE: &str = "DUNLIN_COORDINATOR";
 
@@ -24,19 +27,89 @@ const COORDINATOR_VARIABLE: &str = "DUNLIN_COORDINATOR";
 pub struct LocalLauncher {
     command: Vec<String>,
     ranks: usize,
-    /// The number of ranks that must remain for the run to continue after a failure.
+    /// The number of ranks, on all nodes together, that must remain for the run to continue after a failure.
     pub min_ranks: usize,
     /// Whether to replace ranks that are killed, evicted or disconnected.
     pub replaces: bool,
     /// The coordinator for `dunlin.join`, which overrides `DUNLIN_COORDINATOR`. Without one, rank 0 hosts the
     /// rendezvous, and its failure ends the run.
     pub coordinator: Option<String>,
+    /// The number of nodes, each of which runs equally many ranks.
+    pub nodes: usize,
+    /// The index of this node.
+    pub node_rank: usize,
+    /// The address of node 0, or `None` for the loopback address.
+    pub master_addr: Option<String>,
+    /// The port of rank 0, or `None` for a free port. Several nodes need a fixed port.
+    pub master_port: Option<u16>,
+    /// How often all local ranks may be restarted after a failure that ends the run.
+    pub max_restarts: u32,
+    /// The value of `TORCHELASTIC_RUN_ID`, or `None` for torchrun's default.
+    pub run_id: Option<String>,
+    /// The value of `ROLE_NAME`, or `None` for torchrun's default.
+    pub role: Option<String>,
+    /// The source of preemption notices, which the ranks receive as `SIGTERM`.
+    pub notice: Option<NoticeSource>,
+    /// Whether the ranks use Dunlin's `torch.distributed` backend. If the run fails, they receive `SIGUSR2`, on which
+    /// they save their state and exit.
+    pub uses_backend: bool,
+}
+
+/// One start of all local ranks.
+struct Attempt<'a> {
+    run_id: &'a str,
+    restarts: u32,
+    /// Free ports for `torch.distributed` and for `dunlin.join`.
+    ports: Vec<u16>,
+}
+
+/// The requests to stop the run: signals and preemption notices.
+struct StopRequests {
+    signals: StopSignals,
+    notices: Option<NoticeListener>,
+    was_terminated: bool,
+}
+
+impl StopRequests {
+    /// Returns whether a request has arrived that the ranks must receive as `SIGTERM`.
+    fn take_termination(&mut self) -> bool {
+        let mut is_new = self.signals.terminated.swap(false, Ordering::Relaxed);
+        // Some notices are signals, which have been forwarded already.
+        if let Some(PreemptionEvent::Preemption { reason, .. }) =
+            self.notices.as_ref().and_then(NoticeListener::next)
+        {
+            log_line(&format!("dunlin: preemption notice: {reason}; stopping the ranks"));
+            is_new |= !self.was_terminated;
+        }
+        self.was_terminated |= is_new;
+        is_new
+    }
+
+    fn is_stopping(&self) -> bool {
+        let StopSignals { terminated, interrupted } = &self.signals;
+        self.was_terminated || terminated.load(Ordering::Relaxed) || interrupted.load(Ordering::Relaxed)
+    }
 }
 
 impl LocalLauncher {
     /// Creates a launcher that runs `command` as `ranks` processes and stops all at the first failure.
     pub fn new(command: Vec<String>, ranks: usize) -> LocalLauncher {
-        LocalLauncher { command, ranks, min_ranks: ranks, replaces: false, coordinator: None }
+        LocalLauncher {
+            command,
+            ranks,
+            min_ranks: ranks,
+            replaces: false,
+            coordinator: None,
+            nodes: 1,
+            node_rank: 0,
+            master_addr: None,
+            master_port: None,
+            max_restarts: 0,
+            run_id: None,
+            role: None,
+            notice: None,
+            uses_backend: false,
+        }
     }
 
     /// Supervises the ranks until they exit. Returns 0, or the exit code of the failure that ended the run.
@@ -45,37 +118,57 @@ impl LocalLauncher {
     /// Returns [`Error::Usage`] if an option is invalid, and [`Error::Io`] if a process cannot be started.
     pub fn run(&self) -> Result<i32> {
         self.validate()?;
-        let (StopSignals { terminated, interrupted }, timeouts) =
-            (StopSignals::install()?, Timeouts::from_env()?);
-        let (ports, clock, has_failover) = (find_ports(2)?, Clock::start(), self.has_failover());
+        let notices = self.notice.as_ref().map(NoticeListener::start).transpose()?;
+        let mut requests = StopRequests { signals: StopSignals::install()?, notices, was_terminated: false };
+        let run_id = self.run_id.clone().unwrap_or_else(|| match self.nodes {
+            1 => format!("{:.0}-{}", unix_time(), std::process::id()),
+            _ => "none".into(),
+        });
+        let mut restarts = 0;
+        loop {
+            let code =
+                self.supervise(&Attempt { run_id: &run_id, restarts, ports: find_ports(2)? }, &mut requests)?;
+            if code == 0 || restarts == self.max_restarts || requests.is_stopping() {
+                return Ok(code);
+            }
+            restarts += 1;
+            log_line(&format!("dunlin: restarting all ranks ({restarts} of {} restarts)", self.max_restarts));
+        }
+    }
+
+    /// Starts the local ranks, and returns the run's exit code once they have exited.
+    fn supervise(&self, attempt: &Attempt, requests: &mut StopRequests) -> Result<i32> {
+        let (timeouts, clock, has_failover) = (Timeouts::from_env()?, Clock::start(), self.has_failover());
+        let (first_rank, remote_ranks) = (self.node_rank * self.ranks, (self.nodes - 1) * self.ranks);
+        let local_ranks = first_rank..first_rank + self.ranks;
         let mut ranks = Driver::new(RESTART_POLICY);
-        (0..self.ranks).for_each(|rank| ranks.start(rank));
+        local_ranks.clone().for_each(|rank| ranks.start(rank));
         let (mut replaced, mut failure) = (BTreeSet::new(), None);
-        let (mut is_stopping, mut finished_at) = (false, None);
+        let (mut has_succeeded, mut finished_at) = (false, None);
         // The ranks from the oldest process to the newest. The oldest is the one that saves the result.
-        let mut by_age: Vec<usize> = (0..self.ranks).collect();
+        let mut by_age: Vec<usize> = local_ranks.collect();
         // The replacements that are newer than a rank that has finished, and the last error of the oldest process.
         let (mut late_ranks, mut leader_error) = (BTreeSet::new(), None);
         let exit_grace = Duration::from_secs_f64(timeouts.child_exit_grace);
         while !ranks.active_slots().is_empty() {
             let now = clock.now();
-            ranks.apply(now, |rank| self.spawn(rank, &ports, replaced.contains(&rank)))?;
+            ranks.apply(now, |rank| self.spawn(rank, attempt, replaced.contains(&rank)))?;
             sleep(Duration::from_millis(10));
-            if terminated.swap(false, Ordering::Relaxed) {
-                is_stopping = true;
+            if requests.take_termination() {
                 ranks.signal_all(Signal::TERM);
             }
             while let Some(Exit { slot: rank, status, .. }) =
                 ranks.next_exit(now).map_err(Error::io("cannot wait for a rank"))?
             {
-                is_stopping |= interrupted.load(Ordering::Relaxed) || terminated.load(Ordering::Relaxed);
-                let others = ranks.active_slots();
+                let (is_stopping, others) = (requests.is_stopping(), ranks.active_slots());
                 let log = |consequence: &str| {
                     log_line(&format!("dunlin: rank {rank} exited ({status}); {consequence}"));
                 };
                 let age = by_age.iter().position(|other| *other == rank).unwrap_or(0);
+                let is_leader = age == 0 && self.node_rank == 0;
                 if status.success() {
-                    if has_failover || rank == 0 {
+                    has_succeeded = true;
+                    if has_failover || rank == first_rank {
                         finished_at.get_or_insert(now);
                         late_ranks.extend(by_age[age..].iter().filter(|rank| replaced.contains(*rank)));
                     }
@@ -84,14 +177,19 @@ impl LocalLauncher {
                 by_age.retain(|other| *other != rank);
                 if failure.is_some() || late_ranks.contains(&rank) {
                     // The run has failed already, or a late replacement had nothing to join.
-                } else if others.len() < self.min_ranks
-                    || (age == 0 && (!has_failover || finished_at.is_some()))
+                } else if others.len() + remote_ranks < self.min_ranks
+                    || (is_leader && (!has_failover || finished_at.is_some()))
                 {
                     if !is_stopping && !others.is_empty() {
                         log("stopping the other ranks");
                     }
                     failure = Some(exit_code(status));
-                    ranks.stop_all(now + exit_grace);
+                    if self.uses_backend && !is_stopping {
+                        ranks.signal_all(Signal::USR2);
+                        others.iter().for_each(|other| ranks.kill_at(*other, now + SAVE_GRACE));
+                    } else {
+                        ranks.stop_all(now + exit_grace);
+                    }
                 } else if self.replaces
                     && is_replaceable(status)
                     && !is_stopping
@@ -101,8 +199,10 @@ impl LocalLauncher {
                     replaced.insert(rank);
                     by_age.push(rank);
                     log("starting a replacement");
+                } else if others.is_empty() && !has_succeeded {
+                    failure = Some(exit_code(status)); // Only the other nodes can know whether the run continues.
                 } else {
-                    if age == 0 && !is_replaceable(status) {
+                    if is_leader && !is_replaceable(status) {
                         leader_error = Some((exit_code(status), now));
                     }
                     log("the other ranks continue");
@@ -118,14 +218,26 @@ impl LocalLauncher {
     }
 
     fn validate(&self) -> Result<()> {
-        let LocalLauncher { ranks, min_ranks, .. } = *self;
+        let LocalLauncher { ranks, min_ranks, nodes, node_rank, .. } = *self;
         if !(1..=1000).contains(&ranks) {
             return Err(Error::Usage(format!("invalid value '{ranks}' for -n: expected 1 to 1000")));
         }
-        if !(1..=ranks).contains(&min_ranks) {
+        if node_rank >= nodes {
             return Err(Error::Usage(format!(
-                "invalid value '{min_ranks}' for --min-workers: expected 1 to {ranks}, the value of -n"
+                "invalid value '{node_rank}' for --node-rank: expected less than {nodes}, the value of --nnodes"
             )));
+        }
+        if !(1..=ranks * nodes).contains(&min_ranks) {
+            return Err(Error::Usage(format!(
+                "invalid value '{min_ranks}' for --min-workers: expected 1 to {}, the value of -n{}",
+                ranks * nodes,
+                if nodes > 1 { " times --nnodes" } else { "" }
+            )));
+        }
+        if nodes > 1 && self.master_port.is_none() {
+            return Err(Error::Usage(
+                "several nodes cannot agree on a free port; give a port above 0".into(),
+            ));
         }
         if self.coordinator.is_some() && self.is_built_in_model() {
             let text = "--coordinator before `--` applies only to dunlin.join; for `train`, use `dunlin spot \
@@ -142,22 +254,21 @@ impl LocalLauncher {
     /// Returns whether the run survives the failure of rank 0.
     fn has_failover(&self) -> bool {
         let coordinator = self.coordinator.clone().or_else(|| std::env::var(COORDINATOR_VARIABLE).ok());
-        coordinator.is_some_and(|url| !url.is_empty()) && !self.is_built_in_model()
+        coordinator.is_some_and(|url| !url.is_empty()) && !self.is_built_in_model() && !self.uses_backend
     }
 
-    /// Starts `rank`. `torch.distributed` listens on the first of `ports`, and `dunlin.join` on the second.
-    fn spawn(&self, rank: usize, ports: &[u16], is_replacement: bool) -> Result<Child> {
+    /// Starts the process with the global `rank`.
+    fn spawn(&self, rank: usize, attempt: &Attempt, is_replacement: bool) -> Result<Child> {
         let mut command = child_command(&self.command)?;
-        // Set the variables that torchrun sets on a single node.
         for (name, value) in [
             ("RANK", rank),
-            ("LOCAL_RANK", rank),
+            ("LOCAL_RANK", rank % self.ranks),
             ("ROLE_RANK", rank),
-            ("GROUP_RANK", 0),
-            ("WORLD_SIZE", self.ranks),
+            ("GROUP_RANK", self.node_rank),
+            ("WORLD_SIZE", self.ranks * self.nodes),
             ("LOCAL_WORLD_SIZE", self.ranks),
-            ("ROLE_WORLD_SIZE", self.ranks),
-            ("GROUP_WORLD_SIZE", 1),
+            ("ROLE_WORLD_SIZE", self.ranks * self.nodes),
+            ("GROUP_WORLD_SIZE", self.nodes),
         ] {
             command.env(name, value.to_string());
         }
@@ -165,10 +276,24 @@ impl LocalLauncher {
         if self.ranks > 1 && std::env::var_os("OMP_NUM_THREADS").is_none() {
             command.env("OMP_NUM_THREADS", "1");
         }
+        if std::env::var_os("TORCH_NCCL_ASYNC_ERROR_HANDLING").is_none() {
+            command.env("TORCH_NCCL_ASYNC_ERROR_HANDLING", "1");
+        }
+        let master_port = self.master_port.unwrap_or(attempt.ports[0]);
+        // Several nodes derive this port from `MASTER_PORT`, unless the user sets it.
+        if self.nodes == 1 {
+            let port = attempt.ports[usize::from(attempt.ports[1] != master_port)];
+            command.env("DUNLIN_PORT", port.to_string());
+        }
         command
-            .env("MASTER_ADDR", "127.0.0.1")
-            .env("MASTER_PORT", ports[0].to_string())
-            .env("DUNLIN_PORT", ports[1].to_string())
+            .env("MASTER_ADDR", self.master_addr.as_deref().unwrap_or("127.0.0.1"))
+            .env("MASTER_PORT", master_port.to_string())
+            .env("ROLE_NAME", self.role.as_deref().unwrap_or("default"))
+            .env("TORCHELASTIC_RUN_ID", attempt.run_id)
+            .env("TORCHELASTIC_RESTART_COUNT", attempt.restarts.to_string())
+            .env("TORCHELASTIC_MAX_RESTARTS", self.max_restarts.to_string())
+            // Rank 0 hosts the store of `torch.distributed`, which torchrun hosts itself.
+            .env("TORCHELASTIC_USE_AGENT_STORE", "False")
             .env("DUNLIN_CLUSTER", "env")
             .envs(self.coordinator.iter().map(|url| (COORDINATOR_VARIABLE, url)));
         if is_replacement {
