@@ -10,6 +10,7 @@ from contextlib import contextmanager
 
 import numpy as np
 import torch
+from numpy.typing import NDArray
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
@@ -106,12 +107,19 @@ class Averaging(Strategy):
 
     def synchronize(self, *, is_leaving: bool) -> None:
         self._read_parameters()
-        with self._communicating():
-            self._flat[:] = self.group.member.mean(self._flat)
-        self._write_parameters()
-        self.group.refresh()
         buffers = self.replica.buffers()
-        state.load_tensors(buffers, self.group.transaction(lambda: self._average_buffers(buffers)))
+
+        def average() -> tuple[NDArray[np.float32], dict[str, Tensor]]:
+            # After a failure, the engine repeats the mean on the workers that have not finished it. The others repeat
+            # it with them because it is the first collective of the transaction.
+            with self._communicating():
+                mean = self.group.member.mean(self._flat)
+            self.group.refresh()
+            return mean, self._average_buffers(buffers)
+
+        self._flat[:], averaged_buffers = self.group.transaction(average)
+        self._write_parameters()
+        state.load_tensors(buffers, averaged_buffers)
 
     @contextmanager
     def _communicating(self) -> Iterator[None]:
