@@ -52,7 +52,8 @@ def join(
     optimizer
         An optimizer of the model. Further optimizers are detected when they step.
     strategy
-        ``allreduce``, ``allreduce:every=8``, ``gossip``, ``gossip:pairs``, ``easgd:4``, ``downpour`` or ``auto``.
+        ``allreduce``, ``local:8`` (local SGD), ``diloco:8`` (the same as ``allreduce:every=8``), ``gossip``,
+        ``gossip:pairs``, ``easgd:4``, ``downpour`` or ``auto``.
     transfer
         The wire format: ``f32``, ``bf16``, ``f16``, ``int8``, or for ``allreduce`` also ``top``.
     min_workers

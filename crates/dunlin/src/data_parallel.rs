@@ -16,6 +16,7 @@
 //! that [`is_eviction`] recognizes, and only a new process can take its place.
 
 mod admission;
+mod monitor;
 mod overlap;
 mod recovery;
 mod transaction;

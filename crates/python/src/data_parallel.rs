@@ -4,8 +4,10 @@
 //! repeat it.
 
 use crate::errors::to_py_err;
+use crate::watchdog::exit_with_stacks;
 use dunlin::codec::quantization::Transfer;
-use dunlin::comm::failure_detector::abort_cluster;
+use dunlin::comm::failure_detector::{abort_cluster, print_error};
+use dunlin::comm::time::sleep;
 use dunlin::comm::{self, Hosts};
 use dunlin::data_parallel::DataParallel;
 use dunlin::{Error, Result};
@@ -14,12 +16,15 @@ use numpy::{PyArray1, PyReadwriteArray1};
 use pyo3::prelude::*;
 use pyo3::types::PyBytes;
 use std::borrow::Cow;
-use std::sync::{Mutex, PoisonError};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 /// The lower bound on the rendezvous timeout. It must exceed the 120 seconds that a recovery waits for a missing
 /// rank.
 const MIN_RENDEZVOUS_TIMEOUT: Duration = Duration::from_secs(180);
+
+/// The interval at which `observe_failures` polls, well below the second that a rank has to observe a failure.
+const OBSERVE_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The variable that `dunlin run --replace` sets in a process that replaces a failed one.
 const REPLACEMENT_VARIABLE: &str = "DUNLIN_REPLACEMENT";
@@ -63,7 +68,7 @@ fn reuse_listener(mut hosts: Hosts) -> Hosts {
 
 /// This process's membership in a data-parallel group. It holds `None` after the process has left.
 #[pyclass(frozen)]
-pub(crate) struct Member(Mutex<Option<DataParallel>>);
+pub(crate) struct Member(Arc<Mutex<Option<DataParallel>>>);
 
 impl Member {
     /// Runs `work` on the group member with the GIL released.
@@ -145,7 +150,7 @@ impl Member {
             )))
         };
         let member = py.detach(join).map_err(to_py_err)?;
-        Ok(member.map(|member| Member(Mutex::new(Some(member)))))
+        Ok(member.map(|member| Member(Arc::new(Mutex::new(Some(member))))))
     }
 
     /// Sets the callback that receives a warning when this process waits for one that makes no progress.
@@ -161,6 +166,30 @@ impl Member {
             member.set_stall_warning(warn);
             Ok(())
         })
+    }
+
+    /// Changes the `timeout` given to `join`.
+    fn set_timeout(&self, py: Python, timeout: Duration) -> PyResult<()> {
+        self.with_member(py, |member| member.set_timeout(timeout))
+    }
+
+    /// Observes failures in a background thread from now on, so that a fatal one raises an error in the next
+    /// collective instead of ending the process.
+    fn observe_failures(&self) -> PyResult<()> {
+        let weak = Arc::downgrade(&self.0);
+        std::thread::Builder::new().name("dunlin-observer".into()).spawn(move || {
+            while let Some(shared) = weak.upgrade() {
+                // A thread that holds the lock is communicating, and observes failures itself.
+                if let Ok(mut member) = shared.try_lock()
+                    && let Some(Err(error)) = member.as_mut().map(DataParallel::observe_failures)
+                {
+                    print_error(&error);
+                    exit_with_stacks();
+                }
+                sleep(OBSERVE_INTERVAL);
+            }
+        })?;
+        Ok(())
     }
 
     /// Returns the initial rank of this process.

@@ -26,7 +26,7 @@ fn update(ticks: &AtomicU32, change: fn(u32) -> u32) -> Option<u32> {
 }
 
 /// Prints the Python stacks through the signal handler that `dunlin._watchdog` installs, and exits.
-fn exit_with_stacks() -> ! {
+pub(crate) fn exit_with_stacks() -> ! {
     let _ = low_level::raise(SIGVTALRM);
     // Skip the exit handlers, which could wait for the hung thread.
     low_level::exit(RankFailure::GONE.into())

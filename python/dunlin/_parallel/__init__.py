@@ -9,6 +9,7 @@ description of the operation that it is about to perform. The *engine* is the Ru
 The modules, in import order:
 
 - `stalls`: reports progress, and the stack of a hung worker
+- `forks`: ends the data loader workers of a killed process
 - `group`: collectives that survive the failure of a worker
 - `sampler`: which worker gets which samples, and the weight of each batch
 - `replica`: the joined models, their parameters and their optimizers

@@ -16,7 +16,7 @@ from numpy.typing import NDArray
 
 from .._core import Member
 from .._messages import translate
-from . import stalls
+from . import forks, stalls
 
 T = TypeVar("T")
 
@@ -25,6 +25,13 @@ Header = dict[str, Any]
 
 _MAX_TIMEOUT = 365 * 24 * 3600
 _LOG = logging.getLogger("dunlin")
+
+
+def expand_strategy(strategy: str) -> str:
+    """Return the engine's name of `strategy`, which may be ``local:STEPS`` or ``diloco:STEPS``."""
+    name, _, options = strategy.partition(":")
+    outer_optimizer = {"diloco": "", "local": ",momentum=0,rate=1"}.get(name)
+    return strategy if outer_optimizer is None else f"allreduce:every={options}{outer_optimizer}"
 
 
 @dataclass(frozen=True)
@@ -50,7 +57,7 @@ class Options:
     @property
     def splits_batches(self) -> bool:
         """Whether the workers must take equally many steps, and therefore split every global batch."""
-        return self.strategy.startswith(("allreduce", "gossip:pairs", "auto"))
+        return expand_strategy(self.strategy).startswith(("allreduce", "gossip:pairs", "auto"))
 
 
 class Interrupted(Exception):
@@ -63,6 +70,14 @@ class Mismatch(Exception):
 
 class Group:
     """The connection to the other workers."""
+
+    #: The words with which messages name the interface and a process, and describe a failure.
+    name: ClassVar[str] = "dunlin.join"
+    rank_name: ClassVar[str] = "flock.rank"
+    failure_consequence: ClassVar[str] = (
+        "failed or exited without leave(); training continues without it. "
+        "Its remaining samples are skipped unless they come from flock.loader"
+    )
 
     _count: ClassVar[int] = 0
 
@@ -79,9 +94,10 @@ class Group:
         #: The number of memberships so far.
         self.generation = 0
         self._resources = ExitStack()
-        self.watchdog = stalls.StallReporter(self.rank, timeout)
+        self.watchdog = stalls.StallReporter(f"{self.rank_name} {self.rank}", timeout)
         self._resources.enter_context(self.watchdog)
         self.watchdog.arm()
+        forks.end_loader_workers_with_parent()
         member.set_stall_warning(self._warn_about_stall)
         self.refresh()
         #: The participants of the latest transaction. All workers agree on them, whereas a worker that was slow to
@@ -92,7 +108,8 @@ class Group:
     def connect(cls, options: Options, snapshot: Callable[[], bytes]) -> Group | None:
         """Connect to the workers that a launcher has started. Late joiners receive one worker's `snapshot()`."""
         timeout = timedelta(seconds=options.timeout)
-        settings = (options.strategy, options.transfer, options.seed, options.min_workers, timeout, options.coordinator)
+        strategy = expand_strategy(options.strategy)
+        settings = (strategy, options.transfer, options.seed, options.min_workers, timeout, options.coordinator)
         try:
             member = Member.join(*settings, snapshot)
         except ValueError as error:
@@ -114,11 +131,7 @@ class Group:
             self.watchdog.introduce()
         failed, self.members = sorted(set(self.members) - set(views[-1][1])), views[-1][1]
         for rank in failed if self.rank == self.leader else []:
-            _LOG.warning(
-                "dunlin.join: rank %d failed or exited without leave(); training continues without it. "
-                "Its remaining samples are skipped unless they come from flock.loader",
-                rank,
-            )
+            _LOG.warning("%s: rank %d %s", self.name, rank, self.failure_consequence)
         self.late_joiners = {rank for _, members in views for rank in members} - set(views[0][1])
         # Workers that do not communicate at every step apply a change at an agreed later step.
         self.members_at_step = sorted([members for since, members in views if since <= step][-1])
@@ -142,7 +155,7 @@ class Group:
 
     def fail(self, reason: str) -> NoReturn:
         """Disconnect and raise. Later transactions raise too, so that catching the error cannot hide it."""
-        self.error = f"dunlin.join: {reason}"
+        self.error = f"{self.name}: {reason}"
         self.close()
         raise RuntimeError(self.error) from None
 
@@ -155,7 +168,7 @@ class Group:
         """Issue the first warning about `topic`, unless this worker is alone."""
         if len(self.participants) > 1 and topic not in self._warned:
             self._warned.add(topic)
-            warnings.warn(f"dunlin.join: {message}", RuntimeWarning, stacklevel=1)
+            warnings.warn(f"{self.name}: {message}", RuntimeWarning, stacklevel=1)
 
     def gather(self, data: bytes) -> list[bytes]:
         """Return every worker's `data`, in the order of `members`."""
@@ -188,8 +201,8 @@ class Group:
 
     def _warn_about_stall(self, warning: str) -> None:
         """Log a warning that every waiting worker receives, on the leader unless that has stalled itself."""
-        if self.rank == self.leader or stalls.describe(self.leader) in warning:
-            _LOG.warning("dunlin.join: %s", warning)
+        if self.rank == self.leader or stalls.describe(f"{self.rank_name} {self.leader}") in warning:
+            _LOG.warning("%s: %s", self.name, warning)
 
     def _commit(self) -> bool:
         committed = self.member.commit()

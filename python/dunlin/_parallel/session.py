@@ -29,6 +29,8 @@ _POSITION_NOT_FOUND = (
 class Session:
     """The state that all joined models of a process share. It has no strategy while the process is alone."""
 
+    #: The reason why this process cannot join, if another mechanism already synchronizes it.
+    conflict: ClassVar[str | None] = None
     _connected_session: ClassVar[Session | None] = None
 
     def __init__(self, options: Options) -> None:
@@ -68,6 +70,8 @@ class Session:
     @classmethod
     def join(cls, model: nn.Module, optimizer: Optimizer, options: Options) -> tuple[Session, int]:
         """Add `model` to this process's session, connecting if necessary. Return the session and the model's ID."""
+        if cls.conflict is not None:
+            raise RuntimeError(f"dunlin.join: {cls.conflict}")
         replica.check_supported(model, optimizer)
         if options.strategy != "allreduce":
             averaging.check_supported(model, options.strategy)

@@ -17,17 +17,17 @@ _REPORT_AFTER = 2.0
 _MAX_STACK_CHARACTERS = 3000
 
 
-def describe(rank: int) -> str:
-    """Return the words with which the status of `rank` begins."""
-    return f"flock.rank {rank} on host "
+def describe(process: str) -> str:
+    """Return the words with which the status of the process with this name begins."""
+    return f"{process} on host "
 
 
 class StallReporter(Watchdog):
     """A watchdog that sends its observations to the other workers, and leaves the eviction to them."""
 
-    def __init__(self, rank: int, timeout: float) -> None:
+    def __init__(self, process: str, timeout: float) -> None:
         super().__init__(math.inf, self._report_stall, self._report_progress, min(_REPORT_AFTER, timeout / 4))
-        self._name = describe(rank) + socket.gethostname()
+        self._name = describe(process) + socket.gethostname()
 
     def introduce(self) -> None:
         """Reset the status to this worker's rank and host."""

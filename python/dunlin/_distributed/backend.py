@@ -1,0 +1,191 @@
+"""Connects the backend to PyTorch, by wrapping the few functions through which every script reaches it."""
+
+from __future__ import annotations
+
+import inspect
+import os
+from collections.abc import Callable
+from functools import partial, wraps
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch import nn
+from torch.distributed import device_mesh, distributed_c10d
+from torch.nn.parallel import DistributedDataParallel
+from torch.optim import Optimizer
+
+from .._parallel.group import Group
+from .._parallel.hooks import Closure, StepHooks, eager
+from .._parallel.session import Session
+from .compression import Compression
+from .connection import connect
+from .job import Job
+from .local_sgd import LocalSgd
+from .process_group import NAME, ElasticProcessGroup, completed, unsupported
+from .settings import Settings
+
+
+class Backend:
+    """Replaces the process groups of this process, and applies the strategy to ``DistributedDataParallel``."""
+
+    def __init__(self, settings: Settings, group: Group) -> None:
+        self._settings = settings
+        #: The current job. A script that initializes its process group again starts another.
+        self.job = Job(settings, group)
+        #: Whether the script has called ``init_process_group``.
+        self.is_used = False
+        self._local_sgd: LocalSgd | None = None
+        self._has_models = False
+        dist.Backend.register_backend(NAME, self._create_group, devices=["cpu", "cuda"])
+        # These modules have each imported the functions by name.
+        modules = [distributed_c10d, dist, device_mesh]
+        _wrap(modules, "init_process_group", self._init_process_group)
+        _wrap(modules, "new_group", self._new_group)
+        _wrap([DistributedDataParallel], "__init__", self._init_ddp)
+        _call_before(DistributedDataParallel, "forward", self._count_batch)
+        if settings.interval or settings.compression != "f32":
+            _call_before(DistributedDataParallel, "register_comm_hook", _reject_second_hook)
+        if settings.interval:
+            for name in ("state_dict", "load_state_dict", "__getstate__"):
+                _call_before(nn.Module, name, self._before_use)
+            _call_before(nn.Module, "train", self._before_mode_change)
+        StepHooks(self._before_step, self._after_step)
+        Session.conflict = "--strategy and --compression are for scripts without dunlin.join; pass them to join()"
+
+    def finish(self) -> None:
+        """Make the replicas identical and leave the job, unless that has happened."""
+        if not self.job.has_left:
+            self.job.leave(self._local_sgd.finish if self._local_sgd else lambda: None)
+
+    def _init_process_group(self, original: Callable[..., None], *args: Any, **kwargs: Any) -> None:
+        if dist.is_initialized():
+            return original(*args, **kwargs)  # This raises PyTorch's usual error.
+        arguments = inspect.signature(original).bind(*args, **kwargs).arguments
+        position = {name: int(os.environ[name.upper()]) for name in ("rank", "world_size")}
+        for name, value in position.items():
+            if arguments.get(name, -1) not in (-1, value):
+                raise ValueError(
+                    f"dunlin: init_process_group({name}={arguments[name]}) contradicts the launcher's "
+                    f"{name.upper()}={value}; the script must not start processes of its own"
+                )
+        if self.job.has_left:
+            if self.job.failed_ranks:
+                raise NotImplementedError("dunlin: init_process_group() cannot be called again after a rank has failed")
+            self.job, self._local_sgd = Job(self._settings, connect(self._settings)), None
+        if timeout := arguments.get("timeout"):
+            self.job.group.member.set_timeout(timeout)
+        self.is_used = True
+        self.job.start()
+        return original(NAME, store=dist.HashStore(), **position)
+
+    def _new_group(self, original: Callable[..., Any], ranks: Any = None, *args: Any, **kwargs: Any) -> Any:
+        if ranks is not None and list(ranks) != list(range(dist.get_world_size())):
+            unsupported(f"a subgroup, here of ranks {list(ranks)},")
+        return original(backend=NAME)
+
+    def _create_group(self, *_: Any) -> ElasticProcessGroup:
+        is_default_group = not dist.is_initialized()
+        return ElasticProcessGroup(self.job, self.finish if is_default_group else lambda: None)
+
+    def _init_ddp(self, original: Callable[..., None], ddp: Any, *args: Any, **kwargs: Any) -> None:
+        original(ddp, *args, **kwargs)
+        job, model = self.job, ddp.module
+        for name, parameter in model.named_parameters():
+            if name in ddp.parameters_to_ignore and parameter.requires_grad:
+                unsupported(f"parameter {name}, which DistributedDataParallel does not reduce in its buckets,")
+        job.training.models[model], self._has_models = None, True
+        if interval := self._settings.interval:
+            if self._local_sgd is None:
+                self._local_sgd = LocalSgd(job, model, interval)
+            elif self._local_sgd.model is not model:
+                raise NotImplementedError(
+                    f"dunlin: --strategy {self._settings.strategy} supports one DistributedDataParallel model, and "
+                    f"this {type(model).__name__} is a second one; use --strategy allreduce"
+                )
+            # Broadcasting the buffers would make the ranks wait for each other in every step.
+            setattr(ddp, "forward_sync_buffers" if hasattr(ddp, "forward_sync_buffers") else "broadcast_buffers", False)
+            ddp.register_comm_hook(self._local_sgd.reduce_bucket, _run_hook)
+        elif self._settings.compression != "f32":
+            ddp.register_comm_hook(Compression(job).reduce_bucket, _run_hook)
+
+    def _count_batch(self, ddp: Any, /, *args: Any, **kwargs: Any) -> None:
+        if not self.job.has_left and ddp.module.training and torch.is_grad_enabled():
+            self.job.training.count_batch((args, kwargs), ddp.dim)
+
+    def _before_use(self, module: nn.Module, /, *_: Any, **__: Any) -> None:
+        if self._local_sgd is not None:
+            self._local_sgd.request_average(module)
+
+    def _before_mode_change(self, module: nn.Module, mode: bool = True) -> None:
+        # Scripts also put single layers in evaluation mode while they train, to freeze their statistics.
+        if not mode and self._local_sgd is not None and module is self._local_sgd.model:
+            self._local_sgd.request_average(module)
+
+    def _before_step(self, optimizer: Optimizer, closure: Closure | None) -> Closure | None:
+        job = self.job
+        if job.has_left or not self.is_used:
+            return closure
+        if any(kind.__name__ == "ZeroRedundancyOptimizer" for kind in type(optimizer).__mro__):
+            unsupported("ZeroRedundancyOptimizer")
+        if not self._has_models and job.world_size > 1:
+            unsupported("training without DistributedDataParallel, as with FSDP or DeepSpeed,")
+        if not job.training.track(optimizer):
+            return closure
+        job.check()
+        job.is_stepping = True
+        return closure if self._local_sgd is None else self._local_sgd.before_step(optimizer, closure)
+
+    def _after_step(self, optimizer: Optimizer) -> None:
+        job = self.job
+        # The step of an optimizer that wraps or extends another may run these hooks twice.
+        if job.has_left or not job.is_stepping or optimizer not in job.training.optimizers:
+            return
+        job.training.count_step()
+        if self._local_sgd is None:
+            job.training.count_contributions(job.group.participants)
+        else:
+            self._local_sgd.after_step(optimizer)
+        job.is_stepping = False
+        job.check()
+
+
+def _run_hook(reduce: Callable[[Any], torch.Tensor], bucket: Any) -> Any:
+    return completed(reduce(bucket))
+
+
+# DistributedDataParallel rejects a hook whose annotations are strings.
+_run_hook.__annotations__ = {}
+
+
+def _reject_second_hook(ddp: Any, /, *_: Any, **__: Any) -> None:
+    if ddp._comm_hooks:
+        raise NotImplementedError(
+            "dunlin: --compression, local SGD and DiLoCo cannot be combined with the script's own communication hook "
+            "or with mixed_precision=; remove that, or use only --strategy allreduce"
+        )
+
+
+def _wrap(owners: list[Any], name: str, wrapper: Callable[..., Any]) -> None:
+    """Replace the function `name` of `owners` with `wrapper`, which receives the original as its first argument."""
+    original = getattr(owners[0], name)
+    call = partial(wrapper, original)
+
+    @wraps(original)
+    def wrapped(*args: Any, **kwargs: Any) -> Any:
+        return call(*args, **kwargs)
+
+    for owner in owners:
+        setattr(owner, name, wrapped)
+
+
+def _call_before(owner: type, name: str, hook: Callable[..., None]) -> None:
+    """Make the method `name` call `hook` first. Unlike a module's hooks, this is not pickled with a model."""
+    original, hook = getattr(owner, name), eager(hook)
+
+    @wraps(original)
+    def wrapped(*args: Any, **kwargs: Any) -> Any:
+        hook(*args, **kwargs)
+        return original(*args, **kwargs)
+
+    setattr(owner, name, wrapped)

@@ -1,0 +1,46 @@
+"""Averages the gradient buckets of ``DistributedDataParallel`` in a compressed format, with error feedback."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+from torch import Tensor
+from torch.utils.weak import WeakIdKeyDictionary
+
+from .._parallel.group import Header
+from .job import Job
+
+
+class Compression:
+    """The ``allreduce`` strategy with ``--compression``."""
+
+    def __init__(self, job: Job) -> None:
+        self._job = job
+        #: The quantization error of each parameter. It is not kept by bucket, because DDP rebuilds its buckets.
+        self._residuals = WeakIdKeyDictionary()
+
+    def reduce_bucket(self, bucket: Any) -> Tensor:
+        """Return the mean of the gradients in `bucket` over the surviving ranks."""
+        gradients, parameters = bucket.buffer(), bucket.parameters()
+        if gradients.is_sparse or gradients.dtype not in (torch.float32, torch.float16, torch.bfloat16):
+            raise NotImplementedError(
+                f"dunlin: --compression needs dense gradients of at most 32 bits, not {gradients.layout} "
+                f"{gradients.dtype}; convert the model, or remove the flag"
+            )
+        previous = [self._residuals.get(each, np.zeros(each.numel(), np.float32)) for each in parameters]
+
+        def average(headers: list[Header]) -> tuple[Tensor, NDArray[np.float32]]:
+            total, residuals = gradients.to("cpu", torch.float32, copy=True), np.concatenate(previous)
+            # Do not quantize non-finite gradients, because that would hide an overflow from GradScaler.
+            self._job.group.sum(total.numpy(), residuals if all(header["is_finite"] for header in headers) else None)
+            return total.div_(len(headers)), np.nan_to_num(residuals, copy=False, posinf=0, neginf=0)
+
+        operation = f"the all_reduce of {gradients.numel()} gradients"
+        mean, residuals = self._job.run(operation, average, is_finite=bool(gradients.isfinite().all()))
+        parts = np.split(residuals, np.cumsum([len(part) for part in previous[:-1]], dtype=int))
+        for parameter, part in zip(parameters, parts, strict=True):
+            self._residuals[parameter] = part
+        return gradients.copy_(mean)

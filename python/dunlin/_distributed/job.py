@@ -1,0 +1,182 @@
+"""This process's part in a job: runs collectives as transactions, and leaves or saves its state at the end."""
+
+from __future__ import annotations
+
+import json
+import logging
+import os
+import sys
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from threading import RLock
+from typing import Any, NoReturn, TypeVar, cast
+
+from .._parallel.group import Group, Header, Interrupted, Mismatch
+from .settings import Settings
+from .training import Training
+
+T = TypeVar("T")
+
+#: The operation of a rank that asks for the replicas to be averaged. The other ranks may be in any operation.
+AVERAGE_REQUEST = "a request to average the replicas"
+
+_LOG = logging.getLogger("dunlin")
+
+
+class JobFailed(RuntimeError):
+    """The job cannot continue because ranks have failed."""
+
+
+class _Withdrawn(Exception):
+    """This rank has ended with an exception, and the others are still running."""
+
+
+class Job:
+    """The connection to the other ranks.
+
+    Every operation starts with an exchange of headers, so ranks that are out of step get an error instead of a wrong
+    result. A header may carry a ``payload`` of bytes.
+    """
+
+    def __init__(self, settings: Settings, group: Group) -> None:
+        self.settings, self.group, self.training = settings, group, Training()
+        self.world_size = int(os.environ["WORLD_SIZE"])
+        #: Handles headers that include an `AVERAGE_REQUEST`, and returns whether this rank's request is answered.
+        self.answer_requests: Callable[[list[Header]], bool] = lambda _: True
+        #: Whether an optimizer is running, so that the state may be inconsistent.
+        self.is_stepping = False
+        self.has_left = False
+        self.failure: JobFailed | None = None
+        self._lock, self._is_communicating, self._must_stop = RLock(), False, False
+        self._id = f"{time.strftime('%Y%m%d-%H%M%S')}-{os.getpid()}"
+
+    def start(self) -> None:
+        """Wait for the other ranks to start, and adopt rank 0's name for the saved state."""
+        self._id = self.run("init_process_group()", lambda headers: headers[0]["id"], id=self._id)
+
+    @property
+    def failed_ranks(self) -> list[int]:
+        """The ranks that are no longer in the group."""
+        return sorted(set(range(self.world_size)).difference(self.group.members))
+
+    def run(
+        self,
+        operation: str,
+        collectives: Callable[[list[Header]], T],
+        payload: bytes = b"",
+        **fields: Any,
+    ) -> T:
+        """Exchange headers, and return the result of `collectives`, which receives them in rank order.
+
+        All ranks must be in the same `operation`. After a failure `collectives` may be called again, so it must not
+        change any state.
+        """
+
+        def attempt() -> tuple[list[Header], T | None]:
+            position = {"steps": self.training.progress.steps, "is_mid_step": self.training.is_mid_step}
+            headers = self._gather_headers({"operation": operation, **position, **fields}, payload)
+            if _has_request(headers):
+                return headers, None
+            if other := next((other for other in headers if other["operation"] != headers[0]["operation"]), None):
+                if fields.get("has_exception"):
+                    raise _Withdrawn
+                if any(header.get("has_exception") for header in headers):
+                    raise Interrupted
+                raise Mismatch(
+                    f"rank {headers[0]['rank']} is in {headers[0]['operation']}, but rank {other['rank']} is in "
+                    f"{other['operation']}. All ranks must run the same collectives and, under local SGD or DiLoCo, "
+                    "equally many optimizer steps"
+                )
+            return headers, collectives(headers)
+
+        with self.communicating():
+            while True:
+                headers, result = self.group.transaction(attempt)
+                if not _has_request(headers) or self.answer_requests(headers):
+                    return cast(T, result)
+
+    def barrier(self, operation: str, **fields: Any) -> None:
+        """Wait until all ranks are in `operation`."""
+        self.run(operation, lambda _: None, **fields)
+
+    @contextmanager
+    def communicating(self) -> Iterator[None]:
+        """Return a context for using the group. If the group fails in it, the state is saved."""
+        with self._lock:
+            self.check()
+            was_communicating, self._is_communicating = self._is_communicating, True
+            try:
+                yield
+            except RuntimeError as error:
+                if was_communicating:
+                    raise
+                self.fail(str(error).removeprefix("dunlin: "))
+            finally:
+                self._is_communicating = was_communicating
+            self.check()
+
+    def check(self) -> None:
+        """Raise if the job has failed. Call this only while the state is consistent."""
+        if self.failure is not None:
+            raise self.failure
+        if self._must_stop and not self._is_communicating:
+            self.fail("rank 0 has failed, or fewer than --min-workers ranks remain")
+
+    def request_stop(self) -> None:
+        """Save the state and fail, as soon as the state is consistent. A signal handler may call this."""
+        if not self.has_left and self.failure is None:
+            self._must_stop = True
+            if not self.is_stepping:
+                self.check()
+
+    def fail(self, reason: str) -> NoReturn:
+        """Disconnect, save the state and raise. Later collectives raise too, so catching the error cannot hide it."""
+        self.failure = JobFailed(f"dunlin: rank {self.group.rank} cannot continue: {reason}")
+        self.group.close()
+        # A rank that was cut off earlier has saved under the number of an earlier generation.
+        path = Path(self.settings.state_dir, f"dunlin-state-{self._id}-{self.group.generation}.pt")
+        if (steps := self.training.progress.steps) and self.training.save(path):
+            _LOG.warning("dunlin: rank %d saved its state after %d optimizer steps to %s", self.group.rank, steps, path)
+            self._report_skipped()
+        raise self.failure from None
+
+    def leave(self, finish_training: Callable[[], None]) -> None:
+        """Wait for the other ranks to end, call `finish_training` with them, and disconnect.
+
+        Scripts also destroy their process group while an exception propagates. If the others are still running, this
+        rank then counts as failed.
+        """
+        steps = f" after {self.training.progress.steps} optimizer steps" if self.settings.interval else ""
+        with self.communicating():
+            try:
+                self.barrier(f"the end of the script{steps}", has_exception=isinstance(sys.exc_info()[1], Exception))
+            except _Withdrawn:
+                self.abort()
+                return
+            finish_training()
+        self.has_left = True
+        self.group.member.leave()
+        self.group.close()
+        if self.group.rank == 0:
+            self._report_skipped()
+
+    def abort(self) -> None:
+        """Disconnect without waiting. Unless this rank has left, the others treat that as a failure."""
+        self.has_left = True
+        self.group.close()
+
+    def _report_skipped(self) -> None:
+        for rank in self.failed_ranks:
+            _LOG.warning("dunlin: %s", self.training.describe_skipped(rank))
+
+    def _gather_headers(self, fields: Header, payload: bytes) -> list[Header]:
+        message = json.dumps({"rank": self.group.rank, **fields}).encode() + b"\n" + payload
+        parts = (data.partition(b"\n") for data in self.group.gather(message))
+        headers = [{**json.loads(header), "payload": payload} for header, _, payload in parts]
+        return sorted(headers, key=lambda header: header["rank"])
+
+
+def _has_request(headers: list[Header]) -> bool:
+    return any(header["operation"] == AVERAGE_REQUEST for header in headers)

@@ -1,0 +1,110 @@
+"""Local SGD and DiLoCo for a script that does not say when its training ends.
+
+The strategy of `dunlin.join` averages the replicas at fixed intervals. In between, a rank that is about to save or
+evaluate the model *requests* an average. The others learn of the request in their next collective, whatever that is. If
+all ranks have then taken the same number of steps, as they have after the last one, the replicas are averaged.
+Otherwise the others have trained on, and the rank continues with its own replica.
+"""
+
+from __future__ import annotations
+
+import os
+import threading
+from typing import Any
+
+from torch import Tensor, nn
+from torch.optim import Optimizer
+
+from .._parallel import averaging
+from .._parallel.group import Header
+from .._parallel.hooks import Closure
+from .._parallel.replica import Replica
+from .._parallel.sampler import Sampler
+from .job import AVERAGE_REQUEST, Job
+
+
+class LocalSgd:
+    """Averages the replicas of one model."""
+
+    def __init__(self, job: Job, model: nn.Module, interval: int) -> None:
+        try:
+            averaging.check_supported(model, job.settings.strategy)
+        except ValueError as error:
+            raise NotImplementedError(f"dunlin: {str(error).removeprefix('join: ')}") from None
+        self.model, self._job, self._interval = model, job, interval
+        self._replica = Replica()
+        sampler = Sampler(job.group.rank, job.group.members)
+        self._strategy = averaging.Averaging(job.group, self._replica, sampler, job.settings.options)
+        #: The optimizer steps after which the replicas were last identical, and before which a request is pointless.
+        self._identical_at, self._next_request = 0, 1
+        #: The process and thread that train. Others, such as a background checkpoint writer, must not communicate.
+        self._trainer: tuple[int, int] | None = None
+        self._has_gradients = False
+        job.answer_requests = self._answer_requests
+
+    @property
+    def _steps(self) -> int:
+        return self._job.training.progress.steps
+
+    def reduce_bucket(self, bucket: Any) -> Tensor:
+        """Return the gradients in a bucket of ``DistributedDataParallel`` unchanged."""
+        self._has_gradients = True
+        return bucket.buffer()
+
+    def before_step(self, optimizer: Optimizer, closure: Closure | None) -> Closure | None:
+        """Prepare an optimizer step, and return the closure that it must use."""
+        self._trainer = (os.getpid(), threading.get_ident())
+        if not self._replica.models:
+            self._replica.add(self.model, optimizer)
+            self._strategy.models_changed()
+        self._replica.track(optimizer)
+        return self._strategy.before_step(optimizer, closure)
+
+    def after_step(self, optimizer: Optimizer) -> None:
+        """Finish an optimizer step, which has been counted, and average the parameters if that is due."""
+        is_due = self._steps % self._interval == 0
+        with self._job.communicating():
+            if is_due:
+                self._job.barrier(f"the average after {self._steps} optimizer steps")
+            self._strategy.after_step(optimizer)
+            if is_due:
+                self._job.training.count_contributions(self._job.group.members)
+
+    def request_average(self, module: nn.Module) -> None:
+        """Make the replicas identical if `module` is part of the model and all ranks are at the same step."""
+        job = self._job
+        if (
+            self._steps >= self._next_request
+            and self._trainer == (os.getpid(), threading.get_ident())
+            and not (job.is_stepping or job.has_left or job.failure)
+            and any(module is part for part in self.model.modules())
+        ):
+            job.barrier(AVERAGE_REQUEST)
+
+    def finish(self) -> None:
+        """Make the replicas identical. All ranks must have ended, after equally many steps."""
+        if self._has_gradients and not self._steps:
+            raise NotImplementedError(
+                f"the replicas were never averaged, because --strategy {self._job.settings.strategy} saw no "
+                "optimizer step; use a subclass of torch.optim.Optimizer, or --strategy allreduce"
+            )
+        if self._identical_at != self._steps:
+            self._average()
+
+    def _answer_requests(self, headers: list[Header]) -> bool:
+        requests = {header["rank"]: header["steps"] for header in headers if header["operation"] == AVERAGE_REQUEST}
+        steps = {header["steps"] for header in headers}
+        # The parameters must not change between a forward pass and its backward pass.
+        if len(steps) == 1 and all(header["rank"] in requests or not header["is_mid_step"] for header in headers):
+            self._average()
+            return self._job.group.rank in requests
+        # Ranks that are further ahead keep waiting, since the released ones may still request at the same step.
+        if requests.get(self._job.group.rank) != min(requests.values()):
+            return False
+        self._next_request = max(*steps, self._steps + 1)
+        return True
+
+    def _average(self) -> None:
+        self._strategy.synchronize(is_leaving=False)
+        self._identical_at, self._next_request = self._steps, self._steps + 1
+        self._job.training.count_contributions(self._job.group.participants)

@@ -1,0 +1,220 @@
+"""The collectives of ``torch.distributed``. They are synchronous, and pass through host memory."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import reduce
+from typing import Any, NoReturn
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+from torch import Tensor
+from torch._C._distributed_c10d import _create_work_from_future
+from torch.distributed import ProcessGroup, ReduceOp
+
+from .._parallel.group import Header
+from .._parallel.hooks import eager
+from .job import Job
+
+#: The name of the backend.
+NAME = "dunlin"
+
+#: Tensors with at most this many values travel with the headers, which saves a round trip.
+_MAX_GATHERED_SUM = 1024
+
+_REDUCTIONS: dict[str, Callable[[Tensor, Tensor], Tensor]] = {
+    "SUM": torch.add,
+    "AVG": torch.add,
+    "PRODUCT": torch.mul,
+    "MIN": torch.minimum,
+    "MAX": torch.maximum,
+    "BAND": torch.bitwise_and,
+    "BOR": torch.bitwise_or,
+    "BXOR": torch.bitwise_xor,
+}
+
+
+def unsupported(feature: str) -> NoReturn:
+    """Raise the error for a feature that needs a fixed set of working ranks."""
+    raise NotImplementedError(
+        f"dunlin: {feature} is not supported with --strategy or --compression, which need a whole replica of the "
+        "model in every rank. Use DistributedDataParallel over all ranks, or remove those flags"
+    )
+
+
+def _rejected(feature: str) -> Callable[..., NoReturn]:
+    return lambda *_, **__: unsupported(feature)
+
+
+def completed(value: Any) -> Any:
+    """Return a future that holds `value`."""
+    future: Any = torch.futures.Future()
+    future.set_result(value)
+    return future
+
+
+class ElasticProcessGroup(ProcessGroup):
+    """A process group of all ranks that continues when some of them fail."""
+
+    def __init__(self, job: Job, on_shutdown: Callable[[], None]) -> None:
+        super().__init__(job.group.rank, job.world_size)
+        self._job, self._on_shutdown = job, on_shutdown
+        self._group_name = self._group_desc = ""
+
+    # PyTorch would store the name and the description in a native backend, which this group does not have.
+    def setGroupName(self, name: str) -> None:
+        self._group_name = name
+
+    def getGroupName(self) -> str:
+        return self._group_name
+
+    def setGroupDesc(self, description: str) -> None:
+        self._group_desc = description
+
+    def getGroupDesc(self) -> str:
+        return self._group_desc
+
+    def getBackendName(self) -> str:
+        return NAME
+
+    def shutdown(self) -> None:
+        self._on_shutdown()
+
+    @eager
+    def barrier(self, opts: Any = None) -> Any:
+        self._job.barrier("barrier()")
+        return _finish([], [])
+
+    @eager
+    def broadcast(self, tensors: list[Tensor], opts: Any) -> Any:
+        return _finish(tensors, [self._broadcast("broadcast", tensor, tensor, opts.rootRank) for tensor in tensors])
+
+    @eager
+    def scatter(self, outputs: list[Tensor], inputs: list[list[Tensor]], opts: Any) -> Any:
+        like = outputs[0].expand(self.size(), *outputs[0].shape)
+        parts = self._broadcast("scatter", torch.stack(inputs[0]) if inputs else like, like, opts.rootRank)
+        return _finish(outputs, [parts[self.rank()]])
+
+    @eager
+    def allreduce(self, tensors: list[Tensor], opts: Any = None) -> Any:
+        op = ReduceOp.SUM if opts is None else opts.reduceOp
+        return _finish(tensors, [self._reduce("all_reduce", tensor, op) for tensor in tensors])
+
+    allreduce_coalesced = allreduce
+
+    @eager
+    def reduce(self, tensors: list[Tensor], opts: Any) -> Any:
+        results = [self._reduce(f"reduce(dst={opts.rootRank})", tensor, opts.reduceOp) for tensor in tensors]
+        self._check_root("reduce", opts.rootRank)
+        return _finish(tensors, results if self.rank() == opts.rootRank else tensors)
+
+    @eager
+    def allgather(self, outputs: list[list[Tensor]], inputs: list[Tensor], opts: Any = None) -> Any:
+        return _finish(outputs[0], self._gather("all_gather", inputs[0]))
+
+    @eager
+    def all_gather_single(self, output: Tensor, tensor: Tensor, opts: Any = None) -> Any:
+        return _finish([output], [torch.stack(self._gather("all_gather", tensor))])
+
+    _allgather_base = all_gather_single
+
+    @eager
+    def gather(self, outputs: list[list[Tensor]], inputs: list[Tensor], opts: Any) -> Any:
+        parts = self._gather(f"gather(dst={opts.rootRank})", inputs[0])
+        self._check_root("gather", opts.rootRank)
+        return _finish(outputs[0], parts) if self.rank() == opts.rootRank else _finish([], [])
+
+    reduce_scatter = reduce_scatter_single = _reduce_scatter_base = _rejected("reduce_scatter (FSDP, ZeRO)")
+    reduce_scatter_single_coalesced = reduce_scatter_tensor_coalesced = reduce_scatter
+    allgather_coalesced = all_gather_single_coalesced = _rejected("a coalesced all_gather (sharded tensors)")
+    allgather_into_tensor_coalesced = allgather_coalesced
+    alltoall = alltoall_base = all_to_all_single = _rejected("all_to_all")
+    send = recv = recv_anysource = _rejected("point-to-point communication")
+    gather_single = gather_into_tensor = _rejected("gather into a single tensor")
+
+    def _broadcast(self, name: str, tensor: Tensor, like: Tensor, root: int) -> Tensor:
+        payload = _to_bytes(tensor) if self.rank() == root else b""
+        headers = self._job.run(_describe(f"{name}(src={root})", like), list, payload)
+        self._check_root(name, root)
+        return next(_from_bytes(header["payload"], like) for header in headers if header["rank"] == root)
+
+    def _check_root(self, name: str, root: int) -> None:
+        if root not in self._job.group.participants:
+            self._job.fail(f"rank {root} has failed, and it is the root of this {name}; use rank 0 as the root")
+
+    def _gather(self, name: str, tensor: Tensor) -> list[Tensor]:
+        """Return the tensor of each rank. A failed rank's is copied from a surviving rank, if that is allowed."""
+        headers = self._job.run(_describe(name, tensor), list, _to_bytes(tensor))
+        parts = {header["rank"]: _from_bytes(header["payload"], tensor) for header in headers}
+        failed = [rank for rank in range(self.size()) if rank not in parts]
+        # Frameworks gather scalars in every step, such as losses and token counts, only to sum them.
+        if failed and tensor.numel() > 1 and not self._job.settings.approximate_gather:
+            self._job.fail(
+                f"{_describe(name, tensor)} needs the values of rank {failed[0]}, which has failed. If they are used "
+                "only for metrics, pass --approximate-gather to substitute those of a surviving rank"
+            )
+        survivors = list(parts.values())
+        parts |= {rank: survivors[index % len(survivors)] for index, rank in enumerate(failed)}
+        return [parts[rank] for rank in range(self.size())]
+
+    def _reduce(self, name: str, tensor: Tensor, op: Any) -> Tensor:
+        """Reduce over the surviving ranks. A sum is scaled up, because scripts divide it by the world size."""
+        kind = next((kind for kind in _REDUCTIONS if op == getattr(ReduceOp, kind)), None)
+        if kind is None:
+            raise NotImplementedError(f"dunlin: {name} supports only ReduceOp.{', '.join(_REDUCTIONS)}")
+        operation = _describe(f"{name} {kind}", tensor)
+        wide = torch.promote_types(tensor.dtype, torch.float32) if tensor.is_floating_point() else tensor.dtype
+        is_sum = kind in ("SUM", "AVG")
+
+        def sum_values(headers: list[Header]) -> tuple[Tensor, int]:
+            total = tensor.detach().to("cpu", wide, copy=True, memory_format=torch.contiguous_format)
+            self._job.group.sum(total.view(-1).numpy())
+            return total, len(headers)
+
+        def combine_payloads(headers: list[Header]) -> tuple[Tensor, int]:
+            parts = (_from_bytes(header["payload"], tensor).to(wide) for header in headers)
+            return reduce(_REDUCTIONS[kind], parts), len(headers)
+
+        if is_sum and tensor.is_floating_point() and tensor.numel() > _MAX_GATHERED_SUM:
+            total, count = self._job.run(operation, sum_values)
+        else:
+            total, count = self._job.run(operation, combine_payloads, _to_bytes(tensor))
+        if kind == "AVG":
+            return total.div(count, rounding_mode=None if total.is_floating_point() else "trunc")
+        if not is_sum or count == self.size():
+            return total
+        if total.is_floating_point() or total.is_complex():
+            return total.mul_(self.size() / count)
+        return (total.long() * self.size() + count // 2) // count
+
+
+def _describe(name: str, tensor: Tensor) -> str:
+    if tensor.layout != torch.strided:
+        raise NotImplementedError(
+            f"dunlin: {name} of a sparse tensor is not supported with --strategy or --compression; "
+            "use Embedding(sparse=False), or dunlin.join"
+        )
+    return f"{name} of {tensor.numel()} values of type {tensor.dtype}"
+
+
+def _byte_view(tensor: Tensor) -> NDArray[np.uint8]:
+    array: NDArray[np.uint8] = tensor.as_strided([tensor.numel()], [1]).view(torch.uint8).numpy()
+    return array
+
+
+def _to_bytes(tensor: Tensor) -> bytes:
+    return _byte_view(tensor.detach().cpu().resolve_conj().contiguous()).tobytes()
+
+
+def _from_bytes(data: bytes, like: Tensor) -> Tensor:
+    tensor = torch.empty(like.shape, dtype=like.dtype, device="cpu")
+    _byte_view(tensor)[:] = np.frombuffer(data, np.uint8)
+    return tensor
+
+
+def _finish(outputs: list[Tensor], results: list[Tensor]) -> Any:
+    """Copy `results` to `outputs`, and return a completed ``Work``."""
+    for output, result in zip(outputs, results, strict=True):
+        output.data.copy_(result.detach().reshape(output.shape))
+    return _create_work_from_future(completed(outputs))

@@ -1,0 +1,98 @@
+"""Tracks the models, optimizers and progress of the script, and saves them if the job cannot continue."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+from weakref import WeakKeyDictionary
+
+import torch
+from torch import Tensor, nn
+from torch.optim import Optimizer
+
+
+@dataclass(frozen=True)
+class Progress:
+    """The work that one process has done."""
+
+    steps: int = 0
+    batches: int = 0
+    samples: int = 0
+
+
+class Training:
+    """The training state of this process."""
+
+    def __init__(self) -> None:
+        #: The modules that ``DistributedDataParallel`` has wrapped, and their optimizers. Both are ordered sets.
+        self.models = WeakKeyDictionary[nn.Module, None]()
+        self.optimizers = WeakKeyDictionary[Optimizer, None]()
+        self.progress = Progress()
+        #: Whether a forward pass in training mode has run since the last optimizer step.
+        self.is_mid_step = False
+        #: For each rank, this process's progress when that rank last contributed to the model.
+        self._contributions: dict[int, Progress] = {}
+
+    def track(self, optimizer: Optimizer) -> bool:
+        """Track `optimizer` if it trains one of the models, and return whether it does."""
+        if optimizer not in self.optimizers:
+            trained = {id(parameter) for group in optimizer.param_groups for parameter in group["params"]}
+            if not any(id(parameter) in trained for model in self.models for parameter in model.parameters()):
+                return False
+            self.optimizers[optimizer] = None
+        return True
+
+    def count_batch(self, inputs: Any, dim: int) -> None:
+        """Count a forward pass. The size of its first tensor along `dim` is taken as the number of samples."""
+        done, self.is_mid_step = self.progress, True
+        self.progress = Progress(done.steps, done.batches + 1, done.samples + _batch_size(inputs, dim))
+
+    def count_step(self) -> None:
+        """Count an optimizer step."""
+        done, self.is_mid_step = self.progress, False
+        self.progress = Progress(done.steps + 1, done.batches, done.samples)
+
+    def count_contributions(self, ranks: Iterable[int]) -> None:
+        """Record that the model includes all work of `ranks` so far."""
+        self._contributions |= dict.fromkeys(ranks, self.progress)
+
+    def describe_skipped(self, rank: int) -> str:
+        """Describe the work that the failed `rank` has not contributed, assuming that it equals this process's."""
+        last, done = self._contributions.get(rank, Progress()), self.progress
+        samples = f" (about {done.samples - last.samples} of {done.samples} samples)" if done.samples else ""
+        return (
+            f"rank {rank} contributed to {last.steps} of {done.steps} optimizer steps; "
+            f"{done.batches - last.batches} of its batches were skipped{samples}"
+        )
+
+    def save(self, path: Path) -> bool:
+        """Save the state unless another rank is saving or has saved to `path`, and return whether this one did."""
+        partial = path.with_suffix(".partial")
+        path.parent.mkdir(parents=True, exist_ok=True)
+        try:
+            file = partial.open("xb")
+        except FileExistsError:
+            return False
+        try:
+            with file:
+                if path.exists():
+                    return False
+                models = [model.state_dict() for model in self.models]
+                optimizers = [optimizer.state_dict() for optimizer in self.optimizers]
+                torch.save({"models": models, "optimizers": optimizers, "steps": self.progress.steps}, file)
+                file.flush()
+                os.fsync(file.fileno())
+            partial.replace(path)
+        finally:
+            partial.unlink(missing_ok=True)
+        return True
+
+
+def _batch_size(inputs: Any, dim: int) -> int:
+    if isinstance(inputs, Tensor):
+        return int(inputs.size(dim)) if inputs.dim() > dim else 0
+    items = inputs.values() if isinstance(inputs, Mapping) else inputs if isinstance(inputs, list | tuple) else []
+    return next((size for item in items if (size := _batch_size(item, dim))), 0)

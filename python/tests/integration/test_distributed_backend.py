@@ -1,0 +1,438 @@
+"""The `torch.distributed` backend, compared with Gloo and with its strategies written out in one process."""
+
+import copy
+import logging
+import os
+import signal
+import time
+from contextlib import nullcontext, suppress
+from datetime import timedelta
+from logging.handlers import BufferingHandler
+from threading import Timer
+
+import dunlin
+import psutil
+import pytest
+import torch
+import torch.distributed as dist
+from dunlin._distributed.__main__ import run
+from dunlin._distributed.backend import Backend
+from dunlin._distributed.connection import connect
+from dunlin._distributed.job import JobFailed
+from dunlin._distributed.settings import Settings
+from join_support import assert_identical, classification, die, launch, launcher_rank, mlp, sgd, train
+from torch import nn
+from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import fp16_compress_hook
+from torch.nn.functional import cross_entropy
+from torch.nn.parallel import DistributedDataParallel
+from torch.optim.optimizer import register_optimizer_step_pre_hook
+from torch.utils.data import DataLoader, Dataset
+
+DATA = classification(360)
+
+
+def in_group(settings, function, *args):
+    """Call `function` in a process group: the backend with `settings`, or Gloo without them."""
+    if settings is not None:
+        Backend(settings, connect(settings))
+    dist.init_process_group("gloo")
+    result = function(*args)
+    dist.destroy_process_group()
+    return result
+
+
+def batch(step, rank=None):
+    start = (step * 3 + (launcher_rank() if rank is None else rank)) * 4
+    return DATA[start : start + 4]
+
+
+def parameters(model):
+    return [parameter.detach().clone() for parameter in model.parameters()]
+
+
+def collectives():
+    rank, results = dist.get_rank(), []
+    for dtype in (torch.float32, torch.float64, torch.bfloat16, torch.int64, torch.uint8):
+        for size in (0, 1, 3000):
+            for op in ("SUM", "PRODUCT", "MIN", "MAX"):
+                results.append((torch.arange(size) % 3 + rank).to(dtype))
+                dist.all_reduce(results[-1], getattr(dist.ReduceOp, op))
+    own = torch.arange(6.0).view(2, 3) * (rank + 1)
+    total, copied, part, whole = own.clone(), own.clone(), torch.empty(2, 3), torch.empty(6, 3)
+    parts, at_root, objects = list(torch.zeros(3, 2, 3)), list(torch.zeros(3, 2, 3)), [None] * 3
+    dist.reduce(total, 1)
+    dist.broadcast(copied, 2, async_op=True).wait()
+    dist.scatter(part, [own, own + 1, own + 2] if rank == 1 else None, 1)
+    dist.all_gather(parts, own, dist.new_group([0, 1, 2], backend="gloo"))
+    dist.all_gather_single(whole, own)
+    dist.gather(own, at_root if rank == 2 else None, 2)
+    dist.all_gather_object(objects, list(range(rank)))
+    dist.barrier()
+    return [*results, total if rank == 1 else None, copied, part, whole, parts, at_root, objects]
+
+
+def test_collectives_match_gloo():
+    expected = launch(in_group, None, collectives, ranks=3)
+    torch.testing.assert_close(launch(in_group, Settings(), collectives, ranks=3), expected, rtol=0, atol=0)
+
+
+class Branches(nn.Module):
+    """A model whose last layer depends on the rank."""
+
+    def __init__(self):
+        super().__init__()
+        self.trunk, self.heads = mlp(), nn.ModuleList(nn.Linear(3, 3) for _ in range(3))
+
+    def forward(self, points):
+        """Return the logits."""
+        return self.heads[launcher_rank()](self.trunk(points))
+
+
+def ddp_features():
+    results = []
+    for feature in ("buffers", "unused", "static", "views", "hook", "uneven", "compiled"):
+        options = {"unused": "find_unused_parameters", "static": "static_graph", "views": "gradient_as_bucket_view"}
+        network = Branches() if feature == "unused" else mlp(nn.BatchNorm1d(16))
+        model = DistributedDataParallel(network, **{options[feature]: True} if feature in options else {})
+        if feature == "hook":
+            model.register_comm_hook(None, fp16_compress_hook)
+        with model.join() if feature == "uneven" else nullcontext():
+            steps = 3 + launcher_rank() * (feature == "uneven")
+            forward = torch.compile(model, backend="eager") if feature == "compiled" else model
+            train(forward, sgd(model), map(batch, range(steps)))
+        results.append(network.state_dict())
+    return results
+
+
+def test_ddp_matches_gloo():
+    torch.testing.assert_close(
+        launch(in_group, Settings(), ddp_features), launch(in_group, None, ddp_features), rtol=0, atol=0
+    )
+
+
+def train_ddp(steps, before_step=None, end=None, width=16):
+    """Return the parameters after `end`, and the log."""
+    logging.getLogger("dunlin").addHandler(handler := BufferingHandler(100))
+    model = DistributedDataParallel(mlp(width=width))
+    optimizer = sgd(model)
+    for step in range(steps):
+        if before_step is not None:
+            before_step(model, step)
+        train(model, optimizer, [batch(step)])
+    if end is not None:
+        end(model)
+    return parameters(model), handler.buffer
+
+
+def reference(steps, interval=None, momentum=0.0, rate=1.0, failed_at=None, width=16):
+    """Train three replicas in this process. From the step `failed_at` on, rank 1 no longer contributes."""
+    models = {rank: mlp(width=width) for rank in range(3)}
+    optimizers = {rank: sgd(model) for rank, model in models.items()}
+    anchor, velocity = nn.utils.parameters_to_vector(models[0].parameters()).detach(), 0
+
+    def mean():
+        return torch.stack([nn.utils.parameters_to_vector(each.parameters()) for each in models.values()]).mean(0)
+
+    for step in range(steps):
+        if step == failed_at:
+            del models[1]
+        global_batch = [torch.cat(parts) for parts in zip(*(batch(step, rank) for rank in models), strict=True)]
+        for rank, model in models.items():
+            train(model, optimizers[rank], [batch(step, rank) if interval else global_batch])
+        if interval and (step + 1) % interval == 0:
+            delta = anchor - mean().detach()
+            velocity = momentum * velocity + delta
+            anchor = anchor - rate * (delta + momentum * velocity)
+            for model in models.values():
+                nn.utils.vector_to_parameters(anchor.clone(), model.parameters())
+    nn.utils.vector_to_parameters(mean(), models[0].parameters())
+    return parameters(models[0])
+
+
+def kill_rank_1(_, step):
+    if (launcher_rank(), step) == (1, 6):
+        die()
+
+
+def evaluate(model):
+    model.eval()
+
+
+@pytest.mark.parametrize(
+    ("strategy", "options", "report"),
+    [
+        ("allreduce", {}, "6 of 10 optimizer steps; 4 of its batches were skipped (about 16 of 40 samples)"),
+        ("local:4", {"interval": 4}, "4 of 10 optimizer steps; 6 of its batches were skipped (about 24 of 40 samples)"),
+        ("diloco:4", {"interval": 4, "momentum": 0.9, "rate": 0.7}, "4 of 10 optimizer steps"),
+    ],
+)
+def test_strategy_matches_its_definition_through_a_failure(strategy, options, report):
+    first, killed, last = launch(in_group, Settings(strategy), train_ddp, 10, kill_rank_1, evaluate, 200, ranks=3)
+    assert killed is None
+    assert_identical([first[0], last[0]])
+    torch.testing.assert_close(first[0], reference(10, failed_at=6, width=200, **options))
+    assert f"rank 1 contributed to {report}" in first[1][-1].getMessage()
+
+
+def save_on_rank_0(model, step=1):
+    if launcher_rank() == 0 and step % 4 in (1, 2):
+        model.module.state_dict()
+
+
+def copy_on_rank_2(model):
+    if launcher_rank() == 2:
+        copy.deepcopy(model.module)
+    dist.barrier()
+
+
+def test_saving_on_one_rank_averages_only_at_the_end():
+    results = launch(in_group, Settings("diloco:4"), train_ddp, 11, save_on_rank_0, copy_on_rank_2, ranks=3)
+    assert_identical([result[0] for result in results])
+    torch.testing.assert_close(results[0][0], reference(11, interval=4, momentum=0.9, rate=0.7))
+
+
+@pytest.mark.parametrize(
+    ("strategy", "compression"), [("allreduce", "bf16"), ("allreduce", "int8"), ("local:4", "int8")]
+)
+def test_compression_approximates_the_exact_result(strategy, compression):
+    first, _, last = launch(in_group, Settings(strategy, compression), train_ddp, 10, kill_rank_1, evaluate, ranks=3)
+    exact = reference(10, interval=Settings(strategy).interval, failed_at=6)
+    assert_identical([first[0], last[0]])
+    torch.testing.assert_close(first[0], exact, rtol=0, atol=0.01)
+    assert not torch.allclose(first[0][0], exact[0], rtol=0, atol=1e-6)
+
+
+def kill_rank_1_soon(delay, steps):
+    """Kill rank 1 at an arbitrary point of a loop that alternates all kinds of communication."""
+    model = DistributedDataParallel(mlp(nn.BatchNorm1d(2000), width=2000))
+    optimizer = sgd(model)
+    for step in range(steps):
+        if (launcher_rank(), step) == (1, 2):
+            Timer(delay, die).start()
+        train(model, optimizer, [batch(step % 30)])
+        dist.barrier()
+        model.state_dict()
+    time.sleep(60 * (launcher_rank() == 1))
+    return parameters(model)
+
+
+@pytest.mark.parametrize("strategy", ["allreduce", "diloco:2"])
+def test_replicas_agree_after_a_kill_at_any_moment(strategy):
+    for delay in (0.011, 0.023):
+        first, _, last = launch(in_group, Settings(strategy), kill_rank_1_soon, delay, 20, ranks=3)
+        assert_identical([first, last])
+
+
+def fail_in_some_way(way):
+    """Rank 1 fails before the process group exists, hangs, or raises in a script that cleans up."""
+    Backend(settings := Settings(), connect(settings))
+    if launcher_rank() == 1 and way == "early":
+        die()
+
+    def fault(_, step):
+        if (launcher_rank(), step) == (1, 6):
+            time.sleep(600 * (way == "hang"))
+            raise MemoryError
+
+    dist.init_process_group(timeout=timedelta(seconds=5) if way == "hang" else None)
+    try:
+        return train_ddp(10, fault)[0]
+    finally:
+        dist.destroy_process_group()
+
+
+@pytest.mark.parametrize(("way", "failed_at"), [("early", 0), ("exception", 6), ("hang", 6)])
+def test_training_continues_after_other_failures(way, failed_at):
+    first, _, last = launch(fail_in_some_way, way, ranks=3, may_fail=True, may_evict=True)
+    torch.testing.assert_close([first, last], [reference(10, failed_at=failed_at)] * 2)
+
+
+class NeverEnding(Dataset):
+    """A dataset whose loader worker would never notice the death of its parent."""
+
+    def __len__(self):
+        return 2
+
+    def __getitem__(self, index):
+        time.sleep(60 * index)
+        return index
+
+
+def die_with_a_loader_worker():
+    if launcher_rank() == 1:
+        next(batches := iter(DataLoader(NeverEnding(), num_workers=1)))
+        worker = [batches._workers[0].pid]
+    else:
+        worker = [None]
+    dist.broadcast_object_list(worker, 1)
+    if launcher_rank() == 1:
+        die()
+    dist.barrier()
+    with suppress(psutil.NoSuchProcess):
+        return psutil.Process(worker[0]).net_connections()
+    return []
+
+
+def test_loader_workers_do_not_keep_a_killed_rank_connected():
+    assert launch(in_group, Settings(), die_with_a_loader_worker) == [[], None]
+
+
+def train_twice():
+    first = train_ddp(3)[0]
+    dist.destroy_process_group()
+    dist.init_process_group()
+    return first, train_ddp(3)[0]
+
+
+def test_the_process_group_can_be_initialized_again():
+    for result in launch(in_group, Settings(), train_twice, ranks=3):
+        torch.testing.assert_close(result, (reference(3),) * 2)
+
+
+def after_a_failure(last_call):
+    rank = launcher_rank()
+    train_ddp(7, kill_rank_1)
+    count, largest, scalars = torch.tensor([rank + 1, 1]), torch.tensor(rank), list(torch.empty(3))
+    dist.all_reduce(count)
+    dist.all_reduce(largest, dist.ReduceOp.MAX)
+    dist.all_gather(scalars, torch.tensor(rank + 1.0))
+    assert (count.tolist(), largest, scalars) == ([6, 3], 2, [1, 1, 3])
+    return last_call()
+
+
+def gather_rows():
+    dist.all_gather(rows := list(torch.empty(3, 2)), torch.full([2], launcher_rank() + 1.0))
+    return torch.stack(rows).tolist()
+
+
+def broadcast_from_rank_1():
+    dist.broadcast(torch.zeros(1), 1)
+
+
+@pytest.mark.parametrize(
+    ("last_call", "message"), [(gather_rows, "pass --approximate-gather"), (broadcast_from_rank_1, "it is the root")]
+)
+def test_a_collective_that_needs_the_failed_rank_ends_the_job(tmp_path, last_call, message):
+    results = launch(in_group, Settings(state_dir=tmp_path), after_a_failure, last_call, ranks=3, may_fail=True)
+    assert message in results[0]
+    assert "rank 2 cannot continue" in results[2]
+    assert [torch.load(path)["steps"] for path in tmp_path.iterdir()] == [7]
+
+
+def test_gathers_are_approximated_on_request():
+    rows = [[1, 1], [1, 1], [3, 3]]
+    assert launch(in_group, Settings(approximate_gather=True), after_a_failure, gather_rows, ranks=3) == [
+        rows,
+        None,
+        rows,
+    ]
+
+
+def kill_rank_0_during_a_long_step(_, step):
+    if step == 6:
+        if launcher_rank() == 0:
+            die()
+        time.sleep(2)  # Longer than the failure detector leaves a process that does not observe a fatal failure.
+
+
+def signal_during_an_optimizer_step(model, step):
+    def interrupt(*_):
+        os.kill(os.getpid(), signal.SIGUSR2)
+
+    if step == 5:
+        register_optimizer_step_pre_hook(interrupt)
+
+
+def train_until_the_job_fails(settings, fault):
+    backend = Backend(settings, connect(settings))
+    signal.signal(signal.SIGUSR2, lambda *_: backend.job.request_stop())
+    dist.init_process_group()
+    with pytest.raises(JobFailed):
+        train_ddp(10, fault)
+    with pytest.raises(JobFailed) as error:
+        dist.barrier()
+    return str(error.value)
+
+
+@pytest.mark.parametrize(
+    ("fault", "min_workers", "message"),
+    [
+        (kill_rank_0_during_a_long_step, 1, "rank 0"),
+        (kill_rank_1, 3, "only 2 ranks remain"),
+        (signal_during_an_optimizer_step, 3, "cannot continue"),
+    ],
+)
+def test_state_is_saved_if_the_job_cannot_continue(tmp_path, fault, min_workers, message):
+    settings = Settings(min_workers=min_workers, state_dir=tmp_path)
+    assert message in launch(train_until_the_job_fails, settings, fault, ranks=3)[2]
+    (state,) = map(torch.load, tmp_path.iterdir())
+    assert state["steps"] == 6
+    torch.testing.assert_close(list(state["models"][0].values()), reference(6))
+
+
+def unsupported_features():
+    from torch.distributed.fsdp import fully_shard
+    from torch.distributed.optim import ZeroRedundancyOptimizer
+
+    def rejected(text):
+        return pytest.raises(RuntimeError, match=text)
+
+    Backend(settings := Settings("local:4"), connect(settings))
+    dist.init_process_group()
+    with rejected("a subgroup, here of ranks"):
+        dist.new_group([0])
+    with rejected("point-to-point"):
+        dist.send(torch.zeros(1), 1 - launcher_rank())
+    with rejected("all_to_all"):
+        dist.all_to_all_single(torch.zeros(2), torch.zeros(2))
+    with rejected("sparse tensor"):
+        dist.all_reduce(torch.ones(2).to_sparse())
+    with rejected("FSDP"):
+        cross_entropy(fully_shard(mlp())(batch(0)[0]), batch(0)[1]).backward()
+    with rejected("training without DistributedDataParallel"):
+        sgd(mlp()).step()
+    with rejected("needs torch.float32"):
+        DistributedDataParallel(mlp().double())
+    model = DistributedDataParallel(mlp())
+    with rejected("ZeroRedundancyOptimizer"):
+        ZeroRedundancyOptimizer(model.parameters(), torch.optim.SGD, lr=0.1).step()
+    with rejected("own communication hook"):
+        model.register_comm_hook(None, fp16_compress_hook)
+    with rejected("is a second one"):
+        DistributedDataParallel(mlp())
+    with rejected("for scripts without dunlin.join"):
+        dunlin.join(model, sgd(model))
+    with rejected(r"rank 0 is in all_reduce SUM of 1 values .* rank 1 is in all_reduce SUM of 2 values"):
+        dist.all_reduce(torch.zeros(1 + launcher_rank()))
+    return "checked"
+
+
+def test_unsupported_features_are_errors():
+    assert launch(unsupported_features) == ["checked"] * 2
+
+
+def backward_without_an_optimizer():
+    model = DistributedDataParallel(mlp())
+    model(batch(0)[0]).sum().backward()
+
+
+def test_local_sgd_without_an_optimizer_is_an_error():
+    results = launch(in_group, Settings("local:4"), backward_without_an_optimizer, may_fail=True)
+    assert "saw no optimizer step" in results[0]
+
+
+@pytest.mark.parametrize("strategy", ["gossip", "diloco", "diloco:0", "local:x", "allreduce:every=4,every=8"])
+def test_unsupported_strategies_are_errors(strategy):
+    with pytest.raises(ValueError, match=f"invalid value '{strategy}' for --strategy"):
+        Settings(strategy)
+
+
+def exit_code_of(script):
+    with pytest.raises(SystemExit) as exit_request:
+        run("{}", [script])
+    return exit_request.value.code
+
+
+def test_a_script_without_a_process_group_is_an_error(tmp_path):
+    (script := tmp_path / "alone.py").write_text("")
+    assert launch(exit_code_of, str(script)) == [2, 2]
