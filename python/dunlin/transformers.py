@@ -1,0 +1,79 @@
+"""A callback for the ``Trainer`` of Hugging Face Transformers."""
+
+from __future__ import annotations
+
+import logging
+import signal
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from transformers import TrainerCallback
+
+from ._distributed.settings import INTERRUPTED_EXIT_CODE
+
+__all__ = ["PreemptionCallback"]
+
+_LOG = logging.getLogger("dunlin")
+
+
+class PreemptionCallback(TrainerCallback):
+    """Saves a checkpoint and exits with code 3 when any rank receives a preemption notice.
+
+    A notice arrives as ``SIGTERM``, which Kubernetes and Slurm send. ``dunlin run --notice aws`` (or ``gcp`` or
+    ``azure``) sends it when the cloud provider announces a preemption. All ranks then finish the same optimizer step,
+    and the ``Trainer`` writes an ordinary checkpoint for ``train(resume_from_checkpoint=True)``.
+
+    ```python
+    Trainer(model, arguments, train_dataset=dataset, callbacks=[PreemptionCallback()])
+    ```
+
+    Parameters
+    ----------
+    check_every
+        The number of optimizer steps between two checks for a notice. Each check is a collective of all ranks.
+    """
+
+    def __init__(self, check_every: int = 1) -> None:
+        if not isinstance(check_every, int) or check_every < 1:
+            raise ValueError(f"PreemptionCallback: check_every={check_every!r}; expected a positive number of steps")
+        self._check_every = check_every
+        self._has_notice = self._is_stopping = False
+        self._previous_handler: Any = None
+
+    def on_train_begin(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
+        """Start listening for a notice."""
+        if getattr(args, "enable_jit_checkpoint", False):
+            raise ValueError("PreemptionCallback: enable_jit_checkpoint=True handles SIGTERM too; use only one of them")
+        self._has_notice = self._is_stopping = False
+        if signal.getsignal(signal.SIGTERM) != self._record_notice:
+            self._previous_handler = signal.signal(signal.SIGTERM, self._record_notice)
+
+    def on_step_end(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
+        """Request a checkpoint if any rank has a notice."""
+        if state.global_step % self._check_every == 0 and self._any_rank_has_notice(args):
+            # An evaluation would delay the checkpoint, or cancel it under save_strategy="best".
+            self._is_stopping, control.should_save, control.should_evaluate = True, True, False
+
+    def on_save(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
+        """Exit once the requested checkpoint is complete, so that the script does not save an unfinished model."""
+        if not self._is_stopping:
+            return
+        if args.world_size > 1:
+            dist.barrier()
+        if state.is_world_process_zero:
+            _LOG.warning("dunlin: preemption notice; saved step %d to %s", state.global_step, args.output_dir)
+        raise SystemExit(INTERRUPTED_EXIT_CODE)
+
+    def on_train_end(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
+        """Stop listening."""
+        signal.signal(signal.SIGTERM, self._previous_handler or signal.SIG_DFL)
+
+    def _record_notice(self, *_: object) -> None:
+        self._has_notice = True
+
+    def _any_rank_has_notice(self, args: Any) -> bool:
+        flag = torch.tensor(int(self._has_notice), device=args.device)
+        if args.world_size > 1:
+            dist.all_reduce(flag, dist.ReduceOp.MAX)
+        return bool(flag)
