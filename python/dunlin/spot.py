@@ -144,7 +144,7 @@ def train(
         or by default after every epoch.
     callbacks
         Functions that the leader calls with a `Progress` after each step. They may read and save the model, but not
-        change it. If one returns true, training ends after the step that is already in progress.
+        change it. If one returns true, training ends after the one or two steps that are already under way.
     seed
         The seed for shuffling, and for random numbers in the dataset, the layers and the loss.
     shuffle
@@ -223,6 +223,8 @@ def train(
     monitor = StallMonitor(timeout or (_DEFAULT_TIMEOUT if rendezvous else math.inf), host, print_message)
     with hooks, ExitStack() as cleanup:
         cleanup.enter_context(monitor.watchdog).arm()
+        if exact:
+            cleanup.enter_context(devices.deterministic_kernels())
         model = build_model(
             layers,
             loss,
@@ -236,8 +238,6 @@ def train(
             may_split=split,
         )
         cleanup.callback(model.ties.restore)
-        if exact and model.device.type != "cpu":
-            cleanup.enter_context(devices.deterministic_kernels())
         make_replica = partial(Replica, model, schedule=set_hyperparameters, clip=clip, exact=exact)
         if is_worker and rendezvous:
             machine = host, env.get("DUNLIN_ZONE"), "DUNLIN_STAYS" in env
@@ -369,7 +369,7 @@ def _length(name: str, dataset: Any) -> int:
     if not hasattr(dataset, "__getitem__") or not hasattr(dataset, "__len__"):
         raise TypeError(f"{name} must be map-style, with __len__ and __getitem__, got {type(dataset).__name__}")
     if len(dataset) < 1:
-        raise ValueError(f"the {name} {'is' if name == 'dataset' else 'dataset is'} empty")
+        raise ValueError(f"{name} is empty")
     return len(dataset)
 
 

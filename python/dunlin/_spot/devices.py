@@ -9,7 +9,10 @@ import torch
 
 @contextmanager
 def deterministic_kernels() -> Iterator[None]:
-    """Requests reproducible kernels, which GPUs do not use by default. An operation that has none only warns."""
+    """Requests reproducible kernels if this process uses CUDA. An operation that has none only warns."""
+    if not torch.cuda.is_initialized():
+        yield
+        return
     was_enabled, was_benchmarking = torch.are_deterministic_algorithms_enabled(), torch.backends.cudnn.benchmark
     os.environ.setdefault("CUBLAS_WORKSPACE_CONFIG", ":4096:8")
     torch.backends.cudnn.benchmark = False  # processes could otherwise choose different algorithms

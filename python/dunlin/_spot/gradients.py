@@ -139,7 +139,7 @@ class GradientLayout:
         for slot in self._slots(first, last):
             contents, part = part[: slot.end - slot.start], part[slot.end - slot.start :]
             if slot.start in shared:
-                contents = shared[slot.start].numpy().copy()
+                contents[:] = shared[slot.start].numpy()
             slot.parameter.grad = slot.decode(contents, scale)
 
     def _slots(self, first: int, last: int) -> list[Slot]:

@@ -82,6 +82,11 @@ class Model:
     def __len__(self) -> int:
         return len(self.layers)
 
+    @property
+    def roots(self) -> list[nn.Module]:
+        """The user's modules, which compute the argument of the loss when they are called in order."""
+        return self.layers if self.objective is None else [self.objective]
+
     def name(self, index: int) -> str:
         """Returns a layer's class name, or its name in the ordinary model."""
         layer = self.layers[index]
@@ -196,10 +201,9 @@ class Model:
     def as_given(self) -> Iterator[list[nn.Module]]:
         """Yields the user's modules with their weights tied again, and restores their training modes on exit."""
         with self.ties.restored():
-            roots = self.layers if self.objective is None else [self.objective]
-            modes = {module: module.training for root in roots for module in root.modules()}
+            modes = {module: module.training for root in self.roots for module in root.modules()}
             try:
-                yield roots
+                yield self.roots
             finally:
                 for module, is_training in modes.items():
                     module.training = is_training
@@ -219,8 +223,8 @@ class Model:
         snapshots = [Snapshot(module) for module in [*self.layers, self.loss] if isinstance(module, nn.Module)]
         flags = {
             (module, name): value
-            for layer in self.layers
-            for module in layer.modules()
+            for root in self.roots
+            for module in root.modules()
             for name, value in (vars(type(module)) | vars(module)).items()
             if isinstance(value, bool)
         }

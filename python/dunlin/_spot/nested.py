@@ -59,19 +59,20 @@ def call(function: Callable[..., Any], value: Any, *extra: Any) -> Any:
         signature = inspect.signature(function.forward if isinstance(function, nn.Module) else function)
     except ValueError:  # built-in and TorchScript functions
         return function(*value, *extra) if is_sequence else function(value, *extra)
-    if is_sequence and _binds(signature, *value, *extra):
+    if is_sequence and binds(signature, *value, *extra):
         return function(*value, *extra)
     names = list(signature.parameters)
     if isinstance(value, Mapping) and not extra:
         names_first_argument = len(names) > 1 and names[0] in value
-        if names_first_argument or not _binds(signature, value):
+        if names_first_argument or not binds(signature, value):
             return function(**value)
     return function(value, *extra)
 
 
-def _binds(signature: inspect.Signature, *arguments: Any) -> bool:
+def binds(signature: inspect.Signature, /, *arguments: Any, **keywords: Any) -> bool:
+    """Returns whether a function accepts these arguments."""
     try:
-        signature.bind(*arguments)
+        signature.bind(*arguments, **keywords)
     except TypeError:
         return False
     return True

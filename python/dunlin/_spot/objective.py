@@ -1,5 +1,6 @@
 """Combines an ordinary model and its loss into one module that maps a batch to a scalar."""
 
+import inspect
 from collections.abc import Callable, Mapping
 from contextlib import nullcontext
 from typing import Any
@@ -7,7 +8,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from .nested import call
+from .nested import binds, call
 
 
 class Objective(nn.Module):
@@ -24,7 +25,7 @@ class Objective(nn.Module):
         if not isinstance(model, nn.Module):
             raise TypeError(
                 f"model must be a torch.nn.Module, got {type(model).__name__}; a list of layers needs `loss`, and "
-                "supports neither `compute_loss` nor `autocast`"
+                "does not support `compute_loss`, `autocast` or `split`"
             )
         if loss is not None and compute_loss is not None:
             raise TypeError("pass either loss(output, target) or compute_loss(model, batch), not both")
@@ -48,11 +49,12 @@ class Objective(nn.Module):
             return call(self.loss, call(self.model, batch[0]), batch[1])
 
     def _own_loss(self, batch: Any) -> Tensor:
-        output = call(self.model, batch)
+        takes_keywords = isinstance(batch, Mapping) and binds(inspect.signature(self.model.forward), **batch)
+        output = self.model(**batch) if takes_keywords else call(self.model, batch)
         loss = output.get("loss") if isinstance(output, Mapping) else getattr(output, "loss", output)
         if isinstance(loss, list | tuple) and loss:
             loss = loss[0]
-        if not isinstance(loss, Tensor) or loss.numel() != 1:
+        if not isinstance(loss, Tensor) or loss.ndim != 0:
             raise ValueError(
                 f"{type(self.model).__name__} returned no scalar loss; add labels to the batch, or pass "
                 "loss(output, target) or compute_loss(model, batch)"

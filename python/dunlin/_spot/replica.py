@@ -58,7 +58,7 @@ class Replica:
         self._loss = StepLoss(model, policy or LossPolicy())
         self._layout, self._checksums = GradientLayout(model), Checksums(model, exact)
         self._after_step = after_step
-        self._files = WeightFiles(model.layers if model.objective is None else [model.objective])
+        self._files = WeightFiles(model.roots)
         self._optimizers: dict[int, Optimizer] = {}
         self._in_flight: dict[int, _InFlight] = {}
         self._report: list[Any] = []

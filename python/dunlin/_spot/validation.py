@@ -10,7 +10,6 @@ from torch import Tensor, nn
 from . import normalization
 from .model import Model
 from .nested import call
-from .placeholders import placeholder
 from .run_hooks import RunHooks
 
 
@@ -37,9 +36,7 @@ class Validation:
 
     def _dataset_loss(self) -> float:
         samples, values, losses = len(self._model.dataset), [], []
-        # Finding the terms of the loss needs an autograd graph, but only the scalars that it saves.
-        keep_scalars = torch.autograd.graph.saved_tensors_hooks(_without_data, lambda tensor: tensor)
-        with self._model.as_given() as layers, torch.enable_grad(), keep_scalars:
+        with self._model.as_given() as layers, torch.enable_grad():  # the terms of the loss are found through autograd
             for layer in layers:
                 layer.eval()
             for start in range(0, samples, self._micro_batch):
@@ -48,7 +45,11 @@ class Validation:
                 value, loss = normalization.first_attempt(compute, len(indices), len(indices) / samples)
                 values.append(value.item())
                 losses.append(loss)
-        factors = normalization.global_factors(losses, self._normalize)
+                del value  # free the activations
+        try:
+            factors = normalization.global_factors(losses, self._normalize)
+        except normalization.UnalignedTerms:
+            factors = normalization.global_factors(losses, normalize=False)
         return sum(
             loss.share * loss.normalized(value, loss_factors)
             for loss, value, loss_factors in zip(losses, values, factors, strict=True)
@@ -59,7 +60,3 @@ class Validation:
         for layer in layers:
             value = call(layer, value)
         return self._model.run_loss(value, target)
-
-
-def _without_data(tensor: Tensor) -> Tensor:
-    return tensor.detach() if tensor.numel() == 1 else placeholder(tensor)

@@ -123,7 +123,7 @@ def resnet(dropout):
 
 
 def with_adapters(model, dropout):
-    return peft.get_peft_model(model, peft.LoraConfig(task_type="CAUSAL_LM", r=2, lora_dropout=dropout))
+    return peft.get_peft_model(model, peft.LoraConfig(r=2, lora_dropout=dropout))
 
 
 def lora(dropout):

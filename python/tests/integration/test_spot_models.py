@@ -1,5 +1,7 @@
 """`spot.train` on unmodified Transformers and PEFT models. `long/test_spot_layouts.py` has all layouts."""
 
+from pathlib import Path
+
 import pytest
 import torch
 import transformers
@@ -8,7 +10,7 @@ from dunlin._spot.building import build_model
 from dunlin._spot.placeholders import is_placeholder
 from dunlin._spot.replica import Replica
 from spot_models import BATCH, TASKS, Task, assert_layout_matches_one_process, llama, make_task, pad, sentences
-from spot_support import ledger
+from spot_support import launch, ledger
 
 pytestmark = pytest.mark.filterwarnings("error:could not compare", "ignore:.*batch normalization statistics")
 
@@ -20,10 +22,6 @@ def test_training_matches_plain_pytorch(name, tmp_path):
     torch.testing.assert_close(found.train(out=tmp_path).losses, expected.train_plain(), rtol=0, atol=tolerance)
     torch.testing.assert_close(found.model.state_dict(), expected.model.state_dict(), rtol=0, atol=tolerance)
     assert ledger(tmp_path, "begun")[0]["layers"] == 4
-
-
-def test_stages_and_kills_leave_the_result_bitwise_identical(tmp_path):
-    assert_layout_matches_one_process("gpt2", 2, tmp_path)
 
 
 def test_only_the_cuts_that_no_tensor_bypasses_are_kept():
@@ -105,7 +103,9 @@ def test_a_worker_holds_only_the_weights_of_its_stage(folder, monkeypatch):
         worker.restore(2, state)
 
 
-def test_pretrained_takes_a_class_and_settings(folder, tmp_path):
+@pytest.mark.parametrize("role", ["lead", "work"])
+def test_pretrained_takes_a_class_and_settings(folder, tmp_path, monkeypatch, role):
+    monkeypatch.setenv("DUNLIN_SPOT_ROLE", role)
     model = spot.pretrained(folder, transformers.AutoModelForSequenceClassification, num_labels=3)
     assert (model.score.weight.shape, model.dtype, model.training) == ((3, 16), torch.float32, True)
     with pytest.raises(TypeError, match="LlamaConfig has no setting num_lables"):
@@ -113,3 +113,9 @@ def test_pretrained_takes_a_class_and_settings(folder, tmp_path):
     model.config.save_pretrained(tmp_path)
     with pytest.raises(OSError, match=r"cannot read model\.safetensors"):
         spot.pretrained(tmp_path)
+
+
+def test_the_example_learns_to_count(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    output = launch(Path(__file__).parents[3] / "examples/spot_language_model.py", workers=2).stdout
+    assert "continuation: [5, 6, 7, 8, 9, 10, 11]" in output

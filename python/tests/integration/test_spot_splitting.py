@@ -202,6 +202,16 @@ def test_an_optimizer_updates_only_its_parameters():
     assert changed == ["blocks.1.0.weight", "blocks.1.0.bias"]
 
 
+@pytest.mark.parametrize("exact", [True, False])
+def test_exact_requests_deterministic_kernels_when_cuda_is_in_use(monkeypatch, exact):
+    monkeypatch.setattr(torch.cuda, "is_initialized", lambda: True)
+    monkeypatch.setattr(torch.cuda, "synchronize", lambda: None)
+    monkeypatch.setenv("CUBLAS_WORKSPACE_CONFIG", ":16:8")
+    seen, is_enabled = [], torch.are_deterministic_algorithms_enabled
+    classifier().train(steps=1, exact=exact, callbacks=[lambda _: seen.append(is_enabled())])
+    assert (seen, is_enabled()) == ([exact], False)
+
+
 def scheduled(model, kind=torch.optim.lr_scheduler.LinearLR):
     return kind(torch.optim.SGD(model.parameters(), lr=0.1))
 
