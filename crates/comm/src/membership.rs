@@ -16,6 +16,10 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+/// The longest time that a recovery waits for the replacement of a failed node. Admitting it later costs a checkpoint and
+/// a second restart.
+const REPLACEMENT_WAIT: Duration = Duration::from_secs(1);
+
 /// The identity of one run of a process. A process that restarts at the same address gets a new one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct NodeId(u128);
@@ -81,6 +85,15 @@ struct Member<T> {
     data: T,
 }
 
+/// The place that the last failure has left. A crashed process is restarted at once, but a preempted machine is not, so a
+/// recovery waits for a replacement only if the previous one was in time.
+#[derive(Debug, Default)]
+struct Vacancy {
+    deadline: Time,
+    is_awaited: bool,
+    is_filled_in_time: bool,
+}
+
 /// The nodes of a cluster by number, each with the caller's data `T`.
 #[derive(Debug)]
 pub struct Membership<T> {
@@ -92,6 +105,7 @@ pub struct Membership<T> {
     highest_sequence: u64,
     next_number: u64,
     last_arrival: Time,
+    vacancy: Vacancy,
 }
 
 impl<T> Membership<T> {
@@ -104,6 +118,7 @@ impl<T> Membership<T> {
             highest_sequence: 0,
             next_number: first_number,
             last_arrival: Time(0),
+            vacancy: Vacancy::default(),
         }
     }
 
@@ -117,6 +132,7 @@ impl<T> Membership<T> {
         let is_active = self.is_active(number) || previous.is_some_and(|member| member.is_active);
         self.members.insert(number, Member { node, is_active, is_waiting: true, is_draining: false, data });
         self.last_arrival = now;
+        self.vacancy.is_filled_in_time |= known_number.is_none() && now < self.vacancy.deadline;
         number
     }
 
@@ -150,6 +166,12 @@ impl<T> Membership<T> {
         }
     }
 
+    /// Records that a node has failed at time `now`, so that a replacement may be about to join.
+    pub(crate) fn open_vacancy(&mut self, now: Time) {
+        let is_awaited = self.vacancy.is_filled_in_time;
+        self.vacancy = Vacancy { deadline: now + REPLACEMENT_WAIT, is_awaited, is_filled_in_time: false };
+    }
+
     /// Removes a node and returns its data.
     pub fn remove(&mut self, number: u64) -> Option<T> {
         self.members.remove(&number).map(|member| member.data)
@@ -167,7 +189,11 @@ impl<T> Membership<T> {
         let mut active = self.members.values().filter(|member| member.is_active).peekable();
         let have_all_rejoined = active.peek().is_some() && active.all(|member| member.is_waiting);
         let has_settled = now.since(self.last_arrival) >= quorum.settle_time;
-        waiting >= quorum.max_nodes || (waiting >= quorum.min_nodes && (have_all_rejoined || has_settled))
+        let Vacancy { deadline, is_awaited, is_filled_in_time } = self.vacancy;
+        let awaits_replacement =
+            is_awaited && !is_filled_in_time && now < deadline && waiting < self.ranks.len();
+        waiting >= quorum.max_nodes
+            || (waiting >= quorum.min_nodes && (have_all_rejoined || has_settled) && !awaits_replacement)
     }
 
     /// Starts a generation of the waiting nodes, and returns their numbers in rank order. Nodes beyond the
@@ -300,6 +326,30 @@ mod tests {
         assert!(is_ready(&table, 9.0));
         assert_eq!(table.start_generation(&QUORUM), [0, 2]);
         assert_eq!(join(&mut table, "b, restarted", 10.0), 3, "numbers are not reused");
+    }
+
+    #[test]
+    fn recovery_waits_for_a_replacement_only_if_the_last_one_was_in_time() {
+        let mut table = Membership::new(0);
+        let mut waits_after_failure = |seconds: f64, replacement_delay: f64| {
+            for name in ["a", "b", &format!("c at {seconds}")] {
+                join(&mut table, name, seconds);
+            }
+            table.start_generation(&QUORUM);
+            table.fail(2);
+            table.open_vacancy(Time::from_seconds(seconds));
+            assert_eq!(["a", "b"].map(|name| join(&mut table, name, seconds)), [0, 1]);
+            assert!(is_ready(&table, seconds + 1.0));
+            let waits = !is_ready(&table, seconds + 0.1);
+            let replacement = join(&mut table, "replacement", seconds + replacement_delay);
+            table.remove(replacement);
+            waits
+        };
+        let failures = [(100.0, 0.5), (200.0, 0.5), (300.0, 60.0), (400.0, 60.0)];
+        assert_eq!(
+            failures.map(|(seconds, delay)| waits_after_failure(seconds, delay)),
+            [false, true, true, false]
+        );
     }
 
     #[test]

@@ -140,6 +140,9 @@ impl Group for Hosts {
 
     fn prepare_recovery(&self, interruption: &Interruption) {
         self.prepare_recovery_without(interruption.failure().map(|failure| failure.rank));
+        if let Interruption::WorkerFailed(_) = interruption {
+            self.state().lock().open_vacancy();
+        }
     }
 }
 

@@ -94,6 +94,9 @@ impl NodeState {
             let mut table = Membership::new(identity.size as u64);
             let survivors = self.nodes.iter().skip(1).flatten();
             survivors.for_each(|node| table.expect(*node, Peer::default()));
+            if self.generation.is_some() {
+                table.open_vacancy(self.clock.now());
+            }
             table
         });
         table.set_term(identity.generation.term);
@@ -118,6 +121,11 @@ impl NodeState {
     pub(crate) fn fail(&mut self, rank: usize) {
         self.nodes.get_mut(rank).and_then(Option::take);
         self.table.iter_mut().filter(|_| rank > 0).for_each(|table| table.fail(rank));
+    }
+
+    /// Records on the leader that a worker has failed, so that its replacement may be about to join.
+    pub(crate) fn open_vacancy(&mut self) {
+        self.table.iter_mut().for_each(|table| table.open_vacancy(self.clock.now()));
     }
 
     /// Returns the table without the join requests that were abandoned, or `None` if this process is not the leader.
