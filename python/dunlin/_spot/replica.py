@@ -196,6 +196,8 @@ class Replica:
         local = dict([*layer.named_parameters(), *layer.named_buffers()])
         device = next((tensor.device for tensor in local.values()), self._model.device)
         state = _torch_state.loads(encoded.tobytes(), str(device))
+        for parameter in layer.parameters():
+            self._files.forget(parameter)
         for name, reference in state.get("stored", {}).items():
             state["parameters"][name] = self._files.read(reference, local[name]) if name in local else torch.empty(0)
         # Clone the buffers, because they must be resizable and loaded tensors are not.

@@ -13,6 +13,7 @@ import torch
 from torch import Tensor, nn
 
 from .buffers import Snapshot
+from .codec import describe
 from .dataflow import Dataflow
 from .model import Model
 from .nested import detached, map_tensors
@@ -36,11 +37,12 @@ def split(whole: Model, samples: int) -> Split:
     """Splits the only layer of `whole`, which is an `Objective`, by running it on a micro-batch."""
     units = find_units(whole.layers[0])
     if not any(units.values()):
-        return Split(whole.layers, "it has no repeated blocks in an nn.ModuleList or nn.Sequential")
+        return Split(whole.layers, "it has no repeated blocks in an uncompiled nn.ModuleList or nn.Sequential")
     (batch,), _ = whole.load(0, 0, list(range(samples)))
     # There is no backward pass, so the saved activations are discarded.
     discard_activations = torch.autograd.graph.saved_tensors_hooks(lambda _: None, _no_activation)
     try:
+        describe(batch, [])  # the batch travels with the activations
         with whole.dry_run(), synthetic_state(whole.layers, is_placeholder), discard_activations:
             splitter = _Splitter(whole, units, batch)
             cuts, obstacle = splitter.choose_cuts()

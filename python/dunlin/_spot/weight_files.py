@@ -33,12 +33,15 @@ class WeightFiles:
 
     def find(self, parameter: Tensor) -> Reference | None:
         """Returns where the current value of a parameter is stored, if anywhere."""
-        if not self._paths or (parameter in self._references and self._references[parameter] is None):
-            return None
-        digest, known = _digest(parameter), self._references.get(parameter)
-        if known is None or known[2] != digest:
-            self._references[parameter] = self._index(parameter.dtype).get(digest) if known is None else None
-        return self._references[parameter]
+        if self._paths and parameter not in self._references:
+            self._references[parameter] = self._index(parameter.dtype).get(_digest(parameter))
+        elif (known := self._references.get(parameter)) and known[2] != _digest(parameter):
+            self.forget(parameter)
+        return self._references.get(parameter)
+
+    def forget(self, parameter: Tensor) -> None:
+        """Records that the files do not have the value of a parameter."""
+        self._references[parameter] = None
 
     def read(self, reference: Reference, parameter: Tensor) -> Tensor:
         """Returns the stored value of a parameter, with its type and device."""

@@ -178,6 +178,15 @@ def test_control_flow_that_changes_later_is_an_error():
     assert len(program(sometimes_shallow).train(global_batch=5, micro_batches=4, strict=False, split=False)) == 9
 
 
+def test_a_batch_that_cannot_be_sent_prevents_splitting():
+    def compute_loss(net, batch):
+        return net(torch.from_numpy(batch)).square().mean()
+
+    settings = {"loss": None, "data": np.ones((20, 6), np.float32), "collate": np.stack, "compute_loss": compute_loss}
+    with pytest.warns(UserWarning, match="data-parallel, because a ndarray cannot be sent"):
+        assert len(program(plain).train(stages=2, **settings)) == 2
+
+
 def test_a_callback_can_stop_training():
     task = program(plain)
     assert len(task.train(epochs=5, callbacks=[lambda progress: progress.step == 2])) == 3
