@@ -185,7 +185,7 @@ class AllReduce(Strategy):
         elif self._is_schedule_behind:
             self._is_schedule_behind = False
             warnings.warn(
-                f"dunlin.join: all initial processes have failed, so the learning rates now come from rank "
+                f"dunlin.join: all initial processes have failed, so the learning rates now come from flock.rank "
                 f"{self.group.rank}, whose scheduler has missed the steps before it joined. Step the scheduler once "
                 "per epoch, or restart from a checkpoint",
                 RuntimeWarning,
@@ -317,7 +317,7 @@ class AllReduce(Strategy):
                 if id(buffers[name]) not in running_statistics:
                     self.group.warn_once(
                         "buffer",
-                        f"buffer {name} differed between the processes, and rank 0's value was copied after "
+                        f"buffer {name} differed between the processes, and the leader's value was copied after "
                         "backward(). DistributedDataParallel copies it before the forward pass; if the script changes "
                         "it outside the forward pass and the model reads it, call flock.mean() after the change",
                     )

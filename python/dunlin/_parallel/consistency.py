@@ -15,7 +15,7 @@ def check(group: Group, headers: list[Header]) -> None:
     for header in headers:
         if header.get("source", reference["rank"]) < reference["rank"]:
             raise Mismatch(
-                f"rank {header['source']} failed in join(), before the others had received its initial state"
+                f"flock.rank {header['source']} failed in join(), before the others had received its initial state"
             )
     reasons = {header["rank"]: reason for header in headers if (reason := _difference(reference, header))}
     for rank, reason in reasons.items():
@@ -51,7 +51,7 @@ def _first_difference(first: list[str], second: list[str]) -> tuple[str, str] | 
 
 def _difference(first: Header, second: Header) -> str | None:
     def contrast(verb: str, value: object, other_value: object) -> str:
-        return f"rank {first['rank']} {verb} {value}, but rank {second['rank']} {verb} {other_value}"
+        return f"flock.rank {first['rank']} {verb} {value}, but flock.rank {second['rank']} {verb} {other_value}"
 
     if any(first.get(key) != second.get(key) for key in ("operation", "steps")):
         calls = [f"{header['operation']} after {header.get('steps', 0)} optimizer steps" for header in (first, second)]
@@ -63,8 +63,8 @@ def _difference(first: Header, second: Header) -> str | None:
         return f"{contrast('has', *difference)}. {_SAME_SETUP}"
     if first.get("layout") != second.get("layout"):
         return (
-            f"ranks {first['rank']} and {second['rank']} have parameters of different names, shapes or types. "
-            "Change the model in the same way in all processes"
+            f"flock.rank {first['rank']} and flock.rank {second['rank']} have parameters of different names, shapes "
+            "or types. Change the model in the same way in all processes"
         )
     batches = [header.get("batches", []) for header in (first, second)]
     has_same_weighting = first.get("is_weighted") == second.get("is_weighted")
@@ -79,10 +79,10 @@ def _difference(first: Header, second: Header) -> str | None:
     for name, checksum in first.get("checksums", {}).items():
         if checksums.get(name, checksum) != checksum:
             return (
-                f"the replicas have diverged: parameter {name} differs between ranks {first['rank']} and "
-                f"{second['rank']} after {first['steps']} optimizer steps. Changing parameters, gradients or learning "
-                "rates differently in each process is unsupported. Common causes are a scheduler driven by a local "
-                "loss, Embedding(max_norm=), and loading or initializing weights after join(). If the processes "
-                "only round differently because their hardware differs, pass check_every=0"
+                f"the replicas have diverged: parameter {name} differs between flock.rank {first['rank']} and "
+                f"flock.rank {second['rank']} after {first['steps']} optimizer steps. Changing parameters, gradients "
+                "or learning rates differently in each process is unsupported. Common causes are a scheduler driven "
+                "by a local loss, Embedding(max_norm=), and loading or initializing weights after join(). If the "
+                "processes only round differently because their hardware differs, pass check_every=0"
             )
     return None

@@ -131,7 +131,7 @@ class Group:
             self.watchdog.introduce()
         failed, self.members = sorted(set(self.members) - set(views[-1][1])), views[-1][1]
         for rank in failed if self.rank == self.leader else []:
-            _LOG.warning("%s: rank %d %s", self.name, rank, self.failure_consequence)
+            _LOG.warning("%s: %s %d %s", self.name, self.rank_name, rank, self.failure_consequence)
         self.late_joiners = {rank for _, members in views for rank in members} - set(views[0][1])
         # Workers that do not communicate at every step apply a change at an agreed later step.
         self.members_at_step = sorted([members for since, members in views if since <= step][-1])
