@@ -5,7 +5,7 @@ from __future__ import annotations
 import inspect
 import os
 from collections.abc import Callable
-from functools import partial, wraps
+from functools import wraps
 from typing import Any
 
 import torch
@@ -169,11 +169,10 @@ def _reject_second_hook(ddp: Any, /, *_: Any, **__: Any) -> None:
 def _wrap(owners: list[Any], name: str, wrapper: Callable[..., Any]) -> None:
     """Replace the function `name` of `owners` with `wrapper`, which receives the original as its first argument."""
     original = getattr(owners[0], name)
-    call = partial(wrapper, original)
 
     @wraps(original)
     def wrapped(*args: Any, **kwargs: Any) -> Any:
-        return call(*args, **kwargs)
+        return wrapper(original, *args, **kwargs)
 
     for owner in owners:
         setattr(owner, name, wrapped)
@@ -181,11 +180,10 @@ def _wrap(owners: list[Any], name: str, wrapper: Callable[..., Any]) -> None:
 
 def _call_before(owner: type, name: str, hook: Callable[..., None]) -> None:
     """Make the method `name` call `hook` first. Unlike a module's hooks, this is not pickled with a model."""
-    original, hook = getattr(owner, name), eager(hook)
+    hook = eager(hook)
 
-    @wraps(original)
-    def wrapped(*args: Any, **kwargs: Any) -> Any:
+    def call_both(original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         hook(*args, **kwargs)
         return original(*args, **kwargs)
 
-    setattr(owner, name, wrapped)
+    _wrap([owner], name, call_both)
