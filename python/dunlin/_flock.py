@@ -112,7 +112,7 @@ class Flock:
 
     @property
     def rank(self) -> int:
-        """The ID of this process, from 0. It never changes, not even after `leave`."""
+        """The ID of this process, from 0. It changes only if the process rejoins after an eviction."""
         return self._session.sampler.rank
 
     @property

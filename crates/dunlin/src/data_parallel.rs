@@ -13,7 +13,7 @@
 //!
 //! The *leader* is the rank that hosts the rendezvous. With an [election](Hosts::with_election) it can fail like any
 //! other rank. A rank that the others have continued without is *evicted*: all its further calls return an error
-//! that [`is_eviction`] recognizes, and only a new process can take its place.
+//! that [`is_eviction`] recognizes. It can come back only as a late rank, through [`DataParallel::rejoin`].
 
 mod admission;
 mod monitor;
@@ -133,8 +133,8 @@ fn new_sync(strategy: &StrategySpec) -> Result<Box<dyn ReplicaSync>> {
     }
 }
 
-/// Returns whether `error` means that the other ranks have continued without this one. The process should then exit
-/// with the error's status, so that its launcher replaces it.
+/// Returns whether `error` means that the other ranks have continued without this one. The process should then
+/// [rejoin](DataParallel::rejoin), or exit with the error's status, so that its launcher replaces it.
 pub fn is_eviction(error: &Error) -> bool {
     matches!(error, Error::Comm(comm::Error::Failed { text, .. }) if text.starts_with(EVICTED))
 }
@@ -194,6 +194,28 @@ impl DataParallel {
         timeout: Duration,
     ) -> Result<DataParallel> {
         DataParallel::connect(hosts, strategy, format, seed, timeout, Origin::Replacement)
+    }
+
+    /// Returns whether the other ranks have continued without this one.
+    pub fn is_evicted(&self) -> bool {
+        self.eviction.is_some()
+    }
+
+    /// Joins again after an eviction. Like any late rank, this one gets a new ID and must load the
+    /// [received state](DataParallel::take_received_state).
+    ///
+    /// # Errors
+    /// Returns the errors of [`DataParallel::join_as_replacement`], or an error if the others have finished.
+    pub fn rejoin(mut self) -> Result<DataParallel> {
+        self.comm = None;
+        let hosts = self.session.group().clone();
+        hosts.prepare_recovery_without([]); // A closed port then means that the leader has exited.
+        let DataParallel { strategy, format, seed, timeout, min_ranks, may_admit, state_provider, .. } = self;
+        let group = DataParallel::connect(hosts, &strategy, format, seed, timeout, Origin::Late)?;
+        let mut group =
+            DataParallel { min_ranks, may_admit, state_provider, stall_warning: self.stall_warning, ..group };
+        group.install_stall_warning();
+        Ok(group)
     }
 
     fn connect(

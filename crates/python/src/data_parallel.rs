@@ -11,12 +11,13 @@ use dunlin::comm::time::sleep;
 use dunlin::comm::{self, Hosts};
 use dunlin::data_parallel::DataParallel;
 use dunlin::{Error, Result};
+use dunlin_os::sync::lock;
 use dunlin_runtime::cluster::Coordinator;
 use numpy::{PyArray1, PyReadwriteArray1};
 use pyo3::prelude::*;
 use pyo3::types::PyBytes;
 use std::borrow::Cow;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 /// The lower bound on the rendezvous timeout. It must exceed the 120 seconds that a recovery waits for a missing
@@ -56,7 +57,7 @@ fn rendezvous_address(launcher: &str) -> Result<String> {
 
 /// Gives `hosts` the listener and member list from [`LATEST_HOSTS`] if both belong to the same job.
 fn reuse_listener(mut hosts: Hosts) -> Hosts {
-    let mut latest = LATEST_HOSTS.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut latest = lock(&LATEST_HOSTS);
     if let Some(latest) =
         latest.take().filter(|latest| latest.addresses == hosts.addresses && latest.meets == hosts.meets)
     {
@@ -78,7 +79,7 @@ impl Member {
         work: impl FnOnce(&mut DataParallel) -> Result<T> + Send,
     ) -> PyResult<T> {
         let work = || {
-            let mut member = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut member = lock(&self.0);
             work(
                 member
                     .as_mut()
@@ -151,6 +152,21 @@ impl Member {
         };
         let member = py.detach(join).map_err(to_py_err)?;
         Ok(member.map(|member| Member(Arc::new(Mutex::new(Some(member))))))
+    }
+
+    /// Returns whether the other processes have continued without this one.
+    fn is_evicted(&self, py: Python) -> bool {
+        py.detach(|| lock(&self.0).as_ref().is_some_and(DataParallel::is_evicted))
+    }
+
+    /// Joins again after an eviction, with a new ID.
+    fn rejoin(&self, py: Python) -> PyResult<()> {
+        let rejoin = || {
+            let mut member = lock(&self.0);
+            *member = member.take().map(DataParallel::rejoin).transpose()?;
+            Ok(())
+        };
+        py.detach(rejoin).map_err(to_py_err)
     }
 
     /// Sets the callback that receives a warning when this process waits for one that makes no progress.
@@ -293,16 +309,16 @@ impl Member {
     /// Disconnects without waiting. The other ranks treat this as a failure.
     fn abort(&self, py: Python) {
         py.detach(|| {
-            if self.0.lock().unwrap_or_else(PoisonError::into_inner).take().is_some() {
+            if lock(&self.0).take().is_some() {
                 // Close the listener too, because workers keep reconnecting to a leader whose port is open.
-                LATEST_HOSTS.lock().unwrap_or_else(PoisonError::into_inner).take();
+                lock(&LATEST_HOSTS).take();
             }
         });
     }
 
     /// Leaves the group gracefully.
     fn leave(&self, py: Python) -> PyResult<()> {
-        let member = self.0.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let member = lock(&self.0).take();
         py.detach(|| member.map_or(Ok(()), DataParallel::leave)).map_err(to_py_err)
     }
 }

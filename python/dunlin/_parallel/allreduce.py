@@ -68,6 +68,9 @@ class AllReduce(Strategy):
 
     def catch_up(self, steps: int) -> None:
         super().catch_up(steps)
+        self._checksums, self._is_between_steps, self._is_admission_due = {}, False, False
+        for slot in self.replica.slots:
+            slot.local_version, slot.is_averaged, slot.uneven_parts, slot.residual = None, False, [], None
         self._run_round(_ADMIT)
 
     def models_changed(self) -> None:
@@ -138,7 +141,8 @@ class AllReduce(Strategy):
             self._predicted_orders[self._order[0]] = [
                 slot for slot in counts if counts[slot] == 1 and not getattr(slot.parameter.grad, "is_sparse", True)
             ]
-            self._average(self._pending_slots(), self._finish_overlap())
+            with self.surviving_eviction():
+                self._average(self._pending_slots(), self._finish_overlap())
 
     def before_step(self, optimizer: Optimizer, closure: Closure | None) -> Closure | None:
         if self._hooks.in_backward:

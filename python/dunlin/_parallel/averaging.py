@@ -47,6 +47,10 @@ class Averaging(Strategy):
         #: On a late joiner: the epochs and learning rates of each optimizer's latest step.
         self._learning_rates: dict[str, tuple[list[Epoch], list[float | None]]] = {}
 
+    def catch_up(self, steps: int) -> None:
+        super().catch_up(steps)
+        self._has_stepped = self._is_between_steps = False
+
     def models_changed(self) -> None:
         optimized = {
             slot for optimizer in self.replica.optimizers.values() for slot in self.replica.slots_of(optimizer)

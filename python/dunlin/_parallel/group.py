@@ -24,6 +24,8 @@ T = TypeVar("T")
 Header = dict[str, Any]
 
 _MAX_TIMEOUT = 365 * 24 * 3600
+#: The exit code after which a launcher replaces a process.
+_EVICTED = 4
 _LOG = logging.getLogger("dunlin")
 
 
@@ -116,6 +118,19 @@ class Group:
             error.args = (translate(str(error), compression="transfer", coordinator="coordinator"),)
             raise
         return None if member is None else cls(member, options.timeout)
+
+    def rejoin(self) -> None:
+        """Join again after an eviction, as a late joiner with a new rank. Exit if that is impossible."""
+        try:
+            self.member.rejoin()
+        except RuntimeError as error:
+            _LOG.error("%s: %s %d cannot rejoin: %s", self.name, self.rank_name, self.rank, error)
+            raise SystemExit(_EVICTED) from None
+        previous, self.rank, self.members, self.generation = self.rank, self.member.id(), [], 0
+        _LOG.warning("%s: %s %d has rejoined as %d", self.name, self.rank_name, previous, self.rank)
+        self.watchdog.rename(f"{self.rank_name} {self.rank}")
+        self.refresh()
+        self.participants = self.members
 
     @property
     def leader(self) -> int:

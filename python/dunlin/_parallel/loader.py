@@ -146,7 +146,7 @@ class Loader:
         return epoch
 
     def _iterate(self, epoch: Epoch, order: NDArray[Any]) -> Iterator[Any]:
-        sampler, cursor = self._session.sampler, epoch.cursor
+        sampler = self._session.sampler
         reader = self._idle_readers.pop() if self._idle_readers else _Reader(self.dataset, self._options)
         planned_for = None
         try:
@@ -158,7 +158,7 @@ class Loader:
                     self._session.before_background_batch(epoch)
                 if is_training and is_tracked:
                     self._session.before_batch(epoch)
-                members = self._members()
+                members, cursor = self._members(), epoch.cursor
                 if not cursor.batches_left(len(members)):
                     epoch.is_finished = True
                     return

@@ -128,6 +128,13 @@ class Sampler:
         """Whether `weight` differs between workers."""
         return bool(self.weights)
 
+    def restart(self, rank: int, members: list[int]) -> list[Epoch]:
+        """Continue with a new `rank`, and return the open epochs. The others have reassigned their latest batches."""
+        self.rank, self.members = rank, members
+        for epoch in self._open.values():
+            epoch.in_flight = []
+        return list(self._open.values())
+
     def open(self, epoch: Epoch) -> None:
         """Track `epoch`. Batches taken from an earlier iteration, such as a preview, do not count as prefetched."""
         self.is_in_background = False

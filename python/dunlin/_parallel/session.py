@@ -1,7 +1,8 @@
 """The life cycle of a process in a job: joining, joining late, and leaving.
 
 A late joiner runs the script from its start. Its loaders skip the epochs that the others have finished, and it loads
-another worker's snapshot when it reaches the epoch that they are in.
+another worker's snapshot when it reaches the epoch that they are in. A worker that was evicted after a pause or a
+disconnection becomes a late joiner at its next batch.
 """
 
 from __future__ import annotations
@@ -55,15 +56,10 @@ class Session:
                 )
             self.sampler = Sampler(0, [0])
             return
-        self.sampler = Sampler(group.rank, group.members_at_step if options.splits_batches else sorted(group.members))
+        self.sampler = Sampler(group.rank, self._batch_members(group))
         strategy_class = AllReduce if options.strategy == "allreduce" else averaging.Averaging
         self._strategy = strategy_class(group, self.replica, self.sampler, options)
-        if (data := group.member.take_received_state()) is not None:
-            self._snapshot = loads(data)
-            if self._snapshot["ordinal"] != group.ordinal:
-                group.fail("joining late is unsupported once the other processes have left and joined again")
-            self._skipped_epochs, self._cursors = set(self._snapshot["skip"]), self._snapshot["cursors"]
-            self._strategy.catch_up(self._snapshot["steps"])
+        self._receive_snapshot(self._strategy)
         self._step_hooks = StepHooks(self._before_step, self._after_step)
         Session._connected_session = self
 
@@ -110,8 +106,12 @@ class Session:
         """Prepare for the next training batch of `epoch`."""
         if self._strategy is None:
             epoch.in_flight.clear()
-        elif not self._strategy.is_catching_up:
-            self._strategy.before_batch(epoch)
+            return
+        if not self._strategy.is_catching_up:
+            with self._strategy.surviving_eviction():
+                self._strategy.before_batch(epoch)
+        if self._strategy.is_evicted:
+            self._rejoin(self._strategy)
 
     def before_background_batch(self, epoch: Epoch) -> None:
         """Stop tracking `epoch`, since a background thread's batches cannot be matched with backward passes."""
@@ -128,7 +128,8 @@ class Session:
     def mean(self, model_id: int) -> None:
         """Make the replicas identical."""
         if self._strategy is not None and model_id in self.replica.models and not self._strategy.is_catching_up:
-            self._strategy.synchronize(is_leaving=False)
+            with self._strategy.surviving_eviction():
+                self._strategy.synchronize(is_leaving=False)
 
     def leave(self, model_id: int) -> None:
         """Remove a model, and disconnect if it was the last one."""
@@ -137,7 +138,7 @@ class Session:
             return
         is_last = len(self.replica.models) == 1
         try:
-            if not strategy.is_catching_up:
+            if not strategy.is_catching_up or strategy.is_evicted:  # It is too late to rejoin, so that exits.
                 strategy.synchronize(is_leaving=True)
             elif is_last:
                 self._fail_to_catch_up(strategy.group)
@@ -152,6 +153,27 @@ class Session:
     @property
     def _has_failed(self) -> bool:
         return self._strategy is not None and self._strategy.group.error is not None
+
+    def _batch_members(self, group: Group) -> list[int]:
+        return group.members_at_step if self.options.splits_batches else sorted(group.members)
+
+    def _receive_snapshot(self, strategy: Strategy) -> None:
+        """Start to catch up, if this process has joined a running group."""
+        if (data := strategy.group.member.take_received_state()) is None:
+            return
+        self._snapshot = loads(data)
+        if self._snapshot["ordinal"] != strategy.group.ordinal:
+            strategy.group.fail("joining late is unsupported once the other processes have left and joined again")
+        self._skipped_epochs, self._cursors = set(self._snapshot["skip"]), self._snapshot["cursors"]
+        strategy.catch_up(self._snapshot["steps"])
+
+    def _rejoin(self, strategy: Strategy) -> None:
+        strategy.group.rejoin()
+        open_epochs = self.sampler.restart(strategy.group.rank, self._batch_members(strategy.group))
+        self._receive_snapshot(strategy)
+        state.load_model_state(self.replica, self._snapshot)
+        for epoch in open_epochs:
+            self.begin_epoch(epoch)
 
     def _fail_to_catch_up(self, group: Group) -> NoReturn:
         streams = sorted({key.partition("/")[0] for key in self._cursors})
@@ -210,15 +232,17 @@ class Session:
         self.thread = current_thread()
         self._strategy.group.watchdog.arm()
         if not self._strategy.is_catching_up:
-            return self._strategy.before_step(optimizer, closure)
+            with self._strategy.surviving_eviction():
+                return self._strategy.before_step(optimizer, closure)
         self.sampler.begin_backward()
-        if self.sampler.current:
+        if self.sampler.current and not self._strategy.is_evicted:
             self._fail_to_catch_up(self._strategy.group)
         return closure
 
     def _after_step(self, optimizer: Optimizer) -> None:
         if self._strategy is not None and not self._strategy.is_catching_up and self.replica.slots_of(optimizer):
-            self._strategy.after_step(optimizer)
+            with self._strategy.surviving_eviction():
+                self._strategy.after_step(optimizer)
 
     def _take_snapshot(self) -> bytes:
         assert self._strategy is not None

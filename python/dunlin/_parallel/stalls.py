@@ -27,6 +27,10 @@ class StallReporter(Watchdog):
 
     def __init__(self, process: str, timeout: float) -> None:
         super().__init__(math.inf, self._report_stall, self._report_progress, min(_REPORT_AFTER, timeout / 4))
+        self.rename(process)
+
+    def rename(self, process: str) -> None:
+        """Set the name with which the status begins."""
         self._name = describe(process) + socket.gethostname()
 
     def introduce(self) -> None:

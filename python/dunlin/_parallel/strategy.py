@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import warnings
 from abc import ABC, abstractmethod
+from collections.abc import Iterator
+from contextlib import contextmanager
 
 from torch.optim import Optimizer
 
@@ -22,6 +24,8 @@ class Strategy(ABC):
         self.steps = 0
         #: Whether this is a late joiner whose script has not yet reached the position of the others.
         self.is_catching_up = False
+        #: Whether the others have continued without this worker, which rejoins before its next batch.
+        self.is_evicted = False
 
     @property
     def size(self) -> int:
@@ -30,7 +34,21 @@ class Strategy(ABC):
 
     def catch_up(self, steps: int) -> None:
         """Start as a late joiner that was admitted after `steps` optimizer steps."""
-        self.steps, self.is_catching_up = steps, True
+        self.steps, self.is_catching_up, self.is_evicted = steps, True, False
+
+    @contextmanager
+    def surviving_eviction(self) -> Iterator[None]:
+        """Let an evicted worker finish its step alone instead of exiting, if it can rejoin afterwards.
+
+        The leader always exits, because its script might save the outdated model.
+        """
+        try:
+            yield
+        except SystemExit:
+            can_rejoin = self.sampler.is_position_known and self.group.rank != self.group.leader
+            if not (can_rejoin and self.group.member.is_evicted()):
+                raise
+            self.is_evicted = self.is_catching_up = True
 
     @abstractmethod
     def models_changed(self) -> None:

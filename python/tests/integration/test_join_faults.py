@@ -29,7 +29,8 @@ def run(directory, fault, options, is_replaced=False):
                 await_joiner(flock, 3)
             train(model, optimizer, [batch])
             step = int(optimizer.state[model[0].bias]["step"])
-            torch.save(batch[2].tolist(), directory / f"{step}-{epoch}-{flock.rank}.step")
+            if not flock._session._strategy.is_evicted:  # An evicted worker finishes its step alone.
+                torch.save(batch[2].tolist(), directory / f"{step}-{epoch}-{flock.rank}.step")
     flock.leave()
     return SimpleNamespace(state=model.state_dict(), log=log.getvalue(), rank=flock.rank, is_leader=flock.is_leader)
 

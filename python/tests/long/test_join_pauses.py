@@ -9,6 +9,7 @@ from functools import partial
 import pytest
 from join_support import launch
 from test_join_faults import assert_matches_a_single_process, run
+from test_join_rejoin import assert_rejoins
 
 
 def suspend(rank, flock):
@@ -23,8 +24,14 @@ def suspend(rank, flock):
 @pytest.mark.parametrize("rank", [0, 1])
 def test_training_continues_after_a_pause(tmp_path, rank):
     results = launch(run, tmp_path, partial(suspend, rank), {}, ranks=3, may_evict=True)
-    assert [result is None for result in results] == [False, rank == 1, False]  # The others wait only for rank 0.
+    # The others wait only for rank 0. They have finished by the time that rank 1 tries to rejoin.
+    assert [result is None for result in results] == [False, rank == 1, False]
     assert_matches_a_single_process(tmp_path, [result for result in results if result is not None])
+
+
+@pytest.mark.parametrize("options", [{}, {"strategy": "allreduce:every=2"}, {"transfer": "bf16", "strategy": "allreduce"}])
+def test_an_evicted_worker_rejoins_in_the_same_epoch(tmp_path, options):
+    assert_rejoins(tmp_path, options, 0)
 
 
 def hang_on_rank_0(flock):

@@ -186,7 +186,7 @@ impl DataParallel {
     /// Returns the error of an evicted rank, if this is one.
     pub(super) fn check_eviction(&self) -> Result<()> {
         let Some(cause) = &self.eviction else { return Ok(()) };
-        let text = format!("{EVICTED}: {cause}. Its state is out of date; start a new process to replace it");
+        let text = format!("{EVICTED}: {cause}. Its state is out of date");
         Err(comm::Error::Failed { status: RankFailure::GONE, text }.into())
     }
 
