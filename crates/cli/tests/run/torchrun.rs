@@ -2,6 +2,8 @@
 
 use crate::common::{ProcessOutput, RunningProcess, TestDir, assert_contains};
 use rustix::process::Signal;
+use std::io::{BufRead, BufReader, Write};
+use std::net::TcpListener;
 use std::os::unix::fs::PermissionsExt;
 
 fn start(dir: &TestDir, flags: &str, script: &str) -> RunningProcess {
@@ -53,14 +55,34 @@ fn all_ranks_restart_after_a_failure() {
     assert_eq!(run("-n 2 --max_restarts 1", script).assert_exit(9).out, "0/1\n1/1\n");
 }
 
+const SAVES_ON_SIGTERM: &str =
+    "trap 'echo saved; exit 3' TERM; echo ready >&2; while true; do sleep 0.05; done";
+
 #[test]
 fn a_stopped_job_is_not_restarted() {
     let dir = TestDir::new();
-    let script = "trap 'echo saved; exit 3' TERM; echo ready >&2; while true; do sleep 0.05; done";
-    let mut running = start(&dir, "-n 1 --max-restarts 1 --notice slurm", script);
+    let mut running = start(&dir, "-n 1 --max-restarts 1 --notice slurm", SAVES_ON_SIGTERM);
     running.wait_for_stderr("ready");
     running.signal(Signal::USR1);
     assert_eq!(running.wait().assert_exit(3).out, "saved\n");
+}
+
+#[test]
+fn a_preemption_notice_reaches_the_ranks_as_sigterm() {
+    let (dir, service) = (TestDir::new(), TcpListener::bind("127.0.0.1:0").unwrap());
+    let flags = format!("-n 1 --notice gcp=http://{}", service.local_addr().unwrap());
+    let mut running = start(&dir, &flags, SAVES_ON_SIGTERM);
+    running.wait_for_stderr("ready");
+    std::thread::spawn(move || {
+        for mut stream in service.incoming().flatten() {
+            BufReader::new(&stream).lines().map_while(Result::ok).find(String::is_empty);
+            let _ =
+                stream.write_all(b"HTTP/1.1 200 OK\r\nContent-Length: 4\r\nConnection: close\r\n\r\nTRUE");
+        }
+    });
+    let output = running.wait().assert_exit(3);
+    assert_eq!(output.out, "saved\n");
+    assert_contains(&output.err, "preemption notice: Compute Engine is preempting this VM");
 }
 
 #[test]
