@@ -23,7 +23,8 @@ def as_factory(optimizer: Any) -> OptimizerFactory:
             "optimizer must be a torch.optim.Optimizer, or a function that creates one from a list of parameters, "
             f"such as dunlin.spot.AdamW(lr=3e-4), got {type(optimizer).__name__}"
         )
-    settings = _settings(optimizer)
+    # A warmup may start at a rate of 0, with which the startup checks could not compare updates.
+    settings = [values | {"lr": values.get("initial_lr", values["lr"])} for values in _settings(optimizer)]
 
     def restrict(parameters: list[Any]) -> Optimizer:
         # Constructors do not accept all of their `defaults`, and `copy` would drop the attributes of a subclass.
