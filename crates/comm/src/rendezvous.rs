@@ -14,6 +14,7 @@
 //! Rank 0 is chosen by the launcher, by which process can bind the rendezvous address, or by an
 //! [`Election`](crate::session::Election).
 
+mod absentees;
 mod children;
 pub mod environment;
 pub(crate) mod handshake;
@@ -79,7 +80,11 @@ impl Rendezvous {
         check: WaitCheck<'_>,
     ) -> Result<Rendezvous> {
         state.lock().lead(&identity);
-        let started = wait_for_quorum(&identity, &mut listener, deadline, (quorum, state), check);
+        let mut absentees = absentees::Absentees::new(heartbeat_timeout.0);
+        let started = wait_for_quorum(&identity, &mut listener, deadline, (quorum, state), &mut |joined| {
+            absentees.remove_failed(state);
+            check(joined)
+        });
         let (mut welcome, streams) = started.inspect_err(|_| drop(state.lock().take_connections()))?;
         welcome.heartbeat_timeout = heartbeat_timeout.0;
         state.lock().enter(&welcome);

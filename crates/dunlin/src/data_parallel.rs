@@ -47,8 +47,7 @@ pub struct View {
     pub members: Vec<usize>,
 }
 
-/// The longest that the leader waits for a rank to reconnect during recovery. No heartbeats are sent in that
-/// phase, so a second failure is detected only after this time.
+/// The longest that the leader waits for a live rank to reconnect during recovery.
 const MAX_RECOVERY_WAIT: Duration = Duration::from_secs(120);
 
 /// How long a collective waits for a rank that makes no progress.

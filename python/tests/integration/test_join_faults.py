@@ -71,6 +71,16 @@ def test_an_evaluation_may_outlast_the_timeout(tmp_path):
     assert_matches_a_single_process(tmp_path, launch(run, tmp_path, evaluate_on_rank_1, {"timeout": 4}))
 
 
+def kill_ranks_2_and_3(flock):
+    if flock.rank > 1:
+        die()
+
+
+def test_two_workers_fail_in_the_same_step(tmp_path):
+    results = launch(run, tmp_path, kill_ranks_2_and_3, {}, ranks=4)
+    assert_matches_a_single_process(tmp_path, results[:2])
+
+
 def kill_rank_0(flock):
     if flock.rank == 0:
         die()

@@ -141,6 +141,15 @@ impl NodeState {
         waiting.filter(|number| *number != LEADER_NUMBER).map(|number| number as usize).collect()
     }
 
+    /// Returns the number and address of each active member that has not rejoined, if its address is known.
+    pub(crate) fn absent_members(&self) -> Vec<(u64, String)> {
+        let Some(table) = &self.table else { return Vec::new() };
+        let waiting: BTreeSet<u64> = table.waiting().collect();
+        let absent =
+            table.iter().filter(|(number, peer)| !waiting.contains(number) && !peer.address.is_empty());
+        absent.map(|(number, peer)| (number, peer.address.clone())).collect()
+    }
+
     /// Starts a generation for `job` if the waiting nodes satisfy `quorum`. Returns its description and the control
     /// connections of its workers in rank order.
     pub(crate) fn start_generation_if_ready(
