@@ -31,6 +31,8 @@ _CONTEXT.set_forkserver_preload(
         "torch",
         "torch._dynamo",  # The first optimizer would import it.
         "numpy.random",
+        "peft",
+        "transformers.models.llama.modeling_llama",
         "dunlin.spot",
         "dunlin._parallel.loader",
         "dunlin._spot.startup",
