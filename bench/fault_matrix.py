@@ -56,7 +56,7 @@ ROWS = {
         ("torch", "THIRD=CRASH=1 none"),
         ("flock", "CRASH=1 none"),
     ],
-    "A worker hangs": [("torch torch-etcd", "LIMIT=400 hang"), ("flock", "LIMIT=1100 hang")],
+    "A worker hangs": [("torch torch-etcd", "LIMIT=400 hang"), ("flock", "hang")],
     "User code raises an exception once": [(PYTORCH, "raise-once")],
     "The disk is full": [(MULTI_HOST, "full-disk")],
     "The leader's terminal is closed": [(ALL, "hangup")],
@@ -108,7 +108,9 @@ def outcome(mode: str, result: str, reference: set[str]) -> str:
         return "PROCESSES REMAIN"
     # The script repeats the commands of hosts that have exited. `None` stands for one that was still running.
     first_exits = re.search(r"first exits \[(.*?)\]", notes)
-    return "resumes" if first_exits and "None" not in first_exits[1] and mode != "flock" else "yes"
+    if not first_exits or "None" in first_exits[1]:
+        return "yes"
+    return "restarts" if mode == "flock" else "resumes"
 
 
 def summarize(outcomes: list[str]) -> str:

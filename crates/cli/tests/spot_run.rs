@@ -65,6 +65,11 @@ fn killed_leader_is_restarted() {
     assert_contains(&ledger_entries(&dir, "remark").pop().unwrap().to_string(), "after the deadline");
     assert_eq!(ledger_entries(&dir, "gone")[0]["worker"], 1);
     assert_eq!(ledger_entries(&dir, "ended")[0]["reason"], "whoever led was lost");
+    assert_eq!(
+        ledger_entries(&dir, "saved").pop().unwrap()["step"],
+        60 * 6,
+        "an epoch has a clock per row block"
+    );
     assert_matches_single_process(&dir);
 }
 

@@ -47,6 +47,7 @@ pub(crate) struct AdmissionController {
     last_failure: Option<String>,
     /// Whether this process has trained in an earlier generation, so that the run was active until it took over.
     is_survivor: bool,
+    clocks_per_epoch: usize,
 }
 
 impl AdmissionController {
@@ -78,12 +79,21 @@ impl AdmissionController {
             ledger: None,
             last_failure: None,
             is_survivor: false,
+            clocks_per_epoch: 0,
         })
     }
 
     pub(crate) fn on_event(&mut self, event: &TrainingEvent) {
+        // If all machines fail at once, the last entry of the ledger shows how long they trained.
+        if let TrainingEvent::Checkpoint { epochs, clock, seconds, .. } = *event {
+            self.write_ledger(Event::Saved {
+                step: (epochs * self.clocks_per_epoch + clock) as u64,
+                seconds,
+            });
+        }
         let events = match (event, &mut self.scaler) {
-            (TrainingEvent::Started { run, samples, .. }, _) => {
+            (TrainingEvent::Started { run, samples, clocks_per_epoch, .. }, _) => {
+                self.clocks_per_epoch = *clocks_per_epoch;
                 self.on_training_started(run, *samples as f64)
             }
             // Short epochs emit no progress events, so also decide after evaluations and checkpoints.
@@ -190,6 +200,10 @@ impl AdmissionController {
             }
             self.notify_launcher(&message);
         }
+        self.write_ledger(event);
+    }
+
+    fn write_ledger(&mut self, event: Event) {
         if let Some(Err(error)) = self.ledger.as_mut().map(|ledger| ledger.write(event)) {
             log_line(&format!("dunlin: warning: {error}"));
         }
