@@ -53,7 +53,7 @@ ROWS = {
     "A worker is killed while etcd is cut off": [(WITH_ETCD, "cut-etcd-kill-worker")],
     "A worker crashes on every start": [
         ("ssh spot spot-etcd", "crash-loop"),
-        ("torch", "THIRD=CRASH=1 none"),
+        ("torch", "LIMIT=400 THIRD=CRASH=1 none"),
         ("flock", "CRASH=1 none"),
     ],
     "A worker hangs": [("torch torch-etcd", "LIMIT=400 hang"), ("flock", "hang")],
@@ -90,7 +90,7 @@ class Run:
 
 def digests(result: str) -> set[str]:
     """Returns the digests of the models with which the PyTorch processes finished."""
-    return set(re.findall(r"'(\w+) accuracy", result))
+    return set(re.findall(r"\b[0-9a-f]{12}\b", result))
 
 
 def outcome(mode: str, result: str, reference: set[str]) -> str:

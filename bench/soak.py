@@ -5,7 +5,8 @@ usage: soak.py DUNLIN {kill,pause,partition} [--minutes 60]
 Needs root, iproute2 and `minio`. The machines and MinIO run in new network namespaces, which no packet leaves. Workers
 sleep instead of computing, so that two cores can stand in for the cluster. Goodput is the rate of new epochs, relative
 to that before the first fault. Each epoch counts only for the share of the machines that took part in it. That is
-conservative, because a worker sleeps once per lane and so already slows down. At the end, the model is compared with that of a run without faults.
+conservative, because a worker sleeps once per lane and so already slows down. At the end, the model is compared with
+that of a run without faults.
 """
 
 from __future__ import annotations

@@ -29,7 +29,9 @@ def test_training_continues_after_a_pause(tmp_path, rank):
     assert_matches_a_single_process(tmp_path, [result for result in results if result is not None])
 
 
-@pytest.mark.parametrize("options", [{}, {"strategy": "allreduce:every=2"}, {"transfer": "bf16", "strategy": "allreduce"}])
+@pytest.mark.parametrize(
+    "options", [{}, {"strategy": "allreduce:every=2"}, {"transfer": "bf16", "strategy": "allreduce"}]
+)
 def test_an_evicted_worker_rejoins_in_the_same_epoch(tmp_path, options):
     assert_rejoins(tmp_path, options, 0)
 
