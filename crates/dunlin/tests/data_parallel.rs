@@ -38,6 +38,7 @@ fn train(hosts: Hosts, strategy: &str, (steps, fail_after): (u64, u64)) -> Resul
     let mut parameters = vec![if rank == 0 { 7.0 } else { 0.0 }; LENGTH];
     member.begin(&mut parameters)?;
     assert_eq!(parameters, [7.0; LENGTH], "all ranks must start with the parameters of rank 0");
+    member.commit()?; // Under an asynchronous strategy, rank 2 could otherwise fail before a slow rank has started.
     for step in 0..steps {
         if rank == 2 && step == fail_after {
             return Ok(Default::default()); // dropping the member closes its connections
@@ -200,7 +201,7 @@ fn train_with_rejoin(hosts: Hosts, strategy: &str) -> Result<(Vec<f32>, Vec<View
             Ok(state.lock().unwrap().iter().flat_map(|number: &f32| number.to_le_bytes()).collect())
         });
         let mut parameters = match member.take_received_state() {
-            None => vec![7.0; LENGTH],
+            None => member.commit().map(|_| vec![7.0; LENGTH])?, // All ranks start before rank 2 fails.
             Some(state) => state.as_chunks().0.iter().map(|bytes| f32::from_le_bytes(*bytes)).collect(),
         };
         assert_eq!(parameters.len(), LENGTH);
