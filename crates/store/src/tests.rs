@@ -100,7 +100,10 @@ fn an_unusable_store_is_an_error_and_not_an_empty_run() {
     let writer = RunWriter::take_over(&store, SERIES).unwrap();
     writer.commit(stage(&writer, "step-1", "a")).unwrap();
     store.delete("commits/0000000001.json").unwrap();
-    assert!(RunReader::open(store.location()).unwrap_err().to_string().contains("first records are missing"));
+    // This process remembers the end of that log, so it must read a copy to search from the start.
+    let copy = store.join("copy");
+    copy.put("commits/0000000002.json", &store.get("commits/0000000002.json").unwrap().unwrap()).unwrap();
+    assert!(RunReader::open(copy.location()).unwrap_err().to_string().contains("first records are missing"));
     assert!(writer.commit(stage(&writer, "step-2", "a")).unwrap_err().to_string().contains("was deleted"));
 }
 
