@@ -89,7 +89,7 @@ pub struct LeaderConfig {
 ///
 /// # Errors
 /// Returns an error if this process or a worker fails, if another process is the leader, or if the directory
-/// holds a different run. Returns [`Error::deposed`] if another leader takes over the directory.
+/// holds a different run. Returns a [deposed](dunlin_comm::Error::deposed) error if another leader takes over the directory.
 pub fn run_leader(
     config: &LeaderConfig,
     planner: Planner,
