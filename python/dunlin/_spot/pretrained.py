@@ -35,6 +35,10 @@ def load(
     paths = _weight_files(name, revision)
     if has_weights:
         model = model_class.from_pretrained(name, config=config, dtype=dtype, revision=revision).to(device)
+        # The weights map the files at arbitrary offsets. CPU kernels may round differently for unaligned data than for
+        # the workers' copies.
+        for parameter in model.parameters():
+            parameter.data = parameter.data.clone()
     else:
         model = _without_weights(model_class, config, dtype, device)
     vars(model)[PATHS_ATTRIBUTE] = paths
