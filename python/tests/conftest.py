@@ -13,3 +13,6 @@ signal.signal(signal.SIGHUP, signal.SIG_DFL)
 
 # Use the CLI that `cargo test` built. A wheel installs it on the PATH.
 os.environ["PATH"] = os.pathsep.join([str(Path(dunlin.__file__).parents[2] / "debug"), os.environ["PATH"]])
+
+# These scripts train when they are imported.
+collect_ignore = ["integration/existing_scripts"]

@@ -181,7 +181,12 @@ def train_with_kills(name, stages, out, kill_steps=()):
 
 @cache
 def result_of_one_process(name):
-    return train_with_kills(name, None, None)
+    threads = torch.get_num_threads()
+    torch.set_num_threads(1)  # Rounding depends on the threads, and every launched process has one.
+    try:
+        return train_with_kills(name, None, None)
+    finally:
+        torch.set_num_threads(threads)
 
 
 def assert_layout_matches_one_process(name, stages, out):
