@@ -203,8 +203,6 @@ def train(
     )
     host = env.get("DUNLIN_HOST") or socket.gethostname()
     is_worker = _is_worker()
-    if "DUNLIN_SPOT_NOTICE" in env:
-        Path(env["DUNLIN_SPOT_NOTICE"]).with_name("called").touch()  # the launcher checks that `train` was called
     if rendezvous is not None and not is_worker:
         if _HAS_BEEN_LEADER.is_set():
             raise RuntimeError("train() can be called only once under `dunlin spot run`, because it ends the workers")

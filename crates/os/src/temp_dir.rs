@@ -51,12 +51,19 @@ impl TempDir {
     /// # Errors
     /// Returns [`Error::Io`] if the directory cannot be created.
     pub fn new(purpose: &str) -> Result<TempDir> {
-        let scratch = scratch_dir();
-        let entries = std::fs::read_dir(&scratch).into_iter().flatten().flatten();
+        TempDir::new_in(&scratch_dir(), purpose)
+    }
+
+    /// Like [`TempDir::new`], but creates the directory in `parent`.
+    ///
+    /// # Errors
+    /// Returns [`Error::Io`] if the directory cannot be created.
+    pub fn new_in(parent: &Path, purpose: &str) -> Result<TempDir> {
+        let entries = std::fs::read_dir(parent).into_iter().flatten().flatten();
         for orphan in entries.map(|entry| entry.path()).filter(|path| is_orphaned(path)) {
             let _ = std::fs::remove_dir_all(orphan); // This fails for another user's directory, which is fine.
         }
-        let path = scratch.join(format!("dunlin-{purpose}{}", name_suffix(std::process::id(), nonce())));
+        let path = parent.join(format!("dunlin-{purpose}{}", name_suffix(std::process::id(), nonce())));
         let lock = create_locked(&path).map_err(Error::io(format!("cannot create {}", path.display())))?;
         Ok(TempDir { path, _lock: lock })
     }

@@ -362,6 +362,8 @@ pub(crate) fn run_spot_leader(
     };
     spec.steps = steps.unwrap_or(epochs * spec.steps_per_epoch());
     let total_steps = spec.steps;
+    hooks.setattr(py, "total_steps", total_steps)?;
+    hooks.setattr(py, "steps_per_epoch", spec.steps_per_epoch())?;
     let setup = LeaderConfig {
         hosts: rendezvous.map(to_hosts),
         host,

@@ -26,10 +26,14 @@ use dunlin_spot::Layout;
 use members::{Label, MemberList};
 use serde_json::{Value, json};
 use std::env::var;
-use std::fs::File;
 use std::io::Write;
+use std::os::unix::net::UnixStream;
 use std::path::PathBuf;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+/// The time for which an event waits for a launcher that has been suspended.
+const LAUNCHER_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// An observer of the training events on rank 0 that persists across restarts.
 pub(crate) struct AdmissionController {
@@ -37,8 +41,8 @@ pub(crate) struct AdmissionController {
     spot_options: SpotOptions,
     host: String,
     out: PathBuf,
-    /// The event file that `dunlin spot run` reads.
-    launcher_events: File,
+    /// The connection to `dunlin spot run`.
+    launcher: UnixStream,
     scaler: Option<Scaler>,
     /// The event log of the run's nodes. It is opened only when training starts, because that fences the
     /// previous leader.
@@ -57,8 +61,8 @@ impl AdmissionController {
         let Cluster::Hosts(hosts) = cluster else { return None };
         let out = run.out.clone()?;
         let spot_options = serde_json::from_str(&var("DUNLIN_SPOT_TERMS").ok()?).ok()?;
-        let launcher_events =
-            File::options().create(true).append(true).open(var("DUNLIN_SPOT_EVENTS").ok()?).ok()?;
+        let launcher = UnixStream::connect(var("DUNLIN_SPOT_SOCKET").ok()?).ok()?;
+        launcher.set_write_timeout(Some(LAUNCHER_TIMEOUT)).ok()?;
         let host = var("DUNLIN_HOST").unwrap_or_else(|_| host_name());
         let is_on_demand = var("DUNLIN_STAYS").is_ok();
         let machine = Machine { host: host.clone(), zone: var("DUNLIN_ZONE").ok(), stays: is_on_demand };
@@ -74,7 +78,7 @@ impl AdmissionController {
             spot_options,
             host,
             out,
-            launcher_events,
+            launcher,
             scaler: None,
             ledger: None,
             last_failure: None,
@@ -210,7 +214,7 @@ impl AdmissionController {
     }
 
     fn notify_launcher(&mut self, event: &Value) {
-        let _ = self.launcher_events.write_all(format!("{event}\n").as_bytes()); // training does not depend on the launcher
+        let _ = self.launcher.write_all(format!("{event}\n").as_bytes()); // training does not depend on the launcher
     }
 }
 

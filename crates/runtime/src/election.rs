@@ -5,7 +5,7 @@
 //! them with a real clock.
 //!
 //! Workers of `dunlin train` and `dunlin.join` take part in the election themselves. For a program that calls
-//! `dunlin.spot.train`, the launcher does so through a [`LeaderFile`]. Only the leader and processes that are
+//! `dunlin.spot.train`, the launcher does so through a [`LauncherCampaign`]. Only the leader and processes that are
 //! looking for one send requests to the coordinator.
 
 mod address;
@@ -14,7 +14,7 @@ mod coordinator;
 mod elector;
 mod embedded;
 mod etcd;
-mod leader_file;
+mod launcher_campaign;
 pub(crate) mod lease;
 mod signature;
 pub(crate) mod storage;
@@ -24,5 +24,5 @@ mod tests;
 pub(crate) use address::{ADVERTISE_VARIABLE, DEFAULT_PORT};
 pub use coordinator::Coordinator;
 pub(crate) use elector::{Elector, Verdict};
-pub(crate) use leader_file::LeaderFile;
+pub(crate) use launcher_campaign::LauncherCampaign;
 pub(crate) use signature::Signature;

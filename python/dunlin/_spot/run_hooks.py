@@ -8,8 +8,9 @@ import threading
 import time
 import warnings
 from contextlib import suppress
-from pathlib import Path
 from typing import Any
+
+from .launcher import Launcher
 
 #: The time between progress lines.
 _PROGRESS_SECONDS = 2.0
@@ -41,18 +42,15 @@ class RunHooks:
         self.losses: list[float] = []
         self.has_resigned = self.has_stopped_early = False
         self._has_started = False
-        # The file in which the launcher writes the leader's address, if the leader is elected.
-        self._leader_file = os.environ.get("DUNLIN_SPOT_CHAIR")
+        self._is_leader_elected = "DUNLIN_SPOT_ELECTED" in os.environ
         self._requests: list[tuple[str, float | None]] = []
         self._previous_handlers: dict[int, Any] = {}
         self._last_progress, self._samples, self._layout = time.monotonic(), 0, ""
-        #: The length of the run, once it has begun.
+        #: The length of the run, which `run_spot_leader` sets.
         self.total_steps = self.steps_per_epoch = 0
-        # The file from which the launcher reads events.
-        events = os.environ.get("DUNLIN_SPOT_EVENTS")
-        self._events_file = None if is_worker or events is None else Path(events)
 
     def __enter__(self) -> None:
+        self._launcher = Launcher()
         if threading.current_thread() is threading.main_thread():
             is_nohup = signal.getsignal(signal.SIGHUP) == signal.SIG_IGN
             for signum in [signal.SIGTERM, signal.SIGINT] + ([] if is_nohup else [signal.SIGHUP]):
@@ -63,13 +61,14 @@ class RunHooks:
     def __exit__(self, *_: object) -> None:
         for signum, handler in self._previous_handlers.items():
             signal.signal(signum, handler)
+        self._launcher.close()
 
     def _handle_signal(self, signum: int, _: object) -> None:
         if not self._is_worker:
-            self.has_resigned = self._leader_file is not None and signum != signal.SIGINT
+            self.has_resigned = self._is_leader_elected and signum != signal.SIGINT
             self._requests.append(("leave" if self.has_resigned else "stop", None))
         elif signum != signal.SIGINT:  # only the leader acts on Ctrl-C
-            self._requests.append(_read_preemption_notice())
+            self._requests.append(("leave", None))
 
     def stop_early(self) -> None:
         """Ends the run successfully after the step in progress."""
@@ -78,15 +77,20 @@ class RunHooks:
 
     def next_request(self) -> tuple[str, float | None] | None:
         """Returns the oldest pending control request, if any."""
-        return self._requests.pop(0) if self._requests else None
+        if not self._requests:
+            return None
+        request = self._requests.pop(0)
+        if not self._is_worker:
+            return request
+        status = self._launcher.status()  # it says what the signal means
+        return ("stay", None) if status.get("is_notice_withdrawn") else ("leave", status.get("seconds_left"))
 
     def find_leader(self) -> str | None:
         """Returns the leader's last known address, and asks the launcher to look it up again."""
-        if self._leader_file is None:
+        if not self._is_leader_elected:
             return None
-        path = Path(self._leader_file)
-        path.with_suffix(".missed").touch()
-        return path.read_text() if path.exists() else None
+        self._launcher.send({"request": "find_leader"})
+        return self._launcher.status().get("leader")
 
     def on_event(self, encoded: str) -> None:
         """Handles a ledger event in JSON."""
@@ -94,10 +98,6 @@ class RunHooks:
         if event["event"] == "step":
             # A new leader first records the steps that its predecessor left out of the ledger.
             return self._on_step(event) if self._has_started else None
-        if event["event"] == "begun":
-            self.total_steps, samples, batch = event["steps"], event["samples"], event["batch"]
-            # A single leftover sample joins the previous batch.
-            self.steps_per_epoch = -(-samples // batch) - (samples > batch > 1 and samples % batch == 1)
         text = _format_event(event)
         if text is None:
             return None
@@ -106,9 +106,8 @@ class RunHooks:
                 self.log(f"resuming after step {event['step']}" if event["step"] else "starting from step 0")
             self._has_started = True
             self._layout = f" · {event['pipelines']}x{event['stages']}" if event["workers"] else ""
-        if self._events_file is not None:
-            with suppress(OSError), self._events_file.open("a") as file:
-                file.write(json.dumps({**event, "text": text}) + "\n")
+        if not self._is_worker:
+            self._launcher.send({**event, "text": text})
         if text.startswith(_WARNING_PREFIXES) and not self._verbose:
             warnings.warn(text, stacklevel=3)
         return self.log(text)
@@ -153,12 +152,3 @@ def _format_event(event: dict[str, Any]) -> str | None:
         case "due" | "wired" | "priced" | "released" | "wanted" | "remark" | "ended":
             return str(event["text"])
     return None
-
-
-def _read_preemption_notice() -> tuple[str, float | None]:
-    """Returns the control request for SIGTERM: a drain with the launcher's deadline, or its cancellation."""
-    try:
-        notice = json.loads(Path(os.environ["DUNLIN_SPOT_NOTICE"]).read_text())
-    except (KeyError, OSError, ValueError):
-        return "leave", None
-    return ("stay", None) if notice.get("stays") else ("leave", notice.get("within"))

@@ -12,12 +12,13 @@ mod coordinator;
 mod departure;
 mod environment;
 mod events;
+mod socket;
 mod supervisor;
 
 use super::process::{StopSignals, find_port};
 use crate::console::log_line;
 use crate::election::lease::Release;
-use crate::election::{LeaderFile, Verdict};
+use crate::election::{LauncherCampaign, Verdict};
 use crate::preemption::{NoticeListener, NoticeSource, PreemptionEvent};
 use crate::timeouts::Timeouts;
 use chaos::Chaos;
@@ -25,6 +26,7 @@ use dunlin::comm::time::{Clock, sleep};
 use dunlin::{Error, Result};
 use dunlin_report::format::plural;
 use events::EventRelay;
+use socket::LauncherSocket;
 use std::path::PathBuf;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -128,7 +130,8 @@ impl SpotLauncher {
         let StopSignals { terminated, interrupted } = StopSignals::install()?;
         let listener = self.notice.as_ref().map(NoticeListener::start).transpose()?;
         let timeouts = Timeouts::from_env()?;
-        let mut relay = EventRelay::new(self.on_event.clone(), timeouts.hook)?;
+        let relay = EventRelay { hook: self.on_event.clone(), hook_timeout: timeouts.hook };
+        let socket = LauncherSocket::bind()?;
         let target_workers = chaos.as_ref().map_or(workers, |chaos| chaos.target_workers(0.0));
         let rendezvous = self.rendezvous_address()?;
         let elector = self.enter_election(timeouts)?;
@@ -139,12 +142,12 @@ impl SpotLauncher {
             self,
             rendezvous.clone(),
             (target_workers, workers),
-            &relay,
+            &socket,
             timeouts.child_exit_grace,
         )?;
         // The workers of `dunlin train` query the coordinator themselves.
-        let mut leader_file = (elector.clone().filter(|_| !self.is_built_in_model()))
-            .map(|elector| LeaderFile::start(elector, &rendezvous, relay.leader_file()))
+        let mut campaign = (elector.clone().filter(|_| !self.is_built_in_model()))
+            .map(|elector| LauncherCampaign::start(elector, &rendezvous))
             .transpose()?;
         let clock = Clock::start();
         let now = || clock.now().seconds();
@@ -159,19 +162,23 @@ impl SpotLauncher {
             {
                 log_line("dunlin: leaving the run, which will continue if it has other machines");
                 draining_since = Some(now());
-                supervisor.drain(None)?;
+                supervisor.drain(None);
             }
-            if let (Some(leader_file), Some(elector), None) = (&mut leader_file, &elector, &verdict) {
+            if let (Some(campaign), Some(elector), None) = (&mut campaign, &elector, &verdict) {
                 // A draining machine ignores leader changes, which matter to it only if its preemption notice
                 // is withdrawn.
                 let is_leaving = draining_since.is_some() || is_stopping;
-                leader_file.pause(is_leaving);
+                campaign.pause(is_leaving);
+                if socket.take_leader_request() {
+                    campaign.report_leader_lost();
+                }
                 verdict = elector.take_verdict();
                 if verdict.is_some() {
-                    leader_file.stop();
+                    campaign.stop();
                     supervisor.apply_election(false)?;
-                    supervisor.drain(None)?;
-                } else if !is_leaving && let Some((address, is_local)) = leader_file.poll_leader()? {
+                    supervisor.drain(None);
+                } else if !is_leaving && let Some((address, is_local)) = campaign.poll_leader() {
+                    socket.publish(|status| status.leader = Some(address.into()));
                     let which = if is_local { "this" } else { "another" };
                     relay.emit("elected", &format!("{which} machine leads, at {address}"));
                     supervisor.apply_election(is_local)?;
@@ -191,7 +198,7 @@ impl SpotLauncher {
                             .map_or(String::new(), |seconds_left| format!(" within {seconds_left:.0} s"));
                         relay.emit("taken", &format!("this machine will be preempted{when}: {reason}"));
                         draining_since = Some(now());
-                        supervisor.drain(seconds_left)?;
+                        supervisor.drain(seconds_left);
                     }
                     PreemptionEvent::AtRisk { reason } => relay.emit(
                         "at_risk",
@@ -200,7 +207,7 @@ impl SpotLauncher {
                     PreemptionEvent::Withdrawn => {
                         relay.emit("withdrawn", "the preemption notice was withdrawn");
                         draining_since = None;
-                        supervisor.cancel_drain()?;
+                        supervisor.cancel_drain();
                         supervisor.scale_up_to(workers)?;
                     }
                 }
@@ -209,10 +216,10 @@ impl SpotLauncher {
             let was_awaiting = supervisor.awaits_election();
             let status = supervisor.poll(now(), is_leaving)?;
             if supervisor.awaits_election() && !was_awaiting {
-                leader_file.iter_mut().for_each(LeaderFile::forget_leader);
+                campaign.iter_mut().for_each(LauncherCampaign::forget_leader);
                 elector.iter().for_each(|elector| elector.abandon());
             }
-            for event in relay.read_new() {
+            for event in socket.take_events() {
                 has_trained |= event["reason"] == "steps";
                 supervisor.handle_event(&event);
                 relay.forward(&event);
@@ -240,8 +247,8 @@ impl SpotLauncher {
             return self.apply_verdict(verdict);
         }
         let has_finished = has_trained && code == 0;
-        if let (Some(mut leader_file), Some(elector)) = (leader_file, &elector) {
-            leader_file.stop();
+        if let (Some(mut campaign), Some(elector)) = (campaign, &elector) {
+            campaign.stop();
             elector.release(match draining_since {
                 _ if has_finished => Release::Finished,
                 Some(_) if !is_stopping => Release::Resigned,

@@ -5,7 +5,7 @@
 //! induction, the last machine to leave an incomplete run reports an interruption.
 
 use crate::election::candidate::Status;
-use crate::election::{Elector, LeaderFile};
+use crate::election::{Elector, LauncherCampaign};
 use dunlin::comm::rendezvous::hosts::probe;
 use dunlin::comm::time::{Clock, sleep};
 use dunlin::{Error, Result};
@@ -26,7 +26,9 @@ pub(super) fn check_run_continues(
 ) -> Result<()> {
     let has_proof = || match elector.map(Elector::observe) {
         None => joined_address.is_none_or(|address| probe(address).is_ok()),
-        Some(Some(Status::Leader(leader))) => probe(LeaderFile::liveness_address(&leader.address)).is_ok(),
+        Some(Some(Status::Leader(leader))) => {
+            probe(LauncherCampaign::liveness_address(&leader.address)).is_ok()
+        }
         Some(status) => status == Some(Status::Finished),
     };
     let clock = Clock::start();

@@ -1,7 +1,6 @@
 //! The command line and environment of the processes that the spot launcher starts.
 
 use super::SpotLauncher;
-use super::events::EventRelay;
 use crate::console::log_line;
 use crate::election::Coordinator;
 use crate::run_dir::contains_run;
@@ -97,28 +96,22 @@ impl SpotLauncher {
     /// Returns the environment for processes that rendezvous at `rendezvous`, with `initial_workers` initial
     /// workers.
     ///
-    /// `DUNLIN_SPOT_TERMS` holds the deadline and price options as JSON,
-    /// `DUNLIN_SPOT_CHAIR` is the path of the file with the leader's address, and `DUNLIN_STAYS` marks a
-    /// non-preemptible machine.
+    /// `DUNLIN_SPOT_TERMS` holds the deadline and price options as JSON, `DUNLIN_SPOT_ELECTED` means that
+    /// the leader can change, and `DUNLIN_STAYS` marks a non-preemptible machine.
     pub(super) fn variables(
         &self,
         rendezvous: &str,
         initial_workers: usize,
-        relay: &EventRelay,
+        socket: &Path,
     ) -> Result<Vec<(&'static str, String)>> {
         let mut variables = vec![
             ("DUNLIN_SPOT", rendezvous.into()),
             ("DUNLIN_SPOT_WORKERS", initial_workers.to_string()),
-            ("DUNLIN_SPOT_NOTICE", relay.notice_file().display().to_string()),
-            ("DUNLIN_SPOT_EVENTS", relay.events_file().display().to_string()),
+            ("DUNLIN_SPOT_SOCKET", socket.display().to_string()),
             ("DUNLIN_SPOT_TERMS", json!(self.spot_options()?).to_string()),
             ("DUNLIN_TOKEN", self.token()?),
         ];
-        variables.extend(
-            self.coordinator
-                .as_ref()
-                .map(|_| ("DUNLIN_SPOT_CHAIR", relay.leader_file().display().to_string())),
-        );
+        variables.extend(self.coordinator.as_ref().map(|_| ("DUNLIN_SPOT_ELECTED", "1".into())));
         variables.extend(self.coordinator()?.iter().flat_map(Coordinator::variables));
         variables.extend(self.insecure.then(|| ("DUNLIN_INSECURE", "1".into())));
         variables.extend(self.name.clone().map(|name| ("DUNLIN_HOST", name)));

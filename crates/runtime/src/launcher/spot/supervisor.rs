@@ -2,16 +2,15 @@
 
 use super::SpotLauncher;
 use super::chaos::Chaos;
-use super::events::EventRelay;
+use super::socket::LauncherSocket;
 use crate::console::log_line;
 use crate::launcher::process::{RESTART_POLICY, child_command, exit_code};
 use dunlin::comm::supervisor::{Driver, Exit, is_replaceable};
 use dunlin::comm::time::{Clock, Time, sleep};
 use dunlin::{Error, Result};
 use rustix::process::Signal;
-use serde_json::{Value, json};
+use serde_json::Value;
 use std::net::TcpStream;
-use std::path::PathBuf;
 use std::process::{Child, ExitStatus};
 use std::time::Duration;
 
@@ -37,10 +36,10 @@ enum Slot {
 }
 
 /// The leader and worker processes on this machine.
-pub(super) struct Supervisor {
+pub(super) struct Supervisor<'a> {
     command: Vec<String>,
     variables: Vec<(&'static str, String)>,
-    notice_file: PathBuf,
+    socket: &'a LauncherSocket,
     /// Whether the command is `dunlin train`, in which one of the workers is the leader.
     is_built_in_model: bool,
     /// With `dunlin train`, the local worker that has reported being the leader, if any.
@@ -71,16 +70,16 @@ pub(super) struct Supervisor {
     exit_grace: Duration,
 }
 
-impl Supervisor {
+impl<'a> Supervisor<'a> {
     /// Creates a supervisor for a run that starts with `initial_workers` and has at most
     /// `max_workers`, and starts the leader if it belongs on this machine.
     pub(super) fn new(
         launcher: &SpotLauncher,
         rendezvous: String,
         (initial_workers, max_workers): (usize, usize),
-        relay: &EventRelay,
+        socket: &'a LauncherSocket,
         exit_grace: f64,
-    ) -> Result<Supervisor> {
+    ) -> Result<Supervisor<'a>> {
         let (is_built_in_model, has_failover) =
             (launcher.is_built_in_model(), launcher.coordinator.is_some());
         let command = if is_built_in_model {
@@ -88,7 +87,7 @@ impl Supervisor {
         } else {
             launcher.command.clone()
         };
-        let variables = launcher.variables(&rendezvous, initial_workers, relay)?;
+        let variables = launcher.variables(&rendezvous, initial_workers, socket.path())?;
         if let (Some(address), false) = (&launcher.listen, has_failover) {
             log_line(&format!(
                 "dunlin: to add a machine, run `dunlin spot run --join {address}` on it with the same command"
@@ -100,7 +99,7 @@ impl Supervisor {
         let mut supervisor = Supervisor {
             command,
             variables,
-            notice_file: relay.notice_file(),
+            socket,
             is_built_in_model,
             leading_worker: None,
             is_leader: launcher.join.is_none() && !has_failover,
@@ -225,8 +224,7 @@ impl Supervisor {
         let (victim, deadline) =
             (candidates[chaos.choose_victim(candidates.len())], Time::from_seconds(now + grace));
         if grace > 0.0 {
-            std::fs::write(&self.notice_file, json!({"within": grace}).to_string())
-                .map_err(Error::io("cannot write the preemption notice"))?;
+            self.publish_notice(Some(grace));
             self.processes.stop(victim, deadline);
         } else {
             self.processes.kill_at(victim, deadline);
@@ -235,29 +233,31 @@ impl Supervisor {
     }
 
     /// Asks all processes to hand over their work and exit.
-    pub(super) fn drain(&mut self, seconds_left: Option<f64>) -> Result<()> {
-        let notice = json!({"within": seconds_left}).to_string();
-        std::fs::write(&self.notice_file, notice).map_err(Error::io("cannot write the preemption notice"))?;
+    pub(super) fn drain(&mut self, seconds_left: Option<f64>) {
+        self.publish_notice(seconds_left);
         if self.training_finished {
-            return Ok(()); // the remaining time is needed to save the result
+            return; // the remaining time is needed to save the result
         }
         self.is_stepping_down = self.has_failover;
         match self.is_stepping_down {
             true => self.signal_workers(Signal::TERM),
             false => self.processes.signal_all(Signal::TERM),
         }
-        Ok(())
+    }
+
+    /// Makes the next `SIGTERM` start a drain.
+    fn publish_notice(&self, seconds_left: Option<f64>) {
+        self.socket
+            .publish(|status| (status.seconds_left, status.is_notice_withdrawn) = (seconds_left, false));
     }
 
     /// Cancels the drain for the processes that are still running.
-    pub(super) fn cancel_drain(&mut self) -> Result<()> {
-        std::fs::write(&self.notice_file, json!({"stays": true}).to_string())
-            .map_err(Error::io("cannot write the preemption notice"))?;
+    pub(super) fn cancel_drain(&mut self) {
+        self.socket.publish(|status| status.is_notice_withdrawn = true);
         self.is_stepping_down = false;
         if !self.is_built_in_model {
             self.signal_workers(Signal::TERM);
         }
-        Ok(())
     }
 
     /// Stops the run after the current step, or leaves it if the leader is on another machine.
@@ -266,7 +266,7 @@ impl Supervisor {
             true => "dunlin: stopping after this step; progress is saved if there is a run directory",
             false => "dunlin: leaving the run, which will continue",
         });
-        let _ = std::fs::remove_file(&self.notice_file); // an earlier notice no longer applies
+        self.publish_notice(None); // an earlier notice no longer applies
         match self.processes.is_active(Slot::Leader) {
             true if self.has_failover => self.processes.signal(Slot::Leader, Signal::INT),
             true => self.processes.signal(Slot::Leader, Signal::TERM),
@@ -303,12 +303,7 @@ impl Supervisor {
         }
         self.apply()?;
         let Some(code) = self.exit.filter(|_| self.have_all_exited()) else { return Ok(RunStatus::Running) };
-        // `dunlin.spot.train` creates the marker file `called` when it starts.
-        if code == 0
-            && self.is_leader
-            && !self.is_built_in_model
-            && !self.notice_file.with_file_name("called").exists()
-        {
+        if code == 0 && self.is_leader && !self.is_built_in_model && !self.socket.has_had_child() {
             log_line(
                 "dunlin: the program exited without calling dunlin.spot.train, so each process ran it \
                  independently",

@@ -1,4 +1,4 @@
-//! Takes part in the election for a program that calls `dunlin.spot.train`, and publishes the result in a file.
+//! Takes part in the election for a program that calls `dunlin.spot.train`.
 //!
 //! The launcher is the candidate, because the winner must start an additional copy of the program as the
 //! leader. It queries the coordinator at startup, and afterward only while its machine is the leader or its
@@ -15,7 +15,6 @@ use dunlin::comm::session::Election;
 use dunlin::{Error, Result};
 use std::io::ErrorKind;
 use std::net::TcpListener;
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
@@ -27,14 +26,14 @@ const IDLE_INTERVAL: Duration = Duration::from_millis(20);
 /// The interval between requests to the coordinator.
 const CAMPAIGN_INTERVAL: Duration = Duration::from_millis(250);
 
-/// The file from which this machine's workers read the leader's address.
-pub(crate) struct LeaderFile {
-    path: PathBuf,
-    /// The addresses of this machine and of the published leader in the election.
+/// A launcher's part in the election.
+pub(crate) struct LauncherCampaign {
+    /// The addresses of this machine and of the last reported leader in the election.
     address: String,
     leader: String,
     updates: Receiver<String>,
     is_paused: Arc<AtomicBool>,
+    is_leader_lost: Arc<AtomicBool>,
     /// The campaign thread and the channel that stops it. A thread is needed because the coordinator can take
     /// seconds to respond.
     campaign: Option<(JoinHandle<()>, Sender<()>)>,
@@ -42,13 +41,12 @@ pub(crate) struct LeaderFile {
     _liveness_port: Arc<TcpListener>,
 }
 
-impl LeaderFile {
-    /// Enters this machine in the election, with `rendezvous` as its address if it wins. Workers read `path`,
-    /// and create a sibling file ending in `.missed` when they lose contact with the leader.
+impl LauncherCampaign {
+    /// Enters this machine in the election, with `rendezvous` as its address if it wins.
     ///
     /// # Errors
     /// Returns an error if the liveness port cannot be opened.
-    pub(crate) fn start(elector: Arc<Elector>, rendezvous: &str, path: PathBuf) -> Result<LeaderFile> {
+    pub(crate) fn start(elector: Arc<Elector>, rendezvous: &str) -> Result<LauncherCampaign> {
         // This selects a free port in the range of the workers, which the firewall already allows.
         let listener = Arc::new(Hosts { rank: Some(1), ..Hosts::dynamic(rendezvous.into(), 2) }.listen()?);
         let bound = listener.set_nonblocking(true).and_then(|()| listener.local_addr());
@@ -60,7 +58,8 @@ impl LeaderFile {
         let ((sender, updates), (stop_sender, stop_receiver)) = (channel(), channel());
         let is_paused = Arc::new(AtomicBool::new(false));
         let (local, port, paused) = (address.clone(), listener.clone(), is_paused.clone());
-        let leader_lost_file = path.with_extension("missed");
+        let is_leader_lost = Arc::new(AtomicBool::new(false));
+        let lost = is_leader_lost.clone();
         let run_campaign = move || {
             let (mut leader, mut interval) = (None::<String>, Duration::ZERO);
             while stop_receiver.recv_timeout(interval) == Err(RecvTimeoutError::Timeout) {
@@ -71,7 +70,7 @@ impl LeaderFile {
                 }
                 let needs_leader = match &leader {
                     Some(leader) if *leader == local => !elector.is_leader(),
-                    Some(_) => std::fs::remove_file(&leader_lost_file).is_ok(),
+                    Some(_) => lost.swap(false, Ordering::Relaxed),
                     None => true,
                 };
                 if needs_leader {
@@ -81,12 +80,12 @@ impl LeaderFile {
             }
         };
         let campaign = Some((std::thread::spawn(run_campaign), stop_sender));
-        Ok(LeaderFile {
-            path,
+        Ok(LauncherCampaign {
             address,
             leader: String::new(),
             updates,
             is_paused,
+            is_leader_lost,
             campaign,
             _liveness_port: listener,
         })
@@ -97,19 +96,19 @@ impl LeaderFile {
         self.is_paused.store(is_paused, Ordering::Relaxed);
     }
 
-    /// If the leader has changed, publishes it to the workers and returns its address and whether it is this
-    /// machine.
-    pub(crate) fn poll_leader(&mut self) -> Result<Option<(&str, bool)>> {
-        let Some(leader) = self.updates.try_iter().last().filter(|leader| *leader != self.leader) else {
-            return Ok(None);
-        };
-        self.leader = leader;
-        let address = self.leader.split('/').next().unwrap_or_default();
-        dunlin::table::io::write_atomically(&self.path, address.as_bytes())?;
-        Ok(Some((address, self.leader == self.address)))
+    /// Looks the leader up again, because a worker has lost contact with it.
+    pub(crate) fn report_leader_lost(&self) {
+        self.is_leader_lost.store(true, Ordering::Relaxed);
     }
 
-    /// Makes [`LeaderFile::poll_leader`] report the result of the next campaign, even if the leader is the same.
+    /// If the leader has changed, returns its address and whether it is this machine.
+    pub(crate) fn poll_leader(&mut self) -> Option<(&str, bool)> {
+        self.leader = self.updates.try_iter().last().filter(|leader| *leader != self.leader)?;
+        let address = self.leader.split('/').next().unwrap_or_default();
+        Some((address, self.leader == self.address))
+    }
+
+    /// Makes [`LauncherCampaign::poll_leader`] report the result of the next campaign, even if the leader is the same.
     pub(crate) fn forget_leader(&mut self) {
         self.updates.try_iter().for_each(drop);
         self.leader.clear();
@@ -129,7 +128,7 @@ impl LeaderFile {
     }
 }
 
-impl Drop for LeaderFile {
+impl Drop for LauncherCampaign {
     fn drop(&mut self) {
         self.stop();
     }
@@ -138,7 +137,7 @@ impl Drop for LeaderFile {
 /// Returns the leader's address, and replaces a leader whose launcher has exited.
 fn find_leader(elector: &Elector, local_address: &str) -> Option<String> {
     let leader = elector.campaign(local_address)?;
-    let connection = probe(LeaderFile::liveness_address(&leader.address));
+    let connection = probe(LauncherCampaign::liveness_address(&leader.address));
     if !connection.is_err_and(|error| error.kind() == ErrorKind::ConnectionRefused) {
         return Some(leader.address);
     }
