@@ -7,6 +7,10 @@ disconnection becomes a late joiner at its next batch.
 
 from __future__ import annotations
 
+import atexit
+import os
+import sys
+from contextlib import suppress
 from threading import current_thread
 from typing import ClassVar, NoReturn
 
@@ -16,7 +20,7 @@ from torch.optim import Optimizer
 from .._torch_state import dumps, loads
 from . import averaging, consistency, replica, state
 from .allreduce import AllReduce
-from .group import Group, Options
+from .group import FAILURE_EXIT_CODE, Group, Options
 from .hooks import Closure, StepHooks
 from .sampler import Cursor, Epoch, Sampler
 from .strategy import Strategy
@@ -62,6 +66,7 @@ class Session:
         self._receive_snapshot(self._strategy)
         self._step_hooks = StepHooks(self._before_step, self._after_step)
         Session._connected_session = self
+        atexit.register(self._fail_if_evicted)
 
     @classmethod
     def join(cls, model: nn.Module, optimizer: Optimizer, options: Options) -> tuple[Session, int]:
@@ -175,6 +180,14 @@ class Session:
         for epoch in open_epochs:
             self.begin_epoch(epoch)
 
+    def _fail_if_evicted(self) -> None:
+        """At exit, report failure if the script ended before this worker could rejoin, since its model is outdated."""
+        if self._strategy is not None and self._strategy.is_evicted:
+            for stream in (sys.stdout, sys.stderr):
+                with suppress(OSError, ValueError):
+                    stream.flush()
+            os._exit(FAILURE_EXIT_CODE)  # `atexit` ignores `SystemExit`.
+
     def _fail_to_catch_up(self, group: Group) -> NoReturn:
         streams = sorted({key.partition("/")[0] for key in self._cursors})
         group.fail(_POSITION_NOT_FOUND.format(" and ".join(streams)))
@@ -215,6 +228,7 @@ class Session:
         self._was_leader = self.is_leader
         self._strategy.group.close()
         self._step_hooks.remove()
+        atexit.unregister(self._fail_if_evicted)
         self.sampler.members = [self.sampler.rank]
         self._strategy = Session._connected_session = None
 

@@ -1,7 +1,10 @@
 """A worker of `dunlin.join` that returns from a pause after the others have continued without it."""
 
+import atexit
 import os
 import signal
+import time
+from itertools import islice
 from types import SimpleNamespace
 
 import dunlin
@@ -43,3 +46,26 @@ def assert_rejoins(directory, options, wake_epoch):
 
 def test_an_evicted_worker_rejoins_in_a_later_epoch(tmp_path):
     assert_rejoins(tmp_path, {}, 1)
+
+
+def run_until_evicted(directory):
+    """Suspend rank 1 in the last step, and end without `leave()`."""
+    model = mlp()
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
+    flock = dunlin.join(model, optimizer)
+    (directory / f"{flock.rank}.pid").write_text(str(os.getpid()))
+    for index, batch in enumerate(islice(flock.loader(classification(SAMPLES), 2), 2)):
+        if (flock.rank, index) == (1, 1):
+            os.kill(os.getpid(), signal.SIGSTOP)
+        train(model, optimizer, [batch])
+    if flock.rank == 0:
+        os.kill(int((directory / "1.pid").read_text()), signal.SIGCONT)
+        while not (directory / "ended").exists():
+            time.sleep(0.01)
+    (directory / "ended").touch()
+    atexit._run_exitfuncs()  # A forked process would skip them.
+    return "succeeded"
+
+
+def test_an_evicted_worker_fails_if_its_script_ends_before_it_rejoins(tmp_path):
+    assert launch(run_until_evicted, tmp_path, may_evict=True) == ["succeeded", None]
