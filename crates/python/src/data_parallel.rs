@@ -5,11 +5,13 @@
 
 use crate::errors::to_py_err;
 use crate::watchdog::exit_with_stacks;
+use dunlin::algorithm::strategy_spec::StrategySpec;
 use dunlin::codec::quantization::Transfer;
 use dunlin::comm::failure_detector::{abort_cluster, print_error};
 use dunlin::comm::time::sleep;
 use dunlin::comm::{self, Hosts};
 use dunlin::data_parallel::DataParallel;
+use dunlin::replica::ReplicaSpec;
 use dunlin::{Error, Result};
 use dunlin_os::sync::lock;
 use dunlin_runtime::cluster::Coordinator;
@@ -152,6 +154,17 @@ impl Member {
         };
         let member = py.detach(join).map_err(to_py_err)?;
         Ok(member.map(|member| Member(Arc::new(Mutex::new(Some(member))))))
+    }
+
+    /// Returns whether `strategy` needs all workers to take equally many steps, and the steps between two
+    /// averages if it is local SGD or DiLoCo.
+    #[staticmethod]
+    fn describe_strategy(strategy: &str) -> PyResult<(bool, Option<u64>)> {
+        Ok(match strategy.parse().map_err(to_py_err)? {
+            StrategySpec::Replicas(ReplicaSpec::Local { every, .. }) => (true, Some(every)),
+            StrategySpec::Replicas(spec) => (spec.is_lockstep(), None),
+            spec => (spec == StrategySpec::AllReduce, None),
+        })
     }
 
     /// Returns whether the other processes have continued without this one.

@@ -1,6 +1,7 @@
 //! Runs training in a background thread, so that other Python threads keep running and Ctrl-C can stop it.
 
 use dunlin::train::StopToken;
+use dunlin_os::sync::lock;
 use pyo3::prelude::*;
 use std::sync::{Condvar, Mutex, PoisonError};
 use std::time::Duration;
@@ -13,7 +14,7 @@ struct CompletionGuard<'a>(&'a (Mutex<bool>, Condvar));
 
 impl Drop for CompletionGuard<'_> {
     fn drop(&mut self) {
-        *self.0.0.lock().unwrap_or_else(PoisonError::into_inner) = true;
+        *lock(&self.0.0) = true;
         self.0.1.notify_all();
     }
 }
@@ -50,8 +51,7 @@ pub(crate) fn run_interruptibly<T: Send>(
 
 /// Waits for at most one polling interval and returns whether the work has finished.
 fn wait_for_completion((is_finished, condvar): &(Mutex<bool>, Condvar)) -> bool {
-    let is_finished = is_finished.lock().unwrap_or_else(PoisonError::into_inner);
     let wait_result =
-        condvar.wait_timeout_while(is_finished, SIGNAL_POLL_INTERVAL, |is_finished| !*is_finished);
+        condvar.wait_timeout_while(lock(is_finished), SIGNAL_POLL_INTERVAL, |is_finished| !*is_finished);
     *wait_result.unwrap_or_else(PoisonError::into_inner).0
 }

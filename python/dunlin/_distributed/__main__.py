@@ -14,8 +14,9 @@ import traceback
 from dataclasses import replace
 from typing import NoReturn
 
+from .._parallel.group import FAILURE_EXIT_CODE
 from .connection import connect
-from .settings import FAILURE_EXIT_CODE, INTERRUPTED_EXIT_CODE, USAGE_EXIT_CODE, Settings
+from .settings import INTERRUPTED_EXIT_CODE, USAGE_EXIT_CODE, Settings
 
 
 def run(flags: str, command: list[str]) -> None:

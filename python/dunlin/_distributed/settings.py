@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import re
 from dataclasses import dataclass
 
-from .._parallel.group import Options, expand_strategy
+from .._core import Member
+from .._parallel.group import Options
 
-#: The exit codes of ``dunlin``.
-USAGE_EXIT_CODE, INTERRUPTED_EXIT_CODE, FAILURE_EXIT_CODE = 2, 3, 4
+#: Exit codes of ``dunlin``.
+USAGE_EXIT_CODE, INTERRUPTED_EXIT_CODE = 2, 3
 #: The timeout in seconds until the script sets its own. It is PyTorch's default for Gloo.
 _TIMEOUT = 1800.0
 
@@ -40,5 +40,7 @@ class Settings:
     @property
     def interval(self) -> int | None:
         """The optimizer steps between two averages of local SGD or DiLoCo, or ``None`` for other strategies."""
-        match = re.fullmatch(r"allreduce:every=(\d+)(,(momentum|rate)=[^,]*)*", expand_strategy(self.strategy))
-        return int(match[1]) if match else None
+        try:
+            return Member.describe_strategy(self.strategy)[1]
+        except ValueError:
+            return None

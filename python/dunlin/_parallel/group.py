@@ -9,6 +9,7 @@ from collections.abc import Callable
 from contextlib import ExitStack
 from dataclasses import dataclass
 from datetime import timedelta
+from functools import cached_property
 from typing import Any, ClassVar, NoReturn, TypeVar
 
 import numpy as np
@@ -25,15 +26,8 @@ Header = dict[str, Any]
 
 _MAX_TIMEOUT = 365 * 24 * 3600
 #: The exit code after which a launcher replaces a process.
-_EVICTED = 4
+FAILURE_EXIT_CODE = 4
 _LOG = logging.getLogger("dunlin")
-
-
-def expand_strategy(strategy: str) -> str:
-    """Return the engine's name of `strategy`, which may be ``local:STEPS`` or ``diloco:STEPS``."""
-    name, _, options = strategy.partition(":")
-    outer_optimizer = {"diloco": "", "local": ",momentum=0,rate=1"}.get(name)
-    return strategy if outer_optimizer is None else f"allreduce:every={options}{outer_optimizer}"
 
 
 @dataclass(frozen=True)
@@ -56,10 +50,10 @@ class Options:
         if not isinstance(self.coordinator, str | None):
             raise ValueError(f"join: coordinator={self.coordinator!r}; expected a URL such as 'etcd://HOST:2379/NAME'")
 
-    @property
+    @cached_property
     def splits_batches(self) -> bool:
         """Whether the workers must take equally many steps, and therefore split every global batch."""
-        return expand_strategy(self.strategy).startswith(("allreduce", "gossip:pairs", "auto"))
+        return Member.describe_strategy(self.strategy)[0]
 
 
 class Interrupted(Exception):
@@ -110,8 +104,7 @@ class Group:
     def connect(cls, options: Options, snapshot: Callable[[], bytes]) -> Group | None:
         """Connect to the workers that a launcher has started. Late joiners receive one worker's `snapshot()`."""
         timeout = timedelta(seconds=options.timeout)
-        strategy = expand_strategy(options.strategy)
-        settings = (strategy, options.transfer, options.seed, options.min_workers, timeout, options.coordinator)
+        settings = (options.strategy, options.transfer, options.seed, options.min_workers, timeout, options.coordinator)
         try:
             member = Member.join(*settings, snapshot)
         except ValueError as error:
@@ -125,7 +118,7 @@ class Group:
             self.member.rejoin()
         except RuntimeError as error:
             _LOG.error("%s: %s %d cannot rejoin: %s", self.name, self.rank_name, self.rank, error)
-            raise SystemExit(_EVICTED) from None
+            raise SystemExit(FAILURE_EXIT_CODE) from None
         previous, self.rank, self.members, self.generation = self.rank, self.member.id(), [], 0
         _LOG.warning("%s: %s %d has rejoined as %d", self.name, self.rank_name, previous, self.rank)
         self.watchdog.rename(f"{self.rank_name} {self.rank}")

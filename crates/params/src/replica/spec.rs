@@ -49,7 +49,7 @@ pub enum ReplicaSpec {
 impl Eq for ReplicaSpec {}
 
 /// The list of replica strategies, for error messages.
-pub const ALLOWED: &str = "allreduce:every=T, allreduce:backup=B, gossip, gossip:exponential, gossip:pairs, easgd:T, downpour and auto";
+pub const ALLOWED: &str = "allreduce:every=T, local:T, diloco:T, allreduce:backup=B, gossip, gossip:exponential, gossip:pairs, easgd:T, downpour and auto";
 
 /// One example of each replica strategy.
 pub const EXAMPLES: &[&str] =
@@ -77,6 +77,9 @@ impl ReplicaSpec {
                 Some(count) => parse_backup(count),
                 None => parse_local_sgd(options),
             },
+            ("diloco", options) => parse_local_sgd(&format!("every={}", options.unwrap_or_default())),
+            ("local", options) => parse_interval(options.unwrap_or_default())
+                .map(|every| ReplicaSpec::Local { every, momentum: 0.0, rate: 1.0 }),
             ("gossip", options) => parse_gossip(options.unwrap_or_default()),
             ("easgd", options) => match options {
                 None => Ok(ReplicaSpec::Elastic { every: DEFAULT_INTERVAL }),
