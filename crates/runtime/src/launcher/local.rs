@@ -10,7 +10,7 @@ use dunlin::comm::time::{Clock, sleep, unix_time};
 use dunlin::{Error, Result};
 use rustix::process::Signal;
 use std::collections::BTreeSet;
-use std::process::Child;
+use std::process::{Child, Command, Stdio};
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
@@ -18,6 +18,8 @@ use std::time::Duration;
 const REPLACEMENT_GRACE: Duration = Duration::from_secs(60);
 /// The time that the ranks of the `torch.distributed` backend have to save their state once the job has failed.
 const SAVE_GRACE: Duration = Duration::from_secs(300);
+/// The time that Python has to import PyTorch and count the devices.
+const DEVICE_COUNT_TIMEOUT: Duration = Duration::from_secs(300);
 /// The variable with the URL of the coordinator through which `dunlin.join` elects its leader.
 const COORDINATOR_VARIABLE: &str = "DUNLIN_COORDINATOR";
 
@@ -302,4 +304,26 @@ impl LocalLauncher {
         }
         command.spawn().map_err(Error::io(format!("cannot start rank {rank}")))
     }
+}
+
+/// Returns the number of ranks that torchrun would start for `--nproc-per-node KIND`, or `None` if the
+/// interpreter `python` cannot tell.
+///
+/// # Errors
+/// Returns [`Error::Io`] if `python` cannot be run.
+pub fn count_devices(python: &str, kind: &str) -> Result<Option<usize>> {
+    let code =
+        "import sys; from torch.distributed.run import *; print(determine_local_world_size(sys.argv[1]))";
+    let failed = || Error::io(format!("cannot count the devices with {python}"));
+    let mut child =
+        Command::new(python).args(["-c", code, kind]).stdout(Stdio::piped()).spawn().map_err(failed())?;
+    let clock = Clock::start();
+    while child.try_wait().map_err(failed())?.is_none() {
+        if clock.now().seconds() > DEVICE_COUNT_TIMEOUT.as_secs_f64() {
+            child.kill().map_err(failed())?;
+        }
+        sleep(Duration::from_millis(10));
+    }
+    let output = child.wait_with_output().map_err(failed())?;
+    Ok(String::from_utf8_lossy(&output.stdout).lines().last().and_then(|line| line.parse().ok()))
 }

@@ -1,17 +1,12 @@
 //! Builds the Python command line of `dunlin run`, for torchrun's short forms and for the `torch.distributed`
 //! backend.
 
-use dunlin::comm::time::{Clock, sleep};
 use dunlin::util::location::require_local;
 use dunlin::{Error, Result};
+use dunlin_runtime::launcher::local::count_devices;
 use std::io::Read;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
-use std::process::{Command, Stdio};
-use std::time::Duration;
-
-/// The time that Python has to import PyTorch and count the devices.
-const DEVICE_COUNT_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// The flags that determine how Python runs the command.
 #[derive(Debug, clap::Args)]
@@ -145,18 +140,6 @@ pub(super) fn count_ranks(value: &str, command: &[String]) -> Result<usize> {
     }
     let python =
         find_interpreter(command).map_or_else(default_interpreter, |position| command[position].clone());
-    let code = format!("from torch.distributed.run import *; print(determine_local_world_size('{value}'))");
-    let failed = || Error::io(format!("cannot count the devices with {python}"));
-    let mut child =
-        Command::new(&python).args(["-c", &code]).stdout(Stdio::piped()).spawn().map_err(failed())?;
-    let clock = Clock::start();
-    while child.try_wait().map_err(failed())?.is_none() {
-        if clock.now().seconds() > DEVICE_COUNT_TIMEOUT.as_secs_f64() {
-            child.kill().map_err(failed())?;
-        }
-        sleep(Duration::from_millis(10));
-    }
-    let output = child.wait_with_output().map_err(failed())?;
-    let count = String::from_utf8_lossy(&output.stdout).lines().last().and_then(|line| line.parse().ok());
-    count.ok_or_else(|| invalid(&format!("{python} could not count the devices; give a number")))
+    count_devices(&python, value)?
+        .ok_or_else(|| invalid(&format!("{python} could not count the devices; give a number")))
 }
