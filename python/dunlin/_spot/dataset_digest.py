@@ -2,6 +2,7 @@
 
 import json
 import time
+from functools import lru_cache
 from hashlib import blake2b
 from math import gcd
 from typing import Any
@@ -67,7 +68,16 @@ def scan(model: Model) -> dict[int, str]:
 
 def _encode(leaf: Any) -> bytes:
     if isinstance(leaf, Tensor):
-        return f"{leaf.dtype}{list(leaf.shape)}".encode() + raw_bytes(leaf).tobytes()
+        try:
+            values = leaf.numpy()  # much faster for small tensors, and a joining worker waits for the scan
+        except (TypeError, RuntimeError):  # NumPy lacks its type, layout or device
+            values = raw_bytes(leaf)
+        return _header(leaf.dtype, leaf.shape) + values.tobytes()
     if isinstance(leaf, np.ndarray | np.generic):
-        return f"{leaf.dtype}{leaf.shape}".encode() + leaf.tobytes()
+        return _header(leaf.dtype, leaf.shape) + leaf.tobytes()
     return f"{leaf!r},".encode()
+
+
+@lru_cache(maxsize=1024)
+def _header(dtype: object, shape: tuple[int, ...]) -> bytes:
+    return f"{dtype}{list(shape)}".encode()
