@@ -165,7 +165,9 @@ def run_spot_leader(
     save_every: float,
     out: str | None,
     terms: str,
+    leader_copy: bool,
 ) -> tuple[int | None, int]: ...
+def memory_limit() -> int | None: ...
 def run_spot_worker(
     model: object,
     hooks: object,

@@ -88,6 +88,7 @@ def train(
     verbose: bool | None = None,
     strict: bool = True,
     timeout: float | None = None,
+    leader_copy: bool | None = None,
 ) -> Result:
     """Trains a model in place on all available workers.
 
@@ -166,11 +167,17 @@ def train(
         The time in seconds after which a process that is stuck in the dataset, a layer or the optimizer exits with code
         4, so that the others can continue. Slow code that keeps advancing is not stuck. The default is 120 under
         ``dunlin spot run``, and otherwise `math.inf`, which only logs the stack.
+    leader_copy
+        Whether the leader trains a copy of the whole model, from which it replaces a lost stage. Without one, it holds
+        the weights only before and after training and receives no gradients, but losing all workers of a stage returns
+        the run to its latest checkpoint. `False` needs `out`, and excludes `validation` and `callbacks`. By default,
+        the leader keeps a copy unless that would take more than half of its host's memory.
     """
     from ._spot import devices
     from ._spot.building import build_model
     from ._spot.dataset_digest import checkpoint_digest
     from ._spot.fingerprint import take_fingerprint
+    from ._spot.leader_copy import keeps_copy
     from ._spot.optimizers import as_schedule
     from ._spot.replica import Replica
     from ._spot.startup import prepare
@@ -234,6 +241,7 @@ def train(
             seed=seed,
             micro_batch=micro_batch,
             may_split=split,
+            is_distributed=rendezvous is not None,
         )
         cleanup.callback(model.ties.restore)
         make_replica = partial(Replica, model, schedule=set_hyperparameters, clip=clip, exact=exact)
@@ -242,6 +250,9 @@ def train(
             worker = make_replica(fingerprint=take_fingerprint(model, micro_batch, settings))
             sys.exit(run_spot_worker(worker, hooks, monitor, rendezvous, machine, checkpoint_digest(model)))
         workers = int(env.get("DUNLIN_SPOT_WORKERS", "1"))
+        uses_model = validation is not None or bool(callbacks)
+        has_copy = keeps_copy(model, leader_copy, has_run_directory=out is not None, uses_model=uses_model)
+        has_copy |= rendezvous is None
         plan = prepare(
             model,
             layers,
@@ -250,7 +261,7 @@ def train(
             stages=stages,
             exact=exact,
             strict=strict,
-            is_distributed=rendezvous is not None,
+            has_copy=has_copy,
         )
         fingerprint = take_fingerprint(model, micro_batch, settings) if rendezvous else None
         if fingerprint and (scanned := max(fingerprint.digests)) < samples:
@@ -260,7 +271,7 @@ def train(
         validate = Validation(model, validation, validate_every, micro_batch, plan.policy.normalize, hooks)
         after_step = AfterStep(callbacks, validate, model.as_given, hooks.stop_early)
         completed, total = run_spot_leader(
-            make_replica(policy=plan.policy, fingerprint=fingerprint, after_step=after_step),
+            make_replica(policy=plan.policy, fingerprint=fingerprint, after_step=after_step, has_copy=has_copy),
             hooks,
             monitor,
             rendezvous=rendezvous,
@@ -282,6 +293,7 @@ def train(
             save_every=save_every,
             out=run_directory,
             terms=env.get("DUNLIN_SPOT_TERMS", "{}"),
+            leader_copy=has_copy,
         )
     if completed is None:
         print_message("another leader has finished the run; rerun the command to load the model")
@@ -299,7 +311,7 @@ def train(
     if not hooks.losses:
         text = f"{out} already has {completed} completed steps, so nothing was trained; choose another `out` to restart"
         warnings.warn(text, stacklevel=2)
-    return Result(completed, hooks.losses, validate.losses)
+    return Result(completed, list(hooks.losses.values()), validate.losses)
 
 
 def pretrained(

@@ -6,18 +6,21 @@
 //! one, and the latest two are kept. A damaged checkpoint is skipped and, in a local directory, renamed to
 //! `damaged-STEPS`.
 
+mod layer_store;
 mod manifest;
 
 use crate::model::{LayeredModel, TrainingSpec};
 use dunlin_comm::time::Clock;
 use dunlin_comm::{Buffer, Error, Result};
-use dunlin_store::{EventFile, RunReader, RunWriter, Series, Storage, Store};
+use dunlin_store::{EventFile, RunReader, RunWriter, Series, Staged, Storage, Store};
+pub(crate) use layer_store::{LayerStore, RunLayerStore};
 use manifest::Manifest;
 use std::path::Path;
 use std::sync::Arc;
 use std::thread::JoinHandle;
 
 const DIRECTORY: &str = "saved";
+const GLOBAL_VALUES_FILE: &str = "settled";
 pub(crate) const SERIES: Series = Series::new(DIRECTORY, "");
 
 /// The number of committed steps and the [global values](LayeredModel::settle) of the last one.
@@ -43,11 +46,62 @@ pub(crate) fn latest_settings(run: &RunReader) -> Result<Option<(TrainingSpec, u
     Ok(None)
 }
 
-/// The verified contents of a checkpoint.
+/// A checkpoint whose manifest has been verified.
 struct Checkpoint {
-    spec: TrainingSpec,
-    layers: Vec<Buffer>,
-    global_values: Buffer,
+    directory: Store,
+    manifest: Manifest,
+}
+
+impl Checkpoint {
+    fn open(directory: Store, steps: u64) -> std::result::Result<Checkpoint, ReadError> {
+        let bytes = read_file(&directory, manifest::FILE)?;
+        if let Some(format) = Manifest::format_of(&bytes).filter(|format| *format > manifest::FORMAT) {
+            let text = format!(
+                "{directory}: checkpoint format {format} is newer than the supported format {}; upgrade Dunlin",
+                manifest::FORMAT
+            );
+            return Err(ReadError::Fatal(Error::Failed { status: 2, text }));
+        }
+        Ok(Checkpoint { manifest: Manifest::parse(&bytes, steps).map_err(ReadError::Damaged)?, directory })
+    }
+
+    fn verified_file(&self, name: &str) -> std::result::Result<Buffer, ReadError> {
+        let bytes = read_file(&self.directory, name)?;
+        self.manifest.verify(name, &bytes).map(|()| Buffer::from(&bytes[..])).map_err(ReadError::Damaged)
+    }
+
+    fn layer(&self, layer: u32) -> std::result::Result<Buffer, ReadError> {
+        self.verified_file(&layer_file(layer))
+    }
+
+    /// Verifies all files, and returns the global values. With `loads_layers`, also loads the layers into `model`.
+    fn read(
+        &self,
+        model: &mut dyn LayeredModel,
+        loads_layers: bool,
+    ) -> std::result::Result<Buffer, ReadError> {
+        for layer in 0..self.manifest.spec.layers {
+            let state = self.layer(layer)?;
+            if !self.manifest.has_checksums()
+                && let Some(damage) = model.find_damage(state.bytes()).map_err(ReadError::Fatal)?
+            {
+                return Err(ReadError::Damaged(format!("{}: {damage}", layer_file(layer))));
+            }
+            if loads_layers {
+                model.restore(layer, &state).map_err(ReadError::Fatal)?;
+            }
+        }
+        self.verified_file(GLOBAL_VALUES_FILE)
+    }
+}
+
+fn layer_file(layer: u32) -> String {
+    format!("layer-{layer}")
+}
+
+fn read_file(directory: &Store, name: &str) -> std::result::Result<Vec<u8>, ReadError> {
+    let bytes = directory.get(name).map_err(|error| ReadError::Fatal(error.into()))?;
+    bytes.ok_or_else(|| ReadError::Damaged(format!("{name} is missing")))
 }
 
 enum ReadError {
@@ -56,8 +110,8 @@ enum ReadError {
     Fatal(Error),
 }
 
-/// Loads the newest intact checkpoint into `model`. Returns its progress (zero steps if there is no
-/// checkpoint) and a description of each damaged checkpoint that was skipped.
+/// Finds the newest intact checkpoint and, with `loads_layers`, loads it into `model`. Returns its progress, if
+/// there is one, and a description of each damaged checkpoint that was skipped.
 ///
 /// # Errors
 /// Returns an error if all checkpoints are damaged, or if one is unreadable, has a newer format or belongs to
@@ -66,19 +120,23 @@ pub(crate) fn restore(
     writer: &RunWriter,
     spec: &TrainingSpec,
     model: &mut dyn LayeredModel,
-) -> Result<(Progress, Vec<String>)> {
+    loads_layers: bool,
+) -> Result<(Option<Progress>, Vec<String>)> {
     let (run_dir, mut skipped) = (writer.store(), Vec::new());
     let checkpoints = list(&RunReader::open(run_dir.location())?)?;
     for (steps, directory) in &checkpoints {
-        match read(directory, *steps, model) {
-            Ok(checkpoint) => {
-                check_same_run(run_dir.location(), &checkpoint.spec, spec, *steps)?;
-                (0..).zip(&checkpoint.layers).try_for_each(|(layer, state)| model.restore(layer, state))?;
+        let global_values = Checkpoint::open(directory.clone(), *steps).and_then(|checkpoint| {
+            check_same_run(run_dir.location(), &checkpoint.manifest.spec, spec, *steps)
+                .map_err(ReadError::Fatal)?;
+            checkpoint.read(model, loads_layers)
+        });
+        match global_values {
+            Ok(global_values) => {
                 // Pruning would otherwise keep the damaged checkpoints in place of intact ones.
                 for (damaged, _) in &checkpoints[..skipped.len()] {
                     writer.discard_checkpoint(&damaged.to_string(), Some(&format!("damaged-{damaged}")))?;
                 }
-                return Ok(((*steps, Arc::new(checkpoint.global_values)), skipped));
+                return Ok((Some((*steps, Arc::new(global_values))), skipped));
             }
             Err(ReadError::Damaged(reason)) => skipped.push(format!("{directory}: {reason}")),
             Err(ReadError::Fatal(error)) => return Err(error),
@@ -94,41 +152,6 @@ pub(crate) fn restore(
         if run_dir.local_dir().is_some() { run_dir.join(DIRECTORY) } else { run_dir.clone() }
     );
     Err(Error::Failed { status: 2, text })
-}
-
-fn read(
-    directory: &Store,
-    steps: u64,
-    model: &mut dyn LayeredModel,
-) -> std::result::Result<Checkpoint, ReadError> {
-    let file = |name: &str| {
-        let bytes = directory.get(name).map_err(|error| ReadError::Fatal(error.into()))?;
-        bytes.ok_or_else(|| ReadError::Damaged(format!("{name} is missing")))
-    };
-    let bytes = file(manifest::FILE)?;
-    if let Some(format) = Manifest::format_of(&bytes).filter(|format| *format > manifest::FORMAT) {
-        let text = format!(
-            "{directory}: checkpoint format {format} is newer than the supported format {}; upgrade Dunlin",
-            manifest::FORMAT
-        );
-        return Err(ReadError::Fatal(Error::Failed { status: 2, text }));
-    }
-    let manifest = Manifest::parse(&bytes, steps).map_err(ReadError::Damaged)?;
-    let verified = |name: &str| {
-        let bytes = file(name)?;
-        manifest.verify(name, &bytes).map(|()| Buffer::from(&bytes[..])).map_err(ReadError::Damaged)
-    };
-    let mut layers = Vec::new();
-    for name in (0..manifest.spec.layers).map(|layer| format!("layer-{layer}")) {
-        let state = verified(&name)?;
-        if !manifest.has_checksums()
-            && let Some(damage) = model.find_damage(state.bytes()).map_err(ReadError::Fatal)?
-        {
-            return Err(ReadError::Damaged(format!("{name}: {damage}")));
-        }
-        layers.push(state);
-    }
-    Ok(Checkpoint { global_values: verified("settled")?, layers, spec: manifest.spec })
 }
 
 /// Checks that `spec` continues the stored run. Only the total number of steps may change.
@@ -212,8 +235,9 @@ impl CheckpointWriter {
         let (run, ledger, spec) = (self.run.clone(), self.ledger.clone(), spec.clone());
         let task = move || {
             let clock = Clock::start();
-            ledger.flush()?; // A run must never resume from steps that are missing from its ledger.
-            write(&run, &spec, &progress, &states)?;
+            let mut checkpoint = StagedCheckpoint::new(&run, &spec, progress.0)?;
+            (0..).zip(states).try_for_each(|(layer, state)| checkpoint.put_layer(layer, &state))?;
+            checkpoint.commit(&run, &ledger, &progress.1)?;
             Ok((progress.0, clock.now().seconds()))
         };
         let pending_write = std::thread::Builder::new().name("dunlin-saver".into()).spawn(task);
@@ -238,20 +262,37 @@ impl CheckpointWriter {
     }
 }
 
-fn write(
-    run: &RunWriter,
-    spec: &TrainingSpec,
-    (steps, global_values): &Progress,
-    states: &[Buffer],
-) -> Result<()> {
-    let (staged, mut manifest) = (run.stage_checkpoint(&steps.to_string())?, Manifest::new(spec, *steps));
-    let layers = states.iter().enumerate().map(|(layer, state)| (format!("layer-{layer}"), state));
-    for (name, contents) in layers.chain([("settled".to_string(), &**global_values)]) {
-        manifest.add(&name, contents.bytes());
-        staged.store().put(&name, contents.bytes())?;
+/// A checkpoint that is being written.
+struct StagedCheckpoint {
+    staged: Staged,
+    manifest: Manifest,
+}
+
+impl StagedCheckpoint {
+    fn new(run: &RunWriter, spec: &TrainingSpec, steps: u64) -> Result<StagedCheckpoint> {
+        Ok(StagedCheckpoint {
+            staged: run.stage_checkpoint(&steps.to_string())?,
+            manifest: Manifest::new(spec, steps),
+        })
     }
-    staged.store().put(manifest::FILE, &serde_json::to_vec_pretty(&manifest).unwrap_or_default())?;
-    Ok(run.commit(staged)?)
+
+    fn put(&mut self, name: &str, contents: &Buffer) -> Result<()> {
+        self.manifest.add(name, contents.bytes());
+        Ok(self.staged.store().put(name, contents.bytes())?)
+    }
+
+    fn put_layer(&mut self, layer: u32, state: &Buffer) -> Result<()> {
+        self.put(&layer_file(layer), state)
+    }
+
+    fn commit(mut self, run: &RunWriter, ledger: &EventFile, global_values: &Buffer) -> Result<()> {
+        self.put(GLOBAL_VALUES_FILE, global_values)?;
+        self.staged
+            .store()
+            .put(manifest::FILE, &serde_json::to_vec_pretty(&self.manifest).unwrap_or_default())?;
+        ledger.flush()?; // A run must never resume from steps that are missing from its ledger.
+        Ok(run.commit(self.staged)?)
+    }
 }
 
 /// Replaces a small file atomically, so that a concurrent reader sees either the old or the new contents.

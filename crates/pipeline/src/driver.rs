@@ -6,7 +6,7 @@ mod stall;
 mod takeover;
 mod worker;
 
-use crate::checkpoint::{self, CheckpointWriter, Progress};
+use crate::checkpoint::{self, CheckpointWriter, LayerStore, Progress, RunLayerStore};
 use crate::leader::Leader;
 use crate::leader_node::LeaderNode;
 use crate::ledger::Event;
@@ -16,7 +16,7 @@ use crate::planner::Planner;
 use crate::protocol::{CHANNEL, Envelope, Machine, PipelineMessage};
 use crate::worker::Worker;
 use dunlin_comm::time::Clock;
-use dunlin_comm::{Endpoint, EndpointEvent, Hosts, Message, RankFailure, Result};
+use dunlin_comm::{Buffer, Endpoint, EndpointEvent, Error, Hosts, Message, RankFailure, Result};
 use recorder::Recorder;
 pub use stall::StallReporter;
 use std::path::PathBuf;
@@ -96,25 +96,60 @@ pub fn run_leader(
     model: &mut dyn LayeredModel,
     hooks: &mut dyn RunHooks,
 ) -> Result<Option<u64>> {
+    lead(config, planner, model, hooks, true)
+}
+
+/// Like [`run_leader`], but the leader releases its layers during training and receives no gradients. If the
+/// last replica of a stage fails, the run returns to the latest checkpoint. `model` must implement
+/// [`LayeredModel::summarize`] and [`LayeredModel::settle_summaries`], and holds the trained parameters only if
+/// this leader has ended the run.
+///
+/// # Errors
+/// Returns the errors of [`run_leader`], or an error if `config` has no hosts or no run directory.
+pub fn run_leader_without_copy(
+    config: &LeaderConfig,
+    planner: Planner,
+    model: &mut dyn LayeredModel,
+    hooks: &mut dyn RunHooks,
+) -> Result<Option<u64>> {
+    if config.hosts.is_none() || config.out.is_none() {
+        let text = "a leader without a copy of the model needs workers and a run directory".into();
+        return Err(Error::Failed { status: 2, text });
+    }
+    lead(config, planner, model, hooks, false)
+}
+
+fn lead(
+    config: &LeaderConfig,
+    planner: Planner,
+    model: &mut dyn LayeredModel,
+    hooks: &mut dyn RunHooks,
+    has_copy: bool,
+) -> Result<Option<u64>> {
     let spec = &config.course;
     let (mut recorder, lines) = Recorder::open(config, &planner)?;
     if recorder.is_finished {
         return Ok(None);
     }
     let (progress, damaged_checkpoints) = match &recorder.directory {
-        Some(directory) => checkpoint::restore(&directory.writer, spec, model)?,
+        Some(directory) => checkpoint::restore(&directory.writer, spec, model, has_copy)?,
         None => Default::default(),
     };
+    let is_new = progress.is_none();
+    let progress = progress.unwrap_or_default();
     let endpoint = config.hosts.as_ref().map(|hosts| hosts.endpoint(true)).transpose()?;
     let name = endpoint.as_ref().map_or("alone".into(), |endpoint| endpoint.name().to_string());
     let clock = Clock::start();
     let now = || clock.now().seconds();
-    let policy =
+    let mut policy =
         Box::new(config.terms.background_planner(planner, &config.host, config.out.as_deref(), &lines)?);
+    if !has_copy {
+        policy.expect_rollbacks(config.save_every);
+    }
     drop(lines); // Free the memory, since the ledger has a line for every step.
     let expected_workers = endpoint.as_ref().map(|_| config.wanted);
     let term = recorder.directory.as_ref().map(|directory| directory.term).unwrap_or_default();
-    let leader =
+    let mut leader =
         Leader::new((spec.clone(), recorder.run, term), policy, expected_workers, recorder.prior, now());
     recorder.write(
         hooks,
@@ -135,12 +170,25 @@ pub fn run_leader(
         recorder.write(hooks, Event::Remark { text })?;
     }
     let machine = Machine { host: config.host.clone(), ..Machine::default() };
-    let full_replica = Worker::new((name.clone(), name.clone()), machine, 0..spec.layers, progress);
-    let mut node = LeaderNode::new(name, leader, full_replica, model, now())?;
-    let mut writer = recorder.directory.as_ref().map(|directory| {
+    let mut full_replica =
+        Worker::new((name.clone(), name.clone()), machine, 0..spec.layers, progress.clone());
+    let mut writer = None;
+    if let Some(directory) = &recorder.directory {
         let (run, ledger) = (directory.writer.clone(), directory.ledger.file().clone());
-        CheckpointWriter::new(run, ledger, config.save_every, now())
-    });
+        if has_copy {
+            writer = Some(CheckpointWriter::new(run, ledger, config.save_every, now()));
+        } else {
+            let mut store = RunLayerStore::new(run, ledger, spec.clone());
+            if is_new {
+                (0..spec.layers).try_for_each(|layer| store.write(0, layer, &model.state(layer)?))?;
+                store.commit(&Buffer::new())?;
+            }
+            model.keep(0..0);
+            leader.rely_on_checkpoints(progress, config.save_every, now());
+            full_replica.store = Some(Box::new(store));
+        }
+    }
+    let mut node = LeaderNode::new(name, leader, full_replica, model, now())?;
     let mut train = || -> Result<u64> {
         loop {
             let poll_result = poll_once(&mut node, endpoint.as_ref(), model, hooks, &now);
@@ -182,6 +230,12 @@ pub fn run_leader(
             // A failure is not fatal, because the caller still has the trained model.
             let saved_event = checkpoint_event(writer.take_result(true), "")?;
             saved_event.into_iter().try_for_each(|event| recorder.write(hooks, event))?;
+        }
+        if let (Some(store), &Ok(steps)) = (&mut node.full_replica.store, &outcome)
+            && !node.leader.has_resigned()
+        {
+            (0..spec.layers)
+                .try_for_each(|layer| model.restore_weights(layer, &store.read(steps, layer)?))?;
         }
         if let Some(deadline) =
             recorder.deadline.filter(|_| outcome.is_ok() && node.leader.steps() >= spec.steps)

@@ -43,6 +43,11 @@ impl History {
         self.0.push_back(commit);
     }
 
+    /// Forgets the commits of `step` and all later steps.
+    pub(crate) fn truncate(&mut self, step: u64) {
+        self.0.retain(|commit| commit.step < step);
+    }
+
     pub(crate) fn last(&self) -> Option<Commit> {
         self.0.back().copied()
     }

@@ -10,6 +10,8 @@
 //!                  └───────────┘
 //! ```
 //!
+//! A leader without a copy of the model also passes through *saving* between two steps; see [`rollback`].
+//!
 //! A step is committed by a single assignment, `self.steps += 1`. If a worker fails before the commit, other
 //! workers recompute its lanes. Lanes that the survivors had already finished are *salvaged*: their gradients
 //! are reused. After the commit, every surviving worker can apply the update, because each holds the complete
@@ -17,22 +19,27 @@
 
 mod admission;
 mod assignment;
+mod balancing;
 mod link_probe;
 mod recovery;
 mod retry;
+mod rollback;
 
 use crate::history::{Commit, History};
 use crate::layout_policy::{AvailableWorker, ClusterState, LayoutPolicy};
 use crate::ledger::{Event, LEADER_RESIGNED};
 use crate::model::TrainingSpec;
 use crate::protocol::{Envelope, Machine, PipelineMessage, Role, Term, Verdict, WorkerState};
+use assignment::Sources;
+use balancing::LaneBalancer;
 use dunlin_comm::session::{Membership, NodeId};
 use dunlin_comm::{Buffer, Error, Result};
 use dunlin_spot::Layout;
 use link_probe::LinkProber;
 use recovery::Salvage;
 use retry::{Retries, Stall};
-use std::collections::BTreeSet;
+use rollback::Checkpoints;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 /// The worker ID of the full-model replica.
@@ -80,6 +87,10 @@ enum Phase {
         pending: BTreeSet<u64>,
         bytes: u64,
         salvage: Salvage,
+    },
+    /// Waiting for a checkpoint, if the leader has no copy of the model.
+    Saving {
+        since: f64,
     },
     /// Waiting for the gradient of a step.
     Training {
@@ -133,7 +144,9 @@ pub(crate) struct Leader {
     /// The connected workers by ID. The sequence number of their generation is the view.
     members: Membership<Member>,
     prober: LinkProber,
-    /// Number of steps committed before this leader started.
+    /// The checkpoints on which the leader relies if it has no copy of the model.
+    checkpoints: Option<Checkpoints>,
+    /// Number of steps committed before this leader started, or before the last rollback.
     prior_steps: u64,
     /// Number of those steps that are in the ledger.
     recorded_steps: u64,
@@ -143,6 +156,7 @@ pub(crate) struct Leader {
     global_values: Arc<Buffer>,
     phase: Phase,
     layout: Layout,
+    balancer: LaneBalancer,
     /// The layout that the policy chose. A retry may use fewer pipelines.
     planned_layout: Layout,
     /// The reason for the current layout.
@@ -181,6 +195,7 @@ impl Leader {
             expected_workers: expected_workers.unwrap_or(0),
             members: Membership::new(last_worker_id + 1),
             prober: LinkProber::default(),
+            checkpoints: None,
             prior_steps,
             recorded_steps: prior_steps,
             history: History::default(),
@@ -188,6 +203,7 @@ impl Leader {
             global_values: Arc::default(),
             phase: Phase::Gathering { since: now },
             layout: Layout::IDLE,
+            balancer: LaneBalancer::new(Layout::IDLE),
             planned_layout: Layout::IDLE,
             layout_reason: String::new(),
             pause: Some(Pause::since(now)),
@@ -219,11 +235,21 @@ impl Leader {
         self.end_after_step(LEADER_RESIGNED);
     }
 
+    /// Returns whether the leader has stepped down, or is about to, so that another one completes the run.
+    pub(crate) fn has_resigned(&self) -> bool {
+        self.end_reason() == Some(LEADER_RESIGNED)
+    }
+
     fn end_after_step(&mut self, reason: &'static str) {
         let reason = *self.stop_reason.get_or_insert(reason);
-        if !matches!(self.phase, Phase::Training { .. } | Phase::Finished) {
+        if self.has_copy() && !matches!(self.phase, Phase::Training { .. } | Phase::Finished) {
             self.end(reason);
         }
+    }
+
+    /// Returns the reason to end the run instead of starting another step, if any.
+    fn end_reason(&self) -> Option<&'static str> {
+        if self.steps >= self.spec.steps { Some("steps") } else { self.stop_reason }
     }
 
     /// Returns the workers that can take a role.
@@ -304,6 +330,19 @@ impl Leader {
                     self.conclude_step(now)?;
                 }
             }
+            (PipelineMessage::LanesDone { view, lanes }, &mut Phase::Training { since, .. })
+                if view == current_view =>
+            {
+                if let Some(pipeline) = self.members.get(id).and_then(|member| member.role.as_ref()?.pipeline)
+                {
+                    self.balancer.record(pipeline, self.steps, lanes, now - since);
+                }
+            }
+            (PipelineMessage::SaveDone { view, error }, &mut Phase::Saving { since })
+                if view == current_view && id == FULL_REPLICA =>
+            {
+                self.finish_save(error, since, now)?;
+            }
             (PipelineMessage::ProbeReply, _) => {
                 if let Some(link) = self.prober.on_reply(id, now) {
                     self.policy.wired(id, link);
@@ -314,7 +353,10 @@ impl Leader {
             // Act only after a grace period, because if the peer itself has failed, the leader will soon
             // detect that directly. Record the report under the leader's view, because the lost messages may
             // belong to that view even if the reporting worker has not entered it yet.
-            (PipelineMessage::PeerUnreachable { peer }, Phase::Migrating { .. } | Phase::Training { .. }) => {
+            (
+                PipelineMessage::PeerUnreachable { peer },
+                Phase::Migrating { .. } | Phase::Saving { .. } | Phase::Training { .. },
+            ) => {
                 self.unreachable_reports.push((now + FAILURE_GRACE_S, current_view, (id, peer)));
             }
             (PipelineMessage::Draining { notice_s }, _) => {
@@ -400,7 +442,7 @@ impl Leader {
         }
         match &self.phase {
             Phase::Training { .. } if member.role.is_some() => self.abort_step(now),
-            Phase::Migrating { .. } => self.start_layout(now),
+            Phase::Migrating { .. } | Phase::Saving { .. } => self.start_layout(now),
             _ => Ok(()),
         }
     }
@@ -417,6 +459,15 @@ impl Leader {
         }
         if let Some((id, bytes)) = self.prober.next_probe(now) {
             self.send(id, PipelineMessage::Probe, &Arc::new(Buffer::zeroed(bytes)));
+        }
+        // A leader without a copy saves a checkpoint before it stops.
+        match self.phase {
+            Phase::Gathering { .. } if self.stop_reason.is_some() => {
+                self.reconcile_steps();
+                return self.start_layout(now);
+            }
+            Phase::Waiting if self.stop_reason.is_some() => return self.start_layout(now),
+            _ => {}
         }
         if matches!(self.phase, Phase::Waiting) && !self.query_policy(now).0.is_idle() {
             return self.start_layout(now);
@@ -443,7 +494,7 @@ impl Leader {
 
     fn query_policy(&mut self, now: f64) -> (Layout, String) {
         self.last_query = now;
-        let is_migrating = matches!(self.phase, Phase::Migrating { .. });
+        let is_migrating = matches!(self.phase, Phase::Migrating { .. } | Phase::Saving { .. });
         let describe = |member: &Member| AvailableWorker {
             machine: member.machine.clone(),
             is_busy: member.role.is_some() || is_migrating,
@@ -469,6 +520,9 @@ impl Leader {
             return Ok(());
         }
         self.pause.get_or_insert(Pause::since(now));
+        if self.save_and_end_if_due(now)? {
+            return Ok(());
+        }
         let eligible: Vec<u64> = self.eligible().map(|(id, _)| id).collect();
         let machines = eligible.len() as u32;
         let (layout, why) = match self.is_single_machine {
@@ -477,6 +531,9 @@ impl Leader {
         };
         (self.planned_layout, self.layout_reason) = (layout, why);
         if layout.machines() > machines || layout.is_idle() {
+            if self.is_save_due(f64::INFINITY) {
+                return self.start_save(now); // Idle workers may exit.
+            }
             (self.layout, self.planned_layout) = (Layout::IDLE, Layout::IDLE);
             self.phase = Phase::Waiting;
             self.members.values_mut().for_each(|member| member.role = None);
@@ -488,15 +545,22 @@ impl Leader {
         if layout != self.planned_layout {
             self.layout_reason = "retrying a micro-batch on other workers".into();
         }
-        self.layout = layout;
-        self.members.advance();
-        let mut roles = self.roles(&eligible, layout);
-        let mut sources = self.sources(&roles)?;
+        (self.layout, self.balancer) = (layout, LaneBalancer::new(layout));
+        self.roll_back_if_needed();
+        let roles = self.roles(&eligible, layout);
+        let sources = self.sources(roles.iter().map(|(id, role)| (*id, role.layers.clone())))?;
         self.phase = Phase::Migrating {
             pending: roles.keys().copied().collect(),
             bytes: 0,
             salvage: Salvage::default(),
         };
+        self.announce_layout(roles, sources);
+        Ok(())
+    }
+
+    /// Starts a new view, and sends each worker its role and the layers that it must fetch.
+    fn announce_layout(&mut self, mut roles: BTreeMap<u64, Role>, mut sources: Sources) {
+        self.members.advance();
         let (view, steps, global_values) = (self.view(), self.steps, self.global_values.clone());
         for id in self.members.numbers() {
             let (role, fetch) = (roles.remove(&id), sources.remove(&id).unwrap_or_default());
@@ -504,7 +568,6 @@ impl Leader {
             let history = self.history.clone();
             self.send(id, PipelineMessage::Layout { view, steps, history, role, fetch }, &global_values);
         }
-        Ok(())
     }
 
     /// Starts the first step of a layout once all transfers are done, and releases drained workers.
@@ -566,22 +629,25 @@ impl Leader {
 
     /// Starts the next step, or its remaining lanes.
     fn start_step(&mut self, now: f64, salvage: &Salvage) {
-        let (salvaged, mut pending) = (salvage.by_stage(self.layout.stages), BTreeSet::new());
+        let (salvaged, mut pending) = (salvage.lanes(self.layout.stages), BTreeSet::new());
+        let remaining: Vec<u32> =
+            (0..self.spec.lane_count(self.steps)).filter(|lane| !salvaged.contains(lane)).collect();
+        let shares = self.balancer.divide(&remaining);
         for (id, member) in self.members.iter() {
             let Some(role) = &member.role else { continue };
             let header = PipelineMessage::StartStep {
                 view: self.view(),
                 step: self.steps,
                 last_commit: self.history.last(),
-                salvaged: salvaged[role.stage as usize].clone(),
+                lanes: role.pipeline.map_or(Vec::new(), |pipeline| shares[pipeline as usize].to_vec()),
+                already_accumulated: Vec::from_iter(salvage.lanes_of_stage(role.stage)),
             };
             self.outbox.push(Envelope { to: member.name.clone(), header, body: self.global_values.clone() });
             pending.insert(id);
         }
-        let is_full_step = salvaged.iter().all(|salvaged| salvaged.in_all_stages.is_empty());
         self.phase = Phase::Training {
             since: now,
-            is_full_step,
+            is_full_step: salvaged.is_empty(),
             pending,
             losses: Vec::new(),
             digest: 0,
@@ -600,6 +666,11 @@ impl Leader {
                 self.discard(&correction);
                 self.start_step(started, &Salvage::default()); // The step's duration covers both attempts.
                 Ok(())
+            }
+            // Without a copy, the leader cannot tell which of the replicas is right.
+            Some(Verdict::Diverged { worker, reason }) if self.checkpoints.is_some() => {
+                let host = self.worker_id(&worker).map(|id| self.host_of(id)).unwrap_or_default();
+                Err(Error::Failed { status: 2, text: format!("a worker on {host}: {reason}") })
             }
             Some(Verdict::Diverged { worker, reason }) => {
                 // The diverged worker's activations have reached other stages, so no lane can be salvaged.
@@ -641,7 +712,8 @@ impl Leader {
         }
         self.steps += 1;
         self.history.push(commit);
-        (self.unreachable_count, self.retries) = (0, Retries::default());
+        self.unreachable_count = 0;
+        self.retries.reset(self.steps <= self.prior_steps);
         // The layers of workers without a role are now stale.
         self.members
             .values_mut()
@@ -652,15 +724,26 @@ impl Leader {
             let text = format!("the loss of step {} is {loss}; try a smaller learning rate", self.steps - 1);
             return Err(Error::Failed { status: 5, text });
         }
-        if self.steps >= self.spec.steps {
-            self.end("steps");
+        self.proceed(now)
+    }
+
+    /// Continues after a step or a checkpoint.
+    fn proceed(&mut self, now: f64) -> Result<()> {
+        if self.save_and_end_if_due(now)? {
             return Ok(());
         }
-        if let Some(reason) = self.stop_reason {
+        if let Some(reason) = self.end_reason() {
             self.end(reason);
             return Ok(());
         }
-        if !self.is_single_machine && (self.query_policy(now).0 != self.layout || self.needs_reassignment()) {
+        if self.is_save_due(now) {
+            return self.start_save(now);
+        }
+        // A pause is in progress if the checkpoint has interrupted a layout change.
+        if self.pause.is_some()
+            || (!self.is_single_machine
+                && (self.query_policy(now).0 != self.layout || self.needs_reassignment()))
+        {
             return self.start_layout(now);
         }
         self.release_drained();

@@ -2,6 +2,8 @@
 //!
 //! The *full-model replica* is a worker that holds all layers and applies every update, so a stage can be
 //! restored even if its only worker fails. This costs one transfer of the gradient to this machine per step.
+//! If the leader keeps no copy of the model, the replica holds no layers. It still reviews each step, and
+//! exchanges layers between the workers and the checkpoints.
 
 use crate::leader::Leader;
 use crate::model::LayeredModel;

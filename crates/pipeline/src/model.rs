@@ -4,7 +4,7 @@
 //! worker computes them. An implementation must preserve this, for example by keying random numbers by step,
 //! lane and layer, and by updating running statistics with the mean over lanes.
 
-use dunlin_comm::{Buffer, Result};
+use dunlin_comm::{Buffer, Error, Result};
 use serde::{Deserialize, Serialize};
 use std::ops::Range;
 use std::sync::Arc;
@@ -72,6 +72,9 @@ pub enum Review {
     /// factors for its loss terms. Every worker passes it to [`LayeredModel::begin_step`].
     Repeat(Buffer),
 }
+
+/// The copies of a parameter that several layers share. Each has its layer and its position in a gradient.
+pub type TiedCopies = Vec<(u32, Range<usize>)>;
 
 /// A model whose layers are numbered from 0. The same layers, state and micro-batch must give bitwise
 /// identical results on every machine.
@@ -212,6 +215,45 @@ pub trait LayeredModel {
     fn find_damage(&mut self, _state: &[u8]) -> Result<Option<String>> {
         Ok(None)
     }
+
+    /// Lists all tied parameters of the model. Positions refer to the gradient of `layers`, and are ignored for
+    /// copies in other layers. Before a gradient is used, each copy's part becomes the sum over all copies.
+    ///
+    /// # Errors
+    /// Returns any error of the model, which ends the run.
+    fn tied_parameters(&mut self, _layers: Range<u32>) -> Result<Vec<TiedCopies>> {
+        Ok(Vec::new())
+    }
+
+    /// Reduces the gradient of `layers` to what [`LayeredModel::settle_summaries`] needs, such as its norm.
+    /// Only a run whose [leader has no copy](crate::run_leader_without_copy) calls this.
+    ///
+    /// # Errors
+    /// Returns any error of the model, which ends the run.
+    fn summarize(&mut self, _step: u64, _layers: Range<u32>, _gradient: &[f32]) -> Result<Buffer> {
+        Err(needs_copy())
+    }
+
+    /// Replaces [`LayeredModel::settle`] on a leader that has no copy. Receives one summary per worker, in any
+    /// order.
+    ///
+    /// # Errors
+    /// Returns any error of the model, which ends the run.
+    fn settle_summaries(&mut self, _step: u64, _summaries: &[&[u8]]) -> Result<Buffer> {
+        Err(needs_copy())
+    }
+
+    /// Loads a layer of the trained model. Unlike [`LayeredModel::restore`], it may skip the optimizer state.
+    ///
+    /// # Errors
+    /// Returns any error of the model, which ends the run.
+    fn restore_weights(&mut self, layer: u32, state: &Buffer) -> Result<()> {
+        self.restore(layer, state)
+    }
+}
+
+fn needs_copy() -> Error {
+    Error::Failed { status: 2, text: "this model can train only if the leader keeps a copy of it".into() }
 }
 
 /// The training settings, which are the same on all machines.

@@ -8,6 +8,7 @@
 mod background;
 mod budget;
 mod deadline;
+mod rollback;
 #[cfg(test)]
 mod tests;
 
@@ -41,6 +42,8 @@ const MIN_SCORING_INTERVALS: usize = 30;
 const PAYBACK_INTERVALS: f64 = 6.0;
 /// The assumed duration of a layout change until one has been measured, in milliseconds.
 const DEFAULT_PAUSE_MS: f64 = 300.0;
+/// The assumed cost of a rollback if checkpoints are rarer or disabled, in seconds.
+const MAX_ROLLBACK_S: f64 = 86_400.0;
 
 /// A layout planner and its observations.
 #[derive(Clone, Debug)]
@@ -61,6 +64,8 @@ pub struct Planner {
     estimated_for: (Option<LinkProfile>, u32),
     pause_ms: f64,
     intervals: Vec<Interval>,
+    /// The seconds between checkpoints, if the failure of a stage's last replica causes a rollback.
+    checkpoint_interval_s: Option<f64>,
 }
 
 /// Converts a planning error into an error of the run.
@@ -100,6 +105,7 @@ impl Planner {
             estimated_for: (None, 0),
             pause_ms: DEFAULT_PAUSE_MS,
             intervals: Vec::new(),
+            checkpoint_interval_s: None,
             model_profile,
         };
         planner.estimate()?;
@@ -174,6 +180,10 @@ impl Planner {
                 self.pause_ms = 1e3 * pause_seconds;
             }
             Event::Asked { machines, .. } => self.extend_to(machines),
+            Event::Remark { ref text } => {
+                self.checkpoint_interval_s =
+                    rollback::checkpoint_interval(text).or(self.checkpoint_interval_s);
+            }
             Event::Priced { spot, on_demand } => self.dollars = Dollars { spot, on_demand },
             Event::Wired { wire: link, .. }
                 if self.link.is_none_or(|known| link.bytes_per_second < known.bytes_per_second) =>
@@ -185,7 +195,7 @@ impl Planner {
     }
 
     /// Returns the throughput of every layout in samples per second. Unmeasured layouts use their estimate,
-    /// scaled by the geometric mean of the ratios of measurement to estimate.
+    /// scaled by the geometric mean of the ratios of measurement to estimate. Expected rollbacks are deducted.
     fn rates(&self) -> BTreeMap<Layout, f64> {
         let ratio = |(layout, rate): (&Layout, &f64)| {
             self.estimated.get(layout).map(|estimated| (rate / estimated).ln())
@@ -193,9 +203,26 @@ impl Planner {
         let ratios: Vec<f64> = self.measured.iter().filter_map(ratio).collect();
         let factor = (ratios.iter().sum::<f64>() / ratios.len().max(1) as f64).exp();
         let rate = |(layout, rate): (&Layout, &f64)| {
-            (*layout, self.measured.get(layout).copied().unwrap_or(rate * factor))
+            let rate = self.measured.get(layout).copied().unwrap_or(rate * factor);
+            (*layout, rate / (1.0 + self.rollback_overhead(*layout)))
         };
         self.estimated.iter().map(rate).collect()
+    }
+
+    /// Returns the expected seconds lost to rollbacks per second of training. Each repeats half of the time
+    /// between checkpoints on average, after the leader has sent every pipeline the model.
+    fn rollback_overhead(&self, layout: Layout) -> f64 {
+        let Some(checkpoint_interval_s) = self.checkpoint_interval_s else { return 0.0 };
+        let bytes: f64 = self.model_profile.layers.iter().map(|layer| layer.bytes).sum();
+        let reload_ms =
+            self.link.unwrap_or(LinkProfile::ASSUMED).transfer_ms(f64::from(layout.pipelines) * bytes);
+        let lost_s = (checkpoint_interval_s / 2.0 + reload_ms / 1e3).min(MAX_ROLLBACK_S);
+        rollback::rollbacks_per_interval(layout, self.recent_intervals()) * lost_s
+            / self.model_profile.interval_s
+    }
+
+    fn recent_intervals(&self) -> &[Interval] {
+        &self.intervals[self.intervals.len().saturating_sub(HISTORY_INTERVALS)..]
     }
 
     /// Returns the current model profile in the format of `dunlin spot replay --profile`.
@@ -266,7 +293,7 @@ impl Planner {
             return Ok((Layout::IDLE, self.idle_reason(machines)));
         }
         let costs = CostModel::new(&profile);
-        let history = &self.intervals[self.intervals.len().saturating_sub(HISTORY_INTERVALS)..];
+        let history = self.recent_intervals();
         let settings = ForecastSettings {
             lowest: profile.min_machines(),
             history: Some(12),

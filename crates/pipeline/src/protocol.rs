@@ -87,6 +87,10 @@ pub(crate) struct Role {
     pub(crate) replicas: Vec<String>,
     /// The name of the full-model replica.
     pub(crate) full_replica: String,
+    /// Whether that replica holds the model. If not, it receives only a summary of the gradient.
+    pub(crate) leader_has_copy: bool,
+    /// The layers and the worker of each other stage in this pipeline.
+    pub(crate) other_stages: Vec<(Range<u32>, String)>,
 }
 
 /// The term, view and step to which a message belongs. A repeated step has a new view.
@@ -95,16 +99,6 @@ pub(crate) struct StepTag {
     pub(crate) term: Term,
     pub(crate) view: u64,
     pub(crate) step: u64,
-}
-
-/// The lanes of a step that finished before a failure, in ascending order.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub(crate) struct SalvagedLanes {
-    /// Lanes whose gradients survive in every stage. The pipelines share the remaining lanes.
-    pub(crate) in_all_stages: Vec<u32>,
-    /// Lanes whose gradients survive in the receiver's stage. If one is recomputed for another stage, this
-    /// stage does not accumulate it again.
-    pub(crate) in_this_stage: Vec<u32>,
 }
 
 /// The full-model replica's decision on a finished step.
@@ -167,7 +161,11 @@ pub(crate) enum PipelineMessage {
         view: u64,
         step: u64,
         last_commit: Option<Commit>,
-        salvaged: SalvagedLanes,
+        /// The lanes that the receiver's pipeline must compute.
+        lanes: Vec<u32>,
+        /// The lanes whose gradients have survived a failure in the receiver's stage, in ascending order. If
+        /// one is recomputed for another stage, this stage does not accumulate it again.
+        already_accumulated: Vec<u32>,
     },
     /// Stage to next stage. Body: the activations. [`PipelineMessage::ActivationGradient`] returns their
     /// gradient.
@@ -187,7 +185,7 @@ pub(crate) enum PipelineMessage {
         pipeline: u32,
         nodes: Vec<Node>,
     },
-    /// To all replicas of the stage and the full-model replica. Body: one shard of the stage's gradient,
+    /// To all replicas of the stage and to the leader's copy. Body: one shard of the stage's gradient,
     /// summed over all lanes.
     ReducedShard {
         tag: StepTag,
@@ -225,7 +223,7 @@ pub(crate) enum PipelineMessage {
         text: String,
         status: u8,
     },
-    /// Worker to full-model replica, once per step. Body: its checksum and lane reports.
+    /// Worker to full-model replica, once per step. Body: its checksum, lane reports and summary.
     Report {
         tag: StepTag,
     },
@@ -254,6 +252,22 @@ pub(crate) enum PipelineMessage {
         stack: String,
     },
     Resumed,
+    /// Between the stages of a pipeline. Body: the gradient of one copy of a tied parameter.
+    TiedGradient {
+        tag: StepTag,
+        parameter: usize,
+        copy: usize,
+    },
+    /// First stage to leader: its pipeline has finished this many lanes, and now waits for the others.
+    LanesDone {
+        view: u64,
+        lanes: u32,
+    },
+    /// Within the node of a leader without a copy: a checkpoint has been committed, or has failed.
+    SaveDone {
+        view: u64,
+        error: Option<String>,
+    },
 }
 
 impl PipelineMessage {
@@ -272,6 +286,8 @@ impl PipelineMessage {
                 | PipelineMessage::MicroBatchFailed { .. }
                 | PipelineMessage::Stalled { .. }
                 | PipelineMessage::Resumed
+                | PipelineMessage::LanesDone { .. }
+                | PipelineMessage::SaveDone { .. }
         )
     }
 }

@@ -2,6 +2,7 @@
 //! backward passes, failures and joins.
 
 mod fencing;
+mod rollback;
 mod toy;
 mod user_code;
 
@@ -16,6 +17,7 @@ use crate::worker::{StopReason, Worker};
 use dunlin_comm::Buffer;
 use dunlin_rng::{Stream, cases, stream};
 use dunlin_spot::Layout;
+use rollback::MemoryStore;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use toy::{LAYERS, ToyModel};
@@ -95,9 +97,13 @@ struct Simulation {
     links: BTreeMap<(String, String), Queue>,
     events: Vec<Event>,
     checkpoint: Checkpoint,
+    /// The checkpoints of a leader without a copy of the model.
+    store: Option<MemoryStore>,
     /// Number of events that are certain to survive the leader.
     flushed_events: usize,
     term: Term,
+    /// A worker whose passes take ten times as long.
+    slow_worker: Option<&'static str>,
     now: f64,
     last_id: u64,
 }
@@ -106,7 +112,7 @@ fn start_leader(
     spec: &TrainingSpec,
     (seed, stages): (u64, Option<u32>),
     expected_workers: Option<usize>,
-    checkpoint: &Checkpoint,
+    (checkpoint, store): (&Checkpoint, Option<&MemoryStore>),
     (last_id, recorded_steps, term): (u64, u64, Term),
 ) -> (LeaderNode, ToyModel) {
     let mut full_replica = ToyModel::new();
@@ -118,14 +124,20 @@ fn start_leader(
         Some(stages) => Box::new(FixedDepth(stages)),
         None => Box::new(RandomPolicy(stream(seed, "layouts", &[last_id]), None)),
     };
-    let leader =
+    let mut leader =
         Leader::new((spec.clone(), 7, term), policy, expected_workers, (last_id, recorded_steps), 0.0);
-    let worker = Worker::new(
+    let mut worker = Worker::new(
         (LEADER.into(), LEADER.into()),
         Machine::default(),
         0..LAYERS,
         (checkpoint.0, checkpoint.1.clone()),
     );
+    if let Some(store) = store {
+        full_replica.keep(0..0);
+        full_replica.first_checksums = Some(BTreeMap::new());
+        leader.rely_on_checkpoints((checkpoint.0, checkpoint.1.clone()), store.interval_s, 0.0);
+        worker.store = Some(Box::new(store.clone()));
+    }
     let node = LeaderNode::new(LEADER.into(), leader, worker, &mut full_replica, 0.0).unwrap();
     (node, full_replica)
 }
@@ -138,14 +150,7 @@ fn begun(spec: &TrainingSpec, step: u64) -> Event {
 impl Simulation {
     /// Starts a run with `workers` workers in pipelines of `stages` stages.
     fn with_layout(seed: u64, workers: usize, stages: u32) -> Simulation {
-        let mut simulation = Simulation::new(spec(), seed, None);
-        (simulation.node, simulation.full_replica) = start_leader(
-            &spec(),
-            (seed, Some(stages)),
-            Some(workers),
-            &simulation.checkpoint,
-            Default::default(),
-        );
+        let mut simulation = Simulation::start(spec(), (seed, Some(stages)), Some(workers), None);
         (0..workers).for_each(|_| simulation.join());
         simulation
     }
@@ -159,9 +164,23 @@ impl Simulation {
     }
 
     fn new(spec: TrainingSpec, seed: u64, expected_workers: Option<usize>) -> Simulation {
+        Simulation::start(spec, (seed, None), expected_workers, None)
+    }
+
+    fn start(
+        spec: TrainingSpec,
+        (seed, stages): (u64, Option<u32>),
+        expected_workers: Option<usize>,
+        store: Option<MemoryStore>,
+    ) -> Simulation {
         let checkpoint = (0, Arc::default(), Vec::new());
-        let (node, full_replica) =
-            start_leader(&spec, (seed, None), expected_workers, &checkpoint, Default::default());
+        let (node, full_replica) = start_leader(
+            &spec,
+            (seed, stages),
+            expected_workers,
+            (&checkpoint, store.as_ref()),
+            Default::default(),
+        );
         Simulation {
             events: vec![begun(&spec, 0)],
             flushed_events: 1,
@@ -173,6 +192,8 @@ impl Simulation {
             workers: BTreeMap::new(),
             links: BTreeMap::new(),
             checkpoint,
+            store,
+            slow_worker: None,
             now: 0.0,
             last_id: 0,
         }
@@ -205,6 +226,9 @@ impl Simulation {
             }
         }
         self.events.append(&mut self.node.leader.events);
+        if let Some(committed) = self.store.as_ref().and_then(MemoryStore::take_commit) {
+            (self.checkpoint, self.flushed_events) = (committed, self.events.len());
+        }
         if self.node.leader.is_finished() {
             self.flushed_events = self.events.len(); // As in the driver, before the workers are told.
         }
@@ -262,8 +286,13 @@ impl Simulation {
         self.flushed_events = self.events.len();
         self.term.number += 1;
         let prior = (joined_count, recorded_steps.unwrap_or(0), self.term);
-        (self.node, self.full_replica) =
-            start_leader(&self.spec, (self.seed, None), Some(2), &self.checkpoint, prior);
+        (self.node, self.full_replica) = start_leader(
+            &self.spec,
+            (self.seed, None),
+            Some(2),
+            (&self.checkpoint, self.store.as_ref()),
+            prior,
+        );
         // The workers rejoin in any order.
         for name in self.workers.keys().cloned().collect::<Vec<_>>() {
             self.workers.get_mut(&name).unwrap().0.join();
@@ -312,6 +341,7 @@ impl Simulation {
         let names: Vec<String> = self.workers.keys().cloned().chain([LEADER.to_string()]).collect();
         let name = &names[stream.below(names.len())];
         match self.workers.get_mut(name) {
+            Some(_) if self.slow_worker == Some(name) && stream.below(10) > 0 => {}
             Some((worker, toy)) => worker.run_next_pass(toy).map(|_| ()).unwrap(),
             None => {
                 let worked = self.node.poll(&mut self.full_replica, self.now);
@@ -320,6 +350,16 @@ impl Simulation {
             }
         }
         self.flush_outbox(name);
+    }
+
+    /// Returns the trained model.
+    fn bits(&self) -> Vec<u32> {
+        if self.store.is_none() {
+            return self.full_replica.bits();
+        }
+        let mut model = ToyModel::new();
+        (0..).zip(&self.checkpoint.2).for_each(|(layer, state)| model.restore(layer, state).unwrap());
+        model.bits()
     }
 
     /// Returns the last reported loss of each step.
@@ -377,7 +417,7 @@ fn one_machine_trains_alone_and_learns() {
 
 #[test]
 fn random_faults_give_the_single_machine_result_bitwise() {
-    check_random_faults(&spec());
+    check_random_faults(&spec(), |_| None);
 }
 
 #[test]
@@ -387,14 +427,16 @@ fn repeated_steps_survive_random_faults() {
         train_alone_with(repeating.clone()).0 != train_alone().0,
         "repeating a step must change the result"
     );
-    check_random_faults(&repeating);
+    check_random_faults(&repeating, |_| None);
 }
 
-fn check_random_faults(spec: &TrainingSpec) {
+/// Returns the number of times that a run lost committed steps. `store` supplies the checkpoints for each seed.
+fn check_random_faults(spec: &TrainingSpec, store: impl Fn(u64) -> Option<MemoryStore>) -> usize {
+    let mut rollbacks = 0;
     let (expected, reference) = train_alone_with(spec.clone());
     for seed in 0..cases(300, 20_000) as u64 {
         let mut stream = stream(seed, "faults", &[]);
-        let mut simulation = Simulation::new(spec.clone(), seed, Some(3));
+        let mut simulation = Simulation::start(spec.clone(), (seed, None), Some(3), store(seed));
         (0..3).for_each(|_| simulation.join());
         let (mut iterations, mut faults) = (0, 0);
         // The iterations at which workers withdraw their preemption notices, possibly too late.
@@ -416,7 +458,7 @@ fn check_random_faults(spec: &TrainingSpec) {
                         );
                         simulation.flush_outbox(&victim);
                     }
-                    (5, _) => {
+                    (5, _) if simulation.store.is_none() => {
                         if let Some((steps, global_values)) =
                             simulation.node.full_replica.full_model_progress(LAYERS)
                         {
@@ -444,12 +486,11 @@ fn check_random_faults(spec: &TrainingSpec) {
         }
         simulation.check_digests();
         assert_eq!(simulation.messages("rejected").len(), 0, "seed {seed}");
-        assert!(
-            simulation.full_replica.bits() == expected,
-            "seed {seed}: the result is not bitwise identical"
-        );
+        assert!(simulation.bits() == expected, "seed {seed}: the result is not bitwise identical");
         assert_eq!(simulation.losses(), reference.losses(), "seed {seed}");
+        rollbacks += simulation.messages("lost the steps").len();
     }
+    rollbacks
 }
 
 #[test]
@@ -579,4 +620,17 @@ fn mismatched_and_diverged_workers_do_not_affect_the_result() {
             "seed {seed}"
         );
     }
+}
+
+#[test]
+fn a_slow_worker_computes_fewer_lanes_with_the_same_result() {
+    let spec = TrainingSpec { samples: 40, lanes: 10, steps: 20, ..spec() };
+    let (mut simulation, mut stream) =
+        (Simulation::start(spec.clone(), (0, Some(1)), Some(2), None), stream(0, "slow", &[]));
+    (0..2).for_each(|_| simulation.join());
+    simulation.slow_worker = Some("w2");
+    simulation.run_until(&mut stream, |_| false);
+    let passes = |name: &str| simulation.workers[name].1.backward_passes;
+    assert!(passes("w1") > 2 * passes("w2"), "{} and {}", passes("w1"), passes("w2"));
+    assert!(simulation.bits() == train_alone_with(spec).0);
 }

@@ -8,13 +8,16 @@
 mod accumulator;
 mod review;
 mod step;
+mod ties;
+mod transfer;
 
+use crate::checkpoint::LayerStore;
 use crate::history::History;
 use crate::model::{LayeredModel, MicroBatches};
 use crate::protocol::{Envelope, Machine, PipelineMessage, Role, StepTag, Term, WorkerState};
 use accumulator::Accumulator;
 use dunlin_comm::{Buffer, Error, RankFailure, Result};
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, VecDeque};
 use std::ops::Range;
 use std::sync::Arc;
 use step::StepState;
@@ -40,10 +43,13 @@ pub(crate) struct Worker {
     history: History,
     layers: BTreeSet<u32>,
     role: Option<Role>,
-    /// Layers that have been requested but not yet received.
+    /// The layers that it has yet to receive.
     fetching: BTreeSet<u32>,
+    /// Those of them that it has not requested yet, with their sources.
+    unrequested: VecDeque<(u32, String)>,
     fetched_bytes: u64,
-    is_ready: bool,
+    /// On a leader without a copy of the model, the checkpoints that take the place of its layers.
+    pub(crate) store: Option<Box<dyn LayerStore>>,
     /// The gradient of its layers for the next step, summed over all lanes but not yet applied.
     pending_gradient: Option<Arc<Buffer>>,
     global_values: Arc<Buffer>,
@@ -98,7 +104,8 @@ impl Worker {
             role: None,
             fetching: BTreeSet::new(),
             fetched_bytes: 0,
-            is_ready: false,
+            unrequested: VecDeque::new(),
+            store: None,
             pending_gradient: None,
             global_values,
             notice: None,
@@ -226,20 +233,15 @@ impl Worker {
                 self.history = history;
                 self.start_layout(model, (view, steps), role, fetch, body)?;
             }
-            // A request for a layer that this worker lacks is ignored; the next layout names another source.
-            PipelineMessage::FetchLayer { tag, layer } if self.layers.contains(&layer) => {
-                let state = Arc::new(model.state(layer)?);
-                self.send(model, from, PipelineMessage::LayerState { tag, layer }, state)?;
-            }
+            PipelineMessage::FetchLayer { tag, layer } => self.send_layer(model, from, (tag, layer))?,
             PipelineMessage::LayerState { layer, .. } if self.fetching.remove(&layer) => {
-                model.restore(layer, &body)?;
-                self.layers.insert(layer);
-                self.fetched_bytes += body.len() as u64;
-                self.notify_if_ready();
+                self.receive_layer(model, layer, body)?;
             }
-            PipelineMessage::StartStep { view, step, last_commit, salvaged } if view == self.view => {
+            PipelineMessage::StartStep { view, step, last_commit, lanes, already_accumulated }
+                if view == self.view =>
+            {
                 last_commit.into_iter().for_each(|commit| self.history.push(commit));
-                self.start_step(model, (step, salvaged), &body)?
+                self.start_step(model, step, (lanes, already_accumulated), &body)?
             }
             PipelineMessage::Activation { lane, .. } => {
                 self.with_step(|current_step| current_step.inputs.insert(lane, body))
@@ -253,7 +255,11 @@ impl Worker {
             }
             PipelineMessage::ReducedShard { stage, shard, .. } => {
                 self.with_step(|current_step| current_step.reduced_shards.insert((stage, shard), body));
-                self.finish_step(model)?;
+                self.assemble_gradient(model)?;
+            }
+            PipelineMessage::TiedGradient { parameter, copy, .. } => {
+                self.with_step(|current_step| current_step.tied_gradients.insert((parameter, copy), body));
+                self.complete_gradient(model)?;
             }
             PipelineMessage::Report { .. } => {
                 self.with_step(|current_step| current_step.reports.insert(from.into(), body));
@@ -337,13 +343,9 @@ impl Worker {
         global_values: Arc<Buffer>,
     ) -> Result<()> {
         self.current_step = None;
-        (self.view, self.role, self.is_ready, self.fetched_bytes) = (view, role, false, 0);
+        (self.view, self.role, self.fetched_bytes) = (view, role, 0);
         self.advance_to(model, steps, &global_values)?;
-        self.fetching = fetch.iter().map(|(layer, _)| *layer).collect();
-        for (layer, from) in fetch {
-            self.send(model, &from, PipelineMessage::FetchLayer { tag: self.tag(), layer }, Arc::default())?;
-        }
-        self.notify_if_ready();
+        self.start_fetching(model, fetch)?;
         self.handle_deferred(model)
     }
 
@@ -353,17 +355,6 @@ impl Worker {
             self.handle(model, &from, header, body)?;
         }
         Ok(())
-    }
-
-    fn notify_if_ready(&mut self) {
-        if self.fetching.is_empty() && !std::mem::replace(&mut self.is_ready, true) {
-            let header = PipelineMessage::Ready {
-                view: self.view,
-                bytes: self.fetched_bytes,
-                lanes: self.accumulator.lanes(),
-            };
-            self.send_to_leader(header, Arc::default());
-        }
     }
 }
 
@@ -381,6 +372,7 @@ fn tag_of(header: &PipelineMessage) -> Option<StepTag> {
         | PipelineMessage::ActivationGradient { tag, .. }
         | PipelineMessage::PartialSum { tag, .. }
         | PipelineMessage::ReducedShard { tag, .. }
+        | PipelineMessage::TiedGradient { tag, .. }
         | PipelineMessage::Report { tag } => Some(*tag),
         _ => None,
     }

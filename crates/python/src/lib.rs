@@ -30,7 +30,7 @@ mod _core {
     #[pymodule_export]
     use crate::recommend::find_ids;
     #[pymodule_export]
-    use crate::spot::{run_spot_leader, run_spot_worker};
+    use crate::spot::{memory_limit, run_spot_leader, run_spot_worker};
     #[pymodule_export]
     use crate::train::{models, needs_labels, pack, train};
     #[pymodule_export]

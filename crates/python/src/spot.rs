@@ -8,12 +8,12 @@ use dunlin_pipeline::ledger::Event;
 use dunlin_pipeline::profile::{LayerProfile, ModelProfile};
 use dunlin_pipeline::{
     ControlRequest, ForwardOutput, Gradient, LayeredModel, LeaderConfig, Machine, MicroBatch, Planner,
-    Review, RunHooks, StallReporter, TrainingSpec,
+    Review, RunHooks, StallReporter, TiedCopies, TrainingSpec,
 };
 use numpy::{PyArray1, PyReadonlyArray1};
 use pyo3::exceptions::{PySystemExit, PyValueError};
 use pyo3::prelude::*;
-use pyo3::types::PyCFunction;
+use pyo3::types::{PyBytes, PyCFunction};
 use std::ops::Range;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -145,7 +145,7 @@ impl LayeredModel for PyModel {
 
     fn restore(&mut self, layer: u32, state: &Buffer) -> comm::Result<()> {
         self.with_object(|py, object| {
-            object.call_method1("restore", (layer, PyArray1::from_slice(py, state.bytes()))).map(|_| ())
+            object.call_method1("restore", (layer, PyBytes::new(py, state.bytes()))).map(|_| ())
         })
     }
 
@@ -199,6 +199,39 @@ impl LayeredModel for PyModel {
 
     fn find_damage(&mut self, state: &[u8]) -> comm::Result<Option<String>> {
         self.find_problem("find_damage", state)
+    }
+
+    fn tied_parameters(&mut self, layers: Range<u32>) -> comm::Result<Vec<TiedCopies>> {
+        let ties: Vec<Vec<(u32, usize, usize)>> = self.with_object(|_, object| {
+            object.call_method1("tied_parameters", (layers.start, layers.end))?.extract()
+        })?;
+        let to_copy = |(layer, start, end)| (layer, start..end);
+        Ok(ties.into_iter().map(|copies| copies.into_iter().map(to_copy).collect()).collect())
+    }
+
+    fn summarize(&mut self, step: u64, layers: Range<u32>, gradient: &[f32]) -> comm::Result<Buffer> {
+        self.with_object(|py, object| {
+            let arguments = (step, layers.start, layers.end, PyArray1::from_slice(py, gradient));
+            to_buffer(&object.call_method1("summarize", arguments)?.extract::<Bytes>()?)
+        })
+    }
+
+    fn settle_summaries(&mut self, step: u64, summaries: &[&[u8]]) -> comm::Result<Buffer> {
+        self.with_object(|py, object| {
+            let summaries: Vec<_> =
+                summaries.iter().map(|summary| PyArray1::from_slice(py, summary)).collect();
+            to_buffer(
+                &object
+                    .call_method1("prepare_update_from_summaries", (step, summaries))?
+                    .extract::<Bytes>()?,
+            )
+        })
+    }
+
+    fn restore_weights(&mut self, layer: u32, state: &Buffer) -> comm::Result<()> {
+        self.with_object(|py, object| {
+            object.call_method1("restore_weights", (layer, PyBytes::new(py, state.bytes()))).map(|_| ())
+        })
     }
 }
 
@@ -295,7 +328,7 @@ type ProfileFields = (String, f64, f64, f64, f64, f64);
 /// Returns the completed steps (`None` if another leader finished the run) and the total steps.
 #[pyfunction]
 #[expect(clippy::too_many_arguments, reason = "Python passes them as keyword arguments")]
-#[pyo3(signature = (model, hooks, monitor, *, rendezvous, host, workers, samples, batch, lanes, epochs, steps, seed, dataset_digest, layers, hidden, memory_gib, name, stages, interval, save_every, out, terms))]
+#[pyo3(signature = (model, hooks, monitor, *, rendezvous, host, workers, samples, batch, lanes, epochs, steps, seed, dataset_digest, layers, hidden, memory_gib, name, stages, interval, save_every, out, terms, leader_copy))]
 pub(crate) fn run_spot_leader(
     py: Python,
     model: Py<PyAny>,
@@ -320,6 +353,7 @@ pub(crate) fn run_spot_leader(
     save_every: f64,
     out: Option<PathBuf>,
     terms: &str,
+    leader_copy: bool,
 ) -> PyResult<(Option<u64>, u64)> {
     if samples == 0 || batch == 0 || lanes == 0 || layers.is_empty() {
         return Err(PyValueError::new_err("samples, batch, lanes and layers must each be at least 1"));
@@ -374,22 +408,26 @@ pub(crate) fn run_spot_leader(
         terms: spot_options,
     };
     let is_elected = setup.terms.name.is_some();
-    let outcome =
-        run_without_gil(py, (model, hooks, monitor), move |model, hooks| match dunlin_pipeline::run_leader(
-            &setup,
-            Planner::new(profile)?,
-            model,
-            hooks,
-        ) {
+    let lead =
+        if leader_copy { dunlin_pipeline::run_leader } else { dunlin_pipeline::run_leader_without_copy };
+    let outcome = run_without_gil(py, (model, hooks, monitor), move |model, hooks| {
+        match lead(&setup, Planner::new(profile)?, model, hooks) {
             Err(error) if error.status() == comm::RankFailure::DEPOSED => {
                 hooks.tell(&Event::Remark { text: format!("stepping down: {error}") });
                 Ok(None)
             }
             outcome => outcome.map(Some),
-        })?;
+        }
+    })?;
     // After the exit code of a failed process, the launcher follows the election.
     let deposed = || PySystemExit::new_err(if is_elected { comm::RankFailure::GONE } else { 2 });
     Ok((outcome.ok_or_else(deposed)?, total_steps))
+}
+
+/// Returns the bytes of memory that this process may use, if known.
+#[pyfunction]
+pub(crate) fn memory_limit() -> Option<u64> {
+    dunlin_os::memory::physical_limit()
 }
 
 /// Runs a worker for the leader at `rendezvous` or `hooks.find_leader()`, until the run ends or the worker

@@ -25,9 +25,17 @@ def build_model(
     seed: int,
     micro_batch: int,
     may_split: bool,
+    is_distributed: bool = False,
 ) -> Model:
     """Uses a sequence of layers as it is, and splits any other module into layers."""
-    make = partial(Model, dataset=dataset, optimizer=as_factory(optimizer), seed=seed, collate=collate)
+    make = partial(
+        Model,
+        dataset=dataset,
+        optimizer=as_factory(optimizer),
+        seed=seed,
+        collate=collate,
+        is_distributed=is_distributed,
+    )
     is_sequence = hasattr(type(given), "__iter__") or hasattr(type(given), "__getitem__")
     if is_sequence and loss is not None and compute_loss is None and autocast is None and may_split:
         return make(given, loss)

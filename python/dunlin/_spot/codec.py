@@ -99,6 +99,12 @@ def flat_bytes(tensor: Tensor) -> Tensor:
     return tensor.detach().to_dense().contiguous().as_strided([tensor.numel()], [1]).view(torch.uint8)
 
 
+def checksum(tensor: Tensor) -> int:
+    """Returns the wrapping sum of a tensor's elements as integers, which needs no copy."""
+    integers = flat_bytes(tensor).view({1: torch.uint8, 2: torch.int16}.get(tensor.element_size(), torch.int32))
+    return int(integers.sum(dtype=integers.dtype))
+
+
 def raw_bytes(tensor: Tensor) -> Bytes:
     """Returns `flat_bytes` as a NumPy array."""
     return np.asarray(flat_bytes(tensor).cpu().numpy())

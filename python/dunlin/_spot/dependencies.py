@@ -54,7 +54,9 @@ def find_dependencies(model: Model, samples: int) -> Dependencies:
                     f"{model.label(index)} modifies its weights in the forward pass (Embedding max_norm)"
                 )
             elif names := [
-                name for name, weight in layer.named_parameters() if not identical(weight, saved_parameters[weight])
+                name
+                for name, weight in layer.named_parameters()
+                if weight in saved_parameters and not identical(weight, saved_parameters[weight])
             ]:
                 dependencies.mutation = f"{model.label(index)} modifies its parameter {names[0]} in the forward pass"
     return dependencies

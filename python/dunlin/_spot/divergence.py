@@ -1,4 +1,4 @@
-"""Detects workers whose parameters differ from the leader's."""
+"""Detects workers whose parameters differ from the leader's or, if it has no copy, from each other's."""
 
 import platform
 import re
@@ -10,7 +10,7 @@ import torch
 from torch import Tensor
 
 from .buffers import buffers_of
-from .codec import Bytes, flat_bytes, pack, unpack
+from .codec import Bytes, checksum, pack, unpack
 from .model import Model
 
 #: The number of values per tensor that are compared within a tolerance, since rounding may differ between hosts.
@@ -38,13 +38,17 @@ def _cpu_model() -> list[str]:
 class Checksums:
     """Per-layer checksums. With `exact`, replicas on the same platform must be bitwise identical."""
 
-    def __init__(self, model: Model, exact: bool) -> None:
+    def __init__(self, model: Model, exact: bool, has_copy: bool = True) -> None:
         self._model, self._exact, self._platform = model, exact, platform_of(model.device)
+        self._has_copy = has_copy
         self._cache: dict[int, tuple[int, Tensor]] = {}
+        #: Without a copy: the platform and checksum of the first replica that reported each layer.
+        self._first_reports: dict[int, tuple[str, tuple[int, Tensor]]] = {}
 
     def invalidate(self) -> None:
         """Forgets the checksums of the previous step."""
         self._cache.clear()
+        self._first_reports.clear()
 
     def encode(self, first: int, last: int) -> Bytes:
         """Returns the checksums of a range of layers."""
@@ -54,13 +58,18 @@ class Checksums:
         """Describes the first layer in which another replica differs from this one."""
         remote_platform, layers = unpack(encoded)
         for index, (remote_sum, remote_values) in layers.items():
-            local_sum, local_values = self._layer_checksum(index)
+            local_platform, (local_sum, local_values) = (
+                (self._platform, self._layer_checksum(index))
+                if self._has_copy
+                else self._first_reports.setdefault(index, (remote_platform, (remote_sum, remote_values)))
+            )
             is_half = any(parameter.element_size() < 4 for parameter in self._model.parameters[index])
             limit = (_MAX_HALF_DRIFT if is_half else _MAX_DRIFT) * local_values.norm()
             has_drifted = local_values.shape != remote_values.shape or (local_values - remote_values).norm() > limit
-            if has_drifted or (self._exact and remote_platform == self._platform and remote_sum != local_sum):
+            if has_drifted or (self._exact and remote_platform == local_platform and remote_sum != local_sum):
+                reference = "the leader's" if self._has_copy else "another worker's"
                 return (
-                    f"its copy of {self._model.label(index)} has diverged from the leader's. Use the same schedule and "
+                    f"its copy of {self._model.label(index)} has diverged from {reference}. Use the same schedule and "
                     "optimizer on every host, and do not modify parameters outside the optimizer"
                 )
         return None
@@ -71,10 +80,7 @@ class Checksums:
             total, values = 0, [torch.zeros(0)]
             dense_buffers = (buffer for buffer in buffers_of(layer) if buffer.tensor.layout == torch.strided)
             for tensor in [*layer.parameters(), *(buffer.tensor for buffer in dense_buffers if buffer.is_persistent)]:
-                integers = flat_bytes(tensor).view(
-                    {1: torch.uint8, 2: torch.int16}.get(tensor.element_size(), torch.int32)
-                )
-                total = (31 * total + int(integers.sum(dtype=integers.dtype))) % 2**64  # a wrapping sum needs no copy
+                total = (31 * total + checksum(tensor)) % 2**64
             for parameter in self._model.parameters[index]:
                 values.append(parameter.detach().flatten()[:: parameter.numel() // _SAMPLED_VALUES + 1].float().cpu())
             self._cache[index] = total, torch.cat(values).nan_to_num().double()

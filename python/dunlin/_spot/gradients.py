@@ -88,17 +88,17 @@ class GradientLayout:
             for parameter in parameters:
                 slots.append(Slot(parameter, end, parameter.numel(), 2 + len(parameter) if parameter in sparse else 1))
                 end = slots[-1].end
-        #: The slots of each parameter whose gradient the leader completes. The first slot holds the original.
-        self._completed_by_leader = [
-            [self._layers[layer][position] for layer, position in group] for group in model.ties.groups
+        #: The layer and slot of each copy of each tied parameter. The first slot holds the original.
+        self._ties = [
+            [(layer, self._layers[layer][position]) for layer, position in group] for group in model.ties.groups
         ]
-        tied = {slot.start for slots in self._completed_by_leader for slot in slots}
+        #: For the start of each further copy's slot, the start of the original's slot.
+        self._originals = {slot.start: first.start for (_, first), *others in self._ties for _, slot in others}
         self._hooked = [slot for slot in self._slots(0, len(model)) if hooks(slot.parameter) and slot.counters == 1]
-        self._completed_by_leader += [[slot] for slot in self._hooked if slot.start not in tied]
 
     @contextmanager
     def hooks_deferred(self) -> Iterator[None]:
-        """Disables the parameter hooks that `finish` runs."""
+        """Disables the parameter hooks that `run_hooks` runs."""
         saved = [(hooks(slot.parameter), hooks(slot.parameter).copy()) for slot in self._hooked]
         for registered, _ in saved:
             registered.clear()
@@ -112,34 +112,42 @@ class GradientLayout:
         """Removes the gradients of a range of layers and returns their part of the vector, in chunks."""
         return [chunk for slot in self._slots(first, last) for chunk in slot.take()]
 
-    def finish(self, vector: Floats, scale: float) -> list[Tensor]:
-        """Sums each tied parameter's gradients in its first slot and runs hooks. Returns the slots that changed."""
-        for first, *others in self._completed_by_leader:
-            for other in others:
-                vector[first.start : first.end] += vector[other.start : other.end]
-                vector[other.start : other.end] = 0
+    def tied_parameters(self, first: int, last: int) -> list[list[tuple[int, int, int]]]:
+        """Returns each copy's layer and, if that is within a range of layers, its slot in their part of the vector."""
+        offset = next((slot.start for slot in self._slots(first, last)), 0)
+        return [
+            [
+                (layer, slot.start - offset, slot.end - offset) if first <= layer < last else (layer, 0, 0)
+                for layer, slot in copies
+            ]
+            for copies in self._ties
+        ]
+
+    def run_hooks(self, vector: Floats, scale: float) -> list[Tensor]:
+        """Runs the parameter hooks on the whole gradient, and returns the slots that they have changed."""
         for slot in self._hooked:
             if (gradient := slot.decode(vector[slot.start : slot.end].copy(), scale)) is not None:
                 for hook in list(hooks(slot.parameter).values()):
                     gradient = gradient if (result := hook(gradient)) is None else result
                 vector[slot.start : slot.start + slot.elements] = gradient.float().cpu().numpy().ravel() / scale
-        return [torch.from_numpy(vector[first.start : first.end]) for first, *_ in self._completed_by_leader]
+        return [torch.from_numpy(vector[slot.start : slot.end]) for slot in self._hooked]
 
-    def norm(self, vector: Floats) -> float:
-        """Returns the Euclidean norm of the gradient, without the counts."""
-        slots = self._slots(0, len(self._layers))
-        parts = (torch.from_numpy(vector[slot.start : slot.start + slot.elements]) for slot in slots)
-        return float(sum(float(torch.linalg.vector_norm(part, dtype=torch.float64)) ** 2 for part in parts) ** 0.5)
+    def squared_norms(self, first: int, last: int, part: Floats) -> dict[int, float]:
+        """Returns the squared gradient norm of each parameter in a range of layers, by slot. A tied one counts once."""
+        slots, norms = self._slots(first, last), {}
+        for slot in slots:
+            if slot.start not in self._originals:
+                values = torch.from_numpy(part[slot.start - slots[0].start :][: slot.elements])
+                norms[slot.start] = float(torch.linalg.vector_norm(values, dtype=torch.float64)) ** 2
+        return norms
 
-    def assign(self, first: int, last: int, part: Floats, tied: list[Tensor], scale: float) -> None:
-        """Sets the gradients of a range of layers from their `part` of the vector and the result of `finish`."""
-        shared = {
-            slot.start: total for slots, total in zip(self._completed_by_leader, tied, strict=True) for slot in slots
-        }
+    def assign(self, first: int, last: int, part: Floats, hooked: list[Tensor], scale: float) -> None:
+        """Sets the gradients of a range of layers from their `part` of the vector and the result of `run_hooks`."""
+        replaced = {slot.start: contents for slot, contents in zip(self._hooked, hooked, strict=True)}
         for slot in self._slots(first, last):
             contents, part = part[: slot.end - slot.start], part[slot.end - slot.start :]
-            if slot.start in shared:
-                contents[:] = shared[slot.start].numpy()
+            if (replacement := replaced.get(self._originals.get(slot.start, slot.start))) is not None:
+                contents[:] = replacement.numpy()
             slot.parameter.grad = slot.decode(contents, scale)
 
     def _slots(self, first: int, last: int) -> list[Slot]:

@@ -3,6 +3,7 @@
 import random
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
+from copy import copy
 from hashlib import blake2b
 from typing import Any
 
@@ -14,7 +15,7 @@ from torch.utils.checkpoint import checkpoint
 from torch.utils.data import TensorDataset, default_collate
 
 from .buffers import Snapshot, overwrite
-from .codec import describe
+from .codec import checksum, describe
 from .nested import call, differentiable, map_tensors, tensors
 from .placeholders import is_placeholder
 from .ties import Ties, trainable
@@ -23,6 +24,8 @@ from .ties import Ties, trainable
 DATA_STREAM = -1
 #: The sentinel lane index that selects the random stream for the optimizer in `Model.reseed`.
 OPTIMIZER_STREAM = -1
+#: The size above which the startup checks avoid copies of a parameter and its gradient.
+_MAX_SMALL_ELEMENTS = 1 << 16
 
 
 class Model:
@@ -41,7 +44,9 @@ class Model:
         seed: int,
         collate: Callable[[list[Any]], Any] | None = None,
         objective: nn.Module | None = None,
+        is_distributed: bool = False,
     ) -> None:
+        self.is_distributed = is_distributed
         self.layers, self.collate, self.objective = list(layers), collate, objective
         if not self.layers:
             raise ValueError("layers is empty")
@@ -209,17 +214,42 @@ class Model:
                     module.training = is_training
 
     @contextmanager
-    def dry_run(self) -> Iterator[dict[nn.Parameter, Tensor]]:
-        """Allows passes that leave the model unchanged, and yields a copy of each parameter.
+    def without_large_gradients(self) -> Iterator["Model"]:
+        """Yields this model with its large parameters frozen. The others' gradients still depend on every layer."""
+        with self.ties.restored():
+            by_size = sorted(trainable(nn.ModuleList(self.layers)), key=Tensor.numel)
+            frozen = [parameter for parameter in by_size[1:] if parameter.numel() > _MAX_SMALL_ELEMENTS]
+            for parameter in frozen:
+                parameter.requires_grad_(False)
+            reduced = copy(self)
+            reduced.layers = list(self.layers)
+            reduced.ties = Ties(reduced.layers)
+            reduced.parameters = [trainable(layer) for layer in reduced.layers]
+            try:
+                yield reduced
+            finally:
+                reduced.ties.restore()
+                for parameter in frozen:
+                    parameter.requires_grad_(True)
 
-        On exit, restores the parameters, the buffers and boolean attributes such as `initialized`.
+    @contextmanager
+    def dry_run(self, *, changes_weights: bool = False) -> Iterator[dict[nn.Parameter, Tensor]]:
+        """Allows passes that leave the model unchanged, and yields a copy of each parameter that may change.
+
+        On exit, restores those parameters, the buffers and boolean attributes such as `initialized`. In a distributed
+        run, a forward pass must not change parameters, so large ones are only checked, unless they are trainable and
+        the caller `changes_weights`.
         """
-        saved = {
-            parameter: parameter.detach().to("cpu", copy=True)
-            for layer in self.layers
-            for parameter in layer.parameters()
-            if not is_placeholder(parameter)
-        }
+        saved, checksums = {}, {}
+        for index, layer in enumerate(self.layers):
+            for name, parameter in layer.named_parameters():
+                if is_placeholder(parameter):
+                    continue
+                is_large = parameter.layout == torch.strided and parameter.numel() > _MAX_SMALL_ELEMENTS
+                if self.is_distributed and is_large and not (changes_weights and parameter.requires_grad):
+                    checksums[index, name] = parameter, checksum(parameter)
+                else:
+                    saved[parameter] = parameter.detach().to("cpu", copy=True)
         snapshots = [Snapshot(module) for module in [*self.layers, self.loss] if isinstance(module, nn.Module)]
         flags = {
             (module, name): value
@@ -240,3 +270,9 @@ class Model:
                     vars(module)[name] = flag
             for snapshot in snapshots:
                 snapshot.rewind()
+        for (index, name), (parameter, expected) in checksums.items():
+            if checksum(parameter) != expected:
+                raise ValueError(
+                    f"{self.label(index)} modifies its parameter {name} in the forward pass, so workers would diverge; "
+                    "constrain the layer's output instead"
+                )

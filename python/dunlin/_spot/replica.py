@@ -24,8 +24,13 @@ from .placeholders import placeholder
 from .step_loss import LaneResult, LossPolicy, StepLoss
 from .weight_files import WeightFiles
 
+#: The relative difference allowed between the learning rates on two hosts, whose math libraries may differ.
+_RATE_TOLERANCE = 1e-6
+
 #: A micro-batch's step, lane (its index within the step), sample indices, and share of the step's samples.
 MicroBatch = tuple[int, int, NDArray[np.uint32], float]
+#: The values of some buffers, by layer and name.
+Buffers = dict[int, dict[str, Tensor]]
 
 
 @dataclass
@@ -36,7 +41,7 @@ class _InFlight:
     recomputed: set[int] = field(default_factory=set)
     output: Any = None
     snapshots: list[buffers.Snapshot] = field(default_factory=list)
-    changed_buffers: dict[int, dict[str, Tensor]] = field(default_factory=dict)
+    changed_buffers: Buffers = field(default_factory=dict)
     loss: LaneResult | None = None
 
 
@@ -53,10 +58,11 @@ class Replica:
         policy: LossPolicy | None = None,
         fingerprint: Fingerprint | None = None,
         after_step: Callable[[int, float], None] | None = None,
+        has_copy: bool = True,
     ) -> None:
         self._model, self._schedule, self._clip, self._fingerprint = model, schedule, clip, fingerprint
         self._loss = StepLoss(model, policy or LossPolicy())
-        self._layout, self._checksums = GradientLayout(model), Checksums(model, exact)
+        self._layout, self._checksums = GradientLayout(model), Checksums(model, exact, has_copy)
         self._after_step = after_step
         self._files = WeightFiles(model.roots)
         self._optimizers: dict[int, Optimizer] = {}
@@ -64,7 +70,9 @@ class Replica:
         self._report: list[Any] = []
         # The results of `review`, for `prepare_update` and `apply`.
         self._scale, self._step_loss = 1.0, 0.0
-        self._new_buffers: dict[int, dict[str, Tensor]] = {}
+        self._changed_buffers: list[tuple[float, Buffers]] = []
+        #: The layer and name of each buffer that has ever changed in a forward pass of this process.
+        self._active_buffers: set[tuple[int, str]] = set()
 
     def begin_step(self, correction: Bytes) -> None:
         """Starts an attempt at a step."""
@@ -98,6 +106,7 @@ class Replica:
         for index, snapshot in enumerate(in_flight.snapshots, first):
             if changed := snapshot.rewind():
                 in_flight.changed_buffers[index] = changed
+                self._active_buffers.update((index, name) for name in changed)
         return result
 
     def backward(
@@ -130,7 +139,7 @@ class Replica:
 
     def review(self, reports: list[Bytes]) -> Bytes | float:
         """Returns the scale that normalizes the step's loss, or the correction with which to repeat the step."""
-        lanes: dict[int, tuple[float, dict[int, dict[str, Tensor]]]] = {}
+        lanes: dict[int, tuple[float, Buffers]] = {}
         losses, total = [], 0.0
         for lane, share, changed, loss, value in sorted(map(unpack, reports), key=lambda report: report[0]):
             total += share * value
@@ -140,23 +149,66 @@ class Replica:
         outcome = self._loss.review(losses)
         if isinstance(outcome, dict):
             return pack(outcome)
-        self._scale, self._step_loss, self._new_buffers = outcome, outcome * total, {}
-        for index in sorted({index for _, changed in lanes.values() for index in changed}):
-            results = [(share, changed.get(index, {})) for share, changed in lanes.values()]
-            self._new_buffers[index] = buffers.average(self._model.layers[index], results)
+        self._scale, self._step_loss, self._changed_buffers = outcome, outcome * total, list(lanes.values())
         return outcome
 
+    def tied_parameters(self, first: int, last: int) -> list[list[tuple[int, int, int]]]:
+        """Returns the copies of each tied parameter, whose gradients the pipeline sums."""
+        return self._layout.tied_parameters(first, last)
+
     def prepare_update(self, _step: int, gradient: Floats) -> Bytes:
-        """Returns what every stage needs for its update: the scale, tied or hooked gradients, and new buffers."""
-        tied, scale = self._layout.finish(gradient, self._scale), self._scale
+        """Returns what every stage needs for its update: the scale, hooked gradients and new buffers."""
+        hooked = self._layout.run_hooks(gradient, self._scale)
+        return self._shared_update(self._squared_norms(0, len(self._model), gradient), hooked)
+
+    def summarize(self, step: int, first: int, last: int, gradient: Floats) -> Bytes:
+        """Returns what a leader without a copy of the model needs to know about a range of layers."""
+        current = [
+            (index, name, self._model.layers[index].get_buffer(name).detach())
+            for index, name in sorted(self._active_buffers)
+            if first <= index < last
+        ]
+        rates = {index: self._learning_rates(index, step) for index in range(first, last)}
+        return pack([self._squared_norms(first, last, gradient), current, rates])
+
+    def prepare_update_from_summaries(self, step: int, summaries: list[Bytes]) -> Bytes:
+        """Like `prepare_update`, but on a leader without a copy of the model."""
+        squared_norms = {}
+        for norms, current, rates in map(unpack, summaries):
+            squared_norms.update(norms)
+            for index, name, value in current:
+                buffers.overwrite(self._model.layers[index].get_buffer(name), value)
+            for index, found in rates.items():
+                if not np.allclose(found, expected := self._learning_rates(index, step), rtol=_RATE_TOLERANCE, atol=0):
+                    raise ValueError(
+                        f"in step {step}, a worker has the learning rates {found} and the leader {expected}; "
+                        "use the same schedule on every host"
+                    )
+        return self._shared_update(squared_norms, [])
+
+    def _squared_norms(self, first: int, last: int, gradient: Floats) -> dict[int, float]:
+        return {} if self._clip is None else self._layout.squared_norms(first, last, gradient)
+
+    def _learning_rates(self, index: int, step: int) -> list[float]:
+        if self._schedule is None or not self._model.parameters[index]:
+            return []
+        self._schedule(self._optimizer(index), step)
+        return [float(group["lr"]) for group in self._optimizer(index).param_groups]
+
+    def _shared_update(self, squared_norms: dict[int, float], hooked: list[Tensor]) -> Bytes:
+        scale, new_buffers = self._scale, {}
         if self._clip is not None:
-            scale *= min(1.0, self._clip / (scale * self._layout.norm(gradient) + 1e-6))
-        return pack([float(scale), tied, self._new_buffers])
+            norm = sum(squared_norms[slot] for slot in sorted(squared_norms)) ** 0.5
+            scale *= min(1.0, self._clip / (scale * norm + 1e-6))
+        for index in sorted({index for _, changed in self._changed_buffers for index in changed}):
+            results = [(share, changed.get(index, {})) for share, changed in self._changed_buffers]
+            new_buffers[index] = buffers.average(self._model.layers[index], results)
+        return pack([float(scale), hooked, new_buffers])
 
     def assign(self, first: int, last: int, gradient: Floats, shared_update: Bytes) -> None:
         """Sets gradients and buffers to their values after a forward and backward pass over the global batch."""
-        scale, tied, new_buffers = unpack(shared_update)
-        self._layout.assign(first, last, gradient, tied, scale)
+        scale, hooked, new_buffers = unpack(shared_update)
+        self._layout.assign(first, last, gradient, hooked, scale)
         for index in range(first, last):
             for name, value in new_buffers.get(index, {}).items():
                 buffers.overwrite(self._model.layers[index].get_buffer(name), value)
@@ -190,12 +242,22 @@ class Replica:
         }
         return np.frombuffer(_torch_state.dumps(state), np.uint8)
 
-    def restore(self, index: int, encoded: Bytes) -> None:
+    def restore(self, index: int, encoded: Bytes | bytes) -> None:
         """Loads the result of `state`."""
+        if (state := self.restore_weights(index, encoded)) is not None:
+            optimizer = self._optimizer(index)
+            # A resumed run uses the hyperparameters of the current script.
+            settings = [{name: group[name] for name in group if name != "params"} for group in optimizer.param_groups]
+            optimizer.load_state_dict(state)
+            for group, current in zip(optimizer.param_groups, settings, strict=True):
+                group.update(current)
+
+    def restore_weights(self, index: int, encoded: Bytes | bytes) -> Any:
+        """Loads the parameters and buffers from the result of `state`, and returns the optimizer's state."""
         layer = self._model.layers[index]
         local = dict([*layer.named_parameters(), *layer.named_buffers()])
         device = next((tensor.device for tensor in local.values()), self._model.device)
-        state = _torch_state.loads(encoded.tobytes(), str(device))
+        state = _torch_state.loads(bytes(encoded), str(device))
         for parameter in layer.parameters():
             self._files.forget(parameter)
         for name, reference in state.get("stored", {}).items():
@@ -216,13 +278,7 @@ class Replica:
             tensor.data = saved[name]
         self._model.mutable_buffers[index] = state["running"]
         self._optimizers.pop(index, None)
-        if state["optimizer"] is not None:
-            optimizer = self._optimizer(index)
-            # A resumed run uses the hyperparameters of the current script.
-            settings = [{name: group[name] for name in group if name != "params"} for group in optimizer.param_groups]
-            optimizer.load_state_dict(state["optimizer"])
-            for group, current in zip(optimizer.param_groups, settings, strict=True):
-                group.update(current)
+        return state["optimizer"]
 
     def retain_layers(self, first: int, last: int) -> None:
         """Frees the memory of all layers outside a range."""

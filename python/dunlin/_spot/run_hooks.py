@@ -39,7 +39,8 @@ class RunHooks:
 
     def __init__(self, is_worker: bool, verbose: bool) -> None:
         self._is_worker, self._verbose = is_worker, verbose
-        self.losses: list[float] = []
+        #: The loss of each step that this process has committed, unless it was rolled back.
+        self.losses: dict[int, float] = {}
         self.has_resigned = self.has_stopped_early = False
         self._has_started = False
         self._is_leader_elected = "DUNLIN_SPOT_ELECTED" in os.environ
@@ -98,6 +99,8 @@ class RunHooks:
         if event["event"] == "step":
             # A new leader first records the steps that its predecessor left out of the ledger.
             return self._on_step(event) if self._has_started else None
+        if event["event"] in ("layout", "ended"):
+            self.losses = {step: loss for step, loss in self.losses.items() if step < event["step"]}
         text = _format_event(event)
         if text is None:
             return None
@@ -116,7 +119,7 @@ class RunHooks:
         """Records the loss, and prints progress periodically."""
         if not self.losses:  # exclude the wait for the first workers from the throughput
             self._last_progress = time.monotonic() - event["seconds"]
-        self.losses.append(event["loss"])
+        self.losses[event["step"]] = event["loss"]
         self._samples += event["samples"]
         now, step, total = time.monotonic(), event["step"] + 1, self.total_steps
         if now - self._last_progress >= _PROGRESS_SECONDS or step == total:

@@ -3,6 +3,7 @@
 import inspect
 import warnings
 from collections.abc import Iterable
+from contextlib import nullcontext
 from typing import NamedTuple
 
 from torch import nn
@@ -33,9 +34,10 @@ def prepare(
     stages: int | None,
     exact: bool,
     strict: bool,
-    is_distributed: bool,
+    has_copy: bool,
 ) -> Plan:
     """Profiles the model. Raises `ValueError` if it would not train as it does in plain PyTorch."""
+    is_distributed = model.is_distributed
     _check_optimizers(model)
     dependencies = find_dependencies(model, micro_batch)
     if dependencies.mutation and is_distributed:
@@ -54,7 +56,8 @@ def prepare(
         _report(dependencies.external_state, strict)
     profiles, width = profile(model, micro_batch, exact, is_distributed)
     container = container if model.objective is None else model.objective
-    findings = verify(model, container, micro_batch, lanes, exact, sum(cost.activation_mib for cost in profiles))
+    with nullcontext(model) if has_copy else model.without_large_gradients() as compared:
+        findings = verify(compared, container, micro_batch, lanes, exact, sum(cost.activation_mib for cost in profiles))
     for difference in findings.differences:
         _report(difference, strict)
     if findings.skip_reasons:

@@ -246,10 +246,10 @@ def _compare_splits(model: Model, splits: list[list[int]], batch: int, exact: bo
 
 def _plain_step(model: Model, samples: int, layers: list[nn.Module] | None = None, jitter: float = 0) -> _Step:
     """Runs plain PyTorch. With `jitter`, each weight first changes by up to that fraction, as if by rounding."""
-    with model.dry_run(), model.ties.restored():
+    with model.dry_run(changes_weights=bool(jitter)) as saved, model.ties.restored():
         generator = torch.Generator().manual_seed(0)
         for parameter in nn.ModuleList(model.layers).parameters() if jitter else []:
-            if parameter.is_floating_point():
+            if parameter.is_floating_point() and parameter in saved:
                 # Use `randint`, because `comparison_mode` replaces continuous random values with a constant.
                 signs = torch.randint(-1, 2, parameter.shape, generator=generator).to(parameter)
                 parameter.data.mul_(1 + jitter * signs)
@@ -281,6 +281,10 @@ def _pipeline_step(model: Model, sizes: list[int], policy: LossPolicy) -> _Step:
                 gradient += np.concatenate(replica.backward((0, lane, share), 0, len(model), None)[1])
                 reports.append(replica.lane_report())
             outcome = replica.review(reports)
+        for copies in replica.tied_parameters(0, len(model)):
+            total = sum(gradient[start:end] for _, start, end in copies)
+            for _, start, end in copies:
+                gradient[start:end] = total
         replica.assign(0, len(model), gradient, replica.prepare_update(0, gradient))
         return _Step(loss * outcome, _gradients(model), _buffers(model))
 
@@ -360,7 +364,7 @@ def _compare_updates(model: Model, step: _Step) -> list[str]:
 
     def update(is_per_layer: bool, seed: int = 0) -> list[list[Tensor]]:
         with (
-            model.dry_run() as saved,
+            model.dry_run(changes_weights=True) as saved,
             nullcontext() if is_per_layer else model.ties.restored(),
             ComparisonMode().active(),
         ):

@@ -109,6 +109,12 @@ impl Leader {
                 for member in self.members.values_mut() {
                     member.layers = if is_up_to_date(member) { layers(member) } else { BTreeSet::new() };
                 }
+                // Without a copy, the replica's layers are those of the checkpoint, and are tracked as such.
+                if let Some(replica) =
+                    self.members.get_mut(FULL_REPLICA).filter(|_| self.checkpoints.is_some())
+                {
+                    replica.layers.clear();
+                }
                 return self.record_missing_steps();
             }
         }

@@ -1,7 +1,6 @@
 //! Determines which lanes (micro-batches) of an aborted step can be *salvaged*. A lane need not be recomputed
 //! if, for every stage, a surviving worker still holds its gradient.
 
-use crate::protocol::SalvagedLanes;
 use std::collections::BTreeSet;
 
 /// The lanes whose gradients survived a failure. Each entry holds one worker's stage and its finished lanes.
@@ -13,7 +12,7 @@ impl Salvage {
         self.0.push((stage, lanes));
     }
 
-    fn lanes_of_stage(&self, stage: u32) -> BTreeSet<u32> {
+    pub(super) fn lanes_of_stage(&self, stage: u32) -> BTreeSet<u32> {
         self.0
             .iter()
             .filter(|(held_stage, _)| *held_stage == stage)
@@ -34,16 +33,5 @@ impl Salvage {
     pub(super) fn holders(&self, stages: u32) -> u32 {
         let salvaged = self.lanes(stages);
         self.0.iter().filter(|(_, lanes)| lanes.iter().any(|lane| salvaged.contains(lane))).count() as u32
-    }
-
-    /// Returns the salvaged lanes to send to each of the `stages` stages.
-    pub(super) fn by_stage(&self, stages: u32) -> Vec<SalvagedLanes> {
-        let in_all_stages = Vec::from_iter(self.lanes(stages));
-        (0..stages)
-            .map(|stage| SalvagedLanes {
-                in_all_stages: in_all_stages.clone(),
-                in_this_stage: Vec::from_iter(self.lanes_of_stage(stage)),
-            })
-            .collect()
     }
 }

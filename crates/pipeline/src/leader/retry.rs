@@ -30,6 +30,14 @@ pub(super) struct Retries {
     is_exhausted: bool,
 }
 
+impl Retries {
+    /// Forgets the failures after a commit. If the step `is_repeated` after a rollback, the run has yet to pass
+    /// the step that hung.
+    pub(super) fn reset(&mut self, is_repeated: bool) {
+        *self = Retries { hang: self.hang.take().filter(|_| is_repeated), ..Retries::default() };
+    }
+}
+
 /// A worker's last report that its user code makes no progress.
 pub(super) struct Stall {
     stack: String,
@@ -46,7 +54,7 @@ impl Leader {
         self.retries.is_exhausted
     }
 
-    fn host_of(&self, id: u64) -> String {
+    pub(super) fn host_of(&self, id: u64) -> String {
         self.members.get(id).map(|member| member.machine.host.clone()).unwrap_or_default()
     }
 

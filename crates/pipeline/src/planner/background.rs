@@ -80,6 +80,11 @@ impl BackgroundPlanner {
         policy
     }
 
+    /// Makes the planner price rollbacks to checkpoints that are `interval_s` seconds apart.
+    pub(crate) fn expect_rollbacks(&mut self, interval_s: f64) {
+        self.record(super::rollback::announcement(interval_s));
+    }
+
     /// Returns whether a background result is pending.
     #[cfg(test)]
     pub(super) fn is_planning(&self) -> bool {

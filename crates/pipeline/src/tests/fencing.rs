@@ -49,7 +49,7 @@ fn a_worker_obeys_only_its_latest_leader() {
 fn a_worker_of_a_later_term_deposes_the_leader() {
     let (mut simulation, mut stream) = (Simulation::with_layout(0, 2, 1), stream(0, "terms", &[]));
     let (mut old, mut old_replica) =
-        start_leader(&spec(), (0, None), Some(2), &simulation.checkpoint, Default::default());
+        start_leader(&spec(), (0, None), Some(2), (&simulation.checkpoint, None), Default::default());
     simulation.fail_leader();
     simulation.run_until(&mut stream, |simulation| simulation.node.leader.steps() == 3);
     let (worker, _) = simulation.workers.get_mut("w1").unwrap();

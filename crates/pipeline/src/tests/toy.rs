@@ -1,7 +1,7 @@
 //! A minimal model whose exact result depends on the order of operations. Each layer multiplies elementwise
 //! by its weights.
 
-use crate::model::{ForwardOutput, Gradient, LayeredModel, MicroBatch, Review};
+use crate::model::{ForwardOutput, Gradient, LayeredModel, MicroBatch, Review, TiedCopies};
 use dunlin_comm::{Buffer, Error, Result};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -9,6 +9,8 @@ use std::sync::Arc;
 
 pub(super) const LAYERS: u32 = 7;
 const WIDTH: usize = 5;
+/// The layers whose gradients are summed, as if they shared their weights.
+const TIED_LAYERS: [u32; 3] = [0, 3, 6];
 
 pub(super) struct ToyModel {
     /// The weights and momentum of each layer.
@@ -28,6 +30,8 @@ pub(super) struct ToyModel {
     pub(super) fails_at: Option<(u64, u32)>,
     /// The number of the backward pass that fails after it has written part of its gradient.
     pub(super) failing_backward_pass: Option<usize>,
+    /// On a leader without a copy, the first checksum of each stage in this step.
+    pub(super) first_checksums: Option<BTreeMap<u8, Vec<u8>>>,
 }
 
 impl ToyModel {
@@ -46,6 +50,7 @@ impl ToyModel {
             diverges_at: None,
             fails_at: None,
             failing_backward_pass: None,
+            first_checksums: None,
         }
     }
 
@@ -124,10 +129,28 @@ impl LayeredModel for ToyModel {
         Ok((layers.start > 0).then(|| Buffer::from(&values[..])))
     }
 
-    fn settle(&mut self, _: u64, gradient: &[f32]) -> Result<Buffer> {
+    fn settle(&mut self, step: u64, gradient: &[f32]) -> Result<Buffer> {
         assert_eq!(gradient.len(), LAYERS as usize * WIDTH);
-        let norm = gradient.iter().map(|value| value * value).sum::<f32>().sqrt();
-        Ok(Buffer::from(&[1.0 / norm.max(1.0)][..]))
+        let summary = self.summarize(step, 0..LAYERS, gradient)?;
+        self.settle_summaries(step, &[summary.bytes()])
+    }
+
+    fn tied_parameters(&mut self, layers: Range<u32>) -> Result<Vec<TiedCopies>> {
+        let start = |layer: u32| layer.saturating_sub(layers.start) as usize * WIDTH;
+        Ok(vec![TIED_LAYERS.map(|layer| (layer, start(layer)..start(layer) + WIDTH)).into()])
+    }
+
+    fn summarize(&mut self, _: u64, layers: Range<u32>, gradient: &[f32]) -> Result<Buffer> {
+        let squared_norms = gradient.chunks(WIDTH).map(|part| part.iter().map(|value| value * value).sum());
+        let by_layer: Vec<(u32, f32)> = layers.zip(squared_norms).collect();
+        Ok(Buffer::from(&postcard::to_stdvec(&by_layer).unwrap()[..]))
+    }
+
+    fn settle_summaries(&mut self, _: u64, summaries: &[&[u8]]) -> Result<Buffer> {
+        let decode = |summary: &&[u8]| postcard::from_bytes::<Vec<(u32, f32)>>(summary).unwrap();
+        let by_layer: BTreeMap<u32, f32> = summaries.iter().flat_map(decode).collect();
+        assert_eq!(by_layer.len(), LAYERS as usize);
+        Ok(Buffer::from(&[1.0 / by_layer.values().sum::<f32>().sqrt().max(1.0)][..]))
     }
 
     fn apply(
@@ -158,6 +181,7 @@ impl LayeredModel for ToyModel {
     }
 
     fn begin_step(&mut self, correction: &Buffer) -> Result<()> {
+        self.first_checksums.iter_mut().for_each(BTreeMap::clear);
         self.correction = correction.bytes().first().map(|lanes| f32::from(*lanes) / 4.0);
         Ok(())
     }
@@ -184,7 +208,11 @@ impl LayeredModel for ToyModel {
     }
 
     fn compare_checksum(&mut self, checksum: &[u8]) -> Result<Option<String>> {
-        Ok((self.state(checksum[0].into())?.bytes() != &checksum[1..]).then(|| "it diverged".into()))
+        let expected = match &mut self.first_checksums {
+            Some(first) => first.entry(checksum[0]).or_insert(checksum[1..].into()).clone(),
+            None => self.state(checksum[0].into())?.bytes().into(),
+        };
+        Ok((expected != checksum[1..]).then(|| "it diverged".into()))
     }
 
     fn keep(&mut self, layers: Range<u32>) {

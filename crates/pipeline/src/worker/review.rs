@@ -10,18 +10,28 @@ use dunlin_comm::{Buffer, Error, Result};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// The body of [`PipelineMessage::Report`]: a [`LayeredModel::checksum`], and one
-/// [`LayeredModel::lane_report`] for each lane.
-type Report<'a> = (&'a [u8], Vec<&'a [u8]>);
+/// The body of [`PipelineMessage::Report`]: a [`LayeredModel::checksum`], one
+/// [`LayeredModel::lane_report`] for each lane, and the result of [`LayeredModel::summarize`] if it is needed.
+type Report<'a> = (&'a [u8], Vec<&'a [u8]>, &'a [u8]);
 
 impl Worker {
-    /// Sends this worker's report for the current step to the full-model replica.
-    pub(super) fn send_report(&mut self, model: &mut dyn LayeredModel) -> Result<()> {
+    /// Sends this worker's report on `step` and its complete `gradient` to the full-model replica.
+    pub(super) fn send_report(
+        &mut self,
+        model: &mut dyn LayeredModel,
+        step: u64,
+        gradient: &Buffer,
+    ) -> Result<()> {
         let Some(role) = &self.role else { return Ok(()) };
         let full_replica = role.full_replica.clone();
         let checksum =
             if full_replica == self.name { Buffer::new() } else { model.checksum(role.layers.clone())? };
-        let report: Report = (checksum.bytes(), self.accumulator.reports.iter().map(Buffer::bytes).collect());
+        let summary = match role.leader_has_copy {
+            true => Buffer::new(),
+            false => model.summarize(step, role.layers.clone(), as_floats(gradient))?,
+        };
+        let lanes = self.accumulator.reports.iter().map(Buffer::bytes).collect();
+        let report: Report = (checksum.bytes(), lanes, summary.bytes());
         let body = postcard::to_stdvec(&report)
             .map_err(|error| Error::Body(format!("encoding a step report: {error}")))?;
         self.send(
@@ -34,17 +44,18 @@ impl Worker {
 }
 
 /// Returns the verdict on a step and the body of [`PipelineMessage::StepDone`], given the `reports` by worker
-/// name.
+/// name. A leader without a copy of the model has no `gradient`.
 pub(super) fn review(
     model: &mut dyn LayeredModel,
     step: u64,
-    gradient: &Buffer,
+    gradient: Option<&Buffer>,
     reports: &BTreeMap<String, Arc<Buffer>>,
 ) -> Result<(Verdict, Buffer)> {
-    let mut lanes = Vec::new();
+    let (mut lanes, mut summaries) = (Vec::new(), Vec::new());
     for (worker, body) in reports {
         let mismatch = match postcard::from_bytes::<Report>(body.bytes()) {
-            Ok((checksum, lane_reports)) => {
+            Ok((checksum, lane_reports, summary)) => {
+                summaries.push(summary);
                 lanes.extend(lane_reports);
                 if checksum.is_empty() { None } else { model.compare_checksum(checksum)? }
             }
@@ -56,7 +67,11 @@ pub(super) fn review(
     }
     Ok(match model.review(&lanes)? {
         Review::Accept(loss_scale) => {
-            (Verdict::Accept { loss_scale }, model.settle(step, as_floats(gradient))?)
+            let global_values = match gradient {
+                Some(gradient) => model.settle(step, as_floats(gradient))?,
+                None => model.settle_summaries(step, &summaries)?,
+            };
+            (Verdict::Accept { loss_scale }, global_values)
         }
         Review::Repeat(correction) => (Verdict::Repeat, correction),
     })

@@ -3,9 +3,10 @@
 
 use super::accumulator::{Accumulator, GradientSums, merge_sums};
 use super::review::review;
+use super::ties::{ReceivedCopies, sum_tied_gradients};
 use super::{Worker, as_floats};
-use crate::model::{ForwardOutput, Gradient, LayeredModel, MicroBatch, split_range};
-use crate::protocol::{PipelineMessage, SalvagedLanes};
+use crate::model::{ForwardOutput, Gradient, LayeredModel, MicroBatch, TiedCopies, split_range};
+use crate::protocol::{Envelope, PipelineMessage};
 use dunlin_comm::collective::Node;
 use dunlin_comm::{Buffer, Error, Result};
 use std::collections::BTreeMap;
@@ -21,7 +22,7 @@ pub(super) struct StepState {
     forward_count: usize,
     /// Number of lanes whose backward pass has run.
     backward_count: usize,
-    /// See [`SalvagedLanes::in_this_stage`].
+    /// See [`PipelineMessage::StartStep`].
     already_accumulated: Vec<u32>,
     pub(super) inputs: BTreeMap<u32, Arc<Buffer>>,
     pub(super) output_gradients: BTreeMap<u32, Arc<Buffer>>,
@@ -29,6 +30,11 @@ pub(super) struct StepState {
     pub(super) partial_sums: BTreeMap<u32, (Vec<Node>, Arc<Buffer>)>,
     /// Gradient shards summed over all lanes, by stage and shard.
     pub(super) reduced_shards: BTreeMap<(u32, u32), Arc<Buffer>>,
+    /// The gradient over all lanes and the tied parameters, while the gradients of other copies are missing.
+    awaiting_ties: Option<(Arc<Buffer>, Vec<TiedCopies>)>,
+    pub(super) tied_gradients: ReceivedCopies,
+    /// The complete gradient, until the leader has been notified.
+    gradient: Option<Arc<Buffer>>,
     /// On the full-model replica, the step reports by worker name.
     pub(super) reports: BTreeMap<String, Arc<Buffer>>,
 }
@@ -38,11 +44,12 @@ impl Worker {
     pub(super) fn start_step(
         &mut self,
         model: &mut dyn LayeredModel,
-        (step, salvaged): (u64, SalvagedLanes),
+        step: u64,
+        (lanes, already_accumulated): (Vec<u32>, Vec<u32>),
         global_values: &Arc<Buffer>,
     ) -> Result<()> {
         self.advance_to(model, step, global_values)?;
-        let (Some(role), Some(micro_batches)) = (&self.role, &self.micro_batches) else { return Ok(()) };
+        let Some(role) = &self.role else { return Ok(()) };
         if !role.layers.clone().all(|layer| self.layers.contains(&layer)) {
             let text = format!(
                 "step {step} requires layers {:?}, but this worker is missing some of them",
@@ -59,19 +66,7 @@ impl Worker {
         let correction = std::mem::take(&mut self.correction);
         self.accumulator.is_corrected = !correction.is_empty();
         model.begin_step(&correction)?;
-        let remaining: Vec<u32> = (0..micro_batches.spec.lane_count(step))
-            .filter(|lane| salvaged.in_all_stages.binary_search(lane).is_err())
-            .collect();
-        let assigned = role
-            .pipeline
-            .map(|pipeline| split_range(remaining.len(), pipeline as usize, role.pipelines as usize));
-        let lanes = remaining[assigned.unwrap_or_default()].to_vec();
-        self.current_step = Some(StepState {
-            step,
-            lanes,
-            already_accumulated: salvaged.in_this_stage,
-            ..StepState::default()
-        });
+        self.current_step = Some(StepState { step, lanes, already_accumulated, ..StepState::default() });
         self.scatter_if_finished(model)?;
         self.handle_deferred(model)
     }
@@ -190,7 +185,10 @@ impl Worker {
         if let (1, [(_, sum)]) = (role.pipelines, &self.accumulator.sums[..]) {
             return self.broadcast_shard(model, 0, concatenate([&sum[..]].into_iter()));
         }
-        let (tag, replicas) = (self.tag(), role.replicas.clone());
+        let (tag, replicas, lanes) = (self.tag(), role.replicas.clone(), current_step.lanes.len() as u32);
+        if role.stage == 0 {
+            self.send_to_leader(PipelineMessage::LanesDone { view: self.view, lanes }, Arc::default());
+        }
         for (shard, replica) in replicas.iter().enumerate() {
             let sums = &self.accumulator.sums;
             let body =
@@ -233,7 +231,7 @@ impl Worker {
         }
     }
 
-    /// Sends a fully reduced `shard` to all replicas of the stage and to the full-model replica.
+    /// Sends a fully reduced `shard` to all replicas of the stage and to the leader's copy.
     fn broadcast_shard(
         &mut self,
         model: &mut dyn LayeredModel,
@@ -242,38 +240,68 @@ impl Worker {
     ) -> Result<()> {
         let Some(role) = &self.role else { return Ok(()) };
         let header = PipelineMessage::ReducedShard { tag: self.tag(), stage: role.stage, shard };
-        let mut recipients = role.replicas.clone();
-        recipients.push(role.full_replica.clone());
-        recipients.dedup(); // When training alone, this worker is also the full-model replica.
-        for recipient in recipients {
-            self.send(model, &recipient, header.clone(), reduced_shard.clone())?;
+        let recipients = role.replicas.iter().chain(role.leader_has_copy.then_some(&role.full_replica));
+        for to in recipients.filter(|name| **name != self.name) {
+            self.outbox.push(Envelope {
+                to: to.clone(),
+                header: header.clone(),
+                body: reduced_shard.clone(),
+            });
         }
-        self.send_report(model)
+        self.send(model, &self.name.clone(), header, reduced_shard)
     }
 
-    /// Assembles the gradient once all shards have arrived, and notifies the leader.
-    pub(super) fn finish_step(&mut self, model: &mut dyn LayeredModel) -> Result<()> {
+    /// Assembles the gradient once all shards have arrived.
+    pub(super) fn assemble_gradient(&mut self, model: &mut dyn LayeredModel) -> Result<()> {
         let (Some(current_step), Some(role)) = (&mut self.current_step, &self.role) else { return Ok(()) };
         let stages = if role.pipeline.is_some() { 1 } else { role.stages };
-        let (senders, is_full_replica) = ((stages * role.pipelines) as usize, role.full_replica == self.name);
-        if current_step.reduced_shards.len() < senders
-            || (is_full_replica && current_step.reports.len() < senders)
+        if current_step.reduced_shards.len() < (stages * role.pipelines) as usize {
+            return Ok(());
+        }
+        let mut shards: Vec<_> = std::mem::take(&mut current_step.reduced_shards).into_values().collect();
+        let gradient = match shards.len() {
+            1 => shards.remove(0),
+            _ => concatenate(shards.iter().map(|shard| as_floats(shard))),
+        };
+        drop(shards);
+        let ties = model.tied_parameters(role.layers.clone())?;
+        self.send_tied_gradients(&ties, &gradient)?;
+        self.with_step(|current_step| current_step.awaiting_ties = Some((gradient, ties)));
+        self.complete_gradient(model)
+    }
+
+    /// Sums the gradients of tied parameters once all have arrived, and reports the step for review.
+    pub(super) fn complete_gradient(&mut self, model: &mut dyn LayeredModel) -> Result<()> {
+        let (Some(current_step), Some(role)) = (&mut self.current_step, &self.role) else { return Ok(()) };
+        let Some((gradient, ties)) = &mut current_step.awaiting_ties else { return Ok(()) };
+        if !sum_tied_gradients(ties, &role.layers, gradient, &current_step.tied_gradients)? {
+            return Ok(());
+        }
+        let (step, gradient) = (current_step.step, gradient.clone());
+        (current_step.awaiting_ties, current_step.gradient) = (None, Some(gradient.clone()));
+        current_step.tied_gradients.clear();
+        if role.pipeline.is_some() {
+            self.send_report(model, step, &gradient)?;
+        }
+        self.finish_step(model)
+    }
+
+    /// Notifies the leader once the gradient is complete. The full-model replica first reviews the reports.
+    pub(super) fn finish_step(&mut self, model: &mut dyn LayeredModel) -> Result<()> {
+        let (Some(current_step), Some(role)) = (&mut self.current_step, &self.role) else { return Ok(()) };
+        let is_reviewer = role.full_replica == self.name;
+        if (current_step.gradient.is_none() && self.store.is_none())
+            || (is_reviewer && current_step.reports.len() < (role.stages * role.pipelines) as usize)
         {
             return Ok(());
         }
-        let mut reduced_shards: Vec<Arc<Buffer>> =
-            std::mem::take(&mut current_step.reduced_shards).into_values().collect();
-        let gradient = match reduced_shards.len() {
-            1 => reduced_shards.remove(0),
-            _ => concatenate(reduced_shards.iter().map(|reduced_shard| as_floats(reduced_shard))),
-        };
-        let reviewed =
-            is_full_replica.then(|| review(model, current_step.step, &gradient, &current_step.reports));
+        let (gradient, reports) = (current_step.gradient.take(), std::mem::take(&mut current_step.reports));
+        let reviewed = is_reviewer.then(|| review(model, current_step.step, gradient.as_deref(), &reports));
         let (verdict, body) = reviewed.transpose()?.unzip();
         let (losses, digest) = (self.accumulator.losses.clone(), self.accumulator.digest);
         let header =
             PipelineMessage::StepDone { view: self.view, step: current_step.step, losses, digest, verdict };
-        self.pending_gradient = Some(gradient);
+        self.pending_gradient = gradient;
         self.send_to_leader(header, Arc::new(body.unwrap_or_default()));
         Ok(())
     }

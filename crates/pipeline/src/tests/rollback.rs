@@ -1,0 +1,139 @@
+//! Runs whose leader keeps no copy of the model.
+
+use super::toy::{LAYERS, ToyModel};
+use super::{Checkpoint, LEADER, REPEATING, Simulation, check_random_faults, spec, train_alone};
+use crate::checkpoint::LayerStore;
+use crate::ledger::Event;
+use crate::model::{LayeredModel, TrainingSpec};
+use crate::protocol::PipelineMessage;
+use dunlin_comm::{Buffer, Error, Result};
+use dunlin_rng::stream;
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::rc::Rc;
+use std::sync::Arc;
+
+/// Checkpoints in memory, which outlive a leader.
+#[derive(Clone)]
+pub(super) struct MemoryStore {
+    pub(super) interval_s: f64,
+    contents: Rc<RefCell<Contents>>,
+}
+
+#[derive(Default)]
+struct Contents {
+    committed: BTreeMap<u64, Vec<Buffer>>,
+    staged: (u64, BTreeMap<u32, Buffer>),
+    /// The latest commit, until the simulation has seen it.
+    unseen: Option<Checkpoint>,
+    /// The step count of the checkpoints that cannot be written.
+    failing_steps: Option<u64>,
+}
+
+impl MemoryStore {
+    fn new(interval_s: f64, failing_steps: Option<u64>) -> MemoryStore {
+        let initial = (0..LAYERS).map(|layer| ToyModel::new().state(layer).unwrap()).collect();
+        let contents = Contents { committed: [(0, initial)].into(), failing_steps, ..Contents::default() };
+        MemoryStore { interval_s, contents: Rc::new(RefCell::new(contents)) }
+    }
+
+    pub(super) fn take_commit(&self) -> Option<Checkpoint> {
+        self.contents.borrow_mut().unseen.take()
+    }
+}
+
+impl LayerStore for MemoryStore {
+    fn read(&mut self, steps: u64, layer: u32) -> Result<Buffer> {
+        Ok(self.contents.borrow().committed[&steps][layer as usize].clone())
+    }
+
+    fn write(&mut self, steps: u64, layer: u32, state: &Buffer) -> Result<()> {
+        let mut contents = self.contents.borrow_mut();
+        if contents.failing_steps == Some(steps) && layer == 3 {
+            return Err(Error::Body("the disk is full".into()));
+        }
+        if contents.staged.0 != steps {
+            contents.staged = (steps, BTreeMap::new());
+        }
+        contents.staged.1.insert(layer, state.clone());
+        Ok(())
+    }
+
+    fn commit(&mut self, global_values: &Buffer) -> Result<()> {
+        let mut contents = self.contents.borrow_mut();
+        let (steps, layers) = std::mem::take(&mut contents.staged);
+        assert_eq!(layers.len(), LAYERS as usize);
+        let layers: Vec<Buffer> = layers.into_values().collect();
+        contents.committed.insert(steps, layers.clone());
+        contents.unseen = Some((steps, Arc::new(global_values.clone()), layers));
+        Ok(())
+    }
+}
+
+/// Starts a run with `workers` workers in pipelines of `stages` stages, and without periodic checkpoints.
+fn start(seed: u64, workers: usize, stages: u32) -> Simulation {
+    let store = MemoryStore::new(f64::INFINITY, None);
+    let mut simulation = Simulation::start(spec(), (seed, Some(stages)), Some(workers), Some(store));
+    (0..workers).for_each(|_| simulation.join());
+    simulation
+}
+
+#[test]
+fn random_faults_give_the_single_machine_result_bitwise() {
+    let store = |seed: u64| Some(MemoryStore::new([0.0, 1.0, 1e9][seed as usize % 3], Some(seed % 11)));
+    for spec in [spec(), TrainingSpec { data: REPEATING, ..spec() }] {
+        let rollbacks = check_random_faults(&spec, store);
+        assert!(rollbacks > 30, "{rollbacks}");
+    }
+}
+
+#[test]
+fn only_the_failure_of_a_last_replica_causes_a_rollback() {
+    let expected = train_alone().0;
+    for (seed, (pipelines, rollbacks)) in (0..40).zip([(1, 1), (2, 0)].into_iter().cycle()) {
+        let (mut simulation, mut stream) = (start(seed, 3 * pipelines, 3), stream(seed, "last", &[]));
+        simulation.run_until(&mut stream, |simulation| simulation.node.leader.steps() == 5);
+        simulation.kill("w2");
+        simulation.join();
+        simulation.run_until(&mut stream, |_| false);
+        simulation.check_digests();
+        assert_eq!(simulation.messages("lost the steps up to 5").len(), rollbacks, "seed {seed}");
+        assert!(simulation.bits() == expected, "seed {seed}");
+    }
+}
+
+#[test]
+fn a_draining_last_replica_is_saved_before_it_exits() {
+    let expected = train_alone().0;
+    for seed in 0..20 {
+        let (mut simulation, mut stream) = (start(seed, 2, 2), stream(seed, "drain", &[]));
+        simulation.run_until(&mut stream, |simulation| simulation.node.leader.steps() == 5);
+        simulation.workers.get_mut("w2").unwrap().0.drain(None);
+        simulation.flush_outbox("w2");
+        simulation.run_until(&mut stream, |simulation| !simulation.workers.contains_key("w2"));
+        simulation.join();
+        simulation.run_until(&mut stream, |_| false);
+        assert_eq!(simulation.messages("lost the steps").len(), 0, "seed {seed}");
+        assert!(simulation.bits() == expected, "seed {seed}");
+    }
+}
+
+#[test]
+fn the_leader_receives_no_gradient_and_saves_when_it_is_stopped() {
+    let (mut simulation, mut stream) = (start(0, 4, 2), stream(0, "stop", &[]));
+    simulation.run_until(&mut stream, |simulation| {
+        let to_leader =
+            simulation.links.iter().filter(|((_, to), _)| to == LEADER).flat_map(|(_, queue)| queue);
+        for (header, _) in to_leader {
+            assert!(!matches!(
+                header,
+                PipelineMessage::ReducedShard { .. } | PipelineMessage::TiedGradient { .. }
+            ));
+        }
+        simulation.node.leader.steps() == 4
+    });
+    simulation.node.leader.stop();
+    simulation.run_until(&mut stream, |_| false);
+    assert_eq!(simulation.checkpoint.0, 5);
+    assert_eq!(simulation.events.last(), Some(&Event::Ended { step: 5, reason: "interrupted".into() }));
+}

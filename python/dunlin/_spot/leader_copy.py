@@ -1,0 +1,33 @@
+"""Decides whether the leader keeps a copy of the model, which avoids rollbacks but needs the most memory."""
+
+from .._core import memory_limit
+from .gradients import hooks
+from .model import Model
+
+#: The leader's peak memory with a copy, as multiples of the size of the trainable and of the frozen weights.
+_TRAINABLE_FACTOR, _FROZEN_FACTOR = 9, 3
+#: The part of the host's memory that the leader may use by default, since workers may share the host.
+_MAX_MEMORY_FRACTION = 0.5
+
+
+def keeps_copy(model: Model, requested: bool | None, *, has_run_directory: bool, uses_model: bool) -> bool:
+    """Returns `requested`, or else whether a copy fits or is needed. `uses_model` means validation or callbacks."""
+    obstacles = {
+        "needs out=, because a failure may return the run to a checkpoint": not has_run_directory,
+        "does not support validation= or callbacks=, which use the leader's copy": uses_model,
+        "does not support hooks on parameters, which run on the leader": any(
+            hooks(parameter) for parameters in model.parameters for parameter in parameters
+        ),
+    }
+    obstacle = next((text for text, applies in obstacles.items() if applies), None)
+    if requested is None:
+        needed = sum(
+            (_TRAINABLE_FACTOR if weight.requires_grad else _FROZEN_FACTOR) * weight.numel() * weight.element_size()
+            for layer in model.layers
+            for weight in layer.parameters()
+        )
+        limit = memory_limit()
+        return obstacle is not None or limit is None or needed <= _MAX_MEMORY_FRACTION * limit
+    if obstacle and not requested:
+        raise ValueError(f"leader_copy=False {obstacle}")
+    return requested

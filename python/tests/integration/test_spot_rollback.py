@@ -1,0 +1,123 @@
+"""`spot.train` with a leader that keeps no copy of the model.
+
+usage: test_spot_rollback.py OUT STAGES STEPS [kill-STEP | other-schedule]...
+"""
+
+import os
+import signal
+import subprocess
+import sys
+from contextlib import suppress
+from pathlib import Path
+
+import pytest
+import torch
+from dunlin import spot
+from dunlin._spot import leader_copy
+from dunlin._spot.building import build_model
+from dunlin._spot.placeholders import is_placeholder
+from spot_support import classifier, launch, ledger
+from torch import nn
+from torch.utils.data import TensorDataset
+
+pytestmark = pytest.mark.filterwarnings("ignore:.*batch normalization statistics")
+
+WORDS, WIDTH, STEPS = 9000, 8, 9
+
+
+class Network(nn.Module):
+    """It has a large tied weight, buffers that change, and dropout."""
+
+    def __init__(self):
+        super().__init__()
+        self.embedding, self.head = nn.Embedding(WORDS, WIDTH), nn.Linear(WIDTH, WORDS, bias=False)
+        self.head.weight = self.embedding.weight
+        blocks = (nn.Sequential(nn.Linear(WIDTH, WIDTH), nn.BatchNorm1d(WIDTH), nn.Dropout(0.1)) for _ in range(3))
+        self.blocks = nn.Sequential(*blocks)
+
+    def forward(self, words):
+        return self.head(self.blocks(self.embedding(words)))
+
+
+def train(out, stages, steps, *faults):
+    torch.manual_seed(0)
+    model, words = Network(), torch.randint(WORDS, (48,))
+    is_worker = os.environ.get("DUNLIN_SPOT_ROLE") == "work"
+
+    def schedule(step):
+        if is_worker and f"kill-{step}" in faults:
+            with suppress(FileExistsError):
+                (out / f"killed-{step}").touch(exist_ok=False)
+                os.kill(os.getpid(), signal.SIGKILL)
+        if os.environ.get("DUNLIN_SPOT_ROLE") == "lead":
+            assert all(map(is_placeholder, model.parameters()))
+        return (2 if is_worker and step > 2 and "other-schedule" in faults else 1) / (1 + step)
+
+    settings = {"global_batch": 16, "micro_batches": 4, "clip": 0.5, "save_every": 1e9, "leader_copy": False}
+    dataset = TensorDataset(words, words.roll(1))
+    result = spot.train(
+        model, nn.CrossEntropyLoss(), dataset, schedule=schedule, steps=steps, stages=stages, out=out, **settings
+    )
+    return [result.losses, model.state_dict()]
+
+
+def train_distributed(out, stages, steps, *faults, workers):
+    assert "could not compare" not in launch(__file__, out, stages, steps, *faults, workers=workers).stderr
+    audit = subprocess.run(["dunlin", "audit", "--replay", out], capture_output=True, text=True, timeout=60, check=True)
+    assert "exactly once" in audit.stdout
+    return torch.load(out / "result.pt")
+
+
+@pytest.fixture(scope="module")
+def expected(tmp_path_factory):
+    threads = torch.get_num_threads()
+    torch.set_num_threads(1)  # Rounding depends on the threads, and every launched process has one.
+    try:
+        return train(tmp_path_factory.mktemp("alone"), None, STEPS)
+    finally:
+        torch.set_num_threads(threads)
+
+
+def rollbacks(out):
+    return [event["text"] for event in ledger(out, "remark") if event["text"].startswith("lost the steps")]
+
+
+def test_a_lost_stage_returns_the_run_to_its_checkpoint(tmp_path, expected):
+    first_losses, _ = train_distributed(tmp_path, 3, 4, workers=3)
+    losses, state = train_distributed(tmp_path, 3, STEPS, "kill-6", workers=3)
+    torch.testing.assert_close([first_losses + losses, state], expected, rtol=0, atol=0)
+    assert rollbacks(tmp_path) == ["lost the steps up to 6, which no checkpoint or worker holds; resuming after step 4"]
+
+
+def test_replicas_back_each_other_up(tmp_path, expected):
+    found = train_distributed(tmp_path, 1, STEPS, "kill-5", workers=3)
+    torch.testing.assert_close(found, expected, rtol=0, atol=0)
+    assert (tmp_path / "killed-5").exists()
+    assert not rollbacks(tmp_path)
+
+
+def test_a_worker_with_another_schedule_ends_the_run(tmp_path):
+    result = launch(__file__, tmp_path, 2, STEPS, "other-schedule", workers=2, status=1)
+    assert "in step 3, a worker has the learning rates" in result.stderr
+
+
+@pytest.mark.parametrize(
+    ("options", "message"), [({"out": None}, "needs out="), ({"callbacks": [print]}, "does not support validation=")]
+)
+def test_what_needs_the_copy_is_rejected(tmp_path, options, message):
+    with pytest.raises(ValueError, match=f"leader_copy=False {message}"):
+        classifier().train(**{"out": tmp_path, "leader_copy": False, **options})
+
+
+def test_the_copy_is_dropped_only_if_it_does_not_fit(monkeypatch):
+    program = classifier()
+    settings = {"compute_loss": None, "collate": None, "autocast": None, "seed": 0, "micro_batch": 3, "may_split": True}
+    model = build_model(program.model, program.loss, program.data, optimizer=program.optimizer, **settings)
+    for limit, uses_model, keeps_copy in [(10**6, False, True), (10**3, False, False), (10**3, True, True)]:
+        monkeypatch.setattr(leader_copy, "memory_limit", lambda limit=limit: limit)
+        assert leader_copy.keeps_copy(model, None, has_run_directory=True, uses_model=uses_model) == keeps_copy
+
+
+if __name__ == "__main__":
+    run = Path(sys.argv[1])
+    torch.save(train(run, int(sys.argv[2]), int(sys.argv[3]), *sys.argv[4:]), run / "result.pt")
