@@ -19,11 +19,11 @@ def dumps(state: Any) -> bytes:
     return file.getvalue()
 
 
-def loads(data: bytes, device: Any = "cpu") -> Any:
-    """Deserialize the result of `dumps`, placing tensors on `device`."""
+def loads(data: bytes) -> Any:
+    """Deserialize the result of `dumps`, placing tensors on the CPU."""
     import torch
 
-    return _map_leaves(torch.load(BytesIO(data), map_location=device, weights_only=True), _decode_float)
+    return _map_leaves(torch.load(BytesIO(data), map_location="cpu", weights_only=True), _decode_float)
 
 
 def _encode_float(value: Any) -> Any:

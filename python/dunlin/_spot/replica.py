@@ -18,7 +18,7 @@ from .divergence import Checksums
 from .fingerprint import Fingerprint
 from .gradients import Floats, GradientLayout
 from .model import OPTIMIZER_STREAM, Model
-from .nested import differentiable
+from .nested import differentiable, map_tensors
 from .optimizers import Schedule
 from .placeholders import placeholder
 from .step_loss import LaneResult, LossPolicy, StepLoss
@@ -240,7 +240,7 @@ class Replica:
             "running": self._model.mutable_buffers[index],
             "optimizer": self._optimizer(index).state_dict() if self._model.parameters[index] else None,
         }
-        return np.frombuffer(_torch_state.dumps(state), np.uint8)
+        return np.frombuffer(_torch_state.dumps(map_tensors(Tensor.cpu, state)), np.uint8)
 
     def restore(self, index: int, encoded: Bytes | bytes) -> None:
         """Loads the result of `state`."""
@@ -256,8 +256,7 @@ class Replica:
         """Loads the parameters and buffers from the result of `state`, and returns the optimizer's state."""
         layer = self._model.layers[index]
         local = dict([*layer.named_parameters(), *layer.named_buffers()])
-        device = next((tensor.device for tensor in local.values()), self._model.device)
-        state = _torch_state.loads(bytes(encoded), str(device))
+        state = _torch_state.loads(bytes(encoded))
         for parameter in layer.parameters():
             self._files.forget(parameter)
         for name, reference in state.get("stored", {}).items():
@@ -275,7 +274,7 @@ class Replica:
                     "resume with the same model, or choose another `out`"
                 )
         for name, tensor in local.items():
-            tensor.data = saved[name]
+            tensor.data = saved[name].to(tensor.device)
         self._model.mutable_buffers[index] = state["running"]
         self._optimizers.pop(index, None)
         return state["optimizer"]

@@ -36,6 +36,7 @@ class Network(nn.Module):
         self.blocks = nn.Sequential(*blocks)
 
     def forward(self, words):
+        """Returns the logits of the next word."""
         return self.head(self.blocks(self.embedding(words)))
 
 

@@ -172,8 +172,8 @@ def test_a_nondeterministic_layer_needs_exact_false():
 
 
 def prepare_distributed(program, stages):
-    model = Model(program.model, program.loss, program.data, program.optimizer, 0)
-    return prepare(model, [], micro_batch=3, lanes=4, stages=stages, exact=True, strict=True, is_distributed=True)
+    model = Model(program.model, program.loss, program.data, program.optimizer, 0, is_distributed=True)
+    return prepare(model, [], micro_batch=3, lanes=4, stages=stages, exact=True, strict=True, has_copy=True)
 
 
 @pytest.mark.parametrize(
