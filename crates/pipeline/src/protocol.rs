@@ -5,7 +5,7 @@
 //! a step, so that stale messages can be dropped. A *lane* is a micro-batch.
 
 use dunlin_comm::collective::Node;
-use dunlin_comm::{Buffer, Channel};
+use dunlin_comm::{Buffer, Channel, Error, RankFailure};
 use serde::{Deserialize, Serialize};
 use std::ops::Range;
 use std::sync::Arc;
@@ -298,4 +298,10 @@ pub(crate) struct Envelope {
     pub(crate) to: String,
     pub(crate) header: PipelineMessage,
     pub(crate) body: Arc<Buffer>,
+}
+
+/// Returns the error for a failure from which the run cannot recover in memory. Workers that receive it wait for
+/// the next leader.
+pub(crate) fn unrecoverable_error(text: String) -> Error {
+    Error::Failed { status: RankFailure::GONE, text }
 }

@@ -16,7 +16,7 @@ use crate::history::History;
 use crate::model::{LayeredModel, MicroBatches};
 use crate::protocol::{Envelope, Machine, PipelineMessage, Role, StepTag, Term, WorkerState};
 use accumulator::Accumulator;
-use dunlin_comm::{Buffer, Error, RankFailure, Result};
+use dunlin_comm::{Buffer, RankFailure, Result};
 use std::collections::{BTreeSet, VecDeque};
 use std::ops::Range;
 use std::sync::Arc;
@@ -384,9 +384,4 @@ impl std::fmt::Debug for Worker {
         write!(f, "{} in view {} after {} steps with {:?}, ", self.name, self.view, self.steps, self.layers)?;
         write!(f, "fetching {:?}, at {:?}, role {:?}", self.fetching, self.current_step, self.role)
     }
-}
-
-/// Returns the error for a failure from which the run cannot recover in memory.
-pub(crate) fn unrecoverable_error(text: String) -> Error {
-    Error::Failed { status: RankFailure::GONE, text }
 }

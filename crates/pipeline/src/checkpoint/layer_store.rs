@@ -2,7 +2,7 @@
 
 use super::{Checkpoint, ReadError, StagedCheckpoint, list};
 use crate::model::TrainingSpec;
-use crate::worker::unrecoverable_error;
+use crate::protocol::unrecoverable_error;
 use dunlin_comm::{Buffer, Result};
 use dunlin_store::{EventFile, RunReader, RunWriter};
 use std::sync::Arc;

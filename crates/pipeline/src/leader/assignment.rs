@@ -4,8 +4,7 @@
 use super::{FULL_REPLICA, Leader};
 use crate::layout_policy::Stage;
 use crate::matching::min_cost_assignment;
-use crate::protocol::Role;
-use crate::worker::unrecoverable_error;
+use crate::protocol::{Role, unrecoverable_error};
 use dunlin_comm::Result;
 use dunlin_spot::Layout;
 use std::collections::BTreeMap;
