@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import math
 import os
 import time
 from collections.abc import Callable, Iterable
+from importlib import import_module
 from typing import Any
 
 
@@ -97,3 +99,31 @@ def _tensorboardx_writer(directory: str) -> Callable[[dict[str, float], int], No
             writer.add_scalar(name, value, epochs)
 
     return write
+
+
+class MLflow:
+    """A callback that logs the metrics of every evaluation to an MLflow run, with the epoch as the step.
+
+    Requires the `mlflow` or `mlflow-skinny` package. It logs to the run `run_id`, or else to the active run. Like
+    `mlflow.log_metric`, it starts a run if none is active.
+
+    ```python
+    with mlflow.start_run():
+        dunlin.train("mf", "ratings.csv", validation=0.1, callbacks=[dunlin.MLflow()])
+    ```
+    """
+
+    def __init__(self, run_id: str | None = None) -> None:
+        try:
+            self._mlflow = import_module("mlflow")
+        except ImportError:
+            raise ImportError("dunlin.MLflow requires mlflow; run pip install mlflow") from None
+        # The active run is local to a thread, and callbacks are called on another one.
+        run = self._mlflow.get_run(run_id) if run_id else self._mlflow.active_run() or self._mlflow.start_run()
+        #: The ID of the MLflow run.
+        self.run_id: str = run.info.run_id
+
+    def __call__(self, evaluation: dict[str, Any]) -> None:
+        """Logs the metrics of one evaluation."""
+        metrics = {name: math.nan if value is None else value for name, value in evaluation["metrics"].items()}
+        self._mlflow.log_metrics(metrics, step=evaluation["epochs"], run_id=self.run_id)

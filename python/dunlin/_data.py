@@ -18,6 +18,7 @@ from ._tables import Column, column_names, to_text
 
 #: Options that make the table reader necessary even for a numeric array.
 _COLUMN_OPTIONS = {"label", "weight", "ignore", "categorical", "numeric", "missing", "columns"}
+_COLUMN_OPTIONS |= {"text", "min-df", "max-df", "max-words", "weighting", "char-ngrams"}
 
 
 def file_list(data: object) -> str | None:
@@ -147,6 +148,8 @@ class Reader:
                 raise ValueError("ratings must be a table or three sequences: (users, items, ratings)")
             return None if options or len(data) == 2 else (self.ratings(*data), None, None)
         rows, labels, weights = _split_labels_and_weights(data)
+        if self.kind == "documents" and _tables.has_text(rows):
+            return None
         features: _core.Input | None
         if self.kind == "documents" or hasattr(type(rows), "tocsr"):
             if options:
@@ -215,10 +218,10 @@ class Reader:
         # Without `label`, the last column must remain available as the label.
         declared_categorical = [
             column.name
-            for column in columns_not_named_by("label", "weight", "ignore", "numeric", "categorical")
+            for column in columns_not_named_by("label", "weight", "ignore", "numeric", "categorical", "text")
             if column.is_categorical and ("label" in flags or column is not columns[-1])
         ]
-        incomplete = [column.name for column in columns_not_named_by("ignore") if len(column.missing_rows())]
+        incomplete = [column.name for column in columns_not_named_by("ignore", "text") if len(column.missing_rows())]
         if incomplete and "missing" not in flags:
             overflow_note = f" and {len(incomplete) - 10} more" if len(incomplete) > 10 else ""
             warn(

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import math
 import os
 from contextlib import AbstractContextManager
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, SupportsFloat
+
+from ._worker_log import WorkerLog, prepare_directory
 
 if TYPE_CHECKING:
     from torch import nn
@@ -27,6 +30,8 @@ def join(
     timeout: float = _DEFAULT_TIMEOUT,
     check_every: int = _DEFAULT_CHECK_EVERY,
     coordinator: str | None = None,
+    out: str | os.PathLike[str] | None = None,
+    total_steps: int | None = None,
 ) -> Flock:
     """Train `model` together with the other processes of this job.
 
@@ -70,6 +75,11 @@ def join(
     coordinator
         The URL of etcd, a bucket or a shared directory, such as ``etcd://HOST:2379/NAME``, through which the processes
         elect a replacement if rank 0 fails. The default is ``$DUNLIN_COORDINATOR``. See `Flock.is_leader`.
+    out
+        A directory in which each process logs its timings and the metrics of `Flock.log`, for ``dunlin ui``. On several
+        hosts, it must be on a shared file system. If several models are joined, pass it for one of them.
+    total_steps
+        The planned number of optimizer steps, from which ``dunlin ui`` estimates the remaining time.
     """
     return Flock(
         model,
@@ -81,6 +91,8 @@ def join(
         timeout=timeout,
         check_every=check_every,
         coordinator=coordinator,
+        out=out,
+        total_steps=total_steps,
     )
 
 
@@ -99,16 +111,32 @@ class Flock:
         timeout: float = _DEFAULT_TIMEOUT,
         check_every: int = _DEFAULT_CHECK_EVERY,
         coordinator: str | None = None,
+        out: str | os.PathLike[str] | None = None,
+        total_steps: int | None = None,
     ) -> None:
         # Imported here because `import dunlin` must work without PyTorch.
         from ._parallel.group import Options
+        from ._parallel.hooks import StepHooks
         from ._parallel.session import Session
 
         self._model, self._seed = model, seed
         if coordinator is None:
             coordinator = os.environ.get("DUNLIN_COORDINATOR") or None
         options = Options(strategy, transfer, min_workers, seed, timeout, check_every, coordinator)
+        if total_steps is not None and (not isinstance(total_steps, int) or total_steps < 1):
+            raise ValueError(f"join: total_steps={total_steps!r}; expected a positive integer")
+        directory = None if out is None else prepare_directory(out)
         self._session, self._model_id = Session.join(model, optimizer, options)
+        self._log: WorkerLog | None = None
+        if directory is not None:
+            settings = {"model": type(model).__name__, "optimizer": type(optimizer).__name__, "workers": self.size}
+            settings |= {name: value for name, value in getattr(optimizer, "defaults", {}).items() if value}
+            settings |= {"strategy": strategy, "transfer": transfer, "seed": seed}
+            self._log = log = WorkerLog(directory, self._session.membership, total_steps, settings)
+            self._step_hooks = StepHooks(
+                lambda _, closure: closure, lambda stepped: log.count_step() if stepped is optimizer else None
+            )
+            self._step_hooks.wrap_step(optimizer)
 
     @property
     def rank(self) -> int:
@@ -145,6 +173,17 @@ class Flock:
         batch = options.pop("batch_size", batch)
         return Loader(self._session, self._model, dataset, batch, shuffle, weighted, self._seed, options)
 
+    def log(self, **metrics: SupportsFloat) -> None:
+        """Record metrics for ``dunlin ui``, such as ``flock.log(loss=loss)``. Without `out`, this does nothing.
+
+        Values are numbers or tensors with one element. The page shows those of the leader, averaged over short periods.
+        """
+        for name, value in metrics.items():
+            if not isinstance(value, SupportsFloat) or math.prod(getattr(value, "shape", ())) != 1:
+                raise TypeError(f"flock.log: {name} is not a single number; pass a number or a tensor with one element")
+        if self._log is not None:
+            self._log.add_metrics(metrics)
+
     def no_sync(self) -> AbstractContextManager[None]:
         """Return a context in which ``backward()`` accumulates this model's gradients without communication.
 
@@ -161,4 +200,10 @@ class Flock:
 
     def leave(self) -> None:
         """Wait for the other processes and stop training together. The model is then identical in all of them."""
+        log, self._log = self._log, None
+        if log is not None:
+            self._step_hooks.remove()
+            log.write_progress()
         self._session.leave(self._model_id)
+        if log is not None:
+            log.close()

@@ -25,13 +25,17 @@ class ConvergenceWarning(UserWarning):
 
 
 # CLI flags, by the Python type of the equivalent argument.
-_LIST_FLAGS = ("ignore", "categorical", "numeric")
+_LIST_FLAGS = ("ignore", "categorical", "numeric", "text")
 _MAPPING_FLAGS = ("set", "columns")
-_NUMBER_FLAGS = ("workers", "lanes", "epochs", "seed", "seconds", "eval-every", "validation", "patience", "blocks")
+_NUMBER_FLAGS = (
+    *("workers", "lanes", "epochs", "seed", "seconds"),
+    *("eval-every", "validation", "patience", "blocks", "trials"),
+    *("min-df", "max-df", "max-words", "char-ngrams"),
+)
 _SWITCH_FLAGS = ("zero-based", "resume")
 _STRING_FLAGS = (
-    *("label", "weight", "missing", "header", "decimal", "format", "encoding", "vocabulary"),
-    *("strategy", "until", "keep", "out", "train", "test"),
+    *("label", "weight", "missing", "header", "decimal", "format", "encoding", "vocabulary", "documents", "weighting"),
+    *("strategy", "until", "keep", "out", "train", "test", "metric"),
 )
 #: CLI flags that only some functions have an argument for.
 _OPTIONAL_FLAGS = ("compression", "coordinator")
@@ -76,6 +80,7 @@ def translate(message: str, **arguments: str) -> str:
     'transfer="f8": unknown format'
     """
     message = _FLAG.sub(partial(_keyword_argument, arguments), message).replace("`dunlin predict`", "`predict`")
+    message = re.sub(r"^--from\b", "parent", message)
     return re.sub(r"`dunlin train ([\w-]+)`", r'dunlin.train("\1", ...)', message)
 
 

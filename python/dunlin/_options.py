@@ -28,6 +28,13 @@ class ReadOptions(TypedDict, total=False):
     zero_based: bool | None
     vocabulary: str | PathLike[str] | None
     blocks: int | None
+    text: str | Iterable[str | int] | None
+    documents: str | None
+    min_df: int | None
+    max_df: float | None
+    max_words: int | None
+    weighting: str | None
+    char_ngrams: int | None
 
 
 def to_flags(options: Mapping[str, Any], column_names: list[str]) -> _core.Flags:
@@ -43,12 +50,12 @@ def to_flags(options: Mapping[str, Any], column_names: list[str]) -> _core.Flags
             )
             raise TypeError(f"unexpected keyword argument {name!r}; {hint}")
         if value is not None and (name != "zero_based" or value):
-            flags["hash-bits" if name == "hash_bits" else name] = _values(name, value, column_names)
+            flags[name if name == "zero_based" else name.replace("_", "-")] = _values(name, value, column_names)
     return flags
 
 
 def _values(name: str, value: Any, column_names: list[str]) -> list[str]:
-    if name in ("ignore", "categorical", "numeric", "columns"):
+    if name in ("ignore", "categorical", "numeric", "columns", "text"):
         if isinstance(value, str):
             return [value] if value in column_names else value.split(",")
         if isinstance(value, Mapping):

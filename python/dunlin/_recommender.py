@@ -201,6 +201,11 @@ class Recommender:
         with open(os.path.join(path, _SETTINGS_FILE), "w") as file:
             json.dump(settings, file)
 
+    def export_onnx(self, path: str | PathLike[str]) -> None:
+        """Writes a local ONNX file that scores pairs of a user and an item, as `predict` does."""
+        self._ids()  # Fails if the recommender has not been fitted.
+        self._model.export_onnx(path)
+
     @classmethod
     def load(cls, path: str | PathLike[str], *, seen: Any = None) -> Self:
         """Loads a directory written by `save`, or the run directory or URL of an `mf` or `implicit` model.

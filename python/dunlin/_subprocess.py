@@ -99,6 +99,7 @@ def cli_arguments(options: _core.Options) -> list[str]:
         "validation": options["validation"],
         "patience": options["patience"],
         "keep": options["keep"],
+        "from": options["parent"] and options["parent"].location,
     }
     for name, values in options["flags"].items():
         arguments += ["--zero-based"] if name == "zero_based" else [f"--{name}={value}" for value in values]

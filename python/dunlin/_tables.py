@@ -128,6 +128,11 @@ def column_names(data: Any) -> list[str]:
     return [str(name) for name in (data if isinstance(data, Mapping) else getattr(data, attribute, []))]
 
 
+def has_text(data: Any) -> bool:
+    """Returns whether `data` is a table with a column that is not numeric."""
+    return bool(column_names(data)) and any(np.asarray(source[:1]).dtype.kind not in "biuf" for source in _series(data))
+
+
 def _series(data: Any) -> list[Any]:
     """Returns the columns of a table or of a two-dimensional array, in their library's type."""
     if hasattr(data, "items") and column_names(data):

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import json
 import os
-import sys
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import contextmanager
 from os import PathLike
 from typing import TYPE_CHECKING, Any
 
@@ -18,6 +18,8 @@ from ._messages import Code, ConvergenceWarning, python_errors, warn
 from ._options import ReadOptions, to_flags
 from ._partitions import TEST, TRAIN, is_distributed
 from ._paths import local_path, run_location
+from ._progress import progress_callbacks
+from ._report import Report, Summary
 
 if TYPE_CHECKING:
     from numpy.typing import NDArray
@@ -111,13 +113,36 @@ class Model:
             rows = self._reader.test_data(data, flags, self._core.reads_labels_or_weights(), "data")
             return self._core.evaluate(rows, flags, warn)
 
+    def report(self, data: Any, **options: Unpack[ReadOptions]) -> Report:
+        """Evaluates a classifier or regressor on `data`, beside a baseline. The arguments are as for `evaluate`."""
+        data = _tables.materialize(data)
+        flags = to_flags(options, _tables.column_names(data))
+        with python_errors("model.report", [_data.describe(data)], options):
+            rows = self._reader.test_data(data, flags, self._core.reads_labels_or_weights(), "data")
+            return Report(*_core.evaluation_report(self._core, rows, flags, warn))
+
+    def summary(self) -> Summary:
+        """Returns the largest weights by name, the topics, the components or the cluster sizes, if there are any."""
+        return Summary(*_core.model_summary(self._core))
+
     def save(self, path: str | PathLike[str]) -> None:
         """Writes the model to a local directory that `load` and the CLI can read."""
         self._core.save(local_path(path, "path"))
 
+    def export_onnx(self, path: str | PathLike[str]) -> None:
+        """Writes the model to a local ONNX file, with its imputation, standardization and category encoding.
+
+        Raises a `ValueError` with the reason if ONNX cannot express the model.
+        """
+        with python_errors("model.export_onnx", [str(path)], {}):
+            self._core.export_onnx(local_path(path, "path"))
+
 
 def load(path: str | PathLike[str]) -> Model:
-    """Loads the model in a directory written by `Model.save` or `dunlin train --out`, or at the URL of a run."""
+    """Loads the model in a directory written by `Model.save` or `dunlin train --out`, or at the URL of a run.
+
+    If `path` is a registry (see `promote`), this loads its current version.
+    """
     return from_core(_core.Trained.load(path if os.path.isdir(path) else run_location(path, "path")))
 
 
@@ -133,6 +158,7 @@ def train(
     train: Any,
     test: Any = None,
     *,
+    parent: Model | str | PathLike[str] | None = None,
     validation: float | None = None,
     strategy: str | None = None,
     workers: int = 1,
@@ -160,18 +186,23 @@ def train(
     - features and labels, `(X, y)`, or `X` alone for unsupervised models; with sample weights, `(X, y, weights)` or
       `(X, None, weights)`;
     - ratings, `(users, items, ratings)`, with IDs of any type;
-    - a matrix of word counts with one row per document;
+    - a matrix of word counts with one row per document, or a table with a column of text;
     - a Ray dataset with `cluster=dunlin.ray(n)`, or `Partitions` with `cluster=dunlin.from_env()`. These are read like
       Arrow files, and do not support `callbacks`.
 
     `options` are the CLI's reading options: `label`, `weight`, `ignore`, `categorical`, `numeric`, `missing`,
-    `columns`, `header`, `decimal`, `encoding`, `format`, `hash_bits`, `zero_based`, `vocabulary` and `blocks`.
+    `columns`, `header`, `decimal`, `encoding`, `format`, `hash_bits`, `zero_based`, `vocabulary` and `blocks`;
+    and for raw text, `text`, `documents`, `min_df`, `max_df`, `max_words`, `weighting` and `char_ngrams`.
     In a table in memory, text columns are one-hot encoded and missing values are imputed by default. A `DataWarning`
     reports what was skipped or imputed, and a `ConvergenceWarning` reports that the solver needs more `epochs`.
 
     `set` holds the model's settings, where `class_weight` may be a dict. The other arguments correspond to the flags of
     `dunlin train`. Each of the `callbacks` is called after every evaluation with an entry of `Model.history`, and can
     stop training by returning a truthy value.
+
+    `parent` is a trained model to start from, like `--from`: a `Model`, a run directory or a registry. The run inherits
+    its settings and column options, and adds new users, items, categories, columns and classes. `Model.metrics` then
+    also has the parent's metrics on the same held-out data, named `parent_test_...` and `parent_validation_...`.
 
     `validation` is the fraction of the training data to hold out, such as 0.1; its metrics are named `validation_...`.
     With `patience=3`, training stops after three evaluations without improvement and returns the best model;
@@ -190,6 +221,8 @@ def train(
     callbacks, is_local = list(callbacks), not (is_distributed(train) or is_distributed(test))
     if is_local:
         train, test = _tables.materialize(train), _tables.materialize(test)
+    elif parent is not None:
+        raise ValueError("`parent` is not supported with distributed data; pass files or data in memory")
     flags = to_flags(options, _tables.column_names(train) if is_local else [])
     arguments: dict[str, Any] = {
         "validation": validation,
@@ -207,6 +240,7 @@ def train(
     defaults = _options(model)
     call_keywords = {
         "test": None if test is None else _data.describe(test, "test_"),
+        "parent": Code("parent") if isinstance(parent, Model) else parent and str(parent),
         **{name: value for name, value in arguments.items() if value != defaults.get(name)},
         "set": set,
         "callbacks": Code("callbacks") if callbacks else None,
@@ -220,11 +254,38 @@ def train(
         from ._run_dir import with_run_dir  # Imported lazily, because it is slow to import and rarely needed.
 
         cluster = with_run_dir(cluster, workers, out, resume)
-    with python_errors("dunlin.train", [model, _data.describe(train)], call_keywords):
+    with (
+        python_errors("dunlin.train", [model, _data.describe(train)], call_keywords),
+        _open_parent(parent, cluster) as arguments["parent"],
+    ):
         fit_model = fit if is_local else _fit_distributed
         trained = fit_model(model, train, test, flags, set or {}, callbacks, verbose, cluster, **arguments)
     _warn_about_result(trained)
     return trained
+
+
+@contextmanager
+def _open_parent(parent: Model | str | PathLike[str] | None, cluster: Cluster | None) -> Iterator[_core.Parent | None]:
+    """Yields the parent of a run. A cluster reads it from a directory, so a model in memory is saved temporarily."""
+    if not isinstance(parent, Model):
+        yield None if parent is None else _core.Parent.at(run_location(parent, "parent"))
+    elif cluster is None:
+        yield _core.Parent.of(parent._core)
+    else:
+        import tempfile  # Imported lazily, because it is slow to import and rarely needed.
+
+        with tempfile.TemporaryDirectory(prefix="dunlin-", dir=cluster.scratch) as directory:
+            parent.save(directory)
+            yield _core.Parent.at(directory)
+
+
+def _inherited_flags(parent: _core.Parent | None, train: Any) -> _core.Flags:
+    """Returns the parent's column options if `train` is a table in memory, whose conversion depends on them."""
+    is_tuple = isinstance(train, tuple)
+    if parent is None or not _tables.column_names(train[0] if is_tuple and train else train):
+        return {}
+    flags = parent.column_flags()
+    return {name: values for name, values in flags.items() if not (is_tuple and name in ("label", "weight"))}
 
 
 #: The start of the engine's non-convergence warning, whose summary ends at the first semicolon.
@@ -271,9 +332,13 @@ def fit(
 ) -> Model:
     """Converts the data and trains. The caller reports errors and non-convergence in terms of its own arguments."""
     reader, needs_labels = _data.Reader(_data_kind(model)), _core.needs_labels(model)
-    rows, flags = reader.training_data(train, flags, needs_labels)
+    parent: _core.Parent | None = arguments.get("parent")
+    rows, flags = reader.training_data(train, {**_inherited_flags(parent, train), **flags}, needs_labels)
     if "class_weight" in settings:
         settings = {**settings, "class_weight": reader.class_weight(settings["class_weight"])}
+    elif parent is not None and reader.classes and "=" in str(json.loads(parent.settings).get("class_weight")):
+        # The stored weights refer to text labels by their index, which depends on the classes in the data.
+        raise ValueError('the parent has class weights; pass them again as set={"class_weight": ...}')
     arguments["patience"] = resolve_patience(arguments.get("patience"), callbacks)
     options = _options(
         model,
@@ -284,22 +349,24 @@ def fit(
         flags=flags,
         **arguments,
     )
-    is_parsed = isinstance(rows[0], str | dict)
+    # The engine determines the names if it parses the data, or if it adds those of a parent.
+    engine_has_names = isinstance(rows[0], str | dict) or parent is not None
 
     def convert_test(row_names: list[str], columns: list[str], classes: list[str]) -> _core.LabeledInput:
-        if is_parsed:
+        if engine_has_names:
             reader.use_names(row_names, columns, classes)
         return reader.test_data(test, {}, needs_labels or "weight" in flags, "test")
 
     test_data: _core.TestData | None = None
     if test is not None:
         test_data = convert_test if (files := _data.file_list(test)) is None else (files, None, None)
-    combined_callback = _combine_callbacks([*callbacks, _print_evaluation] if verbose else callbacks)
-    if cluster is None:
-        core = _core.train(options, rows, test_data, combined_callback)
-    else:
-        core = cluster.fit(options, rows, test_data, combined_callback, verbose)
-    if is_parsed or (cluster is not None and not _matches_reader(reader, core)):
+    with progress_callbacks(model, options["epochs"], verbose) as progress:
+        combined_callback = _combine_callbacks([*callbacks, *progress])
+        if cluster is None:
+            core = _core.train(options, rows, test_data, combined_callback)
+        else:
+            core = cluster.fit(options, rows, test_data, combined_callback, verbose)
+    if engine_has_names or (cluster is not None and not _matches_reader(reader, core)):
         reader.use_names(core.row_names(), core.column_names(), core.class_names())
     _forward_engine_warnings(core)
     return Model(core, reader)
@@ -348,12 +415,8 @@ def _matches_reader(reader: _data.Reader, core: _core.Trained) -> bool:
 
 def fit_ratings(model: str, ratings: _core.Ratings, reader: _data.Reader, verbose: bool, **options: Any) -> Model:
     """Trains a recommender on ratings whose IDs `reader` has converted to indices."""
-    core = _core.train(
-        _options(model, **options),
-        (ratings, None, None),
-        None,
-        _combine_callbacks([_print_evaluation] if verbose else []),
-    )
+    with progress_callbacks(model, options.get("epochs"), verbose) as progress:
+        core = _core.train(_options(model, **options), (ratings, None, None), None, _combine_callbacks(progress))
     return Model(core, reader)
 
 
@@ -373,6 +436,7 @@ def _options(model: str, **overrides: Any) -> _core.Options:
         "validation": None,
         "patience": None,
         "keep": None,
+        "parent": None,
         "columns": [],
         "classes": [],
         "means": [],
@@ -388,8 +452,3 @@ def _combine_callbacks(callbacks: list[Callback]) -> Callable[[str], bool] | Non
     if not callbacks:
         return None
     return lambda evaluation: any([callback(json.loads(evaluation)) for callback in callbacks])
-
-
-def _print_evaluation(evaluation: dict[str, Any]) -> None:
-    metrics = "  ".join(f"{name} {value:.6g}" for name, value in evaluation["metrics"].items())
-    print(f"epoch {evaluation['epochs']}  {metrics}", file=sys.stderr)

@@ -1,4 +1,4 @@
-"""Tests of validation, early stopping and the TensorBoard callback."""
+"""Tests of validation, early stopping, progress output and the TensorBoard callback."""
 
 import sys
 from types import SimpleNamespace
@@ -77,3 +77,12 @@ def test_tensorboard_can_read_the_logs(tmp_path: Any) -> None:
     events.Reload()
     found = [(scalar.step, scalar.value) for scalar in events.Scalars("train_rmse")]
     assert found == [(entry["epochs"], pytest.approx(entry["metrics"]["train_rmse"])) for entry in run.history]
+
+
+def test_evaluations_are_logged_and_printed_as_lines_outside_a_terminal(caplog: Any, capsys: Any) -> None:
+    with caplog.at_level("INFO", logger="dunlin"):
+        run = dunlin.train("mf", "sample:ratings", epochs=2)
+    assert capsys.readouterr().err == ""
+    assert f"train_rmse {run.metrics['train_rmse']:.6g}" in caplog.messages[1]
+    dunlin.train("mf", "sample:ratings", epochs=2, verbose=True)
+    assert [f"mf: {line}" for line in capsys.readouterr().err.splitlines()] == caplog.messages

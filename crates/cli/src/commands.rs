@@ -5,15 +5,19 @@ mod compare;
 pub(crate) mod data;
 mod demo;
 mod doctor;
+mod export;
 mod job;
 mod models;
 mod plan;
 mod predict;
 mod recommend;
+mod registry;
 mod run;
 mod show;
 mod spot;
 mod train;
+mod tune;
+mod ui;
 
 use dunlin::Result;
 
@@ -22,6 +26,8 @@ use dunlin::Result;
 pub(crate) enum Command {
     /// Train a model
     Train(Box<train::Train>),
+    /// Search a model's settings on validation data, and train the best
+    Tune(Box<tune::Tune>),
     /// Train on remote hosts over SSH, or launch any command as several local ranks
     Run(run::RunCommand),
     /// Show, follow, stop or fetch a job that runs on remote hosts
@@ -34,8 +40,18 @@ pub(crate) enum Command {
     Recommend(recommend::Recommend),
     /// Evaluate a trained model on test data
     Eval(predict::Eval),
+    /// Export a trained model to ONNX
+    Export(export::Export),
+    /// Make a trained model the current version in a registry, atomically
+    Promote(registry::Promote),
+    /// Restore the previous version in a registry, atomically
+    Rollback(registry::RegistryArgs),
+    /// List the promotions and rollbacks of a registry
+    Versions(registry::RegistryArgs),
     /// Summarize a running or finished run as a table or an HTML report
     Show(show::Show),
+    /// Serve a live dashboard and Prometheus metrics for one or more runs
+    Ui(ui::Ui),
     /// Verify that a spot run trained on every sample once per epoch, and report machine usage and cost
     Audit(audit::Audit),
     /// Train with several synchronization strategies and compare the results
@@ -56,13 +72,19 @@ impl Command {
     pub(crate) fn run(self) -> Result<()> {
         match self {
             Command::Train(command) => command.run(),
+            Command::Tune(command) => command.run(),
             Command::Run(command) => command.run(),
             Command::Job(command) => command.run(),
             Command::Doctor(command) => command.run(),
             Command::Predict(command) => command.run(),
             Command::Recommend(command) => command.run(),
             Command::Eval(command) => command.run(),
+            Command::Export(command) => command.run(),
+            Command::Promote(command) => command.run(),
+            Command::Rollback(command) => command.roll_back(),
+            Command::Versions(command) => command.print_history(),
             Command::Show(command) => command.run(),
+            Command::Ui(command) => command.run(),
             Command::Audit(command) => command.run(),
             Command::Compare(command) => command.run(),
             Command::Plan(command) => command.run(),

@@ -81,8 +81,8 @@ macro_rules! flags_with_data_options {
         flags! {
             $($start)*
             "Data options" {
-                /// Data format: svmlight, ratings, docword, idx, csv or mtx. Parquet and Arrow files are
-                /// recognized by their contents [default: auto-detected]
+                /// Data format: svmlight, ratings, docword, idx, csv or mtx. Parquet, Arrow and Excel files
+                /// are recognized by their contents [default: auto-detected]
                 format: Option<String>, Anywhere, "a format name";
                 /// Text files: character encoding, such as utf-8, utf-16le, windows-1251 or shift_jis
                 /// [default: auto-detected]
@@ -141,6 +141,33 @@ macro_rules! flags_with_data_options {
                 /// set their own]
                 blocks: Option<usize>, Anywhere;
             }
+            "Text options" {
+                /// Columns whose words become features, given as names, or auto for all columns of free text
+                /// [default: auto if the model has no other input]
+                #[arg(value_delimiter = ',', value_name = "A,B,...|auto")]
+                #[serde(deserialize_with = "run_file::list")]
+                text: Vec<String>, Anywhere;
+                /// Read plain text, in which each file or each line is a document and its directory is its
+                /// class [default: files for a directory of .txt files]
+                #[arg(value_name = "files|lines")]
+                documents: Option<String>, Anywhere, "files or lines";
+                /// Leave out words that occur in fewer documents than this [default: 1]
+                #[arg(value_name = "N")]
+                min_df: Option<usize>, Anywhere;
+                /// Leave out words that occur in more than this fraction of the documents [default: 1]
+                #[arg(value_name = "FRACTION")]
+                max_df: Option<f64>, Anywhere;
+                /// Keep only this many of the most frequent words [default: all]
+                #[arg(value_name = "N")]
+                max_words: Option<usize>, Anywhere;
+                /// Value of a word's feature; topic models need counts [default: counts]
+                #[arg(value_name = "counts|tfidf")]
+                weighting: Option<String>, Anywhere, "counts or tfidf";
+                /// Length of the character n-grams that serve as words in Chinese, Japanese and other scripts
+                /// without spaces [default: 2]
+                #[arg(value_name = "N")]
+                char_ngrams: Option<usize>, Anywhere, "1 to 5";
+            }
         }
 
         impl $name {
@@ -163,6 +190,13 @@ macro_rules! flags_with_data_options {
                     ("header", self.header.as_slice()),
                     ("decimal", self.decimal.as_slice()),
                     ("columns", &self.columns),
+                    ("text", &self.text),
+                    ("documents", self.documents.as_slice()),
+                    ("min-df", self.min_df.map(|count| count.to_string()).as_slice()),
+                    ("max-df", self.max_df.map(|share| share.to_string()).as_slice()),
+                    ("max-words", self.max_words.map(|count| count.to_string()).as_slice()),
+                    ("weighting", self.weighting.as_slice()),
+                    ("char-ngrams", self.char_ngrams.map(|length| length.to_string()).as_slice()),
                 ] {
                     base.set(name, values)?;
                 }
@@ -211,6 +245,10 @@ flags_with_data_options! {
         /// Fraction of the training data to hold out for validation, such as 0.1
         #[arg(value_name = "FRACTION")]
         validation: Option<f64>, Anywhere;
+        /// Start from the model in this run directory or registry, and inherit its settings and column options.
+        /// New users, items, categories, columns and classes are added
+        #[arg(value_name = "RUN")]
+        from: Option<PathBuf>, Anywhere, "a run directory";
         /// Model setting; can be repeated
         #[arg(value_name = "KEY=VALUE")]
         #[serde(deserialize_with = "run_file::pairs")]

@@ -1,6 +1,7 @@
 //! Tests of `dunlin audit` and `dunlin show` on runs whose machines joined and left.
 
 use crate::common::{TestDir, assert_contains, dunlin};
+use crate::show::embedded_view;
 use dunlin_pipeline::ledger::{self, Event, Ledger};
 use dunlin_pipeline::sampler;
 use serde_json::Value;
@@ -230,18 +231,15 @@ fn html_report_shows_every_machine_and_escapes_user_text() {
     let shown = dunlin(&dir, "show run --html").assert_exit(0);
     assert_eq!(shown.out.lines().last(), Some("wrote run/report.html"), "{shown}");
     let page = dir.text("run/report.html");
-    for part in [
-        "machine 3 (gull, east): waiting from ",
-        "machine 1 (home, east): repeating lost work from ",
-        "preemption notice at 124.0 seconds",
-        "left at 125.0 seconds: &lt;/title&gt;&lt;script&gt;",
-        "2x1 from step 10, at 130.0 seconds: &lt;/title&gt;",
-        "<title>step 19: loss 0.0500, 1.6 samples/s</title>",
-        "the planner keeps 2x1: nothing is quicker",
-    ] {
-        assert_contains(&page, part);
-    }
-    assert!(!page.contains("<script>alert") && !page.contains("NaN"), "{page}");
+    let view = embedded_view(&page);
+    assert_eq!(view["timeline"]["rows"][2]["name"], "gull (machine 3)");
+    assert_eq!(view["timeline"]["rows"][1]["notice"], 124.0);
+    let failure = &view["failures"][0];
+    assert_eq!((&failure["seconds"], &failure["cause"]), (&125.0.into(), &markup.into()), "{failure}");
+    assert!(failure["repeated_seconds"].as_f64().unwrap() > 0.0, "{failure}");
+    assert_eq!(view["quality"]["headline"], "loss 0.05000");
+    assert_contains(&view["events"].to_string(), "the planner keeps 2x1: nothing is quicker");
+    assert!(!page.contains("<script>alert"), "{page}");
     assert_eq!(page.matches("</script").count(), 2);
     let json = parse_json(&dunlin(&dir, "show run --json").assert_exit(0).out);
     assert_eq!((&json["ended"], &json["machines"][1]["host"]), (&"steps".into(), &markup.into()), "{json}");
@@ -252,7 +250,7 @@ fn show_includes_the_ledger_of_a_builtin_model() {
     let dir = TestDir::new();
     dunlin(&dir, "train softmax --train sample:digits --epochs 2 --quiet --out run").assert_exit(0);
     let before = dunlin(&dir, "show run --html").assert_exit(0);
-    assert!(!dir.text("run/report.html").contains("Machine activity"));
+    assert!(!dir.text("run/report.html").contains("Machines available"));
     write_ledger(
         &dir,
         vec![
@@ -268,7 +266,7 @@ fn show_includes_the_ledger_of_a_builtin_model() {
     );
     assert_contains(&shown.out, "machine 1 (heron) left: preempted; it had been drained");
     let page = dir.text("run/report.html");
-    ["Machine activity", "continued with the surviving workers", "\"name\":\"train_objective\""]
+    ["Machines available", "continued with the surviving workers", "\"name\":\"train_objective\""]
         .iter()
         .for_each(|part| assert_contains(&page, part));
     let json = parse_json(&dunlin(&dir, "show run --json").assert_exit(0).out);

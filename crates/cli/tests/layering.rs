@@ -35,7 +35,7 @@ fn crates_depend_only_on_earlier_crates() {
         order,
         [
             "rng", "error", "text", "math", "os", "store", "comm", "data", "spot", "pipeline", "params",
-            "dunlin", "models", "report", "runtime", "cli", "python"
+            "dunlin", "models", "onnx", "report", "runtime", "cli", "python"
         ],
         "the crate list of ARCHITECTURE.md"
     );

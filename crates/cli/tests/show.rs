@@ -2,6 +2,7 @@
 
 use crate::common::{TestDir, assert_contains, dunlin};
 use rustix::process::Signal;
+use serde_json::Value;
 
 const TRAIN: &str = "train softmax --train sample:digits --test sample:digits-test --workers 2 --strategy bsp --epochs 3 --quiet";
 
@@ -9,6 +10,12 @@ fn trained() -> TestDir {
     let dir = TestDir::new();
     dunlin(&dir, &format!("{TRAIN} --out run --checkpoint-epochs 2")).assert_exit(0);
     dir
+}
+
+/// Returns the view of the run that an HTML report embeds.
+pub(crate) fn embedded_view(page: &str) -> Value {
+    let data = page.split_once("id=\"data\">").and_then(|(_, rest)| rest.split_once("</script>")).unwrap().0;
+    serde_json::from_str::<Value>(data).unwrap()[0].take()
 }
 
 #[test]
@@ -116,33 +123,24 @@ fn html_report_has_every_curve_and_is_self_contained() {
     let dir = trained();
     dunlin(&dir, "show run --html page.html").assert_exit(0);
     let page = dir.text("page.html");
-    for metric in [
-        "train_objective",
-        "dual_objective",
-        "relative_gap",
-        "train_accuracy",
-        "test_accuracy",
-        "test_log_loss",
-    ] {
-        assert_contains(&page, &format!("\"name\":\"{metric}\""));
-        assert_contains(&page, &format!("</svg>{metric}</span>"));
+    let view = embedded_view(&page);
+    let json = dunlin(&dir, "show run --json").assert_exit(0).json();
+    for (name, value) in json["metrics"].as_object().unwrap() {
+        let curve = view["curves"].as_array().unwrap().iter().find(|curve| curve["name"] == **name).unwrap();
+        let drawn = curve["points"][2][2].as_f64().unwrap();
+        assert!(
+            (drawn - value.as_f64().unwrap()).abs() <= 1e-6 * drawn.abs(),
+            "{name}: {drawn} is not {value}"
+        );
     }
-    // Each of the four metric groups has four plots: by seconds or epochs, on a linear or log scale.
-    assert_eq!(page.matches("<svg class=\"plot ").count(), 16);
-    for part in [
-        "worker 1: compute ",
-        "worker 0: wait ",
-        "Staleness of weights: mean 0.000",
-        "<title>0: ",
-        "3 evaluations",
-    ] {
-        assert_contains(&page, part);
-    }
-    for external in ["http://", "https://", "//cdn", "src=", "href=", "@import", "url("] {
+    assert_contains(&view["model_tables"].to_string(), "balanced_accuracy");
+    assert_eq!(view["timeline"]["rows"][1]["name"], "worker 1");
+    assert_contains(&view["charts"].to_string(), "Staleness of weights: mean 0.000");
+    let page = page.replace("/*! https://github.com/leeoniya/uPlot", "");
+    for external in ["http://", "https://", "//cdn", "src=", "connect-src", "href=", "@import", "url("] {
         assert!(!page.contains(external), "the page refers to an external resource: {external}");
     }
     assert_contains(&page, "default-src 'none'");
-    assert!(!page.contains("NaN"), "a coordinate is NaN");
 }
 
 #[test]
@@ -159,6 +157,6 @@ fn html_report_escapes_markup() {
     let page = dir.text("page.html");
     assert!(!page.contains("<script>alert") && !page.contains("<img"), "{page}");
     assert_contains(&page, "&lt;script&gt;alert(1)&lt;</title>");
-    assert_contains(&page, "&lt;script&gt;alert(&#39;digits&#39;)&lt;/script&gt;");
+    assert_eq!(embedded_view(&page)["settings"]["train"], markup);
     assert_eq!(page.matches("</script").count(), 2);
 }

@@ -1,6 +1,6 @@
-//! Recognition of Parquet and Arrow files by their first bytes.
+//! Recognition of Parquet, Arrow and Excel files by their first bytes.
 
-use crate::storage;
+use crate::{storage, workbook};
 use dunlin_error::{Error, Result};
 use std::io::Read;
 
@@ -29,4 +29,12 @@ pub(crate) fn detect(name: &str, size: u64) -> Result<Option<Container>> {
 pub(crate) fn is_columnar(name: &str) -> Result<bool> {
     let Some(file) = storage::metadata(name).ok().flatten() else { return Ok(false) };
     Ok(file.bytes > 0 && detect(name, file.bytes)?.is_some())
+}
+
+/// Returns whether `name` is a regular file that starts like an Excel workbook.
+pub(crate) fn is_workbook(name: &str) -> Result<bool> {
+    let Some(file) = storage::metadata(name)? else { return Ok(false) };
+    let (mut start, length) = (Vec::new(), file.bytes.min(workbook::MAGIC.len() as u64));
+    storage::open_range(name, 0..length)?.read_to_end(&mut start).map_err(Error::io(name))?;
+    Ok(start == workbook::MAGIC)
 }

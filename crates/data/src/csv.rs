@@ -2,7 +2,8 @@
 //!
 //! `layout` finds the separator and the header, and `profile` collects statistics of the columns. `columns`
 //! turns these into a *plan*, which holds the role and parsing rules of each column, and `parser` parses the
-//! rows of each split by that plan. `merge` combines the splits into a dataset.
+//! rows of each split by that plan. `merge` combines the splits into a dataset, to which `words` adds the
+//! features of text columns.
 //!
 //! The plan is made from the first rows. If a later value contradicts it, the whole table is profiled and
 //! either read again with a better plan or rejected by `diagnosis`, which lists all the options that are
@@ -11,6 +12,7 @@
 mod categories;
 mod columns;
 mod diagnosis;
+pub(crate) mod documents;
 mod labels;
 mod layout;
 mod merge;
@@ -23,6 +25,7 @@ mod scale_check;
 mod tests;
 pub(crate) mod typed;
 mod vocabulary;
+mod words;
 
 use super::collective::Group;
 use super::input::Input;

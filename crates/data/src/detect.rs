@@ -3,12 +3,13 @@
 use super::input::{Input, base_name};
 use super::messages::excerpt;
 use super::parse::tokens;
-use super::{Format, Kind, ReadOptions, Reader, csv, idx, matrix_market, ratings};
+use super::{Format, Kind, Reader, csv, idx, matrix_market, ratings};
 use dunlin_error::Result;
 use dunlin_text::{Hints, Separator, rows, sniff};
 
 /// Detects the format from the file's magic bytes and name, or else from its first lines.
-pub(crate) fn detect(input: &mut Input, options: &ReadOptions) -> Result<Format> {
+pub(crate) fn detect(input: &mut Input, reader: Reader) -> Result<Format> {
+    let options = reader.options;
     let name = base_name(input.name()).to_ascii_lowercase();
     let has_suffix = |suffixes: &[&str]| suffixes.iter().any(|suffix| name.ends_with(suffix));
     let head = input.head(64 << 10)?.to_vec();
@@ -21,18 +22,18 @@ pub(crate) fn detect(input: &mut Input, options: &ReadOptions) -> Result<Format>
     let is_control = |byte: &u8| *byte < b' ' && !b"\t\n\r\x0c".contains(byte);
     if let Some(offset) = head.iter().take(4096).position(is_control) {
         let line = 1 + memchr::memchr_iter(b'\n', &head[..offset]).count() as u64;
-        return Err(if head.starts_with(b"PK\x03\x04") {
-            input.file_error(
-                "this is a workbook (.xlsx) or zip archive; save the sheet as CSV, or extract the archive",
-            )
-        } else if [&b"PAR1"[..], b"ARROW1", b"\xff\xff\xff\xff"].iter().any(|magic| head.starts_with(magic)) {
-            input.file_error("Parquet and Arrow files cannot be read from a pipe or a compressed file; pass the file itself")
-        } else if line > 1 {
-            input
-                .error_at(line, format!("byte 0x{:02x} is not valid in a text file; remove it", head[offset]))
-        } else {
-            input.file_error("unsupported binary file; expected text, IDX, gzip or Zstandard")
-        });
+        return Err(
+            if [&b"PAR1"[..], b"ARROW1", b"\xff\xff\xff\xff"].iter().any(|magic| head.starts_with(magic)) {
+                input.file_error("Parquet and Arrow files cannot be read from a pipe or a compressed file; pass the file itself")
+            } else if line > 1 {
+                input.error_at(
+                    line,
+                    format!("byte 0x{:02x} is not valid in a text file; remove it", head[offset]),
+                )
+            } else {
+                input.file_error("unsupported binary file; expected text, IDX, gzip or Zstandard")
+            },
+        );
     }
     if has_suffix(&[".mtx"]) || matrix_market::matches_format(&head) {
         return Ok(Format::MatrixMarket);
@@ -47,11 +48,18 @@ pub(crate) fn detect(input: &mut Input, options: &ReadOptions) -> Result<Format>
     let has_table_options =
         options.label.is_some() || !options.ignore.is_empty() || !options.categorical.is_empty();
     let kind = options.kind.or(has_table_options.then_some(Kind::Labelled));
-    detect_from_lines(&lines, kind, has_suffix(&[".csv"])).ok_or_else(|| {
+    let is_csv = has_suffix(&[".csv"]) || input.is_workbook();
+    let format = detect_from_lines(&lines, kind, is_csv);
+    // A table with few rows or without numbers, or one with IDs beside its text, is otherwise not recognized.
+    if reader.expects_text() && !matches!(format, Some(Format::Docword | Format::Svmlight)) {
+        return Ok(Format::Csv);
+    }
+    format.or(has_suffix(&[".tsv"]).then_some(Format::Csv)).ok_or_else(|| {
+        let hint = if kind == Some(Kind::Documents) { ", or --documents lines for plain text" } else { "" };
         let names = Format::NAMES.map(|(name, _)| name).join(", ");
         let snippet = lines.first().map(|line| excerpt(line)).unwrap_or_default();
         input.file_error(format!(
-            "cannot detect the format from the first line {snippet:?}; specify one of {names}"
+            "cannot detect the format from the first line {snippet:?}; specify one of {names}{hint}"
         ))
     })
 }
@@ -63,6 +71,7 @@ pub(crate) fn detect_from_columns(names: &[String], reader: Reader) -> Format {
     match (options.format, options.kind.or(reader.training_data.map(|data| data.shape.kind))) {
         (Some(format @ (Format::Ratings | Format::Docword)), _) => format,
         (None, Some(Kind::Ratings)) => Format::Ratings,
+        _ if reader.expects_text() => Format::Csv,
         (None, Some(Kind::Documents)) => Format::Docword,
         (None, None) if !has_table_options && ratings::find_named_columns(names, options).is_some() => {
             Format::Ratings

@@ -107,7 +107,7 @@ impl DocumentsBuilder {
     }
 
     /// Runs [`DocumentsBuilder::finish`] for the documents of all splits. All ranks must call this.
-    fn finish_splits(
+    pub(crate) fn finish_splits(
         (mut builders, splits): (Vec<DocumentsBuilder>, &Assignment),
         source: &str,
         (columns, vocabulary): (usize, Vec<String>),

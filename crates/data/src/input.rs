@@ -9,14 +9,14 @@ use super::messages::similar_names;
 use super::multi_file::{RemainingFiles, skip_header};
 use super::parse::ParseResult;
 use crate::location::{is_remote, reject_unsupported_url};
-use crate::storage;
+use crate::{storage, workbook};
 use dunlin_error::{Error, Result};
 use dunlin_text::{DecodeError, DecodingReader, DetectedEncoding, Dialect, Encoding, Hints, decompress};
 pub(crate) use memory_guard::MemoryGuard;
 pub(crate) use replay::{Replay, choose_encoding, decodes};
 pub(crate) use segment::FileSegment;
 use std::collections::VecDeque;
-use std::io::{ErrorKind, Read};
+use std::io::{Cursor, ErrorKind, Read};
 use std::path::Path;
 
 /// The minimum size of a read, in bytes.
@@ -31,11 +31,16 @@ const MEMORY_CHECK_INTERVAL: usize = 1 << 20;
 /// separators.
 const SNIFF_BYTES_PER_FIELD: usize = 128;
 
+/// The name of the compression format for a workbook that was converted to CSV.
+const WORKBOOK: &str = "xlsx";
+
 /// A source of bytes with a name for messages and a line counter.
 pub(crate) struct Input {
     name: String,
     reader: DecodingReader,
     compression: &'static str,
+    /// A warning about parts of the file that are not read.
+    remark: Option<String>,
     /// The encoding and line endings of the current file.
     detected: DetectedEncoding,
     /// The part of the current file that is read, unless it is the whole file.
@@ -99,15 +104,26 @@ impl Input {
         Input::new_as(name, reader, None)
     }
 
-    /// Wraps `reader`, decompressing it if necessary and converting its text to UTF-8. An explicit `encoding`
-    /// overrides detection.
+    /// Wraps `reader`, decompressing it if necessary and converting its text to UTF-8, or a workbook to CSV. An
+    /// explicit `encoding` overrides detection.
     ///
     /// # Errors
     /// Returns [`Error::Io`] if reading fails, or [`Error::Usage`] if the encoding is unknown.
     pub(crate) fn new_as(name: &str, reader: Box<dyn Read>, encoding: Option<&str>) -> Result<Input> {
         let requested = encoding.map(Encoding::from_name).transpose();
-        let requested = requested.map_err(|message| Error::Usage(format!("--encoding: {message}")))?;
-        let decompressed = decompress(reader).map_err(Error::io(name))?;
+        let mut requested = requested.map_err(|message| Error::Usage(format!("--encoding: {message}")))?;
+        let (mut decompressed, mut start, mut remark) =
+            (decompress(reader).map_err(Error::io(name))?, Vec::new(), None);
+        let peeked = decompressed.reader.by_ref().take(workbook::MAGIC.len() as u64).read_to_end(&mut start);
+        peeked.map_err(|error| explain_io_error(name, decompressed.packing, error))?;
+        let is_workbook = start == workbook::MAGIC;
+        decompressed.reader = Box::new(Cursor::new(start).chain(decompressed.reader));
+        if is_workbook {
+            let sheet = workbook::read(name, decompressed.reader)?;
+            decompressed.reader = Box::new(Cursor::new(sheet.csv));
+            (decompressed.packing, requested, remark) =
+                (WORKBOOK, Encoding::from_name("utf-8").ok(), sheet.remark);
+        }
         let reader = DecodingReader::new(decompressed.reader, requested)
             .map_err(|error| explain_io_error(name, decompressed.packing, error))?;
         let (name, compression) = (name.to_string(), decompressed.packing);
@@ -117,6 +133,7 @@ impl Input {
             segment: None,
             reader,
             compression,
+            remark,
             buffer: Vec::new(),
             start: 0,
             end: 0,
@@ -131,6 +148,16 @@ impl Input {
     /// Returns the detected encoding and line endings.
     pub(crate) fn detected_encoding(&self) -> DetectedEncoding {
         self.detected
+    }
+
+    /// Returns whether the current file is a sheet of a workbook.
+    pub(crate) fn is_workbook(&self) -> bool {
+        self.compression == WORKBOOK
+    }
+
+    /// Returns a warning about parts of the current file that are not read.
+    pub(crate) fn remark(&self) -> Option<String> {
+        self.remark.clone()
     }
 
     /// Returns whether reading can start after any line feed in the file.

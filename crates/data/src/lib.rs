@@ -23,8 +23,10 @@
 //! - Entry points: `reader` for files and streams, `arrays` for data in memory, and `writer`.
 //! - Formats: `csv`, `columnar`, `svmlight`, `ratings`, `docword`, `idx`, `matrix_market`, `pair_file` and
 //!   `synth`.
-//! - Input: `storage` (files), `input` (decompression and lines), `multi_file`, `detect` (format detection),
-//!   `parse` (numbers and tokens), `dictionary` (categories and IDs) and `one_hot_names`.
+//! - Input: `storage` (files), `input` (decompression and lines), `workbook` (Excel files), `multi_file`,
+//!   `detect` (format detection), `parse` (numbers and tokens), `dictionary` (categories and IDs) and
+//!   `one_hot_names`.
+//! - Raw text: `bag_of_words` (tokenizer, vocabulary and TF-IDF) and `corpus` (plain text files).
 //! - Loading on several ranks: [`distributed`], which builds on `splits`, `collective` and `part`.
 //! - Building and rearranging blocks: `row_builder`, `pairs`, `partition`, `column_partition`, `shuffle` and
 //!   `holdout`.
@@ -34,6 +36,7 @@
 use serde::{Deserialize, Serialize};
 
 mod arrays;
+mod bag_of_words;
 mod batches;
 mod block_arrays;
 mod block_store;
@@ -42,6 +45,7 @@ mod column_partition;
 mod columnar;
 mod compat;
 mod container;
+mod corpus;
 mod csv;
 mod detect;
 mod dictionary;
@@ -88,6 +92,7 @@ mod testing;
 mod tests;
 mod tsv;
 mod validate;
+mod workbook;
 mod writer;
 
 pub use arrays::{Csr, Labels, WeightedLabels};
@@ -501,9 +506,19 @@ pub struct Data {
 }
 
 impl Data {
+    /// Returns the number of features that precede the words of `schema` and the one-hot features.
+    pub(crate) fn numeric_columns(&self, schema: Option<&Schema>) -> usize {
+        let words = schema.and_then(|schema| schema.text.as_ref()).map_or(0, |text| text.words.len());
+        self.names.numeric_features(&self.shape).saturating_sub(words)
+    }
+
     /// Returns the names of the table columns that the features come from.
-    pub(crate) fn feature_columns(&self) -> impl Iterator<Item = &String> {
-        let numeric = self.names.columns.iter().take(self.names.numeric_features(&self.shape));
-        numeric.chain(self.names.categories.iter().map(|category| &category.column))
+    pub(crate) fn feature_columns<'a>(
+        &'a self,
+        schema: Option<&'a Schema>,
+    ) -> impl Iterator<Item = &'a String> {
+        let numeric = self.names.columns.iter().take(self.numeric_columns(schema));
+        let text = schema.into_iter().flat_map(Schema::text_columns);
+        numeric.chain(text).chain(self.names.categories.iter().map(|category| &category.column))
     }
 }

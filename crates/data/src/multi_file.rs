@@ -172,13 +172,15 @@ fn regular_files(source: &str, mut paths: Vec<PathBuf>) -> Result<Vec<String>> {
     Ok(files)
 }
 
+/// Returns whether `path` is one of Dunlin's run directories.
+pub(crate) fn is_run_dir(path: &Path) -> bool {
+    let has_started = ["run.json", "model.json"].iter().any(|name| path.join(name).exists());
+    has_started || path.join("events.jsonl").metadata().is_ok_and(|events| events.len() == 0)
+}
+
 /// Returns false for a directory that contains nothing but metadata and Dunlin's own run directories.
 fn may_hold_data(directory: &Path) -> Result<bool> {
-    let is_run = |path: &Path| {
-        let has_started = ["run.json", "model.json"].iter().any(|name| path.join(name).exists());
-        has_started || path.join("events.jsonl").metadata().is_ok_and(|events| events.len() == 0)
-    };
-    Ok(!is_run(directory) && !entries(directory)?.iter().all(|path| is_run(path)))
+    Ok(!is_run_dir(directory) && !entries(directory)?.iter().all(|path| is_run_dir(path)))
 }
 
 /// Returns a key for natural sorting, in which runs of digits compare as numbers.

@@ -1,5 +1,6 @@
 //! Options for reading data, and the notes that reading produces.
 
+use super::bag_of_words::DocumentUnit;
 use super::messages::count_with_noun;
 use super::{ClassWeights, Data, DetectedFormat, Kind, Pairing, SpillTarget};
 use dunlin_error::{Error, Result};
@@ -13,6 +14,25 @@ const NUMERIC_ROLE: &str = "numeric";
 /// type and cannot gain a field.
 const HASH_BITS_KEY: &str = "hash_bits";
 const MAX_HASH_BITS: u32 = 30;
+/// The role in [`ReadOptions::columns`] of a column of text.
+const TEXT_ROLE: &str = "text";
+/// The roles in [`ReadOptions::columns`] that apply to ratings.
+const RATING_ROLES: [&str; 4] = ["user", "item", "rating", "time"];
+
+/// An option for text: its name, a description of its values and a test for them.
+type TextOption = (&'static str, &'static str, fn(&str) -> bool);
+
+/// The options for text, which [`ReadOptions::columns`] stores under their names.
+const TEXT_OPTIONS: [TextOption; 6] = [
+    ("documents", "files or lines", |value| ["files", "lines"].contains(&value)),
+    ("min-df", "a number of documents, at least 1", |value| value.parse().is_ok_and(|count: u64| count > 0)),
+    ("max-df", "a fraction above 0 and at most 1", |value| {
+        value.parse().is_ok_and(|share: f64| share > 0.0 && share <= 1.0)
+    }),
+    ("max-words", "a positive integer", |value| value.parse().is_ok_and(|count: usize| count > 0)),
+    ("weighting", "counts or tfidf", |value| ["counts", "tfidf"].contains(&value)),
+    ("char-ngrams", "1 to 5", |value| value.parse().is_ok_and(|length: usize| (1..=5).contains(&length))),
+];
 
 /// A file format.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -147,8 +167,9 @@ pub struct ReadOptions {
     /// The names of the columns to skip.
     #[serde(default)]
     pub ignore: Vec<String>,
-    /// Pairs of a role and a column name. The roles are `user`, `item`, `rating` and `time` for ratings, and
-    /// `numeric` for columns of a table in which any value other than a number counts as missing.
+    /// Pairs of a role and a column name. The roles are `user`, `item`, `rating` and `time` for ratings,
+    /// `numeric` for columns of a table in which any value other than a number counts as missing, and `text`
+    /// for columns whose words are counted.
     #[serde(default)]
     pub columns: Vec<(String, String)>,
     /// The names of the columns to one-hot encode. `auto` selects all text columns.
@@ -220,6 +241,14 @@ impl ReadOptions {
     /// # Errors
     /// Returns [`Error::Usage`] for an unknown option or an invalid value.
     pub fn set(&mut self, name: &str, values: &[String]) -> Result<()> {
+        let text_option = TEXT_OPTIONS.iter().find(|(option, ..)| *option == name);
+        if let (Some((_, expected, is_valid)), [value]) = (text_option, values) {
+            if !is_valid(value) {
+                return Err(Error::Usage(format!("--{name} {value}: expected {expected}")));
+            }
+            self.set_role(name, values);
+            return Ok(());
+        }
         match (name, values) {
             (_, []) => {}
             ("format", [value]) => self.format = Some(Format::from_name(value)?),
@@ -233,20 +262,16 @@ impl ReadOptions {
             }
             ("ignore", _) => self.ignore = values.to_vec(),
             ("categorical", _) => self.categorical = values.to_vec(),
-            ("numeric", _) => {
-                self.columns.retain(|(role, _)| role != NUMERIC_ROLE);
-                self.columns.extend(values.iter().map(|column| (NUMERIC_ROLE.into(), column.clone())));
-            }
+            (NUMERIC_ROLE | TEXT_ROLE, _) => self.set_role(name, values),
             ("columns", _) => {
                 let roles = values.iter().map(|text| parse_column_role(text)).collect::<Result<Vec<_>>>()?;
-                self.columns.retain(|(role, _)| role == NUMERIC_ROLE || role == HASH_BITS_KEY);
+                self.columns.retain(|(role, _)| !RATING_ROLES.contains(&role.as_str()));
                 self.columns.extend(roles);
             }
             ("hash-bits", [value]) => {
                 let bits = value.parse::<u32>().ok().filter(|bits| (1..=MAX_HASH_BITS).contains(bits));
                 let invalid = || Error::Usage(format!("--hash-bits {value}: expected 1 to {MAX_HASH_BITS}"));
-                self.columns.retain(|(role, _)| role != HASH_BITS_KEY);
-                self.columns.push((HASH_BITS_KEY.into(), bits.ok_or_else(invalid)?.to_string()));
+                self.set_role(HASH_BITS_KEY, &[bits.ok_or_else(invalid)?.to_string()]);
             }
             _ => {
                 return Err(Error::Usage(format!(
@@ -258,14 +283,53 @@ impl ReadOptions {
         Ok(())
     }
 
+    fn set_role(&mut self, role: &str, values: &[String]) {
+        self.columns.retain(|(other, _)| other != role);
+        self.columns.extend(values.iter().map(|value| (role.into(), value.clone())));
+    }
+
+    fn with_role(&self, role: &str) -> Vec<String> {
+        self.columns.iter().filter(|(other, _)| other == role).map(|(_, value)| value.clone()).collect()
+    }
+
     /// Returns the columns that are declared numeric.
     pub fn numeric_columns(&self) -> Vec<String> {
-        self.columns.iter().filter(|(role, _)| role == NUMERIC_ROLE).map(|(_, name)| name.clone()).collect()
+        self.with_role(NUMERIC_ROLE)
+    }
+
+    /// Returns the columns whose words are counted. `auto` selects all columns of free text. Set them as the option
+    /// `text`.
+    pub fn text_columns(&self) -> Vec<String> {
+        self.with_role(TEXT_ROLE)
+    }
+
+    /// Returns the value of the option `documents`, `min-df`, `max-df`, `max-words`, `weighting` or `char-ngrams`, if it
+    /// is set.
+    pub fn text_option<T: std::str::FromStr>(&self, name: &str) -> Option<T> {
+        self.with_role(name).first()?.parse().ok()
+    }
+
+    /// Returns the name of an option for text that is set.
+    pub(crate) fn first_text_option(&self) -> Option<&'static str> {
+        TEXT_OPTIONS.iter().map(|(name, ..)| *name).find(|name| !self.with_role(name).is_empty())
+    }
+
+    pub(crate) fn document_unit(&self) -> Option<DocumentUnit> {
+        let unit: String = self.text_option("documents")?;
+        Some(if unit == "lines" { DocumentUnit::Line } else { DocumentUnit::File })
+    }
+
+    pub(crate) fn uses_tfidf(&self) -> bool {
+        self.with_role("weighting") == ["tfidf"]
     }
 
     /// Returns the pairs of a role and a column name that apply to ratings.
     pub fn rating_columns(&self) -> impl Iterator<Item = &(String, String)> {
-        self.columns.iter().filter(|(role, _)| role != NUMERIC_ROLE && role != HASH_BITS_KEY)
+        let is_other = |role: &str| {
+            [NUMERIC_ROLE, TEXT_ROLE, HASH_BITS_KEY].contains(&role)
+                || TEXT_OPTIONS.iter().any(|(name, ..)| *name == role)
+        };
+        self.columns.iter().filter(move |(role, _)| !is_other(role))
     }
 
     /// Returns `b` if categorical values are hashed into 2^b features instead of being one-hot encoded. Set it
@@ -332,9 +396,10 @@ fn parse_choice(flag: &str, value: &str, choices: [&str; 2]) -> Result<bool> {
 
 /// Parses `user=NAME` into a role and a column name.
 fn parse_column_role(text: &str) -> Result<(String, String)> {
-    let roles = ["user", "item", "rating", "time"];
     match text.split_once('=') {
-        Some((role, name)) if roles.contains(&role) && !name.is_empty() => Ok((role.into(), name.into())),
+        Some((role, name)) if RATING_ROLES.contains(&role) && !name.is_empty() => {
+            Ok((role.into(), name.into()))
+        }
         _ => Err(Error::Usage(format!(
             "--columns {text}: expected a comma-separated list of user=NAME, item=NAME, rating=NAME or \
              time=NAME"

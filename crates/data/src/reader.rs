@@ -2,8 +2,10 @@
 //! reading without a schema.
 
 use super::Pairing;
+use super::bag_of_words::TextSchema;
 use super::collective::Group;
-use super::container::is_columnar;
+use super::container::{is_columnar, is_workbook};
+use super::corpus::Corpus;
 use super::detect::{detect, detect_from_columns};
 use super::input::{Input, Replay};
 use super::location::is_stream;
@@ -21,6 +23,9 @@ use std::path::Path;
 const MAX_REPLAY_BYTES: usize = 16 << 20;
 /// The number of bytes of a stream that are kept for a second pass under a memory budget (`--memory`).
 const MAX_REPLAY_BYTES_ON_DISK: usize = 1 << 20;
+
+/// The name of the format of a [`Corpus`], for messages.
+const PLAIN_TEXT: &str = "plain text";
 
 /// The purpose for which rows are read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -219,6 +224,41 @@ impl<'a> Reader<'a> {
         self.training_data.is_none()
     }
 
+    /// Returns whether the result consists of documents, as topic models need them.
+    pub(crate) fn reads_documents(self) -> bool {
+        self.options.kind.or(self.training_data.map(|data| data.shape.kind)) == Some(Kind::Documents)
+    }
+
+    /// Returns the vocabulary of the training data, if it had text.
+    pub(crate) fn text_schema(self) -> Option<&'a TextSchema> {
+        self.training_data.and(self.schema)?.text.as_ref()
+    }
+
+    /// Returns whether the options or the training data show that a table has columns of text.
+    pub(crate) fn expects_text(self) -> bool {
+        if self.is_training() {
+            !self.options.text_columns().is_empty()
+        } else {
+            self.text_schema().is_some()
+        }
+    }
+
+    /// Returns the files of `source` if it is plain text.
+    fn find_corpus(self, source: &str) -> Result<Option<Corpus>> {
+        if self.is_training() {
+            return Corpus::detect(source, self.options);
+        }
+        let unit = self.text_schema().and_then(|text| self.options.document_unit().or(text.unit));
+        unit.map_or(Ok(None), |unit| Corpus::with_unit(source, self.options, unit))
+    }
+
+    /// Returns the kind of data that a file in `format` gives, or `None` if it can give any kind.
+    fn kind_of(self, format: Format) -> Option<Kind> {
+        let gives_documents =
+            format == Format::Csv && self.reads_documents() && (self.is_training() || self.expects_text());
+        if gives_documents { Some(Kind::Documents) } else { format.kind() }
+    }
+
     fn training_encoding(self) -> Option<&'a str> {
         self.schema.and_then(|schema| schema.encoding.as_deref())
     }
@@ -235,14 +275,28 @@ impl<'a> Reader<'a> {
             let expected = "a file, - for standard input, sample:NAME or synth:KIND";
             return Err(Error::Usage(format!("the data source is empty; expected {expected}")));
         }
-        if source == "-" {
-            return self.read_stream("standard input", Box::new(std::io::stdin()));
-        }
         if let Some(spec) = source.strip_prefix("synth:") {
             return synth::read(spec, options, training_data).map(LoadedData::from);
         }
         if let Some(name) = source.strip_prefix("sample:") {
             return sample::read(name, self);
+        }
+        if let Some(corpus) = self.find_corpus(source)? {
+            let name = source.replace('\n', ", ");
+            if training_data.is_none() {
+                check_kind(
+                    &name,
+                    PLAIN_TEXT,
+                    self.kind_of(Format::Csv).unwrap_or(Kind::Labelled),
+                    options,
+                    None,
+                )?;
+                check_options_apply(&name, PLAIN_TEXT, options)?;
+            }
+            return csv::documents::read(&corpus, &name, self);
+        }
+        if source == "-" {
+            return self.read_stream("standard input", Box::new(std::io::stdin()));
         }
         let (path, is_test) = (Path::new(source), training_data.is_some());
         if let Some(images) = idx::find_images(path, is_test) {
@@ -290,14 +344,19 @@ impl<'a> Reader<'a> {
     }
 
     fn parse_splits(self, splits: &mut Splits) -> Result<LoadedData> {
+        // The numbers of a workbook are formatted with a point, whatever the options and the training data have.
+        if splits.head.is_workbook() && self.options.decimal_comma != Some(false) {
+            let options = &ReadOptions { decimal_comma: Some(false), ..self.options.clone() };
+            return Reader { options, ..self }.parse_splits(splits);
+        }
         let (Reader { options, training_data, .. }, input) = (self, &mut splits.head);
         let format = match options.format {
             Some(format) => format,
             // New rows may be too few, or have too few numbers, to be recognized as a table.
             None if csv::has_training_header(input, self)? => Format::Csv,
-            None => detect(input, options)?,
+            None => detect(input, self)?,
         };
-        if let Some(kind) = format.kind() {
+        if let Some(kind) = self.kind_of(format) {
             check_kind(input.name(), format.name(), kind, options, training_data)?;
         }
         if training_data.is_none() {
@@ -363,7 +422,7 @@ fn read_table(splits: &mut Splits, reader: Reader) -> Result<LoadedData> {
     if table.format != Format::Csv {
         options.ignore.retain(|name| !table.fields.iter().any(|field| field.name == *name));
     }
-    if let Some(kind) = table.format.kind() {
+    if let Some(kind) = reader.kind_of(table.format) {
         check_kind(&table.file, table.format.name(), kind, &options, reader.training_data)?;
     }
     if reader.is_training() {
@@ -386,8 +445,10 @@ impl FileSet {
         let detect_format = |first: &str| match options.format {
             // Parquet and Arrow files can be split whatever kind of data they hold, so treat them like CSV.
             _ if is_columnar(first)? => Ok(Some(Format::Csv)),
+            _ if is_workbook(first)? || Corpus::detect(&self.source, options)?.is_some() => Ok(None),
             Some(format) => Ok(Some(format)),
-            None => detect(&mut Input::open_as(first, options.encoding.as_deref())?, options).map(Some),
+            None => detect(&mut Input::open_as(first, options.encoding.as_deref())?, Reader::new(options))
+                .map(Some),
         };
         let format = self.inspect_first(group, |first| match detect_format(first) {
             Err(_) if !self.is_spread_across_hosts() => Ok(None),
@@ -413,7 +474,7 @@ pub fn read(source: &str, options: &ReadOptions, training_data: Option<&Data>) -
 /// Reads a dataset from `source` and returns it with notes on how it was interpreted.
 ///
 /// The source is a path (`.gz` and `.zst` are decompressed), `-` for standard input, a directory of IDX
-/// files, `sample:NAME` for a built-in sample, or `synth:KIND?key=value&...` for synthetic data.
+/// files or of text files, `sample:NAME` for a built-in sample, or `synth:KIND?key=value&...` for synthetic data.
 ///
 /// To read test data, pass `training_data`; IDs, words and classes are then mapped to those of the training
 /// data. Use a [`Reader`] to also apply its encoding and number format.
@@ -498,9 +559,17 @@ pub(crate) fn check_options_apply(name: &str, format: &str, options: &ReadOption
         ("--numeric", !options.numeric_columns().is_empty(), &[Format::Csv]),
         ("--columns", options.rating_columns().next().is_some(), &[Format::Ratings]),
         ("--hash-bits", options.hash_bits().is_some(), &[Format::Csv]),
+        ("--text", !options.text_columns().is_empty(), &[Format::Csv]),
         ("--header", options.header.is_some(), &[Format::Csv, Format::Ratings]),
         ("--decimal", options.decimal_comma.is_some(), &[Format::Csv, Format::Ratings]),
     ];
+    if let Some(option) = options.first_text_option()
+        && format != PLAIN_TEXT
+        && (format != Format::Csv.name() || option == "documents")
+    {
+        let expected = if option == "documents" { PLAIN_TEXT } else { "raw text" };
+        return Err(Error::Usage(format!("--{option} applies to {expected}; {name} is {format}")));
+    }
     for (flag, is_given, expected) in format_options {
         let expected: Vec<&str> = expected.iter().map(|expected| expected.name()).collect();
         if is_given && !expected.contains(&format) {

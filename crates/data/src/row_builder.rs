@@ -10,7 +10,7 @@ mod target_origin;
 use super::collective::Assignment;
 use super::feature_remap;
 use super::partition::ChunkQueue;
-use super::{Data, Names, Notes, ReadOptions, SparseRows, UNKNOWN};
+use super::{Data, Names, Notes, ReadOptions, Scratch, SparseRows, UNKNOWN};
 pub use class_weights::ClassWeights;
 use dunlin_error::Result;
 pub(crate) use finish::finish_splits;
@@ -111,6 +111,27 @@ impl RowBuilder {
     #[inline(always)]
     pub(crate) fn set_one_hot(&mut self, ids: &[u32]) {
         self.one_hot.push_row(ids);
+    }
+
+    /// Appends entries to all finished rows. `append` is called once per row, in order, with a function that adds an
+    /// entry. The new columns must follow the existing ones.
+    pub(crate) fn extend_rows(
+        &mut self,
+        scratch: Option<&Scratch>,
+        mut append: impl FnMut(&mut dyn FnMut(u32, f32)) -> Result<()>,
+    ) -> Result<()> {
+        let mut old_columns = std::mem::replace(&mut self.columns, ChunkQueue::new(scratch));
+        let mut old_values = std::mem::replace(&mut self.values, ChunkQueue::new(scratch));
+        for length in &mut self.lengths {
+            self.columns.extend(&old_columns.take(*length as usize)?);
+            self.values.extend(&old_values.take(*length as usize)?);
+            append(&mut |column, value| {
+                self.columns.push(column);
+                self.values.push(value);
+                *length += 1;
+            })?;
+        }
+        Ok(())
     }
 
     /// Sets the feature that each ID in [`RowBuilder::set_one_hot`] stands for, or [`UNKNOWN`] to drop it. By

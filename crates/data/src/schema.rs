@@ -1,6 +1,7 @@
 //! The properties of a training file that are stored with the model.
 
 use super::ReadOptions;
+use super::bag_of_words::TextSchema;
 use super::dictionary::Entries;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -32,12 +33,20 @@ pub struct Schema {
     pub(crate) units: BTreeMap<String, String>,
     /// The positions of the user, item and rating columns of a ratings file.
     pub(crate) roles: Vec<(String, usize)>,
+    /// The vocabulary and the tokenizer settings, if the features include the words of a text.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) text: Option<TextSchema>,
     /// The values of the one-hot features, if [`Names`](super::Names) lacks them; see [`OneHotNames`](super::OneHotNames).
     #[serde(skip)]
     pub(crate) one_hot_values: Arc<Entries>,
 }
 
 impl Schema {
+    /// Returns the names of the columns whose words are features.
+    pub fn text_columns(&self) -> &[String] {
+        self.text.as_ref().map_or(&[], |text| &text.columns)
+    }
+
     /// Returns whether the training table has decimal commas, or `None` if no number in it determines the
     /// mark.
     pub fn decimal_comma(&self) -> Option<bool> {

@@ -1,5 +1,6 @@
 //! The list of files that make up a dataset, for staging them on other hosts.
 
+use super::corpus::Corpus;
 use super::input::Input;
 use super::{Pairing, ReadOptions, docword, idx, multi_file};
 use crate::location::{is_remote, is_stdin_or_builtin};
@@ -18,7 +19,10 @@ pub fn source_files(source: &str, options: &ReadOptions) -> Result<Vec<PathBuf>>
     let mut names = Vec::new();
     // A generator's query string may look like a glob pattern.
     for line in source.lines().filter(|line| !is_stdin_or_builtin(line) && !is_remote(line)) {
-        names.extend(multi_file::expand(line)?.unwrap_or_else(|| vec![line.to_string()]));
+        names.extend(match Corpus::detect(line, options)? {
+            Some(corpus) => corpus.files,
+            None => multi_file::expand(line)?.unwrap_or_else(|| vec![line.to_string()]),
+        });
     }
     if source.is_empty() {
         names.push(String::new()); // Opening it reports the error.

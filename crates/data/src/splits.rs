@@ -379,6 +379,7 @@ impl<'a> Splits<'a> {
 fn encoding_of(input: &Input) -> DetectedFormat {
     let mut format = DetectedFormat::default();
     format.record_encoding(input.detected_encoding());
+    format.remarks.extend(input.remark());
     format
 }
 

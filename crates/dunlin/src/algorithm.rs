@@ -9,9 +9,11 @@
 pub mod metadata;
 pub mod serial;
 pub mod strategy_spec;
+pub mod warm_start;
 
 use crate::algorithm::metadata::ModelInfo;
 pub use crate::algorithm::strategy_spec::StrategyKind;
+use crate::algorithm::warm_start::{RowInitializer, WarmStart, WarmStartRules};
 use crate::data::{Block, Names, ReadOptions, Shape};
 use crate::replica::overlap::BucketSender;
 use crate::rng::{Stream, stream};
@@ -21,6 +23,7 @@ use crate::table::{Params, TableSpec};
 use crate::{Error, Result, Sums};
 use serde::{Serialize, de::DeserializeOwned};
 use std::ops::ControlFlow;
+use std::sync::Arc;
 
 /// A unit of work: one block, processed by one lane in one clock of one epoch.
 #[derive(Clone, Copy, Debug)]
@@ -265,6 +268,16 @@ pub trait Settings: Serialize + DeserializeOwned + Default + Clone + Send + Sync
     fn gains_from_workers(&self, _shape: Option<&Shape>) -> bool {
         false
     }
+
+    /// Adapts the settings to a run that starts from a trained model, for example by resolving `auto` to a solver
+    /// that can. Returns the conditions of that run, or `None` if the model does not implement
+    /// [`Algorithm::warm_start`].
+    ///
+    /// # Errors
+    /// Returns [`Error::Usage`] naming a setting that rules out a warm start.
+    fn prepare_warm_start(&mut self) -> Result<Option<WarmStartRules>> {
+        Ok(None)
+    }
 }
 
 /// Settings that construct algorithm `A`; see [`crate::model::model_with`].
@@ -300,6 +313,16 @@ pub trait Algorithm: Sized + Send + Sync + 'static {
     /// # Errors
     /// Returns [`Error::Usage`] with the invalid setting, its value and the allowed values.
     fn new(config: &Self::Config, context: &TrainingContext) -> Result<(Self, Plan)>;
+
+    /// Makes the algorithm start from the parameters of a parent, identically on every rank. Called once, directly
+    /// after construction. Returns the initializers of the tables that start from the parent's values. All solver state
+    /// must be consistent with those values. `plan` may change, except for its tables.
+    ///
+    /// # Errors
+    /// Returns [`Error::Usage`] if this solver cannot start from the parent.
+    fn warm_start(&mut self, _start: &Arc<WarmStart>, _plan: &mut Plan) -> Result<Vec<RowInitializer>> {
+        Err(warm_start::unsupported(Self::ABOUT.name))
+    }
 
     /// Inspects the training data once, identically on every rank, and rejects data that cannot be learned
     /// from. Returns the number of clocks per epoch needed to keep the summed updates of `lanes` lanes from

@@ -3,19 +3,24 @@
 mod defaults;
 mod erased;
 mod exports;
+mod parent;
 mod predictor;
+pub mod registry;
 mod saved;
 mod tables;
 mod validate;
 
 pub use defaults::{default_eval_every, lanes_for};
 pub(crate) use erased::{DynAlgorithm, LocalState};
+pub use parent::{Parent, ParentCard};
 pub use predictor::{EncodedRows, Limits, Predictor, RowEncoder};
 pub use saved::{Card, CardRun, SavedModel};
 
 use crate::algorithm::metadata::{ModelInfo, migrate_settings};
+use crate::algorithm::warm_start::{self, WarmStartRules};
 use crate::algorithm::{Algorithm, Build, Settings, StrategyKind, TrainingContext};
 use crate::data::{Kind, ReadOptions, Shape};
+use crate::run::{PARENT_KEY, model_settings};
 use crate::table::TableSpec;
 use crate::util::humanize;
 use crate::{Error, Result};
@@ -64,6 +69,8 @@ pub struct Model {
     apply_read_options: fn(&Value, &mut ReadOptions) -> Result<()>,
     /// Calls [`Settings::gains_from_workers`].
     gains_from_workers: fn(&Value, Option<&Shape>) -> Result<bool>,
+    /// Calls [`Settings::prepare_warm_start`], and returns the adapted settings too.
+    prepare_warm_start: fn(&Value) -> Result<(Value, WarmStartRules)>,
     create: Create,
 }
 
@@ -108,12 +115,17 @@ const fn entry<A: Algorithm, S: Settings>(create: Create) -> Model {
             Ok(())
         },
         gains_from_workers: |settings, shape| Ok(config::<A, S>(settings)?.gains_from_workers(shape)),
+        prepare_warm_start: |settings| {
+            let mut config = config::<A, S>(settings)?;
+            let rules = config.prepare_warm_start()?.ok_or_else(|| warm_start::unsupported(A::ABOUT.name))?;
+            Ok((serde_json::to_value(config).unwrap_or_default(), rules))
+        },
         create,
     }
 }
 
 fn config<A: Algorithm, S: Settings>(settings: &Value) -> Result<S> {
-    serde_json::from_value(settings.clone())
+    serde_json::from_value(model_settings(settings))
         .map_err(|error| Error::Usage(format!("settings of {}: {error}", A::ABOUT.name)))
 }
 
@@ -184,6 +196,12 @@ impl Model {
     /// Returns [`Error::Usage`] if the settings are invalid.
     pub fn gains_from_workers(&self, settings: &Value, shape: Option<&Shape>) -> Result<bool> {
         (self.gains_from_workers)(settings, shape)
+    }
+
+    /// Returns the default maximum number of epochs for a run with these `settings`, which may name a parent.
+    pub fn default_epochs(&self, settings: &Value) -> usize {
+        let rules = settings.get(PARENT_KEY).and_then(|_| (self.prepare_warm_start)(settings).ok());
+        rules.and_then(|(_, rules)| rules.epochs).unwrap_or(self.epochs)
     }
 
     /// Returns `options` with the read options that the model and its `settings` require.

@@ -4,11 +4,14 @@ pub mod best_model;
 mod early_stopping;
 pub mod event;
 pub mod memory;
+mod parent;
 mod resume;
 mod stragglers;
 mod validate;
 
 pub use early_stopping::{Keep, Patience};
+pub(crate) use parent::model_settings;
+pub use parent::{PARENT_KEY, ParentId};
 pub use stragglers::Slow;
 pub use validate::parse_bandwidth;
 
@@ -31,7 +34,7 @@ pub const CHECKPOINT_SECONDS: f64 = 300.0;
 pub struct Run {
     /// The model's name.
     pub model: String,
-    /// All of the model's settings.
+    /// All of the model's settings, and the reference to the [parent](Run::parent) if there is one.
     pub settings: serde_json::Value,
     /// The source of the training data.
     pub train: String,

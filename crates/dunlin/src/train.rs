@@ -27,6 +27,7 @@
 //! | `lane_migration`, `load_balancer` | Moving lanes from slow workers to fast ones |
 //! | `recovery_state` | Continuing from memory after a worker failure |
 //! | `stop_protocol`, `interrupt` | Stopping all lanes at a common clock |
+//! | `parent_comparison` | Evaluating the model that the run started from |
 //! | `model_export` | Gathering and saving the trained model |
 
 mod block_cache;
@@ -46,6 +47,7 @@ mod load_balancer;
 pub mod loading;
 mod model_export;
 mod observer;
+mod parent_comparison;
 mod plan;
 mod recovery_state;
 mod resume;
@@ -155,7 +157,12 @@ pub(crate) fn train_model(
     let (algorithm, preserved) =
         match source.recovery.take_lanes(run, comm.rank()).map(PreservedLanes::into_lanes) {
             Some((algorithm, lanes)) => (algorithm, Some(lanes)),
-            None => (model.create(&run.settings, &run.training_context(&source.shape, is_in_memory))?, None),
+            None => {
+                let mut algorithm =
+                    model.create(&run.settings, &run.training_context(&source.shape, is_in_memory))?;
+                source.parent_of(run)?.map_or(Ok(()), |parent| algorithm.warm_start(&parent.start))?;
+                (algorithm, None)
+            }
         };
     strategy_factory::check(run, &*algorithm)?;
     model.check_transfer(run)?;

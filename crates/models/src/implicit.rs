@@ -34,6 +34,7 @@ use crate::exports::factors_tsv;
 use crate::mf::ratings;
 use crate::ranking::{self, Factors};
 use dunlin::algorithm::metadata::ModelInfo;
+use dunlin::algorithm::warm_start::{RowInitializer, WarmStart};
 use dunlin::algorithm::{Build, LaneBlocks, Measured, Plan, TableAccess, TrainingContext};
 use dunlin::data::{Kind, Names, Ratings};
 use dunlin::table::Type;
@@ -45,6 +46,7 @@ pub use settings::Config;
 use settings::Density;
 pub(crate) use settings::Options;
 use solve::{CG_STEPS, ItemStep, PartialSums, SolveRows, SumKind, WeightedLoss};
+use std::sync::Arc;
 
 /// The entry in [`crate::MODELS`].
 pub(crate) const MODEL: dunlin::model::Model = dunlin::model::model_with::<Implicit, Options>();
@@ -172,6 +174,10 @@ impl Algorithm for Implicit {
 
     fn new(config: &Config, context: &TrainingContext) -> Result<(Implicit, Plan)> {
         Options { config: config.clone(), ..Options::default() }.build(context)
+    }
+
+    fn warm_start(&mut self, start: &Arc<WarmStart>, _: &mut Plan) -> Result<Vec<RowInitializer>> {
+        Ok(vec![start.copy_rows(USERS), start.copy_rows(ITEMS)])
     }
 
     /// Returns one clock for the users plus one per conjugate-gradient step of the items.

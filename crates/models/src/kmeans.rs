@@ -43,6 +43,7 @@ use crate::linear::mean_per_row;
 use bounds::{Bounds, Drifts};
 use centers::Centers;
 use dunlin::algorithm::metadata::ModelInfo;
+use dunlin::algorithm::warm_start::{RowInitializer, WarmStart};
 use dunlin::algorithm::{Build, LaneBlocks, Measured, Plan, TrainingContext};
 use dunlin::data::{Kind, Names, Rows};
 use dunlin::table::Type;
@@ -53,7 +54,7 @@ use kernel::{Nearest, accumulate, move_rows, nearest, nearest_for_rows};
 use serde::{Deserialize, Serialize};
 use settings::Options;
 pub use settings::{Config, InitMethod};
-use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
 /// The entry in [`crate::MODELS`].
 pub(crate) const MODEL: dunlin::model::Model = dunlin::model::model_with::<Kmeans, Options>();
@@ -111,6 +112,8 @@ pub struct Kmeans {
     trials: usize,
     tolerance: f64,
     initial_centers: Option<Vec<Vec<f32>>>,
+    /// The cluster sizes of a parent, which weight its centers against new mini-batches.
+    initial_sizes: Vec<f64>,
     rows: usize,
     features: usize,
     isa: Isa,
@@ -309,6 +312,7 @@ impl Build<Kmeans> for Options {
             trials: if is_plusplus { self.trials } else { 1 },
             tolerance: self.tolerance,
             initial_centers: self.initial_centers.clone(),
+            initial_sizes: Vec::new(),
             rows,
             features,
             isa: isa::level(),
@@ -328,6 +332,21 @@ impl Algorithm for Kmeans {
 
     fn new(config: &Config, context: &TrainingContext) -> Result<(Kmeans, Plan)> {
         Options { config: config.clone(), ..Options::default() }.build(context)
+    }
+
+    /// Starts from the parent's centers, which are 0 in new columns. Clusters therefore keep their numbers.
+    fn warm_start(&mut self, start: &Arc<WarmStart>, plan: &mut Plan) -> Result<Vec<RowInitializer>> {
+        let table = start.params().table::<f32>(CENTERS);
+        let center = |cluster: usize| {
+            let value = |feature| start.column(feature).map_or(0.0, |feature| table.row(feature)[cluster]);
+            let mut center: Vec<f32> = (0..self.features).map(value).collect();
+            start.shifts().iter().for_each(|(feature, shift)| center[*feature] -= *shift as f32);
+            center
+        };
+        self.initial_centers = Some((0..self.config.clusters).map(center).collect());
+        self.initial_sizes = start.params().table::<f64>(SIZES).row(0).to_vec();
+        plan.rounds = init::round_count(self);
+        Ok(Vec::new())
     }
 
     /// Stores dense rows that are mostly zeros as sparse ones.

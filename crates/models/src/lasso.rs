@@ -51,6 +51,7 @@ use crate::penalty::Penalty;
 use crate::proximal::{POWER_ITERATIONS, POWER_VECTORS, ProximalState, max_delay};
 use columns::Columns;
 use dunlin::algorithm::metadata::ModelInfo;
+use dunlin::algorithm::warm_start::{RowInitializer, WarmStart};
 use dunlin::algorithm::{self, LaneBlocks, Measured, Plan, Settings, StrategyKind, TrainingContext};
 use dunlin::data::{Contents, Kind, Names, ReadOptions};
 use dunlin::placement::share;
@@ -65,7 +66,7 @@ use serde::{Deserialize, Serialize};
 use settings::LassoSettings;
 pub use settings::{Config, Cut, Screening, Solver};
 use std::ops::Range;
-use std::sync::OnceLock;
+use std::sync::{Arc, OnceLock};
 
 /// The entry in [`crate::MODELS`].
 pub(crate) const MODEL: dunlin::model::Model = dunlin::model::model_with::<Lasso, LassoSettings>();
@@ -128,6 +129,8 @@ pub struct Lasso {
     lambda_selector: Option<Box<Lasso>>,
     /// The λ that `lambda_selector` chose, and its cross-validated RMSE.
     selected_lambda: OnceLock<[f64; 2]>,
+    /// The coefficients of a parent, from which the conjugate gradient solver starts.
+    initial_weights: Option<Vec<f64>>,
 }
 
 /// The solver state of one block.
@@ -188,6 +191,7 @@ impl Lasso {
             cg: None,
             lambda_selector: None,
             selected_lambda: OnceLock::new(),
+            initial_weights: None,
         })
     }
 
@@ -304,6 +308,17 @@ impl Algorithm for Lasso {
         let model = Lasso::from_config(config, context)?;
         let plan = model.plan();
         Ok((model, plan))
+    }
+
+    /// Starts from the parent's coefficients, which are in the units of the data. The intercept follows from them.
+    fn warm_start(&mut self, start: &Arc<WarmStart>, _: &mut Plan) -> Result<Vec<RowInitializer>> {
+        if self.cg.is_none() {
+            return Err(Error::Usage("--from needs solver=cg".into()));
+        }
+        let table = start.params().table::<f64>(COEFFICIENTS);
+        let weight = |column| start.column(column).map_or(0.0, |column| table.row(column)[0]);
+        self.initial_weights = Some((0..self.width).map(weight).collect());
+        Ok(Vec::new())
     }
 
     fn survey(&self, lanes: usize, _: u64, blocks: &mut LaneBlocks) -> Result<usize> {

@@ -33,15 +33,17 @@ use crate::lda::quality::DocumentFitter;
 use crate::plateau::{History, Plateau};
 use document::{EStep, EStepOptions, Posterior};
 use dunlin::algorithm::metadata::ModelInfo;
-use dunlin::algorithm::{LaneBlocks, Measured, Plan, Settings, TrainingContext};
+use dunlin::algorithm::warm_start::{Absent, RowInitializer, WarmStart, WarmStartRules};
+use dunlin::algorithm::{Build, LaneBlocks, Measured, Plan, Settings, TrainingContext};
 use dunlin::data::{Contents, Documents, Kind, Names};
 use dunlin::table::{Init, Type};
 use dunlin::{Algorithm, Axis, Block, Error, Params, Result, Shape, Sums, TableSpec, Unit};
 use dunlin_math::isa;
 use serde::{Deserialize, Serialize};
+use std::sync::Arc;
 
 /// The entry in [`crate::MODELS`].
-pub(crate) const MODEL: dunlin::model::Model = dunlin::model::model::<LdaVb>();
+pub(crate) const MODEL: dunlin::model::Model = dunlin::model::model_with::<LdaVb, Options>();
 
 /// The index of the table λ, with shape (words, topics).
 pub const LAMBDA: usize = 0;
@@ -119,12 +121,25 @@ impl Default for Config {
     }
 }
 
+/// All settings. This extends the public [`Config`], which cannot gain fields without breaking its users.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(deny_unknown_fields, default)]
+struct Options {
+    #[serde(flatten)]
+    config: Config,
+    /// The number of documents D in the corpus that the data is a part of; 0 if it is the whole corpus.
+    corpus_size: usize,
+}
+
 /// Online variational Bayes for latent Dirichlet allocation.
 #[derive(Clone, Debug)]
 pub struct LdaVb {
     config: Config,
     words: usize,
     documents: usize,
+    corpus_size: Option<usize>,
+    /// The parent, whose words start from its λ instead of noise.
+    parent: Option<Arc<WarmStart>>,
     plateau: Plateau,
 }
 
@@ -174,10 +189,11 @@ impl LdaVb {
     }
 
     /// Initializes λ by shifting the table's initial Gaussian noise to mean 1, so that it approximates the
-    /// distribution Gamma(100, 1 / 100).
-    fn initialize_lambda(params: &mut Params) {
+    /// distribution Gamma(100, 1 / 100). The rows that come from a parent do not change.
+    fn initialize_lambda(&self, params: &mut Params) {
         let mut lambda = params.table_mut::<f32>(LAMBDA);
-        for word in 0..lambda.rows() {
+        let is_new = |word: &usize| self.parent.as_ref().is_none_or(|start| start.column(*word).is_none());
+        for word in (0..lambda.rows()).filter(is_new) {
             lambda.row_mut(word).iter_mut().for_each(|value| *value = (1.0 + *value).max(0.1));
         }
         topics::update_totals_and_weights(params);
@@ -203,17 +219,40 @@ impl LdaVb {
 
 impl Settings for Config {}
 
+impl Settings for Options {
+    fn prepare_warm_start(&mut self) -> Result<Option<WarmStartRules>> {
+        Ok(Some(WarmStartRules::new(Absent::Weakened, &["topics"])))
+    }
+}
+
+impl Build<LdaVb> for Options {
+    fn build(&self, &TrainingContext { shape, .. }: &TrainingContext) -> Result<(LdaVb, Plan)> {
+        check(&self.config, shape)?;
+        let model = LdaVb {
+            config: self.config.clone(),
+            words: shape.columns,
+            documents: shape.rows,
+            corpus_size: (self.corpus_size > 0).then_some(self.corpus_size),
+            parent: None,
+            plateau: Plateau::default(),
+        };
+        let plan = model.plan();
+        Ok((model, plan))
+    }
+}
+
 impl Algorithm for LdaVb {
     const ABOUT: &'static ModelInfo = &details::ABOUT;
     type Config = Config;
     type Local = BlockState;
 
-    fn new(config: &Config, &TrainingContext { shape, .. }: &TrainingContext) -> Result<(LdaVb, Plan)> {
-        check(config, shape)?;
-        let (config, plateau) = (config.clone(), Plateau::default());
-        let model = LdaVb { config, words: shape.columns, documents: shape.rows, plateau };
-        let plan = model.plan();
-        Ok((model, plan))
+    fn new(config: &Config, context: &TrainingContext) -> Result<(LdaVb, Plan)> {
+        Options { config: config.clone(), ..Options::default() }.build(context)
+    }
+
+    fn warm_start(&mut self, start: &Arc<WarmStart>, _: &mut Plan) -> Result<Vec<RowInitializer>> {
+        self.parent = Some(start.clone());
+        Ok(vec![start.copy_rows(LAMBDA)])
     }
 
     /// Returns the number of clocks per epoch, which is one per mini-batch.
@@ -258,14 +297,14 @@ impl Algorithm for LdaVb {
         let documents = sums.get("documents");
         if documents == 0.0 {
             if params.table::<f64>(STATE).row(0)[INITIALIZED] == 0.0 {
-                LdaVb::initialize_lambda(params);
+                self.initialize_lambda(params);
             }
             return Ok(());
         }
-        let corpus_size = self.documents as f64;
+        let corpus_size = self.corpus_size.unwrap_or(self.documents) as f64;
         let mut state = params.table_mut::<f64>(STATE);
         let clocks = &mut state.row_mut(0)[CLOCK_COUNT];
-        let rho = if documents >= corpus_size {
+        let rho = if self.corpus_size.is_none() && documents >= corpus_size {
             1.0
         } else {
             (self.config.tau0 + *clocks).powf(-self.config.kappa)

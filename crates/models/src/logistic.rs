@@ -63,6 +63,7 @@ use crate::linear::{
 use crate::proximal::{ProximalState, max_delay};
 use dual::{Duals, Pass};
 use dunlin::algorithm::metadata::ModelInfo;
+use dunlin::algorithm::warm_start::{RowInitializer, WarmStart};
 use dunlin::algorithm::{Build, Measured, Plan, StrategyKind, TrainingContext};
 use dunlin::data::{Names, ReadOptions};
 use dunlin::sharding::Sharded;
@@ -72,6 +73,7 @@ use kernel::{Entropy, Losses, Margins};
 use pcg::{BlockState, Pcg};
 use serde::{Deserialize, Deserializer, Serialize};
 pub use settings::{Config, Penalty, Solver};
+use std::sync::Arc;
 
 /// The entry in [`crate::MODELS`].
 pub(crate) const MODEL: dunlin::model::Model =
@@ -322,6 +324,7 @@ fn requires_scheduled_error() -> Error {
 }
 
 impl BaseConfig for Config {
+    const HAS_WARM_START: bool = true;
     const EXTRA_SOLVERS: &[ExtraSolver] = &[ExtraSolver::Plbfgs, ExtraSolver::Pcg];
 
     fn extend_read_options(settings: &ExtendedConfig<Config>, options: &mut ReadOptions) {
@@ -381,6 +384,10 @@ impl Algorithm for Logistic {
 
     fn new(config: &Config, context: &TrainingContext) -> Result<(Logistic, Plan)> {
         ExtendedConfig::from(config).build(context)
+    }
+
+    fn warm_start(&mut self, start: &Arc<WarmStart>, _: &mut Plan) -> Result<Vec<RowInitializer>> {
+        plbfgs::warm_start(self.plbfgs.as_ref(), start)
     }
 
     fn begin(&self, unit: &Unit, params: &mut Params, local: Option<Local>) -> Result<Local> {

@@ -31,6 +31,7 @@ mod tests;
 use crate::exports::factors_tsv;
 use als::{AlsState, Layout};
 use dunlin::algorithm::metadata::ModelInfo;
+use dunlin::algorithm::warm_start::{Absent, RowInitializer, WarmStart, WarmStartRules};
 use dunlin::algorithm::{LaneBlocks, Measured, Plan, Settings, StrategyKind, TableAccess, TrainingContext};
 use dunlin::data::{Contents, Kind, Names, Ratings};
 use dunlin::{Algorithm, Axis, Block, Error, Init, Params, Result, Shape, Sums, TableSpec, Unit};
@@ -40,6 +41,7 @@ use predict::{Model, Rows, predict};
 pub(crate) use settings::rating_scale;
 pub use settings::{Config, Schedule, Solver};
 use std::ops::ControlFlow;
+use std::sync::Arc;
 
 /// The entry in [`crate::MODELS`].
 pub(crate) const MODEL: dunlin::model::Model = dunlin::model::model::<Mf>();
@@ -55,6 +57,10 @@ const CACHED_BYTES: usize = 4 << 20;
 /// applies if the tables fit in [`CACHED_BYTES`]. The second, part of an L2 cache, applies otherwise.
 const GROUP_BYTES: [usize; 2] = [32 << 10, 256 << 10];
 
+/// The default number of epochs of SGD from a parent. Many more overfit the new ratings, because the parent's
+/// ratings no longer balance them.
+const WARM_START_EPOCHS: usize = 3;
+
 /// Biased matrix factorization. See the module documentation.
 #[derive(Clone, Debug)]
 pub struct Mf {
@@ -68,6 +74,8 @@ pub struct Mf {
     unit: f32,
     /// Whether item rows rotate between lanes.
     rotates: bool,
+    /// The epoch of the learning rate schedule at which training starts.
+    first_epoch: usize,
 }
 
 impl Mf {
@@ -165,6 +173,15 @@ impl Settings for Config {
     fn gains_from_workers(&self, shape: Option<&Shape>) -> bool {
         shape.is_none_or(|shape| shape.entries * (self.rank + 1) >= 2_000_000)
     }
+
+    /// Requires the earlier data for ALS, which replaces a row with the solution for the ratings that it is given.
+    fn prepare_warm_start(&mut self) -> Result<Option<WarmStartRules>> {
+        let rules = |absent| WarmStartRules::new(absent, &["rank", "bias"]);
+        Ok(Some(match self.solver {
+            Solver::Sgd => rules(Absent::Unchanged).with_epochs(WARM_START_EPOCHS),
+            Solver::Als => rules(Absent::Rejected),
+        }))
+    }
 }
 
 impl Algorithm for Mf {
@@ -189,9 +206,16 @@ impl Algorithm for Mf {
             range: (shape.min_target, shape.max_target),
             unit: if config.unit > 0.0 { config.unit as f32 } else { rating_scale(shape) },
             rotates: strategy == StrategyKind::Rotation,
+            first_epoch: 0,
         };
         let plan = model.plan();
         Ok((model, plan))
+    }
+
+    /// Continues the learning rate schedule where a default run ends. The initial rate would undo the parent's fit.
+    fn warm_start(&mut self, start: &Arc<WarmStart>, _: &mut Plan) -> Result<Vec<RowInitializer>> {
+        self.first_epoch = Self::ABOUT.epochs;
+        Ok(vec![start.copy_rows(USERS), start.copy_rows(ITEMS)])
     }
 
     /// Returns enough clocks that updates of the most frequent item do not overshoot. Under `rotation` one
@@ -289,7 +313,7 @@ impl Algorithm for Mf {
             sums.add("ratings", ratings.ratings.len() as f64);
             return Ok(());
         }
-        let rate = self.config.rate_at(unit.epoch);
+        let rate = self.config.rate_at(self.first_epoch + unit.epoch);
         let pass = Pass {
             users: &ratings.users,
             items: &ratings.items,

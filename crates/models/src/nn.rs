@@ -28,9 +28,11 @@ pub(crate) mod settings;
 pub(crate) mod task;
 #[cfg(test)]
 mod tests;
+mod warm_start;
 
 use crate::linear::{mean_per_row, test_metrics};
 use dunlin::algorithm::metadata::ModelInfo;
+use dunlin::algorithm::warm_start::{RowInitializer, WarmStart};
 use dunlin::algorithm::{LaneBlocks, Measured, Plan, Replicated, Settings, TrainingContext};
 use dunlin::data::{ClassWeights, Kind, Names};
 use dunlin::placement::share;
@@ -42,7 +44,7 @@ use pass::{BatchStats, Pass};
 use serde::{Deserialize, Serialize};
 use settings::TrainingConfig;
 use std::marker::PhantomData;
-use std::sync::{Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use task::{TargetMoments, TargetScale, Task};
 
 /// The index of the parameter table, a single row that concatenates all layers.
@@ -97,6 +99,8 @@ pub(crate) struct Network<A> {
     columns: usize,
     /// The input scale, target scale and initialization seed, set by `survey`.
     initialization: OnceLock<(InputScale, TargetScale, u64)>,
+    /// The parent, whose parameters replace the random ones.
+    parent: Option<Arc<WarmStart>>,
     /// Reusable buffers from finished passes.
     pass_pool: Mutex<Vec<Pass>>,
     architecture: PhantomData<A>,
@@ -223,12 +227,21 @@ impl<A: Architecture> Algorithm for Network<A> {
             is_regression: task == Task::Regression,
             columns: *columns,
             initialization: OnceLock::new(),
+            parent: None,
             pass_pool: Mutex::default(),
             architecture: PhantomData,
         };
         let replicas = Some(Replicated { parameters: PARAMETERS, gradient: GRADIENT });
         let plan = Plan { in_parts: true, replicas, ..Plan::new(network.tables()) };
         Ok((network, plan))
+    }
+
+    fn warm_start(&mut self, start: &Arc<WarmStart>, _: &mut Plan) -> Result<Vec<RowInitializer>> {
+        if let Some(problem) = warm_start::incompatibility(start, &self.layers, (self.columns, A::IS_IMAGE)) {
+            return Err(Error::Usage(format!("--from: {}: {problem}", A::ABOUT.name)));
+        }
+        self.parent = Some(start.clone());
+        Ok(Vec::new())
     }
 
     fn survey(&self, lanes: usize, seed: u64, blocks: &mut LaneBlocks) -> Result<usize> {
@@ -329,6 +342,9 @@ impl<A: Architecture> Algorithm for Network<A> {
                 self.is_regression,
                 params.table_mut::<f32>(PARAMETERS).row_mut(0),
             );
+            if let Some(start) = &self.parent {
+                warm_start::inherit(start, (self.columns, A::IS_IMAGE), self.is_regression, params);
+            }
             if self.training.average > 0.0 {
                 let [from, mut to] = params.tables_mut::<f32, 2>([PARAMETERS, params.replicas.len() - 1]);
                 to.row_mut(0).copy_from_slice(from.row(0));

@@ -42,11 +42,13 @@ use crate::linear::{
 };
 use ascent::{Duals, Evaluation, Pass};
 use dunlin::algorithm::metadata::ModelInfo;
+use dunlin::algorithm::warm_start::{RowInitializer, WarmStart};
 use dunlin::algorithm::{Build, Measured, Plan, Settings, TrainingContext};
 use dunlin::data::{ClassWeights, Names, ReadOptions, ScaleSensitivity};
 use dunlin::{Algorithm, Block, Error, Merge, Params, Result, Shape, Sums, TableSpec, Unit};
 use dunlin_math::isa::{self, Isa};
 use serde::{Deserialize, Serialize};
+use std::sync::Arc;
 
 /// The entry in [`crate::MODELS`].
 pub(crate) const MODEL: dunlin::model::Model = dunlin::model::model_with::<Svm, ExtendedConfig<Config>>();
@@ -198,6 +200,8 @@ impl Settings for Config {
 }
 
 impl BaseConfig for Config {
+    const HAS_WARM_START: bool = true;
+
     fn extend_read_options(settings: &ExtendedConfig<Config>, options: &mut ReadOptions) {
         settings.disable_scale_warning(settings.base.solver == Solver::Auto, settings.base.bias, options);
     }
@@ -249,6 +253,10 @@ impl Algorithm for Svm {
 
     fn new(config: &Config, context: &TrainingContext) -> Result<(Svm, Plan)> {
         ExtendedConfig::from(config).build(context)
+    }
+
+    fn warm_start(&mut self, start: &Arc<WarmStart>, _: &mut Plan) -> Result<Vec<RowInitializer>> {
+        plbfgs::warm_start(self.plbfgs.as_ref(), start)
     }
 
     fn begin(&self, unit: &Unit, params: &mut Params, _: Option<Duals>) -> Result<Duals> {

@@ -161,7 +161,9 @@ fn read_table(py: Python, table: &Table, options: &ReadOptions, purpose: Purpose
             warnings.push("the label column was guessed; name it with `label`, or pass (X, y)".into());
         }
         (Purpose::Prediction(..), _) => {
-            let rows: usize = loaded.data.blocks.iter().map(Block::samples).sum();
+            // The samples of documents are their tokens.
+            let count = if loaded.data.shape.kind == Kind::Documents { Block::rows } else { Block::samples };
+            let rows: usize = loaded.data.blocks.iter().map(count).sum();
             if rows + loaded.notes.left_out.len() != lines.rows() {
                 return Err(to_py_err(Error::Data(format!(
                     "{name}: only {rows} of {} rows can be predicted; remove the empty rows",

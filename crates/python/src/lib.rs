@@ -8,6 +8,7 @@ mod input;
 mod interrupt;
 mod model;
 mod options;
+mod parent;
 mod recommend;
 mod spot;
 mod table;
@@ -26,11 +27,17 @@ mod _core {
     #[pymodule_export]
     use crate::model::TrainedModel;
     #[pymodule_export]
-    use crate::options::split_fix;
+    use crate::model::report::{evaluation_report, model_summary};
+    #[pymodule_export]
+    use crate::options::{default_epochs, split_fix};
+    #[pymodule_export]
+    use crate::parent::{ParentModel, promote, rollback, versions};
     #[pymodule_export]
     use crate::recommend::find_ids;
     #[pymodule_export]
     use crate::spot::{memory_limit, run_spot_leader, run_spot_worker};
+    #[pymodule_export]
+    use crate::train::tune::tune;
     #[pymodule_export]
     use crate::train::{models, needs_labels, pack, train};
     #[pymodule_export]

@@ -1,6 +1,8 @@
 //! The native class behind a trained model in Python: prediction, evaluation, recommendation, saving and
 //! pickling.
 
+pub(crate) mod report;
+
 use crate::errors::to_py_err;
 use crate::input::{Input, LabeledInput, Purpose, read};
 use crate::options::{Flags, with_flags};
@@ -104,6 +106,10 @@ impl TrainedModel {
 
     fn save(&self, py: Python, path: PathBuf) -> PyResult<()> {
         py.detach(|| self.saved_model.save(&path)).map_err(to_py_err)
+    }
+
+    fn export_onnx(&self, py: Python, path: PathBuf) -> PyResult<()> {
+        py.detach(|| dunlin_onnx::export(&self.saved_model, &path)).map_err(to_py_err)
     }
 
     /// Returns the function and arguments with which `pickle` restores the model.

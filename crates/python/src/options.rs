@@ -39,3 +39,9 @@ pub(crate) fn split_fix(message: &str) -> (String, Vec<(String, Vec<String>)>) {
         None => (message.into(), Vec::new()),
     }
 }
+
+/// Returns the number of epochs for which a model trains by default, or `None` for an unknown model.
+#[pyfunction]
+pub(crate) fn default_epochs(model: &str) -> Option<usize> {
+    dunlin_models::find(model).ok().map(|model| model.epochs)
+}

@@ -1,14 +1,17 @@
 //! In-process training, and serialization of training data for the CLI.
 
+pub(crate) mod tune;
+
 use crate::errors::to_py_err;
-use crate::input::{Dataset, LabeledInput, Purpose, read};
+use crate::input::{Dataset, Input, LabeledInput, Purpose, read};
 use crate::interrupt::run_interruptibly;
 use crate::model::TrainedModel;
 use crate::options::{Flags, with_flags};
+use crate::parent::ParentModel;
 use dunlin::algorithm::StrategyKind;
 use dunlin::comm::Cluster;
 use dunlin::data::{Data, Kind, ReadOptions, Schema, hold_out};
-use dunlin::model::{Model, default_eval_every, lanes_for};
+use dunlin::model::{Model, Parent, default_eval_every, lanes_for};
 use dunlin::run::event::Event;
 use dunlin::run::{Run, Stop};
 use dunlin::train::{Source, StopToken};
@@ -34,6 +37,8 @@ pub(crate) struct Options {
     validation: Option<f64>,
     patience: Option<String>,
     keep: Option<String>,
+    /// The model to start from.
+    parent: Option<Py<ParentModel>>,
     /// The column names.
     columns: Vec<String>,
     /// The class names.
@@ -52,8 +57,11 @@ impl Options {
         if workers == 0 || self.lanes == Some(0) {
             return Err(Error::Usage("workers and lanes must each be at least 1".into()));
         }
-        let settings =
-            model.settings(self.settings.iter().map(|(key, text)| (key.as_str(), text.as_str())))?;
+        let overrides = self.settings.iter().map(|(key, text)| (key.as_str(), text.as_str()));
+        let (settings, inherited) = match self.parent.as_ref().map(|parent| &parent.get().card) {
+            Some(parent) => (parent.settings(model, overrides)?, parent.read_options()),
+            None => (model.settings(overrides)?, ReadOptions::default()),
+        };
         let has_auto = model.strategies.contains(&StrategyKind::Replicas);
         let strategy = match self.strategy.as_deref() {
             Some(text) if text != "auto" || has_auto => text.parse()?,
@@ -61,7 +69,7 @@ impl Options {
         };
         model.check_strategy(strategy.kind())?;
         let lanes = lanes_for(&strategy, workers, self.lanes)?;
-        let read = ReadOptions { blocks: model.default_blocks(lanes, &strategy), ..ReadOptions::default() };
+        let read = ReadOptions { blocks: model.default_blocks(lanes, &strategy), ..inherited };
         let read = model.reading(&settings, with_flags(read, &self.flags)?)?;
         if let (true, Some(label)) = (read.targets, self.classes.first()) {
             let name = model.name;
@@ -70,6 +78,7 @@ impl Options {
             )));
         }
         let until = self.until.as_deref().map(str::parse).transpose()?;
+        let epochs = self.epochs.unwrap_or_else(|| model.default_epochs(&settings));
         let run = Run {
             model: model.name.into(),
             settings,
@@ -77,7 +86,7 @@ impl Options {
             read,
             workers,
             lanes,
-            stop: Stop { epochs: self.epochs.unwrap_or(model.epochs), until, seconds: self.seconds },
+            stop: Stop { epochs, until, seconds: self.seconds },
             eval_every: self.eval_every.unwrap_or(default_eval_every(&strategy)),
             validation: self.validation,
             patience: self.patience.as_deref().map(str::parse).transpose()?,
@@ -104,6 +113,7 @@ struct Datasets {
     schema: Schema,
     test: Option<Data>,
     validation: Option<Data>,
+    parent: Option<Parent>,
 }
 
 /// Builds the run and reads its data. With `may_use_one_worker`, the run gets one worker if more would not be
@@ -144,6 +154,22 @@ fn prepare(
         let (rest, held_out) = py.detach(|| hold_out(train_data, split, &run.read)).map_err(to_py_err)?;
         (train_data, validation) = (rest, Some(held_out));
     }
+    let mut parent = None;
+    if let Some(saved) =
+        options.parent.as_ref().map_or(Ok(None), |parent| parent.get().load(&run)).map_err(to_py_err)?
+    {
+        // The columns of an array have only positions, so a different number of them would shift their meaning.
+        let (width, expected) = (train_data.shape.columns, saved.card.shape.columns);
+        if matches!(train.0, Input::Arrays(_)) && train_data.names.columns.is_empty() && width != expected {
+            return Err(to_py_err(Error::Data(format!(
+                "X has {width} columns, but the parent has {expected}; to add columns, use tables with column names"
+            ))));
+        }
+        let extend = || Parent::extend(saved, &run, &mut train_data, validation.as_mut());
+        if let Some(warning) = parent.insert(py.detach(extend).map_err(to_py_err)?).warning() {
+            warn.call1((warning,))?;
+        }
+    }
     let read_test = |mut test: Bound<PyAny>| -> PyResult<Data> {
         if test.is_callable() {
             let names = &train_data.names;
@@ -153,7 +179,7 @@ fn prepare(
         Ok(read(py, &test.extract()?, &run.read, purpose)?.emit_warnings(warn)?.data)
     };
     let test = test.map(read_test).transpose()?;
-    Ok((run, Datasets { train: train_data, schema, test, validation }))
+    Ok((run, Datasets { train: train_data, schema, test, validation, parent }))
 }
 
 /// Trains a model. `callback` receives each evaluation as JSON and can stop training by returning a truthy
@@ -174,6 +200,7 @@ pub(crate) fn train(
     let source = py
         .detach(|| Source::without_fingerprint(data.train, data.test))
         .with_schema(data.schema)
+        .with_parent(data.parent)
         .stopped_by(&stop);
     let source = match data.validation {
         Some(held_out) => source.validated_on(held_out).map_err(to_py_err)?,

@@ -113,7 +113,7 @@ fn append_baselines(text: &mut String, ledger: &RunLedger, costs: &CostAnalysis)
 }
 
 /// Formats dollars with two decimals, or four for amounts below one dollar.
-fn format_dollars(dollars: f64) -> String {
+pub(crate) fn format_dollars(dollars: f64) -> String {
     if dollars != 0.0 && dollars < 1.0 { format!("{dollars:.4}") } else { format!("{dollars:.2}") }
 }
 

@@ -56,6 +56,24 @@ pub fn duration(seconds: f64) -> String {
     }
 }
 
+/// Formats a duration like [`duration`], but with decimals below ten seconds.
+pub fn precise_duration(seconds: f64) -> String {
+    match seconds {
+        s if (0.0..1.0).contains(&s) => format!("{s:.2} s"),
+        s if (1.0..10.0).contains(&s) => format!("{s:.1} s"),
+        s => duration(s),
+    }
+}
+
+/// Formats a number with four significant digits, or as an integer if it is one or has more digits.
+pub fn short_number(value: f64) -> String {
+    match value.abs() {
+        size if size != 0.0 && !(1e-3..1e9).contains(&size) => format!("{value:.3e}"),
+        size if size.fract() == 0.0 => format!("{value:.0}"),
+        size => format!("{value:.*}", (3.0 - size.log10().floor()).max(0.0) as usize),
+    }
+}
+
 /// Formats a metric with six decimals, or in scientific notation if it would round to zero.
 pub fn metric_value(value: f64) -> String {
     if value != 0.0 && value.abs() < 5e-7 { format!("{value:.2e}") } else { format!("{value:.6}") }
@@ -72,6 +90,6 @@ pub(crate) fn append_row(text: &mut String, name: &str, value: &str) {
 }
 
 /// Replaces control characters, so that a file cannot inject terminal escape sequences.
-fn printable(text: &str) -> String {
+pub fn printable(text: &str) -> String {
     text.chars().map(|c| if c.is_control() { '\u{fffd}' } else { c }).collect()
 }

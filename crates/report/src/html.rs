@@ -4,7 +4,7 @@ use crate::svg::{self, Line, escape};
 use serde_json::{Value, json};
 use std::fmt::Write as _;
 
-const STYLE: &str = include_str!("html/report.css");
+pub(crate) const STYLE: &str = include_str!("html/report.css");
 const SCRIPT: &str = include_str!("html/report.js");
 
 /// The maximum number of points in a plotted line.

@@ -2,14 +2,13 @@
 //! Unreadable lines are skipped.
 
 use crate::format::{append_row, duration, metric_value, plural};
-use crate::html::Page;
-use crate::timeline::{self, activity_name};
+use crate::log_reader::{LogReader, LogState};
 use dunlin::comm::time::unix_time;
 use dunlin::{Error, Result};
 use dunlin_pipeline::audit::{Activity, Audit, End, Machine};
-use dunlin_pipeline::ledger::{self, Event, LedgerContents, Line};
+use dunlin_pipeline::ledger::{self, Event, Line};
+use dunlin_store::Store;
 use serde_json::{Value, json};
-use std::fmt::Write as _;
 use std::path::Path;
 
 /// The entries of a ledger and their audit.
@@ -23,6 +22,12 @@ pub struct RunLedger {
     invalid_lines: Vec<usize>,
 }
 
+impl LogState for Vec<Line> {
+    fn apply_line(&mut self, line: &[u8]) -> bool {
+        serde_json::from_slice(line).map(|line| self.push(line)).is_ok()
+    }
+}
+
 impl RunLedger {
     /// Reads the ledger in a run directory or at a URL, or returns `None` if there is none.
     ///
@@ -30,9 +35,18 @@ impl RunLedger {
     /// Returns an error if the file cannot be read, and [`Error::Data`] if it has lines but none of them is
     /// valid.
     pub fn read(directory: &Path) -> Result<Option<RunLedger>> {
-        let Some(LedgerContents { lines, damaged: invalid_lines }) = ledger::read(directory)? else {
+        let mut log = LogReader::default();
+        log.read(&Store::open(directory)?, ledger::FILE)?;
+        RunLedger::from_log(directory, &log)
+    }
+
+    /// Audits the lines that `log` has read from the ledger in `directory`.
+    pub(crate) fn from_log(directory: &Path, log: &LogReader<Vec<Line>>) -> Result<Option<RunLedger>> {
+        if !log.exists {
             return Ok(None);
-        };
+        }
+        let (lines, mut invalid_lines) = (log.state.clone(), log.damage.invalid_lines.clone());
+        invalid_lines.extend(log.damage.is_last_line_incomplete.then(|| log.lines()));
         if lines.is_empty() && !invalid_lines.is_empty() {
             return Err(Error::Data(format!(
                 "{}: none of its lines ({}) is a valid ledger entry for this version",
@@ -70,8 +84,6 @@ impl RunLedger {
 
 /// The number of recent events in the text report.
 const RECENT_EVENTS: usize = 10;
-/// The maximum number of rows in the HTML event table.
-const MAX_ROWS: usize = 2000;
 
 /// Returns the configuration and state of the run as name-value pairs.
 pub(crate) fn summary_rows(ledger: &RunLedger) -> Vec<(String, String)> {
@@ -105,7 +117,7 @@ pub(crate) fn summary_rows(ledger: &RunLedger) -> Vec<(String, String)> {
     summary_rows
 }
 
-fn describe_status(ledger: &RunLedger) -> String {
+pub(crate) fn describe_status(ledger: &RunLedger) -> String {
     match (ledger.audit.ended.as_deref(), ledger.lines.last()) {
         (Some("steps"), _) => "finished: all steps completed".into(),
         (Some("epochs" | "epochs_used_up"), _) => "finished: all epochs completed".into(),
@@ -159,7 +171,7 @@ pub(crate) fn machines_to_text(ledger: &RunLedger) -> String {
 }
 
 /// Returns the time and description of each event, except for training steps.
-fn events(ledger: &RunLedger) -> Vec<(String, String)> {
+pub(crate) fn events(ledger: &RunLedger) -> Vec<(String, String)> {
     let mut events: Vec<_> =
         ledger.lines.iter().filter_map(|line| Some((line, describe_event(ledger, &line.event)?))).collect();
     // The planner confirms an unchanged layout every minute, so collapse the repetitions.
@@ -183,52 +195,12 @@ fn describe_event(ledger: &RunLedger, event: &Event) -> Option<String> {
     event.describe(name)
 }
 
-/// Returns the HTML report for a run that has only a ledger.
-pub(crate) fn to_html(name: &str, ledger: &RunLedger) -> String {
-    let mut page = Page::new(name, "seconds");
-    page.paragraph("muted", &describe_status(ledger));
-    page.paragraph("muted", &format!("Proof: {}", ledger.audit.proof));
-    add_activity_section(&mut page, ledger);
-    page.heading("Run details");
-    page.table(
-        &[],
-        &summary_rows(ledger).into_iter().map(|(name, value)| vec![name, value]).collect::<Vec<_>>(),
-    );
-    page.finish()
-}
-
-/// Adds the section on machine activity to an HTML report.
-pub(crate) fn add_activity_section(page: &mut Page, ledger: &RunLedger) {
-    for warning in ledger.warnings() {
-        page.paragraph("note", &warning);
+/// Returns the display name of a machine's activity.
+pub(crate) fn activity_name(activity: Activity) -> &'static str {
+    match activity {
+        Activity::Useful => "training",
+        Activity::Repeated => "repeating lost work",
+        Activity::Migrating => "migrating",
+        Activity::Waiting => "waiting",
     }
-    page.heading("Machine activity");
-    let seconds = ledger.audit.seconds();
-    if seconds.sum() > 0.0 {
-        let mut shares = String::from("Share of machine time:");
-        for (activity, activity_seconds) in Activity::ALL.into_iter().zip(seconds.to_array()) {
-            let separator = if activity == Activity::Useful { "" } else { "," };
-            let _ = write!(
-                shares,
-                "{separator} {:.1} % {}",
-                100.0 * activity_seconds / seconds.sum(),
-                activity_name(activity)
-            ); // Writing to a `String` cannot fail.
-        }
-        page.paragraph("muted", &shares);
-        let title = "Machines over time (▼ preemption notice, ✕ left or failed)";
-        page.figure(title, &Activity::ALL.map(activity_name), &timeline::draw(&ledger.audit));
-    }
-    let events_by_time = events(ledger);
-    let truncation =
-        if events_by_time.len() > MAX_ROWS { format!(" (the last {MAX_ROWS})") } else { String::new() };
-    page.begin_details(&format!("{}{truncation}", plural(events_by_time.len(), "event")));
-    let rows = events_by_time
-        .into_iter()
-        .rev()
-        .take(MAX_ROWS)
-        .rev()
-        .map(|(time, description)| vec![time, description]);
-    page.table(&[], &rows.collect::<Vec<_>>());
-    page.end_details();
 }

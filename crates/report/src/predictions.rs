@@ -4,6 +4,7 @@ mod parquet_file;
 
 use dunlin::algorithm::metadata::Predicted;
 use dunlin::data::{Batches, IdRows, Notes, push_f32, tsv_cell};
+use dunlin::evaluation::predicted_class;
 use dunlin::model::{EncodedRows, Predictor, SavedModel};
 use dunlin::{Error, Result};
 use dunlin_models::ranking::ScoredItem;
@@ -243,17 +244,12 @@ pub fn is_parquet(path: &Path) -> bool {
 
 /// Returns the first class with the highest score, and that score.
 fn best_class(values: &[f32]) -> (usize, f32) {
-    // A binary model returns one margin, whose sign selects the class and whose magnitude is the score.
-    if let [margin] = values {
-        return (usize::from(*margin > 0.0), margin.abs());
+    let class = predicted_class(values);
+    match values {
+        // A binary model returns one margin, whose sign selects the class and whose magnitude is the score.
+        [margin] => (class, margin.abs()),
+        _ => (class, values.get(class).copied().unwrap_or(0.0)),
     }
-    let mut best = (0, values.first().copied().unwrap_or(0.0));
-    for (class, value) in values.iter().enumerate() {
-        if *value > best.1 {
-            best = (class, *value);
-        }
-    }
-    best
 }
 
 /// Appends `rows` with their IDs, which become the first cells of a line or the key `ids` of a JSON object.

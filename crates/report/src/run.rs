@@ -1,55 +1,131 @@
 //! The report of `dunlin show` on a run directory, as text, JSON or HTML.
 
+pub mod dashboard;
 mod html;
+mod prometheus;
 mod text;
+mod view;
 
-pub use text::outcome_table;
+pub use text::{outcome_summary, outcome_table};
 
+use crate::join_log::JoinLog;
 use crate::ledger::{self, RunLedger};
+use crate::log_reader::LogReader;
+use crate::quality::{RunQuality, Table};
 use crate::run_state::{RunState, Status};
 use dunlin::{Error, Result};
+use dunlin_pipeline::audit::Bill;
+use dunlin_pipeline::ledger::Line;
+use dunlin_store::Store;
 use serde_json::{Value, json};
 use std::path::Path;
+use view::View;
 
 /// A report on an active or finished run.
 #[non_exhaustive]
 pub struct RunReport {
-    logs: Logs,
-    ledger_error: Option<Error>,
+    store: Store,
+    events: LogReader<RunState>,
+    ledger_lines: LogReader<Vec<Line>>,
+    ledger: Result<Option<RunLedger>>,
+    join_log: JoinLog,
+    bill: Option<Bill>,
+    /// The tables on the quality of the saved model, once the run has ended.
+    model_tables: Result<Vec<Table>>,
 }
 
 /// The logs found in a run directory.
-enum Logs {
+enum Logs<'a> {
     /// The events of a built-in model, and the ledger if it ran on spot instances.
-    Model(Box<RunState>, Option<RunLedger>),
+    Model(&'a RunState, Option<&'a RunLedger>),
     /// Only a ledger.
-    Ledger(RunLedger),
+    Ledger(&'a RunLedger),
+    /// The logs of a `dunlin.join` job, which may be empty.
+    Join(&'a JoinLog),
 }
 
 impl RunReport {
-    /// Reads the event log and the ledger in a run directory.
+    /// Reads the logs in a run directory.
     ///
     /// # Errors
-    /// Returns an error if neither can be read.
+    /// Returns an error if none can be read.
     pub fn read(directory: &Path) -> Result<RunReport> {
-        let (logs, ledger_error) = match (RunState::read(directory), RunLedger::read(directory)) {
-            (Ok(state), Ok(ledger)) => (Logs::Model(Box::new(state), ledger), None),
-            (Ok(state), Err(error)) => (Logs::Model(Box::new(state), None), Some(error)),
+        let mut report = RunReport::follow(directory)?;
+        report.refresh()?;
+        if matches!(report.logs(), Logs::Join(log) if log.processes().is_empty()) {
+            std::mem::replace(&mut report.ledger, Ok(None))?;
+            report.events.check_events(directory)?;
+        }
+        Ok(report)
+    }
+
+    /// Returns an empty report that [`RunReport::refresh`] fills. The run need not have started.
+    ///
+    /// # Errors
+    /// Returns an error if `directory` is an invalid URL.
+    pub fn follow(directory: &Path) -> Result<RunReport> {
+        Ok(RunReport {
+            store: Store::open(directory)?,
+            events: LogReader::default(),
+            ledger_lines: LogReader::default(),
+            ledger: Ok(None),
+            join_log: JoinLog::default(),
+            bill: None,
+            model_tables: Ok(Vec::new()),
+        })
+    }
+
+    /// Reads what the run has logged since the last call, and returns whether the report has changed.
+    ///
+    /// # Errors
+    /// Returns an error if the events cannot be read. For the ledger, see [`RunReport::ledger_error`].
+    pub fn refresh(&mut self) -> Result<bool> {
+        let mut has_changed = self.events.read_events(&self.store)?;
+        if has_changed {
+            self.model_tables = match self.events.state.status {
+                Status::Ended(_) => RunQuality::read(self.store.location()).map(|quality| quality.tables()),
+                _ => Ok(Vec::new()),
+            };
+        }
+        let read = self.ledger_lines.read(&self.store, dunlin_pipeline::ledger::FILE);
+        if !matches!(read, Ok(false)) || self.ledger.is_err() {
+            self.ledger = read.and_then(|_| RunLedger::from_log(self.store.location(), &self.ledger_lines));
+            has_changed = true;
+        }
+        if !self.events.exists && !self.ledger_lines.exists {
+            has_changed |= self.join_log.read(&self.store)?;
+        }
+        Ok(has_changed)
+    }
+
+    fn logs(&self) -> Logs<'_> {
+        match self.ledger() {
+            ledger if self.events.valid_lines > 0 => Logs::Model(&self.events.state, ledger),
             // The ledger can exist before the first event is written.
-            (Err(_), Ok(Some(ledger))) => (Logs::Ledger(ledger), None),
-            (Err(error), Ok(None)) | (Err(_), Err(error)) => return Err(error),
-        };
-        Ok(RunReport { logs, ledger_error })
+            Some(ledger) => Logs::Ledger(ledger),
+            None => Logs::Join(&self.join_log),
+        }
+    }
+
+    /// Returns the ledger, if this is a spot run.
+    pub fn ledger(&self) -> Option<&RunLedger> {
+        self.ledger.as_ref().ok()?.as_ref()
     }
 
     /// Returns the reason why the report omits an existing ledger, if it does.
     pub fn ledger_error(&self) -> Option<&Error> {
-        self.ledger_error.as_ref()
+        self.ledger.as_ref().err()
+    }
+
+    /// Sets the cost of the machines of a spot run, for the HTML report.
+    pub fn set_bill(&mut self, bill: Option<Bill>) {
+        self.bill = bill;
     }
 
     /// Returns the report as one JSON object.
     pub fn to_json(&self) -> Value {
-        match &self.logs {
+        let view = self.view("");
+        let mut object = match self.logs() {
             Logs::Model(state, None) => state_to_json(state),
             Logs::Model(state, Some(ledger)) => {
                 let mut object = state_to_json(state);
@@ -57,24 +133,59 @@ impl RunReport {
                 object
             }
             Logs::Ledger(ledger) => ledger.to_json(),
-        }
+            Logs::Join(_) => json!({
+                "state": view.state,
+                "steps": view.progress.done,
+                "seconds": view.progress.seconds,
+                "metrics": view.metrics,
+                "workers": view.workers,
+                "failures": view.failures,
+                "warnings": view.warnings,
+            }),
+        };
+        object["bottlenecks"] = json!(view.diagnosis.bottlenecks);
+        object
     }
 
     /// Returns the report as a text table.
     pub fn to_text(&self) -> String {
-        match &self.logs {
-            Logs::Model(state, None) => text::render(state),
-            Logs::Model(state, Some(ledger)) => text::render(state) + &ledger::machines_to_text(ledger),
+        let view = self.view("");
+        match self.logs() {
+            Logs::Model(state, None) => text::render(state, &view),
+            Logs::Model(state, Some(ledger)) => {
+                text::render(state, &view) + &ledger::machines_to_text(ledger)
+            }
             Logs::Ledger(ledger) => ledger::to_text(ledger),
+            Logs::Join(_) => text::render_view(&view),
         }
     }
 
-    /// Returns the report as an HTML document, with `name` in its title.
+    /// Returns the report as an HTML document, with `name` in its title. It is a snapshot of the [`dashboard`].
     pub fn to_html(&self, name: &str) -> String {
-        match &self.logs {
-            Logs::Model(state, ledger) => html::render(name, state, ledger.as_ref()),
-            Logs::Ledger(ledger) => ledger::to_html(name, ledger),
+        html::render(name, Some(&view::to_json(&[self.view(name)])))
+    }
+
+    fn view(&self, name: &str) -> View {
+        let mut view = match self.logs() {
+            Logs::Model(state, _) => view::model::build(state),
+            Logs::Ledger(ledger) => view::spot::build(ledger),
+            Logs::Join(log) => view::join::build(log),
+        };
+        if let Some(ledger) = self.ledger() {
+            view::spot::add_machines(&mut view, ledger, self.bill);
         }
+        match &self.model_tables {
+            Ok(tables) => {
+                let parts = |table: Table| (table.title, table.header, table.rows);
+                view.model_tables = tables.iter().cloned().map(parts).collect();
+            }
+            Err(error) => view.warnings.push(format!("the model's evaluation is omitted: {error}")),
+        }
+        if self.events.valid_lines == 0 {
+            view.warnings.extend(self.events.state.log_warnings());
+        }
+        view.warnings.extend(self.ledger_error().map(|error| format!("the ledger is omitted: {error}")));
+        View { name: name.into(), ..view }
     }
 }
 
@@ -124,7 +235,7 @@ fn state_to_json(run_state: &RunState) -> Value {
         "checkpoints": checkpoints.collect::<Vec<_>>(),
         "warnings": run_state.warnings,
         "evaluations": evaluations.collect::<Vec<_>>(),
-        "damaged_lines": run_state.invalid_lines,
-        "torn_last_line": run_state.is_last_line_incomplete,
+        "damaged_lines": run_state.damage.invalid_lines,
+        "torn_last_line": run_state.damage.is_last_line_incomplete,
     })
 }

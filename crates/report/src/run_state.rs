@@ -3,15 +3,25 @@
 
 use crate::format::lane_migration;
 use crate::html::Curve;
+use crate::log_reader::{Damage, LogReader, LogState};
 use dunlin::run::Run;
 use dunlin::run::event::{EPOCH_LIMIT_REACHED, Event, Outcome, WorkerTimes, stop_reason_text};
 use dunlin::strategy::Report;
 use dunlin::{Error, Result};
-use dunlin_store::{EventFile, Store};
+use dunlin_os::time::unix_time;
+use dunlin_store::Store;
+use serde::Deserialize;
 use serde_json::Value;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{File, TryLockError};
 use std::path::Path;
+
+/// The file name of the event log.
+pub(crate) const EVENTS: &str = "events.jsonl";
+/// The time without a new record after which a run that holds no lock no longer counts as running.
+pub(crate) const MAX_SILENCE_SECONDS: f64 = 120.0;
+/// The number of [`Snapshot`]s at which about half of them are dropped.
+const MAX_SNAPSHOTS: usize = 2000;
 
 /// The completion status of a run.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -51,6 +61,46 @@ pub(crate) struct CheckpointInfo {
     pub(crate) epochs: usize,
     pub(crate) directory: String,
     pub(crate) seconds: f64,
+    /// The part of `seconds` during which training was paused.
+    pub(crate) paused_seconds: f64,
+    /// The number of resumes before it was written.
+    pub(crate) attempt: usize,
+}
+
+/// The cumulative statistics of the workers at one evaluation.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Snapshot {
+    pub(crate) seconds: f64,
+    pub(crate) evaluation_seconds: f64,
+    pub(crate) epochs: usize,
+    pub(crate) workers: Vec<WorkerTimes>,
+    pub(crate) bytes_sent: u64,
+    /// The number of resumes so far. Worker times and bytes count from zero in each attempt.
+    pub(crate) attempt: usize,
+}
+
+/// A restart after a failure or a change of membership.
+#[derive(Clone, Debug)]
+pub(crate) struct Restart {
+    pub(crate) cause: String,
+    /// The rank that failed, and its host if that is known.
+    pub(crate) failed: Option<(usize, Option<String>)>,
+    /// The number of resumes before the failure.
+    pub(crate) attempt: usize,
+    /// The training time at which the run continued.
+    pub(crate) seconds: f64,
+    pub(crate) repeated_seconds: f64,
+    pub(crate) paused_seconds: Option<f64>,
+}
+
+/// The keys that the runtime adds to start and failure events. Earlier releases did not write them.
+#[derive(Clone, Debug, Default, Deserialize)]
+#[serde(default)]
+pub(crate) struct Context {
+    pub(crate) unix_time: Option<f64>,
+    pub(crate) load_seconds: f64,
+    /// The host name of each rank in a multi-host run.
+    pub(crate) hosts: Vec<String>,
 }
 
 /// The state of a run, reconstructed from its events.
@@ -76,13 +126,79 @@ pub struct RunState {
     pub(crate) status: Status,
     /// Descriptions of all events except evaluations and progress.
     pub(crate) log: Vec<String>,
-    /// The one-based numbers of lines that are not valid events.
-    pub(crate) invalid_lines: Vec<usize>,
-    /// Whether the last line is incomplete.
-    pub(crate) is_last_line_incomplete: bool,
-    /// Whether a process holds the lock on the event log. A run on another host may be active although its
-    /// lock is not visible here.
-    is_running: bool,
+    /// The names of all metrics that were ever evaluated.
+    metric_names: BTreeSet<String>,
+    pub(crate) snapshots: Vec<Snapshot>,
+    pub(crate) restarts: Vec<Restart>,
+    /// The context of the last start event.
+    pub(crate) context: Context,
+    /// The host names of each attempt. Ranks are renumbered when hosts leave or join.
+    pub(crate) hosts: Vec<Vec<String>>,
+    /// The Unix time of a failure since the last start.
+    failed_at: Option<f64>,
+    pub(crate) damage: Damage,
+    /// Whether the event log was ever seen locked. The lock of a run on another host may not be visible here.
+    is_lock_visible: bool,
+    /// The Unix time at which a repeated read last found new events.
+    grew_at: f64,
+    /// Whether a process holds the lock on the event log or, if no lock is visible, the log has grown recently.
+    pub(crate) is_running: bool,
+}
+
+impl LogState for RunState {
+    fn apply_line(&mut self, line: &[u8]) -> bool {
+        let Some(event) = parse(line) else { return false };
+        let context = || serde_json::from_slice::<Context>(line).unwrap_or_default();
+        match &event {
+            Event::Started { resumed_epochs, resumed_clock, clocks_per_epoch, .. } => {
+                let fraction = *resumed_clock as f64 / (*clocks_per_epoch).max(1) as f64;
+                self.record_start(*resumed_epochs as f64 + fraction, context());
+            }
+            Event::Failed { .. } => self.failed_at = context().unix_time,
+            _ => {}
+        }
+        self.apply(event);
+        true
+    }
+}
+
+impl LogReader<RunState> {
+    /// Reads the new events of the run in `store`, and returns whether its state has changed.
+    pub(crate) fn read_events(&mut self, store: &Store) -> Result<bool> {
+        let lines_before = self.valid_lines;
+        let has_changed = self.read(store, EVENTS)?;
+        if (1..self.valid_lines).contains(&lines_before) {
+            self.state.grew_at = unix_time();
+        }
+        let is_locked = |directory: &Path| {
+            File::open(directory.join(EVENTS))
+                .is_ok_and(|file| matches!(file.try_lock_shared(), Err(TryLockError::WouldBlock)))
+        };
+        let is_unfinished = self.state.status == Status::Unfinished;
+        let is_locked = is_unfinished && store.local_dir().is_some_and(is_locked);
+        self.state.is_lock_visible |= is_locked;
+        let is_growing =
+            !self.state.is_lock_visible && unix_time() - self.state.grew_at < MAX_SILENCE_SECONDS;
+        let is_running = is_locked || is_unfinished && is_growing;
+        self.state.damage.clone_from(&self.damage);
+        Ok(std::mem::replace(&mut self.state.is_running, is_running) != is_running || has_changed)
+    }
+
+    /// Checks that the run in `directory` has at least one event.
+    pub(crate) fn check_events(&self, directory: &Path) -> Result<()> {
+        match (self.exists, self.valid_lines) {
+            (false, _) => Err(Error::Usage(format!(
+                "{} is not a run directory: it has no events.jsonl; create one with `dunlin train --out`",
+                directory.display()
+            ))),
+            (true, 0) => Err(Error::Usage(format!(
+                "{}: none of its {} lines is a valid event; check that this is a run directory",
+                directory.join(EVENTS).display(),
+                self.lines()
+            ))),
+            _ => Ok(()),
+        }
+    }
 }
 
 impl RunState {
@@ -91,37 +207,47 @@ impl RunState {
     /// # Errors
     /// Returns [`Error::Usage`] if there are no events, and [`Error::Io`] if they cannot be read.
     pub fn read(directory: &Path) -> Result<RunState> {
-        let path = directory.join("events.jsonl");
-        let file_name = path.display();
-        let store = Store::open(directory)?;
-        let text = EventFile::read(&store, "events.jsonl")?.ok_or_else(|| {
-            Error::Usage(format!(
-                "{} is not a run directory: it has no events.jsonl; create one with `dunlin train --out`",
-                directory.display()
-            ))
-        })?;
-        let (mut run_state, mut line_number, mut event_count) = (RunState::default(), 0, 0);
-        for line in text.split_inclusive(|byte| *byte == b'\n') {
-            line_number += 1;
-            match parse(line) {
-                Some(event) => {
-                    event_count += 1;
-                    run_state.apply(event);
-                }
-                None if line.last() != Some(&b'\n') => run_state.is_last_line_incomplete = true,
-                None if line.iter().all(u8::is_ascii_whitespace) => {}
-                None => run_state.invalid_lines.push(line_number),
+        let mut log = LogReader::<RunState>::default();
+        log.read_events(&Store::open(directory)?)?;
+        log.check_events(directory)?;
+        Ok(log.state)
+    }
+
+    /// Records the cost of the restart, if the run has started before and now continues after `epochs`.
+    fn record_start(&mut self, epochs: f64, context: Context) {
+        self.hosts.push(context.hosts.clone());
+        let (previous, failed_at) = (std::mem::replace(&mut self.context, context), self.failed_at.take());
+        let cause = match &self.status {
+            Status::Failed(text) => text.clone(),
+            Status::Unfinished if self.start.is_some() => {
+                "the leader stopped without recording an end".into()
             }
+            _ => return,
+        };
+        let rank = cause.strip_prefix("rank ").and_then(|rest| rest.split([' ', ':']).next()?.parse().ok());
+        let (reached, seconds) = self.elapsed();
+        let repeated_seconds = if reached > epochs { seconds * (1.0 - epochs / reached) } else { 0.0 };
+        self.restarts.push(Restart {
+            failed: rank.map(|rank: usize| (rank, previous.hosts.get(rank).cloned())),
+            cause,
+            attempt: self.resumes,
+            seconds: seconds - repeated_seconds,
+            repeated_seconds,
+            paused_seconds: failed_at.zip(self.context.unix_time).map(|(from, to)| (to - from).max(0.0)),
+        });
+    }
+
+    /// Appends a snapshot. Their values are cumulative, so dropping some only lowers the resolution.
+    fn record_snapshot(&mut self, snapshot: Snapshot) {
+        if self.snapshots.len() >= MAX_SNAPSHOTS {
+            let (spacing, mut kept) = (2.0 * snapshot.seconds / MAX_SNAPSHOTS as f64, (f64::NEG_INFINITY, 0));
+            self.snapshots.retain(|old| {
+                let is_kept = old.seconds - kept.0 > spacing || old.attempt != kept.1;
+                kept = if is_kept { (old.seconds, old.attempt) } else { kept };
+                is_kept
+            });
         }
-        run_state.is_running = store.local_dir().is_some()
-            && File::open(&path)
-                .is_ok_and(|file| matches!(file.try_lock_shared(), Err(TryLockError::WouldBlock)));
-        if event_count == 0 {
-            return Err(Error::Usage(format!(
-                "{file_name}: none of its {line_number} lines is a valid event; check that this is a run directory"
-            )));
-        }
-        Ok(run_state)
+        self.snapshots.push(snapshot);
     }
 
     /// Updates the state with the next event.
@@ -157,14 +283,28 @@ impl RunState {
                 evaluation_seconds,
                 ..
             } => {
+                if self.evaluations.last().is_none_or(|last| !last.metrics.keys().eq(metrics.keys())) {
+                    self.metric_names.extend(metrics.keys().cloned());
+                }
                 self.evaluations.push(Evaluation { seconds, epochs, metrics });
+                self.record_snapshot(Snapshot {
+                    seconds,
+                    evaluation_seconds,
+                    epochs,
+                    workers: workers.clone(),
+                    bytes_sent,
+                    attempt: self.resumes,
+                });
                 self.evaluation_seconds = evaluation_seconds;
                 (self.workers, self.strategy_stats, self.bytes_sent) = (workers, report, bytes_sent);
                 self.progress = None;
             }
-            Event::Checkpoint { epochs, folder: directory, seconds, .. } => {
+            Event::Checkpoint {
+                epochs, folder: directory, seconds, held_seconds: paused_seconds, ..
+            } => {
                 self.log.push(format!("epoch {epochs}: checkpoint {directory} in {seconds:.3} s"));
-                self.checkpoints.push(CheckpointInfo { epochs, directory, seconds });
+                let attempt = self.resumes;
+                self.checkpoints.push(CheckpointInfo { epochs, directory, seconds, paused_seconds, attempt });
             }
             Event::Rehosted {
                 epochs,
@@ -207,6 +347,7 @@ impl RunState {
             self.recovered_from.push(text);
         }
         self.evaluations.retain(|evaluation| evaluation.epochs <= epochs);
+        self.snapshots.retain(|snapshot| snapshot.epochs <= epochs);
         self.checkpoints.retain(|checkpoint| checkpoint.epochs <= epochs);
         (self.workers, self.strategy_stats, self.bytes_sent) = (Vec::new(), Report::default(), 0);
         self.progress = None;
@@ -227,11 +368,7 @@ impl RunState {
 
     /// Returns the names of all metrics that were ever evaluated.
     pub(crate) fn metric_names(&self) -> Vec<String> {
-        let mut names: Vec<String> =
-            self.evaluations.iter().flat_map(|evaluation| evaluation.metrics.keys().cloned()).collect();
-        names.sort();
-        names.dedup();
-        names
+        self.metric_names.iter().cloned().collect()
     }
 
     /// Returns the epochs and seconds of training so far.
@@ -265,19 +402,7 @@ impl RunState {
 
     /// Returns warnings about invalid or incomplete lines in the event log.
     pub(crate) fn log_warnings(&self) -> Vec<String> {
-        let mut warnings = Vec::new();
-        if let [first, ..] = self.invalid_lines[..] {
-            let count = self.invalid_lines.len();
-            let lines = if count == 1 { "line" } else { "lines" };
-            warnings.push(format!("events.jsonl: skipped {count} invalid {lines}, starting at line {first}"));
-        }
-        if self.is_last_line_incomplete {
-            warnings.push(
-                "events.jsonl: the last line is incomplete (still being written, or the process was killed)"
-                    .into(),
-            );
-        }
-        warnings
+        self.damage.warnings(EVENTS)
     }
 }
 
@@ -304,6 +429,50 @@ fn resume_suffix(epochs: usize) -> String {
 
 /// Parses one line as an event. JSON has no NaN, so null metrics are read as NaN.
 fn parse(line: &[u8]) -> Option<Event> {
+    parse_frequent(line).or_else(|| parse_any(line))
+}
+
+/// Parses the two events that make up almost all of a log. The derived parser of [`Event`] is several times slower,
+/// because it copies every value before it looks at the tag.
+fn parse_frequent(line: &[u8]) -> Option<Event> {
+    #[derive(Deserialize)]
+    struct Progress {
+        seconds: f64,
+        epochs: f64,
+        samples_per_second: f64,
+    }
+    #[derive(Deserialize)]
+    struct Evaluated {
+        seconds: f64,
+        epochs: usize,
+        clock: usize,
+        evaluation_seconds: f64,
+        metrics: BTreeMap<String, f64>,
+        workers: Vec<WorkerTimes>,
+        report: Report,
+        bytes_sent: u64,
+    }
+    let text = str::from_utf8(line).ok()?;
+    if text.starts_with(r#"{"event":"progress","#) {
+        let Progress { seconds, epochs, samples_per_second } = serde_json::from_str(text).ok()?;
+        return Some(Event::Progress { seconds, epochs, samples_per_second });
+    }
+    text.strip_prefix(r#"{"event":"evaluated","#)?;
+    let Evaluated { seconds, epochs, clock, evaluation_seconds, metrics, workers, report, bytes_sent } =
+        serde_json::from_str(text).ok()?;
+    Some(Event::Evaluated {
+        seconds,
+        epochs,
+        clock,
+        evaluation_seconds,
+        metrics,
+        workers,
+        report,
+        bytes_sent,
+    })
+}
+
+fn parse_any(line: &[u8]) -> Option<Event> {
     let mut value: Value = serde_json::from_slice(line).ok()?;
     let null_metrics = take_nulls(value.get_mut("metrics"));
     let null_final_metrics = take_nulls(value.pointer_mut("/outcome/metrics"));

@@ -3,6 +3,7 @@
 use crate::console::log_line;
 use crate::spot_inputs::{read_prices, spot_error};
 use dunlin::Result;
+use dunlin_pipeline::audit::Bill;
 use dunlin_pipeline::ledger::Event;
 use dunlin_pipeline::options;
 use dunlin_report::RunLedger;
@@ -11,6 +12,9 @@ use dunlin_spot::market::PriceSeries;
 use dunlin_spot::profile::{Dollars, Profile};
 use dunlin_store::{Storage, Store};
 use std::path::Path;
+
+/// The prices that are assumed if none are known.
+const FREE: Dollars = Dollars { spot: 0.0, on_demand: 0.0 };
 
 /// Analyzes the cost of the run in `run_dir`, a path or URL. `price_file` overrides the prices that the run saved.
 ///
@@ -21,7 +25,9 @@ pub fn analyze(run_dir: &Path, ledger: &RunLedger, price_file: Option<&str>) -> 
     let run_dir = &Store::open(run_dir)?;
     let price_series = match price_file {
         Some(file) => Some(read_prices(file)?),
-        None => saved_prices(run_dir)?,
+        None => {
+            saved_prices(run_dir)?.inspect(|series| series.notes().iter().for_each(|line| log_line(line)))
+        }
     };
     let price_series = price_series.map(|price_series| price_series.aligned_to_start(ledger.audit.began));
     let mut costs = CostAnalysis::default();
@@ -36,12 +42,8 @@ pub fn analyze(run_dir: &Path, ledger: &RunLedger, price_file: Option<&str>) -> 
     if profile.is_none() && price_series.is_none() {
         return Ok(costs);
     }
-    let recorded_prices = ledger.lines.iter().rev().find_map(|line| match line.event {
-        Event::Priced { spot, on_demand } => Some(Dollars { spot, on_demand }),
-        _ => None,
-    });
-    let known_prices = profile.as_ref().map(|profile| profile.dollars_per_hour).or(recorded_prices);
-    let hourly_prices = known_prices.unwrap_or(Dollars { spot: 0.0, on_demand: 0.0 });
+    let known_prices = known_prices(profile.as_ref(), ledger);
+    let hourly_prices = known_prices.unwrap_or(FREE);
     if known_prices.is_none() && audit.machines.iter().any(|machine| machine.stays) {
         costs.notes.push(
             "on-demand machines are counted as free, because there is no profile with their price".into(),
@@ -66,13 +68,29 @@ pub fn analyze(run_dir: &Path, ledger: &RunLedger, price_file: Option<&str>) -> 
     Ok(costs)
 }
 
-/// Returns the run's copy of its price file, if it has one, and logs any warnings.
+/// Returns only the [`CostAnalysis::bill`] of [`analyze`], which needs no simulation, if it is available.
+pub(crate) fn bill(run_dir: &Path, ledger: &RunLedger) -> Option<Bill> {
+    let run_dir = &Store::open(run_dir).ok()?;
+    let series = saved_prices(run_dir).ok()?.map(|series| series.aligned_to_start(ledger.audit.began));
+    let profile = measured_profile(run_dir).ok();
+    (profile.is_some() || series.is_some()).then_some(())?;
+    ledger.audit.bill(known_prices(profile.as_ref(), ledger).unwrap_or(FREE), series.as_ref()).ok()
+}
+
+/// Returns the hourly prices in the profile, or else those in the ledger.
+fn known_prices(profile: Option<&Profile>, ledger: &RunLedger) -> Option<Dollars> {
+    let recorded_prices = ledger.lines.iter().rev().find_map(|line| match line.event {
+        Event::Priced { spot, on_demand } => Some(Dollars { spot, on_demand }),
+        _ => None,
+    });
+    profile.map(|profile| profile.dollars_per_hour).or(recorded_prices)
+}
+
+/// Returns the run's copy of its price file, if it has one.
 fn saved_prices(run_dir: &Store) -> Result<Option<PriceSeries>> {
     let Some(bytes) = run_dir.get(options::PRICES_FILE)? else { return Ok(None) };
     let name = run_dir.join(options::PRICES_FILE).to_string();
-    let series = PriceSeries::read(&bytes[..], &name).map_err(spot_error)?;
-    series.notes().iter().for_each(|line| log_line(line));
-    Ok(Some(series))
+    PriceSeries::read(&bytes[..], &name).map(Some).map_err(spot_error)
 }
 
 /// Returns the profile that the run measured, or the reason why there is none.

@@ -3,7 +3,7 @@
 //!
 //! [`train`] runs a built-in model on a [`cluster`], and [`launcher`] starts and supervises processes
 //! locally, over SSH or on spot instances. [`compare`] and [`scaling`] run experiments with several
-//! strategies and cluster sizes.
+//! strategies and cluster sizes, and [`dashboard`] serves the live page of a run.
 //!
 //! Signals and stop requests apply to the whole process, so it runs one job at a time. The launchers and
 //! `--cluster processes` re-execute the current executable; their documentation lists the entry points
@@ -15,6 +15,7 @@ pub mod compare;
 pub mod console;
 mod control;
 pub mod cost_analysis;
+pub mod dashboard;
 mod election;
 mod hooks;
 pub mod launcher;
@@ -30,3 +31,4 @@ mod simulation;
 pub mod spot_inputs;
 mod timeouts;
 pub mod train;
+pub mod tune;

@@ -1,5 +1,6 @@
 //! The run directory, which holds a run's configuration, events, checkpoints and model. It is local or in a bucket.
 
+mod evaluation;
 mod lock;
 mod sharing;
 
@@ -33,6 +34,8 @@ pub(crate) struct RunDir {
     events: EventFile,
     /// The model that is being saved.
     model: Option<ModelDraft>,
+    /// Its evaluation on the held-out data.
+    pub(crate) evaluation: Option<dunlin::evaluation::RunEvaluation>,
     /// Whether training has started. A run that is rejected earlier writes nothing.
     has_started: bool,
     has_metadata: bool,
@@ -95,6 +98,7 @@ impl RunDir {
             fingerprint,
             events,
             model: None,
+            evaluation: None,
             has_started: false,
             has_metadata: false,
             had_previous_run,
@@ -113,8 +117,8 @@ impl RunDir {
         self.had_previous_run
     }
 
-    /// Appends an event. The start event also writes `run.json`, which marks the directory as used.
-    pub(crate) fn record_event(&mut self, event: &Event) {
+    /// Appends an event, serialized as `line`. The start event also writes `run.json`, which marks the directory as used.
+    pub(crate) fn record_event(&mut self, event: &Event, line: &str) {
         self.has_started |= matches!(event, Event::Started { .. });
         self.evaluations += usize::from(matches!(event, Event::Evaluated { .. }));
         self.checkpoints += usize::from(matches!(event, Event::Checkpoint { .. }));
@@ -126,7 +130,7 @@ impl RunDir {
         let is_milestone =
             matches!(event, Event::Started { .. } | Event::Checkpoint { .. } | Event::Ended { .. });
         let metadata_written = if is_milestone { self.write_metadata() } else { Ok(()) };
-        let appended = self.events.append(&serde_json::to_string(event).unwrap_or_default());
+        let appended = self.events.append(line);
         let flushed = if matches!(event, Event::Ended { .. }) { self.events.flush() } else { Ok(()) };
         // A logging failure must not stop training. A deposed leader stops at its next check or commit.
         if let Err(error) = metadata_written.and(appended).and(flushed)
@@ -192,6 +196,7 @@ impl RunDir {
             params,
             exports && (params.is_some() || !self.run.has_memory_limit()),
         )?;
+        evaluation::save(self.evaluation.take(), draft.dir(), self.writer.store())?;
         draft.commit(&self.writer)
     }
 

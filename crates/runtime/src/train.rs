@@ -1,6 +1,7 @@
 //! The training job that every rank runs.
 
 mod elected;
+mod event_line;
 mod input;
 mod input_files;
 mod partitioned;
@@ -32,9 +33,11 @@ use dunlin::train::{INTERRUPTED, Observer, Source};
 use dunlin::{Error, Result};
 use dunlin_os::sync::lock;
 use dunlin_os::temp_dir::TempDir;
+use dunlin_os::time::unix_time;
 use dunlin_store::RunWriter;
+use event_line::EventContext;
 use input::{Loader, resumed_fingerprint};
-use progress::ProgressPrinter;
+use progress::{ProgressPrinter, Spinner};
 use recovery::TrainingRun;
 use serde::{Deserialize, Serialize};
 use std::path::{Path, PathBuf};
@@ -49,13 +52,15 @@ pub struct Output {
     quiet: bool,
     events: bool,
     exports: bool,
+    /// The Unix time at which the job began to load its data.
+    started_at: f64,
 }
 
 impl Output {
     /// Creates the output options. `quiet` suppresses the progress on standard error, and `events` streams
     /// all events to standard output as JSON lines.
     pub fn new(quiet: bool, events: bool) -> Output {
-        Output { quiet, events, exports: true }
+        Output { quiet, events, exports: true, started_at: unix_time() }
     }
 }
 
@@ -67,7 +72,7 @@ impl Output {
 /// # Errors
 /// Returns [`Error::Usage`] if the cluster options are invalid, and otherwise the first error of any rank
 /// that the run does not recover from.
-fn run(
+pub(crate) fn run(
     run: &Run,
     backend: &ClusterSpec,
     options: &ClusterOptions,
@@ -105,6 +110,8 @@ struct TrainJob {
     /// Data loaded before the ranks started. Ranks in other processes load their own.
     #[serde(skip)]
     source: Option<Arc<Source>>,
+    /// The time that loading `source` took.
+    load_seconds: f64,
     /// Whether the ranks agree on how to load the data, because none was loaded before they started.
     ranks_load_data: bool,
     /// The fingerprint of the data of the run that is resumed. Other hosts may not see its directory.
@@ -138,7 +145,7 @@ impl TrainJob {
         run: &Run,
         mut cluster: Cluster,
         source: Option<Source>,
-        Output { quiet, events, exports }: Output,
+        Output { quiet, events, exports, started_at }: Output,
         is_elastic: bool,
         control: &Arc<RunControl>,
     ) -> Result<Option<Outcome>> {
@@ -166,6 +173,7 @@ impl TrainJob {
             quiet,
             events,
             exports,
+            load_seconds: if source.is_some() { unix_time() - started_at } else { 0.0 },
             ranks_load_data: source.is_none(),
             resumed_fingerprint: resumed_fingerprint(&run),
             can_recover,
@@ -280,7 +288,9 @@ impl TrainJob {
         }
         self.control.set_can_drain(comm.rank() > 0 && self.workers_can_leave);
         comm.waits.warn = Some(Box::new(|text| log_line(&format!("dunlin: warning: {text}"))));
+        let load_start = comm.now();
         let shared_source = self.source(&run, comm)?;
+        let load_seconds = self.load_seconds + comm.now().since(load_start).as_secs_f64();
         // The new source has adopted the recovery state. Dropping the old one frees its copies of the blocks.
         if let Some(recovery_state) = self.control.recovery_state().as_mut().filter(|_| self.is_restart) {
             *recovery_state = shared_source.clone();
@@ -314,6 +324,7 @@ impl TrainJob {
             log_line(&format!("dunlin: warning: {warning}"));
         }
         let mut observer = EventSink {
+            context: EventContext::gather(comm, self.validation.is_some(), load_seconds)?,
             console: (comm.rank() == 0 && !self.quiet).then(ProgressPrinter::new),
             admission: self.admission.clone(),
             exports: self.exports,
@@ -354,6 +365,7 @@ impl Job for TrainJob {
 /// An observer that forwards events to the console, standard output, the run directory and the admission
 /// controller.
 struct EventSink {
+    context: EventContext,
     console: Option<ProgressPrinter>,
     /// Whether to print events as JSON for a parent process.
     prints_events: bool,
@@ -369,12 +381,13 @@ impl Observer for EventSink {
         if let Event::Warning { text } = event {
             log_line(&format!("dunlin: warning: {text}"));
         }
-        let line = || serde_json::to_string(event).unwrap_or_default();
-        if self.prints_events && print_line(&line()).is_err() {
+        let is_logged = self.prints_events || self.run_dir.is_some();
+        let line = if is_logged { self.context.line(event) } else { String::new() };
+        if self.prints_events && print_line(&line).is_err() {
             INTERRUPTED.store(true, Ordering::Relaxed); // the parent process has closed the pipe
         }
         self.console.iter_mut().for_each(|console| console.print_event(event));
-        self.run_dir.iter_mut().for_each(|run_dir| run_dir.record_event(event));
+        self.run_dir.iter_mut().for_each(|run_dir| run_dir.record_event(event, &line));
         if let Some(controller) = &self.admission {
             lock(controller).on_event(event);
         }
@@ -401,11 +414,22 @@ impl Observer for EventSink {
         self.run_dir.is_some()
     }
 
+    fn wants_evaluation(&self) -> bool {
+        self.run_dir.is_some()
+    }
+
+    fn evaluated(&mut self, evaluation: dunlin::evaluation::RunEvaluation) {
+        if let Some(run_dir) = &mut self.run_dir {
+            run_dir.evaluation = Some(evaluation);
+        }
+    }
+
     fn needs_tables(&self) -> bool {
         false
     }
 
     fn finished(&mut self, params: Option<&Params>, source: &Source) -> Result<()> {
+        let _spinner = self.console.is_some().then(|| Spinner::start("saving the model".into()));
         self.run_dir.iter_mut().try_for_each(|run_dir| run_dir.save_model(params, source, self.exports))
     }
 }

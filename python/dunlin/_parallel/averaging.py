@@ -15,6 +15,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from .._torch_state import dumps, loads
+from .._worker_log import waiting
 from . import consistency, state
 from .group import Group, Options
 from .hooks import Closure, eager
@@ -129,7 +130,8 @@ class Averaging(Strategy):
     def _communicating(self) -> Iterator[None]:
         """Add a likely cause to the engine's errors, since these strategies exchange no headers that reveal it."""
         try:
-            yield
+            with waiting:
+                yield
         except RuntimeError as error:
             if not self.options.splits_batches:
                 raise

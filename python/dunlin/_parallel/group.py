@@ -17,6 +17,7 @@ from numpy.typing import NDArray
 
 from .._core import Member
 from .._messages import translate
+from .._worker_log import waiting
 from . import forks, stalls
 
 T = TypeVar("T")
@@ -150,7 +151,8 @@ class Group:
             raise RuntimeError(self.error)
         while True:
             try:
-                result = collectives()
+                with waiting:
+                    result = collectives()
             except Interrupted:
                 self._commit()
             except Mismatch as mismatch:
@@ -213,7 +215,8 @@ class Group:
             _LOG.warning("%s: %s", self.name, warning)
 
     def _commit(self) -> bool:
-        committed = self.member.commit()
+        with waiting:
+            committed = self.member.commit()
         self.participants = self.members
         self.refresh()
         return committed

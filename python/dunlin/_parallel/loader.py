@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
+from contextlib import nullcontext
 from functools import partial
 from threading import current_thread
 from typing import Any
@@ -13,6 +14,7 @@ from numpy.typing import NDArray
 from torch import nn
 from torch.utils.data import DataLoader, IterableDataset, TensorDataset
 
+from .._worker_log import loading
 from .sampler import UNSHUFFLED, Cursor, Epoch
 from .session import Session
 
@@ -165,7 +167,8 @@ class Loader:
                 if planned_for != members:  # A membership change invalidates the prefetched batches.
                     planned_for = members
                     batches = reader.read(partial(_plan, cursor.copy(), members, sampler.rank, order))
-                assignment, batch = cursor.take(members), next(batches)
+                with loading if is_tracked else nullcontext():
+                    assignment, batch = cursor.take(members), next(batches)
                 self.is_padding = not assignment.get(sampler.rank)
                 if is_training and is_tracked:
                     epoch.record(assignment, self._weighted)

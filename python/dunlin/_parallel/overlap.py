@@ -12,6 +12,7 @@ from threading import Thread
 
 from torch import Tensor
 
+from .._worker_log import waiting
 from .gradients import Bucket, partition
 from .group import Group, Interrupted
 from .replica import Slot, digest
@@ -46,7 +47,8 @@ class Overlap:
         while self._unsent:
             self._send()
         self._queue.put(None)
-        self._thread.join()
+        with waiting:
+            self._thread.join()
         if self._error is not None:
             raise self._error
         if any(_version(slot) != version for slot, version in self._sent.items()):

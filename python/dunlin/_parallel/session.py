@@ -93,6 +93,12 @@ class Session:
         """Whether this is the lowest rank in the group, or was when it left."""
         return self._was_leader if self._strategy is None else self._strategy.group.leader == self.sampler.rank
 
+    def membership(self) -> tuple[int, list[int], int | None]:
+        """Return this process's rank, the ranks in the group, and the group's optimizer steps unless it is alone."""
+        if self._strategy is None:
+            return self.sampler.rank, [self.sampler.rank], None
+        return self.sampler.rank, self._strategy.group.members, self._strategy.steps
+
     def begin_epoch(self, epoch: Epoch) -> None:
         """On a late joiner, move `epoch` to the position of the other workers."""
         if epoch.key in self._cursors and self.options.splits_batches:

@@ -15,6 +15,7 @@ from sklearn.exceptions import ConvergenceWarning
 from sklearn.utils import check_random_state
 from sklearn.utils.validation import _check_sample_weight, validate_data
 
+from .. import _core
 from .._messages import translate
 from .._train import Callback, Model, convergence_advice, fit
 
@@ -72,7 +73,10 @@ class Estimator(BaseEstimator):
         seed: int | None = None,
         callbacks: tuple[Callback, ...] = (),
         eval_every: int = 1,
+        parent: Model | None = None,
+        epochs: int | None = None,
     ) -> Model:
+        """Trains from scratch or from `parent`, for at most `epochs` epochs, which defaults to `max_iter`."""
         max_iter: object = self.max_iter
         if not (max_iter is None or isinstance(max_iter, Integral)):
             raise ValueError(
@@ -84,17 +88,19 @@ class Estimator(BaseEstimator):
             test=None,
             flags={},
             workers=self._workers(),
-            epochs=self.max_iter,
+            epochs=self.max_iter if epochs is None else epochs,
             seed=self._seeds()[0] if seed is None else seed,
             settings=settings,
             callbacks=list(callbacks),
             verbose=bool(self.verbose),
             eval_every=eval_every,
+            parent=None if parent is None else _core.Parent.of(parent._core),
         )
+        iterations = run.epochs if self.max_iter is None else min(run.epochs, self.max_iter)
         if run.reason == "epochs_used_up":
-            text = f"{type(self).__name__} has not converged after max_iter={run.epochs} passes over the data"
+            text = f"{type(self).__name__} has not converged after max_iter={iterations} passes over the data"
             if advice := convergence_advice(run):
                 text += f"; {translate(advice)}"
             warnings.warn(text, ConvergenceWarning, stacklevel=3)
-        self.n_iter_ = max(1, run.epochs)
+        self.n_iter_ = max(1, iterations)
         return run

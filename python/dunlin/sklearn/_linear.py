@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from numbers import Real
+from numbers import Integral, Real
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -23,6 +23,9 @@ if TYPE_CHECKING:
 
 #: The largest C that the solvers accept; it stands in for an unpenalized fit.
 _MAX_C = 1e9
+#: The passes that a warm start gets in addition to `max_iter`: one for the gradient at the previous solution, and two
+#: for the first line search. Without them, repeated calls with `max_iter=1` would make no progress.
+_WARM_START_PASSES = 3
 
 
 class _Linear(Estimator):
@@ -32,6 +35,8 @@ class _Linear(Estimator):
     intercept_: Any
     fit_intercept: bool
     tol: float
+    #: The result of the last fit, for the estimators that have `warm_start`.
+    _model: Model | None = None
 
     def _invalid(self, name: str, allowed: str) -> ValueError:
         value = getattr(self, name)
@@ -54,6 +59,20 @@ class _Linear(Estimator):
         """Returns `tol`, limited to the range that the solvers accept."""
         self._check_range("tol")
         return min(max(float(self.tol), 1e-12), 0.999)
+
+    def _train_or_continue(self, model: str, data: Any, settings: dict[str, Any]) -> Model:
+        """Trains `model`, starting from the last fit if `warm_start` is set."""
+        if not hasattr(self, "warm_start"):
+            return self._train(model, data, settings)
+        if not (self.warm_start and self._model is not None and self._model.name == model):
+            self._model = self._train(model, data, settings)
+            return self._model
+        has_line_search = model != "lasso" and isinstance(self.max_iter, Integral) and self.max_iter > 0
+        epochs = int(self.max_iter or 0) + _WARM_START_PASSES if has_line_search else None
+        # A parent passes on its settings, so restore the default penalty explicitly.
+        defaults = {"penalty": "l2"} if model == "logistic" else {}
+        self._model = self._train(model, data, defaults | settings, parent=self._model, epochs=epochs)
+        return self._model
 
     def _scores(self, X: Any) -> NDArray[np.float64]:
         check_is_fitted(self)
@@ -88,7 +107,8 @@ class _Classifier(ClassifierMixin, _Linear):
             column = np.full((X.shape[0], 1), float(self.intercept_scaling))
             X = scipy.sparse.hstack([X, column], format="csr") if scipy.sparse.issparse(X) else np.hstack([X, column])
             bias = "false"
-        run = self._train(model, (X, labels, weights), {**settings, "tolerance": self._tolerance(), "bias": bias})
+        settings = {**settings, "tolerance": self._tolerance(), "bias": bias}
+        run = self._train_or_continue(model, (X, labels, weights), settings)
         self.coef_, self.intercept_ = _coefficients(run, "weights", X.shape[1])
         if scales_intercept:
             self.coef_, self.intercept_ = self.coef_[:, :-1], self.coef_[:, -1] * self.intercept_scaling
@@ -131,7 +151,8 @@ class LogisticRegression(_Classifier):
     """Logistic regression with an L2 penalty or, for two classes, an L1 penalty; multinomial for more than two classes.
 
     `tol` is the relative duality gap at which training ends. `solver="liblinear"` penalizes the intercept, as in
-    scikit-learn. Otherwise `solver`, `dual` and `warm_start` do not change the optimum and are ignored.
+    scikit-learn. Otherwise `solver` and `dual` do not change the optimum and are ignored. With `warm_start`, `fit`
+    starts from the previous solution, unless the classes have changed or the solver is `liblinear`.
     """
 
     def __init__(
@@ -188,8 +209,11 @@ class LogisticRegression(_Classifier):
         self._check_flags("dual", "warm_start")
         settings = self._penalty()
         X, y = self._validate_input(X, y)
+        previous_classes = getattr(self, "classes_", np.array([]))
         rows = self._rows(X, y, sample_weight)
         is_multiclass, is_liblinear = len(self.classes_) > 2, self.solver == "liblinear"
+        if is_liblinear or previous_classes.tolist() != self.classes_.tolist():
+            self._model = None
         if is_multiclass and (is_liblinear or "penalty" in settings):
             subject = "The 'liblinear' solver" if is_liblinear else "The 'l1' penalty (l1_ratio=1)"
             raise ValueError(
@@ -197,6 +221,8 @@ class LogisticRegression(_Classifier):
                 "Wrap the estimator in a OneVsRestClassifier."
             )
         self._fit("softmax" if is_multiclass else "logistic", rows, settings, penalize_intercept=is_liblinear)
+        if is_liblinear:
+            self._model = None  # It may have a column for `intercept_scaling`.
         if is_multiclass:
             self.intercept_ -= self.intercept_.mean()  # A common offset does not change the probabilities.
         return self
@@ -281,7 +307,7 @@ class _Regressor(RegressorMixin, _Linear):
         settings = self._penalty(len(y) if weights is None else float(weights.sum()))
         settings.update(intercept=bool(self.fit_intercept), positive=bool(self.positive), tolerance=self._tolerance())
         try:
-            run = self._train("lasso", (X, y, weights), settings)
+            run = self._train_or_continue("lasso", (X, y, weights), settings)
         except ValueError:
             assert_all_finite(X, estimator_name=type(self).__name__, input_name="X")  # Raises scikit-learn's error.
             raise
@@ -299,8 +325,8 @@ class _Regressor(RegressorMixin, _Linear):
 class ElasticNet(_Regressor):
     """Linear regression with L1 and L2 penalties.
 
-    `tol` is the relative duality gap at which training ends. `precompute`, `copy_X`, `warm_start` and `selection` do
-    not change the optimum and are ignored.
+    `tol` is the relative duality gap at which training ends. With `warm_start`, `fit` starts from the previous
+    solution. `precompute`, `copy_X` and `selection` do not change the optimum and are ignored.
     """
 
     def __init__(

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from numbers import Real
 from typing import TYPE_CHECKING, Any
 
@@ -9,6 +10,7 @@ import numpy as np
 import sklearn.decomposition
 from numpy.typing import NDArray
 from sklearn.base import ClassNamePrefixFeaturesOutMixin, TransformerMixin
+from sklearn.utils import gen_batches
 from sklearn.utils._param_validation import Interval
 from sklearn.utils.validation import check_is_fitted
 
@@ -27,7 +29,7 @@ class LatentDirichletAllocation(ClassNamePrefixFeaturesOutMixin, TransformerMixi
 
     Training ends once the log-likelihood improves by less than `tol` nats per token between checks. With
     `evaluate_every` above 0, it ends instead once the training perplexity changes by less than `perp_tol` between two
-    evaluations. `total_samples` has no effect, as in scikit-learn's `fit`.
+    evaluations. `total_samples` is the size of the whole corpus, for `partial_fit`.
     """
 
     # Unlike scikit-learn, the engine accepts priors above 1 but not 0.
@@ -86,21 +88,12 @@ class LatentDirichletAllocation(ClassNamePrefixFeaturesOutMixin, TransformerMixi
     def fit(self, X: Any, y: Any = None) -> Self:
         """Learns the topics of the documents X. y is ignored."""
         self._validate_params()
-        self._check_supported()
+        is_online = self.learning_method == "online"
+        self._check_supported(is_online)
         X = self._counts(X)
-        default_prior = 1.0 / self.n_components
-        self.doc_topic_prior_ = default_prior if self.doc_topic_prior is None else self.doc_topic_prior
-        self.topic_word_prior_ = default_prior if self.topic_word_prior is None else self.topic_word_prior
-        settings = {
-            "topics": self.n_components,
-            "alpha": self.doc_topic_prior_,
-            "beta": self.topic_word_prior_,
-            "batch": 0,
-            "tolerance": self.mean_change_tol,
-            "e_step_rounds": self.max_doc_update_iter,
-            "least_gain": 0 if self.evaluate_every > 0 else self.tol,
-        }
-        if self.learning_method == "online":
+        self._set_priors()
+        settings = self._settings() | {"least_gain": 0 if self.evaluate_every > 0 else self.tol}
+        if is_online:
             settings |= {"kappa": self.learning_decay, "tau0": self.learning_offset, "batch": self.batch_size}
         perplexities: list[float] = []
 
@@ -111,11 +104,55 @@ class LatentDirichletAllocation(ClassNamePrefixFeaturesOutMixin, TransformerMixi
         callbacks = (has_converged,) if self.evaluate_every > 0 else ()
         self._model = self._train("lda-vb", X, settings, callbacks=callbacks, eval_every=max(1, self.evaluate_every))
         self.components_ = self._model.table("lambda").T.astype(np.float64)
+        self.n_batch_iter_ = 1 + self.n_iter_ * (math.ceil(X.shape[0] / self.batch_size) if is_online else 1)
         return self
 
-    def _check_supported(self) -> None:
+    def partial_fit(self, X: Any, y: Any = None) -> Self:
+        """Takes one online step for every `batch_size` documents of X, in order. y is ignored.
+
+        X counts as a part of a corpus of `total_samples` documents, and the step size decays across calls.
+        """
+        self._validate_params()
+        self._check_supported(is_online=True)
+        is_fitted = hasattr(self, "components_")
+        X = self._counts(X, reset=not is_fitted)
+        if not is_fitted:
+            self._set_priors()
+        parent, iterations = (self._model, self.n_iter_) if is_fitted else (None, 0)
+        # A pickle of an earlier release has no count of batches.
+        step = getattr(self, "n_batch_iter_", 1 + iterations)
+        settings = self._settings() | {
+            "kappa": self.learning_decay,
+            "corpus_size": max(1, round(self.total_samples)),
+            "least_gain": 0,
+        }
+        for batch in gen_batches(X.shape[0], self.batch_size):
+            settings["tau0"] = self.learning_offset + step
+            parent, step = self._train("lda-vb", X[batch], settings, parent=parent, epochs=1), step + 1
+        assert parent is not None  # X has at least one row.
+        self._model, self.n_batch_iter_, self.n_iter_ = parent, step, iterations
+        self.components_ = self._model.table("lambda").T.astype(np.float64)
+        return self
+
+    def _set_priors(self) -> None:
+        default_prior = 1.0 / self.n_components
+        self.doc_topic_prior_ = default_prior if self.doc_topic_prior is None else self.doc_topic_prior
+        self.topic_word_prior_ = default_prior if self.topic_word_prior is None else self.topic_word_prior
+
+    def _settings(self) -> dict[str, Any]:
+        """Returns the settings for one update per pass over the data."""
+        return {
+            "topics": self.n_components,
+            "alpha": self.doc_topic_prior_,
+            "beta": self.topic_word_prior_,
+            "batch": 0,
+            "tolerance": self.mean_change_tol,
+            "e_step_rounds": self.max_doc_update_iter,
+        }
+
+    def _check_supported(self, is_online: bool) -> None:
         """Reject the values that scikit-learn accepts but the engine does not."""
-        if self.learning_method == "online" and self.learning_decay <= 0.5:
+        if is_online and self.learning_decay <= 0.5:
             raise ValueError(f"learning_decay={self.learning_decay} is not supported; it must be in (0.5, 1]")
         if not 1 <= self.max_doc_update_iter <= 10_000:
             raise ValueError(f"max_doc_update_iter={self.max_doc_update_iter} is not supported; use 1 to 10000")

@@ -32,7 +32,7 @@ impl Demo {
                 eval_every: Some(30),
                 ..TrainFlags::default()
             };
-            let outcome = Train { flags, json: false, quiet: true, events: false }.train()?.into_outcome();
+            let outcome = Train { flags, quiet: true, ..Train::default() }.train()?.into_outcome();
             let metric = |name: &str| outcome.metrics.get(name).copied().unwrap_or(f64::NAN);
             let time_unit = if cluster.starts_with("sim") { "virtual seconds" } else { "seconds" };
             print_line(&format!(

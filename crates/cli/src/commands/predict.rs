@@ -5,6 +5,7 @@ use dunlin::data::{IdColumns, Reader};
 use dunlin::{Error, Result};
 use dunlin_report::format::metric_value;
 use dunlin_report::predictions::{PredictionFormat, PredictionFormatter, PredictionInput, is_parquet};
+use dunlin_report::quality::{ModelSummary, evaluation_tables};
 use dunlin_runtime::console::{log_line, print_line};
 use dunlin_runtime::train::log_data_warnings;
 use std::io::IsTerminal;
@@ -133,12 +134,17 @@ impl Eval {
         log_data_warnings(&self.file, &notes);
         let seen_items = ranks_items.then(|| self.seen.read(&self.run, &predictor)).transpose()?;
         let metrics = predictor.evaluate(&data, seen_items.as_ref())?;
+        let (evaluation, summary) = (predictor.evaluation(&data)?, ModelSummary::read(&self.run)?);
         if self.json {
             let metrics: std::collections::BTreeMap<_, _> = metrics.into_iter().collect();
-            return print_line(&serde_json::json!({"model": model, "metrics": metrics}));
+            return print_line(&serde_json::json!({"model": model,
+            "metrics": metrics, "evaluation": evaluation, "summary": summary.to_json(),
+            }));
         }
         metrics
             .iter()
-            .try_for_each(|(name, value)| print_line(&format!("{name:<28} {}", metric_value(*value))))
+            .try_for_each(|(name, value)| print_line(&format!("{name:<28} {}", metric_value(*value))))?;
+        let tables = evaluation.iter().flat_map(|evaluation| evaluation_tables(evaluation, "test"));
+        tables.chain(summary.table()).try_for_each(|table| print_line(&format!("\n{table}")))
     }
 }

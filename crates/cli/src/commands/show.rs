@@ -2,8 +2,8 @@
 
 use dunlin::Result;
 use dunlin::table::io::write_atomically;
-use dunlin_report::RunReport;
 use dunlin_runtime::console::{log_line, print_line};
+use dunlin_runtime::dashboard::read_report;
 use dunlin_runtime::output_paths;
 use dunlin_store::{Storage, Store, is_url};
 use std::path::{Path, PathBuf};
@@ -19,15 +19,14 @@ pub(crate) struct Show {
     /// Print one JSON object
     #[arg(long)]
     json: bool,
-    /// Write an HTML report with metric curves, timings and staleness [default: report.html in the run
-    /// directory]
+    /// Write the page of `dunlin ui` as a self-contained file [default: report.html in the run directory]
     #[arg(long, value_name = "FILE", num_args = 0..=1)]
     html: Option<Option<PathBuf>>,
 }
 
 impl Show {
     pub(crate) fn run(self) -> Result<()> {
-        let report = RunReport::read(&self.run)?;
+        let report = read_report(&self.run)?;
         if let Some(error) = report.ledger_error() {
             log_line(&format!("the ledger is omitted: {error}"));
         }

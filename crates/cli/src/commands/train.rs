@@ -5,9 +5,10 @@ use dunlin::isa;
 use dunlin::run::Run;
 use dunlin::run::event::Outcome;
 use dunlin::{Error, Result};
-use dunlin_report::outcome_table;
-use dunlin_runtime::console::{log_line, print_line};
-use dunlin_runtime::train::{Completion, Output};
+use dunlin_report::{outcome_summary, outcome_table};
+use dunlin_runtime::console::{is_interactive, log_line, print_line};
+use dunlin_runtime::dashboard::{DEFAULT_PORT, Dashboard};
+use dunlin_runtime::train::{Completion, Output, ValidatedRun};
 
 #[derive(Clone, Debug, Default, clap::Args)]
 #[command(after_help = format!("Examples:
@@ -33,6 +34,9 @@ pub(crate) struct Train {
     /// reader closes the pipe
     #[arg(long, conflicts_with = "json")]
     pub(crate) events: bool,
+    /// Serve the live page of `dunlin ui` on 127.0.0.1 while training. Needs --out [default port: 8470, or a free one]
+    #[arg(long, value_name = "PORT", num_args = 0..=1, require_equals = true)]
+    pub(crate) dashboard: Option<Option<u16>>,
 }
 
 impl Train {
@@ -40,6 +44,9 @@ impl Train {
         let prints_json = self.json || self.events;
         match self.train()? {
             Completion::Leader(_) if prints_json => {}
+            Completion::Leader(outcome) if is_interactive(&std::io::stdout()) => {
+                print_line(&outcome_summary(&outcome).trim_end())?
+            }
             Completion::Leader(outcome) => print_line(&outcome_table(&outcome).trim_end())?,
             Completion::Drained => {
                 log_line("dunlin: this rank has left the run, which continues if other ranks remain")
@@ -52,7 +59,12 @@ impl Train {
     /// Trains, and prints the result if `--json` is set.
     pub(crate) fn train(self) -> Result<Completion> {
         let mut validated = self.flags.check()?;
-        let completion = validated.train(Output::new(self.quiet || self.json, self.events))?;
+        let dashboard = self.dashboard.map(|port| bind_dashboard(&validated, port)).transpose()?.flatten();
+        let mut train = || validated.train(Output::new(self.quiet || self.json, self.events));
+        let completion = match dashboard {
+            Some(dashboard) => dashboard.serve_during(train)?,
+            None => train()?,
+        };
         let Completion::Leader(outcome) = &completion else { return Ok(completion) };
         let run = &validated.run;
         if self.json {
@@ -64,6 +76,26 @@ impl Train {
             return Err(Error::Interrupted(text));
         }
         Ok(completion)
+    }
+}
+
+/// Starts to listen for requests about a run, and logs the URL. Of several ranks on one machine, only the first does.
+fn bind_dashboard(validated: &ValidatedRun, port: Option<u16>) -> Result<Option<Dashboard>> {
+    let out = validated.run.out.as_slice();
+    if out.is_empty() {
+        return Err(Error::Usage("--dashboard reads the run directory; add --out DIR".into()));
+    }
+    let port = port.or(validated.is_multi_host().then_some(DEFAULT_PORT));
+    match Dashboard::bind(out, None, port, None) {
+        Ok(dashboard) => {
+            log_line(&format!("dunlin: dashboard at {}", dashboard.url()));
+            Ok(Some(dashboard))
+        }
+        Err(_) if validated.is_multi_host() => {
+            log_line("dunlin: this rank serves no dashboard, because another rank or program has the port");
+            Ok(None)
+        }
+        Err(error) => Err(error),
     }
 }
 

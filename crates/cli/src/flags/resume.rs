@@ -4,7 +4,7 @@ use crate::flags::TrainFlags;
 use dunlin::Result;
 use dunlin::checkpoint::run_metadata::previous_run;
 use dunlin::data::{Format, Missing};
-use dunlin::run::Run;
+use dunlin::run::{PARENT_KEY, Run};
 
 impl TrainFlags {
     /// With `--resume`, returns the configuration of the run in `--out`, migrated to the current version.
@@ -32,7 +32,7 @@ impl TrainFlags {
 /// Converts a saved `run` to flags, omitting those that could conflict with `flags`.
 fn saved_flags(run: &Run, flags: &TrainFlags) -> TrainFlags {
     let to_text = |value: &serde_json::Value| value.as_str().map_or_else(|| value.to_string(), String::from);
-    let settings = run.settings.as_object().into_iter().flatten();
+    let settings = run.settings.as_object().into_iter().flatten().filter(|(key, _)| *key != PARENT_KEY);
     let find_format = |format: Format| Format::NAMES.iter().find(|(_, candidate)| *candidate == format);
     let missing = match run.read.missing {
         Missing::Refuse => None,
@@ -48,6 +48,7 @@ fn saved_flags(run: &Run, flags: &TrainFlags) -> TrainFlags {
         train: vec![run.train.clone()],
         test: run.test.iter().cloned().collect(),
         validation: run.validation,
+        from: run.parent().map(|parent| parent.location.into()),
         set: settings.map(|(key, value)| format!("{key}={}", to_text(value))).collect(),
         format: run.read.format.and_then(find_format).map(|(name, _)| name.to_string()),
         encoding: run.read.encoding.clone(),
@@ -57,6 +58,13 @@ fn saved_flags(run: &Run, flags: &TrainFlags) -> TrainFlags {
         categorical: run.read.categorical.clone(),
         numeric: run.read.numeric_columns(),
         hash_bits: run.read.hash_bits().map(|bits| bits as usize),
+        text: run.read.text_columns(),
+        documents: run.read.text_option("documents"),
+        min_df: run.read.text_option("min-df"),
+        max_df: run.read.text_option("max-df"),
+        max_words: run.read.text_option("max-words"),
+        weighting: run.read.text_option("weighting"),
+        char_ngrams: run.read.text_option("char-ngrams"),
         missing,
         header: run.read.header.map(|has_header| if has_header { "yes" } else { "no" }.to_string()),
         decimal: run.read.decimal_comma.map(|comma| if comma { "comma" } else { "point" }.to_string()),

@@ -5,7 +5,7 @@ use crate::run_file;
 use dunlin::codec::quantization::Transfer;
 use dunlin::comm::rendezvous::environment::{self, LauncherEnv};
 use dunlin::data::{ReadOptions, input_bytes};
-use dunlin::model::{Model, default_eval_every, lanes_for};
+use dunlin::model::{Model, ParentCard, default_eval_every, lanes_for};
 use dunlin::run::memory::blocks_within;
 use dunlin::run::{CHECKPOINT_SECONDS, CheckpointPolicy, Run, Slow, Stop, Until, parse_bandwidth};
 use dunlin::strategy::StrategySpec;
@@ -28,7 +28,9 @@ impl TrainFlags {
         let missing_error = |argument: &str| {
             Error::Usage(format!("{argument} is missing; see `dunlin train --help` for examples"))
         };
-        let model = dunlin_models::find(flags.model.as_deref().ok_or_else(|| missing_error("the model"))?)?;
+        let parent = flags.parent()?;
+        let name = flags.model.as_deref().or(parent.as_ref().map(|parent| parent.card().model.as_str()));
+        let model = dunlin_models::find(name.ok_or_else(|| missing_error("the model"))?)?;
         if flags.train.is_empty() {
             return Err(missing_error("--train"));
         }
@@ -44,7 +46,10 @@ impl TrainFlags {
         let workers = flags.worker_count(&backend, &cluster)?;
         let (train, test) = flags.sources(&backend, &cluster)?;
         let strategy = flags.strategy_for(model)?;
-        let settings = model.settings(run_file::split(&flags.set)?)?;
+        let settings = match &parent {
+            Some(parent) => parent.settings(model, run_file::split(&flags.set)?)?,
+            None => model.settings(run_file::split(&flags.set)?)?,
+        };
         let reads_stdin = train == "-" || test.as_deref() == Some("-");
         let workers_are_hint = workers > 1 && flags.workers_are_only_a_hint() && !reads_stdin;
         let single_worker =
@@ -59,7 +64,9 @@ impl TrainFlags {
             Some(budget) => blocks_within(budget, input_bytes(&train), lanes, blocks),
             None => blocks,
         };
-        let read = flags.read_options(model, &settings, blocks)?;
+        let inherited = parent.as_ref().map(ParentCard::read_options).unwrap_or_default();
+        let read = flags.read_options(model, &settings, ReadOptions { blocks, ..inherited })?;
+        let epochs = model.default_epochs(&settings);
         let run = Run {
             model: model.name.into(),
             settings,
@@ -71,7 +78,7 @@ impl TrainFlags {
             servers,
             lanes,
             cluster,
-            stop: flags.stopping_criteria(model.epochs)?,
+            stop: flags.stopping_criteria(epochs)?,
             patience: flags.patience.as_deref().map(str::parse).transpose()?,
             keep: flags.keep.as_deref().map(str::parse).transpose()?,
             clocks_per_epoch: flags.clocks_per_epoch,
@@ -103,10 +110,18 @@ impl TrainFlags {
         Ok(validated)
     }
 
-    /// Returns the read options, with `blocks` as the default number of blocks.
-    fn read_options(&self, model: &Model, settings: &Value, blocks: usize) -> Result<ReadOptions> {
-        let read = ReadOptions { blocks, ..ReadOptions::default() };
-        let mut read = model.reading(settings, self.apply_to(read)?)?;
+    /// Reads the card of the model that `--from` names, which must not be in `--out`.
+    fn parent(&self) -> Result<Option<ParentCard>> {
+        let Some(location) = &self.from else { return Ok(None) };
+        self.reject_empty()?;
+        let parent = ParentCard::read(location, dunlin_models::MODELS)?;
+        self.out.as_deref().map_or(Ok(()), |out| parent.check_output(out))?;
+        Ok(Some(parent))
+    }
+
+    /// Returns the read options, with `defaults` for those that no flag sets.
+    fn read_options(&self, model: &Model, settings: &Value, defaults: ReadOptions) -> Result<ReadOptions> {
+        let mut read = model.reading(settings, self.apply_to(defaults)?)?;
         if let Some(previous) = self.saved_run()? {
             // Whether offsets (*origins*) are subtracted from the feature columns must match the earlier run,
             // because its saved parameters depend on that.

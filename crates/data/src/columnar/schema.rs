@@ -133,7 +133,9 @@ fn directory_keys(path: &str, source: &str, reader: Reader) -> Vec<String> {
     let nested_partitions = partitions::parse(partitions::relative_path(path, source));
     let is_needed = |key: &String| {
         reader.schema.is_some_and(|schema| schema.columns.contains(key))
-            || reader.training_data.is_some_and(|data| data.feature_columns().any(|name| name == key))
+            || reader
+                .training_data
+                .is_some_and(|data| data.feature_columns(reader.schema).any(|name| name == key))
     };
     let mut keys = Vec::new();
     for (key, _) in partitions::parse(path) {

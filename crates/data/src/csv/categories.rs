@@ -215,7 +215,7 @@ pub(super) fn resolve(
     let (hashed, columns) = (hashed_features(plan, reader), plan.names.categories.len());
     if hashed.is_some() || columns == 0 {
         return Ok(ResolvedCategories {
-            width: plan.numeric_count + hashed.unwrap_or(0),
+            width: plan.first_one_hot() + hashed.unwrap_or(0),
             features: Vec::new(),
             unseen: Vec::new(),
             values: Entries::default(),
@@ -232,7 +232,7 @@ pub(super) fn resolve(
         if !reader.is_training() {
             return look_up(all, plan, reader);
         }
-        let features = plan.numeric_count..plan.numeric_count + all.len();
+        let features = plan.first_one_hot()..plan.first_one_hot() + all.len();
         if features.end > MAX_FEATURES {
             return Err(Error::Data(format!("{source}: {}", too_many_values())));
         }
@@ -251,7 +251,7 @@ pub(super) fn resolve(
         unseen
     });
     let unseen = unseen.collect();
-    let width = splits.group.broadcast(0, Some(plan.numeric_count + values.len()))?;
+    let width = splits.group.broadcast(0, Some(plan.first_one_hot() + values.len()))?;
     Ok(ResolvedCategories { width, features, unseen, values })
 }
 

@@ -1,8 +1,9 @@
-//! Assignment of a role to each column of a table: numeric feature, categorical feature, label, weight or
-//! unused.
+//! Assignment of a role to each column of a table: numeric feature, categorical feature, text, label,
+//! weight or unused.
 
 mod inference;
 mod matching;
+mod text;
 mod typed;
 
 use super::numbers;
@@ -24,6 +25,8 @@ pub(super) enum Role {
     Categorical(usize),
     /// A column of vectors, with the feature index of their first element.
     Vector(u32),
+    /// A column of text, whose words become features.
+    Text,
     /// The label.
     Label,
     /// The sample weight.
@@ -53,8 +56,10 @@ pub(super) struct Plan {
     pub(super) roles: Vec<Role>,
     /// The name of each column, or its zero-based position if it has none.
     pub(super) column_names: Vec<String>,
-    /// The number of numeric features. One-hot features follow them.
+    /// The number of numeric features. The words and then the one-hot features follow them.
     pub(super) numeric_count: usize,
+    /// The number of words in the vocabulary, which is known only after parsing.
+    pub(super) word_count: usize,
     /// The names of the features, the label and the categorical columns. For new data, they are those of the
     /// training data, without the categories.
     pub(super) names: Names,
@@ -87,6 +92,19 @@ pub(super) struct Plan {
 }
 
 impl Plan {
+    pub(super) fn first_one_hot(&self) -> usize {
+        self.numeric_count + self.word_count
+    }
+
+    pub(super) fn has_text(&self) -> bool {
+        self.roles.contains(&Role::Text)
+    }
+
+    /// Returns whether all features are words.
+    pub(super) fn is_text_only(&self) -> bool {
+        self.has_text() && self.numeric_count + self.names.categories.len() == 0
+    }
+
     /// Returns the decimal mark of the table.
     pub(super) fn decimals(&self) -> Decimals {
         to_decimals(self.decimal_comma)
@@ -348,6 +366,11 @@ impl<'a> Columns<'a> {
             plan.names.weight = Some(self.column_names[position].clone());
             plan.remarks.push(format!("column {:?} has the weights of rows", self.column_names[position]));
         }
+        self.choose_text_columns(&mut plan, &categorical)?;
+        if self.reader.reads_documents() {
+            plan.roles.iter_mut().filter(|role| **role != Role::Text).for_each(|role| *role = Role::Skip);
+            return Ok(plan);
+        }
         let label = self.choose_label(options, &mut plan, &categorical)?;
         for position in (0..width).filter(|position| self.is_pandas_index(*position)) {
             let is_requested = label == Some(position)
@@ -410,7 +433,7 @@ impl<'a> Columns<'a> {
     /// # Errors
     /// Returns [`Error::Data`] if `plan` has no features.
     pub(super) fn check_features(&self, plan: &Plan) -> Result<()> {
-        if plan.numeric_count + plan.names.categories.len() > 0 {
+        if plan.numeric_count + plan.names.categories.len() > 0 || plan.has_text() {
             return Ok(());
         }
         let problem = match &self.column_names[..] {
@@ -453,7 +476,11 @@ impl<'a> Columns<'a> {
                     plan.roles[position] = Role::Skip;
                     plan.needs_larger_sample |= column_type == ColumnType::Identifier;
                     let contents = if column_type == ColumnType::Date { "dates" } else { "IDs or free text" };
-                    plan.remarks.push(format!("column {column_name:?} has {contents} and was left out"));
+                    let mut remark = format!("column {column_name:?} has {contents} and was left out");
+                    if column_type == ColumnType::Identifier && self.is_free_text(position) {
+                        remark += &format!("; --text {column_name:?} counts its words");
+                    }
+                    plan.remarks.push(remark);
                 }
                 ColumnType::Categorical => {
                     plan.roles[position] = Role::Categorical(plan.names.categories.len());

@@ -39,6 +39,14 @@ pub(super) fn describe(first_problem: &str, columns: &Columns, plan: &Plan, prof
     problems.extend(
         lists.iter().filter(|(_, list)| !list.is_empty()).map(|(heading, list)| format!("{heading}: {list}")),
     );
+    if let Some(position) =
+        problem_columns.identifiers.iter().find(|position| columns.is_free_text(**position))
+    {
+        problems.push(format!(
+            "to count the words of a column instead of ignoring it, use --text {}",
+            name(position)
+        ));
+    }
     let has_no_numbers =
         |position: &usize| profile.columns[*position].values > 0 && !profile.columns[*position].has_numbers();
     if let Some(label) =
@@ -86,7 +94,7 @@ impl ProblemColumns {
                 Role::Label if options.is_regression() => (column.has_numbers(), column.missing),
                 Role::Label if !plan.is_numeric_label => (false, column.missing_classes),
                 Role::Label | Role::Categorical(_) | Role::Weight => (false, column.missing),
-                Role::Vector(_) | Role::Skip | Role::Empty => continue,
+                Role::Vector(_) | Role::Text | Role::Skip | Role::Empty => continue,
             };
             if format.is_declared {
                 missing += non_numeric;

@@ -44,7 +44,7 @@ impl Layout {
                     .unwrap_or(dialect)
             }
             Some(dialect) => dialect,
-            None => sniff_with_schema(head, hints, reader)?,
+            None => correct_for_text(sniff_with_schema(head, hints, reader)?, head, reader),
         };
         if reader.purpose == Purpose::Prediction && !reader.is_dataframe {
             include_leading_rows(head, &mut dialect);
@@ -101,7 +101,7 @@ pub(crate) fn has_training_header(input: &mut Input, reader: Reader) -> Result<b
 }
 
 fn expects_header(reader: Reader) -> bool {
-    reader.training_data.is_some_and(|data| data.shape.kind == Kind::Labelled)
+    reader.training_data.is_some_and(|data| data.shape.kind == Kind::Labelled || reader.expects_text())
         && reader.schema.is_some_and(|schema| schema.header == Some(true))
         && reader.options.header != Some(false)
 }
@@ -109,9 +109,9 @@ fn expects_header(reader: Reader) -> bool {
 fn names_all_features(dialect: &Dialect, reader: Reader) -> bool {
     let names: HashSet<String> =
         unique_names(&dialect.names).iter().map(|name| name.to_lowercase()).collect();
-    reader
-        .training_data
-        .is_some_and(|data| data.feature_columns().all(|name| names.contains(&name.to_lowercase())))
+    reader.training_data.is_some_and(|data| {
+        data.feature_columns(reader.schema).all(|name| names.contains(&name.to_lowercase()))
+    })
 }
 
 fn with_training_header(head: &str, reader: Reader) -> Option<Dialect> {
@@ -144,6 +144,23 @@ fn with_header(head: &str, separator: u8) -> Option<Dialect> {
         first_line: header.line + extra_lines + 1,
         ..dialect
     })
+}
+
+/// Replaces a separator that was detected within the sentences of a text column.
+fn correct_for_text(detected: Dialect, head: &str, reader: Reader) -> Dialect {
+    let has_no_header =
+        reader.options.header.or(reader.schema.and_then(|schema| schema.header)) == Some(false);
+    let separator = match (reader.text_schema().and_then(|text| text.separator), detected.separator) {
+        (Some(separator), _) if has_no_header => separator,
+        (_, Separator::Blanks | Separator::Colons) if reader.expects_text() || reader.reads_documents() => {
+            b','
+        }
+        _ => return detected,
+    };
+    match with_header(head, separator).filter(|dialect| dialect.separator != detected.separator) {
+        Some(dialect) if has_no_header => Dialect { names: Vec::new(), first_line: 1, ..dialect },
+        dialect => dialect.unwrap_or(detected),
+    }
 }
 
 fn sniff_with_schema(

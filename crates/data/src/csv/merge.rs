@@ -7,6 +7,7 @@ use super::layout::Layout;
 use super::parse_stats::ParseStats;
 use super::parser::ParsedSplit;
 use super::scale_check;
+use super::words::Words;
 use crate::collective::Assignment;
 use crate::dictionary::Entries;
 use crate::one_hot_names::OneHotNames;
@@ -23,7 +24,7 @@ const MAX_COMPARED_CATEGORIES: usize = 1000;
 
 /// Builds the dataset from the local splits. `precision` covers all splits. All ranks must call this.
 pub(super) fn finish(
-    parsed: Vec<ParsedSplit>,
+    mut parsed: Vec<ParsedSplit>,
     precision: &PrecisionCheck,
     splits: &Splits,
     (mut plan, layout): (Plan, &Layout),
@@ -32,10 +33,25 @@ pub(super) fn finish(
     let (Reader { options, training_data, .. }, source) = (reader, splits.name());
     let data_error = |message: String| Error::Data(format!("{source}: {message}"));
     let (mut schema, has_header) = (schema(&plan, layout, reader), !layout.dialect.names.is_empty());
+    let counters = parsed.iter_mut().filter_map(|split| split.words.take()).collect();
+    let mut words =
+        plan.has_text().then(|| Words::resolve(counters, splits, (&plan, layout), reader)).transpose()?;
+    plan.word_count = words.as_ref().map_or(0, |words| words.schema.words.len());
     let (mut builders, stats, label_set, values) =
         merge_splits(parsed, &splits.assignment, &plan, reader, &source)?;
     if stats.rows == 0 && has_header {
         return Err(data_error(format!("no rows; {}", stats.reason_for_no_rows(options.missing))));
+    }
+    let header = (!reader.is_dataframe).then_some(has_header);
+    if let Some(mut words) = words.take_if(|_| reader.reads_documents()) {
+        let data = words.take_documents(splits, reader)?;
+        let mut remarks = remarks(&mut plan, &stats, &values, reader);
+        remarks.extend(words.warning(splits)?);
+        let notes = Notes {
+            understood: DetectedFormat { header, remarks, ..DetectedFormat::default() },
+            ..Notes::default()
+        };
+        return Ok(LoadedData { data, notes, schema: Schema { text: Some(words.schema), ..schema } });
     }
     // Compute the means even if no training value is missing, because later input may need them for
     // imputation.
@@ -44,6 +60,11 @@ pub(super) fn finish(
         if options.missing == Missing::Mean {
             builders.iter_mut().for_each(|rows| rows.set_imputed_values(&plan.names.means));
         }
+    }
+    if let Some(mut words) = words {
+        words.add_features(&mut builders, &mut plan, reader)?;
+        plan.remarks.extend(words.warning(splits)?);
+        schema.text = Some(words.schema);
     }
     let needs_classes = options.needs_class_labels();
     if training_data.is_none() && plan.names.label.is_none() && (needs_classes || options.is_regression()) {
@@ -84,7 +105,6 @@ pub(super) fn finish(
     let (data, notes) =
         finish_splits((builders, &splits.assignment), &source, &labels, names, options, training_data)?;
     remarks.extend(notes.understood.remarks);
-    let header = (!reader.is_dataframe).then_some(has_header);
     let notes = Notes {
         dropped_entries: notes.dropped_entries + plan.unknown_columns as u64 * stats.rows,
         unknown_rows: notes.unknown_rows.saturating_sub(stats.unlabeled_rows),

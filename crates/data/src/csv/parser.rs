@@ -1,4 +1,4 @@
-//! Parsing of a table's rows into numeric features, one-hot features, labels and weights.
+//! Parsing of a table's rows into numeric features, one-hot features, words, labels and weights.
 
 mod typed;
 
@@ -8,6 +8,7 @@ use super::labels::{LabelSet, is_missing_class, parse_weight};
 use super::layout::{ExtraLine, Layout};
 use super::numbers::{self, FormattedNumber};
 use super::parse_stats::{ParseStats, TOTAL_ROW_LABELS};
+use crate::bag_of_words::{TextSchema, WordCounter};
 use crate::messages::{count_with_noun, excerpt};
 use crate::parse::{ParseResult, bad_number, field_end, is_blank, parse_float_until};
 use crate::precision::PrecisionCheck;
@@ -62,6 +63,7 @@ struct DeferredCategory {
 pub(super) struct ParsedSplit {
     pub(super) rows: RowBuilder,
     pub(super) categories: Encoder,
+    pub(super) words: Option<WordCounter>,
     pub(super) stats: ParseStats,
     pub(super) precision: PrecisionCheck,
 }
@@ -91,6 +93,8 @@ pub(super) struct RowParser<'a> {
     /// Whether the current row will be dropped because of a missing value.
     is_dropped: bool,
     categories: Encoder,
+    /// The words of the text columns, if there are any.
+    words: Option<WordCounter>,
     fast_columns: Vec<FastColumn>,
     /// The fields of the current row whose lookup is deferred while their dictionary slots are prefetched.
     deferred_categories: Vec<DeferredCategory>,
@@ -123,6 +127,10 @@ impl<'a> RowParser<'a> {
         });
         let checked_features =
             if training_data.is_none() && !reader.legacy_rules { plan.numeric_count } else { 0 };
+        let char_ngrams = match reader.text_schema() {
+            Some(text) => text.char_ngrams,
+            None => TextSchema::new(Vec::new(), options).char_ngrams,
+        };
         RowParser {
             decimals: plan.decimals(),
             has_header: !layout.dialect.names.is_empty(),
@@ -140,6 +148,7 @@ impl<'a> RowParser<'a> {
             weight: None,
             is_dropped: false,
             categories: Encoder::new(plan, reader),
+            words: plan.has_text().then(|| WordCounter::new(char_ngrams, options.scratch())),
             fast_columns: fast_columns.collect(),
             deferred_categories: Vec::new(),
             lines: 0,
@@ -228,7 +237,7 @@ impl<'a> RowParser<'a> {
 
     fn add_pending_rows(&mut self) -> ParseResult<()> {
         let Some((first_line, rows)) = self.pending_empty_rows.take() else { return Ok(()) };
-        if self.missing == Missing::Refuse {
+        if self.missing == Missing::Refuse && !self.plan.is_text_only() {
             self.bad_value =
                 Some(BadValue { message: EMPTY_ROW_ERROR.into(), lines_back: self.lines - first_line });
             return Err(EMPTY_ROW_ERROR.into());
@@ -335,12 +344,12 @@ impl<'a> RowParser<'a> {
             self.stats
                 .dropped_rows
                 .push((self.rows.len() + self.stats.dropped_rows.len()) as u64 + self.stats.zero_weight_rows);
-            self.one_hot.clear();
+            self.discard_row();
             return Ok(());
         }
         if weight == Some(0.0) && self.reader.is_training() {
             self.stats.zero_weight_rows += 1;
-            self.one_hot.clear();
+            self.discard_row();
             return Ok(());
         }
         match &self.nonzero_features {
@@ -359,6 +368,7 @@ impl<'a> RowParser<'a> {
             self.rows.set_one_hot(&self.one_hot);
             self.one_hot.clear();
         }
+        self.words.iter_mut().for_each(WordCounter::end_row);
         match label {
             Label::ClassText => self.rows.end_row(self.labels.position(&self.class)),
             Label::ClassPosition(position) => self.rows.end_row(position),
@@ -376,6 +386,11 @@ impl<'a> RowParser<'a> {
         Ok(())
     }
 
+    fn discard_row(&mut self) {
+        self.one_hot.clear();
+        self.words.iter_mut().for_each(WordCounter::discard_row);
+    }
+
     pub(super) fn finish(mut self) -> ParsedSplit {
         self.stats.rows = self.rows.len() as u64;
         self.stats.labels = self.labels.list;
@@ -384,6 +399,7 @@ impl<'a> RowParser<'a> {
         ParsedSplit {
             rows: self.rows,
             categories: self.categories,
+            words: self.words,
             stats: self.stats,
             precision: self.precision,
         }
@@ -397,6 +413,10 @@ impl RowParser<'_> {
         let parsed = match self.plan.roles.get(position).copied() {
             Some(Role::Number(column)) => self.parse_feature(position, column as usize, text()),
             Some(Role::Categorical(category)) => return self.parse_category(position, category, field),
+            Some(Role::Text) => {
+                self.words.iter_mut().for_each(|words| words.add_text(text()));
+                Ok(())
+            }
             Some(Role::Label) => self.parse_label(position, text()),
             Some(Role::Weight) => self.parse_row_weight(position, text()),
             Some(Role::Empty) if !field.is_empty() => {

@@ -247,6 +247,32 @@ fn tables_match_the_serial_reader() {
 }
 
 #[test]
+fn text_matches_the_serial_reader() {
+    for seed in 0..6 {
+        let mut rng = stream(seed, "text", &[]);
+        let mut options = options(&mut rng, [Kind::Labelled, Kind::Documents][seed as usize % 2]);
+        let weighting = if seed % 4 == 0 { "tfidf" } else { "counts" };
+        for (name, value) in
+            [("text", "note"), ("min-df", "2"), ("max-words", "700"), ("weighting", weighting)]
+        {
+            options.set(name, &[value.into()]).unwrap();
+        }
+        (options.categorical, options.missing) = (vec!["city".into()], Missing::Drop);
+        let row = |rng: &mut Stream| {
+            let word = |rng: &mut Stream| {
+                format!("w{}{}", rng.below(2000).min(rng.below(2000)), [" ", ",\n"][rng.below(9) / 8])
+            };
+            let note: String = (0..rng.below(20)).map(|_| word(rng)).collect();
+            let x = if rng.below(50) == 0 { String::new() } else { format!("{:.4}", rng.normal()) };
+            format!("{x},\"{note}\",c{},{}\n", rng.below(30), rng.below(3))
+        };
+        let case = Case::new(&files(&mut rng, "csv", "x,note,city,label\n", row), options);
+        case.serial().unwrap();
+        case.assert_matches_serial(seed);
+    }
+}
+
+#[test]
 fn svmlight_matches_the_serial_reader() {
     for seed in 0..8 {
         let mut rng = stream(seed, "svmlight", &[]);

@@ -48,7 +48,7 @@ pub(super) struct File {
 /// The non-empty files of a dataset in reading order, on which all ranks agree.
 #[derive(Debug)]
 pub struct FileSet {
-    pub(super) source: String,
+    pub(crate) source: String,
     pub(super) files: Vec<File>,
     /// Sets of ranks that have identical listings, ordered by their lowest rank. A shared file system gives one set.
     hosts: Vec<Vec<usize>>,

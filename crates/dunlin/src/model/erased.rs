@@ -3,6 +3,7 @@
 
 use super::Model;
 use crate::Sums;
+use crate::algorithm::warm_start::{RowInitializer, WarmStart};
 use crate::algorithm::{Algorithm, LaneBlocks, Measured, Plan, TableAccess, TrainingContext, Unit};
 use crate::data::{Block, Names, Shape};
 use crate::schedule::{Change, Exchange, Pair, Scheduled};
@@ -11,6 +12,7 @@ use crate::table::Params;
 use crate::{Error, Result};
 use std::any::Any;
 use std::ops::Range;
+use std::sync::Arc;
 
 /// The type-erased local state of a block ([`Algorithm::Local`]).
 pub(crate) struct LocalState(Box<dyn Any + Send>);
@@ -35,6 +37,10 @@ pub(crate) trait DynAlgorithm: Send + Sync {
     fn model(&self) -> Model;
     /// Returns the plan from the algorithm's constructor.
     fn plan(&self) -> &Plan;
+    /// Calls [`Algorithm::warm_start`], and keeps the initializers.
+    fn warm_start(&mut self, start: &Arc<WarmStart>) -> Result<()>;
+    /// Returns the initializer of `table`, if it starts from the values of a parent.
+    fn row_initializer(&self, table: usize) -> Option<&RowInitializer>;
     /// Calls [`Algorithm::changes_model`].
     fn changes_model(&self, epoch: usize) -> bool;
     /// Calls [`Algorithm::needs_merged_tables`].
@@ -96,6 +102,7 @@ pub(super) struct ErasedAlgorithm<A> {
     model: Model,
     algorithm: A,
     plan: Plan,
+    row_initializers: Vec<RowInitializer>,
 }
 
 impl<A: Algorithm> ErasedAlgorithm<A> {
@@ -117,7 +124,7 @@ impl<A: Algorithm> ErasedAlgorithm<A> {
             )));
         }
         let (algorithm, plan) = build()?;
-        Ok(ErasedAlgorithm { model, algorithm, plan })
+        Ok(ErasedAlgorithm { model, algorithm, plan, row_initializers: Vec::new() })
     }
 }
 
@@ -128,6 +135,15 @@ impl<A: Algorithm> DynAlgorithm for ErasedAlgorithm<A> {
 
     fn plan(&self) -> &Plan {
         &self.plan
+    }
+
+    fn warm_start(&mut self, start: &Arc<WarmStart>) -> Result<()> {
+        self.row_initializers = self.algorithm.warm_start(start, &mut self.plan)?;
+        Ok(())
+    }
+
+    fn row_initializer(&self, table: usize) -> Option<&RowInitializer> {
+        self.row_initializers.iter().find(|initializer| initializer.table() == table)
     }
 
     fn changes_model(&self, epoch: usize) -> bool {

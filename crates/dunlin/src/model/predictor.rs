@@ -3,6 +3,8 @@
 //! The data is processed in tasks whose results are combined in input order. If the tables do not fit, each task
 //! reads the rows that it needs ([`TableAccess`]). Results depend on neither the budget nor the number of threads.
 
+mod report;
+
 use super::{Metrics, Model, SavedModel, tables};
 use crate::algorithm::{TableAccess, Unit};
 use crate::data::{Batches, Block, Contents, Kind, Ratings, Scratch, UNKNOWN};
@@ -58,6 +60,19 @@ pub struct EncodedRows {
     /// The number of predicted values per row.
     pub width: usize,
 }
+
+/// The position of a predicted row.
+#[derive(Clone, Copy)]
+struct RowPosition<'a> {
+    block: &'a Block,
+    /// The index of the row in `block`.
+    index: usize,
+    /// The number of rows in all earlier blocks.
+    offset: usize,
+}
+
+/// A function that adds a row's predicted values to a chunk of output, and returns whether the chunk is full.
+type AddRow<'a, T> = &'a (dyn Fn(&mut T, RowPosition, &[f32]) -> bool + Sync);
 
 /// Consecutive blocks, and the rows among them that one thread processes.
 struct Task {
@@ -228,6 +243,22 @@ impl Predictor {
     /// # Errors
     /// Returns the errors of `write` and of the model, or [`Error::Usage`] if the budget is too small.
     pub fn predict(&self, data: &Batches, encode: RowEncoder, write: Emit<EncodedRows>) -> Result<()> {
+        let add = |chunk: &mut EncodedRows, row: RowPosition, values: &[f32]| {
+            encode(row.offset + row.index, values, &mut chunk.bytes);
+            chunk.ends.push(chunk.bytes.len());
+            chunk.width = values.len();
+            chunk.bytes.len() >= CHUNK_BYTES
+        };
+        self.map_predictions(data, &add, write)
+    }
+
+    /// Predicts all rows of `data`, collects them in chunks on the worker threads and passes those to `write` in order.
+    fn map_predictions<T: Default + Send>(
+        &self,
+        data: &Batches,
+        add: AddRow<T>,
+        write: Emit<T>,
+    ) -> Result<()> {
         let (algorithm, classes) = (&*self.saved.algorithm, self.saved.card.shape.classes.len().max(1));
         let (mut tasks, task_bytes) = self.plan(data);
         let (threads, buffer_bytes) = self.schedule(task_bytes)?;
@@ -244,19 +275,18 @@ impl Predictor {
             };
             tasks = tasks.into_iter().flat_map(divide).collect();
         }
-        let produce = |task: usize, emit: Emit<EncodedRows>| {
+        let produce = |task: usize, emit: Emit<T>| {
             let Task { blocks, rows, offset } = &tasks[task];
             let block = data.concat(blocks.clone())?;
-            let (mut chunk, mut row, mut outcome) = (EncodedRows::default(), offset + rows.start, Ok(()));
+            let (mut chunk, mut index, mut outcome) = (None, rows.start, Ok(()));
             let mut out = |_: usize, values: &[f32]| {
                 if outcome.is_err() {
                     return;
                 }
-                encode(row, values, &mut chunk.bytes);
-                chunk.ends.push(chunk.bytes.len());
-                (chunk.width, row) = (values.len(), row + 1);
-                if chunk.bytes.len() >= CHUNK_BYTES {
-                    outcome = emit(std::mem::take(&mut chunk));
+                let row = RowPosition { block: &block, index, offset: *offset };
+                index += 1;
+                if add(chunk.get_or_insert_with(T::default), row, values) {
+                    outcome = chunk.take().map_or(Ok(()), &mut *emit);
                 }
             };
             if let TableAccess::ClassBlocks(size) = algorithm.table_access() {
@@ -274,7 +304,7 @@ impl Predictor {
                 })?;
             }
             outcome?;
-            if chunk.ends.is_empty() { Ok(()) } else { emit(chunk) }
+            chunk.map_or(Ok(()), emit)
         };
         // A vector's capacity can be twice its length.
         map_in_order(tasks.len(), (threads, 1 + buffer_bytes / (4 * CHUNK_BYTES)), &produce, write)

@@ -1,12 +1,12 @@
 //! Trained models: their file format, saving, loading and inference.
 
 use super::exports::{self, Tables};
-use super::{DynAlgorithm, Metrics, Model, Predictions, tables};
+use super::{DynAlgorithm, Metrics, Model, Predictions, registry, tables};
 use crate::algorithm::metadata::Predicted;
 use crate::algorithm::strategy_spec::StrategySpec;
 use crate::algorithm::{TrainingContext, Unit};
 use crate::data::{Data, Missing, Names, OneHotNames, Pairing, ReadOptions, Schema, Shape};
-use crate::run::Run;
+use crate::run::{ParentId, Run, model_settings};
 use crate::table::io::{self, TablesReader, write_atomically};
 use crate::table::{Params, Replica, Storage, TableSpec};
 use crate::util::parallel::{Emit, available_threads, map_in_order};
@@ -14,15 +14,16 @@ use crate::{Error, Result, Sums};
 use dunlin_os::fs::AtomicFile;
 use dunlin_os::temp_dir::TempDir;
 use dunlin_store::{RunReader, Storage as _};
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use std::path::Path;
 
 /// Name of the file that holds a model's metadata, its [`Card`].
-const CARD: &str = "model.json";
+pub(super) const CARD: &str = "model.json";
 
 /// Name of the file with the names of rows, columns and classes.
-const NAMES: &str = "names.json";
+pub(super) const NAMES: &str = "names.json";
 
 /// The current format version of `model.json`.
 const CARD_FORMAT: u32 = 2;
@@ -55,11 +56,50 @@ impl Card {
             format: CARD_FORMAT,
             version: env!("CARGO_PKG_VERSION").into(),
             model: run.model.clone(),
-            settings: run.settings.clone(),
+            settings: model_settings(&run.settings),
             run: CardRun { read: run.read.clone(), strategy: Some(run.strategy.clone()) },
             shape: shape.clone(),
             xxh3: None,
         }
+    }
+
+    /// Reads the card in the run directory `out`.
+    pub(super) fn read(out: &Path, models: &[Model]) -> Result<Card> {
+        let json = RunReader::open(out)?.get(CARD)?.ok_or_else(|| not_found(out, CARD))?;
+        Ok(Card::parse(&out.to_string_lossy(), &json, models)?.0)
+    }
+
+    /// Parses the `model.json` of `source` and migrates its settings. Also returns its entry in `models`.
+    fn parse(source: &str, json: &[u8], models: &[Model]) -> Result<(Card, Model)> {
+        let mut card: Card = parse_json(source, CARD, json)?;
+        if card.format > CARD_FORMAT {
+            return Err(Error::Usage(format!(
+                "{source}: model.json has format {}, but dunlin {} reads only formats up to \
+                 {CARD_FORMAT}; use a newer version",
+                card.format,
+                env!("CARGO_PKG_VERSION")
+            )));
+        }
+        let model = models
+            .iter()
+            .find(|model| model.name == card.model)
+            .copied()
+            .ok_or_else(|| Error::Damaged(format!("{source}: unknown model {:?}", card.model)))?;
+        card.settings = model.migrate_settings(&card.settings, card.format < CARD_FORMAT);
+        Ok((card, model))
+    }
+
+    /// Returns the contents of `model.json`.
+    fn to_json(&self, parent: Option<ParentId>) -> Result<Vec<u8>> {
+        #[derive(Serialize)]
+        struct File<'a> {
+            #[serde(flatten)]
+            card: &'a Card,
+            #[serde(flatten)]
+            parent: StoredParent,
+        }
+        serde_json::to_vec_pretty(&File { card: self, parent: StoredParent { parent } })
+            .map_err(|error| Error::Damaged(error.to_string()))
     }
 }
 
@@ -85,10 +125,11 @@ pub struct SavedModel {
     pub params: Params,
     pub(super) algorithm: Box<dyn DynAlgorithm>,
     pub(crate) schema: Schema,
+    parent: Option<ParentId>,
 }
 
 impl SavedModel {
-    /// Loads the model in the run directory `out`, which may be a URL. `models` lists the known models.
+    /// Loads the model in the run directory `out`, which may be a URL or a [registry]. `models` lists the known models.
     ///
     /// # Errors
     /// Returns [`Error::Io`] or [`Error::Damaged`] naming the file, or [`Error::Usage`] if the directory has
@@ -101,15 +142,9 @@ impl SavedModel {
 
     /// Verifies the files in `out`. Returns the model without the rows of its tables, and the file that has them.
     pub(super) fn open(out: &Path, models: &[Model]) -> Result<(SavedModel, TablesReader)> {
-        crate::util::location::reject_unsupported_url(out)?;
+        let out = &*registry::resolve(out)?;
         let files = RunReader::open(out)?.files(CARD)?;
-        let not_found = |name: &str| {
-            Error::Usage(format!(
-                "{}: {name} not found; a run directory contains it only after training has finished",
-                out.display()
-            ))
-        };
-        let read = |name: &str| files.get(name)?.ok_or_else(|| not_found(name));
+        let read = |name: &str| files.get(name)?.ok_or_else(|| not_found(out, name));
         let saved = SavedModel::without_tables(&files.to_string(), &read, models)?;
         let source = files.locate(io::MODEL);
         // The reader keeps the downloaded file open, so its directory can be removed.
@@ -120,7 +155,7 @@ impl SavedModel {
             None => files.size(io::MODEL)?.is_some(),
         };
         if !exists {
-            return Err(not_found(io::MODEL));
+            return Err(not_found(out, io::MODEL));
         }
         let file =
             TablesReader::open(&path, &|checksum| saved.verify(&source.display().to_string(), checksum))?;
@@ -160,9 +195,10 @@ impl SavedModel {
     pub fn save(&self, out: &Path) -> Result<()> {
         crate::util::location::require_local(out)?;
         std::fs::create_dir_all(out).map_err(Error::io(format!("cannot create {}", out.display())))?;
+        registry::check_not_registry(out)?;
         write_model(
             out,
-            self.card.clone(),
+            (self.card.clone(), self.parent.clone()),
             (&self.names, &self.schema),
             Some(&self.params),
             Some(&*self.algorithm),
@@ -179,7 +215,7 @@ impl SavedModel {
         let card = Card { xxh3: Some(io::checksum(&tables)), ..self.card.clone() };
         let mut names = Vec::new();
         OneHotNames::new(&self.names, None).write_json(&self.schema, &mut names).map_err(Error::io(NAMES))?;
-        Ok([(io::MODEL, tables), (NAMES, names), (CARD, pretty_json(&card)?)])
+        Ok([(io::MODEL, tables), (NAMES, names), (CARD, card.to_json(self.parent.clone())?)])
     }
 
     /// Loads a model whose files are supplied by `read`. `source` names the source in errors, and `models`
@@ -210,32 +246,22 @@ impl SavedModel {
         read: &dyn Fn(&str) -> Result<Vec<u8>>,
         models: &[Model],
     ) -> Result<SavedModel> {
-        let damaged = |name: &str, error: serde_json::Error| {
-            Error::Damaged(format!("{}: {error}", Path::new(source).join(name).display()))
-        };
-        let mut card: Card = serde_json::from_slice(&read(CARD)?).map_err(|e| damaged(CARD, e))?;
-        if card.format > CARD_FORMAT {
-            return Err(Error::Usage(format!(
-                "{source}: model.json has format {}, but dunlin {} reads only formats up to \
-                 {CARD_FORMAT}; use a newer version",
-                card.format,
-                env!("CARGO_PKG_VERSION")
-            )));
-        }
+        let json = read(CARD)?;
+        let (card, model) = Card::parse(source, &json, models)?;
+        let StoredParent { parent } = parse_json(source, CARD, &json)?;
         let names = read(NAMES)?;
-        let StoredSchema { schema } = serde_json::from_slice(&names).map_err(|e| damaged(NAMES, e))?;
+        let StoredSchema { schema } = parse_json(source, NAMES, &names)?;
         let schema = schema.or_options(&card.run.read);
-        let names = serde_json::from_slice(&names).map_err(|e| damaged(NAMES, e))?;
-        let model = models
-            .iter()
-            .find(|model| model.name == card.model)
-            .copied()
-            .ok_or_else(|| Error::Damaged(format!("{source}: unknown model {:?}", card.model)))?;
-        card.settings = model.migrate_settings(&card.settings, card.format < CARD_FORMAT);
+        let names = parse_json(source, NAMES, &names)?;
         let algorithm = model.create_for_inference(&card)?;
         let params =
             Params { replicas: algorithm.plan().tables.iter().map(tables::empty).collect(), lanes: 1 };
-        Ok(SavedModel { card, names, params, algorithm, schema })
+        Ok(SavedModel { card, names, params, algorithm, schema, parent })
+    }
+
+    /// Returns the model that training started from, if any.
+    pub fn parent(&self) -> Option<&ParentId> {
+        self.parent.as_ref()
     }
 
     /// Returns the shape and names of the training data, without blocks. Pass it to a reader, so that
@@ -378,6 +404,7 @@ impl Model {
             params: Params { replicas, lanes: 1 },
             algorithm,
             schema: Schema::default(),
+            parent: run.parent(),
         })
     }
 
@@ -427,7 +454,7 @@ impl Model {
     ) -> Result<()> {
         let context = run.training_context(shape, !run.has_memory_limit());
         let algorithm = exports.then(|| self.create(&run.settings, &context)).transpose()?;
-        write_model(out, Card::new(run, shape), (names, schema), params, algorithm.as_deref())
+        write_model(out, (Card::new(run, shape), run.parent()), (names, schema), params, algorithm.as_deref())
     }
 
     /// Constructs the algorithm of a saved model for inference.
@@ -441,7 +468,7 @@ impl Model {
 /// `None`, the tables must already be there.
 fn write_model(
     out: &Path,
-    mut card: Card,
+    (mut card, parent): (Card, Option<ParentId>),
     (names, schema): (&Names, &Schema),
     params: Option<&Params>,
     exporter: Option<&dyn DynAlgorithm>,
@@ -475,7 +502,7 @@ fn write_model(
         Ok(())
     })?;
     card.xxh3 = checksum;
-    write_atomically(&out.join(CARD), &pretty_json(&card)?)
+    write_atomically(&out.join(CARD), &card.to_json(parent)?)
 }
 
 fn write_names(path: &Path, names: OneHotNames, schema: &Schema) -> Result<()> {
@@ -487,9 +514,24 @@ fn write_names(path: &Path, names: OneHotNames, schema: &Schema) -> Result<()> {
     write().map_err(Error::io(format!("cannot write {}", path.display())))
 }
 
-/// Serializes `value` as indented JSON, for files that users read.
-fn pretty_json(value: &impl Serialize) -> Result<Vec<u8>> {
-    serde_json::to_vec_pretty(value).map_err(|error| Error::Damaged(error.to_string()))
+fn not_found(out: &Path, name: &str) -> Error {
+    Error::Usage(format!(
+        "{}: {name} not found; a run directory contains it only after training has finished",
+        out.display()
+    ))
+}
+
+/// Parses `json`, the contents of the file `name` in `source`.
+fn parse_json<T: DeserializeOwned>(source: &str, name: &str, json: &[u8]) -> Result<T> {
+    serde_json::from_slice(json)
+        .map_err(|error| Error::Damaged(format!("{}: {error}", Path::new(source).join(name).display())))
+}
+
+/// The part of `model.json` that [`Card`] does not cover.
+#[derive(Serialize, Deserialize)]
+struct StoredParent {
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    parent: Option<ParentId>,
 }
 
 /// The part of `names.json` that [`Names`] does not cover. Older models lack it.

@@ -1,6 +1,6 @@
 //! The options that must match when a run is resumed.
 
-use super::Run;
+use super::{PARENT_KEY, Run};
 use serde_json::{Map, Value};
 
 /// Compares two values, treating numbers as equal regardless of their representation.
@@ -13,7 +13,7 @@ fn is_same(left: &Value, right: &Value) -> bool {
 
 impl Run {
     /// Returns the name, current value and earlier value of the first option that differs from `previous`. It
-    /// compares the model, lanes, seed, transfer, validation and settings; the settings of `previous` must
+    /// compares the model, lanes, seed, transfer, validation, parent and settings; the settings of `previous` must
     /// already be migrated. Data is compared separately, by fingerprint.
     pub fn first_difference(&self, previous: &Run) -> Option<(&'static str, String, String)> {
         let options = |run: &Run| {
@@ -23,6 +23,11 @@ impl Run {
                 ("--seed", run.seed.to_string()),
                 ("--compression", run.transfer.to_string()),
                 ("--validation", run.validation.map_or("nothing".into(), |share| share.to_string())),
+                // The parent may have moved, so only its checksum counts.
+                (
+                    "--from",
+                    run.parent().map_or("nothing".into(), |parent| format!("the model {}", parent.xxh3)),
+                ),
             ]
         };
         let mut pairs = options(self).into_iter().zip(options(previous));
@@ -34,7 +39,8 @@ impl Run {
         let differing_settings = |run: &Run, other: &Run| {
             let settings = run.settings.as_object().into_iter().flatten();
             let differs = |(name, value): &(&String, &Value)| {
-                !other.settings.get(name.as_str()).is_some_and(|other| is_same(value, other))
+                *name != PARENT_KEY
+                    && !other.settings.get(name.as_str()).is_some_and(|other| is_same(value, other))
             };
             let found: Map<String, Value> =
                 settings.filter(differs).map(|(name, value)| (name.clone(), value.clone())).collect();

@@ -1,5 +1,7 @@
 //! Gathering the trained model from all workers, to save it or to retain it as the best so far.
 
+mod held_out;
+
 use super::early_stopping::BestModel;
 use super::lane_state::LaneSerializer;
 use super::sharded_epochs::gather_weights;
@@ -16,11 +18,13 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 /// Passes the model to the observer on rank 0 if it is wanted: the best model if one was retained,
-/// otherwise the current one. Partitioned tables go directly to disk unless the observer needs them.
+/// otherwise the current one. Partitioned tables go directly to disk unless the observer needs them. The
+/// observer first receives the model's evaluation on the held-out data.
 pub(super) fn save_model(state: &mut TrainingState, retained: Option<BestModel>) -> Result<()> {
     if !is_model_wanted(state)? {
         return Ok(());
     }
+    held_out::evaluate(state, retained.as_ref())?;
     match retained {
         Some(_) if state.comm.rank() > 0 => return Ok(()),
         Some(retained) => restore_best_tables(retained.tables, &mut state.params)?,

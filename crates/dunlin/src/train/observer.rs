@@ -2,6 +2,7 @@
 
 use super::Source;
 use crate::Result;
+use crate::evaluation::RunEvaluation;
 use crate::run::event::Event;
 use crate::table::Params;
 use dunlin_store::RunWriter;
@@ -45,6 +46,16 @@ pub trait Observer {
     fn needs_tables(&self) -> bool {
         true
     }
+
+    /// Returns whether [`Observer::evaluated`] should be called, which costs a pass over the held-out data. It also
+    /// requires [`Observer::wants_model`].
+    fn wants_evaluation(&self) -> bool {
+        false
+    }
+
+    /// Receives the evaluation of the trained model, before [`Observer::finished`]. There is none unless the model is a
+    /// classifier or regressor with held-out data, and its tables are not partitioned across workers.
+    fn evaluated(&mut self, _evaluation: RunEvaluation) {}
 
     /// Receives the trained model after a successful run, before [`Event::Ended`]. The tables are complete.
     /// They are `None` if they were already written to the run directory, because they may not fit in memory or

@@ -14,7 +14,7 @@ use crate::data::{
     Block, BlockStore, Data, DetectedFormat, Names, OneHotNames, Schema, Scratch, Shape, shuffle_on_disk,
     shuffle_rows,
 };
-use crate::model::DynAlgorithm;
+use crate::model::{DynAlgorithm, Parent};
 use crate::run::Run;
 use crate::run::event::DataSummary;
 use crate::{Error, Result};
@@ -46,6 +46,7 @@ pub struct Source {
     is_distributed: bool,
     /// Copies of blocks from which a distributed source is rebuilt after a membership change.
     backup: Option<Backup>,
+    parent: Option<Parent>,
 }
 
 impl Source {
@@ -88,6 +89,7 @@ impl Source {
             stop: StopToken::default(),
             is_distributed: false,
             backup: None,
+            parent: None,
         }
     }
 
@@ -242,6 +244,18 @@ impl Source {
     /// Returns the schema of the training data.
     pub fn schema(&self) -> &Schema {
         &self.schema
+    }
+
+    /// Attaches the parent that [`Parent::extend`] has matched with this data. A run starts from it if its settings
+    /// name a [parent](Run::parent).
+    pub fn with_parent(self, parent: Option<Parent>) -> Source {
+        Source { parent, ..self }
+    }
+
+    /// Returns the parent that `run` starts from, if it has one.
+    pub(super) fn parent_of(&self, run: &Run) -> Result<Option<&Parent>> {
+        let missing = || Error::Usage("--from: the data has not been matched with the parent".into());
+        run.parent().map(|_| self.parent.as_ref().ok_or_else(missing)).transpose()
     }
 
     /// Attaches a token that stops runs on this source.

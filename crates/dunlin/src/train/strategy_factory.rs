@@ -172,7 +172,14 @@ fn make_rotation(state: &mut TrainingState, clock: u64) -> Result<Box<dyn Strate
         // An empty row block may start at the same row as the next one.
         let saved = if rows.is_empty() { None } else { restored.remove(&(table, rows.start)) };
         match saved {
-            None => Ok(spec.initial_values(table, state.run.seed, rows)),
+            None => Ok(match state.algorithm.row_initializer(table) {
+                None => spec.initial_values(table, state.run.seed, rows),
+                Some(initializer) => {
+                    let mut values = Storage::zeroed(spec.element, rows.len() * spec.stride());
+                    initializer.initialize(spec, state.run.seed, rows.clone(), rows.start, &mut values);
+                    values
+                }
+            }),
             Some(bytes) if bytes.len() == rows.len() * spec.bytes_per_row() => {
                 Ok(Storage::from_buffer(spec.element, Buffer::from(&bytes[..])))
             }

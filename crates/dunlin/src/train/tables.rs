@@ -35,8 +35,14 @@ pub(super) fn make_tables(algorithm: &dyn DynAlgorithm, run: &Run, rows: Range<u
         if replica.tracked {
             replica.prefault();
         }
-        replica.initialize(table, run.seed, rows);
-        if replica.spec.init != Init::Zero {
+        let initializer = algorithm.row_initializer(table);
+        match initializer {
+            Some(initializer) => {
+                initializer.initialize(&replica.spec, run.seed, rows, 0, &mut replica.values)
+            }
+            None => replica.initialize(table, run.seed, rows),
+        }
+        if replica.spec.init != Init::Zero || initializer.is_some() {
             replica.rebase();
         }
         replica

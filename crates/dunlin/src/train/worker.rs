@@ -10,6 +10,7 @@ use super::interrupt::{InterruptGuard, JOINING};
 use super::lane_migration::Migrator;
 use super::load_balancer::Rebalance;
 use super::model_export::save_model;
+use super::parent_comparison::add_parent_metrics;
 use super::recovery_state::{self, RecoveryPlan, ReplicaSnapshot};
 use super::state::TrainingState;
 use super::stop_protocol::{ClockLimit, StopProtocol};
@@ -494,7 +495,8 @@ impl<'a> Worker<'a> {
         };
         let best_model = self.early_stopping.take_best_model();
         let best = best_model.as_ref().and_then(|best_model| best_model.best.clone());
-        let metrics = best.as_ref().map_or(last_metrics, Best::best_metrics);
+        let mut metrics = best.as_ref().map_or(last_metrics, Best::best_metrics);
+        add_parent_metrics(&mut self.state, &mut metrics)?;
         let best_epoch = best.map(|Best { epochs, metric, .. }| BestEpoch { epochs, metric });
         let reason = if reason == "epochs" { epoch_limit_reason(converged).to_string() } else { reason };
         let ClusterStatus { report, bytes_sent, .. } = self.gather_status()?;

@@ -1,6 +1,7 @@
 //! Settings of `implicit`, and automatic selection of the penalty.
 
 use dunlin::algorithm::Settings;
+use dunlin::algorithm::warm_start::{Absent, WarmStartRules};
 use dunlin::data::ReadOptions;
 use dunlin::{Error, Result, Shape};
 use serde::{Deserialize, Serialize};
@@ -112,5 +113,10 @@ impl Settings for Options {
 
     fn gains_from_workers(&self, shape: Option<&Shape>) -> bool {
         self.config.gains_from_workers(shape)
+    }
+
+    /// Requires the earlier data, because every pair that the data lacks counts as a lack of interest.
+    fn prepare_warm_start(&mut self) -> Result<Option<WarmStartRules>> {
+        Ok(Some(WarmStartRules::new(Absent::Rejected, &["rank"])))
     }
 }

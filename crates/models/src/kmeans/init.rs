@@ -177,6 +177,9 @@ pub(super) fn finish_round(model: &Kmeans, params: &mut Params) -> Result<()> {
             for (cluster, values) in model.initial_centers.iter().flatten().enumerate() {
                 write_center(params, cluster, Rows::Dense { width: values.len(), values, count: 1 }, 0);
             }
+            for (cluster, size) in model.initial_sizes.iter().enumerate() {
+                params.table_mut::<f64>(SIZES).row_mut(0)[cluster] = size.max(1.0);
+            }
         }
         Phase::Propose(distinct_rows) => {
             let winner = |trial| take_proposals(params, trial).first().map(|(_, row)| *row);

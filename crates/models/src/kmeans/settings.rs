@@ -2,6 +2,7 @@
 
 use crate::factors::check_initial;
 use dunlin::algorithm::Settings;
+use dunlin::algorithm::warm_start::{Absent, WarmStartRules};
 use dunlin::data::{ReadOptions, ScaleSensitivity};
 use serde::{Deserialize, Serialize};
 
@@ -103,5 +104,10 @@ impl Settings for Options {
         self.config.reading(options);
         // Initial centers are given in the coordinates of the file, so the reader must not shift the columns.
         options.from_origins = self.initial_centers.is_none();
+    }
+
+    fn prepare_warm_start(&mut self) -> dunlin::Result<Option<WarmStartRules>> {
+        self.initial_centers = None; // The parent's centers replace them.
+        Ok(Some(WarmStartRules::new(Absent::Weakened, &["clusters"])))
     }
 }

@@ -150,8 +150,12 @@ impl Cg<'_> {
         if self.stores_grams() && fold < self.folds() {
             return self.store_gram(fold, params);
         }
-        let problem =
-            Problem { settings: self.settings, columns: self.columns(params), rows: self.model.rows };
+        let problem = Problem {
+            settings: self.settings,
+            columns: self.columns(params),
+            rows: self.model.rows,
+            initial_weights: self.model.initial_weights.as_deref(),
+        };
         let mut search = self.load(params);
         if self.stores_grams() {
             for _ in 0..GRAM_ITERATIONS {

@@ -1,6 +1,7 @@
 //! The public [`Config`] of [`Lasso`], and its superset [`LassoSettings`], which the registry entry accepts.
 
 use super::Lasso;
+use dunlin::algorithm::warm_start::{Absent, WarmStartRules};
 use dunlin::algorithm::{Build, Plan, Settings, StrategyKind, TrainingContext};
 use dunlin::data::ReadOptions;
 use dunlin::{Error, Result, Shape};
@@ -225,6 +226,25 @@ impl Settings for LassoSettings {
         if self.intercept && self.shift_target {
             options.shift_targets();
         }
+    }
+
+    /// Selects `cg`, which can start from any coefficients.
+    fn prepare_warm_start(&mut self) -> Result<Option<WarmStartRules>> {
+        if let Some(option) = self.option_excluding_cg(StrategyKind::AllReduce) {
+            return Err(Error::Usage(format!(
+                "--from: lasso cannot start from a trained model with {option}; use solver=cg with the defaults of \
+                 path, cut and screening"
+            )));
+        }
+        if self.selects_penalty() {
+            return Err(Error::Usage(
+                "--from: lasso cannot cross-validate from a trained model, which has seen the held-out rows; set \
+                 lambda and standardise, or train from scratch"
+                    .into(),
+            ));
+        }
+        self.solver = SolverName::Cg;
+        Ok(Some(WarmStartRules::new(Absent::Weakened, &[])))
     }
 }
 

@@ -43,6 +43,12 @@ pub(super) const ABOUT: ModelInfo = ModelInfo {
              the previous 5; 0 runs all epochs",
         )
         .before("0"),
+        setting(
+            "corpus_size",
+            "at least 0, documents",
+            "size of the corpus that the data is a part of, for updating a model with --from; every batch then has \
+             weight ρ. 0 means that the data is the whole corpus",
+        ),
     ],
     tables: &[
         table(

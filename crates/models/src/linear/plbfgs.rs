@@ -17,10 +17,12 @@ mod evaluate;
 mod features;
 mod preconditioner;
 mod search;
+mod warm_start;
 
 pub(crate) use bound::MAX_SCORE_CHANGE;
 pub(crate) use features::FeatureStatistics;
 pub(crate) use preconditioner::RIDGE;
+pub(crate) use warm_start::warm_start;
 
 use super::Bias;
 use super::cholesky::row_start;

@@ -4,6 +4,7 @@
 use crate::details::setting;
 use dunlin::algorithm::Settings;
 use dunlin::algorithm::metadata::Setting;
+use dunlin::algorithm::warm_start::{Absent, WarmStartRules};
 use dunlin::data::ReadOptions;
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de, ser};
 use serde_json::{Map, Value};
@@ -61,6 +62,8 @@ pub(crate) trait BaseConfig: Settings {
     const EXTRA_SOLVERS: &[ExtraSolver] = &[ExtraSolver::Plbfgs];
     /// Whether its `bias` is a `bool`, which cannot hold `auto`.
     const HAS_BOOLEAN_BIAS: bool = false;
+    /// Whether the model can start from a parent.
+    const HAS_WARM_START: bool = false;
 
     /// Updates the read options that [`Settings::reading`] has set, unless `auto_rules` is 1.
     fn extend_read_options(settings: &ExtendedConfig<Self>, options: &mut ReadOptions);
@@ -121,6 +124,24 @@ impl<C: BaseConfig> Settings for ExtendedConfig<C> {
         if !self.is_legacy() {
             C::extend_read_options(self, options);
         }
+    }
+
+    /// Selects `plbfgs`. The other solvers derive their weights from dual variables or assume that they start at zero.
+    fn prepare_warm_start(&mut self) -> dunlin::Result<Option<WarmStartRules>> {
+        if !C::HAS_WARM_START {
+            return Ok(None);
+        }
+        let settings = serde_json::to_value(&*self).unwrap_or_default();
+        if let Some(solver) =
+            settings["solver"].as_str().filter(|solver| !["auto", "plbfgs"].contains(solver))
+        {
+            return Err(dunlin::Error::Usage(format!(
+                "--from: solver={solver} cannot start from a trained model; use --set solver=plbfgs, which has the \
+                 same objective"
+            )));
+        }
+        self.extra_solver = Some(ExtraSolver::Plbfgs);
+        Ok(Some(WarmStartRules::new(Absent::Weakened, &[])))
     }
 }
 

@@ -1,6 +1,7 @@
 //! Training hyperparameters that all neural networks share.
 
 use dunlin::algorithm::Settings;
+use dunlin::algorithm::warm_start::{Absent, WarmStartRules};
 use dunlin::data::{ClassWeights, ReadOptions, ScaleSensitivity};
 use dunlin::{Error, Result, Shape};
 use serde::de::{DeserializeOwned, Error as _};
@@ -54,6 +55,10 @@ impl<M: ModelSettings> Settings for Config<M> {
 
     fn gains_from_workers(&self, shape: Option<&Shape>) -> bool {
         M::MIN_PARALLEL_ROWS.is_some_and(|rows| shape.is_none_or(|shape| shape.rows >= rows))
+    }
+
+    fn prepare_warm_start(&mut self) -> dunlin::Result<Option<WarmStartRules>> {
+        Ok(Some(WarmStartRules::new(Absent::Weakened, &[])))
     }
 }
 

@@ -3,10 +3,10 @@
 
 use dunlin::checkpoint::run_metadata::RunMetadata;
 use dunlin::data::{Batches, Block, Contents, Data, ReadOptions, Reader, hold_out};
-use dunlin::model::{Predictor, SavedModel};
+use dunlin::model::{Predictor, SavedModel, registry};
 use dunlin::run::Run;
 use dunlin::{Error, Result};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 /// Returns an empty set of ratings in the layout of [`training_ratings`].
@@ -67,9 +67,27 @@ fn read_history<T>(
         return read(source, saved.evaluation_options())
             .or_else(|error| read(source, saved.card.run.read.clone()).map_err(|_| error));
     }
-    let source = stored_run(run)?.train;
+    let source = history_sources(run)?.join("\n");
     read(&source, saved.card.run.read.clone())
         .map_err(|error| Error::Usage(format!("the training data {}: {error}", source.replace('\n', ", "))))
+}
+
+/// Returns the training files of the run in `directory`. A model that can be updated with only the new ratings has
+/// also seen the files of its ancestors (`--from`), which come first.
+fn history_sources(directory: &Path) -> Result<Vec<String>> {
+    let (mut runs, mut visited) = (vec![stored_run(directory)?], BTreeSet::new());
+    let has_full_history = crate::find(&runs[0].model)?.details.measures_beside;
+    while let Some(parent) = runs[0].parent().filter(|_| !has_full_history)
+        && visited.insert(parent.location.clone())
+    {
+        runs.insert(0, stored_run(Path::new(&parent.location))?);
+    }
+    let mut sources: Vec<String> = Vec::new();
+    for Run { train, .. } in runs {
+        let unlisted = train.lines().filter(|file| !sources.iter().any(|other| other == file));
+        sources.extend(unlisted.map(String::from).collect::<Vec<_>>());
+    }
+    Ok(sources)
 }
 
 /// Reads the ratings that the model was fitted to: [`training_ratings`] without those held out for
@@ -123,7 +141,7 @@ pub fn ratings_by_user(
 
 /// Returns the stored options of a run that was trained from files. Its model settings are not migrated.
 fn stored_run(directory: &Path) -> Result<Run> {
-    let run = RunMetadata::read(directory, &[])?.map(|metadata| metadata.run);
+    let run = RunMetadata::read(&registry::resolve(directory)?, &[])?.map(|metadata| metadata.run);
     run.filter(|run| !["", "-"].contains(&run.train.as_str())).ok_or_else(|| {
         Error::Usage(format!("{}: the location of its training data is unknown", directory.display()))
     })

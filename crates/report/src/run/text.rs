@@ -1,6 +1,10 @@
 //! Formats a training run as a text table.
 
-use crate::format::{append_row, epoch_structure, file_list, metric_value, plural, with_si_prefix};
+use super::view::View;
+use crate::format::{
+    append_row, epoch_structure, file_list, metric_value, plural, precise_duration, short_number,
+    with_si_prefix,
+};
 use crate::run_state::{RunState, StartInfo, Status, format_date};
 use crate::svg::bins;
 use dunlin::run::event::{Outcome, WorkerTimes, stop_reason_text};
@@ -16,7 +20,7 @@ const MAX_BAR_WIDTH: f64 = 40.0;
 const MAX_ROWS: usize = 16;
 
 /// Returns the full text report.
-pub(crate) fn render(run_state: &RunState) -> String {
+pub(super) fn render(run_state: &RunState, view: &View) -> String {
     let mut text = String::new();
     for (name, value) in summary_rows(run_state) {
         append_row(&mut text, &name, &value);
@@ -35,11 +39,27 @@ pub(crate) fn render(run_state: &RunState) -> String {
     for note in run_state.warnings.iter().chain(&run_state.log_warnings()) {
         append_row(&mut text, "warning", note);
     }
+    append_bottlenecks(&mut text, view);
     append_worker_times(&mut text, run_state);
     for (table, histogram) in &run_state.strategy_stats.staleness {
         append_staleness(&mut text, table, histogram);
     }
     text
+}
+
+/// Returns the text report of a run that has no events of a built-in model.
+pub(super) fn render_view(view: &View) -> String {
+    let mut text = String::new();
+    view.details.iter().for_each(|(name, value)| append_row(&mut text, name, value));
+    view.metrics.iter().for_each(|(name, value)| append_row(&mut text, name, &metric_value(*value)));
+    view.failures.iter().for_each(|failure| append_row(&mut text, "failure", &failure.cause));
+    view.warnings.iter().for_each(|warning| append_row(&mut text, "warning", warning));
+    append_bottlenecks(&mut text, view);
+    text
+}
+
+fn append_bottlenecks(text: &mut String, view: &View) {
+    view.diagnosis.bottlenecks.iter().for_each(|bottleneck| append_row(text, "bottleneck", &bottleneck.text));
 }
 
 /// Returns the configuration and results as name-value pairs, for both the text and the HTML report.
@@ -167,6 +187,19 @@ fn append_staleness(text: &mut String, table: &str, histogram: &BTreeMap<i64, u6
         let bar = "#".repeat(bar_length(count as f64, max_count as f64));
         let _ = writeln!(text, "{name:>12} {count:>10}  {bar}");
     }
+}
+
+/// Returns the short form of [`outcome_table`], for a terminal.
+pub fn outcome_summary(outcome: &Outcome) -> String {
+    let mut text = format!(
+        "Trained {} in {} (ended by: {})\n",
+        plural(outcome.epochs, "epoch"),
+        precise_duration(outcome.seconds + outcome.evaluation_seconds),
+        stop_reason_text(&outcome.reason)
+    );
+    outcome.metrics.iter().for_each(|(name, value)| append_row(&mut text, name, &short_number(*value)));
+    outcome.kept.iter().for_each(|saved_model| append_row(&mut text, "model", &saved_model.describe()));
+    text
 }
 
 /// Returns the summary table that is printed at the end of a run.

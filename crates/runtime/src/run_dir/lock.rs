@@ -11,8 +11,15 @@ use dunlin_store::{EventFile, RunReader, Store};
 use std::path::Path;
 
 /// The fixed file names that a run writes. Models also export files ending in `.tsv` or `.txt`.
-const RUN_FILES: [&str; 6] =
-    ["run.json", "events.jsonl", "model.safetensors", "model.json", "names.json", "checkpoints"];
+const RUN_FILES: [&str; 7] = [
+    "run.json",
+    "events.jsonl",
+    "model.safetensors",
+    "model.json",
+    "names.json",
+    "evaluation.json",
+    "checkpoints",
+];
 
 /// Opens the event log in `store` for `run`, whose training data has the given `fingerprint`, and returns whether the
 /// directory already held this run. A local log stays locked until it is closed or the process exits.
@@ -107,6 +114,7 @@ pub(crate) fn check_no_foreign_files(path: &Path, run: &Run) -> Result<()> {
     if run.resume && checkpoint::try_last(path)?.is_some() {
         return Ok(()); // a run whose event log was lost
     }
+    dunlin::model::registry::check_not_registry(path)?;
     let store = Store::open(path)?;
     let mut names = store.list("")?;
     names.retain(|name| {

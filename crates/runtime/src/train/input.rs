@@ -1,11 +1,15 @@
 //! Loads the training, validation and test data of a run.
 
+mod retraining;
+
 use super::partitioned::InputFiles;
+use super::progress::Spinner;
 use crate::console::log_line;
 use crate::output_paths::invalid_out_dir;
 use dunlin::checkpoint::{self, run_metadata::RunMetadata};
 use dunlin::data::distributed::{Backup, Dataset, Group, Inputs, Report};
 use dunlin::data::{Kind, Notes, Reader, Scratch, Shape};
+use dunlin::model::Parent;
 use dunlin::run::Run;
 use dunlin::run::memory::scratch_folder;
 use dunlin::train::Source;
@@ -60,15 +64,22 @@ impl Loader<'_> {
     /// Loads all data into this process, on up to `threads` threads.
     pub(super) fn load_all(self, threads: usize) -> Result<Source> {
         let run = self.run;
+        let parent = Parent::load_model(run, dunlin_models::MODELS)?;
         if let Some(packed) = Source::packed(Path::new(&run.train))? {
             let conflicts = [("--test", run.test.is_some()), ("--memory", run.memory.is_some())];
             return match conflicts.iter().find(|(_, is_given)| *is_given) {
-                None => Ok(packed),
+                None => match parent {
+                    Some(parent) => retraining::attach(packed, run, parent),
+                    None => Ok(packed),
+                },
                 Some((flag, _)) => {
                     let message = "this file is already split into blocks for a run; remove the flag";
                     Err(Error::Usage(format!("{flag} with {}: {message}", run.train)))
                 }
             };
+        }
+        if let Some(parent) = parent {
+            return retraining::load(self, parent);
         }
         let unsplit_inputs = (Inputs::Source(&run.train), run.test.as_deref().map(Inputs::Source));
         let files = if threads > 1 { InputFiles::list_for_threads(run, threads)? } else { None };
@@ -100,6 +111,7 @@ impl Loader<'_> {
     /// Loads the data. If it differs from that of the resumed run, tries the inference rules of earlier releases.
     fn load(self, group: Group, read: ReadDataset) -> Result<Source> {
         let (run, scratch) = (self.run, self.scratch()?);
+        let _spinner = self.log_format.then(|| Spinner::start(format!("loading {}", file_list(&run.train))));
         let reader = Reader::new(&run.read);
         let source = read(reader, scratch.as_ref()).and_then(|(dataset, report)| {
             self.log(&dataset, &report);

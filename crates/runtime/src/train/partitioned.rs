@@ -2,7 +2,7 @@
 //!
 //! With *partitioned* loading, each rank parses a part of the input and keeps only its own blocks. With
 //! *replicated* loading, each rank reads all of it. Both give the same blocks. Replicated loading is used for
-//! small inputs and for formats that cannot be split.
+//! small inputs, for formats that cannot be split and for runs that start from a parent model.
 
 use super::input::Loader;
 use super::input_files::mismatch;
@@ -51,7 +51,8 @@ impl InputFiles {
 
     fn should_split(&self, run: &Run, group: Group) -> Result<bool> {
         let is_large = self.sets().map(FileSet::bytes).sum::<u64>() > MAX_REPLICATED_BYTES;
-        let mut should_split = is_large || self.sets().any(FileSet::is_spread_across_hosts);
+        let mut should_split =
+            run.parent().is_none() && (is_large || self.sets().any(FileSet::is_spread_across_hosts));
         for set in self.sets() {
             should_split = should_split && set.is_splittable(&run.read, group)?;
         }

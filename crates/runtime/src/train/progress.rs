@@ -1,25 +1,110 @@
-//! Progress output: a status line that updates in place on a terminal, and one line per evaluation.
+//! Progress output. A terminal gets a progress bar that updates in place, and anything else one line per evaluation.
 
-use crate::console::log_line;
+use crate::console::{clear_status, is_interactive, log_line, set_status};
 use dunlin::run::Run;
 use dunlin::run::event::Event;
 use dunlin::strategy::{Report, mean_and_variance};
 use dunlin::train::INTERRUPTED;
-use dunlin_report::format::{
-    duration, epoch_structure, lane_migration, metric_value, plural, with_si_prefix,
-};
+use dunlin_os::time::Clock;
+use dunlin_report::dashboard::main_metric;
+use dunlin_report::format::{duration, epoch_structure, lane_migration, metric_value, plural, short_number};
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
-use std::io::{IsTerminal, Write as _};
 use std::sync::atomic::Ordering;
+use std::sync::mpsc::{self, RecvTimeoutError};
+use std::thread::{self, JoinHandle};
+use std::time::Duration;
+
+/// The shortest time between two updates of the status line.
+const REDRAW_INTERVAL: Duration = Duration::from_millis(100);
+/// The width of the progress bar, in characters.
+const BAR_WIDTH: usize = 20;
+
+/// A status line for work of unknown length, which shows the elapsed time until it is dropped.
+pub(crate) struct Spinner(Option<(mpsc::Sender<()>, JoinHandle<()>)>);
+
+impl Spinner {
+    /// Shows `activity`, if standard error is a terminal.
+    pub(crate) fn start(activity: String) -> Spinner {
+        Spinner(is_interactive(&std::io::stderr()).then(|| {
+            let ((stop, stopped), clock) = (mpsc::channel(), Clock::start());
+            let spin = move || {
+                for frame in ['|', '/', '-', '\\'].into_iter().cycle() {
+                    set_status(&format!("{frame} {}  {activity}", duration(clock.now().seconds())));
+                    if stopped.recv_timeout(REDRAW_INTERVAL) != Err(RecvTimeoutError::Timeout) {
+                        return clear_status();
+                    }
+                }
+            };
+            (stop, thread::spawn(spin))
+        }))
+    }
+}
+
+impl Drop for Spinner {
+    fn drop(&mut self) {
+        if let Some((stop, thread)) = self.0.take() {
+            drop(stop);
+            let _ = thread.join(); // a panic has already been printed
+        }
+    }
+}
+
+/// The progress bar of one attempt. Its estimate uses real time, so it includes evaluation and checkpoints.
+struct Bar {
+    run: Run,
+    clock: Clock,
+    drawn_at: f64,
+    /// The real time and the completed fraction at the first update, which excludes initialization and earlier attempts.
+    origin: Option<(f64, f64)>,
+    /// The name and value of the main metric.
+    metric: String,
+}
+
+impl Bar {
+    fn new(run: &Run) -> Bar {
+        set_status("initializing the model");
+        Bar {
+            run: run.clone(),
+            clock: Clock::start(),
+            drawn_at: f64::NEG_INFINITY,
+            origin: None,
+            metric: String::new(),
+        }
+    }
+
+    fn update(&mut self, seconds: f64, epochs: f64, metrics: Option<&BTreeMap<String, f64>>) {
+        if let Some(metrics) = metrics
+            && let Some((name, value)) =
+                main_metric(&self.run, metrics).and_then(|name| metrics.get_key_value(&name))
+        {
+            self.metric = format!("{name} {}", short_number(*value));
+        }
+        let (now, stop) = (self.clock.now().seconds(), &self.run.stop);
+        let fraction =
+            (epochs / stop.epochs as f64).max(stop.seconds.map_or(0.0, |limit| seconds / limit)).min(1.0);
+        let (start, start_fraction) = *self.origin.get_or_insert((now, fraction));
+        if now - self.drawn_at < REDRAW_INTERVAL.as_secs_f64() {
+            return;
+        }
+        self.drawn_at = now;
+        let left = duration((1.0 - fraction) * (now - start) / (fraction - start_fraction));
+        let filled = "#".repeat((fraction * BAR_WIDTH as f64) as usize);
+        set_status(&format!(
+            "[{filled:-<BAR_WIDTH$}] epoch {}/{}  ETA {left}  {}",
+            epochs.floor(),
+            stop.epochs,
+            self.metric
+        ));
+    }
+}
 
 /// A printer for training events on standard error.
 pub(crate) struct ProgressPrinter {
-    is_terminal: bool,
-    epochs: usize,
+    /// The progress bar, once training has started on a terminal.
+    bar: Option<Bar>,
     /// Whether to log checkpoints, which is the case if the user requested them.
     logs_checkpoints: bool,
-    last_metrics: String,
     /// The test RMSE of the last evaluation, or infinity before the first.
     test_rmse: f64,
     /// Whether the last evaluation improved the test RMSE by more than 0.02%.
@@ -29,10 +114,8 @@ pub(crate) struct ProgressPrinter {
 impl ProgressPrinter {
     pub(crate) fn new() -> ProgressPrinter {
         ProgressPrinter {
-            is_terminal: std::io::stderr().is_terminal(),
-            epochs: 0,
+            bar: None,
             logs_checkpoints: false,
-            last_metrics: String::new(),
             test_rmse: f64::INFINITY,
             is_rmse_falling: false,
         }
@@ -43,26 +126,20 @@ impl ProgressPrinter {
             Event::Started { run, isa, clocks_per_epoch, samples, resumed_epochs, .. } => {
                 self.print_start(run, isa, *clocks_per_epoch, *samples);
                 if *resumed_epochs > 0 {
-                    self.print_line(&format!("resuming after epoch {resumed_epochs}"));
+                    log_line(&format!("resuming after epoch {resumed_epochs}"));
                 }
-                self.print_hints(run);
+                print_hints(run);
+                self.bar = is_interactive(&std::io::stderr()).then(|| Bar::new(run));
             }
-            Event::Progress { seconds, epochs, samples_per_second } => {
-                let remaining = (self.epochs as f64 - epochs) * seconds / epochs.max(1e-9);
-                let rate = with_si_prefix(*samples_per_second);
-                self.print_status(&format!(
-                    "{} epoch {epochs:.1}/{}  {rate} samples/s  {} left",
-                    self.last_metrics,
-                    self.epochs,
-                    duration(remaining)
-                ));
+            Event::Progress { seconds, epochs, .. } => {
+                self.bar.iter_mut().for_each(|bar| bar.update(*seconds, *epochs, None));
             }
             Event::Evaluated { seconds, epochs, metrics, report, .. } => {
                 self.print_evaluation(*seconds, *epochs, metrics, report);
             }
             Event::Checkpoint { .. } if !self.logs_checkpoints && !INTERRUPTED.load(Ordering::Relaxed) => {}
             Event::Checkpoint { folder: directory, seconds, .. } => {
-                self.print_line(&format!("checkpoint {directory} in {seconds:.2} s"))
+                log_line(&format!("checkpoint {directory} in {seconds:.2} s"))
             }
             Event::Rehosted {
                 worker,
@@ -72,35 +149,34 @@ impl ProgressPrinter {
                 cuts: boundaries,
                 ..
             } => {
-                self.print_line(&format!(
+                log_line(&format!(
                     "rebalanced lanes: {}",
                     lane_migration(*worker, *slowdown, *previous_lanes, *lanes, boundaries)
                 ));
             }
-            Event::Remark { text } => self.print_line(text),
+            Event::Remark { text } => log_line(text),
             Event::Warning { .. } => {} // the job logs warnings, even with --quiet
             Event::Ended { outcome, .. } if outcome.metrics.contains_key("objective_of_zero_weights") => {
-                self.print_line(
+                log_line(
                     "the model is worse than all-zero weights: train_objective exceeds \
                  objective_of_zero_weights; lower `rate`, scale the features, or use another solver",
                 );
             }
             Event::Ended { outcome, .. } if outcome.reason == "epochs" && self.is_rmse_falling => {
                 let epochs = plural(outcome.epochs, "epoch");
-                self.print_line(&format!(
+                log_line(&format!(
                     "test_rmse was still falling after {epochs}; increasing --epochs may improve it \
                      further"
                 ));
             }
-            Event::Ended { .. } | Event::Failed { .. } => self.print_status(""), // the caller prints the error last
+            Event::Ended { .. } | Event::Failed { .. } => clear_status(), // the caller prints the error last
         }
     }
 
     fn print_start(&mut self, run: &Run, isa: &str, clocks_per_epoch: usize, samples: usize) {
-        self.epochs = run.stop.epochs;
         self.logs_checkpoints = run.checkpoint.is_explicit();
         let (workers, lanes) = (run.workers, run.lanes);
-        self.print_line(&format!(
+        log_line(&format!(
             "training {} on {} {}, {lanes} {}{}, {}, {}, {samples} samples, {isa}",
             run.model,
             run.cluster,
@@ -123,41 +199,32 @@ impl ProgressPrinter {
         metrics: &BTreeMap<String, f64>,
         report: &Report,
     ) {
+        if let Some(rmse) = metrics.get("test_rmse") {
+            self.is_rmse_falling = *rmse < 0.9998 * self.test_rmse;
+            self.test_rmse = *rmse;
+        }
+        if let Some(bar) = &mut self.bar {
+            return bar.update(seconds, epochs as f64, Some(metrics));
+        }
         let staleness = report.staleness.values().filter_map(mean_and_variance).map(|(mean, _)| mean);
         let staleness = staleness.fold(0.0f64, |a, b| if b.abs() > a.abs() { b } else { a });
         let mut line = format!("epoch {epochs:>4}  {seconds:>8.3} s  {}", format_metrics(metrics));
         if staleness != 0.0 {
             let _ = write!(line, "  staleness {staleness:.2}"); // writing to a String cannot fail
         }
-        self.last_metrics = format_metrics(metrics);
-        if let Some(rmse) = metrics.get("test_rmse") {
-            self.is_rmse_falling = *rmse < 0.9998 * self.test_rmse;
-            self.test_rmse = *rmse;
-        }
-        self.print_line(&line);
+        log_line(&line);
     }
+}
 
-    /// Prints hints for settings that still have their default values.
-    fn print_hints(&self, run: &Run) {
-        let Ok(model) = dunlin_models::find(&run.model) else { return };
-        let defaults = (model.defaults)();
-        for setting in model.details.settings {
-            if let Some(hint) = setting.hint
-                && run.settings[setting.name] == defaults[setting.name]
-            {
-                self.print_line(&format!("{}: {hint}", setting.name));
-            }
-        }
-    }
-
-    fn print_line(&self, text: &str) {
-        let clear = if self.is_terminal { "\r\x1b[K" } else { "" };
-        log_line(&format!("{clear}{text}"));
-    }
-
-    fn print_status(&self, text: &str) {
-        if self.is_terminal {
-            let _ = write!(std::io::stderr(), "\r\x1b[K{text}"); // the status line is optional
+/// Prints hints for settings that still have their default values.
+fn print_hints(run: &Run) {
+    let Ok(model) = dunlin_models::find(&run.model) else { return };
+    let defaults = (model.defaults)();
+    for setting in model.details.settings {
+        if let Some(hint) = setting.hint
+            && run.settings[setting.name] == defaults[setting.name]
+        {
+            log_line(&format!("{}: {hint}", setting.name));
         }
     }
 }

@@ -4,7 +4,7 @@ use super::input_files::checksum_of_input;
 use crate::election::Signature;
 use dunlin::Result;
 use dunlin::data::source_files;
-use dunlin::run::Run;
+use dunlin::run::{PARENT_KEY, Run};
 use dunlin::util::location::{is_remote, is_stdin_or_builtin};
 use serde_json::json;
 use std::path::Path;
@@ -42,7 +42,10 @@ impl Signature {
             signature.insert(name, &value);
         }
         for (name, value) in run.settings.as_object().into_iter().flatten() {
-            signature.insert(&format!("--set {name}"), value);
+            match run.parent().filter(|_| name == PARENT_KEY) {
+                Some(parent) => signature.insert("--from", &json!(parent.xxh3)),
+                None => signature.insert(&format!("--set {name}"), value),
+            }
         }
         signature
     }

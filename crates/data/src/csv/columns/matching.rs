@@ -4,7 +4,7 @@ use super::{Columns, Plan, Role};
 use crate::csv::profile::Profile;
 use crate::messages::join_truncated;
 use crate::reader::{Purpose, Reader};
-use crate::{Data, ReadOptions};
+use crate::{Data, ReadOptions, Schema};
 use dunlin_error::{Error, Result};
 use std::collections::{HashMap, HashSet};
 
@@ -12,7 +12,7 @@ use std::collections::{HashMap, HashSet};
 /// features, whichever has this `width`.
 pub(super) fn training_column_names(reader: Reader, width: usize) -> Option<Vec<String>> {
     let (training_data, schema) = (reader.training_data?, reader.schema?);
-    let features: HashSet<&String> = training_data.feature_columns().collect();
+    let features: HashSet<&String> = training_data.feature_columns(reader.schema).collect();
     let select = |keep: &dyn Fn(&String) -> bool| {
         Some(schema.columns.iter().filter(|name| keep(name)).cloned().collect::<Vec<_>>())
             .filter(|column_names| column_names.len() == width)
@@ -29,7 +29,8 @@ impl Columns<'_> {
     /// Returns [`Error::Data`], with their names, if feature columns are missing.
     pub(super) fn plan_like_training(&self, training_data: &Data, profile: &Profile) -> Result<Plan> {
         let (options, names, width) = (self.reader.options, &training_data.names, self.column_names.len());
-        let numeric_count = names.numeric_features(&training_data.shape);
+        let numeric_count = training_data.numeric_columns(self.reader.schema);
+        let text_columns = self.reader.schema.map_or(&[][..], Schema::text_columns);
         let mut plan = Plan {
             numeric_count,
             names: names.without_vocabulary(&training_data.shape),
@@ -40,7 +41,7 @@ impl Columns<'_> {
         let is_other_column = |position: &usize| {
             let training_columns = self.reader.schema.iter().flat_map(|schema| &schema.columns);
             training_columns
-                .chain(training_data.feature_columns())
+                .chain(training_data.feature_columns(self.reader.schema))
                 .chain(&names.label)
                 .any(|name| *name == self.column_names[*position])
         };
@@ -64,6 +65,12 @@ impl Columns<'_> {
                 None => absent_columns.push(&category.column),
             }
         }
+        for name in text_columns {
+            match find(name) {
+                Some(position) => plan.roles[position] = Role::Text,
+                None => absent_columns.push(name),
+            }
+        }
         // The weight column is optional here. In a table with a header, it is not looked up by position,
         // which could select another column.
         let by_position = |name: &String| if self.dialect.names.is_empty() { self.find(name) } else { None };
@@ -73,11 +80,15 @@ impl Columns<'_> {
         if let Some(position) = weight.filter(|position| plan.roles[*position] == Role::Skip) {
             plan.roles[position] = Role::Weight;
         }
-        let has_feature_names =
-            !features.is_empty() || !names.categories.is_empty() || is_in_vector.contains(&true);
+        let has_feature_names = !features.is_empty()
+            || !names.categories.is_empty()
+            || !text_columns.is_empty()
+            || is_in_vector.contains(&true);
         // Columns without names are assumed to be in the order of the training data.
-        let is_positional =
-            self.dialect.names.is_empty() && width == numeric_count && names.categories.is_empty();
+        let is_positional = self.dialect.names.is_empty()
+            && width == numeric_count
+            && names.categories.is_empty()
+            && text_columns.is_empty();
         if has_feature_names && !absent_columns.is_empty() && !is_positional {
             let missing = join_truncated(absent_columns.iter().map(|name| format!("{name:?}")));
             return Err(Error::Data(format!(
@@ -103,7 +114,7 @@ impl Columns<'_> {
         }
         self.apply_schema(&mut plan);
         self.choose_decimals(&mut plan, profile);
-        if self.reader.purpose == Purpose::Prediction {
+        if self.reader.purpose == Purpose::Prediction || self.reader.reads_documents() {
             plan.roles
                 .iter_mut()
                 .filter(|role| matches!(role, Role::Label | Role::Weight))

@@ -56,7 +56,7 @@ impl<'a> Columns<'a> {
         let features = names.columns.get(..plan.numeric_count).unwrap_or_default();
         for (position, name) in self.column_names.iter().enumerate() {
             let Some(size) = self.vector_size(position) else { continue };
-            let range = if features.is_empty() && names.categories.is_empty() {
+            let range = if features.is_empty() && names.categories.is_empty() && !self.reader.expects_text() {
                 if is_assigned.contains(&true) || !names.far_columns.is_empty() {
                     return Err(Error::Data(format!(
                         "{}: column {name:?} cannot be matched with the unnamed features of the training data",

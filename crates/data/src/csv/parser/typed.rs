@@ -22,6 +22,8 @@ enum PreparedColumn<'b> {
     Category(Vec<u32>),
     Class(Vec<u32>),
     Vector(usize, &'b Vectors),
+    /// A column whose values all remain to be parsed.
+    Text,
 }
 
 /// The parser of one split.
@@ -111,6 +113,7 @@ impl<'a> BatchParser<'a> {
                 self.look_up_categories(index, column, category, &mut ids);
                 PreparedColumn::Category(ids)
             }
+            Role::Text => PreparedColumn::Text,
             Role::Label if !self.parser.is_regression => PreparedColumn::Class(ids()),
             Role::Label => PreparedColumn::Target(self.numbers(column, position, None)),
             Role::Number(feature) => {

@@ -33,6 +33,8 @@ pub(super) struct Problem<'a> {
     pub(super) settings: &'a LassoSettings,
     pub(super) columns: Vec<Column>,
     pub(super) rows: usize,
+    /// The coefficients from which a fit with a given penalty starts, if they are not zero.
+    pub(super) initial_weights: Option<&'a [f64]>,
 }
 
 impl Problem<'_> {
@@ -223,6 +225,12 @@ impl Search {
             settings.lambda.or(settings.lambda_fraction.map(|fraction| fraction * max_lambda))
         {
             (self.stage, self.lambda) = (Stage::Restore, lambda);
+            if let Some(weights) = problem.initial_weights {
+                let feasible = |(weight, column): (&f64, &Column)| {
+                    if column.std_dev == 0.0 || (settings.positive && *weight < 0.0) { 0.0 } else { *weight }
+                };
+                self.fits[0].reset(&weights.iter().zip(&problem.columns).map(feasible).collect::<Vec<_>>());
+            }
             return;
         }
         (self.stage, self.min_error) = (Stage::CrossValidate, f64::MAX);

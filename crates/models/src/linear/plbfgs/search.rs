@@ -29,6 +29,7 @@ impl Plbfgs {
         let mut state = State::load(params);
         if state.is_initialized == 0.0 {
             let variance = self.initialize_features(state.total_weight, params);
+            self.set_first_trial(params);
             // Data with a few long rows is linearly separable, and its Lagrange multipliers are of the order
             // of 1 / (C ‖x‖²), so the smoothing is scaled up to match.
             let smoothing = if self.is_low_rank { (0.1 * self.objective.c * variance).max(1.0) } else { 1.0 };
@@ -161,7 +162,7 @@ impl Plbfgs {
         for (output, weights) in trial.chunks_exact(self.inputs).enumerate() {
             weights.iter().enumerate().for_each(|(input, weight)| *table.at_mut(input, output) = *weight);
         }
-        if state.accepted_points == 1.0 {
+        if state.accepted_points == 1.0 && Vector::Point.get(params).iter().all(|weight| *weight == 0.0) {
             // Publish the first trial point before it is evaluated, because it classifies better than zero
             // weights.
             self.publish(&trial, params);

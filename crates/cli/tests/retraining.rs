@@ -1,0 +1,220 @@
+//! `--from`, `promote`, `rollback` and `versions`. `python/tests/test_retraining.py` tests the numerical results.
+
+use crate::common::{TestDir, assert_contains, dunlin};
+use dunlin_store::mock::MockStore;
+use std::collections::BTreeMap;
+use std::ops::Range;
+use std::path::{Path, PathBuf};
+
+fn ratings(users: Range<usize>, items: Range<usize>) -> String {
+    let pairs = users.flat_map(|user| items.clone().map(move |item| (user, item)));
+    let pairs = pairs.filter(|(user, item)| (user * 7 + item * 3) % 4 != 0);
+    pairs.map(|(user, item)| format!("u{user}\ti{item}\t{}\n", 1 + user % 3 + item % 3)).collect()
+}
+
+/// Trains `old` on users 0 to 39 and items 0 to 29. `new.tsv` overlaps both and adds others.
+fn with_ratings() -> TestDir {
+    let dir = TestDir::new();
+    dir.write("old.tsv", ratings(0..40, 0..30)).write("new.tsv", ratings(30..50, 20..36));
+    dir.write("test.tsv", ratings(0..52, 15..36));
+    dunlin(&dir, "train mf --train old.tsv --set rank=4 --epochs 5 --out old --quiet").assert_exit(0);
+    dir
+}
+
+fn files(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
+    let entries = std::fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path());
+    let read = |path: PathBuf| match path.is_dir() {
+        true => files(&path),
+        false => [(path.clone(), std::fs::read(path).unwrap())].into(),
+    };
+    entries.flat_map(read).collect()
+}
+
+fn predictions(dir: &TestDir, run: &str, file: &str) -> String {
+    dunlin(dir, &format!("predict {run} {file}")).assert_exit(0).out
+}
+
+#[test]
+fn a_recommender_keeps_absent_users_and_is_compared_with_its_parent() {
+    let dir = with_ratings();
+    let parent_files = files(&dir.path("old"));
+    let child = dunlin(&dir, "train --from old --train new.tsv --test test.tsv --out new --json")
+        .assert_exit(0)
+        .json();
+    assert_eq!((&child["data"]["rows"], &child["data"]["columns"]), (&50.into(), &36.into()));
+    assert_eq!(files(&dir.path("old")), parent_files);
+
+    dir.write("absent.tsv", ratings(0..30, 0..20));
+    assert_eq!(predictions(&dir, "new", "absent.tsv"), predictions(&dir, "old", "absent.tsv"));
+    for (run, metric) in [("old", "parent_test_rmse"), ("new", "test_rmse")] {
+        let expected = &dunlin(&dir, &format!("eval {run} test.tsv --json")).json()["metrics"]["test_rmse"];
+        assert!(
+            (child["metrics"][metric].as_f64().unwrap() - expected.as_f64().unwrap()).abs() < 1e-9,
+            "{metric}"
+        );
+    }
+    assert!(child["metrics"]["test_rmse"].as_f64() < child["metrics"]["parent_test_rmse"].as_f64());
+
+    let card = |run: &str| {
+        serde_json::from_str::<serde_json::Value>(&dir.text(&format!("{run}/model.json"))).unwrap()
+    };
+    assert_eq!(card("new")["parent"]["xxh3"], card("old")["xxh3"]);
+    assert_eq!(card("new")["parent"]["location"].as_str(), dir.path("old").canonicalize().unwrap().to_str());
+
+    // The items that user 31 rated in either file are excluded.
+    let seen = ratings(31..32, 0..36).lines().count();
+    assert_eq!(dunlin(&dir, "recommend new u31 --n 100").assert_exit(0).out.lines().count(), 36 - seen);
+}
+
+#[test]
+fn the_result_is_the_same_on_processes_and_after_resuming() {
+    let dir = with_ratings();
+    dunlin(&dir, "train softmax --train sample:digits --epochs 2 --out digits --quiet").assert_exit(0);
+    let runs = [
+        "--from old --train new.tsv --validation 0.1",
+        "--from old --train new.tsv --strategy bsp",
+        "--from digits --train sample:digits-test",
+    ];
+    for (index, options) in runs.iter().enumerate() {
+        let train = |name: &str, more: &str| {
+            let line = format!("train {options} --lanes 2 {more} --out {name}{index} --json");
+            dunlin(&dir, &line).assert_exit(0).json()["metrics"].clone()
+        };
+        let expected = train("threads", "--epochs 4");
+        assert_eq!(train("processes", "--epochs 4 --workers 2 --cluster processes"), expected, "{options}");
+        train("resumed", "--epochs 2 --checkpoint-epochs 1");
+        let resumed = dunlin(&dir, &format!("train --out resumed{index} --resume --epochs 4 --json"));
+        assert_eq!(resumed.assert_exit(0).json()["metrics"], expected, "{options}");
+        for name in ["processes", "resumed"] {
+            assert!(
+                dir.model(&format!("{name}{index}")) == dir.model(&format!("threads{index}")),
+                "{name}: {options}"
+            );
+        }
+    }
+    dunlin(&dir, "train --from threads0 --out resumed0 --resume --epochs 5")
+        .assert_exit(2)
+        .assert_error(&["--from"]);
+}
+
+#[test]
+fn an_incompatible_parent_is_rejected_and_nothing_changes() {
+    let dir = with_ratings();
+    let table = |header: &str, row: &dyn Fn(usize) -> String| {
+        (0..40).fold(format!("{header}\n"), |text, index| text + &row(index) + "\n")
+    };
+    let (city, label) = (|row: usize| ["Oslo", "Lima", "Pune"][row % 3], |row: usize| ["no", "yes"][row % 2]);
+    let header = "age,city,label";
+    dir.write("a.csv", table(header, &|row| format!("{row}.5,{},{}", city(row), label(row))));
+    dir.write("no-age.csv", table("size,city,label", &|row| format!("{row}.5,{},{}", city(row), label(row))));
+    dir.write("no-city.csv", table("age,label", &|row| format!("{row}.5,{}", label(row))));
+    dir.write("coded.csv", table(header, &|row| format!("{row}.5,{},{}", row % 3, label(row))));
+    dir.write("text.csv", table(header, &|row| format!("{},{},{}", city(row / 2), city(row), label(row))));
+    dir.write("labels.csv", table(header, &|row| format!("{row}.5,{},{}", city(row), row % 2)));
+    dir.write("strangers.tsv", ratings(100..110, 100..110)).write("percent.tsv", "u1\ti1\t80\nu2\ti1\t60\n");
+    for model in ["logistic", "mlp", "ds-softmax", "lasso"] {
+        let data = if model == "lasso" { "labels.csv" } else { "a.csv" };
+        dunlin(&dir, &format!("train {model} --train {data} --categorical auto --epochs 2 --out {model}"))
+            .assert_exit(0);
+    }
+    dunlin(&dir, "train implicit --train old.tsv --set rank=4 --epochs 1 --out implicit").assert_exit(0);
+    let before = files(dir.root());
+    for (options, expected) in [
+        ("--from logistic --train no-age.csv", "no column \"age\""),
+        ("--from logistic --train no-city.csv", "no column \"city\""),
+        ("--from logistic --train coded.csv", "\"city\" is categorical in the parent"),
+        ("--from logistic --train text.csv", "\"age\" is numeric in the parent"),
+        (
+            "--from logistic --train labels.csv",
+            "has the classes \"0\", \"1\", but the parent has \"no\", \"yes\"",
+        ),
+        ("--from logistic --train a.csv --hash-bits 4", "--hash-bits"),
+        ("--from logistic --train a.csv --set solver=dual", "solver=dual cannot start"),
+        ("--from logistic --train a.csv --memory 1GB", "remove --memory"),
+        ("softmax --from logistic --train a.csv", "this is a logistic model"),
+        ("--from mlp --train a.csv --set hidden=8", "the layers differ"),
+        ("--from mlp --train labels.csv --set task=regression", "classification and regression"),
+        ("--from ds-softmax --train a.csv", "ds-softmax cannot start"),
+        ("--from lasso --train labels.csv", "set lambda"),
+        ("--from old --train new.tsv --set rank=8", "rank = 4, which cannot change to 8"),
+        ("--from old --train new.tsv --set solver=als", "30 of the parent's users"),
+        ("--from old --train strangers.tsv", "none of the parent's users and items"),
+        ("--from old --train percent.tsv", "range from 1 to 5"),
+        ("--from implicit --train new.tsv", "implicit would forget them"),
+        ("--from nowhere --train new.tsv", "model.json not found"),
+    ] {
+        dunlin(&dir, &format!("train {options} --out child --quiet")).assert_rejected(&[expected]);
+        assert!(!dir.path("child").exists(), "{options}");
+    }
+    dunlin(&dir, "train --from old --train new.tsv --out ./old/ --resume")
+        .assert_rejected(&["never overwrites"]);
+    let is_kept = |(path, bytes): &(PathBuf, Vec<u8>)| std::fs::read(path).unwrap() == *bytes;
+    assert!(
+        before.into_iter().filter(|(path, _)| path.parent() != Some(dir.root())).all(|file| is_kept(&file))
+    );
+}
+
+#[test]
+fn models_are_promoted_and_rolled_back() {
+    let dir = with_ratings();
+    dunlin(&dir, "rollback live").assert_rejected(&["no model has been promoted"]);
+    dunlin(&dir, "promote old live").assert_exit(0);
+    dunlin(&dir, "rollback live").assert_rejected(&["no version precedes version 1"]);
+    dunlin(&dir, "train --from live --train new.tsv --out new --quiet").assert_exit(0);
+    let [old, new] = ["old", "new"].map(|run| predictions(&dir, run, "test.tsv"));
+    assert_ne!(old, new);
+
+    for _ in 0..2 {
+        assert_eq!(dunlin(&dir, "promote new live --json").assert_exit(0).json()["version"], 2);
+    }
+    dir.remove_dir("old");
+    assert_eq!(predictions(&dir, "live", "test.tsv"), new);
+    dunlin(&dir, "recommend live u31").assert_exit(0);
+    assert_eq!(dunlin(&dir, "rollback live --json").assert_exit(0).json()["version"], 1);
+    assert_eq!(predictions(&dir, "live", "test.tsv"), old);
+    assert_contains(dunlin(&dir, "versions live").out.lines().last().unwrap(), "rolled back to version 1");
+
+    let before = files(&dir.path("live"));
+    dunlin(&dir, "train mf --train new.tsv --out live --quiet")
+        .assert_rejected(&["this is a model registry"]);
+    dunlin(&dir, "promote live new").assert_rejected(&["contains a run"]);
+    dir.write("new/model.safetensors", &dir.model("new")[..100]);
+    dunlin(&dir, "promote new live").assert_error(&["model.safetensors"]);
+    assert_eq!(files(&dir.path("live")), before);
+
+    dir.write("live/promotions/commits/0000000003.json", "{\"format\":1,");
+    dunlin(&dir, "predict live test.tsv").assert_error(&["record 3 is damaged"]);
+}
+
+#[test]
+fn concurrent_promotions_take_effect_one_after_the_other() {
+    let dir = with_ratings();
+    let runs = ["a", "b", "c", "d"];
+    for run in runs {
+        dunlin(&dir, &format!("train mf --train new.tsv --epochs 1 --out {run} --quiet")).assert_exit(0);
+    }
+    for process in runs.map(|run| dir.start_line(&format!("promote {run} live"))) {
+        process.wait().assert_exit(0);
+    }
+    for version in [3, 2, 1] {
+        assert_eq!(dunlin(&dir, "rollback live --json").assert_exit(0).json()["version"], version);
+    }
+}
+
+#[test]
+fn the_parent_and_the_registry_can_be_in_a_bucket() {
+    let (dir, store) = (with_ratings(), MockStore::start("s3"));
+    let environment = store.environment();
+    let variables: Vec<_> = environment.iter().map(|(name, value)| (&**name, &**value)).collect();
+    let run = |line: &str| {
+        let line = line.replace("LIVE", &store.url("live")).replace("CHILD", &store.url("child"));
+        dir.start_with_env(&line.split_whitespace().collect::<Vec<_>>(), &variables).wait().assert_exit(0).out
+    };
+    run("promote old LIVE");
+    run("train --from LIVE --train new.tsv --out CHILD --quiet");
+    run("train --from old --train new.tsv --out local --quiet");
+    run("promote CHILD LIVE");
+    assert_eq!(run("predict LIVE test.tsv"), predictions(&dir, "local", "test.tsv"));
+    run("rollback LIVE");
+    assert_eq!(run("predict LIVE test.tsv"), predictions(&dir, "old", "test.tsv"));
+}

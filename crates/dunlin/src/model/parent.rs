@@ -1,0 +1,257 @@
+//! The parent of a run: the trained model that it starts from (`--from`).
+//!
+//! A [`ParentCard`] supplies the run's settings and read options before any data is read. [`Parent::extend`] then
+//! matches the training data with the parent's users, columns and classes.
+
+mod matching;
+mod reindex;
+
+use super::{Card, DynAlgorithm, Metrics, Model, SavedModel, registry};
+use crate::algorithm::Unit;
+use crate::algorithm::warm_start::{Absent, WarmStart};
+use crate::data::{Block, Data, Kind, ReadOptions};
+use crate::run::{PARENT_KEY, ParentId, Run};
+use crate::{Error, Result, Sums};
+use dunlin_store::Store;
+use matching::Matching;
+use reindex::Reindex;
+use serde_json::{Value, json};
+use std::path::Path;
+use std::sync::Arc;
+
+/// The metadata of a model that a run may start from.
+#[derive(Clone, Debug)]
+pub struct ParentCard {
+    card: Card,
+    id: ParentId,
+}
+
+impl ParentCard {
+    /// Reads the card of the model in a run directory, or of the current version in a [registry].
+    ///
+    /// # Errors
+    /// Returns the errors of [`SavedModel::load`].
+    pub fn read(location: &Path, models: &[Model]) -> Result<ParentCard> {
+        let location = registry::resolve(location)?;
+        let card = Card::read(&location, models)?;
+        let location = absolute(&location)?;
+        Ok(ParentCard { id: ParentId { location, xxh3: card.xxh3.clone().unwrap_or_default() }, card })
+    }
+
+    /// Returns the card of a model in memory.
+    pub fn of(parent: &SavedModel) -> ParentCard {
+        let card = parent.card.clone();
+        ParentCard {
+            id: ParentId { location: String::new(), xxh3: card.xxh3.clone().unwrap_or_default() },
+            card,
+        }
+    }
+
+    /// Returns the contents of the model's `model.json`.
+    pub fn card(&self) -> &Card {
+        &self.card
+    }
+
+    /// Returns the location and checksum of the model.
+    pub fn id(&self) -> &ParentId {
+        &self.id
+    }
+
+    /// Returns the read options that a run inherits: those that give the columns their meaning. The format, encoding,
+    /// header and decimal mark are left to the new file.
+    pub fn read_options(&self) -> ReadOptions {
+        let ReadOptions { label, weight, missing, ignore, columns, categorical, zero_based, .. } =
+            self.card.run.read.clone();
+        ReadOptions {
+            label,
+            weight,
+            missing,
+            ignore,
+            columns,
+            categorical,
+            zero_based,
+            ..ReadOptions::default()
+        }
+    }
+
+    /// Returns the [`Run::settings`] of a run of `model` that starts from this parent: the parent's settings with
+    /// `overrides` applied as in [`Model::settings`], and the reference to the parent.
+    ///
+    /// # Errors
+    /// Returns [`Error::Usage`] if the parent is another model, or if the model or a setting rules out a warm start.
+    pub fn settings<'a>(
+        &self,
+        model: &Model,
+        overrides: impl IntoIterator<Item = (&'a str, &'a str)>,
+    ) -> Result<Value> {
+        if model.name != self.card.model {
+            let (parent, name) = (&self.card.model, model.name);
+            return Err(self.id.error(&format!("this is a {parent} model, so {name} cannot start from it")));
+        }
+        let inherited = self.card.settings.as_object().into_iter().flatten();
+        let mut pairs: Vec<(String, String)> =
+            inherited.map(|(name, value)| (name.clone(), value.to_string())).collect();
+        pairs.extend(overrides.into_iter().map(|(name, text)| (name.into(), text.into())));
+        let settings = model.settings(pairs.iter().map(|(name, text)| (name.as_str(), text.as_str())))?;
+        let (mut settings, rules) = (model.prepare_warm_start)(&settings)?;
+        for name in rules.fixed_settings {
+            let (requested, required) = (&settings[name], &self.card.settings[name]);
+            if requested != required {
+                return Err(self.id.error(&format!(
+                    "the parent has {name} = {required}, which cannot change to {requested}; remove the setting, or \
+                     train from scratch"
+                )));
+            }
+        }
+        settings[PARENT_KEY] = json!(self.id);
+        Ok(settings)
+    }
+
+    /// Checks that the run directory `out` is not that of the parent.
+    ///
+    /// # Errors
+    /// Returns [`Error::Usage`] if it is.
+    pub fn check_output(&self, out: &Path) -> Result<()> {
+        match absolute(out)? == self.id.location {
+            true => {
+                Err(self.id.error("a run never overwrites its parent; choose another directory with --out"))
+            }
+            false => Ok(()),
+        }
+    }
+}
+
+/// Returns a form of the path or URL `location` that does not depend on the working directory.
+pub(super) fn absolute(location: &Path) -> Result<String> {
+    let store = Store::open(location)?;
+    let path = store.local_dir().and_then(|dir| dir.canonicalize().ok());
+    Ok(path.as_deref().unwrap_or(store.location()).to_string_lossy().into_owned())
+}
+
+impl ParentId {
+    fn error(&self, problem: &str) -> Error {
+        Error::Usage(format!(
+            "--from{}{}: {problem}",
+            if self.location.is_empty() { "" } else { " " },
+            self.location
+        ))
+    }
+}
+
+/// A parent that has been matched with the training data of a run. Attach it to the run's
+/// [`Source`](crate::train::Source).
+#[derive(Debug)]
+pub struct Parent {
+    pub(crate) start: Arc<WarmStart>,
+    /// The parent's algorithm, for evaluating it.
+    algorithm: Box<dyn DynAlgorithm>,
+    summary: String,
+    warning: Option<String>,
+}
+
+impl Parent {
+    /// Loads the model that `run` starts from, if it has one.
+    ///
+    /// # Errors
+    /// Returns the errors of [`SavedModel::load`], or [`Error::Usage`] if another model has taken its place.
+    pub fn load_model(run: &Run, models: &[Model]) -> Result<Option<SavedModel>> {
+        let Some(id) = run.parent() else { return Ok(None) };
+        if run.has_memory_limit() {
+            return Err(id.error("the parent and the data must be in memory; remove --memory"));
+        }
+        let saved = SavedModel::load(Path::new(&id.location), models)?;
+        match saved.card.xxh3.as_deref().unwrap_or_default() == id.xxh3 {
+            true => Ok(Some(saved)),
+            false => Err(id.error(&format!(
+                "this is not the model that the run started from, whose checksum is {}; restore that model",
+                id.xxh3
+            ))),
+        }
+    }
+
+    /// Matches the users, columns and classes of `train` with those of the parent `saved` by name, and adds those that
+    /// only the parent has to `train` and to the `validation` data that was held out from it. Read test data
+    /// afterwards, so that it gets the same indices.
+    ///
+    /// # Errors
+    /// Returns [`Error::Usage`] if `run` cannot start from the parent on this data.
+    pub fn extend(
+        saved: SavedModel,
+        run: &Run,
+        train: &mut Data,
+        validation: Option<&mut Data>,
+    ) -> Result<Parent> {
+        let id = run.parent().ok_or_else(|| Error::Usage("the settings of the run name no parent".into()))?;
+        // The new data gets its own vocabulary and TF-IDF weights, to which the parent's parameters do not apply.
+        if !saved.schema.text_columns().is_empty() {
+            return Err(
+                id.error("a model of raw text cannot be retrained; train from scratch on all the data")
+            );
+        }
+        let SavedModel { card, names, params, algorithm, .. } = saved;
+        let model = algorithm.model();
+        let (_, rules) = (model.prepare_warm_start)(&run.settings)?;
+        if card.run.read.targets != run.read.targets {
+            return Err(id.error(
+                "a model cannot change between classification and regression; keep the parent's task",
+            ));
+        }
+        let parent = Data { shape: card.shape, names, blocks: Vec::new() };
+        let matching = Matching::new(&parent, train, &run.read).map_err(|problem| id.error(&problem))?;
+        let (summary, absent) = (matching.summary(), matching.absent());
+        let warning = match (absent, rules.absent) {
+            (None, _) | (_, Absent::Unchanged) => None,
+            (Some(absent), Absent::Weakened) => Some(format!(
+                "the training data lacks {absent}. They remain in the model, but {} unlearns them as it fits the new \
+                 data; to prevent that, train on the earlier data too",
+                model.name
+            )),
+            (Some(absent), Absent::Rejected) => {
+                return Err(id.error(&format!(
+                    "the training data lacks {absent}, and with these settings {} would forget them; train on the \
+                     earlier data too",
+                    model.name
+                )));
+            }
+        };
+        matching.apply(train, validation);
+        let start = Arc::new(matching.into_warm_start(parent, params, train));
+        // Report what the model rejects now, before the run has created its directory.
+        model.create(&run.settings, &run.training_context(&train.shape, true))?.warm_start(&start)?;
+        Ok(Parent { start, algorithm, summary, warning })
+    }
+
+    /// Returns how many of the users, columns and classes are new, for display.
+    pub fn summary(&self) -> &str {
+        &self.summary
+    }
+
+    /// Returns a warning if the new model will unlearn something that the training data lacks.
+    pub fn warning(&self) -> Option<&str> {
+        self.warning.as_deref()
+    }
+
+    /// Evaluates the parent on a held-out block of the run. `beside` is as in [`Unit::beside`].
+    pub(crate) fn measure(&self, block: &Block, beside: Option<&Block>, sums: &mut Sums) {
+        let reindex = Reindex::to_parent(&self.start);
+        let (block, beside) = (reindex.block(block), beside.map(|block| reindex.block(block)));
+        let unit = Unit { beside: beside.as_ref(), ..Unit::single_lane(&block) };
+        self.algorithm.measure(&unit, &self.start.params, None, sums);
+    }
+
+    /// Returns the parent's test metrics for the sums of [`Parent::measure`].
+    pub(crate) fn metrics(&self, sums: &Sums) -> Metrics {
+        let mut metrics = self.algorithm.metrics(&Sums::default(), Some(sums), &self.start.params).metrics;
+        metrics.retain(|(name, _)| self.algorithm.model().details.needs_test(name));
+        metrics
+    }
+}
+
+/// Returns the plural noun for the columns of data of this kind.
+fn column_noun(kind: Kind) -> &'static str {
+    match kind {
+        Kind::Labelled => "features",
+        Kind::Ratings => "items",
+        Kind::Documents => "words",
+    }
+}

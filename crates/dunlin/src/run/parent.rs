@@ -1,0 +1,37 @@
+//! The reference from a run to the model that it starts from (`--from`).
+//!
+//! [`Run`] is a released type and cannot gain a field, so the reference is an entry of its settings. It thereby
+//! reaches `run.json`, checkpoints and other ranks. Models never see it.
+
+use super::Run;
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+/// The key of the [`ParentId`] in [`Run::settings`].
+pub const PARENT_KEY: &str = "from";
+
+/// The identity of the model that a run starts from.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct ParentId {
+    /// Its absolute path or URL. It is empty if the model was in memory.
+    pub location: String,
+    /// The checksum of its tables. It is empty for a model of a release that stored none.
+    pub xxh3: String,
+}
+
+impl Run {
+    /// Returns the model that this run starts from, if any.
+    pub fn parent(&self) -> Option<ParentId> {
+        ParentId::deserialize(self.settings.get(PARENT_KEY)?).ok()
+    }
+}
+
+/// Returns `settings` without the reference to a parent.
+pub(crate) fn model_settings(settings: &Value) -> Value {
+    let mut settings = settings.clone();
+    if let Some(settings) = settings.as_object_mut() {
+        settings.retain(|key, _| key != PARENT_KEY);
+    }
+    settings
+}

@@ -1,0 +1,71 @@
+//! The evaluation report of the model that a run saves. Each worker predicts its own held-out blocks, and rank 0
+//! merges the results.
+
+use crate::Result;
+use crate::evaluation::{Evaluator, RunEvaluation, SORT_BYTES, Task};
+use crate::table::{Params, Replica, io};
+use crate::train::block_pool::is_validation;
+use crate::train::early_stopping::BestModel;
+use crate::train::state::TrainingState;
+use dunlin_comm::{Buffer, Message};
+
+/// The part of a worker's memory budget that rank 0 may use for sorting scores.
+const SORT_BUDGET_DIVISOR: u64 = 16;
+
+/// Passes the evaluation to the observer if it wants one: that of the best model if one was `retained`, and otherwise
+/// that of the current one. Partitioned models are skipped, because no worker can predict with them.
+///
+/// # Blocking
+/// Waits for all workers.
+pub(super) fn evaluate(state: &mut TrainingState, retained: Option<&BestModel>) -> Result<()> {
+    let (source, is_leader) = (state.source, state.comm.rank() == 0);
+    let has_held_out = source.pool.has_test() || source.pool.has_validation();
+    let task = Task::of(state.algorithm.model().details, &state.run.read, &source.shape);
+    let Some(task) = task.filter(|_| has_held_out && !state.is_partitioned()) else { return Ok(()) };
+    let is_wanted = is_leader && state.observer.wants_evaluation();
+    if !state.comm.broadcast(0, Message::new(&is_wanted, Buffer::new()))?.head::<bool>()? {
+        return Ok(());
+    }
+    let best_params = retained.map(|retained| share_tables(state, retained)).transpose()?;
+    let params = best_params.as_ref().unwrap_or(&state.params);
+    let budget = state.run.memory.map(|memory| (memory / SORT_BUDGET_DIVISOR) as usize);
+    let mut evaluators = [(); 2].map(|()| Evaluator::new(task, budget.unwrap_or(SORT_BYTES).min(SORT_BYTES)));
+    let mut blocks =
+        state.lanes.iter().flat_map(|lane| (0..lane.held_out.len()).map(|index| lane.held_out.get(index)));
+    // In each round, every worker sends at most one block, so predictions do not pile up on rank 0.
+    loop {
+        let (mut is_validation_block, mut encoded) = (None, Vec::new());
+        if let Some(block) = blocks.next().transpose()? {
+            let mut encode = |row: usize, values: &[f32]| task.encode(&block, row, values, &mut encoded);
+            state.algorithm.predict(&block, params, &mut encode)?;
+            is_validation_block = Some(is_validation(&block));
+        }
+        let mut has_more = false;
+        for message in state.comm.gather(0, Message::new(&is_validation_block, Buffer::from(&encoded[..])))? {
+            if let Some(is_validation) = message.head::<Option<bool>>()? {
+                let words = message.body.len() / size_of::<u32>();
+                evaluators[usize::from(is_validation)].add(message.numbers(0, words)?)?;
+                has_more = true;
+            }
+        }
+        if !state.comm.broadcast(0, Message::new(&has_more, Buffer::new()))?.head::<bool>()? {
+            break;
+        }
+    }
+    if is_leader {
+        let [test, validation] = evaluators.map(|evaluator| evaluator.finish(&source.shape, &source.names));
+        state.observer.evaluated(RunEvaluation { test: test?, validation: validation? });
+    }
+    Ok(())
+}
+
+/// Returns the tables of the `retained` model on all workers. The current tables stay unchanged for recovery.
+fn share_tables(state: &mut TrainingState, retained: &BestModel) -> Result<Params> {
+    let tables = retained.tables.as_deref().map_or(&[][..], Vec::as_slice);
+    let message = state.comm.broadcast(0, Message::new(&(), Buffer::from(tables)))?;
+    let specs = state.algorithm.plan().tables.iter();
+    let mut params =
+        Params { replicas: specs.map(|spec| Replica::new(spec.clone(), false)).collect(), lanes: 1 };
+    io::from_bytes(message.body.bytes(), "the best model", &mut params, |replica| replica.spec.saved)?;
+    Ok(params)
+}

@@ -1,0 +1,172 @@
+"""Compares `Model.report`, `dunlin eval` and the evaluation in a run directory with scikit-learn's metrics."""
+
+import json
+import pickle
+import subprocess
+
+import dunlin
+import numpy as np
+import pandas as pd
+import pytest
+from sklearn import datasets, metrics
+
+
+@pytest.fixture
+def cli(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    return lambda line: subprocess.check_output(["dunlin", *line.split()], text=True, timeout=120)
+
+
+def class_metrics(y, predicted, scores, classes, weights):
+    """Return scikit-learn's metrics, given one column of `scores` per class."""
+    ranked = [index for index, label in enumerate(classes) if label in y][len(classes) == 2 :]
+    average = {"average": "binary", "pos_label": classes[1]} if len(classes) == 2 else {"average": "macro"}
+    one_vs_rest = {"auc": metrics.roc_auc_score, "average_precision": metrics.average_precision_score}
+    return {
+        "accuracy": metrics.accuracy_score(y, predicted, sample_weight=weights),
+        "balanced_accuracy": metrics.balanced_accuracy_score(y, predicted, sample_weight=weights),
+        "f1": metrics.f1_score(y, predicted, sample_weight=weights, **average),
+        **{
+            name: np.mean([metric(y == classes[index], scores[:, index], sample_weight=weights) for index in ranked])
+            for name, metric in one_vs_rest.items()
+        },
+    }
+
+
+@pytest.mark.filterwarnings("ignore")
+@pytest.mark.parametrize("is_weighted", [False, True])
+@pytest.mark.parametrize(
+    ("name", "classes"), [("logistic", 2), ("svm", 2), ("svm", 4), ("softmax", 4), ("ds-softmax", 4), ("mlp", 4)]
+)
+def test_classifiers_match_scikit_learn(name, classes, is_weighted):
+    X, y = datasets.load_digits(return_X_y=True)
+    # Three coarse features give many errors and tied scores.
+    X, y = X[:, [20, 28, 43]] // 6, y % classes
+    model = dunlin.train(name, (X[:1000], y[:1000]), epochs=10)
+    X, y = X[1000:], y[1000:]
+    if classes > 2:
+        y[y == 1] = 7  # One class is absent from the test data, and another from the training data.
+    weights = np.random.default_rng(0).integers(0, 9, len(y)) / 4 if is_weighted else None
+    report = model.report((X, y, weights) if is_weighted else (X, y))
+
+    scores = model.predict(X)
+    scores = np.column_stack([-scores, scores]) if scores.ndim == 1 else scores
+    predicted, labels = scores.argmax(axis=1), [*range(classes), *([7] if classes > 2 else [])]
+    prior = np.array([np.sum((y == label) * (1 if weights is None else weights)) for label in range(classes)])
+    majority = np.full(len(y), prior.argmax())
+    expected = class_metrics(y, predicted, scores, range(classes), weights)
+    baseline = class_metrics(y, majority, np.zeros_like(scores), range(classes), weights)
+    if name != "svm":
+        known = {"sample_weight": None if weights is None else weights[y != 7], "labels": range(classes)}
+        expected["log_loss"] = metrics.log_loss(y[y != 7], scores[y != 7], **known)
+        baseline["log_loss"] = metrics.log_loss(y[y != 7], [prior / prior.sum()] * np.sum(y != 7), **known)
+    assert report.metrics == pytest.approx(expected, rel=1e-6)
+    assert report.baseline == pytest.approx(baseline, rel=1e-6)
+    assert report.confusion == pytest.approx(
+        metrics.confusion_matrix(y, predicted, sample_weight=weights, labels=labels)
+    )
+    per_class = metrics.precision_recall_fscore_support(
+        y, predicted, sample_weight=weights, labels=labels, zero_division=np.nan
+    )
+    found = [[row[key] for row in report.classes] for key in ("precision", "recall", "f1", "support")]
+    np.testing.assert_allclose(np.array(found, dtype=float), per_class)
+
+
+def test_undefined_metrics_are_omitted():
+    X, y = datasets.load_breast_cancer(return_X_y=True)
+    report = dunlin.train("logistic", (X, y)).report((X[y == 1], y[y == 1]))
+    assert "auc" not in report.metrics
+    assert report.classes[0]["recall"] is None
+    assert report.baseline["accuracy"] == 1
+    assert "r2" not in dunlin.train("lasso", (X, y * 1.0)).report((X[:5], np.ones(5))).metrics
+
+
+@pytest.mark.parametrize("origin", [0, 1.7e9])
+def test_regression_matches_scikit_learn(origin):
+    X, y = datasets.load_diabetes(return_X_y=True)
+    y, weights = y + origin, np.random.default_rng(0).integers(0, 9, 142) / 4
+    model = dunlin.train("lasso", (X[:300], y[:300]))
+    report = model.report((X[300:], y[300:], weights))
+    functions = {"rmse": metrics.root_mean_squared_error, "mae": metrics.mean_absolute_error, "r2": metrics.r2_score}
+    for found, predicted in [(report.metrics, model.predict(X[300:])), (report.baseline, [y[:300].mean()] * 142)]:
+        expected = {name: function(y[300:], predicted, sample_weight=weights) for name, function in functions.items()}
+        assert found == pytest.approx(expected, rel=1e-5, abs=1e-6)
+
+
+def assert_same_evaluation(found, expected):
+    assert (found["rows"], found["baseline"]) == (expected["rows"], expected["baseline"])
+    for key in ("metrics", "classes"):
+        pd.testing.assert_frame_equal(pd.DataFrame(found[key]), pd.DataFrame(expected[key]), rtol=1e-6, check_like=True)
+    np.testing.assert_allclose(found["confusion"], expected["confusion"])
+
+
+@pytest.mark.parametrize(
+    "flags",
+    [
+        "logistic --weight w --lanes 3 --workers 3 --cluster processes",
+        "logistic --weight w --lanes 2 --workers 2 --set solver=pcg --set c=0.001 --cluster processes",
+        "logistic --weight w --lanes 2 --workers 2 --set solver=pcg --set c=0.001 --keep best",
+        "svm --weight w --lanes 2 --workers 2 --memory 50MB",
+        "mlp --weight w --lanes 2 --workers 2 --set hidden=8 --set rate=0.3 --keep best --cluster processes",
+        "mlp --weight w --lanes 2 --workers 2 --set hidden=8 --set average=0.9 --strategy gossip",
+        "ds-softmax --ignore w",
+    ],
+)
+def test_a_run_stores_the_evaluation_of_its_saved_model(cli, tmp_path, flags):
+    X, y = datasets.load_breast_cancer(return_X_y=True)
+    table = pd.DataFrame(X[:, :4] / X[:, :4].std(axis=0), columns=list("abcd"))
+    table = table.assign(w=1 + np.arange(len(y)) % 3, tumor=np.where(y, "benign", "malignant"))
+    table[::2].to_csv("train.csv", index=False)
+    table[1::2].to_csv("test.csv", index=False)
+    cli(f"train {flags} --train train.csv --test test.csv --label tumor --validation 0.2 --epochs 8 --out run --quiet")
+
+    stored, printed = json.loads((tmp_path / "run/evaluation.json").read_text()), cli("eval run test.csv --json")
+    assert_same_evaluation(stored["test"], json.loads(printed)["evaluation"])
+    assert stored["validation"]["rows"] == 57
+    assert cli("eval run test.csv --json --memory 1MB --workers 2") == printed
+    assert str(dunlin.load("run").report("test.csv")) in cli("eval run test.csv")
+
+
+@pytest.mark.parametrize(
+    "flags", ["", "--workers 2 --strategy bsp --cluster processes", "--workers 2 --strategy bsp --keep best"]
+)
+def test_ratings_are_evaluated_like_targets(cli, tmp_path, flags):
+    data = "--train sample:ratings --test sample:ratings-test"
+    outcome = json.loads(cli(f"train mf {data} --epochs 3 --out run --json {flags}"))
+    evaluation = json.loads(cli("eval run sample:ratings-test --json"))["evaluation"]
+    assert evaluation["metrics"][0]["value"] == pytest.approx(outcome["metrics"]["test_rmse"], rel=1e-5)
+    assert_same_evaluation(json.loads((tmp_path / "run/evaluation.json").read_text())["test"], evaluation)
+
+
+def test_auc_is_exact_if_the_scores_exceed_the_memory_budget(cli):
+    data = "synth:softmax?n=40000&columns=6&nonzeros=3&classes=3"
+    cli(f"train softmax --train {data} --epochs 3 --out run --quiet")
+    assert cli(f"eval run {data} --json --memory 600kB --workers 2") == cli(f"eval run {data} --json")
+
+
+def test_summary_names_the_largest_weights(cli):
+    X, y = datasets.load_diabetes(return_X_y=True, as_frame=True)
+    X = X.rename(columns={"bmi": 'body\t"mass"\x1b[0m'})
+    model = dunlin.train("lasso", X.assign(y=y), label="y")
+    coefficients = model.table("coefficients")[:, 0]
+    order = [index for index in np.argsort(-abs(coefficients)) if coefficients[index]]
+    summary = model.summary()
+    assert [(row["feature"], row["weight"]) for row in summary["weights"]] == [
+        (X.columns[index].replace("\x1b", " "), coefficients[index]) for index in order
+    ]
+    assert "\t" not in str(summary)
+    assert pickle.loads(pickle.dumps(summary)) == summary
+
+
+def test_summary_shows_clusters_and_topics(cli):
+    X = datasets.load_iris().data
+    model = dunlin.train("kmeans", X, set={"clusters": 3})
+    assert model.summary()["cluster_sizes"] == np.bincount(model.predict(X)[:, 0].astype(int)).tolist()
+    with pytest.raises(ValueError, match="neither a classifier nor a regressor"):
+        model.report(X)
+
+    cli("train lda --train sample:documents --set topics=4 --epochs 3 --out run --quiet")
+    printed, summary = json.loads(cli("eval run sample:documents-test --json")), dunlin.load("run").summary()
+    assert printed["evaluation"] is None
+    assert printed["summary"] == summary
+    assert len(summary["topics"]) == 4

@@ -1,0 +1,257 @@
+"""Training from a parent model, model registries, and `warm_start` and `partial_fit` of the estimators."""
+
+from __future__ import annotations
+
+import json
+import pickle
+from pathlib import Path
+from typing import Any
+
+import dunlin
+import numpy as np
+import pandas as pd
+import pytest
+import scipy.sparse
+import sklearn.cluster
+import sklearn.decomposition
+import sklearn.linear_model
+from dunlin.sklearn import ElasticNet, LatentDirichletAllocation, LogisticRegression
+from sklearn import datasets
+from sklearn.metrics import log_loss
+from sklearn.preprocessing import StandardScaler
+
+pytestmark = [
+    pytest.mark.filterwarnings("ignore::dunlin.ConvergenceWarning"),
+    pytest.mark.filterwarnings("ignore::sklearn.exceptions.ConvergenceWarning"),
+]
+CITIES = {"Oslo": -2.0, "Lima": 0.0, "Pune": 2.0, "Kyiv": 1.0}
+
+
+def table(seed: int, cities: list[str], labels: list[str] | None, start: float = 1.7e9) -> pd.DataFrame:
+    """Returns rows with a Unix time, which gets an origin, and a label that is a class or else a number."""
+    random = np.random.default_rng(seed)
+    size, seconds, city = random.normal(50, 10, 400), random.uniform(0, 3000, 400), random.choice(cities, 400)
+    score = (size - 50) / 10 + seconds / 1000 + np.array([CITIES[name] for name in city]) + random.normal(0, 1, 400)
+    label = score + start if labels is None else pd.qcut(score, len(labels), labels).astype(str)
+    return pd.DataFrame({"size": size, "time": start + seconds, "city": city, "y": label})
+
+
+def frozen(model: str, parent: dunlin.Model, data: Any, test: Any) -> dunlin.Model:
+    """Returns the starting point of a run: the first epoch of `plbfgs` only evaluates it."""
+    settings = {"rate": 1e-12, "weight_decay": 0} if model == "mlp" else {}
+    with pytest.warns(dunlin.DataWarning) as warnings:
+        child = dunlin.train(model, data, test, parent=parent, epochs=1, set=settings)
+    assert any('lacks 1 of the parent\'s features ("city=Oslo")' in str(warning.message) for warning in warnings)
+    return child
+
+
+@pytest.mark.parametrize(
+    ("model", "labels", "settings"),
+    [
+        ("logistic", ["b", "d"], {}),
+        ("svm", ["b", "d"], {}),
+        ("softmax", ["b", "d", "f"], {}),
+        ("mlp", ["b", "d", "f"], {"hidden": "8", "average": 0.5}),
+        ("mlp", None, {"hidden": "8", "task": "regression"}),
+    ],
+)
+def test_training_starts_from_the_parents_predictions(model: str, labels: Any, settings: dict[str, Any]) -> None:
+    """The new table has another column order, other origins and scales, a new column and a new category."""
+    old = table(1, ["Oslo", "Lima", "Pune"], labels)
+    parent = dunlin.train(model, old, label="y", epochs=10, set=settings)
+    new = table(2, ["Kyiv", "Pune", "Lima"], labels, 1.7e9 + 500).assign(extra=np.arange(400.0))
+    test = old.assign(extra=1.0)
+    child = frozen(model, parent, new[["y", "extra", "city", "time", "size"]], test)
+    np.testing.assert_allclose(child.predict(test), parent.predict(old), rtol=0, atol=1e-3)
+    for name, value in parent.evaluate(old).items():
+        if name in child.metrics:
+            assert child.metrics[f"parent_{name}"] == pytest.approx(value, rel=1e-4)
+
+
+@pytest.mark.parametrize("model", ["softmax", "svm", "mlp"])
+def test_classes_are_matched_by_name(model: str) -> None:
+    old = table(1, ["Oslo", "Lima"], ["b", "d", "f"])
+    parent = dunlin.train(model, old, label="y", epochs=10)
+    child = frozen(model, parent, table(2, ["Lima"], ["a", "d", "e", "f"]), old)
+    assert child.classes.tolist() == ["a", "b", "d", "e", "f"]
+    scores = child.predict(old)[:, [1, 2, 4]]
+    scores = scores if model == "svm" else scores / scores.sum(axis=1, keepdims=True)
+    np.testing.assert_allclose(scores, parent.predict(old), atol=1e-3)
+
+
+@pytest.mark.filterwarnings("ignore::dunlin.DataWarning")
+@pytest.mark.parametrize(
+    ("model", "labels", "settings"),
+    [
+        ("logistic", ["b", "d"], {"tolerance": 1e-6}),
+        ("logistic", ["b", "d"], {"tolerance": 1e-6, "penalty": "l1"}),
+        ("softmax", ["b", "d", "f"], {"tolerance": 1e-6}),
+        ("svm", ["b", "d"], {"loss": "hinge", "tolerance": 1e-4}),
+        ("lasso", None, {"lambda": 0.05, "standardise": True}),
+    ],
+)
+def test_a_convex_model_reaches_the_optimum_of_the_new_data(model: str, labels: Any, settings: dict[str, Any]) -> None:
+    parent = dunlin.train(model, table(1, ["Oslo", "Lima"], labels), label="y", set=settings)
+    new = table(2, ["Kyiv", "Pune", "Lima"], labels, 1.7e9 + 500)
+    child = dunlin.train(model, new, parent=parent, workers=2, lanes=2)
+    scratch = dunlin.train(model, new, label="y", set=settings)
+    assert child.reason == "converged"
+    assert child.metrics["train_objective"] == pytest.approx(scratch.metrics["train_objective"], rel=2e-4)
+
+
+def test_a_class_that_the_new_data_lacks_is_reported() -> None:
+    X, y = datasets.load_iris(return_X_y=True)
+    parent = dunlin.train("softmax", (X, y))
+    with pytest.warns(dunlin.DataWarning, match=r'lacks 1 of the parent\'s classes \("0"\)'):
+        child = dunlin.train("softmax", (X[50:], y[50:]), parent=parent)
+    assert (child.reason, child.classes.tolist()) == ("converged", [0, 1, 2])
+    assert child.evaluate((X[50:], y[50:]))["test_accuracy"] > 0.9
+
+
+@pytest.mark.filterwarnings("ignore::dunlin.DataWarning")
+def test_large_feature_ids_are_matched(tmp_path: Path) -> None:
+    for name, ids in (("old", (3, 5_000_000, 9_000_000)), ("new", (3, 2_000_000, 9_000_000))):
+        (tmp_path / f"{name}.svm").write_text("".join(f"{row % 3} {ids[row % 3]}:1\n" for row in range(60)))
+    parent = dunlin.train("softmax", tmp_path / "old.svm")
+    with pytest.warns(dunlin.DataWarning) as warnings:
+        child = dunlin.train("softmax", tmp_path / "new.svm", parent=parent, epochs=1)
+    assert any('"5000000"' in str(warning.message) for warning in warnings)
+    np.testing.assert_allclose(child.predict(tmp_path / "old.svm"), parent.predict(tmp_path / "old.svm"), atol=1e-6)
+
+
+def test_an_array_takes_the_column_names_of_the_parent() -> None:
+    X, y = datasets.load_iris(return_X_y=True, as_frame=True)
+    child = dunlin.train("softmax", (X.to_numpy(), y), parent=dunlin.train("softmax", (X, y)))
+    np.testing.assert_array_equal(child.predict(X[X.columns[::-1]]), child.predict(X.to_numpy()))
+
+
+def test_words_are_matched_by_name() -> None:
+    counts = np.random.default_rng(1).poisson(2, (50, 6))
+    parent = dunlin.train("lda-vb", pd.DataFrame(counts, columns=list("abcdef")), set={"topics": 2}, epochs=3)
+    new, negligible_step = pd.DataFrame(counts, columns=list("gfedcb")), {"corpus_size": 100, "tau0": 1e9, "kappa": 1}
+    with pytest.warns(dunlin.DataWarning, match=r'lacks 1 of the parent\'s words \("a"\)'):
+        child = dunlin.train("lda-vb", new, parent=parent, set=negligible_step, epochs=1)
+    np.testing.assert_allclose(child.table("lambda")[:0:-1], parent.table("lambda"), rtol=1e-4)
+
+
+def test_kmeans_continues_as_scikit_learn_does_from_the_same_centers() -> None:
+    X = datasets.load_digits().data
+    parent = dunlin.train("kmeans", X[:900], set={"clusters": 10}, epochs=100)
+    child = dunlin.train("kmeans", X, parent=parent, epochs=100)
+    reference = sklearn.cluster.KMeans(10, init=parent.table("centres").T, n_init=1, tol=0).fit(X)
+    np.testing.assert_array_equal(child.predict(X)[:, 0], reference.labels_)
+
+
+def test_implicit_feedback_continues_on_the_full_history() -> None:
+    random = np.random.default_rng(1)
+    users = random.integers(0, 200, 6000)
+    items = users % 5 * 20 + random.integers(0, 20, 6000)
+    old, new, test = (
+        (users[rows], items[rows], np.ones(len(users[rows])))
+        for rows in (np.flatnonzero(users[:3000] > 20), slice(0, 3000), slice(3000, None))
+    )
+    test = tuple(column[test[0] > 20] for column in test)
+    parent = dunlin.train("implicit", old, test, set={"rank": 5}, epochs=10)
+    child = dunlin.train("implicit", new, test, parent=parent, epochs=1, workers=2, lanes=2)
+    assert child.metrics["parent_test_ndcg"] == pytest.approx(parent.metrics["test_ndcg"])
+    scratch = dunlin.train("implicit", new, set={"rank": 5}, epochs=1)
+    assert child.metrics["train_objective"] < 0.9 * scratch.metrics["train_objective"]
+
+
+def test_ratings_in_memory_give_the_same_model_on_threads_and_processes(tmp_path: Path) -> None:
+    random = np.random.default_rng(1)
+    old, new = ((random.integers(first, first + 40, 900), random.choice(list(items), 900), random.integers(1, 6, 900))
+                for first, items in ((0, "abcdefgh"), (30, "efghijk")))  # fmt: skip
+    parent = dunlin.train("mf", old, set={"rank": 4})
+    threads = dunlin.train("mf", new, old, parent=parent, lanes=2)
+    processes = dunlin.train("mf", new, old, parent=parent, cluster=dunlin.processes(2))
+    assert threads.metrics == processes.metrics
+    assert threads.metrics["parent_test_rmse"] == pytest.approx(parent.evaluate(old)["test_rmse"])
+    for child in (threads, processes):
+        np.testing.assert_array_equal(child.predict(([0, 5], ["a", "b"])), parent.predict(([0, 5], ["a", "b"])))
+    parent.save(tmp_path / "parent")
+    pickle.loads(pickle.dumps(threads)).save(tmp_path / "child")
+    cards = [json.loads((tmp_path / name / "model.json").read_text()) for name in ("parent", "child")]
+    assert cards[1]["parent"]["xxh3"] == cards[0]["xxh3"]
+
+
+def test_an_incompatible_parent_is_rejected(tmp_path: Path) -> None:
+    old = table(1, ["Oslo", "Lima"], ["b", "d"])
+    parent = dunlin.train("logistic", old, label="y")
+    with pytest.raises(ValueError, match='no column "size", which the parent uses'):
+        dunlin.train("logistic", old.drop(columns="size"), parent=parent, out=tmp_path / "child")
+    assert not (tmp_path / "child").exists()
+    X, y = datasets.load_iris(return_X_y=True)
+    with pytest.raises(ValueError, match="X has 3 columns, but the parent has 4"):
+        dunlin.train("softmax", (X[:, 1:], y), parent=dunlin.train("softmax", (X, y)))
+    with pytest.raises(ValueError, match="nmf cannot start from a trained model"):
+        dunlin.train("nmf", X, parent=dunlin.train("nmf", X, set={"components": 2}, epochs=1))
+
+
+def test_promoting_and_rolling_back(tmp_path: Path) -> None:
+    X, y = datasets.load_iris(return_X_y=True)
+    live, first = tmp_path / "live", dunlin.train("softmax", (X[::2], y[::2]))
+    assert dunlin.promote(first, live)["version"] == 1
+    second = dunlin.train("softmax", (X, y), parent=live, out=tmp_path / "second")
+    assert dunlin.promote(tmp_path / "second", live)["replaces"] == 1
+    np.testing.assert_array_equal(dunlin.load(live).predict(X), second.predict(X))
+    assert dunlin.rollback(live)["version"] == 1
+    np.testing.assert_array_equal(dunlin.load(live).predict(X), first.predict(X))
+    assert [entry["version"] for entry in dunlin.versions(live)] == [1, 2, 1]
+    with pytest.raises(ValueError, match="this is a model registry"):
+        second.save(live)
+
+
+@pytest.mark.parametrize("name", ["breast_cancer", "wine"])
+def test_logistic_regression_continues_with_warm_start(name: str) -> None:
+    X, y = getattr(datasets, f"load_{name}")(return_X_y=True)
+    X = StandardScaler().fit_transform(X)
+    reference = sklearn.linear_model.LogisticRegression(tol=1e-10, max_iter=5000).fit(X, y)
+    cold, warm = (LogisticRegression(max_iter=1, tol=1e-8, warm_start=flag) for flag in (False, True))
+    for _ in range(25):
+        cold.fit(X, y)
+        warm.fit(X, y)
+    np.testing.assert_allclose(warm.coef_, reference.coef_, atol=5e-3)
+    assert log_loss(y, cold.predict_proba(X)) > 2 * log_loss(y, warm.predict_proba(X))
+    with pytest.raises(ValueError, match="columns"):
+        warm.fit(X[:, 1:], y)
+
+
+def test_warm_start_follows_changed_parameters() -> None:
+    X, y = datasets.load_breast_cancer(return_X_y=True)
+    X = StandardScaler().fit_transform(X)
+    ours = LogisticRegression(l1_ratio=1, tol=1e-8, warm_start=True).fit(X, y).set_params(l1_ratio=0, C=0.1).fit(X, y)
+    theirs = sklearn.linear_model.LogisticRegression(C=0.1, tol=1e-10, max_iter=5000).fit(X, y)
+    np.testing.assert_allclose(ours.coef_, theirs.coef_, atol=1e-3)
+
+    X, y = datasets.load_diabetes(return_X_y=True)
+    ours, theirs = ElasticNet(warm_start=True, tol=1e-10), sklearn.linear_model.ElasticNet(tol=1e-10)
+    for parameters in ({"alpha": 0.01}, {"alpha": 0.1, "l1_ratio": 1.0}, {"positive": True, "fit_intercept": False}):
+        for estimator in (ours, theirs):
+            estimator.set_params(**parameters).fit(X, y)
+        np.testing.assert_allclose(ours.coef_, theirs.coef_, atol=0.05)
+        assert ours.intercept_ == pytest.approx(theirs.intercept_, abs=1e-3)
+
+
+def test_elastic_net_needs_fewer_iterations_with_warm_start() -> None:
+    X, y = datasets.make_regression(300, 600, effective_rank=50, noise=1, random_state=1)
+    estimator = ElasticNet(alpha=1e-4, l1_ratio=0.9, positive=True, warm_start=True).fit(X, y)
+    assert estimator.n_iter_ > 1
+    assert estimator.fit(X, y).n_iter_ == 1
+
+
+def test_partial_fit_takes_the_online_steps_of_scikit_learn() -> None:
+    random = np.random.default_rng(1)
+    topics = np.kron(np.eye(3), np.full(10, 0.1))
+    X = scipy.sparse.csr_matrix([random.multinomial(40, random.dirichlet([0.3] * 3) @ topics) for _ in range(300)])
+    options = {"n_components": 3, "total_samples": 1000, "batch_size": 64, "mean_change_tol": 1e-6, "random_state": 1}
+    ours = LatentDirichletAllocation(**options).partial_fit(X[:200])
+    theirs = sklearn.decomposition.LatentDirichletAllocation(**options).partial_fit(X[:200])
+    # The random initializations differ, so continue both from the same topics.
+    theirs.components_ = ours.components_.copy()
+    theirs.exp_dirichlet_component_ = np.exp(sklearn.decomposition._lda._dirichlet_expectation_2d(theirs.components_))
+    ours = pickle.loads(pickle.dumps(ours))
+    for estimator in (ours, theirs):
+        estimator.partial_fit(X[200:])
+    assert ours.n_batch_iter_ == theirs.n_batch_iter_
+    np.testing.assert_allclose(ours.components_, theirs.components_, rtol=1e-2)
