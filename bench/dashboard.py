@@ -14,6 +14,7 @@ import sys
 import time
 from pathlib import Path
 from statistics import median
+from typing import Any
 
 import psutil
 
@@ -30,7 +31,7 @@ THROTTLE = 'ip link set lo up mtu 1500 && tc qdisc add dev lo root tbf rate 2mbi
 SLOW_LINK = ("unshare", "--map-root-user", "--net", "sh", "-c", THROTTLE, "sh")
 
 
-def train(name: str, *options: str, cluster: str = "processes", prefix: tuple = (), stdin: object = None) -> None:
+def train(name: str, *options: str, cluster: str = "processes", prefix: tuple[str, ...] = (), stdin: Any = None) -> None:
     """Trains into a new directory."""
     shutil.rmtree(name, ignore_errors=True)
     command = [*prefix, *TRAIN, *options, "--cluster", cluster, "--out", name]
@@ -56,7 +57,7 @@ def bottlenecks() -> None:
         print(f"{name}: {[bottleneck['text'] for bottleneck in found]}")
 
 
-def screenshots(browser: object, name: str) -> None:
+def screenshots(browser: Any, name: str) -> None:
     """Saves the first screen in light and dark colors and at the width of a phone."""
     for suffix, scheme, width in [("light", "light", 1100), ("dark", "dark", 1100), ("phone", "light", 390)]:
         metrics = {"width": width, "height": 800, "deviceScaleFactor": 1, "mobile": False}
@@ -107,7 +108,7 @@ def large() -> None:
     with open("large/events.jsonl", "w") as file:
         print(json.dumps(start), file=file)
         for index in range(1, 100_000):
-            event = {"event": "progress", "seconds": index / 4.9, "epochs": index / 100, "samples_per_second": 1e6 / 3}
+            event: Any = {"event": "progress", "seconds": index / 4.9, "epochs": index / 100, "samples_per_second": 1e6 / 3}
             if index % 100 == 0:
                 busy = [event["seconds"] * (0.93 if rank == 7 else 0.3 + rank / 5000) for rank in range(100)]
                 times = [{"compute_seconds": s, "blocked_seconds": 0.99 * event["seconds"] - s} for s in busy]

@@ -41,7 +41,7 @@ def tune(X: Any, y: Any) -> Callable[[Any], Any]:
     return dunlin.tune("logistic" if len(set(y)) == 2 else "softmax", (X, y)).model.predict
 
 
-def grid_search(X: Any, y: Any) -> Callable[[Any], Any]:
+def grid_search(X: Any, y: Any) -> Any:
     """Returns the function that predicts probabilities after `GridSearchCV`."""
     pipeline = make_pipeline(StandardScaler(), LogisticRegression(max_iter=1000))
     grid = {"logisticregression__C": np.logspace(-3, 3, 7)}

@@ -21,7 +21,7 @@ def objective(trial: optuna.Trial) -> float:
 
     def should_prune(evaluation: dict[str, Any]) -> bool:
         trial.report(evaluation["metrics"]["validation_rmse"], evaluation["epochs"])
-        return trial.should_prune()
+        return bool(trial.should_prune())
 
     # The seed is the same in every trial, so all are scored on the same validation ratings.
     model = dunlin.train("mf", "sample:ratings", validation=0.2, set=settings, callbacks=[should_prune])

@@ -8,6 +8,7 @@ from math import gcd
 from typing import Any
 
 import numpy as np
+from numpy.typing import NDArray
 from torch import Tensor
 from torch.utils.data import TensorDataset
 
@@ -69,7 +70,7 @@ def scan(model: Model) -> dict[int, str]:
 def _encode(leaf: Any) -> bytes:
     if isinstance(leaf, Tensor):
         try:
-            values = leaf.numpy()  # much faster for small tensors, and a joining worker waits for the scan
+            values: NDArray[Any] = leaf.numpy()  # much faster for small tensors
         except (TypeError, RuntimeError):  # NumPy lacks its type, layout or device
             values = raw_bytes(leaf)
         return _header(leaf.dtype, leaf.shape) + values.tobytes()
