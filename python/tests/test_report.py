@@ -120,10 +120,13 @@ def test_a_run_stores_the_evaluation_of_its_saved_model(cli, tmp_path, flags):
     table[1::2].to_csv("test.csv", index=False)
     cli(f"train {flags} --train train.csv --test test.csv --label tumor --validation 0.2 --epochs 8 --out run --quiet")
 
-    stored, printed = json.loads((tmp_path / "run/evaluation.json").read_text()), cli("eval run test.csv --json")
+    stored, printed = (
+        json.loads((tmp_path / "run/evaluation.json").read_text()),
+        cli("eval run test.csv --json --report"),
+    )
     assert_same_evaluation(stored["test"], json.loads(printed)["evaluation"])
     assert stored["validation"]["rows"] == 57
-    assert cli("eval run test.csv --json --memory 1MB --workers 2") == printed
+    assert cli("eval run test.csv --json --report --memory 1MB --workers 2") == printed
     assert str(dunlin.load("run").report("test.csv")) in cli("eval run test.csv")
 
 
@@ -133,7 +136,7 @@ def test_a_run_stores_the_evaluation_of_its_saved_model(cli, tmp_path, flags):
 def test_ratings_are_evaluated_like_targets(cli, tmp_path, flags):
     data = "--train sample:ratings --test sample:ratings-test"
     outcome = json.loads(cli(f"train mf {data} --epochs 3 --out run --json {flags}"))
-    evaluation = json.loads(cli("eval run sample:ratings-test --json"))["evaluation"]
+    evaluation = json.loads(cli("eval run sample:ratings-test --json --report"))["evaluation"]
     assert evaluation["metrics"][0]["value"] == pytest.approx(outcome["metrics"]["test_rmse"], rel=1e-5)
     assert_same_evaluation(json.loads((tmp_path / "run/evaluation.json").read_text())["test"], evaluation)
 
@@ -141,7 +144,7 @@ def test_ratings_are_evaluated_like_targets(cli, tmp_path, flags):
 def test_auc_is_exact_if_the_scores_exceed_the_memory_budget(cli):
     data = "synth:softmax?n=40000&columns=6&nonzeros=3&classes=3"
     cli(f"train softmax --train {data} --epochs 3 --out run --quiet")
-    assert cli(f"eval run {data} --json --memory 600kB --workers 2") == cli(f"eval run {data} --json")
+    assert cli(f"eval run {data} --json --report --memory 600kB --workers 2") == cli(f"eval run {data} --json --report")
 
 
 def test_summary_names_the_largest_weights(cli):
@@ -166,7 +169,7 @@ def test_summary_shows_clusters_and_topics(cli):
         model.report(X)
 
     cli("train lda --train sample:documents --set topics=4 --epochs 3 --out run --quiet")
-    printed, summary = json.loads(cli("eval run sample:documents-test --json")), dunlin.load("run").summary()
+    printed, summary = json.loads(cli("eval run sample:documents-test --json --report")), dunlin.load("run").summary()
     assert printed["evaluation"] is None
     assert printed["summary"] == summary
     assert len(summary["topics"]) == 4

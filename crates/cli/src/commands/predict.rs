@@ -50,9 +50,12 @@ pub(crate) struct Eval {
     seen: SeenItemsArgs,
     #[command(flatten)]
     limits: LimitArgs,
-    /// Print one JSON object
+    /// Print one JSON object with the model's own metrics
     #[arg(long)]
     json: bool,
+    /// With --json, add the full evaluation and the summary of the model
+    #[arg(long, requires = "json")]
+    report: bool,
 }
 
 impl Predict {
@@ -134,13 +137,18 @@ impl Eval {
         log_data_warnings(&self.file, &notes);
         let seen_items = ranks_items.then(|| self.seen.read(&self.run, &predictor)).transpose()?;
         let metrics = predictor.evaluate(&data, seen_items.as_ref())?;
-        let (evaluation, summary) = (predictor.evaluation(&data)?, ModelSummary::read(&self.run)?);
+        let report = || Result::Ok((predictor.evaluation(&data)?, ModelSummary::read(&self.run)?));
         if self.json {
             let metrics: std::collections::BTreeMap<_, _> = metrics.into_iter().collect();
-            return print_line(&serde_json::json!({"model": model,
-            "metrics": metrics, "evaluation": evaluation, "summary": summary.to_json(),
-            }));
+            let mut object = serde_json::json!({"model": model, "metrics": metrics});
+            if self.report {
+                let (evaluation, summary) = report()?;
+                (object["evaluation"], object["summary"]) =
+                    (serde_json::json!(evaluation), summary.to_json());
+            }
+            return print_line(&object);
         }
+        let (evaluation, summary) = report()?;
         metrics
             .iter()
             .try_for_each(|(name, value)| print_line(&format!("{name:<28} {}", metric_value(*value))))?;
