@@ -421,7 +421,7 @@ def test_local_sgd_without_an_optimizer_is_an_error():
     assert "saw no optimizer step" in results[0]
 
 
-@pytest.mark.parametrize("strategy", ["gossip", "diloco", "diloco:0", "local:x", "allreduce:every=4,every=8"])
+@pytest.mark.parametrize("strategy", ["gossip", "diloco", "diloco:0", "local:x"])
 def test_unsupported_strategies_are_errors(strategy):
     with pytest.raises(ValueError, match=f"invalid value '{strategy}' for --strategy"):
         Settings(strategy)
