@@ -15,6 +15,7 @@ use crate::wire::{Frame, HEADER_BYTES, Header, Kind, decode};
 use crate::{Buffer, Error, Result};
 pub(crate) use client::{connect, receive_welcome};
 use rustix::event::{PollFd, PollFlags};
+use rustix::net::{Shutdown, shutdown};
 use serde::{Deserialize, Serialize};
 use std::io::{ErrorKind, Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
@@ -251,9 +252,25 @@ impl FrameReader {
     }
 }
 
+/// A listening socket that frees its port when it is dropped. Closing it would not be enough while a child process,
+/// such as a forked data loader, holds a copy of the descriptor: the port would accept connections that nobody serves.
+struct ListeningSocket {
+    socket: TcpListener,
+    /// The process that shuts the socket down, if any. A forked child must leave it open.
+    owner_pid: Option<u32>,
+}
+
+impl Drop for ListeningSocket {
+    fn drop(&mut self) {
+        if self.owner_pid == Some(std::process::id()) {
+            let _ = shutdown(&self.socket, Shutdown::Read); // macOS does not support this for listeners.
+        }
+    }
+}
+
 /// A listening socket and the accepted connections that have not yet sent a hello.
 pub(crate) struct HandshakeListener {
-    listener: TcpListener,
+    listener: Arc<ListeningSocket>,
     pending: Vec<(TcpStream, SocketAddr, FrameReader)>,
     /// The reasons for rejected connections, which are reported if the rendezvous times out.
     pub(crate) rejections: Vec<String>,
@@ -273,27 +290,28 @@ impl HandshakeListener {
             };
             Error::Launch(format!("cannot listen at {address}: {hint} ({error})"))
         };
-        let listener = TcpListener::bind(address).map_err(bind_error)?;
-        listener.set_nonblocking(true).map_err(Error::io("making a listener non-blocking"))?;
+        let socket = TcpListener::bind(address).map_err(bind_error)?;
+        socket.set_nonblocking(true).map_err(Error::io("making a listener non-blocking"))?;
+        let listener = Arc::new(ListeningSocket { socket, owner_pid: Some(std::process::id()) });
         Ok(HandshakeListener { listener, pending: Vec::new(), rejections: Vec::new() })
     }
 
     /// Returns a second handle on the listening socket, without the pending connections.
-    ///
-    /// # Errors
-    /// Returns [`Error::Io`] if the process has too many open files.
-    pub(crate) fn try_clone(&self) -> Result<HandshakeListener> {
-        let listener = self.listener.try_clone().map_err(Error::io("duplicating a listener"))?;
-        Ok(HandshakeListener { listener, pending: Vec::new(), rejections: Vec::new() })
+    pub(crate) fn share(&self) -> HandshakeListener {
+        HandshakeListener { listener: self.listener.clone(), pending: Vec::new(), rejections: Vec::new() }
     }
 
     /// Returns the underlying listener in blocking mode.
     ///
     /// # Errors
-    /// Returns [`Error::Io`] if the mode cannot be changed.
-    pub(crate) fn into_listener(self) -> Result<TcpListener> {
-        self.listener.set_nonblocking(false).map_err(Error::io("making a listener blocking"))?;
-        Ok(self.listener)
+    /// Returns [`Error::Io`] if the socket cannot be duplicated or its mode cannot be changed.
+    pub(crate) fn into_listener(mut self) -> Result<TcpListener> {
+        let socket = self.listener.socket.try_clone().map_err(Error::io("duplicating a listener"))?;
+        socket.set_nonblocking(false).map_err(Error::io("making a listener blocking"))?;
+        if let Some(listener) = Arc::get_mut(&mut self.listener) {
+            listener.owner_pid = None;
+        }
+        Ok(socket)
     }
 
     /// Returns the local address.
@@ -301,7 +319,7 @@ impl HandshakeListener {
     /// # Errors
     /// Returns [`Error::Io`] if the OS does not report it.
     pub(crate) fn address(&self) -> Result<SocketAddr> {
-        self.listener.local_addr().map_err(Error::io("getting the listener's address"))
+        self.listener.socket.local_addr().map_err(Error::io("getting the listener's address"))
     }
 
     /// Waits briefly for connections and returns those with a valid hello.
@@ -313,12 +331,12 @@ impl HandshakeListener {
     /// Returns the sockets to poll before calling [`HandshakeListener::admit`].
     pub(crate) fn sources(&self) -> Vec<PollFd<'_>> {
         let pending = self.pending.iter().map(|(stream, ..)| PollFd::new(stream, PollFlags::IN));
-        std::iter::once(PollFd::new(&self.listener, PollFlags::IN)).chain(pending).collect()
+        std::iter::once(PollFd::new(&self.listener.socket, PollFlags::IN)).chain(pending).collect()
     }
 
     /// Accepts new connections and returns those whose hello is valid for `identity`. Never blocks.
     pub(crate) fn admit(&mut self, identity: &Identity) -> Vec<(TcpStream, Hello)> {
-        while let Ok((stream, address)) = self.listener.accept() {
+        while let Ok((stream, address)) = self.listener.socket.accept() {
             let stream = match identity.uses_tls {
                 true => tls::wrap(stream, Side::Server, &identity.token),
                 false => Ok(stream),
@@ -416,6 +434,18 @@ fn write_blocking(mut stream: &TcpStream, frame: &Frame, timeout: Duration) -> R
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    #[cfg(target_os = "linux")]
+    fn the_last_handle_stops_listening_even_if_a_child_has_the_descriptor() {
+        let listener = HandshakeListener::open(([127, 0, 0, 1], 0).into()).unwrap();
+        let (shared, inherited) = (listener.share(), listener.listener.socket.try_clone().unwrap());
+        let is_listening = || rustix::net::sockopt::socket_acceptconn(&inherited).unwrap();
+        drop(listener);
+        assert!(is_listening());
+        drop(shared);
+        assert!(!is_listening());
+    }
 
     #[test]
     fn version_mismatch_names_both_versions() {

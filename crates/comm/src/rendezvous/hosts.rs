@@ -364,7 +364,7 @@ impl Hosts {
             state.follow();
         } else if self.goes_on {
             // Keep listening if the rendezvous fails, because workers take a closed port for the leader's exit.
-            state.listener = Some(listener.try_clone()?);
+            state.listener = Some(listener.share());
         }
         let identity = Identity {
             generation: Generation { term: leader.term, ..state.generation.unwrap_or_default() },

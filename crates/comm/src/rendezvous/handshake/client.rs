@@ -197,7 +197,7 @@ mod tests {
         let (listener, client) = start_client(60);
         let accept = || {
             wait(&mut listener.sources(), Duration::from_secs(30));
-            listener.listener.accept().unwrap()
+            listener.listener.socket.accept().unwrap()
         };
         drop(accept());
         let _unanswered = accept();
