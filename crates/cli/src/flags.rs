@@ -149,7 +149,7 @@ macro_rules! flags_with_data_options {
                 text: Vec<String>, Anywhere;
                 /// Read plain text, in which each file or each line is a document and its directory is its
                 /// class [default: files for a directory of .txt files]
-                #[arg(value_name = "files|lines")]
+                #[arg(value_name = "files|lines", conflicts_with = "format")]
                 documents: Option<String>, Anywhere, "files or lines";
                 /// Leave out words that occur in fewer documents than this [default: 1]
                 #[arg(value_name = "N")]

@@ -54,6 +54,14 @@ pub(crate) fn detect(input: &mut Input, reader: Reader) -> Result<Format> {
     if reader.expects_text() && !matches!(format, Some(Format::Docword | Format::Svmlight)) {
         return Ok(Format::Csv);
     }
+    // Sentences with commas look like a table, of which a topic model would use only some rows and columns.
+    let is_topic_model = reader.is_training() && reader.reads_documents();
+    if format == Some(Format::Csv) && is_topic_model && !is_csv && !has_suffix(&[".tsv"]) {
+        return Err(input.file_error(
+            "this could be plain text or a table; --documents lines reads each line as a document, and \
+             --format csv reads a table",
+        ));
+    }
     format.or(has_suffix(&[".tsv"]).then_some(Format::Csv)).ok_or_else(|| {
         let hint = if kind == Some(Kind::Documents) { ", or --documents lines for plain text" } else { "" };
         let names = Format::NAMES.map(|(name, _)| name).join(", ");

@@ -248,8 +248,17 @@ impl<'a> Reader<'a> {
         if self.is_training() {
             return Corpus::detect(source, self.options);
         }
-        let unit = self.text_schema().and_then(|text| self.options.document_unit().or(text.unit));
-        unit.map_or(Ok(None), |unit| Corpus::with_unit(source, self.options, unit))
+        let training_unit = self.text_schema().and_then(|text| text.unit);
+        let Some(unit) = self.options.document_unit().filter(|unit| Some(*unit) != training_unit) else {
+            return training_unit.map_or(Ok(None), |unit| Corpus::with_unit(source, self.options, unit));
+        };
+        if self.text_schema().is_none() {
+            return Err(Error::Usage("--documents applies to models that were trained on raw text".into()));
+        }
+        // The option was given for this source, so it overrides the format of the training table.
+        let corpus = Corpus::with_unit(source, &ReadOptions { format: None, ..self.options.clone() }, unit)?;
+        let not_text = || Error::Usage(format!("--documents applies to {PLAIN_TEXT}; {source} is a table"));
+        corpus.map(Some).ok_or_else(not_text)
     }
 
     /// Returns the kind of data that a file in `format` gives, or `None` if it can give any kind.

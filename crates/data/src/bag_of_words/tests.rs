@@ -92,6 +92,38 @@ fn a_directory_gives_one_document_per_file_or_line() {
 }
 
 #[test]
+fn a_topic_model_does_not_guess_whether_prose_is_a_table() {
+    let prose = "Call now, and win a boat\nSee you at lunch, or after it\nIt rains, so stay home\nRun, or walk\n";
+    let files = TestDir::with_files(&[("prose.txt", prose)]);
+    let read = |flags| Reader::new(&options(Kind::Documents, flags)).read(&files.path("prose.txt"));
+    let error = read(&[]).unwrap_err().to_string();
+    assert!(error.contains("--documents lines") && error.contains("--format csv"), "{error}");
+    assert_eq!(
+        rows(&read(&[("documents", "lines")]).unwrap().data)[0],
+        "a:1 and:1 boat:1 call:1 now:1 win:1"
+    );
+}
+
+#[test]
+fn the_documents_option_of_a_prediction_is_never_ignored() {
+    let files = TestDir::with_files(&[
+        ("train.tsv", MESSAGES),
+        ("numbers.csv", "x,label\n1,a\n2,b\n"),
+        ("new.txt", "win a boat\nsee us\n"),
+    ]);
+    let saved = options(Kind::Labelled, &[("format", "csv")]);
+    let requested = options(Kind::Labelled, &[("format", "csv"), ("documents", "files")]);
+    let read = |train, source| {
+        let trained = Reader::new(&saved).read(&files.path(train)).unwrap();
+        let reader = Reader::new(&requested).for_prediction(&trained.data, &trained.schema);
+        reader.read(&files.path(source)).map(|loaded| (loaded.data, loaded.notes))
+    };
+    assert_eq!(rows(&read("train.tsv", "new.txt").unwrap().0), ["a:1 boat:1 see:1 us:1 win:1"]);
+    assert_rejected(read("train.tsv", "train.tsv"), &["train.tsv is a table"]);
+    assert_rejected(read("numbers.csv", "new.txt"), &["trained on raw text"]);
+}
+
+#[test]
 fn conflicting_options_are_rejected() {
     let files =
         TestDir::with_files(&[("a.tsv", MESSAGES), ("b.csv", "x,label\n1,a\n2,b\n"), ("c.svm", "1 1:2\n")]);
