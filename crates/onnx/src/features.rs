@@ -87,11 +87,14 @@ fn numeric_input(graph: &mut Graph, model: &SavedModel, count: usize, data_type:
     }
     // The reader stores single precision.
     values = graph.cast(&values, input_type, DataType::Float);
-    if model.card.run.read.missing == Missing::Mean && names.means.len() >= count {
+    let imputes = model.card.run.read.missing == Missing::Mean && names.means.len() >= count;
+    if imputes {
         let means: Vec<f64> = names.means[..count].iter().copied().map(f64::from).collect();
         let (is_missing, means) =
             (graph.op("IsNaN", &[&values]), graph.numbers(DataType::Float, &[count], &means));
         values = graph.op("Where", &[&is_missing, &means, &values]);
     }
+    let invalid = if imputes { "an infinity" } else { "NaN or an infinity; --missing mean would impute NaN" };
+    let values = graph.require_finite(&values, &format!("the input `numeric` has {invalid}"));
     graph.cast(&values, DataType::Float, data_type)
 }

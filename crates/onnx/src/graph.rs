@@ -73,6 +73,7 @@ impl Graph {
         self.proto.node.push(NodeProto {
             input: inputs.iter().map(|input| input.0.clone()).collect(),
             output: vec![name.clone()],
+            name: name.clone(),
             op_type: op_type.into(),
             attribute,
             domain: if op_type == "LabelEncoder" { ML_DOMAIN } else { "" }.into(),
@@ -105,6 +106,21 @@ impl Graph {
             int("default_int64", default as i64),
         ];
         self.op_with("LabelEncoder", &[value], attributes)
+    }
+
+    /// Returns the `Float` matrix `value`, and makes inference fail with `message` if it has a NaN or an infinity. ONNX
+    /// has no assertions, but an index out of bounds is an error, which runtimes report with the name of the node.
+    pub(crate) fn require_finite(&mut self, value: &Value, message: &str) -> Value {
+        let zeros_or_nans = self.op("Sub", &[value, value]);
+        let sums = self.row_sums(&zeros_or_nans);
+        let is_invalid = self.op("IsNaN", &[&sums]);
+        let indices = self.op_with("Cast", &[&is_invalid], vec![int("to", DataType::Int64 as i64)]);
+        let zero = self.numbers(DataType::Float, &[1], &[0.0]);
+        let zeros = self.op("Gather", &[&zero, &indices]);
+        if let Some(gather) = self.proto.node.last_mut() {
+            gather.name = message.into();
+        }
+        self.op("Add", &[value, &zeros])
     }
 
     /// Sums each row of a matrix into a matrix of one column.

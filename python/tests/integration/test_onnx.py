@@ -88,6 +88,17 @@ def test_a_column_of_unix_times_keeps_its_precision(wines, tmp_path, model):
     assert_same_predictions(tmp_path, f"{model} {TABLE_FLAGS} --epochs 5", train, new)
 
 
+@pytest.mark.parametrize(("missing", "value"), [("drop", np.nan), ("drop", np.inf), ("mean", -np.inf)])
+def test_numbers_that_predict_rejects_are_errors(wines, tmp_path, missing, value):
+    train, new = (frame.dropna() for frame in wines)
+    assert_same_predictions(tmp_path, f"softmax --categorical soil,zone --missing {missing} --epochs 2", train, new)
+    invalid = new.assign(ash=[value, *new.ash[1:]])
+    invalid.to_csv(tmp_path / "new.csv", index=False)
+    assert run("predict", tmp_path / "run", tmp_path / "new.csv", check=False).returncode != 0
+    with pytest.raises(Exception, match=r"the input `numeric` has .*infinity"):
+        run_onnx(tmp_path / "model.onnx", invalid)
+
+
 def test_only_categorical_columns(wines, tmp_path):
     train, new = (frame[["soil", "zone", "label"]] for frame in wines)
     assert_same_predictions(tmp_path, f"mlp {TABLE_FLAGS} --epochs 5", train, new)
