@@ -16,9 +16,10 @@ from ._partitions import is_distributed
 from ._paths import input_path
 from ._tables import Column, column_names, to_text
 
-#: Options that make the table reader necessary even for a numeric array.
-_COLUMN_OPTIONS = {"label", "weight", "ignore", "categorical", "numeric", "missing", "columns"}
-_COLUMN_OPTIONS |= {"text", "min-df", "max-df", "max-words", "weighting", "char-ngrams"}
+#: The reading options that do not apply to data in memory.
+_FILE_OPTIONS = {"format", "encoding", "header", "zero_based", "vocabulary", "documents", "hash-bits"}
+#: The reading options that a numeric array accepts without going through the table reader.
+_ARRAY_OPTIONS = {"blocks", "decimal"}
 
 
 def file_list(data: object) -> str | None:
@@ -138,9 +139,9 @@ class Reader:
         """Converts files and numeric data; returns `None` for a table that needs the table reader."""
         if (files := file_list(data)) is not None:
             return files, None, None
-        if file_only := sorted(flags.keys() - _COLUMN_OPTIONS - {"blocks", "decimal"}):
+        if file_only := sorted(flags.keys() & _FILE_OPTIONS):
             raise ValueError(f"`{file_only[0]}` applies only to files; remove it for data in memory")
-        options = sorted(flags.keys() & _COLUMN_OPTIONS)
+        options = sorted(flags.keys() - _ARRAY_OPTIONS)
         if self.kind == "ratings":
             if column_names(data):
                 return None

@@ -21,10 +21,11 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from ._core import run_spot_leader, run_spot_worker
-from ._paths import input_path
+from ._paths import run_location
 from ._spot.callbacks import AfterStep, Progress, checked
 from ._spot.run_hooks import RunHooks, print_message
 from ._spot.stalls import StallMonitor
+from ._stdio import flush_or_discard
 
 if TYPE_CHECKING:
     import torch
@@ -203,7 +204,7 @@ def train(
     elif validate_every is not None:
         raise ValueError("validate_every needs a dataset; pass validation=")
     set_hyperparameters = as_schedule(schedule, optimizer)
-    run_directory = None if out is None else _run_location(out)
+    run_directory = None if out is None else run_location(out, "out")
     env = os.environ
     rendezvous = (
         (env["DUNLIN_SPOT"], env.get("DUNLIN_TOKEN", ""), "DUNLIN_INSECURE" in env) if "DUNLIN_SPOT" in env else None
@@ -300,13 +301,13 @@ def train(
         sys.exit(0)
     if completed < total and not hooks.has_stopped_early:
         if hooks.has_resigned:
-            _discard_unwritable_output()
+            flush_or_discard()
             sys.exit(0)
         text = f"stopped after {completed} of {total} steps" + ("; rerun the command to resume" if out else "")
         if rendezvous is None:
             raise KeyboardInterrupt(text)
         print_message(text)
-        _discard_unwritable_output()
+        flush_or_discard()
         sys.exit(3)
     if not hooks.losses:
         text = f"{out} already has {completed} completed steps, so nothing was trained; choose another `out` to restart"
@@ -381,17 +382,3 @@ def _length(name: str, dataset: Any) -> int:
     if len(dataset) < 1:
         raise ValueError(f"{name} is empty")
     return len(dataset)
-
-
-def _run_location(out: str | os.PathLike[str]) -> str:
-    """Returns the path or URL of a run directory. For a cloud path object, `os.fspath` would return a local cache."""
-    return str(out) if "://" in str(out) else input_path(out)
-
-
-def _discard_unwritable_output() -> None:
-    """Drops the output for a closed terminal or pipe. Python would otherwise replace the exit code with 120."""
-    for stream in (sys.stdout, sys.stderr):
-        try:
-            stream.flush()
-        except OSError:
-            os.dup2(os.open(os.devnull, os.O_WRONLY), stream.fileno())

@@ -9,14 +9,13 @@ from __future__ import annotations
 
 import atexit
 import os
-import sys
-from contextlib import suppress
 from threading import current_thread
 from typing import ClassVar, NoReturn
 
 from torch import nn
 from torch.optim import Optimizer
 
+from .._stdio import flush_or_discard
 from .._torch_state import dumps, loads
 from . import averaging, consistency, replica, state
 from .allreduce import AllReduce
@@ -189,9 +188,7 @@ class Session:
     def _fail_if_evicted(self) -> None:
         """At exit, report failure if the script ended before this worker could rejoin, since its model is outdated."""
         if self._strategy is not None and self._strategy.is_evicted:
-            for stream in (sys.stdout, sys.stderr):
-                with suppress(OSError, ValueError):
-                    stream.flush()
+            flush_or_discard()
             os._exit(FAILURE_EXIT_CODE)  # `atexit` ignores `SystemExit`.
 
     def _fail_to_catch_up(self, group: Group) -> NoReturn:
