@@ -212,6 +212,8 @@ def test_logistic_regression_continues_with_warm_start(name: str) -> None:
         cold.fit(X, y)
         warm.fit(X, y)
     np.testing.assert_allclose(warm.coef_, reference.coef_, atol=5e-3)
+    limited = LogisticRegression(max_iter=2, tol=1e-12, warm_start=True).fit(X, y)
+    assert limited.fit(X, y).n_iter_ == 2
     assert log_loss(y, cold.predict_proba(X)) > 2 * log_loss(y, warm.predict_proba(X))
     with pytest.raises(ValueError, match="columns"):
         warm.fit(X[:, 1:], y)

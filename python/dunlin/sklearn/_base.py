@@ -75,20 +75,25 @@ class Estimator(BaseEstimator):
         eval_every: int = 1,
         parent: Model | None = None,
         epochs: int | None = None,
+        setup_epochs: int = 0,
     ) -> Model:
-        """Trains from scratch or from `parent`, for at most `epochs` epochs, which defaults to `max_iter`."""
+        """Trains from scratch or from `parent`, for at most `epochs` epochs, which defaults to `max_iter`.
+
+        The first `setup_epochs` only prepare the first iteration, and count toward neither that limit nor `n_iter_`.
+        """
         max_iter: object = self.max_iter
         if not (max_iter is None or isinstance(max_iter, Integral)):
             raise ValueError(
                 f"The 'max_iter' parameter of {type(self).__name__} must be an int. Got {max_iter!r} instead."
             )
+        limit = self.max_iter if epochs is None else epochs
         run = fit(
             model,
             data,
             test=None,
             flags={},
             workers=self._workers(),
-            epochs=self.max_iter if epochs is None else epochs,
+            epochs=limit + setup_epochs if limit is not None and limit > 0 else limit,
             seed=self._seeds()[0] if seed is None else seed,
             settings=settings,
             callbacks=list(callbacks),
@@ -96,7 +101,7 @@ class Estimator(BaseEstimator):
             eval_every=eval_every,
             parent=None if parent is None else _core.Parent.of(parent._core),
         )
-        iterations = run.epochs if self.max_iter is None else min(run.epochs, self.max_iter)
+        iterations = run.epochs - setup_epochs
         if run.reason == "epochs_used_up":
             text = f"{type(self).__name__} has not converged after max_iter={iterations} passes over the data"
             if advice := convergence_advice(run):

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from numbers import Integral, Real
+from numbers import Real
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -23,9 +23,9 @@ if TYPE_CHECKING:
 
 #: The largest C that the solvers accept; it stands in for an unpenalized fit.
 _MAX_C = 1e9
-#: The passes that a warm start gets in addition to `max_iter`: one for the gradient at the previous solution, and two
-#: for the first line search. Without them, repeated calls with `max_iter=1` would make no progress.
-_WARM_START_PASSES = 3
+#: The passes before the first iteration of a warm start: one for the gradient at the previous solution, and two for
+#: the first line search. If they counted, repeated calls with `max_iter=1` would make no progress.
+_LINE_SEARCH_SETUP_EPOCHS = 3
 
 
 class _Linear(Estimator):
@@ -67,11 +67,10 @@ class _Linear(Estimator):
         if not (self.warm_start and self._model is not None and self._model.name == model):
             self._model = self._train(model, data, settings)
             return self._model
-        has_line_search = model != "lasso" and isinstance(self.max_iter, Integral) and self.max_iter > 0
-        epochs = int(self.max_iter or 0) + _WARM_START_PASSES if has_line_search else None
+        setup_epochs = 0 if model == "lasso" else _LINE_SEARCH_SETUP_EPOCHS
         # A parent passes on its settings, so restore the default penalty explicitly.
         defaults = {"penalty": "l2"} if model == "logistic" else {}
-        self._model = self._train(model, data, defaults | settings, parent=self._model, epochs=epochs)
+        self._model = self._train(model, data, defaults | settings, parent=self._model, setup_epochs=setup_epochs)
         return self._model
 
     def _scores(self, X: Any) -> NDArray[np.float64]:
@@ -152,7 +151,8 @@ class LogisticRegression(_Classifier):
 
     `tol` is the relative duality gap at which training ends. `solver="liblinear"` penalizes the intercept, as in
     scikit-learn. Otherwise `solver` and `dual` do not change the optimum and are ignored. With `warm_start`, `fit`
-    starts from the previous solution, unless the classes have changed or the solver is `liblinear`.
+    starts from the previous solution, unless the classes have changed or the solver is `liblinear`. It then needs three
+    passes over the data to choose its first step, which `max_iter` and `n_iter_` do not count.
     """
 
     def __init__(
