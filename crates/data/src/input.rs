@@ -9,6 +9,7 @@ use super::messages::similar_names;
 use super::multi_file::{RemainingFiles, skip_header};
 use super::parse::ParseResult;
 use crate::location::{is_remote, reject_unsupported_url};
+use crate::progress::CountingReader;
 use crate::{storage, workbook};
 use dunlin_error::{Error, Result};
 use dunlin_text::{DecodeError, DecodingReader, DetectedEncoding, Dialect, Encoding, Hints, decompress};
@@ -94,7 +95,7 @@ impl Input {
             }
             Ok(_) => {
                 let file = std::fs::File::open(path).map_err(Error::io(source))?;
-                Input::new_as(source, Box::new(file), encoding)
+                Input::new_as(source, Box::new(CountingReader(file)), encoding)
             }
         }
     }

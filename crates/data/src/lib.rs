@@ -69,6 +69,7 @@ mod parse;
 mod part;
 mod partition;
 mod precision;
+pub mod progress;
 mod ratings;
 mod reader;
 mod row_builder;

@@ -334,10 +334,11 @@ impl<'a> Reader<'a> {
                 "{name}: Parquet and Arrow input must consist of non-empty regular files"
             )));
         }
-        let replay = Replay::new(|encoding| match &files {
+        let mut replay = Replay::new(|encoding| match &files {
             Some(files) => Input::open_all(source, files.clone(), encoding),
             None => Input::open_as(source, encoding),
         });
+        replay.files = &all_files;
         self.parse(if all_files.iter().any(|file| is_stream(file)) { replay.only_once() } else { replay })
     }
 

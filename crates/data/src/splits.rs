@@ -8,9 +8,10 @@
 mod boundary;
 mod file_set;
 
-use crate::DetectedFormat;
 use crate::collective::{Assignment, Group, SharedError, malformed_message};
 use crate::input::{FileSegment, Input, Replay, choose_encoding, decodes};
+use crate::progress::Pass;
+use crate::{DetectedFormat, storage};
 pub(crate) use boundary::Boundary;
 use dunlin_error::{Error, Result};
 pub use file_set::{FileSet, Manifest, input_bytes};
@@ -261,6 +262,7 @@ impl<'a> Splits<'a> {
             if std::mem::replace(is_head_consumed, true) {
                 self.head = replay.reopen()?;
             }
+            let _pass = Pass::join(&|| storage::total_bytes(replay.files));
             let parsed = parse(0, true, &mut self.head)?;
             self.encoding = encoding_of(&self.head);
             return Ok(parsed.map(|value| vec![value]));
@@ -338,12 +340,16 @@ impl<'a> Splits<'a> {
         parse_split: &mut dyn FnMut(usize) -> Result<SplitOutcome>,
     ) -> Result<CombinedOutcome> {
         let (mut outcomes, mut has_failed) = (Vec::new(), false);
+        let bounds = &self.files()?.bounds;
+        let pass =
+            Pass::join(&|| self.assignment.local().map(|split| bounds[split + 1] - bounds[split]).sum());
         for split in self.assignment.local() {
             let outcome = (!has_failed)
                 .then(|| parse_split(split).unwrap_or_else(|error| SplitOutcome::Failed((&error).into())));
             has_failed = !matches!(outcome, Some(SplitOutcome::Parsed(_)));
             outcomes.push(outcome);
         }
+        drop(pass); // Otherwise, a faster thread could add the next pass to this one.
         let mut encoding = DetectedFormat::default();
         for (split, outcome) in self.assignment.all_gather(outcomes)?.into_iter().enumerate() {
             match outcome.ok_or_else(malformed_message)? {

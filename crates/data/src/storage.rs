@@ -9,6 +9,7 @@ mod pins;
 #[cfg(test)]
 mod tests;
 
+use crate::progress::CountingReader;
 use dunlin_error::{Error, Result};
 pub(crate) use dunlin_store::bucket::Metadata;
 use dunlin_store::bucket::{Bucket, Failure, ObjectReader};
@@ -58,6 +59,11 @@ pub(crate) fn metadata(name: &str) -> Result<Option<Metadata>> {
     Ok(Some(Metadata { bytes: metadata.len(), version: modified.as_nanos().to_string() }))
 }
 
+/// Returns the total size of the files `names`, or 0 if any of them is not a regular file.
+pub(crate) fn total_bytes(names: &[String]) -> u64 {
+    names.iter().map(|name| Some(metadata(name).ok()??.bytes)).sum::<Option<u64>>().unwrap_or(0)
+}
+
 /// Works like [`metadata`], but ignores and replaces the pinned version of an object.
 pub(crate) fn refresh(name: &str) -> Result<Option<Metadata>> {
     if !is_remote(name) {
@@ -84,11 +90,12 @@ pub(crate) fn changed(name: &str) -> Error {
 pub(crate) fn open_range(name: &str, bytes: Range<u64>) -> Result<Box<dyn Read + Send>> {
     if is_remote(name) {
         let missing = || Error::Data(format!("{name}: no such object; check the bucket and the key"));
-        return Ok(Box::new(ObjectReader::open(name, metadata(name)?.ok_or_else(missing)?, bytes)?));
+        let object = ObjectReader::open(name, metadata(name)?.ok_or_else(missing)?, bytes)?;
+        return Ok(Box::new(CountingReader(object)));
     }
     let mut file = std::fs::File::open(name).map_err(Error::io(name))?;
     file.seek(SeekFrom::Start(bytes.start)).map_err(Error::io(name))?;
-    Ok(Box::new(file.take(bytes.end - bytes.start)))
+    Ok(Box::new(CountingReader(file.take(bytes.end - bytes.start))))
 }
 
 /// Passes the `bytes` of the file `name` to `visit`, one buffer at a time.

@@ -9,9 +9,10 @@ use crate::corpus::{Corpus, class_of};
 use crate::input::{Input, Replay};
 use crate::messages::count_with_noun;
 use crate::precision::PrecisionCheck;
+use crate::progress::Pass;
 use crate::reader::Purpose;
 use crate::splits::Splits;
-use crate::{LoadedData, ReadOptions, Reader};
+use crate::{LoadedData, ReadOptions, Reader, storage};
 use dunlin_error::{Error, Result};
 use dunlin_text::{Decimals, Dialect, Separator};
 
@@ -56,6 +57,7 @@ pub(crate) fn read(corpus: &Corpus, source: &str, reader: Reader) -> Result<Load
     plan.names.classes.extend(corpus.files.iter().filter(|_| has_labels).map(|name| class_of(name)));
     plan.names.classes.dedup();
     let mut parser = RowParser::new(&plan, &layout, reader, true);
+    let pass = Pass::join(&|| storage::total_bytes(&corpus.files));
     for name in &corpus.files {
         let class = class_of(name);
         corpus.for_each_document(name, options.encoding.as_deref(), &mut |text| {
@@ -73,6 +75,7 @@ pub(crate) fn read(corpus: &Corpus, source: &str, reader: Reader) -> Result<Load
             ids.add_line(line.as_bytes(), parser.row_count())
         })?;
     }
+    drop(pass);
     let parsed = vec![parser.finish()];
     let splits =
         Splits::undivided(Input::from_head(source, Vec::new())?, Replay::from_bytes(source, [].into()));

@@ -17,11 +17,13 @@ pub(crate) struct Replay<'a> {
     one_shot: Option<OpenOnce<'a>>,
     is_complete: bool,
     encoding: Option<String>,
+    /// The files that make up the input, if they are known.
+    pub(crate) files: &'a [String],
 }
 
 impl<'a> Replay<'a> {
     pub(crate) fn new(open: impl Fn(Option<&str>) -> Result<Input> + 'a) -> Replay<'a> {
-        Replay { open: Box::new(open), one_shot: None, is_complete: true, encoding: None }
+        Replay { open: Box::new(open), one_shot: None, is_complete: true, encoding: None, files: &[] }
     }
 
     pub(crate) fn from_bytes(name: &'a str, bytes: Rc<[u8]>) -> Replay<'a> {

@@ -2,6 +2,7 @@
 
 use super::{DynAlgorithm, tables};
 use crate::algorithm::TableAccess;
+use crate::data::progress::{self, Pass};
 use crate::data::{OneHotNames, Shape};
 use crate::table::io::TablesReader;
 use crate::table::{Params, Storage};
@@ -69,6 +70,7 @@ pub(super) fn write(
                     (0..spec.rows).step_by(step).map(|first| (table, first..spec.rows.min(first + step))),
                 );
             }
+            let _pass = Pass::join(&|| tasks.len() as u64);
             let produce = |task: usize, emit: Emit<(String, String)>| {
                 let (table, mut rows) = tasks[task].clone();
                 let (spec, first) = (&specs[table], rows.start);
@@ -80,7 +82,7 @@ pub(super) fn write(
                 };
                 let mut params = Params { replicas: specs.iter().map(tables::empty).collect(), lanes: 1 };
                 params.replicas[table] = tables::partial(spec, first, values);
-                format(&params, emit)
+                format(&params, emit).inspect(|()| progress::advance(1))
             };
             map_in_order(tasks.len(), (available_threads().min(MAX_THREADS), 4), &produce, &mut append)?;
         }
