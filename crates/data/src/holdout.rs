@@ -37,7 +37,53 @@ pub struct HoldOut {
 /// Returns [`Error::Usage`] with the valid range if either part would be too small, or if the training data
 /// are pairs.
 pub fn hold_out(data: Data, config: HoldOut, options: &ReadOptions) -> Result<(Data, Data)> {
-    let (training, validation) = split(Part { data, store: None }, config, None, Group::single())?;
+    to_datasets(split(Part { data, store: None }, config, None, Group::single())?, options)
+}
+
+/// Returns the (training, validation) pairs of a stratified cross-validation, in the form that [`hold_out`] returns.
+/// Each row or document is held out in exactly one of the `folds`, unless it is the only one of its class.
+///
+/// # Errors
+/// Returns [`Error::Usage`] for ratings and pairs, or unless there are at least two folds and a row for each.
+pub fn split_into_folds(
+    data: &Data,
+    folds: usize,
+    seed: u64,
+    options: &ReadOptions,
+) -> Result<Vec<(Data, Data)>> {
+    let invalid = |problem: &str| Err(Error::Usage(format!("--folds {folds}: {problem}")));
+    if data.blocks.iter().any(|block| matches!(block.contents, Contents::Ratings(_) | Contents::Pairs(_))) {
+        return invalid("ratings and pairs cannot be cross-validated; remove the option");
+    }
+    // The class, block and index of each row.
+    let mut rows: Vec<(u32, usize, usize)> = Vec::with_capacity(data.shape.rows);
+    for (index, block) in data.blocks.iter().enumerate() {
+        rows.extend(
+            (0..block.rows()).map(|row| (block.classes().get(row).copied().unwrap_or(0), index, row)),
+        );
+    }
+    stream(seed, "folds", &[rows.len() as u64]).shuffle(&mut rows);
+    rows.sort_by_key(|(class, ..)| *class);
+    let rows: Vec<_> = rows.chunk_by(|a, b| a.0 == b.0).filter(|class| class.len() > 1).flatten().collect();
+    if !(2..=rows.len()).contains(&folds) {
+        let (count, noun) = (rows.len(), sample_noun(data.shape.kind));
+        return invalid(&format!("expected at least 2, and at most the {count} {noun} that can be held out"));
+    }
+    let split_off = |fold: usize| {
+        let mut is_held_out: Vec<Vec<bool>> =
+            data.blocks.iter().map(|block| vec![false; block.rows()]).collect();
+        rows[fold..].iter().step_by(folds).for_each(|(_, block, row)| is_held_out[*block][*row] = true);
+        let mut remaining = ValueStats::default();
+        for (block, flags) in data.blocks.iter().zip(&is_held_out) {
+            remaining.extend(training_targets(block, flags));
+        }
+        let (part, counts) = (Part { data: data.clone(), store: None }, count_held_out(&is_held_out));
+        to_datasets(partition(part, (&is_held_out, &counts), &remaining, None, Group::single())?, options)
+    };
+    (0..folds).map(split_off).collect()
+}
+
+fn to_datasets((training, validation): (Part, Part), options: &ReadOptions) -> Result<(Data, Data)> {
     let validation = Data { names: training.data.names.clone(), ..validation.data };
     Ok((training.data, pair_validation(validation, options)?))
 }
@@ -62,27 +108,42 @@ pub fn hold_out_on_disk(
 
 /// Splits `part` into (training, validation). Only the training part has names. All ranks must call this.
 pub(crate) fn split(
-    mut part: Part,
+    part: Part,
     config: HoldOut,
     scratch: Option<&Scratch>,
     group: Group,
 ) -> Result<(Part, Part)> {
-    let (stubs, shape) = (part.stubs(), part.data.shape.clone());
-    let local = group.local_blocks(stubs.len());
     let (is_held_out, SelectionState { targets, .. }) = select(&part, config, group)?;
-    let held_out_counts =
-        group.concat(is_held_out.iter().map(|flags| flags.iter().filter(|flag| **flag).count()).collect())?;
-    if held_out_counts.iter().all(|count| *count == 0) {
-        let (fraction, noun) = (config.share, sample_noun(shape.kind));
+    let counts = group.concat(count_held_out(&is_held_out))?;
+    if counts.iter().all(|count| *count == 0) {
+        let (fraction, noun) = (config.share, sample_noun(part.data.shape.kind));
         return Err(Error::Usage(format!(
             "--validation {fraction}: none of the {noun} can be held out, because each is the only one of \
              its class, user or item"
         )));
     }
+    partition(part, (&is_held_out, &counts), &targets, scratch, group)
+}
+
+fn count_held_out(is_held_out: &[Vec<bool>]) -> Vec<usize> {
+    is_held_out.iter().map(|flags| flags.iter().filter(|flag| **flag).count()).collect()
+}
+
+/// Splits `part` into (training, validation), given the flags of the local blocks, the counts of all blocks and the
+/// `targets` that remain in the training data.
+fn partition(
+    mut part: Part,
+    (is_held_out, held_out_counts): (&[Vec<bool>], &[usize]),
+    targets: &ValueStats,
+    scratch: Option<&Scratch>,
+    group: Group,
+) -> Result<(Part, Part)> {
+    let (stubs, shape) = (part.stubs(), part.data.shape.clone());
+    let local = group.local_blocks(stubs.len());
     let (names, mut stats) = (std::mem::take(&mut part.data.names), Vec::new());
     // The training part is built last, so that it can free the original blocks.
     let mut build = |is_validation: bool, names: Names| {
-        let (ranges, ids) = renumber(&stubs, &held_out_counts, is_validation);
+        let (ranges, ids) = renumber(&stubs, held_out_counts, is_validation);
         stats = vec![BlockStats::default(); ranges.len()];
         Part::build((shape.clone(), names), scratch, |store| {
             let mut on_block = |block: Block| {
@@ -91,7 +152,7 @@ pub(crate) fn split(
             };
             let mut assembler =
                 Assembler::for_ranges(group, (ranges, &stubs[0].contents), scratch, &mut on_block)?;
-            for (index, flags) in local.clone().zip(&is_held_out) {
+            for (index, flags) in local.clone().zip(is_held_out) {
                 let Some(id) = ids[index] else { continue };
                 let positions: Vec<usize> =
                     (0..flags.len()).filter(|position| flags[*position] == is_validation).collect();
@@ -159,8 +220,7 @@ fn select(part: &Part, config: HoldOut, group: Group) -> Result<(Vec<Vec<bool>>,
         }
         let block = part.block(local.start + position)?;
         let flags = state.sampler.select(&block, &mut rng);
-        let training_targets = targets(&block).iter().zip(&flags).filter(|(_, is_held_out)| !**is_held_out);
-        state.targets.extend(training_targets.map(|(target, _)| *target));
+        state.targets.extend(training_targets(&block, &flags));
         state.visited += flags.len();
         random_draws = state.visited;
         is_held_out.push(flags);
@@ -195,12 +255,13 @@ fn renumber(
     (ranges, ids)
 }
 
-/// Returns the targets or ratings of a block.
-fn targets(block: &Block) -> &[f32] {
-    match &block.contents {
+/// Returns the targets or ratings of a block that are not held out.
+fn training_targets(block: &Block, is_held_out: &[bool]) -> impl Iterator<Item = f32> {
+    let targets = match &block.contents {
         Contents::Ratings(ratings) => &ratings.ratings,
         _ => block.targets(),
-    }
+    };
+    targets.iter().zip(is_held_out).filter(|(_, is_held_out)| !**is_held_out).map(|(target, _)| *target)
 }
 
 /// Returns the plural noun for the samples of this kind of data.

@@ -102,7 +102,7 @@ pub use block_store::BlockStore;
 pub use column_partition::{ColumnCounts, extract_columns, partition_columns};
 pub use compat::*;
 pub use float_text::push_f32;
-pub use holdout::{HoldOut, hold_out, hold_out_on_disk};
+pub use holdout::{HoldOut, hold_out, hold_out_on_disk, split_into_folds};
 pub use id_columns::{IdColumns, IdRows};
 pub use one_hot_names::OneHotNames;
 pub use options::{Format, Layout, Missing, Notes, ReadOptions, ScaleSensitivity};

@@ -10,7 +10,7 @@ mod external_sort;
 mod regression;
 
 use crate::algorithm::metadata::{ModelInfo, Predicted};
-use crate::data::{Block, Contents, Kind, Names, ReadOptions, Shape};
+use crate::data::{Block, Contents, Names, ReadOptions, Shape};
 use crate::{Error, Result};
 use classification::ClassTotals;
 use regression::ErrorTotals;
@@ -122,7 +122,7 @@ pub(crate) enum Task {
 impl Task {
     /// Returns `None` for models that predict neither a class nor a target.
     pub(crate) fn of(info: &ModelInfo, read: &ReadOptions, shape: &Shape) -> Option<Task> {
-        if read.targets || (shape.kind == Kind::Ratings && !info.measures_beside) {
+        if info.is_regression(read) {
             return Some(Task::Regression { training_mean: shape.mean_target });
         }
         let (classes, has_probabilities) = (shape.classes.len(), info.predicted == Predicted::Classes);

@@ -197,3 +197,33 @@ fn split_is_stratified_by_class() {
         assert_eq!((classes.len(), classes.iter().sum::<u32>()), (30, 1), "9 of 300 are rare");
     }
 }
+
+#[test]
+fn folds_are_stratified_and_hold_out_each_sample_once() {
+    let sorted = |mut samples: Vec<String>| {
+        samples.sort();
+        samples
+    };
+    for source in SOURCES {
+        let options = options(source, 7);
+        let data = read(source, &options, None).unwrap();
+        assert!(split_into_folds(&data, 1, 1, &options).is_err());
+        assert!(split_into_folds(&data, data.shape.rows + 1, 1, &options).is_err());
+        let Ok(folds) = split_into_folds(&data, 3, 1, &options) else {
+            assert_eq!(data.shape.kind, Kind::Ratings);
+            continue;
+        };
+        let all = sorted(format_samples(&data));
+        assert_eq!(sorted(folds.iter().flat_map(|(_, held_out)| format_samples(held_out)).collect()), all);
+        let count = |data: &Data, class: usize| {
+            data.blocks.iter().flat_map(Block::classes).filter(|other| **other as usize == class).count()
+        };
+        for (training, held_out) in &folds {
+            assert_eq!(sorted([format_samples(training), format_samples(held_out)].concat()), all);
+            assert_eq!(training.shape.rows, format_samples(training).len());
+            for class in 0..data.shape.classes.len() {
+                assert!((3 * count(held_out, class)).abs_diff(count(&data, class)) < 3, "{source}");
+            }
+        }
+    }
+}

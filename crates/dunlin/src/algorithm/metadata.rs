@@ -2,7 +2,7 @@
 //! defaults come from the model's `Config` instead.
 
 use crate::algorithm::strategy_spec::StrategyKind;
-use crate::data::Kind;
+use crate::data::{Kind, ReadOptions};
 use serde_json::{Map, Value};
 
 /// The description of one field of a model's `Config`.
@@ -171,6 +171,11 @@ impl ModelInfo {
             predicted: Predicted::Values,
             example: "",
         }
+    }
+
+    /// Returns whether the model predicts a target or a rating on data that is read with `options`.
+    pub fn is_regression(&self, options: &ReadOptions) -> bool {
+        options.targets || (self.data == Kind::Ratings && !self.measures_beside)
     }
 
     /// Returns whether `metric` is computed on test data.
