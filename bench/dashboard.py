@@ -116,7 +116,8 @@ def large() -> None:
                 event = evaluation | {"seconds": event["seconds"], "epochs": index // 100, "workers": workers}
             print(json.dumps(event, separators=(",", ":")), file=file)
     with chromium() as browser:
-        seconds, cpu_seconds = [], []
+        browser.execute_cdp_cmd("Performance.enable", {"timeDomain": "threadTicks"})
+        seconds, cpu_seconds, page_seconds = [], [], []
         for _ in range(3):
             with dashboard("large") as (url, server):
                 begin = time.monotonic()
@@ -125,9 +126,12 @@ def large() -> None:
                     time.sleep(0.02)
                 seconds.append(time.monotonic() - begin)
                 cpu_seconds.append(sum(psutil.Process(server.pid).cpu_times()[:2]))
+                metrics = browser.execute_cdp_cmd("Performance.getMetrics", {})["metrics"]
+                page_seconds.append(next(metric["value"] for metric in metrics if metric["name"] == "TaskDuration"))
                 if len(seconds) == 3:
                     screenshots(browser, "large")
-        print(f"first load: {median(seconds):.2f} s, with {median(cpu_seconds):.2f} CPU seconds in the server")
+        cpu = f"{median(cpu_seconds):.2f} CPU seconds in the server and {median(page_seconds):.2f} in the page"
+        print(f"first load: {median(seconds):.2f} s, with {cpu}")
 
 
 if __name__ == "__main__":

@@ -47,6 +47,11 @@ fn a_run_is_followed_from_before_its_start_and_through_truncation() {
     assert!(!dir.path("run").exists());
     let result = dunlin(&dir, &format!("{TRAIN} --epochs 6 --out run --json")).assert_exit(0).json();
     wait_for_view(&mut server, "the end", |view| view["state"] == "finished");
+    let head = "GET /api/runs HTTP/1.1\r\nHost: localhost";
+    let response = request(&address(&mut server), head);
+    let version = response.lines().find_map(|line| line.strip_prefix("ETag: ")).unwrap();
+    let conditional = format!("{head}\r\nIf-None-Match: {version}");
+    assert_eq!(&request(&address(&mut server), &conditional)[9..12], "304");
     let metrics = get(&address(&mut server), "/metrics");
     let rmse = &result["metrics"]["train_rmse"];
     assert_contains(&metrics, &format!("dunlin_model_metric{{run=\"run\",name=\"train_rmse\"}} {rmse}\n"));
@@ -59,6 +64,7 @@ fn a_run_is_followed_from_before_its_start_and_through_truncation() {
     assert_contains(&view["warnings"].to_string(), "events.jsonl: the last line is incomplete");
     assert_eq!((&view["state"], &view["progress"]["done"]), (&"unknown".into(), &3.0.into()));
     assert_eq!(dir.text("run/events.jsonl"), truncated);
+    assert_eq!(&request(&address(&mut server), &conditional)[9..12], "200");
 }
 
 #[test]
@@ -87,9 +93,11 @@ fn only_read_requests_for_a_local_name_are_answered() {
 #[test]
 fn other_addresses_need_a_token() {
     let dir = TestDir::new();
-    dir.write("token", format!("{TOKEN}\n")).write("short", "secret");
+    dir.write("token", format!("{TOKEN}\n")).write("short", "secret").write("unsafe", format!("{TOKEN}#"));
     dunlin(&dir, "ui run --host 0.0.0.0").assert_rejected(&["needs --token-file"]);
-    dunlin(&dir, "ui run --token-file short").assert_rejected(&["at least 16"]);
+    for file in ["short", "unsafe"] {
+        dunlin(&dir, &format!("ui run --token-file {file}")).assert_rejected(&["at least 16"]);
+    }
     dunlin(&dir, &format!("{TRAIN} --dashboard")).assert_rejected(&["add --out"]);
     let mut server = dir.start_line("ui run --port 0 --token-file token");
     let address = address(&mut server);
@@ -146,6 +154,15 @@ fn timeline_follows_hosts_when_ranks_are_renumbered() {
     assert_eq!(rows, json!(expected));
     let failure = &view["failures"][0];
     assert_eq!((&failure["worker"], &failure["paused_seconds"]), (&"b (worker 1)".into(), &7.0.into()));
+
+    // Until the next evaluation, the diagnosis is that of the earlier ranks.
+    evaluations[0]["seconds"] = 9.into();
+    for (rank, times) in evaluations[0]["workers"].as_array_mut().unwrap().iter_mut().enumerate() {
+        let busy = if rank == 1 { 9 } else { 3 };
+        (times["compute_seconds"], times["blocked_seconds"]) = (busy.into(), (9 - busy).into());
+    }
+    dir.write("run/events.jsonl", format!("{first}\n{}\n{failed}\n{second}\n", evaluations[0]));
+    assert_contains(&dunlin(&dir, "show run").out, "b (worker 1) is 3.0× slower");
 }
 
 /// The simulator makes the timings independent of this machine's load. `bench/dashboard.py` plants the same
@@ -165,5 +182,7 @@ fn planted_bottlenecks_are_diagnosed() {
     let straggler = diagnose("straggler", "--cluster sim:4 --slow 2:3");
     assert_eq!(causes(&straggler), ["straggler"], "{straggler}");
     assert_contains(&dunlin(&dir, "show straggler").out, "worker 2 is 3.");
+    diagnose("uneven", "--cluster sim:4 --lanes 5");
+    assert_contains(&dunlin(&dir, "show uneven").out, "runs 2 lanes instead of 1");
     assert_eq!(causes(&diagnose("link", "--cluster sim:4 --net 1mbit,1ms")), ["communication"]);
 }

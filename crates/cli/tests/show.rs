@@ -133,6 +133,7 @@ fn html_report_has_every_curve_and_is_self_contained() {
             "{name}: {drawn} is not {value}"
         );
     }
+    assert_contains(&view["quality"].to_string(), "(always predicts the most frequent class, ");
     assert_contains(&view["model_tables"].to_string(), "balanced_accuracy");
     assert_eq!(view["timeline"]["rows"][1]["name"], "worker 1");
     assert_contains(&view["charts"].to_string(), "Staleness of weights: mean 0.000");

@@ -86,7 +86,7 @@ pub fn file_list(source: &str) -> String {
 
 /// Appends a row with a name and a value.
 pub(crate) fn append_row(text: &mut String, name: &str, value: &str) {
-    let _ = writeln!(text, "{name:<28} {}", printable(value)); // writing to a String cannot fail
+    let _ = writeln!(text, "{:<28} {}", printable(name), printable(value)); // writing to a String cannot fail
 }
 
 /// Replaces control characters, so that a file cannot inject terminal escape sequences.

@@ -3,15 +3,21 @@
 use dunlin::{Error, Result};
 use dunlin_store::{EventFile, Store};
 use std::fs::File;
-use std::io::{ErrorKind, Read, Seek, SeekFrom};
+use std::io::{self, Cursor, ErrorKind, Read, Seek, SeekFrom};
 
 /// The number of bytes that are read again to detect that the file was truncated or rewritten.
 const OVERLAP_BYTES: usize = 512;
+/// The size of a read, unless a line is longer.
+const READ_BYTES: usize = if cfg!(test) { 2 * OVERLAP_BYTES } else { 1 << 20 };
 
 /// The state that is built from the lines of a log.
 pub(crate) trait LogState: Default {
     /// Applies the next line. Returns `false`, and changes nothing, if the line is invalid.
     fn apply_line(&mut self, line: &[u8]) -> bool;
+
+    /// The start of events without nested objects, of which each replaces the previous one. Only the last of several
+    /// consecutive ones is parsed.
+    const REPLACEABLE: Option<&[u8]> = None;
 }
 
 /// The lines of a log that could not be read.
@@ -58,32 +64,61 @@ impl<S: LogState> LogReader<S> {
     /// Applies the new lines of the file `name`, and returns whether anything has changed. Starts again if the file
     /// no longer contains what was read before.
     pub(crate) fn read(&mut self, store: &Store, name: &str) -> Result<bool> {
-        let bytes = read_from(store, name, self.offset - self.overlap.len())?;
-        let Some(bytes) = bytes else { return Ok(std::mem::take(self).exists) };
-        let Some(new) = bytes.strip_prefix(&self.overlap[..]) else {
-            *self = LogReader::default();
-            return self.read(store, name).map(|_| true);
+        let cannot_read = |error| Error::io(format!("cannot read {}", store.join(name)))(error);
+        let Some(mut file) = open_at(store, name, self.offset - self.overlap.len(), &cannot_read)? else {
+            return Ok(std::mem::take(self).exists);
         };
-        let before = (self.exists, self.offset, self.damage.is_last_line_incomplete);
-        let consumed = self.apply(new);
-        let end = self.overlap.len() + consumed;
-        self.overlap = bytes[end.saturating_sub(OVERLAP_BYTES)..end].to_vec();
-        (self.exists, self.offset) = (true, self.offset + consumed);
-        Ok(before != (self.exists, self.offset, self.damage.is_last_line_incomplete))
+        let (before, mut bytes) =
+            ((self.exists, self.offset, self.damage.is_last_line_incomplete), Vec::new());
+        loop {
+            let limit = READ_BYTES.max(bytes.len());
+            let count = file.by_ref().take(limit as u64).read_to_end(&mut bytes).map_err(cannot_read)?;
+            let Some(new) = bytes.strip_prefix(&self.overlap[..]) else {
+                *self = LogReader::default();
+                return self.read(store, name).map(|_| true);
+            };
+            let mut consumed = self.apply(new);
+            if count < limit {
+                self.damage.is_last_line_incomplete = !self.accept(&new[consumed..]);
+                consumed = if self.damage.is_last_line_incomplete { consumed } else { new.len() };
+            }
+            let end = self.overlap.len() + consumed;
+            self.overlap = bytes[end.saturating_sub(OVERLAP_BYTES)..end].to_vec();
+            (self.exists, self.offset) = (true, self.offset + consumed);
+            if count < limit {
+                return Ok(before != (self.exists, self.offset, self.damage.is_last_line_incomplete));
+            }
+            bytes.drain(..end - self.overlap.len());
+        }
     }
 
-    /// Applies the lines in `bytes` and returns their length, which excludes an incomplete last line.
+    /// Applies the lines in `bytes` that end with a line break, and returns their length.
     fn apply(&mut self, bytes: &[u8]) -> usize {
-        let mut start = 0;
-        while let Some(length) = memchr::memchr(b'\n', &bytes[start..]) {
-            self.line_breaks += 1;
-            if !self.accept(&bytes[start..start + length]) {
-                self.damage.invalid_lines.push(self.line_breaks);
+        let (mut start, mut replaceable) = (0, None);
+        for end in memchr::memchr_iter(b'\n', bytes) {
+            let line = &bytes[start..end];
+            let is_replaceable =
+                matches!((S::REPLACEABLE, line), (Some(prefix), [.., b'}']) if line.starts_with(prefix));
+            (start, self.line_breaks) = (end + 1, self.line_breaks + 1);
+            if is_replaceable {
+                self.valid_lines += usize::from(replaceable.is_some());
+                replaceable = Some((line, self.line_breaks));
+            } else {
+                self.apply_numbered(replaceable.take());
+                self.apply_numbered(Some((line, self.line_breaks)));
             }
-            start += length + 1;
         }
-        self.damage.is_last_line_incomplete = !self.accept(&bytes[start..]);
-        if self.damage.is_last_line_incomplete { start } else { bytes.len() }
+        self.apply_numbered(replaceable);
+        start
+    }
+
+    /// Applies a line, if there is one, and records its number if it is invalid.
+    fn apply_numbered(&mut self, line: Option<(&[u8], usize)>) {
+        if let Some((line, number)) = line
+            && !self.accept(line)
+        {
+            self.damage.invalid_lines.push(number);
+        }
     }
 
     /// Applies a line, and returns whether it is valid or blank.
@@ -100,23 +135,23 @@ impl<S: LogState> LogReader<S> {
     }
 }
 
-/// Returns the contents of the file `name` from `offset` on, or `None` if it does not exist.
-fn read_from(store: &Store, name: &str, offset: usize) -> Result<Option<Vec<u8>>> {
-    let Some(directory) = store.local_dir().filter(|_| offset > 0) else {
-        return Ok(EventFile::read(store, name)?.map(|mut bytes| {
-            bytes.drain(..offset.min(bytes.len()));
-            bytes
-        }));
+/// Opens the file `name` at `offset`, or returns `None` if it does not exist.
+fn open_at(
+    store: &Store,
+    name: &str,
+    offset: usize,
+    cannot_read: &dyn Fn(io::Error) -> Error,
+) -> Result<Option<Box<dyn Read>>> {
+    let start = SeekFrom::Start(offset as u64);
+    let Some(directory) = store.local_dir() else {
+        let Some(mut contents) = EventFile::read(store, name)?.map(Cursor::new) else { return Ok(None) };
+        contents.seek(start).map_err(cannot_read)?;
+        return Ok(Some(Box::new(contents)));
     };
-    let (path, mut bytes) = (directory.join(name), Vec::new());
-    let read = File::open(&path).and_then(|mut file| {
-        file.seek(SeekFrom::Start(offset as u64))?;
-        file.read_to_end(&mut bytes)
-    });
-    match read {
-        Ok(_) => Ok(Some(bytes)),
-        Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
-        Err(error) => Err(Error::io(format!("cannot read {}", path.display()))(error)),
+    match File::open(directory.join(name)).and_then(|mut file| file.seek(start).map(|_| file)) {
+        Ok(file) => Ok(Some(Box::new(file))),
+        Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => Ok(None),
+        Err(error) => Err(cannot_read(error)),
     }
 }
 
@@ -135,8 +170,8 @@ mod tests {
     fn following_a_file_equals_reading_it_at_once() {
         let directory = TempDir::new("log").unwrap();
         let store = Store::open(directory.path()).unwrap();
-        let text = format!("[1]\r\n\nbroken\n[\"{}\"]\n[3]\n", "x".repeat(OVERLAP_BYTES));
-        let growing = (0..=text.len()).map(|length| &text[..length]);
+        let text = format!("[1]\r\n\nbroken\n[\"{}\"]\n[3]\n", "x".repeat(2 * READ_BYTES));
+        let growing = (0..=text.len()).filter(|length| length % 256 < 24).map(|length| &text[..length]);
         let mut follower = LogReader::<Vec<serde_json::Value>>::default();
         for contents in growing.chain(["[1]\r\n", "[7]\n[8]\n[9"]) {
             std::fs::write(directory.path().join("log"), contents).unwrap();

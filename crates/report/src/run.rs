@@ -11,7 +11,7 @@ pub use text::{outcome_summary, outcome_table};
 use crate::join_log::JoinLog;
 use crate::ledger::{self, RunLedger};
 use crate::log_reader::LogReader;
-use crate::quality::{RunQuality, Table};
+use crate::quality::RunQuality;
 use crate::run_state::{RunState, Status};
 use dunlin::{Error, Result};
 use dunlin_pipeline::audit::Bill;
@@ -30,8 +30,8 @@ pub struct RunReport {
     ledger: Result<Option<RunLedger>>,
     join_log: JoinLog,
     bill: Option<Bill>,
-    /// The tables on the quality of the saved model, once the run has ended.
-    model_tables: Result<Vec<Table>>,
+    /// The quality of the saved model, once the run has ended.
+    quality: Result<RunQuality>,
 }
 
 /// The logs found in a run directory.
@@ -71,7 +71,7 @@ impl RunReport {
             ledger: Ok(None),
             join_log: JoinLog::default(),
             bill: None,
-            model_tables: Ok(Vec::new()),
+            quality: Ok(RunQuality::default()),
         })
     }
 
@@ -82,9 +82,9 @@ impl RunReport {
     pub fn refresh(&mut self) -> Result<bool> {
         let mut has_changed = self.events.read_events(&self.store)?;
         if has_changed {
-            self.model_tables = match self.events.state.status {
-                Status::Ended(_) => RunQuality::read(self.store.location()).map(|quality| quality.tables()),
-                _ => Ok(Vec::new()),
+            self.quality = match self.events.state.status {
+                Status::Ended(_) => RunQuality::read(self.store.location()),
+                _ => Ok(RunQuality::default()),
             };
         }
         let read = self.ledger_lines.read(&self.store, dunlin_pipeline::ledger::FILE);
@@ -162,7 +162,7 @@ impl RunReport {
 
     /// Returns the report as an HTML document, with `name` in its title. It is a snapshot of the [`dashboard`].
     pub fn to_html(&self, name: &str) -> String {
-        html::render(name, Some(&view::to_json(&[self.view(name)])))
+        html::render(name, Some(&dashboard::to_json(&[&dashboard::RunView::new(name, self, None)])))
     }
 
     fn view(&self, name: &str) -> View {
@@ -174,11 +174,8 @@ impl RunReport {
         if let Some(ledger) = self.ledger() {
             view::spot::add_machines(&mut view, ledger, self.bill);
         }
-        match &self.model_tables {
-            Ok(tables) => {
-                let parts = |table: Table| (table.title, table.header, table.rows);
-                view.model_tables = tables.iter().cloned().map(parts).collect();
-            }
+        match &self.quality {
+            Ok(quality) => view::model::add_saved_model(&mut view, quality),
             Err(error) => view.warnings.push(format!("the model's evaluation is omitted: {error}")),
         }
         if self.events.valid_lines == 0 {
@@ -197,7 +194,7 @@ fn state_to_json(run_state: &RunState) -> Value {
         Status::Unfinished => ("open", None),
     };
     let (epochs, seconds) = run_state.elapsed();
-    let staleness = run_state.strategy_stats.staleness.iter().map(|(table, histogram)| {
+    let staleness = run_state.strategy_stats().staleness.iter().map(|(table, histogram)| {
         let (mean, variance) = dunlin::strategy::mean_and_variance(histogram).unwrap_or((0.0, 0.0));
         (table.clone(), json!({"mean": mean, "variance": variance, "histogram": histogram}))
     });
@@ -223,14 +220,14 @@ fn state_to_json(run_state: &RunState) -> Value {
         "seconds": seconds,
         "evaluation_seconds": run_state.evaluation_seconds,
         "metrics": run_state.metrics(),
-        "workers": run_state.workers,
+        "workers": run_state.workers(),
         "staleness": staleness,
-        "merge_errors": run_state.strategy_stats.mean_merge_errors().collect::<std::collections::BTreeMap<_, _>>(),
-        "blocked_seconds": run_state.strategy_stats.blocked_seconds,
-        "update_bytes": run_state.strategy_stats.update_bytes,
-        "left_out": run_state.strategy_stats.left_out,
-        "managed": run_state.strategy_stats.managed,
-        "bytes_sent": run_state.bytes_sent,
+        "merge_errors": run_state.strategy_stats().mean_merge_errors().collect::<std::collections::BTreeMap<_, _>>(),
+        "blocked_seconds": run_state.strategy_stats().blocked_seconds,
+        "update_bytes": run_state.strategy_stats().update_bytes,
+        "left_out": run_state.strategy_stats().left_out,
+        "managed": run_state.strategy_stats().managed,
+        "bytes_sent": run_state.bytes_sent(),
         "resumes": run_state.resumes,
         "checkpoints": checkpoints.collect::<Vec<_>>(),
         "warnings": run_state.warnings,

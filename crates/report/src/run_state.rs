@@ -1,9 +1,14 @@
 //! Reconstructs the state of a run from the event log in its directory. The run may have finished, may be
 //! active, or may have been killed while writing a line.
 
+mod snapshot;
+
+pub(crate) use snapshot::Snapshot;
+
 use crate::format::lane_migration;
 use crate::html::Curve;
 use crate::log_reader::{Damage, LogReader, LogState};
+use dunlin::placement::Placement;
 use dunlin::run::Run;
 use dunlin::run::event::{EPOCH_LIMIT_REACHED, Event, Outcome, WorkerTimes, stop_reason_text};
 use dunlin::strategy::Report;
@@ -12,6 +17,7 @@ use dunlin_os::time::unix_time;
 use dunlin_store::Store;
 use serde::Deserialize;
 use serde_json::Value;
+use snapshot::Statistics;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{File, TryLockError};
 use std::path::Path;
@@ -21,7 +27,9 @@ pub(crate) const EVENTS: &str = "events.jsonl";
 /// The time without a new record after which a run that holds no lock no longer counts as running.
 pub(crate) const MAX_SILENCE_SECONDS: f64 = 120.0;
 /// The number of [`Snapshot`]s at which about half of them are dropped.
-const MAX_SNAPSHOTS: usize = 2000;
+const MAX_SNAPSHOTS: usize = 800;
+/// The number of workers above which a start event is taken to be damaged.
+const MAX_WORKERS: usize = 1 << 20;
 
 /// The completion status of a run.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -59,23 +67,13 @@ pub(crate) struct Evaluation {
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct CheckpointInfo {
     pub(crate) epochs: usize,
+    /// The completed clocks of the following epoch.
+    pub(crate) clock: usize,
     pub(crate) directory: String,
     pub(crate) seconds: f64,
     /// The part of `seconds` during which training was paused.
     pub(crate) paused_seconds: f64,
     /// The number of resumes before it was written.
-    pub(crate) attempt: usize,
-}
-
-/// The cumulative statistics of the workers at one evaluation.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct Snapshot {
-    pub(crate) seconds: f64,
-    pub(crate) evaluation_seconds: f64,
-    pub(crate) epochs: usize,
-    pub(crate) workers: Vec<WorkerTimes>,
-    pub(crate) bytes_sent: u64,
-    /// The number of resumes so far. Worker times and bytes count from zero in each attempt.
     pub(crate) attempt: usize,
 }
 
@@ -115,9 +113,8 @@ pub struct RunState {
     /// The failures from which the run recovered.
     pub(crate) recovered_from: Vec<String>,
     pub(crate) evaluations: Vec<Evaluation>,
-    pub(crate) workers: Vec<WorkerTimes>,
-    pub(crate) strategy_stats: Report,
-    pub(crate) bytes_sent: u64,
+    /// The first lane of each worker, followed by the number of lanes.
+    pub(crate) lane_boundaries: Vec<usize>,
     pub(crate) evaluation_seconds: f64,
     pub(crate) checkpoints: Vec<CheckpointInfo>,
     pub(crate) warnings: Vec<String>,
@@ -146,7 +143,13 @@ pub struct RunState {
 }
 
 impl LogState for RunState {
+    const REPLACEABLE: Option<&[u8]> = Some(br#"{"event":"progress","#);
+
     fn apply_line(&mut self, line: &[u8]) -> bool {
+        if let Some(snapshot) = Snapshot::parse_start(line, self.resumes) {
+            self.record_evaluation(snapshot);
+            return true;
+        }
         let Some(event) = parse(line) else { return false };
         let context = || serde_json::from_slice::<Context>(line).unwrap_or_default();
         match &event {
@@ -155,6 +158,11 @@ impl LogState for RunState {
                 self.record_start(*resumed_epochs as f64 + fraction, context());
             }
             Event::Failed { .. } => self.failed_at = context().unix_time,
+            Event::Evaluated { .. } => {
+                Snapshot::parse(line, self.resumes)
+                    .into_iter()
+                    .for_each(|found| self.record_evaluation(found));
+            }
             _ => {}
         }
         self.apply(event);
@@ -237,13 +245,26 @@ impl RunState {
         });
     }
 
-    /// Appends a snapshot. Their values are cumulative, so dropping some only lowers the resolution.
-    fn record_snapshot(&mut self, snapshot: Snapshot) {
+    /// Records an evaluation. The values of snapshots are cumulative, so dropping some only lowers the resolution.
+    fn record_evaluation(&mut self, mut snapshot: Snapshot) {
+        let metrics = std::mem::take(&mut snapshot.at.metrics).into_iter();
+        let metrics: BTreeMap<_, _> =
+            metrics.map(|(name, value)| (name, value.unwrap_or(f64::NAN))).collect();
+        if self.evaluations.last().is_none_or(|last| !last.metrics.keys().eq(metrics.keys())) {
+            self.metric_names.extend(metrics.keys().cloned());
+        }
+        self.evaluations.push(Evaluation {
+            seconds: snapshot.at.seconds,
+            epochs: snapshot.at.epochs,
+            metrics,
+        });
+        (self.evaluation_seconds, self.progress) = (snapshot.at.evaluation_seconds, None);
         if self.snapshots.len() >= MAX_SNAPSHOTS {
-            let (spacing, mut kept) = (2.0 * snapshot.seconds / MAX_SNAPSHOTS as f64, (f64::NEG_INFINITY, 0));
+            let (spacing, mut kept) =
+                (2.0 * snapshot.at.seconds / MAX_SNAPSHOTS as f64, (f64::NEG_INFINITY, 0));
             self.snapshots.retain(|old| {
-                let is_kept = old.seconds - kept.0 > spacing || old.attempt != kept.1;
-                kept = if is_kept { (old.seconds, old.attempt) } else { kept };
+                let is_kept = old.at.seconds - kept.0 > spacing || old.attempt != kept.1;
+                kept = if is_kept { (old.at.seconds, old.attempt) } else { kept };
                 is_kept
             });
         }
@@ -264,6 +285,10 @@ impl RunState {
                 ..
             } => {
                 self.resume(resumed_epochs);
+                let is_plausible =
+                    (1..=run.lanes.min(MAX_WORKERS)).contains(&run.workers) && run.lanes <= u32::MAX as usize;
+                let placement = is_plausible.then(|| Placement::even(run.lanes, run.workers));
+                self.lane_boundaries = placement.map(|even| even.boundaries().to_vec()).unwrap_or_default();
                 self.log.push(format!(
                     "{} started{}",
                     format_date(unix_seconds),
@@ -273,38 +298,18 @@ impl RunState {
                     Some(StartInfo { run: *run, version, isa, unix_seconds, clocks_per_epoch, samples });
             }
             Event::Progress { seconds, epochs, .. } => self.progress = Some((seconds, epochs)),
-            Event::Evaluated {
-                seconds,
-                epochs,
-                metrics,
-                workers,
-                report,
-                bytes_sent,
-                evaluation_seconds,
-                ..
-            } => {
-                if self.evaluations.last().is_none_or(|last| !last.metrics.keys().eq(metrics.keys())) {
-                    self.metric_names.extend(metrics.keys().cloned());
-                }
-                self.evaluations.push(Evaluation { seconds, epochs, metrics });
-                self.record_snapshot(Snapshot {
-                    seconds,
-                    evaluation_seconds,
-                    epochs,
-                    workers: workers.clone(),
-                    bytes_sent,
-                    attempt: self.resumes,
-                });
-                self.evaluation_seconds = evaluation_seconds;
-                (self.workers, self.strategy_stats, self.bytes_sent) = (workers, report, bytes_sent);
-                self.progress = None;
-            }
-            Event::Checkpoint {
-                epochs, folder: directory, seconds, held_seconds: paused_seconds, ..
-            } => {
+            Event::Evaluated { .. } => {} // see `record_evaluation`
+            Event::Checkpoint { epochs, clock, folder: directory, seconds, held_seconds: paused_seconds } => {
                 self.log.push(format!("epoch {epochs}: checkpoint {directory} in {seconds:.3} s"));
                 let attempt = self.resumes;
-                self.checkpoints.push(CheckpointInfo { epochs, directory, seconds, paused_seconds, attempt });
+                self.checkpoints.push(CheckpointInfo {
+                    epochs,
+                    clock,
+                    directory,
+                    seconds,
+                    paused_seconds,
+                    attempt,
+                });
             }
             Event::Rehosted {
                 epochs,
@@ -317,6 +322,7 @@ impl RunState {
             } => {
                 let description = lane_migration(worker, slowdown, previous_lanes, lanes, &boundaries);
                 self.log.push(format!("epoch {epochs}: rebalanced lanes in {seconds:.3} s: {description}"));
+                self.lane_boundaries = boundaries;
             }
             Event::Remark { text } => self.log.push(text),
             Event::Warning { text } => {
@@ -329,7 +335,6 @@ impl RunState {
             }
             Event::Ended { reason, outcome } => {
                 self.log.push(format!("epoch {}: ended by {}", outcome.epochs, stop_reason_text(&reason)));
-                (self.strategy_stats, self.bytes_sent) = (outcome.report.clone(), outcome.bytes_sent);
                 self.evaluation_seconds = outcome.evaluation_seconds;
                 self.status = Status::Ended(outcome);
             }
@@ -347,15 +352,38 @@ impl RunState {
             self.recovered_from.push(text);
         }
         self.evaluations.retain(|evaluation| evaluation.epochs <= epochs);
-        self.snapshots.retain(|snapshot| snapshot.epochs <= epochs);
+        self.snapshots.retain(|snapshot| snapshot.at.epochs <= epochs);
         self.checkpoints.retain(|checkpoint| checkpoint.epochs <= epochs);
-        (self.workers, self.strategy_stats, self.bytes_sent) = (Vec::new(), Report::default(), 0);
         self.progress = None;
     }
 
     /// Returns the configuration of the run, if it has started.
     pub fn run(&self) -> Option<&Run> {
         self.start.as_ref().map(|start| &start.run)
+    }
+
+    /// Returns the statistics of the last evaluation since the last resume.
+    fn statistics(&self) -> &Statistics {
+        Snapshot::statistics_of(self.snapshots.last().filter(|last| last.attempt == self.resumes))
+    }
+
+    /// Returns the times of each worker since the last resume.
+    pub(crate) fn workers(&self) -> &[WorkerTimes] {
+        &self.statistics().workers
+    }
+
+    /// Returns the statistics of the strategy since the last resume.
+    pub(crate) fn strategy_stats(&self) -> &Report {
+        if let Status::Ended(outcome) = &self.status { &outcome.report } else { &self.statistics().report }
+    }
+
+    /// Returns the bytes that all ranks have sent since the last resume.
+    pub(crate) fn bytes_sent(&self) -> u64 {
+        if let Status::Ended(outcome) = &self.status {
+            outcome.bytes_sent
+        } else {
+            self.statistics().bytes_sent
+        }
     }
 
     /// Returns the latest metrics.
@@ -400,9 +428,14 @@ impl RunState {
         }
     }
 
-    /// Returns warnings about invalid or incomplete lines in the event log.
+    /// Returns warnings about invalid or incomplete lines in the event log, and about the invalid worker timings that
+    /// have been used so far.
     pub(crate) fn log_warnings(&self) -> Vec<String> {
-        self.damage.warnings(EVENTS)
+        let mut warnings = self.damage.warnings(EVENTS);
+        warnings.extend(self.snapshots.iter().find(|snapshot| snapshot.is_known_invalid()).map(|snapshot| {
+            format!("{EVENTS}: skipped invalid worker timings, starting at epoch {}", snapshot.at.epochs)
+        }));
+        warnings
     }
 }
 
@@ -429,50 +462,6 @@ fn resume_suffix(epochs: usize) -> String {
 
 /// Parses one line as an event. JSON has no NaN, so null metrics are read as NaN.
 fn parse(line: &[u8]) -> Option<Event> {
-    parse_frequent(line).or_else(|| parse_any(line))
-}
-
-/// Parses the two events that make up almost all of a log. The derived parser of [`Event`] is several times slower,
-/// because it copies every value before it looks at the tag.
-fn parse_frequent(line: &[u8]) -> Option<Event> {
-    #[derive(Deserialize)]
-    struct Progress {
-        seconds: f64,
-        epochs: f64,
-        samples_per_second: f64,
-    }
-    #[derive(Deserialize)]
-    struct Evaluated {
-        seconds: f64,
-        epochs: usize,
-        clock: usize,
-        evaluation_seconds: f64,
-        metrics: BTreeMap<String, f64>,
-        workers: Vec<WorkerTimes>,
-        report: Report,
-        bytes_sent: u64,
-    }
-    let text = str::from_utf8(line).ok()?;
-    if text.starts_with(r#"{"event":"progress","#) {
-        let Progress { seconds, epochs, samples_per_second } = serde_json::from_str(text).ok()?;
-        return Some(Event::Progress { seconds, epochs, samples_per_second });
-    }
-    text.strip_prefix(r#"{"event":"evaluated","#)?;
-    let Evaluated { seconds, epochs, clock, evaluation_seconds, metrics, workers, report, bytes_sent } =
-        serde_json::from_str(text).ok()?;
-    Some(Event::Evaluated {
-        seconds,
-        epochs,
-        clock,
-        evaluation_seconds,
-        metrics,
-        workers,
-        report,
-        bytes_sent,
-    })
-}
-
-fn parse_any(line: &[u8]) -> Option<Event> {
     let mut value: Value = serde_json::from_slice(line).ok()?;
     let null_metrics = take_nulls(value.get_mut("metrics"));
     let null_final_metrics = take_nulls(value.pointer_mut("/outcome/metrics"));
@@ -526,20 +515,28 @@ mod tests {
     }
 
     #[test]
-    fn null_metric_is_read_as_nan() {
-        let event = Event::Evaluated {
+    fn only_the_last_complete_progress_event_counts_and_damage_is_reported() {
+        let evaluation = Event::Evaluated {
             seconds: 1.0,
             epochs: 2,
             clock: 0,
             evaluation_seconds: 0.5,
-            metrics: [("train_objective".to_string(), f64::NAN), ("b".to_string(), 2.0)].into(),
-            workers: Vec::new(),
+            metrics: [("train_objective".to_string(), f64::NAN)].into(),
+            workers: vec![WorkerTimes::default()],
             report: Report::default(),
             bytes_sent: 0,
         };
-        let line = serde_json::to_vec(&event).unwrap();
-        let Some(Event::Evaluated { metrics, .. }) = parse(&line) else { panic!("{line:?}") };
-        assert!(metrics["train_objective"].is_nan() && metrics["b"] == 2.0, "{metrics:?}");
-        assert!(parse(b"{\"event\":\"ended\"").is_none());
+        let progress = |seconds| Event::Progress { seconds, epochs: 2.5, samples_per_second: 1.0 };
+        let [evaluation, first, second, third] = [evaluation, progress(2.0), progress(3.0), progress(4.0)]
+            .map(|event| serde_json::to_string(&event).unwrap());
+        let directory = dunlin_os::temp_dir::TempDir::new("events").unwrap();
+        let (evaluation, third) = (evaluation.replace("\"process\":0", "\0"), &third[..40]);
+        std::fs::write(directory.path().join(EVENTS), format!("{evaluation}\n{first}\n{second}\n{third}\n"))
+            .unwrap();
+        let state = RunState::read(directory.path()).unwrap();
+        assert_eq!((state.elapsed(), state.workers().len()), ((2.5, 3.0), 0));
+        assert!(state.metrics()["train_objective"].is_nan());
+        let warnings = ["1 invalid line, starting at line 4", "invalid worker timings, starting at epoch 2"];
+        assert_eq!(state.log_warnings(), warnings.map(|warning| format!("events.jsonl: skipped {warning}")));
     }
 }

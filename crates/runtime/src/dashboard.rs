@@ -140,10 +140,14 @@ impl Site {
         }
         match request.path {
             "/" => Response::ok("text/html; charset=utf-8", dashboard::page()),
-            "/api/runs" => Response::ok("application/json", lock(&self.runs).snapshot().to_json()),
+            "/api/runs" => {
+                let mut runs = lock(&self.runs);
+                let (views, version) = runs.views();
+                Response::versioned(request, version, "application/json", || dashboard::to_json(&views))
+            }
             "/metrics" => Response::ok(
                 "text/plain; version=0.0.4; charset=utf-8",
-                lock(&self.runs).snapshot().to_prometheus(),
+                dashboard::to_prometheus(&lock(&self.runs).views().0),
             ),
             _ => Response::error(
                 "404 Not Found",

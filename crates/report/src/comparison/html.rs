@@ -44,7 +44,7 @@ fn time_breakdown_chart(page: &mut Page, comparison: &Comparison) {
         .iter()
         .map(|row| {
             let sum = |category: fn(&dunlin::run::event::WorkerTimes) -> f64| {
-                row.run_state.workers.iter().map(category).sum()
+                row.run_state.workers().iter().map(category).sum()
             };
             let parts = vec![
                 sum(|times| times.compute_seconds),

@@ -1,35 +1,43 @@
 //! The documents that the dashboard serves: the page, its data and Prometheus metrics.
 
-pub use super::view::model::main_metric;
+pub use super::view::model::{completed_fraction, main_metric};
 
-use super::view::{self, View};
+use super::view::{State, View};
 use super::{RunReport, html, prometheus};
 
-/// Returns the live page, which polls the relative URL `api/runs` for [`Snapshot::to_json`].
+/// Returns the live page, which polls the relative URL `api/runs` for the result of [`to_json`].
 pub fn page() -> String {
     html::render("Dunlin", None)
 }
 
-/// The state of one or more runs at one moment.
-#[derive(Default)]
+/// The state of a run at one moment.
 #[non_exhaustive]
-pub struct Snapshot(Vec<View>);
+pub struct RunView {
+    view: View,
+    json: String,
+}
 
-impl Snapshot {
-    /// Adds a run. `error` is the reason why its report could not be refreshed, if there is one.
-    pub fn add(&mut self, name: &str, report: &RunReport, error: Option<String>) {
+impl RunView {
+    /// Builds the view of `report`. `error` is the reason why it could not be refreshed, if there is one.
+    pub fn new(name: &str, report: &RunReport, error: Option<String>) -> RunView {
         let mut view = report.view(name);
         view.warnings.extend(error);
-        self.0.push(view);
+        // Every map has string keys, so this cannot fail. Non-finite numbers become null.
+        RunView { json: serde_json::to_string(&view).unwrap_or_default(), view }
     }
 
-    /// Returns the data of the page. The format is private to the page.
-    pub fn to_json(&self) -> String {
-        view::to_json(&self.0)
+    /// Returns whether the run has recorded its end. Otherwise, its view also depends on the current time.
+    pub fn has_ended(&self) -> bool {
+        matches!(self.view.state, State::Finished | State::Stopped | State::Failed)
     }
+}
 
-    /// Returns the metrics in the text format of Prometheus.
-    pub fn to_prometheus(&self) -> String {
-        prometheus::render(&self.0)
-    }
+/// Returns the data of the page. The format is private to the page.
+pub fn to_json(runs: &[&RunView]) -> String {
+    format!("[{}]", runs.iter().map(|run| run.json.as_str()).collect::<Vec<_>>().join(","))
+}
+
+/// Returns the metrics in the text format of Prometheus.
+pub fn to_prometheus(runs: &[&RunView]) -> String {
+    prometheus::render(&runs.iter().map(|run| &run.view).collect::<Vec<_>>())
 }

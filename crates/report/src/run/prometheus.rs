@@ -62,7 +62,7 @@ fn single(value: Option<f64>) -> Vec<Sample> {
     value.map(|value| (Vec::new(), value)).into_iter().collect()
 }
 
-pub(super) fn render(views: &[View]) -> String {
+pub(super) fn render(views: &[&View]) -> String {
     let mut text = String::new();
     for (name, help, samples) in FAMILIES {
         let kind = if name.ends_with("_total") { "counter" } else { "gauge" };

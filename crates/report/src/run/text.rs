@@ -41,7 +41,7 @@ pub(super) fn render(run_state: &RunState, view: &View) -> String {
     }
     append_bottlenecks(&mut text, view);
     append_worker_times(&mut text, run_state);
-    for (table, histogram) in &run_state.strategy_stats.staleness {
+    for (table, histogram) in &run_state.strategy_stats().staleness {
         append_staleness(&mut text, table, histogram);
     }
     text
@@ -84,8 +84,8 @@ pub(crate) fn summary_rows(run_state: &RunState) -> Vec<(String, String)> {
         add_row("samples per second", with_si_prefix(outcome.samples_per_second).trim_end().into());
         add_row("peak memory, MB", format!("{:.1}", outcome.peak_rss_mb));
     }
-    add_row("seconds blocked, all workers", format!("{:.3}", run_state.strategy_stats.blocked_seconds));
-    for (table, error) in run_state.strategy_stats.mean_merge_errors() {
+    add_row("seconds blocked, all workers", format!("{:.3}", run_state.strategy_stats().blocked_seconds));
+    for (table, error) in run_state.strategy_stats().mean_merge_errors() {
         if table == REPLICAS {
             add_row("replica divergence", format!("{:.2} %, mean over lanes and evaluations", 100.0 * error));
             continue;
@@ -93,13 +93,13 @@ pub(crate) fn summary_rows(run_state: &RunState) -> Vec<(String, String)> {
         let text = format!("{:.4} % after a full rotation, mean over lanes and rotations", 100.0 * error);
         add_row(&format!("merge error of {table}"), text);
     }
-    if run_state.strategy_stats.left_out > 0 {
-        add_row("clocks skipped by slow lanes", run_state.strategy_stats.left_out.to_string());
+    if run_state.strategy_stats().left_out > 0 {
+        add_row("clocks skipped by slow lanes", run_state.strategy_stats().left_out.to_string());
     }
-    if let Some(description) = run_state.strategy_stats.managed.describe() {
+    if let Some(description) = run_state.strategy_stats().managed.describe() {
         add_row("updates", description);
     }
-    add_row("bytes sent", format!("{}B", with_si_prefix(run_state.bytes_sent as f64)));
+    add_row("bytes sent", format!("{}B", with_si_prefix(run_state.bytes_sent() as f64)));
     if run_state.resumes > 0 {
         let times = plural(run_state.resumes, "time");
         add_row("resumed", format!("{times}; blocked time, bytes and staleness count from the last resume"));
@@ -149,13 +149,16 @@ fn configuration(start: &StartInfo) -> Vec<(String, String)> {
 fn append_worker_times(text: &mut String, run_state: &RunState) {
     let seconds_by_category =
         |times: &WorkerTimes| [times.compute_seconds, times.blocked_seconds, times.exchange_seconds];
-    let longest =
-        run_state.workers.iter().map(|times| seconds_by_category(times).iter().sum()).fold(0.0f64, f64::max);
-    if run_state.workers.is_empty() {
+    let longest = run_state
+        .workers()
+        .iter()
+        .map(|times| seconds_by_category(times).iter().sum())
+        .fold(0.0f64, f64::max);
+    if run_state.workers().is_empty() {
         return;
     }
     let _ = writeln!(text, "\nworker   # compute     . wait + exchange   ({})", run_state.time_unit());
-    for (rank, times) in run_state.workers.iter().enumerate() {
+    for (rank, times) in run_state.workers().iter().enumerate() {
         let [compute, wait, exchange] = seconds_by_category(times);
         let bar: String = [(compute, '#'), (wait, '.'), (exchange, '+')]
             .into_iter()

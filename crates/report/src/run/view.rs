@@ -186,6 +186,7 @@ impl View {
             (State::Failed, _) => "Failed".into(),
             (State::Unknown, _) => "No end recorded".into(),
         };
+        let status = status.trim_start_matches("no end recorded: ");
         let detail =
             if status.is_empty() { format!("{position}.") } else { format!("{position}; {status}.") };
         Answer { headline, detail }
@@ -234,11 +235,6 @@ fn latest<T>(events: &[T]) -> &[T] {
 /// Returns the display name of a worker.
 fn worker_name(rank: u64, host: Option<&str>) -> String {
     host.map_or_else(|| format!("worker {rank}"), |host| format!("{host} (worker {rank})"))
-}
-
-/// Returns the views as a JSON array. Non-finite numbers become null.
-pub(super) fn to_json(views: &[View]) -> String {
-    serde_json::to_string(views).unwrap_or_default() // every map has string keys, so this cannot fail
 }
 
 #[cfg(test)]

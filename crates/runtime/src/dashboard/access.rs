@@ -3,10 +3,15 @@
 use super::http::{Request, Response};
 use dunlin::{Error, Result};
 use percent_encoding::percent_decode_str;
+use std::fs::File;
+use std::io::{self, Read};
 use std::net::IpAddr;
 use std::path::Path;
 
 const MIN_TOKEN_BYTES: usize = 16;
+const MAX_TOKEN_FILE_BYTES: usize = 1024;
+/// The characters, besides letters and digits, that are safe both in a URL's query and in a bearer token.
+const TOKEN_PUNCTUATION: &str = "-._~+/=";
 
 /// The condition that a request must meet.
 pub(super) enum Access {
@@ -28,12 +33,18 @@ impl Access {
             });
         };
         let invalid = |problem: String| Error::Usage(format!("--token-file {}: {problem}", file.display()));
-        let text = std::fs::read_to_string(file).map_err(|error| invalid(error.to_string()))?;
+        let text =
+            File::open(file).and_then(|file| io::read_to_string(file.take(MAX_TOKEN_FILE_BYTES as u64)));
+        let text = text.map_err(|error| invalid(error.to_string()))?;
         let token = text.trim_start_matches('\u{feff}').trim();
-        if token.len() < MIN_TOKEN_BYTES || !token.bytes().all(|byte| byte.is_ascii_graphic()) {
+        let is_allowed = |c: char| c.is_ascii_alphanumeric() || TOKEN_PUNCTUATION.contains(c);
+        if token.len() < MIN_TOKEN_BYTES
+            || text.len() == MAX_TOKEN_FILE_BYTES
+            || !token.chars().all(is_allowed)
+        {
             return Err(invalid(format!(
-                "expected at least {MIN_TOKEN_BYTES} ASCII characters without spaces; create a token with `openssl rand \
-                 -hex 16`"
+                "expected at least {MIN_TOKEN_BYTES} and fewer than {MAX_TOKEN_FILE_BYTES} letters, digits or characters \
+                 of {TOKEN_PUNCTUATION}; create a token with `openssl rand -hex 16`"
             )));
         }
         Ok(Access::Token(token.into()))
@@ -55,7 +66,9 @@ impl Access {
                 .ok_or(Response::error("403 Forbidden", advice));
         };
         let in_query = request.query.split('&').find_map(|pair| pair.strip_prefix("token="));
-        let in_header = request.authorization.and_then(|value| value.strip_prefix("Bearer "));
+        let in_header = request.authorization.and_then(|value| value.split_once(' '));
+        let in_header =
+            in_header.and_then(|(scheme, token)| scheme.eq_ignore_ascii_case("bearer").then_some(token));
         let presented = in_query.map(|text| percent_decode_str(text).collect()).or(in_header.map(Vec::from));
         let is_valid =
             presented.is_some_and(|presented| equals_in_constant_time(&presented, token.as_bytes()));

@@ -21,29 +21,47 @@ pub(super) struct Request<'a> {
     pub(super) query: &'a str,
     pub(super) host: Option<&'a str>,
     pub(super) authorization: Option<&'a str>,
+    if_none_match: Option<&'a str>,
 }
 
 /// The response to a request.
 pub(super) struct Response {
     status: &'static str,
     content_type: &'static str,
+    /// Further header lines.
+    headers: String,
     body: String,
 }
 
 impl Response {
     pub(super) fn ok(content_type: &'static str, body: String) -> Response {
-        Response { status: "200 OK", content_type, body }
+        Response { status: "200 OK", content_type, headers: String::new(), body }
+    }
+
+    /// Returns the `version` of a document, without its `body` if the client already has it.
+    pub(super) fn versioned(
+        request: &Request,
+        version: f64,
+        content_type: &'static str,
+        body: impl FnOnce() -> String,
+    ) -> Response {
+        let tag = format!("\"{version}\"");
+        let headers = format!("ETag: {tag}\r\n");
+        match request.if_none_match == Some(&tag) {
+            true => Response { status: "304 Not Modified", content_type, headers, body: String::new() },
+            false => Response { headers, ..Response::ok(content_type, body()) },
+        }
     }
 
     pub(super) fn error(status: &'static str, message: &str) -> Response {
-        Response { status, content_type: "text/plain; charset=utf-8", body: format!("{message}\n") }
+        let headers = if status.starts_with("401") { "WWW-Authenticate: Bearer\r\n" } else { "" }.into();
+        Response { status, content_type: "text/plain; charset=utf-8", headers, body: format!("{message}\n") }
     }
 
     fn encode(&self, has_body: bool) -> String {
-        let Response { status, content_type, body } = self;
-        let challenge = if status.starts_with("401") { "WWW-Authenticate: Bearer\r\n" } else { "" };
+        let Response { status, content_type, headers, body } = self;
         format!(
-            "HTTP/1.1 {status}\r\nContent-Type: {content_type}\r\nContent-Length: {}\r\n{challenge}{COMMON_HEADERS}\r\n{}",
+            "HTTP/1.1 {status}\r\nContent-Type: {content_type}\r\nContent-Length: {}\r\n{headers}{COMMON_HEADERS}\r\n{}",
             body.len(),
             if has_body { body } else { "" }
         )
@@ -85,7 +103,13 @@ fn relevant_parts<'a>(request: &httparse::Request<'_, 'a>) -> Request<'a> {
     };
     let target = request.path.unwrap_or_default();
     let (path, query) = target.split_once('?').unwrap_or((target, ""));
-    Request { path, query, host: header("host"), authorization: header("authorization") }
+    Request {
+        path,
+        query,
+        host: header("host"),
+        authorization: header("authorization"),
+        if_none_match: header("if-none-match"),
+    }
 }
 
 fn send(stream: &mut TcpStream, mut bytes: &[u8]) -> io::Result<()> {

@@ -1,12 +1,13 @@
 //! Progress output. A terminal gets a progress bar that updates in place, and anything else one line per evaluation.
 
 use crate::console::{clear_status, is_interactive, log_line, set_status};
+use dunlin::data::progress;
 use dunlin::run::Run;
 use dunlin::run::event::Event;
 use dunlin::strategy::{Report, mean_and_variance};
 use dunlin::train::INTERRUPTED;
 use dunlin_os::time::Clock;
-use dunlin_report::dashboard::main_metric;
+use dunlin_report::dashboard::{completed_fraction, main_metric};
 use dunlin_report::format::{duration, epoch_structure, lane_migration, metric_value, plural, short_number};
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -20,17 +21,60 @@ const REDRAW_INTERVAL: Duration = Duration::from_millis(100);
 /// The width of the progress bar, in characters.
 const BAR_WIDTH: usize = 20;
 
-/// A status line for work of unknown length, which shows the elapsed time until it is dropped.
+/// An estimate of the remaining time, from the pace since the first update.
+#[derive(Default)]
+struct Estimate {
+    /// The time and the completed fraction at the first update, which excludes initialization and earlier attempts.
+    origin: Option<(f64, f64)>,
+}
+
+impl Estimate {
+    /// Formats a bar for the `fraction` that is complete at the time `now`, with the `position` and the remaining time.
+    fn bar(&mut self, now: f64, fraction: f64, position: &str) -> String {
+        let (start, start_fraction) = *self.origin.get_or_insert((now, fraction));
+        let left = duration((1.0 - fraction) * (now - start) / (fraction - start_fraction));
+        let filled = "#".repeat((fraction * BAR_WIDTH as f64) as usize);
+        format!("[{filled:-<BAR_WIDTH$}] {position}  ETA {left}")
+    }
+}
+
+/// The progress of loading or saving, which consists of passes of known length and of other work.
+#[derive(Default)]
+struct Passes {
+    /// The number of passes that have been shown, and the ID of the last.
+    shown: (usize, Option<u64>),
+    estimate: Estimate,
+}
+
+impl Passes {
+    /// Formats the bar of the pass `id`, or returns `None` if its remaining amount is unknown.
+    fn bar(&mut self, now: f64, id: u64, (done, total): (u64, u64)) -> Option<String> {
+        let fraction = (done < total).then(|| done as f64 / total as f64)?;
+        if self.shown.1 != Some(id) {
+            *self = Passes { shown: (self.shown.0 + 1, Some(id)), estimate: Estimate::default() };
+        }
+        let pass = if self.shown.0 > 1 { format!(" of pass {}", self.shown.0) } else { String::new() };
+        Some(self.estimate.bar(now, fraction, &format!("{}%{pass}", (100.0 * fraction).floor())))
+    }
+}
+
+/// A status line for loading or saving, until it is dropped. It shows a progress bar during each pass over files of
+/// known size or over the model's rows, and the elapsed time otherwise.
 pub(crate) struct Spinner(Option<(mpsc::Sender<()>, JoinHandle<()>)>);
 
 impl Spinner {
     /// Shows `activity`, if standard error is a terminal.
     pub(crate) fn start(activity: String) -> Spinner {
         Spinner(is_interactive(&std::io::stderr()).then(|| {
-            let ((stop, stopped), clock) = (mpsc::channel(), Clock::start());
+            progress::enable();
+            let ((stop, stopped), clock, mut passes) = (mpsc::channel(), Clock::start(), Passes::default());
             let spin = move || {
                 for frame in ['|', '/', '-', '\\'].into_iter().cycle() {
-                    set_status(&format!("{frame} {}  {activity}", duration(clock.now().seconds())));
+                    let now = clock.now().seconds();
+                    let bar = progress::current()
+                        .and_then(|pass| passes.bar(now, pass.pass, (pass.done, pass.total)));
+                    let state = bar.unwrap_or_else(|| format!("{frame} {}", duration(now)));
+                    set_status(&format!("{state}  {activity}"));
                     if stopped.recv_timeout(REDRAW_INTERVAL) != Err(RecvTimeoutError::Timeout) {
                         return clear_status();
                     }
@@ -55,8 +99,7 @@ struct Bar {
     run: Run,
     clock: Clock,
     drawn_at: f64,
-    /// The real time and the completed fraction at the first update, which excludes initialization and earlier attempts.
-    origin: Option<(f64, f64)>,
+    estimate: Estimate,
     /// The name and value of the main metric.
     metric: String,
 }
@@ -68,7 +111,7 @@ impl Bar {
             run: run.clone(),
             clock: Clock::start(),
             drawn_at: f64::NEG_INFINITY,
-            origin: None,
+            estimate: Estimate::default(),
             metric: String::new(),
         }
     }
@@ -81,21 +124,13 @@ impl Bar {
             self.metric = format!("{name} {}", short_number(*value));
         }
         let (now, stop) = (self.clock.now().seconds(), &self.run.stop);
-        let fraction =
-            (epochs / stop.epochs as f64).max(stop.seconds.map_or(0.0, |limit| seconds / limit)).min(1.0);
-        let (start, start_fraction) = *self.origin.get_or_insert((now, fraction));
         if now - self.drawn_at < REDRAW_INTERVAL.as_secs_f64() {
             return;
         }
         self.drawn_at = now;
-        let left = duration((1.0 - fraction) * (now - start) / (fraction - start_fraction));
-        let filled = "#".repeat((fraction * BAR_WIDTH as f64) as usize);
-        set_status(&format!(
-            "[{filled:-<BAR_WIDTH$}] epoch {}/{}  ETA {left}  {}",
-            epochs.floor(),
-            stop.epochs,
-            self.metric
-        ));
+        let position = format!("epoch {}/{}", epochs.floor(), stop.epochs);
+        let bar = self.estimate.bar(now, completed_fraction(stop, epochs, seconds), &position);
+        set_status(&format!("{bar}  {}", self.metric));
     }
 }
 
@@ -235,4 +270,24 @@ fn format_metrics(metrics: &BTreeMap<String, f64>) -> String {
         .map(|(name, value)| format!("{name} {}", metric_value(*value)))
         .collect::<Vec<_>>()
         .join("  ")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_pass_of_known_length_gets_its_own_estimate() {
+        let mut passes = Passes::default();
+        assert_eq!(passes.bar(0.0, 6, (10, 0)), None, "a stream has no size");
+        assert_eq!(passes.bar(1.0, 7, (10, 100)).unwrap(), "[##------------------] 10%  ETA ?");
+        assert_eq!(passes.bar(5.0, 7, (50, 100)).unwrap(), "[##########----------] 50%  ETA 5 s");
+        assert_eq!(
+            passes.bar(9.0, 7, (101, 100)),
+            None,
+            "the rows that have been read are still being processed"
+        );
+        passes.bar(10.0, 8, (0, 100));
+        assert_eq!(passes.bar(20.0, 8, (25, 100)).unwrap(), "[#####---------------] 25% of pass 2  ETA 30 s");
+    }
 }

@@ -11,8 +11,9 @@
   const color = (name) => getComputedStyle(document.documentElement).getPropertyValue(`--${name}`).trim();
   const number = (value) => value == null ? "–" : String(Number.isInteger(value) ? value : Number(value.toPrecision(4)));
   const seconds = (value) => value == null ? "–" : `${number(Math.round(value * 100) / 100)} s`;
-  const compact = new Intl.NumberFormat("en", { notation: "compact", maximumSignificantDigits: 4 });
-  const tick = (value) => value == null ? "" : value !== 0 && Math.abs(value) < 1e-3 ? value.toExponential(0) : compact.format(value);
+  const compact = new Intl.NumberFormat("en", { notation: "compact", maximumSignificantDigits: 6 });
+  const tick = (value) => value == null ? ""
+    : value !== 0 && Math.abs(value) < 1e-3 ? Number(value.toPrecision(3)).toExponential() : compact.format(value);
 
   let runs = JSON.parse($("#data").textContent);
   let selected = 0;
@@ -76,14 +77,14 @@
     };
   }
 
-  // The plots in each container, and the key of the options with which they were created.
+  // The plots in each container. They are created again if `key` changes, and redrawn if `content` does.
   const plots = new Map();
-  function drawPlots(container, key, datasets, create) {
-    key = JSON.stringify([key, selected, color("back")]);
+  function drawPlots(container, key, content, datasets, create) {
+    [key, content] = [[key, selected, color("back")], content].map((value) => JSON.stringify(value));
     const old = plots.get(container);
-    if (old?.key === key) return old.plots.forEach((plot, i) => plot.update(datasets[i]));
-    old?.plots.forEach((plot) => plot.destroy());
-    plots.set(container, { key, plots: create() });
+    if (old?.key !== key) old?.plots.forEach((plot) => plot.destroy());
+    else if (old.content !== content) old.plots.forEach((plot, i) => plot.update(datasets[i]));
+    plots.set(container, { key, content, plots: old?.key === key ? old.plots : create() });
   }
 
   // Draws charts of the form {title, x_label, is_histogram, isLog, series: [{name, points: [[x, y]]}]}.
@@ -96,7 +97,7 @@
       return tables.length === 1 ? tables[0] : uPlot.join(tables);
     });
     const key = charts.map((chart) => [chart.x_label, chart.isLog, chart.is_histogram, chart.series.map(({ name }) => name)]);
-    drawPlots(id, key, datasets, () => {
+    drawPlots(id, key, datasets, datasets, () => {
       $(id).replaceChildren(...charts.map(() => element("figure")));
       return charts.map((chart, i) => {
         const parent = element("div");
@@ -117,7 +118,7 @@
     if (chart.is_histogram) scales.x.range = (_, min, max) => [min - 1, max + 1];
     if (chart.startsAtZero) scales.y.range = (_, __, max) => [0, max * 1.1 || 1];
     const integers = chart.x_label === "seconds" ? {} : { incrs: [...Array(12).keys()].flatMap((e) => [1, 2, 5].map((m) => m * 10 ** e)) };
-    return { height: CHART_HEIGHT, scales, axes: [axis({ size: 28, label: chart.x_label, ...integers }), axis({ size: 56 })],
+    return { height: CHART_HEIGHT, scales, axes: [axis({ size: 28, label: chart.x_label, ...integers }), axis({ size: 64 })],
       series: [{ label: chart.x_label, value: (_, value) => number(value) }, ...series] };
   }
 
@@ -142,38 +143,38 @@
   }
 
   const share = (row, column, activity) => (row.shares.charCodeAt(column * run().activities.length + activity) - 97) / 25;
+  const straggler = () => run().diagnosis.bottlenecks.find(({ worker }) => worker)?.worker;
 
   function paintTimeline(plot) {
     const { ctx, bbox } = plot;
     const { rows, columns, seconds: total } = run().timeline;
     const ratio = uPlot.pxRatio;
     const pitch = bbox.height / rows.length;
-    // A thin row has no room for stacked shares, so it shows only the main activity of each interval.
-    const isThin = pitch < 10 * ratio;
-    const height = isThin ? pitch : pitch - 4 * ratio;
-    const main = (row, column) => colors.reduce((best, _, i) => share(row, column, i) > share(row, column, best) ? i : best, 0);
+    const height = pitch < 10 * ratio ? pitch : pitch - 4 * ratio;
     const x = (time) => Math.max(bbox.left, Math.min(bbox.left + bbox.width, Math.round(plot.valToPos(time, "x", true))));
     const edges = Array.from({ length: columns + 1 }, (_, column) => x(column / columns * total));
     const colors = run().activities.map((_, activity) => color(`b${activity}`));
-    const [alert, muted, text] = ["alert", "muted", "text"].map(color);
-    const straggler = run().diagnosis.bottlenecks.find(({ worker }) => worker)?.worker;
+    const [alert, muted, text, panel] = ["alert", "muted", "text", "panel"].map(color);
     ctx.save();
     ctx.textBaseline = "middle";
     rows.forEach((row, index) => {
-      const filled = new Float32Array(columns);
-      colors.forEach((fillStyle, activity) => {
-        ctx.fillStyle = fillStyle;
-        for (let column = 0; column < columns; column++) {
-          let part = Math.min(share(row, column, activity) * height, height - filled[column]);
-          if (isThin) part = part > 0 && activity === main(row, column) ? height : 0;
-          filled[column] += part;
-          if (part > 0) ctx.fillRect(edges[column], bbox.top + index * pitch + height - filled[column], edges[column + 1] - edges[column], part);
-        }
-      });
+      const cell = (column) => row.shares.slice(column * colors.length, (column + 1) * colors.length);
+      // Equal intervals are painted together.
+      for (let start = 0, end = 1; start < columns; start = end++) {
+        while (end < columns && cell(end) === cell(start)) end++;
+        let filled = 0;
+        colors.forEach((fillStyle, activity) => {
+          const part = Math.min(share(row, start, activity) * height, height - filled);
+          if (!(part > 0)) return;
+          filled += part;
+          ctx.fillStyle = fillStyle;
+          ctx.fillRect(edges[start], bbox.top + index * pitch + height - filled, edges[end] - edges[start], part);
+        });
+      }
     });
     // Thin rows have room only for some labels. Those of slow and failed workers come first.
-    const isFlagged = (row) => row.name === straggler || row.failures.length > 0;
-    const priority = (row) => (row.name === straggler) + isFlagged(row);
+    const isFlagged = (row) => row.name === straggler() || row.failures.length > 0;
+    const priority = (row) => (row.name === straggler()) + isFlagged(row);
     const labeled = [];
     [...rows.entries()].sort(([, a], [, b]) => priority(b) - priority(a)).forEach(([index, row]) => {
       const y = bbox.top + index * pitch + height / 2;
@@ -185,13 +186,15 @@
         ctx.fillText(label.join(""), bbox.left - 6 * ratio, y);
         labeled.push(y);
       }
-      if (row.name === straggler) {
+      if (row.name === straggler()) {
         Object.assign(ctx, { strokeStyle: alert, lineWidth: 2 * ratio });
         ctx.strokeRect(bbox.left, y - height / 2 - ratio, bbox.width, height + 2 * ratio);
       }
-      Object.assign(ctx, { textAlign: "center", fillStyle: text, font: `bold ${16 * ratio}px system-ui, sans-serif` });
+      Object.assign(ctx, { textAlign: "center", fillStyle: text, strokeStyle: panel, lineWidth: 4 * ratio, font: `bold ${16 * ratio}px system-ui, sans-serif` });
       for (const [mark, time] of [["▼", row.notice], ...row.failures.map((time) => ["✕", time])]) {
-        if (time != null && time >= plot.scales.x.min && time <= plot.scales.x.max) ctx.fillText(mark, x(time), y);
+        if (time == null || time < plot.scales.x.min || time > plot.scales.x.max) continue;
+        ctx.strokeText(mark, x(time), y);
+        ctx.fillText(mark, x(time), y);
       }
     });
     ctx.restore();
@@ -222,7 +225,7 @@
     ]);
     const data = [[0, total], [null, null]];
     const longest = rows.reduce((length, row) => Math.max(length, row.name.length), 0);
-    drawPlots("#timeline", [isEmpty, rows.length, longest], [data], () => isEmpty ? [] : [createPlot($("#timeline"), {
+    drawPlots("#timeline", [isEmpty, rows.length, longest], [run().timeline, straggler()], [data], () => isEmpty ? [] : [createPlot($("#timeline"), {
       height: 52 + rows.length * Math.max(4, Math.min(28, Math.floor(420 / rows.length))),
       padding: [8, 12, 0, Math.min(16 + 8 * longest, $("#timeline").clientWidth * 0.4)],
       scales: { x: { time: false }, y: { range: [0, 1] } },
@@ -293,23 +296,25 @@
     drawTable("#events", [], view.events.map((text) => ["", text]));
   }
 
-  async function poll(previous) {
-    let text = previous;
+  // Fetches and draws the runs, unless they still have the given version.
+  async function poll(version) {
+    let fresh;
     try {
       if (!document.hidden || !runs) {
+        const options = { headers: version ? { "If-None-Match": version } : {}, signal: AbortSignal.timeout(REQUEST_TIMEOUT_MS) };
         // The query holds the token, if there is one.
-        const response = await fetch(`api/runs${location.search}`, { signal: AbortSignal.timeout(REQUEST_TIMEOUT_MS) });
-        if (!response.ok) throw new Error(await response.text());
-        text = await response.text();
+        const response = await fetch(`api/runs${location.search}`, options);
+        if (response.ok) [fresh, version] = [await response.json(), response.headers.get("ETag")];
+        else if (response.status !== 304) throw new Error(await response.text());
         $("#connection").hidden = true;
       }
     } catch (error) {
       setText("#connection", `The dashboard server does not answer (${error.message}). Restart it with: dunlin ui DIR`);
       $("#connection").hidden = false;
     }
-    setTimeout(poll, POLL_MS, text);
-    if (text === previous) return;
-    runs = JSON.parse(text);
+    setTimeout(poll, POLL_MS, version);
+    if (!fresh) return;
+    runs = fresh;
     selected = Math.min(selected, runs.length - 1);
     draw();
   }
@@ -324,5 +329,5 @@
   });
   matchMedia("(prefers-color-scheme: dark)").addEventListener("change", () => runs && draw());
   if (runs) draw();
-  else poll("");
+  else poll();
 })();

@@ -94,6 +94,8 @@ pub(in crate::run) struct Diagnosis {
 /// How a worker spent the diagnosed period.
 pub(super) struct Usage {
     pub(super) name: String,
+    /// The number of lanes that it runs.
+    pub(super) lanes: usize,
     pub(super) work_seconds: f64,
     /// The time spent waiting for other workers or communicating with them.
     pub(super) wait_seconds: f64,
@@ -146,21 +148,26 @@ impl Diagnosis {
             let wait: f64 = workers.iter().map(|worker| worker.wait_seconds).sum();
             wait / (wait + workers.iter().map(|worker| worker.work_seconds).sum::<f64>())
         };
-        let typical = others[others.len() / 2].work_seconds;
+        let Usage { work_seconds: typical, lanes: typical_lanes, .. } = *others[others.len() / 2];
         let (slowdown, period) =
             (slowest.work_seconds / typical, slowest.work_seconds + slowest.wait_seconds);
         if slowdown >= MIN_SLOWDOWN && slowdown.is_finite() {
             let who = if others.len() == 1 { "worker waits" } else { "workers wait" };
             let waiting = percent(wait_share(others));
+            let is_overloaded = slowdown * typical_lanes as f64 / (slowest.lanes as f64) < MIN_SLOWDOWN;
+            let (problem, advice) = match is_overloaded {
+                true => (
+                    format!("runs {} lanes instead of {typical_lanes}", slowest.lanes),
+                    "Use a multiple of the number of workers as --lanes.",
+                ),
+                false => (format!("is {slowdown:.1}× slower"), advice[0]),
+            };
             self.add(Bottleneck {
                 cause: Cause::Straggler,
                 share: scale * ((slowest.work_seconds - typical) / period).min(wait_share(others)),
                 worker: Some(slowest.name.clone()),
-                text: format!(
-                    "{} is {slowdown:.1}× slower; the other {who} {waiting} of the time",
-                    slowest.name
-                ),
-                advice: advice[0],
+                text: format!("{} {problem}; the other {who} {waiting} of the time", slowest.name),
+                advice,
             });
         }
         // The slowest worker does not wait for a straggler, so its waiting is the cost of synchronization itself.

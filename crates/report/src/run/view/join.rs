@@ -6,7 +6,7 @@ use super::{
 };
 use crate::format::plural;
 use crate::join_log::{self, JoinLog, Process};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 const ACTIVITIES: [&str; 3] = ["compute", "wait", "load data"];
 
@@ -32,7 +32,7 @@ pub(in crate::run) fn build(log: &JoinLog) -> View {
     };
     let leader = job.leader;
     view.state = if leader.has_left { State::Finished } else { State::from_last_record(job.end) };
-    let size = leader.progress.last().map_or(job.processes.len(), |last| last.members.len());
+    let size = if leader.members.is_empty() { job.processes.len() } else { leader.members.len() };
     view.summary = format!("dunlin.join, {}", plural(size, "worker"));
     view.settings = leader.joined.settings.clone();
     view.activities = ACTIVITIES.into();
@@ -59,12 +59,21 @@ fn seconds(process: &Process, start: Option<&join_log::Progress>, end: &join_log
     [(end.at - at - wait - load).max(0.0), wait, load]
 }
 
+/// Returns the metric that best describes the quality of the model: preferably one on held-out data, and a loss.
+fn main_metric<'a>(names: impl Iterator<Item = &'a String>) -> Option<String> {
+    let rank = |name: &&String| {
+        let name = name.to_lowercase();
+        let is_held_out = |word| ["val", "valid", "validation", "eval", "test"].contains(&word);
+        (!name.split(|c: char| !c.is_alphanumeric()).any(is_held_out), name != "loss", !name.contains("loss"))
+    };
+    names.min_by_key(rank).cloned()
+}
+
 impl<'a> Job<'a> {
     fn new(processes: Vec<&'a Process>) -> Option<Job<'a>> {
         let last = *processes.iter().max_by(|a, b| a.last_seen().total_cmp(&b.last_seen()))?;
-        let members = last.progress.last().map_or(&[][..], |record| &record.members);
         let leader =
-            processes.iter().find(|process| process.has_left || members.contains(&process.joined.rank));
+            processes.iter().find(|process| process.has_left || last.members.contains(&process.joined.rank));
         Some(Job {
             leader: leader.copied().unwrap_or(last),
             start: processes.iter().map(|process| process.joined.at).fold(f64::INFINITY, f64::min),
@@ -89,8 +98,8 @@ impl<'a> Job<'a> {
 
     /// Returns the failure of `process`, if the others have continued without it.
     fn failure(&self, process: &Process) -> Option<Failure> {
-        let is_member = |record: &join_log::Progress| record.members.contains(&process.joined.rank);
-        let last = self.leader.progress.last().filter(|last| !process.has_left && !is_member(last))?;
+        let is_member = self.leader.members.contains(&process.joined.rank);
+        let last = self.leader.progress.last().filter(|_| !process.has_left && !is_member)?;
         // A late joiner is not yet in the leader's last record.
         (last.at > process.last_seen()).then(|| Failure {
             seconds: process.last_seen() - self.start,
@@ -118,28 +127,25 @@ impl<'a> Job<'a> {
 
     fn add_metrics(&self, view: &mut View) {
         // The lowest rank logged the metrics until it failed, and then its successors.
-        let mut points: BTreeMap<&String, Vec<(f32, f64, f32)>> = BTreeMap::new();
+        let mut points: BTreeMap<&String, Vec<(f64, u64, f64)>> = BTreeMap::new();
         let mut covered_until = f64::NEG_INFINITY;
         for process in self.processes.iter().filter(|process| process.joined.rank <= self.leader.joined.rank)
         {
             for record in process.progress.iter().filter(|record| record.at > covered_until) {
                 for (name, value) in &record.metrics {
-                    let (seconds, value) = (record.at - self.start, value.unwrap_or(f64::NAN));
-                    points.entry(name).or_default().push((seconds as f32, record.steps as f64, value as f32));
+                    let point = (record.at - self.start, record.steps, value.unwrap_or(f64::NAN));
+                    points.entry(name).or_default().push(point);
                 }
             }
             covered_until = covered_until.max(process.last_seen());
         }
         for (name, points) in points {
-            view.metrics.extend(points.last().map(|last| (name.clone(), f64::from(last.2))));
-            view.curves
-                .push(Curve { name: name.clone(), points: thinned(&points, MAX_POINTS).copied().collect() });
+            view.metrics.extend(points.last().map(|last| (name.clone(), last.2)));
+            let points =
+                thinned(&points, MAX_POINTS).map(|point| (point.0 as f32, point.1 as f64, point.2 as f32));
+            view.curves.push(Curve { name: name.clone(), points: points.collect() });
         }
-        let names: BTreeSet<&String> = view.metrics.keys().collect();
-        let preferred = ["val", "test", "loss", ""]
-            .iter()
-            .find_map(|start| names.iter().find(|name| name.starts_with(start)));
-        view.main_metric = preferred.map(|name| name.to_string());
+        view.main_metric = main_metric(view.metrics.keys());
         view.quality = view
             .describe_quality(view.main_metric.as_ref().filter(|name| name.contains("loss")).map(|_| false));
         if view.metrics.is_empty() {
@@ -198,6 +204,7 @@ impl<'a> Job<'a> {
             (compute, loading, period) = (compute + computing, loading + load, period.min(end.at - start.at));
             workers.push(Usage {
                 name: self.name(process),
+                lanes: 1,
                 work_seconds: computing + load,
                 wait_seconds: wait,
             });
@@ -219,5 +226,19 @@ impl<'a> Job<'a> {
             "Pass num_workers= to flock.loader.",
         );
         diagnosis
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn main_metric_is_held_out_or_a_loss() {
+        let main =
+            |names: &str| main_metric(names.split(' ').map(String::from).collect::<Vec<_>>().iter()).unwrap();
+        assert_eq!(main("loss val/accuracy"), "val/accuracy");
+        assert_eq!(main("aux_loss loss value_estimate"), "loss");
+        assert_eq!(main("grad_norm lr train_loss"), "train_loss");
     }
 }

@@ -7,21 +7,23 @@ use super::{
 };
 use crate::format::{file_list, plural, short_number};
 use crate::html::TIME_CATEGORIES;
+use crate::quality::RunQuality;
 use crate::run::text::summary_rows;
 use crate::run_state::{Evaluation, Restart, RunState, Snapshot, Status};
-use dunlin::run::Run;
 use dunlin::run::best_model::monitored_metric;
 use dunlin::run::event::WorkerTimes;
+use dunlin::run::{Run, Stop};
 use dunlin::strategy::mean_and_variance;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 
 pub(in crate::run) fn build(state: &RunState) -> View {
     let worker = |(rank, times): (usize, &WorkerTimes)| Worker {
-        name: name(state, rank),
+        name: name(state, state.resumes, rank),
         seconds: seconds_since(times, None).into(),
         peak_rss_mb: Some(times.peak_rss_mb).filter(|megabytes| *megabytes > 0.0),
     };
+    let timeline = timeline(state);
     let mut view = View {
         state: match &state.status {
             Status::Ended(outcome) if outcome.reason == "interrupted" => State::Stopped,
@@ -33,14 +35,13 @@ pub(in crate::run) fn build(state: &RunState) -> View {
         metrics: state.metrics(),
         curves: state.metric_names().into_iter().map(|name| curve(state, name)).collect(),
         activities: TIME_CATEGORIES.into(),
-        workers: state.workers.iter().enumerate().map(worker).collect(),
-        timeline: timeline(state),
-        charts: charts(state),
+        workers: state.workers().iter().enumerate().map(worker).collect(),
+        charts: charts(state, timeline.columns),
+        timeline,
         failures: state.restarts.iter().map(failure).collect(),
-        bytes_sent: Some(state.bytes_sent),
+        bytes_sent: Some(state.bytes_sent()),
         details: summary_rows(state),
         events: latest(&state.log).into(),
-        warnings: state.log_warnings().iter().chain(latest(&state.warnings)).cloned().collect(),
         ..View::default()
     };
     if let Some(start) = &state.start {
@@ -48,15 +49,38 @@ pub(in crate::run) fn build(state: &RunState) -> View {
         view.summary =
             format!("{}, {}, {}, {}", run.model, plural(run.workers, "worker"), run.cluster, run.strategy);
         view.settings = settings(run);
-        add_quality(&mut view, run);
+        add_quality(&mut view, state, run);
         add_progress(&mut view, state, run, start.samples);
         view.diagnosis = diagnose(state, run, &view.progress);
     }
+    view.warnings = state.log_warnings().iter().chain(latest(&state.warnings)).cloned().collect();
     view
 }
 
-fn name(state: &RunState, rank: usize) -> String {
-    worker_name(rank as u64, state.context.hosts.get(rank).map(String::as_str))
+/// Adds the evaluation and the summary of the saved model, and the baseline of the main metric.
+pub(in crate::run) fn add_saved_model(view: &mut View, quality: &RunQuality) {
+    view.model_tables =
+        quality.tables().into_iter().map(|table| (table.title, table.header, table.rows)).collect();
+    let (evaluation, name) = match view.main_metric.as_ref().and_then(|name| name.split_once('_')) {
+        Some(("test", name)) => (&quality.evaluation.test, name),
+        Some(("validation", name)) => (&quality.evaluation.validation, name),
+        _ => return,
+    };
+    if let Some(evaluation) = evaluation
+        && let Some(score) = evaluation.metrics.iter().find(|score| score.name == name)
+    {
+        let baseline = short_number(score.baseline);
+        view.quality.detail += &format!("\nBaseline: {baseline} ({}).", evaluation.baseline);
+    }
+}
+
+/// Returns the host of `rank` in one attempt of a multi-host run. Ranks are renumbered between attempts.
+fn host(state: &RunState, attempt: usize, rank: usize) -> Option<&str> {
+    Some(state.hosts.get(attempt)?.get(rank)?.as_str())
+}
+
+fn name(state: &RunState, attempt: usize, rank: usize) -> String {
+    worker_name(rank as u64, host(state, attempt, rank))
 }
 
 /// Returns the seconds of each of [`TIME_CATEGORIES`] since `earlier`.
@@ -90,9 +114,10 @@ fn failure(restart: &Restart) -> Failure {
 /// Returns up to `limit` periods, each with its start time, the snapshot at its start unless the counters were reset
 /// in it, and the snapshot at its end.
 fn periods(state: &RunState, limit: usize) -> impl Iterator<Item = (f64, Option<&Snapshot>, &Snapshot)> {
-    thinned(&state.snapshots, limit).scan(None, |previous: &mut Option<&Snapshot>, snapshot| {
+    let valid = thinned(&state.snapshots, limit).filter(|snapshot| snapshot.try_statistics().is_some());
+    valid.scan(None, |previous: &mut Option<&Snapshot>, snapshot| {
         let start = previous.replace(snapshot);
-        let from = start.map_or(0.0, |start| start.seconds);
+        let from = start.map_or(0.0, |start| start.at.seconds);
         Some((from, start.filter(|start| start.attempt == snapshot.attempt), snapshot))
     })
 }
@@ -100,59 +125,76 @@ fn periods(state: &RunState, limit: usize) -> impl Iterator<Item = (f64, Option<
 /// Returns a key that identifies the worker with `rank` across restarts: its host and process in a multi-host run, and
 /// otherwise its rank, which a replacement process keeps.
 fn identity<'a>(state: &'a RunState, snapshot: &Snapshot, rank: usize) -> Option<(Option<&'a str>, usize)> {
-    let host = state.hosts.get(snapshot.attempt).and_then(|hosts| hosts.get(rank));
-    let process = snapshot.workers.get(rank)?.process as usize;
-    Some((host.map(String::as_str), if host.is_some() { process } else { rank }))
+    let (host, process) =
+        (host(state, snapshot.attempt, rank), snapshot.workers().get(rank)?.process as usize);
+    Some((host, if host.is_some() { process } else { rank }))
 }
 
 fn timeline(state: &RunState) -> Timeline {
-    let attempts = state.snapshots.chunk_by(|a, b| a.attempt == b.attempt).map(|attempt| &attempt[0]);
+    let attempts = state
+        .snapshots
+        .chunk_by(|a, b| a.attempt == b.attempt)
+        .filter_map(|attempt| attempt.iter().find(|snapshot| snapshot.try_statistics().is_some()));
     let (mut rows, mut names) = (BTreeMap::new(), Vec::new());
     for snapshot in attempts.clone().rev() {
         for (rank, key) in (0..).map_while(|rank| Some((rank, identity(state, snapshot, rank)?))) {
             rows.entry(key).or_insert_with(|| {
                 let departed = key.0.filter(|_| snapshot.attempt < state.resumes);
-                names.push(departed.map_or_else(|| name(state, rank), |host| format!("{host} (earlier)")));
+                names.push(
+                    departed.map_or_else(
+                        || name(state, snapshot.attempt, rank),
+                        |host| format!("{host} (earlier)"),
+                    ),
+                );
                 names.len() - 1
             });
         }
     }
-    let row = |snapshot: &Snapshot, rank| rows.get(&identity(state, snapshot, rank)?).copied();
-    let mut timeline = Timeline::new(names, TIME_CATEGORIES.len(), state.elapsed().1);
+    // The row of each rank in each attempt.
+    let rows_in =
+        |snapshot: &Snapshot| (0..).map_while(|rank| Some(rows[&identity(state, snapshot, rank)?])).collect();
+    let rows: BTreeMap<usize, Vec<usize>> =
+        attempts.map(|snapshot| (snapshot.attempt, rows_in(snapshot))).collect();
+    let last = state.snapshots.last().map_or(0.0, |last| last.at.seconds);
+    let seconds = state.restarts.iter().map(|restart| restart.seconds).fold(last, f64::max);
+    let mut timeline = Timeline::new(names, TIME_CATEGORIES.len(), seconds);
     for (from, start, end) in periods(state, timeline.columns) {
-        for (rank, times) in end.workers.iter().enumerate() {
-            let seconds = seconds_since(times, start.and_then(|start| start.workers.get(rank)));
-            row(end, rank).into_iter().for_each(|row| timeline.add(row, (from, end.seconds), &seconds));
+        let earlier = &Snapshot::statistics_of(start).workers;
+        for (rank, (times, row)) in end.workers().iter().zip(&rows[&end.attempt]).enumerate() {
+            timeline.add(*row, (from, end.at.seconds), &seconds_since(times, earlier.get(rank)));
         }
     }
     for restart in &state.restarts {
-        let snapshot = attempts.clone().find(|snapshot| snapshot.attempt == restart.attempt);
-        if let Some(row) =
-            snapshot.zip(restart.failed.as_ref()).and_then(|(snapshot, (rank, _))| row(snapshot, *rank))
+        if let Some((rank, _)) = restart.failed
+            && let Some(row) = rows.get(&restart.attempt).and_then(|rows| rows.get(rank))
         {
-            timeline.rows[row].failures.push(restart.seconds);
+            timeline.rows[*row].failures.push(restart.seconds);
         }
     }
     timeline
 }
 
-fn charts(state: &RunState) -> Vec<Chart> {
+/// Returns the charts of resources. With as many `points` as the timeline has columns, they use the same snapshots.
+fn charts(state: &RunState, points: usize) -> Vec<Chart> {
     let mut charts = Vec::new();
-    if state.bytes_sent > 0 {
+    if state.bytes_sent() > 0 {
         let rate = |(from, start, end): (f64, Option<&Snapshot>, &Snapshot)| {
-            let bytes = end.bytes_sent.saturating_sub(start.map_or(0, |start| start.bytes_sent));
-            (end.seconds, bytes as f64 / 1e6 / (end.seconds - from))
+            let bytes = Snapshot::statistics_of(Some(end)).bytes_sent;
+            let bytes = bytes.saturating_sub(Snapshot::statistics_of(start).bytes_sent);
+            (end.at.seconds, bytes as f64 / 1e6 / (end.at.seconds - from))
         };
-        charts.push(Chart::over_time("Traffic of all workers, MB/s", periods(state, MAX_POINTS).map(rate)));
+        charts.push(Chart::over_time("Traffic of all workers, MB/s", periods(state, points).map(rate)));
     }
-    if state.workers.iter().any(|times| times.peak_rss_mb > 0.0) {
-        let peak = |snapshot: &Snapshot| {
-            (snapshot.seconds, snapshot.workers.iter().map(|times| times.peak_rss_mb).fold(0.0, f64::max))
+    if state.workers().iter().any(|times| times.peak_rss_mb > 0.0) {
+        let peak = |(_, _, end): (f64, Option<&Snapshot>, &Snapshot)| {
+            (end.at.seconds, end.workers().iter().map(|times| times.peak_rss_mb).fold(0.0, f64::max))
         };
-        let points = thinned(&state.snapshots, MAX_POINTS).map(peak);
-        charts.push(Chart::over_time("Peak memory of the largest process, MB", points));
+        charts.push(Chart::over_time(
+            "Peak memory of the largest process, MB",
+            periods(state, points).map(peak),
+        ));
     }
-    for (table, histogram) in &state.strategy_stats.staleness {
+    for (table, histogram) in &state.strategy_stats().staleness {
         let Some((mean, _)) = mean_and_variance(histogram) else { continue };
         charts.push(Chart {
             title: format!("Staleness of {table}: mean {mean:.3} clocks"),
@@ -198,12 +240,18 @@ pub fn main_metric(run: &Run, metrics: &BTreeMap<String, f64>) -> Option<String>
     held_out.or(training).or_else(|| metrics.keys().next().cloned())
 }
 
-fn add_quality(view: &mut View, run: &Run) {
+fn add_quality(view: &mut View, state: &RunState, run: &Run) {
     let info = dunlin_models::find(&run.model).ok().map(|model| model.details);
     let has_held_out = run.test.is_some() || run.validation.is_some();
     view.main_metric = main_metric(run, &view.metrics);
     let note = info.zip(view.main_metric.as_ref()).and_then(|(info, name)| info.metric(name));
     view.quality = view.describe_quality(note.map(|note| note.higher_is_better()));
+    if let Status::Ended(outcome) = &state.status
+        && let Some(best) = outcome.kept.as_ref().filter(|best| best.epochs < outcome.epochs)
+    {
+        // The headline is that of the saved model, so the trend at the last epoch would contradict it.
+        view.quality.detail = format!("The saved model is {}.", best.describe());
+    }
     let Some(name) = &view.main_metric else { return };
     let counterpart = name.split_once('_').and_then(|(_, base)| view.metrics.get(&format!("train_{base}")));
     if !has_held_out {
@@ -219,7 +267,8 @@ fn add_quality(view: &mut View, run: &Run) {
 fn window(state: &RunState) -> Option<(Option<&Snapshot>, &Snapshot)> {
     let (last, earlier) = state.snapshots.split_last()?;
     let attempt = &earlier[earlier.partition_point(|snapshot| snapshot.attempt < last.attempt)..];
-    let is_old = |snapshot: &&Snapshot| state.is_running && snapshot.seconds <= last.seconds - WINDOW_SECONDS;
+    let is_old =
+        |snapshot: &&Snapshot| state.is_running && snapshot.at.seconds <= last.at.seconds - WINDOW_SECONDS;
     let start = attempt.iter().rfind(is_old);
     Some((if last.attempt == 0 { start } else { Some(start.or(attempt.first()).unwrap_or(last)) }, last))
 }
@@ -227,26 +276,37 @@ fn window(state: &RunState) -> Option<(Option<&Snapshot>, &Snapshot)> {
 /// Returns the seconds of training, of evaluation and of pauses for checkpoints between two snapshots.
 fn phases(state: &RunState, start: Option<&Snapshot>, end: &Snapshot) -> [f64; 3] {
     let zero = Snapshot::default();
-    let start = start.unwrap_or(&zero);
+    let (attempt, start, end) = (end.attempt, &start.unwrap_or(&zero).at, &end.at);
+    // A checkpoint precedes the evaluation at the same position.
     let checkpoints = state.checkpoints.iter().filter(|checkpoint| {
-        checkpoint.attempt == end.attempt && (start.epochs..=end.epochs).contains(&checkpoint.epochs)
+        let position = (checkpoint.epochs, checkpoint.clock);
+        checkpoint.attempt == attempt
+            && (start.epochs, start.clock) < position
+            && position <= (end.epochs, end.clock)
     });
     let paused = checkpoints.map(|checkpoint| checkpoint.paused_seconds).sum();
     [end.seconds - start.seconds, (end.evaluation_seconds - start.evaluation_seconds).max(0.0), paused]
+}
+
+/// Returns the completed fraction of a run after `epochs` and `seconds` of training, by the limit that is nearest.
+pub fn completed_fraction(stop: &Stop, epochs: f64, seconds: f64) -> f64 {
+    (epochs / stop.epochs as f64).max(stop.seconds.map_or(0.0, |limit| seconds / limit)).min(1.0)
 }
 
 fn add_progress(view: &mut View, state: &RunState, run: &Run, samples: usize) {
     let ((epochs, seconds), limit) = (state.elapsed(), run.stop.epochs as f64);
     // The recent seconds of training per epoch, and the factor that adds evaluation and checkpoints.
     let recent = window(state).and_then(|(start, end)| {
-        let (phases, epochs) =
-            (phases(state, start, end), end.epochs.saturating_sub(start.map_or(0, |start| start.epochs)));
+        let (phases, epochs) = (
+            phases(state, start, end),
+            end.at.epochs.saturating_sub(start.map_or(0, |start| start.at.epochs)),
+        );
         (epochs > 0 && phases[0] > 0.0)
             .then(|| (phases[0] / epochs as f64, phases.iter().sum::<f64>() / phases[0]))
     });
     let (pace, overhead) = recent.unwrap_or((seconds / epochs, 1.0));
     let left = ((limit - epochs) * pace).min(run.stop.seconds.map_or(f64::INFINITY, |limit| limit - seconds));
-    let fraction = (epochs / limit).max(run.stop.seconds.map_or(0.0, |limit| seconds / limit)).min(1.0);
+    let fraction = completed_fraction(&run.stop, epochs, seconds);
     view.progress = Progress {
         unit: "epochs",
         done: epochs,
@@ -266,25 +326,38 @@ fn diagnose(state: &RunState, run: &Run, progress: &Progress) -> Diagnosis {
     let [training, evaluation, paused] = phases(state, start, end);
     let total = training + evaluation + paused;
     let usage = |(rank, times): (usize, &WorkerTimes)| {
-        let [compute, wait, exchange] = seconds_since(times, start.and_then(|start| start.workers.get(rank)));
-        Usage { name: name(state, rank), work_seconds: compute, wait_seconds: wait + exchange }
-    };
-    let workers: Vec<Usage> = end.workers.iter().enumerate().map(usage).collect();
-    let compute = workers.iter().map(|worker| worker.work_seconds).sum::<f64>() / workers.len().max(1) as f64;
-    let mut diagnosis = Diagnosis::new(total, compute / total);
-    let communication = match run.cluster.as_str() {
-        "threads" | "processes" => {
-            "Use fewer workers, and at most one per core, or lower --clocks-per-epoch."
+        let [compute, wait, exchange] =
+            seconds_since(times, Snapshot::statistics_of(start).workers.get(rank));
+        let lanes = state.lane_boundaries.get(rank..rank + 2).filter(|_| end.attempt == state.resumes);
+        let lanes = lanes.map_or(1, |pair| pair[1].saturating_sub(pair[0]));
+        Usage {
+            name: name(state, end.attempt, rank),
+            lanes,
+            work_seconds: compute,
+            wait_seconds: wait + exchange,
         }
-        _ => "Check the network with `dunlin doctor`, or try --compression f16 or fewer workers.",
     };
-    let straggler =
-        "Replace that machine, or use more --lanes than workers so that work can move away from it.";
+    let workers: Vec<Usage> = end.workers().iter().enumerate().map(usage).collect();
+    if workers.is_empty() {
+        return Diagnosis::default();
+    }
+    let compute = workers.iter().map(|worker| worker.work_seconds).sum::<f64>() / workers.len() as f64;
+    let mut diagnosis = Diagnosis::new(total, compute / total);
+    let advice = match run.cluster.as_str() {
+        "threads" | "processes" => [
+            "Free a core for it, or use more --lanes than workers so that work can move away from it.",
+            "Use fewer workers, and at most one per core, or lower --clocks-per-epoch.",
+        ],
+        _ => [
+            "Replace that machine, or use more --lanes than workers so that work can move away from it.",
+            "Check the network with `dunlin doctor`, or try --compression f16 or fewer workers.",
+        ],
+    };
     // Under rotation, an evaluation passes the tables around, and the workers' times include the waiting for them.
-    let wait = workers.iter().map(|worker| worker.wait_seconds).sum::<f64>() / workers.len().max(1) as f64;
+    let wait = workers.iter().map(|worker| worker.wait_seconds).sum::<f64>() / workers.len() as f64;
     let waiting_in_evaluation = (compute + wait - training).max(0.0).min(evaluation);
     let (training, evaluation) = (training + waiting_in_evaluation, evaluation - waiting_in_evaluation);
-    diagnosis.check_workers(&workers, training / total, [straggler, communication]);
+    diagnosis.check_workers(&workers, training / total, advice);
     let advice = "Raise --checkpoint-epochs or --checkpoint-seconds.";
     diagnosis.check(Cause::Checkpoints, paused / total, "Checkpoints pause training for", advice);
     diagnosis.check(Cause::Evaluation, evaluation / total, "Evaluation takes", "Raise --eval-every.");

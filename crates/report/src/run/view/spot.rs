@@ -9,6 +9,7 @@ use crate::format::{duration, plural};
 use crate::ledger::{self, RunLedger, activity_name};
 use dunlin_pipeline::audit::{Activity, Audit, Bill, End, Machine, Step};
 use dunlin_pipeline::ledger::{Event, LEADER_FAILED, LEADER_RESIGNED};
+use std::collections::BTreeMap;
 
 /// Returns the view of a run that has only a ledger. [`add_machines`] completes it.
 pub(in crate::run) fn build(ledger: &RunLedger) -> View {
@@ -24,7 +25,7 @@ pub(in crate::run) fn build(ledger: &RunLedger) -> View {
             _ => State::Finished,
         },
         activities: Activity::ALL.map(activity_name).into(),
-        workers: audit.machines.iter().map(worker).collect(),
+        workers: workers(audit),
         timeline: timeline(audit),
         failures: audit.machines.iter().filter_map(|machine| failure(audit, machine)).collect(),
         details: ledger::summary_rows(ledger),
@@ -99,10 +100,24 @@ fn name(machine: &Machine) -> String {
     format!("{} (machine {})", machine.host, machine.worker)
 }
 
-fn worker(machine: &Machine) -> Worker {
-    let mut seconds = vec![0.0; Activity::ALL.len()];
-    machine.uses.iter().for_each(|span| seconds[span.on as usize] += span.to - span.from);
-    Worker { name: name(machine), seconds, peak_rss_mb: None }
+/// Returns the totals of each machine. A machine that returns under the same name, as after a resume, has one entry.
+fn workers(audit: &Audit) -> Vec<Worker> {
+    let (mut workers, mut positions) = (Vec::new(), BTreeMap::new());
+    for machine in &audit.machines {
+        let position = *positions.entry(name(machine)).or_insert_with(|| {
+            workers.push(Worker {
+                name: name(machine),
+                seconds: vec![0.0; Activity::ALL.len()],
+                peak_rss_mb: None,
+            });
+            workers.len() - 1
+        });
+        machine
+            .uses
+            .iter()
+            .for_each(|span| workers[position].seconds[span.on as usize] += span.to - span.from);
+    }
+    workers
 }
 
 /// Returns the timeline, which omits the periods in which the run was stopped.
