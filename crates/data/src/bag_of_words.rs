@@ -54,6 +54,28 @@ impl TextSchema {
         TextSchema { columns, char_ngrams, ..TextSchema::default() }
     }
 
+    /// Takes over the words and frequencies of `parent`.
+    ///
+    /// # Errors
+    /// Returns [`Error::Usage`] if the parent's features would change their meaning.
+    pub(crate) fn inherit(&mut self, parent: &TextSchema, options: &ReadOptions) -> Result<()> {
+        let uses_tfidf = !parent.document_frequencies.is_empty();
+        let requirement = if self.columns.len() < parent.columns.len() {
+            format!("the text columns {:?}", parent.columns)
+        } else if self.char_ngrams != parent.char_ngrams {
+            format!("--char-ngrams {}", parent.char_ngrams)
+        } else if options.uses_tfidf() != uses_tfidf {
+            format!("--weighting {}", if uses_tfidf { "tfidf" } else { "counts" })
+        } else {
+            (self.words, self.documents) = (parent.words.clone(), parent.documents);
+            self.document_frequencies.clone_from(&parent.document_frequencies);
+            return Ok(());
+        };
+        Err(Error::Usage(format!(
+            "--from: the parent was trained with {requirement}; use the same, or train from scratch"
+        )))
+    }
+
     /// Returns the smoothed inverse document frequency of each word, ln((1 + n) / (1 + df)) + 1, or nothing for counts.
     fn inverse_document_frequencies(&self) -> Vec<f64> {
         let weight =
@@ -63,7 +85,7 @@ impl TextSchema {
 }
 
 /// Maps the words of the local splits to the vocabulary of `schema`. If the splits are `training` data with these
-/// options, the vocabulary is chosen first. All ranks must call this.
+/// options, their words are first added to it. All ranks must call this.
 ///
 /// # Errors
 /// Returns [`Error::Data`] if the training data has no word within the frequency limits.
@@ -75,8 +97,9 @@ pub(crate) fn resolve(
 ) -> Result<Vec<WordRows>> {
     if let Some(options) = training {
         let all = splits.gather(counters.iter().map(WordCounter::statistics).collect())?;
-        let chosen =
-            splits.group.share_error(all.map(|all| choose_words(all, options, source)).transpose())?;
+        let chosen = splits
+            .group
+            .share_error(all.map(|all| choose_words(all, &schema.words, options, source)).transpose())?;
         (schema.words, schema.document_frequencies, schema.documents) = splits.group.broadcast(0, chosen)?;
     }
     if ![0, schema.words.len()].contains(&schema.document_frequencies.len()) {
@@ -97,10 +120,11 @@ pub(crate) fn resolve(
     Ok(counters.into_iter().map(to_rows).collect())
 }
 
-/// Applies the frequency limits to the statistics of all splits. Returns the words, their document frequencies if
-/// TF-IDF needs them, and the number of documents.
+/// Applies the frequency limits to the statistics of all splits. Returns the words together with the `inherited` ones,
+/// their document frequencies if TF-IDF needs them, and the number of documents.
 fn choose_words(
     splits: Vec<(Entries, Vec<Frequency>, u64)>,
+    inherited: &[String],
     options: &ReadOptions,
     source: &str,
 ) -> Result<(Vec<String>, Vec<u64>, u64)> {
@@ -121,7 +145,7 @@ fn choose_words(
     };
     let all = dictionary.entries().iter().map(|(_, word)| word).zip(&totals);
     let mut words: Vec<(&str, &Frequency)> = all.filter(is_within_limits).collect();
-    if words.is_empty() {
+    if words.is_empty() && inherited.is_empty() {
         return Err(Error::Data(match totals.iter().any(|frequency| frequency.documents > 0) {
             true => format!(
                 "{source}: no word is within --min-df {min_documents} and --max-df {max_share}; widen these limits"
@@ -135,7 +159,10 @@ fn choose_words(
         });
         words.truncate(max_words);
     }
+    let unseen = Frequency::default();
+    words.extend(inherited.iter().map(|word| (word.as_str(), &unseen)));
     words.sort_unstable_by_key(|(word, _)| *word);
+    words.dedup_by_key(|(word, _)| *word);
     let frequencies = words.iter().filter(|_| options.uses_tfidf()).map(|(_, frequency)| frequency.documents);
     Ok((words.iter().map(|(word, _)| word.to_string()).collect(), frequencies.collect(), documents))
 }

@@ -86,6 +86,8 @@ pub struct Reader<'a> {
     /// [`OneHotNames`](super::OneHotNames)), and test ratings get no names.
     pub(crate) keeps_names_compact: bool,
     pub(crate) id_columns: Option<&'a super::IdColumns>,
+    /// The vocabulary of the model that training starts from.
+    pub(crate) parent_text: Option<&'a TextSchema>,
 }
 
 impl<'a> Reader<'a> {
@@ -110,6 +112,7 @@ impl<'a> Reader<'a> {
             chunks_ratings: false,
             keeps_names_compact: false,
             id_columns: None,
+            parent_text: None,
         }
     }
 
@@ -141,6 +144,12 @@ impl<'a> Reader<'a> {
     /// Resolves an ambiguous encoding or number format as `schema` does. Explicit options take precedence.
     pub fn with_schema(self, schema: &'a Schema) -> Reader<'a> {
         Reader { schema: Some(schema), ..self }
+    }
+
+    /// Reads the training data of a model that starts from one with this `schema`. The vocabulary of raw text then
+    /// includes the parent's. With TF-IDF it equals the parent's, because new words would change all weights.
+    pub fn with_parent(self, schema: &'a Schema) -> Reader<'a> {
+        Reader { parent_text: schema.text.as_ref(), ..self }
     }
 
     /// Infers column types and classes as older releases did, which stored no schema, so that their runs can

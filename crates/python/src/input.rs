@@ -60,7 +60,8 @@ pub(crate) type LabeledInput<'py> = (Input<'py>, Option<LabelArray<'py>>, Option
 /// schema of the training data.
 #[derive(Clone, Copy)]
 pub(crate) enum Purpose<'a> {
-    Training,
+    /// Training, with the schema of the parent model if there is one.
+    Training(Option<&'a Schema>),
     Evaluation(&'a Data, &'a Schema),
     Prediction(&'a Data, &'a Schema),
 }
@@ -68,7 +69,8 @@ pub(crate) enum Purpose<'a> {
 impl<'a> Purpose<'a> {
     fn reader(self, options: &'a ReadOptions) -> Reader<'a> {
         match self {
-            Purpose::Training => Reader::new(options),
+            Purpose::Training(None) => Reader::new(options),
+            Purpose::Training(Some(parent)) => Reader::new(options).with_parent(parent),
             Purpose::Evaluation(reference, schema) => Reader::new(options).for_evaluation(reference, schema),
             Purpose::Prediction(reference, schema) => Reader::new(options).for_prediction(reference, schema),
         }
@@ -110,7 +112,7 @@ pub(crate) fn read(
         Input::Arrays(arrays) => {
             let needs_labels = options.kind == Some(Kind::Labelled) && !options.any_labels;
             let reference = match purpose {
-                Purpose::Training => None,
+                Purpose::Training(_) => None,
                 Purpose::Evaluation(..) if needs_labels && input.1.is_none() => {
                     return Err(to_py_err(Error::Data(
                         "there are no labels to compare with; pass (X, y)".into(),
@@ -130,7 +132,7 @@ pub(crate) fn read(
 fn read_table(py: Python, table: &Table, options: &ReadOptions, purpose: Purpose) -> PyResult<Dataset> {
     let (name, mut options) = (&table.name, with_flags(options.clone(), &table.flags).map_err(to_py_err)?);
     let (training_label, schema) = match purpose {
-        Purpose::Training => (None, None),
+        Purpose::Training(_) => (None, None),
         Purpose::Evaluation(reference, schema) | Purpose::Prediction(reference, schema) => {
             (reference.names.label.as_ref(), Some(schema))
         }
@@ -154,7 +156,7 @@ fn read_table(py: Python, table: &Table, options: &ReadOptions, purpose: Purpose
     let is_label_guessed =
         options.label.is_none() && training_label.is_none() && options.kind == Some(Kind::Labelled);
     match (purpose, &loaded.data.names.label) {
-        (Purpose::Training, Some(label)) if is_label_guessed && label != "label" => {
+        (Purpose::Training(_), Some(label)) if is_label_guessed && label != "label" => {
             warnings.push(format!("column {label:?} is used as the label; label={label:?} confirms this"));
         }
         (Purpose::Evaluation(..), _) if is_label_guessed && !options.any_labels => {

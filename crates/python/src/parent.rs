@@ -69,6 +69,7 @@ impl ParentModel {
         let options = self.card.read_options();
         let flags = [
             ("numeric", options.numeric_columns()),
+            ("text", options.text_columns()),
             ("label", options.label.into_iter().collect()),
             ("weight", options.weight.into_iter().collect()),
             ("ignore", options.ignore),

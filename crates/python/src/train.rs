@@ -11,7 +11,7 @@ use crate::parent::ParentModel;
 use dunlin::algorithm::StrategyKind;
 use dunlin::comm::Cluster;
 use dunlin::data::{Data, Kind, ReadOptions, Schema, hold_out};
-use dunlin::model::{Model, Parent, default_eval_every, lanes_for};
+use dunlin::model::{Model, Parent, SavedModel, default_eval_every, lanes_for};
 use dunlin::run::event::Event;
 use dunlin::run::{Run, Stop};
 use dunlin::train::{Source, StopToken};
@@ -130,13 +130,16 @@ fn prepare(
     if may_use_one_worker && !model.gains_from_workers(&run.settings, None).map_err(to_py_err)? {
         run = options.to_run(model, 1).map_err(to_py_err)?;
     }
-    let mut dataset = read(py, train, &run.read, Purpose::Training)?;
+    let saved =
+        options.parent.as_ref().map_or(Ok(None), |parent| parent.get().load(&run)).map_err(to_py_err)?;
+    let purpose = Purpose::Training(saved.as_ref().map(SavedModel::schema));
+    let mut dataset = read(py, train, &run.read, purpose)?;
     if may_use_one_worker
         && run.workers > 1
         && !model.gains_from_workers(&run.settings, Some(&dataset.data.shape)).map_err(to_py_err)?
     {
         run = options.to_run(model, 1).map_err(to_py_err)?;
-        dataset = read(py, train, &run.read, Purpose::Training)?; // The number of blocks has changed.
+        dataset = read(py, train, &run.read, purpose)?; // The number of blocks has changed.
     }
     let warn = options.warn.bind(py);
     let Dataset { data: mut train_data, schema, .. } = dataset.emit_warnings(warn)?;
@@ -155,9 +158,7 @@ fn prepare(
         (train_data, validation) = (rest, Some(held_out));
     }
     let mut parent = None;
-    if let Some(saved) =
-        options.parent.as_ref().map_or(Ok(None), |parent| parent.get().load(&run)).map_err(to_py_err)?
-    {
+    if let Some(saved) = saved {
         // The columns of an array have only positions, so a different number of them would shift their meaning.
         let (width, expected) = (train_data.shape.columns, saved.card.shape.columns);
         if matches!(train.0, Input::Arrays(_)) && train_data.names.columns.is_empty() && width != expected {

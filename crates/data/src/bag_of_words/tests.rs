@@ -93,7 +93,8 @@ fn a_directory_gives_one_document_per_file_or_line() {
 
 #[test]
 fn a_topic_model_does_not_guess_whether_prose_is_a_table() {
-    let prose = "Call now, and win a boat\nSee you at lunch, or after it\nIt rains, so stay home\nRun, or walk\n";
+    let prose =
+        "Call now, and win a boat\nSee you at lunch, or after it\nIt rains, so stay home\nRun, or walk\n";
     let files = TestDir::with_files(&[("prose.txt", prose)]);
     let read = |flags| Reader::new(&options(Kind::Documents, flags)).read(&files.path("prose.txt"));
     let error = read(&[]).unwrap_err().to_string();

@@ -34,7 +34,11 @@ impl Words {
                 ..TextSchema::new(columns.map(|(name, _)| name.clone()).collect(), reader.options)
             }
         });
-        let training = reader.is_training().then_some(reader.options);
+        let mut training = reader.is_training().then_some(reader.options);
+        if let (Some(options), Some(parent)) = (training, reader.parent_text) {
+            schema.inherit(parent, options)?;
+            training = training.filter(|_| !options.uses_tfidf());
+        }
         let rows = resolve(counters, (&splits.assignment, &splits.name()), &mut schema, training)?;
         Ok(Words { schema, rows })
     }

@@ -170,8 +170,9 @@ impl Parent {
     }
 
     /// Matches the users, columns and classes of `train` with those of the parent `saved` by name, and adds those that
-    /// only the parent has to `train` and to the `validation` data that was held out from it. Read test data
-    /// afterwards, so that it gets the same indices.
+    /// only the parent has to `train` and to the `validation` data that was held out from it. Read `train`
+    /// with [`Reader::with_parent`](crate::data::Reader::with_parent), and test data afterwards, so that it gets the
+    /// same indices.
     ///
     /// # Errors
     /// Returns [`Error::Usage`] if `run` cannot start from the parent on this data.
@@ -182,12 +183,6 @@ impl Parent {
         validation: Option<&mut Data>,
     ) -> Result<Parent> {
         let id = run.parent().ok_or_else(|| Error::Usage("the settings of the run name no parent".into()))?;
-        // The new data gets its own vocabulary and TF-IDF weights, to which the parent's parameters do not apply.
-        if !saved.schema.text_columns().is_empty() {
-            return Err(
-                id.error("a model of raw text cannot be retrained; train from scratch on all the data")
-            );
-        }
         let SavedModel { card, names, params, algorithm, .. } = saved;
         let model = algorithm.model();
         let (_, rules) = (model.prepare_warm_start)(&run.settings)?;

@@ -1,7 +1,7 @@
 //! Conversion of blocks from one set of user, column and class indices to another.
 
 use crate::algorithm::warm_start::WarmStart;
-use crate::data::{Block, Contents, DenseRows, Documents, Ratings, Rows, SparseRows, UNKNOWN};
+use crate::data::{Block, Contents, DenseRows, Documents, Ratings, RowPairs, Rows, SparseRows, UNKNOWN};
 
 /// A change of indices. An index that maps to [`UNKNOWN`] is treated as a reader treats an unseen one.
 pub(super) struct Reindex<'a> {
@@ -47,7 +47,11 @@ impl<'a> Reindex<'a> {
                 return Block { id: block.id, first_row: 0, end_row: self.users.1, contents };
             }
             (Contents::Documents(documents), _) => Contents::Documents(self.documents(documents)),
-            (other, _) => other.clone(), // No model that learns from pairs has a warm start.
+            (Contents::Pairs(pairs), _) => {
+                let rows = self.block(&Block { contents: (*pairs.rows).clone(), ..*block }).contents;
+                Contents::Pairs(RowPairs { rows: Box::new(rows), ..pairs.clone() })
+            }
+            (other, None) => other.clone(),
         };
         Block { contents, ..*block }
     }
