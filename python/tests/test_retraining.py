@@ -16,8 +16,10 @@ import sklearn.cluster
 import sklearn.decomposition
 import sklearn.linear_model
 from dunlin.sklearn import ElasticNet, LatentDirichletAllocation, LogisticRegression
+from scipy.spatial.distance import pdist
 from sklearn import datasets
 from sklearn.metrics import log_loss
+from sklearn.metrics.pairwise import cosine_similarity
 from sklearn.preprocessing import StandardScaler
 
 pytestmark = [
@@ -142,6 +144,99 @@ def test_kmeans_continues_as_scikit_learn_does_from_the_same_centers() -> None:
     np.testing.assert_array_equal(child.predict(X)[:, 0], reference.labels_)
 
 
+def digits_with_another_layout() -> tuple[pd.DataFrame, pd.DataFrame, Any]:
+    """Returns the pixels of the digits without one central pixel, all pixels in reverse order, and the labels."""
+    X, y = datasets.load_digits(return_X_y=True, as_frame=True)
+    return X.drop(columns="pixel_3_3") / 16, X[X.columns[::-1]] / 16, y
+
+
+@pytest.mark.parametrize(("solver", "theirs"), [("hals", "cd"), ("multiplicative", "mu")])
+def test_nmf_keeps_its_components_and_fits_a_new_column(solver: str, theirs: str) -> None:
+    old, new, _ = digits_with_another_layout()
+    parent = dunlin.train("nmf", old[:900], set={"components": 8, "solver": solver}, epochs=60)
+    child = dunlin.train("nmf", new, parent=parent, epochs=10, workers=2, lanes=2)
+    components = pd.DataFrame(child.table("components"), new.columns)
+    similarity = cosine_similarity(parent.table("components").T, components.loc[old.columns].T)
+    np.testing.assert_array_equal(similarity.argmax(axis=1), np.arange(8))
+    reference = sklearn.decomposition.NMF(8, solver=theirs, init="random", random_state=0).fit(new)
+    assert child.metrics["relative_error"] < 1.03 * reference.reconstruction_err_ / np.linalg.norm(new)
+
+
+def test_sparse_coding_keeps_its_atoms() -> None:
+    old, new, _ = digits_with_another_layout()
+    parent = dunlin.train("sparse-coding", old[:900], set={"atoms": 12, "lambda": 0.2}, epochs=20)
+    child = dunlin.train("sparse-coding", new, new, parent=parent, epochs=2, workers=2, lanes=2)
+    atoms = pd.DataFrame(child.table("atoms"), new.columns)
+    similarity = cosine_similarity(parent.table("atoms").T, atoms.loc[old.columns].T)
+    np.testing.assert_array_equal(similarity.argmax(axis=1), np.arange(12))
+    assert child.metrics["parent_test_objective"] == pytest.approx(parent.evaluate(old)["test_objective"], rel=1e-3)
+    assert atoms.loc["pixel_3_3"].abs().max() > 0.1
+
+
+def test_dml_starts_from_the_parents_distances() -> None:
+    old, new, y = digits_with_another_layout()
+    parent = dunlin.train("dml", (old[:600], y[:600]), epochs=15)
+    child, scratch = (
+        dunlin.train("dml", (new[:900], y[:900]), (new[900:], y[900:]), parent=start, epochs=1)
+        for start in (parent, None)
+    )
+    expected = parent.evaluate((old[900:], y[900:]))["test_pair_loss"]
+    assert child.metrics["parent_test_pair_loss"] == pytest.approx(expected, rel=1e-4)
+    assert child.metrics["train_objective"] < scratch.metrics["train_objective"]
+    distances = pdist(parent.predict(old[:100])), pdist(child.predict(new[:100]))
+    assert np.corrcoef(*distances)[0, 1] > 0.95
+
+
+@pytest.mark.parametrize("lanes", [1, 3])
+def test_ds_softmax_continues_to_the_optimum_of_scikit_learn(lanes: int) -> None:
+    old, new, y = digits_with_another_layout()
+    settings = {"c": 0.1, "bias": False, "tolerance": 1e-6}
+    parent = dunlin.train("ds-softmax", (old[y > 0], y[y > 0]), set=settings)
+    first = dunlin.train("ds-softmax", (new, y), (new[y > 0], y[y > 0]), parent=parent, epochs=2, lanes=lanes)
+    expected = parent.evaluate((old[y > 0], y[y > 0]))["test_accuracy"]
+    assert first.metrics["parent_test_accuracy"] == pytest.approx(expected)
+    scratch = dunlin.train("ds-softmax", (new, y), set=settings | {"solver": "pcg"}, epochs=2, lanes=lanes)
+    assert first.metrics["train_objective"] < 0.8 * scratch.metrics["train_objective"]
+    child = dunlin.train("ds-softmax", (new, y), parent=parent, epochs=200, workers=lanes, lanes=lanes)
+    reference = sklearn.linear_model.LogisticRegression(C=0.1, fit_intercept=False, tol=1e-8, max_iter=1000).fit(new, y)
+    np.testing.assert_allclose(child.predict(new), reference.predict_proba(new), atol=2e-3)
+
+
+def documents(seed: int, vocabularies: list[str]) -> dict[str, list[str]]:
+    """Returns texts that each draw their words, which are single letters, from one of the vocabularies."""
+    random, labels = np.random.default_rng(seed), np.arange(120) % len(vocabularies)
+    texts = [" ".join(random.choice(list(vocabularies[label]), 30)) for label in labels]
+    return {"text": texts, "y": [f"class {label}" for label in labels]}
+
+
+@pytest.mark.parametrize("lanes", [1, 2])
+def test_lda_keeps_its_topics_and_learns_new_words(lanes: int) -> None:
+    old, new = documents(1, ["bcde", "jklm", "stuv"]), documents(2, ["abcd", "klmn", "tuvw"])
+    parent = dunlin.train("lda", old, text="text", set={"topics": 3}, epochs=50)
+    child = dunlin.train("lda", new, old, parent=parent, epochs=3, workers=lanes, lanes=lanes)
+    topics = parent.predict({"text": ["b c d", "k l m", "t u v"]}).argmax(axis=1)
+    assert sorted(topics) == [0, 1, 2]
+    np.testing.assert_array_equal(child.predict({"text": ["a a", "n n", "w w"]}).argmax(axis=1), topics)
+    assert child.table("word_topic").shape == (15, 3)
+    assert child.table("word_topic").sum() == 120 * 30
+    expected = parent.evaluate(old)["heldout_loglik_per_token"]
+    assert child.metrics["parent_heldout_loglik_per_token"] == pytest.approx(expected, rel=0.01)
+
+
+@pytest.mark.filterwarnings("ignore::dunlin.DataWarning")
+@pytest.mark.parametrize(("weighting", "words"), [("counts", 11), ("tfidf", 8)])
+def test_a_text_classifier_starts_from_the_parents_predictions(weighting: str, words: int) -> None:
+    old, new = documents(1, ["bcdef", "efghi"]), documents(2, ["acdefx", "efghy"])
+    parent = dunlin.train("logistic", old, label="y", text="text", weighting=weighting)
+    child = dunlin.train("logistic", new, new, parent=parent, epochs=1)
+    assert len(child.table("weights")) == words + 1
+    for data in (old, new):
+        np.testing.assert_allclose(child.predict(data), parent.predict(data), atol=1e-5)
+    assert child.metrics["parent_test_log_loss"] == pytest.approx(parent.evaluate(new)["test_log_loss"], rel=1e-4)
+    with pytest.raises(ValueError, match=f"the parent was trained with weighting=.{weighting}"):
+        dunlin.train("logistic", new, parent=parent, weighting={"counts": "tfidf", "tfidf": "counts"}[weighting])
+
+
 def test_implicit_feedback_continues_on_the_full_history() -> None:
     random = np.random.default_rng(1)
     users = random.integers(0, 200, 6000)
@@ -184,8 +279,8 @@ def test_an_incompatible_parent_is_rejected(tmp_path: Path) -> None:
     X, y = datasets.load_iris(return_X_y=True)
     with pytest.raises(ValueError, match="X has 3 columns, but the parent has 4"):
         dunlin.train("softmax", (X[:, 1:], y), parent=dunlin.train("softmax", (X, y)))
-    with pytest.raises(ValueError, match="nmf cannot start from a trained model"):
-        dunlin.train("nmf", X, parent=dunlin.train("nmf", X, set={"components": 2}, epochs=1))
+    with pytest.raises(ValueError, match="only solver=nca"):
+        dunlin.train("dml", (X, y), parent=dunlin.train("dml", (X, y), set={"solver": "closed"}))
 
 
 def test_promoting_and_rolling_back(tmp_path: Path) -> None:

@@ -42,6 +42,7 @@ mod settings;
 mod tests;
 
 use dunlin::algorithm::metadata::ModelInfo;
+use dunlin::algorithm::warm_start::{RowInitializer, WarmStart};
 use dunlin::algorithm::{Build, LaneBlocks, Measured, Plan, StrategyKind, TrainingContext};
 use dunlin::data::{Contents, Kind, Names};
 use dunlin::rng::stream;
@@ -49,12 +50,13 @@ use dunlin::table::Type;
 use dunlin::{Algorithm, Axis, Block, Error, Init, Merge, Params, Result, Shape, Sums, TableSpec, Unit};
 use dunlin_math::isa::Isa;
 use kernel::PairPass;
-use nca::Nca;
+use nca::{Matrix, Nca};
 use pairs::Rows;
 pub use pairs::{PairSource, Pairs};
 use settings::Options;
 pub use settings::{Config, Solver};
 use std::ops::ControlFlow;
+use std::sync::Arc;
 
 /// The entry in [`crate::MODELS`].
 pub(crate) const MODEL: dunlin::model::Model = dunlin::model::model_with::<Dml, Options>();
@@ -83,6 +85,8 @@ pub struct Dml {
     shape: Shape,
     is_closed_form: bool,
     nca: Option<Nca>,
+    /// The parent's Lᵀ with its feature scales folded in, from which `nca` starts.
+    parent_transform: Option<Matrix>,
 }
 
 fn is_synchronous(strategy: StrategyKind) -> bool {
@@ -428,9 +432,17 @@ impl Algorithm for Dml {
             shape: shape.clone(),
             is_closed_form: is_sync && config.is_closed_form(shape),
             nca: None,
+            parent_transform: None,
         };
         let plan = model.plan();
         Ok((model, plan))
+    }
+
+    fn warm_start(&mut self, start: &Arc<WarmStart>, _: &mut Plan) -> Result<Vec<RowInitializer>> {
+        let nca = self.nca.ok_or_else(|| Error::Usage("--from needs solver=nca".into()))?;
+        let parent = Dml { shape: start.shape().clone(), ..self.clone() };
+        self.parent_transform = Some(nca.parent_transform(start, &parent.scales(start.params()))?);
+        Ok(Vec::new())
     }
 
     fn survey(&self, lanes: usize, seed: u64, blocks: &mut LaneBlocks) -> Result<usize> {

@@ -53,8 +53,11 @@ use crate::linear::losses::CrossEntropy;
 use crate::linear::plbfgs::{self, Plbfgs};
 use crate::linear::selection::is_normalized_text;
 use crate::linear::settings::{BaseConfig, ExtendedConfig, ExtraSolver};
-use crate::linear::{Bias, check, check_rows, is_within_tolerance, mean_metric, quasi_newton, test_metrics};
+use crate::linear::{
+    Bias, check, check_rows, inherited_weight, is_within_tolerance, mean_metric, quasi_newton, test_metrics,
+};
 use dunlin::algorithm::metadata::ModelInfo;
+use dunlin::algorithm::warm_start::{RowInitializer, WarmStart};
 use dunlin::algorithm::{Build, Measured, Plan, TableAccess, TrainingContext};
 use dunlin::data::{Names, ReadOptions};
 use dunlin::{Algorithm, Axis, Block, Error, Params, Result, Shape, Sums, TableSpec, Unit};
@@ -63,6 +66,7 @@ use evaluate::{CLASSES_PER_TILE, Scores, finish_statistics, initial_statistics, 
 use reserve::MultiplierUpdate;
 pub use settings::{Config, Solver};
 use std::ops::Range;
+use std::sync::Arc;
 use tile::Tile;
 
 /// The entry in [`crate::MODELS`].
@@ -88,8 +92,10 @@ pub struct DsSoftmax {
     /// Number of ring passes (full rotations of the class blocks) that conjugate gradients spend on
     /// initialization.
     pcg_init_passes: usize,
-    /// Number of ring passes of dual ascent that precede conjugate gradients.
+    /// Number of ring passes that prepare the starting point of conjugate gradients.
     warm_start_passes: usize,
+    /// Whether that point is the weights of a parent model, instead of the result of dual ascent.
+    has_parent: bool,
 }
 
 /// Index of the weight table, which has shape (classes, features + bias).
@@ -245,6 +251,7 @@ impl DsSoftmax {
 impl BaseConfig for Config {
     const EXTRA_SOLVERS: &[ExtraSolver] = &[ExtraSolver::Plbfgs, ExtraSolver::Pcg, ExtraSolver::DualPcg];
     const HAS_BOOLEAN_BIAS: bool = true;
+    const WARM_START_SOLVER: ExtraSolver = ExtraSolver::Pcg;
 
     fn extend_read_options(settings: &ExtendedConfig<Config>, options: &mut ReadOptions) {
         options.from_origins = settings.is_bias_auto;
@@ -299,6 +306,7 @@ impl Build<DsSoftmax> for ExtendedConfig<Config> {
             // sooner.
             pcg_init_passes: if is_pcg_requested || has_warm_start { 1 } else { 2 },
             warm_start_passes: if has_warm_start { pcg::WARM_START_PASSES } else { 0 },
+            has_parent: false,
             bias,
         };
         if config.solver == Solver::Stochastic && config.rate * model.lambda() >= 1.0 {
@@ -321,6 +329,26 @@ impl Algorithm for DsSoftmax {
 
     fn new(config: &Config, context: &TrainingContext) -> Result<(DsSoftmax, Plan)> {
         ExtendedConfig::from(config).build(context)
+    }
+
+    /// Starts conjugate gradients from the best multiple of the parent's weights.
+    fn warm_start(&mut self, start: &Arc<WarmStart>, plan: &mut Plan) -> Result<Vec<RowInitializer>> {
+        if !self.uses_pcg {
+            return Err(Error::Usage("--from needs solver=pcg".into()));
+        }
+        // Initialization includes the rescaling pass and the first gradient pass, which leave a usable model.
+        (self.has_parent, self.warm_start_passes, self.pcg_init_passes) = (true, 1, 3);
+        plan.rounds = self.pcg_init_passes;
+        let (start, intercept) = (start.clone(), self.bias_index());
+        Ok(vec![RowInitializer::new(WEIGHTS, move |class, values| {
+            let Some(class) = start.class(class) else { return false };
+            let row = start.params().table::<f32>(WEIGHTS).row(class);
+            let parent_weight = |input: usize| row.get(input).copied().map_or(0.0, f64::from);
+            for (input, value) in values.iter_mut().enumerate() {
+                *value = inherited_weight(&start, input, intercept, parent_weight);
+            }
+            true
+        })])
     }
 
     fn changes_model(&self, epoch: usize) -> bool {

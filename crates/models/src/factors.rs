@@ -9,6 +9,7 @@
 
 mod reseed;
 
+use dunlin::algorithm::warm_start::WarmStart;
 use dunlin::data::Rows;
 use dunlin::data::{Block, Contents, Names, SparseRows, tsv_cell};
 use dunlin::rng::Stream;
@@ -74,6 +75,19 @@ pub(crate) fn check_initial(
         }
         None => Ok(()),
     }
+}
+
+/// Returns the `count` factors in a parent's `table`, each as a list of `features` values that are 0 in new columns.
+pub(crate) fn parent_factors(
+    start: &WarmStart,
+    table: usize,
+    count: usize,
+    features: usize,
+) -> Vec<Vec<f32>> {
+    let table = start.params().table::<f32>(table);
+    let value =
+        |factor: usize, feature| start.column(feature).map_or(0.0, |feature| table.row(feature)[factor]);
+    (0..count).map(|factor| (0..features).map(|feature| value(factor, feature)).collect()).collect()
 }
 
 /// Samples `count` distinct indices below `total` uniformly, by Floyd's algorithm, and returns them in

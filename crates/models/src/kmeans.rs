@@ -38,7 +38,7 @@ mod settings;
 mod tests;
 
 use crate::eval_cache::EvalCache;
-use crate::factors::{check_rows, sparsify};
+use crate::factors::{check_rows, parent_factors, sparsify};
 use crate::linear::mean_per_row;
 use bounds::{Bounds, Drifts};
 use centers::Centers;
@@ -336,14 +336,11 @@ impl Algorithm for Kmeans {
 
     /// Starts from the parent's centers, which are 0 in new columns. Clusters therefore keep their numbers.
     fn warm_start(&mut self, start: &Arc<WarmStart>, plan: &mut Plan) -> Result<Vec<RowInitializer>> {
-        let table = start.params().table::<f32>(CENTERS);
-        let center = |cluster: usize| {
-            let value = |feature| start.column(feature).map_or(0.0, |feature| table.row(feature)[cluster]);
-            let mut center: Vec<f32> = (0..self.features).map(value).collect();
+        let mut centers = parent_factors(start, CENTERS, self.config.clusters, self.features);
+        for center in &mut centers {
             start.shifts().iter().for_each(|(feature, shift)| center[*feature] -= *shift as f32);
-            center
-        };
-        self.initial_centers = Some((0..self.config.clusters).map(center).collect());
+        }
+        self.initial_centers = Some(centers);
         self.initial_sizes = start.params().table::<f64>(SIZES).row(0).to_vec();
         plan.rounds = init::round_count(self);
         Ok(Vec::new())

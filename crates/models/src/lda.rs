@@ -34,12 +34,14 @@ pub(crate) mod quality;
 mod sparse;
 #[cfg(test)]
 pub(crate) mod tests;
+mod warm_start;
 
 use crate::plateau::Plateau;
 pub use assignments::{Assignments, Cell};
 use assignments::{DocumentCounts, split_by_document};
 use dense::{Dense, Sweep};
 use dunlin::algorithm::metadata::ModelInfo;
+use dunlin::algorithm::warm_start::{Absent, RowInitializer, WarmStart, WarmStartRules};
 use dunlin::algorithm::{Measured, Plan, Settings, TrainingContext};
 use dunlin::data::{Contents, Documents, Kind, Names};
 use dunlin::table::Type;
@@ -51,6 +53,8 @@ use prior::Prior;
 use quality::LogRisingFactorial;
 use serde::{Deserialize, Serialize};
 use sparse::{Sparse, TopicLists, word_entries};
+use std::sync::Arc;
+use warm_start::ParentTopics;
 
 /// The entry in [`crate::MODELS`].
 pub(crate) const MODEL: dunlin::model::Model = dunlin::model::model::<Lda>();
@@ -130,6 +134,7 @@ pub struct Lda {
     /// The log-likelihood terms of the counts n_dk and n_wk.
     document_terms: LogRisingFactorial,
     word_terms: LogRisingFactorial,
+    parent: Option<ParentTopics>,
 }
 
 impl Settings for Config {
@@ -137,6 +142,10 @@ impl Settings for Config {
     /// one.
     fn gains_from_workers(&self, shape: Option<&Shape>) -> bool {
         shape.is_none_or(|shape| shape.samples >= 100_000)
+    }
+
+    fn prepare_warm_start(&mut self) -> Result<Option<WarmStartRules>> {
+        Ok(Some(WarmStartRules::new(Absent::Weakened, &["topics"])))
     }
 }
 
@@ -150,13 +159,27 @@ impl Algorithm for Lda {
         let (config, plateau) = (config.clone(), Plateau::default());
         let (words, documents, tokens) = (shape.columns, shape.rows, shape.samples);
         let [document_terms, word_terms] = [config.alpha, config.beta].map(LogRisingFactorial::new);
-        let model =
-            Lda { config, words, documents, tokens, isa: isa::level(), plateau, document_terms, word_terms };
+        let model = Lda {
+            config,
+            words,
+            documents,
+            tokens,
+            isa: isa::level(),
+            plateau,
+            document_terms,
+            word_terms,
+            parent: None,
+        };
         let plan = model.plan();
         Ok((model, plan))
     }
 
-    /// Assigns every token a uniformly random topic.
+    fn warm_start(&mut self, start: &Arc<WarmStart>, _: &mut Plan) -> Result<Vec<RowInitializer>> {
+        self.parent = Some(ParentTopics::new(start, self.words, &self.config));
+        Ok(Vec::new())
+    }
+
+    /// Assigns every token a random topic: uniformly, or according to the topics of a parent.
     fn begin(&self, unit: &Unit, params: &mut Params, local: Option<Assignments>) -> Result<Assignments> {
         let documents = documents(unit.block)?;
         if let Some(word) = documents.words.iter().find(|word| **word as usize >= self.words) {
@@ -167,7 +190,10 @@ impl Algorithm for Lda {
             )));
         }
         let mut rng = unit.rng("lda-init");
-        let topics = (0..unit.block.samples()).map(|_| rng.below(self.config.topics) as u16).collect();
+        let topics = match &self.parent {
+            Some(parent) => parent.assign(documents, &mut rng),
+            None => (0..unit.block.samples()).map(|_| rng.below(self.config.topics) as u16).collect(),
+        };
         let lengths = documents
             .offsets
             .windows(2)

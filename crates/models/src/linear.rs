@@ -14,6 +14,7 @@ pub(crate) mod testing;
 use crate::details::setting;
 use crate::kernel::Rows;
 use dunlin::algorithm::metadata::Setting;
+use dunlin::algorithm::warm_start::WarmStart;
 use dunlin::data::{Block, Kind, Names, UNKNOWN};
 use dunlin::{Error, Result, Shape, Sums, Table};
 use serde::{Deserialize, Serialize};
@@ -319,6 +320,22 @@ pub(crate) fn squared_norms(rows: &mut Rows, row_count: usize, has_bias: bool) -
         (sum_of_squares + f64::from(u8::from(has_bias))) as f32
     };
     (0..row_count).map(squared_norm).collect()
+}
+
+/// Returns the initial weight of `input` for one class, given the parent's weight of each of its own inputs. The
+/// `intercept` absorbs any change in the origins of the features.
+pub(crate) fn inherited_weight(
+    start: &WarmStart,
+    input: usize,
+    intercept: Option<usize>,
+    parent_weight: impl Fn(usize) -> f64,
+) -> f32 {
+    let weight = |column: usize| start.column(column).map_or(0.0, &parent_weight);
+    if Some(input) != intercept {
+        return weight(input) as f32;
+    }
+    let shifts = start.shifts().iter().map(|(column, shift)| shift * weight(*column));
+    (parent_weight(start.shape().columns) + shifts.sum::<f64>()) as f32
 }
 
 #[cfg(test)]

@@ -324,7 +324,6 @@ fn requires_scheduled_error() -> Error {
 }
 
 impl BaseConfig for Config {
-    const HAS_WARM_START: bool = true;
     const EXTRA_SOLVERS: &[ExtraSolver] = &[ExtraSolver::Plbfgs, ExtraSolver::Pcg];
 
     fn extend_read_options(settings: &ExtendedConfig<Config>, options: &mut ReadOptions) {

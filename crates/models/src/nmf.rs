@@ -28,8 +28,11 @@ mod sweep;
 #[cfg(test)]
 mod tests;
 
-use crate::factors::{ReseedSlot, check_initial, check_rows, components_tsv, flat, sparsify, worst_row};
+use crate::factors::{
+    ReseedSlot, check_initial, check_rows, components_tsv, flat, parent_factors, sparsify, worst_row,
+};
 use dunlin::algorithm::metadata::ModelInfo;
+use dunlin::algorithm::warm_start::{RowInitializer, WarmStart};
 use dunlin::algorithm::{Build, Measured, Plan, TrainingContext};
 use dunlin::data::Rows;
 use dunlin::data::{Kind, Names};
@@ -39,6 +42,7 @@ use product::{add_products, products};
 use serde::{Deserialize, Serialize};
 use settings::Options;
 pub use settings::{Config, Solver};
+use std::sync::Arc;
 use sweep::{Subproblem, sweep};
 
 /// The entry in [`crate::MODELS`].
@@ -315,6 +319,22 @@ impl Algorithm for Nmf {
 
     fn new(config: &Config, context: &TrainingContext) -> Result<(Nmf, Plan)> {
         Options { config: config.clone(), ..Options::default() }.build(context)
+    }
+
+    /// Starts from the parent's components, so they keep their numbers.
+    fn warm_start(&mut self, start: &Arc<WarmStart>, _: &mut Plan) -> Result<Vec<RowInitializer>> {
+        let mut components = parent_factors(start, COMPONENTS, self.config.components, self.features);
+        if self.config.solver == Solver::Multiplicative {
+            // These updates cannot leave 0, so a feature that no component uses would never be fitted.
+            let is_unused = |feature: &usize| components.iter().all(|component| component[*feature] == 0.0);
+            let unused: Vec<usize> = (0..self.features).filter(is_unused).collect();
+            for component in &mut components {
+                let floor = MIN_INITIAL_WEIGHT * component.iter().copied().fold(0.0, f32::max);
+                unused.iter().for_each(|feature| component[*feature] = floor);
+            }
+        }
+        self.initial = Some(components);
+        Ok(Vec::new())
     }
 
     fn arrange(&self, block: &mut Block, _: u64) {

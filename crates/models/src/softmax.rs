@@ -238,8 +238,6 @@ impl Settings for Config {
 }
 
 impl BaseConfig for Config {
-    const HAS_WARM_START: bool = true;
-
     fn extend_read_options(settings: &ExtendedConfig<Config>, options: &mut ReadOptions) {
         settings.disable_scale_warning(settings.base.solver == Solver::Auto, settings.base.bias, options);
     }

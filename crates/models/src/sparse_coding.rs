@@ -35,6 +35,7 @@ use crate::factors::{
 };
 use code::{Codes, encode};
 use dunlin::algorithm::metadata::ModelInfo;
+use dunlin::algorithm::warm_start::{Absent, RowInitializer, WarmStart, WarmStartRules};
 use dunlin::algorithm::{LaneBlocks, Measured, Plan, Settings, TrainingContext};
 use dunlin::data::Rows;
 use dunlin::data::{Kind, Names, ReadOptions};
@@ -42,6 +43,7 @@ use dunlin::rng::stream;
 use dunlin::table::Type;
 use dunlin::{Algorithm, Axis, Block, Error, Params, Result, Shape, Sums, TableSpec, Unit};
 use serde::{Deserialize, Serialize};
+use std::sync::Arc;
 
 /// The entry in [`crate::MODELS`].
 pub(crate) const MODEL: dunlin::model::Model = dunlin::model::model::<SparseCoding>();
@@ -105,6 +107,7 @@ pub struct SparseCoding {
     config: Config,
     rows: usize,
     features: usize,
+    has_parent: bool,
 }
 
 impl SparseCoding {
@@ -229,6 +232,10 @@ impl Settings for Config {
     fn gains_from_workers(&self, shape: Option<&Shape>) -> bool {
         shape.is_none_or(|shape| gains_from_workers(shape, self.atoms))
     }
+
+    fn prepare_warm_start(&mut self) -> Result<Option<WarmStartRules>> {
+        Ok(Some(WarmStartRules::new(Absent::Weakened, &["atoms"])))
+    }
 }
 
 impl Algorithm for SparseCoding {
@@ -262,9 +269,15 @@ impl Algorithm for SparseCoding {
         if !(config.tolerance > 0.0 && config.tolerance < 1.0) {
             return usage(format!("tolerance = {}; allowed: above 0, below 1", config.tolerance));
         }
-        let model = SparseCoding { config: config.clone(), rows, features };
+        let model = SparseCoding { config: config.clone(), rows, features, has_parent: false };
         let plan = model.plan();
         Ok((model, plan))
+    }
+
+    /// Starts from the parent's atoms, which are 0 in new columns. The sums A and B start at zero.
+    fn warm_start(&mut self, start: &Arc<WarmStart>, _: &mut Plan) -> Result<Vec<RowInitializer>> {
+        self.has_parent = true;
+        Ok(vec![start.copy_rows(ATOMS)])
     }
 
     fn arrange(&self, block: &mut Block, _: u64) {
@@ -280,7 +293,7 @@ impl Algorithm for SparseCoding {
     /// unused.
     fn begin(&self, unit: &Unit, params: &mut Params, _: Option<()>) -> Result<()> {
         check_rows(unit.block, "sparse-coding", self.features, f32::is_finite, "finite numbers")?;
-        let Some(rows) = Rows::of(unit.block) else { return Ok(()) };
+        let Some(rows) = Rows::of(unit.block).filter(|_| !self.has_parent) else { return Ok(()) };
         let first_row = unit.block.first_row;
         let mut atoms = params.table_mut::<f32>(ATOMS);
         let rng = stream(unit.seed, "sparse-coding rows", &[]);

@@ -21,10 +21,11 @@ mod matrix;
 
 use super::pairs::{Pairs, Rows};
 use super::{Dml, MOMENTS, TRANSFORM};
+use dunlin::algorithm::warm_start::WarmStart;
 use dunlin::table::Type;
 use dunlin::{Axis, Block, Error, Params, Result, Shape, Sums, TableSpec, Unit};
 use loss::{Neighbors, Query};
-use matrix::Matrix;
+pub(super) use matrix::Matrix;
 
 /// The index of the table that holds Aᵀ, of shape (features, rank). A applies to rows that are centered and
 /// multiplied by [`SCALES`].
@@ -103,6 +104,28 @@ impl Nca {
             table("nca_state", 1, 2).element(Type::F64),
             table("nca_map", features, rank),
         ]
+    }
+
+    /// Returns a parent's Lᵀ times its feature `scales`, of shape (features, rank). New features get zeros.
+    ///
+    /// # Errors
+    /// Returns [`Error::Usage`] if the parent uses more dimensions than this solver learns.
+    pub(super) fn parent_transform(&self, start: &WarmStart, scales: &[f32]) -> Result<Matrix> {
+        let (table, mut transform) =
+            (start.params().table::<f32>(TRANSFORM), Matrix::zeros(self.features, self.rank));
+        for (feature, row) in transform.rows_mut().enumerate() {
+            let Some(feature) = start.column(feature) else { continue };
+            let values = table.row(feature);
+            if values.iter().skip(self.rank).any(|value| *value != 0.0) {
+                return Err(Error::Usage(format!(
+                    "--from: the parent has {} dimensions, but solver=nca learns {}; train from scratch",
+                    values.len(),
+                    self.rank
+                )));
+            }
+            row.iter_mut().zip(values).for_each(|(out, value)| *out = value * scales[feature]);
+        }
+        Ok(transform)
     }
 
     /// Returns the index of a block's row among the references, or `None` if the row is not a reference.
@@ -212,9 +235,13 @@ impl Nca {
             let (scales, global_scale) =
                 init::select_scaling(&references, labels, &standard_scales, model.config.standardise)?;
             references.scale_columns(&scales);
+            let weights = match &model.parent_transform {
+                Some(transform) => init::from_parent(transform.clone(), &references, labels, &scales)?,
+                None => init::principal_axes(&references, self.rank).scaled(global_scale),
+            };
             references.write(params, REFERENCES);
             params.table_mut(SCALES).flat_mut().copy_from_slice(&scales);
-            init::principal_axes(&references, self.rank).scaled(global_scale)
+            weights
         } else if rows > 0.0 {
             self.gradient_step(&references, rows, clocks - 1.0, params)
         } else {

@@ -2,6 +2,7 @@
 
 use super::PairSource;
 use dunlin::algorithm::Settings;
+use dunlin::algorithm::warm_start::{Absent, WarmStartRules};
 use dunlin::data::{Pairing, ReadOptions};
 use dunlin::{Error, Result, Shape};
 use serde::{Deserialize, Serialize};
@@ -246,5 +247,13 @@ impl Settings for Options {
             Ok(true) => shape.is_none_or(|shape| shape.rows / 2 >= self.references),
             _ => self.config().gains_from_workers(shape),
         }
+    }
+
+    fn prepare_warm_start(&mut self) -> Result<Option<WarmStartRules>> {
+        if !self.uses_nca(true)? {
+            return Err(Error::Usage("--from: only solver=nca of dml can start from a trained model".into()));
+        }
+        self.solver = SolverChoice::Nca;
+        Ok(Some(WarmStartRules::new(Absent::Weakened, &["rank", "standardise"])))
     }
 }

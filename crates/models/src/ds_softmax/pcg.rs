@@ -26,7 +26,7 @@
 //!
 //! `solver=dual-pcg` starts with ring passes of dual ascent instead (`pcg/warm_start.rs`), the first of them
 //! during initialization. A *rescaling pass* follows, which is a search pass along the line from their result
-//! to zero.
+//! to zero. A run with a parent model rescales the parent's weights in the same way.
 //!
 //! # Shared state
 //!
@@ -72,7 +72,7 @@ const MAX_LOST_DESCENT: f64 = 0.9;
 /// The kind of work that a ring pass does.
 #[derive(Clone, Copy, PartialEq)]
 pub(super) enum RingPassKind {
-    /// Runs dual ascent.
+    /// Prepares the starting point: runs dual ascent, unless the weights are those of a parent.
     WarmStart,
     /// Searches for the best multiple of the warm start's result.
     Rescale,
@@ -226,7 +226,12 @@ impl DsSoftmax {
         }
         let search = match kind {
             RingPassKind::WarmStart => {
-                self.warm_start_visit(unit, ring_pass, [is_first_unit, is_last_unit], params, local);
+                if !self.has_parent {
+                    self.warm_start_visit(unit, ring_pass, is_first_unit, params, local);
+                }
+                if is_last_unit {
+                    self.add_weight_sums(params, ring_pass);
+                }
                 Search::TOWARD_ZERO
             }
             RingPassKind::Rescale | RingPassKind::Search => {

@@ -62,8 +62,9 @@ pub(crate) trait BaseConfig: Settings {
     const EXTRA_SOLVERS: &[ExtraSolver] = &[ExtraSolver::Plbfgs];
     /// Whether its `bias` is a `bool`, which cannot hold `auto`.
     const HAS_BOOLEAN_BIAS: bool = false;
-    /// Whether the model can start from a parent.
-    const HAS_WARM_START: bool = false;
+    /// The solver that can start from a parent. The others derive their weights from dual variables or assume that
+    /// they start at zero.
+    const WARM_START_SOLVER: ExtraSolver = ExtraSolver::Plbfgs;
 
     /// Updates the read options that [`Settings::reading`] has set, unless `auto_rules` is 1.
     fn extend_read_options(settings: &ExtendedConfig<Self>, options: &mut ReadOptions);
@@ -126,21 +127,17 @@ impl<C: BaseConfig> Settings for ExtendedConfig<C> {
         }
     }
 
-    /// Selects `plbfgs`. The other solvers derive their weights from dual variables or assume that they start at zero.
     fn prepare_warm_start(&mut self) -> dunlin::Result<Option<WarmStartRules>> {
-        if !C::HAS_WARM_START {
-            return Ok(None);
-        }
-        let settings = serde_json::to_value(&*self).unwrap_or_default();
+        let (settings, required) =
+            (serde_json::to_value(&*self).unwrap_or_default(), C::WARM_START_SOLVER.name());
         if let Some(solver) =
-            settings["solver"].as_str().filter(|solver| !["auto", "plbfgs"].contains(solver))
+            settings["solver"].as_str().filter(|solver| !["auto", required].contains(solver))
         {
             return Err(dunlin::Error::Usage(format!(
-                "--from: solver={solver} cannot start from a trained model; use --set solver=plbfgs, which has the \
-                 same objective"
+                "--from: solver={solver} cannot start from a trained model; use --set solver={required}"
             )));
         }
-        self.extra_solver = Some(ExtraSolver::Plbfgs);
+        self.extra_solver = Some(C::WARM_START_SOLVER);
         Ok(Some(WarmStartRules::new(Absent::Weakened, &[])))
     }
 }

@@ -3,6 +3,7 @@
 use crate::factors::gains_from_workers;
 use dunlin::Shape;
 use dunlin::algorithm::Settings;
+use dunlin::algorithm::warm_start::{Absent, WarmStartRules};
 use dunlin::data::ReadOptions;
 use serde::{Deserialize, Serialize};
 
@@ -70,5 +71,10 @@ impl Settings for Options {
 
     fn gains_from_workers(&self, shape: Option<&Shape>) -> bool {
         self.config.gains_from_workers(shape)
+    }
+
+    fn prepare_warm_start(&mut self) -> dunlin::Result<Option<WarmStartRules>> {
+        self.initial = None; // The parent's components replace them.
+        Ok(Some(WarmStartRules::new(Absent::Weakened, &["components"])))
     }
 }

@@ -1,5 +1,5 @@
 //! Initializes the NCA map by choosing the best of a few feature scalings and projecting onto the principal
-//! axes of the scaled rows.
+//! axes of the scaled rows, or by rescaling the map of a parent model.
 
 use super::loss::{Neighbors, Query};
 use super::matrix::{Matrix, add_scaled, dot};
@@ -63,6 +63,23 @@ pub(super) fn select_scaling(
         }
     }
     best.ok_or_else(|| Error::Data("dml: every feature is constant; at least one must vary".into()))
+}
+
+/// Converts the `transform` of a parent into a map for `rows` that were multiplied by `scales`. A saved map has the size
+/// of `margin`, so the size of a neighborhood is chosen again.
+pub(super) fn from_parent(
+    mut transform: Matrix,
+    rows: &Matrix,
+    labels: &[i32],
+    scales: &[f32],
+) -> Result<Matrix> {
+    for (row, scale) in transform.rows_mut().zip(scales) {
+        row.iter_mut().for_each(|value| *value = if *scale > 0.0 { *value / scale } else { 0.0 });
+    }
+    let (normalizers, global_scale) =
+        select_scaling(&rows.matmul(&transform), labels, &vec![1.0; transform.width], false)?;
+    transform.scale_columns(&normalizers);
+    Ok(transform.scaled(global_scale))
 }
 
 /// Returns a (features, `rank`) matrix whose columns approximately span the principal subspace of the

@@ -7,7 +7,7 @@ use std::slice::{ChunksExact, ChunksExactMut};
 
 /// A row-major matrix with at least one column.
 #[derive(Clone, Debug)]
-pub(super) struct Matrix {
+pub(in crate::dml) struct Matrix {
     pub(super) width: usize,
     pub(super) values: Vec<f32>,
 }

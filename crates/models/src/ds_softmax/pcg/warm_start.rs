@@ -157,8 +157,7 @@ impl Kernel for DualPass<'_> {
 
 impl DsSoftmax {
     /// Runs dual ascent on the unit's rows and the resident classes, and adds the unit's fraction of the
-    /// iterate to the weights. `is_first_unit` and `is_last_unit` indicate whether these are the first and
-    /// the last rows of the ring pass.
+    /// iterate to the weights. `is_first_unit` indicates whether these are the first rows of the ring pass.
     ///
     /// [`Local::offsets`] holds each row's total mass, followed by the sum of the class vectors visited in
     /// this ring pass.
@@ -166,7 +165,7 @@ impl DsSoftmax {
         &self,
         unit: &Unit,
         ring_pass: usize,
-        [is_first_unit, is_last_unit]: [bool; 2],
+        is_first_unit: bool,
         params: &mut Params,
         local: &mut Local,
     ) {
@@ -216,7 +215,7 @@ impl DsSoftmax {
         }
 
         let [mut weights, iterate] = params.tables_mut::<f32, 2>([WEIGHTS, DIRECTION]);
-        let (row_fraction, mut total) = (row_count as f32 / self.rows as f32, vec![0.0; self.width()]);
+        let row_fraction = row_count as f32 / self.rows as f32;
         for class in resident_classes {
             let weights = weights.row_mut(class);
             if is_first_unit {
@@ -227,15 +226,16 @@ impl DsSoftmax {
                 .zip(iterate.row(class))
                 .for_each(|(weight, value)| *weight += row_fraction * value);
             accumulate(class_sum, iterate.row(class));
-            if is_last_unit {
-                accumulate(&mut total, weights);
-            }
         }
-        if is_last_unit {
-            update_ring_pass_sums(params, ring_pass, |_, sums| {
-                sums.iter_mut().zip(total).for_each(|(sum, term)| *sum += f64::from(term));
-            });
-        }
+    }
+
+    /// Adds the weights of the resident classes to the sums of `ring_pass`, from which the rescaling pass centers them.
+    pub(super) fn add_weight_sums(&self, params: &mut Params, ring_pass: usize) {
+        let (weights, mut total) = (params.table::<f32>(WEIGHTS), vec![0.0; self.width()]);
+        weights.range().for_each(|class| accumulate(&mut total, weights.row(class)));
+        update_ring_pass_sums(params, ring_pass, |_, sums| {
+            sums.iter_mut().zip(total).for_each(|(sum, term)| *sum += f64::from(term));
+        });
     }
 
     /// Rescales the masses of the rows of `block` as if the class vectors of the previous ring pass had zero

@@ -5,6 +5,7 @@
 //! multipliers from the new data. Its history starts empty.
 
 use super::{Plbfgs, TRIAL, WEIGHTS};
+use crate::linear::inherited_weight;
 use dunlin::algorithm::warm_start::{RowInitializer, WarmStart};
 use dunlin::{Error, Params, Result};
 use std::sync::Arc;
@@ -22,14 +23,7 @@ pub(crate) fn warm_start(solver: Option<&Plbfgs>, start: &Arc<WarmStart>) -> Res
         for (output, value) in values.iter_mut().enumerate() {
             // A single output is the score of the second of two classes.
             let Some(class) = start.class(if outputs == 1 { 1 } else { output }) else { continue };
-            let weight = |row: Option<usize>| row.map_or(0.0, |row| parent_weight(&start, row, class));
-            *value = if Some(input) == intercept {
-                let shifts =
-                    start.shifts().iter().map(|(column, shift)| shift * weight(start.column(*column)));
-                weight(Some(start.shape().columns)) + shifts.sum::<f64>()
-            } else {
-                weight(start.column(input))
-            } as f32;
+            *value = inherited_weight(&start, input, intercept, |row| parent_weight(&start, row, class));
         }
         true
     })])
