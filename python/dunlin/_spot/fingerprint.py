@@ -129,21 +129,35 @@ def take_fingerprint(model: Model, samples: int, settings: dict[str, Any]) -> Fi
     with model.dry_run():
         # One pass with the real state comes first, so that no cache is filled from the synthetic one.
         with synthetic_state(model.layers, is_placeholder):
-            value, target = model.load(0, 0, list(range(samples)))
-            for index in range(len(model)):
-                value = model.run_layer(index, detached(value))
-            model.run_loss(value, target)
+            first_constants = _constants_of_a_pass(model, samples)
         with synthetic_state(model.layers):
             _probe(model, samples, result)
-            repeated = Fingerprint(result.platform, {}, {})
-            _probe(model, samples, repeated)
-    # Only results that this process can reproduce are comparable.
-    for name, constants in result.constants.items():
-        result.constants[name] = sorted(set(constants) & set(repeated.constants.get(name, [])))
-    for name, expected in [] if settings["exact"] else list(result.probes.items()):
+            # Only results that this process can reproduce are comparable.
+            if not settings["exact"]:
+                _drop_irreproducible_probes(model, samples, result)
+    for (name, constants), first in zip(result.constants.items(), first_constants, strict=False):
+        result.constants[name] = sorted(set(constants) & set(first))
+    return result
+
+
+def _constants_of_a_pass(model: Model, samples: int) -> list[list[str]]:
+    """Runs a forward pass, and returns the result of `_ConstantRecorder` for each layer and the loss."""
+    value, target = model.load(0, 0, list(range(samples)))
+    calls = []
+    for index in range(len(model) + 1):
+        inputs, recorder = detached(value), _ConstantRecorder()
+        with recorder.active():
+            value = model.run_layer(index, inputs) if index < len(model) else model.run_loss(value, target)
+        calls.append(recorder.calls)
+    return calls
+
+
+def _drop_irreproducible_probes(model: Model, samples: int, result: Fingerprint) -> None:
+    repeated = Fingerprint(result.platform, {}, {})
+    _probe(model, samples, repeated)
+    for name, expected in list(result.probes.items()):
         if not dist(expected, repeated.probes.get(name, [0, 0])) <= _SAME_PLATFORM_TOLERANCE * hypot(*expected):
             del result.probes[name]
-    return result
 
 
 def _describe_module(module: nn.Module) -> str:
