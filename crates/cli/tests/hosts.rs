@@ -27,8 +27,12 @@ fn hosts_named<const N: usize>(names: [&str; N]) -> TestDir {
 }
 
 fn start(dir: &TestDir, rank: usize, extra_flags: &str) -> Child {
+    start_command(dir, rank, &format!("{RUN} {extra_flags}"))
+}
+
+fn start_command(dir: &TestDir, rank: usize, command: &str) -> Child {
     Command::new(env!("CARGO_BIN_EXE_dunlin"))
-        .args(format!("{RUN} --cluster hosts:hosts.txt --rank {rank} {extra_flags}").split_whitespace())
+        .args(format!("{command} --cluster hosts:hosts.txt --rank {rank}").split_whitespace())
         .current_dir(dir.path(["a", "b", "c"][rank]))
         .stdin(Stdio::null())
         .stdout(Stdio::piped())
@@ -76,6 +80,24 @@ fn rank_0_saves_and_resumes_the_run() {
     std::fs::copy(dir.path("a/ratings.tsv"), dir.path("ratings.tsv")).unwrap();
     let reference = dir.run_line(&format!("{RUN} {line}")).assert_exit(0).json();
     assert_eq!(outcome["metrics"], reference["metrics"], "the metrics must be identical");
+}
+
+#[test]
+fn nested_directories_of_text_are_read_from_a_local_or_a_staged_copy() {
+    let dir = hosts_named(["a", "b", "c"]);
+    for (root, index) in [".", "a", "b"].into_iter().flat_map(|root| (0..12).map(move |index| (root, index)))
+    {
+        let (class, text) = [("ham", "see you at lunch"), ("spam", "win a boat")][index % 2];
+        std::fs::create_dir_all(dir.path(&format!("{root}/mail/{class}"))).unwrap();
+        dir.write(&format!("{root}/mail/{class}/{index}.txt"), format!("{text} word{}", index % 5));
+    }
+    for flags in ["", "--documents lines"] {
+        let command = format!("train softmax --train mail --test mail --lanes 3 --epochs 3 --json {flags}");
+        let outputs = wait_all([0, 1, 2].map(|rank| start_command(&dir, rank, &command)));
+        outputs.iter().for_each(|rank| assert!(rank.status.success(), "{}", stderr_of(rank)));
+        let outcome: serde_json::Value = serde_json::from_slice(&outputs[0].stdout).unwrap();
+        assert_eq!(outcome["metrics"], dir.run_line(&command).assert_exit(0).json()["metrics"]);
+    }
 }
 
 #[test]
