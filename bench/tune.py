@@ -4,7 +4,8 @@ Usage: OMP_NUM_THREADS=1 python bench/tune.py [--data ../shared/data] [--repeats
 
 Both start from the same arrays, minimize the log loss of a logistic regression over seven values of C, refit the winner
 on all training rows and are scored on the same test rows. `GridSearchCV` standardizes the features and uses its default
-five folds. Dunlin uses its defaults, and so also tries each C without standardization. Times are medians of CPU time.
+five folds. Dunlin uses its defaults, so it searches C both with and without standardization, skips values beyond the
+minimum, and cross-validates only small tables. Times are medians of CPU time.
 """
 
 import argparse

@@ -26,10 +26,10 @@ class ConvergenceWarning(UserWarning):
 
 # CLI flags, by the Python type of the equivalent argument.
 _LIST_FLAGS = ("ignore", "categorical", "numeric", "text")
-_MAPPING_FLAGS = ("set", "columns")
+_MAPPING_FLAGS = ("set", "columns", "search")
 _NUMBER_FLAGS = (
     *("workers", "lanes", "epochs", "seed", "seconds"),
-    *("eval-every", "validation", "patience", "blocks", "trials"),
+    *("eval-every", "validation", "patience", "blocks", "trials", "folds"),
     *("min-df", "max-df", "max-words", "char-ngrams"),
 )
 _SWITCH_FLAGS = ("zero-based", "resume")

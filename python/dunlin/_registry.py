@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 import json
-import tempfile
 from os import PathLike
 from typing import Any
 
 from . import _core
 from ._paths import run_location
-from ._train import Model
+from ._train import Model, saved_temporarily
 
 
 def promote(model: Model | str | PathLike[str], registry: str | PathLike[str]) -> dict[str, Any]:
@@ -21,8 +20,7 @@ def promote(model: Model | str | PathLike[str], registry: str | PathLike[str]) -
     target = run_location(registry, "registry")
     if not isinstance(model, Model):
         return dict(json.loads(_core.promote(run_location(model, "model"), target)))
-    with tempfile.TemporaryDirectory(prefix="dunlin-") as directory:
-        model.save(directory)
+    with saved_temporarily(model) as directory:
         return promote(directory, target)
 
 

@@ -272,11 +272,18 @@ def _open_parent(parent: Model | str | PathLike[str] | None, cluster: Cluster | 
     elif cluster is None:
         yield _core.Parent.of(parent._core)
     else:
-        import tempfile  # Imported lazily, because it is slow to import and rarely needed.
-
-        with tempfile.TemporaryDirectory(prefix="dunlin-", dir=cluster.scratch) as directory:
-            parent.save(directory)
+        with saved_temporarily(parent, cluster.scratch) as directory:
             yield _core.Parent.at(directory)
+
+
+@contextmanager
+def saved_temporarily(model: Model, scratch: str | None = None) -> Iterator[str]:
+    """Yields a temporary directory that holds `model`, below `scratch` or else in the system's default location."""
+    import tempfile  # Imported lazily, because it is slow to import and rarely needed.
+
+    with tempfile.TemporaryDirectory(prefix="dunlin-", dir=scratch) as directory:
+        model.save(directory)
+        yield directory
 
 
 def _inherited_flags(parent: _core.Parent | None, train: Any) -> _core.Flags:
@@ -319,6 +326,51 @@ def _warn_about_result(trained: Model) -> None:
         warn(f"{model} ended with a worse objective than all-zero weights; {advice}", ConvergenceWarning)
 
 
+class Job:
+    """The options and data of a run, converted for the engine."""
+
+    def __init__(
+        self, model: str, train: Any, test: Any, flags: _core.Flags, settings: Mapping[str, Any], **arguments: Any
+    ) -> None:
+        reader, needs_labels = _data.Reader(_data_kind(model)), _core.needs_labels(model)
+        parent: _core.Parent | None = arguments.get("parent")
+        rows, flags = reader.training_data(train, {**_inherited_flags(parent, train), **flags}, needs_labels)
+        if "class_weight" in settings:
+            settings = {**settings, "class_weight": reader.class_weight(settings["class_weight"])}
+        elif parent is not None and reader.classes and "=" in str(json.loads(parent.settings).get("class_weight")):
+            # The stored weights refer to text labels by their index, which depends on the classes in the data.
+            raise ValueError('the parent has class weights; pass them again as set={"class_weight": ...}')
+        # The engine determines the names if it parses the data, or if it adds those of a parent.
+        engine_has_names = isinstance(rows[0], str | dict) or parent is not None
+
+        def convert_test(row_names: list[str], columns: list[str], classes: list[str]) -> _core.LabeledInput:
+            if engine_has_names:
+                reader.use_names(row_names, columns, classes)
+            return reader.test_data(test, {}, needs_labels or "weight" in flags, "test")
+
+        self._reader, self._engine_has_names = reader, engine_has_names
+        self.options = _options(
+            model,
+            settings=_data.settings(settings),
+            columns=reader.columns,
+            classes=reader.classes or [],
+            means=_data.column_means(rows[0], flags),
+            flags=flags,
+            **arguments,
+        )
+        self.train = rows
+        self.test: _core.TestData | None = None
+        if test is not None:
+            self.test = convert_test if (files := _data.file_list(test)) is None else (files, None, None)
+
+    def finish(self, core: _core.Trained, *, is_remote: bool = False) -> Model:
+        """Wraps the trained model and issues its warnings. A remote run may have used the data of another process."""
+        if self._engine_has_names or (is_remote and not _matches_reader(self._reader, core)):
+            self._reader.use_names(core.row_names(), core.column_names(), core.class_names())
+        _forward_engine_warnings(core)
+        return Model(core, self._reader)
+
+
 def fit(
     model: str,
     train: Any,
@@ -331,45 +383,15 @@ def fit(
     **arguments: Any,
 ) -> Model:
     """Converts the data and trains. The caller reports errors and non-convergence in terms of its own arguments."""
-    reader, needs_labels = _data.Reader(_data_kind(model)), _core.needs_labels(model)
-    parent: _core.Parent | None = arguments.get("parent")
-    rows, flags = reader.training_data(train, {**_inherited_flags(parent, train), **flags}, needs_labels)
-    if "class_weight" in settings:
-        settings = {**settings, "class_weight": reader.class_weight(settings["class_weight"])}
-    elif parent is not None and reader.classes and "=" in str(json.loads(parent.settings).get("class_weight")):
-        # The stored weights refer to text labels by their index, which depends on the classes in the data.
-        raise ValueError('the parent has class weights; pass them again as set={"class_weight": ...}')
     arguments["patience"] = resolve_patience(arguments.get("patience"), callbacks)
-    options = _options(
-        model,
-        settings=_data.settings(settings),
-        columns=reader.columns,
-        classes=reader.classes or [],
-        means=_data.column_means(rows[0], flags),
-        flags=flags,
-        **arguments,
-    )
-    # The engine determines the names if it parses the data, or if it adds those of a parent.
-    engine_has_names = isinstance(rows[0], str | dict) or parent is not None
-
-    def convert_test(row_names: list[str], columns: list[str], classes: list[str]) -> _core.LabeledInput:
-        if engine_has_names:
-            reader.use_names(row_names, columns, classes)
-        return reader.test_data(test, {}, needs_labels or "weight" in flags, "test")
-
-    test_data: _core.TestData | None = None
-    if test is not None:
-        test_data = convert_test if (files := _data.file_list(test)) is None else (files, None, None)
-    with progress_callbacks(model, options["epochs"], verbose) as progress:
+    job = Job(model, train, test, flags, settings, **arguments)
+    with progress_callbacks(model, job.options["epochs"], verbose) as progress:
         combined_callback = _combine_callbacks([*callbacks, *progress])
         if cluster is None:
-            core = _core.train(options, rows, test_data, combined_callback)
+            core = _core.train(job.options, job.train, job.test, combined_callback)
         else:
-            core = cluster.fit(options, rows, test_data, combined_callback, verbose)
-    if engine_has_names or (cluster is not None and not _matches_reader(reader, core)):
-        reader.use_names(core.row_names(), core.column_names(), core.class_names())
-    _forward_engine_warnings(core)
-    return Model(core, reader)
+            core = cluster.fit(job.options, job.train, job.test, combined_callback, verbose)
+    return job.finish(core, is_remote=cluster is not None)
 
 
 def _fit_distributed(

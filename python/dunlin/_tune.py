@@ -8,16 +8,15 @@ from os import PathLike
 from typing import TYPE_CHECKING, Any
 
 from . import _core, _data, _tables
-from ._cluster import Cluster
-from ._messages import python_errors
+from ._messages import Code, python_errors
 from ._options import ReadOptions, to_flags
 from ._paths import run_location
-from ._train import Model, _warn_about_result, fit
+from ._train import Job, Model, _warn_about_result
 
 if TYPE_CHECKING:
     from typing_extensions import Unpack
 
-    from ._cluster import JsonCallback
+_DEFAULT_TRIALS = 30
 
 
 class SearchResult:
@@ -31,8 +30,10 @@ class SearchResult:
         self.model = model
         #: The optimized metric, such as `validation_log_loss`.
         self.metric: str = search["metric"]
-        #: The last trial of each candidate, as a dict with `settings`, `score`, `epochs`, `budget` (the epoch limit),
-        #: `converged`, `seconds` and `error`. With the default ranges, the first has the default settings.
+        #: The number of folds over which each score is averaged, or 1 for a single validation split.
+        self.folds: int = search["folds"]
+        #: The last trial of each candidate that was tried, as a dict with `settings`, `score`, `epochs`, `budget` (the
+        #: epoch limit), `converged`, `seconds` and `error`. Empty `settings` are the defaults.
         self.trials: list[dict[str, Any]] = search["trials"]
         #: The best values of the searched settings. It is empty if the defaults are the best.
         self.best_settings: dict[str, Any] = self.trials[search["best"]]["settings"]
@@ -43,24 +44,6 @@ class SearchResult:
         return self._text
 
 
-class _Search(Cluster):
-    """A backend for `fit` that searches the settings before it trains."""
-
-    def __init__(self, options: dict[str, Any]) -> None:
-        super().__init__(1, None, False)
-        self._options = options
-
-    def fit(
-        self,
-        options: _core.Options,
-        train: _core.LabeledInput,
-        test: _core.TestData | None,
-        watch: JsonCallback | None,
-        verbose: bool,
-    ) -> _core.Trained:
-        return _core.tune(options, train, test, self._options)
-
-
 def tune(
     model: str,
     train: Any,
@@ -68,8 +51,9 @@ def tune(
     *,
     search: Mapping[str, Iterable[Any]] | None = None,
     metric: str | None = None,
-    trials: int = 30,
-    validation: float = 0.2,
+    trials: int = _DEFAULT_TRIALS,
+    validation: float | None = None,
+    folds: int | None = None,
     epochs: int | None = None,
     workers: int | None = None,
     seed: int = 1,
@@ -79,13 +63,14 @@ def tune(
     resume: bool = False,
     **options: Unpack[ReadOptions],
 ) -> SearchResult:
-    """Searches the settings of a model by successive halving, and trains the best on all training data.
+    """Searches the settings of a model, and trains the best on all training data.
 
     `train`, `test`, `set` and the reading `options` are as for `train`. The search does not use `test`.
 
     `search` maps settings to the values to try, and defaults to ranges that depend on the model. At most `trials`
-    combinations are tried, `workers` at a time. They are scored by `metric`, such as `"auc"`, on the `validation`
-    fraction of the training data.
+    combinations are tried, `workers` at a time. They are scored by `metric`, such as `"auc"`, either on the
+    `validation` fraction of the training data or by cross-validation with `folds` folds. The default is five folds for
+    a small table, and otherwise a fraction of 0.2.
 
     `out` is a run directory for the trials and the final model. With `resume`, the trials in it are not repeated.
 
@@ -95,21 +80,36 @@ def tune(
     """
     train, test = _tables.materialize(train), _tables.materialize(test)
     flags = to_flags(options, _tables.column_names(train))
-    backend = _Search(
-        {
-            "search": [_dimension(name, values) for name, values in (search or {}).items()],
-            "trials": trials,
-            "metric": metric,
-            "validation": validation,
-            "workers": workers,
-            "out": None if out is None else run_location(out, "out"),
-            "resume": resume,
-            "verbose": verbose,
-        }
-    )
-    keywords = {"search": search, "metric": metric, "set": set, "out": out, **options}
-    with python_errors("dunlin.tune", [model, _data.describe(train)], keywords):
-        trained = fit(model, train, test, flags, set or {}, [], False, backend, epochs=epochs, seed=seed)
+    search_options = {
+        "search": [_dimension(name, values) for name, values in (search or {}).items()],
+        "trials": trials,
+        "metric": metric,
+        "validation": validation,
+        "folds": folds,
+        "workers": workers,
+        "out": None if out is None else run_location(out, "out"),
+        "resume": resume,
+        "verbose": verbose,
+    }
+    call_keywords = {
+        "test": None if test is None else _data.describe(test, "test_"),
+        "search": search and Code("search"),
+        "metric": metric,
+        "trials": None if trials == _DEFAULT_TRIALS else trials,
+        "validation": validation,
+        "folds": folds,
+        "epochs": epochs,
+        "workers": workers,
+        "seed": None if seed == 1 else seed,
+        "set": set,
+        "verbose": verbose or None,
+        "out": out,
+        "resume": resume or None,
+        **options,
+    }
+    with python_errors("dunlin.tune", [model, _data.describe(train)], call_keywords):
+        job = Job(model, train, test, flags, set or {}, epochs=epochs, seed=seed)
+        trained = job.finish(_core.tune(job.options, job.train, job.test, search_options))
     _warn_about_result(trained)
     return SearchResult(trained)
 

@@ -68,6 +68,23 @@ fn a_search_resumes_from_a_truncated_log() {
 }
 
 #[test]
+fn a_cross_validated_line_search_does_not_depend_on_workers_or_interruptions() {
+    let (dir, search) = (TestDir::new(), "tune logistic --train table.csv --label y");
+    let row =
+        |row: usize| format!("{},{},{}\n", row % 17, row * 7 % 11, usize::from(row % 17 + row % 5 > 10));
+    dir.write("table.csv", &format!("a,b,y\n{}", (0..120).map(row).collect::<String>()));
+    let expected = results(&dir, &format!("{search} --workers 1 --out whole"));
+    assert_eq!(expected["search"]["folds"], 5);
+    let lines: Vec<String> = dir.text("whole/trials.jsonl").lines().map(|line| format!("{line}\n")).collect();
+    std::fs::create_dir(dir.path("part")).unwrap();
+    dir.write("part/trials.jsonl", &lines[..4].concat());
+    let resume = format!("{search} --workers 3 --out part --resume");
+    dir.run_line(&format!("{resume} --folds 4")).assert_exit(2).assert_error(&["the validation differs"]);
+    assert_eq!(results(&dir, &resume), expected);
+    assert_eq!(dir.text("part/trials.jsonl").lines().count(), lines.len());
+}
+
+#[test]
 fn a_running_search_locks_its_log_and_can_be_interrupted() {
     let dir = TestDir::new();
     let search = "tune mf --train sample:ratings --epochs 10000000 --workers 1 --out run";
@@ -92,10 +109,16 @@ fn invalid_options_are_rejected_before_anything_is_written() {
         ("softmax --metric r2", "expected one of log_loss, accuracy"),
         ("softmax --trials 0", "--trials"),
         ("softmax --validation 1", "--validation"),
+        ("softmax --folds 1", "expected 2 to 20"),
+        ("softmax --folds 3 --validation 0.1", "exclude each other"),
+        ("softmax --set c=1 --set standardise=true", "no default ranges"),
         ("kmeans", "no default ranges"),
     ] {
         let line = format!("tune {options} --train sample:digits --out run --quiet");
         dir.run_line(&line).assert_rejected(&[message]);
         assert!(!dir.path("run").exists(), "{options}");
     }
+    dir.run_line(&format!("{SEARCH} --folds 2 --out run --quiet"))
+        .assert_rejected(&["cannot be cross-validated"]);
+    assert!(!dir.path("run").exists());
 }

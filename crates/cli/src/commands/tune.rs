@@ -25,9 +25,12 @@ pub(crate) struct Tune {
     /// Test data for the final model, which the search does not use
     #[arg(long, value_name = "DATA")]
     test: Vec<String>,
-    /// Fraction of the training data on which trials are scored
-    #[arg(long, default_value_t = Search::default().validation, value_name = "FRACTION")]
-    validation: f64,
+    /// Fraction of the training data on which trials are scored [default: 0.2, unless the table is small]
+    #[arg(long, value_name = "FRACTION")]
+    validation: Option<f64>,
+    /// Score trials by cross-validation with this many folds instead [default: 5 for a small table]
+    #[arg(long, value_name = "N")]
+    folds: Option<usize>,
     /// Model setting that is not searched; can be repeated
     #[arg(long, value_name = "KEY=VALUE")]
     set: Vec<String>,
@@ -40,7 +43,7 @@ pub(crate) struct Tune {
     /// Validation metric to optimize, such as accuracy, auc or mae [default: the model's loss]
     #[arg(long)]
     metric: Option<String>,
-    /// Maximum number of epochs in the last round and for the final model [default: depends on the model]
+    /// Maximum number of epochs of a trial and of the final model [default: depends on the model]
     #[arg(long, value_name = "N")]
     epochs: Option<usize>,
     /// Number of trials to run in parallel, each with its own copy of the data [default: the number of CPU cores]
@@ -104,7 +107,7 @@ impl Tune {
         search.dimensions = self.search.iter().map(|text| text.parse()).collect::<Result<_>>()?;
         search.trials = self.trials;
         search.metric = self.metric.clone();
-        search.validation = self.validation;
+        (search.validation, search.folds) = (self.validation, self.folds);
         search.workers = self.workers.unwrap_or(search.workers);
         search.quiet = self.quiet || self.json;
         Ok(search)

@@ -21,7 +21,8 @@ pub(crate) struct SearchOptions {
     search: Vec<String>,
     trials: usize,
     metric: Option<String>,
-    validation: f64,
+    validation: Option<f64>,
+    folds: Option<usize>,
     workers: Option<usize>,
     out: Option<PathBuf>,
     resume: bool,
@@ -35,7 +36,7 @@ impl SearchOptions {
         search.dimensions = self.search.iter().map(|text| text.parse()).collect::<dunlin::Result<_>>()?;
         search.trials = self.trials;
         search.metric = self.metric.clone();
-        search.validation = self.validation;
+        (search.validation, search.folds) = (self.validation, self.folds);
         search.workers = self.workers.unwrap_or(search.workers);
         search.quiet = !self.verbose;
         Ok(search)

@@ -1,6 +1,8 @@
 //! Loads the training, validation and test data of a run.
 
-mod retraining;
+mod in_memory;
+
+pub(crate) use in_memory::{InMemory, match_parent};
 
 use super::partitioned::InputFiles;
 use super::progress::Spinner;
@@ -68,18 +70,18 @@ impl Loader<'_> {
         if let Some(packed) = Source::packed(Path::new(&run.train))? {
             let conflicts = [("--test", run.test.is_some()), ("--memory", run.memory.is_some())];
             return match conflicts.iter().find(|(_, is_given)| *is_given) {
-                None => match parent {
-                    Some(parent) => retraining::attach(packed, run, parent),
-                    None => Ok(packed),
-                },
+                None => {
+                    let parent = parent.map(|saved| match_parent(&packed, run, saved)).transpose()?;
+                    Ok(packed.with_parent(parent))
+                }
                 Some((flag, _)) => {
                     let message = "this file is already split into blocks for a run; remove the flag";
                     Err(Error::Usage(format!("{flag} with {}: {message}", run.train)))
                 }
             };
         }
-        if let Some(parent) = parent {
-            return retraining::load(self, parent);
+        if parent.is_some() {
+            return InMemory::read(self, parent)?.into_source();
         }
         let unsplit_inputs = (Inputs::Source(&run.train), run.test.as_deref().map(Inputs::Source));
         let files = if threads > 1 { InputFiles::list_for_threads(run, threads)? } else { None };
@@ -111,10 +113,11 @@ impl Loader<'_> {
     /// Loads the data. If it differs from that of the resumed run, tries the inference rules of earlier releases.
     fn load(self, group: Group, read: ReadDataset) -> Result<Source> {
         let (run, scratch) = (self.run, self.scratch()?);
-        let _spinner = self.log_format.then(|| Spinner::start(format!("loading {}", file_list(&run.train))));
+        let _spinner = self.spinner();
         let reader = Reader::new(&run.read);
         let source = read(reader, scratch.as_ref()).and_then(|(dataset, report)| {
-            self.log(&dataset, &report);
+            self.log_training_data(&report.description, &report.full_shape, &dataset.train.data.shape);
+            self.log_test_warnings(&report.test_notes);
             self.to_source(dataset, scratch.as_ref(), group)
         });
         let Some(expected) = self.resumed.filter(|fingerprint| !fingerprint.is_empty()) else {
@@ -167,13 +170,20 @@ impl Loader<'_> {
         }
     }
 
-    fn log(self, dataset: &Dataset, report: &Report) {
+    fn spinner(self) -> Option<Spinner> {
+        self.log_format.then(|| Spinner::start(format!("loading {}", file_list(&self.run.train))))
+    }
+
+    fn log_training_data(self, description: &str, full_shape: &Shape, remaining: &Shape) {
         if self.log_format {
-            log_line(&format!("dunlin: {}: {}", file_list(&self.run.train), report.description));
-            log_validation_size(&report.full_shape, &dataset.train.data.shape);
+            log_line(&format!("dunlin: {}: {description}", file_list(&self.run.train)));
+            log_validation_size(full_shape, remaining);
         }
+    }
+
+    fn log_test_warnings(self, notes: &Notes) {
         if let Some(test) = self.run.test.as_ref().filter(|_| self.log_warnings) {
-            log_data_warnings(test, &report.test_notes);
+            log_data_warnings(test, notes);
         }
     }
 }

@@ -1,7 +1,6 @@
 //! The metric that a search optimizes.
 
 use dunlin::algorithm::metadata::{Predicted, validation_name};
-use dunlin::data::Kind;
 use dunlin::evaluation::{Evaluation, Score};
 use dunlin::model::Model;
 use dunlin::run::Run;
@@ -24,7 +23,7 @@ impl Metric {
     /// Returns the `requested` metric, whose prefix is optional, or the model's preferred one.
     pub(super) fn select(model: &Model, run: &Run, requested: Option<&str>) -> Result<Metric> {
         let info = model.details;
-        let is_regression = run.read.targets || (model.data == Kind::Ratings && !info.measures_beside);
+        let is_regression = info.is_regression(&run.read);
         let is_supervised = is_regression || info.predicted.is_classification();
         let applies = |name: &str| match name.trim_start_matches(PREFIX) {
             "log_loss" => !is_regression && info.predicted == Predicted::Classes,
@@ -57,6 +56,10 @@ impl Metric {
         Err(Error::Usage(format!(
             "unknown metric '{requested}' for --metric{suggestion} (expected one of {names})"
         )))
+    }
+
+    pub(super) fn is_log_loss(&self) -> bool {
+        self.name.strip_prefix(PREFIX) == Some("log_loss")
     }
 
     /// Returns the value for a trial, if it is defined.

@@ -5,7 +5,7 @@ use dunlin_report::quality::Table;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
-/// The training of one candidate in one round.
+/// The training of one candidate in one round, on all folds.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Trial {
@@ -13,23 +13,19 @@ pub struct Trial {
     pub settings: Map<String, Value>,
     /// The maximum number of epochs in the round.
     pub budget: usize,
-    /// The completed epochs.
+    /// The completed epochs, on the fold that needed the most.
     pub epochs: usize,
     /// Whether the solver has converged.
     pub converged: bool,
     /// Seconds of training and evaluation.
     pub seconds: f64,
-    /// The value of the metric, unless the trial has failed.
+    /// The mean of the metric over the folds, unless the trial has failed.
     pub score: Option<f64>,
     /// The reason for a failure.
     pub error: Option<String>,
 }
 
 impl Trial {
-    pub(super) fn new(settings: &Map<String, Value>) -> Trial {
-        Trial { settings: settings.clone(), ..Trial::default() }
-    }
-
     fn describe_settings(&self) -> String {
         let describe =
             |(name, value): (&String, &Value)| format!("{name}={}", super::space::setting_text(value));
@@ -38,7 +34,7 @@ impl Trial {
     }
 }
 
-/// The last trial of every candidate.
+/// The last trial of every candidate that was tried.
 #[derive(Clone, Debug, Serialize)]
 #[non_exhaustive]
 pub struct SearchResults {
@@ -46,6 +42,8 @@ pub struct SearchResults {
     pub metric: String,
     /// Whether it was maximized.
     pub higher_is_better: bool,
+    /// The number of folds, or 1 for a single validation split.
+    pub folds: usize,
     /// The index of the winner in `trials`.
     pub best: usize,
     /// The trials, in the order of the grid.

@@ -1,6 +1,6 @@
-//! The candidates of a search, and the default ranges and rounds of each model.
+//! The candidates of a search, and the default ranges of each model.
 
-use super::{REDUCTION, Search};
+use super::Search;
 use dunlin::data::{Block, Contents, Data, ReadOptions};
 use dunlin::model::Model;
 use dunlin::run::Run;
@@ -11,6 +11,9 @@ use std::str::FromStr;
 
 /// The number of features up to which sparse rows still count as a table, whose columns may have different units.
 const MAX_SPARSE_TABLE_COLUMNS: usize = 1000;
+
+/// The name of the setting that standardizes the features of a linear classifier.
+pub(super) const STANDARDIZE: &str = "standardise";
 
 /// A setting and the values to try.
 #[derive(Clone, Debug, PartialEq)]
@@ -51,6 +54,16 @@ pub(super) struct Candidate {
     pub(super) settings: Value,
 }
 
+/// The candidates of a search.
+pub(super) struct Grid {
+    /// The grid or a random sample of it. With the default ranges, the default settings come first.
+    pub(super) candidates: Vec<Candidate>,
+    /// Whether the candidates are all combinations of the default ranges.
+    pub(super) is_complete_default: bool,
+    /// Whether the data has numeric columns, which may have different units.
+    pub(super) is_table: bool,
+}
+
 /// Returns a value in the syntax of `--set`.
 pub(super) fn setting_text(value: &Value) -> String {
     value.as_str().map_or_else(|| value.to_string(), String::from)
@@ -61,9 +74,9 @@ pub(super) fn setting_text(value: &Value) -> String {
 fn default_ranges(model: &str, is_table: bool) -> Value {
     let c = json!([0.001, 0.01, 0.1, 1, 10, 100, 1000]);
     match model {
-        "logistic" | "softmax" | "svm" | "ds-softmax" if is_table => {
-            json!({"c": c, "standardise": [true, false]})
-        }
+        // Without standardization, `auto` would select `newton`, which needs up to ten times as many epochs.
+        "softmax" if is_table => json!({"c": c, STANDARDIZE: [true, false], "solver": ["plbfgs"]}),
+        "logistic" | "svm" | "ds-softmax" if is_table => json!({"c": c, STANDARDIZE: [true, false]}),
         "logistic" | "softmax" | "svm" | "ds-softmax" => json!({"c": c}),
         // Each candidate chooses its own penalty by cross-validation.
         "lasso" => json!({"l1_ratio": [0, 0.1, 0.5, 0.9]}),
@@ -80,46 +93,32 @@ fn default_ranges(model: &str, is_table: bool) -> Value {
     }
 }
 
-/// Returns the maximum number of epochs in each round. The last is `epochs`.
-pub(super) fn rounds(model: &Model, epochs: usize) -> Vec<usize> {
-    let mut rounds = match model.name {
-        // These solvers usually converge long before their epoch limit.
-        "logistic" | "softmax" | "svm" | "ds-softmax" => vec![10],
-        // In the first epochs, factorizations with too weak a penalty are ahead.
-        "mf" | "implicit" => vec![epochs.div_ceil(REDUCTION)],
-        // Cross-validation has no model until it is complete.
-        "lasso" => Vec::new(),
-        _ => vec![epochs.div_ceil(REDUCTION * REDUCTION), epochs.div_ceil(REDUCTION)],
-    };
-    // Alternating solvers need two epochs to update every parameter.
-    rounds.retain(|round| (2..epochs).contains(round));
-    rounds.push(epochs);
-    rounds
-}
-
-fn dimensions(model: &Model, search: &Search, is_table: bool) -> Vec<Dimension> {
+/// Returns the requested dimensions, or else the default ranges of the settings that are not fixed.
+fn dimensions(model: &Model, search: &Search, is_table: bool) -> Result<Vec<Dimension>> {
     if !search.dimensions.is_empty() {
-        return search.dimensions.clone();
+        return Ok(search.dimensions.clone());
     }
     let ranges = default_ranges(model.name, is_table);
     let ranges = ranges.as_object().into_iter().flatten();
     let ranges = ranges.filter(|(name, _)| search.fixed.iter().all(|(fixed, _)| fixed != *name));
-    ranges
+    let dimensions: Vec<Dimension> = ranges
         .filter_map(|(name, values)| {
             Some(Dimension { name: name.clone(), values: values.as_array()?.clone() })
         })
-        .collect()
+        .collect();
+    match dimensions.iter().any(|dimension| dimension.values.len() > 1) {
+        true => Ok(dimensions),
+        false => Err(Error::Usage(format!(
+            "{0} has no default ranges to search, or --set has fixed them all; name a setting and its values with \
+             --search (see `dunlin models {0}`)",
+            model.name
+        ))),
+    }
 }
 
 /// Checks the searched settings as far as that is possible without data.
 pub(super) fn check(model: &Model, run: &Run, search: &Search) -> Result<()> {
-    if dimensions(model, search, true).is_empty() {
-        return Err(Error::Usage(format!(
-            "{0} has no default ranges to search, or --set has fixed them all; name a setting with --search KEY=A,B,... (see \
-             `dunlin models {0}`)",
-            model.name
-        )));
-    }
+    dimensions(model, search, true)?;
     for (index, Dimension { name, values }) in search.dimensions.iter().enumerate() {
         let earlier = search.dimensions[..index].iter().map(|dimension| &dimension.name);
         if earlier.chain(search.fixed.iter().map(|(name, _)| name)).any(|other| other == name) {
@@ -155,7 +154,7 @@ fn candidate(model: &Model, run: &Run, search: &Search, values: Map<String, Valu
 }
 
 /// Returns whether the data is a table with numeric columns. Standardization leaves 0/1 features unchanged.
-fn is_numeric_table(Data { shape, blocks, .. }: &Data) -> bool {
+fn is_numeric_table(Data { shape, names, blocks }: &Data) -> bool {
     let is_numeric = |block: &Block| {
         let values: &[f32] = match &block.contents {
             Contents::Sparse(rows) => &rows.values,
@@ -165,17 +164,19 @@ fn is_numeric_table(Data { shape, blocks, .. }: &Data) -> bool {
         values.iter().any(|value| *value != 0.0 && *value != 1.0)
     };
     let is_dense = 2 * shape.entries / shape.rows.max(1) >= shape.columns;
-    (is_dense || shape.columns <= MAX_SPARSE_TABLE_COLUMNS) && blocks.iter().any(is_numeric)
+    // Categorical columns can make a table arbitrarily wide.
+    let is_table = is_dense || shape.columns <= MAX_SPARSE_TABLE_COLUMNS || !names.categories.is_empty();
+    is_table && blocks.iter().any(is_numeric)
 }
 
-/// Returns the grid or a random sample of it. With the default ranges, the default settings come first.
-pub(super) fn candidates(model: &Model, run: &Run, search: &Search, data: &Data) -> Result<Vec<Candidate>> {
-    let (shape, mut candidates) = (&data.shape, Vec::new());
+/// Returns the candidates of `search` for the training `data`.
+pub(super) fn grid(model: &Model, run: &Run, search: &Search, data: &Data) -> Result<Grid> {
+    let (shape, is_table, mut candidates) = (&data.shape, is_numeric_table(data), Vec::new());
     if search.dimensions.is_empty() {
         model.tables(&run.settings, shape)?;
         candidates.push(Candidate { values: Map::new(), settings: run.settings.clone() });
     }
-    let dimensions = dimensions(model, search, is_numeric_table(data));
+    let dimensions = dimensions(model, search, is_table)?;
     let size = dimensions.iter().try_fold(1usize, |size, dimension| size.checked_mul(dimension.values.len()));
     let size = size.filter(|size| *size <= u32::MAX as usize).ok_or_else(|| {
         Error::Usage("--search: the grid has more than four billion combinations; use fewer values".into())
@@ -184,6 +185,7 @@ pub(super) fn candidates(model: &Model, run: &Run, search: &Search, data: &Data)
     while points.len() < size.min(search.trials - candidates.len()) {
         points.insert(rng.below(size));
     }
+    let is_complete_default = search.dimensions.is_empty() && points.len() == size;
     for mut point in points {
         let value = |Dimension { name, values }: &Dimension| {
             let index = point % values.len();
@@ -199,7 +201,7 @@ pub(super) fn candidates(model: &Model, run: &Run, search: &Search, data: &Data)
             Err(error) => return Err(error),
         }
     }
-    Ok(candidates)
+    Ok(Grid { candidates, is_complete_default, is_table })
 }
 
 #[cfg(test)]
@@ -209,8 +211,8 @@ mod tests {
     #[test]
     fn every_default_value_is_a_valid_setting() {
         for model in dunlin_models::MODELS {
-            let search =
-                Search { dimensions: dimensions(model, &Search::default(), true), ..Search::default() };
+            let dimensions = dimensions(model, &Search::default(), true).unwrap_or_default();
+            let search = Search { dimensions, ..Search::default() };
             let is_searchable = !["dml", "kmeans", "nmf", "sparse-coding"].contains(&model.name);
             let checked = check(model, &model.run("").unwrap(), &search);
             assert_eq!(checked.is_ok(), is_searchable, "{}: {checked:?}", model.name);
