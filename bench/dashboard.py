@@ -22,7 +22,7 @@ ROOT = Path(__file__).resolve().parents[1]
 sys.path.append(str(ROOT / "python/tests/integration"))
 from dashboard_support import chromium, dashboard, started, text, wait_for_text  # noqa: E402
 
-TRAIN = "dunlin train mf --workers 4 --lanes 4 --validation 0.1 --quiet".split()
+TRAIN = ["dunlin", "train", "mf", "--workers", "4", "--lanes", "4", "--validation", "0.1", "--quiet"]
 DATA = "--train=synth:mf?users=2000&items=500&n=200000"
 # Four busy processes would measure the scheduler of a small machine, so every clock also sleeps for up to 20 ms.
 PACED = ["--slow=random:1:20"]
@@ -31,7 +31,9 @@ THROTTLE = 'ip link set lo up mtu 1500 && tc qdisc add dev lo root tbf rate 2mbi
 SLOW_LINK = ("unshare", "--map-root-user", "--net", "sh", "-c", THROTTLE, "sh")
 
 
-def train(name: str, *options: str, cluster: str = "processes", prefix: tuple[str, ...] = (), stdin: Any = None) -> None:
+def train(
+    name: str, *options: str, cluster: str = "processes", prefix: tuple[str, ...] = (), stdin: Any = None
+) -> None:
     """Trains into a new directory."""
     shutil.rmtree(name, ignore_errors=True)
     command = [*prefix, *TRAIN, *options, "--cluster", cluster, "--out", name]
@@ -47,7 +49,7 @@ def bottlenecks() -> None:
         "checkpoints": ["--train=synth:mf?users=50000&items=500&n=100000", "--set=rank=64", "--checkpoint-epochs=1"],
         "slow-loading": ["--train=-", "--format=ratings", *PACED],
     }
-    ratings = "for user in $(seq 50); do seq 100 | sed \"s/.*/$user & 3/\"; sleep 0.2; done"
+    ratings = 'for user in $(seq 50); do seq 100 | sed "s/.*/$user & 3/"; sleep 0.2; done'
     for name, options in cases.items():
         with started("sh", "-c", ratings, stdout=subprocess.PIPE) as source:
             cluster = "threads" if "--train=-" in options else "processes"
@@ -108,7 +110,12 @@ def large() -> None:
     with open("large/events.jsonl", "w") as file:
         print(json.dumps(start), file=file)
         for index in range(1, 100_000):
-            event: Any = {"event": "progress", "seconds": index / 4.9, "epochs": index / 100, "samples_per_second": 1e6 / 3}
+            event: Any = {
+                "event": "progress",
+                "seconds": index / 4.9,
+                "epochs": index / 100,
+                "samples_per_second": 1e6 / 3,
+            }
             if index % 100 == 0:
                 busy = [event["seconds"] * (0.93 if rank == 7 else 0.3 + rank / 5000) for rank in range(100)]
                 times = [{"compute_seconds": s, "blocked_seconds": 0.99 * event["seconds"] - s} for s in busy]
