@@ -72,12 +72,12 @@ fn a_cross_validated_line_search_does_not_depend_on_workers_or_interruptions() {
     let (dir, search) = (TestDir::new(), "tune logistic --train table.csv --label y");
     let row =
         |row: usize| format!("{},{},{}\n", row % 17, row * 7 % 11, usize::from(row % 17 + row % 5 > 10));
-    dir.write("table.csv", &format!("a,b,y\n{}", (0..120).map(row).collect::<String>()));
+    dir.write("table.csv", format!("a,b,y\n{}", (0..120).map(row).collect::<String>()));
     let expected = results(&dir, &format!("{search} --workers 1 --out whole"));
     assert_eq!(expected["search"]["folds"], 5);
     let lines: Vec<String> = dir.text("whole/trials.jsonl").lines().map(|line| format!("{line}\n")).collect();
     std::fs::create_dir(dir.path("part")).unwrap();
-    dir.write("part/trials.jsonl", &lines[..4].concat());
+    dir.write("part/trials.jsonl", lines[..4].concat());
     let resume = format!("{search} --workers 3 --out part --resume");
     dir.run_line(&format!("{resume} --folds 4")).assert_exit(2).assert_error(&["the validation differs"]);
     assert_eq!(results(&dir, &resume), expected);
