@@ -70,10 +70,22 @@ fn a_recommender_keeps_absent_users_and_is_compared_with_its_parent() {
 fn the_result_is_the_same_on_processes_and_after_resuming() {
     let dir = with_ratings();
     dunlin(&dir, "train softmax --train sample:digits --epochs 2 --out digits --quiet").assert_exit(0);
+    dunlin(&dir, "train ds-softmax --train sample:digits-test --epochs 2 --out classes --quiet")
+        .assert_exit(0);
+    let lines = |words: Range<usize>| {
+        (0..40)
+            .map(|row| format!("w{} w{} w{}\n", words.start + row % 5, row % 3, words.end))
+            .collect::<String>()
+    };
+    dir.write("old.txt", lines(0..8)).write("new.txt", lines(4..12));
+    dunlin(&dir, "train lda --train old.txt --documents lines --set topics=3 --epochs 2 --out topics")
+        .assert_exit(0);
     let runs = [
         "--from old --train new.tsv --validation 0.1",
         "--from old --train new.tsv --strategy bsp",
         "--from digits --train sample:digits-test",
+        "--from classes --train sample:digits-test",
+        "--from topics --train new.txt --test old.txt",
     ];
     for (index, options) in runs.iter().enumerate() {
         let train = |name: &str, more: &str| {
@@ -92,6 +104,11 @@ fn the_result_is_the_same_on_processes_and_after_resuming() {
             );
         }
     }
+    let words = |run: &str| {
+        let names: serde_json::Value = serde_json::from_str(&dir.text(&format!("{run}/names.json"))).unwrap();
+        names["schema"]["text"]["words"].as_array().unwrap().len()
+    };
+    assert_eq!((words("topics"), words("processes4")), (6, 10));
     dunlin(&dir, "train --from threads0 --out resumed0 --resume --epochs 5")
         .assert_exit(2)
         .assert_error(&["--from"]);
@@ -134,7 +151,7 @@ fn an_incompatible_parent_is_rejected_and_nothing_changes() {
         ("softmax --from logistic --train a.csv", "this is a logistic model"),
         ("--from mlp --train a.csv --set hidden=8", "the layers differ"),
         ("--from mlp --train labels.csv --set task=regression", "classification and regression"),
-        ("--from ds-softmax --train a.csv", "ds-softmax cannot start"),
+        ("--from ds-softmax --train a.csv --set solver=dual", "use --set solver=pcg"),
         ("--from lasso --train labels.csv", "set lambda"),
         ("--from old --train new.tsv --set rank=8", "rank = 4, which cannot change to 8"),
         ("--from old --train new.tsv --set solver=als", "30 of the parent's users"),
