@@ -82,6 +82,7 @@ class WorkerLog:
 
     def _start(self, rank: int) -> None:
         self._rank, self._origin = rank, (waiting.seconds, loading.seconds)
+        self._members: list[int] | None = None
         self._started_at = self._written_at = time.monotonic()
         self._write(event="joined", rank=rank, **self._description)
 
@@ -121,9 +122,10 @@ class WorkerLog:
             wait_seconds=waiting.seconds - self._origin[0],
             load_seconds=loading.seconds - self._origin[1],
             peak_rss_mb=peak_rss / (2**20 if sys.platform == "darwin" else 2**10),
-            members=members,
+            members=None if members == self._members else members,  # A large group would dominate the log.
             metrics={name: mean if math.isfinite(mean) else None for name, mean in means.items()},
         )
+        self._members = None if self._has_warned else list(members)
 
     def _write(self, **record: object) -> None:
         # An earlier process with this rank may have been killed in the middle of a line.
