@@ -192,6 +192,11 @@ fn lead(
     let mut train = || -> Result<u64> {
         loop {
             let poll_result = poll_once(&mut node, endpoint.as_ref(), model, hooks, &now);
+            if let (Some(times), Some(directory)) =
+                (node.leader.busy_times.take_if_due(), &mut recorder.directory)
+            {
+                directory.ledger.busy_times = Some(times);
+            }
             // Record a commit in the ledger before any worker learns of it.
             let events = std::mem::take(&mut node.leader.events);
             events.into_iter().try_for_each(|event| recorder.write(hooks, event)).and(poll_result)?;

@@ -27,7 +27,7 @@ mod rollback;
 
 use crate::history::{Commit, History};
 use crate::layout_policy::{AvailableWorker, ClusterState, LayoutPolicy};
-use crate::ledger::{Event, LEADER_RESIGNED};
+use crate::ledger::{BusyTimes, Event, LEADER_RESIGNED};
 use crate::model::TrainingSpec;
 use crate::protocol::{Envelope, Machine, PipelineMessage, Role, Term, Verdict, WorkerState};
 use assignment::Sources;
@@ -157,6 +157,8 @@ pub(crate) struct Leader {
     phase: Phase,
     layout: Layout,
     balancer: LaneBalancer,
+    /// The times of the steps that are not yet covered by a record in the ledger.
+    pub(crate) busy_times: BusyTimes,
     /// The layout that the policy chose. A retry may use fewer pipelines.
     planned_layout: Layout,
     /// The reason for the current layout.
@@ -204,6 +206,7 @@ impl Leader {
             phase: Phase::Gathering { since: now },
             layout: Layout::IDLE,
             balancer: LaneBalancer::new(Layout::IDLE),
+            busy_times: BusyTimes::default(),
             planned_layout: Layout::IDLE,
             layout_reason: String::new(),
             pause: Some(Pause::since(now)),
@@ -316,6 +319,7 @@ impl Leader {
                     losses: worker_losses,
                     digest: worker_digest,
                     verdict: worker_verdict,
+                    busy_seconds,
                     ..
                 },
                 Phase::Training { pending, losses, digest, global_values, verdict, .. },
@@ -324,6 +328,8 @@ impl Leader {
                 *digest = digest.wrapping_add(worker_digest);
                 if id == FULL_REPLICA {
                     (*global_values, *verdict) = (body, worker_verdict);
+                } else {
+                    *self.busy_times.workers.entry(id).or_default() += busy_seconds;
                 }
                 pending.remove(&id);
                 if pending.is_empty() {
@@ -546,6 +552,7 @@ impl Leader {
             self.layout_reason = "retrying a micro-batch on other workers".into();
         }
         (self.layout, self.balancer) = (layout, LaneBalancer::new(layout));
+        self.busy_times = BusyTimes::default();
         self.roll_back_if_needed();
         let roles = self.roles(&eligible, layout);
         let sources = self.sources(roles.iter().map(|(id, role)| (*id, role.layers.clone())))?;
@@ -710,6 +717,7 @@ impl Leader {
         if *is_full_step && f64::from(samples) >= self.full_batch() {
             self.policy.measure(self.layout, samples.into(), seconds);
         }
+        self.busy_times.seconds += seconds;
         self.steps += 1;
         self.history.push(commit);
         self.unreachable_count = 0;

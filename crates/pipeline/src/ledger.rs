@@ -12,6 +12,7 @@ use dunlin_comm::time::unix_time;
 use dunlin_comm::{Error, Result};
 use dunlin_store::{EventFile, Store};
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -281,11 +282,32 @@ fn deserialize_or_nan<'de, D: serde::Deserializer<'de>>(number: D) -> std::resul
     Ok(Option::<f64>::deserialize(number)?.unwrap_or(f64::NAN))
 }
 
+/// How long each worker computed during a few consecutive steps of one layout. It is stored under the key `busy` in
+/// the line of the last of these steps.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct BusyTimes {
+    /// The total duration of the steps.
+    pub seconds: f64,
+    /// The seconds of computation, by worker ID.
+    pub workers: BTreeMap<u64, f64>,
+}
+
+impl BusyTimes {
+    /// Takes the times once they cover enough steps. That period grows with the workers, to keep the ledger small.
+    pub(crate) fn take_if_due(&mut self) -> Option<BusyTimes> {
+        let is_due = !self.workers.is_empty() && self.seconds >= (0.5 * self.workers.len() as f64).max(2.0);
+        is_due.then(|| std::mem::take(self))
+    }
+}
+
 /// An open ledger, to which only the current leader can append.
 pub struct Ledger {
     file: Arc<EventFile>,
     /// The writer's term, which is stored in each line.
     pub(crate) term: Option<u64>,
+    /// The times to store in the next line of a step.
+    pub(crate) busy_times: Option<BusyTimes>,
 }
 
 #[derive(Serialize)]
@@ -294,6 +316,8 @@ struct StoredLine<'a> {
     line: &'a Line,
     #[serde(skip_serializing_if = "Option::is_none")]
     term: Option<u64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    busy: Option<BusyTimes>,
 }
 
 impl Ledger {
@@ -310,7 +334,7 @@ impl Ledger {
             );
             return Err(Error::Failed { status: 2, text });
         };
-        Ok(Ledger { file: Arc::new(file), term: None })
+        Ok(Ledger { file: Arc::new(file), term: None, busy_times: None })
     }
 
     /// Opens the ledger for an elected leader, without waiting for its predecessor, which can then no longer
@@ -320,7 +344,7 @@ impl Ledger {
     /// Returns an error if the ledger cannot be written.
     pub fn take_over(run_dir: &Path) -> Result<Ledger> {
         let file = EventFile::take_over(&Store::open(run_dir)?, FILE).map_err(storage_error)?;
-        Ok(Ledger { file: Arc::new(file), term: None })
+        Ok(Ledger { file: Arc::new(file), term: None, busy_times: None })
     }
 
     /// Appends `event` with the current time.
@@ -337,7 +361,8 @@ impl Ledger {
     /// Returns [`Error::Io`] if the write fails, in which case the line is written along with the next one,
     /// or [`Error::deposed`] if another leader has taken over.
     pub fn append(&mut self, line: &Line) -> Result<()> {
-        let line = serde_json::to_string(&StoredLine { line, term: self.term })
+        let busy = self.busy_times.take_if(|_| matches!(line.event, Event::Step { .. }));
+        let line = serde_json::to_string(&StoredLine { line, term: self.term, busy })
             .map_err(|error| Error::Body(format!("cannot serialize a ledger line: {error}")))?;
         self.file.append(&line).map_err(storage_error)
     }

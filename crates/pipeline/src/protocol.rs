@@ -201,6 +201,8 @@ pub(crate) enum PipelineMessage {
         losses: Vec<(u32, f64)>,
         digest: u64,
         verdict: Option<Verdict>,
+        /// The time that the worker has spent computing since its previous report.
+        busy_seconds: f64,
     },
     /// Worker to leader: the connection to a peer has failed.
     PeerUnreachable {

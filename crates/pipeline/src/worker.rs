@@ -63,6 +63,8 @@ pub(crate) struct Worker {
     correction: Arc<Buffer>,
     /// Messages for a future view or step.
     deferred: Vec<(String, PipelineMessage, Arc<Buffer>)>,
+    /// The time spent computing since the last step was reported, which the driver measures.
+    pub(crate) busy_seconds: f64,
     pub(crate) outbox: Vec<Envelope>,
     pub(crate) stop_reason: Option<StopReason>,
 }
@@ -114,6 +116,7 @@ impl Worker {
             discard_view: 0,
             correction: Arc::default(),
             deferred: Vec::new(),
+            busy_seconds: 0.0,
             outbox: Vec::new(),
             stop_reason: None,
         }

@@ -6,7 +6,7 @@ use crate::log_reader::{LogReader, LogState};
 use dunlin::comm::time::unix_time;
 use dunlin::{Error, Result};
 use dunlin_pipeline::audit::{Activity, Audit, End, Machine};
-use dunlin_pipeline::ledger::{self, Event, Line};
+use dunlin_pipeline::ledger::{self, BusyTimes, Event, Line};
 use dunlin_store::Store;
 use serde_json::{Value, json};
 use std::path::Path;
@@ -20,11 +20,31 @@ pub struct RunLedger {
     pub audit: Audit,
     /// The one-based numbers of the unreadable lines.
     invalid_lines: Vec<usize>,
+    /// The compute times of the workers since the last layout change, in order.
+    pub(crate) busy_times: Vec<BusyTimes>,
 }
 
-impl LogState for Vec<Line> {
-    fn apply_line(&mut self, line: &[u8]) -> bool {
-        serde_json::from_slice(line).map(|line| self.push(line)).is_ok()
+/// The contents of a ledger that has been read so far.
+#[derive(Clone, Default)]
+pub(crate) struct LedgerState {
+    lines: Vec<Line>,
+    busy_times: Vec<BusyTimes>,
+}
+
+impl LogState for LedgerState {
+    fn apply_line(&mut self, bytes: &[u8]) -> bool {
+        #[derive(serde::Deserialize)]
+        struct Timed {
+            busy: BusyTimes,
+        }
+        let Ok(line) = serde_json::from_slice::<Line>(bytes) else { return false };
+        if matches!(line.event, Event::Layout { .. }) {
+            self.busy_times.clear();
+        } else if memchr::memmem::find(bytes, b"\"busy\"").is_some() {
+            self.busy_times.extend(serde_json::from_slice(bytes).ok().map(|Timed { busy }| busy));
+        }
+        self.lines.push(line);
+        true
     }
 }
 
@@ -41,11 +61,12 @@ impl RunLedger {
     }
 
     /// Audits the lines that `log` has read from the ledger in `directory`.
-    pub(crate) fn from_log(directory: &Path, log: &LogReader<Vec<Line>>) -> Result<Option<RunLedger>> {
+    pub(crate) fn from_log(directory: &Path, log: &LogReader<LedgerState>) -> Result<Option<RunLedger>> {
         if !log.exists {
             return Ok(None);
         }
-        let (lines, mut invalid_lines) = (log.state.clone(), log.damage.invalid_lines.clone());
+        let (LedgerState { lines, busy_times }, mut invalid_lines) =
+            (log.state.clone(), log.damage.invalid_lines.clone());
         invalid_lines.extend(log.damage.is_last_line_incomplete.then(|| log.lines()));
         if lines.is_empty() && !invalid_lines.is_empty() {
             return Err(Error::Data(format!(
@@ -54,7 +75,7 @@ impl RunLedger {
                 invalid_lines.len()
             )));
         }
-        Ok(Some(RunLedger { audit: Audit::of(&lines), lines, invalid_lines }))
+        Ok(Some(RunLedger { audit: Audit::of(&lines), lines, invalid_lines, busy_times }))
     }
 
     /// Returns warnings about unreadable lines.

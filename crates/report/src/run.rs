@@ -9,13 +9,12 @@ mod view;
 pub use text::{outcome_summary, outcome_table};
 
 use crate::join_log::JoinLog;
-use crate::ledger::{self, RunLedger};
+use crate::ledger::{self, LedgerState, RunLedger};
 use crate::log_reader::LogReader;
 use crate::quality::RunQuality;
 use crate::run_state::{RunState, Status};
 use dunlin::{Error, Result};
 use dunlin_pipeline::audit::Bill;
-use dunlin_pipeline::ledger::Line;
 use dunlin_store::Store;
 use serde_json::{Value, json};
 use std::path::Path;
@@ -26,7 +25,7 @@ use view::View;
 pub struct RunReport {
     store: Store,
     events: LogReader<RunState>,
-    ledger_lines: LogReader<Vec<Line>>,
+    ledger_lines: LogReader<LedgerState>,
     ledger: Result<Option<RunLedger>>,
     join_log: JoinLog,
     bill: Option<Bill>,

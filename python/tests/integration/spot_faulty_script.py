@@ -9,6 +9,7 @@ Each fault happens once, in the first process that reaches it:
   work-raise   raises an exception in it instead
   lead-NAME    kills the leader after COUNT steps
   relabel      changes the label of sample COUNT on a worker
+  straggle     makes one of two stages sleep for COUNT milliseconds per layer and step
   diverge      gives a worker a wrong learning rate in step COUNT
 While there is a file OUT/slow, a step takes a second. The variable RUN_URL replaces the run directory OUT/run.
 """
@@ -99,12 +100,17 @@ def main() -> None:
         Head(first),
     ]
     points = Points(out, faults)
+    is_straggler = IS_WORKER and "straggle" in faults and points.claim("straggle")
+    if is_straggler:
+        os.environ["DUNLIN_HOST"] = "straggler"
 
     def rate(step: int) -> float:
         points.is_training = True
         points.inject("lead", step)
         if IS_WORKER and step == faults.get("diverge") and points.claim("diverge"):
             return 2.0
+        if is_straggler:
+            time.sleep(faults["straggle"] / 1000)
         if (out / "slow").exists():
             time.sleep(1 / len(layers))
         return min(1.0, (step + 1) / 10)
@@ -122,6 +128,7 @@ def main() -> None:
         schedule=rate,
         save_every=0.2,
         interval=1,
+        stages=2 if "straggle" in faults else None,
         memory=memory or None,
         timeout=timeout,
     )

@@ -167,7 +167,7 @@ impl WorkerDriver<'_> {
     fn poll_once(&mut self) -> Result<()> {
         send_all(Some(&self.endpoint), &mut self.worker.outbox);
         let event = self.endpoint.next(Duration::ZERO);
-        if event.is_none() && self.worker.run_next_pass(self.model).inspect_err(|error| self.fail(error))? {
+        if event.is_none() && self.compute(|worker, model| worker.run_next_pass(model))? {
             return Ok(());
         }
         match event.or_else(|| self.endpoint.next(IDLE_TIMEOUT)) {
@@ -178,9 +178,7 @@ impl WorkerDriver<'_> {
                     PipelineMessage::Welcome { spec, .. } => Some(spec.data),
                     _ => None,
                 };
-                self.worker
-                    .handle(self.model, &from, header, message.body)
-                    .inspect_err(|error| self.fail(error))?;
+                self.compute(|worker, model| worker.handle(model, &from, header, message.body))?;
                 if let Some(data) = offered_data.filter(|_| self.worker.admitted_by.as_ref() == Some(&from)) {
                     if data != self.data {
                         let text = "this worker's dataset differs from the leader's; use a fixed seed when \
@@ -195,6 +193,17 @@ impl WorkerDriver<'_> {
             Some(EndpointEvent::Gone { who: peer, why }) => self.handle_disconnect(peer, why)?,
         }
         Ok(())
+    }
+
+    /// Runs and times `work`. An error ends the entire run.
+    fn compute<T>(
+        &mut self,
+        work: impl FnOnce(&mut Worker, &mut dyn LayeredModel) -> Result<T>,
+    ) -> Result<T> {
+        let clock = Clock::start();
+        let outcome = work(&mut self.worker, self.model).inspect_err(|error| self.fail(error));
+        self.worker.busy_seconds += clock.now().seconds();
+        outcome
     }
 
     /// Handles a broken connection. Returns [`Error::Lost`] if `peer` is the leader.

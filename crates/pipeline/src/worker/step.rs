@@ -299,8 +299,9 @@ impl Worker {
         let reviewed = is_reviewer.then(|| review(model, current_step.step, gradient.as_deref(), &reports));
         let (verdict, body) = reviewed.transpose()?.unzip();
         let (losses, digest) = (self.accumulator.losses.clone(), self.accumulator.digest);
+        let (step, busy_seconds) = (current_step.step, std::mem::take(&mut self.busy_seconds));
         let header =
-            PipelineMessage::StepDone { view: self.view, step: current_step.step, losses, digest, verdict };
+            PipelineMessage::StepDone { view: self.view, step, losses, digest, verdict, busy_seconds };
         self.pending_gradient = gradient;
         self.send_to_leader(header, Arc::new(body.unwrap_or_default()));
         Ok(())

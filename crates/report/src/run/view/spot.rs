@@ -1,6 +1,6 @@
 //! The view of a spot run, from its ledger.
 
-use super::diagnosis::{Diagnosis, WINDOW_SECONDS};
+use super::diagnosis::{Diagnosis, Usage, WINDOW_SECONDS};
 use super::{
     Cause, Chart, Curve, Failure, MAX_POINTS, Progress, State, Timeline, View, Worker, latest, thinned,
 };
@@ -29,7 +29,7 @@ pub(in crate::run) fn build(ledger: &RunLedger) -> View {
         timeline: timeline(audit),
         failures: audit.machines.iter().filter_map(|machine| failure(audit, machine)).collect(),
         details: ledger::summary_rows(ledger),
-        diagnosis: diagnose(audit),
+        diagnosis: diagnose(ledger),
         ..View::default()
     };
     view.details.push(("proof".into(), audit.proof.to_string()));
@@ -200,8 +200,25 @@ fn add_progress(view: &mut View, ledger: &RunLedger) {
     view.finish = view.describe_finish(total, false, &status);
 }
 
-fn diagnose(audit: &Audit) -> Diagnosis {
-    let seconds = audit.seconds();
+/// Returns how the machines of the current layout spent its most recent steps.
+fn recent_usage(ledger: &RunLedger) -> Vec<Usage> {
+    let (mut period, mut busy) = (0.0, BTreeMap::<u64, f64>::new());
+    for times in ledger.busy_times.iter().rev() {
+        period += times.seconds;
+        times.workers.iter().for_each(|(worker, seconds)| *busy.entry(*worker).or_default() += seconds);
+        if period >= WINDOW_SECONDS {
+            break;
+        }
+    }
+    let usage = |(worker, seconds): (u64, f64)| {
+        let (name, work_seconds) = (name(ledger.machine(worker)?), seconds.min(period));
+        Some(Usage { name, lanes: 1, work_seconds, wait_seconds: period - work_seconds })
+    };
+    busy.into_iter().filter_map(usage).collect()
+}
+
+fn diagnose(ledger: &RunLedger) -> Diagnosis {
+    let (audit, seconds) = (&ledger.audit, ledger.audit.seconds());
     if audit.steps.is_empty() || seconds.sum() <= 0.0 {
         return Diagnosis::default();
     }
@@ -212,6 +229,11 @@ fn diagnose(audit: &Audit) -> Diagnosis {
         "Layout changes and repeated work take",
         "Pass --notice so that machines hand over their work, or use a zone with fewer preemptions.",
     );
+    let advice = [
+        "Replace that machine. If it is as fast as the others, its stage has more work; try fewer stages.",
+        "Use a larger global_batch, or more micro_batches to fill the pipeline.",
+    ];
+    diagnosis.check_workers(&recent_usage(ledger), 1.0, advice);
     let (mut without_machines, mut covered_until) = (0.0, 0.0);
     for machine in &audit.machines {
         without_machines += (audit.running_seconds(machine.from) - covered_until).max(0.0);
