@@ -266,7 +266,7 @@ pub(crate) fn add_outer_product(entries: &[(usize, f64)], row_curvature: f64, tr
 
 /// Computes sums += value × row.
 #[inline(always)]
-fn add_scaled<const W: usize>(sums: &mut [f64; W], value: f64, row: &[f64]) {
+pub(super) fn add_scaled<const W: usize>(sums: &mut [f64; W], value: f64, row: &[f64]) {
     let Some(row) = row.first_chunk::<W>() else { return };
     // Working on a copy shows the compiler that nothing aliases, so that it can vectorize the loop.
     let mut updated = *sums;
@@ -294,7 +294,7 @@ fn scores<const W: usize>([a, b, c, d]: [&[f64]; ROW_BATCH], weights: &[f64]) ->
 
 /// Computes gradient += Σ x derivativesᵀ over four rows.
 #[inline(always)]
-fn add_gradient<const W: usize>(
+pub(super) fn add_gradient<const W: usize>(
     [a, b, c, d]: [&[f64]; ROW_BATCH],
     derivatives: &[[f64; W]; ROW_BATCH],
     gradient: &mut [f64],

@@ -15,6 +15,7 @@ mod bound;
 mod direction;
 mod evaluate;
 mod features;
+mod outer_products;
 mod preconditioner;
 mod search;
 mod warm_start;

@@ -17,12 +17,13 @@
 //! max over a ≥ 0 of  a u − a² / 4
 //! ```
 
+use super::outer_products::{Layout, OuterProducts};
 use super::{DENSE_BLOCK, FEATURES, GRADIENT, Loss, LossSums, MOMENTS, Plbfgs, State, TRIAL};
 use crate::kernel::Rows;
-use crate::linear::cholesky::{axpy, row_start};
+use crate::linear::cholesky::axpy;
 use crate::linear::losses::{CrossEntropy, LogLoss, positive_column};
-use crate::linear::pass::{Loss as _, ROW_BATCH, add_outer_product, add_outer_products};
-use dunlin::{Block, Params, Sums, TableMut};
+use crate::linear::pass::Loss as _;
+use dunlin::{Block, Params, Sums};
 use dunlin_math::isa::{Kernel, run_at};
 
 /// The minimum curvature h of a row. It keeps Σ h positive when every probability has saturated.
@@ -154,7 +155,10 @@ impl Pass<'_> {
         let (solver, outputs) = (self.solver, scores.len());
         let [trial, features, mut gradient, mut moments, table] =
             self.params.tables_mut::<f64, 5>([TRIAL, FEATURES, GRADIENT, MOMENTS, DENSE_BLOCK]);
-        let mut products = OuterProducts::new(table, solver);
+        let size = solver.dense_block_size;
+        let layout = Layout::choose(size, outputs, self.classes.len());
+        let mut products =
+            self.losses.state.needs_curvature().then(|| OuterProducts::new(table, size, outputs, layout));
         let (mut entries, mut block_entries) = (Vec::new(), Vec::new());
         for (row, class) in self.classes.iter().enumerate() {
             let c = solver.objective.c * f64::from(self.rows.weight(row));
@@ -172,9 +176,7 @@ impl Pass<'_> {
             for &(input, value) in &entries {
                 axpy(&mut gradient.row_mut(input)[..outputs], value, scores);
             }
-            if !self.losses.state.needs_curvature() {
-                continue;
-            }
+            let Some(products) = &mut products else { continue };
             block_entries.clear();
             for &(input, value) in &entries {
                 let (first_moments, second_moments) = moments.row_mut(input).split_at_mut(outputs);
@@ -186,61 +188,9 @@ impl Pass<'_> {
             }
             products.add(&block_entries, curvatures);
         }
-        products.flush();
+        if let Some(products) = products {
+            products.finish();
+        }
         self.losses.total
-    }
-}
-
-/// An accumulator of Σ h x xᵀ and Σ h for each output. It batches rows with many nonzeros for the vectorized
-/// kernel.
-struct OuterProducts<'a> {
-    table: TableMut<'a, f64>,
-    size: usize,
-    pending_rows: usize,
-    values: Vec<f64>,
-    curvatures: Vec<[f64; ROW_BATCH]>,
-}
-
-impl<'a> OuterProducts<'a> {
-    fn new(table: TableMut<'a, f64>, solver: &Plbfgs) -> OuterProducts<'a> {
-        let (size, curvatures) = (solver.dense_block_size, vec![[0.0; ROW_BATCH]; solver.outputs]);
-        OuterProducts { table, size, pending_rows: 0, values: vec![0.0; ROW_BATCH * size], curvatures }
-    }
-
-    #[inline(always)]
-    fn add(&mut self, entries: &[(usize, f64)], curvatures: &[f64]) {
-        let is_sparse = 3 * entries.len() <= self.size;
-        for (output, curvature) in curvatures.iter().enumerate() {
-            let sums = self.table.row_mut(output);
-            sums[row_start(self.size)] += curvature;
-            if is_sparse {
-                add_outer_product(entries, *curvature, sums);
-            } else {
-                self.curvatures[output][self.pending_rows] = *curvature;
-            }
-        }
-        if is_sparse {
-            return;
-        }
-        for (position, value) in entries {
-            self.values[self.pending_rows * self.size + position] = *value;
-        }
-        self.pending_rows += 1;
-        if self.pending_rows == ROW_BATCH {
-            self.flush();
-        }
-    }
-
-    #[inline(always)]
-    fn flush(&mut self) {
-        if self.pending_rows == 0 {
-            return;
-        }
-        let rows = std::array::from_fn(|row| &self.values[row * self.size..][..self.size]);
-        for (output, curvatures) in self.curvatures.iter().enumerate() {
-            add_outer_products(rows, *curvatures, self.table.row_mut(output));
-        }
-        self.values.fill(0.0);
-        self.pending_rows = 0;
     }
 }
