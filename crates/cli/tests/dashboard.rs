@@ -130,6 +130,24 @@ fn train_serves_its_dashboard_and_names_a_killed_worker() {
 }
 
 #[test]
+fn launchers_serve_the_dashboard_of_their_command() {
+    let dir = TestDir::new();
+    let train = "train mf --train synth:mf?n=4000&users=200&items=50 --epochs 1000000 --slow random:1:10";
+    let program = env!("CARGO_BIN_EXE_dunlin");
+    for (out, launcher) in [
+        ("spot", "spot run -n 2 --dashboard spot --".to_string()),
+        ("local", format!("run -n 1 --dashboard local -- {program}")),
+    ] {
+        let mut run = dir.start_line(&format!("{launcher} {train} --out {out}"));
+        wait_for_view(&mut run, "an estimate", |view| view["progress"]["remaining_seconds"].is_number());
+        run.signal(Signal::TERM);
+        run.wait();
+    }
+    dir.write("train.py", "");
+    dunlin(&dir, "run -n 2 --dashboard train.py -- true").assert_rejected(&["pass the run directory"]);
+}
+
+#[test]
 fn timeline_follows_hosts_when_ranks_are_renumbered() {
     let dir = TestDir::new();
     dunlin(&dir, &format!("{TRAIN} --epochs 2 --out run")).assert_exit(0);

@@ -4,6 +4,7 @@ mod python;
 mod torchrun;
 
 use crate::commands::train::Train;
+use crate::commands::ui::DashboardFlag;
 use crate::flags::{RemoteArgs, TrainFlags};
 use crate::one_line_message;
 use clap::Parser;
@@ -27,7 +28,7 @@ hosts.txt has one worker per line: [USER@]HOST[:PORT], where HOST may be an SSH 
 If the hosts reach each other at different addresses, write [USER@]HOST ADDRESS[:PORT]. Traffic between hosts is encrypted.")]
 pub(crate) struct RunCommand {
     /// Host file with one worker per line; the first prints progress and writes the run directory
-    #[arg(long, value_name = "FILE")]
+    #[arg(long, value_name = "FILE", conflicts_with = "dashboard")]
     hosts: Option<String>,
     /// With `--hosts`: return once the job has started. Manage it with `dunlin job`
     #[arg(long, requires = "hosts", conflicts_with = "ranks")]
@@ -54,6 +55,8 @@ pub(crate) struct RunCommand {
     #[arg(long = "beneath", hide = true)]
     launcher_pid: Option<i32>,
     #[command(flatten)]
+    dashboard: DashboardFlag,
+    #[command(flatten)]
     remote: RemoteArgs,
     /// Command to run: `train` and its flags with --hosts, or any command or Python script with -n
     #[arg(trailing_var_arg = true, allow_hyphen_values = true, required = true, value_name = "COMMAND")]
@@ -78,7 +81,10 @@ impl RunCommand {
         }
         exit_with(match &self.hosts {
             Some(hosts) => self.run_on_hosts(hosts)?,
-            None => self.local_launcher()?.run()?,
+            None => {
+                let (dashboard, launcher) = (self.dashboard.clone(), self.local_launcher()?);
+                dashboard.serve_during(|| launcher.run())?
+            }
         })
     }
 

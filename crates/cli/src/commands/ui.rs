@@ -1,5 +1,6 @@
 //! `dunlin ui`: serves the live dashboard of one or more runs.
 
+use dunlin::model::registry;
 use dunlin::{Error, Result};
 use dunlin_runtime::console::{log_line, print_line};
 use dunlin_runtime::dashboard::Dashboard;
@@ -31,9 +32,7 @@ pub(crate) struct Ui {
 
 impl Ui {
     pub(crate) fn run(self) -> Result<()> {
-        if let Some(file) = self.runs.iter().find(|run| run.is_file()) {
-            return Err(Error::Usage(format!("{} is a file; pass the run directory", file.display())));
-        }
+        check_directories(&self.runs)?;
         let dashboard = Dashboard::bind(&self.runs, self.host, self.port, self.token_file.as_deref())?;
         for run in self.runs.iter().filter(|run| !is_url(&run.to_string_lossy()) && !run.exists()) {
             log_line(&format!("dunlin: {} does not exist; waiting for a run to start there", run.display()));
@@ -43,4 +42,38 @@ impl Ui {
         dashboard.serve();
         Ok(())
     }
+}
+
+/// The `--dashboard` flag of a launcher. It names the run directory, which only the launched program knows.
+#[derive(Clone, Debug, clap::Args)]
+pub(crate) struct DashboardFlag {
+    /// While COMMAND runs, serve the live page of `dunlin ui` on 127.0.0.1 for the run directory that it writes
+    #[arg(long, value_name = "RUN")]
+    dashboard: Option<PathBuf>,
+}
+
+impl DashboardFlag {
+    /// Runs `launch`, and serves the dashboard in the meantime if it was requested.
+    pub(crate) fn serve_during<T>(&self, launch: impl FnOnce() -> Result<T>) -> Result<T> {
+        let runs = self.dashboard.as_slice();
+        if runs.is_empty() {
+            return launch();
+        }
+        check_directories(runs)?;
+        let dashboard = Dashboard::bind(runs, None, None, None)?;
+        log_line(&format!("dunlin: dashboard at {}", dashboard.url()));
+        dashboard.serve_during(launch)
+    }
+}
+
+fn check_directories(runs: &[PathBuf]) -> Result<()> {
+    for run in runs {
+        let kind = match run.is_file() {
+            true => "a file",
+            false if run.is_dir() && registry::resolve(run)? != *run => "a model registry",
+            false => continue,
+        };
+        return Err(Error::Usage(format!("{} is {kind}; pass the run directory", run.display())));
+    }
+    Ok(())
 }

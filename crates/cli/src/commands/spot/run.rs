@@ -1,5 +1,7 @@
 //! `dunlin spot run`: supervises the processes of a run on a spot instance.
 
+use crate::commands::run::exit_with;
+use crate::commands::ui::DashboardFlag;
 use dunlin::{Error, Result};
 use dunlin_runtime::launcher::spot::SpotLauncher;
 use dunlin_runtime::preemption::NoticeSource;
@@ -72,6 +74,8 @@ pub(crate) struct Run {
     /// Treat this machine as an on-demand instance that is never preempted
     #[arg(long, visible_alias = "stays")]
     non_preemptible: bool,
+    #[command(flatten)]
+    dashboard: DashboardFlag,
     /// Inject faults: start and kill workers according to an availability trace, given as TRACE@SPEEDUP. The
     /// trace's peak is scaled to --workers
     #[arg(long, value_name = "TRACE")]
@@ -133,9 +137,6 @@ impl Run {
         launcher.chaos = self.chaos;
         launcher.grace = self.grace;
         launcher.seed = self.seed;
-        match launcher.run()? {
-            0 => Ok(()),
-            code => std::process::exit(code), // the child has already printed its error
-        }
+        exit_with(self.dashboard.serve_during(|| launcher.run())?)
     }
 }
