@@ -42,6 +42,8 @@ impl Features {
                 let entry = |(value, feature): &(String, u32)| {
                     (value.clone(), (*feature as usize).saturating_sub(numeric_count))
                 };
+                let values = category.words.iter().map(|(value, _)| value.clone()).collect();
+                graph.add_metadata(&format!("categories:{}", category.column), values);
                 let entries: Vec<_> = category.words.iter().map(entry).collect();
                 categories.push(graph.look_up(&column, &entries, one_hot_count));
             }

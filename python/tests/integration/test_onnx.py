@@ -25,6 +25,8 @@ def run_onnx(path, frame):
     onnx.checker.check_model(path, full_check=True)
     session = onnxruntime.InferenceSession(path, providers=["CPUExecutionProvider"])
     metadata, inputs = session.get_modelmeta().custom_metadata_map, {}
+    for column in json.loads(metadata.get("categorical", "[]")):
+        assert set(json.loads(metadata[f"categories:{column}"])) & set(frame[column].astype(str))
     for spec in session.get_inputs():
         values = frame[json.loads(metadata[spec.name]) if spec.name in metadata else spec.name]
         dtype = {"tensor(float)": np.float32, "tensor(double)": np.float64}.get(spec.type)
