@@ -72,6 +72,42 @@ def test_classifiers_match_scikit_learn(name, classes, is_weighted):
     np.testing.assert_allclose(np.array(found, dtype=float), per_class)
 
 
+@pytest.mark.filterwarnings("ignore:The y_pr")
+def test_the_log_loss_of_an_outlier_is_clipped_as_in_scikit_learn():
+    X, y = datasets.load_iris(return_X_y=True)
+    model = dunlin.train("softmax", (X, y))
+    X[0, 2] = 1e4
+    expected = metrics.log_loss(y, model.predict(X).astype(float))
+    assert model.report((X, y)).metrics["log_loss"] == pytest.approx(expected, rel=1e-5)
+
+
+def test_eval_uses_or_rejects_another_label_or_weight(tmp_path):
+    X, y = datasets.load_iris(return_X_y=True)
+    columns = {"a": X[:, 0], "b": X[:, 2], "y": y, "shifted": (y + 1) % 3, "w": 1 + 9 * (y == 1)}
+    np.savetxt(
+        tmp_path / "t.csv", np.column_stack([*columns.values()]), "%g", ",", header=",".join(columns), comments=""
+    )
+    model = dunlin.train("softmax", tmp_path / "t.csv", label="2", ignore=["shifted", "w"])
+    model.save(tmp_path / "run")
+    predicted = model.predict(tmp_path / "t.csv").argmax(axis=1)
+
+    def evaluate(*options):
+        command = ["dunlin", "eval", "run", "t.csv", "--json", *options]
+        return subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=60, check=False)
+
+    for options, labels, weights in [
+        ([], y, None),
+        (["--label=shifted"], columns["shifted"], None),
+        (["--label=3"], columns["shifted"], None),
+        (["--weight=w"], y, columns["w"]),
+    ]:
+        accuracy = json.loads(evaluate(*options).stdout)["metrics"]["test_accuracy"]
+        assert accuracy == pytest.approx(metrics.accuracy_score(labels, predicted, sample_weight=weights))
+    for option in ("--label", "--weight"):
+        assert 'unknown column "z"' in evaluate(option, "z").stderr
+        assert "already uses this column" in evaluate(option, "b").stderr
+
+
 def test_undefined_metrics_are_omitted():
     X, y = datasets.load_breast_cancer(return_X_y=True)
     report = dunlin.train("logistic", (X, y)).report((X[y == 1], y[y == 1]))

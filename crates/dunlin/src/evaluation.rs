@@ -18,6 +18,8 @@ use serde::{Deserialize, Serialize};
 
 /// The memory for sorting scores if there is no budget. Further scores are spilled to disk.
 pub(crate) const SORT_BYTES: usize = 64 << 20;
+/// The value to which the log loss raises smaller probabilities, as in scikit-learn.
+pub(crate) const MIN_PROBABILITY: f64 = f64::EPSILON;
 
 /// The evaluation of a classifier or regressor on one dataset.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]

@@ -109,6 +109,9 @@ impl Predict {
             _ if self.json && is_parquet(output) => {
                 "--json cannot be written as Parquet; omit it, or choose another name"
             }
+            _ if output.extension().is_some_and(|extension| extension.eq_ignore_ascii_case("xlsx")) => {
+                "workbooks cannot be written; choose a name that ends in .tsv or .parquet"
+            }
             _ if output.is_dir() => "this is a directory; name a file",
             Some(parent) if parent != Path::new("") && !parent.is_dir() => "its directory does not exist",
             _ => return Ok(()),

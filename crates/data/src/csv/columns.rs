@@ -293,11 +293,8 @@ impl<'a> Columns<'a> {
     fn require(&self, option: &str, name: &str) -> Result<usize> {
         self.find(name).ok_or_else(|| {
             let names: Vec<&str> = self.column_names.iter().map(String::as_str).take(100).collect();
-            unknown_name_error(
-                &format!("{}: {option} (a name, or a position from 0)", self.location),
-                name,
-                &names,
-            )
+            let problem = unknown_name_error("column", name, &names);
+            Error::Usage(format!("{}: {option} (a name, or a position from 0): {problem}", self.location))
         })
     }
 
@@ -547,7 +544,7 @@ impl<'a> Columns<'a> {
         if let Some(name) = &options.label {
             return match self.find_by_name(name) {
                 None if name == "none" => Ok(None),
-                _ => self.require("label column", name).map(Some),
+                _ => self.require("--label", name).map(Some),
             };
         }
         let is_unassigned = |position: &usize| {

@@ -87,7 +87,7 @@ impl ClassTotals {
             confusion[predicted] += weight;
         }
         if let Some(loss) = self.log_loss.as_mut().filter(|_| actual < self.classes) {
-            *loss -= weight * f64::from(probability.max(f32::MIN_POSITIVE)).ln();
+            *loss -= weight * f64::from(probability).max(super::MIN_PROBABILITY).ln();
         }
         ranked_classes(self.classes).zip(&row[FIXED_WIDTH..]).try_for_each(|(class, score)| {
             self.curves.add(class, f32::from_bits(*score), class == actual, row_weight)

@@ -26,7 +26,8 @@ impl Columns<'_> {
     /// Plans a new table by matching its columns with those of the training data by name, in any order.
     ///
     /// # Errors
-    /// Returns [`Error::Data`], with their names, if feature columns are missing.
+    /// Returns [`Error::Data`], with their names, if feature columns are missing, and [`Error::Usage`] if the options
+    /// name another label or weight than in training and the table has no such column.
     pub(super) fn plan_like_training(&self, training_data: &Data, profile: &Profile) -> Result<Plan> {
         let (options, names, width) = (self.reader.options, &training_data.names, self.column_names.len());
         let numeric_count = training_data.numeric_columns(self.reader.schema);
@@ -76,7 +77,9 @@ impl Columns<'_> {
         let by_position = |name: &String| if self.dialect.names.is_empty() { self.find(name) } else { None };
         let weight = [&options.weight, &names.weight].into_iter().flatten();
         let weight =
-            weight.into_iter().find_map(|name| self.find_by_name(name).or_else(|| by_position(name)));
+            self.find_override("--weight", options.weight.as_ref(), names.weight.as_ref(), &plan)?.or_else(
+                || weight.into_iter().find_map(|name| self.find_by_name(name).or_else(|| by_position(name))),
+            );
         if let Some(position) = weight.filter(|position| plan.roles[*position] == Role::Skip) {
             plan.roles[position] = Role::Weight;
         }
@@ -91,14 +94,22 @@ impl Columns<'_> {
             && text_columns.is_empty();
         if has_feature_names && !absent_columns.is_empty() && !is_positional {
             let missing = join_truncated(absent_columns.iter().map(|name| format!("{name:?}")));
+            let hint = match text_columns.iter().any(|name| absent_columns.contains(&name.as_str())) {
+                true => "; for plain text, add --documents lines or --documents files",
+                false => "",
+            };
             return Err(Error::Data(format!(
-                "{}: no column {missing}, which the training data has",
+                "{}: no column {missing}, which the training data has{hint}",
                 self.location
             )));
         }
+        let requested_label = options.label.as_ref().filter(|label| *label != "none");
+        let label = self.find_override("--label", requested_label, names.label.as_ref(), &plan)?;
         if is_positional && (!has_feature_names || !absent_columns.is_empty()) {
             plan.roles = (0..width as u32).map(Role::Number).collect();
-        } else if let Some(position) = self.find_label_like_training(options, training_data, &plan) {
+        } else if let Some(position) =
+            label.or_else(|| self.find_label_like_training(options, training_data, &plan))
+        {
             plan.roles[position] = Role::Label;
             plan.is_numeric_label = names.classes.is_empty();
             if !has_feature_names {
@@ -121,6 +132,36 @@ impl Columns<'_> {
                 .for_each(|role| *role = Role::Skip);
         }
         Ok(plan)
+    }
+
+    /// Returns the column that was `requested` for `option`, unless that is the column `in_training`. Options are
+    /// inherited from training, so only another name shows that the user has set one.
+    fn find_override(
+        &self,
+        option: &str,
+        requested: Option<&String>,
+        in_training: Option<&String>,
+        plan: &Plan,
+    ) -> Result<Option<usize>> {
+        let training_columns = self.reader.schema.map_or(&[][..], |schema| &schema.columns);
+        let uses_column = self.reader.purpose != Purpose::Prediction && !self.reader.reads_documents();
+        let has_names = !self.dialect.names.is_empty() && !training_columns.is_empty();
+        let Some(name) = requested.filter(|_| uses_column && has_names) else { return Ok(None) };
+        let at_position = name.parse().ok().and_then(|position: usize| training_columns.get(position));
+        let is_inherited = |column: &String| {
+            column.to_lowercase() == name.trim().to_lowercase() || Some(column) == at_position
+        };
+        if in_training.is_some_and(is_inherited) {
+            return Ok(None);
+        }
+        let position = self.require(option, name)?;
+        match plan.roles[position] {
+            Role::Skip => Ok(Some(position)),
+            _ => Err(Error::Usage(format!(
+                "{}: {option} {name}: the model already uses this column; choose another one",
+                self.location
+            ))),
+        }
     }
 
     /// Applies the number formats of the training data to `plan`, and counts the columns that the training
