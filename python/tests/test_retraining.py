@@ -53,6 +53,7 @@ def frozen(model: str, parent: dunlin.Model, data: Any, test: Any) -> dunlin.Mod
         ("logistic", ["b", "d"], {}),
         ("svm", ["b", "d"], {}),
         ("softmax", ["b", "d", "f"], {}),
+        ("ds-softmax", ["b", "d", "f"], {}),
         ("mlp", ["b", "d", "f"], {"hidden": "8", "average": 0.5}),
         ("mlp", None, {"hidden": "8", "task": "regression"}),
     ],
@@ -99,6 +100,24 @@ def test_a_convex_model_reaches_the_optimum_of_the_new_data(model: str, labels: 
     scratch = dunlin.train(model, new, label="y", set=settings)
     assert child.reason == "converged"
     assert child.metrics["train_objective"] == pytest.approx(scratch.metrics["train_objective"], rel=2e-4)
+
+
+@pytest.mark.parametrize(("model", "labels"), [("ds-softmax", ["b", "d", "f"]), ("lasso", None)])
+def test_default_settings_give_the_objective_of_a_new_run(model: str, labels: Any) -> None:
+    old, new = (table(seed, list(CITIES), labels) for seed in (1, 2))
+    child = dunlin.train(model, new, parent=dunlin.train(model, old, label="y"))
+    scratch = dunlin.train(model, new, label="y")
+    assert child.reason == "converged"
+    assert child.metrics["train_objective"] == pytest.approx(scratch.metrics["train_objective"], rel=2e-3)
+
+
+def test_the_parents_log_loss_covers_new_classes() -> None:
+    X, y = datasets.load_iris(return_X_y=True)
+    parent = dunlin.train("softmax", (X[:100], y[:100]))
+    child = dunlin.train("softmax", (X, y), (X, y), parent=parent)
+    probabilities = np.column_stack([parent.predict(X), np.zeros(len(y))])
+    expected = -np.log(probabilities[np.arange(len(y)), y].clip(np.finfo(float).eps)).mean()
+    assert child.metrics["parent_test_log_loss"] == pytest.approx(expected, rel=1e-5)
 
 
 def test_a_class_that_the_new_data_lacks_is_reported() -> None:
@@ -192,10 +211,11 @@ def test_ds_softmax_continues_to_the_optimum_of_scikit_learn(lanes: int) -> None
     old, new, y = digits_with_another_layout()
     settings = {"c": 0.1, "bias": False, "tolerance": 1e-6}
     parent = dunlin.train("ds-softmax", (old[y > 0], y[y > 0]), set=settings)
-    first = dunlin.train("ds-softmax", (new, y), (new[y > 0], y[y > 0]), parent=parent, epochs=2, lanes=lanes)
+    short: dict[str, Any] = {"set": settings | {"solver": "pcg"}, "epochs": 2, "lanes": lanes}
+    first = dunlin.train("ds-softmax", (new, y), (new[y > 0], y[y > 0]), parent=parent, **short)
     expected = parent.evaluate((old[y > 0], y[y > 0]))["test_accuracy"]
     assert first.metrics["parent_test_accuracy"] == pytest.approx(expected)
-    scratch = dunlin.train("ds-softmax", (new, y), set=settings | {"solver": "pcg"}, epochs=2, lanes=lanes)
+    scratch = dunlin.train("ds-softmax", (new, y), **short)
     assert first.metrics["train_objective"] < 0.8 * scratch.metrics["train_objective"]
     child = dunlin.train("ds-softmax", (new, y), parent=parent, epochs=200, workers=lanes, lanes=lanes)
     reference = sklearn.linear_model.LogisticRegression(C=0.1, fit_intercept=False, tol=1e-8, max_iter=1000).fit(new, y)

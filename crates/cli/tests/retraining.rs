@@ -67,6 +67,26 @@ fn a_recommender_keeps_absent_users_and_is_compared_with_its_parent() {
 }
 
 #[test]
+fn seen_items_need_the_files_of_all_ancestors_but_not_their_runs() {
+    let dir = with_ratings();
+    let unseen = 36 - ratings(31..32, 0..36).lines().count();
+    let count =
+        |run: &str| dunlin(&dir, &format!("recommend {run} u31 --n 100")).assert_exit(0).out.lines().count();
+    dunlin(&dir, "train --from old --train new.tsv --out second --quiet").assert_exit(0);
+    dunlin(&dir, "train --from second --train new.tsv --out third --quiet").assert_exit(0);
+    dir.remove_dir("second");
+    assert_eq!(count("third"), unseen);
+
+    dir.write("old.tsv", dir.text("old.tsv") + &dir.text("new.tsv"));
+    dunlin(&dir, "train --from old --train old.tsv --out appended --quiet").assert_exit(0);
+    assert_eq!(count("appended"), unseen);
+
+    dir.write("old.tsv", dir.text("new.tsv"));
+    dunlin(&dir, "train --from old --train old.tsv --out replaced --quiet").assert_exit(0);
+    dunlin(&dir, "recommend replaced u31").assert_rejected(&["old.tsv no longer has", "--seen"]);
+}
+
+#[test]
 fn the_result_is_the_same_on_processes_and_after_resuming() {
     let dir = with_ratings();
     dunlin(&dir, "train softmax --train sample:digits --epochs 2 --out digits --quiet").assert_exit(0);
@@ -152,7 +172,7 @@ fn an_incompatible_parent_is_rejected_and_nothing_changes() {
         ("--from mlp --train a.csv --set hidden=8", "the layers differ"),
         ("--from mlp --train labels.csv --set task=regression", "classification and regression"),
         ("--from ds-softmax --train a.csv --set solver=dual", "use --set solver=pcg"),
-        ("--from lasso --train labels.csv", "set lambda"),
+        ("--from lasso --train labels.csv --set path=3", "with path"),
         ("--from old --train new.tsv --set rank=8", "rank = 4, which cannot change to 8"),
         ("--from old --train new.tsv --set solver=als", "30 of the parent's users"),
         ("--from old --train strangers.tsv", "none of the parent's users and items"),
@@ -194,6 +214,7 @@ fn models_are_promoted_and_rolled_back() {
     let before = files(&dir.path("live"));
     dunlin(&dir, "train mf --train new.tsv --out live --quiet")
         .assert_rejected(&["this is a model registry"]);
+    dunlin(&dir, "ui live").assert_rejected(&["is a model registry"]);
     dunlin(&dir, "promote live new").assert_rejected(&["contains a run"]);
     dir.write("new/model.safetensors", &dir.model("new")[..100]);
     dunlin(&dir, "promote new live").assert_error(&["model.safetensors"]);

@@ -271,7 +271,7 @@ pub trait Settings: Serialize + DeserializeOwned + Default + Clone + Send + Sync
 
     /// Adapts the settings to a run that starts from a trained model, for example by resolving `auto` to a solver
     /// that can. Returns the conditions of that run, or `None` if the model does not implement
-    /// [`Algorithm::warm_start`].
+    /// [`Algorithm::warm_start`]. It is called whenever the settings of such a run are parsed, so it must be idempotent.
     ///
     /// # Errors
     /// Returns [`Error::Usage`] naming a setting that rules out a warm start.

@@ -125,8 +125,12 @@ const fn entry<A: Algorithm, S: Settings>(create: Create) -> Model {
 }
 
 fn config<A: Algorithm, S: Settings>(settings: &Value) -> Result<S> {
-    serde_json::from_value(model_settings(settings))
-        .map_err(|error| Error::Usage(format!("settings of {}: {error}", A::ABOUT.name)))
+    let mut config: S = serde_json::from_value(model_settings(settings))
+        .map_err(|error| Error::Usage(format!("settings of {}: {error}", A::ABOUT.name)))?;
+    if settings.get(PARENT_KEY).is_some() {
+        config.prepare_warm_start()?;
+    }
+    Ok(config)
 }
 
 impl Model {

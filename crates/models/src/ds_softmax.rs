@@ -251,7 +251,7 @@ impl DsSoftmax {
 impl BaseConfig for Config {
     const EXTRA_SOLVERS: &[ExtraSolver] = &[ExtraSolver::Plbfgs, ExtraSolver::Pcg, ExtraSolver::DualPcg];
     const HAS_BOOLEAN_BIAS: bool = true;
-    const WARM_START_SOLVER: ExtraSolver = ExtraSolver::Pcg;
+    const WARM_START_SOLVERS: &[ExtraSolver] = &[ExtraSolver::Pcg, ExtraSolver::Plbfgs];
 
     fn extend_read_options(settings: &ExtendedConfig<Config>, options: &mut ReadOptions) {
         options.from_origins = settings.is_bias_auto;
@@ -260,6 +260,13 @@ impl BaseConfig for Config {
 
 impl Build<DsSoftmax> for ExtendedConfig<Config> {
     fn build(&self, context: &TrainingContext) -> Result<(DsSoftmax, Plan)> {
+        if self.has_parent && self.extra_solver.is_none() {
+            // Of the solvers that can start from a parent, use the one with the same objective as a new run.
+            let (new, _) = ExtendedConfig { has_parent: false, ..self.clone() }.build(context)?;
+            let uses_plbfgs = new.plbfgs.is_some() || (new.has_newton_tables && context.lanes == 1);
+            let solver = if uses_plbfgs { ExtraSolver::Plbfgs } else { ExtraSolver::Pcg };
+            return ExtendedConfig { extra_solver: Some(solver), ..self.clone() }.build(context);
+        }
         let is_pcg_requested = matches!(self.extra_solver, Some(ExtraSolver::Pcg | ExtraSolver::DualPcg));
         let bias = if self.is_bias_auto && !self.is_legacy() { Bias::Auto } else { self.base.bias.into() };
         let (config, shape) = (&Config { bias: bias.is_enabled(), ..self.base.clone() }, context.shape);
@@ -331,14 +338,15 @@ impl Algorithm for DsSoftmax {
         ExtendedConfig::from(config).build(context)
     }
 
-    /// Starts conjugate gradients from the best multiple of the parent's weights.
+    /// Starts `plbfgs` from the parent's weights, and conjugate gradients from their best multiple.
     fn warm_start(&mut self, start: &Arc<WarmStart>, plan: &mut Plan) -> Result<Vec<RowInitializer>> {
-        if !self.uses_pcg {
-            return Err(Error::Usage("--from needs solver=pcg".into()));
+        if self.uses_pcg {
+            // Initialization includes the rescaling pass and the first gradient pass, which leave a usable model.
+            (self.has_parent, self.warm_start_passes, self.pcg_init_passes) = (true, 1, 3);
+            plan.rounds = self.pcg_init_passes;
+        } else if self.plbfgs.is_none() {
+            return Err(Error::Usage("--from needs solver=pcg or solver=plbfgs".into()));
         }
-        // Initialization includes the rescaling pass and the first gradient pass, which leave a usable model.
-        (self.has_parent, self.warm_start_passes, self.pcg_init_passes) = (true, 1, 3);
-        plan.rounds = self.pcg_init_passes;
         let (start, intercept) = (start.clone(), self.bias_index());
         Ok(vec![RowInitializer::new(WEIGHTS, move |class, values| {
             let Some(class) = start.class(class) else { return false };

@@ -9,7 +9,9 @@ mod reindex;
 use super::{Card, DynAlgorithm, Metrics, Model, SavedModel, registry};
 use crate::algorithm::Unit;
 use crate::algorithm::warm_start::{Absent, WarmStart};
-use crate::data::{Block, Data, Kind, ReadOptions};
+use crate::checkpoint::run_metadata::RunMetadata;
+use crate::data::{Block, Data, Kind, ReadOptions, UNKNOWN};
+use crate::evaluation::MIN_PROBABILITY;
 use crate::run::{PARENT_KEY, ParentId, Run};
 use crate::{Error, Result, Sums};
 use dunlin_store::Store;
@@ -18,6 +20,10 @@ use reindex::Reindex;
 use serde_json::{Value, json};
 use std::path::Path;
 use std::sync::Arc;
+
+/// The names of the summed weights of the held-out rows whose class the parent has, and that only the new model has.
+const OLD_CLASS_ROWS: &str = "old_class_rows";
+const NEW_CLASS_ROWS: &str = "new_class_rows";
 
 /// The metadata of a model that a run may start from.
 #[derive(Clone, Debug)]
@@ -34,17 +40,18 @@ impl ParentCard {
     pub fn read(location: &Path, models: &[Model]) -> Result<ParentCard> {
         let location = registry::resolve(location)?;
         let card = Card::read(&location, models)?;
-        let location = absolute(&location)?;
-        Ok(ParentCard { id: ParentId { location, xxh3: card.xxh3.clone().unwrap_or_default() }, card })
+        let run = RunMetadata::read(&location, &[])?.map(|metadata| metadata.run).unwrap_or_default();
+        let mut training_data = run.parent().map(|parent| parent.training_data).unwrap_or_default();
+        training_data.push(run.train);
+        let (location, xxh3) = (absolute(&location)?, card.xxh3.clone().unwrap_or_default());
+        Ok(ParentCard { id: ParentId { location, xxh3, training_data }, card })
     }
 
     /// Returns the card of a model in memory.
     pub fn of(parent: &SavedModel) -> ParentCard {
-        let card = parent.card.clone();
-        ParentCard {
-            id: ParentId { location: String::new(), xxh3: card.xxh3.clone().unwrap_or_default() },
-            card,
-        }
+        let (card, training_data) = (parent.card.clone(), vec![String::new()]);
+        let xxh3 = card.xxh3.clone().unwrap_or_default();
+        ParentCard { id: ParentId { location: String::new(), xxh3, training_data }, card }
     }
 
     /// Returns the contents of the model's `model.json`.
@@ -228,6 +235,10 @@ impl Parent {
 
     /// Evaluates the parent on a held-out block of the run. `beside` is as in [`Unit::beside`].
     pub(crate) fn measure(&self, block: &Block, beside: Option<&Block>, sums: &mut Sums) {
+        for (row, class) in block.classes().iter().enumerate().filter(|(_, class)| **class != UNKNOWN) {
+            let is_new = self.start.class(*class as usize).is_none();
+            sums.add(if is_new { NEW_CLASS_ROWS } else { OLD_CLASS_ROWS }, block.weight(row));
+        }
         let reindex = Reindex::to_parent(&self.start);
         let (block, beside) = (reindex.block(block), beside.map(|block| reindex.block(block)));
         let unit = Unit { beside: beside.as_ref(), ..Unit::single_lane(&block) };
@@ -238,6 +249,12 @@ impl Parent {
     pub(crate) fn metrics(&self, sums: &Sums) -> Metrics {
         let mut metrics = self.algorithm.metrics(&Sums::default(), Some(sums), &self.start.params).metrics;
         metrics.retain(|(name, _)| self.algorithm.model().details.needs_test(name));
+        // The parent skips the classes that it lacks. To cover the same rows as the new model, count them as
+        // predictions of probability 0.
+        let (old_rows, new_rows) = (sums.get(OLD_CLASS_ROWS), sums.get(NEW_CLASS_ROWS));
+        for (_, loss) in metrics.iter_mut().filter(|(name, _)| *name == "test_log_loss" && new_rows > 0.0) {
+            *loss = (old_rows * *loss - new_rows * MIN_PROBABILITY.ln()) / (old_rows + new_rows);
+        }
         metrics
     }
 }

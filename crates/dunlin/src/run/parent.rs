@@ -18,6 +18,9 @@ pub struct ParentId {
     pub location: String,
     /// The checksum of its tables. It is empty for a model of a release that stored none.
     pub xxh3: String,
+    /// The [`Run::train`] of its ancestors, oldest first, and then its own. An entry is empty if it is unknown.
+    #[serde(default)]
+    pub training_data: Vec<String>,
 }
 
 impl Run {

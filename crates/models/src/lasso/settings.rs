@@ -228,20 +228,14 @@ impl Settings for LassoSettings {
         }
     }
 
-    /// Selects `cg`, which can start from any coefficients.
+    /// Selects `cg`, which can start from any coefficients. Cross-validation ignores them, because the parent may
+    /// have seen the held-out rows.
     fn prepare_warm_start(&mut self) -> Result<Option<WarmStartRules>> {
         if let Some(option) = self.option_excluding_cg(StrategyKind::AllReduce) {
             return Err(Error::Usage(format!(
                 "--from: lasso cannot start from a trained model with {option}; use solver=cg with the defaults of \
                  path, cut and screening"
             )));
-        }
-        if self.selects_penalty() {
-            return Err(Error::Usage(
-                "--from: lasso cannot cross-validate from a trained model, which has seen the held-out rows; set \
-                 lambda and standardise, or train from scratch"
-                    .into(),
-            ));
         }
         self.solver = SolverName::Cg;
         Ok(Some(WarmStartRules::new(Absent::Weakened, &[])))

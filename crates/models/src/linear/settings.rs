@@ -62,9 +62,9 @@ pub(crate) trait BaseConfig: Settings {
     const EXTRA_SOLVERS: &[ExtraSolver] = &[ExtraSolver::Plbfgs];
     /// Whether its `bias` is a `bool`, which cannot hold `auto`.
     const HAS_BOOLEAN_BIAS: bool = false;
-    /// The solver that can start from a parent. The others derive their weights from dual variables or assume that
+    /// The solvers that can start from a parent. The others derive their weights from dual variables or assume that
     /// they start at zero.
-    const WARM_START_SOLVER: ExtraSolver = ExtraSolver::Plbfgs;
+    const WARM_START_SOLVERS: &[ExtraSolver] = &[ExtraSolver::Plbfgs];
 
     /// Updates the read options that [`Settings::reading`] has set, unless `auto_rules` is 1.
     fn extend_read_options(settings: &ExtendedConfig<Self>, options: &mut ReadOptions);
@@ -83,6 +83,8 @@ pub(crate) struct ExtendedConfig<C> {
     pub(crate) standardize: Standardize,
     /// The version of the rules that resolve `auto` settings (the `auto_rules` setting).
     pub(crate) rules_version: u8,
+    /// Whether the run starts from a parent model. It is not a setting.
+    pub(crate) has_parent: bool,
 }
 
 impl<C> ExtendedConfig<C> {
@@ -104,6 +106,7 @@ impl<C: Clone> From<&C> for ExtendedConfig<C> {
             is_bias_auto: false,
             standardize,
             rules_version: 1,
+            has_parent: false,
         }
     }
 }
@@ -128,16 +131,21 @@ impl<C: BaseConfig> Settings for ExtendedConfig<C> {
     }
 
     fn prepare_warm_start(&mut self) -> dunlin::Result<Option<WarmStartRules>> {
-        let (settings, required) =
-            (serde_json::to_value(&*self).unwrap_or_default(), C::WARM_START_SOLVER.name());
+        let settings = serde_json::to_value(&*self).unwrap_or_default();
+        let allowed: Vec<&str> = C::WARM_START_SOLVERS.iter().map(|solver| solver.name()).collect();
         if let Some(solver) =
-            settings["solver"].as_str().filter(|solver| !["auto", required].contains(solver))
+            settings["solver"].as_str().filter(|solver| *solver != "auto" && !allowed.contains(solver))
         {
             return Err(dunlin::Error::Usage(format!(
-                "--from: solver={solver} cannot start from a trained model; use --set solver={required}"
+                "--from: solver={solver} cannot start from a trained model; use --set solver={}",
+                allowed.join(" or ")
             )));
         }
-        self.extra_solver = Some(C::WARM_START_SOLVER);
+        // With several solvers, the model resolves `auto` once it knows the data.
+        if let [solver] = C::WARM_START_SOLVERS {
+            self.extra_solver = Some(*solver);
+        }
+        self.has_parent = true;
         Ok(Some(WarmStartRules::new(Absent::Weakened, &[])))
     }
 }
@@ -185,6 +193,14 @@ impl<'de, C: BaseConfig> Deserialize<'de> for ExtendedConfig<C> {
             C::EXTRA_SOLVERS.iter().copied().find(|solver| remove_if_equal("solver", solver.name()));
         let is_bias_auto = C::HAS_BOOLEAN_BIAS && remove_if_equal("bias", "auto");
         let base = serde_json::from_value(Value::Object(fields)).map_err(de::Error::custom)?;
-        Ok(ExtendedConfig { base, is_c_auto, extra_solver, is_bias_auto, standardize, rules_version })
+        Ok(ExtendedConfig {
+            base,
+            is_c_auto,
+            extra_solver,
+            is_bias_auto,
+            standardize,
+            rules_version,
+            has_parent: false,
+        })
     }
 }

@@ -6,7 +6,7 @@ use dunlin::data::{Batches, Block, Contents, Data, ReadOptions, Reader, hold_out
 use dunlin::model::{Predictor, SavedModel, registry};
 use dunlin::run::Run;
 use dunlin::{Error, Result};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::path::Path;
 
 /// Returns an empty set of ratings in the layout of [`training_ratings`].
@@ -67,27 +67,49 @@ fn read_history<T>(
         return read(source, saved.evaluation_options())
             .or_else(|error| read(source, saved.card.run.read.clone()).map_err(|_| error));
     }
-    let source = history_sources(run)?.join("\n");
-    read(&source, saved.card.run.read.clone())
-        .map_err(|error| Error::Usage(format!("the training data {}: {error}", source.replace('\n', ", "))))
+    let sources = history_sources(run, saved)?;
+    read(&sources.join("\n"), saved.card.run.read.clone()).map_err(|error| unreadable(&sources, &error))
 }
 
 /// Returns the training files of the run in `directory`. A model that can be updated with only the new ratings has
 /// also seen the files of its ancestors (`--from`), which come first.
-fn history_sources(directory: &Path) -> Result<Vec<String>> {
-    let (mut runs, mut visited) = (vec![stored_run(directory)?], BTreeSet::new());
-    let has_full_history = crate::find(&runs[0].model)?.details.measures_beside;
-    while let Some(parent) = runs[0].parent().filter(|_| !has_full_history)
-        && visited.insert(parent.location.clone())
-    {
-        runs.insert(0, stored_run(Path::new(&parent.location))?);
+fn history_sources(directory: &Path, saved: &SavedModel) -> Result<Vec<String>> {
+    let run = stored_run(directory)?;
+    let has_full_history = crate::find(&run.model)?.details.measures_beside;
+    let ancestors = run.parent().filter(|_| !has_full_history).map(|parent| parent.training_data);
+    let (mut sources, mut repeated) = (Vec::<String>::new(), None);
+    for train in ancestors.iter().flatten().chain([&run.train]) {
+        if !is_from_files(train) {
+            let text = "the location of the training data of a parent model is unknown";
+            return Err(Error::Usage(format!("{}: {text}", directory.display())));
+        }
+        let (listed, unlisted): (Vec<String>, Vec<String>) =
+            train.lines().map(String::from).partition(|file| sources.contains(file));
+        sources.extend(unlisted);
+        repeated = repeated.or(listed.into_iter().next());
     }
-    let mut sources: Vec<String> = Vec::new();
-    for Run { train, .. } in runs {
-        let unlisted = train.lines().filter(|file| !sources.iter().any(|other| other == file));
-        sources.extend(unlisted.map(String::from).collect::<Vec<_>>());
+    match repeated {
+        Some(file) if !covers_model(&sources, saved)? => Err(Error::Usage(format!(
+            "the training data {file} no longer has the ratings that a parent model read from it"
+        ))),
+        _ => Ok(sources),
     }
-    Ok(sources)
+}
+
+/// Returns whether `sources` has every user and item of the model. If several generations have read the same file, that
+/// shows whether it has grown or was replaced.
+fn covers_model(sources: &[String], saved: &SavedModel) -> Result<bool> {
+    let options = ReadOptions { any_labels: true, ..saved.card.run.read.clone() };
+    let found =
+        Reader::new(&options).read(&sources.join("\n")).map_err(|error| unreadable(sources, &error))?;
+    let (found, names) = (found.data.names, &saved.names);
+    let users = found.find_rows(names.rows.iter().map(String::as_str));
+    let items = found.find_columns(names.columns.iter().map(String::as_str));
+    Ok(users.iter().chain(&items).all(Option::is_some))
+}
+
+fn unreadable(sources: &[String], error: &Error) -> Error {
+    Error::Usage(format!("the training data {}: {error}", sources.join(", ")))
 }
 
 /// Reads the ratings that the model was fitted to: [`training_ratings`] without those held out for
@@ -142,7 +164,11 @@ pub fn ratings_by_user(
 /// Returns the stored options of a run that was trained from files. Its model settings are not migrated.
 fn stored_run(directory: &Path) -> Result<Run> {
     let run = RunMetadata::read(&registry::resolve(directory)?, &[])?.map(|metadata| metadata.run);
-    run.filter(|run| !["", "-"].contains(&run.train.as_str())).ok_or_else(|| {
+    run.filter(|run| is_from_files(&run.train)).ok_or_else(|| {
         Error::Usage(format!("{}: the location of its training data is unknown", directory.display()))
     })
+}
+
+fn is_from_files(train: &str) -> bool {
+    !["", "-"].contains(&train)
 }

@@ -96,7 +96,7 @@ impl<'a> Trials<'a> {
         let Some(card) = models.first().filter(|_| self.has_converged(candidate)).map(ParentCard::of) else {
             return Ok(());
         };
-        // The warm start of `ds-softmax` needs another solver, which cannot standardize.
+        // With `auto`, the warm start of `ds-softmax` may select `pcg`, which is slower on one lane.
         let settings = card.settings(self.context.model, []).ok();
         let Some(settings) = settings.filter(|settings| settings["solver"] == "plbfgs") else {
             return Ok(());
