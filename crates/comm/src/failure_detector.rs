@@ -75,6 +75,11 @@ pub fn report_status(status: &str) {
     lock(&CURRENT_DETECTOR).upgrade().iter().for_each(|shared| shared.set_status(status));
 }
 
+/// Applies [`Comm::set_rank_ids`](crate::Comm::set_rank_ids) to the failure with which this process may exit.
+pub(crate) fn set_rank_ids(ids: &[usize]) {
+    lock(&CURRENT_DETECTOR).upgrade().iter().for_each(|shared| *lock(&shared.rank_ids) = ids.to_vec());
+}
+
 static EVICTION_HANDLER: OnceLock<fn() -> !> = OnceLock::new();
 
 /// Makes `handler` end this process if its rank is evicted, for example to print a stack trace first. It should exit
@@ -129,6 +134,7 @@ pub(crate) struct DetectorState {
     /// The known progress of each rank. Rank 0 always maintains it, and other ranks only on request.
     peer_progress: Mutex<Vec<Option<RankProgress>>>,
     status: Mutex<Status>,
+    rank_ids: Mutex<Vec<usize>>,
     requests: Mutex<Vec<Request>>,
     /// Wakes the heartbeat thread.
     heartbeat_waker: UnixStream,
@@ -342,6 +348,7 @@ impl HeartbeatThread {
             wants_progress: AtomicBool::new(false),
             peer_progress: Mutex::new(vec![None; size]),
             status: Mutex::default(),
+            rank_ids: Mutex::default(),
             requests: Mutex::default(),
             heartbeat_waker,
             rank_waker,

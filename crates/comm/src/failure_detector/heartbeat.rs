@@ -422,7 +422,8 @@ impl HeartbeatMonitor {
             std::process::exit(RankFailure::GONE.into())
         };
         if (self.abort_policy.before_exit)(&failure) {
-            print_error(&failure);
+            let rank = lock(&self.shared.rank_ids).get(failure.rank).copied().unwrap_or(failure.rank);
+            print_error(&RankFailure { rank, ..failure.clone() });
         }
         match EVICTION_HANDLER.get() {
             Some(handler) if is_eviction_of(&failure, self.shared.rank) => handler(),

@@ -216,6 +216,7 @@ impl DataParallel {
         };
         let survivors = || statuses.iter().filter(|status| status.id.is_some());
         self.id = members[rank];
+        self.comm()?.set_rank_ids(members.clone());
         self.latest_step = survivors().map(|status| status.step).max().unwrap_or(0);
         self.transactions.committed_anywhere = survivors().map(|status| status.committed).max().unwrap_or(0);
         self.is_overlap_disabled = survivors().any(|status| status.is_overlap_disabled);
