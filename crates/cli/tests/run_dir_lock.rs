@@ -69,6 +69,18 @@ fn only_one_of_several_concurrent_runs_gets_the_lock() {
 }
 
 #[test]
+fn the_run_of_a_pipeline_is_not_taken_over() {
+    let dir = TestDir::new();
+    std::fs::create_dir(dir.path("run")).unwrap();
+    let ledger = r#"{"at":0,"event":"begun","version":"0.1.0","samples":8,"batch":4,"lanes":2,"steps":2,"layers":2,"step":0}"#;
+    dir.write("run/ledger.jsonl", format!("{ledger}\n"));
+    for flags in ["", "--resume"] {
+        dir.run_line(&format!("{MF} --epochs 1 --out run {flags}")).assert_rejected(&["dunlin.spot.train"]);
+    }
+    assert_eq!(dir.path("run").read_dir().unwrap().count(), 1);
+}
+
+#[test]
 fn user_files_are_not_overwritten() {
     let dir = TestDir::new();
     let line = format!("{MF} --epochs 1");

@@ -1,7 +1,7 @@
 //! Tests of runs that are stored in a mock object store.
 
 use super::{MF, SLOW_FLAGS};
-use crate::common::{ProcessOutput, RunningProcess, TestDir, assert_contains};
+use crate::common::{ProcessOutput, RunningProcess, TIMEOUTS_VARIABLE, TestDir, addresses, assert_contains};
 use dunlin_store::mock::{Fault, MockStore, SECRET};
 use rustix::process::Signal;
 
@@ -136,4 +136,21 @@ fn only_the_same_job_takes_over_and_the_deposed_leader_stops() {
     old.wait().assert_exit(2).assert_error(&["another leader", "has taken over"]);
     assert!(bucket.object("model.safetensors") == model);
     assert_eq!(bucket.run("show URL --json").assert_exit(0).json()["state"], "ended");
+}
+
+#[test]
+fn a_finished_spot_job_notices_that_its_input_has_changed() {
+    let bucket = Bucket::new("s3");
+    let (input, out) = (bucket.store.url("ratings.tsv"), bucket.store.url("run"));
+    let line = format!("spot run -n 1 -- train mf --train {input} --epochs 2 --out {out}");
+    let mut variables = bucket.store.environment();
+    variables.push(("DUNLIN_TEST_BASE_PORT".into(), addresses(1)[0].replace("127.0.0.1:", "")));
+    variables.push((TIMEOUTS_VARIABLE.into(), "settle=0.3".into()));
+    let variables: Vec<_> = variables.iter().map(|(name, value)| (&**name, &**value)).collect();
+    let run = || bucket.dir.start_with_env(&line.split(' ').collect::<Vec<_>>(), &variables).wait();
+    bucket.store.put("ratings.tsv", "1\t1\t5\n2\t2\t3\n");
+    run().assert_exit(0);
+    assert_contains(&run().assert_exit(0).err, "nothing to train");
+    bucket.store.put("ratings.tsv", "1\t1\t1\n2\t2\t3\n");
+    assert_contains(&run().assert_exit(2).err, "the training data");
 }

@@ -6,6 +6,7 @@ use dunlin::checkpoint::run_metadata::RunMetadata;
 use dunlin::run::Run;
 use dunlin::{Error, Result, checkpoint};
 use dunlin_models::MODELS;
+use dunlin_pipeline::ledger;
 use dunlin_report::format::file_list;
 use dunlin_store::{EventFile, RunReader, Store};
 use std::path::Path;
@@ -109,13 +110,20 @@ fn ends_in_failure(events: &[u8]) -> bool {
     serde_json::from_slice::<serde_json::Value>(last).is_ok_and(|event| event["event"] == "failed")
 }
 
-/// Fails if a directory without a run contains files that a run would overwrite.
+/// Fails if a directory without a run contains a pipeline's run, or files that a run would overwrite.
 pub(crate) fn check_no_foreign_files(path: &Path, run: &Run) -> Result<()> {
     if run.resume && checkpoint::try_last(path)?.is_some() {
         return Ok(()); // a run whose event log was lost
     }
     dunlin::model::registry::check_not_registry(path)?;
     let store = Store::open(path)?;
+    // Built-in models have a ledger too, but without this event.
+    let ledger = ledger::read(path)?.unwrap_or_default();
+    if ledger.lines.iter().any(|line| matches!(line.event, ledger::Event::Begun { .. })) {
+        return Err(Error::Usage(format!(
+            "{store}: this directory holds a run of `dunlin.spot.train`; choose another directory with --out"
+        )));
+    }
     let mut names = store.list("")?;
     names.retain(|name| {
         RUN_FILES.contains(&name.as_str()) || name.ends_with(".tsv") || name.ends_with(".txt")

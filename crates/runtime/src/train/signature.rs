@@ -3,7 +3,7 @@
 use super::input_files::checksum_of_input;
 use crate::election::Signature;
 use dunlin::Result;
-use dunlin::data::source_files;
+use dunlin::data::{object_versions, source_files};
 use dunlin::run::{PARENT_KEY, Run};
 use dunlin::util::location::{is_remote, is_stdin_or_builtin};
 use serde_json::json;
@@ -50,9 +50,9 @@ impl Signature {
         signature
     }
 
-    /// Returns the signature of the flags, the run directory and the input files. Inputs that this host lacks
-    /// are omitted, and so are directories and patterns, of which hosts may hold different parts. Both are checked
-    /// when the data is loaded.
+    /// Returns the signature of the flags, the run directory, and the input files or the versions of the input objects.
+    /// Inputs that this host lacks are omitted, and so are local directories and patterns, of which hosts may hold
+    /// different parts. Both are checked when the data is loaded.
     pub(super) fn with_data(run: &Run) -> Signature {
         let mut signature = Signature::from_flags(run);
         // Hosts may mount the shared disk at different paths.
@@ -60,6 +60,10 @@ impl Signature {
         signature.insert("--out", &json!(directory));
         for (name, source) in [("the training data", Some(&run.train)), ("the test data", run.test.as_ref())]
         {
+            let objects = source.and_then(|source| object_versions(source).ok()).unwrap_or_default();
+            if !objects.is_empty() {
+                signature.insert(name, &json!(objects));
+            }
             let source = source.filter(|source| source.lines().all(|line| Path::new(line).is_file()));
             let Some(Ok(files)) = source.map(|source| source_files(source, &run.read)) else { continue };
             if let Ok(checksums) =
