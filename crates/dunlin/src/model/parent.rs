@@ -9,12 +9,11 @@ mod reindex;
 use super::{Card, DynAlgorithm, Metrics, Model, SavedModel, registry};
 use crate::algorithm::Unit;
 use crate::algorithm::warm_start::{Absent, WarmStart};
-use crate::checkpoint::run_metadata::RunMetadata;
 use crate::data::{Block, Data, Kind, ReadOptions, UNKNOWN};
 use crate::evaluation::MIN_PROBABILITY;
 use crate::run::{PARENT_KEY, ParentId, Run};
 use crate::{Error, Result, Sums};
-use dunlin_store::Store;
+use dunlin_store::{RunReader, Store};
 use matching::Matching;
 use reindex::Reindex;
 use serde_json::{Value, json};
@@ -40,7 +39,8 @@ impl ParentCard {
     pub fn read(location: &Path, models: &[Model]) -> Result<ParentCard> {
         let location = registry::resolve(location)?;
         let card = Card::read(&location, models)?;
-        let run = RunMetadata::read(&location, &[])?.map(|metadata| metadata.run).unwrap_or_default();
+        let metadata = RunReader::open(&location)?.get(registry::RUN_METADATA)?;
+        let run: Run = metadata.and_then(|text| serde_json::from_slice(&text).ok()).unwrap_or_default();
         let mut training_data = run.parent().map(|parent| parent.training_data).unwrap_or_default();
         training_data.push(run.train);
         let (location, xxh3) = (absolute(&location)?, card.xxh3.clone().unwrap_or_default());

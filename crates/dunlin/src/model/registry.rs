@@ -24,7 +24,7 @@ use std::path::{Path, PathBuf};
 const VERSIONS: &str = "versions";
 const PROMOTIONS: &str = "promotions";
 /// The run's configuration. It is copied too, because a recommender finds its training data there.
-const RUN_METADATA: &str = "run.json";
+pub(super) const RUN_METADATA: &str = "run.json";
 /// The current format version of an [`Entry`].
 const FORMAT: u32 = 1;
 /// The maximum number of times that a command loses the race for the next record.
