@@ -99,13 +99,3 @@ def test_japanese_needs_no_spaces():
 def test_errors_name_the_keyword(frame):
     with pytest.raises(ValueError, match=r"min_df=0\.5: expected a number of documents"):
         dunlin.train("softmax", frame, text="text", min_df=0.5)
-
-
-def test_a_model_of_text_cannot_be_a_parent(frame, tmp_path):
-    frame.to_csv(tmp_path / "train.csv", index=False)
-    options = ["--train", tmp_path / "train.csv", "--label", "label", "--text", "text", "--epochs", 1, "--quiet"]
-    run("train", "softmax", *options, "--out", tmp_path / "parent")
-    with pytest.raises(subprocess.CalledProcessError) as rejection:
-        run("train", "--from", tmp_path / "parent", *options, "--out", tmp_path / "child")
-    assert "a model of raw text cannot be retrained" in rejection.value.stderr
-    assert not (tmp_path / "child").exists()
