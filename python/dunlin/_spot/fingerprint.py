@@ -105,7 +105,7 @@ class _ConstantRecorder(Interceptor):
             if isinstance(leaf, int | float):
                 parts.append(repr(leaf))
             elif isinstance(leaf, Tensor) and self._is_small_constant(leaf):
-                parts.append(f"tensor #{crc32(bytes(flat_bytes(leaf).tolist())):08x}")
+                parts.append(f"tensor #{crc32(bytes(flat_bytes(leaf).cpu().tolist())):08x}")
         if 0 < len(parts) <= _MAX_CONSTANT_ELEMENTS:
             self.calls.append(f"{name}({', '.join(parts)})")
         return result
