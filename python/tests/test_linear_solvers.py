@@ -114,3 +114,19 @@ def test_every_strategy_fits_an_intercept(model, strategy):
 def test_first_order_solvers_reject_unscaled_features(model, strategy, fix):
     with pytest.raises(ValueError, match=f"too large to converge.*{fix}"):
         dunlin.train(model, wide_table(), strategy=strategy, lanes=4)
+
+
+@pytest.mark.filterwarnings("ignore::dunlin.ConvergenceWarning")
+@pytest.mark.parametrize(("model", "classes"), [("logistic", 2), ("softmax", 3), ("softmax", 11), ("svm", 6)])
+def test_plbfgs_gives_identical_weights_for_dense_and_sparse_rows(model, classes):
+    rng = np.random.default_rng(0)
+    # The matrix is sparse enough for the sparse pass, but some of its rows are not.
+    X = (rng.normal(size=(403, 20)) * (rng.random((403, 20)) < rng.choice([0.1, 0.1, 0.1, 0.5], (403, 1)))).astype("f")
+    y, weights = rng.integers(classes, size=403), rng.integers(1, 4, size=403)
+    dense, sparse = (
+        dunlin.train(model, (rows, y, weights), set={"solver": "plbfgs"}, epochs=6, lanes=2)
+        for rows in (X, sp.csr_matrix(X))
+    )
+    assert np.count_nonzero(X) < X.size / 4
+    assert np.any(dense.table("weights"))
+    np.testing.assert_array_equal(dense.table("weights"), sparse.table("weights"))

@@ -43,10 +43,16 @@ impl Loss for CrossEntropy {
             }
         }
         let max = maxima.iter().fold(f64::NEG_INFINITY, |max, score| if *score > max { *score } else { max });
+        // Groups of one are vectorized only apart from the sum, whose order is fixed.
+        if W == 1 {
+            for score in scores.as_flattened_mut() {
+                *score = exp(*score - max);
+            }
+        }
         let mut totals = [0.0; W];
         for scores in &mut *scores {
             for k in 0..W {
-                scores[k] = exp(scores[k] - max);
+                scores[k] = if W == 1 { scores[k] } else { exp(scores[k] - max) };
                 totals[k] += scores[k];
             }
         }

@@ -278,7 +278,10 @@ pub(super) fn add_scaled<const W: usize>(sums: &mut [f64; W], value: f64, row: &
 
 /// Returns x·W for four rows.
 #[inline(always)]
-fn scores<const W: usize>([a, b, c, d]: [&[f64]; ROW_BATCH], weights: &[f64]) -> [[f64; W]; ROW_BATCH] {
+pub(super) fn scores<const W: usize>(
+    [a, b, c, d]: [&[f64]; ROW_BATCH],
+    weights: &[f64],
+) -> [[f64; W]; ROW_BATCH] {
     let mut sums = [[0.0f64; W]; ROW_BATCH];
     let rows = a.iter().zip(b).zip(c.iter().zip(d));
     for (((a, b), (c, d)), weights) in rows.zip(weights.chunks_exact(W)) {

@@ -12,6 +12,7 @@
 //! to accept or reject the point (`search`). All state is kept in tables and is therefore checkpointed.
 
 mod bound;
+mod dense_pass;
 mod direction;
 mod evaluate;
 mod features;

@@ -23,7 +23,7 @@ use crate::kernel::Rows;
 use crate::linear::cholesky::axpy;
 use crate::linear::losses::{CrossEntropy, LogLoss, positive_column};
 use crate::linear::pass::Loss as _;
-use dunlin::{Block, Params, Sums};
+use dunlin::{Block, Params, Sums, TableMut};
 use dunlin_math::isa::{Kernel, run_at};
 
 /// The minimum curvature h of a row. It keeps Σ h positive when every probability has saturated.
@@ -54,18 +54,30 @@ impl Plbfgs {
 }
 
 /// An accumulator of the losses of a block's rows.
-struct RowLosses<'a> {
+pub(super) struct RowLosses<'a> {
     loss: Loss,
     state: State,
     multipliers: &'a mut [f32],
-    total: LossSums,
+    pub(super) total: LossSums,
 }
 
 impl RowLosses<'_> {
+    /// Returns the accumulator for the dense block over this number of `rows`, if this epoch refreshes it.
+    pub(super) fn outer_products<'t>(
+        &self,
+        solver: &Plbfgs,
+        table: TableMut<'t, f64>,
+        rows: usize,
+    ) -> Option<OuterProducts<'t>> {
+        let (size, outputs) = (solver.dense_block_size, solver.outputs);
+        let layout = Layout::choose(size, outputs, rows);
+        self.state.needs_curvature().then(|| OuterProducts::new(table, size, outputs, layout))
+    }
+
     /// Adds `c` times the loss of a row, replaces its `scores` with derivatives, and writes second
     /// derivatives to `curvatures`.
     #[inline(always)]
-    fn add(&mut self, row: usize, class: u32, c: f64, scores: &mut [f64], curvatures: &mut [f64]) {
+    pub(super) fn add(&mut self, row: usize, class: u32, c: f64, scores: &mut [f64], curvatures: &mut [f64]) {
         let outputs = scores.len();
         if matches!(self.loss, Loss::Logistic | Loss::Softmax) {
             let groups = bytemuck::cast_slice_mut::<f64, [f64; 1]>(scores);
@@ -128,12 +140,12 @@ impl RowLosses<'_> {
 }
 
 /// The kernel that evaluates the trial point on the rows of one block.
-struct Pass<'a> {
-    solver: &'a Plbfgs,
-    rows: Rows<'a>,
-    classes: &'a [u32],
-    params: &'a mut Params,
-    losses: RowLosses<'a>,
+pub(super) struct Pass<'a> {
+    pub(super) solver: &'a Plbfgs,
+    pub(super) rows: Rows<'a>,
+    pub(super) classes: &'a [u32],
+    pub(super) params: &'a mut Params,
+    pub(super) losses: RowLosses<'a>,
 }
 
 impl Kernel for Pass<'_> {
@@ -142,23 +154,22 @@ impl Kernel for Pass<'_> {
     #[inline(always)]
     fn run(self) -> LossSums {
         match self.solver.outputs {
+            1 if self.prefers_dense() => self.run_dense::<1>(),
+            _ if self.prefers_dense() => self.run_dense::<4>(),
             // Use arrays of constant length, so that the compiler removes the inner loops.
-            1 => self.run_with_buffers(&mut [0.0], &mut [0.0]),
-            outputs => self.run_with_buffers(&mut vec![0.0; outputs], &mut vec![0.0; outputs]),
+            1 => self.run_sparse(&mut [0.0], &mut [0.0]),
+            outputs => self.run_sparse(&mut vec![0.0; outputs], &mut vec![0.0; outputs]),
         }
     }
 }
 
 impl Pass<'_> {
     #[inline(always)]
-    fn run_with_buffers(mut self, scores: &mut [f64], curvatures: &mut [f64]) -> LossSums {
+    fn run_sparse(mut self, scores: &mut [f64], curvatures: &mut [f64]) -> LossSums {
         let (solver, outputs) = (self.solver, scores.len());
         let [trial, features, mut gradient, mut moments, table] =
             self.params.tables_mut::<f64, 5>([TRIAL, FEATURES, GRADIENT, MOMENTS, DENSE_BLOCK]);
-        let size = solver.dense_block_size;
-        let layout = Layout::choose(size, outputs, self.classes.len());
-        let mut products =
-            self.losses.state.needs_curvature().then(|| OuterProducts::new(table, size, outputs, layout));
+        let mut products = self.losses.outer_products(solver, table, self.classes.len());
         let (mut entries, mut block_entries) = (Vec::new(), Vec::new());
         for (row, class) in self.classes.iter().enumerate() {
             let c = solver.objective.c * f64::from(self.rows.weight(row));

@@ -39,6 +39,8 @@ pub(super) struct OuterProducts<'a> {
     values: Vec<f64>,
     /// The curvatures of the pending rows, for each group.
     curvatures: Vec<[[f64; GROUP]; ROW_BATCH]>,
+    /// A buffer for the nonzeros of a row.
+    entries: Vec<(usize, f64)>,
 }
 
 impl<'a> OuterProducts<'a> {
@@ -52,25 +54,44 @@ impl<'a> OuterProducts<'a> {
             }
         }
         let (values, curvatures) = (vec![0.0; ROW_BATCH * size], vec![[[0.0; GROUP]; ROW_BATCH]; groups]);
-        OuterProducts { table, size, outputs, interleaved, pending_rows: 0, values, curvatures }
+        OuterProducts {
+            table,
+            size,
+            outputs,
+            interleaved,
+            pending_rows: 0,
+            values,
+            curvatures,
+            entries: Vec::new(),
+        }
     }
 
     /// Adds a row, given its (position, value) `entries` in ascending order and one curvature per output.
     #[inline(always)]
     pub(super) fn add(&mut self, entries: &[(usize, f64)], curvatures: &[f64]) {
-        for (output, curvature) in curvatures.iter().enumerate() {
-            self.table.row_mut(output)[row_start(self.size)] += curvature;
-            self.curvatures[output / GROUP][self.pending_rows][output % GROUP] = *curvature;
-        }
-        if 3 * entries.len() <= self.size {
+        self.add_curvatures(curvatures);
+        if self.is_sparse(entries.len()) {
             return self.add_sparse(entries, curvatures);
         }
         for (position, value) in entries {
             self.values[self.pending_rows * self.size + position] = *value;
         }
-        self.pending_rows += 1;
-        if self.pending_rows == ROW_BATCH {
-            self.flush();
+        self.finish_pending_row();
+    }
+
+    /// Adds a row like [`OuterProducts::add`], given all its `values`.
+    #[inline(always)]
+    pub(super) fn add_dense(&mut self, values: &[f64], curvatures: &[f64]) {
+        self.add_curvatures(curvatures);
+        if self.is_sparse(values.iter().filter(|value| **value != 0.0).count()) {
+            let mut entries = std::mem::take(&mut self.entries);
+            entries.clear();
+            entries.extend(values.iter().copied().enumerate().filter(|(_, value)| *value != 0.0));
+            self.add_sparse(&entries, curvatures);
+            self.entries = entries;
+        } else {
+            self.values[self.pending_rows * self.size..][..self.size].copy_from_slice(values);
+            self.finish_pending_row();
         }
     }
 
@@ -86,6 +107,27 @@ impl<'a> OuterProducts<'a> {
         for output in 0..self.outputs {
             let copies = interleaved_sums(&mut self.interleaved, self.size, output);
             copies.zip(self.table.row_mut(output)).for_each(|(copy, sum)| *sum = *copy);
+        }
+    }
+
+    #[inline(always)]
+    fn is_sparse(&self, nonzeros: usize) -> bool {
+        3 * nonzeros <= self.size
+    }
+
+    #[inline(always)]
+    fn add_curvatures(&mut self, curvatures: &[f64]) {
+        for (output, curvature) in curvatures.iter().enumerate() {
+            self.table.row_mut(output)[row_start(self.size)] += curvature;
+            self.curvatures[output / GROUP][self.pending_rows][output % GROUP] = *curvature;
+        }
+    }
+
+    #[inline(always)]
+    fn finish_pending_row(&mut self) {
+        self.pending_rows += 1;
+        if self.pending_rows == ROW_BATCH {
+            self.flush();
         }
     }
 

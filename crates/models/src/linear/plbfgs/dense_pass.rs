@@ -1,0 +1,123 @@
+//! The pass of `evaluate` for tables with few features, whose rows it expands to dense form.
+//!
+//! It works on copies of the tables whose outputs are grouped for the vectorized kernels. Every sum runs over rows and
+//! inputs in order, so the results are bitwise identical to those of the sparse pass.
+
+use super::evaluate::Pass;
+use super::{DENSE_BLOCK, GRADIENT, LossSums, MOMENTS, TRIAL};
+use crate::linear::pass::{ROW_BATCH, add_gradient, scores};
+use dunlin::TableMut;
+
+/// The maximum number of inputs. Longer rows of a dense block may be mostly zeros.
+const MAX_INPUTS: usize = 128;
+
+/// One value for each input and output, in the layout (groups of `W` outputs, inputs, `W`).
+struct Grouped<const W: usize> {
+    values: Vec<f64>,
+    inputs: usize,
+    /// The columns of the table that hold the outputs.
+    columns: std::ops::Range<usize>,
+}
+
+impl<const W: usize> Grouped<W> {
+    fn read(table: &TableMut<f64>, inputs: usize, columns: std::ops::Range<usize>) -> Self {
+        let mut values = vec![0.0; columns.len().next_multiple_of(W) * inputs];
+        for input in 0..inputs {
+            for (output, value) in table.row(input)[columns.clone()].iter().enumerate() {
+                values[Self::index(inputs, input, output)] = *value;
+            }
+        }
+        Grouped { values, inputs, columns }
+    }
+
+    fn write(&self, table: &mut TableMut<f64>) {
+        for input in 0..self.inputs {
+            for (output, value) in table.row_mut(input)[self.columns.clone()].iter_mut().enumerate() {
+                *value = self.values[Self::index(self.inputs, input, output)];
+            }
+        }
+    }
+
+    fn index(inputs: usize, input: usize, output: usize) -> usize {
+        (output / W * inputs + input) * W + output % W
+    }
+
+    /// Adds Σ x factorsᵀ over a batch of `rows`. `factors` has the layout (rows, groups).
+    #[inline(always)]
+    fn add(&mut self, rows: [&[f64]; ROW_BATCH], factors: &[[f64; W]]) {
+        let groups = factors.len() / ROW_BATCH;
+        for (group, sums) in self.values.chunks_exact_mut(self.inputs * W).enumerate() {
+            add_gradient(rows, &std::array::from_fn(|row| factors[row * groups + group]), sums);
+        }
+    }
+}
+
+impl Pass<'_> {
+    /// Returns whether [`Pass::run_dense`] applies to this block, and is faster.
+    pub(super) fn prefers_dense(&self) -> bool {
+        let inputs = self.solver.inputs;
+        (1..=MAX_INPUTS).contains(&inputs)
+            && self.solver.dense_block_size == self.solver.penalized_inputs
+            && self.rows.is_mostly_dense(inputs)
+    }
+
+    #[inline(always)]
+    pub(super) fn run_dense<const W: usize>(self) -> LossSums {
+        let Pass { solver, rows: block, classes, params, mut losses } = self;
+        let (inputs, outputs) = (solver.inputs, if W == 1 { 1 } else { solver.outputs });
+        let [trial, mut gradient_table, mut moments_table, table] =
+            params.tables_mut::<f64, 4>([TRIAL, GRADIENT, MOMENTS, DENSE_BLOCK]);
+        let mut products = losses.outer_products(solver, table, classes.len());
+        let weights = Grouped::<W>::read(&trial, inputs, 0..outputs);
+        let mut gradient = Grouped::<W>::read(&gradient_table, inputs, 0..outputs);
+        let mut moments = [0..outputs, outputs..2 * outputs]
+            .map(|columns| Grouped::<W>::read(&moments_table, inputs, columns));
+        let groups = outputs.div_ceil(W);
+        let [mut values, mut squares] = [(); 2].map(|()| vec![0.0; ROW_BATCH * inputs]);
+        let [mut slopes, mut curvatures] = [(); 2].map(|()| vec![[0.0; W]; ROW_BATCH * groups]);
+        for (batch, classes) in classes.chunks(ROW_BATCH).enumerate() {
+            let first_row = batch * ROW_BATCH;
+            values.fill(0.0);
+            for (row, values) in values.chunks_exact_mut(inputs).take(classes.len()).enumerate() {
+                block.scatter(first_row + row, values);
+                if solver.objective.bias.is_enabled() {
+                    values[inputs - 1] = 1.0;
+                }
+            }
+            let rows = split_batch(&values);
+            for (group, weights) in weights.values.chunks_exact(inputs * W).enumerate() {
+                for (row, scores) in scores::<W>(rows, weights).into_iter().enumerate() {
+                    slopes[row * groups + group] = scores;
+                }
+            }
+            // The rows that pad the last batch are zero, and so add nothing.
+            for (row, class) in classes.iter().enumerate() {
+                let c = solver.objective.c * f64::from(block.weight(first_row + row));
+                let slopes = &mut slopes.as_flattened_mut()[row * groups * W..][..outputs];
+                let curvatures = &mut curvatures.as_flattened_mut()[row * groups * W..][..outputs];
+                losses.add(first_row + row, *class, c, slopes, curvatures);
+                if let Some(products) = &mut products {
+                    products.add_dense(&rows[row][..solver.dense_block_size], curvatures);
+                }
+            }
+            gradient.add(rows, &slopes);
+            if products.is_some() {
+                squares.iter_mut().zip(&values).for_each(|(square, value)| *square = value * value);
+                moments[0].add(rows, &curvatures);
+                moments[1].add(split_batch(&squares), &curvatures);
+            }
+        }
+        gradient.write(&mut gradient_table);
+        if let Some(products) = products {
+            moments.iter().for_each(|moments| moments.write(&mut moments_table));
+            products.finish();
+        }
+        losses.total
+    }
+}
+
+#[inline(always)]
+fn split_batch(values: &[f64]) -> [&[f64]; ROW_BATCH] {
+    let length = values.len() / ROW_BATCH;
+    std::array::from_fn(|row| &values[row * length..][..length])
+}
