@@ -98,8 +98,8 @@ determinism_tests! {
     lasso_scheduled_by_columns: "lasso --train synth:lasso --set lambda_fraction=0.1 --set cut=columns", ["scheduled:dependency,want=8,depth=2"];
     mlp: "mlp --train sample:digits --set schedule=constant", ["allreduce", "bsp"];
     mlp_regression: "mlp --train synth:lasso?n=200&columns=20 --set task=regression --set hidden=16 --set schedule=constant", ["allreduce"];
-    mlp_local_sgd: "mlp --train sample:digits --set schedule=constant", ["allreduce:every=3"];
-    mlp_gossip_pairs: "mlp --train sample:digits --set schedule=constant --set optimiser=sgd --set average=0.9", ["gossip:pairs"];
-    mlp_int8: "mlp --train sample:digits --set schedule=constant --transfer int8", ["allreduce"];
+    mlp_local_sgd: "mlp --train sample:digits --set hidden=64,32 --set schedule=constant", ["allreduce:every=3"];
+    mlp_gossip_pairs: "mlp --train sample:digits --set hidden=64,32 --set schedule=constant --set optimiser=sgd --set average=0.9", ["gossip:pairs"];
+    mlp_int8: "mlp --train sample:digits --set hidden=64,32 --set schedule=constant --transfer int8", ["allreduce"];
     lenet: "lenet --train synth:softmax?columns=256&n=300 --set schedule=constant --set average=0.9", ["allreduce"];
 }

@@ -255,8 +255,8 @@ fn stopped_run_ends_all_lanes_at_the_same_pass() {
 }
 
 fn stops_at_the_end_of_a_pass(strategy: &str) {
-    let mut stopped_early = 0;
-    for seed in 0..300u64 {
+    let (seeds, mut stopped_early) = (dunlin::rng::cases(100, 300), 0);
+    for seed in 0..seeds as u64 {
         let mut rng = stream(seed, "stopped", &[]);
         let (workers, merged) = (2 + rng.below(2), rng.below(4) == 0);
         let lanes = workers + rng.below(7);
@@ -273,7 +273,7 @@ fn stops_at_the_end_of_a_pass(strategy: &str) {
         check(strategy, &context, results[0], lanes, &settings);
         stopped_early += usize::from(results[0][3] < 40.0);
     }
-    assert!(stopped_early > 100, "{stopped_early} of 300 were stopped early");
+    assert!(stopped_early > seeds / 3, "{stopped_early} of {seeds} were stopped early");
 }
 
 #[test]
