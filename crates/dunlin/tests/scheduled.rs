@@ -192,7 +192,7 @@ fn faults_preserve_the_result_or_name_the_failed_rank() {
         }
     }
     assert!(
-        succeeded > seeds / 2 && failed > seeds / 2 && resent > seeds / 16,
+        succeeded > seeds / 2 && failed > seeds / 2 && resent > seeds as usize / 16,
         "{succeeded} runs succeeded, {failed} failed, {resent} frames were resent"
     );
 }
