@@ -5,7 +5,6 @@
 use crate::common::lasso::optimum;
 use crate::common::{Trained, clusters, run, simulate_run, train_on};
 use dunlin::comm::{Cluster, Error, Fault, SimConfig, Time};
-use dunlin::rng::cases;
 use dunlin::run::{CheckpointPolicy, Run, Stop, Until};
 use dunlin_os::temp_dir::TempDir;
 
@@ -58,7 +57,7 @@ fn unchecked_updates_of_many_correlated_variables_diverge_and_checked_ones_desce
         let error = outcome.unwrap_err().to_string();
         assert!(error.contains("diverged") && error.contains("want="), "{strategy}: {error}");
     }
-    for seed in 0..cases(2, 5) as u64 {
+    for seed in 0..5 {
         for strategy in [
             "scheduled:dependency,want=45",
             "scheduled:dependency,want=45,theta=0.99",
@@ -163,7 +162,7 @@ fn unsupported_configurations_are_rejected() {
 /// name the failed rank.
 #[test]
 fn faults_preserve_the_result_or_name_the_failed_rank() {
-    let (seeds, mut succeeded, mut failed, mut resent) = (cases(30, 80) as u64, 0, 0, 0);
+    let (mut succeeded, mut failed, mut resent) = (0, 0, 0);
     for strategy in [
         "scheduled:dependency,want=8",
         "scheduled:dependency,want=6,depth=3",
@@ -171,7 +170,7 @@ fn faults_preserve_the_result_or_name_the_failed_rank() {
     ] {
         let run = Run { compute_ns: 5_000.0, eval_every: 2, ..lasso(strategy, 3, 5, 6) };
         let expected = simulate_run(&SimConfig::new(3, 0), &run).0.unwrap()[0].hash;
-        for seed in 0..seeds {
+        for seed in 0..80u64 {
             let faults = Fault::random(seed, 3, Time::from_seconds(0.06));
             let config = SimConfig { faults: faults.clone(), ..SimConfig::new(3, seed) };
             let (outcome, report) = simulate_run(&config, &run);
@@ -192,7 +191,7 @@ fn faults_preserve_the_result_or_name_the_failed_rank() {
         }
     }
     assert!(
-        succeeded > seeds / 2 && failed > seeds / 2 && resent > seeds as usize / 16,
+        succeeded > 40 && failed > 40 && resent > 5,
         "{succeeded} runs succeeded, {failed} failed, {resent} frames were resent"
     );
 }
