@@ -554,6 +554,22 @@ fn time_limit_stops_every_strategy_within_an_epoch() {
 }
 
 #[test]
+fn all_workers_resume_from_a_checkpoint_that_was_committed_but_not_installed() {
+    let dir = TestDir::new();
+    let line = "train mf --train synth:mf?n=600&users=30&items=40 --lanes 4 --checkpoint-epochs 1 --json";
+    let output = dir.run_line(&format!("{line} --epochs 4 --out reference")).assert_exit(0);
+    let expected = metrics_and_model(&dir, "reference", &output);
+    dir.run_line(&format!("{line} --epochs 2 --out killed")).assert_exit(0);
+    // Undo the rename that follows the commit of the last checkpoint.
+    let (checkpoints, workspace) = (dir.path("killed/checkpoints"), dir.path("killed/checkpoints/.term-1-2"));
+    std::fs::create_dir(&workspace).unwrap();
+    std::fs::rename(checkpoints.join("epochs-000002"), workspace.join("epochs-000002.term-1-2")).unwrap();
+    let output = dir.run_line(&format!("{line} --epochs 4 --workers 4 --out killed --resume")).assert_exit(0);
+    assert!(dir.text("killed/events.jsonl").contains("\"resumed_epochs\":2"), "{output}");
+    assert!(metrics_and_model(&dir, "killed", &output) == expected, "{output}");
+}
+
+#[test]
 fn kill_at_any_moment_leaves_a_valid_checkpoint() {
     let dir = TestDir::new();
     // With multi-megabyte tables and a checkpoint after each short epoch, most kills interrupt a checkpoint

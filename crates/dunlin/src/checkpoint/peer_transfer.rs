@@ -110,9 +110,8 @@ pub fn find(
     if dunlin_store::is_url(&run_dir.to_string_lossy()) {
         return download::find(comm, run_dir, is_needed);
     }
-    if comm.locality().is_one_process() || comm.size() == 1 {
-        return newest(run_dir);
-    }
+    // Threads must ask rank 0 too. When it takes over the run, it may install a checkpoint that its predecessor had
+    // only committed, so a rank that looked earlier would find an older one.
     if comm.rank() == 0 {
         let checkpoint = newest(run_dir)?;
         let announcement = match &checkpoint {
