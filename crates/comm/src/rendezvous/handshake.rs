@@ -86,6 +86,8 @@ pub(crate) struct Identity {
     pub(crate) generation: Generation,
     /// Whether this process is reconnecting to a leader that has admitted it before.
     pub(crate) is_reconnecting: bool,
+    /// Whether this process has just found the port of an elected leader open.
+    pub(crate) has_probed_leader: bool,
     pub(crate) rank: usize,
     pub(crate) size: usize,
     pub(crate) token: String,
@@ -111,6 +113,7 @@ impl Identity {
             node,
             generation,
             is_reconnecting,
+            has_probed_leader: false,
             rank,
             size,
             token,

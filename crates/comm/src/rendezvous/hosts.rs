@@ -369,6 +369,7 @@ impl Hosts {
         let identity = Identity {
             generation: Generation { term: leader.term, ..state.generation.unwrap_or_default() },
             is_reconnecting: rank != 0 && std::mem::take(&mut state.is_recovering) && !self.has_failover(),
+            has_probed_leader: rank != 0 && self.has_failover(),
             address,
             job: job.into(),
             label: self.label.clone(),

@@ -31,8 +31,8 @@ const DNS_RETRY_INTERVAL: Duration = Duration::from_millis(250);
 /// Blocks until connected or until `deadline`. `check` is called periodically and may abort the wait.
 ///
 /// # Errors
-/// Returns [`Error::Launch`] if the peer cannot be reached, [`Error::Lost`] if this process is reconnecting and the
-/// leader has exited, or the error of `check`.
+/// Returns [`Error::Launch`] if the peer cannot be reached, [`Error::Lost`] if the leader was listening before and
+/// has exited, or the error of `check`.
 pub(crate) fn connect(
     name: &str,
     peer: &str,
@@ -42,6 +42,7 @@ pub(crate) fn connect(
     mut check: impl FnMut() -> Result<()>,
 ) -> Result<TcpStream> {
     let retry_interval = if peer.parse::<SocketAddr>().is_ok() { POLL_INTERVAL } else { DNS_RETRY_INTERVAL };
+    let is_known_leader = role == Role::Control && (identity.is_reconnecting || identity.has_probed_leader);
     loop {
         check()?;
         let attempt_timeout = deadline.remaining().clamp(Duration::from_millis(1), Duration::from_secs(1));
@@ -58,7 +59,7 @@ pub(crate) fn connect(
                 }
             }
             Ok(Ok(_)) => "no process is listening there".to_string(),
-            Ok(Err(error)) if error.kind() == ErrorKind::ConnectionRefused && identity.is_reconnecting => {
+            Ok(Err(error)) if error.kind() == ErrorKind::ConnectionRefused && is_known_leader => {
                 return Err(Error::Lost(unreported_failure(0, Cause::LeaderExited.text().into())));
             }
             Ok(Err(error)) => error.to_string(),
