@@ -36,8 +36,6 @@ pub struct Comm {
     pub waits: Waits,
     /// How long a wait lasts before it triggers a warning.
     warn_after: Duration,
-    /// The number by which messages name each rank, or nothing if that is the rank itself.
-    rank_ids: Vec<usize>,
     /// Keeps this rank's listener open for the lifetime of the communicator.
     _listener: Option<Box<dyn Send>>,
 }
@@ -69,7 +67,6 @@ impl Comm {
             member_index: rank,
             waits: Waits::default(),
             warn_after: WARN_AFTER,
-            rank_ids: Vec::new(),
             _listener: None,
         }
     }

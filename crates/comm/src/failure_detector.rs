@@ -75,11 +75,6 @@ pub fn report_status(status: &str) {
     lock(&CURRENT_DETECTOR).upgrade().iter().for_each(|shared| shared.set_status(status));
 }
 
-/// Applies [`Comm::set_rank_ids`](crate::Comm::set_rank_ids) to the failure with which this process may exit.
-pub(crate) fn set_rank_ids(ids: &[usize]) {
-    lock(&CURRENT_DETECTOR).upgrade().iter().for_each(|shared| *lock(&shared.rank_ids) = ids.to_vec());
-}
-
 static EVICTION_HANDLER: OnceLock<fn() -> !> = OnceLock::new();
 
 /// Makes `handler` end this process if its rank is evicted, for example to print a stack trace first. It should exit
@@ -134,6 +129,7 @@ pub(crate) struct DetectorState {
     /// The known progress of each rank. Rank 0 always maintains it, and other ranks only on request.
     peer_progress: Mutex<Vec<Option<RankProgress>>>,
     status: Mutex<Status>,
+    /// The number by which messages name each rank, or nothing if that is the rank itself.
     rank_ids: Mutex<Vec<usize>>,
     requests: Mutex<Vec<Request>>,
     /// Wakes the heartbeat thread.
@@ -236,6 +232,15 @@ impl DetectorState {
             status.text.push_str(text);
             status.version += 1;
         }
+    }
+
+    pub(crate) fn set_rank_ids(&self, ids: Vec<usize>) {
+        *lock(&self.rank_ids) = ids;
+    }
+
+    /// Returns the number by which messages name `rank`.
+    pub(crate) fn rank_id(&self, rank: usize) -> usize {
+        lock(&self.rank_ids).get(rank).copied().unwrap_or(rank)
     }
 
     /// Reports that `rank` appears to have failed. The final decision is returned by

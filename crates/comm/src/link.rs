@@ -90,6 +90,14 @@ pub trait Link: Send {
         false
     }
 
+    /// Implements [`Comm::set_rank_ids`](crate::Comm::set_rank_ids).
+    fn set_rank_ids(&mut self, _ids: Vec<usize>) {}
+
+    /// Returns the number by which messages name `rank`.
+    fn rank_id(&self, rank: usize) -> usize {
+        rank
+    }
+
     /// Turns updates of [`Link::standings`] on or off. Only links that must request the progress of other
     /// ranks from rank 0 need to implement this.
     #[doc(alias = "watch_peer_progress")]

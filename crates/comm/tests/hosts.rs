@@ -16,6 +16,7 @@ use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};
 use std::process::Command;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
 use std::thread::{JoinHandle, spawn};
 use std::time::Duration;
 
@@ -230,6 +231,35 @@ fn error_names_an_unreachable_rank_0() {
     let error =
         error_message(start(Hosts { patience: Duration::from_millis(100), ..listed_member(1, &addresses) }));
     assert!(error.contains("cannot reach rank 0 at 127.0.0.1") && error.contains("within 0.1 s"), "{error}");
+}
+
+#[test]
+fn elected_leader_that_exits_after_the_probe_counts_as_failed() {
+    static LEADER: Mutex<Option<TcpListener>> = Mutex::new(None);
+    let address = addresses(8).remove(0);
+    *LEADER.lock().unwrap() = Some(TcpListener::bind(&address).unwrap());
+    // This is first called between the probe and the connection.
+    let exit_leader = |_| {
+        LEADER.lock().unwrap().take();
+        false
+    };
+    let hosts = Hosts { waits: exit_leader, ..Hosts::dynamic(address.clone(), 2) };
+    let error =
+        error_message(start(Hosts { chair: Some(Arc::new(move |_| Some(address.clone()))), ..hosts }));
+    assert!(error.starts_with("rank 0 failed"), "{error}");
+}
+
+#[test]
+fn timeout_names_a_rank_by_its_id() {
+    let addresses = addresses(2);
+    let worker = listed_member(1, &addresses);
+    let worker = spawn(move || worker.open().unwrap());
+    let mut leader = listed_member(0, &addresses).open().unwrap();
+    let _silent_worker = worker.join().unwrap();
+    leader.set_rank_ids(vec![4, 2]);
+    leader.waits.stall_timeout = Duration::from_millis(100);
+    let error = leader.recv(Channel::USER, Some(1), "an answer").unwrap_err().to_string();
+    assert!(error.contains("for rank 2 (an answer)") && !error.contains("rank 1"), "{error}");
 }
 
 #[test]

@@ -4,7 +4,7 @@ use super::Comm;
 use crate::link::Locality;
 use crate::message::{Channel, Message};
 use crate::progress::{self, Activity, RankProgress};
-use crate::{Error, Result, Time, failure_detector};
+use crate::{Error, Result, Time};
 use std::time::Duration;
 
 /// A callback that receives the warning about a long wait.
@@ -39,18 +39,13 @@ pub const DEFAULT_STALL_TIMEOUT: Duration = Duration::from_secs(120);
 
 impl Comm {
     /// Makes the messages about stalled ranks name rank `r` as `ids[r]`. This is for groups whose members keep their
-    /// numbers when a failure changes the ranks.
+    /// numbers when a failure changes the ranks, so it has no effect within one process.
     pub fn set_rank_ids(&mut self, ids: Vec<usize>) {
-        failure_detector::set_rank_ids(&ids);
-        self.rank_ids = ids;
-    }
-
-    fn rank_id(&self, rank: usize) -> usize {
-        self.rank_ids.get(rank).copied().unwrap_or(rank)
+        self.link.set_rank_ids(ids);
     }
 
     fn peer_name(&self, from: Option<usize>) -> String {
-        from.map_or("any rank".to_string(), |rank| format!("rank {}", self.rank_id(rank)))
+        from.map_or("any rank".to_string(), |rank| format!("rank {}", self.link.rank_id(rank)))
     }
 
     /// Continues a wait that began at `start`. When the awaited ranks stop making progress, it warns, and later
@@ -100,7 +95,8 @@ impl Comm {
 
     /// Warns that the wait for `from` has lasted for `waited` without progress.
     fn warn(&mut self, from: Option<usize>, what: &str, waited: Duration) {
-        let (rank, peer, diagnosis) = (self.rank_id(self.rank), self.peer_name(from), self.diagnosis(from));
+        let (rank, peer, diagnosis) =
+            (self.link.rank_id(self.rank), self.peer_name(from), self.diagnosis(from));
         let (waited, limit) = (waited.as_secs_f64(), self.waits.stall_timeout.as_secs_f64());
         let stalled = self.stalled_peer(from);
         let details = stalled.as_ref().map_or("", RankProgress::details);
@@ -138,7 +134,7 @@ impl Comm {
     /// Describes the likely cause of a long wait for `from`. Returns an empty string if it is unknown.
     fn diagnosis(&self, from: Option<usize>) -> String {
         let Some(peer) = self.stalled_peer(from) else { return String::new() };
-        let name = RankProgress { rank: self.rank_id(peer.rank), ..peer.clone() };
+        let name = RankProgress { rank: self.link.rank_id(peer.rank), ..peer.clone() };
         match peer.doing {
             Activity::Ended => format!("; {name} has already finished"),
             Activity::Works if Some(peer.rank) == from => {
@@ -162,11 +158,10 @@ mod tests {
             if comm.rank() == 0 {
                 let sender = sender.clone();
                 comm.warn_after = Duration::from_millis(10);
-                comm.set_rank_ids(vec![4, 2]);
                 comm.waits.warn = Some(Box::new(move |text| sender.send(text.to_string()).unwrap()));
             } else {
                 let text = warnings.recv_timeout(Duration::from_secs(60)).unwrap();
-                assert!(text.contains("rank 4 has waited 0.01 s for rank 2 (all_reduce); rank 2"), "{text}");
+                assert!(text.contains("rank 0 has waited 0.01 s for rank 1 (all_reduce); rank 1"), "{text}");
                 comm.pause(Duration::from_millis(50)); // Leave time for a second warning.
             }
             comm.barrier()

@@ -422,8 +422,7 @@ impl HeartbeatMonitor {
             std::process::exit(RankFailure::GONE.into())
         };
         if (self.abort_policy.before_exit)(&failure) {
-            let rank = lock(&self.shared.rank_ids).get(failure.rank).copied().unwrap_or(failure.rank);
-            print_error(&RankFailure { rank, ..failure.clone() });
+            print_error(&RankFailure { rank: self.shared.rank_id(failure.rank), ..failure.clone() });
         }
         match EVICTION_HANDLER.get() {
             Some(handler) if is_eviction_of(&failure, self.shared.rank) => handler(),

@@ -174,6 +174,14 @@ impl Link for TcpLink {
         self.detector.evict(rank, timeout)
     }
 
+    fn set_rank_ids(&mut self, ids: Vec<usize>) {
+        self.detector.shared.set_rank_ids(ids);
+    }
+
+    fn rank_id(&self, rank: usize) -> usize {
+        self.detector.shared.rank_id(rank)
+    }
+
     fn watch(&mut self, enabled: bool) {
         self.detector.shared.watch_peer_progress(enabled);
     }

@@ -180,7 +180,15 @@ impl DataParallel {
             self.eviction = Some("the others have finished training without it".into());
         }
         self.check_eviction()?;
-        outcome?
+        outcome.map_err(|error| self.name_failed_member(error))?
+    }
+
+    /// Makes `error` name the failed member by its ID, instead of its rank in the last generation.
+    fn name_failed_member(&self, mut error: comm::Error) -> comm::Error {
+        if let (comm::Error::Lost(failure), Some(view)) = (&mut error, self.views.last()) {
+            failure.rank = view.members.get(failure.rank).copied().unwrap_or(failure.rank);
+        }
+        error
     }
 
     /// Returns the error of an evicted rank, if this is one.

@@ -89,6 +89,7 @@ enum Action {
 struct Job {
     address: String,
     ballot: Option<Arc<Mutex<Ballot>>>,
+    join_timeout: Duration,
 }
 
 impl Job {
@@ -96,7 +97,8 @@ impl Job {
     fn new(first_leader: Option<usize>) -> Job {
         let ballot = first_leader
             .map(|_| Arc::new(Mutex::new(Ballot { favorite: first_leader, ..Ballot::default() })));
-        Job { address: format!("127.0.0.1:{}", crate::ports::reserve(8)), ballot }
+        let address = format!("127.0.0.1:{}", crate::ports::reserve(8));
+        Job { address, ballot, join_timeout: Duration::from_secs(30) }
     }
 
     fn ballot(&self) -> std::sync::MutexGuard<'_, Ballot> {
@@ -105,8 +107,12 @@ impl Job {
 
     /// Returns the cluster of process `number`. Those from 3 on replace the ranks from 0 on.
     fn hosts(&self, number: usize) -> Hosts {
-        let hosts =
-            Hosts { rank: Some(number % 3), knocked: Some(|| {}), ..Hosts::dynamic(self.address.clone(), 3) };
+        let hosts = Hosts {
+            rank: Some(number % 3),
+            knocked: Some(|| {}),
+            patience: self.join_timeout,
+            ..Hosts::dynamic(self.address.clone(), 3)
+        };
         match self.ballot.clone() {
             Some(ballot) => {
                 hosts.with_election(Arc::new(Voter { ballot, number, won_term: Mutex::default() }))
@@ -234,6 +240,20 @@ fn survivors_elect_a_new_leader() {
         job.start(leader, die_early);
         assert_eq!(others.map(result).map(memberships), [[ALL, survivors]; 2]);
         assert!(job.ballot().has_finished);
+    }
+}
+
+#[test]
+fn failed_recovery_names_the_failed_leader_by_its_id() {
+    let job = Job { join_timeout: 2 * TIMEOUT, ..Job::new(Some(2)) };
+    let gate = Gate::default();
+    let survivors = [0, 1].map(|rank| job.start(rank, gate.before(|_| Action::Step)));
+    result(job.start(2, gate.die_when_reached_by(2)));
+    job.ballot().favorite = Some(3); // This process never starts.
+    gate.open();
+    for survivor in survivors {
+        let error = survivor.join().unwrap().unwrap_err().to_string();
+        assert!(error.starts_with("rank 2 failed") && error.contains("no leader was elected"), "{error}");
     }
 }
 
