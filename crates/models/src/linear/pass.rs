@@ -15,6 +15,7 @@
 use super::cholesky::row_start;
 use crate::kernel::Rows;
 use dunlin_math::isa::Kernel;
+use std::ops::Range;
 
 /// A smooth loss function of one row's scores.
 pub(crate) trait Loss: Copy {
@@ -111,24 +112,8 @@ impl<L: Loss> Pass<'_, L> {
         let column_curvature = self.column_curvature();
         let mut total_loss = 0.0;
         for first_row in (0..row_count).step_by(ROW_BATCH) {
-            let batch_rows = ROW_BATCH.min(row_count - first_row);
-            let mut rows = values.chunks_exact_mut(weight_rows);
-            let rows: [&mut [f64]; ROW_BATCH] = std::array::from_fn(|_| rows.next().unwrap_or_default());
-            for (row, values) in rows.into_iter().enumerate() {
-                values.fill(0.0);
-                if row < batch_rows {
-                    self.rows.scatter(first_row + row, values);
-                    values[weight_rows - 1] = if self.has_bias { 1.0 } else { values[weight_rows - 1] };
-                }
-            }
-            let mut rows = values.chunks_exact(weight_rows);
-            let rows: [&[f64]; ROW_BATCH] = std::array::from_fn(|_| rows.next().unwrap_or_default());
-            for group in 0..groups {
-                let weights = &self.weights[group * weight_rows * W..][..weight_rows * W];
-                for (row, sums) in scores::<W>(rows, weights).into_iter().enumerate() {
-                    derivatives[row * groups + group] = sums;
-                }
-            }
+            let rows = fill_batch(&self.rows, first_row..row_count, self.has_bias, &mut values);
+            score_batch(rows, self.weights, &mut derivatives);
             let mut row_curvatures = [0.0; ROW_BATCH];
             let c: [f64; ROW_BATCH] = std::array::from_fn(|row| self.row_scale(first_row + row));
             for (row, derivatives) in derivatives.chunks_exact_mut(groups).enumerate() {
@@ -140,15 +125,7 @@ impl<L: Loss> Pass<'_, L> {
                     }
                 }
             }
-            for group in 0..groups {
-                let derivatives: [[f64; W]; ROW_BATCH] =
-                    std::array::from_fn(|row| derivatives[row * groups + group]);
-                add_gradient(
-                    rows,
-                    &derivatives,
-                    &mut self.gradient[group * weight_rows * W..][..weight_rows * W],
-                );
-            }
+            add_batch_gradient(rows, &derivatives, self.gradient);
             let Some(curvature) = self.curvature.as_deref_mut() else { continue };
             for (column, curvature) in curvature.chunks_exact_mut(curvature_size(weight_rows)).enumerate() {
                 if let Some(second_derivative) = column_curvature {
@@ -276,12 +253,66 @@ pub(super) fn add_scaled<const W: usize>(sums: &mut [f64; W], value: f64, row: &
     *sums = updated;
 }
 
+/// Expands the first four of the `remaining` rows into `values`, and returns them. Missing rows are zero.
+#[inline(always)]
+pub(super) fn fill_batch<'a>(
+    rows: &Rows,
+    remaining: Range<usize>,
+    has_bias: bool,
+    values: &'a mut [f64],
+) -> [&'a [f64]; ROW_BATCH] {
+    let length = values.len() / ROW_BATCH;
+    values.fill(0.0);
+    for (slot, row) in remaining.take(ROW_BATCH).enumerate() {
+        let values = &mut values[slot * length..][..length];
+        rows.scatter(row, values);
+        if has_bias {
+            values[length - 1] = 1.0;
+        }
+    }
+    split_batch(values)
+}
+
+/// Splits `values` into four rows.
+#[inline(always)]
+pub(super) fn split_batch(values: &[f64]) -> [&[f64]; ROW_BATCH] {
+    let length = values.len() / ROW_BATCH;
+    std::array::from_fn(|row| &values[row * length..][..length])
+}
+
+/// Computes the scores of four rows for every group of `weights`. `batch_scores` has the layout (rows, groups).
+#[inline(always)]
+pub(super) fn score_batch<const W: usize>(
+    rows: [&[f64]; ROW_BATCH],
+    weights: &[f64],
+    batch_scores: &mut [[f64; W]],
+) {
+    let (groups, group_size) = (batch_scores.len() / ROW_BATCH, rows[0].len() * W);
+    for group in 0..groups {
+        let weights = &weights[group * group_size..][..group_size];
+        for (row, sums) in scores::<W>(rows, weights).into_iter().enumerate() {
+            batch_scores[row * groups + group] = sums;
+        }
+    }
+}
+
+/// Calls [`add_gradient`] for every group of `gradient`. `derivatives` has the layout (rows, groups).
+#[inline(always)]
+pub(super) fn add_batch_gradient<const W: usize>(
+    rows: [&[f64]; ROW_BATCH],
+    derivatives: &[[f64; W]],
+    gradient: &mut [f64],
+) {
+    let (groups, group_size) = (derivatives.len() / ROW_BATCH, rows[0].len() * W);
+    for group in 0..groups {
+        let derivatives = std::array::from_fn(|row| derivatives[row * groups + group]);
+        add_gradient(rows, &derivatives, &mut gradient[group * group_size..][..group_size]);
+    }
+}
+
 /// Returns x·W for four rows.
 #[inline(always)]
-pub(super) fn scores<const W: usize>(
-    [a, b, c, d]: [&[f64]; ROW_BATCH],
-    weights: &[f64],
-) -> [[f64; W]; ROW_BATCH] {
+fn scores<const W: usize>([a, b, c, d]: [&[f64]; ROW_BATCH], weights: &[f64]) -> [[f64; W]; ROW_BATCH] {
     let mut sums = [[0.0f64; W]; ROW_BATCH];
     let rows = a.iter().zip(b).zip(c.iter().zip(d));
     for (((a, b), (c, d)), weights) in rows.zip(weights.chunks_exact(W)) {

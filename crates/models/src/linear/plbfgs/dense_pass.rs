@@ -5,7 +5,7 @@
 
 use super::evaluate::Pass;
 use super::{DENSE_BLOCK, GRADIENT, LossSums, MOMENTS, TRIAL};
-use crate::linear::pass::{ROW_BATCH, add_gradient, scores};
+use crate::linear::pass::{ROW_BATCH, add_batch_gradient, fill_batch, score_batch, split_batch};
 use dunlin::TableMut;
 
 /// The maximum number of inputs. Longer rows of a dense block may be mostly zeros.
@@ -41,15 +41,6 @@ impl<const W: usize> Grouped<W> {
     fn index(inputs: usize, input: usize, output: usize) -> usize {
         (output / W * inputs + input) * W + output % W
     }
-
-    /// Adds Σ x factorsᵀ over a batch of `rows`. `factors` has the layout (rows, groups).
-    #[inline(always)]
-    fn add(&mut self, rows: [&[f64]; ROW_BATCH], factors: &[[f64; W]]) {
-        let groups = factors.len() / ROW_BATCH;
-        for (group, sums) in self.values.chunks_exact_mut(self.inputs * W).enumerate() {
-            add_gradient(rows, &std::array::from_fn(|row| factors[row * groups + group]), sums);
-        }
-    }
 }
 
 impl Pass<'_> {
@@ -67,57 +58,43 @@ impl Pass<'_> {
         let (inputs, outputs) = (solver.inputs, if W == 1 { 1 } else { solver.outputs });
         let [trial, mut gradient_table, mut moments_table, table] =
             params.tables_mut::<f64, 4>([TRIAL, GRADIENT, MOMENTS, DENSE_BLOCK]);
-        let mut products = losses.outer_products(solver, table, classes.len());
         let weights = Grouped::<W>::read(&trial, inputs, 0..outputs);
         let mut gradient = Grouped::<W>::read(&gradient_table, inputs, 0..outputs);
-        let mut moments = [0..outputs, outputs..2 * outputs]
-            .map(|columns| Grouped::<W>::read(&moments_table, inputs, columns));
+        // The sums for the preconditioner, in the epochs that refresh it.
+        let mut refresh = losses.outer_products(solver, table, classes.len()).map(|products| {
+            let columns = [0..outputs, outputs..2 * outputs];
+            (products, columns.map(|columns| Grouped::<W>::read(&moments_table, inputs, columns)))
+        });
+        let has_bias = solver.objective.bias.is_enabled();
         let groups = outputs.div_ceil(W);
         let [mut values, mut squares] = [(); 2].map(|()| vec![0.0; ROW_BATCH * inputs]);
         let [mut slopes, mut curvatures] = [(); 2].map(|()| vec![[0.0; W]; ROW_BATCH * groups]);
         for (batch, classes) in classes.chunks(ROW_BATCH).enumerate() {
             let first_row = batch * ROW_BATCH;
-            values.fill(0.0);
-            for (row, values) in values.chunks_exact_mut(inputs).take(classes.len()).enumerate() {
-                block.scatter(first_row + row, values);
-                if solver.objective.bias.is_enabled() {
-                    values[inputs - 1] = 1.0;
-                }
-            }
-            let rows = split_batch(&values);
-            for (group, weights) in weights.values.chunks_exact(inputs * W).enumerate() {
-                for (row, scores) in scores::<W>(rows, weights).into_iter().enumerate() {
-                    slopes[row * groups + group] = scores;
-                }
-            }
+            let rows = fill_batch(&block, first_row..first_row + classes.len(), has_bias, &mut values);
+            score_batch(rows, &weights.values, &mut slopes);
             // The rows that pad the last batch are zero, and so add nothing.
             for (row, class) in classes.iter().enumerate() {
                 let c = solver.objective.c * f64::from(block.weight(first_row + row));
                 let slopes = &mut slopes.as_flattened_mut()[row * groups * W..][..outputs];
                 let curvatures = &mut curvatures.as_flattened_mut()[row * groups * W..][..outputs];
                 losses.add(first_row + row, *class, c, slopes, curvatures);
-                if let Some(products) = &mut products {
+                if let Some((products, _)) = &mut refresh {
                     products.add_dense(&rows[row][..solver.dense_block_size], curvatures);
                 }
             }
-            gradient.add(rows, &slopes);
-            if products.is_some() {
+            add_batch_gradient(rows, &slopes, &mut gradient.values);
+            if let Some((_, [first, second])) = &mut refresh {
+                add_batch_gradient(rows, &curvatures, &mut first.values);
                 squares.iter_mut().zip(&values).for_each(|(square, value)| *square = value * value);
-                moments[0].add(rows, &curvatures);
-                moments[1].add(split_batch(&squares), &curvatures);
+                add_batch_gradient(split_batch(&squares), &curvatures, &mut second.values);
             }
         }
         gradient.write(&mut gradient_table);
-        if let Some(products) = products {
+        if let Some((products, moments)) = refresh {
             moments.iter().for_each(|moments| moments.write(&mut moments_table));
             products.finish();
         }
         losses.total
     }
-}
-
-#[inline(always)]
-fn split_batch(values: &[f64]) -> [&[f64]; ROW_BATCH] {
-    let length = values.len() / ROW_BATCH;
-    std::array::from_fn(|row| &values[row * length..][..length])
 }

@@ -1,7 +1,9 @@
 //! Accumulates Σ h x xᵀ and Σ h over a block's rows, for each output. h is the curvature of a row's loss.
 
 use crate::linear::cholesky::row_start;
-use crate::linear::pass::{ROW_BATCH, add_gradient, add_outer_product, add_outer_products, add_scaled};
+use crate::linear::pass::{
+    ROW_BATCH, add_gradient, add_outer_product, add_outer_products, add_scaled, split_batch,
+};
 use dunlin::TableMut;
 
 /// The number of outputs whose sums are updated together.
@@ -152,8 +154,7 @@ impl<'a> OuterProducts<'a> {
 
     #[inline(always)]
     fn flush(&mut self) {
-        let rows: [&[f64]; ROW_BATCH] =
-            std::array::from_fn(|row| &self.values[row * self.size..][..self.size]);
+        let rows = split_batch(&self.values);
         if self.interleaved.is_empty() {
             for output in 0..self.outputs {
                 let curvatures = self.curvatures[output / GROUP].map(|group| group[output % GROUP]);
