@@ -6,6 +6,7 @@ use dunlin::data::{Batches, Block, Contents, Data, ReadOptions, Reader, hold_out
 use dunlin::model::{Predictor, SavedModel, registry};
 use dunlin::run::Run;
 use dunlin::{Error, Result};
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::path::Path;
 
@@ -24,7 +25,10 @@ pub fn no_ratings(saved: &SavedModel) -> Data {
 /// Returns [`Error::Usage`] if the training data cannot be found or read, or the reader's error if `source`
 /// cannot be read.
 pub fn training_ratings(run: &Path, saved: &SavedModel, source: Option<&str>) -> Result<Data> {
-    read_history(run, saved, source, &no_ratings(saved), &|reader, source| Ok(reader.read(source)?.data))
+    let read = |reader: Reader, source: &str| Ok(reader.read(source)?.data);
+    let (ratings, reused) = read_history(run, saved, source, &no_ratings(saved), &read)?;
+    check_not_replaced(reused, saved, ratings.blocks.iter().map(|block| Ok(Cow::Borrowed(block))))?;
+    Ok(ratings)
 }
 
 /// Reads the ratings of [`training_ratings`] in blocks of users, within the memory budget of `predictor`.
@@ -34,7 +38,10 @@ pub fn training_ratings(run: &Path, saved: &SavedModel, source: Option<&str>) ->
 pub fn seen_batches(run: &Path, predictor: &Predictor, source: Option<&str>) -> Result<Batches> {
     let read =
         |reader: Reader, source: &str| Ok(reader.read_batches(source, predictor.scratch().as_ref())?.0);
-    read_history(run, predictor.model(), source, &predictor.metadata_with_user_blocks(), &read)
+    let (saved, template) = (predictor.model(), predictor.metadata_with_user_blocks());
+    let (batches, reused) = read_history(run, saved, source, &template, &read)?;
+    check_not_replaced(reused, saved, (0..batches.len()).map(|index| batches.load(index)))?;
+    Ok(batches)
 }
 
 /// Reads the ratings of [`fitted_ratings`] as [`seen_batches`] does. A validation split is reproduced in
@@ -49,14 +56,15 @@ pub fn fitted_batches(run: &Path, predictor: &Predictor) -> Result<Batches> {
     }
 }
 
-/// Calls `read` with a reader that arranges `source`, or else the training data, like `template`.
+/// Calls `read` with a reader that arranges `source`, or else the training data, like `template`. Also returns the
+/// reused file of [`history_sources`].
 fn read_history<T>(
     run: &Path,
     saved: &SavedModel,
     source: Option<&str>,
     template: &Data,
     read: &dyn Fn(Reader, &str) -> Result<T>,
-) -> Result<T> {
+) -> Result<(T, Option<String>)> {
     let read = |source: &str, options: ReadOptions| {
         // Only the (user, item) pairs matter, so the rating column may be absent.
         let options = ReadOptions { any_labels: true, ..options };
@@ -64,20 +72,23 @@ fn read_history<T>(
     };
     if let Some(source) = source {
         // Models without a schema may need the training file's options.
-        return read(source, saved.evaluation_options())
-            .or_else(|error| read(source, saved.card.run.read.clone()).map_err(|_| error));
+        let ratings = read(source, saved.evaluation_options())
+            .or_else(|error| read(source, saved.card.run.read.clone()).map_err(|_| error))?;
+        return Ok((ratings, None));
     }
-    let sources = history_sources(run, saved)?;
-    read(&sources.join("\n"), saved.card.run.read.clone()).map_err(|error| unreadable(&sources, &error))
+    let (sources, reused) = history_sources(run)?;
+    let ratings = read(&sources.join("\n"), saved.card.run.read.clone())
+        .map_err(|error| Error::Usage(format!("the training data {}: {error}", sources.join(", "))))?;
+    Ok((ratings, reused))
 }
 
-/// Returns the training files of the run in `directory`. A model that can be updated with only the new ratings has
-/// also seen the files of its ancestors (`--from`), which come first.
-fn history_sources(directory: &Path, saved: &SavedModel) -> Result<Vec<String>> {
+/// Returns the training files of the run in `directory`, and a file that several generations have read, if any. A model
+/// that can be updated with only the new ratings has also seen the files of its ancestors (`--from`), which come first.
+fn history_sources(directory: &Path) -> Result<(Vec<String>, Option<String>)> {
     let run = stored_run(directory)?;
     let has_full_history = crate::find(&run.model)?.details.measures_beside;
     let ancestors = run.parent().filter(|_| !has_full_history).map(|parent| parent.training_data);
-    let (mut sources, mut repeated) = (Vec::<String>::new(), None);
+    let (mut sources, mut reused) = (Vec::<String>::new(), None);
     for train in ancestors.iter().flatten().chain([&run.train]) {
         if !is_from_files(train) {
             let text = "the location of the training data of a parent model is unknown";
@@ -86,30 +97,35 @@ fn history_sources(directory: &Path, saved: &SavedModel) -> Result<Vec<String>> 
         let (listed, unlisted): (Vec<String>, Vec<String>) =
             train.lines().map(String::from).partition(|file| sources.contains(file));
         sources.extend(unlisted);
-        repeated = repeated.or(listed.into_iter().next());
+        reused = reused.or(listed.into_iter().next());
     }
-    match repeated {
-        Some(file) if !covers_model(&sources, saved)? => Err(Error::Usage(format!(
+    Ok((sources, reused))
+}
+
+/// Checks that the `blocks` of the history have every user and item of the model. This shows whether a `reused` file has
+/// grown since a parent model read it, or was replaced.
+fn check_not_replaced<'a>(
+    reused: Option<String>,
+    saved: &SavedModel,
+    blocks: impl Iterator<Item = Result<Cow<'a, Block>>>,
+) -> Result<()> {
+    let Some(file) = reused else { return Ok(()) };
+    let [mut users, mut items] =
+        [saved.card.shape.rows, saved.card.shape.columns].map(|count| vec![false; count]);
+    for block in blocks {
+        let Contents::Ratings(ratings) = &block?.contents else { continue };
+        for (is_rated, indices) in [(&mut users, &ratings.users), (&mut items, &ratings.items)] {
+            for index in indices {
+                is_rated.get_mut(*index as usize).into_iter().for_each(|is_rated| *is_rated = true);
+            }
+        }
+    }
+    match users.contains(&false) || items.contains(&false) {
+        true => Err(Error::Usage(format!(
             "the training data {file} no longer has the ratings that a parent model read from it"
         ))),
-        _ => Ok(sources),
+        false => Ok(()),
     }
-}
-
-/// Returns whether `sources` has every user and item of the model. If several generations have read the same file, that
-/// shows whether it has grown or was replaced.
-fn covers_model(sources: &[String], saved: &SavedModel) -> Result<bool> {
-    let options = ReadOptions { any_labels: true, ..saved.card.run.read.clone() };
-    let found =
-        Reader::new(&options).read(&sources.join("\n")).map_err(|error| unreadable(sources, &error))?;
-    let (found, names) = (found.data.names, &saved.names);
-    let users = found.find_rows(names.rows.iter().map(String::as_str));
-    let items = found.find_columns(names.columns.iter().map(String::as_str));
-    Ok(users.iter().chain(&items).all(Option::is_some))
-}
-
-fn unreadable(sources: &[String], error: &Error) -> Error {
-    Error::Usage(format!("the training data {}: {error}", sources.join(", ")))
 }
 
 /// Reads the ratings that the model was fitted to: [`training_ratings`] without those held out for
