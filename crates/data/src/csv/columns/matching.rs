@@ -4,7 +4,7 @@ use super::{Columns, Plan, Role};
 use crate::csv::profile::Profile;
 use crate::messages::join_truncated;
 use crate::reader::{Purpose, Reader};
-use crate::{Data, ReadOptions, Schema};
+use crate::{Data, Schema};
 use dunlin_error::{Error, Result};
 use std::collections::{HashMap, HashSet};
 
@@ -103,13 +103,9 @@ impl Columns<'_> {
                 self.location
             )));
         }
-        let requested_label = options.label.as_ref().filter(|label| *label != "none");
-        let label = self.find_override("--label", requested_label, names.label.as_ref(), &plan)?;
         if is_positional && (!has_feature_names || !absent_columns.is_empty()) {
             plan.roles = (0..width as u32).map(Role::Number).collect();
-        } else if let Some(position) =
-            label.or_else(|| self.find_label_like_training(options, training_data, &plan))
-        {
+        } else if let Some(position) = self.find_label_like_training(training_data, &plan)? {
             plan.roles[position] = Role::Label;
             plan.is_numeric_label = names.classes.is_empty();
             if !has_feature_names {
@@ -216,22 +212,22 @@ impl Columns<'_> {
     }
 
     /// Returns the label column of a new table, or `None` if the table has no labels.
-    fn find_label_like_training(
-        &self,
-        options: &ReadOptions,
-        training_data: &Data,
-        plan: &Plan,
-    ) -> Option<usize> {
-        let is_unassigned = |position: &usize| plan.roles[*position] == Role::Skip;
+    fn find_label_like_training(&self, training_data: &Data, plan: &Plan) -> Result<Option<usize>> {
+        let (options, in_training) = (self.reader.options, training_data.names.label.as_ref());
         let requested = options.label.as_ref().filter(|label| *label != "none");
-        let candidates = [requested, training_data.names.label.as_ref()].into_iter().flatten();
+        if let Some(position) = self.find_override("--label", requested, in_training, plan)? {
+            return Ok(Some(position));
+        }
+        // The requested label is now inherited, or one of the tables has no header.
+        let is_unassigned = |position: &usize| plan.roles[*position] == Role::Skip;
+        let candidates = [requested, in_training].into_iter().flatten();
         let named = candidates
             .clone()
             .filter_map(|name| self.find_by_name(name))
             .chain(candidates.filter_map(|name| self.find(name)))
             .find(is_unassigned);
-        if training_data.names.label.is_some() {
-            return named;
+        if in_training.is_some() {
+            return Ok(named);
         }
         // Models from older releases do not store the label's name, and other formats have no column names.
         let last = || {
@@ -239,8 +235,8 @@ impl Columns<'_> {
                 .rfind(|position| is_unassigned(position) && !self.is_empty(*position))
         };
         let has_extra_columns = self.column_names.len() > training_data.shape.columns;
-        named
+        Ok(named
             .or_else(|| self.find_conventional_label().filter(is_unassigned))
-            .or_else(|| last().filter(|_| has_extra_columns && !options.ignores_labels()))
+            .or_else(|| last().filter(|_| has_extra_columns && !options.ignores_labels())))
     }
 }
