@@ -235,10 +235,15 @@ impl Parent {
 
     /// Evaluates the parent on a held-out block of the run. `beside` is as in [`Unit::beside`].
     pub(crate) fn measure(&self, block: &Block, beside: Option<&Block>, sums: &mut Sums) {
+        let (mut old_rows, mut new_rows) = (0.0, 0.0);
         for (row, class) in block.classes().iter().enumerate().filter(|(_, class)| **class != UNKNOWN) {
-            let is_new = self.start.class(*class as usize).is_none();
-            sums.add(if is_new { NEW_CLASS_ROWS } else { OLD_CLASS_ROWS }, block.weight(row));
+            match self.start.class(*class as usize) {
+                Some(_) => old_rows += block.weight(row),
+                None => new_rows += block.weight(row),
+            }
         }
+        sums.add(OLD_CLASS_ROWS, old_rows);
+        sums.add(NEW_CLASS_ROWS, new_rows);
         let reindex = Reindex::to_parent(&self.start);
         let (block, beside) = (reindex.block(block), beside.map(|block| reindex.block(block)));
         let unit = Unit { beside: beside.as_ref(), ..Unit::single_lane(&block) };
