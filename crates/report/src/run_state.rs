@@ -110,8 +110,6 @@ pub(crate) struct Context {
 pub struct RunState {
     pub(crate) start: Option<StartInfo>,
     pub(crate) resumes: usize,
-    /// The failures from which the run recovered.
-    pub(crate) recovered_from: Vec<String>,
     pub(crate) evaluations: Vec<Evaluation>,
     /// The first lane of each worker, followed by the number of lanes.
     pub(crate) lane_boundaries: Vec<usize>,
@@ -348,9 +346,7 @@ impl RunState {
             return;
         }
         self.resumes += 1;
-        if let Status::Failed(text) = std::mem::take(&mut self.status) {
-            self.recovered_from.push(text);
-        }
+        self.status = Status::Unfinished;
         self.evaluations.retain(|evaluation| evaluation.epochs <= epochs);
         self.snapshots.retain(|snapshot| snapshot.at.epochs <= epochs);
         self.checkpoints.retain(|checkpoint| checkpoint.epochs <= epochs);

@@ -104,8 +104,8 @@ pub(crate) fn summary_rows(run_state: &RunState) -> Vec<(String, String)> {
         let times = plural(run_state.resumes, "time");
         add_row("resumed", format!("{times}; blocked time, bytes and staleness count from the last resume"));
     }
-    for text in &run_state.recovered_from {
-        summary_rows.push(("recovered from".into(), text.clone()));
+    for restart in &run_state.restarts {
+        summary_rows.push(("recovered from".into(), restart.cause.clone()));
     }
     summary_rows
 }
