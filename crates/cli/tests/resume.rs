@@ -72,6 +72,8 @@ fn assert_resume_is_identical(line: &str, killed_flags: &str, resumed_flags: &[&
             "{output}"
         );
         assert!(events.contains("\"resumed_epochs\":"), "{output}");
+        let shown = dir.run_line(&format!("show {out}")).assert_exit(0);
+        assert!(shown.out.contains("the leader stopped without recording an end"), "{shown}");
         assert!(
             metrics_and_model(&dir, &out, &output) == expected,
             "{cluster_flags}: {}\n{output}",
@@ -330,7 +332,7 @@ fn unknown_checkpoint_format_is_rejected() {
     for cluster_flags in ["", "--workers 2 --cluster processes"] {
         let output = dir.run_line(&format!("{line} --epochs 3 --resume {cluster_flags}"));
         output.assert_rejected(&[
-            "--resume",
+            "cannot resume",
             "epochs-000002/manifest.json",
             "version 7 of the format",
             "versions 4 to 5",
@@ -426,7 +428,7 @@ fn finished_run_without_a_checkpoint_is_not_restarted() {
     };
     let before = files();
     for extra_flags in ["", "--checkpoint-epochs 1", "--workers 2 --cluster processes"] {
-        let parts = ["--resume", "in o has finished", "saved its model", "--out", "--checkpoint-epochs"];
+        let parts = ["cannot resume", "in o has finished", "saved its model", "--out", "--checkpoint-epochs"];
         dir.run_line(&format!("{line} --resume {extra_flags}")).assert_rejected(&parts);
     }
     dir.run_line(&format!("{LDA} --out o --resume")).assert_rejected(&[

@@ -160,5 +160,5 @@ fn invalid_validation_options_are_rejected() {
     )
     .assert_exit(0);
     let other = dir.run_line("train --out run --resume --validation 0.2 --epochs 3");
-    other.assert_rejected(&["--resume: ", "was written with --validation 0.1, but this run has 0.2"]);
+    other.assert_rejected(&["cannot resume: ", "was written with --validation 0.1, but this run has 0.2"]);
 }

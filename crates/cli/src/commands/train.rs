@@ -51,6 +51,7 @@ impl Train {
             Completion::Drained => {
                 log_line("dunlin: this rank has left the run, which continues if other ranks remain")
             }
+            Completion::AlreadyFinished => {}
             _ => log_line("dunlin: this rank has finished; rank 0 has the result"),
         }
         Ok(())
@@ -79,23 +80,19 @@ impl Train {
     }
 }
 
-/// Starts to listen for requests about a run, and logs the URL. Of several ranks on one machine, only the first does.
+/// Binds the dashboard of a run. Of several ranks on one machine, only the first serves it.
 fn bind_dashboard(validated: &ValidatedRun, port: Option<u16>) -> Result<Option<Dashboard>> {
     let out = validated.run.out.as_slice();
     if out.is_empty() {
         return Err(Error::Usage("--dashboard reads the run directory; add --out DIR".into()));
     }
     let port = port.or(validated.is_multi_host().then_some(DEFAULT_PORT));
-    match Dashboard::bind(out, None, port, None) {
-        Ok(dashboard) => {
-            log_line(&format!("dunlin: dashboard at {}", dashboard.url()));
-            Ok(Some(dashboard))
-        }
+    match super::ui::bind_on_loopback(out, port) {
         Err(_) if validated.is_multi_host() => {
             log_line("dunlin: this rank serves no dashboard, because another rank or program has the port");
             Ok(None)
         }
-        Err(error) => Err(error),
+        dashboard => dashboard.map(Some),
     }
 }
 

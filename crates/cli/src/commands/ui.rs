@@ -60,10 +60,15 @@ impl DashboardFlag {
             return launch();
         }
         check_directories(runs)?;
-        let dashboard = Dashboard::bind(runs, None, None, None)?;
-        log_line(&format!("dunlin: dashboard at {}", dashboard.url()));
-        dashboard.serve_during(launch)
+        bind_on_loopback(runs, None)?.serve_during(launch)
     }
+}
+
+/// Starts to listen for requests about `runs`, and logs the URL.
+pub(crate) fn bind_on_loopback(runs: &[PathBuf], port: Option<u16>) -> Result<Dashboard> {
+    let dashboard = Dashboard::bind(runs, None, port, None)?;
+    log_line(&format!("dunlin: dashboard at {}", dashboard.url()));
+    Ok(dashboard)
 }
 
 fn check_directories(runs: &[PathBuf]) -> Result<()> {

@@ -150,7 +150,8 @@ fn a_finished_spot_job_notices_that_its_input_has_changed() {
     let run = || bucket.dir.start_with_env(&line.split(' ').collect::<Vec<_>>(), &variables).wait();
     bucket.store.put("ratings.tsv", "1\t1\t5\n2\t2\t3\n");
     run().assert_exit(0);
-    assert_contains(&run().assert_exit(0).err, "nothing to train");
+    let late = run().assert_exit(0);
+    assert!(late.err.contains("nothing to train") && !late.err.contains("has the result"), "{late}");
     bucket.store.put("ratings.tsv", "1\t1\t1\n2\t2\t3\n");
     assert_contains(&run().assert_exit(2).err, "the training data");
 }

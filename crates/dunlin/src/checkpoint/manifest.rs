@@ -103,7 +103,7 @@ impl Manifest {
         if !(OLDEST_FORMAT..=FORMAT).contains(&version) {
             let program = if program.is_empty() { "an unknown version".into() } else { program };
             return Err(Error::Usage(format!(
-                "--resume: {source} was written by dunlin {program} in version {version} of the format, \
+                "cannot resume: {source} was written by dunlin {program} in version {version} of the format, \
                  but dunlin {} reads only versions {OLDEST_FORMAT} to {FORMAT}; resume with a compatible \
                  release, or start a new run in another --out",
                 env!("CARGO_PKG_VERSION")

@@ -34,7 +34,7 @@ pub(super) fn check_compatible(state: &TrainingState, checkpoint: &VerifiedCheck
     let is_scheduled = |run: &Run| run.strategy.kind() == StrategyKind::Scheduled;
     if previous.strategy != state.run.strategy && (is_scheduled(previous) || is_scheduled(state.run)) {
         return Err(Error::Usage(format!(
-            "--resume: cannot use --strategy {}; {dir} was written with --strategy {}, and \
+            "cannot resume with --strategy {}; {dir} was written with --strategy {}, and \
              scheduler state cannot be converted; resume with that strategy",
             state.run.strategy, previous.strategy
         )));
@@ -45,14 +45,14 @@ pub(super) fn check_compatible(state: &TrainingState, checkpoint: &VerifiedCheck
     let current = Run { settings, ..state.run.clone() };
     if let Some((option, current, previous)) = current.first_difference(previous) {
         return Err(Error::Usage(format!(
-            "--resume: {dir} was written with {option} {previous}, but this run has {current}; resume with \
+            "cannot resume: {dir} was written with {option} {previous}, but this run has {current}; resume with \
              the same value"
         )));
     }
     check_position(state, checkpoint)?;
     if checkpoint.manifest.data != state.source.fingerprint {
         return Err(Error::Usage(format!(
-            "--resume: the training data from {} differs from that of {dir} ({}); resume with the \
+            "cannot resume: the training data from {} differs from that of {dir} ({}); resume with the \
              same data and read options{}",
             state.run.train,
             previous.train,
@@ -89,7 +89,7 @@ fn check_position(state: &TrainingState, checkpoint: &VerifiedCheckpoint) -> Res
     let (max_epochs, clocks) = (state.run.stop.epochs, checkpoint.manifest.clocks_per_epoch);
     if position.epochs > max_epochs || (position.epochs == max_epochs && position.clock > 0) {
         return Err(Error::Usage(format!(
-            "--resume: --epochs {max_epochs}, but {dir} is already at {} (of {}); increase --epochs, or \
+            "cannot resume: --epochs {max_epochs}, but {dir} is already at {} (of {}); increase --epochs, or \
              start a new run in another --out",
             position.describe(),
             previous.stop.epochs
@@ -97,14 +97,14 @@ fn check_position(state: &TrainingState, checkpoint: &VerifiedCheckpoint) -> Res
     }
     if position.clock > 0 && state.run.rotates() {
         return Err(Error::Usage(format!(
-            "--resume: --strategy {} can only resume at the end of an epoch; {dir} was written \
+            "cannot resume: --strategy {} can only resume at the end of an epoch; {dir} was written \
              within an epoch, with --strategy {}; resume with that strategy",
             state.run.strategy, previous.strategy
         )));
     }
     if position.clock > 0 && clocks != state.plan.clocks_per_epoch {
         return Err(Error::Usage(format!(
-            "--resume: this run has {} clocks per epoch, but {dir} was written within an epoch of \
+            "cannot resume: this run has {} clocks per epoch, but {dir} was written within an epoch of \
              {clocks}; resume with --clocks-per-epoch {clocks}",
             state.plan.clocks_per_epoch
         )));

@@ -153,7 +153,8 @@ impl Coordinator {
     /// Returns the log message of a process that finds its job finished.
     pub(crate) fn finished_message(&self) -> String {
         format!(
-            "dunlin: the run at {self} has finished, so there is nothing to train; to start a new run, use another URL"
+            "dunlin: the run at {self} has finished, so there is nothing to train; to start a new run, for example on \
+             changed data, use another URL"
         )
     }
 

@@ -63,7 +63,7 @@ pub(super) fn acquire(
             // repeated.
             if has_model && !has_checkpoint && !control.has_claimed(path) {
                 return Err(Error::Usage(format!(
-                    "--resume: the run in {store} has finished and saved its model, but has no checkpoint. To train \
+                    "cannot resume: the run in {store} has finished and saved its model, but has no checkpoint. To train \
                      further, choose another directory with --out and enable checkpoints with --checkpoint-epochs"
                 )));
             }
@@ -151,7 +151,7 @@ fn check_same_run(file_name: &Path, previous: &RunMetadata, run: &Run, fingerpri
     let (file_name, saved_fingerprint, previous) = (file_name.display(), &previous.data, &previous.run);
     if let Some((option, current, saved)) = run.first_difference(previous) {
         return Err(Error::Usage(format!(
-            "--resume: {option} of this run is {current}, but {file_name} has {saved}; use the same value, or \
+            "cannot resume: {option} of this run is {current}, but {file_name} has {saved}; use the same value, or \
              choose another directory with --out"
         )));
     }
@@ -162,7 +162,7 @@ fn check_same_run(file_name: &Path, previous: &RunMetadata, run: &Run, fingerpri
         return Ok(());
     }
     Err(Error::Usage(format!(
-        "--resume: the training data read from {} differs from that recorded in {file_name} ({}); use the \
+        "cannot resume: the training data read from {} differs from that recorded in {file_name} ({}); use the \
          same data and options, or choose another directory with --out",
         file_list(&run.train),
         file_list(&previous.train)

@@ -50,6 +50,7 @@ pub(super) fn run(
         Some(Verdict::Rejected(error)) => Err(error),
         Some(Verdict::Finished) => {
             log_line(&coordinator.finished_message());
+            control.mark_run_missed();
             Ok(None)
         }
     }

@@ -12,7 +12,7 @@
 use super::TrainJob;
 use super::input::resumed_fingerprint;
 use crate::admission::AdmissionController;
-use crate::console::log_line;
+use crate::console::{RESUME_ADVICE, log_line};
 use dunlin::comm::session::{Interruption, Workload};
 use dunlin::comm::{self, Cluster, RankFailure};
 use dunlin::run::Run;
@@ -187,8 +187,7 @@ impl TrainingRun {
             comm::Error::Lost(failure)
                 if failure.rank == 0 && self.job.admission.is_none() && self.is_multi_host =>
             {
-                let cause =
-                    format!("{}; to resume, run the same command with --resume on all hosts", failure.cause);
+                let cause = format!("{}{RESUME_ADVICE}", failure.cause);
                 comm::Error::Lost(RankFailure { cause, ..failure }).into()
             }
             error => error.into(),

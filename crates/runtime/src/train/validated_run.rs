@@ -44,6 +44,8 @@ pub enum Completion {
     Follower,
     /// This process left, and the run continues without it.
     Drained,
+    /// The coordinator reported that the run had already finished. This has been logged.
+    AlreadyFinished,
 }
 
 impl Completion {
@@ -51,7 +53,7 @@ impl Completion {
     pub fn into_outcome(self) -> Outcome {
         match self {
             Completion::Leader(outcome) => *outcome,
-            Completion::Follower | Completion::Drained => Outcome::default(),
+            _ => Outcome::default(),
         }
     }
 }
@@ -101,6 +103,7 @@ impl ValidatedRun {
                 Err(Error::Interrupted("this rank has left the run, which continues without it".into()))
             }
             _ if control.is_draining() => Ok(Completion::Drained),
+            _ if control.has_missed_run() => Ok(Completion::AlreadyFinished),
             _ => Ok(Completion::Follower),
         }
     }

@@ -311,7 +311,7 @@ impl<'a> Supervisor<'a> {
         }
         if code == 0 && !self.is_leader && self.leading_worker.is_none() && !is_leaving {
             log_line(
-                "dunlin: this machine has no more work; see the leader's output for the status of the run",
+                "dunlin: this machine has no more work; if the run continues elsewhere, its leader shows the progress",
             );
         }
         Ok(RunStatus::Exited(code))

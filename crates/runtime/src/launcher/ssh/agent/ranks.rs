@@ -2,6 +2,7 @@
 
 use super::AgentConfig;
 use super::state::{self, Entry};
+use crate::console::RESUME_ADVICE;
 use crate::launcher::process::{STABLE_PERIOD, child_command};
 use crate::timeouts::Timeouts;
 use dunlin::comm::RankFailure;
@@ -144,7 +145,8 @@ impl Agent<'_> {
             Some(delay) => format!("restarting it in {} s", delay.as_secs_f64()),
             None => "not restarting it".into(),
         };
-        let message = last_line.strip_prefix("dunlin: ").unwrap_or(&last_line);
+        // The user did not start this rank, and cannot resume it by hand.
+        let message = last_line.strip_prefix("dunlin: ").unwrap_or(&last_line).replace(RESUME_ADVICE, "");
         let cause =
             if status.code().is_none() || message.is_empty() { "".into() } else { format!(": {message}") };
         let login = &self.config.login;
