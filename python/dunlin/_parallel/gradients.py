@@ -22,28 +22,36 @@ BUCKET_VALUES = 256 << 10
 class Bucket:
     """A flat host copy of several gradients. 16-bit gradients are summed in float32."""
 
-    def __init__(self, slots: list[Slot], *, contributes: bool = True) -> None:
-        self.slots = slots
+    def __init__(self, slots: list[Slot]) -> None:
+        self.slots, self._layout = slots, _layout(slots)
         self._offsets = np.cumsum([_value_count(slot) for slot in slots])
         self.values: NDArray[Any] = np.empty(self._offsets[-1], _wire_type(slots[0]))
-        for slot, view in self.views().items():
+        #: Each slot's values in the shape of its parameter.
+        self.views: dict[Slot, Tensor] = {}
+        for slot, part in self.split(self.values).items():
+            typed = part.view(np.result_type(part.dtype, np.complex64)) if slot.parameter.is_complex() else part
+            with torch.inference_mode(False):  # Later rounds write to the views too.
+                self.views[slot] = torch.from_numpy(typed).view(slot.parameter.shape)
+
+    @classmethod
+    def of(cls, slots: list[Slot], *, contributes: bool = True) -> Bucket:
+        """Copy the gradients of `slots`. This overwrites the previous bucket of the same slots, if there is one."""
+        bucket: Bucket | None = slots[0].bucket
+        if bucket is None or bucket.slots != slots or bucket._layout != _layout(slots):
+            bucket = cls(slots)
+            for slot in slots:
+                slot.bucket = bucket
+        for slot, view in bucket.views.items():
             gradient = slot.parameter.grad
             if gradient is None or not contributes:
                 view.zero_()
             else:
                 view.copy_(gradient.detach().to_dense())
+        return bucket
 
     def split(self, values: NDArray[Any]) -> dict[Slot, NDArray[Any]]:
         """Return each slot's part of an array that is laid out like this bucket."""
         return dict(zip(self.slots, np.split(values, self._offsets[:-1]), strict=True))
-
-    def views(self) -> dict[Slot, Tensor]:
-        """Return each slot's values in the shape of its parameter."""
-        views = {}
-        for slot, part in self.split(self.values).items():
-            typed = part.view(np.result_type(part.dtype, np.complex64)) if slot.parameter.is_complex() else part
-            views[slot] = torch.from_numpy(typed).view(slot.parameter.shape)
-        return views
 
 
 def partition(slots: list[Slot]) -> Iterator[list[Slot]]:
@@ -88,20 +96,22 @@ class Reduction:
         remaining = [slots[index] for index in sorted(dense) if slots[index] not in summed]
         quantizes = all(header["quantizes"] for header in headers)
         for bucket in partition(remaining):
-            self._sum_dense(Bucket(bucket, contributes=self._contributes), quantizes)
+            self._sum_dense(Bucket.of(bucket, contributes=self._contributes), quantizes)
         if pending - dense:
             self._sum_sparse([slots[index] for index in sorted(pending - dense)])
 
     def apply(self) -> None:
         """Replace the local gradients with the means."""
         for slot, total in self._sums.items():
-            parameter, mean = slot.parameter, total.div_(self._divisor)
-            if mean.is_sparse:
-                parameter.grad = mean.to(parameter.device, parameter.dtype)
-            elif parameter.grad is None or parameter.grad.is_sparse:
-                parameter.grad = torch.empty_like(parameter).copy_(mean)
+            parameter, gradient = slot.parameter, slot.parameter.grad
+            if total.is_sparse:
+                parameter.grad = total.div_(self._divisor).to(parameter.device, parameter.dtype)
+            elif gradient is None or gradient.is_sparse:
+                parameter.grad = torch.empty_like(parameter).copy_(total.div_(self._divisor))
+            elif (gradient.dtype, gradient.device) == (total.dtype, total.device):
+                torch.div(total, self._divisor, out=gradient.data)
             else:
-                parameter.grad.data.copy_(mean)
+                gradient.data.copy_(total.div_(self._divisor))
             slot.local_version, slot.is_averaged = None, True
             slot.residual = self._residuals.get(slot, slot.residual)
 
@@ -115,7 +125,7 @@ class Reduction:
             self._residuals |= bucket.split(np.nan_to_num(residuals, copy=False, posinf=0, neginf=0))
         else:
             self._group.sum(bucket.values)
-        self._sums |= bucket.views()
+        self._sums |= bucket.views
 
     def _sum_sparse(self, slots: list[Slot]) -> None:
         local = {}
@@ -133,6 +143,10 @@ class Reduction:
             with getattr(torch.sparse, "check_sparse_tensor_invariants", nullcontext)():
                 total = torch.sparse_coo_tensor(indices, values, slot.parameter.shape, device="cpu")
             self._sums[slot] = total.coalesce()
+
+
+def _layout(slots: list[Slot]) -> list[tuple[torch.Size, torch.dtype]]:
+    return [(slot.parameter.shape, slot.parameter.dtype) for slot in slots]
 
 
 def _wire_type(slot: Slot) -> type:

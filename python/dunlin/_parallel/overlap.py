@@ -53,12 +53,12 @@ class Overlap:
             raise self._error
         if any(_version(slot) != version for slot, version in self._sent.items()):
             return {}
-        return {slot: view for bucket in self._summed for slot, view in bucket.views().items()}
+        return {slot: view for bucket in self._summed for slot, view in bucket.views.items()}
 
     def _send(self) -> None:
         slots = self._unsent.popleft()
         self._sent |= {slot: _version(slot) for slot in slots}
-        self._queue.put(Bucket(slots))
+        self._queue.put(Bucket.of(slots))
 
     def _sum_buckets(self, plan: int) -> None:
         try:

@@ -35,6 +35,8 @@ class Slot:
     uneven_parts: list[tuple[dict[int, float], Tensor]] = field(default_factory=list)
     #: The quantization error that is added to the next gradient.
     residual: Any = None
+    #: The `gradients.Bucket` in which the gradient was last summed, for reuse.
+    bucket: Any = None
 
 
 class Replica:
