@@ -65,7 +65,8 @@ def compare(arguments: str, train: Path, test: Path, directory: Path) -> None:
     expected = np.loadtxt(dunlin("predict", run, test), ndmin=2)
     difference = np.abs(actual - expected)
     scaled = difference / np.maximum(1, np.abs(expected))
-    print(f"{arguments.split()[0]:<11} {len(expected):>6} rows  absolute {difference.max():.1e}  scaled {scaled.max():.1e}")
+    name = arguments.split()[0]
+    print(f"{name:<11} {len(expected):>6} rows  absolute {difference.max():.1e}  scaled {scaled.max():.1e}")
 
 
 if __name__ == "__main__":

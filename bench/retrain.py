@@ -23,6 +23,7 @@ Lines = list[str]
 
 
 def read(path: Path) -> Lines:
+    """Returns the ratings in a compressed file, without its header."""
     with gzip.open(path, "rt") as file:
         return [line for line in file if line[0].isdigit()]
 
@@ -52,6 +53,7 @@ def measure(command: list[str], directory: Path, name: str) -> tuple[dict[str, f
 
 
 def main() -> None:
+    """Runs the benchmark."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("data", type=Path)
     parser.add_argument("options", nargs="*")

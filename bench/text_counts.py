@@ -40,7 +40,8 @@ def compare(path: Path, plain: Path) -> None:
         for _ in range(3)
     ]
     ours, peer = map(statistics.median, zip(*runs, strict=True))
-    print(f"{path.name}: {len(documents)} documents, dunlin {ours:.3f} s, CountVectorizer {peer:.3f} s, {ours / peer:.2f}x")
+    times = f"dunlin {ours:.3f} s, CountVectorizer {peer:.3f} s, {ours / peer:.2f}x"
+    print(f"{path.name}: {len(documents)} documents, {times}")
 
 
 if __name__ == "__main__":
