@@ -23,8 +23,9 @@ fn dense(block: &Block) -> &DenseRows {
     }
 }
 
-fn rows(block: &Block) -> impl Iterator<Item = &[f32]> {
-    dense(block).values.chunks(COLUMNS + 1)
+/// Returns the rows as arrays. `chunks` would call a slow copy of its iterator in an unoptimized dependency.
+fn rows(block: &Block) -> impl Iterator<Item = &[f32; COLUMNS + 1]> {
+    dense(block).values.as_chunks().0.iter()
 }
 
 fn soft_threshold(value: f64) -> f64 {
@@ -110,7 +111,7 @@ impl Scheduled<Vec<f64>> for TinyLasso {
     }
     fn products(&self, pairs: &[Pair], block: &Block, _: &Params, _: &Vec<f64>, out: &mut [f64]) {
         for ((left, right), out) in pairs.iter().zip(out) {
-            let product = |row: &[f32]| f64::from(row[*left as usize]) * f64::from(row[*right as usize]);
+            let product = |row: &[f32; _]| f64::from(row[*left as usize]) * f64::from(row[*right as usize]);
             *out += rows(block).map(product).sum::<f64>();
         }
     }

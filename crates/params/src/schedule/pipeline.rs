@@ -108,7 +108,7 @@ impl Pipeline {
         let (Some(independence), Some(candidates)) = (&self.independence, self.upcoming.pop_front()) else {
             return Vec::new();
         };
-        debug_assert_eq!(candidates.round, number);
+        assert_eq!(candidates.round, number);
         let variables = &candidates.variables;
         let precedences: Vec<_> =
             variables.iter().map(|variable| self.scheduler.precedence(*variable)).collect();
