@@ -28,31 +28,13 @@ from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).parents[1] / "python/tests/integration"))
 from minio_server import client_variables, request, serve
+from namespaces import SUBNET, enter_network, ip
 
 MACHINES = 4
-SUBNET = "10.88.0"
 TRAIN = f"train mf --train synth:mf?n=3000&users=200&items=50 --lanes {MACHINES} --set rate=0.001 --strategy rotation"
 RUN = "s3://data/run"
 #: The time without faults in which the reference rate is measured.
 BASELINE_SECONDS = 60
-
-
-def ip(*commands: str) -> None:
-    """Runs each of the commands with `ip`."""
-    for command in commands:
-        subprocess.run(["ip", *command.split()], check=True)
-
-
-def create_network() -> None:
-    """Connects one namespace per machine to a bridge in this namespace."""
-    subprocess.run(["mount", "-t", "tmpfs", "none", "/run"], check=True)
-    # Without an address of its own, the bridge takes that of a port, and loses it when that port is disconnected.
-    ip("link set lo up", "link add bridge0 address 02:00:00:00:00:01 up type bridge")
-    ip(f"address add {SUBNET}.254/24 dev bridge0")
-    for machine in range(MACHINES):
-        ip(f"netns add m{machine}", f"link add port{machine} up master bridge0 type veth peer eth0 netns m{machine}")
-        ip(f"-n m{machine} address add {SUBNET}.{machine + 1}/24 dev eth0")
-        ip(f"-n m{machine} link set eth0 up", f"-n m{machine} link set lo up")
 
 
 class Cluster:
@@ -150,9 +132,7 @@ def main() -> None:
     parser.add_argument("--checkpoint-seconds", type=float, default=2)
     parser.add_argument("--seed", type=int, default=1)
     options = parser.parse_args()
-    if os.getpid() != 1:
-        os.execvp("unshare", ["unshare", "-nmpf", "--mount-proc", "--kill-child", sys.executable, *sys.argv])
-    create_network()
+    enter_network(MACHINES)
     with tempfile.TemporaryDirectory() as scratch, serve("minio", Path(scratch), host=f"{SUBNET}.254") as address:
         for name in [name for name in os.environ if name.startswith("AWS_") or name.lower().endswith("_proxy")]:
             del os.environ[name]
