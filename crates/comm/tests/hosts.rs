@@ -253,13 +253,20 @@ fn elected_leader_that_exits_after_the_probe_counts_as_failed() {
 fn timeout_names_a_rank_by_its_id() {
     let addresses = addresses(2);
     let worker = listed_member(1, &addresses);
-    let worker = spawn(move || worker.open().unwrap());
+    let worker = spawn(move || {
+        let mut comm = worker.open()?;
+        comm.barrier()?;
+        comm.close()
+    });
     let mut leader = listed_member(0, &addresses).open().unwrap();
-    let _silent_worker = worker.join().unwrap();
     leader.set_rank_ids(vec![4, 2]);
     leader.waits.stall_timeout = Duration::from_millis(100);
     let error = leader.recv(Channel::USER, Some(1), "an answer").unwrap_err().to_string();
     assert!(error.contains("for rank 2 (an answer)") && !error.contains("rank 1"), "{error}");
+    leader.waits.stall_timeout = Duration::from_secs(60);
+    leader.barrier().unwrap();
+    leader.close().unwrap();
+    worker.join().unwrap().unwrap();
 }
 
 #[test]
