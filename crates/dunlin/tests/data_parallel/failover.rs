@@ -253,7 +253,7 @@ fn failed_recovery_names_the_failed_leader_by_its_id() {
     gate.open();
     for survivor in survivors {
         let error = survivor.join().unwrap().unwrap_err().to_string();
-        assert!(error.starts_with("rank 2 failed") && error.contains("no leader was elected"), "{error}");
+        assert!(error.starts_with("rank 2 failed") && error.contains("recovery failed"), "{error}");
     }
 }
 
