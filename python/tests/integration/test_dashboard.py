@@ -12,9 +12,10 @@ import dunlin
 import psutil
 import pytest
 import torch
-from dashboard_support import chromium, dashboard, started, text, wait_for_text
+from dashboard_support import TIMEOUT, chromium, dashboard, started, text, wait_for_text
 from join_support import launch
 from selenium.webdriver import ActionChains
+from selenium.webdriver.support.wait import WebDriverWait
 
 MARKUP = '<img src=x onerror="document.title=1">\\'
 TRAIN = ["dunlin", "train", "mf", "--train=sample:ratings", "--validation=0.1", "--quiet"]
@@ -60,6 +61,7 @@ def test_live_page_names_slow_and_killed_workers(browser, tmp_path):
             psutil.Process(run.pid).children()[0].kill()
             assert "worker " in wait_for_text(browser, "#failures", "failed")
             assert "Lost: worker " in text(browser, "#finish")
+            WebDriverWait(browser, TIMEOUT, 0.1).until(lambda _: pixels(browser, "#curves") != before)
             run.send_signal(signal.SIGINT)
             wait_for_text(browser, "#state", "stopped")
         assert pixels(browser, "#curves") != before

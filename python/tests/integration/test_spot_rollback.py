@@ -1,12 +1,13 @@
 """`spot.train` with a leader that keeps no copy of the model.
 
-usage: test_spot_rollback.py OUT STAGES STEPS [kill-STEP | other-schedule]...
+usage: test_spot_rollback.py OUT STAGES STEPS [kill-STEP | other-schedule | slow-loss]...
 """
 
 import os
 import signal
 import subprocess
 import sys
+import time
 from contextlib import suppress
 from pathlib import Path
 
@@ -44,6 +45,9 @@ def train(out, stages, steps, *faults):
     torch.manual_seed(0)
     model, words = Network(), torch.randint(WORDS, (48,))
     is_worker = os.environ.get("DUNLIN_SPOT_ROLE") == "work"
+    loss = nn.CrossEntropyLoss()
+    if "slow-loss" in faults:
+        loss.register_forward_pre_hook(lambda *_: time.sleep(0.02))
 
     def schedule(step):
         if is_worker and f"kill-{step}" in faults:
@@ -56,9 +60,7 @@ def train(out, stages, steps, *faults):
 
     settings = {"global_batch": 16, "micro_batches": 4, "clip": 0.5, "save_every": 1e9, "leader_copy": False}
     dataset = TensorDataset(words, words.roll(1))
-    result = spot.train(
-        model, nn.CrossEntropyLoss(), dataset, schedule=schedule, steps=steps, stages=stages, out=out, **settings
-    )
+    result = spot.train(model, loss, dataset, schedule=schedule, steps=steps, stages=stages, out=out, **settings)
     return [result.losses, model.state_dict()]
 
 
@@ -91,7 +93,8 @@ def test_a_lost_stage_returns_the_run_to_its_checkpoint(tmp_path, expected):
 
 
 def test_replicas_back_each_other_up(tmp_path, expected):
-    found = train_distributed(tmp_path, 1, STEPS, "kill-5", workers=3)
+    # With a slow loss, the planner chooses several pipelines even if it measures a slow link.
+    found = train_distributed(tmp_path, 1, STEPS, "kill-5", "slow-loss", workers=3)
     torch.testing.assert_close(found, expected, rtol=0, atol=0)
     assert (tmp_path / "killed-5").exists()
     assert not rollbacks(tmp_path)
