@@ -9,6 +9,7 @@ use dunlin::comm::Hosts;
 use dunlin::comm::time::sleep;
 use dunlin::data_parallel::{DataParallel, View};
 use dunlin::replica::overlap::BUCKET_LEN;
+use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 use std::sync::{Arc, Mutex};
 use std::thread::spawn;
 use std::time::Duration;
@@ -30,8 +31,33 @@ const TOLERANCES: [(&str, f32); 6] = [
     ("downpour", 20.0),
 ];
 
+/// The highest number of steps that a rank other than rank 2 has completed.
+#[derive(Default)]
+struct SurvivorSteps(AtomicU64);
+
+impl SurvivorSteps {
+    fn record(&self, member: &DataParallel) {
+        if member.id() != 2 {
+            self.0.fetch_max(member.steps(), SeqCst);
+        }
+    }
+
+    /// Waits until a surviving rank has caught up with `member`. If `member` failed earlier, the others would repeat
+    /// its last step without it.
+    fn wait_for(&self, member: &DataParallel) {
+        while self.0.load(SeqCst) < member.steps() {
+            sleep(Duration::from_micros(200));
+        }
+    }
+}
+
 /// Runs gradient descent on the mean of |θ − target|² / 2 over the ranks. Rank 2 fails after `fail_after` steps.
-fn train(hosts: Hosts, strategy: &str, (steps, fail_after): (u64, u64)) -> Result<(Vec<f32>, Vec<View>)> {
+fn train(
+    hosts: Hosts,
+    strategy: &str,
+    (steps, fail_after): (u64, u64),
+    survivor_steps: &SurvivorSteps,
+) -> Result<(Vec<f32>, Vec<View>)> {
     let target = TARGETS[hosts.rank.unwrap()];
     let mut member = DataParallel::join(hosts, &strategy.parse().unwrap(), Format::F32, 3)?;
     let rank = member.id();
@@ -41,6 +67,9 @@ fn train(hosts: Hosts, strategy: &str, (steps, fail_after): (u64, u64)) -> Resul
     member.commit()?; // Under an asynchronous strategy, rank 2 could otherwise fail before a slow rank has started.
     for step in 0..steps {
         if rank == 2 && step == fail_after {
+            if strategy == "allreduce" {
+                survivor_steps.wait_for(&member);
+            }
             return Ok(Default::default()); // dropping the member closes its connections
         }
         let mut gradient: Vec<f32> = (0..LENGTH).map(|index| parameters[index] - target[index % 3]).collect();
@@ -50,6 +79,7 @@ fn train(hosts: Hosts, strategy: &str, (steps, fail_after): (u64, u64)) -> Resul
             .zip(gradient)
             .for_each(|(parameter, derivative)| *parameter -= 0.1 * derivative);
         member.stepped(&mut parameters)?;
+        survivor_steps.record(&member);
         sleep(Duration::from_micros(200)); // give messages time to arrive
     }
     let mean = member.mean(&mut parameters)?;
@@ -61,13 +91,14 @@ fn train(hosts: Hosts, strategy: &str, (steps, fail_after): (u64, u64)) -> Resul
 /// Runs `work` on four ranks at the given addresses and returns their results.
 fn run_ranks<T: Send + 'static>(
     addresses: [&str; 4],
-    work: impl Fn(Hosts) -> Result<T> + Copy + Send + 'static,
+    work: impl Fn(Hosts) -> Result<T> + Clone + Send + 'static,
 ) -> Vec<T> {
     let ports = crate::ports::reserve(4)..;
     let addresses: Vec<String> =
         addresses.iter().zip(ports).map(|(host, port)| format!("{host}:{port}")).collect();
     let start = |rank| {
         let hosts = Hosts { rank: Some(rank), token: "grey plover".into(), ..Hosts::new(addresses.clone()) };
+        let work = work.clone();
         spawn(move || work(hosts).unwrap())
     };
     let ranks: Vec<_> = (0..4).map(start).collect();
@@ -75,7 +106,8 @@ fn run_ranks<T: Send + 'static>(
 }
 
 fn run(strategy: &'static str, steps: u64, fail_after: u64) -> Vec<(Vec<f32>, Vec<View>)> {
-    run_ranks(["127.0.0.1"; 4], move |hosts| train(hosts, strategy, (steps, fail_after)))
+    let survivor_steps = Arc::new(SurvivorSteps::default());
+    run_ranks(["127.0.0.1"; 4], move |hosts| train(hosts, strategy, (steps, fail_after), &survivor_steps))
 }
 
 /// Returns whether `mean` is within `tolerance` of the mean target of `ranks`.
@@ -126,6 +158,7 @@ fn surviving_ranks_continue() {
 fn train_with_overlap(
     hosts: Hosts,
     (overlaps, modifies_gradient, fails): (bool, bool, bool),
+    survivor_steps: &SurvivorSteps,
 ) -> Result<(Vec<u32>, bool)> {
     let length = 2 * BUCKET_LEN + 7;
     let mut member = DataParallel::join(hosts, &"allreduce".parse()?, Format::F32, 3)?;
@@ -139,6 +172,7 @@ fn train_with_overlap(
                 member.reduce_finished(&gradient, start, 3.0)?;
             }
             if (rank, step, start, fails) == (2, 3, 7, true) {
+                survivor_steps.wait_for(&member);
                 return Ok(Default::default());
             }
         }
@@ -152,10 +186,16 @@ fn train_with_overlap(
             .zip(gradient)
             .for_each(|(parameter, derivative)| *parameter -= 0.1 * derivative);
         member.stepped(&mut parameters)?;
+        survivor_steps.record(&member);
     }
     let can_overlap = member.can_overlap(length);
     member.leave()?;
     Ok((parameters.into_iter().map(f32::to_bits).collect(), can_overlap))
+}
+
+fn run_with_overlap(addresses: [&str; 4], options: (bool, bool, bool)) -> Vec<(Vec<u32>, bool)> {
+    let survivor_steps = Arc::new(SurvivorSteps::default());
+    run_ranks(addresses, move |hosts| train_with_overlap(hosts, options, &survivor_steps))
 }
 
 #[test]
@@ -164,20 +204,16 @@ fn gradient_overlap_gives_identical_results() {
     // These loopback addresses count as other hosts, because connections to them come from 127.0.0.1.
     let remote = ["127.0.0.2", "127.0.0.3", "127.0.0.4", "127.0.0.5"];
     for modifies_gradient in [false, true] {
-        let baseline = run_ranks(["127.0.0.1"; 4], move |hosts| {
-            train_with_overlap(hosts, (false, modifies_gradient, false))
-        });
-        let overlapped =
-            run_ranks(remote, move |hosts| train_with_overlap(hosts, (true, modifies_gradient, false)));
+        let baseline = run_with_overlap(["127.0.0.1"; 4], (false, modifies_gradient, false));
+        let overlapped = run_with_overlap(remote, (true, modifies_gradient, false));
         assert!(
             overlapped.iter().all(|rank| rank.0 == baseline[0].0),
             "gradient modified: {modifies_gradient}"
         );
         assert_eq!(overlapped.iter().map(|rank| rank.1).collect::<Vec<_>>(), [!modifies_gradient; 4]);
     }
-    let [baseline, overlapped] = [(["127.0.0.1"; 4], false), (remote, true)].map(|(addresses, overlaps)| {
-        run_ranks(addresses, move |hosts| train_with_overlap(hosts, (overlaps, false, true)))
-    });
+    let [baseline, overlapped] = [(["127.0.0.1"; 4], false), (remote, true)]
+        .map(|(addresses, overlaps)| run_with_overlap(addresses, (overlaps, false, true)));
     for rank in [0, 1, 3] {
         assert!(
             overlapped[rank].0 == baseline[0].0 && baseline[rank].0 == baseline[0].0 && overlapped[rank].1
