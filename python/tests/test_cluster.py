@@ -3,9 +3,9 @@
 import json
 import os
 import signal
-import socket
 import subprocess
 import sys
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -13,6 +13,7 @@ import dunlin
 import numpy as np
 import pytest
 import scipy.sparse
+from integration.ports import reserve_ports
 
 #: A mock ssh command. The host NAME is the directory home-NAME next to the script.
 MOCK_SSH = 'cd "$(dirname "$0")" && mkdir -p "home-$1" && cd "home-$1" && HOME=$PWD exec sh -c "$2"\n'
@@ -138,17 +139,17 @@ def test_invalid_clusters_are_rejected(monkeypatch: Any) -> None:
             make()
 
 
-def free_port() -> int:
-    """Returns an unused loopback port."""
-    with socket.create_server(("127.0.0.1", 0)) as server:
-        port: int = server.getsockname()[1]
-        return port
+@pytest.fixture
+def ports() -> Iterator[tuple[int, int]]:
+    """Yields two loopback ports that are reserved until the test ends."""
+    with reserve_ports() as (first,), reserve_ports() as (second,):
+        yield first, second
 
 
-def test_ssh_matches_threads(tmp_path: Path) -> None:
+def test_ssh_matches_threads(tmp_path: Path, ports: tuple[int, int]) -> None:
     model, data, settings = make_case("ratings")
     (tmp_path / "login.sh").write_text(MOCK_SSH)
-    hosts = [f"localhost:{free_port()}", f"me@localhost:{free_port()}"]
+    hosts = [f"localhost:{ports[0]}", f"me@localhost:{ports[1]}"]
     cluster = dunlin.ssh(hosts, ssh=f"sh {tmp_path}/login.sh")
     run = dunlin.train(model, data, epochs=3, set=settings, cluster=cluster)
     assert_same_run(run, dunlin.train(model, data, workers=2, lanes=2, epochs=3, set=settings))
@@ -171,11 +172,11 @@ print(json.dumps([run.metrics, len(seen)]))
 """
 
 
-def test_every_launched_rank_receives_the_model(tmp_path: Path) -> None:
+def test_every_launched_rank_receives_the_model(tmp_path: Path, ports: tuple[int, int]) -> None:
     (tmp_path / "train.py").write_text(SCRIPT)
     path = os.pathsep.join([str(Path(dunlin.__file__).parents[1]), str(Path(__file__).parent)])
     common = {**os.environ, "PYTHONPATH": path, "WORLD_SIZE": "2", "MASTER_ADDR": "127.0.0.1"}
-    common["MASTER_PORT"] = str(free_port())
+    common["MASTER_PORT"] = str(ports[0])
     ranks = [
         subprocess.Popen(
             [sys.executable, tmp_path / "train.py", tmp_path / str(rank)],

@@ -13,7 +13,7 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.parquet
 import pytest
-from dunlin._partitions import free_port
+from integration.ports import reserve_ports
 
 OPTIONS = {"label": "y", "categorical": ["city"], "lanes": 3}
 
@@ -42,10 +42,11 @@ def scratch(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     (tmp_path / "scratch").mkdir()
     variables = {"TMPDIR": tmp_path / "scratch", "PYTHONPATH": Path(dunlin.__file__).parents[1]}
-    variables |= {"RANK": 0, "WORLD_SIZE": 1, "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": free_port("127.0.0.1")}
-    for name, value in variables.items():
-        monkeypatch.setenv(name, str(value))
-    return tmp_path / "scratch"
+    with reserve_ports() as (port,):
+        variables |= {"RANK": 0, "WORLD_SIZE": 1, "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": port}
+        for name, value in variables.items():
+            monkeypatch.setenv(name, str(value))
+        yield tmp_path / "scratch"
 
 
 def run_ranks(name):

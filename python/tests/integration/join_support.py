@@ -40,7 +40,7 @@ def launch(function, *args, ranks=2, address="127.0.0.1", replace=False, may_fai
             "DUNLIN_TOKEN": "a token of 16 characters",
             "GLOO_SOCKET_IFNAME": fork_server.LOOPBACK,
         }
-        directory = stack.enter_context(tempfile.TemporaryDirectory())
+        directory = environment["LAUNCH_DIRECTORY"] = stack.enter_context(tempfile.TemporaryDirectory())
         paths = [Path(directory, str(rank)) for rank in range(ranks)]
         running = {}
 
@@ -94,6 +94,18 @@ def launcher_rank():
 
 def die():
     os.kill(os.getpid(), signal.SIGKILL)
+
+
+def await_all_ranks():
+    """Block until every rank has called this once, without using the group. Later calls return immediately.
+
+    Call it before a fault whose step matters. A rank can leave a collective before the others, and if it fails before
+    they have left too, they repeat that collective without it.
+    """
+    directory = Path(os.environ["LAUNCH_DIRECTORY"])
+    (directory / f"{launcher_rank()}.arrived").touch()
+    while len(list(directory.glob("*.arrived"))) < int(os.environ["WORLD_SIZE"]):
+        time.sleep(0.01)
 
 
 def await_joiner(flock, size, *, repeatedly=False):

@@ -19,7 +19,8 @@ pytestmark = pytest.mark.skipif(
 )
 
 TRAIN = "train mf --train synth:mf?n=3000&users=200&items=50 --lanes 2 --set rate=0.001 --strategy rotation --epochs 40"
-SLOW_FLAGS = "--slow random:1:20 --checkpoint-epochs 1"
+#: Keeps the machines that will be killed from finishing: the run would take about eight seconds.
+SLOW = "--slow random:1:200"
 
 
 @pytest.fixture(scope="module")
@@ -56,18 +57,20 @@ def assert_exits(machines, name, code, message):
 
 
 def test_a_built_in_model_survives_the_loss_of_its_leader_and_of_all_machines(machines):
-    def start(name):
-        machines.start(name, *f"dunlin spot run -n 1 -- {TRAIN} {SLOW_FLAGS} --out s3://data/mf".split())
+    def start(name, flags=""):
+        command = f"dunlin spot run -n 1 -- {TRAIN} {flags} --checkpoint-epochs 1 --out s3://data/mf"
+        machines.start(name, *command.split())
 
     def wait_for_log(name, text):
         machines.wait_for(repr(text), lambda: text in machines.log(name))
 
-    start("first")
+    start("first", SLOW)
     wait_for_log("first", "\nepoch ")
-    start("second")
+    start("second", SLOW)
     wait_for_log("first", " 2 workers")
     kill(machines, "first")
     wait_for_log("second", "\nepoch ")
+    machines.wait_for("checkpoint", lambda: dunlin._core.Trained.last_checkpoint("s3://data/mf"))
     kill(machines, "second")
     start("third")
     assert_exits(machines, "third", 0, "resuming after epoch")

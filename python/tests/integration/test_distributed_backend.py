@@ -20,7 +20,7 @@ from dunlin._distributed.backend import Backend
 from dunlin._distributed.connection import connect
 from dunlin._distributed.job import JobFailed
 from dunlin._distributed.settings import Settings
-from join_support import assert_identical, classification, die, launch, launcher_rank, mlp, sgd, train
+from join_support import assert_identical, await_all_ranks, classification, die, launch, launcher_rank, mlp, sgd, train
 from torch import nn
 from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import fp16_compress_hook
 from torch.nn.functional import cross_entropy
@@ -150,8 +150,10 @@ def reference(steps, interval=None, momentum=0.0, rate=1.0, failed_at=None, widt
 
 
 def kill_rank_1(_, step):
-    if (launcher_rank(), step) == (1, 6):
-        die()
+    if step == 6:
+        await_all_ranks()
+        if launcher_rank() == 1:
+            die()
 
 
 def evaluate(model):
@@ -226,6 +228,7 @@ def test_replicas_agree_after_a_kill_at_any_moment(strategy):
 def fail_in_some_way(way):
     """Rank 1 fails before the process group exists, hangs, or raises in a script that cleans up."""
     Backend(settings := Settings(), connect(settings))
+    await_all_ranks()
     if launcher_rank() == 1 and way == "early":
         die()
 
@@ -265,6 +268,7 @@ def die_with_a_loader_worker():
     else:
         worker = [None]
     dist.broadcast_object_list(worker, 1)
+    await_all_ranks()
     if launcher_rank() == 1:
         die()
     dist.barrier()
@@ -330,6 +334,7 @@ def test_gathers_are_approximated_on_request():
 
 def kill_rank_0_during_a_long_step(_, step):
     if step == 6:
+        await_all_ranks()
         if launcher_rank() == 0:
             die()
         time.sleep(2)  # Longer than the failure detector leaves a process that does not observe a fatal failure.
@@ -337,6 +342,7 @@ def kill_rank_0_during_a_long_step(_, step):
 
 def signal_during_an_optimizer_step(model, step):
     def interrupt(*_):
+        await_all_ranks()
         os.kill(os.getpid(), signal.SIGUSR2)
 
     if step == 5:

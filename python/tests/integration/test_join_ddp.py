@@ -8,7 +8,7 @@ from functools import partial
 import dunlin
 import pytest
 import torch
-from join_support import SingleProcess, assert_identical, classification, die, launch, mlp, sgd, train
+from join_support import SingleProcess, assert_identical, await_all_ranks, classification, die, launch, mlp, sgd, train
 from torch import nn
 from torch.nn.functional import cross_entropy
 from torch.nn.parallel import DistributedDataParallel
@@ -169,8 +169,10 @@ def test_a_gradient_replaced_after_no_sync_warns():
 
 def accumulation_with_a_failure(flock, model, optimizer, paused):
     for index, (points, labels, _) in enumerate(flock.loader(DATA, 4, shuffle=False, weighted=True)):
-        if (flock.rank, index) == (1, 1):
-            die()
+        if index == 1:
+            await_all_ranks()
+            if flock.rank == 1:
+                die()
         with flock.no_sync() if index in paused else nullcontext():
             cross_entropy(model(points), labels).backward()
     optimizer.step()

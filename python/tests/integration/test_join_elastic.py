@@ -11,7 +11,18 @@ from types import SimpleNamespace
 import dunlin
 import pytest
 import torch
-from join_support import REMOTE, assert_identical, await_joiner, classification, die, launch, mlp, sgd, train
+from join_support import (
+    REMOTE,
+    assert_identical,
+    await_all_ranks,
+    await_joiner,
+    classification,
+    die,
+    launch,
+    mlp,
+    sgd,
+    train,
+)
 from torch import nn
 from torch.nn.functional import cross_entropy
 
@@ -28,6 +39,8 @@ def classify(strategy, log=None, fatal_step=None, is_replaced=False):
     for epoch in range(EPOCHS):
         loader = flock.loader(classification(SAMPLES), batch=8)
         for step, batch in enumerate(loader):
+            if (strategy, epoch, step) == ("allreduce", 1, fatal_step):
+                await_all_ranks()
             if (flock.rank, epoch, step) == (2, 1, fatal_step):
                 torch.save(seen, log)
                 die()
@@ -104,9 +117,11 @@ def with_scheduler(log, strategy="allreduce"):
     seen = {}
     for epoch in range(3):
         for points, labels, samples in loader:
-            if flock.rank == 1 and len(seen) == 10:
-                torch.save(seen, log)
-                die()
+            if len(seen) == 10:
+                await_all_ranks()
+                if flock.rank == 1:
+                    torch.save(seen, log)
+                    die()
             await_joiner(flock, 2)
             step(points, labels)
             seen[epoch, int(optimizers[0].state[model[0].bias]["step"])] = samples.tolist()
@@ -201,8 +216,10 @@ def failure_in_an_uneven_batch():
     optimizer = sgd(model)
     flock = dunlin.join(model, optimizer)
     for step, batch in enumerate(flock.loader(classification(19), 4, shuffle=False)):
-        if (flock.rank, step) == (1, 1):
-            die()
+        if step == 1:
+            await_all_ranks()
+            if flock.rank == 1:
+                die()
         train(model, optimizer, [batch])
     flock.leave()
     return model.state_dict(), log.getvalue()

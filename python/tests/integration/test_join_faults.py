@@ -10,7 +10,7 @@ from types import SimpleNamespace
 import dunlin
 import pytest
 import torch
-from join_support import assert_identical, await_joiner, classification, die, launch, mlp, sgd, train
+from join_support import assert_identical, await_all_ranks, await_joiner, classification, die, launch, mlp, sgd, train
 
 SAMPLES, EPOCHS, FAULTY_STEP = 48, 3, 5
 
@@ -72,6 +72,7 @@ def test_an_evaluation_may_outlast_the_timeout(tmp_path):
 
 
 def kill_ranks_2_and_3(flock):
+    await_all_ranks()
     if flock.rank > 1:
         die()
 
@@ -82,6 +83,7 @@ def test_two_workers_fail_in_the_same_step(tmp_path):
 
 
 def kill_rank_0(flock):
+    await_all_ranks()
     if flock.rank == 0:
         die()
 
