@@ -257,17 +257,19 @@ pub(super) fn add_scaled<const W: usize>(sums: &mut [f64; W], value: f64, row: &
 #[inline(always)]
 pub(super) fn fill_batch<'a>(
     rows: &Rows,
-    remaining: Range<usize>,
+    mut remaining: Range<usize>,
     has_bias: bool,
     values: &'a mut [f64],
 ) -> [&'a [f64]; ROW_BATCH] {
     let length = values.len() / ROW_BATCH;
-    values.fill(0.0);
-    for (slot, row) in remaining.take(ROW_BATCH).enumerate() {
+    for slot in 0..ROW_BATCH {
         let values = &mut values[slot * length..][..length];
-        rows.scatter(row, values);
-        if has_bias {
-            values[length - 1] = 1.0;
+        values.fill(0.0);
+        if let Some(row) = remaining.next() {
+            rows.scatter(row, values);
+            if has_bias {
+                values[length - 1] = 1.0;
+            }
         }
     }
     split_batch(values)
