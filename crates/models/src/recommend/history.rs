@@ -26,9 +26,7 @@ pub fn no_ratings(saved: &SavedModel) -> Data {
 /// cannot be read.
 pub fn training_ratings(run: &Path, saved: &SavedModel, source: Option<&str>) -> Result<Data> {
     let read = |reader: Reader, source: &str| Ok(reader.read(source)?.data);
-    let (ratings, reused) = read_history(run, saved, source, &no_ratings(saved), &read)?;
-    check_not_replaced(reused, saved, ratings.blocks.iter().map(|block| Ok(Cow::Borrowed(block))))?;
-    Ok(ratings)
+    read_history(run, saved, source, &no_ratings(saved), &read)
 }
 
 /// Reads the ratings of [`training_ratings`] in blocks of users, within the memory budget of `predictor`.
@@ -38,10 +36,7 @@ pub fn training_ratings(run: &Path, saved: &SavedModel, source: Option<&str>) ->
 pub fn seen_batches(run: &Path, predictor: &Predictor, source: Option<&str>) -> Result<Batches> {
     let read =
         |reader: Reader, source: &str| Ok(reader.read_batches(source, predictor.scratch().as_ref())?.0);
-    let (saved, template) = (predictor.model(), predictor.metadata_with_user_blocks());
-    let (batches, reused) = read_history(run, saved, source, &template, &read)?;
-    check_not_replaced(reused, saved, (0..batches.len()).map(|index| batches.load(index)))?;
-    Ok(batches)
+    read_history(run, predictor.model(), source, &predictor.metadata_with_user_blocks(), &read)
 }
 
 /// Reads the ratings of [`fitted_ratings`] as [`seen_batches`] does. A validation split is reproduced in
@@ -56,15 +51,31 @@ pub fn fitted_batches(run: &Path, predictor: &Predictor) -> Result<Batches> {
     }
 }
 
-/// Calls `read` with a reader that arranges `source`, or else the training data, like `template`. Also returns the
-/// reused file of [`history_sources`].
-fn read_history<T>(
+/// Ratings in memory or on disk.
+trait History {
+    fn blocks(&self) -> impl Iterator<Item = Result<Cow<'_, Block>>>;
+}
+
+impl History for Data {
+    fn blocks(&self) -> impl Iterator<Item = Result<Cow<'_, Block>>> {
+        self.blocks.iter().map(|block| Ok(Cow::Borrowed(block)))
+    }
+}
+
+impl History for Batches {
+    fn blocks(&self) -> impl Iterator<Item = Result<Cow<'_, Block>>> {
+        (0..self.len()).map(|index| self.load(index))
+    }
+}
+
+/// Calls `read` with a reader that arranges `source`, or else the training data, like `template`.
+fn read_history<T: History>(
     run: &Path,
     saved: &SavedModel,
     source: Option<&str>,
     template: &Data,
     read: &dyn Fn(Reader, &str) -> Result<T>,
-) -> Result<(T, Option<String>)> {
+) -> Result<T> {
     let read = |source: &str, options: ReadOptions| {
         // Only the (user, item) pairs matter, so the rating column may be absent.
         let options = ReadOptions { any_labels: true, ..options };
@@ -72,14 +83,16 @@ fn read_history<T>(
     };
     if let Some(source) = source {
         // Models without a schema may need the training file's options.
-        let ratings = read(source, saved.evaluation_options())
-            .or_else(|error| read(source, saved.card.run.read.clone()).map_err(|_| error))?;
-        return Ok((ratings, None));
+        return read(source, saved.evaluation_options())
+            .or_else(|error| read(source, saved.card.run.read.clone()).map_err(|_| error));
     }
     let (sources, reused) = history_sources(run)?;
     let ratings = read(&sources.join("\n"), saved.card.run.read.clone())
         .map_err(|error| Error::Usage(format!("the training data {}: {error}", sources.join(", "))))?;
-    Ok((ratings, reused))
+    if let Some(file) = reused {
+        check_not_replaced(&file, saved, &ratings)?;
+    }
+    Ok(ratings)
 }
 
 /// Returns the training files of the run in `directory`, and a file that several generations have read, if any. A model
@@ -102,17 +115,12 @@ fn history_sources(directory: &Path) -> Result<(Vec<String>, Option<String>)> {
     Ok((sources, reused))
 }
 
-/// Checks that the `blocks` of the history have every user and item of the model. This shows whether a `reused` file has
-/// grown since a parent model read it, or was replaced.
-fn check_not_replaced<'a>(
-    reused: Option<String>,
-    saved: &SavedModel,
-    blocks: impl Iterator<Item = Result<Cow<'a, Block>>>,
-) -> Result<()> {
-    let Some(file) = reused else { return Ok(()) };
+/// Checks that `history` has every user and item of the model. This shows whether a reused `file` has grown since a
+/// parent model read it, or was replaced.
+fn check_not_replaced(file: &str, saved: &SavedModel, history: &impl History) -> Result<()> {
     let [mut users, mut items] =
         [saved.card.shape.rows, saved.card.shape.columns].map(|count| vec![false; count]);
-    for block in blocks {
+    for block in history.blocks() {
         let Contents::Ratings(ratings) = &block?.contents else { continue };
         for (is_rated, indices) in [(&mut users, &ratings.users), (&mut items, &ratings.items)] {
             for index in indices {
