@@ -32,7 +32,8 @@ use crate::membership::Quorum;
 use crate::message::{Channel, Message};
 use crate::{Buffer, Comm, Error, RankFailure, Result};
 use handshake::{
-    Deadline, HandshakeListener, Identity, Role, Welcome, connect, receive_welcome, reply_to_hello,
+    Deadline, HandshakeListener, Identity, LeaderContact, Role, Welcome, connect, receive_welcome,
+    reply_to_hello,
 };
 use state::{JoinAcceptor, JoinPolicy, SharedState};
 use std::collections::{BTreeMap, BTreeSet};
@@ -125,7 +126,8 @@ impl Rendezvous {
         abort_policy: AbortPolicy,
         mut check: impl FnMut(Option<bool>) -> Result<()>,
     ) -> Result<(Rendezvous, Welcome, Buffer)> {
-        let connect_deadline = match identity.is_reconnecting && deadline.remaining() > RECONNECT_TIMEOUT {
+        let is_reconnecting = identity.leader_contact == LeaderContact::Admitted;
+        let connect_deadline = match is_reconnecting && deadline.remaining() > RECONNECT_TIMEOUT {
             true => Deadline::start(RECONNECT_TIMEOUT),
             false => deadline,
         };
@@ -144,7 +146,7 @@ impl Rendezvous {
                 "rank 0 reports {reported} ranks, but this process expects {expected}"
             )));
         }
-        let identity = Identity { rank, generation: welcome.generation, is_reconnecting: false, ..identity };
+        let identity = Identity { rank, generation: welcome.generation, ..identity };
         let detector = HeartbeatThread::start(
             (rank, size),
             vec![(0, Connection::new(stream)?)],

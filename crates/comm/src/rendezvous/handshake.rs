@@ -77,6 +77,17 @@ pub(crate) struct Welcome {
     pub(crate) heartbeat_timeout: Duration,
 }
 
+/// The earlier contact of a joining process with its leader. After any contact, a refused connection means that the
+/// leader has exited, and not that it has yet to start.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum LeaderContact {
+    None,
+    /// The process has just found the port of an elected leader open.
+    Probed,
+    /// The leader has admitted the process before, and the process is reconnecting.
+    Admitted,
+}
+
 /// The identity and credentials that this process uses in handshakes.
 #[derive(Clone, Debug)]
 pub(crate) struct Identity {
@@ -84,10 +95,7 @@ pub(crate) struct Identity {
     /// The generation of the run. Before the welcome, it is the last one in which this process took part, with the
     /// term of the leader that it wants to join.
     pub(crate) generation: Generation,
-    /// Whether this process is reconnecting to a leader that has admitted it before.
-    pub(crate) is_reconnecting: bool,
-    /// Whether this process has just found the port of an elected leader open.
-    pub(crate) has_probed_leader: bool,
+    pub(crate) leader_contact: LeaderContact,
     pub(crate) rank: usize,
     pub(crate) size: usize,
     pub(crate) token: String,
@@ -108,12 +116,11 @@ impl Identity {
     /// Returns the identity of a new process on this host, without an address or a job.
     pub(crate) fn new(node: NodeId, rank: usize, size: usize, token: String) -> Identity {
         let (generation, address, job, label) = Default::default();
-        let (is_reconnecting, uses_tls, is_dynamic) = (false, false, false);
+        let (uses_tls, is_dynamic) = (false, false);
         Identity {
             node,
             generation,
-            is_reconnecting,
-            has_probed_leader: false,
+            leader_contact: LeaderContact::None,
             rank,
             size,
             token,

@@ -6,7 +6,7 @@ pub(crate) mod dynamic;
 
 use super::environment::{self, LauncherEnv};
 use super::handshake::{
-    Deadline, HandshakeListener, Identity, RUN_FINISHED, UNASSIGNED_RANK, reply_to_hello,
+    Deadline, HandshakeListener, Identity, LeaderContact, RUN_FINISHED, UNASSIGNED_RANK, reply_to_hello,
 };
 use super::state::{JoinPolicy, SharedState};
 use super::{DEFAULT_JOIN_TIMEOUT, DEFAULT_SETTLE_TIME, Rendezvous, check_size, encode_job, resolve};
@@ -366,10 +366,17 @@ impl Hosts {
             // Keep listening if the rendezvous fails, because workers take a closed port for the leader's exit.
             state.listener = Some(listener.share());
         }
+        let is_recovering = rank != 0 && std::mem::take(&mut state.is_recovering);
+        let leader_contact = if rank != 0 && self.has_failover() {
+            LeaderContact::Probed
+        } else if is_recovering {
+            LeaderContact::Admitted
+        } else {
+            LeaderContact::None
+        };
         let identity = Identity {
             generation: Generation { term: leader.term, ..state.generation.unwrap_or_default() },
-            is_reconnecting: rank != 0 && std::mem::take(&mut state.is_recovering) && !self.has_failover(),
-            has_probed_leader: rank != 0 && self.has_failover(),
+            leader_contact,
             address,
             job: job.into(),
             label: self.label.clone(),

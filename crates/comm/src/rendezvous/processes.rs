@@ -4,7 +4,7 @@
 //! launcher's exit like the failure of any other rank.
 
 use super::children::{ChildSpec, Children, SHUTDOWN_GRACE};
-use super::handshake::{Deadline, HandshakeListener, Identity, Welcome};
+use super::handshake::{Deadline, HandshakeListener, Identity, LeaderContact, Welcome};
 use super::{DEFAULT_JOIN_TIMEOUT, Rendezvous, check_size, encode_job};
 use crate::failure_detector::{AbortPolicy, HeartbeatTimeout, print_error};
 use crate::job::Job;
@@ -166,7 +166,7 @@ fn run_child(text: &str, jobs: &[JobEntry]) -> Result<()> {
     // A child suspended by SIGSTOP cannot notice that its launcher died, so request SIGCONT for that case. A
     // running child notices without a signal.
     let _ = dunlin_os::process::signal_on_parent_exit(rustix::process::Signal::CONT);
-    Session::new(spec).run(&mut ChildJobs { jobs, is_reconnecting: false })
+    Session::new(spec).run(&mut ChildJobs { jobs, leader_contact: LeaderContact::None })
 }
 
 impl Group for ChildSpec {
@@ -180,16 +180,17 @@ impl Group for ChildSpec {
 /// The workload of a child: whichever of `jobs` the launcher sends.
 struct ChildJobs<'a> {
     jobs: &'a [JobEntry],
-    is_reconnecting: bool,
+    leader_contact: LeaderContact,
 }
 
 impl Workload<ChildSpec> for ChildJobs<'_> {
     type Output = ();
 
     fn resume(&mut self, spec: &ChildSpec) -> Result<()> {
-        let is_reconnecting = std::mem::replace(&mut self.is_reconnecting, true);
+        let leader_contact = std::mem::replace(&mut self.leader_contact, LeaderContact::Admitted);
+        let is_reconnecting = leader_contact == LeaderContact::Admitted;
         loop {
-            match join(spec, is_reconnecting) {
+            match join(spec, leader_contact) {
                 // Keep waiting, because rank 0 may be busy and not have noticed the failure yet.
                 Err(Error::Launch(_)) if is_reconnecting && parent_id() == spec.launcher => {}
                 joined => return run_job(joined?, self.jobs),
@@ -199,10 +200,10 @@ impl Workload<ChildSpec> for ChildJobs<'_> {
 }
 
 /// Joins the launcher and receives the job.
-fn join(spec: &ChildSpec, is_reconnecting: bool) -> Result<(Rendezvous, Welcome, Buffer)> {
+fn join(spec: &ChildSpec, leader_contact: LeaderContact) -> Result<(Rendezvous, Welcome, Buffer)> {
     let listener = HandshakeListener::open(SocketAddr::from((Ipv4Addr::LOCALHOST, 0)))?;
     let identity =
-        Identity { address: listener.address()?.to_string(), is_reconnecting, ..spec.identity.clone() };
+        Identity { address: listener.address()?.to_string(), leader_contact, ..spec.identity.clone() };
     // Check explicitly that the launcher is alive, because no connection closes if it dies before this
     // process connects. It may even die before this process can query its parent, which is why the launcher
     // passes its process ID.

@@ -1,7 +1,10 @@
 //! The client side of the handshake: connects to a peer, identifies this process with a *hello* message, and
 //! waits for the *welcome* with which rank 0 admits it.
 
-use super::{Deadline, FrameReader, Identity, POLL_INTERVAL, RUN_FINISHED, Role, Welcome, write_blocking};
+use super::{
+    Deadline, FrameReader, Identity, LeaderContact, POLL_INTERVAL, RUN_FINISHED, Role, Welcome,
+    write_blocking,
+};
 use crate::connection::{control_frame, wait};
 use crate::error::{Cause, unreported_failure};
 use crate::rendezvous::resolve;
@@ -42,7 +45,7 @@ pub(crate) fn connect(
     mut check: impl FnMut() -> Result<()>,
 ) -> Result<TcpStream> {
     let retry_interval = if peer.parse::<SocketAddr>().is_ok() { POLL_INTERVAL } else { DNS_RETRY_INTERVAL };
-    let is_known_leader = role == Role::Control && (identity.is_reconnecting || identity.has_probed_leader);
+    let is_known_leader = role == Role::Control && identity.leader_contact != LeaderContact::None;
     loop {
         check()?;
         let attempt_timeout = deadline.remaining().clamp(Duration::from_millis(1), Duration::from_secs(1));
@@ -120,8 +123,9 @@ pub(crate) fn receive_welcome(
     // The acknowledgment timeout only detects an unrelated program on the port. It does not apply with TLS,
     // which has already authenticated the leader, or to workers that reconnect or have no fixed rank, which
     // must be able to wait for a paused leader.
-    let expects_prompt_reply =
-        !identity.uses_tls && identity.rank < identity.size && !identity.is_reconnecting;
+    let expects_prompt_reply = !identity.uses_tls
+        && identity.rank < identity.size
+        && identity.leader_contact != LeaderContact::Admitted;
     loop {
         let frame = reader.advance(&mut &*stream).map_err(|error| match (&error, stream.peek(&mut [0])) {
             (Error::Io { .. }, _) | (_, Ok(0)) => {
