@@ -250,13 +250,15 @@ fn elected_leader_that_exits_after_the_probe_counts_as_failed() {
 }
 
 #[test]
-fn timeout_names_a_rank_by_its_id() {
+fn timeouts_and_stall_warnings_name_ranks_by_their_ids() {
+    let (sender, warnings) = std::sync::mpsc::channel::<String>();
     let addresses = addresses(2);
     let worker = listed_member(1, &addresses);
     let worker = spawn(move || {
         let mut comm = worker.open()?;
+        let warning = warnings.recv_timeout(Duration::from_secs(60)).unwrap();
         comm.barrier()?;
-        comm.close()
+        comm.close().map(|_| warning)
     });
     let mut leader = listed_member(0, &addresses).open().unwrap();
     leader.set_rank_ids(vec![4, 2]);
@@ -264,9 +266,14 @@ fn timeout_names_a_rank_by_its_id() {
     let error = leader.recv(Channel::USER, Some(1), "an answer").unwrap_err().to_string();
     assert!(error.contains("for rank 2 (an answer)") && !error.contains("rank 1"), "{error}");
     leader.waits.stall_timeout = Duration::from_secs(60);
+    leader.waits.warn = Some(Box::new(move |text| drop(sender.send(text.into()))));
     leader.barrier().unwrap();
     leader.close().unwrap();
-    worker.join().unwrap().unwrap();
+    let warning = worker.join().unwrap().unwrap();
+    assert!(
+        warning.starts_with("rank 4 has waited 5 s for rank 2") && !warning.contains("rank 1"),
+        "{warning}"
+    );
 }
 
 #[test]
