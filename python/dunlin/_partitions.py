@@ -58,9 +58,13 @@ def is_distributed(data: object) -> bool:
     return isinstance(data, Partitions) or is_ray_dataset(data)
 
 
-def free_port(host: str) -> int:
-    """Returns a port on which rank 0 can listen at `host`, which is an address of this machine."""
-    with socket.create_server((host, 0)) as server:
+def reserve_port(host: str) -> int:
+    """Returns a port on which rank 0 can listen at `host`, which is an address of this machine.
+
+    The port is left in ``TIME_WAIT``, so the OS assigns it to no other socket for about a minute.
+    """
+    with socket.create_server((host, 0)) as server, socket.create_connection(server.getsockname(), timeout=10):
+        server.accept()[0].close()  # The side that closes first enters TIME_WAIT.
         return int(server.getsockname()[1])
 
 

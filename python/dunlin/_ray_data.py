@@ -16,7 +16,7 @@ import ray
 from ray.util.placement_group import placement_group, remove_placement_group
 from ray.util.scheduling_strategies import PlacementGroupSchedulingStrategy
 
-from ._partitions import Result, Spool, free_port
+from ._partitions import Result, Spool, reserve_port
 from ._subprocess import INTERRUPTED, CliProcess, find_cli
 
 #: The number of times that a failed rank is restarted.
@@ -54,7 +54,7 @@ def _reserve_cpus(count: int, timeout: float) -> Iterator[list[Any]]:
 def leader_variables() -> dict[str, str]:
     """Returns the environment variables that place rank 0 on this node."""
     host = ray.util.get_node_ip_address()
-    return {"MASTER_ADDR": host, "DUNLIN_PORT": str(free_port(host))}
+    return {"MASTER_ADDR": host, "DUNLIN_PORT": str(reserve_port(host))}
 
 
 def _run_rank(arguments: list[str], variables: dict[str, str]) -> None:

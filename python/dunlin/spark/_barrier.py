@@ -18,7 +18,7 @@ from pyspark import BarrierTaskContext
 from pyspark.sql import DataFrame, functions
 
 from .._cluster import new_token
-from .._partitions import TRAIN, Spool, free_port
+from .._partitions import TRAIN, Spool, reserve_port
 from .._subprocess import cli_arguments
 from . import _columns, _storage
 
@@ -154,7 +154,7 @@ def _train(
             message["error"] = str(error)
         if rank == 0:
             host = tasks[0].address.rsplit(":", 1)[0]
-            message.update(MASTER_ADDR=host, MASTER_PORT=str(free_port(host)))
+            message.update(MASTER_ADDR=host, MASTER_PORT=str(reserve_port(host)))
         gathered = [json.loads(text) for text in context.allGather(json.dumps([message, asdict(local)]))]
         statistics = Statistics()
         for other_message, other in gathered:

@@ -1,7 +1,7 @@
 //! Launches any command as several ranks on this machine, with the environment variables that `torchrun`
 //! sets. A job on several machines, or *nodes*, has one independent launcher on each.
 
-use super::process::{RESTART_POLICY, StopSignals, child_command, exit_code, find_ports};
+use super::process::{RESTART_POLICY, StopSignals, child_command, exit_code, reserve_port};
 use crate::console::log_line;
 use crate::preemption::{NoticeListener, NoticeSource, PreemptionEvent};
 use crate::timeouts::Timeouts;
@@ -61,8 +61,8 @@ pub struct LocalLauncher {
 struct Attempt<'a> {
     run_id: &'a str,
     restarts: u32,
-    /// Free ports for `torch.distributed` and for `dunlin.join`.
-    ports: Vec<u16>,
+    /// Ports for `torch.distributed` and for `dunlin.join`, whose workers listen on the ports above its own.
+    ports: [u16; 2],
 }
 
 /// The requests to stop the run: signals and preemption notices.
@@ -128,8 +128,9 @@ impl LocalLauncher {
         });
         let mut restarts = 0;
         loop {
-            let code =
-                self.supervise(&Attempt { run_id: &run_id, restarts, ports: find_ports(2)? }, &mut requests)?;
+            let mut ports = [reserve_port()?, reserve_port()?];
+            ports.sort_unstable();
+            let code = self.supervise(&Attempt { run_id: &run_id, restarts, ports }, &mut requests)?;
             if code == 0 || restarts == self.max_restarts || requests.is_stopping() {
                 return Ok(code);
             }

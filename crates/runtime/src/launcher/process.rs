@@ -5,7 +5,7 @@ use dunlin::{Error, Result};
 use dunlin_os::process::{ignore_signal, ignores_signal, signal_on_parent_exit};
 use rustix::process::{Signal, getppid};
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM, SIGUSR1};
-use std::net::{Ipv4Addr, TcpListener};
+use std::net::{Ipv4Addr, TcpListener, TcpStream};
 use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::path::PathBuf;
 use std::process::{Command, ExitStatus};
@@ -47,23 +47,22 @@ impl StopSignals {
     }
 }
 
-/// Returns a free local port.
+/// Returns a free loopback port, which the OS assigns to no other socket for about a minute.
+///
+/// A script takes seconds to start listening, and another process could take a port that was merely free. Closing a
+/// connection leaves the port in `TIME_WAIT`, so that only a server that names it and sets `SO_REUSEADDR` can bind it.
 ///
 /// # Errors
 /// Returns [`Error::Io`] if there is none.
-pub(super) fn find_port() -> Result<u16> {
-    Ok(find_ports(1)?[0])
-}
-
-/// Returns `count` distinct free ports in ascending order.
-pub(super) fn find_ports(count: usize) -> Result<Vec<u16>> {
-    let find = || -> std::io::Result<Vec<u16>> {
-        let listeners: Vec<_> = (0..count).map(|_| TcpListener::bind((Ipv4Addr::LOCALHOST, 0))).collect();
-        listeners.into_iter().map(|listener| Ok(listener?.local_addr()?.port())).collect()
+pub(super) fn reserve_port() -> Result<u16> {
+    let reserve = || -> std::io::Result<u16> {
+        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
+        let address = listener.local_addr()?;
+        let _client = TcpStream::connect_timeout(&address, Duration::from_secs(10))?;
+        drop(listener.accept()?); // The side that closes first enters `TIME_WAIT`.
+        Ok(address.port())
     };
-    let mut ports = find().map_err(Error::io("cannot find a free port"))?;
-    ports.sort_unstable();
-    Ok(ports)
+    reserve().map_err(Error::io("cannot find a free port"))
 }
 
 /// Returns the exit code as a shell reports it: 128 plus the signal number for a killed process.
@@ -104,4 +103,20 @@ pub fn exec_child(launcher: i32, command: &[String]) -> Result<()> {
     };
     let error = Command::new(program).args(arguments).exec();
     Err(Error::Usage(format!("cannot start {}: {error}", command[0])))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_reserved_port_is_used_only_by_a_server_that_names_it() {
+        let reserved: Vec<u16> = (0..100).map(|_| reserve_port().unwrap()).collect();
+        // Without the reservation, about one in 70 of these listeners would take one of the ports.
+        for _ in 0..1000 {
+            let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
+            assert!(!reserved.contains(&listener.local_addr().unwrap().port()));
+        }
+        TcpListener::bind((Ipv4Addr::LOCALHOST, reserved[0])).unwrap();
+    }
 }

@@ -15,7 +15,7 @@ mod events;
 mod socket;
 mod supervisor;
 
-use super::process::{StopSignals, find_port};
+use super::process::{StopSignals, reserve_port};
 use crate::console::log_line;
 use crate::election::lease::Release;
 use crate::election::{LauncherCampaign, Verdict};
@@ -297,7 +297,7 @@ impl SpotLauncher {
             }
             None => match self.coordinator()? {
                 Some(coordinator) => coordinator.local_address(),
-                None => Ok(format!("127.0.0.1:{}", find_port()?)),
+                None => Ok(format!("127.0.0.1:{}", reserve_port()?)),
             },
         }
     }
