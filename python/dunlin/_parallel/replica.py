@@ -90,6 +90,8 @@ class Replica:
                     slot = slots_by_id[id(parameter)] = self._by_id.get(id(parameter)) or Slot(parameter)
                     slot.name, slot.models = _qualified_name(model_id, name), set()
                 slots_by_id[id(parameter)].models.add(model_id)
+        for key in self._by_id.keys() - slots_by_id.keys():
+            self._by_id[key].bucket = None  # The bucket refers to the slot, so only a garbage collection would free it.
         self._by_id, self.slots = slots_by_id, list(slots_by_id.values())
 
     def slots_of(self, optimizer: Optimizer) -> list[Slot]:
