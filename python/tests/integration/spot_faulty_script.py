@@ -3,7 +3,7 @@
 usage: spot_faulty_script.py OUT [memory=BYTES] [timeout=SECONDS] [FAULT=COUNT]...
 
 Each fault happens once, in the first process that reaches it:
-  work-NAME    kills a worker that has read more than COUNT samples during training
+  work-NAME    kills a worker that reads a sample after step COUNT
   work-notice  sends it a preemption notice instead
   work-hang    makes it hang instead
   work-raise   raises an exception in it instead
@@ -37,8 +37,9 @@ class Points:
         torch.manual_seed(5)
         self.points = torch.randn(SAMPLES, 6)
         self.classes = (self.points @ torch.randn(6, 4)).argmax(1)
-        self.out, self.faults, self.samples_read = out, faults, 0
-        self.is_training = False
+        self.out, self.faults = out, faults
+        #: The latest step that this process has applied. Unlike its number of samples, that is independent of timing.
+        self.step = -1
         if IS_WORKER and "relabel" in faults and self.claim("relabel"):
             self.classes[faults["relabel"]] ^= 1
 
@@ -46,8 +47,7 @@ class Points:
         return SAMPLES
 
     def __getitem__(self, index: int) -> Any:
-        self.samples_read += self.is_training
-        self.inject("work", self.samples_read)
+        self.inject("work")
         return self.points[index], self.classes[index]
 
     def claim(self, fault: str) -> bool:
@@ -58,12 +58,12 @@ class Points:
             return False
         return True
 
-    def inject(self, role: str, count: int) -> None:
+    def inject(self, role: str) -> None:
         """Triggers the faults that are due for a process with this role."""
         if os.environ.get("DUNLIN_SPOT_ROLE") != role:
             return
         for fault, after in self.faults.items():
-            if fault.startswith(role) and count > after and self.claim(fault):
+            if fault.startswith(role) and self.step > after and self.claim(fault):
                 if fault == "work-raise":
                     raise OSError("the file server did not respond")
                 if fault == "work-hang":
@@ -105,8 +105,8 @@ def main() -> None:
         os.environ["DUNLIN_HOST"] = "straggler"
 
     def rate(step: int) -> float:
-        points.is_training = True
-        points.inject("lead", step)
+        points.step = step
+        points.inject("lead")
         if IS_WORKER and step == faults.get("diverge") and points.claim("diverge"):
             return 2.0
         if is_straggler:

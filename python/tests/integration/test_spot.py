@@ -18,7 +18,7 @@ def test_one_process_learns(single_process: list[str]) -> None:
     assert float(single_process[3]) > 1.5
 
 
-@pytest.mark.parametrize("faults", [("lead-1=15",), ("work-1=60", "work-2=150", "work-notice=200")])
+@pytest.mark.parametrize("faults", [("lead-1=15",), ("work-1=8", "work-2=16", "work-notice=24")])
 def test_failures_leave_the_result_bitwise_identical(
     tmp_path: Path, single_process: list[str], faults: tuple[str, ...]
 ) -> None:
@@ -33,12 +33,13 @@ def test_failures_leave_the_result_bitwise_identical(
     assert "every sample" in audit.stdout or "holds" in audit.stdout
     departures, leader_starts = ledger(tmp_path / "run", "gone"), ledger(tmp_path / "run", "begun")
     assert len(departures) + len(leader_starts) > len(faults)
-    if "work-notice=200" in faults:
+    if "work-notice=24" in faults:
         assert any(event["handed_over"] for event in departures)
 
 
 def test_a_model_too_large_for_one_worker_trains_in_stages(tmp_path: Path, single_process: list[str]) -> None:
-    assert launch(SCRIPT, tmp_path, "memory=24000", "work-1=60", workers=3).stdout.split()[:3] == single_process[:3]
+    assert launch(SCRIPT, tmp_path, "memory=24000", "work-1=4", workers=3).stdout.split()[:3] == single_process[:3]
+    assert (tmp_path / "work-1.done").exists()
     assert min(event["stages"] for event in ledger(tmp_path / "run", "layout") if event["workers"]) > 1
 
 

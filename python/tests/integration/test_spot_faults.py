@@ -81,7 +81,7 @@ def test_an_unreadable_sample_is_named_and_the_progress_is_saved(tmp_path):
 
 
 def test_workers_that_raise_or_hang_leave_the_result_bitwise_identical(tmp_path):
-    result = launch(SCRIPT, tmp_path, "timeout=6", "work-raise=20", "work-hang=60", workers=2)
+    result = launch(SCRIPT, tmp_path, "timeout=6", "work-raise=2", "work-hang=8", workers=2)
     assert result.stdout.split()[:3] == fault_free_result()[:3]
     remarks = [event["text"] for event in ledger(tmp_path / "run", "remark")]
     assert any("loading sample" in text and "the file server did not respond" in text for text in remarks)
