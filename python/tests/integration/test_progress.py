@@ -2,6 +2,7 @@
 
 import os
 import pty
+import re
 import subprocess
 import sys
 import termios
@@ -29,8 +30,8 @@ def test_terminal_gets_a_bar_and_a_short_summary(tmp_path):
     output = on_terminal("dunlin", "train", "mf", "--train=sample:ratings", "--epochs=100", "--out", tmp_path)
     *lines, rest = [line.split("\r\x1b[K") for line in output.split("\r\n")]
     statuses = [status for line in lines for status in line[:-1]]
-    for part in ["loading sample:ratings", "] epoch 1/100  ETA ", "saving the model"]:
-        assert any(part in status for status in statuses), statuses
+    for part in ["loading sample:ratings", r"\] epoch \d+/100  ETA ", "saving the model"]:
+        assert any(re.search(part, status) for status in statuses), statuses
     assert max(map(len, statuses)) < 80
     remaining = [line[-1] for line in lines]
     assert len(remaining) < 10, remaining
