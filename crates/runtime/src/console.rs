@@ -6,9 +6,6 @@ use std::fmt::Display;
 use std::io::{IsTerminal, Write};
 use std::sync::atomic::{AtomicBool, Ordering};
 
-/// The end of a worker's message about the failure of a leader that cannot be replaced.
-pub(crate) const RESUME_ADVICE: &str = "; to resume, run the same command with --resume on all hosts";
-
 /// Moves the cursor to the start of the line and erases the line.
 const CLEAR_LINE: &str = "\r\x1b[K";
 /// The width of a terminal that does not report one.

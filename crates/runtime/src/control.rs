@@ -24,6 +24,9 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 /// The handle of the run that this process started last.
 static CURRENT_CONTROL: Mutex<Option<Arc<RunControl>>> = Mutex::new(None);
 
+/// The environment variable with which a launcher marks the ranks that it restarts itself.
+pub(crate) const SUPERVISED_VARIABLE: &str = "DUNLIN_SUPERVISED";
+
 /// The control handle of a run. Its locks are held only briefly, and never during communication.
 #[derive(Default)]
 pub(crate) struct RunControl {
@@ -38,8 +41,6 @@ pub(crate) struct RunControl {
     is_draining: AtomicBool,
     /// Whether the run ended because some rank was asked to stop.
     was_interrupted: AtomicBool,
-    /// Whether the coordinator reported that the run has finished without this process.
-    has_missed_run: AtomicBool,
     /// The run directory that this process claimed. It claims the directory again after a failure.
     claimed_directory: OnceLock<PathBuf>,
     recovery_state: Mutex<Option<Arc<Source>>>,
@@ -145,16 +146,6 @@ impl RunControl {
     /// Returns whether the run ended because this or another rank was interrupted.
     pub(crate) fn was_interrupted(&self) -> bool {
         self.was_interrupted.load(Ordering::Relaxed)
-    }
-
-    /// Records that the run has finished without this process.
-    pub(crate) fn mark_run_missed(&self) {
-        self.has_missed_run.store(true, Ordering::Relaxed);
-    }
-
-    /// Returns whether the run has finished without this process.
-    pub(crate) fn has_missed_run(&self) -> bool {
-        self.has_missed_run.load(Ordering::Relaxed)
     }
 
     /// Records that this process has locked the run directory `path`.

@@ -67,8 +67,7 @@ impl Output {
 
 /// Trains `run` on `backend`, recovering from failures if `options` allow it.
 ///
-/// `source` is the data if it is already loaded; otherwise each rank loads it. Returns `None` if this
-/// process left the run. In a multi-host run, only rank 0 gets a non-empty outcome.
+/// `source` is the data if it is already loaded; otherwise each rank loads it.
 ///
 /// # Errors
 /// Returns [`Error::Usage`] if the cluster options are invalid, and otherwise the first error of any rank
@@ -80,13 +79,14 @@ pub(crate) fn run(
     source: Option<Source>,
     output: Output,
     control: &Arc<RunControl>,
-) -> Result<Option<Outcome>> {
+) -> Result<Completion> {
     let train = |run: &Run, cluster| TrainJob::run(run, cluster, source, output, options.is_elastic, control);
     match (backend, &options.coordinator) {
         (ClusterSpec::Join(None), Some(coordinator)) => {
             elected::run(run, coordinator, options, control, train)
         }
-        _ => train(run, backend.build_cluster(run.workers + run.servers, options, control)?),
+        _ => train(run, backend.build_cluster(run.workers + run.servers, options, control)?)
+            .map(Completion::of),
     }
 }
 

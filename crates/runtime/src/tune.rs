@@ -22,7 +22,7 @@ use crate::cluster::{ClusterOptions, ClusterSpec};
 use crate::console::log_line;
 use crate::control::RunControl;
 use crate::output_paths::check_directory;
-use crate::train::{InMemory, Output};
+use crate::train::{self, Completion, InMemory, Output};
 use crate::{run_dir, signals};
 use dunlin::data::{Data, DetectedFormat, Schema};
 use dunlin::run::event::Outcome;
@@ -130,9 +130,10 @@ impl Tuned {
     pub fn train(self) -> Result<Outcome> {
         let (options, output) = (ClusterOptions::default(), Output::new(true, false));
         let control = RunControl::start()?;
-        crate::train::run(&self.run, &ClusterSpec::Threads, &options, Some(self.source), output, &control)?
-            .filter(|outcome| outcome.reason != "interrupted")
-            .ok_or_else(|| interrupted(&self.run))
+        match train::run(&self.run, &ClusterSpec::Threads, &options, Some(self.source), output, &control)? {
+            Completion::Leader(outcome) if outcome.reason != "interrupted" => Ok(*outcome),
+            _ => Err(interrupted(&self.run)),
+        }
     }
 }
 

@@ -1,5 +1,6 @@
 //! Trains a built-in model on a cluster whose leader is elected.
 
+use super::Completion;
 use crate::cluster::ClusterOptions;
 use crate::console::log_line;
 use crate::control::RunControl;
@@ -15,7 +16,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 /// Calls `train` with the cluster that `coordinator` forms for `run`, and then records how the run ended.
-/// Returns `None` if the run has finished without this process.
 ///
 /// # Errors
 /// Returns the error of `train`, or the reason for which the coordinator rejects this process.
@@ -25,7 +25,7 @@ pub(super) fn run(
     options: &ClusterOptions,
     control: &Arc<RunControl>,
     train: impl FnOnce(&Run, Cluster) -> Result<Option<Outcome>>,
-) -> Result<Option<Outcome>> {
+) -> Result<Completion> {
     let heartbeat_timeout =
         options.heartbeat_timeout.map_or(DEFAULT_HEARTBEAT_TIMEOUT, Duration::from_secs_f64);
     // The coordinator may remember a finished run whose directory has since been deleted.
@@ -46,12 +46,11 @@ pub(super) fn run(
     });
     verdict = verdict.or_else(|| elector.take_verdict());
     match verdict {
-        None => result,
+        None => result.map(Completion::of),
         Some(Verdict::Rejected(error)) => Err(error),
         Some(Verdict::Finished) => {
             log_line(&coordinator.finished_message());
-            control.mark_run_missed();
-            Ok(None)
+            Ok(Completion::AlreadyFinished)
         }
     }
 }

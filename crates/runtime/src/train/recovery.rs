@@ -12,7 +12,8 @@
 use super::TrainJob;
 use super::input::resumed_fingerprint;
 use crate::admission::AdmissionController;
-use crate::console::{RESUME_ADVICE, log_line};
+use crate::console::log_line;
+use crate::control::SUPERVISED_VARIABLE;
 use dunlin::comm::session::{Interruption, Workload};
 use dunlin::comm::{self, Cluster, RankFailure};
 use dunlin::run::Run;
@@ -168,6 +169,7 @@ impl TrainingRun {
 
     /// Explains how to continue after `error`.
     fn add_advice(&self, error: comm::Error) -> Error {
+        let is_supervised = self.job.admission.is_some() || std::env::var_os(SUPERVISED_VARIABLE).is_some();
         match error {
             // A signal to the process group can kill a new process before it installs its handlers.
             comm::Error::Lost(_) if INTERRUPTED.load(Ordering::Relaxed) && !has_training_started() => {
@@ -184,10 +186,9 @@ impl TrainingRun {
                     hint.unwrap_or_default()
                 ))
             }
-            comm::Error::Lost(failure)
-                if failure.rank == 0 && self.job.admission.is_none() && self.is_multi_host =>
-            {
-                let cause = format!("{}{RESUME_ADVICE}", failure.cause);
+            comm::Error::Lost(failure) if failure.rank == 0 && self.is_multi_host && !is_supervised => {
+                let cause =
+                    format!("{}; to resume, run the same command with --resume on all hosts", failure.cause);
                 comm::Error::Lost(RankFailure { cause, ..failure }).into()
             }
             error => error.into(),

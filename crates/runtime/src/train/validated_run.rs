@@ -49,6 +49,14 @@ pub enum Completion {
 }
 
 impl Completion {
+    /// Interprets the result of a training job. In a multi-host run, only rank 0 gets a non-empty outcome.
+    pub(super) fn of(outcome: Option<Outcome>) -> Completion {
+        match outcome {
+            Some(outcome) if !outcome.reason.is_empty() => Completion::Leader(Box::new(outcome)),
+            _ => Completion::Follower,
+        }
+    }
+
     /// Returns the result, which is empty unless this process is rank 0. Every single-host run has a result.
     pub fn into_outcome(self) -> Outcome {
         match self {
@@ -95,7 +103,7 @@ impl ValidatedRun {
     pub fn train(&mut self, output: Output) -> Result<Completion> {
         let (control, output) = (RunControl::start()?, Output { exports: self.exports, ..output });
         match self.load_and_train(output, !output.quiet, &control)? {
-            Some(outcome) if !outcome.reason.is_empty() => Ok(Completion::Leader(Box::new(outcome))),
+            completion @ Completion::Leader(_) => Ok(completion),
             _ if control.was_interrupted() => {
                 Err(Error::Interrupted("interrupted; see the output of rank 0 for how to resume".into()))
             }
@@ -103,8 +111,7 @@ impl ValidatedRun {
                 Err(Error::Interrupted("this rank has left the run, which continues without it".into()))
             }
             _ if control.is_draining() => Ok(Completion::Drained),
-            _ if control.has_missed_run() => Ok(Completion::AlreadyFinished),
-            _ => Ok(Completion::Follower),
+            completion => Ok(completion),
         }
     }
 
@@ -119,7 +126,7 @@ impl ValidatedRun {
         output: Output,
         log_format: bool,
         control: &Arc<RunControl>,
-    ) -> Result<Option<Outcome>> {
+    ) -> Result<Completion> {
         let run = &self.run;
         let model = dunlin_models::find(&run.model)?;
         if self.single_worker.is_some() && !model.gains_from_workers(&run.settings, None)? {

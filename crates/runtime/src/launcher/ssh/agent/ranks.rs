@@ -2,7 +2,7 @@
 
 use super::AgentConfig;
 use super::state::{self, Entry};
-use crate::console::RESUME_ADVICE;
+use crate::control::SUPERVISED_VARIABLE;
 use crate::launcher::process::{STABLE_PERIOD, child_command};
 use crate::timeouts::Timeouts;
 use dunlin::comm::RankFailure;
@@ -145,8 +145,7 @@ impl Agent<'_> {
             Some(delay) => format!("restarting it in {} s", delay.as_secs_f64()),
             None => "not restarting it".into(),
         };
-        // The user did not start this rank, and cannot resume it by hand.
-        let message = last_line.strip_prefix("dunlin: ").unwrap_or(&last_line).replace(RESUME_ADVICE, "");
+        let message = last_line.strip_prefix("dunlin: ").unwrap_or(&last_line);
         let cause =
             if status.code().is_none() || message.is_empty() { "".into() } else { format!(": {message}") };
         let login = &self.config.login;
@@ -181,6 +180,7 @@ impl RankProcess {
             "--token-file",
             "token.txt",
         ]);
+        command.env(SUPERVISED_VARIABLE, "1");
         // The rank inherits the lock, so the job counts as running until it exits, even if the agent is killed.
         command.stdin(Stdio::inherit()).stdout(Stdio::piped()).stderr(Stdio::piped());
         let mut child = command.spawn().map_err(Error::io(format!("cannot start rank {rank}")))?;
