@@ -17,6 +17,9 @@ from torch.utils.data import DataLoader, TensorDataset
 
 SCRIPT = Path(__file__).with_name("spot_faulty_script.py")
 
+# Tests compare this process with workers, which have one thread. On some CPUs, rounding depends on the thread count.
+torch.set_num_threads(1)
+
 
 @dataclass
 class Program:
