@@ -320,7 +320,8 @@ def test_a_collective_that_needs_the_failed_rank_ends_the_job(tmp_path, last_cal
     results = launch(in_group, Settings(state_dir=tmp_path), after_a_failure, last_call, ranks=3, may_fail=True)
     assert message in results[0]
     assert "rank 2 cannot continue" in results[2]
-    assert [torch.load(path)["steps"] for path in tmp_path.iterdir()] == [7]
+    # If rank 2 stops first, rank 0 may save the same state again in the next generation.
+    assert {torch.load(path)["steps"] for path in tmp_path.iterdir()} == {7}
 
 
 def test_gathers_are_approximated_on_request():
