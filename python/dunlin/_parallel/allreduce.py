@@ -119,9 +119,10 @@ class AllReduce(Strategy):
         slot.autograd_result = None
         if slot.parameter.grad is None or self.is_catching_up:
             return
-        slot.local_version, slot.local_id = slot.parameter.grad._version, id(slot.parameter.grad)
+        _record_local(slot, slot.parameter.grad)
         self._is_between_steps = False
         if self.replica.is_paused(slot):
+            slot.local_norm = _norm(slot.parameter.grad)
             return
         if not self._order and slot in self._predicted_orders and self.group.error is None:
             order = self._predicted_orders[slot]
@@ -216,7 +217,7 @@ class AllReduce(Strategy):
         for slot in slots:
             if slot.parameter.grad is not None:
                 slot.parameter.grad = self.scale_gradient(slot, slot.parameter.grad.detach().clone())
-                slot.local_version, slot.local_id = slot.parameter.grad._version, id(slot.parameter.grad)
+                _record_local(slot, slot.parameter.grad)
         return [slot for slot in slots if slot.parameter.grad is not None]
 
     def _average_remaining(self, optimizer: Optimizer) -> None:
@@ -240,7 +241,7 @@ class AllReduce(Strategy):
                     unverified_checksums[slot.name] = gradient_checksum
             elif slot.local_version == slot.parameter.grad._version:
                 accumulated.append(slot)
-                if slot.local_id != id(slot.parameter.grad):
+                if _has_changed(slot, slot.parameter.grad):
                     unverified_checksums[slot.name] = checksum(slot.parameter.grad)
             else:
                 self.group.fail(
@@ -435,6 +436,24 @@ class AllReduce(Strategy):
                 state.load_optimizer_states(replica, optimizers, replica.optimizers.values())
 
         return [load]
+
+
+def _record_local(slot: Slot, gradient: Tensor) -> None:
+    """Record that `gradient` has local contributions, which have yet to be averaged."""
+    slot.local_version, slot.local_id, slot.local_norm = gradient._version, id(gradient), None
+
+
+def _has_changed(slot: Slot, gradient: Tensor) -> bool:
+    """Return whether the script has replaced the local gradient, or changed it through ``.data``."""
+    if slot.local_id != id(gradient):
+        return True
+    return slot.local_norm is not None and not torch.allclose(slot.local_norm, _norm(gradient), 0, 0, equal_nan=True)
+
+
+def _norm(gradient: Tensor) -> Tensor:
+    """Return the norm on the gradient's device, so that a backward pass need not wait for it."""
+    norm: Tensor = torch.linalg.vector_norm((gradient._values() if gradient.is_sparse else gradient).detach())
+    return norm
 
 
 def _differing_buffers(headers: list[Header]) -> list[str]:

@@ -25,6 +25,8 @@ class Slot:
     local_version: int | None = None
     #: The identity of that gradient tensor.
     local_id: int | None = None
+    #: Its norm, if the pass was inside ``no_sync()``. A change through ``.data`` leaves the version counter as it is.
+    local_norm: Tensor | None = None
     #: Whether the gradient has been averaged since the parameter's last optimizer step.
     is_averaged: bool = False
     #: The latest gradient that ``torch.autograd.grad`` returned in this step, and its version counter at that time.

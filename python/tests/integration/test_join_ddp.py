@@ -155,16 +155,25 @@ def test_unchanged_results_of_autograd_grad_do_not_warn():
     check(partial(assigned, change=torch.clone), SingleProcess)
 
 
-def clamped_after_no_sync(flock, model, optimizer):
+def clamped_after_no_sync(flock, model, optimizer, change):
     with flock.no_sync():
         model(SHARDS[flock.rank][0][0]).square().mean().backward()
     for parameter in model.parameters():
-        parameter.grad = clamp(parameter.grad)
+        parameter.grad = change(parameter.grad)
     optimizer.step()
 
 
-def test_a_gradient_replaced_after_no_sync_warns():
-    check(clamped_after_no_sync, warning="clipping before step() is unsupported")
+@pytest.mark.parametrize("change", [clamp, clamp_data])
+def test_a_gradient_changed_after_no_sync_warns(change):
+    check(partial(clamped_after_no_sync, change=change), warning="clipping before step() is unsupported")
+
+
+def unchanged(gradient):
+    return gradient
+
+
+def test_a_gradient_left_alone_after_no_sync_does_not_warn():
+    check(partial(clamped_after_no_sync, change=unchanged))
 
 
 def accumulation_with_a_failure(flock, model, optimizer, paused):
