@@ -46,6 +46,16 @@ fn wait_all<const N: usize>(ranks: [Child; N]) -> [Output; N] {
     ranks.map(|rank| rank.wait_with_output().unwrap())
 }
 
+/// Waits until rank 0 has logged epoch 3 to the run directory `o`.
+fn wait_for_epoch_3(dir: &TestDir) {
+    let events = dir.path("a/o/events.jsonl");
+    let clock = Clock::start();
+    while !std::fs::read_to_string(&events).unwrap_or_default().contains("\"epochs\":3,") {
+        assert!(clock.now().seconds() < TIMEOUT_SECONDS, "timed out waiting for epoch 3");
+        sleep(Duration::from_millis(5));
+    }
+}
+
 fn stderr_of(output: &Output) -> String {
     String::from_utf8_lossy(&output.stderr).into_owned()
 }
@@ -54,12 +64,7 @@ fn stderr_of(output: &Output) -> String {
 fn rank_0_saves_and_resumes_the_run() {
     let dir = hosts();
     let ranks = [0, 1].map(|rank| start(&dir, rank, "--epochs 100000 --slow random:1:20 --out o"));
-    let events = dir.path("a/o/events.jsonl");
-    let clock = Clock::start();
-    while !std::fs::read_to_string(&events).unwrap_or_default().contains("\"epochs\":3,") {
-        assert!(clock.now().seconds() < TIMEOUT_SECONDS, "timed out waiting for epoch 3");
-        sleep(Duration::from_millis(5));
-    }
+    wait_for_epoch_3(&dir);
     kill_process(Pid::from_child(&ranks[1]), Signal::TERM).unwrap(); // signaling any rank stops all
     let outputs = wait_all(ranks);
     assert_eq!(
@@ -178,6 +183,17 @@ fn launched_rank_that_leaves_exits_as_interrupted() {
     let [leader] = wait_all([leader]);
     assert_eq!([worker.status.code(), leader.status.code()], [Some(3); 2], "{}", stderr_of(&worker));
     assert!(stderr_of(&worker).contains("has left the run"), "{}", stderr_of(&worker));
+}
+
+#[test]
+fn a_worker_explains_how_to_resume_after_the_leader_fails() {
+    let dir = hosts();
+    let ranks = [0, 1].map(|rank| start(&dir, rank, "--epochs 100000 --slow random:1:20 --out o"));
+    wait_for_epoch_3(&dir);
+    kill_process(Pid::from_child(&ranks[0]), Signal::KILL).unwrap();
+    let [_, worker] = wait_all(ranks);
+    assert_eq!(worker.status.code(), Some(4), "{}", stderr_of(&worker));
+    assert!(stderr_of(&worker).contains("run the same command with --resume"), "{}", stderr_of(&worker));
 }
 
 #[test]

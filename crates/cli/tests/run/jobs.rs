@@ -56,7 +56,8 @@ fn detached_job_restarts_rank_0_and_is_stopped_and_fetched() {
     wait_for("rank 0 at localhost failed; resuming from checkpoint epochs-", 1);
     wait_for("hosts:hosts.txt 3 workers", 2);
     job(&dir, "stop there").assert_exit(0);
-    logs.wait().assert_exit(0);
+    let log = logs.wait().assert_exit(0).out;
+    assert!(!log.contains("--resume on all hosts"), "the agent restarts the ranks itself: {log}");
     assert!(remote_files(&dir, "token.txt").is_empty());
     assert_contains(&job(&dir, "status there").assert_exit(0).out, "stopped (exit code 3)");
     assert_contains(&job(&dir, "fetch there").assert_exit(0).out, "has stopped; downloaded it");
