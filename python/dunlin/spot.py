@@ -179,7 +179,7 @@ def train(
     from ._spot.dataset_digest import checkpoint_digest
     from ._spot.fingerprint import take_fingerprint
     from ._spot.leader_copy import keeps_copy
-    from ._spot.optimizers import as_schedule
+    from ._spot.optimizers import as_schedule, import_without_collections
     from ._spot.replica import Replica
     from ._spot.startup import prepare
     from ._spot.validation import Validation
@@ -229,6 +229,7 @@ def train(
     monitor = StallMonitor(timeout or (_DEFAULT_TIMEOUT if rendezvous else math.inf), host, print_message)
     with hooks, ExitStack() as cleanup:
         cleanup.enter_context(monitor.watchdog).arm()
+        import_without_collections()
         if exact:
             cleanup.enter_context(devices.deterministic_kernels())
         model = build_model(

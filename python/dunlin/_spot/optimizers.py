@@ -1,16 +1,36 @@
 """Adapts a script's optimizer and learning rate scheduler to training with one optimizer per layer."""
 
+import gc
+import sys
 import warnings
 from collections import defaultdict
 from collections.abc import Callable
 from copy import deepcopy
 from typing import Any
 
-from torch.optim import Optimizer, lr_scheduler
+import torch
+from torch.optim import SGD, Optimizer, lr_scheduler
 
 OptimizerFactory = Callable[[list[Any]], Optimizer]
 #: Sets the hyperparameters of a layer's optimizer for a step.
 Schedule = Callable[[Optimizer, int], None]
+
+
+def import_without_collections() -> None:
+    """Creates a process's first optimizer, which imports a thousand modules, with garbage collection off.
+
+    That import is a large part of the time until a replacement joins, and collections would take a quarter of it.
+    """
+    if "torch._dynamo" in sys.modules or not gc.isenabled() or gc.get_freeze_count():
+        return
+    gc.disable()
+    try:
+        SGD([torch.zeros(1)], lr=0.0)
+    finally:
+        # Move the new objects to the oldest generation, or the next collections would traverse them anyway.
+        gc.freeze()
+        gc.unfreeze()
+        gc.enable()
 
 
 def as_factory(optimizer: Any) -> OptimizerFactory:
