@@ -133,6 +133,20 @@ pub trait LayeredModel {
         global_values: &Buffer,
     ) -> Result<()>;
 
+    /// Works like [`LayeredModel::apply`]. A model that would have to copy `gradient` can take it instead.
+    ///
+    /// # Errors
+    /// Returns any error of the model, which ends the run.
+    fn apply_owned(
+        &mut self,
+        step: u64,
+        layers: Range<u32>,
+        gradient: Vec<f32>,
+        global_values: &Buffer,
+    ) -> Result<()> {
+        self.apply(step, layers, &gradient, global_values)
+    }
+
     /// Serializes a layer's parameters and optimizer state.
     ///
     /// # Errors

@@ -51,7 +51,7 @@ pub(crate) struct Worker {
     /// On a leader without a copy of the model, the checkpoints that take the place of its layers.
     pub(crate) store: Option<Box<dyn LayerStore>>,
     /// The gradient of its layers for the next step, summed over all lanes but not yet applied.
-    pending_gradient: Option<Arc<Buffer>>,
+    pending_gradient: Option<Vec<f32>>,
     global_values: Arc<Buffer>,
     /// The pending preemption notice, with the seconds remaining if known.
     notice: Option<Option<f64>>,
@@ -328,7 +328,7 @@ impl Worker {
             && let (Some(gradient), Some(first), Some(last)) =
                 (pending, self.layers.first(), self.layers.last())
         {
-            model.apply(self.steps, *first..last + 1, as_floats(&gradient), global_values)?;
+            model.apply_owned(self.steps, *first..last + 1, gradient, global_values)?;
         } else if steps != self.steps {
             self.layers.clear();
         }

@@ -42,6 +42,16 @@ fn to_buffer(array: &Bytes) -> PyResult<Buffer> {
     Ok(Buffer::from(array.as_slice()?))
 }
 
+/// Copies `gradient` if the object reads it before the update, and otherwise returns an empty array.
+fn gradient_if_read<'py>(
+    py: Python<'py>,
+    object: &Bound<'py, PyAny>,
+    gradient: &[f32],
+) -> PyResult<Bound<'py, PyArray1<f32>>> {
+    let is_read = object.getattr("reads_gradient_before_update")?.is_truthy()?;
+    Ok(PyArray1::from_slice(py, if is_read { gradient } else { &[] }))
+}
+
 impl PyModel {
     /// Calls `work` with the object. If an exception ends the run, it is raised again afterward.
     fn with_object<T>(
@@ -118,7 +128,8 @@ impl LayeredModel for PyModel {
 
     fn settle(&mut self, step: u64, gradient: &[f32]) -> comm::Result<Buffer> {
         self.with_object(|py, object| {
-            let result = object.call_method1("prepare_update", (step, PyArray1::from_slice(py, gradient)))?;
+            let result =
+                object.call_method1("prepare_update", (step, gradient_if_read(py, object, gradient)?))?;
             to_buffer(&result.extract::<Bytes>()?)
         })
     }
@@ -130,9 +141,19 @@ impl LayeredModel for PyModel {
         gradient: &[f32],
         shared_update: &Buffer,
     ) -> comm::Result<()> {
+        self.apply_owned(step, layers, gradient.to_vec(), shared_update)
+    }
+
+    fn apply_owned(
+        &mut self,
+        step: u64,
+        layers: Range<u32>,
+        gradient: Vec<f32>,
+        shared_update: &Buffer,
+    ) -> comm::Result<()> {
         self.with_object(|py, object| {
             let (gradient, shared_update) =
-                (PyArray1::from_slice(py, gradient), PyArray1::from_slice(py, shared_update.bytes()));
+                (PyArray1::from_vec(py, gradient), PyArray1::from_slice(py, shared_update.bytes()));
             object
                 .call_method1("apply", (step, layers.start, layers.end, gradient, shared_update))
                 .map(|_| ())
@@ -211,7 +232,7 @@ impl LayeredModel for PyModel {
 
     fn summarize(&mut self, step: u64, layers: Range<u32>, gradient: &[f32]) -> comm::Result<Buffer> {
         self.with_object(|py, object| {
-            let arguments = (step, layers.start, layers.end, PyArray1::from_slice(py, gradient));
+            let arguments = (step, layers.start, layers.end, gradient_if_read(py, object, gradient)?);
             to_buffer(&object.call_method1("summarize", arguments)?.extract::<Bytes>()?)
         })
     }

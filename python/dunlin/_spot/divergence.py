@@ -50,6 +50,11 @@ class Checksums:
         self._cache.clear()
         self._first_reports.clear()
 
+    def precompute(self) -> None:
+        """Computes the checksums of all layers, so that `compare` does not delay the end of the step."""
+        for index in range(len(self._model)):
+            self._layer_checksum(index)
+
     def encode(self, first: int, last: int) -> Bytes:
         """Returns the checksums of a range of layers."""
         return pack([self._platform, {index: self._layer_checksum(index) for index in range(first, last)}])

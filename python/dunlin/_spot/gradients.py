@@ -96,6 +96,11 @@ class GradientLayout:
         self._originals = {slot.start: first.start for (_, first), *others in self._ties for _, slot in others}
         self._hooked = [slot for slot in self._slots(0, len(model)) if hooks(slot.parameter) and slot.counters == 1]
 
+    @property
+    def has_hooks(self) -> bool:
+        """Whether `run_hooks` has anything to run."""
+        return bool(self._hooked)
+
     @contextmanager
     def hooks_deferred(self) -> Iterator[None]:
         """Disables the parameter hooks that `run_hooks` runs."""

@@ -63,7 +63,11 @@ class Replica:
         self._model, self._schedule, self._clip, self._fingerprint = model, schedule, clip, fingerprint
         self._loss = StepLoss(model, policy or LossPolicy())
         self._layout, self._checksums = GradientLayout(model), Checksums(model, exact, has_copy)
+        #: Whether `prepare_update` and `summarize` need their gradient. Otherwise, they get an empty array.
+        self.reads_gradient_before_update = clip is not None or self._layout.has_hooks
         self._after_step = after_step
+        #: Whether this is the leader's copy, with which the workers are compared. It is idle during most of a step.
+        self._is_reference = has_copy and after_step is not None and model.is_distributed
         self._files = WeightFiles(model.roots)
         self._optimizers: dict[int, Optimizer] = {}
         self._in_flight: dict[int, _InFlight] = {}
@@ -79,6 +83,8 @@ class Replica:
         self._model.check_frozen()
         self._loss.begin(unpack(correction) if len(correction) else {})
         self._checksums.invalidate()
+        if self._is_reference:
+            self._checksums.precompute()
 
     def forward(
         self, batch: MicroBatch, first: int, last: int, received: Bytes | None, recompute: bool

@@ -21,21 +21,29 @@ pub(super) struct Accumulator {
     pub(super) digest: u64,
     /// One [`crate::LayeredModel::lane_report`] for each finished lane.
     pub(super) reports: Vec<Buffer>,
-    /// Whether the lanes were computed with a correction ([`crate::model::Review::Repeat`]). A new layout
-    /// restarts the step without the correction, so it cannot reuse such lanes.
-    pub(super) is_corrected: bool,
+    /// Whether a new layout must compute the lanes again. That is so if their sum was taken, or if they were computed
+    /// with a correction ([`crate::model::Review::Repeat`]), because the new layout restarts the step without it.
+    pub(super) must_recompute: bool,
 }
 
 impl Accumulator {
     /// Clears the accumulator, unless it holds reusable results for this `step` and these `layers`.
     pub(super) fn reset_for(&mut self, step: u64, layers: Range<u32>) {
-        if self.is_corrected || (self.step, &self.layers) != (step, &layers) {
+        if self.must_recompute || (self.step, &self.layers) != (step, &layers) {
             *self = Accumulator { step, layers, ..Accumulator::default() };
         }
     }
 
     pub(super) fn lanes(&self) -> Vec<u32> {
         self.sums.iter().flat_map(|(node, _)| node.start..node.end).collect()
+    }
+
+    /// Removes and returns the sum, if all finished lanes have been merged into one.
+    pub(super) fn take_sum(&mut self) -> Option<Vec<f32>> {
+        let is_merged = self.sums.len() == 1;
+        let (_, sum) = self.sums.pop_if(|_| is_merged)?;
+        self.must_recompute = true;
+        Some(sum)
     }
 
     /// Runs `backward` for `micro_batch`, one of `lane_count` lanes, and accumulates its gradient and mean

@@ -3,7 +3,7 @@
 //! Each worker sends a checksum of its layers, and a report on each of its lanes (micro-batches), to the
 //! leader's full-model replica, which decides whether the step is valid.
 
-use super::{Worker, as_floats};
+use super::Worker;
 use crate::model::{LayeredModel, Review};
 use crate::protocol::{PipelineMessage, Verdict};
 use dunlin_comm::{Buffer, Error, Result};
@@ -20,7 +20,7 @@ impl Worker {
         &mut self,
         model: &mut dyn LayeredModel,
         step: u64,
-        gradient: &Buffer,
+        gradient: &[f32],
     ) -> Result<()> {
         let Some(role) = &self.role else { return Ok(()) };
         let full_replica = role.full_replica.clone();
@@ -28,7 +28,7 @@ impl Worker {
             if full_replica == self.name { Buffer::new() } else { model.checksum(role.layers.clone())? };
         let summary = match role.leader_has_copy {
             true => Buffer::new(),
-            false => model.summarize(step, role.layers.clone(), as_floats(gradient))?,
+            false => model.summarize(step, role.layers.clone(), gradient)?,
         };
         let lanes = self.accumulator.reports.iter().map(Buffer::bytes).collect();
         let report: Report = (checksum.bytes(), lanes, summary.bytes());
@@ -48,7 +48,7 @@ impl Worker {
 pub(super) fn review(
     model: &mut dyn LayeredModel,
     step: u64,
-    gradient: Option<&Buffer>,
+    gradient: Option<&[f32]>,
     reports: &BTreeMap<String, Arc<Buffer>>,
 ) -> Result<(Verdict, Buffer)> {
     let (mut lanes, mut summaries) = (Vec::new(), Vec::new());
@@ -68,7 +68,7 @@ pub(super) fn review(
     Ok(match model.review(&lanes)? {
         Review::Accept(loss_scale) => {
             let global_values = match gradient {
-                Some(gradient) => model.settle(step, as_floats(gradient))?,
+                Some(gradient) => model.settle(step, gradient)?,
                 None => model.settle_summaries(step, &summaries)?,
             };
             (Verdict::Accept { loss_scale }, global_values)

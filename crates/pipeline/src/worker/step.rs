@@ -31,10 +31,10 @@ pub(super) struct StepState {
     /// Gradient shards summed over all lanes, by stage and shard.
     pub(super) reduced_shards: BTreeMap<(u32, u32), Arc<Buffer>>,
     /// The gradient over all lanes and the tied parameters, while the gradients of other copies are missing.
-    awaiting_ties: Option<(Arc<Buffer>, Vec<TiedCopies>)>,
+    awaiting_ties: Option<(Vec<f32>, Vec<TiedCopies>)>,
     pub(super) tied_gradients: ReceivedCopies,
     /// The complete gradient, until the leader has been notified.
-    gradient: Option<Arc<Buffer>>,
+    gradient: Option<Vec<f32>>,
     /// On the full-model replica, the step reports by worker name.
     pub(super) reports: BTreeMap<String, Arc<Buffer>>,
 }
@@ -64,7 +64,7 @@ impl Worker {
             model.keep(role.layers.clone());
         }
         let correction = std::mem::take(&mut self.correction);
-        self.accumulator.is_corrected = !correction.is_empty();
+        self.accumulator.must_recompute = !correction.is_empty();
         model.begin_step(&correction)?;
         self.current_step = Some(StepState { step, lanes, already_accumulated, ..StepState::default() });
         self.scatter_if_finished(model)?;
@@ -182,8 +182,17 @@ impl Worker {
         else {
             return Ok(());
         };
-        if let (1, [(_, sum)]) = (role.pipelines, &self.accumulator.sums[..]) {
-            return self.broadcast_shard(model, 0, concatenate([&sum[..]].into_iter()));
+        // A single pipeline needs no all-reduce. It gains nothing from keeping a copy of the sum either, because the
+        // replacement of any failed stage needs every lane to pass through the others again.
+        if role.pipelines == 1
+            && let Some(gradient) = self.accumulator.take_sum()
+        {
+            if role.leader_has_copy && role.full_replica != self.name {
+                let header = PipelineMessage::ReducedShard { tag: self.tag(), stage: role.stage, shard: 0 };
+                let body = Arc::new(Buffer::from(&gradient[..]));
+                self.outbox.push(Envelope { to: role.full_replica.clone(), header, body });
+            }
+            return self.exchange_tied_gradients(model, gradient);
         }
         let (tag, replicas, lanes) = (self.tag(), role.replicas.clone(), current_step.lanes.len() as u32);
         if role.stage == 0 {
@@ -222,7 +231,7 @@ impl Worker {
         }
         match &sums[..] {
             [(Node { start: 0, end }, sum)] if *end == lane_count => {
-                self.broadcast_shard(model, shard, concatenate([&sum[..]].into_iter()))
+                self.broadcast_shard(model, shard, Arc::new(Buffer::from(&sum[..])))
             }
             _ => Err(Error::Body(format!(
                 "the partial sums of step {} do not cover every lane exactly once",
@@ -258,12 +267,15 @@ impl Worker {
         if current_step.reduced_shards.len() < (stages * role.pipelines) as usize {
             return Ok(());
         }
-        let mut shards: Vec<_> = std::mem::take(&mut current_step.reduced_shards).into_values().collect();
-        let gradient = match shards.len() {
-            1 => shards.remove(0),
-            _ => concatenate(shards.iter().map(|shard| as_floats(shard))),
-        };
-        drop(shards);
+        let shards = std::mem::take(&mut current_step.reduced_shards);
+        let mut gradient = Vec::with_capacity(shards.values().map(|shard| as_floats(shard).len()).sum());
+        shards.into_values().for_each(|shard| gradient.extend_from_slice(as_floats(&shard)));
+        self.exchange_tied_gradients(model, gradient)
+    }
+
+    /// Sends the tied parts of the stage's `gradient` over all lanes to the other stages, and waits for theirs.
+    fn exchange_tied_gradients(&mut self, model: &mut dyn LayeredModel, gradient: Vec<f32>) -> Result<()> {
+        let Some(role) = &self.role else { return Ok(()) };
         let ties = model.tied_parameters(role.layers.clone())?;
         self.send_tied_gradients(&ties, &gradient)?;
         self.with_step(|current_step| current_step.awaiting_ties = Some((gradient, ties)));
@@ -277,12 +289,13 @@ impl Worker {
         if !sum_tied_gradients(ties, &role.layers, gradient, &current_step.tied_gradients)? {
             return Ok(());
         }
-        let (step, gradient) = (current_step.step, gradient.clone());
-        (current_step.awaiting_ties, current_step.gradient) = (None, Some(gradient.clone()));
+        let (step, gradient) = (current_step.step, std::mem::take(gradient));
+        current_step.awaiting_ties = None;
         current_step.tied_gradients.clear();
         if role.pipeline.is_some() {
             self.send_report(model, step, &gradient)?;
         }
+        self.with_step(|current_step| current_step.gradient = Some(gradient));
         self.finish_step(model)
     }
 

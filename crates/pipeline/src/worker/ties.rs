@@ -16,7 +16,7 @@ pub(super) type ReceivedCopies = BTreeMap<(usize, usize), Arc<Buffer>>;
 
 impl Worker {
     /// Sends the gradients of this stage's copies to the other stages that need them.
-    pub(super) fn send_tied_gradients(&mut self, ties: &[TiedCopies], gradient: &Buffer) -> Result<()> {
+    pub(super) fn send_tied_gradients(&mut self, ties: &[TiedCopies], gradient: &[f32]) -> Result<()> {
         let Some(role) = &self.role else { return Ok(()) };
         let mut messages = Vec::new();
         for (parameter, copies) in ties.iter().enumerate() {
@@ -24,7 +24,7 @@ impl Worker {
             let holders: BTreeSet<&String> = holders.map(|(_, name)| name).collect();
             for (copy, (layer, range)) in copies.iter().enumerate() {
                 if role.layers.contains(layer) && !holders.is_empty() {
-                    let body = Arc::new(Buffer::from(part(as_floats(gradient), range)?));
+                    let body = Arc::new(Buffer::from(part(gradient, range)?));
                     let header = PipelineMessage::TiedGradient { tag: self.tag(), parameter, copy };
                     messages.extend(holders.iter().map(|to| Envelope {
                         to: to.to_string(),
@@ -44,7 +44,7 @@ impl Worker {
 pub(super) fn sum_tied_gradients(
     ties: &[TiedCopies],
     layers: &Range<u32>,
-    gradient: &mut Arc<Buffer>,
+    gradient: &mut [f32],
     received: &ReceivedCopies,
 ) -> Result<bool> {
     let needed = || ties.iter().enumerate().filter(|(_, copies)| holds_copy(layers, copies));
@@ -59,7 +59,7 @@ pub(super) fn sum_tied_gradients(
         let mut sum: Option<Vec<f32>> = None;
         for (copy, (layer, range)) in copies.iter().enumerate() {
             let values = match layers.contains(layer) {
-                true => part(as_floats(gradient), range)?,
+                true => part(gradient, range)?,
                 false => as_floats(&received[&(parameter, copy)]),
             };
             match &mut sum {
@@ -70,8 +70,7 @@ pub(super) fn sum_tied_gradients(
         }
         let sum = sum.unwrap_or_default();
         for (_, range) in copies.iter().filter(|(layer, _)| layers.contains(layer)) {
-            let values = Arc::make_mut(gradient).slice_mut(range.start * size_of::<f32>(), range.len());
-            values.into_iter().for_each(|values| values.copy_from_slice(&sum));
+            gradient[range.clone()].copy_from_slice(&sum);
         }
     }
     Ok(true)
