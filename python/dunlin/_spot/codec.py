@@ -101,8 +101,9 @@ def flat_bytes(tensor: Tensor) -> Tensor:
 
 def checksum(tensor: Tensor) -> int:
     """Returns the wrapping sum of a tensor's elements as integers, which needs no copy."""
-    integers = flat_bytes(tensor).view({1: torch.uint8, 2: torch.int16}.get(tensor.element_size(), torch.int32))
-    return int(integers.sum(dtype=integers.dtype))
+    dtype = {1: torch.uint8, 2: torch.int16}.get(tensor.element_size(), torch.int32)
+    can_reinterpret = tensor.layout == torch.strided and tensor.element_size() <= 4
+    return int((tensor.detach() if can_reinterpret else flat_bytes(tensor)).view(dtype).sum(dtype=dtype))
 
 
 def raw_bytes(tensor: Tensor) -> Bytes:

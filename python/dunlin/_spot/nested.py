@@ -1,19 +1,33 @@
 """Helpers for tensors that are nested in tuples, named tuples, lists and mappings."""
 
 import inspect
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
 from torch import Tensor, nn
 
+#: The usual leaves. Checking for them first avoids most of the slow checks for `Mapping`.
+_LEAF_TYPES = (Tensor, int, float, str, type(None))
+_SEQUENCE_TYPES = (list, tuple)
 
-def leaves(value: Any) -> Iterator[Any]:
-    """Yields everything in `value` that is not a container."""
-    if isinstance(value, Tensor) or not isinstance(value, list | tuple | Mapping):
-        yield value
-    else:
-        for item in value.values() if isinstance(value, Mapping) else value:
-            yield from leaves(item)
+
+def leaves(value: Any) -> list[Any]:
+    """Returns everything in `value` that is not a container."""
+    found: list[Any] = []
+    _collect_leaves((value,), found)
+    return found
+
+
+def _collect_leaves(items: Iterable[Any], found: list[Any]) -> None:
+    for item in items:
+        if isinstance(item, _LEAF_TYPES):
+            found.append(item)
+        elif isinstance(item, _SEQUENCE_TYPES):
+            _collect_leaves(item, found)
+        elif isinstance(item, Mapping):
+            _collect_leaves(item.values(), found)
+        else:
+            found.append(item)
 
 
 def tensors(value: Any) -> list[Tensor]:
