@@ -1,7 +1,7 @@
 //! Launches any command as several ranks on this machine, with the environment variables that `torchrun`
 //! sets. A job on several machines, or *nodes*, has one independent launcher on each.
 
-use super::process::{RESTART_POLICY, StopSignals, child_command, exit_code, reserve_port};
+use super::process::{RESTART_POLICY, StopSignals, child_command, exit_code, find_ports};
 use crate::console::log_line;
 use crate::preemption::{NoticeListener, NoticeSource, PreemptionEvent};
 use crate::timeouts::Timeouts;
@@ -61,7 +61,7 @@ pub struct LocalLauncher {
 struct Attempt<'a> {
     run_id: &'a str,
     restarts: u32,
-    /// Ports for `torch.distributed` and for `dunlin.join`, whose workers listen on the ports above its own.
+    /// The ports for `torch.distributed` and `dunlin.join`. The second is higher, because workers listen above it.
     ports: [u16; 2],
 }
 
@@ -128,9 +128,8 @@ impl LocalLauncher {
         });
         let mut restarts = 0;
         loop {
-            let mut ports = [reserve_port()?, reserve_port()?];
-            ports.sort_unstable();
-            let code = self.supervise(&Attempt { run_id: &run_id, restarts, ports }, &mut requests)?;
+            let code =
+                self.supervise(&Attempt { run_id: &run_id, restarts, ports: find_ports()? }, &mut requests)?;
             if code == 0 || restarts == self.max_restarts || requests.is_stopping() {
                 return Ok(code);
             }

@@ -5,6 +5,7 @@ use dunlin::{Error, Result};
 use dunlin_os::process::{ignore_signal, ignores_signal, signal_on_parent_exit};
 use rustix::process::{Signal, getppid};
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM, SIGUSR1};
+use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, TcpListener, TcpStream};
 use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::path::PathBuf;
@@ -47,22 +48,30 @@ impl StopSignals {
     }
 }
 
-/// Returns a free loopback port, which the OS assigns to no other socket for about a minute.
+/// Returns `N` free loopback ports in ascending order. The OS assigns the last one to no other socket for about a
+/// minute.
 ///
-/// A script takes seconds to start listening, and another process could take a port that was merely free. Closing a
-/// connection leaves the port in `TIME_WAIT`, so that only a server that names it and sets `SO_REUSEADDR` can bind it.
+/// A script takes seconds to start listening, and another process could take a port that is merely free. Closing a
+/// connection leaves the last port in `TIME_WAIT`, so that only a server that names it and sets `SO_REUSEADDR` can bind
+/// it. Dunlin's servers do, but a user's may not.
 ///
 /// # Errors
-/// Returns [`Error::Io`] if there is none.
-pub(super) fn reserve_port() -> Result<u16> {
-    let reserve = || -> std::io::Result<u16> {
-        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
-        let address = listener.local_addr()?;
-        let _client = TcpStream::connect_timeout(&address, Duration::from_secs(10))?;
-        drop(listener.accept()?); // The side that closes first enters `TIME_WAIT`.
-        Ok(address.port())
+/// Returns [`Error::Io`] if there are none.
+pub(super) fn find_ports<const N: usize>() -> Result<[u16; N]> {
+    let find = || -> std::io::Result<[u16; N]> {
+        let mut listeners = BTreeMap::new();
+        for _ in 0..N {
+            let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
+            listeners.insert(listener.local_addr()?.port(), listener);
+        }
+        if let Some(last) = listeners.values().last() {
+            let _client = TcpStream::connect_timeout(&last.local_addr()?, Duration::from_secs(10))?;
+            drop(last.accept()?); // The side that closes first enters `TIME_WAIT`.
+        }
+        let ports: Vec<u16> = listeners.into_keys().collect();
+        Ok(std::array::from_fn(|index| ports[index]))
     };
-    reserve().map_err(Error::io("cannot find a free port"))
+    find().map_err(Error::io("cannot find a free port"))
 }
 
 /// Returns the exit code as a shell reports it: 128 plus the signal number for a killed process.
@@ -110,8 +119,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_reserved_port_is_used_only_by_a_server_that_names_it() {
-        let reserved: Vec<u16> = (0..100).map(|_| reserve_port().unwrap()).collect();
+    fn the_last_port_is_used_only_by_a_server_that_names_it() {
+        let reserved: Vec<u16> = (0..100).map(|_| find_ports::<2>().unwrap()[1]).collect();
         // Without the reservation, about one in 70 of these listeners would take one of the ports.
         for _ in 0..1000 {
             let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();

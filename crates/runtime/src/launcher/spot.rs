@@ -15,7 +15,7 @@ mod events;
 mod socket;
 mod supervisor;
 
-use super::process::{StopSignals, reserve_port};
+use super::process::{StopSignals, find_ports};
 use crate::console::log_line;
 use crate::election::lease::Release;
 use crate::election::{LauncherCampaign, Verdict};
@@ -297,7 +297,7 @@ impl SpotLauncher {
             }
             None => match self.coordinator()? {
                 Some(coordinator) => coordinator.local_address(),
-                None => Ok(format!("127.0.0.1:{}", reserve_port()?)),
+                None => find_ports().map(|[port]| format!("127.0.0.1:{port}")),
             },
         }
     }
