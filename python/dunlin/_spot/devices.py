@@ -1,5 +1,6 @@
-"""Settings and properties of accelerators."""
+"""Settings and properties of accelerators and of host memory."""
 
+import ctypes
 import os
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -29,3 +30,12 @@ def deterministic_kernels() -> Iterator[None]:
 def memory_gib(device: torch.device) -> float | None:
     """Returns the memory of a CUDA device, or `None` for other devices."""
     return float(torch.cuda.get_device_properties(device).total_memory) / 2**30 if device.type == "cuda" else None
+
+
+def release_free_memory() -> None:
+    """Returns the free part of glibc's heap to the OS.
+
+    `dunlin spot run` makes glibc keep it for reuse, but large tensors are allocated outside the heap.
+    """
+    if (trim := getattr(ctypes.CDLL(None), "malloc_trim", None)) is not None:
+        trim(ctypes.c_size_t(0))

@@ -14,13 +14,14 @@ from torch.optim import Optimizer
 from .. import _torch_state
 from . import buffers, codec
 from .codec import Bytes, pack, unpack
+from .devices import release_free_memory
 from .divergence import Checksums
 from .fingerprint import Fingerprint
 from .gradients import Floats, GradientLayout
 from .model import OPTIMIZER_STREAM, Model
 from .nested import differentiable, map_tensors
 from .optimizers import Schedule
-from .placeholders import placeholder
+from .placeholders import is_placeholder, placeholder
 from .step_loss import LaneResult, LossPolicy, StepLoss
 from .weight_files import WeightFiles
 
@@ -289,12 +290,15 @@ class Replica:
         """Frees the memory of all layers outside a range."""
         self._in_flight.clear()
         needed = {parameter for layer in self._model.layers[first:last] for parameter in layer.parameters()}
+        has_freed = False
         for index, layer in enumerate(self._model.layers):
             if not first <= index < last:
                 self._optimizers.pop(index, None)
                 for parameter in set(layer.parameters()) - needed:
-                    if parameter.layout == torch.strided:
-                        parameter.data = placeholder(parameter)
+                    if parameter.layout == torch.strided and not is_placeholder(parameter):
+                        parameter.data, has_freed = placeholder(parameter), True
+        if has_freed:
+            release_free_memory()
 
     def fingerprint(self) -> Bytes:
         """Returns the description of this process's script and dataset."""
