@@ -21,15 +21,17 @@ def import_without_collections() -> None:
 
     That import is a large part of the time until a replacement joins, and collections would take a quarter of it.
     """
-    if "torch._dynamo" in sys.modules or not gc.isenabled() or gc.get_freeze_count():
+    if "torch._dynamo" in sys.modules or not gc.isenabled():
         return
     gc.disable()
     try:
         SGD([torch.zeros(1)], lr=0.0)
     finally:
-        # Move the new objects to the oldest generation, or the next collections would traverse them anyway.
-        gc.freeze()
-        gc.unfreeze()
+        # Move the new objects to the oldest generation, or the next collections would traverse them anyway. That would
+        # also unfreeze any objects that the script has frozen.
+        if not gc.get_freeze_count():
+            gc.freeze()
+            gc.unfreeze()
         gc.enable()
 
 
