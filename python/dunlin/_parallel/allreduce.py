@@ -12,6 +12,7 @@ from __future__ import annotations
 import warnings
 from collections import Counter
 from collections.abc import Callable
+from math import isnan
 from typing import Any
 
 import torch
@@ -447,12 +448,16 @@ def _has_changed(slot: Slot, gradient: Tensor) -> bool:
     """Return whether the script has replaced the local gradient, or changed it through ``.data``."""
     if slot.local_id != id(gradient):
         return True
-    return slot.local_norm is not None and not torch.allclose(slot.local_norm, _norm(gradient), 0, 0, equal_nan=True)
+    if slot.local_norm is None:
+        return False
+    before, after = float(slot.local_norm), float(_norm(gradient))
+    return before != after and not (isnan(before) and isnan(after))
 
 
 def _norm(gradient: Tensor) -> Tensor:
     """Return the norm on the gradient's device, so that a backward pass need not wait for it."""
-    norm: Tensor = torch.linalg.vector_norm((gradient._values() if gradient.is_sparse else gradient).detach())
+    values = (gradient._values() if gradient.is_sparse else gradient).detach()
+    norm: Tensor = torch.linalg.vector_norm(values, dtype=torch.promote_types(values.dtype, torch.float32))
     return norm
 
 
