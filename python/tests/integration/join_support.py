@@ -104,7 +104,9 @@ def await_all_ranks():
     """
     directory = Path(os.environ["LAUNCH_DIRECTORY"])
     (directory / f"{launcher_rank()}.arrived").touch()
-    while len(list(directory.glob("*.arrived"))) < int(os.environ["WORLD_SIZE"]):
+    deadline = time.monotonic() + 120
+    while len(arrived := list(directory.glob("*.arrived"))) < int(os.environ["WORLD_SIZE"]):
+        assert time.monotonic() < deadline, f"only these ranks have arrived: {[path.stem for path in arrived]}"
         time.sleep(0.01)
 
 
