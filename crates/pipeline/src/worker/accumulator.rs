@@ -21,7 +21,7 @@ pub(super) struct Accumulator {
     pub(super) digest: u64,
     /// One [`crate::LayeredModel::lane_report`] for each finished lane.
     pub(super) reports: Vec<Buffer>,
-    /// Whether a new layout must compute the lanes again. That is so if their sum was taken, or if they were computed
+    /// Whether a new layout must compute the lanes again. This is true if their sum was taken, or if they were computed
     /// with a correction ([`crate::model::Review::Repeat`]), because the new layout restarts the step without it.
     pub(super) must_recompute: bool,
 }

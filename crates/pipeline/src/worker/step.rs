@@ -182,8 +182,8 @@ impl Worker {
         else {
             return Ok(());
         };
-        // A single pipeline needs no all-reduce. It gains nothing from keeping a copy of the sum either, because the
-        // replacement of any failed stage needs every lane to pass through the others again.
+        // A single pipeline needs no all-reduce. Keeping a copy of the sum would rarely help, because the replacement
+        // of a failed stage needs every lane to pass through the other stages again.
         if role.pipelines == 1
             && let Some(gradient) = self.accumulator.take_sum()
         {
