@@ -99,11 +99,16 @@ def mismatched_replacement(marker, strategy, width, samples):
     is_replacement = marker.exists()
     model = mlp(width=width if is_replacement else 16)
     optimizer = sgd(model)
+    # If the replacement were admitted during the recovery, rank 0 would wait for another one.
+    while is_replacement and not marker.with_suffix(".recovered").exists():
+        time.sleep(0.01)
     flock = dunlin.join(model, optimizer, strategy)
     for step, batch in enumerate(flock.loader(classification(samples if is_replacement else 96), 4)):
         if (flock.rank, step) == (1, 2):
             marker.touch()
             die()
+        if flock.size == 1:
+            marker.with_suffix(".recovered").touch()
         await_joiner(flock, 2)
         train(model, optimizer, [batch])
     flock.leave()
