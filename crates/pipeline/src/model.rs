@@ -111,6 +111,23 @@ pub trait LayeredModel {
         accumulator: &mut Gradient,
     ) -> Result<Option<Buffer>>;
 
+    /// Runs the part of the backward pass that the previous stage waits for, and returns the gradient of the input.
+    /// A later call of [`LayeredModel::backward`], which gets no gradient and returns none, computes the rest. The
+    /// two parts together must give bitwise the result of one pass.
+    ///
+    /// Returns `None`, and does nothing, if the model cannot split this pass.
+    ///
+    /// # Errors
+    /// Returns any error of the model, which is retried as in [`LayeredModel::forward`].
+    fn backward_input(
+        &mut self,
+        _micro_batch: &MicroBatch,
+        _layers: Range<u32>,
+        _gradient: Option<Arc<Buffer>>,
+    ) -> Result<Option<Buffer>> {
+        Ok(None)
+    }
+
     /// Computes the global values that every stage needs before it can [`apply`](LayeredModel::apply) its
     /// update, such as the gradient norm or the gradients of shared parameters. `gradient` covers the entire
     /// model and all lanes. Every stage receives the result.

@@ -126,6 +126,20 @@ impl LayeredModel for PyModel {
         })
     }
 
+    fn backward_input(
+        &mut self,
+        pass: &MicroBatch,
+        layers: Range<u32>,
+        gradient: Option<Arc<Buffer>>,
+    ) -> comm::Result<Option<Buffer>> {
+        self.with_object(|py, object| {
+            let arguments = (pass.lane, layers.start, layers.end, to_array(py, gradient.as_ref()));
+            let input_gradient: Option<Bytes> =
+                object.call_method1("backward_input", arguments)?.extract()?;
+            input_gradient.map(|input_gradient| to_buffer(&input_gradient)).transpose()
+        })
+    }
+
     fn settle(&mut self, step: u64, gradient: &[f32]) -> comm::Result<Buffer> {
         self.with_object(|py, object| {
             let result =

@@ -8,7 +8,7 @@ from typing import Any, cast
 import numpy as np
 import torch
 from numpy.typing import NDArray
-from torch import Tensor
+from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from .. import _torch_state
@@ -22,6 +22,7 @@ from .model import OPTIMIZER_STREAM, Model
 from .nested import differentiable, map_tensors
 from .optimizers import Schedule
 from .placeholders import is_placeholder, placeholder
+from .split_backward import SplitBackward
 from .step_loss import LaneResult, LossPolicy, StepLoss
 from .weight_files import WeightFiles
 
@@ -44,6 +45,21 @@ class _InFlight:
     snapshots: list[buffers.Snapshot] = field(default_factory=list)
     changed_buffers: Buffers = field(default_factory=dict)
     loss: LaneResult | None = None
+    #: After `Replica.backward_input`: the rest of the backward pass, and the parameter gradients so far.
+    postponed: tuple[SplitBackward, list[Tensor | None]] | None = None
+
+    def roots(self, received: Bytes | None) -> tuple[list[Tensor], list[Tensor]]:
+        """Returns the tensors at which the backward pass starts, and their gradients."""
+        if self.loss is not None:
+            outputs, gradients = self.loss.roots, self.loss.gradients
+        else:
+            outputs, gradients = differentiable(self.output), unpack(cast(Bytes, received))
+        pairs = [(out, grad.to(out.device)) for out, grad in zip(outputs, gradients, strict=True) if grad is not None]
+        return [output for output, _ in pairs], [gradient for _, gradient in pairs]
+
+    def input_gradients(self) -> Bytes:
+        """Returns the message for the previous stage."""
+        return pack([tensor.grad for tensor in differentiable(self.inputs)])
 
 
 class Replica:
@@ -116,28 +132,35 @@ class Replica:
                 self._active_buffers.update((index, name) for name in changed)
         return result
 
+    def backward_input(self, lane: int, first: int, last: int, received: Bytes | None) -> Bytes | None:
+        """Returns the gradient of the stage's input and postpones those of its weights, or does nothing."""
+        in_flight = self._in_flight[lane]
+        outputs, gradients = in_flight.roots(received)
+        if in_flight.recomputed or not (split := SplitBackward(outputs)).postpones_work:
+            return None
+        with self._backward_state(in_flight, first):
+            split.run_for_inputs(gradients)
+        in_flight.postponed = split, [parameter.grad for parameter in self._parameters(first, last)]
+        self._model.zero_grad()
+        return in_flight.input_gradients()
+
     def backward(
         self, batch: tuple[int, int, float], first: int, last: int, received: Bytes | None
     ) -> tuple[Bytes | None, list[Floats]]:
-        """Returns the gradients of the stage's input and of its parameters."""
+        """Returns the gradients of the stage's input, unless `backward_input` has, and of its parameters."""
         _, lane, share = batch
         in_flight = self._in_flight.pop(lane)
-        if in_flight.loss is not None:
-            outputs, gradients = in_flight.loss.roots, in_flight.loss.gradients
-        else:
-            outputs, gradients = differentiable(in_flight.output), unpack(cast(Bytes, received))
-        pairs = [(out, grad.to(out.device)) for out, grad in zip(outputs, gradients, strict=True) if grad is not None]
-        # Reapply the buffer changes of the forward pass, except in recomputed layers, which make them again.
-        for index in in_flight.changed_buffers.keys() - in_flight.recomputed:
-            in_flight.snapshots[index - first].replay()
-        if pairs:
-            with self._layout.hooks_deferred(), self._undone_on_error(in_flight):
-                torch.autograd.backward([out for out, _ in pairs], [gradient for _, gradient in pairs])
-        for index in in_flight.changed_buffers:
-            in_flight.snapshots[index - first].rewind()
+        with self._backward_state(in_flight, first):
+            if in_flight.postponed is not None:
+                split, gradients_so_far = in_flight.postponed
+                for parameter, gradient in zip(self._parameters(first, last), gradients_so_far, strict=True):
+                    parameter.grad = gradient
+                split.run_for_weights()
+            elif (roots := in_flight.roots(received))[0]:
+                torch.autograd.backward(*roots)
         loss = in_flight.loss
         self._report = [lane, share, in_flight.changed_buffers, loss and loss.report, loss.value if loss else 0.0]
-        upstream = pack([tensor.grad for tensor in differentiable(in_flight.inputs)]) if first > 0 else None
+        upstream = in_flight.input_gradients() if first > 0 and in_flight.postponed is None else None
         return upstream, self._layout.take(first, last)
 
     def lane_report(self) -> Bytes:
@@ -328,6 +351,19 @@ class Replica:
                 snapshot.rewind()
             self._model.zero_grad()
             raise
+
+    @contextmanager
+    def _backward_state(self, in_flight: _InFlight, first: int) -> Iterator[None]:
+        """Reapplies the buffer changes of the forward pass, except in recomputed layers, which make them again."""
+        for index in in_flight.changed_buffers.keys() - in_flight.recomputed:
+            in_flight.snapshots[index - first].replay()
+        with self._layout.hooks_deferred(), self._undone_on_error(in_flight):
+            yield
+        for index in in_flight.changed_buffers:
+            in_flight.snapshots[index - first].rewind()
+
+    def _parameters(self, first: int, last: int) -> list[nn.Parameter]:
+        return [parameter for parameters in self._model.parameters[first:last] for parameter in parameters]
 
     def _optimizer(self, index: int) -> Optimizer:
         if index not in self._optimizers:

@@ -17,6 +17,8 @@ pub(super) struct ToyModel {
     layers: Vec<[f32; 2 * WIDTH]>,
     /// Inputs of all layers of a stage, by lane.
     saved_inputs: BTreeMap<u32, Vec<Vec<f32>>>,
+    /// The weight gradients of split backward passes, by lane.
+    postponed: BTreeMap<u32, Vec<f32>>,
     /// Number of backward passes run.
     pub(super) backward_passes: usize,
     /// Whether odd steps are repeated with a correction, which scales the gradient.
@@ -43,6 +45,7 @@ impl ToyModel {
         ToyModel {
             layers: (0..LAYERS).map(layer).collect(),
             saved_inputs: BTreeMap::new(),
+            postponed: BTreeMap::new(),
             backward_passes: 0,
             repeats: false,
             correction: None,
@@ -56,6 +59,33 @@ impl ToyModel {
 
     pub(super) fn bits(&self) -> Vec<u32> {
         self.layers.iter().flatten().map(|number| number.to_bits()).collect()
+    }
+
+    /// Returns the gradients of the weights and, except in the first stage, of the input.
+    fn differentiate(
+        &mut self,
+        micro_batch: &MicroBatch,
+        layers: Range<u32>,
+        gradient: Option<Arc<Buffer>>,
+    ) -> (Vec<f32>, Option<Buffer>) {
+        let mut inputs = self.saved_inputs.remove(&micro_batch.lane).unwrap();
+        let output = inputs.pop().unwrap();
+        let scale =
+            self.correction.unwrap_or(2.0) * micro_batch.share as f32 / micro_batch.samples.len() as f32;
+        let mut values: Vec<f32> = gradient.map_or_else(
+            || output.iter().map(|value| scale * (value - 1.0)).collect(),
+            |buffer| floats(&buffer),
+        );
+        let mut gradients = Vec::new();
+        for (layer, input) in layers.clone().zip(inputs).rev() {
+            let mut layer_gradient = [0.0; WIDTH];
+            for (index, (grad, value)) in values.iter_mut().zip(input).enumerate() {
+                layer_gradient[index % WIDTH] += *grad * value;
+                *grad *= self.layers[layer as usize][index % WIDTH];
+            }
+            gradients.splice(0..0, layer_gradient);
+        }
+        (gradients, (layers.start > 0).then(|| Buffer::from(&values[..])))
     }
 }
 
@@ -102,31 +132,33 @@ impl LayeredModel for ToyModel {
         gradient: Option<Arc<Buffer>>,
         accumulator: &mut Gradient,
     ) -> Result<Option<Buffer>> {
-        let mut inputs = self.saved_inputs.remove(&micro_batch.lane).unwrap();
+        let (gradients, input_gradient) = match self.postponed.remove(&micro_batch.lane) {
+            Some(gradients) => (gradients, None),
+            None => self.differentiate(micro_batch, layers, gradient),
+        };
         self.backward_passes += 1;
         self.report = [micro_batch.step as u8, micro_batch.lane as u8];
-        let output = inputs.pop().unwrap();
-        let scale =
-            self.correction.unwrap_or(2.0) * micro_batch.share as f32 / micro_batch.samples.len() as f32;
-        let mut values: Vec<f32> = gradient.map_or_else(
-            || output.iter().map(|value| scale * (value - 1.0)).collect(),
-            |buffer| floats(&buffer),
-        );
-        let mut gradients = Vec::new();
-        for (layer, input) in layers.clone().zip(inputs).rev() {
-            let mut layer_gradient = [0.0; WIDTH];
-            for (index, (grad, value)) in values.iter_mut().zip(input).enumerate() {
-                layer_gradient[index % WIDTH] += *grad * value;
-                *grad *= self.layers[layer as usize][index % WIDTH];
-            }
-            gradients.splice(0..0, layer_gradient);
-        }
         if self.failing_backward_pass == Some(self.backward_passes) {
             accumulator.put(&gradients[..3]);
             return Err(Error::Body("out of memory".into()));
         }
         gradients.chunks(3).for_each(|chunk| accumulator.put(chunk));
-        Ok((layers.start > 0).then(|| Buffer::from(&values[..])))
+        Ok(input_gradient)
+    }
+
+    /// Splits two of three passes.
+    fn backward_input(
+        &mut self,
+        micro_batch: &MicroBatch,
+        layers: Range<u32>,
+        gradient: Option<Arc<Buffer>>,
+    ) -> Result<Option<Buffer>> {
+        if (micro_batch.step + u64::from(micro_batch.lane)).is_multiple_of(3) {
+            return Ok(None);
+        }
+        let (gradients, input_gradient) = self.differentiate(micro_batch, layers, gradient);
+        self.postponed.insert(micro_batch.lane, gradients);
+        Ok(input_gradient)
     }
 
     fn settle(&mut self, step: u64, gradient: &[f32]) -> Result<Buffer> {
@@ -217,6 +249,7 @@ impl LayeredModel for ToyModel {
 
     fn keep(&mut self, layers: Range<u32>) {
         self.saved_inputs.clear();
+        self.postponed.clear();
         for layer in (0..LAYERS).filter(|layer| !layers.contains(layer)) {
             self.layers[layer as usize] = [f32::NAN; 2 * WIDTH];
         }

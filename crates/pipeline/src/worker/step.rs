@@ -9,7 +9,7 @@ use crate::model::{ForwardOutput, Gradient, LayeredModel, MicroBatch, TiedCopies
 use crate::protocol::{Envelope, PipelineMessage};
 use dunlin_comm::collective::Node;
 use dunlin_comm::{Buffer, Error, Result};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 /// The state of the step in progress.
@@ -20,8 +20,10 @@ pub(super) struct StepState {
     lanes: Vec<u32>,
     /// Number of lanes whose forward pass has run.
     forward_count: usize,
-    /// Number of lanes whose backward pass has run.
+    /// Number of lanes whose backward pass has run, at least for the gradient of the input.
     backward_count: usize,
+    /// Those of them whose weight gradients are still to be computed, with their losses in the last stage.
+    postponed: VecDeque<(u32, Option<f64>)>,
     /// See [`PipelineMessage::StartStep`].
     already_accumulated: Vec<u32>,
     pub(super) inputs: BTreeMap<u32, Arc<Buffer>>,
@@ -74,21 +76,26 @@ impl Worker {
     /// Runs the next forward or backward pass. Returns false if none is possible until a message arrives.
     ///
     /// Once the stage has its maximum number of lanes in flight, forward and backward passes alternate
-    /// (1F1B).
+    /// (1F1B). Postponed weight gradients fill the time in which the stage would be idle.
     ///
     /// # Errors
     /// Returns the errors of the model, except those of the pass itself, which the leader retries.
     pub(crate) fn run_next_pass(&mut self, model: &mut dyn LayeredModel) -> Result<bool> {
-        let (Some(current_step), Some(role)) = (&self.current_step, &self.role) else { return Ok(false) };
-        let next_lane = current_step.lanes.get(current_step.forward_count).filter(|_| {
-            current_step.forward_count - current_step.backward_count < role.max_in_flight as usize
-        });
+        let (Some(current_step), Some(role)) = (&mut self.current_step, &self.role) else { return Ok(false) };
+        let in_flight =
+            current_step.forward_count - current_step.backward_count + current_step.postponed.len();
+        let next_lane = current_step
+            .lanes
+            .get(current_step.forward_count)
+            .filter(|_| in_flight < role.max_in_flight as usize);
         if next_lane.is_some_and(|lane| role.stage == 0 || current_step.inputs.contains_key(lane)) {
             self.run_forward(model)?;
         } else if current_step.backward_count < current_step.forward_count
             && current_step.output_gradients.contains_key(&current_step.lanes[current_step.backward_count])
         {
             self.run_backward(model, None)?;
+        } else if let Some((lane, loss)) = current_step.postponed.pop_front() {
+            self.accumulate(model, (lane, loss), None)?;
         } else {
             return Ok(false);
         }
@@ -125,6 +132,10 @@ impl Worker {
         }
     }
 
+    /// Runs the next backward pass.
+    ///
+    /// After this stage has sent its last gradient, it waits for one input-gradient pass in each earlier stage and for
+    /// the weight gradients of the first. It postpones that many of its own weight gradients until then.
     fn run_backward(&mut self, model: &mut dyn LayeredModel, loss: Option<f64>) -> Result<()> {
         let (Some(current_step), Some(role), Some(micro_batches)) =
             (&mut self.current_step, &self.role, &mut self.micro_batches)
@@ -133,8 +144,38 @@ impl Worker {
         };
         let lane = current_step.lanes[current_step.backward_count];
         current_step.backward_count += 1;
-        let (micro_batch, output_gradient) =
-            (micro_batches.get(current_step.step, lane), current_step.output_gradients.remove(&lane));
+        let output_gradient = current_step.output_gradients.remove(&lane);
+        let later_lanes = current_step.lanes.len() - current_step.backward_count;
+        if role.stage > 0 && later_lanes <= role.stage as usize {
+            let micro_batch = micro_batches.get(current_step.step, lane);
+            match model.backward_input(&micro_batch, role.layers.clone(), output_gradient.clone()) {
+                Ok(Some(input_gradient)) => {
+                    current_step.postponed.push_back((lane, loss));
+                    return self.send_input_gradient(model, lane, input_gradient);
+                }
+                Ok(None) => {}
+                Err(error) => {
+                    self.abandon_step(micro_batch, &error);
+                    return Ok(());
+                }
+            }
+        }
+        self.accumulate(model, (lane, loss), output_gradient)
+    }
+
+    /// Runs the backward pass of `lane`, or what was postponed of it, and adds its gradient to the sums.
+    fn accumulate(
+        &mut self,
+        model: &mut dyn LayeredModel,
+        (lane, loss): (u32, Option<f64>),
+        output_gradient: Option<Arc<Buffer>>,
+    ) -> Result<()> {
+        let (Some(current_step), Some(role), Some(micro_batches)) =
+            (&self.current_step, &self.role, &mut self.micro_batches)
+        else {
+            return Ok(());
+        };
+        let micro_batch = micro_batches.get(current_step.step, lane);
         let backward = |accumulator: &mut Gradient| {
             model.backward(&micro_batch, role.layers.clone(), output_gradient, accumulator)
         };
@@ -154,15 +195,21 @@ impl Worker {
         if is_new {
             self.accumulator.reports.push(model.lane_report()?);
         }
-        if let (Some(input_gradient), Some(previous)) = (input_gradient, role.previous.clone()) {
-            self.send(
-                model,
-                &previous,
-                PipelineMessage::ActivationGradient { tag: self.tag(), lane },
-                Arc::new(input_gradient),
-            )?;
+        if let Some(input_gradient) = input_gradient {
+            self.send_input_gradient(model, lane, input_gradient)?;
         }
         self.scatter_if_finished(model)
+    }
+
+    fn send_input_gradient(
+        &mut self,
+        model: &mut dyn LayeredModel,
+        lane: u32,
+        gradient: Buffer,
+    ) -> Result<()> {
+        let Some(previous) = self.role.as_ref().and_then(|role| role.previous.clone()) else { return Ok(()) };
+        let header = PipelineMessage::ActivationGradient { tag: self.tag(), lane };
+        self.send(model, &previous, header, Arc::new(gradient))
     }
 
     /// Reports a failed pass to the leader, and waits for a new layout. The sums are dropped, because a
@@ -177,11 +224,9 @@ impl Worker {
     /// Sends each replica of the stage its shard of the sums, once all lanes of this pipeline have finished.
     fn scatter_if_finished(&mut self, model: &mut dyn LayeredModel) -> Result<()> {
         let (Some(current_step), Some(role)) = (&self.current_step, &self.role) else { return Ok(()) };
-        let Some(pipeline) =
-            role.pipeline.filter(|_| current_step.backward_count == current_step.lanes.len())
-        else {
-            return Ok(());
-        };
+        let is_finished =
+            current_step.backward_count == current_step.lanes.len() && current_step.postponed.is_empty();
+        let Some(pipeline) = role.pipeline.filter(|_| is_finished) else { return Ok(()) };
         // A single pipeline needs no all-reduce. Keeping a copy of the sum would rarely help, because the replacement
         // of a failed stage needs every lane to pass through the other stages again.
         if role.pipelines == 1
