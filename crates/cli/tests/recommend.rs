@@ -100,6 +100,44 @@ fn unknown_ids_and_missing_training_data_are_reported() {
 }
 
 #[test]
+fn evaluation_needs_exactly_the_pairs_that_the_model_was_fitted_to() {
+    let dir = TestDir::new();
+    dir.write("clicks.tsv", clicks()).write("later.tsv", "u0\ti0\nu1\ti4\nu2\ti8\n");
+    for options in ["--out all", "--out split --validation 0.3"] {
+        dunlin(&dir, &format!("train implicit --train clicks.tsv --set rank=4 --epochs 2 {options}"))
+            .assert_exit(0);
+    }
+    let expected = dunlin(&dir, "eval all later.tsv --json").assert_exit(0).out;
+    dunlin(&dir, "eval split later.tsv").assert_exit(0);
+
+    dir.write("clicks.tsv", clicks().lines().rev().map(|line| format!("{line}\n")).collect::<String>());
+    assert_eq!(dunlin(&dir, "eval all later.tsv --json").assert_exit(0).out, expected);
+    dunlin(&dir, "eval split later.tsv")
+        .assert_rejected(&["validation split cannot be reproduced", "--seen"]);
+
+    dir.write("clicks.tsv", clicks() + "u0\ti0\n");
+    dunlin(&dir, "eval all later.tsv").assert_rejected(&["clicks.tsv has changed", "--seen"]);
+}
+
+/// The file is large enough to be loaded in parts.
+#[test]
+fn the_checksums_of_the_pairs_do_not_depend_on_how_they_are_loaded() {
+    let dir = TestDir::new();
+    let line = |row: usize| format!("user-{:020}\titem-{:020}\t{}\n", row * 7 % 501, row % 199, 1 + row % 5);
+    dir.write("ratings.tsv", (0..45_000).map(line).collect::<String>());
+    let variants =
+        ["", "--workers 2 --lanes 2", "--workers 2 --lanes 2 --cluster processes", "--memory 200MB"];
+    let checksums = [0, 1, 2, 3].map(|index| {
+        let options = format!("--validation 0.1 --set rank=2 --epochs 1 --out run{index} {}", variants[index]);
+        dunlin(&dir, &format!("train mf --train ratings.tsv {options}")).assert_exit(0);
+        serde_json::from_str::<serde_json::Value>(&dir.text(&format!("run{index}/run.json"))).unwrap()["pairs"].take()
+    });
+    assert_eq!([&checksums[0]["all"]["count"], &checksums[0]["fitted"]["count"]], [45_000, 40_500]);
+    assert!(checksums.iter().all(|pairs| *pairs == checksums[0]), "{checksums:?}");
+    assert_eq!(dunlin(&dir, "recommend run2 --all --n 1").assert_exit(0).out.lines().count(), 501);
+}
+
+#[test]
 fn mf_recommends_and_predicts_pairs_without_ratings() {
     let dir = TestDir::new();
     dunlin(&dir, "train mf --train sample:ratings --set rank=8 --epochs 5 --out run").assert_exit(0);

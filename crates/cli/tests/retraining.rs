@@ -83,7 +83,49 @@ fn seen_items_need_the_files_of_all_ancestors_but_not_their_runs() {
 
     dir.write("old.tsv", dir.text("new.tsv"));
     dunlin(&dir, "train --from old --train old.tsv --out replaced --quiet").assert_exit(0);
-    dunlin(&dir, "recommend replaced u31").assert_rejected(&["old.tsv no longer has", "--seen"]);
+    dunlin(&dir, "recommend replaced u31").assert_rejected(&["old.tsv has changed", "--seen"]);
+}
+
+#[test]
+fn a_replaced_file_with_all_users_and_items_is_detected() {
+    let dir = with_ratings();
+    let original = dir.text("old.tsv");
+    // User 0 has rated item 1, but not item 0. All counts and IDs stay the same.
+    let replaced = original.replacen("u0\ti1\t", "u0\ti0\t", 1);
+    dunlin(&dir, "train --from old --train new.tsv --validation 0.1 --out child --quiet").assert_exit(0);
+    dunlin(&dir, "train --from child --train new.tsv --out grandchild --quiet").assert_exit(0);
+    dir.write("old.tsv", &replaced).write("original.tsv", &original);
+    dunlin(&dir, "train --from old --train old.tsv --out reused --quiet").assert_exit(0);
+    for run in ["old", "child", "grandchild", "reused"] {
+        dunlin(&dir, &format!("recommend {run} u0")).assert_rejected(&["old.tsv has changed", "--seen"]);
+    }
+
+    let items = |line: &str| {
+        let out = dunlin(&dir, line).assert_exit(0).out;
+        let mut items: Vec<usize> =
+            out.lines().map(|line| line.split('\t').nth(1).unwrap()[1..].parse().unwrap()).collect();
+        items.sort_unstable();
+        items
+    };
+    assert_eq!(items("recommend old u0 --n 99 --seen original.tsv"), [0, 4, 8, 12, 16, 20, 24, 28]);
+    // The order, the values and later additions do not make the seen items wrong.
+    let reordered: String = original.lines().rev().map(|line| line.replace("\t5", "\t4") + "\n").collect();
+    dir.write("old.tsv", reordered + "u0\ti4\t1\nzoe\ti0\t1\n");
+    assert_eq!(items("recommend old u0 --n 99"), [0, 8, 12, 16, 20, 24, 28]);
+    assert_eq!(
+        items("recommend grandchild u0 --n 99 --memory 100MB"),
+        [0, 8, 12, 16, 20, 24, 28, 30, 31, 32, 33, 34, 35]
+    );
+
+    // Earlier releases stored no checksums.
+    let mut metadata: serde_json::Value = serde_json::from_str(&dir.text("old/run.json")).unwrap();
+    metadata.as_object_mut().unwrap().remove("pairs").unwrap();
+    dir.write("old/run.json", metadata.to_string()).write("old.tsv", &original);
+    assert_eq!(items("recommend old u0 --n 99"), [0, 4, 8, 12, 16, 20, 24, 28]);
+    dunlin(&dir, "train --from old --train new.tsv --out mixed --quiet").assert_exit(0);
+    assert_eq!(items("recommend mixed u0 --n 99").len(), 14);
+    dir.write("new.tsv", ratings(30..50, 21..36));
+    dunlin(&dir, "recommend mixed u0").assert_rejected(&["new.tsv has changed"]);
 }
 
 #[test]

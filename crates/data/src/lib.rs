@@ -108,6 +108,7 @@ pub use one_hot_names::OneHotNames;
 pub use options::{Format, Layout, Missing, Notes, ReadOptions, ScaleSensitivity};
 pub use pairs::{ClassIndex, PairList, Pairing, RowPairs, pair_rows};
 pub use partition::partition_by_weight;
+pub use ratings::{PairChecksum, PairHasher, TrainingPairs};
 pub use reader::{LoadedData, Reader, read, read_from, read_idx, read_with_notes};
 pub use row_builder::{ClassWeights, LabelKind};
 pub use row_view::Rows;

@@ -13,6 +13,7 @@
 //! missing values go through the general table parser.
 
 mod builder;
+mod checksum;
 mod columns;
 mod ids;
 mod layout;
@@ -30,6 +31,7 @@ use super::reader::{LoadedData, Purpose, Reader};
 use super::splits::{Boundary, Splits};
 use super::{Contents, Data, DetectedFormat, Missing, Notes, ReadOptions, Schema, UNKNOWN};
 pub(crate) use builder::{RatingsBuilder, from_indexed};
+pub use checksum::{PairChecksum, PairHasher, TrainingPairs};
 pub(crate) use columns::RatingsEvidence;
 pub(crate) use columns::find_named_columns;
 use columns::{ABSENT, ColumnPositions, ITEM, RATING, USER};

@@ -11,6 +11,7 @@ use crate::console::log_line;
 use crate::control::RunControl;
 use crate::output_paths::invalid_out_dir;
 use dunlin::checkpoint::run_metadata::RunMetadata;
+use dunlin::data::TrainingPairs;
 use dunlin::run::Run;
 use dunlin::run::event::Event;
 use dunlin::table::Params;
@@ -31,6 +32,7 @@ pub(crate) struct RunDir {
     run: Run,
     /// The fingerprint of the training data.
     fingerprint: String,
+    training_pairs: Option<TrainingPairs>,
     events: EventFile,
     /// The model that is being saved.
     model: Option<ModelDraft>,
@@ -96,6 +98,7 @@ impl RunDir {
             writer: RunWriter::take_over(&store, checkpoint::SERIES)?,
             run: run.clone(),
             fingerprint,
+            training_pairs: source.training_pairs(),
             events,
             model: None,
             evaluation: None,
@@ -167,7 +170,8 @@ impl RunDir {
 
     fn write_metadata(&mut self) -> Result<()> {
         if !self.has_metadata {
-            let metadata = RunMetadata::new(&self.run, &self.fingerprint);
+            let mut metadata = RunMetadata::new(&self.run, &self.fingerprint);
+            metadata.pairs = self.training_pairs;
             let json =
                 serde_json::to_vec_pretty(&metadata).map_err(|error| Error::Damaged(error.to_string()))?;
             self.writer.put(METADATA, &json)?;

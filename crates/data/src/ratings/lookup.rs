@@ -47,7 +47,7 @@ impl KnownIds {
 
 /// Normalizes an ID: writes integers as plain digits, and strips the leading `'` that
 /// [`tsv_cell`](crate::tsv_cell) adds to formulas.
-fn canonical(id: &str) -> Cow<'_, str> {
+pub(super) fn canonical(id: &str) -> Cow<'_, str> {
     if let Some(formula) = id.strip_prefix('\'').filter(|rest| is_formula(rest)) {
         return formula.into();
     }

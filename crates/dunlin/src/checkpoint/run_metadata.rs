@@ -1,5 +1,6 @@
 //! Reading and migration of an earlier run's configuration, from `run.json` or a checkpoint.
 
+use crate::data::TrainingPairs;
 use crate::model::Model;
 use crate::run::Run;
 use crate::{Error, Result, checkpoint};
@@ -24,12 +25,15 @@ pub struct RunMetadata {
     /// Fingerprint of the training data; absent in files from the oldest releases.
     #[serde(default)]
     pub data: Option<String>,
+    /// The checksums of the user-item pairs in the training files; absent for other data and in earlier releases.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub pairs: Option<TrainingPairs>,
 }
 
 impl RunMetadata {
     /// Returns the metadata of `run` on training data with the fingerprint `data`.
     pub fn new(run: &Run, data: &str) -> RunMetadata {
-        RunMetadata { format: FORMAT, run: run.clone(), data: Some(data.into()) }
+        RunMetadata { format: FORMAT, run: run.clone(), data: Some(data.into()), pairs: None }
     }
 
     /// Reads `run.json` from the run directory `run_dir` and migrates its settings, using the known `models`.

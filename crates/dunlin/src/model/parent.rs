@@ -9,7 +9,7 @@ mod reindex;
 use super::{Card, DynAlgorithm, Metrics, Model, SavedModel, registry};
 use crate::algorithm::Unit;
 use crate::algorithm::warm_start::{Absent, WarmStart};
-use crate::data::{Block, Data, Kind, ReadOptions, UNKNOWN};
+use crate::data::{Block, Data, Kind, ReadOptions, TrainingPairs, UNKNOWN};
 use crate::evaluation::MIN_PROBABILITY;
 use crate::run::{PARENT_KEY, ParentId, Run};
 use crate::{Error, Result, Sums};
@@ -23,6 +23,14 @@ use std::sync::Arc;
 /// The names of the summed weights of the held-out rows whose class the parent has, and that only the new model has.
 const OLD_CLASS_ROWS: &str = "old_class_rows";
 const NEW_CLASS_ROWS: &str = "new_class_rows";
+
+/// The parts of the parent's `run.json` that identify its training data.
+#[derive(Default, serde::Deserialize)]
+struct StoredRun {
+    #[serde(flatten)]
+    run: Run,
+    pairs: Option<TrainingPairs>,
+}
 
 /// The metadata of a model that a run may start from.
 #[derive(Clone, Debug)]
@@ -40,18 +48,27 @@ impl ParentCard {
         let location = registry::resolve(location)?;
         let card = Card::read(&location, models)?;
         let metadata = RunReader::open(&location)?.get(registry::RUN_METADATA)?;
-        let run: Run = metadata.and_then(|text| serde_json::from_slice(&text).ok()).unwrap_or_default();
-        let mut training_data = run.parent().map(|parent| parent.training_data).unwrap_or_default();
+        let StoredRun { run, pairs } =
+            metadata.and_then(|text| serde_json::from_slice(&text).ok()).unwrap_or_default();
+        let (mut training_data, mut training_pairs) =
+            run.parent().map(|parent| (parent.training_data, parent.training_pairs)).unwrap_or_default();
+        if card.shape.kind == Kind::Ratings {
+            training_pairs.resize(training_data.len(), None);
+            training_pairs.push(pairs.map(|pairs| pairs.all));
+        }
         training_data.push(run.train);
         let (location, xxh3) = (absolute(&location)?, card.xxh3.clone().unwrap_or_default());
-        Ok(ParentCard { id: ParentId { location, xxh3, training_data }, card })
+        Ok(ParentCard { id: ParentId { location, xxh3, training_data, training_pairs }, card })
     }
 
     /// Returns the card of a model in memory.
     pub fn of(parent: &SavedModel) -> ParentCard {
         let (card, training_data) = (parent.card.clone(), vec![String::new()]);
         let xxh3 = card.xxh3.clone().unwrap_or_default();
-        ParentCard { id: ParentId { location: String::new(), xxh3, training_data }, card }
+        ParentCard {
+            id: ParentId { location: String::new(), xxh3, training_data, training_pairs: Vec::new() },
+            card,
+        }
     }
 
     /// Returns the contents of the model's `model.json`.

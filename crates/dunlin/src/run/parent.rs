@@ -4,6 +4,7 @@
 //! reaches `run.json`, checkpoints and other ranks. Models never see it.
 
 use super::Run;
+use crate::data::PairChecksum;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
@@ -21,6 +22,9 @@ pub struct ParentId {
     /// The [`Run::train`] of its ancestors, oldest first, and then its own. An entry is empty if it is unknown.
     #[serde(default)]
     pub training_data: Vec<String>,
+    /// For a recommender, the checksum of the pairs in each entry of `training_data`, if it is known.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub training_pairs: Vec<Option<PairChecksum>>,
 }
 
 impl Run {

@@ -11,8 +11,8 @@ use super::tables::is_partitioned;
 use crate::algorithm::Cut;
 use crate::data::distributed::{Backup, Dataset, Group, Part};
 use crate::data::{
-    Block, BlockStore, Data, DetectedFormat, Names, OneHotNames, Schema, Scratch, Shape, shuffle_on_disk,
-    shuffle_rows,
+    Block, BlockStore, Data, DetectedFormat, Names, OneHotNames, Schema, Scratch, Shape, TrainingPairs,
+    shuffle_on_disk, shuffle_rows,
 };
 use crate::model::{DynAlgorithm, Parent};
 use crate::run::Run;
@@ -37,6 +37,7 @@ pub struct Source {
     complete_names: OnceLock<Names>,
     pub(super) pool: BlockPool,
     pub(super) fingerprint: String,
+    training_pairs: Option<TrainingPairs>,
     detected_format: DetectedFormat,
     schema: Schema,
     /// State preserved from a run that was aborted by a worker failure.
@@ -83,6 +84,7 @@ impl Source {
             complete_names: OnceLock::new(),
             pool,
             fingerprint,
+            training_pairs: None,
             detected_format: DetectedFormat::default(),
             schema: Schema::default(),
             recovery: RecoveryState::default(),
@@ -244,6 +246,16 @@ impl Source {
     /// Returns the schema of the training data.
     pub fn schema(&self) -> &Schema {
         &self.schema
+    }
+
+    /// Attaches the checksums of the user-item pairs, which are stored in the run directory.
+    pub fn with_training_pairs(self, training_pairs: Option<TrainingPairs>) -> Source {
+        Source { training_pairs, ..self }
+    }
+
+    /// Returns the checksums that [`Source::with_training_pairs`] has attached.
+    pub fn training_pairs(&self) -> Option<TrainingPairs> {
+        self.training_pairs
     }
 
     /// Attaches the parent that [`Parent::extend`] has matched with this data. A run starts from it if its settings

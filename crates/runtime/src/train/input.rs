@@ -10,7 +10,7 @@ use crate::console::log_line;
 use crate::output_paths::invalid_out_dir;
 use dunlin::checkpoint::{self, run_metadata::RunMetadata};
 use dunlin::data::distributed::{Backup, Dataset, Group, Inputs, Report};
-use dunlin::data::{Kind, Notes, Reader, Scratch, Shape};
+use dunlin::data::{Kind, Notes, Reader, Scratch, Shape, TrainingPairs};
 use dunlin::model::Parent;
 use dunlin::run::Run;
 use dunlin::run::memory::scratch_folder;
@@ -153,7 +153,9 @@ impl Loader<'_> {
         // Order logs store the fingerprint in the format that all releases use.
         let has_order_log = self.run.log_order.is_some() || self.run.replay.is_some();
         let earlier_fingerprint = self.resumed.or(has_order_log.then_some(""));
-        Ok(Source::from_dataset(dataset, earlier_fingerprint, scratch, group)?.with_backup(backup))
+        let pairs = TrainingPairs::of_dataset(&dataset, group)?;
+        let source = Source::from_dataset(dataset, earlier_fingerprint, scratch, group)?;
+        Ok(source.with_backup(backup).with_training_pairs(pairs))
     }
 
     /// Returns the directory for data that stays on disk, which is the run directory if there is a local one.

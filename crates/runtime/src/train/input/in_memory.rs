@@ -5,7 +5,9 @@
 
 use super::Loader;
 use crate::console::log_line;
-use dunlin::data::{Data, DetectedFormat, LoadedData, Reader, Schema, describe_data, hold_out};
+use dunlin::data::{
+    Data, DetectedFormat, LoadedData, Reader, Schema, TrainingPairs, describe_data, hold_out,
+};
 use dunlin::model::{Parent, SavedModel};
 use dunlin::run::Run;
 use dunlin::train::Source;
@@ -63,8 +65,9 @@ impl InMemory {
 
     /// Shuffles the training data, and combines everything in a source.
     pub(crate) fn into_source(self) -> Result<Source> {
+        let pairs = TrainingPairs::of(&self.train, self.validation.as_ref());
         let source = Source::new(self.train, self.test).with_detected_format(self.format);
-        let source = source.with_schema(self.schema).with_parent(self.parent);
+        let source = source.with_schema(self.schema).with_parent(self.parent).with_training_pairs(pairs);
         match self.validation {
             Some(validation) => source.validated_on(validation),
             None => Ok(source),

@@ -1,0 +1,113 @@
+//! Checksums of the user-item pairs in ratings, which show whether a file still has the pairs that a model was trained on.
+//!
+//! A checksum is a sum of hashes of the IDs. Unlike the fingerprint of a run's blocks, it depends on neither the order of
+//! the pairs nor their indices, so it can be verified with the names of any model that descends from that run.
+
+use super::lookup::canonical;
+use crate::distributed::{Dataset, Group};
+use crate::{Block, Contents, Data, Kind, Names, Shape};
+use dunlin_error::Result;
+use serde::{Deserialize, Serialize};
+use std::ops::Add;
+use twox_hash::XxHash3_64;
+
+/// The checksum of a multiset of user-item pairs. Adding two checksums gives that of their union.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct PairChecksum {
+    /// The number of pairs.
+    pub count: usize,
+    sum: u64,
+}
+
+impl Add for PairChecksum {
+    type Output = PairChecksum;
+
+    fn add(self, other: PairChecksum) -> PairChecksum {
+        PairChecksum { count: self.count.wrapping_add(other.count), sum: self.sum.wrapping_add(other.sum) }
+    }
+}
+
+/// The hashes of the user IDs and item IDs of a dataset or a model.
+#[derive(Debug, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct PairHasher {
+    users: Vec<u64>,
+    items: Vec<u64>,
+}
+
+impl PairHasher {
+    /// Hashes the IDs in `names`, or their indices if there are none. Spellings that the reader treats as the same ID get
+    /// the same hash.
+    pub fn new(shape: &Shape, names: &Names) -> PairHasher {
+        let hash_all = |ids: &[String], count: usize| {
+            let hash = |index: usize| match ids.get(index) {
+                Some(id) => XxHash3_64::oneshot(canonical(id).as_bytes()),
+                None => XxHash3_64::oneshot(&(index as u64).to_le_bytes()),
+            };
+            (0..count).map(hash).collect()
+        };
+        PairHasher {
+            users: hash_all(&names.rows, shape.rows),
+            items: hash_all(&names.columns, shape.columns),
+        }
+    }
+
+    /// Returns the checksum of the first `limit` pairs of `block`.
+    pub fn checksum(&self, block: &Block, limit: usize) -> PairChecksum {
+        let Contents::Ratings(ratings) = &block.contents else { return PairChecksum::default() };
+        let hash = |hashes: &[u64], index: &u32| hashes.get(*index as usize).copied().unwrap_or(0);
+        let pairs = ratings.users.iter().zip(&ratings.items).take(limit);
+        pairs.fold(PairChecksum::default(), |total, (user, item)| {
+            let pair = u128::from(hash(&self.users, user)) << 64 | u128::from(hash(&self.items, item));
+            total + PairChecksum { count: 1, sum: XxHash3_64::oneshot(&pair.to_le_bytes()) }
+        })
+    }
+}
+
+/// The checksums of the pairs in the training files of a run.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct TrainingPairs {
+    /// All pairs.
+    pub all: PairChecksum,
+    /// The pairs that were not held out for validation.
+    pub fitted: PairChecksum,
+}
+
+impl TrainingPairs {
+    /// Returns the checksums of `train` and the `validation` data that was held out from it, or `None` unless they are
+    /// ratings.
+    pub fn of(train: &Data, validation: Option<&Data>) -> Option<TrainingPairs> {
+        let hasher =
+            (train.shape.kind == Kind::Ratings).then(|| PairHasher::new(&train.shape, &train.names))?;
+        let checksum = |data: &Data| {
+            let checksums = data.blocks.iter().map(|block| hasher.checksum(block, usize::MAX));
+            checksums.fold(PairChecksum::default(), Add::add)
+        };
+        let fitted = checksum(train);
+        Some(TrainingPairs { all: fitted + validation.map(checksum).unwrap_or_default(), fitted })
+    }
+
+    /// Works like [`TrainingPairs::of`] for a `dataset` that `group` has loaded. All ranks must call this.
+    ///
+    /// # Errors
+    /// Returns an error if the disk or a rank fails.
+    pub fn of_dataset(dataset: &Dataset, group: Group) -> Result<Option<TrainingPairs>> {
+        let Data { shape, names, .. } = &dataset.train.data;
+        if shape.kind != Kind::Ratings {
+            return Ok(None);
+        }
+        let hasher = group.broadcast(0, (group.rank() == 0).then(|| PairHasher::new(shape, names)))?;
+        let mut totals = [PairChecksum::default(); 2];
+        for (total, part) in totals.iter_mut().zip(std::iter::once(&dataset.train).chain(&dataset.validation))
+        {
+            for index in group.local_blocks(part.data.blocks.len()) {
+                *total = *total + hasher.checksum(&*part.block(index)?, usize::MAX);
+            }
+        }
+        let [fitted, held_out] = group
+            .all_reduce(totals, |totals, other| *totals = [totals[0] + other[0], totals[1] + other[1]])?;
+        Ok(Some(TrainingPairs { all: fitted + held_out, fitted }))
+    }
+}
