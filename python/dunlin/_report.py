@@ -12,7 +12,7 @@ if TYPE_CHECKING:
 
 
 class Report:
-    """The evaluation of a classifier or regressor, beside a trivial baseline. It prints like `dunlin eval`."""
+    """The evaluation of a model, beside a trivial baseline. It prints like `dunlin eval`."""
 
     def __init__(self, record: str, text: str) -> None:
         evaluation = json.loads(record)
@@ -21,7 +21,7 @@ class Report:
         self.rows: int = evaluation["rows"]
         #: The metrics by name, such as `auc` or `r2`. Those that are undefined for the data are omitted.
         self.metrics: dict[str, float] = {score["name"]: score["value"] for score in evaluation["metrics"]}
-        #: The same metrics for a constant prediction: the most frequent class, or the mean of the training data.
+        #: The same metrics for a trivial model, such as the most frequent class or a single cluster.
         self.baseline: dict[str, float] = {score["name"]: score["baseline"] for score in evaluation["metrics"]}
         #: One dict per class, with `label` (as text), `support`, `precision`, `recall`, `f1`, `auc` and
         #: `average_precision`. Undefined values are `None`. Labels that were not in the training data form a last class

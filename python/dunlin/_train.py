@@ -114,7 +114,7 @@ class Model:
             return self._core.evaluate(rows, flags, warn)
 
     def report(self, data: Any, **options: Unpack[ReadOptions]) -> Report:
-        """Evaluates a classifier or regressor on `data`, beside a baseline. The arguments are as for `evaluate`."""
+        """Evaluates the model on `data`, beside a trivial baseline. The arguments are as for `evaluate`."""
         data = _tables.materialize(data)
         flags = to_flags(options, _tables.column_names(data))
         with python_errors("model.report", [_data.describe(data)], options):

@@ -8,7 +8,8 @@ import dunlin
 import numpy as np
 import pandas as pd
 import pytest
-from sklearn import datasets, metrics
+from scipy import sparse
+from sklearn import cluster, datasets, metrics
 
 
 @pytest.fixture
@@ -177,6 +178,114 @@ def test_ratings_are_evaluated_like_targets(cli, tmp_path, flags):
     assert_same_evaluation(json.loads((tmp_path / "run/evaluation.json").read_text())["test"], evaluation)
 
 
+@pytest.mark.parametrize("form", ["dense", "sparse", "weighted", "far from the origin"])
+def test_the_baseline_of_kmeans_is_one_cluster(form):
+    X = datasets.load_digits().data + (1e4 if form == "far from the origin" else 0)
+    weights = 1.0 + np.arange(len(X)) % 3 * (form == "weighted")
+
+    def data(rows):
+        features = sparse.csr_array(X[rows]) if form == "sparse" else X[rows]
+        return (features, None, weights[rows]) if form == "weighted" else features
+
+    train, test = slice(1000), slice(1000, None)
+    model = dunlin.train("kmeans", data(train), set={"clusters": 5}, epochs=100)
+    report = model.report(data(test))
+    one = cluster.KMeans(1).fit(X[train], sample_weight=weights[train])
+    expected = -one.score(X[test], sample_weight=weights[test]) / weights[test].sum()
+    assert report.baseline == pytest.approx({"objective": expected}, rel=1e-5)
+    assert (report.rows, report.metrics) == (797, {"objective": model.evaluate(data(test))["test_objective"]})
+
+
+@pytest.mark.filterwarnings("ignore::dunlin.ConvergenceWarning")
+@pytest.mark.parametrize("name", ["lda", "lda-vb"])
+def test_the_baseline_of_a_topic_model_is_the_unigram_model(name):
+    counts = np.random.default_rng(0).poisson(np.linspace(0.1, 3, 12), (40, 12))
+    counts[:, 0] = 0
+    model = dunlin.train(name, counts, set={"topics": 3, "beta": 0.5}, epochs=3)
+    smoothed = counts.sum(axis=0) + 0.5
+    # If the documents repeat one word, the result does not depend on which of their tokens are held out.
+    for word, expected in enumerate(np.log(smoothed / smoothed.sum())):
+        report = model.report(np.eye(12)[[word] * 5] * 20)
+        assert (report.rows, report.baseline) == (5, pytest.approx({"loglik_per_token": expected}, rel=1e-4))
+    one_topic = dunlin.train(name, counts, set={"topics": 1, "beta": 0.5}, epochs=3).report(counts)
+    assert model.report(counts).baseline == pytest.approx(one_topic.metrics, rel=1e-4)
+
+
+@pytest.mark.parametrize(("name", "settings"), [("nmf", {"components": 4}), ("sparse-coding", {"atoms": 4})])
+def test_the_baseline_of_a_factorization_is_zero(name, settings):
+    X = datasets.load_digits().data
+    report = dunlin.train(name, X[:300], set=settings, epochs=3).report(X[300:400])
+    assert report.baseline == pytest.approx({"objective": 0.5 * np.mean(np.sum(X[300:400] ** 2, axis=1))})
+    assert report.metrics["objective"] < report.baseline["objective"]
+
+
+def test_the_baseline_of_dml_calls_every_pair_similar():
+    X, y = datasets.load_iris(return_X_y=True)
+    order = np.random.default_rng(0).permutation(150)
+    X, y = X[order], y[order]
+    model = dunlin.train("dml", (X, y), set={"source": "adjacent", "lambda": 2, "margin": 1.5}, epochs=2)
+    report, similar = model.report((X, y)), np.mean(y[::2] == y[1::2])
+    assert report.rows == 75
+    assert report.baseline == pytest.approx({"pair_loss": 3 * (1 - similar), "pair_accuracy": similar})
+
+
+def test_the_baseline_of_implicit_recommends_popular_items(cli):
+    random = np.random.default_rng(0)
+    # There are several blocks of users, repeated pairs, and test pairs that are also training pairs.
+    train, test = (np.c_[random.integers(0, 1100, n), (30 * random.random(n) ** 2).astype(int)] for n in (12000, 900))
+    for name, pairs in {"train": train, "test": test}.items():
+        np.savetxt(f"{name}.tsv", pairs, "%d", "\t")
+    cli("train implicit --train train.tsv --set rank=4 --set k=5 --epochs 2 --out run --quiet")
+    seen, relevant = np.zeros((2, 1100, 30), bool)
+    seen[tuple(train.T)], relevant[tuple(test.T)] = True, True
+    relevant &= ~seen
+    ranks = np.argsort(np.argsort(-seen.sum(axis=0), kind="stable"))
+    has_test = relevant.any(axis=1) & seen.any(axis=1)
+    scores, relevant = np.where(seen, -99, -ranks)[has_test], relevant[has_test]
+    hits, counts = np.take_along_axis(relevant, np.argsort(-scores)[:, :5], axis=1), relevant.sum(axis=1)
+    expected = {
+        "precision": hits.mean(),
+        "recall": np.mean(hits.sum(axis=1) / counts),
+        "ndcg": metrics.ndcg_score(relevant, scores, k=5),
+        "map": np.mean((hits * hits.cumsum(axis=1) / np.arange(1, 6)).sum(axis=1) / np.minimum(counts, 5)),
+    }
+    printed = json.loads(cli("eval run test.tsv --json --report"))
+    assert {score["name"]: score["baseline"] for score in printed["evaluation"]["metrics"]} == pytest.approx(expected)
+    assert {f"test_{score['name']}": score["value"] for score in printed["evaluation"]["metrics"]} == printed["metrics"]
+    for model in (
+        dunlin.load("run"),
+        dunlin.train("implicit", "train.tsv", set={"k": 5}, epochs=1, workers=2, lanes=2),
+    ):
+        assert model.report("test.tsv").baseline == pytest.approx(expected)
+    assert json.loads(cli("eval run test.tsv --json --report --include-seen"))["evaluation"] is None
+
+
+@pytest.mark.parametrize(
+    ("flags", "data"),
+    [
+        ("implicit --set rank=4 --cluster processes", "ratings"),
+        ("implicit --set rank=4 --keep best --memory 200MB", "ratings"),
+        ("kmeans --set batch=100 --keep best --cluster processes", "digits"),
+        ("nmf --set components=4", "digits"),
+        ("sparse-coding --set atoms=4 --keep best", "digits"),
+        ("lda --set topics=4 --cluster processes", "documents"),
+        ("lda --set topics=4 --strategy ssp:2", "documents"),
+        ("lda-vb --set topics=4 --keep best", "documents"),
+    ],
+)
+def test_a_run_stores_its_own_metrics_beside_the_baseline(cli, tmp_path, flags, data):
+    inputs = f"--train sample:{data} --test sample:{data}-test --validation 0.2"
+    outcome = json.loads(cli(f"train {flags} {inputs} --workers 2 --lanes 2 --epochs 3 --out run --json"))
+    stored = json.loads((tmp_path / "run/evaluation.json").read_text())
+    printed = cli(f"eval run sample:{data}-test --json --report")
+    assert_same_evaluation(stored["test"], json.loads(printed)["evaluation"])
+    assert cli(f"eval run sample:{data}-test --json --report --memory 50MB --workers 2") == printed
+    for score, test_score in zip(stored["validation"]["metrics"], stored["test"]["metrics"], strict=True):
+        assert score["value"] == pytest.approx(outcome["metrics"][f"validation_{score['name']}"])
+        assert score["baseline"] != test_score["baseline"]
+    assert str(dunlin.load("run").report(f"sample:{data}-test")) in cli(f"eval run sample:{data}-test")
+
+
 def test_auc_is_exact_if_the_scores_exceed_the_memory_budget(cli):
     data = "synth:softmax?n=40000&columns=6&nonzeros=3&classes=3"
     cli(f"train softmax --train {data} --epochs 3 --out run --quiet")
@@ -201,11 +310,8 @@ def test_summary_shows_clusters_and_topics(cli):
     X = datasets.load_iris().data
     model = dunlin.train("kmeans", X, set={"clusters": 3})
     assert model.summary()["cluster_sizes"] == np.bincount(model.predict(X)[:, 0].astype(int)).tolist()
-    with pytest.raises(ValueError, match="neither a classifier nor a regressor"):
-        model.report(X)
 
     cli("train lda --train sample:documents --set topics=4 --epochs 3 --out run --quiet")
     printed, summary = json.loads(cli("eval run sample:documents-test --json --report")), dunlin.load("run").summary()
-    assert printed["evaluation"] is None
     assert printed["summary"] == summary
     assert len(summary["topics"]) == 4

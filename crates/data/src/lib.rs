@@ -328,6 +328,23 @@ impl Block {
             Contents::Documents(documents) => documents.counts.iter().map(|c| *c as usize).sum(),
         }
     }
+
+    /// Adds the number of distinct known users of each item to `counts`, if the block has ratings. They must be sorted by
+    /// user.
+    pub fn count_users_per_item(&self, counts: &mut [u32]) {
+        let Contents::Ratings(ratings) = &self.contents else { return };
+        let (mut start, mut items) = (0, Vec::new());
+        for users in ratings.users.chunk_by(|a, b| a == b).take_while(|users| users[0] != UNKNOWN) {
+            items.clear();
+            items.extend_from_slice(&ratings.items[start..start + users.len()]);
+            items.sort_unstable();
+            items.dedup();
+            for item in &items {
+                counts.get_mut(*item as usize).into_iter().for_each(|count| *count += 1);
+            }
+            start += users.len();
+        }
+    }
 }
 
 /// The dimensions and statistics of a whole dataset, identical on all ranks and available before a model is

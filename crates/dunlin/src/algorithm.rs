@@ -6,6 +6,7 @@
 //! into *row blocks* that circulate among the lanes. During a *visit*, one lane trains on one row block. In a
 //! *ring pass*, every row block visits every lane once, and an epoch is one ring pass.
 
+mod baseline;
 pub mod metadata;
 pub mod serial;
 pub mod strategy_spec;
@@ -21,6 +22,7 @@ use crate::schedule::Scheduled;
 use crate::sharding::Sharded;
 use crate::table::{Params, TableSpec};
 use crate::{Error, Result, Sums};
+pub use baseline::Baseline;
 use serde::{Serialize, de::DeserializeOwned};
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -423,6 +425,13 @@ pub trait Algorithm: Sized + Send + Sync + 'static {
     /// Computes the metrics from the sums over all training blocks and any test blocks. Called on every rank
     /// with the same sums. It may read the tables, for example for regularization terms.
     fn metrics(&self, train: &Sums, test: Option<&Sums>, params: &Params) -> Measured;
+
+    /// Returns the trivial model that an evaluation compares this one with, identically on every rank. Classifiers and
+    /// regressors need none. If the model [needs the training block](ModelInfo::measures_beside), `users_per_item` is
+    /// the number of users of each item in the training data; otherwise it is empty.
+    fn baseline(&self, _params: &Params, _users_per_item: &[u32]) -> Option<Baseline> {
+        None
+    }
 
     /// Calls `out(row, values)` with the prediction for each row of `block`, in order.
     ///

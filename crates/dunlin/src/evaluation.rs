@@ -3,6 +3,8 @@
 //! Unlike the metrics that a model reports during training, these are computed from predictions alone, and some of
 //! them are not sums over rows. Each worker therefore reduces its predictions to a few numbers per row (`Task::encode`),
 //! and one `Evaluator` merges them. The definitions are those of scikit-learn.
+//!
+//! Other models report their own test metrics beside those of a [`Baseline`].
 
 mod classification;
 mod curves;
@@ -10,8 +12,9 @@ mod external_sort;
 mod regression;
 
 use crate::algorithm::metadata::{ModelInfo, Predicted};
+use crate::algorithm::{Baseline, Measured};
 use crate::data::{Block, Contents, Names, ReadOptions, Shape};
-use crate::{Error, Result};
+use crate::{Error, Result, Sums};
 use classification::ClassTotals;
 use regression::ErrorTotals;
 use serde::{Deserialize, Serialize};
@@ -21,29 +24,53 @@ pub(crate) const SORT_BYTES: usize = 64 << 20;
 /// The value to which the log loss raises smaller probabilities, as in scikit-learn.
 pub(crate) const MIN_PROBABILITY: f64 = f64::EPSILON;
 
-/// The evaluation of a classifier or regressor on one dataset.
+/// The evaluation of a model on one dataset.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Evaluation {
-    /// The number of rows or ratings.
+    /// The number of rows, documents, pairs or ratings.
     pub rows: u64,
     /// A description of the baseline.
     pub baseline: String,
     /// The metrics that are defined for this data.
     pub metrics: Vec<Score>,
-    /// The metrics of each class, in label order. Empty for regression. If the data has labels that the model was not
+    /// The metrics of each class, in label order. Empty except for a classifier. If the data has labels that the model was not
     /// trained on, they form one additional class at the end.
     pub classes: Vec<ClassScores>,
-    /// The total weight of the rows of class i that were predicted as class j, at `[i][j]`. Empty for regression and
-    /// for more than 256 classes.
+    /// The total weight of the rows of class i that were predicted as class j, at `[i][j]`. Empty except for a
+    /// classifier with at most 256 classes.
     pub confusion: Vec<Vec<f64>>,
+}
+
+impl Evaluation {
+    /// Compares a model with its `baseline`, whose `sums` give the metrics `measured`. `model_value` returns the model's
+    /// value of a test metric on the same data. Returns `None` if no metric is defined.
+    pub(crate) fn beside(
+        baseline: &Baseline,
+        (sums, measured): (&Sums, Measured),
+        model_value: &dyn Fn(&str) -> Option<f64>,
+    ) -> Option<Evaluation> {
+        let score = |(name, baseline): (&str, f64)| {
+            let short_name = name.strip_prefix("test_").or_else(|| name.strip_prefix("heldout_"))?;
+            Score::new(short_name, model_value(name)?, baseline)
+        };
+        let (rows, metrics) =
+            (Baseline::rows(sums), measured.metrics.into_iter().filter_map(score).collect::<Vec<_>>());
+        (rows > 0 && !metrics.is_empty()).then(|| Evaluation {
+            rows,
+            baseline: baseline.description.into(),
+            metrics,
+            classes: Vec::new(),
+            confusion: Vec::new(),
+        })
+    }
 }
 
 /// The value of a metric for the model and for the baseline.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Score {
-    /// One of [`Score::NAMES`].
+    /// One of [`Score::NAMES`], or beside a [`Baseline`], a test metric of the model without its prefix.
     pub name: String,
     /// The model's value.
     pub value: f64,
@@ -52,7 +79,7 @@ pub struct Score {
 }
 
 impl Score {
-    /// The name of every metric, and whether higher values are better.
+    /// The name of every metric of classifiers and regressors, and whether higher values are better.
     pub const NAMES: &[(&str, bool)] = &[
         ("accuracy", true),
         ("balanced_accuracy", true),

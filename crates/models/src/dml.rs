@@ -43,7 +43,7 @@ mod tests;
 
 use dunlin::algorithm::metadata::ModelInfo;
 use dunlin::algorithm::warm_start::{RowInitializer, WarmStart};
-use dunlin::algorithm::{Build, LaneBlocks, Measured, Plan, StrategyKind, TrainingContext};
+use dunlin::algorithm::{Baseline, Build, LaneBlocks, Measured, Plan, StrategyKind, TrainingContext};
 use dunlin::data::{Contents, Kind, Names};
 use dunlin::rng::stream;
 use dunlin::table::Type;
@@ -585,6 +585,18 @@ impl Algorithm for Dml {
             metrics.push(("test_pair_accuracy", mean(test, "right", "pairs")));
         }
         Measured { metrics, converged: self.is_closed_form.then_some(true) }
+    }
+
+    /// Returns the map L = 0, under which every pair is similar.
+    fn baseline(&self, _: &Params, _: &[u32]) -> Option<Baseline> {
+        let dissimilar_loss = self.config.lambda * self.config.margin;
+        Some(Baseline::new("maps every row to the same point", move |unit, sums| {
+            let pairs = Pairs::for_test_block(unit.block).similar;
+            let similar = pairs.iter().filter(|is_similar| **is_similar).count();
+            sums.add("loss", dissimilar_loss * (pairs.len() - similar) as f64);
+            sums.add("right", similar as f64);
+            sums.add("pairs", pairs.len() as f64);
+        }))
     }
 
     /// Outputs L x for each row, including the feature scales.

@@ -9,6 +9,7 @@
 
 mod reseed;
 
+use dunlin::algorithm::Baseline;
 use dunlin::algorithm::warm_start::WarmStart;
 use dunlin::data::Rows;
 use dunlin::data::{Block, Contents, Names, SparseRows, tsv_cell};
@@ -319,4 +320,13 @@ pub(crate) fn components_tsv(
         }
     }
     text + "\n"
+}
+
+/// Returns the baseline whose weights or codes are all 0, so that the objective of a row x is ½ ‖x‖².
+pub(crate) fn zero_baseline() -> Baseline {
+    Baseline::new("reconstructs every row as zeros", |unit, sums| {
+        let Some(rows) = Rows::of(unit.block) else { return };
+        sums.add("objective", 0.5 * rows.squared_norms().iter().sum::<f64>());
+        sums.add("rows", rows.count() as f64);
+    })
 }

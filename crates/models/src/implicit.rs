@@ -35,7 +35,7 @@ use crate::mf::ratings;
 use crate::ranking::{self, Factors};
 use dunlin::algorithm::metadata::ModelInfo;
 use dunlin::algorithm::warm_start::{RowInitializer, WarmStart};
-use dunlin::algorithm::{Build, LaneBlocks, Measured, Plan, TableAccess, TrainingContext};
+use dunlin::algorithm::{Baseline, Build, LaneBlocks, Measured, Plan, TableAccess, TrainingContext};
 use dunlin::data::{Kind, Names, Ratings};
 use dunlin::table::Type;
 use dunlin::{Algorithm, Axis, Block, Error, Init, Params, Result, Shape, Sums, TableSpec, Unit};
@@ -316,6 +316,10 @@ impl Algorithm for Implicit {
             test.and_then(ranking::mean_metrics).into_iter().flat_map(|means| names.into_iter().zip(means)),
         );
         metrics.into()
+    }
+
+    fn baseline(&self, _: &Params, users_per_item: &[u32]) -> Option<Baseline> {
+        ranking::popularity_baseline(users_per_item, self.config.k)
     }
 
     /// Predicts the score of each (user, item) pair, or 0 if either was not seen in training.

@@ -44,7 +44,7 @@ use bounds::{Bounds, Drifts};
 use centers::Centers;
 use dunlin::algorithm::metadata::ModelInfo;
 use dunlin::algorithm::warm_start::{RowInitializer, WarmStart};
-use dunlin::algorithm::{Build, LaneBlocks, Measured, Plan, TrainingContext};
+use dunlin::algorithm::{Baseline, Build, LaneBlocks, Measured, Plan, TrainingContext};
 use dunlin::data::{Kind, Names, Rows};
 use dunlin::table::Type;
 use dunlin::{Algorithm, Axis, Block, Error, Params, Result, Shape, Sums, TableSpec, Unit};
@@ -502,6 +502,36 @@ impl Algorithm for Kmeans {
             metrics,
             converged: (self.config.batch == 0).then_some(moved_fraction == 0.0 || is_within_tolerance),
         }
+    }
+
+    /// Returns a single cluster. Its center is the mean of all centers, weighted by their sizes, which is the mean of the
+    /// rows that were assigned to them.
+    fn baseline(&self, params: &Params, _: &[u32]) -> Option<Baseline> {
+        let (centers, sizes) = (params.table::<f32>(CENTERS), params.table::<f64>(SIZES).row(0));
+        let total: f64 = sizes.iter().sum();
+        let mean_of = |feature: usize| {
+            centers.row(feature).iter().zip(sizes).map(|(value, size)| f64::from(*value) * size).sum::<f64>()
+                / total
+        };
+        let mean: Vec<f64> = (0..self.features).map(mean_of).collect();
+        let squared_norm: f64 = mean.iter().map(|value| value * value).sum();
+        Some(Baseline::new("is one cluster at the mean of the training data", move |unit, sums| {
+            let Some(rows) = Rows::of(unit.block) else { return };
+            let (mut distance, mut weight) = (0.0, 0.0);
+            for row in 0..rows.count() {
+                // Summing the differences directly keeps the distance accurate for dense rows far from the origin.
+                let (mut stored, mut covered) = (0.0, 0.0);
+                rows.for_each_entry(row, |column, value| {
+                    let difference = f64::from(value) - mean[column];
+                    stored += difference * difference;
+                    covered += mean[column] * mean[column];
+                });
+                distance += unit.block.weight(row) * (stored + (squared_norm - covered).max(0.0));
+                weight += unit.block.weight(row);
+            }
+            sums.add("distance", distance);
+            sums.add("rows", weight);
+        }))
     }
 
     fn predict(&self, block: &Block, params: &Params, out: &mut dyn FnMut(usize, &[f32])) -> Result<()> {

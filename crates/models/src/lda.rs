@@ -42,7 +42,7 @@ use assignments::{DocumentCounts, split_by_document};
 use dense::{Dense, Sweep};
 use dunlin::algorithm::metadata::ModelInfo;
 use dunlin::algorithm::warm_start::{Absent, RowInitializer, WarmStart, WarmStartRules};
-use dunlin::algorithm::{Measured, Plan, Settings, TrainingContext};
+use dunlin::algorithm::{Baseline, Measured, Plan, Settings, TrainingContext};
 use dunlin::data::{Contents, Documents, Kind, Names};
 use dunlin::table::Type;
 use dunlin::{Algorithm, Axis, Block, Error, Merge, Params, Result, Shape, Sums, TableSpec, Unit};
@@ -321,6 +321,12 @@ impl Algorithm for Lda {
         }
         let converged = (self.config.least_gain > 0.0).then(|| self.plateau.is_reached());
         Measured { metrics, converged }
+    }
+
+    fn baseline(&self, params: &Params, _: &[u32]) -> Option<Baseline> {
+        let table = params.table::<i32>(WORD_TOPIC);
+        let count = |word: usize| table.row(word).iter().map(|count| f64::from(*count)).sum();
+        Some(quality::unigram_baseline((0..self.words).map(count).collect(), self.config.beta))
     }
 
     /// Predicts each document's topic proportions, with the topics held fixed.

@@ -29,12 +29,12 @@ mod document;
 mod tests;
 mod topics;
 
-use crate::lda::quality::DocumentFitter;
+use crate::lda::quality::{DocumentFitter, unigram_baseline};
 use crate::plateau::{History, Plateau};
 use document::{EStep, EStepOptions, Posterior};
 use dunlin::algorithm::metadata::ModelInfo;
 use dunlin::algorithm::warm_start::{Absent, RowInitializer, WarmStart, WarmStartRules};
-use dunlin::algorithm::{Build, LaneBlocks, Measured, Plan, Settings, TrainingContext};
+use dunlin::algorithm::{Baseline, Build, LaneBlocks, Measured, Plan, Settings, TrainingContext};
 use dunlin::data::{Contents, Documents, Kind, Names};
 use dunlin::table::{Init, Type};
 use dunlin::{Algorithm, Axis, Block, Error, Params, Result, Shape, Sums, TableSpec, Unit};
@@ -338,6 +338,13 @@ impl Algorithm for LdaVb {
         }
         let converged = (self.config.least_gain > 0.0).then(|| self.plateau.is_reached());
         Measured { metrics, converged }
+    }
+
+    /// Returns the unigram model. A word's λ is the prior β plus its expected count in each topic.
+    fn baseline(&self, params: &Params, _: &[u32]) -> Option<Baseline> {
+        let (lambda, beta) = (params.table::<f32>(LAMBDA), self.config.beta);
+        let count = |word: usize| lambda.row(word).iter().map(|value| f64::from(*value) - beta).sum();
+        Some(unigram_baseline((0..self.words).map(count).collect(), beta))
     }
 
     /// Predicts each document's topic proportions, with the topics held fixed.

@@ -30,10 +30,11 @@ mod tests;
 
 use crate::factors::{
     ReseedSlot, check_initial, check_rows, components_tsv, flat, parent_factors, sparsify, worst_row,
+    zero_baseline,
 };
 use dunlin::algorithm::metadata::ModelInfo;
 use dunlin::algorithm::warm_start::{RowInitializer, WarmStart};
-use dunlin::algorithm::{Build, Measured, Plan, TrainingContext};
+use dunlin::algorithm::{Baseline, Build, Measured, Plan, TrainingContext};
 use dunlin::data::Rows;
 use dunlin::data::{Kind, Names};
 use dunlin::table::{Init, Type};
@@ -444,6 +445,10 @@ impl Algorithm for Nmf {
         metrics
             .extend(test.map(|test| ("test_objective", test.get("objective") / test.get("rows").max(1.0))));
         metrics.into()
+    }
+
+    fn baseline(&self, _: &Params, _: &[u32]) -> Option<Baseline> {
+        Some(zero_baseline())
     }
 
     fn predict(&self, block: &Block, params: &Params, out: &mut dyn FnMut(usize, &[f32])) -> Result<()> {

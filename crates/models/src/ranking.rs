@@ -1,5 +1,6 @@
 //! Batched top-k item selection and ranking metrics.
 
+use dunlin::algorithm::Baseline;
 use dunlin::data::{Contents, Ratings, UNKNOWN};
 use dunlin::{Block, Sums};
 use dunlin_math::isa;
@@ -282,49 +283,88 @@ pub fn add_test_metrics<'a>(
     k: usize,
     sums: &mut Sums,
 ) {
-    let no_ratings = Ratings::default();
-    let seen = match train_block.map(|block| &block.contents) {
-        Some(Contents::Ratings(ratings)) => ratings,
-        _ => &no_ratings,
-    };
-    let pairs = test.users.iter().zip(&test.items).zip(&test.ratings);
-    let known_pairs = pairs.filter(|((user, item), _)| **user != UNKNOWN && **item != UNKNOWN);
-    let mut counts: Vec<(u32, u32, f32)> =
-        known_pairs.map(|((user, item), count)| (*user, *item, *count)).collect();
-    counts.sort_by_key(|(user, item, _)| (*user, *item));
-    // A pair whose counts cancel, such as a returned purchase, is not relevant.
-    let duplicates = counts.chunk_by(|a, b| (a.0, a.1) == (b.0, b.1));
-    let positive_pairs =
-        duplicates.filter(|duplicates| duplicates.iter().map(|(_, _, count)| count).sum::<f32>() > 0.0);
-    let relevant: Vec<(u32, u32)> =
-        positive_pairs.map(|duplicates| (duplicates[0].0, duplicates[0].1)).collect();
-    let (mut test_users, mut relevant_by_user) = (Vec::new(), Vec::new());
-    for user_pairs in relevant.chunk_by(|a, b| a.0 == b.0) {
-        let seen_items = items_of(seen, user_pairs[0].0);
-        let unseen_items: Vec<u32> =
-            user_pairs.iter().map(|pair| pair.1).filter(|item| !seen_items.contains(item)).collect();
-        if !unseen_items.is_empty() {
-            test_users.push(user_pairs[0].0);
-            relevant_by_user.push(unseen_items);
-        }
-    }
-    let values = test_users.iter().flat_map(|user| user_factors(*user)).copied().collect();
-    let users = Factors { width: items.width, values };
+    let users = TestUsers::new(test, train_block);
+    let values = users.users.iter().flat_map(|user| user_factors(*user)).copied().collect();
     let mut totals = [0.0; 4];
     top_items(
-        &users,
+        &Factors { width: items.width, values },
         items,
         k,
-        |index| items_of(seen, test_users[index]),
-        |index, ranked| {
-            totals
-                .iter_mut()
-                .zip(ranking_metrics(&ranked, &relevant_by_user[index], k))
-                .for_each(|(total, value)| *total += value);
-        },
+        |index| users.seen[index],
+        |index, ranked| users.add_list(index, &ranked, k, &mut totals),
     );
-    METRIC_NAMES.iter().zip(totals).for_each(|(name, total)| sums.add(name, total));
-    sums.add("users", test_users.len() as f64);
+    users.add_totals(totals, sums);
+}
+
+/// Returns the baseline that recommends the `k` unseen items with the most users, or `None` if no item has any. Ties go
+/// to the lower index.
+pub(crate) fn popularity_baseline(users_per_item: &[u32], k: usize) -> Option<Baseline> {
+    let mut by_popularity: Vec<u32> = (0..users_per_item.len() as u32).collect();
+    by_popularity.sort_by_key(|item| Reverse(users_per_item[*item as usize]));
+    let baseline = Baseline::new("recommends the items with the most users", move |unit, sums| {
+        let Contents::Ratings(test) = &unit.block.contents else { return };
+        let (users, mut totals) = (TestUsers::new(test, unit.beside), [0.0; 4]);
+        for (index, seen) in users.seen.iter().enumerate() {
+            let mut seen = seen.to_vec();
+            seen.sort_unstable();
+            let unseen = by_popularity.iter().filter(|item| seen.binary_search(item).is_err());
+            let ranked: Vec<_> = unseen.take(k).map(|item| ScoredItem { item: *item, score: 0.0 }).collect();
+            users.add_list(index, &ranked, k, &mut totals);
+        }
+        users.add_totals(totals, sums);
+    });
+    users_per_item.iter().any(|count| *count > 0).then_some(baseline)
+}
+
+/// The users that [`add_test_metrics`] includes.
+struct TestUsers<'a> {
+    users: Vec<u32>,
+    /// The training items of each user.
+    seen: Vec<&'a [u32]>,
+    /// The other test items of each user, sorted.
+    relevant: Vec<Vec<u32>>,
+}
+
+impl<'a> TestUsers<'a> {
+    fn new(test: &Ratings, train_block: Option<&'a Block>) -> TestUsers<'a> {
+        let pairs = test.users.iter().zip(&test.items).zip(&test.ratings);
+        let known_pairs = pairs.filter(|((user, item), _)| **user != UNKNOWN && **item != UNKNOWN);
+        let mut counts: Vec<(u32, u32, f32)> =
+            known_pairs.map(|((user, item), count)| (*user, *item, *count)).collect();
+        counts.sort_by_key(|(user, item, _)| (*user, *item));
+        // A pair whose counts cancel, such as a returned purchase, is not relevant.
+        let duplicates = counts.chunk_by(|a, b| (a.0, a.1) == (b.0, b.1));
+        let positive_pairs =
+            duplicates.filter(|duplicates| duplicates.iter().map(|(_, _, count)| count).sum::<f32>() > 0.0);
+        let relevant: Vec<(u32, u32)> =
+            positive_pairs.map(|duplicates| (duplicates[0].0, duplicates[0].1)).collect();
+        let mut users = TestUsers { users: Vec::new(), seen: Vec::new(), relevant: Vec::new() };
+        for user_pairs in relevant.chunk_by(|a, b| a.0 == b.0) {
+            let seen_items = match train_block.map(|block| &block.contents) {
+                Some(Contents::Ratings(seen)) => items_of(seen, user_pairs[0].0),
+                _ => &[],
+            };
+            let unseen_items: Vec<u32> =
+                user_pairs.iter().map(|pair| pair.1).filter(|item| !seen_items.contains(item)).collect();
+            if !unseen_items.is_empty() {
+                users.users.push(user_pairs[0].0);
+                users.seen.push(seen_items);
+                users.relevant.push(unseen_items);
+            }
+        }
+        users
+    }
+
+    /// Adds the metrics of the recommendations for the user at `index` to `totals`.
+    fn add_list(&self, index: usize, ranked: &[ScoredItem], k: usize, totals: &mut [f64; 4]) {
+        let metrics = ranking_metrics(ranked, &self.relevant[index], k);
+        totals.iter_mut().zip(metrics).for_each(|(total, value)| *total += value);
+    }
+
+    fn add_totals(&self, totals: [f64; 4], sums: &mut Sums) {
+        METRIC_NAMES.iter().zip(totals).for_each(|(name, total)| sums.add(name, total));
+        sums.add("users", self.users.len() as f64);
+    }
 }
 
 /// Returns the per-user means of the sums added by [`add_test_metrics`], or `None` if there were no users.

@@ -31,12 +31,12 @@ mod tests;
 
 use crate::factors::{
     ReseedSlot, add_products, check_rows, components_tsv, flat, gains_from_workers, gram, products,
-    sample_distinct, sparsify, worst_row,
+    sample_distinct, sparsify, worst_row, zero_baseline,
 };
 use code::{Codes, encode};
 use dunlin::algorithm::metadata::ModelInfo;
 use dunlin::algorithm::warm_start::{Absent, RowInitializer, WarmStart, WarmStartRules};
-use dunlin::algorithm::{LaneBlocks, Measured, Plan, Settings, TrainingContext};
+use dunlin::algorithm::{Baseline, LaneBlocks, Measured, Plan, Settings, TrainingContext};
 use dunlin::data::Rows;
 use dunlin::data::{Kind, Names, ReadOptions};
 use dunlin::rng::stream;
@@ -368,6 +368,10 @@ impl Algorithm for SparseCoding {
         let test = test.filter(|test| test.get("rows") > 0.0);
         metrics.extend(test.map(|test| ("test_objective", mean(test, "objective"))));
         metrics.into()
+    }
+
+    fn baseline(&self, _: &Params, _: &[u32]) -> Option<Baseline> {
+        Some(zero_baseline())
     }
 
     fn predict(&self, block: &Block, params: &Params, out: &mut dyn FnMut(usize, &[f32])) -> Result<()> {

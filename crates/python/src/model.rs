@@ -17,6 +17,7 @@ use dunlin_models::recommend::{Recommender, fitted_ratings, training_ratings};
 use numpy::{PyArray1, PyArray2, PyArrayMethods, PyReadonlyArray1};
 use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;
+use std::borrow::Cow;
 use std::collections::HashMap;
 use std::path::PathBuf;
 use std::sync::OnceLock;
@@ -71,6 +72,27 @@ impl TrainedModel {
                 "evaluation needs the training pairs: {error}; use Recommender.evaluate instead"
             ))
         })
+    }
+
+    /// Reads `input` for evaluation. Also returns the training data if the evaluation needs them.
+    fn read_test_data(
+        &self,
+        py: Python,
+        input: &LabeledInput,
+        flags: &Flags,
+        warn: &Bound<PyAny>,
+    ) -> PyResult<(Data, Option<Cow<'_, Data>>)> {
+        let saved = &self.saved_model;
+        let model = dunlin_models::find(&saved.card.model).map_err(to_py_err)?;
+        let trained = match &self.training_data {
+            None if model.details.measures_beside => Some(Cow::Owned(self.read_training_pairs(py)?)),
+            data => data.as_ref().map(Cow::Borrowed),
+        };
+        let (options, metadata) =
+            (read_options(saved.evaluation_options(), &input.0, flags)?, saved.training_metadata());
+        let purpose = Purpose::Evaluation(trained.as_deref().unwrap_or(&metadata), saved.schema());
+        let data = read(py, input, &options, purpose)?.emit_warnings(warn)?.data;
+        Ok((data, trained))
     }
 
     fn recommender(&self) -> PyResult<&Recommender> {
@@ -221,21 +243,9 @@ impl TrainedModel {
         flags: Flags,
         warn: &Bound<PyAny>,
     ) -> PyResult<HashMap<&'static str, f64>> {
-        let model = dunlin_models::find(&self.saved_model.card.model).map_err(to_py_err)?;
-        let reloaded_pairs = (self.training_data.is_none() && model.details.measures_beside)
-            .then(|| self.read_training_pairs(py))
-            .transpose()?;
-        let training_data = self.training_data.as_ref().or(reloaded_pairs.as_ref());
-        let (options, reference) = (
-            read_options(self.saved_model.evaluation_options(), &input.0, &flags)?,
-            self.saved_model.training_metadata(),
-        );
-        let reference = training_data.unwrap_or(&reference);
-        let data = read(py, &input, &options, Purpose::Evaluation(reference, self.saved_model.schema()))?
-            .emit_warnings(warn)?
-            .data;
+        let (data, trained) = self.read_test_data(py, &input, &flags, warn)?;
         let metrics =
-            py.detach(|| self.saved_model.evaluate_beside(&data, training_data)).map_err(to_py_err)?;
+            py.detach(|| self.saved_model.evaluate_beside(&data, trained.as_deref())).map_err(to_py_err)?;
         Ok(metrics.into_iter().collect())
     }
 

@@ -140,9 +140,14 @@ impl Eval {
         log_data_warnings(&self.file, &notes);
         let seen_items = ranks_items.then(|| self.seen.read(&self.run, &predictor)).transpose()?;
         let metrics = predictor.evaluate(&data, seen_items.as_ref())?;
-        let report = || Result::Ok((predictor.evaluation(&data)?, ModelSummary::read(&self.run)?));
+        let report = || {
+            Result::Ok((
+                predictor.evaluation(&data, seen_items.as_ref(), &metrics)?,
+                ModelSummary::read(&self.run)?,
+            ))
+        };
         if self.json {
-            let metrics: std::collections::BTreeMap<_, _> = metrics.into_iter().collect();
+            let metrics: std::collections::BTreeMap<_, _> = metrics.iter().copied().collect();
             let mut object = serde_json::json!({"model": model, "metrics": metrics});
             if self.report {
                 let (evaluation, summary) = report()?;

@@ -4,7 +4,7 @@
 use super::Model;
 use crate::Sums;
 use crate::algorithm::warm_start::{RowInitializer, WarmStart};
-use crate::algorithm::{Algorithm, LaneBlocks, Measured, Plan, TableAccess, TrainingContext, Unit};
+use crate::algorithm::{Algorithm, Baseline, LaneBlocks, Measured, Plan, TableAccess, TrainingContext, Unit};
 use crate::data::{Block, Names, Shape};
 use crate::schedule::{Change, Exchange, Pair, Scheduled};
 use crate::sharding::{ShardGroup, Sharded};
@@ -69,6 +69,8 @@ pub(crate) trait DynAlgorithm: Send + Sync {
     fn measure_rows(&self, params: &Params, sums: &mut Sums);
     /// Calls [`Algorithm::metrics`].
     fn metrics(&self, train: &Sums, test: Option<&Sums>, params: &Params) -> Measured;
+    /// Calls [`Algorithm::baseline`].
+    fn baseline(&self, params: &Params, users_per_item: &[u32]) -> Option<Baseline>;
     /// Calls [`Algorithm::predict`].
     fn predict(&self, block: &Block, params: &Params, out: &mut dyn FnMut(usize, &[f32])) -> Result<()>;
     /// Calls [`Algorithm::named_columns`].
@@ -203,6 +205,10 @@ impl<A: Algorithm> DynAlgorithm for ErasedAlgorithm<A> {
 
     fn metrics(&self, train: &Sums, test: Option<&Sums>, params: &Params) -> Measured {
         self.algorithm.metrics(train, test, params)
+    }
+
+    fn baseline(&self, params: &Params, users_per_item: &[u32]) -> Option<Baseline> {
+        self.algorithm.baseline(params, users_per_item)
     }
 
     fn predict(&self, block: &Block, params: &Params, out: &mut dyn FnMut(usize, &[f32])) -> Result<()> {

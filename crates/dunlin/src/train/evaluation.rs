@@ -213,6 +213,37 @@ fn evaluate_complete_tables(state: &TrainingState) -> Result<Vec<SplitSums>> {
     state.lanes.iter().map(evaluate_lane).collect()
 }
 
+/// A function that evaluates a held-out block, given the training block of [`Unit::beside`].
+type MeasureBlock<'a> = &'a dyn Fn(&Block, Option<&Block>, &mut Sums);
+
+/// Returns the sums of `measure` over the test data and over the validation data, if the run has them. This evaluates
+/// another model than the one in training. All workers must call this.
+pub(super) fn measure_held_out(
+    state: &mut TrainingState,
+    measure: MeasureBlock,
+) -> Result<[Option<Sums>; 2]> {
+    let mut leaves = [Vec::new(), Vec::new()];
+    for lane in &state.lanes {
+        let needs_training_block = state.algorithm.model().details.measures_beside && lane.cells == 1;
+        let (mut sums, mut counts) = (<[Sums; 2]>::default(), [0; 2]);
+        for index in 0..lane.held_out.len() {
+            let block = lane.held_out.get(index)?;
+            let split = usize::from(is_validation(&block));
+            // The n-th held-out block of each kind has the users of the n-th training block.
+            let has_training_block = needs_training_block && counts[split] < lane.blocks.len();
+            let beside = has_training_block.then(|| lane.blocks.get(counts[split])).transpose()?;
+            counts[split] += 1;
+            measure(&block, beside.as_deref(), &mut sums[split]);
+        }
+        leaves.iter_mut().zip(sums).for_each(|(leaves, sums)| leaves.push((Node::leaf(lane.number), sums)));
+    }
+    let (source, [test, validation]) = (state.source, leaves);
+    let test = source.pool.has_test().then(|| reduce_sums(state.comm, state.run.lanes, test)).transpose()?;
+    let validation =
+        source.pool.has_validation().then(|| reduce_sums(state.comm, state.run.lanes, validation));
+    Ok([test, validation.transpose()?])
+}
+
 /// Returns the sums of each hosted lane, computed in one read-only ring pass of the row blocks.
 fn evaluate_by_ring_pass(state: &mut TrainingState, stop_protocol: &StopProtocol) -> Result<Vec<SplitSums>> {
     let mut carried: Vec<CarriedState> = state.lanes.iter().map(CarriedState::new).collect();

@@ -7,6 +7,7 @@ use super::lane_state::LaneSerializer;
 use super::sharded_epochs::gather_weights;
 use super::state::TrainingState;
 use crate::algorithm::TableAccess;
+use crate::run::best_model::MetricValues;
 use crate::strategy::GatherTarget;
 use crate::table::io::{self, RowWriter, TablesFile, WrittenRange};
 use crate::table::{Axis, Params, Storage, TableSpec};
@@ -19,12 +20,16 @@ use std::sync::Arc;
 
 /// Passes the model to the observer on rank 0 if it is wanted: the best model if one was retained,
 /// otherwise the current one. Partitioned tables go directly to disk unless the observer needs them. The
-/// observer first receives the model's evaluation on the held-out data.
-pub(super) fn save_model(state: &mut TrainingState, retained: Option<BestModel>) -> Result<()> {
+/// observer first receives the model's evaluation on the held-out data. `metrics` are those of that model.
+pub(super) fn save_model(
+    state: &mut TrainingState,
+    retained: Option<BestModel>,
+    metrics: &MetricValues,
+) -> Result<()> {
     if !is_model_wanted(state)? {
         return Ok(());
     }
-    held_out::evaluate(state, retained.as_ref())?;
+    held_out::evaluate(state, retained.as_ref(), metrics)?;
     match retained {
         Some(_) if state.comm.rank() > 0 => return Ok(()),
         Some(retained) => restore_best_tables(retained.tables, &mut state.params)?,

@@ -53,8 +53,8 @@ pub trait Observer {
         false
     }
 
-    /// Receives the evaluation of the trained model, before [`Observer::finished`]. There is none unless the model is a
-    /// classifier or regressor with held-out data, and its tables are not partitioned across workers.
+    /// Receives the evaluation of the trained model, before [`Observer::finished`]. There is none unless the model has a
+    /// baseline and held-out data, and its tables are not partitioned across workers.
     fn evaluated(&mut self, _evaluation: RunEvaluation) {}
 
     /// Receives the trained model after a successful run, before [`Event::Ended`]. The tables are complete.

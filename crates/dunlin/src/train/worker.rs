@@ -500,7 +500,7 @@ impl<'a> Worker<'a> {
         let best_epoch = best.map(|Best { epochs, metric, .. }| BestEpoch { epochs, metric });
         let reason = if reason == "epochs" { epoch_limit_reason(converged).to_string() } else { reason };
         let ClusterStatus { report, bytes_sent, .. } = self.gather_status()?;
-        save_model(&mut self.state, best_model)?;
+        save_model(&mut self.state, best_model, &metrics)?;
         if self.state.comm.rank() > 0 {
             self.state.comm.waits.stall_timeout = self.state.comm.waits.stall_timeout.max(SAVE_TIMEOUT);
             self.state.comm.waits.warn = None;

@@ -2,7 +2,8 @@
 
 use super::assignments::DocumentCounts;
 use super::{Assignments, Lda, Sampler, TOTALS, WORD_TOPIC};
-use dunlin::data::Documents;
+use dunlin::algorithm::Baseline;
+use dunlin::data::{Contents, Documents};
 use dunlin::rng::stream;
 use dunlin::{Block, Params, Sums};
 use libm::lgamma;
@@ -128,6 +129,17 @@ impl Lda {
         };
         DocumentFitter::new(self.words, self.config.topics, self.config.alpha, phi)
     }
+}
+
+/// Returns the model with a single topic, p(w) = (n_w + β) / (n + Vβ), given the training `counts` n_w of all V words.
+pub(crate) fn unigram_baseline(counts: Vec<f64>, beta: f64) -> Baseline {
+    let smoothed = move |count: f64| count.max(0.0) + beta;
+    let total: f64 = counts.iter().copied().map(smoothed).sum();
+    Baseline::new("predicts each word by its frequency in the training data", move |unit, sums| {
+        let Contents::Documents(documents) = &unit.block.contents else { return };
+        let phi = |word: usize, phi: &mut Vec<f32>| phi.push((smoothed(counts[word]) / total) as f32);
+        DocumentFitter::new(counts.len(), 1, 1.0, phi).add_held_out_loglik(unit.block, documents, sums);
+    })
 }
 
 /// A solver for a document's topic proportions θ, given the fixed probability φ_wk of each word w in each

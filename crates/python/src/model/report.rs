@@ -1,14 +1,14 @@
 //! The evaluation report and the summary of a trained model, each as JSON and as text.
 
-use super::{TrainedModel, read_options};
+use super::TrainedModel;
 use crate::errors::to_py_err;
-use crate::input::{LabeledInput, Purpose, read};
+use crate::input::LabeledInput;
 use crate::options::Flags;
 use dunlin_report::quality::{ModelSummary, Table, evaluation_tables};
 use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;
 
-/// Evaluates a classifier or regressor on `input`.
+/// Evaluates the model and its baseline on `input`.
 #[pyfunction]
 pub(crate) fn evaluation_report(
     py: Python,
@@ -18,17 +18,14 @@ pub(crate) fn evaluation_report(
     warn: &Bound<PyAny>,
 ) -> PyResult<(String, String)> {
     let saved = &model.saved_model;
-    let (options, reference) =
-        (read_options(saved.evaluation_options(), &input.0, &flags)?, saved.training_metadata());
-    let data = read(py, &input, &options, Purpose::Evaluation(&reference, saved.schema()))?
-        .emit_warnings(warn)?
-        .data;
-    let evaluation = py.detach(|| saved.evaluation(&data)).map_err(to_py_err)?.ok_or_else(|| {
-        let name = &saved.card.model;
-        PyValueError::new_err(format!(
-            "{name} is neither a classifier nor a regressor; use `evaluate` and `summary`"
-        ))
-    })?;
+    let (data, trained) = model.read_test_data(py, &input, &flags, warn)?;
+    let evaluation =
+        py.detach(|| saved.evaluation(&data, trained.as_deref())).map_err(to_py_err)?.ok_or_else(|| {
+            let name = &saved.card.model;
+            PyValueError::new_err(format!(
+                "no metric of {name} is defined on this data; pass rows that it can be evaluated on"
+            ))
+        })?;
     let tables: Vec<String> = evaluation_tables(&evaluation, "test").iter().map(Table::to_string).collect();
     Ok((serde_json::json!(evaluation).to_string(), tables.join("\n\n")))
 }

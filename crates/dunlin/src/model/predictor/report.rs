@@ -1,22 +1,41 @@
 //! The evaluation report and the readable description of a trained model.
 
 use super::{CHUNK_BYTES, Predictor};
+use crate::algorithm::Baseline;
 use crate::data::Batches;
 use crate::evaluation::{Evaluation, Evaluator, SORT_BYTES, Task};
-use crate::model::SavedModel;
-use crate::{Data, Result};
+use crate::model::{Metrics, SavedModel};
+use crate::{Data, Result, Sums};
 
 impl SavedModel {
     fn task(&self) -> Option<Task> {
         Task::of(self.algorithm.model().details, &self.card.run.read, &self.card.shape)
     }
 
-    /// Returns the evaluation on `data`, or `None` if the model predicts neither classes nor targets.
+    /// Returns the evaluation for the `sums` of `baseline` and the model's `metrics` on the same data.
+    fn compare(&self, baseline: &Baseline, sums: &Sums, metrics: &Metrics) -> Option<Evaluation> {
+        let value = |name: &str| metrics.iter().find(|(other, _)| *other == name).map(|(_, value)| *value);
+        let measured = self.algorithm.metrics(&Sums::default(), Some(sums), &self.params);
+        Evaluation::beside(baseline, (sums, measured), &value)
+    }
+
+    /// Returns the evaluation on `data`, or `None` if the model has no baseline or no metric is defined. `trained` is as
+    /// in [`SavedModel::evaluate_beside`].
     ///
     /// # Errors
     /// Returns the errors of [`SavedModel::predict`], or an error if a scratch file cannot be used.
-    pub fn evaluation(&self, data: &Data) -> Result<Option<Evaluation>> {
-        let Some(task) = self.task() else { return Ok(None) };
+    pub fn evaluation(&self, data: &Data, trained: Option<&Data>) -> Result<Option<Evaluation>> {
+        let Some(task) = self.task() else {
+            let seen = trained.map_or(&[][..], |trained| &trained.blocks[..]);
+            let mut counts = vec![0; trained.map_or(0, |_| self.card.shape.columns)];
+            seen.iter().for_each(|block| block.count_users_per_item(&mut counts));
+            let Some(baseline) = self.algorithm.baseline(&self.params, &counts) else { return Ok(None) };
+            let mut sums = Sums::default();
+            for (index, block) in data.blocks.iter().enumerate() {
+                baseline.measure(block, seen.get(index), &mut sums);
+            }
+            return Ok(self.compare(&baseline, &sums, &self.evaluate_beside(data, trained)?));
+        };
         let mut evaluator = Evaluator::new(task, SORT_BYTES);
         for block in &data.blocks {
             let mut encoded = Vec::new();
@@ -34,12 +53,18 @@ impl SavedModel {
 }
 
 impl Predictor {
-    /// Returns the result of [`SavedModel::evaluation`], computed within the limits.
+    /// Returns the result of [`SavedModel::evaluation`], computed within the limits. `metrics` is the result of
+    /// [`Predictor::evaluate`] for the same `data` and `seen`.
     ///
     /// # Errors
     /// Returns the errors of [`Predictor::predict`], or an error if a scratch file cannot be used.
-    pub fn evaluation(&self, data: &Batches) -> Result<Option<Evaluation>> {
-        let Some(task) = self.saved.task() else { return Ok(None) };
+    pub fn evaluation(
+        &self,
+        data: &Batches,
+        seen: Option<&Batches>,
+        metrics: &Metrics,
+    ) -> Result<Option<Evaluation>> {
+        let Some(task) = self.saved.task() else { return self.compare_with_baseline(data, seen, metrics) };
         // The encoded rows are small, so the scores can use the memory that is reserved for unwritten output.
         let mut evaluator = Evaluator::new(task, self.schedule(self.plan(data).1)?.1);
         self.map_predictions(
@@ -51,5 +76,27 @@ impl Predictor {
             &mut |encoded| evaluator.add(&encoded),
         )?;
         evaluator.finish(&self.saved.card.shape, &self.saved.names)
+    }
+
+    fn compare_with_baseline(
+        &self,
+        data: &Batches,
+        seen: Option<&Batches>,
+        metrics: &Metrics,
+    ) -> Result<Option<Evaluation>> {
+        let (saved, mut counts, mut sums) = (&self.saved, Vec::new(), Sums::default());
+        if let Some(seen) = seen {
+            counts.resize(saved.card.shape.columns, 0);
+            for index in 0..seen.len() {
+                seen.load(index)?.count_users_per_item(&mut counts);
+            }
+        }
+        let Some(baseline) = saved.algorithm.baseline(&saved.params, &counts) else { return Ok(None) };
+        for index in 0..data.len() {
+            let block = data.load(index)?;
+            let beside = seen.map(|seen| seen.load(seen.block_of_user(block.first_row))).transpose()?;
+            baseline.measure(&block, beside.as_deref(), &mut sums);
+        }
+        Ok(saved.compare(&baseline, &sums, metrics))
     }
 }

@@ -1,12 +1,16 @@
 //! The evaluation report of the model that a run saves. Each worker predicts its own held-out blocks, and rank 0
 //! merges the results.
 
-use crate::Result;
-use crate::evaluation::{Evaluator, RunEvaluation, SORT_BYTES, Task};
+use crate::algorithm::metadata::validation_name;
+use crate::evaluation::{Evaluation, Evaluator, RunEvaluation, SORT_BYTES, Task};
+use crate::run::best_model::MetricValues;
 use crate::table::{Params, Replica, io};
 use crate::train::block_pool::is_validation;
 use crate::train::early_stopping::BestModel;
+use crate::train::evaluation::measure_held_out;
+use crate::train::loading::with_workers;
 use crate::train::state::TrainingState;
+use crate::{Result, Sums};
 use dunlin_comm::{Buffer, Message};
 
 /// The part of a worker's memory budget that rank 0 may use for sorting scores.
@@ -17,15 +21,23 @@ const SORT_BUDGET_DIVISOR: u64 = 16;
 ///
 /// # Blocking
 /// Waits for all workers.
-pub(super) fn evaluate(state: &mut TrainingState, retained: Option<&BestModel>) -> Result<()> {
+pub(super) fn evaluate(
+    state: &mut TrainingState,
+    retained: Option<&BestModel>,
+    metrics: &MetricValues,
+) -> Result<()> {
     let (source, is_leader) = (state.source, state.comm.rank() == 0);
     let has_held_out = source.pool.has_test() || source.pool.has_validation();
-    let task = Task::of(state.algorithm.model().details, &state.run.read, &source.shape);
-    let Some(task) = task.filter(|_| has_held_out && !state.is_partitioned()) else { return Ok(()) };
+    if !has_held_out || state.is_partitioned() {
+        return Ok(());
+    }
     let is_wanted = is_leader && state.observer.wants_evaluation();
     if !state.comm.broadcast(0, Message::new(&is_wanted, Buffer::new()))?.head::<bool>()? {
         return Ok(());
     }
+    let Some(task) = Task::of(state.algorithm.model().details, &state.run.read, &source.shape) else {
+        return compare_with_baseline(state, retained, metrics);
+    };
     let best_params = retained.map(|retained| share_tables(state, retained)).transpose()?;
     let params = best_params.as_ref().unwrap_or(&state.params);
     let budget = state.run.memory.map(|memory| (memory / SORT_BUDGET_DIVISOR) as usize);
@@ -57,6 +69,53 @@ pub(super) fn evaluate(state: &mut TrainingState, retained: Option<&BestModel>) 
         state.observer.evaluated(RunEvaluation { test: test?, validation: validation? });
     }
     Ok(())
+}
+
+/// Evaluates the model's own baseline, if it has one, and passes it to the observer beside the model's `metrics`.
+fn compare_with_baseline(
+    state: &mut TrainingState,
+    retained: Option<&BestModel>,
+    metrics: &MetricValues,
+) -> Result<()> {
+    // The baseline of a ranking depends on the training data alone, so its large tables need not be shared.
+    let (counts, best_params) = match state.algorithm.model().details.measures_beside {
+        true => (count_users_per_item(state)?, None),
+        false => (Vec::new(), retained.map(|retained| share_tables(state, retained)).transpose()?),
+    };
+    let Some(baseline) = state.algorithm.baseline(best_params.as_ref().unwrap_or(&state.params), &counts)
+    else {
+        return Ok(());
+    };
+    let [test, validation] =
+        measure_held_out(state, &|block, beside, sums| baseline.measure(block, beside, sums))?;
+    if state.comm.rank() == 0 {
+        let compare = |sums: Option<Sums>, reported_name: fn(&str) -> String| {
+            let value = |name: &str| metrics.get(&reported_name(name)).copied();
+            let sums = sums?;
+            let measured = state.algorithm.metrics(&Sums::default(), Some(&sums), &state.params);
+            Evaluation::beside(&baseline, (&sums, measured), &value)
+        };
+        let evaluation = RunEvaluation {
+            test: compare(test, str::to_string),
+            validation: compare(validation, validation_name),
+        };
+        state.observer.evaluated(evaluation);
+    }
+    Ok(())
+}
+
+/// Returns the number of users of each item in the training data of all workers.
+fn count_users_per_item(state: &mut TrainingState) -> Result<Vec<u32>> {
+    let mut counts = vec![0u32; state.source.shape.columns];
+    for lane in &state.lanes {
+        for index in 0..lane.blocks.len() {
+            lane.blocks.get(index)?.count_users_per_item(&mut counts);
+        }
+    }
+    let add = |total: &mut Vec<u32>, other: Vec<u32>| {
+        total.iter_mut().zip(other).for_each(|(total, count)| *total = total.saturating_add(count));
+    };
+    with_workers(state.comm, state.run, |group| group.all_reduce(counts, add))
 }
 
 /// Returns the tables of the `retained` model on all workers. The current tables stay unchanged for recovery.
