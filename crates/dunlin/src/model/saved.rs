@@ -480,8 +480,7 @@ fn write_model(
     let write_tables = || match params {
         Some(params) => {
             export(Tables::Memory(params))?;
-            let tensors = io::to_bytes(params, |replica| replica.spec.saved)?;
-            write_atomically(&tables_path, &tensors).map(|()| io::checksum(&tensors))
+            io::write_saved(&tables_path, params)
         }
         None => {
             let checksum = std::cell::Cell::new(String::new());

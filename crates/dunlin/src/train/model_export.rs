@@ -126,7 +126,8 @@ fn is_streamed(state: &mut TrainingState) -> Result<bool> {
 /// their lanes.
 fn gather_example_rows(state: &mut TrainingState) -> Result<()> {
     let mut local_rows: Vec<(u16, u64, Vec<u8>)> = Vec::new();
-    for lane in &state.lanes {
+    // The rows of rank 0 are already in place.
+    for lane in state.lanes.iter().filter(|_| state.comm.rank() > 0) {
         state.serializer().visit_example_rows(lane, &mut |table, first, bytes| {
             local_rows.push((table, first, bytes.to_vec()));
             Ok(())

@@ -28,6 +28,44 @@ pub fn to_bytes(params: &Params, filter: impl Fn(&Replica) -> bool) -> Result<Ve
     serialize(&params.replicas.iter().filter(|replica| filter(replica)).collect::<Vec<_>>())
 }
 
+/// Replaces `path` atomically with the result of [`to_bytes`] for the saved tables, and returns its [`checksum`]. Unless a
+/// table has parts, this holds no copy of the tables.
+///
+/// # Errors
+/// Returns [`Error::Io`] naming the path.
+pub fn write_saved(path: &Path, params: &Params) -> Result<String> {
+    let specs: Vec<&TableSpec> = params.replicas.iter().map(|replica| &replica.spec).collect();
+    if specs.iter().any(|spec| !spec.parts.is_empty()) {
+        let bytes = to_bytes(params, |replica| replica.spec.saved)?;
+        return write_atomically(path, &bytes).map(|()| checksum(&bytes));
+    }
+    let (mut bytes, layouts, _) = file_layout(&specs)?;
+    let mut tables: Vec<_> = layouts
+        .into_iter()
+        .zip(&params.replicas)
+        .filter_map(|(layout, table)| Some((layout?, table)))
+        .collect();
+    tables.sort_by_key(|(layout, _)| layout.offset);
+    let mut write = || {
+        let (mut output, mut hasher) = (AtomicFile::create(path)?, XxHash3_64::new());
+        let mut flush = |bytes: &mut Vec<u8>| {
+            hasher.write(bytes);
+            output.file().write_all(bytes).map(|()| bytes.clear())
+        };
+        for (layout, table) in &tables {
+            for row in table.row_bytes(0..layout.rows).chunks(layout.padded_bytes.max(1)) {
+                bytes.extend_from_slice(&row[..layout.bytes]);
+                if bytes.len() >= MAX_IO_BYTES {
+                    flush(&mut bytes)?;
+                }
+            }
+        }
+        flush(&mut bytes)?;
+        output.commit().map(|()| format!("{:016x}", hasher.finish()))
+    };
+    write().map_err(cannot_write(path))
+}
+
 fn serialize(replicas: &[&Replica]) -> Result<Vec<u8>> {
     let tensors = replicas.iter().flat_map(|&replica| {
         let table_tensors = tensors_of(&replica.spec).into_iter();
@@ -441,6 +479,9 @@ mod tests {
         file.finish().unwrap();
         assert_eq!(checksum_of_file(&path).unwrap(), checksum(&std::fs::read(&path).unwrap()));
         assert_eq!(std::fs::read(&path).unwrap(), to_bytes(&params, |replica| replica.spec.saved).unwrap());
+        let copy = dir.path().join("copy.safetensors");
+        assert_eq!(write_saved(&copy, &params).unwrap(), checksum_of_file(&path).unwrap());
+        assert_eq!(std::fs::read(&copy).unwrap(), std::fs::read(&path).unwrap());
         let (reader, wide) = (TablesReader::open(&path, &|_| Ok(())).unwrap(), &params.replicas[2]);
         let expected = [wide.row_bytes(0..1), wide.row_bytes(3..5)].concat();
         assert_eq!(reader.read_rows(&wide.spec, &mut [0, 3, 4].into_iter()).unwrap().bytes(), expected);
