@@ -44,7 +44,10 @@ impl Ids {
         for name in names {
             // This cannot fail: the names are valid UTF-8, and their count was checked when they were first
             // added.
-            let _ = ids.add(name.as_bytes());
+            let _ = match Ids::as_integer(name.as_bytes()).filter(|_| ids.are_integers()) {
+                Some(integer) => ids.add_parsed(integer),
+                None => ids.add(name.as_bytes()),
+            };
         }
         ids
     }

@@ -48,6 +48,9 @@ impl KnownIds {
 /// Normalizes an ID: writes integers as plain digits, and strips the leading `'` that
 /// [`tsv_cell`](crate::tsv_cell) adds to formulas.
 pub(super) fn canonical(id: &str) -> Cow<'_, str> {
+    if !id.starts_with('0') && id.bytes().all(|byte| byte.is_ascii_digit()) {
+        return id.into();
+    }
     if let Some(formula) = id.strip_prefix('\'').filter(|rest| is_formula(rest)) {
         return formula.into();
     }

@@ -215,8 +215,9 @@ impl Parent {
                 "a model cannot change between classification and regression; keep the parent's task",
             ));
         }
-        let parent = Data { shape: card.shape, names, blocks: Vec::new() };
-        let matching = Matching::new(&parent, train, &run.read).map_err(|problem| id.error(&problem))?;
+        let mut parent = Data { shape: card.shape, names, blocks: Vec::new() };
+        let mut matching =
+            Matching::new(&mut parent, train, &run.read).map_err(|problem| id.error(&problem))?;
         let (summary, absent) = (matching.summary(), matching.absent());
         let warning = match (absent, rules.absent) {
             (None, _) | (_, Absent::Unchanged) => None,

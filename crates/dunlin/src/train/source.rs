@@ -72,8 +72,8 @@ impl Source {
         Source::from_shuffled(shuffle_rows(train), test, String::new())
     }
 
-    fn from_shuffled(train: Data, test: Option<Data>, fingerprint: String) -> Source {
-        let (shape, names) = (train.shape.clone(), train.names.clone());
+    fn from_shuffled(mut train: Data, test: Option<Data>, fingerprint: String) -> Source {
+        let (shape, names) = (train.shape.clone(), std::mem::take(&mut train.names));
         Source::from_pool((shape, names), BlockPool::in_memory(train, test), fingerprint)
     }
 

@@ -9,6 +9,7 @@ use crate::algorithm::warm_start::WarmStart;
 use crate::data::{Contents, Data, Kind, Names, ReadOptions, Shape, UNKNOWN};
 use crate::table::Params;
 use std::collections::HashMap;
+use std::mem::take;
 
 /// The first column that [`Names::far_columns`] applies to.
 const FIRST_FAR_COLUMN: usize = 1 << 16;
@@ -94,7 +95,8 @@ pub(super) struct Matching {
 
 impl Matching {
     /// Matches `data`, which was read with `options` and has complete names, with the training data of a parent.
-    pub(super) fn new(parent: &Data, data: &Data, options: &ReadOptions) -> Checked<Matching> {
+    /// The IDs of the users and items that only the parent has are moved out of it.
+    pub(super) fn new(parent: &mut Data, data: &Data, options: &ReadOptions) -> Checked<Matching> {
         let (shape, names) = (data.shape.clone(), data.names.clone());
         let (users, columns, classes) = Default::default();
         let mut matching = Matching { shape, names, users, columns, classes };
@@ -108,7 +110,7 @@ impl Matching {
         Ok(matching)
     }
 
-    fn match_ratings(&mut self, parent: &Data, options: &ReadOptions) -> Checked<()> {
+    fn match_ratings(&mut self, parent: &mut Data, options: &ReadOptions) -> Checked<()> {
         let (shape, names) = (&mut self.shape, &mut self.names);
         if names.rows.is_empty() != parent.names.rows.is_empty() {
             return Err("only one of the parent and the training data has user and item IDs".into());
@@ -129,8 +131,8 @@ impl Matching {
             }
             self.users = Union::appended(users, parent.names.rows.len());
             self.columns = Union::appended(items, parent.names.columns.len());
-            names.rows.extend(self.users.tail().map(|user| parent.names.rows[user].clone()));
-            names.columns.extend(self.columns.tail().map(|item| parent.names.columns[item].clone()));
+            names.rows.extend(self.users.tail().map(|user| take(&mut parent.names.rows[user])));
+            names.columns.extend(self.columns.tail().map(|item| take(&mut parent.names.columns[item])));
         }
         (shape.rows, shape.columns) = (self.users.len(), self.columns.len());
         if options.deeds {
@@ -271,7 +273,8 @@ impl Matching {
     }
 
     /// Converts the training data, and the validation data that was held out from it, to the indices of the union.
-    pub(super) fn apply(&self, train: &mut Data, validation: Option<&mut Data>) {
+    /// The names move to `train`.
+    pub(super) fn apply(&mut self, train: &mut Data, mut validation: Option<&mut Data>) {
         let reindex = Reindex::to_union(&self.columns.of_data, self.columns.len(), &self.classes.of_data);
         let is_reordered =
             |union: &Union| union.of_data.iter().zip(0..).any(|(member, index)| *member != index);
@@ -279,15 +282,19 @@ impl Matching {
         let is_widened = is_dense && self.columns.has_grown();
         let entries = if is_widened { self.shape.rows * self.shape.columns } else { self.shape.entries };
         let changes_blocks = is_widened || is_reordered(&self.columns) || is_reordered(&self.classes);
-        for data in std::iter::once(train).chain(validation) {
+        for data in std::iter::once(&mut *train).chain(validation.as_deref_mut()) {
             if changes_blocks {
                 data.blocks.iter_mut().for_each(|block| *block = reindex.block(block));
             }
             if let Some(last) = data.blocks.last_mut().filter(|_| self.users.has_grown()) {
                 last.end_row = self.users.len();
             }
-            (data.shape, data.names) = (Shape { entries, ..self.shape.clone() }, self.names.clone());
+            data.shape = Shape { entries, ..self.shape.clone() };
         }
+        if let Some(validation) = validation {
+            validation.names = self.names.clone();
+        }
+        train.names = take(&mut self.names);
     }
 
     /// Returns the warm start from the `params` of `parent` on the extended data `train`.

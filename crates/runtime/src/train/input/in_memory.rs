@@ -6,7 +6,7 @@
 use super::Loader;
 use crate::console::log_line;
 use dunlin::data::{
-    Data, DetectedFormat, LoadedData, Reader, Schema, TrainingPairs, describe_data, hold_out,
+    Data, DetectedFormat, Kind, LoadedData, Reader, Schema, TrainingPairs, describe_data, hold_out,
 };
 use dunlin::model::{Parent, SavedModel};
 use dunlin::run::Run;
@@ -57,6 +57,8 @@ impl InMemory {
                 log_line(&format!("dunlin: warning: {warning}"));
             }
         }
+        // Test ratings need no copy of the names.
+        let reader = if train.shape.kind == Kind::Ratings { reader.with_compact_names() } else { reader };
         let test = run.test.as_deref().map(|source| reader.for_evaluation(&train, &schema).read(source));
         let test =
             test.transpose()?.inspect(|test| loader.log_test_warnings(&test.notes)).map(|test| test.data);
