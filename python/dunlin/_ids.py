@@ -58,6 +58,19 @@ class Ids:
         """Returns the IDs as text."""
         return [str(name) for name in self.known.tolist()]
 
+    def extend(self, parent: Ids, parent_names: list[str], names: list[str]) -> tuple[Ids, NDArray[np.uint32]]:
+        """Returns the IDs of a model that was trained on these from a parent, and the new index of each `parent` ID.
+
+        The two models store their IDs as `names` and `parent_names`. The IDs that only the parent has come last.
+        """
+        positions = {name: index for index, name in enumerate(parent_names)}
+        absent = parent.known[[positions[name] for name in names[len(self.known) :]]]
+        known = self.known
+        if len(absent):
+            known = np.concatenate([known, absent], dtype=None if known.dtype.kind == absent.dtype.kind else object)
+        indices = [UNKNOWN if index is None else index for index in _core.find_ids(names, parent_names)]
+        return Ids(known), np.array(indices, dtype=np.uint32)
+
     def indices(self, values: Any) -> NDArray[np.uint32]:
         """Returns the index of each value, or `UNKNOWN`. As in files, `7`, `7.0` and `"7"` are the same ID."""
         array = as_ids(values)

@@ -11,7 +11,7 @@ import numpy as np
 
 from . import _core, _data
 from ._ids import UNKNOWN, Ids, as_ids
-from ._messages import translate
+from ._messages import python_errors, translate
 from ._paths import local_path, run_location
 from ._train import Model, fit_ratings, load
 
@@ -22,7 +22,17 @@ if TYPE_CHECKING:
 #: The files that `save` writes in addition to the model.
 _ARRAYS_FILE = "recommender.npz"
 _SETTINGS_FILE = "recommender.json"
-_SETTINGS = ("factors", "implicit", "alpha", "regularization", "epochs", "n_jobs", "random_state", "verbose")
+_SETTINGS = (
+    "factors",
+    "implicit",
+    "alpha",
+    "regularization",
+    "epochs",
+    "n_jobs",
+    "random_state",
+    "verbose",
+    "warm_start",
+)
 
 #: The default L2 penalty on the factors for explicit ratings.
 _REGULARIZATION = 0.06
@@ -41,8 +51,11 @@ class Recommender:
     ['Big']
     """
 
+    _model: Model
     #: The reason why a loaded run does not know which items its users have seen, if it does not.
     _seen_error: str | None = None
+    #: Pickles of earlier releases lack this attribute.
+    warm_start: bool = False
 
     def __init__(
         self,
@@ -55,11 +68,15 @@ class Recommender:
         n_jobs: int = 1,
         random_state: int = 1,
         verbose: bool = False,
+        warm_start: bool = False,
     ) -> None:
         """Creates a recommender with `factors` latent factors per user and item.
 
         `regularization` is the L2 penalty on the factors; `None` selects a suitable default. With `implicit`, an item
         that a user interacted with c times has the weight 1 + `alpha` * c, and any other item has the weight 1.
+
+        With `warm_start`, `fit` continues from the last fit or the loaded model, and adds new users and items. Explicit
+        ratings may then be only the new ones, for which about 3 `epochs` suffice. Implicit feedback must be complete.
         """
         self.factors = factors
         self.implicit = implicit
@@ -69,6 +86,7 @@ class Recommender:
         self.n_jobs = n_jobs
         self.random_state = random_state
         self.verbose = verbose
+        self.warm_start = warm_start
 
     def fit(self, users: Any, items: Any, ratings: Any = None) -> Self:
         """Trains on equal-length sequences of users, items and ratings (or interaction counts, with `implicit`).
@@ -79,6 +97,13 @@ class Recommender:
             if not self.implicit:
                 raise ValueError("ratings are required; use Recommender(implicit=True) to train without ratings")
             ratings = np.ones(len(as_ids(users)))
+        name = "implicit" if self.implicit else "mf"
+        parent = self._model if self.warm_start and hasattr(self, "_model") else None
+        if parent is not None and (parent.name, parent.settings["rank"]) != (name, self.factors):
+            raise ValueError(
+                f"warm_start needs the factors={parent.settings['rank']} and implicit={parent.name == 'implicit'} of "
+                "the last fit; restore them, or set warm_start=False"
+            )
         reader = _data.Reader("ratings")
         indexed_ratings = reader.ratings(users, items, ratings)
         settings: dict[str, Any] = {"rank": self.factors}
@@ -88,19 +113,45 @@ class Recommender:
             settings |= {"alpha": self.alpha, "regularisation": penalty}
         else:
             settings["regularisation"] = _REGULARIZATION if self.regularization is None else self.regularization
-        self._model = fit_ratings(
-            "implicit" if self.implicit else "mf",
-            indexed_ratings,
-            reader,
-            self.verbose,
-            settings=_data.settings(settings),
-            workers=self.n_jobs,
-            epochs=self.epochs,
-            seed=self.random_state,
-            eval_every=1 if self.verbose else max(1, self.epochs),
-        )
-        self._set_seen(indexed_ratings[0], indexed_ratings[1])
+        with python_errors("Recommender.fit", [], {}):
+            model = fit_ratings(
+                name,
+                indexed_ratings,
+                reader,
+                self.verbose,
+                settings=_data.settings(settings),
+                workers=self.n_jobs,
+                epochs=self.epochs,
+                seed=self.random_state,
+                eval_every=1 if self.verbose else max(1, self.epochs),
+                parent=None if parent is None else _core.Parent.of(parent._core),
+            )
+        if parent is None:
+            self._model = model
+            self._set_seen(indexed_ratings[0], indexed_ratings[1])
+        else:
+            self._continue_with(model, indexed_ratings[0], indexed_ratings[1])
         return self
+
+    def _continue_with(self, model: Model, users: NDArray[np.uint32], items: NDArray[np.uint32]) -> None:
+        """Replaces the model by one that started from it and was trained on the pairs of `users` and `items`."""
+        parent, (old_users, old_items) = self._model._core, self._ids()
+        assert model._reader.ids is not None, "a trained recommender must have IDs"
+        new_users, new_items = model._reader.ids
+        all_users, user_indices = new_users.extend(old_users, parent.row_names(), model._core.row_names())
+        all_items, item_indices = new_items.extend(old_items, parent.column_names(), model._core.column_names())
+        model._reader.ids = all_users, all_items
+        # As with `--from`, only explicit ratings add to those of the parent.
+        seen_error = None if self.implicit else self._seen_error
+        if not self.implicit and seen_error is None:
+            users = np.concatenate([np.repeat(user_indices, np.diff(self._starts)), users])
+            items = np.concatenate([item_indices[self._seen], items])
+            # Keep each pair once, so that repeated fits on all ratings do not accumulate copies.
+            pairs = np.unique(users.astype(np.uint64) << np.uint64(32) | items)
+            users, items = (pairs >> np.uint64(32)).astype(np.uint32), pairs.astype(np.uint32)
+        self._model = model
+        self._set_seen(users, items)
+        self._seen_error = seen_error
 
     def recommend(
         self, user: Any, n: int = 10, *, exclude_seen: bool = True

@@ -1,5 +1,6 @@
 """Tests of `dunlin.Recommender` with explicit ratings and implicit feedback."""
 
+import pickle
 from typing import Any
 
 import dunlin
@@ -156,3 +157,75 @@ def test_evaluate_matches_the_metrics_from_training(clicks: Any) -> None:
     metrics = run.evaluate(test)
     assert metrics == pytest.approx({name: run.metrics[name] for name in metrics})
     assert len(metrics) == 4
+
+
+def split_ratings(ratings: Any) -> tuple[Any, Any]:
+    """Returns earlier and later ratings, each of which has users and films that the other lacks."""
+    users, items, _ = ratings
+    is_later = (users >= 100) | (items == "film 0") | ((users >= 20) & (np.arange(len(users)) % 5 == 0))
+    is_later &= (users >= 20) & (items != "film 59")
+    is_earlier = ~is_later & (users < 100) & (items != "film 0")
+    return tuple(column[is_earlier] for column in ratings), tuple(column[is_later] for column in ratings)
+
+
+@pytest.mark.parametrize("origin", ["fitted", "pickled", "saved", "run"])
+def test_warm_start_adds_users_and_items_like_a_parent(ratings: Any, origin: str, tmp_path: Any) -> None:
+    earlier, later = split_ratings(ratings)
+    recommender = dunlin.Recommender(factors=8, warm_start=True).fit(*earlier)
+    recommender.save(tmp_path / "first")
+    if origin == "pickled":
+        recommender = pickle.loads(pickle.dumps(recommender))
+    elif origin == "saved":
+        recommender = dunlin.Recommender.load(tmp_path / "first")
+    elif origin == "run":
+        dunlin.load(tmp_path / "first").save(tmp_path / "run")
+        recommender = dunlin.Recommender.load(tmp_path / "run", seen=earlier)
+        recommender.warm_start = True
+    absent = [3, 4], ["film 59", "film 59"]
+    before = recommender.predict(*absent)
+    recommender.epochs = 3
+    recommender.fit(*later).save(tmp_path / "second")
+
+    expected = dunlin.train("mf", later, parent=tmp_path / "first", epochs=3)
+    users, items = (np.concatenate(columns) for columns in zip(earlier[:2], later[:2], strict=True))
+    for model in (recommender, dunlin.Recommender.load(tmp_path / "second")):
+        np.testing.assert_array_equal(model.predict(users, items), expected.predict((users, items)))
+        np.testing.assert_array_equal(model.predict(*absent), before)
+        for user in (3, 50, 110):
+            assert set(model.recommend(user, n=99)[0]) == set(items) - set(items[users == user])
+
+
+def test_warm_start_keeps_the_types_of_ids_and_is_off_by_default() -> None:
+    earlier, later = (["a", "a", "b"], ["1", "2", "3"], [5, 1, 3]), (["b", "c"], ["1", "4"], [4, 2])
+    recommender = dunlin.Recommender(factors=2, warm_start=True).fit(*earlier).fit(*later)
+    assert sorted(recommender.recommend("b")[0]) == ["2", "4"]
+    assert sorted(recommender.fit(["c"], [2], [3]).recommend("c")[0]) == ["1", "3"]
+    with pytest.raises(KeyError, match="'a'"):
+        dunlin.Recommender(factors=2).fit(*earlier).fit(*later).recommend("a")
+
+
+def test_warm_start_of_implicit_feedback_needs_all_of_it(clicks: Any, tmp_path: Any) -> None:
+    users, items = clicks[0]
+    recommender = dunlin.Recommender(8, implicit=True, epochs=2, warm_start=True)
+    recommender.fit(users[users < 80], items[users < 80]).save(tmp_path)
+    before = recommender.recommend(7)
+    with pytest.raises(ValueError, match="lacks 80 of the parent's users"):
+        recommender.fit(users[users >= 80], items[users >= 80])
+    recommender.factors = 4
+    with pytest.raises(ValueError, match="factors=8 and implicit=True"):
+        recommender.fit(users, items)
+    np.testing.assert_array_equal(recommender.recommend(7), before)
+
+    recommender.factors = 8
+    expected = dunlin.train("implicit", (users, items, np.ones(len(users))), parent=tmp_path, epochs=2)
+    np.testing.assert_array_equal(recommender.fit(users, items).predict(users, items), expected.predict((users, items)))
+    assert set(recommender.recommend(85, n=99)[0]) == set(items) - set(items[users == 85])
+
+
+def test_warm_start_does_not_hide_that_the_seen_items_are_unknown(ratings: Any, tmp_path: Any) -> None:
+    earlier, later = split_ratings(ratings)
+    dunlin.train("mf", earlier, epochs=1).save(tmp_path)
+    recommender = dunlin.Recommender.load(tmp_path)
+    recommender.warm_start = True
+    with pytest.raises(ValueError, match="seen="):
+        recommender.fit(*later).recommend(50)
