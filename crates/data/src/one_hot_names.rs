@@ -5,6 +5,8 @@
 //! values contiguously in the [`Schema`]. This is the *compact* form. [`OneHotNames`] gives access to the
 //! names in either form.
 
+mod json;
+
 use crate::collective::Keys;
 use crate::dictionary::Entries;
 use crate::{Category, Names, Schema};

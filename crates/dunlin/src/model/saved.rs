@@ -249,10 +249,8 @@ impl SavedModel {
         let json = read(CARD)?;
         let (card, model) = Card::parse(source, &json, models)?;
         let StoredParent { parent } = parse_json(source, CARD, &json)?;
-        let names = read(NAMES)?;
-        let StoredSchema { schema } = parse_json(source, NAMES, &names)?;
+        let (names, schema) = Names::parse_with_schema(&read(NAMES)?).map_err(invalid_json(source, NAMES))?;
         let schema = schema.or_options(&card.run.read);
-        let names = parse_json(source, NAMES, &names)?;
         let algorithm = model.create_for_inference(&card)?;
         let params =
             Params { replicas: algorithm.plan().tables.iter().map(tables::empty).collect(), lanes: 1 };
@@ -522,8 +520,11 @@ fn not_found(out: &Path, name: &str) -> Error {
 
 /// Parses `json`, the contents of the file `name` in `source`.
 fn parse_json<T: DeserializeOwned>(source: &str, name: &str, json: &[u8]) -> Result<T> {
-    serde_json::from_slice(json)
-        .map_err(|error| Error::Damaged(format!("{}: {error}", Path::new(source).join(name).display())))
+    serde_json::from_slice(json).map_err(invalid_json(source, name))
+}
+
+fn invalid_json(source: &str, name: &str) -> impl FnOnce(serde_json::Error) -> Error {
+    move |error| Error::Damaged(format!("{}: {error}", Path::new(source).join(name).display()))
 }
 
 /// The part of `model.json` that [`Card`] does not cover.
@@ -531,11 +532,4 @@ fn parse_json<T: DeserializeOwned>(source: &str, name: &str, json: &[u8]) -> Res
 struct StoredParent {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     parent: Option<ParentId>,
-}
-
-/// The part of `names.json` that [`Names`] does not cover. Older models lack it.
-#[derive(Deserialize)]
-struct StoredSchema {
-    #[serde(default)]
-    schema: Schema,
 }
