@@ -5,6 +5,7 @@ usage: spot.py seeds N            check that N random sequences of kills, notice
        spot.py trace HOUR TOOL    replay an hour of a spot trace at 10x speed; TOOL: dunlin, torchrun, torchrun-tuned
        spot.py text               report the held-out loss of a small GPT after 2,000 steps and ten worker failures
        spot.py stages LANES       compare a two-stage pipeline with one process, three times
+       spot.py slow               time two stages, and two pipelines, when one of two workers is three times slower
 
 `DUNLIN` is the CLI, `PYTHON` an interpreter with PyTorch and dunlin, and `KEEP` a directory in which to keep the runs.
 """
@@ -259,6 +260,31 @@ def stages(directory: Path, lanes: int) -> None:
             )
 
 
+def slow(directory: Path) -> None:
+    """Compares the step times before and after the leader adapts to a slow worker, and with two equal workers."""
+    steps, seconds = 30, 0.02
+    for name, depth in [("two stages", 2), ("two pipelines", 1)]:
+        settings = {"WIDE": 32, "BLOCKS": 8, "BATCH": 8, "STAGES": depth}
+        results = []
+        for slowdown in (1, 3):
+            out = directory / f"{depth}-{slowdown}"
+            launcher, address = [DUNLIN, "spot", "run", "--workers", "1"], free_address()
+            first = [*launcher, "--listen", address, "--", *script(steps, out)]
+            other = ["env", f"PAD={slowdown * seconds}", *launcher, "--join", address, "--", *script(steps, out)]
+            with Fleet(out, first, other, environment({**settings, "PAD": seconds})) as fleet:
+                fleet.scale_to(2)
+                results.append(fleet.result())
+            start, *moves = (line for line in fleet.ledger_entries("layout") if len(line["workers"]) == 2)
+            times = [line["seconds"] for line in fleet.ledger_entries("step")[start["step"] :]]
+            print(
+                f"{name}, slowdown {slowdown}: first three steps {median(times[:3]):.2f} s, "
+                f"last ten {median(times[-10:]):.2f} s"
+            )
+            for line in moves:
+                print(f"  step {line['step']}, after {line['paused_seconds']:.3f} s: {line['why']}")
+        print(f"bitwise identical, with each sample used once: {results[0] == results[1] and passes_audit(out)}")
+
+
 def main() -> None:
     """Runs the benchmark that the first argument names."""
     with tempfile.TemporaryDirectory() as temporary:
@@ -275,6 +301,8 @@ def main() -> None:
                 text(directory)
             case ["stages", lanes]:
                 stages(directory, int(lanes))
+            case ["slow"]:
+                slow(directory)
             case _:
                 raise SystemExit(__doc__)
 

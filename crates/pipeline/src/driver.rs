@@ -141,6 +141,7 @@ fn lead(
     let name = endpoint.as_ref().map_or("alone".into(), |endpoint| endpoint.name().to_string());
     let clock = Clock::start();
     let now = || clock.now().seconds();
+    let model_profile = planner.model_profile().clone();
     let mut policy =
         Box::new(config.terms.background_planner(planner, &config.host, config.out.as_deref(), &lines)?);
     if !has_copy {
@@ -151,6 +152,7 @@ fn lead(
     let term = recorder.directory.as_ref().map(|directory| directory.term).unwrap_or_default();
     let mut leader =
         Leader::new((spec.clone(), recorder.run, term), policy, expected_workers, recorder.prior, now());
+    leader.rebalance_stages(model_profile);
     recorder.write(
         hooks,
         Event::Begun {

@@ -6,7 +6,7 @@
 //!
 //! ```text
 //! gathering ─▶ migrating ─▶ training ─ all have the gradient: commit ─▶ training ─▶ ... ─▶ finished
-//!                  ▲           │ an active worker failed, or a better layout exists
+//!                  ▲           │ an active worker failed, or a better layout or partition exists
 //!                  └───────────┘
 //! ```
 //!
@@ -21,6 +21,7 @@ mod admission;
 mod assignment;
 mod balancing;
 mod link_probe;
+mod rebalancing;
 mod recovery;
 mod retry;
 mod rollback;
@@ -29,6 +30,7 @@ use crate::history::{Commit, History};
 use crate::layout_policy::{AvailableWorker, ClusterState, LayoutPolicy};
 use crate::ledger::{BusyTimes, Event, LEADER_RESIGNED};
 use crate::model::TrainingSpec;
+use crate::profile::ModelProfile;
 use crate::protocol::{Envelope, Machine, PipelineMessage, Role, Term, Verdict, WorkerState};
 use assignment::Sources;
 use balancing::LaneBalancer;
@@ -36,6 +38,7 @@ use dunlin_comm::session::{Membership, NodeId};
 use dunlin_comm::{Buffer, Error, Result};
 use dunlin_spot::Layout;
 use link_probe::LinkProber;
+use rebalancing::StageBalancer;
 use recovery::Salvage;
 use retry::{Retries, Stall};
 use rollback::Checkpoints;
@@ -157,6 +160,7 @@ pub(crate) struct Leader {
     phase: Phase,
     layout: Layout,
     balancer: LaneBalancer,
+    stage_balancer: StageBalancer,
     /// The times of the steps that are not yet covered by a record in the ledger.
     pub(crate) busy_times: BusyTimes,
     /// The layout that the policy chose. A retry may use fewer pipelines.
@@ -206,6 +210,7 @@ impl Leader {
             phase: Phase::Gathering { since: now },
             layout: Layout::IDLE,
             balancer: LaneBalancer::new(Layout::IDLE),
+            stage_balancer: StageBalancer::default(),
             busy_times: BusyTimes::default(),
             planned_layout: Layout::IDLE,
             layout_reason: String::new(),
@@ -216,6 +221,12 @@ impl Leader {
             outbox: Vec::new(),
             events: Vec::new(),
         }
+    }
+
+    /// Lets this leader move layers between stages, starting from the costs in `profile`. Call it before the
+    /// first worker joins.
+    pub(crate) fn rebalance_stages(&mut self, profile: ModelProfile) {
+        self.stage_balancer = StageBalancer::new(profile);
     }
 
     /// Returns whether the leader has finished.
@@ -331,6 +342,11 @@ impl Leader {
                 } else {
                     *self.busy_times.workers.entry(id).or_default() += busy_seconds;
                 }
+                if let Some(Member { role: Some(Role { pipeline: Some(pipeline), stage, .. }), .. }) =
+                    self.members.get(id)
+                {
+                    self.stage_balancer.record_worker(*pipeline, *stage, busy_seconds);
+                }
                 pending.remove(&id);
                 if pending.is_empty() {
                     self.conclude_step(now)?;
@@ -351,6 +367,7 @@ impl Leader {
             }
             (PipelineMessage::ProbeReply, _) => {
                 if let Some(link) = self.prober.on_reply(id, now) {
+                    self.stage_balancer.record_link(link);
                     self.policy.wired(id, link);
                     self.events.extend(self.policy.events());
                 }
@@ -551,10 +568,16 @@ impl Leader {
         if layout != self.planned_layout {
             self.layout_reason = "retrying a micro-batch on other workers".into();
         }
-        (self.layout, self.balancer) = (layout, LaneBalancer::new(layout));
-        self.busy_times = BusyTimes::default();
+        self.layout = layout;
+        self.stage_balancer.start_layout(self.policy.cut(layout.stages));
         self.roll_back_if_needed();
-        let roles = self.roles(&eligible, layout);
+        self.start_migration(&self.assign_workers(&eligible))
+    }
+
+    /// Gives `workers` the roles of the layout, and starts the layer transfers.
+    fn start_migration(&mut self, workers: &[u64]) -> Result<()> {
+        (self.balancer, self.busy_times) = (LaneBalancer::new(self.layout), BusyTimes::default());
+        let roles = self.roles(workers);
         let sources = self.sources(roles.iter().map(|(id, role)| (*id, role.layers.clone())))?;
         self.phase = Phase::Migrating {
             pending: roles.keys().copied().collect(),
@@ -640,6 +663,7 @@ impl Leader {
         let remaining: Vec<u32> =
             (0..self.spec.lane_count(self.steps)).filter(|lane| !salvaged.contains(lane)).collect();
         let shares = self.balancer.divide(&remaining);
+        self.stage_balancer.start_step(shares.iter().map(|lanes| lanes.len()).collect());
         for (id, member) in self.members.iter() {
             let Some(role) = &member.role else { continue };
             let header = PipelineMessage::StartStep {
@@ -716,6 +740,7 @@ impl Leader {
         self.global_values = std::mem::take(global_values);
         if *is_full_step && f64::from(samples) >= self.full_batch() {
             self.policy.measure(self.layout, samples.into(), seconds);
+            self.stage_balancer.record_step(seconds);
         }
         self.busy_times.seconds += seconds;
         self.steps += 1;
@@ -753,6 +778,10 @@ impl Leader {
                 && (self.query_policy(now).0 != self.layout || self.needs_reassignment()))
         {
             return self.start_layout(now);
+        }
+        if let Some(reason) = self.stage_balancer.rebalance(self.spec.steps - self.steps) {
+            (self.layout_reason, self.pause) = (reason, Some(Pause::since(now)));
+            return self.start_migration(&self.assigned_workers());
         }
         self.release_drained();
         self.start_step(now, &Salvage::default());

@@ -41,7 +41,7 @@ const MIN_SCORING_INTERVALS: usize = 30;
 /// the gain within this many intervals outweighs the pause.
 const PAYBACK_INTERVALS: f64 = 6.0;
 /// The assumed duration of a layout change until one has been measured, in milliseconds.
-const DEFAULT_PAUSE_MS: f64 = 300.0;
+pub(crate) const DEFAULT_PAUSE_MS: f64 = 300.0;
 /// The assumed cost of a rollback if checkpoints are rarer or disabled, in seconds.
 const MAX_ROLLBACK_S: f64 = 86_400.0;
 
@@ -123,6 +123,10 @@ impl Planner {
                  {gib:.1} GiB; split it into several layers"
             ),
         })
+    }
+
+    pub(crate) fn model_profile(&self) -> &ModelProfile {
+        &self.model_profile
     }
 
     /// Extends the estimates to layouts of up to `machines` machines.

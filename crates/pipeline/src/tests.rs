@@ -2,6 +2,7 @@
 //! backward passes, failures and joins.
 
 mod fencing;
+mod rebalancing;
 mod rollback;
 mod toy;
 mod user_code;
@@ -307,6 +308,27 @@ impl Simulation {
         format!("{:?}\n{workers:#?}\n{links:?}\n{last:?}\n{:?}", self.node.full_replica, self.node.leader)
     }
 
+    /// Delivers the next message on `link`.
+    fn deliver(&mut self, link: &(String, String)) {
+        let (header, body) = self.links.get_mut(link).unwrap().pop_front().unwrap();
+        // Check that every message survives serialization.
+        let header: PipelineMessage = postcard::from_bytes(&postcard::to_stdvec(&header).unwrap()).unwrap();
+        match self.workers.get_mut(&link.1) {
+            Some((worker, toy)) => worker.handle(toy, &link.0, header, body).unwrap(),
+            None => {
+                let outcome = self.node.handle(&mut self.full_replica, (&link.0, header, body), self.now);
+                self.flush_outbox(LEADER);
+                self.recover(outcome);
+            }
+        }
+        self.flush_outbox(&link.1.clone());
+        if self.workers.get(&link.1).is_some_and(|(worker, _)| {
+            matches!(worker.stop_reason, Some(StopReason::Left | StopReason::Rejected(_)))
+        }) {
+            self.kill(&link.1.clone());
+        }
+    }
+
     /// Delivers one message or runs one pass.
     fn advance(&mut self, stream: &mut Stream) {
         self.now += 0.001;
@@ -317,26 +339,7 @@ impl Simulation {
             .map(|(link, _)| link.clone())
             .collect();
         if !busy_links.is_empty() && stream.below(3) > 0 {
-            let link = &busy_links[stream.below(busy_links.len())];
-            let (header, body) = self.links.get_mut(link).unwrap().pop_front().unwrap();
-            // Check that every message survives serialization.
-            let header: PipelineMessage =
-                postcard::from_bytes(&postcard::to_stdvec(&header).unwrap()).unwrap();
-            match self.workers.get_mut(&link.1) {
-                Some((worker, toy)) => worker.handle(toy, &link.0, header, body).unwrap(),
-                None => {
-                    let outcome = self.node.handle(&mut self.full_replica, (&link.0, header, body), self.now);
-                    self.flush_outbox(LEADER);
-                    self.recover(outcome);
-                }
-            }
-            self.flush_outbox(&link.1.clone());
-            if self.workers.get(&link.1).is_some_and(|(worker, _)| {
-                matches!(worker.stop_reason, Some(StopReason::Left | StopReason::Rejected(_)))
-            }) {
-                self.kill(&link.1.clone());
-            }
-            return;
+            return self.deliver(&busy_links[stream.below(busy_links.len())]);
         }
         let names: Vec<String> = self.workers.keys().cloned().chain([LEADER.to_string()]).collect();
         let name = &names[stream.below(names.len())];

@@ -20,7 +20,8 @@ pub struct RunLedger {
     pub audit: Audit,
     /// The one-based numbers of the unreadable lines.
     invalid_lines: Vec<usize>,
-    /// The compute times of the workers since the last layout change, in order.
+    /// The compute times of the workers since the last layout change, in order. If that only moved layers, the
+    /// earlier times remain until there are new ones.
     pub(crate) busy_times: Vec<BusyTimes>,
 }
 
@@ -29,6 +30,10 @@ pub struct RunLedger {
 pub(crate) struct LedgerState {
     lines: Vec<Line>,
     busy_times: Vec<BusyTimes>,
+    /// The number of stages and the workers of the current layout.
+    layout: (u32, Vec<u64>),
+    /// Whether `busy_times` precedes that layout.
+    has_old_times: bool,
 }
 
 impl LogState for LedgerState {
@@ -38,10 +43,19 @@ impl LogState for LedgerState {
             busy: BusyTimes,
         }
         let Ok(line) = serde_json::from_slice::<Line>(bytes) else { return false };
-        if matches!(line.event, Event::Layout { .. }) {
-            self.busy_times.clear();
-        } else if memchr::memmem::find(bytes, b"\"busy\"").is_some() {
-            self.busy_times.extend(serde_json::from_slice(bytes).ok().map(|Timed { busy }| busy));
+        if let Event::Layout { stages, workers, .. } = &line.event {
+            let layout = (*stages, workers.clone());
+            if layout != self.layout {
+                self.busy_times.clear();
+            }
+            (self.layout, self.has_old_times) = (layout, true);
+        } else if memchr::memmem::find(bytes, b"\"busy\"").is_some()
+            && let Ok(Timed { busy }) = serde_json::from_slice(bytes)
+        {
+            if std::mem::take(&mut self.has_old_times) {
+                self.busy_times.clear();
+            }
+            self.busy_times.push(busy);
         }
         self.lines.push(line);
         true
@@ -65,7 +79,7 @@ impl RunLedger {
         if !log.exists {
             return Ok(None);
         }
-        let (LedgerState { lines, busy_times }, mut invalid_lines) =
+        let (LedgerState { lines, busy_times, .. }, mut invalid_lines) =
             (log.state.clone(), log.damage.invalid_lines.clone());
         invalid_lines.extend(log.damage.is_last_line_incomplete.then(|| log.lines()));
         if lines.is_empty() && !invalid_lines.is_empty() {
@@ -223,5 +237,39 @@ pub(crate) fn activity_name(activity: Activity) -> &'static str {
         Activity::Repeated => "repeating lost work",
         Activity::Migrating => "migrating",
         Activity::Waiting => "waiting",
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use serde_json::json;
+
+    #[test]
+    fn busy_times_outlast_a_move_of_layers_until_there_are_new_ones() {
+        let layout = |workers: [u64; 2]| {
+            json!({
+                "at": 0, "event": "layout", "view": 1, "step": 0, "pipelines": 1, "stages": 2, "workers": workers,
+                "why": "", "repeated_seconds": 0, "paused_seconds": 0, "moved_bytes": 0,
+            })
+        };
+        let step = |seconds: f64| {
+            json!({
+                "at": 0, "event": "step", "step": 0, "samples": 1, "digest": "0", "loss": 1, "seconds": 1,
+                "busy": {"seconds": seconds, "workers": {"1": 1}},
+            })
+        };
+        let mut state = LedgerState::default();
+        for (line, expected) in [
+            (layout([1, 2]), vec![]),
+            (step(2.0), vec![2.0]),
+            (layout([1, 2]), vec![2.0]),
+            (step(3.0), vec![3.0]),
+            (step(4.0), vec![3.0, 4.0]),
+            (layout([1, 3]), vec![]),
+        ] {
+            assert!(state.apply_line(line.to_string().as_bytes()));
+            assert_eq!(state.busy_times.iter().map(|times| times.seconds).collect::<Vec<_>>(), expected);
+        }
     }
 }

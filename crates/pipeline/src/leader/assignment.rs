@@ -6,7 +6,6 @@ use crate::layout_policy::Stage;
 use crate::matching::min_cost_assignment;
 use crate::protocol::{Role, unrecoverable_error};
 use dunlin_comm::Result;
-use dunlin_spot::Layout;
 use std::collections::BTreeMap;
 use std::ops::Range;
 
@@ -23,13 +22,10 @@ impl Leader {
         assigned.any(|(id, _)| self.members.is_draining(id) || (has_spare && self.policy.shuns(id)))
     }
 
-    /// Assigns the roles of `layout` so that the fewest bytes move, avoiding deprioritized workers where
-    /// possible.
-    pub(super) fn roles(&self, eligible: &[u64], layout: Layout) -> BTreeMap<u64, Role> {
-        let name = |id: &u64| self.members.get(*id).map(|member| member.name.clone()).unwrap_or_default();
-        let (stages, pipelines) = (self.policy.cut(layout.stages), layout.pipelines as usize);
-        let slots = (0..layout.machines() as usize).map(|slot| (slot / pipelines, slot % pipelines));
-        let slots: Vec<(usize, usize)> = slots.collect();
+    /// Chooses the workers of the layout so that the fewest bytes move, avoiding deprioritized workers where
+    /// possible. Returns them ordered by stage and then by pipeline.
+    pub(super) fn assign_workers(&self, eligible: &[u64]) -> Vec<u64> {
+        let (stages, pipelines) = (self.stage_balancer.stages(), self.layout.pipelines as usize);
         let bytes = |layer: u32| self.policy.bytes(layer);
         let prohibitive_cost = 1.0 + (0..self.spec.layers).map(bytes).sum::<f64>() * pipelines as f64;
         let transfer_cost = |id: &u64, stage: usize| -> f64 {
@@ -38,16 +34,33 @@ impl Leader {
             let penalty = if self.policy.shuns(*id) { prohibitive_cost } else { 0.0 };
             penalty + stages[stage].layers.clone().filter(lacks).map(bytes).sum::<f64>()
         };
-        let cost: Vec<Vec<f64>> = slots
-            .iter()
-            .map(|(stage, _)| eligible.iter().map(|id| transfer_cost(id, *stage)).collect())
+        let cost: Vec<Vec<f64>> = (0..self.layout.machines() as usize)
+            .map(|slot| eligible.iter().map(|id| transfer_cost(id, slot / pipelines)).collect())
             .collect();
         let mut assignment = min_cost_assignment(&cost);
         if !self.has_copy() {
             let hosts: Vec<String> = eligible.iter().map(|id| self.host_of(*id)).collect();
             spread_replicas(&mut assignment, pipelines, &hosts);
         }
-        let worker_at = |stage: usize, pipeline: usize| eligible[assignment[stage * pipelines + pipeline]];
+        assignment.into_iter().map(|index| eligible[index]).collect()
+    }
+
+    /// Returns the workers that run a stage, ordered by stage and then by pipeline.
+    pub(super) fn assigned_workers(&self) -> Vec<u64> {
+        let slots = self.members.iter().filter_map(|(id, member)| {
+            let role = member.role.as_ref()?;
+            Some(((role.stage, role.pipeline?), id))
+        });
+        slots.collect::<BTreeMap<_, _>>().into_values().collect()
+    }
+
+    /// Returns the roles of the layout's `workers`, which are ordered by stage and then by pipeline.
+    pub(super) fn roles(&self, workers: &[u64]) -> BTreeMap<u64, Role> {
+        let name = |id: &u64| self.members.get(*id).map(|member| member.name.clone()).unwrap_or_default();
+        let (layout, stages) = (self.layout, self.stage_balancer.stages());
+        let pipelines = layout.pipelines as usize;
+        let slots = (0..workers.len()).map(|slot| (slot / pipelines, slot % pipelines));
+        let worker_at = |stage: usize, pipeline: usize| workers[stage * pipelines + pipeline];
         let full_replica = name(&FULL_REPLICA);
         let full_model = Role {
             pipeline: None,

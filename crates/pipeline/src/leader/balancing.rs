@@ -7,8 +7,9 @@ use std::collections::VecDeque;
 
 /// Number of recent steps over which a pipeline's median speed is taken.
 const WINDOW: usize = 3;
-/// Lanes are divided unevenly only if that is expected to take at most this fraction of the time.
-const MAX_TIME_RATIO: f64 = 0.9;
+/// Lanes are divided unevenly, or layers are moved, only if a step is then expected to take at most this
+/// fraction of the time.
+pub(super) const MAX_TIME_RATIO: f64 = 0.9;
 
 /// The measured speed of each pipeline of a layout.
 pub(super) struct LaneBalancer {
@@ -48,25 +49,35 @@ impl LaneBalancer {
     }
 
     fn counts(&self, lanes: usize) -> Vec<usize> {
-        let count = self.pipelines.len();
-        let even: Vec<usize> = (0..count).map(|pipeline| split_range(lanes, pipeline, count).len()).collect();
         let speeds: Option<Vec<f64>> = self.pipelines.iter().map(Pipeline::median).collect();
-        let Some(seconds_per_lane) = speeds.filter(|_| lanes > count) else { return even };
-        let seconds = |pipeline: usize, lanes: usize| {
+        let Some(seconds_per_lane) = speeds else { return even_counts(lanes, self.pipelines.len()) };
+        lane_counts(lanes, self.pipelines.len(), |pipeline, lanes| {
             seconds_per_lane[pipeline] * (lanes as f64 + f64::from(self.stages) - 1.0)
-        };
-        // Every pipeline keeps a lane, so that its speed is still measured.
-        let mut balanced = vec![1; count];
-        for _ in count..lanes {
-            let finish = |pipeline: &usize| seconds(*pipeline, balanced[*pipeline] + 1);
-            let earliest = (0..count).min_by(|a, b| finish(a).total_cmp(&finish(b))).unwrap_or(0);
-            balanced[earliest] += 1;
-        }
-        let duration = |counts: &[usize]| {
-            (0..count).map(|pipeline| seconds(pipeline, counts[pipeline])).fold(0.0, f64::max)
-        };
-        if duration(&balanced) <= MAX_TIME_RATIO * duration(&even) { balanced } else { even }
+        })
     }
+}
+
+fn even_counts(lanes: usize, pipelines: usize) -> Vec<usize> {
+    (0..pipelines).map(|pipeline| split_range(lanes, pipeline, pipelines).len()).collect()
+}
+
+/// Returns the number of lanes for each of `count` pipelines, given the `seconds` that a pipeline takes for a
+/// number of lanes.
+pub(super) fn lane_counts(lanes: usize, count: usize, seconds: impl Fn(usize, usize) -> f64) -> Vec<usize> {
+    let even = even_counts(lanes, count);
+    if lanes <= count {
+        return even;
+    }
+    // Every pipeline keeps a lane, so that its speed is still measured.
+    let mut balanced = vec![1; count];
+    for _ in count..lanes {
+        let finish = |pipeline: &usize| seconds(*pipeline, balanced[*pipeline] + 1);
+        let earliest = (0..count).min_by(|a, b| finish(a).total_cmp(&finish(b))).unwrap_or(0);
+        balanced[earliest] += 1;
+    }
+    let duration =
+        |counts: &[usize]| (0..count).map(|pipeline| seconds(pipeline, counts[pipeline])).fold(0.0, f64::max);
+    if duration(&balanced) <= MAX_TIME_RATIO * duration(&even) { balanced } else { even }
 }
 
 impl Pipeline {

@@ -31,7 +31,7 @@ struct Contents {
 }
 
 impl MemoryStore {
-    fn new(interval_s: f64, failing_steps: Option<u64>) -> MemoryStore {
+    pub(super) fn new(interval_s: f64, failing_steps: Option<u64>) -> MemoryStore {
         let initial = (0..LAYERS).map(|layer| ToyModel::new().state(layer).unwrap()).collect();
         let contents = Contents { committed: [(0, initial)].into(), failing_steps, ..Contents::default() };
         MemoryStore { interval_s, contents: Rc::new(RefCell::new(contents)) }
