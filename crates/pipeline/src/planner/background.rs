@@ -254,26 +254,23 @@ impl LayoutPolicy for BackgroundPlanner {
     fn cut(&self, count: u32) -> Vec<Stage> {
         let Planner { model_profile, table, .. } = &self.planner;
         let partition = partition_stages(table, &Settings::default(), count).unwrap_or_default();
-        let stages =
-            partition.into_iter().zip((1..=count).rev()).map(|((layers, recompute), remaining_stages)| {
-                // With only one lane in flight per remaining stage, every message delay and slow pass stalls
-                // the pipeline. Allow twice as many lanes, which hides both, if their activations fit in
-                // memory.
-                let bytes = |layer: &LayerProfile| {
-                    layer.bytes + f64::from(2 * remaining_stages) * layer.activation_mib * 2f64.powi(20)
-                };
-                let gib = model_profile.layers[layers.clone()].iter().map(bytes).sum::<f64>() / 2f64.powi(30);
-                let max_in_flight = if remaining_stages > 1 && gib <= model_profile.memory_gib / 2.0 {
-                    2 * remaining_stages
-                } else {
-                    remaining_stages
-                };
-                Stage {
-                    layers: layers.start as u32..layers.end as u32,
-                    lean: recompute,
-                    ahead: max_in_flight,
-                }
-            });
+        let stages = partition.into_iter().zip(0..).map(|((layers, recompute), stage)| {
+            // With only one lane in flight per remaining stage, every message delay and slow pass stalls the
+            // pipeline. Twice as many lanes hide both. A stage also keeps the lanes whose weight gradients it
+            // postpones, which is one more than there are earlier stages.
+            let remaining_stages = count - stage;
+            let preferred = (2 * remaining_stages).max(stage + 1);
+            let bytes = |layer: &LayerProfile| {
+                layer.bytes + f64::from(preferred) * layer.activation_mib * 2f64.powi(20)
+            };
+            let gib = model_profile.layers[layers.clone()].iter().map(bytes).sum::<f64>() / 2f64.powi(30);
+            let fits = count > 1 && gib <= model_profile.memory_gib / 2.0;
+            Stage {
+                layers: layers.start as u32..layers.end as u32,
+                lean: recompute,
+                ahead: if fits { preferred } else { remaining_stages },
+            }
+        });
         stages.collect()
     }
 
