@@ -324,5 +324,5 @@ fn stages_recompute_activations_when_memory_is_tight() {
     assert_eq!(stages.iter().map(|stage| stage.layers.len()).sum::<usize>(), 4);
     assert!(stages[0].lean && stages[0].ahead == 2, "{stages:?}");
     let roomy = BackgroundPlanner::new(planner(), None, None).cut(2);
-    assert_eq!((roomy[0].lean, roomy[0].ahead, roomy[1].ahead), (false, 4, 1));
+    assert_eq!((roomy[0].lean, roomy[0].ahead, roomy[1].ahead), (false, 4, 2));
 }

@@ -89,6 +89,7 @@ impl TimedRun {
             return simulation.deliver(&link);
         }
         for (name, (worker, model)) in &mut simulation.workers {
+            model.splits = false; // The first part of a split pass would take no time.
             let passes = model.backward_passes;
             if !busy_until.contains_key(name) && worker.run_next_pass(model).unwrap() {
                 let layers = (model.backward_passes - passes) * work[name].layers.len();

@@ -19,6 +19,8 @@ pub(super) struct ToyModel {
     saved_inputs: BTreeMap<u32, Vec<Vec<f32>>>,
     /// The weight gradients of split backward passes, by lane.
     postponed: BTreeMap<u32, Vec<f32>>,
+    /// Whether two of three backward passes can be split.
+    pub(super) splits: bool,
     /// Number of backward passes run.
     pub(super) backward_passes: usize,
     /// Whether odd steps are repeated with a correction, which scales the gradient.
@@ -46,6 +48,7 @@ impl ToyModel {
             layers: (0..LAYERS).map(layer).collect(),
             saved_inputs: BTreeMap::new(),
             postponed: BTreeMap::new(),
+            splits: true,
             backward_passes: 0,
             repeats: false,
             correction: None,
@@ -146,14 +149,13 @@ impl LayeredModel for ToyModel {
         Ok(input_gradient)
     }
 
-    /// Splits two of three passes.
     fn backward_input(
         &mut self,
         micro_batch: &MicroBatch,
         layers: Range<u32>,
         gradient: Option<Arc<Buffer>>,
     ) -> Result<Option<Buffer>> {
-        if (micro_batch.step + u64::from(micro_batch.lane)).is_multiple_of(3) {
+        if !self.splits || (micro_batch.step + u64::from(micro_batch.lane)).is_multiple_of(3) {
             return Ok(None);
         }
         let (gradients, input_gradient) = self.differentiate(micro_batch, layers, gradient);
