@@ -81,6 +81,7 @@ enum Command {
     CloseConnection {
         peer: String,
     },
+    Emit(EndpointEvent),
     /// Flush queued messages and stop.
     Shutdown,
 }
@@ -150,9 +151,18 @@ impl Endpoint {
     }
 
     /// Sends `message` to the peer named `to`. Never blocks. An unreachable peer is reported as
-    /// [`EndpointEvent::Gone`].
+    /// [`EndpointEvent::Gone`]. A message to this endpoint's own name needs no connection.
     pub fn send(&self, to: &str, channel: Channel, message: &Message) {
         let (head, body) = (message.head.clone(), message.body.clone());
+        if to == self.name {
+            let message = Message { from: 0, head, body };
+            let _ = self.commands.send(Command::Emit(EndpointEvent::Message {
+                from: to.into(),
+                channel,
+                message,
+            }));
+            return wake(&self.waker);
+        }
         let frame = Frame { channel: channel.0, body, ..control_frame(Kind::Data, 0, 0, head) };
         let command = Command::Send { to: to.into(), frames: frame.split().collect() };
         let _ = self.commands.send(command); // The I/O thread lives as long as the endpoint.
@@ -237,6 +247,7 @@ impl IoThread {
                     Command::Send { to, frames } => self.send(to, frames),
                     Command::Connected { peer, stream } => self.on_connected(peer, stream),
                     Command::CloseConnection { peer } => drop(self.outgoing.remove(&peer)),
+                    Command::Emit(event) => self.emit(event),
                     Command::Shutdown => shutdown_deadline = Some(self.clock.now() + SHUTDOWN_GRACE),
                 }
             }
@@ -497,6 +508,16 @@ mod tests {
         for endpoint in [&leader, &second] {
             assert!(matches!(next(endpoint), EndpointEvent::Gone { who, .. } if who == peer));
         }
+    }
+
+    #[test]
+    fn an_endpoint_receives_its_own_messages() {
+        let endpoint = hosts(port(), "t").endpoint(false).unwrap();
+        endpoint.send(endpoint.name(), Channel::USER, &Message::new(&3u32, Buffer::new()));
+        let EndpointEvent::Message { from, message, .. } = next(&endpoint) else {
+            panic!("expected a message")
+        };
+        assert_eq!((&from[..], message.head::<u32>().unwrap()), (endpoint.name(), 3));
     }
 
     #[test]
