@@ -18,7 +18,7 @@ from contextlib import ExitStack
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Literal
 
 from ._core import run_spot_leader, run_spot_worker
 from ._paths import run_location
@@ -90,6 +90,7 @@ def train(
     strict: bool = True,
     timeout: float | None = None,
     leader_copy: bool | None = None,
+    data_plane: Literal["dunlin", "gloo", "nccl"] = "dunlin",
 ) -> Result:
     """Trains a model in place on all available workers.
 
@@ -173,9 +174,13 @@ def train(
         the weights only before and after training and receives no gradients, but losing all workers of a stage returns
         the run to its latest checkpoint. `False` needs `out`, and excludes `validation` and `callbacks`. By default,
         the leader keeps a copy unless that would take more than half of its host's memory.
+    data_plane
+        How activations and gradients travel between workers: through Dunlin's encrypted transport, or through a backend
+        of `torch.distributed`, which neither encrypts nor authenticates. NCCL has not been tested.
     """
     from ._spot import devices
     from ._spot.building import build_model
+    from ._spot.data_plane import check_backend
     from ._spot.dataset_digest import checkpoint_digest
     from ._spot.fingerprint import take_fingerprint
     from ._spot.leader_copy import keeps_copy
@@ -198,6 +203,8 @@ def train(
         raise ValueError(f"clip must be a non-negative gradient norm or None, got {clip}")
     if timeout is not None and not timeout > 0:
         raise ValueError(f"timeout must be a positive number of seconds or math.inf, got {timeout}")
+    if data_plane not in ("dunlin", "gloo", "nccl"):
+        raise ValueError(f'data_plane must be "dunlin", "gloo" or "nccl", got {data_plane!r}')
     samples, callbacks = _length("dataset", dataset), checked(callbacks)
     if validation is not None:
         _length("validation", validation)
@@ -225,6 +232,7 @@ def train(
         "seed": seed,
         "shuffle": shuffle,
         "exact": exact,
+        "data_plane": data_plane,
     }
     monitor = StallMonitor(timeout or (_DEFAULT_TIMEOUT if rendezvous else math.inf), host, print_message)
     with hooks, ExitStack() as cleanup:
@@ -246,7 +254,11 @@ def train(
             is_distributed=rendezvous is not None,
         )
         cleanup.callback(model.ties.restore)
-        make_replica = partial(Replica, model, schedule=set_hyperparameters, clip=clip, exact=exact)
+        if data_plane != "dunlin":
+            check_backend(data_plane, model.device)
+        make_replica = partial(
+            Replica, model, schedule=set_hyperparameters, clip=clip, exact=exact, data_plane=data_plane
+        )
         if is_worker and rendezvous:
             machine = host, env.get("DUNLIN_ZONE"), "DUNLIN_STAYS" in env
             worker = make_replica(fingerprint=take_fingerprint(model, micro_batch, settings))

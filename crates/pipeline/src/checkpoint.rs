@@ -1,7 +1,7 @@
 //! Checkpoints, from which a run resumes even if all of its processes have failed.
 //!
 //! `saved/STEPS/` in the run directory contains the serialized layers (`layer-0`, `layer-1`, ...), `settled`
-//! (the [global values](LayeredModel::settle) of the last step, such as its gradient norm) and `course.json`
+//! (the [global values](TensorModel::settle) of the last step, such as its gradient norm) and `course.json`
 //! (the manifest). A checkpoint becomes valid through the run's commit log, so a deposed leader cannot add
 //! one, and the latest two are kept. A damaged checkpoint is skipped and, in a local directory, renamed to
 //! `damaged-STEPS`.
@@ -9,7 +9,8 @@
 mod layer_store;
 mod manifest;
 
-use crate::model::{LayeredModel, TrainingSpec};
+use crate::model::TrainingSpec;
+use crate::tensor_model::TensorModel;
 use dunlin_comm::time::Clock;
 use dunlin_comm::{Buffer, Error, Result};
 use dunlin_store::{EventFile, RunReader, RunWriter, Series, Staged, Storage, Store};
@@ -23,7 +24,7 @@ const DIRECTORY: &str = "saved";
 const GLOBAL_VALUES_FILE: &str = "settled";
 pub(crate) const SERIES: Series = Series::new(DIRECTORY, "");
 
-/// The number of committed steps and the [global values](LayeredModel::settle) of the last one.
+/// The number of committed steps and the [global values](TensorModel::settle) of the last one.
 pub(crate) type Progress = (u64, Arc<Buffer>);
 
 /// Returns the step count and directory of each checkpoint, newest first.
@@ -77,7 +78,7 @@ impl Checkpoint {
     /// Verifies all files, and returns the global values. With `loads_layers`, also loads the layers into `model`.
     fn read(
         &self,
-        model: &mut dyn LayeredModel,
+        model: &mut dyn TensorModel,
         loads_layers: bool,
     ) -> std::result::Result<Buffer, ReadError> {
         for layer in 0..self.manifest.spec.layers {
@@ -119,7 +120,7 @@ enum ReadError {
 pub(crate) fn restore(
     writer: &RunWriter,
     spec: &TrainingSpec,
-    model: &mut dyn LayeredModel,
+    model: &mut dyn TensorModel,
     loads_layers: bool,
 ) -> Result<(Option<Progress>, Vec<String>)> {
     let (run_dir, mut skipped) = (writer.store(), Vec::new());
@@ -227,7 +228,7 @@ impl CheckpointWriter {
         &mut self,
         spec: &TrainingSpec,
         progress: Progress,
-        model: &mut dyn LayeredModel,
+        model: &mut dyn TensorModel,
         now: f64,
     ) -> Result<()> {
         (self.last_started_at, self.steps) = (now, Some(progress.0));

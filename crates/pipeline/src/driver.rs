@@ -14,6 +14,7 @@ use crate::model::{LayeredModel, TrainingSpec};
 use crate::options::{SpotOptions, deadline_summary};
 use crate::planner::Planner;
 use crate::protocol::{CHANNEL, Envelope, Machine, PipelineMessage};
+use crate::tensor_model::{HostModel, TensorModel};
 use crate::worker::Worker;
 use dunlin_comm::time::Clock;
 use dunlin_comm::{Buffer, Endpoint, EndpointEvent, Error, Hosts, Message, RankFailure, Result};
@@ -21,7 +22,7 @@ use recorder::Recorder;
 pub use stall::StallReporter;
 use std::path::PathBuf;
 use std::time::Duration;
-pub use worker::run_worker;
+pub use worker::{run_tensor_worker, run_worker};
 
 /// How long an idle process waits for a message.
 const IDLE_TIMEOUT: Duration = Duration::from_millis(50);
@@ -96,36 +97,37 @@ pub fn run_leader(
     model: &mut dyn LayeredModel,
     hooks: &mut dyn RunHooks,
 ) -> Result<Option<u64>> {
-    lead(config, planner, model, hooks, true)
+    run_tensor_leader(config, planner, &mut HostModel(model), hooks, LeaderCopy::Keep)
 }
 
-/// Like [`run_leader`], but the leader releases its layers during training and receives no gradients. If the
-/// last replica of a stage fails, the run returns to the latest checkpoint. `model` must implement
-/// [`LayeredModel::summarize`] and [`LayeredModel::settle_summaries`], and holds the trained parameters only if
-/// this leader has ended the run.
+/// Whether the leader trains a copy of the model.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum LeaderCopy {
+    /// It receives every gradient, and can replace any stage.
+    Keep,
+    /// It releases its layers during training. If the last replica of a stage fails, the run returns to the latest
+    /// checkpoint. The model must implement [`TensorModel::summarize`] and [`TensorModel::settle_summaries`], and
+    /// holds the trained parameters only if this leader has ended the run.
+    Omit,
+}
+
+/// Like [`run_leader`], for a [`TensorModel`].
 ///
 /// # Errors
-/// Returns the errors of [`run_leader`], or an error if `config` has no hosts or no run directory.
-pub fn run_leader_without_copy(
+/// Returns the errors of [`run_leader`]. With [`LeaderCopy::Omit`], `config` must have hosts and a run directory.
+pub fn run_tensor_leader(
     config: &LeaderConfig,
     planner: Planner,
-    model: &mut dyn LayeredModel,
+    model: &mut dyn TensorModel,
     hooks: &mut dyn RunHooks,
+    copy: LeaderCopy,
 ) -> Result<Option<u64>> {
-    if config.hosts.is_none() || config.out.is_none() {
+    let has_copy = copy == LeaderCopy::Keep;
+    if !has_copy && (config.hosts.is_none() || config.out.is_none()) {
         let text = "a leader without a copy of the model needs workers and a run directory".into();
         return Err(Error::Failed { status: 2, text });
     }
-    lead(config, planner, model, hooks, false)
-}
-
-fn lead(
-    config: &LeaderConfig,
-    planner: Planner,
-    model: &mut dyn LayeredModel,
-    hooks: &mut dyn RunHooks,
-    has_copy: bool,
-) -> Result<Option<u64>> {
     let spec = &config.course;
     let (mut recorder, lines) = Recorder::open(config, &planner)?;
     if recorder.is_finished {
@@ -260,7 +262,7 @@ fn lead(
 fn poll_once(
     node: &mut LeaderNode,
     endpoint: Option<&Endpoint>,
-    model: &mut dyn LayeredModel,
+    model: &mut dyn TensorModel,
     hooks: &mut dyn RunHooks,
     now: &dyn Fn() -> f64,
 ) -> Result<()> {
@@ -297,7 +299,7 @@ fn checkpoint_if_due(
     node: &LeaderNode,
     writer: &mut CheckpointWriter,
     spec: &TrainingSpec,
-    model: &mut dyn LayeredModel,
+    model: &mut dyn TensorModel,
     now: f64,
 ) -> Result<Option<Event>> {
     let completed_write = checkpoint_event(writer.take_result(false), ", will retry")?;

@@ -137,8 +137,8 @@ pub(crate) struct Leader {
     /// Number of unreachable-peer reports since the last committed step.
     unreachable_count: usize,
     /// The pending unreachable-peer reports. Each holds the time at which to act on it, the view in which it
-    /// arrived, the ID of the reporting worker, and the name of the peer.
-    unreachable_reports: Vec<(f64, u64, (u64, String))>,
+    /// arrived, the ID of the reporting worker, the name of the peer and the cause.
+    unreachable_reports: Vec<(f64, u64, (u64, String, String))>,
     policy: Box<dyn LayoutPolicy>,
     /// Whether the full-model replica trains without workers.
     is_single_machine: bool,
@@ -377,10 +377,10 @@ impl Leader {
             // detect that directly. Record the report under the leader's view, because the lost messages may
             // belong to that view even if the reporting worker has not entered it yet.
             (
-                PipelineMessage::PeerUnreachable { peer },
+                PipelineMessage::PeerUnreachable { peer, cause, view },
                 Phase::Migrating { .. } | Phase::Saving { .. } | Phase::Training { .. },
-            ) => {
-                self.unreachable_reports.push((now + FAILURE_GRACE_S, current_view, (id, peer)));
+            ) if view.is_none_or(|view| view == current_view) => {
+                self.unreachable_reports.push((now + FAILURE_GRACE_S, current_view, (id, peer, cause)));
             }
             (PipelineMessage::Draining { notice_s }, _) => {
                 if self.members.set_draining(id, true) {
@@ -422,11 +422,11 @@ impl Leader {
 
     /// Handles a broken connection between worker `id` and `peer` while both are alive. Messages between them
     /// are lost, so the layout is rebuilt.
-    fn handle_unreachable(&mut self, id: u64, peer: &str, now: f64) -> Result<()> {
+    fn handle_unreachable(&mut self, id: u64, peer: &str, cause: &str, now: f64) -> Result<()> {
         let other = self.worker_id(peer).filter(|other| *other != FULL_REPLICA);
         let (Some(other), true) = (other, self.members.get(id).is_some()) else { return Ok(()) };
         self.unreachable_count += 1;
-        let text = format!("the connection between machine {id} and machine {other} failed");
+        let text = format!("the connection between machine {id} and machine {other} failed: {cause}");
         self.events.push(Event::Remark { text });
         if self.unreachable_count > MAX_UNREACHABLE_REPORTS {
             self.send(other, PipelineMessage::Exit, &Arc::default());
@@ -475,9 +475,10 @@ impl Leader {
     /// # Errors
     /// Returns the errors of [`Leader::handle`].
     pub(crate) fn tick(&mut self, now: f64) -> Result<()> {
-        while let Some((_, view, (id, peer))) = self.unreachable_reports.pop_if(|(at, ..)| *at <= now) {
+        while let Some((_, view, (id, peer, cause))) = self.unreachable_reports.pop_if(|(at, ..)| *at <= now)
+        {
             if view == self.view() && !self.is_finished() {
-                self.handle_unreachable(id, &peer, now)?;
+                self.handle_unreachable(id, &peer, &cause, now)?;
             }
         }
         if let Some((id, bytes)) = self.prober.next_probe(now) {
@@ -718,7 +719,7 @@ impl Leader {
     }
 
     /// Makes all workers drop their results for the current step, and sends them the `correction` for the
-    /// next attempt (see [`crate::LayeredModel::begin_step`]). The new view invalidates messages in flight.
+    /// next attempt (see [`crate::TensorModel::begin_step`]). The new view invalidates messages in flight.
     fn discard(&mut self, correction: &Arc<Buffer>) {
         self.members.advance();
         let active = self.members.iter().filter(|(_, member)| member.role.is_some());

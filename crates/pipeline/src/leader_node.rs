@@ -6,8 +6,8 @@
 //! exchanges layers between the workers and the checkpoints.
 
 use crate::leader::Leader;
-use crate::model::LayeredModel;
 use crate::protocol::{Envelope, PipelineMessage};
+use crate::tensor_model::TensorModel;
 use crate::worker::Worker;
 use dunlin_comm::{Buffer, Result};
 use std::sync::Arc;
@@ -32,7 +32,7 @@ impl LeaderNode {
         name: String,
         leader: Leader,
         mut full_replica: Worker,
-        model: &mut dyn LayeredModel,
+        model: &mut dyn TensorModel,
         now: f64,
     ) -> Result<LeaderNode> {
         full_replica.join();
@@ -47,7 +47,7 @@ impl LeaderNode {
     /// Returns the errors of the leader and the model.
     pub(crate) fn handle(
         &mut self,
-        model: &mut dyn LayeredModel,
+        model: &mut dyn TensorModel,
         (from, header, mut body): (&str, PipelineMessage, Arc<Buffer>),
         now: f64,
     ) -> Result<()> {
@@ -72,7 +72,7 @@ impl LeaderNode {
     /// Returns the errors of [`LeaderNode::handle`].
     pub(crate) fn handle_failure(
         &mut self,
-        model: &mut dyn LayeredModel,
+        model: &mut dyn TensorModel,
         peer: &str,
         why: &str,
         now: f64,
@@ -85,7 +85,7 @@ impl LeaderNode {
     ///
     /// # Errors
     /// Returns the errors of [`LeaderNode::handle`].
-    pub(crate) fn poll(&mut self, model: &mut dyn LayeredModel, now: f64) -> Result<bool> {
+    pub(crate) fn poll(&mut self, model: &mut dyn TensorModel, now: f64) -> Result<bool> {
         self.leader.tick(now)?;
         let has_worked = self.full_replica.run_next_pass(model)?;
         self.route(model, now)?;
@@ -98,7 +98,7 @@ impl LeaderNode {
     }
 
     /// Moves messages for other processes to the outbox, and delivers local ones once the outbox is empty.
-    fn route(&mut self, model: &mut dyn LayeredModel, now: f64) -> Result<()> {
+    fn route(&mut self, model: &mut dyn TensorModel, now: f64) -> Result<()> {
         loop {
             let mut outbox = std::mem::take(&mut self.local);
             outbox.append(&mut self.leader.outbox);

@@ -4,7 +4,7 @@
 //! worker computes them. An implementation must preserve this, for example by keying random numbers by step,
 //! lane and layer, and by updating running statistics with the mean over lanes.
 
-use dunlin_comm::{Buffer, Error, Result};
+use dunlin_comm::{Buffer, Result};
 use serde::{Deserialize, Serialize};
 use std::ops::Range;
 use std::sync::Arc;
@@ -33,50 +33,22 @@ pub enum ForwardOutput {
     Loss(f64),
 }
 
-/// An accumulator for a stage's parameter gradients. The first lane is copied in, and later lanes are added
-/// in place.
+/// The gradient of a stage's parameters for one lane.
 #[derive(Clone, Debug, Default)]
 pub struct Gradient {
     pub(crate) values: Vec<f32>,
-    /// The number of values received so far from the current lane, or `None` while the first lane is copied
-    /// in.
-    offset: Option<usize>,
 }
 
 impl Gradient {
-    /// Adds the next values of the lane's gradient, in layer order.
+    /// Appends the next values of the gradient, in layer order.
     pub fn put(&mut self, chunk: &[f32]) {
-        let Some(offset) = &mut self.offset else { return self.values.extend_from_slice(chunk) };
-        dunlin_math::loops::accumulate(self.values.get_mut(*offset..).unwrap_or_default(), chunk);
-        *offset += chunk.len();
-    }
-
-    /// Creates an accumulator that adds a lane to `values`.
-    pub(crate) fn adding_to(values: Vec<f32>) -> Gradient {
-        Gradient { values, offset: Some(0) }
-    }
-
-    /// Returns whether the current lane supplied as many values as the first.
-    pub(crate) fn has_consistent_length(&self) -> bool {
-        self.offset.is_none_or(|offset| offset == self.values.len())
+        self.values.extend_from_slice(chunk);
     }
 }
 
-/// The result of [`LayeredModel::review`].
-#[derive(Clone, Debug)]
-#[non_exhaustive]
-pub enum Review {
-    /// Commit the step, and multiply its reported loss by this factor.
-    Accept(f64),
-    /// Compute the step again. The buffer is a non-empty *correction* that the model defines, such as scale
-    /// factors for its loss terms. Every worker passes it to [`LayeredModel::begin_step`].
-    Repeat(Buffer),
-}
-
-/// The copies of a parameter that several layers share. Each has its layer and its position in a gradient.
-pub type TiedCopies = Vec<(u32, Range<usize>)>;
-
-/// A model whose layers are numbered from 0. The same layers, state and micro-batch must give bitwise
+/// A model that computes in host memory; see [`TensorModel`](crate::TensorModel) for others.
+///
+/// Its layers are numbered from 0. The same layers, state and micro-batch must give bitwise
 /// identical results on every machine.
 pub trait LayeredModel {
     /// Runs the forward pass of `layers`. `input` is the output of the preceding layer, or `None` for the
@@ -111,23 +83,6 @@ pub trait LayeredModel {
         accumulator: &mut Gradient,
     ) -> Result<Option<Buffer>>;
 
-    /// Runs the part of the backward pass that the previous stage waits for, and returns the gradient of the input.
-    /// A later call of [`LayeredModel::backward`], which gets no gradient and returns none, computes the rest. The
-    /// two parts together must give bitwise the result of one pass.
-    ///
-    /// Returns `None`, and does nothing, if the model cannot split this pass.
-    ///
-    /// # Errors
-    /// Returns any error of the model, which is retried as in [`LayeredModel::forward`].
-    fn backward_input(
-        &mut self,
-        _micro_batch: &MicroBatch,
-        _layers: Range<u32>,
-        _gradient: Option<Arc<Buffer>>,
-    ) -> Result<Option<Buffer>> {
-        Ok(None)
-    }
-
     /// Computes the global values that every stage needs before it can [`apply`](LayeredModel::apply) its
     /// update, such as the gradient norm or the gradients of shared parameters. `gradient` covers the entire
     /// model and all lanes. Every stage receives the result.
@@ -150,20 +105,6 @@ pub trait LayeredModel {
         global_values: &Buffer,
     ) -> Result<()>;
 
-    /// Works like [`LayeredModel::apply`]. A model that would have to copy `gradient` can take it instead.
-    ///
-    /// # Errors
-    /// Returns any error of the model, which ends the run.
-    fn apply_owned(
-        &mut self,
-        step: u64,
-        layers: Range<u32>,
-        gradient: Vec<f32>,
-        global_values: &Buffer,
-    ) -> Result<()> {
-        self.apply(step, layers, &gradient, global_values)
-    }
-
     /// Serializes a layer's parameters and optimizer state.
     ///
     /// # Errors
@@ -179,112 +120,6 @@ pub trait LayeredModel {
     /// Releases all layers outside `layers`, and all passes in progress.
     #[doc(alias = "retain_layers")]
     fn keep(&mut self, layers: Range<u32>);
-
-    /// Starts an attempt at a step. The correction is empty unless the attempt follows a [`Review::Repeat`].
-    ///
-    /// # Errors
-    /// Returns any error of the model, which ends the run.
-    fn begin_step(&mut self, _correction: &Buffer) -> Result<()> {
-        Ok(())
-    }
-
-    /// Returns the results of the last backward pass that cannot be summed over lanes, such as loss
-    /// denominators.
-    ///
-    /// # Errors
-    /// Returns any error of the model, which ends the run.
-    fn lane_report(&mut self) -> Result<Buffer> {
-        Ok(Buffer::new())
-    }
-
-    /// Decides on the leader, before [`LayeredModel::settle`], whether to commit a step. Receives one report
-    /// per lane and stage, in any order.
-    ///
-    /// # Errors
-    /// Returns any error of the model, which ends the run.
-    fn review(&mut self, _reports: &[&[u8]]) -> Result<Review> {
-        Ok(Review::Accept(1.0))
-    }
-
-    /// Describes this process's program and data. A worker sends the description when it joins.
-    ///
-    /// # Errors
-    /// Returns any error of the model, which ends the run.
-    fn fingerprint(&mut self) -> Result<Buffer> {
-        Ok(Buffer::new())
-    }
-
-    /// Returns the reason to reject a worker with this fingerprint, if any.
-    ///
-    /// # Errors
-    /// Returns any error of the model, which ends the run.
-    fn compare_fingerprint(&mut self, _fingerprint: &[u8]) -> Result<Option<String>> {
-        Ok(None)
-    }
-
-    /// Summarizes the parameters of some layers. Workers send the summary with every step; an empty one is
-    /// not compared.
-    ///
-    /// # Errors
-    /// Returns any error of the model, which ends the run.
-    fn checksum(&mut self, _layers: Range<u32>) -> Result<Buffer> {
-        Ok(Buffer::new())
-    }
-
-    /// Describes how a worker with this checksum has diverged from this replica, if it has.
-    ///
-    /// # Errors
-    /// Returns any error of the model, which ends the run.
-    fn compare_checksum(&mut self, _checksum: &[u8]) -> Result<Option<String>> {
-        Ok(None)
-    }
-
-    /// Describes any damage to a [`LayeredModel::state`] read from a checkpoint that has no checksums.
-    ///
-    /// # Errors
-    /// Returns any error of the model, which ends the run.
-    fn find_damage(&mut self, _state: &[u8]) -> Result<Option<String>> {
-        Ok(None)
-    }
-
-    /// Lists all tied parameters of the model. Positions refer to the gradient of `layers`, and are ignored for
-    /// copies in other layers. Before a gradient is used, each copy's part becomes the sum over all copies.
-    ///
-    /// # Errors
-    /// Returns any error of the model, which ends the run.
-    fn tied_parameters(&mut self, _layers: Range<u32>) -> Result<Vec<TiedCopies>> {
-        Ok(Vec::new())
-    }
-
-    /// Reduces the gradient of `layers` to what [`LayeredModel::settle_summaries`] needs, such as its norm.
-    /// Only a run whose [leader has no copy](crate::run_leader_without_copy) calls this.
-    ///
-    /// # Errors
-    /// Returns any error of the model, which ends the run.
-    fn summarize(&mut self, _step: u64, _layers: Range<u32>, _gradient: &[f32]) -> Result<Buffer> {
-        Err(needs_copy())
-    }
-
-    /// Replaces [`LayeredModel::settle`] on a leader that has no copy. Receives one summary per worker, in any
-    /// order.
-    ///
-    /// # Errors
-    /// Returns any error of the model, which ends the run.
-    fn settle_summaries(&mut self, _step: u64, _summaries: &[&[u8]]) -> Result<Buffer> {
-        Err(needs_copy())
-    }
-
-    /// Loads a layer of the trained model. Unlike [`LayeredModel::restore`], it may skip the optimizer state.
-    ///
-    /// # Errors
-    /// Returns any error of the model, which ends the run.
-    fn restore_weights(&mut self, layer: u32, state: &Buffer) -> Result<()> {
-        self.restore(layer, state)
-    }
-}
-
-fn needs_copy() -> Error {
-    Error::Failed { status: 2, text: "this model can train only if the leader keeps a copy of it".into() }
 }
 
 /// The training settings, which are the same on all machines.

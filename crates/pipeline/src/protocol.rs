@@ -1,6 +1,6 @@
 //! The messages between the leader and the workers. The documentation of each message describes its body.
 //!
-//! The *global values* of a step are the result of [`crate::LayeredModel::settle`], such as the gradient
+//! The *global values* of a step are the result of [`crate::TensorModel::settle`], such as the gradient
 //! norm. The *view* is a counter that the leader increments for each new layout and each repeated attempt at
 //! a step, so that stale messages can be dropped. A *lane* is a micro-batch.
 
@@ -204,9 +204,12 @@ pub(crate) enum PipelineMessage {
         /// The time that the worker has spent computing since its previous report.
         busy_seconds: f64,
     },
-    /// Worker to leader: the connection to a peer has failed.
+    /// Worker to leader: a connection or a transfer to a peer has failed.
     PeerUnreachable {
         peer: String,
+        cause: String,
+        /// The only view that a failed transfer affects.
+        view: Option<u64>,
     },
     /// Worker to leader: a preemption notice, with the seconds remaining. [`PipelineMessage::CancelDrain`]
     /// withdraws it.
@@ -270,9 +273,27 @@ pub(crate) enum PipelineMessage {
         view: u64,
         error: Option<String>,
     },
+    /// Between the [data planes](crate::DataPlane) of two workers, which define the body.
+    DataPlaneSignal {
+        generation: StepTag,
+    },
+    /// From a data plane to its own worker, to end a wait for messages.
+    Wake,
 }
 
 impl PipelineMessage {
+    /// Returns whether the body is a [`crate::Tensor`].
+    pub(crate) fn carries_tensor(&self) -> bool {
+        matches!(
+            self,
+            PipelineMessage::Activation { .. }
+                | PipelineMessage::ActivationGradient { .. }
+                | PipelineMessage::PartialSum { .. }
+                | PipelineMessage::ReducedShard { .. }
+                | PipelineMessage::TiedGradient { .. }
+        )
+    }
+
     /// Returns whether the leader handles this message. Workers handle all others.
     pub(crate) fn is_for_leader(&self) -> bool {
         matches!(

@@ -2,6 +2,7 @@
 //! backward passes, failures and joins.
 
 mod fencing;
+mod host_model;
 mod rebalancing;
 mod rollback;
 mod toy;
@@ -12,8 +13,9 @@ use crate::layout_policy::{ClusterState, LayoutPolicy, Stage};
 use crate::leader::Leader;
 use crate::leader_node::LeaderNode;
 use crate::ledger::{Event, Line};
-use crate::model::{LayeredModel, TrainingSpec, split_range};
+use crate::model::{TrainingSpec, split_range};
 use crate::protocol::{Envelope, Machine, PipelineMessage, Term};
+use crate::tensor_model::TensorModel;
 use crate::worker::{StopReason, Worker};
 use dunlin_comm::Buffer;
 use dunlin_rng::{Stream, cases, stream};
@@ -265,7 +267,7 @@ impl Simulation {
 
     fn break_link(&mut self, (from, to): (String, String)) {
         if from != to && self.links.remove(&(from.clone(), to.clone())).is_some() {
-            self.workers.get_mut(&to).unwrap().0.report_unreachable(from);
+            self.workers.get_mut(&to).unwrap().0.report_unreachable(from, "broken".into());
             self.flush_outbox(&to);
         }
     }

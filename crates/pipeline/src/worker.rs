@@ -2,8 +2,8 @@
 //! holds all layers on the leader's machine. See [`crate::protocol`] for the terms *view* and *global
 //! values*.
 //!
-//! Messages enter through [`Worker::handle`] and leave through [`Worker::outbox`]. In between,
-//! [`Worker::run_next_pass`] runs one pass at a time. The worker uses no sockets or clocks.
+//! Messages enter through [`Worker::handle`] and leave through [`Worker::outbox`] and [`Worker::transfers`]. In
+//! between, [`Worker::run_next_pass`] runs one pass at a time. The worker uses no sockets or clocks.
 
 mod accumulator;
 mod review;
@@ -13,8 +13,10 @@ mod transfer;
 
 use crate::checkpoint::LayerStore;
 use crate::history::History;
-use crate::model::{LayeredModel, MicroBatches};
+use crate::model::MicroBatches;
 use crate::protocol::{Envelope, Machine, PipelineMessage, Role, StepTag, Term, WorkerState};
+use crate::tensor::Tensor;
+use crate::tensor_model::TensorModel;
 use accumulator::Accumulator;
 use dunlin_comm::{Buffer, RankFailure, Result};
 use std::collections::{BTreeSet, VecDeque};
@@ -32,7 +34,7 @@ pub(crate) struct Worker {
     /// The term of the last leader that admitted this worker.
     term: Term,
     machine: Machine,
-    /// See [`LayeredModel::fingerprint`].
+    /// See [`TensorModel::fingerprint`].
     pub(crate) fingerprint: Buffer,
     micro_batches: Option<MicroBatches>,
     /// The run ID.
@@ -51,7 +53,7 @@ pub(crate) struct Worker {
     /// On a leader without a copy of the model, the checkpoints that take the place of its layers.
     pub(crate) store: Option<Box<dyn LayerStore>>,
     /// The gradient of its layers for the next step, summed over all lanes but not yet applied.
-    pending_gradient: Option<Vec<f32>>,
+    pending_gradient: Option<Box<dyn Tensor>>,
     global_values: Arc<Buffer>,
     /// The pending preemption notice, with the seconds remaining if known.
     notice: Option<Option<f64>>,
@@ -62,11 +64,36 @@ pub(crate) struct Worker {
     /// The correction for the next attempt at the current step.
     correction: Arc<Buffer>,
     /// Messages for a future view or step.
-    deferred: Vec<(String, PipelineMessage, Arc<Buffer>)>,
+    deferred: Vec<(String, PipelineMessage, Body)>,
     /// The time spent computing since the last step was reported, which the driver measures.
     pub(crate) busy_seconds: f64,
     pub(crate) outbox: Vec<Envelope>,
+    /// The tag with which the current layout began, if this worker has a role in it.
+    pub(crate) generation: Option<StepTag>,
+    /// Whether tensors for other stages go to `transfers` instead of the outbox.
+    pub(crate) has_data_plane: bool,
+    pub(crate) transfers: Vec<Transfer>,
     pub(crate) stop_reason: Option<StopReason>,
+}
+
+/// The body of an incoming message.
+pub(crate) enum Body {
+    Bytes(Arc<Buffer>),
+    /// A tensor from the data plane, or from this worker.
+    Tensor(Box<dyn Tensor>),
+}
+
+impl From<Arc<Buffer>> for Body {
+    fn from(bytes: Arc<Buffer>) -> Body {
+        Body::Bytes(bytes)
+    }
+}
+
+/// An outgoing message for the [data plane](crate::DataPlane).
+pub(crate) struct Transfer {
+    pub(crate) to: String,
+    pub(crate) header: PipelineMessage,
+    pub(crate) tensor: Box<dyn Tensor>,
 }
 
 /// The reason why a worker has stopped.
@@ -118,6 +145,9 @@ impl Worker {
             deferred: Vec::new(),
             busy_seconds: 0.0,
             outbox: Vec::new(),
+            generation: None,
+            has_data_plane: false,
+            transfers: Vec::new(),
             stop_reason: None,
         }
     }
@@ -141,7 +171,8 @@ impl Worker {
     /// Abandons any work in progress and sends a join request to the leader.
     pub(crate) fn join(&mut self) {
         self.current_step = None;
-        self.role = None;
+        (self.role, self.generation) = (None, None);
+        self.transfers.clear();
         self.admitted_by = None;
         self.accumulator = Accumulator::default();
         self.correction = Arc::default();
@@ -180,8 +211,14 @@ impl Worker {
     }
 
     /// Reports a broken connection to `peer`, which may have lost messages of the current step.
-    pub(crate) fn report_unreachable(&mut self, peer: String) {
-        self.send_to_leader(PipelineMessage::PeerUnreachable { peer }, Arc::default());
+    pub(crate) fn report_unreachable(&mut self, peer: String, cause: String) {
+        self.send_to_leader(PipelineMessage::PeerUnreachable { peer, cause, view: None }, Arc::default());
+    }
+
+    /// Reports that the data plane of the current layout has lost a tensor to or from `peer`.
+    pub(crate) fn report_failed_transfer(&mut self, peer: String, cause: String) {
+        let view = Some(self.view);
+        self.send_to_leader(PipelineMessage::PeerUnreachable { peer, cause, view }, Arc::default());
     }
 
     fn send_to_leader(&mut self, header: PipelineMessage, body: Arc<Buffer>) {
@@ -191,7 +228,7 @@ impl Worker {
     /// Sends a message to a worker, or handles it directly if it is for this one.
     fn send(
         &mut self,
-        model: &mut dyn LayeredModel,
+        model: &mut dyn TensorModel,
         to: &str,
         header: PipelineMessage,
         body: Arc<Buffer>,
@@ -203,17 +240,43 @@ impl Worker {
         Ok(())
     }
 
+    /// Sends a tensor to other processes. Its values must not change until they have received it.
+    fn send_tensor(
+        &mut self,
+        recipients: &[String],
+        header: &PipelineMessage,
+        tensor: &dyn Tensor,
+    ) -> Result<()> {
+        let full_replica = self.role.as_ref().map(|role| &role.full_replica);
+        let mut bytes: Option<Arc<Buffer>> = None;
+        for to in recipients.iter().cloned() {
+            let header = header.clone();
+            if self.has_data_plane && Some(&to) != full_replica {
+                self.transfers.push(Transfer { to, header, tensor: tensor.slice(0..tensor.numel())? });
+                continue;
+            }
+            let body = match bytes {
+                Some(body) => body,
+                None => Arc::new(tensor.to_buffer()?),
+            };
+            bytes = Some(body.clone());
+            self.outbox.push(Envelope { to, header, body });
+        }
+        Ok(())
+    }
+
     /// Handles a message from `from`.
     ///
     /// # Errors
     /// Returns the errors of the model.
     pub(crate) fn handle(
         &mut self,
-        model: &mut dyn LayeredModel,
+        model: &mut dyn TensorModel,
         from: &str,
         header: PipelineMessage,
-        body: Arc<Buffer>,
+        body: impl Into<Body>,
     ) -> Result<()> {
+        let body = body.into();
         let (current, tag) = (self.tag(), tag_of(&header));
         match tag {
             // A peer may have been welcomed to a new term before this worker.
@@ -225,6 +288,14 @@ impl Worker {
             None if !self.obeys(from, &header) => return Ok(()),
             _ => {}
         }
+        let body = match body {
+            Body::Tensor(tensor) => return self.handle_tensor(model, header, tensor),
+            Body::Bytes(bytes) if header.carries_tensor() => {
+                let tensor = model.decode_tensor(bytes)?;
+                return self.handle_tensor(model, header, tensor);
+            }
+            Body::Bytes(bytes) => bytes,
+        };
         match header {
             PipelineMessage::Welcome { spec, run, term } => {
                 (self.micro_batches, self.run) = (Some(MicroBatches::new(spec)), run);
@@ -246,24 +317,6 @@ impl Worker {
                 last_commit.into_iter().for_each(|commit| self.history.push(commit));
                 self.start_step(model, step, (lanes, already_accumulated), &body)?
             }
-            PipelineMessage::Activation { lane, .. } => {
-                self.with_step(|current_step| current_step.inputs.insert(lane, body))
-            }
-            PipelineMessage::ActivationGradient { lane, .. } => {
-                self.with_step(|current_step| current_step.output_gradients.insert(lane, body))
-            }
-            PipelineMessage::PartialSum { pipeline, nodes, .. } => {
-                self.with_step(|current_step| current_step.partial_sums.insert(pipeline, (nodes, body)));
-                self.reduce_shard(model)?;
-            }
-            PipelineMessage::ReducedShard { stage, shard, .. } => {
-                self.with_step(|current_step| current_step.reduced_shards.insert((stage, shard), body));
-                self.assemble_gradient(model)?;
-            }
-            PipelineMessage::TiedGradient { parameter, copy, .. } => {
-                self.with_step(|current_step| current_step.tied_gradients.insert((parameter, copy), body));
-                self.complete_gradient(model)?;
-            }
             PipelineMessage::Report { .. } => {
                 self.with_step(|current_step| current_step.reports.insert(from.into(), body));
                 self.finish_step(model)?;
@@ -283,6 +336,37 @@ impl Worker {
             // from the checkpoint.
             PipelineMessage::Failed { status: RankFailure::GONE, .. } => {}
             PipelineMessage::Failed { status, .. } => self.stop_reason = Some(StopReason::Failed(status)),
+            _ => {}
+        }
+        Ok(())
+    }
+
+    /// Handles a message of the current step whose body is a tensor.
+    fn handle_tensor(
+        &mut self,
+        model: &mut dyn TensorModel,
+        header: PipelineMessage,
+        tensor: Box<dyn Tensor>,
+    ) -> Result<()> {
+        match header {
+            PipelineMessage::Activation { lane, .. } => {
+                self.with_step(|current_step| current_step.inputs.insert(lane, tensor))
+            }
+            PipelineMessage::ActivationGradient { lane, .. } => {
+                self.with_step(|current_step| current_step.output_gradients.insert(lane, tensor))
+            }
+            PipelineMessage::PartialSum { pipeline, nodes, .. } => {
+                self.with_step(|current_step| current_step.partial_sums.insert(pipeline, (nodes, tensor)));
+                self.reduce_shard(model)?;
+            }
+            PipelineMessage::ReducedShard { stage, shard, .. } => {
+                self.with_step(|current_step| current_step.reduced_shards.insert((stage, shard), tensor));
+                self.assemble_gradient(model)?;
+            }
+            PipelineMessage::TiedGradient { parameter, copy, .. } => {
+                self.with_step(|current_step| current_step.tied_gradients.insert((parameter, copy), tensor));
+                self.complete_gradient(model)?;
+            }
             _ => {}
         }
         Ok(())
@@ -318,7 +402,7 @@ impl Worker {
     /// behind, and drops the layers if they cannot catch up.
     fn advance_to(
         &mut self,
-        model: &mut dyn LayeredModel,
+        model: &mut dyn TensorModel,
         steps: u64,
         global_values: &Arc<Buffer>,
     ) -> Result<()> {
@@ -328,7 +412,7 @@ impl Worker {
             && let (Some(gradient), Some(first), Some(last)) =
                 (pending, self.layers.first(), self.layers.last())
         {
-            model.apply_owned(self.steps, *first..last + 1, gradient, global_values)?;
+            model.apply(self.steps, *first..last + 1, gradient, global_values)?;
         } else if steps != self.steps {
             self.layers.clear();
         }
@@ -339,7 +423,7 @@ impl Worker {
 
     fn start_layout(
         &mut self,
-        model: &mut dyn LayeredModel,
+        model: &mut dyn TensorModel,
         (view, steps): (u64, u64),
         role: Option<Role>,
         fetch: Vec<(u32, String)>,
@@ -347,23 +431,20 @@ impl Worker {
     ) -> Result<()> {
         self.current_step = None;
         (self.view, self.role, self.fetched_bytes) = (view, role, 0);
+        self.generation = self.role.is_some().then(|| self.tag());
+        self.transfers.clear();
         self.advance_to(model, steps, &global_values)?;
         self.start_fetching(model, fetch)?;
         self.handle_deferred(model)
     }
 
     /// Retries the deferred messages.
-    fn handle_deferred(&mut self, model: &mut dyn LayeredModel) -> Result<()> {
+    fn handle_deferred(&mut self, model: &mut dyn TensorModel) -> Result<()> {
         for (from, header, body) in std::mem::take(&mut self.deferred) {
             self.handle(model, &from, header, body)?;
         }
         Ok(())
     }
-}
-
-/// Views a buffer as `f32` values.
-fn as_floats(buffer: &Buffer) -> &[f32] {
-    buffer.slice(0, buffer.len() / size_of::<f32>()).unwrap_or_default()
 }
 
 /// Returns the tag of a message between workers, or `None` for a message from the leader.

@@ -1,14 +1,16 @@
 //! Bindings for `dunlin.spot`, which trains a model written in Python with the pipeline-parallel engine in
 //! `dunlin_pipeline`.
 
+mod tensors;
+
 use crate::errors::to_py_err;
 use dunlin::Error;
 use dunlin::comm::{self, Buffer, Hosts};
 use dunlin_pipeline::ledger::Event;
 use dunlin_pipeline::profile::{LayerProfile, ModelProfile};
 use dunlin_pipeline::{
-    ControlRequest, ForwardOutput, Gradient, LayeredModel, LeaderConfig, Machine, MicroBatch, Planner,
-    Review, RunHooks, StallReporter, TiedCopies, TrainingSpec,
+    ControlRequest, DataPlane, DataPlaneLink, LeaderConfig, LeaderCopy, Machine, MicroBatch, Planner, Review,
+    RunHooks, StageGradients, StageOutput, StallReporter, Tensor, TensorModel, TiedCopies, TrainingSpec,
 };
 use numpy::{PyArray1, PyReadonlyArray1};
 use pyo3::exceptions::{PySystemExit, PyValueError};
@@ -18,11 +20,13 @@ use std::ops::Range;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
+use tensors::{PyDataPlane, PyDataPlaneLink, PyTensor};
 
 /// How long a worker waits for a leader.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// A Python object with the methods of [`LayeredModel`], which take arrays in place of buffers.
+/// A Python object with the methods of [`TensorModel`], which take arrays in place of buffers and `Vector`
+/// objects in place of tensors.
 struct PyModel {
     object: Py<PyAny>,
     /// The `Watchdog` that is armed during every call.
@@ -32,24 +36,9 @@ struct PyModel {
 }
 
 type Bytes<'py> = PyReadonlyArray1<'py, u8>;
-type Floats<'py> = PyReadonlyArray1<'py, f32>;
-
-fn to_array<'py>(py: Python<'py>, buffer: Option<&Arc<Buffer>>) -> Option<Bound<'py, PyArray1<u8>>> {
-    buffer.map(|buffer| PyArray1::from_slice(py, buffer.bytes()))
-}
 
 fn to_buffer(array: &Bytes) -> PyResult<Buffer> {
     Ok(Buffer::from(array.as_slice()?))
-}
-
-/// Copies `gradient` if the object reads it before the update, and otherwise returns an empty array.
-fn gradient_if_read<'py>(
-    py: Python<'py>,
-    object: &Bound<'py, PyAny>,
-    gradient: &[f32],
-) -> PyResult<Bound<'py, PyArray1<f32>>> {
-    let is_read = object.getattr("reads_gradient_before_update")?.is_truthy()?;
-    Ok(PyArray1::from_slice(py, if is_read { gradient } else { &[] }))
 }
 
 impl PyModel {
@@ -84,24 +73,38 @@ impl PyModel {
     }
 }
 
-impl LayeredModel for PyModel {
+impl TensorModel for PyModel {
+    fn decode_tensor(&mut self, buffer: Arc<Buffer>) -> comm::Result<Box<dyn Tensor>> {
+        self.with_object(|py, object| {
+            PyTensor::boxed(
+                object.call_method1("decode_tensor", (PyArray1::from_slice(py, buffer.bytes()),))?,
+            )
+        })
+    }
+
+    fn open_data_plane(&mut self, link: DataPlaneLink) -> comm::Result<Option<Box<dyn DataPlane>>> {
+        self.with_object(|_, object| {
+            let data_plane = object.call_method1("open_data_plane", (PyDataPlaneLink(link),))?;
+            Ok((!data_plane.is_none()).then(|| Box::new(PyDataPlane(data_plane.unbind())) as _))
+        })
+    }
+
     fn forward(
         &mut self,
         pass: &MicroBatch,
         layers: Range<u32>,
-        input: Option<Arc<Buffer>>,
+        input: Option<Box<dyn Tensor>>,
         recompute: bool,
-    ) -> comm::Result<ForwardOutput> {
+    ) -> comm::Result<StageOutput> {
         self.with_object(|py, object| {
             let samples = PyArray1::from_slice(py, &pass.samples);
             let micro_batch = (pass.step, pass.lane, samples, pass.share);
-            let result = object.call_method1(
-                "forward",
-                (micro_batch, layers.start, layers.end, to_array(py, input.as_ref()), recompute),
-            )?;
+            let input = input.as_deref().map(PyTensor::object).transpose()?;
+            let result =
+                object.call_method1("forward", (micro_batch, layers.start, layers.end, input, recompute))?;
             match result.extract::<f64>() {
-                Ok(loss) => Ok(ForwardOutput::Loss(loss)),
-                Err(_) => Ok(ForwardOutput::On(to_buffer(&result.extract::<Bytes>()?)?)),
+                Ok(loss) => Ok(StageOutput::Loss(loss)),
+                Err(_) => PyTensor::boxed(result).map(StageOutput::Activations),
             }
         })
     }
@@ -110,19 +113,14 @@ impl LayeredModel for PyModel {
         &mut self,
         pass: &MicroBatch,
         layers: Range<u32>,
-        gradient: Option<Arc<Buffer>>,
-        accumulator: &mut Gradient,
-    ) -> comm::Result<Option<Buffer>> {
-        self.with_object(|py, object| {
-            let micro_batch = (pass.step, pass.lane, pass.share);
-            let output_gradient = to_array(py, gradient.as_ref());
-            let result =
-                object.call_method1("backward", (micro_batch, layers.start, layers.end, output_gradient))?;
-            let (input_gradient, chunks): (Option<Bytes>, Vec<Floats>) = result.extract()?;
-            for chunk in chunks {
-                accumulator.put(chunk.as_slice()?);
-            }
-            input_gradient.map(|input_gradient| to_buffer(&input_gradient)).transpose()
+        gradient: Option<&dyn Tensor>,
+    ) -> comm::Result<StageGradients> {
+        self.with_object(|_, object| {
+            let gradient = gradient.map(PyTensor::object).transpose()?;
+            let arguments = ((pass.step, pass.lane, pass.share), layers.start, layers.end, gradient);
+            let (parameters, input): (_, Option<_>) =
+                object.call_method1("backward", arguments)?.extract()?;
+            Ok((PyTensor::boxed(parameters)?, input.map(PyTensor::boxed).transpose()?))
         })
     }
 
@@ -130,20 +128,19 @@ impl LayeredModel for PyModel {
         &mut self,
         pass: &MicroBatch,
         layers: Range<u32>,
-        gradient: Option<Arc<Buffer>>,
-    ) -> comm::Result<Option<Buffer>> {
-        self.with_object(|py, object| {
-            let arguments = (pass.lane, layers.start, layers.end, to_array(py, gradient.as_ref()));
-            let input_gradient: Option<Bytes> =
-                object.call_method1("backward_input", arguments)?.extract()?;
-            input_gradient.map(|input_gradient| to_buffer(&input_gradient)).transpose()
+        gradient: Option<&dyn Tensor>,
+    ) -> comm::Result<Option<Box<dyn Tensor>>> {
+        self.with_object(|_, object| {
+            let arguments =
+                (pass.lane, layers.start, layers.end, gradient.map(PyTensor::object).transpose()?);
+            let input: Option<_> = object.call_method1("backward_input", arguments)?.extract()?;
+            input.map(PyTensor::boxed).transpose()
         })
     }
 
-    fn settle(&mut self, step: u64, gradient: &[f32]) -> comm::Result<Buffer> {
-        self.with_object(|py, object| {
-            let result =
-                object.call_method1("prepare_update", (step, gradient_if_read(py, object, gradient)?))?;
+    fn settle(&mut self, step: u64, gradient: &dyn Tensor) -> comm::Result<Buffer> {
+        self.with_object(|_, object| {
+            let result = object.call_method1("prepare_update", (step, PyTensor::object(gradient)?))?;
             to_buffer(&result.extract::<Bytes>()?)
         })
     }
@@ -152,22 +149,12 @@ impl LayeredModel for PyModel {
         &mut self,
         step: u64,
         layers: Range<u32>,
-        gradient: &[f32],
-        shared_update: &Buffer,
-    ) -> comm::Result<()> {
-        self.apply_owned(step, layers, gradient.to_vec(), shared_update)
-    }
-
-    fn apply_owned(
-        &mut self,
-        step: u64,
-        layers: Range<u32>,
-        gradient: Vec<f32>,
+        gradient: Box<dyn Tensor>,
         shared_update: &Buffer,
     ) -> comm::Result<()> {
         self.with_object(|py, object| {
             let (gradient, shared_update) =
-                (PyArray1::from_vec(py, gradient), PyArray1::from_slice(py, shared_update.bytes()));
+                (PyTensor::object(&*gradient)?, PyArray1::from_slice(py, shared_update.bytes()));
             object
                 .call_method1("apply", (step, layers.start, layers.end, gradient, shared_update))
                 .map(|_| ())
@@ -244,9 +231,9 @@ impl LayeredModel for PyModel {
         Ok(ties.into_iter().map(|copies| copies.into_iter().map(to_copy).collect()).collect())
     }
 
-    fn summarize(&mut self, step: u64, layers: Range<u32>, gradient: &[f32]) -> comm::Result<Buffer> {
-        self.with_object(|py, object| {
-            let arguments = (step, layers.start, layers.end, gradient_if_read(py, object, gradient)?);
+    fn summarize(&mut self, step: u64, layers: Range<u32>, gradient: &dyn Tensor) -> comm::Result<Buffer> {
+        self.with_object(|_, object| {
+            let arguments = (step, layers.start, layers.end, PyTensor::object(gradient)?);
             to_buffer(&object.call_method1("summarize", arguments)?.extract::<Bytes>()?)
         })
     }
@@ -443,10 +430,9 @@ pub(crate) fn run_spot_leader(
         terms: spot_options,
     };
     let is_elected = setup.terms.name.is_some();
-    let lead =
-        if leader_copy { dunlin_pipeline::run_leader } else { dunlin_pipeline::run_leader_without_copy };
+    let copy = if leader_copy { LeaderCopy::Keep } else { LeaderCopy::Omit };
     let outcome = run_without_gil(py, (model, hooks, monitor), move |model, hooks| {
-        match lead(&setup, Planner::new(profile)?, model, hooks) {
+        match dunlin_pipeline::run_tensor_leader(&setup, Planner::new(profile)?, model, hooks, copy) {
             Err(error) if error.status() == comm::RankFailure::DEPOSED => {
                 hooks.tell(&Event::Remark { text: format!("stepping down: {error}") });
                 Ok(None)
@@ -485,7 +471,7 @@ pub(crate) fn run_spot_worker(
     };
     let hosts = Hosts { chair: Some(Arc::new(find_leader)), ..to_hosts(rendezvous) };
     run_without_gil(py, (model, hooks, monitor), move |model, hooks| {
-        match dunlin_pipeline::run_worker(&hosts, (machine, dataset_digest), model, hooks) {
+        match dunlin_pipeline::run_tensor_worker(&hosts, (machine, dataset_digest), model, hooks) {
             // If the leader rejects this worker, only log the reason. It is not an error in the script, so a
             // traceback would not help.
             Err(comm::Error::Failed { status: 2, text }) => {

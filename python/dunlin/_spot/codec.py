@@ -4,7 +4,6 @@ import json
 import zipfile
 from collections.abc import Callable, Mapping
 from io import BytesIO
-from itertools import accumulate
 from math import prod
 from typing import Any
 
@@ -59,33 +58,42 @@ def construct(structure: Any, make_tensor: Callable[[torch.dtype, list[int], boo
 
 def pack(value: Any) -> Bytes:
     """Encodes nested tensors as a header length, a JSON header and aligned tensor data."""
+    return np.asarray(pack_on(torch.device("cpu"), value).numpy())
+
+
+def pack_on(device: torch.device, value: Any) -> Tensor:
+    """Returns the result of `pack` as a tensor on `device`."""
     collected: list[Tensor] = []
     header = json.dumps(describe(value, collected)).encode()
-    chunks = [
-        np.frombuffer(len(header).to_bytes(_LENGTH_BYTES, "little") + header, np.uint8),
-        *map(raw_bytes, collected),
-    ]
-    starts = list(accumulate((aligned(len(chunk)) for chunk in chunks), initial=0))
-    packed = np.zeros(starts[-1], np.uint8)
-    for start, chunk in zip(starts, chunks, strict=False):
-        packed[start : start + len(chunk)] = chunk
-    return packed
+    prefix = bytearray(len(header).to_bytes(_LENGTH_BYTES, "little") + header)
+    chunks = []
+    for chunk in [torch.frombuffer(prefix, dtype=torch.uint8), *map(flat_bytes, collected)]:
+        chunks.append(chunk.to(device))
+        if padding := -chunk.numel() % _ALIGNMENT:
+            chunks.append(torch.zeros(padding, dtype=torch.uint8, device=device))
+    return torch.cat(chunks)
 
 
-def unpack(packed: Bytes, device: torch.device | str = "cpu") -> Any:
-    """Decodes the result of `pack`. CPU tensors share memory with `packed`."""
-    header_end = _LENGTH_BYTES + int.from_bytes(packed[:_LENGTH_BYTES].tobytes(), "little")
+def unpack(encoded: Bytes | Tensor, device: torch.device | str = "cpu") -> Any:
+    """Decodes the result of `pack` or `pack_on`. On the same device, the tensors share memory with `encoded`."""
+    packed = encoded.view(torch.uint8) if isinstance(encoded, Tensor) else torch.from_numpy(encoded)
+
+    def host_bytes(start: int, end: int) -> bytes:
+        return bytes(packed[start:end].cpu().numpy())
+
+    header_end = _LENGTH_BYTES + int.from_bytes(host_bytes(0, _LENGTH_BYTES), "little")
     start = aligned(header_end)
 
     def read(dtype: torch.dtype, shape: list[int], requires_grad: bool) -> Tensor:
         nonlocal start
         tensor = torch.empty(0, dtype=dtype)
         if size := prod(shape) * tensor.element_size():
-            tensor = torch.from_numpy(packed[start : start + size]).view(dtype)
+            tensor = packed[start : start + size].view(dtype)
         start += aligned(size)
-        return tensor.reshape(shape).to(device).requires_grad_(requires_grad)
+        # Unlike a view, `data` has its own version counter, so changing one tensor does not invalidate the others.
+        return tensor.reshape(shape).data.to(device).requires_grad_(requires_grad)
 
-    return construct(json.loads(packed[_LENGTH_BYTES:header_end].tobytes()), read)
+    return construct(json.loads(host_bytes(_LENGTH_BYTES, header_end)), read)
 
 
 def aligned(size: int) -> int:

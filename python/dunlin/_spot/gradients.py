@@ -2,7 +2,7 @@
 
 Each parameter has a slot: its dense gradient, then the number of micro-batches that produced a dense gradient. The slot
 of a sparse embedding also counts the sparse gradients and the uses of each row. The counts preserve `None` and sparse
-gradients, which optimizers treat differently from zeros.
+gradients, which optimizers treat differently from zeros. They stay on the CPU, and the gradients on their device.
 
 Hooks on parameters, such as gradient clamping, run once per step on the leader, with the gradient of the global batch.
 """
@@ -14,12 +14,10 @@ from typing import Any
 
 import numpy as np
 import torch
-from numpy.typing import NDArray
 from torch import Tensor, nn
 
 from .model import Model
-
-Floats = NDArray[np.float32]
+from .vector import Vector
 
 
 @dataclass(frozen=True)
@@ -36,30 +34,30 @@ class Slot:
         """The start of the next slot."""
         return self.start + self.elements + self.counters
 
-    def take(self) -> list[Floats]:
-        """Removes the parameter's gradient and returns the contents of the slot."""
+    def take(self) -> tuple[Tensor, Tensor]:
+        """Removes the parameter's gradient and returns the slot's values and counts."""
         gradient, self.parameter.grad = self.parameter.grad, None
         counts = np.zeros(self.counters, np.float32)
         if gradient is None:
-            return [np.zeros(self.elements, np.float32), counts]
-        if gradient.is_sparse and self.counters > 1:
+            gradient = self.parameter.new_zeros(self.elements)
+        elif gradient.is_sparse and self.counters > 1:
             counts[1] = 1
             counts[2 + gradient.coalesce().indices()[0].cpu().numpy()] = 1
         else:
             counts[0] = 1
-        return [gradient.detach().to_dense().float().cpu().numpy().ravel(), counts]
+        return gradient.detach().to_dense().float().contiguous().view(-1), torch.from_numpy(counts)
 
-    def decode(self, contents: Floats, scale: float) -> Tensor | None:
-        """Returns the gradient in the summed `contents` of the slot, which it scales in place."""
-        values, counts = contents[: self.elements], contents[self.elements :]
+    def decode(self, contents: Vector, scale: float) -> Tensor | None:
+        """Returns the gradient in the summed `contents` of the slot, which it may overwrite."""
+        counts = contents.slice(self.elements, len(contents)).flatten().cpu().numpy()
         if not counts.any():
             return None
+        gradient = contents.slice(0, self.elements).flatten().view(self.parameter.shape)
         if scale != 1:
-            values *= scale
-        gradient = torch.from_numpy(values.reshape(self.parameter.shape))
+            gradient *= scale
         if not counts[0]:
             used_rows = torch.from_numpy(counts[2:]).unsqueeze(1).expand_as(gradient)
-            return gradient.sparse_mask(used_rows.to_sparse(1)).to(self.parameter)
+            return gradient.cpu().sparse_mask(used_rows.to_sparse(1)).to(self.parameter)
         if not self.parameter.is_contiguous():  # fused optimizers assume that the strides match
             return torch.empty_like(self.parameter).copy_(gradient)
         return gradient.to(self.parameter)
@@ -96,11 +94,6 @@ class GradientLayout:
         self._originals = {slot.start: first.start for (_, first), *others in self._ties for _, slot in others}
         self._hooked = [slot for slot in self._slots(0, len(model)) if hooks(slot.parameter) and slot.counters == 1]
 
-    @property
-    def has_hooks(self) -> bool:
-        """Whether `run_hooks` has anything to run."""
-        return bool(self._hooked)
-
     @contextmanager
     def hooks_deferred(self) -> Iterator[None]:
         """Disables the parameter hooks that `run_hooks` runs."""
@@ -113,9 +106,16 @@ class GradientLayout:
             for registered, contents in saved:
                 registered.update(contents)
 
-    def take(self, first: int, last: int) -> list[Floats]:
-        """Removes the gradients of a range of layers and returns their part of the vector, in chunks."""
-        return [chunk for slot in self._slots(first, last) for chunk in slot.take()]
+    def take(self, first: int, last: int) -> Vector:
+        """Removes the gradients of a range of layers and returns their part of the vector."""
+        chunks, addresses = [], set()
+        for slot in self._slots(first, last):
+            values, counts = slot.take()
+            # Autograd can give several parameters views of one tensor, which must not be summed in place.
+            address = values.data_ptr() - values.storage_offset() * values.element_size()
+            chunks += [values.clone() if address in addresses else values, counts]
+            addresses.add(address)
+        return Vector(chunks)
 
     def tied_parameters(self, first: int, last: int) -> list[list[tuple[int, int, int]]]:
         """Returns each copy's layer and, if that is within a range of layers, its slot in their part of the vector."""
@@ -128,32 +128,38 @@ class GradientLayout:
             for copies in self._ties
         ]
 
-    def run_hooks(self, vector: Floats, scale: float) -> list[Tensor]:
+    def run_hooks(self, vector: Vector, scale: float) -> list[Tensor]:
         """Runs the parameter hooks on the whole gradient, and returns the slots that they have changed."""
         for slot in self._hooked:
-            if (gradient := slot.decode(vector[slot.start : slot.end].copy(), scale)) is not None:
+            if (gradient := slot.decode(vector.slice(slot.start, slot.end).copy(), scale)) is not None:
                 for hook in list(hooks(slot.parameter).values()):
                     gradient = gradient if (result := hook(gradient)) is None else result
-                vector[slot.start : slot.start + slot.elements] = gradient.float().cpu().numpy().ravel() / scale
-        return [torch.from_numpy(vector[slot.start : slot.end]) for slot in self._hooked]
+                values = Vector([gradient.detach().float().reshape(-1) / scale])
+                vector.slice(slot.start, slot.start + slot.elements).overwrite(values)
+        return [vector.slice(slot.start, slot.end).flatten() for slot in self._hooked]
 
-    def squared_norms(self, first: int, last: int, part: Floats) -> dict[int, float]:
+    def squared_norms(self, first: int, last: int, part: Vector) -> dict[int, float]:
         """Returns the squared gradient norm of each parameter in a range of layers, by slot. A tied one counts once."""
-        slots, norms = self._slots(first, last), {}
-        for slot in slots:
+        norms = {}
+        for slot, contents in self._split(first, last, part):
             if slot.start not in self._originals:
-                values = torch.from_numpy(part[slot.start - slots[0].start :][: slot.elements])
+                values = contents.slice(0, slot.elements).flatten()
+                # Apple's GPUs lack float64.
+                values = values.cpu() if values.device.type == "mps" else values
                 norms[slot.start] = float(torch.linalg.vector_norm(values, dtype=torch.float64)) ** 2
         return norms
 
-    def assign(self, first: int, last: int, part: Floats, hooked: list[Tensor], scale: float) -> None:
+    def assign(self, first: int, last: int, part: Vector, hooked: list[Tensor], scale: float) -> None:
         """Sets the gradients of a range of layers from their `part` of the vector and the result of `run_hooks`."""
         replaced = {slot.start: contents for slot, contents in zip(self._hooked, hooked, strict=True)}
-        for slot in self._slots(first, last):
-            contents, part = part[: slot.end - slot.start], part[slot.end - slot.start :]
+        for slot, contents in self._split(first, last, part):
             if (replacement := replaced.get(self._originals.get(slot.start, slot.start))) is not None:
-                contents[:] = replacement.numpy()
+                contents.overwrite(Vector([replacement]))
             slot.parameter.grad = slot.decode(contents, scale)
+
+    def _split(self, first: int, last: int, part: Vector) -> Iterator[tuple[Slot, Vector]]:
+        slots = self._slots(first, last)
+        return ((slot, part.slice(slot.start - slots[0].start, slot.end - slots[0].start)) for slot in slots)
 
     def _slots(self, first: int, last: int) -> list[Slot]:
         return [slot for slots in self._layers[first:last] for slot in slots]

@@ -1,4 +1,4 @@
-"""One process's copy of the model. It implements the `LayeredModel` trait of `crates/pipeline`."""
+"""One process's copy of the model. It implements the `TensorModel` trait of `crates/pipeline`."""
 
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -13,17 +13,19 @@ from torch.optim import Optimizer
 
 from .. import _torch_state
 from . import buffers, codec
-from .codec import Bytes, pack, unpack
+from .codec import Bytes, pack, pack_on, unpack
+from .data_plane import DataPlane, Link
 from .devices import release_free_memory
 from .divergence import Checksums
 from .fingerprint import Fingerprint
-from .gradients import Floats, GradientLayout
+from .gradients import GradientLayout
 from .model import OPTIMIZER_STREAM, Model
 from .nested import differentiable, map_tensors
 from .optimizers import Schedule
 from .placeholders import is_placeholder, placeholder
 from .split_backward import SplitBackward
 from .step_loss import LaneResult, LossPolicy, StepLoss
+from .vector import Vector
 from .weight_files import WeightFiles
 
 #: The relative difference allowed between the learning rates on two hosts, whose math libraries may differ.
@@ -48,18 +50,18 @@ class _InFlight:
     #: After `Replica.backward_input`: the rest of the backward pass, and the parameter gradients so far.
     postponed: tuple[SplitBackward, list[Tensor | None]] | None = None
 
-    def roots(self, received: Bytes | None) -> tuple[list[Tensor], list[Tensor]]:
+    def roots(self, received: Vector | None, device: torch.device) -> tuple[list[Tensor], list[Tensor]]:
         """Returns the tensors at which the backward pass starts, and their gradients."""
         if self.loss is not None:
             outputs, gradients = self.loss.roots, self.loss.gradients
         else:
-            outputs, gradients = differentiable(self.output), unpack(cast(Bytes, received))
+            outputs, gradients = differentiable(self.output), unpack(cast(Vector, received).flatten(), device)
         pairs = [(out, grad.to(out.device)) for out, grad in zip(outputs, gradients, strict=True) if grad is not None]
         return [output for output, _ in pairs], [gradient for _, gradient in pairs]
 
-    def input_gradients(self) -> Bytes:
+    def input_gradients(self) -> list[Tensor | None]:
         """Returns the message for the previous stage."""
-        return pack([tensor.grad for tensor in differentiable(self.inputs)])
+        return [tensor.grad for tensor in differentiable(self.inputs)]
 
 
 class Replica:
@@ -76,13 +78,12 @@ class Replica:
         fingerprint: Fingerprint | None = None,
         after_step: Callable[[int, float], None] | None = None,
         has_copy: bool = True,
+        data_plane: str = "dunlin",
     ) -> None:
         self._model, self._schedule, self._clip, self._fingerprint = model, schedule, clip, fingerprint
         self._loss = StepLoss(model, policy or LossPolicy())
         self._layout, self._checksums = GradientLayout(model), Checksums(model, exact, has_copy)
-        #: Whether `prepare_update` and `summarize` need their gradient. Otherwise, they get an empty array.
-        self.reads_gradient_before_update = clip is not None or self._layout.has_hooks
-        self._after_step = after_step
+        self._after_step, self._data_plane = after_step, data_plane
         #: Whether this is the leader's copy, with which the workers are compared. It is idle during most of a step.
         self._is_reference = has_copy and after_step is not None and model.is_distributed
         self._files = WeightFiles(model.roots)
@@ -95,6 +96,14 @@ class Replica:
         #: The layer and name of each buffer that has ever changed in a forward pass of this process.
         self._active_buffers: set[tuple[int, str]] = set()
 
+    def decode_tensor(self, received: Bytes) -> Vector:
+        """Wraps the bytes of a vector from another process."""
+        return Vector([torch.from_numpy(received.view(np.float32))] if len(received) else [])
+
+    def open_data_plane(self, link: Link) -> DataPlane | None:
+        """Returns the data plane for a new layout, or `None` to use Dunlin's transport."""
+        return None if self._data_plane == "dunlin" else DataPlane(self._data_plane, self._model.device, link)
+
     def begin_step(self, correction: Bytes) -> None:
         """Starts an attempt at a step."""
         self._model.check_frozen()
@@ -104,14 +113,14 @@ class Replica:
             self._checksums.precompute()
 
     def forward(
-        self, batch: MicroBatch, first: int, last: int, received: Bytes | None, recompute: bool
-    ) -> Bytes | float:
+        self, batch: MicroBatch, first: int, last: int, received: Vector | None, recompute: bool
+    ) -> Vector | float:
         """Runs a micro-batch through a range of layers. Returns their output, or the loss in the last stage."""
         model, (step, lane, samples, share) = self._model, batch
         needs_samples = first == 0 or (last == len(model) and model.objective is None)
         value, target = model.load(step, lane, samples.tolist()) if needs_samples else (None, ())
         if received is not None:
-            value = unpack(received, model.device)
+            value = unpack(received.flatten(), model.device)
         in_flight = self._in_flight[lane] = _InFlight(value)
         in_flight.snapshots = [
             buffers.Snapshot(model.layers[index], model.mutable_buffers[index]) for index in range(first, last)
@@ -125,29 +134,29 @@ class Replica:
             if last == len(model):
                 in_flight.loss = self._loss.evaluate((step, lane, len(samples), share), value, target)
         in_flight.output = value
-        result = pack(value) if in_flight.loss is None else in_flight.loss.value
+        result = self._encode(value) if in_flight.loss is None else in_flight.loss.value
         for index, snapshot in enumerate(in_flight.snapshots, first):
             if changed := snapshot.rewind():
                 in_flight.changed_buffers[index] = changed
                 self._active_buffers.update((index, name) for name in changed)
         return result
 
-    def backward_input(self, lane: int, first: int, last: int, received: Bytes | None) -> Bytes | None:
+    def backward_input(self, lane: int, first: int, last: int, received: Vector | None) -> Vector | None:
         """Returns the gradient of the stage's input and postpones those of its weights, or does nothing."""
         in_flight = self._in_flight[lane]
-        outputs, gradients = in_flight.roots(received)
+        outputs, gradients = in_flight.roots(received, self._model.device)
         if in_flight.recomputed or not (split := SplitBackward(outputs)).postpones_work:
             return None
         with self._backward_state(in_flight, first):
             split.run_for_inputs(gradients)
         in_flight.postponed = split, [parameter.grad for parameter in self._parameters(first, last)]
         self._model.zero_grad()
-        return in_flight.input_gradients()
+        return self._encode(in_flight.input_gradients())
 
     def backward(
-        self, batch: tuple[int, int, float], first: int, last: int, received: Bytes | None
-    ) -> tuple[Bytes | None, list[Floats]]:
-        """Returns the gradients of the stage's input, unless `backward_input` has, and of its parameters."""
+        self, batch: tuple[int, int, float], first: int, last: int, received: Vector | None
+    ) -> tuple[Vector, Vector | None]:
+        """Returns the gradients of the stage's parameters and, unless `backward_input` has, of its input."""
         _, lane, share = batch
         in_flight = self._in_flight.pop(lane)
         with self._backward_state(in_flight, first):
@@ -156,12 +165,12 @@ class Replica:
                 for parameter, gradient in zip(self._parameters(first, last), gradients_so_far, strict=True):
                     parameter.grad = gradient
                 split.run_for_weights()
-            elif (roots := in_flight.roots(received))[0]:
+            elif (roots := in_flight.roots(received, self._model.device))[0]:
                 torch.autograd.backward(*roots)
         loss = in_flight.loss
         self._report = [lane, share, in_flight.changed_buffers, loss and loss.report, loss.value if loss else 0.0]
-        upstream = in_flight.input_gradients() if first > 0 and in_flight.postponed is None else None
-        return upstream, self._layout.take(first, last)
+        upstream = self._encode(in_flight.input_gradients()) if first > 0 and in_flight.postponed is None else None
+        return self._layout.take(first, last), upstream
 
     def lane_report(self) -> Bytes:
         """Returns the changed buffers and the loss terms of the last micro-batch."""
@@ -186,12 +195,12 @@ class Replica:
         """Returns the copies of each tied parameter, whose gradients the pipeline sums."""
         return self._layout.tied_parameters(first, last)
 
-    def prepare_update(self, _step: int, gradient: Floats) -> Bytes:
+    def prepare_update(self, _step: int, gradient: Vector) -> Bytes:
         """Returns what every stage needs for its update: the scale, hooked gradients and new buffers."""
         hooked = self._layout.run_hooks(gradient, self._scale)
         return self._shared_update(self._squared_norms(0, len(self._model), gradient), hooked)
 
-    def summarize(self, step: int, first: int, last: int, gradient: Floats) -> Bytes:
+    def summarize(self, step: int, first: int, last: int, gradient: Vector) -> Bytes:
         """Returns what a leader without a copy of the model needs to know about a range of layers."""
         current = [
             (index, name, self._model.layers[index].get_buffer(name).detach())
@@ -216,7 +225,7 @@ class Replica:
                     )
         return self._shared_update(squared_norms, [])
 
-    def _squared_norms(self, first: int, last: int, gradient: Floats) -> dict[int, float]:
+    def _squared_norms(self, first: int, last: int, gradient: Vector) -> dict[int, float]:
         return {} if self._clip is None else self._layout.squared_norms(first, last, gradient)
 
     def _learning_rates(self, index: int, step: int) -> list[float]:
@@ -235,7 +244,7 @@ class Replica:
             new_buffers[index] = buffers.average(self._model.layers[index], results)
         return pack([float(scale), hooked, new_buffers])
 
-    def assign(self, first: int, last: int, gradient: Floats, shared_update: Bytes) -> None:
+    def assign(self, first: int, last: int, gradient: Vector, shared_update: Bytes) -> None:
         """Sets gradients and buffers to their values after a forward and backward pass over the global batch."""
         scale, hooked, new_buffers = unpack(shared_update)
         self._layout.assign(first, last, gradient, hooked, scale)
@@ -243,7 +252,7 @@ class Replica:
             for name, value in new_buffers.get(index, {}).items():
                 buffers.overwrite(self._model.layers[index].get_buffer(name), value)
 
-    def apply(self, step: int, first: int, last: int, gradient: Floats, shared_update: Bytes) -> None:
+    def apply(self, step: int, first: int, last: int, gradient: Vector, shared_update: Bytes) -> None:
         """Updates a range of layers with their part of the gradient."""
         self.assign(first, last, gradient, shared_update)
         for index in range(first, last):
@@ -361,6 +370,9 @@ class Replica:
             yield
         for index in in_flight.changed_buffers:
             in_flight.snapshots[index - first].rewind()
+
+    def _encode(self, value: Any) -> Vector:
+        return Vector([pack_on(self._model.device, value).view(torch.float32)])
 
     def _parameters(self, first: int, last: int) -> list[nn.Parameter]:
         return [parameter for parameters in self._model.parameters[first:last] for parameter in parameters]

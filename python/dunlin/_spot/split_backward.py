@@ -1,7 +1,7 @@
 """Splits a backward pass in two, so that the previous stage does not wait for this stage's weight gradients.
 
 The first part computes everything except the weight gradients of matrix products and convolutions, and records the
-gradient that reaches each of them. The second part runs those nodes of the autograd graph again, for their weights alone.
+gradient that reaches each of them. The second part runs those autograd nodes again, for their weights alone.
 Only weights with a single use are postponed, so no sum changes its order and the result is bitwise that of one pass.
 
 The schedule follows Qi et al., "Zero Bubble Pipeline Parallelism" (2024).

@@ -15,7 +15,7 @@ from dataclasses import dataclass, field, replace
 from functools import cached_property, partial
 from itertools import accumulate, pairwise
 from math import hypot, isfinite
-from typing import Any
+from typing import Any, cast
 
 import numpy as np
 import torch
@@ -29,6 +29,7 @@ from .normalization import UnalignedTerms
 from .replica import Replica
 from .step_loss import Gather, LossPolicy, can_check
 from .ties import trainable
+from .vector import Vector
 
 #: Bounds on the compared batch. Three samples are the fewest that can be split unevenly.
 _MIN_SAMPLES, _MAX_SAMPLES, _MAX_ACTIVATION_MIB = 3, 64, 256
@@ -273,18 +274,21 @@ def _pipeline_step(model: Model, sizes: list[int], policy: LossPolicy) -> _Step:
         while isinstance(outcome, np.ndarray):
             replica.begin_step(outcome)
             loss, reports = 0.0, []
-            gradient: Any = 0
+            gradient = Vector([])
             for lane, (start, end) in enumerate(pairwise(accumulate(sizes, initial=0))):
                 share = (end - start) / sum(sizes)
                 batch = 0, lane, np.arange(start, end, dtype=np.uint32), share
-                loss += share * float(replica.forward(batch, 0, len(model), None, False))
-                gradient += np.concatenate(replica.backward((0, lane, share), 0, len(model), None)[1])
+                loss += share * cast(float, replica.forward(batch, 0, len(model), None, False))
+                term, _ = replica.backward((0, lane, share), 0, len(model), None)
+                (gradient.add if lane else gradient.append)(term)
                 reports.append(replica.lane_report())
             outcome = replica.review(reports)
         for copies in replica.tied_parameters(0, len(model)):
-            total = sum(gradient[start:end] for _, start, end in copies)
-            for _, start, end in copies:
-                gradient[start:end] = total
+            total, *others = (gradient.slice(start, end) for _, start, end in copies)
+            for other in others:
+                total.add(other)
+            for other in others:
+                other.overwrite(total)
         replica.assign(0, len(model), gradient, replica.prepare_update(0, gradient))
         return _Step(loss * outcome, _gradients(model), _buffers(model))
 

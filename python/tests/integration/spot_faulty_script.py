@@ -1,15 +1,17 @@
 """A training script with injected faults, which the tests run alone and under `dunlin spot run`.
 
-usage: spot_faulty_script.py OUT [memory=BYTES] [timeout=SECONDS] [FAULT=COUNT]...
+usage: spot_faulty_script.py OUT [memory=BYTES] [timeout=SECONDS] [stages=N] [gloo=1] [FAULT=COUNT]...
 
 Each fault happens once, in the first process that reaches it:
   work-NAME    kills a worker that reads a sample after step COUNT
   work-notice  sends it a preemption notice instead
   work-hang    makes it hang instead
   work-raise   raises an exception in it instead
+  work-pause   stops it for three seconds instead
   lead-NAME    kills the leader after COUNT steps
   relabel      changes the label of sample COUNT on a worker
   straggle     makes one of two stages sleep for COUNT milliseconds per layer and step
+  transfer     makes a worker's transfer through Gloo fail after step COUNT
   diverge      gives a worker a wrong learning rate in step COUNT
 While there is a file OUT/slow, a step takes a second. The variable RUN_URL replaces the run directory OUT/run.
 """
@@ -17,6 +19,7 @@ While there is a file OUT/slow, a step takes a second. The variable RUN_URL repl
 import hashlib
 import os
 import signal
+import subprocess
 import sys
 import time
 from pathlib import Path
@@ -24,6 +27,7 @@ from typing import Any
 
 import torch
 from dunlin import spot
+from dunlin._spot import data_plane
 from torch import nn
 
 SAMPLES, BATCH = 70, 16
@@ -68,6 +72,9 @@ class Points:
                     raise OSError("the file server did not respond")
                 if fault == "work-hang":
                     time.sleep(3600)
+                if fault == "work-pause":
+                    subprocess.run("kill -STOP $PPID; sleep 3; kill -CONT $PPID", shell=True, check=True)
+                    continue
                 os.kill(os.getpid(), signal.SIGTERM if "notice" in fault else signal.SIGKILL)
 
 
@@ -88,6 +95,7 @@ def main() -> None:
     out = Path(sys.argv[1])
     faults = {name: int(count) for name, count in (argument.split("=") for argument in sys.argv[2:])}
     memory, timeout = faults.pop("memory", 0) / 2**30, faults.pop("timeout", None)
+    stages, backend = faults.pop("stages", None), "gloo" if faults.pop("gloo", 0) else "dunlin"
     if IS_WORKER:
         torch.manual_seed(os.getpid())  # initial weights may differ between workers
     else:
@@ -103,6 +111,14 @@ def main() -> None:
     is_straggler = IS_WORKER and "straggle" in faults and points.claim("straggle")
     if is_straggler:
         os.environ["DUNLIN_HOST"] = "straggler"
+
+    def send(*arguments: Any, original: Any = data_plane._Channel.send) -> None:
+        if points.step > faults["transfer"] and points.claim("transfer"):
+            raise RuntimeError("connection reset")
+        original(*arguments)
+
+    if "transfer" in faults:
+        data_plane._Channel.send = send
 
     def rate(step: int) -> float:
         points.step = step
@@ -128,7 +144,8 @@ def main() -> None:
         schedule=rate,
         save_every=0.2,
         interval=1,
-        stages=2 if "straggle" in faults else None,
+        stages=2 if "straggle" in faults else stages,
+        data_plane=backend,
         memory=memory or None,
         timeout=timeout,
     )

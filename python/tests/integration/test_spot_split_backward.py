@@ -11,6 +11,8 @@ from transformers.models.llama.modeling_llama import LlamaMLP
 
 
 class Network(nn.Module):
+    """Some layers, and a function that combines them."""
+
     def __init__(self, function):
         super().__init__()
         self.function, self.first, self.second = function, nn.Linear(8, 8), nn.Linear(8, 8, bias=False)
@@ -19,6 +21,7 @@ class Network(nn.Module):
         self.llama = LlamaMLP(LlamaConfig(hidden_size=8, intermediate_size=12, num_attention_heads=2))
 
     def forward(self, x):
+        """Applies the function."""
         return self.function(self, x)
 
 

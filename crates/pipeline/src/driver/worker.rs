@@ -1,14 +1,16 @@
 //! The event loop of a worker process.
 
 use super::{ControlRequest, IDLE_TIMEOUT, RunHooks, StallReporter, send_all};
+use crate::data_plane::{DataPlane, DataPlaneLink, TransferEvent};
 use crate::ledger::Event;
 use crate::model::LayeredModel;
-use crate::protocol::{Envelope, Machine, PipelineMessage};
-use crate::worker::{StopReason, Worker};
+use crate::protocol::{Envelope, Machine, PipelineMessage, StepTag};
+use crate::tensor_model::{HostModel, TensorModel};
+use crate::worker::{Body, StopReason, Transfer, Worker};
 use dunlin_comm::session::{Interruption, Session, Workload};
 use dunlin_comm::time::{Clock, sleep};
 use dunlin_comm::{Endpoint, EndpointEvent, Error, Hosts, RankFailure, Result};
-use std::sync::Arc;
+use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
 /// How long a draining worker waits for a leader before it exits.
@@ -36,6 +38,19 @@ pub fn run_worker(
     model: &mut dyn LayeredModel,
     hooks: &mut dyn RunHooks,
 ) -> Result<u8> {
+    run_tensor_worker(hosts, (machine, data), &mut HostModel(model), hooks)
+}
+
+/// Like [`run_worker`], for a [`TensorModel`].
+///
+/// # Errors
+/// Returns the errors of [`run_worker`].
+pub fn run_tensor_worker(
+    hosts: &Hosts,
+    (machine, data): (Machine, u64),
+    model: &mut dyn TensorModel,
+    hooks: &mut dyn RunHooks,
+) -> Result<u8> {
     let endpoint = Arc::new(hosts.endpoint(false)?);
     let names = (endpoint.name().into(), hosts.addresses[0].clone());
     let mut worker = Worker::new(names, machine, 0..0, (0, Arc::default()));
@@ -45,6 +60,8 @@ pub fn run_worker(
         worker,
         data,
         has_logged: false,
+        generation: None,
+        data_plane: None,
         leader: LeaderStatus::Disconnected(Clock::start(), String::new()),
         model,
         hooks,
@@ -63,13 +80,16 @@ pub fn run_worker(
 /// A worker and its endpoint.
 struct WorkerDriver<'a> {
     endpoint: Arc<Endpoint>,
-    model: &'a mut dyn LayeredModel,
+    model: &'a mut dyn TensorModel,
     hooks: &'a mut dyn RunHooks,
     worker: Worker,
     data: u64,
     leader: LeaderStatus,
     /// Whether the worker has logged that it is waiting for a leader.
     has_logged: bool,
+    /// The generation for which the model was last asked for a data plane.
+    generation: Option<StepTag>,
+    data_plane: Option<(Box<dyn DataPlane>, mpsc::Receiver<TransferEvent>)>,
 }
 
 enum LeaderStatus {
@@ -165,7 +185,10 @@ impl WorkerDriver<'_> {
     /// Handles one message or, if there is none, runs one forward or backward pass. Messages come first
     /// because they may cancel work or unblock other workers.
     fn poll_once(&mut self) -> Result<()> {
-        send_all(Some(&self.endpoint), &mut self.worker.outbox);
+        self.flush().inspect_err(|error| self.fail(error))?;
+        if let Some(event) = self.data_plane.as_ref().and_then(|(_, events)| events.try_recv().ok()) {
+            return self.handle_transfer(event);
+        }
         let event = self.endpoint.next(Duration::ZERO);
         if event.is_none() && self.compute(|worker, model| worker.run_next_pass(model))? {
             return Ok(());
@@ -176,6 +199,9 @@ impl WorkerDriver<'_> {
                 let header = message.head::<PipelineMessage>()?;
                 let offered_data = match &header {
                     PipelineMessage::Welcome { spec, .. } => Some(spec.data),
+                    PipelineMessage::DataPlaneSignal { generation } => {
+                        return self.handle_signal(&from, *generation, message.body.bytes());
+                    }
                     _ => None,
                 };
                 self.compute(|worker, model| worker.handle(model, &from, header, message.body))?;
@@ -195,11 +221,53 @@ impl WorkerDriver<'_> {
         Ok(())
     }
 
+    /// Replaces the data plane if the layout has changed, and sends the worker's messages and tensors.
+    fn flush(&mut self) -> Result<()> {
+        if self.generation != self.worker.generation {
+            (self.generation, self.data_plane) = (self.worker.generation, None);
+            if let Some(generation) = self.generation {
+                let (events, receiver) = mpsc::channel();
+                let (name, endpoint) = (self.endpoint.name().into(), Arc::downgrade(&self.endpoint));
+                let link = DataPlaneLink { name, generation, endpoint, events };
+                self.data_plane = self.model.open_data_plane(link)?.map(|data_plane| (data_plane, receiver));
+            }
+            self.worker.has_data_plane = self.data_plane.is_some();
+        }
+        send_all(Some(&self.endpoint), &mut self.worker.outbox);
+        let Some((data_plane, _)) = &mut self.data_plane else { return Ok(()) };
+        self.worker.transfers.drain(..).try_for_each(|Transfer { to, header, tensor }| {
+            let header = postcard::to_stdvec(&header)
+                .map_err(|error| Error::Body(format!("encoding a message: {error}")))?;
+            data_plane.send(&to, &header, &*tensor)
+        })
+    }
+
+    /// Passes a signal to the data plane, unless it is obsolete. It cannot be early, because a step starts only after
+    /// all its workers have entered the layout.
+    fn handle_signal(&mut self, from: &str, generation: StepTag, signal: &[u8]) -> Result<()> {
+        match &mut self.data_plane {
+            Some((data_plane, _)) if self.generation == Some(generation) => {
+                data_plane.handle_signal(from, signal).inspect_err(|error| self.fail(error))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    fn handle_transfer(&mut self, event: TransferEvent) -> Result<()> {
+        match event {
+            TransferEvent::Received { from, header, tensor } => match postcard::from_bytes(&header) {
+                Ok(header) => {
+                    self.compute(|worker, model| worker.handle(model, &from, header, Body::Tensor(tensor)))?
+                }
+                Err(error) => self.worker.report_failed_transfer(from, format!("malformed message: {error}")),
+            },
+            TransferEvent::Failed { peer, cause } => self.worker.report_failed_transfer(peer, cause),
+        }
+        Ok(())
+    }
+
     /// Runs and times `work`. An error ends the entire run.
-    fn compute<T>(
-        &mut self,
-        work: impl FnOnce(&mut Worker, &mut dyn LayeredModel) -> Result<T>,
-    ) -> Result<T> {
+    fn compute<T>(&mut self, work: impl FnOnce(&mut Worker, &mut dyn TensorModel) -> Result<T>) -> Result<T> {
         let clock = Clock::start();
         let outcome = work(&mut self.worker, self.model).inspect_err(|error| self.fail(error));
         self.worker.busy_seconds += clock.now().seconds();
@@ -218,7 +286,7 @@ impl WorkerDriver<'_> {
                 status: RankFailure::GONE,
             }));
         }
-        self.worker.report_unreachable(peer); // The leader decides how to recover.
+        self.worker.report_unreachable(peer, cause); // The leader decides how to recover.
         Ok(())
     }
 

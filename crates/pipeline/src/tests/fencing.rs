@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::checkpoint::latest_settings;
-use crate::driver::{ControlRequest, LeaderConfig, RunHooks, run_leader};
+use crate::driver::{ControlRequest, LeaderConfig, LeaderCopy, RunHooks, run_tensor_leader};
 use crate::history::History;
 use crate::ledger;
 use crate::options::SpotOptions;
@@ -34,7 +34,7 @@ fn a_worker_obeys_only_its_latest_leader() {
             fetch: Vec::new(),
         };
         for header in [PipelineMessage::Welcome { spec: spec(), run: 7, term }, layout] {
-            worker.handle(&mut toy, leader, header, Arc::default()).unwrap();
+            worker.handle(&mut toy, leader, header, Arc::<Buffer>::default()).unwrap();
         }
         !worker.outbox.is_empty()
     };
@@ -59,7 +59,7 @@ fn a_worker_of_a_later_term_deposes_the_leader() {
     assert_eq!(error.status(), RankFailure::DEPOSED);
 }
 
-struct Hooks<F>(F);
+pub(super) struct Hooks<F>(pub(super) F);
 
 impl<F: FnMut(&Event)> RunHooks for Hooks<F> {
     fn tell(&mut self, event: &Event) {
@@ -71,8 +71,8 @@ impl<F: FnMut(&Event)> RunHooks for Hooks<F> {
     }
 }
 
-/// Trains alone as an elected leader, and returns the final model.
-fn lead(out: &Path, spec: TrainingSpec, save_every: f64, on_event: impl FnMut(&Event)) -> Result<Vec<u32>> {
+/// Returns the settings of an elected leader that trains alone.
+pub(super) fn setup(out: &Path, spec: TrainingSpec, save_every: f64) -> Result<(LeaderConfig, Planner)> {
     let layer = LayerProfile { forward_ms: 1.0, parameters: 1.0, bytes: 4.0, ..LayerProfile::default() };
     let profile = ModelProfile {
         name: "toy".into(),
@@ -82,13 +82,19 @@ fn lead(out: &Path, spec: TrainingSpec, save_every: f64, on_event: impl FnMut(&E
         memory_gib: 1.0,
         interval_s: 60.0,
         stages: Some(1),
-        layers: vec![layer; LAYERS as usize],
+        layers: vec![layer; spec.layers as usize],
     };
     let terms = SpotOptions { name: Some("job".into()), started: f64::MAX, ..SpotOptions::default() };
     let (host, out) = ("here".into(), Some(out.into()));
     let config = LeaderConfig { hosts: None, host, wanted: 0, course: spec, out, save_every, terms };
+    Ok((config, Planner::new(profile)?))
+}
+
+/// Trains alone, and returns the final model.
+fn lead(out: &Path, spec: TrainingSpec, save_every: f64, on_event: impl FnMut(&Event)) -> Result<Vec<u32>> {
+    let (config, planner) = setup(out, spec, save_every)?;
     let mut toy = ToyModel::new();
-    run_leader(&config, Planner::new(profile)?, &mut toy, &mut Hooks(on_event))?;
+    run_tensor_leader(&config, planner, &mut toy, &mut Hooks(on_event), LeaderCopy::Keep)?;
     Ok(toy.bits())
 }
 

@@ -1,7 +1,9 @@
 //! A minimal model whose exact result depends on the order of operations. Each layer multiplies elementwise
 //! by its weights.
 
-use crate::model::{ForwardOutput, Gradient, LayeredModel, MicroBatch, Review, TiedCopies};
+use crate::model::MicroBatch;
+use crate::tensor::{HostTensor, Tensor};
+use crate::tensor_model::{Review, StageGradients, StageOutput, TensorModel, TiedCopies};
 use dunlin_comm::{Buffer, Error, Result};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -32,7 +34,7 @@ pub(super) struct ToyModel {
     pub(super) diverges_at: Option<u64>,
     /// The step and lane whose forward pass fails.
     pub(super) fails_at: Option<(u64, u32)>,
-    /// The number of the backward pass that fails after it has written part of its gradient.
+    /// The number of the backward pass that fails.
     pub(super) failing_backward_pass: Option<usize>,
     /// On a leader without a copy, the first checksum of each stage in this step.
     pub(super) first_checksums: Option<BTreeMap<u8, Vec<u8>>>,
@@ -69,15 +71,15 @@ impl ToyModel {
         &mut self,
         micro_batch: &MicroBatch,
         layers: Range<u32>,
-        gradient: Option<Arc<Buffer>>,
-    ) -> (Vec<f32>, Option<Buffer>) {
+        gradient: Option<&dyn Tensor>,
+    ) -> (Vec<f32>, Option<Box<dyn Tensor>>) {
         let mut inputs = self.saved_inputs.remove(&micro_batch.lane).unwrap();
         let output = inputs.pop().unwrap();
         let scale =
             self.correction.unwrap_or(2.0) * micro_batch.share as f32 / micro_batch.samples.len() as f32;
         let mut values: Vec<f32> = gradient.map_or_else(
             || output.iter().map(|value| scale * (value - 1.0)).collect(),
-            |buffer| floats(&buffer),
+            |gradient| HostTensor::values(gradient).unwrap().to_vec(),
         );
         let mut gradients = Vec::new();
         for (layer, input) in layers.clone().zip(inputs).rev() {
@@ -88,7 +90,7 @@ impl ToyModel {
             }
             gradients.splice(0..0, layer_gradient);
         }
-        (gradients, (layers.start > 0).then(|| Buffer::from(&values[..])))
+        (gradients, (layers.start > 0).then(|| HostTensor::boxed(&values[..])))
     }
 }
 
@@ -96,14 +98,18 @@ fn floats(buffer: &Buffer) -> Vec<f32> {
     buffer.slice::<f32>(0, buffer.len() / 4).unwrap().to_vec()
 }
 
-impl LayeredModel for ToyModel {
+impl TensorModel for ToyModel {
+    fn decode_tensor(&mut self, buffer: Arc<Buffer>) -> Result<Box<dyn Tensor>> {
+        Ok(HostTensor::boxed(Arc::unwrap_or_clone(buffer)))
+    }
+
     fn forward(
         &mut self,
         micro_batch: &MicroBatch,
         layers: Range<u32>,
-        input: Option<Arc<Buffer>>,
+        input: Option<Box<dyn Tensor>>,
         _: bool,
-    ) -> Result<ForwardOutput> {
+    ) -> Result<StageOutput> {
         if self.fails_at == Some((micro_batch.step, micro_batch.lane)) {
             return Err(Error::Body("unreadable sample".into()));
         }
@@ -111,7 +117,8 @@ impl LayeredModel for ToyModel {
         let read_samples = || {
             micro_batch.samples.iter().flat_map(|sample| (0..WIDTH).map(|i| feature(*sample, i))).collect()
         };
-        let mut values: Vec<f32> = input.map_or_else(read_samples, |input| floats(&input));
+        let mut values: Vec<f32> =
+            input.map_or_else(read_samples, |input| HostTensor::values(&*input).unwrap().to_vec());
         let mut inputs = Vec::new();
         for layer in layers.clone() {
             let weights = &self.layers[layer as usize];
@@ -122,19 +129,18 @@ impl LayeredModel for ToyModel {
         inputs.push(values.clone());
         self.saved_inputs.insert(micro_batch.lane, inputs);
         if layers.end < LAYERS {
-            return Ok(ForwardOutput::On(Buffer::from(&values[..])));
+            return Ok(StageOutput::Activations(HostTensor::boxed(&values[..])));
         }
         let loss: f64 = values.iter().map(|value| f64::from((value - 1.0) * (value - 1.0))).sum();
-        Ok(ForwardOutput::Loss(loss / micro_batch.samples.len() as f64))
+        Ok(StageOutput::Loss(loss / micro_batch.samples.len() as f64))
     }
 
     fn backward(
         &mut self,
         micro_batch: &MicroBatch,
         layers: Range<u32>,
-        gradient: Option<Arc<Buffer>>,
-        accumulator: &mut Gradient,
-    ) -> Result<Option<Buffer>> {
+        gradient: Option<&dyn Tensor>,
+    ) -> Result<StageGradients> {
         let (gradients, input_gradient) = match self.postponed.remove(&micro_batch.lane) {
             Some(gradients) => (gradients, None),
             None => self.differentiate(micro_batch, layers, gradient),
@@ -142,19 +148,17 @@ impl LayeredModel for ToyModel {
         self.backward_passes += 1;
         self.report = [micro_batch.step as u8, micro_batch.lane as u8];
         if self.failing_backward_pass == Some(self.backward_passes) {
-            accumulator.put(&gradients[..3]);
             return Err(Error::Body("out of memory".into()));
         }
-        gradients.chunks(3).for_each(|chunk| accumulator.put(chunk));
-        Ok(input_gradient)
+        Ok((HostTensor::boxed(&gradients[..]), input_gradient))
     }
 
     fn backward_input(
         &mut self,
         micro_batch: &MicroBatch,
         layers: Range<u32>,
-        gradient: Option<Arc<Buffer>>,
-    ) -> Result<Option<Buffer>> {
+        gradient: Option<&dyn Tensor>,
+    ) -> Result<Option<Box<dyn Tensor>>> {
         if !self.splits || (micro_batch.step + u64::from(micro_batch.lane)).is_multiple_of(3) {
             return Ok(None);
         }
@@ -163,8 +167,8 @@ impl LayeredModel for ToyModel {
         Ok(input_gradient)
     }
 
-    fn settle(&mut self, step: u64, gradient: &[f32]) -> Result<Buffer> {
-        assert_eq!(gradient.len(), LAYERS as usize * WIDTH);
+    fn settle(&mut self, step: u64, gradient: &dyn Tensor) -> Result<Buffer> {
+        assert_eq!(gradient.numel(), LAYERS as usize * WIDTH);
         let summary = self.summarize(step, 0..LAYERS, gradient)?;
         self.settle_summaries(step, &[summary.bytes()])
     }
@@ -174,8 +178,10 @@ impl LayeredModel for ToyModel {
         Ok(vec![TIED_LAYERS.map(|layer| (layer, start(layer)..start(layer) + WIDTH)).into()])
     }
 
-    fn summarize(&mut self, _: u64, layers: Range<u32>, gradient: &[f32]) -> Result<Buffer> {
-        let squared_norms = gradient.chunks(WIDTH).map(|part| part.iter().map(|value| value * value).sum());
+    fn summarize(&mut self, _: u64, layers: Range<u32>, gradient: &dyn Tensor) -> Result<Buffer> {
+        let squared_norms = HostTensor::values(gradient)?
+            .chunks(WIDTH)
+            .map(|part| part.iter().map(|value| value * value).sum());
         let by_layer: Vec<(u32, f32)> = layers.zip(squared_norms).collect();
         Ok(Buffer::from(&postcard::to_stdvec(&by_layer).unwrap()[..]))
     }
@@ -191,11 +197,11 @@ impl LayeredModel for ToyModel {
         &mut self,
         step: u64,
         layers: Range<u32>,
-        gradient: &[f32],
+        gradient: Box<dyn Tensor>,
         global_values: &Buffer,
     ) -> Result<()> {
         let scale = if self.diverges_at == Some(step) { 9.0 } else { floats(global_values)[0] };
-        for (layer, layer_gradient) in layers.zip(gradient.chunks_exact(WIDTH)) {
+        for (layer, layer_gradient) in layers.zip(HostTensor::values(&*gradient)?.chunks_exact(WIDTH)) {
             let (weights, momenta) = self.layers[layer as usize].split_at_mut(WIDTH);
             for ((weight, momentum), grad) in weights.iter_mut().zip(momenta).zip(layer_gradient) {
                 *momentum = 0.5 * *momentum + scale * grad;

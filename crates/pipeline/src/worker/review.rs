@@ -4,23 +4,24 @@
 //! leader's full-model replica, which decides whether the step is valid.
 
 use super::Worker;
-use crate::model::{LayeredModel, Review};
 use crate::protocol::{PipelineMessage, Verdict};
+use crate::tensor::Tensor;
+use crate::tensor_model::{Review, TensorModel};
 use dunlin_comm::{Buffer, Error, Result};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// The body of [`PipelineMessage::Report`]: a [`LayeredModel::checksum`], one
-/// [`LayeredModel::lane_report`] for each lane, and the result of [`LayeredModel::summarize`] if it is needed.
+/// The body of [`PipelineMessage::Report`]: a [`TensorModel::checksum`], one
+/// [`TensorModel::lane_report`] for each lane, and the result of [`TensorModel::summarize`] if it is needed.
 type Report<'a> = (&'a [u8], Vec<&'a [u8]>, &'a [u8]);
 
 impl Worker {
     /// Sends this worker's report on `step` and its complete `gradient` to the full-model replica.
     pub(super) fn send_report(
         &mut self,
-        model: &mut dyn LayeredModel,
+        model: &mut dyn TensorModel,
         step: u64,
-        gradient: &[f32],
+        gradient: &dyn Tensor,
     ) -> Result<()> {
         let Some(role) = &self.role else { return Ok(()) };
         let full_replica = role.full_replica.clone();
@@ -46,9 +47,9 @@ impl Worker {
 /// Returns the verdict on a step and the body of [`PipelineMessage::StepDone`], given the `reports` by worker
 /// name. A leader without a copy of the model has no `gradient`.
 pub(super) fn review(
-    model: &mut dyn LayeredModel,
+    model: &mut dyn TensorModel,
     step: u64,
-    gradient: Option<&[f32]>,
+    gradient: Option<&dyn Tensor>,
     reports: &BTreeMap<String, Arc<Buffer>>,
 ) -> Result<(Verdict, Buffer)> {
     let (mut lanes, mut summaries) = (Vec::new(), Vec::new());

@@ -1,12 +1,14 @@
 //! A worker's part of a step: the forward and backward passes of its lanes (micro-batches), followed by an
 //! all-reduce across pipelines in which each replica sums one shard.
 
+use super::Worker;
 use super::accumulator::{Accumulator, GradientSums, merge_sums};
 use super::review::review;
-use super::ties::{ReceivedCopies, sum_tied_gradients};
-use super::{Worker, as_floats};
-use crate::model::{ForwardOutput, Gradient, LayeredModel, MicroBatch, TiedCopies, split_range};
-use crate::protocol::{Envelope, PipelineMessage};
+use super::ties::{ReceivedCopies, has_all_copies, sum_tied_gradients};
+use crate::model::{MicroBatch, split_range};
+use crate::protocol::PipelineMessage;
+use crate::tensor::{self, Tensor};
+use crate::tensor_model::{StageOutput, TensorModel, TiedCopies};
 use dunlin_comm::collective::Node;
 use dunlin_comm::{Buffer, Error, Result};
 use std::collections::{BTreeMap, VecDeque};
@@ -26,17 +28,17 @@ pub(super) struct StepState {
     postponed: VecDeque<(u32, Option<f64>)>,
     /// See [`PipelineMessage::StartStep`].
     already_accumulated: Vec<u32>,
-    pub(super) inputs: BTreeMap<u32, Arc<Buffer>>,
-    pub(super) output_gradients: BTreeMap<u32, Arc<Buffer>>,
+    pub(super) inputs: BTreeMap<u32, Box<dyn Tensor>>,
+    pub(super) output_gradients: BTreeMap<u32, Box<dyn Tensor>>,
     /// Partial sums of this worker's gradient shard, by pipeline.
-    pub(super) partial_sums: BTreeMap<u32, (Vec<Node>, Arc<Buffer>)>,
+    pub(super) partial_sums: BTreeMap<u32, (Vec<Node>, Box<dyn Tensor>)>,
     /// Gradient shards summed over all lanes, by stage and shard.
-    pub(super) reduced_shards: BTreeMap<(u32, u32), Arc<Buffer>>,
+    pub(super) reduced_shards: BTreeMap<(u32, u32), Box<dyn Tensor>>,
     /// The gradient over all lanes and the tied parameters, while the gradients of other copies are missing.
-    awaiting_ties: Option<(Vec<f32>, Vec<TiedCopies>)>,
+    awaiting_ties: Option<(Box<dyn Tensor>, Vec<TiedCopies>)>,
     pub(super) tied_gradients: ReceivedCopies,
     /// The complete gradient, until the leader has been notified.
-    gradient: Option<Vec<f32>>,
+    gradient: Option<Box<dyn Tensor>>,
     /// On the full-model replica, the step reports by worker name.
     pub(super) reports: BTreeMap<String, Arc<Buffer>>,
 }
@@ -45,7 +47,7 @@ impl Worker {
     /// Starts `step` or its remaining lanes. All earlier steps are committed.
     pub(super) fn start_step(
         &mut self,
-        model: &mut dyn LayeredModel,
+        model: &mut dyn TensorModel,
         step: u64,
         (lanes, already_accumulated): (Vec<u32>, Vec<u32>),
         global_values: &Arc<Buffer>,
@@ -80,7 +82,7 @@ impl Worker {
     ///
     /// # Errors
     /// Returns the errors of the model, except those of the pass itself, which the leader retries.
-    pub(crate) fn run_next_pass(&mut self, model: &mut dyn LayeredModel) -> Result<bool> {
+    pub(crate) fn run_next_pass(&mut self, model: &mut dyn TensorModel) -> Result<bool> {
         let (Some(current_step), Some(role)) = (&mut self.current_step, &self.role) else { return Ok(false) };
         let in_flight =
             current_step.forward_count - current_step.backward_count + current_step.postponed.len();
@@ -102,7 +104,7 @@ impl Worker {
         Ok(true)
     }
 
-    fn run_forward(&mut self, model: &mut dyn LayeredModel) -> Result<()> {
+    fn run_forward(&mut self, model: &mut dyn TensorModel) -> Result<()> {
         let (Some(current_step), Some(role), Some(micro_batches)) =
             (&mut self.current_step, &self.role, &mut self.micro_batches)
         else {
@@ -119,14 +121,13 @@ impl Worker {
             }
             // Run the backward pass before handling any message, since a layout change would discard a
             // half-finished lane.
-            Ok(ForwardOutput::Loss(loss)) => self.run_backward(model, Some(loss)),
-            Ok(ForwardOutput::On(output)) => {
-                let next_stage = role.next.clone().unwrap_or_default();
-                self.send(
-                    model,
-                    &next_stage,
-                    PipelineMessage::Activation { tag: self.tag(), lane },
-                    Arc::new(output),
+            Ok(StageOutput::Loss(loss)) => self.run_backward(model, Some(loss)),
+            Ok(StageOutput::Activations(output)) => {
+                let next_stage = role.next.clone();
+                self.send_tensor(
+                    next_stage.as_slice(),
+                    &PipelineMessage::Activation { tag: self.tag(), lane },
+                    &*output,
                 )
             }
         }
@@ -136,7 +137,7 @@ impl Worker {
     ///
     /// After this stage has sent its last gradient, it waits for one input-gradient pass in each earlier stage and for
     /// the weight gradients of the first. It postpones that many of its own weight gradients until then.
-    fn run_backward(&mut self, model: &mut dyn LayeredModel, loss: Option<f64>) -> Result<()> {
+    fn run_backward(&mut self, model: &mut dyn TensorModel, loss: Option<f64>) -> Result<()> {
         let (Some(current_step), Some(role), Some(micro_batches)) =
             (&mut self.current_step, &self.role, &mut self.micro_batches)
         else {
@@ -148,10 +149,10 @@ impl Worker {
         let later_lanes = current_step.lanes.len() - current_step.backward_count;
         if role.stage > 0 && later_lanes <= role.stage as usize {
             let micro_batch = micro_batches.get(current_step.step, lane);
-            match model.backward_input(&micro_batch, role.layers.clone(), output_gradient.clone()) {
+            match model.backward_input(&micro_batch, role.layers.clone(), output_gradient.as_deref()) {
                 Ok(Some(input_gradient)) => {
                     current_step.postponed.push_back((lane, loss));
-                    return self.send_input_gradient(model, lane, input_gradient);
+                    return self.send_input_gradient(lane, &*input_gradient);
                 }
                 Ok(None) => {}
                 Err(error) => {
@@ -160,15 +161,15 @@ impl Worker {
                 }
             }
         }
-        self.accumulate(model, (lane, loss), output_gradient)
+        self.accumulate(model, (lane, loss), output_gradient.as_deref())
     }
 
     /// Runs the backward pass of `lane`, or what was postponed of it, and adds its gradient to the sums.
     fn accumulate(
         &mut self,
-        model: &mut dyn LayeredModel,
+        model: &mut dyn TensorModel,
         (lane, loss): (u32, Option<f64>),
-        output_gradient: Option<Arc<Buffer>>,
+        output_gradient: Option<&dyn Tensor>,
     ) -> Result<()> {
         let (Some(current_step), Some(role), Some(micro_batches)) =
             (&self.current_step, &self.role, &mut self.micro_batches)
@@ -176,44 +177,39 @@ impl Worker {
             return Ok(());
         };
         let micro_batch = micro_batches.get(current_step.step, lane);
-        let backward = |accumulator: &mut Gradient| {
-            model.backward(&micro_batch, role.layers.clone(), output_gradient, accumulator)
-        };
-        let is_new = current_step.already_accumulated.binary_search(&lane).is_err();
-        let lane_count = micro_batches.spec.lane_count(current_step.step);
-        let outcome = match is_new {
-            true => self.accumulator.add((&micro_batch, lane_count), loss, backward),
-            false => backward(&mut Gradient::default()),
-        };
-        let input_gradient = match outcome {
-            Ok(input_gradient) => input_gradient,
-            Err(error) => {
+        let (gradient, input_gradient) =
+            match model.backward(&micro_batch, role.layers.clone(), output_gradient) {
+                Ok(gradients) => gradients,
+                Err(error) => {
+                    self.abandon_step(micro_batch, &error);
+                    return Ok(());
+                }
+            };
+        if current_step.already_accumulated.binary_search(&lane).is_err() {
+            let lane_count = micro_batches.spec.lane_count(current_step.step);
+            if let Err(error) = self.accumulator.add((&micro_batch, lane_count), loss, gradient) {
                 self.abandon_step(micro_batch, &error);
                 return Ok(());
             }
-        };
-        if is_new {
             self.accumulator.reports.push(model.lane_report()?);
         }
         if let Some(input_gradient) = input_gradient {
-            self.send_input_gradient(model, lane, input_gradient)?;
+            self.send_input_gradient(lane, &*input_gradient)?;
         }
         self.scatter_if_finished(model)
     }
 
-    fn send_input_gradient(
-        &mut self,
-        model: &mut dyn LayeredModel,
-        lane: u32,
-        gradient: Buffer,
-    ) -> Result<()> {
-        let Some(previous) = self.role.as_ref().and_then(|role| role.previous.clone()) else { return Ok(()) };
-        let header = PipelineMessage::ActivationGradient { tag: self.tag(), lane };
-        self.send(model, &previous, header, Arc::new(gradient))
+    fn send_input_gradient(&mut self, lane: u32, gradient: &dyn Tensor) -> Result<()> {
+        let previous = self.role.as_ref().and_then(|role| role.previous.clone());
+        self.send_tensor(
+            previous.as_slice(),
+            &PipelineMessage::ActivationGradient { tag: self.tag(), lane },
+            gradient,
+        )
     }
 
     /// Reports a failed pass to the leader, and waits for a new layout. The sums are dropped, because a
-    /// backward pass may have added part of its gradient to them.
+    /// failed addition may have changed them.
     fn abandon_step(&mut self, MicroBatch { lane, samples, .. }: MicroBatch, error: &Error) {
         (self.current_step, self.accumulator) = (None, Accumulator::default());
         let header =
@@ -222,7 +218,7 @@ impl Worker {
     }
 
     /// Sends each replica of the stage its shard of the sums, once all lanes of this pipeline have finished.
-    fn scatter_if_finished(&mut self, model: &mut dyn LayeredModel) -> Result<()> {
+    fn scatter_if_finished(&mut self, model: &mut dyn TensorModel) -> Result<()> {
         let (Some(current_step), Some(role)) = (&self.current_step, &self.role) else { return Ok(()) };
         let is_finished =
             current_step.backward_count == current_step.lanes.len() && current_step.postponed.is_empty();
@@ -234,8 +230,8 @@ impl Worker {
         {
             if role.leader_has_copy && role.full_replica != self.name {
                 let header = PipelineMessage::ReducedShard { tag: self.tag(), stage: role.stage, shard: 0 };
-                let body = Arc::new(Buffer::from(&gradient[..]));
-                self.outbox.push(Envelope { to: role.full_replica.clone(), header, body });
+                let recipients = [role.full_replica.clone()];
+                self.send_tensor(&recipients, &header, &*gradient)?;
             }
             return self.exchange_tied_gradients(model, gradient);
         }
@@ -245,17 +241,24 @@ impl Worker {
         }
         for (shard, replica) in replicas.iter().enumerate() {
             let sums = &self.accumulator.sums;
-            let body =
-                concatenate(sums.iter().map(|(_, sum)| &sum[split_range(sum.len(), shard, replicas.len())]));
+            let mut parts = model.decode_tensor(Arc::default())?; // A pipeline may have no lanes.
+            for (_, sum) in sums {
+                parts.append(sum.slice(split_range(sum.numel(), shard, replicas.len()))?)?;
+            }
             let nodes = sums.iter().map(|(node, _)| *node).collect();
-            self.send(model, replica, PipelineMessage::PartialSum { tag, pipeline, nodes }, body)?;
+            let header = PipelineMessage::PartialSum { tag, pipeline, nodes };
+            match *replica == self.name {
+                // The reduction overwrites its terms, but the sums must survive a failure.
+                true => self.handle_tensor(model, header, parts.copy()?)?,
+                false => self.send_tensor(std::slice::from_ref(replica), &header, &*parts)?,
+            }
         }
         Ok(())
     }
 
     /// Sums this worker's shard in the order of the reduction tree, once the partial sums of all pipelines
     /// have arrived.
-    pub(super) fn reduce_shard(&mut self, model: &mut dyn LayeredModel) -> Result<()> {
+    pub(super) fn reduce_shard(&mut self, model: &mut dyn TensorModel) -> Result<()> {
         let (Some(current_step), Some(role), Some(micro_batches)) =
             (&mut self.current_step, &self.role, &self.micro_batches)
         else {
@@ -267,16 +270,15 @@ impl Worker {
             return Ok(());
         };
         let (lane_count, mut sums) = (micro_batches.spec.lane_count(current_step.step), GradientSums::new());
-        for (nodes, body) in std::mem::take(&mut current_step.partial_sums).into_values() {
-            let values = as_floats(&body);
-            sums.extend(nodes.iter().enumerate().map(|(index, node)| {
-                (*node, values[split_range(values.len(), index, nodes.len())].to_vec())
-            }));
-            sums = merge_sums(sums, lane_count);
+        for (nodes, parts) in std::mem::take(&mut current_step.partial_sums).into_values() {
+            for (index, node) in nodes.iter().enumerate() {
+                sums.push((*node, parts.slice(split_range(parts.numel(), index, nodes.len()))?));
+            }
+            sums = merge_sums(sums, lane_count)?;
         }
-        match &sums[..] {
-            [(Node { start: 0, end }, sum)] if *end == lane_count => {
-                self.broadcast_shard(model, shard, Arc::new(Buffer::from(&sum[..])))
+        match sums.pop() {
+            Some((Node { start: 0, end }, sum)) if end == lane_count && sums.is_empty() => {
+                self.broadcast_shard(model, shard, sum)
             }
             _ => Err(Error::Body(format!(
                 "the partial sums of step {} do not cover every lane exactly once",
@@ -288,64 +290,62 @@ impl Worker {
     /// Sends a fully reduced `shard` to all replicas of the stage and to the leader's copy.
     fn broadcast_shard(
         &mut self,
-        model: &mut dyn LayeredModel,
+        model: &mut dyn TensorModel,
         shard: u32,
-        reduced_shard: Arc<Buffer>,
+        reduced_shard: Box<dyn Tensor>,
     ) -> Result<()> {
         let Some(role) = &self.role else { return Ok(()) };
         let header = PipelineMessage::ReducedShard { tag: self.tag(), stage: role.stage, shard };
         let recipients = role.replicas.iter().chain(role.leader_has_copy.then_some(&role.full_replica));
-        for to in recipients.filter(|name| **name != self.name) {
-            self.outbox.push(Envelope {
-                to: to.clone(),
-                header: header.clone(),
-                body: reduced_shard.clone(),
-            });
-        }
-        self.send(model, &self.name.clone(), header, reduced_shard)
+        let recipients: Vec<String> = recipients.filter(|name| **name != self.name).cloned().collect();
+        self.send_tensor(&recipients, &header, &*reduced_shard)?;
+        self.handle_tensor(model, header, reduced_shard)
     }
 
     /// Assembles the gradient once all shards have arrived.
-    pub(super) fn assemble_gradient(&mut self, model: &mut dyn LayeredModel) -> Result<()> {
+    pub(super) fn assemble_gradient(&mut self, model: &mut dyn TensorModel) -> Result<()> {
         let (Some(current_step), Some(role)) = (&mut self.current_step, &self.role) else { return Ok(()) };
         let stages = if role.pipeline.is_some() { 1 } else { role.stages };
         if current_step.reduced_shards.len() < (stages * role.pipelines) as usize {
             return Ok(());
         }
-        let shards = std::mem::take(&mut current_step.reduced_shards);
-        let mut gradient = Vec::with_capacity(shards.values().map(|shard| as_floats(shard).len()).sum());
-        shards.into_values().for_each(|shard| gradient.extend_from_slice(as_floats(&shard)));
+        let gradient = tensor::concatenate(std::mem::take(&mut current_step.reduced_shards).into_values())?;
         self.exchange_tied_gradients(model, gradient)
     }
 
     /// Sends the tied parts of the stage's `gradient` over all lanes to the other stages, and waits for theirs.
-    fn exchange_tied_gradients(&mut self, model: &mut dyn LayeredModel, gradient: Vec<f32>) -> Result<()> {
+    fn exchange_tied_gradients(
+        &mut self,
+        model: &mut dyn TensorModel,
+        gradient: Box<dyn Tensor>,
+    ) -> Result<()> {
         let Some(role) = &self.role else { return Ok(()) };
         let ties = model.tied_parameters(role.layers.clone())?;
-        self.send_tied_gradients(&ties, &gradient)?;
+        self.send_tied_gradients(&ties, &*gradient)?;
         self.with_step(|current_step| current_step.awaiting_ties = Some((gradient, ties)));
         self.complete_gradient(model)
     }
 
     /// Sums the gradients of tied parameters once all have arrived, and reports the step for review.
-    pub(super) fn complete_gradient(&mut self, model: &mut dyn LayeredModel) -> Result<()> {
+    pub(super) fn complete_gradient(&mut self, model: &mut dyn TensorModel) -> Result<()> {
         let (Some(current_step), Some(role)) = (&mut self.current_step, &self.role) else { return Ok(()) };
-        let Some((gradient, ties)) = &mut current_step.awaiting_ties else { return Ok(()) };
-        if !sum_tied_gradients(ties, &role.layers, gradient, &current_step.tied_gradients)? {
+        let StepState { step, awaiting_ties, tied_gradients, .. } = current_step;
+        let Some((gradient, ties)) =
+            awaiting_ties.take_if(|(_, ties)| has_all_copies(ties, &role.layers, tied_gradients))
+        else {
             return Ok(());
-        }
-        let (step, gradient) = (current_step.step, std::mem::take(gradient));
-        current_step.awaiting_ties = None;
-        current_step.tied_gradients.clear();
+        };
+        let (step, received) = (*step, std::mem::take(tied_gradients));
+        let gradient = sum_tied_gradients(&ties, &role.layers, gradient, received)?;
         if role.pipeline.is_some() {
-            self.send_report(model, step, &gradient)?;
+            self.send_report(model, step, &*gradient)?;
         }
         self.with_step(|current_step| current_step.gradient = Some(gradient));
         self.finish_step(model)
     }
 
     /// Notifies the leader once the gradient is complete. The full-model replica first reviews the reports.
-    pub(super) fn finish_step(&mut self, model: &mut dyn LayeredModel) -> Result<()> {
+    pub(super) fn finish_step(&mut self, model: &mut dyn TensorModel) -> Result<()> {
         let (Some(current_step), Some(role)) = (&mut self.current_step, &self.role) else { return Ok(()) };
         let is_reviewer = role.full_replica == self.name;
         if (current_step.gradient.is_none() && self.store.is_none())
@@ -364,15 +364,4 @@ impl Worker {
         self.send_to_leader(header, Arc::new(body.unwrap_or_default()));
         Ok(())
     }
-}
-
-/// Concatenates `chunks` with a single copy.
-fn concatenate<'a>(chunks: impl Iterator<Item = &'a [f32]> + Clone) -> Arc<Buffer> {
-    let mut buffer = Buffer::zeroed(chunks.clone().map(size_of_val).sum());
-    let mut offset = 0;
-    for chunk in chunks {
-        buffer.slice_mut(offset, chunk.len()).unwrap_or_default().copy_from_slice(chunk);
-        offset += size_of_val(chunk);
-    }
-    Arc::new(buffer)
 }

@@ -1,8 +1,8 @@
 //! Transfers layers between workers, and between them and the checkpoints of a leader without a copy.
 
 use super::Worker;
-use crate::model::LayeredModel;
 use crate::protocol::{PipelineMessage, StepTag};
+use crate::tensor_model::TensorModel;
 use dunlin_comm::{Buffer, Result};
 use std::sync::Arc;
 
@@ -14,7 +14,7 @@ impl Worker {
     /// Starts to fetch each layer from the named worker.
     pub(super) fn start_fetching(
         &mut self,
-        model: &mut dyn LayeredModel,
+        model: &mut dyn TensorModel,
         fetch: Vec<(u32, String)>,
     ) -> Result<()> {
         self.fetching = fetch.iter().map(|(layer, _)| *layer).collect();
@@ -24,7 +24,7 @@ impl Worker {
         Ok(())
     }
 
-    fn request_next_layer(&mut self, model: &mut dyn LayeredModel) -> Result<()> {
+    fn request_next_layer(&mut self, model: &mut dyn TensorModel) -> Result<()> {
         let Some((layer, from)) = self.unrequested.pop_front() else { return Ok(()) };
         self.send(model, &from, PipelineMessage::FetchLayer { tag: self.tag(), layer }, Arc::default())
     }
@@ -33,7 +33,7 @@ impl Worker {
     /// names another source.
     pub(super) fn send_layer(
         &mut self,
-        model: &mut dyn LayeredModel,
+        model: &mut dyn TensorModel,
         to: &str,
         (tag, layer): (StepTag, u32),
     ) -> Result<()> {
@@ -48,7 +48,7 @@ impl Worker {
     /// Loads a requested layer, or adds it to the next checkpoint.
     pub(super) fn receive_layer(
         &mut self,
-        model: &mut dyn LayeredModel,
+        model: &mut dyn TensorModel,
         layer: u32,
         state: Arc<Buffer>,
     ) -> Result<()> {

@@ -1,0 +1,237 @@
+//! The model interface of the engine, in which activations and gradients are [`Tensor`] handles. A [`LayeredModel`]
+//! runs through the adapter `HostModel`.
+
+use crate::data_plane::{DataPlane, DataPlaneLink};
+use crate::model::{ForwardOutput, Gradient, LayeredModel, MicroBatch};
+use crate::tensor::{HostTensor, Tensor};
+use dunlin_comm::{Buffer, Error, Result};
+use std::ops::Range;
+use std::sync::Arc;
+
+/// The result of [`TensorModel::forward`].
+#[derive(Debug)]
+#[non_exhaustive]
+pub enum StageOutput {
+    /// The activations for the next stage.
+    Activations(Box<dyn Tensor>),
+    /// The output of the last stage: the mean loss over the lane's samples.
+    Loss(f64),
+}
+
+/// The gradient of a stage's parameters and, if the previous stage still needs it, that of its input.
+pub type StageGradients = (Box<dyn Tensor>, Option<Box<dyn Tensor>>);
+
+/// The result of [`TensorModel::review`].
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub enum Review {
+    /// Commit the step, and multiply its reported loss by this factor.
+    Accept(f64),
+    /// Compute the step again. The buffer is a non-empty *correction* that the model defines, such as scale
+    /// factors for its loss terms. Every worker passes it to [`TensorModel::begin_step`].
+    Repeat(Buffer),
+}
+
+/// The copies of a parameter that several layers share. Each has its layer and its position in a gradient.
+pub type TiedCopies = Vec<(u32, Range<usize>)>;
+
+/// A model that owns its tensors. The methods that [`LayeredModel`] also has follow the rules given there.
+///
+/// After an error in a forward or backward pass, the micro-batch is retried. Any other error ends the run.
+#[expect(clippy::missing_errors_doc, reason = "documented once for the trait")]
+pub trait TensorModel {
+    /// Converts the result of [`Tensor::to_buffer`] on another worker. An empty buffer gives an empty tensor.
+    fn decode_tensor(&mut self, buffer: Arc<Buffer>) -> Result<Box<dyn Tensor>>;
+
+    /// Creates a worker's data plane for a new layout. With `None`, tensors travel like all other messages.
+    /// All workers must make the same choice.
+    fn open_data_plane(&mut self, _link: DataPlaneLink) -> Result<Option<Box<dyn DataPlane>>> {
+        Ok(None)
+    }
+
+    /// Runs the forward pass of `layers`.
+    fn forward(
+        &mut self,
+        micro_batch: &MicroBatch,
+        layers: Range<u32>,
+        input: Option<Box<dyn Tensor>>,
+        recompute: bool,
+    ) -> Result<StageOutput>;
+
+    /// Runs the backward pass of `layers`. The engine sums the parameter gradients in place, so their values must not
+    /// share memory with each other or with anything else.
+    fn backward(
+        &mut self,
+        micro_batch: &MicroBatch,
+        layers: Range<u32>,
+        gradient: Option<&dyn Tensor>,
+    ) -> Result<StageGradients>;
+
+    /// Runs the part of the backward pass that the previous stage waits for, and returns the gradient of the input.
+    /// A later call of [`TensorModel::backward`], which gets no gradient, computes the rest. The two parts together
+    /// must give bitwise the result of one pass.
+    ///
+    /// Returns `None`, and does nothing, if the model cannot split this pass.
+    fn backward_input(
+        &mut self,
+        _micro_batch: &MicroBatch,
+        _layers: Range<u32>,
+        _gradient: Option<&dyn Tensor>,
+    ) -> Result<Option<Box<dyn Tensor>>> {
+        Ok(None)
+    }
+
+    /// Computes the global values, such as the gradient norm, from the gradient of the entire model.
+    fn settle(&mut self, step: u64, gradient: &dyn Tensor) -> Result<Buffer>;
+
+    /// Applies the optimizer update to `layers`. It may overwrite `gradient`.
+    fn apply(
+        &mut self,
+        step: u64,
+        layers: Range<u32>,
+        gradient: Box<dyn Tensor>,
+        global_values: &Buffer,
+    ) -> Result<()>;
+
+    /// Serializes a layer's parameters and optimizer state.
+    fn state(&mut self, layer: u32) -> Result<Buffer>;
+
+    /// Loads a layer from the result of [`TensorModel::state`].
+    fn restore(&mut self, layer: u32, state: &Buffer) -> Result<()>;
+
+    /// Releases all layers outside `layers`, and all passes in progress.
+    fn keep(&mut self, layers: Range<u32>);
+
+    /// Starts an attempt at a step. The correction is empty unless the attempt follows a [`Review::Repeat`].
+    fn begin_step(&mut self, _correction: &Buffer) -> Result<()> {
+        Ok(())
+    }
+
+    /// Returns the results of the last backward pass that cannot be summed over lanes, such as loss
+    /// denominators.
+    fn lane_report(&mut self) -> Result<Buffer> {
+        Ok(Buffer::new())
+    }
+
+    /// Decides on the leader, before [`TensorModel::settle`], whether to commit a step. Receives one report
+    /// per lane and stage, in any order.
+    fn review(&mut self, _reports: &[&[u8]]) -> Result<Review> {
+        Ok(Review::Accept(1.0))
+    }
+
+    /// Describes this process's program and data. A worker sends the description when it joins.
+    fn fingerprint(&mut self) -> Result<Buffer> {
+        Ok(Buffer::new())
+    }
+
+    /// Returns the reason to reject a worker with this fingerprint, if any.
+    fn compare_fingerprint(&mut self, _fingerprint: &[u8]) -> Result<Option<String>> {
+        Ok(None)
+    }
+
+    /// Summarizes the parameters of some layers. Workers send the summary with every step; an empty one is
+    /// not compared.
+    fn checksum(&mut self, _layers: Range<u32>) -> Result<Buffer> {
+        Ok(Buffer::new())
+    }
+
+    /// Describes how a worker with this checksum has diverged from this replica, if it has.
+    fn compare_checksum(&mut self, _checksum: &[u8]) -> Result<Option<String>> {
+        Ok(None)
+    }
+
+    /// Describes any damage to a [`TensorModel::state`] read from a checkpoint that has no checksums.
+    fn find_damage(&mut self, _state: &[u8]) -> Result<Option<String>> {
+        Ok(None)
+    }
+
+    /// Lists all tied parameters of the model. Positions refer to the gradient of `layers`, and are ignored for
+    /// copies in other layers. Before a gradient is used, each copy's part becomes the sum over all copies.
+    fn tied_parameters(&mut self, _layers: Range<u32>) -> Result<Vec<TiedCopies>> {
+        Ok(Vec::new())
+    }
+
+    /// Reduces the gradient of `layers` to what [`TensorModel::settle_summaries`] needs, such as its norm.
+    /// Only a run whose [leader has no copy](crate::LeaderCopy::Omit) calls this.
+    fn summarize(&mut self, _step: u64, _layers: Range<u32>, _gradient: &dyn Tensor) -> Result<Buffer> {
+        Err(needs_copy())
+    }
+
+    /// Replaces [`TensorModel::settle`] on a leader that has no copy. Receives one summary per worker, in any
+    /// order.
+    fn settle_summaries(&mut self, _step: u64, _summaries: &[&[u8]]) -> Result<Buffer> {
+        Err(needs_copy())
+    }
+
+    /// Loads a layer of the trained model. Unlike [`TensorModel::restore`], it may skip the optimizer state.
+    fn restore_weights(&mut self, layer: u32, state: &Buffer) -> Result<()> {
+        self.restore(layer, state)
+    }
+}
+
+fn needs_copy() -> Error {
+    Error::Failed { status: 2, text: "this model can train only if the leader keeps a copy of it".into() }
+}
+
+/// Runs a [`LayeredModel`] on tensors in host memory.
+pub(crate) struct HostModel<'a>(pub(crate) &'a mut dyn LayeredModel);
+
+fn to_shared_buffer(tensor: Option<&dyn Tensor>) -> Result<Option<Arc<Buffer>>> {
+    tensor.map(|tensor| tensor.to_buffer().map(Arc::new)).transpose()
+}
+
+impl TensorModel for HostModel<'_> {
+    fn decode_tensor(&mut self, buffer: Arc<Buffer>) -> Result<Box<dyn Tensor>> {
+        Ok(HostTensor::boxed(Arc::unwrap_or_clone(buffer)))
+    }
+
+    fn forward(
+        &mut self,
+        micro_batch: &MicroBatch,
+        layers: Range<u32>,
+        input: Option<Box<dyn Tensor>>,
+        recompute: bool,
+    ) -> Result<StageOutput> {
+        Ok(match self.0.forward(micro_batch, layers, to_shared_buffer(input.as_deref())?, recompute)? {
+            ForwardOutput::On(activations) => StageOutput::Activations(HostTensor::boxed(activations)),
+            ForwardOutput::Loss(loss) => StageOutput::Loss(loss),
+        })
+    }
+
+    fn backward(
+        &mut self,
+        micro_batch: &MicroBatch,
+        layers: Range<u32>,
+        gradient: Option<&dyn Tensor>,
+    ) -> Result<StageGradients> {
+        let mut parameters = Gradient::default();
+        let input = self.0.backward(micro_batch, layers, to_shared_buffer(gradient)?, &mut parameters)?;
+        Ok((HostTensor::boxed(&parameters.values[..]), input.map(HostTensor::boxed)))
+    }
+
+    fn settle(&mut self, step: u64, gradient: &dyn Tensor) -> Result<Buffer> {
+        self.0.settle(step, HostTensor::values(gradient)?)
+    }
+
+    fn apply(
+        &mut self,
+        step: u64,
+        layers: Range<u32>,
+        gradient: Box<dyn Tensor>,
+        global_values: &Buffer,
+    ) -> Result<()> {
+        self.0.apply(step, layers, HostTensor::values(&*gradient)?, global_values)
+    }
+
+    fn state(&mut self, layer: u32) -> Result<Buffer> {
+        self.0.state(layer)
+    }
+
+    fn restore(&mut self, layer: u32, state: &Buffer) -> Result<()> {
+        self.0.restore(layer, state)
+    }
+
+    fn keep(&mut self, layers: Range<u32>) {
+        self.0.keep(layers);
+    }
+}

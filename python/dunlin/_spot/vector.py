@@ -1,0 +1,71 @@
+"""The flat float32 vectors that the pipeline sums and sends. They implement the `Tensor` trait of `crates/pipeline`."""
+
+from bisect import bisect_left, bisect_right
+from collections.abc import Iterable, Iterator
+from itertools import accumulate, pairwise
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+from torch import Tensor
+
+
+class Vector:
+    """A concatenation of one-dimensional tensors, which stay where PyTorch has allocated them."""
+
+    def __init__(self, chunks: Iterable[Tensor]) -> None:
+        self._chunks = [chunk for chunk in chunks if chunk.numel()]
+        self._offsets = list(accumulate(map(Tensor.numel, self._chunks), initial=0))
+
+    def __len__(self) -> int:
+        return self._offsets[-1]
+
+    def slice(self, start: int, end: int) -> "Vector":
+        """Returns a view of a range."""
+        return Vector(self._views(start, end))
+
+    def flatten(self) -> Tensor:
+        """Returns the values as one tensor. It is a view if there is one chunk, and otherwise a copy."""
+        if len(self._chunks) <= 1:
+            return self._chunks[0] if self._chunks else torch.empty(0, dtype=torch.float32)
+        device = max(self._chunks, key=Tensor.numel).device
+        return torch.cat([chunk.to(device) for chunk in self._chunks])
+
+    def copy(self) -> "Vector":
+        """Returns a vector that shares no memory with this one."""
+        return Vector(chunk.clone() for chunk in self._chunks)
+
+    def add(self, other: "Vector") -> None:
+        """Adds a vector of the same length in place."""
+        for target, source in self._aligned_with(other):
+            target.add_(source.to(target.device))
+
+    def overwrite(self, other: "Vector") -> None:
+        """Copies the values of a vector of the same length."""
+        for target, source in self._aligned_with(other):
+            target.copy_(source)
+
+    def append(self, other: "Vector") -> None:
+        """Appends a view of another vector."""
+        length = len(self)
+        self._offsets += [length + offset for offset in other._offsets[1:]]
+        self._chunks += other._chunks
+
+    def host_arrays(self) -> Iterator[NDArray[np.float32]]:
+        """Returns the chunks in host memory."""
+        return (chunk.cpu().numpy() for chunk in self._chunks)
+
+    def _views(self, start: int, end: int) -> list[Tensor]:
+        first, last = bisect_right(self._offsets, start) - 1, bisect_left(self._offsets, end)
+        views = self._chunks[first:last]
+        if views and end < self._offsets[last]:
+            views[-1] = views[-1][: end - self._offsets[last - 1]]
+        if views and start > self._offsets[first]:
+            views[0] = views[0][start - self._offsets[first] :]
+        return views
+
+    def _aligned_with(self, other: "Vector") -> Iterator[tuple[Tensor, Tensor]]:
+        if self._offsets == other._offsets:
+            return zip(self._chunks, other._chunks, strict=True)
+        ranges = pairwise(sorted({*self._offsets, *other._offsets}))
+        return ((self._views(*bounds)[0], other._views(*bounds)[0]) for bounds in ranges)
