@@ -3,7 +3,8 @@
 usage: shakespeare.py STEPS [OUT]
 
 The environment variables WIDE (model width), BLOCKS, BATCH, LANES, STAGES and PAD (seconds that a lane sleeps in each
-block) configure the run. It prints the final loss, a digest of the model, and the loss on held-out text.
+block) configure the run. NO_COPY=1 omits the leader's copy, and GLOO=1 selects that data plane. It prints the final
+loss, a digest of the model, and the loss on held-out text.
 """
 
 from __future__ import annotations
@@ -109,6 +110,8 @@ def main() -> None:
         out=sys.argv[2] if len(sys.argv) > 2 else None,
         interval=float(os.environ.get("INTERVAL", 60)),
         save_every=float(os.environ.get("SAVE", 60)),
+        leader_copy=False if "NO_COPY" in os.environ else None,
+        data_plane="gloo" if "GLOO" in os.environ else "dunlin",
     )
     digest = hashlib.md5(
         b"".join(weight.detach().numpy().tobytes() for layer in layers for weight in layer.parameters())

@@ -4,7 +4,7 @@ usage: spot.py seeds N            check that N random sequences of kills, notice
        spot.py faults MINUTES N   kill and restart one of N machines every 30 s, and compare with a fault-free run
        spot.py trace HOUR TOOL    replay an hour of a spot trace at 10x speed; TOOL: dunlin, torchrun, torchrun-tuned
        spot.py text               report the held-out loss of a small GPT after 2,000 steps and ten worker failures
-       spot.py stages LANES       compare a two-stage pipeline with one process, three times
+       spot.py stages LANES       compare a two-stage pipeline with one process and with PyTorch's 1F1B, three times
        spot.py slow               time two stages, and two pipelines, when one of two workers is three times slower
 
 `DUNLIN` is the CLI, `PYTHON` an interpreter with PyTorch and dunlin, and `KEEP` a directory in which to keep the runs.
@@ -42,9 +42,9 @@ def environment(settings: dict[str, Any]) -> dict[str, str]:
     return {"OMP_NUM_THREADS": "1", **os.environ, **{name: str(value) for name, value in settings.items()}}
 
 
-def script(steps: int, out: Path) -> list[str]:
+def script(steps: int, out: Path, program: str = "shakespeare.py") -> list[str]:
     """Returns the command for one training process."""
-    return [PYTHON, str(HERE / "shakespeare.py"), str(steps), str(out)]
+    return [PYTHON, str(HERE / program), str(steps), str(out)]
 
 
 def train(steps: int, out: Path, settings: dict[str, Any], *flags: str) -> list[str]:
@@ -243,20 +243,22 @@ def stages(directory: Path, lanes: int) -> None:
     settings = environment({"BATCH": 4 * lanes, "LANES": lanes, "STAGES": 2, **memory})
     with ExitStack() as stack:
 
-        def start(name: str, *launcher: str) -> Fleet:
+        def start(name: str, *launcher: str, program: str = "shakespeare.py") -> Fleet:
             out = directory / name
-            fleet = stack.enter_context(Fleet(out, [*launcher, *script(10**6, out)], [], settings))
+            fleet = stack.enter_context(Fleet(out, [*launcher, *script(10**6, out, program)], [], settings))
             fleet.wait_for("step", lambda: fleet.ledger_entries("step"))
             return fleet
 
         pipeline = start("stages", DUNLIN, "spot", "run", "--workers", "2", "--")
         groups = [[pipeline], [start("one")], [start("left"), start("right")]]
+        groups.append([start("peer", program="pipelining.py")])
         for _ in range(3):
-            two_stages, single, concurrent = time_interleaved(groups, 10 + lanes)
+            two_stages, single, concurrent, peer = time_interleaved(groups, 16 + lanes)
             print(
                 f"one process {single:.2f} s, with a concurrent process {concurrent:.2f} s, "
                 f"two stages {two_stages:.2f} s; per-core efficiency: {single / two_stages / 2:.3f} of one process, "
-                f"{concurrent / two_stages / 2:.3f} of a concurrent one"
+                f"{concurrent / two_stages / 2:.3f} of a concurrent one; "
+                f"1F1B {peer:.2f} s, {single / peer / 2:.3f} of one process"
             )
 
 
