@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import re
 import sys
+from collections import Counter
+from collections.abc import Callable
 from functools import cached_property
 from typing import TYPE_CHECKING, Any
 
@@ -55,8 +57,24 @@ class Ids:
         return Ids(np.array(names))
 
     def names(self) -> list[str]:
-        """Returns the IDs as text."""
-        return [str(name) for name in self.known.tolist()]
+        """Returns the IDs as text, which depends on their values but not on their type: `7.0` becomes `"7"`."""
+        return list(map(str if self.known.dtype.kind in "iuU" else to_text, _to_objects(self.known)))
+
+    def names_for_warm_start(self, parent: Ids, parent_names: list[str]) -> list[str]:
+        """Returns `names`, but with the name in `parent_names` for a `parent` ID that would not match as text.
+
+        Equal IDs can differ as text, for example in their time zone, or because an earlier release named them.
+        """
+        names = self.names()
+        matches = _core.find_ids(parent_names, names)
+        unmatched = [index for index, match in enumerate(matches) if match is None]
+        found = parent.indices(self.known[unmatched]).tolist()
+        # Names must stay distinct.
+        claims = Counter(matches) + Counter(found)
+        for index, match in zip(unmatched, found, strict=True):
+            if match != UNKNOWN and claims[match] == 1:
+                names[index] = parent_names[match]
+        return names
 
     def extend(self, parent: Ids, parent_names: list[str], names: list[str]) -> tuple[Ids, NDArray[np.uint32]]:
         """Returns the IDs of a model that was trained on these from a parent, and the new index of each `parent` ID.
@@ -65,9 +83,7 @@ class Ids:
         """
         positions = {name: index for index, name in enumerate(parent_names)}
         absent = parent.known[[positions[name] for name in names[len(self.known) :]]]
-        known = self.known
-        if len(absent):
-            known = np.concatenate([known, absent], dtype=None if known.dtype.kind == absent.dtype.kind else object)
+        known = _concatenate(self.known, absent) if len(absent) else self.known
         indices = [UNKNOWN if index is None else index for index in _core.find_ids(names, parent_names)]
         return Ids(known), np.array(indices, dtype=np.uint32)
 
@@ -77,12 +93,19 @@ class Ids:
         if self._is_sorted and array.dtype.kind == self.known.dtype.kind:
             positions = np.searchsorted(self.known, array).clip(max=len(self.known) - 1)
             return np.where(self.known[positions] == array, positions, UNKNOWN).astype(np.uint32)
+        indices = self._find(_to_objects(array))
+        if array.dtype.kind in "mM" and (is_unknown := indices == UNKNOWN).any():
+            # Earlier releases stored times in this form, which is an integer for nanoseconds.
+            indices[is_unknown] = self._find(array[is_unknown].tolist(), str)
+        return indices
+
+    def _find(self, queries: list[Any], spell: Callable[[Any], str] = to_text) -> NDArray[np.uint32]:
+        """Looks up each query by its value, and then by the text that `spell` returns for it."""
         if self._numbers is None:
-            self._numbers = {name: index for index, name in enumerate(self.known.tolist())}
-        queries = array.tolist()
+            self._numbers = {name: index for index, name in enumerate(_to_objects(self.known))}
         found = {value: self._numbers.get(value) for value in set(queries)}
         if unmatched := [value for value, index in found.items() if index is None and not is_missing(value)]:
-            found.update(zip(unmatched, self._find_texts(list(map(to_text, unmatched))), strict=True))
+            found.update(zip(unmatched, self._find_texts(list(map(spell, unmatched))), strict=True))
         indices = {value: UNKNOWN if index is None else index for value, index in found.items()}
         return np.fromiter(map(indices.__getitem__, queries), np.uint32, len(queries))
 
@@ -96,7 +119,10 @@ class Ids:
 
     @cached_property
     def _by_text(self) -> dict[str, int]:
-        return {name: index for index, name in enumerate(self.names())}
+        by_text = {name: index for index, name in enumerate(self.names())}
+        if self.known.dtype.kind in "MO":  # Also accept a date with the time 00:00:00.
+            return {str(value): index for index, value in enumerate(_to_objects(self.known))} | by_text
+        return by_text
 
     def _find_texts(self, texts: list[str]) -> list[int | None]:
         exact = [self._by_text.get(text) for text in texts]
@@ -112,4 +138,31 @@ def as_ids(values: Any) -> NDArray[Any]:
     array = np.asarray(values)
     if array.ndim > 1:
         raise ValueError(f"expected a one-dimensional sequence of IDs, got shape {array.shape}")
+    if array.dtype.kind == "f" and isinstance(values, list | tuple) and (np.abs(array) >= np.float64(2**53)).any():
+        # NumPy rounds large integers if the list also has floats, or both signed and unsigned 64-bit integers.
+        exact = [int(value) if isinstance(value, np.integer) else value for value in values]
+        is_unsigned = all(isinstance(value, int) and value >= 0 for value in exact)
+        return np.array(exact, dtype=np.uint64 if is_unsigned else object)
     return np.atleast_1d(array)
+
+
+def _to_objects(ids: NDArray[Any]) -> list[Any]:
+    """Converts IDs to Python objects. Unlike with `tolist`, the result for a time does not depend on its unit."""
+    if ids.dtype.kind not in "mM":
+        return list(ids.tolist())
+    microseconds = ids.astype(f"{ids.dtype.kind}8[us]")
+    objects: list[Any] = microseconds.tolist()
+    for index in np.flatnonzero(microseconds != ids):  # Python has no type for finer times.
+        objects[index] = ids[index]
+    return objects
+
+
+def _concatenate(first: NDArray[Any], second: NDArray[Any]) -> NDArray[Any]:
+    """Concatenates IDs without changing their values. The result has objects if no other type can hold them all."""
+    if first.dtype.kind == second.dtype.kind:
+        joined = np.concatenate([first, second])
+        # A finer unit of time has a smaller range.
+        parts = (joined[: len(first)], first), (joined[len(first) :], second)
+        if joined.dtype.kind not in "mM" or all((new.astype(old.dtype) == old).all() for new, old in parts):
+            return joined
+    return np.fromiter(_to_objects(first) + _to_objects(second), dtype=object)

@@ -4,12 +4,16 @@ from __future__ import annotations
 
 import json
 import os
+import re
+from collections.abc import Iterator
+from contextlib import contextmanager
 from os import PathLike
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
 from . import _core, _data
+from ._id_storage import decode_ids, encode_ids
 from ._ids import UNKNOWN, Ids, as_ids
 from ._messages import python_errors, translate
 from ._paths import local_path, run_location
@@ -36,6 +40,13 @@ _SETTINGS = (
 
 #: The default L2 penalty on the factors for explicit ratings.
 _REGULARIZATION = 0.06
+
+#: Replacements for the phrases of `--from` errors that have no meaning for `fit`.
+_WARM_START_PHRASES = {
+    "--from:": "warm_start=True:",
+    "the parent": "the previous model",
+    "check the file and --columns": "check the order of `users` and `items`, or set warm_start=False",
+}
 
 
 class Recommender:
@@ -106,6 +117,12 @@ class Recommender:
             )
         reader = _data.Reader("ratings")
         indexed_ratings = reader.ratings(users, items, ratings)
+        if parent is not None:
+            assert reader.ids is not None, "the reader must have indexed the IDs"
+            (old_users, old_items), (new_users, new_items) = self._ids(), reader.ids
+            user_names = new_users.names_for_warm_start(old_users, parent._core.row_names())
+            item_names = new_items.names_for_warm_start(old_items, parent._core.column_names())
+            indexed_ratings = (*indexed_ratings[:3], user_names, item_names)
         settings: dict[str, Any] = {"rank": self.factors}
         if self.implicit:
             # A penalty of 0 selects the automatic value.
@@ -113,7 +130,7 @@ class Recommender:
             settings |= {"alpha": self.alpha, "regularisation": penalty}
         else:
             settings["regularisation"] = _REGULARIZATION if self.regularization is None else self.regularization
-        with python_errors("Recommender.fit", [], {}):
+        with python_errors("Recommender.fit", [], {}), _warm_start_errors():
             model = fit_ratings(
                 name,
                 indexed_ratings,
@@ -245,12 +262,13 @@ class Recommender:
         """Saves the recommender to a directory for `load`. The CLI can also read the model in it."""
         path = local_path(path, "path")
         (users, items), (starts, seen) = self._ids(), self._seen_items()
+        # Convert everything first, so that a failure leaves the directory unchanged.
+        known = encode_ids("users", users.known) | encode_ids("items", items.known)
+        settings = json.dumps({name: np.asarray(getattr(self, name)).item() for name in _SETTINGS})
         self._model.save(path)
-        known = {"users": np.array(users.known.tolist()), "items": np.array(items.known.tolist())}
         np.savez(os.path.join(path, _ARRAYS_FILE), allow_pickle=False, starts=starts, seen=seen, **known)
-        settings = {name: getattr(self, name) for name in _SETTINGS}
         with open(os.path.join(path, _SETTINGS_FILE), "w") as file:
-            json.dump(settings, file)
+            file.write(settings)
 
     def export_onnx(self, path: str | PathLike[str]) -> None:
         """Writes a local ONNX file that scores pairs of a user and an item, as `predict` does."""
@@ -303,7 +321,7 @@ class Recommender:
             loaded = cls(**json.load(settings))
         with np.load(os.path.join(path, _ARRAYS_FILE), allow_pickle=False) as file:
             loaded._starts, loaded._seen = file["starts"], file["seen"]
-            ids = Ids(file["users"]), Ids(file["items"])
+            ids = Ids(decode_ids("users", file)), Ids(decode_ids("items", file))
         loaded._model = Model(_core.Trained.load(path), _data.Reader("ratings", ids))
         return loaded
 
@@ -339,6 +357,18 @@ class Recommender:
         shape = len(users), min(_check_count(n), len(self._ids()[1].known))
         best, scores = self._model._core.recommend(users, shape[1], self._seen_items() if exclude_seen else None)
         return best.reshape(shape), scores.reshape(shape)
+
+
+@contextmanager
+def _warm_start_errors() -> Iterator[None]:
+    """Rewrites the errors about a parent model in the terms of `fit`. Quoted IDs stay unchanged."""
+    try:
+        yield
+    except ValueError as error:
+        if str(error).startswith("--from:"):
+            pattern = "|".join([r'"(?:[^"\\]|\\.)*"', *_WARM_START_PHRASES])
+            error.args = (re.sub(pattern, lambda match: _WARM_START_PHRASES.get(match[0], match[0]), str(error)),)
+        raise
 
 
 def _check_count(n: int) -> int:

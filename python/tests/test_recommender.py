@@ -1,7 +1,12 @@
 """Tests of `dunlin.Recommender` with explicit ratings and implicit feedback."""
 
+import datetime
 import pickle
+from decimal import Decimal
+from fractions import Fraction
+from pathlib import Path
 from typing import Any
+from uuid import UUID
 
 import dunlin
 import numpy as np
@@ -204,12 +209,108 @@ def test_warm_start_keeps_the_types_of_ids_and_is_off_by_default() -> None:
         dunlin.Recommender(factors=2).fit(*earlier).fit(*later).recommend("a")
 
 
+DAYS = np.array(["2020-01-01", "2020-01-02", "2020-01-03", "2020-01-04"], dtype="M8[D]")
+
+
+def in_zone(hours: int) -> list[datetime.datetime]:
+    zone = datetime.timezone(datetime.timedelta(hours=hours))
+    return [datetime.datetime(2020, 1, day, tzinfo=datetime.timezone.utc).astimezone(zone) for day in (1, 2, 3, 4)]
+
+
+@pytest.mark.parametrize(
+    "ids",
+    [
+        np.array([2, 2**63 + 1, 2**63 + 2], dtype=np.uint64),
+        [2, 2**63 + 1, 2**63 + 2],
+        [-2, 2**63 + 1, 2**70],
+        [0.5, 2**53 + 1, 2**53 + 3],
+        DAYS[:3],
+        DAYS[:3].astype("M8[us]"),
+        DAYS[:3].astype("M8[ns]") + np.timedelta64(1, "ns"),
+        np.array([1, 2, 3000], dtype="m8[ns]"),
+        DAYS[:3].tolist(),
+        in_zone(2)[:3],
+        [datetime.timedelta(days=day) for day in range(3)],
+        [UUID(int=number) for number in range(3)],
+        [Decimal("0.1"), Decimal("0.2"), Decimal(3)],
+        np.array([b"a", b"b", b"\xff"], dtype=object),
+        np.array(["a", "b", "c"], dtype=object),
+    ],
+)
+def test_save_keeps_the_values_of_ids(ids: Any, tmp_path: Path) -> None:
+    recommender = dunlin.Recommender(2).fit(ids, ids, [1, 3, 5])
+    recommender.save(tmp_path)
+    loaded = dunlin.Recommender.load(tmp_path)
+    np.testing.assert_array_equal(loaded.predict(ids, ids), recommender.predict(ids, ids))
+    assert sorted(loaded.recommend(ids[1])[0]) == [ids[0], ids[2]]
+    assert loaded.recommend(ids[1])[0].dtype.kind in (recommender.recommend(ids[1])[0].dtype.kind, "U")
+
+
+def test_save_accepts_numpy_settings_and_writes_nothing_if_it_fails(tmp_path: Path) -> None:
+    settings: dict[str, Any] = {"factors": np.int64(2), "regularization": np.float32(0.5), "warm_start": np.True_}
+    dunlin.Recommender(**settings).fit([1, 2], [1, 2], [1, 5]).save(tmp_path / "numpy")
+    loaded = dunlin.Recommender.load(tmp_path / "numpy")
+    assert (loaded.factors, loaded.regularization, loaded.warm_start) == (2, 0.5, True)
+    with pytest.raises(TypeError, match=r"cannot save the items: the ID Fraction\(1, 3\)"):
+        dunlin.Recommender(2).fit([1, 2], [Fraction(1, 3), Fraction(1, 2)], [1, 5]).save(tmp_path / "fractions")
+    assert not (tmp_path / "fractions").exists()
+
+
+@pytest.mark.parametrize(
+    ("first", "second"),
+    [
+        (DAYS.astype("M8[us]"), DAYS.astype("M8[ns]")),
+        (DAYS.astype("M8[ns]"), DAYS),
+        (DAYS, DAYS.astype("M8[s]")),
+        (DAYS.tolist(), DAYS.astype("M8[ns]")),
+        (DAYS.astype("M8[ns]"), DAYS.astype(str)),
+        (np.array(["2020-01-01", "2020-01-02", "9999-12-31"], dtype="M8[D]"), DAYS.astype("M8[ns]")),
+        (DAYS - DAYS[0], (DAYS - DAYS[0]).astype("m8[ns]")),
+        (in_zone(0), in_zone(2)),
+        ([1, 2, 3, 4], [1.0, 2.0, 3.0, 4.0]),
+        ([1, 2, 2**53 + 1, 4], np.array([1, 2, 3, 2**63 + 1], dtype=np.uint64)),
+    ],
+)
+def test_warm_start_matches_equal_ids_of_another_type(first: Any, second: Any, tmp_path: Path) -> None:
+    recommender = dunlin.Recommender(2, warm_start=True).fit(["ann", "ann", "bo"], first[:3], [1, 2, 5])
+    before = recommender.predict(["ann"], first[1:2])
+    recommender.fit(["bo", "cleo"], [second[0], second[3]], [4, 2]).save(tmp_path)
+    for model in (recommender, dunlin.Recommender.load(tmp_path)):
+        assert len(model.recommend("ann", exclude_seen=False)[0]) == 4
+        assert model.predict(["ann"], first[1:2]) == before
+        for user, unseen in [("ann", [first[2], second[3]]), ("bo", [first[1], second[3]])]:
+            expected = [model.predict([user], [item])[0] for item in unseen]
+            assert sorted(model.predict([user] * 2, model.recommend(user)[0])) == sorted(expected)
+
+
+def test_nanoseconds_that_an_earlier_release_saved_as_integers_still_match(tmp_path: Path) -> None:
+    times = DAYS.astype("M8[ns]")
+    dunlin.Recommender(2, warm_start=True).fit([1, 1, 2], times[:3].astype(np.int64), [1, 2, 5]).save(tmp_path)
+    recommender = dunlin.Recommender.load(tmp_path)
+    before = recommender.predict([1], times[1:2])
+    recommender.fit([2, 3], times[[0, 3]], [4, 2])
+    assert recommender.predict([1], times[1:2]) == before
+    assert len(recommender.recommend(2)[0]) == 2
+
+
+def test_warm_start_errors_use_the_terms_of_fit() -> None:
+    recommender = dunlin.Recommender(2, warm_start=True).fit(["the parent", "x"], ["a", "b"], [1, 5])
+    with pytest.raises(ValueError, match=r"^warm_start=True: the previous model's ratings range from 1 to 5"):
+        recommender.fit(["x"], ["a"], [90])
+    with pytest.raises(ValueError, match="warm_start") as error:
+        recommender.fit(["a"], ["x"], [3])
+    assert str(error.value) == (
+        "warm_start=True: the training data has none of the previous model's users and items, such as "
+        '"the parent" and "a"; check the order of `users` and `items`, or set warm_start=False'
+    )
+
+
 def test_warm_start_of_implicit_feedback_needs_all_of_it(clicks: Any, tmp_path: Any) -> None:
     users, items = clicks[0]
     recommender = dunlin.Recommender(8, implicit=True, epochs=2, warm_start=True)
     recommender.fit(users[users < 80], items[users < 80]).save(tmp_path)
     before = recommender.recommend(7)
-    with pytest.raises(ValueError, match="lacks 80 of the parent's users"):
+    with pytest.raises(ValueError, match="lacks 80 of the previous model's users"):
         recommender.fit(users[users >= 80], items[users >= 80])
     recommender.factors = 4
     with pytest.raises(ValueError, match="factors=8 and implicit=True"):
