@@ -4,11 +4,27 @@ use crate::graph::{Graph, Value, int};
 use crate::matrix::Matrix;
 use crate::proto::DataType::{Float, String as Text};
 use dunlin::Result;
+use dunlin::data::Names;
 use dunlin::model::SavedModel;
+
+/// Returns the entry `7` for each ID such as `7.0`, if the readers match the two. pandas writes integers in that form
+/// if their column has a missing value.
+fn integer_aliases(entries: &[(String, usize)]) -> Vec<(String, usize)> {
+    let aliases: Vec<_> =
+        entries.iter().filter_map(|(id, row)| Some((id.strip_suffix(".0")?, *row))).collect();
+    if aliases.is_empty() {
+        return Vec::new();
+    }
+    let names = Names { rows: entries.iter().map(|(id, _)| id.clone()).collect(), ..Names::default() };
+    let matches = names.find_rows(aliases.iter().map(|(alias, _)| *alias));
+    let matching = aliases.into_iter().zip(matches).filter(|((_, row), found)| *found == Some(*row as u32));
+    matching.map(|((alias, row), _)| (alias.to_string(), row)).collect()
+}
 
 /// Adds the input `name`, and returns the row of `table` for each of its IDs. An unknown ID gets zeros.
 fn embed(graph: &mut Graph, name: &str, id_of: &dyn Fn(usize) -> String, table: Matrix) -> Value {
-    let entries: Vec<_> = (0..table.rows()).map(|row| (id_of(row), row)).collect();
+    let mut entries: Vec<_> = (0..table.rows()).map(|row| (id_of(row), row)).collect();
+    entries.extend(integer_aliases(&entries));
     let ids = graph.input(name, Text, &[]);
     let (rows, table) =
         (graph.look_up(&ids, &entries, table.rows()), graph.matrix(Float, &table.with_zero_row()));

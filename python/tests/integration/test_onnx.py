@@ -122,6 +122,16 @@ def test_recommenders(tmp_path, arguments):
     assert_same_predictions(tmp_path, f"{arguments} --epochs 5", train, pd.concat([pairs[:50], unknown]))
 
 
+def test_integer_ids_match_after_training_on_floats(tmp_path):
+    pairs = pd.DataFrame({"user": [7, 7, 8, 9], "item": [1, 2, 1, 2], "rating": [5, 1, 4, 2]})
+    floats = pairs.astype(float)
+    recommender = dunlin.Recommender(factors=2, warm_start=True).fit(pairs.user[:3], pairs.item[:3], pairs.rating[:3])
+    recommender.fit(floats.user[2:], floats.item[2:], floats.rating[2:]).export_onnx(tmp_path / "python.onnx")
+    ratings = run_onnx(tmp_path / "python.onnx", pairs)["rating"][:, 0]
+    np.testing.assert_allclose(ratings, recommender.predict(pairs.user, pairs.item), atol=1e-5)
+    assert_same_predictions(tmp_path, "mf --epochs 5", floats, pairs[["user", "item"]])
+
+
 def test_python_models(wines, tmp_path):
     train, new = wines
     model = dunlin.train("softmax", train, categorical="zone", missing="mean")
