@@ -10,10 +10,10 @@ use std::path::Path;
 /// Options that select the items to exclude.
 #[derive(Debug, Default, clap::Args)]
 pub(crate) struct SeenItemsArgs {
-    /// Recommenders: known user-item interactions to exclude [default: the training data, at its original
-    /// path]
+    /// Recommenders: known user-item interactions to exclude; repeat to combine several files into one dataset
+    /// [default: the training data, at its original path]
     #[arg(long, value_name = "DATA")]
-    seen: Option<String>,
+    seen: Vec<String>,
     /// Recommenders: do not exclude known interactions
     #[arg(long, conflicts_with = "seen")]
     include_seen: bool,
@@ -39,13 +39,13 @@ impl SeenItemsArgs {
     ) -> Result<Batches> {
         let fix =
             "use --seen FILE to specify the interactions to exclude, or --include-seen to exclude nothing";
-        match &self.seen {
-            Some(source) => seen_batches(run, predictor, Some(source)),
-            None if self.include_seen => Ok(no_ratings(predictor.model()).into()),
-            None => default().map_err(|error| match error {
+        match self.seen.as_slice() {
+            [] if self.include_seen => Ok(no_ratings(predictor.model()).into()),
+            [] => default().map_err(|error| match error {
                 Error::Usage(text) => Error::Usage(format!("{text}; {fix}")),
                 other => other,
             }),
+            files => seen_batches(run, predictor, Some(&files.join("\n"))),
         }
     }
 }
