@@ -2,7 +2,7 @@
 
 use crate::common::{TestDir, assert_contains, dunlin};
 use dunlin_store::mock::MockStore;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 
@@ -126,6 +126,65 @@ fn a_replaced_file_with_all_users_and_items_is_detected() {
     assert_eq!(items("recommend mixed u0 --n 99").len(), 14);
     dir.write("new.tsv", ratings(30..50, 21..36));
     dunlin(&dir, "recommend mixed u0").assert_rejected(&["new.tsv has changed"]);
+}
+
+/// Asserts that `recommend` excludes exactly the pairs in `seen` for a user of each generation, with and without `--memory`.
+fn assert_excludes(dir: &TestDir, arguments: &str, seen: &str) {
+    let pair = |line: &str| line.split('\t').take(2).collect::<Vec<_>>().join("\t");
+    let seen: BTreeSet<String> = seen.lines().map(pair).collect();
+    let all = [0, 31, 45].into_iter().flat_map(|user| (0..36).map(move |item| format!("u{user}\ti{item}")));
+    let expected: BTreeSet<String> = all.filter(|pair| !seen.contains(pair)).collect();
+    for memory in ["", " --memory 100MB"] {
+        let out = dunlin(dir, &format!("recommend {arguments} u0 u31 u45 --n 99{memory}")).assert_exit(0).out;
+        assert_eq!(out.lines().map(pair).collect::<BTreeSet<_>>(), expected, "{arguments}{memory}");
+    }
+}
+
+#[test]
+fn each_generation_is_read_in_its_own_format() {
+    let dir = with_ratings();
+    let (old, new) = (dir.text("old.tsv"), dir.text("new.tsv"));
+    let reversed = |text: &str| -> String {
+        text.lines().map(|line| line.rsplit('\t').collect::<Vec<_>>().join(",") + "\n").collect()
+    };
+    dir.write("named.csv", format!("rating,item,user\n{}", reversed(&old)));
+    dir.write("custom.csv", format!("a,b,c\n{}", reversed(&old)));
+    dir.write("bare.csv", reversed(&old)).write("later.csv", reversed(&new));
+    let (forward, backward) = ("--columns user=0,item=1,rating=2", "--columns user=2,item=1,rating=0");
+    let variants = [
+        ("named.csv".to_string(), "new.tsv".to_string()),
+        ("custom.csv --columns user=c,item=b,rating=a".into(), format!("new.tsv {forward}")),
+        (format!("bare.csv {backward}"), format!("new.tsv {forward} --header no")),
+        ("old.tsv".into(), format!("later.csv {backward}")),
+    ];
+    for (index, (first, second)) in variants.iter().enumerate() {
+        dunlin(&dir, &format!("train mf --train {first} --epochs 1 --out a{index}")).assert_exit(0);
+        dunlin(&dir, &format!("train --from a{index} --train {second} --out b{index}")).assert_exit(0);
+        assert_excludes(&dir, &format!("b{index}"), &format!("{old}{new}"));
+    }
+    dunlin(&dir, &format!("train --from b3 --train new.tsv {forward} --out third")).assert_exit(0);
+    assert_excludes(&dir, "third", &format!("{old}{new}"));
+}
+
+#[test]
+fn ratings_can_be_added_to_any_one_file_or_as_a_new_file() {
+    let dir = with_ratings();
+    let (old, new, added) = (dir.text("old.tsv"), dir.text("new.tsv"), "u0\ti0\t1\nu45\ti2\t1\n");
+    dir.write("day-2.tsv", &old);
+    dunlin(&dir, "train mf --train day-*.tsv --epochs 1 --out days").assert_exit(0);
+    dir.write("day-1.tsv", &new);
+    dunlin(&dir, "train --from days --train day-*.tsv --out more-days").assert_exit(0);
+    assert_excludes(&dir, "more-days", &format!("{old}{new}"));
+
+    dunlin(&dir, "train mf --train old.tsv --train new.tsv --epochs 1 --out both").assert_exit(0);
+    dir.write("old.tsv", format!("{old}{added}"));
+    assert_excludes(&dir, "both", &format!("{old}{new}{added}"));
+    dir.write("new.tsv", format!("{new}u31\ti1\t1\n"));
+    dunlin(&dir, "recommend both u0").assert_rejected(&["has changed", "in one place", "--seen"]);
+    assert_excludes(&dir, "both --seen old.tsv --seen new.tsv", &format!("{old}{new}{added}u31\ti1\n"));
+    // Added ratings must not hide a removed one.
+    dir.write("old.tsv", old.split_once('\n').unwrap().1.to_string() + added).write("new.tsv", &new);
+    dunlin(&dir, "recommend both u0").assert_rejected(&["has changed"]);
 }
 
 #[test]

@@ -3,8 +3,9 @@
 
 use crate::block_arrays::BlockEnd;
 use crate::distributed::{FileSet, Group, Inputs, Part};
+use crate::ratings::sort_by_user;
 use crate::{Block, Contents, Data, Names, Notes, Pairing, ReadOptions, Reader, Scratch};
-use dunlin_error::Result;
+use dunlin_error::{Error, Result};
 use std::borrow::Cow;
 use std::ops::Range;
 
@@ -53,6 +54,36 @@ impl Reader<'_> {
 }
 
 impl Batches {
+    /// Merges `parts`, whose ratings were read with the blocks of the same training data, one block at a time. The
+    /// result is sorted by user, and is stored in `scratch` if it is given.
+    ///
+    /// # Errors
+    /// Returns [`Error::Usage`] unless there are parts with the same blocks, and [`Error::Io`] if a scratch file fails.
+    pub fn merge_ratings(mut parts: Vec<Batches>, scratch: Option<&Scratch>) -> Result<Batches> {
+        if parts.len() == 1 {
+            return Ok(parts.remove(0));
+        }
+        let first = parts.first().filter(|first| parts.iter().all(|part| part.len() == first.len()));
+        let Some(Batches(Part { data, .. })) = first else {
+            return Err(Error::Usage("the ratings to merge must have the same blocks".into()));
+        };
+        let merge = |(index, block): (usize, &Block)| -> Result<Block> {
+            let mut records = Vec::new();
+            for part in &parts {
+                if let Contents::Ratings(ratings) = &part.load(index)?.contents {
+                    let triples = ratings.users.iter().zip(&ratings.items).zip(&ratings.ratings);
+                    records.extend(triples.map(|((user, item), rating)| [*user, *item, rating.to_bits()]));
+                }
+            }
+            let ratings = sort_by_user(records.iter().copied(), block.first_row..block.end_row);
+            Ok(Block { contents: Contents::Ratings(ratings), ..block.to_stub() })
+        };
+        let merged = Part::build((data.shape.clone(), Names::default()), scratch, |store| {
+            data.blocks.iter().enumerate().map(|block| store(merge(block)?)).collect()
+        });
+        merged.map(Batches)
+    }
+
     /// Returns the number of blocks.
     pub fn len(&self) -> usize {
         self.0.data.blocks.len()

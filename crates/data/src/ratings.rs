@@ -30,7 +30,7 @@ use super::parse::{ParseResult, bad_number, is_blank, parse_float_until, skip_bl
 use super::reader::{LoadedData, Purpose, Reader};
 use super::splits::{Boundary, Splits};
 use super::{Contents, Data, DetectedFormat, Missing, Notes, ReadOptions, Schema, UNKNOWN};
-pub(crate) use builder::{RatingsBuilder, from_indexed};
+pub(crate) use builder::{RatingsBuilder, from_indexed, sort_by_user};
 pub use checksum::{PairChecksum, PairHasher, TrainingPairs};
 pub(crate) use columns::RatingsEvidence;
 pub(crate) use columns::find_named_columns;

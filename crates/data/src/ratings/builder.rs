@@ -345,7 +345,7 @@ fn shape(stats: &ValueStats, users: usize, items: usize) -> Shape {
 }
 
 /// Sorts ratings by user with a stable counting sort. Users outside `users` come last.
-fn sort_by_user(records: impl Iterator<Item = Record> + Clone, users: Range<usize>) -> Ratings {
+pub(crate) fn sort_by_user(records: impl Iterator<Item = Record> + Clone, users: Range<usize>) -> Ratings {
     let slot = |user: u32| (user as usize).wrapping_sub(users.start).min(users.len());
     let mut next = vec![0usize; users.len() + 2];
     records.clone().for_each(|[user, _, _]| next[slot(user) + 1] += 1);

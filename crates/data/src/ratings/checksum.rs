@@ -55,12 +55,19 @@ impl PairHasher {
 
     /// Returns the checksum of the first `limit` pairs of `block`.
     pub fn checksum(&self, block: &Block, limit: usize) -> PairChecksum {
-        let Contents::Ratings(ratings) = &block.contents else { return PairChecksum::default() };
-        let hash = |hashes: &[u64], index: &u32| hashes.get(*index as usize).copied().unwrap_or(0);
-        let pairs = ratings.users.iter().zip(&ratings.items).take(limit);
-        pairs.fold(PairChecksum::default(), |total, (user, item)| {
+        self.pair_checksums(block).take(limit).fold(PairChecksum::default(), Add::add)
+    }
+
+    /// Returns the checksum of each pair of `block`, in order.
+    pub fn pair_checksums(&self, block: &Block) -> impl Iterator<Item = PairChecksum> {
+        let (users, items): (&[u32], &[u32]) = match &block.contents {
+            Contents::Ratings(ratings) => (&ratings.users, &ratings.items),
+            _ => (&[], &[]),
+        };
+        users.iter().zip(items).map(move |(user, item)| {
+            let hash = |hashes: &[u64], index: &u32| hashes.get(*index as usize).copied().unwrap_or(0);
             let pair = u128::from(hash(&self.users, user)) << 64 | u128::from(hash(&self.items, item));
-            total + PairChecksum { count: 1, sum: XxHash3_64::oneshot(&pair.to_le_bytes()) }
+            PairChecksum { count: 1, sum: XxHash3_64::oneshot(&pair.to_le_bytes()) }
         })
     }
 }

@@ -50,25 +50,23 @@ impl ParentCard {
         let metadata = RunReader::open(&location)?.get(registry::RUN_METADATA)?;
         let StoredRun { run, pairs } =
             metadata.and_then(|text| serde_json::from_slice(&text).ok()).unwrap_or_default();
-        let (mut training_data, mut training_pairs) =
-            run.parent().map(|parent| (parent.training_data, parent.training_pairs)).unwrap_or_default();
-        if card.shape.kind == Kind::Ratings {
-            training_pairs.resize(training_data.len(), None);
-            training_pairs.push(pairs.map(|pairs| pairs.all));
-        }
-        training_data.push(run.train);
         let (location, xxh3) = (absolute(&location)?, card.xxh3.clone().unwrap_or_default());
-        Ok(ParentCard { id: ParentId { location, xxh3, training_data, training_pairs }, card })
+        let mut id = ParentId { location, xxh3, ..run.parent().unwrap_or_default() };
+        if card.shape.kind == Kind::Ratings {
+            id.training_pairs.resize(id.training_data.len(), None);
+            id.training_pairs.push(pairs.map(|pairs| pairs.all));
+            id.training_options.resize(id.training_data.len(), None);
+            id.training_options.push(Some(run.read));
+        }
+        id.training_data.push(run.train);
+        Ok(ParentCard { id, card })
     }
 
     /// Returns the card of a model in memory.
     pub fn of(parent: &SavedModel) -> ParentCard {
         let (card, training_data) = (parent.card.clone(), vec![String::new()]);
         let xxh3 = card.xxh3.clone().unwrap_or_default();
-        ParentCard {
-            id: ParentId { location: String::new(), xxh3, training_data, training_pairs: Vec::new() },
-            card,
-        }
+        ParentCard { id: ParentId { xxh3, training_data, ..ParentId::default() }, card }
     }
 
     /// Returns the contents of the model's `model.json`.

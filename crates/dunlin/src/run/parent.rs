@@ -4,7 +4,7 @@
 //! reaches `run.json`, checkpoints and other ranks. Models never see it.
 
 use super::Run;
-use crate::data::PairChecksum;
+use crate::data::{PairChecksum, ReadOptions};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
@@ -12,7 +12,7 @@ use serde_json::Value;
 pub const PARENT_KEY: &str = "from";
 
 /// The identity of the model that a run starts from.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct ParentId {
     /// Its absolute path or URL. It is empty if the model was in memory.
@@ -25,6 +25,9 @@ pub struct ParentId {
     /// For a recommender, the checksum of the pairs in each entry of `training_data`, if it is known.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub training_pairs: Vec<Option<PairChecksum>>,
+    /// For a recommender, the options that each entry of `training_data` was read with, if they are known.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub training_options: Vec<Option<ReadOptions>>,
 }
 
 impl Run {

@@ -1,11 +1,12 @@
 //! Reads the items that each user has already interacted with, so that recommendations can exclude them. They
-//! come from a run's training data or from a new file. Training data must still start with the pairs that the run read.
+//! come from a run's training data or from a new file. Training data must still have the pairs that the run read.
 
 use dunlin::checkpoint::run_metadata::RunMetadata;
-use dunlin::data::{Batches, Block, Contents, Data, PairChecksum, PairHasher, ReadOptions, Reader, hold_out};
+use dunlin::data::{
+    Batches, Block, Contents, Data, PairChecksum, PairHasher, ReadOptions, Reader, Schema, Scratch, hold_out,
+};
 use dunlin::model::{Predictor, SavedModel, registry};
 use dunlin::{Error, Result};
-use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
@@ -24,8 +25,7 @@ pub fn no_ratings(saved: &SavedModel) -> Data {
 /// Returns [`Error::Usage`] if the training data cannot be found or read or has changed, or the reader's error if `source`
 /// cannot be read.
 pub fn training_ratings(run: &Path, saved: &SavedModel, source: Option<&str>) -> Result<Data> {
-    let read = |reader: Reader, source: &str| Ok(reader.read(source)?.data);
-    read_history(run, saved, source, &no_ratings(saved), &read, Appended::Accept)
+    read_in_memory(run, saved, source, Appended::Accept)
 }
 
 /// Reads the ratings of [`training_ratings`] in blocks of users, within the memory budget of `predictor`.
@@ -36,15 +36,20 @@ pub fn seen_batches(run: &Path, predictor: &Predictor, source: Option<&str>) -> 
     read_batches(run, predictor, source, Appended::Accept)
 }
 
+fn read_in_memory(run: &Path, saved: &SavedModel, source: Option<&str>, appended: Appended) -> Result<Data> {
+    let template = no_ratings(saved);
+    let ratings = read_history(run, saved, source, &template, None, appended)?;
+    Ok(Data { blocks: vec![ratings.load(0)?.into_owned()], ..template })
+}
+
 fn read_batches(
     run: &Path,
     predictor: &Predictor,
     source: Option<&str>,
     appended: Appended,
 ) -> Result<Batches> {
-    let read =
-        |reader: Reader, source: &str| Ok(reader.read_batches(source, predictor.scratch().as_ref())?.0);
-    read_history(run, predictor.model(), source, &predictor.metadata_with_user_blocks(), &read, appended)
+    let (template, scratch) = (predictor.metadata_with_user_blocks(), predictor.scratch());
+    read_history(run, predictor.model(), source, &template, scratch.as_ref(), appended)
 }
 
 /// Reads the ratings of [`fitted_ratings`] as [`seen_batches`] does. A validation split is reproduced in
@@ -59,7 +64,7 @@ pub fn fitted_batches(run: &Path, predictor: &Predictor) -> Result<Batches> {
     }
 }
 
-/// The treatment of ratings that were appended to the training data after training.
+/// The treatment of ratings that were added to the training data after training.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Appended {
     /// They count as seen.
@@ -71,135 +76,175 @@ enum Appended {
 /// The training data of a run or of one of its ancestors.
 struct Generation {
     source: String,
+    /// The options and the schema for reading `source`. Generations may differ in format and in the order of the columns.
+    options: ReadOptions,
+    schema: Schema,
     /// The checksum of its pairs. Earlier releases stored none.
     pairs: Option<PairChecksum>,
 }
 
-/// Ratings in memory or on disk.
-trait History {
-    fn blocks(&self) -> impl Iterator<Item = Result<Cow<'_, Block>>>;
-
-    /// Returns the checksum of the first `limit` pairs.
-    fn checksum(&self, hasher: &PairHasher, limit: usize) -> Result<PairChecksum> {
-        self.blocks().try_fold(PairChecksum::default(), |total, block| {
-            Ok(total + hasher.checksum(&*block?, limit - total.count))
-        })
-    }
-}
-
-impl History for Data {
-    fn blocks(&self) -> impl Iterator<Item = Result<Cow<'_, Block>>> {
-        self.blocks.iter().map(|block| Ok(Cow::Borrowed(block)))
-    }
-}
-
-impl History for Batches {
-    fn blocks(&self) -> impl Iterator<Item = Result<Cow<'_, Block>>> {
-        (0..self.len()).map(|index| self.load(index))
-    }
-}
-
-/// Calls `read` with a reader that arranges `source`, or else the training data, like `template`.
-fn read_history<T: History>(
+/// Reads `source`, or else the training data, into the blocks of `template`, which are stored in `scratch` if it is given.
+fn read_history(
     run: &Path,
     saved: &SavedModel,
     source: Option<&str>,
     template: &Data,
-    read: &dyn Fn(Reader, &str) -> Result<T>,
+    scratch: Option<&Scratch>,
     appended: Appended,
-) -> Result<T> {
-    let read = |source: &str, options: ReadOptions, template: &Data| {
+) -> Result<Batches> {
+    let read = |source: &str, options: &ReadOptions, schema: &Schema, template: &Data| -> Result<Batches> {
         // Only the (user, item) pairs matter, so the rating column may be absent.
-        let options = ReadOptions { any_labels: true, ..options };
-        read(Reader::new(&options).for_evaluation(template, saved.schema()), source)
+        let options = ReadOptions { any_labels: true, ..options.clone() };
+        Ok(Reader::new(&options).for_evaluation(template, schema).read_batches(source, scratch)?.0)
     };
     if let Some(source) = source {
         // Models without a schema may need the training file's options.
-        return read(source, saved.evaluation_options(), template)
-            .or_else(|error| read(source, saved.card.run.read.clone(), template).map_err(|_| error));
+        return read(source, &saved.evaluation_options(), saved.schema(), template).or_else(|error| {
+            read(source, &saved.card.run.read, saved.schema(), template).map_err(|_| error)
+        });
     }
-    let read = |source: &str, template: &Data| {
-        read(source, saved.card.run.read.clone(), template).map_err(|error| {
-            Error::Usage(format!("the training data {}: {error}", source.replace('\n', ", ")))
-        })
-    };
-    let generations = generations(run)?;
-    let (files, reused) = distinct_files(&generations);
-    let ratings = read(&files.join("\n"), template)?;
+    let generations = generations(run, saved)?;
     let hasher = PairHasher::new(&saved.card.shape, &saved.names);
-    let add = |total: PairChecksum, generation: &Generation| Some(total + generation.pairs?);
-    match (generations.iter().try_fold(PairChecksum::default(), add), reused) {
-        (Some(expected), _) if ratings.checksum(&hasher, usize::MAX)? == expected => return Ok(ratings),
-        (None, Some(file)) => check_not_replaced(file, saved, &ratings)?,
-        _ => {}
-    }
-    let checked = generations.iter().filter(|generation| generation.pairs.is_some());
-    for source in checked.map(|generation| &generation.source).collect::<BTreeSet<_>>() {
-        // With a template that has no blocks, the ratings stay in file order.
-        let in_file_order = read(source, &saved.training_metadata())?;
+    let (mut parts, mut sources, mut files, mut reused) =
+        (Vec::new(), BTreeSet::new(), BTreeSet::new(), None);
+    // The newest generation that read a source has its current format.
+    for Generation { source, options, schema, .. } in generations.iter().rev() {
+        reused = reused.or(source.lines().find(|file| files.contains(file)));
+        if !sources.insert(source) {
+            continue;
+        }
+        let read = |template: &Data| {
+            read(source, options, schema, template).map_err(|error| {
+                Error::Usage(format!("the training data {}: {error}", source.replace('\n', ", ")))
+            })
+        };
+        let ratings = read(template)?;
+        let actual = checksum(&ratings, &hasher)?;
         let readers = generations.iter().filter(|generation| generation.source == *source);
-        for expected in readers.filter_map(|generation| generation.pairs) {
-            let limit = if appended == Appended::Accept { expected.count } else { usize::MAX };
-            if in_file_order.checksum(&hasher, limit)? != expected {
-                return Err(changed_error(source));
+        let changed: Vec<_> =
+            readers.filter_map(|generation| generation.pairs).filter(|pairs| *pairs != actual).collect();
+        if !changed.is_empty() {
+            if appended == Appended::Reject {
+                return Err(changed_error(source, "evaluation needs exactly the original user-item pairs"));
+            }
+            // With a template that has no blocks, the ratings stay in file order.
+            let in_file_order = read(&saved.training_metadata())?;
+            for original in changed {
+                if !is_one_insertion(&in_file_order, &hasher, original, actual)? {
+                    return Err(changed_error(source, ALLOWED_CHANGES));
+                }
             }
         }
+        if !source.lines().all(|file| files.contains(file)) {
+            parts.push(ratings);
+        }
+        files.extend(source.lines());
+    }
+    parts.reverse();
+    let ratings = Batches::merge_ratings(parts, scratch)?;
+    if let Some(file) = reused.filter(|_| generations.iter().any(|generation| generation.pairs.is_none())) {
+        check_not_replaced(file, saved, &ratings)?;
     }
     Ok(ratings)
 }
 
+fn checksum(ratings: &Batches, hasher: &PairHasher) -> Result<PairChecksum> {
+    (0..ratings.len()).try_fold(PairChecksum::default(), |total, index| {
+        Ok(total + hasher.checksum(&*ratings.load(index)?, usize::MAX))
+    })
+}
+
+/// Returns whether `ratings`, whose checksum is `actual`, are the `original` pairs with consecutive pairs inserted in one
+/// place. Appending to any file of a dataset has that effect, and so does adding a file.
+fn is_one_insertion(
+    ratings: &Batches,
+    hasher: &PairHasher,
+    original: PairChecksum,
+    actual: PairChecksum,
+) -> Result<bool> {
+    let Some(inserted) = actual.count.checked_sub(original.count) else { return Ok(false) };
+    // The checksums of the first 0, 1, 2, ... pairs.
+    let prefixes = || {
+        let pairs = (0..ratings.len()).flat_map(|index| match ratings.load(index) {
+            Ok(block) => hasher.pair_checksums(&block).map(Ok).collect::<Vec<Result<PairChecksum>>>(),
+            Err(error) => vec![Err(error)],
+        });
+        let mut total = PairChecksum::default();
+        std::iter::once(Ok(total)).chain(pairs).map(move |pair| -> Result<PairChecksum> {
+            total = total + pair?;
+            Ok(total)
+        })
+    };
+    let mut ends = prefixes();
+    ends.by_ref().take(inserted).try_for_each(|end| end.map(drop))?;
+    for (start, end) in prefixes().zip(ends) {
+        // The pairs between the two prefixes have the checksum `end - start`.
+        if actual + start? == original + end? {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
 /// Returns the training data of the run in `directory`. A model that can be updated with only the new ratings has also
 /// seen the data of its ancestors (`--from`), which come first.
-fn generations(directory: &Path) -> Result<Vec<Generation>> {
+fn generations(directory: &Path, saved: &SavedModel) -> Result<Vec<Generation>> {
     let RunMetadata { run, pairs, .. } = stored_run(directory)?;
     let has_full_history = crate::find(&run.model)?.details.measures_beside;
     let mut generations = Vec::new();
     if let Some(parent) = run.parent().filter(|_| !has_full_history) {
-        let checksums = parent.training_pairs.into_iter().chain(std::iter::repeat(None));
-        let ancestors = parent.training_data.into_iter().zip(checksums);
-        generations.extend(ancestors.map(|(source, pairs)| Generation { source, pairs }));
+        for (index, source) in parent.training_data.into_iter().enumerate() {
+            let options = parent.training_options.get(index).cloned().flatten();
+            generations.push(Generation {
+                source,
+                options: options.unwrap_or_else(|| saved.evaluation_options()),
+                // With the same options, the layout is detected as it was in training.
+                schema: Schema::default(),
+                pairs: parent.training_pairs.get(index).copied().flatten(),
+            });
+        }
     }
     if !generations.iter().all(|generation| is_from_files(&generation.source)) {
         let text = "the location of the training data of a parent model is unknown";
         return Err(Error::Usage(format!("{}: {text}", directory.display())));
     }
-    generations.push(Generation { source: run.train, pairs: pairs.map(|pairs| pairs.all) });
+    generations.push(Generation {
+        source: run.train,
+        options: saved.card.run.read.clone(),
+        schema: saved.schema().clone(),
+        pairs: pairs.map(|pairs| pairs.all),
+    });
     Ok(generations)
 }
 
-/// Returns the files of all `generations`, and a file that several of them have read, if any.
-fn distinct_files(generations: &[Generation]) -> (Vec<&str>, Option<&str>) {
-    let (mut files, mut reused) = (Vec::new(), None);
-    for generation in generations {
-        let (listed, unlisted): (Vec<&str>, Vec<&str>) =
-            generation.source.lines().partition(|file| files.contains(file));
-        files.extend(unlisted);
-        reused = reused.or(listed.first().copied());
-    }
-    (files, reused)
-}
+/// The changes that [`is_one_insertion`] accepts, for messages.
+const ALLOWED_CHANGES: &str = "its user-item pairs must remain, and new ones must be in one place, such as the end of one file or one new file";
 
-fn changed_error(source: &str) -> Error {
+fn changed_error(source: &str, rule: &str) -> Error {
     Error::Usage(format!(
-        "the training data {} has changed since the model or one of its ancestors was trained on it",
+        "the training data {} has changed since the model or one of its ancestors was trained on it ({rule})",
         source.replace('\n', ", ")
     ))
 }
 
 /// Checks that `history` has every user and item of the model. Without checksums, this is the only sign of whether a
 /// reused `file` has grown since a parent model read it, or was replaced.
-fn check_not_replaced(file: &str, saved: &SavedModel, history: &impl History) -> Result<()> {
+fn check_not_replaced(file: &str, saved: &SavedModel, history: &Batches) -> Result<()> {
     let [mut users, mut items] =
         [saved.card.shape.rows, saved.card.shape.columns].map(|count| vec![false; count]);
-    for block in history.blocks() {
-        let Contents::Ratings(ratings) = &block?.contents else { continue };
+    for index in 0..history.len() {
+        let Contents::Ratings(ratings) = &history.load(index)?.contents else { continue };
         for (is_rated, indices) in [(&mut users, &ratings.users), (&mut items, &ratings.items)] {
             for index in indices {
                 is_rated.get_mut(*index as usize).into_iter().for_each(|is_rated| *is_rated = true);
             }
         }
     }
-    if users.contains(&false) || items.contains(&false) { Err(changed_error(file)) } else { Ok(()) }
+    if users.contains(&false) || items.contains(&false) {
+        Err(changed_error(file, ALLOWED_CHANGES))
+    } else {
+        Ok(())
+    }
 }
 
 /// Reads the ratings that the model was fitted to: [`training_ratings`] without those held out for
@@ -209,14 +254,15 @@ fn check_not_replaced(file: &str, saved: &SavedModel, history: &impl History) ->
 /// Fails like [`training_ratings`]. Also returns [`Error::Usage`] if ratings were appended, or if the split
 /// cannot be reproduced.
 pub fn fitted_ratings(run: &Path, saved: &SavedModel) -> Result<Data> {
-    let read = |reader: Reader, source: &str| Ok(reader.read(source)?.data);
-    let mut ratings = read_history(run, saved, None, &no_ratings(saved), &read, Appended::Reject)?;
+    let mut ratings = read_in_memory(run, saved, None, Appended::Reject)?;
     let RunMetadata { run, pairs, .. } = stored_run(run)?;
     let Some(split) = run.held_out() else { return Ok(ratings) };
     ratings.shape.samples = ratings.blocks.iter().map(Block::samples).sum();
     let (fitted, _) = hold_out(ratings, split, &run.read)?;
     // The split depends on the order of the ratings, which the checksum of all pairs does not cover.
-    let checksum = fitted.checksum(&PairHasher::new(&saved.card.shape, &saved.names), usize::MAX)?;
+    let hasher = PairHasher::new(&saved.card.shape, &saved.names);
+    let checksums = fitted.blocks.iter().map(|block| hasher.checksum(block, usize::MAX));
+    let checksum = checksums.fold(PairChecksum::default(), |total, checksum| total + checksum);
     if fitted.shape.samples != saved.card.shape.samples || pairs.is_some_and(|pairs| pairs.fitted != checksum)
     {
         return Err(Error::Usage(format!(
