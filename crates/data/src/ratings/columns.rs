@@ -357,7 +357,7 @@ pub(super) fn requested_columns(
     let mut requested = [None; 4];
     for (role, name) in options.rating_columns() {
         let Some(role) = ROLES.iter().position(|candidate| candidate == role) else {
-            return Err(unknown_name_error("--columns: role", role, &ROLES));
+            return Err(unknown_name_error("--columns role", role, &ROLES));
         };
         let exact = column_names.iter().position(|column_name| column_name == name);
         let ignoring_case =
@@ -365,7 +365,8 @@ pub(super) fn requested_columns(
         let by_position = || name.parse().ok().filter(|position| *position < column_names.len());
         let Some(position) = exact.or_else(ignoring_case).or_else(by_position) else {
             let names: Vec<&str> = column_names.iter().map(String::as_str).take(100).collect();
-            return Err(unknown_name_error(&format!("{file}: --columns {}", ROLES[role]), name, &names));
+            let problem = unknown_name_error(&format!("{} column", ROLES[role]), name, &names);
+            return Err(Error::Usage(format!("{file}: --columns (a name, or a position from 0): {problem}")));
         };
         if requested.contains(&Some(position)) {
             return Err(Error::Usage(format!("--columns: column {name:?} is given twice")));

@@ -87,7 +87,11 @@ fn columns_option_resolves_ambiguous_columns() {
     assert_eq!(sorted_ratings(&parse("x.csv", text, &explicit).unwrap().0), ["1 10 4", "1 20 3"]);
     assert_rejected(
         parse("x.csv", text, &columns(&[("user", "z")])),
-        &["--columns user", "\"z\"", "a, b, c"],
+        &["--columns", "unknown user column \"z\"", "a, b, c"],
+    );
+    assert_eq!(
+        parse("x.csv", b"1,10,4\n1,20,3\n", &columns(&[("rating", "3")])).unwrap_err().to_string(),
+        "x.csv: --columns (a name, or a position from 0): unknown rating column \"3\"; valid names: 0, 1, 2"
     );
     // Without a header, the third column is the rating, unless it contains timestamps.
     let times = b"1\t10\t964982703\t4\n1\t20\t964982931\t3\n";
