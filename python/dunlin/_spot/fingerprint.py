@@ -197,7 +197,7 @@ def _probe(model: Model, samples: int, result: Fingerprint) -> None:
                         value, terms = trace(partial(model.run_loss, map_tensors(torch.clone, inputs), target), samples)
                         mode.settings += [term.site for term, _ in terms]
                 if roots := differentiable(value):
-                    torch.autograd.backward(roots, [synthetic_values(root) for root in roots], retain_graph=True)
+                    model.trial_backward(roots, [synthetic_values(root) for root in roots])
         except Exception as error:  # the synthetic state may be invalid for this layer, but then it is on every host
             result.facts[f"the result of {name}"] = type(error).__name__
             model.zero_grad()

@@ -19,6 +19,8 @@ from torch import Tensor, nn
 from .model import Model
 from .vector import Vector
 
+_CAN_COUNT_USERS = hasattr(torch._C, "_storage_Use_Count")
+
 
 @dataclass(frozen=True)
 class Slot:
@@ -36,7 +38,7 @@ class Slot:
 
     def take(self) -> tuple[Tensor, Tensor]:
         """Removes the parameter's gradient and returns the slot's values and counts."""
-        gradient, self.parameter.grad = self.parameter.grad, None
+        gradient = take_gradient(self.parameter)
         counts = np.zeros(self.counters, np.float32)
         if gradient is None:
             gradient = self.parameter.new_zeros(self.elements)
@@ -45,7 +47,7 @@ class Slot:
             counts[2 + gradient.coalesce().indices()[0].cpu().numpy()] = 1
         else:
             counts[0] = 1
-        return gradient.detach().to_dense().float().contiguous().view(-1), torch.from_numpy(counts)
+        return gradient.to_dense().float().contiguous().view(-1), torch.from_numpy(counts)
 
     def decode(self, contents: Vector, scale: float) -> Tensor | None:
         """Returns the gradient in the summed `contents` of the slot, which it may overwrite."""
@@ -61,6 +63,22 @@ class Slot:
         if not self.parameter.is_contiguous():  # fused optimizers assume that the strides match
             return torch.empty_like(self.parameter).copy_(gradient)
         return gradient.to(self.parameter)
+
+
+def take_gradient(parameter: Tensor) -> Tensor | None:
+    """Removes a parameter's gradient, and returns it in memory that nothing else uses.
+
+    Autograd can store a view of another gradient, or of a buffer that a custom function overwrites in its next call.
+    """
+    if parameter.grad is None:
+        return None
+    gradient, parameter.grad = parameter.grad.data, None
+    if _CAN_COUNT_USERS and type(gradient) is Tensor and gradient.layout == torch.strided:
+        storage = gradient.untyped_storage()
+        # The two users are `gradient` and `storage`. Memory that NumPy owns is not resizable.
+        if storage.resizable() and torch._C._storage_Use_Count(storage._cdata) == 2:
+            return gradient
+    return gradient.clone()
 
 
 def hooks(parameter: Tensor) -> dict[Any, Any]:
@@ -108,14 +126,7 @@ class GradientLayout:
 
     def take(self, first: int, last: int) -> Vector:
         """Removes the gradients of a range of layers and returns their part of the vector."""
-        chunks, addresses = [], set()
-        for slot in self._slots(first, last):
-            values, counts = slot.take()
-            # Autograd can give several parameters views of one tensor, which must not be summed in place.
-            address = values.data_ptr() - values.storage_offset() * values.element_size()
-            chunks += [values.clone() if address in addresses else values, counts]
-            addresses.add(address)
-        return Vector(chunks)
+        return Vector(chunk for slot in self._slots(first, last) for chunk in slot.take())
 
     def tied_parameters(self, first: int, last: int) -> list[list[tuple[int, int, int]]]:
         """Returns each copy's layer and, if that is within a range of layers, its slot in their part of the vector."""

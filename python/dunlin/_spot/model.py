@@ -78,6 +78,8 @@ class Model:
         self.mutable_buffers: list[list[str]] = [[] for _ in self.layers]
         #: Whether each micro-batch has its own random streams.
         self.has_per_microbatch_seeds = True
+        #: Whether a backward pass draws random numbers, for example in a hook. The startup passes set this.
+        self.has_random_backward = False
         #: Whether the last layer has returned a scalar, and so computes part of the loss. The startup passes set this.
         self.last_layer_reduces = objective is not None
         #: Why an ordinary model was not split after every block, if it was not.
@@ -106,6 +108,18 @@ class Model:
     def reseed(self, step: int, lane: int, layer: int) -> None:
         """Seeds the global generators for a layer. `lane` is the micro-batch's index in the step."""
         self.seed_generators(f"{self.seed} {step} {lane if self.has_per_microbatch_seeds else 0} {layer}")
+
+    def reseed_backward(self, step: int, lane: int, layer: int) -> None:
+        """Seeds the global generators for the backward pass of a layer, if the model needs that."""
+        if self.has_random_backward:
+            self.seed_generators(f"{self.seed} {step} {lane} {layer} backward")
+
+    def trial_backward(self, roots: list[Tensor], gradients: list[Tensor]) -> None:
+        """Runs the backward pass of one layer before training, and updates `has_random_backward`."""
+        before = _generator_states()
+        # Retain the graph, because a later layer or the loss may use a tensor that this layer has stored.
+        torch.autograd.backward(roots, gradients, retain_graph=True)
+        self.has_random_backward |= _generator_states() != before
 
     def seed_generators(self, key: str) -> None:
         """Seeds the global generators of PyTorch, NumPy and Python."""
@@ -141,12 +155,17 @@ class Model:
 
     def run_layer(self, index: int, inputs: Any, step: int = 0, lane: int = 0, recompute: bool = False) -> Any:
         """Returns the output of a layer, which does not depend on where the stage boundaries are."""
+        copies_all = recompute or self.has_random_backward
 
         def run(*flat: Tensor) -> Any:
             self.reseed(step, lane, index)
             # Copy the inputs where necessary, because the layer may modify them in place.
-            copies = (tensor.clone() if recompute or tensor.is_leaf else tensor for tensor in flat)
-            return call(self.layers[index], map_tensors(lambda _: next(copies), inputs))
+            copies = [tensor.clone() if copies_all or tensor.is_leaf else tensor for tensor in flat]
+            # The copies are the layer's first operations, so its backward pass ends with them.
+            for tensor in differentiable(copies) if self.has_random_backward else []:
+                tensor.grad_fn.register_hook(lambda *_: self.reseed_backward(step, lane, index - 1))
+            remaining = iter(copies)
+            return call(self.layers[index], map_tensors(lambda _: next(remaining), inputs))
 
         try:  # outside `run`, because PyTorch ends a recomputation early by raising an exception in it
             output = checkpoint(run, *tensors(inputs), use_reentrant=False) if recompute else run(*tensors(inputs))
@@ -276,3 +295,10 @@ class Model:
                     f"{self.label(index)} modifies its parameter {name} in the forward pass, so workers would diverge; "
                     "constrain the layer's output instead"
                 )
+
+
+def _generator_states() -> list[object]:
+    """Returns the states of the global generators, in a form that can be compared."""
+    states = [torch.get_rng_state(), *(torch.cuda.get_rng_state_all() if torch.cuda.is_initialized() else [])]
+    _, key, *position = np.random.get_state()
+    return [*(np.asarray(state).tobytes() for state in [*states, key]), position, random.getstate()]

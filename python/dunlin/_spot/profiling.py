@@ -89,8 +89,7 @@ def _profile_layer(model: Model, index: int, inputs: Any, target: Any) -> tuple[
         output = model.run_loss(output, map_tensors(torch.clone, target))
     middle = _milliseconds()
     if roots := differentiable(output):
-        # Retain the graph, because a later layer or the loss may use a tensor that this layer has stored.
-        torch.autograd.backward(roots, [torch.ones_like(root) for root in roots], retain_graph=True)
+        model.trial_backward(roots, [torch.ones_like(root) for root in roots])
     end = _milliseconds()
     gradients = [source.grad for source in [*tensors(inputs), *model.parameters[index]]]
     model.zero_grad()

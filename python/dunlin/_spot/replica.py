@@ -18,7 +18,7 @@ from .data_plane import DataPlane, Link
 from .devices import release_free_memory
 from .divergence import Checksums
 from .fingerprint import Fingerprint
-from .gradients import GradientLayout
+from .gradients import GradientLayout, take_gradient
 from .model import OPTIMIZER_STREAM, Model
 from .nested import differentiable, map_tensors
 from .optimizers import Schedule
@@ -41,6 +41,7 @@ Buffers = dict[int, dict[str, Tensor]]
 class _InFlight:
     """A micro-batch between its forward and backward passes."""
 
+    step: int
     inputs: Any
     recomputed: set[int] = field(default_factory=set)
     output: Any = None
@@ -121,7 +122,7 @@ class Replica:
         value, target = model.load(step, lane, samples.tolist()) if needs_samples else (None, ())
         if received is not None:
             value = unpack(received.flatten(), model.device)
-        in_flight = self._in_flight[lane] = _InFlight(value)
+        in_flight = self._in_flight[lane] = _InFlight(step, value)
         in_flight.snapshots = [
             buffers.Snapshot(model.layers[index], model.mutable_buffers[index]) for index in range(first, last)
         ]
@@ -147,9 +148,10 @@ class Replica:
         outputs, gradients = in_flight.roots(received, self._model.device)
         if in_flight.recomputed or not (split := SplitBackward(outputs)).postpones_work:
             return None
+        self._model.reseed_backward(in_flight.step, lane, last - 1)
         with self._backward_state(in_flight, first):
             split.run_for_inputs(gradients)
-        in_flight.postponed = split, [parameter.grad for parameter in self._parameters(first, last)]
+        in_flight.postponed = split, list(map(take_gradient, self._parameters(first, last)))
         self._model.zero_grad()
         return self._encode(in_flight.input_gradients())
 
@@ -159,11 +161,12 @@ class Replica:
         """Returns the gradients of the stage's parameters and, unless `backward_input` has, of its input."""
         _, lane, share = batch
         in_flight = self._in_flight.pop(lane)
+        self._model.reseed_backward(in_flight.step, lane, last - 1)
         with self._backward_state(in_flight, first):
             if in_flight.postponed is not None:
                 split, gradients_so_far = in_flight.postponed
-                for parameter, gradient in zip(self._parameters(first, last), gradients_so_far, strict=True):
-                    parameter.grad = gradient
+                for parameter in reversed(self._parameters(first, last)):
+                    parameter.grad = gradients_so_far.pop()  # `take_gradient` would copy a shared tensor
                 split.run_for_weights()
             elif (roots := in_flight.roots(received, self._model.device))[0]:
                 torch.autograd.backward(*roots)

@@ -61,7 +61,8 @@ class SplitBackward:
         """Runs the first part, given the gradients of the outputs."""
 
         def record(product: _Product, received: tuple[Tensor | None]) -> None:
-            (product.gradient,) = received
+            # Later hooks may modify the tensor in place.
+            product.gradient = None if received[0] is None else received[0].clone()
 
         with ExitStack() as hooks:
             for product in self._products:
@@ -73,10 +74,11 @@ class SplitBackward:
         while self._products:
             product = self._products.pop()
             if product.gradient is not None:
-                # The recorded gradient has already passed the hooks of the product's output, which now run again.
+                # The recorded gradient has already passed the hooks of the product's output, which now run again
+                # on a copy.
                 with product.node.register_prehook(lambda _, recorded=product.gradient: (recorded,)):
                     edge = torch.autograd.graph.GradientEdge(product.node, 0)
-                    torch.autograd.backward([edge], [product.gradient], inputs=product.weights)
+                    torch.autograd.backward([edge], [product.gradient.clone()], inputs=product.weights)
 
 
 def _count_consumers(outputs: list[Tensor]) -> Counter[Node]:

@@ -99,7 +99,8 @@ def verify(
     indices = random.Random(0).choices(range(len(model.dataset)), k=sample_count)
     # Plain PyTorch and the pipeline must see the same augmented samples, and make the same per-batch random choices.
     model = copy(model)
-    model.dataset, model.has_per_microbatch_seeds = [model.sample(index) for index in indices], False
+    model.dataset = [model.sample(index) for index in indices]
+    model.has_per_microbatch_seeds = model.has_random_backward = False
     single_batch_size = min(micro_batch, sample_count)
     with findings.attempt():
         findings.differences += _compare_container(model, container, single_batch_size)

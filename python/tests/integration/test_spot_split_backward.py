@@ -31,6 +31,14 @@ def with_gradient_hook(network, x):
     return network.norm(hidden)
 
 
+def with_hooks_in_place(network, x):
+    # The sum gives both operands the same gradient tensor, and the hook of `other` runs after the product.
+    other, hidden = network.norm(x.flatten(0, 1)), network.first(x.flatten(0, 1))
+    for tensor in (other, hidden):
+        tensor.register_hook(lambda gradient: gradient.mul_(0.5))
+    return (hidden + other).tanh()
+
+
 def with_autocast(network, x):
     with torch.autocast("cpu", torch.bfloat16):
         return network.second(network.first(x))
@@ -44,6 +52,7 @@ CASES = {
     "llama": (lambda n, x: n.llama(x), {"llama.gate_proj", "llama.up_proj", "llama.down_proj"}),
     "autocast": (with_autocast, {"first", "second"}),
     "gradient hook": (with_gradient_hook, {"first"}),
+    "hooks in place": (with_hooks_in_place, {"first"}),
     "reused weight": (lambda n, x: n.second(n.first(n.first(n.first(x)))), {"second"}),
     "weight penalty": (lambda n, x: n.second(n.first(x)) + n.second.weight.square().sum(), {"first"}),
     "constant operand": (lambda n, x: n.second(x + n.first(torch.ones(5, 8))), {"second"}),
