@@ -135,6 +135,7 @@ fn html_report_has_every_curve_and_is_self_contained() {
     }
     assert_contains(&view["quality"].to_string(), "(always predicts the most frequent class, ");
     assert_contains(&view["model_tables"].to_string(), "balanced_accuracy");
+    assert_contains(&dunlin(&dir, "show run").out, "the baseline always predicts the most frequent class");
     assert_eq!(view["timeline"]["rows"][1]["name"], "worker 1");
     assert_contains(&view["charts"].to_string(), "Staleness of weights: mean 0.000");
     let page = page.replace("/*! https://github.com/leeoniya/uPlot", "");

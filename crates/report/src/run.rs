@@ -150,9 +150,11 @@ impl RunReport {
     pub fn to_text(&self) -> String {
         let view = self.view("");
         match self.logs() {
-            Logs::Model(state, None) => text::render(state, &view),
-            Logs::Model(state, Some(ledger)) => {
-                text::render(state, &view) + &ledger::machines_to_text(ledger)
+            Logs::Model(state, ledger) => {
+                let machines = ledger.map(ledger::machines_to_text).unwrap_or_default();
+                let tables = self.quality.iter().flat_map(RunQuality::tables);
+                let quality: String = tables.map(|table| format!("\n{table}\n")).collect();
+                text::render(state, &view) + &machines + &quality
             }
             Logs::Ledger(ledger) => ledger::to_text(ledger),
             Logs::Join(_) => text::render_view(&view),
