@@ -15,7 +15,7 @@ import numpy as np
 from . import _core, _data
 from ._id_storage import decode_ids, encode_ids
 from ._ids import UNKNOWN, Ids, as_ids
-from ._messages import python_errors, translate
+from ._messages import python_errors, translate, warn
 from ._paths import local_path, run_location
 from ._train import Model, fit_ratings, load
 
@@ -40,6 +40,8 @@ _SETTINGS = (
 
 #: The default L2 penalty on the factors for explicit ratings.
 _REGULARIZATION = 0.06
+#: The number of epochs that suits a warm start on only the new ratings. It is the default of `--from`.
+_INCREMENT_EPOCHS = 3
 
 #: Replacements for the phrases of `--from` errors that have no meaning for `fit`.
 _WARM_START_PHRASES = {
@@ -123,6 +125,7 @@ class Recommender:
             user_names = new_users.names_for_warm_start(old_users, parent._core.row_names())
             item_names = new_items.names_for_warm_start(old_items, parent._core.column_names())
             indexed_ratings = (*indexed_ratings[:3], user_names, item_names)
+            self._warn_of_overfitting(len(indexed_ratings[0]))
         settings: dict[str, Any] = {"rank": self.factors}
         if self.implicit:
             # A penalty of 0 selects the automatic value.
@@ -149,6 +152,15 @@ class Recommender:
         else:
             self._continue_with(model, indexed_ratings[0], indexed_ratings[1])
         return self
+
+    def _warn_of_overfitting(self, count: int) -> None:
+        """Warns if a warm start would train for many epochs on `count` ratings that are only the new ones."""
+        is_increment = not self.implicit and self._seen_error is None and 2 * count < len(self._seen)
+        if is_increment and self.epochs > 2 * _INCREMENT_EPOCHS:
+            warn(
+                f"{self.epochs} epochs on {count:,} new ratings alone may overfit them; set epochs={_INCREMENT_EPOCHS} "
+                f"before this fit, or include the {len(self._seen):,} earlier ratings"
+            )
 
     def _continue_with(self, model: Model, users: NDArray[np.uint32], items: NDArray[np.uint32]) -> None:
         """Replaces the model by one that started from it and was trained on the pairs of `users` and `items`."""

@@ -293,6 +293,17 @@ def test_nanoseconds_that_an_earlier_release_saved_as_integers_still_match(tmp_p
     assert len(recommender.recommend(2)[0]) == 2
 
 
+def test_warm_start_warns_about_many_epochs_on_few_new_ratings(recwarn: pytest.WarningsRecorder) -> None:
+    users, items, ratings = [1, 1, 2, 2, 3], [1, 2, 1, 2, 1], [1, 2, 3, 4, 5]
+    recommender = dunlin.Recommender(2, warm_start=True).fit(users, items, ratings).fit(users, items, ratings)
+    recommender.epochs = 3
+    recommender.fit([3], [2], [4])
+    assert not recwarn
+    recommender.epochs = 20
+    with pytest.warns(UserWarning, match="20 epochs on 2 new ratings alone may overfit them; set epochs=3"):
+        recommender.fit([1, 2], [3, 3], [4, 2])
+
+
 def test_warm_start_errors_use_the_terms_of_fit() -> None:
     recommender = dunlin.Recommender(2, warm_start=True).fit(["the parent", "x"], ["a", "b"], [1, 5])
     with pytest.raises(ValueError, match=r"^warm_start=True: the previous model's ratings range from 1 to 5"):
