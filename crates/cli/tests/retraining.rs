@@ -167,6 +167,16 @@ fn each_generation_is_read_in_its_own_format() {
 }
 
 #[test]
+fn relative_training_paths_are_found_from_another_directory() {
+    let (first, second, elsewhere) = (with_ratings(), TestDir::new(), TestDir::new());
+    second.write("day-1.tsv", first.text("new.tsv"));
+    let parent = first.path("old");
+    dunlin(&second, &format!("train --from {} --train day-*.tsv --out new", parent.display())).assert_exit(0);
+    let seen = first.text("old.tsv") + &first.text("new.tsv");
+    assert_excludes(&elsewhere, &second.path("new").display().to_string(), &seen);
+}
+
+#[test]
 fn ratings_can_be_added_to_any_one_file_or_as_a_new_file() {
     let dir = with_ratings();
     let (old, new, added) = (dir.text("old.tsv"), dir.text("new.tsv"), "u0\ti0\t1\nu45\ti2\t1\n");

@@ -118,7 +118,7 @@ pub use scratch_file::{ChunkLocation, Scratch, ScratchFile};
 #[doc(hidden)]
 pub use shuffle::for_each_shuffled;
 pub use shuffle::{shuffle_on_disk, shuffle_rows};
-pub use source_files::{object_versions, selected_files, source_files, to_relative_path};
+pub use source_files::{locate_source, object_versions, selected_files, source_files, to_relative_path};
 pub use spill::{SpillTarget, read_to_disk};
 pub use splits::input_bytes;
 pub use suggested_fix::Fix;

@@ -56,6 +56,22 @@ pub fn selected_files(source: &str) -> Result<Vec<PathBuf>> {
     Ok(files)
 }
 
+/// Returns a `source` that was given in the working directory `original`, for use in the current one. A relative path or
+/// pattern that selects files only in `original` becomes absolute.
+pub fn locate_source(source: &str, original: &Path) -> String {
+    let has_files = |line: &str| selected_files(line).is_ok_and(|files| !files.is_empty());
+    let locate = |line: &str| {
+        // Only `line` may be a pattern.
+        let directory = match original.join(line).exists() {
+            true => original.to_path_buf(),
+            false => glob::Pattern::escape(&original.to_string_lossy()).into(),
+        };
+        let absolute = directory.join(line).to_string_lossy().into_owned();
+        if !has_files(line) && has_files(&absolute) { absolute } else { line.to_string() }
+    };
+    source.lines().map(locate).collect::<Vec<_>>().join("\n")
+}
+
 /// Returns the current version of each object that `source` selects in an object store, by URL. No data is downloaded.
 ///
 /// # Errors

@@ -11,7 +11,7 @@ mod validate;
 
 pub use early_stopping::{Keep, Patience};
 pub(crate) use parent::model_settings;
-pub use parent::{PARENT_KEY, ParentId};
+pub use parent::{PARENT_KEY, ParentId, RatingsOrigin};
 pub use stragglers::Slow;
 pub use validate::parse_bandwidth;
 

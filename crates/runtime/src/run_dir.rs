@@ -172,6 +172,8 @@ impl RunDir {
         if !self.has_metadata {
             let mut metadata = RunMetadata::new(&self.run, &self.fingerprint);
             metadata.pairs = self.training_pairs;
+            metadata.working_directory =
+                self.training_pairs.and_then(|_| std::env::current_dir().ok()?.to_str().map(String::from));
             let json =
                 serde_json::to_vec_pretty(&metadata).map_err(|error| Error::Damaged(error.to_string()))?;
             self.writer.put(METADATA, &json)?;

@@ -28,12 +28,21 @@ pub struct RunMetadata {
     /// The checksums of the user-item pairs in the training files; absent for other data and in earlier releases.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pairs: Option<TrainingPairs>,
+    /// The directory to which relative training paths refer. It is stored together with `pairs`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub working_directory: Option<String>,
 }
 
 impl RunMetadata {
     /// Returns the metadata of `run` on training data with the fingerprint `data`.
     pub fn new(run: &Run, data: &str) -> RunMetadata {
-        RunMetadata { format: FORMAT, run: run.clone(), data: Some(data.into()), pairs: None }
+        RunMetadata {
+            format: FORMAT,
+            run: run.clone(),
+            data: Some(data.into()),
+            pairs: None,
+            working_directory: None,
+        }
     }
 
     /// Reads `run.json` from the run directory `run_dir` and migrates its settings, using the known `models`.

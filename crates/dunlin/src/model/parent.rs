@@ -11,7 +11,7 @@ use crate::algorithm::Unit;
 use crate::algorithm::warm_start::{Absent, WarmStart};
 use crate::data::{Block, Data, Kind, ReadOptions, TrainingPairs, UNKNOWN};
 use crate::evaluation::MIN_PROBABILITY;
-use crate::run::{PARENT_KEY, ParentId, Run};
+use crate::run::{PARENT_KEY, ParentId, RatingsOrigin, Run};
 use crate::{Error, Result, Sums};
 use dunlin_store::{RunReader, Store};
 use matching::Matching;
@@ -30,6 +30,7 @@ struct StoredRun {
     #[serde(flatten)]
     run: Run,
     pairs: Option<TrainingPairs>,
+    working_directory: Option<String>,
 }
 
 /// The metadata of a model that a run may start from.
@@ -48,15 +49,14 @@ impl ParentCard {
         let location = registry::resolve(location)?;
         let card = Card::read(&location, models)?;
         let metadata = RunReader::open(&location)?.get(registry::RUN_METADATA)?;
-        let StoredRun { run, pairs } =
+        let StoredRun { run, pairs, working_directory } =
             metadata.and_then(|text| serde_json::from_slice(&text).ok()).unwrap_or_default();
         let (location, xxh3) = (absolute(&location)?, card.xxh3.clone().unwrap_or_default());
         let mut id = ParentId { location, xxh3, ..run.parent().unwrap_or_default() };
         if card.shape.kind == Kind::Ratings {
-            id.training_pairs.resize(id.training_data.len(), None);
-            id.training_pairs.push(pairs.map(|pairs| pairs.all));
-            id.training_options.resize(id.training_data.len(), None);
-            id.training_options.push(Some(run.read));
+            let pairs = pairs.map(|pairs| pairs.all);
+            id.origins.resize(id.training_data.len(), None);
+            id.origins.push(Some(RatingsOrigin { options: run.read, pairs, working_directory }));
         }
         id.training_data.push(run.train);
         Ok(ParentCard { id, card })

@@ -22,12 +22,21 @@ pub struct ParentId {
     /// The [`Run::train`] of its ancestors, oldest first, and then its own. An entry is empty if it is unknown.
     #[serde(default)]
     pub training_data: Vec<String>,
-    /// For a recommender, the checksum of the pairs in each entry of `training_data`, if it is known.
+    /// For a recommender, how each entry of `training_data` was read, if that is known.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub training_pairs: Vec<Option<PairChecksum>>,
-    /// For a recommender, the options that each entry of `training_data` was read with, if they are known.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub training_options: Vec<Option<ReadOptions>>,
+    pub origins: Vec<Option<RatingsOrigin>>,
+}
+
+/// What a recommender needs to read the training files of an earlier run again.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct RatingsOrigin {
+    /// The read options.
+    pub options: ReadOptions,
+    /// The checksum of the pairs. Earlier releases stored none.
+    pub pairs: Option<PairChecksum>,
+    /// The run's working directory. Earlier releases stored none.
+    pub working_directory: Option<String>,
 }
 
 impl Run {

@@ -4,6 +4,7 @@
 use dunlin::checkpoint::run_metadata::RunMetadata;
 use dunlin::data::{
     Batches, Block, Contents, Data, PairChecksum, PairHasher, ReadOptions, Reader, Schema, Scratch, hold_out,
+    locate_source,
 };
 use dunlin::model::{Predictor, SavedModel, registry};
 use dunlin::{Error, Result};
@@ -189,18 +190,22 @@ fn is_one_insertion(
 /// Returns the training data of the run in `directory`. A model that can be updated with only the new ratings has also
 /// seen the data of its ancestors (`--from`), which come first.
 fn generations(directory: &Path, saved: &SavedModel) -> Result<Vec<Generation>> {
-    let RunMetadata { run, pairs, .. } = stored_run(directory)?;
+    let RunMetadata { run, pairs, working_directory, .. } = stored_run(directory)?;
+    let locate = |source: String, original: Option<&str>| match original {
+        Some(original) => locate_source(&source, Path::new(original)),
+        None => source,
+    };
     let has_full_history = crate::find(&run.model)?.details.measures_beside;
     let mut generations = Vec::new();
     if let Some(parent) = run.parent().filter(|_| !has_full_history) {
         for (index, source) in parent.training_data.into_iter().enumerate() {
-            let options = parent.training_options.get(index).cloned().flatten();
+            let origin = parent.origins.get(index).and_then(Option::as_ref);
             generations.push(Generation {
-                source,
-                options: options.unwrap_or_else(|| saved.evaluation_options()),
+                source: locate(source, origin.and_then(|origin| origin.working_directory.as_deref())),
+                options: origin.map_or_else(|| saved.evaluation_options(), |origin| origin.options.clone()),
                 // With the same options, the layout is detected as it was in training.
                 schema: Schema::default(),
-                pairs: parent.training_pairs.get(index).copied().flatten(),
+                pairs: origin.and_then(|origin| origin.pairs),
             });
         }
     }
@@ -209,7 +214,7 @@ fn generations(directory: &Path, saved: &SavedModel) -> Result<Vec<Generation>> 
         return Err(Error::Usage(format!("{}: {text}", directory.display())));
     }
     generations.push(Generation {
-        source: run.train,
+        source: locate(run.train, working_directory.as_deref()),
         options: saved.card.run.read.clone(),
         schema: saved.schema().clone(),
         pairs: pairs.map(|pairs| pairs.all),
