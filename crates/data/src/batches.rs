@@ -12,10 +12,6 @@ use std::ops::Range;
 /// The approximate maximum of input bytes per block. A large input gets more blocks to stay within it.
 const INPUT_BYTES_PER_BLOCK: u64 = 1 << 20;
 
-/// The maximum number of ratings in a block, if the ratings stay in file order instead of being grouped by
-/// user.
-pub(crate) const MAX_BLOCK_RATINGS: usize = 1 << 15;
-
 /// A list of blocks in memory or on disk. The blocks are the same in both cases.
 #[derive(Debug)]
 pub struct Batches(Part);

@@ -10,6 +10,10 @@ use crate::{Block, Contents, Data, Kind, Names, Notes, Ratings, ReadOptions, Rea
 use dunlin_error::{Error, Result};
 use std::ops::Range;
 
+/// The maximum number of ratings in a block, if the ratings stay in file order instead of being grouped by
+/// user.
+const MAX_BLOCK_RATINGS: usize = 1 << 15;
+
 /// A user, an item and the bits of a rating.
 type Record = [u32; 3];
 
@@ -223,7 +227,7 @@ fn blocks_in_file_order(
     let mut blocks = Vec::new();
     for mut split in local {
         while split.records.len() > 0 {
-            let records = split.records.take(crate::batches::MAX_BLOCK_RATINGS.min(split.records.len()))?;
+            let records = split.records.take(MAX_BLOCK_RATINGS.min(split.records.len()))?;
             let contents =
                 Contents::Ratings(to_ratings(records.into_iter().map(|record| split.resolve(record))));
             blocks.push(options.store_block(Block {
