@@ -154,7 +154,7 @@ impl RunReport {
                 let machines = ledger.map(ledger::machines_to_text).unwrap_or_default();
                 let tables = self.quality.iter().flat_map(RunQuality::tables);
                 let quality: String = tables.map(|table| format!("\n{table}\n")).collect();
-                text::render(state, &view) + &machines + &quality
+                text::render(state, &view) + &quality + &machines
             }
             Logs::Ledger(ledger) => ledger::to_text(ledger),
             Logs::Join(_) => text::render_view(&view),
