@@ -96,6 +96,9 @@ def main() -> None:
     layers = build_layers(dataset.vocab_size)
     steps = int(sys.argv[1])
     warmup, radians_per_step = max(steps // 20, 1), np.pi / max(steps, 1)
+    # Earlier releases, which this script also measures, lack these options.
+    options: dict[str, Any] = {"leader_copy": False} if "NO_COPY" in os.environ else {}
+    options |= {"data_plane": "gloo"} if "GLOO" in os.environ else {}
     result = spot.train(
         layers,
         loss,
@@ -110,8 +113,7 @@ def main() -> None:
         out=sys.argv[2] if len(sys.argv) > 2 else None,
         interval=float(os.environ.get("INTERVAL", 60)),
         save_every=float(os.environ.get("SAVE", 60)),
-        leader_copy=False if "NO_COPY" in os.environ else None,
-        data_plane="gloo" if "GLOO" in os.environ else "dunlin",
+        **options,
     )
     digest = hashlib.md5(
         b"".join(weight.detach().numpy().tobytes() for layer in layers for weight in layer.parameters())
