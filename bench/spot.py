@@ -35,6 +35,13 @@ PYTHON = os.environ.get("PYTHON", "python3")
 HERE = Path(__file__).parent
 #: Each lane mostly sleeps, so that two CPU cores can simulate six machines.
 PADDED = {"WIDE": 32, "BLOCKS": 2, "PAD": 0.1}
+#: The allocator settings of `dunlin spot run`, for the processes that it is compared with.
+ALLOCATOR = {
+    "MALLOC_TRIM_THRESHOLD_": 4 * 10**9,
+    "MALLOC_MMAP_THRESHOLD_": 33 * 10**6,
+    "MALLOC_TOP_PAD_": 2**26,
+    "GLIBC_TUNABLES": "glibc.malloc.hugetlb=1",
+}
 
 
 def environment(settings: dict[str, Any]) -> dict[str, str]:
@@ -238,9 +245,7 @@ def time_interleaved(groups: list[list[Fleet]], seconds: float) -> list[float]:
 
 def stages(directory: Path, lanes: int) -> None:
     """Measures pipeline efficiency with 4 samples per lane. Two independent processes show the second core's value."""
-    # Make the single process retain freed memory, as workers do.
-    memory = {"MALLOC_TRIM_THRESHOLD_": 4 * 10**9, "MALLOC_MMAP_THRESHOLD_": 33 * 10**6, "MALLOC_TOP_PAD_": 2**26}
-    settings = environment({"BATCH": 4 * lanes, "LANES": lanes, "STAGES": 2, **memory})
+    settings = environment({"BATCH": 4 * lanes, "LANES": lanes, "STAGES": 2, **ALLOCATOR})
     with ExitStack() as stack:
 
         def start(name: str, *launcher: str, program: str = "shakespeare.py") -> Fleet:

@@ -13,7 +13,7 @@ use serde_json::json;
 use std::path::Path;
 
 /// Default environment variables, which apply unless the user has set them.
-const DEFAULT_VARIABLES: [(&str, &str); 4] = [
+const DEFAULT_VARIABLES: [(&str, &str); 5] = [
     // Several processes that each use all cores are slower than a single one.
     ("OMP_NUM_THREADS", "1"),
     // Gradients are allocated and freed in large blocks. By default glibc returns them to the system each
@@ -21,6 +21,9 @@ const DEFAULT_VARIABLES: [(&str, &str); 4] = [
     ("MALLOC_TRIM_THRESHOLD_", "4000000000"),
     ("MALLOC_MMAP_THRESHOLD_", "33000000"),
     ("MALLOC_TOP_PAD_", "67108864"),
+    // Blocks above that threshold are mapped again each time. Huge pages, which glibc 2.35 can request, save most of
+    // their page faults.
+    ("GLIBC_TUNABLES", "glibc.malloc.hugetlb=1"),
 ];
 
 impl SpotLauncher {
