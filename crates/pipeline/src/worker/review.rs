@@ -13,7 +13,16 @@ use std::sync::Arc;
 
 /// The body of [`PipelineMessage::Report`]: a [`TensorModel::checksum`], one
 /// [`TensorModel::lane_report`] for each lane, and the result of [`TensorModel::summarize`] if it is needed.
-type Report<'a> = (&'a [u8], Vec<&'a [u8]>, &'a [u8]);
+type Report<T> = (T, Vec<T>, T);
+
+/// Serializes a buffer in one piece. Serde would write a slice byte by byte, with the same result.
+struct Bytes<'a>(&'a Buffer);
+
+impl serde::Serialize for Bytes<'_> {
+    fn serialize<S: serde::Serializer>(&self, serializer: S) -> std::result::Result<S::Ok, S::Error> {
+        serializer.serialize_bytes(self.0.bytes())
+    }
+}
 
 impl Worker {
     /// Sends this worker's report on `step` and its complete `gradient` to the full-model replica.
@@ -31,8 +40,8 @@ impl Worker {
             true => Buffer::new(),
             false => model.summarize(step, role.layers.clone(), gradient)?,
         };
-        let lanes = self.accumulator.reports.iter().map(Buffer::bytes).collect();
-        let report: Report = (checksum.bytes(), lanes, summary.bytes());
+        let lanes = self.accumulator.reports.iter().map(Bytes).collect();
+        let report: Report<Bytes> = (Bytes(&checksum), lanes, Bytes(&summary));
         let body = postcard::to_stdvec(&report)
             .map_err(|error| Error::Body(format!("encoding a step report: {error}")))?;
         self.send(
@@ -54,7 +63,7 @@ pub(super) fn review(
 ) -> Result<(Verdict, Buffer)> {
     let (mut lanes, mut summaries) = (Vec::new(), Vec::new());
     for (worker, body) in reports {
-        let mismatch = match postcard::from_bytes::<Report>(body.bytes()) {
+        let mismatch = match postcard::from_bytes::<Report<&[u8]>>(body.bytes()) {
             Ok((checksum, lane_reports, summary)) => {
                 summaries.push(summary);
                 lanes.extend(lane_reports);
