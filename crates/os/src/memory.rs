@@ -61,24 +61,21 @@ fn cgroup_limit_files(line: &str) -> Vec<PathBuf> {
 /// The size of a huge page on x86-64 in bytes. It is a multiple of the base page size on every platform.
 const HUGE_PAGE_BYTES: usize = 2 << 20;
 
-/// Returns an empty vector with capacity for `count` numbers, backed by huge pages where available. The
-/// caller should fill all of it. Without huge pages, Linux maps memory 4 KiB at a time, and those page faults
-/// take three times as long as filling the vector.
+/// Requests huge pages, where available, for fresh `memory` that the caller is about to fill completely. Without them,
+/// Linux maps memory 4 KiB at a time, and those page faults take three times as long as filling it.
 #[allow(unsafe_code)]
-pub fn with_huge_pages(count: usize) -> Vec<f32> {
-    let mut buffer = Vec::<f32>::with_capacity(count);
-    let padding = buffer.as_ptr().align_offset(HUGE_PAGE_BYTES).min(count);
-    let aligned = &mut buffer.spare_capacity_mut()[padding..];
+pub fn prefer_huge_pages<T>(memory: &mut [T]) {
+    let padding = memory.as_ptr().align_offset(HUGE_PAGE_BYTES).min(memory.len());
+    let aligned = &mut memory[padding..];
     let bytes = size_of_val(aligned) / HUGE_PAGE_BYTES * HUGE_PAGE_BYTES;
     if bytes > 0 {
-        // SAFETY: The range consists of whole pages within the vector's allocation, and this advice changes
+        // SAFETY: The range consists of whole pages within `memory`, and this advice changes
         // neither their contents nor their protection. If the call fails, the kernel uses base pages.
         #[cfg(target_os = "linux")]
         let _ = unsafe {
             rustix::mm::madvise(aligned.as_mut_ptr().cast(), bytes, rustix::mm::Advice::LinuxHugepage)
         };
     }
-    buffer
 }
 
 /// Makes the allocator return every large allocation to the OS when it is freed, for the rest of the process.

@@ -4,6 +4,7 @@ use crate::algorithm::StrategyKind;
 use crate::model::DynAlgorithm;
 use crate::run::Run;
 use crate::table::{Axis, Init, Params, Replica, TableSpec};
+use dunlin_os::memory::prefer_huge_pages;
 use std::ops::Range;
 
 /// Returns whether the rotating tables are partitioned, meaning that no worker holds them in full.
@@ -32,17 +33,22 @@ pub(super) fn make_tables(algorithm: &dyn DynAlgorithm, run: &Run, rows: Range<u
         }
         let mut replica = Replica::new(spec, is_shared);
         let rows = if is_per_example { rows.clone() } else { 0..replica.spec.rows };
+        let initializer = algorithm.row_initializer(table);
+        let is_written = replica.spec.init != Init::Zero || initializer.is_some();
+        if is_written {
+            let row_bytes = replica.spec.bytes_per_row();
+            prefer_huge_pages(&mut replica.values.bytes_mut()[rows.start * row_bytes..rows.end * row_bytes]);
+        }
         if replica.tracked {
             replica.prefault();
         }
-        let initializer = algorithm.row_initializer(table);
         match initializer {
             Some(initializer) => {
                 initializer.initialize(&replica.spec, run.seed, rows, 0, &mut replica.values)
             }
             None => replica.initialize(table, run.seed, rows),
         }
-        if replica.spec.init != Init::Zero || initializer.is_some() {
+        if is_written {
             replica.rebase();
         }
         replica

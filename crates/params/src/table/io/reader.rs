@@ -93,6 +93,7 @@ impl TablesReader {
         let offset = self.offset(spec, &spec.name, &[spec.rows, spec.width])?;
         let (row_bytes, padded_bytes) = (spec.width * spec.element.bytes(), spec.bytes_per_row());
         let mut values = Storage::zeroed(spec.element, rows.len() * spec.stride());
+        dunlin_os::memory::prefer_huge_pages(values.bytes_mut());
         let (mut targets, mut rows) = (values.bytes_mut().chunks_mut(padded_bytes), rows.peekable());
         let (mut batch, mut buffer) = (Vec::new(), Vec::new());
         while let Some(first) = rows.next() {
