@@ -112,6 +112,8 @@ def await_all_ranks():
 
 def await_joiner(flock, size, *, repeatedly=False):
     """Block the rendezvous host until a replacement is waiting, so that no test depends on its startup time."""
+    if flock.size >= size and max(flock._session._strategy.group.members) >= flock.size:
+        flock.has_waited = True  # A fast replacement can join in the step that detects the failure.
     was_below_size, flock.is_below_size = getattr(flock, "is_below_size", False), flock.size < size
     if (
         flock.is_below_size
