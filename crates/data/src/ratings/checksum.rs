@@ -8,6 +8,7 @@ use crate::distributed::{Dataset, Group};
 use crate::{Block, Contents, Data, Kind, Names, Shape};
 use dunlin_error::Result;
 use serde::{Deserialize, Serialize};
+use std::iter::Sum;
 use std::ops::Add;
 use twox_hash::XxHash3_64;
 
@@ -25,6 +26,12 @@ impl Add for PairChecksum {
 
     fn add(self, other: PairChecksum) -> PairChecksum {
         PairChecksum { count: self.count.wrapping_add(other.count), sum: self.sum.wrapping_add(other.sum) }
+    }
+}
+
+impl Sum for PairChecksum {
+    fn sum<I: Iterator<Item = PairChecksum>>(checksums: I) -> PairChecksum {
+        checksums.fold(PairChecksum::default(), Add::add)
     }
 }
 
@@ -53,9 +60,9 @@ impl PairHasher {
         }
     }
 
-    /// Returns the checksum of the first `limit` pairs of `block`.
-    pub fn checksum(&self, block: &Block, limit: usize) -> PairChecksum {
-        self.pair_checksums(block).take(limit).fold(PairChecksum::default(), Add::add)
+    /// Returns the checksum of the pairs of `block`.
+    pub fn checksum(&self, block: &Block) -> PairChecksum {
+        self.pair_checksums(block).sum()
     }
 
     /// Returns the checksum of each pair of `block`, in order.
@@ -88,11 +95,8 @@ impl TrainingPairs {
     pub fn of(train: &Data, validation: Option<&Data>) -> Option<TrainingPairs> {
         let hasher =
             (train.shape.kind == Kind::Ratings).then(|| PairHasher::new(&train.shape, &train.names))?;
-        let checksum = |data: &Data| {
-            let checksums = data.blocks.iter().map(|block| hasher.checksum(block, usize::MAX));
-            checksums.fold(PairChecksum::default(), Add::add)
-        };
-        let fitted = checksum(train);
+        let checksum = |data: &Data| data.blocks.iter().map(|block| hasher.checksum(block)).sum();
+        let fitted: PairChecksum = checksum(train);
         Some(TrainingPairs { all: fitted + validation.map(checksum).unwrap_or_default(), fitted })
     }
 
@@ -110,7 +114,7 @@ impl TrainingPairs {
         for (total, part) in totals.iter_mut().zip(std::iter::once(&dataset.train).chain(&dataset.validation))
         {
             for index in group.local_blocks(part.data.blocks.len()) {
-                *total = *total + hasher.checksum(&*part.block(index)?, usize::MAX);
+                *total = *total + hasher.checksum(&*part.block(index)?);
             }
         }
         let [fitted, held_out] = group
