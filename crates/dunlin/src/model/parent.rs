@@ -54,9 +54,8 @@ impl ParentCard {
         let (location, xxh3) = (absolute(&location)?, card.xxh3.clone().unwrap_or_default());
         let mut id = ParentId { location, xxh3, ..run.parent().unwrap_or_default() };
         if card.shape.kind == Kind::Ratings {
-            let pairs = pairs.map(|pairs| pairs.all);
             id.origins.resize(id.training_data.len(), None);
-            id.origins.push(Some(RatingsOrigin { options: run.read, pairs, working_directory }));
+            id.origins.push(Some(RatingsOrigin::new(run.read, pairs, working_directory)));
         }
         id.training_data.push(run.train);
         Ok(ParentCard { id, card })

@@ -4,7 +4,7 @@
 //! reaches `run.json`, checkpoints and other ranks. Models never see it.
 
 use super::Run;
-use crate::data::{PairChecksum, ReadOptions};
+use crate::data::{PairChecksum, ReadOptions, TrainingPairs};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
@@ -37,6 +37,17 @@ pub struct RatingsOrigin {
     pub pairs: Option<PairChecksum>,
     /// The run's working directory. Earlier releases stored none.
     pub working_directory: Option<String>,
+}
+
+impl RatingsOrigin {
+    /// Builds the origin from the fields of a `run.json`.
+    pub fn new(
+        options: ReadOptions,
+        pairs: Option<TrainingPairs>,
+        working_directory: Option<String>,
+    ) -> RatingsOrigin {
+        RatingsOrigin { options, pairs: pairs.map(|pairs| pairs.all), working_directory }
+    }
 }
 
 impl Run {

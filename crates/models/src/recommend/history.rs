@@ -7,6 +7,7 @@ use dunlin::data::{
     locate_source,
 };
 use dunlin::model::{Predictor, SavedModel, registry};
+use dunlin::run::RatingsOrigin;
 use dunlin::{Error, Result};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -84,6 +85,17 @@ struct Generation {
     pairs: Option<PairChecksum>,
 }
 
+impl Generation {
+    /// Describes `source`, which an earlier run has read with `origin` and `schema`.
+    fn new(source: &str, origin: RatingsOrigin, schema: Schema) -> Generation {
+        let source = match &origin.working_directory {
+            Some(directory) => locate_source(source, Path::new(directory)),
+            None => source.to_owned(),
+        };
+        Generation { source, options: origin.options, schema, pairs: origin.pairs }
+    }
+}
+
 /// Reads `source`, or else the training data, into the blocks of `template`, which are stored in `scratch` if it is given.
 fn read_history(
     run: &Path,
@@ -150,9 +162,7 @@ fn read_history(
 }
 
 fn checksum(ratings: &Batches, hasher: &PairHasher) -> Result<PairChecksum> {
-    (0..ratings.len()).try_fold(PairChecksum::default(), |total, index| {
-        Ok(total + hasher.checksum(&*ratings.load(index)?, usize::MAX))
-    })
+    (0..ratings.len()).map(|index| Ok(hasher.checksum(&*ratings.load(index)?))).sum()
 }
 
 /// Returns whether `ratings`, whose checksum is `actual`, are the `original` pairs with consecutive pairs inserted in one
@@ -191,34 +201,23 @@ fn is_one_insertion(
 /// seen the data of its ancestors (`--from`), which come first.
 fn generations(directory: &Path, saved: &SavedModel) -> Result<Vec<Generation>> {
     let RunMetadata { run, pairs, working_directory, .. } = stored_run(directory)?;
-    let locate = |source: String, original: Option<&str>| match original {
-        Some(original) => locate_source(&source, Path::new(original)),
-        None => source,
-    };
     let has_full_history = crate::find(&run.model)?.details.measures_beside;
     let mut generations = Vec::new();
     if let Some(parent) = run.parent().filter(|_| !has_full_history) {
-        for (index, source) in parent.training_data.into_iter().enumerate() {
-            let origin = parent.origins.get(index).and_then(Option::as_ref);
-            generations.push(Generation {
-                source: locate(source, origin.and_then(|origin| origin.working_directory.as_deref())),
-                options: origin.map_or_else(|| saved.evaluation_options(), |origin| origin.options.clone()),
-                // With the same options, the layout is detected as it was in training.
-                schema: Schema::default(),
-                pairs: origin.and_then(|origin| origin.pairs),
-            });
+        let mut origins = parent.origins.into_iter();
+        for source in &parent.training_data {
+            let origin = origins.next().flatten();
+            let origin = origin.unwrap_or_else(|| RatingsOrigin::new(saved.evaluation_options(), None, None));
+            // With the same options, the layout is detected as it was in training.
+            generations.push(Generation::new(source, origin, Schema::default()));
         }
     }
     if !generations.iter().all(|generation| is_from_files(&generation.source)) {
         let text = "the location of the training data of a parent model is unknown";
         return Err(Error::Usage(format!("{}: {text}", directory.display())));
     }
-    generations.push(Generation {
-        source: locate(run.train, working_directory.as_deref()),
-        options: saved.card.run.read.clone(),
-        schema: saved.schema().clone(),
-        pairs: pairs.map(|pairs| pairs.all),
-    });
+    let origin = RatingsOrigin::new(saved.card.run.read.clone(), pairs, working_directory);
+    generations.push(Generation::new(&run.train, origin, saved.schema().clone()));
     Ok(generations)
 }
 
@@ -266,8 +265,7 @@ pub fn fitted_ratings(run: &Path, saved: &SavedModel) -> Result<Data> {
     let (fitted, _) = hold_out(ratings, split, &run.read)?;
     // The split depends on the order of the ratings, which the checksum of all pairs does not cover.
     let hasher = PairHasher::new(&saved.card.shape, &saved.names);
-    let checksums = fitted.blocks.iter().map(|block| hasher.checksum(block, usize::MAX));
-    let checksum = checksums.fold(PairChecksum::default(), |total, checksum| total + checksum);
+    let checksum: PairChecksum = fitted.blocks.iter().map(|block| hasher.checksum(block)).sum();
     if fitted.shape.samples != saved.card.shape.samples || pairs.is_some_and(|pairs| pairs.fitted != checksum)
     {
         return Err(Error::Usage(format!(
