@@ -148,11 +148,9 @@ class Replica:
         outputs, gradients = in_flight.roots(received, self._model.device)
         if in_flight.recomputed or not (split := SplitBackward(outputs)).postpones_work:
             return None
-        self._model.reseed_backward(in_flight.step, lane, last - 1)
-        with self._backward_state(in_flight, first):
+        with self._backward_state(in_flight, lane, first, last):
             split.run_for_inputs(gradients)
         in_flight.postponed = split, list(map(take_gradient, self._parameters(first, last)))
-        self._model.zero_grad()
         return self._encode(in_flight.input_gradients())
 
     def backward(
@@ -161,8 +159,7 @@ class Replica:
         """Returns the gradients of the stage's parameters and, unless `backward_input` has, of its input."""
         _, lane, share = batch
         in_flight = self._in_flight.pop(lane)
-        self._model.reseed_backward(in_flight.step, lane, last - 1)
-        with self._backward_state(in_flight, first):
+        with self._backward_state(in_flight, lane, first, last):
             if in_flight.postponed is not None:
                 split, gradients_so_far = in_flight.postponed
                 for parameter in reversed(self._parameters(first, last)):
@@ -365,8 +362,9 @@ class Replica:
             raise
 
     @contextmanager
-    def _backward_state(self, in_flight: _InFlight, first: int) -> Iterator[None]:
-        """Reapplies the buffer changes of the forward pass, except in recomputed layers, which make them again."""
+    def _backward_state(self, in_flight: _InFlight, lane: int, first: int, last: int) -> Iterator[None]:
+        """Seeds a backward pass, and reapplies the buffer changes of the layers that it does not recompute."""
+        self._model.reseed_backward(in_flight.step, lane, last - 1)
         for index in in_flight.changed_buffers.keys() - in_flight.recomputed:
             in_flight.snapshots[index - first].replay()
         with self._layout.hooks_deferred(), self._undone_on_error(in_flight):
