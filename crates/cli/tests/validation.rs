@@ -162,3 +162,30 @@ fn invalid_validation_options_are_rejected() {
     let other = dir.run_line("train --out run --resume --validation 0.2 --epochs 3");
     other.assert_rejected(&["cannot resume: ", "was written with --validation 0.1, but this run has 0.2"]);
 }
+
+#[test]
+fn training_metrics_of_many_ratings_are_estimated_until_the_run_ends() {
+    let dir = TestDir::new();
+    let ratings = "synth:mf?users=20000&items=500&n=";
+    let command = format!(
+        "train mf --train {ratings}2000000 --test {ratings}1000 --set rank=8 --lanes 2 --epochs 2 --events"
+    );
+    // Returns the training RMSE of each evaluation and then of the outcome, and whether estimates were announced.
+    let train = |flags: &str| {
+        let output = dir.run_line(&format!("{command} {flags}")).assert_exit(0);
+        let events = output.out.lines().map(|line| serde_json::from_str::<Value>(line).unwrap());
+        let rmse = |event: Value| event.get("outcome").unwrap_or(&event)["metrics"]["train_rmse"].as_f64();
+        (events.filter_map(rmse).collect::<Vec<_>>(), output.out.contains("estimated from 1 in 8 ratings"))
+    };
+    let (exact, is_announced) = train("--exact-metrics");
+    assert!(exact.len() == 3 && !is_announced);
+    assert_eq!(train("--until train_rmse<=0"), (exact.clone(), false));
+
+    let (estimated, is_announced) = train("--workers 1");
+    let error = (estimated[0] / exact[0] - 1.0).abs();
+    assert!(is_announced && 0.0 < error && error < 0.005, "{estimated:?}, {exact:?}");
+    assert_eq!(estimated[1..], exact[1..]);
+
+    let stopped_early = train("--workers 2 --cluster processes --until test_rmse<=1000");
+    assert_eq!(stopped_early, (vec![estimated[0], exact[0]], true));
+}

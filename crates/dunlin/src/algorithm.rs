@@ -441,6 +441,12 @@ pub trait Algorithm: Sized + Send + Sync + 'static {
         Err(Error::Usage(format!("{} makes no predictions", Self::ABOUT.name)))
     }
 
+    /// Returns whether the training metrics are means over the ratings that [`Algorithm::measure`] is given, and only
+    /// report progress. The engine may then estimate them from a sample until the run ends.
+    fn averages_over_ratings(&self) -> bool {
+        false
+    }
+
     /// Returns the parts of the saved tables that inference and [`Algorithm::readable`] need at a time.
     fn table_access(&self) -> TableAccess {
         TableAccess::Whole

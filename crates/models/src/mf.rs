@@ -392,6 +392,10 @@ impl Algorithm for Mf {
         Ok(())
     }
 
+    fn averages_over_ratings(&self) -> bool {
+        true
+    }
+
     fn table_access(&self) -> TableAccess {
         TableAccess::RatedRows
     }

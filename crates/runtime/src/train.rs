@@ -53,6 +53,7 @@ pub struct Output {
     quiet: bool,
     events: bool,
     exports: bool,
+    accepts_estimates: bool,
     /// The Unix time at which the job began to load its data.
     started_at: f64,
 }
@@ -61,7 +62,12 @@ impl Output {
     /// Creates the output options. `quiet` suppresses the progress on standard error, and `events` streams
     /// all events to standard output as JSON lines.
     pub fn new(quiet: bool, events: bool) -> Output {
-        Output { quiet, events, exports: true, started_at: unix_time() }
+        Output { quiet, events, exports: true, accepts_estimates: false, started_at: unix_time() }
+    }
+
+    /// Sets whether the training metrics in the progress and the events may be estimates. By default they are exact.
+    pub fn with_estimates(self, accepts_estimates: bool) -> Output {
+        Output { accepts_estimates, ..self }
     }
 }
 
@@ -108,6 +114,8 @@ struct TrainJob {
     events: bool,
     /// Whether to save human-readable files with the model.
     exports: bool,
+    /// See [`Observer::accepts_estimates`].
+    accepts_estimates: bool,
     /// Data loaded before the ranks started. Ranks in other processes load their own.
     #[serde(skip)]
     source: Option<Arc<Source>>,
@@ -146,7 +154,7 @@ impl TrainJob {
         run: &Run,
         mut cluster: Cluster,
         source: Option<Source>,
-        Output { quiet, events, exports, started_at }: Output,
+        Output { quiet, events, exports, accepts_estimates, started_at }: Output,
         is_elastic: bool,
         control: &Arc<RunControl>,
     ) -> Result<Option<Outcome>> {
@@ -174,6 +182,7 @@ impl TrainJob {
             quiet,
             events,
             exports,
+            accepts_estimates,
             load_seconds: if source.is_some() { unix_time() - started_at } else { 0.0 },
             ranks_load_data: source.is_none(),
             resumed_fingerprint: resumed_fingerprint(&run),
@@ -329,6 +338,7 @@ impl TrainJob {
             console: (comm.rank() == 0 && !self.quiet).then(ProgressPrinter::new),
             admission: self.admission.clone(),
             exports: self.exports,
+            accepts_estimates: self.accepts_estimates,
             prints_events: comm.rank() == 0 && self.events,
             run_dir,
             restart_warning: restart_warning.flatten(),
@@ -371,6 +381,7 @@ struct EventSink {
     /// Whether to print events as JSON for a parent process.
     prints_events: bool,
     exports: bool,
+    accepts_estimates: bool,
     run_dir: Option<RunDir>,
     /// The warning that follows the start event if no progress was restored.
     restart_warning: Option<String>,
@@ -423,6 +434,10 @@ impl Observer for EventSink {
         if let Some(run_dir) = &mut self.run_dir {
             run_dir.evaluation = Some(evaluation);
         }
+    }
+
+    fn accepts_estimates(&self) -> bool {
+        self.accepts_estimates
     }
 
     fn needs_tables(&self) -> bool {

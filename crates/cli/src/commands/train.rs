@@ -34,6 +34,10 @@ pub(crate) struct Train {
     /// reader closes the pipe
     #[arg(long, conflicts_with = "json")]
     pub(crate) events: bool,
+    /// Compute the training metrics of every evaluation from all ratings. With two million or more, mf otherwise
+    /// estimates them from a sample until the run ends
+    #[arg(long)]
+    pub(crate) exact_metrics: bool,
     /// Serve the live page of `dunlin ui` on 127.0.0.1 while training. Needs --out [default port: 8470, or a free one]
     #[arg(long, value_name = "PORT", num_args = 0..=1, require_equals = true)]
     pub(crate) dashboard: Option<Option<u16>>,
@@ -61,7 +65,8 @@ impl Train {
     pub(crate) fn train(self) -> Result<Completion> {
         let mut validated = self.flags.check()?;
         let dashboard = self.dashboard.map(|port| bind_dashboard(&validated, port)).transpose()?.flatten();
-        let mut train = || validated.train(Output::new(self.quiet || self.json, self.events));
+        let output = Output::new(self.quiet || self.json, self.events).with_estimates(!self.exact_metrics);
+        let mut train = || validated.train(output);
         let completion = match dashboard {
             Some(dashboard) => dashboard.serve_during(train)?,
             None => train()?,

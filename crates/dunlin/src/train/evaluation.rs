@@ -4,6 +4,8 @@
 //! which every row block visits every lane once. An evaluation ring pass uses the training strategy to move the
 //! rows but does not modify them, so no second mechanism for moving rows is needed.
 
+mod sampling;
+
 use super::block_cache::BlockGuard;
 use super::block_pool::is_validation;
 use super::cluster_status::ClusterStatus;
@@ -21,6 +23,7 @@ use crate::strategy::allreduce::reduce_sums;
 use crate::strategy::{GatherTarget, Task};
 use crate::{Error, Params, Result, Sums};
 use dunlin_comm::collective::Node;
+pub(super) use sampling::Sampling;
 
 /// The factor by which the objective must exceed its first value to count as diverged.
 const DIVERGENCE_FACTOR: f64 = 1e3;
@@ -29,6 +32,7 @@ const DIVERGENCE_FACTOR: f64 = 1e3;
 pub(super) struct Evaluation {
     pub(super) metrics: MetricValues,
     pub(super) converged: Option<bool>,
+    pub(super) sampling: Sampling,
 }
 
 /// A worker's record of its evaluations. All ranks record the same metrics.
@@ -91,11 +95,13 @@ impl Evaluator {
         &mut self,
         state: &mut TrainingState,
         stop_protocol: &StopProtocol,
+        sampling: Sampling,
     ) -> Result<Evaluation> {
         let (before, now) = (std::mem::replace(&mut self.position, state.position), state.position);
         let is_unchanged = (before.clock, now.clock) == (0, 0)
             && !(before.epochs..now.epochs).any(|epoch| state.algorithm.changes_model(epoch));
-        self.latest.take().filter(|_| is_unchanged).map_or_else(|| evaluate(state, stop_protocol), Ok)
+        let latest = self.latest.take().filter(|latest| is_unchanged && latest.sampling == sampling);
+        latest.map_or_else(|| evaluate(state, stop_protocol, sampling), Ok)
     }
 
     pub(super) fn set_latest(&mut self, evaluation: Evaluation) {
@@ -131,12 +137,16 @@ impl CarriedState {
 }
 
 /// Evaluates the model. Every rank gets the same result.
-pub(super) fn evaluate(state: &mut TrainingState, stop_protocol: &StopProtocol) -> Result<Evaluation> {
+pub(super) fn evaluate(
+    state: &mut TrainingState,
+    stop_protocol: &StopProtocol,
+    sampling: Sampling,
+) -> Result<Evaluation> {
     let statistics = scheduled_rounds::reduce_statistics(state)?;
     sharded_epochs::fetch_held_out_weights(state)?;
     let mut sums = match state.is_partitioned() {
-        true => evaluate_by_ring_pass(state, stop_protocol)?,
-        false => evaluate_complete_tables(state)?,
+        true => evaluate_by_ring_pass(state, stop_protocol, sampling)?,
+        false => evaluate_complete_tables(state, sampling)?,
     };
     for (lane, [train, ..]) in state.lanes.iter().zip(&mut sums) {
         let measure = &mut |params: &Params| state.algorithm.measure_rows(params, train);
@@ -155,7 +165,7 @@ pub(super) fn evaluate(state: &mut TrainingState, stop_protocol: &StopProtocol) 
         let values = sums.slice::<f64>(0, model.survey_numbers()).unwrap_or_default();
         model.judge(values, &state.params, &mut train);
     }
-    Ok(compute_metrics(state, &train, [test.as_ref(), validation.as_ref()]))
+    Ok(Evaluation { sampling, ..compute_metrics(state, &train, [test.as_ref(), validation.as_ref()]) })
 }
 
 /// Computes the metrics from the sums of the training data and of any test and validation data.
@@ -173,11 +183,11 @@ pub(super) fn compute_metrics(
         let held_out_metrics = all_metrics.into_iter().filter(|(name, _)| info.needs_test(name));
         metrics.extend(held_out_metrics.map(|(name, value)| (validation_name(name), value)));
     }
-    Evaluation { metrics, converged }
+    Evaluation { metrics, converged, sampling: Sampling::EXACT }
 }
 
 /// Returns the sums of each hosted lane, computed on complete tables.
-fn evaluate_complete_tables(state: &TrainingState) -> Result<Vec<SplitSums>> {
+fn evaluate_complete_tables(state: &TrainingState, sampling: Sampling) -> Result<Vec<SplitSums>> {
     let evaluate_lane = |lane: &Lane| {
         let mut sums = SplitSums::default();
         let labels = |index: usize| state.sharding.labels(lane.number - state.clocks.hosted.start, index);
@@ -189,6 +199,7 @@ fn evaluate_complete_tables(state: &TrainingState) -> Result<Vec<SplitSums>> {
                     Some(labels) => BlockGuard::Memory(labels),
                     None => lane.blocks.get(index * lane.cells + cell)?,
                 };
+                let block = sampling.apply(&block, cell);
                 let mut unit = evaluation_unit(state, lane, &block, cell, [cell, lane.cells]);
                 unit.counts_rows = (lane.number, index, cell) == (0, 0, 0);
                 state.algorithm.measure(&unit, &state.params, local.as_ref(), &mut sums[0]);
@@ -245,7 +256,11 @@ pub(super) fn measure_held_out(
 }
 
 /// Returns the sums of each hosted lane, computed in one read-only ring pass of the row blocks.
-fn evaluate_by_ring_pass(state: &mut TrainingState, stop_protocol: &StopProtocol) -> Result<Vec<SplitSums>> {
+fn evaluate_by_ring_pass(
+    state: &mut TrainingState,
+    stop_protocol: &StopProtocol,
+    sampling: Sampling,
+) -> Result<Vec<SplitSums>> {
     let mut carried: Vec<CarriedState> = state.lanes.iter().map(CarriedState::new).collect();
     let mut sums: Vec<SplitSums> = state.lanes.iter().map(|_| SplitSums::default()).collect();
     let from = state.slowest_clock();
@@ -258,7 +273,15 @@ fn evaluate_by_ring_pass(state: &mut TrainingState, stop_protocol: &StopProtocol
                 let slot = lane - state.clocks.hosted.start;
                 let visit = (clock - from) as usize;
                 let (lane_carried, lane_sums) = (&mut carried[slot], &mut sums[slot]);
-                evaluate_row_block(state, &state.lanes[slot], row_block, visit, lane_carried, lane_sums)?;
+                evaluate_row_block(
+                    state,
+                    &state.lanes[slot],
+                    row_block,
+                    visit,
+                    sampling,
+                    lane_carried,
+                    lane_sums,
+                )?;
                 state.strategy.wrote(state.comm, &mut state.params, lane, clock, Some(Sums::default()))?;
                 *state.clocks.clock_mut(lane) += 1;
             }
@@ -284,6 +307,7 @@ fn evaluate_row_block(
     lane: &Lane,
     row_block: usize,
     visit: usize,
+    sampling: Sampling,
     CarriedState(carried): &mut CarriedState,
     sums: &mut SplitSums,
 ) -> Result<()> {
@@ -292,6 +316,7 @@ fn evaluate_row_block(
     lane.blocks.prefetch((0..lane.locals.len()).map(|index| index * lane.cells + row_block % lane.cells));
     for (index, (local, carried)) in lane.locals.iter().zip(train_state).enumerate() {
         let block = lane.blocks.get(index * lane.cells + row_block % lane.cells)?;
+        let block = sampling.apply(&block, row_block % lane.cells);
         let mut unit = evaluation_unit(state, lane, &block, row_block, [visit, visits]);
         // Every lane visits every row block once per ring pass, so this counts each row exactly once.
         unit.counts_rows = index == 0 && row_block * state.run.lanes / visits == lane.number;

@@ -36,6 +36,12 @@ pub trait Observer {
         Ok(None)
     }
 
+    /// Returns whether the training metrics in [`Event::Evaluated`] may be estimates, which saves time on large data; see
+    /// [`Algorithm::averages_over_ratings`](crate::Algorithm::averages_over_ratings). Those of the outcome are always exact.
+    fn accepts_estimates(&self) -> bool {
+        false
+    }
+
     /// Returns whether the trained model is needed. If not, it is not gathered from the workers.
     fn wants_model(&self) -> bool {
         true

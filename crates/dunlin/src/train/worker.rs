@@ -5,7 +5,7 @@
 use super::checkpointing::Checkpointer;
 use super::cluster_status::{ClusterStatus, gather_peak_memory};
 use super::early_stopping::{self, EarlyStopping};
-use super::evaluation::{Evaluation, Evaluator, evaluate};
+use super::evaluation::{Evaluation, Evaluator, Sampling, evaluate};
 use super::interrupt::{InterruptGuard, JOINING};
 use super::lane_migration::Migrator;
 use super::load_balancer::Rebalance;
@@ -40,6 +40,8 @@ pub(super) struct Worker<'a> {
     stop_protocol: StopProtocol,
     checkpointer: Checkpointer<'a>,
     evaluator: Evaluator,
+    /// The training data that the evaluations before the last epoch cover.
+    sampling: Sampling,
     early_stopping: EarlyStopping<'a>,
     migrator: Migrator<'a>,
     /// The latest synchronization point that was fully processed.
@@ -59,6 +61,7 @@ impl<'a> Worker<'a> {
             stop_protocol: StopProtocol::default(),
             checkpointer: Checkpointer::new(state.run, state.observer.run_writer()),
             evaluator: Evaluator::default(),
+            sampling: Sampling::EXACT,
             early_stopping: EarlyStopping::new(state.run),
             migrator: Migrator::new(&*state.algorithm, state.run, state.source, &state.lanes),
             last_sync: Position::default(),
@@ -141,7 +144,7 @@ impl<'a> Worker<'a> {
             self.start_seconds = self.training_seconds();
         }
         if !are_metrics_known {
-            let metrics = evaluate(&mut self.state, &self.stop_protocol)?.metrics;
+            let metrics = evaluate(&mut self.state, &self.stop_protocol, Sampling::EXACT)?.metrics;
             early_stopping::check_metric_names(&self.state, &metrics)?;
             self.report_start(is_resumed, &skipped_checkpoints);
         }
@@ -156,6 +159,7 @@ impl<'a> Worker<'a> {
             }
             return self.finish(reason);
         }
+        self.sampling = Sampling::choose(&mut self.state)?;
         if resumes_from_disk
             && self.early_stopping.lacks_evaluation(self.state.position)
             && let Some(reason) =
@@ -419,7 +423,9 @@ impl<'a> Worker<'a> {
     /// [`Measured`](crate::algorithm::Measured).
     fn evaluate_and_report(&mut self, status: ClusterStatus) -> Result<Option<bool>> {
         let start = self.state.comm.now();
-        let evaluation = self.evaluator.evaluate(&mut self.state, &self.stop_protocol)?;
+        let is_last_epoch = self.state.position.epochs >= self.state.run.stop.epochs;
+        let sampling = if is_last_epoch { Sampling::EXACT } else { self.sampling };
+        let evaluation = self.evaluator.evaluate(&mut self.state, &self.stop_protocol, sampling)?;
         let duration = self.state.comm.now().since(start).as_secs_f64();
         self.checkpointer.record_evaluation(duration);
         self.state.position.evaluation_seconds += duration;
@@ -482,17 +488,27 @@ impl<'a> Worker<'a> {
         Ok(Decision { stop_reason: stop_reason.map(String::from), checkpoint, ..Decision::default() })
     }
 
+    /// Returns the exact evaluation of the final model. The latest one is reused unless it is an estimate. There is none
+    /// if a resumed run was already finished.
+    fn final_evaluation(&mut self) -> Result<Evaluation> {
+        match self.evaluator.take_latest() {
+            Some(latest) if latest.sampling == Sampling::EXACT => Ok(latest),
+            Some(_) => {
+                let start = self.state.comm.now();
+                let evaluation = evaluate(&mut self.state, &self.stop_protocol, Sampling::EXACT)?;
+                self.state.position.evaluation_seconds += self.state.comm.now().since(start).as_secs_f64();
+                self.check_divergence(&evaluation.metrics).map(|()| evaluation)
+            }
+            None => evaluate(&mut self.state, &self.stop_protocol, Sampling::EXACT),
+        }
+    }
+
     /// Saves the model and returns the outcome. `reason` is "epochs" if the epoch limit was reached.
     fn finish(&mut self, reason: String) -> Result<Outcome> {
         InterruptGuard::mark_saving(); // Only saving remains, so an interrupt must not abandon the run.
         self.stop_protocol.close();
         self.checkpointer.wait(self.state.comm, self.state.observer)?;
-        // Reuse the last evaluation, since nothing has changed. There is none if a resumed run was already
-        // finished.
-        let Evaluation { metrics: last_metrics, converged } = match self.evaluator.take_latest() {
-            Some(evaluation) => evaluation,
-            None => evaluate(&mut self.state, &self.stop_protocol)?,
-        };
+        let Evaluation { metrics: last_metrics, converged, .. } = self.final_evaluation()?;
         let best_model = self.early_stopping.take_best_model();
         let best = best_model.as_ref().and_then(|best_model| best_model.best.clone());
         let mut metrics = best.as_ref().map_or(last_metrics, Best::best_metrics);
