@@ -42,6 +42,17 @@ impl IdCache {
         id.unwrap_or(UNKNOWN)
     }
 
+    /// Returns [`IdCache::get`] for each of the `rows` of a batch.
+    pub(crate) fn get_all(&self, column: &Scalars, rows: usize) -> Vec<u32> {
+        match &column.indices {
+            Some(indices) if column.is_dictionary => indices
+                .iter()
+                .map(|index| self.entries.get(*index as usize).copied().unwrap_or(UNKNOWN))
+                .collect(),
+            _ => (0..rows).map(|row| self.get(column, row)).collect(),
+        }
+    }
+
     /// Records the ID of the value in `row`, if that kind of value is cached.
     #[inline]
     pub(crate) fn insert(&mut self, column: &Scalars, row: usize, id: u32) {

@@ -18,7 +18,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 /// The approximate number of values in a batch, which keeps it in the CPU cache.
-const BATCH_VALUES: u64 = 1 << 17;
+const BATCH_VALUES: u64 = 1 << 16;
 const MAX_BATCH_ROWS: u64 = 8192;
 const MIN_BATCH_ROWS: u64 = 64;
 

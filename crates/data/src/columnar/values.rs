@@ -143,6 +143,21 @@ impl Values {
         cell.unwrap_or(Cell::Null)
     }
 
+    /// Converts every value to a number. `convert` must return NaN for null and for NaN.
+    #[inline(always)]
+    fn to_numbers(&self, mut convert: impl FnMut(Cell) -> f64) -> Vec<f64> {
+        match &self.data {
+            // The most common types get loops in which `convert` is inlined for one kind of cell.
+            TypedValues::Integers(values) if self.nulls.is_empty() && values.len() == self.len => {
+                values.iter().map(|value| convert(Cell::Integer(*value))).collect()
+            }
+            TypedValues::Doubles(values) if self.nulls.is_empty() => {
+                values.iter().map(|value| convert(Cell::Double(*value))).collect()
+            }
+            _ => (0..self.len).map(|index| convert(self.get(index))).collect(),
+        }
+    }
+
     pub(super) fn from_text(text: &str) -> Values {
         Values { data: collect_text([Some(text)].into_iter(), push_text), len: 1, nulls: Vec::new() }
     }
@@ -340,17 +355,15 @@ impl Scalars {
         self.values.get(self.indices.as_ref().map_or(row, |indices| indices[row] as usize))
     }
 
-    /// Converts the value of each row to a number. `convert` must return NaN for null.
+    /// Converts the value of each row to a number. `convert` must return NaN for null and for NaN.
     #[inline(always)]
     pub(crate) fn to_numbers(&self, mut convert: impl FnMut(Cell) -> f64) -> Vec<f64> {
         let values = &*self.values;
-        let Some(indices) = &self.indices else {
-            return (0..values.len).map(|row| convert(values.get(row))).collect();
-        };
+        let Some(indices) = &self.indices else { return values.to_numbers(convert) };
         if values.len >= indices.len() {
             return indices.iter().map(|index| convert(values.get(*index as usize))).collect();
         }
-        let numbers: Vec<f64> = (0..values.len).map(|index| convert(values.get(index))).collect();
+        let numbers = values.to_numbers(convert);
         indices.iter().map(|index| numbers.get(*index as usize).copied().unwrap_or(f64::NAN)).collect()
     }
 }

@@ -92,8 +92,14 @@ fn sort_distinct(features: &mut [u32]) -> bool {
     if (8..=MAX_COUNTED).contains(&features.len()) {
         let (mut padded, mut sorted, mut filled) = ([u32::MAX; MAX_COUNTED], [0; MAX_COUNTED], 0u64);
         padded[..features.len()].copy_from_slice(features);
-        for feature in &*features {
-            let position: u32 = padded.iter().map(|other| u32::from(other < feature)).sum();
+        let mut positions = [0u32; MAX_COUNTED];
+        for other in &*features {
+            positions
+                .iter_mut()
+                .zip(&padded)
+                .for_each(|(position, feature)| *position += u32::from(other < feature));
+        }
+        for (feature, position) in features.iter().zip(positions) {
             sorted[position as usize % MAX_COUNTED] = *feature;
             filled |= 1 << position;
         }

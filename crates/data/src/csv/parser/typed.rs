@@ -105,11 +105,11 @@ impl<'a> BatchParser<'a> {
         let mut ids = || {
             let cache = &mut self.caches[index];
             cache.start_batch(column);
-            (0..batch.rows).map(|row| cache.get(column, row)).collect()
+            cache.get_all(column, batch.rows)
         };
         match plan.roles[position] {
             Role::Categorical(category) => {
-                let mut ids: Vec<u32> = ids();
+                let mut ids = ids();
                 self.look_up_categories(index, column, category, &mut ids);
                 PreparedColumn::Category(ids)
             }
