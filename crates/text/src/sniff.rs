@@ -189,16 +189,31 @@ fn detect_separator(head: &str) -> (Separator, Vec<Row>) {
             && is_uniform(&rows);
         // Do not prefer blanks if they give rows of different widths while the best separator so far does
         // not. Splitting `950 €;a` at its space gives a higher score, but leaves the header with too few
-        // fields.
+        // fields. Even rows of equal widths are wrong if they split `user 7` or `1 187`.
         let splits_values = separator == Separator::Blanks
             && best_score > 0.0
-            && best_rows.as_deref().is_some_and(is_uniform)
-            && !is_uniform(&rows);
+            && best_rows.as_deref().is_some_and(|best_rows| {
+                let is_comma = best_separator == SEPARATORS[0]; // It may be a decimal mark.
+                is_uniform(best_rows)
+                    && (!is_uniform(&rows) || !is_comma && spaces_belong_to_values(best_rows))
+            });
         if best_rows.is_none() || score > best_score + 1e-9 && !splits_values || has_decimal_commas {
             (best_score, best_separator, best_rows) = (score, separator, Some(rows));
         }
     }
     (best_separator, best_rows.unwrap_or_default())
+}
+
+/// Returns whether `rows` have three or more fields, of which none is a list of numbers. Some numeric files do
+/// mix tabs and spaces as separators.
+fn spaces_belong_to_values(rows: &[Row]) -> bool {
+    let is_number_list = |field: &String| {
+        let parts: Vec<&str> = field.split_ascii_whitespace().collect();
+        let is_digit_group = |part: &&str| part.len() == 3 && part.bytes().all(|byte| byte.is_ascii_digit());
+        let is_one_number = parts.len() < 2 || parts[0].len() <= 3 && parts[1..].iter().all(is_digit_group);
+        !is_one_number && parts.iter().all(|part| parse_number(part, Decimals::Point).is_some())
+    };
+    rows.iter().all(|row| row.fields.len() >= 3 && !row.fields.iter().any(is_number_list))
 }
 
 fn is_uniform(rows: &[Row]) -> bool {
