@@ -67,6 +67,25 @@ fn a_recommender_keeps_absent_users_and_is_compared_with_its_parent() {
 }
 
 #[test]
+fn respelled_integer_ids_are_matched_or_reported() {
+    let dir = TestDir::new();
+    dir.write("old.tsv", "457\t1\t4\n1187\t2\t2\n457\t2\t3\n");
+    dunlin(&dir, "train mf --train old.tsv --out old --quiet").assert_exit(0);
+    let retrain = |name: &str, user: &str| {
+        dir.write(name, format!("{user}\t1\t3\n{user}\t2\t3\n"));
+        let output =
+            dunlin(&dir, &format!("train --from old --train {name} --out {name}.run --json")).assert_exit(0);
+        (output.json()["data"]["rows"].as_u64().unwrap(), output.err)
+    };
+    for (name, user, users) in [("a.tsv", "457.0", 2), ("b.tsv", "4.57E+02", 2), ("c.tsv", "458", 3)] {
+        assert_eq!(retrain(name, user), (users, String::new()), "{user}");
+    }
+    let (users, warning) = retrain("d.tsv", "1 187");
+    assert_eq!(users, 3);
+    assert_contains(&warning, "user IDs are plain integers, but the training data has others (\"1 187\")");
+}
+
+#[test]
 fn seen_items_need_the_files_of_all_ancestors_but_not_their_runs() {
     let dir = with_ratings();
     let unseen = 36 - ratings(31..32, 0..36).lines().count();

@@ -167,7 +167,7 @@ fn prepare(
             ))));
         }
         let extend = || Parent::extend(saved, &run, &mut train_data, validation.as_mut());
-        if let Some(warning) = parent.insert(py.detach(extend).map_err(to_py_err)?).warning() {
+        for warning in parent.insert(py.detach(extend).map_err(to_py_err)?).warnings() {
             warn.call1((warning,))?;
         }
     }

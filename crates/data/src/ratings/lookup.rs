@@ -1,7 +1,7 @@
 //! Matching the IDs in new data with those of a model.
 //!
 //! Tools rewrite numeric IDs: pandas turns `1` into `1.0` if the column has a missing value, spreadsheets
-//! drop leading zeros, and R writes `1e+05`. An ID without an exact match therefore matches the known ID of
+//! drop leading zeros or write `1E+05`, and R writes `1e+05`. An ID without an exact match therefore matches the known ID of
 //! equal value, if there is only one.
 
 use super::ids::Ids;
@@ -63,7 +63,7 @@ pub(super) fn canonical(id: &str) -> Cow<'_, str> {
         let zeros = integer.bytes().take(integer.len() - 1).take_while(|byte| *byte == b'0').count();
         return integer[zeros..].into();
     }
-    match id.contains("e+").then(|| id.parse::<f64>()) {
+    match (id.contains("e+") || id.contains("E+")).then(|| id.parse::<f64>()) {
         Some(Ok(value)) if value.fract() == 0.0 && value.abs() < 1e15 => value.to_string().into(),
         _ => id.into(),
     }
@@ -78,6 +78,7 @@ impl Names {
     /// ```
     /// let rows = ["1", "007", "02", "002"].map(String::from).into();
     /// let names = dunlin_data::Names { rows, ..Default::default() };
+    /// assert_eq!(names.find_rows(["1e+00", "7.00E+00"]), [Some(0), Some(1)]);
     /// assert_eq!(names.find_rows(["1.0", "7", "02", "2"]), [Some(0), Some(1), Some(2), None]);
     /// ```
     pub fn find_rows<'a>(&self, ids: impl IntoIterator<Item = &'a str>) -> Vec<Option<u32>> {

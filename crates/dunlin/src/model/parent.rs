@@ -167,7 +167,7 @@ pub struct Parent {
     /// The parent's algorithm, for evaluating it.
     algorithm: Box<dyn DynAlgorithm>,
     summary: String,
-    warning: Option<String>,
+    warnings: Vec<String>,
 }
 
 impl Parent {
@@ -231,11 +231,12 @@ impl Parent {
                 )));
             }
         };
+        let warnings: Vec<String> = matching.warnings.drain(..).chain(warning).collect();
         matching.apply(train, validation);
         let start = Arc::new(matching.into_warm_start(parent, params, train));
         // Report what the model rejects now, before the run has created its directory.
         model.create(&run.settings, &run.training_context(&train.shape, true))?.warm_start(&start)?;
-        Ok(Parent { start, algorithm, summary, warning })
+        Ok(Parent { start, algorithm, summary, warnings })
     }
 
     /// Returns how many of the users, columns and classes are new, for display.
@@ -243,9 +244,9 @@ impl Parent {
         &self.summary
     }
 
-    /// Returns a warning if the new model will unlearn something that the training data lacks.
-    pub fn warning(&self) -> Option<&str> {
-        self.warning.as_deref()
+    /// Returns the warnings for the user, for example that the new model will unlearn what the training data lacks.
+    pub fn warnings(&self) -> &[String] {
+        &self.warnings
     }
 
     /// Evaluates the parent on a held-out block of the run. `beside` is as in [`Unit::beside`].

@@ -91,6 +91,8 @@ pub(super) struct Matching {
     users: Union,
     columns: Union,
     classes: Union,
+    /// Warnings about IDs that may be the parent's in another spelling.
+    pub(super) warnings: Vec<String>,
 }
 
 impl Matching {
@@ -99,7 +101,7 @@ impl Matching {
     pub(super) fn new(parent: &mut Data, data: &Data, options: &ReadOptions) -> Checked<Matching> {
         let (shape, names) = (data.shape.clone(), data.names.clone());
         let (users, columns, classes) = Default::default();
-        let mut matching = Matching { shape, names, users, columns, classes };
+        let mut matching = Matching { shape, names, users, columns, classes, warnings: Vec::new() };
         match data.shape.kind {
             Kind::Ratings => matching.match_ratings(parent, options)?,
             _ => matching.match_columns(parent, data)?,
@@ -129,6 +131,8 @@ impl Matching {
                     parent.names.column_name(0)
                 ));
             }
+            self.warnings.extend(spelling_warning("user", (&names.rows, &users), &parent.names.rows));
+            self.warnings.extend(spelling_warning("item", (&names.columns, &items), &parent.names.columns));
             self.users = Union::appended(users, parent.names.rows.len());
             self.columns = Union::appended(items, parent.names.columns.len());
             names.rows.extend(self.users.tail().map(|user| take(&mut parent.names.rows[user])));
@@ -384,6 +388,25 @@ fn check_table_columns((parent, parent_keys): (&Data, &[Key]), (data, keys): (&D
              --hash-bits"
         )),
     }
+}
+
+/// Returns a warning if all of the parent's IDs are plain integers, but some `ids` that have no match are not. A
+/// spreadsheet may have formatted them, for example with a thousands separator.
+fn spelling_warning(
+    noun: &str,
+    (ids, matches): (&[String], &[Option<u32>]),
+    parent_ids: &[String],
+) -> Option<String> {
+    let is_integer = |id: &String| id.bytes().all(|byte| byte.is_ascii_digit());
+    let new_ids = ids.iter().zip(matches).filter(|(_, index)| index.is_none()).map(|(id, _)| id);
+    let others: Vec<&String> = new_ids.filter(|id| !is_integer(id)).collect();
+    (!others.is_empty() && parent_ids.iter().all(is_integer)).then(|| {
+        format!(
+            "the parent's {noun} IDs are plain integers, but the training data has others ({}), which count as new \
+             {noun}s; if they are not, save the IDs without number formatting",
+            examples(others.into_iter().cloned())
+        )
+    })
 }
 
 /// Lists the first few `names`.

@@ -51,7 +51,7 @@ impl InMemory {
         if let Some(parent) = parent.as_ref().filter(|_| loader.log_format) {
             log_line(&format!("dunlin: starting from the parent model; {}", parent.summary()));
         }
-        if let Some(warning) = parent.as_ref().and_then(Parent::warning) {
+        for warning in parent.iter().flat_map(Parent::warnings) {
             format.remarks.push(warning.into());
             if loader.log_warnings {
                 log_line(&format!("dunlin: warning: {warning}"));
