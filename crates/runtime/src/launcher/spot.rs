@@ -32,8 +32,8 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 use supervisor::{RunStatus, Supervisor};
 
-/// The interval at which child processes are polled.
-const POLL_INTERVAL: Duration = Duration::from_millis(10);
+/// The interval at which child processes are polled. A launcher runs for days, and 10 ms would take 2% of a core.
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The launcher for one machine of a spot run.
 #[derive(Clone, Debug)]
