@@ -173,7 +173,7 @@ def run_spot_leader(
     dataset_digest: int,
     layers: list[tuple[str, float, float, float, float, float]],
     hidden: int,
-    memory_gib: float | None,
+    memory_gib: float,
     name: str,
     stages: int | None,
     interval: float,

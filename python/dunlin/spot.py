@@ -159,7 +159,8 @@ def train(
     save_every
         The time between checkpoints, in seconds.
     memory
-        The memory available to each worker, in GiB. By default, it is detected.
+        The memory that each worker has for weights, optimizer state and activations, in GiB. The default is the
+        detected memory, less the part that gradients need.
     verbose
         Whether to print progress. The default is true under ``dunlin spot run``.
     strict
@@ -178,7 +179,7 @@ def train(
         How activations and gradients travel between workers: through Dunlin's encrypted transport, or through a backend
         of `torch.distributed`, which neither encrypts nor authenticates. NCCL has not been tested.
     """
-    from ._spot import devices
+    from ._spot import devices, stage_memory
     from ._spot.building import build_model
     from ._spot.data_plane import check_backend
     from ._spot.dataset_digest import checkpoint_digest
@@ -277,6 +278,12 @@ def train(
             strict=strict,
             has_copy=has_copy,
         )
+        if not memory:
+            total = stage_memory.detect_gib(model, workers)
+            reserve = stage_memory.gradient_reserve_gib(model, plan.profiles, min(micro_batches, batch), total)
+            if reserve > total / 10:
+                hooks.log(f"gradients may take {reserve:.1f} of each worker's {total:.1f} GiB; planning with the rest")
+            memory = total - reserve
         fingerprint = take_fingerprint(model, micro_batch, settings) if rendezvous else None
         if fingerprint and (scanned := max(fingerprint.digests)) < samples:
             hooks.log(
@@ -300,7 +307,7 @@ def train(
             dataset_digest=checkpoint_digest(model),
             layers=list(plan.profiles),
             hidden=plan.width,
-            memory_gib=memory or devices.memory_gib(model.device),
+            memory_gib=memory,
             name=Path(sys.argv[0]).stem or "network",
             stages=plan.stages,
             interval=interval,

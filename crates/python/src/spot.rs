@@ -344,8 +344,7 @@ type ProfileFields = (String, f64, f64, f64, f64, f64);
 
 /// Runs the leader, in a single process if `rendezvous` is `None`.
 ///
-/// `terms` holds the deadline and price options as JSON. Without `memory_gib`, the `workers` of each host are
-/// assumed to share as much memory as this process may use.
+/// `terms` holds the deadline and price options as JSON.
 ///
 /// Returns the completed steps (`None` if another leader finished the run) and the total steps.
 #[pyfunction]
@@ -368,7 +367,7 @@ pub(crate) fn run_spot_leader(
     dataset_digest: u64,
     layers: Vec<ProfileFields>,
     hidden: u32,
-    memory_gib: Option<f64>,
+    memory_gib: f64,
     name: String,
     stages: Option<u32>,
     interval: f64,
@@ -385,10 +384,6 @@ pub(crate) fn run_spot_leader(
     }
     let spot_options = serde_json::from_str(terms)
         .map_err(|error| PyValueError::new_err(format!("DUNLIN_SPOT_TERMS: {error}")))?;
-    let share = |bytes: u64| bytes as f64 / 2f64.powi(30) / workers.max(1) as f64;
-    let memory_gib = memory_gib
-        .or_else(|| dunlin_os::memory::physical_limit().map(share))
-        .ok_or_else(|| PyValueError::new_err("cannot detect this host's memory; pass memory= in GiB"))?;
     let mut spec = TrainingSpec {
         samples,
         batch,

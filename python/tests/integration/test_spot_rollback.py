@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 import torch
 from dunlin import spot
-from dunlin._spot import leader_copy
+from dunlin._spot import leader_copy, stage_memory
 from dunlin._spot.building import build_model
 from dunlin._spot.placeholders import is_placeholder
 from spot_support import classifier, launch, ledger
@@ -120,6 +120,16 @@ def test_the_copy_is_dropped_only_if_it_does_not_fit(monkeypatch):
     for limit, uses_model, keeps_copy in [(10**6, False, True), (10**3, False, False), (10**3, True, True)]:
         monkeypatch.setattr(leader_copy, "memory_limit", lambda limit=limit: limit)
         assert leader_copy.keeps_copy(model, None, has_run_directory=True, uses_model=uses_model) == keeps_copy
+
+
+def test_a_stage_needs_memory_for_its_gradients(monkeypatch):
+    """The weights and the optimizer take 6 MB. The gradients take 2 MB with one micro-batch, and 8 MB with eight."""
+    monkeypatch.setattr(stage_memory, "memory_limit", lambda: 10**7)
+    layers, data = [nn.Linear(500, 500), nn.Linear(500, 500)], TensorDataset(torch.ones(8, 500), torch.ones(8, 500))
+    for options in [{"stages": 1, "micro_batches": 1}, {"stages": 2}, {"stages": 1, "memory": 10**7 / 2**30}]:
+        assert spot.train(layers, nn.MSELoss(), data, **options).steps == 1
+    with pytest.raises(ValueError, match="with stages=1, a stage needs more than"):
+        spot.train(layers, nn.MSELoss(), data, stages=1)
 
 
 if __name__ == "__main__":
