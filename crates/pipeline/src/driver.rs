@@ -243,8 +243,7 @@ pub fn run_tensor_leader(
         if let (Some(store), &Ok(steps)) = (&mut node.full_replica.store, &outcome)
             && !node.leader.has_resigned()
         {
-            (0..spec.layers)
-                .try_for_each(|layer| model.restore_weights(layer, &store.read(steps, layer)?))?;
+            (0..spec.layers).try_for_each(|layer| model.restore_weights(layer, store.read(steps, layer)?))?;
         }
         if let Some(deadline) =
             recorder.deadline.filter(|_| outcome.is_ok() && node.leader.steps() >= spec.steps)

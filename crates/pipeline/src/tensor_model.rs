@@ -163,9 +163,10 @@ pub trait TensorModel {
         Err(needs_copy())
     }
 
-    /// Loads a layer of the trained model. Unlike [`TensorModel::restore`], it may skip the optimizer state.
-    fn restore_weights(&mut self, layer: u32, state: &Buffer) -> Result<()> {
-        self.restore(layer, state)
+    /// Loads a layer of the trained model. Unlike [`TensorModel::restore`], it may skip the optimizer state. It owns
+    /// `state`, so that it can free it early: the leader's memory peaks here.
+    fn restore_weights(&mut self, layer: u32, state: Buffer) -> Result<()> {
+        self.restore(layer, &state)
     }
 }
 

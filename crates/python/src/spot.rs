@@ -250,9 +250,11 @@ impl TensorModel for PyModel {
         })
     }
 
-    fn restore_weights(&mut self, layer: u32, state: &Buffer) -> comm::Result<()> {
+    fn restore_weights(&mut self, layer: u32, state: Buffer) -> comm::Result<()> {
         self.with_object(|py, object| {
-            object.call_method1("restore_weights", (layer, PyBytes::new(py, state.bytes()))).map(|_| ())
+            let copy = PyBytes::new(py, state.bytes());
+            drop(state);
+            object.call_method1("restore_weights", (layer, copy)).map(|_| ())
         })
     }
 }
