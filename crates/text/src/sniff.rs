@@ -194,8 +194,7 @@ fn detect_separator(head: &str) -> (Separator, Vec<Row>) {
             && best_score > 0.0
             && best_rows.as_deref().is_some_and(|best_rows| {
                 let is_comma = best_separator == SEPARATORS[0]; // It may be a decimal mark.
-                is_uniform(best_rows)
-                    && (!is_uniform(&rows) || !is_comma && spaces_belong_to_values(best_rows))
+                is_uniform(best_rows) && !is_uniform(&rows) || !is_comma && spaces_belong_to_values(best_rows)
             });
         if best_rows.is_none() || score > best_score + 1e-9 && !splits_values || has_decimal_commas {
             (best_score, best_separator, best_rows) = (score, separator, Some(rows));
@@ -204,8 +203,8 @@ fn detect_separator(head: &str) -> (Separator, Vec<Row>) {
     (best_separator, best_rows.unwrap_or_default())
 }
 
-/// Returns whether `rows` have three or more fields, of which none is a list of numbers. Some numeric files do
-/// mix tabs and spaces as separators.
+/// Returns whether most `rows` have the same three or more fields, of which none is a list of numbers. Some numeric
+/// files do mix tabs and spaces as separators.
 fn spaces_belong_to_values(rows: &[Row]) -> bool {
     let is_number_list = |field: &String| {
         let parts: Vec<&str> = field.split_ascii_whitespace().collect();
@@ -213,7 +212,9 @@ fn spaces_belong_to_values(rows: &[Row]) -> bool {
         let is_one_number = parts.len() < 2 || parts[0].len() <= 3 && parts[1..].iter().all(is_digit_group);
         !is_one_number && parts.iter().all(|part| parse_number(part, Decimals::Point).is_some())
     };
-    rows.iter().all(|row| row.fields.len() >= 3 && !row.fields.iter().any(is_number_list))
+    let width = modal_width(rows);
+    let regular = rows.iter().filter(|row| row.fields.len() == width).count();
+    width >= 3 && 2 * regular > rows.len() && !rows.iter().flat_map(|row| &row.fields).any(is_number_list)
 }
 
 fn is_uniform(rows: &[Row]) -> bool {

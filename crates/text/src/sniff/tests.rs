@@ -30,6 +30,7 @@ fn separators_and_decimal_marks_are_detected() {
         ("1  2 3\n10 2 4\n", "blanks", Plain),
         ("1\t2\t3\n10\t2\t4\n", "tabs", Plain),
         ("user 1\titem 7\t4\nuser 2\titem 7\t3\n", "tabs", Plain),
+        ("Export\nuser 1\titem 7\t4\nuser 2\titem 7\t3\n", "tabs", Plain),
         ("1 187\t1\t3\n12 001\t2\t5\n", "tabs", Plain),
         ("1 187\t1\t3\n12 1\t2\t5\n", "blanks", Plain),
         ("18.5 8\tford\n15.5 6\tbuick\n", "blanks", Plain),
