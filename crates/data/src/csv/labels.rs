@@ -33,16 +33,17 @@ impl LabelSet {
     }
 }
 
-/// Finds two names that differ only in case, full-width characters or trailing periods.
+/// Finds two names that differ only in case, full-width characters, the kind of space or trailing periods.
 pub(super) fn find_similar<'a>(mut classes: impl Iterator<Item = &'a str>) -> Option<[&'a str; 2]> {
-    let to_half_width = |character: char| match character as u32 {
+    let to_plain = |character: char| match character as u32 {
         code_point @ 0xff01..=0xff5e => char::from_u32(code_point - 0xfee0).unwrap_or(character),
+        _ if character.is_whitespace() => ' ',
         _ => character,
     };
     let normalize = |name: &str| {
         composed(name)
             .chars()
-            .map(to_half_width)
+            .map(to_plain)
             .collect::<String>()
             .to_lowercase()
             .trim_end_matches('.')

@@ -178,6 +178,8 @@ fn label_is_detected_by_name_or_text_values() {
     let (data, notes) = read("a,member,class\n1,True,Old\n2,False,old\n");
     assert_eq!(rows(&data).0, [(0, vec![1.0, 1.0]), (1, vec![2.0, 0.0])]);
     assert!(describe_data(&data, &notes).ends_with("labels \"Old\" and \"old\" differ only in formatting"));
+    let (data, notes) = read("a,class\n1,Type A\n2,Type\u{a0}A\n");
+    assert!(describe_data(&data, &notes).ends_with("\"Type\\u{a0}A\" differ only in formatting"));
     let with_label = |label: &str| ReadOptions { label: Some(label.into()), ..one_block() };
     assert_eq!(parse(b"a,b,c\n1,2,3\n", &with_label("none"), None).unwrap().0.shape.columns, 3);
     assert_eq!(parse(b"a,b,c\n1,2,3\n", &with_label("0"), None).unwrap().0.names.columns, ["b", "c"]);
