@@ -143,7 +143,7 @@ pub(super) fn check_supported(state: &TrainingState) -> Result<()> {
 }
 
 /// Returns the metrics that the run refers to by name, each with the option that names it.
-pub(super) fn requested_metrics(run: &Run) -> impl Iterator<Item = (String, &String)> {
+fn requested_metrics(run: &Run) -> impl Iterator<Item = (String, &String)> {
     let until = run.stop.until.iter().map(|until| (format!("--until {until}"), &until.metric));
     let patience = run.patience.iter();
     let patience =

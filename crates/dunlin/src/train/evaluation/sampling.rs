@@ -8,7 +8,6 @@ use crate::Result;
 use crate::data::{Block, Contents, Ratings};
 use crate::rng::stream;
 use crate::run::event::Event;
-use crate::train::early_stopping::requested_metrics;
 use crate::train::state::TrainingState;
 use dunlin_comm::{Buffer, Message};
 use std::borrow::Cow;
@@ -39,8 +38,8 @@ impl Sampling {
         let is_worthwhile = state.algorithm.averages_over_ratings()
             && stride >= MIN_STRIDE
             && run.eval_every < run.stop.epochs;
-        let needs_exact =
-            run.tracks_best() || requested_metrics(run).any(|(_, metric)| metric.starts_with("train"));
+        let needs_exact = run.tracks_best()
+            || run.stop.until.as_ref().is_some_and(|until| until.metric.starts_with("train"));
         if !is_worthwhile || needs_exact {
             return Ok(Sampling::EXACT);
         }
