@@ -72,7 +72,7 @@ pub(crate) fn read(splits: &mut Splits, reader: Reader) -> Result<LoadedData> {
     let columns = Columns::new(&file, &layout.dialect, &sample, reader);
     let (plan, group) = (columns.plan(&columns.sample)?, splits.group());
     splits.divide(Boundary::Row(layout.dialect.separator, layout.width()))?;
-    read_by_plan(
+    let mut loaded = read_by_plan(
         splits,
         (plan, &columns, &layout),
         &|splits, max_rows| Profile::scan(splits, &layout, max_rows),
@@ -81,7 +81,11 @@ pub(crate) fn read(splits: &mut Splits, reader: Reader) -> Result<LoadedData> {
                 parse(input, &layout, RowParser::new(plan, &layout, reader, is_last), group)
             })
         },
-    )
+    )?;
+    if !reader.is_dataframe && reader.schema.is_none_or(|schema| schema.header != Some(true)) {
+        loaded.notes.understood.remarks.extend(layout.doubtful_header_warning(&sample));
+    }
+    Ok(loaded)
 }
 
 /// A function that profiles up to a number of rows, or returns `None` if they cannot be read again.

@@ -6,7 +6,10 @@ use crate::Kind;
 use crate::input::Input;
 use crate::reader::{Purpose, Reader};
 use dunlin_error::Result;
-use dunlin_text::{AmbiguousDialect, Decimals, Dialect, Hints, Separator, parse_number, rows, sniff};
+use dunlin_text::{
+    AmbiguousDialect, Decimals, Dialect, Hints, LABEL_NAMES, Row, Separator, is_missing, parse_number, rows,
+    sniff,
+};
 use std::collections::HashSet;
 
 pub(super) struct Layout {
@@ -81,6 +84,34 @@ impl Layout {
         // A truncated row can also consist of one field, but that field rarely contains several words.
         let is_phrase = || first.contains(&b' ') && !first[0].is_ascii_digit() && self.width() > 2;
         (is_phrase() && fields.next().is_none()).then_some(ExtraLine::Footnote)
+    }
+
+    /// Returns a warning if at least half of the column names look like the values below them in `sample`. The header
+    /// may then be a data row with a malformed number.
+    pub(super) fn doubtful_header_warning(&self, sample: &[Row]) -> Option<String> {
+        let Dialect { names, decimals, .. } = &self.dialect;
+        let number = |field: &String| parse_number(field, *decimals);
+        let column = |position: usize| sample.iter().filter_map(move |row| row.fields.get(position));
+        let looks_like_data = |(position, name): &(usize, &String)| match number(name) {
+            Some(_) => column(*position).any(|field| number(field).is_some()),
+            None => is_missing(name) && *position > 0 || column(*position).any(|field| field == *name),
+        };
+        let (like_data, others): (Vec<_>, Vec<_>) = names.iter().enumerate().partition(looks_like_data);
+        let (_, text) = others.iter().find(|(position, name)| {
+            !name.is_empty() && column(*position).any(|field| number(field).is_some())
+        })?;
+        // Positions, years and wavelengths are common names.
+        let numbers: Vec<f64> = names.iter().filter_map(number).collect();
+        let is_series = numbers.len() > 2 && (numbers.is_sorted_by(f64::lt) || numbers.is_sorted_by(f64::gt));
+        let is_convincing = is_series && text.starts_with(char::is_alphabetic)
+            || LABEL_NAMES.contains(&text.to_lowercase().as_str())
+            || like_data.iter().all(|(_, name)| name.is_empty());
+        (like_data.len() >= others.len() && !is_convincing && self.hints.header.is_none()).then(|| {
+            format!(
+                "the first row is used as the header only because {text:?} is not a number; correct that value if it is \
+                 a data row, or confirm with --header yes"
+            )
+        })
     }
 
     pub(super) fn width(&self) -> usize {

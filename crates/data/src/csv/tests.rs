@@ -474,3 +474,19 @@ fn arrays_use_the_origins_of_a_table() {
     assert!(Data::from_dense(&values, 2, labels(), &no_intercept, None).is_err());
     assert!(Data::from_csr(csr, labels(), &no_intercept, None).is_err());
 }
+
+#[test]
+fn a_header_that_may_be_a_row_with_a_typo_is_reported() {
+    let warns = |first: &str, header| {
+        let text = format!("{first}\n0,7,2,9\n1,3,8,4\n0,6,1,5\n");
+        let options = ReadOptions { header, ..one_block() };
+        let (_, notes) = parse(text.as_bytes(), &options, None).unwrap();
+        notes.warnings().iter().any(|warning| warning.contains("the first row is used as the header"))
+    };
+    for first in ["1,1O,5,3", "1,2,3,4x", "1,8,five,3", "1,NA,$5,3"] {
+        assert!(warns(first, None) && !warns(first, Some(true)), "{first}");
+    }
+    for first in ["y,a,b,c", "y,a,b,2020", "y,2019,2020,2022", "y,0,1,2", "label,9,2,5"] {
+        assert!(!warns(first, None), "{first}");
+    }
+}
