@@ -480,11 +480,12 @@ impl Names {
 
     /// Returns the unescaped name of a column, or, if it has none, the index that the file uses for it.
     pub fn column_name(&self, column: usize) -> String {
-        match self.columns.is_empty() {
-            true => (feature_remap::feature_id(&self.far_columns, column) + self.first_column as usize)
-                .to_string(),
-            false => name_or_index(&self.columns, column),
-        }
+        let one_hot = || self.categories.iter().find_map(|category| category.find_feature_name(column));
+        let index = || match self.columns.is_empty() {
+            true => feature_remap::feature_id(&self.far_columns, column) + self.first_column as usize,
+            false => column,
+        };
+        self.columns.get(column).cloned().or_else(one_hot).unwrap_or_else(|| index().to_string())
     }
 
     /// Formats `value` of feature `column` as it appears in the file, with the feature's origin added back.

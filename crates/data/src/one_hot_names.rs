@@ -11,6 +11,7 @@ use crate::collective::Keys;
 use crate::dictionary::Entries;
 use crate::{Category, Names, Schema};
 use std::borrow::Cow;
+use std::collections::BTreeSet;
 use std::io::{self, Write};
 
 /// A view of a dataset's [`Names`], together with any one-hot features that are stored in compact form.
@@ -51,25 +52,21 @@ impl<'a> OneHotNames<'a> {
         }
     }
 
-    /// Returns the complete names. If `only` is given, one-hot features that it does not list may have
-    /// no name.
+    /// Returns the complete names. If `only` is given, they have just these one-hot features, which
+    /// [`Names::column_name`] finds but [`Names::columns`] does not list.
     pub fn expand(self, only: Option<&[usize]>) -> Cow<'a, Names> {
         let Some(values) = self.compact else { return Cow::Borrowed(self.names) };
         let (mut names, first) = (self.names.clone(), self.names.columns.len());
-        let end = only.map_or(usize::MAX, |features| features.iter().max().map_or(0, |last| last + 1));
-        names.columns.resize(end.clamp(first, first + values.len()), String::new());
-        let mut add = |index: usize| {
-            let (category, value) =
-                (&mut names.categories[values.columns()[index] as usize], values.value(index));
-            names.columns[first + index] = [&category.column, "=", value].concat();
-            category.words.push((value.into(), (first + index) as u32));
+        let add = |feature: usize| {
+            let category = &mut names.categories[values.columns()[feature - first] as usize];
+            let value = values.value(feature - first);
+            names.columns.extend(only.is_none().then(|| category.feature_name(value)));
+            category.words.push((value.into(), feature as u32));
         };
+        let all = first..first + values.len();
         match only {
-            Some(features) => {
-                let indices = features.iter().filter_map(|feature| feature.checked_sub(first));
-                indices.filter(|index| *index < values.len()).for_each(add);
-            }
-            None => (0..values.len()).for_each(&mut add),
+            Some(features) => BTreeSet::from_iter(features.iter().copied()).range(all).copied().for_each(add),
+            None => all.for_each(add),
         }
         Cow::Owned(names)
     }
@@ -123,6 +120,18 @@ impl<'a> OneHotNames<'a> {
             json.end_list().raw("},");
         }
         json.end_list().raw(",\"schema\":").value(schema)?.raw("}").flush()
+    }
+}
+
+impl Category {
+    fn feature_name(&self, value: &str) -> String {
+        [&self.column, "=", value].concat()
+    }
+
+    /// Returns the name of `feature`, if it stands for one of this column's values.
+    pub(crate) fn find_feature_name(&self, feature: usize) -> Option<String> {
+        let index = self.words.binary_search_by_key(&feature, |(_, feature)| *feature as usize).ok()?;
+        Some(self.feature_name(&self.words[index].0))
     }
 }
 
@@ -232,8 +241,11 @@ mod tests {
         let complete = names.expand(None);
         assert_eq!(complete.columns, ["size", "city=Oslo", "shop=a", "city=Lima"]);
         assert_eq!(complete.categories[0].words, [("Oslo".into(), 1), ("Lima".into(), 3)]);
-        assert_eq!(names.expand(Some(&[0, 3, 4])).columns, ["size", "", "", "city=Lima"]);
-        assert_eq!(names.expand(Some(&[1])).columns, ["size", "city=Oslo"]);
+        let partial = names.expand(Some(&[3, 0, 4, 1]));
+        assert_eq!(
+            [0, 1, 2, 3].map(|column| partial.column_name(column)),
+            ["size", "city=Oslo", "2", "city=Lima"]
+        );
         assert_eq!(OneHotNames::new(&complete, Some(&schema)).expand(None), complete);
     }
 }
