@@ -3,7 +3,7 @@
 use crate::UNKNOWN;
 use crate::collective::{Indexer, Keys, malformed_message};
 use dunlin_error::Result;
-use dunlin_os::memory::prefetch;
+use dunlin_os::memory::{prefetch, vec_to_fill};
 use foldhash::fast::RandomState;
 use serde::{Deserialize, Serialize};
 use std::hash::BuildHasher;
@@ -75,7 +75,9 @@ impl HashTable {
     const MIN_SLOTS: usize = 8;
 
     fn with_slots(count: usize) -> HashTable {
-        HashTable { slots: vec![Slot { prefix: 0, length: 0, index: UNKNOWN }; count], len: 0 }
+        let mut slots = vec_to_fill(count);
+        slots.resize(count, Slot { prefix: 0, length: 0, index: UNKNOWN });
+        HashTable { slots, len: 0 }
     }
 
     #[inline(always)]

@@ -4,6 +4,7 @@
 use super::scratch_file::{ChunkLocation, Scratch, ScratchFile};
 use bytemuck::{cast_slice, cast_slice_mut};
 use dunlin_error::{Error, Result};
+use dunlin_os::memory::vec_to_fill;
 use std::borrow::Cow;
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -172,7 +173,7 @@ impl<T: bytemuck::Pod> ChunkQueue<T> {
     /// Returns an error if a chunk could not be spilled or cannot be read back.
     pub(crate) fn take(&mut self, count: usize) -> Result<Vec<T>> {
         self.check()?;
-        let mut taken = Vec::with_capacity(count);
+        let mut taken = vec_to_fill(count);
         while taken.len() < count {
             if let Some(Chunk::Spilled(location)) = self.full.front() {
                 self.full[0] = Chunk::InMemory(self.load(*location)?);

@@ -13,6 +13,7 @@ use super::partition::ChunkQueue;
 use super::{Data, Names, Notes, ReadOptions, Scratch, SparseRows, UNKNOWN};
 pub use class_weights::ClassWeights;
 use dunlin_error::Result;
+use dunlin_os::memory::vec_to_fill;
 pub(crate) use finish::finish_splits;
 pub use labels::LabelKind;
 pub(crate) use labels::{LabelIndex, index_classes};
@@ -74,6 +75,27 @@ impl RowBuilder {
         match column < feature_remap::FIRST_REMAPPED_ID {
             true => self.push_entry(column, value),
             false => self.add_large_id_entry(column, value),
+        }
+    }
+
+    /// Adds an entry for each of the first columns, as [`RowBuilder::add_entry`] would.
+    #[inline(always)]
+    pub(crate) fn add_leading_entries(&mut self, values: &[f64]) {
+        const GROUP: usize = 16;
+        if values.len() > self.width.min(feature_remap::FIRST_REMAPPED_ID as usize) {
+            return values.iter().zip(0..).for_each(|(value, column)| self.add_entry(column, *value as f32));
+        }
+        let (mut columns, mut nonzeros) = ([0; GROUP], [0.0; GROUP]);
+        for (group, first) in values.chunks(GROUP).zip((0..).step_by(GROUP)) {
+            // Zeros are unpredictable, so they are overwritten instead of skipped with a branch.
+            let mut count = 0;
+            for (value, column) in group.iter().zip(first..) {
+                (columns[count], nonzeros[count]) = (column, *value as f32);
+                count += usize::from(*value as f32 != 0.0);
+            }
+            self.columns.extend(&columns[..count]);
+            self.values.extend(&nonzeros[..count]);
+            self.length += count as u32;
         }
     }
 
@@ -231,7 +253,7 @@ impl RowBuilder {
             ids => {
                 let capacity =
                     ids + self.lengths[rows.clone()].iter().map(|length| *length as usize).sum::<usize>();
-                let (columns, values) = (Vec::with_capacity(capacity), Vec::with_capacity(capacity));
+                let (columns, values) = (vec_to_fill(capacity), vec_to_fill(capacity));
                 let mut entries = SparseRows { offsets: vec![0], columns, values, ..SparseRows::default() };
                 for start in rows.clone().step_by(ROWS_PER_BATCH) {
                     let batch = start..rows.end.min(start + ROWS_PER_BATCH);
@@ -268,9 +290,12 @@ impl RowBuilder {
 /// Returns the sum of squares. Eight independent accumulators allow vectorization.
 pub(crate) fn sum_of_squares(values: &[f32]) -> f64 {
     let mut sums = [0.0f64; 8];
-    for values in values.chunks(8) {
+    let mut add = |values: &[f32]| {
         sums.iter_mut().zip(values).for_each(|(sum, value)| *sum += f64::from(*value) * f64::from(*value));
-    }
+    };
+    let (chunks, rest) = values.as_chunks::<8>();
+    chunks.iter().for_each(|chunk| add(chunk));
+    add(rest);
     sums.iter().sum()
 }
 

@@ -7,6 +7,7 @@ use super::scratch_file::Scratch;
 use super::{Block, Contents, Data, DenseRows, SparseRows};
 use bytemuck::cast_slice;
 use dunlin_error::{Error, Result};
+use dunlin_os::memory::vec_to_fill;
 use dunlin_rng::stream;
 use serde::{Deserialize, Serialize};
 use std::ops::Range;
@@ -88,11 +89,10 @@ pub(crate) fn gather(blocks: &[Block], rows: &[(usize, usize)]) -> Contents {
         _ => 0,
     });
     let entries = entries.sum();
-    sparse.columns.reserve_exact(entries);
-    sparse.values.reserve_exact(entries);
+    (sparse.columns, sparse.values) = (vec_to_fill(entries), vec_to_fill(entries));
     if let Some(Contents::Dense(source)) = rows.first().map(|(block_index, _)| &blocks[*block_index].contents)
     {
-        dense.values.reserve_exact(rows.len() * source.width);
+        dense.values = vec_to_fill(rows.len() * source.width);
     }
     for (block_index, row) in rows.iter().copied() {
         match &blocks[block_index].contents {

@@ -148,22 +148,22 @@ impl Accumulator {
         match contents {
             Contents::Sparse(rows) => {
                 self.add_labels(&rows.classes, &rows.targets);
-                rows.values.iter().for_each(|value| self.add_value(f64::from(*value)));
+                self.add_values(&rows.values);
             }
             Contents::Dense(rows) => {
                 self.add_labels(&rows.classes, &rows.targets);
-                let stored = rows.values.iter().filter(|value| **value != 0.0);
-                stored.for_each(|value| self.add_value(f64::from(*value)));
+                for mut values in rows.values.chunks(1024).map(<[f32]>::to_vec) {
+                    values.retain(|value| *value != 0.0);
+                    self.add_values(&values);
+                }
             }
             Contents::Pairs(pairs) => self.add(&pairs.rows),
             Contents::Ratings(ratings) => {
                 let pairs = ratings.users.iter().zip(&ratings.items);
                 self.unknown += pairs.filter(|(user, item)| **user == UNKNOWN || **item == UNKNOWN).count();
-                ratings.ratings.iter().for_each(|rating| self.add_value(f64::from(*rating)));
+                self.add_values(&ratings.ratings);
             }
-            Contents::Documents(documents) => {
-                documents.counts.iter().for_each(|count| self.add_value(f64::from(*count)));
-            }
+            Contents::Documents(documents) => self.add_values(&documents.counts),
         }
     }
 
@@ -178,11 +178,25 @@ impl Accumulator {
         }
     }
 
-    fn add_value(&mut self, value: f64) {
-        self.nonzeros += 1;
-        self.sum += value;
-        self.smallest = Some(self.smallest.map_or(value, |smallest| smallest.min(value)));
-        self.largest = Some(self.largest.map_or(value, |largest| largest.max(value)));
+    fn add_values<T: Copy + Into<f64>>(&mut self, values: &[T]) {
+        // Independent accumulators let the compiler vectorize the loop.
+        const WIDTH: usize = 4;
+        let (mut sums, mut lows, mut highs) =
+            ([0.0; WIDTH], [f64::INFINITY; WIDTH], [f64::NEG_INFINITY; WIDTH]);
+        let mut add = |values: &[T]| {
+            for (index, value) in values.iter().map(|value| (*value).into()).enumerate() {
+                sums[index] += value;
+                lows[index] = if value < lows[index] { value } else { lows[index] };
+                highs[index] = if value > highs[index] { value } else { highs[index] };
+            }
+        };
+        let (chunks, rest) = values.as_chunks::<WIDTH>();
+        chunks.iter().for_each(|chunk| add(chunk));
+        add(rest);
+        self.nonzeros += values.len();
+        self.sum += sums.iter().sum::<f64>();
+        self.smallest = lows.into_iter().take(values.len()).chain(self.smallest).reduce(f64::min);
+        self.largest = highs.into_iter().take(values.len()).chain(self.largest).reduce(f64::max);
     }
 }
 

@@ -78,6 +78,13 @@ pub fn prefer_huge_pages<T>(memory: &mut [T]) {
     }
 }
 
+/// Returns an empty vector that the caller is about to fill to its `capacity`; see [`prefer_huge_pages`].
+pub fn vec_to_fill<T>(capacity: usize) -> Vec<T> {
+    let mut values = Vec::with_capacity(capacity);
+    prefer_huge_pages(values.spare_capacity_mut());
+    values
+}
+
 /// Makes the allocator return every large allocation to the OS when it is freed, for the rest of the process.
 ///
 /// By default, glibc moves allocations of up to 32 MiB to its heap once one of that size has been freed. That avoids
@@ -94,6 +101,17 @@ pub fn release_large_allocations_when_freed() {
             libc::mallopt(libc::M_MMAP_THRESHOLD, MIN_RELEASED_BYTES);
             libc::mallopt(libc::M_TRIM_THRESHOLD, 2 * MIN_RELEASED_BYTES);
         }
+    }
+}
+
+/// Returns the free parts of glibc's heap to the OS. Call it between phases, since gaps that one phase leaves are often
+/// too small for the allocations of the next.
+#[allow(unsafe_code)]
+pub fn release_free_memory() {
+    #[cfg(all(target_os = "linux", target_env = "gnu"))]
+    // SAFETY: `malloc_trim` takes the allocator's locks, and touches only memory that is free.
+    unsafe {
+        libc::malloc_trim(0);
     }
 }
 

@@ -305,6 +305,7 @@ impl TrainJob {
         if let Some(recovery_state) = self.control.recovery_state().as_mut().filter(|_| self.is_restart) {
             *recovery_state = shared_source.clone();
         }
+        dunlin_os::memory::release_free_memory();
         let source = &*shared_source;
         let memory_check = model.check_copies(&run, source.shape(), source.compact_names());
         match &self.validation {
@@ -445,6 +446,7 @@ impl Observer for EventSink {
     }
 
     fn finished(&mut self, params: Option<&Params>, source: &Source) -> Result<()> {
+        dunlin_os::memory::release_free_memory();
         let _spinner = self.console.is_some().then(|| Spinner::start("saving the model".into()));
         self.run_dir.iter_mut().try_for_each(|run_dir| run_dir.save_model(params, source, self.exports))
     }

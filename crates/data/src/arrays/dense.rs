@@ -4,7 +4,7 @@ use super::{RowLabels, RowsMetadata, WeightedLabels, check_sizes};
 use crate::precision::PrecisionCheck;
 use crate::{Contents, Data, DenseRows, Names, ReadOptions, SparseRows};
 use dunlin_error::{Error, Result};
-use dunlin_os::memory::prefer_huge_pages;
+use dunlin_os::memory::vec_to_fill;
 use std::ops::Range;
 
 /// The maximum number of rows sampled to choose the origin of each column, the offset that is subtracted from
@@ -126,8 +126,7 @@ impl<T: Copy + Into<f64>> DenseMatrix<'_, T> {
     }
 
     fn dense(&self, rows: Range<usize>) -> Contents {
-        let mut values = Vec::<f32>::with_capacity(rows.len() * self.columns);
-        prefer_huge_pages(values.spare_capacity_mut());
+        let mut values = vec_to_fill::<f32>(rows.len() * self.columns);
         let source = &self.values[rows.start * self.columns..rows.end * self.columns];
         match self.origins.is_empty() {
             true => values.extend(source.iter().map(|value| (*value).into() as f32)),

@@ -353,11 +353,7 @@ impl<'a> RowParser<'a> {
             return Ok(());
         }
         match &self.nonzero_features {
-            None => self
-                .values
-                .iter()
-                .zip(0..)
-                .for_each(|(value, column)| self.rows.add_entry(column, *value as f32)),
+            None => self.rows.add_leading_entries(&self.values),
             Some(features) => features
                 .iter()
                 .for_each(|column| self.rows.add_entry(*column, self.values[*column as usize] as f32)),

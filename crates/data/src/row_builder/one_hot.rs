@@ -4,6 +4,7 @@
 use crate::partition::ChunkQueue;
 use crate::{Scratch, SparseRows, UNKNOWN};
 use dunlin_error::Result;
+use dunlin_math::isa::{self, Kernel};
 use std::ops::Range;
 
 #[derive(Debug, Default)]
@@ -61,8 +62,31 @@ impl OneHot {
         if let Some(features) = &self.features {
             ids.iter_mut().for_each(|id| *id = feature(features, *id));
         }
-        let (SparseRows { offsets, columns, values, .. }, mut rest) = (out, &mut ids[..]);
-        for (bounds, count) in numeric.offsets.windows(2).zip(&self.counts[range]) {
+        isa::run(JoinRows { numeric, counts: &self.counts[range], features: &mut ids, out });
+        Ok(())
+    }
+}
+
+/// The loop of [`OneHot::append_rows`].
+struct JoinRows<'a> {
+    numeric: &'a SparseRows,
+    counts: &'a [u32],
+    features: &'a mut [u32],
+    out: &'a mut SparseRows,
+}
+
+impl Kernel for JoinRows<'_> {
+    type Out = ();
+
+    #[inline(always)]
+    fn run(self) {
+        let JoinRows {
+            numeric,
+            counts,
+            features: mut rest,
+            out: SparseRows { offsets, columns, values, .. },
+        } = self;
+        for (bounds, count) in numeric.offsets.windows(2).zip(counts) {
             let entries = bounds[0] as usize..bounds[1] as usize;
             columns.extend_from_slice(&numeric.columns[entries.clone()]);
             values.extend_from_slice(&numeric.values[entries]);
@@ -78,7 +102,6 @@ impl OneHot {
             }
             offsets.push(columns.len() as u32);
         }
-        Ok(())
     }
 }
 

@@ -13,6 +13,7 @@ use crate::messages::excerpt;
 use crate::parse::ParseResult;
 use crate::reader::Purpose;
 use dunlin_text::is_missing;
+use std::num::NonZero;
 
 /// A column of a batch, prepared for its role. NaN and [`UNKNOWN`] mark the values that remain to be parsed.
 enum PreparedColumn<'b> {
@@ -24,6 +25,48 @@ enum PreparedColumn<'b> {
     Vector(usize, &'b Vectors),
     /// A column whose values all remain to be parsed.
     Text,
+}
+
+/// The prepared columns of a batch, arranged so that most values of a row are copied without a branch.
+struct PreparedBatch<'p> {
+    columns: &'p [PreparedColumn<'p>],
+    features: Vec<(usize, &'p [f64])>,
+    categories: Vec<&'p [u32]>,
+    /// For each group of 32 columns and each row, a bit mask of the values that these two lists do not supply.
+    remaining: Vec<Vec<u32>>,
+}
+
+impl<'p> PreparedBatch<'p> {
+    fn new(columns: &'p [PreparedColumn<'p>], rows: usize) -> PreparedBatch<'p> {
+        let (mut features, mut categories) = (Vec::new(), Vec::new());
+        let mut remaining = vec![vec![0; rows]; columns.len().div_ceil(32)];
+        for (index, column) in columns.iter().enumerate() {
+            let (masks, bit) = (remaining[index / 32].iter_mut(), index % 32);
+            match column {
+                PreparedColumn::Feature(feature, values) => {
+                    masks.zip(values).for_each(|(mask, value)| *mask |= u32::from(value.is_nan()) << bit);
+                    features.push((*feature, &values[..]));
+                }
+                PreparedColumn::Category(ids) => {
+                    masks.zip(ids).for_each(|(mask, id)| *mask |= u32::from(*id == UNKNOWN) << bit);
+                    categories.push(&ids[..]);
+                }
+                _ => masks.for_each(|mask| *mask |= 1 << bit),
+            }
+        }
+        PreparedBatch { columns, features, categories, remaining }
+    }
+
+    /// Returns the indices of the columns that remain to be added to `row`, in order.
+    #[inline(always)]
+    fn remaining_columns(&self, row: usize) -> impl Iterator<Item = usize> {
+        self.remaining.iter().enumerate().flat_map(move |(group, masks)| {
+            std::iter::successors(NonZero::new(masks[row]), |mask| {
+                NonZero::new(mask.get() & (mask.get() - 1))
+            })
+            .map(move |mask| 32 * group + mask.trailing_zeros() as usize)
+        })
+    }
 }
 
 /// The parser of one split.
@@ -80,6 +123,7 @@ impl<'a> BatchParser<'a> {
     pub(in crate::csv) fn add(&mut self, batch: &Batch) -> Result<(), RowError> {
         let prepared: Vec<PreparedColumn> =
             (0..batch.columns.len()).map(|index| self.prepare(batch, index)).collect();
+        let prepared = PreparedBatch::new(&prepared, batch.rows);
         // Earlier releases skipped rows without values.
         let skips_empty_rows =
             self.parser.reader.legacy_rules && self.parser.reader.purpose != Purpose::Prediction;
@@ -131,11 +175,18 @@ impl<'a> BatchParser<'a> {
     /// remain unknown, because they must be numbered in row order.
     fn look_up_categories(&mut self, index: usize, column: &Scalars, category: usize, ids: &mut [u32]) {
         let (encoder, cache) = (&self.parser.categories, &mut self.caches[index]);
-        let unknown_text = |(row, id): (usize, &u32)| match (*id == UNKNOWN).then(|| column.get(row))? {
-            Cell::Text(text) => Some((row, text.as_bytes())),
-            _ => None,
-        };
-        let unknown: Vec<(usize, &[u8])> = ids.iter().enumerate().filter_map(unknown_text).collect();
+        // Known and unknown values alternate unpredictably, so this loop has no branch.
+        let (mut rows, mut count) = (vec![0; ids.len()], 0);
+        for (row, id) in ids.iter().enumerate() {
+            rows[count] = row;
+            count += usize::from(*id == UNKNOWN);
+        }
+        let mut unknown = Vec::with_capacity(count);
+        for row in &rows[..count] {
+            if let Cell::Text(text) = column.get(*row) {
+                unknown.push((*row, text.as_bytes()));
+            }
+        }
         for ((row, text), upcoming) in with_upcoming(unknown.iter()) {
             upcoming.into_iter().for_each(|(_, text)| encoder.prefetch(category, text));
             if let Some(id) = encoder.get(category, text) {
@@ -173,14 +224,19 @@ impl<'a> BatchParser<'a> {
     }
 
     #[inline(always)]
-    fn add_row(&mut self, batch: &Batch, prepared: &[PreparedColumn], row: usize) -> ParseResult<()> {
-        for (index, column) in prepared.iter().enumerate() {
+    fn add_row(&mut self, batch: &Batch, prepared: &PreparedBatch, row: usize) -> ParseResult<()> {
+        let RowParser { values, one_hot, .. } = &mut self.parser;
+        prepared.features.iter().for_each(|(feature, column)| values[*feature] = column[row]);
+        one_hot.resize(prepared.categories.len(), 0);
+        let (ids, mut count) = (&mut one_hot[..], 0);
+        for column in &prepared.categories {
+            ids[count] = column[row];
+            count += usize::from(column[row] != UNKNOWN);
+        }
+        one_hot.truncate(count);
+        for index in prepared.remaining_columns(row) {
             let parser = &mut self.parser;
-            match column {
-                PreparedColumn::Feature(feature, values) if !values[row].is_nan() => {
-                    parser.values[*feature] = values[row]
-                }
-                PreparedColumn::Category(ids) if ids[row] != UNKNOWN => parser.one_hot.push(ids[row]),
+            match &prepared.columns[index] {
                 PreparedColumn::Class(ids) if ids[row] != UNKNOWN => {
                     parser.label = Label::ClassPosition(ids[row])
                 }
