@@ -61,10 +61,14 @@ impl Sampling {
         }
         // With a random start, every rating has the same chance, even in a block that is shorter than the stride.
         let start = stream(0, "evaluation sample", &[block.id.into(), cell as u64]).below(self.stride);
-        let (users, items, ratings) = (start..all.ratings.len())
-            .step_by(self.stride)
-            .map(|index| (all.users[index], all.items[index], all.ratings[index]))
-            .collect();
+        let (users, items) = (self.select(&all.users, start), self.select(&all.items, start));
+        let ratings = self.select(&all.ratings, start);
         Cow::Owned(Block { contents: Contents::Ratings(Ratings { users, items, ratings }), ..*block })
+    }
+
+    /// Samples one array. Every value is a cache miss, and a loop this short lets many of them overlap.
+    fn select<T: Copy>(self, values: &[T], start: usize) -> Vec<T> {
+        let count = values.len().saturating_sub(start).div_ceil(self.stride);
+        (0..count).map(|index| values[start + index * self.stride]).collect()
     }
 }
