@@ -12,3 +12,4 @@ pub mod isa;
 pub mod loops;
 pub mod product;
 pub mod simd;
+pub mod sparse_product;

@@ -9,6 +9,7 @@
 
 use crate::isa::Isa;
 use crate::simd::{self, Simd};
+use crate::sparse_product::{SparseFactor, TILE_COLUMNS};
 
 /// Block size along the inner dimension. A panel of the right factor then fills half of a 32 KiB L1 cache.
 const DEPTH_BLOCK: usize = 256;
@@ -17,6 +18,19 @@ const ROW_BLOCK: usize = 144;
 /// The number of values per line that a transposing pack copies at a time, so that the destination stays in
 /// the L1 cache.
 const PACK_BLOCK: usize = 64;
+/// Block size along the inner dimension with a sparse left factor. A panel of the right one then fits in the L1 cache.
+const SPARSE_DEPTH_BLOCK: usize = 104;
+/// Skipping zeros is faster up to this fraction of nonzero values.
+const MAX_SPARSE_DENSITY: f64 = 0.5;
+/// The number of columns from which skipping zeros saves more time than finding them takes.
+const MIN_SPARSE_COLUMNS: usize = 128;
+
+/// A matrix in which element d of line l is `values[l * strides[0] + d * strides[1]]`, as `(values, strides)`.
+pub type Strided<'a> = (&'a [f32], [usize; 2]);
+
+/// A block of the right factor, aligned so that no load crosses a cache line.
+#[repr(align(64))]
+struct SparsePanel([[f32; TILE_COLUMNS]; SPARSE_DEPTH_BLOCK]);
 
 /// A factor packed into panels of `width` interleaved lines.
 #[derive(Clone, Debug, Default)]
@@ -31,43 +45,63 @@ impl PackedMatrix {
     /// Packs a matrix in which element d of line l is `values[l * strides[0] + d * strides[1]]`. `depth` is
     /// the length of a line, which is the inner dimension of the product.
     fn pack<const W: usize>(&mut self, values: &[f32], strides: [usize; 2], lines: usize, depth: usize) {
-        let [line_stride, depth_stride] = strides;
         (self.lines, self.depth, self.width) = (lines, depth, W);
         self.values.resize(lines.div_ceil(W) * depth * W, 0.0);
         let panels = self.values.chunks_exact_mut((depth * W).max(1));
         for (panel, start) in panels.zip((0..lines).step_by(W)) {
-            let count = W.min(lines - start);
-            let (rows, _) = panel.as_chunks_mut::<W>();
-            let source = &values[start * line_stride..];
-            if line_stride == 1 {
-                for (d, row) in rows.iter_mut().enumerate() {
-                    match source[d * depth_stride..].first_chunk::<W>().filter(|_| count == W) {
-                        Some(full) => *row = *full,
-                        None => {
-                            row[..count].copy_from_slice(&source[d * depth_stride..][..count]);
-                            row[count..].fill(0.0);
-                        }
-                    }
+            pack_panel::<W>(
+                panel.as_chunks_mut().0,
+                &values[start * strides[0]..],
+                strides,
+                W.min(lines - start),
+            );
+        }
+    }
+}
+
+/// Interleaves the first `count` lines of `source` in `rows`, and pads them with zeros.
+fn pack_panel<const W: usize>(
+    rows: &mut [[f32; W]],
+    source: &[f32],
+    [line_stride, depth_stride]: [usize; 2],
+    count: usize,
+) {
+    if line_stride == 1 {
+        for (d, row) in rows.iter_mut().enumerate() {
+            match source[d * depth_stride..].first_chunk::<W>().filter(|_| count == W) {
+                Some(full) => *row = *full,
+                None => {
+                    row[..count].copy_from_slice(&source[d * depth_stride..][..count]);
+                    row[count..].fill(0.0);
                 }
-            } else {
-                for (block, rows) in rows.chunks_mut(PACK_BLOCK).enumerate() {
-                    for l in 0..W {
-                        let line = if l < count {
-                            &source[l * line_stride + block * PACK_BLOCK * depth_stride..]
-                        } else {
-                            &[]
-                        };
-                        match depth_stride {
-                            1 => rows.iter_mut().zip(line).for_each(|(row, value)| row[l] = *value),
-                            _ => rows
-                                .iter_mut()
-                                .zip(line.iter().step_by(depth_stride))
-                                .for_each(|(row, value)| row[l] = *value),
-                        }
-                        if l >= count {
-                            rows.iter_mut().for_each(|row| row[l] = 0.0);
-                        }
-                    }
+            }
+        }
+    } else if depth_stride == 1 && count == W && W.is_multiple_of(4) {
+        // Four lines at a time, which needs a quarter of the stores.
+        for first in (0..W).step_by(4) {
+            let line = |l: usize| &source[(first + l) * line_stride..][..rows.len()];
+            let (a, b, c, d) = (line(0), line(1), line(2), line(3));
+            for (index, row) in rows.iter_mut().enumerate() {
+                row[first..first + 4].copy_from_slice(&[a[index], b[index], c[index], d[index]]);
+            }
+        }
+    } else {
+        for (block, rows) in rows.chunks_mut(PACK_BLOCK).enumerate() {
+            for l in 0..W {
+                let line = if l < count {
+                    &source[l * line_stride + block * PACK_BLOCK * depth_stride..]
+                } else {
+                    &[]
+                };
+                match depth_stride {
+                    1 => rows.iter_mut().zip(line).for_each(|(row, value)| row[l] = *value),
+                    _ => rows
+                        .iter_mut()
+                        .zip(line.iter().step_by(depth_stride))
+                        .for_each(|(row, value)| row[l] = *value),
+                }
+                if l >= count {
+                    rows.iter_mut().for_each(|row| row[l] = 0.0);
                 }
             }
         }
@@ -80,6 +114,7 @@ pub struct Product {
     level: Isa,
     left: PackedMatrix,
     right: PackedMatrix,
+    sparse_left: SparseFactor,
 }
 
 impl Product {
@@ -89,6 +124,7 @@ impl Product {
             level: level.min(Isa::detected()),
             left: PackedMatrix::default(),
             right: PackedMatrix::default(),
+            sparse_left: SparseFactor::default(),
         }
     }
 
@@ -117,9 +153,49 @@ impl Product {
     /// # Panics
     /// Panics if the factors have different depths or `out` is too short.
     pub fn add_to(&mut self, out: &mut [f32], stride: usize) {
-        let Product { level, left, right } = self;
+        let Product { level, left, right, .. } = self;
         assert_eq!(left.depth, right.depth, "the factors must have the same inner dimension");
         simd::run(*level, Tiles { left, right, out, stride });
+    }
+
+    /// Adds the product of two factors to the contiguous matrix `out`. If most values of `left` are zero, as they are
+    /// after a ReLU, it uses the [sparse product](crate::sparse_product). That choice does not depend on the level.
+    ///
+    /// # Panics
+    /// Panics if a slice is too short for the shape.
+    pub fn add_skipping_zeros(
+        &mut self,
+        (left, left_strides): Strided,
+        (right, right_strides): Strided,
+        [rows, depth, columns]: [usize; 3],
+        out: &mut [f32],
+    ) {
+        let nonzeros = || left.iter().filter(|value| **value != 0.0).count();
+        if columns < MIN_SPARSE_COLUMNS || nonzeros() as f64 >= MAX_SPARSE_DENSITY * left.len() as f64 {
+            self.left(left, left_strides, rows, depth).right(right, right_strides, columns, depth);
+            return self.add_to(out, columns);
+        }
+        let mut panel = SparsePanel([[0.0; TILE_COLUMNS]; SPARSE_DEPTH_BLOCK]);
+        let offsets: [usize; SPARSE_DEPTH_BLOCK] = std::array::from_fn(|d| d * TILE_COLUMNS);
+        for start in (0..depth).step_by(SPARSE_DEPTH_BLOCK) {
+            let panel = &mut panel.0[..SPARSE_DEPTH_BLOCK.min(depth - start)];
+            let left = self.sparse_left.set(
+                &left[start * left_strides[1]..],
+                left_strides,
+                rows,
+                &offsets[..panel.len()],
+            );
+            for column in (0..columns).step_by(TILE_COLUMNS) {
+                let count = TILE_COLUMNS.min(columns - column);
+                pack_panel(
+                    panel,
+                    &right[column * right_strides[0] + start * right_strides[1]..],
+                    right_strides,
+                    count,
+                );
+                left.add_product(self.level, panel.as_flattened(), count, &mut out[column..], columns);
+            }
+        }
     }
 }
 
@@ -228,6 +304,37 @@ mod tests {
             (state >> 8) as f32 / (1 << 23) as f32 - 1.0
         };
         (0..count).map(|_| next()).collect()
+    }
+
+    #[test]
+    fn skipping_zeros_does_not_change_the_product() {
+        for shape @ [rows, depth, columns] in
+            [[1, 9, 128], [7, 300, 129], [13, 104, 220], [5, 105, 176], [3, 40, 250]]
+        {
+            let left: Vec<f32> =
+                random_values(rows * depth, 1).iter().map(|value| (value - 0.4).max(0.0)).collect();
+            let (right, start) = (random_values(depth * columns, 2), random_values(rows * columns, 3));
+            for (left_strides, right_strides) in [([depth, 1], [depth, 1]), ([1, rows], [1, columns])] {
+                for mut product in Isa::available().into_iter().map(Product::new) {
+                    let (mut expected, mut actual) = (start.clone(), start.clone());
+                    product.add_skipping_zeros(
+                        (&left, left_strides),
+                        (&right, right_strides),
+                        shape,
+                        &mut actual,
+                    );
+                    assert!(product.left.values.is_empty(), "{shape:?} should take the sparse path");
+                    product.left(&left, left_strides, rows, depth).right(
+                        &right,
+                        right_strides,
+                        columns,
+                        depth,
+                    );
+                    product.add_to(&mut expected, columns);
+                    assert!(actual == expected, "{shape:?} {left_strides:?} {:?}", product.level);
+                }
+            }
+        }
     }
 
     /// Compares all shapes, memory layouts and levels bitwise with a naive FMA loop.

@@ -4,6 +4,8 @@
 //! unfolded into one column per window (im2col), so that the convolution is the product of the weights, of
 //! shape (outputs, window), and the unfolded image, of shape (window, positions).
 
+mod backward;
+
 use super::layers::{Layer, TensorSpec, Workspace};
 
 /// The shape of an image in channel-major, then row-major order.
@@ -46,31 +48,33 @@ impl Convolution {
         self.input_shape.channels * self.kernel_size * self.kernel_size
     }
 
-    /// Calls `visit` for every contiguous run of pixels, with its offset in the image, its offset in the
-    /// unfolded (window, positions) matrix, and its length.
-    fn for_each_run(&self, mut visit: impl FnMut(usize, usize, usize)) {
-        let (input_shape, output_shape, kernel_size) =
-            (self.input_shape, self.output_shape(), self.kernel_size);
-        for channel in 0..input_shape.channels {
-            for position in 0..kernel_size * kernel_size {
-                let (dy, dx) = (position / kernel_size, position % kernel_size);
-                let row = (channel * kernel_size * kernel_size + position)
-                    * output_shape.height
-                    * output_shape.width;
-                for y in 0..output_shape.height {
-                    let pixel = (channel * input_shape.height + y + dy) * input_shape.width + dx;
-                    visit(pixel, row + y * output_shape.width, output_shape.width);
-                }
-            }
-        }
+    /// Returns the number of output positions.
+    fn positions(&self) -> usize {
+        self.output_shape().height * self.output_shape().width
     }
 
     fn unfold(&self, image: &[f32], windows: &mut Vec<f32>) {
-        let output_shape = self.output_shape();
-        windows.resize(self.window_len() * output_shape.height * output_shape.width, 0.0);
-        self.for_each_run(|pixel, position, count| {
-            windows[position..position + count].copy_from_slice(&image[pixel..pixel + count])
-        });
+        /// Rows are short, and copies of a fixed length need no call of `memcpy`.
+        const CHUNK: usize = 8;
+        let (ImageShape { height, width, .. }, size) = (self.input_shape, self.kernel_size);
+        let out_width = self.output_shape().width;
+        windows.resize(self.window_len() * self.positions(), 0.0);
+        let mut lines = windows.chunks_exact_mut(self.positions());
+        for plane in image.chunks_exact(height * width) {
+            let corners = (0..size).flat_map(|dy| dy * width..dy * width + size);
+            for (corner, line) in corners.zip(&mut lines) {
+                for x in (0..out_width).step_by(CHUNK) {
+                    let count = CHUNK.min(out_width - x);
+                    for y in 0..height + 1 - size {
+                        let (to, from) = (&mut line[y * out_width + x..], &plane[corner + y * width + x..]);
+                        match (to.first_chunk_mut::<CHUNK>(), from.first_chunk()) {
+                            (Some(to), Some(from)) if count == CHUNK => *to = *from,
+                            _ => to[..count].copy_from_slice(&from[..count]),
+                        }
+                    }
+                }
+            }
+        }
     }
 }
 
@@ -94,9 +98,9 @@ impl Layer for Convolution {
 
     fn forward(&self, workspace: &mut Workspace, parameters: &[f32], input: &[f32], output: &mut [f32]) {
         let (window_len, output_shape) = (self.window_len(), self.output_shape());
-        let positions = output_shape.height * output_shape.width;
+        let positions = self.positions();
         let (weights, bias) = parameters.split_at(self.outputs * window_len);
-        let Workspace { products: [product, _], unfolded, .. } = workspace;
+        let Workspace { product, unfolded } = workspace;
         product.left(weights, [window_len, 1], self.outputs, window_len);
         for (image, out) in
             input.chunks_exact(self.input_shape.len()).zip(output.chunks_exact_mut(output_shape.len()))
@@ -109,48 +113,17 @@ impl Layer for Convolution {
 
     fn backward(
         &self,
-        workspace: &mut Workspace,
+        _: &mut Workspace,
         parameters: &[f32],
         [input, _]: [&[f32]; 2],
         grad_output: &mut [f32],
         gradient: &mut [f32],
-        mut grad_input: Option<&mut [f32]>,
+        grad_input: Option<&mut [f32]>,
     ) {
-        let (window_len, output_shape) = (self.window_len(), self.output_shape());
-        let positions = output_shape.height * output_shape.width;
-        let (grad_weights, grad_bias) = gradient.split_at_mut(self.outputs * window_len);
-        let Workspace { products: [weight_product, window_product], unfolded, grad_unfolded } = workspace;
-        window_product.left(parameters, [1, window_len], window_len, self.outputs);
-        for (index, (image, grad_output)) in input
-            .chunks_exact(self.input_shape.len())
-            .zip(grad_output.chunks_exact(output_shape.len()))
-            .enumerate()
-        {
-            grad_bias
-                .iter_mut()
-                .zip(grad_output.chunks_exact(positions))
-                .for_each(|(sum, grad_output)| *sum += grad_output.iter().sum::<f32>());
-            self.unfold(image, unfolded);
-            weight_product.left(grad_output, [positions, 1], self.outputs, positions);
-            weight_product
-                .right(unfolded, [positions, 1], window_len, positions)
-                .add_to(grad_weights, window_len);
-            if let Some(grad_input) = &mut grad_input {
-                grad_unfolded.clear();
-                grad_unfolded.resize(window_len * positions, 0.0);
-                window_product
-                    .right(grad_output, [1, positions], positions, self.outputs)
-                    .add_to(grad_unfolded, positions);
-                let grad_input = &mut grad_input[index * self.input_shape.len()..][..self.input_shape.len()];
-                grad_input.fill(0.0);
-                self.for_each_run(|pixel, position, count| {
-                    let grads = &grad_unfolded[position..position + count];
-                    grad_input[pixel..pixel + count]
-                        .iter_mut()
-                        .zip(grads)
-                        .for_each(|(sum, grad)| *sum += grad);
-                });
-            }
+        let (grad_weights, grad_bias) = gradient.split_at_mut(self.outputs * self.window_len());
+        self.add_parameter_gradients(input, grad_output, grad_weights, grad_bias);
+        if let Some(grad_input) = grad_input {
+            self.set_input_gradient(&parameters[..grad_weights.len()], grad_output, grad_input);
         }
     }
 }

@@ -36,8 +36,8 @@ impl Layer for Dense {
         let &Dense { inputs, outputs, relu } = self;
         let (weights, bias) = parameters.split_at(inputs * outputs);
         output.chunks_exact_mut(outputs).for_each(|row| row.copy_from_slice(bias));
-        let product = workspace.products[0].left(input, [inputs, 1], input.len() / inputs, inputs);
-        product.right(weights, [inputs, 1], outputs, inputs).add_to(output, outputs);
+        let shape = [input.len() / inputs, inputs, outputs];
+        workspace.product.add_skipping_zeros((input, [inputs, 1]), (weights, [inputs, 1]), shape, output);
         if relu {
             isa::run(Relu(output));
         }
@@ -61,12 +61,17 @@ impl Layer for Dense {
         for row in grad_output.chunks_exact(outputs) {
             grad_bias.iter_mut().zip(row).for_each(|(sum, grad_output)| *sum += grad_output);
         }
-        let product = workspace.products[0].left(grad_output, [1, outputs], outputs, rows);
-        product.right(input, [1, inputs], inputs, rows).add_to(grad_weights, inputs);
+        let (product, shape) = (&mut workspace.product, [outputs, rows, inputs]);
+        product.add_skipping_zeros((grad_output, [1, outputs]), (input, [1, inputs]), shape, grad_weights);
         if let Some(grad_input) = grad_input {
             grad_input.fill(0.0);
-            let product = workspace.products[0].left(grad_output, [outputs, 1], rows, outputs);
-            product.right(parameters, [1, inputs], inputs, outputs).add_to(grad_input, inputs);
+            let shape = [rows, outputs, inputs];
+            product.add_skipping_zeros(
+                (grad_output, [outputs, 1]),
+                (parameters, [1, inputs]),
+                shape,
+                grad_input,
+            );
         }
     }
 }

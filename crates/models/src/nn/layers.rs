@@ -7,15 +7,13 @@ use std::fmt::Debug;
 /// Scratch buffers shared by all layers.
 #[derive(Clone, Debug)]
 pub(crate) struct Workspace {
-    pub(super) products: [Product; 2],
+    pub(super) product: Product,
     pub(super) unfolded: Vec<f32>,
-    pub(super) grad_unfolded: Vec<f32>,
 }
 
 impl Workspace {
     pub(super) fn new() -> Workspace {
-        let product = || Product::new(dunlin_math::isa::level());
-        Workspace { products: [product(), product()], unfolded: Vec::new(), grad_unfolded: Vec::new() }
+        Workspace { product: Product::new(dunlin_math::isa::level()), unfolded: Vec::new() }
     }
 }
 

@@ -58,14 +58,23 @@ impl Layer for MaxPool2d {
         for (plane, grad_input) in planes {
             for y in 0..output_shape.height {
                 let Some((largest, grad_output)) = rows.next() else { return };
-                for x in (0..output_shape.width).filter(|x| largest[*x] > 0.0) {
-                    let corner = 2 * y * input_shape.width + 2 * x;
-                    let indices =
-                        [corner, corner + 1, corner + input_shape.width, corner + input_shape.width + 1];
-                    // Ties go to the first element, as in other frameworks.
-                    if let Some(index) = indices.into_iter().find(|index| plane[*index] == largest[x]) {
-                        grad_input[index] = grad_output[x];
-                    }
+                let rows = 2 * y * input_shape.width..2 * (y + 1) * input_shape.width;
+                let (upper, lower) = plane[rows.clone()].split_at(input_shape.width);
+                let (grad_upper, grad_lower) = grad_input[rows].split_at_mut(input_shape.width);
+                let values = upper.as_chunks().0.iter().zip(lower.as_chunks().0);
+                let grads = grad_upper.as_chunks_mut().0.iter_mut().zip(grad_lower.as_chunks_mut().0);
+                for ((([a, b], [c, d]), (upper, lower)), (largest, grad)) in
+                    values.zip(grads).zip(largest.iter().zip(grad_output))
+                {
+                    // Ties go to the first element, as in other frameworks. Masks avoid unpredictable branches.
+                    let mask = |condition: bool| u32::from(condition).wrapping_neg();
+                    let mut remaining = grad.to_bits() & mask(*largest > 0.0);
+                    let mut take = |value: &f32| {
+                        let taken = remaining & mask(value == largest);
+                        remaining ^= taken;
+                        f32::from_bits(taken)
+                    };
+                    (*upper, *lower) = ([take(a), take(b)], [take(c), take(d)]);
                 }
             }
         }
