@@ -151,6 +151,9 @@ pub(crate) struct Leader {
     checkpoints: Option<Checkpoints>,
     /// Number of steps committed before this leader started, or before the last rollback.
     prior_steps: u64,
+    /// The highest worker ID that earlier leaders have recorded, and those of their IDs that survivors have reclaimed.
+    last_prior_id: u64,
+    reclaimed_ids: BTreeSet<u64>,
     /// Number of those steps that are in the ledger.
     recorded_steps: u64,
     /// Number of committed steps.
@@ -203,6 +206,8 @@ impl Leader {
             prober: LinkProber::default(),
             checkpoints: None,
             prior_steps,
+            last_prior_id: last_worker_id,
+            reclaimed_ids: BTreeSet::new(),
             recorded_steps: prior_steps,
             history: History::default(),
             steps: 0,

@@ -49,6 +49,8 @@ pub struct Machine {
 pub(crate) struct WorkerState {
     /// The ID of its previous run, or 0 if there was none.
     pub(crate) run: u64,
+    /// Its worker ID in that run.
+    pub(crate) id: Option<u64>,
     /// The term of its last leader.
     pub(crate) term: Term,
     /// The latest view that it knows.
@@ -119,11 +121,12 @@ pub(crate) enum PipelineMessage {
         worker_state: WorkerState,
         fingerprint_bytes: usize,
     },
-    /// Leader to worker: the training settings, the run ID and the leader's term.
+    /// Leader to worker: the training settings, the run ID, the leader's term and the worker's ID.
     Welcome {
         spec: TrainingSpec,
         run: u64,
         term: Term,
+        id: u64,
     },
     /// Leader to worker: a link probe, answered immediately with [`PipelineMessage::ProbeReply`]. Body:
     /// padding.

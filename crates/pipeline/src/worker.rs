@@ -39,6 +39,8 @@ pub(crate) struct Worker {
     micro_batches: Option<MicroBatches>,
     /// The run ID.
     run: u64,
+    /// The worker ID that the last leader assigned.
+    id: Option<u64>,
     view: u64,
     /// Number of steps applied to its layers.
     steps: u64,
@@ -126,6 +128,7 @@ impl Worker {
             fingerprint: Buffer::new(),
             micro_batches: None,
             run: 0,
+            id: None,
             view: 0,
             steps,
             history: History::default(),
@@ -178,6 +181,7 @@ impl Worker {
         self.correction = Arc::default();
         let worker_state = WorkerState {
             run: self.run,
+            id: self.id,
             term: self.term,
             view: self.view,
             steps: self.steps,
@@ -297,9 +301,9 @@ impl Worker {
             Body::Bytes(bytes) => bytes,
         };
         match header {
-            PipelineMessage::Welcome { spec, run, term } => {
+            PipelineMessage::Welcome { spec, run, term, id } => {
                 (self.micro_batches, self.run) = (Some(MicroBatches::new(spec)), run);
-                (self.admitted_by, self.term) = (Some(from.into()), term);
+                (self.admitted_by, self.term, self.id) = (Some(from.into()), term, Some(id));
                 self.deferred.retain(|(_, header, _)| tag_of(header).is_some_and(|tag| tag.term == term));
             }
             PipelineMessage::Probe => self.send_to_leader(PipelineMessage::ProbeReply, Arc::default()),

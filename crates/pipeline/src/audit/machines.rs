@@ -188,22 +188,24 @@ impl Scan {
 
     /// Handles an [`Event::Begun`] that follows a leader failure.
     ///
-    /// If a later line mentions any of the machines that were running, they all count as survivors. Otherwise
-    /// they failed together with the leader, which could not record that. Their lifetimes and the current
-    /// [`ActivePeriod`] then end at the last step, because the run may have been restarted much later.
+    /// The machines that no later line mentions failed together with the leader, which could not record that. Their
+    /// lifetimes end at the last step. If no machine survived, so does the current [`ActivePeriod`], because the run may
+    /// have been restarted much later.
     fn restart(&mut self, at: f64, is_mentioned_again: impl Fn(u64) -> bool) {
         let Some(last_trained) = self.last_trained else { return };
-        let previous_workers: Vec<u64> = self
+        let (survivors, failed): (Vec<u64>, Vec<u64>) = self
             .running
             .iter()
             .filter(|(_, index)| self.machines[**index].from <= last_trained)
             .map(|(worker, _)| *worker)
-            .collect();
-        if previous_workers.is_empty() || previous_workers.iter().any(|worker| is_mentioned_again(*worker)) {
+            .partition(|worker| is_mentioned_again(*worker));
+        let end = match survivors.is_empty() {
+            true => End::Stopped,
+            false => End::Gone { handed_over: false, why: "it failed together with the leader".into() },
+        };
+        failed.iter().for_each(|worker| self.leave(*worker, last_trained, end.clone()));
+        if failed.is_empty() || !survivors.is_empty() {
             return;
-        }
-        for worker in previous_workers {
-            self.leave(worker, last_trained, End::Stopped);
         }
         if let Some(period) = self.periods.last_mut() {
             period.to = last_trained;

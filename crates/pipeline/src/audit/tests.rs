@@ -165,6 +165,8 @@ fn a_new_leader_must_record_the_steps_that_its_predecessor_left_out() {
     let take_over = |recorded: std::ops::Range<u64>| {
         let mut builder = run_with_a_failure();
         builder.start(1);
+        builder.join(1);
+        builder.join(3);
         builder.at += 9.0;
         recorded.for_each(|step| builder.step(step, 0.0));
         builder.layout(6, &[1], 0.0, 0.0);
@@ -230,13 +232,23 @@ fn machines_of_a_killed_run_stop_with_it() {
     assert!((audit.running_seconds(f64::INFINITY) - (killed - 1e9 + 1.0)).abs() < 1e-4);
     assert_eq!(audit.machines[0].end, End::Stopped);
     assert_close(audit.seconds(), [9.0, 1.0, 8.0, 6.5]);
-    // With a leader failover instead, the machines remain and training pauses.
-    let mut builder = run_with_a_failure();
-    builder.at += 10.0;
-    builder.start(4);
-    builder.layout(4, &[1], 0.0, 0.0);
-    let audit = builder.audit();
-    assert_eq!((audit.parts.len(), &audit.machines[0].end), (1, &End::There));
+}
+
+#[test]
+fn a_failover_bills_only_the_surviving_machines() {
+    let failover = |survivors: &[u64]| {
+        let mut builder = run_with_a_failure();
+        builder.at += 10.0;
+        builder.start(4);
+        survivors.iter().for_each(|worker| builder.join(*worker));
+        builder.layout(4, &[1], 0.0, 0.0);
+        builder.audit()
+    };
+    let audit = failover(&[1]);
+    assert!(matches!(audit.machines[2].end, End::Gone { handed_over: false, .. }));
+    assert_close(audit.seconds(), [8.0, 1.0, 18.0, 6.5]);
+    let audit = failover(&[1, 3]);
+    assert_eq!((audit.parts.len(), audit.machines.len(), &audit.machines[2].end), (1, 3, &End::There));
     assert_close(audit.seconds(), [8.0, 1.0, 18.0, 16.5]);
 }
 
@@ -331,6 +343,7 @@ fn random_history(random: &mut Stream) -> (LedgerBuilder, u64, f64) {
                 builder.at += seconds;
                 if random.below(3) == 0 {
                     builder.start(step);
+                    workers.iter().for_each(|worker| builder.join(*worker));
                 }
                 let roles = 1 + random.below(workers.len());
                 builder.layout(step, &workers[..roles], seconds * random.unit(), seconds * random.unit());

@@ -42,6 +42,10 @@ impl Leader {
         self.prior_steps = self.prior_steps.max(worker_state.steps);
         let is_current = worker_state.steps == self.steps && !matches!(self.phase, Phase::Gathering { .. });
         let layers = if is_current { worker_state.layers.iter().copied().collect() } else { BTreeSet::new() };
+        // A worker that survives its leader keeps its ID, so that the ledger shows it as one machine.
+        let prior_id = worker_state
+            .id
+            .filter(|id| (1..=self.last_prior_id).contains(id) && self.reclaimed_ids.insert(*id));
         let name = from.to_string();
         let member = Member {
             name,
@@ -53,7 +57,7 @@ impl Leader {
             is_released: false,
             stall: None,
         };
-        let requested_id = is_full_replica.then_some(FULL_REPLICA);
+        let requested_id = is_full_replica.then_some(FULL_REPLICA).or(prior_id);
         let id = self.members.join(NodeId::from_name(from), requested_id, member, Time::from_seconds(now));
         if !is_full_replica {
             self.prober.add_worker(id, from);
@@ -61,7 +65,7 @@ impl Leader {
         }
         self.send(
             id,
-            PipelineMessage::Welcome { spec: self.spec.clone(), run: self.run, term: self.term },
+            PipelineMessage::Welcome { spec: self.spec.clone(), run: self.run, term: self.term, id },
             &Arc::default(),
         );
         if matches!(self.phase, Phase::Training { .. }) {
@@ -137,7 +141,8 @@ impl Leader {
                 steps => format!("resuming after step {steps}"),
             };
             let text = format!(
-                "lost the steps up to {}, which no checkpoint or worker holds; {restart}",
+                "lost the steps from {} to {}, which no checkpoint or worker holds; {restart}",
+                self.steps + 1,
                 self.prior_steps
             );
             self.events.push(Event::Remark { text });

@@ -33,7 +33,7 @@ fn a_worker_obeys_only_its_latest_leader() {
             role: None,
             fetch: Vec::new(),
         };
-        for header in [PipelineMessage::Welcome { spec: spec(), run: 7, term }, layout] {
+        for header in [PipelineMessage::Welcome { spec: spec(), run: 7, term, id: 1 }, layout] {
             worker.handle(&mut toy, leader, header, Arc::<Buffer>::default()).unwrap();
         }
         !worker.outbox.is_empty()

@@ -98,7 +98,7 @@ fn only_the_failure_of_a_last_replica_causes_a_rollback() {
         simulation.join();
         simulation.run_until(&mut stream, |_| false);
         simulation.check_digests();
-        assert_eq!(simulation.messages("lost the steps up to 5").len(), rollbacks, "seed {seed}");
+        assert_eq!(simulation.messages("lost the steps from 1 to 5").len(), rollbacks, "seed {seed}");
         assert!(simulation.bits() == expected, "seed {seed}");
     }
 }
@@ -137,4 +137,20 @@ fn the_leader_receives_no_gradient_and_saves_when_it_is_stopped() {
     simulation.run_until(&mut stream, |_| false);
     assert_eq!(simulation.checkpoint.0, 5);
     assert_eq!(simulation.events.last(), Some(&Event::Ended { step: 5, reason: "interrupted".into() }));
+}
+
+#[test]
+fn survivors_of_a_leader_keep_their_ids() {
+    let (mut simulation, mut stream) = (start(0, 3, 1), stream(0, "ids", &[]));
+    simulation.run_until(&mut stream, |simulation| simulation.node.leader.steps() == 3);
+    simulation.fail_leader();
+    simulation.join();
+    simulation.run_until(&mut stream, |_| false);
+    let ids = simulation.events.iter().filter_map(|event| match event {
+        crate::ledger::Event::Came { worker, .. } => Some(*worker),
+        _ => None,
+    });
+    let mut ids: Vec<u64> = ids.collect();
+    ids.sort_unstable();
+    assert_eq!(ids, [1, 1, 2, 2, 3, 3, 4]);
 }
