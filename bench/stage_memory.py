@@ -1,9 +1,9 @@
 """Measures the peak memory of each process, and the leader's traffic, while SmolLM2-135M trains with AdamW.
 
 usage: python stage_memory.py plain
-       dunlin spot run --workers 4 -- python stage_memory.py copy|no-copy OUT
+       dunlin spot run --workers 4 -- python stage_memory.py copy|no-copy OUT [GIB]
 
-Memory is counted above that of an idle `import torch`. Needs Linux, `ss` and Transformers.
+GIB is the value of `memory=`. Memory is counted above that of an idle `import torch`. Needs Linux, `ss` and Transformers.
 """
 
 from __future__ import annotations
@@ -54,7 +54,7 @@ def train_plain(batches: list[dict[str, Any]]) -> list[float]:
     return losses
 
 
-def train_in_stages(dataset: list[dict[str, Any]], leader_copy: bool, out: str) -> list[float]:
+def train_in_stages(dataset: list[dict[str, Any]], leader_copy: bool, out: str, gib: str = "") -> list[float]:
     """Trains in four stages, and returns the losses."""
     from dunlin import spot
 
@@ -70,6 +70,7 @@ def train_in_stages(dataset: list[dict[str, Any]], leader_copy: bool, out: str) 
         out=out,
         save_every=3600,
         leader_copy=leader_copy,
+        memory=float(gib) if gib else None,
     ).losses
 
 
@@ -82,7 +83,7 @@ def main() -> None:
     dataset = [{"input_ids": part, "labels": part} for part in tokens.split(TOKENS)[: STEPS * MICRO_BATCHES]]
     try:
         mode = sys.argv[1]
-        print(train_plain(dataset) if mode == "plain" else train_in_stages(dataset, mode == "copy", sys.argv[2]))
+        print(train_plain(dataset) if mode == "plain" else train_in_stages(dataset, mode == "copy", *sys.argv[2:]))
     finally:
         traffic = f", {(TRAFFIC[2] - TRAFFIC[1]) / 1e6:.3f} MB of traffic per step" if 2 in TRAFFIC else ""
         print(f"{os.environ.get('DUNLIN_SPOT_ROLE', 'plain')}: peak {peak_mb() - idle_mb:.0f} MB{traffic}", flush=True)

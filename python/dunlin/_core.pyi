@@ -174,6 +174,7 @@ def run_spot_leader(
     layers: list[tuple[str, float, float, float, float, float]],
     hidden: int,
     memory_gib: float,
+    counts_gradients: bool,
     name: str,
     stages: int | None,
     interval: float,

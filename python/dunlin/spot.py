@@ -23,6 +23,7 @@ from typing import TYPE_CHECKING, Any, Literal
 from ._core import run_spot_leader, run_spot_worker
 from ._paths import run_location
 from ._spot.callbacks import AfterStep, Progress, checked
+from ._spot.lazy_imports import StandardOptimizer, preload
 from ._spot.run_hooks import RunHooks, print_message
 from ._spot.stalls import StallMonitor
 from ._stdio import flush_or_discard
@@ -159,8 +160,8 @@ def train(
     save_every
         The time between checkpoints, in seconds.
     memory
-        The memory that each worker has for weights, optimizer state and activations, in GiB. The default is the
-        detected memory, less the part that gradients need.
+        The memory of each worker, in GiB. By default, it is detected. If you set it, gradients affect where the model
+        is split, but not the minimum number of stages.
     verbose
         Whether to print progress. The default is true under ``dunlin spot run``.
     strict
@@ -179,13 +180,13 @@ def train(
         How activations and gradients travel between workers: through Dunlin's encrypted transport, or through a backend
         of `torch.distributed`, which neither encrypts nor authenticates. NCCL has not been tested.
     """
-    from ._spot import devices, stage_memory
+    from ._spot import allocator, devices
     from ._spot.building import build_model
     from ._spot.data_plane import check_backend
     from ._spot.dataset_digest import checkpoint_digest
     from ._spot.fingerprint import take_fingerprint
     from ._spot.leader_copy import keeps_copy
-    from ._spot.optimizers import as_schedule, import_without_collections
+    from ._spot.optimizers import as_schedule
     from ._spot.replica import Replica
     from ._spot.startup import prepare
     from ._spot.validation import Validation
@@ -211,6 +212,7 @@ def train(
         _length("validation", validation)
     elif validate_every is not None:
         raise ValueError("validate_every needs a dataset; pass validation=")
+    optimizer = optimizer or AdamW(lr=3e-4)
     set_hyperparameters = as_schedule(schedule, optimizer)
     run_directory = None if out is None else run_location(out, "out")
     env = os.environ
@@ -238,7 +240,7 @@ def train(
     monitor = StallMonitor(timeout or (_DEFAULT_TIMEOUT if rendezvous else math.inf), host, print_message)
     with hooks, ExitStack() as cleanup:
         cleanup.enter_context(monitor.watchdog).arm()
-        import_without_collections()
+        preload(optimizer)
         if exact:
             cleanup.enter_context(devices.deterministic_kernels())
         model = build_model(
@@ -247,7 +249,7 @@ def train(
             dataset,
             compute_loss=compute_loss,
             collate=collate,
-            optimizer=optimizer or AdamW(lr=3e-4),
+            optimizer=optimizer,
             autocast=autocast,
             seed=seed,
             micro_batch=micro_batch,
@@ -268,6 +270,8 @@ def train(
         uses_model = validation is not None or bool(callbacks)
         has_copy = keeps_copy(model, leader_copy, has_run_directory=out is not None, uses_model=uses_model)
         has_copy |= rendezvous is None
+        if not has_copy:
+            cleanup.enter_context(allocator.outside_heap())
         plan = prepare(
             model,
             layers,
@@ -278,12 +282,6 @@ def train(
             strict=strict,
             has_copy=has_copy,
         )
-        if not memory:
-            total = stage_memory.detect_gib(model, workers)
-            reserve = stage_memory.gradient_reserve_gib(model, plan.profiles, min(micro_batches, batch), total)
-            if reserve > total / 10:
-                hooks.log(f"gradients may take {reserve:.1f} of each worker's {total:.1f} GiB; planning with the rest")
-            memory = total - reserve
         fingerprint = take_fingerprint(model, micro_batch, settings) if rendezvous else None
         if fingerprint and (scanned := max(fingerprint.digests)) < samples:
             hooks.log(
@@ -307,7 +305,8 @@ def train(
             dataset_digest=checkpoint_digest(model),
             layers=list(plan.profiles),
             hidden=plan.width,
-            memory_gib=memory,
+            memory_gib=memory or devices.worker_memory_gib(model.device, workers),
+            counts_gradients=not memory,
             name=Path(sys.argv[0]).stem or "network",
             stages=plan.stages,
             interval=interval,
@@ -371,24 +370,17 @@ def pretrained(
 
 def AdamW(**settings: Any) -> OptimizerFactory:
     """Returns a factory for `torch.optim.AdamW` with these settings, such as ``lr=3e-4``."""
-    return partial(_optimizer, "AdamW", settings)
+    return StandardOptimizer("AdamW", settings)
 
 
 def Adam(**settings: Any) -> OptimizerFactory:
     """Returns a factory for `torch.optim.Adam` with these settings."""
-    return partial(_optimizer, "Adam", settings)
+    return StandardOptimizer("Adam", settings)
 
 
 def SGD(**settings: Any) -> OptimizerFactory:
     """Returns a factory for `torch.optim.SGD` with these settings."""
-    return partial(_optimizer, "SGD", settings)
-
-
-def _optimizer(name: str, settings: dict[str, Any], parameters: list[Any]) -> Optimizer:
-    import torch
-
-    optimizer: Optimizer = getattr(torch.optim, name)(parameters, **settings)
-    return optimizer
+    return StandardOptimizer("SGD", settings)
 
 
 def _is_worker() -> bool:

@@ -89,7 +89,7 @@ impl Checkpoint {
                 return Err(ReadError::Damaged(format!("{}: {damage}", layer_file(layer))));
             }
             if loads_layers {
-                model.restore(layer, &state).map_err(ReadError::Fatal)?;
+                model.restore(layer, Arc::new(state)).map_err(ReadError::Fatal)?;
             }
         }
         self.verified_file(GLOBAL_VALUES_FILE)

@@ -20,7 +20,9 @@ use dunlin_comm::time::Clock;
 use dunlin_comm::{Buffer, Endpoint, EndpointEvent, Error, Hosts, Message, RankFailure, Result};
 use recorder::Recorder;
 pub use stall::StallReporter;
+use std::cmp::Reverse;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
 pub use worker::{run_tensor_worker, run_worker};
 
@@ -154,7 +156,7 @@ pub fn run_tensor_leader(
     let term = recorder.directory.as_ref().map(|directory| directory.term).unwrap_or_default();
     let mut leader =
         Leader::new((spec.clone(), recorder.run, term), policy, expected_workers, recorder.prior, now());
-    leader.rebalance_stages(model_profile);
+    leader.rebalance_stages(model_profile.clone());
     recorder.write(
         hooks,
         Event::Begun {
@@ -243,7 +245,13 @@ pub fn run_tensor_leader(
         if let (Some(store), &Ok(steps)) = (&mut node.full_replica.store, &outcome)
             && !node.leader.has_resigned()
         {
-            (0..spec.layers).try_for_each(|layer| model.restore_weights(layer, store.read(steps, layer)?))?;
+            // Decoding a layer takes several times its size, so the largest go first, while the model is still empty.
+            let mut layers: Vec<u32> = (0..spec.layers).collect();
+            let bytes = |layer: &u32| model_profile.layers.get(*layer as usize).map(|it| it.bytes as u64);
+            layers.sort_by_key(|layer| Reverse(bytes(layer)));
+            for layer in layers {
+                model.restore_weights(layer, Arc::new(store.read(steps, layer)?))?;
+            }
         }
         if let Some(deadline) =
             recorder.deadline.filter(|_| outcome.is_ok() && node.leader.steps() >= spec.steps)

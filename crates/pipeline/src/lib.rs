@@ -12,7 +12,7 @@
 //!
 //! - Model and data: [`LayeredModel`] or [`TensorModel`] (the trait to implement), and [`sampler`] (sample order).
 //! - State machines: `protocol`, `history`, `worker`, `leader` and `leader_node`.
-//! - Layout selection: `layout_policy`, [`profile`], [`planner`] and [`matching`].
+//! - Layout selection: `layout_policy`, [`profile`], [`planner`], `stage_memory`, `partition` and [`matching`].
 //! - I/O: `driver`, `data_plane`, `checkpoint` and [`options`].
 //! - Records: [`ledger`] (the event log) and [`audit`] (its analysis).
 
@@ -30,10 +30,12 @@ pub mod ledger;
 pub mod matching;
 pub mod model;
 pub mod options;
+mod partition;
 pub mod planner;
 pub mod profile;
 mod protocol;
 pub mod sampler;
+mod stage_memory;
 mod tensor;
 mod tensor_model;
 #[cfg(test)]

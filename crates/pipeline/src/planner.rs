@@ -9,11 +9,13 @@ mod background;
 mod budget;
 mod deadline;
 mod rollback;
+mod settings;
 #[cfg(test)]
 mod tests;
 
 use crate::ledger::{Event, Goal, Line};
 use crate::profile::{LinkProfile, ModelProfile};
+use crate::stage_memory::StageMemory;
 pub use background::BackgroundPlanner;
 pub use budget::{Budget, Prices};
 use dunlin_comm::{Error, Result};
@@ -27,6 +29,7 @@ use dunlin_spot::policy::{Notice, Observation, OnlinePolicy, StochasticPolicy};
 use dunlin_spot::profile::{Dollars, Profile};
 use dunlin_spot::{Interval, Layout};
 use serde_json::json;
+use settings::{CHECKPOINT_INTERVAL, MIN_STAGES};
 use std::collections::BTreeMap;
 
 // The released name of this type.
@@ -66,6 +69,8 @@ pub struct Planner {
     intervals: Vec<Interval>,
     /// The seconds between checkpoints, if the failure of a stage's last replica causes a rollback.
     checkpoint_interval_s: Option<f64>,
+    /// See [`Planner::with_gradient_memory`].
+    min_stages: u32,
 }
 
 /// Converts a planning error into an error of the run.
@@ -85,7 +90,7 @@ impl Planner {
     /// Returns an error if a layer does not fit on any machine, or if the stage count or interval is invalid.
     pub fn new(model_profile: ModelProfile) -> Result<Planner> {
         let invalid = |text: String| Err(Error::Failed { status: 2, text });
-        let (layers, gib) = (model_profile.layers.len() as u32, model_profile.memory_gib);
+        let layers = model_profile.layers.len() as u32;
         if let Some(stages) = model_profile.stages.filter(|stages| !(1..=layers).contains(stages)) {
             return invalid(format!("invalid stages={stages}: expected 1 to {layers}, the number of layers"));
         }
@@ -106,23 +111,49 @@ impl Planner {
             pause_ms: DEFAULT_PAUSE_MS,
             intervals: Vec::new(),
             checkpoint_interval_s: None,
+            min_stages: 1,
             model_profile,
         };
         planner.estimate()?;
-        if !planner.estimated.is_empty() {
-            return Ok(planner);
+        planner.check_fit()
+    }
+
+    /// Also rules out the layouts that leave no room for gradients. Use it if [`ModelProfile::memory_gib`] is all the
+    /// memory that a worker has.
+    ///
+    /// # Errors
+    /// Returns an error if no layout remains.
+    pub fn with_gradient_memory(mut self) -> Result<Planner> {
+        self.require_stages(StageMemory::new(&self.model_profile).min_stages().unwrap_or(u32::MAX));
+        self.check_fit()
+    }
+
+    fn require_stages(&mut self, min_stages: u32) {
+        self.min_stages = min_stages;
+        self.estimated.retain(|layout, _| layout.stages >= min_stages);
+    }
+
+    fn check_fit(self) -> Result<Planner> {
+        if !self.estimated.is_empty() {
+            return Ok(self);
         }
-        let layer = planner.table.layers.iter().max_by(|a, b| a.parameters.total_cmp(&b.parameters));
+        let layer = self.table.layers.iter().max_by(|a, b| a.parameters.total_cmp(&b.parameters));
         let name = layer.map_or("", |layer| &layer.name);
-        invalid(match planner.model_profile.stages {
+        let memory = match self.model_profile.memory_gib {
+            gib @ 1.0.. => format!("{gib:.1} GiB"),
+            gib => format!("{:.2} MiB", 1024.0 * gib),
+        };
+        let text = match self.model_profile.stages {
             Some(stages) => format!(
-                "with stages={stages}, a stage needs more than {gib:.1} GiB; increase stages or omit it"
+                "with stages={stages}, a stage needs more than a worker's {memory}; increase stages or omit it, or \
+                 set memory= if the workers have more"
             ),
             None => format!(
-                "the model does not fit: its largest layer, {name}, needs a machine with more than \
-                 {gib:.1} GiB; split it into several layers"
+                "the model does not fit: its largest layer, {name:?}, needs more than a worker's {memory}; split it \
+                 into several layers, or set memory= if the workers have more"
             ),
-        })
+        };
+        Err(Error::Failed { status: 2, text })
     }
 
     pub(crate) fn model_profile(&self) -> &ModelProfile {
@@ -160,6 +191,7 @@ impl Planner {
             .map_err(planning_error)?;
         let allowed = entries.into_iter().filter(|LayoutEstimate { layout, .. }| {
             layout.pipelines <= model_profile.lanes
+                && layout.stages >= self.min_stages
                 && model_profile.stages.is_none_or(|stages| stages == layout.stages)
         });
         let rate = |entry: LayoutEstimate| {
@@ -185,8 +217,11 @@ impl Planner {
             }
             Event::Asked { machines, .. } => self.extend_to(machines),
             Event::Remark { ref text } => {
-                self.checkpoint_interval_s =
-                    rollback::checkpoint_interval(text).or(self.checkpoint_interval_s);
+                if let Some(seconds @ 0.0..) = CHECKPOINT_INTERVAL.parse::<f64>(text) {
+                    self.checkpoint_interval_s = Some(seconds);
+                } else if let Some(stages) = MIN_STAGES.parse(text) {
+                    self.require_stages(stages);
+                }
             }
             Event::Priced { spot, on_demand } => self.dollars = Dollars { spot, on_demand },
             Event::Wired { wire: link, .. }

@@ -96,8 +96,8 @@ pub trait TensorModel {
     /// Serializes a layer's parameters and optimizer state.
     fn state(&mut self, layer: u32) -> Result<Buffer>;
 
-    /// Loads a layer from the result of [`TensorModel::state`].
-    fn restore(&mut self, layer: u32, state: &Buffer) -> Result<()>;
+    /// Loads a layer from the result of [`TensorModel::state`]. Memory peaks here, so release `state` early.
+    fn restore(&mut self, layer: u32, state: Arc<Buffer>) -> Result<()>;
 
     /// Releases all layers outside `layers`, and all passes in progress.
     fn keep(&mut self, layers: Range<u32>);
@@ -163,10 +163,9 @@ pub trait TensorModel {
         Err(needs_copy())
     }
 
-    /// Loads a layer of the trained model. Unlike [`TensorModel::restore`], it may skip the optimizer state. It owns
-    /// `state`, so that it can free it early: the leader's memory peaks here.
-    fn restore_weights(&mut self, layer: u32, state: Buffer) -> Result<()> {
-        self.restore(layer, &state)
+    /// Loads a layer of the trained model. Unlike [`TensorModel::restore`], it may skip the optimizer state.
+    fn restore_weights(&mut self, layer: u32, state: Arc<Buffer>) -> Result<()> {
+        self.restore(layer, state)
     }
 }
 
@@ -228,8 +227,8 @@ impl TensorModel for HostModel<'_> {
         self.0.state(layer)
     }
 
-    fn restore(&mut self, layer: u32, state: &Buffer) -> Result<()> {
-        self.0.restore(layer, state)
+    fn restore(&mut self, layer: u32, state: Arc<Buffer>) -> Result<()> {
+        self.0.restore(layer, &state)
     }
 
     fn keep(&mut self, layers: Range<u32>) {

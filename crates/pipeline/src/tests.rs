@@ -121,7 +121,7 @@ fn start_leader(
     let mut full_replica = ToyModel::new();
     full_replica.repeats = spec.data == REPEATING;
     for (layer, state) in checkpoint.2.iter().enumerate() {
-        full_replica.restore(layer as u32, state).unwrap();
+        full_replica.restore(layer as u32, Arc::new(state.clone())).unwrap();
     }
     let policy: Box<dyn LayoutPolicy> = match stages {
         Some(stages) => Box::new(FixedDepth(stages)),
@@ -363,7 +363,9 @@ impl Simulation {
             return self.full_replica.bits();
         }
         let mut model = ToyModel::new();
-        (0..).zip(&self.checkpoint.2).for_each(|(layer, state)| model.restore(layer, state).unwrap());
+        (0..)
+            .zip(&self.checkpoint.2)
+            .for_each(|(layer, state)| model.restore(layer, Arc::new(state.clone())).unwrap());
         model.bits()
     }
 

@@ -65,6 +65,15 @@ impl PyModel {
         }
     }
 
+    /// Calls a method that loads a layer, and releases `state` before the method decodes its copy.
+    fn load_layer(&mut self, method: &str, layer: u32, state: Arc<Buffer>) -> comm::Result<()> {
+        self.with_object(|py, object| {
+            let copy = PyBytes::new(py, state.bytes());
+            drop(state);
+            object.call_method1(method, (layer, copy)).map(|_| ())
+        })
+    }
+
     /// Calls a method that inspects `bytes` and returns a description of a problem, or `None`.
     fn find_problem(&mut self, method: &str, bytes: &[u8]) -> comm::Result<Option<String>> {
         self.with_object(|py, object| {
@@ -165,10 +174,8 @@ impl TensorModel for PyModel {
         self.with_object(|_, object| to_buffer(&object.call_method1("state", (layer,))?.extract::<Bytes>()?))
     }
 
-    fn restore(&mut self, layer: u32, state: &Buffer) -> comm::Result<()> {
-        self.with_object(|py, object| {
-            object.call_method1("restore", (layer, PyBytes::new(py, state.bytes()))).map(|_| ())
-        })
+    fn restore(&mut self, layer: u32, state: Arc<Buffer>) -> comm::Result<()> {
+        self.load_layer("restore", layer, state)
     }
 
     fn keep(&mut self, layers: Range<u32>) {
@@ -250,12 +257,8 @@ impl TensorModel for PyModel {
         })
     }
 
-    fn restore_weights(&mut self, layer: u32, state: Buffer) -> comm::Result<()> {
-        self.with_object(|py, object| {
-            let copy = PyBytes::new(py, state.bytes());
-            drop(state);
-            object.call_method1("restore_weights", (layer, copy)).map(|_| ())
-        })
+    fn restore_weights(&mut self, layer: u32, state: Arc<Buffer>) -> comm::Result<()> {
+        self.load_layer("restore_weights", layer, state)
     }
 }
 
@@ -351,7 +354,7 @@ type ProfileFields = (String, f64, f64, f64, f64, f64);
 /// Returns the completed steps (`None` if another leader finished the run) and the total steps.
 #[pyfunction]
 #[expect(clippy::too_many_arguments, reason = "Python passes them as keyword arguments")]
-#[pyo3(signature = (model, hooks, monitor, *, rendezvous, host, workers, samples, batch, lanes, epochs, steps, seed, dataset_digest, layers, hidden, memory_gib, name, stages, interval, save_every, out, terms, leader_copy))]
+#[pyo3(signature = (model, hooks, monitor, *, rendezvous, host, workers, samples, batch, lanes, epochs, steps, seed, dataset_digest, layers, hidden, memory_gib, counts_gradients, name, stages, interval, save_every, out, terms, leader_copy))]
 pub(crate) fn run_spot_leader(
     py: Python,
     model: Py<PyAny>,
@@ -370,6 +373,7 @@ pub(crate) fn run_spot_leader(
     layers: Vec<ProfileFields>,
     hidden: u32,
     memory_gib: f64,
+    counts_gradients: bool,
     name: String,
     stages: Option<u32>,
     interval: f64,
@@ -429,7 +433,9 @@ pub(crate) fn run_spot_leader(
     let is_elected = setup.terms.name.is_some();
     let copy = if leader_copy { LeaderCopy::Keep } else { LeaderCopy::Omit };
     let outcome = run_without_gil(py, (model, hooks, monitor), move |model, hooks| {
-        match dunlin_pipeline::run_tensor_leader(&setup, Planner::new(profile)?, model, hooks, copy) {
+        let planner = Planner::new(profile)?;
+        let planner = if counts_gradients { planner.with_gradient_memory()? } else { planner };
+        match dunlin_pipeline::run_tensor_leader(&setup, planner, model, hooks, copy) {
             Err(error) if error.status() == comm::RankFailure::DEPOSED => {
                 hooks.tell(&Event::Remark { text: format!("stepping down: {error}") });
                 Ok(None)

@@ -1,11 +1,12 @@
-"""Settings and properties of accelerators and of host memory."""
+"""Settings and properties of the devices that workers train on."""
 
-import ctypes
 import os
 from collections.abc import Iterator
 from contextlib import contextmanager
 
 import torch
+
+from .._core import memory_limit
 
 
 @contextmanager
@@ -27,15 +28,10 @@ def deterministic_kernels() -> Iterator[None]:
             torch.use_deterministic_algorithms(False)
 
 
-def memory_gib(device: torch.device) -> float | None:
-    """Returns the memory of a CUDA device, or `None` for other devices."""
-    return float(torch.cuda.get_device_properties(device).total_memory) / 2**30 if device.type == "cuda" else None
-
-
-def release_free_memory() -> None:
-    """Returns the free part of glibc's heap to the OS.
-
-    `dunlin spot run` makes glibc keep it for reuse, but large tensors are allocated outside the heap.
-    """
-    if (trim := getattr(ctypes.CDLL(None), "malloc_trim", None)) is not None:
-        trim(ctypes.c_size_t(0))
+def worker_memory_gib(device: torch.device, workers: int) -> float:
+    """Returns the memory of a CUDA device, or else the share of each of this host's `workers` in its memory."""
+    if device.type == "cuda":
+        return float(torch.cuda.get_device_properties(device).total_memory) / 2**30
+    if (limit := memory_limit()) is None:
+        raise ValueError("cannot detect this host's memory; pass memory= in GiB")
+    return limit / 2**30 / max(workers, 1)

@@ -1,42 +1,24 @@
 """Adapts a script's optimizer and learning rate scheduler to training with one optimizer per layer."""
 
-import gc
-import sys
 import warnings
 from collections import defaultdict
 from collections.abc import Callable
 from copy import deepcopy
 from typing import Any
 
-import torch
-from torch.optim import SGD, Optimizer, lr_scheduler
+from torch.optim import Optimizer, lr_scheduler
+
+from .lazy_imports import StandardOptimizer
 
 OptimizerFactory = Callable[[list[Any]], Optimizer]
 #: Sets the hyperparameters of a layer's optimizer for a step.
 Schedule = Callable[[Optimizer, int], None]
 
 
-def import_without_collections() -> None:
-    """Creates a process's first optimizer, which imports a thousand modules, with garbage collection off.
-
-    That import is a large part of the time until a replacement joins, and collections would take a quarter of it.
-    """
-    if "torch._dynamo" in sys.modules or not gc.isenabled():
-        return
-    gc.disable()
-    try:
-        SGD([torch.zeros(1)], lr=0.0)
-    finally:
-        # Move the new objects to the oldest generation, or the next collections would traverse them anyway. That would
-        # also unfreeze any objects that the script has frozen.
-        if not gc.get_freeze_count():
-            gc.freeze()
-            gc.unfreeze()
-        gc.enable()
-
-
 def as_factory(optimizer: Any) -> OptimizerFactory:
     """Returns a function that creates the optimizer for some parameters, given such a function or an optimizer."""
+    if isinstance(optimizer, StandardOptimizer):
+        return optimizer.without_compiler
     if callable(optimizer):
         factory: OptimizerFactory = optimizer
         return factory

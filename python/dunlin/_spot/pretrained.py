@@ -8,12 +8,14 @@ import torch
 import transformers
 from torch import nn
 
+from .allocator import outside_heap
 from .placeholders import placeholder
 from .weight_files import PATHS_ATTRIBUTE
 
 _WEIGHTS, _SHARD_INDEX = "model.safetensors", "model.safetensors.index.json"
 
 
+@outside_heap()
 def load(
     name: str,
     model_class: Any,

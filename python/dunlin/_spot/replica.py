@@ -13,14 +13,14 @@ from torch.optim import Optimizer
 
 from .. import _torch_state
 from . import buffers, codec
+from .allocator import release_free_memory
 from .codec import Bytes, pack, pack_on, unpack
 from .data_plane import DataPlane, Link
-from .devices import release_free_memory
 from .divergence import Checksums
 from .fingerprint import Fingerprint
 from .gradients import GradientLayout, take_gradient
 from .model import OPTIMIZER_STREAM, Model
-from .nested import differentiable, map_tensors
+from .nested import differentiable, map_tensors, tensors
 from .optimizers import Schedule
 from .placeholders import is_placeholder, placeholder
 from .split_backward import SplitBackward
@@ -30,6 +30,8 @@ from .weight_files import WeightFiles
 
 #: The relative difference allowed between the learning rates on two hosts, whose math libraries may differ.
 _RATE_TOLERANCE = 1e-6
+#: The size above which the serialized copies of a layer's state may determine the peak memory of a process.
+_LARGE_STATE_BYTES = 64 << 20
 
 #: A micro-batch's step, lane (its index within the step), sample indices, and share of the step's samples.
 MicroBatch = tuple[int, int, NDArray[np.uint32], float]
@@ -279,6 +281,8 @@ class Replica:
             "running": self._model.mutable_buffers[index],
             "optimizer": self._optimizer(index).state_dict() if self._model.parameters[index] else None,
         }
+        if sum(tensor.numel() * tensor.element_size() for tensor in tensors(state)) > _LARGE_STATE_BYTES:
+            release_free_memory()
         return np.frombuffer(_torch_state.dumps(map_tensors(Tensor.cpu, state)), np.uint8)
 
     def restore(self, index: int, encoded: Bytes | bytes) -> None:

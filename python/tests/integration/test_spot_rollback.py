@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 import torch
 from dunlin import spot
-from dunlin._spot import leader_copy, stage_memory
+from dunlin._spot import devices, leader_copy
 from dunlin._spot.building import build_model
 from dunlin._spot.placeholders import is_placeholder
 from spot_support import classifier, launch, ledger
@@ -89,7 +89,7 @@ def test_a_lost_stage_returns_the_run_to_its_checkpoint(tmp_path, expected):
     first_losses, _ = train_distributed(tmp_path, 3, 4, workers=3)
     losses, state = train_distributed(tmp_path, 3, STEPS, "kill-6", workers=3)
     torch.testing.assert_close([first_losses + losses, state], expected, rtol=0, atol=0)
-    assert rollbacks(tmp_path) == ["lost the steps up to 6, which no checkpoint or worker holds; resuming after step 4"]
+    assert rollbacks(tmp_path) == ["lost the steps from 5 to 6, which no checkpoint or worker holds; resuming after step 4"]
 
 
 def test_replicas_back_each_other_up(tmp_path, expected):
@@ -123,8 +123,8 @@ def test_the_copy_is_dropped_only_if_it_does_not_fit(monkeypatch):
 
 
 def test_a_stage_needs_memory_for_its_gradients(monkeypatch):
-    """The weights and the optimizer take 6 MB. The gradients take 2 MB with one micro-batch, and 8 MB with eight."""
-    monkeypatch.setattr(stage_memory, "memory_limit", lambda: 10**7)
+    """The state and temporaries take 8 MB. The gradients take 2 MB with one micro-batch, and 8 MB with eight."""
+    monkeypatch.setattr(devices, "memory_limit", lambda: 12 * 10**6)
     layers, data = [nn.Linear(500, 500), nn.Linear(500, 500)], TensorDataset(torch.ones(8, 500), torch.ones(8, 500))
     for options in [{"stages": 1, "micro_batches": 1}, {"stages": 2}, {"stages": 1, "memory": 10**7 / 2**30}]:
         assert spot.train(layers, nn.MSELoss(), data, **options).steps == 1

@@ -10,8 +10,10 @@
 
 use super::balancing::{MAX_TIME_RATIO, lane_counts};
 use crate::layout_policy::Stage;
+use crate::partition::{LayerSums, Partition, best_partition, intersection};
 use crate::planner::DEFAULT_PAUSE_MS;
 use crate::profile::{LayerProfile, LinkProfile, ModelProfile};
+use crate::stage_memory::StageMemory;
 use std::collections::VecDeque;
 use std::ops::Range;
 
@@ -29,14 +31,8 @@ const MAX_PREDICTION_ERROR: f64 = 0.1;
 const MAX_HISTORY: usize = 8;
 /// Number of iterations that fit the costs to the measurements.
 const FIT_ITERATIONS: usize = 1000;
-/// The fraction of a worker's memory up to which its stage may grow. The rest is for gradients and temporary
-/// tensors, which the profile omits.
-const MAX_MEMORY_FRACTION: f64 = 0.5;
 /// The lower bound of all times and costs in seconds, which keeps their ratios finite.
 const EPSILON_S: f64 = 1e-6;
-
-/// The layers of each stage.
-type Partition = Vec<Range<usize>>;
 
 /// A value for each worker, indexed by pipeline and then by stage.
 type Grid = Vec<Vec<f64>>;
@@ -71,12 +67,10 @@ struct Measurements {
 /// The stages of the current layout, and the measurements from which their boundaries are moved.
 #[derive(Default)]
 pub(super) struct StageBalancer {
-    /// The profile of each layer. Without it, no layer is moved.
-    layers: Vec<LayerProfile>,
-    memory_bytes: f64,
+    memory: StageMemory,
     /// The slowest link measured so far.
     link: Option<LinkProfile>,
-    /// The estimated seconds per lane of each layer, at a slowdown of 1.
+    /// The estimated seconds per lane of each layer, at a slowdown of 1. Without them, no layer is moved.
     costs: Vec<f64>,
     /// The policy's partition, which is known to fit in memory.
     planned: Partition,
@@ -96,8 +90,7 @@ impl StageBalancer {
         let cost = |layer: &LayerProfile| ((layer.forward_ms + layer.backward_ms) / 1e3).max(EPSILON_S);
         StageBalancer {
             costs: profile.layers.iter().map(cost).collect(),
-            layers: profile.layers,
-            memory_bytes: profile.memory_gib * 2f64.powi(30),
+            memory: StageMemory::new(&profile),
             ..StageBalancer::default()
         }
     }
@@ -247,8 +240,8 @@ impl StageBalancer {
 
     /// Returns the expected duration of a move. In the worst case, one machine sends all layers.
     fn pause_seconds(&self, current: &Partition, next: &Partition) -> f64 {
-        let bytes = prefix_sums(self.layers.iter().map(|layer| layer.bytes));
-        let moved: f64 = current.iter().zip(next).map(|(old, new)| sum_of_added(&bytes, old, new)).sum();
+        let moved: f64 =
+            current.iter().zip(next).map(|(old, new)| self.memory.state.of_added(old, new)).sum();
         let link = self.link.unwrap_or(LinkProfile::ASSUMED);
         (DEFAULT_PAUSE_MS + link.transfer_ms(moved * self.lanes.len() as f64)) / 1e3
     }
@@ -315,20 +308,14 @@ impl StageBalancer {
     /// Returns the partition that fits in memory and minimizes the time of the slowest stage. In a tie, it moves
     /// the fewest layers.
     fn balance(&self, current: &Partition, slowdown: impl Fn(usize) -> f64) -> Option<Partition> {
-        let costs = prefix_sums(self.costs.iter().copied());
-        let state = prefix_sums(self.layers.iter().map(|layer| layer.bytes));
-        let activations = prefix_sums(self.layers.iter().map(|layer| layer.activation_mib * 2f64.powi(20)));
+        let costs: LayerSums = self.costs.iter().copied().collect();
         let fits = |stage: usize, layers: &Range<usize>| {
             let Stage { lean: recompute, ahead: max_in_flight, .. } = self.stages[stage];
-            let stored_lanes = if recompute { 1.0 } else { f64::from(max_in_flight) };
-            let in_training = sum(&state, layers) + stored_lanes * sum(&activations, layers);
-            // A worker releases its old layers only after it has received the new ones.
-            let in_transfer = sum(&state, &current[stage]) + sum_of_added(&state, &current[stage], layers);
-            in_transfer <= self.memory_bytes
-                && (in_training <= MAX_MEMORY_FRACTION * self.memory_bytes
+            self.memory.can_move(&current[stage], layers)
+                && (self.memory.fits(layers, if recompute { 1 } else { max_in_flight })
                     || contains(&self.planned[stage], layers))
         };
-        let time = |stage: usize, layers: &Range<usize>| slowdown(stage) * sum(&costs, layers);
+        let time = |stage: usize, layers: &Range<usize>| slowdown(stage) * costs.of(layers);
         let time_within = |limit: f64, stage: usize, layers: &Range<usize>| {
             Some(time(stage, layers)).filter(|time| *time <= limit && fits(stage, layers))
         };
@@ -343,36 +330,6 @@ impl StageBalancer {
         };
         Some(best_partition(shape, added, |a, b| a + b)?.1)
     }
-}
-
-/// Partitions `layers` layers into `stages` nonempty stages by dynamic programming, so that the stages' `cost`,
-/// folded with `combine`, is minimal. Returns that minimum too. A cost of `None` rules out a range of layers and
-/// all that contain it.
-fn best_partition(
-    (layers, stages): (usize, usize),
-    cost: impl Fn(usize, &Range<usize>) -> Option<f64>,
-    combine: impl Fn(f64, f64) -> f64,
-) -> Option<(f64, Partition)> {
-    // `best[s][end]` holds the minimum for `s` stages over `end` layers, and the start of the last stage.
-    let mut best: Vec<Vec<Option<(f64, usize)>>> = vec![vec![None; layers + 1]];
-    best[0][0] = Some((0.0, 0));
-    for stage in 0..stages {
-        let best_until = |end: usize| {
-            let options = (0..end).rev().map_while(|start| Some((cost(stage, &(start..end))?, start)));
-            options
-                .filter_map(|(cost, start)| Some((combine(best[stage][start]?.0, cost), start)))
-                .min_by(|a, b| a.0.total_cmp(&b.0))
-        };
-        let row = (0..=layers).map(best_until).collect();
-        best.push(row);
-    }
-    let (mut partition, mut end) = (Partition::new(), layers);
-    for row in best[1..].iter().rev() {
-        let (_, start) = row[end]?;
-        partition.insert(0, start..end);
-        end = start;
-    }
-    Some((best[stages][layers]?.0, partition))
 }
 
 fn partition_of(stages: &[Stage]) -> Partition {
@@ -402,26 +359,4 @@ fn median(values: impl Iterator<Item = f64>) -> f64 {
 
 fn contains(outer: &Range<usize>, inner: &Range<usize>) -> bool {
     outer.start <= inner.start && inner.end <= outer.end
-}
-
-fn intersection(a: &Range<usize>, b: &Range<usize>) -> Range<usize> {
-    let start = a.start.max(b.start);
-    start..a.end.min(b.end).max(start)
-}
-
-fn prefix_sums(values: impl Iterator<Item = f64>) -> Vec<f64> {
-    let mut sums = vec![0.0];
-    for value in values {
-        sums.push(sums[sums.len() - 1] + value);
-    }
-    sums
-}
-
-fn sum(prefix_sums: &[f64], layers: &Range<usize>) -> f64 {
-    prefix_sums[layers.end] - prefix_sums[layers.start]
-}
-
-/// Returns the sum over the layers that are in `new` but not in `old`.
-fn sum_of_added(prefix_sums: &[f64], old: &Range<usize>, new: &Range<usize>) -> f64 {
-    sum(prefix_sums, new) - sum(prefix_sums, &intersection(old, new))
 }

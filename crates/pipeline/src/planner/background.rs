@@ -1,11 +1,13 @@
 //! Runs the slow planner on a background thread, so that the leader never waits for it.
 
+use super::settings::{CHECKPOINT_INTERVAL, MIN_STAGES};
 use super::{Budget, DEFAULT_PAUSE_MS, Planner, count_machines};
 use crate::background::BackgroundTask;
 use crate::layout_policy::{ClusterState, LayoutPolicy, Stage};
 use crate::ledger::{Event, Goal};
-use crate::profile::{LayerProfile, LinkProfile};
+use crate::profile::LinkProfile;
 use crate::protocol::Machine;
+use crate::stage_memory::StageMemory;
 use dunlin_comm::Result;
 use dunlin_spot::pipeline::{Settings, partition_stages};
 use dunlin_spot::{Interval, Layout};
@@ -76,13 +78,16 @@ impl BackgroundPlanner {
             recent_rates: (Layout::IDLE, VecDeque::new()),
             pause_s: DEFAULT_PAUSE_MS / 1e3,
         };
+        if policy.planner.min_stages > 1 {
+            policy.record(MIN_STAGES.announce(policy.planner.min_stages));
+        }
         priced.into_iter().for_each(|event| policy.record(event));
         policy
     }
 
     /// Makes the planner price rollbacks to checkpoints that are `interval_s` seconds apart.
     pub(crate) fn expect_rollbacks(&mut self, interval_s: f64) {
-        self.record(super::rollback::announcement(interval_s));
+        self.record(CHECKPOINT_INTERVAL.announce(interval_s));
     }
 
     /// Returns whether a background result is pending.
@@ -253,25 +258,8 @@ impl LayoutPolicy for BackgroundPlanner {
 
     fn cut(&self, count: u32) -> Vec<Stage> {
         let Planner { model_profile, table, .. } = &self.planner;
-        let partition = partition_stages(table, &Settings::default(), count).unwrap_or_default();
-        let stages = partition.into_iter().zip(0..).map(|((layers, recompute), stage)| {
-            // With only one lane in flight per remaining stage, every message delay and slow pass stalls the
-            // pipeline. Twice as many lanes hide both. A stage also keeps the lanes whose weight gradients it
-            // postpones, which is one more than there are earlier stages.
-            let remaining_stages = count - stage;
-            let preferred = (2 * remaining_stages).max(stage + 1);
-            let bytes = |layer: &LayerProfile| {
-                layer.bytes + f64::from(preferred) * layer.activation_mib * 2f64.powi(20)
-            };
-            let gib = model_profile.layers[layers.clone()].iter().map(bytes).sum::<f64>() / 2f64.powi(30);
-            let fits = count > 1 && gib <= model_profile.memory_gib / 2.0;
-            Stage {
-                layers: layers.start as u32..layers.end as u32,
-                lean: recompute,
-                ahead: if fits { preferred } else { remaining_stages },
-            }
-        });
-        stages.collect()
+        let balanced = partition_stages(table, &Settings::default(), count).unwrap_or_default();
+        StageMemory::new(model_profile).fit_stages(balanced.into_iter().map(|(layers, _)| layers).collect())
     }
 
     fn bytes(&self, layer: u32) -> f64 {

@@ -1,21 +1,6 @@
 //! The expected cost of rollbacks, which occur only if the leader keeps no copy of the model.
 
-use crate::ledger::Event;
 use dunlin_spot::{Interval, Layout};
-
-/// The start of the remark that announces such a leader, followed by the seconds between checkpoints. The set
-/// of events is frozen, but a replay needs this setting.
-const REMARK: &str = "the leader keeps no copy of the model; seconds between checkpoints: ";
-
-/// Returns the event from which the planner learns that it must price rollbacks.
-pub(super) fn announcement(checkpoint_interval_s: f64) -> Event {
-    Event::Remark { text: format!("{REMARK}{checkpoint_interval_s}") }
-}
-
-/// Returns the seconds between checkpoints, if `remark` is the text of an [`announcement`].
-pub(super) fn checkpoint_interval(remark: &str) -> Option<f64> {
-    remark.strip_prefix(REMARK)?.parse().ok().filter(|seconds| *seconds >= 0.0)
-}
 
 /// Returns the expected number of rollbacks per interval. The failures within each interval of `history` are
 /// assumed to be simultaneous and to hit random machines.

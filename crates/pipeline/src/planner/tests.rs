@@ -1,7 +1,7 @@
 //! Tests of the background planner against a simulated cloud that follows its requests.
 
 use super::*;
-use crate::layout_policy::{AvailableWorker, ClusterState, LayoutPolicy};
+use crate::layout_policy::{AvailableWorker, ClusterState, LayoutPolicy, Stage};
 use crate::profile::LayerProfile;
 use crate::protocol::Machine;
 
@@ -307,7 +307,7 @@ fn errors_name_the_layer_or_stage_count_that_does_not_fit() {
     let mut large = model_profile(3, 1.0);
     (large.layers[1].parameters, large.layers[1].bytes) = (1e9, 12e9);
     let error = |model_profile| Planner::new(model_profile).unwrap_err().to_string();
-    assert!(error(large).contains("layer 1, needs a machine with more than 1.0 GiB"));
+    assert!(error(large).contains("\"layer 1\", needs more than a worker's 1.0 GiB"));
     assert!(
         error(ModelProfile { stages: Some(4), ..model_profile(3, 1.0) })
             .contains("stages=4: expected 1 to 3")
@@ -325,4 +325,41 @@ fn stages_recompute_activations_when_memory_is_tight() {
     assert!(stages[0].lean && stages[0].ahead == 2, "{stages:?}");
     let roomy = BackgroundPlanner::new(planner(), None, None).cut(2);
     assert_eq!((roomy[0].lean, roomy[0].ahead, roomy[1].ahead), (false, 4, 2));
+}
+
+fn megabytes_to_gib(megabytes: f64) -> f64 {
+    megabytes * 1e6 / 2f64.powi(30)
+}
+
+#[test]
+fn gradients_raise_the_number_of_stages_and_decisions_replay() {
+    // A layer has 12 MB of state and four partial sums of 4 MB, and a stage has 8 MB of temporaries.
+    let planner = |megabytes| Planner::new(model_profile(6, megabytes_to_gib(megabytes))).unwrap();
+    let min_stages = |megabytes| planner(megabytes).with_gradient_memory().ok().map(|it| it.min_stages);
+    assert_eq!([177.0, 175.0, 91.0, 37.0, 35.0].map(min_stages), [Some(1), Some(2), Some(3), Some(6), None]);
+    assert_eq!(planner(91.0).best(4).stages, 1);
+
+    let mut cloud = Cloud::new(1.0, None);
+    cloud.policy = BackgroundPlanner::new(planner(91.0).with_gradient_memory().unwrap(), None, None);
+    cloud.add(4, false);
+    cloud.run_until(100.0);
+    let decisions = replay(&cloud.lines).unwrap();
+    assert!(cloud.cluster.layout.stages >= 3 && !decisions.is_empty());
+    assert!(decisions.iter().all(|(_, layout)| *layout == cloud.cluster.layout));
+}
+
+#[test]
+fn a_large_fast_layer_gets_a_shorter_stage_only_if_memory_requires_it() {
+    let first_stage = |megabytes, bytes| {
+        let mut profile = model_profile(7, megabytes_to_gib(megabytes));
+        profile.layers[0] = LayerProfile { parameters: 4e6, bytes, ..LayerProfile::default() };
+        let Stage { layers, lean, .. } =
+            BackgroundPlanner::new(Planner::new(profile).unwrap(), None, None).cut(2).remove(0);
+        (layers, lean)
+    };
+    let (trainable, frozen) = (48e6, 16e6);
+    assert_eq!(first_stage(260.0, trainable), (0..4, false));
+    assert_eq!(first_stage(220.0, trainable), (0..3, false));
+    assert_eq!(first_stage(205.0, trainable), (0..3, true));
+    assert_eq!(first_stage(205.0, frozen), (0..4, false));
 }

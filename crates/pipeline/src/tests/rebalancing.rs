@@ -17,7 +17,12 @@ const LAYER_S: f64 = 0.05;
 
 /// Returns a profile of equal layers that have `bytes` bytes each, on workers with 1 GiB.
 fn profile(bytes: f64) -> ModelProfile {
-    let layer = LayerProfile { backward_ms: 1e3 * LAYER_S, bytes, ..LayerProfile::default() };
+    let layer = LayerProfile {
+        backward_ms: 1e3 * LAYER_S,
+        bytes,
+        parameters: bytes / 12.0,
+        ..LayerProfile::default()
+    };
     ModelProfile {
         name: String::new(),
         batch: 16,
@@ -221,7 +226,8 @@ fn layers_move_only_if_dividing_the_lanes_is_not_enough() {
 
 #[test]
 fn a_stage_grows_only_within_its_memory() {
-    for (layer_gib, expected) in [(0.09, &["5+2"][..]), (0.11, &["4+3"]), (0.2, &[])] {
+    // With their gradients and temporaries, four layers take 10 times a layer's state, and five take 12.3 times.
+    for (layer_gib, expected) in [(0.08, &["5+2"][..]), (0.09, &["4+3"]), (0.11, &[])] {
         let run = TimedRun::start((1, 2), 30, profile(layer_gib * 2f64.powi(30)), None);
         assert_eq!(run.finish(|work| slow_if(work.stage == 1)).sizes(), expected);
     }

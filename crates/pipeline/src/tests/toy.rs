@@ -215,8 +215,8 @@ impl TensorModel for ToyModel {
         Ok(Buffer::from(&self.layers[layer as usize][..]))
     }
 
-    fn restore(&mut self, layer: u32, state: &Buffer) -> Result<()> {
-        self.layers[layer as usize].copy_from_slice(&floats(state));
+    fn restore(&mut self, layer: u32, state: Arc<Buffer>) -> Result<()> {
+        self.layers[layer as usize].copy_from_slice(&floats(&state));
         Ok(())
     }
 

@@ -54,7 +54,7 @@ impl Worker {
     ) -> Result<()> {
         self.fetched_bytes += state.len() as u64;
         let Some(store) = &mut self.store else {
-            model.restore(layer, &state)?;
+            model.restore(layer, state)?;
             self.layers.insert(layer);
             self.notify_if_ready();
             return self.request_next_layer(model);
