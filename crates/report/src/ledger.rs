@@ -186,7 +186,10 @@ pub(crate) fn machines_to_text(ledger: &RunLedger) -> String {
         text.push_str("\nactive machines\n");
     }
     for machine in active {
-        let activity = machine.uses.last().map_or("just joined", |span| activity_name(span.on));
+        let activity = match ledger.audit.steps.is_empty() {
+            true => "connected", // Without steps, as for a built-in model, the ledger does not show who is working.
+            false => machine.uses.last().map_or("just joined", |span| activity_name(span.on)),
+        };
         let zone = machine.zone.as_ref().map_or(String::new(), |zone| format!(", {zone}"));
         let preemption = if machine.noticed.is_some() { ", being preempted" } else { "" };
         append_row(

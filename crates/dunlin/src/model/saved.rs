@@ -513,7 +513,8 @@ fn write_names(path: &Path, names: OneHotNames, schema: &Schema) -> Result<()> {
 
 fn not_found(out: &Path, name: &str) -> Error {
     Error::Usage(format!(
-        "{}: {name} not found; a run directory contains it only after training has finished",
+        "{}: {name} not found; a run directory contains it only after training has finished, and only for a \
+         built-in model (a PyTorch script saves its own)",
         out.display()
     ))
 }
