@@ -6,7 +6,8 @@ Each process stands for one machine. The projected time of a run is the sum, ove
 CPU time of the busiest process. Every run trains until it reaches the same quality.
 
 DATA is a directory that `../shared/bench/scale/generate.py` has written, and `measure.py` beside that script starts
-and measures the processes. `--plot` needs Matplotlib.
+and measures the processes. For `classes`, replace the contents of DATA/classes and DATA/classes-test.svm with the
+output of `texts.py NAME 640000 1024 2000`. `--plot` needs Matplotlib.
 """
 
 from __future__ import annotations
@@ -29,12 +30,18 @@ class Task:
 
     title: str
     flags: tuple[str, ...]
+    #: Further options that make a single worker faster than its defaults.
+    single_flags: tuple[str, ...] = ()
 
 
 TASKS = {
     "clicks": Task("logistic, 800,000 clicks", ("--set", "c=0.03")),
     "ratings": Task("mf, 10 million ratings", ("--epochs", "100", "--until", "test_rmse<=0.73")),
     "documents": Task("lda, 3 million tokens", ("--epochs", "100", "--until", "train_loglik_per_token>=-10.95")),
+    # The target is 0.1% above the best dual objective that was found, which is a lower bound.
+    "classes": Task(
+        "ds-softmax, 640,000 rows", ("--set", "c=1", "--until", "train_objective<=1121758"), ("--lanes", "8")
+    ),
 }
 
 
@@ -66,10 +73,12 @@ def measure(args: argparse.Namespace, name: str, workers: int) -> Cost:
             name,
             "--workers",
             str(workers),
+            "--most-mb=8000",
             "--log",
             log.name,
         ]
-        subprocess.run([*command, "--", *TASKS[name].flags], check=True, stdout=subprocess.DEVNULL, timeout=3600)
+        flags = TASKS[name].flags + (TASKS[name].single_flags if workers == 1 else ())
+        subprocess.run([*command, "--", *flags], check=True, stdout=subprocess.DEVNULL, timeout=3600)
         result = json.load(log)
     ranks, outcome = result["ranks"], result["outcome"]
     if outcome["reason"] in ("epochs", "epochs_used_up"):
@@ -98,7 +107,7 @@ def plot(speedups: dict[str, list[float]], workers: list[int], path: Path) -> No
     figure = Figure(figsize=(5.5, 3.4), layout="constrained")
     axes = figure.subplots()
     axes.plot(workers, workers, color="gray", linestyle=":", label="linear")
-    for (name, values), marker in zip(speedups.items(), "os^", strict=False):
+    for (name, values), marker in zip(speedups.items(), "os^D", strict=False):
         axes.plot(workers, values, marker=marker, label=TASKS[name].title)
     axes.set(xlabel="Machines", ylabel="Projected speedup", xticks=workers, ylim=(0, None))
     axes.spines[["top", "right"]].set_visible(False)

@@ -4,15 +4,14 @@ usage: python bench/spark.py [--rows N] [--workers N] [--repeat N] [--master URL
 
 The target is the loss of MLlib with its default number of iterations, plus `TOLERANCE`. One function computes the loss
 of both libraries, and each gets the fewest iterations from `ITERATIONS` that reach the target. That search also warms
-them up. They are then timed alternately, and the table has the medians. CPU time is that of the driver and all its
-descendants, so it covers the executors only without `--master`. The executors generate the synthetic data.
+them up. They are then timed alternately, and the table has the medians. CPU time is that of the whole
+machine, so it covers the executors only without `--master`. The executors generate the synthetic data.
 """
 
 from __future__ import annotations
 
 import argparse
 import bisect
-import contextlib
 import functools
 import os
 import sys
@@ -169,23 +168,20 @@ def lda(ids: DataFrame, rows: int) -> Task:
 TASKS = {task.__name__: task for task in (logistic, als, kmeans, lda)}
 
 
-def cpu_seconds(pid: int) -> float:
-    """Returns the CPU time of a process and its descendants on Linux, including those that it has waited for."""
-    seconds = 0.0
-    with contextlib.suppress(OSError):
-        fields = Path(f"/proc/{pid}/stat").read_text().rsplit(")", 1)[1].split()
-        seconds = sum(map(int, fields[11:15])) / os.sysconf("SC_CLK_TCK")
-    for children in Path(f"/proc/{pid}/task").glob("*/children"):
-        with contextlib.suppress(OSError):
-            seconds += sum(cpu_seconds(int(child)) for child in children.read_text().split())
-    return seconds
+def cpu_seconds() -> float:
+    """Returns the CPU time of this Linux machine.
+
+    A sum over processes would drop whenever Spark ends an idle Python worker, because nothing waits for those.
+    """
+    user, nice, system = map(int, Path("/proc/stat").read_text().split()[1:4])
+    return (user + nice + system) / os.sysconf("SC_CLK_TCK")
 
 
 def timed_fit(estimator: Any, train: DataFrame) -> tuple[Any, float, float]:
     """Returns the fitted model, and the wall time and the CPU time of `fit` in seconds."""
-    cpu, start = cpu_seconds(os.getpid()), time.perf_counter()
+    cpu, start = cpu_seconds(), time.perf_counter()
     model = estimator.fit(train)
-    return model, time.perf_counter() - start, cpu_seconds(os.getpid()) - cpu
+    return model, time.perf_counter() - start, cpu_seconds() - cpu
 
 
 def compare(task: Task, repeat: int) -> str:
