@@ -3,7 +3,8 @@
 usage: python stage_memory.py plain
        dunlin spot run --workers 4 -- python stage_memory.py copy|no-copy OUT [GIB]
 
-GIB is the value of `memory=`. Memory is counted above that of an idle `import torch`. Needs Linux, `ss` and Transformers.
+GIB is the value of `memory=`. Memory is counted above that of an idle `import torch`. Needs Linux, `ss` and
+Transformers.
 """
 
 from __future__ import annotations
