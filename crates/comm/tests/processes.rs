@@ -118,10 +118,12 @@ impl Job for AbortingJob {
     fn body(&self, comm: &mut Comm) -> Result<usize> {
         static RUNS: AtomicUsize = AtomicUsize::new(0);
         let runs = RUNS.fetch_add(1, Ordering::Relaxed) + 1;
-        comm.barrier()?;
+        // This barrier fails on a slow rank if another one has already passed it and aborted.
+        let started = comm.barrier();
         if self.aborting_ranks.contains(&comm.rank()) {
             std::process::abort();
         }
+        started?;
         comm.barrier()?;
         Ok(if comm.rank() == 0 { 0 } else { runs })
     }
