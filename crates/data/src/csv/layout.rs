@@ -100,9 +100,11 @@ impl Layout {
         let (_, text) = others.iter().find(|(position, name)| {
             !name.is_empty() && column(*position).any(|field| number(field).is_some())
         })?;
-        // Positions, years and wavelengths are common names.
+        // Positions, years and wavelengths are common names, but a few values may be sorted by chance.
         let numbers: Vec<f64> = names.iter().filter_map(number).collect();
-        let is_series = numbers.len() > 2 && (numbers.is_sorted_by(f64::lt) || numbers.is_sorted_by(f64::gt));
+        let has_equal_steps = numbers.windows(3).all(|run| run[1] - run[0] == run[2] - run[1]);
+        let is_series = numbers.len() > (if has_equal_steps { 2 } else { 7 })
+            && (numbers.is_sorted_by(f64::lt) || numbers.is_sorted_by(f64::gt));
         let is_convincing = is_series && text.starts_with(char::is_alphabetic)
             || LABEL_NAMES.contains(&text.to_lowercase().as_str())
             || like_data.iter().all(|(_, name)| name.is_empty());

@@ -483,10 +483,10 @@ fn a_header_that_may_be_a_row_with_a_typo_is_reported() {
         let (_, notes) = parse(text.as_bytes(), &options, None).unwrap();
         notes.warnings().iter().any(|warning| warning.contains("the first row is used as the header"))
     };
-    for first in ["1,1O,5,3", "1,2,3,4x", "1,8,five,3", "1,NA,$5,3"] {
+    for first in ["1,1O,5,3", "1,2,3,4x", "1,8,five,3", "1,NA,$5,3", "inf,73,1,0"] {
         assert!(warns(first, None) && !warns(first, Some(true)), "{first}");
     }
-    for first in ["y,a,b,c", "y,a,b,2020", "y,2019,2020,2022", "y,0,1,2", "label,9,2,5"] {
+    for first in ["y,a,b,c", "y,a,b,2020", "y,2010,2015,2020", "y,0,1,2", "label,9,2,5"] {
         assert!(!warns(first, None), "{first}");
     }
 }
