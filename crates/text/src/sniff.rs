@@ -255,8 +255,14 @@ fn modal_width(rows: &[Row]) -> usize {
 /// Removes the leading comment rows. Returns the last one if it looks like column names, which NumPy writes
 /// as a comment.
 fn take_comments(rows: &mut Vec<Row>, separator: Separator) -> Option<Vec<String>> {
+    // A spreadsheet error such as `#DIV/0!` is a value, unlike the comment `# Do not edit!`.
+    let starts_with_error = |row: &Row| {
+        row.fields.len() > 1
+            && is_missing(&row.fields[0])
+            && !row.fields[0].contains(|c: char| c == ' ' || c.is_lowercase())
+    };
     let is_comment = |row: &Row| {
-        row.fields[0].starts_with('#') && row.fields[0].len() > 1
+        row.fields[0].starts_with('#') && row.fields[0].len() > 1 && !starts_with_error(row)
             || row.fields[0] == "#" && separator == Separator::Blanks
     };
     let comments = rows.iter().take_while(|row| is_comment(row)).count();

@@ -66,6 +66,8 @@ fn headers_are_detected() {
         ("user item rating\n1 7 3 881\n1 8 4 882\n", "user|item|rating|", 2),
         // NumPy writes the header as a comment.
         ("# a b label\n1.5 2 0\n2.5 3 1\n", "a|b|label", 2),
+        ("#DIV/0!,7,1\n4,5,0\n", "", 1),
+        ("# Draft!,,\n4,5,0\n6,2,1\n", "", 2),
         ("#a,b\n1,2\n", "a|b", 2),
         ("# Exported: 2022\n# By: me\na,b,c\n1,2,3\n", "a|b|c", 4),
         ("Report\na,b,c\n1,2,3\n", "a|b|c", 3),
