@@ -21,7 +21,7 @@ const PACK_BLOCK: usize = 64;
 /// Block size along the inner dimension with a sparse left factor. A panel of the right one then fits in the L1 cache.
 const SPARSE_DEPTH_BLOCK: usize = 104;
 /// Skipping zeros is faster up to this fraction of nonzero values.
-const MAX_SPARSE_DENSITY: f64 = 0.5;
+const MAX_SPARSE_DENSITY: f64 = 0.45;
 /// The number of columns from which skipping zeros saves more time than finding them takes.
 const MIN_SPARSE_COLUMNS: usize = 128;
 
@@ -170,8 +170,7 @@ impl Product {
         [rows, depth, columns]: [usize; 3],
         out: &mut [f32],
     ) {
-        let nonzeros = || left.iter().filter(|value| **value != 0.0).count();
-        if columns < MIN_SPARSE_COLUMNS || nonzeros() as f64 >= MAX_SPARSE_DENSITY * left.len() as f64 {
+        if columns < MIN_SPARSE_COLUMNS || !is_sparse(left) {
             self.left(left, left_strides, rows, depth).right(right, right_strides, columns, depth);
             return self.add_to(out, columns);
         }
@@ -197,6 +196,14 @@ impl Product {
             }
         }
     }
+}
+
+/// Estimates from a sample whether skipping the zeros of a matrix is worthwhile.
+fn is_sparse(values: &[f32]) -> bool {
+    // A prime stride visits all columns of almost any matrix.
+    let sample = values.iter().step_by(if values.len() < 256 { 1 } else { 13 });
+    let max_nonzeros = MAX_SPARSE_DENSITY * sample.len() as f64;
+    (sample.filter(|value| **value != 0.0).count() as f64) < max_nonzeros
 }
 
 struct Tiles<'a> {
