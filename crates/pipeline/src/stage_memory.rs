@@ -15,7 +15,7 @@ pub(crate) struct StageMemory {
     /// The weights and the optimizer state.
     pub(crate) state: LayerSums,
     /// The activations of one lane.
-    activations: LayerSums,
+    activations: Vec<f64>,
     gradients: Vec<f64>,
     lanes: u32,
     milliseconds: LayerSums,
@@ -27,21 +27,23 @@ impl StageMemory {
         StageMemory {
             limit: profile.memory_gib * 2f64.powi(30),
             state: sums(|layer| layer.bytes),
-            activations: sums(|layer| layer.activation_mib * 2f64.powi(20)),
+            activations: profile.layers.iter().map(|layer| layer.activation_mib * 2f64.powi(20)).collect(),
             gradients: profile.layers.iter().map(gradient_bytes).collect(),
             lanes: profile.lanes.max(1),
             milliseconds: sums(|layer| layer.forward_ms + layer.backward_ms),
         }
     }
 
-    /// Returns whether a worker can train `layers` while it stores the activations of `stored_lanes` lanes.
+    /// Returns whether a worker can train `layers` while it stores the activations of `stored_lanes` lanes. With
+    /// none, it recomputes them one layer at a time.
     pub(crate) fn fits(&self, layers: &Range<usize>, stored_lanes: u32) -> bool {
-        let gradients = &self.gradients[layers.clone()];
+        let (gradients, activations) = (&self.gradients[layers.clone()], &self.activations[layers.clone()]);
+        let largest = |sizes: &[f64]| sizes.iter().copied().fold(0.0, f64::max);
         // The lanes' gradients are summed in a binary tree, so a stage holds one partial sum per level.
         let partial_sums = f64::from(self.lanes.ilog2() + 1) * gradients.iter().sum::<f64>();
-        let temporaries = TEMPORARY_COPIES * gradients.iter().copied().fold(0.0, f64::max);
-        let activations = f64::from(stored_lanes.min(self.lanes)) * self.activations.of(layers);
-        self.state.of(layers) + partial_sums + temporaries + activations <= self.limit
+        let temporaries = TEMPORARY_COPIES * largest(gradients);
+        let stored = f64::from(stored_lanes.min(self.lanes)) * activations.iter().sum::<f64>();
+        self.state.of(layers) + partial_sums + temporaries + stored.max(largest(activations)) <= self.limit
     }
 
     /// Returns whether a worker can receive its `new` layers before it releases the `old` ones.

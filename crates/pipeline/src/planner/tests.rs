@@ -333,10 +333,10 @@ fn megabytes_to_gib(megabytes: f64) -> f64 {
 
 #[test]
 fn gradients_raise_the_number_of_stages_and_decisions_replay() {
-    // A layer has 12 MB of state and four partial sums of 4 MB, and a stage has 8 MB of temporaries.
+    // A layer has 12 MB of state and four partial sums of 4 MB. A stage has 12.2 MB of temporaries and activations.
     let planner = |megabytes| Planner::new(model_profile(6, megabytes_to_gib(megabytes))).unwrap();
     let min_stages = |megabytes| planner(megabytes).with_gradient_memory().ok().map(|it| it.min_stages);
-    assert_eq!([177.0, 175.0, 91.0, 37.0, 35.0].map(min_stages), [Some(1), Some(2), Some(3), Some(6), None]);
+    assert_eq!([181.0, 180.0, 91.0, 41.0, 40.0].map(min_stages), [Some(1), Some(2), Some(3), Some(6), None]);
     assert_eq!(planner(91.0).best(4).stages, 1);
 
     let mut cloud = Cloud::new(1.0, None);
