@@ -44,6 +44,8 @@ fn processes_and_threads_train_the_model_of_one_worker() {
         ("logistic", "--validation 0.1"),
         ("logistic", "--hash-bits 8 --memory 200MB"),
         ("mlp", "--set hidden=4 --set batch=6000"),
+        ("mlp", "--label x --set task=regression --set hidden=4 --set batch=6000"),
+        ("kmeans", "--weight label --set clusters=3"),
         ("lasso", "--label x --strategy scheduled"),
     ] {
         let line = format!(

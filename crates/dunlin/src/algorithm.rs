@@ -10,6 +10,7 @@ mod baseline;
 pub mod metadata;
 pub mod serial;
 pub mod strategy_spec;
+mod survey;
 pub mod warm_start;
 
 use crate::algorithm::metadata::ModelInfo;
@@ -26,6 +27,7 @@ pub use baseline::Baseline;
 use serde::{Serialize, de::DeserializeOwned};
 use std::ops::ControlFlow;
 use std::sync::Arc;
+pub use survey::Survey;
 
 /// A unit of work: one block, processed by one lane in one clock of one epoch.
 #[derive(Clone, Copy, Debug)]
@@ -329,13 +331,22 @@ pub trait Algorithm: Sized + Send + Sync + 'static {
     /// Inspects the training data once, identically on every rank, and rejects data that cannot be learned
     /// from. Returns the number of clocks per epoch needed to keep the summed updates of `lanes` lanes from
     /// overshooting. `blocks(lane, visit)` passes each block of any lane to `visit`. On several processes this may
-    /// send the blocks to every rank, so prefer initialization rounds ([`Plan::rounds`]) for large data.
+    /// send the blocks to every rank, so implement [`Algorithm::survey_lanes`] for large data.
     ///
     /// # Errors
     /// Returns [`Error::Data`] or [`Error::Usage`] with the problem and its fix, or any error from `blocks`.
     #[doc(alias = "inspect_data")]
     fn survey(&self, _lanes: usize, _seed: u64, _blocks: &mut LaneBlocks) -> Result<usize> {
         Ok(1)
+    }
+
+    /// Does the work of [`Algorithm::survey`] with [`Survey::reduce`], which sends only summaries between ranks. The
+    /// engine calls this method, whose default calls `survey`.
+    ///
+    /// # Errors
+    /// Returns the errors of [`Algorithm::survey`].
+    fn survey_lanes(&self, data: &mut Survey) -> Result<usize> {
+        self.survey(data.lanes, data.seed, &mut |lane, visit| data.broadcast_lane(lane, visit))
     }
 
     /// Reorders the rows of a training block for `step`. Called once before `begin`, and not for test blocks.

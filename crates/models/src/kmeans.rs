@@ -44,7 +44,7 @@ use bounds::{Bounds, Drifts};
 use centers::Centers;
 use dunlin::algorithm::metadata::ModelInfo;
 use dunlin::algorithm::warm_start::{RowInitializer, WarmStart};
-use dunlin::algorithm::{Baseline, Build, LaneBlocks, Measured, Plan, TrainingContext};
+use dunlin::algorithm::{Baseline, Build, LaneBlocks, Measured, Plan, Survey, TrainingContext};
 use dunlin::data::{Kind, Names, Rows};
 use dunlin::table::Type;
 use dunlin::{Algorithm, Axis, Block, Error, Params, Result, Shape, Sums, TableSpec, Unit};
@@ -351,12 +351,16 @@ impl Algorithm for Kmeans {
         sparsify(block);
     }
 
+    fn survey(&self, lanes: usize, seed: u64, blocks: &mut LaneBlocks) -> Result<usize> {
+        self.survey_lanes(&mut Survey::new(lanes, seed, blocks))
+    }
+
     /// Returns the number of clocks per epoch: 1 for Lloyd's algorithm, and otherwise the number of
     /// mini-batches. If rows have weights, it also samples the rows that become the initial centers.
-    fn survey(&self, lanes: usize, seed: u64, blocks: &mut LaneBlocks) -> Result<usize> {
+    fn survey_lanes(&self, data: &mut Survey) -> Result<usize> {
         if self.is_weighted {
-            // If `survey` is called again, it samples the same rows, so the first result can stay.
-            let _ = self.sampled_rows.set(init::sample_by_weight(self, lanes, seed, blocks)?);
+            // Another call samples the same rows, so the first result can stay.
+            let _ = self.sampled_rows.set(init::sample_by_weight(self, data)?);
         }
         Ok(if self.config.batch == 0 { 1 } else { self.rows.div_ceil(self.config.batch) })
     }

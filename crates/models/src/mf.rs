@@ -32,7 +32,9 @@ use crate::exports::factors_tsv;
 use als::{AlsState, Layout};
 use dunlin::algorithm::metadata::ModelInfo;
 use dunlin::algorithm::warm_start::{Absent, RowInitializer, WarmStart, WarmStartRules};
-use dunlin::algorithm::{LaneBlocks, Measured, Plan, Settings, StrategyKind, TableAccess, TrainingContext};
+use dunlin::algorithm::{
+    LaneBlocks, Measured, Plan, Settings, StrategyKind, Survey, TableAccess, TrainingContext,
+};
 use dunlin::data::{Contents, Kind, Names, Ratings};
 use dunlin::{Algorithm, Axis, Block, Error, Init, Params, Result, Shape, Sums, TableSpec, Unit};
 use dunlin_math::isa::Isa;
@@ -40,7 +42,6 @@ use kernel::Pass;
 use predict::{Model, Rows, predict};
 pub(crate) use settings::rating_scale;
 pub use settings::{Config, Schedule, Solver};
-use std::ops::ControlFlow;
 use std::sync::Arc;
 
 /// The entry in [`crate::MODELS`].
@@ -218,22 +219,24 @@ impl Algorithm for Mf {
         Ok(vec![start.copy_rows(USERS), start.copy_rows(ITEMS)])
     }
 
+    fn survey(&self, lanes: usize, seed: u64, blocks: &mut LaneBlocks) -> Result<usize> {
+        self.survey_lanes(&mut Survey::new(lanes, seed, blocks))
+    }
+
     /// Returns enough clocks that updates of the most frequent item do not overshoot. Under `rotation` one
     /// clock suffices, because only one lane holds a row at a time.
-    fn survey(&self, lanes: usize, _: u64, blocks: &mut LaneBlocks) -> Result<usize> {
+    fn survey_lanes(&self, data: &mut Survey) -> Result<usize> {
         if self.config.solver == Solver::Als || self.rotates {
             return Ok(1);
         }
-        let mut max_updates = 0;
-        for lane in 0..lanes {
-            let mut counts = vec![0; self.items];
-            blocks(lane, &mut |block| {
-                count_items(block, &mut counts);
-                ControlFlow::Continue(())
-            })?;
-            max_updates = counts.into_iter().max().unwrap_or(0).max(max_updates);
-        }
-        Ok(self.suggested_clocks(lanes, max_updates))
+        let max_counts = data.reduce(
+            vec![0; self.items],
+            |counts, block| count_items(block, counts),
+            |counts, others| {
+                counts.iter_mut().zip(others).for_each(|(count, other)| *count = other.max(*count))
+            },
+        )?;
+        Ok(self.suggested_clocks(data.lanes, max_counts.into_iter().max().unwrap_or(0)))
     }
 
     /// Orders ratings by groups of users whose rows fit in the L1 or L2 cache.

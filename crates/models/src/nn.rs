@@ -33,11 +33,11 @@ mod warm_start;
 use crate::linear::{mean_per_row, test_metrics};
 use dunlin::algorithm::metadata::ModelInfo;
 use dunlin::algorithm::warm_start::{RowInitializer, WarmStart};
-use dunlin::algorithm::{LaneBlocks, Measured, Plan, Replicated, Settings, TrainingContext};
+use dunlin::algorithm::{LaneBlocks, Measured, Plan, Replicated, Settings, Survey, TrainingContext};
 use dunlin::data::{ClassWeights, Kind, Names};
 use dunlin::placement::share;
 use dunlin::{Algorithm, Axis, Block, Error, Params, Result, Shape, Sums, TableSpec, Unit};
-use input::{Input, InputScale};
+use input::{Input, InputMoments, InputScale};
 use layers::Layer;
 use optimizer::OptimizerStep;
 use pass::{BatchStats, Pass};
@@ -97,7 +97,7 @@ pub(crate) struct Network<A> {
     outputs: usize,
     is_regression: bool,
     columns: usize,
-    /// The input scale, target scale and initialization seed, set by `survey`.
+    /// The input scale, target scale and initialization seed, set by `survey_lanes`.
     initialization: OnceLock<(InputScale, TargetScale, u64)>,
     /// The parent, whose parameters replace the random ones.
     parent: Option<Arc<WarmStart>>,
@@ -245,22 +245,27 @@ impl<A: Architecture> Algorithm for Network<A> {
     }
 
     fn survey(&self, lanes: usize, seed: u64, blocks: &mut LaneBlocks) -> Result<usize> {
-        let (mut scale, mut max_rows) = (InputScale::new(self.columns), 0);
-        let mut targets = TargetMoments::default();
-        for lane in 0..lanes {
-            let mut rows = 0;
-            blocks(lane, &mut |block| {
-                rows += block.rows();
-                scale.add(block);
+        self.survey_lanes(&mut Survey::new(lanes, seed, blocks))
+    }
+
+    fn survey_lanes(&self, data: &mut Survey) -> Result<usize> {
+        let (inputs, targets, max_rows) = data.reduce(
+            (InputMoments::new(self.columns), TargetMoments::default(), 0usize),
+            |(inputs, targets, rows), block| {
+                inputs.add(block);
                 targets.add(block);
-                std::ops::ControlFlow::Continue(())
-            })?;
-            max_rows = max_rows.max(rows);
-        }
-        scale.finish(A::IS_IMAGE);
-        // If `survey` is called again, it computes the same values, so the first result can stay.
-        let _ = self.initialization.set((scale, targets.scale(), seed));
-        Ok(max_rows.div_ceil((self.batch_size / lanes).max(1)))
+                *rows += block.rows();
+            },
+            |(inputs, targets, max_rows), (other_inputs, other_targets, rows)| {
+                inputs.merge(&other_inputs);
+                targets.merge(&other_targets);
+                *max_rows = rows.max(*max_rows);
+            },
+        )?;
+        let scale = InputScale::new(&inputs, self.columns, A::IS_IMAGE);
+        // Another call computes the same values, so the first result can stay.
+        let _ = self.initialization.set((scale, targets.scale(), data.seed));
+        Ok(max_rows.div_ceil((self.batch_size / data.lanes).max(1)))
     }
 
     fn begin(&self, unit: &Unit, _: &mut Params, _: Option<EpochStats>) -> Result<EpochStats> {

@@ -24,6 +24,20 @@ enum FoldMessage<S> {
     Done(usize),
 }
 
+impl Group<'_> {
+    /// Passes `state` from rank to rank, in rank order, and returns it on all ranks. Each rank applies `step` to it.
+    ///
+    /// # Errors
+    /// Returns an error if a rank fails.
+    pub fn fold<S: Serialize + DeserializeOwned>(self, state: S, mut step: impl FnMut(&mut S)) -> Result<S> {
+        let ranks = Assignment { group: self, owners: (0..self.size()).collect() };
+        ranks.fold(state, |_, state| {
+            step(state);
+            Ok(())
+        })
+    }
+}
+
 impl<'a> Assignment<'a> {
     /// Returns an assignment of a single item in a group of one rank.
     pub(crate) fn single() -> Assignment<'static> {

@@ -5,7 +5,7 @@
 //! that the engine produces bitwise identical results.
 
 use crate::Sums;
-use crate::algorithm::{Algorithm, Measured, Plan, TrainingContext, Unit};
+use crate::algorithm::{Algorithm, Measured, Plan, Survey, TrainingContext, Unit};
 use crate::data::{Block, Data};
 use crate::placement::{ClockWork, block_order, clock_work, share};
 use crate::table::{Axis, Element, Merge, Params, Replica, Storage};
@@ -49,11 +49,11 @@ impl<A: Algorithm> Serial<A> {
         for (table, replica) in replicas.iter_mut().enumerate() {
             replica.initialize(table, seed, 0..replica.spec.rows);
         }
-        algorithm.survey(lanes, seed, &mut |lane, visit| {
+        algorithm.survey_lanes(&mut Survey::new(lanes, seed, &mut |lane, visit| {
             let lane_blocks = &data.blocks[share(data.blocks.len(), lanes, lane)];
             let _ = lane_blocks.iter().try_for_each(visit);
             Ok(())
-        })?;
+        }))?;
         data.blocks.iter_mut().for_each(|block| algorithm.arrange(block, seed));
         let params = Params { replicas, lanes };
         let (locals, epoch) = (Vec::new(), 0);

@@ -4,7 +4,7 @@
 use super::Model;
 use crate::Sums;
 use crate::algorithm::warm_start::{RowInitializer, WarmStart};
-use crate::algorithm::{Algorithm, Baseline, LaneBlocks, Measured, Plan, TableAccess, TrainingContext, Unit};
+use crate::algorithm::{Algorithm, Baseline, Measured, Plan, Survey, TableAccess, TrainingContext, Unit};
 use crate::data::{Block, Names, Shape};
 use crate::schedule::{Change, Exchange, Pair, Scheduled};
 use crate::sharding::{ShardGroup, Sharded};
@@ -45,8 +45,8 @@ pub(crate) trait DynAlgorithm: Send + Sync {
     fn changes_model(&self, epoch: usize) -> bool;
     /// Calls [`Algorithm::needs_merged_tables`].
     fn needs_merged_tables(&self) -> bool;
-    /// Calls [`Algorithm::survey`].
-    fn survey(&self, lanes: usize, seed: u64, blocks: &mut LaneBlocks) -> Result<usize>;
+    /// Calls [`Algorithm::survey_lanes`].
+    fn survey_lanes(&self, data: &mut Survey) -> Result<usize>;
     /// Calls [`Algorithm::arrange`].
     fn arrange(&self, block: &mut Block, seed: u64);
     /// Calls [`Algorithm::begin`].
@@ -158,8 +158,8 @@ impl<A: Algorithm> DynAlgorithm for ErasedAlgorithm<A> {
         self.algorithm.needs_merged_tables()
     }
 
-    fn survey(&self, lanes: usize, seed: u64, blocks: &mut LaneBlocks) -> Result<usize> {
-        self.algorithm.survey(lanes, seed, blocks)
+    fn survey_lanes(&self, data: &mut Survey) -> Result<usize> {
+        self.algorithm.survey_lanes(data)
     }
 
     fn arrange(&self, block: &mut Block, seed: u64) {

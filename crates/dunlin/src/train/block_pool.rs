@@ -14,6 +14,7 @@ mod disk;
 mod memory;
 
 use super::lane::Lane;
+use crate::algorithm::Survey;
 use crate::data::distributed::Group;
 use crate::data::{Block, BlockStore, ColumnCounts, Data, Scratch, Shape, extract_columns};
 use crate::model::DynAlgorithm;
@@ -210,7 +211,7 @@ impl BlockPool {
         result
     }
 
-    /// Runs [`Algorithm::survey`](crate::Algorithm::survey) over all training blocks.
+    /// Runs [`Algorithm::survey_lanes`](crate::Algorithm::survey_lanes) over all training blocks.
     pub(super) fn survey(
         &self,
         algorithm: &dyn DynAlgorithm,
@@ -219,9 +220,14 @@ impl BlockPool {
         group: Group,
     ) -> Result<usize> {
         let blocks = self.blocks();
-        algorithm.survey(lanes, seed, &mut |lane, visit| {
-            self.for_each_shared_block(group, share(blocks, lanes, lane), visit)
-        })
+        algorithm.survey_lanes(&mut Survey::partitioned(
+            lanes,
+            seed,
+            group,
+            Box::new(|group, lane, visit| {
+                self.for_each_shared_block(group, share(blocks, lanes, lane), visit)
+            }),
+        ))
     }
 
     /// Partitions the training columns into `count` ranges with roughly equal numbers of entries.

@@ -20,11 +20,10 @@ use super::{
     take_proposals,
 };
 use crate::factors::sample_distinct;
-use dunlin::algorithm::LaneBlocks;
+use dunlin::algorithm::Survey;
 use dunlin::data::Rows;
 use dunlin::rng::stream;
-use dunlin::{Error, Params, Result, Unit};
-use std::ops::ControlFlow;
+use dunlin::{Block, Error, Params, Result, Unit};
 
 /// The purpose of a round. The k-means++ phases carry the index of the center being chosen.
 enum Phase {
@@ -141,25 +140,21 @@ fn write_center(params: &mut Params, cluster: usize, rows: Rows, row: usize) {
 
 /// Samples the initial rows without replacement, in proportion to their weights. Each row draws an
 /// exponential time whose rate is its weight, and the earliest rows win.
-pub(super) fn sample_by_weight(
-    model: &Kmeans,
-    lanes: usize,
-    seed: u64,
-    blocks: &mut LaneBlocks,
-) -> Result<Vec<usize>> {
+pub(super) fn sample_by_weight(model: &Kmeans, data: &mut Survey) -> Result<Vec<usize>> {
     let count = if model.config.start == InitMethod::Random { model.config.clusters } else { 1 };
-    let mut earliest: Vec<(f64, usize)> = Vec::new();
-    for lane in 0..lanes {
-        blocks(lane, &mut |block| {
-            let mut rng = stream(seed, "kmeans by weight", &[u64::from(block.id)]);
-            let mut time = |weight: &f32| -libm::log(1.0 - rng.unit()) / f64::from(*weight);
-            earliest.extend(block.weights().iter().map(&mut time).zip(block.first_row..));
-            earliest.sort_by(|a, b| a.0.total_cmp(&b.0).then(a.1.cmp(&b.1)));
-            earliest.truncate(count);
-            ControlFlow::Continue(())
-        })?;
-    }
-    Ok(earliest.into_iter().map(|(_, row)| row).collect())
+    let keep_earliest = |earliest: &mut Vec<(f64, usize)>, others: Vec<(f64, usize)>| {
+        earliest.extend(others);
+        earliest.sort_by(|a, b| a.0.total_cmp(&b.0).then(a.1.cmp(&b.1)));
+        earliest.truncate(count);
+    };
+    let seed = data.seed;
+    let add_block = |earliest: &mut Vec<(f64, usize)>, block: &Block| {
+        let mut rng = stream(seed, "kmeans by weight", &[u64::from(block.id)]);
+        let time = |weight: &f32| -libm::log(1.0 - rng.unit()) / f64::from(*weight);
+        keep_earliest(earliest, block.weights().iter().map(time).zip(block.first_row..).collect());
+    };
+    let earliest = data.reduce(Vec::new(), add_block, keep_earliest)?;
+    Ok(earliest.into_iter().take(count).map(|(_, row)| row).collect())
 }
 
 /// Finishes an initialization round, recording the winners if it was a race.

@@ -2,39 +2,28 @@
 
 use dunlin::data::Rows;
 use dunlin::{Block, Table};
+use serde::{Deserialize, Serialize};
 
-/// Per-column offsets and multipliers that scale inputs to a magnitude of about 1.
-///
-/// A column is standardized to zero mean and unit variance. A column that is mostly 0, such as a word count
-/// or a border pixel, is not centered and is divided by the root mean square of its nonzero values. All
-/// pixels of an image share one scale.
-#[derive(Debug)]
-pub(super) struct InputScale {
-    pub(super) offsets: Vec<f32>,
-    pub(super) factors: Vec<f32>,
-    /// Each column's weighted count, sum and sum of squares of nonzero values.
-    moments: Vec<[f64; 3]>,
+/// The weighted sums over some rows, from which an [`InputScale`] is derived.
+#[derive(Clone, Serialize, Deserialize)]
+pub(super) struct InputMoments {
+    /// Each column's count, sum and sum of squares of nonzero values.
+    columns: Vec<[f64; 3]>,
     rows: f64,
 }
 
-impl InputScale {
-    pub(super) fn new(columns: usize) -> InputScale {
-        InputScale {
-            offsets: vec![0.0; columns],
-            factors: vec![1.0; columns],
-            moments: vec![[0.0; 3]; columns],
-            rows: 0.0,
-        }
+impl InputMoments {
+    pub(super) fn new(columns: usize) -> InputMoments {
+        InputMoments { columns: vec![[0.0; 3]; columns], rows: 0.0 }
     }
 
-    /// Accumulates the statistics of a block.
     pub(super) fn add(&mut self, block: &Block) {
         let Some(rows) = Rows::of(block) else { return };
         for row in 0..rows.count() {
             let weight = block.weight(row);
             self.rows += weight;
             rows.for_each_entry(row, |column, value| {
-                let Some([count, sum, squares]) = self.moments.get_mut(column).filter(|_| value != 0.0)
+                let Some([count, sum, squares]) = self.columns.get_mut(column).filter(|_| value != 0.0)
                 else {
                     return;
                 };
@@ -45,25 +34,46 @@ impl InputScale {
         }
     }
 
-    /// Computes the scales after all blocks have been added. `is_image` means that the columns are pixels.
-    pub(super) fn finish(&mut self, is_image: bool) {
-        let moments = std::mem::take(&mut self.moments);
-        let columns = self.offsets.iter_mut().zip(&mut self.factors);
+    pub(super) fn merge(&mut self, other: &InputMoments) {
+        self.rows += other.rows;
+        let sums = self.columns.as_flattened_mut().iter_mut();
+        sums.zip(other.columns.as_flattened()).for_each(|(sum, other)| *sum += other);
+    }
+}
+
+/// Per-column offsets and multipliers that scale inputs to a magnitude of about 1.
+///
+/// A column is standardized to zero mean and unit variance. A column that is mostly 0, such as a word count
+/// or a border pixel, is not centered and is divided by the root mean square of its nonzero values. All
+/// pixels of an image share one scale.
+#[derive(Debug)]
+pub(super) struct InputScale {
+    pub(super) offsets: Vec<f32>,
+    pub(super) factors: Vec<f32>,
+}
+
+impl InputScale {
+    /// Computes the scales of `columns` columns. `is_image` means that they are pixels.
+    pub(super) fn new(moments: &InputMoments, columns: usize, is_image: bool) -> InputScale {
+        let (mut offsets, mut factors) = (vec![0.0; columns], vec![1.0; columns]);
+        let scales = offsets.iter_mut().zip(&mut factors);
         if is_image {
             let totals = moments
+                .columns
                 .iter()
                 .fold([0.0; 3], |totals, column| std::array::from_fn(|index| totals[index] + column[index]));
-            let scale = standardization(totals, self.rows * moments.len() as f64);
-            columns.for_each(|(offset, factor)| (*offset, *factor) = scale);
-            return;
+            let scale = standardization(totals, moments.rows * columns as f64);
+            scales.for_each(|(offset, factor)| (*offset, *factor) = scale);
+        } else {
+            for ((offset, factor), &[count, sum, squares]) in scales.zip(&moments.columns) {
+                (*offset, *factor) = match 2.0 * count < moments.rows {
+                    true if count > 0.0 => (0.0, (count / squares).sqrt() as f32),
+                    true => (0.0, 0.0),
+                    false => standardization([count, sum, squares], moments.rows),
+                };
+            }
         }
-        for ((offset, factor), [count, sum, squares]) in columns.zip(moments) {
-            (*offset, *factor) = match 2.0 * count < self.rows {
-                true if count > 0.0 => (0.0, (count / squares).sqrt() as f32),
-                true => (0.0, 0.0),
-                false => standardization([count, sum, squares], self.rows),
-            };
-        }
+        InputScale { offsets, factors }
     }
 }
 

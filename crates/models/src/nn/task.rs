@@ -42,7 +42,7 @@ impl Task {
 }
 
 /// The running weighted mean and variance of the targets.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(super) struct TargetMoments {
     weight: f64,
     mean: f64,
@@ -56,6 +56,17 @@ impl TargetMoments {
             self.weight += weight;
             self.mean += difference * (weight / self.weight);
             self.squared_deviations += weight * difference * (f64::from(*target) - self.mean);
+        }
+    }
+
+    /// Adds the moments of other rows (Chan et al. 1979).
+    pub(super) fn merge(&mut self, other: &TargetMoments) {
+        if other.weight > 0.0 {
+            let (difference, share) = (other.mean - self.mean, other.weight / (self.weight + other.weight));
+            self.squared_deviations +=
+                other.squared_deviations + difference * difference * self.weight * share;
+            self.mean += difference * share;
+            self.weight += other.weight;
         }
     }
 
@@ -81,5 +92,22 @@ impl TargetScale {
 
     pub(super) fn unstandardize(self, output: f32) -> f32 {
         self.mean + self.deviation * output
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn merged_moments_are_those_of_all_rows() {
+        let mut total = TargetMoments::default();
+        // No rows; 1 and 3; no rows; 10 with a weight of 2.
+        for (weight, mean, squared_deviations) in
+            [(0.0, 0.0, 0.0), (2.0, 2.0, 2.0), (0.0, 0.0, 0.0), (2.0, 10.0, 0.0)]
+        {
+            total.merge(&TargetMoments { weight, mean, squared_deviations });
+        }
+        assert_eq!((total.weight, total.mean, total.squared_deviations), (4.0, 6.0, 66.0));
     }
 }

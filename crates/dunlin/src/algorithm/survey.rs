@@ -1,0 +1,87 @@
+//! Inspection of the training data before training starts, when each rank may hold only its own lanes.
+
+use super::LaneBlocks;
+use crate::Result;
+use crate::data::Block;
+use crate::data::distributed::Group;
+use serde::{Serialize, de::DeserializeOwned};
+use std::fmt;
+use std::ops::ControlFlow;
+
+/// A function that passes each block of a lane to a callback, on all ranks of a group.
+type SharedBlocks<'a> = dyn FnMut(Group, usize, &mut dyn FnMut(&Block) -> ControlFlow<()>) -> Result<()> + 'a;
+
+/// The training data of all lanes, as [`Algorithm::survey_lanes`](super::Algorithm::survey_lanes) receives it.
+/// All ranks must make the same calls.
+#[non_exhaustive]
+pub struct Survey<'a> {
+    /// Number of lanes in the run.
+    pub lanes: usize,
+    /// The seed of the run.
+    pub seed: u64,
+    group: Group<'a>,
+    blocks: Box<SharedBlocks<'a>>,
+}
+
+impl<'a> Survey<'a> {
+    /// Creates a survey from the arguments of [`Algorithm::survey`](super::Algorithm::survey).
+    pub fn new(lanes: usize, seed: u64, blocks: &'a mut LaneBlocks) -> Survey<'a> {
+        Survey::partitioned(lanes, seed, Group::single(), Box::new(|_, lane, visit| blocks(lane, visit)))
+    }
+
+    /// Creates a survey of lanes that are divided among the ranks of `group`.
+    pub(crate) fn partitioned(
+        lanes: usize,
+        seed: u64,
+        group: Group<'a>,
+        blocks: Box<SharedBlocks<'a>>,
+    ) -> Survey<'a> {
+        Survey { lanes, seed, group, blocks }
+    }
+
+    /// Summarizes each lane on the rank that holds it, by passing its blocks to `add` with a copy of `empty`. Returns
+    /// the summaries merged in lane order, so the result does not depend on the number of ranks.
+    ///
+    /// # Errors
+    /// Returns an error if a block cannot be read or a rank fails.
+    pub fn reduce<T: Clone + Serialize + DeserializeOwned>(
+        &mut self,
+        empty: T,
+        mut add: impl FnMut(&mut T, &Block),
+        mut merge: impl FnMut(&mut T, T),
+    ) -> Result<T> {
+        let mut summaries = Vec::new();
+        for lane in self.group.local_blocks(self.lanes) {
+            let mut summary = empty.clone();
+            (self.blocks)(Group::single(), lane, &mut |block| {
+                add(&mut summary, block);
+                ControlFlow::Continue(())
+            })?;
+            summaries.push(summary);
+        }
+        let total = self.group.fold(None, |total| {
+            for summary in summaries.drain(..) {
+                match total {
+                    Some(total) => merge(total, summary),
+                    None => *total = Some(summary),
+                }
+            }
+        })?;
+        Ok(total.unwrap_or(empty))
+    }
+
+    /// Passes each block of `lane` to `visit` on every rank, until it breaks. This sends the blocks over the network.
+    pub(super) fn broadcast_lane(
+        &mut self,
+        lane: usize,
+        visit: &mut dyn FnMut(&Block) -> ControlFlow<()>,
+    ) -> Result<()> {
+        (self.blocks)(self.group, lane, visit)
+    }
+}
+
+impl fmt::Debug for Survey<'_> {
+    fn fmt(&self, formatter: &mut fmt::Formatter) -> fmt::Result {
+        formatter.debug_struct("Survey").field("lanes", &self.lanes).finish_non_exhaustive()
+    }
+}
