@@ -8,12 +8,12 @@ mod timeouts;
 
 use crate::link::{Link, Locality};
 use crate::message::{Channel, Message, Outbox, Service};
+use crate::progress::WARN_AFTER;
 use crate::wire::{Frame, Kind};
 use crate::{Error, RankFailure, Result, Time};
 use dunlin_os::sync::lock;
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
-use timeouts::WARN_AFTER;
 pub use timeouts::{DEFAULT_STALL_TIMEOUT, Waits, Warn};
 
 /// A rank's communicator: its rank, the cluster size, and all send and receive operations.

@@ -18,9 +18,13 @@
 //! stalled. If the cluster recovers from failures, it reports that peer to rank 0 when its wait times out. Rank 0
 //! then *evicts* the peer: it declares it failed, and the peer's heartbeat thread exits the process.
 //!
+//! A rank that holds state can ask the recovery from a failure to wait for it. It is then *busy* from the failure until
+//! it rejoins or stalls.
+//!
 //! This file has the interface for the rank's thread, and `heartbeat` has the heartbeat thread. The timeouts are
 //! tracked by a [`FailureDetector`], which an [`Endpoint`](crate::Endpoint) uses too.
 
+mod busy;
 mod detector;
 mod heartbeat;
 
@@ -103,6 +107,10 @@ enum Request {
     Suspect { rank: usize, cause: String },
     /// This rank has failed.
     Fail { cause: String, status: u8 },
+    /// Call this function repeatedly while the rank is busy.
+    AnswerProbes(Box<dyn Fn() + Send>),
+    /// The rank stays busy until it has made no progress for this long.
+    SetBusyTimeout(Duration),
     /// Close all connections, optionally after a goodbye, and stop.
     Close { goodbye: bool },
 }
@@ -121,6 +129,7 @@ pub(crate) struct DetectorState {
     has_failed: AtomicBool,
     /// Whether the rank's thread has observed the failure.
     is_observed: AtomicBool,
+    is_busy: AtomicBool,
     progress: AtomicU64,
     /// Whether the rank's thread is waiting for other ranks.
     is_waiting: AtomicBool,
@@ -169,6 +178,16 @@ impl DetectorState {
         }
         self.is_observed.store(true, Ordering::Release);
         lock(&self.failure).clone().map_or(Ok(()), |failure| Err(Error::Lost(failure)))
+    }
+
+    /// Returns whether the recovery from a failure should wait for this rank.
+    pub(crate) fn is_busy(&self) -> bool {
+        self.is_busy.load(Ordering::Relaxed)
+    }
+
+    /// Implements [`Comm::delay_recovery_while_busy`](crate::Comm::delay_recovery_while_busy).
+    pub(crate) fn set_busy_timeout(&self, timeout: Duration) {
+        self.request(Request::SetBusyTimeout(timeout));
     }
 
     pub(crate) fn clock(&self) -> Clock {
@@ -348,6 +367,7 @@ impl HeartbeatThread {
             failure: Mutex::default(),
             has_failed: AtomicBool::new(false),
             is_observed: AtomicBool::new(false),
+            is_busy: AtomicBool::new(false),
             progress: AtomicU64::new(0),
             is_waiting: AtomicBool::new(false),
             wants_progress: AtomicBool::new(false),
@@ -373,6 +393,11 @@ impl HeartbeatThread {
             .spawn(move || monitor.run())
             .map_err(Error::io("starting the heartbeat thread"))?;
         Ok(HeartbeatThread { shared, waker, thread: Some(thread), first_replaceable_rank })
+    }
+
+    /// Makes the thread call `answer` several times per second while this rank is busy. It must not block.
+    pub(crate) fn answer_probes_with(&self, answer: impl Fn() + Send + 'static) {
+        self.shared.request(Request::AnswerProbes(Box::new(answer)));
     }
 
     /// Asks rank 0 to evict `rank`, which has made no progress for `timeout`. Returns false instead if the run cannot

@@ -90,6 +90,9 @@ pub trait Link: Send {
         false
     }
 
+    /// Implements [`Comm::delay_recovery_while_busy`](crate::Comm::delay_recovery_while_busy).
+    fn set_busy_timeout(&mut self, _timeout: Duration) {}
+
     /// Implements [`Comm::set_rank_ids`](crate::Comm::set_rank_ids).
     fn set_rank_ids(&mut self, _ids: Vec<usize>) {}
 

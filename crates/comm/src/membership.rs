@@ -72,6 +72,10 @@ impl Quorum {
     pub(crate) fn min_nodes(&self) -> usize {
         self.min_nodes
     }
+
+    pub(crate) fn settle_time(&self) -> Duration {
+        self.settle_time
+    }
 }
 
 #[derive(Debug)]
@@ -82,7 +86,15 @@ struct Member<T> {
     /// Whether it has asked to take part in the next generation.
     is_waiting: bool,
     is_draining: bool,
+    /// The time until which a rendezvous waits for it, even after the settle time.
+    busy_until: Time,
     data: T,
+}
+
+impl<T> Member<T> {
+    fn new(node: NodeId, is_active: bool, is_waiting: bool, data: T) -> Member<T> {
+        Member { node, is_active, is_waiting, is_draining: false, busy_until: Time(0), data }
+    }
 }
 
 /// The place that the last failure has left. A crashed process is restarted at once, but a preempted machine is not, so a
@@ -130,7 +142,7 @@ impl<T> Membership<T> {
         let number = requested_number.or(known_number).unwrap_or_else(|| self.assign_number());
         let previous = known_number.and_then(|known_number| self.members.remove(&known_number));
         let is_active = self.is_active(number) || previous.is_some_and(|member| member.is_active);
-        self.members.insert(number, Member { node, is_active, is_waiting: true, is_draining: false, data });
+        self.members.insert(number, Member::new(node, is_active, true, data));
         self.last_arrival = now;
         self.vacancy.is_filled_in_time |= known_number.is_none() && now < self.vacancy.deadline;
         number
@@ -139,8 +151,7 @@ impl<T> Membership<T> {
     /// Makes the next rendezvous wait for `node`, which was active under the previous leader.
     pub fn expect(&mut self, node: NodeId, data: T) {
         let number = self.assign_number();
-        self.members
-            .insert(number, Member { node, is_active: true, is_waiting: false, is_draining: false, data });
+        self.members.insert(number, Member::new(node, true, false, data));
     }
 
     fn assign_number(&mut self) -> u64 {
@@ -183,12 +194,22 @@ impl<T> Membership<T> {
         member.is_some_and(|member| std::mem::replace(&mut member.is_draining, is_draining) != is_draining)
     }
 
+    /// Makes the rendezvous wait until `time` for a node that is still computing.
+    pub(crate) fn set_busy_until(&mut self, number: u64, time: Time) {
+        self.members.get_mut(&number).into_iter().for_each(|member| member.busy_until = time);
+    }
+
+    /// Returns whether a node that has not rejoined is still computing at time `now`.
+    pub(crate) fn awaits_busy_node(&self, now: Time) -> bool {
+        self.members.values().any(|member| !member.is_waiting && now < member.busy_until)
+    }
+
     /// Returns whether the waiting nodes satisfy `quorum` at time `now`.
     pub fn is_ready(&self, quorum: &Quorum, now: Time) -> bool {
         let waiting = self.waiting().count();
         let mut active = self.members.values().filter(|member| member.is_active).peekable();
         let have_all_rejoined = active.peek().is_some() && active.all(|member| member.is_waiting);
-        let has_settled = now.since(self.last_arrival) >= quorum.settle_time;
+        let has_settled = now.since(self.last_arrival) >= quorum.settle_time && !self.awaits_busy_node(now);
         let Vacancy { deadline, is_awaited, is_filled_in_time } = self.vacancy;
         let awaits_replacement =
             is_awaited && !is_filled_in_time && now < deadline && waiting < self.ranks.len();
@@ -326,6 +347,18 @@ mod tests {
         assert!(is_ready(&table, 9.0));
         assert_eq!(table.start_generation(&QUORUM), [0, 2]);
         assert_eq!(join(&mut table, "b, restarted", 10.0), 3, "numbers are not reused");
+    }
+
+    #[test]
+    fn recovery_waits_for_a_busy_node_beyond_the_settle_time() {
+        let mut table = Membership::new(0);
+        assert_eq!(["a", "b", "c"].map(|name| join(&mut table, name, 0.0)), [0, 1, 2]);
+        table.start_generation(&QUORUM);
+        assert_eq!(["a", "b"].map(|name| join(&mut table, name, 9.0)), [0, 1]);
+        table.set_busy_until(2, Time::from_seconds(50.0));
+        assert!(!is_ready(&table, 49.0) && is_ready(&table, 50.0));
+        table.fail(2);
+        assert!(is_ready(&table, 10.0));
     }
 
     #[test]

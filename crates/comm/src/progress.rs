@@ -2,6 +2,10 @@
 
 use crate::Time;
 use serde::{Deserialize, Serialize};
+use std::time::Duration;
+
+/// How long a rank may keep others waiting without progress before it triggers a warning.
+pub(crate) const WARN_AFTER: Duration = Duration::from_secs(5);
 
 /// The current activity of a rank.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -80,7 +84,6 @@ mod tests {
     use super::*;
     use crate::cluster::run_sim;
     use crate::{Channel, Message, SimConfig};
-    use std::time::Duration;
 
     #[test]
     fn slowest_prefers_working_ranks_to_waiting_ranks() {

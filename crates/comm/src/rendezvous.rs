@@ -74,18 +74,19 @@ impl Rendezvous {
     pub(crate) fn gather(
         identity: Identity,
         mut listener: HandshakeListener,
-        deadline: Deadline,
+        mut deadline: Deadline,
         job: Buffer,
         (heartbeat_timeout, abort_policy): (HeartbeatTimeout, AbortPolicy),
         (quorum, state): (Quorum, &SharedState),
         check: WaitCheck<'_>,
     ) -> Result<Rendezvous> {
         state.lock().lead(&identity);
-        let mut absentees = absentees::Absentees::new(heartbeat_timeout.0);
-        let started = wait_for_quorum(&identity, &mut listener, deadline, (quorum, state), &mut |joined| {
-            absentees.remove_failed(state);
-            check(joined)
-        });
+        let mut absentees = absentees::Absentees::new(heartbeat_timeout.0, quorum.settle_time());
+        let started =
+            wait_for_quorum(&identity, &mut listener, &mut deadline, (quorum, state), &mut |joined| {
+                absentees.poll(state);
+                check(joined)
+            });
         let (mut welcome, streams) = started.inspect_err(|_| drop(state.lock().take_connections()))?;
         welcome.heartbeat_timeout = heartbeat_timeout.0;
         state.lock().enter(&welcome);
@@ -121,7 +122,7 @@ impl Rendezvous {
     pub(crate) fn join(
         identity: Identity,
         listener: HandshakeListener,
-        deadline: Deadline,
+        mut deadline: Deadline,
         leader: &str,
         abort_policy: AbortPolicy,
         mut check: impl FnMut(Option<bool>) -> Result<()>,
@@ -132,7 +133,8 @@ impl Rendezvous {
             false => deadline,
         };
         let stream = connect("rank 0", leader, Role::Control, &identity, connect_deadline, || check(None))?;
-        let (welcome, job) = receive_welcome(&stream, &identity, deadline, |is_full| check(Some(is_full)))?;
+        let (welcome, job) =
+            receive_welcome(&stream, &identity, &mut deadline, |is_full| check(Some(is_full)))?;
         if identity.token.is_empty() && peer_credentials::is_other_user(&stream) {
             return Err(Error::Launch(format!(
                 "the process listening at {leader} as rank 0 belongs to another user of this host; pass \
@@ -225,10 +227,14 @@ impl Rendezvous {
         // Keep the port bound during the run, so that no other process can claim this rank.
         let listener_guard: Box<dyn Send> = match join_policy {
             Some(join_policy) => Box::new(
-                JoinAcceptor::start(listener, identity, join_policy)
+                JoinAcceptor::start(listener, identity, join_policy, shared.clone())
                     .map_err(|error| report_root_cause(error, &shared))?,
             ),
-            None => Box::new(listener),
+            None => {
+                let probed = listener.share();
+                detector.answer_probes_with(move || probed.reply_busy());
+                Box::new(listener)
+            }
         };
         let link = TcpLink::new(rank, connections, detector, should_busy_poll)
             .map_err(|error| report_root_cause(error, &shared))?;
@@ -251,11 +257,11 @@ impl Rendezvous {
 }
 
 /// Accepts join requests until they satisfy `quorum`, and starts a generation. Returns its description and the
-/// control connections of its workers in rank order.
+/// control connections of its workers in rank order. A busy member restarts `deadline`.
 fn wait_for_quorum(
     identity: &Identity,
     listener: &mut HandshakeListener,
-    deadline: Deadline,
+    deadline: &mut Deadline,
     (quorum, state): (Quorum, &SharedState),
     check: WaitCheck<'_>,
 ) -> Result<(Welcome, Vec<TcpStream>)> {
@@ -265,8 +271,12 @@ fn wait_for_quorum(
         }
         let joined = state.lock().waiting_workers();
         check(&joined)?;
+        if state.lock().awaits_busy_member() {
+            deadline.restart();
+            state.lock().extend_waits();
+        }
         if deadline.has_passed() {
-            return Err(timeout_error(identity, quorum.min_nodes(), &joined, listener, deadline));
+            return Err(timeout_error(identity, quorum.min_nodes(), &joined, listener, *deadline));
         }
         for (stream, hello) in listener.poll(identity) {
             if hello.role != Role::Control {

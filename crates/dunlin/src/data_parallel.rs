@@ -47,7 +47,7 @@ pub struct View {
     pub members: Vec<usize>,
 }
 
-/// The longest that the leader waits for a live rank to reconnect during recovery.
+/// The longest that a recovery waits for a rank whose port is open but silent, as that of a suspended process is.
 const MAX_RECOVERY_WAIT: Duration = Duration::from_secs(120);
 
 /// How long a collective waits for a rank that makes no progress.

@@ -25,8 +25,6 @@ impl Default for Waits {
     }
 }
 
-/// How long a wait lasts before it triggers a warning.
-pub(super) const WARN_AFTER: Duration = Duration::from_secs(5);
 /// The factor by which a stall must be longer than the previous one in the same wait to trigger another warning.
 const WARNING_BACKOFF: u32 = 4;
 /// A wait that wakes up later than this was suspended, perhaps with the whole job, so its timeout starts again.
@@ -42,6 +40,13 @@ impl Comm {
     /// numbers when a failure changes the ranks, so it has no effect within one process.
     pub fn set_rank_ids(&mut self, ids: Vec<usize>) {
         self.link.set_rank_ids(ids);
+    }
+
+    /// Makes the recovery from another rank's failure wait for this rank, however long it computes, unless it makes no
+    /// [progress](crate::failure_detector::report_progress) for `timeout`. This is for a rank whose state would
+    /// otherwise be lost. It has no effect within one process.
+    pub fn delay_recovery_while_busy(&mut self, timeout: Duration) {
+        self.link.set_busy_timeout(timeout);
     }
 
     fn peer_name(&self, from: Option<usize>) -> String {

@@ -1,6 +1,7 @@
 //! The background thread that sends heartbeats, detects failed peers and reports them to the *rank's thread*,
 //! which runs the job. The parent module describes the protocol.
 
+use super::busy::BusyTimer;
 use super::{
     AbortPolicy, DetectorState, EVICTION_HANDLER, FATAL_FAILURE_TIMEOUT, FailureDetector, HeartbeatTimeout,
     Request, drain_waker, is_eviction_of, print_error,
@@ -88,6 +89,8 @@ pub(super) struct HeartbeatMonitor {
     /// The time that the rank's thread has for that.
     abort_timeout: Duration,
     close_deadline: Option<Time>,
+    busy_timer: BusyTimer,
+    answer_probes: Box<dyn Fn() + Send>,
 }
 
 impl HeartbeatMonitor {
@@ -124,6 +127,8 @@ impl HeartbeatMonitor {
             abort_deadline: None,
             abort_timeout: Duration::ZERO,
             close_deadline: None,
+            busy_timer: BusyTimer::default(),
+            answer_probes: Box::new(|| ()),
         }
     }
 
@@ -140,6 +145,7 @@ impl HeartbeatMonitor {
                 self.read_peer(index, now);
             }
             self.check_timeouts(now);
+            self.report_if_busy(now);
             self.send_heartbeat(now);
             if self.has_ended(now) {
                 return;
@@ -184,7 +190,10 @@ impl HeartbeatMonitor {
                 }
                 self.confirm_failure(failure, now);
             }
+            Request::AnswerProbes(answer) => self.answer_probes = answer,
+            Request::SetBusyTimeout(timeout) => self.busy_timer.timeout = timeout,
             Request::Close { goodbye } => {
+                self.answer_probes = Box::new(|| ()); // It keeps the port open.
                 if goodbye {
                     self.broadcast(Kind::Goodbye, &());
                 }
@@ -337,6 +346,18 @@ impl HeartbeatMonitor {
         }
     }
 
+    /// Tells a recovery that is in progress to wait, unless this rank has stalled.
+    fn report_if_busy(&mut self, now: Time) {
+        let is_recovering = self.abort_timeout > FATAL_FAILURE_TIMEOUT && self.close_deadline.is_none();
+        let is_busy =
+            self.busy_timer.update(self.shared.progress.load(Ordering::Relaxed), now) && is_recovering;
+        self.shared.is_busy.store(is_busy, Ordering::Relaxed);
+        if is_busy {
+            (self.answer_probes)();
+            self.busy_timer.take_warning(now, || self.shared.status()).iter().for_each(print_error);
+        }
+    }
+
     /// Records `failure` as the cause that ends the run, unless one is already recorded. Rank 0 broadcasts it
     /// before the job on rank 0 can react to it.
     fn confirm_failure(&mut self, mut failure: RankFailure, now: Time) {
@@ -354,6 +375,9 @@ impl HeartbeatMonitor {
             self.broadcast(Kind::Lost, &failure);
         }
         self.abort_timeout = self.abort_policy.timeout(&failure, self.shared.rank);
+        if self.abort_timeout > FATAL_FAILURE_TIMEOUT {
+            self.abort_timeout = self.abort_timeout.max(self.busy_timer.timeout);
+        }
         self.abort_deadline = Some(now + self.abort_timeout);
         self.shared.publish_failure(failure);
     }

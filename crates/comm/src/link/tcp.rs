@@ -174,6 +174,10 @@ impl Link for TcpLink {
         self.detector.evict(rank, timeout)
     }
 
+    fn set_busy_timeout(&mut self, timeout: Duration) {
+        self.detector.shared.set_busy_timeout(timeout);
+    }
+
     fn set_rank_ids(&mut self, ids: Vec<usize>) {
         self.detector.shared.set_rank_ids(ids);
     }

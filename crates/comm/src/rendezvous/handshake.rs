@@ -32,6 +32,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 pub(crate) const RUN_FINISHED: &str = "the run is over";
 /// The placeholder rank of a process that has not been assigned one.
 pub(crate) const UNASSIGNED_RANK: usize = usize::MAX;
+/// The byte with which a busy worker replies to a probe, and with which the leader tells workers to keep waiting.
+pub(crate) const BUSY: u8 = 2;
 /// The version of this crate, which must be the same on all ranks.
 const CRATE_VERSION: &str = env!("CARGO_PKG_VERSION");
 
@@ -208,6 +210,11 @@ impl Deadline {
         self.remaining().is_zero()
     }
 
+    /// Starts the timeout again.
+    pub(crate) fn restart(&mut self) {
+        self.clock = Clock::start();
+    }
+
     pub(crate) fn seconds(&self) -> f64 {
         self.timeout.as_secs_f64()
     }
@@ -382,6 +389,13 @@ impl HandshakeListener {
         admitted
     }
 
+    /// Replies [`BUSY`] to all new connections, and closes them. Never blocks.
+    pub(crate) fn reply_busy(&self) {
+        while let Ok((mut stream, _)) = self.listener.socket.accept() {
+            let _ = stream.write(&[BUSY]); // The next probe tries again.
+        }
+    }
+
     /// Rejects a connection, sends it the reason, and records the reason.
     pub(crate) fn reject(&mut self, stream: &TcpStream, reason: &str) {
         let address = stream.peer_addr().map_or("a peer".into(), |address| address.to_string());
@@ -404,7 +418,16 @@ fn parse_hello(frame: &Frame, identity: &Identity) -> std::result::Result<Hello,
 /// Acknowledges a hello and reports whether the cluster has room for its sender. The welcome may follow much
 /// later.
 pub(crate) fn acknowledge_hello(stream: &TcpStream, has_slot: bool) {
-    let frame = control_frame(Kind::Heartbeat, 0, 0, vec![u8::from(has_slot)]);
+    send_status(stream, u8::from(has_slot));
+}
+
+/// Restarts the timeout of a worker that waits for its welcome.
+pub(crate) fn extend_wait(stream: &TcpStream) {
+    send_status(stream, BUSY);
+}
+
+fn send_status(stream: &TcpStream, status: u8) {
+    let frame = control_frame(Kind::Heartbeat, 0, 0, vec![status]);
     // Ignore errors, because a later liveness check detects a closed connection. That check must not block,
     // so make the socket non-blocking again.
     let _ = write_blocking(stream, &frame, Duration::from_millis(100));

@@ -20,6 +20,7 @@ use crate::session::{Group, Interruption, Role};
 use crate::time::sleep;
 use crate::{Buffer, Comm, Error, RankFailure, Result, tls};
 use addresses::bind_address;
+pub(super) use addresses::open_probe;
 pub use addresses::{is_loopback_literal, probe};
 use std::net::{SocketAddr, TcpListener};
 use std::sync::Arc;
@@ -52,7 +53,8 @@ pub struct Hosts {
     #[doc(alias = "heartbeat_timeout")]
     pub lost_after: Duration,
     /// How long recovery waits for more surviving ranks after the last rank reconnected. The default is 3
-    /// seconds. A rank that computes for longer without communicating is excluded from the restarted run.
+    /// seconds. A rank that computes for longer without communicating is excluded from the restarted run, unless it
+    /// has called [`Comm::delay_recovery_while_busy`].
     #[doc(alias = "rejoin_timeout")]
     pub return_within: Duration,
     /// A callback invoked periodically during the rendezvous. Returning true aborts the wait, for example

@@ -5,21 +5,25 @@
 //! rendezvous and reports the ones from new workers.
 
 use super::handshake::{
-    HandshakeListener, Hello, Identity, Role, UNASSIGNED_RANK, Welcome, acknowledge_hello,
+    HandshakeListener, Hello, Identity, Role, UNASSIGNED_RANK, Welcome, acknowledge_hello, extend_wait,
 };
 use crate::election::Election;
+use crate::failure_detector::DetectorState;
 use crate::membership::{Generation, Membership, NodeId, Quorum};
 use crate::time::Clock;
-use crate::{Error, Result};
+use crate::{Error, Result, Time};
 use dunlin_os::sync::lock;
 use std::collections::BTreeSet;
 use std::net::TcpStream;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::thread::JoinHandle;
+use std::time::Duration;
 
 /// The member number of the leader.
 const LEADER_NUMBER: u64 = 0;
+/// The minimum time between two messages that tell the workers to keep waiting.
+const EXTENSION_INTERVAL: Duration = Duration::from_secs(1);
 
 /// What the leader knows about a member.
 #[derive(Default)]
@@ -60,14 +64,16 @@ pub(crate) struct NodeState {
     pub(crate) requested_rank: Option<usize>,
     /// The last generation in which this process took part, if any.
     pub(crate) generation: Option<Generation>,
-    /// The nodes of that generation in rank order, with `None` for those that have failed.
-    nodes: Vec<Option<NodeId>>,
+    /// The nodes of that generation and their addresses in rank order, with `None` for those that have failed.
+    nodes: Vec<Option<(NodeId, String)>>,
     /// Whether the next rendezvous is a recovery, so that the leader is known to be listening if it is alive.
     pub(crate) is_recovering: bool,
     /// The membership table, which only the leader has.
     pub(crate) table: Option<Membership<Peer>>,
     /// On the leader, the listener between runs.
     pub(crate) listener: Option<HandshakeListener>,
+    /// When [`NodeState::extend_waits`] next has an effect.
+    next_extension: Time,
 }
 
 impl Default for NodeState {
@@ -82,6 +88,7 @@ impl Default for NodeState {
             is_recovering: false,
             table: None,
             listener: None,
+            next_extension: Time(0),
         }
     }
 }
@@ -92,8 +99,9 @@ impl NodeState {
     pub(crate) fn lead(&mut self, identity: &Identity) {
         let table = self.table.get_or_insert_with(|| {
             let mut table = Membership::new(identity.size as u64);
-            let survivors = self.nodes.iter().skip(1).flatten();
-            survivors.for_each(|node| table.expect(*node, Peer::default()));
+            for (node, address) in self.nodes.iter().skip(1).flatten() {
+                table.expect(*node, Peer { address: address.clone(), ..Peer::default() });
+            }
             if self.generation.is_some() {
                 table.open_vacancy(self.clock.now());
             }
@@ -114,7 +122,7 @@ impl NodeState {
     /// Records that this process takes part in the generation that `welcome` describes.
     pub(crate) fn enter(&mut self, welcome: &Welcome) {
         self.generation = Some(welcome.generation);
-        self.nodes = welcome.nodes.iter().copied().map(Some).collect();
+        self.nodes = welcome.nodes.iter().copied().zip(welcome.addresses.clone()).map(Some).collect();
     }
 
     /// Excludes `rank` of the last generation from the members that the next rendezvous waits for.
@@ -141,12 +149,26 @@ impl NodeState {
         waiting.filter(|number| *number != LEADER_NUMBER).map(|number| number as usize).collect()
     }
 
-    /// Returns the number and address of each active member that has not rejoined, if its address is known.
+    /// Returns whether a member that has not rejoined is still computing.
+    pub(crate) fn awaits_busy_member(&self) -> bool {
+        self.table.as_ref().is_some_and(|table| table.awaits_busy_node(self.clock.now()))
+    }
+
+    /// Restarts the timeouts of the workers that wait for the next generation.
+    pub(crate) fn extend_waits(&mut self) {
+        let now = self.clock.now();
+        if now >= self.next_extension {
+            self.next_extension = now + EXTENSION_INTERVAL;
+            let peers = self.table.iter().flat_map(Membership::values);
+            peers.flat_map(|peer| &peer.connection).for_each(extend_wait);
+        }
+    }
+
+    /// Returns the number and address of each active member that has not rejoined.
     pub(crate) fn absent_members(&self) -> Vec<(u64, String)> {
         let Some(table) = &self.table else { return Vec::new() };
         let waiting: BTreeSet<u64> = table.waiting().collect();
-        let absent =
-            table.iter().filter(|(number, peer)| !waiting.contains(number) && !peer.address.is_empty());
+        let absent = table.iter().filter(|(number, _)| !waiting.contains(number));
         absent.map(|(number, peer)| (number, peer.address.clone())).collect()
     }
 
@@ -283,7 +305,7 @@ pub(crate) struct JoinAcceptor {
 }
 
 impl JoinAcceptor {
-    /// Takes over the listener of rank 0.
+    /// Takes over the listener of rank 0. Workers that reconnect keep waiting while `detector` reports that it is busy.
     ///
     /// # Errors
     /// Returns [`Error::Io`] if the thread cannot be started.
@@ -291,6 +313,7 @@ impl JoinAcceptor {
         listener: HandshakeListener,
         identity: Identity,
         join_policy: JoinPolicy,
+        detector: Arc<DetectorState>,
     ) -> Result<JoinAcceptor> {
         let stop = Arc::new(AtomicBool::new(false));
         if !join_policy.accepts_during_run {
@@ -309,6 +332,9 @@ impl JoinAcceptor {
                         Role::Control => join_policy.receive(&mut listener, identity.size, (stream, hello)),
                         Role::Data => listener.reject(&stream, "the run has continued without this rank"),
                     }
+                }
+                if detector.is_busy() {
+                    join_policy.state.lock().extend_waits();
                 }
             }
             join_policy.state.lock().listener = Some(listener);

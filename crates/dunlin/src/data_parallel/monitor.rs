@@ -12,7 +12,9 @@ impl DataParallel {
     /// Returns an error if this rank has been evicted.
     pub fn set_timeout(&mut self, timeout: Duration) -> Result<()> {
         self.timeout = timeout;
-        self.comm()?.waits.stall_timeout = timeout;
+        let comm = self.comm()?;
+        comm.waits.stall_timeout = timeout;
+        comm.delay_recovery_while_busy(timeout);
         Ok(())
     }
 

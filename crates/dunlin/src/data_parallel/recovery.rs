@@ -200,9 +200,8 @@ impl DataParallel {
 
     /// Opens the cluster, and forms a group with the ranks that belong to it.
     fn rendezvous(&mut self, point: SyncPoint) -> Result<Roster> {
-        let mut comm = self.session.group().open()?;
-        comm.waits.stall_timeout = self.timeout;
-        self.comm = Some(comm);
+        self.comm = Some(self.session.group().open()?);
+        self.set_timeout(self.timeout)?;
         self.install_stall_warning();
         let statuses = self.exchange_statuses(point)?;
         let (rank, size) = (self.comm()?.rank(), statuses.len());

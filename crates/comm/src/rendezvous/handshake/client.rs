@@ -2,7 +2,7 @@
 //! waits for the *welcome* with which rank 0 admits it.
 
 use super::{
-    Deadline, FrameReader, Identity, LeaderContact, POLL_INTERVAL, RUN_FINISHED, Role, Welcome,
+    BUSY, Deadline, FrameReader, Identity, LeaderContact, POLL_INTERVAL, RUN_FINISHED, Role, Welcome,
     write_blocking,
 };
 use crate::connection::{control_frame, wait};
@@ -104,8 +104,8 @@ fn enable_keepalive(stream: &TcpStream) -> std::io::Result<()> {
 /// Reads the reply of rank 0 and returns the welcome and the job.
 ///
 /// # Blocking
-/// Blocks until the reply arrives or until `deadline`. `check` is called periodically with whether the
-/// cluster is full, and may abort the wait.
+/// Blocks until the reply arrives or until `deadline`, which rank 0 restarts while a member is busy. `check` is called
+/// periodically with whether the cluster is full, and may abort the wait.
 ///
 /// # Errors
 /// Returns [`Error::Launch`] if rank 0 rejects this process or does not reply, [`Error::Lost`] if it closes
@@ -113,7 +113,7 @@ fn enable_keepalive(stream: &TcpStream) -> std::io::Result<()> {
 pub(crate) fn receive_welcome(
     stream: &TcpStream,
     identity: &Identity,
-    deadline: Deadline,
+    deadline: &mut Deadline,
     mut check: impl FnMut(bool) -> Result<()>,
 ) -> Result<(Welcome, Buffer)> {
     let (clock, mut has_slot) = (Clock::start(), None::<bool>);
@@ -134,7 +134,10 @@ pub(crate) fn receive_welcome(
             _ => Error::Launch(format!("the handshake with rank 0 failed: {error}")),
         })?;
         if let Some(Frame { kind: Kind::Heartbeat, head, .. }) = &frame {
-            has_slot = Some(head.first() != Some(&0));
+            match head.first() {
+                Some(&BUSY) => deadline.restart(),
+                status => has_slot = Some(status != Some(&0)),
+            }
             continue;
         }
         if expects_prompt_reply && has_slot.is_none() && clock.now().seconds() > ACK_TIMEOUT.as_secs_f64() {

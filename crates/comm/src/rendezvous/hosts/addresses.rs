@@ -71,12 +71,17 @@ impl Hosts {
 /// # Errors
 /// Returns an error of the kind [`ErrorKind::ConnectionRefused`] if the host responds that none does.
 pub fn probe(address: &str) -> std::io::Result<()> {
+    open_probe(address).map(drop)
+}
+
+/// Works like [`probe`], and returns the connection.
+pub(crate) fn open_probe(address: &str) -> std::io::Result<TcpStream> {
     let resolved = address.to_socket_addrs()?.next().ok_or(ErrorKind::NotFound)?;
     let stream = TcpStream::connect_timeout(&resolved, PROBE_TIMEOUT)?;
     // Connecting to an unused local port can connect the socket to itself.
     match stream.local_addr()? == resolved {
         true => Err(ErrorKind::ConnectionRefused.into()),
-        false => Ok(()),
+        false => Ok(stream),
     }
 }
 
