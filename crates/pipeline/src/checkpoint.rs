@@ -8,6 +8,7 @@
 
 mod layer_store;
 mod manifest;
+mod upload;
 
 use crate::model::TrainingSpec;
 use crate::tensor_model::TensorModel;
@@ -19,6 +20,7 @@ use manifest::Manifest;
 use std::path::Path;
 use std::sync::Arc;
 use std::thread::JoinHandle;
+pub(crate) use upload::Upload;
 
 const DIRECTORY: &str = "saved";
 const GLOBAL_VALUES_FILE: &str = "settled";

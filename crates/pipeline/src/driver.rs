@@ -184,13 +184,14 @@ pub fn run_tensor_leader(
         if has_copy {
             writer = Some(CheckpointWriter::new(run, ledger, config.save_every, now()));
         } else {
+            let is_in_bucket = run.store().local_dir().is_none();
             let mut store = RunLayerStore::new(run, ledger, spec.clone());
             if is_new {
                 (0..spec.layers).try_for_each(|layer| store.write(0, layer, &model.state(layer)?))?;
-                store.commit(&Buffer::new())?;
+                store.commit(&[], &Buffer::new())?;
             }
             model.keep(0..0);
-            leader.rely_on_checkpoints(progress, config.save_every, now());
+            leader.rely_on_checkpoints(progress, config.save_every, is_in_bucket, now());
             full_replica.store = Some(Box::new(store));
         }
     }

@@ -41,7 +41,7 @@ use link_probe::LinkProber;
 use rebalancing::StageBalancer;
 use recovery::Salvage;
 use retry::{Retries, Stall};
-use rollback::Checkpoints;
+use rollback::{Checkpoints, SaveMode};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
@@ -92,9 +92,7 @@ enum Phase {
         salvage: Salvage,
     },
     /// Waiting for a checkpoint, if the leader has no copy of the model.
-    Saving {
-        since: f64,
-    },
+    Saving,
     /// Waiting for the gradient of a step.
     Training {
         since: f64,
@@ -365,10 +363,12 @@ impl Leader {
                     self.balancer.record(pipeline, self.steps, lanes, now - since);
                 }
             }
-            (PipelineMessage::SaveDone { view, error }, &mut Phase::Saving { since })
-                if view == current_view && id == FULL_REPLICA =>
-            {
-                self.finish_save(error, since, now)?;
+            (PipelineMessage::SaveDone { view, error }, _) if id == FULL_REPLICA => {
+                self.finish_save(view, error, now)?;
+            }
+            (PipelineMessage::UploadStarted { view }, _) => self.record_upload_start(id, view, now)?,
+            (PipelineMessage::UploadDone { view, checksums }, _) => {
+                self.record_upload(id, view, checksums, now)?
             }
             (PipelineMessage::ProbeReply, _) => {
                 if let Some(link) = self.prober.on_reply(id, now) {
@@ -383,7 +383,7 @@ impl Leader {
             // belong to that view even if the reporting worker has not entered it yet.
             (
                 PipelineMessage::PeerUnreachable { peer, cause, view },
-                Phase::Migrating { .. } | Phase::Saving { .. } | Phase::Training { .. },
+                Phase::Migrating { .. } | Phase::Saving | Phase::Training { .. },
             ) if view.is_none_or(|view| view == current_view) => {
                 self.unreachable_reports.push((now + FAILURE_GRACE_S, current_view, (id, peer, cause)));
             }
@@ -470,7 +470,7 @@ impl Leader {
         }
         match &self.phase {
             Phase::Training { .. } if member.role.is_some() => self.abort_step(now),
-            Phase::Migrating { .. } | Phase::Saving { .. } => self.start_layout(now),
+            Phase::Migrating { .. } | Phase::Saving => self.start_layout(now),
             _ => Ok(()),
         }
     }
@@ -523,7 +523,7 @@ impl Leader {
 
     fn query_policy(&mut self, now: f64) -> (Layout, String) {
         self.last_query = now;
-        let is_migrating = matches!(self.phase, Phase::Migrating { .. } | Phase::Saving { .. });
+        let is_migrating = matches!(self.phase, Phase::Migrating { .. } | Phase::Saving);
         let describe = |member: &Member| AvailableWorker {
             machine: member.machine.clone(),
             is_busy: member.role.is_some() || is_migrating,
@@ -549,6 +549,7 @@ impl Leader {
             return Ok(());
         }
         self.pause.get_or_insert(Pause::since(now));
+        self.abandon_interrupted_save();
         if self.save_and_end_if_due(now)? {
             return Ok(());
         }
@@ -561,7 +562,7 @@ impl Leader {
         (self.planned_layout, self.layout_reason) = (layout, why);
         if layout.machines() > machines || layout.is_idle() {
             if self.is_save_due(f64::INFINITY) {
-                return self.start_save(now); // Idle workers may exit.
+                return self.start_save(SaveMode::Blocking, now); // Idle workers may exit.
             }
             (self.layout, self.planned_layout) = (Layout::IDLE, Layout::IDLE);
             self.phase = Phase::Waiting;
@@ -775,8 +776,8 @@ impl Leader {
             self.end(reason);
             return Ok(());
         }
-        if self.is_save_due(now) {
-            return self.start_save(now);
+        if self.is_save_due(now) && !self.is_uploading() {
+            return self.start_save(SaveMode::Background, now);
         }
         // A pause is in progress if the checkpoint has interrupted a layout change.
         if self.pause.is_some()

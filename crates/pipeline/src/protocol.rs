@@ -276,6 +276,31 @@ pub(crate) enum PipelineMessage {
         view: u64,
         error: Option<String>,
     },
+    /// Within the node of a leader without a copy: stage a checkpoint, and ask the named workers to upload these layers.
+    StageUploads {
+        view: u64,
+        sources: Vec<(String, Vec<u32>)>,
+    },
+    /// Full-model replica to worker: upload these layers to the checkpoint that the body describes.
+    UploadLayers {
+        tag: StepTag,
+        layers: Vec<u32>,
+    },
+    /// Worker to leader: it has copied the layers to upload, so training may continue.
+    UploadStarted {
+        view: u64,
+    },
+    /// Worker to leader: the checksum of each uploaded layer, or an error.
+    UploadDone {
+        view: u64,
+        checksums: std::result::Result<Vec<u64>, String>,
+    },
+    /// Within the node of a leader without a copy: commit the uploaded layers, which have these checksums. Body: the
+    /// checkpoint's global values.
+    CommitUploads {
+        view: u64,
+        checksums: Vec<(u32, u64)>,
+    },
     /// Between the [data planes](crate::DataPlane) of two workers, which define the body.
     DataPlaneSignal {
         generation: StepTag,
@@ -314,6 +339,8 @@ impl PipelineMessage {
                 | PipelineMessage::Resumed
                 | PipelineMessage::LanesDone { .. }
                 | PipelineMessage::SaveDone { .. }
+                | PipelineMessage::UploadStarted { .. }
+                | PipelineMessage::UploadDone { .. }
         )
     }
 }

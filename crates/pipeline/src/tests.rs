@@ -91,6 +91,9 @@ type Checkpoint = (u64, Arc<Buffer>, Vec<Buffer>);
 /// The messages in flight from one process to another.
 type Queue = VecDeque<(PipelineMessage, Arc<Buffer>)>;
 
+/// An upload in progress: its view, its destination and the copied layers.
+type Upload = (u64, Arc<Buffer>, Vec<(u32, Buffer)>);
+
 struct Simulation {
     spec: TrainingSpec,
     seed: u64,
@@ -102,6 +105,7 @@ struct Simulation {
     checkpoint: Checkpoint,
     /// The checkpoints of a leader without a copy of the model.
     store: Option<MemoryStore>,
+    uploads: BTreeMap<String, Upload>,
     /// Number of events that are certain to survive the leader.
     flushed_events: usize,
     term: Term,
@@ -138,7 +142,12 @@ fn start_leader(
     if let Some(store) = store {
         full_replica.keep(0..0);
         full_replica.first_checksums = Some(BTreeMap::new());
-        leader.rely_on_checkpoints((checkpoint.0, checkpoint.1.clone()), store.interval_s, 0.0);
+        leader.rely_on_checkpoints(
+            (checkpoint.0, checkpoint.1.clone()),
+            store.interval_s,
+            store.is_in_bucket,
+            0.0,
+        );
         worker.store = Some(Box::new(store.clone()));
     }
     let node = LeaderNode::new(LEADER.into(), leader, worker, &mut full_replica, 0.0).unwrap();
@@ -196,6 +205,7 @@ impl Simulation {
             links: BTreeMap::new(),
             checkpoint,
             store,
+            uploads: BTreeMap::new(),
             slow_worker: None,
             now: 0.0,
             last_id: 0,
@@ -239,6 +249,7 @@ impl Simulation {
 
     fn kill(&mut self, name: &str) {
         self.workers.remove(name);
+        self.uploads.remove(name);
         self.links.retain(|(from, to), _| from != name && to != name);
         let outcome = self.node.handle_failure(&mut self.full_replica, name, "killed", self.now);
         self.flush_outbox(LEADER);
@@ -275,6 +286,7 @@ impl Simulation {
     /// Fails the leader and starts a new one from the checkpoint.
     fn fail_leader(&mut self) {
         self.links.retain(|(from, to), _| from != LEADER && to != LEADER);
+        self.uploads.clear();
         let joined_count =
             self.events.iter().filter(|event| matches!(event, Event::Came { .. })).count() as u64;
         // With an odd seed, the ledger is written late, so the leader's last lines are lost.
@@ -316,7 +328,15 @@ impl Simulation {
         // Check that every message survives serialization.
         let header: PipelineMessage = postcard::from_bytes(&postcard::to_stdvec(&header).unwrap()).unwrap();
         match self.workers.get_mut(&link.1) {
-            Some((worker, toy)) => worker.handle(toy, &link.0, header, body).unwrap(),
+            Some((worker, toy)) => {
+                worker.handle(toy, &link.0, header, body).unwrap();
+                if let Some(request) = worker.upload_request.take() {
+                    let layers =
+                        request.layers.iter().map(|layer| (*layer, toy.state(*layer).unwrap())).collect();
+                    self.uploads.insert(link.1.clone(), (request.view, request.destination, layers));
+                    worker.report_upload_start(request.view);
+                }
+            }
             None => {
                 let outcome = self.node.handle(&mut self.full_replica, (&link.0, header, body), self.now);
                 self.flush_outbox(LEADER);
@@ -346,6 +366,15 @@ impl Simulation {
         let names: Vec<String> = self.workers.keys().cloned().chain([LEADER.to_string()]).collect();
         let name = &names[stream.below(names.len())];
         match self.workers.get_mut(name) {
+            // An upload takes about as long as a step, and one in ten fails.
+            Some((worker, _)) if self.uploads.contains_key(name) && stream.below(20) == 0 => {
+                let (view, destination, layers) = self.uploads.remove(name).unwrap();
+                let checksums = self.store.as_ref().unwrap().upload(&destination, layers);
+                worker.report_upload(
+                    view,
+                    if stream.below(10) > 0 { Ok(checksums) } else { Err("503".into()) },
+                );
+            }
             Some(_) if self.slow_worker == Some(name) && stream.below(10) > 0 => {}
             Some((worker, toy)) => worker.run_next_pass(toy).map(|_| ()).unwrap(),
             None => {

@@ -23,6 +23,7 @@ use std::collections::{BTreeSet, VecDeque};
 use std::ops::Range;
 use std::sync::Arc;
 use step::StepState;
+use transfer::UploadRequest;
 
 /// The state of one worker.
 pub(crate) struct Worker {
@@ -54,6 +55,8 @@ pub(crate) struct Worker {
     fetched_bytes: u64,
     /// On a leader without a copy of the model, the checkpoints that take the place of its layers.
     pub(crate) store: Option<Box<dyn LayerStore>>,
+    /// The layers that the driver must copy and upload before it passes on another message.
+    pub(crate) upload_request: Option<UploadRequest>,
     /// The gradient of its layers for the next step, summed over all lanes but not yet applied.
     pending_gradient: Option<Box<dyn Tensor>>,
     global_values: Arc<Buffer>,
@@ -138,6 +141,7 @@ impl Worker {
             fetched_bytes: 0,
             unrequested: VecDeque::new(),
             store: None,
+            upload_request: None,
             pending_gradient: None,
             global_values,
             notice: None,
@@ -315,6 +319,13 @@ impl Worker {
             PipelineMessage::LayerState { layer, .. } if self.fetching.remove(&layer) => {
                 self.receive_layer(model, layer, body)?;
             }
+            PipelineMessage::StageUploads { view, sources } if view == self.view => {
+                self.stage_uploads(sources)?
+            }
+            PipelineMessage::UploadLayers { layers, .. } => self.request_upload(layers, body),
+            PipelineMessage::CommitUploads { view, checksums } => {
+                self.commit_checkpoint(view, &checksums, &body)?
+            }
             PipelineMessage::StartStep { view, step, last_commit, lanes, already_accumulated }
                 if view == self.view =>
             {
@@ -456,6 +467,7 @@ fn tag_of(header: &PipelineMessage) -> Option<StepTag> {
     match header {
         PipelineMessage::FetchLayer { tag, .. }
         | PipelineMessage::LayerState { tag, .. }
+        | PipelineMessage::UploadLayers { tag, .. }
         | PipelineMessage::Activation { tag, .. }
         | PipelineMessage::ActivationGradient { tag, .. }
         | PipelineMessage::PartialSum { tag, .. }

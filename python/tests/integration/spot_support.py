@@ -2,16 +2,21 @@
 
 import json
 import os
+import shutil
 import subprocess
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from functools import cache
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
 
+import pytest
 import torch
 from dunlin import spot
 from fork_server import forking_python
+from minio_server import client_variables, serve
+from ports import reserve_ports
 from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
@@ -80,6 +85,19 @@ def launch(script, *arguments, workers=0, status=0, python=None):
     result = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=300, check=False)
     assert result.returncode == status, result.stderr
     return result
+
+
+@contextmanager
+def run_in_a_bucket(directory, monkeypatch):
+    """Starts MinIO, makes it the only store that clients know, and yields the URL that it also sets as RUN_URL."""
+    if not (program := shutil.which("minio")):
+        pytest.skip("minio is not on the PATH")
+    with reserve_ports() as (port,), serve(program, directory, port) as address:
+        for name in [name for name in os.environ if name.startswith("AWS_")]:
+            monkeypatch.delenv(name)
+        for name, value in {**client_variables(address), "RUN_URL": "s3://data/run"}.items():
+            monkeypatch.setenv(name, value)
+        yield os.environ["RUN_URL"]
 
 
 def ledger(run, kind):

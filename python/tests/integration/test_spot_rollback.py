@@ -1,6 +1,8 @@
 """`spot.train` with a leader that keeps no copy of the model.
 
-usage: test_spot_rollback.py OUT STAGES STEPS [kill-STEP | other-schedule | slow-loss]...
+usage: test_spot_rollback.py OUT STAGES STEPS [kill-STEP | other-schedule | slow-loss | wrong-secret]...
+
+The variable RUN_URL replaces the run directory OUT.
 """
 
 import os
@@ -17,7 +19,7 @@ from dunlin import spot
 from dunlin._spot import devices, leader_copy
 from dunlin._spot.building import build_model
 from dunlin._spot.placeholders import is_placeholder
-from spot_support import classifier, launch, ledger
+from spot_support import classifier, launch, ledger, run_in_a_bucket
 from torch import nn
 from torch.utils.data import TensorDataset
 
@@ -45,6 +47,8 @@ def train(out, stages, steps, *faults):
     torch.manual_seed(0)
     model, words = Network(), torch.randint(WORDS, (48,))
     is_worker = os.environ.get("DUNLIN_SPOT_ROLE") == "work"
+    if is_worker and "wrong-secret" in faults:
+        os.environ["AWS_SECRET_ACCESS_KEY"] = "a-wrong-secret"
     loss = nn.CrossEntropyLoss()
     if "slow-loss" in faults:
         loss.register_forward_pre_hook(lambda *_: time.sleep(0.02))
@@ -59,8 +63,8 @@ def train(out, stages, steps, *faults):
         return (2 if is_worker and step > 2 and "other-schedule" in faults else 1) / (1 + step)
 
     settings = {"global_batch": 16, "micro_batches": 4, "clip": 0.5, "save_every": 1e9, "leader_copy": False}
-    dataset = TensorDataset(words, words.roll(1))
-    result = spot.train(model, loss, dataset, schedule=schedule, steps=steps, stages=stages, out=out, **settings)
+    dataset, settings["out"] = TensorDataset(words, words.roll(1)), os.environ.get("RUN_URL", out)
+    result = spot.train(model, loss, dataset, schedule=schedule, steps=steps, stages=stages, **settings)
     return [result.losses, model.state_dict()]
 
 
@@ -89,7 +93,21 @@ def test_a_lost_stage_returns_the_run_to_its_checkpoint(tmp_path, expected):
     first_losses, _ = train_distributed(tmp_path, 3, 4, workers=3)
     losses, state = train_distributed(tmp_path, 3, STEPS, "kill-6", workers=3)
     torch.testing.assert_close([first_losses + losses, state], expected, rtol=0, atol=0)
-    assert rollbacks(tmp_path) == ["lost the steps from 5 to 6, which no checkpoint or worker holds; resuming after step 4"]
+    assert rollbacks(tmp_path) == [
+        "lost the steps from 5 to 6, which no checkpoint or worker holds; resuming after step 4"
+    ]
+
+
+def test_workers_upload_their_layers_to_a_bucket(tmp_path, monkeypatch, expected):
+    with run_in_a_bucket(tmp_path, monkeypatch):
+        assert "failed to save" not in launch(__file__, tmp_path, 2, 4, workers=2).stderr
+        first_losses, _ = torch.load(tmp_path / "result.pt")
+        log = launch(__file__, tmp_path, 2, STEPS, "kill-6", "wrong-secret", workers=2).stderr
+    losses, state = torch.load(tmp_path / "result.pt")
+    torch.testing.assert_close([first_losses + losses, state], expected, rtol=0, atol=0)
+    assert "resuming after step 4" in log
+    assert "will retry through the leader: a worker on" in log
+    assert "a-wrong-secret" not in log
 
 
 def test_replicas_back_each_other_up(tmp_path, expected):

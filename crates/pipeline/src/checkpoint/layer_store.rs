@@ -1,9 +1,10 @@
 //! Access to checkpoints one layer at a time, for a leader that keeps no copy of the model.
 
-use super::{Checkpoint, ReadError, StagedCheckpoint, list};
+use super::upload::Destination;
+use super::{Checkpoint, ReadError, StagedCheckpoint, layer_file, list};
 use crate::model::TrainingSpec;
 use crate::protocol::unrecoverable_error;
-use dunlin_comm::{Buffer, Result};
+use dunlin_comm::{Buffer, Error, Result};
 use dunlin_store::{EventFile, RunReader, RunWriter};
 use std::sync::Arc;
 
@@ -15,8 +16,12 @@ pub(crate) trait LayerStore {
     /// Writes a layer of a new checkpoint. An incomplete one with another step count is abandoned.
     fn write(&mut self, steps: u64, layer: u32, state: &Buffer) -> Result<()>;
 
-    /// Commits the checkpoint whose layers have all been written.
-    fn commit(&mut self, global_values: &Buffer) -> Result<()>;
+    /// Starts a new checkpoint whose layers the workers write, and returns the destination for their
+    /// [uploads](super::Upload). An incomplete checkpoint is abandoned.
+    fn stage_uploads(&mut self, steps: u64) -> Result<Buffer>;
+
+    /// Commits the checkpoint whose layers have all been written. `uploaded` has the checksums of those that the workers wrote.
+    fn commit(&mut self, uploaded: &[(u32, u64)], global_values: &Buffer) -> Result<()>;
 }
 
 /// The checkpoints in a run directory.
@@ -26,11 +31,13 @@ pub(crate) struct RunLayerStore {
     spec: TrainingSpec,
     reading: Option<(u64, Checkpoint)>,
     writing: Option<(u64, StagedCheckpoint)>,
+    /// The checkpoint that the workers write. It is never reused, because an abandoned upload may still change it.
+    uploading: Option<StagedCheckpoint>,
 }
 
 impl RunLayerStore {
     pub(crate) fn new(run: RunWriter, ledger: Arc<EventFile>, spec: TrainingSpec) -> RunLayerStore {
-        RunLayerStore { run, ledger, spec, reading: None, writing: None }
+        RunLayerStore { run, ledger, spec, reading: None, writing: None, uploading: None }
     }
 
     fn try_read(&mut self, steps: u64, layer: u32) -> std::result::Result<Buffer, ReadError> {
@@ -59,6 +66,7 @@ impl LayerStore for RunLayerStore {
     }
 
     fn write(&mut self, steps: u64, layer: u32, state: &Buffer) -> Result<()> {
+        self.uploading = None;
         let mut checkpoint = match self.writing.take() {
             Some((staged_steps, checkpoint)) if staged_steps == steps => checkpoint,
             _ => StagedCheckpoint::new(&self.run, &self.spec, steps)?,
@@ -68,8 +76,18 @@ impl LayerStore for RunLayerStore {
         Ok(())
     }
 
-    fn commit(&mut self, global_values: &Buffer) -> Result<()> {
-        let mut checkpoints = self.writing.take().into_iter();
-        checkpoints.try_for_each(|(_, checkpoint)| checkpoint.commit(&self.run, &self.ledger, global_values))
+    fn stage_uploads(&mut self, steps: u64) -> Result<Buffer> {
+        self.writing = None;
+        let checkpoint = self.uploading.insert(StagedCheckpoint::new(&self.run, &self.spec, steps)?);
+        Destination::new(&self.run, &checkpoint.staged).encode()
+    }
+
+    fn commit(&mut self, uploaded: &[(u32, u64)], global_values: &Buffer) -> Result<()> {
+        let checkpoint = self.uploading.take().or(self.writing.take().map(|(_, checkpoint)| checkpoint));
+        let mut checkpoint = checkpoint.ok_or_else(|| Error::Body("no checkpoint is staged".into()))?;
+        for (layer, checksum) in uploaded {
+            checkpoint.manifest.add_checksum(&layer_file(*layer), *checksum);
+        }
+        checkpoint.commit(&self.run, &self.ledger, global_values)
     }
 }

@@ -49,11 +49,15 @@ impl Manifest {
     }
 
     pub(super) fn add(&mut self, name: &str, bytes: &[u8]) {
-        self.checksums.insert(name.into(), checksum(bytes));
+        self.add_checksum(name, checksum(bytes));
+    }
+
+    pub(super) fn add_checksum(&mut self, name: &str, checksum: u64) {
+        self.checksums.insert(name.into(), to_hex(checksum));
     }
 
     pub(super) fn verify(&self, name: &str, bytes: &[u8]) -> Result<(), String> {
-        if self.has_checksums() && self.checksums.get(name) != Some(&checksum(bytes)) {
+        if self.has_checksums() && self.checksums.get(name) != Some(&to_hex(checksum(bytes))) {
             return Err(format!("{name} does not match its checksum"));
         }
         Ok(())
@@ -64,6 +68,10 @@ impl Manifest {
     }
 }
 
-fn checksum(bytes: &[u8]) -> String {
-    format!("{:016x}", XxHash3_64::oneshot(bytes))
+pub(super) fn checksum(bytes: &[u8]) -> u64 {
+    XxHash3_64::oneshot(bytes)
+}
+
+fn to_hex(checksum: u64) -> String {
+    format!("{checksum:016x}")
 }

@@ -1,6 +1,7 @@
 //! The event loop of a worker process.
 
 use super::{ControlRequest, IDLE_TIMEOUT, RunHooks, StallReporter, send_all};
+use crate::checkpoint::Upload;
 use crate::data_plane::{DataPlane, DataPlaneLink, TransferEvent};
 use crate::ledger::Event;
 use crate::model::LayeredModel;
@@ -62,6 +63,7 @@ pub fn run_tensor_worker(
         has_logged: false,
         generation: None,
         data_plane: None,
+        upload: None,
         leader: LeaderStatus::Disconnected(Clock::start(), String::new()),
         model,
         hooks,
@@ -90,6 +92,8 @@ struct WorkerDriver<'a> {
     /// The generation for which the model was last asked for a data plane.
     generation: Option<StepTag>,
     data_plane: Option<(Box<dyn DataPlane>, mpsc::Receiver<TransferEvent>)>,
+    /// The checkpoint upload in progress, and the view in which it began.
+    upload: Option<(u64, Upload)>,
 }
 
 enum LeaderStatus {
@@ -104,6 +108,7 @@ impl Workload<Hosts> for WorkerDriver<'_> {
     type Output = ();
 
     fn resume(&mut self, hosts: &Hosts) -> Result<()> {
+        self.upload = None; // The next leader cannot commit it.
         self.worker.join();
         while self.worker.stop_reason.is_none() && self.should_continue(hosts)? {
             self.poll_once()?;
@@ -185,7 +190,7 @@ impl WorkerDriver<'_> {
     /// Handles one message or, if there is none, runs one forward or backward pass. Messages come first
     /// because they may cancel work or unblock other workers.
     fn poll_once(&mut self) -> Result<()> {
-        self.flush().inspect_err(|error| self.fail(error))?;
+        self.poll_upload().and_then(|()| self.flush()).inspect_err(|error| self.fail(error))?;
         if let Some(event) = self.data_plane.as_ref().and_then(|(_, events)| events.try_recv().ok()) {
             return self.handle_transfer(event);
         }
@@ -217,6 +222,23 @@ impl WorkerDriver<'_> {
                 }
             }
             Some(EndpointEvent::Gone { who: peer, why }) => self.handle_disconnect(peer, why)?,
+        }
+        Ok(())
+    }
+
+    /// Starts a requested checkpoint upload, which replaces any other, and reports one that has ended.
+    fn poll_upload(&mut self) -> Result<()> {
+        if let Some(request) = self.worker.upload_request.take() {
+            self.upload = None;
+            self.upload =
+                Some((request.view, Upload::start(self.model, &request.layers, request.destination)?));
+            self.worker.report_upload_start(request.view);
+        }
+        if let Some((view, upload)) = &self.upload
+            && let Some(checksums) = upload.poll()
+        {
+            self.worker.report_upload(*view, checksums);
+            self.upload = None;
         }
         Ok(())
     }

@@ -1,16 +1,20 @@
 //! Checkpoints and rollbacks of a leader that keeps no copy of the model.
 //!
 //! The replicas of a stage then back each other up. If the last one fails, all workers return to the latest
-//! checkpoint, which the leader's node serves from storage. A checkpoint is taken between two steps, one layer
-//! at a time, and training waits for it.
+//! checkpoint, which the leader's node serves from storage.
+//!
+//! A checkpoint is taken between two steps. If the run is in a bucket, each worker uploads its own layers, and training
+//! waits only until they have copied them. The leader commits the checkpoint when all uploads have ended. In a
+//! directory, and after a failed upload, the leader's node fetches and writes the layers while training waits.
 
 use super::{FULL_REPLICA, Leader, Phase};
 use crate::ledger::Event;
+use crate::protocol::PipelineMessage;
 use dunlin_comm::{Buffer, Error, Result};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-/// The minimum time between two periodic checkpoints, as a multiple of the time that the first one took.
+/// The minimum time between two periodic checkpoints, as a multiple of the time for which the first one paused training.
 const MIN_INTERVAL_FACTOR: f64 = 9.0;
 
 /// The latest checkpoint, and when to take the next one.
@@ -21,6 +25,34 @@ pub(super) struct Checkpoints {
     due_at: f64,
     /// The step count of the last checkpoint that could not be written.
     failed_steps: Option<u64>,
+    is_in_bucket: bool,
+    /// Whether the last attempt ended because a worker could not upload its layers.
+    has_upload_failed: bool,
+    in_progress: Option<Save>,
+}
+
+/// Whether training may continue while the workers upload a checkpoint.
+#[derive(Clone, Copy, PartialEq)]
+pub(super) enum SaveMode {
+    Background,
+    Blocking,
+}
+
+/// A checkpoint that has not been committed yet.
+struct Save {
+    /// The view in which it began, which identifies it in messages.
+    view: u64,
+    steps: u64,
+    global_values: Arc<Buffer>,
+    mode: SaveMode,
+    started_at: f64,
+    /// When training continued without waiting for it, if it has.
+    resumed_at: Option<f64>,
+    /// The workers that have not copied their layers yet.
+    copying: BTreeSet<u64>,
+    /// The layers of each worker that has not finished its upload.
+    uploading: BTreeMap<u64, Vec<u32>>,
+    checksums: Vec<(u32, u64)>,
 }
 
 impl Leader {
@@ -30,10 +62,19 @@ impl Leader {
         &mut self,
         (steps, global_values): (u64, Arc<Buffer>),
         interval_s: f64,
+        is_in_bucket: bool,
         now: f64,
     ) {
-        let due_at = now + interval_s;
-        self.checkpoints = Some(Checkpoints { steps, global_values, interval_s, due_at, failed_steps: None });
+        self.checkpoints = Some(Checkpoints {
+            steps,
+            global_values,
+            interval_s,
+            due_at: now + interval_s,
+            failed_steps: None,
+            is_in_bucket,
+            has_upload_failed: false,
+            in_progress: None,
+        });
     }
 
     pub(super) fn has_copy(&self) -> bool {
@@ -56,11 +97,30 @@ impl Leader {
         self.checkpoints.as_ref().is_some_and(is_due) && !self.is_saved() && !self.has_lost_layers()
     }
 
+    /// Returns whether a checkpoint is in progress and none of its uploading workers has failed.
+    pub(super) fn is_uploading(&self) -> bool {
+        let save = self.checkpoints.as_ref().and_then(|latest| latest.in_progress.as_ref());
+        save.is_some_and(|save| save.uploading.keys().all(|id| self.members.get(*id).is_some()))
+    }
+
+    /// Abandons a checkpoint for which training is waiting, because a new layout makes the workers drop its requests.
+    pub(super) fn abandon_interrupted_save(&mut self) {
+        if let Some(latest) = &mut self.checkpoints {
+            latest.in_progress.take_if(|save| save.resumed_at.is_none());
+        }
+    }
+
+    /// Returns the checkpoint in progress, if it began in `view`.
+    fn save_of(&mut self, view: u64) -> Option<&mut Save> {
+        self.checkpoints.as_mut()?.in_progress.as_mut().filter(|save| save.view == view)
+    }
+
     /// Returns to the latest checkpoint if no worker holds some layer.
     pub(super) fn roll_back_if_needed(&mut self) {
         let Some(latest) = self.checkpoints.as_ref().filter(|_| self.has_lost_layers()) else { return };
         (self.prior_steps, self.steps) = (self.steps, latest.steps);
         self.global_values = latest.global_values.clone();
+        self.checkpoints.iter_mut().for_each(|latest| latest.in_progress = None);
         self.history.truncate(self.steps);
         self.members.values_mut().for_each(|member| member.layers.clear());
         self.report_lost_steps();
@@ -76,14 +136,13 @@ impl Leader {
         match self.end_reason() {
             None => return Ok(false), // The last steps must be repeated.
             Some(reason) if self.is_saved() => self.end(reason),
-            Some(_) => self.start_save(now)?,
+            Some(_) => self.start_save(SaveMode::Blocking, now)?,
         }
         Ok(true)
     }
 
-    /// Makes the leader's node fetch all layers into a checkpoint. Workers keep their roles, unless their
-    /// migration was aborted.
-    pub(super) fn start_save(&mut self, now: f64) -> Result<()> {
+    /// Starts a checkpoint, which replaces one in progress. Workers keep their roles, unless their migration was aborted.
+    pub(super) fn start_save(&mut self, mode: SaveMode, now: f64) -> Result<()> {
         let mut roles = BTreeMap::new();
         for (id, member) in self.members.iter() {
             let role = member
@@ -92,27 +151,104 @@ impl Leader {
                 .find(|role| role.layers.clone().all(|layer| member.layers.contains(&layer)));
             roles.extend(role.map(|role| (id, role.clone())));
         }
-        let sources = self.sources([(FULL_REPLICA, 0..self.spec.layers)])?;
-        self.phase = Phase::Saving { since: now };
+        let mut sources = self.sources([(FULL_REPLICA, 0..self.spec.layers)])?;
+        let mut uploads: BTreeMap<String, Vec<u32>> = BTreeMap::new();
+        if self.checkpoints.as_ref().is_some_and(|latest| latest.is_in_bucket && !latest.has_upload_failed) {
+            for (layer, worker) in sources.remove(&FULL_REPLICA).unwrap_or_default() {
+                uploads.entry(worker).or_default().push(layer);
+            }
+        }
+        self.phase = Phase::Saving;
         self.announce_layout(roles, sources);
+        let uploading: BTreeMap<u64, Vec<u32>> = uploads
+            .iter()
+            .filter_map(|(name, layers)| Some((self.worker_id(name)?, layers.clone())))
+            .collect();
+        let save = Save {
+            view: self.view(),
+            steps: self.steps,
+            global_values: self.global_values.clone(),
+            mode,
+            started_at: now,
+            resumed_at: None,
+            copying: uploading.keys().copied().collect(),
+            uploading,
+            checksums: Vec::new(),
+        };
+        if !uploads.is_empty() {
+            let header =
+                PipelineMessage::StageUploads { view: save.view, sources: uploads.into_iter().collect() };
+            self.send(FULL_REPLICA, header, &Arc::default());
+        }
+        if let Some(latest) = &mut self.checkpoints {
+            latest.in_progress = Some(save);
+        }
         Ok(())
     }
 
-    /// Records the result of the checkpoint that began at `since`, and continues the run.
+    /// Records that worker `id` has copied its layers, and continues training once all have.
+    pub(super) fn record_upload_start(&mut self, id: u64, view: u64, now: f64) -> Result<()> {
+        let Some(save) = self.save_of(view) else { return Ok(()) };
+        if save.copying.remove(&id) && save.copying.is_empty() && save.mode == SaveMode::Background {
+            save.resumed_at = Some(now);
+            return self.proceed(now);
+        }
+        Ok(())
+    }
+
+    /// Records the result of the upload of worker `id`, and commits the checkpoint once all have succeeded.
+    pub(super) fn record_upload(
+        &mut self,
+        id: u64,
+        view: u64,
+        checksums: std::result::Result<Vec<u64>, String>,
+        now: f64,
+    ) -> Result<()> {
+        let Some(save) = self.save_of(view) else { return Ok(()) };
+        let Some(layers) = save.uploading.remove(&id) else { return Ok(()) };
+        let error = match checksums {
+            Ok(checksums) if checksums.len() == layers.len() => {
+                save.checksums.extend(layers.into_iter().zip(checksums));
+                if save.uploading.is_empty() {
+                    let header = PipelineMessage::CommitUploads { view, checksums: save.checksums.clone() };
+                    let global_values = save.global_values.clone();
+                    self.send(FULL_REPLICA, header, &global_values);
+                }
+                return Ok(());
+            }
+            Ok(_) => "its report is malformed".into(),
+            Err(error) => error,
+        };
+        let is_waiting = save.resumed_at.is_none();
+        if let Some(latest) = &mut self.checkpoints {
+            (latest.in_progress, latest.has_upload_failed) = (None, true);
+        }
+        let host = self.host_of(id);
+        let text = format!(
+            "failed to save a checkpoint, will retry through the leader: a worker on {host}: {error}"
+        );
+        self.events.push(Event::Remark { text });
+        if is_waiting { self.proceed(now) } else { Ok(()) }
+    }
+
+    /// Records the result of the checkpoint that began in `view`, and continues the run if it is waiting for that.
     ///
     /// # Errors
     /// Returns an error if the final checkpoint has failed, because it is the only way to get the model.
-    pub(super) fn finish_save(&mut self, error: Option<String>, since: f64, now: f64) -> Result<()> {
-        let is_final = self.end_reason().is_some();
+    pub(super) fn finish_save(&mut self, view: u64, error: Option<String>, now: f64) -> Result<()> {
+        let is_ending = self.end_reason().is_some();
         let Some(latest) = &mut self.checkpoints else { return Ok(()) };
-        let seconds = now - since;
-        latest.due_at = now + latest.interval_s.max(MIN_INTERVAL_FACTOR * seconds);
+        let Some(save) = latest.in_progress.take_if(|save| save.view == view) else { return Ok(()) };
+        let (is_waiting, resumed_at) = (save.resumed_at.is_none(), save.resumed_at.unwrap_or(now));
+        latest.due_at =
+            resumed_at + latest.interval_s.max(MIN_INTERVAL_FACTOR * (resumed_at - save.started_at));
+        latest.has_upload_failed = false;
         match error {
             None => {
-                (latest.steps, latest.global_values) = (self.steps, self.global_values.clone());
-                self.events.push(Event::Saved { step: self.steps, seconds });
+                (latest.steps, latest.global_values) = (save.steps, save.global_values);
+                self.events.push(Event::Saved { step: save.steps, seconds: now - save.started_at });
             }
-            Some(error) if is_final => {
+            Some(error) if is_ending && is_waiting => {
                 let text = format!(
                     "failed to save the final checkpoint: {error}; rerun the command to resume after step {}",
                     latest.steps
@@ -120,12 +256,12 @@ impl Leader {
                 return Err(Error::Failed { status: 1, text });
             }
             Some(error) => {
-                latest.failed_steps = Some(self.steps);
+                latest.failed_steps = Some(save.steps);
                 self.events.push(Event::Remark {
                     text: format!("failed to save a checkpoint, will retry: {error}"),
                 });
             }
         }
-        self.proceed(now)
+        if is_waiting { self.proceed(now) } else { Ok(()) }
     }
 }

@@ -13,11 +13,13 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::Arc;
+use twox_hash::XxHash3_64;
 
 /// Checkpoints in memory, which outlive a leader.
 #[derive(Clone)]
 pub(super) struct MemoryStore {
     pub(super) interval_s: f64,
+    pub(super) is_in_bucket: bool,
     contents: Rc<RefCell<Contents>>,
 }
 
@@ -25,6 +27,8 @@ pub(super) struct MemoryStore {
 struct Contents {
     committed: BTreeMap<u64, Vec<Buffer>>,
     staged: (u64, BTreeMap<u32, Buffer>),
+    /// The layers that workers have uploaded to each destination. The last one is current.
+    uploads: Vec<BTreeMap<u32, Buffer>>,
     /// The latest commit, until the simulation has seen it.
     unseen: Option<Checkpoint>,
     /// The step count of the checkpoints that cannot be written.
@@ -35,7 +39,15 @@ impl MemoryStore {
     pub(super) fn new(interval_s: f64, failing_steps: Option<u64>) -> MemoryStore {
         let initial = (0..LAYERS).map(|layer| ToyModel::new().state(layer).unwrap()).collect();
         let contents = Contents { committed: [(0, initial)].into(), failing_steps, ..Contents::default() };
-        MemoryStore { interval_s, contents: Rc::new(RefCell::new(contents)) }
+        MemoryStore { interval_s, is_in_bucket: false, contents: Rc::new(RefCell::new(contents)) }
+    }
+
+    /// Stores a worker's layers, and returns their checksums.
+    pub(super) fn upload(&self, destination: &Buffer, layers: Vec<(u32, Buffer)>) -> Vec<u64> {
+        let checksums = layers.iter().map(|(_, state)| XxHash3_64::oneshot(state.bytes())).collect();
+        let index = usize::from_le_bytes(destination.bytes().try_into().unwrap());
+        self.contents.borrow_mut().uploads[index].extend(layers);
+        checksums
     }
 
     pub(super) fn take_commit(&self) -> Option<Checkpoint> {
@@ -60,9 +72,21 @@ impl LayerStore for MemoryStore {
         Ok(())
     }
 
-    fn commit(&mut self, global_values: &Buffer) -> Result<()> {
+    fn stage_uploads(&mut self, steps: u64) -> Result<Buffer> {
         let mut contents = self.contents.borrow_mut();
-        let (steps, layers) = std::mem::take(&mut contents.staged);
+        contents.staged = (steps, BTreeMap::new());
+        contents.uploads.push(BTreeMap::new());
+        Ok(Buffer::from(&(contents.uploads.len() - 1).to_le_bytes()[..]))
+    }
+
+    fn commit(&mut self, uploaded: &[(u32, u64)], global_values: &Buffer) -> Result<()> {
+        let mut contents = self.contents.borrow_mut();
+        let (steps, mut layers) = std::mem::take(&mut contents.staged);
+        for (layer, checksum) in uploaded {
+            let state = contents.uploads.last().unwrap()[layer].clone();
+            assert_eq!(XxHash3_64::oneshot(state.bytes()), *checksum);
+            layers.insert(*layer, state);
+        }
         assert_eq!(layers.len(), LAYERS as usize);
         let layers: Vec<Buffer> = layers.into_values().collect();
         contents.committed.insert(steps, layers.clone());
@@ -86,6 +110,43 @@ fn random_faults_give_the_single_machine_result_bitwise() {
         let rollbacks = check_random_faults(&spec, store);
         assert!(rollbacks > 30, "{rollbacks}");
     }
+}
+
+fn bucket(interval_s: f64) -> Option<MemoryStore> {
+    Some(MemoryStore { is_in_bucket: true, ..MemoryStore::new(interval_s, None) })
+}
+
+#[test]
+fn random_faults_during_uploads_give_the_single_machine_result_bitwise() {
+    let rollbacks = check_random_faults(&spec(), |seed| bucket([0.0, 0.0, 1.0][seed as usize % 3]));
+    assert!(rollbacks > 30, "{rollbacks}");
+}
+
+#[test]
+fn workers_upload_checkpoints_while_training_continues() {
+    let (expected, mut overlapping, mut retried) = (train_alone().0, 0, 0);
+    for seed in 0..40 {
+        let mut simulation = Simulation::start(spec(), (seed, Some(2)), Some(4), bucket(0.0));
+        (0..4).for_each(|_| simulation.join());
+        simulation.run_until(&mut stream(seed, "uploads", &[]), |simulation| {
+            let to_leader = simulation.links.iter().filter(|((_, to), _)| to == LEADER);
+            let mut headers = to_leader.flat_map(|(_, queue)| queue).map(|(header, _)| header);
+            let is_relayed = headers.any(|header| matches!(header, PipelineMessage::LayerState { .. }));
+            assert!(
+                !is_relayed || !simulation.messages("retry through the leader").is_empty(),
+                "seed {seed}"
+            );
+            false
+        });
+        assert!(simulation.bits() == expected, "seed {seed}");
+        let mut steps = 0;
+        for event in &simulation.events {
+            steps += u64::from(matches!(event, Event::Step { .. }));
+            overlapping += usize::from(matches!(event, Event::Saved { step, .. } if *step < steps));
+        }
+        retried += simulation.messages("retry through the leader").len();
+    }
+    assert!(overlapping > 5 && retried > 5, "{overlapping} {retried}");
 }
 
 #[test]

@@ -1,7 +1,7 @@
 //! Transfers layers between workers, and between them and the checkpoints of a leader without a copy.
 
 use super::Worker;
-use crate::protocol::{PipelineMessage, StepTag};
+use crate::protocol::{Envelope, PipelineMessage, StepTag};
 use crate::tensor_model::TensorModel;
 use dunlin_comm::{Buffer, Result};
 use std::sync::Arc;
@@ -9,6 +9,14 @@ use std::sync::Arc;
 /// Maximum number of layers that a worker has requested but not received. It bounds the memory for
 /// serialized layers on both sides, and still lets the sender serialize one while another is in transit.
 const MAX_REQUESTS: usize = 2;
+
+/// The layers that a worker must upload for the checkpoint that began in `view`.
+pub(crate) struct UploadRequest {
+    pub(crate) view: u64,
+    pub(crate) layers: Vec<u32>,
+    /// See [`LayerStore::stage_uploads`](crate::checkpoint::LayerStore::stage_uploads).
+    pub(crate) destination: Arc<Buffer>,
+}
 
 impl Worker {
     /// Starts to fetch each layer from the named worker.
@@ -59,17 +67,66 @@ impl Worker {
             self.notify_if_ready();
             return self.request_next_layer(model);
         };
-        let error = match store.write(self.steps, layer, &state) {
-            Ok(()) if !self.fetching.is_empty() => return self.request_next_layer(model),
-            Ok(()) => store.commit(&self.global_values).err(),
-            Err(error) => Some(error),
+        match store.write(self.steps, layer, &state) {
+            Ok(()) if !self.fetching.is_empty() => self.request_next_layer(model),
+            Ok(()) => self.commit_checkpoint(self.view, &[], &self.global_values.clone()),
+            Err(error) => {
+                self.fetching.clear();
+                self.report_save(self.view, Err(error))
+            }
+        }
+    }
+
+    /// Stages a checkpoint, and asks each of the `sources` to upload its layers.
+    pub(super) fn stage_uploads(&mut self, sources: Vec<(String, Vec<u32>)>) -> Result<()> {
+        let Some(store) = &mut self.store else { return Ok(()) };
+        let destination = match store.stage_uploads(self.steps) {
+            Ok(destination) => Arc::new(destination),
+            Err(error) => return self.report_save(self.view, Err(error)),
         };
-        self.fetching.clear();
-        let error = match error {
-            Some(error) if error.is_deposed() => return Err(error),
-            error => error.map(|error| error.to_string()),
+        for (to, layers) in sources {
+            let header = PipelineMessage::UploadLayers { tag: self.tag(), layers };
+            self.outbox.push(Envelope { to, header, body: destination.clone() });
+        }
+        Ok(())
+    }
+
+    pub(super) fn request_upload(&mut self, layers: Vec<u32>, destination: Arc<Buffer>) {
+        match layers.iter().find(|layer| !self.layers.contains(layer)) {
+            Some(layer) => self.report_upload(self.view, Err(format!("it does not hold layer {layer}"))),
+            None => self.upload_request = Some(UploadRequest { view: self.view, layers, destination }),
+        }
+    }
+
+    /// Reports that the layers of the [`UploadRequest`] of `view` have been copied.
+    pub(crate) fn report_upload_start(&mut self, view: u64) {
+        self.send_to_leader(PipelineMessage::UploadStarted { view }, Arc::default());
+    }
+
+    /// Reports the result of the [`UploadRequest`] of `view`.
+    pub(crate) fn report_upload(&mut self, view: u64, checksums: std::result::Result<Vec<u64>, String>) {
+        self.send_to_leader(PipelineMessage::UploadDone { view, checksums }, Arc::default());
+    }
+
+    /// Commits the checkpoint that began in `view`.
+    pub(super) fn commit_checkpoint(
+        &mut self,
+        view: u64,
+        uploaded: &[(u32, u64)],
+        global_values: &Buffer,
+    ) -> Result<()> {
+        let Some(store) = &mut self.store else { return Ok(()) };
+        let outcome = store.commit(uploaded, global_values);
+        self.report_save(view, outcome)
+    }
+
+    /// Tells the leader how the checkpoint that began in `view` has ended. Returns an error if the leader is deposed.
+    fn report_save(&mut self, view: u64, outcome: Result<()>) -> Result<()> {
+        let error = match outcome {
+            Err(error) if error.is_deposed() => return Err(error),
+            outcome => outcome.err().map(|error| error.to_string()),
         };
-        self.send_to_leader(PipelineMessage::SaveDone { view: self.view, error }, Arc::default());
+        self.send_to_leader(PipelineMessage::SaveDone { view, error }, Arc::default());
         Ok(())
     }
 
