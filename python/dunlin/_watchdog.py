@@ -35,8 +35,8 @@ class Watchdog:
     exits with code 4. Time during which the process is suspended does not count, and forked children are not watched.
 
     `on_progress` is called whenever the watchdog has observed progress, including calls of `arm` and `disarm`. Both
-    callbacks run in the background thread and must not block. They cannot run while hung code holds the GIL, but the
-    process still exits.
+    callbacks run in the background thread and must not block. They cannot run while hung code holds the GIL, so
+    `timer` reports such a stall itself.
     """
 
     def __init__(
@@ -51,9 +51,9 @@ class Watchdog:
         self._on_stall, self._on_progress = on_stall, on_progress
         self._report_after = min(report_after, timeout / 2)
         self._interval = min(_SAMPLE_INTERVAL, self._report_after / 4)
-        # Native code raises this signal to print the stacks without the GIL. Schedulers do not send it.
-        faulthandler.register(signal.SIGVTALRM, file=2)
-        self._timer = StallTimer(timeout)
+        # Native code raises this signal to get the stacks without the GIL. Schedulers do not send it.
+        faulthandler.register(signal.SIGVTALRM, file=StallTimer.stack_descriptor())
+        self.timer = StallTimer(timeout, self._report_after)
         self._watched_thread: int | None = None
         #: The number of calls of `arm` and `disarm`.
         self._calls = 0
@@ -73,13 +73,13 @@ class Watchdog:
         """Watch the calling thread from now on. This counts as progress."""
         self._watched_thread = threading.get_ident()
         self._calls += 1
-        self._timer.start()
+        self.timer.start()
 
     def disarm(self) -> None:
         """Stop watching until the next call of `arm`."""
         self._watched_thread = None
         self._calls += 1
-        self._timer.stop()
+        self.timer.stop()
 
     def _watch(self) -> None:
         calls, is_reported = 0, False
@@ -90,12 +90,12 @@ class Watchdog:
                     calls = self._calls
                     seen.clear()
                 elif not _has_advanced(self._stack(), seen):
-                    if not is_reported and (seconds := self._timer.seconds()) >= self._report_after:
+                    if (seconds := self.timer.seconds()) >= self._report_after and not is_reported:
                         is_reported = True
                         self._on_stall(seconds, _format(self._stack()))
                     continue
                 is_reported = False
-                self._timer.reset()
+                self.timer.reset()
                 self._on_progress()
             except Exception:  # Without this thread, the timer would expire during a long computation.
                 traceback.print_exc()

@@ -61,7 +61,9 @@ def test_hang_is_reported_and_ends_the_process(processes, name):
     assert processes[name].returncode == 4, errors
     assert "no progress in Python code for 1.5 s" in errors
     assert "in user_code" in errors
-    assert "in user_code" in reported or name == "holding the GIL"
+    if name == "holding the GIL":  # The callback cannot run, so the timer reports the stall.
+        reported = errors.partition("native code has held the GIL")[2].partition("no progress")[0]
+    assert "in user_code" in reported
 
 
 @pytest.mark.parametrize("name", WORK)

@@ -22,7 +22,7 @@ use std::borrow::Cow;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-/// The lower bound on the rendezvous timeout. It must exceed the 120 seconds that a recovery waits for a missing
+/// The lower bound on the rendezvous timeout. It must exceed the 120 seconds that a recovery waits for a silent
 /// rank.
 const MIN_RENDEZVOUS_TIMEOUT: Duration = Duration::from_secs(180);
 

@@ -4,6 +4,7 @@
 mod tensors;
 
 use crate::errors::to_py_err;
+use crate::watchdog::StallTimer;
 use dunlin::Error;
 use dunlin::comm::{self, Buffer, Hosts};
 use dunlin_pipeline::ledger::Event;
@@ -293,20 +294,26 @@ impl RunHooks for PyHooks {
 
     fn on_admitted(&mut self, reporter: StallReporter) {
         Python::attach(|py| {
-            let notify_leader = PyCFunction::new_closure(py, None, None, move |arguments, _| {
-                match arguments.extract::<(Option<(f64, f64, String)>,)>()?.0 {
-                    Some((seconds, timeout, stack)) => reporter.report_stall(seconds, timeout, stack),
-                    None => reporter.report_progress(),
-                }
-                PyResult::Ok(())
-            });
-            if let Err(error) =
-                notify_leader.and_then(|notify| self.monitor.setattr(py, "notify_leader", notify))
-            {
+            if let Err(error) = report_stalls_to(self.monitor.bind(py), reporter) {
                 error.write_unraisable(py, None);
             }
         });
     }
+}
+
+/// Connects a `StallMonitor` and its native timer to the leader.
+fn report_stalls_to(monitor: &Bound<PyAny>, reporter: StallReporter) -> PyResult<()> {
+    let timeout: f64 = monitor.getattr("timeout")?.extract()?;
+    let notify = move |stall: Option<(f64, String)>| match stall {
+        Some((seconds, stack)) => reporter.report_stall(seconds, timeout, stack),
+        None => reporter.report_progress(),
+    };
+    let timer = monitor.getattr("watchdog")?.getattr("timer")?;
+    timer.cast::<StallTimer>()?.get().set_reporter(Box::new(notify.clone()));
+    let notify_leader = PyCFunction::new_closure(monitor.py(), None, None, move |arguments, _| {
+        arguments.extract().map(|(stall,)| notify(stall))
+    });
+    monitor.setattr("notify_leader", notify_leader?)
 }
 
 /// Runs `work` without the GIL. An exception from the model takes precedence over the error that it caused.

@@ -32,6 +32,7 @@ class StallReporter(Watchdog):
     def rename(self, process: str) -> None:
         """Set the name with which the status begins."""
         self._name = describe(process) + socket.gethostname()
+        self.timer.report_as_status(self._name)
 
     def introduce(self) -> None:
         """Reset the status to this worker's rank and host."""

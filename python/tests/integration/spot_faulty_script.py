@@ -6,6 +6,7 @@ Each fault happens once, in the first process that reaches it:
   work-NAME    kills a worker that reads a sample after step COUNT
   work-notice  sends it a preemption notice instead
   work-hang    makes it hang instead
+  work-gil     makes it hang in native code that holds the GIL instead
   work-raise   raises an exception in it instead
   work-pause   stops it for three seconds instead
   lead-NAME    kills the leader after COUNT steps
@@ -16,6 +17,7 @@ Each fault happens once, in the first process that reaches it:
 While there is a file OUT/slow, a step takes a second. The variable RUN_URL replaces the run directory OUT/run.
 """
 
+import ctypes
 import hashlib
 import os
 import signal
@@ -72,6 +74,8 @@ class Points:
                     raise OSError("the file server did not respond")
                 if fault == "work-hang":
                     time.sleep(3600)
+                if fault == "work-gil":
+                    ctypes.PyDLL(None).sleep(3600)
                 if fault == "work-pause":
                     subprocess.run("kill -STOP $PPID; sleep 3; kill -CONT $PPID", shell=True, check=True)
                     continue

@@ -4,7 +4,6 @@ import json
 import os
 import pty
 import resource
-import shutil
 import signal
 import subprocess
 import sys
@@ -12,9 +11,7 @@ import time
 
 import pytest
 import torch
-from minio_server import client_variables, serve
-from ports import reserve_ports
-from spot_support import SCRIPT, classifier, fault_free_result, launch, ledger
+from spot_support import SCRIPT, classifier, fault_free_result, launch, ledger, run_in_a_bucket
 from torch import nn
 
 
@@ -81,11 +78,12 @@ def test_an_unreadable_sample_is_named_and_the_progress_is_saved(tmp_path):
 
 
 def test_workers_that_raise_or_hang_leave_the_result_bitwise_identical(tmp_path):
-    result = launch(SCRIPT, tmp_path, "timeout=6", "work-raise=2", "work-hang=8", workers=2)
+    result = launch(SCRIPT, tmp_path, "timeout=6", "work-raise=2", "work-hang=8", "work-gil=20", workers=2)
     assert result.stdout.split()[:3] == fault_free_result()[:3]
     remarks = [event["text"] for event in ledger(tmp_path / "run", "remark")]
     assert any("loading sample" in text and "the file server did not respond" in text for text in remarks)
     assert any("has made no progress" in text and "time.sleep(3600)" in text for text in remarks)
+    assert any("has made no progress" in text and "in inject" in text and "time.sleep" not in text for text in remarks)
     assert "left: it hung in user code" in result.stderr
     assert audit(tmp_path / "run")["proof"]["result"] == "holds"
 
@@ -132,14 +130,9 @@ def test_ledger_lines_are_kept_while_the_disk_is_full(tmp_path):
     assert (report["proof"]["epochs"], report["damaged_lines"]) == (3, [])
 
 
-@pytest.mark.skipif(not shutil.which("minio"), reason="minio is not on the PATH")
 def test_a_run_in_a_bucket_survives_its_leader(tmp_path, monkeypatch):
-    expected, url = fault_free_result()[:3], "s3://data/run"
-    with reserve_ports() as (port,), serve(shutil.which("minio"), tmp_path, port) as address:
-        for name in [name for name in os.environ if name.startswith("AWS_")]:
-            monkeypatch.delenv(name)
-        for name, value in {**client_variables(address), "RUN_URL": url}.items():
-            monkeypatch.setenv(name, value)
+    expected = fault_free_result()[:3]
+    with run_in_a_bucket(tmp_path, monkeypatch) as url:
         assert launch(SCRIPT, tmp_path, "lead-1=15", workers=1).stdout.split()[:3] == expected
         assert (tmp_path / "lead-1.done").exists()
         report = audit(url)
