@@ -8,6 +8,7 @@ disconnection becomes a late joiner at its next batch.
 from __future__ import annotations
 
 import atexit
+import logging
 import os
 from threading import current_thread
 from typing import ClassVar, NoReturn
@@ -28,6 +29,18 @@ _POSITION_NOT_FOUND = (
     "this process joined late and did not reach the epoch that the others are in, with {}; "
     "it must iterate over flock.loader with the same dataset and seed, in the same sequence as they did"
 )
+#: The variables in which launchers count the restarts of a process or job.
+_RESTART_VARIABLES = ("TORCHELASTIC_RESTART_COUNT", "SLURM_RESTART_COUNT")
+
+
+def _warn_if_restarted() -> None:
+    """Log a warning if a launcher has restarted this process. Call it if no other process has sent its state."""
+    if counts := [f"{name}={os.environ[name]}" for name in _RESTART_VARIABLES if os.environ.get(name, "0") != "0"]:
+        logging.getLogger("dunlin").warning(
+            "dunlin.join: the job has been restarted (%s), and no process holds its training state; training starts "
+            "from scratch unless the script loads a checkpoint",
+            ", ".join(counts),
+        )
 
 
 class Session:
@@ -58,11 +71,14 @@ class Session:
                     "would train alone; set RANK, WORLD_SIZE, MASTER_ADDR and MASTER_PORT in every process"
                 )
             self.sampler = Sampler(0, [0])
+            _warn_if_restarted()
             return
         self.sampler = Sampler(group.rank, self._batch_members(group))
         strategy_class = AllReduce if options.strategy == "allreduce" else averaging.Averaging
         self._strategy = strategy_class(group, self.replica, self.sampler, options)
         self._receive_snapshot(self._strategy)
+        if group.ordinal == 0 and self.is_leader and not self._strategy.is_catching_up:
+            _warn_if_restarted()
         self._step_hooks = StepHooks(self._before_step, self._after_step)
         Session._connected_session = self
         atexit.register(self._fail_if_evicted)

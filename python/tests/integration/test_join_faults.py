@@ -1,10 +1,13 @@
 """Workers of `dunlin.join` that hang or mismatch, and the failure of rank 0 under a coordinator."""
 
+import ctypes
 import io
 import logging
+import os
 import socket
 import time
 from collections import defaultdict
+from functools import partial
 from types import SimpleNamespace
 
 import dunlin
@@ -54,11 +57,17 @@ def hang_on_rank_1(flock):
         time.sleep(1)
 
 
-def test_a_hung_worker_is_named_and_evicted(tmp_path):
-    first, hung, last = launch(run, tmp_path, hang_on_rank_1, {"timeout": 7}, ranks=3, may_evict=True)
+def hold_the_gil_on_rank_1(flock):
+    if flock.rank == 1:
+        ctypes.PyDLL(None).sleep(1000)
+
+
+@pytest.mark.parametrize(("fault", "timeout"), [(hang_on_rank_1, 7), (hold_the_gil_on_rank_1, 9)])
+def test_a_hung_worker_is_named_and_evicted(tmp_path, fault, timeout):
+    first, hung, last = launch(run, tmp_path, fault, {"timeout": timeout}, ranks=3, may_evict=True)
     assert hung is None
     assert f"flock.rank 1 on host {socket.gethostname()}" in first.log
-    assert "in hang_on_rank_1" in first.log
+    assert f"in {fault.__name__}" in first.log
     assert_matches_a_single_process(tmp_path, [first, last])
 
 
@@ -69,6 +78,34 @@ def evaluate_on_rank_1(flock):
 
 def test_an_evaluation_may_outlast_the_timeout(tmp_path):
     assert_matches_a_single_process(tmp_path, launch(run, tmp_path, evaluate_on_rank_1, {"timeout": 4}))
+
+
+def kill_one_while_another_evaluates(killed, evaluating, flock):
+    await_all_ranks()
+    if flock.rank == killed:
+        die()
+    for _batch in range(100 if flock.rank == evaluating and flock.size == 3 else 0):
+        time.sleep(0.1)
+
+
+@pytest.mark.parametrize(("killed", "evaluating"), [(2, 1), (0, 2)])
+def test_a_recovery_waits_for_an_evaluation_that_outlasts_the_timeout(tmp_path, killed, evaluating):
+    options = {"timeout": 4, "coordinator": None if killed else (tmp_path / "coordinator").as_uri()}
+    results = launch(run, tmp_path, partial(kill_one_while_another_evaluates, killed, evaluating), options, ranks=3)
+    assert results.pop(killed) is None
+    assert [result.rank for result in results] == sorted({0, 1, 2} - {killed})
+    assert_matches_a_single_process(tmp_path, results)
+
+
+def run_after_a_restart(directory, count):
+    os.environ["TORCHELASTIC_RESTART_COUNT"] = count
+    return run(directory, lambda _: None, {})
+
+
+@pytest.mark.parametrize("count", ["0", "2"])
+def test_a_restart_of_all_processes_is_reported_once(tmp_path, count):
+    logs = [result.log for result in launch(run_after_a_restart, tmp_path, count)]
+    assert ["has been restarted (TORCHELASTIC_RESTART_COUNT=2)" in log for log in logs] == [count == "2", False]
 
 
 def kill_ranks_2_and_3(flock):
