@@ -98,13 +98,20 @@ def _end_tasks(ranks: list[Any]) -> None:
 
 
 class _Rank:
-    """The actor of one rank."""
+    """The actor of one rank. If it or its node fails, Ray may construct it again and repeat the call to `train`."""
 
-    def write(self, rank: int, blocks: dict[str, list[tuple[int, Any]]]) -> None:
-        """Fetches and stores this rank's blocks, one at a time."""
-        self._spool = Spool(rank)
-        for name, references in blocks.items():
+    def __init__(self, rank: int, blocks: dict[str, list[tuple[int, Any]]]) -> None:
+        self._rank, self._blocks = rank, blocks
+        self._is_written = False
+
+    def write(self) -> None:
+        """Fetches and stores this rank's blocks, one at a time, unless it already has."""
+        if self._is_written:
+            return
+        self._spool = Spool(self._rank)
+        for name, references in self._blocks.items():
             self._spool.write(name, ((index, ray.get(reference)) for index, reference in references))
+        self._is_written = True
 
     def address(self) -> dict[str, str]:
         """Returns the environment variables that make this rank the leader."""
@@ -112,6 +119,7 @@ class _Rank:
 
     def train(self, restarts: int, *arguments: Any) -> Result | None:
         """Calls `Spool.train`, and calls it again up to `restarts` times if the CLI is killed or fails."""
+        self.write()
         with self._spool:
             for _ in range(restarts):
                 with suppress(RuntimeError):
@@ -133,15 +141,18 @@ def fit(
     # The datasets are computed first, because their tasks need the CPUs that the ranks reserve.
     blocks = {name: list(enumerate(dataset.to_arrow_refs())) for name, dataset in datasets.items()}
     with _reserve_cpus(workers, timeout) as placements:
-        actor = ray.remote(num_cpus=1)(_Rank)
-        ranks = [actor.options(scheduling_strategy=placement).remote() for placement in placements]
-        shares = [{name: indexed[rank::workers] for name, indexed in blocks.items()} for rank in range(workers)]
+        actor, ranks = ray.remote(num_cpus=1)(_Rank), []
+        restarts = [0, *[_MAX_RESTARTS] * (workers - 1)]
+        for rank, (placement, limit) in enumerate(zip(placements, restarts, strict=True)):
+            share = {name: indexed[rank::workers] for name, indexed in blocks.items()}
+            options = {"scheduling_strategy": placement, "max_restarts": limit, "max_task_retries": limit}
+            ranks.append(actor.options(**options).remote(rank, share))
         try:
-            ray.get([ranks[rank].write.remote(rank, share) for rank, share in enumerate(shares)])
+            ray.get([rank.write.remote() for rank in ranks])
             variables = {"WORLD_SIZE": str(workers), **ray.get(ranks[0].address.remote()), **token}
             runs = [
                 ranks[rank].train.remote(
-                    _MAX_RESTARTS if rank else 0, arguments, {**variables, "RANK": str(rank)}, out, resume, verbose
+                    restarts[rank], arguments, {**variables, "RANK": str(rank)}, out, resume, verbose
                 )
                 for rank in range(workers)
             ]

@@ -22,8 +22,8 @@ def find_rank(rank):
 
 
 @contextmanager
-def killing_rank_1(out):
-    """Kills rank 1 of the run in `out` during training, and interrupts the run once that rank has rejoined."""
+def killing_rank_1(out, kills_actor=False):
+    """Kills rank 1 of the run in `out` or its actor, and interrupts the run once that rank has rejoined."""
     events, has_rejoined = Path(out, "events.jsonl"), threading.Event()
 
     def starts_with_two_workers():
@@ -39,7 +39,7 @@ def killing_rank_1(out):
     def inject():
         try:
             if wait_for_start(1):
-                find_rank(1).kill()
+                (find_rank(1).parent() if kills_actor else find_rank(1)).kill()
                 if wait_for_start(2):
                     has_rejoined.set()
         finally:
@@ -101,9 +101,10 @@ def main():
         dunlin.train("logistic", dataset, **options)
     with pytest.raises(RuntimeError, match="3 workers need one CPU each"):
         dunlin.train("logistic", dataset, **options, cluster=dunlin.ray(3, placement_timeout=0.5))
-    with killing_rank_1("dataset"), pytest.raises(KeyboardInterrupt):
-        # A linear model would converge and stop before it is killed.
-        dunlin.train("mlp", dataset, **options, epochs=10**7, cluster=dunlin.ray(2, out="dataset"))
+    for out, kills_actor in [("dataset", False), ("actor", True)]:
+        with killing_rank_1(out, kills_actor), pytest.raises(KeyboardInterrupt):
+            # A linear model would converge and stop before it is killed.
+            dunlin.train("mlp", dataset, **options, epochs=10**7, cluster=dunlin.ray(2, out=out))
     ray.shutdown()
 
 
