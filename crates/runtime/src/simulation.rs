@@ -1,7 +1,7 @@
 //! A deterministic simulation of a run under overlapping faults.
 //!
 //! It runs the real state machines: the election, the commit log, the membership table, the failure detector, the
-//! recovery policy and the supervisor. `process` connects them in the same order as the rendezvous and the training
+//! session's recovery loop and the supervisor. `process` connects them in the same order as the rendezvous and the training
 //! loop do, with a toy model. Only sockets, storage and clocks are imitated, in `network` and `storage`.
 
 mod network;

@@ -7,10 +7,13 @@ use crate::election::Signature;
 use crate::election::candidate::{Candidate, JobIdentity, Status};
 use crate::election::lease::Release;
 use crate::election::storage::StorageLease;
-use dunlin::comm::session::{FailureDetector, Leader, Membership, NodeId, Quorum, RecoveryPolicy, Role};
+use dunlin::comm::session::{
+    FailureDetector, Group, Interruption, Leader, Membership, NodeId, Quorum, Role, Session, Workload,
+};
 use dunlin::comm::{Error, RankFailure, Result};
 use dunlin_store::{CommitLog, Record};
 use serde::{Deserialize, Serialize};
+use std::cell::{RefCell, RefMut};
 use std::io::ErrorKind;
 use std::time::Duration;
 
@@ -89,16 +92,50 @@ enum Task {
     Release,
 }
 
+/// A membership table with the connection of each waiting worker.
+type Table = Membership<Option<Socket>>;
+
+/// A process's view of the cluster. Only the leader has a table.
+#[derive(Default)]
+struct View(RefCell<Option<Table>>);
+
+impl Group for View {
+    fn role(&self) -> Option<Role> {
+        Some(Role::new(self.0.borrow().is_some(), true))
+    }
+
+    fn prepare_recovery(&self, interruption: &Interruption) {
+        if let (Some(table), Interruption::WorkerFailed(failure) | Interruption::WorkerRejected(failure)) =
+            (&mut *self.0.borrow_mut(), interruption)
+        {
+            table.fail(failure.rank);
+        }
+    }
+}
+
+/// The steps of the latest checkpoint that a process has seen.
+struct Progress(u64);
+
+impl Workload<View> for Progress {
+    /// The phase in which the next generation begins. A simulated process cannot block until it ends.
+    type Output = Phase;
+
+    fn resume(&mut self, _: &View) -> Result<Phase> {
+        Ok(Phase::Electing)
+    }
+
+    fn progress(&self) -> u64 {
+        self.0
+    }
+}
+
 pub(super) struct Process {
     host: usize,
     node: NodeId,
     candidate: Candidate,
-    policy: RecoveryPolicy,
-    /// The leader's table, with the connection of each waiting worker.
-    membership: Option<Membership<Option<Socket>>>,
+    session: Session<View>,
     phase: Phase,
-    /// The steps of the latest checkpoint that this process has seen.
-    progress: u64,
+    progress: Progress,
 }
 
 fn address(host: usize) -> String {
@@ -120,11 +157,14 @@ impl Process {
             host,
             node,
             candidate: Candidate::new(Box::new(lease), job, host.to_string()),
-            policy: RecoveryPolicy::default(),
-            membership: None,
+            session: Session::new(View::default()),
             phase: Phase::Electing,
-            progress: 0,
+            progress: Progress(0),
         }
+    }
+
+    fn table(&self) -> RefMut<'_, Option<Table>> {
+        self.session.group().0.borrow_mut()
     }
 
     pub(super) fn is_leader(&self) -> bool {
@@ -141,19 +181,9 @@ impl Process {
             Phase::Working { leader, rank, ranks, detector } => work(leader, (rank, ranks), detector, world),
             Phase::Finished => return Some(true),
         };
-        match next_phase {
+        match next_phase.or_else(|error| self.session.recover(error, &mut self.progress)) {
             Ok(phase) => self.phase = phase,
-            Err(error) => {
-                let role = Role::new(self.membership.is_some(), true);
-                let Some(interruption) = self.policy.decide(&error, role, || self.progress) else {
-                    return Some(false);
-                };
-                let failed_worker = interruption.failure().filter(|failure| failure.rank > 0);
-                self.membership
-                    .iter_mut()
-                    .zip(failed_worker)
-                    .for_each(|(table, failure)| table.fail(failure.rank));
-            }
+            Err(_) => return Some(false),
         }
         // As in a real process, the lease is renewed independently of training, which does not wait for it.
         if world.tick.is_multiple_of(ELECTION_TICKS)
@@ -172,12 +202,13 @@ impl Process {
             _ => return Phase::Electing,
         };
         if leader.address == address(self.host) {
-            let table = self.membership.get_or_insert_with(|| Membership::new(1));
+            let mut table = self.table();
+            let table = table.get_or_insert_with(|| Membership::new(1));
             table.set_term(leader.term);
             table.join(self.node, Some(0), None, now);
             return Phase::Gathering(leader);
         }
-        self.membership = None;
+        *self.table() = None;
         let host = (0..HOSTS).find(|host| address(*host) == leader.address).unwrap();
         match world.network.connect(self.host, host) {
             Ok(socket) => {
@@ -204,7 +235,8 @@ impl Process {
 
     /// Queues the join requests that have arrived, and returns the highest term that they name.
     fn accept_joins(&mut self, world: &mut World) -> Option<u64> {
-        let (table, mut highest_term) = (self.membership.as_mut()?, None);
+        let mut table = self.table();
+        let (table, mut highest_term) = (table.as_mut()?, None);
         while let Some((socket, Message::Hello { node, term })) = world.network.accept(self.host) {
             if term <= table.generation().term {
                 table.join(node, None, Some(socket), time(world.tick));
@@ -221,7 +253,8 @@ impl Process {
             return Err(Error::deposed("a worker has seen a later election"));
         }
         let (now, quorum) = (time(world.tick), Quorum::new(1, HOSTS, 4 * TICK));
-        let Some(table) = self.membership.as_mut().filter(|table| table.is_ready(&quorum, now)) else {
+        let mut table = self.table();
+        let Some(table) = table.as_mut().filter(|table| table.is_ready(&quorum, now)) else {
             return Ok(Phase::Gathering(leader));
         };
         let numbers = table.start_generation(&quorum);
@@ -297,7 +330,7 @@ impl Process {
             }
             Task::Commit => match generation.log.append(&generation.model) {
                 Ok(_) => {
-                    self.progress = generation.model.steps;
+                    self.progress = Progress(generation.model.steps);
                     after(generation.model)
                 }
                 Err(error) if error.is_deposed() => {
