@@ -87,6 +87,21 @@ fn failed_writes_are_retried() {
 }
 
 #[test]
+fn a_checkpoint_survives_a_stalled_upload_and_commit() {
+    let mock = MockStore::start("s3");
+    mock.set("AWS_TIMEOUT", "1s");
+    let store = Store::open(mock.url("run")).unwrap();
+    let writer = RunWriter::take_over(&store, SERIES).unwrap();
+    writer.commit(stage(&writer, "step-1", "a")).unwrap();
+    mock.state().put_faults = ["state", "commits"].map(|key| (key, Fault::WithholdResponse)).into();
+    let staged = stage(&writer, "step-2", "b");
+    assert_eq!(checkpoints(&store), ["step-1 a"]);
+    writer.commit(staged).unwrap();
+    assert!(mock.state().put_faults.is_empty());
+    assert_eq!(checkpoints(&store), ["step-1 a", "step-2 b"]);
+}
+
+#[test]
 fn an_unusable_store_is_an_error_and_not_an_empty_run() {
     let (mock, store) = bucket("s3");
     for (status, code, text) in [(404, "NoSuchBucket", "does not exist"), (403, "AccessDenied", "is denied")]

@@ -35,6 +35,8 @@ pub enum Fault {
     IgnoreIfMatch,
     /// The request takes effect, but the connection is closed without a response.
     LoseResponse,
+    /// The request takes effect, but the connection stays silent.
+    WithholdResponse,
     /// Only half of the request's body is stored, and the response reports success.
     Truncate,
 }
@@ -158,6 +160,7 @@ fn serve(mut stream: &TcpStream, state: &Mutex<State>) -> Option<()> {
         let head = format!("HTTP/1.1 {status} Mock\r\nContent-Length: {}\r\n{headers}\r\n", body.len());
         let sent = match fault {
             Some(Fault::LoseResponse) => return None,
+            Some(Fault::WithholdResponse) => continue,
             _ if request.method == "HEAD" => 0,
             Some(Fault::CloseAfter(bytes) | Fault::StallAfter(bytes)) => bytes.min(body.len()),
             _ => body.len(),
