@@ -351,7 +351,7 @@ impl Hosts {
         let (rank, leader) = match self.election() {
             None => (requested_rank, Leader::new(&self.addresses[0], 0)),
             Some(election) => {
-                let leader = dynamic::find_leader(&*election, &address, deadline, || {
+                let leader = dynamic::find_leader(&*election, &address, self.state(), deadline, || {
                     check(RendezvousStatus::Beginning)
                 })?;
                 (

@@ -94,12 +94,12 @@ impl Default for NodeState {
 }
 
 impl NodeState {
-    /// Enters this process into a rendezvous as its leader. A new leader expects the workers, itself included, of
-    /// its predecessor, so that it need not wait for the settle time.
+    /// Enters this process into a rendezvous as its leader. A new leader expects the survivors of the last
+    /// generation, so that it need not wait for the settle time. They include a predecessor that has only lost its lease.
     pub(crate) fn lead(&mut self, identity: &Identity) {
         let table = self.table.get_or_insert_with(|| {
             let mut table = Membership::new(identity.size as u64);
-            for (node, address) in self.nodes.iter().skip(1).flatten() {
+            for (node, address) in self.nodes.iter().flatten() {
                 table.expect(*node, Peer { address: address.clone(), ..Peer::default() });
             }
             if self.generation.is_some() {
@@ -129,6 +129,13 @@ impl NodeState {
     pub(crate) fn fail(&mut self, rank: usize) {
         self.nodes.get_mut(rank).and_then(Option::take);
         self.table.iter_mut().filter(|_| rank > 0).for_each(|table| table.fail(rank));
+    }
+
+    /// Excludes the node at `address` from the members that this process would wait for as the next leader.
+    pub(crate) fn forget(&mut self, address: &str) {
+        for node in &mut self.nodes {
+            node.take_if(|(_, node_address)| node_address == address);
+        }
     }
 
     /// Records on the leader that a worker has failed, so that its replacement may be about to join.

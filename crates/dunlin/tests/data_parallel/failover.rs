@@ -244,6 +244,27 @@ fn survivors_elect_a_new_leader() {
 }
 
 #[test]
+fn new_leader_waits_for_a_predecessor_that_only_lost_its_lease() {
+    let job = Job::new(Some(0));
+    let (gate, ballot) = (Gate::default(), job.ballot.clone().unwrap());
+    let predecessor = job.start(
+        0,
+        gate.before(move |history| {
+            if history.len() == HEALTHY_STEPS {
+                wait_until(|| ballot.lock().unwrap().term > 1);
+                sleep(Duration::from_millis(200));
+            }
+            leave_after(0b11)(history)
+        }),
+    );
+    let successor = job.start(1, gate.before(leave_after(0b11)));
+    result(job.start(2, gate.die_when_reached_by(2)));
+    job.ballot().leader = None;
+    gate.open();
+    assert_eq!([predecessor, successor].map(result).map(memberships), [[ALL, 0b11]; 2]);
+}
+
+#[test]
 fn failed_recovery_names_the_failed_leader_by_its_id() {
     let job = Job { join_timeout: 2 * TIMEOUT, ..Job::new(Some(2)) };
     let gate = Gate::default();

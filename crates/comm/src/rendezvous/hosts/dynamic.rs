@@ -6,6 +6,7 @@ use crate::election::{Election, Leader};
 use crate::error::unreported_failure;
 use crate::rendezvous::handshake::{Deadline, HandshakeListener, UNASSIGNED_RANK};
 use crate::rendezvous::resolve;
+use crate::rendezvous::state::SharedState;
 use crate::time::sleep;
 use crate::{Error, Result};
 use std::io::ErrorKind;
@@ -71,13 +72,15 @@ pub(crate) fn open(
     Ok((rank.unwrap_or(UNASSIGNED_RANK), listener, advertised_address(port)))
 }
 
-/// Waits until `election` names a reachable leader. `local_address` is the address of this process.
+/// Waits until `election` names a reachable leader. `local_address` is the address of this process. Leaders
+/// that are found dead are removed from `state`.
 ///
 /// # Errors
 /// Returns [`Error::Launch`] if there is no leader by `deadline`, or the error of `check`.
 pub(super) fn find_leader(
     election: &dyn Election,
     local_address: &str,
+    state: &SharedState,
     deadline: Deadline,
     mut check: impl FnMut() -> Result<()>,
 ) -> Result<Leader> {
@@ -91,6 +94,7 @@ pub(super) fn find_leader(
             }
             if connected.is_err_and(|error| error.kind() == ErrorKind::ConnectionRefused) {
                 election.report_dead(&leader);
+                state.lock().forget(&leader.address);
                 if last_dead.replace(leader.clone()) != Some(leader) {
                     continue; // The next campaign can win at once.
                 }
