@@ -11,6 +11,8 @@ pub(super) struct BusyTimer {
     pub(super) timeout: Duration,
     progress: u64,
     last_progress: Time,
+    /// When the rank began to delay a recovery.
+    delaying_since: Option<Time>,
     has_warned: bool,
 }
 
@@ -23,9 +25,11 @@ impl BusyTimer {
         now.since(self.last_progress) < self.timeout
     }
 
-    /// Returns a warning the first time that the rank appears to be stuck. `status` describes the rank.
+    /// Returns a warning the first time that the rank appears to be stuck. Call it while the rank delays a recovery.
+    /// Earlier time does not count, because the rank may have been waiting for the one that failed.
     pub(super) fn take_warning(&mut self, now: Time, status: impl FnOnce() -> String) -> Option<String> {
-        if now.since(self.last_progress) < WARN_AFTER || std::mem::replace(&mut self.has_warned, true) {
+        let stuck_since = self.last_progress.max(*self.delaying_since.get_or_insert(now));
+        if now.since(stuck_since) < WARN_AFTER || std::mem::replace(&mut self.has_warned, true) {
             return None;
         }
         let (idle, timeout) = (WARN_AFTER.as_secs_f64(), self.timeout.as_secs_f64());
@@ -54,5 +58,12 @@ mod tests {
             [(2, 100.0), (2, 104.0), (2, 105.0), (2, 129.0), (2, 130.0), (3, 131.0)].map(&mut observe),
             [(true, false), (true, false), (true, true), (true, false), (false, false), (true, false)]
         );
+    }
+
+    #[test]
+    fn waiting_before_the_recovery_causes_no_warning() {
+        let mut timer = BusyTimer { timeout: Duration::from_secs(30), ..BusyTimer::default() };
+        let warns = |seconds| timer.take_warning(Time::from_seconds(seconds), String::new).is_some();
+        assert_eq!([20.0, 24.0, 25.0].map(warns), [false, false, true]);
     }
 }
