@@ -282,8 +282,9 @@ def train(
             strict=strict,
             has_copy=has_copy,
         )
-        fingerprint = take_fingerprint(model, micro_batch, settings) if rendezvous else None
-        if fingerprint and (scanned := max(fingerprint.digests)) < samples:
+        is_compared = rendezvous is not None or out is not None
+        fingerprint = take_fingerprint(model, micro_batch, settings, scans=bool(rendezvous)) if is_compared else None
+        if fingerprint and (scanned := max(fingerprint.digests, default=samples)) < samples:
             hooks.log(
                 f"the dataset is slow to read; workers are compared on at most {scanned} of its {samples} samples"
             )

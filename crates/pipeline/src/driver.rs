@@ -175,6 +175,11 @@ pub fn run_tensor_leader(
         let text = format!("skipped damaged checkpoint {damage}; resuming after step {}", progress.0);
         recorder.write(hooks, Event::Remark { text })?;
     }
+    if let Some(directory) = &recorder.directory
+        && let Some(text) = directory.replace_fingerprint(model, !is_new)?
+    {
+        recorder.write(hooks, Event::Remark { text })?;
+    }
     let machine = Machine { host: config.host.clone(), ..Machine::default() };
     let mut full_replica =
         Worker::new((name.clone(), name.clone()), machine, 0..spec.layers, progress.clone());

@@ -129,6 +129,11 @@ pub trait TensorModel {
         Ok(None)
     }
 
+    /// Describes how this process differs from the earlier leader of its run that stored this fingerprint, if it does.
+    fn compare_stored_fingerprint(&mut self, _fingerprint: &[u8]) -> Result<Option<String>> {
+        Ok(None)
+    }
+
     /// Summarizes the parameters of some layers. Workers send the summary with every step; an empty one is
     /// not compared.
     fn checksum(&mut self, _layers: Range<u32>) -> Result<Buffer> {

@@ -524,7 +524,7 @@ fn check_random_faults(spec: &TrainingSpec, store: impl Fn(u64) -> Option<Memory
         assert_eq!(simulation.messages("rejected").len(), 0, "seed {seed}");
         assert!(simulation.bits() == expected, "seed {seed}: the result is not bitwise identical");
         assert_eq!(simulation.losses(), reference.losses(), "seed {seed}");
-        rollbacks += simulation.messages("lost the steps").len();
+        rollbacks += simulation.messages("lost the step").len();
     }
     rollbacks
 }

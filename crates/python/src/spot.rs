@@ -217,6 +217,10 @@ impl TensorModel for PyModel {
         self.find_problem("compare_fingerprint", fingerprint)
     }
 
+    fn compare_stored_fingerprint(&mut self, fingerprint: &[u8]) -> comm::Result<Option<String>> {
+        self.find_problem("compare_stored_fingerprint", fingerprint)
+    }
+
     fn checksum(&mut self, layers: Range<u32>) -> comm::Result<Buffer> {
         self.with_object(|_, object| {
             to_buffer(&object.call_method1("checksum", (layers.start, layers.end))?.extract::<Bytes>()?)

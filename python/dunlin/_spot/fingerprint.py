@@ -1,4 +1,4 @@
-"""Detects workers that run a different script or have a different dataset.
+"""Detects a worker or a resumed run with a different script or dataset.
 
 Scripts are compared by structure and behavior, so paths, logging and initial weights may differ. To compare behavior,
 each process runs a *probe*: it evaluates its layers and loss on the same micro-batch with the same synthetic weights.
@@ -40,7 +40,7 @@ class Fingerprint:
     """A description of what a process would train."""
 
     platform: str
-    #: The result of `dataset_digest.scan`.
+    #: The result of `dataset_digest.scan`, if the dataset was scanned.
     digests: dict[int, str]
     #: Properties that must be equal, by name.
     facts: dict[str, str]
@@ -55,34 +55,41 @@ class Fingerprint:
     def compare(self, encoded: Bytes) -> str | None:
         """Describes the first difference between a worker's fingerprint and this one."""
         try:
-            difference = self._difference(Fingerprint(**unpack(encoded)))
+            difference = self._difference(Fingerprint(**unpack(encoded)), "on the leader", "on the worker")
         except Exception as error:  # a malformed message must not end the run
             return f"its fingerprint is unreadable ({error}); install the same Dunlin version on every host"
         return difference and f"{difference}; use the same script and data on every host"
 
-    def _difference(self, worker: "Fingerprint") -> str | None:
-        for name in self.facts | worker.facts:
-            on_leader, on_worker = self.facts.get(name, "absent"), worker.facts.get(name, "absent")
-            if on_leader != on_worker:
-                start = max(0, [a == b for a, b in zip_longest(on_leader, on_worker)].index(False) - 60)
-                on_leader, on_worker = on_leader[start : start + 120], on_worker[start : start + 120]
-                return f"{name} is `{on_worker}` on the worker but `{on_leader}` on the leader"
-        common = self.digests.keys() & worker.digests.keys()
-        if not common or any(self.digests[count] != worker.digests[count] for count in common):
-            return "its dataset has different samples than the leader's (a random split needs a fixed seed)"
-        tolerance = _SAME_PLATFORM_TOLERANCE if self.platform == worker.platform else _CROSS_PLATFORM_TOLERANCE
-        is_reproducible = self.platform == worker.platform and self.is_exact_on_cpu
-        if (self.is_low_precision or worker.is_low_precision) and not is_reproducible:
+    def compare_stored(self, encoded: Bytes) -> str | None:
+        """Describes the first difference between the fingerprint in a run directory and this one."""
+        try:
+            return self._difference(Fingerprint(**unpack(encoded)), "now", "in the earlier run")
+        except Exception as error:  # a damaged file must not prevent resuming
+            return f"the stored fingerprint is unreadable ({error})"
+
+    def _difference(self, other: "Fingerprint", here: str, there: str) -> str | None:
+        """Describes the first difference. The words `here` and `there` refer to this fingerprint and to `other`."""
+        for name in self.facts | other.facts:
+            ours, theirs = self.facts.get(name, "absent"), other.facts.get(name, "absent")
+            if ours != theirs:
+                start = max(0, [a == b for a, b in zip_longest(ours, theirs)].index(False) - 60)
+                return f"{name} is `{theirs[start : start + 120]}` {there} but `{ours[start : start + 120]}` {here}"
+        matches = [self.digests[count] == other.digests[count] for count in self.digests.keys() & other.digests.keys()]
+        if self.digests and other.digests and not (matches and all(matches)):
+            return f"the dataset has different samples {there} than {here} (a random split needs a fixed seed)"
+        tolerance = _SAME_PLATFORM_TOLERANCE if self.platform == other.platform else _CROSS_PLATFORM_TOLERANCE
+        is_reproducible = self.platform == other.platform and self.is_exact_on_cpu
+        if (self.is_low_precision or other.is_low_precision) and not is_reproducible:
             tolerance = _LOW_PRECISION_TOLERANCE
         for name, expected in self.probes.items():
-            if not dist(expected, worker.probes.get(name, expected)) <= tolerance * hypot(*expected):
-                return f"{name} differs from the leader's for the same input and weights"
+            if not dist(expected, other.probes.get(name, expected)) <= tolerance * hypot(*expected):
+                return f"{name} differs {there} from that {here}, for the same input and weights"
         for name, constants in self.constants.items() if is_reproducible else []:
-            on_leader, on_worker = (
-                min(set(a) - set(b), default="") for a, b in permutations([constants, worker.constants[name]])
+            ours, theirs = (
+                min(set(a) - set(b), default="") for a, b in permutations([constants, other.constants[name]])
             )
-            if on_leader and on_worker:  # extra calls on only one side are allowed, since they may be for logging
-                return f"{name} calls `{on_worker}` on the worker but `{on_leader}` on the leader"
+            if ours and theirs:  # extra calls on only one side are allowed, since they may be for logging
+                return f"{name} calls `{theirs}` {there} but `{ours}` {here}"
         return None
 
 
@@ -116,15 +123,16 @@ class _ConstantRecorder(Interceptor):
         return is_dense and is_constant and bool(tensor.numel() <= _MAX_CONSTANT_ELEMENTS)
 
 
-def take_fingerprint(model: Model, samples: int, settings: dict[str, Any]) -> Fingerprint:
-    """Describes the model, the dataset and `settings`."""
+def take_fingerprint(model: Model, samples: int, settings: dict[str, Any], *, scans: bool = True) -> Fingerprint:
+    """Describes the model, the dataset and `settings`. Unless it `scans` the dataset, it reads only one micro-batch."""
     facts = {"the dataset length": len(model.dataset), "the number of layers": len(model), **settings}
     for index, layer in enumerate(model.layers):
         facts[f"layer {index}"] = " ".join(map(_describe_module, layer.modules()))
         if model.parameters[index]:
             facts[f"the optimizer of layer {index}"] = _describe_optimizer(model, index)
     facts["the list of shared parameters"] = model.ties.groups
-    result = Fingerprint(platform_of(model.device), scan(model), {name: str(value) for name, value in facts.items()})
+    digests = scan(model) if scans else {}
+    result = Fingerprint(platform_of(model.device), digests, {name: str(value) for name, value in facts.items()})
     result.is_exact_on_cpu = settings["exact"] and model.device.type == "cpu"
     with model.dry_run():
         # One pass with the real state comes first, so that no cache is filled from the synthetic one.

@@ -344,6 +344,10 @@ class Replica:
         """Returns the reason to reject a worker, if any."""
         return None if self._fingerprint is None else self._fingerprint.compare(encoded)
 
+    def compare_stored_fingerprint(self, encoded: Bytes) -> str | None:
+        """Describes how the script or dataset has changed since an earlier leader stored its fingerprint."""
+        return None if self._fingerprint is None else self._fingerprint.compare_stored(encoded)
+
     def checksum(self, first: int, last: int) -> Bytes:
         """Returns the checksums of a range of layers."""
         return self._checksums.encode(first, last)

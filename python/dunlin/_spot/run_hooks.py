@@ -23,7 +23,8 @@ _WARNING_PREFIXES = (
     "failed to save a checkpoint",
     "failed to write the ledger",
     "retrying micro-batch",
-    "lost the steps",
+    "lost the step",
+    "resuming a checkpoint of a different script",
     "stepping down",
 )
 

@@ -138,7 +138,9 @@ def test_a_run_in_a_bucket_survives_its_leader(tmp_path, monkeypatch):
         report = audit(url)
         assert (report["proof"]["result"], len(report["steps"])) == ("holds", 40)
         assert report["dollars"] is not None, "the profile is uploaded"
-        assert launch(SCRIPT, tmp_path).stdout.split()[2] == expected[2], "the last checkpoint has the model"
+        alone = launch(SCRIPT, tmp_path)
+        assert alone.stdout.split()[2] == expected[2], "the last checkpoint has the model"
+        assert "different script" not in alone.stderr
 
         monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", "a-wrong-secret")
         error = launch(SCRIPT, tmp_path, status=1).stderr

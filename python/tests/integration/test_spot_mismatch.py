@@ -1,6 +1,7 @@
 """Workers with a different script, dataset or parameters are rejected, and the run is unaffected."""
 
 import itertools
+import re
 from dataclasses import replace
 
 import pytest
@@ -39,6 +40,17 @@ def test_a_different_script_is_described(message, exact):
     make = VARIANTS[message]
     assert rejection(make(0.1), make(0.1), exact) is None
     assert message in rejection(make(0.1), make(0.2), exact)
+
+
+@pytest.mark.filterwarnings("error")
+@pytest.mark.parametrize("message", ["the optimizer of layer 0 is `SGD(lr=0.2", "the output of layer 1"])
+def test_resuming_with_a_different_script_is_reported_once(tmp_path, message):
+    make = VARIANTS[message]
+    make(0.2).train(out=tmp_path, steps=1)
+    make(0.2).train(out=tmp_path, steps=2)
+    with pytest.warns(UserWarning, match=f"different script: {re.escape(message)}.* in the earlier run"):
+        make(0.1).train(out=tmp_path, steps=3)
+    make(0.1).train(out=tmp_path, steps=4)
 
 
 @pytest.mark.parametrize("convert", [list, lambda data: data])

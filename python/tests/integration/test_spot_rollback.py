@@ -86,7 +86,7 @@ def expected(tmp_path_factory):
 
 
 def rollbacks(out):
-    return [event["text"] for event in ledger(out, "remark") if event["text"].startswith("lost the steps")]
+    return [event["text"] for event in ledger(out, "remark") if event["text"].startswith("lost the step")]
 
 
 def test_a_lost_stage_returns_the_run_to_its_checkpoint(tmp_path, expected):

@@ -4,10 +4,14 @@ use crate::checkpoint;
 use crate::ledger::{self, Event, Ledger};
 use crate::model::TrainingSpec;
 use crate::protocol::Term;
+use crate::tensor_model::TensorModel;
 use dunlin_comm::{Error, Result};
-use dunlin_store::{CommitLog, RunReader, RunWriter};
+use dunlin_store::{CommitLog, RunReader, RunWriter, Storage};
 use std::path::Path;
 use twox_hash::XxHash3_64;
+
+/// The file with the [fingerprint](TensorModel::fingerprint) of the latest leader.
+const FINGERPRINT_FILE: &str = "fingerprint";
 
 /// The leader's access to the run directory.
 pub(super) struct RunDirectory {
@@ -47,6 +51,33 @@ pub(super) fn take_over(location: &Path, spec: &TrainingSpec, is_elected: bool) 
     let first_record = CommitLog::<_, serde_json::Value>::new(store.clone()).read(1)?;
     let directory = first_record.map_or(0, |record| XxHash3_64::oneshot(record.node.as_bytes()));
     Ok(RunDirectory { ledger, term: Term { directory, number: writer.term() }, writer })
+}
+
+impl RunDirectory {
+    /// Stores the fingerprint of `model`. Returns a warning if the run `is_resumed` and had another one, which is not an
+    /// error because users may change a script on purpose.
+    pub(super) fn replace_fingerprint(
+        &self,
+        model: &mut dyn TensorModel,
+        is_resumed: bool,
+    ) -> Result<Option<String>> {
+        let (store, fingerprint) = (self.writer.store(), model.fingerprint()?);
+        let stored = store.get(FINGERPRINT_FILE)?;
+        if fingerprint.is_empty() || stored.as_deref() == Some(fingerprint.bytes()) {
+            return Ok(None);
+        }
+        let change = match stored.filter(|_| is_resumed) {
+            Some(stored) => model.compare_stored_fingerprint(&stored)?,
+            None => None,
+        };
+        store.put(FINGERPRINT_FILE, fingerprint.bytes())?;
+        Ok(change.map(|change| {
+            format!(
+                "resuming a checkpoint of a different script: {change}. To train from scratch instead, choose another \
+                 directory than {store}"
+            )
+        }))
+    }
 }
 
 /// Checks `spec` against the ledger of a run that has no checkpoint yet and may still be active.

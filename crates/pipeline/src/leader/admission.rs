@@ -140,11 +140,11 @@ impl Leader {
                 0 => "restarting from scratch".into(),
                 steps => format!("resuming after step {steps}"),
             };
-            let text = format!(
-                "lost the steps from {} to {}, which no checkpoint or worker holds; {restart}",
-                self.steps + 1,
-                self.prior_steps
-            );
+            let lost = match (self.steps + 1, self.prior_steps) {
+                (first, last) if first == last => format!("step {first}"),
+                (first, last) => format!("steps from {first} to {last}"),
+            };
+            let text = format!("lost the {lost}, which no checkpoint or worker holds; {restart}");
             self.events.push(Event::Remark { text });
         }
     }

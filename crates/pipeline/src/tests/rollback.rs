@@ -175,7 +175,7 @@ fn a_draining_last_replica_is_saved_before_it_exits() {
         simulation.run_until(&mut stream, |simulation| !simulation.workers.contains_key("w2"));
         simulation.join();
         simulation.run_until(&mut stream, |_| false);
-        assert_eq!(simulation.messages("lost the steps").len(), 0, "seed {seed}");
+        assert_eq!(simulation.messages("lost the step").len(), 0, "seed {seed}");
         assert!(simulation.bits() == expected, "seed {seed}");
     }
 }
