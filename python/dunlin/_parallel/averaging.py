@@ -17,7 +17,7 @@ from torch.optim import Optimizer
 from .._torch_state import dumps, loads
 from .._worker_log import waiting
 from . import consistency, state
-from .group import Group, Options
+from .group import Group, Header, Options
 from .hooks import Closure, eager
 from .replica import Replica, Slot
 from .sampler import Epoch, Sampler
@@ -114,17 +114,18 @@ class Averaging(Strategy):
         self._read_parameters()
         buffers = self.replica.buffers()
 
-        def average() -> tuple[NDArray[np.float32], dict[str, Tensor]]:
+        def average() -> tuple[NDArray[np.float32], dict[str, Tensor], list[Header]]:
             # After a failure, the engine repeats the mean on the workers that have not finished it. The others repeat
             # it with them because it is the first collective of the transaction.
             with self._communicating():
                 mean = self.group.member.mean(self._flat)
             self.group.refresh()
-            return mean, self._average_buffers(buffers)
+            return mean, self._average_buffers(buffers), self.group.gather_headers(datasets=self.sampler.datasets)
 
-        self._flat[:], averaged_buffers = self.group.transaction(average)
+        self._flat[:], averaged_buffers, headers = self.group.transaction(average)
         self._write_parameters()
         state.load_tensors(buffers, averaged_buffers)
+        consistency.warn_about_datasets(self.group, self.sampler.datasets, headers)
 
     @contextmanager
     def _communicating(self) -> Iterator[None]:

@@ -4,9 +4,14 @@ from __future__ import annotations
 
 from itertools import zip_longest
 
+from . import dataset_summary
 from .group import Group, Header, Interrupted, Mismatch
 
 _SAME_SETUP = "All processes must join the same model with the same arguments"
+SAME_DATASET = (
+    "flock.loader needs the same dataset in all processes, so a random split needs a fixed seed; use a DataLoader for "
+    "data that is already sharded"
+)
 
 
 def check(group: Group, headers: list[Header]) -> None:
@@ -33,6 +38,19 @@ def check_setup(group: Group, expected: list[str], setup: list[str]) -> None:
         )
 
 
+def warn_about_datasets(group: Group, datasets: dict[str, dataset_summary.Summary], headers: list[Header]) -> None:
+    """Warn if the `datasets` in `headers` differ from this worker's, and stop comparing those that do.
+
+    This is not an error, because a script may generate random data on purpose.
+    """
+    for header in headers:
+        for stream, summary in header["datasets"].items():
+            if path := dataset_summary.difference(datasets.get(stream, {}), summary):
+                datasets[stream] = {}
+                ranks = f"flock.rank {group.rank} and flock.rank {header['rank']}"
+                group.warn_once("dataset", f"{path} differs between {ranks}. {SAME_DATASET}")
+
+
 def evict(group: Group, reasons: dict[int, str]) -> None:
     """Fail the late joiners in `reasons`. The other workers repeat the transaction without them."""
     if group.rank in reasons:
@@ -44,9 +62,7 @@ def evict(group: Group, reasons: dict[int, str]) -> None:
 
 
 def _first_difference(first: list[str], second: list[str]) -> tuple[str, str] | None:
-    return next(
-        (pair for pair in zip_longest(first, second, fillvalue="no further parameter") if pair[0] != pair[1]), None
-    )
+    return next((pair for pair in zip_longest(first, second, fillvalue="no further layer") if pair[0] != pair[1]), None)
 
 
 def _difference(first: Header, second: Header) -> str | None:

@@ -137,6 +137,7 @@ class Loader:
         if torch.is_grad_enabled():
             epoch = self._latest_epoch = self._next_epoch()
             self._upcoming_epoch = None
+            self._session.check_dataset(epoch.stream, self.dataset)
         else:
             # Evaluations must not change the training order, since only some ranks may run them.
             stream = f"{self._stream()}, without gradients"

@@ -10,6 +10,8 @@ from itertools import pairwise
 from typing import Any
 from weakref import WeakValueDictionary
 
+from .dataset_summary import Summary
+
 #: A global batch: for each rank, positions in the epoch's sample order.
 Assignment = dict[int, list[int]]
 
@@ -103,6 +105,8 @@ class Sampler:
         self.members = members
         #: For each stream, the epoch at which a new loader starts.
         self.next_epoch: dict[str, int] = {}
+        #: For each stream, the summary of its first training dataset. It is empty if the workers' datasets differ.
+        self.datasets: dict[str, Summary] = {}
         #: The keys of the epochs that have supplied a backward pass.
         self.trained: set[str] = set()
         #: The epochs that supplied the latest backward pass.

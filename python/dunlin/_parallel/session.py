@@ -11,14 +11,14 @@ import atexit
 import logging
 import os
 from threading import current_thread
-from typing import ClassVar, NoReturn
+from typing import Any, ClassVar, NoReturn
 
 from torch import nn
 from torch.optim import Optimizer
 
 from .._stdio import flush_or_discard
 from .._torch_state import dumps, loads
-from . import averaging, consistency, replica, state
+from . import averaging, consistency, dataset_summary, replica, state
 from .allreduce import AllReduce
 from .group import FAILURE_EXIT_CODE, Group, Options
 from .hooks import Closure, StepHooks
@@ -113,6 +113,16 @@ class Session:
         if self._strategy is None:
             return self.sampler.rank, [self.sampler.rank], None
         return self.sampler.rank, self._strategy.group.members, self._strategy.steps
+
+    def check_dataset(self, stream: str, dataset: Any) -> None:
+        """Record the first dataset of `stream` for comparisons. A late joiner fails if the others have another one."""
+        if self._strategy is None or stream in self.sampler.datasets:
+            return
+        summary = self.sampler.datasets[stream] = dataset_summary.summarize(dataset)
+        if path := dataset_summary.difference(self._snapshot.get("datasets", {}).get(stream, {}), summary):
+            self._strategy.group.fail(
+                f"this process joined late, and its {path} differs from that of the others. {consistency.SAME_DATASET}"
+            )
 
     def begin_epoch(self, epoch: Epoch) -> None:
         """On a late joiner, move `epoch` to the position of the other workers."""
@@ -283,4 +293,4 @@ class Session:
         progress = self.sampler.progress()
         # If this process joined late too, it has not trained on the earlier epochs itself.
         progress["skip"] += sorted(self._skipped_epochs | (self._cursors.keys() - progress["cursors"].keys()))
-        return dumps(state.training_state(self.replica) | progress | counters)
+        return dumps(state.training_state(self.replica) | progress | counters | {"datasets": self.sampler.datasets})

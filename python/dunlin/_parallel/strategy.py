@@ -77,7 +77,10 @@ class Strategy(ABC):
     def describe_setup(self) -> list[str]:
         """Describe everything that must be the same in all workers at the start."""
         arguments = [f"{name}={getattr(self.options, name)!r}" for name in ("strategy", "transfer", "check_every")]
-        return [f"left {self.group.ordinal} times before", *arguments, *self.replica.layout()]
+        # The classes of containers may differ, for example if only some processes wrap a module for profiling.
+        leaves = [module for module in self.replica.modules().values() if next(module.children(), None) is None]
+        layers = [f"a {type(module).__name__} as layer {index}" for index, module in enumerate(leaves)]
+        return [f"left {self.group.ordinal} times before", *arguments, *self.replica.layout(), *layers]
 
     def _can_admit(self) -> bool:
         """Return whether a worker is waiting to join and could find its position in the script."""

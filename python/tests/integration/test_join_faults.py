@@ -6,6 +6,7 @@ import logging
 import os
 import socket
 import time
+import warnings
 from collections import defaultdict
 from functools import partial
 from types import SimpleNamespace
@@ -13,7 +14,18 @@ from types import SimpleNamespace
 import dunlin
 import pytest
 import torch
-from join_support import assert_identical, await_all_ranks, await_joiner, classification, die, launch, mlp, sgd, train
+from join_support import (
+    assert_identical,
+    await_all_ranks,
+    await_joiner,
+    classification,
+    die,
+    launch,
+    launcher_rank,
+    mlp,
+    sgd,
+    train,
+)
 
 SAMPLES, EPOCHS, FAULTY_STEP = 48, 3, 5
 
@@ -132,15 +144,18 @@ def test_rank_0_is_replaced_with_a_coordinator(tmp_path):
     assert_matches_a_single_process(tmp_path, results)
 
 
-def mismatched_replacement(marker, strategy, width, samples):
+def mismatched_replacement(marker, strategy, change):
     is_replacement = marker.exists()
-    model = mlp(width=width if is_replacement else 16)
+    change = change if is_replacement else None
+    model, dataset = mlp(width=8 if change == "width" else 16), classification(90 if change == "length" else 96)
+    model[1] = torch.nn.ReLU() if change == "activation" else model[1]
+    dataset.tensors[1][40] += change == "label"
     optimizer = sgd(model)
     # If the replacement were admitted during the recovery, rank 0 would wait for another one.
     while is_replacement and not marker.with_suffix(".recovered").exists():
         time.sleep(0.01)
     flock = dunlin.join(model, optimizer, strategy)
-    for step, batch in enumerate(flock.loader(classification(samples if is_replacement else 96), 4)):
+    for step, batch in enumerate(flock.loader(dataset, 4)):
         if (flock.rank, step) == (1, 2):
             marker.touch()
             die()
@@ -153,11 +168,35 @@ def mismatched_replacement(marker, strategy, width, samples):
 
 
 @pytest.mark.parametrize(
-    ("strategy", "width", "samples", "message"),
-    [("allreduce:every=2", 8, 96, "but the others have 0.weight [16, 6]"), ("allreduce", 16, 90, "with 96 samples")],
+    ("strategy", "change", "message"),
+    [
+        ("allreduce:every=2", "width", "but the others have 0.weight [16, 6]"),
+        ("allreduce", "activation", "has a ReLU as layer 1, but the others have a Tanh"),
+        ("allreduce", "length", "with 96 samples"),
+        ("allreduce", "label", "its dataset.tensors[1] differs"),
+    ],
 )
-def test_a_mismatched_replacement_fails_alone(tmp_path, strategy, width, samples, message):
-    arguments = (tmp_path / "marker", strategy, width, samples)
-    first, late = launch(mismatched_replacement, *arguments, replace=True, may_fail=True)
+def test_a_mismatched_replacement_fails_alone(tmp_path, strategy, change, message):
+    first, late = launch(mismatched_replacement, tmp_path / "marker", strategy, change, replace=True, may_fail=True)
     assert isinstance(first, int)
     assert message in late
+
+
+def train_on_a_random_split(strategy, is_seeded):
+    model = mlp()
+    optimizer = sgd(model)
+    generator = torch.Generator().manual_seed(0 if is_seeded else launcher_rank())
+    dataset, _ = torch.utils.data.random_split(classification(), [80, 16], generator)
+    flock = dunlin.join(model, optimizer, strategy)
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
+        train(model, optimizer, flock.loader(dataset, 4))
+        flock.leave()
+    return [str(warning.message) for warning in caught if "dunlin.join" in str(warning.message)]
+
+
+@pytest.mark.parametrize("strategy", ["allreduce", "local:2"])
+def test_different_datasets_cause_one_warning(strategy):
+    assert launch(train_on_a_random_split, strategy, True) == [[], []]
+    for (warning,) in launch(train_on_a_random_split, strategy, False):
+        assert "dataset.indices differs between" in warning
