@@ -31,12 +31,16 @@ MODES = {
     "torch": "`spot.train`",
     "torch-etcd": "with etcd",
     "flock": "`dunlin.join`",
+    "flock-elected": "with a coordinator",
 }
+#: The modes that the script lacks, each as one of its modes after environment variables.
+VARIANTS = {"flock-elected": "DUNLIN_COORDINATOR=file:///run/election flock"}
+JOIN = "flock flock-elected"
 ALL = " ".join(MODES)
 #: `dunlin.join` runs on one host and writes no run directory.
-MULTI_HOST = ALL.removesuffix(" flock")
+MULTI_HOST = ALL.removesuffix(f" {JOIN}")
 WITH_ETCD = "etcd spot-etcd torch-etcd"
-PYTORCH = "torch torch-etcd flock"
+PYTORCH = f"torch torch-etcd {JOIN}"
 #: Each row's cases: the modes, and the script's fault after any environment variables.
 ROWS = {
     "Two workers are killed within a second": [(ALL, "kill-two")],
@@ -54,9 +58,9 @@ ROWS = {
     "A worker crashes on every start": [
         ("ssh spot spot-etcd", "crash-loop"),
         ("torch", "LIMIT=400 THIRD=CRASH=1 none"),
-        ("flock", "CRASH=1 none"),
+        (JOIN, "CRASH=1 none"),
     ],
-    "A worker hangs": [("torch torch-etcd", "LIMIT=400 hang"), ("flock", "hang")],
+    "A worker hangs": [("torch torch-etcd", "LIMIT=400 hang"), (JOIN, "hang")],
     "User code raises an exception once": [(PYTORCH, "raise-once")],
     "The disk is full": [(MULTI_HOST, "full-disk")],
     "The leader's terminal is closed": [(ALL, "hangup")],
@@ -81,7 +85,10 @@ class Run:
         if not stored.exists():
             shutil.rmtree(folder, ignore_errors=True)
             *variables, fault = self.case.split()
-            command = ["env", "RANKS=3", *variables, sys.executable, options.lab, options.dunlin, self.mode, fault]
+            *mode_variables, mode = VARIANTS.get(self.mode, self.mode).split()
+            # Under nohup, the processes would ignore the signal of a closed terminal.
+            environment = ["env", "--default-signal=HUP", "RANKS=3", *variables, *mode_variables]
+            command = [*environment, sys.executable, options.lab, options.dunlin, mode, fault]
             process = subprocess.run([*command, folder], stdout=subprocess.PIPE, text=True, check=True, timeout=1800)
             stored.write_text(process.stdout)
             print(process.stdout, end="", file=sys.stderr)
@@ -96,9 +103,10 @@ def digests(result: str) -> set[str]:
 def outcome(mode: str, result: str, reference: set[str]) -> str:
     """Describes a run's `result`. `reference` holds the digest of a pipeline without faults."""
     _, exits, model, _, notes = result.split("|")
+    is_join = mode in JOIN.split()
     if "before the fault" in notes:
         return "NO FAULT"
-    if "OTHER BITS" in model or len(digests(model)) > 1 or (mode != "flock" and digests(model) - reference):
+    if "OTHER BITS" in model or len(digests(model)) > 1 or (not is_join and digests(model) - reference):
         return "WRONG MODEL"
     if "same bits" not in model and not digests(model):
         return "waits" if "WAITS" in exits else "exits"
@@ -110,7 +118,7 @@ def outcome(mode: str, result: str, reference: set[str]) -> str:
     first_exits = re.search(r"first exits \[(.*?)\]", notes)
     if not first_exits or "None" in first_exits[1]:
         return "yes"
-    return "restarts" if mode == "flock" else "resumes"
+    return "restarts" if is_join else "resumes"
 
 
 def summarize(outcomes: list[str]) -> str:

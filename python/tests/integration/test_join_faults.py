@@ -144,7 +144,7 @@ def test_rank_0_is_replaced_with_a_coordinator(tmp_path):
     assert_matches_a_single_process(tmp_path, results)
 
 
-def mismatched_replacement(marker, strategy, change):
+def mismatched_replacement(marker, strategy, change, coordinator):
     is_replacement = marker.exists()
     change = change if is_replacement else None
     model, dataset = mlp(width=8 if change == "width" else 16), classification(90 if change == "length" else 96)
@@ -154,7 +154,7 @@ def mismatched_replacement(marker, strategy, change):
     # If the replacement were admitted during the recovery, rank 0 would wait for another one.
     while is_replacement and not marker.with_suffix(".recovered").exists():
         time.sleep(0.01)
-    flock = dunlin.join(model, optimizer, strategy)
+    flock = dunlin.join(model, optimizer, strategy, coordinator=coordinator)
     for step, batch in enumerate(flock.loader(dataset, 4)):
         if (flock.rank, step) == (1, 2):
             marker.touch()
@@ -177,7 +177,8 @@ def mismatched_replacement(marker, strategy, change):
     ],
 )
 def test_a_mismatched_replacement_fails_alone(tmp_path, strategy, change, message):
-    first, late = launch(mismatched_replacement, tmp_path / "marker", strategy, change, replace=True, may_fail=True)
+    arguments = (tmp_path / "marker", strategy, change, (tmp_path / "election").as_uri() if change == "label" else None)
+    first, late = launch(mismatched_replacement, *arguments, replace=True, may_fail=True)
     assert isinstance(first, int)
     assert message in late
 

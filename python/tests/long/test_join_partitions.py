@@ -6,10 +6,11 @@ import subprocess
 import time
 from functools import partial
 
+import join_support
 import pytest
 from join_support import await_all_ranks, die, launch
 from scheduler_support import require, wait_for
-from test_join_faults import assert_matches_a_single_process, run
+from test_join_faults import FAULTY_STEP, assert_matches_a_single_process, run
 from torch.nn.modules.module import register_module_forward_pre_hook
 
 CLONE_NEWNET = 0x40000000
@@ -107,3 +108,10 @@ def test_training_continues(tmp_path, switch, name):
     results = [result for result in results if result is not None]
     assert len(results) == survivors
     assert_matches_a_single_process(tmp_path, results)
+
+
+def test_workers_wait_for_a_failed_leader_host_without_a_coordinator(tmp_path, switch, monkeypatch):
+    monkeypatch.setattr(join_support, "TIMEOUT", 90)
+    with pytest.raises(AssertionError, match=r"timed out; finished ranks: \[None, None, None\]"):
+        launch(run_on_a_host, switch, tmp_path, partial(inject, switch, [0], [0]), {}, ranks=3)
+    assert max(int(path.stem.split("-")[0]) for path in tmp_path.glob("*.step")) == FAULTY_STEP
