@@ -83,7 +83,7 @@ class Fingerprint:
             tolerance = _LOW_PRECISION_TOLERANCE
         for name, expected in self.probes.items():
             if not dist(expected, other.probes.get(name, expected)) <= tolerance * hypot(*expected):
-                return f"{name} differs {there} from that {here}, for the same input and weights"
+                return f"{name} is not the same {there} as {here}, for the same input and weights"
         for name, constants in self.constants.items() if is_reproducible else []:
             ours, theirs = (
                 min(set(a) - set(b), default="") for a, b in permutations([constants, other.constants[name]])
