@@ -6,7 +6,7 @@
 use super::{layer_file, manifest};
 use crate::tensor_model::TensorModel;
 use dunlin_comm::{Buffer, Error, Result};
-use dunlin_os::temp_dir::TempDir;
+use dunlin_os::fs::{create_unlinked, scratch_dir, scratch_path};
 use dunlin_store::{RunWriter, Staged, Store, Takeover};
 use serde::{Deserialize, Serialize};
 use std::fs::File;
@@ -60,10 +60,9 @@ struct Snapshot {
 
 impl Snapshot {
     fn new() -> Result<Snapshot> {
-        // The directory is removed at once, so nothing remains if the process is killed.
-        let directory = TempDir::new("checkpoint")?;
-        let file = File::create_new(directory.path().join("layers"));
-        Ok(Snapshot { file: file.map_err(Error::io("creating a temporary file"))?, layers: Vec::new() })
+        let path = scratch_path(&scratch_dir(), "checkpoint");
+        let file = create_unlinked(&path).map_err(Error::io(format!("cannot create {}", path.display())))?;
+        Ok(Snapshot { file, layers: Vec::new() })
     }
 
     fn add(mut self, layer: u32, state: &Buffer) -> Result<Snapshot> {
