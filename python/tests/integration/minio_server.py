@@ -15,6 +15,7 @@ import time
 from collections.abc import Iterator
 from http.client import HTTPConnection
 from pathlib import Path
+from typing import Any
 from urllib.parse import quote
 
 USER, SECRET = "tester", "a-secret-for-tests"
@@ -24,6 +25,14 @@ def client_variables(address: str) -> dict[str, str]:
     """Returns the environment variables of a client. It must have no others that start with `AWS_`."""
     credentials = {"AWS_ACCESS_KEY_ID": USER, "AWS_SECRET_ACCESS_KEY": SECRET}
     return {"AWS_ENDPOINT_URL": f"http://{address}", "AWS_ALLOW_HTTP": "true", **credentials}
+
+
+def use_only(address: str, monkeypatch: Any) -> None:
+    """Makes the server at `address` the only store that clients know, through pytest's `monkeypatch`."""
+    for name in [name for name in os.environ if name.startswith("AWS_")]:
+        monkeypatch.delenv(name)
+    for name, value in client_variables(address).items():
+        monkeypatch.setenv(name, value)
 
 
 def put(address: str, path: str, body: bytes = b"") -> int | None:

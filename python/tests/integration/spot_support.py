@@ -15,7 +15,7 @@ import pytest
 import torch
 from dunlin import spot
 from fork_server import forking_python
-from minio_server import client_variables, serve
+from minio_server import serve, use_only
 from ports import reserve_ports
 from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
@@ -93,10 +93,8 @@ def run_in_a_bucket(directory, monkeypatch):
     if not (program := shutil.which("minio")):
         pytest.skip("minio is not on the PATH")
     with reserve_ports() as (port,), serve(program, directory, port) as address:
-        for name in [name for name in os.environ if name.startswith("AWS_")]:
-            monkeypatch.delenv(name)
-        for name, value in {**client_variables(address), "RUN_URL": "s3://data/run"}.items():
-            monkeypatch.setenv(name, value)
+        use_only(address, monkeypatch)
+        monkeypatch.setenv("RUN_URL", "s3://data/run")
         yield os.environ["RUN_URL"]
 
 

@@ -9,7 +9,7 @@ import subprocess
 import dunlin
 import numpy as np
 import pytest
-from minio_server import SECRET, client_variables, serve
+from minio_server import SECRET, serve, use_only
 from ports import reserve_ports
 from spot_support import fault_free_result
 from test_spot_hosts import Hosts
@@ -31,10 +31,7 @@ def minio(tmp_path_factory):
 
 @pytest.fixture
 def machines(minio, monkeypatch, tmp_path):
-    for name in [name for name in os.environ if name.startswith("AWS_")]:
-        monkeypatch.delenv(name)
-    for name, value in client_variables(minio).items():
-        monkeypatch.setenv(name, value)
+    use_only(minio, monkeypatch)
     started = Hosts(tmp_path)
     monkeypatch.setenv("DUNLIN_TEST_BASE_PORT", started.free_address().split(":")[1])
     # The lease outlasts the test, so every takeover must come from finding the leader dead.

@@ -11,7 +11,7 @@ from pathlib import Path
 import dunlin
 import numpy as np
 import pytest
-from minio_server import client_variables, put, serve
+from minio_server import put, serve, use_only
 from ports import reserve_ports
 
 pytestmark = pytest.mark.skipif(
@@ -31,10 +31,7 @@ def minio(tmp_path_factory):
 @pytest.fixture(autouse=True)
 def environment(minio, monkeypatch, tmp_path):
     monkeypatch.chdir(tmp_path)
-    for name in [name for name in os.environ if name.startswith("AWS_")]:
-        monkeypatch.delenv(name)
-    for name, value in client_variables(minio).items():
-        monkeypatch.setenv(name, value)
+    use_only(minio, monkeypatch)
 
 
 def table(seed, rows):
