@@ -10,6 +10,7 @@ mod layer_store;
 mod manifest;
 mod upload;
 
+use crate::background::BackgroundTask;
 use crate::model::TrainingSpec;
 use crate::tensor_model::TensorModel;
 use dunlin_comm::time::Clock;
@@ -19,7 +20,6 @@ pub(crate) use layer_store::{LayerStore, RunLayerStore};
 use manifest::Manifest;
 use std::path::Path;
 use std::sync::Arc;
-use std::thread::JoinHandle;
 pub(crate) use upload::Upload;
 
 const DIRECTORY: &str = "saved";
@@ -203,18 +203,19 @@ pub(crate) struct CheckpointWriter {
     last_started_at: f64,
     /// The step count of the last checkpoint.
     steps: Option<u64>,
-    pending_write: Option<JoinHandle<Result<(u64, f64)>>>,
+    pending_write: BackgroundTask<(u64, f64)>,
 }
 
 impl CheckpointWriter {
     /// Creates a writer whose first checkpoint is due `interval_s` seconds after `now`.
     pub(crate) fn new(run: RunWriter, ledger: Arc<EventFile>, interval_s: f64, now: f64) -> CheckpointWriter {
-        CheckpointWriter { run, ledger, interval_s, last_started_at: now, steps: None, pending_write: None }
+        let pending_write = BackgroundTask::new("checkpoint");
+        CheckpointWriter { run, ledger, interval_s, last_started_at: now, steps: None, pending_write }
     }
 
     /// Returns whether the next checkpoint is due.
     pub(crate) fn is_due(&self, now: f64) -> bool {
-        self.pending_write.is_none() && now - self.last_started_at >= self.interval_s
+        !self.pending_write.is_busy() && now - self.last_started_at >= self.interval_s
     }
 
     /// Returns whether `steps` differs from the step count of the last checkpoint.
@@ -236,15 +237,13 @@ impl CheckpointWriter {
         (self.last_started_at, self.steps) = (now, Some(progress.0));
         let states = (0..spec.layers).map(|layer| model.state(layer)).collect::<Result<Vec<_>>>()?;
         let (run, ledger, spec) = (self.run.clone(), self.ledger.clone(), spec.clone());
-        let task = move || {
+        self.pending_write.start(move || {
             let clock = Clock::start();
             let mut checkpoint = StagedCheckpoint::new(&run, &spec, progress.0)?;
             (0..).zip(states).try_for_each(|(layer, state)| checkpoint.put_layer(layer, &state))?;
             checkpoint.commit(&run, &ledger, &progress.1)?;
             Ok((progress.0, clock.now().seconds()))
-        };
-        let pending_write = std::thread::Builder::new().name("dunlin-saver".into()).spawn(task);
-        self.pending_write = Some(pending_write.map_err(Error::io("starting the checkpoint thread"))?);
+        });
         Ok(())
     }
 
@@ -254,14 +253,8 @@ impl CheckpointWriter {
     /// # Errors
     /// Returns an error if the write failed.
     pub(crate) fn take_result(&mut self, wait: bool) -> Result<Option<(u64, f64)>> {
-        let Some(pending_write) =
-            self.pending_write.take_if(|pending_write| wait || pending_write.is_finished())
-        else {
-            return Ok(None);
-        };
-        let outcome = pending_write.join();
-        let outcome = outcome.unwrap_or_else(|_| Err(Error::Body("the checkpoint thread panicked".into())));
-        outcome.inspect_err(|_| self.steps = None).map(Some)
+        let outcome = if wait { self.pending_write.finish() } else { self.pending_write.take() };
+        outcome.transpose().inspect_err(|_| self.steps = None)
     }
 }
 

@@ -132,7 +132,7 @@ impl PriceFile {
         let on_demand = options.on_demand_price.unwrap_or(ON_DEMAND_FACTOR * highest_price(&series, 0.0));
         Ok(Some(PriceFile {
             source,
-            pending_reload: BackgroundTask::new(),
+            pending_reload: BackgroundTask::new("prices"),
             series,
             on_demand,
             elapsed_s: unix_time() - started_at,
@@ -163,14 +163,16 @@ impl Prices for PriceFile {
             let mut source = self.source.clone();
             self.pending_reload.start(move || {
                 let series = source.reload().transpose();
-                (source, series)
+                Ok((source, series))
             });
         }
     }
 
     fn news(&mut self) -> Option<String> {
-        let (source, series) = self.pending_reload.take()?;
-        self.source = source;
+        let series = self.pending_reload.take()?.and_then(|(source, series)| {
+            self.source = source;
+            series
+        });
         match series {
             Ok(series) => self.series = series?,
             Err(error) => return Some(format!("keeping the previous prices: {error}")),

@@ -30,14 +30,22 @@ pub(crate) struct RunLayerStore {
     ledger: Arc<EventFile>,
     spec: TrainingSpec,
     reading: Option<(u64, Checkpoint)>,
-    writing: Option<(u64, StagedCheckpoint)>,
-    /// The checkpoint that the workers write. It is never reused, because an abandoned upload may still change it.
-    uploading: Option<StagedCheckpoint>,
+    staged: Option<(Writer, StagedCheckpoint)>,
+}
+
+/// The processes that write a staged checkpoint.
+#[derive(PartialEq)]
+enum Writer {
+    Leader {
+        steps: u64,
+    },
+    /// The leader never continues their checkpoint, because an abandoned upload may still change it.
+    Workers,
 }
 
 impl RunLayerStore {
     pub(crate) fn new(run: RunWriter, ledger: Arc<EventFile>, spec: TrainingSpec) -> RunLayerStore {
-        RunLayerStore { run, ledger, spec, reading: None, writing: None, uploading: None }
+        RunLayerStore { run, ledger, spec, reading: None, staged: None }
     }
 
     fn try_read(&mut self, steps: u64, layer: u32) -> std::result::Result<Buffer, ReadError> {
@@ -66,25 +74,26 @@ impl LayerStore for RunLayerStore {
     }
 
     fn write(&mut self, steps: u64, layer: u32, state: &Buffer) -> Result<()> {
-        self.uploading = None;
-        let mut checkpoint = match self.writing.take() {
-            Some((staged_steps, checkpoint)) if staged_steps == steps => checkpoint,
-            _ => StagedCheckpoint::new(&self.run, &self.spec, steps)?,
+        let leader = Writer::Leader { steps };
+        let mut checkpoint = match self.staged.take().filter(|(writer, _)| *writer == leader) {
+            Some((_, checkpoint)) => checkpoint,
+            None => StagedCheckpoint::new(&self.run, &self.spec, steps)?,
         };
         checkpoint.put_layer(layer, state)?;
-        self.writing = Some((steps, checkpoint));
+        self.staged = Some((leader, checkpoint));
         Ok(())
     }
 
     fn stage_uploads(&mut self, steps: u64) -> Result<Buffer> {
-        self.writing = None;
-        let checkpoint = self.uploading.insert(StagedCheckpoint::new(&self.run, &self.spec, steps)?);
+        self.staged = None;
+        let (_, checkpoint) =
+            self.staged.insert((Writer::Workers, StagedCheckpoint::new(&self.run, &self.spec, steps)?));
         Destination::new(&self.run, &checkpoint.staged).encode()
     }
 
     fn commit(&mut self, uploaded: &[(u32, u64)], global_values: &Buffer) -> Result<()> {
-        let checkpoint = self.uploading.take().or(self.writing.take().map(|(_, checkpoint)| checkpoint));
-        let mut checkpoint = checkpoint.ok_or_else(|| Error::Body("no checkpoint is staged".into()))?;
+        let (_, mut checkpoint) =
+            self.staged.take().ok_or_else(|| Error::Body("no checkpoint is staged".into()))?;
         for (layer, checksum) in uploaded {
             checkpoint.manifest.add_checksum(&layer_file(*layer), *checksum);
         }

@@ -4,6 +4,7 @@
 //! at a time. A background thread uploads them from there while training continues.
 
 use super::{layer_file, manifest};
+use crate::background::BackgroundTask;
 use crate::tensor_model::TensorModel;
 use dunlin_comm::{Buffer, Error, Result};
 use dunlin_os::fs::{create_unlinked, scratch_dir, scratch_path};
@@ -12,10 +13,7 @@ use serde::{Deserialize, Serialize};
 use std::fs::File;
 use std::io::Write;
 use std::os::unix::fs::FileExt;
-use std::sync::{Arc, Weak, mpsc};
-
-/// The checksum of each uploaded layer, or the reason why the upload failed.
-type Outcome = std::result::Result<Vec<u64>, String>;
+use std::sync::{Arc, Weak};
 
 /// The location of a staged checkpoint.
 #[derive(Serialize, Deserialize)]
@@ -93,7 +91,7 @@ impl Snapshot {
 
 /// An upload in the background. Dropping it cancels the upload.
 pub(crate) struct Upload {
-    outcome: mpsc::Receiver<Outcome>,
+    task: BackgroundTask<Vec<u64>>,
     _owner: Arc<()>,
 }
 
@@ -113,23 +111,14 @@ impl Upload {
             let Ok(partial) = snapshot else { break };
             snapshot = partial.add(*layer, &model.state(*layer)?);
         }
-        let ((sender, outcome), owner) = (mpsc::channel(), Arc::new(()));
+        let (mut task, owner) = (BackgroundTask::new("upload"), Arc::new(()));
         let weak_owner = Arc::downgrade(&owner);
-        let upload = move || {
-            let checksums = snapshot.and_then(|snapshot| snapshot.upload(&destination, &weak_owner));
-            let _ = sender.send(checksums.map_err(|error| error.to_string())); // It may have been canceled.
-        };
-        let thread = std::thread::Builder::new().name("dunlin-upload".into()).spawn(upload);
-        thread.map_err(Error::io("starting the upload thread"))?;
-        Ok(Upload { outcome, _owner: owner })
+        task.start(move || snapshot?.upload(&destination, &weak_owner));
+        Ok(Upload { task, _owner: owner })
     }
 
-    /// Returns the outcome if the upload has ended. Do not call it again after that.
-    pub(crate) fn poll(&self) -> Option<Outcome> {
-        match self.outcome.try_recv() {
-            Ok(outcome) => Some(outcome),
-            Err(mpsc::TryRecvError::Empty) => None,
-            Err(mpsc::TryRecvError::Disconnected) => Some(Err("the upload thread panicked".into())),
-        }
+    /// Takes the checksums of the layers, if the upload has ended.
+    pub(crate) fn poll(&mut self) -> Option<Result<Vec<u64>>> {
+        self.task.take()
     }
 }

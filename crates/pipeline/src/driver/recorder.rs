@@ -26,7 +26,7 @@ pub(super) struct Recorder {
     /// A copy of the planner that observes the same events as the planner that makes the decisions. It is
     /// used only to write the profile.
     planner: Planner,
-    pending_write: BackgroundTask<Result<Planner>>,
+    pending_write: BackgroundTask<Planner>,
     /// Whether the profile has changed since the last write started.
     is_dirty: bool,
     /// The highest worker ID and the number of committed steps before this leader started.
@@ -51,7 +51,7 @@ impl Recorder {
             unflushed_steps: 0,
             is_failing: false,
             planner: planner.clone(),
-            pending_write: BackgroundTask::new(),
+            pending_write: BackgroundTask::new("profile"),
             is_dirty: false,
             prior: (0, 0),
             run: name.map_or(unix_time().to_bits(), |name| XxHash3_64::oneshot(name.as_bytes())),

@@ -234,10 +234,10 @@ impl WorkerDriver<'_> {
                 Some((request.view, Upload::start(self.model, &request.layers, request.destination)?));
             self.worker.report_upload_start(request.view);
         }
-        if let Some((view, upload)) = &self.upload
+        if let Some((view, upload)) = &mut self.upload
             && let Some(checksums) = upload.poll()
         {
-            self.worker.report_upload(*view, checksums);
+            self.worker.report_upload(*view, checksums.map_err(|error| error.to_string()));
             self.upload = None;
         }
         Ok(())

@@ -70,8 +70,8 @@ impl BackgroundPlanner {
             budget,
             since: 0.0,
             interval: Interval { before: 0, added: 0, removed: 0 },
-            pending_decision: BackgroundTask::new(),
-            pending_estimate: BackgroundTask::new(),
+            pending_decision: BackgroundTask::new("planner"),
+            pending_estimate: BackgroundTask::new("deadline"),
             last_estimate: None,
             has_changed: true,
             last_decision: None,
@@ -135,7 +135,9 @@ impl BackgroundPlanner {
 
     /// Collects finished background results.
     fn collect_results(&mut self, now: f64) {
-        if let Some((seconds, (probability, extra_machines))) = self.pending_estimate.take()
+        let (estimate, query) = (self.pending_estimate.take(), self.pending_decision.take());
+        if let Some((seconds, (probability, extra_machines))) =
+            estimate.and_then(|result| self.log_failure(result))
             && self.last_estimate.is_none_or(|(last_probability, last_extra_machines)| {
                 (last_probability - probability).abs() >= MIN_PROBABILITY_CHANGE
                     || last_extra_machines != extra_machines
@@ -144,17 +146,13 @@ impl BackgroundPlanner {
             self.last_estimate = Some((probability, extra_machines));
             self.events.push(Event::Due { seconds, chance: probability, more: extra_machines });
         }
-        let Some(QueryResult { planner, machines, from, had_goal, decision }) = self.pending_decision.take()
+        let Some(QueryResult { planner, machines, from, had_goal, decision }) =
+            query.and_then(|result| self.log_failure(result))
         else {
             return;
         };
         self.planner.adopt_estimates(planner);
-        let (to, why) = match decision {
-            Ok(decision) => decision,
-            Err(error) => {
-                return self.events.push(Event::Remark { text: format!("planning failed: {error}") });
-            }
-        };
+        let Some((to, why)) = self.log_failure(decision) else { return };
         self.events.push(Event::Decided {
             machines,
             from: from.to_string(),
@@ -167,6 +165,13 @@ impl BackgroundPlanner {
             budget.record_plan((needed, machines), now, self.planner.model_profile.interval_s);
         }
         self.last_decision = Some((machines, to, why));
+    }
+
+    /// Returns the value of `result`, or logs its error.
+    fn log_failure<T>(&mut self, result: Result<T>) -> Option<T> {
+        result
+            .map_err(|error| self.events.push(Event::Remark { text: format!("planning failed: {error}") }))
+            .ok()
     }
 
     /// Returns a layout without waiting for the planner.
@@ -208,7 +213,7 @@ impl BackgroundPlanner {
         if let (Some(goal), false) = (goal.clone(), self.pending_estimate.is_busy()) {
             let (mut planner, machines) = (self.planner.clone(), self.interval.after());
             self.pending_estimate
-                .start(move || (goal.seconds, planner.deadline_probability(machines, &goal)));
+                .start(move || Ok((goal.seconds, planner.deadline_probability(machines, &goal))));
         }
         // Machines are still joining during the first interval, so none is released or requested.
         let goal = goal.filter(|_| self.budget.is_some() && !self.planner.intervals.is_empty());
@@ -220,7 +225,7 @@ impl BackgroundPlanner {
         let mut planner = self.planner.clone();
         self.pending_decision.start(move || {
             let decision = planner.decide(machines, from, goal.as_ref());
-            QueryResult { planner, machines, from, had_goal: goal.is_some(), decision }
+            Ok(QueryResult { planner, machines, from, had_goal: goal.is_some(), decision })
         });
     }
 
