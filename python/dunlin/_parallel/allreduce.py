@@ -298,7 +298,7 @@ class AllReduce(Strategy):
             summed,
             summed_in=self.group.generation if summed else None,
             batches=self.sampler.describe_batches(),
-            datasets={epoch.stream: self.sampler.datasets.get(epoch.stream, {}) for epoch in self.sampler.current},
+            datasets=self.datasets.pending(epoch.stream for epoch in self.sampler.current),
             is_weighted=self.sampler.is_uneven,
             admits=self.group.error is None and self._can_admit(),
             **gradients.describe(self.replica.slots, pending, quantizes=self.options.transfer != "f32"),
@@ -312,7 +312,7 @@ class AllReduce(Strategy):
                 "flock.loader; iterate in the training thread, and pass num_workers= to prefetch"
             )
         self._warn_about_local_buffers(headers)
-        consistency.warn_about_datasets(self.group, self.sampler.datasets, headers)
+        self.datasets.compare(headers)
         self._is_admission_due, self._is_between_steps = any(header["admits"] for header in headers), False
         self.sampler.commit(ranks)
         return headers

@@ -120,12 +120,13 @@ class Averaging(Strategy):
             with self._communicating():
                 mean = self.group.member.mean(self._flat)
             self.group.refresh()
-            return mean, self._average_buffers(buffers), self.group.gather_headers(datasets=self.sampler.datasets)
+            datasets = self.datasets.pending(self.sampler.datasets)
+            return mean, self._average_buffers(buffers), self.group.gather_headers(datasets=datasets)
 
         self._flat[:], averaged_buffers, headers = self.group.transaction(average)
         self._write_parameters()
         state.load_tensors(buffers, averaged_buffers)
-        consistency.warn_about_datasets(self.group, self.sampler.datasets, headers)
+        self.datasets.compare(headers)
 
     @contextmanager
     def _communicating(self) -> Iterator[None]:

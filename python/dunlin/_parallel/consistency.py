@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from itertools import zip_longest
 
 from . import dataset_summary
 from .group import Group, Header, Interrupted, Mismatch
+from .sampler import Sampler
 
 _SAME_SETUP = "All processes must join the same model with the same arguments"
 SAME_DATASET = (
@@ -38,17 +40,34 @@ def check_setup(group: Group, expected: list[str], setup: list[str]) -> None:
         )
 
 
-def warn_about_datasets(group: Group, datasets: dict[str, dataset_summary.Summary], headers: list[Header]) -> None:
-    """Warn if the `datasets` in `headers` differ from this worker's, and stop comparing those that do.
+class DatasetComparison:
+    """Compares the workers' datasets once per membership.
 
-    This is not an error, because a script may generate random data on purpose.
+    A difference gives a warning instead of an error, because a script may generate random data on purpose.
     """
-    for header in headers:
-        for stream, summary in header["datasets"].items():
-            if path := dataset_summary.difference(datasets.get(stream, {}), summary):
-                datasets[stream] = {}
-                ranks = f"flock.rank {group.rank} and flock.rank {header['rank']}"
-                group.warn_once("dataset", f"{path} differs between {ranks}. {SAME_DATASET}")
+
+    def __init__(self, group: Group, sampler: Sampler) -> None:
+        self._group, self._sampler = group, sampler
+        #: For each stream, the participants of the latest transaction in which all of them sent its summary.
+        self._compared_by: dict[str, list[int]] = {}
+
+    def pending(self, streams: Iterable[str]) -> dict[str, dataset_summary.Summary]:
+        """Return the header field ``datasets``: the summaries of those `streams` that have yet to be compared."""
+        streams = (stream for stream in streams if self._compared_by.get(stream) != self._group.participants)
+        return {stream: self._sampler.datasets.get(stream, {}) for stream in streams}
+
+    def compare(self, headers: list[Header]) -> None:
+        """Warn if the datasets in `headers` differ from this worker's, and stop comparing those that do."""
+        group, datasets = self._group, self._sampler.datasets
+        for header in headers:
+            for stream, summary in header["datasets"].items():
+                if path := dataset_summary.difference(datasets.get(stream, {}), summary):
+                    datasets[stream] = {}
+                    ranks = f"flock.rank {group.rank} and flock.rank {header['rank']}"
+                    group.warn_once("dataset", f"{path} differs between {ranks}. {SAME_DATASET}")
+        for stream in headers[0]["datasets"]:
+            if all(stream in header["datasets"] for header in headers):
+                self._compared_by[stream] = group.participants
 
 
 def evict(group: Group, reasons: dict[int, str]) -> None:

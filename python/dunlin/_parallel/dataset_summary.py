@@ -14,6 +14,8 @@ import torch
 from torch import Tensor
 from torch.utils.data import ConcatDataset, Dataset, TensorDataset
 
+from .._tensor_summary import norm_and_projection
+
 #: The norm and a fixed projection of each array, by its path in the dataset.
 Summary = dict[str, list[float]]
 
@@ -25,12 +27,8 @@ _TOLERANCE = 1e-4
 
 def summarize(dataset: Any) -> Summary:
     """Return the summary of `dataset`, which is empty if it holds no numeric arrays."""
-    summary = {}
-    for path, array in _arrays("dataset", dataset, set()):
-        if (values := _sample(array)) is not None:
-            weights = torch.arange(len(values), dtype=torch.float64, device="cpu").square().cos()
-            summary[path] = [float(values.norm()), float(values @ weights)]
-    return summary
+    samples = ((path, _sample(array)) for path, array in _arrays("dataset", dataset, set()))
+    return {path: norm_and_projection([rows]) for path, rows in samples if rows is not None}
 
 
 def difference(first: Summary, second: Summary) -> str | None:
@@ -66,7 +64,7 @@ def _is_array(value: Any) -> bool:
 
 
 def _sample(array: Any) -> Tensor | None:
-    """Return the finite values of some rows of `array`, or ``None`` if they are not real numbers."""
+    """Return some rows of `array`, or ``None`` if they are not real numbers."""
     if isinstance(array, Tensor) and (array.layout != torch.strided or array.is_nested or array.is_quantized):
         return None
     count = min(_MAX_ROWS, _MAX_ELEMENTS // max(prod(getattr(array, "shape", ())[1:]), 1) + 1)
@@ -75,7 +73,4 @@ def _sample(array: Any) -> Tensor | None:
         rows = np.array(rows if all(isinstance(row, int | float | np.number) for row in rows) else None)
     if isinstance(rows, np.ndarray):
         rows = torch.from_numpy(np.array(rows, np.float64)) if rows.dtype.kind in "biuf" else None
-    if rows is None or rows.is_complex() or rows.is_meta:
-        return None
-    values: Tensor = rows.detach().cpu().double().flatten().nan_to_num(0, 0, 0)
-    return values
+    return None if rows is None or rows.is_complex() or rows.is_meta else rows

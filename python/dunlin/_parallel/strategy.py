@@ -9,6 +9,7 @@ from contextlib import contextmanager
 
 from torch.optim import Optimizer
 
+from .consistency import DatasetComparison
 from .group import Group, Options
 from .hooks import Closure
 from .replica import Replica
@@ -20,6 +21,7 @@ class Strategy(ABC):
 
     def __init__(self, group: Group, replica: Replica, sampler: Sampler, options: Options) -> None:
         self.group, self.replica, self.sampler, self.options = group, replica, sampler, options
+        self.datasets = DatasetComparison(group, sampler)
         #: The number of optimizer steps so far.
         self.steps = 0
         #: Whether this is a late joiner whose script has not yet reached the position of the others.

@@ -14,6 +14,7 @@ from zlib import crc32
 import torch
 from torch import Tensor, nn
 
+from .._tensor_summary import norm_and_projection, synthetic_values
 from .codec import Bytes, flat_bytes, unpack
 from .comparison_mode import comparison_mode
 from .dataset_digest import scan
@@ -23,7 +24,7 @@ from .interception import Interceptor
 from .loss_terms import trace
 from .model import Model
 from .nested import detached, differentiable, leaves, map_tensors, tensors
-from .placeholders import is_placeholder, synthetic_state, synthetic_values
+from .placeholders import is_placeholder, synthetic_state
 
 #: Attributes of standard modules whose effect the probe may miss.
 _ATTRIBUTES = ("training", "p", "dropout", "momentum", "eps", "padding_idx", "sparse")
@@ -32,7 +33,6 @@ _IGNORED_OPTIONS = ("params", "initial_lr", "foreach", "fused", "capturable")
 #: The relative difference allowed between probes: on one platform, across platforms, and with low precision.
 _SAME_PLATFORM_TOLERANCE, _CROSS_PLATFORM_TOLERANCE, _LOW_PRECISION_TOLERANCE = 1e-5, 1e-2, 1e-1
 _MAX_CONSTANT_ELEMENTS = 1024
-_CHUNK_ELEMENTS = 1 << 20
 
 
 @dataclass
@@ -212,20 +212,8 @@ def _probe(model: Model, samples: int, result: Fingerprint) -> None:
             return
         sources = [*tensors(inputs), *(model.parameters[index] if index < len(model) else [])]
         result.facts[f"the configuration of {name}"] = ", ".join(dict.fromkeys(mode.settings))
-        result.probes[f"the output of {name}"] = _summarize(value)
-        result.probes[f"the gradient of {name}"] = _summarize([source.grad for source in sources])
+        result.probes[f"the output of {name}"] = norm_and_projection(tensors(value))
+        result.probes[f"the gradient of {name}"] = norm_and_projection(tensors([source.grad for source in sources]))
         result.constants[name] = constants.calls
         result.is_low_precision |= mode.is_low_precision
         model.zero_grad()
-
-
-def _summarize(value: Any) -> list[float]:
-    """Returns the norm and a fixed projection of the finite values."""
-    squared_norm = projection = 0.0
-    for tensor in tensors(value):
-        flat = tensor.detach().to_dense().real.flatten()
-        for seed, chunk in enumerate(flat.split(_CHUNK_ELEMENTS)):
-            finite = chunk.cpu().double().nan_to_num(0, 0, 0)
-            squared_norm += float(finite.square().sum())
-            projection += float((finite * synthetic_values(finite, seed)).sum())
-    return [squared_norm**0.5, projection]

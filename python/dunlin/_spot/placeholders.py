@@ -9,9 +9,10 @@ from contextlib import contextmanager
 from math import nan, prod
 from typing import Any
 
-import numpy as np
 import torch
 from torch import Tensor, nn
+
+from .._tensor_summary import synthetic_values
 
 #: Synthetic parameters up to this size have values of their own, which reveals a script that confuses two of them.
 _MAX_UNSHARED_ELEMENTS = 1 << 14
@@ -28,12 +29,6 @@ def is_placeholder(tensor: Tensor) -> bool:
     if tensor.layout != torch.strided or tensor.numel() == 0 or any(tensor.stride()):
         return False
     return bool(tensor.detach()[(0,) * tensor.ndim].isnan())
-
-
-def synthetic_values(like: Tensor, seed: int = 0) -> Tensor:
-    """Returns values in [-1, 1) that are the same on every platform."""
-    values = torch.from_numpy(np.random.default_rng(seed).random(like.numel(), np.float32))
-    return values.mul_(2).sub_(1).reshape(like.shape).to(like.device, like.dtype)
 
 
 def _synthetic_weight(like: Tensor, seed: int, is_offset: bool) -> Tensor:

@@ -10,10 +10,12 @@ import warnings
 from collections import defaultdict
 from functools import partial
 from types import SimpleNamespace
+from unittest import mock
 
 import dunlin
 import pytest
 import torch
+from dunlin._parallel.group import Group
 from join_support import (
     assert_identical,
     await_all_ranks,
@@ -201,3 +203,17 @@ def test_different_datasets_cause_one_warning(strategy):
     assert launch(train_on_a_random_split, strategy, True) == [[], []]
     for (warning,) in launch(train_on_a_random_split, strategy, False):
         assert "dataset.indices differs between" in warning
+
+
+def count_sent_summaries():
+    model = mlp()
+    optimizer = sgd(model)
+    flock = dunlin.join(model, optimizer)
+    with mock.patch.object(Group, "gather", autospec=True, side_effect=Group.gather) as gather:
+        train(model, optimizer, flock.loader(classification(), 4))
+    flock.leave()
+    return sum(b"dataset.tensors" in call.args[1] for call in gather.call_args_list)
+
+
+def test_a_dataset_summary_is_sent_once():
+    assert launch(count_sent_summaries) == [1, 1]
