@@ -12,7 +12,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from .. import _torch_state
-from . import buffers, codec
+from . import buffers, codec, sliced_adam
 from .allocator import release_free_memory
 from .codec import Bytes, pack, pack_on, unpack
 from .data_plane import DataPlane, Link
@@ -264,7 +264,7 @@ class Replica:
                 if self._schedule is not None:
                     self._schedule(optimizer, step)
                 with self._model.ties.originals(self._model.parameters[index]):
-                    optimizer.step()
+                    sliced_adam.step(optimizer)
         self._model.zero_grad()
         if self._after_step is not None:
             self._after_step(step + 1, self._step_loss)
