@@ -312,6 +312,29 @@ mod tests {
         });
     }
 
+    /// The end of the stream is decrypted with its last bytes, for which the reader has no room yet.
+    #[test]
+    fn a_slow_reader_that_has_stopped_writing_receives_everything() {
+        for length in (300_000..600_000).step_by(30_000) {
+            let (client, server) = pair();
+            let mut server = wrap(server, Side::Server, TOKEN).unwrap();
+            let mut client = wrap(client, Side::Client, TOKEN).unwrap();
+            server.shutdown(Shutdown::Write).unwrap();
+            let writer = std::thread::spawn(move || {
+                client.write_all(&vec![7; length]).unwrap();
+                client.shutdown(Shutdown::Write).unwrap();
+                client
+            });
+            let (mut chunk, mut received) = ([0; 16 << 10], 0);
+            while let count @ 1.. = server.read(&mut chunk).unwrap() {
+                received += count;
+                sleep(Duration::from_millis(1));
+            }
+            assert_eq!(received, length);
+            writer.join().unwrap();
+        }
+    }
+
     #[test]
     fn only_a_closed_connection_counts_for_a_flush() {
         let (proxy_socket, mut plaintext_socket) = socket_pair().unwrap();

@@ -3,13 +3,14 @@
 use crate::connection::wait;
 use rustix::event::{PollFd, PollFlags};
 use rustls::Connection;
-use std::io::{ErrorKind, Read, Write};
+use std::collections::VecDeque;
+use std::io::{BufRead, ErrorKind, Read, Write};
 use std::net::{Shutdown, TcpStream};
 use std::os::unix::net::UnixStream;
 use std::time::Duration;
 
 /// Number of bytes copied at a time.
-const CHUNK_BYTES: usize = 64 << 10;
+const CHUNK_BYTES: usize = 128 << 10;
 
 /// Returns whether a read or write should be retried later.
 fn should_retry(error: &std::io::Error) -> bool {
@@ -17,38 +18,56 @@ fn should_retry(error: &std::io::Error) -> bool {
 }
 
 /// Decrypted bytes that have not yet been forwarded.
-struct Incoming {
-    bytes: Vec<u8>,
-    start: usize,
-    end: usize,
-}
+#[derive(Default)]
+struct Incoming(VecDeque<u8>);
 
 impl Incoming {
-    fn new() -> Incoming {
-        Incoming { bytes: vec![0; CHUNK_BYTES], start: 0, end: 0 }
-    }
-
     fn is_empty(&self) -> bool {
-        self.start == self.end
+        self.0.is_empty()
     }
 
-    /// Forwards as much decrypted data as `plaintext` accepts. Returns false once the TLS stream has ended.
-    fn forward(&mut self, tls: &mut Connection, mut plaintext: &UnixStream) -> std::io::Result<bool> {
+    /// Decrypts the result of one read from the socket, which is empty at its end. Returns false once the TLS stream has
+    /// ended.
+    ///
+    /// rustls takes 4 KiB at a time, so letting it read from the socket would multiply the system calls.
+    fn decrypt(&mut self, tls: &mut Connection, mut ciphertext: &[u8]) -> std::io::Result<bool> {
         loop {
-            if self.is_empty() {
-                match tls.reader().read(&mut self.bytes) {
-                    Ok(0) => return Ok(false),
-                    Ok(count) => (self.start, self.end) = (0, count),
-                    Err(error) if should_retry(&error) => return Ok(true),
-                    Err(_) => return Ok(false), // The peer closed without a close_notify.
-                }
+            tls.read_tls(&mut ciphertext)?;
+            tls.process_new_packets().map_err(std::io::Error::other)?;
+            let is_open = self.take_decrypted(tls);
+            if !is_open || ciphertext.is_empty() {
+                return Ok(is_open);
             }
-            match plaintext.write(&self.bytes[self.start..self.end]) {
-                Ok(count) => self.start += count,
-                Err(error) if should_retry(&error) => return Ok(true),
+        }
+    }
+
+    /// Takes the bytes that `tls` has decrypted. Returns false once its stream has ended.
+    fn take_decrypted(&mut self, tls: &mut Connection) -> bool {
+        let mut reader = tls.reader();
+        loop {
+            match reader.fill_buf() {
+                Ok([]) => return false,
+                Ok(bytes) => {
+                    let count = bytes.len();
+                    self.0.extend(bytes);
+                    reader.consume(count);
+                }
+                // Any other error means that the peer closed without a close_notify.
+                Err(error) => return should_retry(&error),
+            }
+        }
+    }
+
+    /// Forwards as much as `plaintext` accepts.
+    fn forward(&mut self, mut plaintext: &UnixStream) -> std::io::Result<()> {
+        while !self.is_empty() {
+            match plaintext.write(self.0.as_slices().0) {
+                Ok(count) => self.0.consume(count),
+                Err(error) if should_retry(&error) => break,
                 Err(error) => return Err(error),
             }
         }
+        Ok(())
     }
 }
 
@@ -58,10 +77,11 @@ pub(super) fn run(mut tls: Connection, stream: &TcpStream, plaintext: &UnixStrea
     plaintext.set_nonblocking(true)?;
     tls.set_buffer_limit(None); // At most one chunk is buffered at a time.
     let (mut socket, mut plaintext_reader) = (stream, plaintext);
-    let (mut outgoing, mut incoming) = (vec![0; CHUNK_BYTES], Incoming::new());
-    let (mut is_plaintext_open, mut is_stream_open) = (true, true);
+    let (mut chunk, mut incoming) = (vec![0; CHUNK_BYTES], Incoming::default());
+    // Data may have arrived with the end of the handshake.
+    let (mut is_plaintext_open, mut is_stream_open) = (true, incoming.take_decrypted(&mut tls));
     loop {
-        is_stream_open &= incoming.forward(&mut tls, plaintext)?;
+        incoming.forward(plaintext)?;
         while tls.wants_write() {
             match tls.write_tls(&mut socket) {
                 Ok(_) => {}
@@ -75,7 +95,7 @@ pub(super) fn run(mut tls: Connection, stream: &TcpStream, plaintext: &UnixStrea
         }
         if !is_plaintext_open && !is_writing {
             let _ = stream.shutdown(Shutdown::Write);
-            if !is_stream_open {
+            if !is_stream_open && !is_full {
                 return Ok(());
             }
         }
@@ -92,21 +112,19 @@ pub(super) fn run(mut tls: Connection, stream: &TcpStream, plaintext: &UnixStrea
             && is_stream_open
             && !is_full
         {
-            match tls.read_tls(&mut socket) {
-                Ok(_) => {
-                    tls.process_new_packets().map_err(std::io::Error::other)?;
-                }
+            match socket.read(&mut chunk) {
+                Ok(count) => is_stream_open = incoming.decrypt(&mut tls, &chunk[..count])?,
                 Err(error) if should_retry(&error) => {}
                 Err(error) => return Err(error),
             }
         }
         if plaintext_events.intersects(PollFlags::IN | PollFlags::HUP) && is_plaintext_open && !is_writing {
-            match plaintext_reader.read(&mut outgoing) {
+            match plaintext_reader.read(&mut chunk) {
                 Ok(0) => {
                     is_plaintext_open = false;
                     tls.send_close_notify();
                 }
-                Ok(count) => tls.writer().write_all(&outgoing[..count])?,
+                Ok(count) => tls.writer().write_all(&chunk[..count])?,
                 Err(error) if should_retry(&error) => {}
                 Err(error) => return Err(error),
             }
