@@ -34,7 +34,7 @@ fn crates_depend_only_on_earlier_crates() {
     assert_eq!(
         order,
         [
-            "rng", "error", "text", "math", "os", "store", "comm", "data", "spot", "pipeline", "params",
+            "rng", "error", "text", "os", "math", "store", "comm", "data", "spot", "pipeline", "params",
             "dunlin", "models", "onnx", "report", "runtime", "cli", "python"
         ],
         "the crate list of ARCHITECTURE.md"
@@ -53,7 +53,7 @@ fn crates_depend_only_on_earlier_crates() {
             assert!(!depends_on(later_package), "{name} imports {later_package}, which is listed after it");
         }
         assert!(
-            ["rng", "error", "math"].contains(&name.as_str())
+            ["rng", "error"].contains(&name.as_str())
                 || packages[..layer].iter().any(|earlier_package| depends_on(earlier_package)),
             "no dependency of {name} was found"
         );

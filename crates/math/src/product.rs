@@ -9,7 +9,7 @@
 
 use crate::isa::Isa;
 use crate::simd::{self, Simd};
-use crate::sparse_product::{SparseFactor, TILE_COLUMNS};
+use crate::sparse_product::{SparseFactor, TILE_COLUMNS, prefetch_run};
 
 /// Block size along the inner dimension. A panel of the right factor then fills half of a 32 KiB L1 cache.
 const DEPTH_BLOCK: usize = 256;
@@ -79,6 +79,8 @@ fn pack_panel<const W: usize>(
     } else if depth_stride == 1 && count == W && W.is_multiple_of(4) {
         // Four lines at a time, which needs a quarter of the stores.
         for first in (0..W).step_by(4) {
+            (first + 8..first + 12)
+                .for_each(|l| prefetch_run(source, l * line_stride, rows.len().min(SPARSE_DEPTH_BLOCK)));
             let line = |l: usize| &source[(first + l) * line_stride..][..rows.len()];
             let (a, b, c, d) = (line(0), line(1), line(2), line(3));
             for (index, row) in rows.iter_mut().enumerate() {
@@ -316,7 +318,7 @@ mod tests {
     #[test]
     fn skipping_zeros_does_not_change_the_product() {
         for shape @ [rows, depth, columns] in
-            [[1, 9, 128], [7, 300, 129], [13, 104, 220], [5, 105, 176], [3, 40, 250]]
+            [[1, 9, 128], [7, 300, 129], [37, 104, 220], [5, 105, 176], [3, 40, 250]]
         {
             let left: Vec<f32> =
                 random_values(rows * depth, 1).iter().map(|value| (value - 0.4).max(0.0)).collect();

@@ -5,6 +5,7 @@
 
 use crate::isa::Isa;
 use crate::simd::{self, Simd};
+use dunlin_os::memory::prefetch;
 
 /// The number of columns whose sums stay in registers.
 pub(crate) const TILE_COLUMNS: usize = 64;
@@ -14,14 +15,19 @@ pub(crate) const TILE_COLUMNS: usize = 64;
 #[derive(Clone, Debug, Default)]
 pub struct SparseFactor {
     /// The offsets and values of all rows, followed by unused space.
-    entries: Vec<(usize, f32)>,
+    entries: Vec<(u32, f32)>,
     /// The end of each row in `entries`.
     ends: Vec<usize>,
+    /// A buffer for 16 rows of a column-major matrix.
+    strip: Vec<[f32; 16]>,
 }
 
 impl SparseFactor {
     /// Stores the nonzero elements of a matrix with `rows` rows and one column for each of the `offsets`. Its element
     /// (r, c) is `values[r * strides[0] + c * strides[1]]`.
+    ///
+    /// # Panics
+    /// Panics if an offset does not fit in 32 bits.
     pub fn set(
         &mut self,
         values: &[f32],
@@ -31,17 +37,39 @@ impl SparseFactor {
     ) -> &SparseFactor {
         self.entries.resize(self.entries.len().max(rows * offsets.len()), (0, 0.0));
         self.ends.clear();
-        let (entries, mut count) = (&mut self.entries[..], 0);
-        for row in 0..rows {
-            for (column, offset) in offsets.iter().enumerate() {
-                // Zeros are unpredictable, so they are overwritten instead of skipped with a branch.
-                let value = values[row * strides[0] + column * strides[1]];
-                entries[count] = (*offset, value);
-                count += usize::from(value.to_bits() << 1 != 0);
+        assert!(
+            u32::try_from(offsets.iter().fold(0, |all, offset| all | offset)).is_ok(),
+            "an offset is too large"
+        );
+        // In a column-major matrix, the elements of a row may all compete for the same cache set.
+        let copied_rows = if strides[0] == 1 { rows - rows % 16 } else { 0 };
+        let mut strip = std::mem::take(&mut self.strip);
+        for first in (0..copied_rows).step_by(16) {
+            strip.clear();
+            strip.extend(
+                (0..offsets.len()).map(|column| values[first + column * strides[1]..].as_chunks().0[0]),
+            );
+            (0..16).for_each(|row| self.push_row(strip.iter().map(|column| column[row]), offsets));
+        }
+        self.strip = strip;
+        for row in (copied_rows..rows).map(|row| &values[row * strides[0]..]) {
+            match strides[1] {
+                1 => self.push_row(row[..offsets.len()].iter().copied(), offsets),
+                stride => self.push_row((0..offsets.len()).map(|column| row[column * stride]), offsets),
             }
-            self.ends.push(count);
         }
         self
+    }
+
+    #[inline(always)]
+    fn push_row(&mut self, values: impl Iterator<Item = f32>, offsets: &[usize]) {
+        let (entries, mut end) = (&mut self.entries[..], self.ends.last().copied().unwrap_or(0));
+        for (value, offset) in values.zip(offsets) {
+            // Zeros are unpredictable, so they are overwritten instead of skipped with a branch.
+            entries[end] = (*offset as u32, value);
+            end += usize::from(value.to_bits() << 1 != 0);
+        }
+        self.ends.push(end);
     }
 
     /// Adds the sum of each row to `sums`.
@@ -52,7 +80,7 @@ impl SparseFactor {
     }
 
     #[inline(always)]
-    fn rows(&self) -> impl Iterator<Item = &[(usize, f32)]> {
+    fn rows(&self) -> impl Iterator<Item = &[(u32, f32)]> {
         let mut start = 0;
         self.ends.iter().map(move |end| &self.entries[std::mem::replace(&mut start, *end)..*end])
     }
@@ -99,6 +127,7 @@ impl Tile<'_> {
         let Tile { left, right, columns, out, stride } = self;
         let mut padded = [[0.0; 16]; V];
         for (row, entries) in left.rows().enumerate().filter(|(_, entries)| !entries.is_empty()) {
+            prefetch_run(out, (row + 2) * stride, 16 * V);
             let out = &mut out[row * stride..][..columns];
             if let Some(vectors) = out.as_chunks_mut().0.first_chunk_mut::<V>() {
                 add_rows(simd, entries, right, vectors);
@@ -111,11 +140,20 @@ impl Tile<'_> {
     }
 }
 
+/// Starts to load `count` of the `values` from `start` on, if they exist. The rows of a tile are too short and too far
+/// apart for the hardware prefetcher.
+#[inline(always)]
+pub(crate) fn prefetch_run(values: &[f32], start: usize, count: usize) {
+    if let Some(run) = values.get(start..start + count) {
+        run.chunks(16).for_each(prefetch);
+    }
+}
+
 /// Adds a multiple of a row of `right` for each of the `entries` to `out`.
 #[inline(always)]
 fn add_rows<S: Simd, const V: usize>(
     simd: S,
-    entries: &[(usize, f32)],
+    entries: &[(u32, f32)],
     right: &[f32],
     out: &mut [[f32; 16]; V],
 ) {
@@ -124,7 +162,8 @@ fn add_rows<S: Simd, const V: usize>(
         sums[v] = simd.floats(&out[v]);
     }
     for (offset, value) in entries {
-        let (row, factor) = (right[*offset..][..16 * V].as_chunks().0, simd.splat(*value));
+        let offset = *offset as usize;
+        let (row, factor) = (right[offset..offset + 16 * V].as_chunks().0, simd.splat(*value));
         for v in 0..V {
             sums[v] = simd.fma(factor, simd.floats(&row[v]), sums[v]);
         }
