@@ -16,6 +16,16 @@ use dunlin_math::isa::{self, Kernel};
 
 const EPSILON: f32 = 1e-8;
 
+/// The magnitude below which the optimizer's state is set to zero. It is far too small to change a parameter.
+const MIN_STATE: f32 = 1e-34;
+
+/// Keeps the state of a parameter without gradients from decaying into the subnormal numbers. Rounding would hold it there,
+/// and many CPUs take a hundred times as long to multiply those.
+#[inline(always)]
+fn flush(state: f32) -> f32 {
+    if state.abs() < MIN_STATE { 0.0 } else { state }
+}
+
 /// One optimizer step.
 pub(super) struct OptimizerStep<'a> {
     pub(super) training: &'a TrainingConfig,
@@ -129,7 +139,7 @@ impl Kernel for Sgd<'_> {
             self.parameters.iter_mut().zip(self.gradient).zip(self.moment)
         {
             let grad = *gradient * scale + weight_decay * *parameter;
-            *velocity = momentum * *velocity + grad;
+            *velocity = flush(momentum * *velocity + grad);
             *parameter -= rate * (grad + momentum * *velocity);
             *gradient = 0.0;
         }
@@ -151,7 +161,7 @@ impl Kernel for RmsProp<'_> {
         for ((parameter, gradient), square) in self.parameters.iter_mut().zip(self.gradient).zip(self.moment)
         {
             let grad = *gradient * scale + weight_decay * *parameter;
-            *square = 0.99 * *square + 0.01 * grad * grad;
+            *square = flush(0.99 * *square + 0.01 * grad * grad);
             *parameter -= rate * grad / (square.sqrt() + EPSILON);
             *gradient = 0.0;
         }
@@ -182,8 +192,8 @@ impl Kernel for AdamW<'_> {
             self.parameters.iter_mut().zip(self.gradient).zip(moments)
         {
             let grad = *gradient * scale;
-            *first_moment = 0.9 * *first_moment + 0.1 * grad;
-            *second_moment = 0.999 * *second_moment + 0.001 * grad * grad;
+            *first_moment = flush(0.9 * *first_moment + 0.1 * grad);
+            *second_moment = flush(0.999 * *second_moment + 0.001 * grad * grad);
             let step =
                 *first_moment * first_correction / ((*second_moment * second_correction).sqrt() + EPSILON);
             *parameter = (1.0 - rate * weight_decay) * *parameter - rate * step;
@@ -204,5 +214,36 @@ impl Kernel for MovingAverage<'_> {
     fn run(self) {
         let pairs = self.mean.iter_mut().zip(self.parameters);
         pairs.for_each(|(mean, parameter)| *mean += self.weight * (parameter - *mean));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_unused_moment_reaches_zero_without_changing_the_parameter() {
+        let coefficients = Coefficients {
+            scale: 1.0,
+            rate: 0.01,
+            momentum: 0.9,
+            weight_decay: 0.0,
+            bias_corrections: [1.0; 2],
+        };
+        let (mut parameter, mut first, mut second) = ([0.5f32], [0.1f32], [0.01f32]);
+        let (mut expected, mut unflushed) = (parameter[0], first[0]);
+        for _ in 0..1200 {
+            isa::run(AdamW {
+                parameters: &mut parameter,
+                gradient: &mut [0.0],
+                first_moment: &mut first,
+                second_moment: &mut second,
+                coefficients,
+            });
+            unflushed *= 0.9;
+            expected -= 0.01 * (unflushed / (second[0].sqrt() + EPSILON));
+        }
+        assert!(unflushed.is_subnormal());
+        assert_eq!((parameter, first), ([expected], [0.0]));
     }
 }
