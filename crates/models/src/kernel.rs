@@ -41,9 +41,17 @@ impl<'a> Rows<'a> {
                 (&rows.columns[range.clone()], &rows.values[range])
             }
             Contents::Dense(rows) => {
+                let values = &rows.values[row * rows.width..][..rows.width];
                 self.columns.clear();
+                if values
+                    .chunks(16)
+                    .all(|values| values.iter().fold(true, |all, value| all & (*value != 0.0)))
+                {
+                    self.columns.extend(0..rows.width as u32);
+                    return (&self.columns, values);
+                }
                 self.values.clear();
-                for (column, value) in rows.values[row * rows.width..][..rows.width].iter().enumerate() {
+                for (column, value) in values.iter().enumerate() {
                     if *value != 0.0 {
                         self.columns.push(column as u32);
                         self.values.push(*value);

@@ -430,15 +430,24 @@ fn top_word_counts(params: &Params, n: usize) -> Vec<Vec<(i32, usize)>> {
     let counts = params.table::<i32>(WORD_TOPIC);
     let topics = params.table::<i32>(TOTALS).row(0).len();
     let mut by_topic: Vec<Vec<(i32, usize)>> = vec![Vec::new(); topics];
-    for word in 0..counts.rows() {
-        for (topic, count) in counts.row(word).iter().enumerate().filter(|(_, count)| **count > 0) {
-            by_topic[topic].push((*count, word));
-        }
-    }
-    for words in &mut by_topic {
+    let keep_top = |words: &mut Vec<(i32, usize)>| {
         words.sort_unstable_by_key(|(count, word)| (-count, *word));
         words.truncate(n);
+    };
+    // The count that a word must exceed to enter each list.
+    let mut thresholds = vec![0; topics];
+    for word in 0..counts.rows() {
+        for ((count, threshold), words) in counts.row(word).iter().zip(&mut thresholds).zip(&mut by_topic) {
+            if count > threshold {
+                words.push((*count, word));
+                if words.len() / 2 > n {
+                    keep_top(words);
+                    *threshold = words.last().map_or(i32::MAX, |(count, _)| *count);
+                }
+            }
+        }
     }
+    by_topic.iter_mut().for_each(keep_top);
     by_topic
 }
 

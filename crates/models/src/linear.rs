@@ -286,7 +286,12 @@ pub(crate) fn extreme_indices(values: &[f32], n: usize) -> Vec<usize> {
     // `indices` holds the extremes so far. Nearly all later values lie between its two halves and are skipped.
     let mut indices: Vec<usize> = (0..values.len().min(2 * n)).collect();
     indices.sort_unstable_by(descending);
-    for index in (2 * n..values.len()).filter(|_| n > 0) {
+    let mut remaining = 2 * n..values.len();
+    while n > 0 && !remaining.is_empty() {
+        let (high, low) = (values[indices[n - 1]], values[indices[n]]);
+        let Some(index) = remaining.find(|index| !(low < values[*index] && values[*index] < high)) else {
+            break;
+        };
         if descending(&index, &indices[n - 1]).is_lt() || descending(&index, &indices[n]).is_gt() {
             indices.insert(indices.partition_point(|other| descending(other, &index).is_lt()), index);
             indices.remove(n);
