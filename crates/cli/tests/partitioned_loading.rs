@@ -66,6 +66,20 @@ fn processes_and_threads_train_the_model_of_one_worker() {
 }
 
 #[test]
+fn cross_validation_before_training_sends_no_rows() {
+    let dir = host(&[0, 1], 30_000);
+    let line = "train lasso --train data --label x --ignore shop,city --strategy scheduled --set cut=rows \
+                --lanes 3 --epochs 1 --json";
+    let run = |flags: &str| dir.run_line(&format!("{line} {flags}")).assert_exit(0).json();
+    let cluster = "--workers 3 --cluster processes --elastic off";
+    let (selected, fixed) = (run(cluster), run(&format!("{cluster} --set lambda=0.01")));
+    assert_eq!(selected["metrics"], run("--workers 1")["metrics"]);
+    let [selected, fixed] = [selected, fixed].map(|report| report["bytes_sent"].as_u64().unwrap());
+    // Less than one additional byte per row.
+    assert!(selected < fixed + 60_000, "{selected} bytes, against {fixed} with a fixed penalty");
+}
+
+#[test]
 fn hosts_may_hold_different_parts() {
     let line = "train logistic --train data --categorical shop,city --lanes 3 --epochs 3 --out run";
     let (hosts, single_host) =

@@ -340,7 +340,7 @@ pub trait Algorithm: Sized + Send + Sync + 'static {
         Ok(1)
     }
 
-    /// Does the work of [`Algorithm::survey`] with [`Survey::reduce`], which sends only summaries between ranks. The
+    /// Does the work of [`Algorithm::survey`] with [`Survey::reduce`] or [`Survey::fold`], which send no blocks. The
     /// engine calls this method, whose default calls `survey`.
     ///
     /// # Errors

@@ -52,7 +52,7 @@ use crate::proximal::{POWER_ITERATIONS, POWER_VECTORS, ProximalState, max_delay}
 use columns::Columns;
 use dunlin::algorithm::metadata::ModelInfo;
 use dunlin::algorithm::warm_start::{RowInitializer, WarmStart};
-use dunlin::algorithm::{self, LaneBlocks, Measured, Plan, Settings, StrategyKind, TrainingContext};
+use dunlin::algorithm::{self, LaneBlocks, Measured, Plan, Settings, StrategyKind, Survey, TrainingContext};
 use dunlin::data::{Contents, Kind, Names, ReadOptions};
 use dunlin::placement::share;
 use dunlin::table::Type;
@@ -321,9 +321,13 @@ impl Algorithm for Lasso {
         Ok(Vec::new())
     }
 
-    fn survey(&self, lanes: usize, _: u64, blocks: &mut LaneBlocks) -> Result<usize> {
+    fn survey(&self, lanes: usize, seed: u64, blocks: &mut LaneBlocks) -> Result<usize> {
+        self.survey_lanes(&mut Survey::new(lanes, seed, blocks))
+    }
+
+    fn survey_lanes(&self, data: &mut Survey) -> Result<usize> {
         if let (Some(lambda_selector), None) = (&self.lambda_selector, self.selected_lambda.get()) {
-            let selected_lambda = cg::select_locally(lambda_selector, lanes, blocks)?;
+            let selected_lambda = cg::select_lambda(lambda_selector, data)?;
             self.selected_lambda.get_or_init(|| selected_lambda);
         }
         Ok(if self.cg.is_some() { cg::CLOCKS_PER_EPOCH } else { 1 })

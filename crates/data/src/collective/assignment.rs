@@ -28,13 +28,18 @@ impl Group<'_> {
     /// Passes `state` from rank to rank, in rank order, and returns it on all ranks. Each rank applies `step` to it.
     ///
     /// # Errors
-    /// Returns an error if a rank fails.
-    pub fn fold<S: Serialize + DeserializeOwned>(self, state: S, mut step: impl FnMut(&mut S)) -> Result<S> {
-        let ranks = Assignment { group: self, owners: (0..self.size()).collect() };
-        ranks.fold(state, |_, state| {
-            step(state);
-            Ok(())
-        })
+    /// Returns an error if a rank fails, or on all ranks the first error of `step`.
+    pub fn fold<S: Serialize + DeserializeOwned>(
+        self,
+        state: S,
+        mut step: impl FnMut(&mut S) -> Result<()>,
+    ) -> Result<S> {
+        let (ranks, mut result) = (Assignment { group: self, owners: (0..self.size()).collect() }, Ok(()));
+        let state = ranks.fold_until(state, &mut |_, state| {
+            result = step(state);
+            Ok(if result.is_ok() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) })
+        })?;
+        self.share_error(result).map(|()| state)
     }
 }
 

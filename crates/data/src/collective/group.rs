@@ -141,7 +141,8 @@ impl<'a> Group<'a> {
         (0..self.size()).flat_map(|rank| self.0.blocks_of(rank, count).map(move |_| rank)).collect()
     }
 
-    pub(crate) fn report_progress(self) {
+    /// Tells the other ranks that this one is making progress, so that they do not time out.
+    pub fn report_progress(self) {
         self.0.report_progress();
     }
 

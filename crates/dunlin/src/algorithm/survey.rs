@@ -11,6 +11,9 @@ use std::ops::ControlFlow;
 /// A function that passes each block of a lane to a callback, on all ranks of a group.
 type SharedBlocks<'a> = dyn FnMut(Group, usize, &mut dyn FnMut(&Block) -> ControlFlow<()>) -> Result<()> + 'a;
 
+/// A function that passes each block of this rank to a callback, until that fails.
+type LocalBlocks<'a> = dyn FnMut(&mut dyn FnMut(&Block) -> Result<()>) -> Result<()> + 'a;
+
 /// The training data of all lanes, as [`Algorithm::survey_lanes`](super::Algorithm::survey_lanes) receives it.
 /// All ranks must make the same calls.
 #[non_exhaustive]
@@ -66,8 +69,36 @@ impl<'a> Survey<'a> {
                     None => *total = Some(summary),
                 }
             }
+            Ok(())
         })?;
         Ok(total.unwrap_or(empty))
+    }
+
+    /// Passes `state` from rank to rank, and returns it on all of them. `step` receives it with a function that visits
+    /// the rank's blocks. All blocks are thus visited in order, as on a single rank, but only one rank works at a time.
+    ///
+    /// # Errors
+    /// Returns the first error of `step`, or an error if a rank fails.
+    pub fn fold<S: Serialize + DeserializeOwned>(
+        &mut self,
+        state: S,
+        mut step: impl FnMut(&mut S, &mut LocalBlocks) -> Result<()>,
+    ) -> Result<S> {
+        let (group, lanes) = (self.group, self.lanes);
+        let mut for_each_block = |visit: &mut dyn FnMut(&Block) -> Result<()>| {
+            group.local_blocks(lanes).try_for_each(|lane| {
+                let mut result = Ok(());
+                (self.blocks)(Group::single(), lane, &mut |block| {
+                    group.report_progress();
+                    if result.is_ok() {
+                        result = visit(block);
+                    }
+                    ControlFlow::Continue(())
+                })?;
+                result
+            })
+        };
+        group.fold(state, |state| step(state, &mut for_each_block))
     }
 
     /// Passes each block of `lane` to `visit` on every rank, until it breaks. This sends the blocks over the network.

@@ -17,13 +17,13 @@ use super::settings::LassoSettings;
 use super::{
     COEFFICIENTS, COLUMN_SUMS, HAS_GAP, INTERCEPT, LAMBDA, LAMBDAS_SOLVED, Lasso, Local, PATH, STATE,
 };
-use dunlin::algorithm::{LaneBlocks, Plan};
+use dunlin::algorithm::{Plan, Survey};
 use dunlin::table::{Replica, Type};
-use dunlin::{Algorithm, Axis, Block, Params, Result, Sums, TableSpec, Unit};
+use dunlin::{Algorithm, Axis, Block, Error, Params, Result, Sums, TableSpec, Unit};
 use fit::Column;
 use products::Design;
 use search::{FOLDS, Problem, Search};
-use std::ops::ControlFlow;
+use serde::{Deserialize, Serialize};
 
 /// The number of clocks between evaluations. One clock makes too little progress to justify an evaluation.
 pub(super) const CLOCKS_PER_EPOCH: usize = 50;
@@ -207,39 +207,67 @@ impl Cg<'_> {
     }
 }
 
-/// Runs the cross-validation of `lambda_selector` in this thread, for the solvers that cannot cross-validate.
+/// Runs the cross-validation of `lambda_selector` before training, for the solvers that cannot cross-validate.
 /// Returns the selected λ and its cross-validated RMSE.
 ///
 /// # Errors
 /// Returns an error if a block cannot be read or is invalid.
-pub(super) fn select_locally(
-    lambda_selector: &Lasso,
-    lanes: usize,
-    blocks: &mut LaneBlocks,
-) -> Result<[f64; 2]> {
+pub(super) fn select_lambda(lambda_selector: &Lasso, data: &mut Survey) -> Result<[f64; 2]> {
     let Plan { tables, rounds, .. } = lambda_selector.plan();
     let replicas = tables.into_iter().map(|spec| Replica::new(spec, false)).collect();
     let (mut params, mut clock, mut block_count) = (Params { replicas, lanes: 1 }, 0, 0);
     while params.table::<f64>(STATE).row(0)[HAS_GAP] == 0.0 && (clock == 0 || block_count > 0) {
-        let (mut sums, mut result) = (Sums::default(), Ok(()));
-        for lane in 0..lanes {
-            blocks(lane, &mut |block| {
+        let pass = Pass { tables: copy_tables(&params), sums: Sums::default(), block_count };
+        let pass = data.fold(pass, |pass, for_each_block| {
+            load_tables(&pass.tables, &mut params)?;
+            for_each_block(&mut |block| {
                 // Treat each block as a lane, regardless of how the run partitions the data.
-                block_count += usize::from(clock == 0);
-                let unit = Unit { epoch: clock, lanes: block_count, ..Unit::single_lane(block) };
-                if result.is_ok() {
-                    result = match clock < rounds {
-                        true => lambda_selector.begin(&unit, &mut params, None).map(drop),
-                        false => lambda_selector.step(&unit, &mut params, &mut Local::default(), &mut sums),
-                    };
+                pass.block_count += usize::from(clock == 0);
+                let unit = Unit { epoch: clock, lanes: pass.block_count, ..Unit::single_lane(block) };
+                match clock < rounds {
+                    true => lambda_selector.begin(&unit, &mut params, None).map(drop),
+                    false => lambda_selector.step(&unit, &mut params, &mut Local::default(), &mut pass.sums),
                 }
-                ControlFlow::Continue(())
             })?;
-        }
-        result?;
-        lambda_selector.end_clock(&sums, &mut params)?;
+            pass.tables = copy_tables(&params);
+            Ok(())
+        })?;
+        load_tables(&pass.tables, &mut params)?;
+        block_count = pass.block_count;
+        lambda_selector.end_clock(&pass.sums, &mut params)?;
         clock += 1;
     }
     let state = params.table::<f64>(STATE).row(0);
     Ok([state[LAMBDA], state[CV_RMSE]])
+}
+
+/// The state of one pass of [`select_lambda`] over the data, which moves from rank to rank.
+#[derive(Serialize, Deserialize)]
+struct Pass {
+    /// The values of the [`changing_tables`].
+    tables: Vec<Vec<f64>>,
+    sums: Sums,
+    block_count: usize,
+}
+
+/// Returns the tables that a block may change. Only `end_clock`, which every rank runs, changes the two largest.
+fn changing_tables(params: &Params) -> impl Iterator<Item = usize> + use<> {
+    (0..params.replicas.len()).filter(|table| ![GRAMS, SEARCH].contains(table))
+}
+
+fn copy_tables(params: &Params) -> Vec<Vec<f64>> {
+    changing_tables(params).map(|table| params.table::<f64>(table).flat().to_vec()).collect()
+}
+
+fn load_tables(tables: &[Vec<f64>], params: &mut Params) -> Result<()> {
+    let lengths = changing_tables(params).map(|table| params.table::<f64>(table).flat().len());
+    if !lengths.eq(tables.iter().map(Vec::len)) {
+        return Err(Error::Damaged(
+            "lasso: another rank sent cross-validation tables of the wrong size".into(),
+        ));
+    }
+    for (table, values) in changing_tables(params).zip(tables) {
+        params.table_mut::<f64>(table).flat_mut().copy_from_slice(values);
+    }
+    Ok(())
 }
