@@ -189,3 +189,25 @@ fn training_metrics_of_many_ratings_are_estimated_until_the_run_ends() {
     let stopped_early = train("--workers 2 --cluster processes --until test_rmse<=1000");
     assert_eq!(stopped_early, (vec![estimated[0], exact[0]], true));
 }
+
+#[test]
+fn estimates_fetch_only_the_items_that_they_need() {
+    let (dir, mut rng) = (TestDir::new(), dunlin::rng::stream(1, "ratings", &[]));
+    for (name, count, items) in [("train.tsv", 2_000_000, 150_000), ("test.tsv", 3000, 160_000)] {
+        let row = |_| format!("{}\t{}\t{}\n", rng.below(5000), rng.below(items), 1 + rng.below(5));
+        dir.write(name, (0..count).map(row).collect::<String>());
+    }
+    // Returns the metrics of the second evaluation, and the bytes that the first one and an epoch have sent.
+    let train = |flags: &str| {
+        let line = "train mf --train train.tsv --test test.tsv --set rank=15 --lanes 9 --epochs 3 --events";
+        let output = dir.run_line(&format!("{line} {flags}")).assert_exit(0);
+        let events = output.out.lines().map(|line| serde_json::from_str::<Value>(line).unwrap());
+        let evaluations: Vec<_> = events.filter(|event| event["event"] == "evaluated").collect();
+        let sent = |index: usize| evaluations[index]["bytes_sent"].as_f64().unwrap();
+        (evaluations[1]["metrics"].clone(), sent(1) - sent(0))
+    };
+    let (metrics, bytes) = train("--cluster sim:5");
+    assert_eq!(metrics, train("--workers 1").0);
+    let (_, ring_bytes) = train("--cluster sim:5 --exact-metrics");
+    assert!(bytes < 0.7 * ring_bytes, "{bytes} of {ring_bytes}");
+}

@@ -19,7 +19,7 @@
 
 pub mod allreduce;
 pub mod async_rotation;
-mod index_set;
+pub(crate) mod index_set;
 pub mod ps;
 pub mod replicas;
 pub mod rotation;

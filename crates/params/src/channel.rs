@@ -27,6 +27,8 @@ pub const FILES: Channel = Channel(Channel::USER.0 + 9);
 pub const STAGING: Channel = Channel(Channel::USER.0 + 12);
 /// Dictionaries, statistics and rows that ranks exchange while they load the data.
 pub const LOADING: Channel = Channel(Channel::USER.0 + 13);
+/// Requests for the table rows that an evaluation reads, and those rows.
+pub const EVALUATION_ROWS: Channel = Channel(Channel::USER.0 + 14);
 /// Progress announcements of workers under replica strategies.
 pub const PROGRESS: Channel = Channel(Channel::USER.0 + 11);
 /// Values of sharded features.

@@ -2,8 +2,9 @@
 //!
 //! The model is evaluated on complete tables or, if they are partitioned across workers, in one *ring pass*, in
 //! which every row block visits every lane once. An evaluation ring pass uses the training strategy to move the
-//! rows but does not modify them, so no second mechanism for moving rows is needed.
+//! rows but does not modify them. An estimate from a sample of the ratings may fetch only the rows that it needs.
 
+mod row_fetch;
 mod sampling;
 
 use super::block_cache::BlockGuard;
@@ -17,12 +18,15 @@ use crate::algorithm::metadata::validation_name;
 use crate::algorithm::{Measured, Unit};
 use crate::checkpoint::Position;
 use crate::data::Block;
+use crate::placement::Placement;
 use crate::run::best_model::MetricValues;
 use crate::run::event::Event;
 use crate::strategy::allreduce::reduce_sums;
 use crate::strategy::{GatherTarget, Task};
+use crate::table::Storage;
 use crate::{Error, Params, Result, Sums};
 use dunlin_comm::collective::Node;
+use row_fetch::RowFetch;
 pub(super) use sampling::Sampling;
 
 /// The factor by which the objective must exceed its first value to count as diverged.
@@ -45,6 +49,8 @@ pub(super) struct Evaluator {
     position: Position,
     /// Number of strategy remarks already emitted.
     reported_remarks: usize,
+    /// The result of [`RowFetch::plan`], and the placement and sampling for which it holds.
+    row_fetch: Option<((Placement, Sampling), Option<RowFetch>)>,
 }
 
 impl Evaluator {
@@ -101,7 +107,26 @@ impl Evaluator {
         let is_unchanged = (before.clock, now.clock) == (0, 0)
             && !(before.epochs..now.epochs).any(|epoch| state.algorithm.changes_model(epoch));
         let latest = self.latest.take().filter(|latest| is_unchanged && latest.sampling == sampling);
-        latest.map_or_else(|| evaluate(state, stop_protocol, sampling), Ok)
+        if let Some(latest) = latest {
+            return Ok(latest);
+        }
+        let Some(row_fetch) = self.row_fetch(state, sampling)? else {
+            return evaluate(state, stop_protocol, sampling);
+        };
+        evaluate_with(state, sampling, |state| evaluate_fetched_rows(state, row_fetch, sampling))
+    }
+
+    /// Returns the plan for fetching the rows of a sample, if that replaces the ring pass.
+    fn row_fetch(&mut self, state: &mut TrainingState, sampling: Sampling) -> Result<Option<&RowFetch>> {
+        if sampling == Sampling::EXACT {
+            return Ok(None);
+        }
+        let key = (state.clocks.hosting.clone(), sampling);
+        let planned = match self.row_fetch.take().filter(|(planned_for, _)| *planned_for == key) {
+            Some(planned) => planned,
+            None => (key, RowFetch::plan(state, sampling)?),
+        };
+        Ok(self.row_fetch.insert(planned).1.as_ref())
     }
 
     pub(super) fn set_latest(&mut self, evaluation: Evaluation) {
@@ -142,12 +167,21 @@ pub(super) fn evaluate(
     stop_protocol: &StopProtocol,
     sampling: Sampling,
 ) -> Result<Evaluation> {
+    evaluate_with(state, sampling, |state| match state.is_partitioned() {
+        true => evaluate_by_ring_pass(state, stop_protocol, sampling),
+        false => evaluate_complete_tables(state, sampling),
+    })
+}
+
+/// Evaluates the model, given a function that returns the sums of each hosted lane.
+fn evaluate_with(
+    state: &mut TrainingState,
+    sampling: Sampling,
+    evaluate_lanes: impl FnOnce(&mut TrainingState) -> Result<Vec<SplitSums>>,
+) -> Result<Evaluation> {
     let statistics = scheduled_rounds::reduce_statistics(state)?;
     sharded_epochs::fetch_held_out_weights(state)?;
-    let mut sums = match state.is_partitioned() {
-        true => evaluate_by_ring_pass(state, stop_protocol, sampling)?,
-        false => evaluate_complete_tables(state, sampling)?,
-    };
+    let mut sums = evaluate_lanes(state)?;
     for (lane, [train, ..]) in state.lanes.iter().zip(&mut sums) {
         let measure = &mut |params: &Params| state.algorithm.measure_rows(params, train);
         state.strategy.visit_resident_rows(lane.number, &mut state.params, measure);
@@ -298,6 +332,28 @@ fn evaluate_by_ring_pass(
     }
     state.evaluation_clocks += state.plan.row_blocks.len() as u64;
     state.strategy.meet(state.comm, &mut state.params, until, GatherTarget::Everywhere)?;
+    Ok(sums)
+}
+
+/// Returns the same sums as [`evaluate_by_ring_pass`], by visiting fetched rows in the order of a ring pass.
+fn evaluate_fetched_rows(
+    state: &mut TrainingState,
+    row_fetch: &RowFetch,
+    sampling: Sampling,
+) -> Result<Vec<SplitSums>> {
+    let (fetched, visits) = (row_fetch.fetch(state)?, state.plan.row_blocks.len());
+    let mut sums = vec![SplitSums::default(); state.lanes.len()];
+    for (lane, sums) in state.lanes.iter().zip(&mut sums) {
+        let mut carried = CarriedState::new(lane);
+        for visit in 0..visits {
+            let row_block = (lane.number * visits / state.run.lanes + visit) % visits;
+            let rows = state.plan.row_blocks[row_block].clone();
+            row_fetch.load(&fetched, rows, &mut state.params.replicas[row_fetch.table]);
+            evaluate_row_block(state, lane, row_block, visit, sampling, &mut carried, sums)?;
+        }
+    }
+    let replica = &mut state.params.replicas[row_fetch.table];
+    replica.values = Storage::zeroed(replica.spec.element, 0);
     Ok(sums)
 }
 
