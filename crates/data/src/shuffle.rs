@@ -2,12 +2,13 @@
 
 use super::block_store::BlockStore;
 use super::collective::{Exchange, Group, malformed_message};
+use super::dictionary::with_upcoming;
 use super::part::Part;
 use super::scratch_file::Scratch;
 use super::{Block, Contents, Data, DenseRows, SparseRows};
 use bytemuck::cast_slice;
 use dunlin_error::{Error, Result};
-use dunlin_os::memory::vec_to_fill;
+use dunlin_os::memory::{prefetch, vec_to_fill};
 use dunlin_rng::stream;
 use serde::{Deserialize, Serialize};
 use std::ops::Range;
@@ -94,7 +95,12 @@ pub(crate) fn gather(blocks: &[Block], rows: &[(usize, usize)]) -> Contents {
     {
         dense.values = vec_to_fill(rows.len() * source.width);
     }
-    for (block_index, row) in rows.iter().copied() {
+    for ((block_index, row), upcoming) in with_upcoming(rows.iter().copied()) {
+        if let Some((block_index, row)) = upcoming {
+            let (columns, values) = row_entries(&blocks[block_index].contents, row);
+            prefetch_row(columns);
+            prefetch_row(cast_slice(values));
+        }
         match &blocks[block_index].contents {
             Contents::Sparse(source) => {
                 let entries = source.offsets[row] as usize..source.offsets[row + 1] as usize;
@@ -206,6 +212,7 @@ impl OptionalFields {
 }
 
 /// Returns the columns and the values of a row. A dense row has no columns.
+#[inline(always)]
 fn row_entries(contents: &Contents, row: usize) -> (&[u32], &[f32]) {
     match contents {
         Contents::Sparse(rows) => {
@@ -215,6 +222,13 @@ fn row_entries(contents: &Contents, row: usize) -> (&[u32], &[f32]) {
         Contents::Dense(rows) => (&[], &rows.values[row * rows.width..][..rows.width]),
         Contents::Pairs(_) | Contents::Ratings(_) | Contents::Documents(_) => (&[], &[]),
     }
+}
+
+/// Starts to load the first cache lines of a row. The hardware prefetcher continues from there.
+#[inline(always)]
+fn prefetch_row(values: &[u32]) {
+    const VALUES_PER_LINE: usize = 16;
+    values.chunks(VALUES_PER_LINE).take(4).for_each(prefetch);
 }
 
 /// Returns the position after shuffling of each of the `local` rows, out of `rows` in total.
@@ -264,7 +278,8 @@ fn from_records(
         ..SparseRows::default()
     };
     rows.offsets.push(0);
-    for record in ordered {
+    for (record, upcoming) in with_upcoming(ordered.iter().copied()) {
+        prefetch_row(upcoming.flatten().unwrap_or_default());
         let ([_, class, target, weight, columns, _], entries) = record?.split_first_chunk::<HEADER_LEN>()?;
         let (columns, values) = entries.split_at(*columns as usize);
         rows.columns.extend_from_slice(columns);

@@ -205,6 +205,28 @@ fn vectors_are_features_or_word_counts() {
 }
 
 #[test]
+fn dense_vectors_equal_sparse_ones_with_the_same_values() {
+    // The first feature needs an origin. Some rows have a zero or a missing value.
+    let row = |row: usize| {
+        let mut values: Vec<f64> = (0..70).map(|index| ((row + index) % 90) as f64).collect();
+        (values[0], values[40]) = (1.7e9 + row as f64, if row == 3 { f64::NAN } else { values[40] });
+        values
+    };
+    let [from_dense, from_sparse] = [None, Some((0..70).collect::<Vec<i32>>())].map(|indices| {
+        let rows: Vec<_> = (0..40).map(|index| (indices.clone(), row(index))).collect();
+        let columns = vec![
+            ("x", integers(&[5, 6].repeat(20))),
+            ("v", vectors(70, &rows)),
+            ("label", integers(&[0, 1].repeat(20))),
+        ];
+        read(columns, &ReadOptions { missing: Missing::Mean, from_origins: true, ..dense() }).unwrap().0
+    });
+    assert_eq!(values(&from_dense)[71..75], [6.0, 1.0, 2.0, 3.0]);
+    assert_eq!(values(&from_dense)[39 * 71 + 51..][..3], [89.0, 0.0, 1.0]);
+    assert_eq!(from_dense, from_sparse);
+}
+
+#[test]
 fn invalid_lists_and_vectors_are_rejected_with_their_row() {
     let sparse =
         |last: Vec<i32>| vectors(3, &[vec![0, 1], vec![1, 2], last].map(|row| (Some(row), vec![1.0, 1.0])));

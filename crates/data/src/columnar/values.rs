@@ -143,6 +143,14 @@ impl Values {
         cell.unwrap_or(Cell::Null)
     }
 
+    /// Returns the values if they are double-precision numbers without nulls.
+    pub(super) fn as_doubles(&self) -> Option<&[f64]> {
+        match &self.data {
+            TypedValues::Doubles(values) if self.nulls.is_empty() => Some(values),
+            _ => None,
+        }
+    }
+
     /// Converts every value to a number. `convert` must return NaN for null and for NaN.
     #[inline(always)]
     fn to_numbers(&self, mut convert: impl FnMut(Cell) -> f64) -> Vec<f64> {

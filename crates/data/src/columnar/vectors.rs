@@ -99,6 +99,14 @@ impl Vectors {
         Ok(Vectors { sizes: (0..array.len()).map(size).collect(), values, indices: Some(indices) })
     }
 
+    /// Returns the vector in `row` if it is stored densely in double precision, as Spark's are.
+    #[inline(always)]
+    pub(crate) fn dense_row(&self, row: usize) -> Option<&[f64]> {
+        let is_sparse = self.indices.as_ref().is_some_and(|indices| indices.rows[row].is_some());
+        let positions = self.values.rows[row].clone().filter(|_| self.sizes[row].is_some() && !is_sparse)?;
+        self.values.values.as_doubles()?.get(positions)
+    }
+
     /// Passes the index and the value of each stored entry of `row` to `visit`, by ascending index. A null entry
     /// is NaN. Returns false if the whole vector is null.
     #[inline(always)]

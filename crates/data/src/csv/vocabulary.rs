@@ -1,8 +1,8 @@
 //! Lookup of categories and classes that tolerates differences in spelling, such as `1` and `1.0`, `true` and
 //! `True`, or different Unicode normalization forms.
 
+use foldhash::HashMap;
 use std::borrow::Cow;
-use std::collections::HashMap;
 use unicode_normalization::{UnicodeNormalization, is_nfc};
 
 /// A map from the values of a column to their indices.
@@ -42,7 +42,9 @@ impl Vocabulary {
 
 /// Returns whether `value` may match a differently spelled one in [`Vocabulary::find`].
 pub(super) fn has_variants(value: &str) -> bool {
-    value.bytes().all(|byte| byte.is_ascii_digit() || b".,-".contains(&byte))
+    // In hexadecimal IDs, the first letter is unpredictable, so there is only one branch per eight bytes.
+    let is_numeric = |byte: &u8| byte.is_ascii_digit() | (b','..=b'.').contains(byte);
+    value.as_bytes().chunks(8).all(|bytes| bytes.iter().fold(true, |all, byte| all & is_numeric(byte)))
         || !value.is_ascii()
         || value.eq_ignore_ascii_case("true")
         || value.eq_ignore_ascii_case("false")

@@ -78,6 +78,8 @@ pub(in crate::csv) struct BatchParser<'a> {
     caches: Vec<IdCache>,
     /// The features that are set in every row: those of scalar columns, and those with an origin.
     dense_features: Vec<u32>,
+    /// The value of each feature that a sparse vector omits: zero, minus its origin.
+    zeros: Vec<f64>,
     /// The features that the vectors of the current row have set.
     vector_features: Vec<u32>,
     buffer: String,
@@ -106,6 +108,7 @@ impl<'a> BatchParser<'a> {
         }
         let caches = positions.iter().map(|_| IdCache::default()).collect();
         BatchParser {
+            zeros: parser.values.clone(),
             parser,
             columns,
             positions,
@@ -230,8 +233,9 @@ impl<'a> BatchParser<'a> {
         one_hot.resize(prepared.categories.len(), 0);
         let (ids, mut count) = (&mut one_hot[..], 0);
         for column in &prepared.categories {
-            ids[count] = column[row];
-            count += usize::from(column[row] != UNKNOWN);
+            let id = column[row];
+            ids[count] = id;
+            count += usize::from(id != UNKNOWN);
         }
         one_hot.truncate(count);
         for index in prepared.remaining_columns(row) {
@@ -265,9 +269,8 @@ impl<'a> BatchParser<'a> {
             }
         }
         self.parser.end_row(self.parser.plan.roles.len())?;
-        for feature in self.vector_features.drain(..) {
-            self.parser.values[feature as usize] = self.parser.subtract_origin(feature as usize, 0.0);
-        }
+        let (values, zeros) = (&mut self.parser.values[..], &self.zeros[..]);
+        self.vector_features.drain(..).for_each(|feature| values[feature as usize] = zeros[feature as usize]);
         Ok(())
     }
 
@@ -321,6 +324,16 @@ impl<'a> BatchParser<'a> {
         row: usize,
     ) -> ParseResult<()> {
         let BatchParser { parser, vector_features, buffer, .. } = self;
+        let is_finite =
+            |values: &&[f64]| values.iter().fold(true, |all, value| all & (*value as f32).is_finite());
+        if let Some(values) = vectors.dense_row(row).filter(is_finite) {
+            let features = &mut parser.values[first..first + values.len()];
+            features.copy_from_slice(values);
+            let origins = parser.plan.names.origins.get(first..).unwrap_or_default();
+            features.iter_mut().zip(origins).for_each(|(value, origin)| *value -= origin);
+            vector_features.extend(first as u32..(first + values.len()) as u32);
+            return Ok(());
+        }
         let is_present = vectors.for_each(row, |index, value| {
             let feature = first + index;
             vector_features.push(feature as u32);
