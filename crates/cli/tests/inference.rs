@@ -90,6 +90,42 @@ fn id_columns_stay_aligned_when_rows_are_dropped() {
 }
 
 #[test]
+fn threads_that_divide_the_input_predict_the_rows_of_one_thread() {
+    let dir = TestDir::new();
+    let rows = |keys: std::ops::Range<usize>| -> String {
+        keys.map(|key| format!("{key:060},{},{},{}\n", key % 97, key % 13, 1 + key % 2)).collect()
+    };
+    let header = "key,user,item,rating\n";
+    dir.write("train.csv", header.to_owned() + &rows(0..2000));
+    dir.write("plain.csv", header.to_owned() + &rows(0..50_000));
+    // With two threads, the first split ends among the empty rows.
+    dir.write("gap.csv", [header, &rows(0..25_000), &",,,\n".repeat(3000), &rows(25_000..50_000)].concat());
+    dir.write("padded.csv", [header, &rows(0..9000), &",,,\n".repeat(400_000)].concat());
+    stdout(
+        &dir,
+        "train logistic --train train.csv --label rating --ignore key --categorical item --out table",
+    );
+    stdout(&dir, "train mf --train train.csv --epochs 1 --out ratings");
+    for run in ["table", "ratings"] {
+        for (line, code) in [
+            (format!("predict {run} plain.csv --id-columns key"), 0),
+            (format!("predict {run} gap.csv --id-columns key --missing drop --json"), 0),
+            (format!("predict {run} gap.csv"), 2),
+            (format!("predict {run} padded.csv --id-columns key"), 0),
+            (format!("eval {run} plain.csv --json"), 0),
+        ] {
+            let expected = dir.run_line(&line).assert_exit(code);
+            for limits in ["--workers 2", "--workers 3 --memory 200MB"] {
+                let actual = dir.run_line(&format!("{line} {limits}")).assert_exit(code);
+                assert!(actual.out == expected.out, "{line} {limits}");
+                // An error may end with the corrected command.
+                assert_eq!(actual.err.replace(&format!(" {limits}"), ""), expected.err, "{line} {limits}");
+            }
+        }
+    }
+}
+
+#[test]
 fn workers_save_their_shards_and_exports_are_optional() {
     let dir = TestDir::new();
     let train =

@@ -32,17 +32,48 @@ impl Reader<'_> {
     pub fn read_batches(self, source: &str, scratch: Option<&Scratch>) -> Result<(Batches, Notes)> {
         let files =
             if self.options.pairing == Pairing::None { FileSet::list_on_this_host(source) } else { None };
-        let bytes = files.as_ref().map_or(0, FileSet::bytes);
-        let blocks = self.options.blocks.max((bytes / INPUT_BYTES_PER_BLOCK) as usize);
-        let options = &ReadOptions { blocks, ..self.options.clone() };
-        let reader = Reader { options, chunks_ratings: true, ..self };
         // Reuse the listing for Parquet and Arrow files, which are always read from a file set. Text would gain
         // nothing: a file set must first be tested for being splittable, and checks each file again after reading it.
         let inputs = match &files {
             Some(files) if files.is_columnar(Group::single())? => Inputs::Files(files),
             _ => Inputs::Source(source),
         };
-        let (loaded, store) = reader.read_part(inputs, scratch, Group::single())?;
+        self.read_blocks(inputs, files.as_ref().map_or(0, FileSet::bytes), scratch, Group::single())
+    }
+
+    /// Returns the files of `source`, if several ranks can read them with [`Reader::read_batches_part`].
+    pub fn splittable_files(self, source: &str) -> Option<FileSet> {
+        let files = FileSet::list_on_this_host(source)?;
+        let is_table = self.find_corpus(source).ok()?.is_none();
+        (is_table && files.is_splittable(self.options, Group::single()).ok()?).then_some(files)
+    }
+
+    /// Reads this rank's part of the blocks of [`Reader::read_batches`]. All ranks of `group` must call this, and only
+    /// rank 0 gets complete notes.
+    ///
+    /// # Errors
+    /// Returns the errors of [`Reader::read_batches`]. For prediction, it also returns [`Error::Data`] if a split other
+    /// than the last ends in empty rows, whose meaning depends on whether another row follows.
+    pub fn read_batches_part(
+        self,
+        files: &FileSet,
+        scratch: Option<&Scratch>,
+        group: Group,
+    ) -> Result<(Batches, Notes)> {
+        self.read_blocks(Inputs::Files(files), files.bytes(), scratch, group)
+    }
+
+    fn read_blocks(
+        self,
+        inputs: Inputs,
+        bytes: u64,
+        scratch: Option<&Scratch>,
+        group: Group,
+    ) -> Result<(Batches, Notes)> {
+        let blocks = self.options.blocks.max((bytes / INPUT_BYTES_PER_BLOCK) as usize);
+        let options = &ReadOptions { blocks, ..self.options.clone() };
+        let (loaded, store) =
+            Reader { options, reads_batches: true, ..self }.read_part(inputs, scratch, group)?;
         // Some synthetic sources leave the store empty and return their blocks in memory.
         let store = store.filter(|store| !store.is_empty());
         Ok((Batches(Part { store, ..Batches::from(loaded.data).0 }), loaded.notes))
@@ -50,6 +81,15 @@ impl Reader<'_> {
 }
 
 impl Batches {
+    /// Joins the results of [`Reader::read_batches_part`], as [`Dataset::join`](crate::distributed::Dataset::join) does.
+    pub fn join(ranks: Vec<Batches>, blocks_of: impl Fn(usize, usize) -> Range<usize>) -> Option<Batches> {
+        let with_hosted_blocks = |(rank, batches): (usize, Batches)| {
+            let hosted = blocks_of(rank, batches.len());
+            (batches.0, hosted)
+        };
+        Part::join(ranks.into_iter().enumerate().map(with_hosted_blocks).collect()).map(Batches)
+    }
+
     /// Merges `parts`, whose ratings were read with the blocks of the same training data, one block at a time. The
     /// result is sorted by user, and is stored in `scratch` if it is given.
     ///

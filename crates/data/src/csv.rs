@@ -31,7 +31,7 @@ use super::collective::Group;
 use super::input::Input;
 use super::precision::PrecisionCheck;
 use super::reader::{LoadedData, Reader};
-use super::splits::{Boundary, ParseAttempt, Splits};
+use super::splits::{Boundary, ParseAttempt, SPLIT_ENDS_IN_EMPTY_ROWS, Splits};
 use super::{Fix, ReadOptions};
 use columns::{Columns, Plan};
 use dunlin_error::{Error, Result};
@@ -77,8 +77,8 @@ pub(crate) fn read(splits: &mut Splits, reader: Reader) -> Result<LoadedData> {
         (plan, &columns, &layout),
         &|splits, max_rows| Profile::scan(splits, &layout, max_rows),
         &|splits, plan| {
-            splits.try_parse(|_, is_last, input| {
-                parse(input, &layout, RowParser::new(plan, &layout, reader, is_last), group)
+            splits.try_parse(|split, is_last, input| {
+                parse(input, (split, is_last), &layout, RowParser::new(plan, &layout, reader, is_last), group)
             })
         },
     )?;
@@ -168,6 +168,7 @@ fn ambiguous_header_error(ambiguity: &AmbiguousDialect, splits: &mut Splits, rea
 /// Parses the rows of one split. The inner error is a problem that another plan or other options may resolve.
 fn parse(
     input: &mut Input,
+    (split, is_last): (usize, bool),
     layout: &Layout,
     mut parser: RowParser,
     group: Group,
@@ -196,7 +197,13 @@ fn parse(
         Ok(splitter.is_open())
     });
     match (parsed, parser.bad_value.take()) {
-        (Ok(()), _) => Ok(Ok(parser.finish())),
+        (Ok(()), _) if !is_last && parser.ends_in_empty_rows() => {
+            Err(input.file_error(SPLIT_ENDS_IN_EMPTY_ROWS))
+        }
+        (Ok(()), _) => {
+            ids.into_iter().for_each(|ids| ids.finish(split, is_last));
+            Ok(Ok(parser.finish()))
+        }
         (Err(_), Some(bad_value)) => {
             let line = input.line().saturating_sub(bad_value.lines_back).max(1);
             Ok(Err(input.error_at(line, bad_value.message).to_string()))

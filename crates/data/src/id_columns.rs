@@ -14,8 +14,8 @@ use arrow_schema::DataType;
 use dunlin_error::{Error, Result};
 use dunlin_os::sync::lock;
 use dunlin_text::{Dialect, FieldSplitter};
-use std::collections::VecDeque;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::{Arc, Mutex};
 
 /// The number of bytes at which the buffer of recorded rows is moved to the scratch file.
 const CHUNK_BYTES: usize = 1 << 20;
@@ -27,8 +27,9 @@ const NULL: u32 = u32::MAX;
 #[derive(Debug)]
 pub struct IdColumns {
     pub(crate) names: Vec<String>,
-    /// The values, once a text table has been parsed.
-    spool: Mutex<Option<Spool>>,
+    /// The values of each split of a text table, and whether it is the last one. Further splits may remain from an
+    /// earlier attempt to parse the table.
+    splits: Mutex<BTreeMap<usize, (Spool, bool)>>,
     file: Option<Arc<ScratchFile>>,
 }
 
@@ -36,12 +37,19 @@ pub struct IdColumns {
 #[derive(Debug, Default)]
 struct Spool {
     file: Option<Arc<ScratchFile>>,
-    /// The location and length of the earlier rows, if there is a file.
-    chunks: VecDeque<(ChunkLocation, usize)>,
+    /// The rows before those in `tail`.
+    chunks: VecDeque<Chunk>,
     tail: Vec<u8>,
     rows: usize,
     /// The names of the columns in the output.
     names: Vec<String>,
+}
+
+#[derive(Debug)]
+enum Chunk {
+    Memory(Vec<u8>),
+    /// The location in the spool's file, and the length.
+    Disk(ChunkLocation, usize),
 }
 
 impl Spool {
@@ -53,19 +61,29 @@ impl Spool {
     fn end_row(&mut self) -> Result<()> {
         self.rows += 1;
         if let Some(file) = self.file.as_ref().filter(|_| self.tail.len() >= CHUNK_BYTES) {
-            self.chunks.push_back((file.append(&[&self.tail])?, self.tail.len()));
+            self.chunks.push_back(Chunk::Disk(file.append(&[&self.tail])?, self.tail.len()));
             self.tail.clear();
         }
         Ok(())
     }
 
+    /// Adds the rows of `next`, which has the same file.
+    fn append(mut self, next: Spool) -> Spool {
+        self.chunks.extend((!self.tail.is_empty()).then_some(Chunk::Memory(self.tail)));
+        self.chunks.extend(next.chunks);
+        Spool { tail: next.tail, rows: self.rows + next.rows, ..self }
+    }
+
     fn next_chunk(&mut self) -> Result<Vec<u8>> {
-        let (Some(file), Some((location, length))) = (&self.file, self.chunks.pop_front()) else {
-            return Ok(std::mem::take(&mut self.tail));
-        };
-        let mut chunk = vec![0; length];
-        file.read(location, &mut [&mut chunk])?;
-        Ok(chunk)
+        match self.chunks.pop_front() {
+            None => Ok(std::mem::take(&mut self.tail)),
+            Some(Chunk::Memory(chunk)) => Ok(chunk),
+            Some(Chunk::Disk(location, length)) => {
+                let mut chunk = vec![0; length];
+                self.file.iter().try_for_each(|file| file.read(location, &mut [&mut chunk]))?;
+                Ok(chunk)
+            }
+        }
     }
 }
 
@@ -82,7 +100,7 @@ impl IdColumns {
             )));
         }
         let file = scratch.map(|scratch| scratch.file("ids")).transpose()?;
-        Ok(IdColumns { names: names.to_vec(), spool: Mutex::default(), file })
+        Ok(IdColumns { names: names.to_vec(), splits: Mutex::default(), file })
     }
 
     fn positions(&self, header: &[&str], width: usize) -> Result<Vec<usize>> {
@@ -111,17 +129,16 @@ impl IdColumns {
         names
     }
 
-    /// Starts to record a text table, discarding any earlier attempt to parse it.
+    /// Starts to record a split of a text table.
     pub(crate) fn record(&self, dialect: &Dialect) -> Result<IdRecorder<'_>> {
         let header: Vec<&str> = dialect.names.iter().map(String::as_str).collect();
         let positions = self.positions(&header, dialect.width.max(header.len()))?;
-        let mut spool = lock(&self.spool);
-        *spool = Some(Spool {
+        let spool = Spool {
             file: self.file.clone(),
             names: self.output_names(&header, &positions),
             ..Spool::default()
-        });
-        Ok(IdRecorder { spool, positions, splitter: FieldSplitter::new(dialect.separator) })
+        };
+        Ok(IdRecorder { columns: self, spool, positions, splitter: FieldSplitter::new(dialect.separator) })
     }
 
     /// Returns the IDs of the `rows` rows that were read from `source`. `dropped` is [`Notes::left_out`](crate::Notes::left_out).
@@ -129,7 +146,9 @@ impl IdColumns {
     /// # Errors
     /// Returns [`Error::Usage`] if `source` is not a table or lacks a column.
     pub fn finish(self, source: &str, rows: usize, dropped: &[u64]) -> Result<IdRows> {
-        let recorded = lock(&self.spool).take();
+        let splits = std::mem::take(&mut *lock(&self.splits));
+        let count = splits.values().position(|(_, is_last)| *is_last).map_or(0, |last| last + 1);
+        let recorded = splits.into_values().take(count).map(|(spool, _)| spool).reduce(Spool::append);
         let (spool, is_integer) = match recorded {
             Some(spool) => (spool, vec![false; self.names.len()]),
             None => self.read_columnar(source)?,
@@ -214,7 +233,8 @@ fn to_text(column: &dyn Array) -> Option<(Vec<Option<String>>, bool)> {
 
 /// A recorder that follows the parser of a text table line by line.
 pub(crate) struct IdRecorder<'a> {
-    spool: MutexGuard<'a, Option<Spool>>,
+    columns: &'a IdColumns,
+    spool: Spool,
     positions: Vec<usize>,
     splitter: FieldSplitter,
 }
@@ -223,7 +243,10 @@ impl IdRecorder<'_> {
     /// Handles a line after which the parser has `rows` rows, including dropped ones. The parser adds rows
     /// without values only once another row follows; they get empty IDs.
     pub(crate) fn add_line(&mut self, line: &[u8], rows: usize) -> ParseResult<()> {
-        let (true, Some(spool)) = (self.splitter.add(line)?, &mut *self.spool) else { return Ok(()) };
+        if !self.splitter.add(line)? {
+            return Ok(());
+        }
+        let spool = &mut self.spool;
         while spool.rows < rows {
             let is_current = spool.rows + 1 == rows;
             for position in &self.positions {
@@ -234,6 +257,11 @@ impl IdRecorder<'_> {
             spool.end_row().map_err(|error| error.to_string())?;
         }
         Ok(())
+    }
+
+    /// Stores the values as those of the split with this index, replacing those of an earlier attempt.
+    pub(crate) fn finish(self, split: usize, is_last: bool) {
+        lock(&self.columns.splits).insert(split, (self.spool, is_last));
     }
 }
 

@@ -28,7 +28,7 @@ use super::input::Input;
 use super::messages::{count_with_noun, dropped_rows_warning, excerpt};
 use super::parse::{ParseResult, bad_number, is_blank, parse_float_until, skip_blanks, token_end};
 use super::reader::{LoadedData, Purpose, Reader};
-use super::splits::{Boundary, Splits};
+use super::splits::{Boundary, SPLIT_ENDS_IN_EMPTY_ROWS, Splits};
 use super::{Contents, Data, DetectedFormat, Missing, Notes, ReadOptions, Schema, UNKNOWN};
 pub(crate) use builder::{RatingsBuilder, from_indexed, sort_by_user};
 pub use checksum::{PairChecksum, PairHasher, TrainingPairs};
@@ -356,8 +356,10 @@ pub(crate) fn read(splits: &mut Splits, reader: Reader) -> Result<LoadedData> {
             .as_ref()
             .map_or(Boundary::File, |layout| Boundary::Row(layout.dialect.separator, layout.dialect.width)),
     )?;
-    let parsed = splits.parse(|_, input| parse_split(input, layout.as_ref(), reader, group))?;
-    finish(parsed, splits, layout, reader)
+    let parsed = splits.try_parse(|split, is_last, input| {
+        parse_split(input, (split, is_last), layout.as_ref(), reader, group).map(Ok)
+    })?;
+    finish(parsed.map_err(Error::Data)?, splits, layout, reader)
 }
 
 fn check_missing(options: &ReadOptions) -> Result<()> {
@@ -414,6 +416,7 @@ fn finish(
 /// Parses one split of a table with this `layout`, or of the Netflix Prize layout if there is none.
 fn parse_split(
     input: &mut Input,
+    (split, is_last): (usize, bool),
     layout: Option<&Layout>,
     reader: Reader,
     group: Group,
@@ -442,6 +445,10 @@ fn parse_split(
         0 => error,
         lines => input.error_at(input.line().saturating_sub(lines).max(1), EMPTY_ROW_ERROR),
     })?;
+    if !is_last && parser.stats.trailing_empty_rows > 0 {
+        return Err(input.file_error(SPLIT_ENDS_IN_EMPTY_ROWS));
+    }
+    ids.into_iter().for_each(|ids| ids.finish(split, is_last));
     let rows = (parser.builder.len() + parser.stats.dropped_rows.len()) as u64;
     Ok((parser.builder, ParseStats { rows, ..parser.stats }))
 }

@@ -79,9 +79,9 @@ pub struct Reader<'a> {
     /// dialect needs no detection.
     pub(crate) is_dataframe: bool,
     pub(crate) legacy_rules: bool,
-    /// Whether ratings that are read for a saved model are divided into several blocks in file order, instead
-    /// of one.
-    pub(crate) chunks_ratings: bool,
+    /// Whether the result becomes [`Batches`](super::Batches). It then gets no copy of the training names, and ratings in
+    /// file order are divided into several blocks.
+    pub(crate) reads_batches: bool,
     /// Whether the names take as little memory as possible: the values of one-hot features stay in the schema (see
     /// [`OneHotNames`](super::OneHotNames)), and test ratings get no names.
     pub(crate) keeps_names_compact: bool,
@@ -109,7 +109,7 @@ impl<'a> Reader<'a> {
             purpose,
             is_dataframe: false,
             legacy_rules: false,
-            chunks_ratings: false,
+            reads_batches: false,
             keeps_names_compact: false,
             id_columns: None,
             parent_text: None,
@@ -253,7 +253,7 @@ impl<'a> Reader<'a> {
     }
 
     /// Returns the files of `source` if it is plain text.
-    fn find_corpus(self, source: &str) -> Result<Option<Corpus>> {
+    pub(crate) fn find_corpus(self, source: &str) -> Result<Option<Corpus>> {
         if self.is_training() {
             return Corpus::detect(source, self.options);
         }

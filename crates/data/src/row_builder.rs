@@ -10,7 +10,7 @@ mod target_origin;
 use super::collective::Assignment;
 use super::feature_remap;
 use super::partition::ChunkQueue;
-use super::{Data, Names, Notes, ReadOptions, Scratch, SparseRows, UNKNOWN};
+use super::{Data, Names, Notes, ReadOptions, Reader, Scratch, SparseRows, UNKNOWN};
 pub use class_weights::ClassWeights;
 use dunlin_error::Result;
 use dunlin_os::memory::vec_to_fill;
@@ -86,12 +86,19 @@ impl RowBuilder {
             return values.iter().zip(0..).for_each(|(value, column)| self.add_entry(column, *value as f32));
         }
         let (mut columns, mut nonzeros) = ([0; GROUP], [0.0; GROUP]);
-        for (group, first) in values.chunks(GROUP).zip((0..).step_by(GROUP)) {
-            // Zeros are unpredictable, so they are overwritten instead of skipped with a branch.
+        for (group, first) in values.chunks(GROUP).zip((0u32..).step_by(GROUP)) {
             let mut count = 0;
-            for (value, column) in group.iter().zip(first..) {
-                (columns[count], nonzeros[count]) = (column, *value as f32);
-                count += usize::from(*value as f32 != 0.0);
+            if let Some(group) = group.first_chunk::<GROUP>()
+                && group.iter().fold(true, |all, value| all & (*value as f32 != 0.0))
+            {
+                columns = std::array::from_fn(|index| first + index as u32);
+                (nonzeros, count) = (group.map(|value| value as f32), GROUP);
+            } else {
+                // Zeros are unpredictable, so they are overwritten instead of skipped with a branch.
+                for (value, column) in group.iter().zip(first..) {
+                    (columns[count], nonzeros[count]) = (column, *value as f32);
+                    count += usize::from(*value as f32 != 0.0);
+                }
             }
             self.columns.extend(&columns[..count]);
             self.values.extend(&nonzeros[..count]);
@@ -159,7 +166,7 @@ impl RowBuilder {
     /// Sets the feature that each ID in [`RowBuilder::set_one_hot`] stands for, or [`UNKNOWN`] to drop it. By
     /// default the IDs are the features.
     pub(crate) fn map_one_hot(&mut self, features: Vec<u32>) {
-        self.one_hot.features = Some(features);
+        self.one_hot.set_features(features);
     }
 
     /// Replaces the label position of each row by its entry in `positions`.
@@ -234,7 +241,13 @@ impl RowBuilder {
         options: &ReadOptions,
         training_data: Option<&Data>,
     ) -> Result<(Data, Notes)> {
-        finish_splits((vec![self], &Assignment::single()), source, labels, names, options, training_data)
+        finish_splits(
+            (vec![self], &Assignment::single()),
+            source,
+            labels,
+            names,
+            Reader::with_training_data(options, training_data),
+        )
     }
 
     /// Returns the number of entries of each row.

@@ -22,6 +22,10 @@ use std::ops::{ControlFlow, Range};
 /// The size in bytes below which a range of files is not divided further.
 const MIN_SPLIT_BYTES: u64 = 64 << 10;
 
+/// The error for input to predict that cannot be divided at a split's end. Empty rows are padding at the end of a table
+/// but data elsewhere, and a split does not know whether other rows follow.
+pub(crate) const SPLIT_ENDS_IN_EMPTY_ROWS: &str = "a split ends in empty rows; read this input on one thread";
+
 /// The input that a group of ranks reads.
 #[derive(Clone, Copy, Debug)]
 #[non_exhaustive]

@@ -39,8 +39,7 @@ pub(crate) fn read(splits: &mut Splits, reader: Reader) -> Result<(Data, Notes)>
     let source = splits.name();
     let warning = precision
         .finish(&source, options, |column| (column + usize::from(!options.zero_based)).to_string())?;
-    let (mut data, mut notes) =
-        finish_splits((rows, &splits.assignment), &source, &labels, names, options, training_data)?;
+    let (mut data, mut notes) = finish_splits((rows, &splits.assignment), &source, &labels, names, reader)?;
     if training_data.is_none() && (1..data.shape.columns).contains(&data.names.origins.len()) {
         data.names.origins.resize(data.shape.columns, 0.0);
     }

@@ -16,6 +16,7 @@
 //! | [`replica`] | Synchronization of model replicas: all-reduce, local SGD, gossip and others |
 //! | [`algorithm`] | The trait that models implement, and its serial reference driver |
 //! | [`run`] | Run configuration, memory estimates and events |
+//! | [`loading`] | Reading data on several ranks or threads |
 //! | [`evaluation`] | Metrics of classifiers and regressors, beside a baseline |
 //! | [`model`] | Type-erased algorithms and saved models |
 //! | [`checkpoint`] | Writing, finding and verifying checkpoints |
@@ -32,6 +33,7 @@ mod compat;
 pub mod data_parallel;
 pub mod error;
 pub mod evaluation;
+pub mod loading;
 pub mod model;
 mod rotation_limits;
 pub mod run;

@@ -44,7 +44,6 @@ mod lane;
 mod lane_migration;
 mod lane_state;
 mod load_balancer;
-pub mod loading;
 mod model_export;
 mod observer;
 mod parent_comparison;

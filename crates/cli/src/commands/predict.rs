@@ -78,10 +78,11 @@ impl Predict {
         let ids = (!self.id_columns.is_empty())
             .then(|| IdColumns::new(&self.id_columns, scratch.as_ref()))
             .transpose()?;
-        let (data, notes) = Reader::new(&options)
-            .for_prediction(&saved_model.training_metadata(), saved_model.schema())
-            .with_id_columns(ids.as_ref())
-            .read_batches(&self.file, scratch.as_ref())?;
+        let (data, notes) = {
+            let metadata = saved_model.training_metadata();
+            let reader = Reader::new(&options).for_prediction(&metadata, saved_model.schema());
+            predictor.read(reader.with_id_columns(ids.as_ref()), &self.file)?
+        };
         log_data_warnings(&self.file, &notes);
         let rows = (0..data.len()).map(|block| data.rows(block)).sum();
         let ids = ids.map(|ids| ids.finish(&self.file, rows, &notes.left_out)).transpose()?;
@@ -127,16 +128,15 @@ impl Eval {
         let (options, model) =
             (self.read_args.apply_to(saved_model.evaluation_options())?, saved_model.card.model.clone());
         let ranks_items = dunlin_models::find(&model)?.details.measures_beside;
-        let (data, notes) = Reader::new(&options)
-            .for_evaluation(
-                &if ranks_items {
-                    predictor.metadata_with_user_blocks()
-                } else {
-                    saved_model.training_metadata()
-                },
-                saved_model.schema(),
-            )
-            .read_batches(&self.file, predictor.scratch().as_ref())?;
+        let (data, notes) = {
+            let metadata = if ranks_items {
+                predictor.metadata_with_user_blocks()
+            } else {
+                saved_model.training_metadata()
+            };
+            predictor
+                .read(Reader::new(&options).for_evaluation(&metadata, saved_model.schema()), &self.file)?
+        };
         log_data_warnings(&self.file, &notes);
         let seen_items = ranks_items.then(|| self.seen.read(&self.run, &predictor)).transpose()?;
         let metrics = predictor.evaluate(&data, seen_items.as_ref())?;

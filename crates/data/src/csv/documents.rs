@@ -76,6 +76,7 @@ pub(crate) fn read(corpus: &Corpus, source: &str, reader: Reader) -> Result<Load
         })?;
     }
     drop(pass);
+    ids.into_iter().for_each(|ids| ids.finish(0, true));
     let parsed = vec![parser.finish()];
     let splits =
         Splits::undivided(Input::from_head(source, Vec::new())?, Replay::from_bytes(source, [].into()));

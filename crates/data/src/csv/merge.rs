@@ -102,8 +102,7 @@ pub(super) fn finish(
         schema.one_hot_values = Arc::default();
     }
     let label = names.label.clone().filter(|_| training_data.is_none() || !is_unlabeled);
-    let (data, notes) =
-        finish_splits((builders, &splits.assignment), &source, &labels, names, options, training_data)?;
+    let (data, notes) = finish_splits((builders, &splits.assignment), &source, &labels, names, reader)?;
     remarks.extend(notes.understood.remarks);
     let notes = Notes {
         dropped_entries: notes.dropped_entries + plan.unknown_columns as u64 * stats.rows,

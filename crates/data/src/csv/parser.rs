@@ -166,6 +166,11 @@ impl<'a> RowParser<'a> {
         self.rows.len() + self.stats.dropped_rows.len()
     }
 
+    /// Returns whether the latest rows are empty, and will count only if another row follows.
+    pub(super) fn ends_in_empty_rows(&self) -> bool {
+        self.pending_empty_rows.is_some()
+    }
+
     pub(super) fn next_line(&mut self) {
         self.lines += 1;
     }
@@ -352,7 +357,7 @@ impl<'a> RowParser<'a> {
             self.discard_row();
             return Ok(());
         }
-        match &self.nonzero_features {
+        match self.nonzero_features.as_ref().filter(|features| features.len() < self.values.len()) {
             None => self.rows.add_leading_entries(&self.values),
             Some(features) => features
                 .iter()

@@ -4,8 +4,8 @@ use super::*;
 use crate::columnar::tests::{ENCODINGS, encode, vectors};
 use crate::testing::TestDir;
 use crate::{
-    Block, ClassWeights, Data, HoldOut, Kind, Missing, OneHotNames, ReadOptions, Reader, Scratch, hold_out,
-    shuffle_rows,
+    Batches, Block, ClassWeights, Data, HoldOut, IdColumns, Kind, Missing, Notes, OneHotNames, ReadOptions,
+    Reader, Scratch, hold_out, shuffle_rows,
 };
 use arrow_array::{
     ArrayRef, DictionaryArray, Float32Array, Float64Array, Int64Array, StringArray, StringViewArray, types,
@@ -315,6 +315,38 @@ fn ratings_match_the_serial_reader() {
         let case = ratings(seed);
         case.serial().unwrap();
         case.assert_matches_serial(seed);
+    }
+}
+
+#[test]
+fn input_to_predict_matches_the_serial_reader() {
+    for seed in 0..12 {
+        let case = if seed % 3 == 0 { ratings(seed) } else { table(seed) };
+        let ([source, train], ranks) = (case.sources(), 2 + seed as usize % 5);
+        let train = Reader::new(&case.options).read(&train).unwrap();
+        let metadata = Data { blocks: Vec::new(), ..train.data };
+        let scratch = (seed % 2 == 0).then(|| Scratch::new(&std::env::temp_dir()));
+        // Returns the blocks, the warnings and the IDs.
+        let read = |read_batches: &dyn Fn(Reader) -> (Batches, Notes)| {
+            let ids = IdColumns::new(&["2".into(), "0".into()], scratch.as_ref()).unwrap();
+            let reader = Reader::new(&case.options).for_prediction(&metadata, &train.schema);
+            let (batches, notes) = read_batches(reader.with_id_columns(Some(&ids)));
+            let rows = (0..batches.len()).map(|index| batches.rows(index)).sum();
+            let (mut ids, mut values) = (ids.finish(&source, rows, &notes.left_out).unwrap(), Vec::new());
+            (0..rows)
+                .for_each(|_| ids.next_row(&mut |_, value| values.push(value.map(String::from))).unwrap());
+            let blocks: Vec<_> =
+                (0..batches.len()).map(|index| batches.load(index).unwrap().into_owned()).collect();
+            (blocks, notes.warnings(), values)
+        };
+        let actual = read(&|reader| {
+            let files = reader.splittable_files(&source).unwrap().shared_by(ranks);
+            let parts =
+                on_ranks(ranks, |group| reader.read_batches_part(&files, scratch.as_ref(), group).unwrap());
+            let (parts, mut notes): (Vec<_>, Vec<_>) = parts.into_iter().unzip();
+            (Batches::join(parts, |rank, count| block_range(rank, ranks, count)).unwrap(), notes.remove(0))
+        });
+        assert!(actual == read(&|reader| reader.read_batches(&source, None).unwrap()), "seed {seed}");
     }
 }
 

@@ -2,7 +2,7 @@
 
 use super::ids::{IdList, Ids};
 use super::lookup::KnownIds;
-use crate::collective::{Assignment, Exchange};
+use crate::collective::{Assembler, Assignment, Exchange};
 use crate::parse::ParseResult;
 use crate::partition::{ChunkQueue, partition_by_weight};
 use crate::stats::ValueStats;
@@ -205,11 +205,11 @@ fn build_dataset(
         training_data.blocks.iter().map(|block| block.first_row..block.end_row).collect();
     let is_sorted = !ranges.is_empty();
     ranges.extend((!is_sorted).then_some(0..training_data.shape.rows));
-    let blocks = match reader.chunks_ratings && !is_sorted {
-        true => blocks_in_file_order(local, training_data.shape.rows, reader.options)?,
+    let blocks = match reader.reads_batches && !is_sorted {
+        true => blocks_in_file_order(local, splits, training_data.shape.rows, reader.options)?,
         false => build_blocks(local, splits, (ranges, is_sorted), reader.options)?,
     };
-    let names = if reader.keeps_names_compact || reader.chunks_ratings {
+    let names = if reader.keeps_names_compact || reader.reads_batches {
         Names::default()
     } else {
         training_data.names.clone()
@@ -218,27 +218,33 @@ fn build_dataset(
     Ok((data, Notes { unknown_rows, unknown_columns, ..Notes::default() }))
 }
 
-/// Divides the ratings of a single rank into consecutive blocks, each of which may refer to any of the `users`.
+/// Divides the ratings into consecutive blocks, each of which may refer to any of the `users`.
 fn blocks_in_file_order(
     local: Vec<ResolvedSplit>,
+    splits: &Assignment,
     users: usize,
     options: &ReadOptions,
 ) -> Result<Vec<Block>> {
-    let mut blocks = Vec::new();
-    for mut split in local {
-        while split.records.len() > 0 {
-            let records = split.records.take(MAX_BLOCK_RATINGS.min(split.records.len()))?;
-            let contents =
-                Contents::Ratings(to_ratings(records.into_iter().map(|record| split.resolve(record))));
-            blocks.push(options.store_block(Block {
-                id: blocks.len() as u32,
-                first_row: 0,
-                end_row: users,
-                contents,
-            })?);
-        }
+    let counts = splits.all_gather(local.iter().map(|split| split.records.len()).collect())?;
+    let total: usize = counts.iter().sum();
+    let ranges =
+        (0..total).step_by(MAX_BLOCK_RATINGS).map(|start| start..total.min(start + MAX_BLOCK_RATINGS));
+    // The rows of a block are its ratings while it is assembled, and its users afterward.
+    let with_users = |block: Block| Block { first_row: 0, end_row: users, ..block };
+    let mut store = |block: Block| {
+        let Block { first_row, end_row, .. } = block;
+        Ok(Block { first_row, end_row, ..options.store_block(with_users(block))? })
+    };
+    let layout = (ranges.collect(), &Contents::Ratings(Ratings::default()));
+    let mut assembler = Assembler::for_ranges(splits.group, layout, options.scratch(), &mut store)?;
+    for (index, mut split) in splits.local().zip(local) {
+        let start = counts[..index].iter().sum();
+        assembler.add_rows(index, start..start + counts[index], |ratings| {
+            let records = split.records.take(ratings.len())?;
+            Ok(Contents::Ratings(to_ratings(records.into_iter().map(|record| split.resolve(record)))))
+        })?;
     }
-    Ok(blocks)
+    Ok(assembler.finish()?.into_iter().map(with_users).collect())
 }
 
 fn to_ratings(records: impl Iterator<Item = Record>) -> Ratings {

@@ -10,9 +10,11 @@ use crate::messages::with_separators;
 use crate::partition::partition_rows;
 use crate::stats::ValueStats;
 use crate::{
-    Block, Contents, Data, DenseRows, Kind, Layout, Names, Notes, ReadOptions, Shape, SparseRows, UNKNOWN,
+    Block, Contents, Data, DenseRows, Kind, Layout, Names, Notes, ReadOptions, Reader, Shape, SparseRows,
+    UNKNOWN,
 };
 use dunlin_error::{Error, Result};
+use dunlin_os::memory::prefer_huge_pages;
 use serde::{Deserialize, Serialize};
 use std::ops::Range;
 
@@ -53,9 +55,9 @@ pub(crate) fn finish_splits(
     source: &str,
     labels: &LabelIndex,
     mut names: Names,
-    options: &ReadOptions,
-    training_data: Option<&Data>,
+    reader: Reader,
 ) -> Result<(Data, Notes)> {
+    let Reader { options, training_data, .. } = reader;
     let class_labels = if options.is_regression() { &[][..] } else { &labels.values };
     let (classes, class_indices) = index_classes(class_labels, training_data);
     builders.iter_mut().for_each(|builder| builder.resolve_labels(labels, &class_indices, options));
@@ -124,7 +126,8 @@ pub(crate) fn finish_splits(
         ..Notes::default()
     };
     if let Some(Data { shape, names, .. }) = training_data {
-        return Ok((Data { shape: shape.clone(), names: names.clone(), blocks }, notes));
+        let names = if reader.reads_batches { Names::default() } else { names.clone() };
+        return Ok((Data { shape: shape.clone(), names, blocks }, notes));
     }
     let (min_target, max_target) = target_stats.range();
     let shape = Shape {
@@ -322,11 +325,16 @@ impl BlockFinisher<'_> {
 }
 
 fn to_dense(rows: SparseRows, width: usize) -> DenseRows {
-    let mut values = vec![0.0; rows.classes.len() * width];
-    for row in 0..rows.classes.len() {
-        for index in rows.offsets[row] as usize..rows.offsets[row + 1] as usize {
-            values[row * width + rows.columns[index] as usize] = rows.values[index];
+    let SparseRows { offsets, columns, mut values, classes, targets, weights } = rows;
+    // Without zeros, the values already have the dense layout.
+    if values.len() != classes.len() * width || !columns.chunks(width.max(1)).all(<[u32]>::is_sorted) {
+        let nonzeros = std::mem::replace(&mut values, vec![0.0; classes.len() * width]);
+        prefer_huge_pages(&mut values);
+        for row in 0..classes.len() {
+            for index in offsets[row] as usize..offsets[row + 1] as usize {
+                values[row * width + columns[index] as usize] = nonzeros[index];
+            }
         }
     }
-    DenseRows { width, values, classes: rows.classes, targets: rows.targets, weights: rows.weights }
+    DenseRows { width, values, classes, targets, weights }
 }

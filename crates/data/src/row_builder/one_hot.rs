@@ -12,8 +12,9 @@ pub(super) struct OneHot {
     /// The number of IDs in each row. Empty if the rows have no categorical columns.
     counts: Vec<u32>,
     ids: ChunkQueue<u32>,
-    /// The feature of each ID, or [`UNKNOWN`] to drop it. `None` if the IDs are the features.
-    pub(super) features: Option<Vec<u32>>,
+    /// The feature of each ID, or [`UNKNOWN`] to drop it. `None` if each feature is its ID plus `first_feature`.
+    features: Option<Vec<u32>>,
+    first_feature: u32,
 }
 
 impl OneHot {
@@ -25,6 +26,16 @@ impl OneHot {
     pub(super) fn push_row(&mut self, ids: &[u32]) {
         self.counts.push(ids.len() as u32);
         self.ids.extend(ids);
+    }
+
+    /// Sets the feature of each ID. Those of the first split are consecutive, and need no lookup.
+    pub(super) fn set_features(&mut self, features: Vec<u32>) {
+        match features.first() {
+            Some(first) if (*first..UNKNOWN).take(features.len()).eq(features.iter().copied()) => {
+                self.first_feature = *first
+            }
+            _ => self.features = Some(features),
+        }
     }
 
     /// Adds the number of features in each row to `lengths`.
@@ -59,8 +70,9 @@ impl OneHot {
         out: &mut SparseRows,
     ) -> Result<()> {
         let mut ids = self.ids.take(self.count(range.clone()))?;
-        if let Some(features) = &self.features {
-            ids.iter_mut().for_each(|id| *id = feature(features, *id));
+        match (&self.features, self.first_feature) {
+            (Some(features), _) => ids.iter_mut().for_each(|id| *id = feature(features, *id)),
+            (None, first) => ids.iter_mut().for_each(|id| *id += first),
         }
         isa::run(JoinRows { numeric, counts: &self.counts[range], features: &mut ids, out });
         Ok(())

@@ -7,7 +7,8 @@ mod report;
 
 use super::{Metrics, Model, SavedModel, tables};
 use crate::algorithm::{TableAccess, Unit};
-use crate::data::{Batches, Block, Contents, Kind, Ratings, Scratch, UNKNOWN};
+use crate::data::{Batches, Block, Contents, Kind, Notes, Ratings, Reader, Scratch, UNKNOWN};
+use crate::loading::read_batches;
 use crate::run::memory::scratch_folder;
 use crate::table::io::TablesReader;
 use crate::table::{Axis, Params, Storage, TableSpec};
@@ -27,6 +28,8 @@ const CHUNK_BYTES: usize = 64 << 10;
 const USERS_PER_BLOCK: usize = 1024;
 /// The memory for the scores of a batch of users against a block of items.
 const MAX_RANKING_BYTES: usize = 2 << 20;
+/// The memory for the buffers of a thread that parses input.
+const PARSER_BYTES: usize = 32 << 20;
 
 /// The resources that inference may use.
 #[derive(Clone, Copy, Debug)]
@@ -126,6 +129,15 @@ impl Predictor {
     /// Returns the directory for data that stays on disk, if there is a budget.
     pub fn scratch(&self) -> Option<Scratch> {
         self.limits.memory.map(|_| Scratch::new(&scratch_folder()))
+    }
+
+    /// Reads `source` within the limits. The result is that of [`Reader::read_batches`] for any number of threads.
+    ///
+    /// # Errors
+    /// Returns the errors of [`Reader::read_batches`].
+    pub fn read(&self, reader: Reader, source: &str) -> Result<(Batches, Notes)> {
+        let threads = self.schedule(PARSER_BYTES).map_or(1, |(threads, _)| threads);
+        read_batches(reader, source, self.scratch().as_ref(), threads)
     }
 
     /// Returns [`SavedModel::training_metadata`] with empty blocks that divide the users into ranges. A reader that

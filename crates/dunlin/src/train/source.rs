@@ -5,7 +5,6 @@ use super::fingerprint::{blockwise_fingerprint, fingerprint_of, is_blockwise};
 use super::interrupt::StopToken;
 use super::lane::Lane;
 use super::lane_migration::may_migrate;
-use super::loading::with_workers;
 use super::recovery_state::RecoveryState;
 use super::tables::is_partitioned;
 use crate::algorithm::Cut;
@@ -14,6 +13,7 @@ use crate::data::{
     Block, BlockStore, Data, DetectedFormat, Names, OneHotNames, Schema, Scratch, Shape, TrainingPairs,
     shuffle_on_disk, shuffle_rows,
 };
+use crate::loading::with_workers;
 use crate::model::{DynAlgorithm, Parent};
 use crate::run::Run;
 use crate::run::event::DataSummary;

@@ -3,7 +3,7 @@
 
 use dunlin::checkpoint::run_metadata::RunMetadata;
 use dunlin::data::{
-    Batches, Block, Contents, Data, PairChecksum, PairHasher, ReadOptions, Reader, Schema, Scratch, hold_out,
+    Batches, Block, Contents, Data, PairChecksum, PairHasher, ReadOptions, Reader, Schema, hold_out,
     locate_source,
 };
 use dunlin::model::{Predictor, SavedModel, registry};
@@ -50,8 +50,14 @@ fn read_batches(
     source: Option<&str>,
     appended: Appended,
 ) -> Result<Batches> {
-    let (template, scratch) = (predictor.metadata_with_user_blocks(), predictor.scratch());
-    read_history(run, predictor.model(), source, &template, scratch.as_ref(), appended)
+    read_history(
+        run,
+        predictor.model(),
+        source,
+        &predictor.metadata_with_user_blocks(),
+        Some(predictor),
+        appended,
+    )
 }
 
 /// Reads the ratings of [`fitted_ratings`] as [`seen_batches`] does. A validation split is reproduced in
@@ -96,19 +102,24 @@ impl Generation {
     }
 }
 
-/// Reads `source`, or else the training data, into the blocks of `template`, which are stored in `scratch` if it is given.
+/// Reads `source`, or else the training data, into the blocks of `template`, within the limits of any `predictor`.
 fn read_history(
     run: &Path,
     saved: &SavedModel,
     source: Option<&str>,
     template: &Data,
-    scratch: Option<&Scratch>,
+    predictor: Option<&Predictor>,
     appended: Appended,
 ) -> Result<Batches> {
     let read = |source: &str, options: &ReadOptions, schema: &Schema, template: &Data| -> Result<Batches> {
         // Only the (user, item) pairs matter, so the rating column may be absent.
         let options = ReadOptions { any_labels: true, ..options.clone() };
-        Ok(Reader::new(&options).for_evaluation(template, schema).read_batches(source, scratch)?.0)
+        let reader = Reader::new(&options).for_evaluation(template, schema);
+        let (ratings, _) = match predictor {
+            Some(predictor) => predictor.read(reader, source)?,
+            None => reader.read_batches(source, None)?,
+        };
+        Ok(ratings)
     };
     if let Some(source) = source {
         // Models without a schema may need the training file's options.
@@ -154,7 +165,7 @@ fn read_history(
         files.extend(source.lines());
     }
     parts.reverse();
-    let ratings = Batches::merge_ratings(parts, scratch)?;
+    let ratings = Batches::merge_ratings(parts, predictor.and_then(Predictor::scratch).as_ref())?;
     if let Some(file) = reused.filter(|_| generations.iter().any(|generation| generation.pairs.is_none())) {
         check_not_replaced(file, saved, &ratings)?;
     }

@@ -12,9 +12,9 @@ use crate::control::RunControl;
 use crate::loading::{LoadingMode, Manifests};
 use dunlin::comm::Comm;
 use dunlin::data::distributed::{FileSet, Group, Inputs};
+use dunlin::loading::with_group;
 use dunlin::run::Run;
 use dunlin::train::Source;
-use dunlin::train::loading::with_group;
 use dunlin::{Error, Result};
 
 /// The total size of the input files above which loading is partitioned.

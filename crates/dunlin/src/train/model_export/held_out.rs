@@ -3,12 +3,12 @@
 
 use crate::algorithm::metadata::validation_name;
 use crate::evaluation::{Evaluation, Evaluator, RunEvaluation, SORT_BYTES, Task};
+use crate::loading::with_workers;
 use crate::run::best_model::MetricValues;
 use crate::table::{Params, Replica, io};
 use crate::train::block_pool::is_validation;
 use crate::train::early_stopping::BestModel;
 use crate::train::evaluation::measure_held_out;
-use crate::train::loading::with_workers;
 use crate::train::state::TrainingState;
 use crate::{Result, Sums};
 use dunlin_comm::{Buffer, Message};
