@@ -43,7 +43,8 @@ def step(optimizer: Optimizer) -> None:
 def _is_standard_adam(optimizer: Optimizer) -> bool:
     """Returns whether the update is PyTorch's own. That of a subclass may use a tensor's shape or norm."""
     init_group = getattr(getattr(optimizer, "_init_group", None), "__func__", None)
-    if not _IS_SUPPORTED or init_group is not _INIT_GROUP:
+    # The first call of `torch.compile` wraps this method in every optimizer class.
+    if not _IS_SUPPORTED or init_group is None or inspect.unwrap(init_group) is not inspect.unwrap(_INIT_GROUP):
         return False
     return inspect.unwrap(optimizer.step) is inspect.unwrap(torch.optim.Adam.step)
 

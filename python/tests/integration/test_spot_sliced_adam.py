@@ -68,7 +68,10 @@ def test_weights_and_state_are_bitwise_those_of_pytorch(factory):
 
 @pytest.mark.usefixtures("threads")
 @pytest.mark.parametrize("factory", [spot.AdamW().without_compiler, torch.optim.AdamW, torch.optim.Adam])
-def test_temporaries_are_smaller_than_the_parameter(factory):
+@pytest.mark.parametrize("after_compiling", [False, True])
+def test_temporaries_are_smaller_than_the_parameter(factory, after_compiling):
+    if after_compiling:
+        torch.compile(lambda value: value + 1, backend="eager")(torch.ones(1))
     parameter = nn.Parameter(torch.ones(SHAPE))
     parameter.grad = torch.ones(SHAPE)
     with _LargestRoot() as root:
