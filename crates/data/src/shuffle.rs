@@ -8,7 +8,7 @@ use super::scratch_file::Scratch;
 use super::{Block, Contents, Data, DenseRows, SparseRows};
 use bytemuck::cast_slice;
 use dunlin_error::{Error, Result};
-use dunlin_os::memory::{prefetch, vec_to_fill};
+use dunlin_os::memory::{prefetch_slice, vec_to_fill};
 use dunlin_rng::stream;
 use serde::{Deserialize, Serialize};
 use std::ops::Range;
@@ -227,8 +227,8 @@ fn row_entries(contents: &Contents, row: usize) -> (&[u32], &[f32]) {
 /// Starts to load the first cache lines of a row. The hardware prefetcher continues from there.
 #[inline(always)]
 fn prefetch_row(values: &[u32]) {
-    const VALUES_PER_LINE: usize = 16;
-    values.chunks(VALUES_PER_LINE).take(4).for_each(prefetch);
+    const MAX_VALUES: usize = 64;
+    prefetch_slice(&values[..values.len().min(MAX_VALUES)]);
 }
 
 /// Returns the position after shuffling of each of the `local` rows, out of `rows` in total.

@@ -5,7 +5,7 @@
 
 use crate::isa::Isa;
 use crate::simd::{self, Simd};
-use dunlin_os::memory::prefetch;
+use dunlin_os::memory::prefetch_slice;
 
 /// The number of columns whose sums stay in registers.
 pub(crate) const TILE_COLUMNS: usize = 64;
@@ -145,7 +145,7 @@ impl Tile<'_> {
 #[inline(always)]
 pub(crate) fn prefetch_run(values: &[f32], start: usize, count: usize) {
     if let Some(run) = values.get(start..start + count) {
-        run.chunks(16).for_each(prefetch);
+        prefetch_slice(run);
     }
 }
 

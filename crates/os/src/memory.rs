@@ -128,6 +128,13 @@ pub fn prefetch<T>(data: &[T]) {
     let _ = data;
 }
 
+/// Prefetches `data` at intervals of a cache line.
+#[inline(always)]
+pub fn prefetch_slice<T>(data: &[T]) {
+    const CACHE_LINE_BYTES: usize = 64;
+    data.chunks(CACHE_LINE_BYTES.div_ceil(size_of::<T>().max(1))).for_each(prefetch);
+}
+
 #[cfg(not(target_os = "macos"))]
 mod system {
     use super::Usage;

@@ -13,7 +13,7 @@ use super::centers::Centers;
 use super::exact::{ApproximateNearest, resolve_ties};
 use dunlin::TableMut;
 use dunlin::data::Rows;
-use dunlin::table::prefetch;
+use dunlin::table::prefetch_slice;
 use dunlin_math::isa::{self, Isa};
 use dunlin_math::simd::{self, Kernel, Simd};
 
@@ -283,7 +283,7 @@ impl Tile<'_, '_> {
                 for sums in &mut groups {
                     // Prefetch the next rows, which are too far apart for the hardware prefetcher.
                     for next_row in &selected[position + R..selected.len().min(position + 2 * R)] {
-                        row_panel(*next_row).chunks(16).for_each(prefetch);
+                        prefetch_slice(row_panel(*next_row));
                     }
                     if let (Some(sums), Some(rows)) =
                         (sums.first_chunk_mut::<R>(), selected[position..].first_chunk::<R>())

@@ -17,7 +17,7 @@ use super::prior::Prior;
 use dunlin::TableMut;
 use dunlin::data::Documents;
 use dunlin::rng::Stream;
-use dunlin::table::prefetch;
+use dunlin::table::prefetch_slice;
 use dunlin_math::simd::{Kernel, Simd};
 
 /// The prefetch distance, in (document, word) pairs.
@@ -307,7 +307,7 @@ impl<S: Simd> DocumentSampler<'_, S> {
 #[inline(always)]
 fn prefetch_word(word_topic: &TableMut<i32>, word: Option<&u32>) {
     if let Some(word) = word {
-        word_topic.padded(*word as usize).as_chunks::<16>().0.iter().for_each(|line| prefetch(line));
+        prefetch_slice(word_topic.padded(*word as usize));
     }
 }
 
@@ -344,7 +344,7 @@ fn sweep<S: Simd>(
         match &document_counts {
             Some(counts) => {
                 let next = counts.get((document + 1) * vectors..(document + 2) * vectors);
-                next.unwrap_or_default().iter().for_each(|line| prefetch(line));
+                prefetch_slice(next.unwrap_or_default());
                 for (topics, counts) in sampler.topics.iter_mut().zip(&counts[document * vectors..]) {
                     topics.document_count = *counts;
                 }

@@ -12,7 +12,7 @@ use super::dense::{CountVectors, Sweep, sample_topic};
 use super::prior::Prior;
 use dunlin::data::Documents;
 use dunlin::rng::Stream;
-use dunlin::table::prefetch;
+use dunlin::table::{prefetch, prefetch_slice};
 use dunlin_math::simd::{Kernel, Simd};
 
 /// The number of vectors of q per group sum. Group sums avoid scanning all of q when sampling from it.
@@ -143,8 +143,8 @@ impl TopicLists {
     #[inline(always)]
     fn prefetch(&self, document: usize) {
         let (start, length) = self.span(document);
-        self.topics[start..start + length].chunks(32).for_each(prefetch);
-        self.counts[start..start + length].chunks(16).for_each(prefetch);
+        prefetch_slice(&self.topics[start..start + length]);
+        prefetch_slice(&self.counts[start..start + length]);
     }
 }
 

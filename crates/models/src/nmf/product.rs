@@ -7,7 +7,7 @@
 //! the weight matrix.
 
 use dunlin::data::Rows;
-use dunlin::table::prefetch;
+use dunlin::table::{prefetch, prefetch_slice};
 use dunlin::{Table, TableMut};
 use dunlin_math::isa::{self, Kernel, run_at};
 
@@ -108,7 +108,8 @@ impl Products<'_> {
                     let upcoming = row + rows_per_step..(row + 2 * rows_per_step).min(count);
                     for next in if needs_prefetch { upcoming } else { 0..0 } {
                         for column in sparse_entries(self.rows, next).0 {
-                            prefetch_values::<W>(self.factors, *column as usize * self.stride + first_column);
+                            let start = *column as usize * self.stride + first_column;
+                            self.factors.get(start..start + W).into_iter().for_each(prefetch_slice);
                         }
                     }
                     let is_pair = rows_per_step == 2 && row + 1 < count;
@@ -171,16 +172,6 @@ impl Products<'_> {
         }
         for (row, sums) in sums.iter().enumerate() {
             self.out[(first_row + row) * self.stride + first_column..][..W].copy_from_slice(sums);
-        }
-    }
-}
-
-/// Prefetches `W` values starting at `start`.
-#[inline(always)]
-fn prefetch_values<const W: usize>(values: &[f32], start: usize) {
-    for line in (0..W).step_by(16) {
-        if let Some(line) = values.get(start + line..) {
-            prefetch(line);
         }
     }
 }
