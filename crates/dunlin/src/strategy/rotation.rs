@@ -103,6 +103,11 @@ pub struct Rotation {
     report: Report,
 }
 
+/// Returns the index of the row block that visits `lane` at `clock`, in a ring of `lanes` lanes and `row_blocks` row blocks.
+pub(crate) fn visiting_row_block(row_blocks: usize, lanes: usize, lane: usize, clock: u64) -> usize {
+    (row_blocks / lanes.max(1) * lane + (clock % row_blocks as u64) as usize) % row_blocks
+}
+
 impl Rotation {
     /// Creates the strategy for lanes that have completed `clock` clocks.
     ///
@@ -156,7 +161,7 @@ impl Rotation {
 
     /// Returns the row block that visits `lane` at `clock`.
     fn row_block(&self, lane: usize, clock: u64) -> usize {
-        (self.per_lane * lane + (clock % self.row_blocks.len() as u64) as usize) % self.row_blocks.len()
+        visiting_row_block(self.row_blocks.len(), self.lanes, lane, clock)
     }
 
     /// Returns the visits of hosted lanes whose row blocks are present or in transit at `clock`.

@@ -22,6 +22,7 @@ use crate::placement::Placement;
 use crate::run::best_model::MetricValues;
 use crate::run::event::Event;
 use crate::strategy::allreduce::reduce_sums;
+use crate::strategy::rotation::visiting_row_block;
 use crate::strategy::{GatherTarget, Task};
 use crate::table::Storage;
 use crate::{Error, Params, Result, Sums};
@@ -346,7 +347,7 @@ fn evaluate_fetched_rows(
     for (lane, sums) in state.lanes.iter().zip(&mut sums) {
         let mut carried = CarriedState::new(lane);
         for visit in 0..visits {
-            let row_block = (lane.number * visits / state.run.lanes + visit) % visits;
+            let row_block = visiting_row_block(visits, state.run.lanes, lane.number, visit as u64);
             let rows = state.plan.row_blocks[row_block].clone();
             row_fetch.load(&fetched, rows, &mut state.params.replicas[row_fetch.table]);
             evaluate_row_block(state, lane, row_block, visit, sampling, &mut carried, sums)?;

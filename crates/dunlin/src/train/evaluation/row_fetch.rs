@@ -9,6 +9,7 @@ use crate::algorithm::TableAccess;
 use crate::data::{Block, Contents};
 use crate::strategy::StrategySpec;
 use crate::strategy::index_set::IndexSet;
+use crate::strategy::rotation::visiting_row_block;
 use crate::table::{Replica, Storage, TableSpec};
 use crate::train::state::TrainingState;
 use crate::util::channel::EVALUATION_ROWS;
@@ -160,8 +161,10 @@ fn needed_rows(state: &TrainingState, sampling: Sampling, table_rows: usize) -> 
 /// Returns the rows that `worker` holds between two ring passes.
 fn held_rows(state: &TrainingState, worker: usize) -> Range<usize> {
     let (lanes, row_blocks) = (state.clocks.hosting.lanes_of(worker), &state.plan.row_blocks);
-    let per_lane = row_blocks.len() / state.run.lanes;
-    row_blocks[lanes.start * per_lane].start..row_blocks[lanes.end * per_lane - 1].end
+    let rows = |lane, clock| &row_blocks[visiting_row_block(row_blocks.len(), state.run.lanes, lane, clock)];
+    // A lane holds the row blocks of its next `per_lane` visits.
+    let per_lane = (row_blocks.len() / state.run.lanes) as u64;
+    rows(lanes.start, 0).start..rows(lanes.end - 1, per_lane - 1).end
 }
 
 /// Returns the positions of the ascending `rows` that lie in `range`.
