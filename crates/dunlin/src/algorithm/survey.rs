@@ -42,6 +42,11 @@ impl<'a> Survey<'a> {
         Survey { lanes, seed, group, blocks }
     }
 
+    /// Returns whether several ranks hold the lanes.
+    pub fn is_partitioned(&self) -> bool {
+        self.group.size() > 1
+    }
+
     /// Summarizes each lane on the rank that holds it, by passing its blocks to `add` with a copy of `empty`. Returns
     /// the summaries merged in lane order, so the result does not depend on the number of ranks.
     ///

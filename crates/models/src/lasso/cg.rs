@@ -216,10 +216,13 @@ pub(super) fn select_lambda(lambda_selector: &Lasso, data: &mut Survey) -> Resul
     let Plan { tables, rounds, .. } = lambda_selector.plan();
     let replicas = tables.into_iter().map(|spec| Replica::new(spec, false)).collect();
     let (mut params, mut clock, mut block_count) = (Params { replicas, lanes: 1 }, 0, 0);
+    // Only `end_clock`, which every rank runs, changes the two largest tables.
+    let is_sent = |table: &usize| data.is_partitioned() && ![GRAMS, SEARCH].contains(table);
+    let sent: Vec<usize> = (0..params.replicas.len()).filter(is_sent).collect();
     while params.table::<f64>(STATE).row(0)[HAS_GAP] == 0.0 && (clock == 0 || block_count > 0) {
-        let pass = Pass { tables: copy_tables(&params), sums: Sums::default(), block_count };
+        let pass = Pass { tables: copy_tables(&sent, &params), sums: Sums::default(), block_count };
         let pass = data.fold(pass, |pass, for_each_block| {
-            load_tables(&pass.tables, &mut params)?;
+            load_tables(&sent, &pass.tables, &mut params)?;
             for_each_block(&mut |block| {
                 // Treat each block as a lane, regardless of how the run partitions the data.
                 pass.block_count += usize::from(clock == 0);
@@ -229,10 +232,10 @@ pub(super) fn select_lambda(lambda_selector: &Lasso, data: &mut Survey) -> Resul
                     false => lambda_selector.step(&unit, &mut params, &mut Local::default(), &mut pass.sums),
                 }
             })?;
-            pass.tables = copy_tables(&params);
+            pass.tables = copy_tables(&sent, &params);
             Ok(())
         })?;
-        load_tables(&pass.tables, &mut params)?;
+        load_tables(&sent, &pass.tables, &mut params)?;
         block_count = pass.block_count;
         lambda_selector.end_clock(&pass.sums, &mut params)?;
         clock += 1;
@@ -244,29 +247,24 @@ pub(super) fn select_lambda(lambda_selector: &Lasso, data: &mut Survey) -> Resul
 /// The state of one pass of [`select_lambda`] over the data, which moves from rank to rank.
 #[derive(Serialize, Deserialize)]
 struct Pass {
-    /// The values of the [`changing_tables`].
+    /// The values of the tables that a block may change. A single rank needs none.
     tables: Vec<Vec<f64>>,
     sums: Sums,
     block_count: usize,
 }
 
-/// Returns the tables that a block may change. Only `end_clock`, which every rank runs, changes the two largest.
-fn changing_tables(params: &Params) -> impl Iterator<Item = usize> + use<> {
-    (0..params.replicas.len()).filter(|table| ![GRAMS, SEARCH].contains(table))
+fn copy_tables(indices: &[usize], params: &Params) -> Vec<Vec<f64>> {
+    indices.iter().copied().map(|table| params.table::<f64>(table).flat().to_vec()).collect()
 }
 
-fn copy_tables(params: &Params) -> Vec<Vec<f64>> {
-    changing_tables(params).map(|table| params.table::<f64>(table).flat().to_vec()).collect()
-}
-
-fn load_tables(tables: &[Vec<f64>], params: &mut Params) -> Result<()> {
-    let lengths = changing_tables(params).map(|table| params.table::<f64>(table).flat().len());
+fn load_tables(indices: &[usize], tables: &[Vec<f64>], params: &mut Params) -> Result<()> {
+    let lengths = indices.iter().copied().map(|table| params.table::<f64>(table).flat().len());
     if !lengths.eq(tables.iter().map(Vec::len)) {
         return Err(Error::Damaged(
             "lasso: another rank sent cross-validation tables of the wrong size".into(),
         ));
     }
-    for (table, values) in changing_tables(params).zip(tables) {
+    for (table, values) in indices.iter().copied().zip(tables) {
         params.table_mut::<f64>(table).flat_mut().copy_from_slice(values);
     }
     Ok(())
