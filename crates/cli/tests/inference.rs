@@ -101,13 +101,20 @@ fn threads_that_divide_the_input_predict_the_rows_of_one_thread() {
     // With two threads, the first split ends among the empty rows.
     dir.write("gap.csv", [header, &rows(0..25_000), &",,,\n".repeat(3000), &rows(25_000..50_000)].concat());
     dir.write("padded.csv", [header, &rows(0..9000), &",,,\n".repeat(400_000)].concat());
+    for (part, keys) in [0..30_000, 30_000..50_000].into_iter().enumerate() {
+        dir.write(&format!("part-{part}.csv"), [header, &rows(keys), ",,,\n,,,\n"].concat());
+    }
     stdout(
         &dir,
         "train logistic --train train.csv --label rating --ignore key --categorical item --out table",
     );
     stdout(&dir, "train mf --train train.csv --epochs 1 --out ratings");
     for run in ["table", "ratings"] {
+        let parts = dir.run_line(&format!("predict {run} part-*.csv --id-columns KEY")).assert_exit(0);
+        assert!(parts.out == stdout(&dir, &format!("predict {run} plain.csv --id-columns key")));
+        assert!(parts.err.contains("skipped 4 empty rows"), "{}", parts.err);
         for (line, code) in [
+            (format!("predict {run} part-*.csv --id-columns key"), 0),
             (format!("predict {run} plain.csv --id-columns key"), 0),
             (format!("predict {run} gap.csv --id-columns key --missing drop --json"), 0),
             (format!("predict {run} gap.csv"), 2),

@@ -30,30 +30,44 @@ impl Reader<'_> {
     /// # Errors
     /// Returns the errors of [`Reader::read_to_disk`].
     pub fn read_batches(self, source: &str, scratch: Option<&Scratch>) -> Result<(Batches, Notes)> {
-        let files =
-            if self.options.pairing == Pairing::None { FileSet::list_on_this_host(source) } else { None };
+        self.read_listed_batches(source, self.list_files(source).as_ref(), scratch)
+    }
+
+    /// Returns the files of `source`, unless it is a stream, is synthetic or is read as pairs.
+    pub fn list_files(self, source: &str) -> Option<FileSet> {
+        if self.options.pairing == Pairing::None { FileSet::list_on_this_host(source) } else { None }
+    }
+
+    /// Works like [`Reader::read_batches`], given the result of [`Reader::list_files`].
+    ///
+    /// # Errors
+    /// Returns the errors of [`Reader::read_batches`].
+    pub fn read_listed_batches(
+        self,
+        source: &str,
+        files: Option<&FileSet>,
+        scratch: Option<&Scratch>,
+    ) -> Result<(Batches, Notes)> {
         // Reuse the listing for Parquet and Arrow files, which are always read from a file set. Text would gain
         // nothing: a file set must first be tested for being splittable, and checks each file again after reading it.
-        let inputs = match &files {
+        let inputs = match files {
             Some(files) if files.is_columnar(Group::single())? => Inputs::Files(files),
             _ => Inputs::Source(source),
         };
-        self.read_blocks(inputs, files.as_ref().map_or(0, FileSet::bytes), scratch, Group::single())
+        self.read_blocks(inputs, files.map_or(0, FileSet::bytes), scratch, Group::single())
     }
 
-    /// Returns the files of `source`, if several ranks can read them with [`Reader::read_batches_part`].
-    pub fn splittable_files(self, source: &str) -> Option<FileSet> {
-        let files = FileSet::list_on_this_host(source)?;
-        let is_table = self.find_corpus(source).ok()?.is_none();
-        (is_table && files.is_splittable(self.options, Group::single()).ok()?).then_some(files)
+    /// Returns whether several ranks can read `files` with [`Reader::read_batches_part`].
+    pub fn can_split(self, files: &FileSet) -> bool {
+        matches!(self.find_corpus(&files.source), Ok(None))
+            && files.is_splittable(self.options, Group::single()).unwrap_or(false)
     }
 
     /// Reads this rank's part of the blocks of [`Reader::read_batches`]. All ranks of `group` must call this, and only
     /// rank 0 gets complete notes.
     ///
     /// # Errors
-    /// Returns the errors of [`Reader::read_batches`]. For prediction, it also returns [`Error::Data`] if a split other
-    /// than the last ends in empty rows, whose meaning depends on whether another row follows.
+    /// Returns the errors of [`Reader::read_batches`].
     pub fn read_batches_part(
         self,
         files: &FileSet,

@@ -31,7 +31,7 @@ use super::collective::Group;
 use super::input::Input;
 use super::precision::PrecisionCheck;
 use super::reader::{LoadedData, Reader};
-use super::splits::{Boundary, ParseAttempt, SPLIT_ENDS_IN_EMPTY_ROWS, Splits};
+use super::splits::{Boundary, ParseAttempt, Splits};
 use super::{Fix, ReadOptions};
 use columns::{Columns, Plan};
 use dunlin_error::{Error, Result};
@@ -177,37 +177,37 @@ fn parse(
     let mut splitter = FieldSplitter::new(separator);
     layout.skip_header(input)?;
     let mut ids = parser.reader.id_recorder(&layout.dialect)?;
-    let parsed = input.for_each_row_line(|line| {
-        report_progress();
-        parser.next_line();
-        match separator {
-            _ if !splitter.is_open() && line.iter().all(|byte| *byte == b' ') => parser.blank_line()?,
-            Separator::Byte(byte) if !splitter.is_open() && memchr::memchr(b'"', line).is_none() => {
-                let fields = line.split(|other| *other == byte).map(<[u8]>::trim_ascii);
-                parser.add_line(layout, fields, |parser| parser.parse_unquoted_row(line, byte))?;
+    loop {
+        let parsed = input.for_each_row_line(|line| {
+            report_progress();
+            parser.next_line();
+            match separator {
+                _ if !splitter.is_open() && line.iter().all(|byte| *byte == b' ') => parser.blank_line()?,
+                Separator::Byte(byte) if !splitter.is_open() && memchr::memchr(b'"', line).is_none() => {
+                    let fields = line.split(|other| *other == byte).map(<[u8]>::trim_ascii);
+                    parser.add_line(layout, fields, |parser| parser.parse_unquoted_row(line, byte))?;
+                }
+                _ if splitter.add(line)? => parser
+                    .add_line(layout, splitter.fields(), |parser| parser.parse_row(splitter.fields()))?,
+                _ => {}
             }
-            _ if splitter.add(line)? => {
-                parser.add_line(layout, splitter.fields(), |parser| parser.parse_row(splitter.fields()))?
+            if let Some(ids) = &mut ids {
+                ids.add_line(line, parser.row_count())?;
             }
-            _ => {}
-        }
-        if let Some(ids) = &mut ids {
-            ids.add_line(line, parser.row_count())?;
-        }
-        Ok(splitter.is_open())
-    });
-    match (parsed, parser.bad_value.take()) {
-        (Ok(()), _) if !is_last && parser.ends_in_empty_rows() => {
-            Err(input.file_error(SPLIT_ENDS_IN_EMPTY_ROWS))
-        }
-        (Ok(()), _) => {
-            ids.into_iter().for_each(|ids| ids.finish(split, is_last));
-            Ok(Ok(parser.finish()))
-        }
-        (Err(_), Some(bad_value)) => {
+            Ok(splitter.is_open())
+        });
+        if let Err(error) = parsed {
+            let bad_value = parser.bad_value.take().ok_or(error)?;
             let line = input.line().saturating_sub(bad_value.lines_back).max(1);
-            Ok(Err(input.error_at(line, bad_value.message).to_string()))
+            return Ok(Err(input.error_at(line, bad_value.message).to_string()));
         }
-        (Err(error), None) => Err(error),
+        if parser.skip_padding() {
+            input.check_padding()?;
+        }
+        if !input.next_concatenated_file()? {
+            break;
+        }
     }
+    ids.into_iter().for_each(|ids| ids.finish(split, is_last));
+    Ok(Ok(parser.finish()))
 }

@@ -202,7 +202,7 @@ pub(crate) fn read(
         vocabulary,
     };
     let mut states =
-        splits.parse(|split, input| ReadState::read(input, &file, split == 0, options, group))?;
+        splits.parse(|split, _, input| ReadState::read(input, &file, split == 0, options, group))?;
     let source = splits.name();
     if file.is_divided {
         join_splits(&mut states, &splits.assignment, &file)?;

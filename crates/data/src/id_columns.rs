@@ -105,8 +105,9 @@ impl IdColumns {
 
     fn positions(&self, header: &[&str], width: usize) -> Result<Vec<usize>> {
         let position = |name: &String| {
-            let metadata = header.iter().position(|column| column == name);
-            metadata.or_else(|| name.parse().ok().filter(|position| *position < width)).ok_or_else(|| match header {
+            let exact = header.iter().position(|column| column == name);
+            let any_case = || header.iter().position(|column| column.to_lowercase() == name.to_lowercase());
+            exact.or_else(any_case).or_else(|| name.parse().ok().filter(|position| *position < width)).ok_or_else(|| match header {
                 [] => Error::Usage(format!(
                     "--id-columns {name}: the table has no header; use a zero-based position below {width}"
                 )),

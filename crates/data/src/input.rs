@@ -282,6 +282,23 @@ impl Input {
         Ok(true)
     }
 
+    /// Works like [`Input::next_file`], but only after [`Input::concatenate_files`].
+    pub(crate) fn next_concatenated_file(&mut self) -> Result<bool> {
+        Ok(self.remaining.as_ref().is_some_and(|remaining| remaining.is_concatenated) && self.next_file()?)
+    }
+
+    /// Checks that the empty rows before the end of the current file are padding.
+    ///
+    /// # Errors
+    /// Fails if only a part of the file was read, which makes [`Splits`](crate::splits::Splits) extend that part.
+    pub(crate) fn check_padding(&self) -> Result<()> {
+        if self.has_ended_within_file() {
+            Err(self.file_error("the split ends in empty rows"))
+        } else {
+            Ok(())
+        }
+    }
+
     /// Returns whether unread files remain.
     pub(crate) fn has_more(&self) -> bool {
         self.remaining.as_ref().is_some_and(|remaining| !remaining.files.is_empty())
@@ -342,10 +359,7 @@ impl Input {
             }
             if !self.fill()? {
                 if searched == 0 {
-                    if !may_change_file
-                        || !self.remaining.as_ref().is_some_and(|remaining| remaining.is_concatenated)
-                        || !self.next_file()?
-                    {
+                    if !may_change_file || !self.next_concatenated_file()? {
                         return Ok(None);
                     }
                     self.line += 1;
@@ -365,11 +379,14 @@ impl Input {
     /// # Errors
     /// Returns the errors of [`Input::next_line`] and those of `visit`, with the file and line added.
     pub(crate) fn for_each_line(&mut self, mut visit: impl FnMut(&[u8]) -> ParseResult<()>) -> Result<()> {
-        self.for_each_row_line(|line| visit(line).map(|()| false))
+        while let Some(line) = self.next_line()? {
+            visit(line).map_err(|message| self.error(message))?;
+        }
+        Ok(())
     }
 
-    /// Calls `visit` with each remaining line of a table. `visit` returns whether a quoted field continues on
-    /// the next line.
+    /// Calls `visit` with each remaining line of a table in the current file. `visit` returns whether a quoted field
+    /// continues on the next line.
     ///
     /// # Errors
     /// Returns the errors of [`Input::for_each_line`]. An unterminated quote is reported at the line where it
@@ -379,7 +396,7 @@ impl Input {
         mut visit: impl FnMut(&[u8]) -> ParseResult<bool>,
     ) -> Result<()> {
         let mut opened_at = 0;
-        while let Some(line) = self.read_line(opened_at == 0)? {
+        while let Some(line) = self.read_line(false)? {
             match visit(line) {
                 Ok(false) => opened_at = 0,
                 Ok(true) if opened_at > 0 => {}

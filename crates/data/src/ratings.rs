@@ -28,7 +28,7 @@ use super::input::Input;
 use super::messages::{count_with_noun, dropped_rows_warning, excerpt};
 use super::parse::{ParseResult, bad_number, is_blank, parse_float_until, skip_blanks, token_end};
 use super::reader::{LoadedData, Purpose, Reader};
-use super::splits::{Boundary, SPLIT_ENDS_IN_EMPTY_ROWS, Splits};
+use super::splits::{Boundary, Splits};
 use super::{Contents, Data, DetectedFormat, Missing, Notes, ReadOptions, Schema, UNKNOWN};
 pub(crate) use builder::{RatingsBuilder, from_indexed, sort_by_user};
 pub use checksum::{PairChecksum, PairHasher, TrainingPairs};
@@ -130,7 +130,7 @@ fn split_field(separator: Separator, rest: &[u8]) -> (&[u8], Option<&[u8]>) {
 struct ParseStats {
     /// The number of rows, including dropped ones.
     rows: u64,
-    /// The number of empty rows since the last complete row. They are an error unless they end the file.
+    /// The number of empty rows at the ends of the files.
     trailing_empty_rows: u64,
     /// The zero-based positions of the rows that were dropped because of missing values.
     dropped_rows: Vec<u64>,
@@ -155,6 +155,8 @@ struct RatingsParser {
     missing: Missing,
     /// Whether a row of empty fields counts as a row, as it does for prediction.
     keeps_empty_rows: bool,
+    /// The number of empty rows since the last complete row. They are an error unless they end the file.
+    pending_empty_rows: u64,
     stats: ParseStats,
     splitter: FieldSplitter,
     /// Whether a quoted field continues on the next line.
@@ -194,6 +196,7 @@ impl RatingsParser {
             columns,
             missing,
             keeps_empty_rows: is_prediction,
+            pending_empty_rows: 0,
             stats: ParseStats::default(),
             splitter,
             is_in_quoted_field: false,
@@ -215,6 +218,7 @@ impl RatingsParser {
             columns,
             missing,
             keeps_empty_rows: false,
+            pending_empty_rows: 0,
             stats: ParseStats::default(),
             splitter,
             is_in_quoted_field: false,
@@ -226,9 +230,7 @@ impl RatingsParser {
     fn parse_line(&mut self, line: &[u8]) -> ParseResult<()> {
         match self.format.parse_fast(line) {
             Some((user, item, rating))
-                if !self.is_in_quoted_field
-                    && self.stats.trailing_empty_rows == 0
-                    && !self.lacks_id(user, item) =>
+                if !self.is_in_quoted_field && self.pending_empty_rows == 0 && !self.lacks_id(user, item) =>
             {
                 self.builder.add(user, item, rating)
             }
@@ -260,10 +262,10 @@ impl RatingsParser {
             return Ok(());
         }
         if is_empty && self.missing != Missing::Drop {
-            self.stats.trailing_empty_rows += 1;
+            self.pending_empty_rows += 1;
             return Ok(());
         }
-        if self.stats.trailing_empty_rows > 0 {
+        if self.pending_empty_rows > 0 {
             return Err(EMPTY_ROW_ERROR.into());
         }
         let field = |role: usize| fields.get(self.columns.by_role[role]).copied().unwrap_or_default();
@@ -356,10 +358,10 @@ pub(crate) fn read(splits: &mut Splits, reader: Reader) -> Result<LoadedData> {
             .as_ref()
             .map_or(Boundary::File, |layout| Boundary::Row(layout.dialect.separator, layout.dialect.width)),
     )?;
-    let parsed = splits.try_parse(|split, is_last, input| {
-        parse_split(input, (split, is_last), layout.as_ref(), reader, group).map(Ok)
+    let parsed = splits.parse(|split, is_last, input| {
+        parse_split(input, (split, is_last), layout.as_ref(), reader, group)
     })?;
-    finish(parsed.map_err(Error::Data)?, splits, layout, reader)
+    finish(parsed, splits, layout, reader)
 }
 
 fn check_missing(options: &ReadOptions) -> Result<()> {
@@ -431,22 +433,29 @@ fn parse_split(
     };
     input.concatenate_files(layout.map(|layout| (&layout.dialect, layout.hints)));
     let mut ids = layout.map_or(Ok(None), |layout| reader.id_recorder(&layout.dialect))?;
-    let (mut lines_since_empty_row, mut report_progress) = (0, group.progress_reporter());
-    let parsed = input.for_each_row_line(|line| {
-        report_progress();
-        parser.parse_line(line)?;
-        if let Some(ids) = &mut ids {
-            ids.add_line(line, parser.builder.len() + parser.stats.dropped_rows.len())?;
+    let mut report_progress = group.progress_reporter();
+    loop {
+        let mut lines_since_empty_row = 0;
+        let parsed = input.for_each_row_line(|line| {
+            report_progress();
+            parser.parse_line(line)?;
+            if let Some(ids) = &mut ids {
+                ids.add_line(line, parser.builder.len() + parser.stats.dropped_rows.len())?;
+            }
+            lines_since_empty_row += u64::from(parser.pending_empty_rows > 0);
+            Ok(parser.is_in_quoted_field)
+        });
+        parsed.map_err(|error| match lines_since_empty_row {
+            0 => error,
+            lines => input.error_at(input.line().saturating_sub(lines).max(1), EMPTY_ROW_ERROR),
+        })?;
+        if parser.pending_empty_rows > 0 {
+            input.check_padding()?;
+            parser.stats.trailing_empty_rows += std::mem::take(&mut parser.pending_empty_rows);
         }
-        lines_since_empty_row += u64::from(parser.stats.trailing_empty_rows > 0);
-        Ok(parser.is_in_quoted_field)
-    });
-    parsed.map_err(|error| match lines_since_empty_row {
-        0 => error,
-        lines => input.error_at(input.line().saturating_sub(lines).max(1), EMPTY_ROW_ERROR),
-    })?;
-    if !is_last && parser.stats.trailing_empty_rows > 0 {
-        return Err(input.file_error(SPLIT_ENDS_IN_EMPTY_ROWS));
+        if !input.next_concatenated_file()? {
+            break;
+        }
     }
     ids.into_iter().for_each(|ids| ids.finish(split, is_last));
     let rows = (parser.builder.len() + parser.stats.dropped_rows.len()) as u64;

@@ -395,10 +395,10 @@ impl<'a> Reader<'a> {
             Format::Docword => docword::read(splits, options, training_data)?.into(),
             Format::Csv => csv::read(splits, self)?,
             Format::Idx => {
-                splits.parse(|_, input| idx::read(input, options, training_data))?.remove(0).into()
+                splits.parse(|_, _, input| idx::read(input, options, training_data))?.remove(0).into()
             }
             Format::MatrixMarket => {
-                splits.parse(|_, input| matrix_market::read(input, self))?.remove(0).into()
+                splits.parse(|_, _, input| matrix_market::read(input, self))?.remove(0).into()
             }
         };
         if splits.head.has_more() {

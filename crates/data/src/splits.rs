@@ -3,7 +3,8 @@
 //! A split is a byte range of the concatenated files. Its bounds are first spaced evenly and then moved to
 //! the start of a row. If quoted fields contain line breaks, the start of a row can only be guessed. Parsing
 //! the preceding split verifies the guess: if that split ends inside a quoted field, it is extended to the
-//! end of the file and parsed again.
+//! end of the file and parsed again. The same applies to input to predict that ends in empty rows, which are
+//! padding at the end of a file but data elsewhere.
 
 mod boundary;
 mod file_set;
@@ -21,10 +22,6 @@ use std::ops::{ControlFlow, Range};
 
 /// The size in bytes below which a range of files is not divided further.
 const MIN_SPLIT_BYTES: u64 = 64 << 10;
-
-/// The error for input to predict that cannot be divided at a split's end. Empty rows are padding at the end of a table
-/// but data elsewhere, and a split does not know whether other rows follow.
-pub(crate) const SPLIT_ENDS_IN_EMPTY_ROWS: &str = "a split ends in empty rows; read this input on one thread";
 
 /// The input that a group of ranks reads.
 #[derive(Clone, Copy, Debug)]
@@ -247,17 +244,16 @@ impl<'a> Splits<'a> {
         }
     }
 
-    /// Calls `parse` with the index and the input of each local split, and returns the results. If any split
-    /// fails, all ranks return the error of the first one.
+    /// Calls `parse` with the index of each local split, whether it is the last one, and its input. Returns the
+    /// results. If any split fails, all ranks return the error of the first one.
     pub(crate) fn parse<T>(
         &mut self,
-        mut parse: impl FnMut(usize, &mut Input) -> Result<T>,
+        mut parse: impl FnMut(usize, bool, &mut Input) -> Result<T>,
     ) -> Result<Vec<T>> {
-        self.try_parse(|split, _, input| parse(split, input).map(Ok))?.map_err(Error::Data)
+        self.try_parse(|split, is_last, input| parse(split, is_last, input).map(Ok))?.map_err(Error::Data)
     }
 
-    /// Works like [`Splits::parse`], but `parse` may also return a problem that the caller can resolve. Its
-    /// second argument is true for the last split.
+    /// Works like [`Splits::parse`], but `parse` may also return a problem that the caller can resolve.
     pub(crate) fn try_parse<T>(
         &mut self,
         mut parse: impl FnMut(usize, bool, &mut Input) -> Result<ParseAttempt<T>>,

@@ -55,7 +55,7 @@ fn parse_all(
 ) -> Result<(Vec<RowBuilder>, LabelIndex, PrecisionCheck)> {
     let group = splits.group();
     let (mut builders, mut summaries) = (Vec::new(), Vec::new());
-    for (rows, labels, precision) in splits.parse(|_, input| parse(input, reader, origins, group))? {
+    for (rows, labels, precision) in splits.parse(|_, _, input| parse(input, reader, origins, group))? {
         summaries.push((labels.values, (rows.len() > 0).then_some(precision)));
         builders.push(rows);
     }

@@ -1,6 +1,6 @@
 //! Connects the distributed loader ([`crate::data::distributed`]) to the ranks of a run, or to threads.
 
-use crate::data::distributed::{Dataset, Group, Report, Transport};
+use crate::data::distributed::{Dataset, FileSet, Group, Report, Transport};
 use crate::data::{Batches, Notes, Reader, Scratch};
 use crate::placement::{Placement, share};
 use crate::run::Run;
@@ -10,8 +10,8 @@ use dunlin_comm::{Buffer, Cluster, Comm, Message};
 use std::cell::RefCell;
 use std::ops::Range;
 
-/// The input size that justifies another thread.
-const MIN_BYTES_PER_THREAD: u64 = 1 << 20;
+/// The total size of the input files above which ranks or threads divide them.
+const MAX_UNDIVIDED_BYTES: u64 = 2 << 20;
 
 /// The first `size` ranks of a communicator, of which the first `workers` host `lanes` lanes.
 struct Ranks<'a> {
@@ -70,6 +70,12 @@ pub(crate) fn with_workers<T>(comm: &mut Comm, run: &Run, body: impl FnOnce(Grou
     body(Group::new(&Ranks::new(comm, run.workers, run.workers, run.lanes)))
 }
 
+/// Returns whether `sets` are large enough to be divided among ranks or threads, or are divided among hosts already.
+pub fn is_worth_splitting<'a>(sets: impl IntoIterator<Item = &'a FileSet> + Clone) -> bool {
+    sets.clone().into_iter().map(FileSet::bytes).sum::<u64>() > MAX_UNDIVIDED_BYTES
+        || sets.into_iter().any(FileSet::is_spread_across_hosts)
+}
+
 /// Calls `load` on a group of `threads` threads, and returns the whole dataset.
 ///
 /// # Errors
@@ -89,21 +95,14 @@ pub(crate) fn read_batches(
     scratch: Option<&Scratch>,
     threads: usize,
 ) -> Result<(Batches, Notes)> {
-    let files = (threads > 1).then(|| reader.splittable_files(source)).flatten();
-    let Some(files) = files.filter(|files| files.bytes() >= 2 * MIN_BYTES_PER_THREAD) else {
-        return reader.read_batches(source, scratch);
+    let files = match reader.list_files(source) {
+        Some(files) if threads > 1 && is_worth_splitting([&files]) && reader.can_split(&files) => {
+            files.shared_by(threads)
+        }
+        files => return reader.read_listed_batches(source, files.as_ref(), scratch),
     };
-    let threads = threads.min((files.bytes() / MIN_BYTES_PER_THREAD) as usize);
-    let files = files.shared_by(threads);
-    match on_threads(threads, &|group| reader.read_batches_part(&files, scratch, group)) {
-        Ok((parts, notes)) => Ok((
-            Batches::join(parts, |thread, count| share(count, threads, thread)).ok_or_else(no_threads)?,
-            notes,
-        )),
-        // Status 2 is invalid input, which may be valid if it is not divided.
-        Err(error) if error.status() == 2 => reader.read_batches(source, scratch),
-        Err(error) => Err(error),
-    }
+    let (parts, notes) = on_threads(threads, &|group| reader.read_batches_part(&files, scratch, group))?;
+    Ok((Batches::join(parts, |thread, count| share(count, threads, thread)).ok_or_else(no_threads)?, notes))
 }
 
 /// Calls `load` on a group of `threads` threads. Returns the part of each, and the report of the first.

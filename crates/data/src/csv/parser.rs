@@ -101,7 +101,7 @@ pub(super) struct RowParser<'a> {
     /// The number of lines read.
     lines: u64,
     /// The first line and the count of the empty rows since the last row with values. They become rows of
-    /// data only if another row follows.
+    /// data only if another row follows in the same file.
     pending_empty_rows: Option<(u64, u64)>,
     /// The first line and the count of the footnotes. No row of data may follow them.
     footnotes: Option<(u64, u64)>,
@@ -166,9 +166,11 @@ impl<'a> RowParser<'a> {
         self.rows.len() + self.stats.dropped_rows.len()
     }
 
-    /// Returns whether the latest rows are empty, and will count only if another row follows.
-    pub(super) fn ends_in_empty_rows(&self) -> bool {
-        self.pending_empty_rows.is_some()
+    /// Skips the empty rows at the end of a file, and returns whether there were any.
+    pub(super) fn skip_padding(&mut self) -> bool {
+        let rows = self.pending_empty_rows.take().map_or(0, |(_, count)| count);
+        self.stats.trailing_empty_rows += rows;
+        rows > 0
     }
 
     pub(super) fn next_line(&mut self) {
@@ -396,7 +398,6 @@ impl<'a> RowParser<'a> {
         self.stats.rows = self.rows.len() as u64;
         self.stats.labels = self.labels.list;
         self.stats.footnotes = self.footnotes.map_or(0, |(_, count)| count);
-        self.stats.trailing_empty_rows = self.pending_empty_rows.map_or(0, |(_, count)| count);
         ParsedSplit {
             rows: self.rows,
             categories: self.categories,

@@ -12,13 +12,10 @@ use crate::control::RunControl;
 use crate::loading::{LoadingMode, Manifests};
 use dunlin::comm::Comm;
 use dunlin::data::distributed::{FileSet, Group, Inputs};
-use dunlin::loading::with_group;
+use dunlin::loading::{is_worth_splitting, with_group};
 use dunlin::run::Run;
 use dunlin::train::Source;
 use dunlin::{Error, Result};
-
-/// The total size of the input files above which loading is partitioned.
-const MAX_REPLICATED_BYTES: u64 = 2 << 20;
 
 /// The training and test files of all hosts.
 pub(super) struct InputFiles {
@@ -50,16 +47,14 @@ impl InputFiles {
     }
 
     fn should_split(&self, run: &Run, group: Group) -> Result<bool> {
-        let is_large = self.sets().map(FileSet::bytes).sum::<u64>() > MAX_REPLICATED_BYTES;
-        let mut should_split =
-            run.parent().is_none() && (is_large || self.sets().any(FileSet::is_spread_across_hosts));
+        let mut should_split = run.parent().is_none() && is_worth_splitting(self.sets());
         for set in self.sets() {
             should_split = should_split && set.is_splittable(&run.read, group)?;
         }
         Ok(should_split)
     }
 
-    fn sets(&self) -> impl Iterator<Item = &FileSet> {
+    fn sets(&self) -> impl Iterator<Item = &FileSet> + Clone {
         std::iter::once(&self.train).chain(&self.test)
     }
 
