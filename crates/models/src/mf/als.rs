@@ -22,6 +22,11 @@ use serde::{Deserialize, Serialize};
 /// The number of columns accumulated together.
 const CHUNK_LEN: usize = 8;
 
+/// The maximum number of a row's ratings that are accumulated together.
+const BATCH_LEN: usize = 32;
+
+type Chunk = [f32; CHUNK_LEN];
+
 /// The memory layout of one row's sums: the rows of Σ x xᵀ, each starting at the chunk that contains its
 /// diagonal, then Σ t x, then the number of ratings.
 #[derive(Clone, Copy, Debug)]
@@ -115,20 +120,31 @@ where
     #[inline(always)]
     fn run(mut self) {
         let layout = self.layout;
-        let (mut x, mut sums) = (vec![0.0f32; layout.padded], vec![0.0f32; layout.width()]);
+        let chunks = layout.padded / CHUNK_LEN;
+        let (mut batch, mut sums) = (vec![[0.0; CHUNK_LEN]; BATCH_LEN * chunks], vec![0.0; layout.width()]);
+        let mut targets = [0.0; BATCH_LEN];
         if layout.bias {
-            x[layout.rank] = 1.0;
+            batch.chunks_exact_mut(chunks).for_each(|x| x.as_flattened_mut()[layout.rank] = 1.0);
         }
         for group in self.order.0.chunk_by(|a, b| self.row_ids[*a as usize] == self.row_ids[*b as usize]) {
             sums.fill(0.0);
-            let (matrix, rest) = sums.split_at_mut(layout.rhs_offset());
-            for index in group.iter().map(|index| *index as usize) {
-                let row = (self.fixed)(self.fixed_ids[index]);
-                x[..layout.rank].copy_from_slice(&row[..layout.rank]);
-                let bias = if layout.bias { row[layout.rank] } else { 0.0 };
-                let target = self.ratings.ratings[index] - self.mean - bias;
-                add_outer_product(matrix, &x);
-                rest[..layout.padded].iter_mut().zip(&x).for_each(|(sum, x)| *sum += target * x);
+            let (matrix, rhs) = sums.as_chunks_mut().0.split_at_mut(layout.rhs_offset() / CHUNK_LEN);
+            for indices in group.chunks(BATCH_LEN) {
+                let batch = &mut batch[..indices.len() * chunks];
+                for ((x, target), index) in batch.chunks_exact_mut(chunks).zip(&mut targets).zip(indices) {
+                    let row = (self.fixed)(self.fixed_ids[*index as usize]);
+                    x.as_flattened_mut()[..layout.rank].copy_from_slice(&row[..layout.rank]);
+                    let bias = if layout.bias { row[layout.rank] } else { 0.0 };
+                    *target = self.ratings.ratings[*index as usize] - self.mean - bias;
+                }
+                add_outer_products(matrix, batch, chunks);
+                for (chunk, sums) in rhs.iter_mut().enumerate() {
+                    let mut updated = *sums;
+                    for (x, target) in batch.chunks_exact(chunks).zip(&targets) {
+                        add_scaled(&mut updated, *target, x[chunk]);
+                    }
+                    *sums = updated;
+                }
             }
             sums[layout.count_offset()] = group.len() as f32;
             (self.add)(self.row_ids[group[0] as usize], &sums);
@@ -136,20 +152,36 @@ where
     }
 }
 
-/// Computes matrix += x xᵀ.
+/// Adds x xᵀ to `matrix` for each x in `batch`, which has `chunks` chunks per x. Each square tile of the matrix stays
+/// in registers for the whole batch.
 #[inline(always)]
-fn add_outer_product(mut matrix: &mut [f32], x: &[f32]) {
-    for (chunk, left) in x.as_chunks::<CHUNK_LEN>().0.iter().enumerate() {
-        let columns = x[CHUNK_LEN * chunk..].as_chunks::<CHUNK_LEN>().0;
-        let (rows, rest) = std::mem::take(&mut matrix).split_at_mut(CHUNK_LEN * CHUNK_LEN * columns.len());
-        for (row, left) in rows.chunks_exact_mut(CHUNK_LEN * columns.len()).zip(left) {
-            for (sums, column) in row.as_chunks_mut::<CHUNK_LEN>().0.iter_mut().zip(columns) {
-                for i in 0..CHUNK_LEN {
-                    sums[i] += left * column[i];
+fn add_outer_products(mut matrix: &mut [Chunk], batch: &[Chunk], chunks: usize) {
+    for row_chunk in 0..chunks {
+        let width = chunks - row_chunk;
+        let (rows, rest) = std::mem::take(&mut matrix).split_at_mut(CHUNK_LEN * width);
+        for column in 0..width {
+            let mut tile = [[0.0; CHUNK_LEN]; CHUNK_LEN];
+            for row in 0..CHUNK_LEN {
+                tile[row] = rows[row * width + column];
+            }
+            for x in batch.chunks_exact(chunks) {
+                for row in 0..CHUNK_LEN {
+                    add_scaled(&mut tile[row], x[row_chunk][row], x[row_chunk + column]);
                 }
+            }
+            for row in 0..CHUNK_LEN {
+                rows[row * width + column] = tile[row];
             }
         }
         matrix = rest;
+    }
+}
+
+/// Computes sums += factor × values. It is not fused, which would change the results of stored runs.
+#[inline(always)]
+fn add_scaled(sums: &mut Chunk, factor: f32, values: Chunk) {
+    for i in 0..CHUNK_LEN {
+        sums[i] += factor * values[i];
     }
 }
 
