@@ -16,8 +16,11 @@
 use super::{ITEM_SUMS, ITEMS, Mf, USERS};
 use dunlin::data::Ratings;
 use dunlin::{Params, Unit};
-use dunlin_math::isa::{self, Kernel};
+use dunlin_math::isa;
+use dunlin_math::simd::{self, Simd};
 use serde::{Deserialize, Serialize};
+use std::ops::Range;
+use std::slice::ChunksExact;
 
 /// The number of columns accumulated together.
 const CHUNK_LEN: usize = 8;
@@ -25,7 +28,8 @@ const CHUNK_LEN: usize = 8;
 /// The maximum number of a row's ratings that are accumulated together.
 const BATCH_LEN: usize = 32;
 
-type Chunk = [f32; CHUNK_LEN];
+/// The number of rows of Σ x xᵀ that are accumulated together.
+const TILE_ROWS: usize = 4;
 
 /// The memory layout of one row's sums: the rows of Σ x xᵀ, each starting at the chunk that contains its
 /// diagonal, then Σ t x, then the number of ratings.
@@ -40,6 +44,11 @@ pub(crate) struct Layout {
 impl Layout {
     pub(crate) fn new(rank: usize, bias: bool) -> Layout {
         Layout { rank, bias, padded: (rank + usize::from(bias)).next_multiple_of(CHUNK_LEN) }
+    }
+
+    /// Returns the number of factors plus the bias.
+    fn unknowns(&self) -> usize {
+        self.rank + usize::from(self.bias)
     }
 
     /// Returns the total length of one row's sums.
@@ -65,7 +74,7 @@ impl Layout {
         CHUNK_LEN * (chunk * self.padded - CHUNK_LEN * chunk * chunk.saturating_sub(1) / 2)
     }
 
-    /// Returns the offset of element (`i`, `j`) of Σ x xᵀ, for j ≤ i.
+    /// Returns the offset of element (`i`, `j`) of Σ x xᵀ, for `i` in or after the chunk of `j`.
     pub(crate) fn matrix_offset(&self, i: usize, j: usize) -> usize {
         let chunk = j / CHUNK_LEN;
         self.chunk_offset(chunk) + (j % CHUNK_LEN) * (self.padded - CHUNK_LEN * chunk) + i - CHUNK_LEN * chunk
@@ -106,11 +115,11 @@ where
     Sums: FnMut(u32, &[f32]),
 {
     fn run(self) {
-        isa::run(self);
+        simd::run(isa::level(), self);
     }
 }
 
-impl<'a, Fixed, Sums> Kernel for Accumulate<'a, Fixed, Sums>
+impl<'a, Fixed, Sums> simd::Kernel for Accumulate<'a, Fixed, Sums>
 where
     Fixed: Fn(u32) -> &'a [f32],
     Sums: FnMut(u32, &[f32]),
@@ -118,33 +127,36 @@ where
     type Out = ();
 
     #[inline(always)]
-    fn run(mut self) {
+    fn run<S: Simd>(mut self, simd: S) {
         let layout = self.layout;
-        let chunks = layout.padded / CHUNK_LEN;
-        let (mut batch, mut sums) = (vec![[0.0; CHUNK_LEN]; BATCH_LEN * chunks], vec![0.0; layout.width()]);
-        let mut targets = [0.0; BATCH_LEN];
+        // Each x is followed by a chunk that starts with its target. A vector may also extend into that chunk.
+        let stride = layout.padded + CHUNK_LEN;
+        let (mut batch, mut sums) = (vec![0.0; BATCH_LEN * stride], vec![0.0; layout.width()]);
         if layout.bias {
-            batch.chunks_exact_mut(chunks).for_each(|x| x.as_flattened_mut()[layout.rank] = 1.0);
+            batch.chunks_exact_mut(stride).for_each(|x| x[layout.rank] = 1.0);
         }
         for group in self.order.0.chunk_by(|a, b| self.row_ids[*a as usize] == self.row_ids[*b as usize]) {
             sums.fill(0.0);
-            let (matrix, rhs) = sums.as_chunks_mut().0.split_at_mut(layout.rhs_offset() / CHUNK_LEN);
             for indices in group.chunks(BATCH_LEN) {
-                let batch = &mut batch[..indices.len() * chunks];
-                for ((x, target), index) in batch.chunks_exact_mut(chunks).zip(&mut targets).zip(indices) {
+                for (x, index) in batch.chunks_exact_mut(stride).zip(indices) {
                     let row = (self.fixed)(self.fixed_ids[*index as usize]);
-                    x.as_flattened_mut()[..layout.rank].copy_from_slice(&row[..layout.rank]);
+                    x[..layout.rank].copy_from_slice(&row[..layout.rank]);
                     let bias = if layout.bias { row[layout.rank] } else { 0.0 };
-                    *target = self.ratings.ratings[*index as usize] - self.mean - bias;
+                    x[layout.padded] = self.ratings.ratings[*index as usize] - self.mean - bias;
                 }
-                add_outer_products(matrix, batch, chunks);
-                for (chunk, sums) in rhs.iter_mut().enumerate() {
-                    let mut updated = *sums;
-                    for (x, target) in batch.chunks_exact(chunks).zip(&targets) {
-                        add_scaled(&mut updated, *target, x[chunk]);
-                    }
-                    *sums = updated;
+                let batch = batch[..indices.len() * stride].chunks_exact(stride);
+                for row in (0..layout.unknowns()).step_by(TILE_ROWS) {
+                    let columns = row - row % CHUNK_LEN..layout.padded;
+                    let sums = &mut sums[layout.matrix_offset(columns.start, row)..];
+                    add_products::<S, TILE_ROWS>(simd, sums, &batch, row, columns);
                 }
+                add_products::<S, 1>(
+                    simd,
+                    &mut sums[layout.rhs_offset()..],
+                    &batch,
+                    layout.padded,
+                    0..layout.padded,
+                );
             }
             sums[layout.count_offset()] = group.len() as f32;
             (self.add)(self.row_ids[group[0] as usize], &sums);
@@ -152,36 +164,38 @@ where
     }
 }
 
-/// Adds x xᵀ to `matrix` for each x in `batch`, which has `chunks` chunks per x. Each square tile of the matrix stays
-/// in registers for the whole batch.
+/// Adds `x[first + r] * x[columns]` to row r of `sums`, for `R` rows and each x in `batch`. The sums stay in registers
+/// for the whole batch. Fusing the multiplication would change the results of stored runs.
 #[inline(always)]
-fn add_outer_products(mut matrix: &mut [Chunk], batch: &[Chunk], chunks: usize) {
-    for row_chunk in 0..chunks {
-        let width = chunks - row_chunk;
-        let (rows, rest) = std::mem::take(&mut matrix).split_at_mut(CHUNK_LEN * width);
-        for column in 0..width {
-            let mut tile = [[0.0; CHUNK_LEN]; CHUNK_LEN];
-            for row in 0..CHUNK_LEN {
-                tile[row] = rows[row * width + column];
-            }
-            for x in batch.chunks_exact(chunks) {
-                for row in 0..CHUNK_LEN {
-                    add_scaled(&mut tile[row], x[row_chunk][row], x[row_chunk + column]);
-                }
-            }
-            for row in 0..CHUNK_LEN {
-                rows[row * width + column] = tile[row];
+fn add_products<S: Simd, const R: usize>(
+    simd: S,
+    sums: &mut [f32],
+    batch: &ChunksExact<f32>,
+    first: usize,
+    columns: Range<usize>,
+) {
+    let (sums, width) = (sums.as_chunks_mut::<CHUNK_LEN>().0, columns.len() / CHUNK_LEN);
+    for low in (0..width).step_by(2) {
+        // A vector holds two chunks. If the last has only one, its high half is stored first and then overwritten.
+        let high = (low + 1).min(width - 1);
+        let (mut tile, mut lanes) = ([simd.splat(0.0); R], [0.0; 2 * CHUNK_LEN]);
+        for row in 0..R {
+            lanes[..CHUNK_LEN].copy_from_slice(&sums[row * width + low]);
+            lanes[CHUNK_LEN..].copy_from_slice(&sums[row * width + high]);
+            tile[row] = simd.floats(&lanes);
+        }
+        for x in batch.clone() {
+            let (factors, values) = (&x[first..][..R], &x[columns.start + low * CHUNK_LEN..]);
+            let values = simd.floats(&values.as_chunks().0[0]);
+            for row in 0..R {
+                tile[row] = simd.add(tile[row], simd.mul(simd.splat(factors[row]), values));
             }
         }
-        matrix = rest;
-    }
-}
-
-/// Computes sums += factor × values. It is not fused, which would change the results of stored runs.
-#[inline(always)]
-fn add_scaled(sums: &mut Chunk, factor: f32, values: Chunk) {
-    for i in 0..CHUNK_LEN {
-        sums[i] += factor * values[i];
+        for row in 0..R {
+            simd.store(tile[row], &mut lanes);
+            sums[row * width + high].copy_from_slice(&lanes[CHUNK_LEN..]);
+            sums[row * width + low].copy_from_slice(&lanes[..CHUNK_LEN]);
+        }
     }
 }
 
@@ -190,31 +204,46 @@ fn add_scaled(sums: &mut Chunk, factor: f32, values: Chunk) {
 /// `penalties` are the penalties λ s for factors and λ for biases. Without a penalty, directions that the
 /// ratings do not determine are set to 0.
 pub(crate) fn solve(layout: Layout, sums: &[f32], penalties: [f64; 2], row: &mut [f32]) {
-    let size = layout.rank + usize::from(layout.bias);
+    let size = layout.unknowns();
     let ridges = penalties.map(|weight| weight * f64::from(sums[layout.count_offset()]));
-    let mut factor = vec![0.0f64; size * size];
-    let mut x = vec![0.0f64; size];
-    // Cholesky factorization, interleaved with forward substitution.
-    for i in 0..size {
-        for j in 0..=i {
-            let products = (0..j).map(|k| factor[i * size + k] * factor[j * size + k]);
-            let remainder = f64::from(sums[layout.matrix_offset(i, j)]) - products.sum::<f64>();
-            factor[i * size + j] = if i > j {
-                remainder * factor[j * size + j]
-            } else {
-                let pivot = remainder + ridges[usize::from(i == layout.rank)];
-                let min_pivot = 1e-6 * f64::from(sums[layout.matrix_offset(i, i)]);
-                if pivot > min_pivot { pivot.sqrt().recip() } else { 0.0 } // The diagonal stores reciprocals.
-            };
+    // The Cholesky factor by columns. Its diagonal stores reciprocals. The right-hand side is an additional row, so
+    // that the factorization includes the forward substitution.
+    let stride = size + CHUNK_LEN;
+    let mut factor = vec![0.0f64; size * stride];
+    for j in 0..size {
+        let (earlier, column) = factor[..(j + 1) * stride].split_at_mut(j * stride);
+        let earlier = earlier.chunks_exact(stride);
+        for start in (j..=size).step_by(CHUNK_LEN) {
+            column[start..][..CHUNK_LEN].copy_from_slice(&row_products(earlier.clone(), start, j));
         }
-        let products = (0..i).map(|k| factor[i * size + k] * x[k]);
-        x[i] = (f64::from(sums[layout.rhs_offset() + i]) - products.sum::<f64>()) * factor[i * size + i];
+        let entries = &sums[layout.matrix_offset(j, j)..][..size - j];
+        let pivot = f64::from(entries[0]) - column[j] + ridges[usize::from(j == layout.rank)];
+        let scale = if pivot > 1e-6 * f64::from(entries[0]) { pivot.sqrt().recip() } else { 0.0 };
+        column[j] = scale;
+        for (value, entry) in column[j + 1..].iter_mut().zip(&entries[1..]) {
+            *value = (f64::from(*entry) - *value) * scale;
+        }
+        column[size] = (f64::from(sums[layout.rhs_offset() + j]) - column[size]) * scale;
     }
-    for i in (0..size).rev() {
-        let products = (i + 1..size).map(|k| factor[k * size + i] * x[k]);
-        x[i] = (x[i] - products.sum::<f64>()) * factor[i * size + i];
+    let mut x = vec![0.0f64; size];
+    for (i, column) in factor.chunks_exact(stride).enumerate().rev() {
+        let products = column[i + 1..].iter().zip(&x[i + 1..]).map(|(value, x)| value * x);
+        x[i] = (column[size] - products.sum::<f64>()) * column[i];
     }
     row[..size].iter_mut().zip(&x).for_each(|(value, x)| *value = *x as f32);
+}
+
+/// Returns the dot products of `row` with each of the rows from `first` on, in the matrix with these `columns`.
+#[inline(never)] // Inlined, it may not be vectorized.
+fn row_products(columns: ChunksExact<f64>, first: usize, row: usize) -> [f64; CHUNK_LEN] {
+    let mut sums = [-0.0; CHUNK_LEN];
+    for column in columns {
+        let (values, factor) = (&column[first..][..CHUNK_LEN], column[row]);
+        for i in 0..CHUNK_LEN {
+            sums[i] += values[i] * factor;
+        }
+    }
+    sums
 }
 
 /// Per-block state of the ALS solver.
