@@ -10,12 +10,17 @@ from typing import Any
 _FLOAT_PREFIX = "float:"
 
 
-def dumps(state: Any) -> bytes:
-    """Serialize nested dicts, lists and tuples of tensors and scalars."""
+def dump(state: Any, file: Any) -> None:
+    """Serialize nested dicts, lists and tuples of tensors and scalars to an object with `write` and `flush`."""
     import torch
 
-    file = BytesIO()
     torch.save(_map_leaves(state, _encode_float), file)
+
+
+def dumps(state: Any) -> bytes:
+    """Return what `dump` would write."""
+    file = BytesIO()
+    dump(state, file)
     return file.getvalue()
 
 

@@ -3,7 +3,7 @@
 
 use crate::data_plane::{DataPlane, DataPlaneLink};
 use crate::model::{ForwardOutput, Gradient, LayeredModel, MicroBatch};
-use crate::tensor::{HostTensor, Tensor};
+use crate::tensor::{self, HostTensor, Tensor};
 use dunlin_comm::{Buffer, Error, Result};
 use std::ops::Range;
 use std::sync::Arc;
@@ -66,6 +66,20 @@ pub trait TensorModel {
         layers: Range<u32>,
         gradient: Option<&dyn Tensor>,
     ) -> Result<StageGradients>;
+
+    /// Works like [`TensorModel::backward`], but adds the parameter gradients to `sum`. A model can save memory by
+    /// adding each of them as soon as it is complete, if the result is bitwise the same.
+    fn backward_into(
+        &mut self,
+        micro_batch: &MicroBatch,
+        layers: Range<u32>,
+        gradient: Option<&dyn Tensor>,
+        mut sum: Box<dyn Tensor>,
+    ) -> Result<StageGradients> {
+        let (parameters, input) = self.backward(micro_batch, layers, gradient)?;
+        tensor::add(&mut *sum, &*parameters)?;
+        Ok((sum, input))
+    }
 
     /// Runs the part of the backward pass that the previous stage waits for, and returns the gradient of the input.
     /// A later call of [`TensorModel::backward`], which gets no gradient, computes the rest. The two parts together

@@ -1,10 +1,12 @@
 //! Bindings for `dunlin.spot`, which trains a model written in Python with the pipeline-parallel engine in
 //! `dunlin_pipeline`.
 
+mod buffers;
 mod tensors;
 
 use crate::errors::to_py_err;
 use crate::watchdog::StallTimer;
+use buffers::{BufferFile, into_array};
 use dunlin::Error;
 use dunlin::comm::{self, Buffer, Hosts};
 use dunlin_pipeline::ledger::Event;
@@ -66,6 +68,22 @@ impl PyModel {
         }
     }
 
+    fn run_backward(
+        &mut self,
+        pass: &MicroBatch,
+        layers: Range<u32>,
+        gradient: Option<&dyn Tensor>,
+        sum: Option<&dyn Tensor>,
+    ) -> comm::Result<StageGradients> {
+        self.with_object(|_, object| {
+            let [gradient, sum] = [gradient, sum].map(|tensor| tensor.map(PyTensor::object).transpose());
+            let arguments = ((pass.step, pass.lane, pass.share), layers.start, layers.end, gradient?, sum?);
+            let (parameters, input): (_, Option<_>) =
+                object.call_method1("backward", arguments)?.extract()?;
+            Ok((PyTensor::boxed(parameters)?, input.map(PyTensor::boxed).transpose()?))
+        })
+    }
+
     /// Calls a method that loads a layer, and releases `state` before the method decodes its copy.
     fn load_layer(&mut self, method: &str, layer: u32, state: Arc<Buffer>) -> comm::Result<()> {
         self.with_object(|py, object| {
@@ -86,9 +104,8 @@ impl PyModel {
 impl TensorModel for PyModel {
     fn decode_tensor(&mut self, buffer: Arc<Buffer>) -> comm::Result<Box<dyn Tensor>> {
         self.with_object(|py, object| {
-            PyTensor::boxed(
-                object.call_method1("decode_tensor", (PyArray1::from_slice(py, buffer.bytes()),))?,
-            )
+            let array = into_array(py, Arc::unwrap_or_clone(buffer))?;
+            PyTensor::boxed(object.call_method1("decode_tensor", (array,))?)
         })
     }
 
@@ -125,13 +142,17 @@ impl TensorModel for PyModel {
         layers: Range<u32>,
         gradient: Option<&dyn Tensor>,
     ) -> comm::Result<StageGradients> {
-        self.with_object(|_, object| {
-            let gradient = gradient.map(PyTensor::object).transpose()?;
-            let arguments = ((pass.step, pass.lane, pass.share), layers.start, layers.end, gradient);
-            let (parameters, input): (_, Option<_>) =
-                object.call_method1("backward", arguments)?.extract()?;
-            Ok((PyTensor::boxed(parameters)?, input.map(PyTensor::boxed).transpose()?))
-        })
+        self.run_backward(pass, layers, gradient, None)
+    }
+
+    fn backward_into(
+        &mut self,
+        pass: &MicroBatch,
+        layers: Range<u32>,
+        gradient: Option<&dyn Tensor>,
+        sum: Box<dyn Tensor>,
+    ) -> comm::Result<StageGradients> {
+        self.run_backward(pass, layers, gradient, Some(&*sum))
     }
 
     fn backward_input(
@@ -172,7 +193,11 @@ impl TensorModel for PyModel {
     }
 
     fn state(&mut self, layer: u32) -> comm::Result<Buffer> {
-        self.with_object(|_, object| to_buffer(&object.call_method1("state", (layer,))?.extract::<Bytes>()?))
+        self.with_object(|py, object| {
+            let file = Bound::new(py, BufferFile::default())?;
+            object.call_method1("write_state", (layer, &file))?;
+            Ok(std::mem::take(&mut file.borrow_mut().0))
+        })
     }
 
     fn restore(&mut self, layer: u32, state: Arc<Buffer>) -> comm::Result<()> {

@@ -4,17 +4,17 @@ Such dependencies break when the layers run in different processes.
 """
 
 import weakref
-from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Any
 
 import torch
 from torch import Tensor, nn
 
+from .autograd_graph import graph_leaves
 from .buffers import Snapshot, identical
 from .interception import Interceptor
 from .model import Model
-from .nested import detached, differentiable, map_tensors, tensors
+from .nested import detached, map_tensors, tensors
 
 
 @dataclass
@@ -113,16 +113,3 @@ class _Tracker(Interceptor):
         owners = self._owners_of(tensor)
         if owners and min(self._index, len(self._model) - 1) not in owners and self.cross_layer is None:
             self.cross_layer = f"{self._model.label(self._index)} uses a tensor of layer {min(owners)} directly"
-
-
-def graph_leaves(value: Any) -> Iterator[Tensor]:
-    """Yields the tensors in which a backward pass from `value` would accumulate gradients."""
-    pending: list[Any] = [tensor.grad_fn for tensor in differentiable(value)]
-    seen = set()
-    while pending:
-        node = pending.pop()
-        if node is not None and node not in seen:
-            seen.add(node)
-            pending += [parent for parent, _ in node.next_functions]
-            if type(node).__name__ == "AccumulateGrad":
-                yield node.variable

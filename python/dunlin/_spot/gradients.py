@@ -8,7 +8,7 @@ Hooks on parameters, such as gradient clamping, run once per step on the leader,
 """
 
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from typing import Any
 
@@ -16,10 +16,14 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
+from .autograd_graph import graph_nodes, may_reenter
 from .model import Model
 from .vector import Vector
 
 _CAN_COUNT_USERS = hasattr(torch._C, "_storage_Use_Count")
+_HAS_ACCUMULATION_HOOKS = hasattr(Tensor, "register_post_accumulate_grad_hook")
+#: The size from which a gradient is worth adding to a sum, and freeing, before the backward pass ends.
+_MIN_EARLY_ELEMENTS = 1 << 18
 
 
 @dataclass(frozen=True)
@@ -38,7 +42,14 @@ class Slot:
 
     def take(self) -> tuple[Tensor, Tensor]:
         """Removes the parameter's gradient and returns the slot's values and counts."""
-        gradient = take_gradient(self.parameter)
+        return self._encode(take_gradient(self.parameter))
+
+    def add_to(self, contents: Vector) -> None:
+        """Removes the parameter's gradient and adds it to the summed `contents` of the slot."""
+        gradient, self.parameter.grad = self.parameter.grad, None
+        contents.add(Vector(self._encode(None if gradient is None else gradient.detach())))
+
+    def _encode(self, gradient: Tensor | None) -> tuple[Tensor, Tensor]:
         counts = np.zeros(self.counters, np.float32)
         if gradient is None:
             gradient = self.parameter.new_zeros(self.elements)
@@ -90,7 +101,9 @@ class GradientLayout:
     """The slots of all layers."""
 
     def __init__(self, model: Model) -> None:
-        modules = (module for layer in model.layers for module in layer.modules())
+        modules = [module for layer in model.layers for module in layer.modules()]
+        # A module's backward hook may use the gradients of parameters.
+        self._can_add_early = _HAS_ACCUMULATION_HOOKS and not any(module._backward_hooks for module in modules)
         sparse = {
             module.weight for module in modules if isinstance(module, nn.Embedding | nn.EmbeddingBag) and module.sparse
         }
@@ -127,6 +140,32 @@ class GradientLayout:
     def take(self, first: int, last: int) -> Vector:
         """Removes the gradients of a range of layers and returns their part of the vector."""
         return Vector(chunk for slot in self._slots(first, last) for chunk in slot.take())
+
+    @contextmanager
+    def adding_to(self, total: Vector, first: int, last: int, roots: list[Tensor]) -> Iterator[None]:
+        """Moves the gradients of a backward pass from `roots` into `total`, the sum for a range of layers.
+
+        Large gradients are added during the pass, so that they do not all exist at once. That requires each to be
+        complete when autograd first stores it, since adding it in parts would round differently.
+        """
+        large = [slot.parameter for slot in self._slots(first, last) if slot.elements >= _MIN_EARLY_ELEMENTS]
+        if not large or not self._can_add_early or may_reenter(graph_nodes(roots)):
+            yield
+            total.add(self.take(first, last))
+            return
+        remaining = {slot.parameter: (slot, contents) for slot, contents in self._split(first, last, total)}
+
+        def add(parameter: Tensor) -> None:
+            slot, contents = remaining.pop(parameter)
+            slot.add_to(contents)
+
+        with ExitStack() as handles:
+            for parameter in large:
+                if parameter.requires_grad:
+                    handles.enter_context(parameter.register_post_accumulate_grad_hook(add))
+            yield
+        for slot, contents in remaining.values():
+            slot.add_to(contents)
 
     def tied_parameters(self, first: int, last: int) -> list[list[tuple[int, int, int]]]:
         """Returns each copy's layer and, if that is within a range of layers, its slot in their part of the vector."""

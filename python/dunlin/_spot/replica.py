@@ -1,9 +1,9 @@
 """One process's copy of the model. It implements the `TensorModel` trait of `crates/pipeline`."""
 
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass, field
-from typing import Any, cast
+from typing import Any, Protocol, cast
 
 import numpy as np
 import torch
@@ -32,11 +32,20 @@ from .weight_files import WeightFiles
 _RATE_TOLERANCE = 1e-6
 #: The size above which the serialized copies of a layer's state may determine the peak memory of a process.
 _LARGE_STATE_BYTES = 64 << 20
+#: A generous bound on what `torch.save` writes for a tensor besides its values.
+_MAX_HEADER_BYTES = 4096
 
 #: A micro-batch's step, lane (its index within the step), sample indices, and share of the step's samples.
 MicroBatch = tuple[int, int, NDArray[np.uint32], float]
 #: The values of some buffers, by layer and name.
 Buffers = dict[int, dict[str, Tensor]]
+
+
+class StateFile(Protocol):
+    """A binary file in memory, to which `torch.save` can write."""
+
+    def reserve(self, size: int) -> None:
+        """Makes room for this many bytes."""
 
 
 @dataclass
@@ -156,23 +165,28 @@ class Replica:
         return self._encode(in_flight.input_gradients())
 
     def backward(
-        self, batch: tuple[int, int, float], first: int, last: int, received: Vector | None
+        self, batch: tuple[int, int, float], first: int, last: int, received: Vector | None, total: Vector | None = None
     ) -> tuple[Vector, Vector | None]:
-        """Returns the gradients of the stage's parameters and, unless `backward_input` has, of its input."""
+        """Returns the gradients of the stage's parameters and, unless `backward_input` has, of its input.
+
+        If `total` is given, the former are added to it, and it is returned in their place.
+        """
         _, lane, share = batch
         in_flight = self._in_flight.pop(lane)
-        with self._backward_state(in_flight, lane, first, last):
+        roots, gradients = ([], []) if in_flight.postponed else in_flight.roots(received, self._model.device)
+        summation = nullcontext() if total is None else self._layout.adding_to(total, first, last, roots)
+        with self._backward_state(in_flight, lane, first, last), summation:
             if in_flight.postponed is not None:
                 split, gradients_so_far = in_flight.postponed
                 for parameter in reversed(self._parameters(first, last)):
                     parameter.grad = gradients_so_far.pop()  # `take_gradient` would copy a shared tensor
                 split.run_for_weights()
-            elif (roots := in_flight.roots(received, self._model.device))[0]:
-                torch.autograd.backward(*roots)
+            elif roots:
+                torch.autograd.backward(roots, gradients)
         loss = in_flight.loss
         self._report = [lane, share, in_flight.changed_buffers, loss and loss.report, loss.value if loss else 0.0]
         upstream = self._encode(in_flight.input_gradients()) if first > 0 and in_flight.postponed is None else None
-        return self._layout.take(first, last), upstream
+        return self._layout.take(first, last) if total is None else total, upstream
 
     def lane_report(self) -> Bytes:
         """Returns the changed buffers and the loss terms of the last micro-batch."""
@@ -269,8 +283,8 @@ class Replica:
         if self._after_step is not None:
             self._after_step(step + 1, self._step_loss)
 
-    def state(self, index: int) -> Bytes:
-        """Returns the parameters, buffers and optimizer state of a layer."""
+    def write_state(self, index: int, file: StateFile) -> None:
+        """Writes the parameters, buffers and optimizer state of a layer."""
         layer = self._model.layers[index]
         parameters = dict(layer.named_parameters())
         stored = {name: found for name, parameter in parameters.items() if (found := self._files.find(parameter))}
@@ -281,12 +295,14 @@ class Replica:
             "running": self._model.mutable_buffers[index],
             "optimizer": self._optimizer(index).state_dict() if self._model.parameters[index] else None,
         }
-        if sum(tensor.numel() * tensor.element_size() for tensor in tensors(state)) > _LARGE_STATE_BYTES:
+        size = sum(tensor.numel() * tensor.element_size() + _MAX_HEADER_BYTES for tensor in tensors(state))
+        if size > _LARGE_STATE_BYTES:
             release_free_memory()
-        return np.frombuffer(_torch_state.dumps(map_tensors(Tensor.cpu, state)), np.uint8)
+        file.reserve(size)
+        _torch_state.dump(map_tensors(Tensor.cpu, state), file)
 
     def restore(self, index: int, encoded: Bytes | bytes) -> None:
-        """Loads the result of `state`."""
+        """Loads the result of `write_state`."""
         if (state := self.restore_weights(index, encoded)) is not None:
             optimizer = self._optimizer(index)
             # A resumed run uses the hyperparameters of the current script.
@@ -296,7 +312,7 @@ class Replica:
                 group.update(current)
 
     def restore_weights(self, index: int, encoded: Bytes | bytes) -> Any:
-        """Loads the parameters and buffers from the result of `state`, and returns the optimizer's state."""
+        """Loads the parameters and buffers from the result of `write_state`, and returns the optimizer's state."""
         layer = self._model.layers[index]
         local = dict([*layer.named_parameters(), *layer.named_buffers()])
         state = _torch_state.loads(bytes(encoded))

@@ -11,13 +11,11 @@ from collections import Counter
 from contextlib import ExitStack
 from dataclasses import dataclass
 from functools import partial
-from typing import Any
 
 import torch
 from torch import Tensor, nn
 
-#: A node of the autograd graph.
-Node = Any
+from .autograd_graph import Node, count_consumers, may_reenter, operands_of
 
 #: The nodes whose weight gradients are worth postponing, each with the attribute of one tensor that it saves.
 _PRODUCTS = {
@@ -43,9 +41,9 @@ class SplitBackward:
 
     def __init__(self, outputs: list[Tensor]) -> None:
         self._outputs = outputs
-        consumers = _count_consumers(outputs) if _IS_SUPPORTED else Counter()
-        # A custom function may run a backward pass of its own, as reentrant checkpointing does.
-        if any(isinstance(node, torch.autograd.function.BackwardCFunction) for node in consumers):
+        roots = (torch.autograd.graph.get_gradient_edge(output).node for output in outputs)
+        consumers = count_consumers(roots) if _IS_SUPPORTED else Counter()
+        if may_reenter(consumers):
             consumers.clear()
         self._products = [_Product(node, weights) for node in consumers if (weights := _own_weights(node, consumers))]
         postponed = {weight for product in self._products for weight in product.weights}
@@ -81,33 +79,17 @@ class SplitBackward:
                     torch.autograd.backward([edge], [product.gradient.clone()], inputs=product.weights)
 
 
-def _count_consumers(outputs: list[Tensor]) -> Counter[Node]:
-    """Returns each node of the graph, with the number of gradients that it receives."""
-    consumers: Counter[Node] = Counter()
-    pending = [torch.autograd.graph.get_gradient_edge(output).node for output in outputs]
-    while pending:
-        node = pending.pop()
-        consumers[node] += 1
-        if consumers[node] == 1:
-            pending += _operands(node)
-    return consumers
-
-
-def _operands(node: Node) -> list[Node]:
-    return [operand for operand, _ in node.next_functions if operand is not None]
-
-
 def _own_weights(node: Node, consumers: Counter[Node]) -> list[Tensor]:
     """Returns the parameters that only this node uses, if their gradients can be postponed."""
     saved = _PRODUCTS.get(type(node).__name__)
     # Under activation checkpointing, the second part would recompute the forward pass for every product.
     if saved is None or getattr(node, saved).unpack_hook is not None:
         return []
-    operands, weights = _operands(node), []
+    operands, weights = operands_of(node), []
     for operand in operands:
         source = operand
         while consumers[source] == 1 and type(source).__name__ in _WEIGHT_CONVERSIONS:
-            (source,) = _operands(source)
+            (source,) = operands_of(source)
         if consumers[source] == 1 and isinstance(getattr(source, "variable", None), nn.Parameter):
             weights.append(source.variable)
     # Without another operand, the first part would not reach the node.

@@ -20,7 +20,7 @@ import torch
 from torch import Tensor
 
 from . import normalization
-from .dependencies import graph_leaves
+from .autograd_graph import graph_leaves
 from .loss_terms import trace
 from .model import Model
 from .nested import detached, differentiable, leaves, map_tensors, rebuild, tensors

@@ -280,8 +280,7 @@ def _pipeline_step(model: Model, sizes: list[int], policy: LossPolicy) -> _Step:
                 share = (end - start) / sum(sizes)
                 batch = 0, lane, np.arange(start, end, dtype=np.uint32), share
                 loss += share * cast(float, replica.forward(batch, 0, len(model), None, False))
-                term, _ = replica.backward((0, lane, share), 0, len(model), None)
-                (gradient.add if lane else gradient.append)(term)
+                gradient, _ = replica.backward((0, lane, share), 0, len(model), None, gradient if lane else None)
                 reports.append(replica.lane_report())
             outcome = replica.review(reports)
         for copies in replica.tied_parameters(0, len(model)):

@@ -7,6 +7,7 @@ import subprocess
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from functools import cache
+from io import BytesIO
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
@@ -109,3 +110,11 @@ def fault_free_result():
     """Returns the output of `SCRIPT` in one process: steps, last loss, model digest and loss reduction."""
     with TemporaryDirectory() as directory:
         return launch(SCRIPT, directory).stdout.split()
+
+
+def layer_state(replica, layer):
+    """Returns the serialized state of a layer."""
+    file = BytesIO()
+    file.reserve = lambda size: None
+    replica.write_state(layer, file)
+    return file.getvalue()

@@ -10,7 +10,7 @@ from dunlin._spot.building import build_model
 from dunlin._spot.placeholders import is_placeholder
 from dunlin._spot.replica import Replica
 from spot_models import BATCH, TASKS, Task, assert_layout_matches_one_process, llama, make_task, pad, sentences
-from spot_support import launch, ledger
+from spot_support import launch, layer_state, ledger
 
 pytestmark = pytest.mark.filterwarnings("error:could not compare", "ignore:.*batch normalization statistics")
 
@@ -92,12 +92,12 @@ def test_a_worker_holds_only_the_weights_of_its_stage(folder, monkeypatch):
 
     assert not held()
     for layer in (1, 2):
-        worker.restore(layer, leader.state(layer))
+        worker.restore(layer, layer_state(leader, layer))
     worker.retain_layers(1, 2)
     expected = dict(whole.model.layers[1].named_parameters("model.layers.1"))
     torch.testing.assert_close(held(), expected, rtol=0, atol=0)
 
-    state = leader.state(2)
+    state = layer_state(leader, 2)
     llama(0.0, tie_word_embeddings=True).model.bfloat16().save_pretrained(folder, max_shard_size="8KB")
     with pytest.raises(ValueError, match=r"safetensors: the weight model\.layers\.2\..* differs"):
         worker.restore(2, state)

@@ -9,7 +9,7 @@ import torch
 from dunlin import spot
 from dunlin._spot.building import build_model
 from dunlin._spot.replica import Replica
-from spot_support import assert_matches_plain, classifier
+from spot_support import assert_matches_plain, classifier, layer_state
 from torch import nn
 from torch.nn import functional as F
 from torch.utils.checkpoint import checkpoint
@@ -128,7 +128,7 @@ def run_stages(function, bounds, recompute=False):
             tensor.normal_()  # a worker's initial state may differ
         stages.append(Replica(build(task)))
         for layer in range(first, last):
-            stages[-1].restore(layer, leader.state(layer))
+            stages[-1].restore(layer, layer_state(leader, layer))
         stages[-1].retain_layers(first, last)
         value = stages[-1].forward((0, 0, np.arange(5, dtype=np.uint32), 1.0), first, last, value, recompute)
     for stage, (first, last) in reversed(list(zip(stages, bounds, strict=True))):

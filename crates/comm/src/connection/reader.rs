@@ -28,8 +28,10 @@ pub(crate) struct ReceivePool {
 impl ReceivePool {
     /// Smaller buffers are left to the allocator.
     pub(super) const MIN_BUFFER_BYTES: usize = 16 << 10;
-    /// Maximum total size of the pool: enough for two bodies of 64 MiB.
-    const MAX_BYTES: usize = 128 << 20;
+    /// Larger buffers belong to the receiver alone, which can then modify them without a copy.
+    const MAX_BUFFER_BYTES: usize = 64 << 20;
+    /// Maximum total size of the pool.
+    const MAX_BYTES: usize = 2 * Self::MAX_BUFFER_BYTES;
     /// Maximum number of buffers, which keeps the search cheap.
     const MAX_BUFFERS: usize = 32;
 
@@ -55,7 +57,7 @@ impl ReceivePool {
 
     /// Tracks a delivered buffer for later reuse.
     pub(super) fn track(&mut self, buffer: &Arc<Buffer>) {
-        if buffer.len() < Self::MIN_BUFFER_BYTES || buffer.len() > Self::MAX_BYTES {
+        if !(Self::MIN_BUFFER_BYTES..=Self::MAX_BUFFER_BYTES).contains(&buffer.len()) {
             return;
         }
         self.buffers.push_back(buffer.clone());

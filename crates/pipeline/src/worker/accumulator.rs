@@ -3,6 +3,7 @@
 
 use crate::model::MicroBatch;
 use crate::tensor::{self, Tensor};
+use crate::tensor_model::TensorModel;
 use dunlin_comm::collective::{Node, TreeReducer};
 use dunlin_comm::{Buffer, Result};
 use std::ops::Range;
@@ -47,23 +48,34 @@ impl Accumulator {
         Some(sum)
     }
 
-    /// Accumulates the `gradient` and mean `loss` of `micro_batch`, which is one of `lane_count` lanes.
+    /// Runs the backward pass of `micro_batch`, which is one of `lane_count` lanes, and accumulates its gradient and
+    /// mean `loss`. Returns the gradient of the stage's input, if the model does.
     ///
     /// # Errors
-    /// Returns the errors of [`merge_sums`].
+    /// Returns the errors of the model and of [`merge_sums`], after which the sums are incomplete.
     pub(super) fn add(
         &mut self,
+        model: &mut dyn TensorModel,
         (micro_batch, lane_count): (&MicroBatch, u32),
         loss: Option<f64>,
-        gradient: Box<dyn Tensor>,
-    ) -> Result<()> {
-        self.sums.push((Node::leaf(micro_batch.lane as usize), gradient));
+        output_gradient: Option<&dyn Tensor>,
+    ) -> Result<Option<Box<dyn Tensor>>> {
+        let (leaf, layers) = (Node::leaf(micro_batch.lane as usize), self.layers.clone());
+        let mut parents = self.sums.iter().map(|(node, _)| node.join(leaf, lane_count as usize)).enumerate();
+        let (node, (sum, input_gradient)) = match parents.find_map(|(index, parent)| Some((index, parent?))) {
+            Some((sibling, parent)) => {
+                let (_, sum) = self.sums.remove(sibling);
+                (parent, model.backward_into(micro_batch, layers, output_gradient, sum)?)
+            }
+            None => (leaf, model.backward(micro_batch, layers, output_gradient)?),
+        };
+        self.sums.push((node, sum));
         self.sums = merge_sums(std::mem::take(&mut self.sums), lane_count)?;
         self.losses.extend(loss.map(|loss| (micro_batch.lane, loss * micro_batch.share)));
         if self.layers.start == 0 {
             self.digest = self.digest.wrapping_add(crate::sampler::digest(&micro_batch.samples));
         }
-        Ok(())
+        Ok(input_gradient)
     }
 }
 

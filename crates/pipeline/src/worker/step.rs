@@ -177,20 +177,22 @@ impl Worker {
             return Ok(());
         };
         let micro_batch = micro_batches.get(current_step.step, lane);
-        let (gradient, input_gradient) =
-            match model.backward(&micro_batch, role.layers.clone(), output_gradient) {
-                Ok(gradients) => gradients,
-                Err(error) => {
-                    self.abandon_step(micro_batch, &error);
-                    return Ok(());
-                }
-            };
-        if current_step.already_accumulated.binary_search(&lane).is_err() {
-            let lane_count = micro_batches.spec.lane_count(current_step.step);
-            if let Err(error) = self.accumulator.add((&micro_batch, lane_count), loss, gradient) {
+        let lane_count = micro_batches.spec.lane_count(current_step.step);
+        let is_new = current_step.already_accumulated.binary_search(&lane).is_err();
+        let outcome = match is_new {
+            true => self.accumulator.add(model, (&micro_batch, lane_count), loss, output_gradient),
+            false => {
+                model.backward(&micro_batch, role.layers.clone(), output_gradient).map(|(_, input)| input)
+            }
+        };
+        let input_gradient = match outcome {
+            Ok(input_gradient) => input_gradient,
+            Err(error) => {
                 self.abandon_step(micro_batch, &error);
                 return Ok(());
             }
+        };
+        if is_new {
             self.accumulator.reports.push(model.lane_report()?);
         }
         if let Some(input_gradient) = input_gradient {

@@ -1,0 +1,45 @@
+"""Inspects the graph of a backward pass."""
+
+from collections import Counter
+from collections.abc import Iterable, Iterator
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from .nested import differentiable
+
+#: A node of the autograd graph.
+Node = Any
+
+
+def count_consumers(roots: Iterable[Node | None]) -> Counter[Node]:
+    """Returns each node that the `roots` lead to, with the number of gradients that it receives."""
+    consumers: Counter[Node] = Counter()
+    pending = [root for root in roots if root is not None]
+    while pending:
+        node = pending.pop()
+        consumers[node] += 1
+        if consumers[node] == 1:
+            pending += operands_of(node)
+    return consumers
+
+
+def operands_of(node: Node) -> list[Node]:
+    """Returns the nodes to which a node passes gradients."""
+    return [operand for operand, _ in node.next_functions if operand is not None]
+
+
+def graph_nodes(value: Any) -> Iterable[Node]:
+    """Returns the nodes of a backward pass from the tensors in `value`."""
+    return count_consumers(tensor.grad_fn for tensor in differentiable(value))
+
+
+def graph_leaves(value: Any) -> Iterator[Tensor]:
+    """Yields the tensors in which a backward pass from `value` would accumulate gradients."""
+    return (node.variable for node in graph_nodes(value) if type(node).__name__ == "AccumulateGrad")
+
+
+def may_reenter(nodes: Iterable[Node]) -> bool:
+    """Returns whether a node is a custom function, which may run its own backward pass, as in checkpointing."""
+    return any(isinstance(node, torch.autograd.function.BackwardCFunction) for node in nodes)
