@@ -307,7 +307,7 @@ impl<S: Simd> DocumentSampler<'_, S> {
 #[inline(always)]
 fn prefetch_word(word_topic: &TableMut<i32>, word: Option<&u32>) {
     if let Some(word) = word {
-        prefetch_slice(word_topic.padded(*word as usize));
+        prefetch_slice(word_topic.padded(*word as usize).as_chunks::<16>().0);
     }
 }
 
