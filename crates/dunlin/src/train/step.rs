@@ -8,6 +8,7 @@ use crate::placement::{ClockWork, block_order, clock_work};
 use crate::run::Slow;
 use crate::run::event::WorkerTimes;
 use crate::run::memory::PREFETCH_BLOCKS;
+use crate::strategy::rotation::visiting_row_block;
 use crate::{Result, Sums};
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -56,7 +57,8 @@ pub(super) fn initialize_in_place(state: &mut TrainingState) -> Result<f64> {
     for clock in 0..state.init_clocks as usize {
         for lane in state.clocks.hosted.clone() {
             state.comm.set_status(&format!("initializing lane {lane}"));
-            initialize_lane(state, lane, (row_blocks / state.run.lanes * lane + clock) % row_blocks, clock)?;
+            let row_block = visiting_row_block(row_blocks, state.run.lanes, lane, clock as u64);
+            initialize_lane(state, lane, row_block, clock)?;
         }
     }
     Ok(state.comm.now().since(start).as_secs_f64())
