@@ -7,6 +7,7 @@ mod bad_input;
 mod common;
 mod communication;
 mod compare;
+mod damping;
 mod dashboard;
 mod determinism;
 mod docs;

@@ -49,6 +49,11 @@ impl ColumnCounts {
         self.entries.iter_mut().zip(other.entries).for_each(|(entries, others)| *entries += others);
     }
 
+    /// Returns the count of each column.
+    pub fn as_slice(&self) -> &[u64] {
+        &self.entries
+    }
+
     /// Partitions the columns into `count` ranges, as [`partition_columns`] does.
     pub fn partition(&self, count: usize) -> Vec<Range<usize>> {
         // An empty column has a small weight too, because its table row must still be stored and sent.

@@ -17,9 +17,12 @@
 //! Each user row belongs to one lane. Item rows are shared, and the lanes' updates are summed. Summed updates
 //! diverge if a clock is too long; [`Mf::suggested_clocks`] computes the clocks needed per epoch.
 //!
+//! On large data, frequent items get a lower learning rate; see `damping.rs`.
+//!
 //! A row stores the factors followed by the bias, so that one fetch retrieves both.
 
 pub(crate) mod als;
+mod damping;
 mod details;
 mod dot;
 mod kernel;
@@ -30,22 +33,23 @@ mod tests;
 
 use crate::exports::factors_tsv;
 use als::{AlsState, Layout};
+use damping::{Damping, Multipliers};
 use dunlin::algorithm::metadata::ModelInfo;
 use dunlin::algorithm::warm_start::{Absent, RowInitializer, WarmStart, WarmStartRules};
 use dunlin::algorithm::{
-    LaneBlocks, Measured, Plan, Settings, StrategyKind, Survey, TableAccess, TrainingContext,
+    Build, LaneBlocks, Measured, Plan, Settings, StrategyKind, Survey, TableAccess, TrainingContext,
 };
 use dunlin::data::{Contents, Kind, Names, Ratings};
 use dunlin::{Algorithm, Axis, Block, Error, Init, Params, Result, Shape, Sums, TableSpec, Unit};
 use dunlin_math::isa::Isa;
 use kernel::Pass;
 use predict::{Model, Rows, predict};
-pub(crate) use settings::rating_scale;
 pub use settings::{Config, Schedule, Solver};
-use std::sync::Arc;
+pub(crate) use settings::{Options, rating_scale};
+use std::sync::{Arc, OnceLock};
 
 /// The entry in [`crate::MODELS`].
-pub(crate) const MODEL: dunlin::model::Model = dunlin::model::model::<Mf>();
+pub(crate) const MODEL: dunlin::model::Model = dunlin::model::model_with::<Mf, Options>();
 
 const USERS: usize = 0;
 const ITEMS: usize = 1;
@@ -77,6 +81,9 @@ pub struct Mf {
     rotates: bool,
     /// The epoch of the learning rate schedule at which training starts.
     first_epoch: usize,
+    is_damped: bool,
+    /// The items' learning rate multipliers, which the survey computes if the model `is_damped`.
+    multipliers: OnceLock<Multipliers>,
 }
 
 impl Mf {
@@ -185,15 +192,19 @@ impl Settings for Config {
     }
 }
 
-impl Algorithm for Mf {
-    const ABOUT: &'static ModelInfo = &details::ABOUT;
-    type Config = Config;
-    type Local = AlsState;
+impl Settings for Options {
+    fn gains_from_workers(&self, shape: Option<&Shape>) -> bool {
+        self.config.gains_from_workers(shape)
+    }
 
-    fn new(
-        config: &Config,
-        &TrainingContext { shape, strategy, .. }: &TrainingContext,
-    ) -> Result<(Mf, Plan)> {
+    fn prepare_warm_start(&mut self) -> Result<Option<WarmStartRules>> {
+        self.config.prepare_warm_start()
+    }
+}
+
+impl Build<Mf> for Options {
+    fn build(&self, &TrainingContext { shape, strategy, .. }: &TrainingContext) -> Result<(Mf, Plan)> {
+        let config = &self.config;
         config.check()?;
         if shape.kind != Kind::Ratings {
             return Err(Error::Usage(format!("mf requires ratings, but got {:?} data", shape.kind)));
@@ -208,9 +219,22 @@ impl Algorithm for Mf {
             unit: if config.unit > 0.0 { config.unit as f32 } else { rating_scale(shape) },
             rotates: strategy == StrategyKind::Rotation,
             first_epoch: 0,
+            is_damped: config.solver == Solver::Sgd && self.damping.applies_to(shape),
+            multipliers: OnceLock::new(),
         };
         let plan = model.plan();
         Ok((model, plan))
+    }
+}
+
+impl Algorithm for Mf {
+    const ABOUT: &'static ModelInfo = &details::ABOUT;
+    type Config = Config;
+    type Local = AlsState;
+
+    /// Creates a model without damping, for which [`Config`] has no field.
+    fn new(config: &Config, context: &TrainingContext) -> Result<(Mf, Plan)> {
+        Options { config: config.clone(), damping: Damping::Off }.build(context)
     }
 
     /// Continues the learning rate schedule where a default run ends. The initial rate would undo the parent's fit.
@@ -226,6 +250,10 @@ impl Algorithm for Mf {
     /// Returns enough clocks that updates of the most frequent item do not overshoot. Under `rotation` one
     /// clock suffices, because only one lane holds a row at a time.
     fn survey_lanes(&self, data: &mut Survey) -> Result<usize> {
+        if self.is_damped {
+            let counts = data.column_counts(self.items)?;
+            self.multipliers.get_or_init(|| Multipliers::new(counts.as_slice(), self.config.rate_at(0)));
+        }
         if self.config.solver == Solver::Als || self.rotates {
             return Ok(1);
         }
@@ -316,7 +344,8 @@ impl Algorithm for Mf {
             sums.add("ratings", ratings.ratings.len() as f64);
             return Ok(());
         }
-        let rate = self.config.rate_at(self.first_epoch + unit.epoch);
+        let epoch = self.first_epoch + unit.epoch;
+        let rate = self.config.rate_at(epoch);
         let pass = Pass {
             users: &ratings.users,
             items: &ratings.items,
@@ -327,6 +356,7 @@ impl Algorithm for Mf {
             factor_rate: rate as f32 / self.unit,
             shrinkage: (1.0 - rate * self.config.regularisation) as f32,
             prefetches: !self.fits_in_cache(),
+            damping: self.multipliers.get().map(|multipliers| multipliers.in_epoch(epoch)),
         };
         let loss = kernel::run(self.isa, &pass, params.tables_mut([USERS, ITEMS]));
         let count = ratings.ratings.len() as f64;

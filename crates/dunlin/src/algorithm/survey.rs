@@ -1,18 +1,23 @@
 //! Inspection of the training data before training starts, when each rank may hold only its own lanes.
 
 use super::LaneBlocks;
-use crate::Result;
-use crate::data::Block;
 use crate::data::distributed::Group;
+use crate::data::{Block, ColumnCounts};
+use crate::{Error, Result};
+use dunlin_os::sync::lock;
 use serde::{Serialize, de::DeserializeOwned};
 use std::fmt;
 use std::ops::ControlFlow;
+use std::sync::{Arc, Mutex};
 
 /// A function that passes each block of a lane to a callback, on all ranks of a group.
 type SharedBlocks<'a> = dyn FnMut(Group, usize, &mut dyn FnMut(&Block) -> ControlFlow<()>) -> Result<()> + 'a;
 
 /// A function that passes each block of this rank to a callback, until that fails.
 type LocalBlocks<'a> = dyn FnMut(&mut dyn FnMut(&Block) -> Result<()>) -> Result<()> + 'a;
+
+/// The result of [`Survey::column_counts`], which all ranks of a process share.
+pub(crate) type CountsCache = Arc<Mutex<Option<Arc<ColumnCounts>>>>;
 
 /// The training data of all lanes, as [`Algorithm::survey_lanes`](super::Algorithm::survey_lanes) receives it.
 /// All ranks must make the same calls.
@@ -23,13 +28,20 @@ pub struct Survey<'a> {
     /// The seed of the run.
     pub seed: u64,
     group: Group<'a>,
+    column_counts: CountsCache,
     blocks: Box<SharedBlocks<'a>>,
 }
 
 impl<'a> Survey<'a> {
     /// Creates a survey from the arguments of [`Algorithm::survey`](super::Algorithm::survey).
     pub fn new(lanes: usize, seed: u64, blocks: &'a mut LaneBlocks) -> Survey<'a> {
-        Survey::partitioned(lanes, seed, Group::single(), Box::new(|_, lane, visit| blocks(lane, visit)))
+        Survey::partitioned(
+            lanes,
+            seed,
+            Group::single(),
+            CountsCache::default(),
+            Box::new(|_, lane, visit| blocks(lane, visit)),
+        )
     }
 
     /// Creates a survey of lanes that are divided among the ranks of `group`.
@@ -37,14 +49,38 @@ impl<'a> Survey<'a> {
         lanes: usize,
         seed: u64,
         group: Group<'a>,
+        column_counts: CountsCache,
         blocks: Box<SharedBlocks<'a>>,
     ) -> Survey<'a> {
-        Survey { lanes, seed, group, blocks }
+        Survey { lanes, seed, group, column_counts, blocks }
     }
 
     /// Returns whether several ranks hold the lanes.
     pub fn is_partitioned(&self) -> bool {
         self.group.size() > 1
+    }
+
+    /// Returns the number of entries in each of the data's `columns`. Only the first call reads the data.
+    ///
+    /// # Errors
+    /// Returns an error if a block cannot be read or a rank fails.
+    pub fn column_counts(&mut self, columns: usize) -> Result<Arc<ColumnCounts>> {
+        let mut cached = lock(&self.column_counts);
+        if let Some(counts) = cached.as_ref().filter(|counts| counts.as_slice().len() == columns) {
+            return Ok(counts.clone());
+        }
+        let mut counts = ColumnCounts::new(columns);
+        for lane in self.group.local_blocks(self.lanes) {
+            (self.blocks)(Group::single(), lane, &mut |block| {
+                counts.add(block);
+                ControlFlow::Continue(())
+            })?;
+        }
+        let counts = self.group.all_reduce(counts, ColumnCounts::merge)?;
+        if counts.as_slice().len() != columns {
+            return Err(Error::Damaged("another rank sent column counts of the wrong size".into()));
+        }
+        Ok(cached.insert(Arc::new(counts)).clone())
     }
 
     /// Summarizes each lane on the rank that holds it, by passing its blocks to `add` with a copy of `empty`. Returns

@@ -14,19 +14,17 @@ mod disk;
 mod memory;
 
 use super::lane::Lane;
-use crate::algorithm::Survey;
+use crate::algorithm::{CountsCache, Survey};
 use crate::data::distributed::Group;
-use crate::data::{Block, BlockStore, ColumnCounts, Data, Scratch, Shape, extract_columns};
+use crate::data::{Block, BlockStore, Data, Scratch, Shape, extract_columns};
 use crate::model::DynAlgorithm;
 use crate::placement::share;
 use crate::{Error, Result};
 pub(super) use block_file::{Header, write};
 use disk::OnDisk;
-use dunlin_os::sync::lock;
 use memory::InMemory;
 use std::ops::{ControlFlow, Range};
 use std::path::Path;
-use std::sync::Mutex;
 
 /// The bit of a block ID that marks validation blocks among a lane's held-out blocks.
 const VALIDATION: u32 = 1 << 31;
@@ -40,8 +38,7 @@ pub(super) fn is_validation(block: &Block) -> bool {
 #[derive(Debug)]
 pub(super) struct BlockPool {
     backing: Backing,
-    /// Cached result of [`BlockPool::partition_columns`], which the other ranks of this process reuse.
-    column_ranges: Mutex<Option<Vec<Range<usize>>>>,
+    column_counts: CountsCache,
 }
 
 #[derive(Debug)]
@@ -84,7 +81,10 @@ impl ClaimOptions<'_> {
 
 impl BlockPool {
     pub(super) fn in_memory(train: Data, test: Option<Data>) -> BlockPool {
-        BlockPool { backing: Backing::Memory(InMemory::new(train, test)), column_ranges: Mutex::default() }
+        BlockPool {
+            backing: Backing::Memory(InMemory::new(train, test)),
+            column_counts: CountsCache::default(),
+        }
     }
 
     /// Opens a file created by [`write()`] and returns its header and pool, or `None` if `path` is not such a
@@ -92,13 +92,16 @@ impl BlockPool {
     pub(super) fn open_block_file(path: &Path) -> Result<Option<(Header, BlockPool)>> {
         let Some((header, train, held_out)) = block_file::open(path)? else { return Ok(None) };
         let blocks = InMemory::from_block_file(train, held_out);
-        Ok(Some((header, BlockPool { backing: Backing::Memory(blocks), column_ranges: Mutex::default() })))
+        Ok(Some((
+            header,
+            BlockPool { backing: Backing::Memory(blocks), column_counts: CountsCache::default() },
+        )))
     }
 
     pub(super) fn on_disk(train: BlockStore, test: Option<BlockStore>, scratch: &Scratch) -> BlockPool {
         BlockPool {
             backing: Backing::Disk(OnDisk::new(train, test, scratch)),
-            column_ranges: Mutex::default(),
+            column_counts: CountsCache::default(),
         }
     }
 
@@ -211,45 +214,18 @@ impl BlockPool {
         result
     }
 
-    /// Runs [`Algorithm::survey_lanes`](crate::Algorithm::survey_lanes) over all training blocks.
-    pub(super) fn survey(
-        &self,
-        algorithm: &dyn DynAlgorithm,
-        lanes: usize,
-        seed: u64,
-        group: Group,
-    ) -> Result<usize> {
+    /// Returns a survey of all training blocks.
+    pub(super) fn survey<'a>(&'a self, lanes: usize, seed: u64, group: Group<'a>) -> Survey<'a> {
         let blocks = self.blocks();
-        algorithm.survey_lanes(&mut Survey::partitioned(
+        Survey::partitioned(
             lanes,
             seed,
             group,
-            Box::new(|group, lane, visit| {
+            self.column_counts.clone(),
+            Box::new(move |group, lane, visit| {
                 self.for_each_shared_block(group, share(blocks, lanes, lane), visit)
             }),
-        ))
-    }
-
-    /// Partitions the training columns into `count` ranges with roughly equal numbers of entries.
-    pub(super) fn partition_columns(
-        &self,
-        columns: usize,
-        count: usize,
-        group: Group,
-    ) -> Result<Vec<Range<usize>>> {
-        let mut cached = lock(&self.column_ranges);
-        match &*cached {
-            Some(ranges) if ranges.len() == count => Ok(ranges.clone()),
-            _ => {
-                let mut counts = ColumnCounts::new(columns);
-                self.for_each_block(group.local_blocks(self.blocks()), &mut |block| {
-                    counts.add(block);
-                    ControlFlow::Continue(())
-                })?;
-                let counts = group.all_reduce(counts, ColumnCounts::merge)?;
-                Ok(cached.insert(counts.partition(count)).clone())
-            }
-        }
+        )
     }
 
     /// Claims the blocks of the `hosted` lanes, splits them into cells and lets the model reorder their rows.

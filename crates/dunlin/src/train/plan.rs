@@ -63,7 +63,8 @@ impl Plan {
         group: Group,
     ) -> Result<Plan> {
         let unsplittable_kind = unsplittable_kind(source)?;
-        let requested = source.pool.survey(algorithm, run.lanes, run.seed, group)?;
+        let mut survey = source.pool.survey(run.lanes, run.seed, group);
+        let requested = algorithm.survey_lanes(&mut survey)?;
         let plan = match (&run.strategy, algorithm.scheduled()) {
             _ if run.rotates() => {
                 let tables = &algorithm.plan().tables;
@@ -74,7 +75,9 @@ impl Plan {
                 let count = resumed_row_blocks(run, resumed).unwrap_or(run.lanes * per_lane);
                 match (tables.iter().any(|table| table.axis == Axis::Feature), unsplittable_kind) {
                     (true, Some(kind)) => return Err(unsplittable_error(algorithm.model().name, kind)),
-                    (true, None) => Plan::rotating_columns(source, count, group)?,
+                    (true, None) => {
+                        Plan::rotating_columns(survey.column_counts(source.shape.columns)?.partition(count))
+                    }
                     (false, _) => Plan::rotating_classes(tables, count),
                 }
             }
@@ -90,10 +93,9 @@ impl Plan {
         }
     }
 
-    /// Plans `count` rotating row blocks of features, and splits the data along the same columns.
-    fn rotating_columns(source: &Source, count: usize, group: Group) -> Result<Plan> {
-        let row_blocks = source.pool.partition_columns(source.shape.columns, count, group)?;
-        Ok(Plan { clocks_per_epoch: row_blocks.len(), row_blocks, splits_data: true, ..Plan::default() })
+    /// Plans rotating row blocks of features, and splits the data along the same columns.
+    fn rotating_columns(row_blocks: Vec<Range<usize>>) -> Plan {
+        Plan { clocks_per_epoch: row_blocks.len(), row_blocks, splits_data: true, ..Plan::default() }
     }
 
     /// Plans `count` rotating row blocks of classes.

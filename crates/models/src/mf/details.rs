@@ -36,6 +36,13 @@ pub(super) const ABOUT: ModelInfo = ModelInfo {
              their standard deviation, or 1 for ratings such as 1 to 5",
         )
         .before("1"),
+        setting(
+            "damping",
+            "auto, on or off",
+            "for solver=sgd: lower the learning rate of items with over 1,000 ratings; auto does so from a \
+             million ratings in total and 100 per item",
+        )
+        .before("off"),
     ],
     tables: &[
         table("users", "users x (rank + bias)", "user factors, then the bias; stored on the user's lane"),

@@ -3,11 +3,12 @@
 //! Results are bitwise identical on all instruction sets, because every multiply-add is fused and dot products
 //! have a fixed order (`dot.rs`).
 
+use super::damping::EpochMultipliers;
 #[cfg(target_arch = "x86_64")]
 use super::dot::{Avx, Avx512};
 use super::dot::{Dot, Portable};
 use dunlin::TableMut;
-use dunlin::table::prefetch;
+use dunlin::table::prefetch_slice;
 use dunlin_math::isa::Isa;
 
 /// The prefetch distance in ratings: roughly the memory latency divided by the time of one update.
@@ -31,6 +32,51 @@ pub(super) struct Pass<'a> {
     pub(super) shrinkage: f32,
     /// Whether to prefetch rows, which helps when the tables exceed the cache.
     pub(super) prefetches: bool,
+    pub(super) damping: Option<EpochMultipliers<'a>>,
+}
+
+impl Pass<'_> {
+    /// Returns the steps of the user and of the `item` for a rating with this `error`.
+    #[inline(always)]
+    fn steps(&self, item: u32, error: f32) -> [Step; 2] {
+        let step =
+            Step { factor: self.factor_rate * error, bias: self.rate * error, shrinkage: self.shrinkage };
+        let Some(damping) = self.damping else { return [step; 2] };
+        let multiplier = damping.of(item);
+        let shrinkage = multiplier.mul_add(step.shrinkage - 1.0, 1.0);
+        [
+            step,
+            Step {
+                factor: multiplier * self.factor_rate * error,
+                bias: multiplier * self.rate * error,
+                shrinkage,
+            },
+        ]
+    }
+}
+
+/// The update of a row with the factors p and the bias b, given the old factors q of the other row:
+///
+/// ```text
+/// p ← shrinkage · p + factor · q        b ← shrinkage · b + bias
+/// ```
+#[derive(Clone, Copy)]
+struct Step {
+    factor: f32,
+    bias: f32,
+    shrinkage: f32,
+}
+
+impl Step {
+    #[inline(always)]
+    fn apply_to_factor(self, p: f32, q: f32) -> f32 {
+        self.factor.mul_add(q, self.shrinkage * p)
+    }
+
+    #[inline(always)]
+    fn apply_to_bias(self, b: f32) -> f32 {
+        self.shrinkage.mul_add(b, self.bias)
+    }
 }
 
 /// The tables of users and of items.
@@ -87,32 +133,35 @@ fn dispatch_rank<D: Dot>(pass: &Pass, tables: Tables) -> f64 {
 /// Runs the loop for `F` factors in rows of `W` columns.
 #[inline(always)]
 fn fixed_rank<D: Dot, const F: usize, const W: usize>(pass: &Pass, tables: Tables) -> f64 {
-    match pass.prefetches {
-        true => fixed_rank_loop::<D, F, W, true>(pass, tables),
-        false => fixed_rank_loop::<D, F, W, false>(pass, tables),
+    // Each arm gets its own copy of the loop, so that a pass without damping pays nothing for it.
+    let undamped = Pass { damping: None, ..*pass };
+    match (pass.prefetches, pass.damping) {
+        (true, None) => fixed_rank_loop::<D, F, W, true>(undamped, tables),
+        (false, None) => fixed_rank_loop::<D, F, W, false>(undamped, tables),
+        (true, Some(_)) => fixed_rank_loop::<D, F, W, true>(*pass, tables),
+        (false, Some(_)) => fixed_rank_loop::<D, F, W, false>(*pass, tables),
     }
 }
 
 #[inline(always)]
 fn fixed_rank_loop<D: Dot, const F: usize, const W: usize, const PREFETCH: bool>(
-    pass: &Pass,
+    pass: Pass,
     [mut users, mut items]: Tables,
 ) -> f64 {
-    let Pass { mean, rate, factor_rate, shrinkage, .. } = *pass;
     let count = pass.ratings.len();
     let (user_ids, item_ids) = (&pass.users[..count], &pass.items[..count]);
     let mut loss = 0.0;
     for index in 0..count {
         if PREFETCH && index + PREFETCH_DISTANCE < count {
-            prefetch_row::<W>(&users, user_ids[index + PREFETCH_DISTANCE]);
-            prefetch_row::<W>(&items, item_ids[index + PREFETCH_DISTANCE]);
+            prefetch_slice(&users.row(user_ids[index + PREFETCH_DISTANCE] as usize)[..W]);
+            prefetch_slice(&items.row(item_ids[index + PREFETCH_DISTANCE] as usize)[..W]);
         }
         let p = users.array_mut::<W>(user_ids[index] as usize);
         let q = items.array_mut::<W>(item_ids[index] as usize);
         // Subtract the terms that do not depend on the dot product first, to hide its latency.
-        let bias = if W > F { mean + p[F] + q[F] } else { mean };
+        let bias = if W > F { pass.mean + p[F] + q[F] } else { pass.mean };
         let error = (pass.ratings[index] - bias) - D::dot(&p[..F], &q[..F]);
-        update::<F, W>(p, q, [factor_rate * error, rate * error], shrinkage);
+        update::<F, W>(p, q, pass.steps(item_ids[index], error));
         loss += f64::from(error) * f64::from(error);
     }
     loss
@@ -123,56 +172,31 @@ fn fixed_rank_loop<D: Dot, const F: usize, const W: usize, const PREFETCH: bool>
 fn any_rank<D: Dot>(pass: &Pass, [mut users, mut items]: Tables) -> f64 {
     let mut loss = 0.0;
     for ((user, item), rating) in pass.users.iter().zip(pass.items).zip(pass.ratings) {
-        let (p, p_bias) = users.row_mut(*user as usize).split_at_mut(pass.rank);
-        let (q, q_bias) = items.row_mut(*item as usize).split_at_mut(pass.rank);
-        let bias = match (p_bias.first(), q_bias.first()) {
+        let (p, q) = (users.row_mut(*user as usize), items.row_mut(*item as usize));
+        let bias = match (p.get(pass.rank), q.get(pass.rank)) {
             (Some(user_bias), Some(item_bias)) => pass.mean + user_bias + item_bias,
             _ => pass.mean,
         };
-        let error = (rating - bias) - D::dot(p, q);
-        let (step, bias_step) = (pass.factor_rate * error, pass.rate * error);
-        for (p, q) in p.iter_mut().zip(q) {
-            (*p, *q) = (step.mul_add(*q, pass.shrinkage * *p), step.mul_add(*p, pass.shrinkage * *q));
+        let error = (rating - bias) - D::dot(&p[..pass.rank], &q[..pass.rank]);
+        let [user_step, item_step] = pass.steps(*item, error);
+        for (p, q) in p[..pass.rank].iter_mut().zip(&mut q[..pass.rank]) {
+            (*p, *q) = (user_step.apply_to_factor(*p, *q), item_step.apply_to_factor(*q, *p));
         }
-        for bias in p_bias.iter_mut().chain(q_bias) {
-            *bias = pass.shrinkage.mul_add(*bias, bias_step);
+        if let (Some(p), Some(q)) = (p.get_mut(pass.rank), q.get_mut(pass.rank)) {
+            (*p, *q) = (user_step.apply_to_bias(*p), item_step.apply_to_bias(*q));
         }
         loss += f64::from(error) * f64::from(error);
     }
     loss
 }
 
-/// Prefetches all cache lines of a row.
+/// Updates the row `p` of a user and the row `q` of an item.
 #[inline(always)]
-fn prefetch_row<const W: usize>(table: &TableMut<f32>, row: u32) {
-    let row = table.row(row as usize);
-    for index in (0..W).step_by(16) {
-        if let Some(line) = row.get(index..) {
-            prefetch(line);
-        }
-    }
-}
-
-/// Updates the factors p and q from their old values, and both biases b:
-///
-/// ```text
-/// p ← shrinkage · p + step · q        q ← shrinkage · q + step · p        b ← shrinkage · b + bias_step
-/// ```
-#[inline(always)]
-fn update<const F: usize, const W: usize>(
-    p: &mut [f32; W],
-    q: &mut [f32; W],
-    steps: [f32; 2],
-    shrinkage: f32,
-) {
-    let [step, bias_step] = steps;
+fn update<const F: usize, const W: usize>(p: &mut [f32; W], q: &mut [f32; W], [user, item]: [Step; 2]) {
     for c in 0..F {
-        let (old_p, old_q) = (p[c], q[c]);
-        p[c] = step.mul_add(old_q, shrinkage * old_p);
-        q[c] = step.mul_add(old_p, shrinkage * old_q);
+        (p[c], q[c]) = (user.apply_to_factor(p[c], q[c]), item.apply_to_factor(q[c], p[c]));
     }
     if W > F {
-        p[F] = shrinkage.mul_add(p[F], bias_step);
-        q[F] = shrinkage.mul_add(q[F], bias_step);
+        (p[F], q[F]) = (user.apply_to_bias(p[F]), item.apply_to_bias(q[F]));
     }
 }

@@ -1,5 +1,6 @@
 //! Settings of `mf`, and automatic selection of the rating scale.
 
+use super::damping::Damping;
 use dunlin::{Error, Result, Shape};
 use serde::{Deserialize, Serialize};
 
@@ -120,6 +121,22 @@ impl Config {
             Schedule::Inverse => self.rate / (1.0 + self.decay * t),
             Schedule::Power => self.rate * (t + self.offset).powf(-self.exponent),
         }
+    }
+}
+
+/// All settings. This extends the public [`Config`], which cannot gain fields without breaking its users.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct Options {
+    #[serde(flatten)]
+    pub(crate) config: Config,
+    #[serde(default)]
+    pub(super) damping: Damping,
+}
+
+impl Default for Options {
+    fn default() -> Options {
+        Options { config: Config::default(), damping: Damping::Auto }
     }
 }
 

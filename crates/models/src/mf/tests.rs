@@ -64,7 +64,14 @@ fn metric(model: &Serial<Mf>, test: Option<&Data>, name: &str) -> f64 {
 
 /// Runs one epoch of the scalar reference update, with 16 pairwise-reduced accumulators and fused
 /// multiply-adds.
-fn scalar_epoch(rows: &mut [Vec<Vec<f32>>; 2], blocks: &[Block], config: &Config, mean: f32, epoch: usize) {
+fn scalar_epoch(
+    rows: &mut [Vec<Vec<f32>>; 2],
+    blocks: &[Block],
+    config: &Config,
+    mean: f32,
+    epoch: usize,
+    item_multiplier: impl Fn(u32) -> f32,
+) {
     let rate = config.rate_at(epoch);
     let (keep, rate) = ((1.0 - rate * config.regularisation) as f32, rate as f32);
     for data in blocks.iter().filter_map(ratings) {
@@ -81,13 +88,16 @@ fn scalar_epoch(rows: &mut [Vec<Vec<f32>>; 2], blocks: &[Block], config: &Config
                 sums = (0..half).map(|c| sums[c] + sums[c + half]).collect();
             }
             let bias = if config.bias { mean + p[config.rank] + q[config.rank] } else { mean };
-            let step = rate * ((data.ratings[at] - bias) - sums[0]);
+            let error = (data.ratings[at] - bias) - sums[0];
+            let step = rate * error;
+            let multiplier = item_multiplier(data.items[at]);
+            let (item_step, item_keep) = (multiplier * rate * error, multiplier.mul_add(keep - 1.0, 1.0));
             for c in 0..config.rank {
-                (p[c], q[c]) = (step.mul_add(q[c], keep * p[c]), step.mul_add(p[c], keep * q[c]));
+                (p[c], q[c]) = (step.mul_add(q[c], keep * p[c]), item_step.mul_add(p[c], item_keep * q[c]));
             }
             if config.bias {
                 p[config.rank] = keep.mul_add(p[config.rank], step);
-                q[config.rank] = keep.mul_add(q[config.rank], step);
+                q[config.rank] = item_keep.mul_add(q[config.rank], item_step);
             }
         }
     }
@@ -96,7 +106,11 @@ fn scalar_epoch(rows: &mut [Vec<Vec<f32>>; 2], blocks: &[Block], config: &Config
 #[test]
 fn one_lane_matches_scalar_reference_for_every_rank_and_isa() {
     let ranks = (1..=34).chain([40, 63, 64, 65, 127, 128, 129, 130]);
-    for (rank, bias) in ranks.flat_map(|rank| [(rank, true), (rank, false)]) {
+    // The number of ratings that an item is said to have, and its multipliers in the first two epochs.
+    let damping = [(1000, [1.0, 1.0]), (4000, [1.0, 0.5]), (16_000, [0.25, 0.125]), (1 << 30, [0.04, 0.02])];
+    let counts: Vec<u64> = (0..17).map(|item| damping[item % 4].0).collect();
+    let cases = ranks.flat_map(|rank| [(rank, true), (rank, false)]);
+    for ((rank, bias), is_damped) in cases.flat_map(|case| [(case, false), (case, true)]) {
         let config = Config { rank, bias, ..Config::default() };
         let train = synthetic(31, 17, 6, 2, 5);
         let mean = train.shape.mean_target as f32;
@@ -104,6 +118,9 @@ fn one_lane_matches_scalar_reference_for_every_rank_and_isa() {
         for isa in Isa::available() {
             let mut model = Serial::<Mf>::new(&config, train.clone(), 1, 1, 7).unwrap();
             model.algorithm = model.algorithm.clone().with_isa(isa);
+            if is_damped {
+                model.algorithm.multipliers = Multipliers::new(&counts, config.rate).into();
+            }
             let rows = |model: &Serial<Mf>| {
                 [(USERS, 31), (ITEMS, 17)].map(|(table, rows)| -> Vec<Vec<f32>> {
                     (0..rows).map(|row| model.params.table(table).row(row).to_vec()).collect()
@@ -115,7 +132,9 @@ fn one_lane_matches_scalar_reference_for_every_rank_and_isa() {
                 for epoch in 0..2 {
                     let order = dunlin::placement::block_order(7, 0, epoch, model.blocks().len());
                     let blocks: Vec<Block> = order.iter().map(|at| model.blocks()[*at].clone()).collect();
-                    scalar_epoch(&mut rows, &blocks, &config, mean, epoch);
+                    let multiplier =
+                        |item: u32| if is_damped { damping[item as usize % 4].1[epoch] } else { 1.0 };
+                    scalar_epoch(&mut rows, &blocks, &config, mean, epoch, multiplier);
                 }
                 rows
             });

@@ -1,0 +1,71 @@
+//! Tests of the setting `damping` of `mf`.
+
+use crate::common::retry::{missed_if, retry_if_missed};
+use crate::common::{TestDir, assert_contains};
+
+const TRAIN: &str = "train mf --train train.csv --test test.csv --set rank=8 --lanes 4";
+
+/// Writes 3 MB of ratings of 30 items, whose noise has a standard deviation of 0.5.
+fn ratings() -> TestDir {
+    let (dir, mut rng) = (TestDir::new(), dunlin::rng::stream(1, "damping", &[]));
+    let [users, items] = [2000, 30].map(|count| (0..count).map(|_| rng.normal()).collect::<Vec<f64>>());
+    for (name, rows) in [("train.csv", 200_000), ("test.csv", 5000)] {
+        let row = |_| {
+            let (user, item) = (rng.below(users.len()), rng.below(items.len()));
+            format!("{user},{item},{:.6}\n", 3.0 + 0.5 * (users[user] * items[item] + rng.normal()))
+        };
+        dir.write(name, "user,item,rating\n".to_string() + &(0..rows).map(row).collect::<String>());
+    }
+    dir
+}
+
+#[test]
+fn damping_reaches_a_lower_error_in_fewer_epochs() {
+    let dir = ratings();
+    let [damped, undamped] = ["damping=on --epochs 4", "damping=off --epochs 5"].map(|flags| {
+        let result = dir.run_line(&format!("{TRAIN} --set {flags} --json")).assert_exit(0).json();
+        result["metrics"]["test_rmse"].as_f64().unwrap()
+    });
+    assert!(damped < undamped, "{damped} {undamped}");
+}
+
+#[test]
+fn auto_damps_from_a_million_ratings_and_100_per_item() {
+    let dir = TestDir::new();
+    for (ratings, items, is_damped) in
+        [(900_000, 200, false), (1_000_000, 200, true), (1_100_000, 20_000, false)]
+    {
+        let line = format!(
+            "train mf --train synth:mf?users=50000&items={items}&n={ratings} --set rank=8 --epochs 1"
+        );
+        let [auto, off] = ["auto", "off"].map(|damping| {
+            let out = format!("{damping}-{ratings}");
+            dir.run_line(&format!("{line} --set damping={damping} --exports off --out {out}")).assert_exit(0);
+            dir.model(&out)
+        });
+        assert_eq!(auto != off, is_damped, "{ratings} ratings");
+    }
+}
+
+#[test]
+fn the_model_is_the_same_after_resuming_and_after_a_worker_failure() {
+    let (dir, line) = (ratings(), format!("{TRAIN} --set damping=on"));
+    dir.run_line(&format!("{line} --epochs 12 --workers 1 --out single")).assert_exit(0);
+    dir.run_line(&format!(
+        "{line} --epochs 2 --workers 2 --memory 200MB --checkpoint-epochs 1 --out resumed"
+    ))
+    .assert_exit(0);
+    dir.run_line("train --resume --epochs 12 --out resumed").assert_exit(0);
+    assert!(dir.model("resumed") == dir.model("single"));
+    let cluster = "--workers 3 --cluster processes --slow random:1:10 --checkpoint-epochs 1";
+    let process = retry_if_missed(|| {
+        dir.remove_dir("recovered");
+        let mut process = dir.start_line(&format!("{line} --epochs 12 {cluster} --out recovered"));
+        process.wait_for_stderr("epoch    2 ");
+        process.kill_child(0, 2)?;
+        missed_if(process.has_logged_epoch(11))?;
+        Ok(process)
+    });
+    assert_contains(&process.wait().assert_exit(0).err, "rank 1");
+    assert!(dir.model("recovered") == dir.model("single"));
+}
