@@ -101,9 +101,8 @@ class GradientLayout:
     """The slots of all layers."""
 
     def __init__(self, model: Model) -> None:
-        modules = [module for layer in model.layers for module in layer.modules()]
-        # A module's backward hook may use the gradients of parameters.
-        self._can_add_early = _HAS_ACCUMULATION_HOOKS and not any(module._backward_hooks for module in modules)
+        self._model = model
+        modules = (module for layer in model.layers for module in layer.modules())
         sparse = {
             module.weight for module in modules if isinstance(module, nn.Embedding | nn.EmbeddingBag) and module.sparse
         }
@@ -149,7 +148,8 @@ class GradientLayout:
         complete when autograd first stores it, since adding it in parts would round differently.
         """
         large = [slot.parameter for slot in self._slots(first, last) if slot.elements >= _MIN_EARLY_ELEMENTS]
-        if not large or not self._can_add_early or may_reenter(graph_nodes(roots)):
+        can_add_early = _HAS_ACCUMULATION_HOOKS and not self._model.has_backward_hooks
+        if not large or not can_add_early or may_reenter(graph_nodes(roots)):
             yield
             total.add(self.take(first, last))
             return

@@ -13,6 +13,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 from torch.utils.checkpoint import checkpoint
 from torch.utils.data import TensorDataset, default_collate
+from torch.utils.hooks import RemovableHandle
 
 from .buffers import Snapshot, overwrite
 from .codec import checksum, describe
@@ -80,6 +81,10 @@ class Model:
         self.has_per_microbatch_seeds = True
         #: Whether a backward pass draws random numbers, for example in a hook. The startup passes set this.
         self.has_random_backward = False
+        #: Whether hooks may use the gradients of parameters during a backward pass. `run_layer` updates it.
+        self.has_backward_hooks = any(
+            getattr(parameter, "_post_accumulate_grad_hooks", None) for group in self.parameters for parameter in group
+        ) or any(module._backward_hooks for layer in self.layers for module in layer.modules())
         #: Whether the last layer has returned a scalar, and so computes part of the loss. The startup passes set this.
         self.last_layer_reduces = objective is not None
         #: Why an ordinary model was not split after every block, if it was not.
@@ -165,7 +170,10 @@ class Model:
             for tensor in differentiable(copies) if self.has_random_backward else []:
                 tensor.grad_fn.register_hook(lambda *_: self.reseed_backward(step, lane, index - 1))
             remaining = iter(copies)
-            return call(self.layers[index], map_tensors(lambda _: next(remaining), inputs))
+            registered_hooks = RemovableHandle.next_id  # the graph does not expose the hooks of its tensors
+            output = call(self.layers[index], map_tensors(lambda _: next(remaining), inputs))
+            self.has_backward_hooks |= RemovableHandle.next_id != registered_hooks
+            return output
 
         try:  # outside `run`, because PyTorch ends a recomputation early by raising an exception in it
             output = checkpoint(run, *tensors(inputs), use_reentrant=False) if recompute else run(*tensors(inputs))

@@ -157,7 +157,9 @@ class Replica:
         """Returns the gradient of the stage's input and postpones those of its weights, or does nothing."""
         in_flight = self._in_flight[lane]
         outputs, gradients = in_flight.roots(received, self._model.device)
-        if in_flight.recomputed or not (split := SplitBackward(outputs)).postpones_work:
+        if in_flight.recomputed or self._model.has_backward_hooks:
+            return None
+        if not (split := SplitBackward(outputs)).postpones_work:
             return None
         with self._backward_state(in_flight, lane, first, last):
             split.run_for_inputs(gradients)

@@ -29,15 +29,25 @@ def checkpointed_twice(linear, x):
     return checkpoint(linear, checkpoint(linear, x, use_reentrant=True), use_reentrant=True)
 
 
-def with_module_hook():
-    """Returns two layers, of which the first halves the gradient of the second."""
+def with_hook(register):
+    """Returns three layers. `register` adds a hook to the first, which halves the weight gradient of the last."""
 
     def halve(*_):
-        layers[1].weight.grad *= 0.5
+        if layers[2].weight.grad is not None:
+            layers[2].weight.grad *= 0.5
 
-    layers = nn.Sequential(nn.Tanh(), nn.Linear(WIDTH, WIDTH))
-    layers[0].register_full_backward_hook(halve)
+    layers = nn.Sequential(nn.PReLU(), nn.Tanh(), nn.Linear(WIDTH, WIDTH))
+    register(layers[0], halve)
     return layers
+
+
+def register_on_output(module, hook):
+    """Adds a hook to each output of a module."""
+
+    def register(_module, _inputs, output):
+        output.register_hook(hook)
+
+    module.register_forward_hook(register)
 
 
 LAYERS = {
@@ -46,7 +56,9 @@ LAYERS = {
     "unused": lambda: Block(lambda _, x: 2 * x),
     "bfloat16": lambda: Block(lambda linear, x: linear(x.bfloat16()).float(), torch.bfloat16),
     "reentrant": lambda: Block(checkpointed_twice),
-    "module hook": with_module_hook,
+    "module hook": lambda: with_hook(nn.Module.register_full_backward_hook),
+    "tensor hook": lambda: with_hook(register_on_output),
+    "parameter hook": lambda: with_hook(lambda module, hook: module.weight.register_post_accumulate_grad_hook(hook)),
 }
 
 
@@ -79,8 +91,13 @@ def test_a_large_gradient_is_freed_before_the_pass_ends():
     is_freed = []
 
     def observe(linear, x):
-        x.register_hook(lambda _: is_freed.append(linear.weight.grad is None))
-        return linear(x.tanh())
+        def unpack(saved):
+            is_freed.append(linear.weight.grad is None)
+            return saved
+
+        with torch.autograd.graph.saved_tensors_hooks(torch.detach, unpack):
+            x = x.tanh()
+        return linear(x)
 
     replica = make_replica(Block(observe))
     gradient(replica, 1, gradient(replica, 0))
