@@ -340,7 +340,9 @@ fn input_to_predict_matches_the_serial_reader() {
             (blocks, notes.warnings(), values)
         };
         let actual = read(&|reader| {
-            let files = reader.list_files(&source).unwrap().shared_by(ranks);
+            let files = reader.list_files(&source).unwrap();
+            assert!(reader.can_split(&files), "seed {seed}");
+            let files = files.shared_by(ranks);
             let parts =
                 on_ranks(ranks, |group| reader.read_batches_part(&files, scratch.as_ref(), group).unwrap());
             let (parts, mut notes): (Vec<_>, Vec<_>) = parts.into_iter().unzip();
