@@ -68,12 +68,13 @@ impl Checkpoint {
         Ok(Checkpoint { manifest: Manifest::parse(&bytes, steps).map_err(ReadError::Damaged)?, directory })
     }
 
-    fn verified_file(&self, name: &str) -> std::result::Result<Buffer, ReadError> {
+    fn verified_file(&self, name: &str) -> std::result::Result<Vec<u8>, ReadError> {
         let bytes = read_file(&self.directory, name)?;
-        self.manifest.verify(name, &bytes).map(|()| Buffer::from(&bytes[..])).map_err(ReadError::Damaged)
+        self.manifest.verify(name, &bytes).map_err(ReadError::Damaged)?;
+        Ok(bytes)
     }
 
-    fn layer(&self, layer: u32) -> std::result::Result<Buffer, ReadError> {
+    fn layer(&self, layer: u32) -> std::result::Result<Vec<u8>, ReadError> {
         self.verified_file(&layer_file(layer))
     }
 
@@ -86,16 +87,21 @@ impl Checkpoint {
         for layer in 0..self.manifest.spec.layers {
             let state = self.layer(layer)?;
             if !self.manifest.has_checksums()
-                && let Some(damage) = model.find_damage(state.bytes()).map_err(ReadError::Fatal)?
+                && let Some(damage) = model.find_damage(&state).map_err(ReadError::Fatal)?
             {
                 return Err(ReadError::Damaged(format!("{}: {damage}", layer_file(layer))));
             }
             if loads_layers {
-                model.restore(layer, Arc::new(state)).map_err(ReadError::Fatal)?;
+                model.restore(layer, into_shared(state)).map_err(ReadError::Fatal)?;
             }
         }
-        self.verified_file(GLOBAL_VALUES_FILE)
+        Ok(Buffer::from(&self.verified_file(GLOBAL_VALUES_FILE)?[..]))
     }
+}
+
+/// Converts a stored layer for [`TensorModel::restore`], and frees the original before the model decodes it.
+pub(crate) fn into_shared(state: Vec<u8>) -> Arc<Buffer> {
+    Arc::new(Buffer::from(&state[..]))
 }
 
 fn layer_file(layer: u32) -> String {

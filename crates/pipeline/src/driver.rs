@@ -22,7 +22,6 @@ use recorder::Recorder;
 pub use stall::StallReporter;
 use std::cmp::Reverse;
 use std::path::PathBuf;
-use std::sync::Arc;
 use std::time::Duration;
 pub use worker::{run_tensor_worker, run_worker};
 
@@ -256,7 +255,7 @@ pub fn run_tensor_leader(
             let bytes = |layer: &u32| model_profile.layers.get(*layer as usize).map(|it| it.bytes as u64);
             layers.sort_by_key(|layer| Reverse(bytes(layer)));
             for layer in layers {
-                model.restore_weights(layer, Arc::new(store.read(steps, layer)?))?;
+                model.restore_weights(layer, checkpoint::into_shared(store.read(steps, layer)?))?;
             }
         }
         if let Some(deadline) =

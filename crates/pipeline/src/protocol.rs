@@ -141,15 +141,18 @@ pub(crate) enum PipelineMessage {
         role: Option<Role>,
         fetch: Vec<(u32, String)>,
     },
-    /// Worker to worker: a request for a layer. The body of the [`PipelineMessage::LayerState`] reply is the
-    /// layer's state.
+    /// Worker to worker: a request for the part of a layer's state that starts at byte `offset`. It is the body of the
+    /// [`PipelineMessage::LayerState`] reply, in which `size` is that of the whole state.
     FetchLayer {
         tag: StepTag,
         layer: u32,
+        offset: usize,
     },
     LayerState {
         tag: StepTag,
         layer: u32,
+        offset: usize,
+        size: usize,
     },
     /// Worker to leader: all layers are loaded. It fetched `bytes` bytes and already holds the gradients of
     /// `lanes` for the next step.

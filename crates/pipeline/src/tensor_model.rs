@@ -3,6 +3,7 @@
 
 use crate::data_plane::{DataPlane, DataPlaneLink};
 use crate::model::{ForwardOutput, Gradient, LayeredModel, MicroBatch};
+use crate::serialized_layer::SerializedLayer;
 use crate::tensor::{self, HostTensor, Tensor};
 use dunlin_comm::{Buffer, Error, Result};
 use std::ops::Range;
@@ -109,6 +110,12 @@ pub trait TensorModel {
 
     /// Serializes a layer's parameters and optimizer state.
     fn state(&mut self, layer: u32) -> Result<Buffer>;
+
+    /// Works like [`TensorModel::state`], but the result may refer to the layer's own memory. The engine stops reading
+    /// it before the next pass or update.
+    fn open_state(&mut self, layer: u32) -> Result<Box<dyn SerializedLayer>> {
+        Ok(Box::new(self.state(layer)?))
+    }
 
     /// Loads a layer from the result of [`TensorModel::state`]. Memory peaks here, so release `state` early.
     fn restore(&mut self, layer: u32, state: Arc<Buffer>) -> Result<()>;

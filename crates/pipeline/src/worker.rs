@@ -15,11 +15,12 @@ use crate::checkpoint::LayerStore;
 use crate::history::History;
 use crate::model::MicroBatches;
 use crate::protocol::{Envelope, Machine, PipelineMessage, Role, StepTag, Term, WorkerState};
+use crate::serialized_layer::SerializedLayer;
 use crate::tensor::Tensor;
 use crate::tensor_model::TensorModel;
 use accumulator::Accumulator;
 use dunlin_comm::{Buffer, RankFailure, Result};
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Range;
 use std::sync::Arc;
 use step::StepState;
@@ -52,6 +53,10 @@ pub(crate) struct Worker {
     fetching: BTreeSet<u32>,
     /// Those of them that it has not requested yet, with their sources.
     unrequested: VecDeque<(u32, String)>,
+    /// The received parts of those that it has requested.
+    incoming_layers: BTreeMap<u32, Buffer>,
+    /// The layers of which it has sent only some parts in this layout, by recipient.
+    outgoing_layers: BTreeMap<(String, u32), Box<dyn SerializedLayer>>,
     fetched_bytes: u64,
     /// On a leader without a copy of the model, the checkpoints that take the place of its layers.
     pub(crate) store: Option<Box<dyn LayerStore>>,
@@ -140,6 +145,8 @@ impl Worker {
             fetching: BTreeSet::new(),
             fetched_bytes: 0,
             unrequested: VecDeque::new(),
+            incoming_layers: BTreeMap::new(),
+            outgoing_layers: BTreeMap::new(),
             store: None,
             upload_request: None,
             pending_gradient: None,
@@ -315,9 +322,11 @@ impl Worker {
                 self.history = history;
                 self.start_layout(model, (view, steps), role, fetch, body)?;
             }
-            PipelineMessage::FetchLayer { tag, layer } => self.send_layer(model, from, (tag, layer))?,
-            PipelineMessage::LayerState { layer, .. } if self.fetching.remove(&layer) => {
-                self.receive_layer(model, layer, body)?;
+            PipelineMessage::FetchLayer { layer, offset, .. } => {
+                self.send_part(model, from, layer, offset)?
+            }
+            PipelineMessage::LayerState { layer, offset, size, .. } if self.fetching.contains(&layer) => {
+                self.receive_part(model, from, (layer, offset, size), &body)?;
             }
             PipelineMessage::StageUploads { view, sources } if view == self.view => {
                 self.stage_uploads(sources)?
@@ -448,6 +457,8 @@ impl Worker {
         (self.view, self.role, self.fetched_bytes) = (view, role, 0);
         self.generation = self.role.is_some().then(|| self.tag());
         self.transfers.clear();
+        self.incoming_layers.clear();
+        self.outgoing_layers.clear();
         self.advance_to(model, steps, &global_values)?;
         self.start_fetching(model, fetch)?;
         self.handle_deferred(model)

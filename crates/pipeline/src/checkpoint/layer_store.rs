@@ -11,7 +11,7 @@ use std::sync::Arc;
 /// A series of checkpoints, each identified by its step count.
 pub(crate) trait LayerStore {
     /// Reads a layer of a committed checkpoint.
-    fn read(&mut self, steps: u64, layer: u32) -> Result<Buffer>;
+    fn read(&mut self, steps: u64, layer: u32) -> Result<Vec<u8>>;
 
     /// Writes a layer of a new checkpoint. An incomplete one with another step count is abandoned.
     fn write(&mut self, steps: u64, layer: u32, state: &Buffer) -> Result<()>;
@@ -48,7 +48,7 @@ impl RunLayerStore {
         RunLayerStore { run, ledger, spec, reading: None, staged: None }
     }
 
-    fn try_read(&mut self, steps: u64, layer: u32) -> std::result::Result<Buffer, ReadError> {
+    fn try_read(&mut self, steps: u64, layer: u32) -> std::result::Result<Vec<u8>, ReadError> {
         let checkpoint = match self.reading.take() {
             Some((open_steps, checkpoint)) if open_steps == steps => checkpoint,
             _ => {
@@ -63,7 +63,7 @@ impl RunLayerStore {
 }
 
 impl LayerStore for RunLayerStore {
-    fn read(&mut self, steps: u64, layer: u32) -> Result<Buffer> {
+    fn read(&mut self, steps: u64, layer: u32) -> Result<Vec<u8>> {
         self.try_read(steps, layer).map_err(|error| match error {
             ReadError::Fatal(error) => error,
             // A new leader falls back to the previous checkpoint.

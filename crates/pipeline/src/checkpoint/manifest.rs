@@ -6,7 +6,7 @@
 use crate::model::TrainingSpec;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
-use twox_hash::XxHash3_64;
+pub(super) use twox_hash::XxHash3_64 as Checksum;
 
 pub(super) const FILE: &str = "course.json";
 /// The format that this version writes, and the newest that it reads.
@@ -68,8 +68,8 @@ impl Manifest {
     }
 }
 
-pub(super) fn checksum(bytes: &[u8]) -> u64 {
-    XxHash3_64::oneshot(bytes)
+fn checksum(bytes: &[u8]) -> u64 {
+    Checksum::oneshot(bytes)
 }
 
 fn to_hex(checksum: u64) -> String {

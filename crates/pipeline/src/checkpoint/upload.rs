@@ -5,12 +5,14 @@
 
 use super::{layer_file, manifest};
 use crate::background::BackgroundTask;
+use crate::serialized_layer::{SerializedLayer, parts};
 use crate::tensor_model::TensorModel;
 use dunlin_comm::{Buffer, Error, Result};
 use dunlin_os::fs::{create_unlinked, scratch_dir, scratch_path};
 use dunlin_store::{RunWriter, Staged, Store, Takeover};
 use serde::{Deserialize, Serialize};
 use std::fs::File;
+use std::hash::Hasher;
 use std::io::Write;
 use std::os::unix::fs::FileExt;
 use std::sync::{Arc, Weak};
@@ -63,11 +65,16 @@ impl Snapshot {
         Ok(Snapshot { file, layers: Vec::new() })
     }
 
-    fn add(mut self, layer: u32, state: &Buffer) -> Result<Snapshot> {
-        self.file
-            .write_all(state.bytes())
-            .map_err(Error::io("writing to the temporary directory (TMPDIR)"))?;
-        self.layers.push((layer, state.len() as u64, manifest::checksum(state.bytes())));
+    fn add(mut self, layer: u32, state: &dyn SerializedLayer) -> Result<Snapshot> {
+        let mut checksum = manifest::Checksum::new();
+        for range in parts(state.size()) {
+            let part = state.read(range)?;
+            self.file
+                .write_all(part.bytes())
+                .map_err(Error::io("writing to the temporary directory (TMPDIR)"))?;
+            checksum.write(part.bytes());
+        }
+        self.layers.push((layer, state.size() as u64, checksum.finish()));
         Ok(self)
     }
 
@@ -109,7 +116,7 @@ impl Upload {
         let mut snapshot = Snapshot::new();
         for layer in layers {
             let Ok(partial) = snapshot else { break };
-            snapshot = partial.add(*layer, &model.state(*layer)?);
+            snapshot = partial.add(*layer, &*model.open_state(*layer)?);
         }
         let (mut task, owner) = (BackgroundTask::new("upload"), Arc::new(()));
         let weak_owner = Arc::downgrade(&owner);

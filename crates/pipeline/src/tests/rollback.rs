@@ -56,8 +56,8 @@ impl MemoryStore {
 }
 
 impl LayerStore for MemoryStore {
-    fn read(&mut self, steps: u64, layer: u32) -> Result<Buffer> {
-        Ok(self.contents.borrow().committed[&steps][layer as usize].clone())
+    fn read(&mut self, steps: u64, layer: u32) -> Result<Vec<u8>> {
+        Ok(self.contents.borrow().committed[&steps][layer as usize].bytes().to_vec())
     }
 
     fn write(&mut self, steps: u64, layer: u32, state: &Buffer) -> Result<()> {

@@ -1,14 +1,17 @@
 //! Transfers layers between workers, and between them and the checkpoints of a leader without a copy.
 
 use super::Worker;
-use crate::protocol::{Envelope, PipelineMessage, StepTag};
+use crate::protocol::{Envelope, PipelineMessage};
+use crate::serialized_layer::parts;
 use crate::tensor_model::TensorModel;
-use dunlin_comm::{Buffer, Result};
+use dunlin_comm::{Buffer, Error, Result};
 use std::sync::Arc;
 
 /// Maximum number of layers that a worker has requested but not received. It bounds the memory for
 /// serialized layers on both sides, and still lets the sender serialize one while another is in transit.
 const MAX_REQUESTS: usize = 2;
+/// Maximum size of a received layer's state.
+const MAX_LAYER_BYTES: u64 = 64 << 30;
 
 /// The layers that a worker must upload for the checkpoint that began in `view`.
 pub(crate) struct UploadRequest {
@@ -34,32 +37,77 @@ impl Worker {
 
     fn request_next_layer(&mut self, model: &mut dyn TensorModel) -> Result<()> {
         let Some((layer, from)) = self.unrequested.pop_front() else { return Ok(()) };
-        self.send(model, &from, PipelineMessage::FetchLayer { tag: self.tag(), layer }, Arc::default())
+        self.send(
+            model,
+            &from,
+            PipelineMessage::FetchLayer { tag: self.tag(), layer, offset: 0 },
+            Arc::default(),
+        )
     }
 
-    /// Answers a request for a layer. A request for a layer that this worker lacks is ignored; the next layout
-    /// names another source.
-    pub(super) fn send_layer(
+    /// Answers a request for a part of a layer. A request for a layer that this worker lacks is ignored; the next
+    /// layout names another source.
+    pub(super) fn send_part(
         &mut self,
         model: &mut dyn TensorModel,
         to: &str,
-        (tag, layer): (StepTag, u32),
+        layer: u32,
+        offset: usize,
     ) -> Result<()> {
-        let state = match &mut self.store {
-            Some(store) => store.read(self.steps, layer)?,
-            None if self.layers.contains(&layer) => model.state(layer)?,
-            None => return Ok(()),
+        let key = (to.to_string(), layer);
+        let state = match (self.outgoing_layers.remove(&key), &mut self.store) {
+            (Some(state), _) if offset > 0 => state,
+            // Serializing the layer again may give other bytes than those of the earlier parts.
+            _ if offset > 0 => return Ok(()),
+            (_, Some(store)) => Box::new(store.read(self.steps, layer)?),
+            (_, None) if self.layers.contains(&layer) => model.open_state(layer)?,
+            (_, None) => return Ok(()),
         };
-        self.send(model, to, PipelineMessage::LayerState { tag, layer }, Arc::new(state))
+        let size = state.size();
+        let Some(range) = parts(size).find(|part| part.start == offset) else { return Ok(()) };
+        let part = state.read(range.clone())?;
+        if range.end < size {
+            self.outgoing_layers.insert(key, state);
+        }
+        let header = PipelineMessage::LayerState { tag: self.tag(), layer, offset, size };
+        self.send(model, to, header, Arc::new(part))
+    }
+
+    /// Stores a part of a requested layer of `size` bytes, and requests the next part if there is one.
+    pub(super) fn receive_part(
+        &mut self,
+        model: &mut dyn TensorModel,
+        from: &str,
+        (layer, offset, size): (u32, usize, usize),
+        part: &Buffer,
+    ) -> Result<()> {
+        let mut state = self.incoming_layers.remove(&layer).unwrap_or_default();
+        let end = state.len() + part.len();
+        if offset != state.len() || end > size || size as u64 > MAX_LAYER_BYTES {
+            return Err(Error::Body(format!(
+                "received an invalid part of layer {layer}: {} of {size} bytes at offset {offset}, after {} bytes",
+                part.len(),
+                state.len()
+            )));
+        }
+        state.reserve(size);
+        state.resize(end);
+        state.bytes_mut()[offset..].copy_from_slice(part.bytes());
+        if end == size {
+            return self.receive_layer(model, layer, Arc::new(state));
+        }
+        self.incoming_layers.insert(layer, state);
+        self.send(
+            model,
+            from,
+            PipelineMessage::FetchLayer { tag: self.tag(), layer, offset: end },
+            Arc::default(),
+        )
     }
 
     /// Loads a requested layer, or adds it to the next checkpoint.
-    pub(super) fn receive_layer(
-        &mut self,
-        model: &mut dyn TensorModel,
-        layer: u32,
-        state: Arc<Buffer>,
-    ) -> Result<()> {
+    fn receive_layer(&mut self, model: &mut dyn TensorModel, layer: u32, state: Arc<Buffer>) -> Result<()> {
+        self.fetching.remove(&layer);
         self.fetched_bytes += state.len() as u64;
         let Some(store) = &mut self.store else {
             model.restore(layer, state)?;
