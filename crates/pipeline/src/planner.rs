@@ -71,6 +71,8 @@ pub struct Planner {
     checkpoint_interval_s: Option<f64>,
     /// See [`Planner::with_gradient_memory`].
     min_stages: u32,
+    /// See [`Planner::with_sparse_gradients`].
+    sparse_gradient_bytes: Vec<f64>,
 }
 
 /// Converts a planning error into an error of the run.
@@ -112,6 +114,7 @@ impl Planner {
             intervals: Vec::new(),
             checkpoint_interval_s: None,
             min_stages: 1,
+            sparse_gradient_bytes: Vec::new(),
             model_profile,
         };
         planner.estimate()?;
@@ -126,6 +129,13 @@ impl Planner {
     pub fn with_gradient_memory(mut self) -> Result<Planner> {
         self.require_stages(StageMemory::new(&self.model_profile).min_stages().unwrap_or(u32::MAX));
         self.check_fit()
+    }
+
+    /// Declares, for each layer, the bytes of its gradient that take no memory in a sum over lanes, as with an embedding.
+    /// They affect where the model is split, but not the layout.
+    #[must_use]
+    pub fn with_sparse_gradients(self, bytes: Vec<f64>) -> Planner {
+        Planner { sparse_gradient_bytes: bytes, ..self }
     }
 
     fn require_stages(&mut self, min_stages: u32) {

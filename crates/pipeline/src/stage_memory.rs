@@ -16,7 +16,12 @@ pub(crate) struct StageMemory {
     pub(crate) state: LayerSums,
     /// The activations of one lane.
     activations: Vec<f64>,
+    /// The size in one partial sum of the lanes' gradients.
     gradients: Vec<f64>,
+    /// The maximum number of partial sums that a stage holds.
+    partial_sums: u32,
+    /// The memory that only one layer needs at a time.
+    temporaries: Vec<f64>,
     lanes: u32,
     milliseconds: LayerSums,
 }
@@ -29,8 +34,28 @@ impl StageMemory {
             state: sums(|layer| layer.bytes),
             activations: profile.layers.iter().map(|layer| layer.activation_mib * 2f64.powi(20)).collect(),
             gradients: profile.layers.iter().map(gradient_bytes).collect(),
+            // The lanes' gradients are summed in a binary tree, so a stage holds one partial sum per level.
+            partial_sums: profile.lanes.max(1).ilog2() + 1,
+            temporaries: profile
+                .layers
+                .iter()
+                .map(|layer| TEMPORARY_COPIES * gradient_bytes(layer))
+                .collect(),
             lanes: profile.lanes.max(1),
             milliseconds: sums(|layer| layer.forward_ms + layer.backward_ms),
+        }
+    }
+
+    /// Returns the estimate for the best case: there is no all-reduce between pipelines, and the model adds each
+    /// gradient to a partial sum as soon as it is complete.
+    fn best_case(&self, sparse_bytes: &[f64]) -> StageMemory {
+        let sizes = || self.gradients.iter().zip(sparse_bytes.iter().chain(std::iter::repeat(&0.0)));
+        StageMemory {
+            gradients: sizes().map(|(all, sparse)| (all - sparse).max(0.0)).collect(),
+            partial_sums: (self.lanes + 1).ilog2(),
+            // A sparse gradient is dense when it is computed, and so is the gradient of a tied copy.
+            temporaries: sizes().map(|(all, sparse)| all + sparse).collect(),
+            ..self.clone()
         }
     }
 
@@ -39,9 +64,8 @@ impl StageMemory {
     pub(crate) fn fits(&self, layers: &Range<usize>, stored_lanes: u32) -> bool {
         let (gradients, activations) = (&self.gradients[layers.clone()], &self.activations[layers.clone()]);
         let largest = |sizes: &[f64]| sizes.iter().copied().fold(0.0, f64::max);
-        // The lanes' gradients are summed in a binary tree, so a stage holds one partial sum per level.
-        let partial_sums = f64::from(self.lanes.ilog2() + 1) * gradients.iter().sum::<f64>();
-        let temporaries = TEMPORARY_COPIES * largest(gradients);
+        let partial_sums = f64::from(self.partial_sums) * gradients.iter().sum::<f64>();
+        let temporaries = largest(&self.temporaries[layers.clone()]);
         let stored = f64::from(stored_lanes.min(self.lanes)) * activations.iter().sum::<f64>();
         self.state.of(layers) + partial_sums + temporaries + stored.max(largest(activations)) <= self.limit
     }
@@ -62,31 +86,39 @@ impl StageMemory {
         Some(stages)
     }
 
-    /// Returns the stages of the `balanced` partition if they fit, and otherwise the fastest ones that do. If none do,
-    /// the balanced stages recompute their activations as needed.
-    pub(crate) fn fit_stages(&self, balanced: Partition) -> Vec<Stage> {
+    /// Returns the stages of the `balanced` partition if they fit, and otherwise the fastest ones that do, if only in
+    /// the [best case](StageMemory::best_case). If none do, the balanced stages recompute their activations as needed.
+    pub(crate) fn fit_stages(&self, balanced: Partition, sparse_bytes: &[f64]) -> Vec<Stage> {
+        let fit = |memory: &StageMemory| Some(memory.stages(memory.fit_partition(&balanced)?));
+        fit(self).or_else(|| fit(&self.best_case(sparse_bytes))).unwrap_or_else(|| self.stages(balanced))
+    }
+
+    fn fit_partition(&self, balanced: &Partition) -> Option<Partition> {
         let count = balanced.len();
-        let min_in_flight = |stage: usize| (count - stage) as u32;
         let stores_activations =
-            |stage: usize, layers: &Range<usize>| self.fits(layers, min_in_flight(stage));
+            |stage: usize, layers: &Range<usize>| self.fits(layers, (count - stage) as u32);
+        if balanced.iter().enumerate().all(|(stage, layers)| stores_activations(stage, layers)) {
+            return Some(balanced.clone());
+        }
         let time = |stage: usize, layers: &Range<usize>| {
             // Recomputation repeats the forward pass, which is about a third of the work.
             let factor = if stores_activations(stage, layers) { 1.0 } else { 4.0 / 3.0 };
             self.fits(layers, 0).then(|| factor * self.milliseconds.of(layers))
         };
-        let partition = match balanced.iter().enumerate().all(|(stage, it)| stores_activations(stage, it)) {
-            true => balanced,
-            false => {
-                best_partition((self.gradients.len(), count), time, f64::max).map_or(balanced, |it| it.1)
-            }
-        };
+        best_partition((self.gradients.len(), count), time, f64::max).map(|(_, partition)| partition)
+    }
+
+    /// Decides how many lanes' activations each stage of `partition` stores.
+    fn stages(&self, partition: Partition) -> Vec<Stage> {
+        let count = partition.len();
+        let min_in_flight = |stage: usize| (count - stage) as u32;
         let stage = |(stage, layers): (usize, Range<usize>)| {
             // With only one lane in flight per remaining stage, every message delay and slow pass stalls the
             // pipeline. Twice as many lanes hide both. A stage also keeps the lanes whose weight gradients it
             // postpones, which is one more than there are earlier stages.
             let preferred = (2 * min_in_flight(stage)).max(stage as u32 + 1);
             Stage {
-                lean: !stores_activations(stage, &layers),
+                lean: !self.fits(&layers, min_in_flight(stage)),
                 ahead: if count > 1 && self.fits(&layers, preferred) {
                     preferred
                 } else {

@@ -262,9 +262,10 @@ impl LayoutPolicy for BackgroundPlanner {
     }
 
     fn cut(&self, count: u32) -> Vec<Stage> {
-        let Planner { model_profile, table, .. } = &self.planner;
+        let Planner { model_profile, table, sparse_gradient_bytes, .. } = &self.planner;
         let balanced = partition_stages(table, &Settings::default(), count).unwrap_or_default();
-        StageMemory::new(model_profile).fit_stages(balanced.into_iter().map(|(layers, _)| layers).collect())
+        let balanced = balanced.into_iter().map(|(layers, _)| layers).collect();
+        StageMemory::new(model_profile).fit_stages(balanced, sparse_gradient_bytes)
     }
 
     fn bytes(&self, layer: u32) -> f64 {

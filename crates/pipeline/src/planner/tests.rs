@@ -363,3 +363,17 @@ fn a_large_fast_layer_gets_a_shorter_stage_only_if_memory_requires_it() {
     assert_eq!(first_stage(205.0, trainable), (0..3, true));
     assert_eq!(first_stage(205.0, frozen), (0..4, false));
 }
+
+#[test]
+fn stages_that_fit_only_in_the_best_case_are_preferred_to_balanced_ones() {
+    let first_stage = |megabytes, sparse_bytes| {
+        let mut profile = model_profile(7, megabytes_to_gib(megabytes));
+        profile.layers[0] = LayerProfile { parameters: 4e6, bytes: 48e6, ..LayerProfile::default() };
+        let planner = Planner::new(profile).unwrap().with_sparse_gradients(vec![sparse_bytes]);
+        BackgroundPlanner::new(planner, None, None).cut(2).remove(0).layers
+    };
+    // In the best case, a small layer needs 24 MB. The large one needs 112 MB, or 80 MB if its gradient is sparse.
+    assert_eq!(first_stage(150.0, 0.0), 0..2);
+    assert_eq!(first_stage(150.0, 16e6), 0..3);
+    assert_eq!(first_stage(110.0, 0.0), 0..4, "nothing fits");
+}
