@@ -18,7 +18,8 @@ from torch import Tensor, nn
 
 from .autograd_graph import graph_nodes, may_reenter
 from .model import Model
-from .vector import Vector
+from .sparse_rows import SparseRows
+from .vector import Chunk, Vector
 
 _CAN_COUNT_USERS = hasattr(torch._C, "_storage_Use_Count")
 _HAS_ACCUMULATION_HOOKS = hasattr(Tensor, "register_post_accumulate_grad_hook")
@@ -34,13 +35,15 @@ class Slot:
     start: int
     elements: int
     counters: int
+    #: Whether the parameter is a large embedding on the CPU, of which a micro-batch may use only a few rows.
+    has_sparse_rows: bool
 
     @property
     def end(self) -> int:
         """The start of the next slot."""
         return self.start + self.elements + self.counters
 
-    def take(self) -> tuple[Tensor, Tensor]:
+    def take(self) -> tuple[Chunk, Tensor]:
         """Removes the parameter's gradient and returns the slot's values and counts."""
         return self._encode(take_gradient(self.parameter))
 
@@ -49,7 +52,7 @@ class Slot:
         gradient, self.parameter.grad = self.parameter.grad, None
         contents.add(Vector(self._encode(None if gradient is None else gradient.detach())))
 
-    def _encode(self, gradient: Tensor | None) -> tuple[Tensor, Tensor]:
+    def _encode(self, gradient: Tensor | None) -> tuple[Chunk, Tensor]:
         counts = np.zeros(self.counters, np.float32)
         if gradient is None:
             gradient = self.parameter.new_zeros(self.elements)
@@ -58,7 +61,10 @@ class Slot:
             counts[2 + gradient.coalesce().indices()[0].cpu().numpy()] = 1
         else:
             counts[0] = 1
-        return gradient.to_dense().float().contiguous().view(-1), torch.from_numpy(counts)
+        values = gradient.to_dense().float().contiguous()
+        if self.has_sparse_rows and type(values) is Tensor and values.is_cpu:
+            return SparseRows.compress(values.view(len(self.parameter), -1)), torch.from_numpy(counts)
+        return values.view(-1), torch.from_numpy(counts)
 
     def decode(self, contents: Vector, scale: float) -> Tensor | None:
         """Returns the gradient in the summed `contents` of the slot, which it may overwrite."""
@@ -103,9 +109,9 @@ class GradientLayout:
     def __init__(self, model: Model) -> None:
         self._model = model
         modules = (module for layer in model.layers for module in layer.modules())
-        sparse = {
-            module.weight for module in modules if isinstance(module, nn.Embedding | nn.EmbeddingBag) and module.sparse
-        }
+        embeddings = [module for module in modules if isinstance(module, nn.Embedding | nn.EmbeddingBag)]
+        tables = {module._parameters.get("weight") for module in embeddings}
+        sparse = {module.weight for module in embeddings if module.sparse}
         for group in model.ties.groups:
             copies = {model.parameters[layer][position] for layer, position in group}
             if copies & sparse:
@@ -114,7 +120,9 @@ class GradientLayout:
         end = 0
         for slots, parameters in zip(self._layers, model.parameters, strict=True):
             for parameter in parameters:
-                slots.append(Slot(parameter, end, parameter.numel(), 2 + len(parameter) if parameter in sparse else 1))
+                elements, counters = parameter.numel(), 2 + len(parameter) if parameter in sparse else 1
+                is_large_table = parameter in tables and parameter.is_cpu and elements >= _MIN_EARLY_ELEMENTS
+                slots.append(Slot(parameter, end, elements, counters, is_large_table))
                 end = slots[-1].end
         #: The layer and slot of each copy of each tied parameter. The first slot holds the original.
         self._ties = [
@@ -177,6 +185,10 @@ class GradientLayout:
             ]
             for copies in self._ties
         ]
+
+    def sparse_bytes(self) -> list[int]:
+        """Returns the dense size of each layer's gradients that have sparse rows."""
+        return [4 * sum(slot.elements for slot in slots if slot.has_sparse_rows) for slots in self._layers]
 
     def run_hooks(self, vector: Vector, scale: float) -> list[Tensor]:
         """Runs the parameter hooks on the whole gradient, and returns the slots that they have changed."""

@@ -3,19 +3,24 @@
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Iterator
 from itertools import accumulate, pairwise
+from typing import TypeAlias
 
 import numpy as np
 import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
+from .sparse_rows import SparseRows
+
+Chunk: TypeAlias = Tensor | SparseRows
+
 
 class Vector:
     """A concatenation of one-dimensional tensors, which stay where PyTorch has allocated them."""
 
-    def __init__(self, chunks: Iterable[Tensor]) -> None:
+    def __init__(self, chunks: Iterable[Chunk]) -> None:
         self._chunks = [chunk for chunk in chunks if chunk.numel()]
-        self._offsets = list(accumulate(map(Tensor.numel, self._chunks), initial=0))
+        self._offsets = list(accumulate((chunk.numel() for chunk in self._chunks), initial=0))
 
     def __len__(self) -> int:
         return self._offsets[-1]
@@ -26,24 +31,31 @@ class Vector:
 
     def flatten(self) -> Tensor:
         """Returns the values as one tensor. It is a view if there is one chunk, and otherwise a copy."""
-        if len(self._chunks) <= 1:
-            return self._chunks[0] if self._chunks else torch.empty(0, dtype=torch.float32)
-        device = max(self._chunks, key=Tensor.numel).device
-        return torch.cat([chunk.to(device) for chunk in self._chunks])
+        chunks = list(map(_dense, self._chunks))
+        if len(chunks) <= 1:
+            return chunks[0] if chunks else torch.empty(0, dtype=torch.float32)
+        device = max(chunks, key=Tensor.numel).device
+        return torch.cat([chunk.to(device) for chunk in chunks])
 
     def copy(self) -> "Vector":
         """Returns a vector that shares no memory with this one."""
-        return Vector(chunk.clone() for chunk in self._chunks)
+        return Vector(_dense(chunk).clone() for chunk in self._chunks)
 
     def add(self, other: "Vector") -> None:
         """Adds a vector of the same length in place."""
         for target, source in self._aligned_with(other):
-            target.add_(source.to(target.device))
+            if isinstance(target, SparseRows) and isinstance(source, SparseRows) and target.add_sparse(source):
+                continue
+            values, start = _dense(target), 0
+            for block in _blocks(source):
+                part = values if block.shape == values.shape else values[start : start + len(block)]
+                part.add_(block.to(values.device))
+                start += len(block)
 
     def overwrite(self, other: "Vector") -> None:
         """Copies the values of a vector of the same length."""
         for target, source in self._aligned_with(other):
-            target.copy_(source)
+            _dense(target).copy_(_dense(source))
 
     def append(self, other: "Vector") -> None:
         """Appends a view of another vector."""
@@ -52,20 +64,28 @@ class Vector:
         self._chunks += other._chunks
 
     def host_arrays(self) -> Iterator[NDArray[np.float32]]:
-        """Returns the chunks in host memory."""
-        return (chunk.cpu().numpy() for chunk in self._chunks)
+        """Returns the values in host memory, in consecutive parts."""
+        return (block.cpu().numpy() for chunk in self._chunks for block in _blocks(chunk))
 
-    def _views(self, start: int, end: int) -> list[Tensor]:
+    def _views(self, start: int, end: int) -> list[Chunk]:
         first, last = bisect_right(self._offsets, start) - 1, bisect_left(self._offsets, end)
         views = self._chunks[first:last]
         if views and end < self._offsets[last]:
-            views[-1] = views[-1][: end - self._offsets[last - 1]]
+            views[-1] = _dense(views[-1])[: end - self._offsets[last - 1]]
         if views and start > self._offsets[first]:
-            views[0] = views[0][start - self._offsets[first] :]
+            views[0] = _dense(views[0])[start - self._offsets[first] :]
         return views
 
-    def _aligned_with(self, other: "Vector") -> Iterator[tuple[Tensor, Tensor]]:
+    def _aligned_with(self, other: "Vector") -> Iterator[tuple[Chunk, Chunk]]:
         if self._offsets == other._offsets:
             return zip(self._chunks, other._chunks, strict=True)
         ranges = pairwise(sorted({*self._offsets, *other._offsets}))
         return ((self._views(*bounds)[0], other._views(*bounds)[0]) for bounds in ranges)
+
+
+def _dense(chunk: Chunk) -> Tensor:
+    return chunk.dense() if isinstance(chunk, SparseRows) else chunk
+
+
+def _blocks(chunk: Chunk) -> Iterable[Tensor]:
+    return chunk.blocks() if isinstance(chunk, SparseRows) else [chunk]
