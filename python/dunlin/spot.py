@@ -18,7 +18,7 @@ from contextlib import ExitStack
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Literal
+from typing import TYPE_CHECKING, Any, Final, Literal
 
 from ._core import run_spot_leader, run_spot_worker
 from ._paths import run_location
@@ -180,7 +180,7 @@ def train(
         How activations and gradients travel between workers: through Dunlin's encrypted transport, or through a backend
         of `torch.distributed`, which neither encrypts nor authenticates. NCCL has not been tested.
     """
-    from ._spot import allocator, devices
+    from ._spot import allocator, devices, paging
     from ._spot.building import build_model
     from ._spot.data_plane import check_backend
     from ._spot.dataset_digest import checkpoint_digest
@@ -264,13 +264,17 @@ def train(
         )
         if is_worker and rendezvous:
             machine = host, env.get("DUNLIN_ZONE"), "DUNLIN_STAYS" in env
-            worker = make_replica(fingerprint=take_fingerprint(model, micro_batch, settings))
+            probed = take_fingerprint(model, micro_batch, settings)
+            allocator.release_free_memory()  # a stage may never reuse what the passes through all layers have freed
+            worker = make_replica(fingerprint=probed, budget=allocator.MemoryBudget(memory * 2**30) if memory else None)
             sys.exit(run_spot_worker(worker, hooks, monitor, rendezvous, machine, checkpoint_digest(model)))
         workers = int(env.get("DUNLIN_SPOT_WORKERS", "1"))
         uses_model = validation is not None or bool(callbacks)
         has_copy = keeps_copy(model, leader_copy, has_run_directory=out is not None, uses_model=uses_model)
         has_copy |= rendezvous is None
-        if not has_copy:
+        if has_copy:
+            paging.load_into_memory(model.layers)
+        else:
             cleanup.enter_context(allocator.outside_heap())
         plan = prepare(
             model,
@@ -346,7 +350,8 @@ def pretrained(
 ) -> Any:
     """Returns a Transformers model in training mode, of which each worker loads only its own stage.
 
-    The leader, or a single process, gets all weights. On a worker, the parameters are NaN and occupy no memory until
+    The leader, or a single process, gets all weights. Unless the leader trains a copy of the model, it keeps them in
+    temporary files, which the OS reads on demand. On a worker, the parameters are NaN and occupy no memory until
     `train` assigns it a stage. Before that, a script may freeze parameters and add adapters, but not use their values.
 
     Parameters
@@ -366,7 +371,8 @@ def pretrained(
 
     from ._spot.pretrained import load
 
-    return load(os.fspath(name), model_class, dtype or torch.float32, device, revision, settings, not _is_worker())
+    weights: Final = "placeholders" if _is_worker() else "paged" if "DUNLIN_SPOT" in os.environ else "in memory"
+    return load(os.fspath(name), model_class, dtype or torch.float32, device, revision, settings, weights)
 
 
 def AdamW(**settings: Any) -> OptimizerFactory:

@@ -6,14 +6,15 @@ mod tensors;
 
 use crate::errors::to_py_err;
 use crate::watchdog::StallTimer;
-use buffers::{BufferFile, into_array};
+use buffers::{PySerializedLayer, into_array};
 use dunlin::Error;
 use dunlin::comm::{self, Buffer, Hosts};
 use dunlin_pipeline::ledger::Event;
 use dunlin_pipeline::profile::{LayerProfile, ModelProfile};
 use dunlin_pipeline::{
     ControlRequest, DataPlane, DataPlaneLink, LeaderConfig, LeaderCopy, Machine, MicroBatch, Planner, Review,
-    RunHooks, StageGradients, StageOutput, StallReporter, Tensor, TensorModel, TiedCopies, TrainingSpec,
+    RunHooks, SerializedLayer, StageGradients, StageOutput, StallReporter, Tensor, TensorModel, TiedCopies,
+    TrainingSpec,
 };
 use numpy::{PyArray1, PyReadonlyArray1};
 use pyo3::exceptions::{PySystemExit, PyValueError};
@@ -193,10 +194,13 @@ impl TensorModel for PyModel {
     }
 
     fn state(&mut self, layer: u32) -> comm::Result<Buffer> {
-        self.with_object(|py, object| {
-            let file = Bound::new(py, BufferFile::default())?;
-            object.call_method1("write_state", (layer, &file))?;
-            Ok(std::mem::take(&mut file.borrow_mut().0))
+        let state = self.open_state(layer)?;
+        state.read(0..state.size())
+    }
+
+    fn open_state(&mut self, layer: u32) -> comm::Result<Box<dyn SerializedLayer>> {
+        self.with_object(|_, object| {
+            Ok(Box::new(PySerializedLayer::new(object.call_method1("serialize", (layer,))?.extract()?)) as _)
         })
     }
 
@@ -468,8 +472,9 @@ pub(crate) fn run_spot_leader(
     };
     let is_elected = setup.terms.name.is_some();
     let copy = if leader_copy { LeaderCopy::Keep } else { LeaderCopy::Omit };
+    let sparse_bytes = model.call_method0(py, "sparse_gradient_bytes")?.extract(py)?;
     let outcome = run_without_gil(py, (model, hooks, monitor), move |model, hooks| {
-        let planner = Planner::new(profile)?;
+        let planner = Planner::new(profile)?.with_sparse_gradients(sparse_bytes);
         let planner = if counts_gradients { planner.with_gradient_memory()? } else { planner };
         match dunlin_pipeline::run_tensor_leader(&setup, planner, model, hooks, copy) {
             Err(error) if error.status() == comm::RankFailure::DEPOSED => {

@@ -1,22 +1,43 @@
-"""Controls when glibc returns memory to the OS. With other C libraries, these functions do nothing.
+"""Controls when glibc returns memory to the OS. With other C libraries, the heap settings have no effect.
 
 ``dunlin spot run`` makes glibc keep freed tensors of up to 33 MB in its heap, where the next step reuses them. That
 memory is wasted where allocations do not repeat, and it cannot serve larger tensors.
 """
 
 import ctypes
+import mmap
 import os
 from collections.abc import Iterator
 from contextlib import contextmanager
+from pathlib import Path
 
 #: A parameter of mallopt(3): the size from which an allocation gets a mapping of its own.
 _M_MMAP_THRESHOLD = -3
 _DEFAULT_MMAP_THRESHOLD = 128 << 10
+#: The part of a `MemoryBudget` up to which the heap keeps freed memory. One pass may need all the rest.
+_MAX_RELAXED_FRACTION = 0.5
 
 
 def release_free_memory() -> None:
     """Returns the free part of the heap to the OS."""
     _call("malloc_trim", ctypes.c_size_t(0))
+
+
+class MemoryBudget:
+    """A limit on the growth of this process's resident memory, in bytes. Near it, memory matters more than speed."""
+
+    def __init__(self, limit: float) -> None:
+        self._threshold = _resident_bytes() + _MAX_RELAXED_FRACTION * limit
+
+    def trim_if_tight(self) -> None:
+        """Returns the free part of the heap to the OS, if much of the budget is in use."""
+        if _resident_bytes() > self._threshold:
+            release_free_memory()
+
+
+def release_mapped_pages(address: int, size: int) -> None:
+    """Unmaps the pages of a shared file mapping until their next use. Any other memory would lose its contents."""
+    _call("madvise", ctypes.c_void_p(address), ctypes.c_size_t(size), mmap.MADV_DONTNEED)
 
 
 @contextmanager
@@ -31,6 +52,11 @@ def outside_heap() -> Iterator[None]:
         yield
     finally:
         _call("mallopt", _M_MMAP_THRESHOLD, int(threshold))
+
+
+def _resident_bytes() -> int:
+    statistics = Path("/proc/self/statm")
+    return int(statistics.read_text().split()[1]) * mmap.PAGESIZE if statistics.exists() else 0
 
 
 def _call(name: str, *arguments: object) -> None:

@@ -2,7 +2,7 @@
 
 import json
 import zipfile
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from io import BytesIO
 from math import prod
 from typing import Any
@@ -117,6 +117,28 @@ def checksum(tensor: Tensor) -> int:
 def raw_bytes(tensor: Tensor) -> Bytes:
     """Returns `flat_bytes` as a NumPy array."""
     return np.asarray(flat_bytes(tensor).cpu().numpy())
+
+
+class ChunkWriter:
+    """A file for `torch.save` that keeps views of the `shared` CPU tensors, and copies of all else that is written."""
+
+    def __init__(self, shared: Iterable[Tensor]) -> None:
+        self.chunks: list[Bytes] = []
+        self._shared = {
+            (tensor.data_ptr(), tensor.numel() * tensor.element_size()): tensor
+            for tensor in shared
+            if type(tensor) is Tensor and tensor.layout == torch.strided and tensor.is_contiguous()
+        }
+
+    def write(self, data: bytes) -> int:
+        """Appends a chunk. The memory of `data` is valid only during this call."""
+        view = np.frombuffer(data, np.uint8)
+        tensor = self._shared.get((view.ctypes.data, len(view)))
+        self.chunks.append(view.copy() if tensor is None else raw_bytes(tensor))
+        return len(view)
+
+    def flush(self) -> None:
+        """Does nothing."""
 
 
 def find_damage(state: Bytes) -> str | None:

@@ -18,6 +18,7 @@ from torch.utils.hooks import RemovableHandle
 from .buffers import Snapshot, overwrite
 from .codec import checksum, describe
 from .nested import call, differentiable, map_tensors, tensors
+from .paging import page_out, paged_out_after_use
 from .placeholders import is_placeholder
 from .ties import Ties, trainable
 
@@ -274,7 +275,7 @@ class Model:
                     continue
                 is_large = parameter.layout == torch.strided and parameter.numel() > _MAX_SMALL_ELEMENTS
                 if self.is_distributed and is_large and not (changes_weights and parameter.requires_grad):
-                    checksums[index, name] = parameter, checksum(parameter)
+                    checksums[index, name] = parameter, _checksum(parameter)
                 else:
                     saved[parameter] = parameter.detach().to("cpu", copy=True)
         snapshots = [Snapshot(module) for module in [*self.layers, self.loss] if isinstance(module, nn.Module)]
@@ -286,7 +287,7 @@ class Model:
             if isinstance(value, bool)
         }
         try:
-            with torch.enable_grad():
+            with torch.enable_grad(), paged_out_after_use(self.layers):
                 yield saved
         finally:
             self.zero_grad()
@@ -298,11 +299,17 @@ class Model:
             for snapshot in snapshots:
                 snapshot.rewind()
         for (index, name), (parameter, expected) in checksums.items():
-            if checksum(parameter) != expected:
+            if _checksum(parameter) != expected:
                 raise ValueError(
                     f"{self.label(index)} modifies its parameter {name} in the forward pass, so workers would diverge; "
                     "constrain the layer's output instead"
                 )
+
+
+def _checksum(parameter: Tensor) -> int:
+    result = checksum(parameter)
+    page_out([parameter])
+    return result
 
 
 def _generator_states() -> list[object]:

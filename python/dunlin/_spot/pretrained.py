@@ -1,18 +1,24 @@
 """Builds a Transformers model for `dunlin.spot.pretrained`: with its weights, or on a worker without them."""
 
 import json
+import os
+from collections.abc import Iterator
+from contextlib import contextmanager, nullcontext
 from pathlib import Path
-from typing import Any
+from typing import Any, Literal
 
 import torch
 import transformers
 from torch import nn
 
 from .allocator import outside_heap
+from .paging import is_paged, paged_copy
 from .placeholders import placeholder
 from .weight_files import PATHS_ATTRIBUTE
 
 _WEIGHTS, _SHARD_INDEX = "model.safetensors", "model.safetensors.index.json"
+#: Without this variable, Transformers reads all weights before it assigns them.
+_SEQUENTIAL_LOAD = "HF_DEACTIVATE_ASYNC_LOAD"
 
 
 @outside_heap()
@@ -23,9 +29,9 @@ def load(
     device: torch.device | str,
     revision: str | None,
     settings: dict[str, Any],
-    has_weights: bool,
+    weights: Literal["in memory", "paged", "placeholders"],
 ) -> nn.Module:
-    """Returns the model in training mode. Without `has_weights`, its parameters are placeholders."""
+    """Returns the model in training mode."""
     config, unknown = transformers.AutoConfig.from_pretrained(
         name, revision=revision, return_unused_kwargs=True, **settings
     )
@@ -35,16 +41,36 @@ def load(
     if model_class is None:
         raise ValueError(f"{name}: config.json names no known architecture; pass a class such as AutoModelForCausalLM")
     paths = _weight_files(name, revision)
-    if has_weights:
-        model = model_class.from_pretrained(name, config=config, dtype=dtype, revision=revision).to(device)
+    if weights == "placeholders":
+        model = _without_weights(model_class, config, dtype, device)
+    else:
+        with _paging_new_parameters() if weights == "paged" and torch.device(device).type == "cpu" else nullcontext():
+            model = model_class.from_pretrained(name, config=config, dtype=dtype, revision=revision).to(device)
         # The weights map the files at arbitrary offsets. CPU kernels may round differently for unaligned data than for
         # the workers' copies.
         for parameter in model.parameters():
-            parameter.data = parameter.data.clone()
-    else:
-        model = _without_weights(model_class, config, dtype, device)
+            if not is_paged(parameter):
+                parameter.data = parameter.data.clone()
     vars(model)[PATHS_ATTRIBUTE] = paths
     return model.train()
+
+
+@contextmanager
+def _paging_new_parameters() -> Iterator[None]:
+    """Moves each weight to a temporary file as soon as Transformers has loaded it."""
+
+    def page(_module: nn.Module, _name: str, parameter: nn.Parameter) -> None:
+        if parameter.is_cpu and not is_paged(parameter):
+            parameter.data = paged_copy(parameter)
+
+    was_set = _SEQUENTIAL_LOAD in os.environ
+    os.environ.setdefault(_SEQUENTIAL_LOAD, "1")
+    try:
+        with nn.modules.module.register_module_parameter_registration_hook(page):
+            yield
+    finally:
+        if not was_set:
+            del os.environ[_SEQUENTIAL_LOAD]
 
 
 def _weight_files(name: str, revision: str | None) -> list[Path]:

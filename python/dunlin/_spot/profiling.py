@@ -6,11 +6,12 @@ from contextlib import contextmanager
 from typing import Any, NamedTuple
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 
 from .buffers import Snapshot, identical
 from .model import Model
 from .nested import detached, differentiable, map_tensors, tensors
+from .paging import page_out
 
 _MAX_ROUNDS, _MAX_SECONDS = 8, 2.0
 
@@ -93,6 +94,7 @@ def _profile_layer(model: Model, index: int, inputs: Any, target: Any) -> tuple[
     end = _milliseconds()
     gradients = [source.grad for source in [*tensors(inputs), *model.parameters[index]]]
     model.zero_grad()
+    page_out(model.layers[index].parameters())
     model.mutable_buffers[index] = list(snapshot.rewind())
     output = detached(output)
     return output, tensors([output, gradients]), middle - start, end - middle
@@ -106,11 +108,11 @@ def _milliseconds() -> float:
 
 @contextmanager
 def _count_saved_bytes() -> Iterator[list[int]]:
-    """Collects the sizes of the activations that autograd saves."""
+    """Collects the sizes of the activations that autograd saves. A transposed weight needs no memory of its own."""
     sizes = []
 
     def save(tensor: Tensor) -> Tensor:
-        if not tensor.is_leaf:
+        if not tensor.is_leaf and not isinstance(tensor._base, nn.Parameter):
             sizes.append(tensor.numel() * tensor.element_size())
         return tensor.detach()
 

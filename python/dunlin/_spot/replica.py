@@ -3,7 +3,7 @@
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass, field
-from typing import Any, Protocol, cast
+from typing import Any, cast
 
 import numpy as np
 import torch
@@ -13,7 +13,7 @@ from torch.optim import Optimizer
 
 from .. import _torch_state
 from . import buffers, codec, sliced_adam
-from .allocator import release_free_memory
+from .allocator import MemoryBudget, release_free_memory
 from .codec import Bytes, pack, pack_on, unpack
 from .data_plane import DataPlane, Link
 from .divergence import Checksums
@@ -22,6 +22,7 @@ from .gradients import GradientLayout, take_gradient
 from .model import OPTIMIZER_STREAM, Model
 from .nested import differentiable, map_tensors, tensors
 from .optimizers import Schedule
+from .paging import is_paged, page_out, paged_copy
 from .placeholders import is_placeholder, placeholder
 from .split_backward import SplitBackward
 from .step_loss import LaneResult, LossPolicy, StepLoss
@@ -30,22 +31,11 @@ from .weight_files import WeightFiles
 
 #: The relative difference allowed between the learning rates on two hosts, whose math libraries may differ.
 _RATE_TOLERANCE = 1e-6
-#: The size above which the serialized copies of a layer's state may determine the peak memory of a process.
-_LARGE_STATE_BYTES = 64 << 20
-#: A generous bound on what `torch.save` writes for a tensor besides its values.
-_MAX_HEADER_BYTES = 4096
 
 #: A micro-batch's step, lane (its index within the step), sample indices, and share of the step's samples.
 MicroBatch = tuple[int, int, NDArray[np.uint32], float]
 #: The values of some buffers, by layer and name.
 Buffers = dict[int, dict[str, Tensor]]
-
-
-class StateFile(Protocol):
-    """A binary file in memory, to which `torch.save` can write."""
-
-    def reserve(self, size: int) -> None:
-        """Makes room for this many bytes."""
 
 
 @dataclass
@@ -91,14 +81,17 @@ class Replica:
         after_step: Callable[[int, float], None] | None = None,
         has_copy: bool = True,
         data_plane: str = "dunlin",
+        budget: MemoryBudget | None = None,
     ) -> None:
         self._model, self._schedule, self._clip, self._fingerprint = model, schedule, clip, fingerprint
         self._loss = StepLoss(model, policy or LossPolicy())
         self._layout, self._checksums = GradientLayout(model), Checksums(model, exact, has_copy)
-        self._after_step, self._data_plane = after_step, data_plane
+        self._after_step, self._data_plane, self._budget = after_step, data_plane, budget
         #: Whether this is the leader's copy, with which the workers are compared. It is idle during most of a step.
         self._is_reference = has_copy and after_step is not None and model.is_distributed
         self._files = WeightFiles(model.roots)
+        #: The parameters that stay in temporary files when they are restored.
+        self._paged = {parameter for layer in model.layers for parameter in layer.parameters() if is_paged(parameter)}
         self._optimizers: dict[int, Optimizer] = {}
         self._in_flight: dict[int, _InFlight] = {}
         self._report: list[Any] = []
@@ -175,6 +168,7 @@ class Replica:
         """
         _, lane, share = batch
         in_flight = self._in_flight.pop(lane)
+        self._trim_heap()
         roots, gradients = ([], []) if in_flight.postponed else in_flight.roots(received, self._model.device)
         summation = nullcontext() if total is None else self._layout.adding_to(total, first, last, roots)
         with self._backward_state(in_flight, lane, first, last), summation:
@@ -211,7 +205,12 @@ class Replica:
 
     def tied_parameters(self, first: int, last: int) -> list[list[tuple[int, int, int]]]:
         """Returns the copies of each tied parameter, whose gradients the pipeline sums."""
+        self._trim_heap()  # the exchange follows
         return self._layout.tied_parameters(first, last)
+
+    def sparse_gradient_bytes(self) -> list[int]:
+        """Returns the size of each layer's gradients that are usually sparse in a sum."""
+        return self._layout.sparse_bytes()
 
     def prepare_update(self, _step: int, gradient: Vector) -> Bytes:
         """Returns what every stage needs for its update: the scale, hooked gradients and new buffers."""
@@ -285,8 +284,8 @@ class Replica:
         if self._after_step is not None:
             self._after_step(step + 1, self._step_loss)
 
-    def write_state(self, index: int, file: StateFile) -> None:
-        """Writes the parameters, buffers and optimizer state of a layer."""
+    def serialize(self, index: int) -> list[Bytes]:
+        """Returns a layer's parameters, buffers and optimizer state, in chunks that are valid until it changes."""
         layer = self._model.layers[index]
         parameters = dict(layer.named_parameters())
         stored = {name: found for name, parameter in parameters.items() if (found := self._files.find(parameter))}
@@ -297,14 +296,15 @@ class Replica:
             "running": self._model.mutable_buffers[index],
             "optimizer": self._optimizer(index).state_dict() if self._model.parameters[index] else None,
         }
-        size = sum(tensor.numel() * tensor.element_size() + _MAX_HEADER_BYTES for tensor in tensors(state))
-        if size > _LARGE_STATE_BYTES:
-            release_free_memory()
-        file.reserve(size)
-        _torch_state.dump(map_tensors(Tensor.cpu, state), file)
+        page_out(parameters.values())
+        state = map_tensors(Tensor.cpu, state)
+        # Buffers are copied, because a NumPy view would prevent them from being resized.
+        file = codec.ChunkWriter(shared=tensors([state["parameters"], state["optimizer"]]))
+        _torch_state.dump(state, file)
+        return file.chunks
 
     def restore(self, index: int, encoded: Bytes | bytes) -> None:
-        """Loads the result of `write_state`."""
+        """Loads the result of `serialize`."""
         if (state := self.restore_weights(index, encoded)) is not None:
             optimizer = self._optimizer(index)
             # A resumed run uses the hyperparameters of the current script.
@@ -314,7 +314,7 @@ class Replica:
                 group.update(current)
 
     def restore_weights(self, index: int, encoded: Bytes | bytes) -> Any:
-        """Loads the parameters and buffers from the result of `write_state`, and returns the optimizer's state."""
+        """Loads the parameters and buffers from the result of `serialize`, and returns the optimizer's state."""
         layer = self._model.layers[index]
         local = dict([*layer.named_parameters(), *layer.named_buffers()])
         state = _torch_state.loads(bytes(encoded))
@@ -335,7 +335,7 @@ class Replica:
                     "resume with the same model, or choose another `out`"
                 )
         for name, tensor in local.items():
-            tensor.data = saved[name].to(tensor.device)
+            tensor.data = paged_copy(saved[name]) if tensor in self._paged else saved[name].to(tensor.device)
         self._model.mutable_buffers[index] = state["running"]
         self._optimizers.pop(index, None)
         return state["optimizer"]
@@ -397,6 +397,11 @@ class Replica:
             yield
         for index in in_flight.changed_buffers:
             in_flight.snapshots[index - first].rewind()
+
+    def _trim_heap(self) -> None:
+        """Makes room for large tensors, which cannot reuse the heap's free memory."""
+        if self._budget is not None:
+            self._budget.trim_if_tight()
 
     def _encode(self, value: Any) -> Vector:
         return Vector([pack_on(self._model.device, value).view(torch.float32)])

@@ -11,6 +11,7 @@ from typing import Any
 
 from torch import nn
 
+from .paging import is_paged, page_out, paged_copy
 from .placeholders import is_placeholder
 
 
@@ -87,7 +88,11 @@ class Ties:
                 self._copy_shared_modules(child, partial(setattr, module, name), seen)
 
     def _copy_parameter(self, layer: nn.Module, shared: nn.Parameter) -> None:
-        copy = nn.Parameter(shared.data) if is_placeholder(shared) else deepcopy(shared)
+        if is_placeholder(shared):
+            copy = nn.Parameter(shared.data)
+        else:
+            copy = nn.Parameter(paged_copy(shared)) if is_paged(shared) else deepcopy(shared)
+            page_out([shared])
         self._originals[copy] = shared
         for module in layer.modules():
             for name, parameter in list(module._parameters.items()):

@@ -7,7 +7,6 @@ import subprocess
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from functools import cache
-from io import BytesIO
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
@@ -114,7 +113,4 @@ def fault_free_result():
 
 def layer_state(replica, layer):
     """Returns the serialized state of a layer."""
-    file = BytesIO()
-    file.reserve = lambda size: None
-    replica.write_state(layer, file)
-    return file.getvalue()
+    return b"".join(replica.serialize(layer))

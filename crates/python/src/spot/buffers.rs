@@ -1,9 +1,12 @@
 //! Passes large message bodies to and from Python without a second copy.
 
-use dunlin::comm::Buffer;
+use super::tensors::with_python;
+use dunlin::comm::{self, Buffer};
+use dunlin_pipeline::SerializedLayer;
 use numpy::ndarray::ArrayView1;
-use numpy::{PyArray1, PyReadonlyArray1};
+use numpy::{PyArray1, PyArrayMethods, PyUntypedArrayMethods};
 use pyo3::prelude::*;
+use std::ops::Range;
 
 /// The base object of an array from [`into_array`].
 #[pyclass(frozen)]
@@ -21,27 +24,37 @@ pub(super) fn into_array(py: Python<'_>, mut buffer: Buffer) -> PyResult<Bound<'
     Ok(unsafe { PyArray1::borrow_from_array(&ArrayView1::from_shape_ptr(length, start), owner) })
 }
 
-/// A write-only binary file in memory. It is the `StateFile` protocol of `dunlin._spot.replica`.
-#[pyclass]
-#[derive(Default)]
-pub(super) struct BufferFile(pub(super) Buffer);
+/// The concatenation of some arrays, which may be views of a layer's tensors.
+pub(super) struct PySerializedLayer(Vec<(Range<usize>, Py<PyArray1<u8>>)>);
 
-#[pymethods]
-impl BufferFile {
-    fn reserve(&mut self, size: usize) {
-        self.0.reserve(size);
+impl PySerializedLayer {
+    pub(super) fn new(chunks: Vec<Bound<PyArray1<u8>>>) -> PySerializedLayer {
+        let mut end = 0;
+        let locate = |chunk: Bound<PyArray1<u8>>| {
+            end += chunk.len();
+            (end - chunk.len()..end, chunk.unbind())
+        };
+        PySerializedLayer(chunks.into_iter().map(locate).collect())
+    }
+}
+
+impl SerializedLayer for PySerializedLayer {
+    fn size(&self) -> usize {
+        self.0.last().map_or(0, |(range, _)| range.end)
     }
 
-    fn write(&mut self, data: &Bound<PyAny>) -> PyResult<usize> {
-        // The stable ABI lacks the buffer protocol before Python 3.11.
-        let array = data.py().import("numpy")?.call_method1("frombuffer", (data, "uint8"))?;
-        let array: PyReadonlyArray1<u8> = array.extract()?;
-        let (start, bytes) = (self.0.len(), array.as_slice()?);
-        self.0.resize(start + bytes.len());
-        self.0.bytes_mut()[start..].copy_from_slice(bytes);
-        Ok(bytes.len())
+    fn read(&self, range: Range<usize>) -> comm::Result<Buffer> {
+        with_python(|py| {
+            let mut buffer = Buffer::zeroed(range.len());
+            for (position, chunk) in &self.0 {
+                let (start, end) = (position.start.max(range.start), position.end.min(range.end));
+                if start < end {
+                    let chunk = chunk.bind(py).try_readonly()?;
+                    let bytes = &chunk.as_slice()?[start - position.start..end - position.start];
+                    buffer.bytes_mut()[start - range.start..end - range.start].copy_from_slice(bytes);
+                }
+            }
+            Ok(buffer)
+        })
     }
-
-    #[staticmethod]
-    fn flush() {}
 }

@@ -10,7 +10,7 @@ use std::any::Any;
 use std::ops::Range;
 
 /// Runs `work` with the GIL, and converts its exception.
-fn with_python<T>(work: impl FnOnce(Python) -> PyResult<T>) -> comm::Result<T> {
+pub(super) fn with_python<T>(work: impl FnOnce(Python) -> PyResult<T>) -> comm::Result<T> {
     Python::attach(work).map_err(|error| comm::Error::Failed { status: 1, text: error.to_string() })
 }
 

@@ -1,0 +1,138 @@
+"""The measures that limit the memory of a process, none of which may change a result."""
+
+import os
+import sys
+import tempfile
+from pathlib import Path
+
+import numpy as np
+import pytest
+import torch
+import transformers
+from dunlin import spot
+from dunlin._spot import allocator
+from dunlin._spot.model import Model
+from dunlin._spot.paging import is_paged, page_out, paged_copy
+from dunlin._spot.profiling import profile
+from dunlin._spot.replica import Replica
+from dunlin._spot.sparse_rows import SparseRows
+from dunlin._spot.vector import Vector
+from spot_models import SIZE, pad, sentences
+from spot_support import launch
+from torch import nn
+from torch.utils.data import TensorDataset
+
+#: The shape of an embedding whose gradient is sparse, and whose state with Adam travels in two parts.
+ROWS, WIDTH = 12_000, 64
+needs_linux = pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
+
+
+def matrix(rows):
+    """Returns a matrix whose only nonzero bits are in `rows`. The first of them is all -0.0."""
+    values = torch.zeros(ROWS, WIDTH)
+    values[rows] = torch.randn(len(rows), WIDTH)
+    values[rows[:1]] = -0.0
+    return values
+
+
+def bits(vector):
+    return np.concatenate(list(vector.host_arrays())).view(np.uint32)
+
+
+ROW_SETS = {"none": [], "few": [7, 0, 2048, ROWS - 1], "others": [7, 9, 2049], "most": [9, *range(10, ROWS)]}
+ROW_SETS |= {"a fifth": range(0, ROWS, 5), "another fifth": range(1, ROWS, 5)}
+
+
+@pytest.mark.parametrize("first", ROW_SETS)
+def test_sparse_rows_add_up_to_the_bits_of_dense_ones(first):
+    for second in ROW_SETS:
+        terms = [matrix(list(ROW_SETS[name])) for name in (first, second)]
+        expected = (terms[0] + terms[1]).flatten().numpy().view(np.uint32)
+        total, other = (Vector([SparseRows.compress(term)]) for term in terms)
+        total.slice(0, len(total)).add(other)
+        assert np.array_equal(bits(total), expected)
+        assert np.array_equal(bits(total.slice(5, 131_100)), expected[5:131_100])
+
+
+def embedding_model():
+    words = TensorDataset(torch.arange(8), torch.arange(8))
+    return Model([nn.Embedding(ROWS, WIDTH), nn.Linear(WIDTH, ROWS)], nn.CrossEntropyLoss(), words, torch.optim.Adam, 0)
+
+
+def test_the_sum_of_an_embeddings_gradients_stays_sparse(monkeypatch):
+    replica, total = Replica(embedding_model()), None
+    monkeypatch.delattr(SparseRows, "dense")
+    for lane in range(2):
+        replica.forward((0, lane, np.arange(lane, 8, 2, dtype=np.uint32), 0.5), 0, 2, None, False)
+        total, _ = replica.backward((0, lane, 0.5), 0, 2, None, total)
+    blocks = list(total.slice(0, ROWS * WIDTH).host_arrays())
+    assert len(blocks) > 1
+    assert np.concatenate(blocks).reshape(ROWS, WIDTH).any(1).nonzero()[0].tolist() == list(range(8))
+    assert replica.sparse_gradient_bytes() == [4 * ROWS * WIDTH, 0]
+
+
+def test_serializing_a_layer_does_not_copy_its_weights():
+    model = embedding_model()
+    weight = model.layers[0].weight.detach().numpy()
+    assert sum(chunk.nbytes for chunk in Replica(model).serialize(0) if not np.shares_memory(chunk, weight)) < 10_000
+
+
+def test_the_profile_does_not_count_weights_as_activations():
+    (_, linear), _ = profile(embedding_model(), 1, exact=True, is_distributed=False)
+    assert 0 < linear.activation_mib < 1 < 4 * linear.parameters / 2**20
+
+
+@needs_linux
+def test_paging_out_frees_memory_and_keeps_the_values():
+    values = torch.arange(1 << 22)
+    paged = paged_copy(values).add_(1)
+    resident = allocator._resident_bytes()
+    page_out([paged, values])
+    assert resident - allocator._resident_bytes() > 0.9 * paged.nbytes
+    assert torch.equal(paged, torch.arange(1 << 22) + 1)
+    assert torch.equal(paged, values + 1)
+
+
+def test_weights_stay_in_memory_without_a_temporary_directory(tmp_path, monkeypatch):
+    monkeypatch.setattr(tempfile, "tempdir", str(tmp_path / "missing"))
+    copy = paged_copy(values := torch.arange(1 << 16))
+    assert not is_paged(copy)
+    assert torch.equal(copy, values)
+
+
+@needs_linux
+def test_the_heap_is_trimmed_only_near_the_budget(monkeypatch):
+    trims = []
+    monkeypatch.setattr(allocator, "release_free_memory", lambda: trims.append(True))
+    budget = allocator.MemoryBudget(64 << 20)
+    budget.trim_if_tight()
+    assert not trims
+    _weights = paged_copy(torch.ones(12 << 20)).add_(1)
+    budget.trim_if_tight()
+    assert trims
+
+
+def train(folder, **options):
+    """Trains the model in a folder. Returns its state, and whether its embedding was paged before and afterward."""
+    model = spot.pretrained(folder)
+    was_paged = is_paged(model.lm_head.weight)
+    if os.environ.get("DUNLIN_SPOT_ROLE") != "work":
+        model.lm_head.weight.data[:20] *= 2
+    spot.train(model, dataset=sentences(), collate=pad, global_batch=8, micro_batches=4, steps=2, **options)
+    return model.state_dict(), (was_paged, is_paged(model.lm_head.weight))
+
+
+@pytest.mark.parametrize(("stages", "leader_copy"), [(2, False), (1, True)])
+def test_a_leader_without_a_copy_keeps_pretrained_weights_in_files(tmp_path, stages, leader_copy):
+    config = transformers.LlamaConfig(vocab_size=ROWS, tie_word_embeddings=True, **SIZE | {"hidden_size": WIDTH})
+    transformers.LlamaForCausalLM(config).bfloat16().save_pretrained(tmp_path)
+    launch(__file__, tmp_path, stages, leader_copy, workers=2)
+    state, paging = torch.load(tmp_path / "result.pt")
+    assert paging == (True, not leader_copy)
+    torch.testing.assert_close(state, train(tmp_path)[0], rtol=0, atol=0)
+
+
+if __name__ == "__main__":
+    root = Path(sys.argv[1])
+    settings = {"stages": int(sys.argv[2]), "leader_copy": sys.argv[3] == "True", "out": root / "run", "memory": 0.1}
+    torch.save(train(root, **settings), root / "result.pt")
