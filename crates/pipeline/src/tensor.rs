@@ -26,7 +26,7 @@ pub trait Tensor: Any + Debug + Send {
     /// Appends a tensor of the same model, without writing to any memory that `self` shares.
     fn append(&mut self, other: Box<dyn Tensor>) -> Result<()>;
 
-    /// Copies the values to host memory.
+    /// Copies the values to host memory, in an encoding that the model defines.
     fn to_buffer(&self) -> Result<Buffer>;
 }
 

@@ -6,7 +6,7 @@ mod tensors;
 
 use crate::errors::to_py_err;
 use crate::watchdog::StallTimer;
-use buffers::{PySerializedLayer, into_array};
+use buffers::{Chunks, into_array};
 use dunlin::Error;
 use dunlin::comm::{self, Buffer, Hosts};
 use dunlin_pipeline::ledger::Event;
@@ -200,7 +200,7 @@ impl TensorModel for PyModel {
 
     fn open_state(&mut self, layer: u32) -> comm::Result<Box<dyn SerializedLayer>> {
         self.with_object(|_, object| {
-            Ok(Box::new(PySerializedLayer::new(object.call_method1("serialize", (layer,))?.extract()?)) as _)
+            Ok(Box::new(Chunks::new(object.call_method1("serialize", (layer,))?.extract()?)) as _)
         })
     }
 

@@ -101,9 +101,7 @@ class Replica:
         #: The layer and name of each buffer that has ever changed in a forward pass of this process.
         self._active_buffers: set[tuple[int, str]] = set()
 
-    def decode_tensor(self, received: Bytes) -> Vector:
-        """Wraps the bytes of a vector from another process."""
-        return Vector([torch.from_numpy(received.view(np.float32))] if len(received) else [])
+    decode_tensor = staticmethod(Vector.decode)
 
     def open_data_plane(self, link: Link) -> DataPlane | None:
         """Returns the data plane for a new layout, or `None` to use Dunlin's transport."""

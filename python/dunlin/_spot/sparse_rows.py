@@ -30,10 +30,10 @@ class _Rows(NamedTuple):
 class SparseRows:
     """A flattened matrix that stores only its nonzero rows, until `dense` is called."""
 
-    def __init__(self, shape: torch.Size, stored: _Rows) -> None:
-        self._shape = shape
+    def __init__(self, row_count: int, indices: Tensor, values: Tensor) -> None:
+        self._shape = row_count, int(values.shape[1])
         #: The thread of a data plane may call `dense` at any time, so each method reads this attribute only once.
-        self._stored: _Rows | Tensor = stored
+        self._stored: _Rows | Tensor = _Rows(indices, values)
 
     @staticmethod
     def compress(matrix: Tensor) -> "SparseRows | Tensor":
@@ -41,11 +41,15 @@ class SparseRows:
         indices = torch.from_numpy(np.flatnonzero(matrix.numpy().view(np.uint32).max(axis=1)))  # -0.0 is not dropped
         if len(indices) > _MAX_DENSITY * len(matrix):
             return matrix.view(-1)
-        return SparseRows(matrix.shape, _Rows(indices, matrix[indices]))
+        return SparseRows(len(matrix), indices, matrix[indices])
 
     def numel(self) -> int:
         """Returns the number of values, including the zeros."""
-        return int(self._shape.numel())
+        return self._shape[0] * self._shape[1]
+
+    def fields(self) -> tuple[int, Tensor, Tensor] | None:
+        """Returns the arguments of the constructor, unless the storage has become dense."""
+        return (self._shape[0], *stored) if isinstance(stored := self._stored, _Rows) else None
 
     def dense(self) -> Tensor:
         """Switches to dense storage, and returns it."""

@@ -7,12 +7,14 @@ from typing import TypeAlias
 
 import numpy as np
 import torch
-from numpy.typing import NDArray
 from torch import Tensor
 
+from .codec import Bytes, pack, raw_bytes, unpack
 from .sparse_rows import SparseRows
 
 Chunk: TypeAlias = Tensor | SparseRows
+
+_LENGTH_BYTES = 8
 
 
 class Vector:
@@ -47,7 +49,7 @@ class Vector:
             if isinstance(target, SparseRows) and isinstance(source, SparseRows) and target.add_sparse(source):
                 continue
             values, start = _dense(target), 0
-            for block in _blocks(source):
+            for block in source.blocks() if isinstance(source, SparseRows) else [source]:
                 part = values if block.shape == values.shape else values[start : start + len(block)]
                 part.add_(block.to(values.device))
                 start += len(block)
@@ -63,9 +65,32 @@ class Vector:
         self._offsets += [length + offset for offset in other._offsets[1:]]
         self._chunks += other._chunks
 
-    def host_arrays(self) -> Iterator[NDArray[np.float32]]:
-        """Returns the values in host memory, in consecutive parts."""
-        return (block.cpu().numpy() for chunk in self._chunks for block in _blocks(chunk))
+    def encode(self) -> list[Bytes]:
+        """Returns the parts of a message: the dense values, the packed sparse chunks, and the size of the latter."""
+        parts, sparse, position = [], [], 0
+        for chunk in self._chunks:
+            if isinstance(chunk, SparseRows) and (fields := chunk.fields()):
+                sparse.append([position, *fields])
+            else:
+                parts.append(raw_bytes(_dense(chunk)))
+                position += chunk.numel()
+        packed = pack(sparse) if sparse else np.zeros(0, np.uint8)
+        return [*parts, packed, np.frombuffer(len(packed).to_bytes(_LENGTH_BYTES, "little"), np.uint8)]
+
+    @staticmethod
+    def decode(message: Bytes) -> "Vector":
+        """Reverses `encode`, without copying the dense values. An empty message gives an empty vector."""
+        dense_end = len(message) - _LENGTH_BYTES - int.from_bytes(message[-_LENGTH_BYTES:].tobytes(), "little")
+        values = (
+            torch.from_numpy(message[:dense_end].view(np.float32)) if dense_end > 0 else torch.empty(0, device="cpu")
+        )
+        packed = message[dense_end:-_LENGTH_BYTES].copy()  # the copy is aligned
+        chunks: list[Chunk] = []
+        start = 0
+        for position, *fields in unpack(packed) if len(packed) else []:
+            chunks += [values[start:position], SparseRows(*fields)]
+            start = position
+        return Vector([*chunks, values[start:]])
 
     def _views(self, start: int, end: int) -> list[Chunk]:
         first, last = bisect_right(self._offsets, start) - 1, bisect_left(self._offsets, end)
@@ -85,7 +110,3 @@ class Vector:
 
 def _dense(chunk: Chunk) -> Tensor:
     return chunk.dense() if isinstance(chunk, SparseRows) else chunk
-
-
-def _blocks(chunk: Chunk) -> Iterable[Tensor]:
-    return chunk.blocks() if isinstance(chunk, SparseRows) else [chunk]

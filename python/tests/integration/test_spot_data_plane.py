@@ -2,6 +2,7 @@
 
 import random
 
+import numpy as np
 import pytest
 import torch
 from dunlin._spot.vector import Vector
@@ -27,7 +28,7 @@ def test_vectors_behave_like_flat_tensors():
         expected = torch.cat([right[:start], (left + right)[start:end], left[end:], left])
         assert len(vector) == len(expected)
         assert vector.flatten().equal(expected)
-        assert [value for array in vector.host_arrays() for value in array] == expected.tolist()
+        assert Vector.decode(np.concatenate(vector.encode())).flatten().equal(expected)
 
 
 class TwoHalves(nn.Module):

@@ -35,8 +35,12 @@ def matrix(rows):
     return values
 
 
+def transmit(vector):
+    return Vector.decode(np.concatenate(vector.encode()))
+
+
 def bits(vector):
-    return np.concatenate(list(vector.host_arrays())).view(np.uint32)
+    return transmit(vector).flatten().numpy().view(np.uint32)
 
 
 ROW_SETS = {"none": [], "few": [7, 0, 2048, ROWS - 1], "others": [7, 9, 2049], "most": [9, *range(10, ROWS)]}
@@ -49,9 +53,17 @@ def test_sparse_rows_add_up_to_the_bits_of_dense_ones(first):
         terms = [matrix(list(ROW_SETS[name])) for name in (first, second)]
         expected = (terms[0] + terms[1]).flatten().numpy().view(np.uint32)
         total, other = (Vector([SparseRows.compress(term)]) for term in terms)
-        total.slice(0, len(total)).add(other)
+        total.slice(0, len(total)).add(transmit(other))
         assert np.array_equal(bits(total), expected)
         assert np.array_equal(bits(total.slice(5, 131_100)), expected[5:131_100])
+
+
+def test_a_message_keeps_the_order_of_dense_and_sparse_chunks():
+    first, second, dense = matrix([1, 5]), matrix([2, 3]), torch.randn(7)
+    vector = Vector([dense[:3], SparseRows.compress(first), dense[3:4], SparseRows.compress(second), dense[4:]])
+    expected = torch.cat([dense[:3], first.flatten(), dense[3:4], second.flatten(), dense[4:]])
+    assert torch.equal(transmit(vector).flatten(), expected)
+    assert len(transmit(Vector([]))) == len(Vector.decode(np.zeros(0, np.uint8))) == 0
 
 
 def embedding_model():
@@ -59,15 +71,14 @@ def embedding_model():
     return Model([nn.Embedding(ROWS, WIDTH), nn.Linear(WIDTH, ROWS)], nn.CrossEntropyLoss(), words, torch.optim.Adam, 0)
 
 
-def test_the_sum_of_an_embeddings_gradients_stays_sparse(monkeypatch):
+def test_the_sum_of_an_embeddings_gradients_stays_sparse():
     replica, total = Replica(embedding_model()), None
-    monkeypatch.delattr(SparseRows, "dense")
     for lane in range(2):
         replica.forward((0, lane, np.arange(lane, 8, 2, dtype=np.uint32), 0.5), 0, 2, None, False)
         total, _ = replica.backward((0, lane, 0.5), 0, 2, None, total)
-    blocks = list(total.slice(0, ROWS * WIDTH).host_arrays())
-    assert len(blocks) > 1
-    assert np.concatenate(blocks).reshape(ROWS, WIDTH).any(1).nonzero()[0].tolist() == list(range(8))
+    table = total.slice(0, ROWS * WIDTH)
+    assert sum(map(len, table.encode())) < 4 * 10 * WIDTH
+    assert table.flatten().view(ROWS, WIDTH).any(1).nonzero().flatten().tolist() == list(range(8))
     assert replica.sparse_gradient_bytes() == [4 * ROWS * WIDTH, 0]
 
 

@@ -133,7 +133,7 @@ def run_stages(function, bounds, recompute=False):
         value = stages[-1].forward((0, 0, np.arange(5, dtype=np.uint32), 1.0), first, last, value, recompute)
     for stage, (first, last) in reversed(list(zip(stages, bounds, strict=True))):
         own, gradient = stage.backward((0, 0, 1.0), first, last, gradient)
-        chunks = [*own.host_arrays(), *chunks]
+        chunks = [own.flatten().numpy(), *chunks]
     return value, np.concatenate(chunks).tolist()
 
 

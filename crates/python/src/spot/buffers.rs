@@ -1,12 +1,16 @@
 //! Passes large message bodies to and from Python without a second copy.
 
-use super::tensors::with_python;
 use dunlin::comm::{self, Buffer};
 use dunlin_pipeline::SerializedLayer;
 use numpy::ndarray::ArrayView1;
 use numpy::{PyArray1, PyArrayMethods, PyUntypedArrayMethods};
 use pyo3::prelude::*;
 use std::ops::Range;
+
+/// Runs `work` with the GIL, and converts its exception.
+pub(super) fn with_python<T>(work: impl FnOnce(Python) -> PyResult<T>) -> comm::Result<T> {
+    Python::attach(work).map_err(|error| comm::Error::Failed { status: 1, text: error.to_string() })
+}
 
 /// The base object of an array from [`into_array`].
 #[pyclass(frozen)]
@@ -24,21 +28,21 @@ pub(super) fn into_array(py: Python<'_>, mut buffer: Buffer) -> PyResult<Bound<'
     Ok(unsafe { PyArray1::borrow_from_array(&ArrayView1::from_shape_ptr(length, start), owner) })
 }
 
-/// The concatenation of some arrays, which may be views of a layer's tensors.
-pub(super) struct PySerializedLayer(Vec<(Range<usize>, Py<PyArray1<u8>>)>);
+/// The concatenation of some arrays, which may be views of tensors.
+pub(super) struct Chunks(Vec<(Range<usize>, Py<PyArray1<u8>>)>);
 
-impl PySerializedLayer {
-    pub(super) fn new(chunks: Vec<Bound<PyArray1<u8>>>) -> PySerializedLayer {
+impl Chunks {
+    pub(super) fn new(chunks: Vec<Bound<PyArray1<u8>>>) -> Chunks {
         let mut end = 0;
         let locate = |chunk: Bound<PyArray1<u8>>| {
             end += chunk.len();
             (end - chunk.len()..end, chunk.unbind())
         };
-        PySerializedLayer(chunks.into_iter().map(locate).collect())
+        Chunks(chunks.into_iter().map(locate).collect())
     }
 }
 
-impl SerializedLayer for PySerializedLayer {
+impl SerializedLayer for Chunks {
     fn size(&self) -> usize {
         self.0.last().map_or(0, |(range, _)| range.end)
     }

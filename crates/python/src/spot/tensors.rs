@@ -1,18 +1,13 @@
 //! Handles to the tensors and the data plane of `dunlin._spot`, which stay in PyTorch.
 
+use super::buffers::{Chunks, with_python};
 use dunlin::comm::{self, Buffer};
-use dunlin_pipeline::{DataPlane, DataPlaneLink, Tensor};
-use numpy::PyReadonlyArray1;
+use dunlin_pipeline::{DataPlane, DataPlaneLink, SerializedLayer, Tensor};
 use pyo3::exceptions::PyTypeError;
 use pyo3::prelude::*;
 use pyo3::types::PyBytes;
 use std::any::Any;
 use std::ops::Range;
-
-/// Runs `work` with the GIL, and converts its exception.
-pub(super) fn with_python<T>(work: impl FnOnce(Python) -> PyResult<T>) -> comm::Result<T> {
-    Python::attach(work).map_err(|error| comm::Error::Failed { status: 1, text: error.to_string() })
-}
 
 /// A `dunlin._spot.vector.Vector`.
 #[derive(Debug)]
@@ -61,17 +56,9 @@ impl Tensor for PyTensor {
     }
 
     fn to_buffer(&self) -> comm::Result<Buffer> {
-        with_python(|py| {
-            let (mut buffer, mut length) = (Buffer::zeroed(self.numel * size_of::<f32>()), 0);
-            for array in self.vector.bind(py).call_method0("host_arrays")?.try_iter()? {
-                let array: PyReadonlyArray1<f32> = array?.extract()?;
-                let values = array.as_slice()?;
-                let target = buffer.slice_mut(length, values.len());
-                target.ok_or_else(|| PyTypeError::new_err("a vector has grown"))?.copy_from_slice(values);
-                length += size_of_val(values);
-            }
-            Ok(buffer)
-        })
+        let message =
+            with_python(|py| Ok(Chunks::new(self.vector.bind(py).call_method0("encode")?.extract()?)))?;
+        message.read(0..message.size())
     }
 }
 
