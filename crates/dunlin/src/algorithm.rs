@@ -289,7 +289,7 @@ pub trait Settings: Serialize + DeserializeOwned + Default + Clone + Send + Sync
 ///
 /// A released [`Algorithm::Config`] cannot gain fields or enum variants without breaking its users. An
 /// algorithm that needs more settings defines a superset type, implements this trait for it, and converts its
-/// `Config` to that type in [`Algorithm::new`].
+/// `Config` to that type in [`Algorithm::new`]. Its `Config` must still parse the settings of new runs.
 pub trait Build<A: Algorithm>: Settings {
     /// Constructs the algorithm, as [`Algorithm::new`] does.
     ///

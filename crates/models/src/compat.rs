@@ -1,6 +1,8 @@
 //! Hidden aliases that keep the method names of earlier releases compiling. The aliases of other items are
 //! in the modules that define them.
 
+mod settings;
+
 use crate::dml::{Dml, Pairs};
 use crate::mf::Mf;
 use crate::ranking::{Factors, ScoredItem};

@@ -63,8 +63,7 @@ const CLOCK_COUNT: usize = 0;
 const INITIALIZED: usize = 1;
 
 /// Settings of [`LdaVb`].
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields, default)]
+#[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct Config {
     /// Number of topics, 1 to 65,535. Default 100.
     pub topics: usize,
@@ -123,7 +122,7 @@ impl Default for Config {
 
 /// All settings. This extends the public [`Config`], which cannot gain fields without breaking its users.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-#[serde(deny_unknown_fields, default)]
+#[serde(default)]
 struct Options {
     #[serde(flatten)]
     config: Config,

@@ -69,8 +69,7 @@ use std::sync::Arc;
 pub(crate) const MODEL: dunlin::model::Model = dunlin::model::model_with::<Softmax, ExtendedConfig<Config>>();
 
 /// Settings of [`Softmax`].
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields, default)]
+#[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct Config {
     /// The weight C of the loss, which is summed over examples, relative to the penalty ½‖W‖². Above 0, at
     /// most 10⁹. Default 1.

@@ -54,8 +54,7 @@ use std::sync::Arc;
 pub(crate) const MODEL: dunlin::model::Model = dunlin::model::model_with::<Svm, ExtendedConfig<Config>>();
 
 /// Settings of [`Svm`].
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields, default)]
+#[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct Config {
     /// The weight C of the loss, which is summed over examples, relative to ½‖w‖². Above 0, at most 10⁹.
     /// Default 1.

@@ -32,8 +32,7 @@ pub enum Solver {
 }
 
 /// Settings of [`Dml`](super::Dml).
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields, default)]
+#[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct Config {
     /// `auto`, `descent` or `closed`. Default `auto`.
     pub solver: Solver,
@@ -182,7 +181,6 @@ pub(super) enum SolverChoice {
 
 /// All settings. This extends the public [`Config`], which cannot gain fields without breaking its users.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
 pub(super) struct Options {
     /// `config.solver` is unused: the `solver` field below takes that key when reading and overwrites it when
     /// writing.

@@ -5,8 +5,7 @@ use dunlin::data::{ReadOptions, ScaleSensitivity};
 use serde::{Deserialize, Serialize};
 
 /// Settings of [`DsSoftmax`](super::DsSoftmax).
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields, default)]
+#[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct Config {
     /// The weight C of the loss, which is summed over examples, relative to the penalty ½‖W‖². Above 0, at
     /// most 10⁹. Default 1.

@@ -7,8 +7,7 @@ use dunlin::{Error, Result, Shape};
 use serde::{Deserialize, Serialize};
 
 /// Settings of [`Implicit`](super::Implicit).
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields, default)]
+#[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct Config {
     /// Factors per user and item, 1 to 1024. Default 32.
     pub rank: usize,
@@ -92,7 +91,6 @@ pub(crate) enum Density {
 
 /// All settings. This extends the public [`Config`], which cannot gain fields without breaking its users.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
 pub(crate) struct Options {
     #[serde(flatten)]
     pub(crate) config: Config,

@@ -7,8 +7,7 @@ use dunlin::data::{ReadOptions, ScaleSensitivity};
 use serde::{Deserialize, Serialize};
 
 /// Settings of [`Kmeans`](super::Kmeans).
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields, default)]
+#[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct Config {
     /// Number of clusters K, 1 to the number of rows. Default 8.
     pub clusters: usize,
@@ -51,7 +50,7 @@ const MAX_TRIALS: usize = 64;
 
 /// All settings. This extends the public [`Config`], which cannot gain fields without breaking its users.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-#[serde(deny_unknown_fields, default)]
+#[serde(default)]
 pub(super) struct Options {
     #[serde(flatten)]
     pub(super) config: Config,

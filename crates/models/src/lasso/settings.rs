@@ -9,8 +9,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 /// Settings of [`Lasso`].
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields, default)]
+#[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct Config {
     /// The penalty strength λ, greater than 0. If `None`, `lambda_fraction` determines it.
     pub lambda: Option<f64>,

@@ -70,6 +70,16 @@ pub(crate) trait BaseConfig: Settings {
     fn extend_read_options(settings: &ExtendedConfig<Self>, options: &mut ReadOptions);
 }
 
+/// Returns whether [`ExtendedConfig`] has this setting or value, but `C` does not.
+pub(crate) fn is_extension<C: BaseConfig>(key: &str, value: &Value) -> bool {
+    match key {
+        "c" => value == "auto",
+        "bias" => C::HAS_BOOLEAN_BIAS && value == "auto",
+        "solver" => C::EXTRA_SOLVERS.iter().any(|solver| value == solver.name()),
+        _ => key == STANDARDIZE.name || key == AUTO_RULES.name,
+    }
+}
+
 /// A superset of the settings `C`, serialized as one flat object.
 #[derive(Clone, Debug)]
 pub(crate) struct ExtendedConfig<C> {

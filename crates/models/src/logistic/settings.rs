@@ -6,8 +6,7 @@ use dunlin::data::{ClassWeights, ReadOptions, ScaleSensitivity};
 use serde::{Deserialize, Serialize};
 
 /// Settings of [`Logistic`](super::Logistic).
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields, default)]
+#[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct Config {
     /// The weight C of the loss, which is summed over examples, relative to the penalty. Above 0, at most
     /// 10⁹. Default 1.

@@ -36,8 +36,7 @@ pub enum Solver {
 }
 
 /// Settings of [`Mf`](super::Mf).
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields, default)]
+#[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct Config {
     /// `sgd` or `als`. `als` has no learning rate and requires `rotation` with several lanes. Default `sgd`.
     pub solver: Solver,
@@ -126,7 +125,6 @@ impl Config {
 
 /// All settings. This extends the public [`Config`], which cannot gain fields without breaking its users.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
 pub(crate) struct Options {
     #[serde(flatten)]
     pub(crate) config: Config,

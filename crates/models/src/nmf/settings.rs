@@ -8,8 +8,7 @@ use dunlin::data::ReadOptions;
 use serde::{Deserialize, Serialize};
 
 /// Settings of [`Nmf`](super::Nmf).
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields, default)]
+#[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct Config {
     /// Number of components K, 1 to the smaller of rows and features. Default 10.
     pub components: usize,
@@ -52,7 +51,7 @@ impl Settings for Config {
 
 /// All settings. This extends the public [`Config`], which cannot gain fields without breaking its users.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-#[serde(deny_unknown_fields, default)]
+#[serde(default)]
 pub(super) struct Options {
     #[serde(flatten)]
     pub(super) config: Config,
