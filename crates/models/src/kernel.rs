@@ -116,11 +116,8 @@ impl<'a> Rows<'a> {
     pub(crate) fn prefetch(&self, row: usize) {
         if let Contents::Sparse(rows) = &self.block.contents {
             let range = rows.offsets[row] as usize..rows.offsets[row + 1] as usize;
-            let (columns, values) = (&rows.columns[range.clone()], &rows.values[range]);
-            for start in (0..columns.len()).step_by(16) {
-                dunlin::table::prefetch(&columns[start..]);
-                dunlin::table::prefetch(&values[start..]);
-            }
+            dunlin::table::prefetch_slice(&rows.columns[range.clone()]);
+            dunlin::table::prefetch_slice(&rows.values[range]);
         }
     }
 }

@@ -4,7 +4,7 @@
 //! all classes of a feature to be contiguous. A visit therefore transposes the rows into a [`Tile`] and
 //! transposes them back at the end.
 
-use dunlin::table::{AlignedVec, prefetch};
+use dunlin::table::{AlignedVec, prefetch_slice};
 
 /// A (features, width) matrix of weights. The width is the [`padded_width`] of the classes, and the padding
 /// is zero.
@@ -75,10 +75,7 @@ impl Tile {
             return;
         }
         for column in columns {
-            let row = &values[*column as usize * self.width..][..self.width];
-            for offset in (0..self.width).step_by(16) {
-                prefetch(&row[offset..]);
-            }
+            prefetch_slice(&values[*column as usize * self.width..][..self.width]);
         }
     }
 

@@ -7,7 +7,7 @@
 use super::dot::Avx;
 use super::dot::{Dot, Portable};
 use dunlin::Table;
-use dunlin::table::prefetch;
+use dunlin::table::prefetch_slice;
 use dunlin_math::isa::Isa;
 
 /// Pairs per batch. This bounds the rounding error of the single-precision sums of squares.
@@ -66,9 +66,7 @@ impl<'a> Rows<'a> {
     #[inline(always)]
     fn prefetch(&self, id: u32, width: usize) {
         if let Some(row) = self.available(id, width) {
-            for line in 0..width.div_ceil(16) {
-                prefetch(&row[16 * line..]);
-            }
+            prefetch_slice(row);
         }
     }
 }
