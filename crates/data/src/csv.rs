@@ -177,8 +177,8 @@ fn parse(
     let mut splitter = FieldSplitter::new(separator);
     layout.skip_header(input)?;
     let mut ids = parser.reader.id_recorder(&layout.dialect)?;
-    loop {
-        let parsed = input.for_each_row_line(|line| {
+    let parsed = input.for_each_file(|input| {
+        input.for_each_row_line(|line| {
             report_progress();
             parser.next_line();
             match separator {
@@ -195,18 +195,13 @@ fn parse(
                 ids.add_line(line, parser.row_count())?;
             }
             Ok(splitter.is_open())
-        });
-        if let Err(error) = parsed {
-            let bad_value = parser.bad_value.take().ok_or(error)?;
-            let line = input.line().saturating_sub(bad_value.lines_back).max(1);
-            return Ok(Err(input.error_at(line, bad_value.message).to_string()));
-        }
-        if parser.skip_padding() {
-            input.check_padding()?;
-        }
-        if !input.next_concatenated_file()? {
-            break;
-        }
+        })?;
+        Ok(parser.skip_padding())
+    });
+    if let Err(error) = parsed {
+        let bad_value = parser.bad_value.take().ok_or(error)?;
+        let line = input.line().saturating_sub(bad_value.lines_back).max(1);
+        return Ok(Err(input.error_at(line, bad_value.message).to_string()));
     }
     ids.into_iter().for_each(|ids| ids.finish(split, is_last));
     Ok(Ok(parser.finish()))

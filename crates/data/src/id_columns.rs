@@ -3,6 +3,7 @@
 //! Text tables are recorded while they are parsed, so standard input works too. Parquet and Arrow files are read a
 //! second time, which preserves the difference between integers and text.
 
+use crate::column_lookup;
 use crate::columnar::{BatchFile, ReadMode, add_location};
 use crate::container::is_columnar;
 use crate::messages::unknown_name_error;
@@ -105,9 +106,7 @@ impl IdColumns {
 
     fn positions(&self, header: &[&str], width: usize) -> Result<Vec<usize>> {
         let position = |name: &String| {
-            let exact = header.iter().position(|column| column == name);
-            let any_case = || header.iter().position(|column| column.to_lowercase() == name.to_lowercase());
-            exact.or_else(any_case).or_else(|| name.parse().ok().filter(|position| *position < width)).ok_or_else(|| match header {
+            column_lookup::by_name_or_position(header, width, name).ok_or_else(|| match header {
                 [] => Error::Usage(format!(
                     "--id-columns {name}: the table has no header; use a zero-based position below {width}"
                 )),

@@ -283,19 +283,24 @@ impl Input {
     }
 
     /// Works like [`Input::next_file`], but only after [`Input::concatenate_files`].
-    pub(crate) fn next_concatenated_file(&mut self) -> Result<bool> {
+    fn next_concatenated_file(&mut self) -> Result<bool> {
         Ok(self.remaining.as_ref().is_some_and(|remaining| remaining.is_concatenated) && self.next_file()?)
     }
 
-    /// Checks that the empty rows before the end of the current file are padding.
+    /// Calls `parse` for the current file and each concatenated one. `parse` reads a table to the end of the file, and
+    /// returns whether it has skipped empty rows there.
     ///
     /// # Errors
-    /// Fails if only a part of the file was read, which makes [`Splits`](crate::splits::Splits) extend that part.
-    pub(crate) fn check_padding(&self) -> Result<()> {
-        if self.has_ended_within_file() {
-            Err(self.file_error("the split ends in empty rows"))
-        } else {
-            Ok(())
+    /// Returns the errors of `parse` and [`Input::next_file`]. Skipped rows are an error if only a part of the file was
+    /// read, which makes [`Splits`](crate::splits::Splits) extend that part.
+    pub(crate) fn for_each_file(&mut self, mut parse: impl FnMut(&mut Input) -> Result<bool>) -> Result<()> {
+        loop {
+            if parse(self)? && self.has_ended_within_file() {
+                return Err(self.file_error("the split ends in empty rows"));
+            }
+            if !self.next_concatenated_file()? {
+                return Ok(());
+            }
         }
     }
 

@@ -41,6 +41,7 @@ mod batches;
 mod block_arrays;
 mod block_store;
 mod collective;
+mod column_lookup;
 mod column_partition;
 mod columnar;
 mod compat;

@@ -434,7 +434,7 @@ fn parse_split(
     input.concatenate_files(layout.map(|layout| (&layout.dialect, layout.hints)));
     let mut ids = layout.map_or(Ok(None), |layout| reader.id_recorder(&layout.dialect))?;
     let mut report_progress = group.progress_reporter();
-    loop {
+    input.for_each_file(|input| {
         let mut lines_since_empty_row = 0;
         let parsed = input.for_each_row_line(|line| {
             report_progress();
@@ -449,14 +449,9 @@ fn parse_split(
             0 => error,
             lines => input.error_at(input.line().saturating_sub(lines).max(1), EMPTY_ROW_ERROR),
         })?;
-        if parser.pending_empty_rows > 0 {
-            input.check_padding()?;
-            parser.stats.trailing_empty_rows += std::mem::take(&mut parser.pending_empty_rows);
-        }
-        if !input.next_concatenated_file()? {
-            break;
-        }
-    }
+        parser.stats.trailing_empty_rows += parser.pending_empty_rows;
+        Ok(std::mem::take(&mut parser.pending_empty_rows) > 0)
+    })?;
     ids.into_iter().for_each(|ids| ids.finish(split, is_last));
     let rows = (parser.builder.len() + parser.stats.dropped_rows.len()) as u64;
     Ok((parser.builder, ParseStats { rows, ..parser.stats }))

@@ -9,6 +9,7 @@ mod typed;
 use super::numbers;
 use super::profile::{ColumnType, Profile};
 use super::scale_check::variance;
+use crate::column_lookup;
 use crate::columnar::Field;
 use crate::messages::{join_truncated, unknown_name_error};
 use crate::{Category, Names, ReadOptions, Reader, ScaleSensitivity};
@@ -273,17 +274,11 @@ impl<'a> Columns<'a> {
 
     /// Finds a column by exact name, then by case-insensitive name, then by zero-based position.
     pub(super) fn find(&self, name: &str) -> Option<usize> {
-        let by_position = || name.parse().ok().filter(|position| *position < self.column_names.len());
-        self.find_by_name(name).or_else(by_position)
+        column_lookup::by_name_or_position(&self.column_names, self.column_names.len(), name)
     }
 
     fn find_by_name(&self, name: &str) -> Option<usize> {
-        let exact = self.column_names.iter().position(|column_name| column_name == name);
-        exact.or_else(|| {
-            self.column_names
-                .iter()
-                .position(|column_name| column_name.to_lowercase() == name.trim().to_lowercase())
-        })
+        column_lookup::by_name(&self.column_names, name)
     }
 
     /// Finds the column `name`, which the user gave for `option`.

@@ -1,6 +1,7 @@
 //! Detection of the user, item and rating columns of a table.
 
 use crate::ReadOptions;
+use crate::column_lookup;
 use crate::messages::unknown_name_error;
 use dunlin_error::{Error, Result};
 use dunlin_text::{Decimals, Dialect, LABEL_NAMES, Row, is_missing, parse_number};
@@ -359,11 +360,8 @@ pub(super) fn requested_columns(
         let Some(role) = ROLES.iter().position(|candidate| candidate == role) else {
             return Err(unknown_name_error("--columns role", role, &ROLES));
         };
-        let exact = column_names.iter().position(|column_name| column_name == name);
-        let ignoring_case =
-            || column_names.iter().position(|column_name| column_name.to_lowercase() == name.to_lowercase());
-        let by_position = || name.parse().ok().filter(|position| *position < column_names.len());
-        let Some(position) = exact.or_else(ignoring_case).or_else(by_position) else {
+        let Some(position) = column_lookup::by_name_or_position(column_names, column_names.len(), name)
+        else {
             let names: Vec<&str> = column_names.iter().map(String::as_str).take(100).collect();
             let problem = unknown_name_error(&format!("{} column", ROLES[role]), name, &names);
             return Err(Error::Usage(format!("{file}: --columns (a name, or a position from 0): {problem}")));

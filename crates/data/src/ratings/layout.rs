@@ -6,6 +6,7 @@ use super::columns::{
     is_identifier, requested_columns,
 };
 use crate::collective::Group;
+use crate::column_lookup;
 use crate::csv::include_leading_rows;
 use crate::csv::numbers::DecimalEvidence;
 use crate::input::Input;
@@ -145,8 +146,7 @@ fn find_training_columns(names: &[String], training_schema: &Schema) -> [Option<
     training_positions(training_schema).map(|position| {
         let training_name =
             training_schema.columns.get(position?).filter(|_| training_schema.header == Some(true))?;
-        let exact = names.iter().position(|name| name == training_name);
-        exact.or_else(|| names.iter().position(|name| name.to_lowercase() == training_name.to_lowercase()))
+        column_lookup::by_name(names, training_name)
     })
 }
 
