@@ -177,6 +177,9 @@ impl<'a> BatchParser<'a> {
     /// Replaces each [`UNKNOWN`] in `ids` by the ID of its text, if that occurred in an earlier batch. New values
     /// remain unknown, because they must be numbered in row order.
     fn look_up_categories(&mut self, index: usize, column: &Scalars, category: usize, ids: &mut [u32]) {
+        if !ids.contains(&UNKNOWN) {
+            return;
+        }
         let (encoder, cache) = (&self.parser.categories, &mut self.caches[index]);
         // Known and unknown values alternate unpredictably, so this loop has no branch.
         let (mut rows, mut count) = (vec![0; ids.len()], 0);
