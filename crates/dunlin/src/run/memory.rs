@@ -20,6 +20,11 @@ const PROCESS_BYTES: f64 = 16e6;
 /// Bytes of buffers for assigning rows or ratings to blocks while reading.
 const READ_BUFFER_BYTES: f64 = 12e6;
 
+/// Bytes per feature for dividing a rotating table into row blocks: a worker's counts, and those that it receives.
+const PLANNING_BYTES_PER_FEATURE: f64 = 16.0;
+/// Bytes per item that every worker of a recommender may hold beside the tables, such as a learning rate.
+const BYTES_PER_ITEM: f64 = 4.0;
+
 /// Number of blocks that are prefetched.
 pub(crate) const PREFETCH_BLOCKS: usize = 2;
 
@@ -114,6 +119,14 @@ impl MemoryInputs {
         };
         estimate.reading =
             (READ_BUFFER_BYTES + bytes_per_row * self.rows as f64 + 3.0 * block_bytes) * process_fraction;
+        let feature_tables = self.tables.iter().filter(|spec| spec.axis == Axis::Feature);
+        let features = feature_tables.map(|spec| spec.rows).max().unwrap_or(0) as f64;
+        if run.strategy.rotates() && lanes > 1 {
+            estimate.reading += PLANNING_BYTES_PER_FEATURE * features * process_fraction;
+        }
+        if self.kind == Kind::Ratings {
+            estimate.program += BYTES_PER_ITEM * features;
+        }
         for spec in &self.tables {
             let full_size = spec.rows as f64 * (spec.bytes_per_row() as f64 + 1.0);
             if run.keeps_best() && spec.saved {
@@ -405,6 +418,17 @@ mod tests {
             estimate.tables + estimate.exchange
         };
         assert!((model(8) * 8.0 - model(2) * 2.0).abs() < 1.0, "{} and {}", model(8), model(2));
+    }
+
+    #[test]
+    fn state_per_item_is_not_divided_among_workers() {
+        let run = Run { cluster: "processes".into(), strategy: StrategySpec::Rotation, ..Run::default() };
+        let estimate = |items| {
+            let tables = vec![TableSpec::new("items", items, 32)];
+            MemoryInputs { tables, spreads: true, ..inputs(1000, 0) }.estimate(&run, 100)
+        };
+        let (small, large) = (estimate(1_000_000), estimate(2_000_000));
+        assert_eq!((large.program - small.program, large.reading - small.reading), (4e6, 16e6));
     }
 
     /// A share of 500 MB has four row blocks.
