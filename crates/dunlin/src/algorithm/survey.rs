@@ -16,7 +16,7 @@ type SharedBlocks<'a> = dyn FnMut(Group, usize, &mut dyn FnMut(&Block) -> Contro
 /// A function that passes each block of this rank to a callback, until that fails.
 type LocalBlocks<'a> = dyn FnMut(&mut dyn FnMut(&Block) -> Result<()>) -> Result<()> + 'a;
 
-/// The result of [`Survey::column_counts`], which all ranks of a process share.
+/// The result of [`Survey::column_counts`], which all ranks of a process share until they have planned the run.
 pub(crate) type CountsCache = Arc<Mutex<Option<Arc<ColumnCounts>>>>;
 
 /// The training data of all lanes, as [`Algorithm::survey_lanes`](super::Algorithm::survey_lanes) receives it.

@@ -22,6 +22,7 @@ use crate::placement::share;
 use crate::{Error, Result};
 pub(super) use block_file::{Header, write};
 use disk::OnDisk;
+use dunlin_os::sync::lock;
 use memory::InMemory;
 use std::ops::{ControlFlow, Range};
 use std::path::Path;
@@ -191,7 +192,7 @@ impl BlockPool {
     /// All ranks must call this, and `visit` must break at the same block on all of them.
     pub(super) fn for_each_shared_block(
         &self,
-        group: Group,
+        (group, shape): (Group, &Shape),
         range: Range<usize>,
         visit: &mut dyn FnMut(&Block) -> ControlFlow<()>,
     ) -> Result<()> {
@@ -200,10 +201,11 @@ impl BlockPool {
         }
         let owners = group.block_owners(self.blocks());
         let (mut owners, mut result) = (owners[range.clone()].iter(), Ok(()));
-        self.for_each_block(range, &mut |block| match owners
-            .next()
-            .map(|owner| group.broadcast_block(*owner, block))
-        {
+        let broadcast = |owner: usize, block: &Block| {
+            let block = group.broadcast_block(owner, block)?;
+            check_received(&block, shape, false).map(|()| block)
+        };
+        self.for_each_block(range, &mut |block| match owners.next().map(|owner| broadcast(*owner, block)) {
             Some(Ok(block)) => visit(&block),
             Some(Err(error)) => {
                 result = Err(error);
@@ -215,7 +217,12 @@ impl BlockPool {
     }
 
     /// Returns a survey of all training blocks.
-    pub(super) fn survey<'a>(&'a self, lanes: usize, seed: u64, group: Group<'a>) -> Survey<'a> {
+    pub(super) fn survey<'a>(
+        &'a self,
+        lanes: usize,
+        seed: u64,
+        (group, shape): (Group<'a>, &'a Shape),
+    ) -> Survey<'a> {
         let blocks = self.blocks();
         Survey::partitioned(
             lanes,
@@ -223,9 +230,14 @@ impl BlockPool {
             group,
             self.column_counts.clone(),
             Box::new(move |group, lane, visit| {
-                self.for_each_shared_block(group, share(blocks, lanes, lane), visit)
+                self.for_each_shared_block((group, shape), share(blocks, lanes, lane), visit)
             }),
         )
+    }
+
+    /// Frees what the surveys have cached.
+    pub(super) fn finish_surveys(&self) {
+        *lock(&self.column_counts) = None;
     }
 
     /// Claims the blocks of the `hosted` lanes, splits them into cells and lets the model reorder their rows.
@@ -261,7 +273,7 @@ impl BlockPool {
         let columns = |lane: usize| share(shape.columns, options.lanes, lane);
         // For each hosted lane, its columns of each block.
         let mut parts: Vec<Vec<Result<Block>>> = hosted.clone().map(|_| Vec::new()).collect();
-        self.for_each_shared_block(group, 0..self.blocks(), &mut |block| {
+        self.for_each_shared_block((group, shape), 0..self.blocks(), &mut |block| {
             for (lane, parts) in hosted.clone().zip(&mut parts) {
                 parts.push(extract_columns(&[block], columns(lane), lane as u32));
             }
@@ -285,6 +297,13 @@ impl BlockPool {
     }
 }
 
+/// Checks the indices of a block whose rows came from the network.
+pub(super) fn check_received(block: &Block, shape: &Shape, is_held_out: bool) -> Result<()> {
+    block.validation_error(shape, &(0..shape.columns), is_held_out).map_or(Ok(()), |problem| {
+        Err(Error::Damaged(format!("received an invalid block while loading the data: {problem}")))
+    })
+}
+
 fn mixed_storage_error() -> Error {
     Error::Usage("validation data and training data must both be in memory or both be on disk".into())
 }
@@ -294,4 +313,36 @@ fn consumed_error() -> Error {
     let text = "an earlier run consumed the data of this source; create a new source for each run, or make it \
          reusable with Source::reusable";
     Error::Usage(text.into())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::data::{Contents, ReadOptions, read};
+    use crate::loading::with_group;
+    use crate::run::Run;
+    use dunlin_comm::Cluster;
+
+    #[test]
+    fn invalid_block_of_another_rank_is_rejected() {
+        let options = ReadOptions { blocks: 2, ..ReadOptions::default() };
+        let data = read("synth:softmax?n=40&columns=50&nonzeros=5", &options, None).unwrap();
+        let run = Run { workers: 2, lanes: 2, ..Run::default() };
+        let results = Cluster::Threads(2).run_closure(|comm| {
+            let mut data = data.clone();
+            if let (1, Contents::Sparse(rows)) = (comm.rank(), &mut data.blocks[1].contents) {
+                rows.columns[4] = 50;
+            }
+            let (shape, mut visited) = (data.shape.clone(), 0);
+            let result = with_group(comm, &run, |group| {
+                BlockPool::in_memory(data, None).for_each_shared_block((group, &shape), 0..2, &mut |_| {
+                    visited += 1;
+                    ControlFlow::Continue(())
+                })
+            });
+            Ok((visited, result.unwrap_err().to_string()))
+        });
+        let (visited, error) = &results.unwrap()[0];
+        assert!(*visited == 1 && error.contains("invalid block"), "{visited}: {error}");
+    }
 }

@@ -63,7 +63,7 @@ impl Plan {
         group: Group,
     ) -> Result<Plan> {
         let unsplittable_kind = unsplittable_kind(source)?;
-        let mut survey = source.pool.survey(run.lanes, run.seed, group);
+        let mut survey = source.pool.survey(run.lanes, run.seed, (group, &source.shape));
         let requested = algorithm.survey_lanes(&mut survey)?;
         let plan = match (&run.strategy, algorithm.scheduled()) {
             _ if run.rotates() => {

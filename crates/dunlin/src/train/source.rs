@@ -126,7 +126,8 @@ impl Source {
             Some(Part { data, .. }) => pool.with_validation(data)?,
             None => pool,
         };
-        let fingerprint = blockwise.map_or_else(|| sequential_fingerprint(&pool, group), Ok)?;
+        let fingerprint =
+            blockwise.map_or_else(|| sequential_fingerprint(&pool, (group, &metadata.0)), Ok)?;
         let source =
             Source::from_pool(metadata, pool, fingerprint).with_detected_format(format).with_schema(schema);
         Ok(Source { is_distributed: group.size() > 1, ..source })
@@ -176,7 +177,7 @@ impl Source {
     ) -> Result<Source> {
         let (Data { shape, names, .. }, store) = shuffle_on_disk(train, store, scratch)?;
         let pool = BlockPool::on_disk(store, test.map(|(_, store)| store), scratch);
-        let fingerprint = sequential_fingerprint(&pool, Group::single())?;
+        let fingerprint = sequential_fingerprint(&pool, (Group::single(), &shape))?;
         Ok(Source::from_pool((shape, names), pool, fingerprint))
     }
 
@@ -397,6 +398,7 @@ impl Source {
         cells: Option<&[Range<usize>]>,
     ) -> Result<Vec<Lane>> {
         comm.barrier()?; // All ranks must finish planning before any takes its blocks.
+        self.pool.finish_surveys();
         let options = ClaimOptions {
             lanes: run.lanes,
             seed: run.seed,
@@ -418,9 +420,9 @@ impl Source {
     }
 }
 
-fn sequential_fingerprint(pool: &BlockPool, group: Group) -> Result<String> {
+fn sequential_fingerprint(pool: &BlockPool, holders: (Group, &Shape)) -> Result<String> {
     fingerprint_of(|hash| {
-        pool.for_each_shared_block(group, 0..pool.blocks(), &mut |block| {
+        pool.for_each_shared_block(holders, 0..pool.blocks(), &mut |block| {
             hash(block);
             ControlFlow::Continue(())
         })
@@ -433,11 +435,7 @@ fn check_blocks(dataset: &Dataset, group: Group) -> Result<()> {
     for (list, part) in dataset.parts().into_iter().enumerate().filter_map(|(list, part)| Some((list, part?)))
     {
         for index in group.local_blocks(part.data.blocks.len()) {
-            if let Some(problem) = part.block(index)?.validation_error(shape, &(0..shape.columns), list > 0) {
-                return Err(Error::Damaged(format!(
-                    "received an invalid block while loading the data: {problem}"
-                )));
-            }
+            block_pool::check_received(&*part.block(index)?, shape, list > 0)?;
         }
     }
     Ok(())
