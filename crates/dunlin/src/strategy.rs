@@ -184,16 +184,22 @@ pub trait Strategy: Send {
     #[doc(alias = "synchronize")]
     fn meet(&mut self, comm: &mut Comm, params: &mut Params, clock: u64, target: GatherTarget) -> Result<()>;
 
-    /// Gathers all rows of the rotating tables on every worker, if [`Strategy::meet`] left them distributed
-    /// at the synchronization point after `clock` clocks. All workers call this before they save the tables
-    /// or move lanes.
+    /// Gathers all rows of the rotating tables on the ranks given by `target`, if [`Strategy::meet`] left them
+    /// distributed at the synchronization point after `clock` clocks. All workers call this before they save the
+    /// tables or move lanes.
     ///
     /// # Blocking
     /// Waits for all workers.
     ///
     /// # Errors
     /// Returns the same errors as [`Strategy::next`].
-    fn assemble(&mut self, _comm: &mut Comm, _params: &mut Params, _clock: u64) -> Result<()> {
+    fn assemble(
+        &mut self,
+        _comm: &mut Comm,
+        _params: &mut Params,
+        _clock: u64,
+        _target: GatherTarget,
+    ) -> Result<()> {
         Ok(())
     }
 

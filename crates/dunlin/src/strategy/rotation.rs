@@ -94,8 +94,8 @@ pub struct Rotation {
     is_synced: bool,
     /// Whether synchronization points leave it to [`Strategy::assemble`] to complete the tables.
     defers_assembly: bool,
-    /// Whether the model's tables hold all current rows. Irrelevant if they are partitioned.
-    is_assembled: bool,
+    /// The number of workers, from rank 0, whose tables hold all current rows. Irrelevant if they are partitioned.
+    assembled_workers: usize,
     /// Whether the rotating tables are partitioned.
     partitioned: bool,
     /// The last clock reported by the receiver of the first hosted lane; `None` if backpressure is disabled.
@@ -139,7 +139,7 @@ impl Rotation {
             copies: Copies::default(),
             is_synced: true,
             defers_assembly: false,
-            is_assembled: true,
+            assembled_workers: lanes.hosting.workers(),
             partitioned: partitioned.is_some(),
             receiver_clock: None,
             report: Report::default(),
@@ -195,7 +195,7 @@ impl Rotation {
     }
 
     fn begin_visit(&mut self, params: &mut Params, lane: usize, clock: u64) {
-        (self.is_synced, self.is_assembled) = (false, false);
+        (self.is_synced, self.assembled_workers) = (false, 0);
         let row_block = self.row_block(lane, clock);
         let resident = self.resident.remove(&(lane, clock)).unwrap_or_default();
         for (table, values) in self.rotating.iter().zip(resident) {
@@ -344,16 +344,19 @@ impl Strategy for Rotation {
     fn meet(&mut self, comm: &mut Comm, params: &mut Params, clock: u64, target: GatherTarget) -> Result<()> {
         match target {
             GatherTarget::Everywhere => self.synchronize(comm, params, clock),
-            GatherTarget::Rank0 if self.partitioned => self.gather_on_rank0(comm, params, clock),
+            GatherTarget::Rank0 if self.partitioned => self.gather(comm, params, clock, 0..1),
             GatherTarget::Rank0 => Ok(()),
         }
     }
 
-    fn assemble(&mut self, comm: &mut Comm, params: &mut Params, clock: u64) -> Result<()> {
-        if !self.partitioned && !self.is_assembled {
-            self.exchange_copies(comm, params, clock)?;
-        }
-        Ok(())
+    fn assemble(
+        &mut self,
+        comm: &mut Comm,
+        params: &mut Params,
+        clock: u64,
+        target: GatherTarget,
+    ) -> Result<()> {
+        if self.partitioned { Ok(()) } else { self.complete_tables(comm, params, clock, target) }
     }
 
     fn visit_resident_rows(&mut self, lane: usize, params: &mut Params, visit: &mut dyn FnMut(&Params)) {

@@ -33,7 +33,7 @@ use crate::placement::Placement;
 use crate::run::Run;
 use crate::run::event::Event;
 use crate::run::memory::MemoryInputs;
-use crate::strategy::{Lanes, Report};
+use crate::strategy::{GatherTarget, Lanes, Report};
 use crate::table::{Axis, Storage};
 use crate::util::humanize::format_bytes;
 use std::collections::BTreeMap;
@@ -128,7 +128,7 @@ impl<'a> Migrator<'a> {
             return Err(dunlin_comm::Error::BadMessage { from: 0, what: description }.into());
         };
         let clock = state.slowest_clock();
-        state.strategy.assemble(state.comm, &mut state.params, clock)?;
+        state.strategy.assemble(state.comm, &mut state.params, clock, GatherTarget::Everywhere)?;
         self.earlier_report.merge(state.strategy.report());
         self.move_lanes(state, &old, &new)?;
         state.clocks = Lanes::new(new, rank, clock);

@@ -57,7 +57,7 @@ pub(super) fn save_model(
 /// Waits for all workers.
 pub(super) fn complete_tables(state: &mut TrainingState) -> Result<()> {
     let clock = state.slowest_clock();
-    state.strategy.assemble(state.comm, &mut state.params, clock)?;
+    state.strategy.assemble(state.comm, &mut state.params, clock, GatherTarget::Rank0)?;
     gather_weights(state)
 }
 

@@ -4,10 +4,12 @@
 use super::{Packet, Rotation};
 use crate::Result;
 use crate::codec::Part;
+use crate::strategy::GatherTarget;
 use crate::strategy::row_blocks::{copies, encode_rows};
 use crate::table::Params;
 use crate::util::channel::ROTATION;
 use dunlin_comm::{Buffer, Comm, Message};
+use std::ops::Range;
 
 impl Rotation {
     /// Brings all tables that are not partitioned up to date on every worker.
@@ -32,28 +34,41 @@ impl Rotation {
             self.wait(comm, params, &description)?;
         }
         if !self.partitioned && !self.defers_assembly {
-            self.exchange_copies(comm, params, clock)?;
+            self.complete_tables(comm, params, clock, GatherTarget::Everywhere)?;
         }
         self.report.held_bytes = self.resident_bytes();
         self.is_synced = true;
         Ok(())
     }
 
-    /// Completes the rotating tables on every worker.
-    pub(super) fn exchange_copies(&mut self, comm: &mut Comm, params: &mut Params, clock: u64) -> Result<()> {
-        let others: Vec<usize> = self.other_workers(comm.rank()).collect();
-        self.send_copies(comm, &others, clock)?;
-        self.receive_copies(comm, params, clock)?;
-        self.is_assembled = true;
+    /// Completes the rotating tables on the workers of `target` that lack rows.
+    pub(super) fn complete_tables(
+        &mut self,
+        comm: &mut Comm,
+        params: &mut Params,
+        clock: u64,
+        target: GatherTarget,
+    ) -> Result<()> {
+        let workers = match target {
+            GatherTarget::Everywhere => self.placement.workers(),
+            GatherTarget::Rank0 => 1,
+        };
+        self.gather(comm, params, clock, self.assembled_workers..workers)?;
+        self.assembled_workers = self.assembled_workers.max(workers);
         Ok(())
     }
 
-    /// Gathers the partitioned tables on rank 0.
-    pub(super) fn gather_on_rank0(&mut self, comm: &mut Comm, params: &mut Params, clock: u64) -> Result<()> {
-        match comm.rank() {
-            0 => self.receive_copies(comm, params, clock),
-            _ => self.send_copies(comm, &[0], clock),
-        }
+    /// Gathers all rows of the rotating tables on `workers`.
+    pub(super) fn gather(
+        &mut self,
+        comm: &mut Comm,
+        params: &mut Params,
+        clock: u64,
+        workers: Range<usize>,
+    ) -> Result<()> {
+        let others: Vec<usize> = workers.clone().filter(|worker| *worker != comm.rank()).collect();
+        self.send_copies(comm, &others, clock)?;
+        if workers.contains(&comm.rank()) { self.receive_copies(comm, params, clock) } else { Ok(()) }
     }
 
     /// Returns the row blocks that this worker holds once all lanes have completed `clock` clocks.
