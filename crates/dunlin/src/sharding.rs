@@ -20,7 +20,6 @@ use crate::data::{Block, Contents};
 use crate::table::Params;
 use bytemuck::Pod;
 use ownership::Routes;
-use std::borrow::Cow;
 
 /// A solver that runs on sharded features. `Local` is the state of a block.
 ///
@@ -53,12 +52,12 @@ pub(crate) type HostedBlocks<'a> = &'a dyn Fn(usize, &mut dyn FnMut(&Block)) -> 
 #[derive(Clone, Copy, Debug)]
 pub struct LocalRows<'a> {
     block: &'a Block,
-    /// The local index of each stored entry, or of each column if the block is dense.
-    columns: &'a [u32],
+    /// The local index of each column, if the block is dense.
+    dense_columns: &'a [u32],
 }
 
 impl<'a> LocalRows<'a> {
-    /// Returns the block, for its labels and row numbers. Its own column indices may be global or local.
+    /// Returns the block, for its labels and row numbers. A sparse block has local column indices.
     pub fn block(&self) -> &'a Block {
         self.block
     }
@@ -69,20 +68,11 @@ impl<'a> LocalRows<'a> {
         match &self.block.contents {
             Contents::Sparse(rows) => {
                 let range = rows.offsets[row] as usize..rows.offsets[row + 1] as usize;
-                (&self.columns[range.clone()], &rows.values[range])
+                (&rows.columns[range.clone()], &rows.values[range])
             }
-            Contents::Dense(rows) => (self.columns, &rows.values[row * rows.width..][..rows.width]),
+            Contents::Dense(rows) => (self.dense_columns, &rows.values[row * rows.width..][..rows.width]),
             _ => (&[], &[]),
         }
-    }
-}
-
-/// Returns the features of a block, in the order of [`LocalRows::columns`].
-fn stored_features(block: &Block) -> Cow<'_, [u32]> {
-    match &block.contents {
-        Contents::Sparse(rows) => Cow::Borrowed(&rows.columns),
-        Contents::Dense(rows) => (0..rows.width as u32).collect(),
-        _ => Cow::Borrowed(&[]),
     }
 }
 
@@ -120,10 +110,7 @@ impl ShardGroup<'_> {
     pub fn for_each_block(&self, lane: usize, visit: &mut dyn FnMut(usize, LocalRows)) -> Result<()> {
         let mut index = 0;
         (self.blocks)(lane, &mut |block| {
-            let columns = self.shards[lane].columns[index]
-                .as_deref()
-                .map_or_else(|| stored_features(block), Cow::Borrowed);
-            visit(index, LocalRows { block, columns: &columns });
+            visit(index, LocalRows { block, dense_columns: &self.shards[lane].dense_columns });
             index += 1;
         })
     }

@@ -5,9 +5,10 @@
 //! uses it in training, counting cyclically from itself, and replies with the owners. Each lane then sends
 //! every owner the list of features that it needs. No lane handles the lists of all others.
 
-use super::{Exchange, HostedBlocks, stored_features};
-use crate::data::{Block, BlockStore, Contents, DenseRows};
+use super::{Exchange, HostedBlocks};
+use crate::data::{Block, Contents, DenseRows};
 use crate::{Error, Result};
+use std::borrow::Cow;
 use std::ops::Range;
 
 /// The owner of a feature that occurs only in held-out rows.
@@ -31,8 +32,8 @@ pub(crate) struct Shard {
     pub(crate) owned: usize,
     pub(super) training: Routes,
     pub(super) held_out: Routes,
-    /// The local indices of each training block's entries. `None` if its copy on disk has them.
-    pub(super) columns: Vec<Option<Vec<u32>>>,
+    /// The local index of each column, if the blocks are dense. Sparse blocks store local indices.
+    pub(super) dense_columns: Vec<u32>,
     /// The training blocks without their features.
     pub(crate) labels: Vec<Block>,
     /// Number of features in the dataset.
@@ -48,9 +49,20 @@ fn set_bits(mut word: u64) -> impl Iterator<Item = usize> {
     })
 }
 
-/// Returns the local index of each of the block's stored features.
-fn renumber(block: &Block, local_indices: &[u32]) -> Vec<u32> {
-    stored_features(block).iter().map(|feature| local_indices[*feature as usize]).collect()
+/// Replaces each column index of a sparse `block` by its entry in `indices`.
+fn renumber(block: &mut Block, indices: &[u32]) {
+    if let Contents::Sparse(rows) = &mut block.contents {
+        rows.columns.iter_mut().for_each(|column| *column = indices[*column as usize]);
+    }
+}
+
+/// Returns the feature of each entry of a sparse block, or of each column of a dense one.
+fn stored_features(block: &Block) -> Cow<'_, [u32]> {
+    match &block.contents {
+        Contents::Sparse(rows) => Cow::Borrowed(&rows.columns),
+        Contents::Dense(rows) => (0..rows.width as u32).collect(),
+        _ => Cow::Borrowed(&[]),
+    }
 }
 
 fn without_features(block: &Block) -> Block {
@@ -177,7 +189,7 @@ impl Shard {
                 owned,
                 training,
                 held_out,
-                columns: Vec::new(),
+                dense_columns: Vec::new(),
                 labels: Vec::new(),
                 feature_count,
             });
@@ -218,28 +230,18 @@ impl Shard {
         self.training.features.len()
     }
 
-    /// Renumbers the lane's next training block with its [`Shard::local_indices`]. If there is a `store`, the
-    /// result is written there, and the solver must read that copy. Otherwise the indices stay in memory.
-    ///
-    /// # Errors
-    /// Returns [`Error::Io`] if writing fails.
-    pub(crate) fn add_block(
-        &mut self,
-        block: &Block,
-        local_indices: &[u32],
-        store: Option<&mut BlockStore>,
-    ) -> Result<()> {
-        let mut columns = Some(renumber(block, local_indices));
-        if let Some(store) = store {
-            let mut copy = block.clone();
-            if let Contents::Sparse(rows) = &mut copy.contents {
-                rows.columns = columns.take().unwrap_or_default();
-            }
-            store.push(&copy)?;
+    /// Renumbers the lane's next training block in place, with its [`Shard::local_indices`].
+    pub(crate) fn add_block(&mut self, block: &mut Block, local_indices: &[u32]) {
+        renumber(block, local_indices);
+        if let Contents::Dense(rows) = &block.contents {
+            self.dense_columns = local_indices[..rows.width].to_vec();
         }
-        self.columns.push(columns);
         self.labels.push(without_features(block));
-        Ok(())
+    }
+
+    /// Gives a block that [`Shard::add_block`] has renumbered its original indices.
+    pub(crate) fn restore_block(&self, block: &mut Block) {
+        renumber(block, &self.training.features);
     }
 
     /// Returns the local index of every feature in the dataset, or 0 if the lane does not use it.

@@ -63,6 +63,14 @@ impl Blocks {
         }
     }
 
+    /// Returns the blocks if they are in memory, and otherwise none.
+    pub(super) fn in_memory(&mut self) -> &mut [Block] {
+        match self {
+            Blocks::Memory(blocks) => blocks,
+            Blocks::Disk(..) => &mut [],
+        }
+    }
+
     /// Returns the cache and the index of the first block in it, or `None` if the blocks are in memory.
     pub(super) fn cache_offset(&self) -> Option<(&Rc<BlockCache>, usize)> {
         match self {

@@ -159,7 +159,8 @@ pub(super) fn is_recoverable(error: &Error) -> bool {
 }
 
 /// Preserves the lanes and any `snapshot` of their replicas in the source, for the next run in this process.
-pub(super) fn preserve(state: TrainingState, snapshot: Option<ReplicaSnapshot>) {
+pub(super) fn preserve(mut state: TrainingState, snapshot: Option<ReplicaSnapshot>) {
+    state.sharding.restore_blocks(&mut state.lanes);
     let plan = Plan { warning: None, ..state.plan };
     let lane_data = |lane: Lane| LaneData {
         number: lane.number,

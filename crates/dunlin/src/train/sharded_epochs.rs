@@ -18,7 +18,8 @@ use std::rc::Rc;
 pub(super) struct Sharding {
     /// The shard of each hosted lane. Empty until its first use. Lanes with sharded features never migrate.
     pub(super) shards: Vec<Shard>,
-    /// The training blocks of each hosted lane with local feature indices, if the data is on disk.
+    /// The training blocks of each hosted lane with local feature indices, if the data is on disk. Blocks in memory
+    /// are renumbered in place.
     renumbered: Vec<Blocks>,
     /// Total time that epochs have waited for other workers.
     pub(super) blocked_seconds: f64,
@@ -29,6 +30,13 @@ impl Sharding {
     /// unless the features are sharded.
     pub(super) fn labels(&self, hosted_index: usize, index: usize) -> Option<&Block> {
         self.shards.get(hosted_index).map(|shard| &shard.labels[index])
+    }
+
+    /// Gives the training blocks of `lanes` their original feature indices, so that another run can use them.
+    pub(super) fn restore_blocks(self, lanes: &mut [Lane]) {
+        for (shard, lane) in self.shards.iter().zip(lanes) {
+            lane.blocks.in_memory().iter_mut().for_each(|block| shard.restore_block(block));
+        }
     }
 }
 
@@ -57,13 +65,18 @@ fn create_shards(state: &mut TrainingState) -> Result<f64> {
     let mut shards = Shard::assign(&mut exchange, [&training, &held_out], state.source.shape.columns)?;
     check_memory(state, &shards)?;
     let (mut store, mut ranges) = (state.source.pool.new_store()?, Vec::new());
-    for (shard, Lane { blocks, .. }) in shards.iter_mut().zip(&state.lanes) {
+    for (shard, Lane { blocks, .. }) in shards.iter_mut().zip(&mut state.lanes) {
         let local_indices = shard.local_indices();
-        blocks.prefetch(0..blocks.len());
-        for index in 0..blocks.len() {
-            shard.add_block(&*blocks.get(index)?, &local_indices, store.as_mut())?;
+        blocks.in_memory().iter_mut().for_each(|block| shard.add_block(block, &local_indices));
+        if let Some(store) = &mut store {
+            blocks.prefetch(0..blocks.len());
+            for index in 0..blocks.len() {
+                let mut copy = Block::clone(&*blocks.get(index)?);
+                shard.add_block(&mut copy, &local_indices);
+                store.push(&copy)?;
+            }
+            ranges.push(store.len() - blocks.len()..store.len());
         }
-        ranges.extend(store.as_ref().map(|store| store.len() - blocks.len()..store.len()));
     }
     if let Some(cache) = store.map(|store| Rc::new(BlockCache::new(store))) {
         state.sharding.renumbered =
