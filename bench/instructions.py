@@ -50,7 +50,8 @@ def train(dunlin: str, workload: str, epochs: int) -> tuple[int, bytes]:
         valgrind = ["valgrind", "--tool=cachegrind", "--cache-sim=no", f"--cachegrind-out-file={directory}/counts"]
         flags = [f"--train={data}", f"--epochs={epochs}", "--workers=1", "--lanes=1", f"--out={directory}/run"]
         flags += [f"--set={setting}" for setting in settings.split()]
-        command = [*valgrind, dunlin, "train", model, *flags]
+        # Valgrind would not follow the re-execution that enables huge pages.
+        command = ["env", "DUNLIN_NO_REEXEC=1", *valgrind, dunlin, "train", model, *flags]
         result = subprocess.run(command, capture_output=True, text=True, check=False)
         count = re.search(r"I\s+refs:\s+([\d,]+)", result.stderr)
         if result.returncode != 0 or count is None:

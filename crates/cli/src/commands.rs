@@ -69,7 +69,22 @@ pub(crate) enum Command {
 }
 
 impl Command {
+    /// Returns whether the command loads data without a memory limit, so that huge pages make it faster at no risk.
+    fn prefers_huge_pages(&self) -> bool {
+        match self {
+            Command::Train(command) => command.flags.memory.is_none(),
+            Command::Predict(predict::Predict { limits, .. })
+            | Command::Eval(predict::Eval { limits, .. })
+            | Command::Recommend(recommend::Recommend { limits, .. }) => limits.memory.is_none(),
+            Command::Tune(_) | Command::Data(_) => true,
+            _ => false,
+        }
+    }
+
     pub(crate) fn run(self) -> Result<()> {
+        if self.prefers_huge_pages() {
+            dunlin_os::memory::reexec_with_huge_pages();
+        }
         match self {
             Command::Train(command) => command.run(),
             Command::Tune(command) => command.run(),

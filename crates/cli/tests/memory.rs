@@ -92,3 +92,20 @@ fn truncated_scratch_file_is_reported() {
         "truncated during the run",
     ]);
 }
+
+#[test]
+#[cfg(all(target_os = "linux", target_env = "gnu"))]
+fn huge_pages_are_requested_only_without_a_budget_and_keep_the_users_tunables() {
+    const OWN: &str = "glibc.malloc.perturb=0";
+    let mode = std::fs::read_to_string("/sys/kernel/mm/transparent_hugepage/enabled").unwrap_or_default();
+    let dir = TestDir::new();
+    for (flags, is_requested) in [("", mode.contains("[madvise]")), (" --memory 1GB", false)] {
+        let line = format!("train {MF} --epochs 1000000 --set rate=0.0001{flags}");
+        let mut running = dir.start_with_env(&Vec::from_iter(line.split(' ')), &[("GLIBC_TUNABLES", OWN)]);
+        running.wait_for_stderr("epoch    1 ");
+        let environment = std::fs::read(format!("/proc/{}/environ", running.pid().as_raw_nonzero())).unwrap();
+        let environment = String::from_utf8_lossy(&environment);
+        assert!(environment.contains(OWN));
+        assert_eq!(environment.contains("glibc.malloc.hugetlb=1"), is_requested, "{line}");
+    }
+}

@@ -1,7 +1,10 @@
 //! Memory limits, memory usage, huge pages and prefetching.
 
 use rustix::process::{Resource, getrlimit};
+use std::ffi::OsString;
+use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 
 /// Returns the memory available to this process in bytes: the machine's, or its cgroup's limit if that is
 /// lower, as in a container or batch job. The limit includes `memory.high`, above which Linux throttles the
@@ -83,6 +86,34 @@ pub fn vec_to_fill<T>(capacity: usize) -> Vec<T> {
     let mut values = Vec::with_capacity(capacity);
     prefer_huge_pages(values.spare_capacity_mut());
     values
+}
+
+/// Replaces this process by a copy in which glibc's allocator requests huge pages, if Linux grants them only on request.
+/// glibc reads that setting only at startup. Call this before the process has any effect or starts a thread.
+///
+/// Loading a table makes many allocations that are too small for [`prefer_huge_pages`], and then spends a quarter of its
+/// time on page faults. This function returns if it has nothing to do, or if `DUNLIN_NO_REEXEC` is set.
+pub fn reexec_with_huge_pages() {
+    const MARKER: &str = "DUNLIN_NO_REEXEC";
+    const TUNABLES: &str = "GLIBC_TUNABLES";
+    if !cfg!(all(target_os = "linux", target_env = "gnu")) || std::env::var_os(MARKER).is_some() {
+        return;
+    }
+    let mode = std::fs::read_to_string("/sys/kernel/mm/transparent_hugepage/enabled").unwrap_or_default();
+    let mut arguments = std::env::args_os();
+    let (Ok(executable), Some(name)) = (std::env::current_exe(), arguments.next()) else { return };
+    // The names differ if another program, such as the dynamic linker, is running this one.
+    if !mode.contains("[madvise]") || executable.file_name() != Path::new(&name).file_name() {
+        return;
+    }
+    // The last value of a tunable applies, so the user's own settings take precedence.
+    let mut tunables = OsString::from("glibc.malloc.hugetlb=1");
+    if let Some(own) = std::env::var_os(TUNABLES) {
+        tunables.extend([":".into(), own]);
+    }
+    let _ =
+        Command::new(executable).arg0(name).args(arguments).env(TUNABLES, tunables).env(MARKER, "1").exec();
+    crate::process::ignore_signal(libc::SIGPIPE); // The failed `exec` has reset it.
 }
 
 /// Makes the allocator return every large allocation to the OS when it is freed, for the rest of the process.

@@ -35,7 +35,7 @@ pub(crate) struct Predict {
     #[arg(long, value_name = "FILE")]
     output: Option<PathBuf>,
     #[command(flatten)]
-    limits: LimitArgs,
+    pub(super) limits: LimitArgs,
 }
 
 #[derive(Debug, clap::Args)]
@@ -49,7 +49,7 @@ pub(crate) struct Eval {
     #[command(flatten)]
     seen: SeenItemsArgs,
     #[command(flatten)]
-    limits: LimitArgs,
+    pub(super) limits: LimitArgs,
     /// Print one JSON object with the model's own metrics
     #[arg(long)]
     json: bool,

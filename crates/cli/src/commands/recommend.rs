@@ -50,7 +50,7 @@ pub(crate) struct Recommend {
     #[command(flatten)]
     seen: SeenItemsArgs,
     #[command(flatten)]
-    limits: LimitArgs,
+    pub(super) limits: LimitArgs,
     #[command(flatten)]
     read_args: ReadArgs,
 }

@@ -14,7 +14,7 @@ pub(crate) struct LimitArgs {
     /// Memory budget for data and model, such as 2GB. The data then stays in the temporary directory, and large
     /// ds-softmax, mf and implicit models are read in parts [default: unlimited]
     #[arg(long, value_name = "SIZE")]
-    memory: Option<String>,
+    pub(crate) memory: Option<String>,
     /// Number of threads; fewer are used if they do not fit in --memory
     #[arg(long, default_value_t = 1, value_name = "N")]
     workers: usize,
