@@ -20,6 +20,7 @@ mod vectors;
 
 pub(crate) use file::{BatchFile, ReadMode, add_location, nearest_batch_start};
 pub(crate) use id_cache::IdCache;
+pub(crate) use partitions::{parse as directory_values, varying_keys};
 pub(crate) use schema::{Field, FieldKind, Type};
 pub(crate) use table::{Batch, Column, RowError, Table};
 pub(crate) use values::{Cell, Scalars, widen_via_decimal};

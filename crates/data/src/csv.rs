@@ -13,6 +13,7 @@ mod categories;
 mod columns;
 mod diagnosis;
 pub(crate) mod documents;
+mod hashing;
 mod labels;
 mod layout;
 mod merge;
@@ -125,7 +126,10 @@ fn read_by_plan(
                     || moved_origins
                     || !precision.move_origins(&mut plan.names.origins, reader.options)
                 {
-                    return merge::finish(parsed, &precision, splits, (plan, layout), reader);
+                    let samples = hashing::sample_columns(columns.rows, &plan, reader);
+                    let mut loaded = merge::finish(parsed, &precision, splits, (plan, layout), reader)?;
+                    hashing::record_samples(samples, &mut loaded, reader);
+                    return Ok(loaded);
                 }
                 plan.names.origins.resize(plan.numeric_count, 0.0);
                 moved_origins = true;
@@ -165,6 +169,18 @@ fn ambiguous_header_error(ambiguity: &AmbiguousDialect, splits: &mut Splits, rea
     Error::Data(fix.append_to(&problems))
 }
 
+/// Adds a hint to the error `message` if `line` escapes quotes with a backslash, as Spark does by default.
+#[cold]
+fn with_escape_hint(message: String, line: &[u8]) -> String {
+    match memchr::memmem::find(line, b"\\\"") {
+        Some(_) => {
+            message
+                + r#"; write a quote inside a field as "" instead of \" (in Spark, set the option escape to ")"#
+        }
+        None => message,
+    }
+}
+
 /// Parses the rows of one split. The inner error is a problem that another plan or other options may resolve.
 fn parse(
     input: &mut Input,
@@ -188,7 +204,8 @@ fn parse(
                     parser.add_line(layout, fields, |parser| parser.parse_unquoted_row(line, byte))?;
                 }
                 _ if splitter.add(line)? => parser
-                    .add_line(layout, splitter.fields(), |parser| parser.parse_row(splitter.fields()))?,
+                    .add_line(layout, splitter.fields(), |parser| parser.parse_row(splitter.fields()))
+                    .map_err(|message| with_escape_hint(message, line))?,
                 _ => {}
             }
             if let Some(ids) = &mut ids {

@@ -4,7 +4,7 @@
 //! second time, which preserves the difference between integers and text.
 
 use crate::column_lookup;
-use crate::columnar::{BatchFile, ReadMode, add_location};
+use crate::columnar::{BatchFile, Cell, ReadMode, Scalars, add_location, directory_values};
 use crate::container::is_columnar;
 use crate::messages::unknown_name_error;
 use crate::parse::ParseResult;
@@ -104,18 +104,6 @@ impl IdColumns {
         Ok(IdColumns { names: names.to_vec(), splits: Mutex::default(), file })
     }
 
-    fn positions(&self, header: &[&str], width: usize) -> Result<Vec<usize>> {
-        let position = |name: &String| {
-            column_lookup::by_name_or_position(header, width, name).ok_or_else(|| match header {
-                [] => Error::Usage(format!(
-                    "--id-columns {name}: the table has no header; use a zero-based position below {width}"
-                )),
-                _ => unknown_name_error("ID column", name, header),
-            })
-        };
-        self.names.iter().map(position).collect()
-    }
-
     /// Returns the output names of the columns at `positions`. A column that was selected by position gets its name in
     /// the `header`, unless that name is taken.
     fn output_names(&self, header: &[&str], positions: &[usize]) -> Vec<String> {
@@ -132,7 +120,7 @@ impl IdColumns {
     /// Starts to record a split of a text table.
     pub(crate) fn record(&self, dialect: &Dialect) -> Result<IdRecorder<'_>> {
         let header: Vec<&str> = dialect.names.iter().map(String::as_str).collect();
-        let positions = self.positions(&header, dialect.width.max(header.len()))?;
+        let positions = positions(&self.names, &header, dialect.width.max(header.len()))?;
         let spool = Spool {
             file: self.file.clone(),
             names: self.output_names(&header, &positions),
@@ -171,44 +159,132 @@ impl IdColumns {
 
     fn read_columnar(&self, source: &str) -> Result<(Spool, Vec<bool>)> {
         let mut spool = Spool { file: self.file.clone(), names: self.names.clone(), ..Spool::default() };
-        let mut is_integer = vec![true; self.names.len()];
-        for file in multi_file::expand(source)?.unwrap_or_else(|| vec![source.into()]) {
-            let size = storage::metadata(&file)?.map(|metadata| metadata.bytes);
+        // Files may order their columns differently, so positions refer to the first one.
+        let (mut is_integer, mut selected) = (vec![true; self.names.len()], None::<Vec<String>>);
+        for name in multi_file::expand(source)?.unwrap_or_else(|| vec![source.into()]) {
+            let size = storage::metadata(&name)?.map(|metadata| metadata.bytes);
             if size == Some(0) {
                 continue;
             }
-            let (Some(size), true) = (size, is_columnar(&file)?) else {
+            let (Some(size), true) = (size, is_columnar(&name)?) else {
                 return Err(Error::Usage(format!(
-                    "--id-columns applies to delimited tables, Parquet and Arrow; {file} has no columns to copy"
+                    "--id-columns applies to delimited tables, Parquet and Arrow; {name} has no columns to copy"
                 )));
             };
-            let batches = BatchFile::open(&file, size)?;
-            let header: Vec<&str> =
-                batches.schema().fields().iter().map(|field| field.name().as_str()).collect();
-            let mut positions = self.positions(&header, header.len())?;
-            let names: Vec<&str> = positions.iter().map(|position| header[*position]).collect();
-            spool.names = self.output_names(&header, &positions);
-            positions.sort_unstable();
-            positions.dedup();
-            for batch in batches.batches(&(0..size), &positions, ReadMode::AllRows) {
-                let batch = batch.map_err(|error| add_location(&file, error))?;
-                let mut columns = Vec::new();
-                for (name, is_integer) in names.iter().zip(&mut is_integer) {
-                    let column = batch.column_by_name(name);
-                    let (values, has_integers) =
-                        column.and_then(|column| to_text(column)).ok_or_else(|| {
-                            Error::Usage(format!("{file}: ID column {name:?} must contain integers or text"))
-                        })?;
-                    *is_integer &= has_integers;
-                    columns.push(values);
+            let (file, directories) = (BatchFile::open(&name, size)?, directory_values(&name));
+            if !file.has_rows()? {
+                continue;
+            }
+            let stored = file.schema().fields().iter().map(|field| field.name().as_str());
+            let header: Vec<&str> = stored.chain(directories.iter().map(|(key, _)| key.as_str())).collect();
+            let positions = match &selected {
+                Some(names) => {
+                    positions(names, &header, 0).map_err(|error| Error::Data(format!("{name}: {error}")))?
                 }
-                for row in 0..batch.num_rows() {
-                    columns.iter().for_each(|values| spool.push(values[row].as_deref().map(str::as_bytes)));
+                None => {
+                    let positions = positions(&self.names, &header, header.len())?;
+                    spool.names = self.output_names(&header, &positions);
+                    selected = Some(positions.iter().map(|position| header[*position].into()).collect());
+                    positions
+                }
+            };
+            for_each_batch(&file, &positions, &directories, |rows, columns| {
+                is_integer.iter_mut().zip(columns).for_each(|(all, column)| *all &= column.is_integer);
+                for row in 0..rows {
+                    columns
+                        .iter()
+                        .for_each(|column| spool.push(column.values[row].as_deref().map(str::as_bytes)));
                     spool.end_row()?;
                 }
-            }
+                Ok(())
+            })?;
         }
         Ok((spool, is_integer))
+    }
+}
+
+/// Returns the positions of the ID columns `names` in a table with `width` columns.
+fn positions(names: &[String], header: &[&str], width: usize) -> Result<Vec<usize>> {
+    let position = |name: &String| {
+        column_lookup::by_name_or_position(header, width, name).ok_or_else(|| match header {
+            [] => Error::Usage(format!(
+                "--id-columns {name}: the table has no header; use a zero-based position below {width}"
+            )),
+            _ => unknown_name_error("ID column", name, header),
+        })
+    };
+    names.iter().map(position).collect()
+}
+
+/// Returns the non-null IDs in a Parquet or Arrow file with one column, or `None` if `name` is another kind of file.
+///
+/// # Errors
+/// Returns [`Error::Data`] if the file is damaged or has several columns.
+pub fn read_columnar_ids(name: &str) -> Result<Option<Vec<String>>> {
+    let (Some(metadata), true) = (storage::metadata(name)?, is_columnar(name)?) else { return Ok(None) };
+    let (file, mut ids) = (BatchFile::open(name, metadata.bytes)?, Vec::new());
+    let [position] = file.named_columns()[..] else {
+        return Err(Error::Data(format!("{name}: expected a single column of IDs")));
+    };
+    for_each_batch(&file, &[position], &[], |_, columns| {
+        ids.extend(columns[0].values.iter().flatten().cloned());
+        Ok(())
+    })?;
+    Ok(Some(ids))
+}
+
+/// Calls `visit` with the number of rows in each batch and its columns at `positions`. The keys of the file's
+/// `directories` follow its stored columns.
+fn for_each_batch(
+    file: &BatchFile,
+    positions: &[usize],
+    directories: &[(String, String)],
+    mut visit: impl FnMut(usize, &[TextColumn]) -> Result<()>,
+) -> Result<()> {
+    let (name, fields) = (file.name, file.schema().fields());
+    let projection: Vec<usize> = (0..fields.len()).filter(|position| positions.contains(position)).collect();
+    for batch in file.batches(&(0..u64::MAX), &projection, ReadMode::AllRows) {
+        let batch = batch.map_err(|error| add_location(name, error))?;
+        let column = |position: &usize| match projection.binary_search(position) {
+            Ok(index) => TextColumn::new(batch.column(index))
+                .map_err(|error| add_location(name, error))?
+                .ok_or_else(|| {
+                    Error::Usage(format!(
+                        "{name}: ID column {:?} must contain numbers, text or dates",
+                        fields[*position].name()
+                    ))
+                }),
+            Err(_) => {
+                let value =
+                    Some(directories[position - fields.len()].1.clone()).filter(|value| !value.is_empty());
+                Ok(TextColumn { values: vec![value; batch.num_rows()], is_integer: false })
+            }
+        };
+        visit(batch.num_rows(), &positions.iter().map(column).collect::<Result<Vec<_>>>()?)?;
+    }
+    Ok(())
+}
+
+/// The values of a column of a batch as text.
+struct TextColumn {
+    values: Vec<Option<String>>,
+    /// Whether the type of the column fits in `i64`.
+    is_integer: bool,
+}
+
+impl TextColumn {
+    /// Copies integers and strings exactly, and formats other values as the reader does. Returns `None` for nested values.
+    fn new(column: &dyn Array) -> Result<Option<TextColumn>> {
+        if let Some((values, is_integer)) = to_text(column) {
+            return Ok(Some(TextColumn { values, is_integer }));
+        }
+        Ok(Scalars::decode_if_scalar(column)?.map(|scalars| {
+            let mut buffer = String::new();
+            let cells =
+                (0..column.len()).map(|row| Some(scalars.get(row)).filter(|cell| *cell != Cell::Null));
+            let values = cells.map(|cell| cell.map(|cell| cell.text(&mut buffer).into())).collect();
+            TextColumn { values, is_integer: false }
+        }))
     }
 }
 

@@ -160,7 +160,8 @@ fn regular_files(source: &str, mut paths: Vec<PathBuf>) -> Result<Vec<String>> {
         {
             files.extend(nested);
         } else if path.is_dir() && may_hold_data(&path)? {
-            let parent = path.parent().unwrap_or(&path);
+            let parent =
+                Some(Path::new(source)).filter(|source| source.is_dir()).or(path.parent()).unwrap_or(&path);
             return Err(Error::Data(format!(
                 "{source}: subdirectories such as {display_path} are not read; select the files with a pattern, such as '{}' for all \
                  levels or '{}' for the top level. Directory names such as region=1 become columns only for Parquet and Arrow files",

@@ -39,8 +39,10 @@ use dunlin_error::{Error, Result};
 use dunlin_text::{
     Decimals, Dialect, FieldSplitter, Hints, Row, Separator, is_missing, parse_number, rows, sniff,
 };
+use ids::Ids;
 use layout::Layout;
 use serde::{Deserialize, Serialize};
+use std::collections::HashSet;
 use std::io::Write;
 
 /// The role of a column that is not the user, the item or the rating. Roles index the fields in
@@ -399,6 +401,11 @@ fn finish(
             if let Some(marker) = ids.iter().find(|id| is_missing_class(id)) {
                 remarks.push(format!("{marker:?} is read as one {role}; --missing drop skips such rows"));
             }
+            if let Some(id) = find_id_with_and_without_fraction(ids) {
+                remarks.push(format!(
+                    "{id} and {id}.0 are read as different {role}s; write all IDs in the same way"
+                ));
+            }
         }
     }
     let header = schema.header.filter(|_| !reader.is_dataframe);
@@ -413,6 +420,12 @@ fn finish(
         },
         schema,
     })
+}
+
+/// Returns an ID such as `7` if `7.0` occurs too. pandas writes integers that way if their column has a missing value.
+fn find_id_with_and_without_fraction(ids: &[String]) -> Option<&String> {
+    let stems: HashSet<&str> = ids.iter().filter_map(|id| id.strip_suffix(".0")).collect();
+    ids.iter().find(|id| stems.contains(id.as_str()) && Ids::as_integer(id.as_bytes()).is_some())
 }
 
 /// Parses one split of a table with this `layout`, or of the Netflix Prize layout if there is none.

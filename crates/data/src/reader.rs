@@ -9,11 +9,11 @@ use super::corpus::Corpus;
 use super::detect::{detect, detect_from_columns};
 use super::input::{Input, Replay};
 use super::location::is_stream;
-use super::messages::count_with_noun;
+use super::messages::{count_with_noun, join_truncated};
 use super::splits::{Boundary, FileSet, Inputs, Splits};
 use super::{
-    Data, Format, Kind, Missing, Names, Notes, ReadOptions, Schema, columnar, csv, docword, idx,
-    matrix_market, multi_file, pair_rows, ratings, sample, storage, svmlight, synth,
+    Data, Format, Kind, Missing, Names, Notes, ReadOptions, Schema, column_lookup, columnar, csv, docword,
+    idx, matrix_market, multi_file, pair_rows, ratings, sample, storage, svmlight, synth,
 };
 use dunlin_error::{Error, Result};
 use std::io::Read;
@@ -86,8 +86,8 @@ pub struct Reader<'a> {
     /// [`OneHotNames`](super::OneHotNames)), and test ratings get no names.
     pub(crate) keeps_names_compact: bool,
     pub(crate) id_columns: Option<&'a super::IdColumns>,
-    /// The vocabulary of the model that training starts from.
-    pub(crate) parent_text: Option<&'a TextSchema>,
+    /// The schema of the model that training starts from.
+    pub(crate) parent_schema: Option<&'a Schema>,
 }
 
 impl<'a> Reader<'a> {
@@ -112,7 +112,7 @@ impl<'a> Reader<'a> {
             reads_batches: false,
             keeps_names_compact: false,
             id_columns: None,
-            parent_text: None,
+            parent_schema: None,
         }
     }
 
@@ -149,7 +149,12 @@ impl<'a> Reader<'a> {
     /// Reads the training data of a model that starts from one with this `schema`. The vocabulary of raw text then
     /// includes the parent's. With TF-IDF it equals the parent's, because new words would change all weights.
     pub fn with_parent(self, schema: &'a Schema) -> Reader<'a> {
-        Reader { parent_text: schema.text.as_ref(), ..self }
+        Reader { parent_schema: Some(schema), ..self }
+    }
+
+    /// Returns the vocabulary of the model that training starts from, if it had text.
+    pub(crate) fn parent_text(self) -> Option<&'a TextSchema> {
+        self.parent_schema?.text.as_ref()
     }
 
     /// Infers column types and classes as older releases did, which stored no schema, so that their runs can
@@ -224,7 +229,17 @@ impl<'a> Reader<'a> {
     fn read_columnar(self, files: &FileSet, group: Group) -> Result<LoadedData> {
         let splits = &mut Splits::open_columnar(files, group)?;
         splits.divide(Boundary::Batch(columnar::nearest_batch_start))?;
-        let loaded = read_table(splits, self)?;
+        let mut loaded = read_table(splits, self)?;
+        // A Parquet or Arrow file without rows still has a schema.
+        if !files.empty_files.is_empty() {
+            let names = join_truncated(files.empty_files.iter().cloned());
+            loaded
+                .notes
+                .understood
+                .remarks
+                .push(format!("skipped files of 0 bytes, which may be failed writes: {names}"));
+        }
+        self.warn_about_unused_keys(&mut loaded, splits);
         self.check_has_labels(&loaded, splits).map(|()| loaded)
     }
 
@@ -406,11 +421,27 @@ impl<'a> Reader<'a> {
             return Err(splits.head.file_error(message));
         }
         self.check_has_labels(&loaded, splits)?;
+        self.warn_about_unused_keys(&mut loaded, splits);
         let detected_format = &mut loaded.notes.understood;
         detected_format.remarks.append(&mut splits.encoding.remarks);
         detected_format.encoding = splits.encoding.encoding.take();
         loaded.schema.encoding.clone_from(&detected_format.encoding);
         Ok(loaded)
+    }
+
+    /// Warns about `key=value` directories that tell the files of a training table apart, but are not columns.
+    fn warn_about_unused_keys(self, loaded: &mut LoadedData, splits: &Splits) {
+        if !self.is_training() || loaded.data.shape.kind != Kind::Labelled || loaded.schema.columns.is_empty()
+        {
+            return;
+        }
+        let keys = columnar::varying_keys(splits.file_names());
+        for key in keys.iter().filter(|key| column_lookup::by_name(&loaded.schema.columns, key).is_none()) {
+            loaded.notes.understood.remarks.push(format!(
+                "the directory key {key:?} is not a column; keys become columns only for Parquet and Arrow files, and only \
+                 below the path that you pass"
+            ));
+        }
     }
 
     /// Rejects evaluation data in which some rows have no label.
@@ -438,6 +469,7 @@ impl<'a> Reader<'a> {
 fn read_table(splits: &mut Splits, reader: Reader) -> Result<LoadedData> {
     let table = columnar::Table::open(splits, reader, detect_from_columns)?;
     let mut options = ReadOptions { encoding: None, header: None, ..reader.options.clone() };
+    options.ignore.retain(|name| !table.ignored_later_columns.contains(name));
     if table.format != Format::Csv {
         options.ignore.retain(|name| !table.fields.iter().any(|field| field.name == *name));
     }

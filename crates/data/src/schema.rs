@@ -4,8 +4,11 @@ use super::ReadOptions;
 use super::bag_of_words::TextSchema;
 use super::dictionary::Entries;
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+
+/// The values in the first rows of each hashed column that has few, by column name.
+pub(crate) type HashedColumns = BTreeMap<String, BTreeSet<String>>;
 
 /// The layout, encoding and number format of a training file.
 ///
@@ -36,6 +39,9 @@ pub struct Schema {
     /// The vocabulary and the tokenizer settings, if the features include the words of a text.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) text: Option<TextSchema>,
+    /// Present if categorical values are normalized and hashed. Earlier models hash them without normalization.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) hashed_columns: Option<HashedColumns>,
     /// The values of the one-hot features, if [`Names`](super::Names) lacks them; see [`OneHotNames`](super::OneHotNames).
     #[serde(skip)]
     pub(crate) one_hot_values: Arc<Entries>,

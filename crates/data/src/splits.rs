@@ -15,7 +15,7 @@ use crate::progress::Pass;
 use crate::{DetectedFormat, storage};
 pub(crate) use boundary::Boundary;
 use dunlin_error::{Error, Result};
-pub use file_set::{FileSet, Manifest, input_bytes};
+pub use file_set::{FileSet, Manifest};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::ops::{ControlFlow, Range};
@@ -169,6 +169,14 @@ impl<'a> Splits<'a> {
         match &self.split_source {
             SplitSource::Undivided { .. } => self.head.name(),
             SplitSource::Files(files) => &files.set.source,
+        }
+    }
+
+    /// Returns the names of the files, if the input consists of files.
+    pub(crate) fn file_names(&self) -> Vec<&str> {
+        match &self.split_source {
+            SplitSource::Undivided { replay, .. } => replay.files.iter().map(String::as_str).collect(),
+            SplitSource::Files(files) => files.set.files.iter().map(|file| file.name.as_str()).collect(),
         }
     }
 

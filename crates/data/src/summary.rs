@@ -90,7 +90,10 @@ pub fn describe_data(data: &Data, notes: &Notes) -> String {
     };
     if let Some(label) = &detected.label {
         parts.push(match shape.classes.len() {
-            0 => format!("label {label:?} from {} to {}", shape.min_target, shape.max_target),
+            0 => {
+                let [min, _, max] = target_range(data);
+                format!("label {label:?} from {} to {}", format_target(min), format_target(max))
+            }
             classes => format!("label {label:?}: {}", count(classes, "classes")),
         });
     }
@@ -98,6 +101,17 @@ pub fn describe_data(data: &Data, notes: &Notes) -> String {
     parts.extend(detected.encoding.clone());
     let remarks: String = detected.remarks.iter().map(|remark| format!("; {remark}")).collect();
     parts.join(", ") + &remarks
+}
+
+/// Returns the minimum, mean and maximum target, including any offset that was subtracted from them.
+fn target_range(Data { shape, names, .. }: &Data) -> [f64; 3] {
+    [shape.min_target.into(), shape.mean_target, shape.max_target.into()]
+        .map(|value| names.target_origin(shape) + value)
+}
+
+/// Formats a target in single precision, unless it has an offset that this would round.
+fn format_target(value: f64) -> String {
+    if f64::from(value as f32) == value { (value as f32).to_string() } else { value.to_string() }
 }
 
 /// Computes the summary statistics of a dataset in one pass over its blocks.
@@ -119,9 +133,7 @@ pub fn summary(data: &Data) -> Summary {
         density: if cells > 0.0 { totals.nonzeros as f64 / cells } else { 0.0 },
         dense: data.blocks.iter().any(|block| block.contents.is_dense()),
         classes: data.shape.classes.iter().enumerate().map(name).zip(totals.counts).collect(),
-        targets: totals.has_targets.then(|| {
-            [f64::from(data.shape.min_target), data.shape.mean_target, f64::from(data.shape.max_target)]
-        }),
+        targets: totals.has_targets.then(|| target_range(data)),
         unknown: totals.unknown,
         min: totals.smallest.unwrap_or(0.0),
         mean: if totals.nonzeros > 0 { totals.sum / totals.nonzeros as f64 } else { 0.0 },
@@ -233,7 +245,11 @@ impl fmt::Display for Summary {
             }
         }
         if let Some([smallest, mean, largest]) = self.targets {
-            line(out, "targets", format!("{} to {}, mean {mean:.4}", smallest as f32, largest as f32))?;
+            line(
+                out,
+                "targets",
+                format!("{} to {}, mean {mean:.4}", format_target(smallest), format_target(largest)),
+            )?;
         }
         if self.unknown > 0 {
             line(out, "not in training", count(self.unknown))?;

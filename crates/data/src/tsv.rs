@@ -1,4 +1,4 @@
-//! Escaping of text in the tab-separated tables that Dunlin writes.
+//! Escaping of text in the delimited tables that Dunlin writes.
 
 use std::borrow::Cow;
 
@@ -15,7 +15,12 @@ use std::borrow::Cow;
 /// assert_eq!(tsv_cell("12\"\tpizza"), "\"12\"\"\tpizza\"");
 /// ```
 pub fn tsv_cell(text: &str) -> Cow<'_, str> {
-    let needs_quotes = |c: char| matches!(c, '"' | '\t' | '\n' | '\r');
+    table_cell(text, b'\t')
+}
+
+/// Works like [`tsv_cell`] for a table with this `separator`.
+pub fn table_cell(text: &str, separator: u8) -> Cow<'_, str> {
+    let needs_quotes = |c: char| matches!(c, '"' | '\t' | '\n' | '\r') || c == char::from(separator);
     let is_unprintable = |c: char| c.is_control() && !needs_quotes(c);
     let mut cell = Cow::Borrowed(text);
     if cell.contains(is_unprintable) {

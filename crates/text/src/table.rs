@@ -131,7 +131,7 @@ impl FieldSplitter {
             Separator::Blanks => self.is_open = !self.feed(&collapse_whitespace(line, self.is_open)),
         }
         if self.is_open && self.length > MAX_QUOTED_ROW_BYTES {
-            return Err("unterminated quote".into());
+            return Err("unterminated quote, or a row of several lines that exceeds 1 MiB".into());
         }
         Ok(!self.is_open)
     }

@@ -35,9 +35,21 @@ pub(crate) fn nearest_batch_start(name: &str, size: u64, offset: u64) -> u64 {
     candidates.min_by_key(|start| start.abs_diff(offset)).unwrap_or(0)
 }
 
+/// The bytes that a decoded value is assumed to take.
+pub(super) const VALUE_BYTES: u64 = 8;
+
+/// An estimate of the memory for decoding a file.
+#[derive(Default)]
+pub(crate) struct DecodedSize {
+    /// The ratio of the size of the values to that of the file; 0 if it is unknown.
+    pub(crate) expansion: f64,
+    /// The memory for the largest part that can only be read as a whole.
+    pub(crate) batch_bytes: u64,
+}
+
 /// An open file whose schema has been read.
 pub(crate) struct BatchFile<'a> {
-    name: &'a str,
+    pub(crate) name: &'a str,
     size: u64,
     contents: Contents,
 }
@@ -68,6 +80,25 @@ impl<'a> BatchFile<'a> {
             Contents::IpcFile(file) => &file.schema,
             Contents::IpcStream(schema) => schema,
         }
+    }
+
+    /// Returns the positions of the columns, except for the unnamed index that pandas writes.
+    pub(crate) fn named_columns(&self) -> Vec<usize> {
+        super::schema::keys(self.schema()).into_iter().map(|(_, position)| position).collect()
+    }
+
+    pub(crate) fn has_rows(&self) -> Result<bool> {
+        let first = self.batches(&(0..self.size), &[], ReadMode::FirstRows).next().transpose();
+        first.map(|batch| batch.is_some()).map_err(|error| add_location(self.name, error))
+    }
+
+    /// Estimates the decoded size from the metadata. A stream has no list of its batches.
+    pub(crate) fn decoded_size(&self) -> Result<DecodedSize> {
+        catch_panic(|| match &self.contents {
+            Contents::Parquet(file) => Ok(file.decoded_size()),
+            Contents::IpcFile(file) => file.decoded_size(self.name),
+            Contents::IpcStream(_) => Ok(DecodedSize::default()),
+        })
     }
 
     /// Returns the ascending positions of the parts that can be read separately.

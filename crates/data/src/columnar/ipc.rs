@@ -1,6 +1,6 @@
 //! Record batches from the Arrow IPC file and stream formats.
 
-use super::file::{Batches, decode_error, read_footer, read_more, read_range};
+use super::file::{Batches, DecodedSize, VALUE_BYTES, decode_error, read_footer, read_more, read_range};
 use crate::storage;
 use arrow_buffer::Buffer;
 use arrow_ipc::reader::{FileDecoder, StreamReader};
@@ -53,6 +53,23 @@ impl IpcFile {
                 .collect::<Result<_>>()?,
             batches,
         })
+    }
+
+    /// Estimates the decoded size from the header of the largest batch.
+    pub(super) fn decoded_size(&self, name: &str) -> Result<DecodedSize> {
+        let Some((block, bytes)) = self.batches.iter().max_by_key(|(_, bytes)| bytes.end - bytes.start)
+        else {
+            return Ok(DecodedSize::default());
+        };
+        let header = read_range(name, bytes.start..bytes.start + block.metaDataLength() as u64)?;
+        // The message follows its length, and in all but the oldest files a continuation marker.
+        let message = header.strip_prefix(&[0xff; 4]).unwrap_or(&header).get(4..).unwrap_or_default();
+        let batch = arrow_ipc::root_as_message(message).map_err(decode_error)?.header_as_record_batch();
+        let batch = batch.ok_or_else(|| decode_error("a batch has no header"))?;
+        let values: f64 = batch.nodes().into_iter().flatten().map(|node| node.length() as f64).sum();
+        let (stored, decoded) = ((bytes.end - bytes.start) as f64, values * VALUE_BYTES as f64);
+        let decompressed = if batch.compression().is_some() { decoded } else { 0.0 };
+        Ok(DecodedSize { expansion: decoded / stored, batch_bytes: (stored + decompressed) as u64 })
     }
 
     /// Returns the `columns` of a non-empty range of batches, which it fetches with one read.

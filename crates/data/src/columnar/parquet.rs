@@ -2,7 +2,7 @@
 
 mod chunks;
 
-use super::file::{Batches, ReadMode, decode_error, read_footer};
+use super::file::{Batches, DecodedSize, ReadMode, VALUE_BYTES, decode_error, read_footer};
 use arrow_schema::{DataType, Schema, SchemaRef};
 use chunks::Chunks;
 use dunlin_error::Result;
@@ -57,6 +57,12 @@ impl ParquetFile {
 
     pub(super) fn schema(&self) -> &SchemaRef {
         self.metadata.schema()
+    }
+
+    pub(super) fn decoded_size(&self) -> DecodedSize {
+        let chunks = self.metadata.metadata().row_groups().iter().flat_map(|group| group.columns());
+        let values: f64 = chunks.map(|chunk| chunk.num_values() as f64).sum();
+        DecodedSize { expansion: values * VALUE_BYTES as f64 / self.size as f64, batch_bytes: 0 }
     }
 
     pub(super) fn rows_before(&self, group: usize) -> u64 {

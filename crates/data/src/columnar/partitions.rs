@@ -1,18 +1,29 @@
 //! Columns that are stored in the names of `key=value` directories, as Hive, Spark and Arrow write them.
 
 use crate::storage::is_partition;
+use std::collections::{BTreeSet, HashMap};
 
 /// The value that stands for null.
 const NULL_VALUE: &str = "__HIVE_DEFAULT_PARTITION__";
 
 /// Returns the key and the value of each partition in the path of a file. A null value is empty.
-pub(super) fn parse(path: &str) -> Vec<(String, String)> {
+pub(crate) fn parse(path: &str) -> Vec<(String, String)> {
     let directories = path.rsplit_once('/').map_or("", |(directories, _)| directories).split('/');
     let pairs = directories.filter(|name| is_partition(name)).filter_map(|name| name.split_once('='));
     pairs
         .map(|(key, value)| {
             (unescape(key), if value == NULL_VALUE { String::new() } else { unescape(value) })
         })
+        .collect()
+}
+
+/// Returns the keys that have several values among these `paths`.
+pub(crate) fn varying_keys(paths: Vec<&str>) -> BTreeSet<String> {
+    let mut first_values = HashMap::new();
+    let pairs = paths.into_iter().flat_map(parse);
+    pairs
+        .filter(|(key, value)| first_values.entry(key.clone()).or_insert_with(|| value.clone()) != value)
+        .map(|(key, _)| key)
         .collect()
 }
 

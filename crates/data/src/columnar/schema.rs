@@ -63,6 +63,16 @@ impl Field {
         matches!(self.value_type, Type::Number | Type::Text | Type::Unknown)
     }
 
+    /// Describes the values of the column, for a message.
+    pub(super) fn describe_contents(&self) -> &'static str {
+        match (&self.value_type, self.kind) {
+            (Type::Vector(_), _) | (_, FieldKind::Element { .. }) => "lists of numbers",
+            (Type::Number, _) => "numbers",
+            (Type::Text, _) => "text or dates",
+            (Type::Unknown | Type::Unsupported(_), _) => "another type",
+        }
+    }
+
     /// Returns whether another file may store this column as `data_type`.
     pub(super) fn accepts(&self, data_type: &DataType) -> bool {
         match (&self.value_type, self.kind, scalar_type(data_type)) {
@@ -74,7 +84,7 @@ impl Field {
     }
 }
 
-fn scalar_type(data_type: &DataType) -> Option<Type> {
+pub(super) fn scalar_type(data_type: &DataType) -> Option<Type> {
     use DataType::*;
     match data_type {
         Dictionary(_, values) if !matches!(**values, Dictionary(..)) => scalar_type(values),

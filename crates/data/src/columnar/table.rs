@@ -8,7 +8,7 @@ use super::vectors::{Lists, Vectors, check_lengths};
 use crate::collective::Group;
 use crate::input::MemoryGuard;
 use crate::splits::{FileRange, ParseAttempt, Splits};
-use crate::{Format, Reader};
+use crate::{Format, Reader, column_lookup};
 use arrow_array::{ArrayRef, RecordBatch};
 use dunlin_error::{Error, Result};
 use dunlin_text::{Decimals, Dialect, Row, Separator};
@@ -65,6 +65,8 @@ pub(crate) struct Table<'a> {
     /// The text format whose rules apply.
     pub(crate) format: Format,
     pub(crate) fields: Vec<Field>,
+    /// The names in `--ignore` of columns that the first file lacks but another one has.
+    pub(crate) ignored_later_columns: Vec<String>,
     source: String,
     group: Group<'a>,
     /// Whether later files may have columns that the first file lacks. This is false for a training table,
@@ -99,7 +101,7 @@ impl<'a> Table<'a> {
         let source = splits.source().to_string();
         let first_file = splits.scan_ranges(None, |first_file, range| {
             let file = BatchFile::open(range.name, range.size)?;
-            if !has_rows(&file, range)? {
+            if !file.has_rows()? {
                 return Ok(ControlFlow::Continue(()));
             }
             *first_file = Some((
@@ -111,7 +113,18 @@ impl<'a> Table<'a> {
         let (file, (format, fields)) =
             first_file.ok_or_else(|| Error::Data(format!("{}: no rows", splits.name())))?;
         let allows_more_columns = !reader.is_training() || reader.legacy_rules || format != Format::Csv;
-        Ok(Table { file, format, fields, source, group: splits.group(), allows_more_columns })
+        // New data may lack ignored columns, and under the legacy rules `fields` does.
+        let ignored = if allows_more_columns { &[][..] } else { &reader.options.ignore };
+        let ignored_later_columns = find_later_columns(splits, &fields, ignored)?;
+        Ok(Table {
+            file,
+            format,
+            fields,
+            ignored_later_columns,
+            source,
+            group: splits.group(),
+            allows_more_columns,
+        })
     }
 
     /// Returns the dialect of the equivalent CSV file.
@@ -209,7 +222,7 @@ impl<'a> Table<'a> {
         let mut decoder = match self.match_columns(&file, range.name, positions, read_mode) {
             Ok(decoder) => decoder,
             // A file without rows may have other column types, because its writer could not infer them.
-            Err(_) if !has_rows(&file, range)? => return Ok(Ok(ControlFlow::Continue(()))),
+            Err(_) if !file.has_rows()? => return Ok(Ok(ControlFlow::Continue(()))),
             Err(problem) => {
                 let name = range.name;
                 return Err(Error::Data(format!(
@@ -254,8 +267,12 @@ impl<'a> Table<'a> {
                 .iter()
                 .map(|(key, _)| key.clone())
                 .chain(directories.into_iter().map(|(key, _)| (key, 0)));
-            if let Some((name, _)) = file_keys.find(|key| !expected_keys.contains(key)) {
-                return Err(format!("it has a column {name:?}, which {first} lacks"));
+            let is_expected =
+                |key: &Key| expected_keys.contains(key) || self.ignored_later_columns.contains(&key.0);
+            if let Some((name, _)) = file_keys.find(|key| !is_expected(key)) {
+                return Err(format!(
+                    "it has a column {name:?}, which {first} lacks (--ignore {name:?} skips it)"
+                ));
             }
         }
         let (columns, directories): (HashMap<Key, usize>, _) =
@@ -270,7 +287,8 @@ impl<'a> Table<'a> {
                     let data_type = file.schema().field(*column).data_type();
                     if !field.accepts(data_type) {
                         return Err(format!(
-                            "column {name:?} has type {data_type}, which does not match its type in {first}"
+                            "column {name:?} has type {data_type}, but {} in {first}",
+                            field.describe_contents()
                         ));
                     }
                     projection.push(*column);
@@ -292,9 +310,22 @@ impl<'a> Table<'a> {
     }
 }
 
-fn has_rows(file: &BatchFile, range: &FileRange) -> Result<bool> {
-    let first = file.batches(&(0..range.size), &[], ReadMode::FirstRows).next().transpose();
-    first.map(|batch| batch.is_some()).map_err(|error| add_location(range.name, error))
+/// Returns those of the `names` that are not among the `fields` of the first file, but are columns of another file. All
+/// ranks must call this.
+fn find_later_columns(splits: &Splits, fields: &[Field], names: &[String]) -> Result<Vec<String>> {
+    let header: Vec<&str> = fields.iter().flat_map(|field| [&*field.name, &*field.key.0]).collect();
+    let is_unknown =
+        |name: &&String| column_lookup::by_name_or_position(&header, fields.len(), name).is_none();
+    let unknown: Vec<String> = names.iter().filter(is_unknown).cloned().collect();
+    if unknown.is_empty() {
+        return Ok(unknown);
+    }
+    let (found, _) = splits.scan_ranges((Vec::new(), unknown), |(found, unknown), range| {
+        let file = BatchFile::open(range.name, range.size)?;
+        found.extend(unknown.extract_if(.., |name| file.schema().fields().find(name).is_some()));
+        Ok(if unknown.is_empty() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) })
+    })?;
+    Ok(found)
 }
 
 impl Decoder<'_> {

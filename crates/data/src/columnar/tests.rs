@@ -319,3 +319,74 @@ fn csv_may_start_with_the_parquet_signature() {
     let directory = TestDir::with_files(&[("a.csv", "PAR1,label\n3,0\n4,1\n")]);
     assert_eq!(values(&read_with_notes(&directory.path("a.csv"), &dense(), None).unwrap().0), [3.0, 4.0]);
 }
+
+/// Writes a Parquet file, and creates its directories.
+fn write_part(directory: &TestDir, name: &str, columns: Vec<(&str, ArrayRef)>) {
+    std::fs::create_dir_all(std::path::Path::new(&directory.path(name)).parent().unwrap()).unwrap();
+    directory.write(name, &encode(columns, 3, 9));
+}
+
+#[test]
+fn lost_directory_keys_and_files_without_bytes_are_reported() {
+    let directory = TestDir::new();
+    for day in [0, 1] {
+        let columns = vec![("x", integers(&[5 + day])), ("y", integers(&[day]))];
+        write_part(&directory, &format!("year=1/day={day}/a.parquet"), columns);
+        directory.write(&format!("year=1/day={day}/_a.csv"), format!("x,y\n5,{day}\n6,{day}\n").as_bytes());
+    }
+    let warnings = |sources: &[&str]| {
+        let source = sources.iter().map(|source| directory.path(source)).collect::<Vec<_>>().join("\n");
+        read_with_notes(&source, &dense(), None).unwrap().1.warnings()
+    };
+    assert_eq!(warnings(&["year=1"]), [""; 0]);
+    for sources in [&["year=1/day=0", "year=1/day=1"][..], &["**/*.csv"]] {
+        assert!(
+            matches!(&warnings(sources)[..], [text] if text.contains("key \"day\" is not a column")),
+            "{sources:?}"
+        );
+    }
+    directory.write("year=1/day=0/0.parquet", b"");
+    assert!(
+        matches!(&warnings(&["year=1"])[..], [text] if text.contains("0 bytes") && text.ends_with("0.parquet"))
+    );
+}
+
+#[test]
+fn column_that_only_later_parts_have_can_be_ignored() {
+    let directory = TestDir::new();
+    write_part(&directory, "a", vec![("x", integers(&[5])), ("y", integers(&[0]))]);
+    write_part(&directory, "b", vec![("z", texts(&["new"])), ("x", integers(&[6])), ("y", integers(&[1]))]);
+    let read = |name: &str| {
+        read_with_notes(&directory.path(""), &ReadOptions { ignore: vec![name.into()], ..dense() }, None)
+    };
+    assert_eq!(values(&read("z").unwrap().0), [5.0, 6.0]);
+    assert_rejected(read("zz"), &["unknown column \"zz\""]);
+}
+
+#[test]
+fn directory_key_is_not_taken_for_a_count() {
+    let directory = TestDir::new();
+    write_part(&directory, "year=2024/a", vec![("user", texts(&["u"])), ("item", texts(&["i"]))]);
+    let options = ReadOptions { kind: Some(Kind::Ratings), deeds: true, ..one_block() };
+    assert_eq!(read_with_notes(&directory.path(""), &options, None).unwrap().0.shape.max_target, 1.0);
+}
+
+#[test]
+fn id_columns_follow_their_names_and_may_have_any_scalar_type() {
+    let directory = TestDir::new();
+    let day = |day: i32| -> ArrayRef { Arc::new(Date32Array::from(vec![Some(day).filter(|day| *day > 0)])) };
+    write_part(&directory, "k=1/a", vec![("other", texts(&[]))]);
+    write_part(
+        &directory,
+        "k=1/b",
+        vec![("id", texts(&[" a"])), ("city", texts(&["Rome"])), ("day", day(1))],
+    );
+    write_part(&directory, "k=2/a", vec![("city", texts(&["Oslo"])), ("day", day(0)), ("id", texts(&["b"]))]);
+    let columns = crate::IdColumns::new(&["0", "k", "day"].map(String::from), None).unwrap();
+    let (mut ids, mut cells) = (columns.finish(&directory.path(""), 2, &[]).unwrap(), Vec::new());
+    for _ in 0..2 {
+        ids.next_row(&mut |_, value| cells.push(value.unwrap_or("null").to_string())).unwrap();
+    }
+    assert_eq!(ids.names, ["id", "k", "day"]);
+    assert_eq!(cells, [" a", "1", "1970-01-02", "b", "2", "null"]);
+}

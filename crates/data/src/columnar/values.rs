@@ -1,6 +1,7 @@
 //! Decoding of Arrow arrays of numbers, text and dates.
 
-use super::file::decode_error;
+use super::file::{catch_panic, decode_error};
+use super::schema::scalar_type;
 use arrow_array::cast::AsArray;
 use arrow_array::types::*;
 use arrow_array::{Array, ArrayRef};
@@ -351,6 +352,11 @@ impl Scalars {
             }
         };
         Ok(Scalars { values, indices: Some(indices), is_dictionary: true })
+    }
+
+    /// Decodes `array` if it has one number, text or date per row.
+    pub(crate) fn decode_if_scalar(array: &dyn Array) -> Result<Option<Scalars>> {
+        scalar_type(array.data_type()).map(|_| catch_panic(|| Scalars::decode(array, &mut None))).transpose()
     }
 
     /// Creates a column whose `rows` all have the first of the `values`.

@@ -5,6 +5,7 @@
 //! appearance. In other data, a value gets the feature that it has in the training data.
 
 use super::columns::{Plan, Role};
+use super::hashing::{Hashing, hashed_features};
 use super::parse_stats::SkippedValues;
 use super::vocabulary::{Vocabulary, canonical, has_variants};
 use crate::collective::{Assignment, Indexer, Keys};
@@ -13,9 +14,8 @@ use crate::one_hot_names::OneHotNames;
 use crate::parse::ParseResult;
 use crate::{Reader, UNKNOWN};
 use dunlin_error::{Error, Result};
-use dunlin_text::{is_missing, is_missing_bytes};
+use dunlin_text::is_missing;
 use std::collections::BTreeMap;
-use twox_hash::XxHash3_64;
 
 /// The maximum number of features after one-hot encoding.
 const MAX_FEATURES: usize = 1 << 24;
@@ -40,44 +40,10 @@ struct Occurrences {
     ids: Vec<u32>,
 }
 
-/// The hashing trick (Weinberger et al. 2009): a value's feature is its XXH3 hash, seeded with the hash of the
-/// column name, modulo the number of hashed features. Saved models depend on this definition.
-struct Hashing {
-    seeds: Vec<u64>,
-    mask: u64,
-    first_feature: u32,
-}
-
-impl Hashing {
-    #[inline(always)]
-    fn feature(&self, column: usize, value: &[u8]) -> u32 {
-        self.first_feature + (XxHash3_64::oneshot_with_seed(self.seeds[column], value) & self.mask) as u32
-    }
-}
-
-/// Returns whether `value` is certainly in its [`canonical`] spelling and not a marker for a missing value.
-#[inline(always)]
-fn can_hash_directly(value: &[u8]) -> bool {
-    let is_alphanumeric = value.iter().fold(true, |all, byte| all & byte.is_ascii_alphanumeric());
-    is_alphanumeric && !is_missing_bytes(value)
-}
-
 /// Returns whether `value`, such as the color `#00A`, was mistaken for the spreadsheet error `#N/A` by older
 /// releases that stored no schema.
 fn is_legacy_marker(value: &str) -> bool {
     value.len() > 3 && value.starts_with('#') && value.ends_with('A')
-}
-
-/// Returns the number of hashed features, which is a power of two, or `None` if values are not hashed.
-fn hashed_features(plan: &Plan, reader: Reader) -> Option<usize> {
-    let count = match (reader.training_data, reader.keeps_names_compact) {
-        // The training data has a name for every feature except the hashed ones.
-        (Some(training_data), false) => {
-            training_data.shape.columns.saturating_sub(training_data.names.columns.len())
-        }
-        _ => 1 << reader.options.hash_bits()?,
-    };
-    (count > 0 && !plan.names.categories.is_empty()).then_some(count)
 }
 
 fn too_many_values() -> String {
@@ -97,13 +63,7 @@ impl Encoder {
                 dictionary.get_or_insert(column, value);
             }
         }
-        let seeds =
-            || categories.iter().map(|category| XxHash3_64::oneshot(category.column.as_bytes())).collect();
-        let hashing = hashed_features(plan, reader).map(|count| Hashing {
-            seeds: seeds(),
-            mask: count as u64 - 1,
-            first_feature: plan.numeric_count as u32,
-        });
+        let hashing = Hashing::new(plan, reader);
         Encoder {
             occurrences: (!reader.is_training() && hashing.is_none())
                 .then(|| Occurrences { rows: vec![0; dictionary.len()], ids: Vec::new() }),
@@ -133,7 +93,7 @@ impl Encoder {
     #[inline(always)]
     pub(super) fn get(&self, column: usize, value: &[u8]) -> Option<u32> {
         match &self.hashing {
-            Some(hashing) => can_hash_directly(value).then(|| hashing.feature(column, value)),
+            Some(hashing) => hashing.feature_if_plain(column, value),
             None => self.dictionary.get(column, value),
         }
     }
@@ -142,10 +102,9 @@ impl Encoder {
     #[inline(always)]
     pub(super) fn encode(&mut self, column: usize, value: &[u8]) -> ParseResult<Option<u32>> {
         match &self.hashing {
-            Some(hashing) if can_hash_directly(value) => Ok(Some(hashing.feature(column, value))),
-            Some(hashing) => Ok(self
-                .text_unless_missing(value)
-                .map(|text| hashing.feature(column, canonical(text).as_bytes()))),
+            Some(hashing) => Ok(hashing
+                .feature_if_plain(column, value)
+                .or_else(|| self.text_unless_missing(value).map(|text| hashing.feature(column, text)))),
             None => match self.dictionary.find(column, value) {
                 Ok(id) => Ok(Some(id)),
                 Err(slot) => self.insert(slot, column, value),

@@ -169,7 +169,7 @@ pub(super) struct Columns<'a> {
     location: String,
     pub(super) dialect: &'a Dialect,
     pub(super) reader: Reader<'a>,
-    rows: &'a [Row],
+    pub(super) rows: &'a [Row],
     /// The profile of `rows`.
     pub(super) sample: Profile,
     column_names: Vec<String>,

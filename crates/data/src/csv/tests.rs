@@ -490,3 +490,19 @@ fn a_header_that_may_be_a_row_with_a_typo_is_reported() {
         assert!(!warns(first, None), "{first}");
     }
 }
+
+#[test]
+fn backslash_before_a_quote_gets_a_hint() {
+    let text = "note,x,label\na,1,0\nb,2,1\nc,3,0\n\"say \\\"a\\\", b\",4,1\n";
+    let options = ReadOptions { ignore: vec!["note".into()], ..one_block() };
+    assert_rejected(parse(text.as_bytes(), &options, None), &["4 fields", "set the option escape"]);
+}
+
+#[test]
+fn description_of_targets_includes_their_offset() {
+    let mut options = ReadOptions { targets: true, ..one_block() };
+    options.shift_targets();
+    let (data, notes) = parse(b"x,target\n1,1700000001\n2,1700000005\n", &options, None).unwrap();
+    assert!(crate::describe_data(&data, &notes).contains("from 1700000001 to 1700000005"));
+    assert_eq!(crate::summary(&data).targets, Some([1700000001.0, 1700000003.0, 1700000005.0]));
+}

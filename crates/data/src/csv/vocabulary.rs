@@ -21,7 +21,7 @@ impl Vocabulary {
             vocabulary.exact.insert(value.into(), index);
             vocabulary
                 .normalized
-                .entry(normalize(value))
+                .entry(normalize(value).into())
                 .and_modify(|shared| *shared = None)
                 .or_insert(Some(index));
         }
@@ -36,7 +36,7 @@ impl Vocabulary {
     pub(super) fn find(&self, value: &str) -> Option<u32> {
         self.get(value)
             .or_else(|| self.get(without_zero_fraction(value)))
-            .or_else(|| *self.normalized.get(&normalize(value))?)
+            .or_else(|| *self.normalized.get(&*normalize(value))?)
     }
 }
 
@@ -46,8 +46,12 @@ pub(super) fn has_variants(value: &str) -> bool {
     let is_numeric = |byte: &u8| byte.is_ascii_digit() | (b','..=b'.').contains(byte);
     value.as_bytes().chunks(8).all(|bytes| bytes.iter().fold(true, |all, byte| all & is_numeric(byte)))
         || !value.is_ascii()
-        || value.eq_ignore_ascii_case("true")
-        || value.eq_ignore_ascii_case("false")
+        || is_boolean(value.as_bytes())
+}
+
+#[inline(always)]
+pub(super) fn is_boolean(value: &[u8]) -> bool {
+    value.eq_ignore_ascii_case(b"true") || value.eq_ignore_ascii_case(b"false")
 }
 
 /// Splits a decimal number at its mark. Returns `None` for text, and for `1.000` and `1,000`, which may be a
@@ -85,14 +89,19 @@ pub(super) fn canonical(value: &str) -> Cow<'_, str> {
     composed(without_zero_fraction(value))
 }
 
-/// Removes leading and trailing zeros from a number. It works on text, so that long IDs stay distinct.
-fn normalize(value: &str) -> String {
-    match split_number(value) {
-        Some((integer, fraction)) => {
-            format!("0{}.{}", integer.trim_start_matches('0'), fraction.trim_end_matches('0'))
-        }
-        None if value.eq_ignore_ascii_case("true") => normalize("1"),
-        None if value.eq_ignore_ascii_case("false") => normalize("0"),
-        None => composed(value).into(),
+/// Returns the spelling that all forms of a number, a boolean or a Unicode text share. It works on text, so that long
+/// IDs stay distinct.
+pub(super) fn normalize(value: &str) -> Cow<'_, str> {
+    let Some((integer, fraction)) = split_number(value) else {
+        return match is_boolean(value.as_bytes()) {
+            true if value.eq_ignore_ascii_case("true") => "1".into(),
+            true => "0".into(),
+            false => composed(value),
+        };
+    };
+    let integer = Some(integer.trim_start_matches('0')).filter(|digits| !digits.is_empty()).unwrap_or("0");
+    match fraction.trim_end_matches('0') {
+        "" => integer.into(),
+        fraction => format!("{integer}.{fraction}").into(),
     }
 }

@@ -2,7 +2,8 @@
 
 use crate::testing::{assert_rejected, one_block};
 use crate::{
-    Contents, Data, Kind, Missing, Notes, ReadOptions, Summary, UNKNOWN, describe_data, read_from, summary,
+    Contents, Data, Kind, Missing, Notes, ReadOptions, Reader, Summary, UNKNOWN, describe_data, read_from,
+    summary,
 };
 use dunlin_error::Result;
 
@@ -206,4 +207,15 @@ fn implicit_feedback_counts_default_to_one() {
             &["`dunlin train implicit` learns from users and items"],
         );
     }
+}
+
+#[test]
+fn id_that_is_also_written_with_a_fraction_is_reported() {
+    let options = ReadOptions { kind: Some(crate::Kind::Ratings), ..ReadOptions::default() };
+    let warnings = |second: &str| {
+        let table = format!("user,item,rating\n7,a,3\n{second},a,4\n");
+        Reader::new(&options).read_frame("table", table.into()).unwrap().notes.warnings().join("; ")
+    };
+    assert!(warnings("7.0").contains("7 and 7.0 are read as different users"));
+    assert!(!warnings("8.0").contains("different"));
 }

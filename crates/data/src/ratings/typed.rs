@@ -4,7 +4,7 @@ use super::columns::{ABSENT, ITEM, RATING, USER};
 use super::ids::Ids;
 use super::layout::Layout;
 use super::{ParseStats, RatingsBuilder, find_named_columns};
-use crate::columnar::{Batch, Cell, IdCache, RowError, Scalars, Table};
+use crate::columnar::{Batch, Cell, FieldKind, IdCache, RowError, Scalars, Table};
 use crate::csv::is_missing_class;
 use crate::parse::{ParseResult, bad_number};
 use crate::reader::Purpose;
@@ -19,7 +19,10 @@ pub(crate) fn read(splits: &Splits, table: &Table, reader: Reader) -> Result<Loa
     let hints = reader.options.hints(true);
     let dialect = table.dialect(hints.decimals.unwrap_or_default());
     let named_columns = find_named_columns(&dialect.names, reader.options);
-    let mut sampled_positions = named_columns.map_or_else(|| (0..table.fields.len()).collect(), Vec::from);
+    // A column without sampled numbers is not guessed to be the rating, and a key such as `year=2024` must not be.
+    let stored =
+        (0..table.fields.len()).filter(|position| table.fields[*position].kind != FieldKind::Directory);
+    let mut sampled_positions = named_columns.map_or_else(|| stored.collect(), Vec::from);
     sampled_positions.retain(|position| table.fields[*position].is_scalar());
     let layout = Layout::from_sample(
         &table.file,

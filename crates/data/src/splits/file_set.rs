@@ -50,6 +50,8 @@ pub(super) struct File {
 pub struct FileSet {
     pub(crate) source: String,
     pub(super) files: Vec<File>,
+    /// The names of the files that were skipped because they have no bytes.
+    pub(crate) empty_files: Vec<String>,
     /// Sets of ranks that have identical listings, ordered by their lowest rank. A shared file system gives one set.
     hosts: Vec<Vec<usize>>,
 }
@@ -59,7 +61,7 @@ pub struct FileSet {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Manifest(Vec<(String, u64, Option<String>)>);
 
-/// Lists the non-empty files that `source` selects on this host, which may be none.
+/// Lists the files that `source` selects on this host, which may be none.
 fn list_local(source: &str) -> Listing {
     try_list_local(source).ok()?
 }
@@ -72,19 +74,13 @@ fn try_list_local(source: &str) -> Result<Listing> {
         }
         for name in multi_file::list(pattern)? {
             match storage::metadata(&name)? {
-                Some(metadata) if metadata.bytes > 0 => listing.push(ListedFile { line, name, metadata }),
+                Some(metadata) => listing.push(ListedFile { line, name, metadata }),
                 None if Path::new(&name).exists() => return Ok(None),
-                _ => {}
+                None => {}
             }
         }
     }
     Ok(Some(listing))
-}
-
-/// Returns the total size of the files that `source` selects on this host, or 0 if it is unknown. Reading the
-/// source reports any problem with them.
-pub fn input_bytes(source: &str) -> u64 {
-    FileSet::list_on_this_host(source).map_or(0, |files| files.bytes())
 }
 
 impl Manifest {
@@ -101,11 +97,9 @@ impl Manifest {
             .flat_map(|manifest| &manifest.0)
             .map(|(name, bytes, _)| key(name, *bytes))
             .collect();
-        match try_list_local(source)?
-            .iter()
-            .flatten()
-            .find(|file| !manifest_files.contains(&key(&file.name, file.metadata.bytes)))
-        {
+        match try_list_local(source)?.iter().flatten().find(|file| {
+            file.metadata.bytes > 0 && !manifest_files.contains(&key(&file.name, file.metadata.bytes))
+        }) {
             None => Ok(()),
             Some(file) => Err(Error::Data(format!(
                 "{} holds data that is not part of the run, which training would skip; start all hosts together and with \
@@ -187,6 +181,9 @@ impl FileSet {
             copies.extend(listing.iter().flatten().map(|file| (host, file)));
         }
         copies.sort_by_cached_key(|(_, file)| (file.line, multi_file::sort_key(&file.name)));
+        let empty_copies = copies.extract_if(.., |(_, file)| file.metadata.bytes == 0);
+        let mut empty_files: Vec<String> = empty_copies.map(|(_, file)| file.name.clone()).collect();
+        empty_files.dedup();
         let to_file = |copies: &[(usize, &ListedFile)]| {
             let first = copies[0].1;
             let local = copies.iter().find(|(host, _)| hosts[*host].1.contains(&group.rank()));
@@ -205,6 +202,7 @@ impl FileSet {
         let set = FileSet {
             source: source.into(),
             files,
+            empty_files,
             hosts: hosts.into_iter().map(|(_, ranks)| ranks).collect(),
         };
         set.check_object_versions(manifest)?;
@@ -251,6 +249,11 @@ impl FileSet {
     /// Returns the total size of the files.
     pub fn bytes(&self) -> u64 {
         self.files.iter().map(|file| file.bytes).sum()
+    }
+
+    /// Returns the name and the size of the largest file.
+    pub(crate) fn largest_file(&self) -> Option<(&str, u64)> {
+        self.files.iter().max_by_key(|file| file.bytes).map(|file| (file.name.as_str(), file.bytes))
     }
 
     /// Returns whether rank 0 lacks any of the files.

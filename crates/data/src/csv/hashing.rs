@@ -1,0 +1,177 @@
+//! The hashing trick (Weinberger et al. 2009). Saved models depend on this definition: a value's feature is the XXH3 hash
+//! of its [`normalize`]d spelling, seeded with the hash of the column name, modulo the number of hashed features.
+//!
+//! Without a dictionary, a value that did not occur in training cannot be reported. To notice at least a column whose
+//! format has changed, the schema keeps the values of the first rows if there are few.
+
+use super::columns::{Plan, Role};
+use super::vocabulary::{canonical, is_boolean, normalize};
+use crate::messages::excerpt;
+use crate::schema::HashedColumns;
+use crate::{LoadedData, Reader};
+use dunlin_text::{Row, is_missing, is_missing_bytes};
+use std::collections::BTreeSet;
+use twox_hash::XxHash3_64;
+
+/// A column's sample is kept if it has at most this many distinct values, and [`MIN_ROWS_PER_VALUE`] rows for each.
+const MAX_SAMPLED_VALUES: usize = 32;
+const MIN_ROWS_PER_VALUE: usize = 4;
+
+/// The map from the categorical values of a table to its features.
+pub(super) struct Hashing {
+    seeds: Vec<u64>,
+    mask: u64,
+    first_feature: u32,
+    /// False for earlier models, which hash the [`canonical`] spelling.
+    normalizes: bool,
+}
+
+/// Returns the number of hashed features, which is a power of two, or `None` if values are not hashed.
+pub(super) fn hashed_features(plan: &Plan, reader: Reader) -> Option<usize> {
+    let count = match (reader.training_data, reader.keeps_names_compact) {
+        // The training data has a name for every feature except the hashed ones.
+        (Some(training_data), false) => {
+            training_data.shape.columns.saturating_sub(training_data.names.columns.len())
+        }
+        _ => 1 << reader.options.hash_bits()?,
+    };
+    (count > 0 && !plan.names.categories.is_empty()).then_some(count)
+}
+
+impl Hashing {
+    /// Returns `None` if values are not hashed.
+    pub(super) fn new(plan: &Plan, reader: Reader) -> Option<Hashing> {
+        let count = hashed_features(plan, reader)?;
+        let categories = plan.names.categories.iter();
+        let model_schema = if reader.is_training() { reader.parent_schema } else { reader.schema };
+        Some(Hashing {
+            seeds: categories.map(|category| XxHash3_64::oneshot(category.column.as_bytes())).collect(),
+            mask: count as u64 - 1,
+            first_feature: plan.numeric_count as u32,
+            normalizes: model_schema.map_or(!reader.legacy_rules, |schema| schema.hashed_columns.is_some()),
+        })
+    }
+
+    /// Returns the feature of a `value` that is not missing.
+    pub(super) fn feature(&self, column: usize, value: &str) -> u32 {
+        let spelling = if self.normalizes { normalize(value) } else { canonical(value) };
+        self.hash(column, spelling.as_bytes())
+    }
+
+    /// Returns the feature of `value` if it is certainly neither missing nor in need of normalization.
+    #[inline(always)]
+    pub(super) fn feature_if_plain(&self, column: usize, value: &[u8]) -> Option<u32> {
+        // In hexadecimal IDs, the kind of each byte is unpredictable, so this loop has no branch.
+        let (is_alphanumeric, is_integer) =
+            value.iter().fold((true, true), |(alphanumeric, integer), byte| {
+                (alphanumeric & byte.is_ascii_alphanumeric(), integer & byte.is_ascii_digit())
+            });
+        let is_padded = is_integer & matches!(value, [b'0', _, ..]);
+        let is_plain = is_alphanumeric && !is_padded && !is_boolean(value) && !is_missing_bytes(value);
+        is_plain.then(|| self.hash(column, value))
+    }
+
+    #[inline(always)]
+    fn hash(&self, column: usize, spelling: &[u8]) -> u32 {
+        self.first_feature + (XxHash3_64::oneshot_with_seed(self.seeds[column], spelling) & self.mask) as u32
+    }
+}
+
+/// Returns the values of each hashed column that has few in the first `rows`, or `None` unless values are normalized
+/// and hashed.
+pub(super) fn sample_columns(rows: &[Row], plan: &Plan, reader: Reader) -> Option<HashedColumns> {
+    Hashing::new(plan, reader).filter(|hashing| hashing.normalizes)?;
+    let sample = |(position, role): (usize, &Role)| {
+        let Role::Categorical(category) = role else { return None };
+        let fields =
+            rows.iter().filter_map(|row| row.fields.get(position)).filter(|field| !is_missing(field));
+        let values: BTreeSet<String> = fields.map(|field| normalize(field).into()).collect();
+        // A single value may just mean that the rows are sorted by this column.
+        (2..=MAX_SAMPLED_VALUES.min(rows.len() / MIN_ROWS_PER_VALUE))
+            .contains(&values.len())
+            .then(|| (plan.names.categories[*category].column.clone(), values))
+    };
+    Some(plan.roles.iter().enumerate().filter_map(sample).collect())
+}
+
+/// Stores the `samples` of training data in its schema. For other data, warns about columns whose sample has no value
+/// in common with the stored one.
+pub(super) fn record_samples(samples: Option<HashedColumns>, loaded: &mut LoadedData, reader: Reader) {
+    if reader.is_training() {
+        loaded.schema.hashed_columns = samples;
+        return;
+    }
+    let stored = reader.schema.and_then(|schema| schema.hashed_columns.as_ref());
+    let example = |values: &BTreeSet<String>| excerpt(values.first().map_or("", String::as_str).as_bytes());
+    for (column, values) in samples.into_iter().flatten() {
+        if let Some(expected) =
+            stored.and_then(|stored| stored.get(&column)).filter(|it| it.is_disjoint(&values))
+        {
+            loaded.notes.understood.remarks.push(format!(
+                "column {column:?} is hashed, and its first values, such as {:?}, differ from all those at the start of \
+                 the training data, such as {:?}; check that both have the same format",
+                example(&values),
+                example(expected)
+            ));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::{LoadedData, ReadOptions, Reader, Schema};
+
+    fn options() -> ReadOptions {
+        let mut options = ReadOptions { categorical: vec!["c".into()], blocks: 1, ..ReadOptions::default() };
+        options.set("hash-bits", &["16".into()]).unwrap();
+        options
+    }
+
+    fn read(reader: Reader, [first, second]: [&str; 2]) -> LoadedData {
+        let rows = format!("{first},0\n{second},1\n").repeat(8);
+        reader.read_frame("table", format!("c,label\n{rows}").into()).unwrap()
+    }
+
+    #[test]
+    fn spellings_of_a_value_have_the_same_feature() {
+        let options = options();
+        for (training, other) in [
+            (["1", "0"], ["True", "FALSE"]),
+            (["2134", "0"], ["02134", "00"]),
+            (["1.50", "-2.0"], ["1.5", "-2"]),
+            (["\u{e9}", "a"], ["e\u{301}", "a"]),
+        ] {
+            let train = read(Reader::new(&options), training);
+            let test = read(Reader::new(&options).for_evaluation(&train.data, &train.schema), other);
+            assert!(test.data.blocks == train.data.blocks, "{other:?}");
+            assert_eq!(test.notes.warnings(), [""; 0]);
+        }
+    }
+
+    #[test]
+    fn changed_format_is_reported() {
+        let options = options();
+        let train = read(Reader::new(&options), ["2024-01-01", "2024-01-02"]);
+        let reader = Reader::new(&options).for_evaluation(&train.data, &train.schema);
+        let warnings = read(reader, ["01/01/2024", "01/02/2024"]).notes.warnings();
+        assert!(
+            matches!(&warnings[..], [text] if text.contains("\"01/01/2024\"") && text.contains("\"2024-01-01\""))
+        );
+        assert_eq!(read(reader, ["2024-01-02", "2024-01-03"]).notes.warnings(), [""; 0]);
+    }
+
+    #[test]
+    fn earlier_models_and_their_children_keep_their_features() {
+        let (options, values) = (options(), ["True", "007"]);
+        let earlier = read(Reader::new(&options).with_legacy_rules(), values);
+        let schema = Schema { hashed_columns: None, ..read(Reader::new(&options), values).schema };
+        assert!(earlier.data.blocks != read(Reader::new(&options), values).data.blocks);
+        for reader in [
+            Reader::new(&options).for_evaluation(&earlier.data, &schema),
+            Reader::new(&options).with_parent(&schema),
+        ] {
+            let loaded = read(reader, values);
+            assert!(loaded.data.blocks == earlier.data.blocks && loaded.schema.hashed_columns.is_none());
+        }
+    }
+}
