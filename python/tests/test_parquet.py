@@ -2,6 +2,8 @@
 
 import datetime
 import decimal
+import json
+import subprocess
 
 import dunlin
 import numpy as np
@@ -77,3 +79,51 @@ def test_wrong_page_checksum_is_an_error(tmp_path):
     path.write_bytes(path.read_bytes().replace(np.float64(2.5).tobytes(), np.float64(3.5).tobytes()))
     with pytest.raises(ValueError, match=r"data\.parquet: row 1: .*wrong checksum"):
         dunlin.train("logistic", str(path))
+
+
+def run_cli(*arguments):
+    return subprocess.run(["dunlin", *map(str, arguments)], capture_output=True, text=True, check=True).stdout
+
+
+def test_hashed_features_do_not_depend_on_the_format(tmp_path):
+    flags = np.arange(40) % 2
+    prices = [decimal.Decimal("1.50") + int(row % 3) for row in range(40)]
+    frame = pd.DataFrame({"flag": flags.astype(bool), "price": prices, "label": flags})
+    frame.to_parquet(tmp_path / "data.parquet")
+    frame.to_csv(tmp_path / "data.csv", index=False)
+    model = dunlin.train("logistic", str(tmp_path / "data.parquet"), categorical=["flag", "price"], hash_bits=12)
+    expected = model.predict(str(tmp_path / "data.parquet"))
+    assert (expected.argmax(axis=1) == flags).all()
+    for source in (frame, str(tmp_path / "data.csv")):
+        np.testing.assert_array_equal(model.predict(source), expected)
+
+
+@pytest.mark.parametrize("prefix", ["", "u,"])
+def test_recommend_reads_and_writes_parquet(prefix, tmp_path):
+    users = pd.Series([f"{prefix}{row % 9}" if prefix else row % 9 for row in range(60)], name="user")
+    pd.DataFrame({"user": users, "item": np.arange(60) % 20, "rating": np.arange(60) % 5}).to_parquet(tmp_path / "r")
+    users.iloc[[4, 2, 7]].to_frame().to_parquet(tmp_path / "users")
+    run_cli("train", "mf", "--train", tmp_path / "r", "--epochs=2", "--out", tmp_path / "run")
+    recommend = ["recommend", tmp_path / "run", "--users", tmp_path / "users", "--n=2"]
+    lists = [json.loads(line) for line in run_cli(*recommend, "--json").splitlines()]
+    items = [item for row in lists for item in row["items"]]
+    for name in ("out.parquet", "out.csv"):
+        run_cli(*recommend, "--output", tmp_path / name)
+    from_csv = pd.read_csv(tmp_path / "out.csv", names=["user", "item", "score"])
+    from_parquet = pd.read_parquet(tmp_path / "out.parquet")
+    assert from_parquet["rank"].tolist() == [1, 2] * 3
+    for table in (from_parquet, from_csv):
+        assert table["user"].tolist() == users.iloc[[4, 4, 2, 2, 7, 7]].tolist()
+        assert table["item"].tolist() == [int(item["item"]) for item in items]
+        np.testing.assert_allclose(table["score"], [item["score"] for item in items], rtol=1e-6)
+
+
+def test_memory_limit_counts_decoded_values(tmp_path):
+    table = pa.table({f"x{column}": np.arange(100_000) % 2 * 1.0 for column in range(50)})
+    pq.write_table(table, tmp_path / "small.parquet")
+    pyarrow.feather.write_feather(table, tmp_path / "one.arrow", chunksize=len(table))
+    train = ["train", "logistic", "--epochs=1", "--memory=40MB", "--train"]
+    assert "train_accuracy" in run_cli(*train, tmp_path / "small.parquet")
+    with pytest.raises(subprocess.CalledProcessError) as error:
+        run_cli(*train, tmp_path / "one.arrow")
+    assert "smaller batches" in error.value.stderr

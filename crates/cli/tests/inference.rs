@@ -83,6 +83,11 @@ fn id_columns_stay_aligned_when_rows_are_dropped() {
         stdout(&dir, "predict run out.parquet --labels --id-columns label,x"),
         "low\t1\tlow\nhigh\t9\thigh\nlow\t2\tlow\n"
     );
+    stdout(&dir, &format!("{predict} --labels --output out.csv"));
+    assert_eq!(dir.text("out.csv"), "007,low\n\"a,\nb\",high\n1e3,low\n");
+    dir.run_line(&format!("{predict} --output out.csv.gz"))
+        .assert_exit(2)
+        .assert_error(&["cannot be written"]);
     let by_position = "predict run new.csv --missing drop --id-columns 0 --table";
     assert_eq!(stdout(&dir, by_position), stdout(&dir, &format!("{predict} --table")));
     dir.run_line("predict run new.csv --id-columns kye").assert_exit(2).assert_error(&["ID column", "key"]);

@@ -1,23 +1,21 @@
-//! The output formats of `dunlin predict` and `dunlin recommend`.
+//! The output formats of `dunlin predict`.
 
 mod parquet_file;
 
+use crate::output::{Output, TextWriter};
+use dunlin::Result;
 use dunlin::algorithm::metadata::Predicted;
-use dunlin::data::{Batches, IdRows, Notes, push_f32, tsv_cell};
+use dunlin::data::{Batches, IdRows, Notes, push_f32, table_cell};
 use dunlin::evaluation::predicted_class;
-use dunlin::model::{EncodedRows, Predictor, SavedModel};
-use dunlin::{Error, Result};
-use dunlin_models::ranking::ScoredItem;
-use dunlin_os::fs::AtomicFile;
+use dunlin::model::{EncodedRows, Predictor};
 use serde_json::json;
-use std::io::{BufWriter, Stdout, Write};
 use std::path::Path;
 
 /// The contents of each line of predictions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum PredictionFormat {
-    /// All predicted values, separated by tabs.
+    /// All predicted values, separated by tabs or commas.
     Values,
     /// The most likely label.
     Labels,
@@ -62,8 +60,6 @@ pub struct PredictionFormatter<'a> {
     predicted: Predicted,
     /// The labels of all classes, in order.
     labels: Vec<String>,
-    /// The labels as cells of a table.
-    label_cells: Vec<String>,
     /// The offset that was subtracted from the targets for training, and is added back to the predictions. If
     /// it is not zero, the sums are computed and printed in double precision.
     target_offset: f64,
@@ -75,59 +71,45 @@ impl<'a> PredictionFormatter<'a> {
         let (saved_model, shape) = (predictor.model(), &predictor.model().card.shape);
         let labels: Vec<String> =
             (0..shape.classes.len()).map(|class| saved_model.names.class_name(shape, class)).collect();
-        let label_cells = labels.iter().map(|label| tsv_cell(label).into_owned()).collect();
         PredictionFormatter {
             predictor,
             predicted: saved_model.predicted(),
             labels,
-            label_cells,
             target_offset: saved_model.target_origin(),
         }
     }
 
-    /// Writes one row for each row of `input` to the file `output`, or to standard output. The file is
-    /// Parquet if its name ends in `.parquet`. A regular file appears only when it is complete.
+    /// Writes one row for each row of `input` to the file `output`, or to standard output. The file's extension
+    /// selects Parquet, CSV or tab-separated text. A regular file appears only when it is complete.
     ///
     /// # Errors
-    /// Returns the model's error, or [`Error::Io`] if the output cannot be written.
+    /// Returns the model's error, or [`dunlin::Error::Io`] if the output cannot be written.
     pub fn write(
         &self,
         input: PredictionInput,
         format: PredictionFormat,
         output: Option<&Path>,
     ) -> Result<()> {
-        let Some(path) = output else {
-            return self.write_text(
-                input,
-                format,
-                &mut std::io::stdout().lock(),
-                "cannot write to standard output",
-            );
-        };
-        let context = format!("cannot write {}", path.display());
-        let write = |file: &mut std::fs::File| match is_parquet(path) {
-            true => parquet_file::write(self, input, format, file, &context),
-            false => self.write_text(input, format, file, &context),
-        };
-        // Write directly to a device, a pipe or a symbolic link, because an atomic rename would replace it.
-        if std::fs::symlink_metadata(path).is_ok_and(|metadata| !metadata.is_file()) {
-            return write(&mut std::fs::File::create(path).map_err(Error::io(&context))?);
-        }
-        let mut file = AtomicFile::create(path).map_err(Error::io(&context))?;
-        write(file.file())?;
-        file.commit().map_err(Error::io(&context))
+        Output::write(output, |output| match output {
+            Output::Text(out) => self.write_text(input, format, out),
+            Output::Parquet(out) => parquet_file::write(self, input, format, out),
+        })
     }
 
     fn write_text(
         &self,
         input: PredictionInput,
         format: PredictionFormat,
-        out: &mut dyn Write,
-        context: &str,
+        out: &mut TextWriter,
     ) -> Result<()> {
-        let PredictionInput { data, dropped_rows, mut ids } = input;
+        let (PredictionInput { data, dropped_rows, mut ids }, separator) = (input, out.separator);
+        let label_cells: Vec<_> = self.labels.iter().map(|label| table_cell(label, separator)).collect();
+        let label_cell = |class: usize| label_cells.get(class).map_or(&[][..], |cell| cell.as_bytes());
         let encode = |row: usize, values: &[f32], line: &mut Vec<u8>| {
             match format {
+                PredictionFormat::Labels if separator == b',' => {
+                    line.extend_from_slice(label_cell(best_class(values).0))
+                }
                 PredictionFormat::Labels => {
                     line.extend(self.most_likely_label(values).replace(char::is_control, " ").bytes())
                 }
@@ -140,11 +122,13 @@ impl<'a> PredictionFormatter<'a> {
                 }
                 PredictionFormat::Table if self.predicted.is_classification() => {
                     let (class, score) = best_class(values);
-                    line.extend_from_slice(self.label_cells.get(class).map_or("", String::as_str).as_bytes());
-                    line.push(b'\t');
-                    self.push_values(&[score], line);
+                    line.extend_from_slice(label_cell(class));
+                    line.push(separator);
+                    self.push_values(&[score], separator, line);
                 }
-                PredictionFormat::Table | PredictionFormat::Values => self.push_values(values, line),
+                PredictionFormat::Table | PredictionFormat::Values => {
+                    self.push_values(values, separator, line)
+                }
             }
             line.push(b'\n');
         };
@@ -152,25 +136,28 @@ impl<'a> PredictionFormatter<'a> {
         self.predictor.predict(&data, &encode, &mut |rows| {
             text.clear();
             if std::mem::take(&mut needs_header) {
-                let names = ids.iter().flat_map(|ids| &ids.names).map(|name| tsv_cell(name).into_owned());
-                text.extend(
-                    (names.chain(self.header(rows.width)).collect::<Vec<_>>().join("\t") + "\n").bytes(),
-                );
+                let names = ids
+                    .iter()
+                    .flat_map(|ids| &ids.names)
+                    .map(|name| table_cell(name, separator).into_owned());
+                for name in names.chain(self.header(rows.width)) {
+                    text.extend(name.bytes().chain([separator]));
+                }
+                text.pop();
+                text.push(b'\n');
             }
             match &mut ids {
-                Some(ids) => push_with_ids(&rows, ids, format == PredictionFormat::Json, &mut text)?,
+                Some(ids) => push_with_ids(&rows, ids, (format, separator), &mut text)?,
                 None => text.extend_from_slice(&rows.bytes),
             }
-            out.write_all(&text).map_err(Error::io(context))
-        })?;
-        out.flush().map_err(Error::io(context))
+            out.write(&text)
+        })
     }
 
-    /// Appends tab-separated values.
-    fn push_values(&self, values: &[f32], line: &mut Vec<u8>) {
+    fn push_values(&self, values: &[f32], separator: u8, line: &mut Vec<u8>) {
         for (index, value) in values.iter().enumerate() {
             if index > 0 {
-                line.push(b'\t');
+                line.push(separator);
             }
             match self.target_offset == 0.0 {
                 true => push_f32(line, value + 0.0), // Adding zero removes the sign of −0.
@@ -237,11 +224,6 @@ impl<'a> PredictionFormatter<'a> {
     }
 }
 
-/// Returns whether predictions are written to `path` as Parquet.
-pub fn is_parquet(path: &Path) -> bool {
-    path.extension().is_some_and(|extension| extension.eq_ignore_ascii_case("parquet"))
-}
-
 /// Returns the first class with the highest score, and that score.
 fn best_class(values: &[f32]) -> (usize, f32) {
     let class = predicted_class(values);
@@ -253,10 +235,15 @@ fn best_class(values: &[f32]) -> (usize, f32) {
 }
 
 /// Appends `rows` with their IDs, which become the first cells of a line or the key `ids` of a JSON object.
-fn push_with_ids(rows: &EncodedRows, ids: &mut IdRows, is_json: bool, text: &mut Vec<u8>) -> Result<()> {
+fn push_with_ids(
+    rows: &EncodedRows,
+    ids: &mut IdRows,
+    (format, separator): (PredictionFormat, u8),
+    text: &mut Vec<u8>,
+) -> Result<()> {
     let (names, is_integer, mut start) = (ids.names.clone(), ids.is_integer.clone(), 0);
     for end in &rows.ends {
-        if is_json {
+        if format == PredictionFormat::Json {
             let mut object = serde_json::Map::new();
             ids.next_row(&mut |column, value| {
                 let integer =
@@ -267,8 +254,8 @@ fn push_with_ids(rows: &EncodedRows, ids: &mut IdRows, is_json: bool, text: &mut
             start += 1; // The opening brace.
         } else {
             ids.next_row(&mut |_, value| {
-                text.extend_from_slice(tsv_cell(value.unwrap_or_default()).as_bytes());
-                text.push(b'\t');
+                text.extend_from_slice(table_cell(value.unwrap_or_default(), separator).as_bytes());
+                text.push(separator);
             })?;
         }
         text.extend_from_slice(&rows.bytes[start..*end]);
@@ -278,56 +265,6 @@ fn push_with_ids(rows: &EncodedRows, ids: &mut IdRows, is_json: bool, text: &mut
 }
 
 /// Converts a value to JSON with the shortest decimal that round-trips in single precision.
-fn f32_to_json(value: f32) -> serde_json::Value {
+pub(crate) fn f32_to_json(value: f32) -> serde_json::Value {
     value.to_string().parse::<f64>().map_or(serde_json::Value::Null, serde_json::Value::from)
-}
-
-/// A printer of recommendation lists to standard output.
-pub struct RecommendationPrinter<'a> {
-    saved_model: &'a SavedModel,
-    is_json: bool,
-    out: BufWriter<Stdout>,
-    /// The first write error, after which nothing more is written.
-    result: std::io::Result<()>,
-}
-
-impl<'a> RecommendationPrinter<'a> {
-    /// Creates a printer of tab-separated lines, or of one JSON object per list if `is_json` is set.
-    pub fn new(saved_model: &'a SavedModel, is_json: bool) -> RecommendationPrinter<'a> {
-        RecommendationPrinter { saved_model, is_json, out: BufWriter::new(std::io::stdout()), result: Ok(()) }
-    }
-
-    /// Flushes the output.
-    ///
-    /// # Errors
-    /// Returns [`Error::Io`] if any write has failed.
-    pub fn finish(mut self) -> Result<()> {
-        self.result.and_then(|()| self.out.flush()).map_err(Error::io("cannot write to standard output"))
-    }
-
-    /// Writes the list for `name`, whose `kind` is "user" or "item".
-    pub fn write(&mut self, kind: &str, name: &str, top_items: &[ScoredItem]) {
-        if self.result.is_err() {
-            return;
-        }
-        let item = |scored: &ScoredItem| self.saved_model.names.column_name(scored.item as usize);
-        self.result = if self.is_json {
-            let items = top_items
-                .iter()
-                .map(|scored| json!({"item": item(scored), "score": f32_to_json(scored.score)}));
-            writeln!(self.out, "{}", json!({kind: name, "items": items.collect::<Vec<_>>()}))
-        } else {
-            let name = tsv_cell(name);
-            let mut lines = Vec::new();
-            for scored in top_items {
-                for cell in [&name, &tsv_cell(&item(scored))] {
-                    lines.extend_from_slice(cell.as_bytes());
-                    lines.push(b'\t');
-                }
-                push_f32(&mut lines, scored.score);
-                lines.push(b'\n');
-            }
-            self.out.write_all(&lines)
-        };
-    }
 }

@@ -4,7 +4,8 @@ use crate::flags::{LimitArgs, ReadArgs, SeenItemsArgs};
 use dunlin::data::{IdColumns, Reader};
 use dunlin::{Error, Result};
 use dunlin_report::format::metric_value;
-use dunlin_report::predictions::{PredictionFormat, PredictionFormatter, PredictionInput, is_parquet};
+use dunlin_report::output;
+use dunlin_report::predictions::{PredictionFormat, PredictionFormatter, PredictionInput};
 use dunlin_report::quality::{ModelSummary, evaluation_tables};
 use dunlin_runtime::console::{log_line, print_line};
 use dunlin_runtime::train::log_data_warnings;
@@ -31,7 +32,7 @@ pub(crate) struct Predict {
     /// Input columns to copy to the output, by name or zero-based position
     #[arg(long, value_delimiter = ',', value_name = "A,B,...")]
     id_columns: Vec<String>,
-    /// Write to this file, as Parquet if its name ends in .parquet [default: standard output]
+    /// Write to this file, as Parquet or CSV if its name ends in .parquet or .csv [default: standard output]
     #[arg(long, value_name = "FILE")]
     output: Option<PathBuf>,
     #[command(flatten)]
@@ -60,7 +61,9 @@ pub(crate) struct Eval {
 
 impl Predict {
     pub(crate) fn run(self) -> Result<()> {
-        self.output.as_deref().map_or(Ok(()), |output| self.check_output(output))?;
+        self.output
+            .iter()
+            .try_for_each(|path| output::check_path(path, &[Path::new(&self.file)], self.json))?;
         let predictor = self.limits.open(&self.run)?;
         let (saved_model, scratch) = (predictor.model(), predictor.scratch());
         let options = self.read_args.apply_to(saved_model.prediction_options())?;
@@ -98,26 +101,6 @@ impl Predict {
             log_line(&format!("dunlin: {output_description}{}", formatter.label_list()));
         }
         formatter.write(PredictionInput::new(data, notes, ids), format, self.output.as_deref())
-    }
-
-    fn check_output(&self, output: &Path) -> Result<()> {
-        dunlin::util::location::require_local(output)?;
-        let is_input = output
-            .canonicalize()
-            .is_ok_and(|output| Path::new(&self.file).canonicalize().is_ok_and(|input| input == output));
-        let problem = match output.parent() {
-            _ if is_input => "this is the input file; choose another name",
-            _ if self.json && is_parquet(output) => {
-                "--json cannot be written as Parquet; omit it, or choose another name"
-            }
-            _ if output.extension().is_some_and(|extension| extension.eq_ignore_ascii_case("xlsx")) => {
-                "workbooks cannot be written; choose a name that ends in .tsv or .parquet"
-            }
-            _ if output.is_dir() => "this is a directory; name a file",
-            Some(parent) if parent != Path::new("") && !parent.is_dir() => "its directory does not exist",
-            _ => return Ok(()),
-        };
-        Err(Error::Usage(format!("--output {}: {problem}", output.display())))
     }
 }
 

@@ -1,18 +1,19 @@
 //! `dunlin recommend`: top items for users, and similar items.
 
 use crate::flags::{LimitArgs, ReadArgs, SeenItemsArgs};
-use dunlin::data::{LoadedData, ReadOptions, Reader};
+use dunlin::data::{LoadedData, ReadOptions, Reader, read_columnar_ids};
 use dunlin::model::SavedModel;
 use dunlin::util::humanize::did_you_mean;
 use dunlin::{Error, Result};
 use dunlin_models::recommend::{StreamedRecommender, ratings_by_user};
 use dunlin_report::format::plural;
-use dunlin_report::predictions::RecommendationPrinter;
+use dunlin_report::output;
+use dunlin_report::recommendations::{self, Queries};
 use dunlin_runtime::console::log_line;
 use dunlin_runtime::train::log_data_warnings;
 use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader, Read};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 /// The maximum number of unknown users to name in a warning.
 const MAX_LISTED_USERS: usize = 10;
@@ -29,7 +30,7 @@ pub(crate) struct Recommend {
     /// User IDs from the training data
     #[arg(value_name = "USER")]
     user: Vec<String>,
-    /// File with one user ID per line, or - for standard input
+    /// File with one user ID per line, a Parquet or Arrow file with one column, or - for standard input
     #[arg(long, value_name = "FILE")]
     users: Option<PathBuf>,
     /// Recommend for all users in the training data
@@ -47,6 +48,9 @@ pub(crate) struct Recommend {
     /// Print one JSON object per user
     #[arg(long)]
     json: bool,
+    /// Write to this file, as Parquet or CSV if its name ends in .parquet or .csv [default: standard output]
+    #[arg(long, value_name = "FILE")]
+    output: Option<PathBuf>,
     #[command(flatten)]
     seen: SeenItemsArgs,
     #[command(flatten)]
@@ -57,29 +61,34 @@ pub(crate) struct Recommend {
 
 impl Recommend {
     pub(crate) fn run(self) -> Result<()> {
+        let inputs: Vec<&Path> =
+            self.users.as_deref().into_iter().chain(self.new.as_deref().map(Path::new)).collect();
+        self.output.iter().try_for_each(|path| output::check_path(path, &inputs, self.json))?;
         let predictor = self.limits.open(&self.run)?;
         let (saved_model, recommender) = (predictor.model(), StreamedRecommender::new(&predictor)?);
-        let mut printer = RecommendationPrinter::new(saved_model, self.json);
+        let destination = (self.output.as_deref(), self.json);
         if let Some(item) = &self.similar {
             let index = saved_model.names.find_columns([item.as_str()])[0]
                 .ok_or_else(|| unknown_id_error("item", item, &saved_model.names.columns))?;
-            printer.write("item", item, &recommender.similar_items(index, self.n)?);
+            recommendations::write(
+                saved_model,
+                Queries::Items(std::slice::from_ref(item)),
+                destination,
+                |emit| emit((0, recommender.similar_items(index, self.n)?)),
+            )
         } else if let Some(file) = &self.new {
             let (names, ratings): (Vec<_>, Vec<_>) =
                 self.read_new_users(saved_model, file)?.into_iter().unzip();
-            recommender.recommend_for_new_users(&ratings, self.n, &mut |(index, top_items)| {
-                printer.write("user", &names[index], &top_items);
-                Ok(())
-            })?;
+            recommendations::write(saved_model, Queries::Users(&names), destination, |emit| {
+                recommender.recommend_for_new_users(&ratings, self.n, emit)
+            })
         } else {
             let (names, users) = self.requested_users(saved_model)?;
             let seen = self.seen.read_all(&self.run, &predictor)?;
-            recommender.recommend_for_users(&users, self.n, &seen, &mut |(index, top_items)| {
-                printer.write("user", &names[index], &top_items);
-                Ok(())
-            })?;
+            recommendations::write(saved_model, Queries::Users(&names), destination, |emit| {
+                recommender.recommend_for_users(&users, self.n, &seen, emit)
+            })
         }
-        printer.finish()
     }
 
     /// Returns the names and indices of the requested users.
@@ -90,15 +99,7 @@ impl Recommend {
         }
         let mut requested = self.user.clone();
         if let Some(file) = &self.users {
-            let read_error = || Error::io(format!("cannot read {}", file.display()));
-            let input: Box<dyn Read> = match file.as_os_str() == "-" {
-                true => Box::new(std::io::stdin()),
-                false => Box::new(std::fs::File::open(file).map_err(read_error())?),
-            };
-            for line in BufReader::new(input).lines() {
-                let line = line.map_err(read_error())?;
-                requested.extend(Some(line.trim()).filter(|user| !user.is_empty()).map(String::from));
-            }
+            requested.extend(read_users(file)?);
         }
         let Some(first) = requested.first() else {
             return Err(Error::Usage(
@@ -138,6 +139,21 @@ impl Recommend {
         log_data_warnings(file, &notes);
         Ok(by_user)
     }
+}
+
+/// Returns the IDs in the file that `--users` names.
+fn read_users(file: &Path) -> Result<Vec<String>> {
+    if let Some(users) = read_columnar_ids(&file.to_string_lossy())? {
+        return Ok(users);
+    }
+    let read_error = || Error::io(format!("cannot read {}", file.display()));
+    let input: Box<dyn Read> = match file.as_os_str() == "-" {
+        true => Box::new(std::io::stdin()),
+        false => Box::new(std::fs::File::open(file).map_err(read_error())?),
+    };
+    let lines: Vec<String> =
+        BufReader::new(input).lines().collect::<std::io::Result<_>>().map_err(read_error())?;
+    Ok(lines.iter().map(|line| line.trim()).filter(|user| !user.is_empty()).map(String::from).collect())
 }
 
 fn unknown_id_error(kind: &str, name: &str, known_ids: &[String]) -> Error {

@@ -1,30 +1,23 @@
 //! Writes predictions to a Parquet file with typed columns.
 
 use super::{PredictionFormat, PredictionFormatter, PredictionInput, best_class};
+use crate::output::{Column, ParquetWriter};
 use arrow_array::builder::StringBuilder;
-use arrow_array::{ArrayRef, Float32Array, Float64Array, Int64Array, RecordBatch, StringArray};
+use arrow_array::{ArrayRef, Float32Array, Float64Array, Int64Array, StringArray};
 use dunlin::algorithm::metadata::Predicted;
 use dunlin::data::IdRows;
 use dunlin::{Error, Result};
-use parquet::arrow::ArrowWriter;
-use parquet::basic::Compression;
-use parquet::file::properties::WriterProperties;
-use std::fs::File;
 use std::sync::Arc;
 
 /// The size of the encoded rows that are converted to columns together.
 const BATCH_BYTES: usize = 1 << 20;
-/// The memory that the writer may hold before it ends a row group.
-const ROW_GROUP_BYTES: usize = 16 << 20;
 
-/// Writes the ID columns, `label` for a classifier, and the values that `format` selects. `context` starts
-/// error messages.
+/// Writes the ID columns, `label` for a classifier, and the values that `format` selects.
 pub(super) fn write(
     formatter: &PredictionFormatter,
     input: PredictionInput,
     format: PredictionFormat,
-    file: &mut File,
-    context: &str,
+    out: &mut ParquetWriter,
 ) -> Result<()> {
     let PredictionInput { data, ids, .. } = input;
     let has_label = formatter.predicted.is_classification();
@@ -40,44 +33,27 @@ pub(super) fn write(
             _ => values.iter().for_each(|value| row.extend_from_slice(&value.to_le_bytes())),
         }
     };
-    let mut output = Output {
-        formatter,
-        format,
-        ids,
-        file: Some(file),
-        writer: None,
-        context,
-        pending: Vec::new(),
-        width: 0,
-    };
+    let mut batcher = Batcher { formatter, format, ids, pending: Vec::new(), width: 0 };
     formatter.predictor.predict(&data, &encode, &mut |rows| {
-        output.pending.extend_from_slice(&rows.bytes);
-        output.width = rows.width;
-        if output.pending.len() >= BATCH_BYTES { output.write_batch() } else { Ok(()) }
+        batcher.pending.extend_from_slice(&rows.bytes);
+        batcher.width = rows.width;
+        if batcher.pending.len() >= BATCH_BYTES { batcher.write_batch(out) } else { Ok(()) }
     })?;
-    output.write_batch()?;
-    output.writer.map_or(Ok(()), |writer| writer.close().map(drop).map_err(write_error(context)))
+    batcher.write_batch(out)
 }
 
-fn write_error<E: std::error::Error + Send + Sync + 'static>(context: &str) -> impl Fn(E) -> Error {
-    move |error| Error::Io { what: context.into(), source: std::io::Error::other(error) }
-}
-
-struct Output<'a> {
+/// A converter of encoded rows to columns.
+struct Batcher<'a> {
     formatter: &'a PredictionFormatter<'a>,
     format: PredictionFormat,
     ids: Option<IdRows>,
-    /// The output file. It moves into `writer` once the first batch has determined the schema.
-    file: Option<&'a mut File>,
-    writer: Option<ArrowWriter<&'a mut File>>,
-    context: &'a str,
     /// The encoded rows that have not been written.
     pending: Vec<u8>,
     /// The number of predicted values per row.
     width: usize,
 }
 
-impl Output<'_> {
+impl Batcher<'_> {
     /// Returns the names of the columns that follow the IDs.
     fn names(&self) -> Vec<String> {
         let (formatter, width) = (self.formatter, self.width);
@@ -97,8 +73,8 @@ impl Output<'_> {
         }
     }
 
-    /// Returns the name, the values and the nullability of each ID column for the next `rows` rows.
-    fn id_columns(&mut self, rows: usize) -> Result<Vec<(String, ArrayRef, bool)>> {
+    /// Returns the ID columns of the next `rows` rows.
+    fn id_columns(&mut self, rows: usize) -> Result<Vec<Column>> {
         let Some(ids) = &mut self.ids else { return Ok(Vec::new()) };
         let mut builders: Vec<StringBuilder> = ids.names.iter().map(|_| StringBuilder::new()).collect();
         for _ in 0..rows {
@@ -115,7 +91,7 @@ impl Output<'_> {
         Ok(builders.into_iter().enumerate().map(column).collect())
     }
 
-    fn write_batch(&mut self) -> Result<()> {
+    fn write_batch(&mut self, out: &mut ParquetWriter) -> Result<()> {
         if self.pending.is_empty() {
             return Ok(());
         }
@@ -151,23 +127,6 @@ impl Output<'_> {
             columns.push((name, array, false));
         }
         self.pending.clear();
-        let batch = RecordBatch::try_from_iter_with_nullable(columns).map_err(write_error(self.context))?;
-        if let Some(file) = self.file.take() {
-            // Disable dictionary encoding, which would cost memory for every column although predicted values
-            // rarely repeat.
-            let properties = WriterProperties::builder()
-                .set_compression(Compression::SNAPPY)
-                .set_dictionary_enabled(false);
-            self.writer = Some(
-                ArrowWriter::try_new(file, batch.schema(), Some(properties.build()))
-                    .map_err(write_error(self.context))?,
-            );
-        }
-        let Some(writer) = &mut self.writer else { return Ok(()) };
-        writer.write(&batch).map_err(write_error(self.context))?;
-        if writer.in_progress_size() >= ROW_GROUP_BYTES {
-            writer.flush().map_err(write_error(self.context))?;
-        }
-        Ok(())
+        out.write(columns)
     }
 }

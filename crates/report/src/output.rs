@@ -1,0 +1,140 @@
+//! The destination of predictions and recommendations: standard output, or a text or Parquet file.
+
+use arrow_array::{ArrayRef, RecordBatch};
+use dunlin::{Error, Result};
+use dunlin_os::fs::AtomicFile;
+use parquet::arrow::ArrowWriter;
+use parquet::basic::Compression;
+use parquet::file::properties::WriterProperties;
+use std::fs::File;
+use std::io::{BufWriter, Write};
+use std::path::Path;
+
+/// The memory that the Parquet writer may hold before it ends a row group.
+const ROW_GROUP_BYTES: usize = 16 << 20;
+
+/// The extensions of formats that cannot be written.
+const UNSUPPORTED_EXTENSIONS: [&str; 8] = ["xlsx", "arrow", "feather", "ipc", "gz", "zst", "bz2", "xz"];
+
+fn has_extension(path: &Path, expected: &str) -> bool {
+    path.extension().is_some_and(|extension| extension.eq_ignore_ascii_case(expected))
+}
+
+/// Checks that results can be written to `path`, the value of `--output`, without replacing one of the `inputs`.
+///
+/// # Errors
+/// Returns [`Error::Usage`] with the reason.
+pub fn check_path(path: &Path, inputs: &[&Path], is_json: bool) -> Result<()> {
+    dunlin::util::location::require_local(path)?;
+    let is_input = |path| inputs.iter().any(|input| input.canonicalize().is_ok_and(|input| input == path));
+    let problem = match path.parent() {
+        _ if path.canonicalize().is_ok_and(is_input) => "this is the input file; choose another name",
+        _ if is_json && has_extension(path, "parquet") => {
+            "--json cannot be written as Parquet; omit it, or choose another name"
+        }
+        _ if UNSUPPORTED_EXTENSIONS.iter().any(|extension| has_extension(path, extension)) => {
+            "this format cannot be written; choose a name that ends in .tsv, .csv or .parquet"
+        }
+        _ if path.is_dir() => "this is a directory; name a file",
+        Some(parent) if parent != Path::new("") && !parent.is_dir() => "its directory does not exist",
+        _ => return Ok(()),
+    };
+    Err(Error::Usage(format!("--output {}: {problem}", path.display())))
+}
+
+/// An open destination.
+pub(crate) enum Output<'a> {
+    Text(TextWriter<'a>),
+    Parquet(Box<ParquetWriter<'a>>),
+}
+
+impl Output<'_> {
+    /// Opens the file `path`, whose extension selects the format, or else standard output. Then calls `write`. A regular
+    /// file appears only when it is complete.
+    pub(crate) fn write(path: Option<&Path>, write: impl FnOnce(&mut Output) -> Result<()>) -> Result<()> {
+        let Some(path) = path else {
+            let mut stdout = std::io::stdout().lock();
+            return Output::text(&mut stdout, b'\t', "cannot write to standard output").finish(write);
+        };
+        let context = &format!("cannot write {}", path.display());
+        let write = |file: &mut File| match has_extension(path, "parquet") {
+            true => Output::Parquet(ParquetWriter { file: Some(file), writer: None, context }.into())
+                .finish(write),
+            false => Output::text(file, if has_extension(path, "csv") { b',' } else { b'\t' }, context)
+                .finish(write),
+        };
+        // Write directly to a device, a pipe or a symbolic link, because an atomic rename would replace it.
+        if std::fs::symlink_metadata(path).is_ok_and(|metadata| !metadata.is_file()) {
+            return write(&mut File::create(path).map_err(Error::io(context))?);
+        }
+        let mut file = AtomicFile::create(path).map_err(Error::io(context))?;
+        write(file.file())?;
+        file.commit().map_err(Error::io(context))
+    }
+
+    fn text<'a>(out: &'a mut dyn Write, separator: u8, context: &'a str) -> Output<'a> {
+        Output::Text(TextWriter { separator, out: BufWriter::new(out), context })
+    }
+
+    fn finish(mut self, write: impl FnOnce(&mut Output) -> Result<()>) -> Result<()> {
+        write(&mut self)?;
+        match self {
+            Output::Text(mut text) => text.out.flush().map_err(Error::io(text.context)),
+            Output::Parquet(file) => file
+                .writer
+                .map_or(Ok(()), |writer| writer.close().map(drop).map_err(write_error(file.context))),
+        }
+    }
+}
+
+/// A writer of lines of text.
+pub(crate) struct TextWriter<'a> {
+    /// The byte that separates the cells of a line.
+    pub(crate) separator: u8,
+    out: BufWriter<&'a mut dyn Write>,
+    /// The start of error messages.
+    context: &'a str,
+}
+
+impl TextWriter<'_> {
+    pub(crate) fn write(&mut self, text: &[u8]) -> Result<()> {
+        self.out.write_all(text).map_err(Error::io(self.context))
+    }
+}
+
+/// The name, the values and the nullability of a column.
+pub(crate) type Column = (String, ArrayRef, bool);
+
+/// A writer of a Parquet file, whose first batch determines the schema.
+pub(crate) struct ParquetWriter<'a> {
+    /// The file, until it moves into `writer`.
+    file: Option<&'a mut File>,
+    writer: Option<ArrowWriter<&'a mut File>>,
+    context: &'a str,
+}
+
+impl ParquetWriter<'_> {
+    /// Appends a batch of rows.
+    pub(crate) fn write(&mut self, columns: Vec<Column>) -> Result<()> {
+        let batch = RecordBatch::try_from_iter_with_nullable(columns).map_err(write_error(self.context))?;
+        if let Some(file) = self.file.take() {
+            // Disable dictionary encoding, which would cost memory for every column although predicted values
+            // rarely repeat.
+            let properties = WriterProperties::builder()
+                .set_compression(Compression::SNAPPY)
+                .set_dictionary_enabled(false);
+            let writer = ArrowWriter::try_new(file, batch.schema(), Some(properties.build()));
+            self.writer = Some(writer.map_err(write_error(self.context))?);
+        }
+        let Some(writer) = &mut self.writer else { return Ok(()) };
+        writer.write(&batch).map_err(write_error(self.context))?;
+        if writer.in_progress_size() >= ROW_GROUP_BYTES {
+            writer.flush().map_err(write_error(self.context))?;
+        }
+        Ok(())
+    }
+}
+
+fn write_error<E: std::error::Error + Send + Sync + 'static>(context: &str) -> impl Fn(E) -> Error {
+    move |error| Error::Io { what: context.into(), source: std::io::Error::other(error) }
+}

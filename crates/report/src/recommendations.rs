@@ -1,0 +1,143 @@
+//! The output formats of `dunlin recommend`.
+
+use crate::output::{Output, ParquetWriter, TextWriter};
+use crate::predictions::f32_to_json;
+use arrow_array::{ArrayRef, Float32Array, Int32Array, Int64Array, StringArray};
+use dunlin::Result;
+use dunlin::data::{push_f32, table_cell};
+use dunlin::model::SavedModel;
+use dunlin_models::ranking::ScoredItem;
+use serde_json::json;
+use std::path::Path;
+use std::sync::Arc;
+
+/// The number of rows that are converted to Parquet columns together.
+const BATCH_ROWS: usize = 1 << 16;
+
+/// A function that receives the index of a query and its best items, in order.
+pub type EmitList<'a> = &'a mut dyn FnMut((usize, Vec<ScoredItem>)) -> Result<()>;
+
+/// The IDs for which lists of items are requested.
+#[derive(Clone, Copy, Debug)]
+#[non_exhaustive]
+pub enum Queries<'a> {
+    /// Users, who get recommendations.
+    Users(&'a [String]),
+    /// Items, which get similar items.
+    Items(&'a [String]),
+}
+
+impl<'a> Queries<'a> {
+    fn ids(self) -> &'a [String] {
+        let (Queries::Users(ids) | Queries::Items(ids)) = self;
+        ids
+    }
+
+    /// Returns the name of the queries in JSON, and in Parquet, where `item` names the results.
+    fn names(self) -> (&'static str, &'static str) {
+        match self {
+            Queries::Users(_) => ("user", "user"),
+            Queries::Items(_) => ("item", "similar_to"),
+        }
+    }
+}
+
+/// Writes the lists that `rank` emits to the file `path`, or to standard output. Text has one line per item, or one
+/// object per list if `is_json` is set.
+///
+/// # Errors
+/// Returns the error of `rank`, or [`dunlin::Error::Io`] if the output cannot be written.
+pub fn write(
+    model: &SavedModel,
+    queries: Queries,
+    (path, is_json): (Option<&Path>, bool),
+    rank: impl FnOnce(EmitList) -> Result<()>,
+) -> Result<()> {
+    let lists = Lists { model, queries };
+    Output::write(path, |output| match output {
+        Output::Text(out) if is_json => rank(&mut |(query, items)| lists.write_json(query, &items, out)),
+        Output::Text(out) => rank(&mut |(query, items)| lists.write_lines(query, &items, out)),
+        Output::Parquet(out) => lists.write_parquet(rank, out),
+    })
+}
+
+struct Lists<'a> {
+    model: &'a SavedModel,
+    queries: Queries<'a>,
+}
+
+impl Lists<'_> {
+    fn item_id(&self, scored: &ScoredItem) -> String {
+        self.model.names.column_name(scored.item as usize)
+    }
+
+    fn write_json(&self, query: usize, items: &[ScoredItem], out: &mut TextWriter) -> Result<()> {
+        let item = |scored| json!({"item": self.item_id(scored), "score": f32_to_json(scored.score)});
+        let (key, items): (_, Vec<_>) = (self.queries.names().0, items.iter().map(item).collect());
+        out.write(format!("{}\n", json!({key: self.queries.ids()[query], "items": items})).as_bytes())
+    }
+
+    fn write_lines(&self, query: usize, items: &[ScoredItem], out: &mut TextWriter) -> Result<()> {
+        let (query, mut lines) = (table_cell(&self.queries.ids()[query], out.separator), Vec::new());
+        for scored in items {
+            for cell in [&query, &table_cell(&self.item_id(scored), out.separator)] {
+                lines.extend_from_slice(cell.as_bytes());
+                lines.push(out.separator);
+            }
+            push_f32(&mut lines, scored.score);
+            lines.push(b'\n');
+        }
+        out.write(&lines)
+    }
+
+    fn write_parquet(
+        &self,
+        rank: impl FnOnce(EmitList) -> Result<()>,
+        out: &mut ParquetWriter,
+    ) -> Result<()> {
+        let (query_ids, item_ids) = (self.queries.ids(), &self.model.names.columns);
+        let known_ids = if let Queries::Users(_) = self.queries { &self.model.names.rows } else { item_ids };
+        let query_type = IdType::of(query_ids.iter().chain(known_ids));
+        let item_type = IdType::of(item_ids.iter());
+        let mut write = |rows: &[(usize, i32, ScoredItem)]| {
+            let columns: [(&str, ArrayRef); 4] = [
+                (
+                    self.queries.names().1,
+                    query_type.to_array(rows.iter().map(|row| query_ids[row.0].clone())),
+                ),
+                ("item", item_type.to_array(rows.iter().map(|row| self.item_id(&row.2)))),
+                ("score", Arc::new(Float32Array::from_iter_values(rows.iter().map(|row| row.2.score)))),
+                ("rank", Arc::new(Int32Array::from_iter_values(rows.iter().map(|row| row.1)))),
+            ];
+            out.write(columns.map(|(name, values)| (name.into(), values, false)).into())
+        };
+        let mut rows = Vec::new();
+        rank(&mut |(query, items)| {
+            rows.extend(items.into_iter().zip(1..).map(|(scored, rank)| (query, rank, scored)));
+            if rows.len() >= BATCH_ROWS { write(&std::mem::take(&mut rows)) } else { Ok(()) }
+        })?;
+        write(&rows)
+    }
+}
+
+/// The type of a Parquet column of IDs. Integers can be joined with the training data without a cast.
+#[derive(Clone, Copy)]
+enum IdType {
+    Integer,
+    Text,
+}
+
+impl IdType {
+    /// Returns `Integer` if that keeps the spelling of all `ids`.
+    fn of<'a>(mut ids: impl Iterator<Item = &'a String>) -> IdType {
+        let is_integer = |id: &String| id.parse::<i64>().is_ok_and(|integer| integer.to_string() == *id);
+        if ids.all(is_integer) { IdType::Integer } else { IdType::Text }
+    }
+
+    fn to_array(self, ids: impl Iterator<Item = String>) -> ArrayRef {
+        match self {
+            IdType::Integer => Arc::new(ids.map(|id| id.parse().ok()).collect::<Int64Array>()),
+            IdType::Text => Arc::new(StringArray::from_iter_values(ids)),
+        }
+    }
+}
