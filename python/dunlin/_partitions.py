@@ -36,9 +36,9 @@ class Partitions:
     Parameters
     ----------
     batches
-        An Arrow table, or an iterable of record batches or tables, which is consumed once and may be empty. It is
-        the partition whose index is the rank. Alternatively, a dict from partition indices to such values. The dataset
-        consists of the partitions of all ranks, ordered by index.
+        An Arrow table or a DataFrame, or an iterable of these or of record batches, which is consumed once and may be
+        empty. It is the partition whose index is the rank. Alternatively, a dict from partition indices to such values.
+        The dataset consists of the partitions of all ranks, ordered by index.
     """
 
     def __init__(self, batches: Iterable[Any] | Mapping[int, Iterable[Any]]) -> None:
@@ -172,11 +172,14 @@ class Spool:
 def _record_batches(data: Any) -> Iterator[Any]:
     import pyarrow
 
-    for item in [data] if isinstance(data, pyarrow.Table | pyarrow.RecordBatch) else data:
-        if isinstance(item, pyarrow.Table):
-            yield from item.to_batches()
-        elif isinstance(item, pyarrow.RecordBatch):
+    def is_table(value: Any) -> bool:
+        return hasattr(value, "__arrow_c_stream__")
+
+    for item in [data] if is_table(data) else data:
+        if isinstance(item, pyarrow.RecordBatch):
             yield item
+        elif is_table(item):
+            yield from pyarrow.RecordBatchReader.from_stream(item)
         else:
             raise TypeError(
                 f"expected Arrow record batches or tables, got {type(item).__name__}; convert with pyarrow.table()"

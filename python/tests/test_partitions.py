@@ -74,6 +74,16 @@ def test_partitions_train_the_model_of_their_concatenation_and_resume_only_on_th
     assert "data" in results[0][0].splitlines()[-1]
 
 
+def test_dataframes_are_partitions_too():
+    pytest.importorskip("pandas")
+    write_table(1)
+    frame = pyarrow.parquet.read_table("all.parquet").to_pandas()
+    expected = dunlin.train("logistic", "all.parquet", **OPTIONS, cluster=dunlin.processes(1))
+    partitions = dunlin.Partitions({0: frame[:100], 1: [frame[100:150], frame[150:]]})
+    model = dunlin.train("logistic", partitions, **OPTIONS, cluster=dunlin.from_env())
+    np.testing.assert_array_equal(model.table("weights"), expected.table("weights"))
+
+
 def test_killing_a_rank_ends_its_cli_and_removes_its_files(scratch):
     write_table(1)
     script = """
