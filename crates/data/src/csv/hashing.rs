@@ -81,13 +81,14 @@ impl Hashing {
 /// and hashed.
 pub(super) fn sample_columns(rows: &[Row], plan: &Plan, reader: Reader) -> Option<HashedColumns> {
     Hashing::new(plan, reader).filter(|hashing| hashing.normalizes)?;
+    // In training data, a single value may just mean that the rows are sorted by this column.
+    let min_values = if reader.is_training() { 2 } else { 1 };
     let sample = |(position, role): (usize, &Role)| {
         let Role::Categorical(category) = role else { return None };
         let fields =
             rows.iter().filter_map(|row| row.fields.get(position)).filter(|field| !is_missing(field));
         let values: BTreeSet<String> = fields.map(|field| normalize(field).into()).collect();
-        // A single value may just mean that the rows are sorted by this column.
-        (2..=MAX_SAMPLED_VALUES.min(rows.len() / MIN_ROWS_PER_VALUE))
+        (min_values..=MAX_SAMPLED_VALUES.min(rows.len() / MIN_ROWS_PER_VALUE))
             .contains(&values.len())
             .then(|| (plan.names.categories[*category].column.clone(), values))
     };
@@ -157,6 +158,7 @@ mod tests {
         assert!(
             matches!(&warnings[..], [text] if text.contains("\"01/01/2024\"") && text.contains("\"2024-01-01\""))
         );
+        assert_eq!(read(reader, ["01/01/2024"; 2]).notes.warnings().len(), 1);
         assert_eq!(read(reader, ["2024-01-02", "2024-01-03"]).notes.warnings(), [""; 0]);
     }
 
