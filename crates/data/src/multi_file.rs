@@ -212,7 +212,12 @@ pub(crate) fn skip_header(next: &mut Input, (first, hints, file): &(Dialect, Hin
     }
     let dialect = sniff(&head, hints).map_err(|error| next.file_error(error))?;
     let mismatch = |problem: String| {
-        Err(next.file_error(format!("{problem}; all files of a dataset must have the same columns")))
+        Err(next.file_error(match is_columnar(next.name())? {
+            true => {
+                format!("this is a Parquet or Arrow file, but {file} is text; select one kind with a pattern")
+            }
+            false => format!("{problem}; all files of a dataset must have the same columns"),
+        }))
     };
     if dialect.width != first.width {
         let extra_name = |one: &Dialect, other: &Dialect| {

@@ -56,6 +56,16 @@ impl DecodingReader {
         })
     }
 
+    /// Creates a reader for a later part of a text, whose encoding was `detected` at its start.
+    ///
+    /// # Errors
+    /// As for [`DecodingReader::new`].
+    pub fn continuing(reader: Box<dyn Read>, detected: DetectedEncoding) -> Result<DecodingReader> {
+        let mut reader = DecodingReader::new(reader, detected.encoding)?;
+        reader.detected.how = detected.how;
+        Ok(reader)
+    }
+
     /// Returns the detected encoding and line ending.
     pub fn detected_encoding(&self) -> DetectedEncoding {
         self.detected

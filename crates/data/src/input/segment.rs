@@ -38,7 +38,7 @@ impl FileSegment {
         let input = Input::open_as(&self.name, encoding)?;
         let Some((bytes, _)) = &self.part else { return Ok(input) };
         let reader =
-            DecodingReader::new(storage::open_range(&self.name, bytes.clone())?, input.detected.encoding)
+            DecodingReader::continuing(storage::open_range(&self.name, bytes.clone())?, input.detected)
                 .map_err(|error| explain_io_error(&self.name, "", error))?;
         Ok(Input { reader, segment: Some(self.clone()), ..input })
     }

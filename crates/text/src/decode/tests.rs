@@ -118,6 +118,10 @@ fn invalid_byte_after_the_sample_is_reported() {
     }
     let message = read(b"1\ncaf\xe9\n", Some("utf-8"), 100).2.unwrap();
     assert!(message.contains("the encoding set with --encoding"), "{message}");
+    let detected = read(b"1\n", None, 100).1;
+    let mut later_part = DecodingReader::continuing(Box::new(&b"caf\xe9\n"[..]), detected).unwrap();
+    let message = later_part.read_to_end(&mut Vec::new()).unwrap_err().to_string();
+    assert!(message.contains("the encoding of the preceding text"), "{message}");
     let bytes = ["é\n".repeat(5).as_bytes(), b"caf\xe9"].concat();
     assert!(decode(&bytes, None).unwrap_err().starts_with("line 6: byte 0xe9"));
 }
