@@ -91,8 +91,8 @@ pub fn vec_to_fill<T>(capacity: usize) -> Vec<T> {
 /// Replaces this process by a copy in which glibc's allocator requests huge pages, if Linux grants them only on request.
 /// glibc reads that setting only at startup. Call this before the process has any effect or starts a thread.
 ///
-/// Loading a table makes many allocations that are too small for [`prefer_huge_pages`], and then spends a quarter of its
-/// time on page faults. This function returns if it has nothing to do, or if `DUNLIN_NO_REEXEC` is set.
+/// Loading Parquet makes many allocations that are too small for [`prefer_huge_pages`], and spends a fifth of its
+/// time on their page faults. This function returns if it has nothing to do, or if `DUNLIN_NO_REEXEC` is set.
 pub fn reexec_with_huge_pages() {
     const MARKER: &str = "DUNLIN_NO_REEXEC";
     const TUNABLES: &str = "GLIBC_TUNABLES";
