@@ -126,9 +126,9 @@ fn read_by_plan(
                     || moved_origins
                     || !precision.move_origins(&mut plan.names.origins, reader.options)
                 {
-                    let samples = hashing::sample_columns(columns.rows, &plan, reader);
+                    let sample = hashing::Sample::new(columns.rows, &plan, reader);
                     let mut loaded = merge::finish(parsed, &precision, splits, (plan, layout), reader)?;
-                    hashing::record_samples(samples, &mut loaded, reader);
+                    sample.record(&mut loaded, reader);
                     return Ok(loaded);
                 }
                 plan.names.origins.resize(plan.numeric_count, 0.0);

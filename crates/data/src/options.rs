@@ -12,7 +12,9 @@ use std::path::PathBuf;
 const NUMERIC_ROLE: &str = "numeric";
 /// The key under which [`ReadOptions::columns`] stores [`ReadOptions::hash_bits`]. `ReadOptions` is a released
 /// type and cannot gain a field.
-const HASH_BITS_KEY: &str = "hash_bits";
+const HASH_BITS_KEY: &str = "hash_bits_v2";
+/// Replaces [`HASH_BITS_KEY`] in earlier runs, which hash values without normalizing their spelling.
+const LEGACY_HASH_BITS_KEY: &str = "hash_bits";
 const MAX_HASH_BITS: u32 = 30;
 /// The role in [`ReadOptions::columns`] of a column of text.
 const TEXT_ROLE: &str = "text";
@@ -271,7 +273,8 @@ impl ReadOptions {
             ("hash-bits", [value]) => {
                 let bits = value.parse::<u32>().ok().filter(|bits| (1..=MAX_HASH_BITS).contains(bits));
                 let invalid = || Error::Usage(format!("--hash-bits {value}: expected 1 to {MAX_HASH_BITS}"));
-                self.set_role(HASH_BITS_KEY, &[bits.ok_or_else(invalid)?.to_string()]);
+                let key = if self.has_legacy_hashing() { LEGACY_HASH_BITS_KEY } else { HASH_BITS_KEY };
+                self.set_role(key, &[bits.ok_or_else(invalid)?.to_string()]);
             }
             _ => {
                 return Err(Error::Usage(format!(
@@ -326,7 +329,7 @@ impl ReadOptions {
     /// Returns the pairs of a role and a column name that apply to ratings.
     pub fn rating_columns(&self) -> impl Iterator<Item = &(String, String)> {
         let is_other = |role: &str| {
-            [NUMERIC_ROLE, TEXT_ROLE, HASH_BITS_KEY].contains(&role)
+            [NUMERIC_ROLE, TEXT_ROLE, HASH_BITS_KEY, LEGACY_HASH_BITS_KEY].contains(&role)
                 || TEXT_OPTIONS.iter().any(|(name, ..)| *name == role)
         };
         self.columns.iter().filter(move |(role, _)| !is_other(role))
@@ -335,8 +338,22 @@ impl ReadOptions {
     /// Returns `b` if categorical values are hashed into 2^b features instead of being one-hot encoded. Set it
     /// as the option `hash-bits`.
     pub fn hash_bits(&self) -> Option<u32> {
-        let (_, bits) = self.columns.iter().find(|(role, _)| role == HASH_BITS_KEY)?;
+        let (_, bits) =
+            self.columns.iter().find(|(role, _)| role == HASH_BITS_KEY || role == LEGACY_HASH_BITS_KEY)?;
         bits.parse().ok().filter(|bits| *bits <= MAX_HASH_BITS)
+    }
+
+    pub(crate) fn has_legacy_hashing(&self) -> bool {
+        self.columns.iter().any(|(role, _)| role == LEGACY_HASH_BITS_KEY)
+    }
+
+    /// Makes values hash to the same features as in the run with the `resumed` options.
+    pub fn keep_hashing_of(&mut self, resumed: &ReadOptions) {
+        for (role, _) in &mut self.columns {
+            if role == HASH_BITS_KEY && resumed.has_legacy_hashing() {
+                *role = LEGACY_HASH_BITS_KEY.into();
+            }
+        }
     }
 
     /// Returns whether the model ignores labels, as an unsupervised one does.

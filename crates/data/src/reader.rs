@@ -86,8 +86,8 @@ pub struct Reader<'a> {
     /// [`OneHotNames`](super::OneHotNames)), and test ratings get no names.
     pub(crate) keeps_names_compact: bool,
     pub(crate) id_columns: Option<&'a super::IdColumns>,
-    /// The schema of the model that training starts from.
-    pub(crate) parent_schema: Option<&'a Schema>,
+    /// The vocabulary of the model that training starts from.
+    pub(crate) parent_text: Option<&'a TextSchema>,
 }
 
 impl<'a> Reader<'a> {
@@ -112,7 +112,7 @@ impl<'a> Reader<'a> {
             reads_batches: false,
             keeps_names_compact: false,
             id_columns: None,
-            parent_schema: None,
+            parent_text: None,
         }
     }
 
@@ -149,12 +149,7 @@ impl<'a> Reader<'a> {
     /// Reads the training data of a model that starts from one with this `schema`. The vocabulary of raw text then
     /// includes the parent's. With TF-IDF it equals the parent's, because new words would change all weights.
     pub fn with_parent(self, schema: &'a Schema) -> Reader<'a> {
-        Reader { parent_schema: Some(schema), ..self }
-    }
-
-    /// Returns the vocabulary of the model that training starts from, if it had text.
-    pub(crate) fn parent_text(self) -> Option<&'a TextSchema> {
-        self.parent_schema?.text.as_ref()
+        Reader { parent_text: schema.text.as_ref(), ..self }
     }
 
     /// Infers column types and classes as older releases did, which stored no schema, so that their runs can

@@ -39,9 +39,9 @@ pub struct Schema {
     /// The vocabulary and the tokenizer settings, if the features include the words of a text.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) text: Option<TextSchema>,
-    /// Present if categorical values are normalized and hashed. Earlier models hash them without normalization.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) hashed_columns: Option<HashedColumns>,
+    /// The values with which hashed columns of new data are compared.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) hashed_columns: HashedColumns,
     /// The values of the one-hot features, if [`Names`](super::Names) lacks them; see [`OneHotNames`](super::OneHotNames).
     #[serde(skip)]
     pub(crate) one_hot_values: Arc<Entries>,

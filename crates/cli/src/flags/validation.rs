@@ -130,6 +130,7 @@ impl TrainFlags {
             // Whether offsets (*origins*) are subtracted from the feature columns must match the earlier run,
             // because its saved parameters depend on that.
             read.from_origins = previous.read.from_origins;
+            read.keep_hashing_of(&previous.read);
         }
         Ok(ReadOptions { kind: Some(model.data), ..read })
     }

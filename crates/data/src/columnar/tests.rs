@@ -353,9 +353,9 @@ fn lost_directory_keys_and_files_without_bytes_are_reported() {
 
 #[test]
 fn parquet_part_among_text_files_is_named() {
-    let directory = TestDir::with_files(&[("parts/a.csv", "x,z,label\n1,2,0\n2,3,1\n")]);
-    directory.write("parts/b.parquet", &encode(vec![("x", Arc::new(Int64Array::from(vec![1, 2])))], 2, 2));
-    let error = read_with_notes(&directory.path("parts"), &dense(), None).unwrap_err().to_string();
+    let directory = TestDir::with_files(&[("a.csv", "x,z,label\n1,2,0\n2,3,1\n")]);
+    write_part(&directory, "b.parquet", vec![("x", integers(&[1, 2]))]);
+    let error = read_with_notes(&directory.path("*.*"), &dense(), None).unwrap_err().to_string();
     assert!(error.contains("b.parquet: this is a Parquet or Arrow file"), "{error}");
 }
 

@@ -10,10 +10,10 @@ use crate::messages::excerpt;
 use crate::schema::HashedColumns;
 use crate::{LoadedData, Reader};
 use dunlin_text::{Row, is_missing, is_missing_bytes};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use twox_hash::XxHash3_64;
 
-/// A column's sample is kept if it has at most this many distinct values, and [`MIN_ROWS_PER_VALUE`] rows for each.
+/// A column's values are stored if it has at most this many distinct values, and [`MIN_ROWS_PER_VALUE`] rows for each.
 const MAX_SAMPLED_VALUES: usize = 32;
 const MIN_ROWS_PER_VALUE: usize = 4;
 
@@ -43,12 +43,11 @@ impl Hashing {
     pub(super) fn new(plan: &Plan, reader: Reader) -> Option<Hashing> {
         let count = hashed_features(plan, reader)?;
         let categories = plan.names.categories.iter();
-        let model_schema = if reader.is_training() { reader.parent_schema } else { reader.schema };
         Some(Hashing {
             seeds: categories.map(|category| XxHash3_64::oneshot(category.column.as_bytes())).collect(),
             mask: count as u64 - 1,
             first_feature: plan.numeric_count as u32,
-            normalizes: model_schema.map_or(!reader.legacy_rules, |schema| schema.hashed_columns.is_some()),
+            normalizes: !reader.options.has_legacy_hashing(),
         })
     }
 
@@ -77,50 +76,76 @@ impl Hashing {
     }
 }
 
-/// Returns the values of each hashed column that has few in the first `rows`, or `None` unless values are normalized
-/// and hashed.
-pub(super) fn sample_columns(rows: &[Row], plan: &Plan, reader: Reader) -> Option<HashedColumns> {
-    Hashing::new(plan, reader).filter(|hashing| hashing.normalizes)?;
-    // In training data, a single value may just mean that the rows are sorted by this column.
-    let min_values = if reader.is_training() { 2 } else { 1 };
-    let sample = |(position, role): (usize, &Role)| {
-        let Role::Categorical(category) = role else { return None };
-        let fields =
-            rows.iter().filter_map(|row| row.fields.get(position)).filter(|field| !is_missing(field));
-        let values: BTreeSet<String> = fields.map(|field| normalize(field).into()).collect();
-        (min_values..=MAX_SAMPLED_VALUES.min(rows.len() / MIN_ROWS_PER_VALUE))
-            .contains(&values.len())
-            .then(|| (plan.names.categories[*category].column.clone(), values))
-    };
-    Some(plan.roles.iter().enumerate().filter_map(sample).collect())
+/// The values of the hashed columns in the first rows of a table.
+#[derive(Default)]
+pub(super) struct Sample {
+    /// The normalized values of each column that has few.
+    columns: HashedColumns,
+    warnings: Vec<String>,
 }
 
-/// Stores the `samples` of training data in its schema. For other data, warns about columns whose sample has no value
-/// in common with the stored one.
-pub(super) fn record_samples(samples: Option<HashedColumns>, loaded: &mut LoadedData, reader: Reader) {
-    if reader.is_training() {
-        loaded.schema.hashed_columns = samples;
-        return;
+impl Sample {
+    /// Returns an empty sample unless values are normalized and hashed.
+    pub(super) fn new(rows: &[Row], plan: &Plan, reader: Reader) -> Sample {
+        let mut sample = Sample::default();
+        if !Hashing::new(plan, reader).is_some_and(|hashing| hashing.normalizes) {
+            return sample;
+        }
+        // In training data, a single value may just mean that the rows are sorted by this column.
+        let min_values = if reader.is_training() { 2 } else { 1 };
+        for (position, role) in plan.roles.iter().enumerate() {
+            let Role::Categorical(category) = role else { continue };
+            let column = &plan.names.categories[*category].column;
+            let fields = rows.iter().filter_map(|row| row.fields.get(position));
+            let (mut spellings, mut merged) = (BTreeMap::new(), None);
+            for field in fields.filter(|field| !is_missing(field)) {
+                let first = *spellings.entry(normalize(field)).or_insert(field);
+                merged = merged.or((canonical(first) != canonical(field)).then_some((first, field)));
+            }
+            if let Some((first, second)) = merged.filter(|_| reader.is_training()) {
+                sample.warnings.push(format!(
+                    "column {column:?} is hashed, so {:?} and {:?} are one category; if they differ, add a prefix such as \"v\"",
+                    excerpt(first.as_bytes()),
+                    excerpt(second.as_bytes())
+                ));
+            }
+            if (min_values..=MAX_SAMPLED_VALUES.min(rows.len() / MIN_ROWS_PER_VALUE))
+                .contains(&spellings.len())
+            {
+                sample.columns.insert(column.clone(), spellings.into_keys().map(String::from).collect());
+            }
+        }
+        sample
     }
-    let stored = reader.schema.and_then(|schema| schema.hashed_columns.as_ref());
-    let example = |values: &BTreeSet<String>| excerpt(values.first().map_or("", String::as_str).as_bytes());
-    for (column, values) in samples.into_iter().flatten() {
-        if let Some(expected) =
-            stored.and_then(|stored| stored.get(&column)).filter(|it| it.is_disjoint(&values))
-        {
-            loaded.notes.understood.remarks.push(format!(
-                "column {column:?} is hashed, and its first values, such as {:?}, differ from all those at the start of \
-                 the training data, such as {:?}; check that both have the same format",
-                example(&values),
-                example(expected)
-            ));
+
+    /// Stores the sample of training data in its schema. For other data, warns about columns that have no value in
+    /// common with the stored sample.
+    pub(super) fn record(mut self, loaded: &mut LoadedData, reader: Reader) {
+        let remarks = &mut loaded.notes.understood.remarks;
+        remarks.append(&mut self.warnings);
+        if reader.is_training() {
+            loaded.schema.hashed_columns = self.columns;
+            return;
+        }
+        let example =
+            |values: &BTreeSet<String>| excerpt(values.first().map_or("", String::as_str).as_bytes());
+        for (column, values) in self.columns {
+            let stored = reader.schema.and_then(|schema| schema.hashed_columns.get(&column));
+            if let Some(expected) = stored.filter(|expected| expected.is_disjoint(&values)) {
+                remarks.push(format!(
+                    "column {column:?} is hashed, and its first values, such as {:?}, differ from all those at the start of \
+                     the training data, such as {:?}; check that both have the same format",
+                    example(&values),
+                    example(expected)
+                ));
+            }
         }
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use crate::{LoadedData, ReadOptions, Reader, Schema};
+    use crate::{LoadedData, ReadOptions, Reader};
 
     fn options() -> ReadOptions {
         let mut options = ReadOptions { categorical: vec!["c".into()], blocks: 1, ..ReadOptions::default() };
@@ -163,17 +188,22 @@ mod tests {
     }
 
     #[test]
-    fn earlier_models_and_their_children_keep_their_features() {
-        let (options, values) = (options(), ["True", "007"]);
-        let earlier = read(Reader::new(&options).with_legacy_rules(), values);
-        let schema = Schema { hashed_columns: None, ..read(Reader::new(&options), values).schema };
-        assert!(earlier.data.blocks != read(Reader::new(&options), values).data.blocks);
-        for reader in [
-            Reader::new(&options).for_evaluation(&earlier.data, &schema),
-            Reader::new(&options).with_parent(&schema),
-        ] {
-            let loaded = read(reader, values);
-            assert!(loaded.data.blocks == earlier.data.blocks && loaded.schema.hashed_columns.is_none());
-        }
+    fn merged_training_values_are_reported() {
+        let options = options();
+        let warnings = |values| read(Reader::new(&options), values).notes.warnings();
+        assert!(matches!(&warnings(["3.1", "3.10"])[..], [text] if text.contains("are one category")));
+        assert_eq!(warnings(["3", "3.0"]), [""; 0]);
+    }
+
+    #[test]
+    fn earlier_runs_keep_their_features() {
+        let stored = ReadOptions { columns: vec![("hash_bits".into(), "16".into())], ..options() };
+        let (mut resumed, mut child) = (options(), stored.clone());
+        resumed.keep_hashing_of(&stored);
+        child.set("hash-bits", &["16".into()]).unwrap();
+        assert!(resumed == stored && child == stored);
+        let blocks = |options: &ReadOptions, values| read(Reader::new(options), values).data.blocks;
+        assert!(blocks(&stored, ["True", "007"]) != blocks(&options(), ["True", "007"]));
+        assert!(blocks(&stored, ["1.0", "a"]) == blocks(&options(), ["1", "a"]));
     }
 }
