@@ -8,7 +8,7 @@ use parquet::basic::Compression;
 use parquet::file::properties::WriterProperties;
 use std::fs::File;
 use std::io::{BufWriter, Write};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 /// The memory that the Parquet writer may hold before it ends a row group.
 const ROW_GROUP_BYTES: usize = 16 << 20;
@@ -20,15 +20,18 @@ fn has_extension(path: &Path, expected: &str) -> bool {
     path.extension().is_some_and(|extension| extension.eq_ignore_ascii_case(expected))
 }
 
-/// Checks that results can be written to `path`, the value of `--output`, without replacing one of the `inputs`.
+/// Checks that results can be written to `path`, the value of `--output`, without replacing one of the `inputs` or
+/// a file in one of them.
 ///
 /// # Errors
 /// Returns [`Error::Usage`] with the reason.
 pub fn check_path(path: &Path, inputs: &[&Path], is_json: bool) -> Result<()> {
     dunlin::util::location::require_local(path)?;
-    let is_input = |path| inputs.iter().any(|input| input.canonicalize().is_ok_and(|input| input == path));
+    let is_input = |path: PathBuf| {
+        inputs.iter().any(|input| input.canonicalize().is_ok_and(|input| path.starts_with(input)))
+    };
     let problem = match path.parent() {
-        _ if path.canonicalize().is_ok_and(is_input) => "this is the input file; choose another name",
+        _ if path.canonicalize().is_ok_and(is_input) => "this is an input file; choose another name",
         _ if is_json && has_extension(path, "parquet") => {
             "--json cannot be written as Parquet; omit it, or choose another name"
         }

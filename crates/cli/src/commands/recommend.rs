@@ -5,7 +5,7 @@ use dunlin::data::{LoadedData, ReadOptions, Reader, read_columnar_ids};
 use dunlin::model::SavedModel;
 use dunlin::util::humanize::did_you_mean;
 use dunlin::{Error, Result};
-use dunlin_models::recommend::{StreamedRecommender, ratings_by_user};
+use dunlin_models::recommend::{StreamedRecommender, ratings_by_user, training_sources};
 use dunlin_report::format::plural;
 use dunlin_report::output;
 use dunlin_report::recommendations::{self, Queries};
@@ -61,10 +61,8 @@ pub(crate) struct Recommend {
 
 impl Recommend {
     pub(crate) fn run(self) -> Result<()> {
-        let inputs: Vec<&Path> =
-            self.users.as_deref().into_iter().chain(self.new.as_deref().map(Path::new)).collect();
-        self.output.iter().try_for_each(|path| output::check_path(path, &inputs, self.json))?;
         let predictor = self.limits.open(&self.run)?;
+        self.output.iter().try_for_each(|path| self.check_output(path, predictor.model()))?;
         let (saved_model, recommender) = (predictor.model(), StreamedRecommender::new(&predictor)?);
         let destination = (self.output.as_deref(), self.json);
         if let Some(item) = &self.similar {
@@ -89,6 +87,12 @@ impl Recommend {
                 recommender.recommend_for_users(&users, self.n, &seen, emit)
             })
         }
+    }
+
+    fn check_output(&self, path: &Path, saved_model: &SavedModel) -> Result<()> {
+        let training_data = training_sources(&self.run, saved_model);
+        let ratings = training_data.iter().chain(&self.seen.seen).chain(&self.new).map(Path::new);
+        output::check_path(path, &Vec::from_iter(ratings.chain(self.users.as_deref())), self.json)
     }
 
     /// Returns the names and indices of the requested users.

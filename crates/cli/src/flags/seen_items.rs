@@ -13,7 +13,7 @@ pub(crate) struct SeenItemsArgs {
     /// Recommenders: known user-item interactions to exclude; repeat to combine several files into one dataset
     /// [default: the training data, at its original path]
     #[arg(long, value_name = "DATA")]
-    seen: Vec<String>,
+    pub(crate) seen: Vec<String>,
     /// Recommenders: do not exclude known interactions
     #[arg(long, conflicts_with = "seen")]
     include_seen: bool,
