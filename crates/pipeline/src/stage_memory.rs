@@ -87,10 +87,12 @@ impl StageMemory {
     }
 
     /// Returns the stages of the `balanced` partition if they fit, and otherwise the fastest ones that do, if only in
-    /// the [best case](StageMemory::best_case). If none do, the balanced stages recompute their activations as needed.
+    /// the [best case](StageMemory::best_case). If none do, it returns the balanced ones. Only the cautious estimate
+    /// decides which stages recompute their activations.
     pub(crate) fn fit_stages(&self, balanced: Partition, sparse_bytes: &[f64]) -> Vec<Stage> {
-        let fit = |memory: &StageMemory| Some(memory.stages(memory.fit_partition(&balanced)?));
-        fit(self).or_else(|| fit(&self.best_case(sparse_bytes))).unwrap_or_else(|| self.stages(balanced))
+        let fitted =
+            self.fit_partition(&balanced).or_else(|| self.best_case(sparse_bytes).fit_partition(&balanced));
+        self.stages(fitted.unwrap_or(balanced))
     }
 
     fn fit_partition(&self, balanced: &Partition) -> Option<Partition> {

@@ -370,7 +370,9 @@ fn stages_that_fit_only_in_the_best_case_are_preferred_to_balanced_ones() {
         let mut profile = model_profile(7, megabytes_to_gib(megabytes));
         profile.layers[0] = LayerProfile { parameters: 4e6, bytes: 48e6, ..LayerProfile::default() };
         let planner = Planner::new(profile).unwrap().with_sparse_gradients(vec![sparse_bytes]);
-        BackgroundPlanner::new(planner, None, None).cut(2).remove(0).layers
+        let stage = BackgroundPlanner::new(planner, None, None).cut(2).remove(0);
+        assert!(stage.lean, "a second pipeline would need the memory of stored activations");
+        stage.layers
     };
     // In the best case, a small layer needs 24 MB. The large one needs 112 MB, or 80 MB if its gradient is sparse.
     assert_eq!(first_stage(150.0, 0.0), 0..2);
