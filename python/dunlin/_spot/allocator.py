@@ -40,6 +40,11 @@ def release_mapped_pages(address: int, size: int) -> None:
     _call("madvise", ctypes.c_void_p(address), ctypes.c_size_t(size), mmap.MADV_DONTNEED)
 
 
+def make_read_only(address: int, size: int) -> None:
+    """Makes every write to these pages end the process."""
+    _call("mprotect", ctypes.c_void_p(address), ctypes.c_size_t(size), mmap.PROT_READ)
+
+
 @contextmanager
 def outside_heap() -> Iterator[None]:
     """Suspends the launcher's setting, so that the tensors allocated meanwhile return to the OS when they are freed."""

@@ -128,6 +128,7 @@ class ChunkWriter:
             (tensor.data_ptr(), tensor.numel() * tensor.element_size()): tensor
             for tensor in shared
             if type(tensor) is Tensor and tensor.layout == torch.strided and tensor.is_contiguous()
+            if not tensor.is_conj() and not tensor.is_neg()
         }
 
     def write(self, data: bytes) -> int:

@@ -64,7 +64,8 @@ class DataPlane:
         """Announces a transfer, and starts it in the background."""
         channel = self._channel(to, _SENDER)
         channel.signal(header=header.hex(), numel=len(vector))
-        channel.tasks.put(lambda group: channel.send(group, vector))
+        dense = vector.dense()  # in the background, this would race with additions to a sparse chunk
+        channel.tasks.put(lambda group: channel.send(group, dense))
 
     def handle_signal(self, sender: str, signal: bytes) -> None:
         """Handles an announcement or a rendezvous message."""

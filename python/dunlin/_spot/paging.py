@@ -4,27 +4,31 @@ A *paged* tensor is an ordinary CPU tensor whose memory is a shared mapping of a
 on demand, and can reclaim them at any time.
 """
 
+import os
 from collections.abc import Iterable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
-from functools import partial
+from functools import cache, partial
+from pathlib import Path
 from tempfile import NamedTemporaryFile
 
 import torch
 from torch import Tensor, UntypedStorage, nn
 
-from .allocator import release_mapped_pages
+from .allocator import make_read_only, release_mapped_pages
 from .codec import raw_bytes
 
 #: The size from which a tensor is worth a file of its own.
 _MIN_PAGED_BYTES = 1 << 17
 _FILE_PREFIX = "dunlin-weights-"
-_IS_SUPPORTED = hasattr(UntypedStorage, "filename")
+_MAPPINGS = Path("/proc/self/maps")
+_IS_SUPPORTED = hasattr(getattr(torch, "compiler", None), "is_compiling") and _MAPPINGS.exists()  # PyTorch 2.3
 
 
 def paged_copy(tensor: Tensor) -> Tensor:
     """Returns a paged copy of a tensor. It is an ordinary copy if the tensor is small, or if the disk is full."""
     if _IS_SUPPORTED and tensor.is_cpu and tensor.is_contiguous() and tensor.nbytes >= _MIN_PAGED_BYTES:
-        with suppress(OSError), NamedTemporaryFile(prefix=_FILE_PREFIX) as file:
+        _protect_from_forks()
+        with suppress(OSError, RuntimeError), NamedTemporaryFile(prefix=_FILE_PREFIX) as file:
             file.write(raw_bytes(tensor).data)  # writing through the mapping would turn a full disk into SIGBUS
             file.flush()
             return torch.from_file(file.name, shared=True, size=tensor.numel(), dtype=tensor.dtype).view(tensor.shape)
@@ -59,6 +63,19 @@ def paged_out_after_use(layers: Iterable[nn.Module]) -> Iterator[None]:
         yield
 
 
+@cache
+def _protect_from_forks() -> None:
+    """Makes paged tensors read-only in forked processes, whose writes would change this process's weights."""
+
+    def protect() -> None:
+        for line in _MAPPINGS.read_bytes().splitlines():
+            if _FILE_PREFIX.encode() in line:
+                start, end = (int(address, 16) for address in line.split()[0].split(b"-"))
+                make_read_only(start, end - start)
+
+    os.register_at_fork(after_in_child=protect)
+
+
 def _paged_storages(tensors: Iterable[Tensor]) -> list[UntypedStorage]:
     return [tensor.untyped_storage() for tensor in tensors if is_paged(tensor)]
 
@@ -70,4 +87,5 @@ def _release_in_hook(storages: list[UntypedStorage], *_: object) -> None:
 
 def _release(storages: list[UntypedStorage]) -> None:
     for storage in storages:
-        release_mapped_pages(storage.data_ptr(), storage.nbytes())
+        if storage.filename:  # a deep copy of a module's hook has ordinary memory
+            release_mapped_pages(storage.data_ptr(), storage.nbytes())

@@ -296,8 +296,10 @@ class Replica:
         }
         page_out(parameters.values())
         state = map_tensors(Tensor.cpu, state)
-        # Buffers are copied, because a NumPy view would prevent them from being resized.
-        file = codec.ChunkWriter(shared=tensors([state["parameters"], state["optimizer"]]))
+        # A NumPy view prevents a tensor from being resized, so buffers and state of other shapes are copied.
+        shapes = {parameter.shape for parameter in parameters.values()}
+        candidates = tensors([state["parameters"], state["optimizer"]])
+        file = codec.ChunkWriter(shared=(tensor for tensor in candidates if tensor.shape in shapes))
         _torch_state.dump(state, file)
         return file.chunks
 

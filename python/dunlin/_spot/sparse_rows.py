@@ -32,7 +32,6 @@ class SparseRows:
 
     def __init__(self, row_count: int, indices: Tensor, values: Tensor) -> None:
         self._shape = row_count, int(values.shape[1])
-        #: The thread of a data plane may call `dense` at any time, so each method reads this attribute only once.
         self._stored: _Rows | Tensor = _Rows(indices, values)
 
     @staticmethod

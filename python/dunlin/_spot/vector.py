@@ -31,6 +31,10 @@ class Vector:
         """Returns a view of a range."""
         return Vector(self._views(start, end))
 
+    def dense(self) -> "Vector":
+        """Switches all chunks to dense storage, and returns a view of it."""
+        return Vector(map(_dense, self._chunks))
+
     def flatten(self) -> Tensor:
         """Returns the values as one tensor. It is a view if there is one chunk, and otherwise a copy."""
         chunks = list(map(_dense, self._chunks))

@@ -1,9 +1,13 @@
 """The measures that limit the memory of a process, none of which may change a result."""
 
+import faulthandler
 import os
+import resource
+import signal
 import sys
 import tempfile
 from pathlib import Path
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
@@ -11,6 +15,7 @@ import torch
 import transformers
 from dunlin import spot
 from dunlin._spot import allocator
+from dunlin._spot.data_plane import DataPlane
 from dunlin._spot.model import Model
 from dunlin._spot.paging import is_paged, page_out, paged_copy
 from dunlin._spot.profiling import profile
@@ -88,6 +93,20 @@ def test_serializing_a_layer_does_not_copy_its_weights():
     assert sum(chunk.nbytes for chunk in Replica(model).serialize(0) if not np.shares_memory(chunk, weight)) < 10_000
 
 
+def test_optimizer_state_can_be_resized_after_it_was_serialized():
+    model = embedding_model()
+    replica, history = Replica(model), torch.zeros(3)
+    replica._optimizer(0).state[model.layers[0].weight]["history"] = history
+    replica.serialize(0)
+    assert len(history.resize_(100)) == 100
+
+
+def test_the_data_plane_thread_gets_no_sparse_chunks():
+    plane, total = Mock(), Vector([SparseRows.compress(matrix([1, 2]))])
+    DataPlane.send(plane, "peer", b"", total)
+    assert sum(map(len, total.encode())) >= 4 * ROWS * WIDTH
+
+
 def test_the_profile_does_not_count_weights_as_activations():
     (_, linear), _ = profile(embedding_model(), 1, exact=True, is_distributed=False)
     assert 0 < linear.activation_mib < 1 < 4 * linear.parameters / 2**20
@@ -102,6 +121,19 @@ def test_paging_out_frees_memory_and_keeps_the_values():
     assert resident - allocator._resident_bytes() > 0.9 * paged.nbytes
     assert torch.equal(paged, torch.arange(1 << 22) + 1)
     assert torch.equal(paged, values + 1)
+
+
+@needs_linux
+@pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
+def test_a_forked_process_cannot_change_paged_weights():
+    paged = paged_copy(torch.ones(1 << 16)).numpy()
+    if (child := os.fork()) == 0:
+        faulthandler.disable()
+        resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
+        paged[0] += 1
+        os._exit(0)
+    assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == -signal.SIGSEGV
+    assert paged[0] == 1
 
 
 def test_weights_stay_in_memory_without_a_temporary_directory(tmp_path, monkeypatch):
