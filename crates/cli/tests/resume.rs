@@ -610,14 +610,15 @@ fn run_with_the_earlier_hashing_resumes_and_predicts_with_it() {
     let dir = TestDir::new();
     dir.write("a.csv", format!("c,label\n{}", "a,0\nb,1\n7,0\n8,1\n".repeat(8)));
     dir.write("padded.csv", "c,label\n07,0\n08,1\n");
-    dir.run_line("train logistic --train a.csv --categorical c --hash-bits 12 --epochs 1 --checkpoint-epochs 1 --out run")
-        .assert_exit(0);
-    let accuracy = || {
-        dir.run_line("eval run padded.csv --json").assert_exit(0).json()["metrics"]["test_accuracy"].clone()
-    };
-    assert_eq!(accuracy(), 1.0);
-    // The training data has the same features under both versions.
-    dir.write("run/run.json", dir.text("run/run.json").replace("hash_bits_v2", "hash_bits"));
-    dir.run_line("train --resume --out run --epochs 3").assert_exit(0);
-    assert_eq!(accuracy(), 0.5);
+    dir.run_line("train logistic --train a.csv --categorical c --hash-bits 12 --out new").assert_exit(0);
+    // This run ended before its first checkpoint.
+    std::fs::create_dir(dir.path("earlier")).unwrap();
+    let earlier = |name: &str| dir.text(&format!("new/{name}")).replace("hash_bits_v2", "hash_bits");
+    dir.write("earlier/run.json", earlier("run.json"));
+    dir.write("earlier/events.jsonl", earlier("events.jsonl").split_inclusive('\n').next().unwrap());
+    dir.run_line("train --resume --out earlier").assert_exit(0);
+    for (run, accuracy) in [("new", 1.0), ("earlier", 0.5)] {
+        let output = dir.run_line(&format!("eval {run} padded.csv --json")).assert_exit(0);
+        assert_eq!(output.json()["metrics"]["test_accuracy"], accuracy, "{run}");
+    }
 }
