@@ -7,8 +7,8 @@ use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-/// The values in the first rows of each hashed column that has few, by column name.
-pub(crate) type HashedColumns = BTreeMap<String, BTreeSet<String>>;
+/// Checksums of the values in the first rows of each hashed column that has few, by column name.
+type HashedColumns = BTreeMap<String, BTreeSet<u32>>;
 
 /// The layout, encoding and number format of a training file.
 ///

@@ -2,12 +2,11 @@
 //! of its [`normalize`]d spelling, seeded with the hash of the column name, modulo the number of hashed features.
 //!
 //! Without a dictionary, a value that did not occur in training cannot be reported. To notice at least a column whose
-//! format has changed, the schema keeps the values of the first rows if there are few.
+//! format has changed, the schema keeps checksums of the values in the first rows if there are few.
 
 use super::columns::{Plan, Role};
 use super::vocabulary::{canonical, is_boolean, normalize};
 use crate::messages::excerpt;
-use crate::schema::HashedColumns;
 use crate::{LoadedData, Reader};
 use dunlin_text::{Row, is_missing, is_missing_bytes};
 use std::collections::{BTreeMap, BTreeSet};
@@ -80,7 +79,7 @@ impl Hashing {
 #[derive(Default)]
 pub(super) struct Sample {
     /// The normalized values of each column that has few.
-    columns: HashedColumns,
+    columns: Vec<(String, Vec<String>)>,
     warnings: Vec<String>,
 }
 
@@ -112,7 +111,7 @@ impl Sample {
             if (min_values..=MAX_SAMPLED_VALUES.min(rows.len() / MIN_ROWS_PER_VALUE))
                 .contains(&spellings.len())
             {
-                sample.columns.insert(column.clone(), spellings.into_keys().map(String::from).collect());
+                sample.columns.push((column.clone(), spellings.into_keys().map(String::from).collect()));
             }
         }
         sample
@@ -123,20 +122,17 @@ impl Sample {
     pub(super) fn record(mut self, loaded: &mut LoadedData, reader: Reader) {
         let remarks = &mut loaded.notes.understood.remarks;
         remarks.append(&mut self.warnings);
-        if reader.is_training() {
-            loaded.schema.hashed_columns = self.columns;
-            return;
-        }
-        let example =
-            |values: &BTreeSet<String>| excerpt(values.first().map_or("", String::as_str).as_bytes());
         for (column, values) in self.columns {
+            let checksums: BTreeSet<u32> =
+                values.iter().map(|value| XxHash3_64::oneshot(value.as_bytes()) as u32).collect();
             let stored = reader.schema.and_then(|schema| schema.hashed_columns.get(&column));
-            if let Some(expected) = stored.filter(|expected| expected.is_disjoint(&values)) {
+            if reader.is_training() {
+                loaded.schema.hashed_columns.insert(column, checksums);
+            } else if stored.is_some_and(|stored| stored.is_disjoint(&checksums)) {
                 remarks.push(format!(
                     "column {column:?} is hashed, and its first values, such as {:?}, differ from all those at the start of \
-                     the training data, such as {:?}; check that both have the same format",
-                    example(&values),
-                    example(expected)
+                     the training data; check that both have the same format",
+                    excerpt(values[0].as_bytes())
                 ));
             }
         }
@@ -180,9 +176,7 @@ mod tests {
         let train = read(Reader::new(&options), ["2024-01-01", "2024-01-02"]);
         let reader = Reader::new(&options).for_evaluation(&train.data, &train.schema);
         let warnings = read(reader, ["01/01/2024", "01/02/2024"]).notes.warnings();
-        assert!(
-            matches!(&warnings[..], [text] if text.contains("\"01/01/2024\"") && text.contains("\"2024-01-01\""))
-        );
+        assert!(matches!(&warnings[..], [text] if text.contains("\"01/01/2024\"")));
         assert_eq!(read(reader, ["01/01/2024"; 2]).notes.warnings().len(), 1);
         assert_eq!(read(reader, ["2024-01-02", "2024-01-03"]).notes.warnings(), [""; 0]);
     }
