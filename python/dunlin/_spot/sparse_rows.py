@@ -48,13 +48,13 @@ class SparseRows:
 
     def fields(self) -> tuple[int, Tensor, Tensor] | None:
         """Returns the arguments of the constructor, unless the storage has become dense."""
-        return (self._shape[0], *stored) if isinstance(stored := self._stored, _Rows) else None
+        return (self._shape[0], *self._stored) if isinstance(self._stored, _Rows) else None
 
     def dense(self) -> Tensor:
         """Switches to dense storage, and returns it."""
-        if isinstance(stored := self._stored, _Rows):
-            stored = self._stored = stored.expand(torch.arange(self._shape[0], device="cpu")).view(-1)
-        return stored
+        if isinstance(self._stored, _Rows):
+            self._stored = self._stored.expand(torch.arange(self._shape[0], device="cpu")).view(-1)
+        return self._stored
 
     def blocks(self) -> Iterator[Tensor]:
         """Yields the values in consecutive parts, which the caller must not change."""
