@@ -27,7 +27,7 @@ from spot_support import launch
 from torch import nn
 from torch.utils.data import TensorDataset
 
-#: The shape of an embedding whose gradient is sparse, and whose state with Adam travels in two parts.
+#: The shape of an embedding whose gradient is sparse, and whose state with Adam is sent in two chunks.
 ROWS, WIDTH = 12_000, 64
 needs_linux = pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
 
