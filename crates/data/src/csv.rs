@@ -13,6 +13,7 @@ mod categories;
 mod columns;
 mod diagnosis;
 pub(crate) mod documents;
+mod format_check;
 mod hashing;
 mod labels;
 mod layout;
@@ -37,6 +38,8 @@ use super::{Fix, ReadOptions};
 use columns::{Columns, Plan};
 use dunlin_error::{Error, Result};
 use dunlin_text::{AmbiguousDialect, FieldSplitter, Hints, Separator, parse_number, rows, sniff};
+pub(crate) use format_check::ColumnSummary;
+use format_check::FormatCheck;
 pub(crate) use labels::is_missing_class;
 use layout::Layout;
 pub(crate) use layout::{has_training_header, include_leading_rows};
@@ -126,9 +129,9 @@ fn read_by_plan(
                     || moved_origins
                     || !precision.move_origins(&mut plan.names.origins, reader.options)
                 {
-                    let sample = hashing::Sample::new(columns.rows, &plan, reader);
+                    let check = FormatCheck::new(columns.rows, (&parsed, &splits.assignment), &plan, reader)?;
                     let mut loaded = merge::finish(parsed, &precision, splits, (plan, layout), reader)?;
-                    sample.record(&mut loaded, reader);
+                    check.record(&mut loaded, reader);
                     return Ok(loaded);
                 }
                 plan.names.origins.resize(plan.numeric_count, 0.0);

@@ -2,13 +2,11 @@
 
 use super::ReadOptions;
 use super::bag_of_words::TextSchema;
+use super::csv::ColumnSummary;
 use super::dictionary::Entries;
 use serde::{Deserialize, Serialize};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
-
-/// Checksums of the values in the first rows of each hashed column that has few, by column name.
-type HashedColumns = BTreeMap<String, BTreeSet<u32>>;
 
 /// The layout, encoding and number format of a training file.
 ///
@@ -39,9 +37,9 @@ pub struct Schema {
     /// The vocabulary and the tokenizer settings, if the features include the words of a text.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) text: Option<TextSchema>,
-    /// The values with which hashed columns of new data are compared.
+    /// A summary of each hashed column, with which new data is compared.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    pub(crate) hashed_columns: HashedColumns,
+    pub(crate) hashed_values: BTreeMap<String, ColumnSummary>,
     /// The values of the one-hot features, if [`Names`](super::Names) lacks them; see [`OneHotNames`](super::OneHotNames).
     #[serde(skip)]
     pub(crate) one_hot_values: Arc<Entries>,

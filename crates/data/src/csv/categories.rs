@@ -5,7 +5,7 @@
 //! appearance. In other data, a value gets the feature that it has in the training data.
 
 use super::columns::{Plan, Role};
-use super::hashing::{Hashing, hashed_features};
+use super::hashing::{Hashing, Sketch, hashed_features};
 use super::parse_stats::SkippedValues;
 use super::vocabulary::{Vocabulary, canonical, has_variants};
 use crate::collective::{Assignment, Indexer, Keys};
@@ -44,6 +44,11 @@ struct Occurrences {
 /// releases that stored no schema.
 fn is_legacy_marker(value: &str) -> bool {
     value.len() > 3 && value.starts_with('#') && value.ends_with('A')
+}
+
+fn text_unless_missing(value: &[u8], legacy_rules: bool) -> Option<&str> {
+    let text = std::str::from_utf8(value).ok()?;
+    (!(is_missing(text) || legacy_rules && is_legacy_marker(text))).then_some(text)
 }
 
 fn too_many_values() -> String {
@@ -91,8 +96,8 @@ impl Encoder {
 
     /// Returns the ID of a value that has occurred before, or that can be hashed without further checks.
     #[inline(always)]
-    pub(super) fn get(&self, column: usize, value: &[u8]) -> Option<u32> {
-        match &self.hashing {
+    pub(super) fn get(&mut self, column: usize, value: &[u8]) -> Option<u32> {
+        match &mut self.hashing {
             Some(hashing) => hashing.feature_if_plain(column, value),
             None => self.dictionary.get(column, value),
         }
@@ -101,10 +106,10 @@ impl Encoder {
     /// Returns the ID of `value`, or `None` if it is missing. With hashing, the ID is the feature.
     #[inline(always)]
     pub(super) fn encode(&mut self, column: usize, value: &[u8]) -> ParseResult<Option<u32>> {
-        match &self.hashing {
-            Some(hashing) => Ok(hashing
-                .feature_if_plain(column, value)
-                .or_else(|| self.text_unless_missing(value).map(|text| hashing.feature(column, text)))),
+        match &mut self.hashing {
+            Some(hashing) => Ok(hashing.feature_if_plain(column, value).or_else(|| {
+                text_unless_missing(value, self.legacy_rules).map(|text| hashing.feature(column, text))
+            })),
             None => match self.dictionary.find(column, value) {
                 Ok(id) => Ok(Some(id)),
                 Err(slot) => self.insert(slot, column, value),
@@ -112,14 +117,14 @@ impl Encoder {
         }
     }
 
-    fn text_unless_missing<'v>(&self, value: &'v [u8]) -> Option<&'v str> {
-        let text = std::str::from_utf8(value).ok()?;
-        (!(is_missing(text) || self.legacy_rules && is_legacy_marker(text))).then_some(text)
+    /// Returns a sketch of the values of each column, if they are hashed.
+    pub(super) fn sketches(&self) -> &[Sketch] {
+        self.hashing.as_ref().map_or(&[], |hashing| &hashing.sketches)
     }
 
     /// Implements [`Encoder::encode`] for a `value` that is not in the dictionary and belongs in `slot`.
     fn insert(&mut self, slot: VacantSlot, column: usize, value: &[u8]) -> ParseResult<Option<u32>> {
-        let Some(text) = self.text_unless_missing(value) else { return Ok(None) };
+        let Some(text) = text_unless_missing(value, self.legacy_rules) else { return Ok(None) };
         let id = match (!self.skips_normalization).then(|| canonical(text)) {
             Some(spelling) if spelling != text => self.dictionary.get_or_insert(column, &spelling),
             _ => self.dictionary.insert(slot, text),

@@ -1,24 +1,22 @@
 //! The hashing trick (Weinberger et al. 2009). Saved models depend on this definition: a value's feature is the XXH3 hash
 //! of its [`normalize`]d spelling, seeded with the hash of the column name, modulo the number of hashed features.
-//!
-//! Without a dictionary, a value that did not occur in training cannot be reported. To notice at least a column whose
-//! format has changed, the schema keeps checksums of the values in the first rows if there are few.
 
-use super::columns::{Plan, Role};
+use super::columns::Plan;
 use super::vocabulary::{canonical, is_boolean, normalize};
-use crate::messages::excerpt;
-use crate::{LoadedData, Reader};
-use dunlin_text::{Row, is_missing, is_missing_bytes};
-use std::collections::{BTreeMap, BTreeSet};
+use crate::Reader;
+use dunlin_text::is_missing_bytes;
+use serde::{Deserialize, Serialize};
 use twox_hash::XxHash3_64;
 
-/// A column's values are stored if it has at most this many distinct values, and [`MIN_ROWS_PER_VALUE`] rows for each.
-const MAX_SAMPLED_VALUES: usize = 32;
-const MIN_ROWS_PER_VALUE: usize = 4;
+/// The number of leading bits of a hash that select its bucket in a [`Sketch`].
+const BUCKET_BITS: u32 = 6;
+const EMPTY_BUCKET: u64 = u64::MAX;
 
 /// The map from the categorical values of a table to its features.
 pub(super) struct Hashing {
     seeds: Vec<u64>,
+    /// The values of each column that have been hashed.
+    pub(super) sketches: Vec<Sketch>,
     mask: u64,
     first_feature: u32,
     /// False for earlier models, which hash the [`canonical`] spelling.
@@ -44,6 +42,7 @@ impl Hashing {
         let categories = plan.names.categories.iter();
         Some(Hashing {
             seeds: categories.map(|category| XxHash3_64::oneshot(category.column.as_bytes())).collect(),
+            sketches: vec![Sketch::default(); plan.names.categories.len()],
             mask: count as u64 - 1,
             first_feature: plan.numeric_count as u32,
             normalizes: !reader.options.has_legacy_hashing(),
@@ -51,14 +50,14 @@ impl Hashing {
     }
 
     /// Returns the feature of a `value` that is not missing.
-    pub(super) fn feature(&self, column: usize, value: &str) -> u32 {
+    pub(super) fn feature(&mut self, column: usize, value: &str) -> u32 {
         let spelling = if self.normalizes { normalize(value) } else { canonical(value) };
         self.hash(column, spelling.as_bytes())
     }
 
     /// Returns the feature of `value` if it is certainly neither missing nor in need of normalization.
     #[inline(always)]
-    pub(super) fn feature_if_plain(&self, column: usize, value: &[u8]) -> Option<u32> {
+    pub(super) fn feature_if_plain(&mut self, column: usize, value: &[u8]) -> Option<u32> {
         // In hexadecimal IDs, the kind of each byte is unpredictable, so this loop has no branch.
         let (is_alphanumeric, is_integer) =
             value.iter().fold((true, true), |(alphanumeric, integer), byte| {
@@ -70,87 +69,83 @@ impl Hashing {
     }
 
     #[inline(always)]
-    fn hash(&self, column: usize, spelling: &[u8]) -> u32 {
-        self.first_feature + (XxHash3_64::oneshot_with_seed(self.seeds[column], spelling) & self.mask) as u32
+    fn hash(&mut self, column: usize, spelling: &[u8]) -> u32 {
+        let hash = XxHash3_64::oneshot_with_seed(self.seeds[column], spelling);
+        self.sketches[column].add(hash);
+        self.first_feature + (hash & self.mask) as u32
     }
 }
 
-/// The values of the hashed columns in the first rows of a table.
-#[derive(Default)]
-pub(super) struct Sample {
-    /// The normalized values of each column that has few.
-    columns: Vec<(String, Vec<String>)>,
-    warnings: Vec<String>,
-}
+/// A sample of a set of hashes that does not depend on their order: the smallest hash in each bucket (Li, Owen and Zhang
+/// 2012, "One permutation hashing").
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(from = "Vec<u64>", into = "Vec<u64>")]
+pub(super) struct Sketch([u64; 1 << BUCKET_BITS]);
 
-impl Sample {
-    /// Returns an empty sample unless values are normalized and hashed.
-    pub(super) fn new(rows: &[Row], plan: &Plan, reader: Reader) -> Sample {
-        let mut sample = Sample::default();
-        if !Hashing::new(plan, reader).is_some_and(|hashing| hashing.normalizes) {
-            return sample;
-        }
-        // In training data, a single value may just mean that the rows are sorted by this column.
-        let min_values = if reader.is_training() { 2 } else { 1 };
-        for (position, role) in plan.roles.iter().enumerate() {
-            let Role::Categorical(category) = role else { continue };
-            let column = &plan.names.categories[*category].column;
-            let fields = rows.iter().filter_map(|row| row.fields.get(position));
-            let (mut spellings, mut merged) = (BTreeMap::new(), None);
-            for field in fields.filter(|field| !is_missing(field)) {
-                let first = *spellings.entry(normalize(field)).or_insert(field);
-                merged = merged.or((canonical(first) != canonical(field)).then_some((first, field)));
-            }
-            if let Some((first, second)) = merged.filter(|_| reader.is_training()) {
-                sample.warnings.push(format!(
-                    "column {column:?} is hashed, so {:?} and {:?} are one category; if they differ, add a prefix such as \"v\"",
-                    excerpt(first.as_bytes()),
-                    excerpt(second.as_bytes())
-                ));
-            }
-            if (min_values..=MAX_SAMPLED_VALUES.min(rows.len() / MIN_ROWS_PER_VALUE))
-                .contains(&spellings.len())
-            {
-                sample.columns.push((column.clone(), spellings.into_keys().map(String::from).collect()));
-            }
-        }
-        sample
+impl Sketch {
+    fn bucket(hash: u64) -> usize {
+        (hash >> (u64::BITS - BUCKET_BITS)) as usize
     }
 
-    /// Stores the sample of training data in its schema. For other data, warns about columns that have no value in
-    /// common with the stored sample.
-    pub(super) fn record(mut self, loaded: &mut LoadedData, reader: Reader) {
-        let remarks = &mut loaded.notes.understood.remarks;
-        remarks.append(&mut self.warnings);
-        for (column, values) in self.columns {
-            let checksums: BTreeSet<u32> =
-                values.iter().map(|value| XxHash3_64::oneshot(value.as_bytes()) as u32).collect();
-            let stored = reader.schema.and_then(|schema| schema.hashed_columns.get(&column));
-            if reader.is_training() {
-                loaded.schema.hashed_columns.insert(column, checksums);
-            } else if stored.is_some_and(|stored| stored.is_disjoint(&checksums)) {
-                remarks.push(format!(
-                    "column {column:?} is hashed, and its first values, such as {:?}, differ from all those at the start of \
-                     the training data; check that both have the same format",
-                    excerpt(values[0].as_bytes())
-                ));
-            }
-        }
+    #[inline(always)]
+    fn add(&mut self, hash: u64) {
+        let smallest = &mut self.0[Sketch::bucket(hash)];
+        *smallest = hash.min(*smallest);
+    }
+
+    pub(super) fn merge(&mut self, other: &Sketch) {
+        other.hashes().for_each(|hash| self.add(hash));
+    }
+
+    pub(super) fn hashes(&self) -> impl Iterator<Item = u64> {
+        self.0.into_iter().filter(|hash| *hash != EMPTY_BUCKET)
+    }
+
+    /// Returns whether the set contains `hash`, or `None` if the sample cannot tell.
+    pub(super) fn contains(&self, hash: u64) -> Option<bool> {
+        let smallest = self.0[Sketch::bucket(hash)];
+        (hash <= smallest).then_some(hash == smallest)
+    }
+}
+
+impl Default for Sketch {
+    fn default() -> Sketch {
+        Sketch([EMPTY_BUCKET; _])
+    }
+}
+
+impl From<Vec<u64>> for Sketch {
+    fn from(hashes: Vec<u64>) -> Sketch {
+        let mut sketch = Sketch::default();
+        hashes.into_iter().for_each(|hash| sketch.add(hash));
+        sketch
+    }
+}
+
+impl From<Sketch> for Vec<u64> {
+    fn from(sketch: Sketch) -> Vec<u64> {
+        sketch.hashes().collect()
     }
 }
 
 #[cfg(test)]
-mod tests {
+pub(super) mod tests {
     use crate::{LoadedData, ReadOptions, Reader};
+    use std::fmt::Display;
 
-    fn options() -> ReadOptions {
+    pub(in crate::csv) fn options() -> ReadOptions {
         let mut options = ReadOptions { categorical: vec!["c".into()], blocks: 1, ..ReadOptions::default() };
         options.set("hash-bits", &["16".into()]).unwrap();
         options
     }
 
-    fn read(reader: Reader, [first, second]: [&str; 2]) -> LoadedData {
-        let rows = format!("{first},0\n{second},1\n").repeat(8);
+    /// Reads a table whose column `c` has these `values`.
+    pub(in crate::csv) fn read(reader: Reader, values: impl IntoIterator<Item: Display>) -> LoadedData {
+        let rows: String = values
+            .into_iter()
+            .zip([0, 1].iter().cycle())
+            .map(|(value, label)| format!("{value},{label}\n"))
+            .collect();
         reader.read_frame("table", format!("c,label\n{rows}").into()).unwrap()
     }
 
@@ -171,32 +166,14 @@ mod tests {
     }
 
     #[test]
-    fn changed_format_is_reported() {
-        let options = options();
-        let train = read(Reader::new(&options), ["2024-01-01", "2024-01-02"]);
-        let reader = Reader::new(&options).for_evaluation(&train.data, &train.schema);
-        let warnings = read(reader, ["01/01/2024", "01/02/2024"]).notes.warnings();
-        assert!(matches!(&warnings[..], [text] if text.contains("\"01/01/2024\"")));
-        assert_eq!(read(reader, ["01/01/2024"; 2]).notes.warnings().len(), 1);
-        assert_eq!(read(reader, ["2024-01-02", "2024-01-03"]).notes.warnings(), [""; 0]);
-    }
-
-    #[test]
-    fn merged_training_values_are_reported() {
-        let options = options();
-        let warnings = |values| read(Reader::new(&options), values).notes.warnings();
-        assert!(matches!(&warnings(["3.1", "3.10"])[..], [text] if text.contains("are one category")));
-        assert_eq!(warnings(["3", "3.0"]), [""; 0]);
-    }
-
-    #[test]
     fn earlier_runs_keep_their_features() {
         let stored = ReadOptions { columns: vec![("hash_bits".into(), "16".into())], ..options() };
         let (mut resumed, mut child) = (options(), stored.clone());
         resumed.keep_hashing_of(&stored);
         child.set("hash-bits", &["16".into()]).unwrap();
         assert!(resumed == stored && child == stored);
-        let blocks = |options: &ReadOptions, values| read(Reader::new(options), values).data.blocks;
+        let blocks =
+            |options: &ReadOptions, values: [&str; 2]| read(Reader::new(options), values).data.blocks;
         assert!(blocks(&stored, ["True", "007"]) != blocks(&options(), ["True", "007"]));
         assert!(blocks(&stored, ["1.0", "a"]) == blocks(&options(), ["1", "a"]));
     }

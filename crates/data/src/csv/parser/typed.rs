@@ -180,7 +180,7 @@ impl<'a> BatchParser<'a> {
         if !ids.contains(&UNKNOWN) {
             return;
         }
-        let (encoder, cache) = (&self.parser.categories, &mut self.caches[index]);
+        let (encoder, cache) = (&mut self.parser.categories, &mut self.caches[index]);
         // Known and unknown values alternate unpredictably, so this loop has no branch.
         let (mut rows, mut count) = (vec![0; ids.len()], 0);
         for (row, id) in ids.iter().enumerate() {

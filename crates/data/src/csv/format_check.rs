@@ -1,0 +1,215 @@
+//! Detection of a hashed column whose values have another format than in the training data.
+//!
+//! Without a dictionary, values that did not occur in training cannot all be reported. The schema instead keeps a
+//! [`ColumnSummary`] of bounded size. Its sketch reveals new data that shares no value with the training data, and its
+//! patterns reveal a change of notation, even in a single row of a column with millions of values.
+
+use super::columns::{Plan, Role};
+use super::hashing::{Sketch, hashed_features};
+use super::parser::ParsedSplit;
+use super::vocabulary::{canonical, normalize};
+use crate::collective::Assignment;
+use crate::messages::excerpt;
+use crate::{LoadedData, Reader};
+use dunlin_error::Result;
+use dunlin_text::{Row, is_missing};
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeSet, HashMap};
+
+/// Patterns are stored only if the first rows have at least this many values for each. Otherwise, later rows probably
+/// have further patterns.
+const MIN_VALUES_PER_PATTERN: usize = 8;
+
+/// The number of unseen values in a sketch that rules out chance, even if half of a column's values are always new.
+const CONCLUSIVE_UNSEEN_VALUES: usize = 8;
+
+/// What the schema stores about the values of a hashed column.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct ColumnSummary {
+    sketch: Sketch,
+    /// The [`pattern`] of each value in the first rows; empty if they are too varied.
+    patterns: BTreeSet<String>,
+}
+
+/// A hashed column of the table that has been parsed.
+struct HashedColumn<'a> {
+    name: String,
+    sketch: Sketch,
+    /// The values in the first rows.
+    first_values: Vec<&'a str>,
+}
+
+/// The hashed columns of the table that has been parsed.
+pub(super) struct FormatCheck<'a>(Vec<HashedColumn<'a>>);
+
+impl<'a> FormatCheck<'a> {
+    /// Summarizes the table with these `first_rows`, of which this rank has `parsed` some splits. All ranks must call this.
+    pub(super) fn new(
+        first_rows: &'a [Row],
+        (parsed, splits): (&[ParsedSplit], &Assignment),
+        plan: &Plan,
+        reader: Reader,
+    ) -> Result<FormatCheck<'a>> {
+        if hashed_features(plan, reader).is_none() {
+            return Ok(FormatCheck(Vec::new()));
+        }
+        let categories = &plan.names.categories;
+        let sketches = splits.fold(vec![Sketch::default(); categories.len()], |split, sketches| {
+            sketches
+                .iter_mut()
+                .zip(parsed[split].categories.sketches())
+                .for_each(|(all, own)| all.merge(own));
+            Ok(())
+        })?;
+        let column = |(index, sketch)| {
+            let position = plan.roles.iter().position(|role| *role == Role::Categorical(index))?;
+            let fields = first_rows.iter().filter_map(|row| row.fields.get(position)).map(String::as_str);
+            let first_values = fields.filter(|field| !is_missing(field)).collect();
+            Some(HashedColumn { name: categories[index].column.clone(), sketch, first_values })
+        };
+        Ok(FormatCheck(sketches.into_iter().enumerate().filter_map(column).collect()))
+    }
+
+    /// Stores the summaries of training data in its schema, and compares other data with them.
+    pub(super) fn record(self, loaded: &mut LoadedData, reader: Reader) {
+        let remarks = &mut loaded.notes.understood.remarks;
+        for column in self.0 {
+            if reader.is_training() {
+                remarks
+                    .extend(column.merged_values_warning().filter(|_| !reader.options.has_legacy_hashing()));
+                loaded.schema.hashed_values.insert(column.name.clone(), column.summarize());
+            } else if let Some(training) =
+                reader.schema.and_then(|schema| schema.hashed_values.get(&column.name))
+            {
+                remarks.extend(column.format_warning(training));
+            }
+        }
+    }
+}
+
+impl HashedColumn<'_> {
+    fn summarize(self) -> ColumnSummary {
+        let patterns: BTreeSet<String> = self.first_values.iter().map(|value| pattern(value)).collect();
+        let is_representative = patterns.len() * MIN_VALUES_PER_PATTERN <= self.first_values.len();
+        ColumnSummary {
+            sketch: self.sketch,
+            patterns: if is_representative { patterns } else { BTreeSet::new() },
+        }
+    }
+
+    /// Returns a warning if two values share a feature only because they are the same number or boolean.
+    fn merged_values_warning(&self) -> Option<String> {
+        let mut spellings = HashMap::new();
+        let mut pairs = self
+            .first_values
+            .iter()
+            .map(|value| (*spellings.entry(normalize(value)).or_insert(value), value));
+        let (first, second) = pairs.find(|(first, value)| canonical(first) != canonical(value))?;
+        Some(format!(
+            "column {:?} is hashed, so {:?} and {:?} are one category; if they differ, add a prefix such as \"v\"",
+            self.name,
+            excerpt(first.as_bytes()),
+            excerpt(second.as_bytes())
+        ))
+    }
+
+    /// Returns a warning if the values seem to have another format than those of the `training` data.
+    fn format_warning(&self, training: &ColumnSummary) -> Option<String> {
+        let is_unfamiliar =
+            |value: &&&str| !training.patterns.is_empty() && !training.patterns.contains(&pattern(value));
+        let unfamiliar: Vec<&&str> = self.first_values.iter().filter(is_unfamiliar).collect();
+        let answers: Vec<Option<bool>> =
+            self.sketch.hashes().map(|hash| training.sketch.contains(hash)).collect();
+        let [seen, unseen] =
+            [true, false].map(|answer| answers.iter().filter(|other| **other == Some(answer)).count());
+        let differs = match (seen, unseen) {
+            (1.., 0) => false,
+            (0, 1..) if unseen >= CONCLUSIVE_UNSEEN_VALUES.min(answers.len().div_ceil(2)) => true,
+            _ => 2 * unfamiliar.len() > self.first_values.len(),
+        };
+        let example = unfamiliar.first().copied().or(self.first_values.first());
+        let example =
+            example.map_or(String::new(), |value| format!(", such as {:?},", excerpt(value.as_bytes())));
+        differs.then(|| {
+            format!(
+                "column {:?} is hashed, and its values{example} seem not to occur in the training data; check that both \
+                 have the same format",
+                self.name
+            )
+        })
+    }
+}
+
+/// Returns the notation of `value`: its punctuation, with `0` for each integer, `A` for each word in capitals and `a` for
+/// each other word. For example, `2024-01-31T10:00` gives `0-0-A:0`.
+fn pattern(value: &str) -> String {
+    let characters: Vec<char> = normalize(value).chars().collect();
+    let symbol = |run: &[char]| match run {
+        [mark] if !mark.is_alphanumeric() => *mark,
+        _ if run.iter().all(char::is_ascii_digit) => '0',
+        _ if run.iter().all(|character| character.is_ascii_digit() || character.is_uppercase()) => 'A',
+        _ => 'a',
+    };
+    characters.chunk_by(|a, b| a.is_alphanumeric() && b.is_alphanumeric()).map(symbol).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::hashing::tests::{options, read};
+    use crate::Reader;
+    use std::ops::Range;
+
+    type Spelling = fn(u64) -> String;
+
+    const TIMESTAMP: Spelling =
+        |index| format!("2024-01-{:02} 10:{:02}:{:02}", 1 + index / 3600, index / 60 % 60, index % 60);
+    const HEXADECIMAL: Spelling = |index| format!("{:08x}", (index + 1).wrapping_mul(0x9e37_79b9) as u32);
+    /// Few values, by which the rows are sorted.
+    const SORTED: Spelling = |index| ["Chad", "New Zealand", "Peru"][index as usize / 4000].into();
+
+    /// Returns the warnings about the `rows` in the spelling `new`, after training on 10,000 rows in the spelling `training`.
+    fn warnings(training: Spelling, new: impl Fn(u64) -> String, rows: Range<u64>) -> Vec<String> {
+        let options = options();
+        let train = read(Reader::new(&options), (0..10_000).map(training));
+        let schema = serde_json::from_str(&serde_json::to_string(&train.schema).unwrap()).unwrap();
+        read(Reader::new(&options).for_evaluation(&train.data, &schema), rows.map(new)).notes.warnings()
+    }
+
+    #[test]
+    fn changed_notation_is_reported_in_one_row() {
+        let iso = warnings(TIMESTAMP, |index| TIMESTAMP(index).replace(' ', "T"), 7..8);
+        assert!(matches!(&iso[..], [text] if text.contains("\"2024-01-01T10:00:07\"")), "{iso:?}");
+        assert_eq!(warnings(HEXADECIMAL, |index| HEXADECIMAL(index).to_uppercase(), 0..1).len(), 1);
+        assert_eq!(
+            warnings(|index| format!("{index}0000000000000000"), |index| format!("{index}e+16"), 3..4).len(),
+            1
+        );
+    }
+
+    #[test]
+    fn changed_values_in_the_same_notation_are_reported() {
+        assert_eq!(
+            warnings(|index| format!("{}", 100_000 + index), |index| format!("{index}"), 0..10_000).len(),
+            1
+        );
+        assert_eq!(warnings(SORTED, |_| "Tchad".into(), 0..1).len(), 1);
+    }
+
+    #[test]
+    fn unchanged_format_is_not_reported() {
+        for spelling in [TIMESTAMP, HEXADECIMAL, SORTED] {
+            // In the last range, half of the values are new.
+            for rows in [5000..5001, 4000..4300, 0..10_000, 8000..12_000] {
+                assert_eq!(warnings(spelling, spelling, rows), [""; 0]);
+            }
+        }
+    }
+
+    #[test]
+    fn merged_training_values_are_reported() {
+        let options = options();
+        let warnings = |values: [&str; 2]| read(Reader::new(&options), values).notes.warnings();
+        assert!(matches!(&warnings(["3.1", "3.10"])[..], [text] if text.contains("are one category")));
+        assert_eq!(warnings(["3", "3.0"]), [""; 0]);
+    }
+}
