@@ -125,21 +125,20 @@ impl Kernel for JoinRows<'_> {
 fn sort_distinct(features: &mut [u32]) -> bool {
     const MAX_COUNTED: usize = 32;
     if (8..=MAX_COUNTED).contains(&features.len()) {
-        let (mut padded, mut sorted, mut filled) = ([u32::MAX; MAX_COUNTED], [0; MAX_COUNTED], 0u64);
-        padded[..features.len()].copy_from_slice(features);
-        let mut positions = [0u32; MAX_COUNTED];
-        for other in &*features {
-            positions
-                .iter_mut()
-                .zip(&padded)
-                .for_each(|(position, feature)| *position += u32::from(other < feature));
+        // AVX2 compares only signed integers. Flipping the sign bit keeps the order.
+        let signed = |feature: u32| (feature ^ 1 << 31).cast_signed();
+        let (count, mut padded) = (features.len(), [0; MAX_COUNTED]);
+        padded[..count].copy_from_slice(features);
+        let (keys, mut positions) = (padded.map(signed), [0u32; MAX_COUNTED]);
+        for other in &keys[..count] {
+            positions.iter_mut().zip(&keys).for_each(|(position, key)| *position += u32::from(other < key));
         }
-        for (feature, position) in features.iter().zip(positions) {
-            sorted[position as usize % MAX_COUNTED] = *feature;
-            filled |= 1 << position;
-        }
-        if filled == (1 << features.len()) - 1 {
-            features.copy_from_slice(&sorted[..features.len()]);
+        // Equal features get the same position, which lowers the sum. Nothing is smaller than the padding.
+        if positions.iter().sum::<u32>() as usize == count * (count - 1) / 2 {
+            padded
+                .iter()
+                .zip(&positions[..count])
+                .for_each(|(feature, position)| features[*position as usize] = *feature);
             return true;
         }
     }
