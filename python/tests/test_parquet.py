@@ -127,3 +127,18 @@ def test_memory_limit_counts_decoded_values(tmp_path):
     with pytest.raises(subprocess.CalledProcessError) as error:
         run_cli(*train, tmp_path / "one.arrow")
     assert "smaller batches" in error.value.stderr
+
+
+def test_range_index_is_an_id_column(tmp_path):
+    frame = pd.DataFrame({"x": np.arange(20_000) % 2, "label": np.arange(20_000) % 2})
+    frame.index = pd.RangeIndex(50_000, -10_000, -3, name="id")
+    frame.to_parquet(tmp_path / "data.parquet")
+    run_cli("train", "logistic", "--train", tmp_path / "data.parquet", "--out", tmp_path / "run")
+    predict = ["predict", tmp_path / "run", "--id-columns=id", "--output", tmp_path / "out.parquet"]
+    run_cli(*predict, tmp_path / "data.parquet")
+    assert pd.read_parquet(tmp_path / "out.parquet")["id"].tolist() == frame.index.tolist()
+    # A slice keeps the description of the whole index.
+    pq.write_table(pa.Table.from_pandas(frame).slice(5), tmp_path / "slice.parquet")
+    with pytest.raises(subprocess.CalledProcessError) as error:
+        run_cli(*predict, tmp_path / "slice.parquet")
+    assert "index=True" in error.value.stderr

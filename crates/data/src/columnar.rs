@@ -9,6 +9,7 @@
 mod file;
 mod id_cache;
 mod ipc;
+mod pandas;
 mod parquet;
 mod partitions;
 mod schema;
@@ -20,6 +21,7 @@ mod vectors;
 
 pub(crate) use file::{BatchFile, ReadMode, add_location, nearest_batch_start};
 pub(crate) use id_cache::IdCache;
+pub(crate) use pandas::RangeIndex;
 pub(crate) use partitions::{parse as directory_values, varying_keys};
 pub(crate) use schema::{Field, FieldKind, Type};
 pub(crate) use table::{Batch, Column, RowError, Table};

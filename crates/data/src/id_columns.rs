@@ -4,13 +4,12 @@
 //! second time, which preserves the difference between integers and text.
 
 use crate::column_lookup;
-use crate::columnar::{BatchFile, Cell, ReadMode, Scalars, add_location, directory_values};
+use crate::columnar::{BatchFile, RangeIndex, ReadMode, Scalars, add_location, directory_values};
 use crate::container::is_columnar;
 use crate::messages::unknown_name_error;
 use crate::parse::ParseResult;
 use crate::{ChunkLocation, Scratch, ScratchFile, multi_file, storage};
-use arrow_array::cast::AsArray;
-use arrow_array::{Array, downcast_integer_array};
+use arrow_array::Array;
 use arrow_schema::DataType;
 use dunlin_error::{Error, Result};
 use dunlin_os::sync::lock;
@@ -171,12 +170,13 @@ impl IdColumns {
                     "--id-columns applies to delimited tables, Parquet and Arrow; {name} has no columns to copy"
                 )));
             };
-            let (file, directories) = (BatchFile::open(&name, size)?, directory_values(&name));
+            let file = BatchFile::open(&name, size)?;
             if !file.has_rows()? {
                 continue;
             }
             let stored = file.schema().fields().iter().map(|field| field.name().as_str());
-            let header: Vec<&str> = stored.chain(directories.iter().map(|(key, _)| key.as_str())).collect();
+            let implicit = implicit_columns(&file);
+            let header: Vec<&str> = stored.chain(implicit.iter().map(|(name, _)| name.as_str())).collect();
             let positions = match &selected {
                 Some(names) => {
                     positions(names, &header, 0).map_err(|error| Error::Data(format!("{name}: {error}")))?
@@ -188,7 +188,7 @@ impl IdColumns {
                     positions
                 }
             };
-            for_each_batch(&file, &positions, &directories, |rows, columns| {
+            for_each_batch(&file, &positions, &implicit, |rows, columns| {
                 is_integer.iter_mut().zip(columns).for_each(|(all, column)| *all &= column.is_integer);
                 for row in 0..rows {
                     columns
@@ -233,18 +233,35 @@ pub fn read_columnar_ids(name: &str) -> Result<Option<Vec<String>>> {
     Ok(Some(ids))
 }
 
-/// Calls `visit` with the number of rows in each batch and its columns at `positions`. The keys of the file's
-/// `directories` follow its stored columns.
+/// A column whose values are not stored in the file.
+enum ImplicitColumn {
+    /// The value of a `key=value` directory.
+    Directory(String),
+    Index(RangeIndex),
+}
+
+/// Returns the implicit columns of `file`, with their names.
+fn implicit_columns(file: &BatchFile) -> Vec<(String, ImplicitColumn)> {
+    let directories =
+        directory_values(file.name).into_iter().map(|(key, value)| (key, ImplicitColumn::Directory(value)));
+    let index = RangeIndex::of(file.schema()).map(|index| (index.name.clone(), ImplicitColumn::Index(index)));
+    directories.chain(index).collect()
+}
+
+/// Calls `visit` with the number of rows in each batch and its columns at `positions`. The `implicit` columns follow the
+/// stored ones.
 fn for_each_batch(
     file: &BatchFile,
     positions: &[usize],
-    directories: &[(String, String)],
+    implicit: &[(String, ImplicitColumn)],
     mut visit: impl FnMut(usize, &[TextColumn]) -> Result<()>,
 ) -> Result<()> {
     let (name, fields) = (file.name, file.schema().fields());
     let projection: Vec<usize> = (0..fields.len()).filter(|position| positions.contains(position)).collect();
+    let mut rows = 0..0;
     for batch in file.batches(&(0..u64::MAX), &projection, ReadMode::AllRows) {
         let batch = batch.map_err(|error| add_location(name, error))?;
+        rows = rows.end..rows.end + batch.num_rows();
         let column = |position: &usize| match projection.binary_search(position) {
             Ok(index) => TextColumn::new(batch.column(index))
                 .map_err(|error| add_location(name, error))?
@@ -254,15 +271,30 @@ fn for_each_batch(
                         fields[*position].name()
                     ))
                 }),
-            Err(_) => {
-                let value =
-                    Some(directories[position - fields.len()].1.clone()).filter(|value| !value.is_empty());
-                Ok(TextColumn { values: vec![value; batch.num_rows()], is_integer: false })
-            }
+            Err(_) => Ok(match &implicit[position - fields.len()].1 {
+                ImplicitColumn::Directory(value) => {
+                    let value = Some(value.clone()).filter(|value| !value.is_empty());
+                    TextColumn { values: vec![value; rows.len()], is_integer: false }
+                }
+                ImplicitColumn::Index(index) => {
+                    let values = rows.clone().map(|row| Some(index.get(row).to_string())).collect();
+                    TextColumn { values, is_integer: true }
+                }
+            }),
         };
-        visit(batch.num_rows(), &positions.iter().map(column).collect::<Result<Vec<_>>>()?)?;
+        visit(rows.len(), &positions.iter().map(column).collect::<Result<Vec<_>>>()?)?;
     }
-    Ok(())
+    // The parts of a partitioned DataFrame all describe the index of the whole.
+    match positions
+        .iter()
+        .filter_map(|position| implicit.get(position.checked_sub(fields.len())?))
+        .find(|(_, column)| matches!(column, ImplicitColumn::Index(index) if index.len() != rows.end))
+    {
+        Some((column, _)) => Err(Error::Data(format!(
+            "{name}: the index {column:?} was not stored for these rows; write the file with to_parquet(index=True)"
+        ))),
+        None => Ok(()),
+    }
 }
 
 /// The values of a column of a batch as text.
@@ -273,38 +305,17 @@ struct TextColumn {
 }
 
 impl TextColumn {
-    /// Copies integers and strings exactly, and formats other values as the reader does. Returns `None` for nested values.
+    /// Returns `None` for nested values.
     fn new(column: &dyn Array) -> Result<Option<TextColumn>> {
-        if let Some((values, is_integer)) = to_text(column) {
-            return Ok(Some(TextColumn { values, is_integer }));
-        }
-        Ok(Scalars::decode_if_scalar(column)?.map(|scalars| {
-            let mut buffer = String::new();
-            let cells =
-                (0..column.len()).map(|row| Some(scalars.get(row)).filter(|cell| *cell != Cell::Null));
-            let values = cells.map(|cell| cell.map(|cell| cell.text(&mut buffer).into())).collect();
-            TextColumn { values, is_integer: false }
+        let value_type = match column.data_type() {
+            DataType::Dictionary(_, values) => values,
+            other => other,
+        };
+        Ok(Scalars::decode_if_scalar(column)?.map(|scalars| TextColumn {
+            values: (0..column.len()).map(|row| scalars.verbatim(row)).collect(),
+            is_integer: value_type.is_integer() && *value_type != DataType::UInt64,
         }))
     }
-}
-
-/// Returns the values of an integer or text column, and whether its type fits in `i64`.
-fn to_text(column: &dyn Array) -> Option<(Vec<Option<String>>, bool)> {
-    let to_owned = |value: Option<&str>| value.map(String::from);
-    if let Some(dictionary) = column.as_any_dictionary_opt() {
-        let (values, is_integer) = to_text(dictionary.values())?;
-        let keys = if values.is_empty() { vec![0; column.len()] } else { dictionary.normalized_keys() };
-        let value = |(row, key): (usize, usize)| values.get(key).filter(|_| column.is_valid(row))?.clone();
-        return Some((keys.into_iter().enumerate().map(value).collect(), is_integer));
-    }
-    let values = downcast_integer_array! {
-        column => column.iter().map(|value| value.map(|value| value.to_string())).collect(),
-        DataType::Utf8 => column.as_string::<i32>().iter().map(to_owned).collect(),
-        DataType::LargeUtf8 => column.as_string::<i64>().iter().map(to_owned).collect(),
-        DataType::Utf8View => column.as_string_view().iter().map(to_owned).collect(),
-        _ => return None,
-    };
-    Some((values, column.data_type().is_integer() && *column.data_type() != DataType::UInt64))
 }
 
 /// A recorder that follows the parser of a text table line by line.

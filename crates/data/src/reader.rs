@@ -88,6 +88,8 @@ pub struct Reader<'a> {
     pub(crate) id_columns: Option<&'a super::IdColumns>,
     /// The vocabulary of the model that training starts from.
     pub(crate) parent_text: Option<&'a TextSchema>,
+    /// The value of `--memory`.
+    pub(crate) memory_budget: Option<u64>,
 }
 
 impl<'a> Reader<'a> {
@@ -113,6 +115,7 @@ impl<'a> Reader<'a> {
             keeps_names_compact: false,
             id_columns: None,
             parent_text: None,
+            memory_budget: None,
         }
     }
 
@@ -156,6 +159,12 @@ impl<'a> Reader<'a> {
     /// be resumed.
     pub fn with_legacy_rules(self) -> Reader<'a> {
         Reader { legacy_rules: true, ..self }
+    }
+
+    /// Rejects an Arrow file with a record batch that needs more than half of `memory_budget` bytes, because a batch
+    /// can only be read whole.
+    pub fn with_memory_budget(self, memory_budget: Option<u64>) -> Reader<'a> {
+        Reader { memory_budget, ..self }
     }
 
     /// Records the values of `id_columns` while reading a table.

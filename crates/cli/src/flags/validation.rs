@@ -4,7 +4,7 @@ use crate::flags::TrainFlags;
 use crate::run_file;
 use dunlin::codec::quantization::Transfer;
 use dunlin::comm::rendezvous::environment::{self, LauncherEnv};
-use dunlin::data::{InputSize, ReadOptions};
+use dunlin::data::{ReadOptions, estimate_input_bytes};
 use dunlin::model::{Model, ParentCard, default_eval_every, lanes_for};
 use dunlin::run::memory::blocks_within;
 use dunlin::run::{CHECKPOINT_SECONDS, CheckpointPolicy, Run, Slow, Stop, Until, parse_bandwidth};
@@ -60,14 +60,8 @@ impl TrainFlags {
         let blocks = model.default_blocks(lanes, &strategy);
         // All hosts must choose the same number, but they may hold different local files.
         let sees_all_input = !backend.is_multi_host() || train.lines().all(dunlin::util::location::is_remote);
-        let blocks = match memory.map(|budget| (budget, InputSize::of(&train))) {
-            Some((budget, size)) => {
-                size.check_budget(budget)?;
-                test.iter().try_for_each(|test| InputSize::of(test).check_budget(budget))?;
-                blocks_within(budget, if sees_all_input { size.bytes } else { 0 }, lanes, blocks)
-            }
-            None => blocks,
-        };
+        let input_bytes = || if sees_all_input { estimate_input_bytes(&train) } else { 0 };
+        let blocks = memory.map_or(blocks, |budget| blocks_within(budget, input_bytes(), lanes, blocks));
         let inherited = parent.as_ref().map(ParentCard::read_options).unwrap_or_default();
         let read = flags.read_options(model, &settings, ReadOptions { blocks, ..inherited })?;
         let epochs = model.default_epochs(&settings);

@@ -44,7 +44,7 @@ pub(crate) struct DecodedSize {
     /// The ratio of the size of the values to that of the file; 0 if it is unknown.
     pub(crate) expansion: f64,
     /// The memory for the largest part that can only be read as a whole.
-    pub(crate) batch_bytes: u64,
+    pub(super) batch_bytes: u64,
 }
 
 /// An open file whose schema has been read.
@@ -92,6 +92,17 @@ impl<'a> BatchFile<'a> {
         first.map(|batch| batch.is_some()).map_err(|error| add_location(self.name, error))
     }
 
+    /// Returns whether the `column` at this position is null in all batches that start in `bytes`.
+    pub(super) fn has_only_nulls(&self, bytes: &Range<u64>, column: usize) -> Result<bool> {
+        for batch in self.batches(bytes, &[column], ReadMode::FirstRows) {
+            let batch = batch.map_err(|error| add_location(self.name, error))?;
+            if batch.column(0).logical_null_count() < batch.num_rows() {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+
     /// Estimates the decoded size from the metadata. A stream has no list of its batches.
     pub(crate) fn decoded_size(&self) -> Result<DecodedSize> {
         catch_panic(|| match &self.contents {
@@ -99,6 +110,22 @@ impl<'a> BatchFile<'a> {
             Contents::IpcFile(file) => file.decoded_size(self.name),
             Contents::IpcStream(_) => Ok(DecodedSize::default()),
         })
+    }
+
+    /// Checks that every part that can only be read whole fits in half of a memory `budget`.
+    pub(super) fn check_budget(&self, budget: Option<u64>) -> Result<()> {
+        let Some(budget) = budget else { return Ok(()) };
+        let bytes = self.decoded_size().map_err(|error| add_location(self.name, error))?.batch_bytes;
+        if bytes <= budget / 2 {
+            return Ok(());
+        }
+        Err(Error::Usage(format!(
+            "{}: a record batch takes about {} MB, which is too much for --memory; raise that to {} MB, or write the \
+             file as Parquet or with smaller batches",
+            self.name,
+            bytes.div_ceil(1_000_000),
+            bytes.div_ceil(500_000)
+        )))
     }
 
     /// Returns the ascending positions of the parts that can be read separately.

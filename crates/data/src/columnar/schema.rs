@@ -1,14 +1,14 @@
 //! The columns of a dataset, as derived from the Arrow schema and the path of its first file.
 
 use super::file::{BatchFile, ReadMode, add_location, catch_panic};
-use super::partitions;
 use super::vectors::{SPARK_FIELDS, Vectors};
+use super::{pandas, partitions};
 use crate::splits::FileRange;
 use crate::{Format, Reader};
 use arrow_schema::{DataType, Schema};
 use dunlin_error::{Error, Result};
 use serde::{Deserialize, Serialize};
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 
 /// The maximum size of a vector. Each element takes memory for its name and weights, even if it is always 0.
 const MAX_VECTOR_SIZE: usize = 1 << 24;
@@ -127,13 +127,6 @@ pub(super) fn keys(schema: &Schema) -> Vec<(Key, usize)> {
     names.filter(|(name, _)| !name.starts_with("__index_level_")).map(key).collect()
 }
 
-fn pandas_index(schema: &Schema) -> Vec<String> {
-    let metadata = schema.metadata().get("pandas").and_then(|text| serde_json::from_str(text).ok());
-    let metadata: serde_json::Value = metadata.unwrap_or_default();
-    let columns = metadata["index_columns"].as_array().into_iter().flatten();
-    columns.filter_map(|column| column.as_str().map(String::from)).collect()
-}
-
 /// A function that returns the text format whose rules apply to a table with the given column names.
 pub(crate) type ChooseFormat = fn(&[String], Reader) -> Format;
 
@@ -171,6 +164,21 @@ fn first_length(file: &BatchFile, range: &FileRange, position: usize) -> Result<
     Ok(None)
 }
 
+/// Returns the types of those `columns` that are scalar and have a value in the first batch of `file`. Reading the rows
+/// reports any damage.
+pub(super) fn types_with_values(
+    file: &BatchFile,
+    range: &FileRange,
+    columns: &HashSet<&Key>,
+) -> HashMap<Key, Type> {
+    let (keys, positions): (Vec<Key>, Vec<usize>) =
+        keys(file.schema()).into_iter().filter(|(key, _)| columns.contains(key)).unzip();
+    let batch = file.batches(&(0..range.size), &positions, ReadMode::FirstRows).next().and_then(Result::ok);
+    let arrays = keys.into_iter().zip(batch.iter().flat_map(|batch| batch.columns()));
+    let with_values = arrays.filter(|(_, array)| array.logical_null_count() < array.len());
+    with_values.filter_map(|(key, array)| Some((key, scalar_type(array.data_type())?))).collect()
+}
+
 /// Returns the format and the columns of the dataset `source`, whose first file with rows is `file`.
 ///
 /// Under the legacy rules, the columns are those of the CSV text to which earlier releases converted the file.
@@ -182,7 +190,7 @@ pub(super) fn describe(
     choose_format: ChooseFormat,
 ) -> Result<(Format, Vec<Field>)> {
     let (schema, is_legacy) = (file.schema(), reader.legacy_rules);
-    let (keys, index) = (keys(schema), pandas_index(schema));
+    let (keys, index) = (keys(schema), pandas::index_columns(schema));
     let mut names: Vec<String> = keys.iter().map(|((name, _), _)| name.clone()).collect();
     let mut directories = directory_keys(range.name, source, reader);
     directories.retain(|key| !is_legacy && !names.contains(key));

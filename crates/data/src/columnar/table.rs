@@ -28,6 +28,9 @@ const MAX_BATCH_ROWS: usize = 8192;
 /// The number of batches between two checks of the memory usage.
 const MEMORY_CHECK_INTERVAL: usize = 16;
 
+/// The number of files that are searched for the type of a column that starts without values.
+const MAX_FILES_FOR_TYPES: usize = 64;
+
 /// A problem in one row of a batch.
 pub(crate) struct RowError {
     pub(crate) row: usize,
@@ -72,13 +75,15 @@ pub(crate) struct Table<'a> {
     /// Whether later files may have columns that the first file lacks. This is false for a training table,
     /// because those features would be dropped silently.
     allows_more_columns: bool,
+    memory_budget: Option<u64>,
 }
 
 /// The place of a selected column in one file.
 enum Source {
     /// The column at this position of the file's schema.
     Column(usize),
-    Directory(Rc<Values>),
+    /// The value of a `key=value` directory, or null for a column without values.
+    Constant(Rc<Values>),
 }
 
 /// The state of reading the selected columns of one file.
@@ -101,6 +106,7 @@ impl<'a> Table<'a> {
         let source = splits.source().to_string();
         let first_file = splits.scan_ranges(None, |first_file, range| {
             let file = BatchFile::open(range.name, range.size)?;
+            file.check_budget(reader.memory_budget)?;
             if !file.has_rows()? {
                 return Ok(ControlFlow::Continue(()));
             }
@@ -110,8 +116,11 @@ impl<'a> Table<'a> {
             ));
             Ok(ControlFlow::Break(()))
         })?;
-        let (file, (format, fields)) =
+        let (file, (format, mut fields)) =
             first_file.ok_or_else(|| Error::Data(format!("{}: no rows", splits.name())))?;
+        if !reader.legacy_rules {
+            fields = with_types_of_first_values(splits, fields, reader)?;
+        }
         let allows_more_columns = !reader.is_training() || reader.legacy_rules || format != Format::Csv;
         // New data may lack ignored columns, and under the legacy rules `fields` does.
         let ignored = if allows_more_columns { &[][..] } else { &reader.options.ignore };
@@ -124,6 +133,7 @@ impl<'a> Table<'a> {
             source,
             group: splits.group(),
             allows_more_columns,
+            memory_budget: reader.memory_budget,
         })
     }
 
@@ -219,9 +229,10 @@ impl<'a> Table<'a> {
         visit: Visit,
     ) -> Result<ParseAttempt<ControlFlow<()>>> {
         let file = BatchFile::open(range.name, range.size)?;
-        let mut decoder = match self.match_columns(&file, range.name, positions, read_mode) {
+        file.check_budget(self.memory_budget)?;
+        let mut decoder = match self.match_columns(&file, range, positions, read_mode)? {
             Ok(decoder) => decoder,
-            // A file without rows may have other column types, because its writer could not infer them.
+            // A file without rows may have other columns, because its writer could not infer them.
             Err(_) if !file.has_rows()? => return Ok(Ok(ControlFlow::Continue(()))),
             Err(problem) => {
                 let name = range.name;
@@ -251,15 +262,15 @@ impl<'a> Table<'a> {
         Ok(Ok(ControlFlow::Continue(())))
     }
 
-    /// Finds the columns at `positions` in the file at `path`. The error describes how it differs from the first.
+    /// Finds the columns at `positions` in the `file` of `range`. The inner error describes how it differs from the first.
     fn match_columns(
         &self,
         file: &BatchFile,
-        path: &str,
+        range: &FileRange,
         positions: &[usize],
         read_mode: ReadMode,
-    ) -> std::result::Result<Decoder<'_>, String> {
-        let (keys, first) = (schema::keys(file.schema()), &self.file);
+    ) -> Result<ParseAttempt<Decoder<'_>>> {
+        let (keys, path, first) = (schema::keys(file.schema()), range.name, &self.file);
         if !self.allows_more_columns {
             let expected_keys: HashSet<&Key> = self.fields.iter().map(|field| &field.key).collect();
             let directories = partitions::parse(partitions::relative_path(path, &self.source));
@@ -270,9 +281,9 @@ impl<'a> Table<'a> {
             let is_expected =
                 |key: &Key| expected_keys.contains(key) || self.ignored_later_columns.contains(&key.0);
             if let Some((name, _)) = file_keys.find(|key| !is_expected(key)) {
-                return Err(format!(
+                return Ok(Err(format!(
                     "it has a column {name:?}, which {first} lacks (--ignore {name:?} skips it)"
-                ));
+                )));
             }
         }
         let (columns, directories): (HashMap<Key, usize>, _) =
@@ -285,29 +296,57 @@ impl<'a> Table<'a> {
             let source = match (columns.get(&field.key), directory) {
                 (Some(column), _) => {
                     let data_type = file.schema().field(*column).data_type();
-                    if !field.accepts(data_type) {
-                        return Err(format!(
-                            "column {name:?} has type {data_type}, but {} in {first}",
+                    if field.accepts(data_type) {
+                        projection.push(*column);
+                        Source::Column(*column)
+                    } else if field.is_scalar() && file.has_only_nulls(&range.bytes, *column)? {
+                        Source::Constant(Values::from_text("").into())
+                    } else {
+                        return Ok(Err(format!(
+                            "column {name:?} has type {data_type}, but {} in the earlier files (the first is {first})",
                             field.describe_contents()
-                        ));
+                        )));
                     }
-                    projection.push(*column);
-                    Source::Column(*column)
                 }
-                (None, Some((_, value))) => Source::Directory(Values::from_text(value).into()),
-                (None, None) => return Err(format!("no column {name:?}, which {first} has")),
+                (None, Some((_, value))) => Source::Constant(Values::from_text(value).into()),
+                (None, None) => return Ok(Err(format!("no column {name:?}, which {first} has"))),
             };
             fields.push((field, source));
         }
         projection.sort_unstable();
         projection.dedup();
-        Ok(Decoder {
+        Ok(Ok(Decoder {
             dictionaries: vec![None; fields.len()],
             fields,
             projection,
             checks_lengths: read_mode == ReadMode::AllRows,
-        })
+        }))
     }
+}
+
+/// Gives each scalar column the type that it has in the first file that starts with values in it. For a column without
+/// values, pandas and other writers can only guess the type. All ranks must call this.
+fn with_types_of_first_values(splits: &Splits, fields: Vec<Field>, reader: Reader) -> Result<Vec<Field>> {
+    let is_used = |field: &Field| field.kind == FieldKind::Column && field.is_scalar() && !field.is_ignored;
+    let untyped: Vec<bool> = fields.iter().map(is_used).collect();
+    let (fields, ..) = splits.scan_ranges((fields, untyped, 0), |(fields, untyped, files), range| {
+        if range.bytes.start == 0 {
+            let file = BatchFile::open(range.name, range.size)?;
+            file.check_budget(reader.memory_budget)?;
+            let pending = fields.iter().zip(&*untyped).filter(|(_, is_untyped)| **is_untyped);
+            let mut types =
+                schema::types_with_values(&file, range, &pending.map(|(field, _)| &field.key).collect());
+            for (field, is_untyped) in fields.iter_mut().zip(&mut *untyped) {
+                if let Some(value_type) = types.remove(&field.key) {
+                    (field.value_type, *is_untyped) = (value_type, false);
+                }
+            }
+            *files += 1;
+        }
+        let is_done = !untyped.contains(&true) || *files >= MAX_FILES_FOR_TYPES;
+        Ok(if is_done { ControlFlow::Break(()) } else { ControlFlow::Continue(()) })
+    })?;
+    Ok(fields)
 }
 
 /// Returns those of the `names` that are not among the `fields` of the first file, but are columns of another file. All
@@ -335,7 +374,7 @@ impl Decoder<'_> {
         for ((field, source), dictionary) in self.fields.iter().zip(&mut self.dictionaries) {
             let position = match source {
                 Source::Column(position) => *position,
-                Source::Directory(value) => {
+                Source::Constant(value) => {
                     columns.push(Column::Scalars(Scalars::constant(value, rows)));
                     continue;
                 }

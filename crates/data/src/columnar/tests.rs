@@ -398,3 +398,33 @@ fn id_columns_follow_their_names_and_may_have_any_scalar_type() {
     assert_eq!(ids.names, ["id", "k", "day"]);
     assert_eq!(cells, [" a", "1", "1970-01-02", "b", "2", "null"]);
 }
+
+#[test]
+fn column_without_values_takes_its_type_from_other_parts() {
+    let guesses: [ArrayRef; 2] = [Arc::new(NullArray::new(1)), Arc::new(Float64Array::from(vec![None]))];
+    for nulls in guesses {
+        let directory = TestDir::new();
+        for (name, zip) in [("a", nulls.clone()), ("b", texts(&["01"])), ("c", nulls), ("d", texts(&["1"]))] {
+            write_part(&directory, name, vec![("zip", zip), ("y", texts(&[name]))]);
+        }
+        let read = |options: &ReadOptions| read_with_notes(&directory.path(""), options, None);
+        let options = ReadOptions { missing: Missing::Mean, ..dense() };
+        assert_rejected(read(&options), &["b: row 1", "is text, not a number"]);
+        let (data, _) = read(&ReadOptions { categorical: vec!["zip".into()], ..options }).unwrap();
+        assert_eq!(data.names.columns, ["zip=01", "zip=1"]);
+        assert_eq!(values(&data), [0.0, 0.0, 1.0, 0.0, 0.0, 0.0, 0.0, 1.0]);
+    }
+}
+
+#[test]
+fn large_arrow_batch_in_any_part_is_rejected_under_a_memory_budget() {
+    const ROWS: usize = 20_000;
+    let read = |encoding, batch_rows| {
+        let (directory, zeros) = (TestDir::new(), integers(&[0; ROWS]));
+        write_part(&directory, "a", vec![("x", integers(&[1])), ("y", integers(&[1]))]);
+        directory.write("b", &encode(vec![("x", zeros.clone()), ("y", zeros)], encoding, batch_rows));
+        Reader::new(&one_block()).with_memory_budget(Some(16 * ROWS as u64)).read(&directory.path(""))
+    };
+    assert!(matches!(read(0, ROWS), Err(Error::Usage(message)) if message.contains("b: a record batch")));
+    assert!(read(0, ROWS / 4).is_ok() && read(2, ROWS).is_ok());
+}

@@ -136,12 +136,19 @@ impl Values {
             TypedValues::Decimals(values, scale) => {
                 values.get(index).map(|digits| Cell::Decimal(digits, *scale))
             }
-            TypedValues::Text(text, starts) => match starts.get(index..index + 2) {
-                Some(&[start, end]) if start < end => Some(Cell::Text(&text[start..end])),
-                _ => None,
-            },
+            TypedValues::Text(..) => {
+                self.stored_text(index).map(str::trim_ascii).filter(|text| !text.is_empty()).map(Cell::Text)
+            }
         };
         cell.unwrap_or(Cell::Null)
+    }
+
+    /// Returns a value with any whitespace, unless it is null or not text.
+    #[inline(always)]
+    fn stored_text(&self, index: usize) -> Option<&str> {
+        let TypedValues::Text(text, starts) = &self.data else { return None };
+        let &[start, end] = starts.get(index..)?.first_chunk()?;
+        (self.nulls.get(index) != Some(&true)).then(|| &text[start..end])
     }
 
     /// Returns the values if they are double-precision numbers without nulls.
@@ -168,7 +175,7 @@ impl Values {
     }
 
     pub(super) fn from_text(text: &str) -> Values {
-        Values { data: collect_text([Some(text)].into_iter(), push_text), len: 1, nulls: Vec::new() }
+        Values { data: collect_text([Some(text)].into_iter(), String::push_str), len: 1, nulls: Vec::new() }
     }
 
     pub(super) fn decode(array: &dyn Array) -> Result<Values> {
@@ -203,9 +210,9 @@ impl Values {
             Duration(unit) => TypedValues::Doubles(
                 ticks(array).into_iter().map(|ticks| ticks as f64 / ticks_per_second(unit) as f64).collect(),
             ),
-            Utf8 => collect_text(array.as_string::<i32>().iter(), push_text),
-            LargeUtf8 => collect_text(array.as_string::<i64>().iter(), push_text),
-            Utf8View => collect_text(array.as_string_view().iter(), push_text),
+            Utf8 => collect_text(array.as_string::<i32>().iter(), String::push_str),
+            LargeUtf8 => collect_text(array.as_string::<i64>().iter(), String::push_str),
+            Utf8View => collect_text(array.as_string_view().iter(), String::push_str),
             Binary => collect_text(array.as_binary::<i32>().iter(), push_bytes),
             LargeBinary => collect_text(array.as_binary::<i64>().iter(), push_bytes),
             BinaryView => collect_text(array.as_binary_view().iter(), push_bytes),
@@ -246,13 +253,9 @@ fn collect_text<T>(values: impl Iterator<Item = Option<T>>, push: impl Fn(&mut S
     TypedValues::Text(text, starts)
 }
 
-fn push_text(text: &mut String, value: &str) {
-    text.push_str(value.trim_ascii());
-}
-
 /// Appends bytes as text. Some writers do not mark their strings as UTF-8.
 fn push_bytes(text: &mut String, value: &[u8]) {
-    for chunk in value.trim_ascii().utf8_chunks() {
+    for chunk in value.utf8_chunks() {
         text.push_str(chunk.valid());
         text.extend(chunk.invalid().escape_ascii().map(char::from));
     }
@@ -365,8 +368,23 @@ impl Scalars {
     }
 
     #[inline(always)]
+    fn index(&self, row: usize) -> usize {
+        self.indices.as_ref().map_or(row, |indices| indices[row] as usize)
+    }
+
+    #[inline(always)]
     pub(crate) fn get(&self, row: usize) -> Cell<'_> {
-        self.values.get(self.indices.as_ref().map_or(row, |indices| indices[row] as usize))
+        self.values.get(self.index(row))
+    }
+
+    /// Returns the value in `row` as text, or `None` if it is null. Unlike [`Scalars::get`], this keeps whitespace and
+    /// empty text.
+    pub(crate) fn verbatim(&self, row: usize) -> Option<String> {
+        match (self.values.stored_text(self.index(row)), self.get(row)) {
+            (Some(text), _) => Some(text.into()),
+            (None, Cell::Null) => None,
+            (None, number) => Some(number.text(&mut String::new()).into()),
+        }
     }
 
     /// Converts the value of each row to a number. `convert` must return NaN for null and for NaN.

@@ -7,7 +7,7 @@ mod report;
 
 use super::{Metrics, Model, SavedModel, tables};
 use crate::algorithm::{TableAccess, Unit};
-use crate::data::{Batches, Block, Contents, InputSize, Kind, Notes, Ratings, Reader, Scratch, UNKNOWN};
+use crate::data::{Batches, Block, Contents, Kind, Notes, Ratings, Reader, Scratch, UNKNOWN};
 use crate::loading::read_batches;
 use crate::run::memory::scratch_folder;
 use crate::table::io::TablesReader;
@@ -136,9 +136,8 @@ impl Predictor {
     /// # Errors
     /// Returns the errors of [`Reader::read_batches`].
     pub fn read(&self, reader: Reader, source: &str) -> Result<(Batches, Notes)> {
-        self.limits.memory.iter().try_for_each(|budget| InputSize::of(source).check_budget(*budget))?;
         let threads = self.schedule(PARSER_BYTES).map_or(1, |(threads, _)| threads);
-        read_batches(reader, source, self.scratch().as_ref(), threads)
+        read_batches(reader.with_memory_budget(self.limits.memory), source, self.scratch().as_ref(), threads)
     }
 
     /// Returns [`SavedModel::training_metadata`] with empty blocks that divide the users into ranges. A reader that

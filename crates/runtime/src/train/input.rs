@@ -114,7 +114,7 @@ impl Loader<'_> {
     fn load(self, group: Group, read: ReadDataset) -> Result<Source> {
         let (run, scratch) = (self.run, self.scratch()?);
         let _spinner = self.spinner();
-        let reader = Reader::new(&run.read);
+        let reader = Reader::new(&run.read).with_memory_budget(run.memory);
         let source = read(reader, scratch.as_ref()).and_then(|(dataset, report)| {
             self.log_training_data(&report.description, &report.full_shape, &dataset.train.data.shape);
             self.log_test_warnings(&report.test_notes);
