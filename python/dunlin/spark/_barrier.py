@@ -8,7 +8,7 @@ import os
 import shutil
 import time
 import uuid
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import asdict, dataclass, field
 from typing import TYPE_CHECKING, Any
 
@@ -21,9 +21,13 @@ from .._cluster import new_token
 from .._partitions import TRAIN, Spool, reserve_port
 from .._subprocess import cli_arguments
 from . import _columns, _storage
+from ._rendezvous import Group, Rendezvous
 
 if TYPE_CHECKING:
     from ._base import Estimator
+
+#: The part of Spark's error message that distinguishes a failed task from a canceled or rejected job.
+_TASK_FAILED = "failed barrier ResultStage"
 
 
 @dataclass
@@ -86,11 +90,30 @@ def fit(estimator: Estimator, dataset: DataFrame) -> _storage.Arrays:
         # A shuffle delivers rows in any order. Ordering them by content gives every attempt the same data.
         key = functions.xxhash64(*rows.columns)
         rows = rows.repartition(workers, key).sortWithinPartitions(key)
-    # Spark retries a barrier stage only if it is not the last stage of its job, so a shuffle follows it.
-    arrays = _storage.from_rows(rows.mapInArrow(task, _storage.SCHEMA, barrier=True).repartition(1).collect())
+    arrays = _storage.from_rows(_run_stage(rows, task))
     if not arrays or "error" in arrays:
         raise ValueError(arrays["error"].item() if arrays else "the training data has no rows")
     return arrays
+
+
+def _run_stage(rows: DataFrame, task: Callable[..., Iterator[Any]]) -> list[Any]:
+    """Runs `task` with a rendezvous and its batches in a barrier stage, and repeats the job if a task fails.
+
+    Spark's own retries would reuse the rendezvous. Python tasks cannot see the number of such an attempt, so they could
+    not distinguish their peers from the tasks of an earlier attempt that are still being killed.
+    """
+    context = rows.sparkSession.sparkContext
+    settings = context._jsc.sc().getConf()
+    attempts = settings.getInt("spark.stage.maxConsecutiveAttempts", 4)
+    timeout = settings.getTimeAsSeconds("spark.barrier.sync.timeout", "1h")
+    while True:
+        attempt = functools.partial(task, Rendezvous.create(context.master.startswith("local"), timeout))
+        try:
+            return list(rows.mapInArrow(attempt, _storage.SCHEMA, barrier=True).collect())
+        except Exception as error:
+            attempts -= 1
+            if attempts <= 0 or _TASK_FAILED not in str(error):
+                raise
 
 
 def _fits_barrier_stage(rows: DataFrame, workers: int) -> bool:
@@ -122,11 +145,15 @@ def _count_workers(estimator: Estimator, dataset: DataFrame) -> int:
     return requested or slots
 
 
-def _run_task(estimator: Estimator, token: dict[str, str], out: str | None, batches: Iterator[Any]) -> Iterator[Any]:
-    """Runs one rank. Invalid input is returned as a result, because Spark would retry the stage after an exception."""
+def _run_task(
+    estimator: Estimator, token: dict[str, str], out: str | None, rendezvous: Rendezvous, batches: Iterator[Any]
+) -> Iterator[Any]:
+    """Runs one rank. Invalid input is returned as a result, because an exception would cause another attempt."""
     context = BarrierTaskContext.get()
+    hosts = [task.address.rsplit(":", 1)[0] for task in context.getTaskInfos()]
     try:
-        arrays = _train(context, estimator, token, out, batches)
+        with rendezvous.open(context.partitionId(), hosts) as group:
+            arrays = _train(group, estimator, token, out, batches)
     except ValueError as error:
         arrays = {"error": np.array(str(error))} if context.partitionId() == 0 else None
     except KeyboardInterrupt as error:
@@ -137,10 +164,9 @@ def _run_task(estimator: Estimator, token: dict[str, str], out: str | None, batc
 
 
 def _train(
-    context: Any, estimator: Estimator, token: dict[str, str], out: str | None, batches: Iterator[Any]
+    group: Group, estimator: Estimator, token: dict[str, str], out: str | None, batches: Iterator[Any]
 ) -> _storage.Arrays | None:
-    rank, tasks = context.partitionId(), context.getTaskInfos()
-    local, message = Statistics(), {}
+    rank, local, message = group.rank, Statistics(), {}
 
     def prepared() -> Iterator[Any]:
         for batch in batches:
@@ -153,9 +179,9 @@ def _train(
         except ValueError as error:
             message["error"] = str(error)
         if rank == 0:
-            host = tasks[0].address.rsplit(":", 1)[0]
+            host = group.address[0]
             message.update(MASTER_ADDR=host, MASTER_PORT=str(reserve_port(host)))
-        gathered = [json.loads(text) for text in context.allGather(json.dumps([message, asdict(local)]))]
+        gathered = group.all_gather([message, asdict(local)])
         statistics = Statistics()
         for other_message, other in gathered:
             if "error" in other_message:
@@ -163,11 +189,11 @@ def _train(
             statistics.add(Statistics(**other))
         if not statistics.weight:
             raise ValueError("all weights are zero" if statistics.rows else "the training data has no rows")
-        # Spark restarts all tasks when one fails, so the ranks need no recovery of their own.
+        # All tasks are restarted when one fails, so the ranks need no recovery of their own.
         arguments = [*cli_arguments(estimator._run_options(statistics)), "--elastic=off"]
         if out is not None:
             arguments += [f"--checkpoint-epochs={estimator._get('checkpointInterval')}", "--exports=off"]
-        variables = {"RANK": str(rank), "WORLD_SIZE": str(len(tasks)), **gathered[0][0], **token}
+        variables = {"RANK": str(rank), "WORLD_SIZE": str(group.size), **gathered[0][0], **token}
         result = spool.train(arguments, variables, out, out is not None, False)
     if result is None:
         return None

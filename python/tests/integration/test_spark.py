@@ -2,6 +2,7 @@
 
 import os
 import signal
+import socket
 import subprocess
 import sys
 import time
@@ -13,6 +14,7 @@ import numpy as np
 import pyarrow as pa
 import pytest
 from dunlin.spark import ALS, LDA, KMeans, KMeansModel, LinearRegression, LogisticRegression
+from dunlin.spark._rendezvous import Rendezvous
 from pyspark.ml import Pipeline, PipelineModel, classification, regression
 from pyspark.ml.feature import VectorAssembler
 from pyspark.ml.linalg import Vectors
@@ -193,6 +195,38 @@ def test_retried_stage_resumes_from_the_checkpoint(documents, tmp_path):
     assert expected.history[0]["epochs"] <= 1 < 100 <= model.history[0]["epochs"] < 1500
     np.testing.assert_array_equal(model.topicsMatrix().toArray(), expected.topicsMatrix().toArray())
     assert not list(tmp_path.iterdir())
+
+
+@pytest.mark.filterwarnings("ignore:.*dominate the distances")
+def test_port_in_use_fails_only_one_attempt(rows, monkeypatch):
+    with socket.create_server(("127.0.0.1", 0)) as occupant:
+        attempts = [Rendezvous(occupant.getsockname()[1], 60), Rendezvous.create(True, 60)]
+        monkeypatch.setattr(Rendezvous, "create", lambda *_: attempts.pop(0))
+        model = KMeans(k=1, numWorkers=2).fit(rows)
+    assert not attempts
+    np.testing.assert_allclose(model.clusterCenters()[0], collect(rows, "features")[0].mean(axis=0), atol=1e-4)
+
+
+def test_canceled_fit_is_not_retried(spark, documents, tmp_path):
+    estimator = LDA(maxIter=10**7, numWorkers=2, checkpointDir=str(tmp_path), checkpointInterval=10**6)
+    with ThreadPoolExecutor() as pool:
+        fitting = pool.submit(estimator.fit, documents)
+        deadline = time.monotonic() + 120
+        while not list(tmp_path.glob("*/run.json")):
+            assert time.monotonic() < deadline
+            assert not fitting.done()
+            time.sleep(0.01)
+        spark.sparkContext.cancelAllJobs()
+        with pytest.raises(Exception, match="cancelled"):
+            fitting.result(timeout=120)
+
+
+def test_failure_to_compute_a_partition_ends_the_fit(spark):
+    value = functions.when(functions.col("id") == 9, functions.raise_error(functions.lit("unreadable row")))
+    frame = spark.range(10, numPartitions=2).select(functions.array(value.otherwise(1.0)).alias("features")).cache()
+    with pytest.raises(Exception, match="unreadable row"):
+        KMeans(k=1, numWorkers=2).fit(frame)
+    frame.unpersist()
 
 
 @pytest.mark.filterwarnings("ignore:.*dominate the distances")

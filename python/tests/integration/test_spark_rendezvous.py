@@ -1,0 +1,43 @@
+"""The exchange between the tasks of a barrier stage, with threads in place of the tasks."""
+
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+from dunlin.spark._rendezvous import Rendezvous
+
+HOSTS = ["127.0.0.1"] * 3
+
+
+def gather(rendezvous, rank):
+    with rendezvous.open(rank, HOSTS) as group:
+        return group.all_gather({"rank": rank, "text": "a b\n"})
+
+
+def test_every_rank_receives_all_messages_even_if_rank_0_starts_last():
+    rendezvous = Rendezvous.create(True, 60)
+    with ThreadPoolExecutor(3) as pool:
+        results = list(pool.map(gather, [rendezvous] * 3, [2, 1, 0]))
+    assert results == [[{"rank": rank, "text": "a b\n"} for rank in range(3)]] * 3
+
+
+def test_tasks_of_another_attempt_are_rejected():
+    rendezvous = Rendezvous.create(True, 60)
+    with ThreadPoolExecutor(3) as pool:
+        leader = pool.submit(gather, rendezvous, 0)
+        with pytest.raises(ConnectionError, match="rank 1 got no reply"):
+            gather(Rendezvous(rendezvous.port, 60), 1)
+        results = list(pool.map(gather, [rendezvous] * 2, [1, 2]))
+        assert results == [leader.result()] * 2
+
+
+@pytest.mark.parametrize(("rank", "message"), [(0, "rank 1 did not connect"), (2, "rank 2 got no reply from rank 0")])
+def test_waiting_for_a_missing_rank_times_out(rank, message):
+    with pytest.raises(OSError, match=message):
+        gather(Rendezvous.create(True, 0.1), rank)
+
+
+def test_tasks_use_loopback_only_if_they_share_a_host():
+    rendezvous = Rendezvous.create(False, 60)
+    # Opening the group of a rank other than 0 creates no socket.
+    with rendezvous.open(1, ["a", "a"]) as local, rendezvous.open(1, ["a", "b"]) as remote:
+        assert (local.address, remote.address) == (("127.0.0.1", rendezvous.port), ("a", rendezvous.port))
