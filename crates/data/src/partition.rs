@@ -4,7 +4,7 @@
 use super::scratch_file::{ChunkLocation, Scratch, ScratchFile};
 use bytemuck::{cast_slice, cast_slice_mut};
 use dunlin_error::{Error, Result};
-use dunlin_os::memory::vec_to_fill;
+use dunlin_os::memory::{release_free_memory, vec_to_fill};
 use std::borrow::Cow;
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -87,6 +87,8 @@ enum Chunk<T> {
 }
 
 pub(crate) const CHUNK_LEN: usize = 1 << 17;
+/// The number of consumed chunks after which [`ChunkQueue::take`] returns their memory to the OS.
+const CHUNKS_PER_RELEASE: usize = 64;
 
 impl<T> Default for ChunkQueue<T> {
     fn default() -> ChunkQueue<T> {
@@ -190,6 +192,12 @@ impl<T: bytemuck::Pod> ChunkQueue<T> {
             self.consumed = end;
             if self.consumed == front.len() && self.full.pop_front().is_some() {
                 self.consumed = 0;
+                // A large result has memory of its own, so it does not reuse the freed chunks.
+                if count > CHUNKS_PER_RELEASE * CHUNK_LEN
+                    && self.full.len().is_multiple_of(CHUNKS_PER_RELEASE)
+                {
+                    release_free_memory();
+                }
             }
         }
         Ok(taken)

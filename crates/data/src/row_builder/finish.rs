@@ -328,13 +328,19 @@ fn to_dense(rows: SparseRows, width: usize) -> DenseRows {
     let SparseRows { offsets, columns, mut values, classes, targets, weights } = rows;
     // Without zeros, the values already have the dense layout.
     if values.len() != classes.len() * width || !columns.chunks(width.max(1)).all(<[u32]>::is_sorted) {
-        let nonzeros = std::mem::replace(&mut values, vec![0.0; classes.len() * width]);
-        prefer_huge_pages(&mut values);
-        for row in 0..classes.len() {
-            for index in offsets[row] as usize..offsets[row + 1] as usize {
-                values[row * width + columns[index] as usize] = nonzeros[index];
+        // Rows only move toward the end, so they can be expanded in place, starting with the last.
+        let (mut dense_row, length) = (vec![0.0; width], classes.len() * width);
+        values.reserve_exact(length.saturating_sub(values.len()));
+        prefer_huge_pages(values.spare_capacity_mut());
+        values.resize(values.len().max(length), 0.0);
+        for (row, bounds) in offsets.windows(2).enumerate().rev() {
+            dense_row.fill(0.0);
+            for index in bounds[0] as usize..bounds[1] as usize {
+                dense_row[columns[index] as usize] = values[index];
             }
+            values[row * width..][..width].copy_from_slice(&dense_row);
         }
+        values.truncate(length);
     }
     DenseRows { width, values, classes, targets, weights }
 }
