@@ -11,6 +11,9 @@ use dunlin_math::isa::{Isa, Kernel, run_at, try_run_at, try_run_wide};
 pub(crate) struct Rows<'a> {
     block: &'a Block,
     weights: &'a [f32],
+    /// The columns of a dense row without zeros.
+    all_columns: Vec<u32>,
+    /// Buffers for the nonzeros of a dense row.
     columns: Vec<u32>,
     values: Vec<f32>,
 }
@@ -18,12 +21,13 @@ pub(crate) struct Rows<'a> {
 impl<'a> Rows<'a> {
     /// Returns the rows and classes of `block`, or `None` if it has no labeled rows.
     pub(crate) fn new(block: &'a Block) -> Option<(Rows<'a>, &'a [u32])> {
-        let classes = match &block.contents {
-            Contents::Sparse(rows) => &rows.classes,
-            Contents::Dense(rows) => &rows.classes,
+        let (classes, width) = match &block.contents {
+            Contents::Sparse(rows) => (&rows.classes, 0),
+            Contents::Dense(rows) => (&rows.classes, rows.width),
             _ => return None,
         };
-        Some((Rows { block, weights: block.weights(), columns: Vec::new(), values: Vec::new() }, classes))
+        let (all_columns, columns, values) = ((0..width as u32).collect(), vec![0; width], vec![0.0; width]);
+        Some((Rows { block, weights: block.weights(), all_columns, columns, values }, classes))
     }
 
     /// Returns the sample weight of `row`, or 1 if the data is unweighted.
@@ -41,26 +45,29 @@ impl<'a> Rows<'a> {
                 (&rows.columns[range.clone()], &rows.values[range])
             }
             Contents::Dense(rows) => {
-                let values = &rows.values[row * rows.width..][..rows.width];
-                self.columns.clear();
-                if values
-                    .chunks(16)
-                    .all(|values| values.iter().fold(true, |all, value| all & (*value != 0.0)))
-                {
-                    self.columns.extend(0..rows.width as u32);
-                    return (&self.columns, values);
+                if let Some(values) = self.full_row(row) {
+                    return (&self.all_columns, values);
                 }
-                self.values.clear();
-                for (column, value) in values.iter().enumerate() {
-                    if *value != 0.0 {
-                        self.columns.push(column as u32);
-                        self.values.push(*value);
-                    }
+                let (columns, nonzeros, mut count) = (&mut self.columns[..], &mut self.values[..], 0);
+                // Zeros are unpredictable, so they are overwritten instead of skipped with a branch.
+                for (value, column) in rows.values[row * rows.width..][..rows.width].iter().zip(0..) {
+                    (columns[count], nonzeros[count]) = (column, *value);
+                    count += usize::from(*value != 0.0);
                 }
-                (&self.columns, &self.values)
+                (&columns[..count], &nonzeros[..count])
             }
             _ => (&[], &[]),
         }
+    }
+
+    /// Returns the values of `row` if it is dense and has no zeros.
+    #[inline(always)]
+    pub(crate) fn full_row(&self, row: usize) -> Option<&'a [f32]> {
+        let Contents::Dense(rows) = &self.block.contents else { return None };
+        let values = &rows.values[row * rows.width..][..rows.width];
+        let has_no_zeros = |values: &[f32]| values.iter().fold(true, |all, value| all & (*value != 0.0));
+        let (chunks, rest) = values.as_chunks::<16>();
+        (chunks.iter().all(|chunk| has_no_zeros(chunk)) && has_no_zeros(rest)).then_some(values)
     }
 
     /// Returns whether at least a quarter of the (rows, `width`) matrix is stored, so that dense processing

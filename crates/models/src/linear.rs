@@ -217,6 +217,11 @@ pub(crate) fn check_rows(model: &str, block: &Block, features: usize, classes: u
                 location()
             )));
         }
+        // Unlike the searches below, these loops are vectorized.
+        let is_in_range = columns.iter().fold(true, |all, column| all & ((*column as usize) < features));
+        if is_in_range && values.iter().fold(true, |all, value| all & value.is_finite()) {
+            continue;
+        }
         if let Some(column) = columns.iter().find(|column| **column as usize >= features) {
             return Err(Error::Data(format!(
                 "{}: column {column} of {features} is out of range (indices start at 0)",

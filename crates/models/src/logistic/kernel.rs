@@ -36,6 +36,20 @@ pub(super) fn dot(weights: impl Fn(usize) -> f32, columns: &[u32], values: &[f32
     (a + c) + (b + d)
 }
 
+/// Returns [`dot`] for a row whose columns are 0, 1, 2 and so on. The four accumulators then fit in one vector.
+#[inline(always)]
+fn dense_dot(weights: &[f32], values: &[f32]) -> f32 {
+    let ((weights, last_weights), (values, last_values)) =
+        (weights[..values.len()].as_chunks::<4>(), values.as_chunks::<4>());
+    let mut sums = [0.0f32; 4];
+    for (weights, values) in weights.iter().zip(values) {
+        sums = std::array::from_fn(|lane| values[lane].mul_add(weights[lane], sums[lane]));
+    }
+    let [a, b, c, d] = sums;
+    let a = last_weights.iter().zip(last_values).fold(a, |sum, (weight, value)| value.mul_add(*weight, sum));
+    (a + c) + (b + d)
+}
+
 /// A kernel that computes w·x + b for every row.
 pub(super) struct Margins<'a> {
     pub(super) rows: Rows<'a>,
@@ -55,8 +69,14 @@ impl Kernel for Margins<'_> {
         let bias = self.bias.map_or(0.0, |bias| self.weights[bias]);
         let mut margins = Vec::with_capacity(self.row_count);
         for row in 0..self.row_count {
-            let (columns, values) = self.rows.row(row);
-            margins.push(bias + dot(|column| self.weights[column], columns, values));
+            let product = match self.rows.full_row(row) {
+                Some(values) => dense_dot(self.weights, values),
+                None => {
+                    let (columns, values) = self.rows.row(row);
+                    dot(|column| self.weights[column], columns, values)
+                }
+            };
+            margins.push(bias + product);
         }
         margins
     }

@@ -4,6 +4,8 @@
 use super::{FEATURES, MOMENTS, Plbfgs, Standardize, State};
 use crate::kernel::Rows;
 use dunlin::{Block, Params};
+use dunlin_math::isa::{Kernel, run_at};
+use dunlin_math::loops::ln;
 
 /// Data with more numeric features than this, mostly zero, is assumed to be text or images, whose features
 /// share one unit.
@@ -68,27 +70,9 @@ impl Plbfgs {
     /// Adds the feature statistics of a block to [`MOMENTS`] and [`FEATURES`], which serve as scratch space
     /// until training starts.
     pub(crate) fn begin(&self, block: &Block, params: &mut Params) {
-        let Some((mut rows, classes)) = Rows::new(block) else { return };
-        let mut state = State::load(params);
-        let [mut moments, mut counts] = params.tables_mut::<f64, 2>([MOMENTS, FEATURES]);
-        for row in 0..classes.len() {
-            let weight = f64::from(rows.weight(row));
-            state.total_weight += weight;
-            let (columns, values) = rows.row(row);
-            for (column, value) in columns.iter().zip(values).filter(|(_, value)| **value != 0.0) {
-                let (column, value) = (*column as usize, f64::from(*value));
-                let (moments, counts) = (moments.row_mut(column), counts.row_mut(column));
-                moments[0] += weight * value;
-                moments[1] += weight * value * value;
-                counts[0] += weight;
-                if value != 1.0 {
-                    counts[1] += weight;
-                    counts[2] += weight * value.abs().ln();
-                }
-            }
+        if let Some((rows, classes)) = Rows::new(block) {
+            run_at(self.isa, FeatureSums { rows, row_count: classes.len(), params });
         }
-        state.rows += classes.len() as f64;
-        state.store(params);
     }
 
     /// Replaces the sums of [`Plbfgs::begin`] with the final contents of [`FEATURES`]. Returns the total
@@ -122,5 +106,49 @@ impl Plbfgs {
             table.row_mut(input)[1] = (position + 1) as f64;
         }
         total_variance
+    }
+}
+
+/// The kernel of [`Plbfgs::begin`].
+struct FeatureSums<'a> {
+    rows: Rows<'a>,
+    row_count: usize,
+    params: &'a mut Params,
+}
+
+impl Kernel for FeatureSums<'_> {
+    type Out = ();
+
+    #[inline(always)]
+    fn run(self) {
+        let FeatureSums { mut rows, row_count, params } = self;
+        let (mut state, mut logarithms) = (State::load(params), Vec::new());
+        let [mut moments, mut counts] = params.tables_mut::<f64, 2>([MOMENTS, FEATURES]);
+        for row in 0..row_count {
+            let weight = f64::from(rows.weight(row));
+            state.total_weight += weight;
+            let (columns, values) = rows.row(row);
+            // A separate loop is vectorized. Single precision suffices for the convergence test.
+            logarithms.resize(values.len(), 0.0);
+            for (logarithm, value) in logarithms.iter_mut().zip(values) {
+                *logarithm = ln(value.abs().max(f32::MIN_POSITIVE));
+            }
+            for ((column, value), logarithm) in columns.iter().zip(values).zip(&logarithms) {
+                let (column, value) = (*column as usize, f64::from(*value));
+                if value == 0.0 {
+                    continue;
+                }
+                let (moments, counts) = (&mut moments.row_mut(column)[..2], &mut counts.row_mut(column)[..3]);
+                moments[0] += weight * value;
+                moments[1] += weight * value * value;
+                counts[0] += weight;
+                if value != 1.0 {
+                    counts[1] += weight;
+                    counts[2] += weight * f64::from(*logarithm);
+                }
+            }
+        }
+        state.rows += row_count as f64;
+        state.store(params);
     }
 }
