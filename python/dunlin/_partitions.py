@@ -11,9 +11,11 @@ import itertools
 import json
 import operator
 import os
+import re
 import socket
 import sys
 from collections.abc import Iterable, Iterator, Mapping
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from types import TracebackType
@@ -29,6 +31,11 @@ TRAIN, TEST = "train", "test"
 #: process whose ID was the last line, if any, and removes the directory `$1`.
 _CLEANUP_SCRIPT = 'while read -r line; do pid=$line; done; [ -z "$pid" ] || kill -KILL "$pid"; rm -rf -- "$1"'
 
+#: Matches the name of the file by which a rank reports a failure, and captures the rank and the quoted reason.
+_FAILURE_FILE = re.compile(r"\bfailed-(\d+)-([^/:]*)\.arrow: ")
+#: The maximum length of the quoted reason, which must fit into a file name.
+_MAX_REASON_LENGTH = 230
+
 
 class Partitions:
     """This process's share of a dataset, for `train` with `cluster=dunlin.from_env()`.
@@ -38,7 +45,8 @@ class Partitions:
     batches
         An Arrow table or a DataFrame, or an iterable of these or of record batches, which is consumed once and may be
         empty. It is the partition whose index is the rank. Alternatively, a dict from partition indices to such values.
-        The dataset consists of the partitions of all ranks, ordered by index.
+        The dataset consists of the partitions of all ranks, ordered by index. If an iterable raises an exception,
+        `train` raises it in that process, and a `RuntimeError` with the rank and the reason in the others.
     """
 
     def __init__(self, batches: Iterable[Any] | Mapping[int, Iterable[Any]]) -> None:
@@ -68,6 +76,16 @@ def reserve_port(host: str) -> int:
         return int(server.getsockname()[1])
 
 
+def describe(error: BaseException) -> str:
+    """Returns the type and the message of `error`."""
+    return f"{type(error).__name__}: {error}"
+
+
+def rank_failure(rank: int, reason: str) -> RuntimeError:
+    """Returns the error that reports the `Spool.failure` of `rank` to another process."""
+    return RuntimeError(f"rank {rank} failed to supply its partitions: {reason}")
+
+
 @dataclass(frozen=True)
 class Result:
     """The result of a run, which only rank 0 has."""
@@ -90,6 +108,8 @@ class Spool:
         from ._subprocess import find_cli
 
         self._rank = rank
+        #: The exception that ended `write`, if any.
+        self.failure: Exception | None = None
         self._cli = os.path.abspath(find_cli())
         self._directory = Path(tempfile.mkdtemp(prefix="dunlin-", dir=parent)).absolute()
         self._cleaner = subprocess.Popen(
@@ -117,7 +137,18 @@ class Spool:
         self._cleaner.communicate()
 
     def write(self, name: str, partitions: Iterable[tuple[int, Any]]) -> None:
-        """Stores `partitions`, which are indices with their batches, as this rank's share of `TRAIN` or `TEST`."""
+        """Stores `partitions`, which are indices with their batches, as this rank's share of `TRAIN` or `TEST`.
+
+        An exception is stored in `failure`, because the other ranks would wait for this one if it exited. `train`
+        reports it to them and raises it.
+        """
+        if self.failure is None:
+            try:
+                self._write(name, partitions)
+            except Exception as error:
+                self.failure = error
+
+    def _write(self, name: str, partitions: Iterable[tuple[int, Any]]) -> None:
         import pyarrow
 
         directory = self._directory / name
@@ -142,6 +173,25 @@ class Spool:
 
         `variables` holds the world size, the address of rank 0 and the token, unless the environment has them.
         """
+        import shutil
+        from urllib.parse import quote
+
+        if self.failure is None:
+            return self._run(arguments, variables, out, resume, verbose)
+        # This rank joins the run with a truncated file, which ends all ranks with an error that has the file's name.
+        reason = quote(describe(self.failure), safe=" ", errors="replace")[:_MAX_REASON_LENGTH]
+        with suppress(Exception):
+            shutil.rmtree(self._directory / TRAIN, ignore_errors=True)  # The disk may be full.
+            (self._directory / TRAIN).mkdir()
+            (self._directory / TRAIN / f"failed-{self._rank}-{reason}.arrow").write_bytes(b"ARROW1\0\0")
+            self._run(arguments, variables, out, resume, False)
+        raise self.failure
+
+    def _run(
+        self, arguments: list[str], variables: dict[str, str], out: str | None, resume: bool, verbose: bool
+    ) -> Result | None:
+        from urllib.parse import unquote
+
         from ._subprocess import CliProcess
 
         sources = [name for name in (TRAIN, TEST) if (self._directory / name).exists()]
@@ -158,7 +208,9 @@ class Spool:
         finally:
             self._kill_on_exit(None)
         if process.exit_code != 0:
-            raise process.error()
+            error = process.error()
+            failed = _FAILURE_FILE.search(str(error))
+            raise rank_failure(int(failed[1]), unquote(failed[2])) if failed else error
         if self._rank != 0:
             return None
         trained = _core.Trained.load(run_directory, json.dumps(process.record))

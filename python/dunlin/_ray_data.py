@@ -16,7 +16,7 @@ import ray
 from ray.util.placement_group import placement_group, remove_placement_group
 from ray.util.scheduling_strategies import PlacementGroupSchedulingStrategy
 
-from ._partitions import Result, Spool, reserve_port
+from ._partitions import Result, Spool, describe, rank_failure, reserve_port
 from ._subprocess import INTERRUPTED, CliProcess, find_cli
 
 #: The number of times that a failed rank is restarted.
@@ -111,6 +111,9 @@ class _Rank:
         self._spool = Spool(self._rank)
         for name, references in self._blocks.items():
             self._spool.write(name, ((index, ray.get(reference)) for index, reference in references))
+        if failure := self._spool.failure:
+            self._spool.close()
+            raise rank_failure(self._rank, describe(failure)) from failure
         self._is_written = True
 
     def address(self) -> dict[str, str]:

@@ -49,9 +49,9 @@ def scratch(tmp_path, monkeypatch):
         yield tmp_path / "scratch"
 
 
-def run_ranks(name):
+def run_ranks(argument, script=SCRIPT):
     environments = [{**os.environ, "RANK": str(rank), "WORLD_SIZE": "3"} for rank in range(3)]
-    command = [sys.executable, "-c", SCRIPT, name]
+    command = [sys.executable, "-c", script, argument]
     ranks = [subprocess.Popen(command, env=variables, stderr=subprocess.PIPE, text=True) for variables in environments]
     try:
         return [(rank.communicate(timeout=120)[1], rank.returncode) for rank in ranks]
@@ -72,6 +72,31 @@ def test_partitions_train_the_model_of_their_concatenation_and_resume_only_on_th
     assert all(code != 0 for _, code in results)
     assert "ValueError" in results[0][0]
     assert "data" in results[0][0].splitlines()[-1]
+
+
+#: One rank's training or test batches fail after the first. The argument is that rank and the name of the dataset.
+FAILING_SCRIPT = f"""
+import os, sys, dunlin, pyarrow.parquet
+def batches(name):
+    yield pyarrow.parquet.read_table("all.parquet")
+    if sys.argv[1] == f"{{os.environ['RANK']}} {{name}}":
+        raise OSError("cannot read /data/größe*.arrow: 100% full" + "!" * 300)
+train, test = (dunlin.Partitions(batches(name)) for name in ("train", "test"))
+dunlin.train("logistic", train, test, **{OPTIONS}, cluster=dunlin.from_env(out="run", resume=True))
+"""
+
+
+@pytest.mark.parametrize(("failed", "name", "resumes"), [(0, "train", False), (1, "train", True), (2, "test", False)])
+def test_exception_in_the_batches_of_one_rank_is_reported_by_all(scratch, failed, name, resumes):
+    write_table(1)
+    if resumes:
+        assert all(code == 0 for _, code in run_ranks("none", FAILING_SCRIPT))
+    reason = "OSError: cannot read /data/größe*.arrow: 100% full!"
+    for rank, (errors, code) in enumerate(run_ranks(f"{failed} {name}", FAILING_SCRIPT)):
+        prefix = "" if rank == failed else f"RuntimeError: rank {failed} failed to supply its partitions: "
+        assert code != 0
+        assert errors.splitlines()[-1].startswith(prefix + reason), errors
+    assert not list(scratch.iterdir())
 
 
 def test_dataframes_are_partitions_too():

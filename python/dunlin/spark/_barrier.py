@@ -18,7 +18,7 @@ from pyspark import BarrierTaskContext
 from pyspark.sql import DataFrame, functions
 
 from .._cluster import new_token
-from .._partitions import TRAIN, Spool, reserve_port
+from .._partitions import TRAIN, Spool, describe, rank_failure, reserve_port
 from .._subprocess import cli_arguments
 from . import _columns, _storage
 from ._rendezvous import Group, Rendezvous
@@ -174,10 +174,11 @@ def _train(
             yield estimator._prepare(batch)
 
     with Spool(rank, os.environ.get("SPARK_LOCAL_DIRS", "").split(",")[0] or None) as spool:
-        try:
-            spool.write(TRAIN, [(rank, prepared())])
-        except ValueError as error:
-            message["error"] = str(error)
+        spool.write(TRAIN, [(rank, prepared())])
+        if isinstance(spool.failure, ValueError):
+            message["error"] = f"rank {rank}: {spool.failure}"
+        elif spool.failure is not None:
+            raise rank_failure(rank, describe(spool.failure)) from spool.failure
         if rank == 0:
             host = group.address[0]
             message.update(MASTER_ADDR=host, MASTER_PORT=str(reserve_port(host)))
