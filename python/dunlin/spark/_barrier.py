@@ -28,6 +28,10 @@ if TYPE_CHECKING:
 
 #: The part of Spark's error message that distinguishes a failed task from a canceled or rejected job.
 _TASK_FAILED = "failed barrier ResultStage"
+#: Spark's limit on the bytes of an Arrow batch, and the value that turns it off.
+_BATCH_LIMIT, _UNLIMITED = "spark.sql.execution.arrow.maxBytesPerBatch", str(2**31 - 1)
+#: The mean size up to which batches need no limit. It is a quarter of the default limit, because rows differ in size.
+_SMALL_BATCH_BYTES = 16 << 20
 
 
 @dataclass
@@ -86,45 +90,71 @@ def fit(estimator: Estimator, dataset: DataFrame) -> _storage.Arrays:
     task = functools.partial(_run_task, estimator, new_token(), out)
     # Inspecting a DataFrame that is not cached would compute its shuffles a second time.
     is_cached = dataset.storageLevel.useMemory or dataset.storageLevel.useDisk
-    if out is not None or not is_cached or not _fits_barrier_stage(rows, workers):
+    steps = _steps_since_shuffle(rows) if is_cached and out is None else []
+    # Spark must not see an unsuitable barrier stage, because rejecting it can shut down the Spark context.
+    if steps and all(step.getNumPartitions() == workers and not step.isBarrier() for step in steps):
+        # The limit also applies to Python functions that compute the rows, so it stays until the cache is filled.
+        needs_limit = not (_is_cache_filled(rows, steps) and _has_small_batches(rows))
+    else:
         # A shuffle delivers rows in any order. Ordering them by content gives every attempt the same data.
         key = functions.xxhash64(*rows.columns)
-        rows = rows.repartition(workers, key).sortWithinPartitions(key)
-    arrays = _storage.from_rows(_run_stage(rows, task))
+        rows, needs_limit = rows.repartition(workers, key).sortWithinPartitions(key), True
+    arrays = _storage.from_rows(_run_stage(rows, task, needs_limit))
     if not arrays or "error" in arrays:
         raise ValueError(arrays["error"].item() if arrays else "the training data has no rows")
     return arrays
 
 
-def _run_stage(rows: DataFrame, task: Callable[..., Iterator[Any]]) -> list[Any]:
+def _run_stage(rows: DataFrame, task: Callable[..., Iterator[Any]], needs_limit: bool) -> list[Any]:
     """Runs `task` with a rendezvous and its batches in a barrier stage, and repeats the job if a task fails.
 
     Spark's own retries would reuse the rendezvous. Python tasks cannot see the number of such an attempt, so they could
     not distinguish their peers from the tasks of an earlier attempt that are still being killed.
+
+    Spark enforces its limit on a batch by measuring the batch after every row, which takes about as long as converting
+    the rows. Unless `needs_limit` is set, this job runs without it. A value in the session's settings takes precedence.
     """
     context = rows.sparkSession.sparkContext
     settings = context._jsc.sc().getConf()
     attempts = settings.getInt("spark.stage.maxConsecutiveAttempts", 4)
     timeout = settings.getTimeAsSeconds("spark.barrier.sync.timeout", "1h")
+    previous_limit = context.getLocalProperty(_BATCH_LIMIT)
     while True:
         attempt = functools.partial(task, Rendezvous.create(context.master.startswith("local"), timeout))
         try:
+            context.setLocalProperty(_BATCH_LIMIT, previous_limit if needs_limit else _UNLIMITED)
             return list(rows.mapInArrow(attempt, _storage.SCHEMA, barrier=True).collect())
         except Exception as error:
-            attempts -= 1
+            # The failure may have removed a part of the cache.
+            attempts, needs_limit = attempts - 1, True
             if attempts <= 0 or _TASK_FAILED not in str(error):
                 raise
+        finally:
+            context.setLocalProperty(_BATCH_LIMIT, previous_limit)
 
 
-def _fits_barrier_stage(rows: DataFrame, workers: int) -> bool:
-    """Returns whether every step since the last shuffle has one partition per worker, unlike `union` or `coalesce`.
-
-    This must be checked in advance, because the rejection of a barrier stage can shut down the Spark context.
-    """
-    rdd = rows.rdd._jrdd.rdd()
+def _steps_since_shuffle(rows: DataFrame) -> list[Any]:
+    """Returns the JVM's RDDs in the stage of `rows`. After `union` or `coalesce`, their partition counts differ."""
+    rdd = rows._jdf.queryExecution().toRdd()
     ancestors = rdd.getNarrowAncestors()
-    steps = [rdd, *(ancestors.apply(index) for index in range(ancestors.size()))]
-    return all(step.getNumPartitions() == workers and not step.isBarrier() for step in steps)
+    return [rdd, *(ancestors.apply(index) for index in range(ancestors.size()))]
+
+
+def _is_cache_filled(rows: DataFrame, steps: list[Any]) -> bool:
+    """Returns whether the last cached one of `steps` has all its partitions in storage."""
+    last = max((step.id() for step in steps if step.getStorageLevel().isValid()), default=None)
+    stored = rows.sparkSession.sparkContext._jsc.sc().getRDDStorageInfo()
+    return any(info.id() == last and info.numCachedPartitions() == info.numPartitions() for info in stored)
+
+
+def _has_small_batches(rows: DataFrame) -> bool:
+    """Returns whether the limit on the rows of a batch keeps it small, judging by the statistics of the cache."""
+    statistics = rows._jdf.queryExecution().optimizedPlan().collectLeaves().head().stats()
+    if statistics.rowCount().isEmpty():
+        return False
+    row_bytes = int(str(statistics.sizeInBytes())) / max(1, int(str(statistics.rowCount().get())))
+    batch_rows = int(rows.sparkSession.conf.get("spark.sql.execution.arrow.maxRecordsPerBatch"))
+    return 0 < batch_rows * row_bytes <= _SMALL_BATCH_BYTES
 
 
 def _count_workers(estimator: Estimator, dataset: DataFrame) -> int:

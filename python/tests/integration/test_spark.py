@@ -13,8 +13,9 @@ import dunlin
 import numpy as np
 import pyarrow as pa
 import pytest
-from dunlin.spark import ALS, LDA, KMeans, KMeansModel, LinearRegression, LogisticRegression
+from dunlin.spark import ALS, LDA, KMeans, KMeansModel, LinearRegression, LogisticRegression, _barrier
 from dunlin.spark._rendezvous import Rendezvous
+from pyspark import TaskContext
 from pyspark.ml import Pipeline, PipelineModel, classification, regression
 from pyspark.ml.feature import VectorAssembler
 from pyspark.ml.linalg import Vectors
@@ -235,6 +236,26 @@ def test_cached_frame_that_a_barrier_stage_cannot_read_is_shuffled(rows):
     np.testing.assert_allclose(model.clusterCenters()[0], collect(rows, "features")[0].mean(axis=0), atol=1e-4)
 
 
+@pytest.mark.parametrize(("size", "is_filled", "is_limited"), [(2, True, False), (2, False, True), (10**5, True, True)])
+def test_batch_limit_is_lifted_only_for_short_vectors_in_a_filled_cache(
+    spark, monkeypatch, size, is_filled, is_limited
+):
+    name = "spark.sql.execution.arrow.maxBytesPerBatch"
+
+    def report_limit(*_):
+        raise RuntimeError(f"limit={TaskContext.get().getLocalProperty(name)}")
+
+    monkeypatch.setattr(_barrier, "_run_task", report_limit)
+    monkeypatch.setattr(_barrier, "_TASK_FAILED", "no retries")
+    frame = spark.range(4, numPartitions=2).select(functions.array_repeat("id", size).alias("features")).cache()
+    if is_filled:
+        frame.count()
+    with pytest.raises(Exception, match="limit=None" if is_limited else "limit=2147483647"):
+        KMeans(numWorkers=2).fit(frame)
+    assert spark.sparkContext.getLocalProperty(name) is None
+    frame.unpersist(blocking=True)
+
+
 def test_unsupported_parameters_are_rejected():
     with pytest.raises(TypeError, match="does not support 'nonnegative'"):
         ALS(nonnegative=True)
@@ -251,7 +272,7 @@ def test_unsupported_parameters_are_rejected():
         (KMeans(featuresCol="a"), "true", "column 'a' has the type double"),
         (KMeans(), "id < 0", "no rows"),
         (KMeans(k=50), "id < 9", "clusters"),
-        (LogisticRegression(labelCol="target"), "id = 0", "invalid label"),
+        (LogisticRegression(labelCol="target"), "id = 0", r"rank \d: invalid label"),
     ],
 )
 def test_invalid_input_is_reported_on_the_driver(rows, estimator, condition, message):
