@@ -37,6 +37,8 @@ class Backend:
         self.is_used = False
         self._local_sgd: LocalSgd | None = None
         self._has_models = False
+        #: Whether this rank counts toward the mean of the gradients.
+        self._is_counted = True
         dist.Backend.register_backend(NAME, self._create_group, devices=["cpu", "cuda"])
         # These modules have each imported the functions by name.
         modules = [distributed_c10d, dist, device_mesh]
@@ -44,6 +46,7 @@ class Backend:
         _wrap(modules, "new_group", self._new_group)
         _wrap([DistributedDataParallel], "__init__", self._init_ddp)
         _call_before(DistributedDataParallel, "forward", self._count_batch)
+        _wrap([DistributedDataParallel], "_match_all_reduce_for_bwd_pass", self._reduce_without_data)
         if settings.interval or settings.compression != "f32":
             _call_before(DistributedDataParallel, "register_comm_hook", _reject_second_hook)
         if settings.interval:
@@ -107,7 +110,15 @@ class Backend:
             setattr(ddp, "forward_sync_buffers" if hasattr(ddp, "forward_sync_buffers") else "broadcast_buffers", False)
             ddp.register_comm_hook(self._local_sgd.reduce_bucket, _run_hook)
         elif self._settings.compression != "f32":
-            ddp.register_comm_hook(Compression(job).reduce_bucket, _run_hook)
+            ddp.register_comm_hook(Compression(job, lambda: self._is_counted).reduce_bucket, _run_hook)
+
+    def _reduce_without_data(self, original: Callable[..., None], ddp: Any) -> None:
+        """Contribute zeros within ``ddp.join()``. DDP leaves the choice of the divisor to a communication hook."""
+        self._is_counted = ddp._divide_by_initial_world_size
+        try:
+            original(ddp)
+        finally:
+            self._is_counted = True
 
     def _count_batch(self, ddp: Any, /, *args: Any, **kwargs: Any) -> None:
         if not self.job.has_left and ddp.module.training and torch.is_grad_enabled():

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Any
 
 import numpy as np
@@ -17,7 +18,9 @@ from .job import Job
 class Compression:
     """The ``allreduce`` strategy with ``--compression``."""
 
-    def __init__(self, job: Job) -> None:
+    def __init__(self, job: Job, is_counted: Callable[[], bool]) -> None:
+        #: Returns whether this rank counts toward the divisor of the mean.
+        self._is_counted = is_counted
         self._job = job
         #: The quantization error of each parameter. It is not kept by bucket, because DDP rebuilds its buckets.
         self._residuals = WeakIdKeyDictionary()
@@ -36,10 +39,12 @@ class Compression:
             total, residuals = gradients.to("cpu", torch.float32, copy=True), np.concatenate(previous)
             # Do not quantize non-finite gradients, because that would hide an overflow from GradScaler.
             self._job.group.sum(total.numpy(), residuals if all(header["is_finite"] for header in headers) else None)
-            return total.div_(len(headers)), np.nan_to_num(residuals, copy=False, posinf=0, neginf=0)
+            total.div_(max(1, sum(header["is_counted"] for header in headers)))
+            return total, np.nan_to_num(residuals, copy=False, posinf=0, neginf=0)
 
         operation = f"the all_reduce of {gradients.numel()} gradients"
-        mean, residuals = self._job.run(operation, average, is_finite=bool(gradients.isfinite().all()))
+        is_finite = bool(gradients.isfinite().all())
+        mean, residuals = self._job.run(operation, average, is_finite=is_finite, is_counted=self._is_counted())
         parts = np.split(residuals, np.cumsum([len(part) for part in previous[:-1]], dtype=int))
         for parameter, part in zip(parameters, parts, strict=True):
             self._residuals[parameter] = part

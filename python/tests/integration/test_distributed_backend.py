@@ -110,6 +110,23 @@ def test_ddp_matches_gloo():
     )
 
 
+def uneven_inputs():
+    results = []
+    for divide_by_initial_world_size in (True, False):
+        torch.manual_seed(0)
+        model = DistributedDataParallel(mlp())
+        optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+        with model.join(divide_by_initial_world_size):
+            train(model, optimizer, map(batch, range(1 + 3 * launcher_rank())))
+        results.append(parameters(model))
+    return results
+
+
+def test_compression_uses_the_divisor_of_ddp_join():
+    found = launch(in_group, Settings(compression="f16"), uneven_inputs, ranks=2)
+    torch.testing.assert_close(found, launch(in_group, None, uneven_inputs, ranks=2), rtol=0, atol=1e-3)
+
+
 def train_ddp(steps, before_step=None, end=None, width=16):
     """Return the parameters after `end`, and the log."""
     logging.getLogger("dunlin").addHandler(handler := BufferingHandler(100))
