@@ -14,6 +14,8 @@ from pathlib import Path
 #: A parameter of mallopt(3): the size from which an allocation gets a mapping of its own.
 _M_MMAP_THRESHOLD = -3
 _DEFAULT_MMAP_THRESHOLD = 128 << 10
+#: Flags of mremap(2).
+_MREMAP_MAYMOVE, _MREMAP_FIXED = 1, 2
 #: The part of a `MemoryBudget` up to which the heap keeps freed memory. One pass may need all the rest.
 _MAX_RELAXED_FRACTION = 0.5
 
@@ -40,9 +42,26 @@ def release_mapped_pages(address: int, size: int) -> None:
     _call("madvise", ctypes.c_void_p(address), ctypes.c_size_t(size), mmap.MADV_DONTNEED)
 
 
-def make_read_only(address: int, size: int) -> None:
-    """Makes every write to these pages end the process."""
-    _call("mprotect", ctypes.c_void_p(address), ctypes.c_size_t(size), mmap.PROT_READ)
+def map_file(descriptor: int, size: int, protection: int, flags: int) -> int:
+    """Maps a file and returns the address. Unlike `mmap.mmap`, this does not keep the file open."""
+    function = ctypes.CDLL(None, use_errno=True).mmap
+    function.restype = ctypes.c_ssize_t
+    address: int = function(None, ctypes.c_size_t(size), protection, flags, descriptor, ctypes.c_long(0))
+    if address == -1:
+        raise OSError(ctypes.get_errno(), f"cannot map a file of {size} bytes")
+    return address
+
+
+def move_mapping(source: int, target: int, size: int) -> None:
+    """Replaces the mapping at `target` with that at `source`, and makes it writable. Only Linux supports this."""
+    length, address = ctypes.c_size_t(size), ctypes.c_void_p(target)
+    _call("mremap", ctypes.c_void_p(source), length, length, _MREMAP_MAYMOVE | _MREMAP_FIXED, address)
+    _call("mprotect", address, length, mmap.PROT_READ | mmap.PROT_WRITE)
+
+
+def unmap(address: int, size: int) -> None:
+    """Removes a mapping."""
+    _call("munmap", ctypes.c_void_p(address), ctypes.c_size_t(size))
 
 
 @contextmanager

@@ -1,44 +1,49 @@
 """Keeps weights in temporary files, so that a leader can check and return a model that exceeds its memory.
 
 A *paged* tensor is an ordinary CPU tensor whose memory is a shared mapping of an unlinked file. The OS reads its pages
-on demand, and can reclaim them at any time.
+on demand, and can reclaim them at any time. In a forked process, it is an ordinary copy-on-write tensor.
 """
 
+import ctypes
+import mmap
 import os
+import sys
+import weakref
 from collections.abc import Iterable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
-from functools import cache, partial
-from pathlib import Path
-from tempfile import NamedTemporaryFile
+from functools import partial
+from tempfile import TemporaryFile
 
 import torch
 from torch import Tensor, UntypedStorage, nn
 
-from .allocator import make_read_only, release_mapped_pages
+from .allocator import map_file, move_mapping, release_mapped_pages, unmap
 from .codec import raw_bytes
 
 #: The size from which a tensor is worth a file of its own.
 _MIN_PAGED_BYTES = 1 << 17
 _FILE_PREFIX = "dunlin-weights-"
-_MAPPINGS = Path("/proc/self/maps")
-_IS_SUPPORTED = hasattr(getattr(torch, "compiler", None), "is_compiling") and _MAPPINGS.exists()  # PyTorch 2.3
+_IS_SUPPORTED = hasattr(getattr(torch, "compiler", None), "is_compiling") and sys.platform == "linux"  # PyTorch 2.3
+
+#: For the address of each shared mapping: its size, and the address of an unused private mapping of the same file. A
+#: forked process could not create the latter unless every file stayed open.
+_MAPPINGS: dict[int, tuple[int, int]] = {}
 
 
 def paged_copy(tensor: Tensor) -> Tensor:
     """Returns a paged copy of a tensor. It is an ordinary copy if the tensor is small, or if the disk is full."""
     if _IS_SUPPORTED and tensor.is_cpu and tensor.is_contiguous() and tensor.nbytes >= _MIN_PAGED_BYTES:
-        _protect_from_forks()
-        with suppress(OSError, RuntimeError), NamedTemporaryFile(prefix=_FILE_PREFIX) as file:
+        with suppress(OSError), TemporaryFile(prefix=_FILE_PREFIX) as file:
             file.write(raw_bytes(tensor).data)  # writing through the mapping would turn a full disk into SIGBUS
             file.flush()
-            return torch.from_file(file.name, shared=True, size=tensor.numel(), dtype=tensor.dtype).view(tensor.shape)
+            return torch.frombuffer(_map(file.fileno(), tensor.nbytes), dtype=tensor.dtype).view(tensor.shape)
     return tensor.detach().clone()
 
 
 def is_paged(tensor: Tensor) -> bool:
     """Returns whether a tensor's memory is in a file of `paged_copy`."""
     is_plain = type(tensor) in (Tensor, nn.Parameter) and tensor.is_cpu and tensor.layout == torch.strided
-    return _IS_SUPPORTED and is_plain and _FILE_PREFIX in (tensor.untyped_storage().filename or "")
+    return bool(_MAPPINGS) and is_plain and tensor.untyped_storage().data_ptr() in _MAPPINGS
 
 
 def load_into_memory(layers: Iterable[nn.Module]) -> None:
@@ -63,17 +68,31 @@ def paged_out_after_use(layers: Iterable[nn.Module]) -> Iterator[None]:
         yield
 
 
-@cache
-def _protect_from_forks() -> None:
-    """Makes paged tensors read-only in forked processes, whose writes would change this process's weights."""
+def _map(descriptor: int, size: int) -> "ctypes.Array[ctypes.c_char]":
+    """Returns a buffer that owns the mappings of a file."""
+    address = map_file(descriptor, size, mmap.PROT_READ | mmap.PROT_WRITE, mmap.MAP_SHARED)
+    buffer = (ctypes.c_char * size).from_address(address)
+    weakref.finalize(buffer, _unmap, address, size).atexit = False  # other exit handlers may use the weights
+    # A read-only mapping does not count toward memory limits.
+    _MAPPINGS[address] = size, map_file(descriptor, size, mmap.PROT_READ, mmap.MAP_PRIVATE)
+    return buffer
 
-    def protect() -> None:
-        for line in _MAPPINGS.read_bytes().splitlines():
-            if _FILE_PREFIX.encode() in line:
-                start, end = (int(address, 16) for address in line.split()[0].split(b"-"))
-                make_read_only(start, end - start)
 
-    os.register_at_fork(after_in_child=protect)
+def _unmap(address: int, size: int) -> None:
+    if mapping := _MAPPINGS.pop(address, None):
+        unmap(mapping[1], size)
+    unmap(address, size)
+
+
+def _make_private() -> None:
+    """Replaces the shared mappings of a forked process, whose writes would change the weights of its parent."""
+    while _MAPPINGS:
+        address, (size, private) = _MAPPINGS.popitem()
+        move_mapping(private, address, size)
+
+
+if _IS_SUPPORTED:
+    os.register_at_fork(after_in_child=_make_private)
 
 
 def _paged_storages(tensors: Iterable[Tensor]) -> list[UntypedStorage]:
@@ -87,5 +106,5 @@ def _release_in_hook(storages: list[UntypedStorage], *_: object) -> None:
 
 def _release(storages: list[UntypedStorage]) -> None:
     for storage in storages:
-        if storage.filename:  # a deep copy of a module's hook has ordinary memory
+        if storage.data_ptr() in _MAPPINGS:  # a copy of a module's hook, or a forked process, has ordinary memory
             release_mapped_pages(storage.data_ptr(), storage.nbytes())

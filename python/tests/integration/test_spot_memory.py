@@ -1,9 +1,7 @@
 """The measures that limit the memory of a process, none of which may change a result."""
 
-import faulthandler
+import multiprocessing
 import os
-import resource
-import signal
 import sys
 import tempfile
 from pathlib import Path
@@ -125,15 +123,34 @@ def test_paging_out_frees_memory_and_keeps_the_values():
 
 @needs_linux
 @pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
-def test_a_forked_process_cannot_change_paged_weights():
-    paged = paged_copy(torch.ones(1 << 16)).numpy()
-    if (child := os.fork()) == 0:
-        faulthandler.disable()
-        resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
-        paged[0] += 1
-        os._exit(0)
-    assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == -signal.SIGSEGV
-    assert paged[0] == 1
+@pytest.mark.parametrize("is_shared", [False, True])
+def test_a_forked_process_writes_to_paged_weights_as_to_ordinary_ones(is_shared):
+    weights = [paged_copy(torch.ones(1 << 16)).add_(1), torch.full([1 << 16], 2.0)]
+    for weight in weights if is_shared else []:
+        weight.share_memory_()
+
+    def write():
+        for weight in weights:
+            weight[:10] += 1
+        page_out(weights)
+        assert torch.equal(*weights)
+
+    child = multiprocessing.get_context("fork").Process(target=write)
+    child.start()
+    child.join()
+    assert child.exitcode == 0
+    assert torch.equal(*weights)
+    assert weights[0][0] == 2 + is_shared
+
+
+@needs_linux
+def test_the_file_of_a_paged_tensor_is_released_with_it():
+    paged = paged_copy(torch.ones(1 << 16))
+    mappings = Path("/proc/self/maps")
+    line = next(line for line in mappings.read_text().splitlines() if line.startswith(f"{paged.data_ptr():x}-"))
+    file = line.split(maxsplit=3)[3]
+    del paged
+    assert file not in mappings.read_text()
 
 
 def test_weights_stay_in_memory_without_a_temporary_directory(tmp_path, monkeypatch):
