@@ -2,17 +2,22 @@
 
 import warnings
 from collections import defaultdict
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from copy import deepcopy
 from typing import Any
 
+from torch import Tensor
 from torch.optim import Optimizer, lr_scheduler
 
+from .buffers import identical
 from .lazy_imports import StandardOptimizer
 
 OptimizerFactory = Callable[[list[Any]], Optimizer]
 #: Sets the hyperparameters of a layer's optimizer for a step.
 Schedule = Callable[[Optimizer, int], None]
+
+_SCALARS = {bool, int, float, str, type(None)}
 
 
 def as_factory(optimizer: Any) -> OptimizerFactory:
@@ -27,13 +32,18 @@ def as_factory(optimizer: Any) -> OptimizerFactory:
             "optimizer must be a torch.optim.Optimizer, or a function that creates one from a list of parameters, "
             f"such as dunlin.spot.AdamW(lr=3e-4), got {type(optimizer).__name__}"
         )
+    if any(map(_holds_optimizer, vars(optimizer).values())):
+        raise TypeError(
+            f"the optimizer {type(optimizer).__name__} wraps another, so it cannot be divided among the layers; pass a "
+            "function that creates it from a list of parameters"
+        )
     # A warmup may start at a rate of 0, with which the startup checks could not compare updates.
     settings = [values | {"lr": values.get("initial_lr", values["lr"])} for values in _settings(optimizer)]
 
     def restrict(parameters: list[Any]) -> Optimizer:
         # Constructors do not accept all of their `defaults`, and `copy` would drop the attributes of a subclass.
         part, selected = object.__new__(type(optimizer)), set(parameters)
-        vars(part).update(vars(optimizer))
+        vars(part).update(vars(optimizer) | plain_values(vars(optimizer)))
         vars(part).pop("step", None)  # a scheduler binds this attribute to the original optimizer
         part.param_groups = []
         for group, values in zip(optimizer.param_groups, settings, strict=True):
@@ -45,6 +55,11 @@ def as_factory(optimizer: Any) -> OptimizerFactory:
         return part
 
     return restrict
+
+
+def _holds_optimizer(value: object) -> bool:
+    items = value.values() if isinstance(value, dict) else value if isinstance(value, list | tuple) else [value]
+    return any(isinstance(item, Optimizer) for item in items)
 
 
 def as_schedule(schedule: Any, optimizer: Any) -> Schedule | None:
@@ -80,16 +95,98 @@ class _RecordedScheduler:
         self._initial = _settings(scheduler.optimizer)
         #: For each step and parameter group, the hyperparameters that differ from the initial ones.
         self._changes: list[list[dict[str, Any]]] = [[{} for _ in self._initial]]
+        #: The hyperparameters that the scheduler controls. The optimizer may keep its own state in the others.
+        self._scheduled = {"lr"}
 
     def __call__(self, part: Optimizer, step: int) -> None:
         while len(self._changes) <= step:
+            self._advance()
+            groups = zip(self._initial, _settings(self._scheduler.optimizer), strict=True)
+            self._changes.append([{key: new[key] for key in new if new[key] != old.get(key)} for old, new in groups])
+            self._scheduled.update(*self._changes[-1])
+        for group, initial, changes in zip(part.param_groups, self._initial, self._changes[step], strict=True):
+            group.update({key: value for key, value in (initial | changes).items() if key in self._scheduled})
+
+    def _advance(self) -> None:
+        try:
             with warnings.catch_warnings():  # only the per-layer optimizers take steps
                 warnings.filterwarnings("ignore", message=r".*before `optimizer\.step\(\)`")
                 self._scheduler.step()
-            groups = zip(self._initial, _settings(self._scheduler.optimizer), strict=True)
-            self._changes.append([{key: new[key] for key in new if new[key] != old.get(key)} for old, new in groups])
-        for group, initial, changes in zip(part.param_groups, self._initial, self._changes[step], strict=True):
-            group.update(initial | changes)
+        except Exception as error:
+            raise ValueError(
+                f"the scheduler {type(self._scheduler).__name__} failed after step {len(self._changes)}: {error!r}. "
+                "It must cover all steps, and cannot read metrics or the optimizer's state"
+            ) from error
+
+
+class OptimizerVariables:
+    """The entries of an optimizer's parameter groups, and the attributes, that its steps have changed.
+
+    Some optimizers keep a step count or a running statistic there instead of in `state`.
+    """
+
+    def __init__(self) -> None:
+        self._entries: set[str] = set()
+        self._attributes: set[str] = set()
+
+    @contextmanager
+    def recording(self, optimizer: Optimizer) -> Iterator[None]:
+        """Records what changes within the context."""
+        watched = [(self._attributes, vars(optimizer)), *((self._entries, group) for group in optimizer.param_groups)]
+        before = [plain_values(values) for _, values in watched]
+        yield
+        for (names, values), old in zip(watched, before, strict=True):
+            names.update(changed_names(old, plain_values(values)))
+
+    def state(self, optimizer: Optimizer) -> dict[str, Any]:
+        """Returns what `load` needs besides the optimizer's `state_dict`."""
+        attributes = plain_values(vars(optimizer))
+        changed = {name: attributes[name] for name in sorted(self._attributes & attributes.keys())}
+        return {"entries": sorted(self._entries), "attributes": changed}
+
+    def load(self, optimizer: Optimizer, state_dict: dict[str, Any], state: dict[str, Any]) -> None:
+        """Restores the state of a new optimizer, which keeps the hyperparameters of the current script."""
+        self._entries, self._attributes = set(state.get("entries", ())), set(state.get("attributes", ()))
+        restored = {"params", *self._entries}
+        current = [{name: group[name] for name in group if name not in restored} for group in optimizer.param_groups]
+        load_exactly(optimizer, state_dict)
+        for group, settings in zip(optimizer.param_groups, current, strict=True):
+            group.update(settings)
+        vars(optimizer).update(state.get("attributes", {}))
+
+
+def load_exactly(optimizer: Optimizer, state_dict: dict[str, Any]) -> None:
+    """Calls `load_state_dict`, but does not convert the state to the type of its parameter, which may have 16 bits."""
+    with warnings.catch_warnings():
+        warnings.filterwarnings("ignore", message=".*casts non-step state tensors")
+        optimizer.load_state_dict(state_dict)
+    keys = [key for group in state_dict.get("param_groups", []) for key in group["params"]]
+    parameters = [parameter for group in optimizer.param_groups for parameter in group["params"]]
+    for key, parameter in zip(keys, parameters, strict=False):
+        for name, saved in state_dict.get("state", {}).get(key, {}).items():
+            loaded = optimizer.state.get(parameter, {}).get(name)
+            if isinstance(saved, Tensor) and isinstance(loaded, Tensor) and loaded.dtype != saved.dtype:
+                optimizer.state[parameter][name] = saved.to(loaded.device)
+
+
+def plain_values(values: dict[str, Any]) -> dict[str, Any]:
+    """Returns copies of those values that are scalars, tuples of scalars, or tensors other than parameters."""
+    return {
+        name: value.detach().clone() if type(value) is Tensor else value
+        for name, value in values.items()
+        if type(value) is Tensor or _SCALARS.issuperset(map(type, value if type(value) is tuple else [value]))
+    }
+
+
+def changed_names(old: dict[str, Any], new: dict[str, Any]) -> list[str]:
+    """Returns the names whose values differ between two results of `plain_values`."""
+
+    def is_same(first: Any, second: Any) -> bool:
+        if type(first) is not type(second):
+            return False
+        return identical(first, second) if isinstance(first, Tensor) else bool(first is second or first == second)
+
+    return [name for name, value in new.items() if name not in old or not is_same(old[name], value)]
 
 
 def _settings(optimizer: Optimizer) -> list[dict[str, Any]]:

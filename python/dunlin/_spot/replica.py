@@ -1,5 +1,6 @@
 """One process's copy of the model. It implements the `TensorModel` trait of `crates/pipeline`."""
 
+from collections import defaultdict
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass, field
@@ -21,7 +22,7 @@ from .fingerprint import Fingerprint
 from .gradients import GradientLayout, take_gradient
 from .model import OPTIMIZER_STREAM, Model
 from .nested import differentiable, map_tensors, tensors
-from .optimizers import Schedule
+from .optimizers import OptimizerVariables, Schedule
 from .paging import is_paged, page_out, paged_copy
 from .placeholders import is_placeholder, placeholder
 from .split_backward import SplitBackward
@@ -93,6 +94,7 @@ class Replica:
         #: The parameters that stay in temporary files when they are restored.
         self._paged = {parameter for layer in model.layers for parameter in layer.parameters() if is_paged(parameter)}
         self._optimizers: dict[int, Optimizer] = {}
+        self._variables = defaultdict[int, OptimizerVariables](OptimizerVariables)
         self._in_flight: dict[int, _InFlight] = {}
         self._report: list[Any] = []
         # The results of `review`, for `prepare_update` and `apply`.
@@ -271,12 +273,12 @@ class Replica:
         """Updates a range of layers with their part of the gradient."""
         self.assign(first, last, gradient, shared_update)
         for index in range(first, last):
-            if self._model.parameters[index]:
+            if parameters := self._model.parameters[index]:
                 optimizer = self._optimizer(index)
                 self._model.reseed(step, OPTIMIZER_STREAM, index)
                 if self._schedule is not None:
                     self._schedule(optimizer, step)
-                with self._model.ties.originals(self._model.parameters[index]):
+                with self._model.ties.originals(parameters), self._variables[index].recording(optimizer):
                     sliced_adam.step(optimizer)
         self._model.zero_grad()
         if self._after_step is not None:
@@ -287,12 +289,14 @@ class Replica:
         layer = self._model.layers[index]
         parameters = dict(layer.named_parameters())
         stored = {name: found for name, parameter in parameters.items() if (found := self._files.find(parameter))}
+        optimizer = self._optimizer(index) if self._model.parameters[index] else None
         state = {
             "parameters": {name: parameter.data for name, parameter in parameters.items() if name not in stored},
             "stored": stored,
             "buffers": {name: buffer.data for name, buffer in layer.named_buffers()},
             "running": self._model.mutable_buffers[index],
-            "optimizer": self._optimizer(index).state_dict() if self._model.parameters[index] else None,
+            "optimizer": None if optimizer is None else optimizer.state_dict(),
+            "optimizer_variables": {} if optimizer is None else self._variables[index].state(optimizer),
         }
         page_out(parameters.values())
         state = map_tensors(Tensor.cpu, state)
@@ -305,15 +309,11 @@ class Replica:
 
     def restore(self, index: int, encoded: Bytes | bytes) -> None:
         """Loads the result of `serialize`."""
-        if (state := self.restore_weights(index, encoded)) is not None:
-            optimizer = self._optimizer(index)
-            # A resumed run uses the hyperparameters of the current script.
-            settings = [{name: group[name] for name in group if name != "params"} for group in optimizer.param_groups]
-            optimizer.load_state_dict(state)
-            for group, current in zip(optimizer.param_groups, settings, strict=True):
-                group.update(current)
+        state_dict, variables = self.restore_weights(index, encoded)
+        if state_dict is not None:
+            self._variables[index].load(self._optimizer(index), state_dict, variables)
 
-    def restore_weights(self, index: int, encoded: Bytes | bytes) -> Any:
+    def restore_weights(self, index: int, encoded: Bytes | bytes) -> tuple[Any, dict[str, Any]]:
         """Loads the parameters and buffers from the result of `serialize`, and returns the optimizer's state."""
         layer = self._model.layers[index]
         local = dict([*layer.named_parameters(), *layer.named_buffers()])
@@ -338,7 +338,7 @@ class Replica:
             tensor.data = paged_copy(saved[name]) if tensor in self._paged else saved[name].to(tensor.device)
         self._model.mutable_buffers[index] = state["running"]
         self._optimizers.pop(index, None)
-        return state["optimizer"]
+        return state["optimizer"], state.get("optimizer_variables", {})
 
     def retain_layers(self, first: int, last: int) -> None:
         """Frees the memory of all layers outside a range."""

@@ -1,7 +1,8 @@
 """Compares one training step with plain PyTorch before training starts.
 
 1. One micro-batch, with dropout and batch normalization enabled: loss, gradients and buffers.
-2. The update of the per-layer optimizers, against one optimizer with the same gradients.
+2. The update of the per-layer optimizers, against one optimizer with the same gradients. Their state is saved and
+   loaded halfway.
 3. Several micro-batches against one batch, in `comparison_mode`. This selects the `LossPolicy`.
 
 Every comparison leaves the model unchanged.
@@ -20,12 +21,14 @@ from typing import Any, cast
 import numpy as np
 import torch
 from torch import Tensor, nn
+from torch.optim import Optimizer
 
 from .buffers import buffers_of
 from .comparison_mode import ComparisonMode, comparison_mode
 from .model import DATA_STREAM, OPTIMIZER_STREAM, Model
 from .nested import call, tensors
 from .normalization import UnalignedTerms
+from .optimizers import OptimizerVariables, load_exactly
 from .replica import Replica
 from .step_loss import Gather, LossPolicy, can_check
 from .ties import trainable
@@ -229,7 +232,14 @@ def _compare_splits(model: Model, splits: list[list[int]], batch: int, exact: bo
             findings.policy = LossPolicy(gather=Gather.ALWAYS)
             return
         findings.policy = LossPolicy(normalize=False)
-        if (index := _first_batch_dependent_layer(model, sizes, first.is_low_precision)) is not None:
+        index = _first_batch_dependent_layer(model, sizes, first.is_low_precision)
+        if model.objective is not None and index in (None, len(model) - 1):  # that layer includes the loss
+            cause = (
+                f"with micro-batches, {mismatch}. The model must treat samples independently, and the loss cannot be a "
+                "sum (reduction='sum') or a function of the whole batch. Use a mean over samples or tokens, or "
+                "micro_batches=1"
+            )
+        elif index is not None:
             cause = f"{model.label(index)} combines the samples of a batch, so {mismatch}; use micro_batches=1"
         else:
             restriction = (
@@ -240,10 +250,20 @@ def _compare_splits(model: Model, splits: list[list[int]], batch: int, exact: bo
                 f"that is a sum (reduction='sum') or a function of the whole batch is not supported {restriction}. "
                 "Use a mean over samples or tokens, or micro_batches=1"
             )
+        if _has_dynamic_padding(model, sum(sizes)):
+            cause += ". If padding affects the result, as in question answering, pad all samples to one length"
         findings.differences.append(cause)
         return
     if can_check(model) and isfinite(first.step.loss) and can_gather(splits[0]):
         findings.policy = replace(findings.policy, gather=Gather.IF_NEEDED)
+
+
+def _has_dynamic_padding(model: Model, samples: int) -> bool:
+    """Returns whether the shape of a collated sample depends on the sample."""
+    with suppress(Exception):
+        batches = (tensors(model.load(0, 0, [index])) for index in range(samples))
+        return len({tuple(tensor.shape for tensor in batch) for batch in batches}) > 1
+    return False
 
 
 def _plain_step(model: Model, samples: int, layers: list[nn.Module] | None = None, jitter: float = 0) -> _Step:
@@ -363,32 +383,58 @@ def _first_batch_dependent_layer(model: Model, sizes: list[int], is_low_precisio
     return None
 
 
+class _LayerOptimizer:
+    """The optimizer of one layer or, with `index=None`, of the whole model."""
+
+    def __init__(self, model: Model, index: int | None) -> None:
+        self._model, self._index, self._variables = model, index, OptimizerVariables()
+        self._optimizer = self._create()
+        self._initial = deepcopy(self._optimizer.state_dict())
+
+    def step(self) -> None:
+        parameters = [] if self._index is None else self._model.parameters[self._index]
+        with self._model.ties.originals(parameters), self._variables.recording(self._optimizer):
+            self._optimizer.step()
+
+    def move(self) -> None:
+        """Continues with a new optimizer, as a worker does that receives the layer."""
+        state = self._optimizer.state_dict(), self._variables.state(self._optimizer)
+        self.reset()
+        self._optimizer = self._create()
+        self._variables.load(self._optimizer, *state)
+
+    def reset(self) -> None:
+        """Restores the initial state, because the factory may return the same object again."""
+        load_exactly(self._optimizer, deepcopy(self._initial))
+
+    def _create(self) -> Optimizer:
+        if self._index is None:
+            return self._model.optimizer_factory(trainable(nn.ModuleList(self._model.layers)))
+        return self._model.make_optimizer(self._index)
+
+
 def _compare_updates(model: Model, step: _Step) -> list[str]:
     """Compares the optimizers on identical gradients, because Adam would amplify rounding differences."""
 
-    def update(is_per_layer: bool, seed: int = 0) -> list[list[Tensor]]:
+    def update(is_per_layer: bool, is_moved: bool = False, seed: int = 0) -> list[list[Tensor]]:
         with (
             model.dry_run(changes_weights=True) as saved,
             nullcontext() if is_per_layer else model.ties.restored(),
             ComparisonMode().active(),
         ):
             model.reseed(seed, OPTIMIZER_STREAM, 0)
-            if is_per_layer:
-                optimizers = [
-                    (model.make_optimizer(position), group) for position, group in enumerate(model.parameters) if group
-                ]
-            else:
-                optimizers = [(model.optimizer_factory(trainable(nn.ModuleList(model.layers))), [])]
-            states = [deepcopy(optimizer.state_dict()) for optimizer, _ in optimizers]
-            for scale in _UPDATE_SCALES:
+            indices = [index for index, group in enumerate(model.parameters) if group]
+            optimizers = [_LayerOptimizer(model, index) for index in (indices if is_per_layer else [None])]
+            for position, scale in enumerate(_UPDATE_SCALES):
                 for layer, gradients in zip(model.layers, step.gradients, strict=True):
                     for parameter, gradient in zip(trainable(layer), gradients, strict=True):
                         parameter.grad = None if gradient is None else gradient * scale
-                for optimizer, parameters in optimizers:
-                    with model.ties.originals(parameters):
-                        optimizer.step()
-            for (optimizer, _), state in zip(optimizers, states, strict=True):
-                optimizer.load_state_dict(state)  # the factory may return the same object again
+                for optimizer in optimizers:
+                    if is_moved and position == len(_UPDATE_SCALES) // 2:
+                        optimizer.move()
+                    optimizer.step()
+            for optimizer in optimizers:
+                optimizer.reset()
             return [[weight.detach().cpu() - saved[weight] for weight in trainable(layer)] for layer in model.layers]
 
     def first_difference(expected: list[list[Tensor]], found: list[list[Tensor]]) -> int | None:
@@ -398,7 +444,15 @@ def _compare_updates(model: Model, step: _Step) -> list[str]:
         return None
 
     expected = update(is_per_layer=False)
-    index = first_difference(expected, update(is_per_layer=True))
+    if first_difference(expected, update(is_per_layer=True, is_moved=True)) is None:
+        return []
+    per_layer = update(is_per_layer=True)
+    if first_difference(per_layer, update(is_per_layer=True, is_moved=True)) is not None:
+        return [
+            "the optimizer has state that its state_dict omits, so a new worker or a resumed run would lose it; keep "
+            "that in optimizer.state"
+        ]
+    index = first_difference(expected, per_layer)
     # An optimizer with stochastic rounding also disagrees with itself.
     if index is None or first_difference(expected, update(is_per_layer=False, seed=1)) is not None:
         return []

@@ -1,17 +1,61 @@
 """Checkpoints of `spot.train`: damage, format versions and mismatched models."""
 
 import json
+from dataclasses import replace
 
 import pytest
 import torch
 from dunlin import spot
 from spot_support import classifier, ledger
 from torch import nn
+from torch.utils.data import TensorDataset
 
 
 def train(out, steps):
     program = classifier(nn.BatchNorm1d(8), optimizer=spot.Adam(lr=0.01))
     return program.train(out=out, steps=steps), program.model.state_dict()
+
+
+class Decaying(torch.optim.Optimizer):
+    """SGD whose rate decays with step counts that are not in `state`, as in the optimizers of Apex and timm."""
+
+    def __init__(self, parameters):
+        super().__init__(parameters, {"lr": 1.0, "count": 0})
+        self.count, self.tensor_count = 0, torch.zeros(())
+
+    @torch.no_grad()
+    def step(self):
+        """Updates the parameters."""
+        self.count += 1
+        self.tensor_count += 1
+        for group in self.param_groups:
+            group["count"] += 1
+            for parameter in group["params"]:
+                parameter -= group["lr"] / (group["count"] + self.count + self.tensor_count) * parameter.grad
+
+
+@pytest.mark.parametrize("has_scheduler", [False, True])
+def test_state_in_parameter_groups_and_attributes_of_the_optimizer_is_kept(has_scheduler, tmp_path):
+    expected = classifier(optimizer=Decaying, schedule=lambda step: 0.9**step if has_scheduler else 1)
+    expected.train_plain()
+    for steps in (1, 2, 4):
+        found = classifier()
+        optimizer = Decaying(found.model.parameters())
+        scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.9) if has_scheduler else None
+        found.train(optimizer=optimizer, schedule=scheduler, out=tmp_path, steps=steps)
+    torch.testing.assert_close(found.model.state_dict(), expected.model.state_dict())
+
+
+def test_the_optimizer_state_of_16_bit_parameters_keeps_its_precision(tmp_path):
+    def make():
+        program = classifier(optimizer=torch.optim.NAdam, micro_batches=1)
+        points, labels = program.data.tensors
+        return replace(program, model=program.model.bfloat16(), data=TensorDataset(points.bfloat16(), labels))
+
+    (expected := make()).train_plain()
+    for steps in (2, 4):
+        (found := make()).train(out=tmp_path, steps=steps)
+    torch.testing.assert_close(found.model.state_dict(), expected.model.state_dict(), rtol=0, atol=0)
 
 
 def edit_manifest(checkpoint, **changes):

@@ -9,7 +9,7 @@ import pytest
 import torch
 from dunlin._spot.model import Model
 from dunlin._spot.startup import prepare
-from spot_support import classifier
+from spot_support import assert_matches_plain, classifier
 from torch import nn
 from torch.ao.quantization import FakeQuantize
 from torch.nn import functional as F
@@ -63,6 +63,25 @@ def balanced_router():
     return program
 
 
+class PrivateMomentum(torch.optim.SGD):
+    """SGD with momentum that is not in `state`."""
+
+    def __init__(self, parameters):
+        super().__init__(parameters, lr=0.1)
+        self.velocities = {}
+
+    def step(self):
+        """Updates the parameters."""
+        for weight in self.param_groups[0]["params"]:
+            weight.grad = self.velocities[weight] = 0.9 * self.velocities.get(weight, 0) + weight.grad
+        super().step()
+
+
+def private_momentum_instance():
+    program = classifier()
+    return replace(program, optimizer=PrivateMomentum(program.model.parameters()))
+
+
 STRAY = nn.Parameter(torch.ones(()))
 REJECTED = {
     "if it uses parameters directly": sum_with_penalty,
@@ -76,6 +95,8 @@ REJECTED = {
     "buffer running_mean": lambda: classifier(*[nn.BatchNorm1d(8)] * 2),
     "optimizer created for layer 0": whole_model_optimizer,
     "the optimizer updates layer 0": lambda: classifier(optimizer=clipping_optimizer),
+    "state that its state_dict omits": lambda: classifier(optimizer=PrivateMomentum),
+    "keep that in optimizer.state": private_momentum_instance,
     "LBFGS needs a closure": lambda: classifier(optimizer=torch.optim.LBFGS),
     "Doubled whose own forward": custom_forward,
 }
@@ -154,12 +175,39 @@ def test_a_sum_over_the_batch_needs_exact_true():
         classifier(loss=nn.CrossEntropyLoss(reduction="sum")).train(exact=False)
 
 
+def test_a_sum_in_an_ordinary_model_is_not_blamed_on_its_layers():
+    with pytest.raises(ValueError, match=r"cannot be a sum \(reduction='sum'\).*micro_batches=1\. Pass strict"):
+        classifier(loss=nn.CrossEntropyLoss(reduction="sum")).train(split=False)
+
+
 def test_unfreezing_a_parameter_during_training_is_an_error():
     program = classifier()
     program.model[0].requires_grad_(False)
     program.schedule = lambda _: program.model[0].requires_grad_(True) and 1
     with pytest.raises(ValueError, match="parameter weight of layer 0, Linear, was frozen"):
         program.train()
+
+
+def test_an_optimizer_that_wraps_another_must_be_created_per_layer():
+    def wrapped(parameters):
+        inner = torch.optim.SGD(parameters, lr=0.1)
+        outer = torch.optim.SGD(inner.param_groups, lr=0.1)
+        outer.inner = inner
+        outer.register_step_post_hook(lambda optimizer, *_: optimizer.inner.step())
+        return outer
+
+    program = classifier()
+    with pytest.raises(TypeError, match=r"SGD wraps another.*pass a function"):
+        program.train(optimizer=wrapped(program.model.parameters()))
+    assert_matches_plain(lambda: classifier(optimizer=wrapped))
+
+
+def test_an_error_in_the_scheduler_names_it():
+    program = classifier()
+    optimizer = torch.optim.SGD(program.model.parameters(), lr=0.1)
+    scheduler = torch.optim.lr_scheduler.OneCycleLR(optimizer, 0.1, total_steps=2)
+    with pytest.raises(ValueError, match="the scheduler OneCycleLR failed after step 3"):
+        program.train(optimizer=optimizer, schedule=scheduler)
 
 
 def test_a_nondeterministic_layer_needs_exact_false():
