@@ -148,7 +148,7 @@ def train(
         or by default after every epoch.
     callbacks
         Functions that the leader calls with a `Progress` after each step. They may read and save the model, but not
-        change it. If one returns true, training ends after the one or two steps that are already under way.
+        change it or the optimizer. If one returns true, training ends after the one or two steps that are under way.
     seed
         The seed for shuffling, and for random numbers in the dataset, the layers and the loss.
     shuffle
@@ -188,6 +188,7 @@ def train(
     from ._spot.leader_copy import keeps_copy
     from ._spot.optimizers import as_schedule
     from ._spot.replica import Replica
+    from ._spot.side_effects import read_only
     from ._spot.startup import prepare
     from ._spot.validation import Validation
 
@@ -207,6 +208,8 @@ def train(
         raise ValueError(f"timeout must be a positive number of seconds or math.inf, got {timeout}")
     if data_plane not in ("dunlin", "gloo", "nccl"):
         raise ValueError(f'data_plane must be "dunlin", "gloo" or "nccl", got {data_plane!r}')
+    if devices.is_autocast_enabled():  # it would keep using its cached copies of the initial weights
+        raise ValueError("train() cannot run inside torch.autocast; pass autocast=torch.bfloat16 instead")
     samples, callbacks = _length("dataset", dataset), checked(callbacks)
     if validation is not None:
         _length("validation", validation)
@@ -293,7 +296,7 @@ def train(
                 f"the dataset is slow to read; workers are compared on at most {scanned} of its {samples} samples"
             )
         validate = Validation(model, validation, validate_every, micro_batch, plan.policy.normalize, hooks)
-        after_step = AfterStep(callbacks, validate, model.as_given, hooks.stop_early)
+        after_step = AfterStep(callbacks, validate, partial(read_only, model, optimizer), hooks.stop_early)
         completed, total = run_spot_leader(
             make_replica(policy=plan.policy, fingerprint=fingerprint, after_step=after_step, has_copy=has_copy),
             hooks,
@@ -365,14 +368,18 @@ def pretrained(
     revision
         The branch, tag or commit on the Hub.
     settings
-        Changes to the configuration, such as ``num_labels=3``.
+        Changes to the configuration, such as ``num_labels=3``, and these arguments of `from_pretrained`:
+        `ignore_mismatched_sizes`, `trust_remote_code`, `token`, `cache_dir`, `subfolder`, `local_files_only`,
+        `force_download` and `proxies`.
     """
     import torch
 
     from ._spot.pretrained import load
 
     weights: Final = "placeholders" if _is_worker() else "paged" if "DUNLIN_SPOT" in os.environ else "in memory"
-    return load(os.fspath(name), model_class, dtype or torch.float32, device, revision, settings, weights)
+    former_dtype = settings.pop("torch_dtype", None)  # the name in Transformers 4
+    dtype = dtype or former_dtype or torch.float32
+    return load(os.fspath(name), model_class, dtype, device, revision, settings, weights)
 
 
 def AdamW(**settings: Any) -> OptimizerFactory:

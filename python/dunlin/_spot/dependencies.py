@@ -15,6 +15,8 @@ from .buffers import Snapshot, identical
 from .interception import Interceptor
 from .model import Model
 from .nested import detached, map_tensors, tensors
+from .optimizers import changed_names
+from .side_effects import numeric_attributes
 
 
 @dataclass
@@ -27,6 +29,8 @@ class Dependencies:
     mutation: str | None = None
     #: State outside the layers, which is neither trained nor saved.
     external_state: str | None = None
+    #: The name of an ordinary attribute that changes in every forward pass, and may or may not affect the result.
+    counter: str | None = None
 
 
 def find_dependencies(model: Model, samples: int) -> Dependencies:
@@ -35,7 +39,9 @@ def find_dependencies(model: Model, samples: int) -> Dependencies:
     with model.dry_run() as saved_parameters:
         loss_buffers = Snapshot(model.loss if isinstance(model.loss, nn.Module) else nn.Module())
         # The first pass fills caches. A leaf tensor that appears in both passes is not a temporary.
-        first, second = _Tracker(model).run(samples), _Tracker(model).run(samples)
+        first, attributes = _Tracker(model).run(samples), numeric_attributes(model)
+        second = _Tracker(model).run(samples)
+        dependencies.counter = min(changed_names(attributes, numeric_attributes(model)), default=None)
         dependencies.cross_layer = second.cross_layer
         if changed := loss_buffers.rewind():
             dependencies.external_state = (

@@ -28,6 +28,14 @@ def deterministic_kernels() -> Iterator[None]:
             torch.use_deterministic_algorithms(False)
 
 
+def is_autocast_enabled() -> bool:
+    """Returns whether this thread is inside `torch.autocast` for the CPU or CUDA."""
+    try:
+        return bool(torch.is_autocast_enabled("cpu") or torch.is_autocast_enabled("cuda"))
+    except TypeError:  # before PyTorch 2.4
+        return bool(torch.is_autocast_cpu_enabled() or torch.is_autocast_enabled())
+
+
 def worker_memory_gib(device: torch.device, workers: int) -> float:
     """Returns the memory of a CUDA device, or else the share of each of this host's `workers` in its memory."""
     if device.type == "cuda":

@@ -54,6 +54,12 @@ def prepare(
         stages = 1
     if dependencies.external_state:
         _report(dependencies.external_state, strict)
+    if dependencies.counter:
+        warnings.warn(
+            f"{dependencies.counter} changes in every forward pass, but passes are repeated and spread over workers. "
+            "If it affects the result, training differs from plain PyTorch; store it in a buffer",
+            stacklevel=3,
+        )
     profiles, width = profile(model, micro_batch, exact, is_distributed)
     container = container if model.objective is None else model.objective
     with nullcontext(model) if has_copy else model.without_large_gradients() as compared:

@@ -1,13 +1,17 @@
 """Computes the loss on a validation set, with the leader's copy of the model."""
 
+from collections.abc import Iterator
+from contextlib import contextmanager
 from copy import copy
 from functools import partial
+from itertools import pairwise
 from typing import Any
 
 import torch
 from torch import Tensor, nn
 
 from . import normalization
+from .buffers import Snapshot
 from .model import Model
 from .nested import call
 from .run_hooks import RunHooks
@@ -36,11 +40,15 @@ class Validation:
 
     def _dataset_loss(self) -> float:
         samples, values, losses = len(self._model.dataset), [], []
-        with self._model.as_given() as layers, torch.enable_grad():  # the terms of the loss are found through autograd
+        # As in training, a single leftover sample joins the previous batch.
+        is_merged = self._micro_batch > 1 and samples > 1
+        bounds = [*range(0, samples - is_merged, self._micro_batch), samples]
+        # The terms of the loss are found through autograd.
+        with self._model.as_given() as layers, _buffers_restored(layers), torch.enable_grad():
             for layer in layers:
                 layer.eval()
-            for start in range(0, samples, self._micro_batch):
-                indices = list(range(start, min(start + self._micro_batch, samples)))
+            for start, end in pairwise(bounds):
+                indices = list(range(start, end))
                 compute = partial(self._batch_loss, layers, indices)
                 value, loss = normalization.first_attempt(compute, len(indices), len(indices) / samples)
                 values.append(value.item())
@@ -60,3 +68,12 @@ class Validation:
         for layer in layers:
             value = call(layer, value)
         return self._model.run_loss(value, target)
+
+
+@contextmanager
+def _buffers_restored(layers: list[nn.Module]) -> Iterator[None]:
+    """Undoes updates that also happen in evaluation mode, as in quantization observers, since workers miss them."""
+    snapshots = [Snapshot(layer) for layer in layers]
+    yield
+    for snapshot in snapshots:
+        snapshot.rewind()
