@@ -4,6 +4,7 @@ import json
 import os
 from collections.abc import Iterator
 from contextlib import contextmanager, nullcontext
+from functools import partial
 from pathlib import Path
 from typing import Any, Literal
 
@@ -19,6 +20,10 @@ from .weight_files import PATHS_ATTRIBUTE
 _WEIGHTS, _SHARD_INDEX = "model.safetensors", "model.safetensors.index.json"
 #: Without this variable, Transformers reads all weights before it assigns them.
 _SEQUENTIAL_LOAD = "HF_DEACTIVATE_ASYNC_LOAD"
+#: The arguments of `from_pretrained` that say where the files are.
+_FILE_OPTIONS = ("cache_dir", "force_download", "local_files_only", "proxies", "subfolder", "token")
+#: Its arguments that say how the weights are read.
+_LOAD_OPTIONS = ("ignore_mismatched_sizes",)
 
 
 @outside_heap()
@@ -32,20 +37,27 @@ def load(
     weights: Literal["in memory", "paged", "placeholders"],
 ) -> nn.Module:
     """Returns the model in training mode."""
+    settings = dict(settings)
+    location, options, code = (
+        {key: settings.pop(key) for key in keys if key in settings}
+        for keys in (_FILE_OPTIONS, _LOAD_OPTIONS, ["trust_remote_code"])
+    )
+    location["revision"] = revision
     config, unknown = transformers.AutoConfig.from_pretrained(
-        name, revision=revision, return_unused_kwargs=True, **settings
+        name, return_unused_kwargs=True, **location, **code, **settings
     )
     if unknown := sorted(unknown.keys() & settings.keys()):
         raise TypeError(f"{name}: {type(config).__name__} has no setting {unknown[0]}")
     model_class = model_class or getattr(transformers, (config.architectures or ["?"])[0], None)
     if model_class is None:
         raise ValueError(f"{name}: config.json names no known architecture; pass a class such as AutoModelForCausalLM")
-    paths = _weight_files(name, revision)
+    paths = _weight_files(name, location)
     if weights == "placeholders":
-        model = _without_weights(model_class, config, dtype, device)
+        model = _without_weights(model_class, config, dtype, device, code)
     else:
         with _paging_new_parameters() if weights == "paged" and torch.device(device).type == "cpu" else nullcontext():
-            model = model_class.from_pretrained(name, config=config, dtype=dtype, revision=revision).to(device)
+            model = model_class.from_pretrained(name, config=config, dtype=dtype, **location, **options, **code)
+            model = model.to(device)
         # The weights map the files at arbitrary offsets. CPU kernels may round differently for unaligned data than for
         # the workers' copies.
         for parameter in model.parameters():
@@ -73,11 +85,11 @@ def _paging_new_parameters() -> Iterator[None]:
             del os.environ[_SEQUENTIAL_LOAD]
 
 
-def _weight_files(name: str, revision: str | None) -> list[Path]:
+def _weight_files(name: str, location: dict[str, Any]) -> list[Path]:
     """Returns the local paths of a model's weights, which it downloads if necessary."""
 
     def fetch(file: str) -> Path:
-        return Path(transformers.utils.cached_file(name, file, revision=revision)).absolute()
+        return Path(transformers.utils.cached_file(name, file, **location)).absolute()
 
     try:
         return [fetch(_WEIGHTS)]
@@ -91,12 +103,15 @@ def _weight_files(name: str, revision: str | None) -> list[Path]:
     return [fetch(file) for file in sorted(set(json.loads(index.read_text())["weight_map"].values()))]
 
 
-def _without_weights(model_class: Any, config: Any, dtype: torch.dtype, device: torch.device | str) -> nn.Module:
+def _without_weights(
+    model_class: Any, config: Any, dtype: torch.dtype, device: torch.device | str, code: dict[str, Any]
+) -> nn.Module:
     # Only parameters go to the meta device, because no file has buffers such as rotary frequencies.
     def to_meta(_module: nn.Module, _name: str, parameter: nn.Parameter) -> nn.Parameter:
         return parameter if parameter.is_meta else nn.Parameter(parameter.to("meta"), parameter.requires_grad)
 
-    build = getattr(model_class, "from_config", None) or model_class._from_config
+    is_auto_class = hasattr(model_class, "from_config")
+    build = partial(model_class.from_config, **code) if is_auto_class else model_class._from_config
     with nn.modules.module.register_module_parameter_registration_hook(to_meta):
         model = build(config, dtype=dtype)
     replacements = {

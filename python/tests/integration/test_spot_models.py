@@ -115,6 +115,34 @@ def test_pretrained_takes_a_class_and_settings(folder, tmp_path, monkeypatch, ro
         spot.pretrained(tmp_path)
 
 
+@pytest.mark.parametrize("role", ["lead", "work"])
+def test_pretrained_takes_the_loading_options_of_transformers(folder, monkeypatch, role):
+    monkeypatch.setenv("DUNLIN_SPOT_ROLE", role)
+    options = {"subfolder": folder.name, "vocab_size": 7, "ignore_mismatched_sizes": True, "trust_remote_code": False}
+    found = spot.pretrained(folder.parent, transformers.AutoModel, torch_dtype=torch.float16, **options)
+    expected = transformers.AutoModel.from_pretrained(folder.parent, dtype=torch.float16, **options)
+    assert (found.embed_tokens.weight.shape, found.dtype) == (expected.embed_tokens.weight.shape, torch.float16)
+    if role == "lead":
+        torch.testing.assert_close(found.layers.state_dict(), expected.layers.state_dict(), rtol=0, atol=0)
+
+
+def test_a_loss_that_depends_on_padding_needs_samples_of_one_length():
+    def make(samples):
+        torch.manual_seed(0)
+        span = {"start_positions": torch.tensor(1), "end_positions": torch.tensor(2)}
+
+        def collate(batch):
+            inputs = {name: value for name, value in pad(batch).items() if name != "labels"}
+            return inputs | {name: value.repeat(len(batch)) for name, value in span.items()}
+
+        return Task(transformers.BertForQuestionAnswering(TASKS["bert"](0.0).model.config), samples, collate)
+
+    with pytest.raises(ValueError, match="pad all samples to one length"):
+        make(sentences()).train()
+    cropped = [{name: value[:3] for name, value in sample.items()} for sample in sentences()]
+    torch.testing.assert_close(make(cropped).train().losses, make(cropped).train_plain(), rtol=0, atol=1e-5)
+
+
 def test_the_example_learns_to_count(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     output = launch(Path(__file__).parents[3] / "examples/spot_language_model.py", workers=2).stdout
