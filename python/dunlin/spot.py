@@ -183,7 +183,7 @@ def train(
     from ._spot import allocator, devices, paging
     from ._spot.building import build_model
     from ._spot.data_plane import check_backend
-    from ._spot.dataset_digest import checkpoint_digest
+    from ._spot.dataset_digest import checkpoint_digest, reproducible_digest
     from ._spot.fingerprint import take_fingerprint
     from ._spot.leader_copy import keeps_copy
     from ._spot.optimizers import as_schedule
@@ -290,6 +290,7 @@ def train(
             has_copy=has_copy,
         )
         is_compared = rendezvous is not None or out is not None
+        digest = reproducible_digest(model) if is_compared else checkpoint_digest(model)
         fingerprint = take_fingerprint(model, micro_batch, settings, scans=bool(rendezvous)) if is_compared else None
         if fingerprint and (scanned := max(fingerprint.digests, default=samples)) < samples:
             hooks.log(
@@ -310,7 +311,7 @@ def train(
             epochs=epochs,
             steps=steps,
             seed=seed if shuffle else None,
-            dataset_digest=checkpoint_digest(model),
+            dataset_digest=digest,
             layers=list(plan.profiles),
             hidden=plan.width,
             memory_gib=memory or devices.worker_memory_gib(model.device, workers),

@@ -2,6 +2,7 @@
 
 import json
 import time
+import warnings
 from functools import lru_cache
 from hashlib import blake2b
 from math import gcd
@@ -38,6 +39,21 @@ def checkpoint_digest(model: Model) -> int:
             for chunk in (f"{len(header):8}{header}".encode(), raw_bytes(item).tobytes()):
                 digest.update(chunk.ljust(aligned(len(chunk)), b"\0"))
     return int.from_bytes(digest.digest(), "little")
+
+
+def reproducible_digest(model: Model) -> int:
+    """Returns `checkpoint_digest`. If that changes with every call, raises `ValueError`, or in one process warns."""
+    digest = checkpoint_digest(model)
+    if digest != checkpoint_digest(model):
+        text = (
+            "the dataset or `collate` returns different values for the same sample and seed, so the run cannot use "
+            "workers or resume. Use the global generators of PyTorch, NumPy or Python, which Dunlin seeds: for "
+            "example, omit seed= from a Transformers collator. Objects in a batch need a repr without an address"
+        )
+        if model.is_distributed:
+            raise ValueError(text)
+        warnings.warn(text, stacklevel=3)
+    return digest
 
 
 def scan(model: Model) -> dict[int, str]:

@@ -3,16 +3,19 @@
 import itertools
 import re
 from dataclasses import replace
+from functools import partial
 
 import pytest
 import torch
 from dunlin import spot
 from dunlin._spot import divergence
+from dunlin._spot.dataset_digest import reproducible_digest
 from dunlin._spot.fingerprint import take_fingerprint
 from dunlin._spot.model import Model
 from dunlin._spot.replica import Replica
 from spot_support import SCRIPT, classifier, fault_free_result, launch, ledger
 from torch import nn
+from torch.utils.data import default_collate
 
 
 def replica(program, exact=True):
@@ -61,6 +64,23 @@ def test_any_single_changed_label_is_detected(convert):
         worker.data.tensors[1][index] ^= 1
         worker.data = convert(worker.data)
         assert "different samples" in leader.compare_fingerprint(replica(worker).fingerprint())
+
+
+def test_a_generator_that_dunlin_cannot_seed_is_reported(tmp_path):
+    def noisy(generator):
+        def collate(samples):
+            points, labels = default_collate(samples)
+            return points + torch.rand(points.shape, generator=generator), labels
+
+        return collate
+
+    program, private = classifier(), noisy(torch.Generator())
+    model = partial(Model, program.model, program.loss, program.data, program.optimizer, 0, is_distributed=True)
+    reproducible_digest(model(collate=noisy(None)))
+    with pytest.raises(ValueError, match="different values for the same sample and seed"):
+        reproducible_digest(model(collate=private))
+    with pytest.warns(UserWarning, match="cannot use workers or resume"):
+        program.train(collate=private, out=tmp_path, steps=1, strict=False)
 
 
 def test_initial_weights_and_buffers_may_differ():
