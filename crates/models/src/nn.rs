@@ -106,12 +106,37 @@ pub(crate) struct Network<A> {
     architecture: PhantomData<A>,
 }
 
-/// The statistics accumulated while training on a block during one epoch.
+/// The state of training on a block during one epoch.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub(crate) struct EpochStats {
+pub(crate) struct BlockEpoch {
     epoch: usize,
     #[serde(rename = "found")]
     stats: BatchStats,
+    /// The shuffled row indices. They are computed again after a checkpoint is loaded.
+    #[serde(skip)]
+    order: Vec<u32>,
+}
+
+impl BlockEpoch {
+    /// Returns the row indices of this step's batch. A block is visited several times per epoch, and each
+    /// visit trains on another slice of its rows, which are reshuffled every epoch.
+    fn next_batch(&mut self, unit: &Unit) -> Vec<usize> {
+        if self.epoch != unit.epoch || unit.visit == 0 {
+            *self = BlockEpoch { epoch: unit.epoch, ..BlockEpoch::default() };
+        }
+        if self.order.is_empty() {
+            self.order = (0..unit.block.rows() as u32).collect();
+            unit.rng("network batches").shuffle(&mut self.order);
+        }
+        let batch = self.order[share(self.order.len(), unit.visits, unit.visit)]
+            .iter()
+            .map(|row| *row as usize)
+            .collect();
+        if unit.is_last_visit() {
+            self.order = Vec::new();
+        }
+        batch
+    }
 }
 
 impl<A: Architecture> Network<A> {
@@ -188,20 +213,12 @@ impl<A: Architecture> Network<A> {
             }
         });
     }
-
-    /// Returns the row indices of this step's batch. A block is visited several times per epoch, and each
-    /// visit trains on another slice of its rows, which are reshuffled every epoch.
-    fn batch_rows(unit: &Unit) -> Vec<usize> {
-        let mut order: Vec<usize> = (0..unit.block.rows()).collect();
-        unit.rng("network batches").shuffle(&mut order);
-        order[share(unit.block.rows(), unit.visits, unit.visit)].to_vec()
-    }
 }
 
 impl<A: Architecture> Algorithm for Network<A> {
     const ABOUT: &'static ModelInfo = A::ABOUT;
     type Config = A::Config;
-    type Local = EpochStats;
+    type Local = BlockEpoch;
 
     fn new(config: &A::Config, context: &TrainingContext) -> Result<(Network<A>, Plan)> {
         let Shape { kind, rows, columns, .. } = context.shape;
@@ -268,7 +285,7 @@ impl<A: Architecture> Algorithm for Network<A> {
         Ok(max_rows.div_ceil((self.batch_size / data.lanes).max(1)))
     }
 
-    fn begin(&self, unit: &Unit, _: &mut Params, _: Option<EpochStats>) -> Result<EpochStats> {
+    fn begin(&self, unit: &Unit, _: &mut Params, _: Option<BlockEpoch>) -> Result<BlockEpoch> {
         crate::linear::check_rows(A::ABOUT.name, unit.block, self.columns, self.outputs)?;
         if self.is_regression && unit.block.targets().len() != unit.block.rows() {
             return Err(Error::Data(format!(
@@ -276,20 +293,17 @@ impl<A: Architecture> Algorithm for Network<A> {
                 A::ABOUT.name
             )));
         }
-        Ok(EpochStats::default())
+        Ok(BlockEpoch::default())
     }
 
     fn step(
         &self,
         unit: &Unit,
         params: &mut Params,
-        epoch_stats: &mut EpochStats,
+        block_epoch: &mut BlockEpoch,
         sums: &mut Sums,
     ) -> Result<()> {
-        let rows = Self::batch_rows(unit);
-        if epoch_stats.epoch != unit.epoch || unit.visit == 0 {
-            *epoch_stats = EpochStats { epoch: unit.epoch, stats: BatchStats::default() };
-        }
+        let rows = block_epoch.next_batch(unit);
         let scale = self.target_scale(params);
         let stats = self.with_pass(|pass| {
             Input::new(unit.block, params.table(INPUT_SCALE), self.columns)
@@ -317,7 +331,7 @@ impl<A: Architecture> Algorithm for Network<A> {
                 stats.loss
             )));
         }
-        epoch_stats.stats.add(&stats);
+        block_epoch.stats.add(&stats);
         sums.add("epoch", unit.epoch as f64);
         sums.add("units", 1.0);
         Ok(())
@@ -358,15 +372,15 @@ impl<A: Architecture> Algorithm for Network<A> {
         Ok(())
     }
 
-    fn measure(&self, unit: &Unit, params: &Params, local: Option<&EpochStats>, sums: &mut Sums) {
+    fn measure(&self, unit: &Unit, params: &Params, local: Option<&BlockEpoch>, sums: &mut Sums) {
         let mut stats = BatchStats::default();
         let is_before_training = unit.epoch + unit.clock == 0;
         match local {
             // Use the statistics of the current or just-finished epoch. A skipped block contributes nothing.
-            Some(epoch_stats) if !is_before_training => {
+            Some(block_epoch) if !is_before_training => {
                 let current_epoch = unit.epoch - usize::from(unit.clock == 0);
-                stats.add(&if epoch_stats.epoch == current_epoch {
-                    epoch_stats.stats
+                stats.add(&if block_epoch.epoch == current_epoch {
+                    block_epoch.stats
                 } else {
                     BatchStats::default()
                 });
