@@ -208,6 +208,14 @@ impl MemoryInputs {
         (1..=lanes).rev().find(|hosted| total(*hosted) <= budget as f64).unwrap_or(0)
     }
 
+    /// Returns the number of further blocks that fit in the `budget`. They get half of the room, because the worker may
+    /// receive more lanes.
+    pub(crate) fn spare_blocks(&self, run: &Run, budget: u64) -> usize {
+        let room =
+            (budget as f64 - self.estimate(run, run.workers).total()) / self.largest_block.max(1) as f64;
+        (room as usize).saturating_sub(MIGRATION_BLOCKS) / 2
+    }
+
     /// Returns the estimate for `run` if it fits the budget.
     ///
     /// # Errors

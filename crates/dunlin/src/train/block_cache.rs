@@ -4,8 +4,9 @@
 //! reordered their rows, and under rotation they are already split by column into *cells*, one per row block.
 //! A background thread prefetches them in the order given to [`Blocks::prefetch`]. Any other block is read on
 //! demand, so a wrong prediction only costs time. The current block and [`PREFETCH_BLOCKS`] more are in
-//! memory, in recycled buffers. Files are not memory-mapped, because mapped pages would count against the
-//! budget and a truncated file would crash the process.
+//! memory, in recycled buffers. A lane that visits a block in several clocks [retains](BlockGuard::retain) it in between.
+//! Files are not memory-mapped, because mapped pages would count against the budget and a truncated file would crash
+//! the process.
 
 use crate::data::{Block, BlockStore, Contents};
 use crate::run::memory::{BLOCKS_IN_MEMORY, PREFETCH_BLOCKS};
@@ -134,7 +135,22 @@ pub(super) fn merge_caches(blocks: &mut [&mut Blocks]) {
 /// A guard that keeps a block in memory.
 pub(super) enum BlockGuard<'a> {
     Memory(&'a Block),
-    Disk(Block, &'a BlockCache),
+    Disk {
+        block: Block,
+        index: usize,
+        cache: &'a BlockCache,
+        /// The number of retained blocks below which the cache keeps this one too.
+        max_retained: usize,
+    },
+}
+
+impl BlockGuard<'_> {
+    /// Keeps the block in memory until its next use, unless the cache already retains `limit` blocks.
+    pub(super) fn retain(mut self, limit: usize) {
+        if let BlockGuard::Disk { max_retained, .. } = &mut self {
+            *max_retained = limit;
+        }
+    }
 }
 
 impl Deref for BlockGuard<'_> {
@@ -142,16 +158,19 @@ impl Deref for BlockGuard<'_> {
     fn deref(&self) -> &Block {
         match self {
             BlockGuard::Memory(block) => block,
-            BlockGuard::Disk(block, _) => block,
+            BlockGuard::Disk { block, .. } => block,
         }
     }
 }
 
 impl Drop for BlockGuard<'_> {
     fn drop(&mut self) {
-        if let BlockGuard::Disk(block, cache) = self {
-            let empty = Contents::Ratings(Default::default());
-            cache.state.borrow_mut().recycle(std::mem::replace(&mut block.contents, empty));
+        let BlockGuard::Disk { block, index, cache, max_retained } = self else { return };
+        let contents = std::mem::replace(&mut block.contents, Contents::Ratings(Default::default()));
+        let state = &mut *cache.state.borrow_mut();
+        match state.retained.len() < *max_retained {
+            true => state.retained.push((*index, Block { contents, ..*block })),
+            false => state.recycle(contents),
         }
     }
 }
@@ -169,6 +188,8 @@ struct State {
     /// Reads submitted to the prefetch thread, in order.
     in_flight: VecDeque<usize>,
     prefetched: Vec<(usize, Block)>,
+    /// See [`BlockGuard::retain`].
+    retained: Vec<(usize, Block)>,
     /// Buffers of released blocks, for reuse.
     free_buffers: Vec<Contents>,
     prefetcher: Option<Prefetcher>,
@@ -230,17 +251,23 @@ impl BlockCache {
         if let Some(position) = state.upcoming.iter().position(|upcoming| *upcoming == index) {
             state.upcoming.drain(..=position);
         }
+        let take = |blocks: &mut Vec<(usize, Block)>| {
+            let position = blocks.iter().position(|(other, _)| *other == index)?;
+            Some(blocks.swap_remove(position).1)
+        };
         let block = loop {
-            if let Some(position) = state.prefetched.iter().position(|(prefetched, _)| *prefetched == index) {
-                break state.prefetched.swap_remove(position).1;
+            if let Some(block) = take(&mut state.retained).or_else(|| take(&mut state.prefetched)) {
+                break block;
             }
             if !state.in_flight.contains(&index) {
                 break self.store.load(index, state.free_buffers.pop())?;
             }
             state.receive()?;
         };
+        // A block that is requested again right away is retained instead of being read twice.
+        state.upcoming.retain(|upcoming| *upcoming != index);
         state.submit_reads(&self.store);
-        Ok(BlockGuard::Disk(block, self))
+        Ok(BlockGuard::Disk { block, index, cache: self, max_retained: 0 })
     }
 }
 
@@ -250,7 +277,7 @@ impl State {
         while self.in_flight.len() + self.prefetched.len() < PREFETCH_BLOCKS {
             let is_requested = |index: &usize| {
                 self.in_flight.contains(index)
-                    || self.prefetched.iter().any(|(prefetched, _)| prefetched == index)
+                    || self.prefetched.iter().chain(&self.retained).any(|(other, _)| other == index)
             };
             let Some(next) = self.upcoming.iter().copied().find(|index| !is_requested(index)) else { return };
             let prefetcher = self.prefetcher.get_or_insert_with(|| Prefetcher::new(Arc::clone(store)));
@@ -314,6 +341,25 @@ mod tests {
                 );
             }
         }
+    }
+
+    #[test]
+    fn retained_blocks_are_not_read_again() {
+        let options = ReadOptions { blocks: 3, ..ReadOptions::default() };
+        let data = read("synth:mf?n=900&users=50&items=20", &options, None).unwrap();
+        let mut store = BlockStore::new(&Scratch::new(&std::env::temp_dir())).unwrap();
+        data.blocks.iter().for_each(|block| store.push(block).unwrap());
+        let cache = BlockCache::new(store);
+        (0..3).for_each(|index| cache.get(index).unwrap().retain(2));
+        for index in [0, 1, 1, 0] {
+            cache.prefetch([index, index, 1 - index].into());
+            let block = cache.get(index).unwrap();
+            assert_eq!(*block, data.blocks[index]);
+            block.retain(2);
+        }
+        let state = cache.state.borrow();
+        assert!(state.prefetcher.is_none(), "nothing needed to be read");
+        assert_eq!(state.retained.len(), 2);
     }
 
     #[test]

@@ -32,7 +32,6 @@ use crate::model::DynAlgorithm;
 use crate::placement::Placement;
 use crate::run::Run;
 use crate::run::event::Event;
-use crate::run::memory::MemoryInputs;
 use crate::strategy::{GatherTarget, Lanes, Report};
 use crate::table::{Axis, Storage};
 use crate::util::humanize::format_bytes;
@@ -70,10 +69,7 @@ impl<'a> Migrator<'a> {
         lanes: &[Lane],
     ) -> Migrator<'a> {
         let load_balancer = if run.has_memory_limit() {
-            let (shape, names, block) = (&source.shape, &source.names, source.largest_block().unwrap_or(0));
-            let inputs =
-                MemoryInputs::new(algorithm.plan(), algorithm.model().spreads, block, (shape, names));
-            LoadBalancer::with_max_lanes(inputs.max_lanes(run))
+            LoadBalancer::with_max_lanes(source.memory_inputs(algorithm).max_lanes(run))
         } else {
             LoadBalancer::default()
         };

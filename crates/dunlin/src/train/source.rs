@@ -17,6 +17,7 @@ use crate::loading::with_workers;
 use crate::model::{DynAlgorithm, Parent};
 use crate::run::Run;
 use crate::run::event::DataSummary;
+use crate::run::memory::MemoryInputs;
 use crate::{Error, Result};
 use dunlin_comm::{Buffer, Comm, Message};
 use std::ops::{ControlFlow, Range};
@@ -242,6 +243,12 @@ impl Source {
     /// Attaches the schema of the training data, which is saved with the model.
     pub fn with_schema(self, schema: Schema) -> Source {
         Source { schema, ..self }
+    }
+
+    /// Returns the inputs for estimating the memory that `algorithm` needs with this data.
+    pub(super) fn memory_inputs(&self, algorithm: &dyn DynAlgorithm) -> MemoryInputs {
+        let (is_partitioned, block) = (algorithm.model().spreads, self.largest_block().unwrap_or(0));
+        MemoryInputs::new(algorithm.plan(), is_partitioned, block, (&self.shape, &self.names))
     }
 
     /// Returns the schema of the training data.

@@ -45,6 +45,8 @@ pub(super) struct TrainingState<'a> {
     pub(super) evaluation_clocks: u64,
     /// Row-block visits to the hosted lanes, recorded for `--log-order`.
     pub(super) visits: Vec<Visit>,
+    /// The number of blocks from disk that fit in the budget beyond the memory estimate.
+    pub(super) spare_blocks: usize,
     /// The latest synchronization point that was reached.
     pub(super) position: Position,
 }
@@ -67,6 +69,8 @@ impl<'a> TrainingState<'a> {
         let params = make_tables(&*algorithm, run, rows);
         let init_seconds = comm.now().since(start).as_secs_f64();
         let init_clocks = (algorithm.plan().rounds * plan.row_blocks.len().max(1)) as u64;
+        let spare_blocks =
+            run.memory.map_or(0, |budget| source.memory_inputs(&*algorithm).spare_blocks(run, budget));
         TrainingState {
             algorithm,
             run,
@@ -83,6 +87,7 @@ impl<'a> TrainingState<'a> {
             init_clocks,
             evaluation_clocks: 0,
             visits: Vec::new(),
+            spare_blocks,
             position: Position { seconds: init_seconds, ..Position::default() },
         }
     }

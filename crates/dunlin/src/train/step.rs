@@ -114,6 +114,8 @@ fn train_lane(
     let ClockWork { blocks: due, visits: [visit, visits] } = work_in_clock(state, blocks, part);
     prefetch(state, hosted_index, row_block, clock, &order[due.clone()]);
     let last_position = due.end.wrapping_sub(1);
+    // The only lane's block is the current one, for which the memory estimate has room.
+    let max_retained = state.spare_blocks.max(usize::from(state.lanes.len() == 1));
     for (position, index) in due.clone().zip(order[due].iter().copied()) {
         let (lanes, seed) = (state.run.lanes, state.run.seed);
         let Lane { blocks, locals, cells, .. } = &mut state.lanes[hosted_index];
@@ -128,7 +130,7 @@ fn train_lane(
         }
         let parts = if state.plan.row_blocks.is_empty() { visits } else { 1 };
         let samples = block.samples() as f64 / parts as f64;
-        drop(block);
+        block.retain(if visit + 1 < parts { max_retained } else { 0 });
         state.lanes[hosted_index].load.samples += samples;
         state.charge_compute(samples)?;
         if position < last_position {
