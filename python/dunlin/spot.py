@@ -160,8 +160,8 @@ def train(
     save_every
         The time between checkpoints, in seconds.
     memory
-        The memory of each worker, in GiB. By default, it is detected. If you set it, gradients affect where the model
-        is split, but not the minimum number of stages.
+        The memory for each worker's stage, in GiB. By default, it is detected. If you set it, gradients affect where
+        the model is split, but not the minimum number of stages.
     verbose
         Whether to print progress. The default is true under ``dunlin spot run``.
     strict
@@ -272,6 +272,7 @@ def train(
             worker = make_replica(fingerprint=probed, budget=allocator.MemoryBudget(memory * 2**30) if memory else None)
             sys.exit(run_spot_worker(worker, hooks, monitor, rendezvous, machine, checkpoint_digest(model)))
         workers = int(env.get("DUNLIN_SPOT_WORKERS", "1"))
+        memory_gib = memory or devices.worker_memory_gib(model, workers)  # before the checks enlarge the heap
         uses_model = validation is not None or bool(callbacks)
         has_copy = keeps_copy(model, leader_copy, has_run_directory=out is not None, uses_model=uses_model)
         has_copy |= rendezvous is None
@@ -314,7 +315,7 @@ def train(
             dataset_digest=digest,
             layers=list(plan.profiles),
             hidden=plan.width,
-            memory_gib=memory or devices.worker_memory_gib(model.device, workers),
+            memory_gib=memory_gib,
             counts_gradients=not memory,
             name=Path(sys.argv[0]).stem or "network",
             stages=plan.stages,

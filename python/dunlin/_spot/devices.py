@@ -1,12 +1,20 @@
 """Settings and properties of the devices that workers train on."""
 
 import os
+import re
+import resource
 from collections.abc import Iterator
 from contextlib import contextmanager
+from pathlib import Path
 
 import torch
 
 from .._core import memory_limit
+from .model import Model
+from .paging import is_paged
+
+#: The part of a memory limit that is always assumed to be available to a stage.
+_MIN_STAGE_FRACTION = 0.25
 
 
 @contextmanager
@@ -36,10 +44,30 @@ def is_autocast_enabled() -> bool:
         return bool(torch.is_autocast_cpu_enabled() or torch.is_autocast_enabled())
 
 
-def worker_memory_gib(device: torch.device, workers: int) -> float:
-    """Returns the memory of a CUDA device, or else the share of each of this host's `workers` in its memory."""
-    if device.type == "cuda":
-        return float(torch.cuda.get_device_properties(device).total_memory) / 2**30
-    if (limit := memory_limit()) is None:
+def worker_memory_gib(model: Model, workers: int) -> float:
+    """Returns the memory that remains for the stage of each of this host's `workers`.
+
+    On a CPU, that excludes what this process uses besides the weights, for example for PyTorch and the dataset.
+    """
+    if model.device.type == "cuda":
+        return float(torch.cuda.get_device_properties(model.device).total_memory) / 2**30
+    if (host_limit := memory_limit()) is None:
         raise ValueError("cannot detect this host's memory; pass memory= in GiB")
-    return limit / 2**30 / max(workers, 1)
+    limits = {"RssAnon": host_limit // max(workers, 1)}
+    if (data_limit := resource.getrlimit(resource.RLIMIT_DATA)[0]) != resource.RLIM_INFINITY:
+        limits["VmData"] = data_limit
+    parameters = {parameter for layer in model.layers for parameter in layer.parameters()}
+    weights = sum(each.numel() * each.element_size() for each in parameters if not is_paged(each))
+    usage = _memory_counters()
+    remaining = min(limit - max(usage.get(counter, 0) - weights, 0) for counter, limit in limits.items())
+    # Workers share some of their memory, so let the planner decide even if little seems to remain.
+    return max(remaining, _MIN_STAGE_FRACTION * min(limits.values())) / 2**30
+
+
+def _memory_counters() -> dict[str, int]:
+    """Returns the sizes in bytes that Linux reports for this process, or nothing on other systems."""
+    status = Path("/proc/self/status")
+    sizes = re.findall(
+        r"^(\w+):\s+(\d+) kB$", status.read_text(errors="replace") if status.exists() else "", re.MULTILINE
+    )
+    return {name: 1024 * int(size) for name, size in sizes}

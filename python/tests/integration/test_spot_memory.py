@@ -2,6 +2,7 @@
 
 import multiprocessing
 import os
+import resource
 import sys
 import tempfile
 from pathlib import Path
@@ -12,7 +13,7 @@ import pytest
 import torch
 import transformers
 from dunlin import spot
-from dunlin._spot import allocator
+from dunlin._spot import allocator, devices
 from dunlin._spot.data_plane import DataPlane
 from dunlin._spot.model import Model
 from dunlin._spot.paging import is_paged, page_out, paged_copy
@@ -190,6 +191,24 @@ def test_a_leader_without_a_copy_keeps_pretrained_weights_in_files(tmp_path, sta
     state, paging = torch.load(tmp_path / "result.pt")
     assert paging == (True, not leader_copy)
     torch.testing.assert_close(state, train(tmp_path)[0], rtol=0, atol=0)
+
+
+@needs_linux
+@pytest.mark.parametrize("is_ulimit", [False, True])
+def test_detected_memory_excludes_what_the_process_uses_besides_its_weights(monkeypatch, is_ulimit):
+    limit, mib = 2**40, 2**20
+    monkeypatch.setattr(devices, "memory_limit", lambda: 4 * limit if is_ulimit else 2 * limit)
+    monkeypatch.setattr(resource, "getrlimit", lambda _: (limit if is_ulimit else resource.RLIM_INFINITY,) * 2)
+    model = Model([nn.Linear(1, 1)], nn.MSELoss(), [], spot.AdamW(), seed=0)
+
+    def remaining_mib():
+        return devices.worker_memory_gib(model, workers=2) * 1024
+
+    before, values = remaining_mib(), torch.ones(50 * mib)
+    assert before < limit / mib - 50, "PyTorch itself takes more than that"
+    assert before - remaining_mib() == pytest.approx(200, abs=70)
+    model.layers[0].weight = nn.Parameter(values)
+    assert before - remaining_mib() == pytest.approx(0, abs=70)
 
 
 if __name__ == "__main__":
