@@ -32,6 +32,8 @@ class Dataflow(Interceptor):
         super().__init__()
         #: The units in the order of their calls.
         self.calls: list[nn.Module] = []
+        #: The output of each unit, with zeros that take no memory in place of its tensors.
+        self.blank_outputs: dict[nn.Module, Any] = {}
         #: The positions at which each parameter and buffer is used.
         self.uses: dict[Tensor, set[int]] = defaultdict(set)
         #: The buffers that are used outside the units.
@@ -108,6 +110,7 @@ class Dataflow(Interceptor):
         output = map_tensors(torch.clone, run())
         self._is_in_unit = False
         self.calls.append(unit)
+        self.blank_outputs[unit] = map_tensors(lambda tensor: tensor.new_zeros(()).expand(tensor.shape), output)
         self._mark(tensors(output))
         return output
 

@@ -122,10 +122,10 @@ class Model:
 
     def trial_backward(self, roots: list[Tensor], gradients: list[Tensor]) -> None:
         """Runs the backward pass of one layer before training, and updates `has_random_backward`."""
-        before = _generator_states()
+        before = generator_states()
         # Retain the graph, because a later layer or the loss may use a tensor that this layer has stored.
         torch.autograd.backward(roots, gradients, retain_graph=True)
-        self.has_random_backward |= _generator_states() != before
+        self.has_random_backward |= generator_states() != before
 
     def seed_generators(self, key: str) -> None:
         """Seeds the global generators of PyTorch, NumPy and Python."""
@@ -313,7 +313,7 @@ def _checksum(parameter: Tensor) -> int:
     return result
 
 
-def _generator_states() -> list[object]:
+def generator_states() -> list[object]:
     """Returns the states of the global generators, in a form that can be compared."""
     states = [torch.get_rng_state(), *(torch.cuda.get_rng_state_all() if torch.cuda.is_initialized() else [])]
     _, key, *position = np.random.get_state()

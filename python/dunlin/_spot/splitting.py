@@ -13,6 +13,7 @@ import torch
 from torch import Tensor, nn
 
 from .buffers import Snapshot
+from .call_order import is_call_order_random
 from .codec import describe
 from .dataflow import Dataflow
 from .model import Model
@@ -70,6 +71,9 @@ class _Splitter:
             flow.forbid(min(flow.uses[buffer], default=0), max(flow.uses[buffer], default=0), f"{reason} repeatedly")
         names, blocks = {unit: flow.name(unit) for unit in units}, {unit for unit in units if units[unit]}
         self._program = Program(objective, names, blocks, whole.seed_generators, whole.device)
+        if is_call_order_random(self._program, flow, batch):
+            raise ValueError("it calls its blocks at random; disable LayerDrop to split it")
+        snapshot.rewind()
 
     def choose_cuts(self) -> tuple[list[int], str | None]:
         """Returns the positions of the cuts, and the reason why the first missing one was dropped."""

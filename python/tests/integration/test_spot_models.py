@@ -9,7 +9,17 @@ from dunlin import spot
 from dunlin._spot.building import build_model
 from dunlin._spot.placeholders import is_placeholder
 from dunlin._spot.replica import Replica
-from spot_models import BATCH, TASKS, Task, assert_layout_matches_one_process, llama, make_task, pad, sentences
+from spot_models import (
+    BATCH,
+    TASKS,
+    VOCABULARY,
+    Task,
+    assert_layout_matches_one_process,
+    llama,
+    make_task,
+    pad,
+    sentences,
+)
 from spot_support import launch, layer_state, ledger
 
 pytestmark = pytest.mark.filterwarnings("error:could not compare", "ignore:.*batch normalization statistics")
@@ -36,6 +46,18 @@ def test_a_router_loss_prevents_splitting():
     )
     with pytest.warns(UserWarning, match="not split and trains data-parallel, because a tensor .* bypasses"):
         Task(transformers.MixtralForCausalLM(config), micro_batches=1).train(stages=2, steps=1)
+
+
+def test_layer_drop_trains_data_parallel():
+    def make():
+        torch.manual_seed(0)
+        sizes = {"hidden_size": 16, "num_hidden_layers": 3, "num_attention_heads": 2, "ffn_dim": 32}
+        config = transformers.OPTConfig(vocab_size=VOCABULARY, layerdrop=0.3, **sizes)
+        return Task(transformers.OPTForCausalLM(config))
+
+    with pytest.warns(UserWarning, match="data-parallel, because it calls its blocks at random"):
+        losses = make().train(stages=2).losses
+    torch.testing.assert_close(losses, make().train_plain(), rtol=0.05, atol=0)  # they drop different blocks
 
 
 def test_validation_and_callbacks_see_the_model_after_each_step(tmp_path):

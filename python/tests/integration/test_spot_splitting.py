@@ -1,6 +1,7 @@
 """`spot.train` splits an ordinary module only where that preserves its result."""
 
 from dataclasses import replace
+from functools import partial
 
 import dunlin
 import numpy as np
@@ -176,6 +177,20 @@ def test_control_flow_that_changes_later_is_an_error():
     with pytest.raises(Exception, match=r"called head at an unexpected point.*split=False"):
         program(sometimes_shallow).train(global_batch=5, micro_batches=4, strict=False)
     assert len(program(sometimes_shallow).train(global_batch=5, micro_batches=4, strict=False, split=False)) == 9
+
+
+@pytest.mark.parametrize("draw", [lambda: torch.rand(()), np.random.uniform])
+@pytest.mark.parametrize("dropped", [[0], [2], [0, 1, 2]])
+def test_blocks_that_are_skipped_at_random_prevent_splitting(draw, dropped):
+    def layer_drop(rate):
+        def run(net, block, hidden):
+            return hidden if list(net.blocks).index(block) in dropped and draw() < rate else block(hidden)
+
+        return program(lambda net, x: net.head(chain(net, x, partial(run, net))))
+
+    assert len(build(layer_drop(0.0))) == 4
+    for rate in [0.2, 0.8]:
+        assert "at random" in build(layer_drop(rate)).split_obstacle
 
 
 def test_a_batch_that_cannot_be_sent_prevents_splitting():
