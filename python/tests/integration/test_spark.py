@@ -179,16 +179,20 @@ def descendants():
     return found
 
 
+def wait_for_file(fitting, directory, pattern):
+    deadline = time.monotonic() + 120
+    while not list(directory.glob(pattern)):
+        assert time.monotonic() < deadline
+        assert not fitting.done()
+        time.sleep(0.01)
+
+
 def test_retried_stage_resumes_from_the_checkpoint(documents, tmp_path):
     estimator = LDA(k=20, maxIter=1500, numWorkers=2, checkpointDir=str(tmp_path), checkpointInterval=100)
     expected = estimator.fit(documents)
     with ThreadPoolExecutor() as pool:
         fitting = pool.submit(estimator.fit, documents)
-        deadline = time.monotonic() + 120
-        while not list(tmp_path.glob("*/checkpoints/epochs-*/manifest.json")):
-            assert time.monotonic() < deadline
-            assert not fitting.done()
-            time.sleep(0.01)
+        wait_for_file(fitting, tmp_path, "*/checkpoints/epochs-*/manifest.json")
         # Kill the Python worker of the task that runs rank 0.
         (task,) = [parent for _, parent, command in descendants() if f"--out={tmp_path}" in command]
         os.kill(int(task), signal.SIGKILL)
@@ -212,11 +216,7 @@ def test_canceled_fit_is_not_retried(spark, documents, tmp_path):
     estimator = LDA(maxIter=10**7, numWorkers=2, checkpointDir=str(tmp_path), checkpointInterval=10**6)
     with ThreadPoolExecutor() as pool:
         fitting = pool.submit(estimator.fit, documents)
-        deadline = time.monotonic() + 120
-        while not list(tmp_path.glob("*/run.json")):
-            assert time.monotonic() < deadline
-            assert not fitting.done()
-            time.sleep(0.01)
+        wait_for_file(fitting, tmp_path, "*/run.json")
         spark.sparkContext.cancelAllJobs()
         with pytest.raises(Exception, match="cancelled"):
             fitting.result(timeout=120)
