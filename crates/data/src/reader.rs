@@ -86,8 +86,8 @@ pub struct Reader<'a> {
     /// [`OneHotNames`](super::OneHotNames)), and test ratings get no names.
     pub(crate) keeps_names_compact: bool,
     pub(crate) id_columns: Option<&'a super::IdColumns>,
-    /// The vocabulary of the model that training starts from.
-    pub(crate) parent_text: Option<&'a TextSchema>,
+    /// The schema of the model that training starts from.
+    pub(crate) parent: Option<&'a Schema>,
     /// The value of `--memory`.
     pub(crate) memory_budget: Option<u64>,
 }
@@ -114,7 +114,7 @@ impl<'a> Reader<'a> {
             reads_batches: false,
             keeps_names_compact: false,
             id_columns: None,
-            parent_text: None,
+            parent: None,
             memory_budget: None,
         }
     }
@@ -150,9 +150,10 @@ impl<'a> Reader<'a> {
     }
 
     /// Reads the training data of a model that starts from one with this `schema`. The vocabulary of raw text then
-    /// includes the parent's. With TF-IDF it equals the parent's, because new words would change all weights.
+    /// includes the parent's. With TF-IDF it equals the parent's, because new words would change all weights. Hashed
+    /// columns are compared with the parent's.
     pub fn with_parent(self, schema: &'a Schema) -> Reader<'a> {
-        Reader { parent_text: schema.text.as_ref(), ..self }
+        Reader { parent: Some(schema), ..self }
     }
 
     /// Infers column types and classes as older releases did, which stored no schema, so that their runs can

@@ -70,27 +70,37 @@ impl<'a> FormatCheck<'a> {
         Ok(FormatCheck(sketches.into_iter().enumerate().filter_map(column).collect()))
     }
 
-    /// Stores the summaries of training data in its schema, and compares other data with them.
+    /// Compares the data with the training data of the model or its parent, and stores the summaries of training data in
+    /// its schema.
     pub(super) fn record(self, loaded: &mut LoadedData, reader: Reader) {
         let remarks = &mut loaded.notes.understood.remarks;
+        let (reference, description) = match reader.is_training() {
+            true => (reader.parent, "the parent's training data"),
+            false => (reader.schema, "the training data"),
+        };
         for column in self.0 {
+            let earlier = reference.and_then(|schema| schema.hashed_values.get(&column.name));
+            remarks.extend(earlier.and_then(|earlier| column.format_warning(earlier, description)));
             if reader.is_training() {
                 remarks
                     .extend(column.merged_values_warning().filter(|_| !reader.options.has_legacy_hashing()));
-                loaded.schema.hashed_values.insert(column.name.clone(), column.summarize());
-            } else if let Some(training) =
-                reader.schema.and_then(|schema| schema.hashed_values.get(&column.name))
-            {
-                remarks.extend(column.format_warning(training));
+                loaded.schema.hashed_values.insert(column.name.clone(), column.summarize(earlier));
             }
         }
     }
 }
 
 impl HashedColumn<'_> {
-    fn summarize(self) -> ColumnSummary {
-        let patterns: BTreeSet<String> = self.first_values.iter().map(|value| pattern(value)).collect();
-        let is_representative = patterns.len() * MIN_VALUES_PER_PATTERN <= self.first_values.len();
+    /// Returns the summary of these values and those of the `parent`, whose weights remain in the model.
+    fn summarize(mut self, parent: Option<&ColumnSummary>) -> ColumnSummary {
+        let mut patterns: BTreeSet<String> = self.first_values.iter().map(|value| pattern(value)).collect();
+        let mut is_representative = patterns.len() * MIN_VALUES_PER_PATTERN <= self.first_values.len();
+        if let Some(parent) = parent {
+            self.sketch.merge(&parent.sketch);
+            is_representative =
+                !parent.patterns.is_empty() && (is_representative || patterns.is_subset(&parent.patterns));
+            patterns.extend(parent.patterns.iter().cloned());
+        }
         ColumnSummary {
             sketch: self.sketch,
             patterns: if is_representative { patterns } else { BTreeSet::new() },
@@ -114,7 +124,7 @@ impl HashedColumn<'_> {
     }
 
     /// Returns a warning if the values seem to have another format than those of the `training` data.
-    fn format_warning(&self, training: &ColumnSummary) -> Option<String> {
+    fn format_warning(&self, training: &ColumnSummary, description: &str) -> Option<String> {
         let is_unfamiliar =
             |value: &&&str| !training.patterns.is_empty() && !training.patterns.contains(&pattern(value));
         let unfamiliar: Vec<&&str> = self.first_values.iter().filter(is_unfamiliar).collect();
@@ -132,7 +142,7 @@ impl HashedColumn<'_> {
             example.map_or(String::new(), |value| format!(", such as {:?},", excerpt(value.as_bytes())));
         differs.then(|| {
             format!(
-                "column {:?} is hashed, and its values{example} seem not to occur in the training data; check that both \
+                "column {:?} is hashed, and its values{example} seem not to occur in {description}; check that both \
                  have the same format",
                 self.name
             )
@@ -203,6 +213,18 @@ mod tests {
                 assert_eq!(warnings(spelling, spelling, rows), [""; 0]);
             }
         }
+    }
+
+    #[test]
+    fn retraining_compares_with_the_parent_and_remembers_its_values() {
+        let options = options();
+        let parent = read(Reader::new(&options), (0..1000).map(TIMESTAMP));
+        let retrain = |values: Vec<String>| read(Reader::new(&options).with_parent(&parent.schema), values);
+        assert_eq!(retrain((0..1100).map(TIMESTAMP).collect()).notes.warnings(), [""; 0]);
+        let child = retrain((0..1000).map(|index| TIMESTAMP(index).replace(' ', "T")).collect());
+        assert!(matches!(&child.notes.warnings()[..], [text] if text.contains("the parent's training data")));
+        let reader = Reader::new(&options).for_evaluation(&child.data, &child.schema);
+        assert_eq!(read(reader, (0..1000).map(TIMESTAMP)).notes.warnings(), [""; 0]);
     }
 
     #[test]
