@@ -7,6 +7,7 @@ memory is wasted where allocations do not repeat, and it cannot serve larger ten
 import ctypes
 import mmap
 import os
+import re
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -78,9 +79,17 @@ def outside_heap() -> Iterator[None]:
         _call("mallopt", _M_MMAP_THRESHOLD, int(threshold))
 
 
+def memory_counters() -> dict[str, int]:
+    """Returns the sizes in bytes that Linux reports for this process, or nothing on other systems."""
+    status = Path("/proc/self/status")
+    sizes = re.findall(
+        r"^(\w+):\s+(\d+) kB$", status.read_text(errors="replace") if status.exists() else "", re.MULTILINE
+    )
+    return {name: 1024 * int(size) for name, size in sizes}
+
+
 def _resident_bytes() -> int:
-    statistics = Path("/proc/self/statm")
-    return int(statistics.read_text().split()[1]) * mmap.PAGESIZE if statistics.exists() else 0
+    return memory_counters().get("VmRSS", 0)
 
 
 def _call(name: str, *arguments: object) -> None:

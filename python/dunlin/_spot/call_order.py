@@ -11,14 +11,10 @@ from .dataflow import Dataflow
 from .model import generator_states
 from .nested import map_tensors
 from .segment import Program
-from .units import intercept_calls
+from .units import EndOfPass, intercept_calls
 
 #: This many passes miss a drop rate of 5% in six blocks with a probability below 1e-4.
 _TRIALS = 32
-
-
-class _EndOfTrial(BaseException):
-    """Skips the rest of the model's `forward`, even if that catches `Exception`."""
 
 
 def is_call_order_random(program: Program, flow: Dataflow, batch: Any) -> bool:
@@ -42,10 +38,10 @@ def _call_order(program: Program, flow: Dataflow, batch: Any, limit: int) -> tup
     def skip_unit(unit: nn.Module, _arguments: Any, _run: Callable[[], Any]) -> Any:
         calls.append(unit)
         if len(calls) == limit or unit not in flow.blank_outputs:
-            raise _EndOfTrial
+            raise EndOfPass
         return map_tensors(torch.clone, flow.blank_outputs[unit])
 
     # The model may reject outputs that are all zero.
-    with intercept_calls(program.names, skip_unit), suppress(_EndOfTrial, Exception):
+    with intercept_calls(program.names, skip_unit), suppress(EndOfPass, Exception):
         program.objective(map_tensors(torch.clone, batch))
     return tuple(calls)

@@ -1,15 +1,14 @@
 """Settings and properties of the devices that workers train on."""
 
 import os
-import re
 import resource
 from collections.abc import Iterator
 from contextlib import contextmanager
-from pathlib import Path
 
 import torch
 
 from .._core import memory_limit
+from .allocator import memory_counters
 from .model import Model
 from .paging import is_paged
 
@@ -58,16 +57,7 @@ def worker_memory_gib(model: Model, workers: int) -> float:
         limits["VmData"] = data_limit
     parameters = {parameter for layer in model.layers for parameter in layer.parameters()}
     weights = sum(each.numel() * each.element_size() for each in parameters if not is_paged(each))
-    usage = _memory_counters()
+    usage = memory_counters()
     remaining = min(limit - max(usage.get(counter, 0) - weights, 0) for counter, limit in limits.items())
     # Workers share some of their memory, so let the planner decide even if little seems to remain.
     return max(remaining, _MIN_STAGE_FRACTION * min(limits.values())) / 2**30
-
-
-def _memory_counters() -> dict[str, int]:
-    """Returns the sizes in bytes that Linux reports for this process, or nothing on other systems."""
-    status = Path("/proc/self/status")
-    sizes = re.findall(
-        r"^(\w+):\s+(\d+) kB$", status.read_text(errors="replace") if status.exists() else "", re.MULTILINE
-    )
-    return {name: 1024 * int(size) for name, size in sizes}

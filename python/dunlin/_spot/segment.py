@@ -21,7 +21,7 @@ from torch import Tensor, nn
 
 from .codec import construct, describe
 from .nested import map_tensors
-from .units import intercept_calls
+from .units import EndOfPass, intercept_calls
 
 
 @dataclass
@@ -49,10 +49,6 @@ class Part:
     units: list[nn.Module] = field(default_factory=list)
     #: The other parameters and buffers that it needs, by name.
     tensors: dict[str, Tensor] = field(default_factory=dict)
-
-
-class _EndOfSegment(BaseException):
-    """Skips the rest of the model's `forward`, even if that catches `Exception`."""
 
 
 class Segment(nn.Module):
@@ -103,7 +99,7 @@ class Segment(nn.Module):
                     calls.append(f"{name}\t{json.dumps(describe(output, []))}")
                 if unit is part.last:
                     activations.append(output)
-                    raise _EndOfSegment
+                    raise EndOfPass
             else:
                 raise _control_flow_error(f"called {name} at an unexpected point")
             position += 1
@@ -112,7 +108,7 @@ class Segment(nn.Module):
 
         versions = [buffer._version for buffer in self.buffers(recurse=False)]
         program.seed(f"{seed} 0")
-        with self._aliases_updated(), intercept_calls(program.names, run_unit), suppress(_EndOfSegment):
+        with self._aliases_updated(), intercept_calls(program.names, run_unit), suppress(EndOfPass):
             loss = program.objective(map_tensors(torch.clone, batch))  # the model may modify its batch
         if versions != [buffer._version for buffer in self.buffers(recurse=False)]:
             raise _control_flow_error("modified a buffer outside its blocks")

@@ -18,6 +18,10 @@ Handler = Callable[[nn.Module, Any, Callable[[], Any]], Any]
 _HANDLER = "_dunlin_handler"
 
 
+class EndOfPass(BaseException):
+    """Lets a `Handler` skip the rest of the model's `forward`, even if that catches `Exception`."""
+
+
 def find_units(module: nn.Module) -> dict[nn.Module, bool]:
     """Returns the units in `module`, each with whether it is a block."""
     children = [child for child in module.children() if _has_state(child)]

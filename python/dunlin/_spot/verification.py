@@ -444,10 +444,11 @@ def _compare_updates(model: Model, step: _Step) -> list[str]:
         return None
 
     expected = update(is_per_layer=False)
-    if first_difference(expected, update(is_per_layer=True, is_moved=True)) is None:
+    moved = update(is_per_layer=True, is_moved=True)
+    if first_difference(expected, moved) is None:
         return []
     per_layer = update(is_per_layer=True)
-    if first_difference(per_layer, update(is_per_layer=True, is_moved=True)) is not None:
+    if first_difference(per_layer, moved) is not None:
         return [
             "the optimizer has state that its state_dict omits, so a new worker or a resumed run would lose it; keep "
             "that in optimizer.state"

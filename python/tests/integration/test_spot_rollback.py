@@ -143,7 +143,7 @@ def test_the_copy_is_dropped_only_if_it_does_not_fit(monkeypatch):
 def test_a_stage_needs_memory_for_its_gradients(monkeypatch):
     """The state and temporaries take 8 MB. The gradients take 2 MB with one micro-batch, and 8 MB with eight."""
     monkeypatch.setattr(devices, "memory_limit", lambda: 12 * 10**6)
-    monkeypatch.setattr(devices, "_memory_counters", dict)
+    monkeypatch.setattr(devices, "memory_counters", dict)
     layers, data = [nn.Linear(500, 500), nn.Linear(500, 500)], TensorDataset(torch.ones(8, 500), torch.ones(8, 500))
     for options in [{"stages": 1, "micro_batches": 1}, {"stages": 2}, {"stages": 1, "memory": 10**7 / 2**30}]:
         assert spot.train(layers, nn.MSELoss(), data, **options).steps == 1
