@@ -177,7 +177,7 @@ def train(
         the run to its latest checkpoint. `False` needs `out`, and excludes `validation` and `callbacks`. By default,
         the leader keeps a copy unless that would take more than half of its host's memory.
     data_plane
-        How activations and gradients travel between workers: through Dunlin's encrypted transport, or through a backend
+        How workers exchange activations and gradients: through Dunlin's encrypted transport, or through a backend
         of `torch.distributed`, which neither encrypts nor authenticates. NCCL has not been tested.
     """
     from ._spot import allocator, devices, paging

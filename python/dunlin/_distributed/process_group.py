@@ -20,7 +20,7 @@ from .job import Job
 #: The name of the backend.
 NAME = "dunlin"
 
-#: Tensors with at most this many values travel with the headers, which saves a round trip.
+#: Tensors with at most this many values are sent with the headers, which saves a round trip.
 _MAX_GATHERED_SUM = 1024
 
 _REDUCTIONS: dict[str, Callable[[Tensor, Tensor], Tensor]] = {

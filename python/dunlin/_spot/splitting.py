@@ -43,7 +43,7 @@ def split(whole: Model, samples: int) -> Split:
     # There is no backward pass, so the saved activations are discarded.
     discard_activations = torch.autograd.graph.saved_tensors_hooks(lambda _: None, _no_activation)
     try:
-        describe(batch, [])  # the batch travels with the activations
+        describe(batch, [])  # the batch is sent with the activations
         with whole.dry_run(), synthetic_state(whole.layers, is_placeholder), discard_activations:
             splitter = _Splitter(whole, units, batch)
             cuts, obstacle = splitter.choose_cuts()
