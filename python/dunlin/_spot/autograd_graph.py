@@ -30,14 +30,26 @@ def operands_of(node: Node) -> list[Node]:
     return [operand for operand, _ in node.next_functions if operand is not None]
 
 
-def graph_nodes(value: Any) -> Iterable[Node]:
-    """Returns the nodes of a backward pass from the tensors in `value`."""
+def graph_nodes(value: Any) -> Counter[Node]:
+    """Returns the result of `count_consumers` for a backward pass from the tensors in `value`."""
     return count_consumers(tensor.grad_fn for tensor in differentiable(value))
 
 
 def graph_leaves(value: Any) -> Iterator[Tensor]:
     """Yields the tensors in which a backward pass from `value` would accumulate gradients."""
     return (node.variable for node in graph_nodes(value) if type(node).__name__ == "AccumulateGrad")
+
+
+def is_observed(leaf: Node) -> bool:
+    """Returns whether a hook expects a parameter's gradient to arrive at `leaf`, the node that accumulates it."""
+    # A node exposes its hooks only through the handle of another one.
+    with leaf.register_prehook(lambda _: None) as before, leaf.register_hook(lambda *_: None) as after:
+        return bool(leaf.variable._backward_hooks) or any(len(each.hooks_dict_ref()) > 1 for each in (before, after))
+
+
+def is_saved_directly(node: Node, name: str) -> bool:
+    """Returns whether a node is known to have saved a tensor without hooks, such as those of checkpointing."""
+    return getattr(getattr(node, f"_raw_saved_{name}"), "unpack_hook", True) is None
 
 
 def may_reenter(nodes: Iterable[Node]) -> bool:

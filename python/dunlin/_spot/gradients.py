@@ -7,6 +7,7 @@ gradients, which optimizers treat differently from zeros. They stay on the CPU, 
 Hooks on parameters, such as gradient clamping, run once per step on the leader, with the gradient of the global batch.
 """
 
+from collections import Counter
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
@@ -17,6 +18,7 @@ import torch
 from torch import Tensor, nn
 
 from .autograd_graph import graph_nodes, may_reenter
+from .embedding_backward import capturing_rows
 from .model import Model
 from .sparse_rows import SparseRows
 from .vector import Chunk, Vector
@@ -43,17 +45,23 @@ class Slot:
         """The start of the next slot."""
         return self.start + self.elements + self.counters
 
-    def take(self) -> tuple[Chunk, Tensor]:
-        """Removes the parameter's gradient and returns the slot's values and counts."""
-        return self._encode(take_gradient(self.parameter))
+    def take(self, captured: Chunk | None) -> tuple[Chunk, Tensor]:
+        """Removes the parameter's gradient, unless it was `captured`, and returns the slot's values and counts."""
+        return self._encode(take_gradient(self.parameter), captured)
 
-    def add_to(self, contents: Vector) -> None:
-        """Removes the parameter's gradient and adds it to the summed `contents` of the slot."""
+    def add_to(self, contents: Vector, captured: Chunk | None) -> None:
+        """Like `take`, but adds the result to the summed `contents` of the slot."""
         gradient, self.parameter.grad = self.parameter.grad, None
-        contents.add(Vector(self._encode(None if gradient is None else gradient.detach())))
+        contents.add(Vector(self._encode(None if gradient is None else gradient.detach(), captured)))
 
-    def _encode(self, gradient: Tensor | None) -> tuple[Chunk, Tensor]:
+    def _encode(self, gradient: Tensor | None, captured: Chunk | None) -> tuple[Chunk, Tensor]:
         counts = np.zeros(self.counters, np.float32)
+        if captured is not None:
+            counts[0] = 1
+            if gradient is None:
+                return captured, torch.from_numpy(counts)
+            # The gradient also has a part from outside the graph, for example from a backward pass within `forward`.
+            gradient = Vector([captured]).flatten().view_as(self.parameter) + gradient
         if gradient is None:
             gradient = self.parameter.new_zeros(self.elements)
         elif gradient.is_sparse and self.counters > 1:
@@ -144,36 +152,47 @@ class GradientLayout:
             for registered, contents in saved:
                 registered.update(contents)
 
-    def take(self, first: int, last: int) -> Vector:
-        """Removes the gradients of a range of layers and returns their part of the vector."""
-        return Vector(chunk for slot in self._slots(first, last) for chunk in slot.take())
+    def large_parameters(self, first: int, last: int) -> set[Tensor]:
+        """Returns the parameters in a range of layers whose gradients are worth extra work to save memory."""
+        slots = self._slots(first, last)
+        return {
+            slot.parameter for slot in slots if slot.elements >= _MIN_EARLY_ELEMENTS and slot.parameter.requires_grad
+        }
 
     @contextmanager
-    def adding_to(self, total: Vector, first: int, last: int, roots: list[Tensor]) -> Iterator[None]:
-        """Moves the gradients of a backward pass from `roots` into `total`, the sum for a range of layers.
+    def collecting(
+        self, total: Vector | None, first: int, last: int, roots: list[Tensor]
+    ) -> Iterator[tuple[Vector, dict[Tensor, Chunk]]]:
+        """Moves the gradients of a backward pass from `roots` into a vector for a range of layers.
 
-        Large gradients are added during the pass, so that they do not all exist at once. That requires each to be
-        complete when autograd first stores it, since adding it in parts would round differently.
+        Yields that vector, which is complete on exit, and a dictionary for gradients that are not stored in `grad`.
+
+        If `total` is given, the gradients are added to it. Large ones are added during the pass, so that they do not
+        all exist at once. That requires each to be complete when autograd first stores it, since adding it in parts
+        would round differently.
         """
-        large = [slot.parameter for slot in self._slots(first, last) if slot.elements >= _MIN_EARLY_ELEMENTS]
-        can_add_early = _HAS_ACCUMULATION_HOOKS and not self._model.has_backward_hooks
-        if not large or not can_add_early or may_reenter(graph_nodes(roots)):
-            yield
-            total.add(self.take(first, last))
-            return
-        remaining = {slot.parameter: (slot, contents) for slot, contents in self._split(first, last, total)}
+        slots, result = self._slots(first, last), Vector([]) if total is None else total
+        tables = {slot.parameter for slot in slots if slot.has_sparse_rows and slot.parameter.requires_grad}
+        large = set() if total is None else self.large_parameters(first, last)
+        can_intervene = _HAS_ACCUMULATION_HOOKS and not self._model.has_backward_hooks
+        if not (large or tables) or not can_intervene or may_reenter(nodes := graph_nodes(roots)):
+            large, nodes = set(), Counter()
+        parts = self._split(first, last, result) if large else ()
+        remaining = {slot.parameter: (slot, contents) for slot, contents in parts}
 
         def add(parameter: Tensor) -> None:
             slot, contents = remaining.pop(parameter)
-            slot.add_to(contents)
+            slot.add_to(contents, captured.pop(parameter, None))
 
-        with ExitStack() as handles:
+        with capturing_rows(nodes, tables) as captured, ExitStack() as handles:
             for parameter in large:
-                if parameter.requires_grad:
-                    handles.enter_context(parameter.register_post_accumulate_grad_hook(add))
-            yield
-        for slot, contents in remaining.values():
-            slot.add_to(contents)
+                handles.enter_context(parameter.register_post_accumulate_grad_hook(add))
+            yield result, captured
+        for parameter in list(remaining):
+            add(parameter)
+        if not large:
+            combine = result.append if total is None else result.add
+            combine(Vector(chunk for slot in slots for chunk in slot.take(captured.get(slot.parameter))))
 
     def tied_parameters(self, first: int, last: int) -> list[list[tuple[int, int, int]]]:
         """Returns each copy's layer and, if that is within a range of layers, its slot in their part of the vector."""

@@ -2,7 +2,7 @@
 
 from collections import defaultdict
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, nullcontext
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import Any, cast
 
@@ -17,6 +17,7 @@ from . import buffers, codec, sliced_adam
 from .allocator import MemoryBudget, release_free_memory
 from .codec import Bytes, pack, pack_on, unpack
 from .data_plane import DataPlane, Link
+from .devices import is_autocast_enabled
 from .divergence import Checksums
 from .fingerprint import Fingerprint
 from .gradients import GradientLayout, take_gradient
@@ -150,9 +151,7 @@ class Replica:
         """Returns the gradient of the stage's input and postpones those of its weights, or does nothing."""
         in_flight = self._in_flight[lane]
         outputs, gradients = in_flight.roots(received, self._model.device)
-        if in_flight.recomputed or self._model.has_backward_hooks:
-            return None
-        if not (split := SplitBackward(outputs)).postpones_work:
+        if (split := self._split_backward(in_flight, outputs)) is None:
             return None
         with self._backward_state(in_flight, lane, first, last):
             split.run_for_inputs(gradients)
@@ -170,19 +169,27 @@ class Replica:
         in_flight = self._in_flight.pop(lane)
         self._trim_heap()
         roots, gradients = ([], []) if in_flight.postponed else in_flight.roots(received, self._model.device)
-        summation = nullcontext() if total is None else self._layout.adding_to(total, first, last, roots)
-        with self._backward_state(in_flight, lane, first, last), summation:
+        # Of every four lanes, the last two form a sum that is only needed until it is added to that of the first two.
+        is_temporary = lane % 4 == 2 if total is None else total.has_factors() and lane % 4 == 3
+        factored = self._layout.large_parameters(first, last) if is_temporary and not is_autocast_enabled() else set()
+        split = self._split_backward(in_flight, roots, factored) if factored else None
+        summation = self._layout.collecting(total, first, last, roots)
+        with self._backward_state(in_flight, lane, first, last), summation as (result, captured):
             if in_flight.postponed is not None:
                 split, gradients_so_far = in_flight.postponed
                 for parameter in reversed(self._parameters(first, last)):
                     parameter.grad = gradients_so_far.pop()  # `take_gradient` would copy a shared tensor
-                split.run_for_weights()
+            elif split is not None:
+                split.run_for_inputs(gradients)
             elif roots:
                 torch.autograd.backward(roots, gradients)
+            if split is not None:
+                captured.update(split.take_factors(factored) if factored else {})
+                split.run_for_weights()
         loss = in_flight.loss
         self._report = [lane, share, in_flight.changed_buffers, loss and loss.report, loss.value if loss else 0.0]
         upstream = self._encode(in_flight.input_gradients()) if first > 0 and in_flight.postponed is None else None
-        return self._layout.take(first, last) if total is None else total, upstream
+        return result, upstream
 
     def lane_report(self) -> Bytes:
         """Returns the changed buffers and the loss terms of the last micro-batch."""
@@ -397,6 +404,15 @@ class Replica:
             yield
         for index in in_flight.changed_buffers:
             in_flight.snapshots[index - first].rewind()
+
+    def _split_backward(
+        self, in_flight: _InFlight, roots: list[Tensor], only_factors_of: set[Tensor] | None = None
+    ) -> SplitBackward | None:
+        """Returns the backward pass from `roots`, if it can be split."""
+        if in_flight.recomputed or self._model.has_backward_hooks:
+            return None
+        split = SplitBackward(roots, only_factors_of)
+        return split if split.postpones_work else None
 
     def _trim_heap(self) -> None:
         """Makes room for large tensors, which cannot reuse the heap's free memory."""

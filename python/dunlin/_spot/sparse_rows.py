@@ -42,6 +42,12 @@ class SparseRows:
             return matrix.view(-1)
         return SparseRows(len(matrix), indices, matrix[indices])
 
+    @staticmethod
+    def from_rows(row_count: int, indices: Tensor, values: Tensor) -> "SparseRows | Tensor":
+        """Like `compress`, for a matrix that is zero except for the rows at the ascending `indices`."""
+        matrix = SparseRows(row_count, indices, values)
+        return matrix.dense() if len(indices) > _MAX_DENSITY * row_count else matrix
+
     def numel(self) -> int:
         """Returns the number of values, including the zeros."""
         return self._shape[0] * self._shape[1]
@@ -65,9 +71,9 @@ class SparseRows:
             is_inside = (wanted[0] <= stored.indices) & (stored.indices <= wanted[-1])
             yield _Rows(stored.indices[is_inside], stored.values[is_inside]).expand(wanted).view(-1)
 
-    def add_sparse(self, other: "SparseRows") -> bool:
+    def add_compact(self, other: object) -> bool:
         """Adds a matrix of the same shape if the sum is sparse too. Returns whether it was."""
-        ours, theirs = self._stored, other._stored
+        ours, theirs = self._stored, other._stored if isinstance(other, SparseRows) else None
         if not isinstance(ours, _Rows) or not isinstance(theirs, _Rows):
             return False
         indices = torch.cat([ours.indices, theirs.indices]).unique()

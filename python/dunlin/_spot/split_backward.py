@@ -8,6 +8,7 @@ The schedule follows Qi et al., "Zero Bubble Pipeline Parallelism" (2024).
 """
 
 from collections import Counter
+from collections.abc import Container
 from contextlib import ExitStack
 from dataclasses import dataclass
 from functools import partial
@@ -15,17 +16,22 @@ from functools import partial
 import torch
 from torch import Tensor, nn
 
-from .autograd_graph import Node, count_consumers, may_reenter, operands_of
+from .autograd_graph import Node, count_consumers, is_observed, is_saved_directly, may_reenter, operands_of
+from .factored_gradient import FactoredGradient
 
-#: The nodes whose weight gradients are worth postponing, each with the attribute of one tensor that it saves.
+#: The nodes whose weight gradients are worth postponing, each with the name of one tensor that it saves.
 _PRODUCTS = {
-    "AddmmBackward0": "_raw_saved_mat1",
-    "MmBackward0": "_raw_saved_self",
-    "ConvolutionBackward0": "_raw_saved_input",
+    "AddmmBackward0": "mat1",
+    "MmBackward0": "self",
+    "ConvolutionBackward0": "input",
 }
 #: The nodes that may lie between a product and its weight: a transposition, and the cast of autocast.
 _WEIGHT_CONVERSIONS = ("TBackward0", "ToCopyBackward0")
 _IS_SUPPORTED = hasattr(torch._C._autograd.SavedTensor, "unpack_hook")
+#: The maximum size of a gradient's factors, relative to the gradient. A sum holds the factors of two micro-batches.
+_MAX_FACTOR_FRACTION = 0.25
+#: The alignment in bytes of the tensors that PyTorch allocates.
+_ALIGNMENT = 64
 
 
 @dataclass
@@ -35,17 +41,48 @@ class _Product:
     #: The gradient of its output, once the first part has run. It stays `None` if the gradient is undefined.
     gradient: Tensor | None = None
 
+    def factorable_weight(self, candidates: Container[Tensor]) -> Tensor | None:
+        """Returns the right operand's weight, if it is a candidate whose gradient is worth storing as `factors`."""
+        if type(self.node).__name__ == "ConvolutionBackward0" or getattr(self.node, "_saved_alpha", 1) != 1:
+            return None
+        weight, source = self.weights[-1], self.node.next_functions[-1][0]
+        source = operands_of(source)[0] if self._is_transposed() else source
+        if weight not in candidates or not hasattr(source, "variable") or source.variable is not weight:
+            return None
+        inputs = self._inputs()
+        is_small = len(inputs) * sum(weight.shape) <= _MAX_FACTOR_FRACTION * weight.numel()
+        # Rounding may depend on strides and alignment, so the copy of the inputs must have the same.
+        is_reproducible = _is_plain(weight) and _is_plain(inputs) and inputs.data_ptr() % _ALIGNMENT == 0
+        return weight if is_small and is_reproducible and not is_observed(source) else None
+
+    def factors(self, gradient: Tensor) -> FactoredGradient:
+        """Returns the product that autograd would compute for `factorable_weight`, given the output's gradient."""
+        inputs = self._inputs().detach().clone()  # the next forward pass may overwrite them
+        left, right = (gradient, inputs) if self._is_transposed() else (inputs, gradient)
+        return FactoredGradient(left.t(), right)
+
+    def _inputs(self) -> Tensor:
+        return getattr(self.node, f"_saved_{_PRODUCTS[type(self.node).__name__]}")
+
+    def _is_transposed(self) -> bool:
+        return type(self.node.next_functions[-1][0]).__name__ == "TBackward0"
+
 
 class SplitBackward:
-    """The backward pass from some outputs. Both parts add their results to the `grad` of the graph's leaves."""
+    """The backward pass from some outputs. Both parts add their results to the `grad` of the graph's leaves.
 
-    def __init__(self, outputs: list[Tensor]) -> None:
+    If `only_factors_of` is given, it postpones only the products for which `take_factors` would return one of these.
+    """
+
+    def __init__(self, outputs: list[Tensor], only_factors_of: Container[Tensor] | None = None) -> None:
         self._outputs = outputs
         roots = (torch.autograd.graph.get_gradient_edge(output).node for output in outputs)
         consumers = count_consumers(roots) if _IS_SUPPORTED else Counter()
         if may_reenter(consumers):
             consumers.clear()
         self._products = [_Product(node, weights) for node in consumers if (weights := _own_weights(node, consumers))]
+        if only_factors_of is not None:
+            self._products = [each for each in self._products if each.factorable_weight(only_factors_of) is not None]
         postponed = {weight for product in self._products for weight in product.weights}
         leaves = (node.variable for node in consumers if hasattr(node, "variable"))
         self._other_leaves = [leaf for leaf in leaves if leaf not in postponed]
@@ -67,11 +104,22 @@ class SplitBackward:
                 hooks.enter_context(product.node.register_prehook(partial(record, product)))
             torch.autograd.backward(self._outputs, gradients, retain_graph=True, inputs=self._other_leaves)
 
+    def take_factors(self, candidates: Container[Tensor]) -> dict[Tensor, FactoredGradient]:
+        """Returns the gradients of those `candidates` that have small factors. The second part then skips them."""
+        factors = {}
+        for product in self._products:
+            gradient, weight = product.gradient, product.factorable_weight(candidates)
+            if weight is None or gradient is None:
+                continue
+            if type(gradient) is Tensor and gradient.layout == torch.strided:
+                factors[product.weights.pop()] = product.factors(gradient)
+        return factors
+
     def run_for_weights(self) -> None:
         """Runs the second part."""
         while self._products:
             product = self._products.pop()
-            if product.gradient is not None:
+            if product.gradient is not None and product.weights:
                 # The recorded gradient has already passed the hooks of the product's output, which now run again
                 # on a copy.
                 with product.node.register_prehook(lambda _, recorded=product.gradient: (recorded,)):
@@ -79,11 +127,17 @@ class SplitBackward:
                     torch.autograd.backward([edge], [product.gradient.clone()], inputs=product.weights)
 
 
+def _is_plain(matrix: Tensor) -> bool:
+    """Returns whether a matrix is an ordinary row-major one, with float32 values on the CPU."""
+    is_dense = type(matrix) in (Tensor, nn.Parameter) and matrix.layout == torch.strided
+    return is_dense and matrix.is_cpu and matrix.dtype == torch.float32 and matrix.stride() == (matrix.shape[1], 1)
+
+
 def _own_weights(node: Node, consumers: Counter[Node]) -> list[Tensor]:
     """Returns the parameters that only this node uses, if their gradients can be postponed."""
     saved = _PRODUCTS.get(type(node).__name__)
     # Under activation checkpointing, the second part would recompute the forward pass for every product.
-    if saved is None or getattr(node, saved).unpack_hook is not None:
+    if saved is None or not is_saved_directly(node, saved):
         return []
     operands, weights = operands_of(node), []
     for operand in operands:

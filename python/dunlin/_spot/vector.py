@@ -10,9 +10,11 @@ import torch
 from torch import Tensor
 
 from .codec import Bytes, pack, raw_bytes, unpack
+from .factored_gradient import FactoredGradient
 from .sparse_rows import SparseRows
 
-Chunk: TypeAlias = Tensor | SparseRows
+_Compact: TypeAlias = SparseRows | FactoredGradient
+Chunk: TypeAlias = Tensor | _Compact
 
 _LENGTH_BYTES = 8
 
@@ -26,6 +28,10 @@ class Vector:
 
     def __len__(self) -> int:
         return self._offsets[-1]
+
+    def has_factors(self) -> bool:
+        """Returns whether a chunk was created as a `FactoredGradient`."""
+        return any(isinstance(chunk, FactoredGradient) for chunk in self._chunks)
 
     def slice(self, start: int, end: int) -> "Vector":
         """Returns a view of a range."""
@@ -50,10 +56,10 @@ class Vector:
     def add(self, other: "Vector") -> None:
         """Adds a vector of the same length in place."""
         for target, source in self._aligned_with(other):
-            if isinstance(target, SparseRows) and isinstance(source, SparseRows) and target.add_sparse(source):
+            if isinstance(target, _Compact) and target.add_compact(source):
                 continue
             values, start = _dense(target), 0
-            for block in source.blocks() if isinstance(source, SparseRows) else [source]:
+            for block in source.blocks() if isinstance(source, _Compact) else [source]:
                 part = values if block.shape == values.shape else values[start : start + len(block)]
                 part.add_(block.to(values.device))
                 start += len(block)
@@ -113,4 +119,4 @@ class Vector:
 
 
 def _dense(chunk: Chunk) -> Tensor:
-    return chunk.dense() if isinstance(chunk, SparseRows) else chunk
+    return chunk.dense() if isinstance(chunk, _Compact) else chunk
