@@ -3,6 +3,7 @@
 use super::ipc::{self, IpcFile};
 use super::parquet::ParquetFile;
 use crate::container::{Container, detect};
+use crate::splits::FileRange;
 use crate::storage;
 use arrow_array::RecordBatch;
 use arrow_schema::SchemaRef;
@@ -112,17 +113,19 @@ impl<'a> BatchFile<'a> {
         })
     }
 
-    /// Checks that every part that can only be read whole fits in half of a memory `budget`.
-    pub(super) fn check_budget(&self, budget: Option<u64>) -> Result<()> {
-        let Some(budget) = budget else { return Ok(()) };
-        let bytes = self.decoded_size().map_err(|error| add_location(self.name, error))?.batch_bytes;
+    /// Opens the file of `range`, and checks that every part that can only be read whole fits in half of a memory
+    /// `budget`.
+    pub(super) fn open_within_budget(range: &FileRange<'a>, budget: Option<u64>) -> Result<BatchFile<'a>> {
+        let file = BatchFile::open(range.name, range.size)?;
+        let Some(budget) = budget else { return Ok(file) };
+        let bytes = file.decoded_size().map_err(|error| add_location(file.name, error))?.batch_bytes;
         if bytes <= budget / 2 {
-            return Ok(());
+            return Ok(file);
         }
         Err(Error::Usage(format!(
             "{}: a record batch takes about {} MB, which is too much for --memory; raise that to {} MB, or write the \
              file as Parquet or with smaller batches",
-            self.name,
+            file.name,
             bytes.div_ceil(1_000_000),
             bytes.div_ceil(500_000)
         )))

@@ -12,6 +12,7 @@ use crate::{Format, Reader, column_lookup};
 use arrow_array::{ArrayRef, RecordBatch};
 use dunlin_error::{Error, Result};
 use dunlin_text::{Decimals, Dialect, Row, Separator};
+use serde::{Deserialize, Serialize};
 use std::collections::{HashMap, HashSet};
 use std::ops::ControlFlow;
 use std::rc::Rc;
@@ -104,23 +105,23 @@ impl<'a> Table<'a> {
         choose_format: schema::ChooseFormat,
     ) -> Result<Table<'a>> {
         let source = splits.source().to_string();
-        let first_file = splits.scan_ranges(None, |first_file, range| {
-            let file = BatchFile::open(range.name, range.size)?;
-            file.check_budget(reader.memory_budget)?;
-            if !file.has_rows()? {
+        let found = splits.scan_ranges(None, |found: &mut Option<ColumnSearch>, range| {
+            if found.is_some() && range.bytes.start > 0 {
                 return Ok(ControlFlow::Continue(()));
             }
-            *first_file = Some((
-                range.name.to_string(),
-                schema::describe(&file, range, &source, reader, choose_format)?,
-            ));
-            Ok(ControlFlow::Break(()))
+            let file = BatchFile::open_within_budget(range, reader.memory_budget)?;
+            let search = match found {
+                Some(search) => search,
+                None if !file.has_rows()? => return Ok(ControlFlow::Continue(())),
+                None => {
+                    let (format, fields) = schema::describe(&file, range, &source, reader, choose_format)?;
+                    found.insert(ColumnSearch::new(range.name, format, fields))
+                }
+            };
+            Ok(if reader.legacy_rules { ControlFlow::Break(()) } else { search.add_types(&file, range) })
         })?;
-        let (file, (format, mut fields)) =
-            first_file.ok_or_else(|| Error::Data(format!("{}: no rows", splits.name())))?;
-        if !reader.legacy_rules {
-            fields = with_types_of_first_values(splits, fields, reader)?;
-        }
+        let ColumnSearch { first_file: file, format, fields, .. } =
+            found.ok_or_else(|| Error::Data(format!("{}: no rows", splits.name())))?;
         let allows_more_columns = !reader.is_training() || reader.legacy_rules || format != Format::Csv;
         // New data may lack ignored columns, and under the legacy rules `fields` does.
         let ignored = if allows_more_columns { &[][..] } else { &reader.options.ignore };
@@ -228,8 +229,7 @@ impl<'a> Table<'a> {
         read_mode: ReadMode,
         visit: Visit,
     ) -> Result<ParseAttempt<ControlFlow<()>>> {
-        let file = BatchFile::open(range.name, range.size)?;
-        file.check_budget(self.memory_budget)?;
+        let file = BatchFile::open_within_budget(range, self.memory_budget)?;
         let mut decoder = match self.match_columns(&file, range, positions, read_mode)? {
             Ok(decoder) => decoder,
             // A file without rows may have other columns, because its writer could not infer them.
@@ -324,29 +324,40 @@ impl<'a> Table<'a> {
     }
 }
 
-/// Gives each scalar column the type that it has in the first file that starts with values in it. For a column without
-/// values, pandas and other writers can only guess the type. All ranks must call this.
-fn with_types_of_first_values(splits: &Splits, fields: Vec<Field>, reader: Reader) -> Result<Vec<Field>> {
-    let is_used = |field: &Field| field.kind == FieldKind::Column && field.is_scalar() && !field.is_ignored;
-    let untyped: Vec<bool> = fields.iter().map(is_used).collect();
-    let (fields, ..) = splits.scan_ranges((fields, untyped, 0), |(fields, untyped, files), range| {
-        if range.bytes.start == 0 {
-            let file = BatchFile::open(range.name, range.size)?;
-            file.check_budget(reader.memory_budget)?;
-            let pending = fields.iter().zip(&*untyped).filter(|(_, is_untyped)| **is_untyped);
-            let mut types =
-                schema::types_with_values(&file, range, &pending.map(|(field, _)| &field.key).collect());
-            for (field, is_untyped) in fields.iter_mut().zip(&mut *untyped) {
-                if let Some(value_type) = types.remove(&field.key) {
-                    (field.value_type, *is_untyped) = (value_type, false);
-                }
-            }
-            *files += 1;
-        }
-        let is_done = !untyped.contains(&true) || *files >= MAX_FILES_FOR_TYPES;
-        Ok(if is_done { ControlFlow::Break(()) } else { ControlFlow::Continue(()) })
-    })?;
-    Ok(fields)
+/// The search for the columns' types. A scalar column gets the type that it has in the first file that starts with
+/// values in it. For a column without values, pandas and other writers can only guess the type.
+#[derive(Serialize, Deserialize)]
+struct ColumnSearch {
+    first_file: String,
+    format: Format,
+    fields: Vec<Field>,
+    /// The positions of the fields that have had no values so far.
+    untyped: Vec<usize>,
+    searched_files: usize,
+}
+
+impl ColumnSearch {
+    fn new(first_file: &str, format: Format, fields: Vec<Field>) -> ColumnSearch {
+        let is_used =
+            |field: &Field| field.kind == FieldKind::Column && field.is_scalar() && !field.is_ignored;
+        let untyped = (0..fields.len()).filter(|position| is_used(&fields[*position])).collect();
+        ColumnSearch { first_file: first_file.into(), format, fields, untyped, searched_files: 0 }
+    }
+
+    /// Searches the next `file`, and breaks if it is the last one to search.
+    fn add_types(&mut self, file: &BatchFile, range: &FileRange) -> ControlFlow<()> {
+        let keys = self.untyped.iter().filter_map(|position| Some(&self.fields.get(*position)?.key));
+        let mut types = schema::types_with_values(file, range, &keys.collect());
+        self.untyped.retain(|position| {
+            let Some(field) = self.fields.get_mut(*position) else { return false };
+            let Some(value_type) = types.remove(&field.key) else { return true };
+            field.value_type = value_type;
+            false
+        });
+        self.searched_files += 1;
+        let is_done = self.untyped.is_empty() || self.searched_files >= MAX_FILES_FOR_TYPES;
+        if is_done { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+    }
 }
 
 /// Returns those of the `names` that are not among the `fields` of the first file, but are columns of another file. All
