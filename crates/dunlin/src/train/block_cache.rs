@@ -310,14 +310,22 @@ mod tests {
     use super::*;
     use crate::data::{ReadOptions, Scratch, read};
 
+    fn rating_blocks(count: usize) -> Vec<Block> {
+        let options = ReadOptions { blocks: count, ..ReadOptions::default() };
+        read("synth:mf?n=2000&users=200&items=50", &options, None).unwrap().blocks
+    }
+
+    fn cache_of(blocks: &[Block]) -> Rc<BlockCache> {
+        let mut store = BlockStore::new(&Scratch::new(&std::env::temp_dir())).unwrap();
+        blocks.iter().for_each(|block| store.push(block).unwrap());
+        Rc::new(BlockCache::new(store))
+    }
+
     /// Also checks that only a few blocks are in memory at once.
     #[test]
     fn get_returns_the_right_block_regardless_of_the_prefetch_order() {
-        let options = ReadOptions { blocks: 20, ..ReadOptions::default() };
-        let data = read("synth:mf?n=2000&users=200&items=50", &options, None).unwrap();
-        let mut store = BlockStore::new(&Scratch::new(&std::env::temp_dir())).unwrap();
-        data.blocks.iter().for_each(|block| store.push(block).unwrap());
-        let cache = Rc::new(BlockCache::new(store));
+        let stored = rating_blocks(20);
+        let cache = cache_of(&stored);
         let blocks = Blocks::Disk(cache.clone(), 5..20);
         assert_eq!((blocks.len(), blocks.id(3)), (15, 8));
         let mut rng = crate::rng::stream(4, "library", &[]);
@@ -332,7 +340,7 @@ mod tests {
             for index in order {
                 let index = if rng.below(10) == 0 { rng.below(15) } else { index };
                 let block = blocks.get(index).unwrap();
-                assert_eq!(*block, data.blocks[5 + index], "round {round}");
+                assert_eq!(*block, stored[5 + index], "round {round}");
                 let state = cache.state.borrow();
                 let resident = state.in_flight.len() + state.prefetched.len();
                 assert!(
@@ -345,16 +353,13 @@ mod tests {
 
     #[test]
     fn retained_blocks_are_not_read_again() {
-        let options = ReadOptions { blocks: 3, ..ReadOptions::default() };
-        let data = read("synth:mf?n=900&users=50&items=20", &options, None).unwrap();
-        let mut store = BlockStore::new(&Scratch::new(&std::env::temp_dir())).unwrap();
-        data.blocks.iter().for_each(|block| store.push(block).unwrap());
-        let cache = BlockCache::new(store);
+        let stored = rating_blocks(3);
+        let cache = cache_of(&stored);
         (0..3).for_each(|index| cache.get(index).unwrap().retain(2));
         for index in [0, 1, 1, 0] {
             cache.prefetch([index, index, 1 - index].into());
             let block = cache.get(index).unwrap();
-            assert_eq!(*block, data.blocks[index]);
+            assert_eq!(*block, stored[index]);
             block.retain(2);
         }
         let state = cache.state.borrow();
@@ -364,14 +369,8 @@ mod tests {
 
     #[test]
     fn merged_lanes_share_one_cache() {
-        let options = ReadOptions { blocks: 9, ..ReadOptions::default() };
-        let data = read("synth:mf?n=900&users=50&items=20", &options, None).unwrap();
-        let cache = |blocks: &[Block]| {
-            let mut store = BlockStore::new(&Scratch::new(&std::env::temp_dir())).unwrap();
-            blocks.iter().for_each(|block| store.push(block).unwrap());
-            Rc::new(BlockCache::new(store))
-        };
-        let (first, second) = (cache(&data.blocks[..6]), cache(&data.blocks[6..]));
+        let stored = rating_blocks(9);
+        let (first, second) = (cache_of(&stored[..6]), cache_of(&stored[6..]));
         let mut lanes = [
             (Blocks::Disk(Rc::clone(&first), 1..3), 1..3),
             (Blocks::Disk(Rc::clone(&second), 3..3), 0..0),
@@ -386,7 +385,7 @@ mod tests {
             ids.extend(expected.clone());
             assert_eq!(blocks.len(), expected.len());
             for (index, id) in expected.clone().enumerate() {
-                assert_eq!(*blocks.get(index).unwrap(), data.blocks[id]);
+                assert_eq!(*blocks.get(index).unwrap(), stored[id]);
             }
         }
     }
