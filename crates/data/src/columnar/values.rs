@@ -5,6 +5,7 @@ use super::schema::scalar_type;
 use arrow_array::cast::AsArray;
 use arrow_array::types::*;
 use arrow_array::{Array, ArrayRef};
+use arrow_buffer::ScalarBuffer;
 use arrow_schema::{DataType, TimeUnit};
 use chrono::{DateTime, NaiveTime, Timelike};
 use dunlin_error::Result;
@@ -104,8 +105,8 @@ pub(crate) fn widen_via_decimal(value: f32, buffer: &mut String) -> f64 {
 
 enum TypedValues {
     Integers(Vec<i64>),
-    Singles(Vec<f32>),
-    Doubles(Vec<f64>),
+    Singles(ScalarBuffer<f32>),
+    Doubles(ScalarBuffer<f64>),
     Decimals(Vec<i128>, i8),
     /// The concatenated values, and the start of each followed by the total length.
     Text(String, Vec<usize>),
@@ -162,16 +163,23 @@ impl Values {
     /// Converts every value to a number. `convert` must return NaN for null and for NaN.
     #[inline(always)]
     fn to_numbers(&self, mut convert: impl FnMut(Cell) -> f64) -> Vec<f64> {
-        match &self.data {
+        let mut numbers: Vec<f64> = match &self.data {
             // The most common types get loops in which `convert` is inlined for one kind of cell.
-            TypedValues::Integers(values) if self.nulls.is_empty() && values.len() == self.len => {
+            TypedValues::Integers(values) if values.len() == self.len => {
                 values.iter().map(|value| convert(Cell::Integer(*value))).collect()
             }
-            TypedValues::Doubles(values) if self.nulls.is_empty() => {
+            TypedValues::Singles(values) => {
+                values.iter().map(|value| convert(Cell::Single(*value))).collect()
+            }
+            TypedValues::Doubles(values) => {
                 values.iter().map(|value| convert(Cell::Double(*value))).collect()
             }
-            _ => (0..self.len).map(|index| convert(self.get(index))).collect(),
+            _ => return (0..self.len).map(|index| convert(self.get(index))).collect(),
+        };
+        for (number, is_null) in numbers.iter_mut().zip(&self.nulls) {
+            *number = if *is_null { f64::NAN } else { *number };
         }
+        numbers
     }
 
     pub(super) fn from_text(text: &str) -> Values {
@@ -191,9 +199,9 @@ impl Values {
             UInt16 => TypedValues::Integers(convert::<UInt16Type, _>(array)),
             UInt32 => TypedValues::Integers(convert::<UInt32Type, _>(array)),
             UInt64 => TypedValues::Decimals(convert::<UInt64Type, _>(array), 0),
-            Float16 => TypedValues::Singles(convert::<Float16Type, _>(array)),
-            Float32 => TypedValues::Singles(convert::<Float32Type, _>(array)),
-            Float64 => TypedValues::Doubles(convert::<Float64Type, _>(array)),
+            Float16 => TypedValues::Singles(convert::<Float16Type, f32>(array).into()),
+            Float32 => TypedValues::Singles(array.as_primitive::<Float32Type>().values().clone()),
+            Float64 => TypedValues::Doubles(array.as_primitive::<Float64Type>().values().clone()),
             Decimal32(_, scale) => TypedValues::Decimals(convert::<Decimal32Type, _>(array), *scale),
             Decimal64(_, scale) => TypedValues::Decimals(convert::<Decimal64Type, _>(array), *scale),
             Decimal128(_, scale) => TypedValues::Decimals(convert::<Decimal128Type, _>(array), *scale),
@@ -365,6 +373,10 @@ impl Scalars {
     /// Creates a column whose `rows` all have the first of the `values`.
     pub(super) fn constant(values: &Rc<Values>, rows: usize) -> Scalars {
         Scalars { values: values.clone(), indices: Some(vec![0; rows]), is_dictionary: true }
+    }
+
+    pub(crate) fn is_numeric(&self) -> bool {
+        !matches!(self.values.data, TypedValues::Text(..))
     }
 
     #[inline(always)]

@@ -1,6 +1,7 @@
-//! The bytes of a row group's selected column chunks, fetched with few, large reads and checked page by page.
+//! The bytes of a row group's selected column chunks, fetched ahead of the decoder and checked page by page.
 
 use crate::columnar::file::{ReadMode, decode_error, read_more};
+use crate::location::is_remote;
 use crate::storage;
 use bytes::{Buf, Bytes};
 use dunlin_error::{Error, Result};
@@ -12,10 +13,12 @@ use std::io::Read;
 use std::ops::Range;
 use std::sync::{Arc, Mutex, MutexGuard};
 
-/// The size of a read. Adjacent chunks are read together up to this size, and larger chunks in several parts.
-const READ_BYTES: u64 = 8 << 20;
-/// The size of a read if only the first rows are needed.
-const SAMPLE_READ_BYTES: u64 = 128 << 10;
+/// The size of a read from an object store. Adjacent chunks are read together up to this size, and larger chunks in
+/// several parts.
+const REMOTE_READ_BYTES: u64 = 8 << 20;
+/// The size of a read from a local file, or if only the first rows are needed. Every column buffers this much, or one
+/// page if that is larger.
+const SMALL_READ_BYTES: u64 = 128 << 10;
 /// The largest gap between two chunks that are read together. Some writers put metadata there.
 const MAX_GAP_BYTES: u64 = 256;
 /// The number of bytes at the start of a page header that include all fields of [`PageSizes`].
@@ -62,7 +65,8 @@ impl Chunks {
         selected: impl Iterator<Item = &'a ColumnChunkMetaData>,
         read_mode: ReadMode,
     ) -> Result<Chunks> {
-        let read_bytes = if read_mode == ReadMode::FirstRows { SAMPLE_READ_BYTES } else { READ_BYTES };
+        let is_download = read_mode == ReadMode::AllRows && is_remote(name);
+        let read_bytes = if is_download { REMOTE_READ_BYTES } else { SMALL_READ_BYTES };
         let mut selected: Vec<_> = selected.collect();
         selected.sort_by_key(|chunk| chunk.byte_range());
         let (mut chunks, mut spans) = (Vec::new(), Vec::<Span>::new());

@@ -208,6 +208,13 @@ impl<'a> BatchParser<'a> {
         let (plan, rejects_text) = (self.parser.plan, self.rejects_text(position));
         let (has_unit, is_shifted) = (!plan.formats[position].unit.is_empty(), origin != Some(0.0));
         let (origin, buffer) = (origin.unwrap_or(0.0), &mut self.buffer);
+        if column.is_numeric() && !has_unit && !is_shifted {
+            // Without the other cases, the loop is vectorized.
+            return column.to_numbers(
+                #[inline(always)]
+                |cell| Some(cell.number()).filter(|value| (*value as f32).is_finite()).unwrap_or(f64::NAN),
+            );
+        }
         column.to_numbers(
             #[inline(always)]
             |cell| {
