@@ -14,7 +14,7 @@ use twox_hash::XxHash3_64;
 const INLINE_BYTES: usize = 8;
 
 /// The number of lookups by which a loop over many values prefetches ahead.
-const PREFETCH_DISTANCE: usize = 12;
+pub(crate) const PREFETCH_DISTANCE: usize = 12;
 
 /// Pairs each of the `values` with the later one, if any, to prefetch before looking it up.
 #[inline(always)]

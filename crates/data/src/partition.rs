@@ -88,7 +88,7 @@ enum Chunk<T> {
 
 pub(crate) const CHUNK_LEN: usize = 1 << 17;
 /// The number of consumed chunks after which [`ChunkQueue::take`] returns their memory to the OS.
-const CHUNKS_PER_RELEASE: usize = 64;
+pub(crate) const CHUNKS_PER_RELEASE: usize = 64;
 
 impl<T> Default for ChunkQueue<T> {
     fn default() -> ChunkQueue<T> {
@@ -174,9 +174,15 @@ impl<T: bytemuck::Pod> ChunkQueue<T> {
     /// # Errors
     /// Returns an error if a chunk could not be spilled or cannot be read back.
     pub(crate) fn take(&mut self, count: usize) -> Result<Vec<T>> {
-        self.check()?;
         let mut taken = vec_to_fill(count);
-        while taken.len() < count {
+        self.take_into(count, &mut taken).map(|()| taken)
+    }
+
+    /// Works like [`ChunkQueue::take`], but appends the values to `taken`.
+    pub(crate) fn take_into(&mut self, count: usize, taken: &mut Vec<T>) -> Result<()> {
+        self.check()?;
+        let final_len = taken.len() + count;
+        while taken.len() < final_len {
             if let Some(Chunk::Spilled(location)) = self.full.front() {
                 self.full[0] = Chunk::InMemory(self.load(*location)?);
             }
@@ -184,7 +190,7 @@ impl<T: bytemuck::Pod> ChunkQueue<T> {
                 Some(Chunk::InMemory(front)) => front,
                 _ => &self.last,
             };
-            let end = front.len().min(self.consumed + count - taken.len());
+            let end = front.len().min(self.consumed + final_len - taken.len());
             if end == self.consumed && self.full.is_empty() {
                 break;
             }
@@ -200,7 +206,7 @@ impl<T: bytemuck::Pod> ChunkQueue<T> {
                 }
             }
         }
-        Ok(taken)
+        Ok(())
     }
 }
 

@@ -2,18 +2,22 @@
 //! layout.
 
 mod class_weights;
+mod dense_prefix;
 mod finish;
 mod labels;
 mod one_hot;
 mod target_origin;
+#[cfg(test)]
+mod tests;
 
-use super::collective::Assignment;
+use super::collective::{Assignment, malformed_message};
 use super::feature_remap;
-use super::partition::ChunkQueue;
-use super::{Data, Names, Notes, ReadOptions, Reader, Scratch, SparseRows, UNKNOWN};
+use super::partition::{CHUNK_LEN, CHUNKS_PER_RELEASE, ChunkQueue};
+use super::{Contents, Data, DenseRows, Names, Notes, ReadOptions, Reader, Scratch, SparseRows, UNKNOWN};
 pub use class_weights::ClassWeights;
+use dense_prefix::DensePrefix;
 use dunlin_error::Result;
-use dunlin_os::memory::vec_to_fill;
+use dunlin_os::memory::{release_free_memory, vec_to_fill};
 pub(crate) use finish::finish_splits;
 pub use labels::LabelKind;
 pub(crate) use labels::{LabelIndex, index_classes};
@@ -33,6 +37,8 @@ const ROWS_PER_BATCH: usize = 512;
 pub(crate) struct RowBuilder {
     /// The number of entries in each finished row.
     lengths: Vec<u32>,
+    dense: DensePrefix,
+    /// The entries of the rows that follow `dense`.
     columns: ChunkQueue<u32>,
     values: ChunkQueue<f32>,
     /// The categorical features, which follow the entries of each row.
@@ -64,8 +70,16 @@ impl RowBuilder {
         let (columns, values) = (ChunkQueue::new(options.scratch()), ChunkQueue::new(options.scratch()));
         let column_limit = training_data.map_or(usize::MAX, |data| data.shape.columns);
         let training_large_ids = training_data.map_or(Vec::new(), |data| data.names.far_columns.clone());
-        let one_hot = OneHot::new(options.scratch());
-        RowBuilder { columns, values, one_hot, column_limit, training_large_ids, ..RowBuilder::default() }
+        let (dense, one_hot) = (DensePrefix::new(options.scratch()), OneHot::new(options.scratch()));
+        RowBuilder {
+            dense,
+            columns,
+            values,
+            one_hot,
+            column_limit,
+            training_large_ids,
+            ..RowBuilder::default()
+        }
     }
 
     /// Adds an entry to the current row. Columns must ascend. A zero is not stored but still extends the
@@ -78,27 +92,25 @@ impl RowBuilder {
         }
     }
 
-    /// Adds an entry for each of the first columns, as [`RowBuilder::add_entry`] would.
+    /// Sets all entries of the current row: one for each of the first columns, as [`RowBuilder::add_entry`] would.
     #[inline(always)]
-    pub(crate) fn add_leading_entries(&mut self, values: &[f64]) {
+    pub(crate) fn set_entries(&mut self, values: &[f64]) {
         const GROUP: usize = 16;
-        if values.len() > self.width.min(feature_remap::FIRST_REMAPPED_ID as usize) {
+        if values.len() > self.column_limit.min(feature_remap::FIRST_REMAPPED_ID as usize) {
             return values.iter().zip(0..).for_each(|(value, column)| self.add_entry(column, *value as f32));
+        }
+        self.ensure_columns(values.len());
+        if self.dense.accepts(self.len(), values.len()) {
+            self.length = self.dense.push(values);
+            return;
         }
         let (mut columns, mut nonzeros) = ([0; GROUP], [0.0; GROUP]);
         for (group, first) in values.chunks(GROUP).zip((0u32..).step_by(GROUP)) {
             let mut count = 0;
-            if let Some(group) = group.first_chunk::<GROUP>()
-                && group.iter().fold(true, |all, value| all & (*value as f32 != 0.0))
-            {
-                columns = std::array::from_fn(|index| first + index as u32);
-                (nonzeros, count) = (group.map(|value| value as f32), GROUP);
-            } else {
-                // Zeros are unpredictable, so they are overwritten instead of skipped with a branch.
-                for (value, column) in group.iter().zip(first..) {
-                    (columns[count], nonzeros[count]) = (column, *value as f32);
-                    count += usize::from(*value as f32 != 0.0);
-                }
+            // Zeros are unpredictable, so they are overwritten instead of skipped with a branch.
+            for (value, column) in group.iter().zip(first..) {
+                (columns[count], nonzeros[count]) = (column, *value as f32);
+                count += usize::from(*value as f32 != 0.0);
             }
             self.columns.extend(&columns[..count]);
             self.values.extend(&nonzeros[..count]);
@@ -149,17 +161,19 @@ impl RowBuilder {
         scratch: Option<&Scratch>,
         mut append: impl FnMut(&mut dyn FnMut(u32, f32)) -> Result<()>,
     ) -> Result<()> {
-        let mut old_columns = std::mem::replace(&mut self.columns, ChunkQueue::new(scratch));
-        let mut old_values = std::mem::replace(&mut self.values, ChunkQueue::new(scratch));
-        for length in &mut self.lengths {
-            self.columns.extend(&old_columns.take(*length as usize)?);
-            self.values.extend(&old_values.take(*length as usize)?);
+        let (mut columns, mut values) = (ChunkQueue::new(scratch), ChunkQueue::new(scratch));
+        let mut old = SparseRows::default();
+        for row in 0..self.len() {
+            self.take_entries(row..row + 1, &mut old)?;
+            old.columns.drain(..).for_each(|column| columns.push(column));
+            old.values.drain(..).for_each(|value| values.push(value));
             append(&mut |column, value| {
-                self.columns.push(column);
-                self.values.push(value);
-                *length += 1;
+                columns.push(column);
+                values.push(value);
+                self.lengths[row] += 1;
             })?;
         }
+        (self.dense, self.columns, self.values) = (DensePrefix::default(), columns, values);
         Ok(())
     }
 
@@ -176,11 +190,16 @@ impl RowBuilder {
         }
     }
 
-    /// Adds the entries of each column to its sum, and counts those that are NaN instead.
-    pub(crate) fn add_column_sums(&self, sums: &mut [(f64, u64)]) -> Result<()> {
+    /// Adds the entries of each column to its sum, except for NaNs, which it counts as `missing`.
+    pub(crate) fn add_column_sums(&self, sums: &mut [f64], missing: &mut [u64]) -> Result<()> {
+        self.dense.add_column_sums(sums, missing)?;
         for (columns, values) in self.columns.chunks().zip(self.values.chunks()) {
             for (column, value) in columns?.iter().zip(&*values?) {
-                let Some((sum, missing)) = sums.get_mut(*column as usize) else { continue };
+                let Some((sum, missing)) =
+                    sums.get_mut(*column as usize).zip(missing.get_mut(*column as usize))
+                else {
+                    continue;
+                };
                 if value.is_nan() { *missing += 1 } else { *sum += f64::from(*value) }
             }
         }
@@ -252,40 +271,105 @@ impl RowBuilder {
 
     /// Returns the number of entries of each row.
     fn row_lengths(&mut self) -> Result<Vec<u32>> {
-        self.columns.check().and_then(|()| self.values.check())?;
+        self.columns.check().and_then(|()| self.values.check()).and_then(|()| self.dense.values.check())?;
         let mut lengths = self.lengths.clone();
         self.one_hot.add_lengths(&mut lengths)?;
         Ok(lengths)
     }
 
-    /// Removes the entries of `rows`, which must be the next ones, and returns these rows. `used_ids` is
-    /// [`Names::far_columns`].
-    fn take_rows(&mut self, rows: Range<usize>, targets: &[f32], used_ids: &[u32]) -> Result<SparseRows> {
-        let entries = match self.one_hot.count(rows.clone()) {
-            0 => self.take_numeric(rows.clone(), used_ids)?,
-            ids => {
-                let capacity =
-                    ids + self.lengths[rows.clone()].iter().map(|length| *length as usize).sum::<usize>();
-                let (columns, values) = (vec_to_fill(capacity), vec_to_fill(capacity));
-                let mut entries = SparseRows { offsets: vec![0], columns, values, ..SparseRows::default() };
-                for start in rows.clone().step_by(ROWS_PER_BATCH) {
-                    let batch = start..rows.end.min(start + ROWS_PER_BATCH);
-                    let numeric = self.take_numeric(batch.clone(), used_ids)?;
-                    self.one_hot.append_rows(batch, &numeric, &mut entries)?;
-                }
-                entries
-            }
-        };
+    /// Removes the entries of `rows`, which must be the next ones, and returns these rows in the layout of `empty`.
+    /// `used_ids` is [`Names::far_columns`].
+    fn take_rows(
+        &mut self,
+        rows: Range<usize>,
+        empty: &Contents,
+        targets: &[f32],
+        used_ids: &[u32],
+    ) -> Result<Contents> {
+        let classes = self.labels[rows.clone()].to_vec();
         let [targets, weights] = [targets, &self.weights[..]]
             .map(|per_row| per_row.get(rows.clone()).unwrap_or_default().to_vec());
-        Ok(SparseRows { classes: self.labels[rows].to_vec(), targets, weights, ..entries })
+        Ok(match *empty {
+            Contents::Dense(DenseRows { width, .. }) => {
+                let values = self.take_dense(rows, width, used_ids)?;
+                Contents::Dense(DenseRows { width, values, classes, targets, weights })
+            }
+            _ => Contents::Sparse(SparseRows {
+                classes,
+                targets,
+                weights,
+                ..self.take_sparse(rows, used_ids)?
+            }),
+        })
     }
 
-    /// Removes the entries of `rows` other than the one-hot features, and returns them without labels.
+    /// Removes the entries of `rows`, and returns them as a matrix with `width` columns.
+    fn take_dense(&mut self, rows: Range<usize>, width: usize, used_ids: &[u32]) -> Result<Vec<f32>> {
+        let (mut values, mut released) = (vec_to_fill(rows.len() * width), 0);
+        for batch in batches(rows) {
+            let start = values.len();
+            if batch.end <= self.dense.rows && width == self.dense.width {
+                self.dense.values.take_into(batch.len() * width, &mut values)?;
+                for row in values[start..].chunks_exact_mut(width) {
+                    for (value, mean) in row.iter_mut().zip(&self.means) {
+                        *value = if value.is_nan() { *mean } else { *value };
+                    }
+                }
+            } else {
+                values.resize(start + batch.len() * width, 0.0);
+                let sparse = self.take_sparse(batch, used_ids)?;
+                for (row, bounds) in values[start..].chunks_mut(width.max(1)).zip(sparse.offsets.windows(2)) {
+                    for entry in bounds[0] as usize..bounds[1] as usize {
+                        // The indices of one-hot features come from other ranks.
+                        *row.get_mut(sparse.columns[entry] as usize).ok_or_else(malformed_message)? =
+                            sparse.values[entry];
+                    }
+                }
+            }
+            // A large matrix has memory of its own, so it does not reuse the freed chunks.
+            if values.len() - released > CHUNKS_PER_RELEASE * CHUNK_LEN {
+                release_free_memory();
+                released = values.len();
+            }
+        }
+        Ok(values)
+    }
+
+    /// Removes the entries of `rows`, and returns them without labels.
+    fn take_sparse(&mut self, rows: Range<usize>, used_ids: &[u32]) -> Result<SparseRows> {
+        let ids = self.one_hot.count(rows.clone());
+        if ids == 0 {
+            return self.take_numeric(rows, used_ids);
+        }
+        let mut entries = with_capacity(ids + self.count_entries(rows.clone()));
+        for batch in batches(rows) {
+            let numeric = self.take_numeric(batch.clone(), used_ids)?;
+            self.one_hot.append_rows(batch, &numeric, &mut entries)?;
+        }
+        Ok(entries)
+    }
+
+    fn count_entries(&self, rows: Range<usize>) -> usize {
+        self.lengths[rows].iter().map(|length| *length as usize).sum()
+    }
+
+    /// Removes the entries of `rows` other than the one-hot features, and appends their columns and values to `out`.
+    fn take_entries(&mut self, rows: Range<usize>, out: &mut SparseRows) -> Result<()> {
+        let first_sparse = self.dense.rows.clamp(rows.start, rows.end);
+        for length in &self.lengths[rows.start..first_sparse] {
+            self.dense.take_sparse_row(*length as usize, out)?;
+        }
+        let count = self.count_entries(first_sparse..rows.end);
+        self.columns.take_into(count, &mut out.columns)?;
+        self.values.take_into(count, &mut out.values)
+    }
+
+    /// Returns the result of [`RowBuilder::take_entries`], with final column indices and imputed values.
     fn take_numeric(&mut self, rows: Range<usize>, used_ids: &[u32]) -> Result<SparseRows> {
-        let offsets = offsets(self.lengths[rows].iter().map(|length| u64::from(*length)));
-        let count = offsets.last().copied().unwrap_or(0) as usize;
-        let (mut columns, mut values) = (self.columns.take(count)?, self.values.take(count)?);
+        let offsets = offsets(self.lengths[rows.clone()].iter().map(|length| u64::from(*length)));
+        let mut entries = with_capacity(self.count_entries(rows.clone()));
+        self.take_entries(rows, &mut entries)?;
+        let SparseRows { mut columns, mut values, .. } = entries;
         if self.training_large_ids.is_empty() && !used_ids.is_empty() {
             for column in &mut columns {
                 *column = feature_remap::column_index(used_ids, *column).unwrap_or(*column);
@@ -300,16 +384,52 @@ impl RowBuilder {
     }
 }
 
-/// Returns the sum of squares. Eight independent accumulators allow vectorization.
+fn batches(rows: Range<usize>) -> impl Iterator<Item = Range<usize>> {
+    rows.clone().step_by(ROWS_PER_BATCH).map(move |start| start..rows.end.min(start + ROWS_PER_BATCH))
+}
+
+/// Returns empty rows that the caller is about to fill with this number of `entries`.
+fn with_capacity(entries: usize) -> SparseRows {
+    let (columns, values) = (vec_to_fill(entries), vec_to_fill(entries));
+    SparseRows { offsets: vec![0], columns, values, ..SparseRows::default() }
+}
+
+/// Returns the sum of squares.
 pub(crate) fn sum_of_squares(values: &[f32]) -> f64 {
-    let mut sums = [0.0f64; 8];
+    add_squares([0.0; 8], values).iter().sum()
+}
+
+/// Returns the [`sum_of_squares`] of the nonzero `values`, so that dense rows round it like sparse ones.
+fn sum_of_nonzero_squares(values: &[f32]) -> f64 {
+    const GROUP: usize = 256;
+    let (mut sums, mut nonzeros, mut total) = ([0.0; 8], [0.0; GROUP], 0);
+    for mut group in values.chunks(GROUP) {
+        if group.contains(&0.0) {
+            let mut count = 0;
+            for value in group {
+                nonzeros[count] = *value;
+                count += usize::from(*value != 0.0);
+            }
+            group = &nonzeros[..count];
+        }
+        sums = add_squares(sums, group);
+        // Move the accumulator of the next nonzero to the front.
+        sums.rotate_left(group.len() % 8);
+        total += group.len();
+    }
+    sums.rotate_right(total % 8);
+    sums.iter().sum()
+}
+
+/// Adds the square of value i to `sums[i % 8]`. Independent accumulators allow vectorization.
+fn add_squares(mut sums: [f64; 8], values: &[f32]) -> [f64; 8] {
     let mut add = |values: &[f32]| {
         sums.iter_mut().zip(values).for_each(|(sum, value)| *sum += f64::from(*value) * f64::from(*value));
     };
     let (chunks, rest) = values.as_chunks::<8>();
     chunks.iter().for_each(|chunk| add(chunk));
     add(rest);
-    sums.iter().sum()
+    sums
 }
 
 /// Converts row lengths to CSR offsets. [`partition_rows`](super::partition::partition_rows) ensures that a block's offsets fit in a `u32`.

@@ -2,7 +2,7 @@
 
 use super::block_store::BlockStore;
 use super::collective::{Exchange, Group, malformed_message};
-use super::dictionary::with_upcoming;
+use super::dictionary::{PREFETCH_DISTANCE, with_upcoming};
 use super::part::Part;
 use super::scratch_file::Scratch;
 use super::{Block, Contents, Data, DenseRows, SparseRows};
@@ -63,7 +63,10 @@ impl DenseRows {
             // Follow one cycle of the permutation, in which each position receives the row of the next.
             saved_row.copy_from_slice(&self.values[start * width..][..width]);
             let mut position = start;
+            let mut upcoming = (0..PREFETCH_DISTANCE).fold(start, |row, _| order[row].1);
             loop {
+                upcoming = order[upcoming].1;
+                prefetch_row(cast_slice(&self.values[upcoming * width..][..width]));
                 is_done[position] = true;
                 let source = order[position].1;
                 if source == start {

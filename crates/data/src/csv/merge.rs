@@ -148,9 +148,12 @@ fn merge_splits(
 
 /// Returns the mean of each of the numeric `columns` over the `rows` of all splits, ignoring missing values.
 fn means(builders: &[RowBuilder], splits: &Assignment, columns: usize, rows: u64) -> Result<Vec<f32>> {
-    let sums = splits.fold(vec![(0.0, 0); columns], |local, sums| builders[local].add_column_sums(sums))?;
+    let (sums, missing) = splits.fold((vec![0.0; columns], vec![0; columns]), |local, (sums, missing)| {
+        builders[local].add_column_sums(sums, missing)
+    })?;
     Ok(sums
         .into_iter()
+        .zip(missing)
         .map(|(sum, missing)| (sum / rows.saturating_sub(missing).max(1) as f64) as f32)
         .collect())
 }

@@ -360,7 +360,7 @@ impl<'a> RowParser<'a> {
             return Ok(());
         }
         match self.nonzero_features.as_ref().filter(|features| features.len() < self.values.len()) {
-            None => self.rows.add_leading_entries(&self.values),
+            None => self.rows.set_entries(&self.values),
             Some(features) => features
                 .iter()
                 .for_each(|column| self.rows.add_entry(*column, self.values[*column as usize] as f32)),

@@ -3,7 +3,7 @@
 
 use super::labels::target_precision_warning;
 use super::target_origin::{self, TargetRange};
-use super::{ClassWeights, LabelIndex, RowBuilder, index_classes, sum_of_squares};
+use super::{ClassWeights, LabelIndex, RowBuilder, index_classes, sum_of_nonzero_squares, sum_of_squares};
 use crate::collective::{Assembler, Assignment, Group, malformed_message};
 use crate::feature_remap::{self, UsedIds};
 use crate::messages::with_separators;
@@ -14,7 +14,6 @@ use crate::{
     UNKNOWN,
 };
 use dunlin_error::{Error, Result};
-use dunlin_os::memory::prefer_huge_pages;
 use serde::{Deserialize, Serialize};
 use std::ops::Range;
 
@@ -101,19 +100,22 @@ pub(crate) fn finish_splits(
         source,
         names: training_data.map_or(&names, |data| &data.names),
         options,
-        dense_width: is_dense.then_some(width),
-        checked_width: (splits.group.size() > 1 && (is_dense || options.non_negative)).then_some(width),
+        width,
         stats: vec![(0, 0.0); ranges.len()],
         negative_value: None,
     };
     let used_ids = &finisher.names.far_columns;
-    let (mut on_block, empty) = (|block| finisher.finish(block), Contents::Sparse(SparseRows::default()));
+    let empty = match is_dense {
+        true => Contents::Dense(DenseRows { width, ..DenseRows::default() }),
+        false => Contents::Sparse(SparseRows::default()),
+    };
+    let mut on_block = |block| finisher.finish(block);
     let mut assembler =
         Assembler::for_ranges(splits.group, (ranges, &empty), options.scratch(), &mut on_block)?;
     for ((split, mut builder), targets) in splits.local().zip(builders).zip(targets) {
         let start = sizes[..split].iter().map(|size| size.rows).sum();
         assembler.add_rows(split, start..start + builder.len(), |rows| {
-            builder.take_rows(rows, &targets, used_ids).map(Contents::Sparse)
+            builder.take_rows(rows, &empty, &targets, used_ids)
         })?;
     }
     let blocks = assembler.finish()?;
@@ -272,16 +274,12 @@ fn block_ranges(
     splits.group.broadcast(0, ranges)
 }
 
-/// The last step for each block, which converts it to the final layout and stores it.
+/// The last step for each block, which checks and stores it.
 struct BlockFinisher<'a> {
     source: &'a str,
     names: &'a Names,
     options: &'a ReadOptions,
-    /// The number of columns, if the layout is dense.
-    dense_width: Option<usize>,
-    /// The number of columns, if blocks must be validated against it. That is the case if their offsets and
-    /// column indices may come from other ranks and are used for indexing here.
-    checked_width: Option<usize>,
+    width: usize,
     /// The number of entries and the sum of squared values in each block.
     stats: Vec<(usize, f64)>,
     /// The first row with a negative value and the message for it, if the model rejects those.
@@ -290,30 +288,42 @@ struct BlockFinisher<'a> {
 
 impl BlockFinisher<'_> {
     fn finish(&mut self, block: Block) -> Result<Block> {
-        let Contents::Sparse(rows) = block.contents else { return Err(malformed_message()) };
-        let (is_stub, count) = (rows == SparseRows::default(), block.end_row - block.first_row);
-        if !is_stub && self.checked_width.is_some_and(|width| !rows.is_consistent(count, width)) {
-            return Err(malformed_message());
-        }
+        let (values, squares) = match &block.contents {
+            Contents::Sparse(rows) => (&rows.values, sum_of_squares(&rows.values)),
+            Contents::Dense(rows)
+                if [0, block.rows()].contains(&rows.classes.len())
+                    && rows.values.len() == rows.classes.len() * self.width =>
+            {
+                (&rows.values, sum_of_nonzero_squares(&rows.values))
+            }
+            _ => return Err(malformed_message()),
+        };
         if self.options.non_negative
-            && let Some(index) = rows.values.iter().position(|value| *value < 0.0)
+            && let Some(index) = values.iter().position(|value| *value < 0.0)
         {
-            let row = block.first_row + rows.offsets.partition_point(|offset| *offset as usize <= index) - 1;
-            let (column, value) = (self.names.column(rows.columns[index] as usize), rows.values[index]);
+            let (row, column) = self.locate(&block, index).ok_or_else(malformed_message)?;
+            let (row, column, value) = (block.first_row + row, self.names.column(column), values[index]);
             let message = format!(
                 "{}: row {row} (from 0), column {column:?}: value {value}; this model requires non-negative values",
                 self.source
             );
             self.negative_value = self.negative_value.take().into_iter().chain([(row, message)]).min();
         }
-        let squares = sum_of_squares(&rows.values);
-        let contents = match self.dense_width {
-            Some(width) => Contents::Dense(to_dense(rows, width)),
-            None => Contents::Sparse(rows),
-        };
-        let block = Block { contents, ..block };
         self.stats[block.id as usize] = (block.entries(), squares);
         self.options.store_block(block)
+    }
+
+    /// Returns the row and the column of the value at `index`, or `None` if another rank has sent invalid rows.
+    fn locate(&self, block: &Block, index: usize) -> Option<(usize, usize)> {
+        let Contents::Sparse(rows) = &block.contents else {
+            return Some((index.checked_div(self.width)?, index % self.width));
+        };
+        rows.is_consistent(block.rows(), self.width).then(|| {
+            (
+                rows.offsets.partition_point(|offset| *offset as usize <= index) - 1,
+                rows.columns[index] as usize,
+            )
+        })
     }
 
     /// Returns the number of entries and the sum of squared values over the blocks of all ranks.
@@ -322,25 +332,4 @@ impl BlockFinisher<'_> {
         let stats = group.concat(self.stats[group.local_blocks(self.stats.len())].to_vec())?;
         Ok(stats.into_iter().fold((0, 0.0), |sum, (entries, squares)| (sum.0 + entries, sum.1 + squares)))
     }
-}
-
-fn to_dense(rows: SparseRows, width: usize) -> DenseRows {
-    let SparseRows { offsets, columns, mut values, classes, targets, weights } = rows;
-    // Without zeros, the values already have the dense layout.
-    if values.len() != classes.len() * width || !columns.chunks(width.max(1)).all(<[u32]>::is_sorted) {
-        // Rows only move toward the end, so they can be expanded in place, starting with the last.
-        let (mut dense_row, length) = (vec![0.0; width], classes.len() * width);
-        values.reserve_exact(length.saturating_sub(values.len()));
-        prefer_huge_pages(values.spare_capacity_mut());
-        values.resize(values.len().max(length), 0.0);
-        for (row, bounds) in offsets.windows(2).enumerate().rev() {
-            dense_row.fill(0.0);
-            for index in bounds[0] as usize..bounds[1] as usize {
-                dense_row[columns[index] as usize] = values[index];
-            }
-            values[row * width..][..width].copy_from_slice(&dense_row);
-        }
-        values.truncate(length);
-    }
-    DenseRows { width, values, classes, targets, weights }
 }
