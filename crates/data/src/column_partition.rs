@@ -132,9 +132,20 @@ impl Block {
         let Block { id, first_row, end_row, contents } = self;
         let per_range: Vec<Contents> = match contents {
             Contents::Ratings(ratings) => {
-                let mut cells = vec![Ratings::default(); ranges.len()];
-                for ((user, item), rating) in ratings.users.iter().zip(&ratings.items).zip(&ratings.ratings) {
-                    if let Some(cell) = cells.get_mut(cell_index(ranges, *item)) {
+                // The cells are kept for the whole run, so they get their exact sizes.
+                let indices: Vec<u32> =
+                    ratings.items.iter().map(|item| cell_index(ranges, *item) as u32).collect();
+                let mut sizes = vec![0; ranges.len().max(1)];
+                indices.iter().for_each(|index| sizes[*index as usize] += 1);
+                let empty = |size: &usize| Ratings {
+                    users: Vec::with_capacity(*size),
+                    items: Vec::with_capacity(*size),
+                    ratings: Vec::with_capacity(*size),
+                };
+                let mut cells: Vec<Ratings> = sizes[..ranges.len()].iter().map(empty).collect();
+                let entries = ratings.users.iter().zip(&ratings.items).zip(&ratings.ratings);
+                for (((user, item), rating), index) in entries.zip(indices) {
+                    if let Some(cell) = cells.get_mut(index as usize) {
                         cell.users.push(*user);
                         cell.items.push(*item);
                         cell.ratings.push(*rating);

@@ -285,7 +285,10 @@ impl Algorithm for Mf {
         let mut order: Vec<u32> = (0..ratings.ratings.len() as u32).collect();
         let mut rng = dunlin::rng::stream(seed, "mf-order", &[id]);
         // Users are sorted, so each group is contiguous.
-        for run in order.chunk_by_mut(|a, b| group_of(*a) == group_of(*b)) {
+        let mut rest = &mut order[..];
+        while let Some(group) = rest.first().copied().map(group_of) {
+            let run;
+            (run, rest) = rest.split_at_mut(rest.partition_point(|index| group_of(*index) == group).max(1));
             if fits_in_cache {
                 rng.shuffle(run);
             } else {

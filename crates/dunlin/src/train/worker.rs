@@ -144,7 +144,8 @@ impl<'a> Worker<'a> {
             self.start_seconds = self.training_seconds();
         }
         if !are_metrics_known {
-            let metrics = evaluate(&mut self.state, &self.stop_protocol, Sampling::EXACT)?.metrics;
+            let sampling = Sampling::cheapest(&self.state);
+            let metrics = evaluate(&mut self.state, &self.stop_protocol, sampling)?.metrics;
             early_stopping::check_metric_names(&self.state, &metrics)?;
             self.report_start(is_resumed, &skipped_checkpoints);
         }
@@ -516,11 +517,11 @@ impl<'a> Worker<'a> {
         let best_epoch = best.map(|Best { epochs, metric, .. }| BestEpoch { epochs, metric });
         let reason = if reason == "epochs" { epoch_limit_reason(converged).to_string() } else { reason };
         let ClusterStatus { report, bytes_sent, .. } = self.gather_status()?;
-        save_model(&mut self.state, best_model, &metrics)?;
         if self.state.comm.rank() > 0 {
             self.state.comm.waits.stall_timeout = self.state.comm.waits.stall_timeout.max(SAVE_TIMEOUT);
             self.state.comm.waits.warn = None;
         }
+        save_model(&mut self.state, best_model, &metrics)?;
         self.state.write_visit_log()?;
         let peak_rss_mb_per_process = gather_peak_memory(self.state.comm, self.times.process)?;
         let Position { epochs, clock, seconds, evaluation_seconds } = self.state.position;

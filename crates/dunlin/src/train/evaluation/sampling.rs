@@ -28,16 +28,21 @@ impl Sampling {
     /// All training data.
     pub(in crate::train) const EXACT: Sampling = Sampling { stride: 1 };
 
+    /// Returns the cheapest sampling that the model and the size of the data allow.
+    pub(in crate::train) fn cheapest(state: &TrainingState) -> Sampling {
+        let stride = state.source.shape.samples / SAMPLE_SIZE;
+        let is_worthwhile = state.algorithm.averages_over_ratings() && stride >= MIN_STRIDE;
+        if is_worthwhile { Sampling { stride } } else { Sampling::EXACT }
+    }
+
     /// Returns the sampling for the evaluations before the last epoch, and tells the user unless it is exact. It is exact
     /// whenever a decision or the run's result may depend on their training metrics.
     ///
     /// # Blocking
     /// May wait for rank 0.
     pub(in crate::train) fn choose(state: &mut TrainingState) -> Result<Sampling> {
-        let (run, stride) = (state.run, state.source.shape.samples / SAMPLE_SIZE);
-        let is_worthwhile = state.algorithm.averages_over_ratings()
-            && stride >= MIN_STRIDE
-            && run.eval_every < run.stop.epochs;
+        let (run, Sampling { stride }) = (state.run, Sampling::cheapest(state));
+        let is_worthwhile = stride > 1 && run.eval_every < run.stop.epochs;
         let needs_exact = run.tracks_best()
             || run.stop.until.as_ref().is_some_and(|until| until.metric.starts_with("train"));
         if !is_worthwhile || needs_exact {
