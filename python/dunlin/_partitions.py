@@ -11,7 +11,6 @@ import itertools
 import json
 import operator
 import os
-import re
 import socket
 import sys
 from collections.abc import Iterable, Iterator, Mapping
@@ -31,10 +30,8 @@ TRAIN, TEST = "train", "test"
 #: process whose ID was the last line, if any, and removes the directory `$1`.
 _CLEANUP_SCRIPT = 'while read -r line; do pid=$line; done; [ -z "$pid" ] || kill -KILL "$pid"; rm -rf -- "$1"'
 
-#: Matches the name of the file by which a rank reports a failure, and captures the rank and the quoted reason.
-_FAILURE_FILE = re.compile(r"\bfailed-(\d+)-([^/:]*)\.arrow: ")
-#: The maximum length of the quoted reason, which must fit into a file name.
-_MAX_REASON_LENGTH = 230
+#: The maximum number of characters of an error that is sent to the other ranks.
+_MAX_REASON_LENGTH = 500
 
 
 class Partitions:
@@ -174,24 +171,21 @@ class Spool:
         `variables` holds the world size, the address of rank 0 and the token, unless the environment has them.
         """
         import shutil
-        from urllib.parse import quote
 
         if self.failure is None:
             return self._run(arguments, variables, out, resume, verbose)
-        # This rank joins the run with a truncated file, which ends all ranks with an error that has the file's name.
-        reason = quote(describe(self.failure), safe=" ", errors="replace")[:_MAX_REASON_LENGTH]
+        # The CLI joins the run and ends all ranks with this error, which they read from one line of its output.
+        reason = "".join(char if char.isprintable() else " " for char in describe(self.failure)[:_MAX_REASON_LENGTH])
+        error = str(rank_failure(self._rank, reason))
         with suppress(Exception):
             shutil.rmtree(self._directory / TRAIN, ignore_errors=True)  # The disk may be full.
             (self._directory / TRAIN).mkdir()
-            (self._directory / TRAIN / f"failed-{self._rank}-{reason}.arrow").write_bytes(b"ARROW1\0\0")
-            self._run(arguments, variables, out, resume, False)
+            self._run(arguments, {**variables, "DUNLIN_INPUT_ERROR": error}, out, resume, False)
         raise self.failure
 
     def _run(
         self, arguments: list[str], variables: dict[str, str], out: str | None, resume: bool, verbose: bool
     ) -> Result | None:
-        from urllib.parse import unquote
-
         from ._subprocess import CliProcess
 
         sources = [name for name in (TRAIN, TEST) if (self._directory / name).exists()]
@@ -208,9 +202,7 @@ class Spool:
         finally:
             self._kill_on_exit(None)
         if process.exit_code != 0:
-            error = process.error()
-            failed = _FAILURE_FILE.search(str(error))
-            raise rank_failure(int(failed[1]), unquote(failed[2])) if failed else error
+            raise process.error()
         if self._rank != 0:
             return None
         trained = _core.Trained.load(run_directory, json.dumps(process.record))

@@ -80,7 +80,7 @@ import os, sys, dunlin, pyarrow.parquet
 def batches(name):
     yield pyarrow.parquet.read_table("all.parquet")
     if sys.argv[1] == f"{{os.environ['RANK']}} {{name}}":
-        raise OSError("cannot read /data/größe*.arrow: 100% full" + "!" * 300)
+        raise OSError("cannot read /data/größe*.arrow:\\n100% full" + "!" * 3000)
 train, test = (dunlin.Partitions(batches(name)) for name in ("train", "test"))
 dunlin.train("logistic", train, test, **{OPTIONS}, cluster=dunlin.from_env(out="run", resume=True))
 """
@@ -93,9 +93,9 @@ def test_exception_in_the_batches_of_one_rank_is_reported_by_all(scratch, failed
         assert all(code == 0 for _, code in run_ranks("none", FAILING_SCRIPT))
     reason = "OSError: cannot read /data/größe*.arrow: 100% full!"
     for rank, (errors, code) in enumerate(run_ranks(f"{failed} {name}", FAILING_SCRIPT)):
-        prefix = "" if rank == failed else f"RuntimeError: rank {failed} failed to supply its partitions: "
+        expected = f"RuntimeError: rank {failed} failed to supply its partitions: {reason}"
         assert code != 0
-        assert errors.splitlines()[-1].startswith(prefix + reason), errors
+        assert errors.splitlines()[-1].startswith("100% full!" if rank == failed else expected), errors
     assert not list(scratch.iterdir())
 
 

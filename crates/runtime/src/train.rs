@@ -46,6 +46,10 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
 use validation::Validation;
 
+/// The environment variable in which a launcher, such as the Python package, explains why it could not prepare this
+/// rank's input files. The rank joins the run only to end it with that error, so that the others do not wait for it.
+const INPUT_ERROR_VARIABLE: &str = "DUNLIN_INPUT_ERROR";
+
 /// The output that a training job prints.
 #[derive(Clone, Copy, Debug)]
 #[non_exhaustive]
@@ -210,6 +214,9 @@ impl TrainJob {
     fn source(&self, run: &Run, comm: &mut Comm) -> Result<Arc<Source>> {
         if let Some(source) = &self.source {
             return Ok(source.clone());
+        }
+        if let Ok(text) = std::env::var(INPUT_ERROR_VARIABLE) {
+            return Err(comm::Error::Body(text).into());
         }
         // Keep the recovery state until training starts, because another rank may fail before then.
         let recovery_state = self.control.recovery_state().clone().filter(|_| self.is_restart);
