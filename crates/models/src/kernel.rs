@@ -79,6 +79,24 @@ impl<'a> Rows<'a> {
         }
     }
 
+    /// Returns whether the block is dense, and at least half of the values in its first `count` rows are nonzero.
+    pub(crate) fn starts_mostly_nonzero(&self, count: usize) -> bool {
+        let Contents::Dense(rows) = &self.block.contents else { return false };
+        let values = &rows.values[..rows.values.len().min(count * rows.width)];
+        2 * values.iter().filter(|value| **value != 0.0).count() >= values.len()
+    }
+
+    /// Prefetches a later row for a loop over dense rows that has reached `row`. The hardware prefetcher falls behind if
+    /// the loop reads in bursts.
+    #[inline(always)]
+    pub(crate) fn prefetch_dense_after(&self, row: usize) {
+        const DISTANCE: usize = 8;
+        if let Contents::Dense(rows) = &self.block.contents {
+            let start = (row + DISTANCE) * rows.width;
+            dunlin::table::prefetch_slice(rows.values.get(start..start + rows.width).unwrap_or_default());
+        }
+    }
+
     /// Scatters `row` into the dense buffer `out`, which must be zeroed.
     #[inline(always)]
     pub(crate) fn scatter(&self, row: usize, out: &mut [f64]) {

@@ -70,7 +70,10 @@ impl Kernel for Margins<'_> {
         let mut margins = Vec::with_capacity(self.row_count);
         for row in 0..self.row_count {
             let product = match self.rows.full_row(row) {
-                Some(values) => dense_dot(self.weights, values),
+                Some(values) => {
+                    self.rows.prefetch_dense_after(row);
+                    dense_dot(self.weights, values)
+                }
                 None => {
                     let (columns, values) = self.rows.row(row);
                     dot(|column| self.weights[column], columns, values)

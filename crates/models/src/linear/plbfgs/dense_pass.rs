@@ -1,15 +1,18 @@
-//! The pass of `evaluate` for tables with few features, whose rows it expands to dense form.
+//! The pass of `evaluate` for rows with few features or few zeros, which it processes in dense form.
 //!
 //! It works on copies of the tables whose outputs are grouped for the vectorized kernels. Every sum runs over rows and
 //! inputs in order, so the results are bitwise identical to those of the sparse pass.
 
 use super::evaluate::Pass;
-use super::{DENSE_BLOCK, GRADIENT, LossSums, MOMENTS, TRIAL};
+use super::{DENSE_BLOCK, FEATURES, GRADIENT, LossSums, MOMENTS, TRIAL};
 use crate::linear::pass::{ROW_BATCH, add_batch_gradient, fill_batch, score_batch, split_batch};
 use dunlin::TableMut;
 
-/// The maximum number of inputs. Longer rows of a dense block may be mostly zeros.
-const MAX_INPUTS: usize = 128;
+/// The number of inputs up to which the zeros of a dense block cost too little to count them.
+const MAX_SHORT_INPUTS: usize = 128;
+
+/// The number of longer rows from which copying the tables is worthwhile.
+const MIN_LONG_ROWS: usize = 16;
 
 /// One value for each input and output, in the layout (groups of `W` outputs, inputs, `W`).
 struct Grouped<const W: usize> {
@@ -47,15 +50,20 @@ impl Pass<'_> {
     /// Returns whether [`Pass::run_dense`] applies to this block, and is faster.
     pub(super) fn prefers_dense(&self) -> bool {
         let inputs = self.solver.inputs;
-        (1..=MAX_INPUTS).contains(&inputs)
-            && self.solver.dense_block_size == self.solver.penalized_inputs
-            && self.rows.is_mostly_dense(inputs)
+        match inputs {
+            0 => false,
+            1..=MAX_SHORT_INPUTS => self.rows.is_mostly_dense(inputs),
+            _ => self.classes.len() >= MIN_LONG_ROWS && self.rows.starts_mostly_nonzero(MIN_LONG_ROWS),
+        }
     }
 
     #[inline(always)]
     pub(super) fn run_dense<const W: usize>(self) -> LossSums {
         let Pass { solver, rows: block, classes, params, mut losses } = self;
         let (inputs, outputs) = (solver.inputs, if W == 1 { 1 } else { solver.outputs });
+        let features = params.table::<f64>(FEATURES);
+        let block_inputs: Vec<usize> = (0..inputs).filter(|input| features.row(*input)[1] > 0.0).collect();
+        let mut block_values = vec![0.0; block_inputs.len()];
         let [trial, mut gradient_table, mut moments_table, table] =
             params.tables_mut::<f64, 4>([TRIAL, GRADIENT, MOMENTS, DENSE_BLOCK]);
         let weights = Grouped::<W>::read(&trial, inputs, 0..outputs);
@@ -75,13 +83,22 @@ impl Pass<'_> {
             score_batch(rows, &weights.values, &mut slopes);
             // The rows that pad the last batch are zero, and so add nothing.
             for (row, class) in classes.iter().enumerate() {
+                block.prefetch_dense_after(first_row + row);
                 let c = solver.objective.c * f64::from(block.weight(first_row + row));
                 let slopes = &mut slopes.as_flattened_mut()[row * groups * W..][..outputs];
                 let curvatures = &mut curvatures.as_flattened_mut()[row * groups * W..][..outputs];
                 losses.add(first_row + row, *class, c, slopes, curvatures);
-                if let Some((products, _)) = &mut refresh {
-                    products.add_dense(&rows[row][..solver.dense_block_size], curvatures);
-                }
+                let Some((products, _)) = &mut refresh else { continue };
+                let values = if solver.dense_block_size == solver.penalized_inputs {
+                    &rows[row][..solver.dense_block_size]
+                } else {
+                    block_values
+                        .iter_mut()
+                        .zip(&block_inputs)
+                        .for_each(|(value, input)| *value = rows[row][*input]);
+                    &block_values
+                };
+                products.add_dense(values, curvatures);
             }
             add_batch_gradient(rows, &slopes, &mut gradient.values);
             if let Some((_, [first, second])) = &mut refresh {

@@ -3,6 +3,7 @@
 
 use super::{FEATURES, MOMENTS, Plbfgs, Standardize, State};
 use crate::kernel::Rows;
+use dunlin::data::{Contents, DenseRows};
 use dunlin::{Block, Params};
 use dunlin_math::isa::{Kernel, run_at};
 use dunlin_math::loops::ln;
@@ -71,7 +72,14 @@ impl Plbfgs {
     /// until training starts.
     pub(crate) fn begin(&self, block: &Block, params: &mut Params) {
         if let Some((rows, classes)) = Rows::new(block) {
-            run_at(self.isa, FeatureSums { rows, row_count: classes.len(), params });
+            let mut state = State::load(params);
+            state.rows += classes.len() as f64;
+            (0..classes.len()).for_each(|row| state.total_weight += f64::from(rows.weight(row)));
+            state.store(params);
+            match &block.contents {
+                Contents::Dense(rows) => run_at(self.isa, DenseFeatureSums { rows, params }),
+                _ => run_at(self.isa, FeatureSums { rows, row_count: classes.len(), params }),
+            }
         }
     }
 
@@ -109,7 +117,7 @@ impl Plbfgs {
     }
 }
 
-/// The kernel of [`Plbfgs::begin`].
+/// The kernel of [`Plbfgs::begin`] for sparse rows.
 struct FeatureSums<'a> {
     rows: Rows<'a>,
     row_count: usize,
@@ -122,11 +130,10 @@ impl Kernel for FeatureSums<'_> {
     #[inline(always)]
     fn run(self) {
         let FeatureSums { mut rows, row_count, params } = self;
-        let (mut state, mut logarithms) = (State::load(params), Vec::new());
+        let mut logarithms = Vec::new();
         let [mut moments, mut counts] = params.tables_mut::<f64, 2>([MOMENTS, FEATURES]);
         for row in 0..row_count {
             let weight = f64::from(rows.weight(row));
-            state.total_weight += weight;
             let (columns, values) = rows.row(row);
             // A separate loop is vectorized. Single precision suffices for the convergence test.
             logarithms.resize(values.len(), 0.0);
@@ -148,7 +155,55 @@ impl Kernel for FeatureSums<'_> {
                 }
             }
         }
-        state.rows += row_count as f64;
-        state.store(params);
+    }
+}
+
+/// The kernel of [`Plbfgs::begin`] for dense rows. It is vectorized over the features, and gives the same sums as
+/// [`FeatureSums`].
+struct DenseFeatureSums<'a> {
+    rows: &'a DenseRows,
+    params: &'a mut Params,
+}
+
+impl Kernel for DenseFeatureSums<'_> {
+    type Out = ();
+
+    #[inline(always)]
+    fn run(self) {
+        /// The table and the column of each sum.
+        const SUMS: [(usize, usize); 5] =
+            [(MOMENTS, 0), (MOMENTS, 1), (FEATURES, 0), (FEATURES, 1), (FEATURES, 2)];
+        let DenseFeatureSums { rows: &DenseRows { width, ref values, ref weights, .. }, params } = self;
+        let mut sums: [Vec<f64>; 5] = SUMS.map(|(table, column)| {
+            (0..width).map(|feature| params.table::<f64>(table).row(feature)[column]).collect()
+        });
+        let mut logarithms = vec![0.0; width];
+        for (row, values) in values.chunks_exact(width.max(1)).enumerate() {
+            let weight = f64::from(weights.get(row).copied().unwrap_or(1.0));
+            for (logarithm, value) in logarithms.iter_mut().zip(values) {
+                *logarithm = ln(value.abs().max(f32::MIN_POSITIVE));
+            }
+            let [totals, squares, nonzero_weights, non_binary_weights, log_totals] = &mut sums;
+            for (((total, square), nonzero_weight), value) in
+                totals.iter_mut().zip(squares).zip(nonzero_weights).zip(values)
+            {
+                let value = f64::from(*value);
+                *total += weight * value;
+                *square += weight * value * value;
+                *nonzero_weight += if value == 0.0 { 0.0 } else { weight };
+            }
+            let entries = values.iter().zip(&logarithms);
+            for ((non_binary_weight, log_total), (value, logarithm)) in
+                non_binary_weights.iter_mut().zip(log_totals).zip(entries)
+            {
+                let weight = if (*value == 0.0) | (*value == 1.0) { 0.0 } else { weight };
+                *non_binary_weight += weight;
+                *log_total += weight * f64::from(*logarithm);
+            }
+        }
+        for ((table, column), sums) in SUMS.into_iter().zip(sums) {
+            let mut table = params.table_mut::<f64>(table);
+            sums.into_iter().enumerate().for_each(|(feature, sum)| *table.at_mut(feature, column) = sum);
+        }
     }
 }

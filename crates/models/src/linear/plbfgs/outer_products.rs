@@ -1,13 +1,22 @@
 //! Accumulates Σ h x xᵀ and Σ h over a block's rows, for each output. h is the curvature of a row's loss.
 
+mod panel;
+
 use crate::linear::cholesky::row_start;
 use crate::linear::pass::{
     ROW_BATCH, add_gradient, add_outer_product, add_outer_products, add_scaled, split_batch,
 };
 use dunlin::TableMut;
+use panel::Panel;
 
 /// The number of outputs whose sums are updated together.
 const GROUP: usize = 8;
+
+/// The number of batches after a sparse row that bypass the [`Panel`]. Every sparse row drains it, which is slow for a
+/// few rows.
+const DIRECT_BATCHES: usize = 4;
+/// The number of features from which the [`Panel`] is faster.
+const MIN_PANEL_SIZE: usize = 24;
 
 /// The order of the sums in memory. Both give bitwise identical results.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -37,6 +46,10 @@ pub(super) struct OuterProducts<'a> {
     outputs: usize,
     /// The triangles in the [`Layout::Interleaved`], or nothing.
     interleaved: Vec<f64>,
+    /// The complete batches that remain to be added in the [`Layout::ByOutput`].
+    panel: Option<Panel>,
+    /// The number of batches since the last sparse row.
+    consecutive_batches: usize,
     pending_rows: usize,
     values: Vec<f64>,
     /// The curvatures of the pending rows, for each group.
@@ -61,6 +74,8 @@ impl<'a> OuterProducts<'a> {
             size,
             outputs,
             interleaved,
+            panel: None,
+            consecutive_batches: 0,
             pending_rows: 0,
             values,
             curvatures,
@@ -104,7 +119,7 @@ impl<'a> OuterProducts<'a> {
             self.flush();
         }
         if self.interleaved.is_empty() {
-            return;
+            return self.drain_panel();
         }
         for output in 0..self.outputs {
             let copies = interleaved_sums(&mut self.interleaved, self.size, output);
@@ -136,6 +151,7 @@ impl<'a> OuterProducts<'a> {
     #[inline(always)]
     fn add_sparse(&mut self, entries: &[(usize, f64)], curvatures: &[f64]) {
         if self.interleaved.is_empty() {
+            self.drain_panel();
             for (output, curvature) in curvatures.iter().enumerate() {
                 add_outer_product(entries, *curvature, self.table.row_mut(output));
             }
@@ -153,9 +169,25 @@ impl<'a> OuterProducts<'a> {
     }
 
     #[inline(always)]
+    fn drain_panel(&mut self) {
+        self.panel.iter_mut().for_each(|panel| panel.drain(&mut self.table));
+        self.consecutive_batches = 0;
+    }
+
+    #[inline(always)]
     fn flush(&mut self) {
         let rows = split_batch(&self.values);
-        if self.interleaved.is_empty() {
+        self.consecutive_batches += 1;
+        if self.interleaved.is_empty()
+            && self.size >= MIN_PANEL_SIZE
+            && self.consecutive_batches > DIRECT_BATCHES
+        {
+            let panel = self.panel.get_or_insert_with(|| Panel::new(self.size, self.outputs));
+            for (row, values) in rows.into_iter().enumerate() {
+                let curvature = |output: usize| self.curvatures[output / GROUP][row][output % GROUP];
+                panel.push(values, curvature, &mut self.table);
+            }
+        } else if self.interleaved.is_empty() {
             for output in 0..self.outputs {
                 let curvatures = self.curvatures[output / GROUP].map(|group| group[output % GROUP]);
                 add_outer_products(rows, curvatures, self.table.row_mut(output));
@@ -198,21 +230,22 @@ mod tests {
     use dunlin::table::{Replica, Type};
     use dunlin::{Params, TableSpec};
 
-    const SIZE: usize = 7;
+    const SIZE: usize = MIN_PANEL_SIZE + 3;
     const OUTPUTS: usize = 11;
 
-    /// Returns the entries and curvatures of a row. Every third row is sparse.
+    /// Returns the entries and curvatures of a row. Sparse rows are frequent at first, and then rare.
     fn row(index: usize) -> (Vec<(usize, f64)>, Vec<f64>) {
-        let positions = (index % 2..SIZE).step_by(if index.is_multiple_of(3) { 4 } else { 1 });
+        let positions = (index % 2..SIZE)
+            .step_by(if index.is_multiple_of(if index < 26 { 3 } else { 130 }) { 4 } else { 1 });
         let entries = positions.map(|position| (position, ((index * SIZE + position) as f64).sin()));
         (entries.collect(), (0..OUTPUTS).map(|output| 1.0 / (1 + index + output) as f64).collect())
     }
 
-    /// Returns the sums over two blocks of 13 rows.
+    /// Returns the sums over two blocks.
     fn sums(layout: Layout) -> Vec<Vec<f64>> {
         let spec = TableSpec::new("sums", OUTPUTS, row_start(SIZE) + 1).element(Type::F64);
         let mut params = Params { replicas: vec![Replica::new(spec, false)], lanes: 1 };
-        for block in [0..13, 13..26] {
+        for block in [0..13, 13..181] {
             let mut products = OuterProducts::new(params.table_mut(0), SIZE, OUTPUTS, layout);
             block.map(row).for_each(|(entries, curvatures)| products.add(&entries, &curvatures));
             products.finish();
@@ -226,7 +259,7 @@ mod tests {
         assert_eq!(found, sums(Layout::ByOutput));
         for (output, found) in found.iter().enumerate() {
             let mut expected = vec![0.0; row_start(SIZE) + 1];
-            for (entries, curvatures) in (0..26).map(row) {
+            for (entries, curvatures) in (0..181).map(row) {
                 add_outer_product(&entries, curvatures[output], &mut expected);
                 expected[row_start(SIZE)] += curvatures[output];
             }
