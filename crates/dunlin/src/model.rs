@@ -12,6 +12,7 @@ mod validate;
 
 pub use defaults::{default_eval_every, lanes_for};
 pub(crate) use erased::{DynAlgorithm, LocalState};
+pub(crate) use exports::write_shared as write_shared_exports;
 pub use parent::{Parent, ParentCard};
 pub use predictor::{EncodedRows, Limits, Predictor, RowEncoder};
 pub use saved::{Card, CardRun, SavedModel};

@@ -22,9 +22,14 @@ impl AtomicFile {
     /// # Errors
     /// Returns the operating system's error.
     pub fn create(destination: &Path) -> io::Result<AtomicFile> {
-        let name = destination.file_name().unwrap_or_default().to_string_lossy();
-        let temporary = destination.with_file_name(format!(".{name}.tmp"));
+        let temporary = AtomicFile::temporary_path(destination);
         Ok(AtomicFile { file: File::create(&temporary)?, temporary, destination: destination.into() })
+    }
+
+    /// Returns the path under which `destination` is written until it is committed.
+    pub fn temporary_path(destination: &Path) -> PathBuf {
+        destination
+            .with_file_name(format!(".{}.tmp", destination.file_name().unwrap_or_default().to_string_lossy()))
     }
 
     /// Returns the temporary file, for writing.

@@ -346,6 +346,7 @@ impl TrainJob {
             console: (comm.rank() == 0 && !self.quiet).then(ProgressPrinter::new),
             admission: self.admission.clone(),
             exports: self.exports,
+            saving_spinner: None,
             accepts_estimates: self.accepts_estimates,
             prints_events: comm.rank() == 0 && self.events,
             run_dir,
@@ -388,7 +389,9 @@ struct EventSink {
     console: Option<ProgressPrinter>,
     /// Whether to print events as JSON for a parent process.
     prints_events: bool,
+    /// Whether the human-readable files remain to be written.
     exports: bool,
+    saving_spinner: Option<Spinner>,
     accepts_estimates: bool,
     run_dir: Option<RunDir>,
     /// The warning that follows the start event if no progress was restored.
@@ -396,8 +399,18 @@ struct EventSink {
     admission: Option<Arc<Mutex<AdmissionController>>>,
 }
 
+impl EventSink {
+    /// Shows that the model is being saved, until the next event.
+    fn show_saving(&mut self) {
+        if self.console.is_some() {
+            self.saving_spinner.get_or_insert_with(|| Spinner::start("saving the model".into()));
+        }
+    }
+}
+
 impl Observer for EventSink {
     fn event(&mut self, event: &Event) {
+        self.saving_spinner = None;
         if let Event::Warning { text } = event {
             log_line(&format!("dunlin: warning: {text}"));
         }
@@ -427,11 +440,20 @@ impl Observer for EventSink {
     }
 
     fn model_dir(&mut self) -> Result<Option<PathBuf>> {
+        self.show_saving();
         self.run_dir.as_mut().map(RunDir::model_dir).transpose()
     }
 
     fn wants_model(&self) -> bool {
         self.run_dir.is_some()
+    }
+
+    fn wants_exports(&self) -> bool {
+        self.exports
+    }
+
+    fn exported(&mut self) {
+        self.exports = false;
     }
 
     fn wants_evaluation(&self) -> bool {
@@ -454,7 +476,7 @@ impl Observer for EventSink {
 
     fn finished(&mut self, params: Option<&Params>, source: &Source) -> Result<()> {
         dunlin_os::memory::release_free_memory();
-        let _spinner = self.console.is_some().then(|| Spinner::start("saving the model".into()));
+        self.show_saving();
         self.run_dir.iter_mut().try_for_each(|run_dir| run_dir.save_model(params, source, self.exports))
     }
 }

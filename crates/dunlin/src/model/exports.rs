@@ -1,17 +1,22 @@
 //! The human-readable files that are saved next to a model.
 
+mod shared;
+
+pub(crate) use shared::write_shared;
+
 use super::{DynAlgorithm, tables};
 use crate::algorithm::TableAccess;
 use crate::data::progress::{self, Pass};
-use crate::data::{OneHotNames, Shape};
+use crate::data::{Names, OneHotNames, Shape};
 use crate::table::io::TablesReader;
-use crate::table::{Params, Storage};
+use crate::table::{Params, Storage, TableSpec};
 use crate::util::parallel::{Emit, available_threads, map_in_order};
 use crate::{Error, Result};
 use dunlin_os::fs::AtomicFile;
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 use std::io::Write;
+use std::ops::Range;
 use std::path::Path;
 
 /// The approximate total size in bytes of the table rows that one task formats.
@@ -27,6 +32,62 @@ pub(super) enum Tables<'a> {
     File(&'a TablesReader),
 }
 
+/// The name of a file, and text to append to it.
+type Text = (String, String);
+
+/// A range of table rows that is formatted at once.
+struct Task {
+    table: usize,
+    rows: Range<usize>,
+}
+
+impl Task {
+    /// Divides the tables into tasks, in the order of their text.
+    fn all(specs: &[TableSpec]) -> Vec<Task> {
+        let mut tasks = Vec::new();
+        for (table, spec) in specs.iter().enumerate().filter(|(_, spec)| tables::is_divisible(spec)) {
+            let step = TASK_BYTES.div_ceil(spec.bytes_per_row());
+            let starts = (0..spec.rows).step_by(step);
+            tasks.extend(starts.map(|first| Task { table, rows: first..spec.rows.min(first + step) }));
+        }
+        tasks
+    }
+
+    /// Returns tables that have only the rows of this task.
+    fn load(&self, specs: &[TableSpec], source: Tables) -> Result<Params> {
+        let (spec, mut rows) = (&specs[self.table], self.rows.clone());
+        let values = match source {
+            Tables::File(file) => file.read_rows(spec, &mut rows)?,
+            Tables::Memory(params) => {
+                Storage::from_buffer(spec.element, params.replicas[self.table].row_bytes(rows).into())
+            }
+        };
+        let mut params = Params { replicas: specs.iter().map(tables::empty).collect(), lanes: 1 };
+        params.replicas[self.table] = tables::partial(spec, self.rows.start, values);
+        Ok(params)
+    }
+}
+
+/// Passes the texts for `params` to `emit`.
+fn format(
+    algorithm: &dyn DynAlgorithm,
+    (shape, names): (&Shape, &Names),
+    params: &Params,
+    emit: Emit<Text>,
+) -> Result<()> {
+    let mut outcome = Ok(());
+    algorithm.readable(shape, names, params, &mut |name, text| {
+        if outcome.is_ok() {
+            outcome = emit((name.into(), text));
+        }
+    });
+    outcome
+}
+
+fn cannot_write(path: &Path) -> impl FnOnce(std::io::Error) -> Error + use<> {
+    Error::io(format!("cannot write {}", path.display()))
+}
+
 /// Writes the files to the directory `out`. If the model allows it, ranges of rows are formatted in parallel.
 pub(super) fn write(
     out: &Path,
@@ -39,18 +100,9 @@ pub(super) fn write(
         _ => None,
     };
     let names = &*names.expand(needed.as_deref());
-    let cannot_write = |name: &str| Error::io(format!("cannot write {}", out.join(name).display()));
-    let format = |params: &Params, emit: Emit<(String, String)>| {
-        let mut outcome = Ok(());
-        algorithm.readable(shape, names, params, &mut |name, text| {
-            if outcome.is_ok() {
-                outcome = emit((name.into(), text));
-            }
-        });
-        outcome
-    };
+    let cannot_write = |name: &str| cannot_write(&out.join(name));
     let mut files: BTreeMap<String, AtomicFile> = BTreeMap::new();
-    let mut append = |(name, text): (String, String)| {
+    let mut append = |(name, text): Text| {
         let file = match files.entry(name.clone()) {
             Entry::Occupied(entry) => entry.into_mut(),
             Entry::Vacant(entry) => {
@@ -60,29 +112,17 @@ pub(super) fn write(
         file.file().write_all(text.as_bytes()).map_err(cannot_write(&name))
     };
     match (algorithm.table_access(), source) {
-        (TableAccess::Whole, Tables::Memory(params)) => format(params, &mut append)?,
+        (TableAccess::Whole, Tables::Memory(params)) => {
+            format(algorithm, (shape, names), params, &mut append)?
+        }
         (TableAccess::Whole, Tables::File(_)) => {}
         _ => {
-            let (specs, mut tasks) = (&algorithm.plan().tables, Vec::new());
-            for (table, spec) in specs.iter().enumerate().filter(|(_, spec)| tables::is_divisible(spec)) {
-                let step = TASK_BYTES.div_ceil(spec.bytes_per_row());
-                tasks.extend(
-                    (0..spec.rows).step_by(step).map(|first| (table, first..spec.rows.min(first + step))),
-                );
-            }
+            let specs = &algorithm.plan().tables;
+            let tasks = Task::all(specs);
             let _pass = Pass::join(&|| tasks.len() as u64);
-            let produce = |task: usize, emit: Emit<(String, String)>| {
-                let (table, mut rows) = tasks[task].clone();
-                let (spec, first) = (&specs[table], rows.start);
-                let values = match source {
-                    Tables::File(file) => file.read_rows(spec, &mut rows)?,
-                    Tables::Memory(params) => {
-                        Storage::from_buffer(spec.element, params.replicas[table].row_bytes(rows).into())
-                    }
-                };
-                let mut params = Params { replicas: specs.iter().map(tables::empty).collect(), lanes: 1 };
-                params.replicas[table] = tables::partial(spec, first, values);
-                format(&params, emit).inspect(|()| progress::advance(1))
+            let produce = |task: usize, emit: Emit<Text>| {
+                let params = tasks[task].load(specs, source)?;
+                format(algorithm, (shape, names), &params, emit).inspect(|()| progress::advance(1))
             };
             map_in_order(tasks.len(), (available_threads().min(MAX_THREADS), 4), &produce, &mut append)?;
         }

@@ -7,6 +7,7 @@ use super::lane_state::LaneSerializer;
 use super::sharded_epochs::gather_weights;
 use super::state::TrainingState;
 use crate::algorithm::TableAccess;
+use crate::model::write_shared_exports;
 use crate::run::best_model::MetricValues;
 use crate::strategy::GatherTarget;
 use crate::table::io::{self, RowWriter, TablesFile, WrittenRange};
@@ -34,7 +35,9 @@ pub(super) fn save_model(
         Some(_) if state.comm.rank() > 0 => return Ok(()),
         Some(retained) => restore_best_tables(retained.tables, &mut state.params)?,
         None if is_streamed(state)? => {
-            return stream_model(state);
+            let shared_dir = stream_model(state)?;
+            export_together(state, shared_dir)?;
+            return if state.comm.rank() == 0 { state.observer.finished(None, state.source) } else { Ok(()) };
         }
         None => {
             // Gather the per-example tables here. The call to `meet` below gathers the rotating tables.
@@ -145,13 +148,14 @@ fn gather_example_rows(state: &mut TrainingState) -> Result<()> {
 
 /// Writes the model to its file. Workers that see the same file write their own rows, in parallel. Rank 0
 /// verifies those rows and requests the rows of the other workers, one range at a time so that none
-/// accumulate in memory.
-fn stream_model(state: &mut TrainingState) -> Result<()> {
+/// accumulate in memory. Returns the file's directory if all workers share it.
+fn stream_model(state: &mut TrainingState) -> Result<Option<PathBuf>> {
     let specs: Vec<TableSpec> = state.params.replicas.iter().map(|replica| replica.spec.clone()).collect();
     let specs: Vec<&TableSpec> = specs.iter().collect();
     if state.comm.rank() > 0 {
         let shared: Option<(PathBuf, Vec<u8>)> = state.comm.broadcast(0, Message::default())?.head()?;
-        let writer = shared.and_then(|(path, token)| RowWriter::join(&path, &specs, &token));
+        let writer =
+            shared.as_ref().and_then(|(dir, token)| RowWriter::join(&dir.join(io::MODEL), &specs, token));
         // An error is ignored here: rank 0 then writes this worker's rows itself, and reports its own error
         // if that fails too.
         let written = writer.and_then(|mut writer| {
@@ -162,13 +166,16 @@ fn stream_model(state: &mut TrainingState) -> Result<()> {
         });
         state.comm.gather(0, Message::new(&written, Buffer::new()))?;
         let senders: Vec<usize> = state.comm.broadcast(0, Message::default())?.head()?;
-        return if senders.contains(&state.comm.rank()) { send_rows(state) } else { Ok(()) };
+        if senders.contains(&state.comm.rank()) {
+            send_rows(state)?;
+        }
+        return Ok(shared.map(|(dir, _)| dir).filter(|_| senders.is_empty()));
     }
-    let path = state.observer.model_dir()?.or_else(|| state.run.out.clone()).map(|dir| dir.join(io::MODEL));
-    path.as_deref().map_or(Ok(()), require_local)?;
-    let mut file = path.as_ref().map(|path| TablesFile::create(path, &specs)).transpose()?;
+    let dir = state.observer.model_dir()?.or_else(|| state.run.out.clone());
+    dir.as_deref().map_or(Ok(()), require_local)?;
+    let mut file = dir.as_ref().map(|dir| TablesFile::create(&dir.join(io::MODEL), &specs)).transpose()?;
     let token = file.as_mut().map(TablesFile::share).transpose()?;
-    state.comm.broadcast(0, Message::new(&path.zip(token), Buffer::new()))?;
+    state.comm.broadcast(0, Message::new(&dir.as_ref().zip(token), Buffer::new()))?;
     // Rank 0 writes only after the workers have finished. Nothing verifies the rows that it writes, so no
     // concurrent write may overwrite them.
     let reports = state.comm.gather(0, Message::default())?;
@@ -191,7 +198,7 @@ fn stream_model(state: &mut TrainingState) -> Result<()> {
         }
     }
     for_each_row_range(state, |_, table, first, bytes| write(table, first, bytes))?;
-    for worker in senders {
+    for &worker in &senders {
         loop {
             state.comm.send(worker, CONTROL, Message::default())?;
             let message = state.comm.recv(CONTROL, Some(worker), "the next rows of the model")?;
@@ -200,7 +207,22 @@ fn stream_model(state: &mut TrainingState) -> Result<()> {
         }
     }
     file.map_or(Ok(()), TablesFile::finish)?;
-    state.observer.finished(None, state.source)
+    Ok(dir.filter(|_| senders.is_empty()))
+}
+
+/// Lets all workers write the exports of a recommender, which are larger than its tables, if they have a `shared_dir`.
+fn export_together(state: &mut TrainingState, shared_dir: Option<PathBuf>) -> Result<()> {
+    let is_worthwhile = state.algorithm.table_access() == TableAccess::RatedRows && state.run.workers > 1;
+    let Some(dir) = shared_dir.filter(|_| is_worthwhile) else { return Ok(()) };
+    let is_wanted = state.comm.rank() == 0 && state.observer.wants_exports() && !state.run.has_memory_limit();
+    if !state.comm.broadcast(0, Message::new(&is_wanted, Buffer::new()))?.head::<bool>()? {
+        return Ok(());
+    }
+    let data = (&state.source.shape, state.source.compact_names());
+    if write_shared_exports(state.comm, &dir, &*state.algorithm, data)? && state.comm.rank() == 0 {
+        state.observer.exported();
+    }
+    Ok(())
 }
 
 /// Sends this worker's rows to rank 0, one range per request.

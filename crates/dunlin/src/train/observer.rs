@@ -53,6 +53,14 @@ pub trait Observer {
         true
     }
 
+    /// Returns whether the workers may write the model's human-readable files beside its partitioned tables.
+    fn wants_exports(&self) -> bool {
+        false
+    }
+
+    /// Records that the workers have written the human-readable files, so that [`Observer::finished`] need not.
+    fn exported(&mut self) {}
+
     /// Returns whether [`Observer::evaluated`] should be called, which costs a pass over the held-out data. It also
     /// requires [`Observer::wants_model`].
     fn wants_evaluation(&self) -> bool {

@@ -1,8 +1,10 @@
 //! Storage of tables in the safetensors format, with checksums and atomic file writes.
 
 mod reader;
+mod shared_file;
 
 pub use reader::TablesReader;
+pub use shared_file::{SharedFile, WrittenRange};
 
 use crate::table::{Element, Params, Replica, Storage, TableSpec, Type};
 use crate::{Error, Result};
@@ -13,7 +15,7 @@ use std::fs::File;
 use std::hash::Hasher;
 use std::io::{ErrorKind, Read, Write};
 use std::os::unix::fs::FileExt;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use twox_hash::XxHash3_64;
 
 /// Name of the file that holds a trained model's tables.
@@ -222,17 +224,12 @@ pub struct TablesFile {
 /// A handle for writing rows into a [`TablesFile`]. Each process that shares the file has its own.
 #[derive(Debug)]
 pub struct RowWriter {
-    file: File,
-    path: PathBuf,
+    shared: SharedFile,
     /// The location of each table in the file; `None` if it is not saved.
     layouts: Vec<Option<TableLayout>>,
     /// The length of the finished file.
     length: u64,
-    written: Vec<WrittenRange>,
 }
-
-/// The offset, length and checksum of bytes that a [`RowWriter`] has written.
-pub type WrittenRange = (u64, usize, u64);
 
 /// The file offset and row layout of a table.
 #[derive(Clone, Debug)]
@@ -277,11 +274,6 @@ fn file_layout(specs: &[&TableSpec]) -> Result<(Vec<u8>, Vec<Option<TableLayout>
     Ok((header, layouts, data_offset + end as u64))
 }
 
-/// Returns the name under which [`AtomicFile`] writes `path`.
-fn unfinished_path(path: &Path) -> PathBuf {
-    path.with_file_name(format!(".{}.tmp", path.file_name().unwrap_or_default().to_string_lossy()))
-}
-
 impl TablesFile {
     /// Creates a file for the saved tables among `specs`. Rows that are never written are zero.
     ///
@@ -293,13 +285,10 @@ impl TablesFile {
             let mut output = AtomicFile::create(path)?;
             output.file().write_all(&header)?;
             output.file().set_len(length)?;
-            Ok((output.file().try_clone()?, output))
+            Ok(output)
         };
-        let (file, output) = start().map_err(cannot_write(path))?;
-        Ok(TablesFile {
-            output,
-            writer: RowWriter { file, path: path.into(), layouts, length, written: Vec::new() },
-        })
+        let output = start().map_err(cannot_write(path))?;
+        Ok(TablesFile { output, writer: RowWriter { shared: SharedFile::open(path)?, layouts, length } })
     }
 
     /// Writes `padded_rows` to `table`, starting at row `first_row`.
@@ -317,21 +306,14 @@ impl TablesFile {
     /// Returns [`Error::Io`] naming the path.
     pub fn share(&mut self) -> Result<Vec<u8>> {
         let token = format!("{} {}", std::process::id(), dunlin_os::time::unix_time()).into_bytes();
-        let RowWriter { file, path, length, .. } = &self.writer;
+        let RowWriter { shared: SharedFile { file, path, .. }, length, .. } = &self.writer;
         file.write_all_at(&token, *length).and_then(|()| file.sync_data()).map_err(cannot_write(path))?;
         Ok(token)
     }
 
-    /// Returns whether the file contains what another process has written. Network file systems can lose
-    /// concurrent writes to the same page. Call this only after all processes have stopped writing.
+    /// Returns [`SharedFile::contains`] for this file.
     pub fn contains(&self, ranges: &[WrittenRange]) -> bool {
-        // Opening the file again makes a network file system revalidate its cache.
-        let Ok(file) = File::open(unfinished_path(&self.writer.path)) else { return false };
-        let mut bytes = Vec::new();
-        ranges.iter().all(|(offset, length, checksum)| {
-            bytes.resize((*length).min(self.writer.length as usize), 0);
-            file.read_exact_at(&mut bytes, *offset).is_ok() && XxHash3_64::oneshot(&bytes) == *checksum
-        })
+        SharedFile::contains(&self.writer.shared.path, ranges)
     }
 
     /// Syncs the file and atomically moves it into place.
@@ -339,7 +321,7 @@ impl TablesFile {
     /// # Errors
     /// Returns [`Error::Io`] naming the path.
     pub fn finish(self) -> Result<()> {
-        let RowWriter { file, path, length, .. } = self.writer;
+        let RowWriter { shared: SharedFile { file, path, .. }, length, .. } = self.writer;
         file.set_len(length).and_then(|()| self.output.commit()).map_err(cannot_write(&path))
     }
 }
@@ -349,10 +331,9 @@ impl RowWriter {
     /// another file or none, or cannot write to it.
     pub fn join(path: &Path, specs: &[&TableSpec], token: &[u8]) -> Option<RowWriter> {
         let (_, layouts, length) = file_layout(specs).ok()?;
-        let file = File::options().read(true).write(true).open(unfinished_path(path)).ok()?;
-        let mut found = vec![0; token.len()];
-        file.read_exact_at(&mut found, length).ok()?;
-        (found == token).then(|| RowWriter { file, path: path.into(), layouts, length, written: Vec::new() })
+        let (shared, mut found) = (SharedFile::open(path).ok()?, vec![0; token.len()]);
+        shared.file.read_exact_at(&mut found, length).ok()?;
+        (found == token).then_some(RowWriter { shared, layouts, length })
     }
 
     /// Writes `padded_rows` to `table`, starting at row `first_row`.
@@ -373,8 +354,7 @@ impl RowWriter {
         for rows in padded_rows.chunks(MAX_IO_BYTES.next_multiple_of(layout.padded_bytes)) {
             bytes.clear();
             rows.chunks(layout.padded_bytes).for_each(|row| bytes.extend_from_slice(&row[..layout.bytes]));
-            self.file.write_all_at(&bytes, offset).map_err(cannot_write(&self.path))?;
-            self.written.push((offset, bytes.len(), XxHash3_64::oneshot(&bytes)));
+            self.shared.write_at(offset, &bytes)?;
             offset += bytes.len() as u64;
         }
         Ok(())
@@ -385,8 +365,7 @@ impl RowWriter {
     /// # Errors
     /// Returns [`Error::Io`] naming the path.
     pub fn finish(self) -> Result<Vec<WrittenRange>> {
-        self.file.sync_data().map_err(cannot_write(&self.path))?;
-        Ok(self.written)
+        self.shared.finish()
     }
 }
 

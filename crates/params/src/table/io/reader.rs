@@ -30,9 +30,21 @@ impl TablesReader {
     /// # Errors
     /// Returns the error of `verify`, or [`Error::Io`] or [`Error::Damaged`] naming the path.
     pub fn open(path: &Path, verify: &dyn Fn(&str) -> Result<()>) -> Result<TablesReader> {
-        let damaged = |problem: &str| Error::Damaged(format!("{}: {problem}", path.display()));
         let file = File::open(path).map_err(cannot_read(path))?;
         verify(&checksum_of_open_file(&file, path)?)?;
+        TablesReader::read_header(file, path)
+    }
+
+    /// Opens a file that has just been written, and so has no stored checksum yet.
+    ///
+    /// # Errors
+    /// Returns [`Error::Io`] or [`Error::Damaged`] naming the path.
+    pub fn open_unverified(path: &Path) -> Result<TablesReader> {
+        TablesReader::read_header(File::open(path).map_err(cannot_read(path))?, path)
+    }
+
+    fn read_header(file: File, path: &Path) -> Result<TablesReader> {
+        let damaged = |problem: &str| Error::Damaged(format!("{}: {problem}", path.display()));
         let (length, mut prefix) = (file.metadata().map_err(cannot_read(path))?.len(), [0; 8]);
         file.read_exact_at(&mut prefix, 0).map_err(|_| damaged("the header is truncated"))?;
         let header_bytes = u64::from_le_bytes(prefix);
