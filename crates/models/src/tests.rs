@@ -1,5 +1,7 @@
 //! Checks that each model's metadata matches its actual settings, metrics and tables.
 
+mod dense_rows;
+mod exports;
 mod fit;
 mod validation;
 mod weights;
