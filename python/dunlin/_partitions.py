@@ -30,6 +30,8 @@ TRAIN, TEST = "train", "test"
 #: process whose ID was the last line, if any, and removes the directory `$1`.
 _CLEANUP_SCRIPT = 'while read -r line; do pid=$line; done; [ -z "$pid" ] || kill -KILL "$pid"; rm -rf -- "$1"'
 
+#: The start of the error that the other ranks raise, after the number of the failed rank.
+_FAILURE = "failed to supply its partitions"
 #: The maximum number of characters of an error that is sent to the other ranks.
 _MAX_REASON_LENGTH = 500
 
@@ -80,7 +82,7 @@ def describe(error: BaseException) -> str:
 
 def rank_failure(rank: int, reason: str) -> RuntimeError:
     """Returns the error that reports the `Spool.failure` of `rank` to another process."""
-    return RuntimeError(f"rank {rank} failed to supply its partitions: {reason}")
+    return RuntimeError(f"rank {rank}: {_FAILURE}: {reason}")
 
 
 @dataclass(frozen=True)
@@ -176,11 +178,10 @@ class Spool:
             return self._run(arguments, variables, out, resume, verbose)
         # The CLI joins the run and ends all ranks with this error, which they read from one line of its output.
         reason = "".join(char if char.isprintable() else " " for char in describe(self.failure)[:_MAX_REASON_LENGTH])
-        error = str(rank_failure(self._rank, reason))
         with suppress(Exception):
             shutil.rmtree(self._directory / TRAIN, ignore_errors=True)  # The disk may be full.
             (self._directory / TRAIN).mkdir()
-            self._run(arguments, {**variables, "DUNLIN_INPUT_ERROR": error}, out, resume, False)
+            self._run(arguments, {**variables, "DUNLIN_INPUT_ERROR": f"{_FAILURE}: {reason}"}, out, resume, False)
         raise self.failure
 
     def _run(

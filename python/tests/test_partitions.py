@@ -93,7 +93,7 @@ def test_exception_in_the_batches_of_one_rank_is_reported_by_all(scratch, failed
         assert all(code == 0 for _, code in run_ranks("none", FAILING_SCRIPT))
     reason = "OSError: cannot read /data/größe*.arrow: 100% full!"
     for rank, (errors, code) in enumerate(run_ranks(f"{failed} {name}", FAILING_SCRIPT)):
-        expected = f"RuntimeError: rank {failed} failed to supply its partitions: {reason}"
+        expected = f"RuntimeError: rank {failed}: failed to supply its partitions: {reason}"
         assert code != 0
         assert errors.splitlines()[-1].startswith("100% full!" if rank == failed else expected), errors
     assert not list(scratch.iterdir())

@@ -99,7 +99,7 @@ def main():
         dunlin.train("logistic", dataset, label="nowhere", cluster=dunlin.ray(2))
     broken = ray.data.from_arrow([table, table])
     broken.to_arrow_refs = lambda: [ray.put(table), ray.put([1])]
-    with pytest.raises(RuntimeError, match="rank 1 failed to supply its partitions: TypeError: expected Arrow"):
+    with pytest.raises(RuntimeError, match="rank 1: failed to supply its partitions: TypeError: expected Arrow"):
         dunlin.train("logistic", broken, **options, cluster=dunlin.ray(2))
     with pytest.raises(ValueError, match=r"needs cluster=dunlin\.ray"):
         dunlin.train("logistic", dataset, **options)
