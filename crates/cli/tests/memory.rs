@@ -56,6 +56,31 @@ fn blocks_are_chosen_to_fit_the_budget() {
     dir.run_line(train).assert_exit(0);
 }
 
+/// The narrow table uses stored Gram matrices, and the wide one a pass over all blocks in every clock.
+#[test]
+fn lasso_reaches_the_same_optimum_with_several_blocks_per_lane() {
+    for (columns, penalty) in [(30, ""), (30, " --set lambda=0.05"), (520, " --set lambda=0.05")] {
+        let dir = TestDir::new();
+        let objective = |out: &str, flags: &str| {
+            let train =
+                format!("train lasso --train synth:lasso?n=600&columns={columns} --set tolerance=1e-9");
+            dir.run_line(&format!("{train}{penalty} --out {out} {flags}")).assert_exit(0);
+            let metrics = format!("{{{}}}", dir.logged_metrics(out).last().unwrap());
+            serde_json::from_str::<serde_json::Value>(&metrics).unwrap()["train_objective"].as_f64().unwrap()
+        };
+        let expected = objective("one", "--workers 1");
+        for (out, flags) in
+            [("few", "--blocks 7 --workers 2 --strategy bsp"), ("many", "--blocks 130 --workers 2")]
+        {
+            let actual = objective(out, &format!("{flags} --memory 1GB"));
+            assert!(
+                (actual / expected - 1.0).abs() < 1e-7,
+                "{columns}{penalty} {flags}: {actual}, not {expected}"
+            );
+        }
+    }
+}
+
 #[test]
 fn small_or_invalid_budget_is_rejected() {
     let dir = TestDir::new();

@@ -283,6 +283,10 @@ pub trait Settings: Serialize + DeserializeOwned + Default + Clone + Send + Sync
     fn prepare_warm_start(&mut self) -> Result<Option<WarmStartRules>> {
         Ok(None)
     }
+
+    /// Adapts the settings to a run with several blocks per lane, for example by resolving `auto` to a solver that
+    /// supports them.
+    fn prepare_for_many_blocks(&mut self, _strategy: StrategyKind) {}
 }
 
 /// Settings that construct algorithm `A`; see [`crate::model::model_with`].
@@ -451,6 +455,12 @@ pub trait Algorithm: Sized + Send + Sync + 'static {
     /// Returns [`Error::Usage`] if the model makes no predictions.
     fn predict(&self, _block: &Block, _params: &Params, _out: &mut dyn FnMut(usize, &[f32])) -> Result<()> {
         Err(Error::Usage(format!("{} makes no predictions", Self::ABOUT.name)))
+    }
+
+    /// Returns whether the next clock must call [`Algorithm::step`] on every block of a lane. By default, the blocks are
+    /// divided among the clocks of an epoch.
+    fn needs_full_pass(&self, _params: &Params) -> bool {
+        false
     }
 
     /// Returns whether the training metrics are means over the ratings that [`Algorithm::measure`] is given, and only

@@ -21,6 +21,7 @@ use crate::algorithm::metadata::{ModelInfo, migrate_settings};
 use crate::algorithm::warm_start::{self, WarmStartRules};
 use crate::algorithm::{Algorithm, Build, Settings, StrategyKind, TrainingContext};
 use crate::data::{Kind, ReadOptions, Shape};
+use crate::run::Run;
 use crate::run::{PARENT_KEY, model_settings};
 use crate::table::TableSpec;
 use crate::util::humanize;
@@ -72,6 +73,8 @@ pub struct Model {
     gains_from_workers: fn(&Value, Option<&Shape>) -> Result<bool>,
     /// Calls [`Settings::prepare_warm_start`], and returns the adapted settings too.
     prepare_warm_start: fn(&Value) -> Result<(Value, WarmStartRules)>,
+    /// Calls [`Settings::prepare_for_many_blocks`], and returns the adapted settings.
+    prepare_for_many_blocks: fn(&Value, StrategyKind) -> Result<Value>,
     create: Create,
 }
 
@@ -120,6 +123,11 @@ const fn entry<A: Algorithm, S: Settings>(create: Create) -> Model {
             let mut config = config::<A, S>(settings)?;
             let rules = config.prepare_warm_start()?.ok_or_else(|| warm_start::unsupported(A::ABOUT.name))?;
             Ok((serde_json::to_value(config).unwrap_or_default(), rules))
+        },
+        prepare_for_many_blocks: |settings, strategy| {
+            let mut config = config::<A, S>(settings)?;
+            config.prepare_for_many_blocks(strategy);
+            Ok(serde_json::to_value(config).unwrap_or_default())
         },
         create,
     }
@@ -201,6 +209,18 @@ impl Model {
     /// Returns [`Error::Usage`] if the settings are invalid.
     pub fn gains_from_workers(&self, settings: &Value, shape: Option<&Shape>) -> Result<bool> {
         (self.gains_from_workers)(settings, shape)
+    }
+
+    /// Adapts the settings of `run` to its number of blocks; see [`Settings::prepare_for_many_blocks`].
+    ///
+    /// # Errors
+    /// Returns [`Error::Usage`] if the settings are invalid.
+    pub fn adapt_to_blocks(&self, run: &mut Run) -> Result<()> {
+        // A warm start has already chosen its solver.
+        if run.read.blocks > run.lanes && run.settings.get(PARENT_KEY).is_none() {
+            run.settings = (self.prepare_for_many_blocks)(&run.settings, run.strategy.kind())?;
+        }
+        Ok(())
     }
 
     /// Returns the default maximum number of epochs for a run with these `settings`, which may name a parent.

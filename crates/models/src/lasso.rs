@@ -388,6 +388,10 @@ impl Algorithm for Lasso {
         Ok(())
     }
 
+    fn needs_full_pass(&self, params: &Params) -> bool {
+        self.cg().is_some_and(|cg| cg.reads_data(params))
+    }
+
     fn end_clock(&self, sums: &Sums, params: &mut Params) -> Result<()> {
         if let Some(cg) = self.cg() {
             cg.end_clock(sums, params);
@@ -491,13 +495,13 @@ impl Lasso {
     /// `begin`.
     ///
     /// # Errors
-    /// Returns [`Error::Usage`] if the number of blocks differs from the number of lanes.
+    /// Returns [`Error::Usage`] if the number of blocks differs from the number of lanes, except for `solver=cg`.
     fn add_centered_squares(&self, unit: &Unit, params: &mut Params) -> Result<()> {
         let blocks = params.table::<f64>(STATE).row(0)[BLOCK_COUNT];
-        if blocks != unit.lanes as f64 {
+        if self.cg.is_none() && blocks != unit.lanes as f64 {
             return Err(Error::Usage(format!(
-                "lasso: {blocks} blocks for {} lanes; each lane needs exactly one block, so remove \
-                 --blocks",
+                "lasso: {blocks} blocks for {} lanes; only solver=cg supports several blocks per lane. Use that, \
+                 or remove --blocks and give --memory enough room for all rows of a lane",
                 unit.lanes
             )));
         }

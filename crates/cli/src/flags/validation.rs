@@ -65,7 +65,7 @@ impl TrainFlags {
         let inherited = parent.as_ref().map(ParentCard::read_options).unwrap_or_default();
         let read = flags.read_options(model, &settings, ReadOptions { blocks, ..inherited })?;
         let epochs = model.default_epochs(&settings);
-        let run = Run {
+        let mut run = Run {
             model: model.name.into(),
             settings,
             train,
@@ -98,6 +98,7 @@ impl TrainFlags {
             rehost: parse_auto_or_off("--rehost", flags.rehost.as_deref())?,
             memory,
         };
+        model.adapt_to_blocks(&mut run)?;
         run.check_strategy().and_then(|()| model.check_transfer(&run))?;
         run.check_validation()?;
         let (isa, exports) = (flags.isa.clone(), parse_auto_or_off("--exports", flags.exports.as_deref())?);

@@ -139,6 +139,7 @@ impl<A: Algorithm> Serial<A> {
         }
         let mut reducer = TreeReducer::new(lanes);
         let initial_tables = (lanes > 1).then(|| self.params.replicas.clone());
+        let (parts, part) = if self.algorithm.needs_full_pass(&self.params) { (1, 0) } else { (parts, part) };
         let mut all_sums = TreeReducer::new(lanes);
         for lane in 0..lanes {
             let mut sums = Sums::default();

@@ -75,6 +75,8 @@ pub(crate) trait DynAlgorithm: Send + Sync {
     fn predict(&self, block: &Block, params: &Params, out: &mut dyn FnMut(usize, &[f32])) -> Result<()>;
     /// Calls [`Algorithm::named_columns`].
     fn named_columns(&self, params: &Params) -> Option<Vec<usize>>;
+    /// Calls [`Algorithm::needs_full_pass`].
+    fn needs_full_pass(&self, params: &Params) -> bool;
     /// Calls [`Algorithm::averages_over_ratings`].
     fn averages_over_ratings(&self) -> bool;
     /// Calls [`Algorithm::table_access`].
@@ -219,6 +221,10 @@ impl<A: Algorithm> DynAlgorithm for ErasedAlgorithm<A> {
 
     fn named_columns(&self, params: &Params) -> Option<Vec<usize>> {
         self.algorithm.named_columns(params)
+    }
+
+    fn needs_full_pass(&self, params: &Params) -> bool {
+        self.algorithm.needs_full_pass(params)
     }
 
     fn averages_over_ratings(&self) -> bool {

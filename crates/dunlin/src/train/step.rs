@@ -143,6 +143,7 @@ fn train_lane(
 /// Returns the work that a lane with `blocks` blocks does in the clock with index `part` within an epoch.
 fn work_in_clock(state: &TrainingState, blocks: usize, part: usize) -> ClockWork {
     match state.plan.row_blocks.len() {
+        0 if blocks > 1 && state.algorithm.needs_full_pass(&state.params) => clock_work(blocks, 1, 0, false),
         0 => clock_work(blocks, state.plan.clocks_per_epoch, part, state.algorithm.plan().in_parts),
         visits => ClockWork { blocks: 0..blocks, visits: [if visits > 1 { part } else { 0 }, visits] },
     }

@@ -114,6 +114,12 @@ impl Cg<'_> {
         Search::load(self.model.width, self.fits(), params.table::<f64>(SEARCH).row(0))
     }
 
+    /// Returns whether the next clock computes products with the rows.
+    pub(super) fn reads_data(&self, params: &Params) -> bool {
+        let state = params.table::<f64>(STATE).row(0);
+        state[LAMBDAS_SOLVED] == 0.0 && (state[FOLDS_SUMMED] as usize) < self.folds()
+    }
+
     /// Adds the block's part of the products that the next `end_clock` needs.
     pub(super) fn step(&self, block: &Block, params: &mut Params, sums: &mut Sums) {
         let state = params.table::<f64>(STATE).row(0);
@@ -122,7 +128,7 @@ impl Cg<'_> {
             return;
         }
         sums.add(TRAINING_STEPS, 1.0);
-        if fold == self.folds() {
+        if !self.reads_data(params) {
             return;
         }
         let design = Design {

@@ -41,8 +41,8 @@ pub(super) const ABOUT: ModelInfo = ModelInfo {
             "solver",
             "auto, cg, workingset or proximal",
             "conjugate gradients, coordinate descent and Newton steps on a working set, or proximal \
-             gradient. auto uses cg for cross-validation, ridge, least squares and positive=true; in \
-             other cases it uses proximal with --strategy bsp, ssp, essp or asp, and workingset with \
+             gradient. auto uses cg for cross-validation, ridge, least squares, positive=true and \
+             several blocks per lane; in other cases it uses proximal with --strategy bsp, ssp, essp or asp, and workingset with \
              the other strategies",
         ),
         setting(

@@ -239,6 +239,13 @@ impl Settings for LassoSettings {
         self.solver = SolverName::Cg;
         Ok(Some(WarmStartRules::new(Absent::Weakened, &[])))
     }
+
+    /// Selects `cg`. The other solvers need all rows of a lane at once.
+    fn prepare_for_many_blocks(&mut self, strategy: StrategyKind) {
+        if self.option_excluding_cg(strategy).is_none() {
+            self.solver = SolverName::Cg;
+        }
+    }
 }
 
 impl LassoSettings {
