@@ -20,11 +20,20 @@ struct Ranks<'a> {
     size: usize,
     workers: usize,
     lanes: usize,
+    /// The status that other ranks show while they wait for this one.
+    activity: &'a str,
 }
 
 impl<'a> Ranks<'a> {
     fn new(comm: &'a mut Comm, size: usize, workers: usize, lanes: usize) -> Ranks<'a> {
-        Ranks { rank: comm.rank(), comm: RefCell::new(comm), size, workers, lanes }
+        Ranks {
+            rank: comm.rank(),
+            comm: RefCell::new(comm),
+            size,
+            workers,
+            lanes,
+            activity: "loading the data",
+        }
     }
 }
 
@@ -55,7 +64,7 @@ impl Transport for Ranks<'_> {
     }
 
     fn report_progress(&self) {
-        self.comm.borrow_mut().describe("loading the data");
+        self.comm.borrow_mut().describe(self.activity);
     }
 }
 
@@ -65,9 +74,14 @@ pub fn with_group<T>(comm: &mut Comm, run: &Run, body: impl FnOnce(Group) -> T) 
     body(Group::new(&Ranks::new(comm, size, run.workers, run.lanes)))
 }
 
-/// Works like [`with_group`], but without the dedicated servers.
-pub(crate) fn with_workers<T>(comm: &mut Comm, run: &Run, body: impl FnOnce(Group) -> T) -> T {
-    body(Group::new(&Ranks::new(comm, run.workers, run.workers, run.lanes)))
+/// Works like [`with_group`], but without the dedicated servers, and for an `activity` other than loading.
+pub(crate) fn with_workers<T>(
+    comm: &mut Comm,
+    run: &Run,
+    activity: &str,
+    body: impl FnOnce(Group) -> T,
+) -> T {
+    body(Group::new(&Ranks { activity, ..Ranks::new(comm, run.workers, run.workers, run.lanes) }))
 }
 
 /// Returns whether `sets` are large enough to be divided among ranks or threads, or are divided among hosts already.

@@ -200,7 +200,7 @@ impl RunDir {
             &self.run,
             (source.shape(), source.compact_names(), source.schema()),
             params,
-            exports && (params.is_some() || !self.run.has_memory_limit()),
+            exports,
         )?;
         evaluation::save(self.evaluation.take(), draft.dir(), self.writer.store())?;
         draft.commit(&self.writer)

@@ -346,6 +346,7 @@ impl TrainJob {
             console: (comm.rank() == 0 && !self.quiet).then(ProgressPrinter::new),
             admission: self.admission.clone(),
             exports: self.exports,
+            has_memory_limit: run.has_memory_limit(),
             saving_spinner: None,
             accepts_estimates: self.accepts_estimates,
             prints_events: comm.rank() == 0 && self.events,
@@ -391,6 +392,7 @@ struct EventSink {
     prints_events: bool,
     /// Whether the human-readable files remain to be written.
     exports: bool,
+    has_memory_limit: bool,
     saving_spinner: Option<Spinner>,
     accepts_estimates: bool,
     run_dir: Option<RunDir>,
@@ -448,8 +450,9 @@ impl Observer for EventSink {
         self.run_dir.is_some()
     }
 
+    /// A partitioned model has no exports under `--memory`, where it may be far larger than one machine.
     fn wants_exports(&self) -> bool {
-        self.exports
+        self.exports && !self.has_memory_limit
     }
 
     fn exported(&mut self) {
@@ -477,6 +480,7 @@ impl Observer for EventSink {
     fn finished(&mut self, params: Option<&Params>, source: &Source) -> Result<()> {
         dunlin_os::memory::release_free_memory();
         self.show_saving();
-        self.run_dir.iter_mut().try_for_each(|run_dir| run_dir.save_model(params, source, self.exports))
+        let exports = if params.is_some() { self.exports } else { self.wants_exports() };
+        self.run_dir.iter_mut().try_for_each(|run_dir| run_dir.save_model(params, source, exports))
     }
 }

@@ -129,11 +129,8 @@ impl<'a> Assignment<'a> {
     /// Distributes one value per item from rank 0, which passes `all` of them. Returns the values of this
     /// rank's items.
     pub(super) fn scatter<T: Serialize + DeserializeOwned>(&self, all: Option<Vec<T>>) -> Result<Vec<T>> {
-        let Some(all) = all else { return self.group.receive(0) };
-        let mut by_rank = self.by_rank(all).into_iter();
-        let local_values = by_rank.next().unwrap_or_default();
-        by_rank.zip(1..).try_for_each(|(values, rank)| self.group.send(rank, &values))?;
-        Ok(local_values)
+        let mut by_rank = self.by_rank(all.unwrap_or_default());
+        self.group.scatter(|rank| std::mem::take(&mut by_rank[rank]))
     }
 
     /// Groups the values of all items by rank.

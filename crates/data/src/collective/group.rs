@@ -273,8 +273,26 @@ impl<'a> Group<'a> {
         self.all_reduce(items, |all, other| all.extend(other))
     }
 
+    /// Returns on each rank the message that rank 0 computes for it.
+    ///
+    /// # Errors
+    /// Returns an error if a rank fails.
+    pub fn scatter<T: Serialize + DeserializeOwned>(
+        self,
+        mut message_for: impl FnMut(usize) -> T,
+    ) -> Result<T> {
+        if self.rank() > 0 {
+            return self.receive(0);
+        }
+        (1..self.size()).try_for_each(|to| self.send(to, &message_for(to)))?;
+        Ok(message_for(0))
+    }
+
     /// Sends `messages[rank]` to each rank, and returns the message from each rank.
-    pub(super) fn all_to_all<T: Serialize + DeserializeOwned>(self, messages: Vec<T>) -> Result<Vec<T>> {
+    ///
+    /// # Errors
+    /// Returns an error if a rank fails.
+    pub fn all_to_all<T: Serialize + DeserializeOwned>(self, messages: Vec<T>) -> Result<Vec<T>> {
         let mut local_message = None;
         for (to, message) in messages.into_iter().enumerate() {
             if to == self.rank() { local_message = Some(message) } else { self.send(to, &message)? }

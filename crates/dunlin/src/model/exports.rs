@@ -5,13 +5,13 @@ mod shared;
 pub(crate) use shared::write_shared;
 
 use super::{DynAlgorithm, tables};
+use crate::Result;
 use crate::algorithm::TableAccess;
 use crate::data::progress::{self, Pass};
 use crate::data::{Names, OneHotNames, Shape};
-use crate::table::io::TablesReader;
+use crate::table::io::{TablesReader, cannot_write};
 use crate::table::{Params, Storage, TableSpec};
 use crate::util::parallel::{Emit, available_threads, map_in_order};
-use crate::{Error, Result};
 use dunlin_os::fs::AtomicFile;
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -82,10 +82,6 @@ fn format(
         }
     });
     outcome
-}
-
-fn cannot_write(path: &Path) -> impl FnOnce(std::io::Error) -> Error + use<> {
-    Error::io(format!("cannot write {}", path.display()))
 }
 
 /// Writes the files to the directory `out`. If the model allows it, ranges of rows are formatted in parallel.

@@ -4,9 +4,12 @@ mod held_out;
 
 use super::early_stopping::BestModel;
 use super::lane_state::LaneSerializer;
+use super::observer::Observer;
 use super::sharded_epochs::gather_weights;
 use super::state::TrainingState;
 use crate::algorithm::TableAccess;
+use crate::data::distributed::Group;
+use crate::loading::with_workers;
 use crate::model::write_shared_exports;
 use crate::run::best_model::MetricValues;
 use crate::strategy::GatherTarget;
@@ -18,6 +21,11 @@ use crate::{Error, Result};
 use dunlin_comm::{Buffer, Comm, Message};
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::time::Duration;
+
+/// The minimum timeout with which workers wait for rank 0 to write the model. Rank 0 reports no progress
+/// meanwhile, but still sends heartbeats.
+const SAVE_TIMEOUT: Duration = Duration::from_secs(3600);
 
 /// Passes the model to the observer on rank 0 if it is wanted: the best model if one was retained,
 /// otherwise the current one. Partitioned tables go directly to disk unless the observer needs them. The
@@ -27,15 +35,16 @@ pub(super) fn save_model(
     retained: Option<BestModel>,
     metrics: &MetricValues,
 ) -> Result<()> {
-    if !is_model_wanted(state)? {
+    if !state.ask_observer(Observer::wants_model)? {
         return Ok(());
     }
     held_out::evaluate(state, retained.as_ref(), metrics)?;
     match retained {
-        Some(_) if state.comm.rank() > 0 => return Ok(()),
+        Some(_) if state.comm.rank() > 0 => {}
         Some(retained) => restore_best_tables(retained.tables, &mut state.params)?,
         None if is_streamed(state)? => {
             let shared_dir = stream_model(state)?;
+            extend_timeout_for_saving(state.comm);
             export_together(state, shared_dir)?;
             return if state.comm.rank() == 0 { state.observer.finished(None, state.source) } else { Ok(()) };
         }
@@ -47,9 +56,18 @@ pub(super) fn save_model(
             state.strategy.meet(state.comm, &mut state.params, clock, GatherTarget::Rank0)?;
         }
     }
+    extend_timeout_for_saving(state.comm);
     match state.comm.rank() {
         0 => state.observer.finished(Some(&state.params), state.source),
         _ => Ok(()),
+    }
+}
+
+/// Lets a worker wait while rank 0 writes files, which is the last work of a run.
+fn extend_timeout_for_saving(comm: &mut Comm) {
+    if comm.rank() > 0 {
+        comm.waits.stall_timeout = comm.waits.stall_timeout.max(SAVE_TIMEOUT);
+        comm.waits.warn = None;
     }
 }
 
@@ -69,7 +87,7 @@ pub(super) fn complete_tables(state: &mut TrainingState) -> Result<()> {
 /// # Blocking
 /// Waits for all workers.
 pub(super) fn snapshot_tables(state: &mut TrainingState) -> Result<Option<Vec<u8>>> {
-    if !is_model_wanted(state)? {
+    if !state.ask_observer(Observer::wants_model)? {
         return Ok(None);
     }
     gather_example_rows(state)?;
@@ -109,20 +127,13 @@ fn restore_best_tables(tables: Option<Arc<Vec<u8>>>, params: &mut Params) -> Res
     io::from_bytes(&tables, "the best model", params, |replica| replica.spec.saved)
 }
 
-/// Returns, on all ranks, whether the observer on rank 0 wants the trained model.
-fn is_model_wanted(state: &mut TrainingState) -> Result<bool> {
-    let is_wanted = state.comm.rank() == 0 && state.observer.wants_model();
-    Ok(state.comm.broadcast(0, Message::new(&is_wanted, Buffer::new()))?.head()?)
-}
-
 /// Returns, on all ranks, whether the model is written without gathering it.
 fn is_streamed(state: &mut TrainingState) -> Result<bool> {
     if !state.is_partitioned() || state.run.has_memory_limit() {
         return Ok(state.is_partitioned());
     }
     let can_stream = state.algorithm.table_access() != TableAccess::Whole && state.run.out.is_some();
-    let is_streamed = can_stream && !state.observer.needs_tables();
-    Ok(state.comm.broadcast(0, Message::new(&is_streamed, Buffer::new()))?.head()?)
+    state.ask_observer(|observer| can_stream && !observer.needs_tables())
 }
 
 /// Gathers on rank 0 the tables with one row per training example. During training, those rows stay with
@@ -214,12 +225,12 @@ fn stream_model(state: &mut TrainingState) -> Result<Option<PathBuf>> {
 fn export_together(state: &mut TrainingState, shared_dir: Option<PathBuf>) -> Result<()> {
     let is_worthwhile = state.algorithm.table_access() == TableAccess::RatedRows && state.run.workers > 1;
     let Some(dir) = shared_dir.filter(|_| is_worthwhile) else { return Ok(()) };
-    let is_wanted = state.comm.rank() == 0 && state.observer.wants_exports() && !state.run.has_memory_limit();
-    if !state.comm.broadcast(0, Message::new(&is_wanted, Buffer::new()))?.head::<bool>()? {
+    if !state.ask_observer(Observer::wants_exports)? {
         return Ok(());
     }
     let data = (&state.source.shape, state.source.compact_names());
-    if write_shared_exports(state.comm, &dir, &*state.algorithm, data)? && state.comm.rank() == 0 {
+    let write = |group: Group| write_shared_exports(group, &dir, &*state.algorithm, data);
+    if with_workers(state.comm, state.run, "writing the exports", write)? && state.comm.rank() == 0 {
         state.observer.exported();
     }
     Ok(())

@@ -163,7 +163,11 @@ impl Source {
 
     /// Calls `body` with the group of ranks that together hold all blocks of this source.
     pub(super) fn with_holders<T>(&self, comm: &mut Comm, run: &Run, body: impl FnOnce(Group) -> T) -> T {
-        if self.is_distributed { with_workers(comm, run, body) } else { body(Group::single()) }
+        if self.is_distributed {
+            with_workers(comm, run, "preparing the data", body)
+        } else {
+            body(Group::single())
+        }
     }
 
     /// Creates a source from on-disk data ([`crate::data::read_to_disk`]), using files in `scratch`. The

@@ -17,7 +17,7 @@ use crate::strategy::async_rotation::order::{self, Visit};
 use crate::strategy::solo::SingleLane;
 use crate::strategy::{Lanes, Strategy};
 use crate::table::{Axis, Params, Replica};
-use dunlin_comm::{Comm, Locality};
+use dunlin_comm::{Buffer, Comm, Locality, Message};
 use std::time::Duration;
 
 /// The state that training, evaluation, checkpointing and migration share on one worker.
@@ -101,6 +101,15 @@ impl<'a> TrainingState<'a> {
     /// `evaluation_clocks`.
     pub(super) fn slowest_clock(&self) -> u64 {
         self.clocks.slowest().map_or(0, |(_, clock)| clock)
+    }
+
+    /// Returns, on all workers, the answer of the observer on rank 0.
+    pub(super) fn ask_observer(
+        &mut self,
+        question: impl FnOnce(&(dyn Observer + 'a)) -> bool,
+    ) -> Result<bool> {
+        let answer = self.comm.rank() == 0 && question(self.observer);
+        Ok(self.comm.broadcast(0, Message::new(&answer, Buffer::new()))?.head()?)
     }
 
     /// Returns whether the rotating tables are partitioned, meaning that no worker holds them in full.

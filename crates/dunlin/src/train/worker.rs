@@ -30,10 +30,6 @@ use std::time::Duration;
 /// Minimum time between progress events.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(200);
 
-/// The minimum timeout with which workers wait for rank 0 to write the model. Rank 0 reports no progress
-/// meanwhile, but still sends heartbeats.
-const SAVE_TIMEOUT: Duration = Duration::from_secs(3600);
-
 /// One worker of a run. It decides when each of its components acts on the [`TrainingState`].
 pub(super) struct Worker<'a> {
     state: TrainingState<'a>,
@@ -517,10 +513,6 @@ impl<'a> Worker<'a> {
         let best_epoch = best.map(|Best { epochs, metric, .. }| BestEpoch { epochs, metric });
         let reason = if reason == "epochs" { epoch_limit_reason(converged).to_string() } else { reason };
         let ClusterStatus { report, bytes_sent, .. } = self.gather_status()?;
-        if self.state.comm.rank() > 0 {
-            self.state.comm.waits.stall_timeout = self.state.comm.waits.stall_timeout.max(SAVE_TIMEOUT);
-            self.state.comm.waits.warn = None;
-        }
         save_model(&mut self.state, best_model, &metrics)?;
         self.state.write_visit_log()?;
         let peak_rss_mb_per_process = gather_peak_memory(self.state.comm, self.times.process)?;

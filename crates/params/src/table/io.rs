@@ -398,7 +398,9 @@ fn cannot_read(path: &Path) -> impl Fn(std::io::Error) -> Error {
     move |source| Error::Io { what: format!("cannot read {}", path.display()), source }
 }
 
-fn cannot_write(path: &Path) -> impl Fn(std::io::Error) -> Error + use<> {
+/// Returns a function that adds `path` to an error from writing it.
+#[doc(hidden)]
+pub fn cannot_write(path: &Path) -> impl Fn(std::io::Error) -> Error + use<> {
     let description = format!("cannot write {}", path.display());
     move |source| Error::Io { what: description.clone(), source }
 }

@@ -7,22 +7,19 @@
 //! 2. The workers format their rows and exchange the lengths of their texts.
 //! 3. Each worker writes its texts behind those of the lower ranks.
 //!
-//! Finally, each worker verifies the writes of the next one.
+//! Finally, each worker verifies the writes of the previous one.
 
-use super::{Tables, Task, Text, cannot_write, format};
+use super::{Tables, Task, Text, format};
+use crate::data::distributed::Group;
 use crate::data::progress::{self, Pass};
 use crate::data::{Names, Shape};
 use crate::model::DynAlgorithm;
 use crate::placement::share;
-use crate::table::io::{MODEL, SharedFile, TablesReader, WrittenRange};
+use crate::table::io::{MODEL, SharedFile, TablesReader, WrittenRange, cannot_write};
 use crate::table::{Axis, TableSpec};
-use crate::util::channel::CONTROL;
 use crate::util::parallel::{Emit, available_threads, map_in_order};
 use crate::{Error, Result};
-use dunlin_comm::{Buffer, Comm, Message};
 use dunlin_os::fs::AtomicFile;
-use serde::Serialize;
-use serde::de::DeserializeOwned;
 use std::path::Path;
 
 /// The maximum number of tasks per worker and round.
@@ -43,7 +40,7 @@ struct Exporter<'a> {
 /// # Blocking
 /// Waits for all workers.
 pub(crate) fn write_shared(
-    comm: &mut Comm,
+    group: Group,
     out: &Path,
     algorithm: &dyn DynAlgorithm,
     (shape, names): (&Shape, &Names),
@@ -51,17 +48,20 @@ pub(crate) fn write_shared(
     let tasks = Task::all(&algorithm.plan().tables);
     let prepared = Exporter::open(out, algorithm, shape, &tasks).ok().and_then(|exporter| {
         let paths: Vec<_> = exporter.files.iter().map(|name| out.join(name)).collect();
-        let created = paths.iter().filter(|_| comm.rank() == 0).map(|path| AtomicFile::create(path).ok());
+        let created = paths.iter().filter(|_| group.rank() == 0).map(|path| AtomicFile::create(path).ok());
         let created = created.collect::<Option<Vec<_>>>()?;
         Some((exporter, paths, created))
     });
-    let Some((exporter, paths, created)) = if_all_succeed(comm, prepared)? else { return Ok(false) };
+    let Some((exporter, paths, created)) = if_all_succeed(group, prepared)? else { return Ok(false) };
     let files = paths.iter().map(|path| SharedFile::open(path).ok()).collect();
-    let Some(written) = exporter.write_rounds(comm, &tasks, names, files)? else { return Ok(false) };
-    comm.set_status("verifying the exports");
-    let next = &written[(comm.rank() + 1) % written.len()];
-    let is_intact = paths.iter().zip(next).all(|(path, ranges)| SharedFile::contains(path, ranges));
-    if if_all_succeed(comm, is_intact.then_some(()))?.is_none() {
+    let Some(written) = exporter.write_rounds(group, &tasks, names, files)? else { return Ok(false) };
+    let mut messages = vec![Vec::new(); group.size()];
+    messages[(group.rank() + 1) % group.size()] = written;
+    let is_intact = group
+        .all_to_all(messages)?
+        .iter()
+        .all(|written| paths.iter().zip(written).all(|(path, ranges)| SharedFile::contains(path, ranges)));
+    if if_all_succeed(group, is_intact.then_some(()))?.is_none() {
         return Ok(false);
     }
     created.into_iter().zip(&paths).try_for_each(|(file, path)| file.commit().map_err(cannot_write(path)))?;
@@ -94,63 +94,57 @@ impl<'a> Exporter<'a> {
     }
 
     /// Writes this worker's share of the `tasks`. `files` is `None` once this worker has had an error. Returns the ranges
-    /// that each worker has written to each file, or `None` if any has had an error.
+    /// that it has written to each file, or `None` if any worker has had an error.
     fn write_rounds(
         &self,
-        comm: &mut Comm,
+        group: Group,
         tasks: &[Task],
         names: &Names,
         mut files: Option<Vec<SharedFile>>,
-    ) -> Result<Option<Vec<Vec<Vec<WrittenRange>>>>> {
-        let rounds = tasks.len().div_ceil(comm.size() * TASKS_PER_ROUND);
+    ) -> Result<Option<Vec<Vec<WrittenRange>>>> {
+        let rounds = tasks.len().div_ceil(group.size() * TASKS_PER_ROUND);
         let _pass = Pass::join(&|| rounds as u64);
         let mut sizes = vec![0u64; self.files.len()];
         for round in 0..rounds {
-            comm.set_status("writing the exports");
+            group.report_progress();
             let tasks = &tasks[share(tasks.len(), rounds, round)];
-            let ids = self.scatter_ids(comm, tasks, names)?;
-            let texts = self.format(&tasks[share(tasks.len(), comm.size(), comm.rank())], &ids).ok();
+            let ids = self.scatter_ids(group, tasks, names)?;
+            let texts = self.format(&tasks[share(tasks.len(), group.size(), group.rank())], &ids).ok();
             let length = |texts: &Vec<String>| texts.iter().map(|text| text.len() as u64).sum();
             let lengths: Option<Vec<u64>> =
                 texts.as_ref().filter(|_| files.is_some()).map(|texts| texts.iter().map(length).collect());
-            let Some((lengths, texts)) = all_gather(comm, lengths)?.zip(texts) else { return Ok(None) };
+            let lengths: Option<Vec<_>> = group.concat(vec![lengths])?.into_iter().collect();
+            let Some((lengths, texts)) = lengths.zip(texts) else { return Ok(None) };
             for (rank, lengths) in lengths.into_iter().enumerate() {
-                if rank == comm.rank() {
+                if rank == group.rank() {
                     files.take_if(|files| write_texts(files, &sizes, &texts).is_err());
                 }
                 sizes.iter_mut().zip(lengths).for_each(|(size, length)| *size = size.saturating_add(length));
             }
             progress::advance(1);
         }
-        all_gather(comm, files.and_then(|files| files.into_iter().map(|file| file.finish().ok()).collect()))
+        if_all_succeed(
+            group,
+            files.and_then(|files| files.into_iter().map(|file| file.finish().ok()).collect()),
+        )
     }
 
     /// Returns the IDs for each task in this worker's share of the `tasks`.
-    fn scatter_ids(&self, comm: &mut Comm, tasks: &[Task], names: &Names) -> Result<Vec<Message>> {
-        let (rank, size) = (comm.rank(), comm.size());
-        for worker in (0..size).filter(|_| rank == 0) {
-            for Task { table, rows } in &tasks[share(tasks.len(), size, worker)] {
-                let ids =
-                    if self.specs()[*table].axis == Axis::Example { &names.rows } else { &names.columns };
-                comm.send(
-                    worker,
-                    CONTROL,
-                    Message::new(&ids.get(rows.clone()).unwrap_or_default(), Buffer::new()),
-                )?;
-            }
-        }
-        share(tasks.len(), size, rank)
-            .map(|_| Ok(comm.recv(CONTROL, Some(0), "the IDs to export")?))
-            .collect()
+    fn scatter_ids(&self, group: Group, tasks: &[Task], names: &Names) -> Result<Vec<Vec<String>>> {
+        let ids = |Task { table, rows }: &Task| {
+            let ids = if self.specs()[*table].axis == Axis::Example { &names.rows } else { &names.columns };
+            ids.get(rows.clone()).unwrap_or_default().to_vec()
+        };
+        group.scatter(|rank| tasks[share(tasks.len(), group.size(), rank)].iter().map(ids).collect())
     }
 
     /// Returns the texts of the `tasks` for each file.
-    fn format(&self, tasks: &[Task], ids: &[Message]) -> Result<Vec<Vec<String>>> {
+    fn format(&self, tasks: &[Task], ids: &[Vec<String>]) -> Result<Vec<Vec<String>>> {
         let produce = |index: usize, emit: Emit<Text>| {
             let (task, mut names) = (&tasks[index], Names::default());
             let mut params = task.load(self.specs(), Tables::File(&self.tables))?;
             let table = &mut params.replicas[task.table];
-            let mut ids: Vec<String> = ids[index].head()?;
+            let mut ids = ids.get(index).cloned().unwrap_or_default();
             if ids.len() != task.rows.len() {
                 return Err(Error::Damaged("some rows have no IDs".into()));
             }
@@ -183,13 +177,8 @@ fn write_texts(files: &mut [SharedFile], offsets: &[u64], texts: &[Vec<String>])
     Ok(())
 }
 
-/// Returns the `value` of every worker, or `None` if any has none.
-fn all_gather<T: Serialize + DeserializeOwned>(comm: &mut Comm, value: Option<T>) -> Result<Option<Vec<T>>> {
-    let messages = comm.all_gather(Message::new(&value, Buffer::new()))?;
-    messages.iter().map(|message| Ok(message.head::<Option<T>>()?)).collect()
-}
-
 /// Returns this worker's `value`, or `None` if any worker has none.
-fn if_all_succeed<T>(comm: &mut Comm, value: Option<T>) -> Result<Option<T>> {
-    Ok(all_gather(comm, value.as_ref().map(drop))?.and(value))
+fn if_all_succeed<T>(group: Group, value: Option<T>) -> Result<Option<T>> {
+    let succeeded = group.all_reduce(value.is_some(), |all, other| *all &= other)?;
+    Ok(value.filter(|_| succeeded))
 }

@@ -9,7 +9,6 @@ use crate::data::{Block, Contents, Ratings};
 use crate::rng::stream;
 use crate::run::event::Event;
 use crate::train::state::TrainingState;
-use dunlin_comm::{Buffer, Message};
 use std::borrow::Cow;
 
 /// The minimum size of a sample. The standard error of an RMSE is then about 0.15%.
@@ -48,13 +47,12 @@ impl Sampling {
         if !is_worthwhile || needs_exact {
             return Ok(Sampling::EXACT);
         }
-        let is_accepted = state.comm.rank() == 0 && state.observer.accepts_estimates();
-        if is_accepted {
+        let is_accepted = state.ask_observer(|observer| observer.accepts_estimates())?;
+        if is_accepted && state.comm.rank() == 0 {
             let text =
                 format!("until the run ends, training metrics are estimated from 1 in {stride} ratings");
             state.observer.event(&Event::Remark { text });
         }
-        let is_accepted = state.comm.broadcast(0, Message::new(&is_accepted, Buffer::new()))?.head()?;
         Ok(if is_accepted { Sampling { stride } } else { Sampling::EXACT })
     }
 

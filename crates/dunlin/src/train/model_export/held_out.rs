@@ -9,6 +9,7 @@ use crate::table::{Params, Replica, io};
 use crate::train::block_pool::is_validation;
 use crate::train::early_stopping::BestModel;
 use crate::train::evaluation::measure_held_out;
+use crate::train::observer::Observer;
 use crate::train::state::TrainingState;
 use crate::{Result, Sums};
 use dunlin_comm::{Buffer, Message};
@@ -31,8 +32,7 @@ pub(super) fn evaluate(
     if !has_held_out || state.is_partitioned() {
         return Ok(());
     }
-    let is_wanted = is_leader && state.observer.wants_evaluation();
-    if !state.comm.broadcast(0, Message::new(&is_wanted, Buffer::new()))?.head::<bool>()? {
+    if !state.ask_observer(Observer::wants_evaluation)? {
         return Ok(());
     }
     let Some(task) = Task::of(state.algorithm.model().details, &state.run.read, &source.shape) else {
@@ -115,7 +115,7 @@ fn count_users_per_item(state: &mut TrainingState) -> Result<Vec<u32>> {
     let add = |total: &mut Vec<u32>, other: Vec<u32>| {
         total.iter_mut().zip(other).for_each(|(total, count)| *total = total.saturating_add(count));
     };
-    with_workers(state.comm, state.run, |group| group.all_reduce(counts, add))
+    with_workers(state.comm, state.run, "evaluating", |group| group.all_reduce(counts, add))
 }
 
 /// Returns the tables of the `retained` model on all workers. The current tables stay unchanged for recovery.
