@@ -61,11 +61,8 @@ impl Pass<'_> {
     pub(super) fn run_dense<const W: usize>(self) -> LossSums {
         let Pass { solver, rows: block, classes, params, mut losses } = self;
         let (inputs, outputs) = (solver.inputs, if W == 1 { 1 } else { solver.outputs });
-        let features = params.table::<f64>(FEATURES);
-        let block_inputs: Vec<usize> = (0..inputs).filter(|input| features.row(*input)[1] > 0.0).collect();
-        let mut block_values = vec![0.0; block_inputs.len()];
-        let [trial, mut gradient_table, mut moments_table, table] =
-            params.tables_mut::<f64, 4>([TRIAL, GRADIENT, MOMENTS, DENSE_BLOCK]);
+        let [trial, mut gradient_table, mut moments_table, table, features] =
+            params.tables_mut::<f64, 5>([TRIAL, GRADIENT, MOMENTS, DENSE_BLOCK, FEATURES]);
         let weights = Grouped::<W>::read(&trial, inputs, 0..outputs);
         let mut gradient = Grouped::<W>::read(&gradient_table, inputs, 0..outputs);
         // The sums for the preconditioner, in the epochs that refresh it.
@@ -73,6 +70,9 @@ impl Pass<'_> {
             let columns = [0..outputs, outputs..2 * outputs];
             (products, columns.map(|columns| Grouped::<W>::read(&moments_table, inputs, columns)))
         });
+        let block_inputs: Vec<usize> =
+            refresh.iter().flat_map(|_| 0..inputs).filter(|input| features.row(*input)[1] > 0.0).collect();
+        let mut block_values = vec![0.0; block_inputs.len()];
         let has_bias = solver.objective.bias.is_enabled();
         let groups = outputs.div_ceil(W);
         let [mut values, mut squares] = [(); 2].map(|()| vec![0.0; ROW_BATCH * inputs]);

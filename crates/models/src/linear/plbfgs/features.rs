@@ -117,6 +117,15 @@ impl Plbfgs {
     }
 }
 
+/// Sets `logarithms` to ln |x| for all `values`, in a vectorized loop. Single precision suffices for the convergence test.
+#[inline(always)]
+fn log_magnitudes(values: &[f32], logarithms: &mut Vec<f32>) {
+    logarithms.resize(values.len(), 0.0);
+    for (logarithm, value) in logarithms.iter_mut().zip(values) {
+        *logarithm = ln(value.abs().max(f32::MIN_POSITIVE));
+    }
+}
+
 /// The kernel of [`Plbfgs::begin`] for sparse rows.
 struct FeatureSums<'a> {
     rows: Rows<'a>,
@@ -135,11 +144,7 @@ impl Kernel for FeatureSums<'_> {
         for row in 0..row_count {
             let weight = f64::from(rows.weight(row));
             let (columns, values) = rows.row(row);
-            // A separate loop is vectorized. Single precision suffices for the convergence test.
-            logarithms.resize(values.len(), 0.0);
-            for (logarithm, value) in logarithms.iter_mut().zip(values) {
-                *logarithm = ln(value.abs().max(f32::MIN_POSITIVE));
-            }
+            log_magnitudes(values, &mut logarithms);
             for ((column, value), logarithm) in columns.iter().zip(values).zip(&logarithms) {
                 let (column, value) = (*column as usize, f64::from(*value));
                 if value == 0.0 {
@@ -177,12 +182,10 @@ impl Kernel for DenseFeatureSums<'_> {
         let mut sums: [Vec<f64>; 5] = SUMS.map(|(table, column)| {
             (0..width).map(|feature| params.table::<f64>(table).row(feature)[column]).collect()
         });
-        let mut logarithms = vec![0.0; width];
+        let mut logarithms = Vec::new();
         for (row, values) in values.chunks_exact(width.max(1)).enumerate() {
             let weight = f64::from(weights.get(row).copied().unwrap_or(1.0));
-            for (logarithm, value) in logarithms.iter_mut().zip(values) {
-                *logarithm = ln(value.abs().max(f32::MIN_POSITIVE));
-            }
+            log_magnitudes(values, &mut logarithms);
             let [totals, squares, nonzero_weights, non_binary_weights, log_totals] = &mut sums;
             for (((total, square), nonzero_weight), value) in
                 totals.iter_mut().zip(squares).zip(nonzero_weights).zip(values)
