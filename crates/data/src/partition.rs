@@ -72,6 +72,8 @@ pub(crate) struct ChunkQueue<T> {
     full: VecDeque<Chunk<T>>,
     last: Vec<T>,
     consumed: usize,
+    /// The number of consumed chunks whose memory has not been returned to the OS.
+    freed_chunks: usize,
     scratch: Option<Scratch>,
     /// The scratch file, which is created when the first chunk is full.
     file: Option<Arc<ScratchFile>>,
@@ -86,9 +88,9 @@ enum Chunk<T> {
     Spilled(ChunkLocation),
 }
 
-pub(crate) const CHUNK_LEN: usize = 1 << 17;
+const CHUNK_LEN: usize = 1 << 17;
 /// The number of consumed chunks after which [`ChunkQueue::take`] returns their memory to the OS.
-pub(crate) const CHUNKS_PER_RELEASE: usize = 64;
+const CHUNKS_PER_RELEASE: usize = 64;
 
 impl<T> Default for ChunkQueue<T> {
     fn default() -> ChunkQueue<T> {
@@ -96,6 +98,7 @@ impl<T> Default for ChunkQueue<T> {
             full: VecDeque::new(),
             last: Vec::new(),
             consumed: 0,
+            freed_chunks: 0,
             scratch: None,
             file: None,
             spill_error: None,
@@ -198,10 +201,10 @@ impl<T: bytemuck::Pod> ChunkQueue<T> {
             self.consumed = end;
             if self.consumed == front.len() && self.full.pop_front().is_some() {
                 self.consumed = 0;
-                // A large result has memory of its own, so it does not reuse the freed chunks.
-                if count > CHUNKS_PER_RELEASE * CHUNK_LEN
-                    && self.full.len().is_multiple_of(CHUNKS_PER_RELEASE)
-                {
+                // A large block has memory of its own, so it does not reuse the freed chunks.
+                self.freed_chunks += usize::from(self.scratch.is_none());
+                if self.freed_chunks == CHUNKS_PER_RELEASE {
+                    self.freed_chunks = 0;
                     release_free_memory();
                 }
             }

@@ -12,12 +12,12 @@ mod tests;
 
 use super::collective::{Assignment, malformed_message};
 use super::feature_remap;
-use super::partition::{CHUNK_LEN, CHUNKS_PER_RELEASE, ChunkQueue};
+use super::partition::ChunkQueue;
 use super::{Contents, Data, DenseRows, Names, Notes, ReadOptions, Reader, Scratch, SparseRows, UNKNOWN};
 pub use class_weights::ClassWeights;
 use dense_prefix::DensePrefix;
 use dunlin_error::Result;
-use dunlin_os::memory::{release_free_memory, vec_to_fill};
+use dunlin_os::memory::vec_to_fill;
 pub(crate) use finish::finish_splits;
 pub use labels::LabelKind;
 pub(crate) use labels::{LabelIndex, index_classes};
@@ -305,7 +305,7 @@ impl RowBuilder {
 
     /// Removes the entries of `rows`, and returns them as a matrix with `width` columns.
     fn take_dense(&mut self, rows: Range<usize>, width: usize, used_ids: &[u32]) -> Result<Vec<f32>> {
-        let (mut values, mut released) = (vec_to_fill(rows.len() * width), 0);
+        let mut values = vec_to_fill(rows.len() * width);
         for batch in batches(rows) {
             let start = values.len();
             if batch.end <= self.dense.rows && width == self.dense.width {
@@ -325,11 +325,6 @@ impl RowBuilder {
                             sparse.values[entry];
                     }
                 }
-            }
-            // A large matrix has memory of its own, so it does not reuse the freed chunks.
-            if values.len() - released > CHUNKS_PER_RELEASE * CHUNK_LEN {
-                release_free_memory();
-                released = values.len();
             }
         }
         Ok(values)

@@ -1,6 +1,6 @@
 //! Bounds checks for blocks received from another rank, which run before any index is used.
 
-use super::{Block, Contents, Shape, SparseRows, UNKNOWN};
+use super::{Block, Contents, Shape, UNKNOWN};
 use std::ops::Range;
 
 impl Block {
@@ -37,7 +37,9 @@ impl Block {
                     && are_valid_columns(&documents.words)
             }
             Contents::Sparse(sparse) => {
-                sparse.has_consistent_lengths(rows)
+                are_valid_offsets(&sparse.offsets, rows, sparse.columns.len())
+                    && sparse.values.len() == sparse.columns.len()
+                    && sparse.classes.len() == rows
                     && are_valid_columns(&sparse.columns)
                     && are_valid_classes(&sparse.classes)
                     && have_row_count(&sparse.targets, &sparse.weights)
@@ -52,20 +54,6 @@ impl Block {
             Contents::Pairs(_) => false, // Pairs are never sent between ranks.
         };
         (!is_valid).then(|| format!("block {} with inconsistent lengths or indices", self.id))
-    }
-}
-
-impl SparseRows {
-    /// Returns whether the arrays describe `rows` rows of at most `width` columns.
-    pub(crate) fn is_consistent(&self, rows: usize, width: usize) -> bool {
-        self.has_consistent_lengths(rows) && self.columns.iter().all(|column| (*column as usize) < width)
-    }
-
-    /// Returns whether the offsets, columns, values and classes have the right lengths for `rows` rows.
-    fn has_consistent_lengths(&self, rows: usize) -> bool {
-        are_valid_offsets(&self.offsets, rows, self.columns.len())
-            && self.values.len() == self.columns.len()
-            && self.classes.len() == rows
     }
 }
 

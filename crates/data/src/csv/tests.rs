@@ -348,7 +348,7 @@ fn new_rows_are_matched_by_name() {
 fn negative_value_error_names_the_row() {
     let options = ReadOptions { non_negative: true, blocks: 3, ..ReadOptions::default() };
     let text = b"a,b,label\n1,3,0\n2,0,1\n0,0,0\n4,3,1\n5,-2,0\n6,3,1\n";
-    assert_rejected(parse(text, &options, None), &["x.csv: row 4 (from 0), column \"b\": value -2"]);
+    assert_rejected(parse(text, &options, None), &["x.csv: row 5, column \"b\": value -2"]);
 }
 
 #[test]

@@ -96,11 +96,27 @@ pub(crate) fn finish_splits(
             Ok(())
         })?;
     let ranges = block_ranges(lengths, splits, (totals.rows, is_dense.then_some(width)), options.blocks)?;
+    let (min_target, max_target) = target_stats.range();
+    let shape = training_data.map(|data| data.shape.clone()).unwrap_or(Shape {
+        kind: Kind::Labelled,
+        rows: totals.rows,
+        columns: width,
+        samples: totals.rows,
+        classes,
+        mean_target: target_stats.mean(),
+        min_target,
+        max_target,
+        total_weight,
+        // These two are summed over the finished blocks.
+        entries: 0,
+        mean_square: 0.0,
+    });
     let mut finisher = BlockFinisher {
         source,
         names: training_data.map_or(&names, |data| &data.names),
-        options,
-        width,
+        reader,
+        group: splits.group,
+        shape: &shape,
         stats: vec![(0, 0.0); ranges.len()],
         negative_value: None,
     };
@@ -119,7 +135,7 @@ pub(crate) fn finish_splits(
         })?;
     }
     let blocks = assembler.finish()?;
-    let (entries, squares) = finisher.into_totals(splits.group)?;
+    let (entries, squares) = finisher.into_totals()?;
     let unknown = class_labels.iter().zip(&class_indices).filter(|(_, class)| **class == UNKNOWN);
     let mut notes = Notes {
         dropped_entries: totals.dropped,
@@ -127,24 +143,11 @@ pub(crate) fn finish_splits(
         unknown_labels: unknown.map(|(label, _)| label.to_string()).take(10).collect(),
         ..Notes::default()
     };
-    if let Some(Data { shape, names, .. }) = training_data {
+    if let Some(Data { names, .. }) = training_data {
         let names = if reader.reads_batches { Names::default() } else { names.clone() };
-        return Ok((Data { shape: shape.clone(), names, blocks }, notes));
+        return Ok((Data { shape, names, blocks }, notes));
     }
-    let (min_target, max_target) = target_stats.range();
-    let shape = Shape {
-        kind: Kind::Labelled,
-        rows: totals.rows,
-        columns: width,
-        entries,
-        samples: totals.rows,
-        classes,
-        mean_target: target_stats.mean(),
-        min_target,
-        max_target,
-        mean_square: squares / totals.rows as f64,
-        total_weight,
-    };
+    let shape = Shape { entries, mean_square: squares / totals.rows as f64, ..shape };
     notes.add_remarks(remarks(&shape, totals.width, options));
     Ok((Data { shape, names, blocks }, notes))
 }
@@ -278,8 +281,9 @@ fn block_ranges(
 struct BlockFinisher<'a> {
     source: &'a str,
     names: &'a Names,
-    options: &'a ReadOptions,
-    width: usize,
+    reader: Reader<'a>,
+    group: Group<'a>,
+    shape: &'a Shape,
     /// The number of entries and the sum of squared values in each block.
     stats: Vec<(usize, f64)>,
     /// The first row with a negative value and the message for it, if the model rejects those.
@@ -288,46 +292,46 @@ struct BlockFinisher<'a> {
 
 impl BlockFinisher<'_> {
     fn finish(&mut self, block: Block) -> Result<Block> {
+        let Self { reader, group, shape, .. } = *self;
+        let is_stub = !group.local_blocks(self.stats.len()).contains(&(block.id as usize));
+        if is_stub {
+            return reader.options.store_block(block);
+        }
+        let is_test = reader.training_data.is_some();
+        if group.size() > 1 && block.validation_error(shape, &(0..shape.columns), is_test).is_some() {
+            return Err(malformed_message());
+        }
         let (values, squares) = match &block.contents {
             Contents::Sparse(rows) => (&rows.values, sum_of_squares(&rows.values)),
-            Contents::Dense(rows)
-                if [0, block.rows()].contains(&rows.classes.len())
-                    && rows.values.len() == rows.classes.len() * self.width =>
-            {
-                (&rows.values, sum_of_nonzero_squares(&rows.values))
-            }
+            Contents::Dense(rows) => (&rows.values, sum_of_nonzero_squares(&rows.values)),
             _ => return Err(malformed_message()),
         };
-        if self.options.non_negative
+        if reader.options.non_negative
             && let Some(index) = values.iter().position(|value| *value < 0.0)
         {
-            let (row, column) = self.locate(&block, index).ok_or_else(malformed_message)?;
-            let (row, column, value) = (block.first_row + row, self.names.column(column), values[index]);
+            let (row, column) = self.locate(&block, index);
+            let (row, column, value) = (block.first_row + row + 1, self.names.column(column), values[index]);
             let message = format!(
-                "{}: row {row} (from 0), column {column:?}: value {value}; this model requires non-negative values",
+                "{}: row {row}, column {column:?}: value {value}; this model requires non-negative values",
                 self.source
             );
             self.negative_value = self.negative_value.take().into_iter().chain([(row, message)]).min();
         }
         self.stats[block.id as usize] = (block.entries(), squares);
-        self.options.store_block(block)
+        reader.options.store_block(block)
     }
 
-    /// Returns the row and the column of the value at `index`, or `None` if another rank has sent invalid rows.
-    fn locate(&self, block: &Block, index: usize) -> Option<(usize, usize)> {
+    /// Returns the row and the column of the value at `index`.
+    fn locate(&self, block: &Block, index: usize) -> (usize, usize) {
         let Contents::Sparse(rows) = &block.contents else {
-            return Some((index.checked_div(self.width)?, index % self.width));
+            return (index / self.shape.columns, index % self.shape.columns);
         };
-        rows.is_consistent(block.rows(), self.width).then(|| {
-            (
-                rows.offsets.partition_point(|offset| *offset as usize <= index) - 1,
-                rows.columns[index] as usize,
-            )
-        })
+        (rows.offsets.partition_point(|offset| *offset as usize <= index) - 1, rows.columns[index] as usize)
     }
 
     /// Returns the number of entries and the sum of squared values over the blocks of all ranks.
-    fn into_totals(self, group: Group) -> Result<(usize, f64)> {
+    fn into_totals(self) -> Result<(usize, f64)> {
+        let group = self.group;
         group.share_error(self.negative_value.map_or(Ok(()), |(_, message)| Err(Error::Data(message))))?;
         let stats = group.concat(self.stats[group.local_blocks(self.stats.len())].to_vec())?;
         Ok(stats.into_iter().fold((0, 0.0), |sum, (entries, squares)| (sum.0 + entries, sum.1 + squares)))
