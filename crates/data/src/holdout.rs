@@ -4,7 +4,7 @@
 //! or workers. If k of the n remaining samples are still needed, the next one is selected with probability
 //! k/n, which selects exactly the requested number (Algorithm S in Knuth, The Art of Computer Programming,
 //! volume 2, 3.4.2). The split is stratified by class. Every class, user and item keeps at least one sample
-//! in the training data.
+//! in the training data. A model that ignores the labels may have continuous ones, which do not count as classes.
 
 use super::collective::{Assembler, Assignment, Group};
 use super::part::Part;
@@ -37,7 +37,10 @@ pub struct HoldOut {
 /// Returns [`Error::Usage`] with the valid range if either part would be too small, or if the training data
 /// are pairs.
 pub fn hold_out(data: Data, config: HoldOut, options: &ReadOptions) -> Result<(Data, Data)> {
-    to_datasets(split(Part { data, store: None }, config, None, Group::single())?, options)
+    to_datasets(
+        split(Part { data, store: None }, config, options.ignores_labels(), None, Group::single())?,
+        options,
+    )
 }
 
 /// Returns the (training, validation) pairs of a stratified cross-validation, in the form that [`hold_out`] returns.
@@ -57,10 +60,11 @@ pub fn split_into_folds(
     }
     // The class, block and index of each row.
     let mut rows: Vec<(u32, usize, usize)> = Vec::with_capacity(data.shape.rows);
+    let is_stratified =
+        !(options.ignores_labels() && has_continuous_labels(&data.shape, data.shape.rows / folds.max(1)));
     for (index, block) in data.blocks.iter().enumerate() {
-        rows.extend(
-            (0..block.rows()).map(|row| (block.classes().get(row).copied().unwrap_or(0), index, row)),
-        );
+        let classes = if is_stratified { block.classes() } else { &[] };
+        rows.extend((0..block.rows()).map(|row| (classes.get(row).copied().unwrap_or(0), index, row)));
     }
     stream(seed, "folds", &[rows.len() as u64]).shuffle(&mut rows);
     rows.sort_by_key(|(class, ..)| *class);
@@ -92,7 +96,7 @@ pub(crate) fn pair_validation(validation: Data, options: &ReadOptions) -> Result
     pair_rows(validation, "--validation", &options.pairing, options.blocks, true)
 }
 
-/// Applies [`hold_out`] to blocks on disk, with an identical result.
+/// Applies [`hold_out`] to blocks on disk, with an identical result for models that use the labels.
 ///
 /// # Errors
 /// Returns the errors of [`hold_out`], and [`Error::Io`] or [`Error::Damaged`] if a scratch file fails.
@@ -102,7 +106,7 @@ pub fn hold_out_on_disk(
     scratch: &Scratch,
 ) -> Result<((Data, BlockStore), BlockStore)> {
     let (training, validation) =
-        split(Part { data: metadata, store: Some(store) }, config, Some(scratch), Group::single())?;
+        split(Part { data: metadata, store: Some(store) }, config, false, Some(scratch), Group::single())?;
     Ok((training.into_stored()?, validation.into_stored()?.1))
 }
 
@@ -110,10 +114,12 @@ pub fn hold_out_on_disk(
 pub(crate) fn split(
     part: Part,
     config: HoldOut,
+    ignores_labels: bool,
     scratch: Option<&Scratch>,
     group: Group,
 ) -> Result<(Part, Part)> {
-    let (is_held_out, SelectionState { targets, .. }) = select(&part, config, group)?;
+    let sampler = Sampler::new(&part.data.shape, config, ignores_labels)?;
+    let (is_held_out, SelectionState { targets, .. }) = select(&part, sampler, config.seed, group)?;
     let counts = group.concat(count_held_out(&is_held_out))?;
     if counts.iter().all(|count| *count == 0) {
         let (fraction, noun) = (config.share, sample_noun(part.data.shape.kind));
@@ -195,9 +201,14 @@ struct SelectionState {
 }
 
 /// Returns, for each sample of each local block, whether it is held out.
-fn select(part: &Part, config: HoldOut, group: Group) -> Result<(Vec<Vec<bool>>, SelectionState)> {
+fn select(
+    part: &Part,
+    mut sampler: Sampler,
+    seed: u64,
+    group: Group,
+) -> Result<(Vec<Vec<bool>>, SelectionState)> {
     let (shape, count) = (&part.data.shape, part.data.blocks.len());
-    let (mut sampler, local) = (Sampler::new(shape, config)?, group.local_blocks(count));
+    let local = group.local_blocks(count);
     if part.data.blocks.iter().any(|block| matches!(block.contents, Contents::Pairs(_))) {
         return Err(Error::Usage(
             "--validation: the training data are pairs, which may share rows; use --set held_out=0.1 to hold out \
@@ -212,7 +223,7 @@ fn select(part: &Part, config: HoldOut, group: Group) -> Result<(Vec<Vec<bool>>,
     sampler.apportion();
     let total = if shape.kind == Kind::Ratings { shape.samples } else { shape.rows };
     let (mut rng, mut random_draws, mut is_held_out) =
-        (stream(config.seed, "validation", &[total as u64]), 0, Vec::new());
+        (stream(seed, "validation", &[total as u64]), 0, Vec::new());
     let start = SelectionState { sampler, visited: 0, targets: ValueStats::default() };
     let end = Assignment::of_blocks(group, count).fold(start, |position, state| {
         for _ in random_draws..state.visited {
@@ -281,6 +292,12 @@ fn sample_count(block: &Block) -> usize {
     }
 }
 
+/// Returns whether there are too many distinct labels for a stratified selection of `quota` rows.
+fn has_continuous_labels(shape: &Shape, quota: usize) -> bool {
+    const PLAUSIBLE_CLASSES: usize = 50;
+    shape.classes.len() > quota.max(PLAUSIBLE_CLASSES).min(shape.rows.saturating_sub(quota))
+}
+
 /// The state of the stratified selection sampling.
 #[derive(Serialize, Deserialize)]
 struct Sampler {
@@ -295,16 +312,15 @@ struct Sampler {
 }
 
 impl Sampler {
-    fn new(shape: &Shape, HoldOut { share: fraction, .. }: HoldOut) -> Result<Sampler> {
-        let (total, groups) = match shape.kind {
-            Kind::Ratings => (shape.samples, [shape.rows, shape.columns]),
-            Kind::Labelled => (shape.rows, [shape.classes.len().max(1), 0]),
-            Kind::Documents => (shape.rows, [0, 0]),
-        };
+    fn new(shape: &Shape, HoldOut { share: fraction, .. }: HoldOut, ignores_labels: bool) -> Result<Sampler> {
+        let total = if shape.kind == Kind::Ratings { shape.samples } else { shape.rows };
         let quota = (fraction * total as f64).round() as usize;
-        let min_training = if shape.kind == Kind::Labelled { groups[0] } else { 1 };
+        let classes =
+            if ignores_labels && has_continuous_labels(shape, quota) { 0 } else { shape.classes.len() };
+        let groups = if shape.kind == Kind::Ratings { [shape.rows, shape.columns] } else { [classes, 0] };
+        let min_training = classes.max(1);
         if quota == 0 || quota + min_training > total {
-            let (noun, classes) = (sample_noun(shape.kind), shape.classes.len());
+            let noun = sample_noun(shape.kind);
             let problem = match quota {
                 0 => "nothing would be held out".to_string(),
                 _ if classes > 1 => {
@@ -328,7 +344,7 @@ impl Sampler {
         }
         Ok(Sampler {
             quota,
-            strata: vec![[0; 2]; shape.classes.len().max(1)],
+            strata: vec![[0; 2]; classes.max(1)],
             group_sizes: groups.map(|groups| vec![0; groups]),
         })
     }

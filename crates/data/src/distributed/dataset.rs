@@ -58,7 +58,9 @@ impl Dataset {
         let (mut train, validation) = match validation {
             None => (Part { data, store }, None),
             Some(config) => {
-                let (train, mut held_out) = holdout::split(Part { data, store }, config, scratch, group)?;
+                let ignores_labels = reader.options.ignores_labels() && !reader.legacy_rules;
+                let (train, mut held_out) =
+                    holdout::split(Part { data, store }, config, ignores_labels, scratch, group)?;
                 held_out.data = holdout::pair_validation(held_out.data, reader.options)?;
                 (train, Some(held_out))
             }

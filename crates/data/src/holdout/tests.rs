@@ -1,6 +1,7 @@
 //! Tests of the validation split.
 
 use super::*;
+use crate::testing::TestDir;
 use crate::{read, read_to_disk};
 use std::collections::BTreeSet;
 
@@ -224,6 +225,22 @@ fn folds_are_stratified_and_hold_out_each_sample_once() {
             for class in 0..data.shape.classes.len() {
                 assert!((3 * count(held_out, class)).abs_diff(count(&data, class)) < 3, "{source}");
             }
+        }
+    }
+}
+
+#[test]
+fn continuous_labels_that_the_model_ignores_do_not_restrict_the_split() {
+    let (directory, options) = (TestDir::new(), ReadOptions { any_labels: true, ..ReadOptions::default() });
+    for distinct in [400, 300] {
+        let rows: String = (0..400).map(|row| format!("{row},{}.5\n", row % distinct)).collect();
+        directory.write("rows.csv", format!("x,label\n{rows}").as_bytes());
+        let data = read(&directory.path("rows.csv"), &options, None).unwrap();
+        assert_eq!(data.shape.classes.len(), distinct);
+        let mut splits = split_into_folds(&data, 5, 1, &options).unwrap();
+        splits.push(hold_out(data, HoldOut { share: 0.2, seed: 1 }, &options).unwrap());
+        for (training, validation) in splits {
+            assert_eq!([training, validation].map(|part| format_samples(&part).len()), [320, 80]);
         }
     }
 }
