@@ -135,7 +135,7 @@ pub(crate) fn bad_number(token: &[u8], noun: &str) -> String {
     if ["nan", "inf", "infinity"].contains(&unsigned.as_str()) {
         return format!("{noun} {snippet}; it must be a finite number");
     }
-    match snippet.parse::<f64>() {
+    match String::from_utf8_lossy(token).parse::<f64>() {
         Ok(_) => format!("{noun} {snippet} is too large; the maximum magnitude is 3.4e38"),
         Err(_) => format!("{noun} {snippet:?} is not a number"),
     }
@@ -234,6 +234,7 @@ mod tests {
         assert!(parse_real(b"NaN", "value").is_err_and(|m| m.contains("finite")));
         assert!(parse_real(b"1e39", "value").is_err_and(|m| m.contains("too large")));
         assert!(parse_real(b"1e999", "value").is_err_and(|m| m.contains("too large")));
+        assert!(parse_real(1e300.to_string().as_bytes(), "value").is_err_and(|m| m.contains("too large")));
         assert!(parse_real(b"one", "value").is_err_and(|m| m.contains("not a number")));
     }
 }

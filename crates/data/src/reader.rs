@@ -162,6 +162,8 @@ impl<'a> Reader<'a> {
         Reader { legacy_rules: true, ..self }
     }
 
+    /// Limits the memory for decoding. Wide Parquet files are then decoded through a scratch file.
+    ///
     /// Rejects an Arrow file with a record batch that needs more than half of `memory_budget` bytes, because a batch
     /// can only be read whole.
     pub fn with_memory_budget(self, memory_budget: Option<u64>) -> Reader<'a> {

@@ -4,10 +4,11 @@ use super::ipc::{self, IpcFile};
 use super::parquet::ParquetFile;
 use crate::container::{Container, detect};
 use crate::splits::FileRange;
-use crate::storage;
+use crate::{Reader, Scratch, storage};
 use arrow_array::RecordBatch;
 use arrow_schema::SchemaRef;
 use dunlin_error::{Error, Result};
+use dunlin_os::fs::scratch_dir;
 use std::cell::Cell;
 use std::io::Read;
 use std::ops::Range;
@@ -20,6 +21,11 @@ const TAIL_BYTES: u64 = 64 << 10;
 
 /// Record batches. A decoding error is an [`Error::Damaged`] that does not name the file.
 pub(crate) type Batches<'a> = Box<dyn Iterator<Item = Result<RecordBatch>> + 'a>;
+
+/// Returns the `batches`, or their error as the only item.
+pub(super) fn or_error(batches: Result<Batches>) -> Batches {
+    batches.unwrap_or_else(|error| Box::new(std::iter::once(Err(error))))
+}
 
 /// Whether the caller expects to use all selected rows or only the first ones, which need smaller reads.
 #[derive(Clone, Copy, PartialEq)]
@@ -46,6 +52,26 @@ pub(crate) struct DecodedSize {
     pub(crate) expansion: f64,
     /// The memory for the largest part that can only be read as a whole.
     pub(super) batch_bytes: u64,
+}
+
+/// A limit on the memory for reading.
+#[derive(Clone)]
+pub(super) struct MemoryBudget {
+    bytes: u64,
+    /// The directory for data that exceeds the limit.
+    pub(super) scratch: Scratch,
+}
+
+impl MemoryBudget {
+    pub(super) fn of(reader: Reader) -> Option<MemoryBudget> {
+        let scratch = || reader.options.scratch().cloned().unwrap_or_else(|| Scratch::new(&scratch_dir()));
+        reader.memory_budget.map(|bytes| MemoryBudget { bytes, scratch: scratch() })
+    }
+
+    /// Returns the bytes that a decoder may hold at once.
+    pub(super) fn for_decoding(&self) -> u64 {
+        self.bytes / 2
+    }
 }
 
 /// An open file whose schema has been read.
@@ -115,11 +141,17 @@ impl<'a> BatchFile<'a> {
 
     /// Opens the file of `range`, and checks that every part that can only be read whole fits in half of a memory
     /// `budget`.
-    pub(super) fn open_within_budget(range: &FileRange<'a>, budget: Option<u64>) -> Result<BatchFile<'a>> {
-        let file = BatchFile::open(range.name, range.size)?;
+    pub(super) fn open_within_budget(
+        range: &FileRange<'a>,
+        budget: Option<&MemoryBudget>,
+    ) -> Result<BatchFile<'a>> {
+        let mut file = BatchFile::open(range.name, range.size)?;
         let Some(budget) = budget else { return Ok(file) };
+        if let Contents::Parquet(parquet) = &mut file.contents {
+            parquet.budget = Some(budget.clone());
+        }
         let bytes = file.decoded_size().map_err(|error| add_location(file.name, error))?.batch_bytes;
-        if bytes <= budget / 2 {
+        if bytes <= budget.for_decoding() {
             return Ok(file);
         }
         Err(Error::Usage(format!(
@@ -159,7 +191,7 @@ impl<'a> BatchFile<'a> {
             Contents::IpcFile(file) => file.batches(self.name, parts, columns),
             Contents::IpcStream(_) => ipc::stream_batches(self.name, self.size, columns),
         });
-        let mut batches = result.unwrap_or_else(|error| Box::new(std::iter::once(Err(error))));
+        let mut batches = or_error(result);
         let checked_batches =
             std::iter::from_fn(move || catch_panic(|| batches.next().transpose()).transpose());
         Box::new(checked_batches.filter(|batch| !batch.as_ref().is_ok_and(|batch| batch.num_rows() == 0)))

@@ -1,10 +1,13 @@
 //! Record batches from the row groups of a Parquet file.
 
 mod chunks;
+mod spill;
 
-use super::file::{Batches, DecodedSize, ReadMode, VALUE_BYTES, decode_error, read_footer};
+use super::file::{
+    Batches, DecodedSize, MemoryBudget, ReadMode, VALUE_BYTES, decode_error, or_error, read_footer,
+};
 use arrow_schema::{DataType, Schema, SchemaRef};
-use chunks::Chunks;
+use chunks::{Chunks, decoder_bytes};
 use dunlin_error::Result;
 use parquet::arrow::ProjectionMask;
 use parquet::arrow::arrow_reader::{
@@ -29,6 +32,23 @@ pub(super) struct ParquetFile {
     /// The byte position of each row group. If a group is stored before its predecessor, it gets the
     /// predecessor's position, so that the list ascends.
     pub(super) starts: Vec<u64>,
+    pub(super) budget: Option<MemoryBudget>,
+}
+
+/// A column chunk, with the position of the top-level column that it belongs to.
+type Leaf<'a> = (usize, &'a ColumnChunkMetaData);
+
+/// A row group that is being read.
+#[derive(Clone, Copy)]
+struct RowGroup<'a> {
+    file: &'a ParquetFile,
+    name: &'a str,
+    index: usize,
+    rows: u64,
+    batch_rows: usize,
+    read_mode: ReadMode,
+    /// Whether batches may share dictionaries and pages, which saves copies unless they are spilled.
+    shares_buffers: bool,
 }
 
 impl ParquetFile {
@@ -52,7 +72,7 @@ impl ParquetFile {
         let starts = starts.collect();
         let metadata = ArrowReaderMetadata::try_new(Arc::new(metadata), ArrowReaderOptions::new())
             .map_err(decode_error)?;
-        Ok(ParquetFile { metadata, size, starts })
+        Ok(ParquetFile { metadata, size, starts, budget: None })
     }
 
     pub(super) fn schema(&self) -> &SchemaRef {
@@ -78,40 +98,57 @@ impl ParquetFile {
         columns: &'a [usize],
         read_mode: ReadMode,
     ) -> Batches<'a> {
-        Box::new(groups.flat_map(move |group| {
-            self.read_group(name, group, columns, read_mode)
-                .unwrap_or_else(|error| Box::new(std::iter::once(Err(error))))
-        }))
+        Box::new(groups.flat_map(move |group| or_error(self.read_group(name, group, columns, read_mode))))
     }
 
-    fn read_group(
-        &self,
-        name: &str,
+    fn read_group<'a>(
+        &'a self,
+        name: &'a str,
         index: usize,
         columns: &[usize],
         read_mode: ReadMode,
-    ) -> Result<Batches<'static>> {
-        let (group, leaves) = (self.metadata.metadata().row_group(index), self.metadata.parquet_schema());
-        let mut remaining = u64::try_from(group.num_rows()).map_err(decode_error)?;
-        if remaining == 0 {
+    ) -> Result<Batches<'a>> {
+        let (metadata, schema) = (self.metadata.metadata().row_group(index), self.metadata.parquet_schema());
+        let rows = u64::try_from(metadata.num_rows()).map_err(decode_error)?;
+        if rows == 0 {
             return Ok(Box::new(std::iter::empty()));
         }
-        let mask = ProjectionMask::roots(leaves, columns.iter().copied());
-        let selected: Vec<(usize, &ColumnChunkMetaData)> = (0..group.num_columns())
-            .filter(|leaf| mask.leaf_included(*leaf))
-            .map(|leaf| (leaves.get_column_root_idx(leaf), group.column(leaf)))
+        let leaves: Vec<Leaf> = (0..metadata.num_columns())
+            .map(|leaf| (schema.get_column_root_idx(leaf), metadata.column(leaf)))
+            .filter(|(root, _)| columns.binary_search(root).is_ok())
             .collect();
         let values =
-            selected.iter().fold(0u64, |sum, (_, chunk)| sum.saturating_add(chunk.num_values() as u64));
-        let rows = (BATCH_VALUES / (values / remaining).max(1)).clamp(MIN_BATCH_ROWS, MAX_BATCH_ROWS);
-        let chunks = Chunks::new(name, self.size, selected.iter().map(|(_, chunk)| *chunk), read_mode)?;
+            leaves.iter().fold(0u64, |sum, (_, chunk)| sum.saturating_add(chunk.num_values() as u64));
+        let batch_rows =
+            (BATCH_VALUES / (values / rows).max(1)).clamp(MIN_BATCH_ROWS, MAX_BATCH_ROWS) as usize;
+        let group = RowGroup { file: self, name, index, rows, batch_rows, read_mode, shares_buffers: true };
+        match &self.budget {
+            Some(budget) if columns.len() > 1 && group.decoder_bytes(&leaves) > budget.for_decoding() => {
+                Ok(spill::decode_in_turns(group, leaves, budget))
+            }
+            _ => group.decode(&leaves),
+        }
+    }
+}
+
+impl RowGroup<'_> {
+    fn decoder_bytes(&self, leaves: &[Leaf]) -> u64 {
+        leaves.iter().map(|(_, chunk)| decoder_bytes(self.name, chunk, self.read_mode)).sum()
+    }
+
+    /// Returns the batches of the columns that consist of these `leaves`.
+    fn decode(&self, leaves: &[Leaf]) -> Result<Batches<'static>> {
+        let RowGroup { file, name, rows: mut remaining, read_mode, .. } = *self;
+        let mask =
+            ProjectionMask::roots(file.metadata.parquet_schema(), leaves.iter().map(|(root, _)| *root));
+        let chunks = Chunks::new(name, file.size, leaves.iter().map(|(_, chunk)| *chunk), read_mode)?;
         let mut reader = ParquetRecordBatchReaderBuilder::new_with_metadata(
             chunks.clone(),
-            self.with_stored_text_types(&selected),
+            self.with_stored_text_types(leaves),
         )
-        .with_row_groups(vec![index])
+        .with_row_groups(vec![self.index])
         .with_projection(mask)
-        .with_batch_size(rows as usize)
+        .with_batch_size(self.batch_rows)
         .build()
         .map_err(decode_error)?;
         Ok(Box::new(std::iter::from_fn(move || match reader.next() {
@@ -128,15 +165,20 @@ impl ParquetFile {
     /// Returns metadata that makes the decoder return a text column as a dictionary exactly if its entry in
     /// `chunks` is stored as one. The decoder would otherwise build or expand a dictionary, at the cost of a
     /// hash or a copy per row.
-    fn with_stored_text_types(&self, chunks: &[(usize, &ColumnChunkMetaData)]) -> ArrowReaderMetadata {
-        let mut fields = self.schema().fields().to_vec();
+    fn with_stored_text_types(&self, chunks: &[Leaf]) -> ArrowReaderMetadata {
+        let metadata = &self.file.metadata;
+        let mut fields = metadata.schema().fields().to_vec();
         for (root, chunk) in chunks {
             let value_type = match fields[*root].data_type() {
                 DataType::Dictionary(_, values) => values,
                 other => other,
             };
             let data_type = match value_type {
-                DataType::Utf8 | DataType::LargeUtf8 | DataType::Utf8View if is_dictionary(chunk) => {
+                DataType::Utf8View if !self.shares_buffers => DataType::Utf8,
+                DataType::BinaryView if !self.shares_buffers => DataType::Binary,
+                DataType::Utf8 | DataType::LargeUtf8 | DataType::Utf8View
+                    if self.shares_buffers && is_dictionary(chunk) =>
+                {
                     DataType::Dictionary(DataType::Int32.into(), DataType::Utf8.into())
                 }
                 other => other.clone(),
@@ -144,8 +186,8 @@ impl ParquetFile {
             fields[*root] = Arc::new(fields[*root].as_ref().clone().with_data_type(data_type));
         }
         let options = ArrowReaderOptions::new().with_schema(Arc::new(Schema::new(fields)));
-        ArrowReaderMetadata::try_new(self.metadata.metadata().clone(), options)
-            .unwrap_or_else(|_| self.metadata.clone())
+        ArrowReaderMetadata::try_new(metadata.metadata().clone(), options)
+            .unwrap_or_else(|_| metadata.clone())
     }
 }
 

@@ -1,6 +1,6 @@
 //! The files of a dataset as one table, whose columns are matched by name.
 
-use super::file::{BatchFile, ReadMode, add_location, catch_panic};
+use super::file::{BatchFile, MemoryBudget, ReadMode, add_location, catch_panic};
 use super::partitions;
 use super::schema::{self, Field, FieldKind, Key, Type};
 use super::values::{Scalars, Values};
@@ -76,7 +76,7 @@ pub(crate) struct Table<'a> {
     /// Whether later files may have columns that the first file lacks. This is false for a training table,
     /// because those features would be dropped silently.
     allows_more_columns: bool,
-    memory_budget: Option<u64>,
+    memory_budget: Option<MemoryBudget>,
 }
 
 /// The place of a selected column in one file.
@@ -104,12 +104,12 @@ impl<'a> Table<'a> {
         reader: Reader,
         choose_format: schema::ChooseFormat,
     ) -> Result<Table<'a>> {
-        let source = splits.source().to_string();
+        let (source, memory_budget) = (splits.source().to_string(), MemoryBudget::of(reader));
         let found = splits.scan_ranges(None, |found: &mut Option<ColumnSearch>, range| {
             if found.is_some() && range.bytes.start > 0 {
                 return Ok(ControlFlow::Continue(()));
             }
-            let file = BatchFile::open_within_budget(range, reader.memory_budget)?;
+            let file = BatchFile::open_within_budget(range, memory_budget.as_ref())?;
             let search = match found {
                 Some(search) => search,
                 None if !file.has_rows()? => return Ok(ControlFlow::Continue(())),
@@ -134,7 +134,7 @@ impl<'a> Table<'a> {
             source,
             group: splits.group(),
             allows_more_columns,
-            memory_budget: reader.memory_budget,
+            memory_budget,
         })
     }
 
@@ -229,7 +229,7 @@ impl<'a> Table<'a> {
         read_mode: ReadMode,
         visit: Visit,
     ) -> Result<ParseAttempt<ControlFlow<()>>> {
-        let file = BatchFile::open_within_budget(range, self.memory_budget)?;
+        let file = BatchFile::open_within_budget(range, self.memory_budget.as_ref())?;
         let mut decoder = match self.match_columns(&file, range, positions, read_mode)? {
             Ok(decoder) => decoder,
             // A file without rows may have other columns, because its writer could not infer them.

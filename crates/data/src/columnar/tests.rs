@@ -428,3 +428,41 @@ fn large_arrow_batch_in_any_part_is_rejected_under_a_memory_budget() {
     assert!(matches!(read(0, ROWS), Err(Error::Usage(message)) if message.contains("b: a record batch")));
     assert!(read(0, ROWS / 4).is_ok() && read(2, ROWS).is_ok());
 }
+
+#[test]
+fn parquet_columns_that_exceed_the_memory_budget_give_the_same_data() {
+    const ROWS: i64 = 3000;
+    let words = |period: i64| (0..ROWS).map(move |row| Some(format!("a rather long word {}", row % period)));
+    let long_lists = (0..ROWS).map(|row| Some((0..500).map(move |index| Some((row * index % 11) as f64))));
+    let sparse: Vec<_> = (0..ROWS).map(|row| (Some(vec![row as i32 % 4]), vec![row as f64])).collect();
+    // The late value in `c` makes the reader scan beyond the first batches.
+    let columns: Vec<(&str, ArrayRef)> = vec![
+        ("a", Arc::new(Int64Array::from_iter((0..ROWS).map(|row| (row % 7 > 0).then_some(row % 100))))),
+        ("b", Arc::new(StringViewArray::from_iter(words(5)))),
+        ("c", Arc::new(StringArray::from_iter((1..=ROWS).map(|row| (row == ROWS).then_some("late"))))),
+        ("d", Arc::new(ListArray::from_iter_primitive::<Float64Type, _, _>(long_lists))),
+        ("e", vectors(4, &sparse)),
+        ("y", Arc::new(StringArray::from_iter(words(3)))),
+    ];
+    let directory = TestDir::new();
+    directory.write("part", &encode(columns, 3, 2500));
+    let options = ReadOptions { missing: Missing::Mean, ..one_block() };
+    let read =
+        |budget| Reader::new(&options).with_memory_budget(budget).read(&directory.path("part")).unwrap().data;
+    let expected = read(None);
+    assert_eq!(expected.shape.rows, ROWS as usize);
+    for budget in [1, 100_000] {
+        assert!(read(Some(budget)) == expected, "{budget}");
+    }
+}
+
+#[test]
+fn float32_columns_far_from_zero_equal_their_casts_to_float64() {
+    let singles = || (0..20).map(|row| 1e5 + row as f32 / 19.0);
+    let mut options = ReadOptions { from_origins: true, ..dense() };
+    options.shift_targets();
+    let read = |column: ArrayRef| read(vec![("x", column.clone()), ("y", column)], &options).unwrap().0;
+    let data = read(Arc::new(Float32Array::from_iter_values(singles())));
+    assert_eq!(values(&data), Vec::from_iter(singles()));
+    assert_eq!(data, read(Arc::new(Float64Array::from_iter_values(singles().map(f64::from)))));
+}

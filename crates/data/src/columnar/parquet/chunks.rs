@@ -26,6 +26,19 @@ const PAGE_SIZES_BYTES: u64 = 40;
 /// A page with at most this many bytes and values is accepted, even if the footer declares a smaller chunk.
 const MIN_PAGE_LIMIT: i64 = 1 << 22;
 
+/// The size at which common writers end a page or stop extending a dictionary.
+const TYPICAL_PAGE_BYTES: u64 = 1 << 20;
+
+fn read_bytes(name: &str, read_mode: ReadMode) -> u64 {
+    if read_mode == ReadMode::AllRows && is_remote(name) { REMOTE_READ_BYTES } else { SMALL_READ_BYTES }
+}
+
+/// Estimates the memory for decoding a `chunk` of the file `name`: its read buffer, its dictionary and a page.
+pub(super) fn decoder_bytes(name: &str, chunk: &ColumnChunkMetaData, read_mode: ReadMode) -> u64 {
+    let buffer = chunk.byte_range().1.min(read_bytes(name, read_mode).max(TYPICAL_PAGE_BYTES));
+    buffer + (chunk.uncompressed_size() as u64).min(2 * TYPICAL_PAGE_BYTES)
+}
+
 /// The source from which the Parquet decoder reads one row group.
 #[derive(Clone)]
 pub(super) struct Chunks(Arc<Mutex<State>>);
@@ -65,8 +78,7 @@ impl Chunks {
         selected: impl Iterator<Item = &'a ColumnChunkMetaData>,
         read_mode: ReadMode,
     ) -> Result<Chunks> {
-        let is_download = read_mode == ReadMode::AllRows && is_remote(name);
-        let read_bytes = if is_download { REMOTE_READ_BYTES } else { SMALL_READ_BYTES };
+        let read_bytes = read_bytes(name, read_mode);
         let mut selected: Vec<_> = selected.collect();
         selected.sort_by_key(|chunk| chunk.byte_range());
         let (mut chunks, mut spans) = (Vec::new(), Vec::<Span>::new());

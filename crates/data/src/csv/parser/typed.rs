@@ -162,10 +162,10 @@ impl<'a> BatchParser<'a> {
             }
             Role::Text => PreparedColumn::Text,
             Role::Label if !self.parser.is_regression => PreparedColumn::Class(ids()),
-            Role::Label => PreparedColumn::Target(self.numbers(column, position, None)),
+            Role::Label => PreparedColumn::Target(self.numbers(column, position, 0.0)),
             Role::Number(feature) => {
                 let origin = plan.names.origins.get(feature as usize).copied().unwrap_or(0.0);
-                PreparedColumn::Feature(feature as usize, self.numbers(column, position, Some(origin)))
+                PreparedColumn::Feature(feature as usize, self.numbers(column, position, origin))
             }
             _ => PreparedColumn::Weight(column.to_numbers(|cell| match cell.number() {
                 weight if weight >= 0.0 && (weight as f32).is_finite() => weight,
@@ -203,11 +203,11 @@ impl<'a> BatchParser<'a> {
     }
 
     /// Returns the numbers of a column minus its `origin`, with NaN for each value that must be parsed as
-    /// text. `origin` is `None` if it has not been chosen yet.
-    fn numbers(&mut self, column: &Scalars, position: usize, origin: Option<f64>) -> Vec<f64> {
+    /// text.
+    fn numbers(&mut self, column: &Scalars, position: usize, origin: f64) -> Vec<f64> {
         let (plan, rejects_text) = (self.parser.plan, self.rejects_text(position));
-        let (has_unit, is_shifted) = (!plan.formats[position].unit.is_empty(), origin != Some(0.0));
-        let (origin, buffer) = (origin.unwrap_or(0.0), &mut self.buffer);
+        let (has_unit, is_shifted) = (!plan.formats[position].unit.is_empty(), origin != 0.0);
+        let buffer = &mut self.buffer;
         if column.is_numeric() && !has_unit && !is_shifted {
             // Without the other cases, the loop is vectorized.
             return column.to_numbers(
