@@ -191,6 +191,35 @@ fn training_metrics_of_many_ratings_are_estimated_until_the_run_ends() {
 }
 
 #[test]
+fn training_metrics_of_plbfgs_match_those_of_a_pass_over_the_data() {
+    let dir = TestDir::new();
+    for (model, classes) in [("logistic", 2), ("softmax", 3), ("svm", 3)] {
+        let data = format!("synth:softmax?n=60000&columns=40&nonzeros=20&classes={classes}");
+        let options = "--set solver=plbfgs --set class_weight=balanced --validation 0.02 --workers 2 --epochs 12 --events";
+        let train = |flags: &str| -> Vec<_> {
+            let output =
+                dir.run_line(&format!("train {model} --train {data} {options}{flags}")).assert_exit(0);
+            let events = output.out.lines().map(|line| serde_json::from_str::<Value>(line).unwrap());
+            events
+                .filter_map(|event| event.get("outcome").unwrap_or(&event)["metrics"].as_object().cloned())
+                .collect()
+        };
+        let (estimated, exact) = (train(""), train(" --exact-metrics"));
+        assert_ne!(estimated, exact, "{model} must skip some passes");
+        assert_eq!((estimated.len(), estimated.last()), (exact.len(), exact.last()), "{model}");
+        for (estimated, exact) in estimated.iter().zip(&exact) {
+            for (name, value) in exact {
+                let [actual, expected] = [&estimated[name], value].map(|value| value.as_f64().unwrap());
+                assert!(
+                    (actual - expected).abs() <= 1e-4 * expected.abs().max(1.0),
+                    "{model} {name}: {actual}, {expected}"
+                );
+            }
+        }
+    }
+}
+
+#[test]
 fn estimates_fetch_only_the_items_that_they_need() {
     let (dir, mut rng) = (TestDir::new(), dunlin::rng::stream(1, "ratings", &[]));
     for (name, count, items) in [("train.tsv", 2_000_000, 150_000), ("test.tsv", 3000, 160_000)] {

@@ -463,6 +463,13 @@ pub trait Algorithm: Sized + Send + Sync + 'static {
         false
     }
 
+    /// Returns what [`Algorithm::measure`] would sum over all training data, up to rounding, if the solver has already
+    /// computed that for the current model. The engine may then skip that pass until the run ends. The tables must not be
+    /// partitioned.
+    fn training_sums(&self, _params: &Params) -> Option<Sums> {
+        None
+    }
+
     /// Returns whether the training metrics are means over the ratings that [`Algorithm::measure`] is given, and only
     /// report progress. The engine may then estimate them from a sample until the run ends.
     fn averages_over_ratings(&self) -> bool {

@@ -478,6 +478,10 @@ impl Algorithm for Logistic {
         }
     }
 
+    fn training_sums(&self, params: &Params) -> Option<Sums> {
+        self.plbfgs?.training_sums(params, "loss")
+    }
+
     fn metrics(&self, train: &Sums, test: Option<&Sums>, params: &Params) -> Measured {
         let [penalty, dual_objective, nonzeros] = match self.pcg {
             Some(_) => ["penalty", "bound", "nonzeros"].map(|name| train.get(name)),

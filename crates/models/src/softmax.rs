@@ -343,6 +343,10 @@ impl Algorithm for Softmax {
         sums.add("entropy", totals.entropy);
     }
 
+    fn training_sums(&self, params: &Params) -> Option<Sums> {
+        self.plbfgs?.training_sums(params, "loss")
+    }
+
     fn metrics(&self, train: &Sums, test: Option<&Sums>, params: &Params) -> Measured {
         let weights = params.table::<f32>(WEIGHTS);
         let penalized_rows = self.features + usize::from(self.config.bias == Bias::Costly);

@@ -339,6 +339,10 @@ impl Algorithm for Svm {
         }
     }
 
+    fn training_sums(&self, params: &Params) -> Option<Sums> {
+        self.plbfgs?.training_sums(params, HINGE_LOSS)
+    }
+
     fn metrics(&self, train: &Sums, test: Option<&Sums>, params: &Params) -> Measured {
         let weights = params.table::<f32>(WEIGHTS);
         let penalized_rows = self.features + usize::from(self.config.bias == Bias::Costly);

@@ -77,6 +77,8 @@ pub(crate) trait DynAlgorithm: Send + Sync {
     fn named_columns(&self, params: &Params) -> Option<Vec<usize>>;
     /// Calls [`Algorithm::needs_full_pass`].
     fn needs_full_pass(&self, params: &Params) -> bool;
+    /// Calls [`Algorithm::training_sums`].
+    fn training_sums(&self, params: &Params) -> Option<Sums>;
     /// Calls [`Algorithm::averages_over_ratings`].
     fn averages_over_ratings(&self) -> bool;
     /// Calls [`Algorithm::table_access`].
@@ -225,6 +227,10 @@ impl<A: Algorithm> DynAlgorithm for ErasedAlgorithm<A> {
 
     fn needs_full_pass(&self, params: &Params) -> bool {
         self.algorithm.needs_full_pass(params)
+    }
+
+    fn training_sums(&self, params: &Params) -> Option<Sums> {
+        self.algorithm.training_sums(params)
     }
 
     fn averages_over_ratings(&self) -> bool {

@@ -107,7 +107,10 @@ impl Evaluator {
         let (before, now) = (std::mem::replace(&mut self.position, state.position), state.position);
         let is_unchanged = (before.clock, now.clock) == (0, 0)
             && !(before.epochs..now.epochs).any(|epoch| state.algorithm.changes_model(epoch));
-        let latest = self.latest.take().filter(|latest| is_unchanged && latest.sampling == sampling);
+        let latest = self
+            .latest
+            .take()
+            .filter(|latest| is_unchanged && [sampling, Sampling::Exact].contains(&latest.sampling));
         if let Some(latest) = latest {
             return Ok(latest);
         }
@@ -119,7 +122,7 @@ impl Evaluator {
 
     /// Returns the plan for fetching the rows of a sample, if that replaces the ring pass.
     fn row_fetch(&mut self, state: &mut TrainingState, sampling: Sampling) -> Result<Option<&RowFetch>> {
-        if sampling == Sampling::EXACT {
+        if !matches!(sampling, Sampling::Stride(_)) {
             return Ok(None);
         }
         let key = (state.clocks.hosting.clone(), sampling);
@@ -168,10 +171,25 @@ pub(super) fn evaluate(
     stop_protocol: &StopProtocol,
     sampling: Sampling,
 ) -> Result<Evaluation> {
+    if sampling == Sampling::FromSolver {
+        // Only an exact evaluation may end the run.
+        let estimate = evaluate_from_solver(state)?.filter(|estimate| estimate.converged != Some(true));
+        return estimate.map_or_else(|| evaluate(state, stop_protocol, Sampling::Exact), Ok);
+    }
     evaluate_with(state, sampling, |state| match state.is_partitioned() {
         true => evaluate_by_ring_pass(state, stop_protocol, sampling),
         false => evaluate_complete_tables(state, sampling),
     })
+}
+
+/// Evaluates the model with a pass over only the held-out data, if the solver has the sums of the training data.
+fn evaluate_from_solver(state: &mut TrainingState) -> Result<Option<Evaluation>> {
+    let Some(train) = state.algorithm.training_sums(&state.params) else { return Ok(None) };
+    let evaluate_lanes = |state: &mut TrainingState| {
+        let train = |lane: &Lane| if lane.number == 0 { train.clone() } else { Sums::default() };
+        state.lanes.iter().map(|lane| with_held_out_sums(state, lane, train(lane))).collect()
+    };
+    evaluate_with(state, Sampling::FromSolver, evaluate_lanes).map(Some)
 }
 
 /// Evaluates the model, given a function that returns the sums of each hosted lane.
@@ -218,17 +236,17 @@ pub(super) fn compute_metrics(
         let held_out_metrics = all_metrics.into_iter().filter(|(name, _)| info.needs_test(name));
         metrics.extend(held_out_metrics.map(|(name, value)| (validation_name(name), value)));
     }
-    Evaluation { metrics, converged, sampling: Sampling::EXACT }
+    Evaluation { metrics, converged, sampling: Sampling::Exact }
 }
 
 /// Returns the sums of each hosted lane, computed on complete tables.
 fn evaluate_complete_tables(state: &TrainingState, sampling: Sampling) -> Result<Vec<SplitSums>> {
     let evaluate_lane = |lane: &Lane| {
-        let mut sums = SplitSums::default();
+        let mut sums = Sums::default();
         let labels = |index: usize| state.sharding.labels(lane.number - state.clocks.hosted.start, index);
         lane.blocks.prefetch((0..lane.blocks.len()).filter(|index| labels(*index).is_none()));
         for (index, local) in lane.locals.iter().enumerate() {
-            sums[0].carried.clear();
+            sums.carried.clear();
             for cell in 0..lane.cells {
                 let block = match labels(index) {
                     Some(labels) => BlockGuard::Memory(labels),
@@ -237,26 +255,37 @@ fn evaluate_complete_tables(state: &TrainingState, sampling: Sampling) -> Result
                 let block = sampling.apply(&block, cell);
                 let mut unit = evaluation_unit(state, lane, &block, cell, [cell, lane.cells]);
                 unit.counts_rows = (lane.number, index, cell) == (0, 0, 0);
-                state.algorithm.measure(&unit, &state.params, local.as_ref(), &mut sums[0]);
+                state.algorithm.measure(&unit, &state.params, local.as_ref(), &mut sums);
             }
         }
-        lane.held_out.prefetch(0..lane.held_out.len());
-        let needs_training_block = state.algorithm.model().details.measures_beside && lane.cells == 1;
-        // Test blocks precede validation blocks. The n-th block of each kind is paired with the n-th
-        // training block.
-        let mut counts = [0; 3];
-        for index in 0..lane.held_out.len() {
-            let block = lane.held_out.get(index)?;
-            let split = split_index(&block);
-            let has_training_block = needs_training_block && counts[split] < lane.blocks.len();
-            let beside = has_training_block.then(|| lane.blocks.get(counts[split])).transpose()?;
-            counts[split] += 1;
-            let unit = Unit { beside: beside.as_deref(), ..Unit::single_lane(&block) };
-            state.algorithm.measure(&unit, &state.params, None, &mut sums[split]);
-        }
-        Ok(sums)
+        with_held_out_sums(state, lane, sums)
     };
     state.lanes.iter().map(evaluate_lane).collect()
+}
+
+/// Returns the sums of a lane's training data together with those of its held-out data, computed on complete tables.
+fn with_held_out_sums(state: &TrainingState, lane: &Lane, train: Sums) -> Result<SplitSums> {
+    let [test, validation] = measure_held_out_blocks(state, lane, &|block, beside, sums| {
+        state.algorithm.measure(&Unit { beside, ..Unit::single_lane(block) }, &state.params, None, sums);
+    })?;
+    Ok([train, test, validation])
+}
+
+/// Returns the sums of `measure` over the test blocks and over the validation blocks of `lane`.
+fn measure_held_out_blocks(state: &TrainingState, lane: &Lane, measure: MeasureBlock) -> Result<[Sums; 2]> {
+    lane.held_out.prefetch(0..lane.held_out.len());
+    let needs_training_block = state.algorithm.model().details.measures_beside && lane.cells == 1;
+    let (mut sums, mut counts) = (<[Sums; 2]>::default(), [0; 2]);
+    for index in 0..lane.held_out.len() {
+        let block = lane.held_out.get(index)?;
+        let split = usize::from(is_validation(&block));
+        // The n-th held-out block of each kind has the users of the n-th training block.
+        let has_training_block = needs_training_block && counts[split] < lane.blocks.len();
+        let beside = has_training_block.then(|| lane.blocks.get(counts[split])).transpose()?;
+        counts[split] += 1;
+        measure(&block, beside.as_deref(), &mut sums[split]);
+    }
+    Ok(sums)
 }
 
 /// A function that evaluates a held-out block, given the training block of [`Unit::beside`].
@@ -270,17 +299,7 @@ pub(super) fn measure_held_out(
 ) -> Result<[Option<Sums>; 2]> {
     let mut leaves = [Vec::new(), Vec::new()];
     for lane in &state.lanes {
-        let needs_training_block = state.algorithm.model().details.measures_beside && lane.cells == 1;
-        let (mut sums, mut counts) = (<[Sums; 2]>::default(), [0; 2]);
-        for index in 0..lane.held_out.len() {
-            let block = lane.held_out.get(index)?;
-            let split = usize::from(is_validation(&block));
-            // The n-th held-out block of each kind has the users of the n-th training block.
-            let has_training_block = needs_training_block && counts[split] < lane.blocks.len();
-            let beside = has_training_block.then(|| lane.blocks.get(counts[split])).transpose()?;
-            counts[split] += 1;
-            measure(&block, beside.as_deref(), &mut sums[split]);
-        }
+        let sums = measure_held_out_blocks(state, lane, measure)?;
         leaves.iter_mut().zip(sums).for_each(|(leaves, sums)| leaves.push((Node::leaf(lane.number), sums)));
     }
     let (source, [test, validation]) = (state.source, leaves);

@@ -37,7 +37,8 @@ pub trait Observer {
     }
 
     /// Returns whether the training metrics in [`Event::Evaluated`] may be estimates, which saves time on large data; see
-    /// [`Algorithm::averages_over_ratings`](crate::Algorithm::averages_over_ratings). Those of the outcome are always exact.
+    /// [`Algorithm::averages_over_ratings`](crate::Algorithm::averages_over_ratings) and
+    /// [`Algorithm::training_sums`](crate::Algorithm::training_sums). Those of the outcome are always exact.
     fn accepts_estimates(&self) -> bool {
         false
     }

@@ -32,7 +32,7 @@ use super::settings::Standardize;
 use crate::details::table;
 use dunlin::algorithm::metadata::TableNote;
 use dunlin::table::Type;
-use dunlin::{Axis, Params, Shape, TableSpec};
+use dunlin::{Axis, Params, Shape, Sums, TableSpec};
 use dunlin_math::isa::{self, Isa};
 
 /// The index of the model's table, which holds the best point so far in single precision. This and the
@@ -135,6 +135,9 @@ struct LossSums {
     tangent_bound: f64,
 }
 
+/// The error rate of weights whose metrics the solver does not know.
+const NOT_EVALUATED: f64 = 1.0;
+
 /// The scalar state of the solver. Counts and flags are stored as floats, like the rest of the table.
 #[repr(C)]
 #[derive(Clone, Copy, Debug, bytemuck::Pod, bytemuck::Zeroable)]
@@ -143,8 +146,8 @@ struct State {
     rows: f64,
     /// The sum of their weights.
     total_weight: f64,
-    /// 1 once [`FEATURES`] is filled in.
-    is_initialized: f64,
+    /// The weighted fraction of the rows that [`WEIGHTS`] misclassifies, or [`NOT_EVALUATED`].
+    error_rate: f64,
     /// Number of rows evaluated in this epoch, and their loss.
     rows_seen: f64,
     loss: LossSums,
@@ -188,6 +191,11 @@ impl State {
 
     fn store(self, params: &mut Params) {
         params.table_mut::<f64>(STATE).row_mut(0).copy_from_slice(bytemuck::cast_slice(&[self]));
+    }
+
+    /// Returns whether [`FEATURES`] is filled in.
+    fn is_initialized(&self) -> bool {
+        self.smoothing > 0.0
     }
 
     fn needs_curvature(&self) -> bool {
@@ -312,6 +320,19 @@ impl Plbfgs {
             f64::from(table.row(row)[column])
         });
         (self.penalty(params, &weights), State::load(params).lower_bound)
+    }
+
+    /// Implements [`Algorithm::training_sums`](dunlin::Algorithm::training_sums) for a model that sums its loss under
+    /// the key `loss`. The values are those of the best point before it was rounded to single precision.
+    pub(crate) fn training_sums(&self, params: &Params, loss: &'static str) -> Option<Sums> {
+        let state = State::load(params);
+        (state.is_initialized() && state.error_rate < NOT_EVALUATED).then(|| {
+            let mut sums = Sums::default();
+            sums.add("rows", state.total_weight);
+            sums.add("correct", (1.0 - state.error_rate) * state.total_weight);
+            sums.add(loss, (state.best_objective - self.penalty_and_bound(params).0) / self.objective.c);
+            sums
+        })
     }
 
     fn penalty(&self, params: &Params, point: &[f64]) -> f64 {

@@ -3,8 +3,8 @@
 //! It works on copies of the tables whose outputs are grouped for the vectorized kernels. Every sum runs over rows and
 //! inputs in order, so the results are bitwise identical to those of the sparse pass.
 
-use super::evaluate::Pass;
-use super::{DENSE_BLOCK, FEATURES, GRADIENT, LossSums, MOMENTS, TRIAL};
+use super::evaluate::{Pass, PassSums};
+use super::{DENSE_BLOCK, FEATURES, GRADIENT, MOMENTS, TRIAL};
 use crate::linear::pass::{ROW_BATCH, add_batch_gradient, fill_batch, score_batch, split_batch};
 use dunlin::TableMut;
 
@@ -58,7 +58,7 @@ impl Pass<'_> {
     }
 
     #[inline(always)]
-    pub(super) fn run_dense<const W: usize>(self) -> LossSums {
+    pub(super) fn run_dense<const W: usize>(self) -> PassSums {
         let Pass { solver, rows: block, classes, params, mut losses } = self;
         let (inputs, outputs) = (solver.inputs, if W == 1 { 1 } else { solver.outputs });
         let [trial, mut gradient_table, mut moments_table, table, features] =

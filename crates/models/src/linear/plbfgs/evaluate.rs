@@ -43,14 +43,24 @@ impl Plbfgs {
         if self.uses_multipliers() {
             multipliers.resize(classes.len() * self.outputs, 0.0);
         }
-        let (state, total) = (State::load(params), LossSums::default());
+        let (state, total) = (State::load(params), PassSums::default());
         let losses = RowLosses { loss: self.objective.loss, state, multipliers, total };
-        let loss = run_at(self.isa, Pass { solver: self, rows, classes, params, losses });
+        let PassSums { loss, errors } =
+            run_at(self.isa, Pass { solver: self, rows, classes, params, losses });
         sums.add("rows", classes.len() as f64);
+        sums.add("errors", errors / self.objective.c);
         sums.add("loss", loss.exact);
         sums.add("smooth_loss", loss.smooth);
         sums.add("minorant", loss.tangent_bound);
     }
+}
+
+/// Sums over the rows of a block, in which each row counts C times its weight.
+#[derive(Default)]
+pub(super) struct PassSums {
+    loss: LossSums,
+    /// The misclassified rows.
+    errors: f64,
 }
 
 /// An accumulator of the losses of a block's rows.
@@ -58,7 +68,7 @@ pub(super) struct RowLosses<'a> {
     loss: Loss,
     state: State,
     multipliers: &'a mut [f32],
-    pub(super) total: LossSums,
+    pub(super) total: PassSums,
 }
 
 impl RowLosses<'_> {
@@ -79,6 +89,7 @@ impl RowLosses<'_> {
     #[inline(always)]
     pub(super) fn add(&mut self, row: usize, class: u32, c: f64, scores: &mut [f64], curvatures: &mut [f64]) {
         let outputs = scores.len();
+        self.total.errors += c * f64::from(!is_correct(scores, class as usize));
         if matches!(self.loss, Loss::Logistic | Loss::Softmax) {
             let groups = bytemuck::cast_slice_mut::<f64, [f64; 1]>(scores);
             let (loss, _) = match self.loss {
@@ -133,10 +144,23 @@ impl RowLosses<'_> {
 
     #[inline(always)]
     fn accumulate(&mut self, c: f64, [exact, smooth, tangent_bound]: [f64; 3]) {
-        self.total.exact += c * exact;
-        self.total.smooth += c * smooth;
-        self.total.tangent_bound += c * tangent_bound;
+        self.total.loss.exact += c * exact;
+        self.total.loss.smooth += c * smooth;
+        self.total.loss.tangent_bound += c * tangent_bound;
     }
+}
+
+/// Returns whether `scores` predict `class`. The first of equal scores wins.
+#[inline(always)]
+fn is_correct(scores: &[f64], class: usize) -> bool {
+    if let [margin] = scores {
+        return usize::from(*margin > 0.0) == class;
+    }
+    let own = scores[class];
+    scores
+        .iter()
+        .enumerate()
+        .fold(true, |wins, (other, score)| wins & ((*score < own) | (*score == own) & (other >= class)))
 }
 
 /// The kernel that evaluates the trial point on the rows of one block.
@@ -149,10 +173,10 @@ pub(super) struct Pass<'a> {
 }
 
 impl Kernel for Pass<'_> {
-    type Out = LossSums;
+    type Out = PassSums;
 
     #[inline(always)]
-    fn run(self) -> LossSums {
+    fn run(self) -> PassSums {
         match self.solver.outputs {
             1 if self.prefers_dense() => self.run_dense::<1>(),
             _ if self.prefers_dense() => self.run_dense::<4>(),
@@ -165,7 +189,7 @@ impl Kernel for Pass<'_> {
 
 impl Pass<'_> {
     #[inline(always)]
-    fn run_sparse(mut self, scores: &mut [f64], curvatures: &mut [f64]) -> LossSums {
+    fn run_sparse(mut self, scores: &mut [f64], curvatures: &mut [f64]) -> PassSums {
         let (solver, outputs) = (self.solver, scores.len());
         let [trial, features, mut gradient, mut moments, table] =
             self.params.tables_mut::<f64, 5>([TRIAL, FEATURES, GRADIENT, MOMENTS, DENSE_BLOCK]);

@@ -2,8 +2,8 @@
 //! conditions.
 
 use super::{
-    DENSE_BLOCK, GRADIENT, HISTORY, LossSums, MOMENTS, Plbfgs, State, TRIAL, VECTORS, Vector, WEIGHTS,
-    penalty_coefficients,
+    DENSE_BLOCK, GRADIENT, HISTORY, LossSums, MOMENTS, NOT_EVALUATED, Plbfgs, State, TRIAL, VECTORS, Vector,
+    WEIGHTS, penalty_coefficients,
 };
 use crate::linear::{dot, parabola_minimizer};
 use dunlin::{Error, Params, Result, Sums};
@@ -27,7 +27,7 @@ impl Plbfgs {
     /// the next one.
     pub(crate) fn end_clock(&self, sums: &Sums, params: &mut Params) -> Result<()> {
         let mut state = State::load(params);
-        if state.is_initialized == 0.0 {
+        if !state.is_initialized() {
             let variance = self.initialize_features(state.total_weight, params);
             self.set_first_trial(params);
             // Data with a few long rows is linearly separable, and its Lagrange multipliers are of the order
@@ -35,7 +35,7 @@ impl Plbfgs {
             let smoothing = if self.is_low_rank { (0.1 * self.objective.c * variance).max(1.0) } else { 1.0 };
             let (best_objective, previous_slack) = (f64::MAX, f64::MAX);
             state = State {
-                is_initialized: 1.0,
+                error_rate: NOT_EVALUATED,
                 best_objective,
                 previous_slack,
                 damping: INITIAL_DAMPING,
@@ -50,8 +50,12 @@ impl Plbfgs {
         if state.rows_seen >= state.rows {
             let had_curvature = state.needs_curvature();
             state.multiplier_update_smoothing = 0.0;
-            self.process_trial(&mut state, params)?;
-            self.set_trial(&state, params);
+            let error_rate = match sums.get("rows") == state.rows {
+                true => sums.get("errors") / state.total_weight,
+                false => NOT_EVALUATED, // The pass took several clocks.
+            };
+            self.process_trial(&mut state, error_rate, params)?;
+            self.set_trial(&mut state, params);
             self.clear_sums(had_curvature, params);
             (state.rows_seen, state.loss) = (0.0, LossSums::default());
         }
@@ -59,7 +63,7 @@ impl Plbfgs {
         Ok(())
     }
 
-    fn process_trial(&self, state: &mut State, params: &mut Params) -> Result<()> {
+    fn process_trial(&self, state: &mut State, error_rate: f64, params: &mut Params) -> Result<()> {
         let [trial, mut gradient] = [TRIAL, GRADIENT].map(|table| {
             let table = params.table::<f64>(table);
             self.build_vector(|input, output| table.row(input)[output])
@@ -81,7 +85,7 @@ impl Plbfgs {
             )));
         }
         if exact_objective - RELATIVE_ROUNDING_ERROR * exact_objective <= state.best_objective {
-            state.best_objective = exact_objective;
+            (state.best_objective, state.error_rate) = (exact_objective, error_rate);
             self.publish(&trial, params);
         }
         let armijo_bound = state.objective
@@ -146,7 +150,7 @@ impl Plbfgs {
         }
     }
 
-    fn set_trial(&self, state: &State, params: &mut Params) {
+    fn set_trial(&self, state: &mut State, params: &mut Params) {
         let [point, direction, means] =
             [Vector::Point, Vector::Direction, Vector::Means].map(|row| row.get(params));
         let mut trial: Vec<f64> =
@@ -165,6 +169,7 @@ impl Plbfgs {
         if state.accepted_points == 1.0 && Vector::Point.get(params).iter().all(|weight| *weight == 0.0) {
             // Publish the first trial point before it is evaluated, because it classifies better than zero
             // weights.
+            state.error_rate = NOT_EVALUATED;
             self.publish(&trial, params);
         }
     }
