@@ -1,6 +1,8 @@
 //! Tests of Parquet and Arrow input. `distributed::tests` compares it with CSV, and the Python tests read the files
 //! of other writers.
 
+use super::file::{BatchFile, MemoryBudget, ReadMode};
+use crate::splits::FileRange;
 use crate::testing::{TestDir, assert_rejected, one_block};
 use crate::{
     Contents, Data, Kind, Layout, Missing, Notes, ReadOptions, Reader, Schema, describe_data, read_with_notes,
@@ -435,7 +437,6 @@ fn parquet_columns_that_exceed_the_memory_budget_give_the_same_data() {
     let words = |period: i64| (0..ROWS).map(move |row| Some(format!("a rather long word {}", row % period)));
     let long_lists = (0..ROWS).map(|row| Some((0..500).map(move |index| Some((row * index % 11) as f64))));
     let sparse: Vec<_> = (0..ROWS).map(|row| (Some(vec![row as i32 % 4]), vec![row as f64])).collect();
-    // The late value in `c` makes the reader scan beyond the first batches.
     let columns: Vec<(&str, ArrayRef)> = vec![
         ("a", Arc::new(Int64Array::from_iter((0..ROWS).map(|row| (row % 7 > 0).then_some(row % 100))))),
         ("b", Arc::new(StringViewArray::from_iter(words(5)))),
@@ -446,7 +447,8 @@ fn parquet_columns_that_exceed_the_memory_budget_give_the_same_data() {
     ];
     let directory = TestDir::new();
     directory.write("part", &encode(columns, 3, 2500));
-    let options = ReadOptions { missing: Missing::Mean, ..one_block() };
+    let categorical = vec!["b".into(), "c".into()];
+    let options = ReadOptions { missing: Missing::Mean, categorical, ..one_block() };
     let read =
         |budget| Reader::new(&options).with_memory_budget(budget).read(&directory.path("part")).unwrap().data;
     let expected = read(None);
@@ -454,15 +456,28 @@ fn parquet_columns_that_exceed_the_memory_budget_give_the_same_data() {
     for budget in [1, 100_000] {
         assert!(read(Some(budget)) == expected, "{budget}");
     }
+    // A caller that asks for the first rows may go on to read all of them.
+    let name = &directory.path("part");
+    let size = std::fs::metadata(name).unwrap().len();
+    let scan = |budget| -> Vec<RecordBatch> {
+        let budget = MemoryBudget::of(Reader::new(&options).with_memory_budget(budget));
+        let file = BatchFile::open_within_budget(&FileRange { name, size, bytes: 0..size }, budget.as_ref())
+            .unwrap();
+        file.batches(&(0..size), &[0, 3], ReadMode::FirstRows).map(Result::unwrap).collect()
+    };
+    assert!(scan(Some(1)) == scan(None));
 }
 
 #[test]
-fn float32_columns_far_from_zero_equal_their_casts_to_float64() {
+fn float32_columns_far_from_zero_are_centered_exactly() {
     let singles = || (0..20).map(|row| 1e5 + row as f32 / 19.0);
     let mut options = ReadOptions { from_origins: true, ..dense() };
     options.shift_targets();
-    let read = |column: ArrayRef| read(vec![("x", column.clone()), ("y", column)], &options).unwrap().0;
-    let data = read(Arc::new(Float32Array::from_iter_values(singles())));
-    assert_eq!(values(&data), Vec::from_iter(singles()));
-    assert_eq!(data, read(Arc::new(Float64Array::from_iter_values(singles().map(f64::from)))));
+    let column: ArrayRef = Arc::new(Float32Array::from_iter_values(singles()));
+    let (data, _) = read(vec![("x", column.clone()), ("y", column)], &options).unwrap();
+    assert_eq!(values(&data), Vec::from_iter(singles().map(|value| value - 1e5)));
+    assert_eq!(
+        data.blocks[0].targets(),
+        Vec::from_iter(singles().map(|value| value - data.names.target_origin(&data.shape) as f32))
+    );
 }

@@ -206,13 +206,18 @@ impl<'a> BatchParser<'a> {
     /// text.
     fn numbers(&mut self, column: &Scalars, position: usize, origin: f64) -> Vec<f64> {
         let (plan, rejects_text) = (self.parser.plan, self.rejects_text(position));
-        let (has_unit, is_shifted) = (!plan.formats[position].unit.is_empty(), origin != 0.0);
+        let has_unit = !plan.formats[position].unit.is_empty();
+        // Earlier releases converted the file to CSV.
+        let uses_decimals = self.parser.reader.legacy_rules && origin != 0.0;
         let buffer = &mut self.buffer;
-        if column.is_numeric() && !has_unit && !is_shifted {
+        if column.is_numeric() && !has_unit && !uses_decimals {
             // Without the other cases, the loop is vectorized.
             return column.to_numbers(
                 #[inline(always)]
-                |cell| Some(cell.number()).filter(|value| (*value as f32).is_finite()).unwrap_or(f64::NAN),
+                |cell| {
+                    Some(cell.number()).filter(|value| (*value as f32).is_finite()).unwrap_or(f64::NAN)
+                        - origin
+                },
             );
         }
         column.to_numbers(
@@ -221,7 +226,7 @@ impl<'a> BatchParser<'a> {
                 let value = match cell {
                     Cell::Text(text) if !rejects_text => plan.number(position, text).unwrap_or(f64::NAN),
                     _ if has_unit => f64::NAN,
-                    Cell::Single(value) if is_shifted => widen_via_decimal(value, buffer),
+                    Cell::Single(value) if uses_decimals => widen_via_decimal(value, buffer),
                     other => other.number(),
                 };
                 if (value as f32).is_finite() { value - origin } else { f64::NAN }
