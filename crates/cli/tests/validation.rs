@@ -191,14 +191,23 @@ fn training_metrics_of_many_ratings_are_estimated_until_the_run_ends() {
 }
 
 #[test]
-fn training_metrics_of_plbfgs_match_those_of_a_pass_over_the_data() {
+fn estimated_training_metrics_match_those_of_a_pass_over_the_data() {
     let dir = TestDir::new();
-    for (model, classes) in [("logistic", 2), ("softmax", 3), ("svm", 3)] {
-        let data = format!("synth:softmax?n=60000&columns=40&nonzeros=20&classes={classes}");
-        let options = "--set solver=plbfgs --set class_weight=balanced --validation 0.02 --workers 2 --epochs 12 --events";
+    let rows = "--train synth:softmax?n=60000&columns=40&nonzeros=20&classes";
+    let plbfgs = "--set solver=plbfgs --set class_weight=balanced --epochs 8";
+    let documents = "--train synth:lda?docs=17000&words=100&length=10";
+    for (model, tolerance) in [
+        (format!("logistic {rows}=2 {plbfgs}"), 1e-4),
+        (format!("softmax {rows}=3 {plbfgs}"), 1e-4),
+        (format!("svm {rows}=3 {plbfgs}"), 1e-4),
+        // Some of these blocks are too short to have a row in the sample.
+        (format!("sparse-coding {rows}=2 --set atoms=2 --blocks 8000 --epochs 2"), 0.03),
+        (format!("lda-vb {documents} --set topics=2 --set e_step_rounds=3 --blocks 3000 --epochs 2"), 0.03),
+    ] {
         let train = |flags: &str| -> Vec<_> {
-            let output =
-                dir.run_line(&format!("train {model} --train {data} {options}{flags}")).assert_exit(0);
+            let output = dir
+                .run_line(&format!("train {model} --validation 0.02 --workers 2 --events{flags}"))
+                .assert_exit(0);
             let events = output.out.lines().map(|line| serde_json::from_str::<Value>(line).unwrap());
             events
                 .filter_map(|event| event.get("outcome").unwrap_or(&event)["metrics"].as_object().cloned())
@@ -211,7 +220,7 @@ fn training_metrics_of_plbfgs_match_those_of_a_pass_over_the_data() {
             for (name, value) in exact {
                 let [actual, expected] = [&estimated[name], value].map(|value| value.as_f64().unwrap());
                 assert!(
-                    (actual - expected).abs() <= 1e-4 * expected.abs().max(1.0),
+                    (actual - expected).abs() <= tolerance * expected.abs().max(1.0),
                     "{model} {name}: {actual}, {expected}"
                 );
             }

@@ -9,12 +9,9 @@
 use super::collective::{Assembler, Assignment, Group};
 use super::part::Part;
 use super::row_builder::sum_of_squares;
-use super::shuffle::gather;
+use super::selection::{sample_count, select_samples};
 use super::stats::ValueStats;
-use super::{
-    Block, BlockStore, Contents, Data, Documents, Kind, Names, Ratings, ReadOptions, Scratch, Shape,
-    pair_rows,
-};
+use super::{Block, BlockStore, Contents, Data, Kind, Names, ReadOptions, Scratch, Shape, pair_rows};
 use dunlin_error::{Error, Result};
 use dunlin_rng::{Stream, stream};
 use serde::{Deserialize, Serialize};
@@ -70,7 +67,7 @@ pub fn split_into_folds(
     rows.sort_by_key(|(class, ..)| *class);
     let rows: Vec<_> = rows.chunk_by(|a, b| a.0 == b.0).filter(|class| class.len() > 1).flatten().collect();
     if !(2..=rows.len()).contains(&folds) {
-        let (count, noun) = (rows.len(), sample_noun(data.shape.kind));
+        let (count, noun) = (rows.len(), data.shape.kind.sample_noun());
         return invalid(&format!("expected at least 2, and at most the {count} {noun} that can be held out"));
     }
     let split_off = |fold: usize| {
@@ -122,7 +119,7 @@ pub(crate) fn split(
     let (is_held_out, SelectionState { targets, .. }) = select(&part, sampler, config.seed, group)?;
     let counts = group.concat(count_held_out(&is_held_out))?;
     if counts.iter().all(|count| *count == 0) {
-        let (fraction, noun) = (config.share, sample_noun(part.data.shape.kind));
+        let (fraction, noun) = (config.share, part.data.shape.kind.sample_noun());
         return Err(Error::Usage(format!(
             "--validation {fraction}: none of the {noun} can be held out, because each is the only one of \
              its class, user or item"
@@ -275,23 +272,6 @@ fn training_targets(block: &Block, is_held_out: &[bool]) -> impl Iterator<Item =
     targets.iter().zip(is_held_out).filter(|(_, is_held_out)| !**is_held_out).map(|(target, _)| *target)
 }
 
-/// Returns the plural noun for the samples of this kind of data.
-fn sample_noun(kind: Kind) -> &'static str {
-    match kind {
-        Kind::Labelled => "rows",
-        Kind::Ratings => "ratings",
-        Kind::Documents => "documents",
-    }
-}
-
-/// Returns the number of rows, ratings or documents in a block.
-fn sample_count(block: &Block) -> usize {
-    match &block.contents {
-        Contents::Ratings(ratings) => ratings.ratings.len(),
-        _ => block.rows(),
-    }
-}
-
 /// Returns whether there are too many distinct labels for a stratified selection of `quota` rows.
 fn has_continuous_labels(shape: &Shape, quota: usize) -> bool {
     const PLAUSIBLE_CLASSES: usize = 50;
@@ -320,7 +300,7 @@ impl Sampler {
         let groups = if shape.kind == Kind::Ratings { [shape.rows, shape.columns] } else { [classes, 0] };
         let min_training = classes.max(1);
         if quota == 0 || quota + min_training > total {
-            let noun = sample_noun(shape.kind);
+            let noun = shape.kind.sample_noun();
             let problem = match quota {
                 0 => "nothing would be held out".to_string(),
                 _ if classes > 1 => {
@@ -449,31 +429,6 @@ impl BlockStats {
             samples: self.samples + other.samples,
             squares: self.squares + other.squares,
             weight: self.weight + other.weight,
-        }
-    }
-}
-
-/// Copies the samples of `block` at `positions`.
-fn select_samples(block: &Block, positions: &[usize]) -> Contents {
-    match &block.contents {
-        Contents::Ratings(ratings) => Contents::Ratings(Ratings {
-            users: positions.iter().map(|index| ratings.users[*index]).collect(),
-            items: positions.iter().map(|index| ratings.items[*index]).collect(),
-            ratings: positions.iter().map(|index| ratings.ratings[*index]).collect(),
-        }),
-        Contents::Documents(documents) => {
-            let mut selected = Documents { offsets: vec![0], ..Documents::default() };
-            for index in positions {
-                let entries = documents.offsets[*index] as usize..documents.offsets[*index + 1] as usize;
-                selected.words.extend_from_slice(&documents.words[entries.clone()]);
-                selected.counts.extend_from_slice(&documents.counts[entries]);
-                selected.offsets.push(selected.words.len() as u32);
-            }
-            Contents::Documents(selected)
-        }
-        _ => {
-            let rows: Vec<(usize, usize)> = positions.iter().map(|index| (0, *index)).collect();
-            gather(std::slice::from_ref(block), &rows)
         }
     }
 }

@@ -79,6 +79,7 @@ mod row_view;
 mod sample;
 mod schema;
 mod scratch_file;
+mod selection;
 mod shuffle;
 mod source_files;
 mod spill;
@@ -138,6 +139,17 @@ pub enum Kind {
     Ratings,
     /// Bags of words.
     Documents,
+}
+
+impl Kind {
+    /// Returns the plural noun for the samples of this kind of data.
+    pub fn sample_noun(self) -> &'static str {
+        match self {
+            Kind::Labelled => "rows",
+            Kind::Ratings => "ratings",
+            Kind::Documents => "documents",
+        }
+    }
 }
 
 /// Feature rows in compressed sparse row (CSR) format. Row r is `columns[offsets[r]..offsets[r + 1]]` and the

@@ -470,10 +470,11 @@ pub trait Algorithm: Sized + Send + Sync + 'static {
         None
     }
 
-    /// Returns whether the training metrics are means over the ratings that [`Algorithm::measure`] is given, and only
-    /// report progress. The engine may then estimate them from a sample until the run ends.
-    fn averages_over_ratings(&self) -> bool {
-        false
+    /// Returns the number of rows, ratings or documents from which the training metrics can be estimated, if they only
+    /// report progress. Until the run ends, [`Algorithm::measure`] may then get a sample of each block, together with the
+    /// state of the whole block.
+    fn evaluation_sample_size(&self) -> Option<usize> {
+        None
     }
 
     /// Returns the parts of the saved tables that inference and [`Algorithm::readable`] need at a time.

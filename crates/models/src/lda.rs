@@ -309,7 +309,7 @@ impl Algorithm for Lda {
     /// Returns `train_loglik` (the joint log-likelihood log p(w, z), in nats), `train_loglik_per_token`, and
     /// `heldout_loglik_per_token` (the mean log-likelihood of the held-out halves of the test documents).
     fn metrics(&self, train: &Sums, test: Option<&Sums>, params: &Params) -> Measured {
-        self.plateau.update(train, self.config.least_gain);
+        self.plateau.update(train, train.get("tokens"), self.config.least_gain);
         let word_terms =
             if train.get("row_blocks") > 0.0 { train.get("word_terms") } else { self.word_terms(params) };
         let log_likelihood = train.get("documents_loglik") + self.words_loglik(params, word_terms);

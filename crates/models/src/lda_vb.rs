@@ -136,6 +136,7 @@ pub struct LdaVb {
     config: Config,
     words: usize,
     documents: usize,
+    tokens: usize,
     corpus_size: Option<usize>,
     /// The parent, whose words start from its λ instead of noise.
     parent: Option<Arc<WarmStart>>,
@@ -231,6 +232,7 @@ impl Build<LdaVb> for Options {
             config: self.config.clone(),
             words: shape.columns,
             documents: shape.rows,
+            tokens: shape.samples,
             corpus_size: (self.corpus_size > 0).then_some(self.corpus_size),
             parent: None,
             plateau: Plateau::default(),
@@ -327,10 +329,18 @@ impl Algorithm for LdaVb {
         }
     }
 
+    /// Allows a sample unless the state has values for each document.
+    fn evaluation_sample_size(&self) -> Option<usize> {
+        (self.config.start != GammaInit::Warm).then_some(2000)
+    }
+
     fn metrics(&self, train: &Sums, test: Option<&Sums>, params: &Params) -> Measured {
-        self.plateau.update(train, self.config.least_gain);
-        let bound = train.get("documents_bound") + self.topics_bound(params);
-        let mut metrics = vec![("train_bound_per_token", bound / train.get("tokens").max(1.0))];
+        // The documents' term may cover only a sample.
+        let tokens = if train.is_empty() { 0.0 } else { self.tokens as f64 };
+        let documents_bound = train.get("documents_bound") * (tokens / train.get("tokens").max(1.0));
+        self.plateau.update(train, tokens, self.config.least_gain);
+        let bound = documents_bound + self.topics_bound(params);
+        let mut metrics = vec![("train_bound_per_token", bound / tokens.max(1.0))];
         if let Some(test) = test {
             let (total, tokens) = (test.get("heldout_loglik"), test.get("heldout_tokens"));
             metrics.extend(crate::linear::mean_metric("heldout_loglik_per_token", total, tokens));

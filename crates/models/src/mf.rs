@@ -428,8 +428,9 @@ impl Algorithm for Mf {
         Ok(())
     }
 
-    fn averages_over_ratings(&self) -> bool {
-        true
+    /// Returns a size at which the standard error of an RMSE is about 0.15%.
+    fn evaluation_sample_size(&self) -> Option<usize> {
+        Some(250_000)
     }
 
     fn table_access(&self) -> TableAccess {

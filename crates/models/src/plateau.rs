@@ -47,8 +47,7 @@ pub(crate) struct Plateau(Arc<AtomicBool>);
 impl Plateau {
     /// Updates the flag from the training sums. It is set if `min_gain` is positive and the gain per token is
     /// below it.
-    pub(crate) fn update(&self, train: &Sums, min_gain: f64) {
-        let tokens = train.get("tokens");
+    pub(crate) fn update(&self, train: &Sums, tokens: f64, min_gain: f64) {
         let is_flat =
             train.get("short_histories") == 0.0 && min_gain > 0.0 && train.get("gain") < min_gain * tokens;
         self.0.store(tokens > 0.0 && is_flat, Ordering::Relaxed);
@@ -71,7 +70,7 @@ mod tests {
             let mut sums = Sums::default();
             sums.add("tokens", 100.0);
             history.add_to(&mut sums);
-            plateau.update(&sums, 0.01);
+            plateau.update(&sums, sums.get("tokens"), 0.01);
             plateau.is_reached()
         };
         for value in 0..9 {
@@ -83,7 +82,7 @@ mod tests {
         (0..9).for_each(|_| history.push(9.0));
         // The history now holds ten equal values.
         assert!(update(&history));
-        plateau.update(&Sums::default(), 0.01);
+        plateau.update(&Sums::default(), 0.0, 0.01);
         assert!(!plateau.is_reached(), "an evaluation without tokens is not a plateau");
     }
 }

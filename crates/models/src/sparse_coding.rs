@@ -361,6 +361,10 @@ impl Algorithm for SparseCoding {
         }
     }
 
+    fn evaluation_sample_size(&self) -> Option<usize> {
+        Some(5000)
+    }
+
     fn metrics(&self, train: &Sums, test: Option<&Sums>, _: &Params) -> Measured {
         let mean = |sums: &Sums, name| sums.get(name) / sums.get("rows").max(1.0);
         let mut metrics =

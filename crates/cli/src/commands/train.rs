@@ -34,8 +34,8 @@ pub(crate) struct Train {
     /// reader closes the pipe
     #[arg(long, conflicts_with = "json")]
     pub(crate) events: bool,
-    /// Compute the training metrics of every evaluation in a pass over all data. Until a large run ends, mf otherwise
-    /// estimates them from a sample, and solver=plbfgs reports those that it computes while training
+    /// Compute the training metrics of every evaluation in a pass over all data. Until a large run ends, some models
+    /// otherwise estimate them, from a sample or from the solver's own sums
     #[arg(long)]
     pub(crate) exact_metrics: bool,
     /// Serve the live page of `dunlin ui` on 127.0.0.1 while training. Needs --out [default port: 8470, or a free one]

@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::testing::TestDir;
-use crate::{read, read_to_disk};
+use crate::{Ratings, read, read_to_disk};
 use std::collections::BTreeSet;
 
 const SOURCES: [&str; 5] = [

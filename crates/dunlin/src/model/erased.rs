@@ -79,8 +79,8 @@ pub(crate) trait DynAlgorithm: Send + Sync {
     fn needs_full_pass(&self, params: &Params) -> bool;
     /// Calls [`Algorithm::training_sums`].
     fn training_sums(&self, params: &Params) -> Option<Sums>;
-    /// Calls [`Algorithm::averages_over_ratings`].
-    fn averages_over_ratings(&self) -> bool;
+    /// Calls [`Algorithm::evaluation_sample_size`].
+    fn evaluation_sample_size(&self) -> Option<usize>;
     /// Calls [`Algorithm::table_access`].
     fn table_access(&self) -> TableAccess;
     /// Calls [`Algorithm::class_scores`].
@@ -233,8 +233,8 @@ impl<A: Algorithm> DynAlgorithm for ErasedAlgorithm<A> {
         self.algorithm.training_sums(params)
     }
 
-    fn averages_over_ratings(&self) -> bool {
-        self.algorithm.averages_over_ratings()
+    fn evaluation_sample_size(&self) -> Option<usize> {
+        self.algorithm.evaluation_sample_size()
     }
 
     fn table_access(&self) -> TableAccess {

@@ -37,7 +37,7 @@ pub trait Observer {
     }
 
     /// Returns whether the training metrics in [`Event::Evaluated`] may be estimates, which saves time on large data; see
-    /// [`Algorithm::averages_over_ratings`](crate::Algorithm::averages_over_ratings) and
+    /// [`Algorithm::evaluation_sample_size`](crate::Algorithm::evaluation_sample_size) and
     /// [`Algorithm::training_sums`](crate::Algorithm::training_sums). Those of the outcome are always exact.
     fn accepts_estimates(&self) -> bool {
         false

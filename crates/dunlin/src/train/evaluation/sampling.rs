@@ -1,18 +1,15 @@
 //! Estimation of the training metrics without a full pass over the data.
 //!
-//! For a model as cheap as matrix factorization, a pass over all ratings takes almost as long as an epoch. The
-//! evaluations that only report progress therefore use every k-th rating. The sample is the same in every epoch, so
-//! the curves stay smooth. A full-batch solver needs no sample, because it has computed the metrics during the epoch.
+//! For many models, a pass over all data takes almost as long as an epoch. The evaluations that only report progress
+//! therefore use every k-th row, rating or document. The sample is the same in every epoch, so the curves stay smooth.
+//! A full-batch solver needs no sample, because it has computed the metrics during the epoch.
 
 use crate::Result;
-use crate::data::{Block, Contents, Ratings};
+use crate::data::{Block, Kind};
 use crate::rng::stream;
 use crate::run::event::Event;
 use crate::train::state::TrainingState;
 use std::borrow::Cow;
-
-/// The minimum size of a sample. The standard error of an RMSE is then about 0.15%.
-const SAMPLE_SIZE: usize = 250_000;
 
 /// The smallest stride that saves enough time to be worth an estimate.
 const MIN_STRIDE: usize = 8;
@@ -25,7 +22,7 @@ const MIN_ENTRIES_TO_SKIP: usize = 1 << 20;
 pub(in crate::train) enum Sampling {
     /// All training data.
     Exact,
-    /// Every k-th rating.
+    /// Every k-th row, rating or document.
     Stride(usize),
     /// None of it, if [`Algorithm::training_sums`](crate::Algorithm::training_sums) has the result, and otherwise all.
     FromSolver,
@@ -34,10 +31,11 @@ pub(in crate::train) enum Sampling {
 impl Sampling {
     /// Returns the cheapest sampling that the model and the size of the data allow.
     pub(in crate::train) fn cheapest(state: &TrainingState) -> Sampling {
-        let stride = state.source.shape.samples / SAMPLE_SIZE;
-        match state.algorithm.averages_over_ratings() {
-            true if stride >= MIN_STRIDE => Sampling::Stride(stride),
-            false if state.source.shape.entries >= MIN_ENTRIES_TO_SKIP => Sampling::FromSolver,
+        let shape = &state.source.shape;
+        let count = if shape.kind == Kind::Ratings { shape.samples } else { shape.rows };
+        match state.algorithm.evaluation_sample_size().and_then(|size| count.checked_div(size)) {
+            Some(stride @ MIN_STRIDE..) => Sampling::Stride(stride),
+            None if shape.entries >= MIN_ENTRIES_TO_SKIP => Sampling::FromSolver,
             _ => Sampling::Exact,
         }
     }
@@ -56,28 +54,19 @@ impl Sampling {
             return Ok(Sampling::Exact);
         }
         if let (Sampling::Stride(stride), 0) = (cheapest, state.comm.rank()) {
+            let noun = state.source.shape.kind.sample_noun();
             let text =
-                format!("until the run ends, training metrics are estimated from 1 in {stride} ratings");
+                format!("until the run ends, training metrics are estimated from 1 in {stride} {noun}");
             state.observer.event(&Event::Remark { text });
         }
         Ok(cheapest)
     }
 
-    /// Returns the sample of `block`, which holds the ratings for the row block `cell`.
+    /// Returns the sample of `block`, which holds the data for the row block `cell`.
     pub(super) fn apply(self, block: &Block, cell: usize) -> Cow<'_, Block> {
-        let (Sampling::Stride(stride), Contents::Ratings(all)) = (self, &block.contents) else {
-            return Cow::Borrowed(block);
-        };
-        // With a random start, every rating has the same chance, even in a block that is shorter than the stride.
+        let Sampling::Stride(stride) = self else { return Cow::Borrowed(block) };
+        // With a random start, every row has the same chance, even in a block that is shorter than the stride.
         let start = stream(0, "evaluation sample", &[block.id.into(), cell as u64]).below(stride);
-        let (users, items) = (select(&all.users, start, stride), select(&all.items, start, stride));
-        let ratings = select(&all.ratings, start, stride);
-        Cow::Owned(Block { contents: Contents::Ratings(Ratings { users, items, ratings }), ..*block })
+        Cow::Owned(block.strided(start, stride))
     }
-}
-
-/// Samples one array. Every value is a cache miss, and a loop this short lets many of them overlap.
-fn select<T: Copy>(values: &[T], start: usize, stride: usize) -> Vec<T> {
-    let count = values.len().saturating_sub(start).div_ceil(stride);
-    (0..count).map(|index| values[start + index * stride]).collect()
 }
