@@ -7,11 +7,15 @@
 use super::{ReadOptions, feature_remap};
 use dunlin_error::{Error, Result};
 use serde::{Deserialize, Serialize};
+use std::ops::Range;
 
 /// The rounding error, as a fraction of a column's range, above which the column gets an origin or a warning.
 const WARNING_THRESHOLD: f64 = 1e-3;
 /// The rounding error, as a fraction of a column's range, above which a column without an origin is rejected.
 const ERROR_THRESHOLD: f64 = 1e-2;
+/// The ratio of range to magnitude at which a column gets an origin even if it is stored exactly, because products with
+/// weights would lose its variation. A smaller range is rounding noise in a constant column.
+const NARROW_RANGES: Range<f64> = 4.0 * f32::EPSILON as f64..3e-5;
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 struct Column {
@@ -22,6 +26,10 @@ struct Column {
 }
 
 impl Column {
+    fn is_narrow(&self) -> bool {
+        NARROW_RANGES.contains(&((self.max - self.min) / self.max.abs()))
+    }
+
     fn relative_error(&self) -> f64 {
         let range = self.max - self.min;
         // A range below this limit is only arithmetic noise in a constant column.
@@ -86,15 +94,17 @@ impl PrecisionCheck {
         checks.into_iter().reduce(intersect).unwrap_or(PrecisionCheck::new([]))
     }
 
-    fn affected(&self) -> impl Iterator<Item = &Column> {
-        self.columns.iter().filter(|column| column.relative_error() > WARNING_THRESHOLD)
+    fn affected(&self, options: &ReadOptions) -> impl Iterator<Item = &Column> {
+        self.columns.iter().filter(|column| {
+            column.relative_error() > WARNING_THRESHOLD || options.is_shift_invariant() && column.is_narrow()
+        })
     }
 
     /// Moves the origin of each affected column to its minimum, if the model allows it. Returns whether any origin moved.
     pub(crate) fn move_origins(&self, origins: &mut Vec<f64>, options: &ReadOptions) -> bool {
         let mut moved = false;
         for column in self
-            .affected()
+            .affected(options)
             .filter(|column| options.is_shift_invariant() && column.index < feature_remap::FIRST_REMAPPED_ID)
         {
             let index = column.index as usize;
@@ -116,14 +126,19 @@ impl PrecisionCheck {
         name: impl Fn(usize) -> String,
     ) -> Result<Option<String>> {
         let describe = |Column { index, min, max, max_error }: &Column| {
+            let problem = match *max_error as f32 {
+                0.0 => "computing in single precision loses these differences".into(),
+                error => format!("single precision changes its values by up to {error}"),
+            };
             format!(
-                "column {:?} ranges from {min} to {max}, and single precision changes its values by up to {}; subtract {min} from it",
-                name(*index as usize),
-                *max_error as f32
+                "column {:?} ranges from {min} to {max}, and {problem}; subtract {min} from it",
+                name(*index as usize)
             )
         };
-        let message = self.affected().take(5).map(describe).collect::<Vec<_>>().join("; ");
-        if options.kind.is_some() && self.affected().any(|column| column.relative_error() > ERROR_THRESHOLD) {
+        let message = self.affected(options).take(5).map(describe).collect::<Vec<_>>().join("; ");
+        if options.kind.is_some()
+            && self.affected(options).any(|column| column.relative_error() > ERROR_THRESHOLD)
+        {
             return Err(Error::Data(format!("{source}: {message}")));
         }
         Ok((!message.is_empty()).then_some(message))

@@ -55,7 +55,7 @@ use pairs::Rows;
 pub use pairs::{PairSource, Pairs};
 use settings::Options;
 pub use settings::{Config, Solver};
-use std::ops::ControlFlow;
+use std::ops::{ControlFlow, Range};
 use std::sync::Arc;
 
 /// The entry in [`crate::MODELS`].
@@ -167,6 +167,31 @@ impl Dml {
             (false, _) => common_scale as f32,
         };
         variances.iter().map(scale).collect()
+    }
+
+    /// Rejects a feature that [`Dml::scales`] drops as constant although it varies, such as a month written as 202401.
+    fn check_constant_features(&self, block: &Block, params: &Params) -> Result<()> {
+        /// Smaller deviations from the mean are rounding noise. Larger ones mean that the moments are those of a parent.
+        const LOST_DEVIATIONS: Range<f64> = 2.0 * f32::EPSILON as f64..1e-3;
+        let (scales, moments) = (self.scales(params), params.table::<f64>(MOMENTS));
+        let mean = |column: usize| moments.row(column)[0] / self.shape.rows.max(1) as f64;
+        let is_dropped = |column: usize| scales[column] == 0.0 && mean(column) != 0.0;
+        let Some(rows) = Rows::of(block).filter(|_| (0..scales.len()).any(is_dropped)) else { return Ok(()) };
+        let mut lost = None;
+        for row in 0..rows.classes().len() {
+            rows.for_each_value(row, |column, value| {
+                if is_dropped(column)
+                    && LOST_DEVIATIONS.contains(&(f64::from(value) / mean(column) - 1.0).abs())
+                {
+                    lost.get_or_insert((column, value));
+                }
+            });
+        }
+        lost.map_or(Ok(()), |(column, value)| {
+            Err(Error::Data(format!(
+                "dml: feature {column} (from 0) varies too little around {value} for single precision; subtract {value} from it"
+            )))
+        })
     }
 
     /// Returns L with the feature scales folded in, as a row-major (rank, features) matrix. The learned
@@ -500,6 +525,9 @@ impl Algorithm for Dml {
     /// Trains on the block's pairs. Adds their loss, measured before each batch's update, to the sum
     /// `pair_loss`, and their count to the sum `pairs`.
     fn step(&self, unit: &Unit, params: &mut Params, pairs: &mut Pairs, sums: &mut Sums) -> Result<()> {
+        if unit.epoch == 0 {
+            self.check_constant_features(unit.block, params)?;
+        }
         let Some(rows) = Rows::of(unit.block).filter(|_| !self.is_closed_form) else { return Ok(()) };
         if let Some(nca) = &self.nca {
             nca.step(unit, &rows, pairs, params, sums);

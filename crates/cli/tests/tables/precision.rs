@@ -39,3 +39,23 @@ fn models_without_an_intercept_reject_a_column_lost_to_rounding() {
     dunlin(&dir, "train nmf --train a.mtx").assert_rejected(&["subtract 1700000001"]);
     dunlin(&dir, "train nmf --train days.csv --set components=2 --epochs 1").assert_exit(0);
 }
+
+#[test]
+fn exact_values_far_from_zero_are_centered_or_rejected() {
+    let dir = TestDir::new();
+    let write = |base: u32| {
+        let row = |row: u32| format!("{},{},{}\n", base + row % 12, row % 7, row % 12 / 6);
+        dir.write("rows.csv", format!("month,noise,label\n{}", (0..240).map(row).collect::<String>()));
+    };
+    for model in ["logistic", "svm", "mlp"] {
+        let [near, far] = [0, 16_000_000].map(|base| {
+            write(base);
+            dir.run_line(&format!("train {model} --train rows.csv --test rows.csv --out {model}{base}"))
+                .assert_exit(0);
+            dir.logged_metrics(&format!("{model}{base}"))
+        });
+        assert_eq!(near, far, "{model}");
+    }
+    write(202_401);
+    dir.run_line("train dml --train rows.csv").assert_exit(2).assert_error(&["feature 0", "subtract 2024"]);
+}

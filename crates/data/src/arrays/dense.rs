@@ -54,7 +54,7 @@ impl Data {
             }
         };
         let mut origins = origins(values, columns, options, training_data);
-        if training_data.is_none() && size_of::<T>() > size_of::<f32>() {
+        if training_data.is_none() {
             let mut precision = PrecisionCheck::new(
                 (0..columns as u32)
                     .filter(|column| origins.get(*column as usize).is_none_or(|origin| *origin == 0.0)),

@@ -62,7 +62,7 @@ pub(super) fn select_scaling(
             }
         }
     }
-    best.ok_or_else(|| Error::Data("dml: every feature is constant; at least one must vary".into()))
+    best.ok_or_else(|| Error::Data("dml: every feature is constant; at least one must vary. Center any whose values are large but close together".into()))
 }
 
 /// Converts the `transform` of a parent into a map for `rows` that were multiplied by `scales`. A saved map has the size
