@@ -82,6 +82,22 @@ pub trait TensorModel {
         Ok((sum, input))
     }
 
+    /// Works like [`TensorModel::backward_into`] or, without a `sum`, like [`TensorModel::backward`]. The result is
+    /// temporary: once it covers two lanes, it is added to another sum of this worker. A model can save memory by
+    /// computing its values only then.
+    fn backward_temporary(
+        &mut self,
+        micro_batch: &MicroBatch,
+        layers: Range<u32>,
+        gradient: Option<&dyn Tensor>,
+        sum: Option<Box<dyn Tensor>>,
+    ) -> Result<StageGradients> {
+        match sum {
+            Some(sum) => self.backward_into(micro_batch, layers, gradient, sum),
+            None => self.backward(micro_batch, layers, gradient),
+        }
+    }
+
     /// Runs the part of the backward pass that the previous stage waits for, and returns the gradient of the input.
     /// A later call of [`TensorModel::backward`], which gets no gradient, computes the rest. The two parts together
     /// must give bitwise the result of one pass.

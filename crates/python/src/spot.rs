@@ -75,10 +75,12 @@ impl PyModel {
         layers: Range<u32>,
         gradient: Option<&dyn Tensor>,
         sum: Option<&dyn Tensor>,
+        is_temporary: bool,
     ) -> comm::Result<StageGradients> {
         self.with_object(|_, object| {
             let [gradient, sum] = [gradient, sum].map(|tensor| tensor.map(PyTensor::object).transpose());
-            let arguments = ((pass.step, pass.lane, pass.share), layers.start, layers.end, gradient?, sum?);
+            let micro_batch = (pass.step, pass.lane, pass.share);
+            let arguments = (micro_batch, layers.start, layers.end, gradient?, sum?, is_temporary);
             let (parameters, input): (_, Option<_>) =
                 object.call_method1("backward", arguments)?.extract()?;
             Ok((PyTensor::boxed(parameters)?, input.map(PyTensor::boxed).transpose()?))
@@ -143,7 +145,7 @@ impl TensorModel for PyModel {
         layers: Range<u32>,
         gradient: Option<&dyn Tensor>,
     ) -> comm::Result<StageGradients> {
-        self.run_backward(pass, layers, gradient, None)
+        self.run_backward(pass, layers, gradient, None, false)
     }
 
     fn backward_into(
@@ -153,7 +155,17 @@ impl TensorModel for PyModel {
         gradient: Option<&dyn Tensor>,
         sum: Box<dyn Tensor>,
     ) -> comm::Result<StageGradients> {
-        self.run_backward(pass, layers, gradient, Some(&*sum))
+        self.run_backward(pass, layers, gradient, Some(&*sum), false)
+    }
+
+    fn backward_temporary(
+        &mut self,
+        pass: &MicroBatch,
+        layers: Range<u32>,
+        gradient: Option<&dyn Tensor>,
+        sum: Option<Box<dyn Tensor>>,
+    ) -> comm::Result<StageGradients> {
+        self.run_backward(pass, layers, gradient, sum.as_deref(), true)
     }
 
     fn backward_input(

@@ -159,18 +159,23 @@ class Replica:
         return self._encode(in_flight.input_gradients())
 
     def backward(
-        self, batch: tuple[int, int, float], first: int, last: int, received: Vector | None, total: Vector | None = None
+        self,
+        batch: tuple[int, int, float],
+        first: int,
+        last: int,
+        received: Vector | None,
+        total: Vector | None = None,
+        is_temporary: bool = False,
     ) -> tuple[Vector, Vector | None]:
         """Returns the gradients of the stage's parameters and, unless `backward_input` has, of its input.
 
-        If `total` is given, the former are added to it, and it is returned in their place.
+        If `total` is given, the former are added to it, and it is returned in their place. If the result
+        `is_temporary`, the pipeline adds it to another sum once it covers two micro-batches.
         """
         _, lane, share = batch
         in_flight = self._in_flight.pop(lane)
         self._trim_heap()
         roots, gradients = ([], []) if in_flight.postponed else in_flight.roots(received, self._model.device)
-        # Of every four lanes, the last two form a sum that is only needed until it is added to that of the first two.
-        is_temporary = lane % 4 == 2 if total is None else total.has_factors() and lane % 4 == 3
         factored = self._layout.large_parameters(first, last) if is_temporary and not is_autocast_enabled() else set()
         split = self._split_backward(in_flight, roots, factored) if factored else None
         summation = self._layout.collecting(total, first, last, roots)

@@ -29,10 +29,6 @@ class Vector:
     def __len__(self) -> int:
         return self._offsets[-1]
 
-    def has_factors(self) -> bool:
-        """Returns whether a chunk was created as a `FactoredGradient`."""
-        return any(isinstance(chunk, FactoredGradient) for chunk in self._chunks)
-
     def slice(self, start: int, end: int) -> "Vector":
         """Returns a view of a range."""
         return Vector(self._views(start, end))

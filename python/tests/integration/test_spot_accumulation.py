@@ -102,11 +102,11 @@ def make_replica(layer):
 
 
 def gradient(replica, lane, total=None, postpones=False, samples=80):
-    """Runs one of four micro-batches."""
+    """Runs one of four micro-batches. The sum of the last two is temporary."""
     replica.forward((0, lane, np.arange(lane, samples, 4, dtype=np.uint32), 0.25), 0, 3, None, False)
     if postpones:
         replica.backward_input(lane, 0, 3, None)
-    return replica.backward((0, lane, 0.25), 0, 3, None, total)[0]
+    return replica.backward((0, lane, 0.25), 0, 3, None, total, is_temporary=lane >= 2)[0]
 
 
 @pytest.mark.parametrize("postpones", [False, True])
@@ -138,11 +138,10 @@ def test_factored_gradients_add_up_to_the_bits_of_dense_ones(name, postpones):
 
 
 @pytest.mark.parametrize("postpones", [False, True])
-@pytest.mark.parametrize(("samples", "products"), [(80, 4), (WIDTH, 0)])
-def test_the_second_sum_stays_factored_if_that_is_smaller(samples, products, postpones):
+@pytest.mark.parametrize(("lane", "samples", "products"), [(2, 80, 4), (2, WIDTH, 0), (0, 80, 0)])
+def test_a_temporary_sum_stays_factored_if_that_is_smaller(lane, samples, products, postpones):
     replica = make_replica(LAYERS["not transposed"]())
-    assert not gradient(replica, 0, None, postpones, samples).has_factors()
-    total = gradient(replica, 3, gradient(replica, 2, None, postpones, samples), postpones, samples)
+    total = gradient(replica, lane + 1, gradient(replica, lane, None, postpones, samples), postpones, samples)
     with patch.object(torch, "mm", wraps=torch.mm) as multiply:
         total.flatten()
     assert multiply.call_count == products

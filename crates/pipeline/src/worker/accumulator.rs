@@ -61,13 +61,15 @@ impl Accumulator {
         output_gradient: Option<&dyn Tensor>,
     ) -> Result<Option<Box<dyn Tensor>>> {
         let (leaf, layers) = (Node::leaf(micro_batch.lane as usize), self.layers.clone());
-        let mut parents = self.sums.iter().map(|(node, _)| node.join(leaf, lane_count as usize)).enumerate();
-        let (node, (sum, input_gradient)) = match parents.find_map(|(index, parent)| Some((index, parent?))) {
-            Some((sibling, parent)) => {
-                let (_, sum) = self.sums.remove(sibling);
-                (parent, model.backward_into(micro_batch, layers, output_gradient, sum)?)
-            }
-            None => (leaf, model.backward(micro_batch, layers, output_gradient)?),
+        let is_temporary = self.is_in_temporary_sum(micro_batch.lane, lane_count);
+        let (node, sum) = match self.left_sibling(leaf, lane_count) {
+            Some((index, parent)) => (parent, Some(self.sums.remove(index).1)),
+            None => (leaf, None),
+        };
+        let (sum, input_gradient) = match sum {
+            sum if is_temporary => model.backward_temporary(micro_batch, layers, output_gradient, sum)?,
+            Some(sum) => model.backward_into(micro_batch, layers, output_gradient, sum)?,
+            None => model.backward(micro_batch, layers, output_gradient)?,
         };
         self.sums.push((node, sum));
         self.sums = merge_sums(std::mem::take(&mut self.sums), lane_count)?;
@@ -76,6 +78,18 @@ impl Accumulator {
             self.digest = self.digest.wrapping_add(crate::sampler::digest(&micro_batch.samples));
         }
         Ok(input_gradient)
+    }
+
+    /// Returns the index of the sum to which `node` is added, and their parent, if this worker holds that sum.
+    fn left_sibling(&self, node: Node, lane_count: u32) -> Option<(usize, Node)> {
+        let parents = self.sums.iter().map(|(left, _)| left.join(node, lane_count as usize));
+        parents.enumerate().find_map(|(index, parent)| Some((index, parent?)))
+    }
+
+    /// Returns whether `lane` is one of two sibling lanes whose sum will be added to one that this worker holds.
+    fn is_in_temporary_sum(&self, lane: u32, lane_count: u32) -> bool {
+        let start = lane - lane % 2;
+        self.left_sibling(Node { start, end: start + 2 }, lane_count).is_some()
     }
 }
 
@@ -91,4 +105,28 @@ pub(super) fn merge_sums(mut sums: GradientSums, lane_count: u32) -> Result<Grad
     }
     outcomes.into_iter().collect::<Result<()>>()?;
     Ok(reducer.into_parts())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::tensor::HostTensor;
+
+    fn temporary_lanes(lanes: Range<u32>, lane_count: u32) -> Vec<u32> {
+        let (mut accumulator, mut temporary) = (Accumulator::default(), Vec::new());
+        for lane in lanes {
+            temporary.extend(accumulator.is_in_temporary_sum(lane, lane_count).then_some(lane));
+            accumulator.sums.push((Node::leaf(lane as usize), HostTensor::boxed(Buffer::new())));
+            accumulator.sums = merge_sums(accumulator.sums, lane_count).unwrap();
+        }
+        temporary
+    }
+
+    #[test]
+    fn a_sum_is_temporary_only_if_the_worker_holds_its_sibling() {
+        assert_eq!(temporary_lanes(0..8, 8), [2, 3, 6, 7]);
+        assert_eq!(temporary_lanes(0..7, 7), [2, 3], "lane 6 is added directly");
+        assert_eq!(temporary_lanes(0..6, 6), [2, 3, 4, 5]);
+        assert_eq!(temporary_lanes(1..8, 8), [6, 7], "another pipeline has lane 0");
+    }
 }
