@@ -175,6 +175,7 @@ def run_spot_leader(
     seed: int | None,
     dataset_digest: int,
     layers: list[tuple[str, float, float, float, float, float]],
+    update_ms: list[float],
     hidden: int,
     memory_gib: float,
     counts_gradients: bool,

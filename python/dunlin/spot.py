@@ -314,6 +314,7 @@ def train(
             seed=seed if shuffle else None,
             dataset_digest=digest,
             layers=list(plan.profiles),
+            update_ms=plan.update_ms,
             hidden=plan.width,
             memory_gib=memory_gib,
             counts_gradients=not memory,

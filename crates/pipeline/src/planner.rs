@@ -14,6 +14,7 @@ mod settings;
 mod tests;
 
 use crate::ledger::{Event, Goal, Line};
+use crate::partition::Partition;
 use crate::profile::{LinkProfile, ModelProfile};
 use crate::stage_memory::StageMemory;
 pub use background::BackgroundPlanner;
@@ -73,6 +74,8 @@ pub struct Planner {
     min_stages: u32,
     /// See [`Planner::with_sparse_gradients`].
     sparse_gradient_bytes: Vec<f64>,
+    /// See [`Planner::with_update_times`].
+    update_ms: Vec<f64>,
 }
 
 /// Converts a planning error into an error of the run.
@@ -115,6 +118,7 @@ impl Planner {
             checkpoint_interval_s: None,
             min_stages: 1,
             sparse_gradient_bytes: Vec::new(),
+            update_ms: Vec::new(),
             model_profile,
         };
         planner.estimate()?;
@@ -136,6 +140,30 @@ impl Planner {
     #[must_use]
     pub fn with_sparse_gradients(self, bytes: Vec<f64>) -> Planner {
         Planner { sparse_gradient_bytes: bytes, ..self }
+    }
+
+    /// Declares, for each layer, the milliseconds of its optimizer update. They affect where the model is split, but not
+    /// the layout.
+    #[must_use]
+    pub fn with_update_times(self, update_ms: Vec<f64>) -> Planner {
+        Planner { update_ms, ..self }
+    }
+
+    /// Estimates the duration of a step in one pipeline, without communication. The first lane passes through all
+    /// stages, and each further lane adds the time of the slowest. All stages start their updates together, so an update
+    /// delays the step only if it is still running when the first lane arrives.
+    fn step_ms(&self, partition: &Partition) -> f64 {
+        let (mut forward_end, mut backward_total, mut slowest) = (0f64, 0.0, 0f64);
+        for stage in partition {
+            let layers = &self.model_profile.layers[stage.clone()];
+            let forward: f64 = layers.iter().map(|layer| layer.forward_ms).sum();
+            let backward: f64 = layers.iter().map(|layer| layer.backward_ms).sum();
+            let update = self.update_ms.get(stage.clone()).unwrap_or_default().iter().sum();
+            forward_end = forward_end.max(update) + forward;
+            backward_total += backward;
+            slowest = slowest.max(forward + backward);
+        }
+        forward_end + backward_total + f64::from(self.model_profile.lanes.saturating_sub(1)) * slowest
     }
 
     fn require_stages(&mut self, min_stages: u32) {

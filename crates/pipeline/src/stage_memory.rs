@@ -7,6 +7,10 @@ use std::ops::Range;
 
 /// Number of temporary tensors as large as a layer's gradient. Adam's update needs two.
 const TEMPORARY_COPIES: f64 = 2.0;
+/// The relative difference up to which two estimated step times count as equal. A profile is less precise than that.
+const TIME_TOLERANCE: f64 = 0.02;
+/// The minimum relative saving of peak memory for which another partition is considered.
+const MIN_SAVING: f64 = 0.05;
 
 /// The memory of a worker, and the needs of each layer. All sizes are in bytes.
 #[derive(Clone, Debug, Default)]
@@ -62,12 +66,16 @@ impl StageMemory {
     /// Returns whether a worker can train `layers` while it stores the activations of `stored_lanes` lanes. With
     /// none, it recomputes them one layer at a time.
     pub(crate) fn fits(&self, layers: &Range<usize>, stored_lanes: u32) -> bool {
+        self.peak(layers, stored_lanes) <= self.limit
+    }
+
+    fn peak(&self, layers: &Range<usize>, stored_lanes: u32) -> f64 {
         let (gradients, activations) = (&self.gradients[layers.clone()], &self.activations[layers.clone()]);
         let largest = |sizes: &[f64]| sizes.iter().copied().fold(0.0, f64::max);
         let partial_sums = f64::from(self.partial_sums) * gradients.iter().sum::<f64>();
         let temporaries = largest(&self.temporaries[layers.clone()]);
         let stored = f64::from(stored_lanes.min(self.lanes)) * activations.iter().sum::<f64>();
-        self.state.of(layers) + partial_sums + temporaries + stored.max(largest(activations)) <= self.limit
+        self.state.of(layers) + partial_sums + temporaries + stored.max(largest(activations))
     }
 
     /// Returns whether a worker can receive its `new` layers before it releases the `old` ones.
@@ -86,13 +94,43 @@ impl StageMemory {
         Some(stages)
     }
 
-    /// Returns the stages of the `balanced` partition if they fit, and otherwise the fastest ones that do, if only in
-    /// the [best case](StageMemory::best_case). If none do, it returns the balanced ones. Only the cautious estimate
-    /// decides which stages recompute their activations.
-    pub(crate) fn fit_stages(&self, balanced: Partition, sparse_bytes: &[f64]) -> Vec<Stage> {
-        let fitted =
-            self.fit_partition(&balanced).or_else(|| self.best_case(sparse_bytes).fit_partition(&balanced));
-        self.stages(fitted.unwrap_or(balanced))
+    /// Returns the stages of the `balanced` partition, or of an equally fast one that needs less memory. If they do not
+    /// fit, it prefers the fastest ones that do, if only in the [best case](StageMemory::best_case). Only the cautious
+    /// estimate decides which stages recompute their activations.
+    pub(crate) fn fit_stages(
+        &self,
+        balanced: Partition,
+        sparse_bytes: &[f64],
+        step_ms: impl Fn(&Partition) -> f64,
+    ) -> Vec<Stage> {
+        let best_case = self.best_case(sparse_bytes);
+        let preferred = best_case.reduce_peak(balanced, step_ms);
+        let fitted = self.fit_partition(&preferred).or_else(|| best_case.fit_partition(&preferred));
+        self.stages(fitted.unwrap_or(preferred))
+    }
+
+    /// Shrinks the largest stage of `partition` for as long as a step stays as fast as with the best partition so far.
+    fn reduce_peak(&self, mut partition: Partition, step_ms: impl Fn(&Partition) -> f64) -> Partition {
+        let mut fastest_ms = step_ms(&partition);
+        while let Some(smaller) = self.smaller_partition(&partition)
+            && step_ms(&smaller) <= (1.0 + TIME_TOLERANCE) * fastest_ms
+        {
+            fastest_ms = fastest_ms.min(step_ms(&smaller));
+            partition = smaller;
+        }
+        partition
+    }
+
+    /// Returns the most balanced partition whose peak memory is lower than that of `partition` by [`MIN_SAVING`].
+    fn smaller_partition(&self, partition: &Partition) -> Option<Partition> {
+        let count = partition.len();
+        let peak = |stage: usize, layers: &Range<usize>| self.peak(layers, (count - stage) as u32);
+        let peaks = partition.iter().enumerate().map(|(stage, layers)| peak(stage, layers));
+        let limit = (1.0 - MIN_SAVING) * peaks.reduce(f64::max)?;
+        let time = |stage: usize, layers: &Range<usize>| {
+            (peak(stage, layers) < limit).then(|| self.milliseconds.of(layers))
+        };
+        best_partition((self.gradients.len(), count), time, f64::max).map(|(_, partition)| partition)
     }
 
     fn fit_partition(&self, balanced: &Partition) -> Option<Partition> {

@@ -406,7 +406,7 @@ type ProfileFields = (String, f64, f64, f64, f64, f64);
 /// Returns the completed steps (`None` if another leader finished the run) and the total steps.
 #[pyfunction]
 #[expect(clippy::too_many_arguments, reason = "Python passes them as keyword arguments")]
-#[pyo3(signature = (model, hooks, monitor, *, rendezvous, host, workers, samples, batch, lanes, epochs, steps, seed, dataset_digest, layers, hidden, memory_gib, counts_gradients, name, stages, interval, save_every, out, terms, leader_copy))]
+#[pyo3(signature = (model, hooks, monitor, *, rendezvous, host, workers, samples, batch, lanes, epochs, steps, seed, dataset_digest, layers, update_ms, hidden, memory_gib, counts_gradients, name, stages, interval, save_every, out, terms, leader_copy))]
 pub(crate) fn run_spot_leader(
     py: Python,
     model: Py<PyAny>,
@@ -423,6 +423,7 @@ pub(crate) fn run_spot_leader(
     seed: Option<u64>,
     dataset_digest: u64,
     layers: Vec<ProfileFields>,
+    update_ms: Vec<f64>,
     hidden: u32,
     memory_gib: f64,
     counts_gradients: bool,
@@ -486,7 +487,7 @@ pub(crate) fn run_spot_leader(
     let copy = if leader_copy { LeaderCopy::Keep } else { LeaderCopy::Omit };
     let sparse_bytes = model.call_method0(py, "sparse_gradient_bytes")?.extract(py)?;
     let outcome = run_without_gil(py, (model, hooks, monitor), move |model, hooks| {
-        let planner = Planner::new(profile)?.with_sparse_gradients(sparse_bytes);
+        let planner = Planner::new(profile)?.with_sparse_gradients(sparse_bytes).with_update_times(update_ms);
         let planner = if counts_gradients { planner.with_gradient_memory()? } else { planner };
         match dunlin_pipeline::run_tensor_leader(&setup, planner, model, hooks, copy) {
             Err(error) if error.status() == comm::RankFailure::DEPOSED => {

@@ -1,5 +1,6 @@
 """Measures each layer for the planner, and checks that it is deterministic."""
 
+import inspect
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -8,12 +9,15 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor, nn
 
+from . import sliced_adam
 from .buffers import Snapshot, identical
 from .model import Model
 from .nested import detached, differentiable, map_tensors, tensors
 from .paging import page_out
 
 _MAX_ROUNDS, _MAX_SECONDS = 8, 2.0
+#: The shape of the weight on which the optimizer is timed.
+_SCRATCH_SHAPE = 1024, 1024
 
 
 class LayerProfile(NamedTuple):
@@ -48,6 +52,30 @@ def profile(model: Model, samples: int, exact: bool, is_distributed: bool) -> tu
                     for old, new in zip(profiles, _profile_layers(model, samples, False)[0], strict=True)
                 ]
     return profiles, width
+
+
+def estimate_update_ms(model: Model) -> list[float]:
+    """Returns the duration of each layer's update, extrapolated from a scratch weight, or nothing if it is unknown.
+
+    Only PyTorch's own optimizers are timed, because others may have side effects or depend on their parameters.
+    """
+    sizes = [sum(map(Tensor.numel, parameters)) for parameters in model.parameters]
+    if not any(sizes):
+        return []
+    original = model.make_optimizer(sizes.index(max(sizes)))
+    if not getattr(inspect.unwrap(original.step), "__module__", "").startswith("torch.optim."):
+        return []
+    weight = nn.Parameter(torch.ones(_SCRATCH_SHAPE, device=model.device))
+    weight.grad, times = torch.ones_like(weight), []
+    try:
+        optimizer = type(original)([original.param_groups[0] | {"params": [weight]}])
+        for _ in range(3):  # the first update also creates the state
+            start = _milliseconds()
+            sliced_adam.step(optimizer)
+            times.append(_milliseconds() - start)
+    except Exception:  # for example, `SparseAdam` rejects a dense gradient
+        return []
+    return [min(times) * size / weight.numel() for size in sizes]
 
 
 def _profile_layers(model: Model, samples: int, exact: bool) -> tuple[list[LayerProfile], int]:

@@ -10,7 +10,7 @@ from torch import nn
 
 from .dependencies import find_dependencies
 from .model import Model
-from .profiling import LayerProfile, profile
+from .profiling import LayerProfile, estimate_update_ms, profile
 from .step_loss import LossPolicy
 from .verification import verify
 
@@ -19,6 +19,8 @@ class Plan(NamedTuple):
     """What the checks determined about a model."""
 
     profiles: list[LayerProfile]
+    #: The duration of each layer's optimizer update, or an empty list if it is unknown or irrelevant.
+    update_ms: list[float]
     #: The maximum number of values per sample that pass between layers.
     width: int
     stages: int | None
@@ -76,7 +78,8 @@ def prepare(
             "training differs from plain PyTorch on the global batch; use micro_batches=1, LayerNorm or GroupNorm",
             stacklevel=3,
         )
-    return Plan(profiles, width, stages, findings.policy)
+    update_ms = estimate_update_ms(model) if is_distributed and stages != 1 else []
+    return Plan(profiles, update_ms, width, stages, findings.policy)
 
 
 def _check_split(model: Model, objective: nn.Module, stages: int | None, is_distributed: bool) -> int | None:

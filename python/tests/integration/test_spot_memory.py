@@ -17,7 +17,7 @@ from dunlin._spot import allocator, devices
 from dunlin._spot.data_plane import DataPlane
 from dunlin._spot.model import Model
 from dunlin._spot.paging import is_paged, page_out, paged_copy
-from dunlin._spot.profiling import profile
+from dunlin._spot.profiling import estimate_update_ms, profile
 from dunlin._spot.replica import Replica
 from dunlin._spot.sparse_rows import SparseRows
 from dunlin._spot.vector import Vector
@@ -109,6 +109,14 @@ def test_the_data_plane_thread_gets_no_sparse_chunks():
 def test_the_profile_does_not_count_weights_as_activations():
     (_, linear), _ = profile(embedding_model(), 1, exact=True, is_distributed=False)
     assert 0 < linear.activation_mib < 1 < 4 * linear.parameters / 2**20
+
+
+def test_update_times_are_proportional_to_the_trainable_weights():
+    layers = [nn.Linear(3, 2), nn.Linear(2, 3).requires_grad_(False), nn.Linear(3, 4)]
+    small, frozen, large = estimate_update_ms(Model(layers, nn.MSELoss(), [], spot.AdamW().without_compiler, 0))
+    assert (frozen, large) == (0, 2 * small)
+    for unknown in (torch.optim.SparseAdam, type("Custom", (torch.optim.Adam,), {"step": lambda _: None})):
+        assert estimate_update_ms(Model(layers, nn.MSELoss(), [], unknown, 0)) == []
 
 
 @needs_linux

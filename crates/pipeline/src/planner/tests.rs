@@ -379,3 +379,19 @@ fn stages_that_fit_only_in_the_best_case_are_preferred_to_balanced_ones() {
     assert_eq!(first_stage(150.0, 16e6), 0..3);
     assert_eq!(first_stage(110.0, 0.0), 0..4, "nothing fits");
 }
+
+#[test]
+fn the_largest_stage_shrinks_only_while_the_step_stays_as_fast() {
+    let first_stage = |lanes, update_ms: f64, last_layer_ms| {
+        let mut profile = ModelProfile { lanes, ..model_profile(10, 8.0) };
+        profile.layers[0] = LayerProfile { parameters: 4e6, bytes: 48e6, ..LayerProfile::default() };
+        profile.layers[9].backward_ms = last_layer_ms;
+        let updates = profile.layers.iter().map(|layer| update_ms * layer.parameters / 1e6).collect();
+        let planner = Planner::new(profile).unwrap().with_update_times(updates);
+        BackgroundPlanner::new(planner, None, None).cut(2).remove(0).layers
+    };
+    assert_eq!(first_stage(4, 0.0, 21.0), 0..5, "120 + 151 ms is as fast as 150 + 121 ms");
+    assert_eq!(first_stage(4, 0.0, 30.0), 0..6, "120 + 160 ms is slower than 150 + 130 ms");
+    assert_eq!(first_stage(4, 30.0, 30.0), 0..5, "the shorter update makes up for it");
+    assert_eq!(first_stage(64, 30.0, 30.0), 0..6, "many lanes outweigh the update");
+}
