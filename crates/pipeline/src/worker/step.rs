@@ -338,7 +338,7 @@ impl Worker {
             return Ok(());
         };
         let (step, received) = (*step, std::mem::take(tied_gradients));
-        let gradient = sum_tied_gradients(&ties, &role.layers, gradient, received)?;
+        let gradient = sum_tied_gradients(&ties, &role.layers, gradient, received, self.has_data_plane)?;
         if role.pipeline.is_some() {
             self.send_report(model, step, &*gradient)?;
         }

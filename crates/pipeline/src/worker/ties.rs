@@ -40,28 +40,30 @@ pub(super) fn has_all_copies(ties: &[TiedCopies], layers: &Range<u32>, received:
     })
 }
 
-/// Returns `gradient` with the part of each copy in `layers` replaced by the sum over all copies. The original
-/// parts are not overwritten, because they may still be in transit.
+/// Returns `gradient` with the part of each copy in `layers` replaced by the sum over all copies. If `gradient`
+/// `may_be_in_transit`, its original parts are not overwritten.
 pub(super) fn sum_tied_gradients(
     ties: &[TiedCopies],
     layers: &Range<u32>,
     mut gradient: Box<dyn Tensor>,
     mut received: ReceivedCopies,
+    may_be_in_transit: bool,
 ) -> Result<Box<dyn Tensor>> {
     for (parameter, copies) in held_ties(ties, layers) {
         let mut terms = Vec::new();
         for (copy, (_, range)) in copies.iter().enumerate() {
             terms.push(match received.remove(&(parameter, copy)) {
                 Some(term) => (term, true),
-                None => (part(&*gradient, range.clone())?, false),
+                None => (part(&*gradient, range.clone())?, !may_be_in_transit),
             });
         }
-        // The first addition is commutative. Start from a received term if possible, since it needs no copy.
-        if matches!(terms[..], [(_, false), (_, true), ..]) {
+        // The first addition is commutative. Start from the second term if it is writable, because the first is
+        // usually that of an embedding, which is sparse and would have to be expanded.
+        if matches!(terms[..], [_, (_, true), ..]) {
             terms.swap(0, 1);
         }
-        let (first, is_received) = terms.remove(0);
-        let mut sum = if is_received { first } else { first.copy()? };
+        let (first, is_writable) = terms.remove(0);
+        let mut sum = if is_writable { first } else { first.copy()? };
         terms.into_iter().try_for_each(|(term, _)| tensor::add(&mut *sum, &*term))?;
         let own_copies = copies.iter().filter(|(layer, _)| layers.contains(layer));
         for (index, (_, range)) in own_copies.enumerate() {
