@@ -12,6 +12,8 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
+#: The size above which glibc maps every allocation anew, instead of growing its heap.
+MAX_HEAP_BYTES = 32 << 20
 #: A parameter of mallopt(3): the size from which an allocation gets a mapping of its own.
 _M_MMAP_THRESHOLD = -3
 _DEFAULT_MMAP_THRESHOLD = 128 << 10

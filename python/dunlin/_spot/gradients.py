@@ -17,6 +17,7 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
+from .allocator import MAX_HEAP_BYTES
 from .autograd_graph import graph_nodes, may_reenter
 from .embedding_backward import capturing_rows
 from .model import Model
@@ -158,6 +159,20 @@ class GradientLayout:
         return {
             slot.parameter for slot in slots if slot.elements >= _MIN_EARLY_ELEMENTS and slot.parameter.requires_grad
         }
+
+    def worth_factoring(self, first: int, last: int, is_temporary: bool) -> set[Tensor]:
+        """Returns the parameters in a range of layers whose gradients should be a `FactoredGradient` if possible.
+
+        Unless the sum is temporary, factors save only the copy of one gradient at a time. That matters for a very large
+        weight that exceeds all others, such as the head of a language model.
+        """
+        large = self.large_parameters(first, last)
+        if is_temporary:
+            return large
+        dense = [slot for slot in self._slots(first, last) if slot.parameter in large and not slot.has_sparse_rows]
+        size = max((slot.elements for slot in dense), default=0)
+        largest = {slot.parameter for slot in dense if slot.elements == size}
+        return largest if len(largest) == 1 and 4 * size > MAX_HEAP_BYTES else set()
 
     @contextmanager
     def collecting(

@@ -176,7 +176,7 @@ class Replica:
         in_flight = self._in_flight.pop(lane)
         self._trim_heap()
         roots, gradients = ([], []) if in_flight.postponed else in_flight.roots(received, self._model.device)
-        factored = self._layout.large_parameters(first, last) if is_temporary and not is_autocast_enabled() else set()
+        factored = set() if is_autocast_enabled() else self._layout.worth_factoring(first, last, is_temporary)
         split = self._split_backward(in_flight, roots, factored) if factored else None
         summation = self._layout.collecting(total, first, last, roots)
         with self._backward_state(in_flight, lane, first, last), summation as (result, captured):

@@ -7,6 +7,7 @@ import numpy as np
 import pytest
 import torch
 from dunlin import spot
+from dunlin._spot import factored_gradient
 from dunlin._spot.model import Model
 from dunlin._spot.replica import Replica
 from dunlin._spot.vector import Vector
@@ -145,6 +146,44 @@ def test_a_temporary_sum_stays_factored_if_that_is_smaller(lane, samples, produc
     with patch.object(torch, "mm", wraps=torch.mm) as multiply:
         total.flatten()
     assert multiply.call_count == products
+
+
+@pytest.mark.parametrize("kernel", ["native", "independent of the height", "dependent on the height"])
+def test_a_very_large_gradient_is_computed_in_blocks_only_if_they_are_exact(kernel, request):
+    height, heights, native = 16_411, [], torch.mm
+
+    def multiply(left, right, out=None):
+        heights.append(len(left))
+        if kernel == "native":
+            return native(left, right, out=out)
+        terms = [column[:, None] * row for column, row in zip(left.t(), right, strict=True)]
+        a, b, c = terms[::-1] if kernel == "dependent on the height" and len(left) < height else terms
+        return torch.add(a + b, c, out=out)
+
+    factored_gradient._are_blocks_exact.cache_clear()
+    request.addfinalizer(factored_gradient._are_blocks_exact.cache_clear)
+    factors = [(torch.randn(3, height).t(), torch.randn(3, WIDTH)) for _ in range(3)]
+    total, second, third = (Vector([factored_gradient.FactoredGradient(*pair)]) for pair in factors)
+    with patch.object(torch, "mm", multiply):
+        total.add(second)
+        total.add(third)
+    if kernel != "native":
+        assert heights.count(height) == (4 if kernel == "dependent on the height" else 1), "one is the trial"
+    a, b, c = (multiply(*pair).flatten() for pair in factors)
+    assert torch.equal(total.flatten().view(torch.int32), (a + b + c).view(torch.int32))
+
+
+@pytest.mark.parametrize("postpones", [False, True])
+def test_a_very_large_weight_is_factored_in_every_sum(postpones):
+    replica = make_replica(nn.Sequential(nn.Linear(WIDTH, 16_411), nn.AdaptiveAvgPool1d(WIDTH)))
+    with patch.object(replica, "_split_backward", return_value=None):
+        a, b, c, d = (gradient(replica, lane, samples=83).flatten() for lane in range(4))
+    total, other = (
+        gradient(replica, lane + 1, gradient(replica, lane, None, postpones, 83), postpones, 83) for lane in (0, 2)
+    )
+    assert sum(isinstance(chunk, factored_gradient.FactoredGradient) for chunk in total._chunks) == 1
+    total.add(other)
+    assert torch.equal(total.flatten().view(torch.int32), ((a + b) + (c + d)).view(torch.int32))
 
 
 def test_a_large_gradient_is_freed_before_the_pass_ends():
