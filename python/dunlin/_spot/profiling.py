@@ -2,8 +2,10 @@
 
 import inspect
 import time
+from collections import defaultdict
 from collections.abc import Iterator
 from contextlib import contextmanager
+from statistics import median_low
 from typing import Any, NamedTuple
 
 import torch
@@ -16,6 +18,8 @@ from .nested import detached, differentiable, map_tensors, tensors
 from .paging import page_out
 
 _MAX_ROUNDS, _MAX_SECONDS = 8, 2.0
+#: The ratio up to which the times of two layers of the same sizes are assumed to differ only by noise.
+_MAX_NOISE_RATIO = 2.0
 #: The shape of the weight on which the optimizer is timed.
 _SCRATCH_SHAPE = 1024, 1024
 
@@ -51,7 +55,23 @@ def profile(model: Model, samples: int, exact: bool, is_distributed: bool) -> tu
                     )
                     for old, new in zip(profiles, _profile_layers(model, samples, False)[0], strict=True)
                 ]
-    return profiles, width
+    return _pool_repeated_layers(profiles), width
+
+
+def _pool_repeated_layers(profiles: list[LayerProfile]) -> list[LayerProfile]:
+    """Gives repeated blocks their median times, because a large model leaves no time to repeat the measurement."""
+    groups = defaultdict[tuple[float, ...], list[int]](list)
+    for index, layer in enumerate(profiles):
+        groups[layer.activation_mib, layer.parameters, layer.state_bytes].append(index)
+    pooled = list(profiles)
+    for group in groups.values():
+        forward_ms = median_low(profiles[index].forward_ms for index in group)
+        backward_ms = median_low(profiles[index].backward_ms for index in group)
+        for index in group:
+            times = forward_ms + backward_ms, profiles[index].forward_ms + profiles[index].backward_ms
+            if max(times) <= _MAX_NOISE_RATIO * min(times):
+                pooled[index] = profiles[index]._replace(forward_ms=forward_ms, backward_ms=backward_ms)
+    return pooled
 
 
 def estimate_update_ms(model: Model) -> list[float]:

@@ -17,7 +17,7 @@ from dunlin._spot import allocator, devices
 from dunlin._spot.data_plane import DataPlane
 from dunlin._spot.model import Model
 from dunlin._spot.paging import is_paged, page_out, paged_copy
-from dunlin._spot.profiling import estimate_update_ms, profile
+from dunlin._spot.profiling import LayerProfile, _pool_repeated_layers, estimate_update_ms, profile
 from dunlin._spot.replica import Replica
 from dunlin._spot.sparse_rows import SparseRows
 from dunlin._spot.vector import Vector
@@ -109,6 +109,12 @@ def test_the_data_plane_thread_gets_no_sparse_chunks():
 def test_the_profile_does_not_count_weights_as_activations():
     (_, linear), _ = profile(embedding_model(), 1, exact=True, is_distributed=False)
     assert 0 < linear.activation_mib < 1 < 4 * linear.parameters / 2**20
+
+
+def test_repeated_blocks_share_their_times_unless_one_is_much_slower():
+    blocks = [LayerProfile("block", cost, 2 * cost, 1, 10, 120) for cost in (9, 10, 15, 50)]
+    head = LayerProfile("head", 12, 24, 1, 20, 240)
+    assert _pool_repeated_layers([*blocks, head]) == [blocks[1]] * 3 + [blocks[3], head]
 
 
 def test_update_times_are_proportional_to_the_trainable_weights():
