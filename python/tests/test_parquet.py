@@ -63,7 +63,7 @@ WRITERS = {
 @pytest.mark.parametrize("writer", WRITERS)
 def test_files_are_equivalent_to_csv(writer, tmp_path):
     frame, text, columnar = make_frame(), str(tmp_path / "data.csv"), str(tmp_path / "data")
-    frame.to_csv(text, index=False)
+    frame.astype({"latitude": np.float64}).to_csv(text, index=False)  # pandas would round float32 values
     WRITERS[writer](frame, columnar)
     models = [dunlin.train("logistic", source, **OPTIONS) for source in (text, columnar)]
     expected = models[0].predict(text)

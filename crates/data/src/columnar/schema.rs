@@ -51,6 +51,8 @@ pub(crate) struct Field {
     pub(crate) kind: FieldKind,
     /// Whether `--ignore` names the column.
     pub(crate) is_ignored: bool,
+    /// Whether the first file stores the values as floats of at most 32 bits.
+    pub(crate) is_single_precision: bool,
     pub(super) key: Key,
 }
 
@@ -95,6 +97,15 @@ pub(super) fn scalar_type(data_type: &DataType) -> Option<Type> {
         }
         Date32 | Date64 | Timestamp(..) | Time32(_) | Time64(_) => Some(Type::Text),
         other => other.is_numeric().then_some(Type::Number),
+    }
+}
+
+fn is_single_precision(data_type: &DataType) -> bool {
+    use DataType::*;
+    match data_type {
+        List(item) | LargeList(item) | FixedSizeList(item, _) => is_single_precision(item.data_type()),
+        Dictionary(_, values) => is_single_precision(values),
+        other => matches!(other, Float16 | Float32),
     }
 }
 
@@ -200,7 +211,7 @@ pub(super) fn describe(
         let is_ignored = reader.options.ignore.iter().any(|name| {
             *name == key.0 || !names.contains(name) && name.trim().to_lowercase() == key.0.to_lowercase()
         });
-        Field { name: key.0.clone(), value_type, kind, is_ignored, key }
+        Field { name: key.0.clone(), value_type, kind, is_ignored, is_single_precision: false, key }
     };
     let mut fields = Vec::new();
     for (key, position) in keys {
@@ -208,6 +219,7 @@ pub(super) fn describe(
         let kind = if index.contains(&key.0) && !is_legacy { FieldKind::Index } else { FieldKind::Column };
         let unsupported = || Type::Unsupported(format!("has type {data_type}"));
         let mut field = new_field(key, scalar_type(data_type).unwrap_or_else(unsupported), kind);
+        field.is_single_precision = is_single_precision(data_type);
         if is_legacy && format == Format::Ratings && (data_type.is_temporal() || !field.is_scalar())
             || is_legacy && format == Format::Csv && reader.options.ignore.contains(&field.name)
         {

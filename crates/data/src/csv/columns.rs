@@ -400,7 +400,9 @@ impl<'a> Columns<'a> {
         if options.is_shift_invariant() {
             plan.names.origins = vec![0.0; plan.numeric_count];
             for (position, role) in plan.roles.iter().enumerate() {
-                if let Role::Number(feature) = role {
+                if let Role::Number(feature) = role
+                    && !self.is_stored_exactly(position)
+                {
                     plan.names.origins[*feature as usize] = origin(&self.sampled_numbers(&plan, position));
                 }
             }

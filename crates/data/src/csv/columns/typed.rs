@@ -39,6 +39,12 @@ impl<'a> Columns<'a> {
         }
     }
 
+    /// Returns whether a column's type guarantees that blocks store its values exactly. The sample cannot show
+    /// that, because it has them as their shortest decimals.
+    pub(super) fn is_stored_exactly(&self, position: usize) -> bool {
+        !self.reader.legacy_rules && self.fields.get(position).is_some_and(|field| field.is_single_precision)
+    }
+
     pub(super) fn is_pandas_index(&self, position: usize) -> bool {
         self.fields.get(position).is_some_and(|field| field.kind == FieldKind::Index)
     }
