@@ -50,7 +50,7 @@ def fit(
             arguments += [f"--test={name}" for name in (test_files.split("\n") if test_files else [])]
         else:
             data = Path(directory, "data")
-            _core.pack(options, train, test, data)
+            _core.pack(options, train, test, data, cluster.out if cluster.resume else None)
             arguments.append(f"--train={data}")
         out = cluster.out or os.path.join(directory, "run")
         arguments += [f"--out={out}", "--events", "--quiet"]

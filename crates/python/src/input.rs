@@ -62,15 +62,25 @@ pub(crate) type LabeledInput<'py> = (Input<'py>, Option<LabelArray<'py>>, Option
 pub(crate) enum Purpose<'a> {
     /// Training, with the schema of the parent model if there is one.
     Training(Option<&'a Schema>),
+    /// Training, by the rules of earlier releases.
+    LegacyTraining,
     Evaluation(&'a Data, &'a Schema),
     Prediction(&'a Data, &'a Schema),
 }
 
 impl<'a> Purpose<'a> {
+    fn reference(self) -> Option<&'a Data> {
+        match self {
+            Purpose::Training(_) | Purpose::LegacyTraining => None,
+            Purpose::Evaluation(reference, _) | Purpose::Prediction(reference, _) => Some(reference),
+        }
+    }
+
     fn reader(self, options: &'a ReadOptions) -> Reader<'a> {
         match self {
             Purpose::Training(None) => Reader::new(options),
             Purpose::Training(Some(parent)) => Reader::new(options).with_parent(parent),
+            Purpose::LegacyTraining => Reader::new(options).with_legacy_rules(),
             Purpose::Evaluation(reference, schema) => Reader::new(options).for_evaluation(reference, schema),
             Purpose::Prediction(reference, schema) => Reader::new(options).for_prediction(reference, schema),
         }
@@ -111,16 +121,13 @@ pub(crate) fn read(
         Input::Table(table) => read_table(py, table, options, purpose),
         Input::Arrays(arrays) => {
             let needs_labels = options.kind == Some(Kind::Labelled) && !options.any_labels;
-            let reference = match purpose {
-                Purpose::Training(_) => None,
-                Purpose::Evaluation(..) if needs_labels && input.1.is_none() => {
-                    return Err(to_py_err(Error::Data(
-                        "there are no labels to compare with; pass (X, y)".into(),
-                    )));
-                }
-                Purpose::Evaluation(reference, _) | Purpose::Prediction(reference, _) => Some(reference),
-            };
-            let rows = from_arrays(py, arrays, input, options, reference)?;
+            if matches!(purpose, Purpose::Evaluation(..)) && needs_labels && input.1.is_none() {
+                return Err(to_py_err(Error::Data(
+                    "there are no labels to compare with; pass (X, y)".into(),
+                )));
+            }
+            let reference = purpose.reference();
+            let rows = from_arrays(py, arrays, input, options, purpose)?;
             let data =
                 py.detach(|| pair_rows(rows, "X", &options.pairing, options.blocks, reference.is_some()));
             Ok(Dataset { data: data.map_err(to_py_err)?, schema: Schema::default(), warnings: Vec::new() })
@@ -132,7 +139,7 @@ pub(crate) fn read(
 fn read_table(py: Python, table: &Table, options: &ReadOptions, purpose: Purpose) -> PyResult<Dataset> {
     let (name, mut options) = (&table.name, with_flags(options.clone(), &table.flags).map_err(to_py_err)?);
     let (training_label, schema) = match purpose {
-        Purpose::Training(_) => (None, None),
+        Purpose::Training(_) | Purpose::LegacyTraining => (None, None),
         Purpose::Evaluation(reference, schema) | Purpose::Prediction(reference, schema) => {
             (reference.names.label.as_ref(), Some(schema))
         }
@@ -185,7 +192,7 @@ fn from_arrays(
     arrays: &Arrays,
     (_, label_array, weights): &LabeledInput,
     options: &ReadOptions,
-    reference: Option<&Data>,
+    purpose: Purpose,
 ) -> PyResult<Data> {
     let integers: Vec<i64>;
     let labels = match label_array {
@@ -217,25 +224,25 @@ fn from_arrays(
     let converted = match arrays {
         Arrays::DenseF32(rows) => {
             let (values, columns) = (rows.as_slice()?, rows.as_array().ncols());
-            py.detach(|| Data::from_dense(values, columns, labels, options, reference))
+            py.detach(|| purpose.reader(options).read_dense(values, columns, labels))
         }
         Arrays::DenseF64(rows) => {
             let (values, columns) = (rows.as_slice()?, rows.as_array().ncols());
-            py.detach(|| Data::from_dense(values, columns, labels, options, reference))
+            py.detach(|| purpose.reader(options).read_dense(values, columns, labels))
         }
         Arrays::SparseF32(offsets, columns, values, width) => {
             let parts = (offsets.as_slice()?, columns.as_slice()?, values.as_slice()?);
-            py.detach(|| from_sparse(parts, *width, labels, options, reference))
+            py.detach(|| from_sparse(parts, *width, labels, options, purpose))
         }
         Arrays::SparseF64(offsets, columns, values, width) => {
             let parts = (offsets.as_slice()?, columns.as_slice()?, values.as_slice()?);
-            py.detach(|| from_sparse(parts, *width, labels, options, reference))
+            py.detach(|| from_sparse(parts, *width, labels, options, purpose))
         }
         Arrays::Ratings(users, items, ratings, rows, columns) => {
             let (users, items) = (users.as_slice()?.to_vec(), items.as_slice()?.to_vec());
             let ratings = Ratings { users, items, ratings: ratings.as_slice()?.to_vec() };
             let names = Names { rows: rows.clone(), columns: columns.clone(), ..Names::default() };
-            py.detach(|| Data::from_ratings(ratings, names, options, reference))
+            py.detach(|| Data::from_ratings(ratings, names, options, purpose.reference()))
         }
     };
     let data = converted.map_err(to_py_err)?;
@@ -254,12 +261,12 @@ fn from_sparse<T: Copy + Into<f64>>(
     width: usize,
     labels: WeightedLabels,
     options: &ReadOptions,
-    reference: Option<&Data>,
+    purpose: Purpose,
 ) -> Result<Data> {
     let table = Csr::new(offsets, columns, values, width)?;
     match options.kind {
-        Some(Kind::Documents) => Data::from_counts(table, options, reference),
-        _ => Data::from_csr(table, labels, options, reference),
+        Some(Kind::Documents) => Data::from_counts(table, options, purpose.reference()),
+        _ => purpose.reader(options).read_csr(table, labels),
     }
 }
 

@@ -9,6 +9,7 @@ use crate::model::TrainedModel;
 use crate::options::{Flags, with_flags};
 use crate::parent::ParentModel;
 use dunlin::algorithm::StrategyKind;
+use dunlin::checkpoint::newest_manifest;
 use dunlin::comm::Cluster;
 use dunlin::data::{Data, Kind, ReadOptions, Schema, hold_out};
 use dunlin::model::{Model, Parent, SavedModel, default_eval_every, lanes_for};
@@ -49,6 +50,9 @@ pub(crate) struct Options {
     flags: Flags,
     /// The function that issues warnings about the data.
     warn: Py<PyAny>,
+    /// Whether to read the training data by the rules of earlier releases. Only [`pack`] sets this.
+    #[pyo3(default)]
+    legacy_rules: bool,
 }
 
 impl Options {
@@ -132,7 +136,10 @@ fn prepare(
     }
     let saved =
         options.parent.as_ref().map_or(Ok(None), |parent| parent.get().load(&run)).map_err(to_py_err)?;
-    let purpose = Purpose::Training(saved.as_ref().map(SavedModel::schema));
+    let purpose = match options.legacy_rules {
+        true => Purpose::LegacyTraining,
+        false => Purpose::Training(saved.as_ref().map(SavedModel::schema)),
+    };
     let mut dataset = read(py, train, &run.read, purpose)?;
     if may_use_one_worker
         && run.workers > 1
@@ -239,19 +246,33 @@ pub(crate) fn train(
 }
 
 /// Serializes the data to the file `path`, from which the CLI trains the same model as `train` would.
+///
+/// If the data differs from that of the run in the directory `resumed`, this tries the rules of earlier releases.
 #[pyfunction]
-#[pyo3(signature = (options, train, test, path))]
+#[pyo3(signature = (options, train, test, path, resumed=None))]
 pub(crate) fn pack(
     py: Python,
     options: Options,
     train: LabeledInput,
     test: Option<Bound<PyAny>>,
     path: PathBuf,
+    resumed: Option<PathBuf>,
 ) -> PyResult<()> {
     let model = dunlin_models::find(&options.model).map_err(to_py_err)?;
-    let (_, data) = prepare(py, (model, &options, false), &train, test)?;
-    py.detach(|| Source::pack_with_schema(data.train, [data.test, data.validation], &data.schema, &path))
-        .map_err(to_py_err)
+    let write = |options: &Options| {
+        let (_, data) = prepare(py, (model, options, false), &train, test.clone())?;
+        py.detach(|| Source::pack_with_schema(data.train, [data.test, data.validation], &data.schema, &path))
+            .map_err(to_py_err)
+    };
+    let written = write(&options);
+    let Some(manifest) = py.detach(|| newest_manifest(&resumed?)) else { return written };
+    let is_resumable =
+        || matches!(Source::packed(&path), Ok(Some(source)) if source.fingerprint() == manifest.data);
+    if written.is_ok() && is_resumable() {
+        return written;
+    }
+    // If neither result matches, the CLI reports the difference.
+    written.or(write(&Options { legacy_rules: true, ..options }))
 }
 
 /// Returns the name, description and kind of data of every model.

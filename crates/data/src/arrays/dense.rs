@@ -2,7 +2,7 @@
 
 use super::{RowLabels, RowsMetadata, WeightedLabels, check_sizes};
 use crate::precision::PrecisionCheck;
-use crate::{Contents, Data, DenseRows, Names, ReadOptions, SparseRows};
+use crate::{Contents, Data, DenseRows, Names, ReadOptions, Reader, SparseRows};
 use dunlin_error::{Error, Result};
 use dunlin_os::memory::vec_to_fill;
 use std::ops::Range;
@@ -35,6 +35,22 @@ impl Data {
         options: &ReadOptions,
         training_data: Option<&Data>,
     ) -> Result<Data> {
+        Reader { training_data, ..Reader::new(options) }.read_dense(values, columns, labels.into())
+    }
+}
+
+impl Reader<'_> {
+    /// Builds a dataset like [`Data::from_dense`], with the options and rules of this reader.
+    ///
+    /// # Errors
+    /// Returns the errors of that function.
+    pub fn read_dense<T: Copy + Into<f64>>(
+        self,
+        values: &[T],
+        columns: usize,
+        labels: WeightedLabels,
+    ) -> Result<Data> {
+        let Reader { options, training_data, .. } = self;
         let rows = values.len() / columns.max(1);
         check_sizes(rows, columns, training_data)?;
         if rows * columns != values.len() {
@@ -43,7 +59,7 @@ impl Data {
                 "{count} values cannot be divided into rows of {columns} columns"
             )));
         }
-        let row_labels = RowLabels::new(labels.into(), rows, options, training_data)?;
+        let row_labels = RowLabels::new(labels, rows, options, training_data)?;
         let kept_rows: Vec<T>;
         let (values, rows) = match row_labels.kept_rows() {
             None => (values, rows),
@@ -54,7 +70,7 @@ impl Data {
             }
         };
         let mut origins = origins(values, columns, options, training_data);
-        if training_data.is_none() {
+        if training_data.is_none() && !self.legacy_rules {
             let mut precision = PrecisionCheck::new(
                 (0..columns as u32)
                     .filter(|column| origins.get(*column as usize).is_none_or(|origin| *origin == 0.0)),

@@ -3,7 +3,7 @@
 use super::{RowLabels, RowsMetadata, WeightedLabels, check_sizes};
 use crate::docword::{DocumentsBuilder, MAX_WORD_COUNT};
 use crate::precision::{PrecisionCheck, SparseOrigins};
-use crate::{Contents, Data, DenseRows, Names, ReadOptions, SparseRows};
+use crate::{Contents, Data, DenseRows, Names, ReadOptions, Reader, SparseRows};
 use dunlin_error::{Error, Result};
 use std::ops::Range;
 
@@ -155,20 +155,16 @@ impl<'a, T: Copy + Into<f64>> Csr<'a, T> {
     }
 }
 
-impl Data {
-    /// Builds a dataset of feature rows from a CSR matrix. See [`Data::from_dense`] for `training_data`.
+impl Reader<'_> {
+    /// Builds a dataset like [`Data::from_csr`], with the options and rules of this reader.
     ///
     /// # Errors
-    /// Returns [`Error::Data`] if the labels are unusable, or with the row and column of an invalid value.
-    pub fn from_csr<'a, T: Copy + Into<f64>>(
-        matrix: Csr<T>,
-        labels: impl Into<WeightedLabels<'a>>,
-        options: &ReadOptions,
-        training_data: Option<&Data>,
-    ) -> Result<Data> {
+    /// Returns the errors of that function.
+    pub fn read_csr<T: Copy + Into<f64>>(self, matrix: Csr<T>, labels: WeightedLabels) -> Result<Data> {
+        let Reader { options, training_data, .. } = self;
         let columns = matrix.columns;
         check_sizes(matrix.rows(), columns, training_data)?;
-        let row_labels = RowLabels::new(labels.into(), matrix.rows(), options, training_data)?;
+        let row_labels = RowLabels::new(labels, matrix.rows(), options, training_data)?;
         let (offsets, indices, values);
         let matrix = match row_labels.kept_rows() {
             None => matrix,
@@ -179,6 +175,7 @@ impl Data {
         };
         let origins = match training_data {
             Some(training_data) => training_data.names.origins.clone(),
+            None if self.legacy_rules => Vec::new(),
             None => matrix.origins(options)?,
         };
         let nonzero_origins = SparseOrigins::new(&origins, columns);
@@ -197,6 +194,21 @@ impl Data {
         }
         let (offsets, indices, values) = matrix.subtract(&nonzero_origins);
         Csr { offsets: &offsets, indices: &indices, values: &values, columns }.into_data(rows)
+    }
+}
+
+impl Data {
+    /// Builds a dataset of feature rows from a CSR matrix. See [`Data::from_dense`] for `training_data`.
+    ///
+    /// # Errors
+    /// Returns [`Error::Data`] if the labels are unusable, or with the row and column of an invalid value.
+    pub fn from_csr<'a, T: Copy + Into<f64>>(
+        matrix: Csr<T>,
+        labels: impl Into<WeightedLabels<'a>>,
+        options: &ReadOptions,
+        training_data: Option<&Data>,
+    ) -> Result<Data> {
+        Reader { training_data, ..Reader::new(options) }.read_csr(matrix, labels.into())
     }
 
     /// Builds documents from a matrix of word counts, with one row per document and one column per word. See
