@@ -12,6 +12,7 @@ from typing import Any
 import dunlin
 import numpy as np
 import pytest
+import scipy.io
 import scipy.sparse
 from integration.ports import reserve_ports
 
@@ -84,6 +85,20 @@ def test_interrupted_run_resumes(tmp_path: Path) -> None:
     run = train(completed + 2, True)
     assert run.metrics == expected.metrics
     np.testing.assert_array_equal(run.table(run.tables[0]), expected.table(expected.tables[0]))
+
+
+def test_run_on_arrays_resumes_if_it_was_started_without_origins(tmp_path: Path) -> None:
+    rows = np.array([[202_401 + row % 12, 1 + row % 7] for row in range(100)], np.float64)
+    # Like earlier releases, the MatrixMarket reader does not center the first column.
+    scipy.io.mmwrite(tmp_path / "rows.mtx", rows)
+    command = "dunlin train kmeans --train rows.mtx --workers 2 --lanes 2 --epochs 1 --checkpoint-epochs 1 --out run"
+    subprocess.run(command.split(), cwd=tmp_path, check=True, timeout=60)
+    cluster = dunlin.processes(2, out=tmp_path / "run", resume=True)
+    with pytest.raises(ValueError, match="differs from that of"):
+        dunlin.train("kmeans", rows + 1, epochs=20, cluster=cluster)
+    resumed = dunlin.train("kmeans", rows, epochs=20, cluster=cluster)
+    assert resumed.history[0]["epochs"] == 2
+    assert resumed.table("centres")[0].min() >= 202_401
 
 
 def test_callbacks_and_interrupts_stop_a_run_gracefully(capfd: Any) -> None:

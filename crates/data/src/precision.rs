@@ -7,27 +7,59 @@
 use super::{ReadOptions, feature_remap};
 use dunlin_error::{Error, Result};
 use serde::{Deserialize, Serialize};
-use std::ops::Range;
 
 /// The rounding error, as a fraction of a column's range, above which the column gets an origin or a warning.
 const WARNING_THRESHOLD: f64 = 1e-3;
 /// The rounding error, as a fraction of a column's range, above which a column without an origin is rejected.
 const ERROR_THRESHOLD: f64 = 1e-2;
-/// The ratio of range to magnitude at which a column gets an origin even if it is stored exactly, because products with
-/// weights would lose its variation. A smaller range is rounding noise in a constant column.
-const NARROW_RANGES: Range<f64> = 4.0 * f32::EPSILON as f64..3e-5;
+/// The ratio of standard deviation to mean below which a column gets an origin even if it is stored exactly, because
+/// products with weights would lose its variation. The objectives of linear models are then off by more than 0.005%.
+const MIN_RELATIVE_DEVIATION: f64 = 1e-4;
+/// The ratio of range to magnitude up to which a single-precision column is constant except for rounding noise.
+const MAX_NOISE: f64 = 4.0 * f32::EPSILON as f64;
+/// The ratio of range to magnitude from which rounding cannot matter.
+const MAX_BAND_WIDTH: f64 = 1e-3;
+/// The magnitude from which a band may have outliers. Mostly constant columns of small values, such as indicators, are
+/// too common to be tracked.
+const MIN_MAGNITUDE_WITH_OUTLIERS: f64 = 1e4;
+/// The number of values that are not held against a band while rows are added, because the first may be outliers.
+const GRACE_VALUES: u64 = 8;
 
-#[derive(Clone, Debug, Serialize, Deserialize)]
-struct Column {
-    index: u32,
+/// A narrow range that holds most values of a column, if there is one. It is found by a Boyer-Moore majority vote, so that
+/// outliers such as 0 for an unknown date do not hide it.
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
+struct Band {
     min: f64,
     max: f64,
+    /// The largest rounding error of a value in the range.
     max_error: f64,
+    /// The number of values in the range, minus the outliers.
+    votes: u64,
 }
 
-impl Column {
-    fn is_narrow(&self) -> bool {
-        NARROW_RANGES.contains(&((self.max - self.min) / self.max.abs()))
+impl Band {
+    fn of(value: f64) -> Band {
+        Band { min: value, max: value, max_error: (value - f64::from(value as f32)).abs(), votes: 1 }
+    }
+
+    #[inline]
+    fn merge(self, other: Band) -> Band {
+        let (min, max) = (self.min.min(other.min), self.max.max(other.max));
+        if max - min < MAX_BAND_WIDTH * max.abs() {
+            return Band {
+                min,
+                max,
+                max_error: self.max_error.max(other.max_error),
+                votes: self.votes + other.votes,
+            };
+        }
+        let winner = if self.votes >= other.votes { self } else { other };
+        Band { votes: self.votes.abs_diff(other.votes), ..winner }
+    }
+
+    /// Returns whether the band holds all of `count` values, or three quarters of them if it may have outliers.
+    fn dominates(&self, count: u64) -> bool {
+        self.votes >= if self.max.abs() < MIN_MAGNITUDE_WITH_OUTLIERS { count } else { count.div_ceil(2) }
     }
 
     fn relative_error(&self) -> f64 {
@@ -37,20 +69,49 @@ impl Column {
     }
 }
 
-/// A streaming check that tracks the columns whose range has so far been small compared with their magnitude.
-/// A column is *cleared*, and no longer tracked, once its range is large enough that rounding cannot matter.
-/// Most columns are cleared within a few rows.
+/// A summary of some values of a column.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+struct Column {
+    index: u32,
+    band: Band,
+    count: u64,
+    sum: f64,
+    sum_of_squares: f64,
+}
+
+impl Column {
+    #[inline]
+    fn merge(&mut self, other: &Column) {
+        self.band = self.band.merge(other.band);
+        self.count += other.count;
+        self.sum += other.sum;
+        self.sum_of_squares += other.sum_of_squares;
+    }
+
+    fn has_outliers(&self) -> bool {
+        self.band.votes < self.count
+    }
+
+    fn is_narrow(&self) -> bool {
+        let relative_variance = self.count as f64 * self.sum_of_squares / self.sum.powi(2) - 1.0;
+        let varies = self.has_outliers() || self.band.max - self.band.min >= MAX_NOISE * self.band.max.abs();
+        varies && relative_variance < MIN_RELATIVE_DEVIATION.powi(2)
+    }
+}
+
+/// A streaming check that tracks the columns whose values have so far been mostly in a [`Band`]. Any other column is
+/// *cleared*, and no longer tracked. Most columns are cleared within ten rows.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct PrecisionCheck {
     columns: Vec<Column>,
 }
 
 impl PrecisionCheck {
-    /// Starts checking the given columns. For sparse data, the columns of the first row suffice: any other
-    /// column contains a zero, so its range is at least as large as its values.
+    /// Starts checking the given columns. For sparse data, these are the columns of the first row.
     pub(crate) fn new(columns: impl IntoIterator<Item = u32>) -> PrecisionCheck {
-        let column = |index| Column { index, min: f64::INFINITY, max: f64::NEG_INFINITY, max_error: 0.0 };
-        PrecisionCheck { columns: columns.into_iter().map(column).collect() }
+        PrecisionCheck {
+            columns: columns.into_iter().map(|index| Column { index, ..Column::default() }).collect(),
+        }
     }
 
     /// Adds a row, given as a function from column to value. NaN stands for a missing value.
@@ -61,10 +122,16 @@ impl PrecisionCheck {
             if !(value as f32).is_finite() {
                 return true;
             }
-            (column.min, column.max) = (column.min.min(value), column.max.max(value));
-            column.max_error = column.max_error.max((value - f64::from(value as f32)).abs());
-            column.max - column.min < 1e-3 * value.abs()
+            column.merge(&Column {
+                band: Band::of(value),
+                count: 1,
+                sum: value,
+                sum_of_squares: value * value,
+                ..*column
+            });
+            column.band.dominates(column.count.saturating_sub(GRACE_VALUES))
         });
+        self.columns.shrink_to_fit();
     }
 
     /// Adds the row at index `row`, given as (column, value) entries. Row 0 selects the columns to check.
@@ -84,9 +151,7 @@ impl PrecisionCheck {
                 let Ok(index) = other.columns.binary_search_by_key(&column.index, |other| other.index) else {
                     return false;
                 };
-                let Column { min, max, max_error, .. } = other.columns[index];
-                (column.min, column.max) = (column.min.min(min), column.max.max(max));
-                column.max_error = column.max_error.max(max_error);
+                column.merge(&other.columns[index]);
                 true
             });
             all
@@ -95,12 +160,14 @@ impl PrecisionCheck {
     }
 
     fn affected(&self, options: &ReadOptions) -> impl Iterator<Item = &Column> {
-        self.columns.iter().filter(|column| {
-            column.relative_error() > WARNING_THRESHOLD || options.is_shift_invariant() && column.is_narrow()
+        self.columns.iter().filter(|column| column.band.dominates(column.count)).filter(|column| {
+            column.band.relative_error() > WARNING_THRESHOLD
+                || options.is_shift_invariant() && column.is_narrow()
         })
     }
 
-    /// Moves the origin of each affected column to its minimum, if the model allows it. Returns whether any origin moved.
+    /// Moves the origin of each affected column to the minimum of its band, if the model allows it. Returns whether any
+    /// origin moved.
     pub(crate) fn move_origins(&self, origins: &mut Vec<f64>, options: &ReadOptions) -> bool {
         let mut moved = false;
         for column in self
@@ -109,7 +176,7 @@ impl PrecisionCheck {
         {
             let index = column.index as usize;
             origins.resize(origins.len().max(index + 1), 0.0);
-            origins[index] += column.min;
+            origins[index] += column.band.min;
             moved = true;
         }
         moved
@@ -118,26 +185,30 @@ impl PrecisionCheck {
     /// Returns a warning if rounding is noticeable. `name` gives the name of a column.
     ///
     /// # Errors
-    /// Returns [`Error::Data`] if the data is read for a model and rounding destroys a column.
+    /// Returns [`Error::Data`] if the data is read for a model and rounding destroys a whole column.
     pub(crate) fn finish(
         &self,
         source: &str,
         options: &ReadOptions,
         name: impl Fn(usize) -> String,
     ) -> Result<Option<String>> {
-        let describe = |Column { index, min, max, max_error }: &Column| {
-            let problem = match *max_error as f32 {
+        let describe = |column: &Column| {
+            let Band { min, max, max_error, .. } = column.band;
+            let mostly = if column.has_outliers() { " mostly" } else { "" };
+            let problem = match max_error as f32 {
                 0.0 => "computing in single precision loses these differences".into(),
                 error => format!("single precision changes its values by up to {error}"),
             };
             format!(
-                "column {:?} ranges from {min} to {max}, and {problem}; subtract {min} from it",
-                name(*index as usize)
+                "column {:?}{mostly} ranges from {min} to {max}, and {problem}; subtract {min} from it",
+                name(column.index as usize)
             )
         };
         let message = self.affected(options).take(5).map(describe).collect::<Vec<_>>().join("; ");
         if options.kind.is_some()
-            && self.affected(options).any(|column| column.relative_error() > ERROR_THRESHOLD)
+            && self
+                .affected(options)
+                .any(|column| !column.has_outliers() && column.band.relative_error() > ERROR_THRESHOLD)
         {
             return Err(Error::Data(format!("{source}: {message}")));
         }
@@ -167,5 +238,53 @@ impl SparseOrigins {
                 Err(index) => row.insert(index, (*column, -origin)),
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns the origin of a column of 1,201 rows, after checking that it does not depend on the splits.
+    fn origin(value: impl Fn(u32) -> u32) -> Option<f64> {
+        let values: Vec<f64> = (0..1201).map(|row| value(row).into()).collect();
+        let [whole, split] = [values.len(), 100].map(|split_rows| {
+            let checks = values.chunks(split_rows).map(|values| {
+                let mut check = PrecisionCheck::new([0]);
+                values.iter().for_each(|value| check.add(|_| *value));
+                check
+            });
+            let (mut origins, options) =
+                (Vec::new(), ReadOptions { from_origins: true, ..ReadOptions::default() });
+            PrecisionCheck::merge(checks).move_origins(&mut origins, &options);
+            origins.pop()
+        });
+        assert_eq!(whole, split);
+        whole
+    }
+
+    #[test]
+    fn exact_values_get_an_origin_if_their_deviation_is_tiny() {
+        assert_eq!(origin(|row| 202_401 + row % 12), Some(202_401.0));
+        assert_eq!(origin(|row| if row == 7 { 202_001 } else { 202_401 + row % 12 }), Some(202_401.0));
+        assert_eq!(origin(|row| 2023 + row % 2), None);
+        assert_eq!(origin(|_| 202_401), None);
+    }
+
+    #[test]
+    fn placeholders_do_not_hide_rounded_values() {
+        for placeholder in [0, 1, 99_991_231] {
+            let date = |row| if row % 25 < 2 { placeholder } else { 20_240_101 + row % 12 };
+            assert_eq!(origin(date), Some(20_240_101.0), "{placeholder}");
+        }
+    }
+
+    #[test]
+    fn ordinary_columns_are_cleared_early() {
+        let mut check = PrecisionCheck::new(0..4);
+        for row in 0..30u32 {
+            check.add(|column| [0, u32::from(row % 5 > 0), row, 1_000_000 * row][column as usize].into());
+        }
+        assert!(check.columns.is_empty(), "{check:?}");
     }
 }

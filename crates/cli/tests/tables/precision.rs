@@ -48,13 +48,13 @@ fn exact_values_far_from_zero_are_centered_or_rejected() {
         dir.write("rows.csv", format!("month,noise,label\n{}", (0..240).map(row).collect::<String>()));
     };
     for model in ["logistic", "svm", "mlp"] {
-        let [near, far] = [0, 16_000_000].map(|base| {
+        let [near, months, far] = [0, 202_401, 16_000_000].map(|base| {
             write(base);
             dir.run_line(&format!("train {model} --train rows.csv --test rows.csv --out {model}{base}"))
                 .assert_exit(0);
             dir.logged_metrics(&format!("{model}{base}"))
         });
-        assert_eq!(near, far, "{model}");
+        assert_eq!([&months, &far], [&near; 2], "{model}");
     }
     write(202_401);
     dir.run_line("train dml --train rows.csv").assert_exit(2).assert_error(&["feature 0", "subtract 2024"]);
