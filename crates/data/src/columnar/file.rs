@@ -51,7 +51,7 @@ pub(crate) struct DecodedSize {
     /// The ratio of the size of the values to that of the file; 0 if it is unknown.
     pub(crate) expansion: f64,
     /// The memory for the largest part that can only be read as a whole.
-    pub(super) batch_bytes: u64,
+    pub(super) indivisible_bytes: u64,
 }
 
 /// A limit on the memory for reading.
@@ -150,13 +150,18 @@ impl<'a> BatchFile<'a> {
         if let Contents::Parquet(parquet) = &mut file.contents {
             parquet.budget = Some(budget.clone());
         }
-        let bytes = file.decoded_size().map_err(|error| add_location(file.name, error))?.batch_bytes;
+        let bytes = file.decoded_size().map_err(|error| add_location(file.name, error))?.indivisible_bytes;
         if bytes <= budget.for_decoding() {
             return Ok(file);
         }
+        let (part, advice) = match file.contents {
+            Contents::Parquet(_) => {
+                ("its metadata", "with the features in one list column, or with fewer row groups")
+            }
+            _ => ("a record batch", "as Parquet or with smaller batches"),
+        };
         Err(Error::Usage(format!(
-            "{}: a record batch takes about {} MB, which is too much for --memory; raise that to {} MB, or write the \
-             file as Parquet or with smaller batches",
+            "{}: {part} takes about {} MB, which is too much for --memory; raise that to {} MB, or write the file {advice}",
             file.name,
             bytes.div_ceil(1_000_000),
             bytes.div_ceil(500_000)

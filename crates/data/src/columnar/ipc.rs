@@ -69,7 +69,7 @@ impl IpcFile {
         let values: f64 = batch.nodes().into_iter().flatten().map(|node| node.length() as f64).sum();
         let (stored, decoded) = ((bytes.end - bytes.start) as f64, values * VALUE_BYTES as f64);
         let decompressed = if batch.compression().is_some() { decoded } else { 0.0 };
-        Ok(DecodedSize { expansion: decoded / stored, batch_bytes: (stored + decompressed) as u64 })
+        Ok(DecodedSize { expansion: decoded / stored, indivisible_bytes: (stored + decompressed) as u64 })
     }
 
     /// Returns the `columns` of a non-empty range of batches, which it fetches with one read.

@@ -24,6 +24,10 @@ use std::sync::Arc;
 const BATCH_VALUES: u64 = 1 << 16;
 const MAX_BATCH_ROWS: u64 = 8192;
 const MIN_BATCH_ROWS: u64 = 64;
+/// The memory for a column's description and its part of the smallest batch, in all their forms.
+const COLUMN_BYTES: usize = 2 << 10;
+/// Less metadata than this counts as part of the process's fixed overhead.
+const MIN_COUNTED_METADATA_BYTES: usize = 4 << 20;
 
 /// The footer of a Parquet file.
 pub(super) struct ParquetFile {
@@ -82,7 +86,9 @@ impl ParquetFile {
     pub(super) fn decoded_size(&self) -> DecodedSize {
         let chunks = self.metadata.metadata().row_groups().iter().flat_map(|group| group.columns());
         let values: f64 = chunks.map(|chunk| chunk.num_values() as f64).sum();
-        DecodedSize { expansion: values * VALUE_BYTES as f64 / self.size as f64, batch_bytes: 0 }
+        let metadata = self.metadata.metadata().memory_size() + COLUMN_BYTES * self.schema().fields().len();
+        let indivisible_bytes = if metadata < MIN_COUNTED_METADATA_BYTES { 0 } else { metadata as u64 };
+        DecodedSize { expansion: values * VALUE_BYTES as f64 / self.size as f64, indivisible_bytes }
     }
 
     pub(super) fn rows_before(&self, group: usize) -> u64 {

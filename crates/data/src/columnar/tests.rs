@@ -481,3 +481,16 @@ fn float32_columns_far_from_zero_are_centered_exactly() {
         Vec::from_iter(singles().map(|value| value - data.names.target_origin(&data.shape) as f32))
     );
 }
+
+#[test]
+fn metadata_counts_toward_the_memory_budget() {
+    let names: Vec<String> = (0..3000).map(|index| format!("x{index}")).collect();
+    let column: ArrayRef = Arc::new(Int64Array::from_iter_values([0, 1]));
+    let directory = TestDir::new();
+    directory.write("part", &encode(names.iter().map(|name| (&name[..], column.clone())).collect(), 3, 2));
+    let options = one_block();
+    let read = |budget| Reader::new(&options).with_memory_budget(Some(budget)).read(&directory.path("part"));
+    let error = read(10_000_000).err().unwrap().to_string();
+    assert!(error.contains("its metadata takes about"), "{error}");
+    assert_eq!(read(20_000_000).unwrap().data.shape.columns, 2999);
+}

@@ -6,6 +6,7 @@ use crate::storage;
 use bytes::{Buf, Bytes};
 use dunlin_error::{Error, Result};
 use dunlin_os::sync::lock;
+use parquet::basic::Compression;
 use parquet::errors::ParquetError;
 use parquet::file::metadata::ColumnChunkMetaData;
 use parquet::file::reader::{ChunkReader, Length};
@@ -28,15 +29,23 @@ const MIN_PAGE_LIMIT: i64 = 1 << 22;
 
 /// The size at which common writers end a page or stop extending a dictionary.
 const TYPICAL_PAGE_BYTES: u64 = 1 << 20;
+/// The memory that the decoder of a column takes however few values it has, and what Zstandard adds to that.
+const DECODER_STATE_BYTES: u64 = 8 << 10;
+const ZSTD_CONTEXT_BYTES: u64 = 96 << 10;
 
 fn read_bytes(name: &str, read_mode: ReadMode) -> u64 {
     if read_mode == ReadMode::AllRows && is_remote(name) { REMOTE_READ_BYTES } else { SMALL_READ_BYTES }
 }
 
-/// Estimates the memory for decoding a `chunk` of the file `name`: its read buffer, its dictionary and a page.
+/// Estimates the memory for decoding a `chunk` of the file `name`: its read buffer, its dictionary, a page and the
+/// state of the decoder.
 pub(super) fn decoder_bytes(name: &str, chunk: &ColumnChunkMetaData, read_mode: ReadMode) -> u64 {
     let buffer = chunk.byte_range().1.min(read_bytes(name, read_mode).max(TYPICAL_PAGE_BYTES));
-    buffer + (chunk.uncompressed_size() as u64).min(2 * TYPICAL_PAGE_BYTES)
+    let state = match chunk.compression() {
+        Compression::ZSTD(_) => DECODER_STATE_BYTES + ZSTD_CONTEXT_BYTES,
+        _ => DECODER_STATE_BYTES,
+    };
+    state + buffer + (chunk.uncompressed_size() as u64).min(2 * TYPICAL_PAGE_BYTES)
 }
 
 /// The source from which the Parquet decoder reads one row group.
