@@ -78,6 +78,8 @@ class Reader:
     label_values: tuple[Any, ...] = ()
     #: The name of the series that held the training labels, if it had one.
     label_name: str | None = None
+    #: Whether the model has hashed features, which `columns` omits.
+    is_hashed: bool = False
 
     def __init__(self, kind: str, ids: tuple[Ids, Ids] | None = None, classes: list[str] | None = None) -> None:
         """Creates a reader for this kind of data. IDs and classes default to those of the training data."""
@@ -96,6 +98,7 @@ class Reader:
         self, data: Any, flags: _core.Flags, needs_labels: bool
     ) -> tuple[_core.LabeledInput, _core.Flags]:
         """Converts training data. Also returns `flags` with the defaults for in-memory tables added."""
+        self.is_hashed = "hash-bits" in flags
         if (converted := self._convert_without_parsing(data, flags, needs_labels)) is not None:
             if self.kind != "ratings":
                 rows, labels, _ = _split_labels_and_weights(data)
@@ -158,7 +161,7 @@ class Reader:
             features = counts(self._reorder_word_columns(rows))
         else:
             contains_labels = needs_labels and labels is None and column_names(rows)
-            needs_reader = options or self.table_columns or contains_labels
+            needs_reader = options or self.table_columns or contains_labels or (self.is_hashed and column_names(rows))
             features = None if needs_reader else _tables.numeric_matrix(rows, self.columns)
         if features is None:
             return None

@@ -331,8 +331,11 @@ def test_hashed_categories_predict_like_one_hot_ones(tmp_path):
     rows = [f"{rng.normal():.3f},shop {shop},{shop % 2}\n" for shop in shops]
     path = tmp_path / "rows.csv"
     path.write_text("x,shop,label\n" + "".join(rows))
-    hashed = dunlin.train("logistic", path, categorical="shop", hash_bits=14)
+    frame = pd.read_csv(path)[["x", "shop"]]
+    hashed = dunlin.train("logistic", path, (frame, shops % 2), categorical="shop", hash_bits=14)
+    assert hashed.metrics["test_accuracy"] == 1
     hashed.save(tmp_path / "run")
     for model in (hashed, dunlin.load(tmp_path / "run")):
         assert list(model.predict(path).argmax(axis=1)) == list(shops % 2)
+        np.testing.assert_array_equal(model.predict(frame), model.predict(path))
     assert "shop 7" not in (tmp_path / "run" / "names.json").read_text()

@@ -176,6 +176,11 @@ impl TrainedModel {
         self.saved_model.names.origins.clone()
     }
 
+    /// Returns whether categories are hashed. Their features are then missing from `column_names`.
+    fn is_hashed(&self) -> bool {
+        self.saved_model.card.run.read.hash_bits().is_some()
+    }
+
     /// Returns the class names in the order of the prediction columns, or an empty list for numeric labels.
     fn class_names(&self) -> Vec<String> {
         self.saved_model.names.classes.clone()
