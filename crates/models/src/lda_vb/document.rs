@@ -16,6 +16,9 @@ const WORDS_PER_GROUP: usize = 4;
 const RESCALE_THRESHOLD: f32 = 1e-6;
 /// The lower bound on exp E[log θ] and exp E[log β], which keeps every word's total weight positive.
 pub(super) const MIN_WEIGHT: f32 = 1e-20;
+/// A factor in θ that keeps the product of two minimal weights from being subnormal, which is ten times slower. It cancels
+/// exactly, because it is a power of two.
+const THETA_SCALE: f32 = 65_536.0;
 
 /// The parameters of the fixed-point iteration.
 #[derive(Clone, Copy, Debug)]
@@ -43,6 +46,10 @@ pub(super) struct Posterior {
     word_weights: Vec<f32>,
     /// The counts of those words.
     counts: Vec<f32>,
+    /// The terms of Σ_k θ_k β_wk for each word, one per SIMD lane.
+    partial_sums: Vec<[f32; SIMD_WIDTH]>,
+    /// The values x_w / Σ_k θ_k β_wk, or 0 for padding.
+    normalized_counts: Vec<f32>,
 }
 
 impl Posterior {
@@ -60,6 +67,8 @@ impl Posterior {
             accumulators: zeros(),
             word_weights: Vec::new(),
             counts: Vec::new(),
+            partial_sums: Vec::new(),
+            normalized_counts: Vec::new(),
         }
     }
 
@@ -80,6 +89,8 @@ impl Posterior {
         self.counts.clear();
         self.counts.extend(counts.iter().map(|count| *count as f32));
         self.counts.resize(padded, 0.0);
+        self.partial_sums.resize(padded, [0.0; SIMD_WIDTH]);
+        self.normalized_counts.resize(padded, 0.0);
     }
 
     /// Fits γ, from `initial_gamma` if it is given, else from all ones.
@@ -99,17 +110,31 @@ impl Posterior {
         }
     }
 
+    /// Updates `normalized_counts`. Separate loops let the compiler vectorize first over topics and then over words.
+    #[inline(always)]
+    fn normalize_counts(&mut self) {
+        let groups = self.word_weights.chunks_exact(WORDS_PER_GROUP * self.theta.len());
+        for (rows, sums) in groups.zip(self.partial_sums.as_chunks_mut().0) {
+            *sums = partial_sums(rows, &self.theta);
+        }
+        for ((normalized, sums), count) in
+            self.normalized_counts.iter_mut().zip(&self.partial_sums).zip(&self.counts)
+        {
+            *normalized = normalize(*count, *sums);
+        }
+    }
+
     /// Updates γ_k = α + θ_k Σ_w x_w β_wk / Σ_j θ_j β_wj and returns Σ |change|.
     #[inline(always)]
     fn iterate(&mut self) -> f32 {
         let width = self.theta.len();
+        self.normalize_counts();
         self.accumulators.fill(0.0);
-        for (rows, counts) in self
+        for (rows, normalized_counts) in self
             .word_weights
             .chunks_exact(WORDS_PER_GROUP * width)
-            .zip(self.counts.as_chunks::<WORDS_PER_GROUP>().0)
+            .zip(self.normalized_counts.as_chunks::<WORDS_PER_GROUP>().0.iter().copied())
         {
-            let normalized_counts = normalized_counts(rows, counts, &self.theta);
             let (accumulators, _) = self.accumulators.as_chunks_mut::<SIMD_WIDTH>();
             let rows = split_into_vectors(rows, width);
             for (index, accumulators) in accumulators.iter_mut().enumerate() {
@@ -141,36 +166,27 @@ impl Posterior {
     /// Computes θ = exp ψ(γ), rescaled if all values are small.
     #[inline(always)]
     fn update_theta(&mut self) {
-        let mut largest = [0.0f32; SIMD_WIDTH];
-        let (gamma, _) = self.gamma.as_chunks::<SIMD_WIDTH>();
-        let (theta, _) = self.theta.as_chunks_mut::<SIMD_WIDTH>();
-        for (theta, gamma) in theta.iter_mut().zip(gamma) {
-            for lane in 0..SIMD_WIDTH {
-                theta[lane] = exp_digamma(gamma[lane]).max(MIN_WEIGHT);
-                largest[lane] = if theta[lane] > largest[lane] { theta[lane] } else { largest[lane] };
-            }
+        let mut is_small = true;
+        for (theta, gamma) in self.theta.iter_mut().zip(&self.gamma) {
+            *theta = exp_digamma(*gamma).max(MIN_WEIGHT);
+            is_small &= *theta < RESCALE_THRESHOLD;
         }
-        if largest.iter().all(|largest| *largest < RESCALE_THRESHOLD) {
+        if is_small {
             let exact: Vec<f64> = self.gamma().iter().map(|gamma| digamma(f64::from(*gamma))).collect();
             scaled_exp(&exact, &mut self.theta[..self.topics]);
         }
+        self.theta.iter_mut().for_each(|theta| *theta *= THETA_SCALE);
     }
 
     /// Adds the expected count of every (word, topic) pair, x_w θ_k β_wk / Σ_j θ_j β_wj.
     #[inline(always)]
-    fn add_statistics(&self, words: &[u32], statistics: &mut TableMut<f32>) {
-        let width = self.theta.len();
-        let groups = self
-            .word_weights
-            .chunks_exact(WORDS_PER_GROUP * width)
-            .zip(self.counts.as_chunks::<WORDS_PER_GROUP>().0);
-        for ((rows, counts), words) in groups.zip(words.chunks(WORDS_PER_GROUP)) {
-            let normalized_counts = normalized_counts(rows, counts, &self.theta);
-            for ((row, scale), word) in rows.chunks_exact(width).zip(normalized_counts).zip(words) {
-                let sums = statistics.row_mut(*word as usize);
-                for ((sum, weight), theta) in sums.iter_mut().zip(row).zip(&self.theta) {
-                    *sum += scale * weight * theta;
-                }
+    fn add_statistics(&mut self, words: &[u32], statistics: &mut TableMut<f32>) {
+        self.normalize_counts();
+        let rows = self.word_weights.chunks_exact(self.theta.len());
+        for ((row, scale), word) in rows.zip(self.normalized_counts.iter().copied()).zip(words) {
+            let sums = statistics.row_mut(*word as usize);
+            for ((sum, weight), theta) in sums.iter_mut().zip(row).zip(&self.theta) {
+                *sum += scale * weight * theta;
             }
         }
     }
@@ -185,9 +201,9 @@ impl Posterior {
         let total: f32 = self.gamma.iter().sum();
         let mut sum = 0.0;
         for (rows, counts) in groups {
-            for (scale, count) in normalized_counts(rows, counts, &self.gamma).into_iter().zip(counts) {
+            for (sums, count) in partial_sums(rows, &self.gamma).into_iter().zip(counts) {
                 if *count > 0.0 {
-                    sum += f64::from(*count) * f64::from(count / (scale * total)).ln();
+                    sum += f64::from(*count) * f64::from(count / (normalize(*count, sums) * total)).ln();
                 }
             }
         }
@@ -212,9 +228,9 @@ fn split_into_vectors(rows: &[f32], width: usize) -> [&[[f32; SIMD_WIDTH]]; WORD
     [row(0), row(1), row(2), row(3)]
 }
 
-/// Returns x_w / Σ_k θ_k β_wk for four words, or 0 for padding.
+/// Returns the terms of Σ_k θ_k β_wk for four words, one per SIMD lane.
 #[inline(always)]
-fn normalized_counts(rows: &[f32], counts: &[f32; WORDS_PER_GROUP], theta: &[f32]) -> [f32; WORDS_PER_GROUP] {
+fn partial_sums(rows: &[f32], theta: &[f32]) -> [[f32; SIMD_WIDTH]; WORDS_PER_GROUP] {
     let rows = split_into_vectors(rows, theta.len());
     let mut sums = [[0.0f32; SIMD_WIDTH]; WORDS_PER_GROUP];
     for (index, theta) in theta.as_chunks::<SIMD_WIDTH>().0.iter().enumerate() {
@@ -224,11 +240,13 @@ fn normalized_counts(rows: &[f32], counts: &[f32; WORDS_PER_GROUP], theta: &[f32
             }
         }
     }
-    let mut normalized_counts = [0.0; WORDS_PER_GROUP];
-    for ((scale, sum), count) in normalized_counts.iter_mut().zip(sums).zip(counts) {
-        *scale = (count / (horizontal_sum(sum) + f32::MIN_POSITIVE)).min(1e30);
-    }
-    normalized_counts
+    sums
+}
+
+/// Divides `count` by the total of `sums`. The result is finite, and 0 for padding.
+#[inline(always)]
+fn normalize(count: f32, sums: [f32; SIMD_WIDTH]) -> f32 {
+    (count / (horizontal_sum(sums) + f32::MIN_POSITIVE)).min(1e30)
 }
 
 #[inline(always)]
@@ -304,5 +322,20 @@ impl<F: FnMut(usize, &[f32])> Kernel for InferDocuments<'_, F> {
             posterior.fit(warm_gamma.get(document * topics..(document + 1) * topics));
             out(document, posterior.gamma());
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn unused_topics_have_no_subnormal_products() {
+        let mut posterior =
+            Posterior::new(EStepOptions { alpha: 0.01, max_iterations: 5, tolerance: 0.0 }, 2);
+        posterior.load(&[0], &[3], |_| &[0.5, MIN_WEIGHT]);
+        posterior.fit(None);
+        assert!((posterior.gamma()[0] - 3.01).abs() < 1e-6);
+        assert!(posterior.partial_sums[0][1].is_normal());
     }
 }
