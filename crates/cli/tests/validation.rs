@@ -191,6 +191,42 @@ fn training_metrics_of_many_ratings_are_estimated_until_the_run_ends() {
 }
 
 #[test]
+fn metrics_of_large_test_sets_are_estimated_until_the_run_ends() {
+    let (dir, corpus) = (TestDir::new(), "synth:lda?docs=2000&words=100&length=40");
+    let documents = format!("--train {corpus} --test {corpus} --set topics=5");
+    // Each user clicks consecutive items. Precision would drop if the sample split a user's test items.
+    let clicks = |offsets: [u64; 3]| {
+        let lines = (0..9000).flat_map(|user| {
+            offsets.map(|offset| format!("{user},{},1\n", (user * user % 997 + offset) % 40))
+        });
+        format!("user,item,rating\n{}", lines.collect::<String>())
+    };
+    dir.write("train.csv", clicks([0, 1, 2])).write("test.csv", clicks([3, 5, 7]));
+    for (model, data, metric, objective) in [
+        ("lda", &documents[..], "heldout_loglik_per_token", "train_loglik_per_token"),
+        ("lda-vb", &documents, "heldout_loglik_per_token", "train_bound_per_token"),
+        ("implicit", "--train train.csv --test test.csv --set rank=4", "test_precision", "train_objective"),
+    ] {
+        let train = |flags: &str| -> Vec<f64> {
+            let output = dir
+                .run_line(&format!("train {model} {data} --lanes 2 --epochs 2 --events {flags}"))
+                .assert_exit(0);
+            let events = output.out.lines().map(|line| serde_json::from_str::<Value>(line).unwrap());
+            events
+                .filter_map(|event| event.get("outcome").unwrap_or(&event)["metrics"][metric].as_f64())
+                .collect()
+        };
+        let (exact, estimated) = (train("--exact-metrics"), train("--workers 1"));
+        let error = (estimated[0] / exact[0] - 1.0).abs();
+        assert!(0.0 < error && error < 0.05, "{model}: {estimated:?}, {exact:?}");
+        assert_eq!(estimated[1..], exact[1..]);
+        assert_eq!(train("--workers 2 --cluster processes"), estimated);
+        assert_eq!(train(&format!("--until {metric}>=-99")), [exact[0]; 2]);
+        assert_eq!(train(&format!("--until {objective}>=-99")), [estimated[0], exact[0]]);
+    }
+}
+
+#[test]
 fn estimated_training_metrics_match_those_of_a_pass_over_the_data() {
     let dir = TestDir::new();
     let rows = "--train synth:softmax?n=60000&columns=40&nonzeros=20&classes";

@@ -16,6 +16,16 @@ impl Block {
         };
         Block { end_row, contents: select_samples(self, &positions), ..*self }
     }
+
+    /// Like [`Block::strided`], but selects users with all their ratings. `start` must be less than `stride`.
+    pub fn strided_rows(&self, start: usize, stride: usize) -> Block {
+        let Contents::Ratings(Ratings { users, .. }) = &self.contents else {
+            return self.strided(start, stride);
+        };
+        let positions: Vec<usize> =
+            (0..users.len()).filter(|index| users[*index] as usize % stride == start).collect();
+        Block { contents: select_samples(self, &positions), ..*self }
+    }
 }
 
 /// Returns the number of rows, ratings or documents in a block.

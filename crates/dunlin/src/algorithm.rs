@@ -477,6 +477,12 @@ pub trait Algorithm: Sized + Send + Sync + 'static {
         None
     }
 
+    /// Returns the number of rows, users or documents from which the test metrics can be estimated until the run ends. This is
+    /// for models that take longer to evaluate a row than to train on it.
+    fn test_sample_size(&self) -> Option<usize> {
+        None
+    }
+
     /// Returns the parts of the saved tables that inference and [`Algorithm::readable`] need at a time.
     fn table_access(&self) -> TableAccess {
         TableAccess::Whole

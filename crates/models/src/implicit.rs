@@ -308,6 +308,11 @@ impl Algorithm for Implicit {
         }
     }
 
+    /// Allows a sample, because each test user is scored against all items.
+    fn test_sample_size(&self) -> Option<usize> {
+        Some(1000)
+    }
+
     fn metrics(&self, train: &Sums, test: Option<&Sums>, params: &Params) -> Measured {
         let objective = train.get("objective") + f64::from(self.penalty(params)) * train.get("squares");
         let mut metrics = vec![("train_objective", objective / self.users.max(1) as f64)];

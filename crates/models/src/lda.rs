@@ -30,6 +30,7 @@ mod dense;
 mod details;
 mod mh;
 mod prior;
+mod proportions;
 pub(crate) mod quality;
 mod sparse;
 #[cfg(test)]
@@ -295,6 +296,10 @@ impl Algorithm for Lda {
             }
             None => self.document_fitter(params).add_held_out_loglik(unit.block, documents, sums),
         }
+    }
+
+    fn test_sample_size(&self) -> Option<usize> {
+        Some(quality::test_sample_size(self.documents))
     }
 
     fn measures_rows(&self) -> bool {

@@ -29,7 +29,7 @@ mod document;
 mod tests;
 mod topics;
 
-use crate::lda::quality::{DocumentFitter, unigram_baseline};
+use crate::lda::quality::{DocumentFitter, test_sample_size, unigram_baseline};
 use crate::plateau::{History, Plateau};
 use document::{EStep, EStepOptions, Posterior};
 use dunlin::algorithm::metadata::ModelInfo;
@@ -332,6 +332,10 @@ impl Algorithm for LdaVb {
     /// Allows a sample unless the state has values for each document.
     fn evaluation_sample_size(&self) -> Option<usize> {
         (self.config.start != GammaInit::Warm).then_some(2000)
+    }
+
+    fn test_sample_size(&self) -> Option<usize> {
+        Some(test_sample_size(self.documents))
     }
 
     fn metrics(&self, train: &Sums, test: Option<&Sums>, params: &Params) -> Measured {

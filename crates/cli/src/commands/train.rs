@@ -34,7 +34,7 @@ pub(crate) struct Train {
     /// reader closes the pipe
     #[arg(long, conflicts_with = "json")]
     pub(crate) events: bool,
-    /// Compute the training metrics of every evaluation in a pass over all data. Until a large run ends, some models
+    /// Compute the metrics of every evaluation in a pass over all data. Until a large run ends, some models
     /// otherwise estimate them, from a sample or from the solver's own sums
     #[arg(long)]
     pub(crate) exact_metrics: bool,

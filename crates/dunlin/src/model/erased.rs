@@ -81,6 +81,8 @@ pub(crate) trait DynAlgorithm: Send + Sync {
     fn training_sums(&self, params: &Params) -> Option<Sums>;
     /// Calls [`Algorithm::evaluation_sample_size`].
     fn evaluation_sample_size(&self) -> Option<usize>;
+    /// Calls [`Algorithm::test_sample_size`].
+    fn test_sample_size(&self) -> Option<usize>;
     /// Calls [`Algorithm::table_access`].
     fn table_access(&self) -> TableAccess;
     /// Calls [`Algorithm::class_scores`].
@@ -235,6 +237,10 @@ impl<A: Algorithm> DynAlgorithm for ErasedAlgorithm<A> {
 
     fn evaluation_sample_size(&self) -> Option<usize> {
         self.algorithm.evaluation_sample_size()
+    }
+
+    fn test_sample_size(&self) -> Option<usize> {
+        self.algorithm.test_sample_size()
     }
 
     fn table_access(&self) -> TableAccess {

@@ -28,6 +28,7 @@ use crate::table::Storage;
 use crate::{Error, Params, Result, Sums};
 use dunlin_comm::collective::Node;
 use row_fetch::RowFetch;
+use sampling::Coverage;
 pub(super) use sampling::Sampling;
 
 /// The factor by which the objective must exceed its first value to count as diverged.
@@ -110,7 +111,7 @@ impl Evaluator {
         let latest = self
             .latest
             .take()
-            .filter(|latest| is_unchanged && [sampling, Sampling::Exact].contains(&latest.sampling));
+            .filter(|latest| is_unchanged && [sampling, Sampling::EXACT].contains(&latest.sampling));
         if let Some(latest) = latest {
             return Ok(latest);
         }
@@ -122,7 +123,7 @@ impl Evaluator {
 
     /// Returns the plan for fetching the rows of a sample, if that replaces the ring pass.
     fn row_fetch(&mut self, state: &mut TrainingState, sampling: Sampling) -> Result<Option<&RowFetch>> {
-        if !matches!(sampling, Sampling::Stride(_)) {
+        if !matches!(sampling.train, Coverage::Stride(_)) {
             return Ok(None);
         }
         let key = (state.clocks.hosting.clone(), sampling);
@@ -171,10 +172,14 @@ pub(super) fn evaluate(
     stop_protocol: &StopProtocol,
     sampling: Sampling,
 ) -> Result<Evaluation> {
-    if sampling == Sampling::FromSolver {
-        // Only an exact evaluation may end the run.
-        let estimate = evaluate_from_solver(state)?.filter(|estimate| estimate.converged != Some(true));
-        return estimate.map_or_else(|| evaluate(state, stop_protocol, Sampling::Exact), Ok);
+    if sampling.train == Coverage::FromSolver {
+        // Only a pass over the training data may end the run.
+        let estimate =
+            evaluate_from_solver(state, sampling)?.filter(|estimate| estimate.converged != Some(true));
+        return estimate.map_or_else(
+            || evaluate(state, stop_protocol, Sampling { train: Coverage::All, ..sampling }),
+            Ok,
+        );
     }
     evaluate_with(state, sampling, |state| match state.is_partitioned() {
         true => evaluate_by_ring_pass(state, stop_protocol, sampling),
@@ -183,13 +188,13 @@ pub(super) fn evaluate(
 }
 
 /// Evaluates the model with a pass over only the held-out data, if the solver has the sums of the training data.
-fn evaluate_from_solver(state: &mut TrainingState) -> Result<Option<Evaluation>> {
+fn evaluate_from_solver(state: &mut TrainingState, sampling: Sampling) -> Result<Option<Evaluation>> {
     let Some(train) = state.algorithm.training_sums(&state.params) else { return Ok(None) };
     let evaluate_lanes = |state: &mut TrainingState| {
         let train = |lane: &Lane| if lane.number == 0 { train.clone() } else { Sums::default() };
-        state.lanes.iter().map(|lane| with_held_out_sums(state, lane, train(lane))).collect()
+        state.lanes.iter().map(|lane| with_held_out_sums(state, lane, sampling, train(lane))).collect()
     };
-    evaluate_with(state, Sampling::FromSolver, evaluate_lanes).map(Some)
+    evaluate_with(state, sampling, evaluate_lanes).map(Some)
 }
 
 /// Evaluates the model, given a function that returns the sums of each hosted lane.
@@ -236,7 +241,7 @@ pub(super) fn compute_metrics(
         let held_out_metrics = all_metrics.into_iter().filter(|(name, _)| info.needs_test(name));
         metrics.extend(held_out_metrics.map(|(name, value)| (validation_name(name), value)));
     }
-    Evaluation { metrics, converged, sampling: Sampling::Exact }
+    Evaluation { metrics, converged, sampling: Sampling::EXACT }
 }
 
 /// Returns the sums of each hosted lane, computed on complete tables.
@@ -258,15 +263,21 @@ fn evaluate_complete_tables(state: &TrainingState, sampling: Sampling) -> Result
                 state.algorithm.measure(&unit, &state.params, local.as_ref(), &mut sums);
             }
         }
-        with_held_out_sums(state, lane, sums)
+        with_held_out_sums(state, lane, sampling, sums)
     };
     state.lanes.iter().map(evaluate_lane).collect()
 }
 
 /// Returns the sums of a lane's training data together with those of its held-out data, computed on complete tables.
-fn with_held_out_sums(state: &TrainingState, lane: &Lane, train: Sums) -> Result<SplitSums> {
+fn with_held_out_sums(
+    state: &TrainingState,
+    lane: &Lane,
+    sampling: Sampling,
+    train: Sums,
+) -> Result<SplitSums> {
     let [test, validation] = measure_held_out_blocks(state, lane, &|block, beside, sums| {
-        state.algorithm.measure(&Unit { beside, ..Unit::single_lane(block) }, &state.params, None, sums);
+        let block = sampling.apply_to_held_out(block);
+        state.algorithm.measure(&Unit { beside, ..Unit::single_lane(&block) }, &state.params, None, sums);
     })?;
     Ok([train, test, validation])
 }

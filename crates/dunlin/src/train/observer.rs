@@ -36,8 +36,9 @@ pub trait Observer {
         Ok(None)
     }
 
-    /// Returns whether the training metrics in [`Event::Evaluated`] may be estimates, which saves time on large data; see
-    /// [`Algorithm::evaluation_sample_size`](crate::Algorithm::evaluation_sample_size) and
+    /// Returns whether the metrics in [`Event::Evaluated`] may be estimates, which saves time on large data; see
+    /// [`Algorithm::evaluation_sample_size`](crate::Algorithm::evaluation_sample_size),
+    /// [`Algorithm::test_sample_size`](crate::Algorithm::test_sample_size) and
     /// [`Algorithm::training_sums`](crate::Algorithm::training_sums). Those of the outcome are always exact.
     fn accepts_estimates(&self) -> bool {
         false

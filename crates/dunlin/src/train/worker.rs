@@ -36,7 +36,7 @@ pub(super) struct Worker<'a> {
     stop_protocol: StopProtocol,
     checkpointer: Checkpointer<'a>,
     evaluator: Evaluator,
-    /// The training data that the evaluations before the last epoch cover.
+    /// The data that the evaluations before the last epoch cover.
     sampling: Sampling,
     early_stopping: EarlyStopping<'a>,
     migrator: Migrator<'a>,
@@ -57,7 +57,7 @@ impl<'a> Worker<'a> {
             stop_protocol: StopProtocol::default(),
             checkpointer: Checkpointer::new(state.run, state.observer.run_writer()),
             evaluator: Evaluator::default(),
-            sampling: Sampling::Exact,
+            sampling: Sampling::EXACT,
             early_stopping: EarlyStopping::new(state.run),
             migrator: Migrator::new(&*state.algorithm, state.run, state.source, &state.lanes),
             last_sync: Position::default(),
@@ -140,7 +140,7 @@ impl<'a> Worker<'a> {
             self.start_seconds = self.training_seconds();
         }
         if !are_metrics_known {
-            let sampling = Sampling::cheapest(&self.state);
+            let sampling = Sampling::cheapest(&mut self.state)?;
             let metrics = evaluate(&mut self.state, &self.stop_protocol, sampling)?.metrics;
             early_stopping::check_metric_names(&self.state, &metrics)?;
             self.report_start(is_resumed, &skipped_checkpoints);
@@ -421,7 +421,7 @@ impl<'a> Worker<'a> {
     fn evaluate_and_report(&mut self, status: ClusterStatus) -> Result<Option<bool>> {
         let start = self.state.comm.now();
         let is_last_epoch = self.state.position.epochs >= self.state.run.stop.epochs;
-        let sampling = if is_last_epoch { Sampling::Exact } else { self.sampling };
+        let sampling = if is_last_epoch { Sampling::EXACT } else { self.sampling };
         let evaluation = self.evaluator.evaluate(&mut self.state, &self.stop_protocol, sampling)?;
         let duration = self.state.comm.now().since(start).as_secs_f64();
         self.checkpointer.record_evaluation(duration);
@@ -489,14 +489,14 @@ impl<'a> Worker<'a> {
     /// if a resumed run was already finished.
     fn final_evaluation(&mut self) -> Result<Evaluation> {
         match self.evaluator.take_latest() {
-            Some(latest) if latest.sampling == Sampling::Exact => Ok(latest),
+            Some(latest) if latest.sampling == Sampling::EXACT => Ok(latest),
             Some(_) => {
                 let start = self.state.comm.now();
-                let evaluation = evaluate(&mut self.state, &self.stop_protocol, Sampling::Exact)?;
+                let evaluation = evaluate(&mut self.state, &self.stop_protocol, Sampling::EXACT)?;
                 self.state.position.evaluation_seconds += self.state.comm.now().since(start).as_secs_f64();
                 self.check_divergence(&evaluation.metrics).map(|()| evaluation)
             }
-            None => evaluate(&mut self.state, &self.stop_protocol, Sampling::Exact),
+            None => evaluate(&mut self.state, &self.stop_protocol, Sampling::EXACT),
         }
     }
 

@@ -1,15 +1,13 @@
 //! Topic quality: the joint log-likelihood of training data, and document completion on test data.
 
 use super::assignments::DocumentCounts;
+use super::proportions::Proportions;
 use super::{Assignments, Lda, Sampler, TOTALS, WORD_TOPIC};
 use dunlin::algorithm::Baseline;
 use dunlin::data::{Contents, Documents};
 use dunlin::rng::stream;
 use dunlin::{Block, Params, Sums};
 use libm::lgamma;
-
-/// The number of expectation-maximization iterations that fit a new document's proportions.
-const EM_ITERATIONS: usize = 50;
 
 /// The function lgamma(n + prior) − lgamma(prior), with a lookup table for the common small counts.
 #[derive(Clone, Debug)]
@@ -131,6 +129,12 @@ impl Lda {
     }
 }
 
+/// Returns the number of test documents that report the progress of training on this many `documents`. Fitting one takes
+/// about as long as sampling the topics of eight.
+pub(crate) fn test_sample_size(documents: usize) -> usize {
+    (documents / 200).max(200)
+}
+
 /// Returns the model with a single topic, p(w) = (n_w + β) / (n + Vβ), given the training `counts` n_w of all V words.
 pub(crate) fn unigram_baseline(counts: Vec<f64>, beta: f64) -> Baseline {
     let smoothed = move |count: f64| count.max(0.0) + beta;
@@ -142,40 +146,31 @@ pub(crate) fn unigram_baseline(counts: Vec<f64>, beta: f64) -> Baseline {
     })
 }
 
-/// A solver for a document's topic proportions θ, given the fixed probability φ_wk of each word w in each
-/// topic k. Starting from uniform proportions, it applies this update [`EM_ITERATIONS`] times, where x_w is
-/// the word's count in the document:
-///
-/// ```text
-/// θ_k ∝ α + Σ_w x_w θ_k φ_wk / Σ_j θ_j φ_wj
-/// ```
+/// Infers the topic [`Proportions`] of documents, given the probability φ_wk of each word w in each topic k.
 pub(crate) struct DocumentFitter<F> {
     words: usize,
-    alpha: f32,
+    topics: usize,
     /// Appends a word's φ, one value per topic.
     append_phi: F,
     /// The probabilities φ of the document's words that were seen in training, of shape (words, topics).
     phi: Vec<f32>,
     /// Positions of those words in the document.
     known_positions: Vec<usize>,
-    theta: Vec<f32>,
-    /// The sums Σ_w x_w φ_wk / Σ_j θ_j φ_wj of the current iteration.
-    accumulators: Vec<f32>,
+    proportions: Proportions,
 }
 
 impl<F: Fn(usize, &mut Vec<f32>)> DocumentFitter<F> {
     /// Creates a solver for `topics` topics over `words` words. `append_phi` appends a word's φ, one value
     /// per topic.
     pub(crate) fn new(words: usize, topics: usize, alpha: f64, append_phi: F) -> DocumentFitter<F> {
-        let (theta, accumulators) = (vec![0.0; topics], vec![0.0; topics]);
+        let proportions = Proportions::new(topics, alpha as f32);
         DocumentFitter {
             words,
-            alpha: alpha as f32,
+            topics,
             append_phi,
             phi: Vec::new(),
             known_positions: Vec::new(),
-            theta,
-            accumulators,
+            proportions,
         }
     }
 
@@ -195,10 +190,10 @@ impl<F: Fn(usize, &mut Vec<f32>)> DocumentFitter<F> {
                 held_out.push((count - observed_count) as f32);
             }
             self.fit(&documents.words[entries], &observed);
-            for (known_index, position) in self.known_positions.iter().enumerate() {
+            for (phi, position) in self.phi.chunks_exact(self.topics).zip(&self.known_positions) {
                 let held_out_count = f64::from(held_out[*position]);
                 total += if held_out_count > 0.0 {
-                    held_out_count * self.log_likelihood(known_index)
+                    held_out_count * self.proportions.log_likelihood(phi)
                 } else {
                     0.0
                 };
@@ -216,59 +211,20 @@ impl<F: Fn(usize, &mut Vec<f32>)> DocumentFitter<F> {
             let counts: Vec<f32> =
                 documents.counts[entries.clone()].iter().map(|count| *count as f32).collect();
             self.fit(&documents.words[entries], &counts);
-            out(document, &self.theta);
+            out(document, self.proportions.theta());
         }
     }
 
-    /// Fits `theta` to a document in which `words[i]` occurs `counts[i]` times, ignoring words not seen in
+    /// Fits `proportions` to a document in which `words[i]` occurs `counts[i]` times, ignoring words not seen in
     /// training.
     fn fit(&mut self, words: &[u32], counts: &[f32]) {
-        let topics = self.theta.len();
         self.known_positions.clear();
         self.phi.clear();
         for (index, word) in words.iter().enumerate().filter(|(_, word)| (**word as usize) < self.words) {
             (self.append_phi)(*word as usize, &mut self.phi);
             self.known_positions.push(index);
         }
-        self.theta.fill(1.0 / topics as f32);
-        for _ in 0..EM_ITERATIONS {
-            self.accumulators.fill(0.0);
-            for (phi, index) in self
-                .phi
-                .chunks_exact(topics)
-                .zip(&self.known_positions)
-                .filter(|(_, index)| counts[**index] > 0.0)
-            {
-                let scale = counts[*index] / (dot(&self.theta, phi) + f32::MIN_POSITIVE);
-                self.accumulators.iter_mut().zip(phi).for_each(|(sum, phi)| *sum += scale * phi);
-            }
-            let alpha = self.alpha;
-            self.theta
-                .iter_mut()
-                .zip(&self.accumulators)
-                .for_each(|(theta, sum)| *theta = alpha + *theta * sum);
-            let sum: f32 = dot(&self.theta, &vec![1.0; topics]);
-            self.theta.iter_mut().for_each(|theta| *theta /= sum);
-        }
+        let counts = self.known_positions.iter().map(|position| counts[*position]);
+        self.proportions.fit(self.phi.chunks_exact(self.topics).zip(counts));
     }
-
-    /// Returns log Σ_k θ_k φ_wk for the word w at `index` in `known_positions`.
-    fn log_likelihood(&self, index: usize) -> f64 {
-        let topics = self.theta.len();
-        f64::from(dot(&self.theta, &self.phi[index * topics..][..topics]) + f32::MIN_POSITIVE).ln()
-    }
-}
-
-/// Returns a · b, using 16 accumulators.
-fn dot(a: &[f32], b: &[f32]) -> f32 {
-    let (a, a_rest) = a.as_chunks::<16>();
-    let (b, b_rest) = b.as_chunks::<16>();
-    let mut lanes = [0.0f32; 16];
-    for (a, b) in a.iter().zip(b) {
-        for i in 0..16 {
-            lanes[i] += a[i] * b[i];
-        }
-    }
-    let rest: f32 = a_rest.iter().zip(b_rest).map(|(a, b)| a * b).sum();
-    lanes.iter().sum::<f32>() + rest
 }

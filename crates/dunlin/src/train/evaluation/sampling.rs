@@ -1,15 +1,18 @@
-//! Estimation of the training metrics without a full pass over the data.
+//! Estimation of metrics without a full pass over the data.
 //!
 //! For many models, a pass over all data takes almost as long as an epoch. The evaluations that only report progress
 //! therefore use every k-th row, rating or document. The sample is the same in every epoch, so the curves stay smooth.
 //! A full-batch solver needs no sample, because it has computed the metrics during the epoch.
 
+use super::measure_held_out;
 use crate::Result;
-use crate::data::{Block, Kind};
+use crate::data::{Block, Contents, Kind};
 use crate::rng::stream;
 use crate::run::event::Event;
+use crate::train::block_pool::is_validation;
 use crate::train::state::TrainingState;
 use std::borrow::Cow;
+use std::collections::BTreeSet;
 
 /// The smallest stride that saves enough time to be worth an estimate.
 const MIN_STRIDE: usize = 8;
@@ -17,56 +20,108 @@ const MIN_STRIDE: usize = 8;
 /// The number of entries below which an exact evaluation takes only milliseconds.
 const MIN_ENTRIES_TO_SKIP: usize = 1 << 20;
 
-/// The part of the training data that an evaluation covers.
+/// The part of a dataset that an evaluation covers.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(in crate::train) enum Sampling {
-    /// All training data.
-    Exact,
-    /// Every k-th row, rating or document.
+pub(super) enum Coverage {
+    All,
+    /// Every k-th row, document, training rating or test user.
     Stride(usize),
     /// None of it, if [`Algorithm::training_sums`](crate::Algorithm::training_sums) has the result, and otherwise all.
     FromSolver,
 }
 
+impl Coverage {
+    /// Returns a sample of about `size` out of `count`, if that is worthwhile.
+    fn sample(size: usize, count: usize) -> Coverage {
+        count.checked_div(size).filter(|stride| *stride >= MIN_STRIDE).map_or(Coverage::All, Coverage::Stride)
+    }
+}
+
+/// The data that an evaluation covers. Validation data is never sampled.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(in crate::train) struct Sampling {
+    pub(super) train: Coverage,
+    pub(super) test: Coverage,
+}
+
 impl Sampling {
-    /// Returns the cheapest sampling that the model and the size of the data allow.
-    pub(in crate::train) fn cheapest(state: &TrainingState) -> Sampling {
+    pub(in crate::train) const EXACT: Sampling = Sampling { train: Coverage::All, test: Coverage::All };
+
+    /// Returns the cheapest sampling that the model and the size of the data allow. All workers must call this.
+    pub(in crate::train) fn cheapest(state: &mut TrainingState) -> Result<Sampling> {
         let shape = &state.source.shape;
         let count = if shape.kind == Kind::Ratings { shape.samples } else { shape.rows };
-        match state.algorithm.evaluation_sample_size().and_then(|size| count.checked_div(size)) {
-            Some(stride @ MIN_STRIDE..) => Sampling::Stride(stride),
-            None if shape.entries >= MIN_ENTRIES_TO_SKIP => Sampling::FromSolver,
-            _ => Sampling::Exact,
-        }
+        let train = match state.algorithm.evaluation_sample_size() {
+            Some(size) => Coverage::sample(size, count),
+            None if shape.entries >= MIN_ENTRIES_TO_SKIP => Coverage::FromSolver,
+            None => Coverage::All,
+        };
+        let Some(size) = state.algorithm.test_sample_size().filter(|_| !state.is_partitioned()) else {
+            return Ok(Sampling { train, test: Coverage::All });
+        };
+        let [test, _] = measure_held_out(state, &|block, _, sums| sums.add("rows", used_rows(block) as f64))?;
+        Ok(Sampling { train, test: Coverage::sample(size, test.map_or(0, |sums| sums.get("rows") as usize)) })
     }
 
     /// Returns the sampling for the evaluations before the last epoch, and tells the user about a sample. It is exact
-    /// whenever a decision or the run's result may depend on their training metrics.
+    /// wherever a decision or the run's result may depend on their metrics.
     ///
     /// # Blocking
-    /// May wait for rank 0.
+    /// May wait for all workers.
     pub(in crate::train) fn choose(state: &mut TrainingState) -> Result<Sampling> {
-        let (run, cheapest) = (state.run, Sampling::cheapest(state));
-        let is_worthwhile = cheapest != Sampling::Exact && run.eval_every < run.stop.epochs;
-        let needs_exact = run.tracks_best()
-            || run.stop.until.as_ref().is_some_and(|until| until.metric.starts_with("train"));
-        if !is_worthwhile || needs_exact || !state.ask_observer(|observer| observer.accepts_estimates())? {
-            return Ok(Sampling::Exact);
+        let (run, mut sampling) = (state.run, Sampling::cheapest(state)?);
+        match &run.stop.until {
+            Some(until) if until.metric.starts_with("train") => sampling.train = Coverage::All,
+            Some(_) => sampling.test = Coverage::All,
+            None => {}
         }
-        if let (Sampling::Stride(stride), 0) = (cheapest, state.comm.rank()) {
-            let noun = state.source.shape.kind.sample_noun();
-            let text =
-                format!("until the run ends, training metrics are estimated from 1 in {stride} {noun}");
-            state.observer.event(&Event::Remark { text });
+        let is_worthwhile = sampling != Sampling::EXACT && run.eval_every < run.stop.epochs;
+        if !is_worthwhile
+            || run.tracks_best()
+            || !state.ask_observer(|observer| observer.accepts_estimates())?
+        {
+            return Ok(Sampling::EXACT);
         }
-        Ok(cheapest)
+        let kind = state.source.shape.kind;
+        let row_noun = if kind == Kind::Ratings { "users" } else { kind.sample_noun() };
+        for (name, coverage, noun) in
+            [("training", sampling.train, kind.sample_noun()), ("test", sampling.test, row_noun)]
+        {
+            if let (Coverage::Stride(stride), 0) = (coverage, state.comm.rank()) {
+                let text =
+                    format!("until the run ends, {name} metrics are estimated from 1 in {stride} {noun}");
+                state.observer.event(&Event::Remark { text });
+            }
+        }
+        Ok(sampling)
     }
 
-    /// Returns the sample of `block`, which holds the data for the row block `cell`.
+    /// Returns the sample of a training `block`, which holds the data for the row block `cell`.
     pub(super) fn apply(self, block: &Block, cell: usize) -> Cow<'_, Block> {
-        let Sampling::Stride(stride) = self else { return Cow::Borrowed(block) };
-        // With a random start, every row has the same chance, even in a block that is shorter than the stride.
-        let start = stream(0, "evaluation sample", &[block.id.into(), cell as u64]).below(stride);
-        Cow::Owned(block.strided(start, stride))
+        let Coverage::Stride(stride) = self.train else { return Cow::Borrowed(block) };
+        Cow::Owned(block.strided(random_start(block, cell, stride), stride))
+    }
+
+    /// Returns the sample of a held-out `block`. It consists of whole users, whose ratings are ranked together.
+    pub(super) fn apply_to_held_out(self, block: &Block) -> Cow<'_, Block> {
+        match self.test {
+            Coverage::Stride(stride) if !is_validation(block) => {
+                Cow::Owned(block.strided_rows(random_start(block, 0, stride), stride))
+            }
+            _ => Cow::Borrowed(block),
+        }
+    }
+}
+
+/// Returns a start that gives every row the same chance, even in a block that is shorter than the stride.
+fn random_start(block: &Block, cell: usize, stride: usize) -> usize {
+    stream(0, "evaluation sample", &[block.id.into(), cell as u64]).below(stride)
+}
+
+/// Returns the number of rows, documents or users with ratings.
+fn used_rows(block: &Block) -> usize {
+    match &block.contents {
+        Contents::Ratings(ratings) => BTreeSet::from_iter(&ratings.users).len(),
+        _ => block.rows(),
     }
 }
