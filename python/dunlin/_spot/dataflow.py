@@ -10,7 +10,7 @@ import weakref
 from collections import defaultdict
 from collections.abc import Callable
 from traceback import walk_stack
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor, nn
@@ -23,6 +23,33 @@ from .units import intercept_calls
 _CONVERSIONS = {"to", "type_as", "expand_as", "view_as", "reshape_as"}
 #: Functions that turn the values of a tensor into Python objects.
 _READS = {"item", "tolist", "numpy", "array", "bool", "int", "float", "index", "equal", "allclose", "contains"}
+
+
+class ObservedCall(NamedTuple):
+    """The flow of values through a call of a PyTorch function."""
+
+    result: Any
+    #: The tensors whose values it used.
+    operands: list[Tensor]
+    #: The tensors that it created or changed.
+    produced: list[Tensor]
+    #: Whether it turned values into Python objects.
+    is_read: bool
+
+
+def observe_call(name: str, function: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> ObservedCall:
+    """Performs a call, given the arguments of `Interceptor.intercept`."""
+    versions = {tensor: tensor._version for tensor in tensors([args, kwargs])}
+    result = function(*args, **kwargs)
+    outputs = tensors(args[0] if name == "setitem" else result)
+    is_read = not outputs and name in _READS
+    if not (outputs or is_read) or name.startswith("new_") or name.endswith("_like"):
+        operands = []
+    else:
+        operands = tensors(args[:1]) if name in _CONVERSIONS else list(versions)
+    # A call that has nothing to do may return its operand.
+    produced = [output for output in outputs if versions.get(output) != output._version]
+    return ObservedCall(result, operands, produced, is_read)
 
 
 class Dataflow(Interceptor):
@@ -65,19 +92,12 @@ class Dataflow(Interceptor):
 
     def intercept(self, name: str, function: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
         """Propagates origins from the operands of a call to its results."""
-        versions = {tensor: tensor._version for tensor in tensors([args, kwargs])}
-        result = function(*args, **kwargs)
-        outputs = tensors(args[0] if name == "setitem" else result)
-        if name.startswith("new_") or name.endswith("_like"):
-            operands = []
-        else:
-            operands = tensors(args[:1] if name in _CONVERSIONS else [args, kwargs])
-        if (outputs or name in _READS) and (self._use(operands) or self._is_in_unit):
-            # A call that has nothing to do may return its operand, which then keeps its origin.
-            self._mark([output for output in outputs if versions.get(output) != output._version])
-            if not outputs and not self._is_in_unit and self._first_read is None:
+        call = observe_call(name, function, args, kwargs)
+        if self._use(call.operands) or self._is_in_unit:
+            self._mark(call.produced)
+            if call.is_read and not self._is_in_unit and self._first_read is None:
                 self._first_read = len(self.calls)
-        return result
+        return call.result
 
     def _use(self, operands: list[Tensor]) -> bool:
         """Records a use of some tensors. Returns whether a later stage would be unable to recompute any of them."""

@@ -11,6 +11,11 @@ from torch.nn.functional import l1_loss
 from torch.overrides import TorchFunctionMode
 
 
+def function_name(function: Any) -> str:
+    """Returns the name that a PyTorch function shares with its in-place and operator forms."""
+    return getattr(function, "__name__", "").strip("_")
+
+
 class Interceptor(TorchFunctionMode):
     """A function mode that passes each call to `intercept`. It does not see calls nested in PyTorch functions."""
 
@@ -32,4 +37,4 @@ class Interceptor(TorchFunctionMode):
             caller = next(frame for frame, _ in walk_stack(sys._getframe()) if frame.f_code is func.__code__)
             if caller.f_locals.get("weight") is not None:
                 kwargs["weight"] = caller.f_locals["weight"]
-        return self.intercept(getattr(func, "__name__", "").strip("_"), func, args, kwargs)
+        return self.intercept(function_name(func), func, args, kwargs)

@@ -20,7 +20,8 @@ import torch
 from torch import Tensor, nn
 
 from .codec import construct, describe
-from .nested import map_tensors
+from .nested import map_tensors, tensors
+from .unavailable import Unavailable
 from .units import EndOfPass, intercept_calls
 
 
@@ -74,6 +75,13 @@ class Segment(nn.Module):
             for attribute, parameter in module._parameters.items()
             if parameter in own_names
         ]
+        #: The places where it refers to other parameters.
+        self._foreign = [
+            (module._parameters, attribute)
+            for module in program.objective.modules()
+            for attribute, parameter in module._parameters.items()
+            if parameter is not None and parameter not in own_names
+        ]
 
     def forward(self, batch: Any, history: str = "", received: Any = None) -> Any:
         """Returns the arguments of the next segment, or the loss."""
@@ -81,6 +89,7 @@ class Segment(nn.Module):
         seed, *calls = history.splitlines() or [str(random.getrandbits(56))]
         replayed, position, activations = len(calls), 0, []
         blanks: dict[str, Any] = {}
+        unavailable = Unavailable(lambda: position < replayed, self._unavailable_error)
 
         def run_unit(unit: nn.Module, _: Any, run: Callable[[], Any]) -> Any:
             nonlocal position
@@ -91,6 +100,8 @@ class Segment(nn.Module):
                     raise _control_flow_error(f"called {name} in place of {recorded_name}")
                 if structure not in blanks:
                     blanks[structure] = construct(json.loads(structure), self._blank)
+                    for blank in tensors(blanks[structure]):
+                        unavailable.mark(blank)
                 output = received if position + 1 == replayed else blanks[structure]
             elif unit in part.called:
                 # Rounding depends on strides, which are lost at a cut.
@@ -108,13 +119,24 @@ class Segment(nn.Module):
 
         versions = [buffer._version for buffer in self.buffers(recurse=False)]
         program.seed(f"{seed} 0")
-        with self._aliases_updated(), intercept_calls(program.names, run_unit), suppress(EndOfPass):
+        foreign = [parameters.get(attribute) for parameters, attribute in self._foreign]
+        with (
+            self._aliases_updated(),
+            unavailable.tracking(foreign),
+            intercept_calls(program.names, run_unit),
+            suppress(EndOfPass),
+        ):
             loss = program.objective(map_tensors(torch.clone, batch))  # the model may modify its batch
         if versions != [buffer._version for buffer in self.buffers(recurse=False)]:
             raise _control_flow_error("modified a buffer outside its blocks")
         if position < replayed or (part.last is not None and not activations):
             raise _control_flow_error("skipped a block")
         return (batch, "\n".join([seed, *calls]), activations.pop()) if activations else loss
+
+    def _unavailable_error(self, source: Tensor | None) -> RuntimeError:
+        names = [name for name, parameter in self._program.objective.named_parameters() if parameter is source]
+        needed = f"the parameter {names[0].removeprefix('model.')}" if names else "an earlier activation"
+        return _control_flow_error(f"needed {needed} for {self.title}")
 
     def _blank(self, dtype: torch.dtype, shape: list[int], _requires_grad: bool) -> Tensor:
         return torch.full(shape, nan if dtype.is_floating_point else 0, dtype=dtype, device=self._program.device)

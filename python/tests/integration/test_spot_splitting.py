@@ -179,6 +179,38 @@ def test_control_flow_that_changes_later_is_an_error():
     assert len(program(sometimes_shallow).train(global_batch=5, micro_batches=4, strict=False, split=False)) == 9
 
 
+def write_to_view(hidden):
+    buffer = torch.zeros(hidden.shape)
+    buffer[:, :2].copy_(hidden[:, :2])
+    return buffer
+
+
+@pytest.mark.parametrize(
+    ("derive", "source"),
+    [
+        (lambda _, hidden: hidden, "an earlier activation"),
+        (lambda _, hidden: hidden > 0, "an earlier activation"),
+        (lambda _, hidden: write_to_view(hidden), "an earlier activation"),
+        (lambda _, hidden: torch.tensor(hidden.max().item() > 0), "an earlier activation"),
+        (lambda net, _: net.stem.bias, "the parameter stem.bias"),
+        (lambda net, _: net.stem.bias > 0, "the parameter stem.bias"),
+    ],
+)
+def test_a_rare_branch_that_bypasses_a_cut_is_an_error(derive, source):
+    def sometimes_bypasses(net, x):
+        hidden = net.stem(x)
+        extra = derive(net, hidden) if len(x) == 1 else torch.zeros_like(hidden)
+        for block in net.blocks:
+            hidden = block(hidden)
+        return net.head(hidden + extra.float().nan_to_num())
+
+    model = build(program(sometimes_bypasses))
+    assert len(model) == 4
+    with pytest.raises(RuntimeError, match=f"needed {source} for .*split=False"):
+        Replica(model).forward((0, 0, np.arange(1, dtype=np.uint32), 1.0), 0, 4, None, False)
+    assert {type(parameter) for parameter in model.objective.parameters()} == {nn.Parameter}
+
+
 @pytest.mark.parametrize("draw", [lambda: torch.rand(()), np.random.uniform])
 @pytest.mark.parametrize("dropped", [[0], [2], [0, 1, 2]])
 def test_blocks_that_are_skipped_at_random_prevent_splitting(draw, dropped):

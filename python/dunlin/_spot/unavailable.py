@@ -1,0 +1,84 @@
+"""Detects a forward pass that needs values which its segment does not have.
+
+The cuts are chosen from one micro-batch, but a later one may take another branch. The stand-ins for other segments'
+weights and activations are NaN, which a comparison or `nan_to_num` would hide. For the duration of a pass, they are
+therefore marked with a tensor subclass. Operations on other tensors have no overhead.
+"""
+
+import weakref
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from .dataflow import observe_call
+from .interception import function_name
+
+_without_subclasses = getattr(torch._C, "DisableTorchFunctionSubclass", torch._C.DisableTorchFunction)
+
+
+class Unavailable:
+    """The marked tensors of one pass. Tensors that already have a subclass cannot be marked.
+
+    `fail` creates the error for a use of one, given the parameter from which it derives, or `None` for an activation.
+    """
+
+    def __init__(self, is_replaying: Callable[[], bool], fail: Callable[[Tensor | None], Exception]) -> None:
+        self._is_replaying, self._fail = is_replaying, fail
+        #: Each marked tensor other than a parameter, with the argument for `fail`, by ID.
+        self._marked: dict[int, tuple[weakref.ref[Tensor], Tensor | None]] = {}
+
+    @contextmanager
+    def tracking(self, parameters: Iterable[Tensor | None]) -> Iterator[None]:
+        """Marks `parameters`, and removes all marks on exit."""
+        plain: list[Any] = [parameter for parameter in parameters if type(parameter) is nn.Parameter]
+        token = _CURRENT.set(self)
+        try:
+            for parameter in plain:
+                parameter.__class__ = _MarkedParameter
+            yield
+        finally:
+            _CURRENT.reset(token)
+            for parameter in plain:
+                parameter.__class__ = nn.Parameter
+            for reference, _ in self._marked.values():
+                if (tensor := reference()) is not None:
+                    tensor.__class__ = Tensor
+
+    def mark(self, tensor: Tensor, source: Tensor | None = None) -> None:
+        """Marks a stand-in for an activation, or a tensor that derives from the parameter `source`."""
+        if type(tensor) is Tensor:
+            self._marked[id(tensor)] = weakref.ref(tensor), source
+            tensor.__class__ = _MarkedTensor
+
+    def call(self, function: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+        """Performs a call with a marked argument. Only replayed code may use its values, to compute more stand-ins."""
+        call = observe_call(function_name(function), function, args, kwargs)
+        if used := [operand for operand in call.operands if isinstance(operand, _MarkedTensor)]:
+            source = used[0] if type(used[0]) is _MarkedParameter else self._marked[id(used[0])][1]
+            if call.is_read or not self._is_replaying():
+                raise self._fail(source)
+            for tensor in call.produced:
+                self.mark(tensor, source)
+                if tensor._base is not None and tensor in set(call.operands):  # a write to a view changes its base
+                    self.mark(tensor._base, source)
+        return call.result
+
+
+#: The pass that this thread is running.
+_CURRENT = ContextVar[Unavailable | None]("unavailable", default=None)
+
+
+class _MarkedTensor(Tensor):
+    @classmethod
+    def __torch_function__(cls, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        current, kwargs = _CURRENT.get(), kwargs or {}
+        with _without_subclasses():
+            return func(*args, **kwargs) if current is None else current.call(func, args, kwargs)
+
+
+class _MarkedParameter(_MarkedTensor, nn.Parameter):
+    pass
