@@ -28,6 +28,8 @@ _CAN_COUNT_USERS = hasattr(torch._C, "_storage_Use_Count")
 _HAS_ACCUMULATION_HOOKS = hasattr(Tensor, "register_post_accumulate_grad_hook")
 #: The size from which a gradient is worth adding to a sum, and freeing, before the backward pass ends.
 _MIN_EARLY_ELEMENTS = 1 << 18
+#: The number of values that are converted to float64 at a time. They fit in the cache.
+_NORM_BLOCK_ELEMENTS = 1 << 15
 
 
 @dataclass(frozen=True)
@@ -105,6 +107,14 @@ def take_gradient(parameter: Tensor) -> Tensor | None:
         if storage.resizable() and torch._C._storage_Use_Count(storage._cdata) == 2:
             return gradient
     return gradient.clone()
+
+
+def _squared_norm(values: Tensor) -> float:
+    """Returns the squared norm of a vector, computed in float64."""
+    if values.device.type not in ("cpu", "mps"):  # Apple's GPUs lack float64
+        return float(torch.linalg.vector_norm(values, dtype=torch.float64)) ** 2
+    # On the CPU, `vector_norm` would convert the whole vector first.
+    return sum(float(block.dot(block)) for block in map(Tensor.double, values.cpu().split(_NORM_BLOCK_ELEMENTS)))
 
 
 def hooks(parameter: Tensor) -> dict[Any, Any]:
@@ -236,14 +246,11 @@ class GradientLayout:
 
     def squared_norms(self, first: int, last: int, part: Vector) -> dict[int, float]:
         """Returns the squared gradient norm of each parameter in a range of layers, by slot. A tied one counts once."""
-        norms = {}
-        for slot, contents in self._split(first, last, part):
-            if slot.start not in self._originals:
-                values = contents.slice(0, slot.elements).flatten()
-                # Apple's GPUs lack float64.
-                values = values.cpu() if values.device.type == "mps" else values
-                norms[slot.start] = float(torch.linalg.vector_norm(values, dtype=torch.float64)) ** 2
-        return norms
+        return {
+            slot.start: _squared_norm(contents.slice(0, slot.elements).flatten())
+            for slot, contents in self._split(first, last, part)
+            if slot.start not in self._originals
+        }
 
     def assign(self, first: int, last: int, part: Vector, hooked: list[Tensor], scale: float) -> None:
         """Sets the gradients of a range of layers from their `part` of the vector and the result of `run_hooks`."""

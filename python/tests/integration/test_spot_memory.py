@@ -15,6 +15,7 @@ import transformers
 from dunlin import spot
 from dunlin._spot import allocator, devices
 from dunlin._spot.data_plane import DataPlane
+from dunlin._spot.gradients import _squared_norm
 from dunlin._spot.model import Model
 from dunlin._spot.paging import is_paged, page_out, paged_copy
 from dunlin._spot.profiling import LayerProfile, _pool_repeated_layers, estimate_update_ms, profile
@@ -84,6 +85,13 @@ def test_the_sum_of_an_embeddings_gradients_stays_sparse():
     assert sum(map(len, table.encode())) < 4 * 10 * WIDTH
     assert table.flatten().view(ROWS, WIDTH).any(1).nonzero().flatten().tolist() == list(range(8))
     assert replica.sparse_gradient_bytes() == [4 * ROWS * WIDTH, 0]
+
+
+def test_the_norm_for_clipping_does_not_copy_the_gradient():
+    gradient = torch.full([1_000_001], 2.0**70)  # the squares overflow float32
+    with torch.profiler.profile(activities=[torch.profiler.ProfilerActivity.CPU], profile_memory=True) as profiler:
+        assert _squared_norm(gradient) == len(gradient) * 2.0**140
+    assert 0 < max(event.cpu_memory_usage for event in profiler.events()) < len(gradient)
 
 
 def test_serializing_a_layer_does_not_copy_its_weights():
