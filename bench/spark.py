@@ -1,6 +1,6 @@
 """Compare `dunlin.spark` with MLlib on the same cached DataFrame, at equal quality.
 
-usage: python bench/spark.py [--rows N] [--workers N] [--repeat N] [--master URL] [--only logistic,als,kmeans,lda]
+usage: python bench/spark.py [--rows N] [--workers N] [--repeat N] [--master URL] [--only MODEL,...]
 
 The target is the loss of MLlib with its default number of iterations, plus `TOLERANCE`. One function computes the loss
 of both libraries, and each gets the fewest iterations from `ITERATIONS` that reach the target. That search also warms
@@ -18,7 +18,7 @@ import sys
 import time
 import warnings
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
@@ -165,7 +165,12 @@ def lda(ids: DataFrame, rows: int) -> Task:
     return Task(train, clustering.LDA(k=TOPICS, seed=1), dunlin.spark.LDA(k=TOPICS), "held-out nats per token", loss)
 
 
-TASKS = {task.__name__: task for task in (logistic, als, kmeans, lda)}
+def lda_online(ids: DataFrame, rows: int) -> Task:
+    """Returns the same task, in which Dunlin uses MLlib's algorithm instead of its default Gibbs sampler."""
+    return replace(lda(ids, rows), dunlin=dunlin.spark.LDA(k=TOPICS, optimizer="online"))
+
+
+TASKS = {task.__name__: task for task in (logistic, als, kmeans, lda, lda_online)}
 
 
 def cpu_seconds() -> float:
