@@ -12,6 +12,7 @@ from torch import Tensor, nn
 
 from .autograd_graph import graph_leaves
 from .buffers import Snapshot, identical
+from .dataflow import observe_call
 from .interception import Interceptor
 from .model import Model
 from .nested import detached, map_tensors, tensors
@@ -98,13 +99,11 @@ class _Tracker(Interceptor):
         return self
 
     def intercept(self, name: str, function: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
-        result = function(*args, **kwargs)
-        operands = set(tensors([args, kwargs]))
-        if tensors(result) or name in ("item", "float", "tolist", "numpy"):
-            for operand in operands:
-                self._record_use(operand)
-        self._assign_owner([output for output in tensors(result) if output not in operands], self._index)
-        return result
+        call = observe_call(name, function, args, kwargs)
+        for operand in call.operands:
+            self._record_use(operand)
+        self._assign_owner(list(set(call.produced) - set(call.operands)), self._index)
+        return call.result
 
     def _owners_of(self, tensor: Tensor) -> set[int]:
         entry = self._owners.get(id(tensor))

@@ -9,10 +9,11 @@ import weakref
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
+from functools import cache
 from typing import Any
 
 import torch
-from torch import Tensor, nn
+from torch import Tensor
 
 from .dataflow import observe_call
 from .interception import function_name
@@ -21,44 +22,42 @@ _without_subclasses = getattr(torch._C, "DisableTorchFunctionSubclass", torch._C
 
 
 class Unavailable:
-    """The marked tensors of one pass. Tensors that already have a subclass cannot be marked.
+    """The marked tensors of one pass.
 
     `fail` creates the error for a use of one, given the parameter from which it derives, or `None` for an activation.
     """
 
     def __init__(self, is_replaying: Callable[[], bool], fail: Callable[[Tensor | None], Exception]) -> None:
         self._is_replaying, self._fail = is_replaying, fail
-        #: Each marked tensor other than a parameter, with the argument for `fail`, by ID.
+        #: Each marked tensor, with the argument for `fail`, by ID.
         self._marked: dict[int, tuple[weakref.ref[Tensor], Tensor | None]] = {}
 
     @contextmanager
     def tracking(self, parameters: Iterable[Tensor | None]) -> Iterator[None]:
         """Marks `parameters`, and removes all marks on exit."""
-        plain: list[Any] = [parameter for parameter in parameters if type(parameter) is nn.Parameter]
         token = _CURRENT.set(self)
         try:
-            for parameter in plain:
-                parameter.__class__ = _MarkedParameter
+            for parameter in parameters:
+                if parameter is not None:
+                    self.mark(parameter, parameter)
             yield
         finally:
             _CURRENT.reset(token)
-            for parameter in plain:
-                parameter.__class__ = nn.Parameter
             for reference, _ in self._marked.values():
                 if (tensor := reference()) is not None:
-                    tensor.__class__ = Tensor
+                    tensor.__class__ = type(tensor).__bases__[1]
 
     def mark(self, tensor: Tensor, source: Tensor | None = None) -> None:
         """Marks a stand-in for an activation, or a tensor that derives from the parameter `source`."""
-        if type(tensor) is Tensor:
+        if not isinstance(tensor, _MarkedTensor):
             self._marked[id(tensor)] = weakref.ref(tensor), source
-            tensor.__class__ = _MarkedTensor
+            tensor.__class__ = _marked_class(tensor.__class__)
 
     def call(self, function: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
         """Performs a call with a marked argument. Only replayed code may use its values, to compute more stand-ins."""
         call = observe_call(function_name(function), function, args, kwargs)
         if used := [operand for operand in call.operands if isinstance(operand, _MarkedTensor)]:
-            source = used[0] if type(used[0]) is _MarkedParameter else self._marked[id(used[0])][1]
+            _, source = self._marked[id(used[0])]
             if call.is_read or not self._is_replaying():
                 raise self._fail(source)
             for tensor in call.produced:
@@ -79,6 +78,11 @@ class _MarkedTensor(Tensor):
         with _without_subclasses():
             return func(*args, **kwargs) if current is None else current.call(func, args, kwargs)
 
+    def as_subclass(self, cls: Any) -> Any:
+        # PyTorch does not dispatch this method to `__torch_function__`.
+        return self.__torch_function__(Tensor.as_subclass, (), (self, cls))
 
-class _MarkedParameter(_MarkedTensor, nn.Parameter):
-    pass
+
+@cache
+def _marked_class(original: type) -> type:
+    return type(original.__name__, (_MarkedTensor, original), {})

@@ -179,6 +179,14 @@ def test_control_flow_that_changes_later_is_an_error():
     assert len(program(sometimes_shallow).train(global_batch=5, micro_batches=4, strict=False, split=False)) == 9
 
 
+class Tagged(torch.Tensor):
+    """A subclass without behavior of its own."""
+
+
+class TaggedParameter(nn.Parameter):
+    """The same for a parameter."""
+
+
 def write_to_view(hidden):
     buffer = torch.zeros(hidden.shape)
     buffer[:, :2].copy_(hidden[:, :2])
@@ -192,6 +200,9 @@ def write_to_view(hidden):
         (lambda _, hidden: hidden > 0, "an earlier activation"),
         (lambda _, hidden: write_to_view(hidden), "an earlier activation"),
         (lambda _, hidden: torch.tensor(hidden.max().item() > 0), "an earlier activation"),
+        (lambda _, hidden: hidden.as_subclass(Tagged), "an earlier activation"),
+        (lambda _, hidden: torch.zeros(hidden.shape).as_subclass(Tagged).copy_(hidden), "an earlier activation"),
+        (lambda net, _: net.stem.weight[:, 0], "the parameter stem.weight"),
         (lambda net, _: net.stem.bias, "the parameter stem.bias"),
         (lambda net, _: net.stem.bias > 0, "the parameter stem.bias"),
     ],
@@ -205,10 +216,11 @@ def test_a_rare_branch_that_bypasses_a_cut_is_an_error(derive, source):
         return net.head(hidden + extra.float().nan_to_num())
 
     model = build(program(sometimes_bypasses))
+    model.objective.model.stem.weight.__class__ = TaggedParameter
     assert len(model) == 4
     with pytest.raises(RuntimeError, match=f"needed {source} for .*split=False"):
         Replica(model).forward((0, 0, np.arange(1, dtype=np.uint32), 1.0), 0, 4, None, False)
-    assert {type(parameter) for parameter in model.objective.parameters()} == {nn.Parameter}
+    assert {type(parameter) for parameter in model.objective.parameters()} == {nn.Parameter, TaggedParameter}
 
 
 @pytest.mark.parametrize("draw", [lambda: torch.rand(()), np.random.uniform])
