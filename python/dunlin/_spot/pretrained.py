@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 from collections.abc import Iterator
 from contextlib import contextmanager, nullcontext
 from functools import partial
@@ -114,11 +115,22 @@ def _without_weights(
     build = partial(model_class.from_config, **code) if is_auto_class else model_class._from_config
     with nn.modules.module.register_module_parameter_registration_hook(to_meta):
         model = build(config, dtype=dtype)
-    replacements = {
-        parameter: nn.Parameter(placeholder(parameter, device), parameter.requires_grad)
-        for parameter in model.parameters()
-    }
+    # Unlike the constructor, `from_pretrained` keeps some weights in float32, and since version 5 it freezes none.
+    float32_patterns, unfreezes = _float32_patterns(model, dtype), not transformers.__version__.startswith("4.")
+    replacements = {}
+    for name, parameter in model.named_parameters():
+        is_float = parameter.is_floating_point()
+        is_float32 = is_float and any(re.search(pattern, name) for pattern in float32_patterns)
+        value = placeholder(parameter.float() if is_float32 else parameter, device)
+        replacements[parameter] = nn.Parameter(value, parameter.requires_grad or (unfreezes and is_float))
     for module in model.modules():
         for name, parameter in list(module.named_parameters(recurse=False, remove_duplicate=False)):
             setattr(module, name, replacements[parameter])
     return model.to(device)
+
+
+def _float32_patterns(model: nn.Module, dtype: torch.dtype) -> list[str]:
+    """Returns patterns for the names of the weights that Transformers does not convert to `dtype`."""
+    attributes = ["_keep_in_fp32_modules"] if dtype == torch.float16 else []
+    attributes += ["_keep_in_fp32_modules_strict"] if dtype in (torch.float16, torch.bfloat16) else []
+    return [glob.replace("*", ".*") for attribute in attributes for glob in getattr(model, attribute, None) or []]

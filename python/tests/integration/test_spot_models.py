@@ -148,6 +148,22 @@ def test_pretrained_takes_the_loading_options_of_transformers(folder, monkeypatc
         torch.testing.assert_close(found.layers.state_dict(), expected.layers.state_dict(), rtol=0, atol=0)
 
 
+@pytest.mark.parametrize(
+    ("architecture", "settings"),
+    [
+        ("roformer", {"hidden_size": 24, "num_hidden_layers": 1}),  # its constructor freezes the positions
+        ("t5", {"d_model": 8, "num_layers": 1}),  # it keeps some weights in float32
+    ],
+)
+def test_a_worker_builds_the_parameters_that_transformers_loads(architecture, settings, tmp_path, monkeypatch):
+    config = transformers.AutoConfig.for_model(architecture, vocab_size=20, **settings)
+    transformers.AutoModel.from_config(config).save_pretrained(tmp_path)
+    monkeypatch.setenv("DUNLIN_SPOT_ROLE", "work")
+    models = [load(tmp_path, dtype=torch.float16) for load in (spot.pretrained, transformers.AutoModel.from_pretrained)]
+    found, expected = ([(weight.dtype, weight.requires_grad) for weight in model.parameters()] for model in models)
+    assert found == expected
+
+
 def test_a_loss_that_depends_on_padding_needs_samples_of_one_length():
     def make(samples):
         torch.manual_seed(0)
