@@ -216,8 +216,8 @@ def train(
     elif validate_every is not None:
         raise ValueError("validate_every needs a dataset; pass validation=")
     optimizer = optimizer or AdamW(lr=3e-4)
-    set_hyperparameters = as_schedule(schedule, optimizer)
     run_directory = None if out is None else run_location(out, "out")
+    set_hyperparameters = as_schedule(schedule, optimizer, run_directory)
     env = os.environ
     rendezvous = (
         (env["DUNLIN_SPOT"], env.get("DUNLIN_TOKEN", ""), "DUNLIN_INSECURE" in env) if "DUNLIN_SPOT" in env else None

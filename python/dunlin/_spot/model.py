@@ -202,6 +202,10 @@ class Model:
             raise ValueError(f"the loss must return a scalar tensor, the mean over the batch; it returned {found}")
         return value
 
+    def parameter_names(self, index: int) -> dict[Tensor, str]:
+        """Returns the name, within a layer, of each parameter that `make_optimizer` passes to the optimizer."""
+        return {self.ties.original(parameter): name for name, parameter in self.layers[index].named_parameters()}
+
     def make_optimizer(self, index: int) -> Optimizer:
         """Creates the optimizer of a layer. Call its `step` within `ties.originals`."""
         with self.ties.originals(self.parameters[index]) as parameters:

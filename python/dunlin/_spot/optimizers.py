@@ -1,10 +1,13 @@
 """Adapts a script's optimizer and learning rate scheduler to training with one optimizer per layer."""
 
 import warnings
+import weakref
 from collections import defaultdict
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from copy import deepcopy
+from functools import partial
+from itertools import chain
 from typing import Any
 
 from torch import Tensor
@@ -62,7 +65,7 @@ def _holds_optimizer(value: object) -> bool:
     return any(isinstance(item, Optimizer) for item in items)
 
 
-def as_schedule(schedule: Any, optimizer: Any) -> Schedule | None:
+def as_schedule(schedule: Any, optimizer: Any, run_directory: object = None) -> Schedule | None:
     """Converts a function that returns the learning rate multiplier for a step, or a scheduler of `optimizer`."""
     if schedule is None:
         if isinstance(optimizer, Optimizer) and any("initial_lr" in group for group in optimizer.param_groups):
@@ -84,39 +87,54 @@ def as_schedule(schedule: Any, optimizer: Any) -> Schedule | None:
         raise ValueError("ReduceLROnPlateau is not supported, because a schedule must depend only on the step")
     if schedule.optimizer is not optimizer:
         raise ValueError("the scheduler belongs to another optimizer; pass optimizer=scheduler.optimizer")
-    return _RecordedScheduler(schedule)
+    record = _RECORDS.get(schedule)
+    if record is None or not record.has_advanced():
+        record = _RECORDS[schedule] = _SchedulerRecord(optimizer, run_directory)
+    elif run_directory is None or run_directory != record.run_directory:
+        raise ValueError(
+            "the scheduler has advanced in another run; pass the same `out` to continue that run, or create a new "
+            "optimizer and scheduler"
+        )
+    return partial(record.apply, schedule)
 
 
-class _RecordedScheduler:
+class _SchedulerRecord:
     """Advances a scheduler once per step and records its results, because a run can return to an earlier step."""
 
-    def __init__(self, scheduler: Any) -> None:
-        self._scheduler = scheduler
-        self._initial = _settings(scheduler.optimizer)
+    def __init__(self, optimizer: Optimizer, run_directory: object) -> None:
+        self.run_directory = run_directory
+        self._initial = _settings(optimizer)
         #: For each step and parameter group, the hyperparameters that differ from the initial ones.
         self._changes: list[list[dict[str, Any]]] = [[{} for _ in self._initial]]
         #: The hyperparameters that the scheduler controls. The optimizer may keep its own state in the others.
         self._scheduled = {"lr"}
 
-    def __call__(self, part: Optimizer, step: int) -> None:
+    def has_advanced(self) -> bool:
+        return len(self._changes) > 1
+
+    def apply(self, scheduler: Any, part: Optimizer, step: int) -> None:
         while len(self._changes) <= step:
-            self._advance()
-            groups = zip(self._initial, _settings(self._scheduler.optimizer), strict=True)
+            self._advance(scheduler)
+            groups = zip(self._initial, _settings(scheduler.optimizer), strict=True)
             self._changes.append([{key: new[key] for key in new if new[key] != old.get(key)} for old, new in groups])
             self._scheduled.update(*self._changes[-1])
         for group, initial, changes in zip(part.param_groups, self._initial, self._changes[step], strict=True):
             group.update({key: value for key, value in (initial | changes).items() if key in self._scheduled})
 
-    def _advance(self) -> None:
+    def _advance(self, scheduler: Any) -> None:
         try:
             with warnings.catch_warnings():  # only the per-layer optimizers take steps
                 warnings.filterwarnings("ignore", message=r".*before `optimizer\.step\(\)`")
-                self._scheduler.step()
+                scheduler.step()
         except Exception as error:
             raise ValueError(
-                f"the scheduler {type(self._scheduler).__name__} failed after step {len(self._changes)}: {error!r}. "
+                f"the scheduler {type(scheduler).__name__} failed after step {len(self._changes)}: {error!r}. "
                 "It must cover all steps, and cannot read metrics or the optimizer's state"
             ) from error
+
+
+#: The record of each scheduler, which a run needs again if the same process resumes it.
+_RECORDS = weakref.WeakKeyDictionary[Any, _SchedulerRecord]()
 
 
 class OptimizerVariables:
@@ -128,31 +146,72 @@ class OptimizerVariables:
     def __init__(self) -> None:
         self._entries: set[str] = set()
         self._attributes: set[str] = set()
+        #: Whether the state was loaded and has not been used yet.
+        self._is_loaded = False
 
     @contextmanager
     def recording(self, optimizer: Optimizer) -> Iterator[None]:
         """Records what changes within the context."""
         watched = [(self._attributes, vars(optimizer)), *((self._entries, group) for group in optimizer.param_groups)]
         before = [plain_values(values) for _, values in watched]
-        yield
+        with _explaining_mismatch(optimizer, KeyError if self._is_loaded else ()):
+            yield
+        self._is_loaded = False
         for (names, values), old in zip(watched, before, strict=True):
             names.update(changed_names(old, plain_values(values)))
 
-    def state(self, optimizer: Optimizer) -> dict[str, Any]:
-        """Returns what `load` needs besides the optimizer's `state_dict`."""
+    def state(self, optimizer: Optimizer, names: dict[Tensor, str]) -> dict[str, Any]:
+        """Returns what `load` needs besides the optimizer's `state_dict`, given the names of its parameters."""
         attributes = plain_values(vars(optimizer))
         changed = {name: attributes[name] for name in sorted(self._attributes & attributes.keys())}
-        return {"entries": sorted(self._entries), "attributes": changed}
+        return {"entries": sorted(self._entries), "attributes": changed, "names": _names_by_group(optimizer, names)}
 
-    def load(self, optimizer: Optimizer, state_dict: dict[str, Any], state: dict[str, Any]) -> None:
+    def load(
+        self, optimizer: Optimizer, names: dict[Tensor, str], state_dict: dict[str, Any], state: dict[str, Any]
+    ) -> None:
         """Restores the state of a new optimizer, which keeps the hyperparameters of the current script."""
         self._entries, self._attributes = set(state.get("entries", ())), set(state.get("attributes", ()))
         restored = {"params", *self._entries}
         current = [{name: group[name] for name in group if name not in restored} for group in optimizer.param_groups]
-        load_exactly(optimizer, state_dict)
+        current_names, self._is_loaded = _names_by_group(optimizer, names), True
+        with _explaining_mismatch(optimizer, (KeyError, ValueError)):
+            if state.get("names", current_names) != current_names:
+                state_dict = _match_by_name(state_dict, state["names"], current_names)
+            load_exactly(optimizer, state_dict)
         for group, settings in zip(optimizer.param_groups, current, strict=True):
             group.update(settings)
         vars(optimizer).update(state.get("attributes", {}))
+
+
+def _names_by_group(optimizer: Optimizer, names: dict[Tensor, str]) -> list[list[str]]:
+    return [[names.get(parameter, "") for parameter in group["params"]] for group in optimizer.param_groups]
+
+
+def _match_by_name(state_dict: dict[str, Any], saved: list[list[str]], current: list[list[str]]) -> dict[str, Any]:
+    """Rearranges a `state_dict` for other parameters or another order of them. PyTorch matches them by position."""
+    groups, states = state_dict["param_groups"], state_dict["state"]
+    if len(groups) != len(current):
+        raise ValueError(f"it has {len(groups)} parameter groups, not {len(current)}")
+    names = dict(zip(chain(*(group["params"] for group in groups)), chain(*saved), strict=True))
+    keys = {name: key for key, name in enumerate(chain(*current))}
+    matched = {keys[name]: states[key] for key, name in names.items() if name in keys and key in states}
+    return state_dict | {
+        "state": {key: value for key, value in states.items() if key not in names} | matched,
+        "param_groups": [
+            group | {"params": [keys[name] for name in members]} for group, members in zip(groups, current, strict=True)
+        ],
+    }
+
+
+@contextmanager
+def _explaining_mismatch(optimizer: Optimizer, errors: Any) -> Iterator[None]:
+    try:
+        yield
+    except errors as error:
+        raise ValueError(
+            f"the saved optimizer state does not fit this {type(optimizer).__name__} ({error!r}); resume with the same "
+            "optimizer, or choose another `out`"
+        ) from error
 
 
 def load_exactly(optimizer: Optimizer, state_dict: dict[str, Any]) -> None:

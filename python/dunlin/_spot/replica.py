@@ -302,13 +302,14 @@ class Replica:
         parameters = dict(layer.named_parameters())
         stored = {name: found for name, parameter in parameters.items() if (found := self._files.find(parameter))}
         optimizer = self._optimizer(index) if self._model.parameters[index] else None
+        names = self._model.parameter_names(index)
         state = {
             "parameters": {name: parameter.data for name, parameter in parameters.items() if name not in stored},
             "stored": stored,
             "buffers": {name: buffer.data for name, buffer in layer.named_buffers()},
             "running": self._model.mutable_buffers[index],
             "optimizer": None if optimizer is None else optimizer.state_dict(),
-            "optimizer_variables": {} if optimizer is None else self._variables[index].state(optimizer),
+            "optimizer_variables": {} if optimizer is None else self._variables[index].state(optimizer, names),
         }
         page_out(parameters.values())
         state = map_tensors(Tensor.cpu, state)
@@ -322,8 +323,10 @@ class Replica:
     def restore(self, index: int, encoded: Bytes | bytes) -> None:
         """Loads the result of `serialize`."""
         state_dict, variables = self.restore_weights(index, encoded)
-        if state_dict is not None:
-            self._variables[index].load(self._optimizer(index), state_dict, variables)
+        if state_dict is not None and self._model.parameters[index]:
+            self._variables[index].load(
+                self._optimizer(index), self._model.parameter_names(index), state_dict, variables
+            )
 
     def restore_weights(self, index: int, encoded: Bytes | bytes) -> tuple[Any, dict[str, Any]]:
         """Loads the parameters and buffers from the result of `serialize`, and returns the optimizer's state."""
@@ -336,11 +339,10 @@ class Replica:
             state["parameters"][name] = self._files.read(reference, local[name]) if name in local else torch.empty(0)
         # Clone the buffers, because they must be resizable and loaded tensors are not.
         saved = state["parameters"] | {name: buffer.clone() for name, buffer in state["buffers"].items()}
-        shapes = [
-            {name: tuple(parameter.shape) for name, parameter in parameters}
-            for parameters in (layer.named_parameters(), state["parameters"].items())
-        ]
-        for expected, found in [(sorted(local), sorted(saved)), shapes]:
+        both = [dict(layer.named_parameters()), state["parameters"]]
+        shapes = [{name: tuple(tensor.shape) for name, tensor in named.items()} for named in both]
+        types = [{name: tensor.dtype for name, tensor in named.items()} for named in both]
+        for expected, found in [(sorted(local), sorted(saved)), shapes, types]:
             if expected != found:
                 raise ValueError(
                     f"{self._model.label(index)} has {expected}, but its saved state has {found}; "

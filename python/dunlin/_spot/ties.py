@@ -62,6 +62,10 @@ class Ties:
             for assign, _, copy in self._replacements:
                 assign(copy)
 
+    def original(self, parameter: nn.Parameter) -> nn.Parameter:
+        """Returns the script's parameter, given that or a copy of it."""
+        return self._originals.get(parameter, parameter)
+
     @contextmanager
     def originals(self, parameters: list[nn.Parameter]) -> Iterator[list[nn.Parameter]]:
         """Yields `parameters` with each copy replaced by the original, which holds the copy's values meanwhile.
@@ -72,7 +76,7 @@ class Ties:
         for pair in pairs:
             _swap(*pair)
         try:
-            yield [self._originals.get(parameter, parameter) for parameter in parameters]
+            yield list(map(self.original, parameters))
         finally:
             for pair in pairs:
                 _swap(*pair)

@@ -398,10 +398,11 @@ class _LayerOptimizer:
 
     def move(self) -> None:
         """Continues with a new optimizer, as a worker does that receives the layer."""
-        state = self._optimizer.state_dict(), self._variables.state(self._optimizer)
+        names = {} if self._index is None else self._model.parameter_names(self._index)
+        state = self._optimizer.state_dict(), self._variables.state(self._optimizer, names)
         self.reset()
         self._optimizer = self._create()
-        self._variables.load(self._optimizer, *state)
+        self._variables.load(self._optimizer, names, *state)
 
     def reset(self) -> None:
         """Restores the initial state, because the factory may return the same object again."""

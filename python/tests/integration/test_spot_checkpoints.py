@@ -58,6 +58,49 @@ def test_the_optimizer_state_of_16_bit_parameters_keeps_its_precision(tmp_path):
     torch.testing.assert_close(found.model.state_dict(), expected.model.state_dict(), rtol=0, atol=0)
 
 
+def test_a_process_resumes_with_the_scheduler_that_it_has_advanced(tmp_path):
+    (expected := classifier(schedule=lambda step: 0.5**step)).train_plain()
+    found = classifier()
+    found.optimizer = torch.optim.SGD(found.model.parameters(), lr=0.1)
+    found.schedule = torch.optim.lr_scheduler.ExponentialLR(found.optimizer, 0.5)
+    for steps in (2, 4):
+        found.train(out=tmp_path, steps=steps)
+    torch.testing.assert_close(found.model.state_dict(), expected.model.state_dict())
+    with pytest.raises(ValueError, match="the scheduler has advanced in another run"):
+        found.train()
+
+
+@pytest.mark.filterwarnings("ignore:resuming a checkpoint of a different script")
+@pytest.mark.parametrize("frozen", [[], ["1.weight"], ["1.weight", "1.bias"]])
+def test_optimizer_state_is_matched_by_name(frozen, tmp_path):
+    def freeze(program):
+        for name in frozen:
+            program.model.get_parameter(name).requires_grad_(False)
+
+    def freeze_after_two_steps(step):
+        if step == 2:
+            freeze(expected)
+        return 1
+
+    expected = classifier(nn.LayerNorm(8), optimizer=torch.optim.Adam, schedule=freeze_after_two_steps)
+    expected.train_plain()
+    classifier(nn.LayerNorm(8)).train(optimizer=torch.optim.Adam, out=tmp_path, steps=2)
+    freeze(found := classifier(nn.LayerNorm(8)))
+    found.train(optimizer=lambda parameters: torch.optim.Adam(parameters[::-1]), out=tmp_path, steps=4)
+    torch.testing.assert_close(found.model.state_dict(), expected.model.state_dict())
+
+
+@pytest.mark.filterwarnings("ignore:resuming a checkpoint of a different script")
+def test_resuming_with_incompatible_state_is_an_error(tmp_path):
+    classifier(optimizer=torch.optim.RMSprop).train(out=tmp_path, steps=2)
+    with pytest.raises(ValueError, match="saved optimizer state does not fit this Adam"):
+        classifier(optimizer=torch.optim.Adam).train(out=tmp_path)
+    program = classifier(optimizer=torch.optim.RMSprop)
+    program.model[0].register_forward_pre_hook(lambda _, inputs: inputs[0].bfloat16())
+    with pytest.raises(ValueError, match=r"bfloat16.*its saved state has.*float32"):
+        program.train(model=program.model.bfloat16(), out=tmp_path)
+
+
 def edit_manifest(checkpoint, **changes):
     manifest = json.loads((checkpoint / "course.json").read_text()) | changes
     remaining = {key: value for key, value in manifest.items() if value is not None}
