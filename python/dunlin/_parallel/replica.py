@@ -102,7 +102,7 @@ class Replica:
 
     def optimizer_key(self, optimizer: Optimizer) -> str:
         """Return a name for `optimizer` that is the same in all processes."""
-        return f"{type(optimizer).__name__} {digest([slot.name for slot in self.slots_of(optimizer)])}"
+        return f"{type(optimizer).__name__} {digest(sorted(slot.name for slot in self.slots_of(optimizer)))}"
 
     def parameters(self) -> dict[str, Tensor]:
         """Return all parameters by name."""

@@ -33,6 +33,8 @@ def classify(strategy, log=None, fatal_step=None, is_replaced=False):
     """Train a classifier. Rank 2 dies at `fatal_step` of the second epoch."""
     model = mlp(nn.BatchNorm1d(16))
     optimizer = torch.optim.Adam(model.parameters(), lr=0.01)
+    if is_replaced and log.exists():  # The replacement has another order, as it would if the list came from a set.
+        optimizer.param_groups[0]["params"].reverse()
     flock = dunlin.join(model, optimizer, strategy, seed=5)
     scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.98)
     seen = [[] for _ in range(EPOCHS)]
