@@ -407,9 +407,9 @@ impl Matrix<'_> {
         let (mut rows, mut labels) = (RowBuilder::new(options, training_data), LabelIndex::default());
         let placeholder_label = labels.position(0);
         rows.ensure_columns(self.sizes.columns as usize);
-        self.for_each_row(|row, entries| {
+        self.for_each_row(|_, entries| {
             if training_data.is_none() && !reader.legacy_rules {
-                precision.add_sparse(row, entries);
+                precision.add_sparse(entries);
             }
             entries.iter().for_each(|(column, value)| rows.add_entry(*column, *value as f32));
             rows.end_row(placeholder_label);

@@ -103,15 +103,38 @@ impl Column {
 /// *cleared*, and no longer tracked. Most columns are cleared within ten rows.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct PrecisionCheck {
+    /// The tracked columns, in ascending order.
     columns: Vec<Column>,
+    /// The number of rows that [`PrecisionCheck::track_nonzeros`] has seen.
+    #[serde(skip)]
+    sparse_rows: u64,
 }
 
 impl PrecisionCheck {
-    /// Starts checking the given columns. For sparse data, these are the columns of the first row.
+    /// Starts checking the given columns. For sparse data, there are none until rows use them.
     pub(crate) fn new(columns: impl IntoIterator<Item = u32>) -> PrecisionCheck {
-        PrecisionCheck {
-            columns: columns.into_iter().map(|index| Column { index, ..Column::default() }).collect(),
+        let columns = columns.into_iter().map(|index| Column { index, ..Column::default() }).collect();
+        PrecisionCheck { columns, sparse_rows: 0 }
+    }
+
+    /// Starts checking the `columns` of the next sparse row, as zeros in all earlier rows. After the first few rows, that
+    /// many zeros would have cleared them.
+    pub(crate) fn track_nonzeros(&mut self, columns: impl IntoIterator<Item = u32>) {
+        let count = self.sparse_rows;
+        if count > GRACE_VALUES {
+            return;
         }
+        // Zeros form no band, so they cancel each other's votes.
+        let band = Band { votes: count % 2, ..Band::default() };
+        self.columns.extend(columns.into_iter().map(|index| Column {
+            index,
+            band,
+            count,
+            ..Column::default()
+        }));
+        self.columns.sort_by_key(|column| column.index);
+        self.columns.dedup_by_key(|column| column.index);
+        self.sparse_rows += 1;
     }
 
     /// Adds a row, given as a function from column to value. NaN stands for a missing value.
@@ -134,11 +157,9 @@ impl PrecisionCheck {
         self.columns.shrink_to_fit();
     }
 
-    /// Adds the row at index `row`, given as (column, value) entries. Row 0 selects the columns to check.
-    pub(crate) fn add_sparse(&mut self, row: usize, entries: &[(u32, f64)]) {
-        if row == 0 {
-            *self = PrecisionCheck::new(entries.iter().map(|entry| entry.0));
-        }
+    /// Adds a row, given as (column, value) entries.
+    pub(crate) fn add_sparse(&mut self, entries: &[(u32, f64)]) {
+        self.track_nonzeros(entries.iter().map(|entry| entry.0));
         self.add(|column| {
             entries.binary_search_by_key(&column, |entry| entry.0).map_or(0.0, |index| entries[index].1)
         });
@@ -245,21 +266,25 @@ impl SparseOrigins {
 mod tests {
     use super::*;
 
-    /// Returns the origin of a column of 1,201 rows, after checking that it does not depend on the splits.
+    /// Returns the origin of a column of 1,201 rows, after checking that it depends on neither splits nor sparsity.
     fn origin(value: impl Fn(u32) -> u32) -> Option<f64> {
         let values: Vec<f64> = (0..1201).map(|row| value(row).into()).collect();
-        let [whole, split] = [values.len(), 100].map(|split_rows| {
-            let checks = values.chunks(split_rows).map(|values| {
-                let mut check = PrecisionCheck::new([0]);
-                values.iter().for_each(|value| check.add(|_| *value));
-                check
+        let [whole, split, sparse] =
+            [(values.len(), false), (100, false), (77, true)].map(|(split_rows, is_sparse)| {
+                let checks = values.chunks(split_rows).map(|values| {
+                    let mut check = PrecisionCheck::new((!is_sparse).then_some(0));
+                    values.iter().for_each(|value| match is_sparse {
+                        true => check.add_sparse((*value != 0.0).then_some((0, *value)).as_slice()),
+                        false => check.add(|_| *value),
+                    });
+                    check
+                });
+                let (mut origins, options) =
+                    (Vec::new(), ReadOptions { from_origins: true, ..ReadOptions::default() });
+                PrecisionCheck::merge(checks).move_origins(&mut origins, &options);
+                origins.pop()
             });
-            let (mut origins, options) =
-                (Vec::new(), ReadOptions { from_origins: true, ..ReadOptions::default() });
-            PrecisionCheck::merge(checks).move_origins(&mut origins, &options);
-            origins.pop()
-        });
-        assert_eq!(whole, split);
+        assert_eq!([whole; 2], [split, sparse]);
         whole
     }
 

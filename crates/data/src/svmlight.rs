@@ -94,7 +94,7 @@ fn parse(
         };
         origins.subtract(&mut entries);
         if training_data.is_none() && !reader.legacy_rules {
-            precision.add_sparse(rows.len(), &entries);
+            precision.add_sparse(&entries);
         }
         entries.drain(..).for_each(|(column, value)| rows.add_entry(column, value as f32));
         match label {

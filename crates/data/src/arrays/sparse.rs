@@ -78,10 +78,10 @@ impl<'a, T: Copy + Into<f64>> Csr<'a, T> {
     /// Returns the offset to subtract from each column so that single precision preserves its variation;
     /// empty if no column needs one.
     fn origins(&self, options: &ReadOptions) -> Result<Vec<f64>> {
-        let first_row = &self.indices[self.entries(0..self.rows().min(1))];
-        let mut precision = PrecisionCheck::new(first_row.iter().map(|column| *column as u32));
+        let mut precision = PrecisionCheck::new([]);
         for entries in (0..self.rows()).map(|row| self.entries(row..row + 1)) {
             let (indices, values) = (&self.indices[entries.clone()], &self.values[entries]);
+            precision.track_nonzeros(indices.iter().map(|column| *column as u32));
             precision.add(|column| {
                 indices.binary_search(&(column as i32)).map_or(0.0, |entry| values[entry].into())
             });

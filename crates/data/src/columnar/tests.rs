@@ -456,7 +456,7 @@ fn parquet_columns_that_exceed_the_memory_budget_give_the_same_data() {
     for budget in [1, 100_000] {
         assert!(read(Some(budget)) == expected, "{budget}");
     }
-    // A caller that asks for the first rows may go on to read all of them.
+    // A caller that asks for the first rows may later read all of them.
     let name = &directory.path("part");
     let size = std::fs::metadata(name).unwrap().len();
     let scan = |budget| -> Vec<RecordBatch> {

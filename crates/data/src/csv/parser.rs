@@ -106,7 +106,7 @@ pub(super) struct RowParser<'a> {
     /// The first line and the count of the footnotes. No row of data may follow them.
     footnotes: Option<(u64, u64)>,
     stats: ParseStats,
-    precision: PrecisionCheck,
+    precision: Option<PrecisionCheck>,
     pub(super) bad_value: Option<BadValue>,
 }
 
@@ -125,8 +125,9 @@ impl<'a> RowParser<'a> {
             Role::Categorical(category) => FastColumn::Category(*category),
             _ => FastColumn::Other,
         });
-        let checked_features =
-            if training_data.is_none() && !reader.legacy_rules { plan.numeric_count } else { 0 };
+        let has_vectors = plan.roles.iter().any(|role| matches!(role, Role::Vector(_)));
+        let precision = (training_data.is_none() && !reader.legacy_rules)
+            .then(|| PrecisionCheck::new(0..if has_vectors { 0 } else { plan.numeric_count as u32 }));
         let char_ngrams = match reader.text_schema() {
             Some(text) => text.char_ngrams,
             None => TextSchema::new(Vec::new(), options).char_ngrams,
@@ -141,7 +142,7 @@ impl<'a> RowParser<'a> {
             rows: RowBuilder::new(options, training_data),
             labels: LabelSet::default(),
             values: vec![0.0; plan.numeric_count],
-            nonzero_features: None,
+            nonzero_features: has_vectors.then(Vec::new),
             one_hot: Vec::new(),
             label: Label::None,
             class: Vec::new(),
@@ -155,7 +156,7 @@ impl<'a> RowParser<'a> {
             pending_empty_rows: None,
             footnotes: None,
             stats: ParseStats::default(),
-            precision: PrecisionCheck::new(0..checked_features as u32),
+            precision,
             bad_value: None,
             plan,
         }
@@ -365,7 +366,12 @@ impl<'a> RowParser<'a> {
                 .iter()
                 .for_each(|column| self.rows.add_entry(*column, self.values[*column as usize] as f32)),
         }
-        self.precision.add(|column| self.values[column as usize]);
+        if let Some(precision) = &mut self.precision {
+            if let Some(features) = &self.nonzero_features {
+                precision.track_nonzeros(features.iter().copied());
+            }
+            precision.add(|column| self.values[column as usize]);
+        }
         if !self.plan.names.categories.is_empty() {
             self.categories.count_row(&self.one_hot);
             self.rows.set_one_hot(&self.one_hot);
@@ -403,7 +409,7 @@ impl<'a> RowParser<'a> {
             categories: self.categories,
             words: self.words,
             stats: self.stats,
-            precision: self.precision,
+            precision: self.precision.unwrap_or_else(|| PrecisionCheck::new([])),
         }
     }
 }

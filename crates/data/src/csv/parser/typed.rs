@@ -94,8 +94,7 @@ impl<'a> BatchParser<'a> {
     ) -> BatchParser<'a> {
         let (mut parser, mut dense_features) =
             (RowParser::new(plan, layout, columns.reader, true), Vec::new());
-        if plan.roles.iter().any(|role| matches!(role, Role::Vector(_))) {
-            parser.nonzero_features = Some(Vec::new());
+        if parser.nonzero_features.is_some() {
             parser.values =
                 (0..plan.numeric_count).map(|feature| parser.subtract_origin(feature, 0.0)).collect();
             dense_features.extend(
