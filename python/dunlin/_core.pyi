@@ -29,7 +29,7 @@ Input = str | NDArray[Any] | Sparse | Ratings | Table
 #: Data with optional labels and sample weights.
 LabeledInput = tuple[Input, Labels, Weights]
 #: Test data, or a function that makes them from the row, column and class names of the training data.
-TestData = LabeledInput | Callable[[list[str], list[str], list[str]], LabeledInput]
+TestData = LabeledInput | Callable[[list[str], list[str], list[str], bool], LabeledInput]
 Warn = Callable[[str], None]
 Indices = NDArray[np.uint32]
 Ranking = tuple[Indices, Float32s]

@@ -89,16 +89,15 @@ class Reader:
         #: The names of the features, if they have any.
         self.columns: list[str] = []
 
-    def use_names(self, rows: list[str], columns: list[str], classes: list[str]) -> None:
+    def use_names(self, rows: list[str], columns: list[str], classes: list[str], is_hashed: bool) -> None:
         """Adopts the names that the Rust reader found in the training data."""
         self.ids = (Ids.parse(rows), Ids.parse(columns)) if self.kind == "ratings" else None
-        self.columns, self.classes = columns, classes
+        self.columns, self.classes, self.is_hashed = columns, classes, is_hashed
 
     def training_data(
         self, data: Any, flags: _core.Flags, needs_labels: bool
     ) -> tuple[_core.LabeledInput, _core.Flags]:
         """Converts training data. Also returns `flags` with the defaults for in-memory tables added."""
-        self.is_hashed = "hash-bits" in flags
         if (converted := self._convert_without_parsing(data, flags, needs_labels)) is not None:
             if self.kind != "ratings":
                 rows, labels, _ = _split_labels_and_weights(data)

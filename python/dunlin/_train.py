@@ -49,7 +49,6 @@ class Model:
     def __init__(self, core: _core.Trained, reader: _data.Reader) -> None:
         self._core = core
         self._reader = reader
-        reader.is_hashed = core.is_hashed()
         record = json.loads(core.record)
         outcome = record.get("outcome", {})
         #: The name of the model, as passed to `train`.
@@ -150,7 +149,7 @@ def load(path: str | PathLike[str]) -> Model:
 def from_core(core: _core.Trained) -> Model:
     """Wraps a model whose training data was read from files."""
     reader = _data.Reader(_data_kind(core.model))
-    reader.use_names(core.row_names(), core.column_names(), core.class_names())
+    reader.use_names(core.row_names(), core.column_names(), core.class_names(), core.is_hashed())
     return Model(core, reader)
 
 
@@ -344,9 +343,11 @@ class Job:
         # The engine determines the names if it parses the data, or if it adds those of a parent.
         engine_has_names = isinstance(rows[0], str | dict) or parent is not None
 
-        def convert_test(row_names: list[str], columns: list[str], classes: list[str]) -> _core.LabeledInput:
+        def convert_test(
+            row_names: list[str], columns: list[str], classes: list[str], is_hashed: bool
+        ) -> _core.LabeledInput:
             if engine_has_names:
-                reader.use_names(row_names, columns, classes)
+                reader.use_names(row_names, columns, classes, is_hashed)
             return reader.test_data(test, {}, needs_labels or "weight" in flags, "test")
 
         self._reader, self._engine_has_names = reader, engine_has_names
@@ -367,7 +368,7 @@ class Job:
     def finish(self, core: _core.Trained, *, is_remote: bool = False) -> Model:
         """Wraps the trained model and issues its warnings. A remote run may have used the data of another process."""
         if self._engine_has_names or (is_remote and not _matches_reader(self._reader, core)):
-            self._reader.use_names(core.row_names(), core.column_names(), core.class_names())
+            self._reader.use_names(core.row_names(), core.column_names(), core.class_names(), core.is_hashed())
         _forward_engine_warnings(core)
         return Model(core, self._reader)
 

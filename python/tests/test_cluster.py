@@ -96,7 +96,8 @@ def test_run_on_arrays_resumes_if_it_was_started_without_origins(tmp_path: Path)
     cluster = dunlin.processes(2, out=tmp_path / "run", resume=True)
     with pytest.raises(ValueError, match="differs from that of"):
         dunlin.train("kmeans", rows + 1, epochs=20, cluster=cluster)
-    resumed = dunlin.train("kmeans", rows, epochs=20, cluster=cluster)
+    with pytest.warns(UserWarning, match="an earlier release started this run"):
+        resumed = dunlin.train("kmeans", rows, epochs=20, cluster=cluster)
     assert resumed.history[0]["epochs"] == 2
     assert resumed.table("centres")[0].min() >= 202_401
 

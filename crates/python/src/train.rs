@@ -17,6 +17,7 @@ use dunlin::run::event::Event;
 use dunlin::run::{Run, Stop};
 use dunlin::train::{Source, StopToken};
 use dunlin::{Error, Result};
+use dunlin_runtime::train::legacy_fallback;
 use pyo3::prelude::*;
 use serde_json::json;
 use std::path::PathBuf;
@@ -50,9 +51,6 @@ pub(crate) struct Options {
     flags: Flags,
     /// The function that issues warnings about the data.
     warn: Py<PyAny>,
-    /// Whether to read the training data by the rules of earlier releases. Only [`pack`] sets this.
-    #[pyo3(default)]
-    legacy_rules: bool,
 }
 
 impl Options {
@@ -120,15 +118,25 @@ struct Datasets {
     parent: Option<Parent>,
 }
 
+/// The rules by which training data is read.
+#[derive(Clone, Copy)]
+enum Rules {
+    Current,
+    /// Those of earlier releases, for resuming their runs.
+    Legacy,
+}
+
 /// Builds the run and reads its data. With `may_use_one_worker`, the run gets one worker if more would not be
 /// faster.
 ///
-/// `test` is data, or a function that makes them from the row, column and class names of the training data.
+/// `test` is data, or a function that makes them from the row, column and class names of the training data and
+/// from whether its categories are hashed.
 fn prepare(
     py: Python,
     (model, options, may_use_one_worker): (&Model, &Options, bool),
     train: &LabeledInput,
     test: Option<Bound<PyAny>>,
+    rules: Rules,
 ) -> PyResult<(Run, Datasets)> {
     let mut run = options.to_run(model, options.workers).map_err(to_py_err)?;
     if may_use_one_worker && !model.gains_from_workers(&run.settings, None).map_err(to_py_err)? {
@@ -136,9 +144,9 @@ fn prepare(
     }
     let saved =
         options.parent.as_ref().map_or(Ok(None), |parent| parent.get().load(&run)).map_err(to_py_err)?;
-    let purpose = match options.legacy_rules {
-        true => Purpose::LegacyTraining,
-        false => Purpose::Training(saved.as_ref().map(SavedModel::schema)),
+    let purpose = match rules {
+        Rules::Legacy => Purpose::LegacyTraining,
+        Rules::Current => Purpose::Training(saved.as_ref().map(SavedModel::schema)),
     };
     let mut dataset = read(py, train, &run.read, purpose)?;
     if may_use_one_worker
@@ -181,7 +189,8 @@ fn prepare(
     let read_test = |mut test: Bound<PyAny>| -> PyResult<Data> {
         if test.is_callable() {
             let names = &train_data.names;
-            test = test.call1((&names.rows, &names.columns, &names.classes))?;
+            test =
+                test.call1((&names.rows, &names.columns, &names.classes, run.read.hash_bits().is_some()))?;
         }
         let purpose = Purpose::Evaluation(&train_data, &schema);
         Ok(read(py, &test.extract()?, &run.read, purpose)?.emit_warnings(warn)?.data)
@@ -202,7 +211,8 @@ pub(crate) fn train(
     callback: Option<Py<PyAny>>,
 ) -> PyResult<TrainedModel> {
     let model = dunlin_models::find(&options.model).map_err(to_py_err)?;
-    let (run, data) = prepare(py, (model, &options, options.may_use_one_worker()), &train, test)?;
+    let (run, data) =
+        prepare(py, (model, &options, options.may_use_one_worker()), &train, test, Rules::Current)?;
     let training_data = model.details.measures_beside.then(|| data.train.clone());
     let (stop, mut callback_error, mut history) = (StopToken::default(), None, Vec::new());
     let source = py
@@ -259,20 +269,18 @@ pub(crate) fn pack(
     resumed: Option<PathBuf>,
 ) -> PyResult<()> {
     let model = dunlin_models::find(&options.model).map_err(to_py_err)?;
-    let write = |options: &Options| {
-        let (_, data) = prepare(py, (model, options, false), &train, test.clone())?;
+    let write = |rules| {
+        let (_, data) = prepare(py, (model, &options, false), &train, test.clone(), rules)?;
         py.detach(|| Source::pack_with_schema(data.train, [data.test, data.validation], &data.schema, &path))
             .map_err(to_py_err)
     };
-    let written = write(&options);
+    let written = write(Rules::Current);
     let Some(manifest) = py.detach(|| newest_manifest(&resumed?)) else { return written };
-    let is_resumable =
-        || matches!(Source::packed(&path), Ok(Some(source)) if source.fingerprint() == manifest.data);
-    if written.is_ok() && is_resumable() {
-        return written;
+    let open = |written: &PyResult<()>| written.as_ref().ok().and_then(|()| Source::packed(&path).ok()?);
+    match legacy_fallback(&manifest.data, open(&written).as_ref(), || open(&write(Rules::Legacy))) {
+        Some((_, warning)) => options.warn.call1(py, (warning,)).map(drop),
+        None => written, // The CLI reports any difference from the run's data.
     }
-    // If neither result matches, the CLI reports the difference.
-    written.or(write(&Options { legacy_rules: true, ..options }))
 }
 
 /// Returns the name, description and kind of data of every model.

@@ -12,7 +12,7 @@ mod validated_run;
 mod validation;
 
 pub(crate) use input::{InMemory, match_parent};
-pub use input::{load_source, log_data_warnings};
+pub use input::{legacy_fallback, load_source, log_data_warnings};
 pub use validated_run::{Completion, ValidatedRun, select_strategy};
 
 use crate::admission::AdmissionController;

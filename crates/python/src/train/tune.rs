@@ -1,6 +1,6 @@
 //! Hyperparameter search on data from Python.
 
-use super::{Options, prepare};
+use super::{Options, Rules, prepare};
 use crate::errors::to_py_err;
 use crate::input::LabeledInput;
 use crate::interrupt::run_interruptibly;
@@ -54,7 +54,7 @@ pub(crate) fn tune(
 ) -> PyResult<TrainedModel> {
     let model = dunlin_models::find(&options.model).map_err(to_py_err)?;
     let search = search_options.to_search(&options.settings).map_err(to_py_err)?;
-    let (run, data) = prepare(py, (model, &options, false), &train, test)?;
+    let (run, data) = prepare(py, (model, &options, false), &train, test, Rules::Current)?;
     let run = Run { out: search_options.out, resume: search_options.resume, ..run };
     let training_data = model.details.measures_beside.then(|| data.train.clone());
     let work = || -> dunlin::Result<_> {

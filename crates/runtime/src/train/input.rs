@@ -21,6 +21,21 @@ use dunlin::{Error, Result};
 use dunlin_report::format::{file_list, plural};
 use std::path::Path;
 
+/// Returns the data as earlier releases read it, and a warning for the user, if only that has the fingerprint
+/// `expected` of a resumed run. `current` is the data under the current rules, unless they reject it.
+pub fn legacy_fallback(
+    expected: &str,
+    current: Option<&Source>,
+    read_legacy: impl FnOnce() -> Option<Source>,
+) -> Option<(Source, &'static str)> {
+    if expected.is_empty() || current.is_some_and(|source| source.fingerprint() == expected) {
+        return None;
+    }
+    let warning = "an earlier release started this run and inferred different column types or classes; the run \
+                   keeps them. Train a new model to use the corrected ones";
+    read_legacy().filter(|source| source.fingerprint() == expected).map(|source| (source, warning))
+}
+
 /// Loads all data of `run` into this process.
 ///
 /// If `log_warnings` is set, warnings about unusable data go to standard error. If `log_format` is set, so
@@ -120,29 +135,22 @@ impl Loader<'_> {
             self.log_test_warnings(&report.test_notes);
             self.to_source(dataset, scratch.as_ref(), group)
         });
-        let Some(expected) = self.resumed.filter(|fingerprint| !fingerprint.is_empty()) else {
-            return source;
-        };
-        let may_retry = match &source {
-            Ok(source) => source.fingerprint() != expected,
-            Err(error) => error.status() == Error::Data(String::new()).status(),
-        };
-        if !may_retry || run.train.lines().chain(run.test.as_deref()).any(is_stream) {
+        let can_read_again = !run.train.lines().chain(run.test.as_deref()).any(is_stream);
+        let Some(expected) = self.resumed.filter(|_| can_read_again) else { return source };
+        if source.as_ref().is_err_and(|error| error.status() != Error::Data(String::new()).status()) {
             return source;
         }
-        let legacy = read(reader.with_legacy_rules(), scratch.as_ref());
-        match legacy.and_then(|(dataset, _)| self.to_source(dataset, scratch.as_ref(), group)) {
-            Ok(legacy) if legacy.fingerprint() == expected => {
-                if self.log_warnings {
-                    log_line(
-                        "dunlin: warning: an earlier release started this run and inferred different column types or classes; the run \
-                         keeps them. Train a new model to use the corrected ones",
-                    );
-                }
-                Ok(legacy)
-            }
-            _ => source,
+        let read_legacy = || {
+            let (dataset, _) = read(reader.with_legacy_rules(), scratch.as_ref()).ok()?;
+            self.to_source(dataset, scratch.as_ref(), group).ok()
+        };
+        let Some((legacy, warning)) = legacy_fallback(expected, source.as_ref().ok(), read_legacy) else {
+            return source;
+        };
+        if self.log_warnings {
+            log_line(&format!("dunlin: warning: {warning}"));
         }
+        Ok(legacy)
     }
 
     fn to_source(self, dataset: Dataset, scratch: Option<&Scratch>, group: Group) -> Result<Source> {
