@@ -163,6 +163,18 @@ fn invalid_validation_options_are_rejected() {
     other.assert_rejected(&["cannot resume: ", "was written with --validation 0.1, but this run has 0.2"]);
 }
 
+/// Returns the metrics of each evaluation and then those of the outcome, given the output of `--events`.
+fn reported_metrics(events: &str) -> Vec<serde_json::Map<String, Value>> {
+    let events = events.lines().map(|line| serde_json::from_str::<Value>(line).unwrap());
+    events
+        .filter_map(|event| event.get("outcome").unwrap_or(&event)["metrics"].as_object().cloned())
+        .collect()
+}
+
+fn reported_values(events: &str, metric: &str) -> Vec<f64> {
+    reported_metrics(events).iter().map(|metrics| metrics[metric].as_f64().unwrap()).collect()
+}
+
 #[test]
 fn training_metrics_of_many_ratings_are_estimated_until_the_run_ends() {
     let dir = TestDir::new();
@@ -173,9 +185,7 @@ fn training_metrics_of_many_ratings_are_estimated_until_the_run_ends() {
     // Returns the training RMSE of each evaluation and then of the outcome, and whether estimates were announced.
     let train = |flags: &str| {
         let output = dir.run_line(&format!("{command} {flags}")).assert_exit(0);
-        let events = output.out.lines().map(|line| serde_json::from_str::<Value>(line).unwrap());
-        let rmse = |event: Value| event.get("outcome").unwrap_or(&event)["metrics"]["train_rmse"].as_f64();
-        (events.filter_map(rmse).collect::<Vec<_>>(), output.out.contains("estimated from 1 in 8 ratings"))
+        (reported_values(&output.out, "train_rmse"), output.out.contains("estimated from 1 in 8 ratings"))
     };
     let (exact, is_announced) = train("--exact-metrics");
     assert!(exact.len() == 3 && !is_announced);
@@ -211,10 +221,7 @@ fn metrics_of_large_test_sets_are_estimated_until_the_run_ends() {
             let output = dir
                 .run_line(&format!("train {model} {data} --lanes 2 --epochs 2 --events {flags}"))
                 .assert_exit(0);
-            let events = output.out.lines().map(|line| serde_json::from_str::<Value>(line).unwrap());
-            events
-                .filter_map(|event| event.get("outcome").unwrap_or(&event)["metrics"][metric].as_f64())
-                .collect()
+            reported_values(&output.out, metric)
         };
         let (exact, estimated) = (train("--exact-metrics"), train("--workers 1"));
         let error = (estimated[0] / exact[0] - 1.0).abs();
@@ -244,10 +251,7 @@ fn estimated_training_metrics_match_those_of_a_pass_over_the_data() {
             let output = dir
                 .run_line(&format!("train {model} --validation 0.02 --workers 2 --events{flags}"))
                 .assert_exit(0);
-            let events = output.out.lines().map(|line| serde_json::from_str::<Value>(line).unwrap());
-            events
-                .filter_map(|event| event.get("outcome").unwrap_or(&event)["metrics"].as_object().cloned())
-                .collect()
+            reported_metrics(&output.out)
         };
         let (estimated, exact) = (train(""), train(" --exact-metrics"));
         assert_ne!(estimated, exact, "{model} must skip some passes");

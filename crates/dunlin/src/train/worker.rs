@@ -139,8 +139,9 @@ impl<'a> Worker<'a> {
             }
             self.start_seconds = self.training_seconds();
         }
+        self.sampling = Sampling::choose(&mut self.state)?;
         if !are_metrics_known {
-            let sampling = Sampling::cheapest(&mut self.state)?;
+            let sampling = self.sampling.for_metric_names(&self.state);
             let metrics = evaluate(&mut self.state, &self.stop_protocol, sampling)?.metrics;
             early_stopping::check_metric_names(&self.state, &metrics)?;
             self.report_start(is_resumed, &skipped_checkpoints);
@@ -156,7 +157,7 @@ impl<'a> Worker<'a> {
             }
             return self.finish(reason);
         }
-        self.sampling = Sampling::choose(&mut self.state)?;
+        self.sampling.announce(&mut self.state);
         if resumes_from_disk
             && self.early_stopping.lacks_evaluation(self.state.position)
             && let Some(reason) =

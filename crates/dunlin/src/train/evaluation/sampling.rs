@@ -4,13 +4,13 @@
 //! therefore use every k-th row, rating or document. The sample is the same in every epoch, so the curves stay smooth.
 //! A full-batch solver needs no sample, because it has computed the metrics during the epoch.
 
-use super::measure_held_out;
 use crate::Result;
 use crate::data::{Block, Contents, Kind};
 use crate::rng::stream;
 use crate::run::event::Event;
 use crate::train::block_pool::is_validation;
 use crate::train::state::TrainingState;
+use dunlin_comm::collective::Op;
 use std::borrow::Cow;
 use std::collections::BTreeSet;
 
@@ -35,6 +35,17 @@ impl Coverage {
     fn sample(size: usize, count: usize) -> Coverage {
         count.checked_div(size).filter(|stride| *stride >= MIN_STRIDE).map_or(Coverage::All, Coverage::Stride)
     }
+
+    /// Returns the cheapest coverage of the training data that its size and the model allow.
+    fn of_training_data(state: &TrainingState) -> Coverage {
+        let shape = &state.source.shape;
+        let count = if shape.kind == Kind::Ratings { shape.samples } else { shape.rows };
+        match state.algorithm.evaluation_sample_size() {
+            Some(size) => Coverage::sample(size, count),
+            None if shape.entries >= MIN_ENTRIES_TO_SKIP => Coverage::FromSolver,
+            None => Coverage::All,
+        }
+    }
 }
 
 /// The data that an evaluation covers. Validation data is never sampled.
@@ -47,45 +58,46 @@ pub(in crate::train) struct Sampling {
 impl Sampling {
     pub(in crate::train) const EXACT: Sampling = Sampling { train: Coverage::All, test: Coverage::All };
 
-    /// Returns the cheapest sampling that the model and the size of the data allow. All workers must call this.
-    pub(in crate::train) fn cheapest(state: &mut TrainingState) -> Result<Sampling> {
-        let shape = &state.source.shape;
-        let count = if shape.kind == Kind::Ratings { shape.samples } else { shape.rows };
-        let train = match state.algorithm.evaluation_sample_size() {
-            Some(size) => Coverage::sample(size, count),
-            None if shape.entries >= MIN_ENTRIES_TO_SKIP => Coverage::FromSolver,
-            None => Coverage::All,
-        };
-        let Some(size) = state.algorithm.test_sample_size().filter(|_| !state.is_partitioned()) else {
-            return Ok(Sampling { train, test: Coverage::All });
-        };
-        let [test, _] = measure_held_out(state, &|block, _, sums| sums.add("rows", used_rows(block) as f64))?;
-        Ok(Sampling { train, test: Coverage::sample(size, test.map_or(0, |sums| sums.get("rows") as usize)) })
-    }
-
-    /// Returns the sampling for the evaluations before the last epoch, and tells the user about a sample. It is exact
-    /// wherever a decision or the run's result may depend on their metrics.
+    /// Returns the sampling for the evaluations before the last epoch. It is exact wherever a decision or the run's
+    /// result may depend on their metrics.
     ///
     /// # Blocking
     /// May wait for all workers.
     pub(in crate::train) fn choose(state: &mut TrainingState) -> Result<Sampling> {
-        let (run, mut sampling) = (state.run, Sampling::cheapest(state)?);
+        let (run, mut train) = (state.run, Coverage::of_training_data(state));
+        let can_sample_test = state.source.pool.has_test() && !state.is_partitioned();
+        let mut test_size = state.algorithm.test_sample_size().filter(|_| can_sample_test);
         match &run.stop.until {
-            Some(until) if until.metric.starts_with("train") => sampling.train = Coverage::All,
-            Some(_) => sampling.test = Coverage::All,
+            Some(until) if until.metric.starts_with("train") => train = Coverage::All,
+            Some(_) => test_size = None,
             None => {}
         }
-        let is_worthwhile = sampling != Sampling::EXACT && run.eval_every < run.stop.epochs;
+        let is_worthwhile =
+            (train != Coverage::All || test_size.is_some()) && run.eval_every < run.stop.epochs;
         if !is_worthwhile
             || run.tracks_best()
             || !state.ask_observer(|observer| observer.accepts_estimates())?
         {
             return Ok(Sampling::EXACT);
         }
+        let test = match test_size {
+            Some(size) => Coverage::sample(size, count_test_rows(state)?),
+            None => Coverage::All,
+        };
+        Ok(Sampling { train, test })
+    }
+
+    /// Returns the sampling for an evaluation that only determines the names of the metrics.
+    pub(in crate::train) fn for_metric_names(self, state: &TrainingState) -> Sampling {
+        Sampling { train: Coverage::of_training_data(state), ..self }
+    }
+
+    /// Tells the user which metrics come from a sample.
+    pub(in crate::train) fn announce(self, state: &mut TrainingState) {
         let kind = state.source.shape.kind;
         let row_noun = if kind == Kind::Ratings { "users" } else { kind.sample_noun() };
         for (name, coverage, noun) in
-            [("training", sampling.train, kind.sample_noun()), ("test", sampling.test, row_noun)]
+            [("training", self.train, kind.sample_noun()), ("test", self.test, row_noun)]
         {
             if let (Coverage::Stride(stride), 0) = (coverage, state.comm.rank()) {
                 let text =
@@ -93,7 +105,6 @@ impl Sampling {
                 state.observer.event(&Event::Remark { text });
             }
         }
-        Ok(sampling)
     }
 
     /// Returns the sample of a training `block`, which holds the data for the row block `cell`.
@@ -116,6 +127,19 @@ impl Sampling {
 /// Returns a start that gives every row the same chance, even in a block that is shorter than the stride.
 fn random_start(block: &Block, cell: usize, stride: usize) -> usize {
     stream(0, "evaluation sample", &[block.id.into(), cell as u64]).below(stride)
+}
+
+/// Returns the [`used_rows`] of all test blocks. All workers must call this.
+fn count_test_rows(state: &mut TrainingState) -> Result<usize> {
+    let mut count = [0u64];
+    for lane in &state.lanes {
+        for index in 0..lane.held_out.len() {
+            let block = lane.held_out.get(index)?;
+            count[0] += if is_validation(&block) { 0 } else { used_rows(&block) as u64 };
+        }
+    }
+    state.comm.all_reduce(&mut count, Op::Sum)?;
+    Ok(count[0] as usize)
 }
 
 /// Returns the number of rows, documents or users with ratings.
