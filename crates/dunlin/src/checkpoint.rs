@@ -157,7 +157,7 @@ pub struct VerifiedCheckpoint {
 pub fn newest(run_dir: &Path) -> Result<Option<(VerifiedCheckpoint, Vec<String>)>> {
     newest_with(run_dir, |store, manifest| match store.local_dir() {
         Some(dir) => {
-            manifest.files.iter().try_for_each(|entry| read_file(dir, dir, entry).map(drop))?;
+            manifest.files.iter().try_for_each(|entry| verify_file(dir, dir, entry).map(drop))?;
             Ok(VerifiedCheckpoint { manifest, dir: dir.into(), location: dir.into(), _temp_dir: None })
         }
         None => download::fetch(store, manifest, |_, _| true),
@@ -201,19 +201,20 @@ fn check_file_name(location: &Path, name: &str) -> Result<()> {
     }
 }
 
-/// Reads and verifies a file in `dir`, which is or was copied from `location`.
-fn read_file(dir: &Path, location: &Path, entry: &FileEntry) -> Result<Vec<u8>> {
+/// Verifies a file in `dir`, which is or was copied from `location`, and returns its path.
+fn verify_file(dir: &Path, location: &Path, entry: &FileEntry) -> Result<PathBuf> {
     check_file_name(location, &entry.name)?;
     let path = dir.join(&entry.name);
-    let bytes = std::fs::read(&path).map_err(Error::io(format!("cannot read {}", path.display())))?;
-    let (actual, expected) = ((bytes.len() as u64, io::checksum(&bytes)), (entry.bytes, entry.xxh3.clone()));
+    let metadata = std::fs::metadata(&path).map_err(Error::io(format!("cannot read {}", path.display())))?;
+    let (actual, expected) =
+        ((metadata.len(), io::checksum_of_file(&path)?), (entry.bytes, entry.xxh3.clone()));
     if actual != expected {
         return Err(Error::Damaged(format!(
             "{}: size and checksum are {actual:?}, but the manifest lists {expected:?}",
             location.join(&entry.name).display()
         )));
     }
-    Ok(bytes)
+    Ok(path)
 }
 
 /// Returns the newest readable manifest in the run directory `run_dir`, without verifying its files.
@@ -253,11 +254,12 @@ impl VerifiedCheckpoint {
     /// # Errors
     /// Returns [`Error::Damaged`] naming the file and table.
     pub fn load_tables(&self, params: &mut Params, filter: impl Fn(Axis) -> bool) -> Result<()> {
-        let bytes = self.file(TABLES)?;
-        let path = self.location.join(TABLES);
-        io::from_bytes(&bytes, &path.display().to_string(), params, |replica| {
-            replica.spec.axis != Axis::Example && filter(replica.spec.axis)
-        })
+        let reader = io::TablesReader::open_unverified(&self.verified_path(TABLES)?)?;
+        let mut shared = params
+            .replicas
+            .iter_mut()
+            .filter(|replica| replica.spec.axis != Axis::Example && filter(replica.spec.axis));
+        shared.try_for_each(|replica| reader.read_table_into(&replica.spec, &mut replica.values))
     }
 
     /// Loads the state of `lane`. Each range of its table rows is passed to `store_rows(table, first_row,
@@ -297,11 +299,16 @@ impl VerifiedCheckpoint {
     }
 
     fn file(&self, name: &str) -> Result<Vec<u8>> {
+        let path = self.verified_path(name)?;
+        std::fs::read(&path).map_err(Error::io(format!("cannot read {}", path.display())))
+    }
+
+    fn verified_path(&self, name: &str) -> Result<PathBuf> {
         let entry = self.manifest.files.iter().find(|entry| entry.name == name);
         let entry = entry.ok_or_else(|| {
             Error::Damaged(format!("{}: the checkpoint has no {name}", self.location.display()))
         })?;
-        read_file(&self.dir, &self.location, entry)
+        verify_file(&self.dir, &self.location, entry)
     }
 }
 

@@ -4,7 +4,7 @@
 //! of them is damaged, all ranks move on to the next checkpoint.
 
 use super::{
-    BEST, Manifest, VerifiedCheckpoint, background, check_file_name, missing, newest_with, read_file,
+    BEST, Manifest, VerifiedCheckpoint, background, check_file_name, missing, newest_with, verify_file,
 };
 use crate::util::channel::FILES;
 use crate::util::temp_dir::TempDir;
@@ -94,7 +94,7 @@ pub(super) fn fetch(
         if !store.download(&entry.name, &dir.join(&entry.name))? {
             return Err(missing(store, &entry.name));
         }
-        read_file(&dir, &location, entry)?;
+        verify_file(&dir, &location, entry)?;
     }
     Ok(VerifiedCheckpoint { manifest, dir, location, _temp_dir: Some(temp_dir) })
 }

@@ -173,10 +173,11 @@ fn restore_lanes(state: &mut TrainingState, checkpoint: &VerifiedCheckpoint) -> 
         if restores_strategy_state {
             state.restored.lane_tables.insert(lane.number, saved.carries);
         }
+        // Each block's encoding is freed once it is decoded.
+        let mut encoded = std::collections::BTreeMap::from_iter(saved.locals);
         let ids: Vec<u32> = lane.locals_by_block().map(|(block, _)| block).collect();
         for (index, block) in ids.into_iter().enumerate() {
-            let bytes = saved.locals.iter().find(|(id, _)| *id == block).map(|(_, bytes)| bytes);
-            let local = bytes.and_then(|bytes| state.algorithm.deserialize_local(bytes)).flatten();
+            let local = encoded.remove(&block).and_then(|bytes| state.algorithm.deserialize_local(&bytes)?);
             let missing = || Error::Damaged(format!("{dir}: the local state of block {block} is missing"));
             lane.locals[index] = Some(local.ok_or_else(missing)?);
         }

@@ -30,42 +30,50 @@ pub fn to_bytes(params: &Params, filter: impl Fn(&Replica) -> bool) -> Result<Ve
     serialize(&params.replicas.iter().filter(|replica| filter(replica)).collect::<Vec<_>>())
 }
 
-/// Replaces `path` atomically with the result of [`to_bytes`] for the saved tables, and returns its [`checksum`]. Unless a
-/// table has parts, this holds no copy of the tables.
+/// Replaces `path` atomically with the result of [`to_bytes`] for the saved tables, and returns its [`checksum`].
 ///
 /// # Errors
 /// Returns [`Error::Io`] naming the path.
 pub fn write_saved(path: &Path, params: &Params) -> Result<String> {
-    let specs: Vec<&TableSpec> = params.replicas.iter().map(|replica| &replica.spec).collect();
-    if specs.iter().any(|spec| !spec.parts.is_empty()) {
-        let bytes = to_bytes(params, |replica| replica.spec.saved)?;
-        return write_atomically(path, &bytes).map(|()| checksum(&bytes));
+    let (mut output, mut hasher) = (AtomicFile::create(path).map_err(cannot_write(path))?, XxHash3_64::new());
+    write_chunks(params, &|replica| replica.spec.saved, &mut |bytes| {
+        hasher.write(bytes);
+        output.file().write_all(bytes).map_err(cannot_write(path))
+    })?;
+    output.commit().map_err(cannot_write(path))?;
+    Ok(format!("{:016x}", hasher.finish()))
+}
+
+/// Passes the result of [`to_bytes`] to `write` in small chunks. Unless a table has parts, this holds no copy of the tables.
+///
+/// # Errors
+/// Returns the errors of `write` and of [`to_bytes`].
+pub fn write_chunks(
+    params: &Params,
+    filter: &dyn Fn(&Replica) -> bool,
+    write: &mut dyn FnMut(&[u8]) -> Result<()>,
+) -> Result<()> {
+    let replicas: Vec<&Replica> = params.replicas.iter().filter(|replica| filter(replica)).collect();
+    if replicas.iter().any(|replica| !replica.spec.parts.is_empty()) {
+        return serialize(&replicas)?.chunks(MAX_IO_BYTES).try_for_each(write);
     }
-    let (mut bytes, layouts, _) = file_layout(&specs)?;
-    let mut tables: Vec<_> = layouts
-        .into_iter()
-        .zip(&params.replicas)
-        .filter_map(|(layout, table)| Some((layout?, table)))
-        .collect();
+    let specs: Vec<_> =
+        replicas.iter().map(|replica| TableSpec { saved: true, ..replica.spec.clone() }).collect();
+    let (mut bytes, layouts, _) = file_layout(&Vec::from_iter(&specs))?;
+    let mut tables: Vec<_> = layouts.into_iter().flatten().zip(replicas).collect();
     tables.sort_by_key(|(layout, _)| layout.offset);
-    let mut write = || {
-        let (mut output, mut hasher) = (AtomicFile::create(path)?, XxHash3_64::new());
-        let mut flush = |bytes: &mut Vec<u8>| {
-            hasher.write(bytes);
-            output.file().write_all(bytes).map(|()| bytes.clear())
-        };
-        for (layout, table) in &tables {
-            for row in table.row_bytes(0..layout.rows).chunks(layout.padded_bytes.max(1)) {
-                bytes.extend_from_slice(&row[..layout.bytes]);
+    for (layout, table) in tables {
+        for row in table.row_bytes(0..layout.rows).chunks(layout.padded_bytes.max(1)) {
+            for chunk in row[..layout.bytes].chunks(MAX_IO_BYTES) {
+                bytes.extend_from_slice(chunk);
                 if bytes.len() >= MAX_IO_BYTES {
-                    flush(&mut bytes)?;
+                    write(&bytes)?;
+                    bytes.clear();
                 }
             }
         }
-        flush(&mut bytes)?;
-        output.commit().map(|()| format!("{:016x}", hasher.finish()))
-    };
-    write().map_err(cannot_write(path))
+    }
+    write(&bytes)
 }
 
 fn serialize(replicas: &[&Replica]) -> Result<Vec<u8>> {

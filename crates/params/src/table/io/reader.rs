@@ -35,7 +35,7 @@ impl TablesReader {
         TablesReader::read_header(file, path)
     }
 
-    /// Opens a file that has just been written, and so has no stored checksum yet.
+    /// Opens a file that has just been written or verified.
     ///
     /// # Errors
     /// Returns [`Error::Io`] or [`Error::Damaged`] naming the path.
@@ -73,15 +73,31 @@ impl TablesReader {
         Ok(self.data_offset + info.data_offsets.0 as u64)
     }
 
+    /// Allocates `rows` rows of the table `spec`, after checking that the file has a table of its shape.
+    fn allocate_rows(&self, spec: &TableSpec, rows: usize) -> Result<Storage> {
+        tensors_of(spec).iter().try_for_each(|(name, shape, _)| self.offset(spec, name, shape).map(drop))?;
+        let mut values = Storage::zeroed(spec.element, rows * spec.stride());
+        dunlin_os::memory::prefer_huge_pages(values.bytes_mut());
+        Ok(values)
+    }
+
     /// Reads the whole table `spec`.
     ///
     /// # Errors
     /// Returns the errors of [`TablesReader::read_rows`].
     pub fn read_table(&self, spec: &TableSpec) -> Result<Storage> {
+        let mut values = self.allocate_rows(spec, spec.rows)?;
+        self.read_table_into(spec, &mut values).map(|()| values)
+    }
+
+    /// Works like [`TablesReader::read_table`], for existing `values` of the table.
+    ///
+    /// # Errors
+    /// Returns the errors of [`TablesReader::read_rows`].
+    pub fn read_table_into(&self, spec: &TableSpec, values: &mut Storage) -> Result<()> {
         if spec.parts.is_empty() {
-            return self.read_rows(spec, &mut (0..spec.rows));
+            return self.read_rows_into(spec, &mut (0..spec.rows), values);
         }
-        let mut values = Storage::zeroed(spec.element, spec.rows * spec.stride());
         for (name, shape, first) in tensors_of(spec) {
             let bytes = spec.element.bytes();
             let part = &mut values.bytes_mut()[first * bytes..][..shape.iter().product::<usize>() * bytes];
@@ -89,7 +105,7 @@ impl TablesReader {
                 .read_exact_at(part, self.offset(spec, name, &shape)?)
                 .map_err(cannot_read(&self.path))?;
         }
-        Ok(values)
+        Ok(())
     }
 
     /// Reads `rows` of the table `spec` into consecutive padded rows. Ascending rows need the fewest reads.
@@ -102,10 +118,18 @@ impl TablesReader {
         spec: &TableSpec,
         rows: &mut dyn ExactSizeIterator<Item = usize>,
     ) -> Result<Storage> {
+        let mut values = self.allocate_rows(spec, rows.len())?;
+        self.read_rows_into(spec, rows, &mut values).map(|()| values)
+    }
+
+    fn read_rows_into(
+        &self,
+        spec: &TableSpec,
+        rows: &mut dyn Iterator<Item = usize>,
+        values: &mut Storage,
+    ) -> Result<()> {
         let offset = self.offset(spec, &spec.name, &[spec.rows, spec.width])?;
         let (row_bytes, padded_bytes) = (spec.width * spec.element.bytes(), spec.bytes_per_row());
-        let mut values = Storage::zeroed(spec.element, rows.len() * spec.stride());
-        dunlin_os::memory::prefer_huge_pages(values.bytes_mut());
         let (mut targets, mut rows) = (values.bytes_mut().chunks_mut(padded_bytes), rows.peekable());
         let (mut batch, mut buffer) = (Vec::new(), Vec::new());
         while let Some(first) = rows.next() {
@@ -131,6 +155,6 @@ impl TablesReader {
                 target[..row_bytes].copy_from_slice(&buffer[(row - first) * row_bytes..][..row_bytes]);
             }
         }
-        Ok(values)
+        Ok(())
     }
 }
