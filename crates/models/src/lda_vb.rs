@@ -158,14 +158,16 @@ impl LdaVb {
         let (words, topics) = (self.words, self.config.topics);
         let single_row =
             |name: &str, width| TableSpec::new(name, 1, width).axis(Axis::Whole).element(Type::F64);
-        Plan::new(vec![
+        let tables = vec![
             TableSpec::new("lambda", words, topics).init(Init::Normal { deviation: 0.1 }),
             // Save this table with the model, because prediction needs the totals.
             single_row("lambda_totals", topics),
             TableSpec::new("vb_statistics", words, topics).working(),
             TableSpec::new("vb_weights", words, topics + 1).working(),
             single_row("vb_state", 2).working(),
-        ])
+        ];
+        let stored_documents = if self.config.start == GammaInit::Warm { self.documents } else { 0 };
+        Plan { local_bytes: 4.0 * stored_documents as f64 * topics as f64, ..Plan::new(tables) }
     }
 
     fn posterior(&self) -> Posterior {

@@ -79,6 +79,8 @@ pub struct Mf {
     unit: f32,
     /// Whether item rows rotate between lanes.
     rotates: bool,
+    /// Whether the ratings are in memory, so that indices of them may be too.
+    is_in_memory: bool,
     /// The epoch of the learning rate schedule at which training starts.
     first_epoch: usize,
     is_damped: bool,
@@ -87,12 +89,16 @@ pub struct Mf {
 }
 
 impl Mf {
-    fn plan(&self) -> Plan {
-        let mut tables: Vec<TableSpec> = self.specs().into();
+    fn plan(&self, lanes: usize) -> Plan {
+        let mut plan = Plan { keeps_to_its_features: true, ..Plan::new(self.specs().into()) };
         if self.config.solver == Solver::Als {
-            tables.push(TableSpec::new("item_sums", self.items, self.layout().width() + 1).working());
+            let width = self.layout().width();
+            plan.tables.push(TableSpec::new("item_sums", self.items, width + 1).working());
+            if self.rotates && lanes > 1 {
+                plan.local_bytes = 4.0 * self.users as f64 * width as f64;
+            }
         }
-        Plan { keeps_to_its_features: true, ..Plan::new(tables) }
+        plan
     }
 
     /// Returns this model with a different instruction set. Results are bitwise identical.
@@ -203,7 +209,10 @@ impl Settings for Options {
 }
 
 impl Build<Mf> for Options {
-    fn build(&self, &TrainingContext { shape, strategy, .. }: &TrainingContext) -> Result<(Mf, Plan)> {
+    fn build(
+        &self,
+        &TrainingContext { shape, strategy, lanes, at_hand: is_in_memory, .. }: &TrainingContext,
+    ) -> Result<(Mf, Plan)> {
         let config = &self.config;
         config.check()?;
         if shape.kind != Kind::Ratings {
@@ -218,11 +227,12 @@ impl Build<Mf> for Options {
             range: (shape.min_target, shape.max_target),
             unit: if config.unit > 0.0 { config.unit as f32 } else { rating_scale(shape) },
             rotates: strategy == StrategyKind::Rotation,
+            is_in_memory,
             first_epoch: 0,
             is_damped: config.solver == Solver::Sgd && self.damping.applies_to(shape),
             multipliers: OnceLock::new(),
         };
-        let plan = model.plan();
+        let plan = model.plan(lanes);
         Ok((model, plan))
     }
 }
@@ -339,11 +349,7 @@ impl Algorithm for Mf {
     fn step(&self, unit: &Unit, params: &mut Params, local: &mut AlsState, sums: &mut Sums) -> Result<()> {
         let Some(ratings) = ratings(unit.block) else { return Ok(()) };
         if self.config.solver == Solver::Als {
-            let (user_sums, orders) = local.orders(unit, ratings);
-            match unit.epoch % 2 {
-                0 => self.solve_users(unit, ratings, params, (user_sums, orders)),
-                _ => self.solve_items(ratings, params, &orders[ITEMS]),
-            }
+            self.als_step(unit, ratings, params, local);
             sums.add("ratings", ratings.ratings.len() as f64);
             return Ok(());
         }

@@ -116,7 +116,7 @@ impl Nmf {
             working_table("nmf_seed", features, 1).axis(Axis::Feature),
             working_f64("nmf_state", 1, 7),
         ];
-        Plan { rounds: 2, ..Plan::new(tables) }
+        Plan { rounds: 2, local_bytes: 4.0 * self.rows as f64 * rank as f64, ..Plan::new(tables) }
     }
 
     /// Returns the subproblem for W or H, given the Gram matrix of the other factor.

@@ -83,7 +83,7 @@ impl Layout {
 
 /// The indices of a cell's ratings, grouped by row.
 #[derive(Clone, Debug, Default)]
-pub(super) struct RowGroups(Vec<u32>);
+struct RowGroups(Vec<u32>);
 
 impl RowGroups {
     fn group_by(rows: &[u32]) -> RowGroups {
@@ -252,21 +252,9 @@ pub struct AlsState {
     /// Sums of the block's users, accumulated during an epoch. Empty between epochs.
     #[serde(skip)]
     user_sums: Vec<f32>,
-    /// Each cell's ratings grouped by user and by item, computed on first use.
+    /// Each cell's ratings grouped by user and by item, cached unless the data is on disk.
     #[serde(skip)]
-    orders: Vec<Option<[RowGroups; 2]>>,
-}
-
-impl AlsState {
-    /// Returns the users' sums and the groupings of the current cell.
-    pub(super) fn orders(&mut self, unit: &Unit, ratings: &Ratings) -> (&mut Vec<f32>, &[RowGroups; 2]) {
-        self.orders.resize(self.orders.len().max(unit.row_block + 1), None);
-        let orders = &mut self.orders[unit.row_block];
-        let orders = orders.get_or_insert_with(|| {
-            [RowGroups::group_by(&ratings.users), RowGroups::group_by(&ratings.items)]
-        });
-        (&mut self.user_sums, orders)
-    }
+    orders: Vec<[Option<RowGroups>; 2]>,
 }
 
 impl Mf {
@@ -275,27 +263,46 @@ impl Mf {
         [self.config.regularisation * f64::from(self.unit), self.config.regularisation]
     }
 
-    /// Adds a cell's ratings to its users' sums, and solves for the users on the epoch's last visit.
-    pub(super) fn solve_users(
+    /// Processes a cell for its users in even epochs, and for its items in odd ones.
+    pub(super) fn als_step(&self, unit: &Unit, ratings: &Ratings, params: &mut Params, state: &mut AlsState) {
+        let (table, ids) =
+            if unit.epoch.is_multiple_of(2) { (USERS, &ratings.users) } else { (ITEMS, &ratings.items) };
+        state.orders.resize(state.orders.len().max(unit.row_block + 1), [None, None]);
+        let cached = &mut state.orders[unit.row_block][table];
+        let order = cached.take().unwrap_or_else(|| RowGroups::group_by(ids));
+        match table {
+            USERS => self.solve_users(unit, ratings, params, &order, &mut state.user_sums),
+            _ => self.solve_items(ratings, params, &order),
+        }
+        *cached = self.is_in_memory.then_some(order);
+    }
+
+    /// Adds a cell's ratings to its users' sums, and solves for the users on the epoch's last visit. A block with only one
+    /// cell needs no stored sums.
+    fn solve_users(
         &self,
         unit: &Unit,
         ratings: &Ratings,
         params: &mut Params,
-        (sums, orders): (&mut Vec<f32>, &[RowGroups; 2]),
+        order: &RowGroups,
+        sums: &mut Vec<f32>,
     ) {
         let (layout, first) = (self.layout(), unit.block.first_row);
-        let width = layout.width();
-        sums.resize(width * (unit.block.end_row - first), 0.0);
-        let items = params.table::<f32>(ITEMS);
+        let (width, is_only_cell) = (layout.width(), unit.visits == 1);
+        sums.resize(if is_only_cell { 0 } else { width * (unit.block.end_row - first) }, 0.0);
+        let [mut users, items] = params.tables_mut::<f32, 2>([USERS, ITEMS]);
         let accumulate = Accumulate {
             layout,
             ratings,
             row_ids: &ratings.users,
             fixed_ids: &ratings.items,
-            order: &orders[USERS],
+            order,
             mean: self.mean,
             fixed: |item: u32| items.row(item as usize),
             add: |user: u32, partial_sums: &[f32]| {
+                if is_only_cell {
+                    return solve(layout, partial_sums, self.penalties(), users.row_mut(user as usize));
+                }
                 let user_sums = &mut sums[width * (user as usize - first)..][..width];
                 user_sums.iter_mut().zip(partial_sums).for_each(|(sum, value)| *sum += value);
             },
@@ -304,7 +311,6 @@ impl Mf {
         if !unit.is_last_visit() {
             return;
         }
-        let mut users = params.table_mut::<f32>(USERS);
         for (user, sums) in
             sums.chunks_exact(width).enumerate().filter(|(_, sums)| sums[layout.count_offset()] > 0.0)
         {
@@ -314,7 +320,7 @@ impl Mf {
     }
 
     /// Adds a cell's ratings to its items' sums, and solves for each item whose ratings are now complete.
-    pub(super) fn solve_items(&self, ratings: &Ratings, params: &mut Params, order: &RowGroups) {
+    fn solve_items(&self, ratings: &Ratings, params: &mut Params, order: &RowGroups) {
         let layout = self.layout();
         let [mut item_sums, mut items, users] = params.tables_mut::<f32, 3>([ITEM_SUMS, ITEMS, USERS]);
         let accumulate = Accumulate {
