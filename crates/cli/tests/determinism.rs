@@ -84,6 +84,7 @@ determinism_tests! {
     dml_nca: "dml --train sample:digits --set references=300", ["bsp", "allreduce"];
     logistic: "logistic --train synth:softmax?classes=2 --set solver=newton", ["allreduce", "bsp"];
     logistic_pcg: "logistic --train synth:softmax?classes=2&columns=3000&nonzeros=10 --set solver=pcg", ["allreduce", "bsp"];
+    softmax_pcg: "softmax --train synth:softmax?classes=5&columns=3000&nonzeros=10 --set solver=pcg", ["allreduce"];
     logistic_dual: "logistic --train synth:softmax?classes=2 --set solver=dual", ["allreduce"];
     logistic_proximal: "logistic --train synth:softmax?classes=2 --set solver=proximal --set penalty=l1", ["bsp"];
     logistic_scheduled: "logistic --train synth:softmax?classes=2 --set penalty=l1", ["scheduled:dependency,want=6,depth=2"];

@@ -11,6 +11,7 @@ pub mod metadata;
 pub mod serial;
 pub mod strategy_spec;
 mod survey;
+pub(crate) mod visits;
 pub mod warm_start;
 
 use crate::algorithm::metadata::ModelInfo;
@@ -20,7 +21,7 @@ use crate::data::{Block, Names, ReadOptions, Shape};
 use crate::replica::overlap::BucketSender;
 use crate::rng::{Stream, stream};
 use crate::schedule::Scheduled;
-use crate::sharding::Sharded;
+use crate::sharding::DynSharded;
 use crate::table::{Params, TableSpec};
 use crate::{Error, Result, Sums};
 pub use baseline::Baseline;
@@ -55,7 +56,7 @@ pub struct Unit<'a> {
     /// cases it is 0.
     pub visit: usize,
     /// Under `rotation`, the number of row-block visits per epoch. For models that process blocks in parts,
-    /// the number of parts of this block. In all other cases it is 1.
+    /// the number of parts of this block. Otherwise it is 1, except in a [full pass](Algorithm::needs_full_pass).
     pub visits: usize,
     /// Whether this unit should add the evaluation terms that depend only on the tables, such as a penalty.
     /// It is true for exactly one of the units that see a given table row, so that each row counts once.
@@ -411,9 +412,9 @@ pub trait Algorithm: Sized + Send + Sync + 'static {
     }
 
     /// Returns the model's solver for [sharded features](crate::sharding), if it uses one. The engine then
-    /// calls the solver instead of `step`, and does not synchronize the tables. Such a solver needs a
-    /// synchronous strategy, and [`serial::Serial`] cannot run it.
-    fn sharded(&self) -> Option<&dyn Sharded<Self::Local>> {
+    /// calls the solver to train and to evaluate the training data, and does not synchronize the tables. Such a
+    /// solver needs a synchronous strategy, and [`serial::Serial`] cannot run it.
+    fn sharded(&self) -> Option<&dyn DynSharded> {
         None
     }
 
@@ -457,8 +458,17 @@ pub trait Algorithm: Sized + Send + Sync + 'static {
         Err(Error::Usage(format!("{} makes no predictions", Self::ABOUT.name)))
     }
 
+    /// Returns the bytes that a worker with this number of blocks needs however few rows they have, beyond the tables and
+    /// [`Plan::local_bytes`]. Temporary copies of a table are an example. They count toward `--memory`.
+    fn working_bytes(&self, _blocks: usize) -> usize {
+        0
+    }
+
     /// Returns whether the next clock must call [`Algorithm::step`] on every block of a lane. By default, the blocks are
     /// divided among the clocks of an epoch.
+    ///
+    /// A full pass has a fixed order. Its [`Unit::visit`] counts the clocks of the epoch with [`Plan::in_parts`], and
+    /// otherwise the blocks of the lane.
     fn needs_full_pass(&self, _params: &Params) -> bool {
         false
     }

@@ -1,48 +1,61 @@
 //! Feature sharding, for solvers whose vectors are too long to replicate or to exchange in full.
 //!
 //! Every feature that occurs in the training data has an *owner*: one of the lanes whose rows use it. The owner
-//! holds the feature's weight and solver state. A lane numbers the features that it uses from 0, starting with
-//! those that it owns, and a *local vector* has one entry for each of them. Lanes exchange only the entries of
+//! holds the feature's weights and solver state. A lane numbers the features that it uses from 0, starting with
+//! those that it owns, and a *local vector* has a row of entries for each. Lanes exchange only the rows of
 //! features that they share ([`ShardGroup::reduce`] and [`ShardGroup::distribute`]), and send no indices
 //! after the first exchange.
 //!
 //! Owners and the order of all sums depend only on the lanes, so results are bitwise identical on any number
 //! of workers.
 
+mod erased;
 mod exchange;
 mod ownership;
 
+pub use erased::{DynSharded, ShardedState};
 pub(crate) use exchange::Exchange;
 pub(crate) use ownership::Shard;
 
-use crate::Result;
 use crate::data::{Block, Contents};
 use crate::table::Params;
-use bytemuck::Pod;
+use crate::{Result, Sums};
 use ownership::Routes;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use std::ops::Range;
 
-/// A solver that runs on sharded features. `Local` is the state of a block.
+/// A solver that runs on sharded features.
 ///
-/// The model's first table must have one `f32` per feature, followed by any rows that belong to no feature,
-/// such as an intercept. The solver keeps all its state in the blocks' `Local` values, and the engine fills the
-/// table from [`Sharded::weights`]: for the features of held-out rows before an evaluation, and completely on
-/// rank 0 before it saves the model. Training blocks must therefore be evaluated from their local state and their
-/// [labels](ShardGroup::labels). The model must not reorder rows in [`arrange`](crate::Algorithm::arrange).
-pub trait Sharded<Local> {
-    /// Runs one epoch on this worker's lanes. `locals` holds the state of each block, by hosted lane. All
+/// The model's first table must have one row of `f32` per feature, followed by any rows that belong to no feature,
+/// such as an intercept. The solver keeps all its state with the blocks, and the engine fills the table from
+/// [`Sharded::weights`]: for the features of held-out rows before an evaluation, and completely on rank 0 before it
+/// saves the model. The model must not reorder rows in [`arrange`](crate::Algorithm::arrange).
+pub trait Sharded {
+    /// The state of a training block. It is checkpointed.
+    type State: Serialize + DeserializeOwned + Send + 'static;
+
+    /// Returns the initial state of `block`.
+    fn begin(&self, block: &Block) -> Self::State;
+
+    /// Runs one epoch on this worker's lanes. `states` holds the state of each block, by hosted lane. All
     /// workers must call the collective methods of `group` in the same order.
     ///
     /// # Errors
     /// Returns [`crate::Error::Diverged`] if training cannot continue, or any error from `group`.
-    fn epoch(&self, group: &mut ShardGroup, locals: &mut [Vec<&mut Local>]) -> Result<()>;
+    fn epoch(&self, group: &mut ShardGroup, states: Vec<Vec<&mut Self::State>>) -> Result<()>;
+
+    /// Evaluates a training block from its [`labels`](ShardGroup::labels) and its state. If it `is_first_block` of the
+    /// dataset, this also adds the sums that describe the whole model.
+    fn measure(&self, labels: &Block, state: &Self::State, is_first_block: bool, sums: &mut Sums);
 
     /// Returns the peak bytes of solver state for a lane that uses `used` features and owns `owned` of them. With
     /// `--memory`, the engine checks them once the features are assigned, and the plan should not count them.
     fn feature_bytes(&self, used: usize, owned: usize) -> usize;
 
-    /// Writes the weights of a lane's features to `owned`, and the table's rows after the features to
+    /// Writes the table's rows for a lane's features to `owned`, and those after the features to
     /// `trailing`. `first` is the state of the lane's first block.
-    fn weights(&self, first: &Local, owned: &mut [f32], trailing: &mut [f32]);
+    fn weights(&self, first: &Self::State, owned: &mut [f32], trailing: &mut [f32]);
 }
 
 /// A function that takes the index of a hosted lane and passes each of its blocks to a callback.
@@ -132,44 +145,48 @@ impl ShardGroup<'_> {
     }
 
     /// Adds every lane's entries of the local `vectors` to those of the features' owners. The other entries
-    /// keep their values. This is a collective.
+    /// keep their values. Each feature has `width` entries. This is a collective.
     ///
     /// # Errors
     /// Returns an error if communication fails.
-    pub fn reduce<const N: usize>(&mut self, vectors: &mut [Vec<[f64; N]>]) -> Result<()> {
+    pub fn reduce<const N: usize>(&mut self, vectors: &mut [Vec<[f64; N]>], width: usize) -> Result<()> {
         let (shards, first_lane) = (self.shards, self.exchange.hosted().start);
         let inbox = self.exchange.all_to_all(&mut |lane, owner, out: &mut Vec<f64>| {
             if owner != first_lane + lane {
-                let values = vectors[lane][shards[lane].training.requested[owner].clone()].as_flattened();
+                let values =
+                    vectors[lane][entries(&shards[lane].training.requested[owner], width)].as_flattened();
                 // Statistics that only a few features have are mostly trailing zeros.
-                let length = values.iter().rposition(|value| *value != 0.0).map_or(0, |last| last / N + 1);
-                out.extend_from_slice(&values[..length * N]);
+                let length = values.iter().rposition(|value| *value != 0.0).map_or(0, |last| last + 1);
+                out.extend_from_slice(&values[..length.next_multiple_of(N * width)]);
             }
         })?;
         for (lane, (vector, shard)) in vectors.iter_mut().zip(shards).enumerate() {
             for (reader, served) in shard.training.served.iter().enumerate() {
-                let (values, _) = inbox.get::<f64>(lane, reader, 0..=served.len() * N)?.as_chunks::<N>();
-                for (index, values) in served.iter().zip(values) {
-                    vector[*index as usize].iter_mut().zip(values).for_each(|(sum, value)| *sum += value);
+                let (values, sums) =
+                    (inbox.get(lane, reader, 0..=served.len() * N * width)?, vector.as_flattened_mut());
+                match width {
+                    1 => add_rows(sums, served, values, N), // A constant width removes the inner loop.
+                    _ => add_rows(sums, served, values, N * width),
                 }
             }
         }
         Ok(())
     }
 
-    /// Copies the owners' entries of the local `vectors` to the other lanes that use those features. This is a
-    /// collective.
+    /// Copies the owners' entries of the local `vectors` to the other lanes that use those features. Each
+    /// feature has `width` entries. This is a collective.
     ///
     /// # Errors
     /// Returns an error if communication fails.
-    pub fn distribute(&mut self, vectors: &mut [Vec<f32>]) -> Result<()> {
+    pub fn distribute(&mut self, vectors: &mut [Vec<f32>], width: usize) -> Result<()> {
         let routes: Vec<&Routes> = self.shards.iter().map(|shard| &shard.training).collect();
-        let inbox = self.send_owned(&routes, vectors)?;
+        let inbox = self.send_owned(&routes, vectors, width)?;
         let first_lane = self.exchange.hosted().start;
         for (lane, (vector, routes)) in vectors.iter_mut().zip(routes).enumerate() {
             for (owner, range) in
                 routes.requested.iter().enumerate().filter(|(owner, _)| *owner != first_lane + lane)
             {
+                let range = entries(range, width);
                 vector[range.clone()].copy_from_slice(inbox.get(lane, owner, range.len()..=range.len())?);
             }
         }
@@ -177,9 +194,18 @@ impl ShardGroup<'_> {
     }
 
     /// Sends each lane the entries of `owned` that it has requested in `routes`.
-    fn send_owned<T: Pod>(&mut self, routes: &[&Routes], owned: &[Vec<T>]) -> Result<exchange::Inbox> {
-        self.exchange.all_to_all(&mut |lane, reader, out: &mut Vec<T>| {
-            out.extend(routes[lane].served[reader].iter().map(|index| owned[lane][*index as usize]));
+    fn send_owned(
+        &mut self,
+        routes: &[&Routes],
+        owned: &[Vec<f32>],
+        width: usize,
+    ) -> Result<exchange::Inbox> {
+        self.exchange.all_to_all(&mut |lane, reader, out: &mut Vec<f32>| {
+            let starts = routes[lane].served[reader].iter().map(|index| *index as usize * width);
+            match width {
+                1 => out.extend(starts.map(|start| owned[lane][start])),
+                _ => starts.for_each(|start| out.extend_from_slice(&owned[lane][start..][..width])),
+            }
         })
     }
 
@@ -187,13 +213,15 @@ impl ShardGroup<'_> {
     /// the weights of each lane's own features. This is a collective.
     pub(crate) fn fetch_held_out(&mut self, owned: &[Vec<f32>], params: &mut Params) -> Result<()> {
         let routes: Vec<&Routes> = self.shards.iter().map(|shard| &shard.held_out).collect();
-        let inbox = self.send_owned(&routes, owned)?;
+        let width = params.replicas[0].spec.width;
+        let inbox = self.send_owned(&routes, owned, width)?;
         let mut table = params.table_mut::<f32>(0);
         for (lane, routes) in routes.into_iter().enumerate() {
             for (owner, range) in routes.requested.iter().enumerate() {
-                let weights = inbox.get::<f32>(lane, owner, range.len()..=range.len())?;
-                for (feature, weight) in routes.features[range.clone()].iter().zip(weights) {
-                    *table.at_mut(*feature as usize, 0) = *weight;
+                let length = range.len() * width;
+                let rows = inbox.get::<f32>(lane, owner, length..=length)?.chunks_exact(width);
+                for (feature, weights) in routes.features[range.clone()].iter().zip(rows) {
+                    table.row_mut(*feature as usize).copy_from_slice(weights);
                 }
             }
         }
@@ -203,18 +231,41 @@ impl ShardGroup<'_> {
     /// Writes the weights of all features to the model's table on rank 0. `owned` holds the weights of each
     /// lane's own features. This is a collective.
     pub(crate) fn gather(&mut self, owned: &[Vec<f32>], params: &mut Params) -> Result<()> {
-        let lanes = self.shards.iter().zip(owned);
-        let pairs = lanes.flat_map(|(shard, weights)| shard.training.features.iter().zip(weights));
-        let pairs: Vec<[u32; 2]> = pairs.map(|(feature, weight)| [*feature, weight.to_bits()]).collect();
+        // A record is a feature followed by the bits of its weights.
+        let width = params.replicas[0].spec.width;
+        let mut records = Vec::with_capacity(self.shards.iter().map(|shard| shard.owned * (width + 1)).sum());
+        for (shard, owned) in self.shards.iter().zip(owned) {
+            for (feature, weights) in shard.training.features.iter().zip(owned.chunks_exact(width)) {
+                records.push(*feature);
+                records.extend(weights.iter().map(|weight| weight.to_bits()));
+            }
+        }
         let mut table = params.table_mut::<f32>(0);
-        for message in self.exchange.gather(&pairs)? {
-            for [feature, bits] in message.numbers::<[u32; 2]>(0, message.body.len() / 8)? {
-                if *feature as usize >= table.rows() {
+        for message in self.exchange.gather(&records)? {
+            for record in message.numbers::<u32>(0, message.body.len() / 4)?.chunks_exact(width + 1) {
+                let feature = record[0] as usize;
+                if feature >= table.rows() {
                     return Err(message.bad(format!("a weight for the unknown feature {feature}")).into());
                 }
-                *table.at_mut(*feature as usize, 0) = f32::from_bits(*bits);
+                table.row_mut(feature).copy_from_slice(bytemuck::cast_slice(&record[1..]));
             }
         }
         Ok(())
+    }
+}
+
+/// Returns the entries of `features` in a local vector with `width` entries per feature.
+fn entries(features: &Range<usize>, width: usize) -> Range<usize> {
+    features.start * width..features.end * width
+}
+
+/// Adds the consecutive rows of `values` to the rows of `sums` at `indices`.
+#[inline(always)]
+fn add_rows(sums: &mut [f64], indices: &[u32], values: &[f64], width: usize) {
+    for (index, values) in indices.iter().zip(values.chunks_exact(width)) {
+        sums[*index as usize * width..][..width]
+            .iter_mut()
+            .zip(values)
+            .for_each(|(sum, value)| *sum += value);
     }
 }

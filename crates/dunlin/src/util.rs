@@ -1,6 +1,7 @@
 //! Small helpers that are independent of models and training.
 
 pub mod parallel;
+pub(crate) mod state_encoding;
 
 pub use dunlin_data::location;
 pub use dunlin_os::temp_dir;

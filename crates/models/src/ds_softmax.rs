@@ -114,7 +114,7 @@ impl DsSoftmax {
     fn plan(&self, lanes: usize) -> Plan {
         let weights = TableSpec::new("weights", self.classes, self.width()).axis(Axis::Output);
         if let Some(solver) = &self.plbfgs {
-            return Plan::new(solver.tables(weights));
+            return solver.plan(weights, self.rows);
         }
         if self.uses_pcg {
             let plan = pcg::plan(weights, self.rows, lanes, self.warm_start_passes > 0);
@@ -426,6 +426,10 @@ impl Algorithm for DsSoftmax {
             return self.stochastic_visit(unit, params, local);
         }
         self.dual_visit(unit, params, local)
+    }
+
+    fn working_bytes(&self, _: usize) -> usize {
+        self.plbfgs.map_or(0, Plbfgs::working_bytes)
     }
 
     fn end_clock(&self, sums: &Sums, params: &mut Params) -> Result<()> {

@@ -2,8 +2,10 @@
 //! solvers, validation of settings and data, metrics, and the `weights.tsv` export.
 
 pub(crate) mod cholesky;
+pub(crate) mod log_loss;
 pub(crate) mod losses;
 pub(crate) mod pass;
+pub(crate) mod pcg;
 pub(crate) mod plbfgs;
 pub(crate) mod quasi_newton;
 pub(crate) mod selection;
@@ -13,10 +15,11 @@ pub(crate) mod testing;
 
 use crate::details::setting;
 use crate::kernel::Rows;
+use dunlin::algorithm::Plan;
 use dunlin::algorithm::metadata::Setting;
 use dunlin::algorithm::warm_start::WarmStart;
 use dunlin::data::{Block, Kind, Names, UNKNOWN};
-use dunlin::{Error, Result, Shape, Sums, Table};
+use dunlin::{Error, Result, Shape, Sums, Table, TableSpec};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
@@ -170,6 +173,14 @@ pub(crate) fn add_accuracy_counts(block: &Block, is_correct: impl Fn(usize) -> b
     sums.add("rows", rows);
     sums.add("known", known_class_rows);
     sums.add("correct", correct_rows);
+}
+
+/// Returns the plan of dual ascent. For each of `rows` rows, it keeps a norm and as many values as a row of `weights` has.
+pub(crate) fn dual_plan(weights: TableSpec, rows: usize) -> Plan {
+    Plan {
+        local_bytes: (rows * (size_of::<f32>() + weights.bytes_per_row())) as f64,
+        ..Plan::new(vec![weights])
+    }
 }
 
 /// Returns the sum `name` divided by the number of rows, or 0 if there are no rows.

@@ -36,26 +36,27 @@
 //!
 //! The solvers above are those of the public [`Config`]. The entry in [`crate::MODELS`] differs in two ways:
 //! it has an intercept by default, and it also offers preconditioned L-BFGS (`linear/plbfgs.rs`) and
-//! conjugate gradients on sharded features (`logistic/pcg.rs`), which `solver=auto` then prefers
+//! conjugate gradients on sharded features (`linear/pcg.rs`), which `solver=auto` then prefers
 //! (`linear/selection.rs`).
 
 mod details;
 pub mod dual;
 mod kernel;
 pub mod newton;
-mod pcg;
 pub mod proximal;
 pub mod scheduled;
 mod settings;
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;
 
 use crate::eval_cache::EvalCache;
 use crate::kernel::Rows;
 pub use crate::linear::Bias;
+use crate::linear::log_loss::{Entropy, Losses};
 use crate::linear::losses::LogLoss;
+use crate::linear::pcg::Pcg;
 use crate::linear::plbfgs::{self, Plbfgs};
-use crate::linear::settings::{BaseConfig, ExtendedConfig, ExtraSolver};
+use crate::linear::settings::{BaseConfig, ExtendedConfig};
 use crate::linear::{
     add_accuracy_counts, check, check_rows, is_within_tolerance, listed_features, mean_per_row, quasi_newton,
     test_metrics, weights_tsv,
@@ -66,12 +67,11 @@ use dunlin::algorithm::metadata::ModelInfo;
 use dunlin::algorithm::warm_start::{RowInitializer, WarmStart};
 use dunlin::algorithm::{Build, Measured, Plan, StrategyKind, TrainingContext};
 use dunlin::data::{Names, ReadOptions};
-use dunlin::sharding::Sharded;
+use dunlin::sharding::DynSharded;
 use dunlin::{Algorithm, Block, Error, Merge, Params, Result, Shape, Sums, TableSpec, Unit};
 use dunlin_math::isa::{self, Isa, run_at, run_wide};
-use kernel::{Entropy, Losses, Margins};
-use pcg::{BlockState, Pcg};
-use serde::{Deserialize, Deserializer, Serialize};
+use kernel::Margins;
+use serde::{Deserialize, Serialize};
 pub use settings::{Config, Penalty, Solver};
 use std::sync::Arc;
 
@@ -114,27 +114,15 @@ pub struct Local {
     /// The row scores from the last evaluation, which `solver=newton` reuses.
     #[serde(skip)]
     cached_scores: EvalCache<Vec<f32>>,
-    /// The state of `solver=pcg`. It must stay last, because the checkpoints of other solvers end before it.
-    #[serde(default, skip_serializing_if = "Option::is_none", deserialize_with = "none_if_absent")]
-    pcg: Option<BlockState>,
-}
-
-/// Deserializes a trailing field. Checkpoints do not name their fields, so a missing field appears as an
-/// error.
-fn none_if_absent<'de, D: Deserializer<'de>>(
-    deserializer: D,
-) -> std::result::Result<Option<BlockState>, D::Error> {
-    Ok(Option::deserialize(deserializer).unwrap_or(None))
 }
 
 impl Logistic {
     fn plan(&self, context: &TrainingContext) -> Plan {
         if let Some(solver) = &self.pcg {
-            let local_bytes = solver.state_bytes(context.shape, context.at_hand);
-            return Plan { local_bytes, ..Plan::new(vec![TableSpec::new("weights", self.weight_rows(), 1)]) };
+            return solver.plan(context);
         }
         if let Some(solver) = &self.plbfgs {
-            return Plan::new(solver.tables(TableSpec::new("weights", self.weight_rows(), 1)));
+            return solver.plan(TableSpec::new("weights", self.weight_rows(), 1), self.train_rows);
         }
         if let Some(problem) = self.newton_problem() {
             return Plan::new(
@@ -148,7 +136,12 @@ impl Logistic {
             Solver::Dual => vec![TableSpec::new("weights", self.weight_rows(), 1).merge(Merge::Mean)],
             _ => newton::tables(self),
         };
-        Plan { rounds, ..Plan::new(tables) }
+        let local_bytes = match self.solver {
+            Solver::Coordinate => 24 * self.train_rows + 8 * context.shape.entries, // It copies the data by columns.
+            Solver::Proximal => 0,
+            _ => 8 * self.train_rows,
+        };
+        Plan { rounds, local_bytes: local_bytes as f64, ..Plan::new(tables) }
     }
 
     /// Returns the number of rows of the weight table.
@@ -324,8 +317,6 @@ fn requires_scheduled_error() -> Error {
 }
 
 impl BaseConfig for Config {
-    const EXTRA_SOLVERS: &[ExtraSolver] = &[ExtraSolver::Plbfgs, ExtraSolver::Pcg];
-
     fn extend_read_options(settings: &ExtendedConfig<Config>, options: &mut ReadOptions) {
         options.from_origins = settings.base.bias.may_be_unpenalized();
         settings.disable_scale_warning(settings.base.solver == Solver::Auto, settings.base.bias, options);
@@ -345,9 +336,7 @@ impl Build<Logistic> for ExtendedConfig<Config> {
         }
         let mut objective = self.objective("logistic", plbfgs::Loss::Logistic, config.c, config.bias);
         objective.is_l1 = config.penalty == Penalty::L1;
-        let is_auto = config.solver == Solver::Auto;
-        let pcg = self.selects_sharded_pcg(&objective, is_auto, context)?.then(|| Pcg::new(objective, shape));
-        let plbfgs = if pcg.is_some() { None } else { self.select_plbfgs(objective, is_auto, context)? };
+        let (pcg, plbfgs) = self.select_preconditioned(objective, config.solver == Solver::Auto, context)?;
         let is_preconditioned = pcg.is_some() || plbfgs.is_some();
         let bias = match is_preconditioned {
             true => config.bias.resolve("logistic", true)?,
@@ -398,10 +387,6 @@ impl Algorithm for Logistic {
         if let Some(solver) = &self.plbfgs {
             solver.begin(unit.block, params);
         }
-        if self.pcg.is_some() {
-            let rows = Rows::new(unit.block).map_or(0, |(_, classes)| classes.len());
-            return Ok(Local { pcg: Some(BlockState::new(rows)), ..Local::default() });
-        }
         if self.solver == Solver::Newton && self.bias != Bias::Free {
             newton::begin(self, unit, params);
         }
@@ -435,6 +420,19 @@ impl Algorithm for Logistic {
         }
     }
 
+    fn needs_full_pass(&self, _: &Params) -> bool {
+        self.solver == Solver::Proximal
+    }
+
+    fn working_bytes(&self, blocks: usize) -> usize {
+        let vector_bytes = size_of::<f64>() * self.weight_rows();
+        match self.solver {
+            Solver::Proximal => (blocks + 4) * vector_bytes, // The gradient of each block.
+            Solver::Coordinate => (blocks + 2) * vector_bytes, // The column offsets of each block.
+            _ => self.plbfgs.map_or(0, Plbfgs::working_bytes),
+        }
+    }
+
     fn end_clock(&self, sums: &Sums, params: &mut Params) -> Result<()> {
         if let Some(solver) = &self.plbfgs {
             return solver.end_clock(sums, params);
@@ -455,17 +453,13 @@ impl Algorithm for Logistic {
         (self.solver == Solver::Coordinate).then_some(self)
     }
 
-    fn sharded(&self) -> Option<&dyn Sharded<Local>> {
-        self.pcg.as_ref().map(|solver| solver as &dyn Sharded<Local>)
+    fn sharded(&self) -> Option<&dyn DynSharded> {
+        Some(self.pcg.as_ref()?)
     }
 
     fn measure(&self, unit: &Unit, params: &Params, local: Option<&Local>, sums: &mut Sums) {
         let Some((_, classes)) = Rows::new(unit.block) else { return };
-        let pcg_state = local.and_then(|local| local.pcg.as_ref());
-        let mut margins = pcg_state.map_or_else(|| self.margins(unit.block, params), BlockState::margins);
-        if let Some(state) = pcg_state.filter(|_| unit.counts_rows) {
-            state.add_model_sums(sums);
-        }
+        let mut margins = self.margins(unit.block, params);
         if let Some(local) = local.filter(|_| self.solver == Solver::Newton && self.bias != Bias::Free) {
             local.cached_scores.put(params, &[WEIGHTS], margins.clone());
         }

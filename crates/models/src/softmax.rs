@@ -34,8 +34,9 @@
 //! strategies are not supported.
 //!
 //! The solvers above are those of the public [`Config`]. The entry in [`crate::MODELS`], which the command
-//! line and Python use, also offers preconditioned L-BFGS (`linear/plbfgs.rs`), which `solver=auto` then
-//! prefers (`linear/selection.rs`). That entry has an intercept by default.
+//! line and Python use, also offers preconditioned L-BFGS (`linear/plbfgs.rs`) and conjugate gradients on
+//! sharded features (`linear/pcg.rs`), which `solver=auto` then prefers (`linear/selection.rs`). That entry
+//! has an intercept by default.
 
 mod details;
 pub(crate) mod double_precision;
@@ -43,22 +44,24 @@ pub mod dual;
 mod evaluate;
 pub mod lbfgs;
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;
 
 use crate::kernel::{Rows, dispatch_width};
 pub use crate::linear::Bias;
 use crate::linear::losses::CrossEntropy;
+use crate::linear::pcg::Pcg;
 use crate::linear::plbfgs::{self, Plbfgs};
 use crate::linear::settings::{BaseConfig, ExtendedConfig};
 use crate::linear::{
-    check, check_rows, is_within_tolerance, listed_features, mean_per_row, quasi_newton, test_metrics,
-    weights_tsv,
+    check, check_rows, dual_plan, is_within_tolerance, listed_features, mean_per_row, quasi_newton,
+    test_metrics, weights_tsv,
 };
 use dual::{Duals, Pass};
 use dunlin::algorithm::metadata::ModelInfo;
 use dunlin::algorithm::warm_start::{RowInitializer, WarmStart};
 use dunlin::algorithm::{Build, Measured, Plan, Settings, TrainingContext};
 use dunlin::data::{ClassWeights, Names, ReadOptions, ScaleSensitivity};
+use dunlin::sharding::DynSharded;
 use dunlin::{Algorithm, Block, Error, Merge, Params, Result, Shape, Sums, TableSpec, Unit};
 use dunlin_math::isa::{self, Isa};
 use evaluate::Evaluation;
@@ -120,7 +123,7 @@ impl Default for Config {
 /// Multinomial logistic regression.
 #[derive(Clone, Debug)]
 pub struct Softmax {
-    /// The settings with `auto` resolved, except that `solver` stays `Auto` if `plbfgs` is in use.
+    /// The settings with `auto` resolved, except that `solver` stays `Auto` with `plbfgs` and `pcg`.
     config: Config,
     train_rows: usize,
     features: usize,
@@ -128,6 +131,8 @@ pub struct Softmax {
     isa: Isa,
     /// The preconditioned L-BFGS solver, if it is in use. [`Solver`] has no variant for it and stays `Auto`.
     plbfgs: Option<Plbfgs>,
+    /// The conjugate gradient solver, if it is in use.
+    pcg: Option<Pcg>,
 }
 
 /// Above this value of C ‖x‖², which indicates unscaled features, dual ascent does not converge in a
@@ -141,13 +146,19 @@ const MAX_LBFGS_WEIGHTS: usize = 1 << 20;
 pub const WEIGHTS: usize = 0;
 
 impl Softmax {
-    fn plan(&self) -> Plan {
+    fn plan(&self, context: &TrainingContext) -> Plan {
+        if let Some(solver) = &self.pcg {
+            return solver.plan(context);
+        }
         if let Some(solver) = &self.plbfgs {
-            return Plan::new(solver.tables(TableSpec::new("weights", self.weight_rows(), self.classes)));
+            return solver.plan(TableSpec::new("weights", self.weight_rows(), self.classes), self.train_rows);
         }
         Plan::new(match self.config.solver {
             Solver::Auto | Solver::Dual => {
-                vec![TableSpec::new("weights", self.weight_rows(), self.classes).merge(Merge::Mean)]
+                return dual_plan(
+                    TableSpec::new("weights", self.weight_rows(), self.classes).merge(Merge::Mean),
+                    self.train_rows,
+                );
             }
             Solver::Newton => self
                 .newton_problem()
@@ -172,6 +183,25 @@ impl Softmax {
              lbfgs",
             self.config.c
         ))
+    }
+
+    /// Returns the objective and a lower bound on the optimum.
+    fn objective_and_bound(&self, train: &Sums, params: &Params) -> (f64, f64) {
+        if let Some(solver) = &self.pcg {
+            return solver.objective_and_bound(train);
+        }
+        let weights = params.table::<f32>(WEIGHTS);
+        let penalized_rows = self.features + usize::from(self.config.bias == Bias::Costly);
+        let penalized_weights = &weights.flat()[..penalized_rows * weights.stride()];
+        let penalty = 0.5 * lbfgs::dot_f64(self.isa, penalized_weights, penalized_weights);
+        let dual_objective = match self.config.solver {
+            Solver::Newton => quasi_newton::lower_bound(params),
+            Solver::Auto | Solver::Dual => self.config.c * train.get("entropy") - penalty,
+            Solver::Lbfgs => lbfgs::lower_bound(params).max(0.0),
+        };
+        let (penalty, dual_objective) =
+            self.plbfgs.map_or((penalty, dual_objective), |solver| solver.penalty_and_bound(params));
+        (self.config.c * train.get("loss") + penalty, dual_objective)
     }
 
     /// Returns the problem that `newton` solves.
@@ -255,9 +285,10 @@ impl Build<Softmax> for ExtendedConfig<Config> {
         let rows = features + usize::from(config.bias.is_enabled());
         let is_ill_conditioned = config.c * shape.mean_weight() * shape.mean_square > MAX_DUAL_CONDITION;
         let objective = self.objective("softmax", plbfgs::Loss::Softmax, config.c, config.bias);
-        let plbfgs = self.select_plbfgs(objective, config.solver == Solver::Auto, context)?;
+        let (pcg, plbfgs) = self.select_preconditioned(objective, config.solver == Solver::Auto, context)?;
+        let is_preconditioned = pcg.is_some() || plbfgs.is_some();
         let solver = match config.solver {
-            _ if plbfgs.is_some() => Solver::Auto,
+            _ if is_preconditioned => Solver::Auto,
             Solver::Auto if quasi_newton::is_suitable(rows, classes, config.c, shape) => Solver::Newton,
             Solver::Auto if is_ill_conditioned && rows * classes <= MAX_LBFGS_WEIGHTS => Solver::Lbfgs,
             Solver::Auto => Solver::Dual,
@@ -266,10 +297,10 @@ impl Build<Softmax> for ExtendedConfig<Config> {
         if solver == Solver::Newton {
             quasi_newton::check("softmax", rows, classes)?;
         }
-        let bias = config.bias.resolve("softmax", plbfgs.is_some() || solver == Solver::Newton)?;
+        let bias = config.bias.resolve("softmax", is_preconditioned || solver == Solver::Newton)?;
         let config = Config { solver, bias, ..config.clone() };
-        let model = Softmax { config, train_rows: shape.rows, features, classes, isa, plbfgs };
-        let plan = model.plan();
+        let model = Softmax { config, train_rows: shape.rows, features, classes, isa, plbfgs, pcg };
+        let plan = model.plan(context);
         Ok((model, plan))
     }
 }
@@ -311,6 +342,10 @@ impl Algorithm for Softmax {
         }
     }
 
+    fn working_bytes(&self, _: usize) -> usize {
+        self.plbfgs.map_or(0, Plbfgs::working_bytes)
+    }
+
     fn end_clock(&self, sums: &Sums, params: &mut Params) -> Result<()> {
         if let Some(solver) = &self.plbfgs {
             return solver.end_clock(sums, params);
@@ -320,6 +355,10 @@ impl Algorithm for Softmax {
             Solver::Newton => self.newton_problem().end_clock(sums, params),
             Solver::Lbfgs => lbfgs::end_clock(self, sums, params),
         }
+    }
+
+    fn sharded(&self) -> Option<&dyn DynSharded> {
+        Some(self.pcg.as_ref()?)
     }
 
     fn measure(&self, unit: &Unit, params: &Params, local: Option<&Duals>, sums: &mut Sums) {
@@ -348,18 +387,7 @@ impl Algorithm for Softmax {
     }
 
     fn metrics(&self, train: &Sums, test: Option<&Sums>, params: &Params) -> Measured {
-        let weights = params.table::<f32>(WEIGHTS);
-        let penalized_rows = self.features + usize::from(self.config.bias == Bias::Costly);
-        let penalized_weights = &weights.flat()[..penalized_rows * weights.stride()];
-        let penalty = 0.5 * lbfgs::dot_f64(self.isa, penalized_weights, penalized_weights);
-        let dual_objective = match self.config.solver {
-            Solver::Newton => quasi_newton::lower_bound(params),
-            Solver::Auto | Solver::Dual => self.config.c * train.get("entropy") - penalty,
-            Solver::Lbfgs => lbfgs::lower_bound(params).max(0.0),
-        };
-        let (penalty, dual_objective) =
-            self.plbfgs.map_or((penalty, dual_objective), |solver| solver.penalty_and_bound(params));
-        let primal_objective = self.config.c * train.get("loss") + penalty;
+        let (primal_objective, dual_objective) = self.objective_and_bound(train, params);
         let mut metrics = vec![
             ("train_objective", primal_objective),
             ("dual_objective", dual_objective),

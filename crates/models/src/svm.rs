@@ -23,28 +23,31 @@
 //! `auto` selects `newton` for the squared hinge with few features, and `dual` otherwise.
 //!
 //! The solvers above are those of the public [`Config`]. The entry in [`crate::MODELS`], which the command
-//! line and Python use, also offers preconditioned L-BFGS (`linear/plbfgs.rs`), which `solver=auto` then
-//! prefers (`linear/selection.rs`). That entry has an intercept by default.
+//! line and Python use, also offers preconditioned L-BFGS (`linear/plbfgs.rs`) and conjugate gradients on
+//! sharded features (`linear/pcg.rs`), which `solver=auto` then prefers (`linear/selection.rs`). That entry
+//! has an intercept by default.
 
 pub mod ascent;
 mod details;
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;
 
 use crate::kernel::{Rows, dispatch_width};
 pub use crate::linear::Bias;
 use crate::linear::losses::SquaredHinge;
+use crate::linear::pcg::Pcg;
 use crate::linear::plbfgs::{self, Plbfgs};
 use crate::linear::settings::{BaseConfig, ExtendedConfig};
 use crate::linear::{
-    check, check_rows, is_within_tolerance, listed_features, mean_per_row, quasi_newton, test_metrics,
-    weights_tsv,
+    check, check_rows, dual_plan, is_within_tolerance, listed_features, mean_per_row, quasi_newton,
+    test_metrics, weights_tsv,
 };
 use ascent::{Duals, Evaluation, Pass};
 use dunlin::algorithm::metadata::ModelInfo;
 use dunlin::algorithm::warm_start::{RowInitializer, WarmStart};
 use dunlin::algorithm::{Build, Measured, Plan, Settings, TrainingContext};
 use dunlin::data::{ClassWeights, Names, ReadOptions, ScaleSensitivity};
+use dunlin::sharding::DynSharded;
 use dunlin::{Algorithm, Block, Error, Merge, Params, Result, Shape, Sums, TableSpec, Unit};
 use dunlin_math::isa::{self, Isa};
 use serde::{Deserialize, Serialize};
@@ -112,7 +115,7 @@ impl Default for Config {
 /// Linear support vector machines.
 #[derive(Clone, Debug)]
 pub struct Svm {
-    /// The settings with `auto` resolved, except that `solver` stays `Auto` if `plbfgs` is in use.
+    /// The settings with `auto` resolved, except that `solver` stays `Auto` with `plbfgs` and `pcg`.
     config: Config,
     train_rows: usize,
     features: usize,
@@ -120,6 +123,8 @@ pub struct Svm {
     isa: Isa,
     /// The preconditioned L-BFGS solver, if it is in use. [`Solver`] has no variant for it and stays `Auto`.
     plbfgs: Option<Plbfgs>,
+    /// The conjugate gradient solver, if it is in use.
+    pcg: Option<Pcg>,
 }
 
 /// Index of the weight table, which has shape (features + bias, 1 or classes).
@@ -129,13 +134,13 @@ pub const WEIGHTS: usize = 0;
 const HINGE_LOSS: &str = "hinges";
 
 impl Svm {
-    fn plan(&self) -> Plan {
+    fn plan(&self, context: &TrainingContext) -> Plan {
+        if let Some(solver) = &self.pcg {
+            return solver.plan(context);
+        }
         if let Some(solver) = &self.plbfgs {
-            return Plan::new(solver.tables(TableSpec::new(
-                "weights",
-                self.weight_rows(),
-                self.weight_columns(),
-            )));
+            return solver
+                .plan(TableSpec::new("weights", self.weight_rows(), self.weight_columns()), self.train_rows);
         }
         Plan::new(match self.config.solver {
             Solver::Newton => self.newton_problem().tables(
@@ -143,7 +148,10 @@ impl Svm {
                 self.weight_rows(),
             ),
             _ => {
-                vec![TableSpec::new("weights", self.weight_rows(), self.weight_columns()).merge(Merge::Mean)]
+                return dual_plan(
+                    TableSpec::new("weights", self.weight_rows(), self.weight_columns()).merge(Merge::Mean),
+                    self.train_rows,
+                );
             }
         })
     }
@@ -161,6 +169,24 @@ impl Svm {
     /// Returns the row of the intercept, if there is one.
     fn bias_index(&self) -> Option<usize> {
         self.config.bias.is_enabled().then_some(self.features)
+    }
+
+    /// Returns the objective and a lower bound on the optimum.
+    fn objective_and_bound(&self, train: &Sums, params: &Params) -> (f64, f64) {
+        if let Some(solver) = &self.pcg {
+            return solver.objective_and_bound(train);
+        }
+        let weights = params.table::<f32>(WEIGHTS);
+        let penalized_rows = self.features + usize::from(self.config.bias == Bias::Costly);
+        let penalized_weights = &weights.flat()[..penalized_rows * weights.stride()];
+        let penalty = 0.5 * penalized_weights.iter().map(|w| f64::from(*w) * f64::from(*w)).sum::<f64>();
+        let dual_objective = match self.config.solver {
+            Solver::Newton => quasi_newton::lower_bound(params),
+            _ => train.get("duals") - penalty,
+        };
+        let (penalty, dual_objective) =
+            self.plbfgs.map_or((penalty, dual_objective), |solver| solver.penalty_and_bound(params));
+        (self.config.c * train.get(HINGE_LOSS) + penalty, dual_objective)
     }
 
     /// Returns the problem that `newton` solves.
@@ -212,7 +238,8 @@ impl Build<Svm> for ExtendedConfig<Config> {
         let is_smooth = config.loss == Loss::SquaredHinge;
         let loss = if is_smooth { plbfgs::Loss::SquaredHinge } else { plbfgs::Loss::Hinge };
         let objective = self.objective("svm", loss, config.c, config.bias);
-        let plbfgs = self.select_plbfgs(objective, config.solver == Solver::Auto, context)?;
+        let (pcg, plbfgs) = self.select_preconditioned(objective, config.solver == Solver::Auto, context)?;
+        let is_preconditioned = pcg.is_some() || plbfgs.is_some();
         let mut model = Svm {
             config: config.clone(),
             train_rows: shape.rows,
@@ -220,10 +247,11 @@ impl Build<Svm> for ExtendedConfig<Config> {
             labels,
             isa: isa::level(),
             plbfgs,
+            pcg,
         };
         let (rows, columns) = (model.weight_rows(), model.weight_columns());
         match config.solver {
-            _ if plbfgs.is_some() => {}
+            _ if is_preconditioned => {}
             Solver::Auto if is_smooth && quasi_newton::is_suitable(rows, columns, config.c, shape) => {
                 model.config.solver = Solver::Newton
             }
@@ -237,8 +265,8 @@ impl Build<Svm> for ExtendedConfig<Config> {
             Solver::Dual => {}
         }
         model.config.bias =
-            config.bias.resolve("svm", plbfgs.is_some() || model.config.solver == Solver::Newton)?;
-        let plan = model.plan();
+            config.bias.resolve("svm", is_preconditioned || model.config.solver == Solver::Newton)?;
+        let plan = model.plan(context);
         Ok((model, plan))
     }
 }
@@ -303,6 +331,10 @@ impl Algorithm for Svm {
         )))
     }
 
+    fn working_bytes(&self, _: usize) -> usize {
+        self.plbfgs.map_or(0, Plbfgs::working_bytes)
+    }
+
     fn end_clock(&self, sums: &Sums, params: &mut Params) -> Result<()> {
         if let Some(solver) = &self.plbfgs {
             return solver.end_clock(sums, params);
@@ -311,6 +343,10 @@ impl Algorithm for Svm {
             Solver::Newton => self.newton_problem().end_clock(sums, params),
             _ => Ok(()),
         }
+    }
+
+    fn sharded(&self) -> Option<&dyn DynSharded> {
+        Some(self.pcg.as_ref()?)
     }
 
     fn measure(&self, unit: &Unit, params: &Params, local: Option<&Duals>, sums: &mut Sums) {
@@ -344,17 +380,7 @@ impl Algorithm for Svm {
     }
 
     fn metrics(&self, train: &Sums, test: Option<&Sums>, params: &Params) -> Measured {
-        let weights = params.table::<f32>(WEIGHTS);
-        let penalized_rows = self.features + usize::from(self.config.bias == Bias::Costly);
-        let penalized_weights = &weights.flat()[..penalized_rows * weights.stride()];
-        let penalty = 0.5 * penalized_weights.iter().map(|w| f64::from(*w) * f64::from(*w)).sum::<f64>();
-        let dual_objective = match self.config.solver {
-            Solver::Newton => quasi_newton::lower_bound(params),
-            _ => train.get("duals") - penalty,
-        };
-        let (penalty, dual_objective) =
-            self.plbfgs.map_or((penalty, dual_objective), |solver| solver.penalty_and_bound(params));
-        let primal_objective = self.config.c * train.get(HINGE_LOSS) + penalty;
+        let (primal_objective, dual_objective) = self.objective_and_bound(train, params);
         let mut metrics = vec![
             ("train_objective", primal_objective),
             ("dual_objective", dual_objective),

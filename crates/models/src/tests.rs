@@ -103,5 +103,5 @@ fn an_unknown_solver_lists_the_allowed_ones_once() {
         error("ds-softmax", "x"),
         "--set solver=x: unknown value (expected auto, pcg, dual-pcg, plbfgs, newton, dual or stochastic; the default is \"auto\")"
     );
-    assert!(error("softmax", "pcg").contains("unknown value"));
+    assert!(error("softmax", "dual-pcg").contains("unknown value"));
 }

@@ -4,10 +4,11 @@
 //! tables, and the updates are summed along a fixed binary tree over the lanes, as in the engine. Tests check
 //! that the engine produces bitwise identical results.
 
+use super::visits::visits_in_clock;
 use crate::Sums;
 use crate::algorithm::{Algorithm, Measured, Plan, Survey, TrainingContext, Unit};
 use crate::data::{Block, Data};
-use crate::placement::{ClockWork, block_order, clock_work, share};
+use crate::placement::{block_order, share};
 use crate::table::{Axis, Element, Merge, Params, Replica, Storage};
 use crate::{Error, Result};
 use dunlin_comm::collective::{Node, TreeReducer};
@@ -139,15 +140,15 @@ impl<A: Algorithm> Serial<A> {
         }
         let mut reducer = TreeReducer::new(lanes);
         let initial_tables = (lanes > 1).then(|| self.params.replicas.clone());
-        let (parts, part) = if self.algorithm.needs_full_pass(&self.params) { (1, 0) } else { (parts, part) };
+        let is_full_pass = self.algorithm.needs_full_pass(&self.params);
         let mut all_sums = TreeReducer::new(lanes);
         for lane in 0..lanes {
             let mut sums = Sums::default();
             let lane_blocks = share(blocks, lanes, lane);
             let order = block_order(self.seed, lane, epoch, lane_blocks.len());
-            let ClockWork { blocks: positions, visits: [visit, visits] } =
-                clock_work(lane_blocks.len(), parts, part, self.in_parts);
-            for index in &order[positions] {
+            for (index, [visit, visits]) in
+                visits_in_clock(&order, [part, parts], self.in_parts, is_full_pass)
+            {
                 let block = &self.data.blocks[lane_blocks.start + index];
                 let base = Unit { epoch, clock, lane, lanes, seed: self.seed, ..Unit::single_lane(block) };
                 let unit = Unit { visit, visits, ..base };

@@ -1,31 +1,91 @@
 //! The contents of checkpoint files, which borrow the tables so that writing them needs no copy.
 
 use super::LaneState;
+use crate::data::{ChunkLocation, ScratchFile};
 use crate::{Error, Result};
 use serde::Serialize;
 use std::borrow::Cow;
 use std::hash::Hasher;
+use std::io::Write;
+use std::sync::Arc;
 use twox_hash::XxHash3_64;
+
+/// A part of a file.
+#[derive(Debug)]
+enum Segment<'a> {
+    Memory(Cow<'a, [u8]>),
+    /// A chunk of a scratch file, with its length.
+    Spilled(Arc<ScratchFile>, ChunkLocation, usize),
+}
+
+impl Segment<'_> {
+    fn len(&self) -> usize {
+        match self {
+            Segment::Memory(bytes) => bytes.len(),
+            Segment::Spilled(.., length) => *length,
+        }
+    }
+
+    fn bytes(&self) -> Result<Cow<'_, [u8]>> {
+        match self {
+            Segment::Memory(bytes) => Ok(Cow::Borrowed(bytes)),
+            Segment::Spilled(file, location, length) => {
+                let mut bytes = vec![0; *length];
+                file.read(*location, &mut [&mut bytes])?;
+                Ok(bytes.into())
+            }
+        }
+    }
+}
+
+/// A writer that appends to a scratch file. It defers errors, because the encoder would discard their causes.
+struct SpillWriter<'a> {
+    file: &'a Arc<ScratchFile>,
+    segments: Vec<Result<Segment<'static>>>,
+}
+
+impl Write for SpillWriter<'_> {
+    fn write(&mut self, bytes: &[u8]) -> std::io::Result<usize> {
+        let location = self.file.append(&[bytes]);
+        self.segments
+            .push(location.map(|location| Segment::Spilled(self.file.clone(), location, bytes.len())));
+        Ok(bytes.len())
+    }
+
+    fn flush(&mut self) -> std::io::Result<()> {
+        Ok(())
+    }
+}
 
 /// The consecutive segments of a file.
 #[derive(Debug, Default)]
-pub(crate) struct FileContents<'a>(Vec<Cow<'a, [u8]>>);
+pub(crate) struct FileContents<'a>(Vec<Segment<'a>>);
 
-impl From<Vec<u8>> for FileContents<'_> {
-    fn from(bytes: Vec<u8>) -> Self {
-        FileContents(vec![bytes.into()])
+impl<'a, T: Into<Cow<'a, [u8]>>> From<T> for FileContents<'a> {
+    fn from(bytes: T) -> Self {
+        FileContents(vec![Segment::Memory(bytes.into())])
     }
 }
 
 impl<'a> FileContents<'a> {
+    /// Returns the output of `write`, which is kept in `file` instead of memory.
+    pub(crate) fn spilled(
+        file: &Arc<ScratchFile>,
+        write: impl FnOnce(&mut dyn Write) -> Result<()>,
+    ) -> Result<FileContents<'a>> {
+        let mut writer = SpillWriter { file, segments: Vec::new() };
+        write(&mut writer)?;
+        Ok(FileContents(writer.segments.into_iter().collect::<Result<_>>()?))
+    }
+
     /// Returns the postcard encoding of a [`LaneState`] with these fields.
     pub(crate) fn of_lane(
-        locals: Vec<(u32, Vec<u8>)>,
+        locals: Vec<(u32, FileContents<'a>)>,
         rows: Vec<(u16, u64, &'a [u8])>,
         lane_tables: Vec<(u16, &'a [u8])>,
     ) -> Result<FileContents<'a>> {
         let mut contents = FileContents::default();
-        contents.push_list(locals.into_iter().map(|(block, bytes)| (block, bytes.into())))?;
+        contents.push_list(locals.into_iter())?;
         contents.push_list(rows.into_iter().map(|(table, first, bytes)| ((table, first), bytes.into())))?;
         contents.push_list(lane_tables.into_iter().map(|(table, bytes)| (table, bytes.into())))?;
         Ok(contents)
@@ -33,19 +93,29 @@ impl<'a> FileContents<'a> {
 
     fn push_list<K: Serialize>(
         &mut self,
-        entries: impl ExactSizeIterator<Item = (K, Cow<'a, [u8]>)>,
+        entries: impl ExactSizeIterator<Item = (K, FileContents<'a>)>,
     ) -> Result<()> {
-        let damaged = |error| Error::Damaged(format!("cannot encode the state of a lane: {error}"));
-        self.0.push(postcard::to_stdvec(&entries.len()).map_err(damaged)?.into());
-        for (key, bytes) in entries {
-            self.0.extend([postcard::to_stdvec(&(key, bytes.len())).map_err(damaged)?.into(), bytes]);
+        self.push_value(&entries.len())?;
+        for (key, contents) in entries {
+            self.push_value(&(key, contents.size()))?;
+            self.0.extend(contents.0);
         }
+        Ok(())
+    }
+
+    fn push_value(&mut self, value: &impl Serialize) -> Result<()> {
+        let damaged = |error| Error::Damaged(format!("cannot encode the state of a lane: {error}"));
+        self.0.push(Segment::Memory(postcard::to_stdvec(value).map_err(damaged)?.into()));
         Ok(())
     }
 
     /// Copies the borrowed segments.
     pub(super) fn into_owned(self) -> FileContents<'static> {
-        FileContents(self.0.into_iter().map(|segment| segment.into_owned().into()).collect())
+        let owned = self.0.into_iter().map(|segment| match segment {
+            Segment::Memory(bytes) => Segment::Memory(bytes.into_owned().into()),
+            Segment::Spilled(file, location, length) => Segment::Spilled(file, location, length),
+        });
+        FileContents(owned.collect())
     }
 
     pub(super) fn size(&self) -> u64 {
@@ -53,21 +123,25 @@ impl<'a> FileContents<'a> {
     }
 
     /// Returns the [`checksum`](crate::table::io::checksum) of the file.
-    pub(super) fn checksum(&self) -> String {
+    pub(super) fn checksum(&self) -> Result<String> {
         let mut hasher = XxHash3_64::new();
-        self.0.iter().for_each(|segment| hasher.write(segment));
-        format!("{:016x}", hasher.finish())
+        for segment in &self.0 {
+            hasher.write(&segment.bytes()?);
+        }
+        Ok(format!("{:016x}", hasher.finish()))
     }
 
     /// Returns up to `limit` bytes from `offset` on.
-    pub(super) fn read(&self, mut offset: usize, limit: usize) -> Vec<u8> {
+    pub(super) fn read(&self, mut offset: usize, limit: usize) -> Result<Vec<u8>> {
         let mut bytes = Vec::new();
         for segment in &self.0 {
-            let rest = segment.get(offset..).unwrap_or_default();
-            bytes.extend_from_slice(&rest[..rest.len().min(limit - bytes.len())]);
+            let length = segment.len().saturating_sub(offset).min(limit - bytes.len());
+            if length > 0 {
+                bytes.extend_from_slice(&segment.bytes()?[offset..][..length]);
+            }
             offset = offset.saturating_sub(segment.len());
         }
-        bytes
+        Ok(bytes)
     }
 }
 
@@ -105,18 +179,27 @@ mod tests {
     fn lane_files_have_the_derived_encoding() {
         let bytes = |length: usize| (0..length).map(|index| (index * 7) as u8).collect::<Vec<u8>>();
         let state = LaneState {
-            locals: vec![(3, bytes(5)), (70_000, Vec::new())],
+            locals: vec![(3, bytes(5000)), (70_000, Vec::new())],
             rows: vec![(0, 1 << 40, bytes(20_000)), (300, 0, bytes(128))],
             carries: vec![(1, bytes(127))],
         };
         let (_, expected) = state.clone().into_file(0).unwrap();
         let rows = state.rows.iter().map(|(table, first, bytes)| (*table, *first, &bytes[..])).collect();
-        let contents =
-            FileContents::of_lane(state.locals.clone(), rows, vec![(1, &state.carries[0].1)]).unwrap();
-        let chunks = (0..expected.len() + 1000).step_by(999).flat_map(|offset| contents.read(offset, 999));
+        let file = crate::data::Scratch::new(&std::env::temp_dir()).file("test").unwrap();
+        let spilled = FileContents::spilled(&file, |out| {
+            state.locals[0]
+                .1
+                .chunks(700)
+                .try_for_each(|chunk| out.write_all(chunk))
+                .map_err(Error::io("test"))
+        });
+        let locals = vec![(3, spilled.unwrap()), (70_000, Vec::new().into())];
+        let contents = FileContents::of_lane(locals, rows, vec![(1, &state.carries[0].1)]).unwrap();
+        let chunks =
+            (0..expected.len() + 1000).step_by(999).flat_map(|offset| contents.read(offset, 999).unwrap());
         assert_eq!(chunks.collect::<Vec<u8>>(), expected);
         assert_eq!(contents.size(), expected.len() as u64);
-        assert_eq!(contents.checksum(), crate::table::io::checksum(&expected));
+        assert_eq!(contents.checksum().unwrap(), crate::table::io::checksum(&expected));
         assert!(decode_lane(expected[..expected.len() - 1].to_vec()).is_err());
         let decoded = decode_lane(expected).unwrap();
         assert_eq!(

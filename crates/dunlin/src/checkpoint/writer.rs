@@ -260,7 +260,8 @@ fn upload_unless_shared(
     }
     comm.barrier()?;
     let is_shared = marker_path.exists();
-    let uploads: Option<Vec<FileEntry>> = (!is_shared).then(|| files_to_write.iter().map(entry).collect());
+    let uploads: Option<Vec<FileEntry>> =
+        (!is_shared).then(|| files_to_write.iter().map(entry).collect::<Result<_>>()).transpose()?;
     let messages = comm.all_gather(Message::new(&uploads, Buffer::new()))?;
     if comm.rank() == 0 {
         let _ = std::fs::remove_file(&marker_path); // Files that are not in the manifest are harmless.
@@ -276,7 +277,7 @@ fn upload_unless_shared(
     } else if !is_shared {
         serve_files(comm, 1, |name, offset, limit| {
             let part = files_to_write.iter().find(|(part, _)| part == name);
-            Ok(part.map(|(_, contents)| contents.read(offset as usize, limit as usize)).unwrap_or_default())
+            part.map_or(Ok(Vec::new()), |(_, contents)| contents.read(offset as usize, limit as usize))
         })?;
     }
     Ok(is_shared)
@@ -300,13 +301,13 @@ pub(crate) fn write_start(
     Draft::new(take_over(run_dir, &mut run_writer)?, manifest.clone())?.commit()
 }
 
-fn entry((name, contents): &(String, FileContents)) -> FileEntry {
-    FileEntry { name: name.clone(), bytes: contents.size(), xxh3: contents.checksum() }
+fn entry((name, contents): &(String, FileContents)) -> Result<FileEntry> {
+    Ok(FileEntry { name: name.clone(), bytes: contents.size(), xxh3: contents.checksum()? })
 }
 
 fn write_files(store: &Store, files: &[(String, FileContents)]) -> Result<Vec<FileEntry>> {
     for (name, contents) in files {
-        store.upload(name, contents.size(), |offset, length| Ok(contents.read(offset as usize, length)))?;
+        store.upload(name, contents.size(), |offset, length| contents.read(offset as usize, length))?;
     }
-    Ok(files.iter().map(entry).collect())
+    files.iter().map(entry).collect()
 }

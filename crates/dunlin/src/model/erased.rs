@@ -6,28 +6,33 @@ use crate::Sums;
 use crate::algorithm::warm_start::{RowInitializer, WarmStart};
 use crate::algorithm::{Algorithm, Baseline, Measured, Plan, Survey, TableAccess, TrainingContext, Unit};
 use crate::data::{Block, Names, Shape};
+use crate::run::Run;
+use crate::run::memory::MemoryInputs;
 use crate::schedule::{Change, Exchange, Pair, Scheduled};
-use crate::sharding::{ShardGroup, Sharded};
-use crate::table::Params;
+use crate::sharding::{DynSharded, ShardedState};
+use crate::table::{Axis, Params, TableSpec};
+use crate::util::state_encoding::write_state;
 use crate::{Error, Result};
 use std::any::Any;
+use std::io::Write;
 use std::ops::Range;
 use std::sync::Arc;
 
-/// The type-erased local state of a block ([`Algorithm::Local`]).
-pub(crate) struct LocalState(Box<dyn Any + Send>);
+/// The type-erased local state of a block.
+pub(crate) struct LocalState {
+    /// The [`Algorithm::Local`].
+    model: Box<dyn Any + Send>,
+    /// The state of the model's sharded solver, if it has one.
+    pub(crate) sharded: Option<ShardedState>,
+}
 
 impl LocalState {
-    fn new<L: Send + 'static>(local: L) -> LocalState {
-        LocalState(Box::new(local))
-    }
-
     fn get<L: 'static>(&self) -> &L {
-        self.0.downcast_ref().expect("a block's state belongs to the model of the run")
+        self.model.downcast_ref().expect("a block's state belongs to the model of the run")
     }
 
     fn get_mut<L: 'static>(&mut self) -> &mut L {
-        self.0.downcast_mut().expect("a block's state belongs to the model of the run")
+        self.model.downcast_mut().expect("a block's state belongs to the model of the run")
     }
 }
 
@@ -60,7 +65,7 @@ pub(crate) trait DynAlgorithm: Send + Sync {
     /// Calls [`Algorithm::scheduled`].
     fn scheduled(&self) -> Option<Box<dyn Scheduled<LocalState> + '_>>;
     /// Calls [`Algorithm::sharded`].
-    fn sharded(&self) -> Option<Box<dyn Sharded<LocalState> + '_>>;
+    fn sharded(&self) -> Option<&dyn DynSharded>;
     /// Calls [`Algorithm::measure`].
     fn measure(&self, unit: &Unit, params: &Params, local: Option<&LocalState>, sums: &mut Sums);
     /// Calls [`Algorithm::measures_rows`].
@@ -75,6 +80,8 @@ pub(crate) trait DynAlgorithm: Send + Sync {
     fn predict(&self, block: &Block, params: &Params, out: &mut dyn FnMut(usize, &[f32])) -> Result<()>;
     /// Calls [`Algorithm::named_columns`].
     fn named_columns(&self, params: &Params) -> Option<Vec<usize>>;
+    /// Calls [`Algorithm::working_bytes`].
+    fn working_bytes(&self, blocks: usize) -> usize;
     /// Calls [`Algorithm::needs_full_pass`].
     fn needs_full_pass(&self, params: &Params) -> bool;
     /// Calls [`Algorithm::training_sums`].
@@ -95,10 +102,28 @@ pub(crate) trait DynAlgorithm: Send + Sync {
     ///
     /// # Errors
     /// Returns [`Error::Damaged`] if serialization fails, which indicates a bug.
-    fn serialize_local(&self, local: Option<&LocalState>) -> Result<Vec<u8>>;
+    fn write_local(&self, local: Option<&LocalState>, out: &mut dyn Write) -> Result<()>;
+    /// Returns the output of [`DynAlgorithm::write_local`].
+    fn serialize_local(&self, local: Option<&LocalState>) -> Result<Vec<u8>> {
+        let mut bytes = Vec::new();
+        self.write_local(local, &mut bytes).map(|()| bytes)
+    }
     /// Deserializes the output of [`DynAlgorithm::serialize_local`]. Returns `None` if the bytes are not a
     /// state of this model.
     fn deserialize_local(&self, bytes: &[u8]) -> Option<Option<LocalState>>;
+}
+
+impl dyn DynAlgorithm + '_ {
+    /// Returns the inputs for estimating the memory of `run`, with `data` on disk in blocks of at most `block` bytes.
+    pub(crate) fn memory_inputs(&self, run: &Run, block: usize, data: (&Shape, &Names)) -> MemoryInputs {
+        let mut inputs = MemoryInputs::new(self.plan(), self.model().spreads, block, data);
+        // Working memory counts like a per-example table: in full on every worker, and without being exchanged.
+        let values = self.working_bytes(run.read.blocks.div_ceil(run.workers)) / size_of::<f32>();
+        inputs.tables.extend(
+            (values > 0).then(|| TableSpec::new("working_memory", 1, values).axis(Axis::Example).working()),
+        );
+        inputs
+    }
 }
 
 impl std::fmt::Debug for dyn DynAlgorithm {
@@ -173,8 +198,9 @@ impl<A: Algorithm> DynAlgorithm for ErasedAlgorithm<A> {
     }
 
     fn begin(&self, unit: &Unit, params: &mut Params, local: Option<LocalState>) -> Result<LocalState> {
-        let local = local.and_then(|state| state.0.downcast().ok()).map(|local| *local);
-        self.algorithm.begin(unit, params, local).map(LocalState::new)
+        let local = local.and_then(|state| state.model.downcast().ok()).map(|local| *local);
+        let model = Box::new(self.algorithm.begin(unit, params, local)?);
+        Ok(LocalState { model, sharded: self.sharded().map(|solver| solver.begin(unit.block)) })
     }
 
     fn begin_uses_tables(&self) -> bool {
@@ -195,12 +221,15 @@ impl<A: Algorithm> DynAlgorithm for ErasedAlgorithm<A> {
             .map(|model| Box::new(ErasedScheduled(model)) as Box<dyn Scheduled<LocalState>>)
     }
 
-    fn sharded(&self) -> Option<Box<dyn Sharded<LocalState> + '_>> {
-        self.algorithm.sharded().map(|solver| Box::new(ErasedSharded(solver)) as Box<dyn Sharded<LocalState>>)
+    fn sharded(&self) -> Option<&dyn DynSharded> {
+        self.algorithm.sharded()
     }
 
     fn measure(&self, unit: &Unit, params: &Params, local: Option<&LocalState>, sums: &mut Sums) {
-        self.algorithm.measure(unit, params, local.map(LocalState::get), sums);
+        match self.sharded().zip(local.and_then(|local| local.sharded.as_ref())) {
+            Some((solver, state)) => solver.measure(unit.block, state, unit.counts_rows, sums),
+            None => self.algorithm.measure(unit, params, local.map(LocalState::get), sums),
+        }
     }
 
     fn measures_rows(&self) -> bool {
@@ -225,6 +254,10 @@ impl<A: Algorithm> DynAlgorithm for ErasedAlgorithm<A> {
 
     fn named_columns(&self, params: &Params) -> Option<Vec<usize>> {
         self.algorithm.named_columns(params)
+    }
+
+    fn working_bytes(&self, blocks: usize) -> usize {
+        self.algorithm.working_bytes(blocks)
     }
 
     fn needs_full_pass(&self, params: &Params) -> bool {
@@ -259,32 +292,16 @@ impl<A: Algorithm> DynAlgorithm for ErasedAlgorithm<A> {
         self.algorithm.readable(shape, names, params, out);
     }
 
-    fn serialize_local(&self, local: Option<&LocalState>) -> Result<Vec<u8>> {
-        let local: Option<&A::Local> = local.map(LocalState::get);
-        postcard::to_stdvec(&local).map_err(|error| Error::Damaged(format!("local state: {error}")))
+    fn write_local(&self, local: Option<&LocalState>, out: &mut dyn Write) -> Result<()> {
+        write_state::<A::Local>(local.map(LocalState::get), out)?;
+        let sharded = self.sharded().zip(local.and_then(|local| local.sharded.as_ref()));
+        sharded.map_or(Ok(()), |(solver, state)| solver.write_state(state, out))
     }
 
     fn deserialize_local(&self, bytes: &[u8]) -> Option<Option<LocalState>> {
-        let local: Option<A::Local> = postcard::from_bytes(bytes).ok()?;
-        Some(local.map(LocalState::new))
-    }
-}
-
-/// An adapter that erases the local state type of a [`Sharded`] solver.
-struct ErasedSharded<'a, L>(&'a dyn Sharded<L>);
-
-impl<L: Send + 'static> Sharded<LocalState> for ErasedSharded<'_, L> {
-    fn epoch(&self, group: &mut ShardGroup, locals: &mut [Vec<&mut LocalState>]) -> Result<()> {
-        let lanes = locals.iter_mut().map(|lane| lane.iter_mut().map(|local| local.get_mut()).collect());
-        self.0.epoch(group, &mut lanes.collect::<Vec<_>>())
-    }
-
-    fn feature_bytes(&self, used: usize, owned: usize) -> usize {
-        self.0.feature_bytes(used, owned)
-    }
-
-    fn weights(&self, first: &LocalState, owned: &mut [f32], trailing: &mut [f32]) {
-        self.0.weights(first.get(), owned, trailing);
+        let (local, rest) = postcard::take_from_bytes::<Option<A::Local>>(bytes).ok()?;
+        let sharded = self.sharded().and_then(|solver| solver.read_state(rest));
+        Some(local.map(|local| LocalState { model: Box::new(local), sharded }))
     }
 }
 

@@ -68,7 +68,7 @@ impl Model {
     /// Returns [`Error::Usage`] with advice if the estimate exceeds the limit.
     pub fn check_budget(&self, run: &Run, data: (&Shape, &Names), block: usize) -> Result<Estimate> {
         let algorithm = self.create(&run.settings, &run.training_context(data.0, false))?;
-        let mut needs = MemoryInputs::new(algorithm.plan(), self.spreads, block, data);
+        let mut needs = algorithm.memory_inputs(run, block, data);
         if let (shape, Names { columns, categories, .. }) = data
             && !categories.is_empty()
             && run.read.hash_bits().is_none()

@@ -165,12 +165,17 @@ impl BlockPool {
         }
     }
 
+    /// Returns the directory for scratch files, if the blocks are on disk.
+    pub(super) fn scratch(&self) -> Option<&Scratch> {
+        match &self.backing {
+            Backing::Memory(_) => None,
+            Backing::Disk(disk) => Some(disk.scratch()),
+        }
+    }
+
     /// Creates a store for the blocks of an incoming lane, if the blocks are on disk.
     pub(super) fn new_store(&self) -> Result<Option<BlockStore>> {
-        match &self.backing {
-            Backing::Memory(_) => Ok(None),
-            Backing::Disk(disk) => disk.new_store().map(Some),
-        }
+        self.scratch().map(BlockStore::new).transpose()
     }
 
     /// Calls `visit` on each training block in `range` until it breaks.

@@ -9,11 +9,10 @@ use super::early_stopping::BestModel;
 use super::interrupt::InterruptGuard;
 use super::lane_state::LaneSerializer;
 use super::state::TrainingState;
-use crate::checkpoint::{self, CheckpointWriter, CompletedCheckpoint, Manifest, Position};
+use crate::checkpoint::{self, CheckpointWriter, CompletedCheckpoint, FileContents, Manifest, Position};
 use crate::run::Run;
 use crate::run::event::Event;
-use crate::table::Axis;
-use crate::table::io;
+use crate::table::{Axis, Replica, io};
 use crate::{Error, Result};
 use dunlin_comm::collective::Op;
 use dunlin_comm::{self as comm, Buffer, Comm, Locality, Message, Time};
@@ -192,17 +191,27 @@ impl<'a> Checkpointer<'a> {
         super::model_export::complete_tables(state)?;
         let mut parts = Vec::new();
         let serializer = LaneSerializer::new(&*state.algorithm, &state.params, &*state.strategy);
+        let spill_file = state.source.pool.scratch().map(|scratch| scratch.file("checkpoint")).transpose()?;
         for lane in &state.lanes {
-            parts.push((checkpoint::lane_file(lane.number), serializer.file_contents(lane)?));
+            parts.push((
+                checkpoint::lane_file(lane.number),
+                serializer.file_contents(lane, spill_file.as_ref())?,
+            ));
         }
         if state.comm.rank() == 0 {
             let is_partitioned = state.is_partitioned();
             let is_shared = |axis: Axis| axis != Axis::Example && !(is_partitioned && axis.rotates());
-            let tables = io::to_bytes(&state.params, |replica| is_shared(replica.spec.axis))?;
-            parts.push((checkpoint::TABLES.into(), tables.into()));
-            parts.extend(
-                best_model.tables.iter().map(|tables| (checkpoint::BEST.into(), tables.to_vec().into())),
-            );
+            let filter = |replica: &Replica| is_shared(replica.spec.axis);
+            let tables = match &spill_file {
+                Some(file) => FileContents::spilled(file, |out| {
+                    let mut write =
+                        |bytes: &[u8]| out.write_all(bytes).map_err(Error::io("cannot write the tables"));
+                    io::write_chunks(&state.params, &filter, &mut write)
+                })?,
+                None => io::to_bytes(&state.params, filter)?.into(),
+            };
+            parts.push((checkpoint::TABLES.into(), tables));
+            parts.extend(best_model.tables.iter().map(|tables| (checkpoint::BEST.into(), tables[..].into())));
         }
         let ended = stop_reason
             .filter(|stop_reason| ["converged", "until", "patience"].contains(stop_reason))

@@ -69,7 +69,7 @@ impl<'a> Migrator<'a> {
         lanes: &[Lane],
     ) -> Migrator<'a> {
         let load_balancer = if run.has_memory_limit() {
-            LoadBalancer::with_max_lanes(source.memory_inputs(algorithm).max_lanes(run))
+            LoadBalancer::with_max_lanes(source.memory_inputs(algorithm, run).max_lanes(run))
         } else {
             LoadBalancer::default()
         };

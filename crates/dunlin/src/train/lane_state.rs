@@ -3,11 +3,13 @@
 use super::lane::Lane;
 use crate::Result;
 use crate::checkpoint::{FileContents, LaneState};
+use crate::data::ScratchFile;
 use crate::model::DynAlgorithm;
 use crate::placement::share;
 use crate::strategy::Strategy;
 use crate::table::{Axis, Params};
 use serde::{Deserialize, Serialize};
+use std::sync::Arc;
 
 /// The header of one part of a lane's state. The bytes are passed separately.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
@@ -43,10 +45,17 @@ impl<'a> LaneSerializer<'a> {
         LaneSerializer { algorithm, params, strategy }
     }
 
-    /// Returns the checkpoint file of `lane`.
-    pub(super) fn file_contents(&self, lane: &Lane) -> Result<FileContents<'a>> {
-        let locals = lane.locals_by_block();
-        let locals = locals.map(|(block, local)| Ok((block, self.algorithm.serialize_local(local)?)));
+    /// Returns the checkpoint file of `lane`. With a `spill_file`, the state of its blocks is not copied in memory.
+    pub(super) fn file_contents(
+        &self,
+        lane: &Lane,
+        spill_file: Option<&Arc<ScratchFile>>,
+    ) -> Result<FileContents<'a>> {
+        let encode = |local| match spill_file {
+            Some(file) => FileContents::spilled(file, |out| self.algorithm.write_local(local, out)),
+            None => self.algorithm.serialize_local(local).map(FileContents::from),
+        };
+        let locals = lane.locals_by_block().map(|(block, local)| Ok((block, encode(local)?)));
         let lane_tables = self.strategy.keep(lane.number).carries;
         FileContents::of_lane(locals.collect::<Result<_>>()?, self.rows(lane), lane_tables)
     }

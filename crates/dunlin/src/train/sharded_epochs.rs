@@ -5,12 +5,10 @@
 use super::block_cache::{BlockCache, Blocks};
 use super::lane::Lane;
 use super::state::TrainingState;
-use crate::Result;
 use crate::data::Block;
-use crate::model::LocalState;
-use crate::run::memory::MemoryInputs;
-use crate::sharding::{Exchange, Shard, ShardGroup, Sharded};
+use crate::sharding::{DynSharded, Exchange, Shard, ShardGroup, ShardedState};
 use crate::table::Params;
+use crate::{Error, Result};
 use std::rc::Rc;
 
 /// A worker's sharding state.
@@ -41,7 +39,7 @@ impl Sharding {
 }
 
 /// The state of each block, by hosted lane.
-type Locals<'a> = [Vec<&'a mut LocalState>];
+type Locals<'a> = Vec<Vec<&'a mut ShardedState>>;
 
 fn visit_blocks(blocks: &Blocks, visit: &mut dyn FnMut(&Block)) -> Result<()> {
     blocks.prefetch(0..blocks.len());
@@ -95,12 +93,8 @@ fn check_memory(state: &TrainingState, shards: &[Shard]) -> Result<()> {
         |shard: &Shard| solver.feature_bytes(shard.used(), shard.owned) + size_of::<u32>() * shard.used();
     let per_lane = shards.iter().map(bytes).sum::<usize>() as f64 / shards.len().max(1) as f64;
     // The original blocks and the renumbered ones have separate caches.
-    let mut inputs = MemoryInputs::new(
-        state.algorithm.plan(),
-        false,
-        2 * block,
-        (&state.source.shape, &state.source.names),
-    );
+    let mut inputs =
+        state.algorithm.memory_inputs(state.run, 2 * block, (&state.source.shape, &state.source.names));
     inputs.local_bytes += per_lane * state.run.lanes as f64;
     inputs.check(state.run).map(drop)
 }
@@ -108,7 +102,7 @@ fn check_memory(state: &TrainingState, shards: &[Shard]) -> Result<()> {
 /// Runs `work` with the solver and the hosted lanes, and returns the seconds that it waited for other workers.
 fn with_group(
     state: &mut TrainingState,
-    work: impl FnOnce(&dyn Sharded<LocalState>, &mut ShardGroup, &mut Locals, &mut Params) -> Result<()>,
+    work: impl FnOnce(&dyn DynSharded, &mut ShardGroup, Locals, &mut Params) -> Result<()>,
 ) -> Result<f64> {
     let needs_shards = state.algorithm.sharded().is_some() && state.sharding.shards.is_empty();
     let mut blocked_seconds = if needs_shards { create_shards(state)? } else { 0.0 };
@@ -116,7 +110,10 @@ fn with_group(
     let (mut blocks, mut locals) = (Vec::new(), Vec::new());
     for (hosted_index, Lane { blocks: original, locals: states, .. }) in state.lanes.iter_mut().enumerate() {
         blocks.push(state.sharding.renumbered.get(hosted_index).unwrap_or(original));
-        locals.push(states.iter_mut().flatten().collect());
+        let states: Option<_> = states.iter_mut().flatten().map(|local| local.sharded.as_mut()).collect();
+        locals.push(states.ok_or_else(|| {
+            Error::Usage("the checkpoint was written by another solver; resume with its --strategy".into())
+        })?);
     }
     let training = |lane: usize, visit: &mut dyn FnMut(&Block)| visit_blocks(blocks[lane], visit);
     let exchange = Exchange {
@@ -125,7 +122,7 @@ fn with_group(
         blocked_seconds: &mut blocked_seconds,
     };
     let mut group = ShardGroup { exchange, shards: &state.sharding.shards, blocks: &training };
-    work(&*solver, &mut group, &mut locals, &mut state.params)?;
+    work(solver, &mut group, locals, &mut state.params)?;
     Ok(blocked_seconds)
 }
 
@@ -160,13 +157,17 @@ fn update_table(
 ) -> Result<()> {
     let features = state.source.shape.columns;
     with_group(state, |solver, group, locals, params| {
+        let width = params.replicas[0].spec.width;
         let mut table = params.table_mut::<f32>(0);
-        let mut trailing = vec![0.0; table.rows() - features];
-        let mut owned: Vec<Vec<f32>> = (0..locals.len()).map(|lane| vec![0.0; group.owned(lane)]).collect();
+        let mut trailing = vec![0.0; (table.rows() - features) * width];
+        let mut owned: Vec<Vec<f32>> =
+            (0..locals.len()).map(|lane| vec![0.0; group.owned(lane) * width]).collect();
         for (locals, owned) in locals.iter().zip(&mut owned) {
             locals.iter().take(1).for_each(|first| solver.weights(first, owned, &mut trailing));
         }
-        (features..).zip(trailing).for_each(|(row, weight)| *table.at_mut(row, 0) = weight);
+        (features..)
+            .zip(trailing.chunks(width))
+            .for_each(|(row, weights)| table.row_mut(row).copy_from_slice(weights));
         transfer(group, &owned, params)
     })?;
     Ok(())

@@ -250,9 +250,8 @@ impl Source {
     }
 
     /// Returns the inputs for estimating the memory that `algorithm` needs with this data.
-    pub(super) fn memory_inputs(&self, algorithm: &dyn DynAlgorithm) -> MemoryInputs {
-        let (is_partitioned, block) = (algorithm.model().spreads, self.largest_block().unwrap_or(0));
-        MemoryInputs::new(algorithm.plan(), is_partitioned, block, (&self.shape, &self.names))
+    pub(super) fn memory_inputs(&self, algorithm: &dyn DynAlgorithm, run: &Run) -> MemoryInputs {
+        algorithm.memory_inputs(run, self.largest_block().unwrap_or(0), (&self.shape, &self.names))
     }
 
     /// Returns the schema of the training data.

@@ -70,7 +70,7 @@ impl<'a> TrainingState<'a> {
         let init_seconds = comm.now().since(start).as_secs_f64();
         let init_clocks = (algorithm.plan().rounds * plan.row_blocks.len().max(1)) as u64;
         let spare_blocks =
-            run.memory.map_or(0, |budget| source.memory_inputs(&*algorithm).spare_blocks(run, budget));
+            run.memory.map_or(0, |budget| source.memory_inputs(&*algorithm, run).spare_blocks(run, budget));
         TrainingState {
             algorithm,
             run,

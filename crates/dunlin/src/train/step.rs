@@ -4,7 +4,8 @@ use super::lane::Lane;
 use super::state::TrainingState;
 use super::{scheduled_rounds, sharded_epochs};
 use crate::algorithm::Unit;
-use crate::placement::{ClockWork, block_order, clock_work};
+use crate::algorithm::visits::{Visit, visits_in_clock};
+use crate::placement::block_order;
 use crate::run::Slow;
 use crate::run::event::WorkerTimes;
 use crate::run::memory::PREFETCH_BLOCKS;
@@ -109,14 +110,12 @@ fn train_lane(
         }
         return Ok(sums);
     }
-    let blocks = state.lanes[hosted_index].locals.len();
-    let order = block_order(state.run.seed, lane, epoch, blocks);
-    let ClockWork { blocks: due, visits: [visit, visits] } = work_in_clock(state, blocks, part);
-    prefetch(state, hosted_index, row_block, clock, &order[due.clone()]);
-    let last_position = due.end.wrapping_sub(1);
+    let due = work_in_clock(state, &state.lanes[hosted_index], clock);
+    prefetch(state, hosted_index, row_block, clock, &due.iter().map(|(index, _)| *index).collect::<Vec<_>>());
+    let last_position = due.len().wrapping_sub(1);
     // The only lane's block is the current one, for which the memory estimate has room.
     let max_retained = state.spare_blocks.max(usize::from(state.lanes.len() == 1));
-    for (position, index) in due.clone().zip(order[due].iter().copied()) {
+    for (position, (index, [visit, visits])) in due.into_iter().enumerate() {
         let (lanes, seed) = (state.run.lanes, state.run.seed);
         let Lane { blocks, locals, cells, .. } = &mut state.lanes[hosted_index];
         let block = blocks.get(index * *cells + row_block % *cells)?;
@@ -128,7 +127,8 @@ fn train_lane(
             Some(overlap) => overlap.run(|sender| work(&Unit { leaving: Some(sender), ..unit }))?,
             None => work(&unit)?,
         }
-        let parts = if state.plan.row_blocks.is_empty() { visits } else { 1 };
+        let parts =
+            if state.plan.row_blocks.is_empty() && state.algorithm.plan().in_parts { visits } else { 1 };
         let samples = block.samples() as f64 / parts as f64;
         block.retain(if visit + 1 < parts { max_retained } else { 0 });
         state.lanes[hosted_index].load.samples += samples;
@@ -140,12 +140,21 @@ fn train_lane(
     Ok(sums)
 }
 
-/// Returns the work that a lane with `blocks` blocks does in the clock with index `part` within an epoch.
-fn work_in_clock(state: &TrainingState, blocks: usize, part: usize) -> ClockWork {
+/// Returns the work of `lane` in a training clock.
+fn work_in_clock(state: &TrainingState, lane: &Lane, clock: usize) -> Vec<Visit> {
+    let (algorithm, parts) = (&state.algorithm, state.plan.clocks_per_epoch);
+    let (order, part) =
+        (block_order(state.run.seed, lane.number, clock / parts, lane.locals.len()), clock % parts);
     match state.plan.row_blocks.len() {
-        0 if blocks > 1 && state.algorithm.needs_full_pass(&state.params) => clock_work(blocks, 1, 0, false),
-        0 => clock_work(blocks, state.plan.clocks_per_epoch, part, state.algorithm.plan().in_parts),
-        visits => ClockWork { blocks: 0..blocks, visits: [if visits > 1 { part } else { 0 }, visits] },
+        0 => visits_in_clock(
+            &order,
+            [part, parts],
+            algorithm.plan().in_parts,
+            algorithm.needs_full_pass(&state.params),
+        ),
+        visits => {
+            order.into_iter().map(|index| (index, [if visits > 1 { part } else { 0 }, visits])).collect()
+        }
     }
 }
 
@@ -167,21 +176,19 @@ fn prefetch(state: &TrainingState, hosted_index: usize, row_block: usize, clock:
         due.iter().map(|index| start + index * cells + row_block % cells).collect();
     let next = (hosted_index + 1) % state.lanes.len();
     let clock = clock + usize::from(next == 0);
-    let (epoch, part) = (clock / state.plan.clocks_per_epoch, clock % state.plan.clocks_per_epoch);
-    let Lane { number, blocks, locals, .. } = &state.lanes[next];
-    let order = block_order(state.run.seed, *number, epoch, locals.len());
+    let Lane { number, blocks, .. } = &state.lanes[next];
     let row_blocks = state.plan.row_blocks.len();
-    let (row_block, due) = match row_blocks {
-        0 => (0, work_in_clock(state, locals.len(), part).blocks),
+    let row_block = match row_blocks {
+        0 => 0,
         _ => {
             let per_lane = row_blocks / state.run.lanes;
             let offset = per_lane * (number + state.run.lanes - state.lanes[hosted_index].number);
-            ((row_block + offset + usize::from(next == 0)) % row_blocks, 0..locals.len())
+            (row_block + offset + usize::from(next == 0)) % row_blocks
         }
     };
     if let Some((_, start)) = blocks.cache_offset() {
-        let key = |index: &usize| start + index * cells + row_block % cells;
-        keys.extend(order[due].iter().take(PREFETCH_BLOCKS).map(key));
+        let key = |(index, _): &Visit| start + index * cells + row_block % cells;
+        keys.extend(work_in_clock(state, &state.lanes[next], clock).iter().take(PREFETCH_BLOCKS).map(key));
     }
     cache.prefetch(keys);
 }

@@ -214,6 +214,6 @@ mod tests {
         let config: logistic::Config = from_value(json!({"c": 3, "solver": "dual", "from": {}})).unwrap();
         assert_eq!((config.c, config.solver), (3.0, logistic::Solver::Dual));
         assert!(from_value::<logistic::Config>(json!({"c": "large"})).is_err());
-        assert!(from_value::<svm::Config>(json!({"solver": "pcg"})).is_err());
+        assert!(from_value::<svm::Config>(json!({"solver": "dual-pcg"})).is_err());
     }
 }

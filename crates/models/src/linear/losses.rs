@@ -2,6 +2,9 @@
 
 use super::pass::{Loss, exp};
 
+/// The minimum curvature h of a row. It keeps Σ h positive when every probability has saturated.
+pub(super) const MIN_CURVATURE: f64 = 1e-20;
+
 /// The logistic loss ln(1 + exp(−y z)), with y = 1 for class 1 and −1 for class 0.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct LogLoss;
@@ -26,6 +29,14 @@ impl Loss for LogLoss {
 /// The cross-entropy loss −ln softmax(z)_y.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct CrossEntropy;
+
+impl CrossEntropy {
+    /// Returns the second derivative with respect to a score, given the first.
+    #[inline(always)]
+    pub(super) fn curvature(slope: f64) -> f64 {
+        (slope.abs() * (1.0 - slope.abs())).max(MIN_CURVATURE)
+    }
+}
 
 impl Loss for CrossEntropy {
     /// Evaluates the loss with an approximate curvature. For the probabilities p of K classes, the Hessian is
@@ -75,6 +86,15 @@ impl Loss for CrossEntropy {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct SquaredHinge;
 
+impl SquaredHinge {
+    /// Returns the second derivative at the `deficit` 1 − y z, except that it decays gradually instead of dropping to 0.
+    #[inline(always)]
+    pub(super) fn smoothed_curvature(deficit: f64) -> f64 {
+        let overshoot = 10.0 * deficit.min(0.0);
+        2.0 / (1.0 + overshoot * overshoot)
+    }
+}
+
 impl Loss for SquaredHinge {
     const CONSTANT_CURVATURE: Option<f64> = Some(2.0);
 
@@ -98,4 +118,17 @@ impl Loss for SquaredHinge {
 pub(crate) fn positive_column(class: u32, columns: usize) -> usize {
     // With a single column, class 1 maps to column 0 and class 0 maps to no column.
     if columns == 1 { (class as usize).wrapping_sub(1) } else { class as usize }
+}
+
+/// Returns whether `scores` predict `class`. The first of equal scores wins.
+#[inline(always)]
+pub(super) fn is_correct(scores: &[f64], class: usize) -> bool {
+    if let [margin] = scores {
+        return usize::from(*margin > 0.0) == class;
+    }
+    let own = scores[class];
+    scores
+        .iter()
+        .enumerate()
+        .fold(true, |wins, (other, score)| wins & ((*score < own) | (*score == own) & (other >= class)))
 }

@@ -30,6 +30,7 @@ use super::Bias;
 use super::cholesky::row_start;
 use super::settings::Standardize;
 use crate::details::table;
+use dunlin::algorithm::Plan;
 use dunlin::algorithm::metadata::TableNote;
 use dunlin::table::Type;
 use dunlin::{Axis, Params, Shape, Sums, TableSpec};
@@ -294,13 +295,13 @@ impl Plbfgs {
         Plbfgs { is_transposed: true, ..self }
     }
 
-    /// Returns the model's table `weights` followed by the solver's working tables.
-    pub(crate) fn tables(&self, weights: TableSpec) -> Vec<TableSpec> {
+    /// Returns the plan for `rows` training rows. Its tables are the model's `weights` and the solver's working tables.
+    pub(crate) fn plan(&self, weights: TableSpec, rows: usize) -> Plan {
         let Plbfgs { inputs, outputs, .. } = *self;
         let working_table = |name: &str, rows, width| {
             TableSpec::new(name, rows, width).element(Type::F64).axis(Axis::Whole).working()
         };
-        vec![
+        let tables = vec![
             weights,
             working_table("trial", inputs, outputs),
             working_table("gradient", inputs, outputs),
@@ -309,7 +310,15 @@ impl Plbfgs {
             working_table("feature_scales", inputs, 3),
             working_table("search_vectors", HISTORY + 2 * self.history_size, inputs * outputs),
             working_table("search_state", 1, size_of::<State>() / size_of::<f64>()),
-        ]
+        ];
+        let multipliers = if self.uses_multipliers() { rows * outputs } else { 0 };
+        Plan { local_bytes: (size_of::<f32>() * multipliers) as f64, ..Plan::new(tables) }
+    }
+
+    /// Returns the peak bytes of the temporary vectors and factorizations with which a direction is computed.
+    pub(crate) fn working_bytes(self) -> usize {
+        let vectors = 6 + if self.objective.is_l1 { self.history_size } else { 0 };
+        size_of::<f64>() * self.outputs * (vectors * self.inputs + row_start(self.dense_block_size))
     }
 
     /// Returns the penalty of the model's weights and a lower bound on the optimum.

@@ -3,6 +3,7 @@
 //! (`newton`), dual coordinate ascent (`dual`) and preconditioned conjugate gradients on sharded weights
 //! (`pcg`).
 
+use super::pcg::Pcg;
 use super::plbfgs::{Loss, Objective, Plbfgs};
 use super::settings::{ExtendedConfig, ExtraSolver, Standardize};
 use super::{Bias, quasi_newton};
@@ -26,6 +27,9 @@ const MIN_SHARDED_FEATURES: usize = 1 << 15;
 /// The maximum mean number of nonzeros per row for the sharded solver `pcg`. Longer rows can have more
 /// correlated features than its dense block holds.
 const MAX_SHARDED_NONZEROS: usize = 256;
+
+/// With several outputs, the sharded solver `pcg` needs more memory than `plbfgs` if a lane has more rows per feature.
+const MAX_SHARDED_ROWS_PER_FEATURE: usize = 8;
 
 /// Up to this number of weights, the working memory of `pcg` for `ds-softmax` is at most 40 MB.
 const MAX_SMALL_MODEL_WEIGHTS: usize = 1 << 21;
@@ -66,38 +70,55 @@ impl<C> ExtendedConfig<C> {
         }
     }
 
-    /// Returns whether `logistic` uses `pcg`, which `auto` prefers to `plbfgs` for many features and short
-    /// rows.
+    /// Returns the sharded solver `pcg` or else `plbfgs`, or neither to let the model choose among its other solvers.
     ///
     /// # Errors
-    /// Returns [`Error::Usage`] if `pcg` is requested where it cannot run.
-    pub(crate) fn selects_sharded_pcg(
+    /// Returns [`Error::Usage`] if `pcg` is requested where it cannot run, and the errors of
+    /// [`ExtendedConfig::select_plbfgs`].
+    pub(crate) fn select_preconditioned(
         &self,
-        objective: &Objective,
+        objective: Objective,
         is_solver_auto: bool,
         context: &TrainingContext,
-    ) -> Result<bool> {
-        let is_synchronous = matches!(context.strategy, StrategyKind::AllReduce | StrategyKind::Bsp);
-        let (is_supported, shape) = (is_synchronous && !objective.is_l1, context.shape);
-        match self.extra_solver {
-            Some(ExtraSolver::Pcg) if !is_supported => Err(Error::Usage(format!(
-                "{}: solver=pcg needs penalty=l2 and --strategy allreduce or bsp; use solver=auto otherwise",
-                objective.model
-            ))),
-            Some(solver) => Ok(solver == ExtraSolver::Pcg),
-            None => {
-                let nonzeros_per_row = shape.entries / shape.rows.max(1);
-                let is_wide_and_sparse =
-                    shape.columns >= MIN_SHARDED_FEATURES && nonzeros_per_row <= MAX_SHARDED_NONZEROS;
-                let is_faster = nonzeros_per_row < shape.rows
-                    && (context.lanes > 1 || !has_better_solver(objective, context));
-                Ok(self.rules_version >= 3
-                    && is_solver_auto
-                    && is_supported
-                    && is_wide_and_sparse
-                    && is_faster)
+    ) -> Result<(Option<Pcg>, Option<Plbfgs>)> {
+        let unmet_requirement = match context.strategy {
+            _ if objective.is_l1 => Some("penalty=l2"),
+            _ if objective.loss == Loss::Hinge => Some("loss=squared_hinge"),
+            StrategyKind::AllReduce | StrategyKind::Bsp => None,
+            _ => Some("--strategy allreduce or bsp"),
+        };
+        let is_sharded = match (self.extra_solver, unmet_requirement) {
+            (Some(ExtraSolver::Pcg), Some(requirement)) => {
+                let model = objective.model;
+                return Err(Error::Usage(format!(
+                    "{model}: solver=pcg needs {requirement}; use solver=auto otherwise"
+                )));
             }
+            (None, None) => is_solver_auto && self.prefers_sharded_pcg(&objective, context),
+            (solver, _) => solver == Some(ExtraSolver::Pcg),
+        };
+        match is_sharded {
+            true => Ok((Some(Pcg::new(objective, context.shape)), None)),
+            false => Ok((None, self.select_plbfgs(objective, is_solver_auto, context)?)),
         }
+    }
+
+    /// Returns whether `auto` uses the sharded solver `pcg`, which it prefers to `plbfgs` for many features and short rows.
+    fn prefers_sharded_pcg(&self, objective: &Objective, context: &TrainingContext) -> bool {
+        let (shape, lanes) = (context.shape, context.lanes);
+        let nonzeros_per_row = shape.entries / shape.rows.max(1);
+        if shape.columns < MIN_SHARDED_FEATURES
+            || nonzeros_per_row > MAX_SHARDED_NONZEROS
+            || nonzeros_per_row >= shape.rows
+        {
+            return false;
+        }
+        if objective.loss == Loss::Logistic {
+            return self.rules_version >= 3 && (lanes > 1 || !has_better_solver(objective, context));
+        }
+        let (_, outputs) = objective.dimensions(shape);
+        let saves_memory = outputs == 1 || shape.rows / lanes <= MAX_SHARDED_ROWS_PER_FEATURE * shape.columns;
+        self.rules_version >= 5 && saves_memory && !has_better_solver(objective, context)
     }
 
     /// Returns whether `auto` uses `pcg` for `ds-softmax`. Its working memory is five values per weight, and

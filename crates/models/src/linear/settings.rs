@@ -13,20 +13,20 @@ use serde_json::{Map, Value};
 pub(crate) const STANDARDIZE: Setting = setting(
     "standardise",
     "auto, true or false",
-    "penalizes the weights of numeric features as if these had unit variance (solver=plbfgs); auto: for tabular data, unless c, \
+    "penalizes the weights of numeric features as if these had unit variance (solver=plbfgs or pcg); auto: for tabular data, unless c, \
      bias or another solver is set",
 );
 
 pub(crate) const AUTO_RULES: Setting = setting(
     "auto_rules",
-    "1 to 4",
+    "1 to 5",
     "version of the rules that resolve auto; stored runs keep their version, and with it their solver and intercept",
 )
 .before("1");
 
 /// The version of `auto_rules` for new runs. Version 2 added `plbfgs` and the default intercept, version 3
-/// added `pcg`, and version 4 added `dual-pcg`.
-const LATEST_RULES_VERSION: u8 = 4;
+/// added `pcg`, version 4 added `dual-pcg`, and version 5 extended `pcg` to `softmax` and `svm`.
+const LATEST_RULES_VERSION: u8 = 5;
 
 /// Whether the penalty applies to the weights of standardized features.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -59,7 +59,7 @@ impl ExtraSolver {
 /// The public `Config` of a linear classifier.
 pub(crate) trait BaseConfig: Settings {
     /// The solvers that the model offers besides those of its `Solver` enum.
-    const EXTRA_SOLVERS: &[ExtraSolver] = &[ExtraSolver::Plbfgs];
+    const EXTRA_SOLVERS: &[ExtraSolver] = &[ExtraSolver::Plbfgs, ExtraSolver::Pcg];
     /// Whether its `bias` is a `bool`, which cannot hold `auto`.
     const HAS_BOOLEAN_BIAS: bool = false;
     /// The solvers that can start from a parent. The others derive their weights from dual variables or assume that

@@ -31,10 +31,10 @@
 
 mod direction;
 
-use super::kernel::Losses;
 use super::{Logistic, Penalty, WEIGHTS};
 use crate::kernel::Rows;
 use crate::linear::cholesky::row_start;
+use crate::linear::log_loss::Losses;
 use crate::linear::{dot, parabola_minimizer};
 use direction::{Hessian, l1_direction, l2_direction};
 use dunlin::table::Type;

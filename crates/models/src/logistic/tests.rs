@@ -8,7 +8,7 @@ use dunlin::algorithm::serial::Serial;
 use dunlin::data::{Contents, UNKNOWN};
 use dunlin::rng::stream;
 
-pub(super) fn reference_data(blocks: usize, is_dense: bool) -> Data {
+fn reference_data(blocks: usize, is_dense: bool) -> Data {
     let (rows, labels) = rows(200, 20, 2);
     data(&rows, &labels, 2, blocks, is_dense)
 }
@@ -28,7 +28,7 @@ fn serial(config: Config, data: Data, lanes: usize) -> Serial<Logistic> {
 /// LogisticRegression(C=C, penalty="l2", solver="newton-cg", fit_intercept=False, tol=1e-12)   # scikit-learn 1.9.1
 /// LogisticRegression(C=C, penalty="l1", solver="liblinear", fit_intercept=False, tol=1e-12)
 /// ```
-pub(super) const OPTIMA: [(Penalty, f64, bool, f64); 8] = [
+pub(crate) const OPTIMA: [(Penalty, f64, bool, f64); 8] = [
     (Penalty::L2, 1.0, false, 57.323_915_168_461),
     (Penalty::L2, 1.0, true, 56.471_714_245_409),
     (Penalty::L2, 0.1, false, 9.556_798_720_457),

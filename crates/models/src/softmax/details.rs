@@ -17,9 +17,9 @@ pub(super) const ABOUT: ModelInfo = ModelInfo {
         INTERCEPT,
         setting(
             "solver",
-            "auto, plbfgs, newton, dual or lbfgs",
-            "preconditioned L-BFGS, quasi-Newton steps with a full curvature matrix, dual coordinate ascent or plain L-BFGS; auto: \
-             plbfgs unless newton or dual is faster",
+            "auto, pcg, plbfgs, newton, dual or lbfgs",
+            "conjugate gradients on sharded features, preconditioned L-BFGS, quasi-Newton steps with a full curvature matrix, \
+             dual coordinate ascent or plain L-BFGS; auto: plbfgs, or pcg for many sparse features, unless newton or dual is faster",
         ),
         TOLERANCE,
         setting("history", "1 to 100, steps", "for solver=lbfgs: the number of past steps to keep"),

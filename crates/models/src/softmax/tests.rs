@@ -51,7 +51,7 @@ fn weights_from_duals(run: &Serial<Softmax>) -> Vec<f64> {
 /// X = array of 200 x 20 draws (see Lcg, s = 7), |x| < .5 set to 0; y = argmax_k(x[4k:4k+4].sum() + draw())
 /// LogisticRegression(C=C, fit_intercept=False, max_iter=10000, tol=1e-10).fit(X, y)   # scikit-learn 1.9.1
 /// ```
-const OPTIMA: [(f64, Bias, f64); 6] = [
+pub(crate) const OPTIMA: [(f64, Bias, f64); 6] = [
     (1.0, Bias::None, 152.515_961_796_828),
     (0.1, Bias::None, 23.636_499_180_722),
     (10.0, Bias::None, 1_165.788_813_514_009),

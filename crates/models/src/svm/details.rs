@@ -19,9 +19,9 @@ pub(super) const ABOUT: ModelInfo = ModelInfo {
         INTERCEPT,
         setting(
             "solver",
-            "auto, plbfgs, newton or dual",
-            "preconditioned L-BFGS, Newton's method (squared_hinge only) or dual coordinate ascent; \
-             auto: plbfgs unless newton or dual is faster",
+            "auto, pcg, plbfgs, newton or dual",
+            "conjugate gradients on sharded features, preconditioned L-BFGS, Newton's method or dual coordinate ascent; pcg and \
+             newton need squared_hinge; auto: plbfgs, or pcg for many sparse features, unless newton or dual is faster",
         )
         .before("dual"),
         TOLERANCE,

@@ -29,7 +29,7 @@ fn serial(config: Config, data: Data, lanes: usize) -> Serial<Svm> {
 ///
 /// In the first case `LinearSVC` does not converge and stops at 45.92. That value comes from a separate
 /// double-precision implementation with a duality gap below 1e-11.
-const OPTIMA: [(Loss, f64, f64); 4] = [
+pub(crate) const OPTIMA: [(Loss, f64, f64); 4] = [
     (Loss::Hinge, 1.0, 45.913_545_351_6),
     (Loss::Hinge, 0.1, 8.149_209_499_506),
     (Loss::SquaredHinge, 1.0, 48.388_811_306_527),

@@ -86,9 +86,8 @@ impl OnDisk {
         *lock(&self.stores) = None;
     }
 
-    /// Creates a store for the blocks of an incoming lane.
-    pub(super) fn new_store(&self) -> Result<BlockStore> {
-        BlockStore::new(&self.scratch)
+    pub(super) fn scratch(&self) -> &Scratch {
+        &self.scratch
     }
 
     /// Claims the blocks of the `hosted` lanes, splits them into cells, lets the model reorder their rows and

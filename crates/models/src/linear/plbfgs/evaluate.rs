@@ -21,13 +21,12 @@ use super::outer_products::{Layout, OuterProducts};
 use super::{DENSE_BLOCK, FEATURES, GRADIENT, Loss, LossSums, MOMENTS, Plbfgs, State, TRIAL};
 use crate::kernel::Rows;
 use crate::linear::cholesky::axpy;
-use crate::linear::losses::{CrossEntropy, LogLoss, positive_column};
+use crate::linear::losses::{
+    CrossEntropy, LogLoss, MIN_CURVATURE, SquaredHinge, is_correct, positive_column,
+};
 use crate::linear::pass::Loss as _;
 use dunlin::{Block, Params, Sums, TableMut};
 use dunlin_math::isa::{Kernel, run_at};
-
-/// The minimum curvature h of a row. It keeps Σ h positive when every probability has saturated.
-const MIN_CURVATURE: f64 = 1e-20;
 
 impl Plbfgs {
     /// Adds a block's share of this epoch's sums. `multipliers` is block-local state that only hinge losses
@@ -98,7 +97,7 @@ impl RowLosses<'_> {
             };
             self.accumulate(c, [loss; 3]);
             for (slope, curvature) in scores.iter_mut().zip(curvatures) {
-                *curvature = c * (slope.abs() * (1.0 - slope.abs())).max(MIN_CURVATURE);
+                *curvature = c * CrossEntropy::curvature(*slope);
                 *slope *= c;
             }
             return;
@@ -118,8 +117,7 @@ impl RowLosses<'_> {
         let hinge = deficit.max(0.0);
         if self.multipliers.is_empty() {
             self.accumulate(c, [hinge * hinge; 3]);
-            let overshoot = 10.0 * (deficit - hinge);
-            return (2.0 * hinge, 2.0 / (1.0 + overshoot * overshoot));
+            return (2.0 * hinge, SquaredHinge::smoothed_curvature(deficit));
         }
         let State { smoothing, multiplier_update_smoothing, .. } = self.state;
         let (exact_loss, quadratic_coefficient, max_multiplier) = match self.loss {
@@ -148,19 +146,6 @@ impl RowLosses<'_> {
         self.total.loss.smooth += c * smooth;
         self.total.loss.tangent_bound += c * tangent_bound;
     }
-}
-
-/// Returns whether `scores` predict `class`. The first of equal scores wins.
-#[inline(always)]
-fn is_correct(scores: &[f64], class: usize) -> bool {
-    if let [margin] = scores {
-        return usize::from(*margin > 0.0) == class;
-    }
-    let own = scores[class];
-    scores
-        .iter()
-        .enumerate()
-        .fold(true, |wins, (other, score)| wins & ((*score < own) | (*score == own) & (other >= class)))
 }
 
 /// The kernel that evaluates the trial point on the rows of one block.

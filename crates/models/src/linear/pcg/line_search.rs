@@ -1,9 +1,9 @@
 //! The line search: Newton's method on the slope, safeguarded by a bracket. It uses only the cached scores.
 
-use super::{Epoch, RowState};
-use crate::logistic::kernel::Losses;
+use super::Epoch;
+use super::rows::Evaluate;
 use dunlin::Result;
-use dunlin_math::isa::{Kernel, run_at};
+use dunlin_math::isa::run_at;
 
 /// The search ends once at most this fraction of the initial slope remains. Conjugate directions need
 /// accurate steps.
@@ -16,7 +16,7 @@ const MAX_STEP_RATIO: f64 = 16.0;
 const RELATIVE_ROUNDING_ERROR: f64 = 1e-7;
 
 /// The objective at one step along the direction.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Debug)]
 pub(super) struct Trial {
     pub(super) step: f64,
     /// C times the summed loss.
@@ -25,78 +25,43 @@ pub(super) struct Trial {
     objective: f64,
     slope: f64,
     curvature: f64,
-    /// The first two derivatives of `loss` with respect to the intercept.
-    pub(super) intercept_slope: f64,
-    pub(super) total_curvature: f64,
-}
-
-/// A kernel that sets the rows' residuals r and curvatures h at a step. With u as the derivatives of the
-/// scores, it returns the loss, Σ r u, Σ h u², Σ r and Σ h.
-struct Evaluate<'a> {
-    state: &'a mut RowState,
-    classes: &'a [u32],
-    weights: &'a [f32],
-    step: f64,
-}
-
-impl Kernel for Evaluate<'_> {
-    type Out = [f64; 5];
-
-    #[inline(always)]
-    fn run(self) -> [f64; 5] {
-        let Evaluate {
-            state: RowState { scores, score_derivatives, residuals, curvatures },
-            classes,
-            weights,
-            step,
-        } = self;
-        residuals.resize(scores.len(), 0.0);
-        curvatures.resize(scores.len(), 0.0);
-        for ((margin, score), score_derivative) in residuals.iter_mut().zip(&*scores).zip(&*score_derivatives)
-        {
-            *margin = (score + step * score_derivative) as f32;
-        }
-        let mut sums =
-            [Losses { margins: residuals, classes, weights, curvatures }.run(), 0.0, 0.0, 0.0, 0.0];
-        for ((residual, curvature), score_derivative) in
-            residuals.iter().zip(&*curvatures).zip(&*score_derivatives)
-        {
-            let (residual, curvature) = (f64::from(*residual), f64::from(*curvature));
-            sums[1] += residual * score_derivative;
-            sums[2] += curvature * score_derivative * score_derivative;
-            sums[3] += residual;
-            sums[4] += curvature;
-        }
-        sums
-    }
+    /// The first two derivatives of `loss` with respect to each output's intercept.
+    pub(super) intercept_slopes: Vec<f64>,
+    pub(super) total_curvatures: Vec<f64>,
 }
 
 impl Epoch<'_, '_> {
     /// Evaluates the objective at `step` and stores the rows' residuals and curvatures at that step.
     pub(super) fn evaluate(&mut self, step: f64) -> Result<Trial> {
-        let (isa, c) = (self.solver.isa, self.solver.objective.c);
+        let super::Pcg { isa, objective, outputs, .. } = *self.solver;
         let mut lane_sums = Vec::new();
         for (index, (states, lane)) in self.rows.iter_mut().zip(&self.lanes).enumerate() {
-            let mut lane_sum = [&[0.0; 5][..], &lane.penalty_products].concat();
-            for (state, block) in states.iter_mut().zip(self.group.labels(index)) {
-                let sums =
-                    run_at(isa, Evaluate { state, classes: block.classes(), weights: block.weights(), step });
-                lane_sum.iter_mut().zip(sums).for_each(|(total, sum)| *total += c * sum);
+            let mut lane_sum = vec![0.0; 3 + 2 * outputs];
+            for (state, labels) in states.iter_mut().zip(self.group.labels(index)) {
+                let sums = run_at(isa, Evaluate { state, labels, loss: objective.loss, outputs, step });
+                lane_sum.iter_mut().zip(sums).for_each(|(total, sum)| *total += objective.c * sum);
             }
+            lane_sum
+                .extend([0, 1].map(|k| lane.iter().map(|output| output.penalty_products[k]).sum::<f64>()));
             lane_sums.push(lane_sum);
         }
         let sums = self.group.sum(&lane_sums)?;
-        let scaled_direction = self.solver.intercept_coefficient() * self.shared_state.intercept_direction;
-        let weight_dot_direction = sums[5] + scaled_direction * self.shared_state.intercept;
-        let direction_norm_squared = sums[6] + scaled_direction * self.shared_state.intercept_direction;
+        let (residuals, rest) = sums[3..].split_at(outputs);
+        let (curvatures, products) = rest.split_at(outputs);
+        let (mut weight_dot_direction, mut direction_norm_squared) = (products[0], products[1]);
+        for shared in &self.shared_states {
+            let scaled_direction = self.solver.intercept_coefficient() * shared.intercept_direction;
+            weight_dot_direction += scaled_direction * shared.intercept;
+            direction_norm_squared += scaled_direction * shared.intercept_direction;
+        }
         Ok(Trial {
             step,
             loss: sums[0],
             objective: sums[0] + step * (weight_dot_direction + 0.5 * step * direction_norm_squared),
             slope: weight_dot_direction + step * direction_norm_squared - sums[1],
             curvature: direction_norm_squared + sums[2],
-            intercept_slope: -sums[3],
-            total_curvature: sums[4].max(f64::MIN_POSITIVE),
+            intercept_slopes: residuals.iter().map(|sum| -sum).collect(),
+            total_curvatures: curvatures.iter().map(|sum| sum.max(f64::MIN_POSITIVE)).collect(),
         })
     }
 
@@ -110,7 +75,7 @@ impl Epoch<'_, '_> {
         if start.slope >= 0.0 {
             return Ok(start);
         }
-        let (mut trial, mut too_short_step, mut too_long_step) = (start, 0.0, f64::INFINITY);
+        let (mut trial, mut too_short_step, mut too_long_step) = (start.clone(), 0.0, f64::INFINITY);
         let mut previous_change = f64::INFINITY;
         for _ in 0..MAX_TRIALS {
             let newton_step = trial.step - trial.slope / trial.curvature;

@@ -6,16 +6,19 @@
 //! ```
 //!
 //! S is diagonal except in a small dense block of the highest-variance features, which every lane holds. The
-//! block is estimated from a sample of rows that does not depend on the lanes.
+//! block is estimated from a sample of rows that does not depend on the lanes. Each output has its own M, with the
+//! same features in its block.
 
+use super::kernels::Moments;
 use super::line_search::Trial;
-use super::{Epoch, Feature};
+use super::rows::initial_curvature;
+use super::{Epoch, Feature, Pcg};
 use crate::linear::Bias;
 use crate::linear::cholesky::{factorize, rescale_to_diagonal, row_start, solve_vector};
 use crate::linear::pass::add_outer_product;
 use crate::linear::plbfgs::{FeatureStatistics, MAX_SCORE_CHANGE, RIDGE};
-use dunlin::Result;
 use dunlin::sharding::LocalRows;
+use dunlin::{Block, Result};
 use dunlin_math::isa::{Isa, Kernel, run_at};
 use dunlin_math::loops::ln;
 use serde::{Deserialize, Serialize};
@@ -47,12 +50,6 @@ impl Preconditioner {
         self.block_features.len()
     }
 
-    /// Records an iteration that ended at `trial`, and returns whether the preconditioner is out of date.
-    pub(super) fn advance(&mut self, trial: &Trial) -> bool {
-        self.age += 1;
-        self.age >= MAX_AGE || !is_close(trial.total_curvature, self.total_curvature)
-    }
-
     /// Multiplies the dense block's part of a vector by A⁻¹.
     pub(super) fn solve_block(&self, isa: Isa, vector: &mut [f64]) {
         run_at(isa, Solve { factor: &self.factor, vector });
@@ -77,6 +74,18 @@ impl Preconditioner {
         let shift = (total_curvature * inverse * gradient + kappa * mean_dot_gradient)
             / (1.0 + kappa * mean_dot_mean);
         (shift, inverse * (gradient - total_curvature * (mean_dot_gradient - shift * mean_dot_mean)))
+    }
+}
+
+impl Feature {
+    /// Sets the feature's part of the preconditioner, given Σ h x, Σ h x² and Σ h.
+    fn set_curvature(&mut self, moments: [f64; 2], total_curvature: f64) {
+        let scatter = scatter(moments, total_curvature);
+        self.mean = moments[0] / total_curvature;
+        self.inverse_diagonal = 1.0 / (self.penalty_coefficient + scatter);
+        self.preconditioned_mean = self.inverse_diagonal * self.mean;
+        self.search_radius =
+            (MAX_SCORE_CHANGE / (scatter / total_curvature).sqrt().min(self.geometric_mean.into())) as f32;
     }
 }
 
@@ -159,8 +168,8 @@ impl Kernel for CountFeatures<'_> {
     }
 }
 
-/// A kernel that adds h x xᵀ of the sampled rows to a triangle over the dense block and a last feature that
-/// is always 1.
+/// A kernel that adds h x xᵀ of the sampled rows to each output's triangle over the dense block and a last
+/// feature that is always 1.
 struct SampleBlock<'a> {
     rows: LocalRows<'a>,
     curvatures: &'a [f32],
@@ -168,7 +177,7 @@ struct SampleBlock<'a> {
     /// The one-based position in the block of each local feature, or 0.
     positions: &'a [u16],
     size: usize,
-    triangle: &'a mut [f64],
+    triangles: &'a mut [Vec<f64>],
 }
 
 impl Kernel for SampleBlock<'_> {
@@ -178,8 +187,9 @@ impl Kernel for SampleBlock<'_> {
     fn run(self) {
         let first_row = self.rows.block().first_row;
         let mut entries = Vec::new();
-        for row in
-            (first_row.next_multiple_of(self.stride) - first_row..self.curvatures.len()).step_by(self.stride)
+        let rows = self.curvatures.chunks_exact(self.triangles.len()).enumerate();
+        for (row, curvatures) in
+            rows.skip(first_row.next_multiple_of(self.stride) - first_row).step_by(self.stride)
         {
             let (columns, values) = self.rows.row(row);
             entries.clear();
@@ -189,21 +199,32 @@ impl Kernel for SampleBlock<'_> {
                 }
             }
             entries.push((self.size, 1.0));
-            add_outer_product(&entries, f64::from(self.curvatures[row]), self.triangle);
+            for (triangle, curvature) in self.triangles.iter_mut().zip(curvatures) {
+                add_outer_product(&entries, f64::from(*curvature), triangle);
+            }
         }
     }
 }
 
 impl Epoch<'_, '_> {
     /// Creates the owned features, chooses the dense block and computes the preconditioner at zero weights,
-    /// where a row's curvature is C / 4 times its weight.
-    pub(super) fn initialize_preconditioner(&mut self, total_curvature: f64) -> Result<()> {
+    /// where a row's curvature is proportional to its weight.
+    pub(super) fn initialize_preconditioner(&mut self) -> Result<()> {
+        let Pcg { objective, outputs, .. } = *self.solver;
+        let curvature = objective.c * initial_curvature(objective.loss, outputs);
+        // The rows' own curvatures are rounded, which would spoil the variance of a feature with a large mean.
+        let block_total =
+            |block: &Block| curvature * (0..block.classes().len()).map(|row| block.weight(row)).sum::<f64>();
+        let lane_totals =
+            (0..self.lanes.len()).map(|lane| vec![self.group.labels(lane).iter().map(block_total).sum()]);
+        let total_curvature = self.group.sum(&lane_totals.collect::<Vec<_>>())?[0].max(f64::MIN_POSITIVE);
+
         let (mut ones, mut non_binary) = (Vec::new(), Vec::new());
         for (lane, states) in self.rows.iter().enumerate() {
             let length = self.group.features(lane).len();
             let (mut lane_ones, mut lane_non_binary) = (vec![[0.0]; length], vec![[0.0; 4]; length]);
             self.group.for_each_block(lane, &mut |block, rows| {
-                let count = states[block].scores.len();
+                let count = states[block].scores.len() / outputs;
                 run_at(
                     self.solver.isa,
                     CountFeatures { rows, ones: &mut lane_ones, non_binary: &mut lane_non_binary, count },
@@ -212,9 +233,8 @@ impl Epoch<'_, '_> {
             ones.push(lane_ones);
             non_binary.push(lane_non_binary);
         }
-        self.group.reduce(&mut ones)?;
-        self.group.reduce(&mut non_binary)?;
-        let curvature = 0.25 * self.solver.objective.c;
+        self.group.reduce(&mut ones, 1)?;
+        self.group.reduce(&mut non_binary, 1)?;
         let summarize = |lane: usize, index: usize| {
             let ([ones], [count, sum, sum_of_squares, log]) = (ones[lane][index], non_binary[lane][index]);
             let moments = [ones + sum, ones + sum_of_squares];
@@ -233,17 +253,17 @@ impl Epoch<'_, '_> {
         };
         let totals: Vec<_> = (0..self.lanes.len()).map(lane_totals).collect();
         let totals = self.group.sum(&totals)?;
-        let should_standardize = self.solver.objective.standardize.resolve([totals[0], totals[1], totals[2]]);
+        let should_standardize = objective.standardize.resolve([totals[0], totals[1], totals[2]]);
 
         let (mut moments, mut lane_candidates) = (Vec::new(), Vec::new());
-        for (lane, state) in self.lanes.iter_mut().enumerate() {
+        for (lane, states) in self.lanes.iter_mut().enumerate() {
             let owned = &self.group.features(lane)[..self.group.owned(lane)];
             let (mut lane_moments, mut candidates) = (Vec::with_capacity(owned.len()), Vec::new());
-            state.features.reserve_exact(owned.len());
+            let mut features = Vec::with_capacity(owned.len());
             for (index, feature) in owned.iter().enumerate() {
                 let (statistics, sums, magnitude) = summarize(lane, index);
                 let coefficient = statistics.squared_scale(should_standardize);
-                state.features.push(Feature {
+                features.push(Feature {
                     penalty_coefficient: coefficient,
                     geometric_mean: magnitude as f32,
                     ..Feature::default()
@@ -257,6 +277,10 @@ impl Epoch<'_, '_> {
                 }
             }
             keep_highest(&mut candidates, self.solver.dense_block_size);
+            states
+                .iter_mut()
+                .zip(vec![features; outputs])
+                .for_each(|(state, features)| state.features = features);
             moments.push(lane_moments);
             lane_candidates.push(candidates.into_flattened());
         }
@@ -266,82 +290,92 @@ impl Epoch<'_, '_> {
         let mut block_features: Vec<u32> =
             candidates.into_iter().map(|[_, feature]| feature as u32).collect();
         block_features.sort_unstable();
-        for (lane, state) in self.lanes.iter_mut().enumerate() {
+        for (lane, states) in self.lanes.iter_mut().enumerate() {
             let owned = &self.group.features(lane)[..self.group.owned(lane)];
             let locate = |(position, feature)| Some((owned.binary_search(feature).ok()?, position));
-            state.block_features = block_features.iter().enumerate().filter_map(locate).collect();
+            let located = block_features.iter().enumerate().filter_map(locate).collect();
+            states.iter_mut().for_each(|state| state.block_features.clone_from(&located));
         }
-        self.shared_state.preconditioner.block_features = block_features;
-        self.set_preconditioner(&moments, total_curvature)
+        self.shared_states
+            .iter_mut()
+            .for_each(|shared| shared.preconditioner.block_features.clone_from(&block_features));
+        self.set_preconditioner(&moments, 1, &vec![total_curvature; outputs])
     }
 
-    /// Recomputes the preconditioner from the rows' current curvatures.
-    pub(super) fn refresh_preconditioner(&mut self, total_curvature: f64) -> Result<()> {
-        let (mut moments, c) = (Vec::new(), self.solver.objective.c);
+    /// Records an iteration that ended at `trial`, and recomputes the preconditioner if it is out of date.
+    pub(super) fn update_preconditioner(&mut self, trial: &Trial) -> Result<()> {
+        self.shared_states.iter_mut().for_each(|shared| shared.preconditioner.age += 1);
+        let previous = self.shared_states.iter().map(|shared| shared.preconditioner.total_curvature).sum();
+        if self.shared_states[0].preconditioner.age < MAX_AGE
+            && is_close(trial.total_curvatures.iter().sum(), previous)
+        {
+            return Ok(());
+        }
+        let (mut moments, Pcg { isa, objective, outputs, .. }) = (Vec::new(), *self.solver);
         for (lane, states) in self.rows.iter().enumerate() {
-            let mut sums = vec![[0.0; 2]; self.group.features(lane).len()];
+            let mut sums = vec![[0.0; 2]; self.group.features(lane).len() * outputs];
             self.group.for_each_block(lane, &mut |block, rows| {
-                for (row, curvature) in states[block].curvatures.iter().enumerate() {
-                    let ((columns, values), h) = (rows.row(row), c * f64::from(*curvature));
-                    for (column, value) in columns.iter().zip(values) {
-                        let ([sum, sum_of_squares], x) = (&mut sums[*column as usize], f64::from(*value));
-                        *sum += h * x;
-                        *sum_of_squares += h * x * x;
-                    }
-                }
+                let curvatures = &states[block].curvatures;
+                run_at(isa, Moments { rows, curvatures, outputs, c: objective.c, moments: &mut sums });
             })?;
             moments.push(sums);
         }
-        self.group.reduce(&mut moments)?;
-        self.set_preconditioner(&moments, total_curvature)
+        self.group.reduce(&mut moments, outputs)?;
+        self.set_preconditioner(&moments, outputs, &trial.total_curvatures)
     }
 
-    /// Sets the preconditioner, given Σ h x and Σ h x² of each lane's owned features, and Σ h.
-    fn set_preconditioner(&mut self, moments: &[Vec<[f64; 2]>], total_curvature: f64) -> Result<()> {
-        let (isa, size) = (self.solver.isa, self.shared_state.preconditioner.size());
+    /// Sets the preconditioner, given Σ h x and Σ h x² of each lane's owned features, and Σ h of each output. `moments`
+    /// has `width` entries per feature: one per output, or one for all.
+    fn set_preconditioner(
+        &mut self,
+        moments: &[Vec<[f64; 2]>],
+        width: usize,
+        total_curvatures: &[f64],
+    ) -> Result<()> {
+        let (isa, size) = (self.solver.isa, self.shared_states[0].preconditioner.size());
         let mut lane_sums = Vec::new();
         for (lane, moments) in moments.iter().enumerate() {
-            let mut lane_sum = self.sample_block(lane)?;
-            let state = &mut *self.lanes[lane];
-            for (feature, moments) in state.features.iter_mut().zip(moments) {
-                let scatter = scatter(*moments, total_curvature);
-                feature.mean = moments[0] / total_curvature;
-                feature.inverse_diagonal = 1.0 / (feature.penalty_coefficient + scatter);
-                feature.preconditioned_mean = feature.inverse_diagonal * feature.mean;
-                feature.search_radius = (MAX_SCORE_CHANGE
-                    / (scatter / total_curvature).sqrt().min(feature.geometric_mean.into()))
-                    as f32;
+            let mut lane_sum = Vec::new();
+            for (output, sample) in self.sample_block(lane)?.into_iter().enumerate() {
+                let (state, total_curvature) = (&mut self.lanes[lane][output], total_curvatures[output]);
+                let column = output % width;
+                for (feature, moments) in state.features.iter_mut().zip(moments.chunks_exact(width)) {
+                    feature.set_curvature(moments[column], total_curvature);
+                }
+                let mut exact = vec![[0.0; 3]; size];
+                for (index, position) in &state.block_features {
+                    let Feature { mean, penalty_coefficient: coefficient, .. } = state.features[*index];
+                    exact[*position] =
+                        [mean, scatter(moments[index * width + column], total_curvature), coefficient];
+                }
+                lane_sum.extend(sample.into_iter().chain(exact.into_flattened()));
             }
-            let mut exact = vec![[0.0; 3]; size];
-            for (index, position) in &state.block_features {
-                let Feature { mean, penalty_coefficient: coefficient, .. } = state.features[*index];
-                exact[*position] = [mean, scatter(moments[*index], total_curvature), coefficient];
-            }
-            lane_sum.extend(exact.into_flattened());
             lane_sums.push(lane_sum);
         }
         let sums = self.group.sum(&lane_sums)?;
-        let (sample, exact) = sums.split_at(row_start(size + 1));
-        let exact = exact.as_chunks::<3>().0;
-        let mut factor = estimate_block(sample, exact, total_curvature);
-        run_at(isa, Factorize(&mut factor, size));
+        for (output, sums) in sums.chunks_exact(row_start(size + 1) + 3 * size).enumerate() {
+            let (sample, exact) = sums.split_at(row_start(size + 1));
+            let (exact, total_curvature) = (exact.as_chunks::<3>().0, total_curvatures[output]);
+            let mut factor = estimate_block(sample, exact, total_curvature);
+            run_at(isa, Factorize(&mut factor, size));
 
-        let preconditioner = &mut self.shared_state.preconditioner;
-        (preconditioner.factor, preconditioner.total_curvature, preconditioner.age) =
-            (factor, total_curvature, 0);
-        let mut means: Vec<f64> = exact.iter().map(|[mean, ..]| *mean).collect();
-        preconditioner.solve_block(isa, &mut means);
-        for lane in &mut self.lanes {
-            lane.block_features
-                .iter()
-                .for_each(|(index, position)| lane.features[*index].preconditioned_mean = means[*position]);
+            let preconditioner = &mut self.shared_states[output].preconditioner;
+            (preconditioner.factor, preconditioner.total_curvature, preconditioner.age) =
+                (factor, total_curvature, 0);
+            let mut means: Vec<f64> = exact.iter().map(|[mean, ..]| *mean).collect();
+            preconditioner.solve_block(isa, &mut means);
+            for state in self.lanes.iter_mut().map(|lane| &mut lane[output]) {
+                for (index, position) in &state.block_features {
+                    state.features[*index].preconditioned_mean = means[*position];
+                }
+            }
         }
         Ok(())
     }
 
     /// Returns the sums of [`SampleBlock`] over the rows of a hosted lane.
-    fn sample_block(&self, lane: usize) -> Result<Vec<f64>> {
-        let block_features = &self.shared_state.preconditioner.block_features;
+    fn sample_block(&self, lane: usize) -> Result<Vec<Vec<f64>>> {
+        let block_features = &self.shared_states[0].preconditioner.block_features;
         // Few features are in the dense block, so a one-hash Bloom filter rules out most of the others
         // without a search.
         let mut bloom_filter = [false; 1 << 14];
@@ -354,11 +388,11 @@ impl Epoch<'_, '_> {
         };
         let positions: Vec<u16> = self.group.features(lane).iter().map(position).collect();
         let (size, stride) = (block_features.len(), self.solver.sample_stride);
-        let mut sums = vec![0.0; row_start(size + 1)];
+        let mut sums = vec![vec![0.0; row_start(size + 1)]; self.solver.outputs];
         self.group.for_each_block(lane, &mut |block, rows| {
             let curvatures = &self.rows[lane][block].curvatures;
             let kernel =
-                SampleBlock { rows, curvatures, stride, positions: &positions, size, triangle: &mut sums };
+                SampleBlock { rows, curvatures, stride, positions: &positions, size, triangles: &mut sums };
             run_at(self.solver.isa, kernel);
         })?;
         Ok(sums)
