@@ -116,10 +116,10 @@ pub(crate) trait Rows {
     fn transpose_multiply(&mut self, vector: Vec<f64>, out: &mut [f64]);
 }
 
-/// The solver state of one lane, including the values that it last added to the shared tables.
+/// The solver state of one block, including the values that it last added to the shared tables.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct ProximalState {
-    /// The gradient over the lane's rows; empty before the first clock.
+    /// The gradient over the block's rows; empty before the first clock.
     gradient: Vec<f64>,
     bound_sums: [f64; BOUND_SUMS],
     /// The reciprocal of the step size, L'.
@@ -130,7 +130,7 @@ pub(crate) struct ProximalState {
 }
 
 impl ProximalState {
-    /// Runs one clock of one lane: publishes its gradient, then takes a proximal step on the weights it owns.
+    /// Publishes a block's gradient. The lane's last block then takes a proximal step on the weights that the lane owns.
     /// `first_clock` is the clock in which the power iterations started.
     pub(crate) fn step<R: Rows>(
         &mut self,
@@ -148,7 +148,9 @@ impl ProximalState {
                 problem.loss_scale() * R::MAX_CURVATURE * eigenvalue * (1.0 + max_delay as f64);
         }
         self.publish_gradient(problem, params, rows);
-        self.proximal_step(problem, unit, params);
+        if unit.is_last_visit() {
+            self.proximal_step(problem, unit, params);
+        }
     }
 
     fn publish_gradient(&mut self, problem: &impl Problem, params: &mut Params, rows: &mut impl Rows) {

@@ -22,14 +22,14 @@ fn train(
     config: &Config,
     customize: impl Fn(&mut Run),
 ) -> Outcome {
-    let options = ReadOptions { blocks: lanes, ..ReadOptions::default() };
-    let source = Source::new(read(DATA, &options, None).expect("synthetic data"), None);
     let mut run =
         Run { workers, lanes, eval_every: 20, ..crate::run("logistic", DATA).expect("the name exists") };
     run.strategy = strategy.parse().expect("a strategy");
     run.settings = serde_json::to_value(config).expect("a value");
     run.stop.epochs = 20_000;
+    run.read = ReadOptions { blocks: lanes, ..ReadOptions::default() };
     customize(&mut run);
+    let source = Source::new(read(DATA, &run.read, None).expect("synthetic data"), None);
     crate::train(cluster, &run, &source).expect("trained")
 }
 
@@ -65,6 +65,16 @@ fn synchronous_strategies_match_newton_optimum() {
             );
         }
     }
+}
+
+#[test]
+fn several_blocks_per_lane_take_the_same_steps_as_one() {
+    let config = Config { penalty: Penalty::L1, c: 0.1, solver: Solver::Proximal, ..Config::default() };
+    let [one, several] = [2, 11].map(|blocks| {
+        let customize = |run: &mut Run| (run.read.blocks, run.stop.epochs) = (blocks, 10);
+        train(&Cluster::Threads(2), "bsp", [2, 2], &config, customize).metrics["train_objective"]
+    });
+    assert!((several / one - 1.0).abs() < 1e-6, "{several}, {one}");
 }
 
 /// One of three simulated workers is five times slower, so reads reach the staleness bound.
