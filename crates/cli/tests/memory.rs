@@ -17,6 +17,8 @@ fn on_disk_data_gives_identical_results() {
         (MF, "--workers 2 --lanes 3 --strategy bsp"),
         (MF, "--workers 2 --lanes 4 --strategy rotation"),
         (MF, "--workers 2 --lanes 4 --strategy rotation --cluster processes"),
+        (MF, "--workers 2 --lanes 2 --set solver=als --set rank=4"),
+        ("implicit --train sample:ratings --set rank=4", "--workers 2 --lanes 2 --blocks 7"),
         (LDA, "--workers 2 --lanes 3 --strategy bsp"),
         (LDA, "--workers 2 --lanes 2 --strategy rotation"),
     ];
@@ -54,6 +56,40 @@ fn blocks_are_chosen_to_fit_the_budget() {
     let train = "train logistic --train rows.svm --set solver=pcg --epochs 1 --memory 32MB";
     dir.run_line(&format!("{train} --blocks 1")).assert_exit(2).assert_error(&["the worker needs about"]);
     dir.run_line(train).assert_exit(0);
+}
+
+#[test]
+fn dual_variables_count_toward_the_budget_and_checkpoints_do_not_copy_them() {
+    let dir = TestDir::new();
+    // The dual variables take 154 MB.
+    let data = "synth:softmax?n=150000&columns=300&nonzeros=2&classes=256";
+    let train =
+        format!("train svm --train {data} --set solver=dual --blocks 16 --epochs 1 --checkpoint-epochs 1");
+    dir.run_line(&format!("{train} --out rejected --memory 100MB"))
+        .assert_exit(2)
+        .assert_error(&["the worker needs about"]);
+    for line in [&train, "train --resume --epochs 2"] {
+        let outcome = dir.run_line(&format!("{line} --out run --memory 250MB --json")).assert_exit(0).json();
+        let peak = outcome["peak_rss_mb"].as_f64().unwrap();
+        assert!(peak < 250.0, "{line}: {peak} MB");
+    }
+}
+
+#[test]
+fn blocks_affect_only_the_rounding_of_implicit() {
+    let train =
+        "train implicit --train sample:ratings --test sample:ratings-test --set rank=4 --epochs 3 --json";
+    let metrics = |flags: &str| {
+        TestDir::new().run_line(&format!("{train} {flags}")).assert_exit(0).json()["metrics"].take()
+    };
+    let expected = metrics("--workers 1");
+    for flags in ["--blocks 9 --memory 1GB", "--blocks 3 --lanes 2 --workers 2 --strategy bsp"] {
+        let actual = metrics(flags);
+        for (name, tolerance) in [("train_objective", 1e-5), ("test_ndcg", 1e-3)] {
+            let ratio = actual[name].as_f64().unwrap() / expected[name].as_f64().unwrap();
+            assert!((ratio - 1.0).abs() < tolerance, "{flags}: {actual}, {expected}");
+        }
+    }
 }
 
 /// The narrow table uses stored Gram matrices, and the wide one a pass over all blocks in every clock.

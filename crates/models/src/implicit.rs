@@ -46,7 +46,8 @@ pub use settings::Config;
 use settings::Density;
 pub(crate) use settings::Options;
 use solve::{CG_STEPS, ItemStep, PartialSums, SolveRows, SumKind, WeightedLoss};
-use std::sync::Arc;
+use std::borrow::Cow;
+use std::sync::{Arc, OnceLock};
 
 /// The entry in [`crate::MODELS`].
 pub(crate) const MODEL: dunlin::model::Model = dunlin::model::model_with::<Implicit, Options>();
@@ -77,16 +78,16 @@ pub struct Implicit {
     shape: Shape,
     /// Whether the table [`PAIR_COUNT`] exists.
     has_pair_count: bool,
+    /// Whether the pairs are in memory, so that their [`BlockCounts`] may be too.
+    is_in_memory: bool,
 }
 
-/// A block's counts, indexed by user (relative to the block's first user) and by item. They are rebuilt on
-/// demand instead of being serialized.
+/// A block's counts, indexed by user (relative to the block's first user) and by item. They are rebuilt after
+/// a resume or a lane migration, and for each use if the data is on disk.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct BlockCounts {
     #[serde(skip)]
-    by_user: CountLists,
-    #[serde(skip)]
-    by_item: CountLists,
+    lists: [OnceLock<CountLists>; 2],
 }
 
 impl Implicit {
@@ -117,14 +118,25 @@ impl Implicit {
         self.config.penalty(&self.shape, pairs)
     }
 
-    fn block_counts(&self, block: &Block, ratings: &Ratings) -> BlockCounts {
+    /// Returns the counts of a block by the rows of `table`, which is [`USERS`] or [`ITEMS`].
+    fn count_lists<'a>(
+        &self,
+        table: usize,
+        block: &Block,
+        ratings: &Ratings,
+        cache: &'a BlockCounts,
+    ) -> Cow<'a, CountLists> {
         let (first, alpha) = (block.first_row as u32, self.config.alpha as f32);
         let counts = ratings.users.iter().zip(&ratings.items).zip(&ratings.ratings);
-        let by_user = counts.clone().map(|((user, item), count)| (*user - first, *item, *count));
-        let by_item = counts.map(|((user, item), count)| (*item, *user - first, *count));
-        BlockCounts {
-            by_user: CountLists::new(block.rows(), by_user, alpha),
-            by_item: CountLists::new(self.items, by_item, alpha),
+        let counts = counts.map(|((user, item), count)| (*user - first, *item, *count));
+        let build = || match table {
+            USERS => CountLists::new(block.rows(), counts, alpha),
+            _ => CountLists::new(self.items, counts.map(|(user, item, count)| (item, user, count)), alpha),
+        };
+        if self.is_in_memory {
+            Cow::Borrowed(cache.lists[table].get_or_init(build))
+        } else {
+            Cow::Owned(build())
         }
     }
 
@@ -147,7 +159,10 @@ impl Implicit {
 }
 
 impl Build<Implicit> for Options {
-    fn build(&self, &TrainingContext { shape, .. }: &TrainingContext) -> Result<(Implicit, Plan)> {
+    fn build(
+        &self,
+        &TrainingContext { shape, at_hand: is_in_memory, .. }: &TrainingContext,
+    ) -> Result<(Implicit, Plan)> {
         self.config.check()?;
         if shape.kind != Kind::Ratings {
             return Err(Error::Usage(format!(
@@ -160,6 +175,7 @@ impl Build<Implicit> for Options {
             users: shape.rows,
             items: shape.columns,
             shape: shape.clone(),
+            is_in_memory,
             has_pair_count: self.density == Density::Pairs && self.config.regularisation == 0.0,
         };
         let plan = model.plan();
@@ -198,9 +214,10 @@ impl Algorithm for Implicit {
                 unit.block.id, self.users, self.items
             )));
         }
-        let block_counts = self.block_counts(unit.block, ratings);
+        let block_counts = BlockCounts::default();
         if self.has_pair_count {
-            params.table_mut::<f64>(PAIR_COUNT).row_mut(0)[0] += block_counts.by_user.pair_count() as f64;
+            let pairs = self.count_lists(USERS, unit.block, ratings, &block_counts).pair_count();
+            params.table_mut::<f64>(PAIR_COUNT).row_mut(0)[0] += pairs as f64;
         }
         Ok(block_counts)
     }
@@ -212,14 +229,10 @@ impl Algorithm for Implicit {
         let Some(ratings) = ratings(unit.block) else { return Ok(()) };
         if unit.visits != CLOCKS_PER_EPOCH {
             return Err(Error::Usage(format!(
-                "implicit: requires one block per lane and {CLOCKS_PER_EPOCH} clocks per epoch; omit --blocks and \
-                 --clocks-per-epoch"
+                "implicit: requires {CLOCKS_PER_EPOCH} clocks per epoch; omit --clocks-per-epoch"
             )));
         }
-        if local.by_user.is_empty() {
-            // The lists are not serialized, so they are rebuilt after a resume or a lane migration.
-            *local = self.block_counts(unit.block, ratings);
-        }
+        let lists_by = |table| self.count_lists(table, unit.block, ratings, local);
         let (rank, range) = (self.config.rank, unit.block.first_row..unit.block.end_row);
         let mut users = PaddedRows::from_table(params.table(USERS), range.clone(), rank);
         if unit.is_last_visit() {
@@ -227,22 +240,36 @@ impl Algorithm for Implicit {
         }
         if unit.visit > 0 {
             let direction = PaddedRows::from_table(params.table(ITEM_DIRECTION), 0..self.items, rank);
-            self.add_item_sums(SumKind::Product, &local.by_item, &direction, &users, params);
+            self.add_item_sums(SumKind::Product, &lists_by(ITEMS), &direction, &users, params);
             sums.add("product", 1.0);
             return Ok(());
         }
         let items = PaddedRows::from_table(params.table(ITEMS), 0..self.items, rank);
-        let (lists, gram, penalty) = (&local.by_user, &items.gram(), self.penalty(params));
-        simd::run(isa::level(), SolveRows { lists, unknowns: &mut users, fixed: &items, gram, penalty });
+        let (gram, penalty) = (&items.gram(), self.penalty(params));
+        simd::run(
+            isa::level(),
+            SolveRows { lists: &lists_by(USERS), unknowns: &mut users, fixed: &items, gram, penalty },
+        );
         users.copy_to(params.table_mut(USERS), range.start);
         let (gram, mut table) = (users.gram(), params.table_mut::<f32>(USER_GRAM));
         for row in 0..rank {
             let gram_row = gram.row(row).as_flattened();
             table.row_mut(row).iter_mut().zip(gram_row).for_each(|(sum, value)| *sum += value);
         }
-        self.add_item_sums(SumKind::Residual, &local.by_item, &items, &users, params);
+        self.add_item_sums(SumKind::Residual, &lists_by(ITEMS), &items, &users, params);
         sums.add("residual", 1.0);
         Ok(())
+    }
+
+    fn needs_full_pass(&self, _: &Params) -> bool {
+        true
+    }
+
+    /// Counts the four item tables that `end_clock` copies, and the offsets for sorting a block by item.
+    fn working_bytes(&self, _: usize) -> usize {
+        self.items
+            * (4 * size_of::<f32>() * self.config.rank.next_multiple_of(rows::CHUNK_LEN)
+                + 3 * size_of::<usize>())
     }
 
     /// Advances the items by one conjugate-gradient step, using the sums of all lanes.
@@ -293,8 +320,7 @@ impl Algorithm for Implicit {
             let row = |user: u32| users.row(user as usize);
             return ranking::add_test_metrics((ratings, unit.beside), row, &items, self.config.k, sums);
         };
-        let rebuilt = local.by_user.is_empty().then(|| self.block_counts(unit.block, ratings));
-        let lists = &rebuilt.as_ref().unwrap_or(local).by_user;
+        let lists = &self.count_lists(USERS, unit.block, ratings, local);
         let users = PaddedRows::from_table(users, unit.block.first_row..unit.block.end_row, rank);
         let items = PaddedRows::from_table(params.table(ITEMS), 0..self.items, rank);
         let gram = items.gram();

@@ -116,10 +116,6 @@ impl CountLists {
         lists
     }
 
-    pub(super) fn is_empty(&self) -> bool {
-        self.starts.is_empty()
-    }
-
     /// Returns the number of distinct pairs with a positive count.
     pub(super) fn pair_count(&self) -> usize {
         self.ids.len()

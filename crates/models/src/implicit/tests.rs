@@ -183,5 +183,5 @@ fn settings_are_checked() {
         assert!(matches!(result.err(), Some(Error::Usage(_))), "{invalid:?}");
     }
     let mut model = Serial::<Implicit>::new(&config(), data, 1, 1, 1).unwrap();
-    assert!(model.epoch().unwrap_err().to_string().contains("omit --blocks"));
+    assert!(model.epoch().unwrap_err().to_string().contains("omit --clocks-per-epoch"));
 }
