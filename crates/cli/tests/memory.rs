@@ -58,6 +58,13 @@ fn blocks_are_chosen_to_fit_the_budget() {
     dir.run_line(train).assert_exit(0);
 }
 
+fn assert_within_budget(dir: &TestDir, line: &str, megabytes: f64) {
+    let outcome =
+        dir.run_line(&format!("{line} --out run --memory {megabytes}MB --json")).assert_exit(0).json();
+    let peak = outcome["peak_rss_mb"].as_f64().unwrap();
+    assert!(peak < megabytes, "{line}: {peak} MB");
+}
+
 #[test]
 fn dual_variables_count_toward_the_budget_and_checkpoints_do_not_copy_them() {
     let dir = TestDir::new();
@@ -69,9 +76,19 @@ fn dual_variables_count_toward_the_budget_and_checkpoints_do_not_copy_them() {
         .assert_exit(2)
         .assert_error(&["the worker needs about"]);
     for line in [&train, "train --resume --epochs 2"] {
-        let outcome = dir.run_line(&format!("{line} --out run --memory 250MB --json")).assert_exit(0).json();
-        let peak = outcome["peak_rss_mb"].as_f64().unwrap();
-        assert!(peak < 250.0, "{line}: {peak} MB");
+        assert_within_budget(&dir, line, 250.0);
+    }
+}
+
+#[test]
+fn resuming_and_keeping_the_best_model_stay_within_the_budget() {
+    // The model takes 106 MB, and so does the best one.
+    let train = "train mf --train synth:mf?n=200000&users=100000&items=100 --set rank=256 --epochs 2 --validation 0.1";
+    for (keep, budget) in [("last", 180.0), ("best", 290.0)] {
+        let dir = TestDir::new();
+        for line in [&format!("{train} --keep {keep} --checkpoint-epochs 2"), "train --resume --epochs 3"] {
+            assert_within_budget(&dir, &format!("{line} --exports off"), budget);
+        }
     }
 }
 

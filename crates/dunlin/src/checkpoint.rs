@@ -36,6 +36,7 @@ use crate::util::temp_dir::TempDir;
 use crate::{Error, Result};
 use dunlin_store::{Checkpoint, RunReader, Series, Storage, Store};
 use serde::{Deserialize, Serialize};
+use std::io::{BufReader, Read};
 use std::path::{Path, PathBuf};
 
 /// The progress of a run.
@@ -270,19 +271,16 @@ impl VerifiedCheckpoint {
     pub fn load_lane(
         &self,
         lane: usize,
-        mut store_rows: impl FnMut(usize, usize, Vec<u8>) -> bool,
+        store_rows: impl FnMut(usize, usize, Vec<u8>) -> bool,
     ) -> Result<LaneState> {
         let name = lane_file(lane);
-        let damaged = |description: String| {
-            Error::Damaged(format!("{}: {description}", self.location.join(&name).display()))
+        let decode = |file: std::fs::File| {
+            let length = file.metadata()?.len();
+            contents::decode_lane(BufReader::new(file).take(length), store_rows)
         };
-        let mut state = contents::decode_lane(self.file(&name)?).map_err(|e| damaged(e.to_string()))?;
-        for (table, first, bytes) in std::mem::take(&mut state.rows) {
-            if !store_rows(usize::from(table), first as usize, bytes) {
-                return Err(damaged(format!("rows starting at {first} do not fit table {table}")));
-            }
-        }
-        Ok(state)
+        std::fs::File::open(self.verified_path(&name)?)
+            .and_then(decode)
+            .map_err(|error| Error::Damaged(format!("{}: {error}", self.location.join(&name).display())))
     }
 
     /// Returns whether the checkpoint includes the best model.
@@ -295,11 +293,7 @@ impl VerifiedCheckpoint {
     /// # Errors
     /// Returns [`Error::Damaged`] naming the file.
     pub fn best_tables(&self) -> Result<Vec<u8>> {
-        self.file(BEST)
-    }
-
-    fn file(&self, name: &str) -> Result<Vec<u8>> {
-        let path = self.verified_path(name)?;
+        let path = self.verified_path(BEST)?;
         std::fs::read(&path).map_err(Error::io(format!("cannot read {}", path.display())))
     }
 

@@ -4,9 +4,10 @@ use super::LaneState;
 use crate::data::{ChunkLocation, ScratchFile};
 use crate::{Error, Result};
 use serde::Serialize;
+use serde::de::DeserializeOwned;
 use std::borrow::Cow;
 use std::hash::Hasher;
-use std::io::Write;
+use std::io::{self, Read, Take, Write};
 use std::sync::Arc;
 use twox_hash::XxHash3_64;
 
@@ -38,21 +39,23 @@ impl Segment<'_> {
     }
 }
 
-/// A writer that appends to a scratch file. It defers errors, because the encoder would discard their causes.
+/// A writer that appends to a scratch file. It falls back to memory, so that a full disk does not end a run that
+/// has its checkpoints elsewhere or can do without them.
 struct SpillWriter<'a> {
     file: &'a Arc<ScratchFile>,
-    segments: Vec<Result<Segment<'static>>>,
+    segments: Vec<Segment<'static>>,
 }
 
 impl Write for SpillWriter<'_> {
-    fn write(&mut self, bytes: &[u8]) -> std::io::Result<usize> {
-        let location = self.file.append(&[bytes]);
-        self.segments
-            .push(location.map(|location| Segment::Spilled(self.file.clone(), location, bytes.len())));
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.segments.push(match self.file.append(&[bytes]) {
+            Ok(location) => Segment::Spilled(self.file.clone(), location, bytes.len()),
+            Err(_) => Segment::Memory(bytes.to_vec().into()),
+        });
         Ok(bytes.len())
     }
 
-    fn flush(&mut self) -> std::io::Result<()> {
+    fn flush(&mut self) -> io::Result<()> {
         Ok(())
     }
 }
@@ -75,7 +78,7 @@ impl<'a> FileContents<'a> {
     ) -> Result<FileContents<'a>> {
         let mut writer = SpillWriter { file, segments: Vec::new() };
         write(&mut writer)?;
-        Ok(FileContents(writer.segments.into_iter().collect::<Result<_>>()?))
+        Ok(FileContents(writer.segments))
     }
 
     /// Returns the postcard encoding of a [`LaneState`] with these fields.
@@ -145,30 +148,39 @@ impl<'a> FileContents<'a> {
     }
 }
 
-/// Decodes a lane's file. The file shrinks as its parts are copied, so that the state is never in memory twice.
-pub(super) fn decode_lane(mut file: Vec<u8>) -> postcard::Result<LaneState> {
-    type Fields<'a> = (Vec<(u32, &'a [u8])>, Vec<(u16, u64, &'a [u8])>, Vec<(u16, &'a [u8])>);
-    let (locals, rows, lane_tables): Fields = postcard::from_bytes(&file)?;
-    let mut ranges = Vec::new();
-    let mut defer = |bytes: &[u8]| {
-        let start = bytes.as_ptr().addr() - file.as_ptr().addr();
-        ranges.push(start..start + bytes.len());
-        Vec::new()
-    };
-    let mut state = LaneState {
-        locals: locals.into_iter().map(|(block, bytes)| (block, defer(bytes))).collect(),
-        rows: rows.into_iter().map(|(table, first, bytes)| (table, first, defer(bytes))).collect(),
-        carries: lane_tables.into_iter().map(|(table, bytes)| (table, defer(bytes))).collect(),
-    };
-    let parts = (state.locals.iter_mut().map(|(_, bytes)| bytes))
-        .chain(state.rows.iter_mut().map(|(.., bytes)| bytes))
-        .chain(state.carries.iter_mut().map(|(_, bytes)| bytes));
-    for (part, range) in parts.rev().zip(ranges.into_iter().rev()) {
-        *part = file[range.clone()].to_vec();
-        file.truncate(range.start);
-        file.shrink_to_fit();
+/// Decodes a lane's file. Each range of rows goes to `store_rows` as soon as it is read, so that the rows are never in
+/// memory twice.
+pub(super) fn decode_lane(
+    mut file: Take<impl Read>,
+    mut store_rows: impl FnMut(usize, usize, Vec<u8>) -> bool,
+) -> io::Result<LaneState> {
+    let locals = read_list(&mut file)?.collect::<io::Result<_>>()?;
+    for entry in read_list::<(u16, u64), _>(&mut file)? {
+        let ((table, first), bytes) = entry?;
+        if !store_rows(table.into(), first as usize, bytes) {
+            return Err(io::Error::other(format!("rows starting at {first} do not fit table {table}")));
+        }
     }
-    Ok(state)
+    let carries = read_list(&mut file)?.collect::<io::Result<_>>()?;
+    Ok(LaneState { locals, rows: Vec::new(), carries })
+}
+
+/// Reads the entries that [`FileContents::push_list`] has written.
+fn read_list<K: DeserializeOwned, R: Read>(
+    file: &mut Take<R>,
+) -> io::Result<impl Iterator<Item = io::Result<(K, Vec<u8>)>>> {
+    Ok((0..read_value::<u64>(file)?).map(|_| {
+        let (key, length): (K, u64) = read_value(file)?;
+        if length > file.limit() {
+            return Err(io::ErrorKind::UnexpectedEof.into());
+        }
+        let mut bytes = vec![0; length as usize];
+        file.read_exact(&mut bytes).map(|()| (key, bytes))
+    }))
+}
+
+fn read_value<T: DeserializeOwned>(file: &mut dyn Read) -> io::Result<T> {
+    Ok(postcard::from_io((file, &mut [])).map_err(io::Error::other)?.0)
 }
 
 #[cfg(test)]
@@ -200,11 +212,19 @@ mod tests {
         assert_eq!(chunks.collect::<Vec<u8>>(), expected);
         assert_eq!(contents.size(), expected.len() as u64);
         assert_eq!(contents.checksum().unwrap(), crate::table::io::checksum(&expected));
-        assert!(decode_lane(expected[..expected.len() - 1].to_vec()).is_err());
-        let decoded = decode_lane(expected).unwrap();
-        assert_eq!(
-            (decoded.locals, decoded.rows, decoded.carries),
-            (state.locals, state.rows, state.carries)
+        let (length, mut rows) = (expected.len() as u64, Vec::new());
+        assert!(
+            (0..length).step_by(7).chain([length - 1]).all(|end| decode_lane(
+                expected.take(end),
+                |_, _, _| true
+            )
+            .is_err())
         );
+        let store_rows = |table, first, bytes| {
+            rows.push((table as u16, first as u64, bytes));
+            true
+        };
+        let decoded = decode_lane(expected.take(length), store_rows).unwrap();
+        assert_eq!((decoded.locals, rows, decoded.carries), (state.locals, state.rows, state.carries));
     }
 }

@@ -331,7 +331,8 @@ impl Estimate {
              large; more --blocks may help"
                 .into();
         }
-        if self.data > self.tables + self.exchange {
+        let fits_without_data = run.memory.is_some_and(|budget| self.total() - self.data < budget as f64);
+        if fits_without_data || self.data > self.tables + self.exchange {
             return format!(
                 "no number of workers would be enough: {BLOCKS_IN_MEMORY} blocks of the data are in memory at a time; use \
                  more --blocks"

@@ -191,7 +191,7 @@ impl<'a> Checkpointer<'a> {
         super::model_export::complete_tables(state)?;
         let mut parts = Vec::new();
         let serializer = LaneSerializer::new(&*state.algorithm, &state.params, &*state.strategy);
-        let spill_file = state.source.pool.scratch().map(|scratch| scratch.file("checkpoint")).transpose()?;
+        let spill_file = state.source.pool.scratch().and_then(|scratch| scratch.file("checkpoint").ok());
         for lane in &state.lanes {
             parts.push((
                 checkpoint::lane_file(lane.number),

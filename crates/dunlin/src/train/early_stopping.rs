@@ -7,6 +7,7 @@
 use super::evaluation::compute_metrics;
 use super::model_export::snapshot_tables;
 use super::state::TrainingState;
+use super::tables::has_replicas;
 use crate::checkpoint::{Position, VerifiedCheckpoint};
 use crate::run::Run;
 use crate::run::best_model::{Best, MetricValues, monitored_metric};
@@ -42,11 +43,13 @@ impl<'a> EarlyStopping<'a> {
         let monitored = if self.run.tracks_best() { monitored_metric(self.run, info, metrics) } else { None };
         let is_best = monitored
             .is_some_and(|monitored| Best::track(&mut self.best_model.best, monitored, epochs, metrics));
-        if is_best
-            && self.run.keeps_best()
-            && let Some(tables) = snapshot_tables(state)?
-        {
-            self.best_model.tables = Some(Arc::new(tables));
+        if is_best && self.run.keeps_best() {
+            // Free the previous model first. Only lanes with replicas recover from memory, and then need it.
+            self.best_model.tables = None;
+            if !has_replicas(self.run, &*state.algorithm) {
+                self.committed_best_model.tables = None;
+            }
+            self.best_model.tables = snapshot_tables(state)?.map(Arc::new);
         }
         Ok(())
     }

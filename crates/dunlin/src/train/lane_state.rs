@@ -11,6 +11,9 @@ use crate::table::{Axis, Params};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
+/// The approximate limit on a range of per-example rows, which its reader holds beside the table.
+const MAX_RANGE_BYTES: usize = 1 << 22;
+
 /// The header of one part of a lane's state. The bytes are passed separately.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 pub(super) enum Part {
@@ -103,14 +106,16 @@ impl<'a> LaneSerializer<'a> {
         rows
     }
 
-    /// Returns the lane's rows of per-example tables. They are divided into as many ranges as the lane has
-    /// blocks, so that each range is about as small as a block.
+    /// Returns the lane's rows of per-example tables. They are divided into ranges that are about as small as a
+    /// block, and no larger than [`MAX_RANGE_BYTES`].
     fn example_rows(&self, lane: &Lane) -> Vec<(u16, u64, &'a [u8])> {
-        let (parts, mut ranges) = (lane.locals.len().max(1), Vec::new());
+        let mut ranges = Vec::new();
         for (table, replica) in self.params.replicas.iter().enumerate() {
             if replica.spec.axis != Axis::Example {
                 continue;
             }
+            let parts =
+                lane.locals.len().max(1 + lane.rows.len() * replica.spec.bytes_per_row() / MAX_RANGE_BYTES);
             for part in
                 (0..parts).map(|part| share(lane.rows.len(), parts, part)).filter(|part| !part.is_empty())
             {

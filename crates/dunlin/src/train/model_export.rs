@@ -20,7 +20,6 @@ use crate::util::location::require_local;
 use crate::{Error, Result};
 use dunlin_comm::{Buffer, Comm, Message};
 use std::path::PathBuf;
-use std::sync::Arc;
 use std::time::Duration;
 
 /// The minimum timeout with which workers wait for rank 0 to write the model. Rank 0 reports no progress
@@ -41,7 +40,10 @@ pub(super) fn save_model(
     held_out::evaluate(state, retained.as_ref(), metrics)?;
     match retained {
         Some(_) if state.comm.rank() > 0 => {}
-        Some(retained) => restore_best_tables(retained.tables, &mut state.params)?,
+        Some(BestModel { tables, .. }) => {
+            let tables = tables.ok_or_else(|| Error::Damaged("the best model was not retained".into()))?;
+            restore_best_tables(&tables, &mut state.params)?;
+        }
         None if is_streamed(state)? => {
             let shared_dir = stream_model(state)?;
             extend_timeout_for_saving(state.comm);
@@ -114,9 +116,8 @@ pub(super) fn snapshot_tables(state: &mut TrainingState) -> Result<Option<Vec<u8
 /// Replaces the saved tables of `params` with the retained ones.
 ///
 /// # Errors
-/// Returns [`Error::Damaged`] if they are missing or do not match, which indicates a bug.
-fn restore_best_tables(tables: Option<Arc<Vec<u8>>>, params: &mut Params) -> Result<()> {
-    let tables = tables.ok_or_else(|| Error::Damaged("the best model was not retained".into()))?;
+/// Returns [`Error::Damaged`] if they do not match, which indicates a bug.
+fn restore_best_tables(tables: &[u8], params: &mut Params) -> Result<()> {
     for replica in params.replicas.iter_mut().filter(|replica| replica.spec.saved) {
         let length = replica.spec.rows * replica.spec.stride();
         replica.first = 0;
@@ -124,7 +125,7 @@ fn restore_best_tables(tables: Option<Arc<Vec<u8>>>, params: &mut Params) -> Res
             replica.values = Storage::zeroed(replica.spec.element, length);
         }
     }
-    io::from_bytes(&tables, "the best model", params, |replica| replica.spec.saved)
+    io::from_bytes(tables, "the best model", params, |replica| replica.spec.saved)
 }
 
 /// Returns, on all ranks, whether the model is written without gathering it.

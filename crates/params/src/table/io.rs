@@ -21,13 +21,25 @@ use twox_hash::XxHash3_64;
 /// Name of the file that holds a trained model's tables.
 pub const MODEL: &str = "model.safetensors";
 
+/// A generous estimate of a tensor's entry in the header.
+const HEADER_BYTES_PER_TENSOR: usize = 256;
+
 /// Serializes the tables that `filter` accepts. Each becomes a (rows, width) tensor under its name, or one
 /// tensor per part.
 ///
 /// # Errors
 /// Returns [`Error::Damaged`] if serialization fails, which indicates a bug.
 pub fn to_bytes(params: &Params, filter: impl Fn(&Replica) -> bool) -> Result<Vec<u8>> {
-    serialize(&params.replicas.iter().filter(|replica| filter(replica)).collect::<Vec<_>>())
+    let specs = params.replicas.iter().filter(|replica| filter(replica)).map(|replica| &replica.spec);
+    let size = |spec: &TableSpec| {
+        HEADER_BYTES_PER_TENSOR * (1 + spec.parts.len()) + spec.rows * spec.width * spec.element.bytes()
+    };
+    let mut bytes = Vec::with_capacity(specs.map(size).sum());
+    write_chunks(params, &filter, &mut |chunk| {
+        bytes.extend_from_slice(chunk);
+        Ok(())
+    })?;
+    Ok(bytes)
 }
 
 /// Replaces `path` atomically with the result of [`to_bytes`] for the saved tables, and returns its [`checksum`].
@@ -254,7 +266,7 @@ const MAX_IO_BYTES: usize = 1 << 20;
 /// Returns the header of a file with the saved tables among `specs`, their locations and the file's length.
 fn file_layout(specs: &[&TableSpec]) -> Result<(Vec<u8>, Vec<Option<TableLayout>>, u64)> {
     let mut order: Vec<usize> = (0..specs.len()).filter(|table| specs[*table].saved).collect();
-    // Use the order of `to_bytes`, which keeps elements aligned: widest type first, then by name.
+    // Use the order of the safetensors library, which keeps elements aligned: widest type first, then by name.
     order.sort_by_key(|table| {
         let spec = specs[*table];
         (std::cmp::Reverse(dtype(spec.element)), spec.name.as_str())
@@ -467,7 +479,8 @@ mod tests {
         assert!(!path.exists(), "the file must not exist before it is complete");
         file.finish().unwrap();
         assert_eq!(checksum_of_file(&path).unwrap(), checksum(&std::fs::read(&path).unwrap()));
-        assert_eq!(std::fs::read(&path).unwrap(), to_bytes(&params, |replica| replica.spec.saved).unwrap());
+        let saved: Vec<_> = params.replicas.iter().filter(|replica| replica.spec.saved).collect();
+        assert_eq!(std::fs::read(&path).unwrap(), serialize(&saved).unwrap());
         let copy = dir.path().join("copy.safetensors");
         assert_eq!(write_saved(&copy, &params).unwrap(), checksum_of_file(&path).unwrap());
         assert_eq!(std::fs::read(&copy).unwrap(), std::fs::read(&path).unwrap());

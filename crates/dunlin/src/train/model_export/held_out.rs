@@ -1,21 +1,26 @@
 //! The evaluation report of the model that a run saves. Each worker predicts its own held-out blocks, and rank 0
 //! merges the results.
 
+use super::restore_best_tables;
 use crate::algorithm::metadata::validation_name;
 use crate::evaluation::{Evaluation, Evaluator, RunEvaluation, SORT_BYTES, Task};
 use crate::loading::with_workers;
 use crate::run::best_model::MetricValues;
-use crate::table::{Params, Replica, io};
+use crate::table::{Params, Replica};
 use crate::train::block_pool::is_validation;
 use crate::train::early_stopping::BestModel;
 use crate::train::evaluation::measure_held_out;
 use crate::train::observer::Observer;
 use crate::train::state::TrainingState;
+use crate::train::tables::has_replicas;
 use crate::{Result, Sums};
 use dunlin_comm::{Buffer, Message};
 
 /// The part of a worker's memory budget that rank 0 may use for sorting scores.
 const SORT_BUDGET_DIVISOR: u64 = 16;
+
+/// The size of the messages with the best model.
+const CHUNK_BYTES: usize = 1 << 22;
 
 /// Passes the evaluation to the observer if it wants one: that of the best model if one was `retained`, and otherwise
 /// that of the current one. Partitioned models are skipped, because no worker can predict with them.
@@ -38,7 +43,7 @@ pub(super) fn evaluate(
     let Some(task) = Task::of(state.algorithm.model().details, &state.run.read, &source.shape) else {
         return compare_with_baseline(state, retained, metrics);
     };
-    let best_params = retained.map(|retained| share_tables(state, retained)).transpose()?;
+    let best_params = share_tables(state, retained)?;
     let params = best_params.as_ref().unwrap_or(&state.params);
     let budget = state.run.memory.map(|memory| (memory / SORT_BUDGET_DIVISOR) as usize);
     let mut evaluators = [(); 2].map(|()| Evaluator::new(task, budget.unwrap_or(SORT_BYTES).min(SORT_BYTES)));
@@ -80,7 +85,7 @@ fn compare_with_baseline(
     // The baseline of a ranking depends on the training data alone, so its large tables need not be shared.
     let (counts, best_params) = match state.algorithm.model().details.measures_beside {
         true => (count_users_per_item(state)?, None),
-        false => (Vec::new(), retained.map(|retained| share_tables(state, retained)).transpose()?),
+        false => (Vec::new(), share_tables(state, retained)?),
     };
     let Some(baseline) = state.algorithm.baseline(best_params.as_ref().unwrap_or(&state.params), &counts)
     else {
@@ -118,13 +123,26 @@ fn count_users_per_item(state: &mut TrainingState) -> Result<Vec<u32>> {
     with_workers(state.comm, state.run, "evaluating", |group| group.all_reduce(counts, add))
 }
 
-/// Returns the tables of the `retained` model on all workers. The current tables stay unchanged for recovery.
-fn share_tables(state: &mut TrainingState, retained: &BestModel) -> Result<Params> {
-    let tables = retained.tables.as_deref().map_or(&[][..], Vec::as_slice);
-    let message = state.comm.broadcast(0, Message::new(&(), Buffer::from(tables)))?;
-    let specs = state.algorithm.plan().tables.iter();
-    let mut params =
-        Params { replicas: specs.map(|spec| Replica::new(spec.clone(), false)).collect(), lanes: 1 };
-    io::from_bytes(message.body.bytes(), "the best model", &mut params, |replica| replica.spec.saved)?;
-    Ok(params)
+/// Loads a `retained` model into the tables of all workers. Lanes with replicas need those for recovery, so in that case
+/// this returns new tables.
+fn share_tables(state: &mut TrainingState, retained: Option<&BestModel>) -> Result<Option<Params>> {
+    let Some(retained) = retained else { return Ok(None) };
+    let (own, is_leader) =
+        (retained.tables.as_deref().map_or(&[][..], Vec::as_slice), state.comm.rank() == 0);
+    let (mut chunks, mut received) = (own.chunks(CHUNK_BYTES), Vec::new());
+    loop {
+        let message =
+            state.comm.broadcast(0, Message::new(&(), Buffer::from(chunks.next().unwrap_or_default())))?;
+        if !is_leader {
+            received.extend_from_slice(message.body.bytes());
+        }
+        if message.body.len() < CHUNK_BYTES {
+            break;
+        }
+    }
+    let replicas = state.algorithm.plan().tables.iter().map(|spec| Replica::new(spec.clone(), false));
+    let mut copy =
+        has_replicas(state.run, &*state.algorithm).then(|| Params { replicas: replicas.collect(), lanes: 1 });
+    restore_best_tables(if is_leader { own } else { &received }, copy.as_mut().unwrap_or(&mut state.params))?;
+    Ok(copy)
 }
