@@ -36,7 +36,7 @@ pub(crate) const C: Setting = setting(
 pub(crate) const INTERCEPT: Setting = setting(
     "bias",
     "auto, free, true or false",
-    "adds an intercept: free is unpenalized (solver=plbfgs or newton), true is penalized like a weight; auto: free if the \
+    "adds an intercept: free is unpenalized (solver=pcg, plbfgs or newton), true is penalized like a weight; auto: free if the \
      solver supports it, else true",
 )
 .before("false");

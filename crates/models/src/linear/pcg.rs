@@ -37,7 +37,7 @@ use preconditioner::Preconditioner;
 use rows::{Evaluate, RowState};
 use serde::{Deserialize, Serialize};
 
-/// The maximum number of features in the dense block of the preconditioner. It is lower for more than four outputs.
+/// The maximum number of features in the dense block of the preconditioner. It is lower for more than 16 outputs.
 const MAX_DENSE_BLOCK_SIZE: usize = 256;
 
 /// The solver, sized for one dataset.
@@ -129,7 +129,7 @@ impl Pcg {
         let (_, outputs) = objective.dimensions(shape);
         let dense_block_size = (4 * (shape.entries / shape.rows.max(1) + 1))
             .clamp(MAX_DENSE_BLOCK_SIZE / 2, MAX_DENSE_BLOCK_SIZE)
-            .min((4 * MAX_DENSE_BLOCK_SIZE.pow(2)).div_ceil(outputs).isqrt());
+            .min((16 * MAX_DENSE_BLOCK_SIZE.pow(2)).div_ceil(outputs).isqrt());
         let sample_stride =
             (shape.rows / (preconditioner::SAMPLES_PER_BLOCK_FEATURE * dense_block_size)).max(1);
         Pcg { objective, outputs, dense_block_size, sample_stride, isa: isa::level() }
@@ -219,7 +219,10 @@ impl Sharded for Pcg {
     fn feature_bytes(&self, used: usize, owned: usize) -> usize {
         // The direction, the gradient and the moments of the preconditioner, of which the last are the largest message.
         let matrices = (4 + 8 + 16) * used + 2 * 16 * (used - owned);
-        self.outputs * (matrices + size_of::<Feature>() * owned) + (self.outputs - 1) * (4 + 8) * owned
+        // The dense block has a factor, and sums from which it is computed. Each is copied once.
+        let blocks = 4 * size_of::<f64>() * super::cholesky::row_start(self.dense_block_size);
+        self.outputs * (matrices + blocks + size_of::<Feature>() * owned)
+            + (self.outputs - 1) * (4 + 8) * owned
     }
 
     fn weights(&self, first: &BlockState, owned: &mut [f32], trailing: &mut [f32]) {

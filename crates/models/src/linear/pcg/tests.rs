@@ -123,8 +123,9 @@ fn standardizes_weighted_rows_like_plbfgs() {
         for (index, row) in rows.iter_mut().enumerate() {
             (row[0], row[1], row[2]) = (1e4 * (3.0 + row[0]), 1e-3 * row[1], (index % 2) as f32);
         }
-        // The intercept absorbs an offset. The reference has none, because its objective is evaluated in single precision.
-        let [reference, actual] = [("plbfgs", 0.0), ("pcg", 1000.0)].map(|(solver, offset)| {
+        // The intercept absorbs an offset, but rounding then keeps the bound further from the optimum.
+        let runs = [("plbfgs", 0.0, "1e-6"), ("pcg", 0.0, "1e-6"), ("pcg", 1000.0, "1e-4")];
+        let [reference, actual, shifted] = runs.map(|(solver, offset, tolerance)| {
             rows.iter_mut().for_each(|row| row[3] += offset);
             let mut data = data(&rows, &labels, case.1, 3, false);
             for block in &mut data.blocks {
@@ -132,11 +133,28 @@ fn standardizes_weighted_rows_like_plbfgs() {
                 rows.weights = (block.first_row..block.end_row).map(|row| 1.0 + (row % 3) as f32).collect();
             }
             data.shape.total_weight = 600.0;
-            train(&configure(case, 3, &[("solver", solver), ("tolerance", "1e-6")]), &Source::new(data, None))
-                .0
+            train(
+                &configure(case, 3, &[("solver", solver), ("tolerance", tolerance)]),
+                &Source::new(data, None),
+            )
+            .0
         });
         assert_optimal(&actual, reference.metrics["train_objective"], 2e-6);
+        assert_optimal(&shifted, reference.metrics["train_objective"], 1e-4);
     }
+}
+
+#[test]
+fn the_dense_block_covers_long_correlated_rows_with_many_classes() {
+    let ((factors, labels), (mut rows, _)) = (rows(1000, 10, 10), rows(1000, 200, 10));
+    for (row, factors) in rows.iter_mut().zip(&factors) {
+        row.iter_mut().zip(factors.iter().cycle()).for_each(|(value, factor)| *value = 0.1 * *value + factor);
+    }
+    let [reference, actual] = ["plbfgs", "pcg"].map(|solver| {
+        let run = configure(("softmax", 10), 1, &[("solver", solver), ("c", "1")]);
+        train(&run, &Source::new(data(&rows, &labels, 10, 1, true), None)).0.epochs
+    });
+    assert!(actual <= 2 * reference, "{actual} epochs, against {reference}");
 }
 
 /// Training metrics come from cached scores, and test metrics from the weights that each worker has fetched.
