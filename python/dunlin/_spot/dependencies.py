@@ -100,9 +100,11 @@ class _Tracker(Interceptor):
 
     def intercept(self, name: str, function: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
         call = observe_call(name, function, args, kwargs)
-        for operand in call.operands:
-            self._record_use(operand)
-        self._assign_owner(list(set(call.produced) - set(call.operands)), self._index)
+        # Arguments count even if only their shape is used, because another process may not have them at all.
+        arguments = set(tensors([args, kwargs]))
+        for argument in arguments if call.operands or call.produced else ():
+            self._record_use(argument)
+        self._assign_owner(list(set(call.produced) - arguments), self._index)
         return call.result
 
     def _owners_of(self, tensor: Tensor) -> set[int]:

@@ -225,11 +225,20 @@ def prepare_distributed(program, stages):
 
 
 @pytest.mark.parametrize(
-    "read", [lambda layer: layer.weight, lambda layer: layer.weight.data, lambda layer: layer.last]
+    "read",
+    [
+        lambda layer: layer.weight,
+        lambda layer: layer.weight.data,
+        lambda layer: layer.last,
+        lambda layer: torch.ones_like(layer.last),
+        lambda layer: torch.tensor(float(bool(layer.is_finite))),
+    ],
 )
 def test_using_another_layers_tensors_needs_one_stage(read):
     program = classifier()
-    program.model[0].register_forward_hook(lambda layer, _, output: setattr(layer, "last", output))
+    program.model[0].register_forward_hook(
+        lambda layer, _, output: vars(layer).update(last=output, is_finite=output.isfinite().all())
+    )
     program.loss = lambda x, y: F.cross_entropy(x, y) + read(program.model[0]).square().mean()
     with pytest.raises(ValueError, match="the loss uses a tensor of layer 0"):
         prepare_distributed(program, 2)
