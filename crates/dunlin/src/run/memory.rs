@@ -232,6 +232,13 @@ impl MemoryInputs {
             Some(workers) => {
                 format!("a larger --memory, or --workers {workers} on more machines, would be enough")
             }
+            None if (MemoryInputs { largest_block: 0, ..self.clone() })
+                .estimate(run, run.workers)
+                .total()
+                < budget =>
+            {
+                more_blocks_advice()
+            }
             None => self.estimate(run, 1000).infeasibility_reason(run),
         };
         Err(Error::Usage(format!(
@@ -241,6 +248,13 @@ impl MemoryInputs {
             estimate.describe()
         )))
     }
+}
+
+fn more_blocks_advice() -> String {
+    format!(
+        "no number of workers would be enough: {BLOCKS_IN_MEMORY} blocks of the data are in memory at a time; use \
+         more --blocks"
+    )
 }
 
 /// Returns true if all workers of `run` share one process.
@@ -331,12 +345,8 @@ impl Estimate {
              large; more --blocks may help"
                 .into();
         }
-        let fits_without_data = run.memory.is_some_and(|budget| self.total() - self.data < budget as f64);
-        if fits_without_data || self.data > self.tables + self.exchange {
-            return format!(
-                "no number of workers would be enough: {BLOCKS_IN_MEMORY} blocks of the data are in memory at a time; use \
-                 more --blocks"
-            );
+        if self.data > self.tables + self.exchange {
+            return more_blocks_advice();
         }
         format!(
             "no number of workers would be enough: under --strategy {} every worker holds all rows of \
@@ -410,6 +420,19 @@ mod tests {
             error.rsplit("--workers ").next().unwrap().split(' ').next().unwrap().parse().unwrap();
         let total = |workers| inputs.estimate(&run(1), workers).total();
         assert!(total(suggested) <= 4e8 && total(suggested - 1) > 4e8, "{error}");
+    }
+
+    #[test]
+    fn error_suggests_more_blocks_if_the_model_alone_fits() {
+        let run = Run {
+            memory: Some(200_000_000),
+            cluster: "processes".into(),
+            strategy: StrategySpec::AllReduce,
+            ..Run::default()
+        };
+        let check = |block_bytes| MemoryInputs { local_bytes: 0.0, ..inputs(1000, block_bytes) }.check(&run);
+        assert!(check(30_000_000).unwrap_err().to_string().contains("more --blocks"));
+        assert!(check(3_000_000).is_ok());
     }
 
     #[test]
