@@ -29,6 +29,11 @@ fn configure((model, classes): Case, lanes: usize, settings: &[(&str, &str)]) ->
     run
 }
 
+/// Returns the `bias` setting with which `auto` selects this solver on one lane. `free` rules out `dual`.
+fn bias(case: Case) -> (&'static str, &'static str) {
+    ("bias", if case == LOGISTIC { "auto" } else { "free" })
+}
+
 fn load(run: &Run) -> Source {
     Source::new(read(&run.train, &run.read, None).unwrap(), None)
 }
@@ -76,10 +81,11 @@ fn matches_scikit_learn_on_dense_and_sparse_rows() {
 #[test]
 fn auto_needs_the_same_epochs_on_any_number_of_lanes() {
     for case in CASES {
-        let reference = configure(case, 1, &[("solver", "plbfgs"), ("bias", "free"), ("tolerance", "1e-6")]);
+        let reference =
+            configure(case, 1, &[("solver", "plbfgs"), ("c", "1"), bias(case), ("tolerance", "1e-6")]);
         let optimum = train(&reference, &load(&reference)).0.metrics["train_objective"];
         let epochs = [1, 8, 32].map(|lanes| {
-            let run = configure(case, lanes, &[("bias", "free")]);
+            let run = configure(case, lanes, &[("c", "1"), bias(case)]);
             let (outcome, _) = train(&run, &load(&run));
             assert_optimal(&outcome, optimum, 1e-3);
             outcome.epochs
@@ -92,7 +98,7 @@ fn auto_needs_the_same_epochs_on_any_number_of_lanes() {
 #[test]
 fn earlier_rules_keep_plbfgs_and_nonsmooth_objectives_are_rejected() {
     let tables = |case: Case, settings: &[(&str, &str)]| {
-        let run = configure(case, 1, &[settings, &[("bias", "free")]].concat());
+        let run = configure(case, 1, &[settings, &[bias(case)]].concat());
         find(case.0).unwrap().tables(&run.settings, load(&run).shape()).map_err(|error| error.to_string())
     };
     for case in CASES {
