@@ -11,6 +11,7 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
+from .._optimizer_state import load_exactly, match_by_name, names_by_group
 from .replica import Replica
 
 State = dict[str, Any]
@@ -49,7 +50,7 @@ def optimizer_states(replica: Replica) -> State:
     """Return the state of every known optimizer."""
     return {
         key: _drop_unportable({"state": optimizer.state_dict().get("state"), "groups": hyperparameters(optimizer)})
-        | {"names": _names_by_position(replica, optimizer)}
+        | {"names": _names(replica, optimizer)}
         for key, optimizer in replica.optimizers.items()
     }
 
@@ -61,17 +62,13 @@ def load_optimizer_states(replica: Replica, states: State, optimizers: Iterable[
         if state is not None and len(state["groups"]) == len(optimizer.param_groups):
             if state.get("state"):
                 # A parameter list that comes from a set has another order in each process.
-                positions = {name: position for position, name in _names_by_position(replica, optimizer).items()}
-                matched = {positions.get(state["names"].get(key), key): value for key, value in state["state"].items()}
-                optimizer.load_state_dict({**optimizer.state_dict(), "state": matched})
+                state_dict = {**optimizer.state_dict(), "state": state["state"]}
+                load_exactly(optimizer, match_by_name(state_dict, state["names"], _names(replica, optimizer)))
             load_hyperparameters(optimizer, state["groups"])
 
 
-def _names_by_position(replica: Replica, optimizer: Optimizer) -> dict[int, str]:
-    """Return the names of the tracked parameters by their keys in the optimizer's `state_dict`."""
-    names = {slot.parameter: slot.name for slot in replica.slots}
-    parameters = (parameter for group in optimizer.param_groups for parameter in group["params"])
-    return {position: names[parameter] for position, parameter in enumerate(parameters) if parameter in names}
+def _names(replica: Replica, optimizer: Optimizer) -> list[list[str]]:
+    return names_by_group(optimizer, {slot.parameter: slot.name for slot in replica.slots})
 
 
 def hyperparameters(optimizer: Optimizer) -> list[State]:

@@ -173,18 +173,18 @@ def test_a_late_joiner_that_cannot_follow_fails_alone():
 
 def churn():
     """Replace one worker after another, and record the size that this rank sees at each step."""
-    model = mlp()
-    optimizer = sgd(model)
+    model = mlp().bfloat16()
+    optimizer = torch.optim.NAdam(model.parameters())  # Part of its state is float32.
     flock = dunlin.join(model, optimizer)
     sizes = []
-    for batch in flock.loader(classification(400), 2):
+    for points, *rest in flock.loader(classification(400), 2):
         if 3 <= flock.rank < 9 and len(sizes) == 2:
             die()
         await_joiner(flock, 4, repeatedly=True)
-        train(model, optimizer, [batch])
+        train(model, optimizer, [(points.bfloat16(), *rest)])
         sizes.append(flock.size)
     flock.leave()
-    return model.state_dict(), sizes
+    return [model.state_dict(), optimizer.state_dict()["state"]], sizes
 
 
 def test_all_ranks_see_each_membership_change_at_the_same_step():
