@@ -17,6 +17,7 @@ from torch.optim import Optimizer
 
 from .._parallel.group import Group
 from .._parallel.hooks import Closure, StepHooks, eager
+from .._parallel.replica import is_sharded
 from .._parallel.session import Session
 from .compression import Compression
 from .connection import connect
@@ -137,7 +138,7 @@ class Backend:
         job = self.job
         if job.has_left or not self.is_used:
             return closure
-        if any(kind.__name__ == "ZeroRedundancyOptimizer" for kind in type(optimizer).__mro__):
+        if is_sharded(optimizer):
             unsupported("ZeroRedundancyOptimizer")
         if not self._has_models and job.world_size > 1:
             unsupported("training without DistributedDataParallel, as with FSDP or DeepSpeed,")

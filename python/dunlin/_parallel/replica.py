@@ -170,6 +170,11 @@ def check_batch_norm(model: nn.Module) -> None:
             )
 
 
+def is_sharded(optimizer: Optimizer) -> bool:
+    """Return whether `optimizer` is a ``ZeroRedundancyOptimizer``, without importing that class."""
+    return any(kind.__name__ == "ZeroRedundancyOptimizer" for kind in type(optimizer).__mro__)
+
+
 def has_module_parameters(optimizer: Optimizer) -> bool:
     """Return whether `optimizer` trains an ``nn.Parameter``, rather than only plain tensors."""
     return any(isinstance(parameter, nn.Parameter) for parameter in _parameters(optimizer))

@@ -29,6 +29,10 @@ _POSITION_NOT_FOUND = (
     "this process joined late and did not reach the epoch that the others are in, with {}; "
     "it must iterate over flock.loader with the same dataset and seed, in the same sequence as they did"
 )
+_SHARDED_OPTIMIZER = (
+    "ZeroRedundancyOptimizer is unsupported, because every process needs the whole optimizer state to survive the "
+    "failure of another; use its optimizer_class directly"
+)
 #: The variables in which launchers count the restarts of a process or job.
 _RESTART_VARIABLES = ("TORCHELASTIC_RESTART_COUNT", "SLURM_RESTART_COUNT")
 
@@ -237,6 +241,8 @@ class Session:
     def _add(self, model: nn.Module, optimizer: Optimizer) -> int:
         if self.size > 1:
             replica.check_batch_norm(model)
+            if replica.is_sharded(optimizer):
+                raise ValueError(f"join: {_SHARDED_OPTIMIZER}")
         model_id = self.replica.add(model, optimizer)
         if self._strategy is not None:
             self._step_hooks.wrap_step(optimizer)
@@ -272,6 +278,8 @@ class Session:
                     "trains its parameters separately; to synchronize them, call dunlin.join() for their module",
                 )
             return closure
+        if self.size > 1 and replica.is_sharded(optimizer):
+            self._strategy.group.fail(_SHARDED_OPTIMIZER)
         self.thread = current_thread()
         self._strategy.group.watchdog.arm()
         if not self._strategy.is_catching_up:

@@ -386,6 +386,16 @@ def synchronized_batch_norm(flock, *_):
     dunlin.join(model, sgd(model), check_every=2)
 
 
+def sharded_optimizer(flock, model, _, batches):
+    from torch.distributed.optim import ZeroRedundancyOptimizer
+
+    torch.distributed.init_process_group("gloo")
+    optimizer = ZeroRedundancyOptimizer(model.parameters(), torch.optim.SGD, lr=0.1)
+    with pytest.raises(ValueError, match="ZeroRedundancyOptimizer is unsupported"):
+        dunlin.join(model, optimizer, check_every=2)
+    train(model, optimizer, batches)
+
+
 def clipped_inside_no_sync(flock, model, optimizer, _):
     with flock.no_sync():
         model(torch.ones(6)).sum().backward()
@@ -406,6 +416,7 @@ def clipped_inside_no_sync(flock, model, optimizer, _):
         (partial(clipped_after_autograd_grad, assigns=True), "from torch.autograd.grad was clipped"),
         (partial(lbfgs_over_an_epoch, batch=12), "a line search is unsupported"),
         (synchronized_batch_norm, "layer 1 is a SyncBatchNorm"),
+        (sharded_optimizer, "RuntimeError: dunlin.join: ZeroRedundancyOptimizer is unsupported"),
     ],
 )
 def test_unsupported_loop_fails_on_every_rank(loop, message):
