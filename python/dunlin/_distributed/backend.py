@@ -111,7 +111,8 @@ class Backend:
             setattr(ddp, "forward_sync_buffers" if hasattr(ddp, "forward_sync_buffers") else "broadcast_buffers", False)
             ddp.register_comm_hook(self._local_sgd.reduce_bucket, _run_hook)
         elif self._settings.compression != "f32":
-            ddp.register_comm_hook(Compression(job, lambda: self._is_counted).reduce_bucket, _run_hook)
+            compression = Compression(job, ddp.process_group, lambda: self._is_counted)
+            ddp.register_comm_hook(compression.reduce_bucket, _run_hook)
 
     def _reduce_without_data(self, original: Callable[..., None], ddp: Any) -> None:
         """Contribute zeros within ``ddp.join()``. DDP leaves the choice of the divisor to a communication hook."""

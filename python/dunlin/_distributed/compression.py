@@ -13,15 +13,16 @@ from torch.utils.weak import WeakIdKeyDictionary
 
 from .._parallel.group import Header
 from .job import Job
+from .process_group import ElasticProcessGroup
 
 
 class Compression:
     """The ``allreduce`` strategy with ``--compression``."""
 
-    def __init__(self, job: Job, is_counted: Callable[[], bool]) -> None:
+    def __init__(self, job: Job, process_group: ElasticProcessGroup, is_counted: Callable[[], bool]) -> None:
         #: Returns whether this rank counts toward the divisor of the mean.
         self._is_counted = is_counted
-        self._job = job
+        self._job, self._process_group = job, process_group
         #: The quantization error of each parameter. It is not kept by bucket, because DDP rebuilds its buckets.
         self._residuals = WeakIdKeyDictionary()
 
@@ -44,7 +45,9 @@ class Compression:
 
         operation = f"the all_reduce of {gradients.numel()} gradients"
         is_finite = bool(gradients.isfinite().all())
-        mean, residuals = self._job.run(operation, average, is_finite=is_finite, is_counted=self._is_counted())
+        mean, residuals = self._process_group.run(
+            operation, average, is_finite=is_finite, is_counted=self._is_counted()
+        )
         parts = np.split(residuals, np.cumsum([len(part) for part in previous[:-1]], dtype=int))
         for parameter, part in zip(parameters, parts, strict=True):
             self._residuals[parameter] = part

@@ -47,6 +47,8 @@ class Job:
         self.answer_requests: Callable[[list[Header]], bool] = lambda _: True
         #: Whether an optimizer is running, so that the state may be inconsistent.
         self.is_stepping = False
+        #: The number of process groups so far. All ranks create them in the same order.
+        self.process_groups = 0
         self.has_left = False
         self.failure: JobFailed | None = None
         self._lock, self._is_communicating, self._must_stop = RLock(), False, False
@@ -86,8 +88,9 @@ class Job:
                     raise Interrupted
                 raise Mismatch(
                     f"rank {headers[0]['rank']} is in {headers[0]['operation']}, but rank {other['rank']} is in "
-                    f"{other['operation']}. All ranks must run the same collectives and, under local SGD or DiLoCo, "
-                    "equally many optimizer steps"
+                    f"{other['operation']}. All ranks must run the same collectives in the same order, even "
+                    "asynchronous ones in different process groups, and under local SGD or DiLoCo equally many "
+                    "optimizer steps"
                 )
             return headers, collectives(headers)
 

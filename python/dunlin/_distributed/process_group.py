@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import reduce
-from typing import Any, NoReturn
+from typing import Any, NoReturn, TypeVar
 
 import numpy as np
 import torch
@@ -16,6 +16,8 @@ from torch.distributed import ProcessGroup, ReduceOp
 from .._parallel.group import Header
 from .._parallel.hooks import eager
 from .job import Job
+
+T = TypeVar("T")
 
 #: The name of the backend.
 NAME = "dunlin"
@@ -61,6 +63,12 @@ class ElasticProcessGroup(ProcessGroup):
         super().__init__(job.group.rank, job.world_size)
         self._job, self._on_shutdown = job, on_shutdown
         self._group_name = self._group_desc = ""
+        self._number, job.process_groups = job.process_groups, job.process_groups + 1
+
+    def run(self, operation: str, collectives: Callable[[list[Header]], T], payload: bytes = b"", **fields: Any) -> T:
+        """Call `Job.run`. All groups share one connection, so the operation must name its group."""
+        suffix = f" in process group {self._number}" if self._number else ""
+        return self._job.run(operation + suffix, collectives, payload, **fields)
 
     # PyTorch would store the name and the description in a native backend, which this group does not have.
     def setGroupName(self, name: str) -> None:
@@ -83,7 +91,7 @@ class ElasticProcessGroup(ProcessGroup):
 
     @eager
     def barrier(self, opts: Any = None) -> Any:
-        self._job.barrier("barrier()")
+        self.run("barrier()", list)
         return _finish([], [])
 
     @eager
@@ -135,7 +143,7 @@ class ElasticProcessGroup(ProcessGroup):
 
     def _broadcast(self, name: str, tensor: Tensor, like: Tensor, root: int) -> Tensor:
         payload = _to_bytes(tensor) if self.rank() == root else b""
-        headers = self._job.run(_describe(f"{name}(src={root})", like), list, payload)
+        headers = self.run(_describe(f"{name}(src={root})", like), list, payload)
         self._check_root(name, root)
         return next(_from_bytes(header["payload"], like) for header in headers if header["rank"] == root)
 
@@ -145,7 +153,7 @@ class ElasticProcessGroup(ProcessGroup):
 
     def _gather(self, name: str, tensor: Tensor) -> list[Tensor]:
         """Return the tensor of each rank. A failed rank's is copied from a surviving rank, if that is allowed."""
-        headers = self._job.run(_describe(name, tensor), list, _to_bytes(tensor))
+        headers = self.run(_describe(name, tensor), list, _to_bytes(tensor))
         parts = {header["rank"]: _from_bytes(header["payload"], tensor) for header in headers}
         failed = [rank for rank in range(self.size()) if rank not in parts]
         # Frameworks gather scalars in every step, such as losses and token counts, only to sum them.
@@ -177,9 +185,9 @@ class ElasticProcessGroup(ProcessGroup):
             return reduce(_REDUCTIONS[kind], parts), len(headers)
 
         if is_sum and tensor.is_floating_point() and tensor.numel() > _MAX_GATHERED_SUM:
-            total, count = self._job.run(operation, sum_values)
+            total, count = self.run(operation, sum_values)
         else:
-            total, count = self._job.run(operation, combine_payloads, _to_bytes(tensor))
+            total, count = self.run(operation, combine_payloads, _to_bytes(tensor))
         if kind == "AVG":
             return total.div(count, rounding_mode=None if total.is_floating_point() else "trunc")
         if not is_sum or count == self.size():

@@ -401,7 +401,7 @@ def unsupported_features():
     def rejected(text):
         return pytest.raises(RuntimeError, match=text)
 
-    Backend(settings := Settings("local:4"), connect(settings))
+    backend = Backend(settings := Settings("local:4"), connect(settings))
     dist.init_process_group()
     with rejected("a subgroup, here of ranks"):
         dist.new_group([0])
@@ -428,6 +428,12 @@ def unsupported_features():
         dunlin.join(model, sgd(model))
     with rejected(r"rank 0 is in all_reduce SUM of 1 values .* rank 1 is in all_reduce SUM of 2 values"):
         dist.all_reduce(torch.zeros(1 + launcher_rank()))
+    backend.job.abort()
+    dist.destroy_process_group()
+    dist.init_process_group()
+    groups = [dist.new_group(), dist.new_group()]
+    with rejected("rank 0 is in all_reduce .* in process group 1, but rank 1 is in all_reduce .* in process group 2"):
+        dist.all_reduce(torch.zeros(2), group=groups[launcher_rank()], async_op=True)
     return "checked"
 
 
