@@ -11,6 +11,7 @@ The modules, in import order:
 - `training`: tracks the script's models, optimizers and progress, and saves them
 - `job`: runs collectives in transactions, and ends the job
 - `process_group`: the collectives of ``torch.distributed``
+- `swaps`: keeps weights that the script has swapped in out of an average
 - `compression`, `local_sgd`: the strategies that replace the all-reduce of ``DistributedDataParallel``
 - `backend`: connects all of these to PyTorch
 - `__main__`: runs the script

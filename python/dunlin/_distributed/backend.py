@@ -46,7 +46,7 @@ class Backend:
         _wrap(modules, "init_process_group", self._init_process_group)
         _wrap(modules, "new_group", self._new_group)
         _wrap([DistributedDataParallel], "__init__", self._init_ddp)
-        _call_before(DistributedDataParallel, "forward", self._count_batch)
+        _call_before(DistributedDataParallel, "forward", self._before_forward)
         _wrap([DistributedDataParallel], "_match_all_reduce_for_bwd_pass", self._reduce_without_data)
         if settings.interval or settings.compression != "f32":
             _call_before(DistributedDataParallel, "register_comm_hook", _reject_second_hook)
@@ -122,7 +122,9 @@ class Backend:
         finally:
             self._is_counted = True
 
-    def _count_batch(self, ddp: Any, /, *args: Any, **kwargs: Any) -> None:
+    def _before_forward(self, ddp: Any, /, *args: Any, **kwargs: Any) -> None:
+        if self._local_sgd is not None:
+            self._local_sgd.write_average(ddp.module)
         if not self.job.has_left and ddp.module.training and torch.is_grad_enabled():
             self.job.training.count_batch((args, kwargs), ddp.dim)
 

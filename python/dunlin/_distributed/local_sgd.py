@@ -21,6 +21,7 @@ from .._parallel.hooks import Closure
 from .._parallel.replica import Replica
 from .._parallel.sampler import Sampler
 from .job import AVERAGE_REQUEST, Job
+from .swaps import TrainedWeights
 
 
 class LocalSgd:
@@ -35,6 +36,7 @@ class LocalSgd:
         self._replica = Replica()
         sampler = Sampler(job.group.rank, job.group.members)
         self._strategy = averaging.Averaging(job.group, self._replica, sampler, job.settings.options)
+        self._weights = TrainedWeights(self._replica, self._strategy)
         #: The optimizer steps after which the replicas were last identical, and before which a request is pointless.
         self._identical_at, self._next_request = 0, 1
         #: The process and thread that train. Others, such as a background checkpoint writer, must not communicate.
@@ -45,6 +47,11 @@ class LocalSgd:
     @property
     def _steps(self) -> int:
         return self._job.training.progress.steps
+
+    @property
+    def _is_between_steps(self) -> bool:
+        is_trainer = self._trainer == (os.getpid(), threading.get_ident())
+        return is_trainer and not (self._job.is_stepping or self._job.failure)
 
     def reduce_bucket(self, bucket: Any) -> Tensor:
         """Return the gradients in a bucket of ``DistributedDataParallel`` unchanged."""
@@ -58,6 +65,9 @@ class LocalSgd:
             self._replica.add(self.model, optimizer)
             self._strategy.models_changed()
         self._replica.track(optimizer)
+        self._weights.write_average()
+        if self._steps == 1 or self._steps % self._interval == 0:  # This reads all parameters.
+            self._weights.find_constraints()
         return self._strategy.before_step(optimizer, closure)
 
     def after_step(self, optimizer: Optimizer) -> None:
@@ -67,6 +77,7 @@ class LocalSgd:
             if is_due:
                 self._job.barrier(f"the average after {self._steps} optimizer steps")
             self._strategy.after_step(optimizer)
+            self._weights.record_step()
             if is_due:
                 self._job.training.count_contributions(self._job.group.members)
 
@@ -75,21 +86,36 @@ class LocalSgd:
         job = self._job
         if (
             self._steps >= self._next_request
-            and self._trainer == (os.getpid(), threading.get_ident())
-            and not (job.is_stepping or job.has_left or job.failure)
+            and self._is_between_steps
+            and not job.has_left
             and any(module is part for part in self.model.modules())
         ):
             job.barrier(AVERAGE_REQUEST)
+        self.write_average(module)
+
+    def write_average(self, module: nn.Module) -> None:
+        """Write the latest average to those weights of `module` that the script has swapped back in since."""
+        if self._is_between_steps:
+            self._weights.write_average(module)
 
     def finish(self) -> None:
         """Make the replicas identical. All ranks must have ended, after equally many steps."""
         if self._has_gradients and not self._steps:
             raise NotImplementedError(
                 f"the replicas were never averaged, because --strategy {self._job.settings.strategy} saw no "
-                "optimizer step; use a subclass of torch.optim.Optimizer, or --strategy allreduce"
+                "optimizer step; train the model's own parameters, not master weights, with a subclass of "
+                "torch.optim.Optimizer, or use --strategy allreduce"
             )
         if self._identical_at != self._steps:
             self._average()
+        self._weights.write_average()
+        if self._steps % self._interval and (names := self._weights.unaveraged()):
+            self._job.group.warn_once(
+                "swap",
+                f"the script changed parameter {names[0]} after the last optimizer step, so rank "
+                f"{self._job.group.rank} keeps that value instead of the average of the replicas. To change the "
+                "averaged model, first call model.eval()",
+            )
 
     def _answer_requests(self, headers: list[Header]) -> bool:
         requests = {header["rank"]: header["steps"] for header in headers if header["operation"] == AVERAGE_REQUEST}
@@ -105,6 +131,7 @@ class LocalSgd:
         return True
 
     def _average(self) -> None:
-        self._strategy.synchronize(is_leaving=False)
+        self._weights.average()
+        self._weights.write_average()
         self._identical_at, self._next_request = self._steps, self._steps + 1
         self._job.training.count_contributions(self._job.group.participants)

@@ -19,7 +19,7 @@ from .._worker_log import waiting
 from . import consistency, state
 from .group import Group, Header, Options
 from .hooks import Closure, eager
-from .replica import Replica, Slot
+from .replica import Replica, Slot, has_values
 from .sampler import Epoch, Sampler
 from .strategy import Strategy
 
@@ -111,8 +111,24 @@ class Averaging(Strategy):
             self._can_admit()  # Called for its warning: without a loader, a waiting worker cannot be admitted.
 
     def synchronize(self, *, is_leaving: bool) -> None:
+        # Weight constraints may change a few parameters in only some workers, whereas a swap changes most of them.
+        changed_share = len(self.changed_slots()) / max(1, len(self._trained_slots)) if self._has_stepped else None
         self._read_parameters()
         buffers = self.replica.buffers()
+        averaged_buffers = self.average(buffers, changed_share)
+        self._write_parameters()
+        state.load_tensors(buffers, averaged_buffers)
+
+    def trained_values(self) -> dict[Slot, Tensor]:
+        """Return the host copies of the trained parameters, as of the latest step or average."""
+        return {slot: view for slot, view in self._views.items() if slot in self._trained_slots}
+
+    def changed_slots(self) -> list[Slot]:
+        """Return the parameters that differ from `trained_values`."""
+        return [slot for slot, view in self.trained_values().items() if not has_values(slot.parameter, view)]
+
+    def average(self, buffers: dict[str, Tensor], changed_share: float | None = None) -> dict[str, Tensor]:
+        """Average `trained_values` in place, and return the averages of `buffers`. The model does not change."""
 
         def average() -> tuple[NDArray[np.float32], dict[str, Tensor], list[Header]]:
             # After a failure, the engine repeats the mean on the workers that have not finished it. The others repeat
@@ -121,12 +137,23 @@ class Averaging(Strategy):
                 mean = self.group.member.mean(self._flat)
             self.group.refresh()
             datasets = self.datasets.pending(self.sampler.datasets)
-            return mean, self._average_buffers(buffers), self.group.gather_headers(datasets=datasets)
+            averaged_buffers = self._average_buffers(buffers)
+            return mean, averaged_buffers, self.group.gather_headers(datasets=datasets, changed_share=changed_share)
 
         self._flat[:], averaged_buffers, headers = self.group.transaction(average)
-        self._write_parameters()
-        state.load_tensors(buffers, averaged_buffers)
         self.datasets.compare(headers)
+        self._warn_about_swaps(headers)
+        return averaged_buffers
+
+    def _warn_about_swaps(self, headers: list[Header]) -> None:
+        shares = {header["rank"]: header["changed_share"] for header in headers if header["changed_share"] is not None}
+        if 0 in shares.values() and (ranks := [rank for rank, share in shares.items() if share > 0.5]):
+            self.group.warn_once(
+                "swap",
+                f"flock.rank {ranks[0]} has changed its weights since the last optimizer step, and they were averaged "
+                "with the trained weights of other processes. Call mean() or leave() before you load other weights, "
+                "such as a moving average for an evaluation",
+            )
 
     @contextmanager
     def _communicating(self) -> Iterator[None]:

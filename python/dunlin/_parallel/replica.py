@@ -197,6 +197,13 @@ def checksum(tensor: Tensor) -> int:
     return zlib.crc32(flat.view(torch.uint8).numpy().data)
 
 
+def has_values(tensor: Tensor, values: Tensor) -> bool:
+    """Return whether `tensor` equals `values`, after those are converted to its device and type."""
+    if tensor.layout != torch.strided or tensor.is_quantized:
+        return checksum(tensor) == checksum(values)
+    return tensor.shape == values.shape and not tensor.is_meta and bool(torch.equal(tensor, values.to(tensor)))
+
+
 def digest(lines: list[str]) -> int:
     """Return a checksum of `lines`."""
     return zlib.crc32("\n".join(lines).encode())

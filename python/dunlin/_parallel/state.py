@@ -37,13 +37,17 @@ def load_model_state(replica: Replica, state: State) -> None:
 
 
 def load_tensors(targets: dict[str, Tensor], values: dict[str, Tensor]) -> None:
-    """Overwrite `targets` without invalidating a retained autograd graph."""
+    """Call `load_tensor` for each name in both dicts."""
     for name in targets.keys() & values.keys():
-        target, value = targets[name], values[name]
-        if target.layout == torch.strided and target.shape == value.shape and 0 not in target.stride():
-            target.data.copy_(value)
-        elif not isinstance(target, nn.Parameter):  # Buffers may be resized, expanded or sparse.
-            target.data = value.to(target.device)
+        load_tensor(targets[name], values[name])
+
+
+def load_tensor(target: Tensor, value: Tensor) -> None:
+    """Overwrite `target` without invalidating a retained autograd graph."""
+    if target.layout == torch.strided and target.shape == value.shape and 0 not in target.stride():
+        target.data.copy_(value)
+    elif not isinstance(target, nn.Parameter):  # Buffers may be resized, expanded or sparse.
+        target.data = value.to(target.device)
 
 
 def optimizer_states(replica: Replica) -> State:

@@ -7,6 +7,7 @@ import signal
 import time
 from contextlib import nullcontext, suppress
 from datetime import timedelta
+from functools import partial
 from logging.handlers import BufferingHandler
 from threading import Timer
 
@@ -204,10 +205,97 @@ def copy_on_rank_2(model):
     dist.barrier()
 
 
-def test_saving_on_one_rank_averages_only_at_the_end():
-    results = launch(in_group, Settings("diloco:4"), train_ddp, 11, save_on_rank_0, copy_on_rank_2, ranks=3)
-    assert_identical([result[0] for result in results])
-    torch.testing.assert_close(results[0][0], reference(11, interval=4, momentum=0.9, rate=0.7))
+def load(model, values):
+    for tensor, value in zip(weights(model), values, strict=True):
+        tensor.data.copy_(value)
+
+
+def weights(model):
+    return [*model.parameters(), *model.buffers()]
+
+
+def validate(model, swapping, evaluating=(0, 1, 2), is_swap_first=True):
+    """Evaluate other weights on the ranks in `swapping`, as with a moving average, and restore the trained ones."""
+    rank, backup = launcher_rank(), [tensor.detach().clone() for tensor in weights(model)]
+    others = [torch.full_like(tensor, rank + 5) for tensor in backup]
+    if rank in swapping and is_swap_first:
+        load(model, others)
+    if rank in evaluating:
+        model.eval()
+    if rank in swapping and not is_swap_first:
+        load(model, others)
+    dist.all_reduce(torch.zeros(1))
+    if rank in swapping:
+        assert_identical([others, weights(model)])
+        load(model, backup)
+    model.train()
+
+
+def train_and_validate(**options):
+    model = DistributedDataParallel(mlp(nn.BatchNorm1d(16)))
+    optimizer = sgd(model)
+    for step in range(6):
+        train(model, optimizer, [batch(step)])
+        if step % 3 == 2:
+            validate(model, **options)
+    return model.state_dict()
+
+
+def train_with_a_mask():
+    model = DistributedDataParallel(mlp())
+    optimizer = sgd(model)
+    for step in range(3):
+        train(model, optimizer, [batch(step)])
+        model.module[0].weight.data[0] = 0
+    return parameters(model), [tensor.clone() for tensor in model.state_dict().values()]
+
+
+def keep_other_weights_on_rank_0():
+    model = DistributedDataParallel(mlp())
+    train(model, sgd(model), [batch(0)])
+    if launcher_rank() == 0:
+        load(model, map(torch.ones_like, weights(model)))
+    with pytest.warns(RuntimeWarning, match="keeps that value") if launcher_rank() == 0 else nullcontext():
+        dist.destroy_process_group()
+    return parameters(model)
+
+
+def in_successive_groups(settings, *functions):
+    Backend(settings, connect(settings))
+    results = []
+    for function in functions:
+        dist.init_process_group()
+        results.append(function())
+        if dist.is_initialized():
+            dist.destroy_process_group()
+    return results
+
+
+def test_saving_and_evaluating_average_only_the_trained_weights():
+    swaps = [
+        {"swapping": []},
+        {"swapping": [0, 1, 2]},
+        {"swapping": [0], "evaluating": [0]},
+        {"swapping": [1], "evaluating": [0]},
+        {"swapping": [0, 1, 2], "is_swap_first": False},
+    ]
+    results = launch(
+        in_successive_groups,
+        Settings("diloco:4"),
+        partial(train_ddp, 11, save_on_rank_0, copy_on_rank_2),
+        train_with_a_mask,
+        keep_other_weights_on_rank_0,
+        *(partial(train_and_validate, **options) for options in swaps),
+        ranks=3,
+    )
+    saved, masked, kept, *validated = zip(*results, strict=True)
+    assert_identical([result[0] for result in saved])
+    torch.testing.assert_close(saved[0][0], reference(11, interval=4, momentum=0.9, rate=0.7))
+    local, averaged = zip(*masked, strict=True)
+    torch.testing.assert_close(averaged, ([sum(values) / 3 for values in zip(*local, strict=True)],) * 3)
+    assert all((parameter == 1).all() for parameter in kept[0])
+    torch.testing.assert_close(kept[1], reference(1, interval=4))
+    assert_identical([state for states in validated for state in states])
 
 
 @pytest.mark.parametrize(

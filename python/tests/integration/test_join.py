@@ -448,10 +448,16 @@ def test_processes_of_torch_distributed_do_not_train_alone():
 
 
 def longer_on_rank_1(flock, model, optimizer, _):
+    train(model, optimizer, DataLoader(classification(8), 4))
+    flock.mean()
+    if flock.rank == 0:
+        model.load_state_dict(mlp().state_dict())
+    with pytest.warns(RuntimeWarning, match="flock.rank 0 has changed its weights"):
+        flock.mean()
     train(model, optimizer, DataLoader(classification(8 + 8 * flock.rank), 4))
 
 
-def test_local_sgd_rejects_uneven_inputs():
+def test_local_sgd_warns_about_swapped_weights_and_rejects_uneven_inputs():
     results = launch(run_loop, longer_on_rank_1, dunlin.join, {"strategy": "allreduce:every=2"}, may_fail=True)
     assert "needs equally many optimizer steps" in results[1]
 

@@ -1,0 +1,77 @@
+"""Keeps weights that the script has swapped in, such as a moving average for an evaluation, out of an average.
+
+The script does not expect its weights to change between two optimizer steps. An average in between therefore covers the
+*trained* weights, which are those after the latest step, and replaces a tensor only while it has its trained value. If
+the script has swapped in other weights, or restores a copy from before the average, the average is written later.
+"""
+
+from __future__ import annotations
+
+from itertools import chain
+
+from torch import Tensor, nn
+
+from .._parallel.averaging import Averaging
+from .._parallel.replica import Replica, Slot, has_values
+from .._parallel.state import load_tensor
+
+
+class TrainedWeights:
+    """The trained weights of a replica, and their average over the ranks."""
+
+    def __init__(self, replica: Replica, strategy: Averaging) -> None:
+        self._replica, self._strategy = replica, strategy
+        #: The buffers after the latest step. The strategy has the parameters.
+        self._buffers: dict[str, Tensor] = {}
+        #: The parameters that the script changes between steps and then trains, as when it prunes or clips them.
+        self._constrained: set[Slot] = set()
+        #: From an average until the next step: each tensor with its trained value and its mean, by its ID.
+        self._means: dict[int, tuple[Tensor, Tensor, Tensor]] = {}
+        #: The parameters that had other than their trained values during that average, and have not been restored.
+        self._swapped: list[Slot] = []
+
+    def find_constraints(self) -> None:
+        """Record which parameters have changed since the latest step. Call this just before the next one."""
+        self._constrained = set(self._strategy.changed_slots())
+
+    def record_step(self) -> None:
+        """Record the weights after an optimizer step."""
+        self._buffers, self._means, self._swapped = self._copy_buffers(), {}, []
+
+    def average(self) -> None:
+        """Average the trained weights with the other ranks. `write_average` applies the result."""
+        values, changed = self._strategy.trained_values(), self._strategy.changed_slots()
+        buffers = self._copy_buffers()
+        # If all parameters have changed, a constraint cannot be distinguished from a swap.
+        if self._constrained.issuperset(changed) and len(changed) < len(values):
+            for slot in changed:
+                values[slot].copy_(slot.parameter.detach())
+        else:
+            self._swapped = changed
+            for name, trained in self._buffers.items():
+                if name in buffers and buffers[name].shape == trained.shape:
+                    buffers[name] = trained
+        means = [(slot.parameter, value.clone(), value) for slot, value in values.items()]
+        buffer_means, targets = self._strategy.average(buffers), self._replica.buffers()
+        means += [(targets[name], buffers[name], mean) for name, mean in buffer_means.items() if name in targets]
+        self._means = {id(entry[0]): entry for entry in means}
+
+    def write_average(self, module: nn.Module | None = None) -> None:
+        """Write the average to those tensors of `module`, or of the replica, that have their trained values."""
+        if not self._means:
+            return
+        keys = self._means if module is None else map(id, chain(module.parameters(), module.buffers()))
+        written = set()
+        for key in self._means.keys() & keys:
+            tensor, trained, mean = self._means[key]
+            if has_values(tensor, trained):
+                load_tensor(tensor, mean)
+                written.add(key)
+        self._swapped = [slot for slot in self._swapped if id(slot.parameter) not in written]
+
+    def unaveraged(self) -> list[str]:
+        """Return the names of the parameters that the script has changed and that the average has not replaced."""
+        return [slot.name for slot in self._swapped]
+
+    def _copy_buffers(self) -> dict[str, Tensor]:
+        return {name: buffer.detach().clone() for name, buffer in self._replica.buffers().items()}
