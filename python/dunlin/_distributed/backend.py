@@ -145,7 +145,8 @@ class Backend:
             unsupported("ZeroRedundancyOptimizer")
         if not self._has_models and job.world_size > 1:
             unsupported("training without DistributedDataParallel, as with FSDP or DeepSpeed,")
-        if not job.training.track(optimizer):
+        # Local SGD averages only the model's own parameters, and a wrapper saves the optimizer that it steps.
+        if not job.training.track(optimizer, accepts_masters=self._local_sgd is None and not job.is_stepping):
             return closure
         job.check()
         job.is_stepping = True

@@ -140,7 +140,9 @@ class Job:
         self.group.close()
         # A rank that was cut off earlier has saved under the number of an earlier generation.
         path = Path(self.settings.state_dir, f"dunlin-state-{self._id}-{self.group.generation}.pt")
-        if (steps := self.training.progress.steps) and self.training.save(path):
+        steps, batches = self.training.progress.steps, self.training.progress.batches
+        # A script may also update its model without a known optimizer.
+        if (steps or batches > 1) and self.training.save(path):
             _LOG.warning("dunlin: rank %d saved its state after %d optimizer steps to %s", self.group.rank, steps, path)
             self._report_skipped()
         raise self.failure from None

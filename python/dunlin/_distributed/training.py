@@ -13,6 +13,8 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
+from .._parallel.replica import has_values, optimized_parameters
+
 
 @dataclass(frozen=True)
 class Progress:
@@ -36,11 +38,13 @@ class Training:
         #: For each rank, this process's progress when that rank last contributed to the model.
         self._contributions: dict[int, Progress] = {}
 
-    def track(self, optimizer: Optimizer) -> bool:
-        """Track `optimizer` if it trains one of the models, and return whether it does."""
+    def track(self, optimizer: Optimizer, *, accepts_masters: bool) -> bool:
+        """Track `optimizer` if it trains one of the models or its master weights, and return whether it does."""
         if optimizer not in self.optimizers:
-            trained = {id(parameter) for group in optimizer.param_groups for parameter in group["params"]}
-            if not any(id(parameter) in trained for model in self.models for parameter in model.parameters()):
+            trained = optimized_parameters(optimizer)
+            if self._model_parameter_ids().isdisjoint(map(id, trained)) and not (
+                accepts_masters and any(_are_master_weights(trained, model) for model in self.models)
+            ):
                 return False
             self.optimizers[optimizer] = None
         return True
@@ -80,15 +84,40 @@ class Training:
             with file:
                 if path.exists():
                     return False
-                models = [model.state_dict() for model in self.models]
-                optimizers = [optimizer.state_dict() for optimizer in self.optimizers]
-                torch.save({"models": models, "optimizers": optimizers, "steps": self.progress.steps}, file)
+                torch.save(self._state(), file)
                 file.flush()
                 os.fsync(file.fileno())
             partial.replace(path)
         finally:
             partial.unlink(missing_ok=True)
         return True
+
+    def _state(self) -> dict[str, Any]:
+        in_models = self._model_parameter_ids()
+        return {
+            "models": [model.state_dict() for model in self.models],
+            "optimizers": [optimizer.state_dict() for optimizer in self.optimizers],
+            "optimizer_parameters": [
+                [tensor.detach() for tensor in optimized_parameters(optimizer) if id(tensor) not in in_models]
+                for optimizer in self.optimizers
+            ],
+            "steps": self.progress.steps,
+        }
+
+    def _model_parameter_ids(self) -> set[int]:
+        return {id(parameter) for model in self.models for parameter in model.parameters()}
+
+
+def _are_master_weights(tensors: list[Tensor], model: nn.Module) -> bool:
+    """Return whether `tensors` are copies of parameters of `model`, or flat buffers with the size of all of them."""
+    parameters = [parameter for parameter in model.parameters() if parameter.requires_grad]
+    if not tensors or not parameters:
+        return False
+    # Small tensors, such as biases of zeros, may be equal by chance.
+    largest = max(tensors, key=Tensor.numel).detach()
+    if any(has_values(parameter, largest) for parameter in parameters):
+        return True
+    return len(tensors) < len(parameters) and sum(map(Tensor.numel, tensors)) == sum(map(Tensor.numel, parameters))
 
 
 def _batch_size(inputs: Any, dim: int) -> int:

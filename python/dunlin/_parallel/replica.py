@@ -74,7 +74,7 @@ class Replica:
             if not (slots := self.slots_of(optimizer)):
                 return False
             model_id = min(slots[0].models)
-        if extras := [parameter for parameter in _parameters(optimizer) if id(parameter) not in self._by_id]:
+        if extras := [parameter for parameter in optimized_parameters(optimizer) if id(parameter) not in self._by_id]:
             self._extra_parameters[model_id] += extras
             self.refresh()
         self.optimizers[self.optimizer_key(optimizer)] = optimizer
@@ -98,7 +98,9 @@ class Replica:
 
     def slots_of(self, optimizer: Optimizer) -> list[Slot]:
         """Return the tracked parameters that `optimizer` updates."""
-        return [self._by_id[id(parameter)] for parameter in _parameters(optimizer) if id(parameter) in self._by_id]
+        return [
+            self._by_id[id(parameter)] for parameter in optimized_parameters(optimizer) if id(parameter) in self._by_id
+        ]
 
     def optimizer_key(self, optimizer: Optimizer) -> str:
         """Return a name for `optimizer` that is the same in all processes."""
@@ -177,7 +179,7 @@ def is_sharded(optimizer: Optimizer) -> bool:
 
 def has_module_parameters(optimizer: Optimizer) -> bool:
     """Return whether `optimizer` trains an ``nn.Parameter``, rather than only plain tensors."""
-    return any(isinstance(parameter, nn.Parameter) for parameter in _parameters(optimizer))
+    return any(isinstance(parameter, nn.Parameter) for parameter in optimized_parameters(optimizer))
 
 
 def torch_world_size() -> int:
@@ -209,7 +211,8 @@ def digest(lines: list[str]) -> int:
     return zlib.crc32("\n".join(lines).encode())
 
 
-def _parameters(optimizer: Optimizer) -> list[Tensor]:
+def optimized_parameters(optimizer: Optimizer) -> list[Tensor]:
+    """Return the parameters of all groups of `optimizer`."""
     return [parameter for group in getattr(optimizer, "param_groups", []) for parameter in group["params"]]
 
 

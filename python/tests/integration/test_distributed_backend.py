@@ -455,6 +455,43 @@ def signal_during_an_optimizer_step(model, step):
         register_optimizer_step_pre_hook(interrupt)
 
 
+def train_master_weights(model, steps, before_step=lambda *_: None):
+    """Train float32 copies of the 16-bit parameters of `model`, on the same batches in all ranks."""
+    masters = [parameter.detach().float() for parameter in model.parameters()]
+    optimizer = torch.optim.Adam(masters)
+    for step in range(steps):
+        before_step(model, step)
+        torch.optim.SGD([torch.zeros(3)]).step()  # This optimizer is unrelated to the model.
+        model.zero_grad()
+        points, labels, _ = batch(step, 0)
+        cross_entropy(model(points.bfloat16()), labels).backward()
+        for master, parameter in zip(masters, model.parameters(), strict=True):
+            master.grad = parameter.grad.float()
+        optimizer.step()
+        load(model, masters)
+    return masters, optimizer
+
+
+def kill_rank_0_with_master_weights():
+    def fault(_, step):
+        if step == 3:
+            await_all_ranks()
+            if launcher_rank() == 0:
+                die()
+
+    train_master_weights(DistributedDataParallel(mlp().bfloat16()), 5, fault)
+
+
+def test_master_weights_are_saved(tmp_path):
+    launch(in_group, Settings(state_dir=tmp_path), kill_rank_0_with_master_weights, may_fail=True)
+    (state,) = map(torch.load, tmp_path.iterdir())
+    masters, optimizer = train_master_weights(model := mlp().bfloat16(), 3)
+    assert state["steps"] == 3
+    assert_identical([state["models"], [model.state_dict()]])
+    assert_identical([state["optimizer_parameters"], [masters]])
+    assert_identical([state["optimizers"][0]["state"], optimizer.state_dict()["state"]])
+
+
 def train_until_the_job_fails(settings, fault):
     backend = Backend(settings, connect(settings))
     signal.signal(signal.SIGUSR2, lambda *_: backend.job.request_stop())
