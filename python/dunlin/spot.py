@@ -148,7 +148,8 @@ def train(
         or by default after every epoch.
     callbacks
         Functions that the leader calls with a `Progress` after each step. They may read and save the model, but not
-        change it or the optimizer. If one returns true, training ends after the one or two steps that are under way.
+        change it or the optimizer. With workers, a change that affects the loss or the dataset is an error too. If one
+        returns true, training ends after the one or two steps that are under way.
     seed
         The seed for shuffling, and for random numbers in the dataset, the layers and the loss.
     shuffle
@@ -188,7 +189,7 @@ def train(
     from ._spot.leader_copy import keeps_copy
     from ._spot.optimizers import as_schedule
     from ._spot.replica import Replica
-    from ._spot.side_effects import read_only
+    from ._spot.side_effects import SideEffectGuard
     from ._spot.startup import prepare
     from ._spot.validation import Validation
 
@@ -298,7 +299,8 @@ def train(
                 f"the dataset is slow to read; workers are compared on at most {scanned} of its {samples} samples"
             )
         validate = Validation(model, validation, validate_every, micro_batch, plan.policy.normalize, hooks)
-        after_step = AfterStep(callbacks, validate, partial(read_only, model, optimizer), hooks.stop_early)
+        guard = SideEffectGuard(model, optimizer, micro_batch, fingerprint)
+        after_step = AfterStep(callbacks, validate, guard.read_only, hooks.stop_early)
         completed, total = run_spot_leader(
             make_replica(policy=plan.policy, fingerprint=fingerprint, after_step=after_step, has_copy=has_copy),
             hooks,

@@ -9,6 +9,7 @@ from functools import partial
 from itertools import permutations, zip_longest
 from math import dist, hypot
 from typing import Any
+from weakref import WeakValueDictionary
 from zlib import crc32
 
 import torch
@@ -25,6 +26,7 @@ from .loss_terms import trace
 from .model import Model
 from .nested import detached, differentiable, leaves, map_tensors, tensors
 from .placeholders import is_placeholder, synthetic_state
+from .reachable_state import sampled_values
 
 #: Attributes of standard modules whose effect the probe may miss.
 _ATTRIBUTES = ("training", "p", "dropout", "momentum", "eps", "padding_idx", "sparse")
@@ -67,6 +69,20 @@ class Fingerprint:
         except Exception as error:  # a damaged file must not prevent resuming
             return f"the stored fingerprint is unreadable ({error})"
 
+    @property
+    def is_complete(self) -> bool:
+        """Whether the probe has reached the loss, with a reproducible result."""
+        return "the output of the loss" in self.probes
+
+    def differs_from(self, other: "Fingerprint") -> bool:
+        """Returns whether two results of `probe_behavior` differ."""
+        return other._difference(self, "", "") is not None
+
+    def has_other_samples(self, digests: dict[int, str]) -> bool:
+        """Returns whether a result of `dataset_digest.scan` contradicts this one."""
+        matches = [self.digests[count] == digests[count] for count in self.digests.keys() & digests.keys()]
+        return bool(self.digests and digests) and not (matches and all(matches))
+
     def _difference(self, other: "Fingerprint", here: str, there: str) -> str | None:
         """Describes the first difference. The words `here` and `there` refer to this fingerprint and to `other`."""
         for name in self.facts | other.facts:
@@ -74,8 +90,7 @@ class Fingerprint:
             if ours != theirs:
                 start = max(0, [a == b for a, b in zip_longest(ours, theirs)].index(False) - 60)
                 return f"{name} is `{theirs[start : start + 120]}` {there} but `{ours[start : start + 120]}` {here}"
-        matches = [self.digests[count] == other.digests[count] for count in self.digests.keys() & other.digests.keys()]
-        if self.digests and other.digests and not (matches and all(matches)):
+        if self.has_other_samples(other.digests):
             return f"the dataset has different samples {there} than {here} (a random split needs a fixed seed)"
         tolerance = _SAME_PLATFORM_TOLERANCE if self.platform == other.platform else _CROSS_PLATFORM_TOLERANCE
         is_reproducible = self.platform == other.platform and self.is_exact_on_cpu
@@ -102,6 +117,8 @@ class _ConstantRecorder(Interceptor):
     def __init__(self) -> None:
         super().__init__()
         self.calls: list[str] = []
+        #: The parameters among the arguments by ID, in the order of their first use. Temporary ones disappear.
+        self.parameters = WeakValueDictionary[int, Tensor]()
         self._temporaries: set[Tensor] = set()
 
     def intercept(self, name: str, function: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
@@ -109,6 +126,8 @@ class _ConstantRecorder(Interceptor):
         self._temporaries.update(tensors(result))
         parts = []
         for leaf in leaves([args, kwargs]) if tensors(result) else []:
+            if isinstance(leaf, nn.Parameter):
+                self.parameters[id(leaf)] = leaf
             if isinstance(leaf, int | float):
                 parts.append(repr(leaf))
             elif isinstance(leaf, Tensor) and self._is_small_constant(leaf):
@@ -116,6 +135,10 @@ class _ConstantRecorder(Interceptor):
         if 0 < len(parts) <= _MAX_CONSTANT_ELEMENTS:
             self.calls.append(f"{name}({', '.join(parts)})")
         return result
+
+    def release_temporaries(self) -> None:
+        """Frees the results of the calls."""
+        self._temporaries.clear()
 
     def _is_small_constant(self, tensor: Tensor) -> bool:
         is_dense = tensor.layout == torch.strided and not tensor.is_nested
@@ -137,35 +160,62 @@ def take_fingerprint(model: Model, samples: int, settings: dict[str, Any], *, sc
     with model.dry_run():
         # One pass with the real state comes first, so that no cache is filled from the synthetic one.
         with synthetic_state(model.layers, is_placeholder):
-            first_constants = _constants_of_a_pass(model, samples)
+            first_pass = _record_pass(model, samples)
         with synthetic_state(model.layers):
             _probe(model, samples, result)
             # Only results that this process can reproduce are comparable.
             if not settings["exact"]:
                 _drop_irreproducible_probes(model, samples, result)
-    for (name, constants), first in zip(result.constants.items(), first_constants, strict=False):
-        result.constants[name] = sorted(set(constants) & set(first))
+    for (name, constants), first in zip(result.constants.items(), first_pass, strict=False):
+        result.constants[name] = sorted(set(constants) & set(first.calls))
     return result
 
 
-def _constants_of_a_pass(model: Model, samples: int) -> list[list[str]]:
-    """Runs a forward pass, and returns the result of `_ConstantRecorder` for each layer and the loss."""
+def probe_behavior(model: Model, samples: int) -> Fingerprint:
+    """Describes what this process computes. Unlike `take_fingerprint`, the result does not change during training."""
+    result = Fingerprint("", {}, {"the dataset length": str(len(model.dataset))}, is_exact_on_cpu=True)
+    with model.dry_run():
+        with synthetic_state(model.layers, is_placeholder):
+            first_pass = _record_pass(model, samples)  # as in `take_fingerprint`, this fills the caches
+        with synthetic_state(model.layers, model.state_tensors().__contains__):
+            _probe(model, samples, result)
+            repeated = _drop_irreproducible_probes(model, samples, result)
+    for name, constants in result.constants.items():
+        result.constants[name] = sorted(set(constants) & set(repeated.constants.get(name, [])))
+    # A teacher's weights may have no effect on the probe, for example if only its confident predictions are used.
+    outside = [crc32(sampled_values(parameter)) for parameter in _outside_parameters(model, first_pass)]
+    result.facts["the parameters outside the model"] = str(outside)
+    return result
+
+
+def _outside_parameters(model: Model, recorders: list[_ConstantRecorder]) -> list[Tensor]:
+    """Returns the dense parameters that a pass has used, but that belong to no layer."""
+    own = {parameter for module in [*model.layers, *model.roots] for parameter in module.parameters()}
+    used = [parameter for recorder in recorders for parameter in recorder.parameters.values()]
+    return [parameter for parameter in used if parameter not in own and parameter.layout == torch.strided]
+
+
+def _record_pass(model: Model, samples: int) -> list[_ConstantRecorder]:
+    """Runs a forward pass, and returns the record of each layer and the loss."""
     value, target = model.load(0, 0, list(range(samples)))
-    calls = []
+    recorders = []
     for index in range(len(model) + 1):
         inputs, recorder = detached(value), _ConstantRecorder()
         with recorder.active():
             value = model.run_layer(index, inputs) if index < len(model) else model.run_loss(value, target)
-        calls.append(recorder.calls)
-    return calls
+        recorder.release_temporaries()
+        recorders.append(recorder)
+    return recorders
 
 
-def _drop_irreproducible_probes(model: Model, samples: int, result: Fingerprint) -> None:
+def _drop_irreproducible_probes(model: Model, samples: int, result: Fingerprint) -> Fingerprint:
+    """Repeats the probe, removes the entries of `result` that differ, and returns the repetition."""
     repeated = Fingerprint(result.platform, {}, {})
     _probe(model, samples, repeated)
     for name, expected in list(result.probes.items()):
         if not dist(expected, repeated.probes.get(name, [0, 0])) <= _SAME_PLATFORM_TOLERANCE * hypot(*expected):
             del result.probes[name]
+    return repeated
 
 
 def _describe_module(module: nn.Module) -> str:

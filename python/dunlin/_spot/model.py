@@ -15,7 +15,7 @@ from torch.utils.checkpoint import checkpoint
 from torch.utils.data import TensorDataset, default_collate
 from torch.utils.hooks import RemovableHandle
 
-from .buffers import Snapshot, overwrite
+from .buffers import Snapshot, buffers_of, overwrite
 from .codec import checksum, describe
 from .nested import call, differentiable, map_tensors, tensors
 from .paging import page_out, paged_out_after_use
@@ -110,6 +110,15 @@ class Model:
     def label(self, index: int) -> str:
         """Returns a layer's description for error messages. The index `len(self)` denotes the loss."""
         return f"layer {index}, {self.name(index)}," if index < len(self) else "the loss"
+
+    def state_tensors(self) -> set[Tensor]:
+        """Returns the parameters and the buffers of the layers, except for buffers that may be caches or settings."""
+        return {parameter for layer in self.layers for parameter in layer.parameters()} | {
+            buffer.tensor
+            for layer, mutable in zip(self.layers, self.mutable_buffers, strict=True)
+            for buffer in buffers_of(layer)
+            if buffer.is_persistent or buffer.name in mutable
+        }
 
     def reseed(self, step: int, lane: int, layer: int) -> None:
         """Seeds the global generators for a layer. `lane` is the micro-batch's index in the step."""

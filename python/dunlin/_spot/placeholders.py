@@ -49,8 +49,9 @@ def synthetic_state(layers: Sequence[nn.Module], select: Callable[[Tensor], bool
     shared: dict[Any, Tensor] = {}
     try:
         for layer in layers:
-            for seed, (name, tensor) in enumerate([*layer.named_parameters(), *layer.named_buffers()], 1):
-                if tensor.layout != torch.strided or tensor in saved or not select(tensor):
+            named = [*layer.named_parameters(), *layer.named_buffers()]
+            for seed, (name, tensor) in enumerate([(name, tensor) for name, tensor in named if select(tensor)], 1):
+                if tensor.layout != torch.strided or tensor in saved:
                     continue
                 saved[tensor], is_offset = tensor.data, "bias" in name or "mean" in name
                 if isinstance(tensor, nn.Parameter) and tensor.numel() > _MAX_UNSHARED_ELEMENTS:

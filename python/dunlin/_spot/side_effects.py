@@ -1,21 +1,21 @@
 """Detects changes to the training state that only one process would see."""
 
 import warnings
+import zlib
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from typing import Any
 
 import torch
-from torch import Tensor, nn
+from torch import nn
 from torch.optim import Optimizer
 
 from .buffers import buffers_of
-from .codec import checksum
+from .dataset_digest import scan
+from .fingerprint import Fingerprint, probe_behavior
 from .model import Model
 from .optimizers import changed_names, plain_values
-
-#: The approximate number of values per tensor that are compared, because training waits for the comparison.
-_SAMPLED_VALUES = 1024
+from .reachable_state import ReachableState, changed_paths, sampled_values
 
 
 def numeric_attributes(model: Model) -> dict[str, Any]:
@@ -29,23 +29,82 @@ def numeric_attributes(model: Model) -> dict[str, Any]:
     }
 
 
-@contextmanager
-def read_only(model: Model, optimizer: object) -> Iterator[None]:
-    """Gives callbacks the user's model. Raises `ValueError` if they change it or the optimizer's settings."""
-    with model.as_given():
-        tensors, settings, attributes = _tensor_summaries(model), _settings(optimizer), numeric_attributes(model)
-        yield
-        if name := _first_change(tensors, _tensor_summaries(model)):
-            raise ValueError(
-                f"a callback changed or froze {name}, but callbacks run only on the leader and must not change the "
-                "model; call model.eval() before a forward pass, or use a copy of the model"
-            )
-        if name := _first_change(settings, _settings(optimizer)):
-            raise ValueError(
-                f"a callback changed {name} of the optimizer, which would have no effect; pass schedule= instead"
-            )
+class SideEffectGuard:
+    """A check that code which runs only on the leader does not change what training computes.
+
+    The model's tensors and the optimizer's settings are compared directly. A distributed run also watches all other
+    state that the model, the loss and the dataset can reach. A change there is often harmless, as with a statistic for
+    logging, so it is an error only if it changes the result of a probe.
+    """
+
+    def __init__(self, model: Model, optimizer: object, micro_batch: int, fingerprint: Fingerprint | None) -> None:
+        self._model, self._optimizer, self._micro_batch, self._fingerprint = model, optimizer, micro_batch, fingerprint
+        self._reachable = ReachableState()
+        self._initial_behavior: Fingerprint | None = None
+        #: The paths whose changes have had no effect so far.
+        self._harmless: set[str] = set()
+
+    @contextmanager
+    def read_only(self) -> Iterator[None]:
+        """Gives callbacks the user's model. Raises `ValueError` if they change the training state."""
+        model, optimizer = self._model, self._optimizer
+        with self._watching("a callback") if model.is_distributed else nullcontext(), model.as_given():
+            tensors, settings, attributes = _tensor_summaries(model), _settings(optimizer), numeric_attributes(model)
+            yield
+            if name := _first_change(tensors, _tensor_summaries(model)):
+                raise ValueError(
+                    f"a callback changed or froze {name}, but callbacks run only on the leader and must not change the "
+                    "model; call model.eval() before a forward pass, or use a copy of the model"
+                )
+            if name := _first_change(settings, _settings(optimizer)):
+                raise ValueError(
+                    f"a callback changed {name} of the optimizer, which would have no effect; pass schedule= instead"
+                )
         if name := _first_change(attributes, numeric_attributes(model)):  # it may be only a cache or a statistic
             warnings.warn(f"a callback changed {name}, which workers do not see and checkpoints omit", stacklevel=1)
+
+    @contextmanager
+    def _watching(self, culprit: str) -> Iterator[None]:
+        """Raises `ValueError` if the state outside the model's tensors changes in a way that affects training."""
+        initial = self._initial_behavior = self._initial_behavior or self._probe()
+        before = self._snapshot()
+        yield
+        changed = changed_paths(before, self._snapshot())
+        changed = [path for path in changed if path not in self._harmless or path not in self._reachable.unmentioned]
+        if not changed:
+            return
+        # A scan can take seconds, so it is not repeated for a counter, or for a cache that grows.
+        is_new_data = any(path in before and path not in self._harmless for path in filter(_is_data, changed))
+        if self._probe().differs_from(initial) or (is_new_data and self._has_other_samples()):
+            suspects = sorted(changed, key=lambda path: path in self._harmless or path in self._reachable.unmentioned)
+            raise ValueError(
+                f"{culprit} changed {', '.join(suspects[:3])}{', ...' * (len(suspects) > 3)}, which affects training, "
+                "but it runs only on the leader and workers would not see the change. To anneal a value, derive it "
+                "from a buffer that the forward pass increments; otherwise, train in one process or with dunlin.join"
+            )
+        if not initial.is_complete:
+            warnings.warn(f"{culprit} changed {changed[0]}, which workers do not see", stacklevel=1)
+        self._harmless.update(changed)
+
+    def _probe(self) -> Fingerprint:
+        with self._reachable.recording():
+            return probe_behavior(self._model, self._micro_batch)
+
+    def _snapshot(self) -> dict[str, Any]:
+        model = self._model
+        roots = [*_named_roots(model), ("dataset", model.dataset), ("collate", model.collate)]
+        if model.objective is None:
+            roots.append(("loss", model.loss))
+        else:
+            roots += [(name, value) for name, value in vars(model.objective).items() if name.endswith("loss")]
+        return self._reachable.snapshot(roots, ignored=model.state_tensors())
+
+    def _has_other_samples(self) -> bool:
+        return self._fingerprint is not None and self._fingerprint.has_other_samples(scan(self._model))
+
+
+def _is_data(path: str) -> bool:
+    return path.startswith(("dataset", "collate"))
 
 
 def _first_change(old: dict[str, Any], new: dict[str, Any]) -> str | None:
@@ -64,13 +123,8 @@ def _tensor_summaries(model: Model) -> dict[str, Any]:
         buffers = [(buffer.name, buffer.tensor) for buffer in buffers_of(root) if buffer.is_persistent]
         for name, tensor in [*root.named_parameters(), *buffers]:
             if tensor.layout == torch.strided:
-                summaries[f"{prefix}.{name}"] = tensor.requires_grad, _sampled_checksum(tensor)
+                summaries[f"{prefix}.{name}"] = tensor.requires_grad, zlib.crc32(sampled_values(tensor))
     return summaries
-
-
-def _sampled_checksum(tensor: Tensor) -> int:
-    stride = tensor.numel() // _SAMPLED_VALUES | 1  # an odd stride reaches all columns of most matrices
-    return checksum(tensor.detach().flatten()[::stride].contiguous())
 
 
 def _settings(optimizer: object) -> dict[str, Any]:

@@ -1,9 +1,14 @@
 """Callbacks, validation and the caller's context must not silently change what `spot.train` computes."""
 
+import copy
+from dataclasses import replace
+from types import SimpleNamespace
+
 import pytest
 import torch
 from dunlin import spot
-from spot_support import classifier
+from dunlin._spot import building
+from spot_support import assert_matches_plain, classifier
 from torch import nn
 from torch.ao.quantization import FakeQuantize
 from torch.nn import functional as F
@@ -49,6 +54,97 @@ def test_a_callback_that_changes_an_attribute_is_a_warning():
     program = classifier(nn.Dropout(0.1))
     with pytest.warns(UserWarning, match=r"a callback changed layers\[1\]\.p, which workers do not see"):
         program.train(callbacks=[lambda _: setattr(program.model[1], "p", 0.2)])
+
+
+@pytest.fixture
+def as_leader(monkeypatch):
+    """Makes a single process apply the checks of a distributed run."""
+    build = building.build_model
+    monkeypatch.setattr(building, "build_model", lambda *args, **kw: build(*args, **kw | {"is_distributed": True}))
+
+
+PENALTY = 0.0
+
+
+class Distillation:
+    """A script whose loss and samples depend on state outside the model."""
+
+    def __init__(self):
+        self.program = classifier(nn.Dropout(0.0))
+        self.teacher = copy.deepcopy(self.program.model)
+        self.weights, self.options = {"hard": 1.0}, SimpleNamespace(soft_weight=0.0, term="soft", best=9.0)
+        self.samples, self.history, self.total = [list(sample) for sample in self.program.data], [], torch.zeros(())
+
+    def compute_loss(self, model, batch):
+        """Returns the loss, and adds it to a total for logging."""
+        inputs, labels = batch
+        with torch.no_grad():
+            guesses = self.teacher(inputs).argmax(1)  # a small change of the teacher rarely has an effect
+        output = model(inputs)
+        loss = self.weights["hard"] * F.cross_entropy(output, labels) + PENALTY * output.square().mean()
+        loss = loss + getattr(self.options, f"{self.options.term}_weight") * F.cross_entropy(output, guesses)
+        self.total += loss.detach()
+        return loss
+
+    def train(self, callback):
+        """Returns the losses of a run."""
+        options = {"loss": None, "compute_loss": self.compute_loss, "data": self.samples, "micro_batches": 2}
+        return self.program.train(callbacks=[lambda progress: callback(self, progress) is ...], **options)
+
+
+HIDDEN_CHANGES = {
+    r"weights\['hard'\]": lambda script, progress: script.weights.update(hard=1.0 if progress.step < 3 else 0.5),
+    r"options\.soft_weight": lambda script, _: setattr(script.options, "soft_weight", 0.1),
+    r"teacher\.3\.bias": lambda script, _: script.teacher[3].bias.data.lerp_(script.program.model[3].bias.data, 0.001),
+    "PENALTY": lambda *_: globals().update(PENALTY=0.1),
+    r"model\.1\.p": lambda script, _: setattr(script.program.model[1], "p", 0.2),
+    r"dataset\[1\]\[0\]": lambda script, _: script.samples[1][0].neg_(),
+}
+
+
+@pytest.mark.parametrize("path", HIDDEN_CHANGES)
+@pytest.mark.usefixtures("as_leader")
+def test_a_change_that_workers_would_miss_is_an_error(path, monkeypatch):
+    monkeypatch.setitem(globals(), "PENALTY", 0.0)
+    with pytest.raises(ValueError, match=f"a callback changed .*{path}.*workers would not see"):
+        Distillation().train(HIDDEN_CHANGES[path])
+
+
+@pytest.mark.filterwarnings("error")
+@pytest.mark.usefixtures("as_leader")
+def test_callbacks_may_log_evaluate_and_save(tmp_path):
+    def log(script, progress):
+        script.history.append(script.total.item())
+        script.total.zero_()
+        script.options.best = min(script.options.best, progress.loss)
+        script.compute_loss(script.program.model.eval(), script.program.data[:5])
+        torch.save(script.program.model.state_dict(), tmp_path / "model.pt")
+
+    torch.testing.assert_close(Distillation().train(log), Distillation().program.train_plain(), rtol=1e-5, atol=1e-5)
+
+
+def test_one_process_applies_the_changes_of_a_callback():
+    found = Distillation().train(lambda script, progress: script.weights.update(hard=0.5**progress.step))
+    weights = (0.5**step for step in range(4))
+    expected = replace(Distillation().program, loss=lambda output, y: next(weights) * F.cross_entropy(output, y))
+    torch.testing.assert_close(found, expected.train_plain(), rtol=1e-5, atol=1e-5)
+
+
+class Annealed(nn.Module):
+    """A layer whose scale depends on the step."""
+
+    def __init__(self):
+        super().__init__()
+        self.register_buffer("step", torch.zeros(()))
+
+    def forward(self, x):
+        """Counts the step."""
+        self.step += 1
+        return x / self.step.clone()
+
+
+def test_a_buffer_can_anneal_a_value():
+    assert_matches_plain(lambda: classifier(Annealed()))
 
 
 class WarmUp(nn.Module):
