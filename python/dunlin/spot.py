@@ -121,7 +121,8 @@ def train(
     optimizer
         An optimizer of the model's parameters, or a function that creates one from a list of parameters, such as
         `AdamW`, `Adam` or `SGD` from this module. Each layer gets its own optimizer with these settings, so the state
-        of a given optimizer does not change. The default is ``AdamW(lr=3e-4)``.
+        of a given optimizer does not change. Its step hooks, and the global ones, run once per step on the leader,
+        with the restrictions of `callbacks`. The default is ``AdamW(lr=3e-4)``.
     global_batch
         The number of samples per step, regardless of the number of workers.
     micro_batches
@@ -191,6 +192,7 @@ def train(
     from ._spot.replica import Replica
     from ._spot.side_effects import SideEffectGuard
     from ._spot.startup import prepare
+    from ._spot.step_hooks import StepHooks
     from ._spot.validation import Validation
 
     counts = {
@@ -275,7 +277,9 @@ def train(
         workers = int(env.get("DUNLIN_SPOT_WORKERS", "1"))
         memory_gib = memory or devices.worker_memory_gib(model, workers)  # before the checks enlarge the heap
         uses_model = validation is not None or bool(callbacks)
-        has_copy = keeps_copy(model, leader_copy, has_run_directory=out is not None, uses_model=uses_model)
+        has_copy = keeps_copy(
+            model, leader_copy, has_run_directory=out is not None, uses_model=uses_model, optimizer=optimizer
+        )
         has_copy |= rendezvous is None
         if has_copy:
             paging.load_into_memory(model.layers)
@@ -300,9 +304,16 @@ def train(
             )
         validate = Validation(model, validation, validate_every, micro_batch, plan.policy.normalize, hooks)
         guard = SideEffectGuard(model, optimizer, micro_batch, fingerprint)
-        after_step = AfterStep(callbacks, validate, guard.read_only, hooks.stop_early)
+        after_step = AfterStep(callbacks, validate, guard.for_callbacks, hooks.stop_early)
+        step_hooks = StepHooks(model, optimizer, set_hyperparameters, guard.for_step_hooks)
         completed, total = run_spot_leader(
-            make_replica(policy=plan.policy, fingerprint=fingerprint, after_step=after_step, has_copy=has_copy),
+            make_replica(
+                policy=plan.policy,
+                fingerprint=fingerprint,
+                after_step=after_step,
+                step_hooks=step_hooks,
+                has_copy=has_copy,
+            ),
             hooks,
             monitor,
             rendezvous=rendezvous,

@@ -3,6 +3,7 @@
 from .._core import memory_limit
 from .gradients import hooks
 from .model import Model
+from .step_hooks import script_hooks
 
 #: The leader's peak memory with a copy, as multiples of the size of the trainable and of the frozen weights.
 _TRAINABLE_FACTOR, _FROZEN_FACTOR = 9, 3
@@ -10,7 +11,9 @@ _TRAINABLE_FACTOR, _FROZEN_FACTOR = 9, 3
 _MAX_MEMORY_FRACTION = 0.5
 
 
-def keeps_copy(model: Model, requested: bool | None, *, has_run_directory: bool, uses_model: bool) -> bool:
+def keeps_copy(
+    model: Model, requested: bool | None, *, has_run_directory: bool, uses_model: bool, optimizer: object = None
+) -> bool:
     """Returns `requested`, or else whether a copy fits or is needed. `uses_model` means validation or callbacks."""
     obstacles = {
         "needs out=, because a failure may return the run to a checkpoint": not has_run_directory,
@@ -18,6 +21,7 @@ def keeps_copy(model: Model, requested: bool | None, *, has_run_directory: bool,
         "does not support hooks on parameters, which run on the leader": any(
             hooks(parameter) for parameters in model.parameters for parameter in parameters
         ),
+        "does not support optimizer step hooks, which run on the leader": any(script_hooks(optimizer)),
     }
     obstacle = next((text for text, applies in obstacles.items() if applies), None)
     if requested is None:

@@ -244,14 +244,15 @@ class Model:
                 parameter.grad = None
 
     @contextmanager
-    def as_given(self) -> Iterator[list[nn.Module]]:
+    def as_given(self, *, keeps_gradients: bool = False) -> Iterator[list[nn.Module]]:
         """Yields the user's modules with their weights tied again, and resets training modes and gradients on exit."""
         with self.ties.restored():
             modes = {module: module.training for root in self.roots for module in root.modules()}
             try:
                 yield self.roots
             finally:
-                self.zero_grad()
+                if not keeps_gradients:
+                    self.zero_grad()
                 for module, is_training in modes.items():
                     module.training = is_training
 

@@ -2,7 +2,7 @@
 
 import warnings
 import weakref
-from collections import defaultdict
+from collections import OrderedDict, defaultdict
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from copy import deepcopy
@@ -19,6 +19,9 @@ from .lazy_imports import StandardOptimizer
 OptimizerFactory = Callable[[list[Any]], Optimizer]
 #: Sets the hyperparameters of a layer's optimizer for a step.
 Schedule = Callable[[Optimizer, int], None]
+
+#: The attributes in which an optimizer keeps its step pre-hooks and post-hooks.
+HOOK_ATTRIBUTES = ("_optimizer_step_pre_hooks", "_optimizer_step_post_hooks")
 
 _SCALARS = {bool, int, float, str, type(None)}
 
@@ -48,6 +51,7 @@ def as_factory(optimizer: Any) -> OptimizerFactory:
         part, selected = object.__new__(type(optimizer)), set(parameters)
         vars(part).update(vars(optimizer) | plain_values(vars(optimizer)))
         vars(part).pop("step", None)  # a scheduler binds this attribute to the original optimizer
+        vars(part).update({name: OrderedDict() for name in HOOK_ATTRIBUTES})  # `step_hooks` runs them
         part.param_groups = []
         for group, values in zip(optimizer.param_groups, settings, strict=True):
             members = [weight for weight in group["params"] if weight in selected]

@@ -2,7 +2,7 @@
 
 from collections import defaultdict
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass, field
 from typing import Any, cast
 
@@ -27,6 +27,7 @@ from .optimizers import OptimizerVariables, Schedule
 from .paging import is_paged, page_out, paged_copy
 from .placeholders import is_placeholder, placeholder
 from .split_backward import SplitBackward
+from .step_hooks import StepHooks, without_global_hooks
 from .step_loss import LaneResult, LossPolicy, StepLoss
 from .vector import Vector
 from .weight_files import WeightFiles
@@ -81,6 +82,7 @@ class Replica:
         policy: LossPolicy | None = None,
         fingerprint: Fingerprint | None = None,
         after_step: Callable[[int, float], None] | None = None,
+        step_hooks: StepHooks | None = None,
         has_copy: bool = True,
         data_plane: str = "dunlin",
         budget: MemoryBudget | None = None,
@@ -89,6 +91,7 @@ class Replica:
         self._loss = StepLoss(model, policy or LossPolicy())
         self._layout, self._checksums = GradientLayout(model), Checksums(model, exact, has_copy)
         self._after_step, self._data_plane, self._budget = after_step, data_plane, budget
+        self._step_hooks = step_hooks
         #: Whether this is the leader's copy, with which the workers are compared. It is idle during most of a step.
         self._is_reference = has_copy and after_step is not None and model.is_distributed
         self._files = WeightFiles(model.roots)
@@ -284,12 +287,14 @@ class Replica:
     def apply(self, step: int, first: int, last: int, gradient: Vector, shared_update: Bytes) -> None:
         """Updates a range of layers with their part of the gradient."""
         self.assign(first, last, gradient, shared_update)
-        for index in range(first, last):
-            if parameters := self._model.parameters[index]:
-                optimizer = self._optimizer(index)
+        optimizers = {index: self._optimizer(index) for index in range(first, last) if self._model.parameters[index]}
+        hooks = self._step_hooks.around_update(step, list(optimizers.values())) if self._step_hooks else nullcontext()
+        with hooks, without_global_hooks():
+            for index, optimizer in optimizers.items():
                 self._model.reseed(step, OPTIMIZER_STREAM, index)
                 if self._schedule is not None:
                     self._schedule(optimizer, step)
+                parameters = self._model.parameters[index]
                 with self._model.ties.originals(parameters), self._variables[index].recording(optimizer):
                     sliced_adam.step(optimizer)
         self._model.zero_grad()

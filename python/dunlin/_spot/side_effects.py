@@ -3,7 +3,7 @@
 import warnings
 import zlib
 from collections.abc import Iterator
-from contextlib import contextmanager, nullcontext
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import Any
 
 import torch
@@ -44,24 +44,34 @@ class SideEffectGuard:
         #: The paths whose changes have had no effect so far.
         self._harmless: set[str] = set()
 
+    def for_callbacks(self) -> AbstractContextManager[None]:
+        """Returns the context in which callbacks run. It discards their gradients."""
+        return self._read_only("a callback", self._optimizer, keeps_gradients=False)
+
+    def for_step_hooks(self, optimizer: Optimizer) -> AbstractContextManager[None]:
+        """Returns the context in which the step hooks of an optimizer run."""
+        return self._read_only("an optimizer step hook", optimizer, keeps_gradients=True)
+
     @contextmanager
-    def read_only(self) -> Iterator[None]:
-        """Gives callbacks the user's model. Raises `ValueError` if they change the training state."""
-        model, optimizer = self._model, self._optimizer
-        with self._watching("a callback") if model.is_distributed else nullcontext(), model.as_given():
+    def _read_only(self, culprit: str, optimizer: object, keeps_gradients: bool) -> Iterator[None]:
+        """Provides the user's model. Raises `ValueError` if the training state changes within the context."""
+        model = self._model
+        watching = self._watching(culprit) if model.is_distributed else nullcontext()
+        with watching, model.as_given(keeps_gradients=keeps_gradients):
             tensors, settings, attributes = _tensor_summaries(model), _settings(optimizer), numeric_attributes(model)
             yield
             if name := _first_change(tensors, _tensor_summaries(model)):
                 raise ValueError(
-                    f"a callback changed or froze {name}, but callbacks run only on the leader and must not change the "
+                    f"{culprit} changed or froze {name}, but it runs only on the leader and must not change the "
                     "model; call model.eval() before a forward pass, or use a copy of the model"
                 )
             if name := _first_change(settings, _settings(optimizer)):
                 raise ValueError(
-                    f"a callback changed {name} of the optimizer, which would have no effect; pass schedule= instead"
+                    f"{culprit} changed {name} of the optimizer, which would have no effect; pass schedule= instead"
                 )
-        if name := _first_change(attributes, numeric_attributes(model)):  # it may be only a cache or a statistic
-            warnings.warn(f"a callback changed {name}, which workers do not see and checkpoints omit", stacklevel=1)
+            attribute = _first_change(attributes, numeric_attributes(model))
+        if attribute:  # it may be only a cache or a statistic
+            warnings.warn(f"{culprit} changed {attribute}, which workers do not see and checkpoints omit", stacklevel=1)
 
     @contextmanager
     def _watching(self, culprit: str) -> Iterator[None]:
@@ -87,8 +97,13 @@ class SideEffectGuard:
         self._harmless.update(changed)
 
     def _probe(self) -> Fingerprint:
+        gradients = [(parameter, parameter.grad) for group in self._model.parameters for parameter in group]
+        self._model.zero_grad()
         with self._reachable.recording():
-            return probe_behavior(self._model, self._micro_batch)
+            behavior = probe_behavior(self._model, self._micro_batch)
+        for parameter, gradient in gradients:
+            parameter.grad = gradient
+        return behavior
 
     def _snapshot(self) -> dict[str, Any]:
         model = self._model

@@ -11,6 +11,7 @@ from torch import nn
 from .dependencies import find_dependencies
 from .model import Model
 from .profiling import LayerProfile, estimate_update_ms, profile
+from .step_hooks import without_global_hooks
 from .step_loss import LossPolicy
 from .verification import verify
 
@@ -64,7 +65,7 @@ def prepare(
         )
     profiles, width = profile(model, micro_batch, exact, is_distributed)
     container = container if model.objective is None else model.objective
-    with nullcontext(model) if has_copy else model.without_large_gradients() as compared:
+    with without_global_hooks(), nullcontext(model) if has_copy else model.without_large_gradients() as compared:
         findings = verify(compared, container, micro_batch, lanes, exact, sum(cost.activation_mib for cost in profiles))
     for difference in findings.differences:
         _report(difference, strict)
@@ -78,7 +79,8 @@ def prepare(
             "training differs from plain PyTorch on the global batch; use micro_batches=1, LayerNorm or GroupNorm",
             stacklevel=3,
         )
-    update_ms = estimate_update_ms(model) if is_distributed and stages != 1 else []
+    with without_global_hooks():
+        update_ms = estimate_update_ms(model) if is_distributed and stages != 1 else []
     return Plan(profiles, update_ms, width, stages, findings.policy)
 
 

@@ -30,6 +30,7 @@ from .nested import call, tensors
 from .normalization import UnalignedTerms
 from .optimizers import OptimizerVariables, load_exactly
 from .replica import Replica
+from .step_hooks import compare_layer_hooks
 from .step_loss import Gather, LossPolicy, can_check
 from .ties import trainable
 from .vector import Vector
@@ -113,6 +114,7 @@ def verify(
                 f"{mismatch}; check for modules or parameters that layers share, or a loss that reads tied weights"
             )
         findings.differences += _compare_updates(model, reference.step)
+        findings.differences += compare_layer_hooks(model, reference.step.gradients)
     if lanes == 1 or findings.differences:
         return findings
     # Unequal sizes expose a wrong weighting even if the data are uniform.

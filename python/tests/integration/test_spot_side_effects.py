@@ -12,6 +12,7 @@ from spot_support import assert_matches_plain, classifier
 from torch import nn
 from torch.ao.quantization import FakeQuantize
 from torch.nn import functional as F
+from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
 from torch.utils.data import Subset
 
 
@@ -145,6 +146,73 @@ class Annealed(nn.Module):
 
 def test_a_buffer_can_anneal_a_value():
     assert_matches_plain(lambda: classifier(Annealed()))
+
+
+def observed_training(train, is_global):
+    """Returns what step hooks see of a model with tied weights, and the moving average that they keep."""
+    torch.manual_seed(0)
+    program = classifier(nn.Linear(8, 8), nn.Linear(8, 8), schedule=lambda step: 1 / (1 + step), clip=0.5)
+    program.model[2].weight = program.model[1].weight
+    weights, seen = list(program.model.parameters()), []
+    optimizer = torch.optim.SGD(weights, lr=0.1, momentum=0.9)
+    average = [weight.detach().clone() for weight in weights]
+
+    def before(optimizer, *_):
+        seen.append([optimizer.param_groups[0]["lr"], [weight.grad.clone() for weight in weights]])
+
+    def after(optimizer, *_):
+        seen.append([optimizer.state[weight]["momentum_buffer"].clone() for weight in weights])
+        for mean, weight in zip(average, weights, strict=True):
+            mean.lerp_(weight.detach(), 0.1)
+
+    with (
+        (register_optimizer_step_pre_hook if is_global else optimizer.register_step_pre_hook)(before),
+        (register_optimizer_step_post_hook if is_global else optimizer.register_step_post_hook)(after),
+    ):
+        return train(program, spot.SGD(lr=0.1, momentum=0.9) if is_global else optimizer), seen, average
+
+
+@pytest.mark.parametrize("is_global", [False, True])
+@pytest.mark.usefixtures("as_leader")
+def test_step_hooks_run_once_per_step_on_the_whole_model(is_global):
+    def train_plain(program, optimizer):
+        return replace(program, optimizer=optimizer if is_global else lambda _: optimizer).train_plain()
+
+    found = observed_training(lambda program, optimizer: program.train(optimizer=optimizer), is_global)
+    torch.testing.assert_close(found, observed_training(train_plain, is_global), rtol=1e-5, atol=1e-5)
+
+
+def clamp(optimizer, *_):
+    for weight in optimizer.param_groups[0]["params"]:
+        weight.data.clamp_(-0.3, 0.3)
+
+
+def hooked(hook):
+    def make_optimizer(parameters):
+        optimizer = torch.optim.SGD(parameters, lr=0.1)
+        optimizer.register_step_post_hook(hook)
+        return optimizer
+
+    return make_optimizer
+
+
+def test_only_the_hooks_of_a_layer_may_change_its_weights():
+    assert_matches_plain(lambda: classifier(optimizer=hooked(clamp)))
+    program, calls = classifier(), []
+    with pytest.raises(ValueError, match="step hook changed weight of layer 0, Linear, but it runs only on the leader"):
+        program.train(optimizer=hooked(clamp)(program.model.parameters()))
+    with pytest.raises(ValueError, match="a step hook changes calls, but the function `optimizer` registers it"):
+        program.train(optimizer=hooked(lambda *_: calls.append(1)))
+
+
+def test_step_hooks_need_the_copy_and_do_not_resume(tmp_path):
+    program = classifier()
+    options = {"optimizer": hooked(lambda *_: None)(program.model.parameters()), "out": tmp_path}
+    with pytest.raises(ValueError, match="leader_copy=False does not support optimizer step hooks"):
+        program.train(leader_copy=False, **options)
+    program.train(steps=1, **options)
+    with pytest.warns(UserWarning, match="step hooks start after step 1"):
+        program.train(steps=2, **options)
 
 
 class WarmUp(nn.Module):

@@ -1,0 +1,162 @@
+"""Runs a script's optimizer step hooks once per step, although each layer has its own optimizer.
+
+The hooks of the script's optimizer, and the global ones, run on the leader around the update of its copy. Hooks that an
+optimizer factory registers belong to each layer's optimizer, and run wherever and whenever that takes a step.
+"""
+
+import warnings
+from collections import OrderedDict, defaultdict
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager
+from importlib import import_module
+from types import SimpleNamespace
+from typing import Any
+
+from torch import Tensor, nn
+from torch.optim import Optimizer
+
+from .codec import checksum
+from .model import Model
+from .optimizers import HOOK_ATTRIBUTES, Schedule
+from .reachable_state import ReachableState, changed_paths
+from .ties import trainable
+
+Hook = Callable[..., Any]
+
+#: PyTorch's tables of global pre-hooks and post-hooks.
+_GLOBAL_TABLES: list[dict[int, Hook]] = [
+    getattr(import_module("torch.optim.optimizer"), f"_global_optimizer_{kind}_hooks", OrderedDict())
+    for kind in ("pre", "post")
+]
+
+
+def _is_from_script(hook: Hook) -> bool:
+    """Returns whether a global hook is not one of those with which PyTorch and Dunlin observe every optimizer."""
+    return not str(getattr(hook, "__module__", "")).startswith(("torch.", "dunlin."))
+
+
+def _own_hooks(optimizer: object) -> list[list[Hook]]:
+    """Returns the pre-hooks and the post-hooks of an optimizer."""
+    return [list(getattr(optimizer, name, {}).values()) for name in HOOK_ATTRIBUTES]
+
+
+def script_hooks(optimizer: object) -> tuple[list[Hook], list[Hook]]:
+    """Returns the pre-hooks and post-hooks that run on the leader, in PyTorch's order."""
+    pre, post = _own_hooks(optimizer)
+    global_pre, global_post = (list(filter(_is_from_script, table.values())) for table in _GLOBAL_TABLES)
+    return global_pre + pre, post + global_post
+
+
+@contextmanager
+def without_global_hooks() -> Iterator[None]:
+    """Suspends the script's global hooks."""
+    saved = [(table, dict(table)) for table in _GLOBAL_TABLES if table]
+    for table, hooks in saved:
+        for key in [key for key, hook in hooks.items() if _is_from_script(hook)]:
+            del table[key]
+    try:
+        yield
+    finally:
+        for table, hooks in saved:
+            table.update(hooks)
+
+
+class StepHooks:
+    """The hooks that run on the leader. `guard` returns the context in which they get the given optimizer."""
+
+    def __init__(
+        self,
+        model: Model,
+        optimizer: object,
+        schedule: Schedule | None,
+        guard: Callable[[Optimizer], AbstractContextManager[object]],
+    ) -> None:
+        self._model, self._given, self._schedule, self._guard = model, optimizer, schedule, guard
+        #: The optimizer that the hooks receive. It never takes a step.
+        self._whole = optimizer if isinstance(optimizer, Optimizer) else None
+        self._next_step = 0
+
+    @contextmanager
+    def around_update(self, step: int, parts: list[Optimizer]) -> Iterator[None]:
+        """Runs the hooks before and after the context, in which the optimizers of all layers take a step."""
+        if any(script_hooks(self._given)) and step != self._next_step:
+            warnings.warn(
+                f"the optimizer's step hooks start after step {step} in this process, and checkpoints omit their "
+                "state, such as a moving average",
+                stacklevel=1,
+            )
+        self._next_step = step + 1
+        self._run(script_hooks(self._given)[0], step, parts, is_before=True)
+        yield
+        self._run(script_hooks(self._given)[1], step, parts, is_before=False)
+
+    def _run(self, hooks: list[Hook], step: int, parts: list[Optimizer], is_before: bool) -> None:
+        if not hooks or not parts:
+            return
+        with self._whole_optimizer(step, parts) as optimizer, self._guard(optimizer):
+            before = self._checksums(is_before)
+            results = [hook(optimizer, (optimizer,), {}) for hook in hooks]
+            changes = changed_paths(before, self._checksums(is_before))
+            if is_before and any(result not in (None, ((optimizer,), {})) for result in results):
+                changes.append("the arguments of step()")
+            if changes:
+                raise ValueError(
+                    f"an optimizer step hook changed {changes[0]}, but it runs only on the leader. Use clip= to clip "
+                    "gradients, or pass a function as `optimizer` that registers the hook on each layer's optimizer"
+                )
+
+    def _checksums(self, has_gradients: bool) -> dict[str, Any]:
+        """Covers all values, because a hook that clamps may change only a few."""
+        checksums: dict[str, Any] = {}
+        for index, layer in enumerate(self._model.layers):
+            for name, weight in layer.named_parameters():
+                if weight.requires_grad:
+                    label = f"{name} of {self._model.label(index).removesuffix(',')}"
+                    checksums[label] = checksum(weight)
+                    if has_gradients and weight.grad is not None:
+                        checksums[f"the gradient of {label}"] = checksum(weight.grad)
+        return checksums
+
+    @contextmanager
+    def _whole_optimizer(self, step: int, parts: list[Optimizer]) -> Iterator[Optimizer]:
+        """Yields an optimizer of all parameters, which has the current hyperparameters and the state of `parts`."""
+        if self._whole is None:
+            with self._model.ties.restored():
+                self._whole = self._model.optimizer_factory(trainable(nn.ModuleList(self._model.layers)))
+        whole = self._whole
+        scheduled: Any = SimpleNamespace(param_groups=[{"initial_lr": it["lr"]} | it for it in whole.param_groups])
+        if self._schedule is not None:
+            self._schedule(scheduled, step)
+        state = defaultdict[Tensor, Any](dict, {key: value for part in parts for key, value in part.state.items()})
+        saved, whole.param_groups, whole.state = (whole.param_groups, whole.state), scheduled.param_groups, state
+        try:
+            yield whole
+        finally:
+            whole.param_groups, whole.state = saved
+        for part in parts:  # a hook may keep its own state there
+            for parameter in (parameter for group in part.param_groups for parameter in group["params"]):
+                if state.get(parameter):
+                    part.state.setdefault(parameter, state[parameter])
+
+
+def compare_layer_hooks(model: Model, gradients: list[list[Tensor | None]]) -> list[str]:
+    """Checks that the hooks of a layer's optimizer change nothing that those of another optimizer can reach."""
+    for index, parameters in enumerate(model.parameters):
+        if not parameters or not any(_own_hooks(stepped := model.make_optimizer(index))):
+            continue
+        reachable, snapshots = ReachableState(), []
+        roots = [("hook", hook) for hooks in _own_hooks(model.make_optimizer(index)) for hook in hooks]
+        with model.dry_run(changes_weights=True):
+            for _ in range(2):  # the first step shows which code runs
+                for parameter, gradient in zip(parameters, gradients[index], strict=True):
+                    parameter.grad = None if gradient is None else gradient.clone()
+                with model.ties.originals(parameters), reachable.recording():
+                    stepped.step()
+                snapshots.append(reachable.snapshot(roots, ignored=model.state_tensors()))
+        if changed := changed_paths(*snapshots):
+            return [
+                f"a step hook changes {changed[0]}, but the function `optimizer` registers it for every layer, in "
+                "every process and in the startup checks. To run it once per step, register it on an optimizer of the "
+                "whole model, and pass that"
+            ]
+    return []
