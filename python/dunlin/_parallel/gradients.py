@@ -46,7 +46,7 @@ class Bucket:
             if gradient is None or not contributes:
                 view.zero_()
             else:
-                view.copy_(gradient.detach().to_dense())
+                view.copy_(gradient.detach().to_dense() if gradient.is_sparse or gradient.requires_grad else gradient)
         return bucket
 
     def split(self, values: NDArray[Any]) -> dict[Slot, NDArray[Any]]:
@@ -102,6 +102,8 @@ class Reduction:
 
     def apply(self) -> None:
         """Replace the local gradients with the means."""
+        # PyTorch would convert a Python number to a tensor again for each parameter.
+        divisor = torch.tensor(self._divisor, dtype=torch.float32, device="cpu")
         for slot, total in self._sums.items():
             parameter, gradient = slot.parameter, slot.parameter.grad
             if total.is_sparse:
@@ -109,7 +111,7 @@ class Reduction:
             elif gradient is None or gradient.is_sparse:
                 parameter.grad = torch.empty_like(parameter).copy_(total.div_(self._divisor))
             elif (gradient.dtype, gradient.device) == (total.dtype, total.device):
-                torch.div(total, self._divisor, out=gradient.data)
+                torch.div(total, divisor, out=gradient.data)
             else:
                 gradient.data.copy_(total.div_(self._divisor))
             slot.local_version, slot.is_averaged = None, True
