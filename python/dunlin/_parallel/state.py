@@ -119,6 +119,13 @@ def training_state(replica: Replica) -> State:
 def load_training_state(replica: Replica, state: State) -> None:
     """Load the result of `training_state`."""
     optimizers = [optimizer for optimizer in _instances(Optimizer) if replica.slots_of(optimizer)]
+    for optimizer in optimizers:
+        saved = state["optimizers"].get(replica.optimizer_key(optimizer))
+        if saved is not None and "state" not in saved:
+            raise ValueError(
+                f"cannot copy the state of {type(optimizer).__name__} to a late joiner; keep only tensors, Python "
+                "numbers and strings in `optimizer.state`, or lists and dicts of them"
+            )
     load_model_state(replica, state)
     load_optimizer_states(replica, state["optimizers"], optimizers)
     for name, parameter in replica.parameters().items():

@@ -9,6 +9,7 @@ from contextlib import nullcontext
 from types import SimpleNamespace
 
 import dunlin
+import numpy as np
 import pytest
 import torch
 from join_support import (
@@ -169,6 +170,26 @@ def test_a_late_joiner_that_cannot_follow_fails_alone():
     first, late = launch(with_step_counter, replace=True, may_fail=True)
     assert first == 11
     assert "joined late and cannot follow" in late
+
+
+def with_numpy_state():
+    model = mlp()
+    optimizer = sgd(model)
+    flock = dunlin.join(model, optimizer)
+    optimizer.state[next(model.parameters())]["history"] = np.zeros(3)
+    for step, batch in enumerate(flock.loader(classification(40), 2)):
+        if (flock.rank, step) == (1, 3):
+            die()
+        await_joiner(flock, 2)
+        train(model, optimizer, [batch])
+    flock.leave()
+    return step
+
+
+def test_a_late_joiner_rejects_optimizer_state_that_cannot_be_copied():
+    first, late = launch(with_numpy_state, replace=True, may_fail=True)
+    assert isinstance(first, int)
+    assert "cannot copy the state of SGD" in late
 
 
 def churn():
