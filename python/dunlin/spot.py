@@ -176,8 +176,9 @@ def train(
     leader_copy
         Whether the leader trains a copy of the whole model, from which it replaces a lost stage. Without one, it holds
         the weights only before and after training and receives no gradients, but losing all workers of a stage returns
-        the run to its latest checkpoint. `False` needs `out`, and excludes `validation` and `callbacks`. By default,
-        the leader keeps a copy unless that would take more than half of its host's memory.
+        the run to its latest checkpoint. `False` needs `out`. Each validation then takes a checkpoint, and callbacks
+        can use the model only if `Progress.has_weights` is true. By default, the leader keeps a copy if there are
+        callbacks, or if it takes at most half of the host's memory.
     data_plane
         How workers exchange activations and gradients: through Dunlin's encrypted transport, or through a backend
         of `torch.distributed`, which neither encrypts nor authenticates. NCCL has not been tested.
@@ -276,9 +277,8 @@ def train(
             sys.exit(run_spot_worker(worker, hooks, monitor, rendezvous, machine, checkpoint_digest(model)))
         workers = int(env.get("DUNLIN_SPOT_WORKERS", "1"))
         memory_gib = memory or devices.worker_memory_gib(model, workers)  # before the checks enlarge the heap
-        uses_model = validation is not None or bool(callbacks)
         has_copy = keeps_copy(
-            model, leader_copy, has_run_directory=out is not None, uses_model=uses_model, optimizer=optimizer
+            model, leader_copy, has_run_directory=out is not None, has_callbacks=bool(callbacks), optimizer=optimizer
         )
         has_copy |= rendezvous is None
         if has_copy:

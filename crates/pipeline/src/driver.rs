@@ -1,6 +1,7 @@
 //! The event loops that connect the state machines [`LeaderNode`] and [`Worker`] to sockets, clocks and
 //! files.
 
+mod observer;
 mod recorder;
 mod stall;
 mod takeover;
@@ -18,9 +19,9 @@ use crate::tensor_model::{HostModel, TensorModel};
 use crate::worker::Worker;
 use dunlin_comm::time::Clock;
 use dunlin_comm::{Buffer, Endpoint, EndpointEvent, Error, Hosts, Message, RankFailure, Result};
+use observer::StepObserver;
 use recorder::Recorder;
 pub use stall::StallReporter;
-use std::cmp::Reverse;
 use std::path::PathBuf;
 use std::time::Duration;
 pub use worker::{run_tensor_worker, run_worker};
@@ -182,6 +183,8 @@ pub fn run_tensor_leader(
     let machine = Machine { host: config.host.clone(), ..Machine::default() };
     let mut full_replica =
         Worker::new((name.clone(), name.clone()), machine, 0..spec.layers, progress.clone());
+    let evaluation_interval = if has_copy { None } else { model.evaluation_interval()? };
+    let mut observer = StepObserver::new(evaluation_interval, (spec.layers, spec.steps), &model_profile);
     let mut writer = None;
     if let Some(directory) = &recorder.directory {
         let (run, ledger) = (directory.writer.clone(), directory.ledger.file().clone());
@@ -196,6 +199,7 @@ pub fn run_tensor_leader(
             }
             model.keep(0..0);
             leader.rely_on_checkpoints(progress, config.save_every, is_in_bucket, now());
+            leader.require_checkpoints(evaluation_interval);
             full_replica.store = Some(Box::new(store));
         }
     }
@@ -210,8 +214,11 @@ pub fn run_tensor_leader(
             }
             // Record a commit in the ledger before any worker learns of it.
             let events = std::mem::take(&mut node.leader.events);
-            events.into_iter().try_for_each(|event| recorder.write(hooks, event)).and(poll_result)?;
+            events.iter().try_for_each(|event| recorder.write(hooks, event.clone())).and(poll_result)?;
             send_all(endpoint.as_ref(), &mut node.outbox);
+            if let Some(store) = &mut node.full_replica.store {
+                events.iter().try_for_each(|event| observer.observe(event, model, &mut **store))?;
+            }
             if node.is_finished() {
                 return Ok(node.leader.steps());
             }
@@ -250,13 +257,7 @@ pub fn run_tensor_leader(
         if let (Some(store), &Ok(steps)) = (&mut node.full_replica.store, &outcome)
             && !node.leader.has_resigned()
         {
-            // Decoding a layer takes several times its size, so the largest go first, while the model is still empty.
-            let mut layers: Vec<u32> = (0..spec.layers).collect();
-            let bytes = |layer: &u32| model_profile.layers.get(*layer as usize).map(|it| it.bytes as u64);
-            layers.sort_by_key(|layer| Reverse(bytes(layer)));
-            for layer in layers {
-                model.restore_weights(layer, checkpoint::into_shared(store.read(steps, layer)?))?;
-            }
+            observer.load_weights(steps, model, &mut **store)?;
         }
         if let Some(deadline) =
             recorder.deadline.filter(|_| outcome.is_ok() && node.leader.steps() >= spec.steps)

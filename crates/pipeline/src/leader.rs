@@ -553,6 +553,9 @@ impl Leader {
         if self.save_and_end_if_due(now)? {
             return Ok(());
         }
+        if self.is_save_required() {
+            return self.start_save(SaveMode::Blocking, now);
+        }
         let eligible: Vec<u64> = self.eligible().map(|(id, _)| id).collect();
         let machines = eligible.len() as u32;
         let (layout, why) = match self.is_single_machine {
@@ -775,6 +778,9 @@ impl Leader {
         if let Some(reason) = self.end_reason() {
             self.end(reason);
             return Ok(());
+        }
+        if self.is_save_required() {
+            return self.start_save(SaveMode::Blocking, now);
         }
         if self.is_save_due(now) && !self.is_uploading() {
             return self.start_save(SaveMode::Background, now);

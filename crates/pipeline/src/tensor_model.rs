@@ -6,6 +6,7 @@ use crate::model::{ForwardOutput, Gradient, LayeredModel, MicroBatch};
 use crate::serialized_layer::SerializedLayer;
 use crate::tensor::{self, HostTensor, Tensor};
 use dunlin_comm::{Buffer, Error, Result};
+use std::num::NonZeroU64;
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -208,6 +209,25 @@ pub trait TensorModel {
     /// Loads a layer of the trained model. Unlike [`TensorModel::restore`], it may skip the optimizer state.
     fn restore_weights(&mut self, layer: u32, state: Arc<Buffer>) -> Result<()> {
         self.restore(layer, state)
+    }
+
+    /// Works like [`TensorModel::restore_weights`], for the next call of [`TensorModel::after_step`]. A model can save
+    /// memory by keeping these weights in files.
+    fn restore_temporary_weights(&mut self, layer: u32, state: Arc<Buffer>) -> Result<()> {
+        self.restore_weights(layer, state)
+    }
+
+    /// Returns the number of steps between the times at which a leader that has no copy needs the weights, if it does.
+    /// The run takes a checkpoint at every multiple of it.
+    fn evaluation_interval(&mut self) -> Result<Option<NonZeroU64>> {
+        Ok(None)
+    }
+
+    /// Notifies a leader that has no copy that `steps` steps are committed, the last with this `loss`. The model
+    /// `has_weights` for the duration of the call after each [interval](TensorModel::evaluation_interval) and after the
+    /// last step, unless the checkpoint has failed. After a rollback, steps are reported again.
+    fn after_step(&mut self, _steps: u64, _loss: f64, _has_weights: bool) -> Result<()> {
+        Ok(())
     }
 }
 

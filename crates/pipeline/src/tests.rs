@@ -148,6 +148,7 @@ fn start_leader(
             store.is_in_bucket,
             0.0,
         );
+        leader.require_checkpoints(store.required_interval);
         worker.store = Some(Box::new(store.clone()));
     }
     let node = LeaderNode::new(LEADER.into(), leader, worker, &mut full_replica, 0.0).unwrap();

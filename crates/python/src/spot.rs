@@ -20,6 +20,7 @@ use numpy::{PyArray1, PyReadonlyArray1};
 use pyo3::exceptions::{PySystemExit, PyValueError};
 use pyo3::prelude::*;
 use pyo3::types::{PyBytes, PyCFunction};
+use std::num::NonZeroU64;
 use std::ops::Range;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -305,6 +306,20 @@ impl TensorModel for PyModel {
 
     fn restore_weights(&mut self, layer: u32, state: Arc<Buffer>) -> comm::Result<()> {
         self.load_layer("restore_weights", layer, state)
+    }
+
+    fn restore_temporary_weights(&mut self, layer: u32, state: Arc<Buffer>) -> comm::Result<()> {
+        self.load_layer("restore_temporary_weights", layer, state)
+    }
+
+    fn evaluation_interval(&mut self) -> comm::Result<Option<NonZeroU64>> {
+        self.with_object(|_, object| object.call_method0("evaluation_interval")?.extract())
+    }
+
+    fn after_step(&mut self, steps: u64, loss: f64, has_weights: bool) -> comm::Result<()> {
+        self.with_object(|_, object| {
+            object.call_method1("after_step", (steps, loss, has_weights)).map(|_| ())
+        })
     }
 }
 

@@ -3,8 +3,12 @@
 from collections.abc import Callable, Iterable
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
+from typing import TYPE_CHECKING
 
 from .._callbacks import EarlyStopping
+
+if TYPE_CHECKING:
+    from .validation import Validation
 
 
 @dataclass(frozen=True)
@@ -17,9 +21,15 @@ class Progress:
     loss: float
     #: The validation loss after the step, if it was computed.
     validation_loss: float | None = None
+    #: Whether the callback can use the model's weights. Without the leader's copy, that is the case only after the
+    #: steps at which validation is due, and after the last step.
+    has_weights: bool = True
 
 
 Callback = Callable[[Progress], object]
+
+#: An interval that exceeds the length of any run.
+_ONLY_LAST_STEP = 2**64 - 1
 
 
 def checked(callbacks: Iterable[Callback]) -> list[Callback]:
@@ -36,18 +46,22 @@ def checked(callbacks: Iterable[Callback]) -> list[Callback]:
 
 @dataclass
 class AfterStep:
-    """The leader's reaction to a step that its copy of the model has applied."""
+    """The leader's reaction to a committed step."""
 
     callbacks: list[Callback]
-    #: Returns the validation loss after a step, or `None` if it is not due.
-    validate: Callable[[int], float | None]
-    #: Returns the context in which the callbacks can use the model.
-    model_context: Callable[[], AbstractContextManager[object]]
+    validate: "Validation"
+    #: Returns the context in which the callbacks can use the model, given whether it has its weights.
+    model_context: Callable[[bool], AbstractContextManager[object]]
     stop: Callable[[], None]
 
-    def __call__(self, step: int, loss: float) -> None:
-        progress = Progress(step, loss, self.validate(step))
+    @property
+    def evaluation_interval(self) -> int | None:
+        """The number of steps between uses of the weights, if there are any. The last step counts as well."""
+        return self.validate.interval or (_ONLY_LAST_STEP if self.callbacks else None)
+
+    def __call__(self, step: int, loss: float, has_weights: bool = True) -> None:
+        progress = Progress(step, loss, self.validate(step, has_weights), has_weights)
         if self.callbacks:
-            with self.model_context():
+            with self.model_context(has_weights):
                 if any([callback(progress) for callback in self.callbacks]):
                     self.stop()

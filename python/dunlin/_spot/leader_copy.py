@@ -12,12 +12,11 @@ _MAX_MEMORY_FRACTION = 0.5
 
 
 def keeps_copy(
-    model: Model, requested: bool | None, *, has_run_directory: bool, uses_model: bool, optimizer: object = None
+    model: Model, requested: bool | None, *, has_run_directory: bool, has_callbacks: bool, optimizer: object = None
 ) -> bool:
-    """Returns `requested`, or else whether a copy fits or is needed. `uses_model` means validation or callbacks."""
+    """Returns `requested`, or else whether a copy fits or is needed. Callbacks may need it after any step."""
     obstacles = {
         "needs out=, because a failure may return the run to a checkpoint": not has_run_directory,
-        "does not support validation= or callbacks=, which use the leader's copy": uses_model,
         "does not support hooks on parameters, which run on the leader": any(
             hooks(parameter) for parameters in model.parameters for parameter in parameters
         ),
@@ -31,7 +30,7 @@ def keeps_copy(
             for weight in layer.parameters()
         )
         limit = memory_limit()
-        return obstacle is not None or limit is None or needed <= _MAX_MEMORY_FRACTION * limit
+        return obstacle is not None or has_callbacks or limit is None or needed <= _MAX_MEMORY_FRACTION * limit
     if obstacle and not requested:
         raise ValueError(f"leader_copy=False {obstacle}")
     return requested

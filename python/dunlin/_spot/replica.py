@@ -1,7 +1,7 @@
 """One process's copy of the model. It implements the `TensorModel` trait of `crates/pipeline`."""
 
 from collections import defaultdict
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass, field
 from typing import Any, cast
@@ -15,6 +15,7 @@ from torch.optim import Optimizer
 from .. import _torch_state
 from . import buffers, codec, sliced_adam
 from .allocator import MemoryBudget, release_free_memory
+from .callbacks import AfterStep
 from .codec import Bytes, pack, pack_on, unpack
 from .data_plane import DataPlane, Link
 from .devices import is_autocast_enabled
@@ -81,7 +82,7 @@ class Replica:
         exact: bool = True,
         policy: LossPolicy | None = None,
         fingerprint: Fingerprint | None = None,
-        after_step: Callable[[int, float], None] | None = None,
+        after_step: AfterStep | None = None,
         step_hooks: StepHooks | None = None,
         has_copy: bool = True,
         data_plane: str = "dunlin",
@@ -298,8 +299,16 @@ class Replica:
                 with self._model.ties.originals(parameters), self._variables[index].recording(optimizer):
                     sliced_adam.step(optimizer)
         self._model.zero_grad()
+        self.after_step(step + 1, self._step_loss, has_weights=True)
+
+    def evaluation_interval(self) -> int | None:
+        """Returns the number of steps after which a leader without a copy needs the weights, if it does."""
+        return None if self._after_step is None else self._after_step.evaluation_interval
+
+    def after_step(self, steps: int, loss: float, has_weights: bool) -> None:
+        """Runs the leader's validation and callbacks."""
         if self._after_step is not None:
-            self._after_step(step + 1, self._step_loss)
+            self._after_step(steps, loss, has_weights)
 
     def serialize(self, index: int) -> list[Bytes]:
         """Returns a layer's parameters, buffers and optimizer state, in chunks that are valid until it changes."""
@@ -327,13 +336,21 @@ class Replica:
 
     def restore(self, index: int, encoded: Bytes | bytes) -> None:
         """Loads the result of `serialize`."""
-        state_dict, variables = self.restore_weights(index, encoded)
+        state_dict, variables = self._load_layer(index, encoded, self._paged)
         if state_dict is not None and self._model.parameters[index]:
             self._variables[index].load(
                 self._optimizer(index), self._model.parameter_names(index), state_dict, variables
             )
 
-    def restore_weights(self, index: int, encoded: Bytes | bytes) -> tuple[Any, dict[str, Any]]:
+    def restore_weights(self, index: int, encoded: Bytes | bytes) -> None:
+        """Loads a layer without its optimizer."""
+        self._load_layer(index, encoded, self._paged)
+
+    def restore_temporary_weights(self, index: int, encoded: Bytes | bytes) -> None:
+        """Like `restore_weights`, but keeps all large CPU parameters in files."""
+        self._load_layer(index, encoded, {weight for weight in self._model.layers[index].parameters() if weight.is_cpu})
+
+    def _load_layer(self, index: int, encoded: Bytes | bytes, paged: set[Tensor]) -> tuple[Any, dict[str, Any]]:
         """Loads the parameters and buffers from the result of `serialize`, and returns the optimizer's state."""
         layer = self._model.layers[index]
         local = dict([*layer.named_parameters(), *layer.named_buffers()])
@@ -354,7 +371,7 @@ class Replica:
                     "resume with the same model, or choose another `out`"
                 )
         for name, tensor in local.items():
-            tensor.data = paged_copy(saved[name]) if tensor in self._paged else saved[name].to(tensor.device)
+            tensor.data = paged_copy(saved[name]) if tensor in paged else saved[name].to(tensor.device)
         self._model.mutable_buffers[index] = state["running"]
         self._optimizers.pop(index, None)
         return state["optimizer"], state.get("optimizer_variables", {})

@@ -7,7 +7,7 @@ from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import Any
 
 import torch
-from torch import nn
+from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from .buffers import buffers_of
@@ -16,6 +16,7 @@ from .fingerprint import Fingerprint, probe_behavior
 from .model import Model
 from .optimizers import changed_names, plain_values
 from .reachable_state import ReachableState, changed_paths, sampled_values
+from .unavailable import Unavailable
 
 
 def numeric_attributes(model: Model) -> dict[str, Any]:
@@ -44,9 +45,20 @@ class SideEffectGuard:
         #: The paths whose changes have had no effect so far.
         self._harmless: set[str] = set()
 
-    def for_callbacks(self) -> AbstractContextManager[None]:
-        """Returns the context in which callbacks run. It discards their gradients."""
-        return self._read_only("a callback", self._optimizer, keeps_gradients=False)
+    @contextmanager
+    def for_callbacks(self, has_weights: bool) -> Iterator[None]:
+        """Provides the context in which callbacks run. It discards their gradients."""
+        with self._read_only("a callback", self._optimizer, keeps_gradients=False):
+            absent = {} if has_weights else {tensor: name for name, tensor in _named_state(self._model)}
+
+            def fail(tensor: Tensor | None) -> RuntimeError:
+                return RuntimeError(
+                    f"a callback used {absent.get(tensor, 'a weight')}, but with leader_copy=False the leader has the "
+                    "weights only when validation is due and after the last step; check progress.has_weights first"
+                )
+
+            with Unavailable(lambda: False, fail).tracking(absent):
+                yield
 
     def for_step_hooks(self, optimizer: Optimizer) -> AbstractContextManager[None]:
         """Returns the context in which the step hooks of an optimizer run."""
@@ -132,14 +144,17 @@ def _named_roots(model: Model) -> list[tuple[str, nn.Module]]:
     return [(f"layers[{index}]", layer) for index, layer in enumerate(model.layers)]
 
 
-def _tensor_summaries(model: Model) -> dict[str, Any]:
-    summaries = {}
+def _named_state(model: Model) -> Iterator[tuple[str, Tensor]]:
+    """Yields the dense parameters and persistent buffers of the user's modules."""
     for prefix, root in _named_roots(model):
         buffers = [(buffer.name, buffer.tensor) for buffer in buffers_of(root) if buffer.is_persistent]
         for name, tensor in [*root.named_parameters(), *buffers]:
             if tensor.layout == torch.strided:
-                summaries[f"{prefix}.{name}"] = tensor.requires_grad, zlib.crc32(sampled_values(tensor))
-    return summaries
+                yield f"{prefix}.{name}", tensor
+
+
+def _tensor_summaries(model: Model) -> dict[str, Any]:
+    return {name: (tensor.requires_grad, zlib.crc32(sampled_values(tensor))) for name, tensor in _named_state(model)}
 
 
 def _settings(optimizer: object) -> dict[str, Any]:

@@ -1,5 +1,6 @@
-"""Computes the loss on a validation set, with the leader's copy of the model."""
+"""Computes the loss on a validation set, with the leader's copy of the model or the weights of a checkpoint."""
 
+import warnings
 from collections.abc import Iterator
 from contextlib import contextmanager
 from copy import copy
@@ -14,6 +15,7 @@ from . import normalization
 from .buffers import Snapshot
 from .model import Model
 from .nested import call
+from .paging import paged_out_after_use
 from .run_hooks import RunHooks
 
 
@@ -29,10 +31,17 @@ class Validation:
         #: The results so far, by the number of completed steps.
         self.losses: dict[int, float] = {}
 
-    def __call__(self, step: int) -> float | None:
+    @property
+    def interval(self) -> int | None:
+        """The number of steps between validations, if there is a dataset."""
+        return None if self._model.dataset is None else self._every or self._hooks.steps_per_epoch
+
+    def __call__(self, step: int, has_weights: bool) -> float | None:
         """Returns the loss after a step, if it is due."""
-        is_due = step % (self._every or self._hooks.steps_per_epoch) == 0 or step == self._hooks.total_steps
-        if self._model.dataset is None or not is_due:
+        if self.interval is None or (step % self.interval and step != self._hooks.total_steps):
+            return None
+        if not has_weights:
+            warnings.warn(f"skipped the validation after step {step}, because its checkpoint failed", stacklevel=1)
             return None
         self.losses[step] = self._dataset_loss()
         self._hooks.log(f"step {step} · validation loss {self.losses[step]:.4f}")
@@ -44,7 +53,12 @@ class Validation:
         is_merged = self._micro_batch > 1 and samples > 1
         bounds = [*range(0, samples - is_merged, self._micro_batch), samples]
         # The terms of the loss are found through autograd.
-        with self._model.as_given() as layers, _buffers_restored(layers), torch.enable_grad():
+        with (
+            self._model.as_given() as layers,
+            _buffers_restored(layers),
+            paged_out_after_use(layers),
+            torch.enable_grad(),
+        ):
             for layer in layers:
                 layer.eval()
             for start, end in pairwise(bounds):

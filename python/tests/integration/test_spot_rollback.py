@@ -1,16 +1,18 @@
 """`spot.train` with a leader that keeps no copy of the model.
 
-usage: test_spot_rollback.py OUT STAGES STEPS [kill-STEP | other-schedule | slow-loss | wrong-secret]...
+usage: test_spot_rollback.py OUT STAGES STEPS [kill-STEP | other-schedule | slow-loss | wrong-secret | validate | peek]...
 
 The variable RUN_URL replaces the run directory OUT.
 """
 
 import os
+import re
 import signal
 import subprocess
 import sys
 import time
 from contextlib import suppress
+from copy import deepcopy
 from pathlib import Path
 
 import pytest
@@ -18,10 +20,11 @@ import torch
 from dunlin import spot
 from dunlin._spot import devices, leader_copy
 from dunlin._spot.building import build_model
+from dunlin._spot.paging import is_paged
 from dunlin._spot.placeholders import is_placeholder
 from spot_support import classifier, launch, ledger, run_in_a_bucket
 from torch import nn
-from torch.utils.data import TensorDataset
+from torch.utils.data import Subset, TensorDataset
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*batch normalization statistics")
 
@@ -64,8 +67,18 @@ def train(out, stages, steps, *faults):
 
     settings = {"global_batch": 16, "micro_batches": 4, "clip": 0.5, "save_every": 1e9, "leader_copy": False}
     dataset, settings["out"] = TensorDataset(words, words.roll(1)), os.environ.get("RUN_URL", out)
+    seen = {}
+
+    def record(progress):
+        if progress.has_weights and os.environ.get("DUNLIN_SPOT_ROLE") == "lead":
+            assert is_paged(model.head.weight)
+        is_due = progress.validation_loss is not None or "peek" in faults
+        seen[progress.step] = [progress.loss, deepcopy(model.state_dict()) if is_due else {}]
+
+    if {"validate", "peek"} & set(faults):
+        settings |= {"validation": Subset(dataset, range(10)), "validate_every": 4, "callbacks": [record]}
     result = spot.train(model, loss, dataset, schedule=schedule, steps=steps, stages=stages, **settings)
-    return [result.losses, model.state_dict()]
+    return [result.losses, model.state_dict()] + ([result.validation_losses, seen] if seen else [])
 
 
 def train_distributed(out, stages, steps, *faults, workers):
@@ -123,21 +136,30 @@ def test_a_worker_with_another_schedule_ends_the_run(tmp_path):
     assert "in step 3, a worker has the learning rates" in result.stderr
 
 
-@pytest.mark.parametrize(
-    ("options", "message"), [({"out": None}, "needs out="), ({"callbacks": [print]}, "does not support validation=")]
-)
-def test_what_needs_the_copy_is_rejected(tmp_path, options, message):
-    with pytest.raises(ValueError, match=f"leader_copy=False {message}"):
-        classifier().train(**{"out": tmp_path, "leader_copy": False, **options})
+def test_validation_and_callbacks_get_the_weights_from_checkpoints(tmp_path):
+    found = train_distributed(tmp_path / "run", 2, STEPS, "validate", "kill-6", workers=2)
+    torch.testing.assert_close(found, train(tmp_path / "alone", None, STEPS, "validate"), rtol=0, atol=0)
+    assert list(found[2]) == [4, 8, 9]
+    assert "resuming after step 4" in rollbacks(tmp_path / "run")[0]
+
+
+def test_a_callback_cannot_use_weights_that_the_leader_lacks(tmp_path):
+    result = launch(__file__, tmp_path, 1, STEPS, "peek", workers=1, status=1)
+    assert re.search("a callback used model.embedding.weight, .* check progress.has_weights", result.stderr)
+
+
+def test_a_run_without_the_copy_needs_a_directory():
+    with pytest.raises(ValueError, match="leader_copy=False needs out="):
+        classifier().train(leader_copy=False)
 
 
 def test_the_copy_is_dropped_only_if_it_does_not_fit(monkeypatch):
     program = classifier()
     settings = {"compute_loss": None, "collate": None, "autocast": None, "seed": 0, "micro_batch": 3, "may_split": True}
     model = build_model(program.model, program.loss, program.data, optimizer=program.optimizer, **settings)
-    for limit, uses_model, keeps_copy in [(10**6, False, True), (10**3, False, False), (10**3, True, True)]:
+    for limit, has_callbacks, keeps_copy in [(10**6, False, True), (10**3, False, False), (10**3, True, True)]:
         monkeypatch.setattr(leader_copy, "memory_limit", lambda limit=limit: limit)
-        assert leader_copy.keeps_copy(model, None, has_run_directory=True, uses_model=uses_model) == keeps_copy
+        assert leader_copy.keeps_copy(model, None, has_run_directory=True, has_callbacks=has_callbacks) == keeps_copy
 
 
 def test_a_stage_needs_memory_for_its_gradients(monkeypatch):

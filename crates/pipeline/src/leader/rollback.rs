@@ -12,6 +12,7 @@ use crate::ledger::Event;
 use crate::protocol::PipelineMessage;
 use dunlin_comm::{Buffer, Error, Result};
 use std::collections::{BTreeMap, BTreeSet};
+use std::num::NonZeroU64;
 use std::sync::Arc;
 
 /// The minimum time between two periodic checkpoints, as a multiple of the time for which the first one paused training.
@@ -23,6 +24,8 @@ pub(super) struct Checkpoints {
     global_values: Arc<Buffer>,
     interval_s: f64,
     due_at: f64,
+    /// The number of steps at whose multiples training waits for a checkpoint.
+    required_interval: Option<NonZeroU64>,
     /// The step count of the last checkpoint that could not be written.
     failed_steps: Option<u64>,
     is_in_bucket: bool,
@@ -70,11 +73,17 @@ impl Leader {
             global_values,
             interval_s,
             due_at: now + interval_s,
+            required_interval: None,
             failed_steps: None,
             is_in_bucket,
             has_upload_failed: false,
             in_progress: None,
         });
+    }
+
+    /// Makes a leader that relies on checkpoints also take one at every multiple of `interval` steps.
+    pub(crate) fn require_checkpoints(&mut self, interval: Option<NonZeroU64>) {
+        self.checkpoints.iter_mut().for_each(|latest| latest.required_interval = interval);
     }
 
     pub(super) fn has_copy(&self) -> bool {
@@ -95,6 +104,12 @@ impl Leader {
     pub(super) fn is_save_due(&self, time: f64) -> bool {
         let is_due = |latest: &Checkpoints| time >= latest.due_at && latest.failed_steps != Some(self.steps);
         self.checkpoints.as_ref().is_some_and(is_due) && !self.is_saved() && !self.has_lost_layers()
+    }
+
+    /// Returns whether the committed steps must be saved before the next one starts.
+    pub(super) fn is_save_required(&self) -> bool {
+        let interval = self.checkpoints.as_ref().and_then(|latest| latest.required_interval);
+        interval.is_some_and(|interval| self.steps % interval == 0) && self.is_save_due(f64::INFINITY)
     }
 
     /// Returns whether a checkpoint is in progress and none of its uploading workers has failed.

@@ -11,6 +11,7 @@ use dunlin_comm::{Buffer, Error, Result};
 use dunlin_rng::stream;
 use std::cell::RefCell;
 use std::collections::BTreeMap;
+use std::num::NonZeroU64;
 use std::rc::Rc;
 use std::sync::Arc;
 use twox_hash::XxHash3_64;
@@ -20,6 +21,7 @@ use twox_hash::XxHash3_64;
 pub(super) struct MemoryStore {
     pub(super) interval_s: f64,
     pub(super) is_in_bucket: bool,
+    pub(super) required_interval: Option<NonZeroU64>,
     contents: Rc<RefCell<Contents>>,
 }
 
@@ -39,7 +41,8 @@ impl MemoryStore {
     pub(super) fn new(interval_s: f64, failing_steps: Option<u64>) -> MemoryStore {
         let initial = (0..LAYERS).map(|layer| ToyModel::new().state(layer).unwrap()).collect();
         let contents = Contents { committed: [(0, initial)].into(), failing_steps, ..Contents::default() };
-        MemoryStore { interval_s, is_in_bucket: false, contents: Rc::new(RefCell::new(contents)) }
+        let contents = Rc::new(RefCell::new(contents));
+        MemoryStore { interval_s, is_in_bucket: false, required_interval: None, contents }
     }
 
     /// Stores a worker's layers, and returns their checksums.
@@ -105,7 +108,10 @@ fn start(seed: u64, workers: usize, stages: u32) -> Simulation {
 
 #[test]
 fn random_faults_give_the_single_machine_result_bitwise() {
-    let store = |seed: u64| Some(MemoryStore::new([0.0, 1.0, 1e9][seed as usize % 3], Some(seed % 11)));
+    let store = |seed: u64| {
+        let store = MemoryStore::new([0.0, 1.0, 1e9][seed as usize % 3], Some(seed % 11));
+        Some(MemoryStore { required_interval: NonZeroU64::new(seed % 5), ..store })
+    };
     for spec in [spec(), TrainingSpec { data: REPEATING, ..spec() }] {
         let rollbacks = check_random_faults(&spec, store);
         assert!(rollbacks > 30, "{rollbacks}");
@@ -118,7 +124,10 @@ fn bucket(interval_s: f64) -> Option<MemoryStore> {
 
 #[test]
 fn random_faults_during_uploads_give_the_single_machine_result_bitwise() {
-    let rollbacks = check_random_faults(&spec(), |seed| bucket([0.0, 0.0, 1.0][seed as usize % 3]));
+    let rollbacks = check_random_faults(&spec(), |seed| {
+        let store = bucket([0.0, 0.0, 1.0][seed as usize % 3])?;
+        Some(MemoryStore { required_interval: NonZeroU64::new(seed % 5), ..store })
+    });
     assert!(rollbacks > 30, "{rollbacks}");
 }
 
@@ -161,6 +170,28 @@ fn only_the_failure_of_a_last_replica_causes_a_rollback() {
         simulation.check_digests();
         assert_eq!(simulation.messages("lost the steps from 1 to 5").len(), rollbacks, "seed {seed}");
         assert!(simulation.bits() == expected, "seed {seed}");
+    }
+}
+
+#[test]
+fn a_required_checkpoint_survives_the_failure_of_a_replica() {
+    for seed in 0..20 {
+        let store = MemoryStore {
+            required_interval: NonZeroU64::new(4),
+            is_in_bucket: seed % 2 == 1,
+            ..MemoryStore::new(1e9, None)
+        };
+        let mut simulation = Simulation::start(spec(), (seed, Some(2)), Some(4), Some(store));
+        let mut stream = stream(seed, "required", &[]);
+        (0..4).for_each(|_| simulation.join());
+        simulation.run_until(&mut stream, |simulation| simulation.node.leader.steps() == 4);
+        simulation.kill(&format!("w{}", 1 + seed % 4));
+        simulation.run_until(&mut stream, |_| false);
+        let saved = simulation.events.iter().filter_map(|event| match event {
+            Event::Saved { step, .. } => Some(*step),
+            _ => None,
+        });
+        assert_eq!(saved.collect::<Vec<_>>(), [4, 8, 11], "seed {seed}");
     }
 }
 
