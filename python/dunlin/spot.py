@@ -162,8 +162,8 @@ def train(
     save_every
         The time between checkpoints, in seconds.
     memory
-        The memory for each worker's stage, in GiB. By default, it is detected. If you set it, gradients affect where
-        the model is split, but not the minimum number of stages.
+        The memory for each worker's stage, in GiB. By default, each worker detects and reports its own. If you set it,
+        gradients affect where the model is split, but not the minimum number of stages.
     verbose
         Whether to print progress. The default is true under ``dunlin spot run``.
     strict
@@ -269,14 +269,21 @@ def train(
         make_replica = partial(
             Replica, model, schedule=set_hyperparameters, clip=clip, exact=exact, data_plane=data_plane
         )
+        workers = int(env.get("DUNLIN_SPOT_WORKERS", "1"))
+        # Measure the memory before the checks enlarge the heap.
+        memory_gib = memory or (
+            devices.worker_memory_gib(model, workers) if workers or is_worker else devices.UNKNOWN_MEMORY_GIB
+        )
         if is_worker and rendezvous:
             machine = host, env.get("DUNLIN_ZONE"), "DUNLIN_STAYS" in env
             probed = take_fingerprint(model, micro_batch, settings)
             allocator.release_free_memory()  # a stage may never reuse what the passes through all layers have freed
-            worker = make_replica(fingerprint=probed, budget=allocator.MemoryBudget(memory * 2**30) if memory else None)
+            worker = make_replica(
+                fingerprint=probed,
+                budget=allocator.MemoryBudget(memory * 2**30) if memory else None,
+                stage_memory_mib=None if memory else int(1024 * memory_gib),
+            )
             sys.exit(run_spot_worker(worker, hooks, monitor, rendezvous, machine, checkpoint_digest(model)))
-        workers = int(env.get("DUNLIN_SPOT_WORKERS", "1"))
-        memory_gib = memory or devices.worker_memory_gib(model, workers)  # before the checks enlarge the heap
         has_copy = keeps_copy(
             model, leader_copy, has_run_directory=out is not None, has_callbacks=bool(callbacks), optimizer=optimizer
         )

@@ -53,6 +53,12 @@ pub trait LayoutPolicy {
     /// or is worthwhile. Must return quickly.
     fn choose(&mut self, cluster: &ClusterState) -> (Layout, String);
 
+    /// Adapts the stages to the memory of the workers that report it, before each [`LayoutPolicy::choose`]. Returns the
+    /// memory that a worker needs to take a role, or 0 if the stages do not depend on the reports. All sizes are in MiB.
+    fn size_stages(&mut self, _memory_mib: &[u64]) -> u64 {
+        0
+    }
+
     /// Records the sample count and duration of a step in `layout`.
     fn measure(&mut self, _layout: Layout, _samples: f64, _seconds: f64) {}
 

@@ -142,6 +142,8 @@ pub(crate) struct Leader {
     is_single_machine: bool,
     /// Number of workers to wait for at the start.
     expected_workers: usize,
+    /// The memory that a worker needs to take a role, in MiB.
+    min_memory_mib: u64,
     /// The connected workers by ID. The sequence number of their generation is the view.
     members: Membership<Member>,
     prober: LinkProber,
@@ -200,6 +202,7 @@ impl Leader {
             policy,
             is_single_machine: expected_workers.is_none(),
             expected_workers: expected_workers.unwrap_or(0),
+            min_memory_mib: 0,
             members: Membership::new(last_worker_id + 1),
             prober: LinkProber::default(),
             checkpoints: None,
@@ -271,6 +274,15 @@ impl Leader {
 
     /// Returns the workers that can take a role.
     fn eligible(&self) -> impl Iterator<Item = (u64, &Member)> {
+        self.available().filter(|(_, member)| self.has_enough_memory(member))
+    }
+
+    fn has_enough_memory(&self, member: &Member) -> bool {
+        member.worker_state.memory_mib.is_none_or(|mib| mib >= self.min_memory_mib)
+    }
+
+    /// Returns the workers that could take a role if they had enough memory.
+    fn available(&self) -> impl Iterator<Item = (u64, &Member)> {
         self.members.iter().filter(|(id, member)| {
             (*id == FULL_REPLICA) == self.is_single_machine
                 && !self.members.is_draining(*id)
@@ -508,7 +520,7 @@ impl Leader {
             self.query_policy(now);
         }
         let Phase::Gathering { since } = self.phase else { return Ok(()) };
-        let (available, is_late) = (self.eligible().count(), now - since > GATHER_TIMEOUT_S);
+        let (available, is_late) = (self.available().count(), now - since > GATHER_TIMEOUT_S);
         if self.members.get(FULL_REPLICA).is_some() && (available >= self.expected_workers.max(1) || is_late)
         {
             self.reconcile_steps();
@@ -523,6 +535,12 @@ impl Leader {
 
     fn query_policy(&mut self, now: f64) -> (Layout, String) {
         self.last_query = now;
+        let memory: Vec<u64> =
+            self.available().filter_map(|(_, member)| member.worker_state.memory_mib).collect();
+        self.min_memory_mib = self.policy.size_stages(&memory);
+        if self.min_memory_mib > 0 {
+            self.stage_balancer.set_memory(self.min_memory_mib);
+        }
         let is_migrating = matches!(self.phase, Phase::Migrating { .. } | Phase::Saving);
         let describe = |member: &Member| AvailableWorker {
             machine: member.machine.clone(),
@@ -556,12 +574,12 @@ impl Leader {
         if self.is_save_required() {
             return self.start_save(SaveMode::Blocking, now);
         }
-        let eligible: Vec<u64> = self.eligible().map(|(id, _)| id).collect();
-        let machines = eligible.len() as u32;
         let (layout, why) = match self.is_single_machine {
             true => (Layout::new(1, 1), "training on a single machine".to_string()),
             false => self.query_policy(now),
         };
+        let eligible: Vec<u64> = self.eligible().map(|(id, _)| id).collect();
+        let machines = eligible.len() as u32;
         (self.planned_layout, self.layout_reason) = (layout, why);
         if layout.machines() > machines || layout.is_idle() {
             if self.is_save_due(f64::INFINITY) {

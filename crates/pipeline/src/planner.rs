@@ -8,6 +8,7 @@
 mod background;
 mod budget;
 mod deadline;
+mod memory;
 mod rollback;
 mod settings;
 #[cfg(test)]
@@ -30,7 +31,7 @@ use dunlin_spot::policy::{Notice, Observation, OnlinePolicy, StochasticPolicy};
 use dunlin_spot::profile::{Dollars, Profile};
 use dunlin_spot::{Interval, Layout};
 use serde_json::json;
-use settings::{CHECKPOINT_INTERVAL, MIN_STAGES};
+use settings::{CHECKPOINT_INTERVAL, MEMORY, MIN_STAGES};
 use std::collections::BTreeMap;
 
 // The released name of this type.
@@ -175,13 +176,18 @@ impl Planner {
         if !self.estimated.is_empty() {
             return Ok(self);
         }
+        Err(Error::Failed { status: 2, text: self.misfit_reason() })
+    }
+
+    /// Explains why no layout fits on any number of machines.
+    fn misfit_reason(&self) -> String {
         let layer = self.table.layers.iter().max_by(|a, b| a.parameters.total_cmp(&b.parameters));
         let name = layer.map_or("", |layer| &layer.name);
         let memory = match self.model_profile.memory_gib {
             gib @ 1.0.. => format!("{gib:.1} GiB"),
             gib => format!("{:.2} MiB", 1024.0 * gib),
         };
-        let text = match self.model_profile.stages {
+        match self.model_profile.stages {
             Some(stages) => format!(
                 "with stages={stages}, a stage needs more than a worker's {memory}; increase stages or omit it, or \
                  set memory= if the workers have more"
@@ -190,8 +196,7 @@ impl Planner {
                 "the model does not fit: its largest layer, {name:?}, needs more than a worker's {memory}; split it \
                  into several layers, or set memory= if the workers have more"
             ),
-        };
-        Err(Error::Failed { status: 2, text })
+        }
     }
 
     pub(crate) fn model_profile(&self) -> &ModelProfile {
@@ -205,9 +210,13 @@ impl Planner {
         }
     }
 
+    fn has_same_memory(&self, other: &Planner) -> bool {
+        self.model_profile.memory_gib == other.model_profile.memory_gib
+    }
+
     /// Adopts the estimates of a `copy` of this planner, if they are still current.
     pub(crate) fn adopt_estimates(&mut self, copy: Planner) {
-        if copy.estimated_for == (self.link, self.max_machines) {
+        if copy.estimated_for == (self.link, self.max_machines) && self.has_same_memory(&copy) {
             (self.table, self.estimated, self.estimated_for) =
                 (copy.table, copy.estimated, copy.estimated_for);
         }
@@ -259,6 +268,8 @@ impl Planner {
                     self.checkpoint_interval_s = Some(seconds);
                 } else if let Some(stages) = MIN_STAGES.parse(text) {
                     self.require_stages(stages);
+                } else if let Some(mib) = MEMORY.parse(text) {
+                    self.set_memory(mib);
                 }
             }
             Event::Priced { spot, on_demand } => self.dollars = Dollars { spot, on_demand },
@@ -339,6 +350,7 @@ impl Planner {
     /// Explains why no layout fits on `machines` machines.
     fn idle_reason(&self, machines: u32) -> String {
         match (self.estimated.keys().map(|layout| layout.machines()).min(), self.model_profile.stages) {
+            (None, _) if machines > 0 => self.misfit_reason(),
             (None | Some(1), _) => "no machines are available".into(),
             (Some(required), Some(_)) => {
                 format!("stages={required} needs {required} machines, but only {machines} joined")

@@ -44,7 +44,7 @@ pub struct Machine {
     pub stays: bool,
 }
 
-/// The model state that a worker reports when it joins.
+/// The state that a worker reports when it joins.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct WorkerState {
     /// The ID of its previous run, or 0 if there was none.
@@ -66,6 +66,8 @@ pub(crate) struct WorkerState {
     pub(crate) discard_view: u64,
     /// The last of the steps applied to its layers.
     pub(crate) history: History,
+    /// See [`crate::TensorModel::stage_memory_mib`].
+    pub(crate) memory_mib: Option<u64>,
 }
 
 /// A worker's assignment in a layout.

@@ -15,7 +15,7 @@ const MIN_SAVING: f64 = 0.05;
 /// The memory of a worker, and the needs of each layer. All sizes are in bytes.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct StageMemory {
-    limit: f64,
+    pub(crate) limit: f64,
     /// The weights and the optimizer state.
     pub(crate) state: LayerSums,
     /// The activations of one lane.

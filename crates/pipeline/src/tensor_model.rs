@@ -162,6 +162,12 @@ pub trait TensorModel {
         Ok(Buffer::new())
     }
 
+    /// Returns the memory that this worker has for a stage, in MiB. It sends that when it joins, and it replaces the
+    /// memory in the leader's [profile](crate::profile::ModelProfile).
+    fn stage_memory_mib(&mut self) -> Result<Option<u64>> {
+        Ok(None)
+    }
+
     /// Returns the reason to reject a worker with this fingerprint, if any.
     fn compare_fingerprint(&mut self, _fingerprint: &[u8]) -> Result<Option<String>> {
         Ok(None)

@@ -38,6 +38,8 @@ pub(crate) struct Worker {
     machine: Machine,
     /// See [`TensorModel::fingerprint`].
     pub(crate) fingerprint: Buffer,
+    /// See [`TensorModel::stage_memory_mib`].
+    pub(crate) memory_mib: Option<u64>,
     micro_batches: Option<MicroBatches>,
     /// The run ID.
     run: u64,
@@ -134,6 +136,7 @@ impl Worker {
             term: Term::default(),
             machine,
             fingerprint: Buffer::new(),
+            memory_mib: None,
             micro_batches: None,
             run: 0,
             id: None,
@@ -200,6 +203,7 @@ impl Worker {
             has_pending_gradient: self.pending_gradient.is_some(),
             discard_view: self.discard_view,
             history: self.history.clone(),
+            memory_mib: self.memory_mib,
         };
         let header = PipelineMessage::Join {
             machine: self.machine.clone(),

@@ -255,6 +255,10 @@ impl TensorModel for PyModel {
         self.with_object(|_, object| to_buffer(&object.call_method0("fingerprint")?.extract::<Bytes>()?))
     }
 
+    fn stage_memory_mib(&mut self) -> comm::Result<Option<u64>> {
+        self.with_object(|_, object| object.getattr("stage_memory_mib")?.extract())
+    }
+
     fn compare_fingerprint(&mut self, fingerprint: &[u8]) -> comm::Result<Option<String>> {
         self.find_problem("compare_fingerprint", fingerprint)
     }

@@ -11,7 +11,10 @@ from .._core import memory_limit
 from .allocator import memory_counters
 from .model import Model
 from .paging import is_paged
+from .placeholders import is_placeholder
 
+#: The memory that a leader without workers of its own assumes until others report theirs.
+UNKNOWN_MEMORY_GIB = 2.0**20
 #: The part of a memory limit that is always assumed to be available to a stage.
 _MIN_STAGE_FRACTION = 0.25
 
@@ -56,7 +59,8 @@ def worker_memory_gib(model: Model, workers: int) -> float:
     if (data_limit := resource.getrlimit(resource.RLIMIT_DATA)[0]) != resource.RLIM_INFINITY:
         limits["VmData"] = data_limit
     parameters = {parameter for layer in model.layers for parameter in layer.parameters()}
-    weights = sum(each.numel() * each.element_size() for each in parameters if not is_paged(each))
+    resident = [each for each in parameters if not is_paged(each) and not is_placeholder(each)]
+    weights = sum(each.numel() * each.element_size() for each in resident)
     usage = memory_counters()
     remaining = min(limit - max(usage.get(counter, 0) - weights, 0) for counter, limit in limits.items())
     # Workers share some of their memory, so let the planner decide even if little seems to remain.

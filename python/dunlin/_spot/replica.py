@@ -87,12 +87,15 @@ class Replica:
         has_copy: bool = True,
         data_plane: str = "dunlin",
         budget: MemoryBudget | None = None,
+        stage_memory_mib: int | None = None,
     ) -> None:
         self._model, self._schedule, self._clip, self._fingerprint = model, schedule, clip, fingerprint
         self._loss = StepLoss(model, policy or LossPolicy())
         self._layout, self._checksums = GradientLayout(model), Checksums(model, exact, has_copy)
         self._after_step, self._data_plane, self._budget = after_step, data_plane, budget
         self._step_hooks = step_hooks
+        #: The memory that a worker reports to the leader.
+        self.stage_memory_mib = stage_memory_mib
         #: Whether this is the leader's copy, with which the workers are compared. It is idle during most of a step.
         self._is_reference = has_copy and after_step is not None and model.is_distributed
         self._files = WeightFiles(model.roots)

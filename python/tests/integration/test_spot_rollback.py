@@ -1,6 +1,8 @@
 """`spot.train` with a leader that keeps no copy of the model.
 
-usage: test_spot_rollback.py OUT STAGES STEPS [kill-STEP | other-schedule | slow-loss | wrong-secret | validate | peek]...
+usage: test_spot_rollback.py OUT STAGES STEPS [OPTION]...
+
+The options are kill-STEP, other-schedule, slow-loss, wrong-secret, validate, peek and small-workers.
 
 The variable RUN_URL replaces the run directory OUT.
 """
@@ -52,6 +54,8 @@ def train(out, stages, steps, *faults):
     is_worker = os.environ.get("DUNLIN_SPOT_ROLE") == "work"
     if is_worker and "wrong-secret" in faults:
         os.environ["AWS_SECRET_ACCESS_KEY"] = "a-wrong-secret"
+    if is_worker and "small-workers" in faults:
+        devices.worker_memory_gib = lambda *_: 3 / 1024
     loss = nn.CrossEntropyLoss()
     if "slow-loss" in faults:
         loss.register_forward_pre_hook(lambda *_: time.sleep(0.02))
@@ -136,11 +140,13 @@ def test_a_worker_with_another_schedule_ends_the_run(tmp_path):
     assert "in step 3, a worker has the learning rates" in result.stderr
 
 
-def test_validation_and_callbacks_get_the_weights_from_checkpoints(tmp_path):
-    found = train_distributed(tmp_path / "run", 2, STEPS, "validate", "kill-6", workers=2)
+def test_a_model_that_exceeds_the_memory_of_a_worker_is_validated_from_checkpoints(tmp_path):
+    found = train_distributed(tmp_path / "run", 0, STEPS, "validate", "small-workers", "kill-6", workers=2)
     torch.testing.assert_close(found, train(tmp_path / "alone", None, STEPS, "validate"), rtol=0, atol=0)
     assert list(found[2]) == [4, 8, 9]
     assert "resuming after step 4" in rollbacks(tmp_path / "run")[0]
+    assert any(event["text"].endswith("memory, in MiB: 3") for event in ledger(tmp_path / "run", "remark"))
+    assert {layout["stages"] for layout in ledger(tmp_path / "run", "layout") if layout["workers"]} == {2}
 
 
 def test_a_callback_cannot_use_weights_that_the_leader_lacks(tmp_path):
@@ -175,4 +181,4 @@ def test_a_stage_needs_memory_for_its_gradients(monkeypatch):
 
 if __name__ == "__main__":
     run = Path(sys.argv[1])
-    torch.save(train(run, int(sys.argv[2]), int(sys.argv[3]), *sys.argv[4:]), run / "result.pt")
+    torch.save(train(run, int(sys.argv[2]) or None, int(sys.argv[3]), *sys.argv[4:]), run / "result.pt")

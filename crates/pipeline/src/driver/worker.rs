@@ -56,6 +56,7 @@ pub fn run_tensor_worker(
     let names = (endpoint.name().into(), hosts.addresses[0].clone());
     let mut worker = Worker::new(names, machine, 0..0, (0, Arc::default()));
     worker.fingerprint = model.fingerprint()?;
+    worker.memory_mib = model.stage_memory_mib()?;
     let mut driver = WorkerDriver {
         endpoint,
         worker,

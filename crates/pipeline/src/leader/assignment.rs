@@ -13,13 +13,17 @@ use std::ops::Range;
 pub(super) type Sources = BTreeMap<u64, Vec<(u32, String)>>;
 
 impl Leader {
-    /// Returns whether a role should move to another worker. That is the case if its worker is draining, or
-    /// if the policy has deprioritized its worker and a spare one is available.
+    /// Returns whether a role should move to another worker. That is the case if its worker is draining or has
+    /// too little memory, or if the policy has deprioritized its worker and a spare one is available.
     pub(super) fn needs_reassignment(&self) -> bool {
         let has_spare = self.eligible().any(|(id, member)| member.role.is_none() && !self.policy.shuns(id));
         let mut assigned =
             self.members.iter().filter(|(id, member)| *id != FULL_REPLICA && member.role.is_some());
-        assigned.any(|(id, _)| self.members.is_draining(id) || (has_spare && self.policy.shuns(id)))
+        assigned.any(|(id, member)| {
+            self.members.is_draining(id)
+                || !self.has_enough_memory(member)
+                || (has_spare && self.policy.shuns(id))
+        })
     }
 
     /// Chooses the workers of the layout so that the fewest bytes move, avoiding deprioritized workers where

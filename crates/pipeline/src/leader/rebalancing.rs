@@ -31,6 +31,8 @@ const MAX_PREDICTION_ERROR: f64 = 0.1;
 const MAX_HISTORY: usize = 8;
 /// Number of iterations that fit the costs to the measurements.
 const FIT_ITERATIONS: usize = 1000;
+/// The part of the memory for which stages were chosen below which they are replaced.
+const MIN_MEMORY_RATIO: f64 = 0.98;
 /// The lower bound of all times and costs in seconds, which keeps their ratios finite.
 const EPSILON_S: f64 = 1e-6;
 
@@ -75,6 +77,8 @@ pub(super) struct StageBalancer {
     /// The policy's partition, which is known to fit in memory.
     planned: Partition,
     stages: Vec<Stage>,
+    /// The memory for which `stages` were chosen, in bytes.
+    stages_limit: f64,
     /// The number of lanes of each pipeline in the current step.
     lanes: Vec<usize>,
     measurements: Measurements,
@@ -100,13 +104,19 @@ impl StageBalancer {
     }
 
     /// Starts a layout with the policy's `planned` stages. If their number is unchanged, the current boundaries
-    /// are kept instead, so that the surviving workers keep their layers and their finished lanes.
+    /// are kept instead, so that the surviving workers keep their layers and their finished lanes, unless the workers now
+    /// have less memory.
     pub(super) fn start_layout(&mut self, planned: Vec<Stage>) {
         self.planned = partition_of(&planned);
-        if planned.len() != self.stages.len() {
-            self.stages = planned;
+        if planned.len() != self.stages.len() || self.memory.limit < MIN_MEMORY_RATIO * self.stages_limit {
+            (self.stages, self.stages_limit) = (planned, self.memory.limit);
         }
         (self.measurements, self.history, self.backoff) = (Measurements::default(), Vec::new(), 0);
+    }
+
+    /// Records the memory of the smallest worker that can take a role, in MiB.
+    pub(super) fn set_memory(&mut self, mib: u64) {
+        self.memory.limit = mib as f64 * 2f64.powi(20);
     }
 
     pub(super) fn record_link(&mut self, link: LinkProfile) {
@@ -200,6 +210,7 @@ impl StageBalancer {
         for (stage, layers) in self.stages.iter_mut().zip(next) {
             stage.layers = layers.start as u32..layers.end as u32;
         }
+        self.stages_limit = self.stages_limit.max(self.memory.limit);
         self.measurements = Measurements::default();
         self.backoff += 1;
         Some(reason)

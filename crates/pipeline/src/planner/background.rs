@@ -1,6 +1,7 @@
 //! Runs the slow planner on a background thread, so that the leader never waits for it.
 
-use super::settings::{CHECKPOINT_INTERVAL, MIN_STAGES};
+use super::memory::WorkerMemory;
+use super::settings::{CHECKPOINT_INTERVAL, MEMORY, MIN_STAGES};
 use super::{Budget, DEFAULT_PAUSE_MS, Planner, count_machines};
 use crate::background::BackgroundTask;
 use crate::layout_policy::{ClusterState, LayoutPolicy, Stage};
@@ -51,6 +52,7 @@ pub struct BackgroundPlanner {
     recent_rates: (Layout, VecDeque<f64>),
     /// Exponential moving average of the duration of a layout change.
     pause_s: f64,
+    memory: WorkerMemory,
     events: Vec<Event>,
 }
 
@@ -77,6 +79,7 @@ impl BackgroundPlanner {
             last_decision: None,
             recent_rates: (Layout::IDLE, VecDeque::new()),
             pause_s: DEFAULT_PAUSE_MS / 1e3,
+            memory: WorkerMemory::default(),
         };
         if policy.planner.min_stages > 1 {
             policy.record(MIN_STAGES.announce(policy.planner.min_stages));
@@ -146,8 +149,9 @@ impl BackgroundPlanner {
             self.last_estimate = Some((probability, extra_machines));
             self.events.push(Event::Due { seconds, chance: probability, more: extra_machines });
         }
-        let Some(QueryResult { planner, machines, from, had_goal, decision }) =
-            query.and_then(|result| self.log_failure(result))
+        let Some(QueryResult { planner, machines, from, had_goal, decision }) = query
+            .and_then(|result| self.log_failure(result))
+            .filter(|it| it.planner.has_same_memory(&self.planner))
         else {
             return;
         };
@@ -176,7 +180,9 @@ impl BackgroundPlanner {
 
     /// Returns a layout without waiting for the planner.
     fn immediate_layout(&self, cluster: &ClusterState) -> (Layout, String) {
-        let (running, current) = (cluster.there.len() as u32, cluster.layout);
+        let fits = self.planner.estimated.keys().any(|layout| layout.stages == cluster.layout.stages);
+        let (running, current) =
+            (cluster.there.len() as u32, if fits { cluster.layout } else { Layout::IDLE });
         match (&self.last_decision, self.budget.as_ref().and_then(Budget::paid_machines)) {
             // The plan does not match the machines that are both paid for and running, so use exactly those.
             (Some((_, layout, _)), Some(budgeted)) if layout.machines() != budgeted.min(running) => {
@@ -255,10 +261,27 @@ impl LayoutPolicy for BackgroundPlanner {
         if let Some(budget) = &mut self.budget {
             self.events.extend(budget.rebalance(layout.machines(), cluster.now));
         }
-        if !self.pending_decision.is_busy() && std::mem::take(&mut self.has_changed) {
+        let can_query = !self.pending_decision.is_busy() && !self.planner.estimated.is_empty();
+        if can_query && std::mem::take(&mut self.has_changed) {
             self.query(cluster, layout);
         }
         (layout, why)
+    }
+
+    fn size_stages(&mut self, memory_mib: &[u64]) -> u64 {
+        let excluded = self.memory.excluded_workers();
+        if let Some(mib) = self.memory.update(&self.planner, memory_mib) {
+            self.record(MEMORY.announce(mib));
+            let _ = self.planner.estimate(); // An error is reported with the next decision.
+            (self.last_decision, self.has_changed) = (None, true);
+        }
+        if self.memory.excluded_workers() > excluded {
+            let (workers, mib) =
+                (count_machines(self.memory.excluded_workers() as u32, "smaller"), self.memory.min_mib);
+            let text = format!("using only the workers with at least {mib} MiB of memory, and not {workers}");
+            self.events.push(Event::Remark { text });
+        }
+        self.memory.min_mib
     }
 
     fn cut(&self, count: u32) -> Vec<Stage> {

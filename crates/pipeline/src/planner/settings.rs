@@ -12,6 +12,7 @@ pub(super) const CHECKPOINT_INTERVAL: Setting =
 pub(super) const MIN_STAGES: Setting = Setting(
     "the model, its optimizer and its gradients exceed a worker's memory; minimum number of stages: ",
 );
+pub(super) const MEMORY: Setting = Setting("sizing the stages for the workers' memory, in MiB: ");
 
 impl Setting {
     /// Returns the event from which the planner learns `value`.

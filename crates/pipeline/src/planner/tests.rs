@@ -349,6 +349,35 @@ fn gradients_raise_the_number_of_stages_and_decisions_replay() {
 }
 
 #[test]
+fn stages_are_sized_for_the_workers_and_decisions_replay() {
+    // One stage needs 173 MiB, two need 92 MiB, three need 66 MiB, and one layer needs 39 MiB.
+    let mut cloud = Cloud::new(100.0, None);
+    let mut run_with = |memory_mib: &[u64]| {
+        let min_mib = cloud.policy.size_stages(memory_mib);
+        cloud.cluster.there.clear();
+        cloud.add(memory_mib.iter().filter(|mib| **mib >= min_mib).count(), false);
+        cloud.run_until(cloud.cluster.now + 100.0);
+        (min_mib, cloud.cluster.layout, cloud.policy.choose(&cloud.cluster).1)
+    };
+    for (memory_mib, expected) in [
+        (&[200][..], (200, Layout::new(1, 1))),
+        (&[200, 50], (200, Layout::new(1, 1))),
+        (&[100, 101], (100, Layout::new(1, 2))),
+        (&[70, 100, 100], (70, Layout::new(1, 3))),
+        (&[10, 100, 100], (100, Layout::new(1, 2))),
+        (&[10, 70], (70, Layout::IDLE)),
+    ] {
+        let (min_mib, layout, _) = run_with(memory_mib);
+        assert_eq!((min_mib, layout), expected, "{memory_mib:?}");
+    }
+    assert!(run_with(&[10]).2.starts_with("the model does not fit"));
+    assert_eq!(run_with(&[10, 200]).1, Layout::new(1, 1));
+    for (line, layout) in replay(&cloud.lines).unwrap() {
+        assert!(matches!(&line.event, Event::Decided { to, .. } if *to == layout.to_string()), "{line:?}");
+    }
+}
+
+#[test]
 fn a_large_fast_layer_gets_a_shorter_stage_only_if_memory_requires_it() {
     let first_stage = |megabytes, bytes| {
         let mut profile = model_profile(7, megabytes_to_gib(megabytes));
