@@ -53,13 +53,22 @@ class Fingerprint:
     is_low_precision: bool = False
     #: Whether another process on the same platform computes bitwise identical results.
     is_exact_on_cpu: bool = False
+    #: The first part of the probe, such as "the loss", that has read a NaN which it did not compute.
+    nan_reader: str | None = None
 
     def compare(self, encoded: Bytes) -> str | None:
         """Describes the first difference between a worker's fingerprint and this one."""
         try:
-            difference = self._difference(Fingerprint(**unpack(encoded)), "on the leader", "on the worker")
+            other = Fingerprint(**unpack(encoded))
+            difference = self._difference(other, "on the leader", "on the worker")
         except Exception as error:  # a malformed message must not end the run
             return f"its fingerprint is unreadable ({error}); install the same Dunlin version on every host"
+        if other.nan_reader and not self.nan_reader:
+            return (
+                f"{other.nan_reader} reads NaN values on the worker but not on the leader. On a worker, the weights "
+                "from dunlin.spot.pretrained are NaN placeholders, as is anything copied or computed from them; load a "
+                "model whose values the script uses, such as a teacher, with from_pretrained"
+            )
         return difference and f"{difference}; use the same script and data on every host"
 
     def compare_stored(self, encoded: Bytes) -> str | None:
@@ -117,17 +126,16 @@ class _ConstantRecorder(Interceptor):
     def __init__(self) -> None:
         super().__init__()
         self.calls: list[str] = []
-        #: The parameters among the arguments by ID, in the order of their first use. Temporary ones disappear.
-        self.parameters = WeakValueDictionary[int, Tensor]()
+        #: The tensors that were used but not computed, by ID and in the order of their first use.
+        self.inputs = WeakValueDictionary[int, Tensor]()
         self._temporaries: set[Tensor] = set()
 
     def intercept(self, name: str, function: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+        self.inputs.update({id(it): it for it in tensors([args, kwargs]) if it not in self._temporaries})
         result = function(*args, **kwargs)
         self._temporaries.update(tensors(result))
         parts = []
         for leaf in leaves([args, kwargs]) if tensors(result) else []:
-            if isinstance(leaf, nn.Parameter):
-                self.parameters[id(leaf)] = leaf
             if isinstance(leaf, int | float):
                 parts.append(repr(leaf))
             elif isinstance(leaf, Tensor) and self._is_small_constant(leaf):
@@ -139,6 +147,11 @@ class _ConstantRecorder(Interceptor):
     def release_temporaries(self) -> None:
         """Frees the results of the calls."""
         self._temporaries.clear()
+
+    def has_read_nan(self) -> bool:
+        """Returns whether the first element of an input is NaN."""
+        dense = (it for it in self.inputs.values() if it.layout == torch.strided and not (it.is_nested or it.is_meta))
+        return any(it.is_floating_point() and it.numel() and it.detach()[(0,) * it.ndim].isnan() for it in dense)
 
     def _is_small_constant(self, tensor: Tensor) -> bool:
         is_dense = tensor.layout == torch.strided and not tensor.is_nested
@@ -191,7 +204,7 @@ def probe_behavior(model: Model, samples: int) -> Fingerprint:
 def _outside_parameters(model: Model, recorders: list[_ConstantRecorder]) -> list[Tensor]:
     """Returns the dense parameters that a pass has used, but that belong to no layer."""
     own = {parameter for module in [*model.layers, *model.roots] for parameter in module.parameters()}
-    used = [parameter for recorder in recorders for parameter in recorder.parameters.values()]
+    used = [tensor for recorder in recorders for tensor in recorder.inputs.values() if isinstance(tensor, nn.Parameter)]
     return [parameter for parameter in used if parameter not in own and parameter.layout == torch.strided]
 
 
@@ -260,6 +273,8 @@ def _probe(model: Model, samples: int, result: Fingerprint) -> None:
             result.facts[f"the result of {name}"] = type(error).__name__
             model.zero_grad()
             return
+        finally:
+            result.nan_reader = result.nan_reader or (name if constants.has_read_nan() else None)
         sources = [*tensors(inputs), *(model.parameters[index] if index < len(model) else [])]
         result.facts[f"the configuration of {name}"] = ", ".join(dict.fromkeys(mode.settings))
         result.probes[f"the output of {name}"] = norm_and_projection(tensors(value))

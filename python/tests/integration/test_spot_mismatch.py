@@ -12,6 +12,7 @@ from dunlin._spot import divergence
 from dunlin._spot.dataset_digest import reproducible_digest
 from dunlin._spot.fingerprint import take_fingerprint
 from dunlin._spot.model import Model
+from dunlin._spot.placeholders import placeholder
 from dunlin._spot.replica import Replica
 from spot_support import SCRIPT, classifier, fault_free_result, launch, ledger
 from torch import nn
@@ -118,6 +119,16 @@ def test_statistics_for_logging_may_differ():
         return classifier(loss=loss)
 
     assert rejection(make(1), make(100)) is None
+
+
+@pytest.mark.parametrize("derive", [lambda weight: weight, torch.clone])
+def test_a_teacher_with_placeholder_weights_is_named(derive):
+    def make(value):
+        teacher = derive(nn.Parameter(value))
+        return classifier(loss=lambda x, _: nn.functional.cross_entropy(x, (x.detach() @ teacher).argmax(1)))
+
+    leader, worker = make(torch.eye(4)), make(placeholder(torch.eye(4)))
+    assert re.match("the loss reads NaN .* dunlin.spot.pretrained .* teacher", rejection(leader, worker))
 
 
 def test_a_malformed_fingerprint_is_rejected():
