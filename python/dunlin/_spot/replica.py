@@ -1,9 +1,11 @@
 """One process's copy of the model. It implements the `TensorModel` trait of `crates/pipeline`."""
 
+import warnings
 from collections import defaultdict
 from collections.abc import Iterator
 from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass, field
+from math import isclose
 from typing import Any, cast
 
 import numpy as np
@@ -38,6 +40,8 @@ _RATE_TOLERANCE = 1e-6
 
 #: A micro-batch's step, lane (its index within the step), sample indices, and share of the step's samples.
 MicroBatch = tuple[int, int, NDArray[np.uint32], float]
+#: A step, and the learning rate of each parameter group in it as a multiple of the initial one.
+LastUpdate = tuple[int, list[float]]
 #: The values of some buffers, by layer and name.
 Buffers = dict[int, dict[str, Tensor]]
 
@@ -103,6 +107,9 @@ class Replica:
         self._paged = {parameter for layer in model.layers for parameter in layer.parameters() if is_paged(parameter)}
         self._optimizers: dict[int, Optimizer] = {}
         self._variables = defaultdict[int, OptimizerVariables](OptimizerVariables)
+        #: The step and the learning rate multipliers of each layer's last update.
+        self._last_updates: dict[int, LastUpdate] = {}
+        self._has_compared_schedule = False
         self._in_flight: dict[int, _InFlight] = {}
         self._report: list[Any] = []
         # The results of `review`, for `prepare_update` and `apply`.
@@ -233,6 +240,7 @@ class Replica:
 
     def prepare_update(self, _step: int, gradient: Vector) -> Bytes:
         """Returns what every stage needs for its update: the scale, hooked gradients and new buffers."""
+        self._compare_schedule(self._last_updates)
         hooked = self._layout.run_hooks(gradient, self._scale)
         return self._shared_update(self._squared_norms(0, len(self._model), gradient), hooked)
 
@@ -244,12 +252,14 @@ class Replica:
             if first <= index < last
         ]
         rates = {index: self._learning_rates(index, step) for index in range(first, last)}
-        return pack([self._squared_norms(first, last, gradient), current, rates])
+        updates = {index: update for index, update in self._last_updates.items() if first <= index < last}
+        return pack([self._squared_norms(first, last, gradient), current, rates, updates])
 
     def prepare_update_from_summaries(self, step: int, summaries: list[Bytes]) -> Bytes:
         """Like `prepare_update`, but on a leader without a copy of the model."""
-        squared_norms = {}
-        for norms, current, rates in map(unpack, summaries):
+        squared_norms, last_updates = {}, {}
+        for norms, current, rates, updates in map(unpack, summaries):
+            last_updates.update(updates)
             squared_norms.update(norms)
             for index, name, value in current:
                 buffers.overwrite(self._model.layers[index].get_buffer(name), value)
@@ -259,7 +269,31 @@ class Replica:
                         f"in step {step}, a worker has the learning rates {found} and the leader {expected}; "
                         "use the same schedule on every host"
                     )
+        self._compare_schedule(last_updates)
         return self._shared_update(squared_norms, [])
+
+    def _compare_schedule(self, last_updates: dict[int, LastUpdate]) -> None:
+        """In the leader's first step, warns if its schedule contradicts the last update of the run that it resumes."""
+        if self._has_compared_schedule:
+            return
+        self._has_compared_schedule = True
+        for index, (step, saved) in sorted(last_updates.items()):
+            if not self._model.parameters[index]:
+                continue
+            self._learning_rates(index, step)
+            for old, new in zip(saved, self._multipliers(self._optimizer(index)), strict=False):
+                if not isclose(old, new, rel_tol=_RATE_TOLERANCE):
+                    warnings.warn(
+                        f"resuming with a different learning rate schedule: step {step + 1} used {old:.6g} times the "
+                        f"initial rate, but this schedule gives {new:.6g}",
+                        stacklevel=1,
+                    )
+                    return
+
+    def _multipliers(self, optimizer: Optimizer) -> list[float]:
+        """Returns the factors that the schedule has last applied. Without one, the optimizer may set its own rates."""
+        rates = [(group["lr"], group["initial_lr"]) for group in optimizer.param_groups]
+        return [float(rate / initial) if self._schedule and initial else 1.0 for rate, initial in rates]
 
     def _squared_norms(self, first: int, last: int, gradient: Vector) -> dict[int, float]:
         return {} if self._clip is None else self._layout.squared_norms(first, last, gradient)
@@ -298,6 +332,7 @@ class Replica:
                 self._model.reseed(step, OPTIMIZER_STREAM, index)
                 if self._schedule is not None:
                     self._schedule(optimizer, step)
+                self._last_updates[index] = step, self._multipliers(optimizer)
                 parameters = self._model.parameters[index]
                 with self._model.ties.originals(parameters), self._variables[index].recording(optimizer):
                     sliced_adam.step(optimizer)
@@ -325,6 +360,7 @@ class Replica:
             "stored": stored,
             "buffers": {name: buffer.data for name, buffer in layer.named_buffers()},
             "running": self._model.mutable_buffers[index],
+            "last_update": self._last_updates.get(index),
             "optimizer": None if optimizer is None else optimizer.state_dict(),
             "optimizer_variables": {} if optimizer is None else self._variables[index].state(optimizer, names),
         }
@@ -377,6 +413,9 @@ class Replica:
             tensor.data = paged_copy(saved[name]) if tensor in paged else saved[name].to(tensor.device)
         self._model.mutable_buffers[index] = state["running"]
         self._optimizers.pop(index, None)
+        self._last_updates.pop(index, None)
+        if state.get("last_update"):
+            self._last_updates[index] = state["last_update"]
         return state["optimizer"], state.get("optimizer_variables", {})
 
     def retain_layers(self, first: int, last: int) -> None:

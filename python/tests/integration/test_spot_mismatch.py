@@ -57,6 +57,20 @@ def test_resuming_with_a_different_script_is_reported_once(tmp_path, message):
     make(0.1).train(out=tmp_path, steps=4)
 
 
+@pytest.mark.filterwarnings("error")
+def test_resuming_with_a_different_schedule_is_reported_once(tmp_path):
+    def train(steps, horizon):
+        classifier(schedule=horizon and (lambda step: 1 - step / horizon)).train(out=tmp_path, steps=steps)
+
+    train(2, horizon=4)
+    train(3, horizon=4)
+    with pytest.warns(UserWarning, match="schedule: step 3 used 0.5 times the initial rate, but .* gives 0.75"):
+        train(4, horizon=8)
+    train(5, horizon=8)
+    with pytest.warns(UserWarning, match="step 5 used 0.5 times the initial rate, but this schedule gives 1"):
+        train(6, horizon=None)
+
+
 @pytest.mark.parametrize("convert", [list, lambda data: data])
 def test_any_single_changed_label_is_detected(convert):
     leader = replica(replace(classifier(), data=convert(classifier().data)))
