@@ -72,7 +72,7 @@ impl Position {
 }
 
 /// State of one lane.
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct LaneState {
     /// Serialized local state, by block ID.
     pub locals: Vec<(u32, Vec<u8>)>,
@@ -110,6 +110,20 @@ impl LaneState {
             postcard::to_stdvec(&self).map_err(|e| Error::Damaged(format!("state of lane {lane}: {e}")))?;
         Ok((lane_file(lane), bytes))
     }
+
+    /// Decodes the contents that [`LaneState::into_file`] returns.
+    ///
+    /// # Errors
+    /// Returns [`Error::Damaged`] if they are truncated or invalid.
+    pub fn from_file(bytes: &[u8]) -> Result<LaneState> {
+        let mut rows = Vec::new();
+        let store_rows = |table, first, bytes| {
+            rows.push((table as u16, first as u64, bytes));
+            true
+        };
+        let state = contents::decode_lane(bytes.take(bytes.len() as u64), store_rows);
+        Ok(LaneState { rows, ..state.map_err(|error| Error::Damaged(format!("state of a lane: {error}")))? })
+    }
 }
 
 /// Returns the checkpoints of the run in `run_dir`, newest first.
@@ -145,6 +159,8 @@ pub struct VerifiedCheckpoint {
     dir: PathBuf,
     /// The path or URL of the original, for messages.
     location: PathBuf,
+    /// Whether this rank has verified the files in `dir`. If only rank 0 has, each is verified before it is read.
+    is_verified_here: bool,
     /// Owns the directory if it is a temporary copy.
     _temp_dir: Option<TempDir>,
 }
@@ -158,8 +174,9 @@ pub struct VerifiedCheckpoint {
 pub fn newest(run_dir: &Path) -> Result<Option<(VerifiedCheckpoint, Vec<String>)>> {
     newest_with(run_dir, |store, manifest| match store.local_dir() {
         Some(dir) => {
-            manifest.files.iter().try_for_each(|entry| verify_file(dir, dir, entry).map(drop))?;
-            Ok(VerifiedCheckpoint { manifest, dir: dir.into(), location: dir.into(), _temp_dir: None })
+            manifest.files.iter().try_for_each(|entry| verify_file(dir, dir, entry))?;
+            let (dir, location) = (dir.into(), dir.into());
+            Ok(VerifiedCheckpoint { manifest, dir, location, is_verified_here: true, _temp_dir: None })
         }
         None => download::fetch(store, manifest, |_, _| true),
     })
@@ -195,16 +212,8 @@ fn read_manifest(store: &Store) -> Result<Manifest> {
     Manifest::from_text(&store.locate(MANIFEST).display().to_string(), &json)
 }
 
-fn check_file_name(location: &Path, name: &str) -> Result<()> {
-    match name.contains(['/', '\\']) {
-        true => Err(Error::Damaged(format!("{}: invalid file name {name:?}", location.display()))),
-        false => Ok(()),
-    }
-}
-
-/// Verifies a file in `dir`, which is or was copied from `location`, and returns its path.
-fn verify_file(dir: &Path, location: &Path, entry: &FileEntry) -> Result<PathBuf> {
-    check_file_name(location, &entry.name)?;
+/// Verifies a file in `dir`, which is or was copied from `location`.
+fn verify_file(dir: &Path, location: &Path, entry: &FileEntry) -> Result<()> {
     let path = dir.join(&entry.name);
     let metadata = std::fs::metadata(&path).map_err(Error::io(format!("cannot read {}", path.display())))?;
     let (actual, expected) =
@@ -215,7 +224,7 @@ fn verify_file(dir: &Path, location: &Path, entry: &FileEntry) -> Result<PathBuf
             location.join(&entry.name).display()
         )));
     }
-    Ok(path)
+    Ok(())
 }
 
 /// Returns the newest readable manifest in the run directory `run_dir`, without verifying its files.
@@ -302,7 +311,10 @@ impl VerifiedCheckpoint {
         let entry = entry.ok_or_else(|| {
             Error::Damaged(format!("{}: the checkpoint has no {name}", self.location.display()))
         })?;
-        verify_file(&self.dir, &self.location, entry)
+        if !self.is_verified_here {
+            verify_file(&self.dir, &self.location, entry)?;
+        }
+        Ok(self.dir.join(name))
     }
 }
 

@@ -3,9 +3,11 @@
 use super::LaneState;
 use crate::data::{ChunkLocation, ScratchFile};
 use crate::{Error, Result};
+use dunlin_store::Store;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use std::borrow::Cow;
+use std::cell::{Cell, RefCell};
 use std::hash::Hasher;
 use std::io::{self, Read, Take, Write};
 use std::sync::Arc;
@@ -134,6 +136,23 @@ impl<'a> FileContents<'a> {
         Ok(format!("{:016x}", hasher.finish()))
     }
 
+    /// Writes the file to `store` and returns its checksum, which is computed on the way to avoid a second pass.
+    pub(super) fn upload(&self, store: &Store, name: &str) -> Result<String> {
+        let (hasher, hashed) = (RefCell::new(XxHash3_64::new()), Cell::new(0));
+        store.upload(name, self.size(), |offset, length| {
+            let part = self.read(offset as usize, length)?;
+            if offset == hashed.get() {
+                hasher.borrow_mut().write(&part);
+                hashed.set(offset + part.len() as u64);
+            }
+            Ok(part)
+        })?;
+        match hashed.get() == self.size() {
+            true => Ok(format!("{:016x}", hasher.into_inner().finish())),
+            false => self.checksum(), // The store requested the parts out of order.
+        }
+    }
+
     /// Returns up to `limit` bytes from `offset` on.
     pub(super) fn read(&self, mut offset: usize, limit: usize) -> Result<Vec<u8>> {
         let mut bytes = Vec::new();
@@ -212,19 +231,12 @@ mod tests {
         assert_eq!(chunks.collect::<Vec<u8>>(), expected);
         assert_eq!(contents.size(), expected.len() as u64);
         assert_eq!(contents.checksum().unwrap(), crate::table::io::checksum(&expected));
-        let (length, mut rows) = (expected.len() as u64, Vec::new());
-        assert!(
-            (0..length).step_by(7).chain([length - 1]).all(|end| decode_lane(
-                expected.take(end),
-                |_, _, _| true
-            )
-            .is_err())
-        );
-        let store_rows = |table, first, bytes| {
-            rows.push((table as u16, first as u64, bytes));
-            true
-        };
-        let decoded = decode_lane(expected.take(length), store_rows).unwrap();
-        assert_eq!((decoded.locals, rows, decoded.carries), (state.locals, state.rows, state.carries));
+        let dir = crate::util::temp_dir::TempDir::new("contents").unwrap();
+        let uploaded = contents.upload(&Store::open(dir.path()).unwrap(), "lane").unwrap();
+        assert_eq!(uploaded, contents.checksum().unwrap());
+        assert_eq!(std::fs::read(dir.path().join("lane")).unwrap(), expected);
+        let mut ends = (0..expected.len()).step_by(7).chain([expected.len() - 1]);
+        assert!(ends.all(|end| LaneState::from_file(&expected[..end]).is_err()));
+        assert_eq!(LaneState::from_file(&expected).unwrap(), state);
     }
 }

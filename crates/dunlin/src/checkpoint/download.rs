@@ -3,9 +3,7 @@
 //! Rank 0 proposes the checkpoints, newest first. Each rank downloads and verifies only the files that it needs. If any
 //! of them is damaged, all ranks move on to the next checkpoint.
 
-use super::{
-    BEST, Manifest, VerifiedCheckpoint, background, check_file_name, missing, newest_with, verify_file,
-};
+use super::{BEST, Manifest, VerifiedCheckpoint, background, missing, newest_with, verify_file};
 use crate::util::channel::FILES;
 use crate::util::temp_dir::TempDir;
 use crate::{Error, Result};
@@ -90,11 +88,10 @@ pub(super) fn fetch(
     let (temp_dir, location) = (TempDir::new("resume")?, store.location().to_path_buf());
     let dir = temp_dir.path().to_path_buf();
     for entry in manifest.files.iter().filter(|entry| is_needed(&manifest, &entry.name)) {
-        check_file_name(&location, &entry.name)?;
         if !store.download(&entry.name, &dir.join(&entry.name))? {
             return Err(missing(store, &entry.name));
         }
         verify_file(&dir, &location, entry)?;
     }
-    Ok(VerifiedCheckpoint { manifest, dir, location, _temp_dir: Some(temp_dir) })
+    Ok(VerifiedCheckpoint { manifest, dir, location, is_verified_here: true, _temp_dir: Some(temp_dir) })
 }

@@ -8,7 +8,7 @@ use crate::run::Run;
 use crate::run::best_model::Best;
 use crate::table::io::checksum;
 use crate::{Error, Result};
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize, de};
 
 /// The current format version.
 const FORMAT: u32 = 5;
@@ -56,11 +56,21 @@ pub struct Manifest {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct FileEntry {
     /// Name within the checkpoint directory.
+    #[serde(deserialize_with = "file_name")]
     pub name: String,
     /// Size in bytes.
     pub bytes: u64,
     /// xxh3-64 of its bytes, in hexadecimal.
     pub xxh3: String,
+}
+
+/// Deserializes a name that cannot leave its directory. Entries come from stored manifests and from other ranks.
+fn file_name<'de, D: Deserializer<'de>>(deserializer: D) -> std::result::Result<String, D::Error> {
+    let name = String::deserialize(deserializer)?;
+    match name.contains(['/', '\\']) || matches!(name.as_str(), "" | "." | "..") {
+        true => Err(de::Error::custom(format!("invalid file name {name:?}"))),
+        false => Ok(name),
+    }
 }
 
 impl Manifest {
@@ -153,5 +163,23 @@ mod tests {
         assert!(Manifest::from_text("here", old.as_bytes()).unwrap().is_old());
         let error = Manifest::from_text("here", b"{\"version\": 6}").unwrap_err();
         assert!(matches!(&error, Error::Usage(text) if text.contains("versions 4 to 5")), "{error}");
+    }
+
+    #[test]
+    fn file_names_stay_within_the_checkpoint() {
+        for (name, is_valid) in
+            [("lane-0000.bin", true), ("../run.json", false), ("/a", false), ("..", false)]
+        {
+            let entry = FileEntry { name: name.into(), bytes: 1, xxh3: CHECKSUM_PLACEHOLDER.into() };
+            let message = postcard::to_stdvec(&entry).unwrap();
+            assert_eq!(postcard::from_bytes::<FileEntry>(&message).is_ok(), is_valid, "{name}");
+            let mut manifest = Manifest::new(&Run::default(), "0123", Position::default(), 1);
+            manifest.files.push(entry);
+            assert_eq!(
+                Manifest::from_text("here", manifest.to_text().unwrap().as_bytes()).is_ok(),
+                is_valid,
+                "{name}"
+            );
+        }
     }
 }

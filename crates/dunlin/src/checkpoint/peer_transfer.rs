@@ -7,7 +7,7 @@
 //! The holder serves requests until every requester has finished. Each requester has one chunk in flight at a
 //! time.
 
-use super::{FileEntry, Manifest, VerifiedCheckpoint, download, newest};
+use super::{FileEntry, MANIFEST, Manifest, VerifiedCheckpoint, download, newest};
 use crate::run::Run;
 use crate::util::channel::FILES;
 use crate::util::temp_dir::TempDir;
@@ -79,12 +79,10 @@ pub(super) fn fetch(comm: &mut Comm, from: usize, files: &[FileEntry], dir: &Pat
     Ok(comm.send(from, FILES, Message::new(&done, Buffer::new()))?)
 }
 
-/// Reads a chunk of a file in `dir`.
-fn read_chunk(dir: &Path, name: &str, offset: u64, limit: u64) -> Result<Vec<u8>> {
-    let path = dir.join(name);
+fn read_chunk(path: &Path, offset: u64, limit: u64) -> Result<Vec<u8>> {
     let read = || {
         let mut bytes = Vec::new();
-        let mut file = File::open(&path)?;
+        let mut file = File::open(path)?;
         file.seek(SeekFrom::Start(offset))?;
         file.take(limit).read_to_end(&mut bytes)?;
         Ok(bytes)
@@ -114,40 +112,36 @@ pub fn find(
     // only committed, so a rank that looked earlier would find an older one.
     if comm.rank() == 0 {
         let checkpoint = newest(run_dir)?;
-        let announcement = match &checkpoint {
-            None => None,
-            Some((checkpoint, _)) => {
-                Some((checkpoint.manifest.position.name(), checkpoint.manifest.to_text()?))
-            }
-        };
+        let announcement =
+            checkpoint.as_ref().map(|(checkpoint, _)| checkpoint.manifest.to_text()).transpose()?;
         for rank in 1..comm.size() {
             comm.send(rank, FILES, Message::new(&announcement, Buffer::new()))?;
         }
         if let Some((checkpoint, _)) = &checkpoint {
             let requesters = comm.size() - 1;
             serve_files(comm, requesters, |name, offset, limit| {
-                read_chunk(&checkpoint.dir, name, offset, limit)
+                read_chunk(&checkpoint.verified_path(name)?, offset, limit)
             })?;
         }
         return Ok(checkpoint);
     }
     let message = comm.recv(FILES, Some(0), "the checkpoint to resume from")?;
-    let Some((name, text)) = message.head::<Option<(String, String)>>()? else { return Ok(None) };
+    let Some(text) = message.head::<Option<String>>()? else { return Ok(None) };
     let manifest = Manifest::from_text("the manifest of rank 0", text.as_bytes())?;
-    let dir = run_dir.join("checkpoints").join(&name);
-    let local = std::fs::read(dir.join("manifest.json")).ok();
+    let location = run_dir.join("checkpoints").join(manifest.position.name());
+    let local = std::fs::read(location.join(MANIFEST)).ok();
     let local = local.and_then(|text| Manifest::from_text("", &text).ok());
-    if local.is_some_and(|local| local.files == manifest.files && local.data == manifest.data) {
-        fetch(comm, 0, &[], &dir)?;
-        return Ok(Some((
-            VerifiedCheckpoint { manifest, location: dir.clone(), dir, _temp_dir: None },
-            Vec::new(),
-        )));
-    }
-    let temp_dir = TempDir::new("resume")?;
-    let (location, dir) = (dir, temp_dir.path().to_path_buf());
-    let files: Vec<FileEntry> =
-        manifest.files.iter().filter(|file| is_needed(&manifest, &file.name)).cloned().collect();
+    let is_shared = local.is_some_and(|local| local.files == manifest.files && local.data == manifest.data);
+    let temp_dir = (!is_shared).then(|| TempDir::new("resume")).transpose()?;
+    let dir = temp_dir.as_ref().map_or(&*location, TempDir::path).to_path_buf();
+    let files: Vec<FileEntry> = manifest
+        .files
+        .iter()
+        .filter(|file| !is_shared && is_needed(&manifest, &file.name))
+        .cloned()
+        .collect();
     fetch(comm, 0, &files, &dir)?;
-    Ok(Some((VerifiedCheckpoint { manifest, dir, location, _temp_dir: Some(temp_dir) }, Vec::new())))
+    let checkpoint =
+        VerifiedCheckpoint { manifest, dir, location, is_verified_here: false, _temp_dir: temp_dir };
+    Ok(Some((checkpoint, Vec::new())))
 }

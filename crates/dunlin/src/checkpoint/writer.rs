@@ -267,9 +267,6 @@ fn upload_unless_shared(
         let _ = std::fs::remove_file(&marker_path); // Files that are not in the manifest are harmless.
         for message in messages {
             if let Some(files) = message.head::<Option<Vec<FileEntry>>>()? {
-                if files.iter().any(|file| file.name.contains(['/', '\\'])) {
-                    return Err(message.bad("a file name that contains a path separator").into());
-                }
                 fetch(comm, message.from, &files, staging_dir)?;
                 reports[message.from] = Some(WriteReport::Saved(files));
             }
@@ -306,8 +303,8 @@ fn entry((name, contents): &(String, FileContents)) -> Result<FileEntry> {
 }
 
 fn write_files(store: &Store, files: &[(String, FileContents)]) -> Result<Vec<FileEntry>> {
-    for (name, contents) in files {
-        store.upload(name, contents.size(), |offset, length| contents.read(offset as usize, length))?;
-    }
-    files.iter().map(entry).collect()
+    let write = |(name, contents): &(String, FileContents)| {
+        Ok(FileEntry { name: name.clone(), bytes: contents.size(), xxh3: contents.upload(store, name)? })
+    };
+    files.iter().map(write).collect()
 }
