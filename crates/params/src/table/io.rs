@@ -6,11 +6,10 @@ mod shared_file;
 pub use reader::TablesReader;
 pub use shared_file::{SharedFile, WrittenRange};
 
-use crate::table::{Element, Params, Replica, Storage, TableSpec, Type};
+use crate::table::{Element, Params, Replica, TableSpec, Type};
 use crate::{Error, Result};
 use dunlin_os::fs::AtomicFile;
-use safetensors::tensor::{Dtype, Metadata, SafeTensors, TensorInfo, View};
-use std::borrow::Cow;
+use safetensors::tensor::{Dtype, Metadata, SafeTensors, TensorInfo};
 use std::fs::File;
 use std::hash::Hasher;
 use std::io::{ErrorKind, Read, Write};
@@ -21,9 +20,6 @@ use twox_hash::XxHash3_64;
 /// Name of the file that holds a trained model's tables.
 pub const MODEL: &str = "model.safetensors";
 
-/// A generous estimate of a tensor's entry in the header.
-const HEADER_BYTES_PER_TENSOR: usize = 256;
-
 /// Serializes the tables that `filter` accepts. Each becomes a (rows, width) tensor under its name, or one
 /// tensor per part.
 ///
@@ -31,15 +27,20 @@ const HEADER_BYTES_PER_TENSOR: usize = 256;
 /// Returns [`Error::Damaged`] if serialization fails, which indicates a bug.
 pub fn to_bytes(params: &Params, filter: impl Fn(&Replica) -> bool) -> Result<Vec<u8>> {
     let specs = params.replicas.iter().filter(|replica| filter(replica)).map(|replica| &replica.spec);
-    let size = |spec: &TableSpec| {
-        HEADER_BYTES_PER_TENSOR * (1 + spec.parts.len()) + spec.rows * spec.width * spec.element.bytes()
-    };
-    let mut bytes = Vec::with_capacity(specs.map(size).sum());
+    let mut bytes = Vec::with_capacity(serialized_size(&Vec::from_iter(specs))?);
     write_chunks(params, &filter, &mut |chunk| {
         bytes.extend_from_slice(chunk);
         Ok(())
     })?;
     Ok(bytes)
+}
+
+/// Returns the length of the result of [`to_bytes`] for tables with these `specs`.
+///
+/// # Errors
+/// Returns the errors of [`to_bytes`].
+pub fn serialized_size(specs: &[&TableSpec]) -> Result<usize> {
+    Ok(FileLayout::new(specs.iter().copied().enumerate())?.length as usize)
 }
 
 /// Replaces `path` atomically with the result of [`to_bytes`] for the saved tables, and returns its [`checksum`].
@@ -56,7 +57,7 @@ pub fn write_saved(path: &Path, params: &Params) -> Result<String> {
     Ok(format!("{:016x}", hasher.finish()))
 }
 
-/// Passes the result of [`to_bytes`] to `write` in small chunks. Unless a table has parts, this holds no copy of the tables.
+/// Passes the result of [`to_bytes`] to `write` in small chunks, without holding a copy of the tables.
 ///
 /// # Errors
 /// Returns the errors of `write` and of [`to_bytes`].
@@ -65,17 +66,12 @@ pub fn write_chunks(
     filter: &dyn Fn(&Replica) -> bool,
     write: &mut dyn FnMut(&[u8]) -> Result<()>,
 ) -> Result<()> {
-    let replicas: Vec<&Replica> = params.replicas.iter().filter(|replica| filter(replica)).collect();
-    if replicas.iter().any(|replica| !replica.spec.parts.is_empty()) {
-        return serialize(&replicas)?.chunks(MAX_IO_BYTES).try_for_each(write);
-    }
-    let specs: Vec<_> =
-        replicas.iter().map(|replica| TableSpec { saved: true, ..replica.spec.clone() }).collect();
-    let (mut bytes, layouts, _) = file_layout(&Vec::from_iter(&specs))?;
-    let mut tables: Vec<_> = layouts.into_iter().flatten().zip(replicas).collect();
-    tables.sort_by_key(|(layout, _)| layout.offset);
-    for (layout, table) in tables {
-        for row in table.row_bytes(0..layout.rows).chunks(layout.padded_bytes.max(1)) {
+    let tables = params.replicas.iter().enumerate().filter(|(_, replica)| filter(replica));
+    let FileLayout { header: mut bytes, tensors, .. } =
+        FileLayout::new(tables.map(|(table, replica)| (table, &replica.spec)))?;
+    for layout in tensors {
+        let values = &params.replicas[layout.table].values.bytes()[layout.first_byte..];
+        for row in values[..layout.rows * layout.padded_bytes].chunks(layout.padded_bytes.max(1)) {
             for chunk in row[..layout.bytes].chunks(MAX_IO_BYTES) {
                 bytes.extend_from_slice(chunk);
                 if bytes.len() >= MAX_IO_BYTES {
@@ -86,15 +82,6 @@ pub fn write_chunks(
         }
     }
     write(&bytes)
-}
-
-fn serialize(replicas: &[&Replica]) -> Result<Vec<u8>> {
-    let tensors = replicas.iter().flat_map(|&replica| {
-        let table_tensors = tensors_of(&replica.spec).into_iter();
-        table_tensors
-            .map(move |(name, shape, first_element)| (name, Tensor { replica, shape, first_element }))
-    });
-    safetensors::serialize(tensors, None).map_err(|e| damaged("model", e))
 }
 
 /// Returns the name, shape and first element of each tensor that a table is saved as.
@@ -109,38 +96,6 @@ fn tensors_of(spec: &TableSpec) -> Vec<(&str, Vec<usize>, usize)> {
         offset += shape.iter().product::<usize>();
     }
     tensors
-}
-
-/// A tensor view of a table or one of its parts. Serialization copies it once, or twice if rows are padded,
-/// and training pauses for these copies during a checkpoint.
-struct Tensor<'a> {
-    replica: &'a Replica,
-    shape: Vec<usize>,
-    first_element: usize,
-}
-
-impl View for Tensor<'_> {
-    fn dtype(&self) -> Dtype {
-        dtype(self.replica.spec.element)
-    }
-
-    fn shape(&self) -> &[usize] {
-        &self.shape
-    }
-
-    fn data(&self) -> Cow<'_, [u8]> {
-        match self.replica.spec.parts.is_empty() {
-            true => without_padding(self.replica),
-            false => {
-                let start = self.first_element * self.replica.spec.element.bytes();
-                Cow::Borrowed(&self.replica.values.bytes()[start..start + self.data_len()])
-            }
-        }
-    }
-
-    fn data_len(&self) -> usize {
-        self.shape.iter().product::<usize>() * self.replica.spec.element.bytes()
-    }
 }
 
 /// Loads the tables of `params` that `filter` accepts from the output of [`to_bytes`].
@@ -207,23 +162,6 @@ fn dtype(element: Type) -> Dtype {
     }
 }
 
-fn without_padding(replica: &Replica) -> Cow<'_, [u8]> {
-    fn rows<'a, T: Element>(values: &'a [T], replica: &Replica) -> Cow<'a, [u8]> {
-        let (stride, width) = (replica.spec.stride(), replica.spec.width);
-        if stride == width {
-            return Cow::Borrowed(bytemuck::cast_slice(values));
-        }
-        let mut bytes = Vec::with_capacity(replica.spec.rows * width * size_of::<T>());
-        values.chunks(stride).for_each(|row| bytes.extend_from_slice(bytemuck::cast_slice(&row[..width])));
-        Cow::Owned(bytes)
-    }
-    match &replica.values {
-        Storage::F32(array) => rows(array.as_slice(), replica),
-        Storage::F64(array) => rows(array.as_slice(), replica),
-        Storage::I32(array) => rows(array.as_slice(), replica),
-    }
-}
-
 fn read_padded<T: Element>(replica: &mut Replica, bytes: &[u8], read: impl Fn(&[u8]) -> T) {
     let (stride, width) = (replica.spec.stride(), replica.spec.width);
     let Some(values) = T::slot_mut(&mut replica.values) else { return };
@@ -246,52 +184,80 @@ pub struct TablesFile {
 pub struct RowWriter {
     shared: SharedFile,
     /// The location of each table in the file; `None` if it is not saved.
-    layouts: Vec<Option<TableLayout>>,
+    layouts: Vec<Option<TensorLayout>>,
     /// The length of the finished file.
     length: u64,
-}
-
-/// The file offset and row layout of a table.
-#[derive(Clone, Debug)]
-struct TableLayout {
-    offset: u64,
-    rows: usize,
-    bytes: usize,
-    padded_bytes: usize,
 }
 
 /// The maximum size of one read or write, unless a single row is larger.
 const MAX_IO_BYTES: usize = 1 << 20;
 
-/// Returns the header of a file with the saved tables among `specs`, their locations and the file's length.
-fn file_layout(specs: &[&TableSpec]) -> Result<(Vec<u8>, Vec<Option<TableLayout>>, u64)> {
-    let mut order: Vec<usize> = (0..specs.len()).filter(|table| specs[*table].saved).collect();
-    // Use the order of the safetensors library, which keeps elements aligned: widest type first, then by name.
-    order.sort_by_key(|table| {
-        let spec = specs[*table];
-        (std::cmp::Reverse(dtype(spec.element)), spec.name.as_str())
-    });
-    let (mut tensors, mut layouts, mut end) = (Vec::new(), vec![None; specs.len()], 0);
-    for table in order {
-        let (spec, start) = (specs[table], end);
-        let (rows, bytes) = (spec.rows, spec.width * spec.element.bytes());
-        end += rows * bytes;
-        let info = TensorInfo {
-            dtype: dtype(spec.element),
-            shape: vec![rows, spec.width],
-            data_offsets: (start, end),
-        };
-        tensors.push((spec.name.clone(), info));
-        let padded_bytes = spec.bytes_per_row();
-        layouts[table] = Some(TableLayout { offset: start as u64, rows, bytes, padded_bytes });
+/// The header of a file, its tensors in file order, and its length.
+#[derive(Debug)]
+struct FileLayout {
+    header: Vec<u8>,
+    tensors: Vec<TensorLayout>,
+    length: u64,
+}
+
+/// The location of a tensor in its table and in the file. A part of a table counts as one row.
+#[derive(Clone, Copy, Debug)]
+struct TensorLayout {
+    table: usize,
+    first_byte: usize,
+    offset: u64,
+    rows: usize,
+    /// The size of a row in the file and in the table.
+    bytes: usize,
+    padded_bytes: usize,
+}
+
+impl FileLayout {
+    /// Lays out `tables`, which are given with their indices.
+    fn new<'a>(tables: impl Iterator<Item = (usize, &'a TableSpec)>) -> Result<FileLayout> {
+        let mut order = Vec::new();
+        for (table, spec) in tables {
+            order.extend(tensors_of(spec).into_iter().map(|tensor| (table, spec, tensor)));
+        }
+        // Use the order of the safetensors library, which keeps elements aligned: widest type first, then by name.
+        order.sort_by_key(|(_, spec, (name, ..))| (std::cmp::Reverse(dtype(spec.element)), *name));
+        let (mut infos, mut tensors, mut end) = (Vec::new(), Vec::new(), 0);
+        for (table, spec, (name, shape, first_element)) in order {
+            let (start, element_bytes) = (end, spec.element.bytes());
+            end += shape.iter().product::<usize>() * element_bytes;
+            let (rows, bytes, padded_bytes) = match spec.parts.is_empty() {
+                true => (spec.rows, spec.width * element_bytes, spec.bytes_per_row()),
+                false => (1, end - start, end - start),
+            };
+            let (first_byte, offset) = (first_element * element_bytes, start as u64);
+            tensors.push(TensorLayout { table, first_byte, offset, rows, bytes, padded_bytes });
+            infos.push((
+                name.into(),
+                TensorInfo { dtype: dtype(spec.element), shape, data_offsets: (start, end) },
+            ));
+        }
+        let metadata = Metadata::new(None, infos).map_err(|e| damaged("model", e))?;
+        let mut text = serde_json::to_vec(&metadata).map_err(|e| Error::Damaged(e.to_string()))?;
+        text.resize(text.len().next_multiple_of(8), b' ');
+        let header = [&(text.len() as u64).to_le_bytes()[..], &text].concat();
+        let data_offset = header.len() as u64;
+        tensors.iter_mut().for_each(|tensor| tensor.offset += data_offset);
+        Ok(FileLayout { header, tensors, length: data_offset + end as u64 })
     }
-    let metadata = Metadata::new(None, tensors).map_err(|e| damaged("model", e))?;
-    let mut text = serde_json::to_vec(&metadata).map_err(|e| Error::Damaged(e.to_string()))?;
-    text.resize(text.len().next_multiple_of(8), b' ');
-    let header = [&(text.len() as u64).to_le_bytes()[..], &text].concat();
-    let data_offset = header.len() as u64;
-    layouts.iter_mut().flatten().for_each(|layout| layout.offset += data_offset);
-    Ok((header, layouts, data_offset + end as u64))
+
+    /// Lays out the saved tables among `specs` for a [`RowWriter`], and returns the tensor of each table.
+    fn for_rows(specs: &[&TableSpec]) -> Result<(FileLayout, Vec<Option<TensorLayout>>)> {
+        if let Some(spec) = specs.iter().find(|spec| spec.saved && !spec.parts.is_empty()) {
+            return Err(Error::Usage(format!(
+                "table {} has parts, so it cannot be saved by rows",
+                spec.name
+            )));
+        }
+        let layout = FileLayout::new(specs.iter().copied().enumerate().filter(|(_, spec)| spec.saved))?;
+        let tensor_of = |table| layout.tensors.iter().find(|tensor| tensor.table == table).copied();
+        let layouts = (0..specs.len()).map(tensor_of).collect();
+        Ok((layout, layouts))
+    }
 }
 
 impl TablesFile {
@@ -300,7 +266,7 @@ impl TablesFile {
     /// # Errors
     /// Returns [`Error::Io`] naming the path.
     pub fn create(path: &Path, specs: &[&TableSpec]) -> Result<TablesFile> {
-        let (header, layouts, length) = file_layout(specs)?;
+        let (FileLayout { header, length, .. }, layouts) = FileLayout::for_rows(specs)?;
         let start = || {
             let mut output = AtomicFile::create(path)?;
             output.file().write_all(&header)?;
@@ -350,7 +316,7 @@ impl RowWriter {
     /// Opens the unfinished [`TablesFile`] for `path` that returned `token`. Returns `None` if this process sees
     /// another file or none, or cannot write to it.
     pub fn join(path: &Path, specs: &[&TableSpec], token: &[u8]) -> Option<RowWriter> {
-        let (_, layouts, length) = file_layout(specs).ok()?;
+        let (FileLayout { length, .. }, layouts) = FileLayout::for_rows(specs).ok()?;
         let (shared, mut found) = (SharedFile::open(path).ok()?, vec![0; token.len()]);
         shared.file.read_exact_at(&mut found, length).ok()?;
         (found == token).then_some(RowWriter { shared, layouts, length })
@@ -438,6 +404,27 @@ mod tests {
     use super::*;
     use crate::table::Axis;
 
+    fn assert_has_library_layout(bytes: &[u8]) {
+        let tensors = SafeTensors::deserialize(bytes).unwrap().tensors();
+        assert_eq!(bytes, safetensors::serialize(tensors, None).unwrap());
+    }
+
+    #[test]
+    fn parts_are_saved_as_separate_tensors() {
+        let mut layers = TableSpec::new("layers", 1, 9);
+        layers.parts = vec![("weight".into(), vec![2, 3]), ("bias".into(), vec![3])];
+        let specs = [layers, TableSpec::new("scale", 2, 1)];
+        let mut params =
+            Params { replicas: specs.clone().map(|spec| Replica::new(spec, false)).into(), lanes: 1 };
+        params.table_mut::<f32>(0).row_mut(0).copy_from_slice(&[1.0, 2.0, 3.0, 4.0, 5.0, 6.0, 7.0, 8.0, 9.0]);
+        let bytes = to_bytes(&params, |_| true).unwrap();
+        assert_has_library_layout(&bytes);
+        assert_eq!(bytes.len(), serialized_size(&specs.each_ref()).unwrap());
+        let tensors = SafeTensors::deserialize(&bytes).unwrap();
+        assert_eq!(tensors.tensor("weight").unwrap().shape(), [2, 3]);
+        assert_eq!(tensors.tensor("bias").unwrap().data(), bytemuck::cast_slice::<f32, u8>(&[7.0, 8.0, 9.0]));
+    }
+
     #[test]
     fn streamed_rows_load_like_a_serialized_file() {
         let specs = [
@@ -479,8 +466,7 @@ mod tests {
         assert!(!path.exists(), "the file must not exist before it is complete");
         file.finish().unwrap();
         assert_eq!(checksum_of_file(&path).unwrap(), checksum(&std::fs::read(&path).unwrap()));
-        let saved: Vec<_> = params.replicas.iter().filter(|replica| replica.spec.saved).collect();
-        assert_eq!(std::fs::read(&path).unwrap(), serialize(&saved).unwrap());
+        assert_has_library_layout(&std::fs::read(&path).unwrap());
         let copy = dir.path().join("copy.safetensors");
         assert_eq!(write_saved(&copy, &params).unwrap(), checksum_of_file(&path).unwrap());
         assert_eq!(std::fs::read(&copy).unwrap(), std::fs::read(&path).unwrap());
