@@ -37,9 +37,9 @@ pub(super) fn save_model(
     if !state.ask_observer(Observer::wants_model)? {
         return Ok(());
     }
-    held_out::evaluate(state, retained.as_ref(), metrics)?;
+    let is_restored = held_out::evaluate(state, retained.as_ref(), metrics)?;
     match retained {
-        Some(_) if state.comm.rank() > 0 => {}
+        Some(_) if is_restored || state.comm.rank() > 0 => {}
         Some(BestModel { tables, .. }) => {
             let tables = tables.ok_or_else(|| Error::Damaged("the best model was not retained".into()))?;
             restore_best_tables(&tables, &mut state.params)?;

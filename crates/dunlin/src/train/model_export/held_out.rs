@@ -6,7 +6,7 @@ use crate::algorithm::metadata::validation_name;
 use crate::evaluation::{Evaluation, Evaluator, RunEvaluation, SORT_BYTES, Task};
 use crate::loading::with_workers;
 use crate::run::best_model::MetricValues;
-use crate::table::{Params, Replica};
+use crate::table::{Params, Replica, io};
 use crate::train::block_pool::is_validation;
 use crate::train::early_stopping::BestModel;
 use crate::train::evaluation::measure_held_out;
@@ -23,7 +23,8 @@ const SORT_BUDGET_DIVISOR: u64 = 16;
 const CHUNK_BYTES: usize = 1 << 22;
 
 /// Passes the evaluation to the observer if it wants one: that of the best model if one was `retained`, and otherwise
-/// that of the current one. Partitioned models are skipped, because no worker can predict with them.
+/// that of the current one. Partitioned models are skipped, because no worker can predict with them. Returns whether
+/// the retained model has replaced the tables of `state`.
 ///
 /// # Blocking
 /// Waits for all workers.
@@ -31,20 +32,30 @@ pub(super) fn evaluate(
     state: &mut TrainingState,
     retained: Option<&BestModel>,
     metrics: &MetricValues,
-) -> Result<()> {
-    let (source, is_leader) = (state.source, state.comm.rank() == 0);
+) -> Result<bool> {
+    let source = state.source;
     let has_held_out = source.pool.has_test() || source.pool.has_validation();
     if !has_held_out || state.is_partitioned() {
-        return Ok(());
+        return Ok(false);
     }
     if !state.ask_observer(Observer::wants_evaluation)? {
-        return Ok(());
+        return Ok(false);
     }
-    let Some(task) = Task::of(state.algorithm.model().details, &state.run.read, &source.shape) else {
-        return compare_with_baseline(state, retained, metrics);
-    };
-    let best_params = share_tables(state, retained)?;
-    let params = best_params.as_ref().unwrap_or(&state.params);
+    let details = state.algorithm.model().details;
+    let task = Task::of(details, &state.run.read, &source.shape);
+    // The baseline of a ranking depends on the training data alone, so its large tables need not be shared.
+    let shared = retained.filter(|_| task.is_some() || !details.measures_beside);
+    let copy = shared.map_or(Ok(None), |retained| share_tables(state, retained))?;
+    match task {
+        Some(task) => evaluate_predictions(state, copy.as_ref(), task)?,
+        None => compare_with_baseline(state, copy.as_ref(), metrics)?,
+    }
+    Ok(shared.is_some() && copy.is_none())
+}
+
+/// Evaluates the predictions of `best_params`, or else of the current tables.
+fn evaluate_predictions(state: &mut TrainingState, best_params: Option<&Params>, task: Task) -> Result<()> {
+    let (source, params) = (state.source, best_params.unwrap_or(&state.params));
     let budget = state.run.memory.map(|memory| (memory / SORT_BUDGET_DIVISOR) as usize);
     let mut evaluators = [(); 2].map(|()| Evaluator::new(task, budget.unwrap_or(SORT_BYTES).min(SORT_BYTES)));
     let mut blocks =
@@ -69,7 +80,7 @@ pub(super) fn evaluate(
             break;
         }
     }
-    if is_leader {
+    if state.comm.rank() == 0 {
         let [test, validation] = evaluators.map(|evaluator| evaluator.finish(&source.shape, &source.names));
         state.observer.evaluated(RunEvaluation { test: test?, validation: validation? });
     }
@@ -79,16 +90,14 @@ pub(super) fn evaluate(
 /// Evaluates the model's own baseline, if it has one, and passes it to the observer beside the model's `metrics`.
 fn compare_with_baseline(
     state: &mut TrainingState,
-    retained: Option<&BestModel>,
+    best_params: Option<&Params>,
     metrics: &MetricValues,
 ) -> Result<()> {
-    // The baseline of a ranking depends on the training data alone, so its large tables need not be shared.
-    let (counts, best_params) = match state.algorithm.model().details.measures_beside {
-        true => (count_users_per_item(state)?, None),
-        false => (Vec::new(), share_tables(state, retained)?),
+    let counts = match state.algorithm.model().details.measures_beside {
+        true => count_users_per_item(state)?,
+        false => Vec::new(),
     };
-    let Some(baseline) = state.algorithm.baseline(best_params.as_ref().unwrap_or(&state.params), &counts)
-    else {
+    let Some(baseline) = state.algorithm.baseline(best_params.unwrap_or(&state.params), &counts) else {
         return Ok(());
     };
     let [test, validation] =
@@ -125,15 +134,20 @@ fn count_users_per_item(state: &mut TrainingState) -> Result<Vec<u32>> {
 
 /// Loads a `retained` model into the tables of all workers. Lanes with replicas need those for recovery, so in that case
 /// this returns new tables.
-fn share_tables(state: &mut TrainingState, retained: Option<&BestModel>) -> Result<Option<Params>> {
-    let Some(retained) = retained else { return Ok(None) };
+fn share_tables(state: &mut TrainingState, retained: &BestModel) -> Result<Option<Params>> {
+    let saved = state.params.replicas.iter().map(|replica| &replica.spec).filter(|spec| spec.saved);
+    let size = io::serialized_size(&Vec::from_iter(saved))?;
     let (own, is_leader) =
         (retained.tables.as_deref().map_or(&[][..], Vec::as_slice), state.comm.rank() == 0);
-    let (mut chunks, mut received) = (own.chunks(CHUNK_BYTES), Vec::new());
+    let (mut chunks, mut received) =
+        (own.chunks(CHUNK_BYTES), Vec::with_capacity(if is_leader { 0 } else { size }));
     loop {
         let message =
             state.comm.broadcast(0, Message::new(&(), Buffer::from(chunks.next().unwrap_or_default())))?;
         if !is_leader {
+            if received.len() + message.body.len() > size {
+                return Err(message.bad(format!("more than the {size} bytes of the best model")).into());
+            }
             received.extend_from_slice(message.body.bytes());
         }
         if message.body.len() < CHUNK_BYTES {
