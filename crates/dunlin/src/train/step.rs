@@ -75,8 +75,8 @@ pub(super) fn initialize_lane(
     let hosted_index = lane - state.clocks.hosted.start;
     let visits = state.plan.row_blocks.len().max(1);
     let (round, visit) = (clock / visits, clock % visits);
-    let indices: Vec<usize> = (0..state.lanes[hosted_index].locals.len()).collect();
-    prefetch(state, hosted_index, row_block, clock, &indices);
+    let indices = 0..state.lanes[hosted_index].locals.len();
+    prefetch(state, hosted_index, row_block, clock, indices.clone());
     for index in indices {
         let (lanes, seed) = (state.run.lanes, state.run.seed);
         let Lane { blocks, locals, cells, .. } = &mut state.lanes[hosted_index];
@@ -111,7 +111,7 @@ fn train_lane(
         return Ok(sums);
     }
     let due = work_in_clock(state, &state.lanes[hosted_index], clock);
-    prefetch(state, hosted_index, row_block, clock, &due.iter().map(|(index, _)| *index).collect::<Vec<_>>());
+    prefetch(state, hosted_index, row_block, clock, due.iter().map(|(index, _)| *index));
     let last_position = due.len().wrapping_sub(1);
     // The only lane's block is the current one, for which the memory estimate has room.
     let max_retained = state.spare_blocks.max(usize::from(state.lanes.len() == 1));
@@ -169,11 +169,16 @@ fn inject_delay(state: &mut TrainingState, clock: u64, compute_seconds: f64) {
 }
 
 /// Prefetches the blocks of this step, followed by those of the next step in round-robin lane order.
-fn prefetch(state: &TrainingState, hosted_index: usize, row_block: usize, clock: usize, due: &[usize]) {
+fn prefetch(
+    state: &TrainingState,
+    hosted_index: usize,
+    row_block: usize,
+    clock: usize,
+    due: impl Iterator<Item = usize>,
+) {
     let Some((cache, start)) = state.lanes[hosted_index].blocks.cache_offset() else { return };
     let cells = state.lanes[hosted_index].cells;
-    let mut keys: VecDeque<usize> =
-        due.iter().map(|index| start + index * cells + row_block % cells).collect();
+    let mut keys: VecDeque<usize> = due.map(|index| start + index * cells + row_block % cells).collect();
     let next = (hosted_index + 1) % state.lanes.len();
     let clock = clock + usize::from(next == 0);
     let Lane { number, blocks, .. } = &state.lanes[next];
