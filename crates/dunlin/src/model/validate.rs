@@ -75,7 +75,7 @@ impl Model {
         {
             needs.names += COMPACT_NAME_BYTES * shape.columns.saturating_sub(columns.len()) as f64;
         }
-        needs.check(run)
+        needs.check_solver(run, algorithm.sharded().is_some())
     }
 
     /// Checks that the model supports the strategy.

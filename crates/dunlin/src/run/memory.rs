@@ -222,24 +222,36 @@ impl MemoryInputs {
     /// Returns [`Error::Usage`] with the estimate and the smallest sufficient number of workers, or the
     /// reason why none suffices.
     pub fn check(&self, run: &Run) -> Result<Estimate> {
+        self.check_solver(run, false)
+    }
+
+    /// Works like [`MemoryInputs::check`]. If the solver `is_sharded`, the number of workers is only a lower bound,
+    /// because it depends on how many features their lanes would share.
+    pub(crate) fn check_solver(&self, run: &Run, is_sharded: bool) -> Result<Estimate> {
         let estimate = self.estimate(run, run.workers);
         let Some(budget) = run.memory.map(|bytes| bytes as f64) else { return Ok(estimate) };
         if estimate.total() <= budget {
             return Ok(estimate);
         }
-        let mut larger_counts = run.workers + 1..=1000;
-        let advice = match larger_counts.find(|workers| self.estimate(run, *workers).total() <= budget) {
+        // Only rotation divides a model among the workers, and some solvers need it to use several.
+        let (larger_run, strategy_flag) = match self.spreads && !run.strategy.rotates() {
+            true => (&Run { strategy: StrategySpec::Rotation, ..run.clone() }, "--strategy rotation with "),
+            false => (run, ""),
+        };
+        let fits = |workers: &usize| self.estimate(larger_run, *workers).total() <= budget;
+        let without_data = MemoryInputs { largest_block: 0, ..self.clone() };
+        let advice = match (run.workers + usize::from(strategy_flag.is_empty())..=1000).find(fits) {
+            Some(workers) if is_sharded => format!(
+                "use a larger --memory, or at least --workers {workers} on more machines; more may be needed, because \
+                 every lane stores the features that its rows use"
+            ),
             Some(workers) => {
-                format!("a larger --memory, or --workers {workers} on more machines, would be enough")
+                format!(
+                    "a larger --memory, or {strategy_flag}--workers {workers} on more machines, would be enough"
+                )
             }
-            None if (MemoryInputs { largest_block: 0, ..self.clone() })
-                .estimate(run, run.workers)
-                .total()
-                < budget =>
-            {
-                more_blocks_advice()
-            }
-            None => self.estimate(run, 1000).infeasibility_reason(run),
+            None if without_data.estimate(run, run.workers).total() < budget => more_blocks_advice(self.kind),
+            None => self.estimate(larger_run, 1000).infeasibility_reason(larger_run, self.kind),
         };
         Err(Error::Usage(format!(
             "--memory {}: {} needs about {}; {advice}",
@@ -250,10 +262,15 @@ impl MemoryInputs {
     }
 }
 
-fn more_blocks_advice() -> String {
+fn more_blocks_advice(kind: Kind) -> String {
+    let exception = match kind {
+        Kind::Labelled => "",
+        Kind::Documents => ", or a larger --memory if one document fills a block",
+        Kind::Ratings => ", or a larger --memory if the ratings of one user fill a block",
+    };
     format!(
         "no number of workers would be enough: {BLOCKS_IN_MEMORY} blocks of the data are in memory at a time; use \
-         more --blocks"
+         more --blocks{exception}"
     )
 }
 
@@ -334,7 +351,7 @@ impl Estimate {
     }
 
     /// Explains why no number of workers fits the budget. `self` must be the estimate for 1,000 workers.
-    fn infeasibility_reason(&self, run: &Run) -> String {
+    fn infeasibility_reason(&self, run: &Run, kind: Kind) -> String {
         let training = self.data + self.tables + self.exchange + self.locals;
         if run.memory.is_some_and(|budget| self.program >= budget as f64) {
             return "no number of workers would be enough: the program and the names alone exceed the limit"
@@ -346,7 +363,7 @@ impl Estimate {
                 .into();
         }
         if self.data > self.tables + self.exchange {
-            return more_blocks_advice();
+            return more_blocks_advice(kind);
         }
         format!(
             "no number of workers would be enough: under --strategy {} every worker holds all rows of \
@@ -433,6 +450,21 @@ mod tests {
         let check = |block_bytes| MemoryInputs { local_bytes: 0.0, ..inputs(1000, block_bytes) }.check(&run);
         assert!(check(30_000_000).unwrap_err().to_string().contains("more --blocks"));
         assert!(check(3_000_000).is_ok());
+    }
+
+    #[test]
+    fn error_suggests_rotation_if_it_divides_the_model() {
+        let bsp = Run {
+            memory: Some(100_000_000),
+            cluster: "processes".into(),
+            strategy: "bsp".parse().unwrap(),
+            ..Run::default()
+        };
+        let inputs = MemoryInputs { spreads: true, ..inputs(1000, 1_000_000) };
+        let error = inputs.check(&bsp).unwrap_err().to_string();
+        let (_, advice) = error.split_once("--strategy rotation with --workers ").expect(&error);
+        let workers = advice.split(' ').next().unwrap().parse().unwrap();
+        assert!(inputs.check(&Run { workers, strategy: StrategySpec::Rotation, ..bsp }).is_ok(), "{error}");
     }
 
     #[test]

@@ -96,7 +96,7 @@ fn check_memory(state: &TrainingState, shards: &[Shard]) -> Result<()> {
     let mut inputs =
         state.algorithm.memory_inputs(state.run, 2 * block, (&state.source.shape, &state.source.names));
     inputs.local_bytes += per_lane * state.run.lanes as f64;
-    inputs.check(state.run).map(drop)
+    inputs.check_solver(state.run, true).map(drop)
 }
 
 /// Runs `work` with the solver and the hosted lanes, and returns the seconds that it waited for other workers.
