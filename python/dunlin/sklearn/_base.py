@@ -19,6 +19,8 @@ from .. import _core
 from .._messages import translate
 from .._train import Callback, Model, convergence_advice, fit
 
+_MAX_BLOCKS = 1_000_000
+
 
 class Estimator(BaseEstimator):
     """An estimator that validates its input and trains with `n_jobs` threads."""
@@ -76,10 +78,12 @@ class Estimator(BaseEstimator):
         parent: Model | None = None,
         epochs: int | None = None,
         setup_epochs: int = 0,
+        batches: int | None = None,
     ) -> Model:
         """Trains from scratch or from `parent`, for at most `epochs` epochs, which defaults to `max_iter`.
 
         The first `setup_epochs` only prepare the first iteration, and count toward neither that limit nor `n_iter_`.
+        `batches` is the number of mini-batches per epoch.
         """
         max_iter: object = self.max_iter
         if not (max_iter is None or isinstance(max_iter, Integral)):
@@ -87,12 +91,14 @@ class Estimator(BaseEstimator):
                 f"The 'max_iter' parameter of {type(self).__name__} must be an int. Got {max_iter!r} instead."
             )
         limit = self.max_iter if epochs is None else epochs
+        workers = self._workers()
         run = fit(
             model,
             data,
             test=None,
-            flags={},
-            workers=self._workers(),
+            # A mini-batch takes whole blocks from every worker.
+            flags={} if batches is None else {"blocks": [str(min(batches * workers, _MAX_BLOCKS))]},
+            workers=workers,
             epochs=limit + setup_epochs if limit is not None and limit > 0 else limit,
             seed=self._seeds()[0] if seed is None else seed,
             settings=settings,

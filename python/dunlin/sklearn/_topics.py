@@ -102,9 +102,11 @@ class LatentDirichletAllocation(ClassNamePrefixFeaturesOutMixin, TransformerMixi
             return len(perplexities) > 1 and abs(perplexities[-1] - perplexities[-2]) < self.perp_tol
 
         callbacks = (has_converged,) if self.evaluate_every > 0 else ()
-        self._model = self._train("lda-vb", X, settings, callbacks=callbacks, eval_every=max(1, self.evaluate_every))
+        batches = math.ceil(X.shape[0] / self.batch_size) if is_online else None
+        eval_every = max(1, self.evaluate_every)
+        self._model = self._train("lda-vb", X, settings, callbacks=callbacks, eval_every=eval_every, batches=batches)
         self.components_ = self._model.table("lambda").T.astype(np.float64)
-        self.n_batch_iter_ = 1 + self.n_iter_ * (math.ceil(X.shape[0] / self.batch_size) if is_online else 1)
+        self.n_batch_iter_ = 1 + self.n_iter_ * (batches or 1)
         return self
 
     def partial_fit(self, X: Any, y: Any = None) -> Self:

@@ -2,13 +2,15 @@
 //! is identical on every rank.
 
 use super::source::Source;
-use crate::algorithm::{Cut, StrategyKind};
+use super::warnings::clocks_warning;
+use crate::algorithm::Cut;
 use crate::checkpoint::Manifest;
 use crate::data::distributed::Group;
 use crate::data::{Contents, Shape};
 use crate::model::DynAlgorithm;
 use crate::placement::share;
 use crate::run::Run;
+use crate::run::event::Event;
 use crate::schedule;
 use crate::strategy::{StrategySpec, async_rotation, rotation};
 use crate::table::{Axis, TableSpec};
@@ -27,8 +29,8 @@ pub(super) struct Plan {
     pub(super) splits_data: bool,
     /// The variable schedule, if the strategy is `scheduled`.
     pub(super) schedule: Option<schedule::Plan>,
-    /// A warning about the plan.
-    pub(super) warning: Option<String>,
+    /// A warning or remark about the plan.
+    pub(super) warning: Option<Event>,
 }
 
 /// Returns the notice that the data is partitioned by columns instead of rows.
@@ -88,7 +90,10 @@ impl Plan {
             _ => Plan::unpartitioned(algorithm, run, source.blocks(), requested.max(1))?,
         };
         match algorithm.plan().cut {
-            Cut::Columns => Ok(Plan { warning: Some(column_partition_notice(&source.shape)), ..plan }),
+            Cut::Columns => {
+                let text = column_partition_notice(&source.shape);
+                Ok(Plan { warning: Some(Event::Warning { text }), ..plan })
+            }
             Cut::Rows => Ok(plan),
         }
     }
@@ -132,20 +137,9 @@ impl Plan {
             )));
         }
         let clocks = run.clocks_per_epoch.unwrap_or(requested.min(max_clocks)).max(1);
-        let warning = (clocks < requested && run.lanes > 1 && !algorithm.plan().in_parts).then(|| {
-            let options =
-                if requested > max_clocks { "--blocks and --clocks-per-epoch" } else { "--clocks-per-epoch" };
-            let rotation = match algorithm.model().strategies.contains(&StrategyKind::Rotation) {
-                true => "use --strategy rotation, which needs no extra clocks, or ",
-                false => "",
-            };
-            format!(
-                "{clocks} clocks per epoch, but {} needs {requested} with {} lanes to keep their summed \
-                 updates from overshooting: {rotation}try fewer --lanes, a lower rate, or more {options}",
-                algorithm.model().name,
-                run.lanes
-            )
-        });
+        let warning = (clocks < requested && !algorithm.plan().in_parts)
+            .then(|| clocks_warning(&algorithm.model(), run, clocks, requested, requested > max_clocks))
+            .flatten();
         Ok(Plan { clocks_per_epoch: clocks, warning, ..Plan::default() })
     }
 }

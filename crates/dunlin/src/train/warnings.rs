@@ -1,12 +1,17 @@
 //! Warnings about runs that succeed but whose model is probably not what the user wanted.
 
 use crate::Shape;
+use crate::algorithm::StrategyKind;
 use crate::data::LabelKind;
+use crate::model::Model;
 use crate::run::Run;
 use crate::run::event::{EPOCH_LIMIT_REACHED, Event, Outcome};
 
 /// The relative duality gap above which a model counts as far from the optimum.
 const LARGE_GAP: f64 = 0.01;
+
+/// Mini-batches below this multiple of the setting `batch` count as rounded.
+const MIN_REPORTED_BATCH_RATIO: f64 = 2.0;
 
 /// Returns a warning if a classifier has so few rows per class that its label is probably a quantity or an ID.
 pub(super) fn label_warning(run: &Run, shape: &Shape) -> Option<String> {
@@ -14,6 +19,41 @@ pub(super) fn label_warning(run: &Run, shape: &Shape) -> Option<String> {
     (!run.read.any_labels && shape.label_kind() == LabelKind::Quantity).then(|| {
         format!("the label has {classes} classes in {rows} rows; to predict a number, train lasso instead")
     })
+}
+
+/// Returns the event that reports an epoch of fewer `clocks` than the model has `requested`, if that matters.
+///
+/// A model with the setting `batch` requests a clock per mini-batch. Larger mini-batches are only a remark if the setting
+/// has its default. Other models request clocks to keep the updates of several lanes stable.
+pub(super) fn clocks_warning(
+    model: &Model,
+    run: &Run,
+    clocks: usize,
+    requested: usize,
+    lacks_blocks: bool,
+) -> Option<Event> {
+    if let Some(batch) = run.settings["batch"].as_u64() {
+        let ratio = requested as f64 / clocks as f64;
+        let text = format!(
+            "batch = {batch}, but the mini-batches are about {ratio:.0} times as large, because each takes whole blocks \
+             from every lane; use --blocks {}",
+            requested * run.lanes
+        );
+        let is_default = model.settings([]).is_ok_and(|defaults| defaults["batch"] == batch);
+        let event = if is_default { Event::Remark { text } } else { Event::Warning { text } };
+        return (ratio >= MIN_REPORTED_BATCH_RATIO && run.clocks_per_epoch.is_none()).then_some(event);
+    }
+    let options = if lacks_blocks { "--blocks and --clocks-per-epoch" } else { "--clocks-per-epoch" };
+    let rotation = match model.strategies.contains(&StrategyKind::Rotation) {
+        true => "use --strategy rotation, which needs no extra clocks, or ",
+        false => "",
+    };
+    let text = format!(
+        "{clocks} clocks per epoch, but {} needs {requested} with {} lanes to keep their summed updates from \
+         overshooting: {rotation}try fewer --lanes, a lower rate, or more {options}",
+        model.name, run.lanes
+    );
+    (run.lanes > 1).then_some(Event::Warning { text })
 }
 
 /// Returns the event that reports a run that reached its epoch limit without converging.

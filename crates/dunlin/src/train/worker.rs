@@ -212,9 +212,9 @@ impl<'a> Worker<'a> {
             let text = format!("{problem}; resuming from an older checkpoint, taken after {position}");
             state.observer.event(&Event::Warning { text });
         }
-        for text in state.plan.warning.take().into_iter().chain(label_warning(state.run, &state.source.shape))
-        {
-            state.observer.event(&Event::Warning { text });
+        let label_warning = label_warning(state.run, &state.source.shape).map(|text| Event::Warning { text });
+        for event in state.plan.warning.take().into_iter().chain(label_warning) {
+            state.observer.event(&event);
         }
     }
 
