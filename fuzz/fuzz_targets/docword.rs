@@ -1,13 +1,8 @@
 //! Fuzzes the docword reader, which must return data or an error and never panic.
 #![no_main]
 
-use dunlin::data::{Format, ReadOptions, read_from, summary};
+mod reader;
 
 libfuzzer_sys::fuzz_target!(|bytes: &[u8]| {
-    let options = ReadOptions { format: Some(Format::Docword), blocks: 4, ..ReadOptions::default() };
-    let open = || Box::new(std::io::Cursor::new(bytes.to_vec()));
-    if let Ok((data, _)) = read_from(open(), "fuzz", &options, None) {
-        let _ = summary(&data).to_string();
-        let _ = read_from(open(), "fuzz", &options, Some(&data));
-    }
+    reader::read_as(dunlin::data::Format::Docword, bytes);
 });

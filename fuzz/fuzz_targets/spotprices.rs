@@ -1,4 +1,4 @@
-//! Fuzzes the spot price reader and computes mean prices for every series that it accepts.
+//! Fuzzes the spot price reader. Every accepted series must have valid prices at all times.
 #![no_main]
 
 use dunlin_spot::market::PriceSeries;
@@ -6,6 +6,9 @@ use dunlin_spot::market::PriceSeries;
 libfuzzer_sys::fuzz_target!(|bytes: &[u8]| {
     let Ok(series) = PriceSeries::read(bytes, "fuzz") else { return };
     for zone in series.zones() {
-        let _ = series.mean(zone, 60.0, 120.0);
+        for from_s in [0.0, 59.5, 14_399.0, 1e12] {
+            let mean = series.mean(zone, from_s, from_s + 60.0).expect("the zone exists");
+            assert!((0.0..=1e6).contains(&mean), "{zone} {from_s}: {mean}");
+        }
     }
 });

@@ -2,6 +2,8 @@
 
 #![allow(clippy::unwrap_used, reason = "test code")]
 
+extern crate self as libfuzzer_sys; // See `fuzz_targets`.
+
 mod audit;
 mod bad_input;
 mod common;
@@ -13,6 +15,7 @@ mod determinism;
 mod docs;
 mod faults;
 mod format_compat;
+mod fuzz_targets;
 mod hosts;
 mod inference;
 mod layering;

@@ -6,7 +6,6 @@
 mod bandwidth;
 mod common;
 mod contract;
-mod corpus;
 mod data_parallel;
 mod determinism;
 mod migration;

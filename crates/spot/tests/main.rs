@@ -2,7 +2,6 @@
 
 mod baselines;
 mod common;
-mod corpus;
 mod corrected_rules;
 mod objectives;
 mod parcae_profile;
