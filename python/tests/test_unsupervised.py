@@ -1,11 +1,14 @@
 """Initialization and constructor arguments of the unsupervised estimators, compared with scikit-learn."""
 
+import warnings
+
 import dunlin
 import numpy as np
 import pytest
+import scipy.optimize
 import scipy.sparse
 from dunlin.sklearn import NMF, KMeans, LatentDirichletAllocation
-from sklearn import cluster, datasets, decomposition
+from sklearn import cluster, datasets, decomposition, linear_model
 
 DIGITS = datasets.load_digits().data[:300]
 
@@ -56,6 +59,59 @@ def test_nmf_matches_scikit_learn(arguments):
     if "alpha_W" in arguments:
         # The penalties determine how the scale is split between W and H.
         assert np.linalg.norm(found.components_) == pytest.approx(np.linalg.norm(expected.components_), rel=0.02)
+
+
+@pytest.mark.parametrize("components", [3, 10])
+def test_nmf_predicts_the_optimal_weights_of_unscaled_rows(components):
+    X = datasets.load_wine().data
+    model = dunlin.train("nmf", X, X, set={"components": components}, epochs=200)
+    H = model.table("components").astype(np.float64)
+    expected = np.mean([scipy.optimize.nnls(H, row)[1] ** 2 for row in X]) / 2
+    weights = model.predict(X)
+    assert weights.min() >= 0
+    assert np.square(X - weights @ H.T).sum(axis=1).mean() / 2 == pytest.approx(expected, rel=1e-4, abs=1e-4)
+    assert model.metrics["test_objective"] == pytest.approx(expected, rel=1e-4, abs=1e-4)
+
+
+@pytest.mark.parametrize("atoms", [8, 40])
+def test_sparse_coding_predicts_the_optimal_codes_of_unscaled_rows(atoms):
+    X, penalty = datasets.load_breast_cancer().data[:200], 0.1
+    model = dunlin.train("sparse-coding", X, set={"atoms": atoms, "lambda": penalty}, epochs=2)
+    D = model.table("atoms").astype(np.float64)
+
+    def objective(codes):
+        return np.mean(np.square(X - codes @ D.T).sum(axis=1) / 2 + penalty * np.abs(codes).sum(axis=1))
+
+    lars = linear_model.LassoLars(penalty / len(D), fit_intercept=False, fit_path=False)
+    expected = objective(lars.fit(D, X.T).coef_)
+    assert objective(model.predict(X)) <= expected * (1 + 1e-4)
+    assert model.metrics["train_objective"] == pytest.approx(objective(model.predict(X)), rel=1e-5)
+
+
+def test_sparse_coding_reconstructs_rows_that_dwarf_the_penalty():
+    X = 1e9 * datasets.load_wine().data
+    model = dunlin.train("sparse-coding", X, set={"atoms": 40}, epochs=2)
+    assert np.linalg.norm(X - model.predict(X) @ model.table("atoms").T) < 1e-4 * np.linalg.norm(X)
+
+
+@pytest.mark.filterwarnings("ignore::sklearn.exceptions.ConvergenceWarning")
+def test_online_lda_takes_as_many_steps_as_scikit_learn():
+    arguments = {"learning_method": "online", "batch_size": 2, "max_iter": 1, "learning_offset": 1000, "random_state": 0}
+    found, expected = (
+        kind(3, **arguments).fit(DIGITS) for kind in (LatentDirichletAllocation, decomposition.LatentDirichletAllocation)
+    )
+    # Each step moves the total a small part of the way to the number of tokens.
+    assert found.components_.sum() == pytest.approx(expected.components_.sum(), rel=0.02)
+
+
+@pytest.mark.parametrize(("name", "lanes"), [("kmeans", 1), ("sparse-coding", 2)])
+def test_batch_below_the_size_of_a_block_warns(name, lanes):
+    arguments = {"set": {"batch": 2}, "epochs": 1, "lanes": lanes}
+    with pytest.warns(RuntimeWarning, match=f"batch = 2, but .* 5 times as large.*blocks.{150 * lanes}"):
+        dunlin.train(name, DIGITS, **arguments)
+    with warnings.catch_warnings():
+        warnings.filterwarnings("error", "batch = ")
+        dunlin.train(name, DIGITS, blocks=150 * lanes, **arguments)
 
 
 def test_nmf_stays_at_a_custom_optimum():

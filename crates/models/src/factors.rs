@@ -7,6 +7,7 @@
 //! width is known at compile time. Products use single precision and the same summation order on every
 //! instruction set; totals over rows use double precision.
 
+pub(crate) mod active_set;
 mod reseed;
 
 use dunlin::algorithm::Baseline;
@@ -142,6 +143,8 @@ macro_rules! for_each_entry {
         }
     };
 }
+
+use for_each_entry;
 
 /// Splits `width` columns into panels of 32, 16, 8, 4, 2 and 1, and calls `$work::<P>` with the first column
 /// of each.
@@ -289,6 +292,53 @@ impl Kernel for Gram<'_> {
         }
         sums
     }
+}
+
+/// Passes the `rank` coefficients of each row of `block` to `out`.
+///
+/// # Errors
+/// Returns [`Error::Data`] for a row whose coefficients exceed the range of single precision.
+pub(crate) fn emit_coefficients(
+    model: &str,
+    block: &Block,
+    coefficients: &[f32],
+    rank: usize,
+    out: &mut dyn FnMut(usize, &[f32]),
+) -> Result<()> {
+    for (row, coefficients) in coefficients.chunks_exact(rank).enumerate() {
+        if !coefficients.iter().all(|value| value.is_finite()) {
+            let row = block.first_row + row;
+            return Err(Error::Data(format!(
+                "{model}: the prediction for row {row} (from 0) overflows; scale the features down"
+            )));
+        }
+        out(row, coefficients);
+    }
+    Ok(())
+}
+
+/// Returns ‖x − H a‖² for every row x with coefficients a, given its `products` Hᵀx and the `gram` matrix HᵀH.
+pub(crate) fn squared_errors<'a>(
+    rows: Rows<'a>,
+    coefficients: &'a [f32],
+    products: &'a [f32],
+    gram: &'a [f64],
+) -> impl Iterator<Item = f64> + use<'a> {
+    let (rank, stride) = (gram.len().isqrt(), products.len() / rows.count().max(1));
+    let mut nonzeros = Vec::with_capacity(rank);
+    coefficients.chunks_exact(rank).enumerate().map(move |(row, coefficients)| {
+        nonzeros.clear();
+        nonzeros.extend(
+            coefficients.iter().map(|value| f64::from(*value)).enumerate().filter(|(_, a)| *a != 0.0),
+        );
+        let mut error = rows.squared_norm(row);
+        for (k, coefficient) in &nonzeros {
+            let gram = &gram[k * rank..][..rank];
+            let quadratic: f64 = nonzeros.iter().map(|(other, value)| gram[*other] * value).sum();
+            error += coefficient * (quadratic - 2.0 * f64::from(products[row * stride + k]));
+        }
+        error.max(0.0)
+    })
 }
 
 /// Returns an `f64` table in row-major order without padding.

@@ -28,9 +28,10 @@ mod sweep;
 #[cfg(test)]
 mod tests;
 
+use crate::factors::active_set::Problem;
 use crate::factors::{
-    ReseedSlot, check_initial, check_rows, components_tsv, flat, parent_factors, sparsify, worst_row,
-    zero_baseline,
+    ReseedSlot, check_initial, check_rows, components_tsv, emit_coefficients, flat, parent_factors, sparsify,
+    squared_errors, worst_row, zero_baseline,
 };
 use dunlin::algorithm::metadata::ModelInfo;
 use dunlin::algorithm::warm_start::{RowInitializer, WarmStart};
@@ -76,7 +77,7 @@ const RESEED: ReseedSlot = ReseedSlot { table: RESEED_ROW, state_table: STATE, e
 
 /// The maximum number of elements in the components, which take 1 GiB, plus 2 GiB for the totals.
 const MAX_ELEMENTS: usize = 1 << 28;
-/// The number of sweeps for fitting the weights of new rows.
+/// The number of sweeps that approximate the weights of new rows for the exact solver.
 const INFERENCE_SWEEPS: usize = 50;
 /// The maximum number of components in the text output.
 const MAX_EXPORTED_COMPONENTS: usize = 10_000;
@@ -125,44 +126,19 @@ impl Nmf {
         Subproblem { gram, rank: self.config.components, solver, sweeps, l1, l2 }
     }
 
-    /// Fits weights to `rows` for fixed H. Returns the weights, of shape (rows, K), and the product H x for
-    /// each row x, of shape (rows, stride).
-    fn fit_weights(&self, rows: Rows, params: &Params) -> (Vec<f32>, Vec<f32>) {
+    /// Returns the optimal weights of `rows` for fixed H, of shape (rows, K), and the sum of their objectives.
+    fn fit_weights(&self, rows: Rows, params: &Params) -> (Vec<f32>, f64) {
         let rank = self.config.components;
         let linear_terms = products(rows, params.table(COMPONENTS), rank);
         let mut weights = vec![0.0; rows.count() * rank];
-        let gram = to_f32(&flat(params.table(COMPONENT_GRAM)));
-        let subproblem = self.subproblem(&gram, Solver::Hals, INFERENCE_SWEEPS);
-        sweep(&subproblem, &linear_terms, params.table::<f32>(COMPONENTS).stride(), &mut weights, rank);
-        (weights, linear_terms)
-    }
-
-    /// Returns the squared error ‖x − wH‖² of every row x with weights w. `linear_terms` holds the products H
-    /// x, and `gram` is H Hᵀ.
-    fn squared_errors<'a>(
-        &self,
-        rows: Rows<'a>,
-        weights: &'a [f32],
-        linear_terms: &'a [f32],
-        gram: &'a [f64],
-    ) -> impl Iterator<Item = f64> + use<'a> {
-        let rank = self.config.components;
-        let stride = linear_terms.len() / rows.count().max(1);
-        (0..rows.count()).map(move |row| {
-            let (row_weights, linear_terms) = (&weights[row * rank..][..rank], &linear_terms[row * stride..]);
-            let mut error = rows.squared_norm(row);
-            for ((weight, linear_term), gram) in
-                row_weights.iter().zip(linear_terms).zip(gram.chunks_exact(rank))
-            {
-                let weight = f64::from(*weight);
-                if weight != 0.0 {
-                    let quadratic: f64 =
-                        gram.iter().zip(row_weights).map(|(gram, other)| gram * f64::from(*other)).sum();
-                    error += weight * (quadratic - 2.0 * f64::from(*linear_term));
-                }
-            }
-            error.max(0.0)
-        })
+        let (gram, stride) = (flat(params.table(COMPONENT_GRAM)), params.table::<f32>(COMPONENTS).stride());
+        let gram_f32 = to_f32(&gram);
+        let subproblem = self.subproblem(&gram_f32, Solver::Hals, INFERENCE_SWEEPS);
+        sweep(&subproblem, &linear_terms, stride, &mut weights, rank);
+        let Config { l1, l2, .. } = self.config;
+        let problem = Problem { gram: &gram, rank, l1, l2, is_non_negative: true };
+        let objective = problem.solve(rows, params.table(COMPONENTS), &mut weights);
+        (weights, objective)
     }
 
     /// Sets the initial components, or scales the noise to the data, after the first round of `begin`.
@@ -389,8 +365,7 @@ impl Algorithm for Nmf {
         sweep(&subproblem, &linear_terms, stride, &mut local.0, rank);
         if unit.lane == 0 && params.table::<f64>(STATE).row(0)[UNUSED_COUNT] > 0.0 {
             let min_error = RESEED.error(params);
-            let candidate =
-                worst_row(self.squared_errors(rows, &local.0, &linear_terms, &gram_f64), min_error);
+            let candidate = worst_row(squared_errors(rows, &local.0, &linear_terms, &gram_f64), min_error);
             if let Some((row, error)) =
                 candidate.filter(|(row, error)| *error > FIT_TOLERANCE * rows.squared_norm(*row))
             {
@@ -425,13 +400,13 @@ impl Algorithm for Nmf {
     fn measure(&self, unit: &Unit, params: &Params, local: Option<&Weights>, sums: &mut Sums) {
         // The last clock already computed the metrics of the training rows.
         let (None, Some(rows)) = (local, Rows::of(unit.block)) else { return };
-        let (weights, linear_terms) = self.fit_weights(rows, params);
-        let gram_f64 = flat(params.table(COMPONENT_GRAM));
-        let Config { l1, l2, .. } = self.config;
-        let penalties = weights.iter().map(|w| f64::from(*w)).map(|w| l1 * w + 0.5 * l2 * w * w);
-        let squared_errors: f64 = self.squared_errors(rows, &weights, &linear_terms, &gram_f64).sum();
-        sums.add("objective", 0.5 * squared_errors + penalties.sum::<f64>());
+        sums.add("objective", self.fit_weights(rows, params).1);
         sums.add("rows", rows.count() as f64);
+    }
+
+    /// Allows a sample, because solving for a row's weights takes over ten times as long as training on it.
+    fn test_sample_size(&self) -> Option<usize> {
+        Some((self.rows / 200).max(1000))
     }
 
     fn metrics(&self, _: &Sums, test: Option<&Sums>, params: &Params) -> Measured {
@@ -456,8 +431,7 @@ impl Algorithm for Nmf {
         check_rows(block, "nmf", self.features, is_valid, "finite numbers of at least 0")?;
         let Some(rows) = Rows::of(block) else { return Ok(()) };
         let (weights, _) = self.fit_weights(rows, params);
-        weights.chunks_exact(self.config.components).enumerate().for_each(|(row, weights)| out(row, weights));
-        Ok(())
+        emit_coefficients("nmf", block, &weights, self.config.components, out)
     }
 
     /// Writes `components.tsv`, with the norm and the ten largest features of one component per line.

@@ -21,6 +21,8 @@
 //! The algorithm needs a strategy that calls `end_clock`. Without it, D could only follow its gradient
 //! without the curvature A, which is a different algorithm and needs a step size.
 //!
+//! Predictions and metrics use exact codes (`factors/active_set.rs`).
+//!
 //! Atoms are initialized from data rows. An unused atom is replaced by the worst-fitting row
 //! (`factors/reseed.rs`).
 
@@ -29,11 +31,12 @@ mod details;
 #[cfg(test)]
 mod tests;
 
+use crate::factors::active_set::Problem;
 use crate::factors::{
-    ReseedSlot, add_products, check_rows, components_tsv, flat, gains_from_workers, gram, products,
-    sample_distinct, sparsify, worst_row, zero_baseline,
+    ReseedSlot, add_products, check_rows, components_tsv, emit_coefficients, flat, gains_from_workers, gram,
+    products, sample_distinct, sparsify, squared_errors, worst_row, zero_baseline,
 };
-use code::{Codes, encode};
+use code::encode;
 use dunlin::algorithm::metadata::ModelInfo;
 use dunlin::algorithm::warm_start::{Absent, RowInitializer, WarmStart, WarmStartRules};
 use dunlin::algorithm::{Baseline, LaneBlocks, Measured, Plan, Settings, TrainingContext};
@@ -76,6 +79,8 @@ const MAX_EXPORTED_ATOMS: usize = 10_000;
 const FIT_TOLERANCE: f64 = 1e-6;
 /// An atom is unused if its diagonal entry of A is below this fraction of the largest.
 const UNUSED_THRESHOLD: f64 = 1e-9;
+/// The tolerance of coordinate descent from which the exact solver is the faster way to continue.
+const WARM_START_TOLERANCE: f64 = 0.01;
 
 /// Settings of [`SparseCoding`].
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -90,7 +95,7 @@ pub struct Config {
     /// The exponent ρ, at least 0, which sets how quickly the codes of earlier clocks are forgotten; 0 means
     /// never. Default 2.
     pub forgetting: f64,
-    /// A code has converged once no coordinate changes by more than this fraction of the largest, in (0, 1).
+    /// During training, a code has converged once no coordinate changes by more than this fraction of the largest, in (0, 1).
     /// Default 0.0001.
     pub tolerance: f64,
 }
@@ -127,34 +132,22 @@ impl SparseCoding {
         ])
     }
 
-    /// Returns the codes of all rows under the current dictionary.
-    fn codes(&self, rows: Rows, params: &Params) -> Codes {
-        let atoms = params.table::<f32>(ATOMS);
+    /// Returns the codes of coordinate descent, of shape (rows, K), given the `correlations` Dᵀx of the rows.
+    fn approximate_codes(&self, correlations: &[f32], params: &Params, tolerance: f64) -> Vec<f32> {
         let gram: Vec<f32> = flat(params.table(ATOM_GRAM)).iter().map(|value| *value as f32).collect();
-        let Config { lambda, tolerance, .. } = self.config;
-        encode(
-            &products(rows, atoms),
-            atoms.stride(),
-            &gram,
-            self.config.atoms,
-            lambda as f32,
-            tolerance as f32,
-        )
+        let Config { atoms, lambda, .. } = self.config;
+        let stride = params.table::<f32>(ATOMS).stride();
+        encode(correlations, stride, &gram, atoms, lambda as f32, tolerance as f32)
     }
 
-    /// Adds the objective, the number of nonzeros and the number of rows to `sums`.
-    fn add_metrics(&self, rows: Rows, codes: &Codes, sums: &mut Sums) {
-        let atom_count = self.config.atoms;
-        let (mut objective, mut nonzeros) = (0.0, 0usize);
-        for (row, code) in codes.values.chunks_exact(atom_count).enumerate() {
-            let l1_norm: f64 = code.iter().map(|value| f64::from(value.abs())).sum();
-            objective +=
-                0.5 * codes.squared_error(row, rows.squared_norm(row)) + self.config.lambda * l1_norm;
-            nonzeros += code.iter().filter(|value| **value != 0.0).count();
-        }
-        sums.add("objective", objective);
-        sums.add("nonzeros", nonzeros as f64);
-        sums.add("rows", rows.count() as f64);
+    /// Returns the optimal codes of `rows`, and the sum of their objectives.
+    fn optimal_codes(&self, rows: Rows, params: &Params) -> (Vec<f32>, f64) {
+        let (atoms, gram) = (params.table(ATOMS), &flat(params.table(ATOM_GRAM)));
+        let mut codes = self.approximate_codes(&products(rows, atoms), params, WARM_START_TOLERANCE);
+        let Config { atoms: rank, lambda: l1, .. } = self.config;
+        let objective =
+            Problem { gram, rank, l1, l2: 0.0, is_non_negative: false }.solve(rows, atoms, &mut codes);
+        (codes, objective)
     }
 
     /// Updates the atoms one at a time, in a transposed (K, features) copy. Returns the unused atoms.
@@ -313,13 +306,15 @@ impl Algorithm for SparseCoding {
 
     fn step(&self, unit: &Unit, params: &mut Params, _: &mut (), sums: &mut Sums) -> Result<()> {
         let Some(rows) = Rows::of(unit.block) else { return Ok(()) };
-        let codes = self.codes(rows, params);
-        if codes.values.iter().any(|value| !value.is_finite()) {
+        let correlations = products(rows, params.table(ATOMS));
+        let codes = self.approximate_codes(&correlations, params, self.config.tolerance);
+        if codes.iter().any(|value| !value.is_finite()) {
             let id = unit.block.id;
             return Err(Error::Diverged(format!("sparse-coding: the codes of block {id} are not finite")));
         }
         if unit.lane == 0 && params.table::<f64>(STATE).row(0)[UNUSED_COUNT] > 0.0 {
-            let errors = (0..rows.count()).map(|row| codes.squared_error(row, rows.squared_norm(row)));
+            let atom_gram = flat(params.table(ATOM_GRAM));
+            let errors = squared_errors(rows, &codes, &correlations, &atom_gram);
             let candidate = worst_row(errors, RESEED.error(params));
             if let Some((row, error)) =
                 candidate.filter(|(row, error)| *error > FIT_TOLERANCE * rows.squared_norm(*row))
@@ -327,12 +322,10 @@ impl Algorithm for SparseCoding {
                 RESEED.store(params, rows, row, error);
             }
         }
-        add_products(rows, &codes.values, &mut params.table_mut(DATA_CODE_PRODUCTS));
+        add_products(rows, &codes, &mut params.table_mut(DATA_CODE_PRODUCTS));
         let atom_count = self.config.atoms;
         let mut code_gram = params.table_mut::<f64>(CODE_GRAM);
-        for (row, gram_row) in
-            gram(&codes.values, atom_count, atom_count).chunks_exact(atom_count).enumerate()
-        {
+        for (row, gram_row) in gram(&codes, atom_count, atom_count).chunks_exact(atom_count).enumerate() {
             code_gram.row_mut(row).iter_mut().zip(gram_row).for_each(|(sum, value)| *sum += value);
         }
         sums.add("rows", rows.count() as f64);
@@ -356,9 +349,11 @@ impl Algorithm for SparseCoding {
     }
 
     fn measure(&self, unit: &Unit, params: &Params, _: Option<&()>, sums: &mut Sums) {
-        if let Some(rows) = Rows::of(unit.block) {
-            self.add_metrics(rows, &self.codes(rows, params), sums);
-        }
+        let Some(rows) = Rows::of(unit.block) else { return };
+        let (codes, objective) = self.optimal_codes(rows, params);
+        sums.add("objective", objective);
+        sums.add("nonzeros", codes.iter().filter(|value| **value != 0.0).count() as f64);
+        sums.add("rows", rows.count() as f64);
     }
 
     fn evaluation_sample_size(&self) -> Option<usize> {
@@ -381,11 +376,8 @@ impl Algorithm for SparseCoding {
     fn predict(&self, block: &Block, params: &Params, out: &mut dyn FnMut(usize, &[f32])) -> Result<()> {
         check_rows(block, "sparse-coding", self.features, f32::is_finite, "finite numbers")?;
         let Some(rows) = Rows::of(block) else { return Ok(()) };
-        let mut codes = self.codes(rows, params);
-        // Turn −0.0 into 0.0.
-        codes.values.iter_mut().for_each(|value| *value += 0.0);
-        codes.values.chunks_exact(self.config.atoms).enumerate().for_each(|(row, code)| out(row, code));
-        Ok(())
+        let (codes, _) = self.optimal_codes(rows, params);
+        emit_coefficients("sparse-coding", block, &codes, self.config.atoms, out)
     }
 
     /// Writes `atoms.tsv`, with the norm and the ten largest features of one atom per line.

@@ -32,17 +32,26 @@ pub(crate) fn fma_dot(a: &[f64], b: &[f64]) -> f64 {
 #[inline(always)]
 pub(crate) fn factorize(triangle: &mut [f64], size: usize) {
     for row in 0..size {
-        let (previous_rows, current_row) = triangle.split_at_mut(row_start(row));
-        let current_row = &mut current_row[..=row];
-        for column in 0..row {
-            let previous_row = &previous_rows[row_start(column)..][..=column];
-            current_row[column] = (current_row[column]
-                - fma_dot(&current_row[..column], &previous_row[..column]))
-                / previous_row[column];
-        }
-        let pivot = current_row[row] - fma_dot(&current_row[..row], &current_row[..row]);
-        current_row[row] = pivot.max(MIN_RELATIVE_PIVOT * current_row[row]).sqrt();
+        factorize_row(triangle, row);
     }
+}
+
+/// Overwrites a row of A with that of L, given the earlier rows of L. Returns false if the row depends linearly on them,
+/// in which case it gets the minimum pivot.
+#[inline(always)]
+pub(crate) fn factorize_row(triangle: &mut [f64], row: usize) -> bool {
+    let (previous_rows, current_row) = triangle.split_at_mut(row_start(row));
+    let current_row = &mut current_row[..=row];
+    for column in 0..row {
+        let previous_row = &previous_rows[row_start(column)..][..=column];
+        current_row[column] = (current_row[column]
+            - fma_dot(&current_row[..column], &previous_row[..column]))
+            / previous_row[column];
+    }
+    let pivot = current_row[row] - fma_dot(&current_row[..row], &current_row[..row]);
+    let min_pivot = MIN_RELATIVE_PIVOT * current_row[row];
+    current_row[row] = pivot.max(min_pivot).sqrt();
+    pivot > min_pivot
 }
 
 /// Estimates A over all data rows, given the triangle of a sample of rows and the exact diagonal. The result

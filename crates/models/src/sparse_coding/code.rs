@@ -18,23 +18,7 @@ use dunlin_math::isa::{self, Kernel};
 const MAX_INNER_SWEEPS: usize = 20;
 const MAX_SWEEPS: usize = 200;
 
-/// The codes of a batch of rows.
-#[derive(Debug)]
-pub(super) struct Codes {
-    /// The coefficients, of shape (rows, K).
-    pub(super) values: Vec<f32>,
-    /// The part of each row's squared norm that its code explains, a·Dᵀx + a·r.
-    explained_squared_norms: Vec<f64>,
-}
-
-impl Codes {
-    /// Returns ‖x − D a‖² for row `row`, given `squared_norm` = ‖x‖².
-    pub(super) fn squared_error(&self, row: usize, squared_norm: f64) -> f64 {
-        (squared_norm - self.explained_squared_norms[row]).max(0.0)
-    }
-}
-
-/// Returns the codes of the rows whose products Dᵀx are in `correlations`, `stride` apart. `gram` is DᵀD, of
+/// Returns approximate codes, of shape (rows, K), for the rows whose products Dᵀx are in `correlations`, `stride` apart. `gram` is DᵀD, of
 /// shape (K, K), where K is `atom_count`.
 pub(super) fn encode(
     correlations: &[f32],
@@ -43,9 +27,9 @@ pub(super) fn encode(
     atom_count: usize,
     lambda: f32,
     tolerance: f32,
-) -> Codes {
+) -> Vec<f32> {
     let rows = correlations.len() / stride.max(1);
-    let mut codes = Codes { values: vec![0.0; rows * atom_count], explained_squared_norms: vec![0.0; rows] };
+    let mut codes = vec![0.0; rows * atom_count];
     isa::run(Encode { correlations, stride, gram, atom_count, lambda, tolerance, codes: &mut codes });
     codes
 }
@@ -57,7 +41,7 @@ struct Encode<'a> {
     atom_count: usize,
     lambda: f32,
     tolerance: f32,
-    codes: &'a mut Codes,
+    codes: &'a mut [f32],
 }
 
 impl Kernel for Encode<'_> {
@@ -67,14 +51,10 @@ impl Kernel for Encode<'_> {
         let Encode { correlations, stride, gram, atom_count, lambda, tolerance, codes } = self;
         let mut lasso = Lasso { gram, atom_count, lambda, residual: vec![0.0; atom_count] };
         let mut nonzeros = Vec::with_capacity(atom_count);
-        let rows = correlations.chunks_exact(stride).zip(codes.values.chunks_exact_mut(atom_count));
-        for ((correlations, code), explained) in rows.zip(&mut codes.explained_squared_norms) {
+        for (correlations, code) in correlations.chunks_exact(stride).zip(codes.chunks_exact_mut(atom_count))
+        {
             lasso.residual.copy_from_slice(&correlations[..atom_count]);
             lasso.solve(code, tolerance, &mut nonzeros);
-            for k in (0..atom_count).filter(|k| code[*k] != 0.0) {
-                *explained +=
-                    f64::from(code[k]) * (f64::from(correlations[k]) + f64::from(lasso.residual[k]));
-            }
         }
     }
 }

@@ -28,7 +28,7 @@ pub(super) const ABOUT: ModelInfo = ModelInfo {
         setting(
             "tolerance",
             "above 0, below 1",
-            "a code has converged once no coordinate changes by more than this fraction of the largest",
+            "in training, a code has converged once no coordinate changes by more than this fraction of the largest",
         ),
     ],
     tables: &[
