@@ -7,6 +7,7 @@ pub(crate) mod losses;
 pub(crate) mod pass;
 pub(crate) mod pcg;
 pub(crate) mod plbfgs;
+pub(crate) mod preconditioned;
 pub(crate) mod quasi_newton;
 pub(crate) mod selection;
 pub(crate) mod settings;

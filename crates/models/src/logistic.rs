@@ -54,8 +54,8 @@ use crate::kernel::Rows;
 pub use crate::linear::Bias;
 use crate::linear::log_loss::{Entropy, Losses};
 use crate::linear::losses::LogLoss;
-use crate::linear::pcg::Pcg;
-use crate::linear::plbfgs::{self, Plbfgs};
+use crate::linear::plbfgs;
+use crate::linear::preconditioned::Preconditioned;
 use crate::linear::settings::{BaseConfig, ExtendedConfig};
 use crate::linear::{
     add_accuracy_counts, check, check_rows, is_within_tolerance, listed_features, mean_per_row, quasi_newton,
@@ -91,10 +91,7 @@ pub struct Logistic {
     train_rows: usize,
     features: usize,
     isa: Isa,
-    /// The preconditioned L-BFGS solver, if it is in use. [`Solver`] has no variant for it and stays `Auto`.
-    plbfgs: Option<Plbfgs>,
-    /// The conjugate gradient solver, if it is in use.
-    pcg: Option<Pcg>,
+    preconditioned: Option<Preconditioned>,
     /// For `solver=proximal`: the maximum age, in clocks, of the weights that a step is computed from.
     max_delay: u64,
 }
@@ -118,22 +115,18 @@ pub struct Local {
 
 impl Logistic {
     fn plan(&self, context: &TrainingContext) -> Plan {
-        if let Some(solver) = &self.pcg {
-            return solver.plan(context);
-        }
-        if let Some(solver) = &self.plbfgs {
-            return solver.plan(TableSpec::new("weights", self.weight_rows(), 1), self.train_rows);
+        let weights = TableSpec::new("weights", self.weight_rows(), 1);
+        if let Some(solver) = &self.preconditioned {
+            return solver.plan(weights, context);
         }
         if let Some(problem) = self.newton_problem() {
-            return Plan::new(
-                problem.tables(TableSpec::new("weights", self.weight_rows(), 1), self.weight_rows()),
-            );
+            return Plan::new(problem.tables(weights, self.weight_rows()));
         }
         let rounds = if self.solver == Solver::Proximal { proximal::init_rounds() } else { 1 };
         let tables = match self.solver {
             Solver::Coordinate => scheduled::tables(self),
             Solver::Proximal => proximal::tables(self),
-            Solver::Dual => vec![TableSpec::new("weights", self.weight_rows(), 1).merge(Merge::Mean)],
+            Solver::Dual => vec![weights.merge(Merge::Mean)],
             _ => newton::tables(self),
         };
         let local_bytes = match self.solver {
@@ -184,25 +177,25 @@ impl Logistic {
         run_at(self.isa, Margins { rows, row_count: labels.len(), weights, bias: self.bias_index() })
     }
 
-    /// Returns the penalty, the lower bound on the optimum and the number of nonzero weights, for the solvers
-    /// whose weights are not sharded.
-    fn penalty_bound_and_nonzeros(&self, train: &Sums, params: &Params) -> [f64; 3] {
+    /// Returns the penalty and a lower bound on the optimum.
+    fn penalty_and_bound(&self, train: &Sums, params: &Params) -> (f64, f64) {
+        if let Some(solver) = &self.preconditioned {
+            return solver.penalty_and_bound(train, params);
+        }
         let weights = params.table::<f32>(WEIGHTS).flat();
         let penalized_weights = if self.bias == Bias::Free { &weights[..self.features] } else { weights };
-        let l2_penalty = 0.5 * penalized_weights.iter().map(|w| f64::from(*w) * f64::from(*w)).sum::<f64>();
         let penalty = match self.config.penalty {
-            Penalty::L2 => l2_penalty,
+            Penalty::L2 => 0.5 * penalized_weights.iter().map(|w| f64::from(*w) * f64::from(*w)).sum::<f64>(),
             Penalty::L1 => weights.iter().map(|w| f64::from(w.abs())).sum(),
         };
-        let (penalty, dual_objective) = match (&self.plbfgs, self.solver) {
-            (Some(solver), _) => solver.penalty_and_bound(params),
-            _ if self.bias == Bias::Free => (penalty, quasi_newton::lower_bound(params)),
-            (_, Solver::Dual) => (penalty, self.config.c * train.get("entropy") - l2_penalty),
-            (_, Solver::Coordinate) => (penalty, train.get("bound")),
-            (_, Solver::Proximal) => (penalty, proximal::lower_bound(self, params)),
-            _ => (penalty, newton::lower_bound(params)),
+        let bound = match self.solver {
+            _ if self.bias == Bias::Free => quasi_newton::lower_bound(params),
+            Solver::Dual => self.config.c * train.get("entropy") - penalty,
+            Solver::Coordinate => train.get("bound"),
+            Solver::Proximal => proximal::lower_bound(self, params),
+            _ => newton::lower_bound(params),
         };
-        [penalty, dual_objective, weights.iter().filter(|w| **w != 0.0).count() as f64]
+        (penalty, bound)
     }
 
     fn dual_pass(&self, unit: &Unit, params: &mut Params, duals: &mut Duals) -> Result<()> {
@@ -336,8 +329,8 @@ impl Build<Logistic> for ExtendedConfig<Config> {
         }
         let mut objective = self.objective("logistic", plbfgs::Loss::Logistic, config.c, config.bias);
         objective.is_l1 = config.penalty == Penalty::L1;
-        let (pcg, plbfgs) = self.select_preconditioned(objective, config.solver == Solver::Auto, context)?;
-        let is_preconditioned = pcg.is_some() || plbfgs.is_some();
+        let preconditioned = self.select_preconditioned(objective, config.solver == Solver::Auto, context)?;
+        let is_preconditioned = preconditioned.is_some();
         let bias = match is_preconditioned {
             true => config.bias.resolve("logistic", true)?,
             false => match Logistic::resolve_bias(config, context)? {
@@ -352,8 +345,7 @@ impl Build<Logistic> for ExtendedConfig<Config> {
             } else {
                 Logistic::choose_solver(config, bias, context)?
             },
-            plbfgs,
-            pcg,
+            preconditioned,
             bias,
             train_rows: shape.rows,
             features: shape.columns,
@@ -375,7 +367,7 @@ impl Algorithm for Logistic {
     }
 
     fn warm_start(&mut self, start: &Arc<WarmStart>, _: &mut Plan) -> Result<Vec<RowInitializer>> {
-        plbfgs::warm_start(self.plbfgs.as_ref(), start)
+        Preconditioned::warm_start(self.preconditioned.as_ref(), start)
     }
 
     fn begin(&self, unit: &Unit, params: &mut Params, local: Option<Local>) -> Result<Local> {
@@ -384,7 +376,7 @@ impl Algorithm for Logistic {
             return Ok(local.unwrap_or_default());
         }
         check_rows("logistic", unit.block, self.features, 2)?;
-        if let Some(solver) = &self.plbfgs {
+        if let Some(solver) = &self.preconditioned {
             solver.begin(unit.block, params);
         }
         if self.solver == Solver::Newton && self.bias != Bias::Free {
@@ -398,8 +390,8 @@ impl Algorithm for Logistic {
     }
 
     fn step(&self, unit: &Unit, params: &mut Params, local: &mut Local, sums: &mut Sums) -> Result<()> {
-        if let Some(solver) = &self.plbfgs {
-            solver.evaluate(unit.block, params, &mut Vec::new(), sums);
+        if let Some(solver) = &self.preconditioned {
+            solver.step(unit.block, params, &mut Vec::new(), sums);
             return Ok(());
         }
         if let Some(problem) = self.newton_problem() {
@@ -429,16 +421,13 @@ impl Algorithm for Logistic {
         match self.solver {
             Solver::Proximal => (blocks + 4) * vector_bytes, // The gradient of each block.
             Solver::Coordinate => (blocks + 2) * vector_bytes, // The column offsets of each block.
-            _ => self.plbfgs.map_or(0, Plbfgs::working_bytes),
+            _ => self.preconditioned.map_or(0, Preconditioned::working_bytes),
         }
     }
 
     fn end_clock(&self, sums: &Sums, params: &mut Params) -> Result<()> {
-        if let Some(solver) = &self.plbfgs {
+        if let Some(solver) = &self.preconditioned {
             return solver.end_clock(sums, params);
-        }
-        if self.pcg.is_some() {
-            return Ok(());
         }
         if let Some(problem) = self.newton_problem() {
             return problem.end_clock(sums, params);
@@ -454,7 +443,7 @@ impl Algorithm for Logistic {
     }
 
     fn sharded(&self) -> Option<&dyn DynSharded> {
-        Some(self.pcg.as_ref()?)
+        self.preconditioned.as_ref()?.sharded()
     }
 
     fn measure(&self, unit: &Unit, params: &Params, local: Option<&Local>, sums: &mut Sums) {
@@ -473,13 +462,14 @@ impl Algorithm for Logistic {
     }
 
     fn training_sums(&self, params: &Params) -> Option<Sums> {
-        self.plbfgs?.training_sums(params, "loss")
+        self.preconditioned?.training_sums(params, "loss")
     }
 
     fn metrics(&self, train: &Sums, test: Option<&Sums>, params: &Params) -> Measured {
-        let [penalty, dual_objective, nonzeros] = match self.pcg {
-            Some(_) => ["penalty", "bound", "nonzeros"].map(|name| train.get(name)),
-            None => self.penalty_bound_and_nonzeros(train, params),
+        let (penalty, dual_objective) = self.penalty_and_bound(train, params);
+        let nonzeros = match self.sharded() {
+            Some(_) => train.get("nonzeros"),
+            None => params.table::<f32>(WEIGHTS).flat().iter().filter(|w| **w != 0.0).count() as f64,
         };
         let primal_objective = self.config.c * train.get("loss") + penalty;
         let mut metrics = vec![

@@ -49,8 +49,8 @@ pub(crate) mod tests;
 use crate::kernel::{Rows, dispatch_width};
 pub use crate::linear::Bias;
 use crate::linear::losses::CrossEntropy;
-use crate::linear::pcg::Pcg;
-use crate::linear::plbfgs::{self, Plbfgs};
+use crate::linear::plbfgs;
+use crate::linear::preconditioned::Preconditioned;
 use crate::linear::settings::{BaseConfig, ExtendedConfig};
 use crate::linear::{
     check, check_rows, dual_plan, is_within_tolerance, listed_features, mean_per_row, quasi_newton,
@@ -129,10 +129,7 @@ pub struct Softmax {
     features: usize,
     classes: usize,
     isa: Isa,
-    /// The preconditioned L-BFGS solver, if it is in use. [`Solver`] has no variant for it and stays `Auto`.
-    plbfgs: Option<Plbfgs>,
-    /// The conjugate gradient solver, if it is in use.
-    pcg: Option<Pcg>,
+    preconditioned: Option<Preconditioned>,
 }
 
 /// Above this value of C ‖x‖², which indicates unscaled features, dual ascent does not converge in a
@@ -147,24 +144,14 @@ pub const WEIGHTS: usize = 0;
 
 impl Softmax {
     fn plan(&self, context: &TrainingContext) -> Plan {
-        if let Some(solver) = &self.pcg {
-            return solver.plan(context);
+        let (rows, history) = (self.weight_rows(), self.config.history);
+        let weights = TableSpec::new("weights", rows, self.classes);
+        match (&self.preconditioned, self.config.solver) {
+            (Some(solver), _) => solver.plan(weights, context),
+            (None, Solver::Auto | Solver::Dual) => dual_plan(weights.merge(Merge::Mean), self.train_rows),
+            (None, Solver::Newton) => Plan::new(self.newton_problem().tables(weights, rows)),
+            (None, Solver::Lbfgs) => Plan::new(lbfgs::tables(rows, self.classes, history)),
         }
-        if let Some(solver) = &self.plbfgs {
-            return solver.plan(TableSpec::new("weights", self.weight_rows(), self.classes), self.train_rows);
-        }
-        Plan::new(match self.config.solver {
-            Solver::Auto | Solver::Dual => {
-                return dual_plan(
-                    TableSpec::new("weights", self.weight_rows(), self.classes).merge(Merge::Mean),
-                    self.train_rows,
-                );
-            }
-            Solver::Newton => self
-                .newton_problem()
-                .tables(TableSpec::new("weights", self.weight_rows(), self.classes), self.weight_rows()),
-            Solver::Lbfgs => lbfgs::tables(self.weight_rows(), self.classes, self.config.history),
-        })
     }
 
     /// Returns the number of rows of the weight table.
@@ -185,10 +172,10 @@ impl Softmax {
         ))
     }
 
-    /// Returns the objective and a lower bound on the optimum.
-    fn objective_and_bound(&self, train: &Sums, params: &Params) -> (f64, f64) {
-        if let Some(solver) = &self.pcg {
-            return solver.objective_and_bound(train);
+    /// Returns the penalty and a lower bound on the optimum.
+    fn penalty_and_bound(&self, train: &Sums, params: &Params) -> (f64, f64) {
+        if let Some(solver) = &self.preconditioned {
+            return solver.penalty_and_bound(train, params);
         }
         let weights = params.table::<f32>(WEIGHTS);
         let penalized_rows = self.features + usize::from(self.config.bias == Bias::Costly);
@@ -199,9 +186,7 @@ impl Softmax {
             Solver::Auto | Solver::Dual => self.config.c * train.get("entropy") - penalty,
             Solver::Lbfgs => lbfgs::lower_bound(params).max(0.0),
         };
-        let (penalty, dual_objective) =
-            self.plbfgs.map_or((penalty, dual_objective), |solver| solver.penalty_and_bound(params));
-        (self.config.c * train.get("loss") + penalty, dual_objective)
+        (penalty, dual_objective)
     }
 
     /// Returns the problem that `newton` solves.
@@ -285,8 +270,8 @@ impl Build<Softmax> for ExtendedConfig<Config> {
         let rows = features + usize::from(config.bias.is_enabled());
         let is_ill_conditioned = config.c * shape.mean_weight() * shape.mean_square > MAX_DUAL_CONDITION;
         let objective = self.objective("softmax", plbfgs::Loss::Softmax, config.c, config.bias);
-        let (pcg, plbfgs) = self.select_preconditioned(objective, config.solver == Solver::Auto, context)?;
-        let is_preconditioned = pcg.is_some() || plbfgs.is_some();
+        let preconditioned = self.select_preconditioned(objective, config.solver == Solver::Auto, context)?;
+        let is_preconditioned = preconditioned.is_some();
         let solver = match config.solver {
             _ if is_preconditioned => Solver::Auto,
             Solver::Auto if quasi_newton::is_suitable(rows, classes, config.c, shape) => Solver::Newton,
@@ -299,7 +284,7 @@ impl Build<Softmax> for ExtendedConfig<Config> {
         }
         let bias = config.bias.resolve("softmax", is_preconditioned || solver == Solver::Newton)?;
         let config = Config { solver, bias, ..config.clone() };
-        let model = Softmax { config, train_rows: shape.rows, features, classes, isa, plbfgs, pcg };
+        let model = Softmax { config, train_rows: shape.rows, features, classes, isa, preconditioned };
         let plan = model.plan(context);
         Ok((model, plan))
     }
@@ -315,12 +300,12 @@ impl Algorithm for Softmax {
     }
 
     fn warm_start(&mut self, start: &Arc<WarmStart>, _: &mut Plan) -> Result<Vec<RowInitializer>> {
-        plbfgs::warm_start(self.plbfgs.as_ref(), start)
+        Preconditioned::warm_start(self.preconditioned.as_ref(), start)
     }
 
     fn begin(&self, unit: &Unit, params: &mut Params, _: Option<Duals>) -> Result<Duals> {
         check_rows("softmax", unit.block, self.features, self.classes)?;
-        if let Some(solver) = &self.plbfgs {
+        if let Some(solver) = &self.preconditioned {
             solver.begin(unit.block, params);
         }
         let (Solver::Dual, Some((mut rows, classes))) = (self.config.solver, Rows::new(unit.block)) else {
@@ -331,8 +316,8 @@ impl Algorithm for Softmax {
     }
 
     fn step(&self, unit: &Unit, params: &mut Params, duals: &mut Duals, sums: &mut Sums) -> Result<()> {
-        if let Some(solver) = &self.plbfgs {
-            solver.evaluate(unit.block, params, &mut Vec::new(), sums);
+        if let Some(solver) = &self.preconditioned {
+            solver.step(unit.block, params, &mut Vec::new(), sums);
             return Ok(());
         }
         match self.config.solver {
@@ -343,11 +328,11 @@ impl Algorithm for Softmax {
     }
 
     fn working_bytes(&self, _: usize) -> usize {
-        self.plbfgs.map_or(0, Plbfgs::working_bytes)
+        self.preconditioned.map_or(0, Preconditioned::working_bytes)
     }
 
     fn end_clock(&self, sums: &Sums, params: &mut Params) -> Result<()> {
-        if let Some(solver) = &self.plbfgs {
+        if let Some(solver) = &self.preconditioned {
             return solver.end_clock(sums, params);
         }
         match self.config.solver {
@@ -358,7 +343,7 @@ impl Algorithm for Softmax {
     }
 
     fn sharded(&self) -> Option<&dyn DynSharded> {
-        Some(self.pcg.as_ref()?)
+        self.preconditioned.as_ref()?.sharded()
     }
 
     fn measure(&self, unit: &Unit, params: &Params, local: Option<&Duals>, sums: &mut Sums) {
@@ -383,11 +368,12 @@ impl Algorithm for Softmax {
     }
 
     fn training_sums(&self, params: &Params) -> Option<Sums> {
-        self.plbfgs?.training_sums(params, "loss")
+        self.preconditioned?.training_sums(params, "loss")
     }
 
     fn metrics(&self, train: &Sums, test: Option<&Sums>, params: &Params) -> Measured {
-        let (primal_objective, dual_objective) = self.objective_and_bound(train, params);
+        let (penalty, dual_objective) = self.penalty_and_bound(train, params);
+        let primal_objective = self.config.c * train.get("loss") + penalty;
         let mut metrics = vec![
             ("train_objective", primal_objective),
             ("dual_objective", dual_objective),

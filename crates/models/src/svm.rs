@@ -35,8 +35,8 @@ pub(crate) mod tests;
 use crate::kernel::{Rows, dispatch_width};
 pub use crate::linear::Bias;
 use crate::linear::losses::SquaredHinge;
-use crate::linear::pcg::Pcg;
-use crate::linear::plbfgs::{self, Plbfgs};
+use crate::linear::plbfgs;
+use crate::linear::preconditioned::Preconditioned;
 use crate::linear::settings::{BaseConfig, ExtendedConfig};
 use crate::linear::{
     check, check_rows, dual_plan, is_within_tolerance, listed_features, mean_per_row, quasi_newton,
@@ -121,10 +121,7 @@ pub struct Svm {
     features: usize,
     labels: Vec<i64>,
     isa: Isa,
-    /// The preconditioned L-BFGS solver, if it is in use. [`Solver`] has no variant for it and stays `Auto`.
-    plbfgs: Option<Plbfgs>,
-    /// The conjugate gradient solver, if it is in use.
-    pcg: Option<Pcg>,
+    preconditioned: Option<Preconditioned>,
 }
 
 /// Index of the weight table, which has shape (features + bias, 1 or classes).
@@ -135,25 +132,12 @@ const HINGE_LOSS: &str = "hinges";
 
 impl Svm {
     fn plan(&self, context: &TrainingContext) -> Plan {
-        if let Some(solver) = &self.pcg {
-            return solver.plan(context);
+        let weights = TableSpec::new("weights", self.weight_rows(), self.weight_columns());
+        match (&self.preconditioned, self.config.solver) {
+            (Some(solver), _) => solver.plan(weights, context),
+            (None, Solver::Newton) => Plan::new(self.newton_problem().tables(weights, self.weight_rows())),
+            (None, _) => dual_plan(weights.merge(Merge::Mean), self.train_rows),
         }
-        if let Some(solver) = &self.plbfgs {
-            return solver
-                .plan(TableSpec::new("weights", self.weight_rows(), self.weight_columns()), self.train_rows);
-        }
-        Plan::new(match self.config.solver {
-            Solver::Newton => self.newton_problem().tables(
-                TableSpec::new("weights", self.weight_rows(), self.weight_columns()),
-                self.weight_rows(),
-            ),
-            _ => {
-                return dual_plan(
-                    TableSpec::new("weights", self.weight_rows(), self.weight_columns()).merge(Merge::Mean),
-                    self.train_rows,
-                );
-            }
-        })
     }
 
     /// Returns the number of rows of the weight table.
@@ -171,10 +155,10 @@ impl Svm {
         self.config.bias.is_enabled().then_some(self.features)
     }
 
-    /// Returns the objective and a lower bound on the optimum.
-    fn objective_and_bound(&self, train: &Sums, params: &Params) -> (f64, f64) {
-        if let Some(solver) = &self.pcg {
-            return solver.objective_and_bound(train);
+    /// Returns the penalty and a lower bound on the optimum.
+    fn penalty_and_bound(&self, train: &Sums, params: &Params) -> (f64, f64) {
+        if let Some(solver) = &self.preconditioned {
+            return solver.penalty_and_bound(train, params);
         }
         let weights = params.table::<f32>(WEIGHTS);
         let penalized_rows = self.features + usize::from(self.config.bias == Bias::Costly);
@@ -184,9 +168,7 @@ impl Svm {
             Solver::Newton => quasi_newton::lower_bound(params),
             _ => train.get("duals") - penalty,
         };
-        let (penalty, dual_objective) =
-            self.plbfgs.map_or((penalty, dual_objective), |solver| solver.penalty_and_bound(params));
-        (self.config.c * train.get(HINGE_LOSS) + penalty, dual_objective)
+        (penalty, dual_objective)
     }
 
     /// Returns the problem that `newton` solves.
@@ -238,16 +220,15 @@ impl Build<Svm> for ExtendedConfig<Config> {
         let is_smooth = config.loss == Loss::SquaredHinge;
         let loss = if is_smooth { plbfgs::Loss::SquaredHinge } else { plbfgs::Loss::Hinge };
         let objective = self.objective("svm", loss, config.c, config.bias);
-        let (pcg, plbfgs) = self.select_preconditioned(objective, config.solver == Solver::Auto, context)?;
-        let is_preconditioned = pcg.is_some() || plbfgs.is_some();
+        let preconditioned = self.select_preconditioned(objective, config.solver == Solver::Auto, context)?;
+        let is_preconditioned = preconditioned.is_some();
         let mut model = Svm {
             config: config.clone(),
             train_rows: shape.rows,
             features,
             labels,
             isa: isa::level(),
-            plbfgs,
-            pcg,
+            preconditioned,
         };
         let (rows, columns) = (model.weight_rows(), model.weight_columns());
         match config.solver {
@@ -281,12 +262,12 @@ impl Algorithm for Svm {
     }
 
     fn warm_start(&mut self, start: &Arc<WarmStart>, _: &mut Plan) -> Result<Vec<RowInitializer>> {
-        plbfgs::warm_start(self.plbfgs.as_ref(), start)
+        Preconditioned::warm_start(self.preconditioned.as_ref(), start)
     }
 
     fn begin(&self, unit: &Unit, params: &mut Params, _: Option<Duals>) -> Result<Duals> {
         check_rows("svm", unit.block, self.features, self.labels.len())?;
-        if let Some(solver) = &self.plbfgs {
+        if let Some(solver) = &self.preconditioned {
             solver.begin(unit.block, params);
         }
         let (Solver::Dual, Some((mut rows, classes))) = (self.config.solver, Rows::new(unit.block)) else {
@@ -297,8 +278,8 @@ impl Algorithm for Svm {
     }
 
     fn step(&self, unit: &Unit, params: &mut Params, duals: &mut Duals, sums: &mut Sums) -> Result<()> {
-        if let Some(solver) = &self.plbfgs {
-            solver.evaluate(unit.block, params, &mut duals.alphas, sums);
+        if let Some(solver) = &self.preconditioned {
+            solver.step(unit.block, params, &mut duals.alphas, sums);
             return Ok(());
         }
         if self.config.solver == Solver::Newton {
@@ -332,11 +313,11 @@ impl Algorithm for Svm {
     }
 
     fn working_bytes(&self, _: usize) -> usize {
-        self.plbfgs.map_or(0, Plbfgs::working_bytes)
+        self.preconditioned.map_or(0, Preconditioned::working_bytes)
     }
 
     fn end_clock(&self, sums: &Sums, params: &mut Params) -> Result<()> {
-        if let Some(solver) = &self.plbfgs {
+        if let Some(solver) = &self.preconditioned {
             return solver.end_clock(sums, params);
         }
         match self.config.solver {
@@ -346,7 +327,7 @@ impl Algorithm for Svm {
     }
 
     fn sharded(&self) -> Option<&dyn DynSharded> {
-        Some(self.pcg.as_ref()?)
+        self.preconditioned.as_ref()?.sharded()
     }
 
     fn measure(&self, unit: &Unit, params: &Params, local: Option<&Duals>, sums: &mut Sums) {
@@ -376,11 +357,13 @@ impl Algorithm for Svm {
     }
 
     fn training_sums(&self, params: &Params) -> Option<Sums> {
-        self.plbfgs?.training_sums(params, HINGE_LOSS)
+        self.preconditioned?.training_sums(params, HINGE_LOSS)
     }
 
     fn metrics(&self, train: &Sums, test: Option<&Sums>, params: &Params) -> Measured {
-        let (primal_objective, dual_objective) = self.objective_and_bound(train, params);
+        let (penalty, dual_objective) = self.penalty_and_bound(train, params);
+        let loss = train.get(if self.sharded().is_some() { "loss" } else { HINGE_LOSS });
+        let primal_objective = self.config.c * loss + penalty;
         let mut metrics = vec![
             ("train_objective", primal_objective),
             ("dual_objective", dual_objective),

@@ -42,6 +42,7 @@ mod tests;
 mod warm_start;
 
 use super::{DsSoftmax, Local, WEIGHTS};
+use crate::linear::pcg::Products;
 use crate::softmax::lbfgs::dot_f64;
 use dunlin::algorithm::Plan;
 use dunlin::table::Type;
@@ -65,9 +66,6 @@ const CLASS_STATE: usize = 5;
 /// the warm start. Ring pass n adds to row n mod 3, reads the row of the previous ring pass and clears that
 /// of the next.
 const SEARCH_STATE: usize = 6;
-
-/// β is set to 0 if the term β d would cancel more than this fraction of the descent along −z.
-const MAX_LOST_DESCENT: f64 = 0.9;
 
 /// The kind of work that a ring pass does.
 #[derive(Clone, Copy, PartialEq)]
@@ -102,9 +100,8 @@ struct RingPassSums {
     search: Search,
     /// The objective and its slope at the trial steps, accumulated in a search pass.
     line: LineSamples,
-    /// The dot products g·z, g·d, y·z and y·d, accumulated in a gradient pass. y is the change in the
-    /// gradient over the last step.
-    products: [f64; 4],
+    /// The dot products, accumulated in a gradient pass.
+    products: Products,
 }
 
 const CLASS_FIELDS: usize = size_of::<ClassState>() / size_of::<f64>();
@@ -168,10 +165,7 @@ pub(super) fn lower_bound(primal: f64, train: &Sums, classes: usize) -> f64 {
 
 /// Returns β for the next direction, given the sums of a gradient pass.
 fn conjugate_beta(sums: &RingPassSums) -> f64 {
-    let [gz, gd, yz, yd] = sums.products;
-    let beta = yz / yd;
-    let is_descent_direction = yd > 0.0 && beta > 0.0 && beta * gd <= MAX_LOST_DESCENT * gz;
-    if is_descent_direction && !sums.search.is_restart() { beta } else { 0.0 }
+    if sums.search.is_restart() { 0.0 } else { sums.products.conjugate_beta() }
 }
 
 impl DsSoftmax {
@@ -330,7 +324,7 @@ impl DsSoftmax {
     /// `ring_pass`. Returns whether the results are finite.
     fn precondition(&self, params: &mut Params, ring_pass: usize, classes: Range<usize>) -> bool {
         let width = self.width();
-        let (mut products, mut class_sum) = ([0.0; 4], vec![0.0; width]);
+        let (mut products, mut class_sum) = (Products::default(), vec![0.0; width]);
         let mut diagonal = vec![0.0; width];
         for class in classes {
             let curvature = class_state(params, class).curvature.max(f64::MIN_POSITIVE);
@@ -358,14 +352,14 @@ impl DsSoftmax {
                 );
                 sums[feature] = z as f32;
                 class_sum[feature] += z;
-                products.iter_mut().zip([g * z, g * d, y * z, y * d]).for_each(|(sum, term)| *sum += term);
+                products.add(g, y, z, d);
             }
         }
         update_ring_pass_sums(params, ring_pass, |sums, shared_total| {
-            sums.products.iter_mut().zip(products).for_each(|(sum, term)| *sum += term);
+            sums.products.merge(&products);
             shared_total.iter_mut().zip(class_sum).for_each(|(sum, term)| *sum += term);
         });
-        products.iter().all(|product| product.is_finite())
+        products.is_finite()
     }
 
     /// Adds ‖g‖² of the resident classes whose gradient is complete, and their number, to `sums`.

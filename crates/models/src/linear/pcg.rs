@@ -28,6 +28,7 @@ mod tests;
 use super::losses::is_correct;
 use super::plbfgs::Objective;
 use super::{Bias, add_accuracy_counts};
+pub(crate) use direction::Products;
 use dunlin::algorithm::{Plan, TrainingContext};
 use dunlin::sharding::{ShardGroup, Sharded};
 use dunlin::{Block, Error, Result, Shape, Sums, TableSpec};
@@ -135,22 +136,13 @@ impl Pcg {
         Pcg { objective, outputs, dense_block_size, sample_stride, isa: isa::level() }
     }
 
-    /// Returns the model's plan. If the data is on disk, [`Sharded::feature_bytes`] counts the state of the features
+    /// Returns the plan for the table `weights`. If the data is on disk, [`Sharded::feature_bytes`] counts the state of the features
     /// instead, because most hashed features may be unused.
-    pub(crate) fn plan(&self, context: &TrainingContext) -> Plan {
+    pub(crate) fn plan(&self, weights: TableSpec, context: &TrainingContext) -> Plan {
         let shape = context.shape;
-        let (inputs, outputs) = self.objective.dimensions(shape);
         let features = self.feature_bytes(shape.columns, shape.columns) + 4 * shape.entries;
-        let local_bytes = (8 + 24 * outputs) * shape.rows + if context.at_hand { features } else { 0 };
-        Plan {
-            local_bytes: local_bytes as f64,
-            ..Plan::new(vec![TableSpec::new("weights", inputs, outputs)])
-        }
-    }
-
-    /// Returns the objective and a lower bound on the optimum, given the sums of [`Sharded::measure`].
-    pub(crate) fn objective_and_bound(&self, train: &Sums) -> (f64, f64) {
-        (self.objective.c * train.get("loss") + train.get("penalty"), train.get("bound"))
+        let local_bytes = (8 + 24 * self.outputs) * shape.rows + if context.at_hand { features } else { 0 };
+        Plan { local_bytes: local_bytes as f64, ..Plan::new(vec![weights]) }
     }
 
     /// Returns the intercept's coefficient in the penalty.

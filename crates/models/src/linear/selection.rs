@@ -5,6 +5,7 @@
 
 use super::pcg::Pcg;
 use super::plbfgs::{Loss, Objective, Plbfgs};
+use super::preconditioned::Preconditioned;
 use super::settings::{ExtendedConfig, ExtraSolver, Standardize};
 use super::{Bias, quasi_newton};
 use dunlin::algorithm::{StrategyKind, TrainingContext};
@@ -80,7 +81,7 @@ impl<C> ExtendedConfig<C> {
         objective: Objective,
         is_solver_auto: bool,
         context: &TrainingContext,
-    ) -> Result<(Option<Pcg>, Option<Plbfgs>)> {
+    ) -> Result<Option<Preconditioned>> {
         let unmet_requirement = match context.strategy {
             _ if objective.is_l1 => Some("penalty=l2"),
             _ if objective.loss == Loss::Hinge => Some("loss=squared_hinge"),
@@ -98,8 +99,8 @@ impl<C> ExtendedConfig<C> {
             (solver, _) => solver == Some(ExtraSolver::Pcg),
         };
         match is_sharded {
-            true => Ok((Some(Pcg::new(objective, context.shape)), None)),
-            false => Ok((None, self.select_plbfgs(objective, is_solver_auto, context)?)),
+            true => Ok(Some(Preconditioned::Pcg(Pcg::new(objective, context.shape)))),
+            false => Ok(self.select_plbfgs(objective, is_solver_auto, context)?.map(Preconditioned::Plbfgs)),
         }
     }
 

@@ -98,7 +98,7 @@ impl Epoch<'_, '_> {
 /// last step, z the preconditioned gradient and d the direction.
 #[repr(C)]
 #[derive(Clone, Copy, Default, bytemuck::Pod, bytemuck::Zeroable)]
-struct Products {
+pub(crate) struct Products {
     gz: f64,
     gd: f64,
     yz: f64,
@@ -119,22 +119,26 @@ struct FeatureSums {
 }
 
 impl Products {
-    fn merge(&mut self, other: &Products) {
+    pub(crate) fn merge(&mut self, other: &Products) {
         self.gz += other.gz;
         self.gd += other.gd;
         self.yz += other.yz;
         self.yd += other.yd;
     }
 
-    fn add(&mut self, g: f64, y: f64, z: f64, d: f64) {
+    pub(crate) fn add(&mut self, g: f64, y: f64, z: f64, d: f64) {
         self.gz += g * z;
         self.gd += g * d;
         self.yz += y * z;
         self.yd += y * d;
     }
 
+    pub(crate) fn is_finite(&self) -> bool {
+        [self.gz, self.gd, self.yz, self.yd].into_iter().all(f64::is_finite)
+    }
+
     /// Returns β for the next direction.
-    fn conjugate_beta(&self) -> f64 {
+    pub(crate) fn conjugate_beta(&self) -> f64 {
         let beta = self.yz / self.yd;
         if self.yd > 0.0 && beta > 0.0 && beta * self.gd <= MAX_LOST_DESCENT * self.gz { beta } else { 0.0 }
     }
