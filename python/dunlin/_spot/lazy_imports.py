@@ -36,13 +36,13 @@ class StandardOptimizer:
         import torch
 
         base = getattr(torch.optim, self.name)
-        methods = {name: _undecorated(getattr(base, name)) for name in _UNCOMPILED_METHODS}
+        methods = {name: undecorated(getattr(base, name)) for name in _UNCOMPILED_METHODS}
         # The decorator of `step` also disables gradients. The constructor adds the wrapper that runs step hooks.
-        methods["step"] = torch.no_grad()(_undecorated(base.step))
+        methods["step"] = torch.no_grad()(undecorated(base.step))
         return type(self.name, (base,), methods)(parameters, **self.settings)
 
 
-def _undecorated(method: Any) -> Any:
+def undecorated(method: Any) -> Any:
     """Removes PyTorch's decorators, but none that a script has added."""
     return inspect.unwrap(method, stop=lambda wrapper: not _is_from_torch(wrapper))
 

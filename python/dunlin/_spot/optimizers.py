@@ -14,7 +14,7 @@ from torch import Tensor
 from torch.optim import Optimizer, lr_scheduler
 
 from .buffers import identical
-from .lazy_imports import StandardOptimizer
+from .lazy_imports import StandardOptimizer, undecorated
 
 OptimizerFactory = Callable[[list[Any]], Optimizer]
 #: Sets the hyperparameters of a layer's optimizer for a step.
@@ -42,6 +42,11 @@ def as_factory(optimizer: Any) -> OptimizerFactory:
         raise TypeError(
             f"the optimizer {type(optimizer).__name__} wraps another, so it cannot be divided among the layers; pass a "
             "function that creates it from a list of parameters"
+        )
+    if "step" in vars(optimizer) and undecorated(optimizer.step) is not undecorated(type(optimizer).step):
+        raise TypeError(
+            "the script has replaced optimizer.step, but each layer gets its own optimizer; use "
+            "optimizer.register_step_pre_hook or register_step_post_hook instead"
         )
     # A warmup may start at a rate of 0, with which the startup checks could not compare updates.
     settings = [values | {"lr": values.get("initial_lr", values["lr"])} for values in _settings(optimizer)]

@@ -205,6 +205,15 @@ def test_only_the_hooks_of_a_layer_may_change_its_weights():
         program.train(optimizer=hooked(lambda *_: calls.append(1)))
 
 
+def test_a_replaced_step_method_is_an_error():
+    program = classifier()
+    optimizer = torch.optim.SGD(program.model.parameters(), lr=0.1)
+    step = optimizer.step
+    optimizer.step = lambda: (step(), clamp(optimizer))
+    with pytest.raises(TypeError, match=r"replaced optimizer\.step"):
+        program.train(optimizer=optimizer)
+
+
 def test_step_hooks_need_the_copy_and_do_not_resume(tmp_path):
     program = classifier()
     options = {"optimizer": hooked(lambda *_: None)(program.model.parameters()), "out": tmp_path}
