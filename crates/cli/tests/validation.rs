@@ -97,6 +97,24 @@ fn early_stopping_state_survives_a_resume() {
     assert!(shown.out.contains(&format!("from epoch {best_epoch}, the best by validation_rmse")), "{shown}");
 }
 
+#[test]
+fn the_best_model_is_resumed_only_with_its_test_data() {
+    let dir = TestDir::new();
+    let models = [
+        ("mf --train sample:ratings --set rank=4", "sample:ratings", "--strategy bsp"),
+        ("lda --train sample:documents --set topics=4", "sample:documents", "--strategy bsp"),
+        ("mlp --train sample:digits --set hidden=8", "sample:digits", ""),
+    ];
+    for (index, (model, sample, strategy)) in models.into_iter().enumerate() {
+        let flags = "--lanes 2 --keep best --epochs 2 --checkpoint-epochs 1";
+        dir.run_line(&format!("train {model} --test {sample}-test {flags} --out {index}")).assert_exit(0);
+        let resume = format!("train --out {index} --resume --epochs 3");
+        dir.run_line(&format!("{resume} --test {sample}")).assert_error(&["the test data differs"]);
+        let same_data = format!("{resume} --test {sample}-test --workers 2 --cluster processes {strategy}");
+        dir.run_line(&same_data).assert_exit(0);
+    }
+}
+
 /// Recovery from in-memory state, without a checkpoint, must retain the earlier best model.
 #[test]
 fn best_model_survives_a_worker_failure() {

@@ -5,12 +5,13 @@
 //! run.
 
 use super::evaluation::compute_metrics;
+use super::fingerprint::test_checksum;
 use super::model_export::snapshot_tables;
 use super::state::TrainingState;
 use super::tables::has_replicas;
 use crate::checkpoint::{Position, VerifiedCheckpoint};
 use crate::run::Run;
-use crate::run::best_model::{Best, MetricValues, monitored_metric};
+use crate::run::best_model::{Best, MetricValues, TEST_CHECKSUM, monitored_metric};
 use crate::{Error, Result, Sums};
 use std::sync::Arc;
 
@@ -27,11 +28,18 @@ pub(super) struct EarlyStopping<'a> {
     best_model: BestModel,
     /// The value of `best_model` at the last fully processed synchronization point.
     committed_best_model: BestModel,
+    /// The checksum of the test data, once it has been needed.
+    test_checksum: Option<f64>,
 }
 
 impl<'a> EarlyStopping<'a> {
     pub(super) fn new(run: &'a Run) -> EarlyStopping<'a> {
-        EarlyStopping { run, best_model: BestModel::default(), committed_best_model: BestModel::default() }
+        EarlyStopping {
+            run,
+            best_model: BestModel::default(),
+            committed_best_model: BestModel::default(),
+            test_checksum: None,
+        }
     }
 
     /// Compares an evaluation with the best so far, and retains the current model if it is the new best.
@@ -43,6 +51,12 @@ impl<'a> EarlyStopping<'a> {
         let monitored = if self.run.tracks_best() { monitored_metric(self.run, info, metrics) } else { None };
         let is_best = monitored
             .is_some_and(|monitored| Best::track(&mut self.best_model.best, monitored, epochs, metrics));
+        if is_best && self.test_checksum.is_none() {
+            self.test_checksum = test_checksum(state)?;
+        }
+        if let (Some(best), Some(checksum), true) = (&mut self.best_model.best, self.test_checksum, is_best) {
+            best.metrics.insert(TEST_CHECKSUM.into(), checksum);
+        }
         if is_best && self.run.keeps_best() {
             // Free the previous model first. Only lanes with replicas recover from memory, and then need it.
             self.best_model.tables = None;
@@ -70,9 +84,30 @@ impl<'a> EarlyStopping<'a> {
     }
 
     /// Restores the best evaluation from a checkpoint.
-    pub(super) fn resume(&mut self, checkpoint: &VerifiedCheckpoint, rank: usize) -> Result<()> {
+    ///
+    /// # Errors
+    /// Returns [`Error::Usage`] if the run would report or compare the test metrics of other test data.
+    pub(super) fn resume(
+        &mut self,
+        state: &mut TrainingState,
+        checkpoint: &VerifiedCheckpoint,
+    ) -> Result<()> {
+        let info = state.algorithm.model().details;
+        let uses_test_metrics =
+            |best: &&Best| self.run.keeps_best() || (self.run.tracks_best() && info.needs_test(&best.metric));
+        let best = checkpoint.manifest.best.as_ref().filter(uses_test_metrics);
+        if let Some(earlier) = best.and_then(|best| best.metrics.get(TEST_CHECKSUM)) {
+            self.test_checksum = test_checksum(state)?;
+            if self.test_checksum.is_some_and(|current| current != *earlier) {
+                return Err(Error::Usage(format!(
+                    "cannot resume: the test data differs from that on which the best epoch of {} was evaluated; resume \
+                     with the same --test, and use dunlin eval for other data",
+                    checkpoint.location().display()
+                )));
+            }
+        }
         // Load the retained tables only if this run maintains them; otherwise they would become stale.
-        let needs_tables = rank == 0 && self.run.keeps_best() && checkpoint.has_best();
+        let needs_tables = state.comm.rank() == 0 && self.run.keeps_best() && checkpoint.has_best();
         let tables = if needs_tables { Some(checkpoint.best_tables()?) } else { None };
         let best_model = BestModel { best: checkpoint.manifest.best.clone(), tables: tables.map(Arc::new) };
         self.restore(best_model, checkpoint.has_best());

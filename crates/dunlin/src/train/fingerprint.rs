@@ -2,11 +2,14 @@
 //!
 //! There are two formats. The *sequential* one hashes all blocks as one stream, so one rank must see them all.
 //! The *blockwise* one hashes the checksums of the blocks, and is used for large datasets unless a stored run has
-//! the other format.
+//! the other format. Test data has a [`test_checksum`] instead, because it may change unless a run compares its metrics.
 
+use super::block_pool::is_validation;
+use super::state::TrainingState;
 use crate::Result;
 use crate::data::distributed::{Group, Part};
-use crate::data::{Block, Contents};
+use crate::data::{Block, Contents, Documents, Ratings, Rows};
+use dunlin_comm::collective::Op;
 use dunlin_params::blocks::{BlockHasher, checksum};
 
 /// The prefix that marks a fingerprint as blockwise.
@@ -36,4 +39,67 @@ pub(super) fn fingerprint_of(
     let mut hasher = BlockHasher::default();
     for_each_block(&mut |block| hasher.write(block))?;
     Ok(format!("{:016x}", hasher.finish()))
+}
+
+/// Returns a checksum of the test data, if there is any. It is a sum over entries, so it does not depend on how the blocks
+/// are placed or split into cells, and it has 52 bits to be stored among metrics. All workers must call this.
+pub(super) fn test_checksum(state: &mut TrainingState) -> Result<Option<f64>> {
+    const MASK: u64 = (1 << 52) - 1;
+    if !state.source.pool.has_test() {
+        return Ok(None);
+    }
+    let mut sum = 0u64;
+    for lane in &state.lanes {
+        for index in 0..lane.held_out.len() {
+            let block = lane.held_out.get(index)?;
+            if !is_validation(&block) {
+                sum = sum.wrapping_add(sum_of_entry_hashes(&block, index % lane.held_out_cells == 0));
+            }
+        }
+    }
+    let mut total = [sum & MASK];
+    state.comm.all_reduce(&mut total, Op::Sum)?;
+    Ok(Some((total[0] & MASK) as f64))
+}
+
+/// Every cell of a block repeats its labels, so only the first counts them.
+fn sum_of_entry_hashes(block: &Block, counts_labels: bool) -> u64 {
+    let mut sum = 0u64;
+    let mut add = |row: usize, column: u32, value: u32| {
+        sum = sum.wrapping_add(checksum(bytemuck::cast_slice(&[row as u32, column, value])));
+    };
+    match (&block.contents, Rows::of(block)) {
+        (_, Some(rows)) => {
+            for row in 0..rows.count() {
+                rows.for_each_entry(row, |column, value| {
+                    add(block.first_row + row, column as u32, value.to_bits())
+                });
+            }
+            let labels = [
+                block.classes(),
+                bytemuck::cast_slice(block.targets()),
+                bytemuck::cast_slice(block.weights()),
+            ];
+            for (field, values) in (0..).zip(labels).filter(|_| counts_labels) {
+                (block.first_row..).zip(values).for_each(|(row, value)| add(row, u32::MAX - field, *value));
+            }
+        }
+        (Contents::Ratings(Ratings { users, items, ratings }), _) => {
+            for ((user, item), rating) in users.iter().zip(items).zip(ratings) {
+                add(*user as usize, *item, rating.to_bits());
+            }
+        }
+        (Contents::Documents(Documents { offsets, words, counts }), _) => {
+            for (row, bounds) in (block.first_row..).zip(offsets.windows(2)) {
+                (bounds[0] as usize..bounds[1] as usize)
+                    .for_each(|entry| add(row, words[entry], counts[entry]));
+            }
+        }
+        _ => {
+            let mut hasher = BlockHasher::default();
+            hasher.write(block);
+            return hasher.finish();
+        }
+    }
+    sum
 }

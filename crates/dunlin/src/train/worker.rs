@@ -183,7 +183,7 @@ impl<'a> Worker<'a> {
         resume::check_compatible(&self.state, checkpoint)?;
         if !checkpoint.is_start() {
             resume::restore(&mut self.state, checkpoint)?;
-            self.early_stopping.resume(checkpoint, self.state.comm.rank())?;
+            self.early_stopping.resume(&mut self.state, checkpoint)?;
             self.checkpointer.restore(self.state.position, Some(self.state.position));
         }
         Ok(())
