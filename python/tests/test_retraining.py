@@ -188,8 +188,16 @@ def test_sparse_coding_keeps_its_atoms() -> None:
     atoms = pd.DataFrame(child.table("atoms"), new.columns)
     similarity = cosine_similarity(parent.table("atoms").T, atoms.loc[old.columns].T)
     np.testing.assert_array_equal(similarity.argmax(axis=1), np.arange(12))
-    assert child.metrics["parent_test_objective"] == pytest.approx(parent.evaluate(old)["test_objective"], rel=1e-3)
     assert atoms.loc["pixel_3_3"].abs().max() > 0.1
+
+
+@pytest.mark.parametrize(("name", "weight"), [("kmeans", 1), ("nmf", 0.5), ("sparse-coding", 0.5)])
+def test_the_parents_objective_includes_the_columns_that_it_lacks(name: str, weight: float) -> None:
+    old, new, _ = digits_with_another_layout()
+    parent = dunlin.train(name, old[:900], epochs=3)
+    child = dunlin.train(name, new, new, parent=parent, epochs=1, workers=2, lanes=2)
+    expected = parent.evaluate(old)["test_objective"] + weight * np.square(new["pixel_3_3"]).mean()
+    assert child.metrics["parent_test_objective"] == pytest.approx(expected, rel=1e-3)
 
 
 def test_dml_starts_from_the_parents_distances() -> None:

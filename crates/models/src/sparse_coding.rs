@@ -227,7 +227,7 @@ impl Settings for Config {
     }
 
     fn prepare_warm_start(&mut self) -> Result<Option<WarmStartRules>> {
-        Ok(Some(WarmStartRules::new(Absent::Weakened, &["atoms"])))
+        Ok(Some(WarmStartRules::new(Absent::Weakened, &["atoms"]).with_reconstruction_weight(0.5)))
     }
 }
 

@@ -32,12 +32,19 @@ pub struct WarmStartRules {
     pub fixed_settings: &'static [&'static str],
     /// The default number of epochs, if it differs from that of a run without a parent.
     pub epochs: Option<usize>,
+    /// For a model that reconstructs its rows: the weight of the squared error in `test_objective`. Otherwise 0.
+    pub reconstruction_weight: f64,
 }
 
 impl WarmStartRules {
     /// Creates the rules.
     pub fn new(absent: Absent, fixed_settings: &'static [&'static str]) -> WarmStartRules {
-        WarmStartRules { absent, fixed_settings, epochs: None }
+        WarmStartRules { absent, fixed_settings, epochs: None, reconstruction_weight: 0.0 }
+    }
+
+    /// Sets [`WarmStartRules::reconstruction_weight`].
+    pub fn with_reconstruction_weight(self, reconstruction_weight: f64) -> WarmStartRules {
+        WarmStartRules { reconstruction_weight, ..self }
     }
 
     /// Sets the default number of epochs.

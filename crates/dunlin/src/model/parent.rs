@@ -9,7 +9,7 @@ mod reindex;
 use super::{Card, DynAlgorithm, Metrics, Model, SavedModel, registry};
 use crate::algorithm::Unit;
 use crate::algorithm::warm_start::{Absent, WarmStart};
-use crate::data::{Block, Data, Kind, ReadOptions, TrainingPairs, UNKNOWN};
+use crate::data::{Block, Contents, Data, Kind, ReadOptions, Rows, TrainingPairs, UNKNOWN};
 use crate::evaluation::MIN_PROBABILITY;
 use crate::run::{PARENT_KEY, ParentId, RatingsOrigin, Run};
 use crate::{Error, Result, Sums};
@@ -23,6 +23,14 @@ use std::sync::Arc;
 /// The names of the summed weights of the held-out rows whose class the parent has, and that only the new model has.
 const OLD_CLASS_ROWS: &str = "old_class_rows";
 const NEW_CLASS_ROWS: &str = "new_class_rows";
+/// The name of the weighted sum of squares in the columns that the parent lacks.
+const NEW_COLUMN_SQUARES: &str = "new_column_squares";
+/// The names of the numbers of held-out tokens whose word the parent has, and that only the new model has.
+const OLD_WORD_TOKENS: &str = "old_word_tokens";
+const NEW_WORD_TOKENS: &str = "new_word_tokens";
+
+/// The share of tokens of new words from which the likelihoods of the two models are not comparable.
+const MAX_NEW_TOKEN_SHARE: f64 = 0.01;
 
 /// The parts of the parent's `run.json` that identify its training data.
 #[derive(Default, serde::Deserialize)]
@@ -166,6 +174,7 @@ pub struct Parent {
     pub(crate) start: Arc<WarmStart>,
     /// The parent's algorithm, for evaluating it.
     algorithm: Box<dyn DynAlgorithm>,
+    reconstruction_weight: f64,
     summary: String,
     warnings: Vec<String>,
 }
@@ -236,7 +245,7 @@ impl Parent {
         let start = Arc::new(matching.into_warm_start(parent, params, train));
         // Report what the model rejects now, before the run has created its directory.
         model.create(&run.settings, &run.training_context(&train.shape, true))?.warm_start(&start)?;
-        Ok(Parent { start, algorithm, summary, warnings })
+        Ok(Parent { start, algorithm, reconstruction_weight: rules.reconstruction_weight, summary, warnings })
     }
 
     /// Returns how many of the users, columns and classes are new, for display.
@@ -260,10 +269,46 @@ impl Parent {
         }
         sums.add(OLD_CLASS_ROWS, old_rows);
         sums.add(NEW_CLASS_ROWS, new_rows);
+        self.measure_new_columns(block, sums);
         let reindex = Reindex::to_parent(&self.start);
         let (block, beside) = (reindex.block(block), beside.map(|block| reindex.block(block)));
         let unit = Unit { beside: beside.as_ref(), ..Unit::single_lane(&block) };
         self.algorithm.measure(&unit, &self.start.params, None, sums);
+    }
+
+    /// Adds up what the parent does not see of a held-out block.
+    fn measure_new_columns(&self, block: &Block, sums: &mut Sums) {
+        let is_new = |column: usize| column < self.start.columns.len() && self.start.column(column).is_none();
+        if let Some(rows) = Rows::of(block).filter(|_| self.reconstruction_weight > 0.0) {
+            let mut squares = 0.0;
+            for row in 0..rows.count() {
+                rows.for_each_entry(row, |column, value| {
+                    squares +=
+                        if is_new(column) { block.weight(row) * f64::from(value).powi(2) } else { 0.0 };
+                });
+            }
+            sums.add(NEW_COLUMN_SQUARES, squares);
+        }
+        if let Contents::Documents(documents) = &block.contents {
+            let mut tokens = [0.0; 2];
+            for (word, count) in documents.words.iter().zip(&documents.counts) {
+                tokens[usize::from(is_new(*word as usize))] += f64::from(*count);
+            }
+            sums.add(OLD_WORD_TOKENS, tokens[0]);
+            sums.add(NEW_WORD_TOKENS, tokens[1]);
+        }
+    }
+
+    /// Returns a warning if the parent's likelihood omits many tokens, given the sums of [`Parent::measure`].
+    pub(crate) fn comparison_warning(sums: &Sums) -> Option<String> {
+        let share = sums.get(NEW_WORD_TOKENS) / (sums.get(OLD_WORD_TOKENS) + sums.get(NEW_WORD_TOKENS));
+        (share >= MAX_NEW_TOKEN_SHARE).then(|| {
+            format!(
+                "the parent's likelihood skips the {:.0}% of the held-out tokens whose words it lacks, which favors it in \
+                 the comparison",
+                100.0 * share
+            )
+        })
     }
 
     /// Returns the parent's test metrics for the sums of [`Parent::measure`].
@@ -275,6 +320,11 @@ impl Parent {
         let (old_rows, new_rows) = (sums.get(OLD_CLASS_ROWS), sums.get(NEW_CLASS_ROWS));
         for (_, loss) in metrics.iter_mut().filter(|(name, _)| *name == "test_log_loss" && new_rows > 0.0) {
             *loss = (old_rows * *loss - new_rows * MIN_PROBABILITY.ln()) / (old_rows + new_rows);
+        }
+        // The parent reconstructs the columns that it lacks as zeros.
+        for (_, objective) in metrics.iter_mut().filter(|(name, _)| *name == "test_objective") {
+            *objective += self.reconstruction_weight * sums.get(NEW_COLUMN_SQUARES)
+                / sums.get("rows").max(f64::MIN_POSITIVE);
         }
         metrics
     }

@@ -107,6 +107,6 @@ impl Settings for Options {
 
     fn prepare_warm_start(&mut self) -> dunlin::Result<Option<WarmStartRules>> {
         self.initial_centers = None; // The parent's centers replace them.
-        Ok(Some(WarmStartRules::new(Absent::Weakened, &["clusters"])))
+        Ok(Some(WarmStartRules::new(Absent::Weakened, &["clusters"]).with_reconstruction_weight(1.0)))
     }
 }

@@ -74,6 +74,6 @@ impl Settings for Options {
 
     fn prepare_warm_start(&mut self) -> dunlin::Result<Option<WarmStartRules>> {
         self.initial = None; // The parent's components replace them.
-        Ok(Some(WarmStartRules::new(Absent::Weakened, &["components"])))
+        Ok(Some(WarmStartRules::new(Absent::Weakened, &["components"]).with_reconstruction_weight(0.5)))
     }
 }
