@@ -233,14 +233,20 @@ impl MemoryInputs {
         if estimate.total() <= budget {
             return Ok(estimate);
         }
+        // Threads share their fixed costs, but workers on other machines do not.
+        let mut larger_run = Run { cluster: "hosts".into(), ..run.clone() };
         // Only rotation divides a model among the workers, and some solvers need it to use several.
-        let (larger_run, strategy_flag) = match self.spreads && !run.strategy.rotates() {
-            true => (&Run { strategy: StrategySpec::Rotation, ..run.clone() }, "--strategy rotation with "),
-            false => (run, ""),
+        let needs_rotation = self.spreads && !run.strategy.rotates();
+        let strategy_flag = if needs_rotation { "--strategy rotation with " } else { "" };
+        if needs_rotation {
+            larger_run.strategy = StrategySpec::Rotation;
+        }
+        let fewest_workers = |inputs: &MemoryInputs| {
+            (run.workers + usize::from(!needs_rotation)..=1000)
+                .find(|workers| inputs.estimate(&larger_run, *workers).total() <= budget)
         };
-        let fits = |workers: &usize| self.estimate(larger_run, *workers).total() <= budget;
         let without_data = MemoryInputs { largest_block: 0, ..self.clone() };
-        let advice = match (run.workers + usize::from(strategy_flag.is_empty())..=1000).find(fits) {
+        let advice = match fewest_workers(self) {
             Some(workers) if is_sharded => format!(
                 "use a larger --memory, or at least --workers {workers} on more machines; more may be needed, because \
                  every lane stores the features that its rows use"
@@ -250,8 +256,16 @@ impl MemoryInputs {
                     "a larger --memory, or {strategy_flag}--workers {workers} on more machines, would be enough"
                 )
             }
-            None if without_data.estimate(run, run.workers).total() < budget => more_blocks_advice(self.kind),
-            None => self.estimate(larger_run, 1000).infeasibility_reason(larger_run, self.kind),
+            None if without_data.estimate(run, run.workers).total() < budget
+                || fewest_workers(&without_data).is_some() =>
+            {
+                more_blocks_advice(self.kind)
+            }
+            None => {
+                let reason =
+                    without_data.estimate(&larger_run, 1000).infeasibility_reason(&larger_run, budget);
+                format!("no number of workers would be enough: {reason}; use a larger --memory")
+            }
         };
         Err(Error::Usage(format!(
             "--memory {}: {} needs about {}; {advice}",
@@ -350,26 +364,18 @@ impl Estimate {
         )
     }
 
-    /// Explains why no number of workers fits the budget. `self` must be the estimate for 1,000 workers.
-    fn infeasibility_reason(&self, run: &Run, kind: Kind) -> String {
-        let training = self.data + self.tables + self.exchange + self.locals;
-        if run.memory.is_some_and(|budget| self.program >= budget as f64) {
-            return "no number of workers would be enough: the program and the names alone exceed the limit"
-                .into();
+    /// Explains why no number of workers fits the `budget`. `self` must be the estimate for 1,000 workers.
+    fn infeasibility_reason(&self, run: &Run, budget: f64) -> String {
+        if self.program >= budget {
+            "the program and the names alone exceed the limit".into()
+        } else if self.program + self.reading > budget {
+            "the buffers and per-row state for loading the data are too large".into()
+        } else {
+            format!(
+                "under --strategy {} every worker holds all rows of the model, or gathers them at the end",
+                run.strategy
+            )
         }
-        if self.reading > training {
-            return "no number of workers would be enough: the buffers and per-row state for loading the data are too \
-             large; more --blocks may help"
-                .into();
-        }
-        if self.data > self.tables + self.exchange {
-            return more_blocks_advice(kind);
-        }
-        format!(
-            "no number of workers would be enough: under --strategy {} every worker holds all rows of \
-             the model, or gathers them at the end",
-            run.strategy
-        )
     }
 }
 
@@ -465,6 +471,14 @@ mod tests {
         let (_, advice) = error.split_once("--strategy rotation with --workers ").expect(&error);
         let workers = advice.split(' ').next().unwrap().parse().unwrap();
         assert!(inputs.check(&Run { workers, strategy: StrategySpec::Rotation, ..bsp }).is_ok(), "{error}");
+    }
+
+    #[test]
+    fn error_suggests_neither_workers_nor_blocks_for_the_fixed_cost_of_a_process() {
+        let inputs = MemoryInputs { tables: Vec::new(), local_bytes: 0.0, ..inputs(1000, 1000) };
+        let error =
+            inputs.check(&Run { memory: Some(25_000_000), ..Run::default() }).unwrap_err().to_string();
+        assert!(error.ends_with("use a larger --memory") && !error.contains("--blocks"), "{error}");
     }
 
     #[test]
