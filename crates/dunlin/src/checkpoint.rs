@@ -195,7 +195,13 @@ fn newest_with(
             Err(error) => return Err(error),
         }
     }
-    if problems.is_empty() { Ok(None) } else { Err(Error::Damaged(problems.join("; "))) }
+    if problems.is_empty() {
+        return Ok(None);
+    }
+    let problems = problems.join("; ");
+    Err(Error::Damaged(format!(
+        "no checkpoint is intact: {problems}; restore one, or start a new run in another --out"
+    )))
 }
 
 /// Returns whether `error` shows that the checkpoint in `store` is damaged, as opposed to unreachable.

@@ -34,10 +34,13 @@ pub(super) fn clocks_warning(
 ) -> Option<Event> {
     if let Some(batch) = run.settings["batch"].as_u64() {
         let ratio = requested as f64 / clocks as f64;
+        let fix = match batch < run.lanes as u64 {
+            true => format!("a batch of at least the {} lanes", run.lanes),
+            false => format!("--blocks {}", requested * run.lanes),
+        };
         let text = format!(
             "batch = {batch}, but the mini-batches are about {ratio:.0} times as large, because each takes whole blocks \
-             from every lane; use --blocks {}",
-            requested * run.lanes
+             from every lane; use {fix}"
         );
         let is_default = model.settings([]).is_ok_and(|defaults| defaults["batch"] == batch);
         let event = if is_default { Event::Remark { text } } else { Event::Warning { text } };
