@@ -95,10 +95,12 @@ def test_sparse_coding_reconstructs_rows_that_dwarf_the_penalty():
 
 
 @pytest.mark.filterwarnings("ignore::sklearn.exceptions.ConvergenceWarning")
-def test_online_lda_takes_as_many_steps_as_scikit_learn():
-    arguments = {"learning_method": "online", "batch_size": 2, "max_iter": 1, "learning_offset": 1000, "random_state": 0}
+@pytest.mark.parametrize("batch_size", [2, 1000])
+def test_online_lda_takes_the_steps_of_scikit_learn(batch_size):
+    arguments = {"batch_size": batch_size, "max_iter": 1, "learning_offset": 1000, "random_state": 0}
     found, expected = (
-        kind(3, **arguments).fit(DIGITS) for kind in (LatentDirichletAllocation, decomposition.LatentDirichletAllocation)
+        kind(3, learning_method="online", **arguments).fit(DIGITS)
+        for kind in (LatentDirichletAllocation, decomposition.LatentDirichletAllocation)
     )
     # Each step moves the total a small part of the way to the number of tokens.
     assert found.components_.sum() == pytest.approx(expected.components_.sum(), rel=0.02)

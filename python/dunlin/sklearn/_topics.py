@@ -95,6 +95,7 @@ class LatentDirichletAllocation(ClassNamePrefixFeaturesOutMixin, TransformerMixi
         settings = self._settings() | {"least_gain": 0 if self.evaluate_every > 0 else self.tol}
         if is_online:
             settings |= {"kappa": self.learning_decay, "tau0": self.learning_offset, "batch": self.batch_size}
+            settings["corpus_size"] = X.shape[0]  # Otherwise a single mini-batch would take a full step.
         perplexities: list[float] = []
 
         def has_converged(evaluation: dict[str, Any]) -> bool:
