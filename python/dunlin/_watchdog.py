@@ -11,11 +11,13 @@ sleep, a deadlock or a wait for a hung data loader worker, and neither does a po
 from __future__ import annotations
 
 import faulthandler
+import gc
 import signal
 import sys
 import threading
 import traceback
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from types import FrameType
 
 from ._core import StallTimer
@@ -102,11 +104,29 @@ class Watchdog:
 
     def _stack(self) -> list[FrameType]:
         """Return the frames of the watched thread, innermost first."""
-        frame, frames = sys._current_frames().pop(self._watched_thread or 0, None), []
-        while frame is not None:
-            frames.append(frame)
-            frame = frame.f_back
+        with _no_collection():
+            frame, frames = sys._current_frames().pop(self._watched_thread or 0, None), []
+            while frame is not None:
+                frames.append(frame)
+                frame = frame.f_back
         return frames
+
+
+@contextmanager
+def _no_collection() -> Iterator[None]:
+    """Keep the garbage collector from running while another thread's frames are read.
+
+    Before Python 3.12, allocating a frame object can start a collection. A finalizer may then release the GIL, and the
+    other thread returns from the frame that is being read.
+    """
+    must_pause = sys.version_info < (3, 12) and gc.isenabled()
+    if must_pause:
+        gc.disable()
+    try:
+        yield
+    finally:
+        if must_pause:
+            gc.enable()
 
 
 def _has_advanced(stack: list[FrameType], seen: dict[_Position, int | None]) -> bool:

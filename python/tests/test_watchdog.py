@@ -70,3 +70,33 @@ def test_hang_is_reported_and_ends_the_process(processes, name):
 def test_work_is_not_a_hang(processes, name):
     _, errors = processes[name].communicate(timeout=120)
     assert processes[name].returncode == 0, errors
+
+
+FINALIZERS = """
+import gc, sys, threading, time
+from dunlin._watchdog import Watchdog
+
+def release_gil(phase, info):  # A finalizer may do this, for example that of a tensor.
+    if threading.current_thread() is not threading.main_thread():
+        time.sleep(0.0005)
+
+def recurse(depth):
+    return depth and recurse(depth - 1)
+
+samples = []
+gc.callbacks.append(release_gil)
+gc.set_threshold(5)
+sys.setswitchinterval(1e-4)
+with Watchdog(600, lambda *_: None, lambda: samples.append(1), report_after=0.001) as watchdog:
+    watchdog.arm()
+    while len(samples) < 200:
+        recurse(60)
+        [number for number in range(3)]
+assert gc.isenabled()
+"""
+
+
+def test_sampling_survives_finalizers_that_release_the_gil():
+    result = subprocess.run([sys.executable, "-c", FINALIZERS], capture_output=True, text=True, timeout=120)
+    assert result.returncode == 0, result.stderr
+    assert "Traceback" not in result.stderr
