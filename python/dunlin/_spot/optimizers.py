@@ -7,12 +7,12 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from copy import deepcopy
 from functools import partial
-from itertools import chain
 from typing import Any
 
 from torch import Tensor
 from torch.optim import Optimizer, lr_scheduler
 
+from .._optimizer_state import load_exactly, match_by_name, names_by_group
 from .buffers import identical
 from .lazy_imports import StandardOptimizer, undecorated
 
@@ -173,7 +173,7 @@ class OptimizerVariables:
         """Returns what `load` needs besides the optimizer's `state_dict`, given the names of its parameters."""
         attributes = plain_values(vars(optimizer))
         changed = {name: attributes[name] for name in sorted(self._attributes & attributes.keys())}
-        return {"entries": sorted(self._entries), "attributes": changed, "names": _names_by_group(optimizer, names)}
+        return {"entries": sorted(self._entries), "attributes": changed, "names": names_by_group(optimizer, names)}
 
     def load(
         self, optimizer: Optimizer, names: dict[Tensor, str], state_dict: dict[str, Any], state: dict[str, Any]
@@ -182,34 +182,12 @@ class OptimizerVariables:
         self._entries, self._attributes = set(state.get("entries", ())), set(state.get("attributes", ()))
         restored = {"params", *self._entries}
         current = [{name: group[name] for name in group if name not in restored} for group in optimizer.param_groups]
-        current_names, self._is_loaded = _names_by_group(optimizer, names), True
+        current_names, self._is_loaded = names_by_group(optimizer, names), True
         with _explaining_mismatch(optimizer, (KeyError, ValueError)):
-            if state.get("names", current_names) != current_names:
-                state_dict = _match_by_name(state_dict, state["names"], current_names)
-            load_exactly(optimizer, state_dict)
+            load_exactly(optimizer, match_by_name(state_dict, state.get("names", current_names), current_names))
         for group, settings in zip(optimizer.param_groups, current, strict=True):
             group.update(settings)
         vars(optimizer).update(state.get("attributes", {}))
-
-
-def _names_by_group(optimizer: Optimizer, names: dict[Tensor, str]) -> list[list[str]]:
-    return [[names.get(parameter, "") for parameter in group["params"]] for group in optimizer.param_groups]
-
-
-def _match_by_name(state_dict: dict[str, Any], saved: list[list[str]], current: list[list[str]]) -> dict[str, Any]:
-    """Rearranges a `state_dict` for other parameters or another order of them. PyTorch matches them by position."""
-    groups, states = state_dict["param_groups"], state_dict["state"]
-    if len(groups) != len(current):
-        raise ValueError(f"it has {len(groups)} parameter groups, not {len(current)}")
-    names = dict(zip(chain(*(group["params"] for group in groups)), chain(*saved), strict=True))
-    keys = {name: key for key, name in enumerate(chain(*current))}
-    matched = {keys[name]: states[key] for key, name in names.items() if name in keys and key in states}
-    return state_dict | {
-        "state": {key: value for key, value in states.items() if key not in names} | matched,
-        "param_groups": [
-            group | {"params": [keys[name] for name in members]} for group, members in zip(groups, current, strict=True)
-        ],
-    }
 
 
 @contextmanager
@@ -221,20 +199,6 @@ def _explaining_mismatch(optimizer: Optimizer, errors: Any) -> Iterator[None]:
             f"the saved optimizer state does not fit this {type(optimizer).__name__} ({error!r}); resume with the same "
             "optimizer, or choose another `out`"
         ) from error
-
-
-def load_exactly(optimizer: Optimizer, state_dict: dict[str, Any]) -> None:
-    """Calls `load_state_dict`, but does not convert the state to the type of its parameter, which may have 16 bits."""
-    with warnings.catch_warnings():
-        warnings.filterwarnings("ignore", message=".*casts non-step state tensors")
-        optimizer.load_state_dict(state_dict)
-    keys = [key for group in state_dict.get("param_groups", []) for key in group["params"]]
-    parameters = [parameter for group in optimizer.param_groups for parameter in group["params"]]
-    for key, parameter in zip(keys, parameters, strict=False):
-        for name, saved in state_dict.get("state", {}).get(key, {}).items():
-            loaded = optimizer.state.get(parameter, {}).get(name)
-            if isinstance(saved, Tensor) and isinstance(loaded, Tensor) and loaded.dtype != saved.dtype:
-                optimizer.state[parameter][name] = saved.to(loaded.device)
 
 
 def plain_values(values: dict[str, Any]) -> dict[str, Any]:

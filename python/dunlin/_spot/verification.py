@@ -23,12 +23,13 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
+from .._optimizer_state import load_exactly
 from .buffers import buffers_of
 from .comparison_mode import ComparisonMode, comparison_mode
 from .model import DATA_STREAM, OPTIMIZER_STREAM, Model
 from .nested import call, tensors
 from .normalization import UnalignedTerms
-from .optimizers import OptimizerVariables, load_exactly
+from .optimizers import OptimizerVariables
 from .replica import Replica
 from .step_hooks import compare_layer_hooks
 from .step_loss import Gather, LossPolicy, can_check
