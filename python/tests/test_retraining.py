@@ -249,6 +249,8 @@ def test_lda_keeps_its_topics_and_learns_new_words(lanes: int) -> None:
     assert child.table("word_topic").sum() == 120 * 30
     expected = parent.evaluate(old)["heldout_loglik_per_token"]
     assert child.metrics["parent_heldout_loglik_per_token"] == pytest.approx(expected, rel=0.01)
+    with pytest.warns(RuntimeWarning, match=r"the parent's likelihood skips the 2\d% of the held-out tokens"):
+        dunlin.train("lda", new, new, parent=parent, epochs=1, workers=lanes, lanes=lanes)
 
 
 @pytest.mark.filterwarnings("ignore::dunlin.DataWarning")
