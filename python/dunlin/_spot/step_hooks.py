@@ -15,6 +15,7 @@ from typing import Any
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
+from .._parallel.replica import optimized_parameters
 from .codec import checksum
 from .model import Model
 from .optimizers import HOOK_ATTRIBUTES, Schedule
@@ -79,16 +80,19 @@ class StepHooks:
     @contextmanager
     def around_update(self, step: int, parts: list[Optimizer]) -> Iterator[None]:
         """Runs the hooks before and after the context, in which the optimizers of all layers take a step."""
-        if any(script_hooks(self._given)) and step != self._next_step:
+        pre, post = script_hooks(self._given)
+        if (pre or post) and step != self._next_step:
             warnings.warn(
                 f"the optimizer's step hooks start after step {step} in this process, and checkpoints omit their "
                 "state, such as a moving average",
                 stacklevel=1,
             )
         self._next_step = step + 1
-        self._run(script_hooks(self._given)[0], step, parts, is_before=True)
+        self._run(pre, step, parts, is_before=True)
+        if pre:  # a pre-hook may register or remove post-hooks
+            _, post = script_hooks(self._given)
         yield
-        self._run(script_hooks(self._given)[1], step, parts, is_before=False)
+        self._run(post, step, parts, is_before=False)
 
     def _run(self, hooks: list[Hook], step: int, parts: list[Optimizer], is_before: bool) -> None:
         if not hooks or not parts:
@@ -134,7 +138,7 @@ class StepHooks:
         finally:
             whole.param_groups, whole.state = saved
         for part in parts:  # a hook may keep its own state there
-            for parameter in (parameter for group in part.param_groups for parameter in group["params"]):
+            for parameter in optimized_parameters(part):
                 if state.get(parameter):
                     part.state.setdefault(parameter, state[parameter])
 
