@@ -6,6 +6,7 @@ import random
 import threading
 from collections import defaultdict
 from contextlib import nullcontext
+from itertools import islice
 from types import SimpleNamespace
 
 import dunlin
@@ -153,11 +154,12 @@ def test_other_strategies_reject_a_per_batch_scheduler_on_a_late_joiner(tmp_path
     assert "per-batch schedulers" in late
 
 
-def with_step_counter():
+def with_step_counter(samples, steps, optimizer_state):
     model = mlp()
     optimizer = sgd(model)
     flock = dunlin.join(model, optimizer)
-    for step, batch in zip(range(12), flock.loader(classification(), 2), strict=False):
+    optimizer.state[next(model.parameters())].update(optimizer_state)
+    for step, batch in enumerate(islice(flock.loader(samples, 2), steps)):
         if (flock.rank, step) == (1, 3):
             die()
         await_joiner(flock, 2)
@@ -167,27 +169,14 @@ def with_step_counter():
 
 
 def test_a_late_joiner_that_cannot_follow_fails_alone():
-    first, late = launch(with_step_counter, replace=True, may_fail=True)
+    first, late = launch(with_step_counter, classification(), 12, {}, replace=True, may_fail=True)
     assert first == 11
     assert "joined late and cannot follow" in late
 
 
-def with_numpy_state():
-    model = mlp()
-    optimizer = sgd(model)
-    flock = dunlin.join(model, optimizer)
-    optimizer.state[next(model.parameters())]["history"] = np.zeros(3)
-    for step, batch in enumerate(flock.loader(classification(40), 2)):
-        if (flock.rank, step) == (1, 3):
-            die()
-        await_joiner(flock, 2)
-        train(model, optimizer, [batch])
-    flock.leave()
-    return step
-
-
 def test_a_late_joiner_rejects_optimizer_state_that_cannot_be_copied():
-    first, late = launch(with_numpy_state, replace=True, may_fail=True)
+    state = {"history": np.zeros(3)}
+    first, late = launch(with_step_counter, classification(40), None, state, replace=True, may_fail=True)
     assert isinstance(first, int)
     assert "cannot copy the state of SGD" in late
 
