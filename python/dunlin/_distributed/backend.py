@@ -7,6 +7,7 @@ import os
 from collections.abc import Callable
 from functools import wraps
 from typing import Any
+from weakref import WeakSet
 
 import torch
 import torch.distributed as dist
@@ -38,6 +39,8 @@ class Backend:
         self.is_used = False
         self._local_sgd: LocalSgd | None = None
         self._has_models = False
+        #: Under local SGD: the script's optimizers, including those that have not taken a step.
+        self._optimizers = WeakSet[Optimizer]()
         #: Whether this rank counts toward the mean of the gradients.
         self._is_counted = True
         dist.Backend.register_backend(NAME, self._create_group, devices=["cpu", "cuda"])
@@ -54,6 +57,7 @@ class Backend:
             for name in ("state_dict", "load_state_dict", "__getstate__"):
                 _call_before(nn.Module, name, self._before_use)
             _call_before(nn.Module, "train", self._before_mode_change)
+            _call_before(Optimizer, "__init__", lambda optimizer, /, *_, **__: self._optimizers.add(optimizer))
         StepHooks(self._before_step, self._after_step)
         Session.conflict = "--strategy and --compression are for scripts without dunlin.join; pass them to join()"
 
@@ -147,6 +151,8 @@ class Backend:
             unsupported("training without DistributedDataParallel, as with FSDP or DeepSpeed,")
         # Local SGD averages only the model's own parameters, and a wrapper saves the optimizer that it steps.
         if not job.training.track(optimizer, accepts_masters=self._local_sgd is None and not job.is_stepping):
+            if self._local_sgd is not None:
+                self._local_sgd.reject_master_weights(optimizer, self._optimizers)
             return closure
         job.check()
         job.is_stepping = True

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import os
 import threading
+from collections.abc import Iterable
 from typing import Any
 
 from torch import Tensor, nn
@@ -57,6 +58,19 @@ class LocalSgd:
         """Return the gradients in a bucket of ``DistributedDataParallel`` unchanged."""
         self._has_gradients = True
         return bucket.buffer()
+
+    def reject_master_weights(self, optimizer: Optimizer, all_optimizers: Iterable[Optimizer]) -> None:
+        """Raise if `optimizer`, which has no parameter of the model, trains it through master weights."""
+        training = self._job.training
+        # A copy of the model looks like master weights, but then the model has an optimizer of its own.
+        if not self._has_gradients or self._trainer or any(map(training.trains_model, all_optimizers)):
+            return
+        if training.trains_masters(optimizer):
+            raise NotImplementedError(
+                f"dunlin: this {type(optimizer).__name__} trains master weights, which --strategy "
+                f"{self._job.settings.strategy} cannot average; train the model's own parameters, or use "
+                "--strategy allreduce"
+            )
 
     def before_step(self, optimizer: Optimizer, closure: Closure | None) -> Closure | None:
         """Prepare an optimizer step, and return the closure that it must use."""

@@ -41,13 +41,18 @@ class Training:
     def track(self, optimizer: Optimizer, *, accepts_masters: bool) -> bool:
         """Track `optimizer` if it trains one of the models or its master weights, and return whether it does."""
         if optimizer not in self.optimizers:
-            trained = optimized_parameters(optimizer)
-            if self._model_parameter_ids().isdisjoint(map(id, trained)) and not (
-                accepts_masters and any(_are_master_weights(trained, model) for model in self.models)
-            ):
+            if not self.trains_model(optimizer) and not (accepts_masters and self.trains_masters(optimizer)):
                 return False
             self.optimizers[optimizer] = None
         return True
+
+    def trains_model(self, optimizer: Optimizer) -> bool:
+        """Return whether `optimizer` has a parameter of one of the models."""
+        return not self._model_parameter_ids().isdisjoint(map(id, optimized_parameters(optimizer)))
+
+    def trains_masters(self, optimizer: Optimizer) -> bool:
+        """Return whether the parameters of `optimizer` appear to be the master weights of one of the models."""
+        return any(_are_master_weights(optimized_parameters(optimizer), model) for model in self.models)
 
     def count_batch(self, inputs: Any, dim: int) -> None:
         """Count a forward pass. The size of its first tensor along `dim` is taken as the number of samples."""

@@ -576,6 +576,23 @@ def test_local_sgd_without_an_optimizer_is_an_error():
     assert "saw no optimizer step" in results[0]
 
 
+def step_a_copy_first():
+    model = DistributedDataParallel(mlp())
+    other = sgd(copy.deepcopy(model.module))
+    model(batch(0)[0]).sum().backward()
+    torch.optim.SGD([torch.zeros(3)]).step()  # This optimizer is unrelated to the model.
+    with pytest.raises(NotImplementedError, match="SGD trains master weights, which --strategy local:4 cannot"):
+        other.step()
+    optimizer = sgd(model)
+    other.step()
+    optimizer.step()
+    return model.module.state_dict()
+
+
+def test_local_sgd_rejects_master_weights_at_once_but_accepts_a_second_model():
+    assert_identical(launch(in_group, Settings("local:4"), step_a_copy_first))
+
+
 @pytest.mark.parametrize("strategy", ["gossip", "diloco", "diloco:0", "local:x"])
 def test_unsupported_strategies_are_errors(strategy):
     with pytest.raises(ValueError, match=f"invalid value '{strategy}' for --strategy"):
