@@ -301,6 +301,7 @@ def train(
             exact=exact,
             strict=strict,
             has_copy=has_copy,
+            optimizer=optimizer,
         )
         is_compared = rendezvous is not None or out is not None
         digest = reproducible_digest(model) if is_compared else checkpoint_digest(model)

@@ -38,6 +38,7 @@ def prepare(
     exact: bool,
     strict: bool,
     has_copy: bool,
+    optimizer: object = None,
 ) -> Plan:
     """Profiles the model. Raises `ValueError` if it would not train as it does in plain PyTorch."""
     is_distributed = model.is_distributed
@@ -66,7 +67,8 @@ def prepare(
     profiles, width = profile(model, micro_batch, exact, is_distributed)
     container = container if model.objective is None else model.objective
     with without_global_hooks(), nullcontext(model) if has_copy else model.without_large_gradients() as compared:
-        findings = verify(compared, container, micro_batch, lanes, exact, sum(cost.activation_mib for cost in profiles))
+        activation_mib = sum(cost.activation_mib for cost in profiles)
+        findings = verify(compared, container, optimizer, micro_batch, lanes, exact, activation_mib)
     for difference in findings.differences:
         _report(difference, strict)
     if findings.skip_reasons:

@@ -19,7 +19,7 @@ from .._parallel.replica import optimized_parameters
 from .codec import checksum
 from .model import Model
 from .optimizers import HOOK_ATTRIBUTES, Schedule
-from .reachable_state import ReachableState, changed_paths
+from .reachable_state import changed_paths
 from .ties import trainable
 
 Hook = Callable[..., Any]
@@ -31,14 +31,21 @@ _GLOBAL_TABLES: list[dict[int, Hook]] = [
 ]
 
 
-def _is_from_script(hook: Hook) -> bool:
-    """Returns whether a global hook is not one of those with which PyTorch and Dunlin observe every optimizer."""
-    return not str(getattr(hook, "__module__", "")).startswith(("torch.", "dunlin."))
+def _is_from_script(code: object) -> bool:
+    """Returns whether a hook or a class belongs to neither PyTorch nor Dunlin."""
+    return not str(getattr(code, "__module__", "")).startswith(("torch.", "dunlin."))
 
 
 def _own_hooks(optimizer: object) -> list[list[Hook]]:
     """Returns the pre-hooks and the post-hooks of an optimizer."""
     return [list(getattr(optimizer, name, {}).values()) for name in HOOK_ATTRIBUTES]
+
+
+def describe_custom_code(optimizer: Optimizer) -> str | None:
+    """Names the code other than PyTorch's that a step of a layer's optimizer runs, if there is any."""
+    has_own_step = _is_from_script(type(optimizer)) or "step" in vars(optimizer)
+    parts = [f"{type(optimizer).__name__}.step"] * has_own_step + ["a step hook"] * any(_own_hooks(optimizer))
+    return " or ".join(parts) or None
 
 
 def script_hooks(optimizer: object) -> tuple[list[Hook], list[Hook]]:
@@ -141,26 +148,3 @@ class StepHooks:
             for parameter in optimized_parameters(part):
                 if state.get(parameter):
                     part.state.setdefault(parameter, state[parameter])
-
-
-def compare_layer_hooks(model: Model, gradients: list[list[Tensor | None]]) -> list[str]:
-    """Checks that the hooks of a layer's optimizer change nothing that those of another optimizer can reach."""
-    for index, parameters in enumerate(model.parameters):
-        if not parameters or not any(_own_hooks(stepped := model.make_optimizer(index))):
-            continue
-        reachable, snapshots = ReachableState(), []
-        roots = [("hook", hook) for hooks in _own_hooks(model.make_optimizer(index)) for hook in hooks]
-        with model.dry_run(changes_weights=True):
-            for _ in range(2):  # the first step shows which code runs
-                for parameter, gradient in zip(parameters, gradients[index], strict=True):
-                    parameter.grad = None if gradient is None else gradient.clone()
-                with model.ties.originals(parameters), reachable.recording():
-                    stepped.step()
-                snapshots.append(reachable.snapshot(roots, ignored=model.state_tensors()))
-        if changed := changed_paths(*snapshots):
-            return [
-                f"a step hook changes {changed[0]}, but the function `optimizer` registers it for every layer, in "
-                "every process and in the startup checks. To run it once per step, register it on an optimizer of the "
-                "whole model, and pass that"
-            ]
-    return []

@@ -2,7 +2,7 @@
 
 1. One micro-batch, with dropout and batch normalization enabled: loss, gradients and buffers.
 2. The update of the per-layer optimizers, against one optimizer with the same gradients. Their state is saved and
-   loaded halfway.
+   loaded halfway. Their steps must not change any state that they share.
 3. Several micro-batches against one batch, in `comparison_mode`. This selects the `LossPolicy`.
 
 Every comparison leaves the model unchanged.
@@ -10,7 +10,7 @@ Every comparison leaves the model unchanged.
 
 import random
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
 from copy import copy, deepcopy
 from dataclasses import dataclass, field, replace
 from functools import cached_property, partial
@@ -24,14 +24,15 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from .._optimizer_state import load_exactly
-from .buffers import buffers_of
+from .buffers import buffers_of, overwrite
 from .comparison_mode import ComparisonMode, comparison_mode
 from .model import DATA_STREAM, OPTIMIZER_STREAM, Model
 from .nested import call, tensors
 from .normalization import UnalignedTerms
-from .optimizers import OptimizerVariables
+from .optimizers import HOOK_ATTRIBUTES, OptimizerVariables, changed_names, plain_values
+from .reachable_state import ReachableState, changed_paths
 from .replica import Replica
-from .step_hooks import compare_layer_hooks
+from .step_hooks import describe_custom_code
 from .step_loss import Gather, LossPolicy, can_check
 from .ties import trainable
 from .vector import Vector
@@ -93,7 +94,13 @@ def _buffers(model: Model) -> list[dict[str, Tensor]]:
 
 
 def verify(
-    model: Model, container: Iterable[nn.Module], micro_batch: int, lanes: int, exact: bool, activation_mib: float
+    model: Model,
+    container: Iterable[nn.Module],
+    optimizer: object,
+    micro_batch: int,
+    lanes: int,
+    exact: bool,
+    activation_mib: float,
 ) -> Findings:
     """Runs all comparisons. A step has `lanes` micro-batches, each with `activation_mib` MiB of activations."""
     findings = Findings()
@@ -115,7 +122,7 @@ def verify(
                 f"{mismatch}; check for modules or parameters that layers share, or a loss that reads tied weights"
             )
         findings.differences += _compare_updates(model, reference.step)
-        findings.differences += compare_layer_hooks(model, reference.step.gradients)
+        findings.differences += _find_shared_changes(model, optimizer, reference)
     if lanes == 1 or findings.differences:
         return findings
     # Unequal sizes expose a wrong weighting even if the data are uniform.
@@ -136,8 +143,12 @@ class _Reference:
 
     def __init__(self, model: Model, samples: int, is_split: bool) -> None:
         self._model, self._samples, self._is_split = model, samples, is_split
+        self.step = self.repeat()
+
+    def repeat(self) -> _Step:
+        """Runs the step in the current state of the script."""
         with self._mode():
-            self.step = _plain_step(model, samples)
+            return _plain_step(self._model, self._samples)
 
     def compare(self, sizes: list[int], findings: Findings) -> str | None:
         """Describes how micro-batches of the given sizes differ from this step, if that can be determined."""
@@ -391,25 +402,25 @@ class _LayerOptimizer:
 
     def __init__(self, model: Model, index: int | None) -> None:
         self._model, self._index, self._variables = model, index, OptimizerVariables()
-        self._optimizer = self._create()
-        self._initial = deepcopy(self._optimizer.state_dict())
+        self.optimizer = self._create()
+        self._initial = deepcopy(self.optimizer.state_dict())
 
     def step(self) -> None:
         parameters = [] if self._index is None else self._model.parameters[self._index]
-        with self._model.ties.originals(parameters), self._variables.recording(self._optimizer):
-            self._optimizer.step()
+        with self._model.ties.originals(parameters), self._variables.recording(self.optimizer):
+            self.optimizer.step()
 
     def move(self) -> None:
         """Continues with a new optimizer, as a worker does that receives the layer."""
         names = {} if self._index is None else self._model.parameter_names(self._index)
-        state = self._optimizer.state_dict(), self._variables.state(self._optimizer, names)
+        state = self.optimizer.state_dict(), self._variables.state(self.optimizer, names)
         self.reset()
-        self._optimizer = self._create()
-        self._variables.load(self._optimizer, names, *state)
+        self.optimizer = self._create()
+        self._variables.load(self.optimizer, names, *state)
 
     def reset(self) -> None:
         """Restores the initial state, because the factory may return the same object again."""
-        load_exactly(self._optimizer, deepcopy(self._initial))
+        load_exactly(self.optimizer, deepcopy(self._initial))
 
     def _create(self) -> Optimizer:
         if self._index is None:
@@ -465,3 +476,76 @@ def _compare_updates(model: Model, step: _Step) -> list[str]:
         f"the optimizer updates {model.label(index)} differently when it is created per layer; it must treat "
         "each parameter independently of the others (use `clip` to limit the global gradient norm)"
     ]
+
+
+def _find_shared_changes(model: Model, given: object, reference: _Reference) -> list[str]:
+    """Checks that the step of a layer's optimizer changes nothing that another optimizer or the forward pass uses."""
+    indices = (index for index, group in enumerate(model.parameters) if group)
+    custom = {index: code for index in indices if (code := describe_custom_code(model.make_optimizer(index)))}
+    if not custom:
+        return []
+    attributes: dict[str, Any] = {}
+    with model.dry_run(changes_weights=True):
+        for index, code in custom.items():
+            stepped = _LayerOptimizer(model, index)
+            if changed := _shared_changes(model, index, stepped, reference.step.gradients[index]):
+                if code == "a step hook":
+                    return [
+                        f"{code} changes {changed[0]}, but the function `optimizer` registers it for every layer, in "
+                        "every process and in the startup checks. To run it once per step, register it on an optimizer "
+                        "of the whole model, and pass that"
+                    ]
+                return [
+                    f"{code} changes {changed[0]}, which the optimizers of all layers share, but it runs for every "
+                    "layer, in every process and in the startup checks. Keep that in optimizer.state, or move the code "
+                    "to a step hook of an optimizer of the whole model"
+                ]
+            attributes |= plain_values(vars(stepped.optimizer))
+    if not isinstance(given, Optimizer):
+        return []
+    for name in changed_names(plain_values(vars(given)), attributes):
+        with _attribute_changed(given, name, attributes[name]):
+            found = reference.repeat()
+        if reference.difference(found) and not reference.is_random:
+            return [
+                f"{type(given).__name__}.step changes optimizer.{name}, which the model or the loss uses, but each "
+                "layer's optimizer changes only its own copy. To anneal a value, derive it from a buffer that the "
+                "forward pass increments"
+            ]
+    return []
+
+
+def _shared_changes(model: Model, index: int, stepped: _LayerOptimizer, gradients: list[Tensor | None]) -> list[str]:
+    """Takes steps with the optimizer of a layer, and returns the changed paths that a second optimizer can reach."""
+    layer, other = model.layers[index], model.make_optimizer(index)
+    roots: list[tuple[str, object]] = [(type(other).__qualname__, type(other))]
+    # If only one layer is trainable, the factory may return the same object again.
+    for name in HOOK_ATTRIBUTES if other is stepped.optimizer else vars(other):
+        roots.append((f"optimizer.{name}", getattr(other, name, None)))
+    # `_compare_updates` covers the trainable parameters.
+    ignored = {*tensors(model.parameters), *layer.parameters(), *layer.buffers()}
+    reachable, snapshots = ReachableState(), []
+    for scale in (1.0, 0.5):  # the first step shows which code runs
+        for parameter, gradient in zip(model.parameters[index], gradients, strict=True):
+            parameter.grad = None if gradient is None else gradient * scale
+        with reachable.recording():
+            stepped.step()
+        snapshots.append(reachable.snapshot(roots, ignored))
+    stepped.reset()
+    model.zero_grad()
+    return changed_paths(*snapshots)
+
+
+@contextmanager
+def _attribute_changed(optimizer: Optimizer, name: str, value: Any) -> Iterator[None]:
+    """Sets an attribute temporarily. A tensor is changed in place, because the model may share it."""
+    attributes = vars(optimizer)
+    with ExitStack() as undo:
+        if isinstance(current := attributes.get(name), Tensor) and isinstance(value, Tensor):
+            undo.callback(overwrite, current, current.detach().clone())
+            overwrite(current, value)
+        else:
+            undo.callback(attributes.update, dict(attributes))
+            undo.callback(attributes.pop, name)
+            attributes[name] = value
+        yield

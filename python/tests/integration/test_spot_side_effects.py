@@ -205,6 +205,53 @@ def test_only_the_hooks_of_a_layer_may_change_its_weights():
         program.train(optimizer=hooked(lambda *_: calls.append(1)))
 
 
+class Extended(torch.optim.SGD):
+    """SGD that passes itself to a function after each update."""
+
+    total = 0
+
+    def __init__(self, parameters, extension):
+        super().__init__(parameters, lr=0.1)
+        self.extension, self.count, self.history = extension, 0, []
+
+    def step(self):
+        """Updates the parameters."""
+        super().step()
+        self.count += 1
+        self.extension(self)
+
+
+SHARED_CHANGES = {
+    "PENALTY": lambda _: globals().update(PENALTY=PENALTY + 0.1),
+    "Extended.total": lambda _: setattr(Extended, "total", Extended.total + 1),
+    "optimizer.history": lambda optimizer: optimizer.history.append(1),
+    "optimizer.teacher.bias": lambda optimizer: optimizer.teacher.bias.data.mul_(0.9),
+    "optimizer.scale": lambda optimizer: optimizer.scale.mul_(0.9),
+    "optimizer.weight": lambda optimizer: setattr(optimizer, "weight", 1 / optimizer.count),
+}
+
+
+@pytest.mark.parametrize("path", SHARED_CHANGES)
+def test_a_step_method_that_changes_shared_state_is_an_error(path, monkeypatch):
+    monkeypatch.setitem(globals(), "PENALTY", 0.0)
+    program, scale = classifier(nn.Linear(8, 8).requires_grad_(False)), torch.ones(())
+    optimizer = Extended(program.model.parameters(), SHARED_CHANGES[path])
+    optimizer.teacher, optimizer.scale, optimizer.weight = program.model[1], scale, 1.0
+    state = copy.deepcopy(program.model.state_dict())
+    with pytest.raises(ValueError, match=f"Extended.step changes [a-z_.]*{path}, which"):
+        program.train(optimizer=optimizer, loss=lambda output, y: optimizer.weight * F.cross_entropy(scale * output, y))
+    torch.testing.assert_close(program.model.state_dict(), state, rtol=0, atol=0)
+    assert scale == optimizer.weight == 1
+
+
+@pytest.mark.filterwarnings("error")
+def test_a_step_method_may_change_its_own_parameters_and_attributes():
+    def extension(optimizer):
+        optimizer.history.append(clamp(optimizer))
+
+    assert_matches_plain(lambda: classifier(optimizer=lambda parameters: Extended(parameters, extension)))
+
+
 def test_a_replaced_step_method_is_an_error():
     program = classifier()
     optimizer = torch.optim.SGD(program.model.parameters(), lr=0.1)
