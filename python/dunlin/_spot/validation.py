@@ -2,7 +2,7 @@
 
 import warnings
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from copy import copy
 from functools import partial
 from itertools import pairwise
@@ -10,6 +10,7 @@ from typing import Any
 
 import torch
 from torch import Tensor, nn
+from torch.autograd.graph import saved_tensors_hooks
 
 from . import normalization
 from .buffers import Snapshot
@@ -17,6 +18,9 @@ from .model import Model
 from .nested import call
 from .paging import paged_out_after_use
 from .run_hooks import RunHooks
+
+#: The size above which autograd does not keep a tensor. The terms of a loss are combined as scalars or short vectors.
+_MAX_SAVED_ELEMENTS = 1 << 8
 
 
 class Validation:
@@ -28,6 +32,7 @@ class Validation:
         self._model = copy(model)
         self._model.dataset = dataset
         self._every, self._micro_batch, self._normalize, self._hooks = every, micro_batch, normalize, hooks
+        self._needs_activations = False
         #: The results so far, by the number of completed steps.
         self.losses: dict[int, float] = {}
 
@@ -62,9 +67,7 @@ class Validation:
             for layer in layers:
                 layer.eval()
             for start, end in pairwise(bounds):
-                indices = list(range(start, end))
-                compute = partial(self._batch_loss, layers, indices)
-                value, loss = normalization.first_attempt(compute, len(indices), len(indices) / samples)
+                value, loss = self._traced_loss(layers, list(range(start, end)))
                 values.append(value.item())
                 losses.append(loss)
                 del value  # free the activations
@@ -77,11 +80,31 @@ class Validation:
             for loss, value, loss_factors in zip(losses, values, factors, strict=True)
         )
 
+    def _traced_loss(self, layers: list[nn.Module], indices: list[int]) -> tuple[Tensor, normalization.LaneLoss]:
+        """Returns the loss of a batch and its terms, if possible without keeping the activations of the whole model."""
+        arguments = partial(self._batch_loss, layers, indices), len(indices), len(indices) / len(self._model.dataset)
+        if not self._needs_activations:
+            # This fails if the model or the loss computes gradients. Any other error recurs below.
+            with suppress(RuntimeError), saved_tensors_hooks(_save_if_small, _load_saved):
+                return normalization.first_attempt(*arguments)
+            self._needs_activations = True
+        return normalization.first_attempt(*arguments)
+
     def _batch_loss(self, layers: list[nn.Module], indices: list[int]) -> Tensor:
         value, target = self._model.load(0, indices[0], indices)
         for layer in layers:
             value = call(layer, value)
         return self._model.run_loss(value, target)
+
+
+def _save_if_small(tensor: Tensor) -> Tensor | None:
+    return tensor.detach() if tensor.numel() <= _MAX_SAVED_ELEMENTS else None
+
+
+def _load_saved(tensor: Tensor | None) -> Tensor:
+    if tensor is None:
+        raise RuntimeError("validation has discarded an activation that a backward pass needs")
+    return tensor
 
 
 @contextmanager

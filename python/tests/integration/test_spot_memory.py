@@ -25,6 +25,7 @@ from dunlin._spot.vector import Vector
 from spot_models import SIZE, pad, sentences
 from spot_support import launch
 from torch import nn
+from torch.multiprocessing.reductions import StorageWeakRef
 from torch.utils.data import TensorDataset
 
 #: The shape of an embedding whose gradient is sparse, and whose state with Adam is sent in two chunks.
@@ -195,24 +196,67 @@ def test_the_heap_is_trimmed_only_near_the_budget(monkeypatch):
     assert trims
 
 
-def train(folder, **options):
-    """Trains the model in a folder. Returns its state, and whether its embedding was paged before and afterward."""
-    model = spot.pretrained(folder)
+@pytest.mark.parametrize("differentiates", [False, True])
+def test_validation_keeps_activations_only_if_the_loss_needs_them(differentiates):
+    model, inputs, is_kept = nn.Linear(4, 300), torch.randn(6, 4), []
+
+    def compute_loss(model, batch):
+        hidden = model(batch.requires_grad_())
+        output, activation = hidden.sin(), StorageWeakRef(hidden.untyped_storage())
+        del hidden
+        is_kept.append(not activation.expired())
+        if differentiates:
+            (output,) = torch.autograd.grad(output, batch, torch.ones_like(output), create_graph=True)
+        return 0.5 * output.square().mean()
+
+    result = spot.train(model, dataset=inputs, compute_loss=compute_loss, validation=inputs, micro_batches=2)
+    assert is_kept[-1] == differentiates
+    assert result.validation_losses == {1: pytest.approx(compute_loss(model, inputs).item(), rel=1e-5)}
+
+
+def train(folder, validates, **options):
+    """Trains the model in a folder. If it `validates` and has a run directory, the second checkpoint fails.
+
+    Returns its state, whether its embedding was paged before and afterward, and the validation loss of each step.
+    """
+    model, validation, losses = spot.pretrained(folder), sentences(5), {}
     was_paged = is_paged(model.lm_head.weight)
     if os.environ.get("DUNLIN_SPOT_ROLE") != "work":
         model.lm_head.weight.data[:20] *= 2
-    spot.train(model, dataset=sentences(), collate=pad, global_batch=8, micro_batches=4, steps=2, **options)
-    return model.state_dict(), (was_paged, is_paged(model.lm_head.weight))
+
+    def compare(progress):
+        losses[progress.step] = progress.validation_loss
+        if progress.has_weights:
+            assert progress.validation_loss == pytest.approx(model.eval()(**pad(validation)).loss.item(), rel=1e-6)
+
+    def block_checkpoint(progress):
+        checkpoints = folder / "run/saved"
+        if progress.step == 1:
+            checkpoints.rename(folder / "moved")
+            checkpoints.touch()
+        elif progress.step == 2:
+            checkpoints.unlink()
+            (folder / "moved").rename(checkpoints)
+
+    if validates:
+        callbacks = [compare, block_checkpoint] if "out" in options else [compare]
+        options |= {"validation": validation, "validate_every": 1, "callbacks": callbacks}
+    steps = 3 if validates else 2
+    spot.train(model, dataset=sentences(), collate=pad, global_batch=8, micro_batches=4, steps=steps, **options)
+    return model.state_dict(), (was_paged, is_paged(model.lm_head.weight)), losses
 
 
 @pytest.mark.parametrize(("stages", "leader_copy"), [(2, False), (1, True)])
 def test_a_leader_without_a_copy_keeps_pretrained_weights_in_files(tmp_path, stages, leader_copy):
     config = transformers.LlamaConfig(vocab_size=ROWS, tie_word_embeddings=True, **SIZE | {"hidden_size": WIDTH})
     transformers.LlamaForCausalLM(config).bfloat16().save_pretrained(tmp_path)
-    launch(__file__, tmp_path, stages, leader_copy, workers=2)
-    state, paging = torch.load(tmp_path / "result.pt")
+    log = launch(__file__, tmp_path, stages, leader_copy, workers=2).stderr
+    state, paging, losses = torch.load(tmp_path / "result.pt")
     assert paging == (True, not leader_copy)
-    torch.testing.assert_close(state, train(tmp_path)[0], rtol=0, atol=0)
+    expected_state, _, expected_losses = train(tmp_path, validates=not leader_copy)
+    torch.testing.assert_close(state, expected_state, rtol=0, atol=0)
+    assert losses == expected_losses | ({} if leader_copy else {2: None})
+    assert ("skipped the validation after step 2, because its checkpoint failed" in log) != leader_copy
 
 
 @needs_linux
@@ -236,4 +280,4 @@ def test_detected_memory_excludes_what_the_process_uses_besides_its_weights(monk
 if __name__ == "__main__":
     root = Path(sys.argv[1])
     settings = {"stages": int(sys.argv[2]), "leader_copy": sys.argv[3] == "True", "out": root / "run", "memory": 0.1}
-    torch.save(train(root, **settings), root / "result.pt")
+    torch.save(train(root, not settings["leader_copy"], **settings), root / "result.pt")

@@ -117,11 +117,14 @@ def test_a_lost_stage_returns_the_run_to_its_checkpoint(tmp_path, expected):
 
 def test_workers_upload_their_layers_to_a_bucket(tmp_path, monkeypatch, expected):
     with run_in_a_bucket(tmp_path, monkeypatch):
-        assert "failed to save" not in launch(__file__, tmp_path, 2, 4, workers=2).stderr
-        first_losses, _ = torch.load(tmp_path / "result.pt")
-        log = launch(__file__, tmp_path, 2, STEPS, "kill-6", "wrong-secret", workers=2).stderr
-    losses, state = torch.load(tmp_path / "result.pt")
+        assert "failed to save" not in launch(__file__, tmp_path, 2, 4, "validate", workers=2).stderr
+        first_losses, _, first_validations, first_seen = torch.load(tmp_path / "result.pt")
+        log = launch(__file__, tmp_path, 2, STEPS, "kill-6", "wrong-secret", "validate", workers=2).stderr
+    losses, state, validations, seen = torch.load(tmp_path / "result.pt")
     torch.testing.assert_close([first_losses + losses, state], expected, rtol=0, atol=0)
+    monkeypatch.delenv("RUN_URL")
+    alone = train(tmp_path / "alone", None, STEPS, "validate")
+    torch.testing.assert_close([first_validations | validations, first_seen | seen], alone[2:], rtol=0, atol=0)
     assert "resuming after step 4" in log
     assert "will retry through the leader: a worker on" in log
     assert "a-wrong-secret" not in log
