@@ -19,8 +19,8 @@ def count_consumers(roots: Iterable[Node | None]) -> Counter[Node]:
     pending = [root for root in roots if root is not None]
     while pending:
         node = pending.pop()
-        consumers[node] += 1
-        if consumers[node] == 1:
+        consumers[node] = count = consumers.get(node, 0) + 1
+        if count == 1:
             pending += operands_of(node)
     return consumers
 

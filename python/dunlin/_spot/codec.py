@@ -18,6 +18,7 @@ Bytes = NDArray[np.uint8]
 
 _ALIGNMENT = 64
 _LENGTH_BYTES = 8
+_SCALARS = (int, float, str, type(None))
 #: The container types that this process has encoded, by name. These include the types that it receives,
 #: because every worker runs all layers once at startup.
 _CONTAINERS: dict[str, type] = {"builtins.tuple": tuple}
@@ -25,11 +26,11 @@ _CONTAINERS: dict[str, type] = {"builtins.tuple": tuple}
 
 def describe(value: Any, collected: list[Tensor]) -> Any:
     """Returns the structure of `value` as JSON data, and appends its tensors to `collected`."""
+    if isinstance(value, _SCALARS):
+        return value
     if isinstance(value, Tensor):
         collected.append(value)
         return ["tensor", [str(value.dtype).removeprefix("torch."), list(value.shape), value.requires_grad]]
-    if value is None or isinstance(value, int | float | str):
-        return value
     if not isinstance(value, list | tuple | Mapping):
         raise TypeError(f"a {type(value).__name__} cannot be sent to another process")
     name = " ".join([f"{type(value).__module__}.{type(value).__qualname__}", *getattr(value, "_fields", ())])
@@ -66,12 +67,12 @@ def pack_on(device: torch.device, value: Any) -> Tensor:
     collected: list[Tensor] = []
     header = json.dumps(describe(value, collected)).encode()
     prefix = bytearray(len(header).to_bytes(_LENGTH_BYTES, "little") + header)
-    chunks = []
-    for chunk in [torch.frombuffer(prefix, dtype=torch.uint8), *map(flat_bytes, collected)]:
+    chunks = [torch.frombuffer(prefix.ljust(aligned(len(prefix)), b"\0"), dtype=torch.uint8).to(device)]
+    for chunk in map(flat_bytes, collected):
         chunks.append(chunk.to(device))
         if padding := -chunk.numel() % _ALIGNMENT:
             chunks.append(torch.zeros(padding, dtype=torch.uint8, device=device))
-    return torch.cat(chunks)
+    return torch.cat(chunks) if collected else chunks[0]
 
 
 def unpack(encoded: Bytes | Tensor, device: torch.device | str = "cpu") -> Any:
@@ -79,7 +80,7 @@ def unpack(encoded: Bytes | Tensor, device: torch.device | str = "cpu") -> Any:
     packed = encoded.view(torch.uint8) if isinstance(encoded, Tensor) else torch.from_numpy(encoded)
 
     def host_bytes(start: int, end: int) -> bytes:
-        return bytes(packed[start:end].cpu().numpy())
+        return bytes(packed[start:end].cpu().numpy() if isinstance(encoded, Tensor) else encoded[start:end])
 
     header_end = _LENGTH_BYTES + int.from_bytes(host_bytes(0, _LENGTH_BYTES), "little")
     start = aligned(header_end)
@@ -103,8 +104,10 @@ def aligned(size: int) -> int:
 
 def flat_bytes(tensor: Tensor) -> Tensor:
     """Returns the bytes of a tensor in row-major order, on its device."""
+    if tensor.requires_grad or tensor.layout != torch.strided:
+        tensor = tensor.detach().to_dense()
     # A "contiguous" tensor with fewer than two elements can have any stride.
-    return tensor.detach().to_dense().contiguous().as_strided([tensor.numel()], [1]).view(torch.uint8)
+    return tensor.contiguous().as_strided([tensor.numel()], [1]).view(torch.uint8)
 
 
 def checksum(tensor: Tensor) -> int:

@@ -48,14 +48,20 @@ class Slot:
         """The start of the next slot."""
         return self.start + self.elements + self.counters
 
+    def within(self, vector: Vector, start: int) -> Vector:
+        """Returns a view of this slot in a vector that has it at `start`."""
+        return vector.slice(start, start + self.elements + self.counters)
+
     def take(self, captured: Chunk | None) -> tuple[Chunk, Tensor]:
         """Removes the parameter's gradient, unless it was `captured`, and returns the slot's values and counts."""
         return self._encode(take_gradient(self.parameter), captured)
 
-    def add_to(self, contents: Vector, captured: Chunk | None) -> None:
-        """Like `take`, but adds the result to the summed `contents` of the slot."""
+    def take_term(self, captured: Chunk | None) -> tuple[Chunk, Tensor]:
+        """Like `take`, but the result may share memory, so it must be added to a sum at once."""
         gradient, self.parameter.grad = self.parameter.grad, None
-        contents.add(Vector(self._encode(None if gradient is None else gradient.detach(), captured)))
+        return self._encode(
+            gradient.detach() if gradient is not None and gradient.requires_grad else gradient, captured
+        )
 
     def _encode(self, gradient: Tensor | None, captured: Chunk | None) -> tuple[Chunk, Tensor]:
         counts = np.zeros(self.counters, np.float32)
@@ -72,17 +78,19 @@ class Slot:
             counts[2 + gradient.coalesce().indices()[0].cpu().numpy()] = 1
         else:
             counts[0] = 1
-        values = gradient.to_dense().float().contiguous()
+        is_dense_float32 = gradient.layout == torch.strided and gradient.dtype == torch.float32
+        values = (gradient if is_dense_float32 else gradient.to_dense().float()).contiguous()
         if self.has_sparse_rows and type(values) is Tensor and values.is_cpu:
             return SparseRows.compress(values.view(len(self.parameter), -1)), torch.from_numpy(counts)
         return values.view(-1), torch.from_numpy(counts)
 
-    def decode(self, contents: Vector, scale: float) -> Tensor | None:
-        """Returns the gradient in the summed `contents` of the slot, which it may overwrite."""
-        counts = contents.slice(self.elements, len(contents)).flatten().cpu().numpy()
-        if not counts.any():
+    def decode(self, vector: Vector, start: int, scale: float) -> Tensor | None:
+        """Returns the gradient in a sum that has this slot at `start`. It may overwrite that part of the sum."""
+        end = start + self.elements
+        counts = vector.flatten(end, end + self.counters).cpu().numpy()
+        if not (counts[0] or counts.any()):
             return None
-        gradient = contents.slice(0, self.elements).flatten().view(self.parameter.shape)
+        gradient = vector.flatten(start, end).view_as(self.parameter)
         if scale != 1:
             gradient *= scale
         if not counts[0]:
@@ -114,7 +122,8 @@ def _squared_norm(values: Tensor) -> float:
     if values.device.type not in ("cpu", "mps"):  # Apple's GPUs lack float64
         return float(torch.linalg.vector_norm(values, dtype=torch.float64)) ** 2
     # On the CPU, `vector_norm` would convert the whole vector first.
-    return sum(float(block.dot(block)) for block in map(Tensor.double, values.cpu().split(_NORM_BLOCK_ELEMENTS)))
+    blocks = values.cpu().split(_NORM_BLOCK_ELEMENTS) if values.numel() > _NORM_BLOCK_ELEMENTS else [values.cpu()]
+    return sum(float(block.dot(block)) for block in map(Tensor.double, blocks))
 
 
 def hooks(parameter: Tensor) -> dict[Any, Any]:
@@ -202,12 +211,12 @@ class GradientLayout:
         can_intervene = _HAS_ACCUMULATION_HOOKS and not self._model.has_backward_hooks
         if not (large or tables) or not can_intervene or may_reenter(nodes := graph_nodes(roots)):
             large, nodes = set(), Counter()
-        parts = self._split(first, last, result) if large else ()
-        remaining = {slot.parameter: (slot, contents) for slot, contents in parts}
+        starts = self._starts(first, last) if large else []
+        remaining = {slot.parameter: (slot, slot.within(result, start)) for slot, start in starts}
 
         def add(parameter: Tensor) -> None:
             slot, contents = remaining.pop(parameter)
-            slot.add_to(contents, captured.pop(parameter, None))
+            contents.add(Vector(slot.take_term(captured.pop(parameter, None))))
 
         with capturing_rows(nodes, tables) as captured, ExitStack() as handles:
             for parameter in large:
@@ -216,8 +225,8 @@ class GradientLayout:
         for parameter in list(remaining):
             add(parameter)
         if not large:
-            combine = result.append if total is None else result.add
-            combine(Vector(chunk for slot in slots for chunk in slot.take(captured.get(slot.parameter))))
+            take, combine = (Slot.take, result.append) if total is None else (Slot.take_term, result.add)
+            combine(Vector(chunk for slot in slots for chunk in take(slot, captured.get(slot.parameter))))
 
     def tied_parameters(self, first: int, last: int) -> list[list[tuple[int, int, int]]]:
         """Returns each copy's layer and, if that is within a range of layers, its slot in their part of the vector."""
@@ -237,32 +246,33 @@ class GradientLayout:
     def run_hooks(self, vector: Vector, scale: float) -> list[Tensor]:
         """Runs the parameter hooks on the whole gradient, and returns the slots that they have changed."""
         for slot in self._hooked:
-            if (gradient := slot.decode(vector.slice(slot.start, slot.end).copy(), scale)) is not None:
+            if (gradient := slot.decode(vector.slice(slot.start, slot.end).copy(), 0, scale)) is not None:
                 for hook in list(hooks(slot.parameter).values()):
                     gradient = gradient if (result := hook(gradient)) is None else result
                 values = Vector([gradient.detach().float().reshape(-1) / scale])
                 vector.slice(slot.start, slot.start + slot.elements).overwrite(values)
-        return [vector.slice(slot.start, slot.end).flatten() for slot in self._hooked]
+        return [vector.flatten(slot.start, slot.end) for slot in self._hooked]
 
     def squared_norms(self, first: int, last: int, part: Vector) -> dict[int, float]:
         """Returns the squared gradient norm of each parameter in a range of layers, by slot. A tied one counts once."""
         return {
-            slot.start: _squared_norm(contents.slice(0, slot.elements).flatten())
-            for slot, contents in self._split(first, last, part)
+            slot.start: _squared_norm(part.flatten(start, start + slot.elements))
+            for slot, start in self._starts(first, last)
             if slot.start not in self._originals
         }
 
     def assign(self, first: int, last: int, part: Vector, hooked: list[Tensor], scale: float) -> None:
         """Sets the gradients of a range of layers from their `part` of the vector and the result of `run_hooks`."""
         replaced = {slot.start: contents for slot, contents in zip(self._hooked, hooked, strict=True)}
-        for slot, contents in self._split(first, last, part):
+        for slot, start in self._starts(first, last):
             if (replacement := replaced.get(self._originals.get(slot.start, slot.start))) is not None:
-                contents.overwrite(Vector([replacement]))
-            slot.parameter.grad = slot.decode(contents, scale)
+                slot.within(part, start).overwrite(Vector([replacement]))
+            slot.parameter.grad = slot.decode(part, start, scale)
 
-    def _split(self, first: int, last: int, part: Vector) -> Iterator[tuple[Slot, Vector]]:
+    def _starts(self, first: int, last: int) -> list[tuple[Slot, int]]:
+        """Returns the slots of a range of layers, each with its position in their part of the vector."""
         slots = self._slots(first, last)
-        return ((slot, part.slice(slot.start - slots[0].start, slot.end - slots[0].start)) for slot in slots)
+        return [(slot, slot.start - slots[0].start) for slot in slots]
 
     def _slots(self, first: int, last: int) -> list[Slot]:
         return [slot for slots in self._layers[first:last] for slot in slots]

@@ -58,6 +58,9 @@ class _Origin:
     divisor: float | None = None
 
 
+_NO_ORIGIN = _Origin()
+
+
 def trace(loss: Callable[[], Tensor], samples: int) -> tuple[Tensor, list[tuple[Term, Tensor]]]:
     """Evaluates the loss of a micro-batch. Returns it and the terms that contribute to it, each with its tensor."""
     tracer = _Tracer(samples)
@@ -91,7 +94,7 @@ class _Tracer(Interceptor):
         self._has_read_zero = False
 
     def intercept(self, name: str, function: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
-        origin = self._merge_origins(tensors([args, kwargs]))
+        origin = self._merge_origins(tensors([args, kwargs])) if self._origins else _NO_ORIGIN
         if len(args) == 2 and name in _DIVISIONS:
             args, origin = self._divide(args[0], args[1], origin)
         elif len(args) == 2 and name in _PRODUCTS:
@@ -109,12 +112,14 @@ class _Tracer(Interceptor):
                 return self._add_term(name, function, args or (kwargs["input"],), kwargs, result, origin)
             if not result.requires_grad and (reduces or (name in ("sub", "rsub") and origin.count is not None)):
                 origin = _Origin(count=float(result.abs()))
-        if origin != _Origin():
+        if origin is not _NO_ORIGIN and origin != _NO_ORIGIN:
             self._origins.update(dict.fromkeys(outputs, origin))
         return result
 
     def _merge_origins(self, operands: list[Tensor]) -> _Origin:
         origins = [self._origins[operand] for operand in operands if operand in self._origins]
+        if not origins:
+            return _NO_ORIGIN
         if terms := frozenset(index for origin in origins for index in origin.terms):
             return _Origin(terms)
         count = max((origin.count for origin in origins if origin.count is not None), default=None)

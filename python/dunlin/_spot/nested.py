@@ -32,7 +32,7 @@ def _collect_leaves(items: Iterable[Any], found: list[Any]) -> None:
 
 def tensors(value: Any) -> list[Tensor]:
     """Returns the tensors in `value`."""
-    return [leaf for leaf in leaves(value) if isinstance(leaf, Tensor)]
+    return [value] if isinstance(value, Tensor) else [leaf for leaf in leaves(value) if isinstance(leaf, Tensor)]
 
 
 def differentiable(value: Any) -> list[Tensor]:

@@ -204,9 +204,11 @@ def _explaining_mismatch(optimizer: Optimizer, errors: Any) -> Iterator[None]:
 def plain_values(values: dict[str, Any]) -> dict[str, Any]:
     """Returns copies of those values that are scalars, tuples of scalars, or tensors other than parameters."""
     return {
-        name: value.detach().clone() if type(value) is Tensor else value
+        name: value.detach().clone() if kind is Tensor else value
         for name, value in values.items()
-        if type(value) is Tensor or _SCALARS.issuperset(map(type, value if type(value) is tuple else [value]))
+        if (kind := type(value)) in _SCALARS
+        or kind is Tensor
+        or (kind is tuple and _SCALARS.issuperset(map(type, value)))
     }
 
 

@@ -2,7 +2,7 @@
 
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Iterator
-from itertools import accumulate, pairwise
+from itertools import pairwise
 from typing import TypeAlias
 
 import numpy as np
@@ -23,8 +23,12 @@ class Vector:
     """A concatenation of one-dimensional tensors, which stay where PyTorch has allocated them."""
 
     def __init__(self, chunks: Iterable[Chunk]) -> None:
-        self._chunks = [chunk for chunk in chunks if chunk.numel()]
-        self._offsets = list(accumulate((chunk.numel() for chunk in self._chunks), initial=0))
+        self._chunks: list[Chunk] = []
+        self._offsets = [0]
+        for chunk in chunks:
+            if length := chunk.numel():
+                self._chunks.append(chunk)
+                self._offsets.append(self._offsets[-1] + length)
 
     def __len__(self) -> int:
         return self._offsets[-1]
@@ -37,9 +41,9 @@ class Vector:
         """Switches all chunks to dense storage, and returns a view of it."""
         return Vector(map(_dense, self._chunks))
 
-    def flatten(self) -> Tensor:
-        """Returns the values as one tensor. It is a view if there is one chunk, and otherwise a copy."""
-        chunks = list(map(_dense, self._chunks))
+    def flatten(self, start: int = 0, end: int | None = None) -> Tensor:
+        """Returns a range of the values as one tensor. It is a view if they are in one chunk, and otherwise a copy."""
+        chunks = list(map(_dense, self._views(start, len(self) if end is None else end)))
         if len(chunks) <= 1:
             return chunks[0] if chunks else torch.empty(0, dtype=torch.float32)
         device = max(chunks, key=Tensor.numel).device
@@ -55,9 +59,11 @@ class Vector:
             if isinstance(target, _Compact) and target.add_compact(source):
                 continue
             values, start = _dense(target), 0
-            for block in source.blocks() if isinstance(source, _Compact) else [source]:
-                part = values if block.shape == values.shape else values[start : start + len(block)]
-                part.add_(block.to(values.device))
+            if not isinstance(source, _Compact):
+                values.add_(source if values.is_cpu and source.is_cpu else source.to(values.device))
+                continue
+            for block in source.blocks():
+                values[start : start + len(block)].add_(block.to(values.device))
                 start += len(block)
 
     def overwrite(self, other: "Vector") -> None:
@@ -101,6 +107,8 @@ class Vector:
     def _views(self, start: int, end: int) -> list[Chunk]:
         first, last = bisect_right(self._offsets, start) - 1, bisect_left(self._offsets, end)
         views = self._chunks[first:last]
+        if len(views) == 1 and end - start < self._offsets[last] - self._offsets[first]:
+            return [_dense(views[0])[start - self._offsets[first] : end - self._offsets[first]]]
         if views and end < self._offsets[last]:
             views[-1] = _dense(views[-1])[: end - self._offsets[last - 1]]
         if views and start > self._offsets[first]:
