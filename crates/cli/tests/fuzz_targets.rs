@@ -6,6 +6,7 @@
 #![allow(clippy::duplicate_mod, reason = "the targets are separate programs that share a module")]
 
 use dunlin::rng::{Stream, stream};
+use mutate::mutate;
 use std::path::Path;
 
 /// Stands in for the macro of libFuzzer, whose crate name the root of this binary takes.
@@ -39,43 +40,35 @@ mod spottrace;
 #[path = "../../../fuzz/fuzz_targets/svmlight.rs"]
 mod svmlight;
 
+#[path = "../../../fuzz/mutate.rs"]
+mod mutate;
+
 type Target = fn(&[u8]);
 
-const TARGETS: &[(&str, Target)] = &[
-    ("csv", csv::run),
-    ("docword", docword::run),
-    ("frame", frame::run),
-    ("idx", idx::run),
-    ("lane", lane::run),
-    ("mtx", mtx::run),
-    ("ratings", ratings::run),
-    ("spotprices", spotprices::run),
-    ("spotprofile", spotprofile::run),
-    ("spottrace", spottrace::run),
-    ("svmlight", svmlight::run),
+/// The name of each target, the minimum number of files in its corpus, and its function.
+const TARGETS: &[(&str, usize, Target)] = &[
+    ("csv", 3, csv::run),
+    ("docword", 3, docword::run),
+    ("frame", 2, frame::run),
+    ("idx", 3, idx::run),
+    ("lane", 2, lane::run),
+    ("mtx", 5, mtx::run),
+    ("ratings", 4, ratings::run),
+    ("spotprices", 6, spotprices::run),
+    ("spotprofile", 8, spotprofile::run),
+    ("spottrace", 8, spottrace::run),
+    ("svmlight", 5, svmlight::run),
 ];
-
-fn mutate(rng: &mut Stream, bytes: &mut Vec<u8>) {
-    for _ in 0..1 + rng.below(5) {
-        let index = rng.below(bytes.len().max(1));
-        match rng.below(4) {
-            _ if bytes.is_empty() => bytes.push(rng.next() as u8),
-            0 => bytes[index] = rng.next() as u8,
-            1 => bytes[index] ^= 1 << rng.below(8),
-            2 => bytes.truncate(index),
-            _ => bytes.insert(index, b"\n\t ,:;\"-19.e\0\xff"[rng.below(14)]),
-        }
-    }
-}
 
 #[test]
 fn targets_pass_on_mutated_corpora() {
     let corpora = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../fuzz/corpus");
     assert_eq!(std::fs::read_dir(&corpora).unwrap().count(), TARGETS.len(), "every corpus needs an entry");
-    for &(name, run) in TARGETS {
+    for &(name, min_files, run) in TARGETS {
         let mut paths: Vec<_> =
             std::fs::read_dir(corpora.join(name)).unwrap().map(|file| file.unwrap().path()).collect();
         paths.sort();
+        assert!(paths.len() >= min_files, "{name}: {paths:?}");
         for (index, path) in paths.iter().enumerate() {
             let original = std::fs::read(path).unwrap();
             run(&original);
@@ -85,6 +78,20 @@ fn targets_pass_on_mutated_corpora() {
                 let outcome = std::panic::catch_unwind(|| run(&bytes));
                 assert!(outcome.is_ok(), "{}, seed {seed}: {bytes:?}", path.display());
             }
+        }
+    }
+}
+
+#[test]
+fn manifests_list_every_target() {
+    for manifest in
+        [include_str!("../../../fuzz/Cargo.toml"), include_str!("../../../tests/fuzz-targets/Cargo.toml")]
+    {
+        for (name, ..) in TARGETS {
+            assert!(
+                manifest.contains(&format!("fuzz_targets/{name}.rs")),
+                "{name} is missing from {manifest}"
+            );
         }
     }
 }
