@@ -1,6 +1,6 @@
 //! The contents of checkpoint files, which borrow the tables so that writing them needs no copy.
 
-use super::LaneState;
+use super::{FileEntry, LaneState};
 use crate::data::{ChunkLocation, ScratchFile};
 use crate::{Error, Result};
 use dunlin_store::Store;
@@ -127,17 +127,21 @@ impl<'a> FileContents<'a> {
         self.0.iter().map(|segment| segment.len() as u64).sum()
     }
 
-    /// Returns the [`checksum`](crate::table::io::checksum) of the file.
-    pub(super) fn checksum(&self) -> Result<String> {
+    /// Returns the manifest entry of the file, with its [`checksum`](crate::table::io::checksum).
+    pub(super) fn entry(&self, name: &str) -> Result<FileEntry> {
         let mut hasher = XxHash3_64::new();
         for segment in &self.0 {
             hasher.write(&segment.bytes()?);
         }
-        Ok(format!("{:016x}", hasher.finish()))
+        Ok(self.hashed_entry(name, &hasher))
     }
 
-    /// Writes the file to `store` and returns its checksum, which is computed on the way to avoid a second pass.
-    pub(super) fn upload(&self, store: &Store, name: &str) -> Result<String> {
+    fn hashed_entry(&self, name: &str, hasher: &XxHash3_64) -> FileEntry {
+        FileEntry { name: name.into(), bytes: self.size(), xxh3: format!("{:016x}", hasher.finish()) }
+    }
+
+    /// Writes the file to `store` and returns its entry, whose checksum is computed on the way to avoid a second pass.
+    pub(super) fn upload(&self, store: &Store, name: &str) -> Result<FileEntry> {
         let (hasher, hashed) = (RefCell::new(XxHash3_64::new()), Cell::new(0));
         store.upload(name, self.size(), |offset, length| {
             let part = self.read(offset as usize, length)?;
@@ -148,8 +152,8 @@ impl<'a> FileContents<'a> {
             Ok(part)
         })?;
         match hashed.get() == self.size() {
-            true => Ok(format!("{:016x}", hasher.into_inner().finish())),
-            false => self.checksum(), // The store requested the parts out of order.
+            true => Ok(self.hashed_entry(name, &hasher.into_inner())),
+            false => self.entry(name), // The store requested the parts out of order.
         }
     }
 
@@ -230,10 +234,10 @@ mod tests {
             (0..expected.len() + 1000).step_by(999).flat_map(|offset| contents.read(offset, 999).unwrap());
         assert_eq!(chunks.collect::<Vec<u8>>(), expected);
         assert_eq!(contents.size(), expected.len() as u64);
-        assert_eq!(contents.checksum().unwrap(), crate::table::io::checksum(&expected));
+        assert_eq!(contents.entry("lane").unwrap().xxh3, crate::table::io::checksum(&expected));
         let dir = crate::util::temp_dir::TempDir::new("contents").unwrap();
         let uploaded = contents.upload(&Store::open(dir.path()).unwrap(), "lane").unwrap();
-        assert_eq!(uploaded, contents.checksum().unwrap());
+        assert_eq!(uploaded, contents.entry("lane").unwrap());
         assert_eq!(std::fs::read(dir.path().join("lane")).unwrap(), expected);
         let mut ends = (0..expected.len()).step_by(7).chain([expected.len() - 1]);
         assert!(ends.all(|end| LaneState::from_file(&expected[..end]).is_err()));

@@ -260,8 +260,8 @@ fn upload_unless_shared(
     }
     comm.barrier()?;
     let is_shared = marker_path.exists();
-    let uploads: Option<Vec<FileEntry>> =
-        (!is_shared).then(|| files_to_write.iter().map(entry).collect::<Result<_>>()).transpose()?;
+    let entries = files_to_write.iter().map(|(name, contents)| contents.entry(name));
+    let uploads: Option<Vec<FileEntry>> = (!is_shared).then(|| entries.collect::<Result<_>>()).transpose()?;
     let messages = comm.all_gather(Message::new(&uploads, Buffer::new()))?;
     if comm.rank() == 0 {
         let _ = std::fs::remove_file(&marker_path); // Files that are not in the manifest are harmless.
@@ -298,13 +298,6 @@ pub(crate) fn write_start(
     Draft::new(take_over(run_dir, &mut run_writer)?, manifest.clone())?.commit()
 }
 
-fn entry((name, contents): &(String, FileContents)) -> Result<FileEntry> {
-    Ok(FileEntry { name: name.clone(), bytes: contents.size(), xxh3: contents.checksum()? })
-}
-
 fn write_files(store: &Store, files: &[(String, FileContents)]) -> Result<Vec<FileEntry>> {
-    let write = |(name, contents): &(String, FileContents)| {
-        Ok(FileEntry { name: name.clone(), bytes: contents.size(), xxh3: contents.upload(store, name)? })
-    };
-    files.iter().map(write).collect()
+    files.iter().map(|(name, contents)| contents.upload(store, name)).collect()
 }
