@@ -9,6 +9,7 @@
 //! RUN/checkpoints/epochs-000012/        or epochs-000012+00003, three clocks later
 //!   tables.safetensors     the shared tables, including solver state
 //!   best.safetensors       the best model so far, if it is retained
+//!   test-checksum.txt      identifies the test data of the best evaluation, if there is one
 //!   lane-0000.bin ...      a lane's local states, table rows and quantization residuals (postcard)
 //!   manifest.json          name, size and xxh3 of each file; written last (`checkpoint/manifest.rs`)
 //! ```
@@ -94,6 +95,9 @@ pub const TABLES: &str = "tables.safetensors";
 
 /// Name of the file of the best model so far.
 pub const BEST: &str = "best.safetensors";
+
+/// The file with the hexadecimal checksum of the best evaluation's test data.
+pub(crate) const TEST_CHECKSUM: &str = "test-checksum.txt";
 
 /// Returns the name of a lane's file.
 pub fn lane_file(lane: usize) -> String {
@@ -301,6 +305,19 @@ impl VerifiedCheckpoint {
     /// Returns whether the checkpoint includes the best model.
     pub fn has_best(&self) -> bool {
         self.manifest.files.iter().any(|entry| entry.name == BEST)
+    }
+
+    /// Returns the checksum of the best evaluation's test data, if the checkpoint has one.
+    pub(crate) fn test_checksum(&self) -> Result<Option<u64>> {
+        if !self.manifest.files.iter().any(|entry| entry.name == TEST_CHECKSUM) {
+            return Ok(None);
+        }
+        let path = self.verified_path(TEST_CHECKSUM)?;
+        let text =
+            std::fs::read_to_string(&path).map_err(Error::io(format!("cannot read {}", path.display())))?;
+        let damaged =
+            |error| Error::Damaged(format!("{}: {error}", self.location.join(TEST_CHECKSUM).display()));
+        u64::from_str_radix(&text, 16).map(Some).map_err(damaged)
     }
 
     /// Returns the serialized tables of the best model.

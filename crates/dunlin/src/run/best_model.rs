@@ -13,9 +13,6 @@ pub type MetricValues = BTreeMap<String, f64>;
 /// checkpointed there because [`Best`] and the manifest are released types, which cannot gain a field.
 const LATEST: &str = "latest ";
 
-/// The key with that prefix under which [`Best::metrics`] identifies the test data. Earlier releases stored none.
-pub(crate) const TEST_CHECKSUM: &str = "latest test checksum";
-
 /// The best evaluation so far, by one metric.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Best {

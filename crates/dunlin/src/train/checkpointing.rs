@@ -212,6 +212,9 @@ impl<'a> Checkpointer<'a> {
             };
             parts.push((checkpoint::TABLES.into(), tables));
             parts.extend(best_model.tables.iter().map(|tables| (checkpoint::BEST.into(), tables[..].into())));
+            if let Some(checksum) = best_model.test_checksum {
+                parts.push((checkpoint::TEST_CHECKSUM.into(), format!("{checksum:x}").into_bytes().into()));
+            }
         }
         let ended = stop_reason
             .filter(|stop_reason| ["converged", "until", "patience"].contains(stop_reason))

@@ -11,7 +11,7 @@ use super::state::TrainingState;
 use super::tables::has_replicas;
 use crate::checkpoint::{Position, VerifiedCheckpoint};
 use crate::run::Run;
-use crate::run::best_model::{Best, MetricValues, TEST_CHECKSUM, monitored_metric};
+use crate::run::best_model::{Best, MetricValues, monitored_metric};
 use crate::{Error, Result, Sums};
 use std::sync::Arc;
 
@@ -19,6 +19,8 @@ use std::sync::Arc;
 #[derive(Clone, Default)]
 pub(super) struct BestModel {
     pub(super) best: Option<Best>,
+    /// The checksum of the test data of that evaluation, if the run can be resumed.
+    pub(super) test_checksum: Option<u64>,
     pub(super) tables: Option<Arc<Vec<u8>>>,
 }
 
@@ -29,7 +31,7 @@ pub(super) struct EarlyStopping<'a> {
     /// The value of `best_model` at the last fully processed synchronization point.
     committed_best_model: BestModel,
     /// The checksum of the test data, once it has been needed.
-    test_checksum: Option<f64>,
+    test_checksum: Option<u64>,
 }
 
 impl<'a> EarlyStopping<'a> {
@@ -51,11 +53,11 @@ impl<'a> EarlyStopping<'a> {
         let monitored = if self.run.tracks_best() { monitored_metric(self.run, info, metrics) } else { None };
         let is_best = monitored
             .is_some_and(|monitored| Best::track(&mut self.best_model.best, monitored, epochs, metrics));
-        if is_best && self.test_checksum.is_none() {
-            self.test_checksum = test_checksum(state)?;
-        }
-        if let (Some(best), Some(checksum), true) = (&mut self.best_model.best, self.test_checksum, is_best) {
-            best.metrics.insert(TEST_CHECKSUM.into(), checksum);
+        if is_best && self.run.out.is_some() {
+            if self.test_checksum.is_none() {
+                self.test_checksum = test_checksum(state)?;
+            }
+            self.best_model.test_checksum = self.test_checksum;
         }
         if is_best && self.run.keeps_best() {
             // Free the previous model first. Only lanes with replicas recover from memory, and then need it.
@@ -96,9 +98,10 @@ impl<'a> EarlyStopping<'a> {
         let uses_test_metrics =
             |best: &&Best| self.run.keeps_best() || (self.run.tracks_best() && info.needs_test(&best.metric));
         let best = checkpoint.manifest.best.as_ref().filter(uses_test_metrics);
-        if let Some(earlier) = best.and_then(|best| best.metrics.get(TEST_CHECKSUM)) {
+        let stored_checksum = checkpoint.test_checksum()?;
+        if let Some(earlier) = best.and(stored_checksum) {
             self.test_checksum = test_checksum(state)?;
-            if self.test_checksum.is_some_and(|current| current != *earlier) {
+            if self.test_checksum.is_some_and(|current| current != earlier) {
                 return Err(Error::Usage(format!(
                     "cannot resume: the test data differs from that on which the best epoch of {} was evaluated; resume \
                      with the same --test, and use dunlin eval for other data",
@@ -109,7 +112,11 @@ impl<'a> EarlyStopping<'a> {
         // Load the retained tables only if this run maintains them; otherwise they would become stale.
         let needs_tables = state.comm.rank() == 0 && self.run.keeps_best() && checkpoint.has_best();
         let tables = if needs_tables { Some(checkpoint.best_tables()?) } else { None };
-        let best_model = BestModel { best: checkpoint.manifest.best.clone(), tables: tables.map(Arc::new) };
+        let best_model = BestModel {
+            best: checkpoint.manifest.best.clone(),
+            test_checksum: stored_checksum,
+            tables: tables.map(Arc::new),
+        };
         self.restore(best_model, checkpoint.has_best());
         Ok(())
     }
@@ -117,9 +124,9 @@ impl<'a> EarlyStopping<'a> {
     /// Adopts the best model of a run that is resumed or recovered. `has_tables` is whether its tables were
     /// retained. If the run must save the best model but those tables are missing, the best evaluation is
     /// discarded and tracking restarts.
-    pub(super) fn restore(&mut self, BestModel { best, tables }: BestModel, has_tables: bool) {
+    pub(super) fn restore(&mut self, model: BestModel, has_tables: bool) {
         let is_missing = self.run.keeps_best() && self.run.out.is_some() && !has_tables;
-        self.best_model = BestModel { best: best.filter(|_| !is_missing), tables };
+        self.best_model = BestModel { best: model.best.filter(|_| !is_missing), ..model };
     }
 
     pub(super) fn best_model(&self) -> &BestModel {

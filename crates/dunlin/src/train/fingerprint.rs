@@ -4,12 +4,10 @@
 //! The *blockwise* one hashes the checksums of the blocks, and is used for large datasets unless a stored run has
 //! the other format. Test data has a [`test_checksum`] instead, because it may change unless a run compares its metrics.
 
-use super::block_pool::is_validation;
 use super::state::TrainingState;
 use crate::Result;
 use crate::data::distributed::{Group, Part};
 use crate::data::{Block, Contents, Documents, Ratings, Rows};
-use dunlin_comm::collective::Op;
 use dunlin_params::blocks::{BlockHasher, checksum};
 
 /// The prefix that marks a fingerprint as blockwise.
@@ -42,28 +40,13 @@ pub(super) fn fingerprint_of(
 }
 
 /// Returns a checksum of the test data, if there is any. It is a sum over entries, so it does not depend on how the blocks
-/// are placed or split into cells, and it has 52 bits to be stored among metrics. All workers must call this.
-pub(super) fn test_checksum(state: &mut TrainingState) -> Result<Option<f64>> {
-    const MASK: u64 = (1 << 52) - 1;
-    if !state.source.pool.has_test() {
-        return Ok(None);
-    }
-    let mut sum = 0u64;
-    for lane in &state.lanes {
-        for index in 0..lane.held_out.len() {
-            let block = lane.held_out.get(index)?;
-            if !is_validation(&block) {
-                sum = sum.wrapping_add(sum_of_entry_hashes(&block, index % lane.held_out_cells == 0));
-            }
-        }
-    }
-    let mut total = [sum & MASK];
-    state.comm.all_reduce(&mut total, Op::Sum)?;
-    Ok(Some((total[0] & MASK) as f64))
+/// are placed or split into cells. All workers must call this.
+pub(super) fn test_checksum(state: &mut TrainingState) -> Result<Option<u64>> {
+    state.source.pool.has_test().then(|| state.sum_over_test_blocks(sum_of_entry_hashes)).transpose()
 }
 
 /// Every cell of a block repeats its labels, so only the first counts them.
-fn sum_of_entry_hashes(block: &Block, counts_labels: bool) -> u64 {
+fn sum_of_entry_hashes(block: &Block, cell: usize) -> u64 {
     let mut sum = 0u64;
     let mut add = |row: usize, column: u32, value: u32| {
         sum = sum.wrapping_add(checksum(bytemuck::cast_slice(&[row as u32, column, value])));
@@ -80,7 +63,7 @@ fn sum_of_entry_hashes(block: &Block, counts_labels: bool) -> u64 {
                 bytemuck::cast_slice(block.targets()),
                 bytemuck::cast_slice(block.weights()),
             ];
-            for (field, values) in (0..).zip(labels).filter(|_| counts_labels) {
+            for (field, values) in (0..).zip(labels).filter(|_| cell == 0) {
                 (block.first_row..).zip(values).for_each(|(row, value)| add(row, u32::MAX - field, *value));
             }
         }

@@ -10,7 +10,7 @@ use crate::strategy::scheduled;
 use crate::table::{Axis, Params, Replica};
 use crate::{Error, Result};
 
-/// Returns a filter for the checkpoint files that `rank` reads: the shared tables and the files of its own
+/// Returns a filter for the checkpoint files that `rank` reads: the shared files and those of its own
 /// lanes. If the checkpoint used another strategy, rows may be in any lane's file, so the rank reads them
 /// all.
 pub(super) fn needed_files(run: &Run, rank: usize) -> impl Fn(&Manifest, &str) -> bool {
@@ -18,7 +18,8 @@ pub(super) fn needed_files(run: &Run, rank: usize) -> impl Fn(&Manifest, &str) -
     move |manifest, name| {
         let is_hosted = hosted.clone().any(|lane| name == checkpoint::lane_file(lane));
         let is_partitioned_differently = manifest.run.strategy != run.strategy && !hosted.is_empty();
-        name == checkpoint::TABLES || is_hosted || (is_partitioned_differently && name != checkpoint::BEST)
+        let is_shared = [checkpoint::TABLES, checkpoint::TEST_CHECKSUM].contains(&name);
+        is_shared || is_hosted || (is_partitioned_differently && name != checkpoint::BEST)
     }
 }
 

@@ -1,5 +1,6 @@
 //! The model, data and progress of one worker, which the components of the training loop operate on.
 
+use super::block_pool::is_validation;
 use super::lane::Lane;
 use super::lane_state::LaneSerializer;
 use super::plan::Plan;
@@ -10,6 +11,7 @@ use super::tables::{is_partitioned, make_tables};
 use super::{Observer, Source};
 use crate::Result;
 use crate::checkpoint::Position;
+use crate::data::Block;
 use crate::model::DynAlgorithm;
 use crate::placement::Placement;
 use crate::run::Run;
@@ -17,6 +19,7 @@ use crate::strategy::async_rotation::order::{self, Visit};
 use crate::strategy::solo::SingleLane;
 use crate::strategy::{Lanes, Strategy};
 use crate::table::{Axis, Params, Replica};
+use dunlin_comm::collective::Op;
 use dunlin_comm::{Buffer, Comm, Locality, Message};
 use std::time::Duration;
 
@@ -176,5 +179,23 @@ impl<'a> TrainingState<'a> {
             0 => order::write(path, &self.visit_log_header(), &visits),
             _ => Ok(()),
         }
+    }
+
+    /// Returns the sum of `term(block, cell)` over the test data of all workers, modulo 2⁴⁸ so that the reduction cannot
+    /// overflow. All workers must call this.
+    pub(super) fn sum_over_test_blocks(&mut self, term: fn(&Block, usize) -> u64) -> Result<u64> {
+        const MASK: u64 = (1 << 48) - 1;
+        let mut sum = 0u64;
+        for lane in &self.lanes {
+            for index in 0..lane.held_out.len() {
+                let block = lane.held_out.get(index)?;
+                if !is_validation(&block) {
+                    sum = sum.wrapping_add(term(&block, index % lane.held_out_cells));
+                }
+            }
+        }
+        let mut total = [sum & MASK];
+        self.comm.all_reduce(&mut total, Op::Sum)?;
+        Ok(total[0] & MASK)
     }
 }

@@ -10,7 +10,6 @@ use crate::rng::stream;
 use crate::run::event::Event;
 use crate::train::block_pool::is_validation;
 use crate::train::state::TrainingState;
-use dunlin_comm::collective::Op;
 use std::borrow::Cow;
 use std::collections::BTreeSet;
 
@@ -81,7 +80,10 @@ impl Sampling {
             return Ok(Sampling::EXACT);
         }
         let test = match test_size {
-            Some(size) => Coverage::sample(size, count_test_rows(state)?),
+            Some(size) => {
+                let rows = state.sum_over_test_blocks(|block, _| used_rows(block) as u64)?;
+                Coverage::sample(size, rows as usize)
+            }
             None => Coverage::All,
         };
         Ok(Sampling { train, test })
@@ -127,19 +129,6 @@ impl Sampling {
 /// Returns a start that gives every row the same chance, even in a block that is shorter than the stride.
 fn random_start(block: &Block, cell: usize, stride: usize) -> usize {
     stream(0, "evaluation sample", &[block.id.into(), cell as u64]).below(stride)
-}
-
-/// Returns the [`used_rows`] of all test blocks. All workers must call this.
-fn count_test_rows(state: &mut TrainingState) -> Result<usize> {
-    let mut count = [0u64];
-    for lane in &state.lanes {
-        for index in 0..lane.held_out.len() {
-            let block = lane.held_out.get(index)?;
-            count[0] += if is_validation(&block) { 0 } else { used_rows(&block) as u64 };
-        }
-    }
-    state.comm.all_reduce(&mut count, Op::Sum)?;
-    Ok(count[0] as usize)
 }
 
 /// Returns the number of rows, documents or users with ratings.

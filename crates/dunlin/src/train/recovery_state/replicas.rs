@@ -36,6 +36,7 @@ struct RunProgress {
     /// The last checkpoint that is known to be complete.
     complete_checkpoint: Option<Position>,
     best: Option<Best>,
+    test_checksum: Option<u64>,
     /// Whether this worker has the tables of the best evaluation.
     has_tables: bool,
 }
@@ -74,13 +75,15 @@ impl ReplicaSnapshot {
         let lanes =
             lanes.map(|(lane, progress)| Some((lane.number, (progress, serializer.lane_state(lane).ok()?))));
         let lanes = lanes.collect::<Option<_>>()?;
-        let BestModel { best, tables: best_tables } = early_stopping.committed_best_model().clone();
+        let BestModel { best, test_checksum, tables: best_tables } =
+            early_stopping.committed_best_model().clone();
         let progress = RunProgress {
             position,
             reached: state.position,
             started_checkpoint: checkpointer.last_started(),
             complete_checkpoint: checkpointer.complete(),
             best,
+            test_checksum,
             has_tables: best_tables.is_some(),
         };
         Some(ReplicaSnapshot { progress, best_tables, lanes })
@@ -210,12 +213,19 @@ impl RecoveryPlan {
         checkpointer: &mut Checkpointer,
         early_stopping: &mut EarlyStopping,
     ) -> Result<()> {
-        let RunProgress { position, started_checkpoint, complete_checkpoint, best, has_tables, .. } =
-            self.progress;
+        let RunProgress {
+            position,
+            started_checkpoint,
+            complete_checkpoint,
+            best,
+            test_checksum,
+            has_tables,
+            ..
+        } = self.progress;
         state.position = position;
         checkpointer.restore(started_checkpoint, complete_checkpoint);
         // If rank 0 was replaced, it lacks the tables of the best model, so tracking may restart.
-        early_stopping.restore(BestModel { best, tables: self.best_tables }, has_tables);
+        early_stopping.restore(BestModel { best, test_checksum, tables: self.best_tables }, has_tables);
         for (lane, (number, (saved, is_copy))) in state.lanes.iter_mut().zip(self.lanes) {
             if lane.number != number {
                 return Err(Error::Damaged(format!(
