@@ -9,6 +9,8 @@ use std::ops::Range;
 const TEMPORARY_COPIES: f64 = 2.0;
 /// The relative difference up to which two estimated step times count as equal. A profile is less precise than that.
 const TIME_TOLERANCE: f64 = 0.02;
+/// The relative difference up to which two memory sizes count as equal. Reports from identical machines differ slightly.
+pub(crate) const MEMORY_TOLERANCE: f64 = 0.02;
 /// The minimum relative saving of peak memory for which another partition is considered.
 const MIN_SAVING: f64 = 0.05;
 

@@ -13,7 +13,7 @@ use crate::layout_policy::Stage;
 use crate::partition::{LayerSums, Partition, best_partition, intersection};
 use crate::planner::DEFAULT_PAUSE_MS;
 use crate::profile::{LayerProfile, LinkProfile, ModelProfile};
-use crate::stage_memory::StageMemory;
+use crate::stage_memory::{MEMORY_TOLERANCE, StageMemory};
 use std::collections::VecDeque;
 use std::ops::Range;
 
@@ -31,8 +31,6 @@ const MAX_PREDICTION_ERROR: f64 = 0.1;
 const MAX_HISTORY: usize = 8;
 /// Number of iterations that fit the costs to the measurements.
 const FIT_ITERATIONS: usize = 1000;
-/// The part of the memory for which stages were chosen below which they are replaced.
-const MIN_MEMORY_RATIO: f64 = 0.98;
 /// The lower bound of all times and costs in seconds, which keeps their ratios finite.
 const EPSILON_S: f64 = 1e-6;
 
@@ -108,7 +106,8 @@ impl StageBalancer {
     /// have less memory.
     pub(super) fn start_layout(&mut self, planned: Vec<Stage>) {
         self.planned = partition_of(&planned);
-        if planned.len() != self.stages.len() || self.memory.limit < MIN_MEMORY_RATIO * self.stages_limit {
+        let has_less_memory = self.memory.limit < (1.0 - MEMORY_TOLERANCE) * self.stages_limit;
+        if planned.len() != self.stages.len() || has_less_memory {
             (self.stages, self.stages_limit) = (planned, self.memory.limit);
         }
         (self.measurements, self.history, self.backoff) = (Measurements::default(), Vec::new(), 0);

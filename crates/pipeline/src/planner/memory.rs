@@ -4,14 +4,11 @@
 //! fastest layout, so one small machine cannot slow down or stop a run.
 
 use super::Planner;
-use crate::stage_memory::StageMemory;
+use crate::stage_memory::{MEMORY_TOLERANCE, StageMemory};
 use std::collections::BTreeMap;
 
-/// The relative difference up to which two sizes count as equal. Reports from identical machines differ slightly.
-const TOLERANCE: f64 = 0.02;
-
 fn is_close(mib: u64, other_mib: u64) -> bool {
-    mib.abs_diff(other_mib) as f64 <= TOLERANCE * other_mib as f64
+    mib.abs_diff(other_mib) as f64 <= MEMORY_TOLERANCE * other_mib as f64
 }
 
 impl Planner {
