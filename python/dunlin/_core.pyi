@@ -8,6 +8,7 @@ from typing import Any, TypedDict
 import numpy as np
 from numpy.typing import NDArray
 
+MAX_BLOCKS: int
 VERSION: str
 
 Float32s = NDArray[np.float32]

@@ -44,5 +44,7 @@ mod _core {
     use crate::watchdog::{StallTimer, report_progress, report_status};
 
     #[pymodule_export]
+    const MAX_BLOCKS: usize = crate::options::MAX_BLOCKS;
+    #[pymodule_export]
     const VERSION: &str = env!("CARGO_PKG_VERSION");
 }

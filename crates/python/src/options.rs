@@ -5,7 +5,7 @@ use dunlin::{Error, Result};
 use pyo3::prelude::*;
 use std::collections::BTreeMap;
 
-const MAX_BLOCKS: usize = 1_000_000;
+pub(crate) const MAX_BLOCKS: usize = 1_000_000;
 
 /// Options for reading data, by name. Their values have the syntax of the equivalent CLI flags.
 pub(crate) type Flags = BTreeMap<String, Vec<String>>;

@@ -19,8 +19,6 @@ from .. import _core
 from .._messages import translate
 from .._train import Callback, Model, convergence_advice, fit
 
-_MAX_BLOCKS = 1_000_000
-
 
 class Estimator(BaseEstimator):
     """An estimator that validates its input and trains with `n_jobs` threads."""
@@ -97,7 +95,7 @@ class Estimator(BaseEstimator):
             data,
             test=None,
             # A mini-batch takes whole blocks from every worker.
-            flags={} if batches is None else {"blocks": [str(min(batches * workers, _MAX_BLOCKS))]},
+            flags={} if batches is None else {"blocks": [str(min(batches * workers, _core.MAX_BLOCKS))]},
             workers=workers,
             epochs=limit + setup_epochs if limit is not None and limit > 0 else limit,
             seed=self._seeds()[0] if seed is None else seed,
