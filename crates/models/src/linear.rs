@@ -196,15 +196,14 @@ pub(crate) fn mean_metric(name: &'static str, total: f64, count: f64) -> Option<
     (count > 0.0).then(|| (name, total / count))
 }
 
-/// Returns the test metrics, computed from the sums `rows`, `known` (class seen in training), `correct` and,
-/// for probabilistic models, `loss`. Metrics without any rows to average over are omitted, and
+/// Returns the test metrics, computed from the sums `rows`, `known` (class seen in training), `correct` and
+/// `loss`. Metrics without any rows to average over are omitted, and
 /// `test_unseen_labels` is present only if such rows exist.
 pub(crate) fn test_metrics(test: &Sums) -> Vec<(&'static str, f64)> {
     let [rows, known_class_rows, correct_rows] = ["rows", "known", "correct"].map(|name| test.get(name));
-    let has_loss = test.iter().any(|(name, _)| name == "loss");
     let metrics = [
         mean_metric("test_accuracy", correct_rows, rows),
-        mean_metric("test_log_loss", test.get("loss"), known_class_rows).filter(|_| has_loss),
+        mean_metric("test_log_loss", test.get("loss"), known_class_rows),
         (rows > known_class_rows).then_some(("test_unseen_labels", rows - known_class_rows)),
     ];
     metrics.into_iter().flatten().collect()

@@ -368,7 +368,7 @@ impl Algorithm for Softmax {
     }
 
     fn training_sums(&self, params: &Params) -> Option<Sums> {
-        self.preconditioned?.training_sums(params, "loss")
+        self.preconditioned?.training_sums(params)
     }
 
     fn metrics(&self, train: &Sums, test: Option<&Sums>, params: &Params) -> Measured {

@@ -127,9 +127,6 @@ pub struct Svm {
 /// Index of the weight table, which has shape (features + bias, 1 or classes).
 pub const WEIGHTS: usize = 0;
 
-/// The key under which the loss is summed over rows.
-const HINGE_LOSS: &str = "hinges";
-
 impl Svm {
     fn plan(&self, context: &TrainingContext) -> Plan {
         let weights = TableSpec::new("weights", self.weight_rows(), self.weight_columns());
@@ -340,7 +337,7 @@ impl Algorithm for Svm {
         sums.add("known", totals.known_class_rows);
         sums.add("correct", totals.correct_rows);
         sums.add(
-            HINGE_LOSS,
+            "loss",
             match self.config.loss {
                 Loss::Hinge => totals.hinge,
                 Loss::SquaredHinge => totals.squared_hinge,
@@ -357,13 +354,12 @@ impl Algorithm for Svm {
     }
 
     fn training_sums(&self, params: &Params) -> Option<Sums> {
-        self.preconditioned?.training_sums(params, HINGE_LOSS)
+        self.preconditioned?.training_sums(params)
     }
 
     fn metrics(&self, train: &Sums, test: Option<&Sums>, params: &Params) -> Measured {
         let (penalty, dual_objective) = self.penalty_and_bound(train, params);
-        let loss = train.get(if self.sharded().is_some() { "loss" } else { HINGE_LOSS });
-        let primal_objective = self.config.c * loss + penalty;
+        let primal_objective = self.config.c * train.get("loss") + penalty;
         let mut metrics = vec![
             ("train_objective", primal_objective),
             ("dual_objective", dual_objective),
@@ -373,7 +369,8 @@ impl Algorithm for Svm {
             ),
             ("train_accuracy", mean_per_row(train, "correct")),
         ];
-        metrics.extend(test.into_iter().flat_map(test_metrics));
+        // The summed loss is a hinge loss, not a log loss.
+        metrics.extend(test.into_iter().flat_map(test_metrics).filter(|(name, _)| *name != "test_log_loss"));
         Measured { converged: is_within_tolerance(&metrics, self.config.tolerance), metrics }
     }
 

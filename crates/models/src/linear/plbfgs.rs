@@ -331,15 +331,15 @@ impl Plbfgs {
         (self.penalty(params, &weights), State::load(params).lower_bound)
     }
 
-    /// Implements [`Algorithm::training_sums`](dunlin::Algorithm::training_sums) for a model that sums its loss under
-    /// the key `loss`. The values are those of the best point before it was rounded to single precision.
-    pub(crate) fn training_sums(&self, params: &Params, loss: &'static str) -> Option<Sums> {
+    /// Implements [`Algorithm::training_sums`](dunlin::Algorithm::training_sums). The values are those of the best point
+    /// before it was rounded to single precision.
+    pub(crate) fn training_sums(&self, params: &Params) -> Option<Sums> {
         let state = State::load(params);
         (state.is_initialized() && state.error_rate < NOT_EVALUATED).then(|| {
             let mut sums = Sums::default();
             sums.add("rows", state.total_weight);
             sums.add("correct", (1.0 - state.error_rate) * state.total_weight);
-            sums.add(loss, (state.best_objective - self.penalty_and_bound(params).0) / self.objective.c);
+            sums.add("loss", (state.best_objective - self.penalty_and_bound(params).0) / self.objective.c);
             sums
         })
     }

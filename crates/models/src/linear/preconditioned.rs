@@ -75,8 +75,8 @@ impl Preconditioned {
     }
 
     /// `loss` is the key under which the model sums its loss.
-    pub(crate) fn training_sums(&self, params: &Params, loss: &'static str) -> Option<Sums> {
-        self.plbfgs()?.training_sums(params, loss)
+    pub(crate) fn training_sums(&self, params: &Params) -> Option<Sums> {
+        self.plbfgs()?.training_sums(params)
     }
 
     /// Returns the penalty and a lower bound on the optimum, given the sums over the training rows.
