@@ -355,6 +355,12 @@ pub trait Algorithm: Sized + Send + Sync + 'static {
         self.survey(data.lanes, data.seed, &mut |lane, visit| data.broadcast_lane(lane, visit))
     }
 
+    /// Returns the name of the setting with the size of a mini-batch, if [`Algorithm::survey`] requests a clock for each. The
+    /// engine then reports mini-batches that are much larger.
+    fn batch_setting(&self) -> Option<&'static str> {
+        None
+    }
+
     /// Reorders the rows of a training block for `step`. Called once before `begin`, and not for test blocks.
     /// The order must depend only on the block and the seed.
     #[doc(alias = "reorder_rows")]
@@ -428,6 +434,12 @@ pub trait Algorithm: Sized + Send + Sync + 'static {
     #[doc(alias = "evaluate")]
     fn measure(&self, unit: &Unit, params: &Params, local: Option<&Self::Local>, sums: &mut Sums);
 
+    /// Evaluates this model, the parent in `start`, on a held-out block with the columns of the new model. Returns false if
+    /// it cannot; [`Algorithm::measure`] then gets the block without the columns that the parent lacks.
+    fn measure_as_parent(&self, _start: &WarmStart, _block: &Block, _sums: &mut Sums) -> bool {
+        false
+    }
+
     /// Returns whether [`Algorithm::measure_rows`] covers everything that the training metrics need from the
     /// rotating tables. Without held-out data, `rotation` then evaluates each row on the worker that holds it
     /// instead of gathering the tables, and `measure` and `metrics` must not read those tables.
@@ -491,6 +503,13 @@ pub trait Algorithm: Sized + Send + Sync + 'static {
     /// for models that take longer to evaluate a row than to train on it.
     fn test_sample_size(&self) -> Option<usize> {
         None
+    }
+
+    /// Returns whether the final training metrics come from an extra pass, in which [`Algorithm::measure`] gets the training
+    /// blocks without their state. This is for models whose state only approximates what `predict` computes. It has no effect
+    /// under `rotation`, or if the run keeps its best model.
+    fn refits_training_rows(&self) -> bool {
+        false
     }
 
     /// Returns the parts of the saved tables that inference and [`Algorithm::readable`] need at a time.

@@ -90,6 +90,11 @@ impl WarmStart {
         &self.shape
     }
 
+    /// Returns the number of columns of the new model, which include the parent's.
+    pub fn column_count(&self) -> usize {
+        self.columns.len()
+    }
+
     /// Returns the parent's index of a column (feature, item, word), or `None` if the column is new.
     pub fn column(&self, column: usize) -> Option<usize> {
         known(&self.columns, column)

@@ -52,6 +52,8 @@ pub(crate) trait DynAlgorithm: Send + Sync {
     fn needs_merged_tables(&self) -> bool;
     /// Calls [`Algorithm::survey_lanes`].
     fn survey_lanes(&self, data: &mut Survey) -> Result<usize>;
+    /// Calls [`Algorithm::batch_setting`].
+    fn batch_setting(&self) -> Option<&'static str>;
     /// Calls [`Algorithm::arrange`].
     fn arrange(&self, block: &mut Block, seed: u64);
     /// Calls [`Algorithm::begin`].
@@ -68,6 +70,8 @@ pub(crate) trait DynAlgorithm: Send + Sync {
     fn sharded(&self) -> Option<&dyn DynSharded>;
     /// Calls [`Algorithm::measure`].
     fn measure(&self, unit: &Unit, params: &Params, local: Option<&LocalState>, sums: &mut Sums);
+    /// Calls [`Algorithm::measure_as_parent`].
+    fn measure_as_parent(&self, start: &WarmStart, block: &Block, sums: &mut Sums) -> bool;
     /// Calls [`Algorithm::measures_rows`].
     fn measures_rows(&self) -> bool;
     /// Calls [`Algorithm::measure_rows`].
@@ -90,6 +94,8 @@ pub(crate) trait DynAlgorithm: Send + Sync {
     fn evaluation_sample_size(&self) -> Option<usize>;
     /// Calls [`Algorithm::test_sample_size`].
     fn test_sample_size(&self) -> Option<usize>;
+    /// Calls [`Algorithm::refits_training_rows`].
+    fn refits_training_rows(&self) -> bool;
     /// Calls [`Algorithm::table_access`].
     fn table_access(&self) -> TableAccess;
     /// Calls [`Algorithm::class_scores`].
@@ -193,6 +199,10 @@ impl<A: Algorithm> DynAlgorithm for ErasedAlgorithm<A> {
         self.algorithm.survey_lanes(data)
     }
 
+    fn batch_setting(&self) -> Option<&'static str> {
+        self.algorithm.batch_setting()
+    }
+
     fn arrange(&self, block: &mut Block, seed: u64) {
         self.algorithm.arrange(block, seed);
     }
@@ -230,6 +240,10 @@ impl<A: Algorithm> DynAlgorithm for ErasedAlgorithm<A> {
             Some((solver, state)) => solver.measure(unit.block, state, unit.counts_rows, sums),
             None => self.algorithm.measure(unit, params, local.map(LocalState::get), sums),
         }
+    }
+
+    fn measure_as_parent(&self, start: &WarmStart, block: &Block, sums: &mut Sums) -> bool {
+        self.algorithm.measure_as_parent(start, block, sums)
     }
 
     fn measures_rows(&self) -> bool {
@@ -274,6 +288,10 @@ impl<A: Algorithm> DynAlgorithm for ErasedAlgorithm<A> {
 
     fn test_sample_size(&self) -> Option<usize> {
         self.algorithm.test_sample_size()
+    }
+
+    fn refits_training_rows(&self) -> bool {
+        self.algorithm.refits_training_rows()
     }
 
     fn table_access(&self) -> TableAccess {
