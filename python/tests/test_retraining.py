@@ -249,8 +249,18 @@ def test_lda_keeps_its_topics_and_learns_new_words(lanes: int) -> None:
     assert child.table("word_topic").sum() == 120 * 30
     expected = parent.evaluate(old)["heldout_loglik_per_token"]
     assert child.metrics["parent_heldout_loglik_per_token"] == pytest.approx(expected, rel=0.01)
-    with pytest.warns(RuntimeWarning, match=r"the parent's likelihood skips the 2\d% of the held-out tokens"):
-        dunlin.train("lda", new, new, parent=parent, epochs=1, workers=lanes, lanes=lanes)
+
+
+@pytest.mark.parametrize("lanes", [1, 2])
+@pytest.mark.parametrize("name", ["lda", "lda-vb"])
+@pytest.mark.parametrize("word", ["a", "c"])
+def test_a_parent_scores_new_words_by_its_prior(word: str, name: str, lanes: int) -> None:
+    new = pd.DataFrame(np.random.default_rng(1).poisson([1, 2, 3, 4], (50, 4)), columns=list("abcd"))
+    old, test = new[["d", "b", "c"]], new * (new.columns == word)
+    parent = dunlin.train(name, old, set={"topics": 1, "beta": 5}, epochs=2)
+    child = dunlin.train(name, new, test, parent=parent, epochs=1, workers=lanes, lanes=lanes)
+    expected = np.log((old.sum().get(word, 0) + 5) / (old.to_numpy().sum() + 4 * 5))
+    assert child.metrics["parent_heldout_loglik_per_token"] == pytest.approx(expected, rel=1e-5)
 
 
 @pytest.mark.filterwarnings("ignore::dunlin.DataWarning")

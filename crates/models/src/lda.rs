@@ -29,6 +29,7 @@ mod assignments;
 mod dense;
 mod details;
 mod mh;
+pub(crate) mod options;
 mod prior;
 mod proportions;
 pub(crate) mod quality;
@@ -50,6 +51,7 @@ use dunlin::{Algorithm, Axis, Block, Error, Merge, Params, Result, Shape, Sums, 
 use dunlin_math::isa::{self, Isa};
 use dunlin_math::simd;
 use mh::TokensByWord;
+use options::{Inference, Options};
 use prior::Prior;
 use quality::LogRisingFactorial;
 use serde::{Deserialize, Serialize};
@@ -58,7 +60,7 @@ use std::sync::Arc;
 use warm_start::ParentTopics;
 
 /// The entry in [`crate::MODELS`].
-pub(crate) const MODEL: dunlin::model::Model = dunlin::model::model::<Lda>();
+pub(crate) const MODEL: dunlin::model::Model = dunlin::model::model_with::<Lda, Options>();
 
 /// The index of the word-topic count table, with shape (words, topics).
 pub const WORD_TOPIC: usize = 0;
@@ -88,8 +90,7 @@ pub enum Sampler {
 }
 
 /// Settings of [`Lda`].
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields, default)]
+#[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct Config {
     /// Number of topics, 1 to 65,535. Default 100.
     pub topics: usize,
@@ -127,6 +128,7 @@ impl Default for Config {
 #[derive(Clone, Debug)]
 pub struct Lda {
     config: Config,
+    inference: Inference,
     words: usize,
     documents: usize,
     tokens: usize,
@@ -162,6 +164,7 @@ impl Algorithm for Lda {
         let [document_terms, word_terms] = [config.alpha, config.beta].map(LogRisingFactorial::new);
         let model = Lda {
             config,
+            inference: Inference::of_config(),
             words,
             documents,
             tokens,
@@ -294,8 +297,14 @@ impl Algorithm for Lda {
                 sums.add("tokens", local.tokens() as f64);
                 local.history.add_to(sums);
             }
-            None => self.document_fitter(params).add_held_out_loglik(unit.block, documents, sums),
+            None => self.document_fitter(params, None).add_held_out_loglik(unit.block, documents, sums),
         }
+    }
+
+    fn measure_as_parent(&self, start: &WarmStart, block: &Block, sums: &mut Sums) -> bool {
+        let Contents::Documents(documents) = &block.contents else { return false };
+        self.document_fitter(start.params(), Some(start)).add_held_out_loglik(block, documents, sums);
+        true
     }
 
     fn test_sample_size(&self) -> Option<usize> {
@@ -336,7 +345,7 @@ impl Algorithm for Lda {
 
     /// Predicts each document's topic proportions, with the topics held fixed.
     fn predict(&self, block: &Block, params: &Params, out: &mut dyn FnMut(usize, &[f32])) -> Result<()> {
-        self.document_fitter(params).proportions(documents(block)?, out);
+        self.document_fitter(params, None).proportions(documents(block)?, self.inference, out);
         Ok(())
     }
 

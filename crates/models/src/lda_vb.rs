@@ -29,9 +29,10 @@ mod document;
 mod tests;
 mod topics;
 
+use crate::lda::options::Inference;
 use crate::lda::quality::{DocumentFitter, test_sample_size, unigram_baseline};
 use crate::plateau::{History, Plateau};
-use document::{EStep, EStepOptions, Posterior};
+use document::{EStep, EStepOptions, Posterior, Predict};
 use dunlin::algorithm::metadata::ModelInfo;
 use dunlin::algorithm::warm_start::{Absent, RowInitializer, WarmStart, WarmStartRules};
 use dunlin::algorithm::{Baseline, Build, LaneBlocks, Measured, Plan, Settings, TrainingContext};
@@ -41,6 +42,7 @@ use dunlin::{Algorithm, Axis, Block, Error, Params, Result, Shape, Sums, TableSp
 use dunlin_math::isa;
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
+use topics::TopicTotals;
 
 /// The entry in [`crate::MODELS`].
 pub(crate) const MODEL: dunlin::model::Model = dunlin::model::model_with::<LdaVb, Options>();
@@ -128,6 +130,8 @@ struct Options {
     config: Config,
     /// The number of documents D in the corpus that the data is a part of; 0 if it is the whole corpus.
     corpus_size: usize,
+    #[serde(default = "Inference::of_config")]
+    inference: Inference,
 }
 
 /// Online variational Bayes for latent Dirichlet allocation.
@@ -138,6 +142,7 @@ pub struct LdaVb {
     documents: usize,
     tokens: usize,
     corpus_size: Option<usize>,
+    inference: Inference,
     /// The parent, whose words start from its λ instead of noise.
     parent: Option<Arc<WarmStart>>,
     plateau: Plateau,
@@ -177,17 +182,24 @@ impl LdaVb {
         Posterior::new(options, topics)
     }
 
-    /// Returns a document fitter for φ_wk = λ_wk / Σ_v λ_vk.
+    /// Returns a document fitter for φ_wk = λ_wk / Σ_v λ_vk. With `start`, the words are those of the new model, and λ
+    /// of a new word is the prior.
     fn document_fitter<'a>(
         &self,
         params: &'a Params,
+        start: Option<&'a WarmStart>,
     ) -> DocumentFitter<impl Fn(usize, &mut Vec<f32>) + use<'a>> {
         let (lambda, totals) = (params.table::<f32>(LAMBDA), params.table::<f64>(TOTALS).row(0));
-        let inverse: Vec<f32> = totals.iter().map(|total| (1.0 / total) as f32).collect();
+        let (words, beta) = (start.map_or(self.words, WarmStart::column_count), self.config.beta);
+        let new_mass = words.saturating_sub(self.words) as f64 * beta;
+        let inverse: Vec<f32> = totals.iter().map(|total| (1.0 / (total + new_mass)) as f32).collect();
         let phi = move |word: usize, phi: &mut Vec<f32>| {
+            let Some(word) = start.map_or(Some(word), |start| start.column(word)) else {
+                return phi.extend(inverse.iter().map(|inverse| beta as f32 * inverse));
+            };
             phi.extend(lambda.row(word).iter().zip(&inverse).map(|(lambda, inverse)| lambda * inverse));
         };
-        DocumentFitter::new(self.words, self.config.topics, self.config.alpha, phi)
+        DocumentFitter::new(words, self.config.topics, self.config.alpha, phi)
     }
 
     /// Initializes λ by shifting the table's initial Gaussian noise to mean 1, so that it approximates the
@@ -236,6 +248,7 @@ impl Build<LdaVb> for Options {
             documents: shape.rows,
             tokens: shape.samples,
             corpus_size: (self.corpus_size > 0).then_some(self.corpus_size),
+            inference: self.inference,
             parent: None,
             plateau: Plateau::default(),
         };
@@ -250,7 +263,8 @@ impl Algorithm for LdaVb {
     type Local = BlockState;
 
     fn new(config: &Config, context: &TrainingContext) -> Result<(LdaVb, Plan)> {
-        Options { config: config.clone(), ..Options::default() }.build(context)
+        Options { config: config.clone(), inference: Inference::of_config(), ..Options::default() }
+            .build(context)
     }
 
     fn warm_start(&mut self, start: &Arc<WarmStart>, _: &mut Plan) -> Result<Vec<RowInitializer>> {
@@ -261,6 +275,10 @@ impl Algorithm for LdaVb {
     /// Returns the number of clocks per epoch, which is one per mini-batch.
     fn survey(&self, _: usize, _: u64, _: &mut LaneBlocks) -> Result<usize> {
         Ok(if self.config.batch == 0 { 1 } else { self.documents.div_ceil(self.config.batch) })
+    }
+
+    fn batch_setting(&self) -> Option<&'static str> {
+        Some("batch")
     }
 
     fn begin(&self, unit: &Unit, _: &mut Params, _: Option<BlockState>) -> Result<BlockState> {
@@ -327,8 +345,14 @@ impl Algorithm for LdaVb {
                 self.add_documents_bound(documents, &local.gamma, params, sums);
                 local.history.add_to(sums);
             }
-            None => self.document_fitter(params).add_held_out_loglik(unit.block, documents, sums),
+            None => self.document_fitter(params, None).add_held_out_loglik(unit.block, documents, sums),
         }
+    }
+
+    fn measure_as_parent(&self, start: &WarmStart, block: &Block, sums: &mut Sums) -> bool {
+        let Contents::Documents(documents) = &block.contents else { return false };
+        self.document_fitter(start.params(), Some(start)).add_held_out_loglik(block, documents, sums);
+        true
     }
 
     /// Allows a sample unless the state has values for each document.
@@ -364,7 +388,19 @@ impl Algorithm for LdaVb {
 
     /// Predicts each document's topic proportions, with the topics held fixed.
     fn predict(&self, block: &Block, params: &Params, out: &mut dyn FnMut(usize, &[f32])) -> Result<()> {
-        self.document_fitter(params).proportions(documents(block)?, out);
+        let documents = documents(block)?;
+        match self.inference {
+            Inference::Converged => isa::run(Predict {
+                documents,
+                posterior: self.posterior(),
+                lambda: params.table(LAMBDA),
+                totals: TopicTotals::new(params.table::<f64>(TOTALS).row(0)),
+                out,
+            }),
+            Inference::Fixed => {
+                self.document_fitter(params, None).proportions(documents, self.inference, out)
+            }
+        }
         Ok(())
     }
 

@@ -9,7 +9,7 @@ mod reindex;
 use super::{Card, DynAlgorithm, Metrics, Model, SavedModel, registry};
 use crate::algorithm::Unit;
 use crate::algorithm::warm_start::{Absent, WarmStart};
-use crate::data::{Block, Contents, Data, Kind, ReadOptions, Rows, TrainingPairs, UNKNOWN};
+use crate::data::{Block, Data, Kind, ReadOptions, Rows, TrainingPairs, UNKNOWN};
 use crate::evaluation::MIN_PROBABILITY;
 use crate::run::{PARENT_KEY, ParentId, RatingsOrigin, Run};
 use crate::{Error, Result, Sums};
@@ -25,12 +25,6 @@ const OLD_CLASS_ROWS: &str = "old_class_rows";
 const NEW_CLASS_ROWS: &str = "new_class_rows";
 /// The name of the weighted sum of squares in the columns that the parent lacks.
 const NEW_COLUMN_SQUARES: &str = "new_column_squares";
-/// The names of the numbers of held-out tokens whose word the parent has, and that only the new model has.
-const OLD_WORD_TOKENS: &str = "old_word_tokens";
-const NEW_WORD_TOKENS: &str = "new_word_tokens";
-
-/// The share of tokens of new words from which the likelihoods of the two models are not comparable.
-const MAX_NEW_TOKEN_SHARE: f64 = 0.01;
 
 /// The parts of the parent's `run.json` that identify its training data.
 #[derive(Default, serde::Deserialize)]
@@ -260,6 +254,9 @@ impl Parent {
 
     /// Evaluates the parent on a held-out block of the run. `beside` is as in [`Unit::beside`].
     pub(crate) fn measure(&self, block: &Block, beside: Option<&Block>, sums: &mut Sums) {
+        if self.algorithm.measure_as_parent(&self.start, block, sums) {
+            return;
+        }
         let (mut old_rows, mut new_rows) = (0.0, 0.0);
         for (row, class) in block.classes().iter().enumerate().filter(|(_, class)| **class != UNKNOWN) {
             match self.start.class(*class as usize) {
@@ -289,26 +286,6 @@ impl Parent {
             }
             sums.add(NEW_COLUMN_SQUARES, squares);
         }
-        if let Contents::Documents(documents) = &block.contents {
-            let mut tokens = [0.0; 2];
-            for (word, count) in documents.words.iter().zip(&documents.counts) {
-                tokens[usize::from(is_new(*word as usize))] += f64::from(*count);
-            }
-            sums.add(OLD_WORD_TOKENS, tokens[0]);
-            sums.add(NEW_WORD_TOKENS, tokens[1]);
-        }
-    }
-
-    /// Returns a warning if the parent's likelihood omits many tokens, given the sums of [`Parent::measure`].
-    pub(crate) fn comparison_warning(sums: &Sums) -> Option<String> {
-        let share = sums.get(NEW_WORD_TOKENS) / (sums.get(OLD_WORD_TOKENS) + sums.get(NEW_WORD_TOKENS));
-        (share >= MAX_NEW_TOKEN_SHARE).then(|| {
-            format!(
-                "the parent's likelihood skips the {:.0}% of the held-out tokens whose words it lacks, which favors it in \
-                 the comparison",
-                100.0 * share
-            )
-        })
     }
 
     /// Returns the parent's test metrics for the sums of [`Parent::measure`].

@@ -4,7 +4,6 @@ use super::evaluation::measure_held_out;
 use super::state::TrainingState;
 use crate::Result;
 use crate::algorithm::metadata::validation_name;
-use crate::model::Parent;
 use crate::run::best_model::MetricValues;
 use crate::run::event::Event;
 
@@ -14,7 +13,7 @@ pub(super) fn add_parent_metrics(state: &mut TrainingState, metrics: &mut Metric
     let source = state.source;
     let Some(parent) = source.parent_of(state.run)? else { return Ok(()) };
     let sums = measure_held_out(state, &|block, beside, sums| parent.measure(block, beside, sums))?;
-    let (mut comparisons, warning) = (Vec::new(), sums.iter().flatten().find_map(Parent::comparison_warning));
+    let mut comparisons = Vec::new();
     for (is_validation, sums) in [false, true].into_iter().zip(sums) {
         for (name, before) in sums.iter().flat_map(|sums| parent.metrics(sums)) {
             let name = if is_validation { validation_name(name) } else { name.into() };
@@ -29,9 +28,6 @@ pub(super) fn add_parent_metrics(state: &mut TrainingState, metrics: &mut Metric
             false => comparisons.join(", "),
         };
         state.observer.event(&Event::Remark { text });
-        if let Some(text) = warning {
-            state.observer.event(&Event::Warning { text });
-        }
     }
     Ok(())
 }

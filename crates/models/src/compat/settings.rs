@@ -4,7 +4,7 @@
 //! A `Config` skips the later ones, so a field with such a value keeps its default. It still rejects unknown keys.
 
 use crate::linear::settings::is_extension;
-use crate::{dml, ds_softmax, implicit, kmeans, lasso, lda_vb, logistic, mf, nmf, softmax, svm};
+use crate::{dml, ds_softmax, implicit, kmeans, lasso, lda, lda_vb, logistic, mf, nmf, softmax, svm};
 use dunlin::data::ClassWeights;
 use dunlin::run::PARENT_KEY;
 use serde::{Deserialize, Deserializer, de};
@@ -96,6 +96,11 @@ deserialize_config!(
 );
 
 deserialize_config!(
+    lda { topics: usize, alpha: f64, beta: f64, sampler: lda::Sampler, least_gain: f64 },
+    |key, _| key == "inference"
+);
+
+deserialize_config!(
     lda_vb {
         topics: usize,
         alpha: f64,
@@ -108,7 +113,7 @@ deserialize_config!(
         start: lda_vb::GammaInit,
         least_gain: f64,
     },
-    |key, _| key == "corpus_size"
+    |key, _| matches!(key, "corpus_size" | "inference")
 );
 
 deserialize_config!(
@@ -142,7 +147,7 @@ deserialize_config!(
 
 deserialize_config!(
     nmf { components: usize, solver: nmf::Solver, inner: usize, l1: f64, l2: f64 },
-    |key, _| matches!(key, "l1_components" | "l2_components" | "initial")
+    |key, _| matches!(key, "l1_components" | "l2_components" | "initial" | "tolerance" | "refit")
 );
 
 deserialize_config!(
@@ -172,7 +177,7 @@ deserialize_config!(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{find, lda, sparse_coding};
+    use crate::{find, sparse_coding};
     use serde::de::DeserializeOwned;
     use serde_json::{from_value, json};
     use std::fmt::Debug;

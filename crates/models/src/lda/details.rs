@@ -28,6 +28,12 @@ pub(super) const ABOUT: ModelInfo = ModelInfo {
              previous 25; 0 runs all epochs",
         )
         .before("0"),
+        setting(
+            "inference",
+            "converged or fixed",
+            "predict topic proportions by EM until they converge, or by 50 iterations",
+        )
+        .before("fixed"),
     ],
     tables: &[
         table("word_topic", "words x topics", "number of the word's tokens assigned to each topic; shared"),

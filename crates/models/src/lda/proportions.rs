@@ -1,7 +1,6 @@
 //! Fits a document's topic proportions θ, given the fixed probability φ_wk of each word w in each topic k.
 //!
-//! Starting from uniform proportions, it applies this update [`EM_ITERATIONS`] times, where x_w is the word's count in
-//! the document:
+//! Starting from uniform proportions, it repeats this update, where x_w is the word's count in the document:
 //!
 //! ```text
 //! θ_k ∝ α + Σ_w x_w θ_k φ_wk / Σ_j θ_j φ_wj
@@ -9,9 +8,17 @@
 //!
 //! φ is stored twice, so that neither sum has to add up the lanes of a vector.
 
+use super::options::Inference;
 use dunlin_math::isa::{self, Kernel};
 
-const EM_ITERATIONS: usize = 50;
+/// The number of iterations in a round, after which convergence is checked.
+const ROUND_ITERATIONS: usize = 10;
+/// The number of iterations of [`Inference::Fixed`].
+const FIXED_ITERATIONS: usize = 50;
+/// The maximum number of iterations of [`Inference::Converged`].
+const MAX_ITERATIONS: usize = 5000;
+/// The largest change of a proportion in a round at which θ has converged.
+const TOLERANCE: f32 = 2e-5;
 /// The number of values in a [`Vector`].
 const WIDTH: usize = 8;
 /// The number of partial sums of a dot product. Predictions depend on it through rounding.
@@ -24,6 +31,8 @@ type Vector = [f32; WIDTH];
 pub(super) struct Proportions {
     alpha: f32,
     theta: Vec<f32>,
+    /// θ before the current round.
+    previous_theta: Vec<f32>,
     ones: Vec<f32>,
     counts: Vec<f32>,
     /// The values x_w / Σ_j θ_j φ_wj of the current iteration.
@@ -50,7 +59,7 @@ impl Proportions {
     }
 
     /// Fits a document, given φ and the count of each of its words.
-    pub(super) fn fit<'a>(&mut self, words: impl Iterator<Item = (&'a [f32], f32)>) {
+    pub(super) fn fit<'a>(&mut self, words: impl Iterator<Item = (&'a [f32], f32)>, inference: Inference) {
         let topics = self.theta.len();
         self.counts.clear();
         self.topic_vectors.clear();
@@ -69,7 +78,17 @@ impl Proportions {
         }
         self.scales.resize(self.counts.len().div_ceil(WIDTH), [0.0; WIDTH]);
         self.counts.resize(self.scales.len() * WIDTH, 0.0);
-        isa::run(self);
+        self.theta.fill(1.0 / topics as f32);
+        let is_fixed = inference == Inference::Fixed;
+        let iterations = if is_fixed { FIXED_ITERATIONS } else { MAX_ITERATIONS };
+        for _ in 0..iterations / ROUND_ITERATIONS {
+            self.previous_theta.clone_from(&self.theta);
+            isa::run(&mut *self);
+            let mut changes = self.theta.iter().zip(&self.previous_theta).map(|(new, old)| (new - old).abs());
+            if !is_fixed && changes.all(|change| change <= TOLERANCE) {
+                break;
+            }
+        }
     }
 
     /// Computes `scales`. Each lane adds its terms in the order of [`dot`].
@@ -110,6 +129,7 @@ impl Proportions {
     }
 }
 
+/// Runs one round.
 impl Kernel for &mut Proportions {
     type Out = ();
 
@@ -117,8 +137,7 @@ impl Kernel for &mut Proportions {
     fn run(self) {
         let topics = self.theta.len();
         let vectors = topics.div_ceil(WIDTH);
-        self.theta.fill(1.0 / topics as f32);
-        for _ in 0..EM_ITERATIONS {
+        for _ in 0..ROUND_ITERATIONS {
             self.update_scales();
             for first in (0..vectors).step_by(4) {
                 match vectors - first {
@@ -158,7 +177,7 @@ mod tests {
     use super::*;
 
     fn fit_word_by_word(words: &[(Vec<f32>, f32)], topics: usize) -> Vec<f32> {
-        (0..EM_ITERATIONS).fold(vec![1.0 / topics as f32; topics], |theta, _| {
+        (0..FIXED_ITERATIONS).fold(vec![1.0 / topics as f32; topics], |theta, _| {
             let mut sums = vec![0.0; topics];
             for (phi, count) in words {
                 let scale = count / dot(&theta, phi);
@@ -178,7 +197,7 @@ mod tests {
                 let phi = |word| (0..topics).map(|topic| 1.0 / (3 + word * topic % 17) as f32).collect();
                 let words: Vec<(Vec<f32>, f32)> =
                     (0..length).map(|word| (phi(word), (word % 3) as f32)).collect();
-                proportions.fit(words.iter().map(|(phi, count)| (&phi[..], *count)));
+                proportions.fit(words.iter().map(|(phi, count)| (&phi[..], *count)), Inference::Fixed);
                 assert_eq!(
                     proportions.theta(),
                     fit_word_by_word(&words, topics),

@@ -1,9 +1,11 @@
 //! Topic quality: the joint log-likelihood of training data, and document completion on test data.
 
 use super::assignments::DocumentCounts;
+use super::options::Inference;
 use super::proportions::Proportions;
 use super::{Assignments, Lda, Sampler, TOTALS, WORD_TOPIC};
 use dunlin::algorithm::Baseline;
+use dunlin::algorithm::warm_start::WarmStart;
 use dunlin::data::{Contents, Documents};
 use dunlin::rng::stream;
 use dunlin::{Block, Params, Sums};
@@ -111,21 +113,26 @@ impl Lda {
         counts.range().fold(0.0, |sum, word| sum + self.word_terms.sum(counts.row(word)))
     }
 
-    /// Returns a document fitter for φ_wk = (n_wk + β) / (n_k + Vβ).
+    /// Returns a document fitter for φ_wk = (n_wk + β) / (n_k + Vβ). With `start`, the words are those of the new model.
     pub(super) fn document_fitter<'a>(
         &'a self,
         params: &'a Params,
+        start: Option<&'a WarmStart>,
     ) -> DocumentFitter<impl Fn(usize, &mut Vec<f32>) + use<'a>> {
-        let (beta, prior_sum) = (self.config.beta as f32, self.words as f64 * self.config.beta);
+        let words = start.map_or(self.words, WarmStart::column_count);
+        let (beta, prior_sum) = (self.config.beta as f32, words as f64 * self.config.beta);
         let totals = params.table::<i32>(TOTALS).row(0);
         let inverse: Vec<f32> =
             totals.iter().map(|n| (1.0 / (f64::from((*n).max(0)) + prior_sum)) as f32).collect();
         let table = params.table::<i32>(WORD_TOPIC);
         let phi = move |word: usize, phi: &mut Vec<f32>| {
+            let Some(word) = start.map_or(Some(word), |start| start.column(word)) else {
+                return phi.extend(inverse.iter().map(|inverse| beta * inverse));
+            };
             let row = table.row(word).iter().zip(&inverse);
             phi.extend(row.map(|(count, inverse)| ((*count).max(0) as f32 + beta) * inverse));
         };
-        DocumentFitter::new(self.words, self.config.topics, self.config.alpha, phi)
+        DocumentFitter::new(words, self.config.topics, self.config.alpha, phi)
     }
 }
 
@@ -175,7 +182,8 @@ impl<F: Fn(usize, &mut Vec<f32>)> DocumentFitter<F> {
     }
 
     /// Adds the log-likelihood of half of each document's tokens under the proportions fitted to the other
-    /// half. The split depends only on the document's index.
+    /// half. The split depends only on the document's index, and the fit is the same for all topic models, so that
+    /// their results are comparable.
     pub(crate) fn add_held_out_loglik(&mut self, block: &Block, documents: &Documents, sums: &mut Sums) {
         let (mut observed, mut held_out) = (Vec::new(), Vec::new());
         let (mut total, mut tokens) = (0.0, 0.0);
@@ -189,7 +197,7 @@ impl<F: Fn(usize, &mut Vec<f32>)> DocumentFitter<F> {
                 observed.push(observed_count as f32);
                 held_out.push((count - observed_count) as f32);
             }
-            self.fit(&documents.words[entries], &observed);
+            self.fit(&documents.words[entries], &observed, Inference::Fixed);
             for (phi, position) in self.phi.chunks_exact(self.topics).zip(&self.known_positions) {
                 let held_out_count = f64::from(held_out[*position]);
                 total += if held_out_count > 0.0 {
@@ -205,19 +213,24 @@ impl<F: Fn(usize, &mut Vec<f32>)> DocumentFitter<F> {
     }
 
     /// Passes each document's topic proportions, fitted to all its words, to `out`.
-    pub(crate) fn proportions(&mut self, documents: &Documents, out: &mut dyn FnMut(usize, &[f32])) {
+    pub(crate) fn proportions(
+        &mut self,
+        documents: &Documents,
+        inference: Inference,
+        out: &mut dyn FnMut(usize, &[f32]),
+    ) {
         for (document, range) in documents.offsets.windows(2).enumerate() {
             let entries = range[0] as usize..range[1] as usize;
             let counts: Vec<f32> =
                 documents.counts[entries.clone()].iter().map(|count| *count as f32).collect();
-            self.fit(&documents.words[entries], &counts);
+            self.fit(&documents.words[entries], &counts, inference);
             out(document, self.proportions.theta());
         }
     }
 
     /// Fits `proportions` to a document in which `words[i]` occurs `counts[i]` times, ignoring words not seen in
     /// training.
-    fn fit(&mut self, words: &[u32], counts: &[f32]) {
+    fn fit(&mut self, words: &[u32], counts: &[f32], inference: Inference) {
         self.known_positions.clear();
         self.phi.clear();
         for (index, word) in words.iter().enumerate().filter(|(_, word)| (**word as usize) < self.words) {
@@ -225,6 +238,6 @@ impl<F: Fn(usize, &mut Vec<f32>)> DocumentFitter<F> {
             self.known_positions.push(index);
         }
         let counts = self.known_positions.iter().map(|position| counts[*position]);
-        self.proportions.fit(self.phi.chunks_exact(self.topics).zip(counts));
+        self.proportions.fit(self.phi.chunks_exact(self.topics).zip(counts), inference);
     }
 }

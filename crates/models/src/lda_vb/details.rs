@@ -49,6 +49,12 @@ pub(super) const ABOUT: ModelInfo = ModelInfo {
             "size of the corpus that the data is a part of, for updating a model with --from; every batch then has \
              weight ρ. 0 means that the data is the whole corpus",
         ),
+        setting(
+            "inference",
+            "converged or fixed",
+            "predict topic proportions by the E-step, or by 50 iterations of EM",
+        )
+        .before("fixed"),
     ],
     tables: &[
         table(

@@ -4,7 +4,9 @@
 //! θ_k and β_wk are short for exp E[log θ_k] and exp E[log β_wk].
 
 use super::digamma::{digamma, exp_digamma};
+use super::topics::TopicTotals;
 use dunlin::data::Documents;
+use dunlin::model::Predictions;
 use dunlin::{Table, TableMut};
 use dunlin_math::isa::Kernel;
 
@@ -80,12 +82,18 @@ impl Posterior {
     /// Loads a document. `weights` returns a word's row, which starts with exp E[log β] for each topic.
     #[inline(always)]
     fn load<'a>(&mut self, words: &[u32], counts: &[u32], weights: impl Fn(usize) -> &'a [f32]) {
-        let (width, padded) = (self.theta.len(), words.len().next_multiple_of(WORDS_PER_GROUP));
-        self.word_weights.clear();
-        self.word_weights.resize(padded * width, 0.0);
-        for (row, word) in self.word_weights.chunks_exact_mut(width).zip(words) {
+        self.load_counts(counts);
+        for (row, word) in self.word_weights.chunks_exact_mut(self.theta.len()).zip(words) {
             row[..self.topics].copy_from_slice(&weights(*word as usize)[..self.topics]);
         }
+    }
+
+    /// Loads the counts of a document's words, and sets their weights to zero.
+    #[inline(always)]
+    fn load_counts(&mut self, counts: &[u32]) {
+        let padded = counts.len().next_multiple_of(WORDS_PER_GROUP);
+        self.word_weights.clear();
+        self.word_weights.resize(padded * self.theta.len(), 0.0);
         self.counts.clear();
         self.counts.extend(counts.iter().map(|count| *count as f32));
         self.counts.resize(padded, 0.0);
@@ -321,6 +329,39 @@ impl<F: FnMut(usize, &[f32])> Kernel for InferDocuments<'_, F> {
             posterior.load(words, &documents.counts[entries], |word| weights.row(word));
             posterior.fit(warm_gamma.get(document * topics..(document + 1) * topics));
             out(document, posterior.gamma());
+        }
+    }
+}
+
+/// A kernel that passes the normalized γ of each document to `out`, ignoring words not seen in training. It computes the
+/// word weights from λ, because a saved model lacks them.
+pub(super) struct Predict<'a> {
+    pub(super) documents: &'a Documents,
+    pub(super) posterior: Posterior,
+    pub(super) lambda: Table<'a, f32>,
+    pub(super) totals: TopicTotals,
+    pub(super) out: Predictions<'a>,
+}
+
+impl Kernel for Predict<'_> {
+    type Out = ();
+
+    #[inline(always)]
+    fn run(self) {
+        let Predict { documents, mut posterior, lambda, totals, out } = self;
+        let (topics, width) = (posterior.topics, posterior.theta.len());
+        for (document, range) in documents.offsets.windows(2).enumerate() {
+            let (words, counts): (Vec<u32>, Vec<u32>) = (range[0] as usize..range[1] as usize)
+                .map(|entry| (documents.words[entry], documents.counts[entry]))
+                .filter(|(word, _)| (*word as usize) < lambda.rows())
+                .unzip();
+            posterior.load_counts(&counts);
+            for (row, word) in posterior.word_weights.chunks_exact_mut(width).zip(words) {
+                totals.word_weights(lambda.row(word as usize), &mut row[..topics]);
+            }
+            posterior.fit(None);
+            let total = posterior.gamma().iter().map(|gamma| f64::from(*gamma)).sum::<f64>() as f32;
+            out(document, &Vec::from_iter(posterior.gamma().iter().map(|gamma| gamma / total)));
         }
     }
 }

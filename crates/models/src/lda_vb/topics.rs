@@ -1,7 +1,7 @@
 //! The M-step: updates the topics' posterior λ and the values that the E-step derives from it.
 
 use super::digamma::{digamma, exp_digamma};
-use super::document::scaled_exp;
+use super::document::{MIN_WEIGHT, scaled_exp};
 use super::{LAMBDA, STATISTICS, TOTALS, WEIGHTS};
 use dunlin::{Params, TableMut};
 use dunlin_math::isa::{self, Kernel};
@@ -46,15 +46,43 @@ pub(super) fn blend(params: &mut Params, rho: f64, beta: f64, scale: f64) {
     isa::run(Blend { lambda, statistics, decay, prior, scale });
 }
 
-/// A kernel that computes exp E[log β_wk] = exp ψ(λ_wk) / exp ψ(Σ_v λ_vk). A row of tiny values is rescaled
-/// to a maximum of 1, and the last column stores the logarithm of the scale.
+/// The terms of exp E[log β] that all words share.
+pub(super) struct TopicTotals {
+    /// The digamma function of each topic's total, ψ(Σ_w λ_wk).
+    digammas: Vec<f64>,
+    /// The reciprocal of the exponential of each value in `digammas`.
+    inverse: Vec<f32>,
+    /// Whether all of `inverse` is finite.
+    is_finite: bool,
+}
+
+impl TopicTotals {
+    pub(super) fn new(totals: &[f64]) -> TopicTotals {
+        let digammas: Vec<f64> = totals.iter().map(|total| digamma(*total)).collect();
+        let inverse: Vec<f32> = digammas.iter().map(|log| (-log).exp() as f32).collect();
+        TopicTotals { is_finite: inverse.iter().all(|inverse| inverse.is_finite()), digammas, inverse }
+    }
+
+    /// Computes a word's `weights` exp E[log β_wk] = exp ψ(λ_wk) / exp ψ(Σ_v λ_vk). Tiny values are rescaled to a maximum
+    /// of 1. Returns the logarithm of the scale.
+    #[inline(always)]
+    pub(super) fn word_weights(&self, lambda: &[f32], weights: &mut [f32]) -> f32 {
+        for ((weight, lambda), inverse) in weights.iter_mut().zip(lambda).zip(&self.inverse) {
+            let value = exp_digamma(*lambda) * inverse;
+            *weight = if value > MIN_WEIGHT { value } else { MIN_WEIGHT };
+        }
+        match self.is_finite && weights.iter().any(|weight| *weight >= RESCALE_THRESHOLD) {
+            true => 0.0,
+            false => rescaled_weights(lambda, &self.digammas, weights) as f32,
+        }
+    }
+}
+
+/// A kernel that fills the table [`WEIGHTS`].
 struct ComputeWeights<'a> {
     lambda: TableMut<'a, f32>,
     weights: TableMut<'a, f32>,
-    /// The digamma function of each topic's total, ψ(Σ_w λ_wk).
-    digamma_totals: &'a [f64],
-    /// The reciprocal of the exponential of each value in `digamma_totals`.
-    inverse: &'a [f32],
+    totals: TopicTotals,
 }
 
 impl Kernel for ComputeWeights<'_> {
@@ -62,19 +90,10 @@ impl Kernel for ComputeWeights<'_> {
 
     #[inline(always)]
     fn run(mut self) {
-        let is_finite = self.inverse.iter().all(|inverse| inverse.is_finite());
         for word in 0..self.lambda.rows() {
             let lambda = self.lambda.row(word);
             let (word_row, log_scale) = self.weights.row_mut(word).split_at_mut(lambda.len());
-            for ((weight, lambda), inverse) in word_row.iter_mut().zip(lambda).zip(self.inverse) {
-                let value = exp_digamma(*lambda) * inverse;
-                *weight =
-                    if value > super::document::MIN_WEIGHT { value } else { super::document::MIN_WEIGHT };
-            }
-            log_scale.fill(0.0);
-            if !is_finite || !word_row.iter().any(|weight| *weight >= RESCALE_THRESHOLD) {
-                log_scale.fill(rescaled_weights(lambda, self.digamma_totals, word_row) as f32);
-            }
+            log_scale[0] = self.totals.word_weights(lambda, word_row);
         }
     }
 }
@@ -98,8 +117,6 @@ pub(super) fn update_totals_and_weights(params: &mut Params) {
         totals.iter_mut().zip(lambda.row(word)).for_each(|(sum, lambda)| *sum += f64::from(*lambda));
     }
     params.table_mut::<f64>(TOTALS).row_mut(0).copy_from_slice(&totals);
-    let digamma_totals: Vec<f64> = totals.iter().map(|total| digamma(*total)).collect();
-    let inverse: Vec<f32> = digamma_totals.iter().map(|log| (-log).exp() as f32).collect();
     let [lambda, weights] = params.tables_mut([LAMBDA, WEIGHTS]);
-    isa::run(ComputeWeights { lambda, weights, digamma_totals: &digamma_totals, inverse: &inverse });
+    isa::run(ComputeWeights { lambda, weights, totals: TopicTotals::new(&totals) });
 }
