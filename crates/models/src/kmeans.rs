@@ -365,6 +365,10 @@ impl Algorithm for Kmeans {
         Ok(if self.config.batch == 0 { 1 } else { self.rows.div_ceil(self.config.batch) })
     }
 
+    fn batch_setting(&self) -> Option<&'static str> {
+        Some("batch")
+    }
+
     fn begin(&self, unit: &Unit, params: &mut Params, local: Option<RowState>) -> Result<RowState> {
         if unit.lanes > MAX_LANES {
             let lanes = unit.lanes;

@@ -133,8 +133,14 @@ impl SparseCoding {
     }
 
     /// Returns the codes of coordinate descent, of shape (rows, K), given the `correlations` Dᵀx of the rows.
-    fn approximate_codes(&self, correlations: &[f32], params: &Params, tolerance: f64) -> Vec<f32> {
-        let gram: Vec<f32> = flat(params.table(ATOM_GRAM)).iter().map(|value| *value as f32).collect();
+    fn approximate_codes(
+        &self,
+        correlations: &[f32],
+        gram: &[f64],
+        params: &Params,
+        tolerance: f64,
+    ) -> Vec<f32> {
+        let gram: Vec<f32> = gram.iter().map(|value| *value as f32).collect();
         let Config { atoms, lambda, .. } = self.config;
         let stride = params.table::<f32>(ATOMS).stride();
         encode(correlations, stride, &gram, atoms, lambda as f32, tolerance as f32)
@@ -143,7 +149,7 @@ impl SparseCoding {
     /// Returns the optimal codes of `rows`, and the sum of their objectives.
     fn optimal_codes(&self, rows: Rows, params: &Params) -> (Vec<f32>, f64) {
         let (atoms, gram) = (params.table(ATOMS), &flat(params.table(ATOM_GRAM)));
-        let mut codes = self.approximate_codes(&products(rows, atoms), params, WARM_START_TOLERANCE);
+        let mut codes = self.approximate_codes(&products(rows, atoms), gram, params, WARM_START_TOLERANCE);
         let Config { atoms: rank, lambda: l1, .. } = self.config;
         let objective =
             Problem { gram, rank, l1, l2: 0.0, is_non_negative: false }.solve(rows, atoms, &mut codes);
@@ -282,6 +288,10 @@ impl Algorithm for SparseCoding {
         Ok(if self.config.batch == 0 { 1 } else { self.rows.div_ceil(self.config.batch) })
     }
 
+    fn batch_setting(&self) -> Option<&'static str> {
+        Some("batch")
+    }
+
     /// Initializes the atoms to random rows, normalized to unit length. An all-zero row leaves its atom
     /// unused.
     fn begin(&self, unit: &Unit, params: &mut Params, _: Option<()>) -> Result<()> {
@@ -307,13 +317,13 @@ impl Algorithm for SparseCoding {
     fn step(&self, unit: &Unit, params: &mut Params, _: &mut (), sums: &mut Sums) -> Result<()> {
         let Some(rows) = Rows::of(unit.block) else { return Ok(()) };
         let correlations = products(rows, params.table(ATOMS));
-        let codes = self.approximate_codes(&correlations, params, self.config.tolerance);
+        let atom_gram = flat(params.table(ATOM_GRAM));
+        let codes = self.approximate_codes(&correlations, &atom_gram, params, self.config.tolerance);
         if codes.iter().any(|value| !value.is_finite()) {
             let id = unit.block.id;
             return Err(Error::Diverged(format!("sparse-coding: the codes of block {id} are not finite")));
         }
         if unit.lane == 0 && params.table::<f64>(STATE).row(0)[UNUSED_COUNT] > 0.0 {
-            let atom_gram = flat(params.table(ATOM_GRAM));
             let errors = squared_errors(rows, &codes, &correlations, &atom_gram);
             let candidate = worst_row(errors, RESEED.error(params));
             if let Some((row, error)) =

@@ -2,7 +2,7 @@
 //! is identical on every rank.
 
 use super::source::Source;
-use super::warnings::clocks_warning;
+use super::warnings::{batch_warning, overshoot_warning};
 use crate::algorithm::Cut;
 use crate::checkpoint::Manifest;
 use crate::data::distributed::Group;
@@ -137,9 +137,11 @@ impl Plan {
             )));
         }
         let clocks = run.clocks_per_epoch.unwrap_or(requested.min(max_clocks)).max(1);
-        let warning = (clocks < requested && !algorithm.plan().in_parts)
-            .then(|| clocks_warning(&algorithm.model(), run, clocks, requested, requested > max_clocks))
-            .flatten();
+        let warning = match algorithm.batch_setting() {
+            _ if clocks >= requested || algorithm.plan().in_parts => None,
+            Some(setting) => batch_warning(&algorithm.model(), run, setting, clocks, requested),
+            None => overshoot_warning(&algorithm.model(), run, clocks, requested, requested > max_clocks),
+        };
         Ok(Plan { clocks_per_epoch: clocks, warning, ..Plan::default() })
     }
 }

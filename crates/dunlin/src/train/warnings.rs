@@ -10,7 +10,7 @@ use crate::run::event::{EPOCH_LIMIT_REACHED, Event, Outcome};
 /// The relative duality gap above which a model counts as far from the optimum.
 const LARGE_GAP: f64 = 0.01;
 
-/// Mini-batches below this multiple of the setting `batch` count as rounded.
+/// Mini-batches below this multiple of the requested size count as rounded.
 const MIN_REPORTED_BATCH_RATIO: f64 = 2.0;
 
 /// Returns a warning if a classifier has so few rows per class that its label is probably a quantity or an ID.
@@ -21,31 +21,39 @@ pub(super) fn label_warning(run: &Run, shape: &Shape) -> Option<String> {
     })
 }
 
-/// Returns the event that reports an epoch of fewer `clocks` than the model has `requested`, if that matters.
-///
-/// A model with the setting `batch` requests a clock per mini-batch. Larger mini-batches are only a remark if the setting
-/// has its default. Other models request clocks to keep the updates of several lanes stable.
-pub(super) fn clocks_warning(
+/// Returns the event that reports mini-batches larger than their `setting`, because an epoch has fewer `clocks` than the
+/// model has `requested`. It is only a remark if the setting has its default.
+pub(super) fn batch_warning(
+    model: &Model,
+    run: &Run,
+    setting: &str,
+    clocks: usize,
+    requested: usize,
+) -> Option<Event> {
+    let batch = run.settings[setting].as_u64()?;
+    let ratio = requested as f64 / clocks as f64;
+    let fix = match batch < run.lanes as u64 {
+        true => format!("a batch of at least the {} lanes", run.lanes),
+        false => format!("--blocks {}", requested * run.lanes),
+    };
+    let text = format!(
+        "{setting} = {batch}, but the mini-batches are about {ratio:.0} times as large, because each takes whole blocks \
+         from every lane; use {fix}"
+    );
+    let is_default = model.settings([]).is_ok_and(|defaults| defaults[setting] == batch);
+    let event = if is_default { Event::Remark { text } } else { Event::Warning { text } };
+    (ratio >= MIN_REPORTED_BATCH_RATIO && run.clocks_per_epoch.is_none()).then_some(event)
+}
+
+/// Returns a warning that an epoch has fewer `clocks` than the model has `requested` to keep the updates of several lanes
+/// stable.
+pub(super) fn overshoot_warning(
     model: &Model,
     run: &Run,
     clocks: usize,
     requested: usize,
     lacks_blocks: bool,
 ) -> Option<Event> {
-    if let Some(batch) = run.settings["batch"].as_u64() {
-        let ratio = requested as f64 / clocks as f64;
-        let fix = match batch < run.lanes as u64 {
-            true => format!("a batch of at least the {} lanes", run.lanes),
-            false => format!("--blocks {}", requested * run.lanes),
-        };
-        let text = format!(
-            "batch = {batch}, but the mini-batches are about {ratio:.0} times as large, because each takes whole blocks \
-             from every lane; use {fix}"
-        );
-        let is_default = model.settings([]).is_ok_and(|defaults| defaults["batch"] == batch);
-        let event = if is_default { Event::Remark { text } } else { Event::Warning { text } };
-        return (ratio >= MIN_REPORTED_BATCH_RATIO && run.clocks_per_epoch.is_none()).then_some(event);
-    }
     let options = if lacks_blocks { "--blocks and --clocks-per-epoch" } else { "--clocks-per-epoch" };
     let rotation = match model.strategies.contains(&StrategyKind::Rotation) {
         true => "use --strategy rotation, which needs no extra clocks, or ",
