@@ -62,7 +62,8 @@ const COMPONENT_GRAM: usize = 3;
 const RESEED_ROW: usize = 4;
 /// The table of scalar state, whose columns are the constants below. They hold Σ X, ‖X‖², the objective, the
 /// squared error of the factorization, the number of unused components, the error of the row in
-/// [`RESEED_ROW`], and a flag that is 1 after initialization.
+/// [`RESEED_ROW`], a flag that is 1 after initialization, and the number of consecutive epochs that met the
+/// tolerance. The last column exists only with a tolerance, so that earlier checkpoints keep their shape.
 const STATE: usize = 5;
 
 const DATA_SUM: usize = 0;
@@ -72,11 +73,16 @@ const SQUARED_ERROR: usize = 3;
 const UNUSED_COUNT: usize = 4;
 const RESEED_ERROR: usize = 5;
 const INITIALIZED: usize = 6;
+const STALLED_EPOCHS: usize = 7;
 
 const RESEED: ReseedSlot = ReseedSlot { table: RESEED_ROW, state_table: STATE, error_column: RESEED_ERROR };
 
 /// The maximum number of elements in the components, which take 1 GiB, plus 2 GiB for the totals.
 const MAX_ELEMENTS: usize = 1 << 28;
+/// The number of stalled epochs that end a run. A reseeded component first lowers the objective in the third.
+const MAX_STALLED_EPOCHS: f64 = 3.0;
+/// The fraction of ‖X‖² up to which a change of the objective is due to rounding.
+const ROUNDING_ERROR: f64 = 1e-13;
 /// The number of sweeps that approximate the weights of new rows for the exact solver.
 const INFERENCE_SWEEPS: usize = 50;
 /// The maximum number of components in the text output.
@@ -94,6 +100,8 @@ pub struct Nmf {
     /// The L1 and L2 penalties of H; `config` has those of W.
     component_penalties: [f64; 2],
     initial: Option<Vec<Vec<f32>>>,
+    tolerance: f64,
+    refit: bool,
     rows: usize,
     features: usize,
 }
@@ -115,7 +123,7 @@ impl Nmf {
             // This table is saved because predictions need it.
             TableSpec::new("gram", rank, rank).axis(Axis::Whole).element(Type::F64),
             working_table("nmf_seed", features, 1).axis(Axis::Feature),
-            working_f64("nmf_state", 1, 7),
+            working_f64("nmf_state", 1, STALLED_EPOCHS + usize::from(self.tolerance > 0.0)),
         ];
         Plan { rounds: 2, local_bytes: 4.0 * self.rows as f64 * rank as f64, ..Plan::new(tables) }
     }
@@ -189,7 +197,13 @@ impl Nmf {
         sweep(&subproblem, &linear_terms, stride, components.flat_mut(), component_stride);
     }
 
-    /// Stores the objective for W and the updated H.
+    /// Returns the penalties of H.
+    fn component_penalty(&self, params: &Params) -> f64 {
+        let components = params.table::<f32>(COMPONENTS);
+        (0..self.features).map(|feature| penalty_of(self.component_penalties, components.row(feature))).sum()
+    }
+
+    /// Stores the objective for W and the updated H, and counts the epochs in which it has stalled.
     fn update_objective(&self, sums: &Sums, params: &mut Params) -> Result<()> {
         let (weight_data_products, components) =
             (params.table::<f64>(WEIGHT_DATA_PRODUCTS), params.table::<f32>(COMPONENTS));
@@ -211,7 +225,13 @@ impl Nmf {
         let mut state = params.table_mut::<f64>(STATE);
         let state = state.row_mut(0);
         state[SQUARED_ERROR] = (state[SQUARED_NORM] - 2.0 * cross_term + quadratic).max(0.0);
-        state[OBJECTIVE] = 0.5 * state[SQUARED_ERROR] + penalties;
+        let objective = 0.5 * state[SQUARED_ERROR] + penalties;
+        if self.tolerance > 0.0 {
+            let threshold = self.tolerance * objective + ROUNDING_ERROR * state[SQUARED_NORM];
+            let is_stalled = (state[OBJECTIVE] - objective).abs() <= threshold;
+            state[STALLED_EPOCHS] = if is_stalled { state[STALLED_EPOCHS] + 1.0 } else { 0.0 };
+        }
+        state[OBJECTIVE] = objective;
         match state[OBJECTIVE].is_finite() {
             true => Ok(()),
             false => Err(Error::Diverged("nmf: the objective is not finite".into())),
@@ -234,6 +254,11 @@ impl Nmf {
             .for_each(|(feature, value)| components.row_mut(feature)[*first_unused] = *value);
         self.update_gram(params);
     }
+}
+
+/// Returns l1 Σ v + ½ l2 ‖v‖².
+fn penalty_of([l1, l2]: [f64; 2], values: &[f32]) -> f64 {
+    values.iter().map(|value| f64::from(*value)).map(|value| value * (l1 + 0.5 * l2 * value)).sum()
 }
 
 fn to_f32(values: &[f64]) -> Vec<f32> {
@@ -262,9 +287,13 @@ impl Build<Nmf> for Options {
             return usage(format!("inner = {}; allowed: 1 to 100", config.inner));
         }
         let [l1, l2] = [self.l1_components.unwrap_or(config.l1), self.l2_components.unwrap_or(config.l2)];
-        for (name, value) in
-            [("l1", config.l1), ("l2", config.l2), ("l1_components", l1), ("l2_components", l2)]
-        {
+        for (name, value) in [
+            ("l1", config.l1),
+            ("l2", config.l2),
+            ("l1_components", l1),
+            ("l2_components", l2),
+            ("tolerance", self.tolerance),
+        ] {
             if !(value.is_finite() && value >= 0.0) {
                 return usage(format!("{name} = {value}; allowed: finite, at least 0"));
             }
@@ -281,6 +310,8 @@ impl Build<Nmf> for Options {
             config: config.clone(),
             component_penalties: [l1, l2],
             initial: self.initial.clone(),
+            tolerance: self.tolerance,
+            refit: self.refit,
             rows,
             features,
         };
@@ -295,7 +326,7 @@ impl Algorithm for Nmf {
     type Local = Weights;
 
     fn new(config: &Config, context: &TrainingContext) -> Result<(Nmf, Plan)> {
-        Options { config: config.clone(), ..Options::default() }.build(context)
+        Options::from(config.clone()).build(context)
     }
 
     /// Starts from the parent's components, so they keep their numbers.
@@ -400,7 +431,9 @@ impl Algorithm for Nmf {
     fn measure(&self, unit: &Unit, params: &Params, local: Option<&Weights>, sums: &mut Sums) {
         // The last clock already computed the metrics of the training rows.
         let (None, Some(rows)) = (local, Rows::of(unit.block)) else { return };
-        sums.add("objective", self.fit_weights(rows, params).1);
+        let (weights, objective) = self.fit_weights(rows, params);
+        sums.add("objective", objective);
+        sums.add("penalty", penalty_of([self.config.l1, self.config.l2], &weights));
         sums.add("rows", rows.count() as f64);
     }
 
@@ -409,17 +442,28 @@ impl Algorithm for Nmf {
         Some((self.rows / 200).max(1000))
     }
 
-    fn metrics(&self, _: &Sums, test: Option<&Sums>, params: &Params) -> Measured {
+    fn refits_training_rows(&self) -> bool {
+        self.refit
+    }
+
+    fn metrics(&self, train: &Sums, test: Option<&Sums>, params: &Params) -> Measured {
         let state = params.table::<f64>(STATE).row(0);
+        let is_refitted = self.refit && train.get("rows") > 0.0;
+        let (objective, squared_error) = match is_refitted {
+            true => (
+                train.get("objective") + self.component_penalty(params),
+                2.0 * (train.get("objective") - train.get("penalty")).max(0.0),
+            ),
+            false => (state[OBJECTIVE], state[SQUARED_ERROR]),
+        };
         let relative_error =
-            if state[SQUARED_NORM] > 0.0 { (state[SQUARED_ERROR] / state[SQUARED_NORM]).sqrt() } else { 0.0 };
-        let mut metrics = vec![
-            ("train_objective", state[OBJECTIVE] / self.rows as f64),
-            ("relative_error", relative_error),
-        ];
+            if state[SQUARED_NORM] > 0.0 { (squared_error / state[SQUARED_NORM]).sqrt() } else { 0.0 };
+        let mut metrics =
+            vec![("train_objective", objective / self.rows as f64), ("relative_error", relative_error)];
         metrics
             .extend(test.map(|test| ("test_objective", test.get("objective") / test.get("rows").max(1.0))));
-        metrics.into()
+        let converged = (self.tolerance > 0.0).then(|| state[STALLED_EPOCHS] >= MAX_STALLED_EPOCHS);
+        Measured { metrics, converged }
     }
 
     fn baseline(&self, _: &Params, _: &[u32]) -> Option<Baseline> {

@@ -244,6 +244,30 @@ pub(super) fn compute_metrics(
     Evaluation { metrics, converged, sampling: Sampling::EXACT }
 }
 
+/// Replaces the training `metrics` of a model that [refits its rows](crate::Algorithm::refits_training_rows). All workers must
+/// call this.
+pub(super) fn refit_training_metrics(state: &mut TrainingState, metrics: &mut MetricValues) -> Result<()> {
+    if !state.algorithm.refits_training_rows() || state.run.rotates() {
+        return Ok(());
+    }
+    let (start, mut leaves) = (state.comm.now(), Vec::new());
+    for lane in &state.lanes {
+        let mut sums = Sums::default();
+        lane.blocks.prefetch(0..lane.blocks.len());
+        for index in 0..lane.blocks.len() {
+            let block = lane.blocks.get(index)?;
+            let mut unit = evaluation_unit(state, lane, &block, 0, [0, 1]);
+            unit.counts_rows = (lane.number, index) == (0, 0);
+            state.algorithm.measure(&unit, &state.params, None, &mut sums);
+        }
+        leaves.push((Node::leaf(lane.number), sums));
+    }
+    let train = reduce_sums(state.comm, state.run.lanes, leaves)?;
+    metrics.extend(compute_metrics(state, &train, [None, None]).metrics);
+    state.position.evaluation_seconds += state.comm.now().since(start).as_secs_f64();
+    Ok(())
+}
+
 /// Returns the sums of each hosted lane, computed on complete tables.
 fn evaluate_complete_tables(state: &TrainingState, sampling: Sampling) -> Result<Vec<SplitSums>> {
     let evaluate_lane = |lane: &Lane| {

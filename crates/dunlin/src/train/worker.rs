@@ -5,7 +5,7 @@
 use super::checkpointing::Checkpointer;
 use super::cluster_status::{ClusterStatus, gather_peak_memory};
 use super::early_stopping::{self, EarlyStopping};
-use super::evaluation::{Evaluation, Evaluator, Sampling, evaluate};
+use super::evaluation::{Evaluation, Evaluator, Sampling, evaluate, refit_training_metrics};
 use super::interrupt::{InterruptGuard, JOINING};
 use super::lane_migration::Migrator;
 use super::load_balancer::Rebalance;
@@ -510,6 +510,9 @@ impl<'a> Worker<'a> {
         let best_model = self.early_stopping.take_best_model();
         let best = best_model.as_ref().and_then(|best_model| best_model.best.clone());
         let mut metrics = best.as_ref().map_or(last_metrics, Best::best_metrics);
+        if best.is_none() {
+            refit_training_metrics(&mut self.state, &mut metrics)?;
+        }
         add_parent_metrics(&mut self.state, &mut metrics)?;
         let best_epoch = best.map(|Best { epochs, metric, .. }| BestEpoch { epochs, metric });
         let reason = if reason == "epochs" { epoch_limit_reason(converged).to_string() } else { reason };

@@ -25,6 +25,8 @@ pub(super) const ABOUT: ModelInfo = ModelInfo {
             "a JSON list of components, or null",
             "the initial H, to which the initial W is fitted; random if null",
         ),
+        setting("tolerance", "at least 0", "stop when three epochs in a row change the objective by at most this fraction; 0 runs all epochs").before("0"),
+        setting("refit", "true or false", "compute the final training metrics from the optimal W, which takes as long as about ten epochs").before("false"),
     ],
     tables: &[
         table("components", "features x components", "H transposed; shared"),
@@ -36,7 +38,7 @@ pub(super) const ABOUT: ModelInfo = ModelInfo {
             "features x 1",
             "the row that will replace an unused component; working memory, not saved",
         ),
-        table("nmf_state", "1 x 7", "solver state; working memory"),
+        table("nmf_state", "1 x 8", "solver state, with one column less if tolerance is 0; working memory"),
     ],
     metrics: &[
         metric(

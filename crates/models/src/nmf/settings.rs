@@ -50,7 +50,9 @@ impl Settings for Config {
 }
 
 /// All settings. This extends the public [`Config`], which cannot gain fields without breaking its users.
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+///
+/// A `Config` keeps its results, because `tolerance` and `refit` are off if they are missing.
+#[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct Options {
     #[serde(flatten)]
@@ -61,6 +63,31 @@ pub(super) struct Options {
     pub(super) l2_components: Option<f64>,
     /// The initial H, one list per component.
     pub(super) initial: Option<Vec<Vec<f32>>>,
+    /// The relative change of the objective up to which an epoch counts as stalled; 0 runs all epochs.
+    #[serde(default)]
+    pub(super) tolerance: f64,
+    /// Whether the final training metrics are those of the optimal W.
+    #[serde(default)]
+    pub(super) refit: bool,
+}
+
+impl From<Config> for Options {
+    fn from(config: Config) -> Options {
+        Options {
+            config,
+            l1_components: None,
+            l2_components: None,
+            initial: None,
+            tolerance: 0.0,
+            refit: false,
+        }
+    }
+}
+
+impl Default for Options {
+    fn default() -> Options {
+        Options { tolerance: 1e-5, refit: true, ..Config::default().into() }
+    }
 }
 
 impl Settings for Options {

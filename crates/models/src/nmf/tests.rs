@@ -333,3 +333,10 @@ fn components_tsv_lists_the_largest_features() {
     let fields: Vec<&str> = text.lines().nth(1).expect("a component").split('\t').collect();
     assert!(fields.len() == 5 && fields[2].starts_with("knot:") && fields[3].starts_with("rail:"), "{text}");
 }
+
+#[test]
+fn a_serialized_config_has_no_convergence_test_or_refit() {
+    let settings = serde_json::to_value(Config::default()).expect("valid");
+    let options: Options = serde_json::from_value(settings).expect("valid");
+    assert_eq!((options.tolerance, options.refit), (0.0, false));
+}
