@@ -7,6 +7,7 @@ import numpy as np
 import pytest
 import scipy.optimize
 import scipy.sparse
+import scipy.special
 from dunlin.sklearn import NMF, KMeans, LatentDirichletAllocation
 from sklearn import cluster, datasets, decomposition, linear_model
 
@@ -71,6 +72,62 @@ def test_nmf_predicts_the_optimal_weights_of_unscaled_rows(components):
     assert weights.min() >= 0
     assert np.square(X - weights @ H.T).sum(axis=1).mean() / 2 == pytest.approx(expected, rel=1e-4, abs=1e-4)
     assert model.metrics["test_objective"] == pytest.approx(expected, rel=1e-4, abs=1e-4)
+
+
+@pytest.mark.parametrize(("l1", "l2", "lanes"), [(0, 0, 1), (20, 5, 3)])
+def test_nmf_reports_the_final_metrics_of_the_optimal_weights(l1, l2, lanes):
+    settings = {"components": 6, "solver": "multiplicative", "l1": l1, "l2": l2, "l2_components": 2 * l2}
+    model, without_refit = (
+        dunlin.train("nmf", DIGITS, set=settings | extra, epochs=4, workers=lanes, lanes=lanes)
+        for extra in ({}, {"refit": False})
+    )
+    H = model.table("components").astype(np.float64)
+    np.testing.assert_array_equal(H, without_refit.table("components"))
+    factor = np.linalg.cholesky(H.T @ H + l2 * np.eye(6))
+    W = np.array([scipy.optimize.nnls(factor.T, np.linalg.solve(factor, row @ H - l1))[0] for row in DIGITS])
+    error = np.linalg.norm(DIGITS - W @ H.T)
+    objective = error**2 / 2 + l1 * (W.sum() + H.sum()) + l2 * (np.square(W).sum() / 2 + np.square(H).sum())
+    assert model.metrics["train_objective"] == pytest.approx(objective / len(DIGITS), rel=1e-5)
+    assert model.metrics["relative_error"] == pytest.approx(error / np.linalg.norm(DIGITS), rel=1e-5)
+    assert without_refit.metrics["train_objective"] > 1.01 * model.metrics["train_objective"]
+
+
+@pytest.mark.parametrize("scale", [1e-3, 1e3])
+def test_nmf_stops_where_scikit_learn_gains_little_more(scale):
+    X = scale * DIGITS
+    model = dunlin.train("nmf", X, set={"components": 6}, epochs=1000)
+    assert model.reason == "converged"
+    W, H = (np.ascontiguousarray(factor, np.float64) for factor in (model.predict(X), model.table("components").T))
+    limit = decomposition.NMF(6, init="custom", tol=0, max_iter=1000).fit(X, W=W, H=H).reconstruction_err_
+    assert model.metrics["relative_error"] == pytest.approx(limit / np.linalg.norm(X), rel=1e-3)
+    assert dunlin.train("nmf", X, set={"components": 6}, epochs=model.epochs - 1).reason == "epochs_used_up"
+    assert dunlin.train("nmf", X, set={"components": 6, "tolerance": 0}, epochs=model.epochs + 1).reason == "epochs"
+
+
+@pytest.mark.filterwarnings("ignore::sklearn.exceptions.ConvergenceWarning")
+@pytest.mark.parametrize("arguments", [{}, {"max_doc_update_iter": 3}, {"mean_change_tol": 0.5}])
+def test_lda_transforms_as_scikit_learn_does_with_the_same_topics(arguments):
+    ours = LatentDirichletAllocation(11, max_iter=5, random_state=0, **arguments).fit(DIGITS)
+    theirs = decomposition.LatentDirichletAllocation(11, max_iter=1, **arguments).fit(DIGITS[:2])
+    theirs.components_ = topics = ours.components_
+    expectations = scipy.special.digamma(topics) - scipy.special.digamma(topics.sum(axis=1, keepdims=True))
+    theirs.exp_dirichlet_component_ = np.exp(expectations)
+    X = np.vstack([DIGITS[:50], np.zeros(64), np.ones(64)])
+    np.testing.assert_allclose(ours.transform(X), theirs.transform(X), atol=2e-4)
+
+
+@pytest.mark.parametrize(
+    ("settings", "iterations", "tolerance"), [({}, 5000, 1e-3), ({"inference": "fixed"}, 50, 1e-5)]
+)
+def test_gibbs_lda_predicts_the_proportions_of_em(settings, iterations, tolerance):
+    model, X = dunlin.train("lda", DIGITS, set={"topics": 11} | settings, epochs=10), DIGITS[:50]
+    topics = model.table("word_topic") + 0.01
+    topics /= topics.sum(axis=0)
+    expected = np.full((len(X), 11), 1 / 11)
+    for _ in range(iterations):
+        expected = 0.1 + expected * ((X / (expected @ topics.T)) @ topics)
+        expected /= expected.sum(axis=1, keepdims=True)
+    np.testing.assert_allclose(model.predict(X), expected, atol=tolerance)
 
 
 @pytest.mark.parametrize("atoms", [8, 40])
