@@ -152,3 +152,22 @@ fn workers_save_their_shards_and_exports_are_optional() {
     assert_eq!(users.lines().filter(|line| line.starts_with("id\t")).count(), 1);
     assert!(!dir.path("bare/users.tsv").exists() && dir.path("bare/names.json").exists());
 }
+
+/// The model is streamed under the first budget, and loaded under the one that `recommend` asks for.
+#[test]
+fn the_memory_that_an_error_asks_for_is_enough() {
+    let dir = TestDir::new();
+    stdout(&dir, "data synth:mf?users=1500&items=1500&n=20000 --write ratings.tsv");
+    stdout(&dir, "train implicit --train ratings.tsv --set rank=16 --epochs 1 --out run");
+    for command in [
+        "recommend run --all",
+        "recommend run --new ratings.tsv",
+        "eval run ratings.tsv",
+        "predict run ratings.tsv",
+    ] {
+        let error = dir.run_line(&format!("{command} --memory 10kB")).assert_exit(2).err;
+        let minimum: String =
+            error.split_once("need at least").unwrap().1.split_whitespace().take(2).collect();
+        stdout(&dir, &format!("{command} --memory {minimum}"));
+    }
+}

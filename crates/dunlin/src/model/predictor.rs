@@ -30,6 +30,10 @@ const USERS_PER_BLOCK: usize = 1024;
 const MAX_RANKING_BYTES: usize = 2 << 20;
 /// The memory for the buffers of a thread that parses input.
 const PARSER_BYTES: usize = 32 << 20;
+/// The memory for each user and item on a thread that parses ratings. Every thread indexes the IDs of its own part.
+const PARSER_BYTES_PER_ID: usize = 64;
+/// A divisible model is streamed unless the budget is at least this multiple of its size.
+const MIN_BUDGET_RATIO: usize = 3;
 
 /// The resources that inference may use.
 #[derive(Clone, Copy, Debug)]
@@ -98,6 +102,16 @@ fn table_bytes(spec: &TableSpec) -> usize {
     spec.rows * spec.bytes_per_row()
 }
 
+fn model_bytes(saved: &SavedModel) -> usize {
+    saved.algorithm.plan().tables.iter().filter(|spec| spec.saved).map(table_bytes).sum()
+}
+
+/// Works like [`format_bytes`] but rounds up, so that a budget of that size holds `bytes`.
+fn format_min_bytes(bytes: usize) -> String {
+    let precision = if bytes >= 1_000_000_000 { 10_000_000 } else { 100_000 };
+    format_bytes((bytes + 1).next_multiple_of(precision) as f64)
+}
+
 impl Predictor {
     /// Opens the model in the run directory `out`. Tables that exceed a third of the budget are streamed if the
     /// model allows it.
@@ -106,10 +120,10 @@ impl Predictor {
     /// Returns the errors of [`SavedModel::load`], or [`Error::Usage`] if the model needs more memory.
     pub fn open(out: &Path, models: &[Model], limits: Limits) -> Result<Predictor> {
         let (saved, file) = SavedModel::open(out, models)?;
-        let bytes: usize =
-            saved.algorithm.plan().tables.iter().filter(|spec| spec.saved).map(table_bytes).sum();
+        let bytes = model_bytes(&saved);
         let is_divisible = saved.algorithm.table_access() != TableAccess::Whole;
-        let is_streamed = is_divisible && limits.memory.is_some_and(|memory| bytes as u64 > memory / 3);
+        let is_streamed =
+            is_divisible && limits.memory.is_some_and(|memory| memory < (MIN_BUDGET_RATIO * bytes) as u64);
         let mut predictor = Predictor { saved, file, limits, is_streamed };
         if !is_streamed {
             predictor.schedule(bytes)?;
@@ -136,7 +150,10 @@ impl Predictor {
     /// # Errors
     /// Returns the errors of [`Reader::read_batches`].
     pub fn read(&self, reader: Reader, source: &str) -> Result<(Batches, Notes)> {
-        let threads = self.schedule(PARSER_BYTES).map_or(1, |(threads, _)| threads);
+        let shape = &self.saved.card.shape;
+        let ids = if shape.kind == Kind::Ratings { shape.rows + shape.columns } else { 0 };
+        let threads =
+            self.schedule(PARSER_BYTES + ids * PARSER_BYTES_PER_ID).map_or(1, |(threads, _)| threads);
         read_batches(reader.with_memory_budget(self.limits.memory), source, self.scratch().as_ref(), threads)
     }
 
@@ -164,11 +181,15 @@ impl Predictor {
         let resident: usize = saved.map(|replica| replica.values.bytes().len()).sum();
         let available = (memory as usize).saturating_sub(resident);
         if available < task_bytes {
+            // A larger budget may end the streaming, and must then hold the whole model too.
+            let model = model_bytes(&self.saved);
+            let may_load_model = self.is_streamed && model + task_bytes > MIN_BUDGET_RATIO * model;
+            let minimum = task_bytes + if may_load_model { model } else { resident };
             return Err(Error::Usage(format!(
                 "--memory {} is too small: this {} model and its input need at least {}",
                 format_bytes(memory as f64),
                 self.saved.card.model,
-                format_bytes((resident + task_bytes) as f64)
+                format_min_bytes(minimum)
             )));
         }
         let threads = (available / (task_bytes + task_bytes / 2).max(1)).clamp(1, self.limits.threads);
@@ -330,7 +351,11 @@ impl Predictor {
     pub fn evaluate(&mut self, data: &Batches, seen: Option<&Batches>) -> Result<Metrics> {
         let (tasks, task_bytes) = self.plan(data);
         let threads = match seen {
-            Some(seen) => self.load_items().and_then(|()| self.ranking_threads(seen))?,
+            Some(seen) => {
+                let ranking_bytes = self.ranking_bytes(seen);
+                self.load_items(ranking_bytes)?;
+                self.threads_for(ranking_bytes)?
+            }
             None => self.threads_for(task_bytes)?,
         };
         let (this, algorithm) = (&*self, &*self.saved.algorithm);
@@ -382,25 +407,20 @@ impl Predictor {
     }
 
     /// Loads the item tables of a recommender if they are on disk, since its evaluation needs all items.
-    fn load_items(&mut self) -> Result<()> {
+    fn load_items(&mut self, ranking_bytes: usize) -> Result<()> {
         if self.is_streamed && self.saved.card.shape.kind == Kind::Ratings {
-            self.schedule(self.item_bytes() + self.ranking_bytes())?;
+            self.schedule(self.item_bytes() + ranking_bytes)?;
             self.saved.load_tables(&self.file, &|spec| spec.saved && spec.axis == Axis::Feature)?;
         }
         Ok(())
     }
 
-    /// Returns the memory for ranking items on one thread, which copies them twice.
-    fn ranking_bytes(&self) -> usize {
+    /// Returns the memory for ranking items on one thread, which copies them twice and holds a block of `seen`.
+    fn ranking_bytes(&self, seen: &Batches) -> usize {
         let shape = &self.saved.card.shape;
         let scores = shape.rows.min(USERS_PER_BLOCK) * shape.columns * size_of::<f32>();
-        2 * self.item_bytes() + scores.min(MAX_RANKING_BYTES)
-    }
-
-    /// Returns the number of threads that can rank items within the budget while each holds a block of `seen`.
-    fn ranking_threads(&self, seen: &Batches) -> Result<usize> {
         let largest = (0..seen.len()).map(|block| seen.bytes(block)).max().unwrap_or(0);
-        self.threads_for(self.ranking_bytes() + 2 * largest)
+        2 * self.item_bytes() + scores.min(MAX_RANKING_BYTES) + 2 * largest
     }
 
     /// Returns the number of threads that fit in the budget if each needs `bytes`.
