@@ -12,6 +12,16 @@ const CACHE_LINE: usize = 64;
 #[repr(C, align(16))]
 struct Block([u8; CACHE_LINE / 4]);
 
+/// Returns the number of blocks that hold `length` bytes at any alignment.
+fn block_count(length: usize) -> usize {
+    if length == 0 { 0 } else { 4 * length.div_ceil(CACHE_LINE) + 3 }
+}
+
+/// Returns the index of the first block that starts a cache line.
+fn aligned_start(blocks: &[Block]) -> usize {
+    blocks.as_ptr().addr().wrapping_neg() % CACHE_LINE / size_of::<Block>()
+}
+
 /// A growable array of bytes whose start is aligned to 64 bytes.
 ///
 /// # Examples
@@ -41,11 +51,22 @@ impl Buffer {
     /// # Panics
     /// Panics if the memory cannot be allocated.
     pub fn zeroed(length: usize) -> Buffer {
-        let count = if length == 0 { 0 } else { 4 * length.div_ceil(CACHE_LINE) + 3 };
-        let blocks: Vec<Block> = bytemuck::allocation::try_zeroed_vec(count)
+        let blocks: Vec<Block> = bytemuck::allocation::try_zeroed_vec(block_count(length))
             .unwrap_or_else(|()| panic!("out of memory: cannot allocate {length} bytes"));
-        let padding = blocks.as_ptr().addr().wrapping_neg() % CACHE_LINE;
-        Buffer { start: (padding / size_of::<Block>()).min(count), blocks, length }
+        Buffer { start: aligned_start(&blocks).min(blocks.len()), blocks, length }
+    }
+
+    /// Copies `bytes` to a new buffer, without zeroing its memory first.
+    fn copy_of(bytes: &[u8]) -> Buffer {
+        let (mut blocks, length, count) = (Vec::new(), bytes.len(), block_count(bytes.len()));
+        assert!(blocks.try_reserve_exact(count).is_ok(), "out of memory: cannot allocate {length} bytes");
+        let (start, (whole, rest)) = (aligned_start(&blocks).min(count), bytes.as_chunks());
+        blocks.resize(start, Block::zeroed());
+        blocks.extend(whole.iter().map(|bytes| Block(*bytes)));
+        blocks.resize(count, Block::zeroed());
+        let mut buffer = Buffer { blocks, start, length };
+        buffer.bytes_mut()[length - rest.len()..].copy_from_slice(rest);
+        buffer
     }
 
     /// Returns the contents.
@@ -93,6 +114,10 @@ impl Buffer {
     pub fn extend<T: Pod>(&mut self, values: &[T]) -> usize {
         let start = self.length.next_multiple_of(8);
         let bytes: &[u8] = bytemuck::cast_slice(values);
+        if self.blocks.is_empty() {
+            *self = Buffer::copy_of(bytes);
+            return 0;
+        }
         self.resize(start + bytes.len());
         self.bytes_mut()[start..].copy_from_slice(bytes);
         start
@@ -116,9 +141,7 @@ impl Buffer {
 
 impl Clone for Buffer {
     fn clone(&self) -> Buffer {
-        let mut copy = Buffer::zeroed(self.length);
-        copy.bytes_mut().copy_from_slice(self.bytes());
-        copy
+        Buffer::copy_of(self.bytes())
     }
 
     fn clone_from(&mut self, source: &Buffer) {
@@ -135,9 +158,7 @@ impl std::fmt::Debug for Buffer {
 
 impl<T: Pod> From<&[T]> for Buffer {
     fn from(values: &[T]) -> Buffer {
-        let mut buffer = Buffer::new();
-        buffer.extend(values);
-        buffer
+        Buffer::copy_of(bytemuck::cast_slice(values))
     }
 }
 
@@ -153,6 +174,7 @@ mod tests {
             assert!(aligned(&buffer) && buffer.bytes().iter().all(|byte| *byte == 0), "{length}");
             buffer.bytes_mut().fill(7);
             let mut grown = buffer.clone();
+            assert!(aligned(&grown) && grown.bytes() == buffer.bytes(), "{length}");
             grown.resize(3 * length);
             assert!(aligned(&grown) && grown.bytes()[..length] == *buffer.bytes(), "{length}");
             assert_eq!((grown.len(), grown.bytes()[3 * length - 1]), (3 * length, 0));
