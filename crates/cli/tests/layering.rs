@@ -175,7 +175,7 @@ fn clocks_and_randomness_are_confined_to_one_module_each() {
         ("SystemTime::now", &["os/src/time.rs"]),
         ("thread::sleep", &["os/src/time.rs"]),
         ("rand_xoshiro", &["rng/src/lib.rs"]),
-        ("rand::", &["comm/src/tls.rs"]), // keys must not be reproducible
+        ("rand::", &["comm/src/tls/config.rs"]), // keys must not be reproducible
     ];
     let mut seen = 0;
     let all = sources(&root().join("crates"));

@@ -6,14 +6,16 @@
 
 mod reader;
 
+use crate::socket::SocketIo;
+use crate::stream::Stream;
+use crate::tls::TlsSession;
 use crate::wire::{Frame, HEADER_BYTES, Kind};
 use crate::{Buffer, Error, Result};
+use reader::Reader;
 pub(crate) use reader::ReceivePool;
-use reader::{Reader, SocketSource};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
-use rustix::net::{RecvFlags, SendAncillaryBuffer, SendFlags, send, sendmsg};
 use std::collections::VecDeque;
-use std::io::IoSlice;
+use std::io::{self, ErrorKind, IoSlice, Write};
 use std::net::TcpStream;
 use std::os::unix::net::UnixStream;
 use std::sync::Arc;
@@ -39,6 +41,18 @@ pub(crate) enum ReadOutcome {
     Closed,
 }
 
+impl ReadOutcome {
+    /// Classifies the result of a read.
+    fn of(result: io::Result<usize>) -> Result<ReadOutcome> {
+        match result {
+            Ok(0) => Ok(ReadOutcome::Closed),
+            Ok(_) => Ok(ReadOutcome::Data),
+            Err(error) if error.kind() == ErrorKind::WouldBlock => Ok(ReadOutcome::WouldBlock),
+            Err(source) => Err(Error::Io { what: "reading".into(), source }),
+        }
+    }
+}
+
 /// Waits until one of `sources` is ready or `timeout` has passed. An interrupted wait counts as ready.
 pub(crate) fn wait(sources: &mut [PollFd<'_>], timeout: Duration) {
     let timeout = timeout.min(Duration::from_secs(3600)); // Very long timeouts overflow the OS type.
@@ -51,8 +65,6 @@ pub(crate) fn socket_pair() -> Result<(UnixStream, UnixStream)> {
     let (first, second) = UnixStream::pair().map_err(Error::io("creating a socket pair"))?;
     #[cfg(target_os = "macos")]
     for socket in [&first, &second] {
-        // The default buffer of 8 KiB would throttle the TLS proxy. Both settings are best effort.
-        let _ = rustix::net::sockopt::set_socket_send_buffer_size(socket, 256 << 10);
         let _ = rustix::net::sockopt::set_socket_nosigpipe(socket, true);
     }
     Ok((first, second))
@@ -79,39 +91,40 @@ impl Outgoing {
     }
 }
 
-/// Flags that keep a write from blocking or raising SIGPIPE. The program may have enabled that signal so that
-/// it exits when its standard output closes.
-#[cfg(not(target_os = "macos"))]
-const SEND_FLAGS: SendFlags = SendFlags::DONTWAIT.union(SendFlags::NOSIGNAL);
-/// On macOS, [`Connection::new`] sets socket options with the same effect.
-#[cfg(target_os = "macos")]
-const SEND_FLAGS: SendFlags = SendFlags::empty();
-
 /// Whether sockets stay in blocking mode, which saves [`Connection::read_frames_blocking`] a system call. All
 /// other reads and writes then pass `MSG_DONTWAIT`. That does not work on macOS, which ignores the flag when
 /// a send buffer is full.
 const BLOCKING_SOCKETS: bool = !cfg!(target_os = "macos");
 
-/// Returns the number of bytes that a write accepted, or 0 if it would block.
-fn accepted_bytes(outcome: rustix::io::Result<usize>) -> Result<usize> {
+/// Returns the result of a write, or the default value if it would block.
+fn unless_blocked<T: Default>(outcome: io::Result<T>) -> Result<T> {
     match outcome {
-        Ok(count) => Ok(count),
-        Err(rustix::io::Errno::INTR | rustix::io::Errno::AGAIN) => Ok(0),
-        // macOS reports a temporary shortage of network buffers as an error.
-        Err(rustix::io::Errno::NOBUFS) if cfg!(target_os = "macos") => Ok(0),
-        Err(errno) => Err(Error::Io { what: "writing".into(), source: errno.into() }),
+        Err(error) if error.kind() == ErrorKind::WouldBlock => Ok(T::default()),
+        outcome => outcome.map_err(|source| Error::Io { what: "writing".into(), source }),
     }
+}
+
+/// Returns the number of bytes of `slices` that the connection accepts without blocking.
+fn write(socket: &TcpStream, tls: Option<&mut TlsSession>, slices: &[IoSlice]) -> Result<usize> {
+    let mut socket = SocketIo::nonblocking(socket);
+    unless_blocked(match tls {
+        Some(tls) => tls.write(socket, slices),
+        None => socket.write_vectored(slices),
+    })
 }
 
 /// A connection to one peer, with its read state and write queue.
 pub(crate) struct Connection {
     stream: Arc<TcpStream>,
+    tls: Option<Box<TlsSession>>,
     reader: Reader,
     queue: VecDeque<Outgoing>,
 }
 
 impl Connection {
-    pub(crate) fn new(stream: TcpStream) -> Result<Connection> {
+    /// Takes over a stream after its handshake. Read from the connection once before polling its socket, because TLS may
+    /// have received frames together with the handshake.
+    pub(crate) fn new(Stream { socket: stream, tls }: Stream) -> Result<Connection> {
         stream
             .set_nonblocking(!BLOCKING_SOCKETS)
             .map_err(Error::io("setting the blocking mode of a connection"))?;
@@ -123,16 +136,16 @@ impl Connection {
         if BLOCKING_SOCKETS {
             stream.set_read_timeout(Some(READ_TIMEOUT)).map_err(Error::io("setting SO_RCVTIMEO"))?;
         }
-        let _ = stream.set_nodelay(true); // Fails harmlessly on the Unix socket of a TLS proxy.
-        Ok(Connection { stream: Arc::new(stream), reader: Reader::new(), queue: VecDeque::new() })
+        let _ = stream.set_nodelay(true); // This can fail if the peer has disconnected, which a read detects.
+        Ok(Connection { stream: Arc::new(stream), tls, reader: Reader::new(), queue: VecDeque::new() })
     }
 
-    /// Returns whether both ends have the same IP address.
+    /// Returns whether both ends have the same IP address and need no encryption.
     pub(crate) fn is_same_host(&self) -> bool {
         let (Ok(local), Ok(remote)) = (self.stream.local_addr(), self.stream.peer_addr()) else {
             return false;
         };
-        local.ip() == remote.ip()
+        local.ip() == remote.ip() && self.tls.is_none()
     }
 
     /// Queues `frame`. If the queue was empty, writes as much as the socket accepts.
@@ -148,10 +161,9 @@ impl Connection {
         } else {
             0
         };
-        if written == frame.wire_bytes() {
-            return Ok(());
+        if written < frame.wire_bytes() {
+            self.queue.push_back(Outgoing { header, frame, written });
         }
-        self.queue.push_back(Outgoing { header, frame, written });
         if was_empty { self.flush() } else { Ok(()) }
     }
 
@@ -163,7 +175,7 @@ impl Connection {
         bytes[..HEADER_BYTES].copy_from_slice(header);
         bytes[HEADER_BYTES..body_start].copy_from_slice(head);
         bytes[body_start..][..body.len()].copy_from_slice(body);
-        accepted_bytes(send(&self.stream, &bytes[..body_start + body.len()], SEND_FLAGS))
+        write(&self.stream, self.tls.as_deref_mut(), &[IoSlice::new(&bytes[..body_start + body.len()])])
     }
 
     /// Writes as much of the queue as the socket accepts.
@@ -178,13 +190,12 @@ impl Connection {
                 slices[slice_count] = IoSlice::new(bytes);
                 slice_count += 1;
             }
-            let mut ancillary = SendAncillaryBuffer::default();
-            match accepted_bytes(sendmsg(&self.stream, &slices[..slice_count], &mut ancillary, SEND_FLAGS))? {
-                0 => break,
+            match write(&self.stream, self.tls.as_deref_mut(), &slices[..slice_count])? {
+                0 => return Ok(()),
                 count => self.advance_queue(count),
             }
         }
-        Ok(())
+        unless_blocked(self.tls.as_mut().map_or(Ok(()), |tls| tls.flush(SocketIo::nonblocking(&self.stream))))
     }
 
     /// Removes `count` written bytes from the front of the queue.
@@ -202,7 +213,7 @@ impl Connection {
 
     /// Returns whether any queued data is unwritten.
     pub(crate) fn is_writing(&self) -> bool {
-        !self.queue.is_empty()
+        !self.queue.is_empty() || self.tls.as_ref().is_some_and(|tls| tls.needs_flush())
     }
 
     /// Discards the write queue.
@@ -219,8 +230,7 @@ impl Connection {
         pool: &mut ReceivePool,
         ready: &mut VecDeque<Frame>,
     ) -> Result<ReadOutcome> {
-        let mut source = SocketSource { stream: &self.stream, flags: RecvFlags::DONTWAIT };
-        self.reader.read_frames(&mut source, pool, ready)
+        self.read(false, pool, ready)
     }
 
     /// Reads like [`Connection::read_frames`], but blocks until data arrives or [`READ_TIMEOUT`] passes.
@@ -235,8 +245,25 @@ impl Connection {
         if !BLOCKING_SOCKETS {
             wait(&mut [PollFd::new(&self.stream, PollFlags::IN)], READ_TIMEOUT);
         }
-        let mut source = SocketSource { stream: &self.stream, flags: RecvFlags::empty() };
-        self.reader.read_frames(&mut source, pool, ready)
+        self.read(true, pool, ready)
+    }
+
+    /// Reads at most once from the socket. No complete TLS record stays buffered, since polling would not report it.
+    fn read(
+        &mut self,
+        may_block: bool,
+        pool: &mut ReceivePool,
+        ready: &mut VecDeque<Frame>,
+    ) -> Result<ReadOutcome> {
+        let mut socket =
+            if may_block { SocketIo::new(&self.stream) } else { SocketIo::nonblocking(&self.stream) };
+        let Some(tls) = &mut self.tls else { return self.reader.read_frames(&mut socket, pool, ready) };
+        let mut outcome = self.reader.drain(tls.buffered(), pool, ready)?;
+        if outcome == ReadOutcome::WouldBlock {
+            outcome = ReadOutcome::of(tls.receive(socket))?;
+            self.reader.drain(tls.buffered(), pool, ready)?;
+        }
+        Ok(outcome)
     }
 
     pub(crate) fn stream(&self) -> &TcpStream {

@@ -21,13 +21,13 @@ use crate::rendezvous::handshake::{
     Deadline, HandshakeListener, Identity, Role, UNASSIGNED_RANK, Welcome, connect,
 };
 use crate::rendezvous::hosts::{Hosts, dynamic};
+use crate::stream::Stream;
 use crate::time::Clock;
 use crate::wire::{Frame, Kind};
-use crate::{Error, Result, Time, tls};
+use crate::{Error, Result, Time};
 use crossbeam_channel::{Receiver, Sender, unbounded};
 use rustix::event::{PollFd, PollFlags};
 use std::collections::{BTreeMap, VecDeque};
-use std::net::TcpStream;
 use std::os::unix::net::UnixStream;
 use std::thread::JoinHandle;
 use std::time::Duration;
@@ -76,7 +76,7 @@ enum Command {
     },
     Connected {
         peer: String,
-        stream: Result<TcpStream>,
+        stream: Result<Stream>,
     },
     CloseConnection {
         peer: String,
@@ -189,7 +189,6 @@ impl Drop for Endpoint {
         if let Some(io_thread) = self.io_thread.take() {
             let _ = io_thread.join();
         }
-        tls::flush();
     }
 }
 
@@ -334,7 +333,7 @@ impl IoThread {
         }
     }
 
-    fn on_connected(&mut self, peer: String, stream: Result<TcpStream>) {
+    fn on_connected(&mut self, peer: String, stream: Result<Stream>) {
         // An earlier connection attempt may already have succeeded.
         let Some(Outgoing::Connecting(queued_frames)) = self.outgoing.get_mut(&peer) else { return };
         let queued_frames = std::mem::take(queued_frames);
@@ -385,11 +384,15 @@ impl IoThread {
     }
 
     fn accept(&mut self) {
+        let existing = self.incoming.len();
         for (stream, hello) in self.listener.admit(&self.identity) {
             if let Ok(connection) = Connection::new(stream) {
                 self.detector.record_heartbeat(hello.address.clone(), self.clock.now());
                 self.incoming.push(Incoming { peer: hello.address, connection, partial: None });
             }
+        }
+        if self.incoming.len() > existing {
+            self.read(&vec![true; self.incoming.len()]); // Frames may have arrived with a hello.
         }
     }
 
@@ -467,6 +470,30 @@ mod tests {
 
     fn next(endpoint: &Endpoint) -> EndpointEvent {
         endpoint.next(Duration::from_secs(20)).expect("an event should arrive")
+    }
+
+    #[test]
+    fn encrypted_messages_arrive_although_the_sender_exits_at_once() {
+        let [(_, sender), (address, receiver)] = [(); 2].map(|()| {
+            let listener = HandshakeListener::open(([127, 0, 0, 1], 0).into()).unwrap();
+            let address = listener.address().unwrap().to_string();
+            let identity =
+                Identity::new(NodeId::random(), UNASSIGNED_RANK, 9, "a sufficiently long token".into());
+            let identity =
+                Identity { address: address.clone(), uses_tls: true, is_dynamic: true, ..identity };
+            (address, Endpoint::start(identity, listener, Duration::from_secs(600)).unwrap())
+        });
+        let lengths = [1, 1_000_000, 2];
+        for length in lengths {
+            sender.send(&address, Channel::USER, &Message::new(&(), Buffer::zeroed(length)));
+        }
+        drop(sender);
+        for length in lengths {
+            assert!(
+                matches!(next(&receiver), EndpointEvent::Message { message, .. } if message.body.len() == length)
+            );
+        }
+        assert!(matches!(next(&receiver), EndpointEvent::Gone { .. }));
     }
 
     #[test]

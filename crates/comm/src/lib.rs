@@ -34,6 +34,8 @@ pub mod progress;
 pub mod rendezvous;
 pub mod session;
 pub mod snapshot;
+mod socket;
+mod stream;
 pub mod supervisor;
 mod tls;
 pub mod wire;

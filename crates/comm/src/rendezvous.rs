@@ -30,6 +30,7 @@ use crate::job::{Job, catch_panic};
 use crate::link::tcp::TcpLink;
 use crate::membership::Quorum;
 use crate::message::{Channel, Message};
+use crate::stream::Stream;
 use crate::{Buffer, Comm, Error, RankFailure, Result};
 use handshake::{
     Deadline, HandshakeListener, Identity, LeaderContact, Role, Welcome, connect, receive_welcome,
@@ -37,7 +38,7 @@ use handshake::{
 };
 use state::{JoinAcceptor, JoinPolicy, SharedState};
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{SocketAddr, TcpStream, ToSocketAddrs};
+use std::net::{SocketAddr, ToSocketAddrs};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -91,10 +92,10 @@ impl Rendezvous {
         welcome.heartbeat_timeout = heartbeat_timeout.0;
         state.lock().enter(&welcome);
         let (job, mut connections) = (Arc::new(job), Vec::new());
-        for (rank, stream) in (1..).zip(streams) {
+        for (rank, mut stream) in (1..).zip(streams) {
             // If the reply cannot be sent, the peer has failed since its hello.
             let reply = Ok(Welcome { rank, ..welcome.clone() });
-            reply_to_hello(&stream, &reply, &job, deadline.remaining()).map_err(|error| {
+            reply_to_hello(&mut stream, &reply, &job, deadline.remaining()).map_err(|error| {
                 let cause = format!("its connection closed during the rendezvous ({error})");
                 Error::Lost(unreported_failure(rank, cause))
             })?;
@@ -132,10 +133,11 @@ impl Rendezvous {
             true => Deadline::start(RECONNECT_TIMEOUT),
             false => deadline,
         };
-        let stream = connect("rank 0", leader, Role::Control, &identity, connect_deadline, || check(None))?;
+        let mut stream =
+            connect("rank 0", leader, Role::Control, &identity, connect_deadline, || check(None))?;
         let (welcome, job) =
-            receive_welcome(&stream, &identity, &mut deadline, |is_full| check(Some(is_full)))?;
-        if identity.token.is_empty() && peer_credentials::is_other_user(&stream) {
+            receive_welcome(&mut stream, &identity, &mut deadline, |is_full| check(Some(is_full)))?;
+        if identity.token.is_empty() && peer_credentials::is_other_user(&stream.socket) {
             return Err(Error::Launch(format!(
                 "the process listening at {leader} as rank 0 belongs to another user of this host; pass \
                  the same --token to all ranks"
@@ -196,7 +198,7 @@ impl Rendezvous {
                     join_policy.receive(&mut self.listener, self.identity.size, (stream, hello));
                 } else {
                     self.listener.reject(
-                        &stream,
+                        stream,
                         "this rank is already connected, or belongs to an earlier generation",
                     );
                 }
@@ -264,7 +266,7 @@ fn wait_for_quorum(
     deadline: &mut Deadline,
     (quorum, state): (Quorum, &SharedState),
     check: WaitCheck<'_>,
-) -> Result<(Welcome, Vec<TcpStream>)> {
+) -> Result<(Welcome, Vec<Stream>)> {
     loop {
         if let Some(started) = state.lock().start_generation_if_ready(&quorum, &identity.job) {
             return Ok(started);
@@ -280,7 +282,7 @@ fn wait_for_quorum(
         }
         for (stream, hello) in listener.poll(identity) {
             if hello.role != Role::Control {
-                listener.reject(&stream, "received a data connection before the control connection");
+                listener.reject(stream, "received a data connection before the control connection");
             } else if hello.generation.term > identity.generation.term {
                 return Err(Error::deposed("a joining worker has seen a later election"));
             } else {
@@ -390,4 +392,49 @@ fn decode_job<J: Job>(bytes: &Buffer) -> Result<J> {
     postcard::from_bytes(bytes.bytes()).map_err(|error| {
         Error::Launch(format!("cannot decode the job {:?} sent by rank 0: {error}", J::NAME))
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::collective::Op;
+    use crate::membership::NodeId;
+
+    const RANKS: usize = 4;
+
+    /// Connects with TLS, which the launchers use only for addresses other than loopback.
+    fn open_encrypted(rank: usize, listener: HandshakeListener, leader: &str) -> Result<Comm> {
+        let identity = Identity::new(NodeId::random(), rank, RANKS, "a sufficiently long token".into());
+        let identity = Identity { uses_tls: true, address: listener.address()?.to_string(), ..identity };
+        let (deadline, policy) = (Deadline::start(DEFAULT_JOIN_TIMEOUT), AbortPolicy::new(true, |_| true));
+        let job = Buffer::from(&[7u8; 300_000][..]);
+        if rank > 0 {
+            let (rendezvous, _, received) =
+                Rendezvous::join(identity, listener, deadline, leader, policy, |_| Ok(()))?;
+            assert!(received.bytes() == job.bytes());
+            return rendezvous.open();
+        }
+        let detection = (HeartbeatTimeout(DEFAULT_JOIN_TIMEOUT), policy);
+        let membership = (Quorum::new(RANKS, RANKS, DEFAULT_SETTLE_TIME), &SharedState::default());
+        Rendezvous::gather(identity, listener, deadline, job, detection, membership, &mut |_| Ok(()))?.open()
+    }
+
+    #[test]
+    fn ranks_reduce_and_shut_down_over_tls() {
+        let listeners = [(); RANKS].map(|()| HandshakeListener::open(([127, 0, 0, 1], 0).into()).unwrap());
+        let leader = &listeners[0].address().unwrap().to_string();
+        std::thread::scope(|scope| {
+            for (rank, listener) in listeners.into_iter().enumerate() {
+                scope.spawn(move || {
+                    let mut comm = open_encrypted(rank, listener, leader).unwrap();
+                    for length in [1, 1_000_000, 3] {
+                        let mut values: Vec<u32> = (0..length).map(|index| index + rank as u32).collect();
+                        comm.all_reduce(&mut values, Op::Sum).unwrap();
+                        assert!(values.into_iter().eq((0..length).map(|index| 4 * index + 6)));
+                    }
+                    comm.finish().unwrap();
+                });
+            }
+        });
+    }
 }

@@ -2,12 +2,10 @@
 
 use super::ReadOutcome;
 use crate::wire::{Frame, HEADER_BYTES, Header};
-use crate::{Buffer, Channel, Error, Result};
-use rustix::net::{RecvAncillaryBuffer, RecvFlags, recv, recvmsg};
+use crate::{Buffer, Channel, Result};
 use std::collections::VecDeque;
 use std::hash::Hasher;
-use std::io::{ErrorKind, IoSliceMut, Read};
-use std::net::TcpStream;
+use std::io::{IoSliceMut, Read};
 use std::sync::Arc;
 use twox_hash::XxHash3_64 as Xxh3;
 
@@ -48,6 +46,7 @@ impl ReceivePool {
         self.bytes -= reused.as_ref().map_or(0, |buffer| buffer.len());
         match reused.and_then(Arc::into_inner) {
             Some(mut buffer) => {
+                buffer.clear(); // Growing would copy the stale contents.
                 buffer.resize(length);
                 buffer
             }
@@ -128,23 +127,6 @@ impl PartialFrame {
     }
 }
 
-/// The receiving side of a socket.
-pub(super) struct SocketSource<'a> {
-    pub(super) stream: &'a TcpStream,
-    pub(super) flags: RecvFlags,
-}
-
-impl Read for SocketSource<'_> {
-    fn read(&mut self, into: &mut [u8]) -> std::io::Result<usize> {
-        Ok(recv(self.stream, into, self.flags)?.1)
-    }
-
-    fn read_vectored(&mut self, buffers: &mut [IoSliceMut<'_>]) -> std::io::Result<usize> {
-        let mut ancillary = RecvAncillaryBuffer::default();
-        Ok(recvmsg(self.stream, buffers, &mut ancillary, self.flags)?.bytes)
-    }
-}
-
 /// A decoder that reassembles frames from reads of any size.
 pub(crate) struct Reader {
     staging: Box<[u8]>,
@@ -162,7 +144,7 @@ impl Reader {
     /// Reads once from `source` and appends the complete frames to `ready`.
     ///
     /// # Errors
-    /// Returns [`Error::BadFrame`] for invalid data, or [`Error::Io`]. The reader is unusable after an error.
+    /// Returns [`crate::Error::BadFrame`] for invalid data, or [`crate::Error::Io`]. The reader is unusable after an error.
     pub(crate) fn read_frames(
         &mut self,
         source: &mut impl Read,
@@ -170,19 +152,27 @@ impl Reader {
         ready: &mut VecDeque<Frame>,
     ) -> Result<ReadOutcome> {
         let reads_into_body = self.partial.as_ref().is_some_and(PartialFrame::head_is_complete);
-        let outcome = loop {
-            let outcome = if reads_into_body { self.read_body(source) } else { self.read_staging(source) };
-            match outcome {
-                Err(error) if error.kind() == ErrorKind::Interrupted => {}
-                outcome => break outcome,
-            }
-        };
-        match outcome {
-            Ok(0) => Ok(ReadOutcome::Closed),
-            Ok(_) => self.parse_staged(pool, ready).map(|()| ReadOutcome::Data),
-            Err(error) if error.kind() == ErrorKind::WouldBlock => Ok(ReadOutcome::WouldBlock),
-            Err(source) => Err(Error::Io { what: "reading".into(), source }),
+        match ReadOutcome::of(if reads_into_body {
+            self.read_body(source)
+        } else {
+            self.read_staging(source)
+        })? {
+            ReadOutcome::Data => self.parse_staged(pool, ready).map(|()| ReadOutcome::Data),
+            outcome => Ok(outcome),
         }
+    }
+
+    /// Repeats [`Reader::read_frames`] until `source` would block or ends.
+    pub(crate) fn drain(
+        &mut self,
+        mut source: impl Read,
+        pool: &mut ReceivePool,
+        ready: &mut VecDeque<Frame>,
+    ) -> Result<ReadOutcome> {
+        let first = self.read_frames(&mut source, pool, ready)?;
+        while first == ReadOutcome::Data && self.read_frames(&mut source, pool, ready)? == ReadOutcome::Data {
+        }
+        Ok(first)
     }
 
     fn read_staging(&mut self, source: &mut impl Read) -> std::io::Result<usize> {

@@ -9,8 +9,9 @@ mod client;
 use super::{MAX_RANKS, peer_credentials};
 use crate::connection::{control_frame, wait};
 use crate::membership::{Generation, NodeId};
+use crate::stream::Stream;
 use crate::time::Clock;
-use crate::tls::{self, Side};
+use crate::tls::TlsSession;
 use crate::wire::{Frame, HEADER_BYTES, Header, Kind, decode};
 use crate::{Buffer, Error, Result};
 pub(crate) use client::{connect, receive_welcome};
@@ -18,14 +19,16 @@ use rustix::event::{PollFd, PollFlags};
 use rustix::net::{Shutdown, shutdown};
 use serde::{Deserialize, Serialize};
 use std::io::{ErrorKind, Read, Write};
-use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::net::{SocketAddr, TcpListener};
 use std::sync::Arc;
 use std::time::Duration;
 
 /// Maximum size of a hello, which bounds the memory that an unauthenticated peer can use.
 const MAX_HELLO_BYTES: usize = 4 << 10;
-/// Maximum number of connections that have not yet sent a hello.
-const MAX_PENDING_HANDSHAKES: usize = 64;
+/// Maximum number of connections that have not yet sent a hello, beyond one per rank.
+const SPARE_HANDSHAKES: usize = 64;
+/// The time that a TLS client has to prove that it knows the token.
+const AUTHENTICATION_TIMEOUT: Duration = Duration::from_secs(15);
 /// How often a waiting process checks its other conditions.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The reply to pending workers when the run finishes successfully. Clients match on this text.
@@ -233,7 +236,7 @@ impl FrameReader {
     }
 
     /// Reads the available bytes and returns the frame once it is complete.
-    fn advance(&mut self, stream: &mut &TcpStream) -> Result<Option<Frame>> {
+    fn advance(&mut self, stream: &mut Stream) -> Result<Option<Frame>> {
         loop {
             let end = match self.bytes.first_chunk::<HEADER_BYTES>() {
                 None => HEADER_BYTES,
@@ -262,7 +265,6 @@ impl FrameReader {
                 Ok(0) => return Err(Error::BadFrame("the connection closed during the handshake".into())),
                 Ok(_) => {}
                 Err(error) if error.kind() == ErrorKind::WouldBlock => return Ok(None),
-                Err(error) if error.kind() == ErrorKind::Interrupted => {}
                 Err(source) => return Err(Error::Io { what: "reading the handshake".into(), source }),
             }
         }
@@ -285,10 +287,24 @@ impl Drop for ListeningSocket {
     }
 }
 
+/// An accepted connection that has not yet sent a hello.
+struct Pending {
+    stream: Stream,
+    reader: FrameReader,
+    authentication_deadline: Deadline,
+}
+
+impl Pending {
+    fn has_timed_out(&self) -> bool {
+        self.stream.tls.as_ref().is_some_and(|tls| !tls.is_authenticated())
+            && self.authentication_deadline.has_passed()
+    }
+}
+
 /// A listening socket and the accepted connections that have not yet sent a hello.
 pub(crate) struct HandshakeListener {
     listener: Arc<ListeningSocket>,
-    pending: Vec<(TcpStream, SocketAddr, FrameReader)>,
+    pending: Vec<Pending>,
     /// The reasons for rejected connections, which are reported if the rendezvous times out.
     pub(crate) rejections: Vec<String>,
 }
@@ -340,52 +356,58 @@ impl HandshakeListener {
     }
 
     /// Waits briefly for connections and returns those with a valid hello.
-    pub(crate) fn poll(&mut self, identity: &Identity) -> Vec<(TcpStream, Hello)> {
+    pub(crate) fn poll(&mut self, identity: &Identity) -> Vec<(Stream, Hello)> {
         wait(&mut self.sources(), POLL_INTERVAL);
         self.admit(identity)
     }
 
     /// Returns the sockets to poll before calling [`HandshakeListener::admit`].
     pub(crate) fn sources(&self) -> Vec<PollFd<'_>> {
-        let pending = self.pending.iter().map(|(stream, ..)| PollFd::new(stream, PollFlags::IN));
+        let pending = self.pending.iter().map(|pending| PollFd::new(&pending.stream.socket, PollFlags::IN));
         std::iter::once(PollFd::new(&self.listener.socket, PollFlags::IN)).chain(pending).collect()
     }
 
     /// Accepts new connections and returns those whose hello is valid for `identity`. Never blocks.
-    pub(crate) fn admit(&mut self, identity: &Identity) -> Vec<(TcpStream, Hello)> {
-        while let Ok((stream, address)) = self.listener.socket.accept() {
-            let stream = match identity.uses_tls {
-                true => tls::wrap(stream, Side::Server, &identity.token),
-                false => Ok(stream),
-            };
-            if let Ok(stream) = stream
-                && stream.set_nonblocking(true).is_ok()
+    pub(crate) fn admit(&mut self, identity: &Identity) -> Vec<(Stream, Hello)> {
+        while let Ok((socket, _)) = self.listener.socket.accept() {
+            if let Ok(tls) =
+                identity.uses_tls.then(|| TlsSession::accept(&socket, &identity.token)).transpose()
+                && socket.set_nonblocking(true).is_ok()
             {
-                self.pending.push((stream, address, FrameReader::new(MAX_HELLO_BYTES)));
+                self.pending.push(Pending {
+                    stream: Stream::new(socket, tls),
+                    reader: FrameReader::new(MAX_HELLO_BYTES),
+                    authentication_deadline: Deadline::start(AUTHENTICATION_TIMEOUT),
+                });
             }
         }
-        // With dynamic membership, many workers may connect at once.
-        let max_pending = if identity.is_dynamic { MAX_RANKS } else { MAX_PENDING_HANDSHAKES };
-        let excess = self.pending.len().saturating_sub(max_pending);
-        self.pending.drain(..excess);
         let mut admitted = Vec::new();
-        for (stream, address, mut reader) in std::mem::take(&mut self.pending) {
-            match reader.advance(&mut &stream) {
-                Ok(None) => self.pending.push((stream, address, reader)),
+        for mut pending in std::mem::take(&mut self.pending) {
+            match pending.reader.advance(&mut pending.stream) {
+                Ok(None) if pending.has_timed_out() => {
+                    self.reject(pending.stream, "its TLS handshake timed out")
+                }
+                Ok(None) => self.pending.push(pending),
                 Ok(Some(frame)) => match parse_hello(&frame, identity) {
-                    Ok(_) if identity.token.is_empty() && peer_credentials::is_other_user(&stream) => self
-                        .reject(
-                            &stream,
-                            "it belongs to another user of this host; pass the same --token to all ranks",
-                        ),
-                    Ok(hello) => admitted.push((stream, hello)),
-                    Err(reason) => self.reject(&stream, &reason),
+                    Ok(_)
+                        if identity.token.is_empty()
+                            && peer_credentials::is_other_user(&pending.stream.socket) =>
+                    {
+                        let reason =
+                            "it belongs to another user of this host; pass the same --token to all ranks";
+                        self.reject(pending.stream, reason)
+                    }
+                    Ok(hello) => admitted.push((pending.stream, hello)),
+                    Err(reason) => self.reject(pending.stream, &reason),
                 },
                 // Reply even to invalid frames: a peer with another wire version can read the version from
                 // the header.
-                Err(error) => self.reject(&stream, &error.to_string()),
+                Err(error) => self.reject(pending.stream, &error.to_string()),
             }
         }
+        // All workers may connect at once.
+        let max_pending = if identity.is_dynamic { MAX_RANKS } else { identity.size + SPARE_HANDSHAKES };
+        self.pending.drain(..self.pending.len().saturating_sub(max_pending));
         admitted
     }
 
@@ -397,13 +419,13 @@ impl HandshakeListener {
     }
 
     /// Rejects a connection, sends it the reason, and records the reason.
-    pub(crate) fn reject(&mut self, stream: &TcpStream, reason: &str) {
-        let address = stream.peer_addr().map_or("a peer".into(), |address| address.to_string());
+    pub(crate) fn reject(&mut self, mut stream: Stream, reason: &str) {
+        let address = stream.socket.peer_addr().map_or("a peer".into(), |address| address.to_string());
         if self.rejections.len() < 8 {
             self.rejections.push(format!("{address} was rejected: {reason}"));
         }
         let reply: std::result::Result<Welcome, String> = Err(reason.into());
-        let _ = reply_to_hello(stream, &reply, &Arc::default(), Duration::from_millis(100));
+        let _ = reply_to_hello(&mut stream, &reply, &Arc::default(), Duration::from_millis(100));
     }
 }
 
@@ -417,21 +439,21 @@ fn parse_hello(frame: &Frame, identity: &Identity) -> std::result::Result<Hello,
 
 /// Acknowledges a hello and reports whether the cluster has room for its sender. The welcome may follow much
 /// later.
-pub(crate) fn acknowledge_hello(stream: &TcpStream, has_slot: bool) {
+pub(crate) fn acknowledge_hello(stream: &mut Stream, has_slot: bool) {
     send_status(stream, u8::from(has_slot));
 }
 
 /// Restarts the timeout of a worker that waits for its welcome.
-pub(crate) fn extend_wait(stream: &TcpStream) {
+pub(crate) fn extend_wait(stream: &mut Stream) {
     send_status(stream, BUSY);
 }
 
-fn send_status(stream: &TcpStream, status: u8) {
+fn send_status(stream: &mut Stream, status: u8) {
     let frame = control_frame(Kind::Heartbeat, 0, 0, vec![status]);
     // Ignore errors, because a later liveness check detects a closed connection. That check must not block,
     // so make the socket non-blocking again.
     let _ = write_blocking(stream, &frame, Duration::from_millis(100));
-    let _ = stream.set_nonblocking(true);
+    let _ = stream.socket.set_nonblocking(true);
 }
 
 /// Sends a welcome or a rejection on a control connection.
@@ -439,7 +461,7 @@ fn send_status(stream: &TcpStream, status: u8) {
 /// # Blocking
 /// Blocks until everything is written, for at most `timeout` per write.
 pub(crate) fn reply_to_hello(
-    stream: &TcpStream,
+    stream: &mut Stream,
     reply: &std::result::Result<Welcome, String>,
     job: &Arc<Buffer>,
     timeout: Duration,
@@ -451,14 +473,15 @@ pub(crate) fn reply_to_hello(
     frame.split().try_for_each(|frame| write_blocking(stream, &frame, timeout))
 }
 
-fn write_blocking(mut stream: &TcpStream, frame: &Frame, timeout: Duration) -> Result<()> {
+fn write_blocking(stream: &mut Stream, frame: &Frame, timeout: Duration) -> Result<()> {
     let header = frame.encode_header()?;
     let mut write = || {
-        stream.set_nonblocking(false)?;
-        stream.set_write_timeout(Some(timeout.max(Duration::from_millis(1))))?;
+        stream.socket.set_nonblocking(false)?;
+        stream.socket.set_write_timeout(Some(timeout.max(Duration::from_millis(1))))?;
         stream.write_all(&header)?;
         stream.write_all(&frame.head)?;
-        stream.write_all(frame.body.bytes())
+        stream.write_all(frame.body.bytes())?;
+        stream.flush()
     };
 
     write().map_err(Error::io("sending the handshake"))

@@ -18,7 +18,7 @@ use crate::link::spin::has_core_per_rank;
 use crate::membership::{Generation, Quorum};
 use crate::session::{Group, Interruption, Role};
 use crate::time::sleep;
-use crate::{Buffer, Comm, Error, RankFailure, Result, tls};
+use crate::{Buffer, Comm, Error, RankFailure, Result};
 use addresses::bind_address;
 pub(super) use addresses::open_probe;
 pub use addresses::{is_loopback_literal, probe};
@@ -325,16 +325,15 @@ impl Hosts {
         };
         if outcome.is_ok() {
             let connections = self.state().lock().take_connections();
-            for stream in connections {
+            for mut stream in connections {
                 let _ = reply_to_hello(
-                    &stream,
+                    &mut stream,
                     &Err(RUN_FINISHED.into()),
                     &Arc::default(),
                     Duration::from_millis(100),
                 );
             }
         }
-        tls::flush();
         outcome
     }
 

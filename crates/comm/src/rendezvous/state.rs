@@ -10,11 +10,11 @@ use super::handshake::{
 use crate::election::Election;
 use crate::failure_detector::DetectorState;
 use crate::membership::{Generation, Membership, NodeId, Quorum};
+use crate::stream::Stream;
 use crate::time::Clock;
 use crate::{Error, Result, Time};
 use dunlin_os::sync::lock;
 use std::collections::BTreeSet;
-use std::net::TcpStream;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::thread::JoinHandle;
@@ -31,14 +31,14 @@ pub(crate) struct Peer {
     pub(crate) address: String,
     pub(crate) label: String,
     /// The control connection, while the member waits for its welcome.
-    pub(crate) connection: Option<TcpStream>,
+    pub(crate) connection: Option<Stream>,
 }
 
 impl Peer {
     /// Drops the connection if the peer has closed it, and returns whether it did. A waiting peer sends nothing, so a
     /// readable socket means EOF.
     fn drop_if_closed(&mut self) -> bool {
-        let is_closed = |stream: &mut TcpStream| match stream.peek(&mut [0]) {
+        let is_closed = |stream: &mut Stream| match stream.socket.peek(&mut [0]) {
             Ok(bytes) => bytes == 0,
             Err(error) => error.kind() == std::io::ErrorKind::ConnectionReset,
         };
@@ -166,8 +166,8 @@ impl NodeState {
         let now = self.clock.now();
         if now >= self.next_extension {
             self.next_extension = now + EXTENSION_INTERVAL;
-            let peers = self.table.iter().flat_map(Membership::values);
-            peers.flat_map(|peer| &peer.connection).for_each(extend_wait);
+            let peers = self.table.iter_mut().flat_map(Membership::values_mut);
+            peers.flat_map(|peer| &mut peer.connection).for_each(extend_wait);
         }
     }
 
@@ -185,7 +185,7 @@ impl NodeState {
         &mut self,
         quorum: &Quorum,
         job: &str,
-    ) -> Option<(Welcome, Vec<TcpStream>)> {
+    ) -> Option<(Welcome, Vec<Stream>)> {
         let now = self.clock.now();
         let table = self.current_table().filter(|table| table.is_ready(quorum, now))?;
         let numbers = table.start_generation(quorum);
@@ -201,7 +201,7 @@ impl NodeState {
     }
 
     /// Withdraws all join requests and returns their connections.
-    pub(crate) fn take_connections(&mut self) -> Vec<TcpStream> {
+    pub(crate) fn take_connections(&mut self) -> Vec<Stream> {
         let mut connections = Vec::new();
         self.table.iter_mut().for_each(|table| {
             table.withdraw(|peer| {
@@ -231,7 +231,7 @@ impl NodeState {
     pub(crate) fn queue(
         &mut self,
         listener: &mut HandshakeListener,
-        (stream, hello): (TcpStream, Hello),
+        (mut stream, hello): (Stream, Hello),
         has_slot: bool,
     ) -> bool {
         let (now, number) = (self.clock.now(), requested_number(&hello));
@@ -245,10 +245,10 @@ impl NodeState {
             let (rank, address) = (hello.rank, &rival.address);
             let reason =
                 format!("rank {rank} has already joined from {address}; each process needs a different rank");
-            listener.reject(&stream, &reason);
+            listener.reject(stream, &reason);
             return false;
         }
-        acknowledge_hello(&stream, has_slot);
+        acknowledge_hello(&mut stream, has_slot);
         table.observe_sequence(hello.generation.sequence);
         table.join(
             hello.node,
@@ -282,14 +282,14 @@ impl JoinPolicy {
         &self,
         listener: &mut HandshakeListener,
         size: usize,
-        (stream, hello): (TcpStream, Hello),
+        (stream, hello): (Stream, Hello),
     ) {
         let mut state = self.state.lock();
         let is_new = !state.is_active(&hello);
         if is_new && self.on_join_request.is_none() {
             drop(state);
             return listener.reject(
-                &stream,
+                stream,
                 "the run has already started, and accepts new workers only if it was started with --out",
             );
         }
@@ -337,7 +337,7 @@ impl JoinAcceptor {
                 for (stream, hello) in listener.poll(&identity) {
                     match hello.role {
                         Role::Control => join_policy.receive(&mut listener, identity.size, (stream, hello)),
-                        Role::Data => listener.reject(&stream, "the run has continued without this rank"),
+                        Role::Data => listener.reject(stream, "the run has continued without this rank"),
                     }
                 }
                 if detector.is_busy() {

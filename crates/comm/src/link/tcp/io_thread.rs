@@ -18,7 +18,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-/// The interval between checks on an active rank, without and with a service whose requests await replies.
+/// The interval between checks on an active rank, without and with [urgent](State::is_urgent) work.
 const CHECK_INTERVALS: [Duration; 2] = [Duration::from_millis(5), Duration::from_millis(1)];
 /// The maximum duration of a wait for the connections.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -30,6 +30,8 @@ struct State {
     lock_count: AtomicU64,
     /// Whether the I/O thread is waiting for the connections, and so does not know about newly queued data.
     is_waiting: AtomicBool,
+    /// Whether the rank's last use of the mesh left queued data, or a service that is receiving requests.
+    is_urgent: AtomicBool,
     is_stopped: AtomicBool,
     /// The ends of a socket pair that wakes the I/O thread.
     wake_sender: UnixStream,
@@ -62,6 +64,7 @@ impl SharedMesh {
             mesh: Mutex::new(mesh),
             lock_count: AtomicU64::new(0),
             is_waiting: AtomicBool::new(false),
+            is_urgent: AtomicBool::new(false),
             is_stopped: AtomicBool::new(false),
             wake_sender,
             wake_receiver,
@@ -75,7 +78,9 @@ impl SharedMesh {
     pub(super) fn with_lock<T>(&self, work: impl FnOnce(&mut Mesh) -> T) -> T {
         let mut mesh = self.lock();
         let result = work(&mut mesh);
-        if self.state.is_waiting.load(Ordering::Relaxed) && mesh.is_writing() {
+        let is_writing = mesh.is_writing();
+        self.state.is_urgent.store(is_writing || mesh.is_serving(), Ordering::Relaxed);
+        if self.state.is_waiting.load(Ordering::Relaxed) && is_writing {
             self.state.is_waiting.store(false, Ordering::Relaxed);
             self.state.wake();
         }
@@ -104,14 +109,14 @@ impl Drop for SharedMesh {
 }
 
 fn run(state: &State) {
-    let (mut previous_lock_count, mut has_service) = (0, true);
+    let mut previous_lock_count = 0;
     while !state.is_stopped.load(Ordering::SeqCst) {
         let lock_count = state.lock_count.load(Ordering::Relaxed);
-        let (mut interests, mut timeout) = (Vec::new(), CHECK_INTERVALS[usize::from(has_service)]);
+        let is_urgent = state.is_urgent.load(Ordering::Relaxed);
+        let (mut interests, mut timeout) = (Vec::new(), CHECK_INTERVALS[usize::from(is_urgent)]);
         if std::mem::replace(&mut previous_lock_count, lock_count) == lock_count {
             // This blocks for as long as the rank waits for a frame.
             let Ok(mut mesh) = state.mesh.lock() else { return };
-            has_service = mesh.has_service();
             if state.lock_count.load(Ordering::Relaxed) == lock_count {
                 mesh.poll();
                 (interests, timeout) = (mesh.interests(), IDLE_TIMEOUT);

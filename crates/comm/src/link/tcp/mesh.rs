@@ -8,7 +8,7 @@ use crate::connection::{Connection, ReadOutcome, ReceivePool, control_frame, wai
 use crate::failure_detector::{DetectorState, drain_waker};
 use crate::message::{Channel, Message, Outbox, Service};
 use crate::wire::{Frame, Kind};
-use crate::{Error, Result};
+use crate::{Error, Result, Time};
 use rustix::event::{PollFd, PollFlags};
 use std::collections::VecDeque;
 use std::net::TcpStream;
@@ -19,6 +19,9 @@ use std::time::Duration;
 /// With at most this many peers, polling reads from each connection directly. With more, a single `poll`
 /// system call first finds the connections that are ready.
 const MAX_PEERS_POLLED_BY_READ: usize = 2;
+
+/// The time without requests after which a service counts as idle.
+const SERVICE_IDLE_TIME: Duration = Duration::from_secs(1);
 
 /// One peer of the mesh.
 struct Peer {
@@ -47,6 +50,8 @@ pub(super) struct Mesh {
     /// Received frames, excluding those that the service handled.
     pub(super) ready: VecDeque<Frame>,
     service: Option<Box<dyn Service>>,
+    /// When the service last received a request.
+    last_request: Option<Time>,
     /// An error that the service returned and the rank's thread has not yet seen.
     error: Option<Error>,
     pub(super) bytes_sent: u64,
@@ -72,7 +77,7 @@ impl Mesh {
             }
         };
         let peers = connections.into_iter().enumerate().map(peer).collect();
-        Mesh {
+        let mut mesh = Mesh {
             rank,
             peers,
             peer_indices,
@@ -82,7 +87,10 @@ impl Mesh {
             service: None,
             error: None,
             bytes_sent: 0,
-        }
+            last_request: None,
+        };
+        mesh.poll_each_peer();
+        mesh
     }
 
     /// Returns and clears the pending error of the service.
@@ -97,6 +105,11 @@ impl Mesh {
 
     pub(super) fn has_service(&self) -> bool {
         self.service.is_some()
+    }
+
+    /// Returns whether the service has recently received a request. Most runs have one that only handles rare stops.
+    pub(super) fn is_serving(&self) -> bool {
+        self.last_request.is_some_and(|time| self.shared.clock().now().since(time) < SERVICE_IDLE_TIME)
     }
 
     /// Installs the service that `make_service` builds from the previous one, and passes it the requests that
@@ -116,7 +129,7 @@ impl Mesh {
 
     /// Returns whether any connection has unwritten data.
     pub(super) fn is_writing(&self) -> bool {
-        self.peers.iter().any(|peer| peer.connection.is_writing())
+        self.peers.iter().any(|peer| !peer.is_closed && peer.connection.is_writing())
     }
 
     /// Returns the socket of each open connection, and the events that let it make progress.
@@ -129,6 +142,10 @@ impl Mesh {
         if self.peers.len() > MAX_PEERS_POLLED_BY_READ {
             return self.wait(Duration::ZERO, None);
         }
+        self.poll_each_peer()
+    }
+
+    fn poll_each_peer(&mut self) -> bool {
         let active_peers = (0..self.peers.len()).filter(|&index| self.poll_peer(index)).count();
         active_peers > 0
     }
@@ -198,6 +215,9 @@ impl Mesh {
     /// Handles the `outcome` of a read from peer `index`, whose frames start at `ready[first_new]`. Returns
     /// whether anything arrived.
     fn handle_read(&mut self, index: usize, first_new: usize, outcome: Result<ReadOutcome>) -> bool {
+        if outcome.is_err() {
+            self.ready.truncate(first_new); // These frames have not been validated.
+        }
         let cause = match outcome {
             Ok(ReadOutcome::WouldBlock) => return false,
             Ok(ReadOutcome::Data) => self.accept_frames(index, first_new).err(),
@@ -262,6 +282,7 @@ impl Mesh {
 
     /// Passes `frame` to the service, followed by any requests that the service sends to itself.
     fn dispatch(&mut self, frame: Frame) {
+        self.last_request = Some(self.shared.clock().now());
         let mut requests = VecDeque::from([frame]);
         while let Some(Frame { from, head, body, .. }) = requests.pop_front() {
             let Some(service) = &mut self.service else { return };

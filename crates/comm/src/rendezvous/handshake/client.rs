@@ -8,8 +8,9 @@ use super::{
 use crate::connection::{control_frame, wait};
 use crate::error::{Cause, unreported_failure};
 use crate::rendezvous::resolve;
+use crate::stream::Stream;
 use crate::time::{Clock, sleep};
-use crate::tls::{self, Side};
+use crate::tls::TlsSession;
 use crate::wire::{Frame, Kind, VERSION};
 use crate::{Buffer, Error, Result};
 use rustix::event::{PollFd, PollFlags};
@@ -43,7 +44,7 @@ pub(crate) fn connect(
     identity: &Identity,
     deadline: Deadline,
     mut check: impl FnMut() -> Result<()>,
-) -> Result<TcpStream> {
+) -> Result<Stream> {
     let retry_interval = if peer.parse::<SocketAddr>().is_ok() { POLL_INTERVAL } else { DNS_RETRY_INTERVAL };
     let is_known_leader = role == Role::Control && identity.leader_contact != LeaderContact::None;
     loop {
@@ -78,17 +79,15 @@ pub(crate) fn connect(
 }
 
 /// Sets up TLS if required and sends the hello. An [`Error::Io`] is transient.
-fn handshake(stream: TcpStream, role: Role, identity: &Identity, timeout: Duration) -> Result<TcpStream> {
+fn handshake(stream: TcpStream, role: Role, identity: &Identity, timeout: Duration) -> Result<Stream> {
     if role == Role::Control && identity.is_dynamic {
         enable_keepalive(&stream).map_err(Error::io("enabling TCP keepalive"))?;
     }
-    let stream = match identity.uses_tls {
-        true => tls::wrap(stream, Side::Client, &identity.token)?,
-        false => stream,
-    };
+    let tls = identity.uses_tls.then(|| TlsSession::connect(&stream, &identity.token)).transpose()?;
+    let mut stream = Stream::new(stream, tls);
     let head = postcard::to_stdvec(&identity.hello(role))
         .map_err(|error| Error::Launch(format!("cannot serialize the hello: {error}")))?;
-    write_blocking(&stream, &control_frame(Kind::Hello, identity.rank, 0, head), timeout)?;
+    write_blocking(&mut stream, &control_frame(Kind::Hello, identity.rank, 0, head), timeout)?;
     Ok(stream)
 }
 
@@ -111,13 +110,13 @@ fn enable_keepalive(stream: &TcpStream) -> std::io::Result<()> {
 /// Returns [`Error::Launch`] if rank 0 rejects this process or does not reply, [`Error::Lost`] if it closes
 /// the connection, or the error of `check`.
 pub(crate) fn receive_welcome(
-    stream: &TcpStream,
+    stream: &mut Stream,
     identity: &Identity,
     deadline: &mut Deadline,
     mut check: impl FnMut(bool) -> Result<()>,
 ) -> Result<(Welcome, Buffer)> {
     let (clock, mut has_slot) = (Clock::start(), None::<bool>);
-    stream.set_nonblocking(true).map_err(Error::io("making a connection non-blocking"))?;
+    stream.socket.set_nonblocking(true).map_err(Error::io("making a connection non-blocking"))?;
     let mut reader = FrameReader::new(crate::wire::MAX_HEAD + crate::wire::MAX_BODY);
     let mut partial = None;
     // The acknowledgment timeout only detects an unrelated program on the port. It does not apply with TLS,
@@ -127,7 +126,7 @@ pub(crate) fn receive_welcome(
         && identity.rank < identity.size
         && identity.leader_contact != LeaderContact::Admitted;
     loop {
-        let frame = reader.advance(&mut &*stream).map_err(|error| match (&error, stream.peek(&mut [0])) {
+        let frame = reader.advance(stream).map_err(|error| match (&error, stream.socket.peek(&mut [0])) {
             (Error::Io { .. }, _) | (_, Ok(0)) => {
                 Error::Lost(unreported_failure(0, Cause::ClosedBeforeWelcome.text().into()))
             }
@@ -162,7 +161,7 @@ pub(crate) fn receive_welcome(
             )));
         }
         check(has_slot == Some(false))?;
-        wait(&mut [PollFd::new(stream, PollFlags::IN)], deadline.remaining().min(POLL_INTERVAL));
+        wait(&mut [PollFd::new(&stream.socket, PollFlags::IN)], deadline.remaining().min(POLL_INTERVAL));
     }
 }
 
@@ -179,7 +178,7 @@ mod tests {
     }
 
     /// Opens a listener and starts a TLS client that tries to connect for `seconds`.
-    fn start_client(seconds: u64) -> (HandshakeListener, JoinHandle<Result<TcpStream>>) {
+    fn start_client(seconds: u64) -> (HandshakeListener, JoinHandle<Result<Stream>>) {
         let listener = HandshakeListener::open(([127, 0, 0, 1], 0).into()).unwrap();
         let (peer, deadline) =
             (listener.address().unwrap().to_string(), Deadline::start(Duration::from_secs(seconds)));
@@ -191,9 +190,9 @@ mod tests {
 
     fn serve(
         mut listener: HandshakeListener,
-        client: JoinHandle<Result<TcpStream>>,
+        client: JoinHandle<Result<Stream>>,
         server: &Identity,
-    ) -> Result<TcpStream> {
+    ) -> Result<Stream> {
         while !client.is_finished() {
             listener.poll(server);
         }
