@@ -148,15 +148,22 @@ pub fn release_free_memory() {
 
 /// Prefetches the cache line at the start of `data`.
 #[inline(always)]
-#[allow(unsafe_code)]
 pub fn prefetch<T>(data: &[T]) {
+    prefetch_at(data, 0);
+}
+
+/// Prefetches the cache line of the element at `index`, which may be out of bounds.
+#[inline(always)]
+#[allow(unsafe_code)]
+pub fn prefetch_at<T>(data: &[T], index: usize) {
+    let address = data.as_ptr().wrapping_add(index);
     #[cfg(target_arch = "x86_64")]
     // SAFETY: a prefetch is a hint that cannot fault, whatever the address; SSE is part of x86-64.
     unsafe {
-        std::arch::x86_64::_mm_prefetch::<{ std::arch::x86_64::_MM_HINT_T0 }>(data.as_ptr().cast());
+        std::arch::x86_64::_mm_prefetch::<{ std::arch::x86_64::_MM_HINT_T0 }>(address.cast());
     }
     #[cfg(not(target_arch = "x86_64"))]
-    let _ = data;
+    let _ = address;
 }
 
 /// Prefetches `data` at intervals of a cache line.
