@@ -19,6 +19,8 @@
 
 mod backup;
 mod dataset;
+#[doc(hidden)] // Public for its fuzz target.
+pub mod packing;
 #[cfg(test)]
 mod tests;
 

@@ -4,21 +4,18 @@
 //! half the group size, because neighboring ranks often share a host. After a membership change, a rank that
 //! has a copy of a block sends it to the block's new owner.
 
+use super::packing::{pack, unpack};
 use super::{Dataset, Part};
-use crate::block_arrays::BlockEnd;
 use crate::collective::{Assembler, Group, malformed_message};
+use crate::scratch_file::{ChunkLocation, ScratchFile};
 use crate::{Block, BlockStore, Contents, DetectedFormat, Names, Schema, Scratch, Shape};
-use bytemuck::{cast_slice, try_cast_slice};
 use dunlin_error::Result;
 use std::ops::Range;
+use std::sync::Arc;
 
-/// The indices of the two [stores](BlockCopies::stores).
-const LOCAL_STORE: usize = 0;
-const PARTNER_STORE: usize = 1;
-
-/// The number of records in a chunk, the part of a block that is sent in one message. A chunk has up to 512
-/// kB, plus any row offsets.
-const RECORDS_PER_CHUNK: usize = 16;
+/// The size at which a *chunk* is complete. A chunk is the part of a block that is sent in one message, and consists of
+/// packed [records](Contents::records).
+const CHUNK_BYTES: usize = 512 << 10;
 
 /// The blocks that one rank keeps for recovery. The files are deleted when it is dropped.
 #[derive(Debug)]
@@ -36,83 +33,111 @@ pub struct Backup {
 #[derive(Debug)]
 struct BlockCopies {
     stubs: Vec<Block>,
-    /// This rank's own blocks and those of its partner; `None` if they could not be written.
-    stores: [Option<BlockStore>; 2],
-    /// For each block, the store that it was written to and the indices of its chunks there.
-    locations: Vec<Option<(usize, Range<usize>)>>,
+    /// This rank's own blocks and their indices, if they are on disk already.
+    spilled: Option<(BlockStore, Range<usize>)>,
+    /// The chunks of the other blocks; `None` if they could not be written.
+    file: Option<Arc<ScratchFile>>,
+    /// The location and size of each chunk, by block.
+    chunks: Vec<Vec<(ChunkLocation, usize)>>,
 }
 
 impl BlockCopies {
     /// Writes the copies. A full disk is not an error, because the input can still be read again.
     fn create(part: &Part, scratch: &Scratch, group: Group) -> Result<BlockCopies> {
         let stubs = part.stubs();
-        let stores =
-            [part.store.clone().or_else(|| BlockStore::new(scratch).ok()), BlockStore::new(scratch).ok()];
-        let mut copies = BlockCopies { locations: vec![None; stubs.len()], stubs, stores };
-        for index in group.local_blocks(copies.stubs.len()) {
+        let local = group.local_blocks(stubs.len());
+        let mut copies = BlockCopies {
+            spilled: part.store.clone().map(|store| (store, local.clone())),
+            file: scratch.file("backup").ok(),
+            chunks: vec![Vec::new(); stubs.len()],
+            stubs,
+        };
+        let mut chunk = Vec::new();
+        for index in local {
             let block = part.block(index)?;
-            match part.store {
-                Some(_) => copies.locations[index] = Some((LOCAL_STORE, index..index + 1)),
-                None => copies.write(LOCAL_STORE, index, &block),
-            }
-            let (mut records, mut chunk) = (block.contents.records()?.peekable(), Vec::new());
-            while chunk.is_empty() || records.peek().is_some() {
-                chunk.clear();
-                chunk.push(index as u32);
-                for (lengths, values) in records.by_ref().take(RECORDS_PER_CHUNK) {
-                    chunk.extend_from_slice(&lengths);
-                    chunk.extend_from_slice(values);
+            for (lengths, values) in block.contents.records()? {
+                if chunk.len() >= CHUNK_BYTES {
+                    copies.replicate(index, &mut chunk, group)?;
                 }
-                copies.exchange_chunks(&chunk, group)?;
+                pack(&lengths, &mut chunk);
+                pack(values, &mut chunk);
             }
+            copies.replicate(index, &mut chunk, group)?;
         }
         while copies.exchange_chunks(&[], group)? {}
         Ok(copies)
     }
 
-    /// Sends a `chunk` to the rank that keeps this rank's copies, and stores one from the partner. A chunk is
-    /// the index of a block followed by some of its records, or is empty. Returns whether any rank has sent a
+    /// Stores a `chunk` of the local block at `index` on both ranks, and clears it.
+    fn replicate(&mut self, index: usize, chunk: &mut Vec<u8>, group: Group) -> Result<()> {
+        if self.spilled.is_none() {
+            self.write(index, chunk);
+        }
+        chunk.extend((index as u32).to_le_bytes());
+        self.exchange_chunks(chunk, group)?;
+        chunk.clear();
+        Ok(())
+    }
+
+    /// Sends a `message` to the rank that keeps this rank's copies, and stores one from the partner. A message is
+    /// a chunk followed by the index of its block, or is empty. Returns whether any rank has sent a
     /// non-empty one. All ranks call this in lockstep, so that each has only one chunk in flight.
-    fn exchange_chunks(&mut self, chunk: &[u32], group: Group) -> Result<bool> {
+    fn exchange_chunks(&mut self, message: &[u8], group: Group) -> Result<bool> {
         let (rank, size, transport) = (group.rank(), group.size(), group.transport());
         let partner = (rank + size - size / 2) % size;
-        transport.send((rank + size / 2) % size, cast_slice(chunk))?;
+        if partner == rank {
+            return Ok(false);
+        }
+        transport.send((rank + size / 2) % size, message)?;
         transport.receive(partner, &mut |bytes| {
             if bytes.is_empty() {
                 return Ok(());
             }
-            let parse = || {
-                let (index, records) = try_cast_slice::<u8, u32>(bytes).ok()?.split_first()?;
-                let index = Some(*index as usize)
-                    .filter(|index| transport.blocks_of(partner, self.stubs.len()).contains(index))?;
-                let stub = &self.stubs[index];
-                Some((index, Block { contents: stub.contents.with_records([records])?, ..*stub }))
-            };
-            let (index, chunk) = parse().ok_or_else(malformed_message)?;
-            self.write(PARTNER_STORE, index, &chunk);
+            let (chunk, index) = bytes.split_last_chunk().ok_or_else(malformed_message)?;
+            let index = u32::from_le_bytes(*index) as usize;
+            if !transport.blocks_of(partner, self.stubs.len()).contains(&index) {
+                return Err(malformed_message());
+            }
+            self.write(index, chunk);
             Ok(())
         })?;
-        group.all_reduce(!chunk.is_empty(), |any, other| *any |= other)
+        group.all_reduce(!message.is_empty(), |any, other| *any |= other)
     }
 
-    /// Appends a `chunk` of the block at `index` to a store.
-    fn write(&mut self, store: usize, index: usize, chunk: &Block) {
-        self.stores[store].take_if(|store| store.push(chunk).is_err());
-        let Some(end) = self.stores[store].as_ref().map(BlockStore::len) else { return };
-        self.locations[index].get_or_insert((store, end - 1..end)).1.end = end;
+    /// Appends a `chunk` of the block at `index` to the file.
+    fn write(&mut self, index: usize, chunk: &[u8]) {
+        match self.file.as_ref().and_then(|file| file.append(&[chunk]).ok()) {
+            Some(location) => self.chunks[index].push((location, chunk.len())),
+            None => self.file = None,
+        }
     }
 
-    /// Returns the store that has the block at `index`, and the indices of its chunks there.
-    fn find(&self, index: usize) -> Option<(&BlockStore, Range<usize>)> {
-        let (store, chunks) = self.locations.get(index)?.clone()?;
-        Some((self.stores[store].as_ref()?, chunks))
+    /// Returns the store that has the block at `index`, if it is a local block on disk.
+    fn store_with(&self, index: usize) -> Option<&BlockStore> {
+        self.spilled.as_ref().filter(|(_, local)| local.contains(&index)).map(|(store, _)| store)
+    }
+
+    /// Returns the file, if it has the block at `index`.
+    fn file_with(&self, index: usize) -> Option<&ScratchFile> {
+        self.file.as_deref().filter(|_| self.chunks.get(index).is_some_and(|chunks| !chunks.is_empty()))
+    }
+
+    fn contains(&self, index: usize) -> bool {
+        self.store_with(index).is_some() || self.file_with(index).is_some()
     }
 
     fn load(&self, index: usize) -> Result<Contents> {
-        let (store, mut chunks) = self.find(index).ok_or_else(malformed_message)?;
-        let mut contents = store.load(chunks.next().unwrap_or_default(), None)?.contents;
-        for chunk in chunks {
-            contents.insert(BlockEnd::Back, store.load(chunk, None)?.contents.arrays()?);
+        if let Some(store) = self.store_with(index) {
+            return Ok(store.load(index, None)?.contents);
+        }
+        let file = self.file_with(index).ok_or_else(malformed_message)?;
+        let (mut contents, mut chunk) = (self.stubs[index].contents.to_empty(), Vec::new());
+        for (location, size) in &self.chunks[index] {
+            chunk.resize(*size, 0);
+            file.read(*location, &mut [&mut chunk])?;
+            unpack(&chunk)
+                .and_then(|records| contents.append_records([records]))
+                .ok_or_else(malformed_message)?;
         }
         Ok(contents)
     }
@@ -192,7 +217,7 @@ fn choose_senders(
     owners: &[usize],
     group: Group,
 ) -> Result<Option<Vec<usize>>> {
-    let has_copy = |index: usize| copies.is_some_and(|copies| copies.find(index).is_some());
+    let has_copy = |index: usize| copies.is_some_and(|copies| copies.contains(index));
     let local: Vec<Option<usize>> =
         (0..owners.len()).map(|index| has_copy(index).then_some(group.rank())).collect();
     let senders = group.all_reduce(local, |senders, others| {

@@ -561,8 +561,9 @@ fn a_file_that_changes_after_it_was_listed_is_rejected() {
 fn backups_restore_all_blocks_unless_both_copies_are_lost() {
     let scratch = Scratch::new(&std::env::temp_dir());
     // These blocks are sent in several chunks, and some ranks have none.
-    let rows: String =
-        (0..250_000).map(|index| format!("{},{},{}\n", index % 1009, index % 97, index % 5)).collect();
+    let rows: String = (0..250_000)
+        .map(|index| format!("{},{},{}.{index}\n", index % 1009, index % 997, index % 5))
+        .collect();
     let files = [("train.csv".into(), rows), ("test.csv".into(), "1,2,3\n".into())];
     let large =
         Case::new(&files, ReadOptions { kind: Some(Kind::Ratings), blocks: 2, ..ReadOptions::default() });
