@@ -133,8 +133,7 @@ impl Block {
         let per_range: Vec<Contents> = match contents {
             Contents::Ratings(ratings) => {
                 // The cells are kept for the whole run, so they get their exact sizes.
-                let indices: Vec<u32> =
-                    ratings.items.iter().map(|item| cell_index(ranges, *item) as u32).collect();
+                let indices = cell_indices(ranges, &ratings.items);
                 let mut sizes = vec![0; ranges.len().max(1)];
                 indices.iter().for_each(|index| sizes[*index as usize] += 1);
                 let empty = |size: &usize| Ratings {
@@ -198,6 +197,18 @@ impl Block {
 fn cell_index(ranges: &[Range<usize>], column: u32) -> usize {
     let cell = ranges.partition_point(|range| range.end <= column as usize);
     cell.min(ranges.len().saturating_sub(1))
+}
+
+/// Returns the [`cell_index`] of each of the `columns`, from a lookup table if there are enough of them.
+fn cell_indices(ranges: &[Range<usize>], columns: &[u32]) -> Vec<u32> {
+    let mut table = Vec::new();
+    if ranges.last().is_some_and(|last| last.end <= columns.len()) {
+        ranges.iter().zip(0..).for_each(|(range, index)| table.resize(range.end, index));
+    }
+    let index = |column: &u32| {
+        table.get(*column as usize).copied().unwrap_or_else(|| cell_index(ranges, *column) as u32)
+    };
+    columns.iter().map(index).collect()
 }
 
 /// Calls `append` for each entry from `bounds[0]` to `bounds[1]`, with the cell that owns the entry's column.

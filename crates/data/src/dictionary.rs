@@ -114,18 +114,19 @@ impl HashTable {
 }
 
 impl Entries {
-    #[inline]
+    #[inline(always)]
     pub(crate) fn value(&self, index: usize) -> &str {
         let start = index.checked_sub(1).map_or(0, |previous| self.ends[previous]);
         self.text.get(start..self.ends[index]).unwrap_or_default()
     }
 
     /// Returns the column and the value of each entry.
+    #[inline(always)]
     pub(crate) fn iter(&self) -> impl Iterator<Item = (usize, &str)> + Clone {
-        self.columns
-            .iter()
-            .zip(0..self.ends.len())
-            .map(|(column, index)| (*column as usize, self.value(index)))
+        self.columns.iter().zip(0..self.ends.len()).map(
+            #[inline(always)]
+            |(column, index)| (*column as usize, self.value(index)),
+        )
     }
 
     /// Returns the column of each entry.
@@ -145,11 +146,21 @@ impl Entries {
         self.columns.push(column as u32);
     }
 
+    /// Reserves room for `count` more entries with a total of `bytes`.
+    fn reserve(&mut self, count: usize, bytes: usize) {
+        self.text.reserve_exact(bytes);
+        self.ends.reserve_exact(count);
+        self.columns.reserve_exact(count);
+    }
+
     /// Concatenates `lists` of entries from other ranks, whose columns must be less than `columns`.
     pub(crate) fn concat(lists: Vec<Entries>, columns: usize) -> Result<Entries> {
         lists.iter().try_for_each(|list| list.check(columns))?;
         let mut lists = lists.into_iter();
         let mut all = lists.next().unwrap_or_default();
+        let (count, bytes) =
+            lists.as_slice().iter().fold((0, 0), |sum, list| (sum.0 + list.len(), sum.1 + list.text.len()));
+        all.reserve(count, bytes);
         for list in lists {
             let start = all.text.len();
             all.text.push_str(&list.text);
@@ -234,17 +245,36 @@ impl Dictionary {
     #[inline(always)]
     pub(crate) fn find(&self, column: usize, value: &[u8]) -> std::result::Result<u32, VacantSlot> {
         let prefix = prefix(value);
-        let matches = |slot: &Slot| {
-            slot.prefix == prefix
-                && slot.length as usize == value.len()
-                && (value.len() <= INLINE_BYTES
-                    || self.entries.value(slot.index as usize).as_bytes() == value)
-        };
         let table = &self.tables[column];
-        let position = table.probe(hash(&self.hasher, prefix, value), matches);
+        let position = table.probe(
+            hash(&self.hasher, prefix, value),
+            #[inline(always)]
+            |slot| {
+                slot.prefix == prefix
+                    && slot.length as usize == value.len()
+                    && (value.len() <= INLINE_BYTES
+                        || self.entries.value(slot.index as usize).as_bytes() == value)
+            },
+        );
         match table.slots[position].index {
             UNKNOWN => Err(VacantSlot { column, position }),
             index => Ok(index),
+        }
+    }
+
+    /// Returns a version of [`Dictionary::get`] that is faster if most values are absent. It first consults a one-hash
+    /// Bloom filter, which is small enough to stay in the CPU cache.
+    pub(crate) fn filtered_lookup(&self) -> impl Fn(usize, &str) -> Option<u32> {
+        const BITS_PER_ENTRY: usize = 16;
+        let mut filter = vec![0u64; (self.len() * BITS_PER_ENTRY / 64).next_power_of_two()];
+        let mask = 64 * filter.len() - 1;
+        let bit_of = move |value: &[u8]| hash(&self.hasher, prefix(value), value) as usize & mask;
+        for bit in self.entries.iter().map(|(_, value)| bit_of(value.as_bytes())) {
+            filter[bit / 64] |= 1 << (bit % 64);
+        }
+        move |column, value| {
+            let bit = bit_of(value.as_bytes());
+            if filter[bit / 64] >> (bit % 64) & 1 == 1 { self.get(column, value.as_bytes()) } else { None }
         }
     }
 
@@ -304,7 +334,9 @@ mod tests {
                 *expected.entry((column, value)).or_insert(next)
             );
         }
+        let lookup = dictionary.filtered_lookup();
         for ((column, value), index) in dictionary.entries().iter().zip(0..) {
+            assert_eq!(lookup(0, value), expected.get(&(0, value.to_string())).copied());
             assert_eq!(expected[&(column, value.to_string())], index);
         }
     }

@@ -11,8 +11,14 @@ impl Block {
         let is_known = |id: u32, range: &Range<usize>| {
             ((id as usize).wrapping_sub(range.start) < range.len()) | (is_test & (id == UNKNOWN))
         };
-        // Without an early exit, the loop is vectorized.
-        let are_valid_columns = |ids: &[u32]| ids.iter().fold(true, |all, id| all & is_known(*id, columns));
+        // With 32-bit arithmetic and no early exit, the loop is vectorized.
+        let [start, end] = [columns.start, columns.end].map(|bound| u32::try_from(bound).unwrap_or(u32::MAX));
+        let are_valid_columns = |ids: &[u32]| {
+            let is_invalid = |id: u32| {
+                (id.wrapping_sub(start) >= end.saturating_sub(start)) & !(is_test & (id == UNKNOWN))
+            };
+            ids.iter().fold(0, |any, id| any | u32::from(is_invalid(*id))) == 0
+        };
         let are_valid_classes =
             |ids: &[u32]| ids.iter().all(|id| is_known(*id, &(0..shape.classes.len().max(1))));
         let max_end_row = if is_test { usize::MAX } else { shape.rows };

@@ -228,8 +228,9 @@ fn look_up(values: Entries, plan: &Plan, reader: Reader) -> Result<Vec<u32>> {
     else {
         return Ok(features);
     };
+    let lookup = dictionary.filtered_lookup();
     training_names.for_each(|column, value, feature| {
-        dictionary.get(column, value.as_bytes()).into_iter().for_each(|id| features[id as usize] = feature);
+        lookup(column, value).into_iter().for_each(|id| features[id as usize] = feature);
     });
     // Match the remaining values by their normalized spelling. That is slow, so it is limited to columns with
     // an unmatched value that can be spelled in several ways.

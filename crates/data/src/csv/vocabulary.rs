@@ -41,6 +41,7 @@ impl Vocabulary {
 }
 
 /// Returns whether `value` may match a differently spelled one in [`Vocabulary::find`].
+#[inline]
 pub(super) fn has_variants(value: &str) -> bool {
     // In hexadecimal IDs, the first letter is unpredictable, so there is only one branch per eight bytes.
     let is_numeric = |byte: &u8| byte.is_ascii_digit() | (b','..=b'.').contains(byte);

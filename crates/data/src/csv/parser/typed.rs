@@ -12,8 +12,14 @@ use crate::dictionary::with_upcoming;
 use crate::messages::excerpt;
 use crate::parse::ParseResult;
 use crate::reader::Purpose;
+use dunlin_os::memory::prefetch_at;
 use dunlin_text::is_missing;
 use std::num::NonZero;
+
+/// The number of rows by which new categories are prefetched.
+const PREFETCHED_ROWS: usize = 4;
+/// The number of rows whose category IDs fill one cache line.
+const ROWS_PER_CACHE_LINE: usize = 16;
 
 /// A column of a batch, prepared for its role. NaN and [`UNKNOWN`] mark the values that remain to be parsed.
 enum PreparedColumn<'b> {
@@ -55,6 +61,15 @@ impl<'p> PreparedBatch<'p> {
             }
         }
         PreparedBatch { columns, features, categories, remaining }
+    }
+
+    /// Prefetches [`ROWS_PER_CACHE_LINE`] rows from `row` on. The hardware cannot follow dozens of columns at once.
+    fn prefetch_rows(&self, row: usize) {
+        for (_, column) in &self.features {
+            prefetch_at(column, row);
+            prefetch_at(column, row + ROWS_PER_CACHE_LINE / 2);
+        }
+        self.categories.iter().for_each(|column| prefetch_at(column, row));
     }
 
     /// Returns the indices of the columns that remain to be added to `row`, in order.
@@ -129,12 +144,31 @@ impl<'a> BatchParser<'a> {
         // Earlier releases skipped rows without values.
         let skips_empty_rows =
             self.parser.reader.legacy_rules && self.parser.reader.purpose != Purpose::Prediction;
+        let has_dictionary = !prepared.categories.is_empty() && self.parser.categories.has_dictionary();
         for row in 0..batch.rows {
+            if row % ROWS_PER_CACHE_LINE == 0 {
+                prepared.prefetch_rows(row + 2 * ROWS_PER_CACHE_LINE);
+            }
+            if has_dictionary && row + PREFETCHED_ROWS < batch.rows {
+                self.prefetch_new_categories(batch, &prepared, row + PREFETCHED_ROWS);
+            }
             if !(skips_empty_rows && batch.scalars().all(|column| column.get(row) == Cell::Null)) {
                 self.add_row(batch, &prepared, row).map_err(|message| RowError { row, message })?;
             }
         }
         Ok(())
+    }
+
+    /// Prefetches the dictionary slots in which the new categories of `row` will be inserted.
+    fn prefetch_new_categories(&self, batch: &Batch, prepared: &PreparedBatch, row: usize) {
+        for index in prepared.remaining_columns(row) {
+            if let Role::Categorical(category) = self.parser.plan.roles[self.positions[index]]
+                && let Column::Scalars(column) = &batch.columns[index]
+                && let Cell::Text(text) = column.get(row)
+            {
+                self.parser.categories.prefetch(category, text.as_bytes());
+            }
+        }
     }
 
     fn prepare<'b>(&mut self, batch: &'b Batch, index: usize) -> PreparedColumn<'b> {
