@@ -13,6 +13,7 @@
 //! order, so both paths give bitwise identical results.
 
 use super::cholesky::row_start;
+use super::panel::{MIN_PANEL_SIZE, Panel};
 use crate::kernel::Rows;
 use dunlin_math::isa::Kernel;
 use std::ops::Range;
@@ -33,6 +34,9 @@ pub(crate) trait Loss: Copy {
 
 /// Number of rows that the dense path processes together.
 pub(super) const ROW_BATCH: usize = 4;
+
+/// The number of sampled rows in a block from which a [`Panel`] is faster.
+const MIN_PANEL_ROWS: usize = 32;
 
 /// The kernel for one pass. The weight matrix has one *weight row* per feature or intercept, and one column
 /// per output. Its columns are split into groups, and the weights and gradient have the layout (groups,
@@ -110,7 +114,7 @@ impl<L: Loss> Pass<'_, L> {
         let mut values = vec![0.0f64; ROW_BATCH * weight_rows];
         let mut derivatives = vec![[0.0f64; W]; ROW_BATCH * groups];
         let column_curvature = self.column_curvature();
-        let mut total_loss = 0.0;
+        let (mut total_loss, mut panel) = (0.0, self.panel());
         for first_row in (0..row_count).step_by(ROW_BATCH) {
             let rows = fill_batch(&self.rows, first_row..row_count, self.has_bias, &mut values);
             score_batch(rows, self.weights, &mut derivatives);
@@ -139,12 +143,32 @@ impl<L: Loss> Pass<'_, L> {
                 }
                 let (triangle, diagonal) = curvature.split_at_mut(row_start(weight_rows));
                 add_diagonal(rows, row_curvatures, diagonal);
-                if is_sampled(first_row, self.sample_period) {
-                    add_outer_products(rows, row_curvatures, triangle);
+                match &mut panel {
+                    _ if !is_sampled(first_row, self.sample_period) => {}
+                    None => add_outer_products(rows, row_curvatures, triangle),
+                    Some(panel) => {
+                        for (row, row_curvature) in rows.into_iter().zip(row_curvatures) {
+                            panel.push(row, |_| row_curvature);
+                        }
+                        if panel.is_full() {
+                            panel.drain(triangle, |triangle, _| triangle);
+                        }
+                    }
                 }
             }
         }
+        if let (Some(panel), Some(triangle)) = (&mut panel, self.curvature.as_deref_mut()) {
+            panel.drain(triangle, |triangle, _| triangle);
+        }
         total_loss
+    }
+
+    /// Returns a buffer for the outer products, if they go to one accumulator and buffering them is faster.
+    fn panel(&self) -> Option<Panel> {
+        let is_faster = self.curvature.as_ref()?.len() == curvature_size(self.weight_rows)
+            && self.weight_rows >= MIN_PANEL_SIZE
+            && self.classes.len() >= MIN_PANEL_ROWS * self.sample_period;
+        is_faster.then(|| Panel::new(self.weight_rows, 1))
     }
 
     /// Processes the nonzeros of one row at a time.
@@ -233,12 +257,31 @@ fn is_sampled(row: usize, sample_period: usize) -> bool {
 /// Adds curvature × x xᵀ of one row to `triangle`. The entries must be sorted by column.
 #[inline(always)]
 pub(crate) fn add_outer_product(entries: &[(usize, f64)], row_curvature: f64, triangle: &mut [f64]) {
+    add_interleaved_outer_product(entries, [row_curvature], triangle.as_chunks_mut().0);
+}
+
+/// Works like [`add_outer_product`] on `N` interleaved triangles, each with its own curvature.
+#[inline(always)]
+pub(super) fn add_interleaved_outer_product<const N: usize>(
+    entries: &[(usize, f64)],
+    curvatures: [f64; N],
+    triangles: &mut [[f64; N]],
+) {
     for (index, (column, value)) in entries.iter().enumerate() {
-        let (scaled, sums) = (row_curvature * value, &mut triangle[row_start(*column)..][..=*column]);
+        let (scaled, sums) = (times(curvatures, *value), &mut triangles[row_start(*column)..][..=*column]);
         for (other, value) in &entries[..=index] {
-            sums[*other] = scaled.mul_add(*value, sums[*other]);
+            add_scaled(&mut sums[*other], *value, &scaled);
         }
     }
+}
+
+/// Returns `factor` × `values`.
+#[inline(always)]
+pub(super) fn times<const N: usize>(mut values: [f64; N], factor: f64) -> [f64; N] {
+    for value in &mut values {
+        *value *= factor;
+    }
+    values
 }
 
 /// Computes sums += value × row.

@@ -21,6 +21,7 @@ mod kernels;
 mod layout;
 mod line_search;
 mod preconditioner;
+mod prefetch;
 mod rows;
 #[cfg(test)]
 mod tests;

@@ -4,6 +4,7 @@ use super::line_search::Trial;
 use super::{Epoch, Feature, OutputState};
 use crate::linear::plbfgs::{Loss, MAX_SCORE_CHANGE};
 use dunlin::Result;
+use dunlin::table::prefetch_at;
 
 /// β is set to 0 if the term β d would cancel more than this fraction of the descent along −z.
 const MAX_LOST_DESCENT: f64 = 0.9;
@@ -144,12 +145,22 @@ impl Products {
     }
 }
 
+impl Feature {
+    /// Prefetches a later element of the same vector, because the hardware stops at page boundaries.
+    #[inline(always)]
+    fn prefetch_ahead(&self) {
+        const DISTANCE: usize = 64;
+        prefetch_at(std::slice::from_ref(self), DISTANCE);
+    }
+}
+
 impl OutputState {
     /// Moves the weights, and adds the penalty to the gradient g in the scratch vector. Returns the lane's part of μᵀA⁻¹g,
     /// of μᵀA⁻¹μ and of g within a dense block of `block_size` features.
     fn take_step(&mut self, step: f64, block_size: usize) -> Vec<f64> {
         let (mut mean_dot_gradient, mut mean_dot_mean) = (0.0, 0.0);
         for ((feature, d), [g]) in self.features.iter_mut().zip(&self.direction).zip(&mut self.scratch) {
+            feature.prefetch_ahead();
             feature.weight += step * f64::from(*d);
             *g += feature.penalty_coefficient * feature.weight;
             mean_dot_gradient += feature.preconditioned_mean * *g;
@@ -169,6 +180,7 @@ impl OutputState {
         let mut block_features = self.block_features.iter().peekable();
         let entries = self.features.iter_mut().zip(&self.direction).zip(&mut self.scratch);
         for (index, ((feature, d), [entry])) in entries.enumerate() {
+            feature.prefetch_ahead();
             let Feature { weight, penalty_coefficient: coefficient, mean, .. } = *feature;
             let g = *entry;
             let preconditioned_gradient =
@@ -193,6 +205,7 @@ impl OutputState {
         let (mut weight_dot_direction, mut direction_norm_squared) = (0.0, 0.0);
         let centered = self.scratch.iter().zip(means).map(|([z], mean)| z - mean);
         for ((feature, direction), z) in self.features.iter().zip(&mut self.direction).zip(centered) {
+            feature.prefetch_ahead();
             *direction = (beta * f64::from(*direction) - z) as f32;
             let d = f64::from(*direction);
             weight_dot_direction += feature.penalty_coefficient * feature.weight * d;

@@ -1,5 +1,6 @@
 //! The passes over the features of a block's rows.
 
+use super::prefetch::Prefetcher;
 use dunlin::sharding::LocalRows;
 use dunlin_math::isa::Kernel;
 
@@ -7,9 +8,14 @@ use dunlin_math::isa::Kernel;
 trait Tile {
     fn apply<const N: usize>(&mut self, row: usize, first_output: usize, outputs: usize);
 
+    /// Advances `prefetcher` over the matrix that the operation accesses.
+    fn prefetch(&self, prefetcher: &mut Prefetcher, row: usize, outputs: usize);
+
     #[inline(always)]
-    fn apply_to_all(&mut self, rows: usize, outputs: usize) {
-        for row in 0..rows {
+    fn apply_to_all(&mut self, rows: LocalRows, count: usize, outputs: usize) {
+        let mut prefetcher = Prefetcher::new(rows);
+        for row in 0..count {
+            self.prefetch(&mut prefetcher, row, outputs);
             let mut first = 0;
             while first < outputs {
                 first += match outputs - first {
@@ -45,6 +51,11 @@ pub(super) struct ScoreDerivatives<'a> {
 
 impl Tile for ScoreDerivatives<'_> {
     #[inline(always)]
+    fn prefetch(&self, prefetcher: &mut Prefetcher, row: usize, outputs: usize) {
+        prefetcher.advance(row, self.direction, outputs);
+    }
+
+    #[inline(always)]
     fn apply<const N: usize>(&mut self, row: usize, first_output: usize, outputs: usize) {
         let ((columns, values), direction) = (self.rows.row(row), self.direction);
         let mut sums: [f64; N] = std::array::from_fn(|k| self.intercepts[first_output + k]);
@@ -64,21 +75,34 @@ impl Kernel for ScoreDerivatives<'_> {
     #[inline(always)]
     fn run(mut self) {
         let [intercept] = *self.intercepts else {
-            return self.apply_to_all(self.derivatives.len() / self.intercepts.len(), self.intercepts.len());
+            return self.apply_to_all(
+                self.rows,
+                self.derivatives.len() / self.intercepts.len(),
+                self.intercepts.len(),
+            );
         };
         // With one output, four partial sums hide the latency of the additions.
         let ScoreDerivatives { rows, direction, derivatives, .. } = self;
+        let mut prefetcher = Prefetcher::new(rows);
         for (row, derivative) in derivatives.iter_mut().enumerate() {
+            prefetcher.advance(row, direction, 1);
             let (columns, values) = rows.row(row);
             let ((column_chunks, last_columns), (value_chunks, last_values)) =
                 (columns.as_chunks::<4>(), values.as_chunks::<4>());
             let mut sums = [0.0; 4];
-            for (columns, values) in column_chunks.iter().zip(value_chunks) {
+            for (&[a, b, c, d], values) in column_chunks.iter().zip(value_chunks) {
+                let entries = [
+                    direction[a as usize],
+                    direction[b as usize],
+                    direction[c as usize],
+                    direction[d as usize],
+                ];
                 for k in 0..4 {
-                    sums[k] =
-                        f64::from(values[k]).mul_add(f64::from(direction[columns[k] as usize]), sums[k]);
+                    sums[k] = f64::from(values[k]).mul_add(f64::from(entries[k]), sums[k]);
                 }
             }
+            // The compiler would otherwise split the vector to suit the final sum.
+            let sums = std::hint::black_box(sums);
             let mut tail_sum = intercept;
             for (column, value) in last_columns.iter().zip(last_values) {
                 tail_sum = f64::from(*value).mul_add(f64::from(direction[*column as usize]), tail_sum);
@@ -99,6 +123,14 @@ pub(super) struct Gradient<'a> {
 
 impl Tile for Gradient<'_> {
     #[inline(always)]
+    fn prefetch(&self, prefetcher: &mut Prefetcher, row: usize, outputs: usize) {
+        // A hinge loss skips most rows.
+        if outputs > 1 || self.residuals[row] != 0.0 {
+            prefetcher.advance(row, self.gradient, outputs);
+        }
+    }
+
+    #[inline(always)]
     fn apply<const N: usize>(&mut self, row: usize, first_output: usize, outputs: usize) {
         let ((columns, values), gradient) = (self.rows.row(row), &mut *self.gradient);
         let residuals = &self.residuals[row * outputs + first_output..][..N];
@@ -106,7 +138,16 @@ impl Tile for Gradient<'_> {
             return;
         }
         let slopes: [f64; N] = std::array::from_fn(|k| -self.c * f64::from(residuals[k]));
-        for (column, value) in columns.iter().zip(values) {
+        // Reading four entries before the first store shortens the wait of loads for the addresses of earlier stores.
+        let batched = if N == 1 { columns.len() / 4 * 4 } else { 0 };
+        for (&columns, &values) in columns[..batched].as_chunks::<4>().0.iter().zip(values.as_chunks::<4>().0)
+        {
+            for k in 0..4 {
+                let sum = &mut gradient[columns[k] as usize * outputs + first_output];
+                *sum = f64::from(values[k]).mul_add(slopes[0], *sum);
+            }
+        }
+        for (column, value) in columns[batched..].iter().zip(&values[batched..]) {
             let (start, value) = (*column as usize * outputs + first_output, f64::from(*value));
             for (sum, slope) in gradient[start..start + N].iter_mut().zip(&slopes) {
                 *sum = value.mul_add(*slope, *sum);
@@ -121,8 +162,9 @@ impl Kernel for Gradient<'_> {
     #[inline(always)]
     fn run(mut self) {
         match self.outputs {
-            1 => self.apply_to_all(self.residuals.len(), 1), // A constant width simplifies the indices.
-            outputs => self.apply_to_all(self.residuals.len() / outputs, outputs),
+            // A constant width simplifies the indices.
+            1 => self.apply_to_all(self.rows, self.residuals.len(), 1),
+            outputs => self.apply_to_all(self.rows, self.residuals.len() / outputs, outputs),
         }
     }
 }
@@ -137,6 +179,11 @@ pub(super) struct Moments<'a> {
 }
 
 impl Tile for Moments<'_> {
+    #[inline(always)]
+    fn prefetch(&self, prefetcher: &mut Prefetcher, row: usize, outputs: usize) {
+        prefetcher.advance(row, self.moments, outputs);
+    }
+
     #[inline(always)]
     fn apply<const N: usize>(&mut self, row: usize, first_output: usize, outputs: usize) {
         let ((columns, values), moments) = (self.rows.row(row), &mut *self.moments);
@@ -157,6 +204,6 @@ impl Kernel for Moments<'_> {
 
     #[inline(always)]
     fn run(mut self) {
-        self.apply_to_all(self.curvatures.len() / self.outputs, self.outputs);
+        self.apply_to_all(self.rows, self.curvatures.len() / self.outputs, self.outputs);
     }
 }

@@ -11,11 +11,12 @@
 
 use super::kernels::Moments;
 use super::line_search::Trial;
+use super::prefetch::Prefetcher;
 use super::rows::initial_curvature;
 use super::{Epoch, Feature, Pcg};
 use crate::linear::Bias;
 use crate::linear::cholesky::{factorize, rescale_to_diagonal, row_start, solve_vector};
-use crate::linear::pass::add_outer_product;
+use crate::linear::pass::add_interleaved_outer_product;
 use crate::linear::plbfgs::{FeatureStatistics, MAX_SCORE_CHANGE, RIDGE};
 use dunlin::sharding::LocalRows;
 use dunlin::{Block, Result};
@@ -151,7 +152,9 @@ impl Kernel for CountFeatures<'_> {
 
     #[inline(always)]
     fn run(self) {
+        let mut prefetcher = Prefetcher::new(self.rows);
         for row in 0..self.count {
+            prefetcher.advance(row, self.ones, 1);
             let ((columns, values), weight) = (self.rows.row(row), self.rows.block().weight(row));
             for (column, value) in columns.iter().zip(values) {
                 if *value == 1.0 {
@@ -168,39 +171,43 @@ impl Kernel for CountFeatures<'_> {
     }
 }
 
+/// The number of outputs whose sums of [`SampleBlock`] are updated together. Their triangles must fit in the CPU cache.
+const SAMPLED_OUTPUTS: usize = 4;
+
 /// A kernel that adds h x xᵀ of the sampled rows to each output's triangle over the dense block and a last
-/// feature that is always 1.
-struct SampleBlock<'a> {
+/// feature that is always 1. The triangles of `N` outputs are interleaved.
+struct SampleBlock<'a, const N: usize> {
     rows: LocalRows<'a>,
     curvatures: &'a [f32],
+    outputs: usize,
     stride: usize,
     /// The one-based position in the block of each local feature, or 0.
     positions: &'a [u16],
     size: usize,
-    triangles: &'a mut [Vec<f64>],
+    triangles: &'a mut [Vec<[f64; N]>],
 }
 
-impl Kernel for SampleBlock<'_> {
+impl<const N: usize> Kernel for SampleBlock<'_, N> {
     type Out = ();
 
     #[inline(always)]
     fn run(self) {
         let first_row = self.rows.block().first_row;
+        let first_sampled = first_row.next_multiple_of(self.stride) - first_row;
         let mut entries = Vec::new();
-        let rows = self.curvatures.chunks_exact(self.triangles.len()).enumerate();
-        for (row, curvatures) in
-            rows.skip(first_row.next_multiple_of(self.stride) - first_row).step_by(self.stride)
-        {
-            let (columns, values) = self.rows.row(row);
-            entries.clear();
-            for (column, value) in columns.iter().zip(values) {
-                if let Some(position) = self.positions[*column as usize].checked_sub(1) {
-                    entries.push((usize::from(position), f64::from(*value)));
+        for (group, triangle) in self.triangles.iter_mut().enumerate() {
+            let rows = self.curvatures.chunks_exact(self.outputs).enumerate();
+            for (row, curvatures) in rows.skip(first_sampled).step_by(self.stride) {
+                let (columns, values) = self.rows.row(row);
+                entries.clear();
+                for (column, value) in columns.iter().zip(values) {
+                    if let Some(position) = self.positions[*column as usize].checked_sub(1) {
+                        entries.push((usize::from(position), f64::from(*value)));
+                    }
                 }
-            }
-            entries.push((self.size, 1.0));
-            for (triangle, curvature) in self.triangles.iter_mut().zip(curvatures) {
-                add_outer_product(&entries, f64::from(*curvature), triangle);
+                entries.push((self.size, 1.0));
+                let curvature = |k: usize| curvatures.get(group * N + k).copied().map_or(0.0, f64::from);
+                add_interleaved_outer_product(&entries, std::array::from_fn(curvature), triangle);
             }
         }
     }
@@ -387,15 +394,27 @@ impl Epoch<'_, '_> {
             false => 0,
         };
         let positions: Vec<u16> = self.group.features(lane).iter().map(position).collect();
-        let (size, stride) = (block_features.len(), self.solver.sample_stride);
-        let mut sums = vec![vec![0.0; row_start(size + 1)]; self.solver.outputs];
+        match self.solver.outputs {
+            1 => self.sample_groups::<1>(lane, &positions),
+            _ => self.sample_groups::<SAMPLED_OUTPUTS>(lane, &positions),
+        }
+    }
+
+    /// Implements [`Epoch::sample_block`] for groups of `N` outputs.
+    fn sample_groups<const N: usize>(&self, lane: usize, positions: &[u16]) -> Result<Vec<Vec<f64>>> {
+        let Pcg { isa, outputs, sample_stride: stride, .. } = *self.solver;
+        let size = self.shared_states[0].preconditioner.size();
+        let mut sums = vec![vec![[0.0; N]; row_start(size + 1)]; outputs.div_ceil(N)];
         self.group.for_each_block(lane, &mut |block, rows| {
             let curvatures = &self.rows[lane][block].curvatures;
-            let kernel =
-                SampleBlock { rows, curvatures, stride, positions: &positions, size, triangles: &mut sums };
-            run_at(self.solver.isa, kernel);
+            run_at(
+                isa,
+                SampleBlock { rows, curvatures, outputs, stride, positions, size, triangles: &mut sums },
+            );
         })?;
-        Ok(sums)
+        Ok((0..outputs)
+            .map(|output| sums[output / N].iter().map(|group| group[output % N]).collect())
+            .collect())
     }
 }
 

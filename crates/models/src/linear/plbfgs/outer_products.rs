@@ -1,13 +1,12 @@
 //! Accumulates Σ h x xᵀ and Σ h over a block's rows, for each output. h is the curvature of a row's loss.
 
-mod panel;
-
 use crate::linear::cholesky::row_start;
+use crate::linear::panel::{MIN_PANEL_SIZE, Panel};
 use crate::linear::pass::{
-    ROW_BATCH, add_gradient, add_outer_product, add_outer_products, add_scaled, split_batch,
+    ROW_BATCH, add_gradient, add_interleaved_outer_product, add_outer_product, add_outer_products,
+    split_batch, times,
 };
 use dunlin::TableMut;
-use panel::Panel;
 
 /// The number of outputs whose sums are updated together.
 const GROUP: usize = 8;
@@ -15,8 +14,6 @@ const GROUP: usize = 8;
 /// The number of batches after a sparse row that bypass the [`Panel`]. Every sparse row drains it, which is slow for a
 /// few rows.
 const DIRECT_BATCHES: usize = 4;
-/// The number of features from which the [`Panel`] is faster.
-const MIN_PANEL_SIZE: usize = 24;
 
 /// The order of the sums in memory. Both give bitwise identical results.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -159,18 +156,13 @@ impl<'a> OuterProducts<'a> {
         }
         let triangles = self.interleaved.as_chunks_mut::<GROUP>().0.chunks_exact_mut(row_start(self.size));
         for (triangle, curvatures) in triangles.zip(&self.curvatures) {
-            for (index, (position, value)) in entries.iter().enumerate() {
-                let scaled = times(curvatures[self.pending_rows], *value);
-                for (other, value) in &entries[..=index] {
-                    add_scaled(&mut triangle[row_start(*position) + other], *value, &scaled);
-                }
-            }
+            add_interleaved_outer_product(entries, curvatures[self.pending_rows], triangle);
         }
     }
 
     #[inline(always)]
     fn drain_panel(&mut self) {
-        self.panel.iter_mut().for_each(|panel| panel.drain(&mut self.table));
+        self.panel.iter_mut().for_each(|panel| panel.drain(&mut self.table, TableMut::row_mut));
         self.consecutive_batches = 0;
     }
 
@@ -185,7 +177,10 @@ impl<'a> OuterProducts<'a> {
             let panel = self.panel.get_or_insert_with(|| Panel::new(self.size, self.outputs));
             for (row, values) in rows.into_iter().enumerate() {
                 let curvature = |output: usize| self.curvatures[output / GROUP][row][output % GROUP];
-                panel.push(values, curvature, &mut self.table);
+                panel.push(values, curvature);
+            }
+            if panel.is_full() {
+                panel.drain(&mut self.table, TableMut::row_mut);
             }
         } else if self.interleaved.is_empty() {
             for output in 0..self.outputs {
@@ -214,14 +209,6 @@ impl<'a> OuterProducts<'a> {
 fn interleaved_sums(all: &mut [f64], size: usize, output: usize) -> impl Iterator<Item = &mut f64> {
     let groups = &mut all.as_chunks_mut::<GROUP>().0[output / GROUP * row_start(size)..][..row_start(size)];
     groups.iter_mut().map(move |group| &mut group[output % GROUP])
-}
-
-#[inline(always)]
-fn times(mut group: [f64; GROUP], factor: f64) -> [f64; GROUP] {
-    for value in &mut group {
-        *value *= factor;
-    }
-    group
 }
 
 #[cfg(test)]

@@ -3,11 +3,12 @@
 //! [`add_outer_products`](crate::linear::pass::add_outer_products).
 
 use crate::linear::cholesky::row_start;
-use crate::linear::pass::add_scaled;
-use dunlin::TableMut;
+use crate::linear::pass::{ROW_BATCH, add_scaled};
 use dunlin_math::isa::{self, Kernel};
 
-const MAX_ROWS: usize = 64;
+/// The number of features from which a [`Panel`] is faster.
+pub(super) const MIN_PANEL_SIZE: usize = 24;
+const MAX_ROWS: usize = 16 * ROW_BATCH;
 const TILE_HEIGHT: usize = 4;
 const TILE_WIDTH: usize = 8;
 
@@ -34,14 +35,9 @@ impl Panel {
         Panel { size, rows: 0, strips, curvatures: vec![[0.0; MAX_ROWS]; outputs] }
     }
 
-    /// Appends a `row` with a `curvature` for each output. A full panel is drained into the `triangles`.
+    /// Appends a `row` with a `curvature` for each output. A full panel must be drained first.
     #[inline(always)]
-    pub(super) fn push(
-        &mut self,
-        row: &[f64],
-        curvature: impl Fn(usize) -> f64,
-        triangles: &mut TableMut<f64>,
-    ) {
+    pub(super) fn push(&mut self, row: &[f64], curvature: impl Fn(usize) -> f64) {
         for (output, curvatures) in self.curvatures.iter_mut().enumerate() {
             curvatures[self.rows] = curvature(output);
         }
@@ -49,20 +45,25 @@ impl Panel {
             copy_prefix(&mut strip.0[self.rows], values);
         }
         self.rows += 1;
-        if self.rows == MAX_ROWS {
-            self.drain(triangles);
-        }
     }
 
-    /// Removes all rows and adds them to the `triangles` of the outputs.
+    pub(super) fn is_full(&self) -> bool {
+        self.rows == MAX_ROWS
+    }
+
+    /// Removes all rows and adds them to the triangle of each output, which `triangle_of` finds in `sums`.
     #[inline(always)]
-    pub(super) fn drain(&mut self, triangles: &mut TableMut<f64>) {
+    pub(super) fn drain<S: ?Sized>(
+        &mut self,
+        sums: &mut S,
+        triangle_of: impl Fn(&mut S, usize) -> &mut [f64],
+    ) {
         let rows = std::mem::take(&mut self.rows);
         for (output, curvatures) in self.curvatures.iter().enumerate().take_while(|_| rows > 0) {
             isa::run(AddTiles {
                 panel: self,
                 curvatures: &curvatures[..rows],
-                triangle: triangles.row_mut(output),
+                triangle: triangle_of(sums, output),
             });
         }
     }
