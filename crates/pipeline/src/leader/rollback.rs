@@ -135,7 +135,9 @@ impl Leader {
         let Some(latest) = self.checkpoints.as_ref().filter(|_| self.has_lost_layers()) else { return };
         (self.prior_steps, self.steps) = (self.steps, latest.steps);
         self.global_values = latest.global_values.clone();
-        self.checkpoints.iter_mut().for_each(|latest| latest.in_progress = None);
+        self.checkpoints
+            .iter_mut()
+            .for_each(|latest| (latest.in_progress, latest.failed_steps) = (None, None));
         self.history.truncate(self.steps);
         self.members.values_mut().for_each(|member| member.layers.clear());
         self.report_lost_steps();

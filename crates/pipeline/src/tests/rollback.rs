@@ -196,6 +196,21 @@ fn a_required_checkpoint_survives_the_failure_of_a_replica() {
 }
 
 #[test]
+fn a_failed_required_checkpoint_is_attempted_again_after_a_rollback() {
+    let store = MemoryStore { required_interval: NonZeroU64::new(4), ..MemoryStore::new(1e9, Some(4)) };
+    let mut simulation = Simulation::start(spec(), (0, Some(2)), Some(2), Some(store.clone()));
+    let mut stream = stream(0, "again", &[]);
+    (0..2).for_each(|_| simulation.join());
+    simulation.run_until(&mut stream, |simulation| simulation.node.leader.steps() == 6);
+    assert_eq!(simulation.messages("the disk is full").len(), 1);
+    store.contents.borrow_mut().failing_steps = None;
+    simulation.kill("w2");
+    simulation.join();
+    simulation.run_until(&mut stream, |_| false);
+    assert!(simulation.events.iter().any(|event| matches!(event, Event::Saved { step: 4, .. })));
+}
+
+#[test]
 fn a_draining_last_replica_is_saved_before_it_exits() {
     let expected = train_alone().0;
     for seed in 0..20 {
