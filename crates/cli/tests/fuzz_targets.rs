@@ -29,6 +29,8 @@ mod idx;
 mod lane;
 #[path = "../../../fuzz/fuzz_targets/mtx.rs"]
 mod mtx;
+#[path = "../../../fuzz/fuzz_targets/packing.rs"]
+mod packing;
 #[path = "../../../fuzz/fuzz_targets/ratings.rs"]
 mod ratings;
 #[path = "../../../fuzz/fuzz_targets/spotprices.rs"]
@@ -53,6 +55,7 @@ const TARGETS: &[(&str, usize, Target)] = &[
     ("idx", 3, idx::run),
     ("lane", 2, lane::run),
     ("mtx", 5, mtx::run),
+    ("packing", 2, packing::run),
     ("ratings", 4, ratings::run),
     ("spotprices", 6, spotprices::run),
     ("spotprofile", 8, spotprofile::run),
