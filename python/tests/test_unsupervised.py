@@ -79,7 +79,7 @@ def test_nmf_reports_the_final_metrics_of_the_optimal_weights(l1, l2, lanes):
     settings = {"components": 6, "solver": "multiplicative", "l1": l1, "l2": l2, "l2_components": 2 * l2}
     model, without_refit = (
         dunlin.train("nmf", DIGITS, set=settings | extra, epochs=4, workers=lanes, lanes=lanes)
-        for extra in ({}, {"refit": False})
+        for extra in ({"refit": True}, {})
     )
     H = model.table("components").astype(np.float64)
     np.testing.assert_array_equal(H, without_refit.table("components"))

@@ -84,8 +84,8 @@ class NMF(ClassNamePrefixFeaturesOutMixin, TransformerMixin, Estimator):
         X = self._validate_input(X, ensure_non_negative=True)
         settings = self._penalties(*X.shape) | self._initialization(X, W, H)
         settings["solver"] = "hals" if self.solver == "cd" else "multiplicative"
-        # `tol` is relative to an early error, not the current one, and the optimal W is computed below.
-        settings |= {"tolerance": 0, "refit": False}
+        # `tol` is relative to an early error, not the current one.
+        settings["tolerance"] = 0
         errors: list[float] = []
 
         def is_done(evaluation: dict[str, Any]) -> bool:

@@ -26,7 +26,7 @@ pub(super) const ABOUT: ModelInfo = ModelInfo {
             "the initial H, to which the initial W is fitted; random if null",
         ),
         setting("tolerance", "at least 0", "stop when three epochs in a row change the objective by at most this fraction; 0 runs all epochs").before("0"),
-        setting("refit", "true or false", "compute the final training metrics from the optimal W, which takes as long as about ten epochs").before("false"),
+        setting("refit", "true or false", "compute the final training metrics from the optimal W, which takes as long as about ten epochs"),
     ],
     tables: &[
         table("components", "features x components", "H transposed; shared"),

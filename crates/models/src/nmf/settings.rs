@@ -86,7 +86,7 @@ impl From<Config> for Options {
 
 impl Default for Options {
     fn default() -> Options {
-        Options { tolerance: 1e-5, refit: true, ..Config::default().into() }
+        Options { tolerance: 1e-5, ..Config::default().into() }
     }
 }
 
