@@ -26,9 +26,9 @@ pub const MODEL: &str = "model.safetensors";
 /// # Errors
 /// Returns [`Error::Damaged`] if serialization fails, which indicates a bug.
 pub fn to_bytes(params: &Params, filter: impl Fn(&Replica) -> bool) -> Result<Vec<u8>> {
-    let specs = params.replicas.iter().filter(|replica| filter(replica)).map(|replica| &replica.spec);
-    let mut bytes = Vec::with_capacity(serialized_size(&Vec::from_iter(specs))?);
-    write_chunks(params, &filter, &mut |chunk| {
+    let layout = layout_of(params, &filter)?;
+    let mut bytes = Vec::with_capacity(layout.length as usize);
+    write_layout(params, layout, &mut |chunk| {
         bytes.extend_from_slice(chunk);
         Ok(())
     })?;
@@ -66,9 +66,16 @@ pub fn write_chunks(
     filter: &dyn Fn(&Replica) -> bool,
     write: &mut dyn FnMut(&[u8]) -> Result<()>,
 ) -> Result<()> {
+    write_layout(params, layout_of(params, filter)?, write)
+}
+
+fn layout_of(params: &Params, filter: &dyn Fn(&Replica) -> bool) -> Result<FileLayout> {
     let tables = params.replicas.iter().enumerate().filter(|(_, replica)| filter(replica));
-    let FileLayout { header: mut bytes, tensors, .. } =
-        FileLayout::new(tables.map(|(table, replica)| (table, &replica.spec)))?;
+    FileLayout::new(tables.map(|(table, replica)| (table, &replica.spec)))
+}
+
+fn write_layout(params: &Params, file: FileLayout, write: &mut dyn FnMut(&[u8]) -> Result<()>) -> Result<()> {
+    let FileLayout { header: mut bytes, tensors, .. } = file;
     for layout in tensors {
         let values = &params.replicas[layout.table].values.bytes()[layout.first_byte..];
         for row in values[..layout.rows * layout.padded_bytes].chunks(layout.padded_bytes.max(1)) {
