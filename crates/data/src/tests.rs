@@ -1,6 +1,8 @@
 //! Tests across all readers: error messages, robustness against arbitrary bytes, and write-read round trips.
 
 mod files;
+#[path = "../../../fuzz/mutate.rs"]
+mod mutate;
 mod mutations;
 mod synthetic;
 

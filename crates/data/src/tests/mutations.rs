@@ -1,5 +1,6 @@
 //! Fuzz tests: for any input, a reader returns either an error or valid data.
 
+use super::mutate::mutate;
 use super::*;
 
 /// Returns small valid files that cover every format.
@@ -23,39 +24,6 @@ fn valid_files() -> Vec<(Format, Vec<u8>)> {
         (Format::Csv, b"a,b,\"c\"\"d\",class\n1,2,3,x\n-1e3,0.5,0,y\n\"4\",5,6,x\n".to_vec()),
         (Format::Idx, idx(&[3, 2, 2], &[0, 9, 8, 0, 0, 0, 1, 2, 3, 4, 5, 6])),
     ]
-}
-
-fn mutate(rng: &mut Stream, bytes: &mut Vec<u8>) {
-    const FRAGMENTS: [&[u8]; 14] = [
-        b"nan",
-        b"-",
-        b":",
-        b"::",
-        b"\n",
-        b"\0",
-        b"99999999999999999999",
-        b"4294967296",
-        b"1e400",
-        b"\"",
-        b",",
-        b"#",
-        b"\xff\xfe",
-        b" 2147483647 ",
-    ];
-    for _ in 0..1 + rng.below(4) {
-        let index = rng.below(bytes.len() + 1);
-        match rng.below(6) {
-            0 if index < bytes.len() => bytes[index] = rng.next() as u8,
-            1 if index < bytes.len() => bytes[index] ^= 1 << rng.below(8),
-            2 => bytes.truncate(index),
-            3 => drop(bytes.splice(index..index, FRAGMENTS[rng.below(FRAGMENTS.len())].iter().copied())),
-            4 => drop(bytes.drain(index..(index + 1 + rng.below(9)).min(bytes.len()))),
-            _ => {
-                let fragment = bytes[rng.below(index + 1)..index].to_vec();
-                drop(bytes.splice(index..index, fragment));
-            }
-        }
-    }
 }
 
 #[test]
