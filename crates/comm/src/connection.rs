@@ -219,6 +219,7 @@ impl Connection {
     /// Discards the write queue.
     pub(crate) fn discard_queue(&mut self) {
         self.queue.clear();
+        self.tls.iter_mut().for_each(|tls| tls.discard_unsent());
     }
 
     /// Reads once without blocking and appends the complete frames to `ready`.

@@ -24,6 +24,8 @@ use std::time::Duration;
 /// Minimum length of the authentication token for TLS. An attacker who records or intercepts a handshake
 /// could brute-force a shorter token.
 pub(crate) const MIN_TOKEN_LENGTH: usize = 16;
+/// The first bytes of an alert, with which a TLS server replies to plaintext.
+pub(crate) const ALERT_PREFIX: [u8; 2] = [21, 3];
 
 /// The timeout for each read or write of a client's handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -171,11 +173,21 @@ impl TlsSession {
     /// Sends the encrypted data.
     pub(crate) fn flush(&mut self, mut socket: SocketIo) -> io::Result<()> {
         while self.needs_flush() {
-            if self.connection.write_tls(&mut socket)? == 0 {
-                return Err(ErrorKind::WriteZero.into());
+            match self.connection.write_tls(&mut socket) {
+                Ok(1..) => {}
+                Err(error) if error.kind() == ErrorKind::WouldBlock => return Err(error),
+                outcome => {
+                    self.discard_unsent(); // A broken socket would always poll as writable.
+                    return Err(outcome.err().unwrap_or(ErrorKind::WriteZero.into()));
+                }
             }
         }
         Ok(())
+    }
+
+    /// Drops the encrypted data of a connection that has failed.
+    pub(crate) fn discard_unsent(&mut self) {
+        while let Ok(1..) = self.connection.write_tls(&mut io::sink()) {}
     }
 
     pub(crate) fn needs_flush(&self) -> bool {

@@ -109,6 +109,14 @@ fn a_reader_that_has_stopped_writing_receives_everything() {
 }
 
 #[test]
+fn a_failed_write_leaves_nothing_to_poll_for() {
+    let [client, _server] = streams(sockets(), &[]);
+    client.socket.shutdown(Shutdown::Write).unwrap();
+    let mut connection = connection::Connection::new(client).unwrap();
+    assert!(connection.push(frame(1)).is_err() && !connection.is_writing());
+}
+
+#[test]
 fn wrong_token_and_plaintext_are_rejected() {
     let (client, server) = sockets();
     let first_server = serve(server);

@@ -129,7 +129,7 @@ impl Mesh {
 
     /// Returns whether any connection has unwritten data.
     pub(super) fn is_writing(&self) -> bool {
-        self.peers.iter().any(|peer| !peer.is_closed && peer.connection.is_writing())
+        self.peers.iter().any(|peer| peer.connection.is_writing())
     }
 
     /// Returns the socket of each open connection, and the events that let it make progress.

@@ -10,7 +10,7 @@ use crate::error::{Cause, unreported_failure};
 use crate::rendezvous::resolve;
 use crate::stream::Stream;
 use crate::time::{Clock, sleep};
-use crate::tls::TlsSession;
+use crate::tls::{ALERT_PREFIX, TlsSession};
 use crate::wire::{Frame, Kind, VERSION};
 use crate::{Buffer, Error, Result};
 use rustix::event::{PollFd, PollFlags};
@@ -127,7 +127,11 @@ pub(crate) fn receive_welcome(
         && identity.leader_contact != LeaderContact::Admitted;
     loop {
         let frame = reader.advance(stream).map_err(|error| match (&error, stream.socket.peek(&mut [0])) {
+            _ if reader.bytes.starts_with(&ALERT_PREFIX) => Error::Launch(
+                "rank 0 requires TLS; remove --insecure on this host, and pass the run's token".into(),
+            ),
             (Error::Io { .. }, _) | (_, Ok(0)) => {
+                sleep(POLL_INTERVAL); // The caller reconnects, possibly to a program that closes every connection.
                 Error::Lost(unreported_failure(0, Cause::ClosedBeforeWelcome.text().into()))
             }
             _ => Error::Launch(format!("the handshake with rank 0 failed: {error}")),
@@ -216,6 +220,19 @@ mod tests {
         let (_listener, client) = start_client(1);
         let error = client.join().unwrap().unwrap_err().to_string();
         assert!(error.contains("TLS handshake: timed out") && !error.contains("insecure"), "{error}");
+    }
+
+    #[test]
+    fn a_plaintext_client_learns_that_the_leader_requires_tls() {
+        let listener = HandshakeListener::open(([127, 0, 0, 1], 0).into()).unwrap();
+        let peer = listener.address().unwrap().to_string();
+        let client = spawn(move || {
+            let (client, mut deadline) = (identity(1, false), Deadline::start(Duration::from_secs(60)));
+            let mut stream = connect("rank 0", &peer, Role::Control, &client, deadline, || Ok(()))?;
+            receive_welcome(&mut stream, &client, &mut deadline, |_| Ok(())).map(|_| stream)
+        });
+        let error = serve(listener, client, &identity(0, true)).unwrap_err();
+        assert!(matches!(&error, Error::Launch(text) if text.contains("remove --insecure")), "{error}");
     }
 
     #[test]
