@@ -74,7 +74,6 @@ impl Preconditioned {
         self.plbfgs().map_or(0, |solver| solver.working_bytes())
     }
 
-    /// `loss` is the key under which the model sums its loss.
     pub(crate) fn training_sums(&self, params: &Params) -> Option<Sums> {
         self.plbfgs()?.training_sums(params)
     }
