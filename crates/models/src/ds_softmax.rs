@@ -33,6 +33,7 @@
 //! of lanes, and the dual objective is no longer proven to increase. It remains a valid lower bound, and a
 //! safeguard shortens multiplier steps that are too long.
 
+mod compact;
 mod details;
 mod dual;
 mod evaluate;
@@ -56,6 +57,7 @@ use crate::linear::settings::{BaseConfig, ExtendedConfig, ExtraSolver};
 use crate::linear::{
     Bias, check, check_rows, inherited_weight, is_within_tolerance, mean_metric, quasi_newton, test_metrics,
 };
+use compact::CompactBlock;
 use dunlin::algorithm::metadata::ModelInfo;
 use dunlin::algorithm::warm_start::{RowInitializer, WarmStart};
 use dunlin::algorithm::{Build, Measured, Plan, TableAccess, TrainingContext};
@@ -67,7 +69,6 @@ use reserve::MultiplierUpdate;
 pub use settings::{Config, Solver};
 use std::ops::Range;
 use std::sync::Arc;
-use tile::Tile;
 
 /// The entry in [`crate::MODELS`].
 pub(crate) const MODEL: dunlin::model::Model =
@@ -177,24 +178,15 @@ impl DsSoftmax {
         unit.lanes == 1 && unit.visits == 1 && self.has_newton_tables
     }
 
-    /// Returns the weights of classes `first_class..first_class + classes`, transposed into a tile.
-    fn tile(&self, params: &Params, first_class: usize, classes: usize) -> Tile {
-        let weights = params.table::<f32>(WEIGHTS);
-        let stride = weights.stride();
-        let rows = &weights.flat()[(first_class - weights.range().start) * stride..];
-        let mut tile = Tile::new(self.width(), classes);
-        tile.gather(rows, stride, classes, 0);
-        tile
-    }
-
     fn dual_visit(&self, unit: &Unit, params: &mut Params, local: &mut Local) -> Result<()> {
-        let Some((rows, labels)) = Rows::new(unit.block) else { return Ok(()) };
         if unit.visit == 0 {
             self.update_multipliers(unit.block, local);
         }
         let Some(part) = local.parts.get_mut(unit.row_block).filter(|part| part.classes > 0) else {
             return Ok(());
         };
+        let block = CompactBlock::new(self, unit.block, part.classes);
+        let Some((rows, labels)) = block.rows() else { return Ok(()) };
         if labels.is_empty() {
             return Ok(());
         }
@@ -202,7 +194,7 @@ impl DsSoftmax {
         unit.rng("ds-softmax order").shuffle(&mut order);
         let classes = part.classes;
         let width = self.width();
-        let mut tile = Tile::new(width, classes + usize::from(local.reserve.is_some()));
+        let mut tile = block.zeroed_tile(classes + usize::from(local.reserve.is_some()));
         let weights = params.table::<f32>(WEIGHTS);
         tile.gather(weights.flat(), weights.stride(), classes, 0);
         if let Some(reserve) = &local.reserve {
@@ -218,7 +210,7 @@ impl DsSoftmax {
             classes,
             reserve: local.reserve.as_mut(),
             tile: &mut tile,
-            bias: self.bias_index(),
+            bias: block.bias,
             c: self.config.c as f32,
             min_change: (0.05 * self.config.tolerance / self.classes.div_ceil(16) as f64) as f32,
         };
@@ -227,14 +219,15 @@ impl DsSoftmax {
             // The initial dual variables are never optimal, so the first pass must change the weights.
             Some(has_changed) => !has_changed && (unit.epoch, unit.visit) == (0, 0),
         };
-        if is_stuck && tile.flat().iter().all(|weight| *weight == 0.0) {
-            return Err(self.divergence_error(unit, NO_PROGRESS_CAUSE));
-        }
         let mut weights = params.table_mut::<f32>(WEIGHTS);
         let stride = weights.stride();
         tile.scatter(weights.flat_mut(), stride, classes, 0, 1.0);
         if let Some(reserve) = &mut local.reserve {
             tile.scatter(&mut reserve.weights, width, 1, classes, 1.0);
+        }
+        let reserve_weights = local.reserve.iter().flat_map(|reserve| &reserve.weights);
+        if is_stuck && weights.flat_mut().iter().chain(reserve_weights).all(|weight| *weight == 0.0) {
+            return Err(self.divergence_error(unit, NO_PROGRESS_CAUSE));
         }
         Ok(())
     }
@@ -555,13 +548,14 @@ impl Algorithm for DsSoftmax {
 
     fn class_scores(&self, block: &Block, range: Range<usize>, params: &Params, scores: &mut [f32]) {
         let available = params.table::<f32>(WEIGHTS).range();
+        let block = CompactBlock::new(self, block, available.len().min(CLASSES_PER_TILE));
         for first_class in available.clone().step_by(CLASSES_PER_TILE) {
-            let Some((rows, _)) = Rows::new(block) else { return };
+            let Some((rows, _)) = block.rows() else { return };
             let classes = first_class..available.end.min(first_class + CLASSES_PER_TILE);
-            let (tile, range) = (&self.tile(params, first_class, classes.len()), range.clone());
+            let (tile, range) = (&block.weight_tile(params, classes.clone()), range.clone());
             run_at(
                 self.isa,
-                Scores { rows, range, tile, classes, bias: self.bias_index(), scores, stride: self.classes },
+                Scores { rows, range, tile, classes, bias: block.bias, scores, stride: self.classes },
             );
         }
     }

@@ -12,7 +12,7 @@ pub mod io;
 mod storage;
 pub mod sums;
 
-pub use dunlin_os::memory::{prefetch, prefetch_at, prefetch_slice};
+pub use dunlin_os::memory::{prefer_huge_pages, prefetch, prefetch_at, prefetch_slice};
 pub(crate) use geometry::with_type;
 pub use geometry::{CHUNK_BYTES, Geometry, shard_of};
 pub use handle::{Table, TableMut};

@@ -1,6 +1,7 @@
 //! Evaluation by class block. Per-row statistics accumulate as blocks are visited, and are reduced to sums
 //! after the last one.
 
+use super::compact::CompactBlock;
 use super::reserve::Reserve;
 use super::tile::Tile;
 use super::{DsSoftmax, Part};
@@ -258,20 +259,21 @@ impl DsSoftmax {
         (part, reserve): (Option<&Part>, Option<&Reserve>),
         statistics: &mut [f32],
     ) -> f64 {
+        let block = CompactBlock::new(self, block, classes.min(CLASSES_PER_TILE));
         let mut excess_norm_squared = 0.0;
         for start in (first_class..first_class + classes).step_by(CLASSES_PER_TILE) {
-            let Some((rows, labels)) = Rows::new(block) else { return 0.0 };
+            let Some((rows, labels)) = block.rows() else { return 0.0 };
             let classes = CLASSES_PER_TILE.min(first_class + classes - start);
-            let tile = self.tile(params, start, classes);
+            let tile = block.weight_tile(params, start..start + classes);
             let part = part.filter(|part| !part.duals.is_empty());
-            let mut excess_tile = reserve.map(|_| Tile::new(self.width(), classes));
+            let mut excess_tile = reserve.map(|_| block.zeroed_tile(classes));
             let duals = part.map(|part| Duals {
                 values: &part.duals,
                 stride: part.classes,
                 start: start - first_class,
                 excess: reserve.zip(excess_tile.as_mut()),
             });
-            let (bias, statistics) = (self.bias_index(), &mut *statistics);
+            let (bias, statistics) = (block.bias, &mut *statistics);
             run_at(
                 self.isa,
                 AccumulateStatistics {

@@ -1,6 +1,7 @@
 //! The solver of the DS-MLR paper: stochastic gradient steps on the weights, with an exact update of the
 //! auxiliary variables once per epoch.
 
+use super::compact::CompactBlock;
 use super::local::{Local, LogSumExp};
 use super::tile::Tile;
 use super::{DsSoftmax, WEIGHTS};
@@ -117,7 +118,8 @@ impl DsSoftmax {
         unit.rng("ds-softmax order").shuffle(&mut order);
         let resident_labels: Vec<usize> =
             labels.iter().map(|label| (*label as usize).wrapping_sub(part.first)).collect();
-        let mut tile = self.tile(params, part.first, part.classes);
+        let mut tile = CompactBlock::with_all_features(self, unit.block)
+            .weight_tile(params, part.first..part.first + part.classes);
         let rate = self.learning_rate(unit.epoch);
         let pass = Pass {
             rows,

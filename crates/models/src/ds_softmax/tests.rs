@@ -223,3 +223,34 @@ fn several_lanes_reject_c_too_large_for_single_precision() {
     let text = result.expect_err("must be rejected").to_string();
     assert!(text.contains("c = 100000000") && text.contains("--lanes 1"), "{text}");
 }
+
+/// Dense blocks always get tiles with all features.
+#[test]
+fn tiles_of_the_used_features_give_the_same_model() {
+    let (count, width, classes) = (140, 900, 70);
+    let row = |row: usize| {
+        (0..width)
+            .map(|column| f32::from((column + 7 * row).is_multiple_of(311) || column == row % 5))
+            .collect()
+    };
+    let (values, labels): (Vec<Vec<f32>>, Vec<u32>) =
+        (0..count).map(|index| (row(index), (index % classes) as u32)).unzip();
+    let sparse = data(&values, &labels, classes, 3, false);
+    let (model, _) = DsSoftmax::new(&Config::default(), &context(&sparse.shape)).unwrap();
+    assert!(CompactBlock::new(&model, &sparse.blocks[0], 8).zeroed_tile(1).flat().len() < width / 4);
+
+    for (solver, lanes, bias) in
+        [("dual", 1, "true"), ("dual", 3, "false"), ("pcg", 3, "true"), ("dual-pcg", 3, "true")]
+    {
+        let mut run = Run { lanes, ..crate::run("ds-softmax", "rows").unwrap() };
+        (run.settings, run.stop.epochs) = (MODEL.settings([("solver", solver), ("bias", bias)]).unwrap(), 8);
+        let [compact, full] = [false, true].map(|is_dense| {
+            let data = data(&values, &labels, classes, 3, is_dense);
+            let source = Source::new(data.clone(), Some(data));
+            let (outcome, saved) =
+                MODEL.fit(&Cluster::Threads(1), &run, &source, &mut |_: &Event| {}).unwrap();
+            (outcome.metrics["test_log_loss"], saved.params.table::<f32>(WEIGHTS).flat().to_vec())
+        });
+        assert!(compact == full && full.0 < (classes as f64).ln(), "{solver} on {lanes} lanes");
+    }
+}

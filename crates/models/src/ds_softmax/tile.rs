@@ -4,7 +4,9 @@
 //! all classes of a feature to be contiguous. A visit therefore transposes the rows into a [`Tile`] and
 //! transposes them back at the end.
 
-use dunlin::table::{AlignedVec, prefetch_slice};
+use dunlin::table::{AlignedVec, prefer_huge_pages, prefetch_slice};
+use std::ops::Range;
+use std::rc::Rc;
 
 /// A (features, width) matrix of weights. The width is the [`padded_width`] of the classes, and the padding
 /// is zero.
@@ -13,6 +15,8 @@ pub(super) struct Tile {
     /// Number of elements per feature.
     pub(super) width: usize,
     values: AlignedVec<f32>,
+    /// The table column of each feature, or `None` if the tile has all columns.
+    columns: Option<Rc<[u32]>>,
 }
 
 /// Returns `classes` rounded up to a sum of the vector lengths that [`Tile::dot`] supports.
@@ -28,43 +32,47 @@ const TRANSPOSE_FEATURES: usize = 64;
 const PREFETCH_THRESHOLD_BYTES: usize = 1600 << 10;
 
 impl Tile {
-    /// Returns a zeroed tile for `classes` classes with `features` weights each.
-    pub(super) fn new(features: usize, classes: usize) -> Tile {
+    /// Returns a zeroed tile for `classes` classes with `features` weights each, which belong to the table's `columns`.
+    pub(super) fn new(features: usize, classes: usize, columns: Option<Rc<[u32]>>) -> Tile {
         let width = padded_width(classes);
-        Tile { width, values: AlignedVec::zeroed(features * width) }
+        let mut values = AlignedVec::zeroed(features * width);
+        prefer_huge_pages(values.as_mut_slice());
+        Tile { width, values, columns }
     }
 
     /// Copies `rows`, a (`classes`, `stride`) matrix, into the tile's classes `offset..offset + classes`.
     pub(super) fn gather(&mut self, rows: &[f32], stride: usize, classes: usize, offset: usize) {
-        let width = self.width;
-        for (block, features) in self.values.as_mut_slice().chunks_mut(TRANSPOSE_FEATURES * width).enumerate()
-        {
-            for first in (0..classes).step_by(TRANSPOSE_CLASSES) {
-                let count = TRANSPOSE_CLASSES.min(classes - first);
-                let class_rows = &rows[first * stride + block * TRANSPOSE_FEATURES..];
-                for (feature, weights) in features.chunks_exact_mut(width).enumerate() {
-                    for (class, weight) in weights[offset + first..][..count].iter_mut().enumerate() {
-                        *weight = class_rows[class * stride + feature];
-                    }
-                }
+        let (width, values) = (self.width, self.values.as_mut_slice());
+        transpose(values.len() / width, classes, self.columns.as_deref(), |feature, column, classes| {
+            let class_rows = &rows[classes.start * stride + column..];
+            for (class, weight) in values[feature * width + offset..][classes].iter_mut().enumerate() {
+                *weight = class_rows[class * stride];
             }
-        }
+        });
     }
 
     /// Writes the classes `offset..offset + classes` back to `rows`, multiplied by `scale`. With `scale` 1,
     /// this is the inverse of [`Tile::gather`].
     pub(super) fn scatter(&self, rows: &mut [f32], stride: usize, classes: usize, offset: usize, scale: f32) {
-        for (block, features) in self.values.as_slice().chunks(TRANSPOSE_FEATURES * self.width).enumerate() {
-            for first in (0..classes).step_by(TRANSPOSE_CLASSES) {
-                let count = TRANSPOSE_CLASSES.min(classes - first);
-                let class_rows = &mut rows[first * stride + block * TRANSPOSE_FEATURES..];
-                for (feature, weights) in features.chunks_exact(self.width).enumerate() {
-                    for (class, weight) in weights[offset + first..][..count].iter().enumerate() {
-                        class_rows[class * stride + feature] = scale * weight;
-                    }
-                }
+        self.scatter_with(rows, stride, classes, offset, |target, weight| *target = scale * weight);
+    }
+
+    /// Works like [`Tile::scatter`], but calls `update` with each element of `rows` and the tile's value for it.
+    pub(super) fn scatter_with(
+        &self,
+        rows: &mut [f32],
+        stride: usize,
+        classes: usize,
+        offset: usize,
+        update: impl Fn(&mut f32, f32),
+    ) {
+        let (width, values) = (self.width, self.values.as_slice());
+        transpose(values.len() / width, classes, self.columns.as_deref(), |feature, column, classes| {
+            let class_rows = &mut rows[classes.start * stride + column..];
+            for (class, weight) in values[feature * width + offset..][classes].iter().enumerate() {
+                update(&mut class_rows[class * stride], *weight);
             }
-        }
+        });
     }
 
     /// Prefetches the weights of the features `columns` if the tile is large.
@@ -191,10 +199,29 @@ impl Tile {
     }
 }
 
+/// Calls `copy` with each of a tile's `features`, its table column and each group of `classes`, in an order that
+/// suits the cache.
+#[inline(always)]
+fn transpose(
+    features: usize,
+    classes: usize,
+    columns: Option<&[u32]>,
+    mut copy: impl FnMut(usize, usize, Range<usize>),
+) {
+    for first_feature in (0..features).step_by(TRANSPOSE_FEATURES) {
+        for first_class in (0..classes).step_by(TRANSPOSE_CLASSES) {
+            for feature in first_feature..features.min(first_feature + TRANSPOSE_FEATURES) {
+                let column = columns.map_or(feature, |columns| columns[feature] as usize);
+                copy(feature, column, first_class..classes.min(first_class + TRANSPOSE_CLASSES));
+            }
+        }
+    }
+}
+
 /// Returns the first `W` elements of row `column` in a tile of this `width`. With 32-bit factors, indexing
 /// needs only one comparison.
 #[inline(always)]
-fn chunk_range<const W: usize>(column: u32, width: u32) -> std::ops::Range<usize> {
+fn chunk_range<const W: usize>(column: u32, width: u32) -> Range<usize> {
     let start = column as usize * width as usize;
     start..start + W
 }

@@ -2,6 +2,7 @@
 
 use super::line_search::{LineSamples, TRIAL_STEPS};
 use super::{DIRECTION, GRADIENT, MOMENTS, update_class_state};
+use crate::ds_softmax::compact::CompactBlock;
 use crate::ds_softmax::tile::Tile;
 use crate::ds_softmax::{DsSoftmax, WEIGHTS};
 use crate::kernel::Rows;
@@ -225,6 +226,11 @@ pub(super) fn tiles(params: &Params) -> impl Iterator<Item = Range<usize>> + use
 }
 
 impl DsSoftmax {
+    /// Prepares `block` for the [`tiles`] of the resident classes.
+    pub(super) fn compact<'a>(&self, block: &'a Block, params: &Params) -> CompactBlock<'a> {
+        CompactBlock::new(self, block, tiles(params).next().map_or(0, |classes| classes.len()))
+    }
+
     /// Adds the margins of the resident classes at each of `steps` to the `states` of the rows of `block`.
     pub(super) fn add_trial_scores(
         &self,
@@ -233,16 +239,17 @@ impl DsSoftmax {
         steps: [f32; TRIAL_STEPS],
         states: &mut [RowState],
     ) {
+        let block = self.compact(block, params);
         for classes in tiles(params) {
-            let Some((rows, labels)) = Rows::new(block) else { return };
+            let Some((rows, labels)) = block.rows() else { return };
             let padded_classes = classes.len().next_multiple_of(SIMD_WIDTH);
-            let mut tile = Tile::new(self.width(), 2 * padded_classes);
+            let mut tile = block.zeroed_tile(2 * padded_classes);
             for (table, offset) in [(WEIGHTS, 0), (DIRECTION, padded_classes)] {
                 let table = params.table::<f32>(table);
                 let start = (classes.start - table.range().start) * table.stride();
                 tile.gather(&table.flat()[start..], table.stride(), classes.len(), offset);
             }
-            let visit = Visit { rows, labels, classes, tile: &tile, bias: self.bias_index() };
+            let visit = Visit { rows, labels, classes, tile: &tile, bias: block.bias };
             run_at(self.isa, TrialScores { visit, steps, states: &mut *states });
         }
     }
@@ -251,24 +258,23 @@ impl DsSoftmax {
     /// be those after the trial step with index `trial`.
     pub(super) fn add_gradient(&self, block: &Block, params: &mut Params, trial: usize, states: &[RowState]) {
         let (width, c) = (self.width(), self.config.c);
+        let block = self.compact(block, params);
         for classes in tiles(params) {
-            let Some((rows, labels)) = Rows::new(block) else { return };
+            let Some((rows, labels)) = block.rows() else { return };
             let count = classes.len();
-            let tile = self.tile(params, classes.start, count);
-            let (mut sums, mut squares) = (Tile::new(width, 2 * count), Tile::new(width, count));
-            let visit =
-                Visit { rows, labels, classes: classes.clone(), tile: &tile, bias: self.bias_index() };
+            let tile = block.weight_tile(params, classes.clone());
+            let (mut sums, mut squares) = (block.zeroed_tile(2 * count), block.zeroed_tile(count));
+            let visit = Visit { rows, labels, classes: classes.clone(), tile: &tile, bias: block.bias };
             let totals =
                 run_at(self.isa, Gradient { visit, trial, states, sums: &mut sums, squares: &mut squares });
-            let mut terms = vec![0.0; count * width];
+            let first_row = classes.start - params.table::<f32>(WEIGHTS).range().start;
             for (source, offset, table, column) in
                 [(&sums, 0, GRADIENT, 0), (&sums, count, MOMENTS, 0), (&squares, 0, MOMENTS, width)]
             {
-                source.scatter(&mut terms, width, count, offset, c as f32);
                 let mut table = params.table_mut::<f32>(table);
-                for (class, terms) in classes.clone().zip(terms.chunks_exact(width)) {
-                    table.row_mut(class)[column..].iter_mut().zip(terms).for_each(|(sum, term)| *sum += term);
-                }
+                let stride = table.stride();
+                let rows = &mut table.flat_mut()[first_row * stride + column..];
+                source.scatter_with(rows, stride, count, offset, |sum, term| *sum += c as f32 * term);
             }
             for (class, total) in classes.zip(totals) {
                 update_class_state(params, class, |state| state.curvature += c * total);

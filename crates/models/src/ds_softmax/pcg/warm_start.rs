@@ -188,13 +188,14 @@ impl DsSoftmax {
                 tiles(params).flat_map(|tile| std::iter::repeat_n(tile.len() as f32, row_count)).collect();
         }
         let (total_masses, class_sum) = local.offsets.split_at_mut(row_count);
+        let block = self.compact(unit.block, params);
         for (classes, masses) in tiles(params).zip(part.log_mass.chunks_exact_mut(row_count)) {
-            let Some((rows, labels)) = Rows::new(unit.block) else { return };
+            let Some((rows, labels)) = block.rows() else { return };
             let mut table = params.table_mut::<f32>(DIRECTION);
             let (stride, offset, length) =
                 (table.stride(), classes.start - resident_classes.start, classes.len());
             let iterate = &mut table.flat_mut()[offset * stride..];
-            let mut tile = Tile::new(self.width(), length.next_multiple_of(SIMD_WIDTH));
+            let mut tile = block.zeroed_tile(length.next_multiple_of(SIMD_WIDTH));
             tile.gather(iterate, stride, length, 0);
             let pass = DualPass {
                 rows,
@@ -203,7 +204,7 @@ impl DsSoftmax {
                 squared_norms: &local.squares,
                 classes,
                 tile: &mut tile,
-                bias: self.bias_index(),
+                bias: block.bias,
                 c: self.config.c as f32,
                 ema_decay: if ring_pass == 0 { 0.0 } else { MASS_EMA_DECAY },
                 residuals: &mut bytemuck::cast_slice_mut(&mut part.duals)[offset * row_count..],
