@@ -17,6 +17,8 @@ macro_rules! fuzz_target {
     };
 }
 
+#[path = "../../../fuzz/fuzz_targets/allreduce.rs"]
+mod allreduce;
 #[path = "../../../fuzz/fuzz_targets/csv.rs"]
 mod csv;
 #[path = "../../../fuzz/fuzz_targets/docword.rs"]
@@ -49,6 +51,7 @@ type Target = fn(&[u8]);
 
 /// The name of each target, the minimum number of files in its corpus, and its function.
 const TARGETS: &[(&str, usize, Target)] = &[
+    ("allreduce", 2, allreduce::run),
     ("csv", 3, csv::run),
     ("docword", 3, docword::run),
     ("frame", 2, frame::run),

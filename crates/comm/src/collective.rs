@@ -9,6 +9,7 @@
 //! The *members* are the ranks that take part in collectives. By default, all ranks are members.
 
 use crate::{Buffer, Channel, Comm, Locality, Message, Result};
+use chunked::Encoding;
 use std::sync::Arc;
 use tree::{fold, fold_reversed};
 
@@ -136,6 +137,7 @@ impl Comm {
                 values,
                 self.members().len(),
                 op,
+                Encoding::for_locality(self.locality()),
             );
         }
         let part = (Node::leaf(self.member_index()), Buffer::from(&*values));
@@ -175,7 +177,7 @@ impl Comm {
             let mut result = Buffer::zeroed(length * size_of::<T>());
             let parts: Vec<_> = parts.into_iter().map(|(node, part)| (node, Some(part))).collect();
             let values = result.slice_mut::<T>(0, length).unwrap_or_default();
-            self.reduce_chunked(&parts, values, leaves, op)?;
+            self.reduce_chunked(&parts, values, leaves, op, Encoding::for_locality(self.locality()))?;
             return Ok(Arc::new(result));
         }
         let (member_index, members) = (self.member_index(), self.members().to_vec());

@@ -8,6 +8,7 @@
 //! In this crate, a *lane* is an element of a SIMD vector, not a logical worker.
 
 mod compat;
+pub mod float_compression;
 pub mod isa;
 pub mod loops;
 pub mod product;
