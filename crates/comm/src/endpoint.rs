@@ -303,7 +303,8 @@ impl IoThread {
                 *last_sent = now;
                 let outcome = frames.into_iter().try_for_each(|frame| connection.push(frame));
                 if let Err(error) = outcome {
-                    self.disconnect(to, error.to_string());
+                    let rejection = check_rejection(connection, &mut self.pool).err();
+                    self.disconnect(to, rejection.unwrap_or(error).to_string());
                 }
             }
             None => {
@@ -355,7 +356,9 @@ impl IoThread {
             let Outgoing::Open { connection, last_sent } = outgoing else { continue };
             let mut outcome = Ok(());
             if ready.contains(peer) {
-                outcome = connection.flush().and_then(|()| check_rejection(connection, &mut self.pool));
+                outcome = connection.flush();
+                // A rejection explains why the write has failed.
+                outcome = check_rejection(connection, &mut self.pool).and(outcome);
             }
             if now.since(*last_sent) >= heartbeat_interval && outcome.is_ok() {
                 *last_sent = now;
@@ -472,17 +475,33 @@ mod tests {
         endpoint.next(Duration::from_secs(20)).expect("an event should arrive")
     }
 
+    /// Returns the address of a new endpoint, and the endpoint.
+    fn start(uses_tls: bool) -> (String, Endpoint) {
+        let listener = HandshakeListener::open(([127, 0, 0, 1], 0).into()).unwrap();
+        let address = listener.address().unwrap().to_string();
+        let identity =
+            Identity::new(NodeId::random(), UNASSIGNED_RANK, 9, "a sufficiently long token".into());
+        let identity = Identity { address: address.clone(), uses_tls, is_dynamic: true, ..identity };
+        (address, Endpoint::start(identity, listener, Duration::from_secs(600)).unwrap())
+    }
+
+    #[test]
+    fn a_plaintext_sender_learns_that_its_peer_requires_tls() {
+        let [(_, sender), (address, _receiver)] = [false, true].map(start);
+        // A write may fail before the alert is read.
+        for length in [1, 1_000_000].repeat(5) {
+            sender.send(&address, Channel::USER, &Message::new(&(), Buffer::zeroed(length)));
+            let event = next(&sender);
+            assert!(
+                matches!(&event, EndpointEvent::Gone { why, .. } if why.contains("remove --insecure")),
+                "{event:?}"
+            );
+        }
+    }
+
     #[test]
     fn encrypted_messages_arrive_although_the_sender_exits_at_once() {
-        let [(_, sender), (address, receiver)] = [(); 2].map(|()| {
-            let listener = HandshakeListener::open(([127, 0, 0, 1], 0).into()).unwrap();
-            let address = listener.address().unwrap().to_string();
-            let identity =
-                Identity::new(NodeId::random(), UNASSIGNED_RANK, 9, "a sufficiently long token".into());
-            let identity =
-                Identity { address: address.clone(), uses_tls: true, is_dynamic: true, ..identity };
-            (address, Endpoint::start(identity, listener, Duration::from_secs(600)).unwrap())
-        });
+        let [(_, sender), (address, receiver)] = [true; 2].map(start);
         let lengths = [1, 1_000_000, 2];
         for length in lengths {
             sender.send(&address, Channel::USER, &Message::new(&(), Buffer::zeroed(length)));

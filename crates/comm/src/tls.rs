@@ -35,6 +35,11 @@ const MAX_CHUNK_BYTES: usize = 128 << 10;
 const MIN_CHUNK_BYTES: usize = 4 << 10;
 const PROOF_BYTES: usize = 32;
 
+/// Returns the error for a plaintext connection on which `peer` has sent an alert.
+pub(crate) fn tls_required(peer: &str) -> Error {
+    Error::Launch(format!("{peer} requires TLS; remove --insecure on this host, and pass the run's token"))
+}
+
 /// The side of a connection. The discriminant is part of the authentication proof.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Side {

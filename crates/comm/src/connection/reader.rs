@@ -1,6 +1,7 @@
 //! Incremental decoding of frames from a byte stream.
 
 use super::ReadOutcome;
+use crate::tls::{ALERT_PREFIX, tls_required};
 use crate::wire::{Frame, HEADER_BYTES, Header};
 use crate::{Buffer, Channel, Result};
 use std::collections::VecDeque;
@@ -144,7 +145,8 @@ impl Reader {
     /// Reads once from `source` and appends the complete frames to `ready`.
     ///
     /// # Errors
-    /// Returns [`crate::Error::BadFrame`] for invalid data, or [`crate::Error::Io`]. The reader is unusable after an error.
+    /// Returns [`crate::Error::BadFrame`] for invalid data, [`crate::Error::Launch`] for a TLS alert, or
+    /// [`crate::Error::Io`]. The reader is unusable after an error.
     pub(crate) fn read_frames(
         &mut self,
         source: &mut impl Read,
@@ -205,6 +207,9 @@ impl Reader {
                 Some(partial) => partial,
                 None => {
                     let rest = &self.staging[start..self.staged];
+                    if rest.starts_with(&ALERT_PREFIX) {
+                        return Err(tls_required("the peer"));
+                    }
                     let Some(header) = rest.first_chunk::<HEADER_BYTES>() else { break };
                     let partial = PartialFrame::new(Header::decode(header)?, pool);
                     start += HEADER_BYTES;

@@ -10,7 +10,7 @@ use crate::error::{Cause, unreported_failure};
 use crate::rendezvous::resolve;
 use crate::stream::Stream;
 use crate::time::{Clock, sleep};
-use crate::tls::{ALERT_PREFIX, TlsSession};
+use crate::tls::{ALERT_PREFIX, TlsSession, tls_required};
 use crate::wire::{Frame, Kind, VERSION};
 use crate::{Buffer, Error, Result};
 use rustix::event::{PollFd, PollFlags};
@@ -127,9 +127,7 @@ pub(crate) fn receive_welcome(
         && identity.leader_contact != LeaderContact::Admitted;
     loop {
         let frame = reader.advance(stream).map_err(|error| match (&error, stream.socket.peek(&mut [0])) {
-            _ if reader.bytes.starts_with(&ALERT_PREFIX) => Error::Launch(
-                "rank 0 requires TLS; remove --insecure on this host, and pass the run's token".into(),
-            ),
+            _ if reader.bytes.starts_with(&ALERT_PREFIX) => tls_required("rank 0"),
             (Error::Io { .. }, _) | (_, Ok(0)) => {
                 sleep(POLL_INTERVAL); // The caller reconnects, possibly to a program that closes every connection.
                 Error::Lost(unreported_failure(0, Cause::ClosedBeforeWelcome.text().into()))
