@@ -159,15 +159,16 @@ fn the_memory_that_an_error_asks_for_is_enough() {
     let dir = TestDir::new();
     stdout(&dir, "data synth:mf?users=1500&items=1500&n=20000 --write ratings.tsv");
     stdout(&dir, "train implicit --train ratings.tsv --set rank=16 --epochs 1 --out run");
+    stdout(&dir, "train mlp --train sample:digits --epochs 1 --out unstreamed");
     for command in [
+        "predict unstreamed sample:digits",
         "recommend run --all",
         "recommend run --new ratings.tsv",
         "eval run ratings.tsv",
         "predict run ratings.tsv",
     ] {
         let error = dir.run_line(&format!("{command} --memory 10kB")).assert_exit(2).err;
-        let minimum: String =
-            error.split_once("need at least").unwrap().1.split_whitespace().take(2).collect();
+        let minimum: String = error.split_once("at least").unwrap().1.split_whitespace().take(2).collect();
         stdout(&dir, &format!("{command} --memory {minimum}"));
     }
 }

@@ -124,10 +124,17 @@ impl Predictor {
         let is_divisible = saved.algorithm.table_access() != TableAccess::Whole;
         let is_streamed =
             is_divisible && limits.memory.is_some_and(|memory| memory < (MIN_BUDGET_RATIO * bytes) as u64);
-        let mut predictor = Predictor { saved, file, limits, is_streamed };
-        if !is_streamed {
-            predictor.schedule(bytes)?;
+        if let Some(memory) = limits.memory.filter(|memory| !is_streamed && *memory < bytes as u64) {
+            // The size of the input's blocks is unknown until it has been read, which would delay the error.
+            return Err(Error::Usage(format!(
+                "--memory {} is too small: this {} model takes {}; with the buffers for its input, allow at least {}",
+                format_bytes(memory as f64),
+                saved.card.model,
+                format_bytes(bytes as f64),
+                format_min_bytes(bytes + PARSER_BYTES)
+            )));
         }
+        let mut predictor = Predictor { saved, file, limits, is_streamed };
         let is_needed =
             |spec: &TableSpec| !is_divisible || spec.saved && !(is_streamed && tables::is_divisible(spec));
         predictor.saved.load_tables(&predictor.file, &is_needed)?;
