@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from io import BytesIO
+from io import SEEK_SET, BytesIO, RawIOBase
 from typing import Any
 
 #: Floats are stored as strings with this prefix, because PyTorch 1.13 cannot load them with ``weights_only``.
@@ -24,11 +24,39 @@ def dumps(state: Any) -> bytes:
     return file.getvalue()
 
 
-def loads(data: bytes) -> Any:
-    """Deserialize the result of `dumps`, placing tensors on the CPU."""
+def load(file: Any, **options: Any) -> Any:
+    """Deserialize what `dump` has written, placing tensors on the CPU. The options are those of `torch.load`."""
     import torch
 
-    return _map_leaves(torch.load(BytesIO(data), map_location="cpu", weights_only=True), _decode_float)
+    return _map_leaves(torch.load(file, map_location="cpu", weights_only=True, **options), _decode_float)
+
+
+def loads(data: bytes | memoryview) -> Any:
+    """Deserialize the result of `dumps`."""
+    return load(MemoryReader(data))
+
+
+class MemoryReader(RawIOBase):
+    """A file that reads from memory. Unlike `BytesIO`, it does not copy a view first."""
+
+    def __init__(self, data: bytes | memoryview) -> None:
+        self._data, self._position = memoryview(data), 0
+
+    def readable(self) -> bool:
+        return True
+
+    def seekable(self) -> bool:
+        return True
+
+    def seek(self, offset: int, whence: int = SEEK_SET) -> int:
+        self._position = max(0, offset + (0, self._position, len(self._data))[whence])
+        return self._position
+
+    def readinto(self, buffer: Any) -> int:
+        part = self._data[self._position : self._position + len(buffer)]
+        buffer[: len(part)] = part
+        self._position += len(part)
+        return len(part)
 
 
 def _encode_float(value: Any) -> Any:

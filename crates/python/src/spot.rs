@@ -19,7 +19,7 @@ use dunlin_pipeline::{
 use numpy::{PyArray1, PyReadonlyArray1};
 use pyo3::exceptions::{PySystemExit, PyValueError};
 use pyo3::prelude::*;
-use pyo3::types::{PyBytes, PyCFunction};
+use pyo3::types::PyCFunction;
 use std::num::NonZeroU64;
 use std::ops::Range;
 use std::path::PathBuf;
@@ -88,12 +88,11 @@ impl PyModel {
         })
     }
 
-    /// Calls a method that loads a layer, and releases `state` before the method decodes its copy.
+    /// Calls a method that loads a layer.
     fn load_layer(&mut self, method: &str, layer: u32, state: Arc<Buffer>) -> comm::Result<()> {
         self.with_object(|py, object| {
-            let copy = PyBytes::new(py, state.bytes());
-            drop(state);
-            object.call_method1(method, (layer, copy)).map(|_| ())
+            let state = into_array(py, Arc::unwrap_or_clone(state))?;
+            object.call_method1(method, (layer, state)).map(|_| ())
         })
     }
 

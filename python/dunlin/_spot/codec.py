@@ -3,7 +3,6 @@
 import json
 import zipfile
 from collections.abc import Callable, Iterable, Mapping
-from io import BytesIO
 from math import prod
 from typing import Any
 
@@ -12,6 +11,7 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
+from .._torch_state import MemoryReader
 from .nested import rebuild
 
 Bytes = NDArray[np.uint8]
@@ -148,7 +148,7 @@ class ChunkWriter:
 def find_damage(state: Bytes) -> str | None:
     """Verifies the CRCs that `torch.save` writes and `torch.load` ignores."""
     try:
-        with zipfile.ZipFile(BytesIO(state.tobytes())) as archive:
+        with zipfile.ZipFile(MemoryReader(state.data)) as archive:
             has_crcs = any(entry.CRC for entry in archive.infolist())
             damaged = archive.testzip() if has_crcs else None
     except Exception as error:  # the type depends on which bytes are damaged

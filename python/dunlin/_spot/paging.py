@@ -13,11 +13,13 @@ from collections.abc import Iterable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 from tempfile import TemporaryFile
+from typing import Any
 
 import torch
 from torch import Tensor, UntypedStorage, nn
 
-from .allocator import map_file, move_mapping, release_mapped_pages, unmap
+from .. import _torch_state
+from .allocator import MAX_HEAP_BYTES, map_file, move_mapping, release_mapped_pages, unmap
 from .codec import raw_bytes
 
 #: The size from which a tensor is worth a file of its own.
@@ -38,6 +40,17 @@ def paged_copy(tensor: Tensor) -> Tensor:
             file.flush()
             return torch.frombuffer(_map(file.fileno(), tensor.nbytes), dtype=tensor.dtype).view(tensor.shape)
     return tensor.detach().clone()
+
+
+def load_on_demand(encoded: memoryview) -> Any:
+    """Works like `_torch_state.loads`, but tensors take no memory until they are read. Copy those that are kept."""
+    if _IS_SUPPORTED and len(encoded) >= MAX_HEAP_BYTES:
+        # PyTorch reports a failed mapping as `RuntimeError`. Any error in the data recurs below.
+        with suppress(OSError, RuntimeError), TemporaryFile(prefix=_FILE_PREFIX) as file:
+            file.write(encoded)
+            file.flush()
+            return _torch_state.load(f"/proc/self/fd/{file.fileno()}", mmap=True)
+    return _torch_state.loads(encoded)
 
 
 def is_paged(tensor: Tensor) -> bool:

@@ -27,7 +27,7 @@ from .gradients import GradientLayout, take_gradient
 from .model import OPTIMIZER_STREAM, Model
 from .nested import differentiable, map_tensors, tensors
 from .optimizers import OptimizerVariables, Schedule
-from .paging import is_paged, page_out, paged_copy
+from .paging import is_paged, load_on_demand, page_out, paged_copy
 from .placeholders import is_placeholder, placeholder
 from .split_backward import SplitBackward
 from .step_hooks import StepHooks, without_global_hooks
@@ -373,27 +373,27 @@ class Replica:
         _torch_state.dump(state, file)
         return file.chunks
 
-    def restore(self, index: int, encoded: Bytes | bytes) -> None:
+    def restore(self, index: int, encoded: Bytes) -> None:
         """Loads the result of `serialize`."""
-        state_dict, variables = self._load_layer(index, encoded, self._paged)
-        if state_dict is not None and self._model.parameters[index]:
-            self._variables[index].load(
-                self._optimizer(index), self._model.parameter_names(index), state_dict, variables
-            )
+        state = _torch_state.loads(encoded.data)
+        self._load_layer(index, state, self._paged, copies=False)
+        if state["optimizer"] is not None and self._model.parameters[index]:
+            names, variables = self._model.parameter_names(index), state.get("optimizer_variables", {})
+            self._variables[index].load(self._optimizer(index), names, state["optimizer"], variables)
 
-    def restore_weights(self, index: int, encoded: Bytes | bytes) -> None:
+    def restore_weights(self, index: int, encoded: Bytes) -> None:
         """Loads a layer without its optimizer."""
-        self._load_layer(index, encoded, self._paged)
+        self._load_layer(index, load_on_demand(encoded.data), self._paged, copies=True)
 
-    def restore_temporary_weights(self, index: int, encoded: Bytes | bytes) -> None:
+    def restore_temporary_weights(self, index: int, encoded: Bytes) -> None:
         """Like `restore_weights`, but keeps all large CPU parameters in files."""
-        self._load_layer(index, encoded, {weight for weight in self._model.layers[index].parameters() if weight.is_cpu})
+        paged = {weight for weight in self._model.layers[index].parameters() if weight.is_cpu}
+        self._load_layer(index, load_on_demand(encoded.data), paged, copies=True)
 
-    def _load_layer(self, index: int, encoded: Bytes | bytes, paged: set[Tensor]) -> tuple[Any, dict[str, Any]]:
-        """Loads the parameters and buffers from the result of `serialize`, and returns the optimizer's state."""
+    def _load_layer(self, index: int, state: dict[str, Any], paged: set[Tensor], *, copies: bool) -> None:
+        """Loads the parameters and buffers. Unless it `copies` them, they may share the memory of `state`."""
         layer = self._model.layers[index]
         local = dict([*layer.named_parameters(), *layer.named_buffers()])
-        state = _torch_state.loads(bytes(encoded))
         for parameter in layer.parameters():
             self._files.forget(parameter)
         for name, reference in state.get("stored", {}).items():
@@ -410,13 +410,12 @@ class Replica:
                     "resume with the same model, or choose another `out`"
                 )
         for name, tensor in local.items():
-            tensor.data = paged_copy(saved[name]) if tensor in paged else saved[name].to(tensor.device)
+            tensor.data = paged_copy(saved[name]) if tensor in paged else saved[name].to(tensor.device, copy=copies)
         self._model.mutable_buffers[index] = state["running"]
         self._optimizers.pop(index, None)
         self._last_updates.pop(index, None)
         if state.get("last_update"):
             self._last_updates[index] = state["last_update"]
-        return state["optimizer"], state.get("optimizer_variables", {})
 
     def retain_layers(self, first: int, last: int) -> None:
         """Frees the memory of all layers outside a range."""

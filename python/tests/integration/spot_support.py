@@ -11,6 +11,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
 
+import numpy as np
 import pytest
 import torch
 from dunlin import spot
@@ -113,4 +114,4 @@ def fault_free_result():
 
 def layer_state(replica, layer):
     """Returns the serialized state of a layer."""
-    return b"".join(replica.serialize(layer))
+    return np.concatenate(replica.serialize(layer))

@@ -17,13 +17,13 @@ from dunlin._spot import allocator, devices
 from dunlin._spot.data_plane import DataPlane
 from dunlin._spot.gradients import _squared_norm
 from dunlin._spot.model import Model
-from dunlin._spot.paging import is_paged, page_out, paged_copy
+from dunlin._spot.paging import is_paged, load_on_demand, page_out, paged_copy
 from dunlin._spot.profiling import LayerProfile, _pool_repeated_layers, estimate_update_ms, profile
 from dunlin._spot.replica import Replica
 from dunlin._spot.sparse_rows import SparseRows
 from dunlin._spot.vector import Vector
 from spot_models import SIZE, pad, sentences
-from spot_support import launch
+from spot_support import launch, layer_state
 from torch import nn
 from torch.multiprocessing.reductions import StorageWeakRef
 from torch.utils.data import TensorDataset
@@ -175,6 +175,26 @@ def test_the_file_of_a_paged_tensor_is_released_with_it():
     file = line.split(maxsplit=3)[3]
     del paged
     assert file not in mappings.read_text()
+
+
+@needs_linux
+@pytest.mark.parametrize("has_disk", [True, False])
+def test_loading_weights_does_not_read_the_optimizer_state(has_disk, tmp_path, monkeypatch):
+    monkeypatch.setattr(tempfile, "tempdir", str(tmp_path if has_disk else tmp_path / "missing"))
+    source, target = layers = [nn.Linear(3000, 3000) for _ in range(2)]
+    trained, leader = (Replica(Model([layer], nn.MSELoss(), [], torch.optim.Adam, 0)) for layer in layers)
+    source(torch.ones(3000)).sum().backward()
+    trained._optimizer(0).step()
+    encoded = layer_state(trained, 0)
+    allocator.release_free_memory()
+    resident = allocator._resident_bytes()
+    state = load_on_demand(encoded.data)
+    assert (allocator._resident_bytes() - resident < source.weight.nbytes) == has_disk
+    del state
+
+    leader.restore_weights(0, encoded)
+    assert torch.equal(source.weight, target.weight)
+    assert str(tmp_path) not in Path("/proc/self/maps").read_text()
 
 
 def test_weights_stay_in_memory_without_a_temporary_directory(tmp_path, monkeypatch):
