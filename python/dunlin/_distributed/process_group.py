@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable
 from functools import reduce
 from typing import Any, NoReturn, TypeVar
@@ -85,6 +86,16 @@ class ElasticProcessGroup(ProcessGroup):
 
     def getBackendName(self) -> str:
         return NAME
+
+    @property
+    def _device_types(self) -> Any:
+        # `async_save` finds no CPU backend here, and would advise adding one. Wrapping it would need a slow import.
+        if sys._getframe(1).f_code.co_name == "async_save":
+            raise NotImplementedError(
+                "dunlin: async_save is not supported with --strategy or --compression, because its collectives run in "
+                "another thread; use torch.distributed.checkpoint.save"
+            )
+        return super()._device_types
 
     def shutdown(self) -> None:
         self._on_shutdown()

@@ -1,6 +1,7 @@
 """The `torch.distributed` backend, compared with Gloo and with its strategies written out in one process."""
 
 import copy
+import importlib
 import logging
 import os
 import signal
@@ -530,6 +531,8 @@ def unsupported_features():
     dist.init_process_group()
     with rejected("a subgroup, here of ranks"):
         dist.new_group([0])
+    with rejected("use torch.distributed.checkpoint.save"):
+        importlib.import_module("torch.distributed.checkpoint").async_save({})
     with rejected("point-to-point"):
         dist.send(torch.zeros(1), 1 - launcher_rank())
     with rejected("all_to_all"):
