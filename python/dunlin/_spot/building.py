@@ -5,7 +5,7 @@ from functools import partial
 from typing import Any
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 
 from .model import Model
 from .objective import Objective
@@ -36,8 +36,7 @@ def build_model(
         collate=collate,
         is_distributed=is_distributed,
     )
-    is_sequence = hasattr(type(given), "__iter__") or hasattr(type(given), "__getitem__")
-    if is_sequence and loss is not None and compute_loss is None and autocast is None and may_split:
+    if loss is not None and compute_loss is None and autocast is None and may_split and _is_sequence(given):
         return make(given, loss)
     objective = Objective(given, loss, compute_loss, autocast)
     whole = make([objective], _last_output, objective=objective)
@@ -45,6 +44,16 @@ def build_model(
     model = make(layers, _last_output, objective=objective)
     model.split_obstacle = obstacle
     return model
+
+
+def _is_sequence(given: Any) -> bool:
+    """Returns whether `given` consists of layers. A module may also be indexed by name, as `nn.ModuleDict` is."""
+    if not isinstance(given, nn.Module):
+        return hasattr(type(given), "__iter__") or hasattr(type(given), "__getitem__")
+    try:
+        return all(isinstance(layer, nn.Module) for layer in given)
+    except (TypeError, KeyError):
+        return False
 
 
 def _last_output(output: Tensor, _target: object) -> Tensor:

@@ -34,6 +34,8 @@ _ONLY_LAST_STEP = 2**64 - 1
 
 def checked(callbacks: Iterable[Callback]) -> list[Callback]:
     """Returns the callbacks as a list, or raises `TypeError`."""
+    if not isinstance(callbacks, Iterable):
+        raise TypeError(f"callbacks must be a list of functions, got {type(callbacks).__name__}")
     callbacks = list(callbacks)
     for callback in callbacks:
         if not callable(callback) or isinstance(callback, EarlyStopping):
@@ -52,7 +54,8 @@ class AfterStep:
     validate: "Validation"
     #: Returns the context in which the callbacks can use the model, given whether it has its weights.
     model_context: Callable[[bool], AbstractContextManager[object]]
-    stop: Callable[[], None]
+    #: Ends the run, given the reason.
+    stop: Callable[[str], None]
 
     @property
     def evaluation_interval(self) -> int | None:
@@ -63,5 +66,11 @@ class AfterStep:
         progress = Progress(step, loss, self.validate(step, has_weights), has_weights)
         if self.callbacks:
             with self.model_context(has_weights):
-                if any([callback(progress) for callback in self.callbacks]):
-                    self.stop()
+                for index, callback in enumerate(self.callbacks):
+                    if _is_true(callback(progress)):
+                        self.stop(f"callbacks[{index}] returned True after step {step}")
+
+
+def _is_true(result: object) -> bool:
+    """Returns whether a callback asks to stop. A logging call in a lambda may return a count or any other object."""
+    return (isinstance(result, bool) or str(getattr(result, "dtype", "")) in ("bool", "torch.bool")) and bool(result)

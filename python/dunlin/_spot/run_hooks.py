@@ -72,8 +72,11 @@ class RunHooks:
         elif signum != signal.SIGINT:  # only the leader acts on Ctrl-C
             self._requests.append(("leave", None))
 
-    def stop_early(self) -> None:
+    def stop_early(self, reason: str) -> None:
         """Ends the run successfully after the step in progress."""
+        if not self.has_stopped_early:
+            # This ignores `verbose`, because the request may be an accident: `tqdm.update` returns `True`.
+            print_message(f"stopping, because {reason}")
         self.has_stopped_early = True
         self._requests.append(("stop", None))
 

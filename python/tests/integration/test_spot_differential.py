@@ -3,6 +3,7 @@
 import sys
 from dataclasses import replace
 
+import numpy as np
 import pytest
 import spot_programs
 import torch
@@ -216,3 +217,27 @@ def test_inputs_are_unpacked_for_a_layer_with_several_arguments(wrap):
     )
     expected.train_plain()
     torch.testing.assert_close(found.model.state_dict(), expected.model.state_dict())
+
+
+def test_a_module_dict_is_an_ordinary_model():
+    class Named(nn.ModuleDict):
+        def forward(self, x):
+            return 2 * self["body"](x)
+
+    assert_matches_plain(lambda: replace(classifier(), model=Named({"body": classifier().model})))
+
+
+@pytest.mark.parametrize(
+    ("result", "stops"),
+    [
+        (True, True),
+        (np.True_, True),
+        (torch.tensor(True), True),
+        (torch.tensor(False), False),
+        (17, False),
+        ([None], False),
+    ],
+)
+def test_only_a_true_boolean_from_a_callback_stops_training(result, stops, capfd):
+    assert (len(classifier().train(steps=9, callbacks=[lambda _: result])) < 9) == stops
+    assert capfd.readouterr().err.count("callbacks[0] returned True") == stops
