@@ -150,7 +150,7 @@ def train(
     callbacks
         Functions that the leader calls with a `Progress` after each step. They may read and save the model, but not
         change it or the optimizer. With workers, a change that affects the loss or the dataset is an error too. If one
-        returns true, training ends after the one or two steps that are under way.
+        returns `True`, training ends after the one or two steps that are under way.
     seed
         The seed for shuffling, and for random numbers in the dataset, the layers and the loss.
     shuffle
@@ -310,7 +310,9 @@ def train(
             hooks.log(
                 f"the dataset is slow to read; workers are compared on at most {scanned} of its {samples} samples"
             )
-        validate = Validation(model, validation, validate_every, micro_batch, plan.policy.normalize, hooks)
+        validate = Validation(
+            model, validation, validate_every, plan.policy, hooks, micro_batch=micro_batch, global_batch=batch
+        )
         guard = SideEffectGuard(model, optimizer, micro_batch, fingerprint)
         after_step = AfterStep(callbacks, validate, guard.for_callbacks, hooks.stop_early)
         step_hooks = StepHooks(model, optimizer, set_hyperparameters, guard.for_step_hooks)

@@ -4,12 +4,13 @@ It disables random noise and batch statistics, which would make correct results 
 """
 
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import Any
 
 import torch
 from torch import nn
 
+from .devices import is_autocast_enabled, is_half
 from .interception import Interceptor
 from .model import Model
 from .nested import tensors
@@ -26,8 +27,9 @@ _RANDOM_REPLACEMENT = 0.75
 class ComparisonMode(Interceptor):
     """A mode that replaces dropout, noise and batch normalization calls with per-sample, deterministic operations."""
 
-    def __init__(self) -> None:
+    def __init__(self, *, avoids_autocast: bool = False) -> None:
         super().__init__()
+        self._avoids_autocast = avoids_autocast
         #: Whether any operation may have used fewer than 24 significant bits.
         self.is_low_precision = torch.get_float32_matmul_precision() != "highest"
         #: The arguments of replaced calls and of loss functions. The outputs may not reveal a difference in these.
@@ -54,23 +56,31 @@ class ComparisonMode(Interceptor):
             args, kwargs = (args[0], torch.zeros_like(ones), ones), {**kwargs, "training": False}
         elif ("dropout" in name or name == "multi_head_attention_forward") and "training" in kwargs:
             kwargs = {**kwargs, "training": False}
-        result = function(*args, **kwargs)
+        with _without_autocast([args, kwargs]) if self._avoids_autocast else nullcontext():
+            result = function(*args, **kwargs)
         if name in _RANDOM_FUNCTIONS:
             result.data.fill_(1 if name == "bernoulli" else _RANDOM_REPLACEMENT)
         for tensor in tensors(result):  # CUDA convolutions use TF32 by default
-            self.is_low_precision |= tensor.is_cuda or (tensor.is_floating_point() and tensor.element_size() < 4)
+            self.is_low_precision |= tensor.is_cuda or is_half(tensor)
         return result
 
 
+def _without_autocast(arguments: Any) -> AbstractContextManager[object]:
+    """Disables autocast for one call, unless it may be needed to give the `arguments` a common type."""
+    if is_autocast_enabled() and (operands := tensors(arguments)) and not any(map(is_half, operands)):
+        return torch.autocast("cuda" if operands[0].is_cuda else "cpu", enabled=False)
+    return nullcontext()
+
+
 @contextmanager
-def comparison_mode(model: Model) -> Iterator[ComparisonMode]:
+def comparison_mode(model: Model, *, avoids_autocast: bool = False) -> Iterator[ComparisonMode]:
     """Makes the standard layers of `model` deterministic and independent of the other samples in the batch."""
     modules = [module for layer in model.layers for module in layer.modules()]
     switched_modules: list[Any] = [
         module for module in modules if module.training and isinstance(module, (*_EVAL_MODULES, *_SCRIPT_MODULES))
     ]
     rnn_dropouts = {module: module.dropout for module in modules if isinstance(module, nn.RNNBase)}
-    mode = ComparisonMode()
+    mode = ComparisonMode(avoids_autocast=avoids_autocast)
     try:
         for module in switched_modules:
             module.training = False

@@ -46,6 +46,11 @@ def is_autocast_enabled() -> bool:
         return bool(torch.is_autocast_cpu_enabled() or torch.is_autocast_enabled())
 
 
+def is_half(tensor: torch.Tensor) -> bool:
+    """Returns whether a tensor has floats of fewer than 32 bits."""
+    return bool(tensor.is_floating_point() and tensor.element_size() < 4)
+
+
 def worker_memory_gib(model: Model, workers: int) -> float:
     """Returns the memory that remains for the stage of each of this host's `workers`.
 

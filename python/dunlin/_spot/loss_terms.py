@@ -8,6 +8,7 @@ it uses class weights or `ignore_index`, averages over a selection such as `x[ma
 import sys
 from collections.abc import Callable
 from dataclasses import dataclass
+from math import prod
 from traceback import walk_stack
 from typing import Any
 
@@ -22,6 +23,17 @@ _SUMS = {"sum", "nansum", "count_nonzero", "dot"}
 _DIVISIONS = {"div", "divide", "true_divide", "truediv", "itruediv", "idiv"}
 _PRODUCTS = {"mul", "multiply", "rmul", "imul"}
 _CLASS_LOSSES = {"cross_entropy", "nll_loss", "linear_cross_entropy"}
+#: The losses that reduce one dimension of their input before they take the mean, and that dimension.
+_VECTOR_LOSSES = {
+    "cosine_embedding_loss": -1,
+    "cross_entropy": 1,
+    "linear_cross_entropy": -1,
+    "multi_margin_loss": -1,
+    "multilabel_margin_loss": -1,
+    "multilabel_soft_margin_loss": -1,
+    "triplet_margin_loss": -1,
+    "triplet_margin_with_distance_loss": -1,
+}
 #: The largest constant that is recognized as protection against division by zero.
 _MAX_EPSILON = 1e-3
 
@@ -195,15 +207,30 @@ def _has_data_dependent_size(name: str, args: tuple[Any, ...], kwargs: dict[str,
 
 
 def _denominator(name: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> tuple[float, float]:
-    """Returns the denominator of a mean, up to a constant factor, with and without weights and ignored targets."""
-    weight, elements = kwargs.get("weight"), args[0].numel()
+    """Returns the denominator of a mean, with and without weights and ignored targets."""
+    weight = kwargs.get("weight")
     if name in _CLASS_LOSSES and not (target := args[-1]).is_floating_point():
         ignored = kwargs.get("ignore_index")
         valid = target[target.long() != (-100 if ignored is None else ignored)].long()
         return valid.numel() if weight is None else float(weight[valid].cpu().double().sum()), target.numel()
+    elements = _averaged_elements(name, args, kwargs)
     if name in ("mse_loss", "l1_loss") and weight is not None:
         return float(weight.detach().cpu().double().sum()), elements
     return elements - int(args[0].isnan().sum()) if name == "nanmean" else elements, elements
+
+
+def _averaged_elements(name: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> int:
+    """Returns the number of values in a mean. Other dimensions must not count, since padding changes their size."""
+    shape = list(args[0].shape)
+    if name == "ctc_loss":  # the shape is (time, batch, classes), or (time, classes)
+        return prod(shape[1:-1])
+    if kwargs.get("reduction") == "batchmean":
+        return prod(shape[:1])
+    if name not in ("linear_cross_entropy", "multi_margin_loss"):  # their second arguments have other dimensions
+        shape = list(torch.broadcast_tensors(*tensors(args[:2]))[0].shape)
+    if name in _VECTOR_LOSSES and shape:
+        del shape[min(_VECTOR_LOSSES[name], len(shape) - 1)]
+    return prod(shape)
 
 
 def _call_site(name: str) -> str:

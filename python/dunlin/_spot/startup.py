@@ -2,8 +2,9 @@
 
 import inspect
 import warnings
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from contextlib import nullcontext
+from functools import partial
 from typing import NamedTuple
 
 from torch import nn
@@ -12,8 +13,8 @@ from .dependencies import find_dependencies
 from .model import Model
 from .profiling import LayerProfile, estimate_update_ms, profile
 from .step_hooks import without_global_hooks
-from .step_loss import LossPolicy
-from .verification import verify
+from .step_loss import Gather, LossPolicy
+from .verification import Findings, verify, verify_micro_batches
 
 
 class Plan(NamedTuple):
@@ -73,6 +74,11 @@ def prepare(
         _report(difference, strict)
     if findings.skip_reasons:
         warnings.warn(f"could not compare a training step with plain PyTorch: {findings.skip_reasons[0]}", stacklevel=3)
+    elif lanes > 1 and not findings.differences:
+        compare = partial(verify_micro_batches, model, micro_batch, lanes, exact, activation_mib)
+        findings.policy.compare_again = (
+            partial(_compare_again, compare, findings.policy, strict) if has_copy else _warn_about_new_term
+        )
     if model.objective is not None:
         stages = _check_split(model, model.objective, stages, is_distributed)
     if lanes > 1 and (index := _first_batch_norm(model)) is not None:
@@ -84,6 +90,27 @@ def prepare(
     with without_global_hooks():
         update_ms = estimate_update_ms(model) if is_distributed and stages != 1 else []
     return Plan(profiles, update_ms, width, stages, findings.policy)
+
+
+def _compare_again(compare: Callable[[], Findings], policy: LossPolicy, strict: bool, site: str, is_new: bool) -> None:
+    """Implements `LossPolicy.compare_again` on a leader that has a copy of the model."""
+    findings = compare()
+    if findings.differences:
+        _report(f"the loss term `{site}` has gained weight, and {findings.differences[0]}", strict)
+        policy.compare_again = None
+    elif findings.policy.gather is Gather.ALWAYS:
+        policy.gather = Gather.ALWAYS
+    elif findings.skip_reasons or site not in findings.policy.compared_weights:
+        _warn_about_new_term(site, is_new)
+
+
+def _warn_about_new_term(site: str, is_new: bool) -> None:
+    if is_new:
+        warnings.warn(
+            f"the loss term `{site}` was absent at startup, and could not be compared with plain PyTorch. Unless it is "
+            "a mean over samples or tokens, training differs; give it a nonzero weight from the start to check it",
+            stacklevel=1,
+        )
 
 
 def _check_split(model: Model, objective: nn.Module, stages: int | None, is_distributed: bool) -> int | None:

@@ -9,8 +9,8 @@ them, so that the leader can check the normalized loss in every step. To repeat 
 *correction*, which holds the factors of the loss terms, the leader's gradients, or a request to gather.
 """
 
-from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field
 from enum import Enum, auto
 from functools import partial
 from math import isclose, isfinite, isnan
@@ -21,6 +21,7 @@ from torch import Tensor
 
 from . import normalization
 from .autograd_graph import graph_leaves
+from .devices import is_half
 from .loss_terms import trace
 from .model import Model
 from .nested import detached, differentiable, leaves, map_tensors, rebuild, tensors
@@ -32,6 +33,8 @@ _MAX_CHECKED_BYTES = 1 << 18
 _TOLERANCE, _LOW_PRECISION_TOLERANCE = 1e-5, 3e-2
 #: The factor by which the tolerance is relaxed in checks that end the run, since the leader's hardware may differ.
 _FATAL_TOLERANCE_FACTOR = 20
+#: The factor by which the weight of a loss term may grow before the comparison with plain PyTorch is repeated.
+_MAX_WEIGHT_GROWTH = 10
 
 #: A micro-batch's step, lane (its index within the step), number of samples, and share of the step's samples.
 LaneInfo = tuple[int, int, int, float]
@@ -45,13 +48,29 @@ class Gather(Enum):
     ALWAYS = auto()
 
 
-@dataclass(frozen=True)
+@dataclass
 class LossPolicy:
     """How the leader combines micro-batches. `verification` selects it."""
 
     #: Whether to normalize loss terms over the global batch, or only to average micro-batches by their sizes.
     normalize: bool = True
     gather: Gather = Gather.NEVER
+    #: The weight with which each term was compared with plain PyTorch, by `Term.site`.
+    compared_weights: dict[str, float] = field(default_factory=dict)
+    #: Repeats that comparison, and may update this policy. It gets a site, and whether that is new.
+    compare_again: Callable[[str, bool], None] | None = None
+
+    def observe(self, losses: list[LaneLoss]) -> None:
+        """Calls `compare_again` if a term may have been too small to affect the last comparison, as in a warmup."""
+        changed = []
+        for term in (term for loss in losses for term in loss.terms):
+            weight = 1.0 if term.is_scaled else abs(term.coefficient)  # counts vary widely between micro-batches
+            if weight > _MAX_WEIGHT_GROWTH * self.compared_weights.get(term.site, 0):
+                changed.append((term.site not in self.compared_weights, term.site))
+                self.compared_weights[term.site] = weight
+        if changed and self.compare_again is not None:
+            is_new, site = max(changed)
+            self.compare_again(site, is_new)
 
 
 @dataclass
@@ -141,6 +160,9 @@ class StepLoss:
             for info, value, tolerance, loss, arguments in encoded
         ]
         losses = [report.loss for report in reports if report.loss is not None]
+        is_checked = self._policy.gather is Gather.IF_NEEDED and all(report.arguments is not None for report in reports)
+        if not is_checked and self._policy.gather is not Gather.ALWAYS:
+            self._policy.observe(losses)
         gather_request = {"always": self._policy.gather is Gather.ALWAYS}
         if not losses:
             if not self._is_reproducible(reports, _FATAL_TOLERANCE_FACTOR):
@@ -157,15 +179,13 @@ class StepLoss:
             if self._policy.gather is Gather.NEVER:
                 raise
             return gather_request
-        if self._policy.gather is Gather.IF_NEEDED and self._differs(reports, losses, factors):
+        if is_checked and self._differs(reports, losses, factors):
             return gather_request | self._differentiate(reports)
         scale = normalization.common_scale(losses, factors)
         return {"factors": factors} if scale is None else scale
 
     def _differs(self, reports: list[_Report], losses: list[LaneLoss], factors: list[list[float]]) -> bool:
         """Returns whether the normalized loss is known to differ from the loss of the global batch."""
-        if any(report.arguments is None for report in reports):
-            return False
         parts = [
             loss.share * loss.normalized(report.value, lane_factors)
             for report, loss, lane_factors in zip(reports, losses, factors, strict=True)
@@ -240,8 +260,7 @@ def _copy(value: Any) -> Any:
 
 
 def _tolerance(value: Any) -> float:
-    is_half = any(tensor.is_floating_point() and tensor.element_size() < 4 for tensor in tensors(value))
-    return _LOW_PRECISION_TOLERANCE if is_half else _TOLERANCE
+    return _LOW_PRECISION_TOLERANCE if any(map(is_half, tensors(value))) else _TOLERANCE
 
 
 def _concatenate(parts: Sequence[Any], shares: list[float]) -> Any:

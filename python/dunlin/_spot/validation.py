@@ -18,20 +18,34 @@ from .model import Model
 from .nested import call
 from .paging import paged_out_after_use
 from .run_hooks import RunHooks
+from .step_loss import Gather, LossPolicy
 
 #: The size above which autograd does not keep a tensor. The terms of a loss are combined as scalars or short vectors.
 _MAX_SAVED_ELEMENTS = 1 << 8
 
 
 class Validation:
-    """The validation of a run. With `normalize`, a mean over tokens covers the tokens of the whole dataset."""
+    """The validation of a run.
+
+    A mean over tokens covers the tokens of the whole dataset. A loss that is a function of the whole batch is averaged
+    over batches of the size of the global batch.
+    """
 
     def __init__(
-        self, model: Model, dataset: Any, every: int | None, micro_batch: int, normalize: bool, hooks: RunHooks
+        self,
+        model: Model,
+        dataset: Any,
+        every: int | None,
+        policy: LossPolicy,
+        hooks: RunHooks,
+        *,
+        micro_batch: int,
+        global_batch: int,
     ) -> None:
         self._model = copy(model)
         self._model.dataset = dataset
-        self._every, self._micro_batch, self._normalize, self._hooks = every, micro_batch, normalize, hooks
+        self._every, self._policy, self._hooks = every, policy, hooks
+        self._micro_batch, self._global_batch = micro_batch, global_batch
         self._needs_activations = False
         #: The results so far, by the number of completed steps.
         self.losses: dict[int, float] = {}
@@ -54,9 +68,11 @@ class Validation:
 
     def _dataset_loss(self) -> float:
         samples, values, losses = len(self._model.dataset), [], []
+        batch = self._micro_batch if self._policy.gather is Gather.NEVER else self._global_batch
+        normalize = self._policy.normalize and self._policy.gather is not Gather.ALWAYS
         # As in training, a single leftover sample joins the previous batch.
-        is_merged = self._micro_batch > 1 and samples > 1
-        bounds = [*range(0, samples - is_merged, self._micro_batch), samples]
+        is_merged = batch > 1 and samples > 1
+        bounds = [*range(0, samples - is_merged, batch), samples]
         # The terms of the loss are found through autograd.
         with (
             self._model.as_given() as layers,
@@ -72,7 +88,7 @@ class Validation:
                 losses.append(loss)
                 del value  # free the activations
         try:
-            factors = normalization.global_factors(losses, self._normalize)
+            factors = normalization.global_factors(losses, normalize)
         except normalization.UnalignedTerms:
             factors = normalization.global_factors(losses, normalize=False)
         return sum(

@@ -12,7 +12,7 @@ import random
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
 from copy import copy, deepcopy
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from functools import cached_property, partial
 from itertools import accumulate, pairwise
 from math import hypot, isfinite
@@ -104,16 +104,8 @@ def verify(
 ) -> Findings:
     """Runs all comparisons. A step has `lanes` micro-batches, each with `activation_mib` MiB of activations."""
     findings = Findings()
-    sample_count = max(
-        _MIN_SAMPLES, min(_MAX_SAMPLES, int(_MAX_ACTIVATION_MIB * micro_batch / max(activation_mib, 1e-9)))
-    )
-    model.reseed(0, 0, DATA_STREAM)
-    indices = random.Random(0).choices(range(len(model.dataset)), k=sample_count)
-    # Plain PyTorch and the pipeline must see the same augmented samples, and make the same per-batch random choices.
-    model = copy(model)
-    model.dataset = [model.sample(index) for index in indices]
-    model.has_per_microbatch_seeds = model.has_random_backward = False
-    single_batch_size = min(micro_batch, sample_count)
+    model = _with_fixed_samples(model, micro_batch, activation_mib)
+    single_batch_size = min(micro_batch, len(model.dataset))
     with findings.attempt():
         findings.differences += _compare_container(model, container, single_batch_size)
         reference = _Reference(model, single_batch_size, is_split=False)
@@ -123,8 +115,37 @@ def verify(
             )
         findings.differences += _compare_updates(model, reference.step)
         findings.differences += _find_shared_changes(model, optimizer, reference)
-    if lanes == 1 or findings.differences:
-        return findings
+    if lanes > 1 and not findings.differences:
+        _compare_micro_batches(model, micro_batch, lanes, exact, findings)
+    return findings
+
+
+def verify_micro_batches(model: Model, micro_batch: int, lanes: int, exact: bool, activation_mib: float) -> Findings:
+    """Runs only the last comparison of `verify`. That is also possible before the update of a step."""
+    findings = Findings()
+    _compare_micro_batches(_with_fixed_samples(model, micro_batch, activation_mib), micro_batch, lanes, exact, findings)
+    return findings
+
+
+def _with_fixed_samples(model: Model, micro_batch: int, activation_mib: float) -> Model:
+    """Returns `model` with a dataset of the samples to compare."""
+    sample_count = max(
+        _MIN_SAMPLES, min(_MAX_SAMPLES, int(_MAX_ACTIVATION_MIB * micro_batch / max(activation_mib, 1e-9)))
+    )
+    model.reseed(0, 0, DATA_STREAM)
+    indices = random.Random(0).choices(range(len(model.dataset)), k=sample_count)
+    # Plain PyTorch and the pipeline must see the same augmented samples, and make the same per-batch random choices.
+    model = copy(model)
+    model.dataset = [model.sample(index) for index in indices]
+    model.has_per_microbatch_seeds = model.has_random_backward = False
+    return model
+
+
+def _compare_micro_batches(model: Model, micro_batch: int, lanes: int, exact: bool, findings: Findings) -> None:
+    sample_count, model = len(model.dataset), copy(model)
+    # In a random order, every micro-batch might be padded to the same length, which would hide the effects of padding.
+    sizes = _sample_sizes(model)
+    model.dataset = [model.dataset[index] for index in sorted(range(sample_count), key=sizes.__getitem__)]
     # Unequal sizes expose a wrong weighting even if the data are uniform.
     splits = [
         [sample_count // 4, sample_count // 3, sample_count - sample_count // 4 - sample_count // 3]
@@ -135,11 +156,13 @@ def verify(
         splits.append([micro_batch] * min(lanes, sample_count // micro_batch))
     with findings.attempt():
         _compare_splits(model, splits, micro_batch * lanes, exact, findings)
-    return findings
 
 
 class _Reference:
-    """A step of plain PyTorch on the first samples. With `is_split`, all steps run in `comparison_mode`."""
+    """A step of plain PyTorch on the first samples. With `is_split`, all steps run in `comparison_mode`.
+
+    They then avoid autocast, whose rounding would hide a loss that is wrong by a few percent.
+    """
 
     def __init__(self, model: Model, samples: int, is_split: bool) -> None:
         self._model, self._samples, self._is_split = model, samples, is_split
@@ -158,7 +181,7 @@ class _Reference:
         try:
             mismatch = self.mismatch(sizes, findings.policy)
         except UnalignedTerms:  # typically a loop over samples, whose means are meant to be per sample
-            findings.policy = replace(findings.policy, normalize=False)
+            findings.policy.normalize = False
             mismatch = self.mismatch(sizes, findings.policy)
         if mismatch and self.is_random:
             findings.skip_reasons.append("the model or the loss uses randomness that cannot be disabled")
@@ -191,7 +214,7 @@ class _Reference:
     @cached_property
     def is_low_precision(self) -> bool:
         """Whether any operation uses fewer than 24 significant bits."""
-        with comparison_mode(self._model) as mode:
+        with comparison_mode(self._model, avoids_autocast=self._is_split) as mode:
             _plain_step(self._model, self._samples)
         return bool(mode.is_low_precision)
 
@@ -203,7 +226,7 @@ class _Reference:
             return [_plain_step(self._model, self._samples, jitter=jitter) for jitter in (_JITTER, -_JITTER)]
 
     def _mode(self) -> AbstractContextManager[object]:
-        return comparison_mode(self._model) if self._is_split else nullcontext()
+        return comparison_mode(self._model, avoids_autocast=True) if self._is_split else nullcontext()
 
 
 def _compare_container(model: Model, container: Iterable[nn.Module], samples: int) -> list[str]:
@@ -214,7 +237,7 @@ def _compare_container(model: Model, container: Iterable[nn.Module], samples: in
     if type(container).forward in (nn.Sequential.forward, nn.Module.forward) and not has_hooks:
         return []
     chained = _Reference(model, samples, is_split=True)
-    with comparison_mode(model):
+    with comparison_mode(model, avoids_autocast=True):
         container_step = _plain_step(model, samples, [container])
     if not (mismatch := chained.difference(container_step)) or chained.is_random:
         return []
@@ -264,20 +287,19 @@ def _compare_splits(model: Model, splits: list[list[int]], batch: int, exact: bo
                 f"that is a sum (reduction='sum') or a function of the whole batch is not supported {restriction}. "
                 "Use a mean over samples or tokens, or micro_batches=1"
             )
-        if _has_dynamic_padding(model, sum(sizes)):
+        if len(set(_sample_sizes(model))) > 1:
             cause += ". If padding affects the result, as in question answering, pad all samples to one length"
         findings.differences.append(cause)
         return
     if can_check(model) and isfinite(first.step.loss) and can_gather(splits[0]):
-        findings.policy = replace(findings.policy, gather=Gather.IF_NEEDED)
+        findings.policy.gather = Gather.IF_NEEDED
 
 
-def _has_dynamic_padding(model: Model, samples: int) -> bool:
-    """Returns whether the shape of a collated sample depends on the sample."""
+def _sample_sizes(model: Model) -> list[int]:
+    """Returns the number of values in each collated sample, or zeros if a sample cannot be collated alone."""
     with suppress(Exception):
-        batches = (tensors(model.load(0, 0, [index])) for index in range(samples))
-        return len({tuple(tensor.shape for tensor in batch) for batch in batches}) > 1
-    return False
+        return [sum(map(Tensor.numel, tensors(model.load(0, 0, [index])))) for index in range(len(model.dataset))]
+    return [0] * len(model.dataset)
 
 
 def _plain_step(model: Model, samples: int, layers: list[nn.Module] | None = None, jitter: float = 0) -> _Step:
@@ -378,7 +400,7 @@ def _first_batch_dependent_layer(model: Model, sizes: list[int], is_low_precisio
 
     def outputs(start: int, end: int) -> list[list[Tensor]]:
         value, by_layer = model.load(0, 0, list(range(start, end)))[0], []
-        with model.dry_run(), comparison_mode(model):
+        with model.dry_run(), comparison_mode(model, avoids_autocast=True):
             for index in range(len(model)):
                 value = model.run_layer(index, value)
                 by_layer.append([tensor.detach().real.flatten().float().clone() for tensor in tensors(value)])

@@ -1,0 +1,160 @@
+"""Losses whose errors a comparison at startup can miss: with padding, under autocast, in a warmup or in validation."""
+
+import copy
+import sys
+from dataclasses import replace
+from functools import partial
+
+import pytest
+import torch
+from dunlin import spot
+from dunlin._spot import step_loss
+from dunlin._spot.loss_terms import trace
+from spot_support import assert_matches_plain, classifier, launch
+from torch import nn
+from torch.nn import functional as F
+from torch.utils.data import DataLoader
+
+pytestmark = pytest.mark.filterwarnings("error:.*could not (be )?compare")
+
+ONES = torch.ones(3, dtype=torch.long)
+#: The arguments of each loss function, given positive values of shape (3, 5, 7).
+ARGUMENTS = {
+    **dict.fromkeys(
+        ["binary_cross_entropy", "binary_cross_entropy_with_logits", "cross_entropy", "multilabel_soft_margin_loss"],
+        lambda x: (x, x / 2),
+    ),
+    **dict.fromkeys(["hinge_embedding_loss", "soft_margin_loss"], lambda x: (x, torch.ones_like(x))),
+    **dict.fromkeys(
+        ["huber_loss", "kl_div", "l1_loss", "mse_loss", "poisson_nll_loss", "smooth_l1_loss"], lambda x: (x[:1], x / 2)
+    ),
+    **dict.fromkeys(
+        ["gaussian_nll_loss", "margin_ranking_loss", "triplet_margin_loss", "triplet_margin_with_distance_loss"],
+        lambda x: (x, 2 * x, x + 0.1),
+    ),
+    "cosine_embedding_loss": lambda x: (x[:, 0], x[:, 1], ONES),
+    "ctc_loss": lambda x: (x.transpose(0, 1).log_softmax(2), ONES, 4 * ONES, ONES),
+    "multi_margin_loss": lambda x: (x[:, 0], ONES),
+    "multilabel_margin_loss": lambda x: (x[:, 0], ONES[:, None].repeat(1, 7)),
+    "nll_loss": lambda x: (x[:, 0], torch.tensor([1, -100, 2])),
+}
+
+
+@pytest.mark.filterwarnings("ignore:Using a target size", "ignore:reduction")
+@pytest.mark.parametrize(
+    ("name", "reduction"),
+    [
+        *((name, "mean") for name in sorted({*ARGUMENTS, *(name for name in dir(F) if name.endswith("_loss"))})),
+        ("kl_div", "batchmean"),
+    ],
+)
+def test_the_denominator_is_that_of_pytorch(name, reduction):
+    torch.manual_seed(0)
+    loss = partial(getattr(F, name), *ARGUMENTS[name](torch.rand(3, 5, 7, requires_grad=True)))
+    mean, [(term, _)] = trace(partial(loss, reduction=reduction), 3)
+    assert term.size == pytest.approx((loss(reduction="sum") / mean).item(), rel=1e-5)
+
+
+def test_padding_does_not_weight_a_ctc_loss():
+    def collate(samples):
+        return nn.utils.rnn.pad_sequence(samples), torch.tensor([len(sample) for sample in samples])
+
+    def ctc(model, batch):
+        ones = torch.ones_like(batch[1])
+        return F.ctc_loss(model(batch[0]).log_softmax(2), ones, batch[1], ones)
+
+    model = classifier().model
+    data, plain = [torch.randn(2 if index < 2 else 9, 6) for index in range(16)], copy.deepcopy(model)
+    options = {"optimizer": spot.SGD(lr=0.1), "shuffle": False, "validation": data}
+    result = spot.train(model, dataset=data, collate=collate, compute_loss=ctc, **options)
+    ctc(plain, collate(data)).backward()
+    torch.optim.SGD(plain.parameters(), lr=0.1).step()
+    torch.testing.assert_close(model.state_dict(), plain.state_dict())
+    assert result.validation_losses == pytest.approx({1: ctc(plain, collate(data)).item()}, rel=1e-5)
+
+
+def test_a_mean_over_padding_is_rejected_although_most_samples_have_the_full_length():
+    data = [torch.randn(9 if index % 8 else 2, 6) for index in range(64)]
+    with pytest.raises(ValueError, match="pad all samples to one length"):
+        classifier(loss=None).train(
+            data=data, collate=nn.utils.rnn.pad_sequence, compute_loss=lambda model, x: model(x).square().mean()
+        )
+
+
+def contrastive(output, _target):
+    return F.cross_entropy(output @ output.T, torch.arange(len(output)))
+
+
+@pytest.mark.parametrize("micro_batches", [1, 5, 12])
+@pytest.mark.parametrize("loss", [contrastive, nn.CrossEntropyLoss(reduction="sum")])
+def test_validation_evaluates_other_losses_on_global_batches(loss, micro_batches):
+    program, seen = classifier(loss=loss, micro_batches=micro_batches), []
+    program.train(validation=program.data, callbacks=[seen.append])
+    total = sum(len(y) * loss(program.model(x), y).item() for x, y in DataLoader(program.data, program.global_batch))
+    assert seen[-1].validation_loss == pytest.approx(total / len(program.data), rel=1e-5)
+
+
+@pytest.mark.parametrize("is_in_script", [False, True])
+def test_autocast_does_not_hide_a_small_summed_term(is_in_script):
+    def train(reduce):
+        def loss(model, batch):
+            output = model(batch[0]).float()
+            return F.cross_entropy(output, batch[1]) + 2e-4 * reduce(output.square())
+
+        if is_in_script:
+            return classifier(loss=None).train(compute_loss=torch.autocast("cpu", torch.bfloat16)(loss))
+        return classifier(loss=None).train(compute_loss=loss, autocast=torch.bfloat16)
+
+    assert len(train(torch.mean)) == 4
+    with pytest.raises(ValueError, match="cannot be a sum"):
+        train(torch.sum)
+
+
+class Warmup(nn.Module):
+    """Passes on its input, and a weight that grows from `start` after two steps."""
+
+    def __init__(self, start):
+        super().__init__()
+        self.start = start
+        self.register_buffer("step", torch.zeros(()))
+
+    def forward(self, x):
+        """Returns the input and the weight of each sample."""
+        self.step += 1
+        return x, torch.full([len(x)], self.start + 0.01 * max(0, int(self.step) - 2))
+
+
+def annealed(reduce, start=0.0):
+    torch.manual_seed(0)
+    program = classifier(nn.Linear(8, 8), nn.Linear(8, 8))
+    program.model[2].weight = program.model[1].weight
+    program.model.append(Warmup(start))
+    return replace(program, loss=lambda x, y: F.cross_entropy(x[0], y) + x[1][0] * reduce(x[0].square()))
+
+
+@pytest.mark.parametrize("start", [0.0, 1e-9])
+def test_a_term_is_compared_once_it_has_gained_weight(start):
+    steps = []
+    with pytest.raises((ValueError, RuntimeError), match=r"term `sum in .* has gained weight.*cannot be a sum"):
+        annealed(torch.sum, start).train(split=False, callbacks=[steps.append])
+    assert len(steps) == 2
+    assert annealed(torch.mean, start).train(split=False) == pytest.approx(
+        annealed(torch.mean, start).train_plain(), rel=1e-5
+    )
+
+
+def test_the_leader_starts_gathering_large_outputs_once_a_sum_has_gained_weight(monkeypatch):
+    monkeypatch.setattr(step_loss, "_MAX_CHECKED_BYTES", 0)
+    assert_matches_plain(partial(annealed, torch.sum))
+
+
+@pytest.mark.parametrize("leader_copy", [True, False])
+def test_a_leader_of_workers_compares_a_new_term_or_warns(leader_copy, tmp_path):
+    output = launch(__file__, leader_copy, tmp_path, workers=2)
+    assert ("was absent at startup" in output.stderr) != leader_copy
+    assert output.stdout.split() == list(map(str, annealed(torch.mean).train()))
+
+
+if __name__ == "__main__":
+    step_loss._MAX_CHECKED_BYTES = 0
+    print(*annealed(torch.mean).train(stages=2, leader_copy=sys.argv[1] == "True", out=sys.argv[2]))
