@@ -4,7 +4,7 @@ It disables random noise and batch statistics, which would make correct results 
 """
 
 from collections.abc import Iterator
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextlib import contextmanager, nullcontext
 from typing import Any
 
 import torch
@@ -65,7 +65,7 @@ class ComparisonMode(Interceptor):
         return result
 
 
-def _without_autocast(arguments: Any) -> AbstractContextManager[object]:
+def _without_autocast(arguments: Any) -> Any:
     """Disables autocast for one call, unless it may be needed to give the `arguments` a common type."""
     if is_autocast_enabled() and (operands := tensors(arguments)) and not any(map(is_half, operands)):
         return torch.autocast("cuda" if operands[0].is_cuda else "cpu", enabled=False)

@@ -5,16 +5,16 @@ it uses class weights or `ignore_index`, averages over a selection such as `x[ma
 `mask.sum()`. A zero denominator is replaced by 1, because other micro-batches may have samples for that term.
 """
 
-import sys
+from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass
 from math import prod
-from traceback import walk_stack
 from typing import Any
 
 import torch
 from torch import Tensor
 
+from .call_sites import Stack, describe_site, iteration_of, user_stack
 from .interception import Interceptor
 from .nested import leaves, tensors
 
@@ -22,6 +22,8 @@ _MEANS = {"mean", "nanmean"}
 _SUMS = {"sum", "nansum", "count_nonzero", "dot"}
 _DIVISIONS = {"div", "divide", "true_divide", "truediv", "itruediv", "idiv"}
 _PRODUCTS = {"mul", "multiply", "rmul", "imul"}
+#: The calls with which a loss may test whether a term has samples.
+_CONDITIONS = {"bool", "item", "int", "float", "len", "numel"}
 _CLASS_LOSSES = {"cross_entropy", "nll_loss", "linear_cross_entropy"}
 #: The losses that reduce one dimension of their input before they take the mean, and that dimension.
 _VECTOR_LOSSES = {
@@ -42,8 +44,11 @@ _MAX_EPSILON = 1e-3
 class Term:
     """A reduction within the loss of one micro-batch."""
 
-    #: Where the loss computes it. This identifies the term across micro-batches.
+    #: Where the loss computes it, and in which iteration of a loop. These identify the term across micro-batches.
     site: str
+    iteration: int
+    #: Whether it is one of PyTorch's loss functions.
+    is_function: bool
     #: The denominator of the reduction itself: 1 for a sum, and 1 in place of 0.
     size: float
     #: What `size` would be without weights and ignored targets, if that is known.
@@ -104,6 +109,7 @@ class _Tracer(Interceptor):
         #: Counts that were converted to Python numbers, whose later uses cannot be traced.
         self._python_counts: set[float] = set()
         self._has_read_zero = False
+        self._conditions = Counter[Stack]()
 
     def intercept(self, name: str, function: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
         origin = self._merge_origins(tensors([args, kwargs])) if self._origins else _NO_ORIGIN
@@ -116,6 +122,8 @@ class _Tracer(Interceptor):
         outputs = tensors(result)
         if not outputs:
             self._record_python_conversion(name, result, origin)
+            if name in _CONDITIONS or (origin.count is not None and isinstance(result, int | torch.Size)):
+                self._conditions[user_stack(trace.__code__)] += 1
         elif _has_data_dependent_size(name, args, kwargs):
             origin = _Origin(origin.terms, outputs[0].numel(), origin.divisor)
         elif isinstance(result, Tensor) and result.ndim == 0 and not origin.terms:
@@ -184,8 +192,11 @@ class _Tracer(Interceptor):
         elif size == 0:
             result = args[0].nansum()
         is_weighted = is_mean and (is_loss or name == "nanmean" or origin.count is not None)
+        stack = user_stack(trace.__code__)
         term = Term(
-            site=_call_site(name),
+            site=describe_site(name, stack),
+            iteration=iteration_of(stack, self._conditions),
+            is_function=is_loss,
             size=(size or 1.0) * (origin.divisor or 1.0),
             full_size=full_size if is_mean and origin.count is None else None,
             is_weighted=is_weighted or origin.divisor is not None,
@@ -231,14 +242,3 @@ def _averaged_elements(name: str, args: tuple[Any, ...], kwargs: dict[str, Any])
     if name in _VECTOR_LOSSES and shape:
         del shape[min(_VECTOR_LOSSES[name], len(shape) - 1)]
     return prod(shape)
-
-
-def _call_site(name: str) -> str:
-    """Identifies the current call by the user's stack frames. File names and absolute lines may differ across hosts."""
-    parts = [name]
-    for frame, line in walk_stack(sys._getframe()):
-        if frame.f_code is trace.__code__:
-            break
-        if not frame.f_globals.get("__name__", "").startswith(("torch.", "dunlin.")):
-            parts.append(f"{frame.f_code.co_name}+{line - frame.f_code.co_firstlineno}")
-    return " in ".join(parts)

@@ -6,19 +6,25 @@ denominator `D` is known only after the step.
 
 Each micro-batch therefore weights its loss in proportion to `d`, and the leader rescales the summed gradient. If the
 terms need different factors, no single scale is right, and the step is computed again with the exact factors.
+
+A *summed* term adds over the samples instead of averaging them, and needs the factor `1 / share`.
 """
 
-from collections.abc import Callable
+from collections import defaultdict
+from collections.abc import Callable, Container
 from dataclasses import dataclass
 from math import isclose
 from typing import Any
 
+import torch
 from torch import Tensor
 
 from .loss_terms import Term, trace
 
 #: Factors that differ by less than this are equal up to float32 rounding.
 _TOLERANCE = 1e-6
+#: The relative difference up to which parts add up to a whole. The parts of a mean give about twice as much or more.
+_SUM_TOLERANCE = 3e-2
 
 
 class UnalignedTerms(ValueError):
@@ -39,9 +45,19 @@ class LaneLoss:
     share: float
     #: The factor that was applied to the whole loss.
     weight: float
-    #: Whether the loss contains anything besides its terms.
-    has_remainder: bool
+    #: The fraction of the loss that its terms do not account for.
+    remainder: float
     terms: list[Term]
+
+    @property
+    def has_remainder(self) -> bool:
+        """Whether the loss contains anything besides its terms."""
+        return not self.remainder <= _TOLERANCE
+
+    @property
+    def is_single_function(self) -> bool:
+        """Whether the loss is just the result of one of PyTorch's loss functions."""
+        return not self.has_remainder and [(term.is_function, term.coefficient) for term in self.terms] == [(True, 1)]
 
     def normalized(self, value: float, factors: list[float]) -> float:
         """Returns what the loss `value` becomes when each term is multiplied by its factor."""
@@ -50,27 +66,26 @@ class LaneLoss:
 
     def encode(self) -> list[Any]:
         """Returns the fields as plain data."""
-        return [self.share, self.weight, self.has_remainder, [list(vars(term).values()) for term in self.terms]]
+        return [self.share, self.weight, self.remainder, [list(vars(term).values()) for term in self.terms]]
 
     @staticmethod
     def decode(fields: list[Any]) -> "LaneLoss":
         """Reverses `encode`."""
-        share, weight, has_remainder, terms = fields
-        return LaneLoss(share, weight, has_remainder, [Term(*term) for term in terms])
+        share, weight, remainder, terms = fields
+        return LaneLoss(share, weight, remainder, [Term(*term) for term in terms])
 
 
 def first_attempt(loss: Callable[[], Tensor], samples: int, share: float) -> tuple[Tensor, LaneLoss]:
     """Evaluates a micro-batch's loss and chooses its weight, without knowing the global denominators."""
     value, traced = trace(loss, samples)
     terms = [term for term, _ in traced]
-    sum_of_terms = sum(term.coefficient * term.value for term in terms)
-    has_remainder = not isclose(float(value.detach()), sum_of_terms, rel_tol=_TOLERANCE)
+    total, sum_of_terms = float(value.detach()), sum(term.coefficient * term.value for term in terms)
+    lane = LaneLoss(share, 1.0, abs(total - sum_of_terms) / (max(abs(total), abs(sum_of_terms)) or 1), terms)
     first_term = next((term for term in terms if not term.is_empty), None)
-    weight = 1.0
-    if first_term is not None and (first_term.is_weighted or first_term.is_scaled) and not has_remainder and share < 1:
+    if first_term and (first_term.is_weighted or first_term.is_scaled) and not lane.has_remainder and share < 1:
         # The weight is exactly 1 for an ordinary mean.
-        weight = _denominator(first_term, first_term.is_scaled) / (first_term.full_size or samples)
-    return value, LaneLoss(share, weight, has_remainder, terms)
+        lane.weight = _denominator(first_term, first_term.is_scaled) / (first_term.full_size or samples)
+    return value, lane
 
 
 def second_attempt(loss: Callable[[], Tensor], samples: int, factors: list[float]) -> Tensor:
@@ -78,15 +93,51 @@ def second_attempt(loss: Callable[[], Tensor], samples: int, factors: list[float
     value, traced = trace(loss, samples)
     if len(traced) != len(factors):
         raise ValueError("the loss computed different terms for the same input and seed; make it deterministic")
-    for (term, output), factor in zip(traced, factors, strict=True):
-        value = value + (factor - 1) * term.coefficient * output.float()
+    # A coefficient may be learned, and its own gradient then needs the normalized term.
+    coefficients = torch.autograd.grad(value, [output for _, output in traced], create_graph=True) if traced else ()
+    for (term, output), coefficient, factor in zip(traced, coefficients, factors, strict=True):
+        weight = coefficient.float() if coefficient.requires_grad else term.coefficient
+        value = value + (factor - 1) * weight * output.float()
     return value
 
 
-def global_factors(lanes: list[LaneLoss], normalize: bool) -> list[list[float]]:
-    """Returns the factor that each term of each micro-batch needs."""
+def global_factors(lanes: list[LaneLoss], normalize: bool, summed: Container[str] = ()) -> list[list[float]]:
+    """Returns the factor that each term of each micro-batch needs, given the sites of the `summed` terms."""
     factors = _factors(lanes) if normalize and len(lanes) > 1 else {}
-    return [[factors.get(id(term), 1.0) for term in lane.terms] for lane in lanes]
+    return [
+        [1 / lane.share if term.site in summed else factors.get(id(term), 1.0) for term in lane.terms] for lane in lanes
+    ]
+
+
+def summed_sites(whole: LaneLoss, lanes: list[LaneLoss]) -> set[str]:
+    """Returns the sites whose terms in the micro-batches of a batch add up to those in the `whole` batch."""
+    by_lane, sites = list(map(_contributions, lanes)), set()
+    means = {term.site for term in whole.terms if term.is_weighted or term.is_scaled}
+    for site, total in _contributions(whole).items():
+        parts = [lane[site] for lane in by_lane if lane[site]]
+        # A mean whose samples are all in one micro-batch would add up too.
+        if site not in means and len(parts) > 1 and isclose(sum(parts), total, rel_tol=_SUM_TOLERANCE):
+            sites.add(site)
+    return sites
+
+
+def find_nonlinear_site(lanes: list[LaneLoss]) -> str | None:
+    """Returns a site whose weight differs between micro-batches of equal size, although it is divided by no count."""
+    for site in _contributions(lanes[0]):
+        calls = [[term for term in lane.terms if term.site == site] for lane in lanes]
+        # Several calls may be a loop over the samples.
+        if all(len(terms) == 1 and not terms[0].is_scaled for terms in calls):
+            weights = [term.coefficient for [term] in calls]
+            if not isclose(min(weights), max(weights), rel_tol=_TOLERANCE):
+                return site
+    return None
+
+
+def _contributions(loss: LaneLoss) -> defaultdict[str, float]:
+    totals = defaultdict[str, float](float)
+    for term in loss.terms:
+        totals[term.site] += term.coefficient * term.value
+    return totals
 
 
 def common_scale(lanes: list[LaneLoss], factors: list[list[float]]) -> float | None:
@@ -110,10 +161,14 @@ def _factors(lanes: list[LaneLoss]) -> dict[int, float]:
         if all(term.size == term.full_size and not (term.is_scaled or term.is_empty) for term in candidates):
             return {}
         raise UnalignedTerms(" and ".join(sites))
+    # The loss may skip a term that has no samples.
+    groups: dict[tuple[str, int], dict[int, list[tuple[float, Term]]]] = {}
+    for index, lane in enumerate(lanes):
+        for term in (term for term in lane.terms if term.site in sites):
+            groups.setdefault((term.site, term.iteration), {}).setdefault(index, []).append((lane.share, term))
     factors = {}
-    for site in sites:
-        calls = [[(lane.share, term) for term in lane.terms if term.site == site] for lane in lanes]
-        calls = [lane_calls for lane_calls in calls if lane_calls]  # the loss may skip a term that has no samples
+    for (site, _), by_lane in groups.items():
+        calls = by_lane.values()
         if len(set(map(len, calls))) > 1:
             raise UnalignedTerms(site)
         for instances in zip(*calls, strict=True):

@@ -94,7 +94,7 @@ class Replica:
         stage_memory_mib: int | None = None,
     ) -> None:
         self._model, self._schedule, self._clip, self._fingerprint = model, schedule, clip, fingerprint
-        self._loss = StepLoss(model, policy or LossPolicy())
+        self.loss = StepLoss(model, policy or LossPolicy())
         self._layout, self._checksums = GradientLayout(model), Checksums(model, exact, has_copy)
         self._after_step, self._data_plane, self._budget = after_step, data_plane, budget
         self._step_hooks = step_hooks
@@ -127,7 +127,7 @@ class Replica:
     def begin_step(self, correction: Bytes) -> None:
         """Starts an attempt at a step."""
         self._model.check_frozen()
-        self._loss.begin(unpack(correction) if len(correction) else {})
+        self.loss.begin(unpack(correction) if len(correction) else {})
         self._checksums.invalidate()
         if self._is_reference:
             self._checksums.precompute()
@@ -145,14 +145,15 @@ class Replica:
         in_flight.snapshots = [
             buffers.Snapshot(model.layers[index], model.mutable_buffers[index]) for index in range(first, last)
         ]
-        runs_last_layer = last == len(model) and self._loss.runs_last_layer
+        runs_last_layer = last == len(model) and self.loss.runs_last_layer
         with torch.enable_grad(), self._undone_on_error(in_flight):
             for index in range(first, last - runs_last_layer):
                 value = model.run_layer(index, value, step, lane, recompute)
                 if recompute:
                     in_flight.recomputed.add(index)
             if last == len(model):
-                in_flight.loss = self._loss.evaluate((step, lane, len(samples), share), value, target)
+                indices = torch.from_numpy(samples.astype(np.int64))
+                in_flight.loss = self.loss.evaluate((step, lane, indices, share), value, target)
         in_flight.output = value
         result = self._encode(value) if in_flight.loss is None else in_flight.loss.value
         for index, snapshot in enumerate(in_flight.snapshots, first):
@@ -223,7 +224,7 @@ class Replica:
             lanes.setdefault(lane, (share, {}))[1].update(changed)
             if loss is not None:
                 losses.append(loss)
-        outcome = self._loss.review(losses)
+        outcome = self.loss.review(losses)
         if isinstance(outcome, dict):
             return pack(outcome)
         self._scale, self._step_loss, self._changed_buffers = outcome, outcome * total, list(lanes.values())

@@ -76,9 +76,8 @@ def prepare(
         warnings.warn(f"could not compare a training step with plain PyTorch: {findings.skip_reasons[0]}", stacklevel=3)
     elif lanes > 1 and not findings.differences:
         compare = partial(verify_micro_batches, model, micro_batch, lanes, exact, activation_mib)
-        findings.policy.compare_again = (
-            partial(_compare_again, compare, findings.policy, strict) if has_copy else _warn_about_new_term
-        )
+        compare_again = partial(_compare_again, compare, findings.policy, strict)
+        findings.policy.monitor.compare = compare_again if has_copy else lambda _, trait: _warn_not_compared(trait)
     if model.objective is not None:
         stages = _check_split(model, model.objective, stages, is_distributed)
     if lanes > 1 and (index := _first_batch_norm(model)) is not None:
@@ -92,23 +91,32 @@ def prepare(
     return Plan(profiles, update_ms, width, stages, findings.policy)
 
 
-def _compare_again(compare: Callable[[], Findings], policy: LossPolicy, strict: bool, site: str, is_new: bool) -> None:
-    """Implements `LossPolicy.compare_again` on a leader that has a copy of the model."""
-    findings = compare()
+def _compare_again(
+    compare: Callable[[list[int], LossPolicy], Findings],
+    policy: LossPolicy,
+    strict: bool,
+    samples: list[int],
+    trait: str | None,
+) -> None:
+    """Repeats the comparison of micro-batches during training, and adapts `policy` if that avoids a difference."""
+    findings = compare(samples, policy)
     if findings.differences:
-        _report(f"the loss term `{site}` has gained weight, and {findings.differences[0]}", strict)
-        policy.compare_again = None
+        change = f"now depends on {trait}" if trait else "has changed since the start"
+        _report(f"the loss {change}, and {findings.differences[0]}", strict)
+        policy.monitor.compare = None
     elif findings.policy.gather is Gather.ALWAYS:
         policy.gather = Gather.ALWAYS
-    elif findings.skip_reasons or site not in findings.policy.compared_weights:
-        _warn_about_new_term(site, is_new)
+    else:
+        policy.normalize, policy.summed = findings.policy.normalize, findings.policy.summed
+        if findings.skip_reasons or trait not in findings.policy.monitor.weights:
+            _warn_not_compared(trait)
 
 
-def _warn_about_new_term(site: str, is_new: bool) -> None:
-    if is_new:
+def _warn_not_compared(trait: str | None) -> None:
+    if trait is not None:
         warnings.warn(
-            f"the loss term `{site}` was absent at startup, and could not be compared with plain PyTorch. Unless it is "
-            "a mean over samples or tokens, training differs; give it a nonzero weight from the start to check it",
+            f"the loss now depends on {trait}, which could not be compared with plain PyTorch. Training differs unless "
+            "it is a mean over samples or tokens",
             stacklevel=1,
         )
 

@@ -1,6 +1,6 @@
 """Makes the micro-batches of a step add up to the loss of the global batch.
 
-Most losses are sums of means, which `normalization` handles without moving any activations. For all others, the leader
+Most losses consist of means and sums, which `normalization` handles without moving outputs. For all others, the leader
 *gathers* the outputs and targets of the step and evaluates the loss on the global batch. The step is then repeated, and
 each micro-batch backpropagates its part of the leader's gradient.
 
@@ -9,7 +9,7 @@ them, so that the leader can check the normalized loss in every step. To repeat 
 *correction*, which holds the factors of the loss terms, the leader's gradients, or a request to gather.
 """
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import Enum, auto
 from functools import partial
@@ -22,6 +22,7 @@ from torch import Tensor
 from . import normalization
 from .autograd_graph import graph_leaves
 from .devices import is_half
+from .loss_monitor import LossMonitor
 from .loss_terms import trace
 from .model import Model
 from .nested import detached, differentiable, leaves, map_tensors, rebuild, tensors
@@ -33,11 +34,9 @@ _MAX_CHECKED_BYTES = 1 << 18
 _TOLERANCE, _LOW_PRECISION_TOLERANCE = 1e-5, 3e-2
 #: The factor by which the tolerance is relaxed in checks that end the run, since the leader's hardware may differ.
 _FATAL_TOLERANCE_FACTOR = 20
-#: The factor by which the weight of a loss term may grow before the comparison with plain PyTorch is repeated.
-_MAX_WEIGHT_GROWTH = 10
 
-#: A micro-batch's step, lane (its index within the step), number of samples, and share of the step's samples.
-LaneInfo = tuple[int, int, int, float]
+#: A micro-batch's step, lane (its index within the step), sample indices, and share of the step's samples.
+LaneInfo = tuple[int, int, Tensor, float]
 
 
 class Gather(Enum):
@@ -55,22 +54,15 @@ class LossPolicy:
     #: Whether to normalize loss terms over the global batch, or only to average micro-batches by their sizes.
     normalize: bool = True
     gather: Gather = Gather.NEVER
-    #: The weight with which each term was compared with plain PyTorch, by `Term.site`.
-    compared_weights: dict[str, float] = field(default_factory=dict)
-    #: Repeats that comparison, and may update this policy. It gets a site, and whether that is new.
-    compare_again: Callable[[str, bool], None] | None = None
+    #: The sites of the terms that are sums over the samples.
+    summed: set[str] = field(default_factory=set)
+    #: It watches the steps that the leader cannot check by gathering. Its comparisons may update this policy.
+    monitor: LossMonitor = field(default_factory=LossMonitor)
 
-    def observe(self, losses: list[LaneLoss]) -> None:
-        """Calls `compare_again` if a term may have been too small to affect the last comparison, as in a warmup."""
-        changed = []
-        for term in (term for loss in losses for term in loss.terms):
-            weight = 1.0 if term.is_scaled else abs(term.coefficient)  # counts vary widely between micro-batches
-            if weight > _MAX_WEIGHT_GROWTH * self.compared_weights.get(term.site, 0):
-                changed.append((term.site not in self.compared_weights, term.site))
-                self.compared_weights[term.site] = weight
-        if changed and self.compare_again is not None:
-            is_new, site = max(changed)
-            self.compare_again(site, is_new)
+    @property
+    def is_mean(self) -> bool:
+        """Whether the loss is a mean over samples or tokens, as far as is known."""
+        return self.gather is not Gather.ALWAYS and not self.summed
 
 
 @dataclass
@@ -108,6 +100,8 @@ class StepLoss:
         self._correction: dict[str, Any] = {}
         #: Whether the leader gathers in every step, so that the first backward pass can be skipped.
         self._expects_gather = False
+        #: The terms of each micro-batch in the latest reports.
+        self.lane_losses: list[LaneLoss] = []
 
     def begin(self, correction: dict[str, Any]) -> None:
         """Starts an attempt at a step. The correction is empty in the first attempt."""
@@ -140,11 +134,11 @@ class StepLoss:
 
         weight, report = 1.0, None
         if "factors" in self._correction:
-            loss = normalization.second_attempt(compute, samples, self._correction["factors"][lane])
+            loss = normalization.second_attempt(compute, len(samples), self._correction["factors"][lane])
         else:
             is_checked = share < 1 and can_check(model) and _is_small([value, target])
             arguments = _copy(detached([value, target])) if is_checked else None
-            loss, terms = normalization.first_attempt(compute, samples, share)
+            loss, terms = normalization.first_attempt(compute, len(samples), share)
             weight, report = terms.weight, [info, loss.item(), _tolerance([loss, value]), terms.encode(), arguments]
         roots = differentiable(loss)
         return LaneResult(
@@ -159,10 +153,10 @@ class StepLoss:
             _Report(info, value, tolerance, loss and LaneLoss.decode(loss), arguments)
             for info, value, tolerance, loss, arguments in encoded
         ]
-        losses = [report.loss for report in reports if report.loss is not None]
+        losses = self.lane_losses = [report.loss for report in reports if report.loss is not None]
         is_checked = self._policy.gather is Gather.IF_NEEDED and all(report.arguments is not None for report in reports)
         if not is_checked and self._policy.gather is not Gather.ALWAYS:
-            self._policy.observe(losses)
+            self._policy.monitor.observe(reports[0].info[0], losses, [report.info[2].tolist() for report in reports])
         gather_request = {"always": self._policy.gather is Gather.ALWAYS}
         if not losses:
             if not self._is_reproducible(reports, _FATAL_TOLERANCE_FACTOR):
@@ -174,7 +168,7 @@ class StepLoss:
         if gather_request["always"] or len(losses) < len(reports):
             return gather_request
         try:
-            factors = normalization.global_factors(losses, self._policy.normalize)
+            factors = normalization.global_factors(losses, self._policy.normalize, self._policy.summed)
         except UnalignedTerms:
             if self._policy.gather is Gather.NEVER:
                 raise
@@ -215,7 +209,7 @@ class StepLoss:
         step, lane, samples, _ = info
         self._model.reseed(step, lane, len(self._model))
         with torch.enable_grad():
-            return trace(partial(self._model.run_loss, *self._to_device(_copy(arguments))), samples)[0]
+            return trace(partial(self._model.run_loss, *self._to_device(_copy(arguments))), len(samples))[0]
 
     def _global_loss(self, reports: list[_Report]) -> Tensor:
         self._model.reseed(reports[0].info[0], 0, len(self._model))

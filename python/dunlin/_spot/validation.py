@@ -68,8 +68,8 @@ class Validation:
 
     def _dataset_loss(self) -> float:
         samples, values, losses = len(self._model.dataset), [], []
-        batch = self._micro_batch if self._policy.gather is Gather.NEVER else self._global_batch
-        normalize = self._policy.normalize and self._policy.gather is not Gather.ALWAYS
+        policy = self._policy
+        batch = self._micro_batch if policy.is_mean and policy.gather is Gather.NEVER else self._global_batch
         # As in training, a single leftover sample joins the previous batch.
         is_merged = batch > 1 and samples > 1
         bounds = [*range(0, samples - is_merged, batch), samples]
@@ -88,8 +88,13 @@ class Validation:
                 losses.append(loss)
                 del value  # free the activations
         try:
-            factors = normalization.global_factors(losses, normalize)
+            factors = normalization.global_factors(losses, policy.normalize and policy.is_mean)
         except normalization.UnalignedTerms:
+            warnings.warn(
+                f"the validation loss is an average over batches of {batch} samples, because they compute different "
+                "terms. For the loss of the whole dataset, compute every term for every batch",
+                stacklevel=1,
+            )
             factors = normalization.global_factors(losses, normalize=False)
         return sum(
             loss.share * loss.normalized(value, loss_factors)

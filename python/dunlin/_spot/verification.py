@@ -3,7 +3,8 @@
 1. One micro-batch, with dropout and batch normalization enabled: loss, gradients and buffers.
 2. The update of the per-layer optimizers, against one optimizer with the same gradients. Their state is saved and
    loaded halfway. Their steps must not change any state that they share.
-3. Several micro-batches against one batch, in `comparison_mode`. This selects the `LossPolicy`.
+3. Several micro-batches against one batch, in `comparison_mode`. This selects the `LossPolicy`, and `loss_monitor`
+   has it repeated during training.
 
 Every comparison leaves the model unchanged.
 """
@@ -14,7 +15,7 @@ from contextlib import AbstractContextManager, ExitStack, contextmanager, nullco
 from copy import copy, deepcopy
 from dataclasses import dataclass, field
 from functools import cached_property, partial
-from itertools import accumulate, pairwise
+from itertools import accumulate, cycle, islice, pairwise
 from math import hypot, isfinite
 from typing import Any, cast
 
@@ -28,7 +29,7 @@ from .buffers import buffers_of, overwrite
 from .comparison_mode import ComparisonMode, comparison_mode
 from .model import DATA_STREAM, OPTIMIZER_STREAM, Model
 from .nested import call, tensors
-from .normalization import UnalignedTerms
+from .normalization import LaneLoss, UnalignedTerms, find_nonlinear_site, summed_sites
 from .optimizers import HOOK_ATTRIBUTES, OptimizerVariables, changed_names, plain_values
 from .reachable_state import ReachableState, changed_paths
 from .replica import Replica
@@ -80,6 +81,8 @@ class _Step:
     buffers: list[dict[str, Tensor]]
     #: The size of the last layer's output and the target.
     output_bytes: int = 0
+    #: The terms of each micro-batch's loss, in a pipeline step.
+    lanes: list[LaneLoss] = field(default_factory=list)
 
 
 def _gradients(model: Model) -> list[list[Tensor | None]]:
@@ -120,23 +123,33 @@ def verify(
     return findings
 
 
-def verify_micro_batches(model: Model, micro_batch: int, lanes: int, exact: bool, activation_mib: float) -> Findings:
-    """Runs only the last comparison of `verify`. That is also possible before the update of a step."""
-    findings = Findings()
-    _compare_micro_batches(_with_fixed_samples(model, micro_batch, activation_mib), micro_batch, lanes, exact, findings)
+def verify_micro_batches(
+    model: Model,
+    micro_batch: int,
+    lanes: int,
+    exact: bool,
+    activation_mib: float,
+    samples: list[int],
+    policy: LossPolicy,
+) -> Findings:
+    """Runs the last comparison of `verify` before the update of a step, starting from its `samples` and `policy`."""
+    findings = Findings(policy=LossPolicy(policy.normalize, summed=set(policy.summed)))
+    with findings.attempt():  # a failure to load a sample must not end the run
+        model = _with_fixed_samples(model, micro_batch, activation_mib, samples)
+        _compare_micro_batches(model, micro_batch, lanes, exact, findings)
     return findings
 
 
-def _with_fixed_samples(model: Model, micro_batch: int, activation_mib: float) -> Model:
-    """Returns `model` with a dataset of the samples to compare."""
+def _with_fixed_samples(model: Model, micro_batch: int, activation_mib: float, preferred: Sequence[int] = ()) -> Model:
+    """Returns `model` with a dataset of the samples to compare: the `preferred` ones, repeated, or else random ones."""
     sample_count = max(
         _MIN_SAMPLES, min(_MAX_SAMPLES, int(_MAX_ACTIVATION_MIB * micro_batch / max(activation_mib, 1e-9)))
     )
     model.reseed(0, 0, DATA_STREAM)
-    indices = random.Random(0).choices(range(len(model.dataset)), k=sample_count)
+    indices = preferred or random.Random(0).choices(range(len(model.dataset)), k=sample_count)
     # Plain PyTorch and the pipeline must see the same augmented samples, and make the same per-batch random choices.
     model = copy(model)
-    model.dataset = [model.sample(index) for index in indices]
+    model.dataset = [model.sample(index) for index in islice(cycle(indices), sample_count)]
     model.has_per_microbatch_seeds = model.has_random_backward = False
     return model
 
@@ -166,11 +179,18 @@ class _Reference:
 
     def __init__(self, model: Model, samples: int, is_split: bool) -> None:
         self._model, self._samples, self._is_split = model, samples, is_split
-        self.step = self.repeat()
+        self._avoids_autocast = is_split
+        try:
+            self.step = self.repeat()
+        except RuntimeError:
+            if not is_split:
+                raise
+            self._avoids_autocast = False  # the script may rely on the types that autocast returns
+            self.step = self.repeat()
 
     def repeat(self) -> _Step:
         """Runs the step in the current state of the script."""
-        with self._mode():
+        with self.mode():
             return _plain_step(self._model, self._samples)
 
     def compare(self, sizes: list[int], findings: Findings) -> str | None:
@@ -190,8 +210,41 @@ class _Reference:
 
     def mismatch(self, sizes: list[int], policy: LossPolicy) -> str | None:
         """Describes how a pipeline step differs from this step by more than rounding."""
-        with self._mode():
-            return self.difference(_pipeline_step(self._model, sizes, policy))
+        with self.mode():
+            step = _pipeline_step(self._model, sizes, policy)
+            if mismatch := self.difference(step):
+                return mismatch
+        # Gathering the losses that a last layer has computed only averages them.
+        if all(lane.is_single_function for lane in step.lanes) and (step.lanes or not self._model.last_layer_reduces):
+            return None
+        return self._mismatch_of_terms(policy) if len(sizes) > 1 and self.is_low_precision else None
+
+    @cached_property
+    def summed_sites(self) -> set[str]:
+        """The sites of the loss terms that appear to be sums over the samples."""
+        [whole] = self._lanes([sum(self._equal_sizes)])
+        return summed_sites(whole, self._equal_lanes)
+
+    def _mismatch_of_terms(self, policy: LossPolicy) -> str | None:
+        """Finds differences that are too small for the tolerance of low precision, from the structure of the loss."""
+        if site := min(self.summed_sites - policy.summed, default=None):
+            return f"the sum `{site}` is averaged"
+        if self._equal_sizes[0] > 1 and (site := find_nonlinear_site(self._equal_lanes)):
+            return f"the weight of `{site}` changes"
+        return None
+
+    @property
+    def _equal_sizes(self) -> list[int]:
+        count = 4 if self._samples >= 8 else 2
+        return [self._samples // count] * count
+
+    @cached_property
+    def _equal_lanes(self) -> list[LaneLoss]:
+        return self._lanes(self._equal_sizes)
+
+    def _lanes(self, sizes: list[int]) -> list[LaneLoss]:
+        with self.mode():
+            return _pipeline_step(self._model, sizes, LossPolicy(normalize=False)).lanes
 
     def difference(self, actual: _Step) -> str | None:
         """Describes how `actual` differs from this step by more than rounding."""
@@ -205,7 +258,7 @@ class _Reference:
         reseeded = copy(self._model)
         for offset in [1, 2] if self._is_split else [0]:
             reseeded.seed = self._model.seed + offset
-            with self._mode():
+            with self.mode():
                 found = _plain_step(reseeded, self._samples)
             if _mismatch(self._model, self.step, found, is_low_precision=self._model.device.type != "cpu"):
                 return True
@@ -214,7 +267,7 @@ class _Reference:
     @cached_property
     def is_low_precision(self) -> bool:
         """Whether any operation uses fewer than 24 significant bits."""
-        with comparison_mode(self._model, avoids_autocast=self._is_split) as mode:
+        with comparison_mode(self._model, avoids_autocast=self._avoids_autocast) as mode:
             _plain_step(self._model, self._samples)
         return bool(mode.is_low_precision)
 
@@ -222,11 +275,12 @@ class _Reference:
     def _jittered(self) -> list[_Step]:
         if self.is_random:  # the effect of randomness must not be mistaken for rounding noise
             return []
-        with self._mode():
+        with self.mode():
             return [_plain_step(self._model, self._samples, jitter=jitter) for jitter in (_JITTER, -_JITTER)]
 
-    def _mode(self) -> AbstractContextManager[object]:
-        return comparison_mode(self._model, avoids_autocast=True) if self._is_split else nullcontext()
+    def mode(self) -> AbstractContextManager[object]:
+        """Returns the context for any step that is compared with this one."""
+        return comparison_mode(self._model, avoids_autocast=self._avoids_autocast) if self._is_split else nullcontext()
 
 
 def _compare_container(model: Model, container: Iterable[nn.Module], samples: int) -> list[str]:
@@ -237,7 +291,7 @@ def _compare_container(model: Model, container: Iterable[nn.Module], samples: in
     if type(container).forward in (nn.Sequential.forward, nn.Module.forward) and not has_hooks:
         return []
     chained = _Reference(model, samples, is_split=True)
-    with comparison_mode(model, avoids_autocast=True):
+    with chained.mode():
         container_step = _plain_step(model, samples, [container])
     if not (mismatch := chained.difference(container_step)) or chained.is_random:
         return []
@@ -268,13 +322,17 @@ def _compare_splits(model: Model, splits: list[list[int]], batch: int, exact: bo
         if all(map(can_gather, splits)):
             findings.policy = LossPolicy(gather=Gather.ALWAYS)
             return
+        with suppress(Exception):  # it uses further batch sizes, and an error must not hide the mismatch
+            findings.policy.summed |= first.summed_sites
+        if findings.policy.summed and not any(references[sum(each)].compare(each, findings) for each in splits):
+            return
         findings.policy = LossPolicy(normalize=False)
-        index = _first_batch_dependent_layer(model, sizes, first.is_low_precision)
+        index = _first_batch_dependent_layer(model, sizes, first)
         if model.objective is not None and index in (None, len(model) - 1):  # that layer includes the loss
             cause = (
                 f"with micro-batches, {mismatch}. The model must treat samples independently, and the loss cannot be a "
-                "sum (reduction='sum') or a function of the whole batch. Use a mean over samples or tokens, or "
-                "micro_batches=1"
+                "function of the whole batch. Use means or sums over samples or tokens, and count tokens with "
+                "mask.sum(), or use micro_batches=1"
             )
         elif index is not None:
             cause = f"{model.label(index)} combines the samples of a batch, so {mismatch}; use micro_batches=1"
@@ -284,8 +342,8 @@ def _compare_splits(model: Model, splits: list[list[int]], batch: int, exact: bo
             )
             cause = (
                 f"with micro-batches, {mismatch}. Layers and buffer updates must treat samples independently. A loss "
-                f"that is a sum (reduction='sum') or a function of the whole batch is not supported {restriction}. "
-                "Use a mean over samples or tokens, or micro_batches=1"
+                f"that is a function of the whole batch is not supported {restriction}. "
+                "Use means or sums over samples or tokens, or micro_batches=1"
             )
         if len(set(_sample_sizes(model))) > 1:
             cause += ". If padding affects the result, as in question answering, pad all samples to one length"
@@ -346,7 +404,7 @@ def _pipeline_step(model: Model, sizes: list[int], policy: LossPolicy) -> _Step:
             for other in others:
                 other.overwrite(total)
         replica.assign(0, len(model), gradient, replica.prepare_update(0, gradient))
-        return _Step(loss * outcome, _gradients(model), _buffers(model))
+        return _Step(loss * outcome, _gradients(model), _buffers(model), lanes=replica.loss.lane_losses)
 
 
 def _mismatch(
@@ -395,18 +453,18 @@ def _distance(first: Tensor | None, second: Tensor | None) -> float:
     return _norm(first.to_dense().real.cpu().double() - second.to_dense().real.cpu().double())
 
 
-def _first_batch_dependent_layer(model: Model, sizes: list[int], is_low_precision: bool) -> int | None:
+def _first_batch_dependent_layer(model: Model, sizes: list[int], reference: _Reference) -> int | None:
     """Returns the first layer whose output values depend on how the batch is split, in whichever dimension."""
 
     def outputs(start: int, end: int) -> list[list[Tensor]]:
         value, by_layer = model.load(0, 0, list(range(start, end)))[0], []
-        with model.dry_run(), comparison_mode(model, avoids_autocast=True):
+        with model.dry_run(), reference.mode():
             for index in range(len(model)):
                 value = model.run_layer(index, value)
                 by_layer.append([tensor.detach().real.flatten().float().clone() for tensor in tensors(value)])
         return by_layer
 
-    tolerance = _LOW_PRECISION_VALUE_TOLERANCE if is_low_precision else _GRADIENT_TOLERANCE
+    tolerance = _LOW_PRECISION_VALUE_TOLERANCE if reference.is_low_precision else _GRADIENT_TOLERANCE
     split_outputs = [outputs(*bounds) for bounds in pairwise(accumulate(sizes, initial=0))]
     for index, expected in enumerate(outputs(0, sum(sizes))):
         for unsplit, *parts in zip(expected, *(split_output[index] for split_output in split_outputs), strict=False):

@@ -9,7 +9,9 @@ import pytest
 import torch
 from dunlin import spot
 from dunlin._spot import step_loss
+from dunlin._spot.loss_monitor import LossMonitor
 from dunlin._spot.loss_terms import trace
+from dunlin._spot.normalization import first_attempt
 from spot_support import assert_matches_plain, classifier, launch
 from torch import nn
 from torch.nn import functional as F
@@ -94,20 +96,77 @@ def test_validation_evaluates_other_losses_on_global_batches(loss, micro_batches
     assert seen[-1].validation_loss == pytest.approx(total / len(program.data), rel=1e-5)
 
 
+def assert_ordinary_model_matches_plain(make):
+    expected, found = make(), make()
+    assert found.train(split=False) == pytest.approx(expected.train_plain(), rel=1e-5)
+    torch.testing.assert_close(found.model.state_dict(), expected.model.state_dict())
+
+
+def sums_means_and_a_penalty(model, x, y):
+    total = 0.1 * F.cross_entropy(x, y, reduction="sum")
+    total += F.cross_entropy(-x, y % 3, ignore_index=2)
+    total += x.abs().sum() / len(x)
+    total += 0.01 * x.square().sum()
+    return total + 0.01 * model[0].weight.square().sum()
+
+
+def learned_weight(model, x, y):
+    return F.cross_entropy(x, y, ignore_index=0) * model[0].bias[0].exp() + x.square().mean()
+
+
+def skipped_tasks(_, x, y):
+    return sum(x[y == task, task].exp().mean() for task in range(4) if (y == task).any())
+
+
+def skipped_tasks_and_a_later_term(_, x, y):
+    total = 0
+    for task in range(4):
+        if len(selected := x[y == task, task]) == 0:
+            continue
+        total += selected.exp().mean()
+    for label in y:
+        assert label >= 0
+    return total + F.cross_entropy(x, y, ignore_index=0)
+
+
+@pytest.mark.parametrize("micro_batches", [5, 12])
+@pytest.mark.parametrize(
+    "loss", [sums_means_and_a_penalty, learned_weight, skipped_tasks, skipped_tasks_and_a_later_term]
+)
+def test_losses_of_ordinary_models(loss, micro_batches):
+    def make():
+        program = classifier(micro_batches=micro_batches)
+        return replace(program, loss=partial(loss, program.model))
+
+    assert_ordinary_model_matches_plain(make)
+
+
+def with_small_term(term):
+    return classifier(loss=lambda x, y: F.cross_entropy(x.float(), y) + 1e-3 * term(x.float().square()))
+
+
 @pytest.mark.parametrize("is_in_script", [False, True])
-def test_autocast_does_not_hide_a_small_summed_term(is_in_script):
-    def train(reduce):
-        def loss(model, batch):
-            output = model(batch[0]).float()
-            return F.cross_entropy(output, batch[1]) + 2e-4 * reduce(output.square())
+def test_autocast_does_not_hide_a_small_function_of_the_batch(is_in_script):
+    program = with_small_term(lambda x: 10 * x.amax(0).mean())
+    if is_in_script:
+        program.model.forward = torch.autocast("cpu", torch.bfloat16)(program.model.forward)
+    with pytest.raises(ValueError, match="function of the whole batch"):
+        program.train(split=False, autocast=None if is_in_script else torch.bfloat16)
 
-        if is_in_script:
-            return classifier(loss=None).train(compute_loss=torch.autocast("cpu", torch.bfloat16)(loss))
-        return classifier(loss=None).train(compute_loss=loss, autocast=torch.bfloat16)
 
-    assert len(train(torch.mean)) == 4
-    with pytest.raises(ValueError, match="cannot be a sum"):
-        train(torch.sum)
+def test_a_script_may_rely_on_the_types_of_autocast():
+    program = classifier(loss=lambda x, y: F.cross_entropy(x.bfloat16().index_put((y > 0,), x[y > 0]), y))
+    assert program.train(autocast=torch.bfloat16) == pytest.approx(classifier().train_plain(), rel=1e-2)
+
+
+def test_half_precision_weights_hide_neither_a_small_sum_nor_a_root():
+    def make(term):
+        program = with_small_term(term)
+        return replace(program, model=program.model.bfloat16(), data=[(x.bfloat16(), y) for x, y in program.data])
+
+    assert make(torch.sum).train(split=False)[0] == pytest.approx(make(torch.sum).train_plain()[0], rel=2e-4)
+    with pytest.raises(ValueError, match=r"the weight of `mean in .* changes"):
+        make(lambda x: x.mean().sqrt()).train(split=False)
 
 
 class Warmup(nn.Module):
@@ -133,14 +192,48 @@ def annealed(reduce, start=0.0):
 
 
 @pytest.mark.parametrize("start", [0.0, 1e-9])
-def test_a_term_is_compared_once_it_has_gained_weight(start):
-    steps = []
-    with pytest.raises((ValueError, RuntimeError), match=r"term `sum in .* has gained weight.*cannot be a sum"):
-        annealed(torch.sum, start).train(split=False, callbacks=[steps.append])
-    assert len(steps) == 2
-    assert annealed(torch.mean, start).train(split=False) == pytest.approx(
-        annealed(torch.mean, start).train_plain(), rel=1e-5
-    )
+@pytest.mark.parametrize("reduce", [torch.sum, torch.mean])
+def test_a_term_may_gain_weight(reduce, start):
+    assert_ordinary_model_matches_plain(partial(annealed, reduce, start))
+
+
+@pytest.mark.parametrize(
+    ("loss", "trait", "steps"),
+    [
+        (lambda x, weight: weight * x.square().sum().sqrt(), "the term `sum in", 2),
+        (lambda x, weight: 100 * weight * x.norm(), "neither a mean nor a sum", 2),
+        (lambda x, weight: (1 + weight * x.amax(0)).mean(), "has changed since the start", 8),
+    ],
+)
+def test_a_late_function_of_the_batch_ends_the_run(loss, trait, steps):
+    program, seen = replace(annealed(None), loss=lambda x, y: F.cross_entropy(x[0], y) + loss(x[0], x[1][0])), []
+    with pytest.raises(ValueError, match=f"{trait}.*function of the whole batch"):
+        program.train(split=False, steps=20, callbacks=[seen.append])
+    assert len(seen) == steps
+
+
+def test_routine_comparisons_become_rare_and_skip_a_plain_loss():
+    def compared_steps(loss, steps):
+        monitor, compared = LossMonitor(), []
+        lanes = [first_attempt(partial(loss, torch.ones(1, requires_grad=True)), 1, 0.5)[1]] * 2
+        monitor.observe(0, lanes, [[0], [0]])
+        monitor.compare = lambda samples, _: compared.append(samples[0])
+        for step in steps:
+            monitor.observe(step, lanes, [[step], [0]])
+        return compared
+
+    assert compared_steps(torch.mean, range(100, 4000)) == [100, 128, 256, 512, 1024, 2048, 3072]
+    assert compared_steps(lambda x: F.mse_loss(x, 2 * x), range(100)) == []
+
+
+def test_validation_warns_if_its_batches_compute_different_terms():
+    def loss(x, y):
+        total = x[y == 0].mean() if (y == 0).any() else 0
+        return total + x[y > 0].exp().mean() if (y > 0).any() else total
+
+    validation = [(torch.randn(6), torch.tensor(index // 12)) for index in range(24)]
+    with pytest.warns(UserWarning, match="average over batches of 12"):
+        classifier(loss=loss, micro_batches=1).train(validation=validation)
 
 
 def test_the_leader_starts_gathering_large_outputs_once_a_sum_has_gained_weight(monkeypatch):
@@ -151,7 +244,7 @@ def test_the_leader_starts_gathering_large_outputs_once_a_sum_has_gained_weight(
 @pytest.mark.parametrize("leader_copy", [True, False])
 def test_a_leader_of_workers_compares_a_new_term_or_warns(leader_copy, tmp_path):
     output = launch(__file__, leader_copy, tmp_path, workers=2)
-    assert ("was absent at startup" in output.stderr) != leader_copy
+    assert ("could not be compared" in output.stderr) != leader_copy
     assert output.stdout.split() == list(map(str, annealed(torch.mean).train()))
 
 

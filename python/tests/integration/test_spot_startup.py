@@ -50,10 +50,10 @@ def custom_forward():
     return replace(classifier(), model=Doubled(*classifier().model))
 
 
-def sum_with_penalty():
+def root_with_penalty():
     program = classifier()
     weight = program.model[0].weight
-    return replace(program, loss=lambda x, y: F.cross_entropy(x, y, reduction="sum") + 1e-6 * weight.square().sum())
+    return replace(program, loss=lambda x, y: F.cross_entropy(x, y).sqrt() + 1e-6 * weight.square().sum())
 
 
 def balanced_router():
@@ -84,7 +84,7 @@ def private_momentum_instance():
 
 STRAY = nn.Parameter(torch.ones(()))
 REJECTED = {
-    "if it uses parameters directly": sum_with_penalty,
+    "if it uses parameters directly": root_with_penalty,
     "layer 3, Apply, combines the samples": balanced_router,
     "differently when it is created per layer": lambda: classifier(optimizer=partial(clipping_optimizer, limit=50)),
     "the loss uses a parameter": lambda: classifier(loss=lambda x, y: F.cross_entropy(x * STRAY, y)),
@@ -170,14 +170,14 @@ def test_rounding_in_an_ill_conditioned_model_is_not_a_difference():
     assert len(classifier(layer).train()) == 4
 
 
-def test_a_sum_over_the_batch_needs_exact_true():
-    with pytest.raises(ValueError, match=r"reduction='sum'.*with exact=False"):
-        classifier(loss=nn.CrossEntropyLoss(reduction="sum")).train(exact=False)
+def test_a_function_of_the_batch_needs_exact_true():
+    with pytest.raises(ValueError, match=r"whole batch.*with exact=False"):
+        classifier(loss=lambda x, y: F.cross_entropy(x, y).sqrt()).train(exact=False)
 
 
-def test_a_sum_in_an_ordinary_model_is_not_blamed_on_its_layers():
-    with pytest.raises(ValueError, match=r"cannot be a sum \(reduction='sum'\).*micro_batches=1\. Pass strict"):
-        classifier(loss=nn.CrossEntropyLoss(reduction="sum")).train(split=False)
+def test_a_function_of_the_batch_in_an_ordinary_model_is_not_blamed_on_its_layers():
+    with pytest.raises(ValueError, match=r"cannot be a function of the whole batch.*micro_batches=1\. Pass strict"):
+        classifier(loss=lambda x, y: F.cross_entropy(x, y).sqrt()).train(split=False)
 
 
 def test_unfreezing_a_parameter_during_training_is_an_error():
