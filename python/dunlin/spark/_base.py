@@ -2,18 +2,16 @@
 
 from __future__ import annotations
 
-import itertools
 import json
 import os
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Mapping
 from typing import Any, ClassVar
 
 import numpy as np
 import pyarrow as pa
 from pyspark import ml
 from pyspark.ml import util
-from pyspark.ml.linalg import VectorUDT
-from pyspark.sql import Column, DataFrame, functions, types
+from pyspark.sql import Column, DataFrame, functions
 
 from .. import _core, _data
 from .._messages import ConvergenceWarning, warn
@@ -109,27 +107,16 @@ class Model(ml.Model, CommonParams, util.MLReadable, util.MLWritable):
         """
         temporary = f"{self.uid}_values"
         columns = {name: value for name, value in outputs(functions.col(temporary)).items() if name}
-        if existing := [name for name in columns if name in dataset.columns]:
+        if existing := [name for name in columns if _columns.find(dataset, name)]:
             raise ValueError(f"the output column {existing[0]!r} already exists; rename it or set another name")
-        arrays, names = dataset.sparkSession.sparkContext.broadcast(self._arrays), dataset.columns
-        is_vector = [isinstance(field.dataType, VectorUDT) for field in dataset.schema]
+        arrays = dataset.sparkSession.sparkContext.broadcast(self._arrays)
 
-        def add_values(batches: Iterator[Any]) -> Iterator[Any]:
-            for batch in batches:
-                values = np.asarray(predict(arrays.value, *batch.columns[len(names) :]), np.float64)
-                originals = [
-                    _columns.restore_vectors(batch[index]) if is_vector[index] else batch[index]
-                    for index in range(len(names))
-                ]
-                yield pa.record_batch([*originals, _columns.to_lists(values)], names=[*names, temporary])
+        def compute(*batch: pa.Array) -> pa.Array:
+            return _columns.to_lists(np.asarray(predict(arrays.value, *batch), np.float64))
 
-        # `mapInArrow` cannot resolve column names that contain dots, so the columns are named by position.
-        positions = [f"_{index}" for index in range(len(names) + len(inputs))]
-        extended = dataset.select("*", *inputs).toDF(*positions)
-        vector_names = itertools.compress(positions, is_vector)
-        extended = extended.withColumns({name: _columns.vectors(extended, name) for name in vector_names})
-        schema = types.StructType([*dataset.schema, types.StructField(temporary, types.ArrayType(types.DoubleType()))])
-        return extended.mapInArrow(add_values, schema).withColumns(columns).drop(temporary)
+        # Spark would otherwise evaluate it again for a later filter, possibly on rows that an earlier one removes.
+        values = functions.arrow_udf(compute, "array<double>").asNondeterministic()(*inputs)
+        return dataset.withColumn(temporary, values).withColumns(columns).drop(temporary)
 
     def _features(self, dataset: DataFrame) -> list[Column]:
         return [_columns.vectors(dataset, self._get("featuresCol"))]

@@ -7,7 +7,6 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 import pyarrow as pa
 import scipy.sparse
-from pyarrow import compute
 from pyspark.ml.linalg import VectorUDT
 from pyspark.sql import Column, DataFrame, functions, types
 
@@ -23,10 +22,16 @@ def column(name: str) -> Column:
     return functions.col("`" + name.replace("`", "``") + "`")
 
 
+def find(dataset: DataFrame, name: str) -> types.StructField | None:
+    """Returns the column that Spark resolves `name` to, which by default ignores case."""
+    key = str if dataset.sparkSession.conf.get("spark.sql.caseSensitive").lower() == "true" else str.lower
+    return next((field for field in dataset.schema if key(field.name) == key(name)), None)
+
+
 def _type_of(dataset: DataFrame, name: str) -> Any:
-    if name not in dataset.columns:
+    if (field := find(dataset, name)) is None:
         raise ValueError(f"column {name!r} does not exist (available: {', '.join(dataset.columns)})")
-    return dataset.schema[name].dataType
+    return field.dataType
 
 
 def _wrong_type(name: str, found: Any, expected: str) -> ValueError:
@@ -71,14 +76,6 @@ def vectors(dataset: DataFrame, name: str) -> Column:
         value.cast("array<double>").alias("values"),
     )
     return functions.when(value.isNotNull(), struct)
-
-
-def restore_vectors(array: Any) -> Any:
-    """Converts the Arrow form of a result of `vectors` back to that of a Spark vector."""
-    fields = {field.name: array.field(field.name) for field in array.type}
-    is_dense = compute.equal(fields["type"], _DENSE)
-    fields["indices"] = compute.if_else(is_dense, pa.scalar(None, fields["indices"].type), fields["indices"])
-    return pa.StructArray.from_arrays(list(fields.values()), fields=list(array.type), mask=array.is_null())
 
 
 def to_numpy(array: Any, role: str) -> NDArray[Any]:

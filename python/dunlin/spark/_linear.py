@@ -188,6 +188,14 @@ class LinearRegression(Estimator, _RegressionParams):
 
     _model_class = LinearRegressionModel
 
+    def _select(self, dataset: DataFrame) -> dict[str, Column]:
+        # `lasso` would scale each feature by its root mean square, and MLlib by its standard deviation.
+        if self._get("standardization") and self._get("regParam") and not self._get("fitIntercept"):
+            raise ValueError(
+                "fitIntercept=False with a regParam needs standardization=False; scale the features with StandardScaler"
+            )
+        return super()._select(dataset)
+
     def _run_options(self, statistics: Statistics) -> _core.Options:
         penalty, share = self._get("regParam"), self._get("elasticNetParam")
         # MLlib standardizes the labels, which divides the L2 penalty by their standard deviation.

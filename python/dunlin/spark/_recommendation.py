@@ -24,7 +24,6 @@ class _ALSParams(HasPrediction):
     userCol = Declared("the column of integer user IDs", TEXT, "user")
     itemCol = Declared("the column of integer item IDs", TEXT, "item")
     ratingCol = Declared("the column of ratings", TEXT, "rating")
-    rank = Declared("the number of factors", integer(1), 10)
     maxIter = Declared("the number of iterations, each of which updates the users and the items", integer(1), 10)
     regParam = Declared("the strength of the L2 penalty", number(0), 0.1)
     implicitPrefs = Declared("whether the ratings are counts of implicit feedback", BOOLEAN, False)
@@ -46,6 +45,11 @@ def _predict(arrays: Arrays, user_ids: Any, item_ids: Any) -> Any:
 
 class ALSModel(Model, _ALSParams):
     """A model fitted by `ALS`. It predicts `globalMean` plus the dot product of the user's and the item's factors."""
+
+    @property
+    def rank(self) -> int:
+        """The number of factors."""
+        return int(self._arrays["item_factors"].shape[1])
 
     @property
     def globalMean(self) -> float:
@@ -109,6 +113,8 @@ class ALSModel(Model, _ALSParams):
 class ALS(Estimator, _ALSParams):
     """A recommender that learns from ratings or implicit feedback."""
 
+    rank = Declared("the number of factors", integer(1), 10)
+
     _model_class = ALSModel
 
     def _select(self, dataset: DataFrame) -> dict[str, Column]:
@@ -121,6 +127,9 @@ class ALS(Estimator, _ALSParams):
     def _prepare(self, batch: Any) -> Any:
         for side in ("user", "item"):
             _columns.to_numpy(batch[side], f"{side} ID")
+        # MLlib treats a negative rating as a dislike, but `implicit` would subtract it from the count.
+        if self._get("implicitPrefs") and (batch["label"].to_numpy() < 0).any():
+            raise ValueError("implicitPrefs=True does not support negative ratings; remove such rows")
         return batch
 
     def _run_options(self, statistics: Statistics) -> _core.Options:

@@ -107,7 +107,14 @@ def test_logistic_regression_matches_mllib(rows, options):
     np.testing.assert_allclose(model.interceptVector, expected.interceptVector, atol=5e-3)
 
 
-@pytest.mark.parametrize("options", [{}, {"regParam": 0.8, "elasticNetParam": 0.3, "weightCol": "weight"}])
+@pytest.mark.parametrize(
+    "options",
+    [
+        {},
+        {"regParam": 0.5, "fitIntercept": False, "standardization": False, "tol": 1e-10},
+        {"regParam": 0.8, "elasticNetParam": 0.3, "weightCol": "weight"},
+    ],
+)
 def test_linear_regression_matches_mllib(rows, options):
     model = LinearRegression(labelCol="target", numWorkers=2, **options).fit(rows)
     expected = regression.LinearRegression(labelCol="target", **options).fit(rows)
@@ -136,6 +143,7 @@ def test_als_learns_two_groups_of_users(spark, is_implicit):
     model = ALS(rank=2, regParam=0.01, implicitPrefs=is_implicit, numWorkers=2).fit(frame.where("id < 600"))
     unknown = spark.createDataFrame(pa.table({"id": [800], "user": [7], "item": [1], "rating": [1.0]}))
     (predictions,) = collect(model.transform(frame.union(unknown)), "prediction")
+    assert model.rank == 2
     assert np.isnan(predictions[800])
     if is_implicit:
         assert predictions[600:800][likes[600:]].min() > predictions[600:800][~likes[600:]].max()
@@ -270,6 +278,8 @@ def test_unsupported_parameters_are_rejected():
     [
         (KMeans(numWorkers=3, slotTimeout=0), "true", "numWorkers=3 needs as many task slots"),
         (KMeans(featuresCol="a"), "true", "column 'a' has the type double"),
+        (LinearRegression(fitIntercept=False, regParam=0.5), "true", "needs standardization=False"),
+        (ALS(userCol="id", itemCol="class", ratingCol="a", implicitPrefs=True), "true", "negative ratings"),
         (KMeans(), "id < 0", "no rows"),
         (KMeans(k=50), "id < 9", "clusters"),
         (LogisticRegression(labelCol="target"), "id = 0", r"rank \d: invalid label"),
@@ -291,6 +301,15 @@ def test_transform_keeps_vector_columns_unchanged(spark):
     assert result.schema == frame.schema
     stored = [functions.unwrap_udt(name) for name in ("features", "`other.vector`")]
     assert result.orderBy("id").select(*stored).collect() == frame.orderBy("id").select(*stored).collect()
+
+
+def test_transform_keeps_the_references_to_its_input_columns(rows):
+    model = LinearRegression(featuresCol="FEATURES").fit(rows)
+    expected = sorted(model.transform(rows).select(rows["id"], "prediction").collect())
+    joined = rows.alias("x").join(rows.select("id").alias("y"), functions.expr("x.id = y.id"))
+    np.testing.assert_allclose(sorted(model.transform(joined).select("y.id", "prediction").collect()), expected)
+    with pytest.raises(ValueError, match="already exists"):
+        model.transform(rows.withColumnRenamed("a", "Prediction"))
 
 
 def test_arrays_train_like_vectors(spark):
