@@ -5,6 +5,7 @@ about a function such as ``abs`` or ``clamp`` that is linear only around the ini
 """
 
 from collections.abc import Callable, Iterator
+from typing import NamedTuple
 
 from .normalization import LaneLoss
 
@@ -15,34 +16,47 @@ _MIN_REMAINDER = 3e-2
 #: Routine comparisons happen at the powers of two between these steps, and then at every multiple of the second.
 _FIRST_ROUTINE_STEP, _MAX_ROUTINE_INTERVAL = 8, 1024
 
-#: A function that repeats the comparison, preferably on the first of the given samples. It also gets the *trait* of the
-#: loss that is new or has grown, or `None` for a routine comparison.
-Compare = Callable[[list[int], str | None], None]
+
+class Trigger(NamedTuple):
+    """The reason for a comparison, and what it needs to reproduce that."""
+
+    #: The *trait* of the loss that is new or has grown, or `None` for a routine comparison.
+    trait: str | None
+    #: The step and the lane of the micro-batch that has shown it.
+    origin: tuple[int, int]
+    #: The samples of the step, starting with that micro-batch.
+    samples: list[int]
 
 
 class LossMonitor:
     """Tracks the traits of a loss, such as its terms. It only records them until `compare` is set."""
 
     def __init__(self) -> None:
-        self.compare: Compare | None = None
+        self.compare: Callable[[Trigger], None] | None = None
         #: The weight with which each trait was compared, by its description.
         self.weights: dict[str, float] = {}
         self._latest_step = 0
 
-    def observe(self, step: int, losses: list[LaneLoss], samples: list[list[int]]) -> None:
-        """Inspects the micro-batches of a step, and calls `compare` if necessary."""
+    def record(self, losses: list[LaneLoss]) -> dict[str, int]:
+        """Marks the traits of some micro-batches as compared. Returns the new ones, each with a lane that has it."""
         changed: dict[str, int] = {}
         for trait, weight, lane in _traits(losses):
             if weight > _MAX_WEIGHT_GROWTH * self.weights.get(trait, 0):
                 self.weights[trait], changed[trait] = weight, lane
+        return changed
+
+    def observe(self, step: int, losses: list[LaneLoss], samples: list[list[int]]) -> None:
+        """Inspects the micro-batches of a step, and calls `compare` if necessary."""
+        changed = self.record(losses)
         previous, self._latest_step = self._latest_step, step
         if self.compare is None:
             return
         # A resumed run has passed such a step too, and lacks what the earlier comparisons have found.
         is_due = previous < _latest_routine_step(step) and not all(loss.is_single_function for loss in losses)
         if changed or is_due:
-            lanes = dict.fromkeys([*changed.values(), *range(len(samples))])
-            self.compare([sample for lane in lanes for sample in samples[lane]], next(iter(changed), None))
+            lanes = list(dict.fromkeys([*changed.values(), *range(len(samples))]))
+            ordered = [sample for lane in lanes for sample in samples[lane]]
+            self.compare(Trigger(next(iter(changed), None), (step, lanes[0]), ordered))
 
 
 def _latest_routine_step(step: int) -> int:

@@ -63,6 +63,11 @@ class Term:
     coefficient: float = 0.0
     value: float = 0.0
 
+    @property
+    def is_sum(self) -> bool:
+        """Whether the reduction itself divides by nothing."""
+        return self.full_size is None and not self.is_weighted
+
 
 @dataclass(frozen=True)
 class _Origin:

@@ -78,8 +78,8 @@ class Model:
         ]
         #: The names of each layer's buffers that changed during profiling.
         self.mutable_buffers: list[list[str]] = [[] for _ in self.layers]
-        #: Whether each micro-batch has its own random streams.
-        self.has_per_microbatch_seeds = True
+        #: If set, all micro-batches of step 0 use the random streams of this step and lane.
+        self.shared_streams: tuple[int, int] | None = None
         #: Whether a backward pass draws random numbers, for example in a hook. The startup passes set this.
         self.has_random_backward = False
         #: Whether hooks may use the gradients of parameters during a backward pass. `run_layer` updates it.
@@ -122,7 +122,8 @@ class Model:
 
     def reseed(self, step: int, lane: int, layer: int) -> None:
         """Seeds the global generators for a layer. `lane` is the micro-batch's index in the step."""
-        self.seed_generators(f"{self.seed} {step} {lane if self.has_per_microbatch_seeds else 0} {layer}")
+        offset, lane = self.shared_streams or (0, lane)
+        self.seed_generators(f"{self.seed} {offset + step} {lane} {layer}")
 
     def reseed_backward(self, step: int, lane: int, layer: int) -> None:
         """Seeds the global generators for the backward pass of a layer, if the model needs that."""

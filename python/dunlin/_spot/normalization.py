@@ -10,7 +10,6 @@ terms need different factors, no single scale is right, and the step is computed
 A *summed* term adds over the samples instead of averaging them, and needs the factor `1 / share`.
 """
 
-from collections import defaultdict
 from collections.abc import Callable, Container
 from dataclasses import dataclass
 from math import isclose
@@ -23,8 +22,6 @@ from .loss_terms import Term, trace
 
 #: Factors that differ by less than this are equal up to float32 rounding.
 _TOLERANCE = 1e-6
-#: The relative difference up to which parts add up to a whole. The parts of a mean give about twice as much or more.
-_SUM_TOLERANCE = 3e-2
 
 
 class UnalignedTerms(ValueError):
@@ -56,8 +53,9 @@ class LaneLoss:
 
     @property
     def is_single_function(self) -> bool:
-        """Whether the loss is just the result of one of PyTorch's loss functions."""
-        return not self.has_remainder and [(term.is_function, term.coefficient) for term in self.terms] == [(True, 1)]
+        """Whether the loss is just the mean that one of PyTorch's loss functions returns."""
+        is_plain = all(term.is_function and term.coefficient == 1 and not term.is_sum for term in self.terms)
+        return is_plain and len(self.terms) == 1 and not self.has_remainder
 
     def normalized(self, value: float, factors: list[float]) -> float:
         """Returns what the loss `value` becomes when each term is multiplied by its factor."""
@@ -107,37 +105,6 @@ def global_factors(lanes: list[LaneLoss], normalize: bool, summed: Container[str
     return [
         [1 / lane.share if term.site in summed else factors.get(id(term), 1.0) for term in lane.terms] for lane in lanes
     ]
-
-
-def summed_sites(whole: LaneLoss, lanes: list[LaneLoss]) -> set[str]:
-    """Returns the sites whose terms in the micro-batches of a batch add up to those in the `whole` batch."""
-    by_lane, sites = list(map(_contributions, lanes)), set()
-    means = {term.site for term in whole.terms if term.is_weighted or term.is_scaled}
-    for site, total in _contributions(whole).items():
-        parts = [lane[site] for lane in by_lane if lane[site]]
-        # A mean whose samples are all in one micro-batch would add up too.
-        if site not in means and len(parts) > 1 and isclose(sum(parts), total, rel_tol=_SUM_TOLERANCE):
-            sites.add(site)
-    return sites
-
-
-def find_nonlinear_site(lanes: list[LaneLoss]) -> str | None:
-    """Returns a site whose weight differs between micro-batches of equal size, although it is divided by no count."""
-    for site in _contributions(lanes[0]):
-        calls = [[term for term in lane.terms if term.site == site] for lane in lanes]
-        # Several calls may be a loop over the samples.
-        if all(len(terms) == 1 and not terms[0].is_scaled for terms in calls):
-            weights = [term.coefficient for [term] in calls]
-            if not isclose(min(weights), max(weights), rel_tol=_TOLERANCE):
-                return site
-    return None
-
-
-def _contributions(loss: LaneLoss) -> defaultdict[str, float]:
-    totals = defaultdict[str, float](float)
-    for term in loss.terms:
-        totals[term.site] += term.coefficient * term.value
-    return totals
 
 
 def common_scale(lanes: list[LaneLoss], factors: list[list[float]]) -> float | None:

@@ -10,6 +10,7 @@ from typing import NamedTuple
 from torch import nn
 
 from .dependencies import find_dependencies
+from .loss_monitor import Trigger
 from .model import Model
 from .profiling import LayerProfile, estimate_update_ms, profile
 from .step_hooks import without_global_hooks
@@ -77,7 +78,7 @@ def prepare(
     elif lanes > 1 and not findings.differences:
         compare = partial(verify_micro_batches, model, micro_batch, lanes, exact, activation_mib)
         compare_again = partial(_compare_again, compare, findings.policy, strict)
-        findings.policy.monitor.compare = compare_again if has_copy else lambda _, trait: _warn_not_compared(trait)
+        findings.policy.monitor.compare = compare_again if has_copy else _warn_not_compared
     if model.objective is not None:
         stages = _check_split(model, model.objective, stages, is_distributed)
     if lanes > 1 and (index := _first_batch_norm(model)) is not None:
@@ -92,14 +93,10 @@ def prepare(
 
 
 def _compare_again(
-    compare: Callable[[list[int], LossPolicy], Findings],
-    policy: LossPolicy,
-    strict: bool,
-    samples: list[int],
-    trait: str | None,
+    compare: Callable[[Trigger, LossPolicy], Findings], policy: LossPolicy, strict: bool, trigger: Trigger
 ) -> None:
     """Repeats the comparison of micro-batches during training, and adapts `policy` if that avoids a difference."""
-    findings = compare(samples, policy)
+    findings, trait = compare(trigger, policy), trigger.trait
     if findings.differences:
         change = f"now depends on {trait}" if trait else "has changed since the start"
         _report(f"the loss {change}, and {findings.differences[0]}", strict)
@@ -109,11 +106,11 @@ def _compare_again(
     else:
         policy.normalize, policy.summed = findings.policy.normalize, findings.policy.summed
         if findings.skip_reasons or trait not in findings.policy.monitor.weights:
-            _warn_not_compared(trait)
+            _warn_not_compared(trigger)
 
 
-def _warn_not_compared(trait: str | None) -> None:
-    if trait is not None:
+def _warn_not_compared(trigger: Trigger) -> None:
+    if trait := trigger.trait:
         warnings.warn(
             f"the loss now depends on {trait}, which could not be compared with plain PyTorch. Training differs unless "
             "it is a mean over samples or tokens",

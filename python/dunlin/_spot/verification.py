@@ -27,9 +27,11 @@ from torch.optim import Optimizer
 from .._optimizer_state import load_exactly
 from .buffers import buffers_of, overwrite
 from .comparison_mode import ComparisonMode, comparison_mode
+from .loss_monitor import LossMonitor, Trigger
+from .loss_structure import find_nonlinear_site, find_sums
 from .model import DATA_STREAM, OPTIMIZER_STREAM, Model
 from .nested import call, tensors
-from .normalization import LaneLoss, UnalignedTerms, find_nonlinear_site, summed_sites
+from .normalization import LaneLoss, UnalignedTerms
 from .optimizers import HOOK_ATTRIBUTES, OptimizerVariables, changed_names, plain_values
 from .reachable_state import ReachableState, changed_paths
 from .replica import Replica
@@ -119,23 +121,19 @@ def verify(
         findings.differences += _compare_updates(model, reference.step)
         findings.differences += _find_shared_changes(model, optimizer, reference)
     if lanes > 1 and not findings.differences:
+        findings.policy.monitor = LossMonitor()  # one micro-batch has shown nothing about how several are combined
         _compare_micro_batches(model, micro_batch, lanes, exact, findings)
     return findings
 
 
 def verify_micro_batches(
-    model: Model,
-    micro_batch: int,
-    lanes: int,
-    exact: bool,
-    activation_mib: float,
-    samples: list[int],
-    policy: LossPolicy,
+    model: Model, micro_batch: int, lanes: int, exact: bool, activation_mib: float, trigger: Trigger, policy: LossPolicy
 ) -> Findings:
-    """Runs the last comparison of `verify` before the update of a step, starting from its `samples` and `policy`."""
+    """Runs the last comparison of `verify` before the update of a step, starting from the current `policy`."""
     findings = Findings(policy=LossPolicy(policy.normalize, summed=set(policy.summed)))
     with findings.attempt():  # a failure to load a sample must not end the run
-        model = _with_fixed_samples(model, micro_batch, activation_mib, samples)
+        model = _with_fixed_samples(model, micro_batch, activation_mib, trigger.samples)
+        model.shared_streams = trigger.origin
         _compare_micro_batches(model, micro_batch, lanes, exact, findings)
     return findings
 
@@ -150,7 +148,7 @@ def _with_fixed_samples(model: Model, micro_batch: int, activation_mib: float, p
     # Plain PyTorch and the pipeline must see the same augmented samples, and make the same per-batch random choices.
     model = copy(model)
     model.dataset = [model.sample(index) for index in islice(cycle(indices), sample_count)]
-    model.has_per_microbatch_seeds = model.has_random_backward = False
+    model.shared_streams, model.has_random_backward = (0, 0), False
     return model
 
 
@@ -179,6 +177,8 @@ class _Reference:
 
     def __init__(self, model: Model, samples: int, is_split: bool) -> None:
         self._model, self._samples, self._is_split = model, samples, is_split
+        #: Whether a pipeline step has shown that the loss is more than one mean from PyTorch.
+        self.has_custom_loss = False
         self._avoids_autocast = is_split
         try:
             self.step = self.repeat()
@@ -212,39 +212,17 @@ class _Reference:
         """Describes how a pipeline step differs from this step by more than rounding."""
         with self.mode():
             step = _pipeline_step(self._model, sizes, policy)
+            self.has_custom_loss |= not all(lane.is_single_function for lane in step.lanes)
             if mismatch := self.difference(step):
                 return mismatch
-        # Gathering the losses that a last layer has computed only averages them.
-        if all(lane.is_single_function for lane in step.lanes) and (step.lanes or not self._model.last_layer_reduces):
-            return None
-        return self._mismatch_of_terms(policy) if len(sizes) > 1 and self.is_low_precision else None
-
-    @cached_property
-    def summed_sites(self) -> set[str]:
-        """The sites of the loss terms that appear to be sums over the samples."""
-        [whole] = self._lanes([sum(self._equal_sizes)])
-        return summed_sites(whole, self._equal_lanes)
-
-    def _mismatch_of_terms(self, policy: LossPolicy) -> str | None:
-        """Finds differences that are too small for the tolerance of low precision, from the structure of the loss."""
-        if site := min(self.summed_sites - policy.summed, default=None):
-            return f"the sum `{site}` is averaged"
-        if self._equal_sizes[0] > 1 and (site := find_nonlinear_site(self._equal_lanes)):
-            return f"the weight of `{site}` changes"
+        # The tolerance of low precision would hide a small function of the batch, such as a square root. Gathering
+        # handles that, unless the last layer computes it.
+        is_averaged = policy.gather is not Gather.ALWAYS or self._model.last_layer_reduces
+        if self._is_split and is_averaged and self.has_custom_loss and self.is_low_precision:
+            with self.mode():
+                if site := find_nonlinear_site(self._model):
+                    return f"the weight of `{site}` changes"
         return None
-
-    @property
-    def _equal_sizes(self) -> list[int]:
-        count = 4 if self._samples >= 8 else 2
-        return [self._samples // count] * count
-
-    @cached_property
-    def _equal_lanes(self) -> list[LaneLoss]:
-        return self._lanes(self._equal_sizes)
-
-    def _lanes(self, sizes: list[int]) -> list[LaneLoss]:
-        with self.mode():
-            return _pipeline_step(self._model, sizes, LossPolicy(normalize=False)).lanes
 
     def difference(self, actual: _Step) -> str | None:
         """Describes how `actual` differs from this step by more than rounding."""
@@ -316,15 +294,22 @@ def _compare_splits(model: Model, splits: list[list[int]], batch: int, exact: bo
             return not restriction and not references[sum(sizes)].mismatch(sizes, LossPolicy(gather=Gather.ALWAYS))
         return False
 
+    def finds_new_sums() -> bool:
+        known = len(findings.policy.summed)
+        with suppress(Exception):  # for example, the model accepts no batch of one sample
+            sums, inspected = find_sums(model, first.mode)
+            findings.policy.summed |= sums
+            findings.policy.monitor.record(inspected)
+        return len(findings.policy.summed) > known
+
     for sizes in splits:
-        if not (mismatch := references[sum(sizes)].compare(sizes, findings)):
+        mismatch = references[sum(sizes)].compare(sizes, findings)
+        if sizes is splits[0] and first.has_custom_loss and finds_new_sums():
+            mismatch = first.compare(sizes, findings)
+        if not mismatch:
             continue
         if all(map(can_gather, splits)):
             findings.policy = LossPolicy(gather=Gather.ALWAYS)
-            return
-        with suppress(Exception):  # it uses further batch sizes, and an error must not hide the mismatch
-            findings.policy.summed |= first.summed_sites
-        if findings.policy.summed and not any(references[sum(each)].compare(each, findings) for each in splits):
             return
         findings.policy = LossPolicy(normalize=False)
         index = _first_batch_dependent_layer(model, sizes, first)
@@ -427,7 +412,10 @@ def _mismatch(
         for name, value in buffers.items():
             if exceeds(partial(buffer, index, name), tolerance * _norm(value)):
                 return f"buffer {name} of {model.label(index)} gets a different value"
-    loss_differs = exceeds(lambda step: [torch.tensor(step.loss, dtype=torch.float64)], tolerance * abs(expected.loss))
+    # Terms that cancel leave their rounding errors behind. So do the values within a mean, which are unknown.
+    terms = sum(abs(lane.share * term.coefficient * term.value) for lane in actual.lanes for term in lane.terms)
+    scale = max(abs(expected.loss), terms, 1 if is_low_precision else 0)
+    loss_differs = exceeds(lambda step: [torch.tensor(step.loss, dtype=torch.float64)], tolerance * scale)
     if loss_differs or isfinite(actual.loss) != isfinite(expected.loss):
         return f"the loss is {actual.loss:.7g} instead of {expected.loss:.7g}"
     total = hypot(*map(_norm, tensors(expected.gradients)))

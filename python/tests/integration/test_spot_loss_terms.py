@@ -1,6 +1,7 @@
 """Losses whose errors a comparison at startup can miss: with padding, under autocast, in a warmup or in validation."""
 
 import copy
+import random
 import sys
 from dataclasses import replace
 from functools import partial
@@ -110,6 +111,10 @@ def sums_means_and_a_penalty(model, x, y):
     return total + 0.01 * model[0].weight.square().sum()
 
 
+def loop_of_means(_, x, y):
+    return sum(0.1 * F.cross_entropy(*sample) for sample in zip(x, y, strict=True))
+
+
 def learned_weight(model, x, y):
     return F.cross_entropy(x, y, ignore_index=0) * model[0].bias[0].exp() + x.square().mean()
 
@@ -131,7 +136,7 @@ def skipped_tasks_and_a_later_term(_, x, y):
 
 @pytest.mark.parametrize("micro_batches", [5, 12])
 @pytest.mark.parametrize(
-    "loss", [sums_means_and_a_penalty, learned_weight, skipped_tasks, skipped_tasks_and_a_later_term]
+    "loss", [sums_means_and_a_penalty, loop_of_means, learned_weight, skipped_tasks, skipped_tasks_and_a_later_term]
 )
 def test_losses_of_ordinary_models(loss, micro_batches):
     def make():
@@ -139,6 +144,30 @@ def test_losses_of_ordinary_models(loss, micro_batches):
         return replace(program, loss=partial(loss, program.model))
 
     assert_ordinary_model_matches_plain(make)
+
+
+def test_a_sum_under_a_random_mask():
+    program = classifier(loss=lambda x, _: ((0 * x + 1) * (torch.rand_like(x) < 0.5)).sum())
+    assert sum(program.train(split=False, epochs=4)) == pytest.approx(4 * 43 * 4 / 2, rel=0.15)
+
+
+def test_a_sum_in_a_random_branch():
+    def loss(x, y):
+        if random.random() < 0.5:
+            return 0.1 * F.cross_entropy(x, y, reduction="sum")
+        return 0.1 * F.cross_entropy(x, y, reduction="sum")
+
+    assert_ordinary_model_matches_plain(partial(classifier, loss=loss))
+
+
+def test_a_half_precision_loss_may_be_close_to_zero():
+    program = in_half_precision(classifier(loss=lambda x, y: 3 * F.cross_entropy(x, y) - 4))
+    losses = program.train(split=False, steps=33)
+    assert min(losses) < 0 < max(losses)
+
+
+def in_half_precision(program):
+    return replace(program, model=program.model.bfloat16(), data=[(x.bfloat16(), y) for x, y in program.data])
 
 
 def with_small_term(term):
@@ -161,8 +190,7 @@ def test_a_script_may_rely_on_the_types_of_autocast():
 
 def test_half_precision_weights_hide_neither_a_small_sum_nor_a_root():
     def make(term):
-        program = with_small_term(term)
-        return replace(program, model=program.model.bfloat16(), data=[(x.bfloat16(), y) for x, y in program.data])
+        return in_half_precision(with_small_term(term))
 
     assert make(torch.sum).train(split=False)[0] == pytest.approx(make(torch.sum).train_plain()[0], rel=2e-4)
     with pytest.raises(ValueError, match=r"the weight of `mean in .* changes"):
@@ -217,7 +245,7 @@ def test_routine_comparisons_become_rare_and_skip_a_plain_loss():
         monitor, compared = LossMonitor(), []
         lanes = [first_attempt(partial(loss, torch.ones(1, requires_grad=True)), 1, 0.5)[1]] * 2
         monitor.observe(0, lanes, [[0], [0]])
-        monitor.compare = lambda samples, _: compared.append(samples[0])
+        monitor.compare = lambda trigger: compared.append(trigger.samples[0])
         for step in steps:
             monitor.observe(step, lanes, [[step], [0]])
         return compared
@@ -236,9 +264,9 @@ def test_validation_warns_if_its_batches_compute_different_terms():
         classifier(loss=loss, micro_batches=1).train(validation=validation)
 
 
-def test_the_leader_starts_gathering_large_outputs_once_a_sum_has_gained_weight(monkeypatch):
+def test_the_leader_starts_gathering_large_outputs_once_a_root_has_gained_weight(monkeypatch):
     monkeypatch.setattr(step_loss, "_MAX_CHECKED_BYTES", 0)
-    assert_matches_plain(partial(annealed, torch.sum))
+    assert_matches_plain(partial(annealed, lambda x: x.sum().sqrt()))
 
 
 @pytest.mark.parametrize("leader_copy", [True, False])

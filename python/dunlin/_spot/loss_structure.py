@@ -1,0 +1,94 @@
+"""Classifies the terms of a loss by varying the batch. Unlike a comparison, this tolerates noise and low precision."""
+
+from collections.abc import Callable, Iterable
+from contextlib import AbstractContextManager
+from math import isclose
+
+from torch import Tensor
+
+from .loss_terms import Term
+from .model import Model
+from .normalization import LaneLoss, first_attempt
+
+#: The range of ratios that count as doubling. It excludes the square root and the square of a sum.
+_MIN_DOUBLING, _MAX_DOUBLING = 1.5, 2.8
+#: The relative rounding error of a term's weight.
+_WEIGHT_TOLERANCE = 1e-6
+
+
+def find_sums(
+    model: Model, without_noise: Callable[[], AbstractContextManager[object]]
+) -> tuple[set[str], list[LaneLoss]]:
+    """Returns the sites of the terms that are sums over the samples, and the losses that were inspected.
+
+    Repeating every sample of a batch doubles a sum, but changes neither a mean nor a penalty on the weights.
+    """
+
+    def trace_both() -> list[list[LaneLoss]]:
+        return [[_trace(model, batch * copies) for batch in _equal_batches(model, 2)] for copies in (1, 2)]
+
+    with without_noise():
+        single, doubled = trace_both()
+    sums = {site for site in _sites(single) if _is_sum(_calls(site, single), _calls(site, doubled))}
+    # Without noise, a random mask may select nothing, and two passes with dropout agree.
+    if zeros := {site for site in _sites(single) if not _magnitude(_calls(site, single))}:
+        single, doubled = trace_both()
+        sums |= {site for site in zeros if _is_sum(_calls(site, single), _calls(site, doubled))}
+    return sums, single
+
+
+def find_nonlinear_site(model: Model) -> str | None:
+    """Returns a site whose weight differs between batches of equal size, although it is divided by no count."""
+    batches = _equal_batches(model, min(4, len(model.dataset) // 2))
+    losses = [_trace(model, batch) for batch in batches]
+    for site in sorted(_sites(losses)):
+        calls = [_calls(site, [loss]) for loss in losses]
+        # Several calls may be a loop over the samples.
+        if all(len(terms) == 1 and not terms[0].is_scaled for terms in calls):
+            weights = [term.coefficient for [term] in calls]
+            if not isclose(min(weights), max(weights), rel_tol=_WEIGHT_TOLERANCE):
+                return site
+    return None
+
+
+def _is_sum(single: list[Term], doubled: list[Term]) -> bool:
+    # Noise can double the value of a mean too, so the weights must agree: a sum keeps its own, and means that are added
+    # up in a loop double theirs.
+    factor = 1 if all(term.is_sum for term in single) and len(single) == len(doubled) else 2
+    return isclose(
+        factor * _weight(single), _weight(doubled), rel_tol=_WEIGHT_TOLERANCE
+    ) and _MIN_DOUBLING * _magnitude(single) < _magnitude(doubled) < _MAX_DOUBLING * _magnitude(single)
+
+
+def _weight(terms: list[Term]) -> float:
+    return sum(abs(term.coefficient) for term in terms)
+
+
+def _magnitude(terms: list[Term]) -> float:
+    return sum(abs(term.coefficient * term.value) for term in terms)
+
+
+def _sites(losses: Iterable[LaneLoss]) -> set[str]:
+    return {term.site for loss in losses for term in loss.terms}
+
+
+def _calls(site: str, losses: Iterable[LaneLoss]) -> list[Term]:
+    return [term for loss in losses for term in loss.terms if term.site == site]
+
+
+def _equal_batches(model: Model, count: int) -> list[list[int]]:
+    size = len(model.dataset) // count
+    return [list(range(index * size, (index + 1) * size)) for index in range(count)]
+
+
+def _trace(model: Model, samples: list[int]) -> LaneLoss:
+    """Returns the terms that the last stage would report for a micro-batch."""
+
+    def loss() -> Tensor:
+        return model.run_loss(model.run_layer(len(model) - 1, value) if model.last_layer_reduces else value, target)
+
+    with model.dry_run():
+        value, target = model.load(0, 0, samples)
+        for index in range(len(model) - model.last_layer_reduces):
+            value = model.run_layer(index, value)
+        return first_attempt(loss, len(samples), 1)[1]
