@@ -20,8 +20,9 @@ use crate::Result;
 use crate::data::{Block, Contents};
 use crate::table::{Axis, Params, TableSpec};
 use crate::util::channel::FEATURE_USAGE;
-use bytemuck::cast_slice;
+use bytemuck::{cast_slice, cast_slice_mut};
 use dunlin_comm::{Buffer, Comm, Locality, Message};
+use dunlin_os::memory::prefer_huge_pages;
 use std::iter::once;
 use std::ops::Range;
 
@@ -262,16 +263,15 @@ impl FeatureUsage {
         values: &[u8],
     ) -> Buffer {
         let mut piece = Buffer::zeroed(self.bytes(slot, rows, features));
-        let (values, mut rest): (&[u32], _) = (cast_slice(values), words_mut(&mut piece));
+        prefer_huge_pages(piece.bytes_mut());
+        let (values, words): (&[u32], &mut [u32]) = (cast_slice(values), cast_slice_mut(piece.bytes_mut()));
         self.for_each_run(
             slot,
             rows,
             features,
             #[inline(always)]
-            |start, length| {
-                let (run, others) = std::mem::take(&mut rest).split_at_mut(length);
-                run.copy_from_slice(&values[start..start + length]);
-                rest = others;
+            move |start, position, length| {
+                words[position..position + length].copy_from_slice(&values[start..start + length]);
             },
         );
         piece
@@ -287,48 +287,48 @@ impl FeatureUsage {
         piece: &Buffer,
         values: &mut [u8],
     ) {
-        let (mut rest, values): (&[u32], &mut [u32]) =
-            (cast_slice(piece.bytes()), bytemuck::cast_slice_mut(values));
+        let (words, values): (&[u32], &mut [u32]) = (cast_slice(piece.bytes()), cast_slice_mut(values));
         self.for_each_run(
             slot,
             rows,
             features,
             #[inline(always)]
-            |start, length| {
-                let (run, others) = rest.split_at(length);
-                values[start..start + length].copy_from_slice(run);
-                rest = others;
+            move |start, position, length| {
+                values[start..start + length].copy_from_slice(&words[position..position + length]);
             },
         );
     }
 
-    /// Calls `run` with the offset and length in words of every run of `features`, row by row.
+    /// Calls `run` for every run of `features`, with its offset in the row block, its offset in a piece and its
+    /// length, all in words.
     #[inline(always)]
     fn for_each_run(
         &self,
         slot: usize,
         rows: &Range<usize>,
         features: &IndexSet,
-        mut run: impl FnMut(usize, usize),
+        mut run: impl FnMut(usize, usize, usize),
     ) {
         let stride = self.layouts[slot].stride;
         let [rows, words] = self.ranges_of(slot, rows, features);
-        let rows = rows.into_iter().flatten();
+        let (rows, mut position) = (rows.into_iter().flatten(), 0);
         if words.iter().map(Range::len).sum::<usize>() >= MIN_MEAN_RUN_WORDS * words.len() {
-            return rows
-                .for_each(|row| words.iter().for_each(|words| run(row * stride + words.start, words.len())));
+            for row in rows {
+                for words in &words {
+                    run(row * stride + words.start, position, words.len());
+                    position += words.len();
+                }
+            }
+            return;
         }
         let offsets: Vec<usize> = words.into_iter().flatten().collect();
         for row in rows {
             for offset in &offsets {
-                run(row * stride + offset, 1);
+                run(row * stride + offset, position, 1);
+                position += 1;
             }
         }
     }
-}
-
-fn words_mut(buffer: &mut Buffer) -> &mut [u32] {
-    bytemuck::cast_slice_mut(buffer.bytes_mut())
 }
 
 #[cfg(test)]

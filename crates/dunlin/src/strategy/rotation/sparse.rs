@@ -11,6 +11,7 @@ use crate::strategy::index_set::IndexSet;
 use crate::strategy::sparse_transfer::FeatureUsage;
 use crate::table::Storage;
 use dunlin_comm::{Comm, Message};
+use dunlin_os::memory::prefer_huge_pages;
 use std::sync::Arc;
 
 impl Rotation {
@@ -143,6 +144,7 @@ impl Rotation {
         let rows = &self.row_blocks[row_block];
         let table = &self.geometry[self.rotating[slot]];
         let mut values = Storage::zeroed(table.element, rows.len() * table.stride);
+        prefer_huge_pages(values.bytes_mut());
         for piece in pieces.extract_if(.., |piece| piece.slot == slot) {
             let set = senders.iter().find(|(worker, _)| *worker == piece.from).map(|(_, set)| set);
             set.into_iter().for_each(|set| usage.scatter(slot, rows, set, &piece.body, values.bytes_mut()));
