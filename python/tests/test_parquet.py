@@ -106,6 +106,10 @@ def test_recommend_reads_and_writes_parquet(prefix, tmp_path):
     run_cli("train", "mf", "--train", tmp_path / "r", "--epochs=2", "--out", tmp_path / "run")
     recommend = ["recommend", tmp_path / "run", "--users", tmp_path / "users", "--n=2"]
     lists = [json.loads(line) for line in run_cli(*recommend, "--json").splitlines()]
+    (tmp_path / "users").unlink()
+    (tmp_path / "users").mkdir()
+    for part, rows in enumerate([[4], [], [2, 7]]):
+        users.iloc[rows].to_frame().to_parquet(tmp_path / "users" / f"part-{part}")
     items = [item for row in lists for item in row["items"]]
     for name in ("out.parquet", "out.csv"):
         run_cli(*recommend, "--output", tmp_path / name)
@@ -127,6 +131,16 @@ def test_memory_limit_counts_decoded_values(tmp_path):
     with pytest.raises(subprocess.CalledProcessError) as error:
         run_cli(*train, tmp_path / "one.arrow")
     assert "smaller batches" in error.value.stderr
+
+
+def test_periods_are_not_copied_as_their_ordinals(tmp_path):
+    frame = pd.DataFrame({"x": np.arange(20) % 2, "label": np.arange(20) % 2})
+    frame.to_parquet(tmp_path / "train")
+    frame.assign(day=pd.period_range("2024-01-01", periods=20)).to_parquet(tmp_path / "new")
+    run_cli("train", "logistic", "--train", tmp_path / "train", "--out", tmp_path / "run")
+    with pytest.raises(subprocess.CalledProcessError) as error:
+        run_cli("predict", tmp_path / "run", tmp_path / "new", "--id-columns=day")
+    assert "astype(str)" in error.value.stderr
 
 
 def test_range_index_is_an_id_column(tmp_path):

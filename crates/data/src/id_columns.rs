@@ -216,20 +216,26 @@ fn positions(names: &[String], header: &[&str], width: usize) -> Result<Vec<usiz
     names.iter().map(position).collect()
 }
 
-/// Returns the non-null IDs in a Parquet or Arrow file with one column, or `None` if `name` is another kind of file.
+/// Returns the non-null IDs in Parquet or Arrow files with one column, or `None` if `source` has another kind of file.
 ///
 /// # Errors
-/// Returns [`Error::Data`] if the file is damaged or has several columns.
-pub fn read_columnar_ids(name: &str) -> Result<Option<Vec<String>>> {
-    let (Some(metadata), true) = (storage::metadata(name)?, is_columnar(name)?) else { return Ok(None) };
-    let (file, mut ids) = (BatchFile::open(name, metadata.bytes)?, Vec::new());
-    let [position] = file.named_columns()[..] else {
-        return Err(Error::Data(format!("{name}: expected a single column of IDs")));
-    };
-    for_each_batch(&file, &[position], &[], |_, columns| {
-        ids.extend(columns[0].values.iter().flatten().cloned());
-        Ok(())
-    })?;
+/// Returns [`Error::Data`] if a file is damaged or has several columns.
+pub fn read_columnar_ids(source: &str) -> Result<Option<Vec<String>>> {
+    let mut ids = Vec::new();
+    for name in multi_file::expand(source)?.unwrap_or_else(|| vec![source.into()]) {
+        let file = match storage::metadata(&name)? {
+            Some(metadata) if metadata.bytes == 0 && name != source => continue,
+            Some(metadata) if is_columnar(&name)? => BatchFile::open(&name, metadata.bytes)?,
+            _ => return Ok(None),
+        };
+        let [position] = file.named_columns()[..] else {
+            return Err(Error::Data(format!("{name}: expected a single column of IDs")));
+        };
+        for_each_batch(&file, &[position], &[], |_, columns| {
+            ids.extend(columns[0].values.iter().flatten().cloned());
+            Ok(())
+        })?;
+    }
     Ok(Some(ids))
 }
 
@@ -258,6 +264,14 @@ fn for_each_batch(
 ) -> Result<()> {
     let (name, fields) = (file.name, file.schema().fields());
     let projection: Vec<usize> = (0..fields.len()).filter(|position| positions.contains(position)).collect();
+    // pandas stores a period as a number that only its frequency gives a meaning.
+    let mut selected = projection.iter().map(|position| &fields[*position]);
+    if let Some(field) = selected.find(|field| field.extension_type_name() == Some("pandas.period")) {
+        return Err(Error::Usage(format!(
+            "{name}: ID column {:?} contains pandas periods; convert it with astype(str)",
+            field.name()
+        )));
+    }
     let mut rows = 0..0;
     for batch in file.batches(&(0..u64::MAX), &projection, ReadMode::AllRows) {
         let batch = batch.map_err(|error| add_location(name, error))?;

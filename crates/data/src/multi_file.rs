@@ -72,7 +72,9 @@ fn find(source: &str) -> Result<Option<Vec<String>>> {
         check_partitioned_objects(source, &objects)?;
         objects
     } else if path.is_dir() {
-        regular_files(source, entries(path)?)?
+        let files = regular_files(source, entries(path)?)?;
+        storage::delta_lake::reject_removed_files(source, &files)?;
+        files
     } else if !path.exists() && source.contains(['*', '?', '[']) {
         reject_unsupported_url(path)?;
         expand_glob(source)?
@@ -92,7 +94,9 @@ fn expand_glob(pattern: &str) -> Result<Vec<String>> {
     let mut paths = paths.map(|path| path.map_err(unreadable)).collect::<Result<Vec<_>>>()?;
     // A recursive pattern matches directories together with their contents.
     let parents: HashSet<PathBuf> = paths.iter().filter_map(|path| Some(path.parent()?.into())).collect();
-    paths.retain(|path| !parents.contains(path));
+    paths.retain(|path| {
+        !parents.contains(path) && !storage::is_in_internal_directory(&path.to_string_lossy(), pattern)
+    });
     regular_files(pattern, paths)
 }
 

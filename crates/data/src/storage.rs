@@ -4,6 +4,7 @@
 //! ([`list_objects`]) or looking an object up again ([`refresh`]) *pins* the current version of each object in this
 //! process. [`metadata`] then needs no request, and reads fail if the object has been replaced since.
 
+pub(crate) mod delta_lake;
 mod listing;
 mod pins;
 #[cfg(test)]
@@ -37,6 +38,19 @@ pub(crate) fn is_metadata(path: &Path) -> bool {
         || name.starts_with("readme")
         || name.starts_with("license")
         || name.ends_with(".md")
+}
+
+/// Returns whether only a wildcard of `pattern` has led into a directory of `path` that holds copies or unfinished
+/// files, such as `.ipynb_checkpoints` or Spark's `_temporary`.
+pub(crate) fn is_in_internal_directory(path: &str, pattern: &str) -> bool {
+    let is_internal = |name: &&str| {
+        name.starts_with('.') || ["_temporary", "_spark_metadata", delta_lake::LOG_DIRECTORY].contains(name)
+    };
+    let is_requested = |name: &str| {
+        let mut parts = pattern.split('/').filter(|part| part.starts_with(['.', '_']));
+        parts.any(|part| glob::Pattern::new(part).is_ok_and(|part| part.matches(name)))
+    };
+    !path.rsplit('/').skip(1).filter(is_internal).all(is_requested)
 }
 
 /// Returns whether a directory with this name is a partition.

@@ -68,3 +68,36 @@ fn mismatched_files_are_named_in_the_error() {
     assert_rejected(read(&directory, "d*.csv"), &["d2.csv: separated by semicolons, but "]);
     assert_rejected(read(&directory, "e*.csv"), &["no files match this pattern"]);
 }
+
+#[test]
+fn wildcards_skip_the_directories_of_tools() {
+    let directory = TestDir::new();
+    for (rating, parent) in ["_2020", "_temporary/0", ".ipynb_checkpoints", "_delta_log"].iter().enumerate() {
+        std::fs::create_dir_all(directory.path(&format!(".cache/{parent}"))).unwrap();
+        std::fs::write(
+            directory.path(&format!(".cache/{parent}/a.csv")),
+            format!("user,item,rating\n1,a,{rating}\n"),
+        )
+        .unwrap();
+    }
+    for (pattern, rating) in [
+        (".cache/**/*.csv", 0.0),
+        (".cache/**/*", 0.0),
+        (".cache/_temp*/*/*", 1.0),
+        (".cache/.ipynb*/*", 2.0),
+    ] {
+        let shape = read(&directory, pattern).unwrap().0.shape;
+        assert_eq!((shape.samples, shape.mean_target), (1, rating), "{pattern}");
+    }
+}
+
+#[test]
+fn a_delta_table_is_rejected_while_it_has_removed_files() {
+    let directory = TestDir::with_files(&[("old.svm", "1 1:1\n"), ("new.svm", "1 1:2\n")]);
+    std::fs::create_dir(directory.path("_delta_log")).unwrap();
+    let commit = [r#"{"add":{"path":"new.svm"}}"#, r#"{"remove":{"path":"old.svm"}}"#].join("\n");
+    std::fs::write(directory.path("_delta_log/1.json"), commit).unwrap();
+    assert_rejected(read(&directory, ""), &["is a Delta Lake table"]);
+    std::fs::remove_file(directory.path("old.svm")).unwrap();
+    assert_eq!(read(&directory, "").unwrap().0.shape.rows, 1);
+}

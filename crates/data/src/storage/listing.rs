@@ -1,6 +1,6 @@
 //! The objects that a prefix or a glob pattern selects.
 
-use super::{Metadata, is_metadata, is_partition, pins};
+use super::{Metadata, delta_lake, is_in_internal_directory, is_metadata, is_partition, pins};
 use dunlin_error::{Error, Result};
 use dunlin_store::bucket::{Bucket, Listing};
 use glob::{MatchOptions, Pattern};
@@ -55,7 +55,11 @@ fn list_prefix(source: &str, bucket: &Bucket, directory: &str) -> Result<Objects
     let prefix = if directory.is_empty() { String::new() } else { format!("{directory}/") };
     let mut objects = Vec::new();
     for (key, metadata) in list(source, bucket, &prefix, true)?.objects {
-        if key.starts_with(&prefix) && is_data(source, bucket, &key, prefix.len())? {
+        let Some(relative) = key.strip_prefix(&prefix) else { continue };
+        if relative.split('/').next() == Some(delta_lake::LOG_DIRECTORY) {
+            return Err(delta_lake::unsupported(source)); // Reading the log would take a request for each commit.
+        }
+        if is_data(source, bucket, &key, prefix.len())? {
             objects.push((key, metadata));
         }
     }
@@ -82,7 +86,7 @@ fn match_pattern(source: &str, bucket: &Bucket, pattern: &str) -> Result<Objects
                 Some(path) => is_data(source, bucket, &key, path.rfind('/').map_or(0, |slash| slash + 1))?,
                 None => false,
             };
-        if is_selected {
+        if is_selected && !is_in_internal_directory(&key, pattern.as_str()) {
             objects.push((key, metadata));
         }
     }

@@ -98,7 +98,7 @@ fn prefixes_and_patterns_select_data_files() {
     let store = MockStore::start("s3");
     let data = ["d/day=1/hour=2/p.csv", "d/license=mit/p.csv", "d/p-2.csv", "d/p-10.csv"];
     let others =
-        ["d/.p.crc", "d/README.md", "d/_temporary/0/p", "d/day=1/_SUCCESS", "d2/p.csv", "d2/old/p.csv"];
+        ["d/.p.crc", "d/README.md", "d/_temporary/0/p.csv", "d/day=1/_SUCCESS", "d2/p.csv", "d2/old/p.csv"];
     for key in data.iter().chain(&others) {
         store.put(key, "PAR1\0");
     }
@@ -114,6 +114,8 @@ fn prefixes_and_patterns_select_data_files() {
     assert_eq!(expand("d2/*.csv").unwrap(), urls(&["d2/p.csv"]));
     assert_eq!(expand("d/p-2.csv").unwrap(), None);
     assert_error(expand("d2"), &["subdirectories such as old", &store.url("d2/**/*.csv")]);
+    store.put("table/_delta_log/0.json", "{}");
+    assert_error(expand("table"), &["is a Delta Lake table"]);
     assert_error(expand("text"), &["only for Parquet and Arrow files"]);
     assert_error(expand("d2/*"), &["subdirectories such as old"]);
     assert_error(expand("d/*.tsv"), &["no objects match"]);
