@@ -99,9 +99,17 @@ impl Checkpoint {
     }
 }
 
-/// Converts a stored layer for [`TensorModel::restore`], and frees the original before the model decodes it.
-pub(crate) fn into_shared(state: Vec<u8>) -> Arc<Buffer> {
-    Arc::new(Buffer::from(&state[..]))
+/// Converts a stored layer for [`TensorModel::restore`], and frees each part of the original once it is copied.
+pub(crate) fn into_shared(mut state: Vec<u8>) -> Arc<Buffer> {
+    const PARTS: usize = 16;
+    let mut buffer = Buffer::zeroed(state.len());
+    for part in buffer.bytes_mut().rchunks_mut(state.len() / PARTS + 1) {
+        let start = state.len() - part.len();
+        part.copy_from_slice(&state[start..]);
+        state.truncate(start);
+        state.shrink_to_fit();
+    }
+    Arc::new(buffer)
 }
 
 fn layer_file(layer: u32) -> String {
