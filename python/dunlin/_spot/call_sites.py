@@ -4,6 +4,7 @@ import dis
 import sys
 from collections import Counter
 from functools import cache
+from itertools import pairwise
 from traceback import walk_stack
 from types import CodeType
 from typing import NamedTuple
@@ -13,7 +14,8 @@ class Position(NamedTuple):
     """The instruction that a stack frame is executing."""
 
     code: CodeType
-    offset: int
+    #: See `_instruction_order`.
+    order: int
     line: int
 
 
@@ -28,7 +30,7 @@ def user_stack(root: CodeType) -> Stack:
         if frame.f_code is root:
             break
         if not frame.f_globals.get("__name__", "").startswith(("torch.", "dunlin.")):
-            positions.append(Position(frame.f_code, frame.f_lasti, line))
+            positions.append(Position(frame.f_code, _instruction_order(frame.f_code)[frame.f_lasti], line))
     return tuple(reversed(positions))
 
 
@@ -50,12 +52,34 @@ def _may_guard(condition: Stack, call: Stack) -> bool:
     depth = len(condition) - 1
     if not 0 <= depth < len(call) or condition[:depth] != call[:depth] or condition[depth].code != call[depth].code:
         return False
-    first, second = condition[depth].offset, call[depth].offset
+    first, second = condition[depth].order, call[depth].order
     return first < second and not any(start <= first <= end < second for start, end in _loops(call[depth].code).items())
 
 
 @cache
 def _loops(code: CodeType) -> dict[int, int]:
-    """Maps the first offset of each loop to that of its last backward jump."""
+    """Maps the first instruction of each loop to its last backward jump."""
+    order = _instruction_order(code)
     jumps = (each for each in dis.get_instructions(code) if each.opcode in dis.hasjrel + dis.hasjabs)
-    return {jump.argval: jump.offset for jump in jumps if jump.argval < jump.offset}
+    edges = sorted((order[jump.argval], order[jump.offset]) for jump in jumps)
+    loops = {start: end for start, end in edges if start < end}
+    # In a `while` loop, `continue` jumps to the test, but the end of the body repeats the test and jumps past it.
+    return {start: max(loops[inner] for inner in loops if start <= inner <= end) for start, end in loops.items()}
+
+
+@cache
+def _instruction_order(code: CodeType) -> dict[int, int]:
+    """Numbers the instructions in source order, and returns the number for each offset that a frame may report."""
+    bytecode = dis.Bytecode(code)
+    instructions = list(bytecode)
+    # The offset of a call changes when the interpreter specializes it: to its inline cache, or to its `PRECALL`.
+    starts = [0, *(each.offset for previous, each in pairwise(instructions) if previous.opname != "PRECALL")]
+    # From Python 3.12, exception handlers follow all other code. Each belongs at the end of the code that it protects.
+    entries = getattr(bytecode, "exception_entries", []) if sys.version_info >= (3, 12) else []
+    first_handler = min((entry.target for entry in entries), default=0)
+    protected_ends = {entry.target: entry.end - 1 for entry in entries if entry.start < first_handler}
+    spans, protected_end = [], 0
+    for start, end in pairwise([*starts, len(code.co_code)]):
+        protected_end = protected_ends.get(start, protected_end)
+        spans.append((protected_end or start, start, end))
+    return {offset: number for number, (_, start, end) in enumerate(sorted(spans)) for offset in range(start, end, 2)}
