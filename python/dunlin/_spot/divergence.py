@@ -11,6 +11,7 @@ from torch import Tensor
 
 from .buffers import buffers_of
 from .codec import Bytes, checksum, pack, unpack
+from .devices import is_half
 from .model import Model
 
 #: The number of values per tensor that are compared within a tolerance, since rounding may differ between hosts.
@@ -68,8 +69,8 @@ class Checksums:
                 if self._has_copy
                 else self._first_reports.setdefault(index, (remote_platform, (remote_sum, remote_values)))
             )
-            is_half = any(parameter.element_size() < 4 for parameter in self._model.parameters[index])
-            limit = (_MAX_HALF_DRIFT if is_half else _MAX_DRIFT) * local_values.norm()
+            has_half = any(map(is_half, self._model.parameters[index]))
+            limit = (_MAX_HALF_DRIFT if has_half else _MAX_DRIFT) * local_values.norm()
             has_drifted = local_values.shape != remote_values.shape or (local_values - remote_values).norm() > limit
             if has_drifted or (self._exact and remote_platform == local_platform and remote_sum != local_sum):
                 reference = "the leader's" if self._has_copy else "another worker's"

@@ -2,11 +2,10 @@
 
 from collections.abc import Callable, Iterable
 from contextlib import AbstractContextManager
+from functools import partial
 from math import isclose
 
-from torch import Tensor
-
-from .loss_terms import Term
+from .loss_terms import Term, magnitude
 from .model import Model
 from .normalization import LaneLoss, first_attempt
 
@@ -31,7 +30,7 @@ def find_sums(
         single, doubled = trace_both()
     sums = {site for site in _sites(single) if _is_sum(_calls(site, single), _calls(site, doubled))}
     # Without noise, a random mask may select nothing, and two passes with dropout agree.
-    if zeros := {site for site in _sites(single) if not _magnitude(_calls(site, single))}:
+    if zeros := {site for site in _sites(single) if not magnitude(_calls(site, single))}:
         single, doubled = trace_both()
         sums |= {site for site in zeros if _is_sum(_calls(site, single), _calls(site, doubled))}
     return sums, single
@@ -55,17 +54,13 @@ def _is_sum(single: list[Term], doubled: list[Term]) -> bool:
     # Noise can double the value of a mean too, so the weights must agree: a sum keeps its own, and means that are added
     # up in a loop double theirs.
     factor = 1 if all(term.is_sum for term in single) and len(single) == len(doubled) else 2
-    return isclose(
-        factor * _weight(single), _weight(doubled), rel_tol=_WEIGHT_TOLERANCE
-    ) and _MIN_DOUBLING * _magnitude(single) < _magnitude(doubled) < _MAX_DOUBLING * _magnitude(single)
+    return isclose(factor * _weight(single), _weight(doubled), rel_tol=_WEIGHT_TOLERANCE) and _MIN_DOUBLING * magnitude(
+        single
+    ) < magnitude(doubled) < _MAX_DOUBLING * magnitude(single)
 
 
 def _weight(terms: list[Term]) -> float:
     return sum(abs(term.coefficient) for term in terms)
-
-
-def _magnitude(terms: list[Term]) -> float:
-    return sum(abs(term.coefficient * term.value) for term in terms)
 
 
 def _sites(losses: Iterable[LaneLoss]) -> set[str]:
@@ -83,12 +78,8 @@ def _equal_batches(model: Model, count: int) -> list[list[int]]:
 
 def _trace(model: Model, samples: list[int]) -> LaneLoss:
     """Returns the terms that the last stage would report for a micro-batch."""
-
-    def loss() -> Tensor:
-        return model.run_loss(model.run_layer(len(model) - 1, value) if model.last_layer_reduces else value, target)
-
     with model.dry_run():
         value, target = model.load(0, 0, samples)
         for index in range(len(model) - model.last_layer_reduces):
             value = model.run_layer(index, value)
-        return first_attempt(loss, len(samples), 1)[1]
+        return first_attempt(partial(model.run_reductions, value, target), len(samples), 1)[1]

@@ -83,22 +83,31 @@ class _Origin:
 _NO_ORIGIN = _Origin()
 
 
-def trace(loss: Callable[[], Tensor], samples: int) -> tuple[Tensor, list[tuple[Term, Tensor]]]:
-    """Evaluates the loss of a micro-batch. Returns it and the terms that contribute to it, each with its tensor."""
+def magnitude(terms: list[Term]) -> float:
+    """Returns what the terms would add up to if none canceled another."""
+    return sum(abs(term.coefficient * term.value) for term in terms)
+
+
+def trace(
+    loss: Callable[[], Tensor], samples: int, *, create_graph: bool = False
+) -> tuple[Tensor, list[tuple[Term, Tensor, Tensor]]]:
+    """Returns the loss of a micro-batch and the terms that contribute to it, each with its value and coefficient."""
     tracer = _Tracer(samples)
     with tracer.active():
         value = loss()
     if not tracer.terms or not value.requires_grad:
         return value, []
-    coefficients = torch.autograd.grad(value, tracer.outputs, retain_graph=True, allow_unused=True)
+    coefficients = torch.autograd.grad(
+        value, tracer.outputs, retain_graph=True, create_graph=create_graph, allow_unused=True
+    )
     contributing = []
     for index, (term, output) in enumerate(zip(tracer.terms, tracer.outputs, strict=True)):
         coefficient: Tensor | None = coefficients[index]
         if coefficient is None:
             continue
-        term.coefficient, term.value = float(coefficient), float(output.detach())
+        term.coefficient, term.value = float(coefficient.detach()), float(output.detach())
         if term.coefficient != 0:
-            contributing.append((term, output))
+            contributing.append((term, output, coefficient))
         elif term.is_weighted and term.is_empty and term.is_scaled:
             raise ValueError("the loss multiplies a mean over no samples by their count; use reduction='sum' instead")
     return value, contributing

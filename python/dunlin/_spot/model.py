@@ -212,6 +212,11 @@ class Model:
             raise ValueError(f"the loss must return a scalar tensor, the mean over the batch; it returned {found}")
         return value
 
+    def run_reductions(self, value: Any, target: Any, step: int = 0, lane: int = 0) -> Tensor:
+        """Returns the loss, given the input of the last layer if `last_layer_reduces`, and otherwise its output."""
+        output = self.run_layer(len(self) - 1, value, step, lane) if self.last_layer_reduces else value
+        return self.run_loss(output, target)
+
     def parameter_names(self, index: int) -> dict[Tensor, str]:
         """Returns the name, within a layer, of each parameter that `make_optimizer` passes to the optimizer."""
         return {self.ties.original(parameter): name for name, parameter in self.layers[index].named_parameters()}

@@ -15,7 +15,6 @@ from dataclasses import dataclass
 from math import isclose
 from typing import Any
 
-import torch
 from torch import Tensor
 
 from .loss_terms import Term, trace
@@ -76,7 +75,7 @@ class LaneLoss:
 def first_attempt(loss: Callable[[], Tensor], samples: int, share: float) -> tuple[Tensor, LaneLoss]:
     """Evaluates a micro-batch's loss and chooses its weight, without knowing the global denominators."""
     value, traced = trace(loss, samples)
-    terms = [term for term, _ in traced]
+    terms = [term for term, _, _ in traced]
     total, sum_of_terms = float(value.detach()), sum(term.coefficient * term.value for term in terms)
     lane = LaneLoss(share, 1.0, abs(total - sum_of_terms) / (max(abs(total), abs(sum_of_terms)) or 1), terms)
     first_term = next((term for term in terms if not term.is_empty), None)
@@ -88,12 +87,11 @@ def first_attempt(loss: Callable[[], Tensor], samples: int, share: float) -> tup
 
 def second_attempt(loss: Callable[[], Tensor], samples: int, factors: list[float]) -> Tensor:
     """Evaluates a micro-batch's loss with each term multiplied by its factor."""
-    value, traced = trace(loss, samples)
+    # A coefficient may be learned, and its own gradient then needs the normalized term.
+    value, traced = trace(loss, samples, create_graph=True)
     if len(traced) != len(factors):
         raise ValueError("the loss computed different terms for the same input and seed; make it deterministic")
-    # A coefficient may be learned, and its own gradient then needs the normalized term.
-    coefficients = torch.autograd.grad(value, [output for _, output in traced], create_graph=True) if traced else ()
-    for (term, output), coefficient, factor in zip(traced, coefficients, factors, strict=True):
+    for (term, output, coefficient), factor in zip(traced, factors, strict=True):
         weight = coefficient.float() if coefficient.requires_grad else term.coefficient
         value = value + (factor - 1) * weight * output.float()
     return value

@@ -43,7 +43,7 @@ def paged_copy(tensor: Tensor) -> Tensor:
 
 
 def load_on_demand(encoded: memoryview) -> Any:
-    """Works like `_torch_state.loads`, but tensors take no memory until they are read. Copy those that are kept."""
+    """Works like `_torch_state.loads`, but memory-maps the tensors; clone any that you keep."""
     if _IS_SUPPORTED and len(encoded) >= MAX_HEAP_BYTES:
         # PyTorch reports a failed mapping as `RuntimeError`. Any error in the data recurs below.
         with suppress(OSError, RuntimeError), TemporaryFile(prefix=_FILE_PREFIX) as file:

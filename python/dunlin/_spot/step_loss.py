@@ -23,7 +23,7 @@ from . import normalization
 from .autograd_graph import graph_leaves
 from .devices import is_half
 from .loss_monitor import LossMonitor
-from .loss_terms import trace
+from .loss_terms import magnitude, trace
 from .model import Model
 from .nested import detached, differentiable, leaves, map_tensors, rebuild, tensors
 from .normalization import LaneLoss, UnalignedTerms
@@ -127,11 +127,7 @@ class StepLoss:
             return LaneResult(
                 loss.item(), [], [], [info, loss.item(), _tolerance([loss, value]), None, [value, target]]
             )
-
-        def compute() -> Tensor:
-            output = model.run_layer(len(model) - 1, value, step, lane) if model.last_layer_reduces else value
-            return model.run_loss(output, target)
-
+        compute = partial(model.run_reductions, value, target, step, lane)
         weight, report = 1.0, None
         if "factors" in self._correction:
             loss = normalization.second_attempt(compute, len(samples), self._correction["factors"][lane])
@@ -189,8 +185,8 @@ class StepLoss:
         except Exception:  # a valid loss may support only the micro-batch size
             return False
         # Terms that cancel, as in `1 - similarity.mean()`, leave their rounding errors behind.
-        terms = [loss.share * term.coefficient * term.value for loss in losses for term in loss.terms]
-        limit = reports[0].tolerance * max(sum(map(abs, parts)), sum(map(abs, terms)))
+        terms = sum(loss.share * magnitude(loss.terms) for loss in losses)
+        limit = reports[0].tolerance * max(sum(map(abs, parts)), terms)
         is_close = isfinite(limit) and abs(sum(parts) - expected) <= limit
         return isfinite(expected) and not is_close and self._is_reproducible(reports)
 

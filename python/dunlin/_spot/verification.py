@@ -29,6 +29,7 @@ from .buffers import buffers_of, overwrite
 from .comparison_mode import ComparisonMode, comparison_mode
 from .loss_monitor import LossMonitor, Trigger
 from .loss_structure import find_nonlinear_site, find_sums
+from .loss_terms import magnitude
 from .model import DATA_STREAM, OPTIMIZER_STREAM, Model
 from .nested import call, tensors
 from .normalization import LaneLoss, UnalignedTerms
@@ -190,8 +191,11 @@ class _Reference:
 
     def repeat(self) -> _Step:
         """Runs the step in the current state of the script."""
-        with self.mode():
-            return _plain_step(self._model, self._samples)
+        with self.mode() as mode:
+            step = _plain_step(self._model, self._samples)
+        if mode is not None:
+            self.is_low_precision = mode.is_low_precision  # this saves the property's own step
+        return step
 
     def compare(self, sizes: list[int], findings: Findings) -> str | None:
         """Describes how micro-batches of the given sizes differ from this step, if that can be determined."""
@@ -218,11 +222,17 @@ class _Reference:
         # The tolerance of low precision would hide a small function of the batch, such as a square root. Gathering
         # handles that, unless the last layer computes it.
         is_averaged = policy.gather is not Gather.ALWAYS or self._model.last_layer_reduces
-        if self._is_split and is_averaged and self.has_custom_loss and self.is_low_precision:
-            with self.mode():
-                if site := find_nonlinear_site(self._model):
-                    return f"the weight of `{site}` changes"
+        if is_averaged and self.has_custom_loss and self._nonlinear_site:
+            return f"the weight of `{self._nonlinear_site}` changes"
         return None
+
+    @cached_property
+    def _nonlinear_site(self) -> str | None:
+        # The search uses all samples, so a reference for fewer would only repeat it.
+        if not (self._is_split and self._samples == len(self._model.dataset) and self.is_low_precision):
+            return None
+        with self.mode():
+            return find_nonlinear_site(self._model)
 
     def difference(self, actual: _Step) -> str | None:
         """Describes how `actual` differs from this step by more than rounding."""
@@ -245,7 +255,7 @@ class _Reference:
     @cached_property
     def is_low_precision(self) -> bool:
         """Whether any operation uses fewer than 24 significant bits."""
-        with comparison_mode(self._model, avoids_autocast=self._avoids_autocast) as mode:
+        with comparison_mode(self._model) as mode:
             _plain_step(self._model, self._samples)
         return bool(mode.is_low_precision)
 
@@ -256,7 +266,7 @@ class _Reference:
         with self.mode():
             return [_plain_step(self._model, self._samples, jitter=jitter) for jitter in (_JITTER, -_JITTER)]
 
-    def mode(self) -> AbstractContextManager[object]:
+    def mode(self) -> AbstractContextManager[ComparisonMode | None]:
         """Returns the context for any step that is compared with this one."""
         return comparison_mode(self._model, avoids_autocast=self._avoids_autocast) if self._is_split else nullcontext()
 
@@ -413,7 +423,7 @@ def _mismatch(
             if exceeds(partial(buffer, index, name), tolerance * _norm(value)):
                 return f"buffer {name} of {model.label(index)} gets a different value"
     # Terms that cancel leave their rounding errors behind. So do the values within a mean, which are unknown.
-    terms = sum(abs(lane.share * term.coefficient * term.value) for lane in actual.lanes for term in lane.terms)
+    terms = sum(lane.share * magnitude(lane.terms) for lane in actual.lanes)
     scale = max(abs(expected.loss), terms, 1 if is_low_precision else 0)
     loss_differs = exceeds(lambda step: [torch.tensor(step.loss, dtype=torch.float64)], tolerance * scale)
     if loss_differs or isfinite(actual.loss) != isfinite(expected.loss):

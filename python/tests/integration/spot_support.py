@@ -68,14 +68,14 @@ def classifier(*middle, loss=nn.functional.cross_entropy, **settings):
     return Program(nn.Sequential(nn.Linear(6, 8), *middle, nn.Tanh(), nn.Linear(8, 4)), loss, data, **settings)
 
 
-def assert_matches_plain(make):
+def assert_matches_plain(make, loss_atol=1e-5, state_rtol=1e-5, **options):
     """Trains the program that `make` returns both ways, and compares the losses and the final state."""
     torch.manual_seed(0)
     expected = make()
     torch.manual_seed(0)
     found = make()
-    torch.testing.assert_close(found.train(), expected.train_plain(), rtol=1e-5, atol=1e-5)
-    torch.testing.assert_close(found.model.state_dict(), expected.model.state_dict(), rtol=1e-5, atol=1e-5)
+    torch.testing.assert_close(found.train(**options), expected.train_plain(), rtol=1e-5, atol=loss_atol)
+    torch.testing.assert_close(found.model.state_dict(), expected.model.state_dict(), rtol=state_rtol, atol=1e-5)
 
 
 def launch(script, *arguments, workers=0, status=0, python=None):

@@ -54,7 +54,7 @@ ARGUMENTS = {
 def test_the_denominator_is_that_of_pytorch(name, reduction):
     torch.manual_seed(0)
     loss = partial(getattr(F, name), *ARGUMENTS[name](torch.rand(3, 5, 7, requires_grad=True)))
-    mean, [(term, _)] = trace(partial(loss, reduction=reduction), 3)
+    mean, [(term, _, _)] = trace(partial(loss, reduction=reduction), 3)
     assert term.size == pytest.approx((loss(reduction="sum") / mean).item(), rel=1e-5)
 
 
@@ -98,9 +98,7 @@ def test_validation_evaluates_other_losses_on_global_batches(loss, micro_batches
 
 
 def assert_ordinary_model_matches_plain(make):
-    expected, found = make(), make()
-    assert found.train(split=False) == pytest.approx(expected.train_plain(), rel=1e-5)
-    torch.testing.assert_close(found.model.state_dict(), expected.model.state_dict())
+    assert_matches_plain(make, loss_atol=0, state_rtol=1.3e-6, split=False)
 
 
 def sums_means_and_a_penalty(model, x, y):
