@@ -141,6 +141,7 @@ class Group:
         failed, self.members = sorted(set(self.members) - set(views[-1][1])), views[-1][1]
         for rank in failed if self.rank == self.leader else []:
             _LOG.warning("%s: %s %d %s", self.name, self.rank_name, rank, self.failure_consequence)
+        self.has_had_peers = any(len(members) > 1 for _, members in views)
         self.late_joiners = {rank for _, members in views for rank in members} - set(views[0][1])
         # Workers that do not communicate at every step apply a change at an agreed later step.
         self.members_at_step = sorted([members for since, members in views if since <= step][-1])

@@ -191,6 +191,11 @@ class Session:
                 self._close()
 
     @property
+    def _is_distributed(self) -> bool:
+        """Whether the group has ever had several workers. A peer may exit on an error before this one detects it."""
+        return self._strategy is not None and self._strategy.group.has_had_peers
+
+    @property
     def _has_failed(self) -> bool:
         return self._strategy is not None and self._strategy.group.error is not None
 
@@ -239,7 +244,7 @@ class Session:
                 raise ValueError(f"join: {name}={second!r}, but an earlier join() has {first!r}; pass the same value")
 
     def _add(self, model: nn.Module, optimizer: Optimizer) -> int:
-        if self.size > 1:
+        if self._is_distributed:
             replica.check_batch_norm(model)
             if replica.is_sharded(optimizer):
                 raise ValueError(f"join: {_SHARDED_OPTIMIZER}")
@@ -278,7 +283,7 @@ class Session:
                     "trains its parameters separately; to synchronize them, call dunlin.join() for their module",
                 )
             return closure
-        if self.size > 1 and replica.is_sharded(optimizer):
+        if self._is_distributed and replica.is_sharded(optimizer):
             self._strategy.group.fail(_SHARDED_OPTIMIZER)
         self.thread = current_thread()
         self._strategy.group.watchdog.arm()

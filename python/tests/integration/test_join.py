@@ -12,7 +12,19 @@ from pathlib import Path
 import dunlin
 import pytest
 import torch
-from join_support import REMOTE, SingleProcess, assert_identical, classification, launch, launcher_rank, mlp, sgd, train
+from join_support import (
+    REMOTE,
+    SingleProcess,
+    assert_identical,
+    await_all_ranks,
+    classification,
+    die,
+    launch,
+    launcher_rank,
+    mlp,
+    sgd,
+    train,
+)
 from safetensors.torch import load_file, save_model
 from torch import nn
 from torch.nn.functional import cross_entropy, softplus
@@ -412,6 +424,16 @@ def clipped_inside_no_sync(flock, model, optimizer, _):
         (swallowed_error, "must make the same calls"),
         (different_datasets, "needs the same dataset"),
         (different_models, "rank 1 has 0.weight of model 2 [5, 6]"),
+    ],
+)
+def test_mismatched_ranks_all_report_the_difference(loop, message):
+    for failure in launch(run_loop, loop, dunlin.join, {"check_every": 2}, may_fail=True):
+        assert message in failure
+
+
+@pytest.mark.parametrize(
+    ("loop", "message"),
+    [
         (clipped_inside_no_sync, "modified before it was averaged"),
         (partial(clipped_after_autograd_grad, assigns=True), "from torch.autograd.grad was clipped"),
         (partial(lbfgs_over_an_epoch, batch=12), "a line search is unsupported"),
@@ -420,8 +442,30 @@ def clipped_inside_no_sync(flock, model, optimizer, _):
     ],
 )
 def test_unsupported_loop_fails_on_every_rank(loop, message):
-    for failure in launch(run_loop, loop, dunlin.join, {"check_every": 2}, may_fail=True):
-        assert message in failure
+    first, second = launch(run_loop, loop, dunlin.join, {"check_every": 2}, may_fail=True)
+    assert message in first
+    # Each rank detects these on its own, so rank 0 may exit while rank 1 is still in the previous collective.
+    assert message in second or "rank 0 failed" in second
+
+
+def unsupported_after_a_failure(flock, model, optimizer, batches):
+    from torch.distributed.optim import ZeroRedundancyOptimizer
+
+    torch.distributed.init_process_group("gloo")
+    sharded = ZeroRedundancyOptimizer(model.parameters(), torch.optim.SGD, lr=0.1)
+    await_all_ranks()
+    if flock.rank == 1:
+        die()
+    train(model, optimizer, batches)
+    assert flock.size == 1
+    with pytest.raises(ValueError, match="ZeroRedundancyOptimizer is unsupported"):
+        dunlin.join(model, sharded)
+    train(model, sharded, batches)
+
+
+def test_the_last_surviving_rank_rejects_a_sharded_optimizer():
+    survivor, _ = launch(run_loop, unsupported_after_a_failure, may_fail=True)
+    assert "RuntimeError: dunlin.join: ZeroRedundancyOptimizer is unsupported" in survivor
 
 
 def trained_copy(flock, model, _, batches):
