@@ -311,14 +311,14 @@ def train(
                 f"the dataset is slow to read; workers are compared on at most {scanned} of its {samples} samples"
             )
         validate = Validation(
-            model, validation, validate_every, plan.policy, hooks, micro_batch=micro_batch, global_batch=batch
+            model, validation, validate_every, plan.loss_monitor, hooks, micro_batch=micro_batch, global_batch=batch
         )
         guard = SideEffectGuard(model, optimizer, micro_batch, fingerprint)
         after_step = AfterStep(callbacks, validate, guard.for_callbacks, hooks.stop_early)
         step_hooks = StepHooks(model, optimizer, set_hyperparameters, guard.for_step_hooks)
         completed, total = run_spot_leader(
             make_replica(
-                policy=plan.policy,
+                loss_monitor=plan.loss_monitor,
                 fingerprint=fingerprint,
                 after_step=after_step,
                 step_hooks=step_hooks,

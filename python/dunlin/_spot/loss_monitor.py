@@ -2,11 +2,21 @@
 
 The comparison at startup says nothing about a term that is still zero or tiny, as in a warmup or for a rare task, nor
 about a function such as ``abs`` or ``clamp`` that is linear only around the initial values.
+
+The policy affects rounding, and depends on the earlier comparisons. The monitor's state is therefore stored with the
+last layer, from whose reports a new leader loads it.
 """
 
-from collections.abc import Callable, Iterator
+import json
+import warnings
+from collections.abc import Callable, Iterator, Sequence
+from copy import deepcopy
+from dataclasses import dataclass, field
 from typing import NamedTuple
 
+from torch import Tensor
+
+from .loss_policy import LossPolicy
 from .normalization import LaneLoss
 
 #: The factor by which the weight of a term may grow before it is compared again.
@@ -28,14 +38,13 @@ class Trigger(NamedTuple):
     samples: list[int]
 
 
-class LossMonitor:
-    """Tracks the traits of a loss, such as its terms. It only records them until `compare` is set."""
+@dataclass
+class Coverage:
+    """The traits of a loss, such as its terms, and the steps that comparisons have covered."""
 
-    def __init__(self) -> None:
-        self.compare: Callable[[Trigger], None] | None = None
-        #: The weight with which each trait was compared, by its description.
-        self.weights: dict[str, float] = {}
-        self._latest_step = 0
+    #: The weight with which each trait was compared, by its description.
+    weights: dict[str, float] = field(default_factory=dict)
+    latest_step: int = 0
 
     def record(self, losses: list[LaneLoss]) -> dict[str, int]:
         """Marks the traits of some micro-batches as compared. Returns the new ones, each with a lane that has it."""
@@ -45,18 +54,109 @@ class LossMonitor:
                 self.weights[trait], changed[trait] = weight, lane
         return changed
 
-    def observe(self, step: int, losses: list[LaneLoss], samples: list[list[int]]) -> None:
-        """Inspects the micro-batches of a step, and calls `compare` if necessary."""
+    def advance(self, step: int, losses: list[LaneLoss], samples: Sequence[Tensor]) -> Trigger | None:
+        """Records the micro-batches of a step, and returns the comparison that they need, if any."""
         changed = self.record(losses)
-        previous, self._latest_step = self._latest_step, step
+        previous, self.latest_step = self.latest_step, step
+        if not changed and (previous >= _latest_routine_step(step) or not is_custom(losses)):
+            return None
+        lanes = list(dict.fromkeys([*changed.values(), *range(len(samples))]))
+        ordered = [sample for lane in lanes for sample in samples[lane].tolist()]
+        return Trigger(next(iter(changed), None), (step, lanes[0]), ordered)
+
+
+@dataclass
+class LossMonitor:
+    """The owner of the leader's policy, which it updates by repeating the comparison."""
+
+    policy: LossPolicy = field(default_factory=LossPolicy)
+    #: The coverage of the whole run, including that of earlier leaders.
+    coverage: Coverage = field(default_factory=Coverage)
+    #: Returns the policy that the loss needs, given the current one, or `None` to end the comparisons.
+    compare: Callable[[Trigger, LossPolicy], LossPolicy | None] | None = None
+    exact: bool = True
+    has_copy: bool = True
+
+    def __post_init__(self) -> None:
+        self._initial_policy = self.policy.encode()
+        #: The script may have changed since a checkpoint, so each leader also confirms the policy for itself.
+        self._own_coverage = deepcopy(self.coverage)
+        self._loaded_step: int | None = None
+        #: The comparisons for which a leader without a copy awaits the weights, by trait.
+        self._postponed: dict[str | None, Trigger] = {}
+
+    def observe(self, step: int, losses: list[LaneLoss], samples: Sequence[Tensor]) -> None:
+        """Inspects the micro-batches of a step, and compares the loss if necessary."""
         if self.compare is None:
             return
-        # A resumed run has passed such a step too, and lacks what the earlier comparisons have found.
-        is_due = previous < _latest_routine_step(step) and not all(loss.is_single_function for loss in losses)
-        if changed or is_due:
-            lanes = list(dict.fromkeys([*changed.values(), *range(len(samples))]))
-            ordered = [sample for lane in lanes for sample in samples[lane]]
-            self.compare(Trigger(next(iter(changed), None), (step, lanes[0]), ordered))
+        scheduled, own = (coverage.advance(step, losses, samples) for coverage in (self.coverage, self._own_coverage))
+        if self.has_copy:
+            if scheduled:
+                self._update_policy(scheduled)
+            if own and own != scheduled and self._update_policy(own):
+                _warn_policy_changed()
+        elif own:
+            self._postponed[own.trait] = own
+            warn_not_compared(own)
+
+    def compare_postponed(self) -> None:
+        """Runs the comparisons that have waited for the weights of a checkpoint."""
+        while self._postponed:
+            self._update_policy(self._postponed.popitem()[1])
+
+    def encode(self) -> str:
+        """Returns the state from which another leader can continue. Checkpoints store it."""
+        policies = {"initial": self._initial_policy, "current": self.policy.encode(), "exact": self.exact}
+        return json.dumps(policies | {"weights": self.coverage.weights, "step": self.coverage.latest_step})
+
+    def load(self, step: int, encoded: str) -> None:
+        """Continues from the state before a step, if this leader is new or the run was rolled back."""
+        previous, self._loaded_step = self._loaded_step, step
+        if not encoded or previous in (step - 1, step):
+            return
+        state = json.loads(encoded)
+        policy = LossPolicy.decode(state["current"])
+        if state["exact"] == self.exact and self._initial_policy in (state["initial"], state["current"]):
+            if policy != self.policy:
+                self._own_coverage = Coverage()
+            self._initial_policy, self.policy = state["initial"], policy
+            self.coverage = Coverage(state["weights"], state["step"])
+        elif policy != self.policy:
+            _warn_policy_changed()
+
+    def _update_policy(self, trigger: Trigger) -> bool:
+        """Runs a comparison, and returns whether it has changed the policy."""
+        old = self.policy
+        if self.compare is None or (new := self.compare(trigger, old)) is None:
+            self.compare = None
+            return False
+        if new.normalize != old.normalize or not new.summed >= old.summed:  # terms of other samples may be affected
+            self.coverage.weights, self._own_coverage.weights = {}, {}
+        self.policy = new
+        return new != old
+
+
+def is_custom(losses: list[LaneLoss]) -> bool:
+    """Returns whether the loss of a step may be more than one mean from PyTorch. A gathered step has no `losses`."""
+    return not losses or not all(loss.is_single_function for loss in losses)
+
+
+def warn_not_compared(trigger: Trigger) -> None:
+    """Warns about the trait of a trigger, if it has one."""
+    if trait := trigger.trait:
+        warnings.warn(
+            f"the loss now depends on {trait}, which could not be compared with plain PyTorch. Training differs unless "
+            "it is a mean over samples or tokens",
+            stacklevel=1,
+        )
+
+
+def _warn_policy_changed() -> None:
+    warnings.warn(
+        "the loss has changed since it was last compared with plain PyTorch, so micro-batches are now combined "
+        "differently. The results may differ from an uninterrupted run",
+        stacklevel=1,
+    )
 
 
 def _latest_routine_step(step: int) -> int:

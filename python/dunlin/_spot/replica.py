@@ -24,6 +24,7 @@ from .devices import is_autocast_enabled
 from .divergence import Checksums
 from .fingerprint import Fingerprint
 from .gradients import GradientLayout, take_gradient
+from .loss_monitor import LossMonitor
 from .model import OPTIMIZER_STREAM, Model
 from .nested import differentiable, map_tensors, tensors
 from .optimizers import OptimizerVariables, Schedule
@@ -31,7 +32,7 @@ from .paging import is_paged, load_on_demand, page_out, paged_copy
 from .placeholders import is_placeholder, placeholder
 from .split_backward import SplitBackward
 from .step_hooks import StepHooks, without_global_hooks
-from .step_loss import LaneResult, LossPolicy, StepLoss
+from .step_loss import LaneResult, StepLoss
 from .vector import Vector
 from .weight_files import WeightFiles
 
@@ -84,7 +85,7 @@ class Replica:
         schedule: Schedule | None = None,
         clip: float | None = None,
         exact: bool = True,
-        policy: LossPolicy | None = None,
+        loss_monitor: LossMonitor | None = None,
         fingerprint: Fingerprint | None = None,
         after_step: AfterStep | None = None,
         step_hooks: StepHooks | None = None,
@@ -94,7 +95,10 @@ class Replica:
         stage_memory_mib: int | None = None,
     ) -> None:
         self._model, self._schedule, self._clip, self._fingerprint = model, schedule, clip, fingerprint
-        self.loss = StepLoss(model, policy or LossPolicy())
+        self._loss_monitor = loss_monitor or LossMonitor()
+        #: The state of the leader's monitor at the latest update. It is saved and transferred with the last layer.
+        self._monitor_state = ""
+        self.loss = StepLoss(model, self._loss_monitor)
         self._layout, self._checksums = GradientLayout(model), Checksums(model, exact, has_copy)
         self._after_step, self._data_plane, self._budget = after_step, data_plane, budget
         self._step_hooks = step_hooks
@@ -208,6 +212,7 @@ class Replica:
                 split.run_for_weights()
         loss = in_flight.loss
         self._report = [lane, share, in_flight.changed_buffers, loss and loss.report, loss.value if loss else 0.0]
+        self._report.append((in_flight.step, self._monitor_state) if loss and lane == 0 else None)
         upstream = self._encode(in_flight.input_gradients()) if first > 0 and in_flight.postponed is None else None
         return result, upstream
 
@@ -219,7 +224,9 @@ class Replica:
         """Returns the scale that normalizes the step's loss, or the correction with which to repeat the step."""
         lanes: dict[int, tuple[float, Buffers]] = {}
         losses, total = [], 0.0
-        for lane, share, changed, loss, value in sorted(map(unpack, reports), key=lambda report: report[0]):
+        for lane, share, changed, loss, value, state in sorted(map(unpack, reports), key=lambda report: report[0]):
+            if state is not None:
+                self._loss_monitor.load(*state)
             total += share * value
             lanes.setdefault(lane, (share, {}))[1].update(changed)
             if loss is not None:
@@ -240,7 +247,7 @@ class Replica:
         return self._layout.sparse_bytes()
 
     def prepare_update(self, _step: int, gradient: Vector) -> Bytes:
-        """Returns what every stage needs for its update: the scale, hooked gradients and new buffers."""
+        """Returns what every stage needs for its update: the scale, hooked gradients, buffers and monitor state."""
         self._compare_schedule(self._last_updates)
         hooked = self._layout.run_hooks(gradient, self._scale)
         return self._shared_update(self._squared_norms(0, len(self._model), gradient), hooked)
@@ -313,11 +320,11 @@ class Replica:
         for index in sorted({index for _, changed in self._changed_buffers for index in changed}):
             results = [(share, changed.get(index, {})) for share, changed in self._changed_buffers]
             new_buffers[index] = buffers.average(self._model.layers[index], results)
-        return pack([float(scale), hooked, new_buffers])
+        return pack([float(scale), hooked, new_buffers, self._loss_monitor.encode()])
 
     def assign(self, first: int, last: int, gradient: Vector, shared_update: Bytes) -> None:
         """Sets gradients and buffers to their values after a forward and backward pass over the global batch."""
-        scale, hooked, new_buffers = unpack(shared_update)
+        scale, hooked, new_buffers, self._monitor_state = unpack(shared_update)
         self._layout.assign(first, last, gradient, hooked, scale)
         for index in range(first, last):
             for name, value in new_buffers.get(index, {}).items():
@@ -345,9 +352,11 @@ class Replica:
         return None if self._after_step is None else self._after_step.evaluation_interval
 
     def after_step(self, steps: int, loss: float, has_weights: bool) -> None:
-        """Runs the leader's validation and callbacks."""
+        """Runs the leader's validation, callbacks and postponed comparisons."""
         if self._after_step is not None:
             self._after_step(steps, loss, has_weights)
+        if has_weights:
+            self._loss_monitor.compare_postponed()
 
     def serialize(self, index: int) -> list[Bytes]:
         """Returns a layer's parameters, buffers and optimizer state, in chunks that are valid until it changes."""
@@ -365,6 +374,8 @@ class Replica:
             "optimizer": None if optimizer is None else optimizer.state_dict(),
             "optimizer_variables": {} if optimizer is None else self._variables[index].state(optimizer, names),
         }
+        if index == len(self._model) - 1:
+            state["loss_monitor"] = self._monitor_state
         page_out(parameters.values())
         state = map_tensors(Tensor.cpu, state)
         # A NumPy view prevents a tensor from being resized, so buffers and state of other shapes are copied.
@@ -417,6 +428,8 @@ class Replica:
         self._last_updates.pop(index, None)
         if state.get("last_update"):
             self._last_updates[index] = state["last_update"]
+        if index == len(self._model) - 1:
+            self._monitor_state = state.get("loss_monitor", "")
 
     def retain_layers(self, first: int, last: int) -> None:
         """Frees the memory of all layers outside a range."""

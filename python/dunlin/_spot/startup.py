@@ -2,19 +2,18 @@
 
 import inspect
 import warnings
-from collections.abc import Callable, Iterable
-from contextlib import nullcontext
-from functools import partial
+from collections.abc import Iterable
+from contextlib import AbstractContextManager, nullcontext
 from typing import NamedTuple
 
 from torch import nn
 
 from .dependencies import find_dependencies
-from .loss_monitor import Trigger
+from .loss_monitor import LossMonitor, Trigger, warn_not_compared
+from .loss_policy import Gather, LossPolicy
 from .model import Model
 from .profiling import LayerProfile, estimate_update_ms, profile
 from .step_hooks import without_global_hooks
-from .step_loss import Gather, LossPolicy
 from .verification import Findings, verify, verify_micro_batches
 
 
@@ -27,7 +26,7 @@ class Plan(NamedTuple):
     #: The maximum number of values per sample that pass between layers.
     width: int
     stages: int | None
-    policy: LossPolicy
+    loss_monitor: LossMonitor
 
 
 def prepare(
@@ -68,17 +67,30 @@ def prepare(
         )
     profiles, width = profile(model, micro_batch, exact, is_distributed)
     container = container if model.objective is None else model.objective
-    with without_global_hooks(), nullcontext(model) if has_copy else model.without_large_gradients() as compared:
+
+    def compared_model() -> AbstractContextManager[Model]:
+        return nullcontext(model) if has_copy else model.without_large_gradients()
+
+    with without_global_hooks(), compared_model() as compared:
         activation_mib = sum(cost.activation_mib for cost in profiles)
         findings = verify(compared, container, optimizer, micro_batch, lanes, exact, activation_mib)
     for difference in findings.differences:
         _report(difference, strict)
     if findings.skip_reasons:
         warnings.warn(f"could not compare a training step with plain PyTorch: {findings.skip_reasons[0]}", stacklevel=3)
-    elif lanes > 1 and not findings.differences:
-        compare = partial(verify_micro_batches, model, micro_batch, lanes, exact, activation_mib)
-        compare_again = partial(_compare_again, compare, findings.policy, strict)
-        findings.policy.monitor.compare = compare_again if has_copy else _warn_not_compared
+
+    def compare_again(trigger: Trigger, policy: LossPolicy) -> LossPolicy | None:
+        with compared_model() as compared:
+            found = verify_micro_batches(compared, micro_batch, lanes, exact, activation_mib, trigger, policy)
+        if not has_copy and found.policy != policy:
+            found.differences.append("earlier steps were computed incorrectly; start a new run with leader_copy=True")
+        is_known_obstacle = trigger.origin[0] == 0 and findings.skip_reasons
+        if found.differences or not is_known_obstacle:
+            _report_later_findings(found, trigger, strict)
+        return None if found.differences else found.policy
+
+    compare = compare_again if lanes > 1 and not findings.differences else None
+    monitor = LossMonitor(findings.policy, findings.coverage, compare, exact=exact, has_copy=has_copy)
     if model.objective is not None:
         stages = _check_split(model, model.objective, stages, is_distributed)
     if lanes > 1 and (index := _first_batch_norm(model)) is not None:
@@ -89,33 +101,21 @@ def prepare(
         )
     with without_global_hooks():
         update_ms = estimate_update_ms(model) if is_distributed and stages != 1 else []
-    return Plan(profiles, update_ms, width, stages, findings.policy)
+    return Plan(profiles, update_ms, width, stages, monitor)
 
 
-def _compare_again(
-    compare: Callable[[Trigger, LossPolicy], Findings], policy: LossPolicy, strict: bool, trigger: Trigger
-) -> None:
-    """Repeats the comparison of micro-batches during training, and adapts `policy` if that avoids a difference."""
-    findings, trait = compare(trigger, policy), trigger.trait
+def _report_later_findings(findings: Findings, trigger: Trigger, strict: bool) -> None:
+    """Reports a comparison during training that has found a difference or was incomplete."""
+    trait = trigger.trait
     if findings.differences:
         change = f"now depends on {trait}" if trait else "has changed since the start"
         _report(f"the loss {change}, and {findings.differences[0]}", strict)
-        policy.monitor.compare = None
-    elif findings.policy.gather is Gather.ALWAYS:
-        policy.gather = Gather.ALWAYS
-    else:
-        policy.normalize, policy.summed = findings.policy.normalize, findings.policy.summed
-        if findings.skip_reasons or trait not in findings.policy.monitor.weights:
-            _warn_not_compared(trigger)
-
-
-def _warn_not_compared(trigger: Trigger) -> None:
-    if trait := trigger.trait:
-        warnings.warn(
-            f"the loss now depends on {trait}, which could not be compared with plain PyTorch. Training differs unless "
-            "it is a mean over samples or tokens",
-            stacklevel=1,
-        )
+    elif findings.skip_reasons and not trait:
+        warnings.warn(f"could not compare the loss with plain PyTorch again: {findings.skip_reasons[0]}", stacklevel=1)
+    elif findings.policy.gather is not Gather.ALWAYS and (
+        findings.skip_reasons or trait not in findings.coverage.weights
+    ):
+        warn_not_compared(trigger)
 
 
 def _check_split(model: Model, objective: nn.Module, stages: int | None, is_distributed: bool) -> int | None:

@@ -10,8 +10,7 @@ them, so that the leader can check the normalized loss in every step. To repeat 
 """
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
-from enum import Enum, auto
+from dataclasses import dataclass
 from functools import partial
 from math import isclose, isfinite, isnan
 from typing import Any
@@ -23,6 +22,7 @@ from . import normalization
 from .autograd_graph import graph_leaves
 from .devices import is_half
 from .loss_monitor import LossMonitor
+from .loss_policy import Gather
 from .loss_terms import magnitude, trace
 from .model import Model
 from .nested import detached, differentiable, leaves, map_tensors, rebuild, tensors
@@ -37,32 +37,6 @@ _FATAL_TOLERANCE_FACTOR = 20
 
 #: A micro-batch's step, lane (its index within the step), sample indices, and share of the step's samples.
 LaneInfo = tuple[int, int, Tensor, float]
-
-
-class Gather(Enum):
-    """When the leader evaluates the loss on the global batch."""
-
-    NEVER = auto()
-    IF_NEEDED = auto()
-    ALWAYS = auto()
-
-
-@dataclass
-class LossPolicy:
-    """How the leader combines micro-batches. `verification` selects it."""
-
-    #: Whether to normalize loss terms over the global batch, or only to average micro-batches by their sizes.
-    normalize: bool = True
-    gather: Gather = Gather.NEVER
-    #: The sites of the terms that are sums over the samples.
-    summed: set[str] = field(default_factory=set)
-    #: It watches the steps that the leader cannot check by gathering. Its comparisons may update this policy.
-    monitor: LossMonitor = field(default_factory=LossMonitor)
-
-    @property
-    def is_mean(self) -> bool:
-        """Whether the loss is a mean over samples or tokens, as far as is known."""
-        return self.gather is not Gather.ALWAYS and not self.summed
 
 
 @dataclass
@@ -94,8 +68,8 @@ class _Report:
 class StepLoss:
     """The loss of a step. Workers call `begin` and `evaluate`, and the leader calls `review` on their reports."""
 
-    def __init__(self, model: Model, policy: LossPolicy) -> None:
-        self._model, self._policy = model, policy
+    def __init__(self, model: Model, monitor: LossMonitor) -> None:
+        self._model, self._monitor = model, monitor
         #: The key `always` marks a request to gather, and its value says whether to gather in later steps too.
         self._correction: dict[str, Any] = {}
         #: Whether the leader gathers in every step, so that the first backward pass can be skipped.
@@ -150,10 +124,14 @@ class StepLoss:
             for info, value, tolerance, loss, arguments in encoded
         ]
         losses = self.lane_losses = [report.loss for report in reports if report.loss is not None]
-        is_checked = self._policy.gather is Gather.IF_NEEDED and all(report.arguments is not None for report in reports)
-        if not is_checked and self._policy.gather is not Gather.ALWAYS:
-            self._policy.monitor.observe(reports[0].info[0], losses, [report.info[2].tolist() for report in reports])
-        gather_request = {"always": self._policy.gather is Gather.ALWAYS}
+        step, samples, gather = reports[0].info[0], [report.info[2] for report in reports], self._monitor.policy.gather
+        is_checked = gather is Gather.IF_NEEDED and all(report.arguments is not None for report in reports)
+        if gather is not Gather.ALWAYS and not is_checked:
+            self._monitor.observe(step, losses, samples)
+        elif self._model.last_layer_reduces:  # gathering only averages its scalars, whose terms are not reported
+            self._monitor.observe(step, [], samples)
+        policy = self._monitor.policy
+        gather_request = {"always": policy.gather is Gather.ALWAYS}
         if not losses:
             if not self._is_reproducible(reports, _FATAL_TOLERANCE_FACTOR):
                 raise ValueError(
@@ -164,9 +142,9 @@ class StepLoss:
         if gather_request["always"] or len(losses) < len(reports):
             return gather_request
         try:
-            factors = normalization.global_factors(losses, self._policy.normalize, self._policy.summed)
+            factors = normalization.global_factors(losses, policy.normalize, policy.summed)
         except UnalignedTerms:
-            if self._policy.gather is Gather.NEVER:
+            if policy.gather is Gather.NEVER:
                 raise
             return gather_request
         if is_checked and self._differs(reports, losses, factors):

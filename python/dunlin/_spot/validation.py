@@ -14,11 +14,12 @@ from torch.autograd.graph import saved_tensors_hooks
 
 from . import normalization
 from .buffers import Snapshot
+from .loss_monitor import LossMonitor
+from .loss_policy import Gather
 from .model import Model
 from .nested import call
 from .paging import paged_out_after_use
 from .run_hooks import RunHooks
-from .step_loss import Gather, LossPolicy
 
 #: The size above which autograd does not keep a tensor. The terms of a loss are combined as scalars or short vectors.
 _MAX_SAVED_ELEMENTS = 1 << 8
@@ -36,7 +37,7 @@ class Validation:
         model: Model,
         dataset: Any,
         every: int | None,
-        policy: LossPolicy,
+        monitor: LossMonitor,
         hooks: RunHooks,
         *,
         micro_batch: int,
@@ -44,7 +45,7 @@ class Validation:
     ) -> None:
         self._model = copy(model)
         self._model.dataset = dataset
-        self._every, self._policy, self._hooks = every, policy, hooks
+        self._every, self._monitor, self._hooks = every, monitor, hooks
         self._micro_batch, self._global_batch = micro_batch, global_batch
         self._needs_activations = False
         #: The results so far, by the number of completed steps.
@@ -68,7 +69,7 @@ class Validation:
 
     def _dataset_loss(self) -> float:
         samples, values, losses = len(self._model.dataset), [], []
-        policy = self._policy
+        policy = self._monitor.policy
         batch = self._micro_batch if policy.is_mean and policy.gather is Gather.NEVER else self._global_batch
         # As in training, a single leftover sample joins the previous batch.
         is_merged = batch > 1 and samples > 1

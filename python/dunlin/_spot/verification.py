@@ -13,7 +13,7 @@ import random
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
 from copy import copy, deepcopy
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import cached_property, partial
 from itertools import accumulate, cycle, islice, pairwise
 from math import hypot, isfinite
@@ -27,7 +27,8 @@ from torch.optim import Optimizer
 from .._optimizer_state import load_exactly
 from .buffers import buffers_of, overwrite
 from .comparison_mode import ComparisonMode, comparison_mode
-from .loss_monitor import LossMonitor, Trigger
+from .loss_monitor import Coverage, LossMonitor, Trigger, is_custom
+from .loss_policy import Gather, LossPolicy
 from .loss_structure import find_nonlinear_site, find_sums
 from .loss_terms import magnitude
 from .model import DATA_STREAM, OPTIMIZER_STREAM, Model
@@ -37,7 +38,7 @@ from .optimizers import HOOK_ATTRIBUTES, OptimizerVariables, changed_names, plai
 from .reachable_state import ReachableState, changed_paths
 from .replica import Replica
 from .step_hooks import describe_custom_code
-from .step_loss import Gather, LossPolicy, can_check
+from .step_loss import can_check
 from .ties import trainable
 from .vector import Vector
 
@@ -65,6 +66,7 @@ class Findings:
     #: Why a comparison was impossible.
     skip_reasons: list[str] = field(default_factory=list)
     policy: LossPolicy = field(default_factory=LossPolicy)
+    coverage: Coverage = field(default_factory=Coverage)
 
     @contextmanager
     def attempt(self) -> Iterator[None]:
@@ -122,7 +124,7 @@ def verify(
         findings.differences += _compare_updates(model, reference.step)
         findings.differences += _find_shared_changes(model, optimizer, reference)
     if lanes > 1 and not findings.differences:
-        findings.policy.monitor = LossMonitor()  # one micro-batch has shown nothing about how several are combined
+        findings.coverage = Coverage()  # one micro-batch has shown nothing about how several are combined
         _compare_micro_batches(model, micro_batch, lanes, exact, findings)
     return findings
 
@@ -131,11 +133,14 @@ def verify_micro_batches(
     model: Model, micro_batch: int, lanes: int, exact: bool, activation_mib: float, trigger: Trigger, policy: LossPolicy
 ) -> Findings:
     """Runs the last comparison of `verify` before the update of a step, starting from the current `policy`."""
-    findings = Findings(policy=LossPolicy(policy.normalize, summed=set(policy.summed)))
+    # The monitored steps are too large to be checked, even if the compared ones are not.
+    findings = Findings(policy=policy if policy.gather is Gather.ALWAYS else replace(policy, gather=Gather.NEVER))
     with findings.attempt():  # a failure to load a sample must not end the run
         model = _with_fixed_samples(model, micro_batch, activation_mib, trigger.samples)
         model.shared_streams = trigger.origin
         _compare_micro_batches(model, micro_batch, lanes, exact, findings)
+    if findings.policy.gather is not Gather.ALWAYS:
+        findings.policy = replace(findings.policy, gather=policy.gather)
     return findings
 
 
@@ -203,20 +208,21 @@ class _Reference:
             findings.skip_reasons.append(f"the loss of the compared batch is {self.step.loss}")
             return None
         try:
-            mismatch = self.mismatch(sizes, findings.policy)
+            mismatch = self.mismatch(sizes, findings.policy, findings.coverage)
         except UnalignedTerms:  # typically a loop over samples, whose means are meant to be per sample
-            findings.policy.normalize = False
-            mismatch = self.mismatch(sizes, findings.policy)
+            findings.policy = replace(findings.policy, normalize=False)
+            mismatch = self.mismatch(sizes, findings.policy, findings.coverage)
         if mismatch and self.is_random:
             findings.skip_reasons.append("the model or the loss uses randomness that cannot be disabled")
             return None
         return mismatch
 
-    def mismatch(self, sizes: list[int], policy: LossPolicy) -> str | None:
+    def mismatch(self, sizes: list[int], policy: LossPolicy, coverage: Coverage) -> str | None:
         """Describes how a pipeline step differs from this step by more than rounding."""
         with self.mode():
             step = _pipeline_step(self._model, sizes, policy)
-            self.has_custom_loss |= not all(lane.is_single_function for lane in step.lanes)
+            coverage.record(step.lanes)
+            self.has_custom_loss |= is_custom(step.lanes)
             if mismatch := self.difference(step):
                 return mismatch
         # The tolerance of low precision would hide a small function of the batch, such as a square root. Gathering
@@ -299,28 +305,31 @@ def _compare_splits(model: Model, splits: list[list[int]], batch: int, exact: bo
     if first.step.output_bytes / sum(splits[0]) * batch > _MAX_GATHERED_MIB * 2**20:
         restriction = f"for outputs above {_MAX_GATHERED_MIB} MiB per global batch"
 
-    def can_gather(sizes: list[int]) -> bool:
+    def matches(policy: LossPolicy, sizes: list[int]) -> bool:
         with suppress(Exception):  # for example, the batch is not the first dimension of the output
-            return not restriction and not references[sum(sizes)].mismatch(sizes, LossPolicy(gather=Gather.ALWAYS))
+            is_allowed = policy.gather is Gather.NEVER or not restriction
+            return is_allowed and not references[sum(sizes)].mismatch(sizes, policy, findings.coverage)
         return False
 
-    def finds_new_sums() -> bool:
-        known = len(findings.policy.summed)
-        with suppress(Exception):  # for example, the model accepts no batch of one sample
-            sums, inspected = find_sums(model, first.mode)
-            findings.policy.summed |= sums
-            findings.policy.monitor.record(inspected)
-        return len(findings.policy.summed) > known
-
+    sums: set[str] = set()
+    gathering, is_gathering = LossPolicy(gather=Gather.ALWAYS), findings.policy.gather is Gather.ALWAYS
     for sizes in splits:
         mismatch = references[sum(sizes)].compare(sizes, findings)
-        if sizes is splits[0] and first.has_custom_loss and finds_new_sums():
-            mismatch = first.compare(sizes, findings)
+        if sizes is splits[0] and first.has_custom_loss and not is_gathering:
+            with suppress(Exception):  # for example, the model accepts no batch of one sample
+                sums, inspected = find_sums(model, first.mode)
+                findings.coverage.record(inspected)
+            if not sums <= findings.policy.summed:
+                findings.policy = replace(findings.policy, summed=findings.policy.summed | sums)
+                mismatch = first.compare(sizes, findings)
         if not mismatch:
             continue
-        if all(map(can_gather, splits)):
-            findings.policy = LossPolicy(gather=Gather.ALWAYS)
-            return
+        # Earlier findings may be obsolete. Gathering an ordinary model's losses would average them and hide the terms.
+        fallback = gathering if model.objective is None else LossPolicy(normalize=False)
+        for policy in [] if is_gathering else [LossPolicy(summed=frozenset(sums)), fallback]:
+            if policy != findings.policy and all(matches(policy, split) for split in splits):
+                findings.policy = policy
+                return
         findings.policy = LossPolicy(normalize=False)
         index = _first_batch_dependent_layer(model, sizes, first)
         if model.objective is not None and index in (None, len(model) - 1):  # that layer includes the loss
@@ -344,8 +353,8 @@ def _compare_splits(model: Model, splits: list[list[int]], batch: int, exact: bo
             cause += ". If padding affects the result, as in question answering, pad all samples to one length"
         findings.differences.append(cause)
         return
-    if can_check(model) and isfinite(first.step.loss) and can_gather(splits[0]):
-        findings.policy.gather = Gather.IF_NEEDED
+    if can_check(model) and isfinite(first.step.loss) and matches(gathering, splits[0]):
+        findings.policy = replace(findings.policy, gather=Gather.IF_NEEDED)
 
 
 def _sample_sizes(model: Model) -> list[int]:
@@ -378,7 +387,7 @@ def _plain_step(model: Model, samples: int, layers: list[nn.Module] | None = Non
 
 def _pipeline_step(model: Model, sizes: list[int], policy: LossPolicy) -> _Step:
     """Drives a replica through one step as `crates/pipeline` does, up to the optimizer."""
-    replica = Replica(model, policy=policy)
+    replica = Replica(model, loss_monitor=LossMonitor(policy))
     outcome: Any = np.zeros(0, np.uint8)
     with model.dry_run():
         while isinstance(outcome, np.ndarray):

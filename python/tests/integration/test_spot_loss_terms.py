@@ -10,7 +10,7 @@ import pytest
 import torch
 from dunlin import spot
 from dunlin._spot import step_loss
-from dunlin._spot.loss_monitor import LossMonitor
+from dunlin._spot.loss_monitor import Coverage
 from dunlin._spot.loss_terms import trace
 from dunlin._spot.normalization import first_attempt
 from spot_support import assert_matches_plain, classifier, launch
@@ -238,15 +238,85 @@ def test_a_late_function_of_the_batch_ends_the_run(loss, trait, steps):
     assert len(seen) == steps
 
 
+def test_monitoring_follows_a_skipped_startup_comparison():
+    def loss(x, y):
+        assert x[1][0] > 0 or len(y) <= 12
+        return annealed_sum(x, y)
+
+    annealed_sum = annealed(torch.sum).loss
+    with pytest.warns(UserWarning, match="could not compare a training step"):
+        assert_ordinary_model_matches_plain(lambda: replace(annealed(None), loss=loss))
+
+
+def test_a_skipped_routine_comparison_is_a_warning():
+    def loss(x, y):
+        assert x[1][0] == 0 or len(y) <= 12, "too large"
+        return 2 * F.cross_entropy(x[0], y)
+
+    with pytest.warns(UserWarning, match="could not compare.*too large"):
+        replace(annealed(None), loss=loss).train(split=False, steps=9)
+
+
+def test_an_ordinary_model_is_monitored_if_only_averaging_matches():
+    def loss(x, y):
+        selected = x[0][y >= 0]
+        extra = selected.new_zeros(1, 4)  # the denominator of the mean is one too large, which the factor undoes
+        return torch.cat([selected, extra]).square().mean() * (1 + 1 / len(y)) + x[1][0] * x[0].square().sum()
+
+    assert_ordinary_model_matches_plain(lambda: replace(annealed(None), loss=loss))
+
+
+class Auxiliary(nn.Module):
+    """Follows `Warmup`, and computes a part of the loss that is a function of the batch."""
+
+    def forward(self, x, weight):
+        """Returns the input and that part."""
+        return x, weight[0] * x.norm()
+
+
+def test_gathering_does_not_hide_a_late_function_of_the_batch_in_the_last_layer():
+    program = replace(annealed(None), loss=lambda x, y: F.cross_entropy(x[0], y).sqrt() + x[1])
+    program.model.append(Auxiliary())
+    with pytest.raises(ValueError, match="has changed since the start"):
+        program.train(steps=9)
+
+
+def temporary_root():
+    """Returns a program whose loss is a function of the batch only in the third step."""
+
+    def loss(x, y):
+        return F.cross_entropy(x[0], y) + (x[0].square().sum().sqrt() if 0 < x[1][0] < 0.015 else 0)
+
+    return replace(annealed(None), loss=loss)
+
+
+@pytest.mark.filterwarnings("error:.*uninterrupted")
+@pytest.mark.parametrize("make", [temporary_root, partial(annealed, torch.sum)])
+def test_a_resumed_run_combines_micro_batches_as_before(make, tmp_path, monkeypatch):
+    monkeypatch.setattr(step_loss, "_MAX_CHECKED_BYTES", 0)
+    expected, found = make(), make()
+    assert make().train(out=tmp_path, steps=4) + found.train(out=tmp_path, steps=6) == expected.train(steps=6)
+    torch.testing.assert_close(found.model.state_dict(), expected.model.state_dict(), rtol=0, atol=0)
+
+
+@pytest.mark.filterwarnings("ignore:resuming a checkpoint of a different script")
+@pytest.mark.parametrize("start", [0.0, 0.01])
+def test_a_sum_may_become_a_mean_when_a_run_is_resumed(start, tmp_path):
+    def make(power):
+        return annealed(lambda x: x.sum() / len(x) ** power, start)
+
+    (expected := make(0)).train(split=False, out=tmp_path)
+    with pytest.warns(UserWarning, match="may differ from an uninterrupted run"):
+        losses = make(1).train(split=False, out=tmp_path, epochs=2)
+    assert losses == pytest.approx(replace(expected, loss=make(1).loss).train_plain(), rel=1e-5)
+
+
 def test_routine_comparisons_become_rare_and_skip_a_plain_loss():
     def compared_steps(loss, steps):
-        monitor, compared = LossMonitor(), []
+        coverage = Coverage()
         lanes = [first_attempt(partial(loss, torch.ones(1, requires_grad=True)), 1, 0.5)[1]] * 2
-        monitor.observe(0, lanes, [[0], [0]])
-        monitor.compare = lambda trigger: compared.append(trigger.samples[0])
-        for step in steps:
-            monitor.observe(step, lanes, [[step], [0]])
-        return compared
+        coverage.record(lanes)
+        return [step for step in steps if coverage.advance(step, lanes, [ONES, ONES])]
 
     assert compared_steps(torch.mean, range(100, 4000)) == [100, 128, 256, 512, 1024, 2048, 3072]
     assert compared_steps(lambda x: F.mse_loss(x, 2 * x), range(100)) == []
@@ -269,11 +339,29 @@ def test_the_leader_starts_gathering_large_outputs_once_a_root_has_gained_weight
 
 @pytest.mark.parametrize("leader_copy", [True, False])
 def test_a_leader_of_workers_compares_a_new_term_or_warns(leader_copy, tmp_path):
-    output = launch(__file__, leader_copy, tmp_path, workers=2)
+    output = launch(__file__, leader_copy, tmp_path, "mean", workers=2)
     assert ("could not be compared" in output.stderr) != leader_copy
     assert output.stdout.split() == list(map(str, annealed(torch.mean).train()))
 
 
+def test_a_leader_without_a_copy_resumes_with_the_stored_policy(tmp_path, monkeypatch):
+    monkeypatch.setattr(step_loss, "_MAX_CHECKED_BYTES", 0)
+    annealed(torch.sum).train(out=tmp_path, steps=3)
+    output = launch(__file__, False, tmp_path, "sum", workers=2)
+    assert output.stdout.split() == list(map(str, annealed(torch.sum).train()[3:]))
+
+
+def test_a_leader_without_a_copy_compares_the_loss_when_it_validates(tmp_path):
+    assert "a new run with leader_copy=True" in launch(__file__, False, tmp_path, "sum", workers=2, status=1).stderr
+
+
 if __name__ == "__main__":
     step_loss._MAX_CHECKED_BYTES = 0
-    print(*annealed(torch.mean).train(stages=2, leader_copy=sys.argv[1] == "True", out=sys.argv[2]))
+    program = annealed(getattr(torch, sys.argv[3]))
+    options = {
+        "leader_copy": sys.argv[1] == "True",
+        "out": sys.argv[2],
+        "validation": program.data,
+        "validate_every": 3,
+    }
+    print(*program.train(stages=2, **options))
