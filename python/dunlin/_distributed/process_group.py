@@ -116,7 +116,9 @@ class ElasticProcessGroup(ProcessGroup):
         return _finish(outputs, [parts[self.rank()]])
 
     @eager
-    def allreduce(self, tensors: list[Tensor], opts: Any = None) -> Any:
+    def allreduce(self, tensors: Tensor | list[Tensor], opts: Any = None) -> Any:
+        if isinstance(tensors, Tensor):  # as in `ddp.join()` with `find_unused_parameters`
+            tensors = [tensors]
         op = ReduceOp.SUM if opts is None else opts.reduceOp
         return _finish(tensors, [self._reduce("all_reduce", tensor, op) for tensor in tensors])
 

@@ -98,8 +98,9 @@ def ddp_features():
         model = DistributedDataParallel(network, **{options[feature]: True} if feature in options else {})
         if feature == "hook":
             model.register_comm_hook(None, fp16_compress_hook)
-        with model.join() if feature == "uneven" else nullcontext():
-            steps = 3 + launcher_rank() * (feature == "uneven")
+        is_uneven = feature in ("uneven", "unused")
+        with model.join() if is_uneven else nullcontext():
+            steps = 3 + launcher_rank() * is_uneven
             forward = torch.compile(model, backend="eager") if feature == "compiled" else model
             train(forward, sgd(model), map(batch, range(steps)))
         results.append(network.state_dict())
