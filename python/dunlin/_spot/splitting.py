@@ -66,8 +66,10 @@ class _Splitter:
         held = {buffer for unit in units for buffer in unit.buffers()}
         for name in snapshot.rewind():
             buffer, reason = self._state[name], f"its buffer {name.removeprefix('model.')} changes"
-            if buffer in flow.free_buffers or buffer not in held:
+            if buffer not in held:
                 raise ValueError(f"{reason} outside the blocks")
+            if buffer in flow.free_buffers:  # a later segment would replay that use with an outdated value
+                flow.forbid(min(flow.uses[buffer]), len(flow.calls), f"{reason} and is used outside the blocks")
             flow.forbid(min(flow.uses[buffer], default=0), max(flow.uses[buffer], default=0), f"{reason} repeatedly")
         names, blocks = {unit: flow.name(unit) for unit in units}, {unit for unit in units if units[unit]}
         self._program = Program(objective, names, blocks, whole.seed_generators, whole.device)

@@ -120,6 +120,21 @@ def test_training_matches_plain_pytorch(name):
     assert_matches_plain(lambda: program(function))
 
 
+@pytest.mark.parametrize(("owner", "layers"), [("head", 4), ("blocks.1", 2), ("stem", 1)])
+def test_a_step_counter_may_be_read_outside_its_module(owner, layers):
+    def count(module, _):
+        module.step += 1
+
+    def make():
+        task = program(lambda net, x: plain(net, x) / net.get_submodule(owner).step)
+        task.model.get_submodule(owner).register_buffer("step", torch.zeros(()))
+        task.model.get_submodule(owner).register_forward_pre_hook(count)
+        return task
+
+    assert len(build(make())) == layers
+    assert_matches_plain(make)
+
+
 def run_stages(function, bounds, recompute=False):
     """Returns a micro-batch's loss and gradient, with a separate model for each stage that holds only that stage."""
     leader, stages, value, gradient, chunks = Replica(build(program(function, 0.3))), [], None, None, []
