@@ -39,7 +39,7 @@ class ObservedCall(NamedTuple):
 
 def observe_call(name: str, function: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> ObservedCall:
     """Performs a call, given the arguments of `Interceptor.intercept`."""
-    versions = {tensor: tensor._version for tensor in tensors([args, kwargs])}
+    versions = {tensor: _version(tensor) for tensor in tensors([args, kwargs])}
     result = function(*args, **kwargs)
     outputs = tensors(args[0] if name == "setitem" else result)
     is_read = not outputs and name in _READS
@@ -48,8 +48,16 @@ def observe_call(name: str, function: Any, args: tuple[Any, ...], kwargs: dict[s
     else:
         operands = tensors(args[:1]) if name in _CONVERSIONS else list(versions)
     # A call that has nothing to do may return its operand.
-    produced = [output for output in outputs if versions.get(output) != output._version]
+    produced = [output for output in outputs if versions.get(output) != _version(output)]
     return ObservedCall(result, operands, produced, is_read)
+
+
+def _version(tensor: Tensor) -> object:
+    """Returns a value that differs after a call that may have changed the tensor in place."""
+    if not tensor.is_inference():
+        return tensor._version
+    # Such a tensor has no version counter, and can change only in inference mode.
+    return object() if torch.is_inference_mode_enabled() else 0
 
 
 class Dataflow(Interceptor):

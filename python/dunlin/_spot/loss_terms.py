@@ -123,9 +123,13 @@ class _Tracer(Interceptor):
         #: Counts that were converted to Python numbers, whose later uses cannot be traced.
         self._python_counts: set[float] = set()
         self._has_read_zero = False
+        #: The indices of the sums that have been divided by a count or by a multiple of the batch size.
+        self._averaged_sums: set[int] = set()
         self._conditions = Counter[Stack]()
 
     def intercept(self, name: str, function: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+        if function is torch.autograd.grad:  # the gradient of a term, as in adversarial training, can lead to new terms
+            return function(*args, **kwargs)
         origin = self._merge_origins(tensors([args, kwargs])) if self._origins else _NO_ORIGIN
         if len(args) == 2 and name in _DIVISIONS:
             args, origin = self._divide(args[0], args[1], origin)
@@ -169,15 +173,24 @@ class _Tracer(Interceptor):
 
     def _mark_scaled_terms(self, scaled: Any, factor: Any, divides: bool = False) -> None:
         """Marks the terms in `scaled` if `factor` is a count."""
-        for term in (self.terms[index] for index in self._merge_origins(tensors(scaled)).terms):
+        terms = {index: self.terms[index] for index in self._merge_origins(tensors(scaled)).terms}
+        # Dividing a mean by 1, as in `loss / accumulation_steps`, is unrelated to any count that the script has read.
+        has_mean = any(not term.is_sum or index in self._averaged_sums for index, term in terms.items())
+        for index, term in terms.items():
             if isinstance(factor, Tensor):
                 count = self._merge_origins([factor]).count
                 is_count = count is not None and not factor.requires_grad
                 is_zero = is_count and count == 0
+                is_denominator = is_count
             else:
-                is_guard = factor == 1 or abs(factor) <= _MAX_EPSILON  # max(count, 1), or count + epsilon
+                is_guard = (factor == 1 and not has_mean) or abs(factor) <= _MAX_EPSILON  # as in max(count, 1)
                 is_zero = divides and self._has_read_zero and is_guard and not term.is_weighted
                 is_count = factor in self._python_counts or (bool(self._python_counts) and factor != self._samples)
+                # A constant may match by chance, so a sum of 0 can still turn out to be empty.
+                is_size = divides and (factor in self._python_counts or factor % self._samples == 0)
+                is_denominator = is_size and bool(self.outputs[index] != 0)
+            if divides and is_denominator:
+                self._averaged_sums.add(index)
             term.is_scaled |= is_count or is_zero
             term.is_empty |= is_zero
 

@@ -144,6 +144,52 @@ def test_losses_of_ordinary_models(loss, micro_batches):
     assert_ordinary_model_matches_plain(make)
 
 
+@pytest.mark.parametrize(
+    "reduce",
+    [
+        lambda losses, _: losses.mean(),
+        lambda losses, _: losses.sum() / len(losses),
+        lambda losses, y: (losses * (y + 1)).sum() / (y + 1).sum(),
+        lambda losses, y: (losses * (y + 2)).sum() / (y + 2).sum().item(),
+        lambda losses, y: (losses * (y == 0)).sum() / 2 / max((y == 0).sum().item() * 2, 1),
+    ],
+)
+def test_a_logged_count_of_zero_does_not_affect_a_division_by_one(reduce):
+    correct, accumulation_steps = [], 1
+
+    def loss(x, y):
+        correct.append((x.argmax(1) == y).sum().item())
+        total = reduce(F.cross_entropy(x, y, reduction="none"), y) + F.cross_entropy(-x, y, ignore_index=0)
+        return total / accumulation_steps
+
+    assert_ordinary_model_matches_plain(partial(classifier, loss=loss, micro_batches=3))
+    assert 0 in correct
+
+
+def test_a_term_may_depend_on_the_gradient_of_another():
+    def loss(x, y):
+        clean = F.cross_entropy(x, y, ignore_index=0)
+        [gradient] = torch.autograd.grad(clean, x, retain_graph=True)
+        return clean + F.cross_entropy(x + 0.1 * gradient.sign(), y, ignore_index=0)
+
+    assert_ordinary_model_matches_plain(partial(classifier, loss=loss))
+
+
+def test_a_teacher_may_run_in_inference_mode():
+    teacher = classifier(nn.ReLU(inplace=True)).model
+
+    def distill(model, batch):
+        with torch.inference_mode():
+            logits = teacher(batch[0])
+        return F.cross_entropy(model(batch[0]), logits.softmax(1))
+
+    found, plain = classifier(loss=None), classifier().model
+    found.train(compute_loss=distill, steps=1)
+    distill(plain, found.data[: found.global_batch]).backward()
+    torch.optim.SGD(plain.parameters(), lr=0.1).step()
+    torch.testing.assert_close(found.model.state_dict(), plain.state_dict())
+
+
 def test_a_sum_under_a_random_mask():
     program = classifier(loss=lambda x, _: ((0 * x + 1) * (torch.rand_like(x) < 0.5)).sum())
     assert sum(program.train(split=False, epochs=4)) == pytest.approx(4 * 43 * 4 / 2, rel=0.15)
