@@ -73,7 +73,7 @@ fn find(source: &str) -> Result<Option<Vec<String>>> {
         objects
     } else if path.is_dir() {
         let files = regular_files(source, entries(path)?)?;
-        storage::delta_lake::reject_removed_files(source, &files)?;
+        storage::table_formats::check_directory(source, &files)?;
         files
     } else if !path.exists() && source.contains(['*', '?', '[']) {
         reject_unsupported_url(path)?;

@@ -4,9 +4,9 @@
 //! ([`list_objects`]) or looking an object up again ([`refresh`]) *pins* the current version of each object in this
 //! process. [`metadata`] then needs no request, and reads fail if the object has been replaced since.
 
-pub(crate) mod delta_lake;
 mod listing;
 mod pins;
+pub(crate) mod table_formats;
 #[cfg(test)]
 mod tests;
 
@@ -44,7 +44,8 @@ pub(crate) fn is_metadata(path: &Path) -> bool {
 /// files, such as `.ipynb_checkpoints` or Spark's `_temporary`.
 pub(crate) fn is_in_internal_directory(path: &str, pattern: &str) -> bool {
     let is_internal = |name: &&str| {
-        name.starts_with('.') || ["_temporary", "_spark_metadata", delta_lake::LOG_DIRECTORY].contains(name)
+        name.starts_with('.')
+            || ["_temporary", "_spark_metadata", "_change_data", table_formats::DELTA_LOG].contains(name)
     };
     let is_requested = |name: &str| {
         let mut parts = pattern.split('/').filter(|part| part.starts_with(['.', '_']));

@@ -1,6 +1,7 @@
 //! Columns that are stored in the names of `key=value` directories, as Hive, Spark and Arrow write them.
 
 use crate::storage::is_partition;
+use percent_encoding::percent_decode_str;
 use std::collections::{BTreeSet, HashMap};
 
 /// The value that stands for null.
@@ -49,15 +50,5 @@ pub(super) fn relative_path<'a>(path: &'a str, source: &str) -> &'a str {
 
 /// Decodes escapes such as `%2F`.
 fn unescape(text: &str) -> String {
-    let (mut bytes, mut rest) = (Vec::new(), text.as_bytes());
-    while let [first, others @ ..] = rest {
-        let digit = |index: usize| char::from(*others.get(index)?).to_digit(16);
-        let (byte, length) = match (first, digit(0), digit(1)) {
-            (b'%', Some(high), Some(low)) => ((high * 16 + low) as u8, 3),
-            _ => (*first, 1),
-        };
-        bytes.push(byte);
-        rest = &rest[length..];
-    }
-    String::from_utf8(bytes).unwrap_or_else(|_| text.into())
+    percent_decode_str(text).decode_utf8().unwrap_or(text.into()).into_owned()
 }

@@ -92,12 +92,25 @@ fn wildcards_skip_the_directories_of_tools() {
 }
 
 #[test]
-fn a_delta_table_is_rejected_while_it_has_removed_files() {
-    let directory = TestDir::with_files(&[("old.svm", "1 1:1\n"), ("new.svm", "1 1:2\n")]);
-    std::fs::create_dir(directory.path("_delta_log")).unwrap();
-    let commit = [r#"{"add":{"path":"new.svm"}}"#, r#"{"remove":{"path":"old.svm"}}"#].join("\n");
-    std::fs::write(directory.path("_delta_log/1.json"), commit).unwrap();
-    assert_rejected(read(&directory, ""), &["is a Delta Lake table"]);
-    std::fs::remove_file(directory.path("old.svm")).unwrap();
-    assert_eq!(read(&directory, "").unwrap().0.shape.rows, 1);
+fn a_table_is_read_only_if_its_log_confirms_all_files() {
+    const ADD_A: &str = r#"{"add":{"path":"a.svm","deletionVector":null}}"#;
+    const ADD_B: &str = r#"{"add":{"path":"%62.svm"}}"#;
+    const ADD_ABSENT: &str = r#"{"add":{"path":"c.svm"}}"#;
+    const DELETE_ROWS: &str = r#"{"add":{"path":"b.svm","deletionVector":{}}}"#;
+    const REMOVE_B: &str = r#"{"remove":{"path":"b.svm"}}"#;
+    let read_table = |log: &str, commits: &[&[&str]]| {
+        let directory = TestDir::with_files(&[("a.svm", "1 1:1\n"), ("b.svm", "1 1:2\n")]);
+        std::fs::create_dir(directory.path(log)).unwrap();
+        for (version, actions) in commits.iter().enumerate() {
+            directory.write(&format!("{log}/{version:020}.json"), actions.join("\n").as_bytes());
+        }
+        read(&directory, "")
+    };
+    let restored = read_table("_delta_log", &[&[ADD_A, DELETE_ROWS], &[ADD_B, REMOVE_B]]);
+    assert_eq!(restored.unwrap().0.shape.rows, 2);
+    for last in [&[REMOVE_B][..], &[REMOVE_B, ADD_ABSENT], &[DELETE_ROWS, REMOVE_B], &[ADD_ABSENT]] {
+        assert_rejected(read_table("_delta_log", &[&[ADD_A, ADD_B], last]), &["is a Delta Lake table"]);
+    }
+    assert_rejected(read_table("_delta_log", &[&[ADD_A]]), &["is a Delta Lake table"]);
+    assert_rejected(read_table(".hoodie", &[]), &["is a Hudi table"]);
 }

@@ -1,6 +1,6 @@
 //! The objects that a prefix or a glob pattern selects.
 
-use super::{Metadata, delta_lake, is_in_internal_directory, is_metadata, is_partition, pins};
+use super::{Metadata, is_in_internal_directory, is_metadata, is_partition, pins, table_formats};
 use dunlin_error::{Error, Result};
 use dunlin_store::bucket::{Bucket, Listing};
 use glob::{MatchOptions, Pattern};
@@ -53,17 +53,29 @@ fn list(source: &str, bucket: &Bucket, prefix: &str, is_recursive: bool) -> Resu
 
 fn list_prefix(source: &str, bucket: &Bucket, directory: &str) -> Result<Objects> {
     let prefix = if directory.is_empty() { String::new() } else { format!("{directory}/") };
+    reject_partition_of_table(source, bucket, directory)?;
     let mut objects = Vec::new();
     for (key, metadata) in list(source, bucket, &prefix, true)?.objects {
         let Some(relative) = key.strip_prefix(&prefix) else { continue };
-        if relative.split('/').next() == Some(delta_lake::LOG_DIRECTORY) {
-            return Err(delta_lake::unsupported(source)); // Reading the log would take a request for each commit.
-        }
+        // Reading the log would take a request for each commit.
+        table_formats::reject_log(source, relative.split('/').next().unwrap_or_default())?;
         if is_data(source, bucket, &key, prefix.len())? {
             objects.push((key, metadata));
         }
     }
     Ok(objects)
+}
+
+/// Rejects a `key=value` directory of a Delta Lake or Hudi table.
+fn reject_partition_of_table(source: &str, bucket: &Bucket, directory: &str) -> Result<()> {
+    let root = table_formats::table_root(directory.as_ref());
+    if root == directory {
+        return Ok(());
+    }
+    // The credentials may cover only the partition.
+    let Ok(listing) = bucket.list(&root.join("").to_string_lossy(), false) else { return Ok(()) };
+    let mut names = listing.directories.iter().filter_map(|path| path.rsplit('/').next());
+    names.try_for_each(|name| table_formats::reject_log(source, name))
 }
 
 /// Lists the objects that match `pattern` or are in a `key=value` directory that matches it.

@@ -116,6 +116,7 @@ fn prefixes_and_patterns_select_data_files() {
     assert_error(expand("d2"), &["subdirectories such as old", &store.url("d2/**/*.csv")]);
     store.put("table/_delta_log/0.json", "{}");
     assert_error(expand("table"), &["is a Delta Lake table"]);
+    assert_error(expand("table/year=1/day=2"), &["is a Delta Lake table"]);
     assert_error(expand("text"), &["only for Parquet and Arrow files"]);
     assert_error(expand("d2/*"), &["subdirectories such as old"]);
     assert_error(expand("d/*.tsv"), &["no objects match"]);
