@@ -70,17 +70,27 @@ impl Isa {
     }
 }
 
-static LIMIT: OnceLock<Isa> = OnceLock::new();
+static LIMIT: OnceLock<Option<Isa>> = OnceLock::new();
 
 /// Caps the level for this process. Returns false if the cap was already set or the level already selected.
 pub fn limit(limit: Isa) -> bool {
-    LIMIT.set(limit).is_ok()
+    LIMIT.set(Some(limit)).is_ok()
 }
 
 /// Returns the level that kernels use: the fastest one, or the highest that [`limit`] allows.
 pub fn level() -> Isa {
     static LEVEL: OnceLock<Isa> = OnceLock::new();
-    *LEVEL.get_or_init(|| Isa::detected().min(*LIMIT.get_or_init(Isa::fastest)))
+    *LEVEL.get_or_init(|| limited_or(Isa::fastest()))
+}
+
+/// Returns the level for work that consists mostly of matrix products: the highest that [`limit`] allows. Such work
+/// gains more from AVX-512 than it loses if the CPU downclocks.
+pub fn matrix_level() -> Isa {
+    limited_or(Isa::detected())
+}
+
+fn limited_or(default: Isa) -> Isa {
+    Isa::detected().min(LIMIT.get_or_init(|| None).unwrap_or(default))
 }
 
 /// A computation compiled for several levels. `run` and the loops it calls must be `#[inline(always)]` so
@@ -100,6 +110,21 @@ pub trait Kernel {
     {
         self.run()
     }
+}
+
+/// Works like [`run`] for a closure, which must be `#[inline(always)]`.
+#[inline(always)]
+pub fn vectorize<T>(compute: impl FnOnce() -> T) -> T {
+    struct Closure<F>(F);
+    impl<T, F: FnOnce() -> T> Kernel for Closure<F> {
+        type Out = T;
+
+        #[inline(always)]
+        fn run(self) -> T {
+            self.0()
+        }
+    }
+    run(Closure(compute))
 }
 
 /// Runs `kernel` at the process's level, capped at AVX2. Use it for auto-vectorized loops, which gain little

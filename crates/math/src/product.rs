@@ -7,9 +7,10 @@
 //! sequentially (Goto and van de Geijn 2008, `Anatomy of high-performance matrix multiplication`). A *line*
 //! is a row of L or a column of R.
 
-use crate::isa::Isa;
+use crate::isa::{self, Isa};
 use crate::simd::{self, Simd};
 use crate::sparse_product::{SparseFactor, TILE_COLUMNS, prefetch_run};
+use dunlin_os::memory::prefetch_at;
 
 /// Block size along the inner dimension. A panel of the right factor then fills half of a 32 KiB L1 cache.
 const DEPTH_BLOCK: usize = 256;
@@ -36,6 +37,8 @@ struct SparsePanel([[f32; TILE_COLUMNS]; SPARSE_DEPTH_BLOCK]);
 #[derive(Clone, Debug, Default)]
 struct PackedMatrix {
     values: Vec<f32>,
+    /// The position of the first panel in `values`, which is aligned so that no load crosses a cache line.
+    start: usize,
     lines: usize,
     depth: usize,
     width: usize,
@@ -46,8 +49,9 @@ impl PackedMatrix {
     /// the length of a line, which is the inner dimension of the product.
     fn pack<const W: usize>(&mut self, values: &[f32], strides: [usize; 2], lines: usize, depth: usize) {
         (self.lines, self.depth, self.width) = (lines, depth, W);
-        self.values.resize(lines.div_ceil(W) * depth * W, 0.0);
-        let panels = self.values.chunks_exact_mut((depth * W).max(1));
+        self.values.resize(lines.div_ceil(W) * depth * W + 15, 0.0);
+        self.start = self.values.as_ptr().align_offset(64).min(15);
+        let panels = self.values[self.start..].chunks_exact_mut((depth * W).max(1));
         for (panel, start) in panels.zip((0..lines).step_by(W)) {
             pack_panel::<W>(
                 panel.as_chunks_mut().0,
@@ -68,6 +72,7 @@ fn pack_panel<const W: usize>(
 ) {
     if line_stride == 1 {
         for (d, row) in rows.iter_mut().enumerate() {
+            prefetch_run(source, (d + 8) * depth_stride, W);
             match source[d * depth_stride..].first_chunk::<W>().filter(|_| count == W) {
                 Some(full) => *row = *full,
                 None => {
@@ -76,17 +81,8 @@ fn pack_panel<const W: usize>(
                 }
             }
         }
-    } else if depth_stride == 1 && count == W && W.is_multiple_of(4) {
-        // Four lines at a time, which needs a quarter of the stores.
-        for first in (0..W).step_by(4) {
-            (first + 8..first + 12)
-                .for_each(|l| prefetch_run(source, l * line_stride, rows.len().min(SPARSE_DEPTH_BLOCK)));
-            let line = |l: usize| &source[(first + l) * line_stride..][..rows.len()];
-            let (a, b, c, d) = (line(0), line(1), line(2), line(3));
-            for (index, row) in rows.iter_mut().enumerate() {
-                row[first..first + 4].copy_from_slice(&[a[index], b[index], c[index], d[index]]);
-            }
-        }
+    } else if depth_stride == 1 && count == W && W.is_multiple_of(8) {
+        simd::run(isa::level().min(Isa::Avx2), Transpose { rows, source, line_stride });
     } else {
         for (block, rows) in rows.chunks_mut(PACK_BLOCK).enumerate() {
             for l in 0..W {
@@ -106,6 +102,42 @@ fn pack_panel<const W: usize>(
                     rows.iter_mut().for_each(|row| row[l] = 0.0);
                 }
             }
+        }
+    }
+}
+
+/// The kernel of [`pack_panel`] for `W` contiguous lines, where `W` is a multiple of 8.
+struct Transpose<'a, const W: usize> {
+    rows: &'a mut [[f32; W]],
+    source: &'a [f32],
+    line_stride: usize,
+}
+
+impl<const W: usize> simd::Kernel for Transpose<'_, W> {
+    type Out = ();
+
+    #[inline(always)]
+    fn run<S: Simd>(self, simd: S) {
+        let Transpose { rows, source, line_stride } = self;
+        let (blocks, rest) = rows.as_chunks_mut::<8>();
+        for group in 0..W / 8 {
+            let mut lines = [&[][..]; 8];
+            for (l, line) in lines.iter_mut().enumerate() {
+                *line = &source[(8 * group + l) * line_stride..].as_chunks::<8>().0[..blocks.len()];
+            }
+            for (index, block) in blocks.iter_mut().enumerate() {
+                let mut tile = [&[0.0; 8]; 8];
+                for (row, line) in tile.iter_mut().zip(lines) {
+                    *row = &line[index];
+                    prefetch_at(*row, 8 * line_stride);
+                }
+                for (row, values) in block.iter_mut().zip(simd.transpose(tile)) {
+                    row.as_chunks_mut().0[group] = values;
+                }
+            }
+        }
+        for (row, d) in rest.iter_mut().zip(8 * blocks.len()..) {
+            *row = std::array::from_fn(|l| source[l * line_stride + d]);
         }
     }
 }
@@ -233,8 +265,8 @@ impl Tiles<'_> {
     fn multiply<S: Simd, const R: usize, const V: usize>(self, simd: S) {
         let Tiles { left, right, out, stride } = self;
         let depth = left.depth;
-        let left_panels = left.values.as_chunks::<R>().0;
-        let right_panels = right.values.as_chunks::<16>().0.as_chunks::<V>().0;
+        let left_panels = left.values[left.start..].as_chunks::<R>().0;
+        let right_panels = right.values[right.start..].as_chunks::<16>().0.as_chunks::<V>().0;
         for depth_start in (0..depth).step_by(DEPTH_BLOCK) {
             let depth_end = (depth_start + DEPTH_BLOCK).min(depth);
             for block in (0..left.lines).step_by(ROW_BLOCK) {
@@ -279,6 +311,7 @@ fn multiply_tile<S: Simd, const R: usize, const V: usize>(
     for r in 0..R {
         let (row, _) = out[r * stride..][..16 * V].as_chunks::<16>();
         for v in 0..V {
+            prefetch_at(&row[v], R * stride); // the next tile
             sums[r][v] = simd.floats(&row[v]);
         }
     }

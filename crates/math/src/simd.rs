@@ -112,6 +112,11 @@ pub trait Simd: Copy {
     /// lane i with `i & step != 0` adds the last lane of the preceding half (Sklansky's network).
     #[doc(alias = "prefix_sum")]
     fn scan(self, floats: Self::Floats) -> (Self::Floats, Self::Floats);
+    /// Returns the transpose of the matrix with these `rows`.
+    #[inline(always)]
+    fn transpose(self, rows: [&[f32; 8]; 8]) -> [[f32; 8]; 8] {
+        std::array::from_fn(|column| rows.map(|row| row[column]))
+    }
     /// Returns the first lane.
     fn first(self, floats: Self::Floats) -> f32;
     /// Sets element `index` of the concatenated vectors.

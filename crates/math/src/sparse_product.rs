@@ -3,7 +3,7 @@
 //! Each element of C is one chain of fused multiply-adds over the nonzero entries of a row of L, in order. If R is
 //! finite, the result equals that of [`Product`](crate::product::Product), except possibly for the sign of a zero.
 
-use crate::isa::Isa;
+use crate::isa::{Isa, vectorize};
 use crate::simd::{self, Simd};
 use dunlin_os::memory::prefetch_slice;
 
@@ -20,6 +20,8 @@ pub struct SparseFactor {
     ends: Vec<usize>,
     /// A buffer for 16 rows of a column-major matrix.
     strip: Vec<[f32; 16]>,
+    /// A buffer for the [`nonzero_masks`] of `strip`.
+    masks: Vec<[u64; 16]>,
 }
 
 impl SparseFactor {
@@ -44,30 +46,70 @@ impl SparseFactor {
         // In a column-major matrix, the elements of a row may all compete for the same cache set.
         let copied_rows = if strides[0] == 1 { rows - rows % 16 } else { 0 };
         let mut strip = std::mem::take(&mut self.strip);
-        for first in (0..copied_rows).step_by(16) {
-            strip.clear();
-            strip.extend(
-                (0..offsets.len()).map(|column| values[first + column * strides[1]..].as_chunks().0[0]),
-            );
-            (0..16).for_each(|row| self.push_row(strip.iter().map(|column| column[row]), offsets));
-        }
-        self.strip = strip;
-        for row in (copied_rows..rows).map(|row| &values[row * strides[0]..]) {
-            match strides[1] {
-                1 => self.push_row(row[..offsets.len()].iter().copied(), offsets),
-                stride => self.push_row((0..offsets.len()).map(|column| row[column * stride]), offsets),
-            }
-        }
+        strip.resize(offsets.len(), [0.0; 16]);
+        let (mut masks, groups) = (std::mem::take(&mut self.masks), offsets.len().div_ceil(64));
+        masks.resize(groups, [0; 16]);
+        vectorize(
+            #[inline(always)]
+            || {
+                for first in (0..copied_rows).step_by(16) {
+                    for (column, copy) in strip.iter_mut().enumerate() {
+                        *copy = values[first + column * strides[1]..].as_chunks().0[0];
+                    }
+                    for (masks, columns) in masks.iter_mut().zip(strip.chunks(64)) {
+                        *masks = nonzero_masks(columns);
+                    }
+                    for row in 0..16 {
+                        self.push_row(
+                            offsets,
+                            #[inline(always)]
+                            |group| masks[group][row],
+                            |column| strip[column][row],
+                        );
+                    }
+                }
+                for row in copied_rows..rows {
+                    let row = &values[row * strides[0]..];
+                    match strides[1] {
+                        1 => self.push_row(
+                            offsets,
+                            #[inline(always)]
+                            |group| nonzero_mask(&row[64 * group..offsets.len()]),
+                            |column| row[column],
+                        ),
+                        stride => self.push_strided_row(row, stride, offsets),
+                    }
+                }
+            },
+        );
+        (self.strip, self.masks) = (strip, masks);
         self
     }
 
+    /// Adds a row, given a bit `mask` of the nonzeros in each group of 64 columns, and the `value` in each column.
     #[inline(always)]
-    fn push_row(&mut self, values: impl Iterator<Item = f32>, offsets: &[usize]) {
+    fn push_row(&mut self, offsets: &[usize], mask: impl Fn(usize) -> u64, value: impl Fn(usize) -> f32) {
+        let mut end = self.ends.last().copied().unwrap_or(0);
+        for group in 0..offsets.len().div_ceil(64) {
+            let mut bits = mask(group);
+            let entries = &mut self.entries[end..][..bits.count_ones() as usize];
+            end += entries.len();
+            for entry in entries {
+                let column = 64 * group + bits.trailing_zeros() as usize;
+                *entry = (offsets[column] as u32, value(column));
+                bits &= bits.wrapping_sub(1);
+            }
+        }
+        self.ends.push(end);
+    }
+
+    #[inline(always)]
+    fn push_strided_row(&mut self, values: &[f32], stride: usize, offsets: &[usize]) {
         let (entries, mut end) = (&mut self.entries[..], self.ends.last().copied().unwrap_or(0));
-        for (value, offset) in values.zip(offsets) {
+        for (column, offset) in offsets.iter().enumerate() {
             // Zeros are unpredictable, so they are overwritten instead of skipped with a branch.
-            entries[end] = (*offset as u32, value);
-            end += usize::from(value.to_bits() << 1 != 0);
+            entries[end] = (*offset as u32, values[column * stride]);
+            end += usize::from(entries[end].1.to_bits() << 1 != 0);
         }
         self.ends.push(end);
     }
@@ -96,6 +138,30 @@ impl SparseFactor {
             simd::run(level, Tile { left: self, right, columns, out, stride });
         }
     }
+}
+
+/// Returns a bit mask of the nonzeros among the first 64 `values`.
+#[inline(always)]
+fn nonzero_mask(values: &[f32]) -> u64 {
+    let mut halves = [0u32; 2];
+    for (half, values) in halves.iter_mut().zip(values.chunks(32)) {
+        for (value, bit) in values.iter().zip(0u32..32) {
+            *half |= u32::from(*value != 0.0) << bit;
+        }
+    }
+    u64::from(halves[0]) | u64::from(halves[1]) << 32
+}
+
+/// Returns the [`nonzero_mask`] of each of the 16 rows that have these `columns`.
+#[inline(always)]
+fn nonzero_masks(columns: &[[f32; 16]]) -> [u64; 16] {
+    let mut masks = [0u64; 16];
+    for column in columns.iter().rev() {
+        for row in 0..16 {
+            masks[row] = masks[row] << 1 | u64::from(column[row] != 0.0);
+        }
+    }
+    masks
 }
 
 /// The product for up to [`TILE_COLUMNS`] columns.

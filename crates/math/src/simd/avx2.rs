@@ -151,6 +151,34 @@ impl Simd for Avx2 {
         self.half_at_most(a[0], value) | self.half_at_most(a[1], value) << 8
     }
     #[inline(always)]
+    fn transpose(self, rows: [&[f32; 8]; 8]) -> [[f32; 8]; 8] {
+        let mut columns = [[0.0; 8]; 8];
+        // Each half of a register transposes one 4 × 4 block.
+        for first in [0, 4] {
+            with_features!({
+                let mut quads = [_mm256_setzero_ps(); 4];
+                for row in 0..4 {
+                    quads[row] =
+                        _mm256_loadu2_m128(rows[row + 4][first..].as_ptr(), rows[row][first..].as_ptr());
+                }
+                let [a, b, c, d] = quads;
+                let (low_ab, low_cd) = (_mm256_unpacklo_ps(a, b), _mm256_unpacklo_ps(c, d));
+                let (high_ab, high_cd) = (_mm256_unpackhi_ps(a, b), _mm256_unpackhi_ps(c, d));
+                for (column, ab, cd) in [(first, low_ab, low_cd), (first + 2, high_ab, high_cd)] {
+                    _mm256_storeu_ps(
+                        columns[column].as_mut_ptr(),
+                        _mm256_shuffle_ps::<0b01_00_01_00>(ab, cd),
+                    );
+                    _mm256_storeu_ps(
+                        columns[column + 1].as_mut_ptr(),
+                        _mm256_shuffle_ps::<0b11_10_11_10>(ab, cd),
+                    );
+                }
+            });
+        }
+        columns
+    }
+    #[inline(always)]
     fn scan(self, floats: [__m256; 2]) -> ([__m256; 2], [__m256; 2]) {
         let (low, high) = (self.scan_groups_of_four(floats[0]), self.scan_groups_of_four(floats[1]));
         // Broadcast the last lane of each group of four. Steps 4 and 8 add them in the order of Sklansky's

@@ -13,7 +13,7 @@ pub(crate) struct Workspace {
 
 impl Workspace {
     pub(super) fn new() -> Workspace {
-        Workspace { product: Product::new(dunlin_math::isa::level()), unfolded: Vec::new() }
+        Workspace { product: Product::new(dunlin_math::isa::matrix_level()), unfolded: Vec::new() }
     }
 }
 

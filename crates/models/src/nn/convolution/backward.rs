@@ -71,7 +71,7 @@ impl Convolution {
             }
             grads.set(grad_output, [self.positions(), 1], self.outputs, &windows);
             grads.add_row_sums(grad_bias);
-            grads.add_product(isa::level(), &strips, padded_len, &mut sums, padded_len);
+            grads.add_product(isa::matrix_level(), &strips, padded_len, &mut sums, padded_len);
         }
         let order = self.kernel_order();
         for (sums, kernel) in sums.chunks_exact(padded_len).zip(grad_weights.chunks_exact_mut(order.len())) {
@@ -94,7 +94,7 @@ impl Convolution {
             for position in (0..self.positions()).rev() {
                 window.fill(0.0);
                 grads.set(&grad_output[position..], [1, self.positions()], 1, &kernels);
-                grads.add_product(isa::level(), &weights, padded_len, &mut window, padded_len);
+                grads.add_product(isa::matrix_level(), &weights, padded_len, &mut window, padded_len);
                 let (y, x) = (position / out.width, position % out.width);
                 for (x, values) in (x..x + self.kernel_size).zip(window.chunks_exact(run)) {
                     accumulate(&mut reversed[(x * height + y) * channels..][..run], values);
