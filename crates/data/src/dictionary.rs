@@ -3,7 +3,7 @@
 use crate::UNKNOWN;
 use crate::collective::{Indexer, Keys, malformed_message};
 use dunlin_error::Result;
-use dunlin_os::memory::{prefetch, vec_to_fill};
+use dunlin_os::memory::{prefetch, prefetch_at, vec_to_fill};
 use foldhash::fast::RandomState;
 use serde::{Deserialize, Serialize};
 use std::hash::BuildHasher;
@@ -117,7 +117,10 @@ impl Entries {
     #[inline(always)]
     pub(crate) fn value(&self, index: usize) -> &str {
         let start = index.checked_sub(1).map_or(0, |previous| self.ends[previous]);
-        self.text.get(start..self.ends[index]).unwrap_or_default()
+        // `str::get` is too large to be inlined.
+        let value =
+            self.text.split_at_checked(self.ends[index]).and_then(|(text, _)| text.split_at_checked(start));
+        value.map_or("", |(_, value)| value)
     }
 
     /// Returns the column and the value of each entry.
@@ -236,9 +239,41 @@ impl Dictionary {
         prefetch(&table.slots[table.first_position(hash(&self.hasher, prefix(value), value))..]);
     }
 
+    /// Works like [`Dictionary::prefetch`] for a value that may well be absent. Its lookup often probes the next cache
+    /// line too.
+    #[inline(always)]
+    pub(crate) fn prefetch_absent(&self, column: usize, value: &[u8]) {
+        const SLOTS_PER_CACHE_LINE: usize = 4;
+        let table = &self.tables[column];
+        let position = table.first_position(hash(&self.hasher, prefix(value), value));
+        prefetch_at(&table.slots, position);
+        prefetch_at(&table.slots, position + SLOTS_PER_CACHE_LINE - 1);
+    }
+
     #[inline(always)]
     pub(crate) fn get(&self, column: usize, value: &[u8]) -> Option<u32> {
         self.find(column, value).ok()
+    }
+
+    /// Sets `indices` to the index of each of the `values`, or to [`UNKNOWN`].
+    pub(crate) fn get_all<'v>(
+        &self,
+        column: usize,
+        mut values: impl Iterator<Item = &'v [u8]>,
+        indices: &mut [u32],
+    ) {
+        // Whether a value is found is unpredictable, and each misprediction would delay the next prefetches.
+        const GROUP: usize = 64;
+        let mut group = [&[][..]; GROUP];
+        for indices in indices.chunks_mut(GROUP) {
+            for (copy, value) in group.iter_mut().zip(&mut values) {
+                self.prefetch_absent(column, value);
+                *copy = value;
+            }
+            for (index, value) in indices.iter_mut().zip(&group) {
+                *index = self.get(column, value).unwrap_or(UNKNOWN);
+            }
+        }
     }
 
     /// Returns the index of `value`, or the slot at which to [insert](Dictionary::insert) it.
@@ -304,7 +339,7 @@ impl Indexer for Dictionary {
         keys.check(self.tables.len())?;
         let insert = |((column, value), upcoming): ((usize, &str), Option<(usize, &str)>)| {
             if let Some((column, value)) = upcoming {
-                self.prefetch(column, value.as_bytes());
+                self.prefetch_absent(column, value.as_bytes());
             }
             self.get_or_insert(column, value)
         };

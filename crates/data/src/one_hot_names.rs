@@ -96,9 +96,7 @@ impl<'a> OneHotNames<'a> {
         for name in columns {
             json.value(name)?.raw(",");
         }
-        for (column, value) in values.iter() {
-            json.string([&categories[column].column, "=", value], needs_no_escaping)?.raw(",");
-        }
+        json.feature_names(categories, values, needs_no_escaping)?;
         json.end_list().raw(",\"classes\":").value(classes)?.raw(",\"first_column\":").value(first_column)?;
         json.raw(",\"far_columns\":").value(far_columns)?.raw(",\"label\":").value(label)?;
         json.raw(",\"weight\":").value(weight)?.raw(",\"means\":").value(means)?;
@@ -110,13 +108,7 @@ impl<'a> OneHotNames<'a> {
             for value in named_values {
                 json.value(value)?.raw(",");
             }
-            for index in indices.into_iter().map(|index| index as usize) {
-                json.raw("[")
-                    .string([values.value(index)], needs_no_escaping)?
-                    .raw(",")
-                    .value(&(columns.len() + index))?
-                    .raw("],");
-            }
+            json.values_with_features(values, &indices, columns.len(), needs_no_escaping)?;
             json.end_list().raw("},");
         }
         json.end_list().raw(",\"schema\":").value(schema)?.raw("}").flush()
@@ -175,6 +167,45 @@ impl<'a> JsonWriter<'a> {
         }
         self.flush_if_full()?;
         Ok(parts.into_iter().fold(self.raw("\""), JsonWriter::raw).raw("\""))
+    }
+
+    /// Writes the list element `column=value` for each of the `values`.
+    #[inline(never)]
+    fn feature_names(
+        &mut self,
+        categories: &[Category],
+        values: &Entries,
+        needs_no_escaping: bool,
+    ) -> io::Result<()> {
+        for (column, value) in values.iter() {
+            self.string([&categories[column].column, "=", value], needs_no_escaping)?.raw(",");
+        }
+        Ok(())
+    }
+
+    /// Writes the list element `[value, feature]` for the `values` at `indices`. Features are numbered from `first`.
+    #[inline(never)]
+    fn values_with_features(
+        &mut self,
+        values: &Entries,
+        indices: &[u32],
+        first: usize,
+        needs_no_escaping: bool,
+    ) -> io::Result<()> {
+        // The values of a column are scattered. Collecting several at once overlaps their cache misses.
+        const GROUP: usize = 64;
+        let mut texts = [""; GROUP];
+        for indices in indices.chunks(GROUP) {
+            texts.iter_mut().zip(indices).for_each(|(text, index)| *text = values.value(*index as usize));
+            for (text, index) in texts.iter().zip(indices) {
+                self.raw("[")
+                    .string([text], needs_no_escaping)?
+                    .raw(",")
+                    .value(&(first + *index as usize))?
+                    .raw("],");
+            }
+        }
+        Ok(())
     }
 
     /// Closes a list whose elements were each followed by a comma.

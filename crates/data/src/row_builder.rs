@@ -17,6 +17,7 @@ use super::{Contents, Data, DenseRows, Names, Notes, ReadOptions, Reader, Scratc
 pub use class_weights::ClassWeights;
 use dense_prefix::DensePrefix;
 use dunlin_error::Result;
+use dunlin_math::reduce::add_squares;
 use dunlin_os::memory::vec_to_fill;
 pub(crate) use finish::finish_splits;
 pub use labels::LabelKind;
@@ -351,9 +352,8 @@ impl RowBuilder {
     /// Removes the entries of `rows` other than the one-hot features, and appends their columns and values to `out`.
     fn take_entries(&mut self, rows: Range<usize>, out: &mut SparseRows) -> Result<()> {
         let first_sparse = self.dense.rows.clamp(rows.start, rows.end);
-        for length in &self.lengths[rows.start..first_sparse] {
-            self.dense.take_sparse_row(*length as usize, out)?;
-        }
+        let dense = rows.start..first_sparse;
+        self.dense.take_sparse(dense.len(), self.count_entries(dense), out)?;
         let count = self.count_entries(first_sparse..rows.end);
         self.columns.take_into(count, &mut out.columns)?;
         self.values.take_into(count, &mut out.values)
@@ -399,7 +399,7 @@ fn sum_of_nonzero_squares(values: &[f32]) -> f64 {
     const GROUP: usize = 256;
     let (mut sums, mut nonzeros, mut total) = ([0.0; 8], [0.0; GROUP], 0);
     for mut group in values.chunks(GROUP) {
-        if group.contains(&0.0) {
+        if has_zero(group) {
             let mut count = 0;
             for value in group {
                 nonzeros[count] = *value;
@@ -416,15 +416,10 @@ fn sum_of_nonzero_squares(values: &[f32]) -> f64 {
     sums.iter().sum()
 }
 
-/// Adds the square of value i to `sums[i % 8]`. Independent accumulators allow vectorization.
-fn add_squares(mut sums: [f64; 8], values: &[f32]) -> [f64; 8] {
-    let mut add = |values: &[f32]| {
-        sums.iter_mut().zip(values).for_each(|(sum, value)| *sum += f64::from(*value) * f64::from(*value));
-    };
-    let (chunks, rest) = values.as_chunks::<8>();
-    chunks.iter().for_each(|chunk| add(chunk));
-    add(rest);
-    sums
+/// Works like `contains`, but without an early exit, which would prevent vectorization.
+#[inline]
+fn has_zero(values: &[f32]) -> bool {
+    values.iter().fold(0, |any, value| any | u32::from(*value == 0.0)) != 0
 }
 
 /// Converts row lengths to CSR offsets. [`partition_rows`](super::partition::partition_rows) ensures that a block's offsets fit in a `u32`.

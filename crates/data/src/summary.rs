@@ -2,6 +2,7 @@
 
 use super::messages::with_separators;
 use super::{Contents, Data, Kind, Notes, UNKNOWN};
+use dunlin_math::reduce::sum_min_max;
 use dunlin_text::{DetectedEncoding, EncodingSource};
 use serde::{Deserialize, Serialize};
 use std::fmt;
@@ -175,7 +176,9 @@ impl Accumulator {
                 self.unknown += pairs.filter(|(user, item)| **user == UNKNOWN || **item == UNKNOWN).count();
                 self.add_values(&ratings.ratings);
             }
-            Contents::Documents(documents) => self.add_values(&documents.counts),
+            Contents::Documents(documents) => {
+                documents.counts.iter().for_each(|count| self.add_totals(1, [f64::from(*count); 3]))
+            }
         }
     }
 
@@ -190,25 +193,17 @@ impl Accumulator {
         }
     }
 
-    fn add_values<T: Copy + Into<f64>>(&mut self, values: &[T]) {
-        // Independent accumulators let the compiler vectorize the loop.
-        const WIDTH: usize = 4;
-        let (mut sums, mut lows, mut highs) =
-            ([0.0; WIDTH], [f64::INFINITY; WIDTH], [f64::NEG_INFINITY; WIDTH]);
-        let mut add = |values: &[T]| {
-            for (index, value) in values.iter().map(|value| (*value).into()).enumerate() {
-                sums[index] += value;
-                lows[index] = if value < lows[index] { value } else { lows[index] };
-                highs[index] = if value > highs[index] { value } else { highs[index] };
-            }
-        };
-        let (chunks, rest) = values.as_chunks::<WIDTH>();
-        chunks.iter().for_each(|chunk| add(chunk));
-        add(rest);
-        self.nonzeros += values.len();
-        self.sum += sums.iter().sum::<f64>();
-        self.smallest = lows.into_iter().take(values.len()).chain(self.smallest).reduce(f64::min);
-        self.largest = highs.into_iter().take(values.len()).chain(self.largest).reduce(f64::max);
+    fn add_values(&mut self, values: &[f32]) {
+        self.add_totals(values.len(), sum_min_max(values));
+    }
+
+    fn add_totals(&mut self, count: usize, [sum, min, max]: [f64; 3]) {
+        if count > 0 {
+            self.nonzeros += count;
+            self.sum += sum;
+            self.smallest = Some(self.smallest.map_or(min, |smallest| smallest.min(min)));
+            self.largest = Some(self.largest.map_or(max, |largest| largest.max(max)));
+        }
     }
 }
 

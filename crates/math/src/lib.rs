@@ -12,5 +12,6 @@ pub mod float_compression;
 pub mod isa;
 pub mod loops;
 pub mod product;
+pub mod reduce;
 pub mod simd;
 pub mod sparse_product;

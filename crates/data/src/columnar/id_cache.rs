@@ -2,6 +2,7 @@
 
 use super::values::{Scalars, Values};
 use crate::UNKNOWN;
+use crate::dictionary::Dictionary;
 use std::rc::Rc;
 
 /// The number of integers that are cached. Each integer has one possible slot.
@@ -14,6 +15,8 @@ pub(crate) struct IdCache {
     dictionary: Option<Rc<Values>>,
     /// The ID of each entry of `dictionary`, or [`UNKNOWN`].
     entries: Vec<u32>,
+    /// The number of entries that [`IdCache::look_up_entries`] has covered.
+    looked_up: usize,
     integers: Vec<(i64, u32)>,
 }
 
@@ -24,7 +27,22 @@ impl IdCache {
             && !self.dictionary.as_ref().is_some_and(|cached| Rc::ptr_eq(cached, &column.values))
         {
             (self.dictionary, self.entries) = (Some(column.values.clone()), vec![UNKNOWN; column.values.len]);
+            self.looked_up = 0;
         }
+    }
+
+    /// Caches the IDs that the next dictionary entries of `column` have in column `index` of `known`. Returns false
+    /// unless `column` has a dictionary of texts.
+    ///
+    /// It looks up one entry per row. That covers the batch if the entries are in order of first appearance, and bounds
+    /// the cost if most are unused, as when pandas repeats all categories in each row group.
+    pub(crate) fn look_up_entries(&mut self, column: &Scalars, known: &Dictionary, index: usize) -> bool {
+        let Some(rows) = column.indices.as_ref().filter(|_| column.is_dictionary) else { return false };
+        let next = self.looked_up..self.entries.len().min(self.looked_up + rows.len());
+        let Some(texts) = column.values.stored_texts(next.clone()) else { return false };
+        self.looked_up = next.end;
+        known.get_all(index, texts.map(<[u8]>::trim_ascii), &mut self.entries[next]);
+        true
     }
 
     /// Returns the ID of the value in `row`, or [`UNKNOWN`] if it is not cached.
@@ -45,10 +63,13 @@ impl IdCache {
     /// Returns [`IdCache::get`] for each of the `rows` of a batch.
     pub(crate) fn get_all(&self, column: &Scalars, rows: usize) -> Vec<u32> {
         match &column.indices {
-            Some(indices) if column.is_dictionary => indices
-                .iter()
-                .map(|index| self.entries.get(*index as usize).copied().unwrap_or(UNKNOWN))
-                .collect(),
+            Some(indices) if column.is_dictionary => {
+                let entries = &self.entries[..];
+                indices
+                    .iter()
+                    .map(move |index| entries.get(*index as usize).copied().unwrap_or(UNKNOWN))
+                    .collect()
+            }
             _ => (0..rows).map(|row| self.get(column, row)).collect(),
         }
     }

@@ -4,13 +4,15 @@ use super::file::{catch_panic, decode_error};
 use super::schema::scalar_type;
 use arrow_array::cast::AsArray;
 use arrow_array::types::*;
-use arrow_array::{Array, ArrayRef};
+use arrow_array::{Array, ArrayRef, GenericStringArray, OffsetSizeTrait};
 use arrow_buffer::ScalarBuffer;
 use arrow_schema::{DataType, TimeUnit};
 use chrono::{DateTime, NaiveTime, Timelike};
 use dunlin_error::Result;
 use std::fmt::Write;
+use std::ops::Range;
 use std::rc::Rc;
+use std::sync::Arc;
 
 /// The index in [`Scalars::indices`] of a null value.
 pub(super) const NULL: u32 = u32::MAX;
@@ -152,6 +154,18 @@ impl Values {
         (self.nulls.get(index) != Some(&true)).then(|| &text[start..end])
     }
 
+    /// Returns the bytes of the values in `range`, with any whitespace, if all values are text.
+    pub(super) fn stored_texts(&self, range: Range<usize>) -> Option<impl Iterator<Item = &[u8]>> {
+        match &self.data {
+            TypedValues::Text(text, starts) if self.nulls.is_empty() => Some(
+                starts[range.start..=range.end]
+                    .array_windows()
+                    .map(|[start, end]| &text.as_bytes()[*start..*end]),
+            ),
+            _ => None,
+        }
+    }
+
     /// Returns the values if they are double-precision numbers without nulls.
     pub(super) fn as_doubles(&self) -> Option<&[f64]> {
         match &self.data {
@@ -218,8 +232,8 @@ impl Values {
             Duration(unit) => TypedValues::Doubles(
                 ticks(array).into_iter().map(|ticks| ticks as f64 / ticks_per_second(unit) as f64).collect(),
             ),
-            Utf8 => collect_text(array.as_string::<i32>().iter(), String::push_str),
-            LargeUtf8 => collect_text(array.as_string::<i64>().iter(), String::push_str),
+            Utf8 => copy_text(array.as_string::<i32>()),
+            LargeUtf8 => copy_text(array.as_string::<i64>()),
             Utf8View => collect_text(array.as_string_view().iter(), String::push_str),
             Binary => collect_text(array.as_binary::<i32>().iter(), push_bytes),
             LargeBinary => collect_text(array.as_binary::<i64>().iter(), push_bytes),
@@ -249,6 +263,19 @@ impl Values {
 
 fn convert<T: ArrowPrimitiveType, U: From<T::Native>>(array: &dyn Array) -> Vec<U> {
     array.as_primitive::<T>().values().iter().map(|value| U::from(*value)).collect()
+}
+
+/// Copies the text of all values at once.
+fn copy_text<O: OffsetSizeTrait>(array: &GenericStringArray<O>) -> TypedValues {
+    let offsets = array.value_offsets();
+    let (first, end) = (offsets[0].as_usize(), offsets[array.len()].as_usize());
+    match std::str::from_utf8(&array.value_data()[first..end]) {
+        Ok(text) => {
+            TypedValues::Text(text.into(), offsets.iter().map(|start| start.as_usize() - first).collect())
+        }
+        // The bytes of null values are arbitrary.
+        Err(_) => collect_text(array.iter(), String::push_str),
+    }
 }
 
 fn collect_text<T>(values: impl Iterator<Item = Option<T>>, push: impl Fn(&mut String, T)) -> TypedValues {
@@ -329,7 +356,7 @@ fn push_time(text: &mut String, time: NaiveTime) {
 pub(crate) struct Scalars {
     pub(super) values: Rc<Values>,
     /// The index in `values` of each row, or [`NULL`]. `None` if there is one value per row.
-    pub(super) indices: Option<Vec<u32>>,
+    pub(super) indices: Option<ScalarBuffer<u32>>,
     /// Whether `values` is a dictionary that the rows refer to. Later batches may use the same dictionary.
     pub(super) is_dictionary: bool,
 }
@@ -348,7 +375,12 @@ impl Scalars {
             });
         };
         let values = match dictionary {
-            Some((cached, values)) if cached.to_data().ptr_eq(&encoded.values().to_data()) => values.clone(),
+            Some((cached, values))
+                if Arc::ptr_eq(cached, encoded.values())
+                    || cached.to_data().ptr_eq(&encoded.values().to_data()) =>
+            {
+                values.clone()
+            }
             _ => dictionary
                 .insert((encoded.values().clone(), Values::decode(encoded.values())?.into()))
                 .1
@@ -356,7 +388,7 @@ impl Scalars {
         };
         let indices = match encoded.keys().as_primitive_opt::<Int32Type>() {
             // The Parquet decoder always returns keys of this type.
-            Some(keys) if keys.null_count() == 0 => keys.values().iter().map(|key| *key as u32).collect(),
+            Some(keys) if keys.null_count() == 0 => keys.values().inner().clone().into(),
             _ => {
                 let keys = Values::decode(encoded.keys())?;
                 (0..keys.len).map(|row| keys.get(row).integer().map_or(NULL, |key| key as u32)).collect()
@@ -372,7 +404,7 @@ impl Scalars {
 
     /// Creates a column whose `rows` all have the first of the `values`.
     pub(super) fn constant(values: &Rc<Values>, rows: usize) -> Scalars {
-        Scalars { values: values.clone(), indices: Some(vec![0; rows]), is_dictionary: true }
+        Scalars { values: values.clone(), indices: Some(vec![0; rows].into()), is_dictionary: true }
     }
 
     pub(crate) fn is_numeric(&self) -> bool {

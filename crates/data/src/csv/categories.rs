@@ -86,6 +86,11 @@ impl Encoder {
         self.hashing.is_none()
     }
 
+    /// Returns the values that have occurred, unless values are hashed.
+    pub(super) fn dictionary(&self) -> Option<&Dictionary> {
+        self.has_dictionary().then_some(&self.dictionary)
+    }
+
     /// Starts to load the memory that a lookup of `value` will read.
     #[inline(always)]
     pub(super) fn prefetch(&self, column: usize, value: &[u8]) {

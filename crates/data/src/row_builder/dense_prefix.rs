@@ -1,12 +1,16 @@
 //! The numeric features of a table's first rows, stored with their zeros and without column indices. The prefix ends
 //! once sparse storage would be smaller, which for most tables is never.
 
+use crate::collective::malformed_message;
 use crate::partition::ChunkQueue;
 use crate::{Scratch, SparseRows};
 use dunlin_error::Result;
+use dunlin_math::reduce::add_column_sums;
 
 /// The number by which the zeros may exceed the nonzeros, so that a few sparse rows do not end the prefix.
 const MAX_EXCESS_ZEROS: usize = 1 << 14;
+/// The number of values that are converted to sparse rows at a time.
+const BATCH_VALUES: usize = 1 << 11;
 
 #[derive(Debug, Default)]
 pub(super) struct DensePrefix {
@@ -48,39 +52,39 @@ impl DensePrefix {
 
     /// Implements [`RowBuilder::add_column_sums`](super::RowBuilder::add_column_sums).
     pub(super) fn add_column_sums(&self, sums: &mut [f64], missing: &mut [u64]) -> Result<()> {
-        let mut column = 0;
+        // The totals so far may come from another rank.
+        let totals = sums.get_mut(..self.width).zip(missing.get_mut(..self.width));
+        let ((sums, missing), mut column) = (totals.ok_or_else(malformed_message)?, 0);
         for chunk in self.values.chunks() {
             let chunk = chunk?;
-            let mut rest = &chunk[..];
-            while !rest.is_empty() {
-                let values;
-                (values, rest) = rest.split_at(rest.len().min(self.width - column));
-                let totals = sums.iter_mut().zip(&mut *missing).skip(column);
-                for ((sum, missing), value) in totals.zip(values) {
-                    *sum += f64::from(if value.is_nan() { 0.0 } else { *value });
-                    *missing += u64::from(value.is_nan());
-                }
-                column = if column + values.len() == self.width { 0 } else { column + values.len() };
-            }
+            let (row_end, rows) = chunk.split_at(chunk.len().min(self.width - column));
+            add_column_sums(row_end, &mut sums[column..], &mut missing[column..]);
+            add_column_sums(rows, sums, missing);
+            column = (column + chunk.len()) % self.width.max(1);
         }
         Ok(())
     }
 
-    /// Removes the next row, which has this number of `nonzeros`, and appends their columns and values to `out`.
-    pub(super) fn take_sparse_row(&mut self, nonzeros: usize, out: &mut SparseRows) -> Result<()> {
-        self.buffer.clear();
-        self.values.take_into(self.width, &mut self.buffer)?;
+    /// Removes the next `rows`, which have this number of `nonzeros`, and appends their columns and values to `out`.
+    pub(super) fn take_sparse(&mut self, rows: usize, nonzeros: usize, out: &mut SparseRows) -> Result<()> {
         let start = out.values.len();
         out.columns.resize(start + nonzeros, 0);
         out.values.resize(start + nonzeros, 0.0);
-        let (columns, values, mut count) = (&mut out.columns[start..], &mut out.values[start..], 0);
-        // Zeros are unpredictable, so they are overwritten instead of skipped with a branch.
-        for (column, value) in self.buffer.iter().enumerate() {
-            if count == nonzeros {
-                break;
+        let (columns, values) = (&mut out.columns[start..][..nonzeros], &mut out.values[start..][..nonzeros]);
+        let (batch_rows, mut count) = (BATCH_VALUES.div_ceil(self.width.max(1)), 0);
+        for first in (0..rows).step_by(batch_rows) {
+            self.buffer.clear();
+            self.values.take_into(batch_rows.min(rows - first) * self.width, &mut self.buffer)?;
+            for row in self.buffer.chunks_exact(self.width) {
+                // Zeros are unpredictable, so they are overwritten instead of skipped with a branch.
+                for (value, column) in row.iter().zip(0..) {
+                    if count >= nonzeros {
+                        break;
+                    }
+                    (columns[count], values[count]) = (column, *value);
+                    count += usize::from(value.to_bits() != 0);
+                }
             }
-            (columns[count], values[count]) = (column as u32, *value);
-            count += usize::from(*value != 0.0);
         }
         Ok(())
     }

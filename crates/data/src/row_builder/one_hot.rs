@@ -98,52 +98,58 @@ impl Kernel for JoinRows<'_> {
             features: mut rest,
             out: SparseRows { offsets, columns, values, .. },
         } = self;
+        let mut end = columns.len();
+        columns.resize(end + numeric.columns.len() + rest.len(), 0);
+        values.resize(columns.len(), 1.0);
         for (bounds, count) in numeric.offsets.windows(2).zip(counts) {
-            let entries = bounds[0] as usize..bounds[1] as usize;
-            columns.extend_from_slice(&numeric.columns[entries.clone()]);
-            values.extend_from_slice(&numeric.values[entries]);
-            let features = rest.split_off_mut(..*count as usize).unwrap_or_default();
-            if sort_distinct(features) && features.last() != Some(&UNKNOWN) {
-                columns.extend_from_slice(features);
-                values.resize(columns.len(), 1.0);
+            let (entries, count) = (bounds[0] as usize..bounds[1] as usize, *count as usize);
+            columns[end..][..entries.len()].copy_from_slice(&numeric.columns[entries.clone()]);
+            values[end..][..entries.len()].copy_from_slice(&numeric.values[entries.clone()]);
+            end += entries.len();
+            let is_complete =
+                sort_distinct(rest, &mut columns[end..][..count]) && columns[end + count - 1] != UNKNOWN;
+            let features = rest.split_off_mut(..count).unwrap_or_default();
+            if is_complete {
+                end += count;
             } else {
+                features.sort_unstable();
                 for equal in features.chunk_by(u32::eq).filter(|equal| equal[0] != UNKNOWN) {
-                    columns.push(equal[0]);
-                    values.push(equal.len() as f32);
+                    (columns[end], values[end]) = (equal[0], equal.len() as f32);
+                    end += 1;
                 }
             }
-            offsets.push(columns.len() as u32);
+            offsets.push(end as u32);
         }
+        columns.truncate(end);
+        values.truncate(end);
     }
 }
 
-/// Sorts `features` and returns whether they are distinct.
+/// Fills `sorted` with as many of the first `features`, in ascending order. Returns false, and leaves it unspecified,
+/// if they are not distinct or the lengths do not suit this method.
 ///
-/// A short list is sorted by counting, for each feature, how many others are smaller. This is vectorized and
-/// has no branches to mispredict, which makes it several times as fast as a comparison sort.
+/// It counts, for each feature, how many others are smaller. This is vectorized and has no branches to mispredict,
+/// which makes it several times as fast as a comparison sort.
 #[inline(always)]
-fn sort_distinct(features: &mut [u32]) -> bool {
+fn sort_distinct(features: &[u32], sorted: &mut [u32]) -> bool {
     const MAX_COUNTED: usize = 32;
-    if (8..=MAX_COUNTED).contains(&features.len()) {
-        // AVX2 compares only signed integers. Flipping the sign bit keeps the order.
-        let signed = |feature: u32| (feature ^ 1 << 31).cast_signed();
-        let (count, mut padded) = (features.len(), [0; MAX_COUNTED]);
-        padded[..count].copy_from_slice(features);
-        let (keys, mut positions) = (padded.map(signed), [0u32; MAX_COUNTED]);
-        for other in &keys[..count] {
-            positions.iter_mut().zip(&keys).for_each(|(position, key)| *position += u32::from(other < key));
-        }
-        // Equal features get the same position, which lowers the sum. Nothing is smaller than the padding.
-        if positions.iter().sum::<u32>() as usize == count * (count - 1) / 2 {
-            padded
-                .iter()
-                .zip(&positions[..count])
-                .for_each(|(feature, position)| features[*position as usize] = *feature);
-            return true;
-        }
+    let (Some(window), count @ 8..=MAX_COUNTED) = (features.first_chunk::<MAX_COUNTED>(), sorted.len())
+    else {
+        return false;
+    };
+    // AVX2 compares only signed integers. Flipping the sign bit keeps the order.
+    let (mut keys, mut positions) = ([0; MAX_COUNTED], [0u32; MAX_COUNTED]);
+    keys.iter_mut().zip(window).for_each(|(key, feature)| *key = (feature ^ 1 << 31).cast_signed());
+    for other in &keys[..count] {
+        positions.iter_mut().zip(&keys).for_each(|(position, key)| *position += u32::from(other < key));
     }
-    features.sort_unstable();
-    features.is_sorted_by(|left, right| left < right)
+    let mut sum = 0;
+    for (feature, position) in window.iter().zip(&positions[..count]) {
+        sorted[*position as usize] = *feature;
+        sum += *position as usize;
+    }
+    // Equal features get the same position, which lowers the sum.
+    sum == count * (count - 1) / 2
 }
 
 #[inline(always)]
@@ -154,19 +160,30 @@ fn feature(features: &[u32], id: u32) -> u32 {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use std::collections::BTreeMap;
 
     #[test]
-    fn sorting_matches_the_standard_library() {
+    fn joined_rows_have_sorted_features_with_their_counts() {
+        const ROWS: u32 = 2000;
         let mut rng = dunlin_rng::stream(1, "one-hot sort", &[]);
-        for _ in 0..2000 {
+        let empty = || SparseRows { offsets: vec![0], ..SparseRows::default() };
+        let (mut one_hot, mut numeric, mut expected, mut actual) =
+            (OneHot::default(), empty(), empty(), empty());
+        for _ in 0..ROWS {
             let (length, spread) = (rng.below(40), [30, 1000, 1 << 20][rng.below(3)]);
-            let base = [0, UNKNOWN - (spread - 1)][rng.below(2)];
-            let mut features: Vec<u32> =
-                (0..length).map(|_| base + rng.below(spread as usize) as u32).collect();
-            let mut expected = features.clone();
-            expected.sort_unstable();
-            let are_distinct = expected.windows(2).all(|pair| pair[0] != pair[1]);
-            assert_eq!((sort_distinct(&mut features), features), (are_distinct, expected));
+            let base = [3, UNKNOWN - (spread - 1)][rng.below(2)];
+            let ids: Vec<u32> = (0..length).map(|_| base + rng.below(spread as usize) as u32).collect();
+            one_hot.push_row(&ids);
+            let numbers: BTreeMap<u32, f32> = (0..rng.below(4) as u32).map(|column| (column, 0.5)).collect();
+            let mut all = numbers.clone();
+            ids.iter().filter(|id| **id != UNKNOWN).for_each(|id| *all.entry(*id).or_default() += 1.0);
+            for (rows, entries) in [(&mut numeric, numbers), (&mut expected, all)] {
+                rows.columns.extend(entries.keys());
+                rows.values.extend(entries.values());
+                rows.offsets.push(rows.columns.len() as u32);
+            }
         }
+        one_hot.append_rows(0..ROWS as usize, &numeric, &mut actual).unwrap();
+        assert!(actual == expected);
     }
 }

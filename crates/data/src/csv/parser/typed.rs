@@ -1,7 +1,8 @@
 //! Parsing of batches of typed columns.
 //!
-//! Valid numbers and known categories are converted a column at a time. The rows are then added in order, and
-//! any other value is formatted and parsed as a field of a CSV file, so that the same rules apply.
+//! Valid numbers and known categories are converted a column at a time, and new categories in row order. The rows
+//! are then added, and any other value is formatted and parsed as a field of a CSV file, so that the same rules
+//! apply.
 
 use super::{Label, ParsedSplit, RowParser};
 use crate::UNKNOWN;
@@ -12,12 +13,12 @@ use crate::dictionary::with_upcoming;
 use crate::messages::excerpt;
 use crate::parse::ParseResult;
 use crate::reader::Purpose;
+use dunlin_math::isa::vectorize;
 use dunlin_os::memory::prefetch_at;
 use dunlin_text::is_missing;
 use std::num::NonZero;
+use std::ops::Range;
 
-/// The number of rows by which new categories are prefetched.
-const PREFETCHED_ROWS: usize = 4;
 /// The number of rows whose category IDs fill one cache line.
 const ROWS_PER_CACHE_LINE: usize = 16;
 
@@ -75,13 +76,52 @@ impl<'p> PreparedBatch<'p> {
     /// Returns the indices of the columns that remain to be added to `row`, in order.
     #[inline(always)]
     fn remaining_columns(&self, row: usize) -> impl Iterator<Item = usize> {
-        self.remaining.iter().enumerate().flat_map(move |(group, masks)| {
-            std::iter::successors(NonZero::new(masks[row]), |mask| {
-                NonZero::new(mask.get() & (mask.get() - 1))
-            })
-            .map(move |mask| 32 * group + mask.trailing_zeros() as usize)
-        })
+        self.remaining
+            .iter()
+            .enumerate()
+            .flat_map(move |(group, masks)| set_bits(masks[row]).map(move |bit| 32 * group + bit))
     }
+}
+
+/// Calls `visit` with the position of each [`UNKNOWN`] in `ids`. They are unpredictable, so it finds them in bit masks.
+#[inline(always)]
+fn for_each_unknown(ids: &[u32], mut visit: impl FnMut(usize)) {
+    #[inline(always)]
+    fn mask(ids: &[u32]) -> u32 {
+        ids.iter().enumerate().fold(0, |mask, (bit, id)| mask | u32::from(*id == UNKNOWN) << bit)
+    }
+    let (groups, rest) = ids.as_chunks::<32>();
+    let mut masks = vec![mask(rest); groups.len() + 1];
+    vectorize(
+        #[inline(always)]
+        || {
+            for (bits, group) in masks.iter_mut().zip(groups) {
+                *bits = mask(group);
+            }
+        },
+    );
+    for (group, mask) in masks.into_iter().enumerate() {
+        set_bits(mask).for_each(|bit| visit(32 * group + bit));
+    }
+}
+
+/// Returns the positions of the bits that are set in `mask`, lowest first.
+#[inline(always)]
+fn set_bits(mask: u32) -> impl Iterator<Item = usize> {
+    std::iter::successors(NonZero::new(mask), |mask| NonZero::new(mask.get() & (mask.get() - 1)))
+        .map(|mask| mask.trailing_zeros() as usize)
+}
+
+/// Returns the indices that sort `rows` stably. All of them must be less than `count`.
+fn order_by_row(rows: impl ExactSizeIterator<Item = usize> + Clone, count: usize) -> Vec<usize> {
+    let (mut starts, mut order) = (vec![0; count], vec![0; rows.len()]);
+    rows.clone().for_each(|row| starts[row] += 1);
+    starts.iter_mut().fold(0, |total, start| total + std::mem::replace(start, total));
+    for (index, row) in rows.enumerate() {
+        order[starts[row]] = index;
+        starts[row] += 1;
+    }
+    order
 }
 
 /// The parser of one split.
@@ -95,8 +135,9 @@ pub(in crate::csv) struct BatchParser<'a> {
     dense_features: Vec<u32>,
     /// The value of each feature that a sparse vector omits: zero, minus its origin.
     zeros: Vec<f64>,
-    /// The features that the vectors of the current row have set.
+    /// The features that the vectors of the current row have set one by one, and those that they have set at once.
     vector_features: Vec<u32>,
+    dense_vectors: Vec<Range<usize>>,
     buffer: String,
 }
 
@@ -129,6 +170,7 @@ impl<'a> BatchParser<'a> {
             caches,
             dense_features,
             vector_features: Vec::new(),
+            dense_vectors: Vec::new(),
             buffer: String::new(),
         }
     }
@@ -138,19 +180,16 @@ impl<'a> BatchParser<'a> {
     }
 
     pub(in crate::csv) fn add(&mut self, batch: &Batch) -> Result<(), RowError> {
-        let prepared: Vec<PreparedColumn> =
+        let mut prepared: Vec<PreparedColumn> =
             (0..batch.columns.len()).map(|index| self.prepare(batch, index)).collect();
+        self.encode_new_categories(batch, &mut prepared)?;
         let prepared = PreparedBatch::new(&prepared, batch.rows);
         // Earlier releases skipped rows without values.
         let skips_empty_rows =
             self.parser.reader.legacy_rules && self.parser.reader.purpose != Purpose::Prediction;
-        let has_dictionary = !prepared.categories.is_empty() && self.parser.categories.has_dictionary();
         for row in 0..batch.rows {
             if row % ROWS_PER_CACHE_LINE == 0 {
                 prepared.prefetch_rows(row + 2 * ROWS_PER_CACHE_LINE);
-            }
-            if has_dictionary && row + PREFETCHED_ROWS < batch.rows {
-                self.prefetch_new_categories(batch, &prepared, row + PREFETCHED_ROWS);
             }
             if !(skips_empty_rows && batch.scalars().all(|column| column.get(row) == Cell::Null)) {
                 self.add_row(batch, &prepared, row).map_err(|message| RowError { row, message })?;
@@ -159,16 +198,44 @@ impl<'a> BatchParser<'a> {
         Ok(())
     }
 
-    /// Prefetches the dictionary slots in which the new categories of `row` will be inserted.
-    fn prefetch_new_categories(&self, batch: &Batch, prepared: &PreparedBatch, row: usize) {
-        for index in prepared.remaining_columns(row) {
-            if let Role::Categorical(category) = self.parser.plan.roles[self.positions[index]]
+    /// Gives IDs to the categories that have none, in row order. Only missing values remain [`UNKNOWN`].
+    fn encode_new_categories(
+        &mut self,
+        batch: &Batch,
+        prepared: &mut [PreparedColumn],
+    ) -> Result<(), RowError> {
+        let BatchParser { parser, positions, caches, buffer, .. } = self;
+        let (mut columns, mut unknown) = (Vec::new(), Vec::new());
+        for (index, (prepared, cache)) in prepared.iter_mut().zip(caches).enumerate() {
+            if let PreparedColumn::Category(ids) = prepared
                 && let Column::Scalars(column) = &batch.columns[index]
-                && let Cell::Text(text) = column.get(row)
+                && let Role::Categorical(category) = parser.plan.roles[positions[index]]
             {
-                self.parser.categories.prefetch(category, text.as_bytes());
+                let slot = columns.len();
+                for_each_unknown(ids, |row| match column.get(row) {
+                    Cell::Null => {}
+                    cell => unknown.push((row, slot, cell)),
+                });
+                columns.push((category, column, ids, cache));
             }
         }
+        let order = order_by_row(unknown.iter().map(|(row, ..)| *row), batch.rows);
+        for ((row, slot, cell), upcoming) in with_upcoming(order.iter().map(|index| &unknown[*index])) {
+            if let Some((_, slot, Cell::Text(text))) = upcoming
+                && let Some(dictionary) = parser.categories.dictionary()
+            {
+                dictionary.prefetch_absent(columns[*slot].0, text.as_bytes());
+            }
+            let (category, column, ids, cache) = &mut columns[*slot];
+            // An earlier row of this batch may have had the same value.
+            ids[*row] = cache.get(column, *row);
+            if ids[*row] == UNKNOWN {
+                let id = parser.categories.encode(*category, cell.text(buffer).as_bytes());
+                ids[*row] = id.map_err(|message| RowError { row: *row, message })?.unwrap_or(UNKNOWN);
+                cache.insert(column, *row, ids[*row]);
+            }
+        }
+        Ok(())
     }
 
     fn prepare<'b>(&mut self, batch: &'b Batch, index: usize) -> PreparedColumn<'b> {
@@ -182,19 +249,15 @@ impl<'a> BatchParser<'a> {
                 unreachable!("the plan has given a vector column the role {role:?}")
             }
         };
-        let mut ids = || {
-            let cache = &mut self.caches[index];
-            cache.start_batch(column);
-            cache.get_all(column, batch.rows)
-        };
         match plan.roles[position] {
             Role::Categorical(category) => {
-                let mut ids = ids();
-                self.look_up_categories(index, column, category, &mut ids);
-                PreparedColumn::Category(ids)
+                PreparedColumn::Category(self.known_categories(batch, index, column, category))
             }
             Role::Text => PreparedColumn::Text,
-            Role::Label if !self.parser.is_regression => PreparedColumn::Class(ids()),
+            Role::Label if !self.parser.is_regression => {
+                self.caches[index].start_batch(column);
+                PreparedColumn::Class(self.caches[index].get_all(column, batch.rows))
+            }
             Role::Label => PreparedColumn::Target(self.numbers(column, position, 0.0)),
             Role::Number(feature) => {
                 let origin = plan.names.origins.get(feature as usize).copied().unwrap_or(0.0);
@@ -207,25 +270,29 @@ impl<'a> BatchParser<'a> {
         }
     }
 
-    /// Replaces each [`UNKNOWN`] in `ids` by the ID of its text, if that occurred in an earlier batch. New values
-    /// remain unknown, because they must be numbered in row order.
-    fn look_up_categories(&mut self, index: usize, column: &Scalars, category: usize, ids: &mut [u32]) {
-        if !ids.contains(&UNKNOWN) {
-            return;
-        }
+    /// Returns the IDs of most values that occurred in earlier batches. New values remain [`UNKNOWN`], because they must
+    /// be numbered in row order.
+    fn known_categories(
+        &mut self,
+        batch: &Batch,
+        index: usize,
+        column: &Scalars,
+        category: usize,
+    ) -> Vec<u32> {
         let (encoder, cache) = (&mut self.parser.categories, &mut self.caches[index]);
-        // Known and unknown values alternate unpredictably, so this loop has no branch.
-        let (mut rows, mut count) = (vec![0; ids.len()], 0);
-        for (row, id) in ids.iter().enumerate() {
-            rows[count] = row;
-            count += usize::from(*id == UNKNOWN);
+        cache.start_batch(column);
+        let is_looked_up =
+            encoder.dictionary().is_some_and(|known| cache.look_up_entries(column, known, category));
+        let mut ids = cache.get_all(column, batch.rows);
+        if is_looked_up {
+            return ids;
         }
-        let mut unknown = Vec::with_capacity(count);
-        for row in &rows[..count] {
-            if let Cell::Text(text) = column.get(*row) {
-                unknown.push((*row, text.as_bytes()));
+        let mut unknown = Vec::new();
+        for_each_unknown(&ids, |row| {
+            if let Cell::Text(text) = column.get(row) {
+                unknown.push((row, text.as_bytes()));
             }
-        }
+        });
         for ((row, text), upcoming) in with_upcoming(unknown.iter()) {
             upcoming.into_iter().for_each(|(_, text)| encoder.prefetch(category, text));
             if let Some(id) = encoder.get(category, text) {
@@ -233,6 +300,7 @@ impl<'a> BatchParser<'a> {
                 cache.insert(column, *row, id);
             }
         }
+        ids
     }
 
     /// Returns the numbers of a column minus its `origin`, with NaN for each value that must be parsed as
@@ -278,14 +346,8 @@ impl<'a> BatchParser<'a> {
     fn add_row(&mut self, batch: &Batch, prepared: &PreparedBatch, row: usize) -> ParseResult<()> {
         let RowParser { values, one_hot, .. } = &mut self.parser;
         prepared.features.iter().for_each(|(feature, column)| values[*feature] = column[row]);
-        one_hot.resize(prepared.categories.len(), 0);
-        let (ids, mut count) = (&mut one_hot[..], 0);
-        for column in &prepared.categories {
-            let id = column[row];
-            ids[count] = id;
-            count += usize::from(id != UNKNOWN);
-        }
-        one_hot.truncate(count);
+        one_hot.extend(prepared.categories.iter().map(move |column| column[row]));
+        let mut lacks_category = false;
         for index in prepared.remaining_columns(row) {
             let parser = &mut self.parser;
             match &prepared.columns[index] {
@@ -301,64 +363,63 @@ impl<'a> BatchParser<'a> {
                 PreparedColumn::Vector(first, vectors) => {
                     self.add_vector(self.positions[index], *first, vectors, row)?
                 }
-                _ => {
+                other => {
+                    lacks_category |= matches!(other, PreparedColumn::Category(_));
                     if let Column::Scalars(column) = &batch.columns[index] {
                         self.parse_cell(index, column, row)?;
                     }
                 }
             }
         }
-        if let Some(features) = &mut self.parser.nonzero_features {
-            features.clone_from(&self.dense_features);
-            features.extend_from_slice(&self.vector_features);
-            if !features.is_sorted_by(|a, b| a < b) {
-                features.sort();
-                features.dedup();
-            }
+        if lacks_category {
+            self.parser.one_hot.retain(|id| *id != UNKNOWN);
         }
+        self.list_nonzero_features(prepared.features.len());
         self.parser.end_row(self.parser.plan.roles.len())?;
         let (values, zeros) = (&mut self.parser.values[..], &self.zeros[..]);
         self.vector_features.drain(..).for_each(|feature| values[feature as usize] = zeros[feature as usize]);
+        self.dense_vectors.drain(..).for_each(|range| values[range.clone()].copy_from_slice(&zeros[range]));
         Ok(())
     }
 
-    /// Parses a value as text, and caches its ID if it is a category or a class.
+    /// Tells the row parser which features the current row has set, if the table has vectors.
+    #[inline(always)]
+    fn list_nonzero_features(&mut self, scalar_count: usize) {
+        let Some(features) = &mut self.parser.nonzero_features else { return };
+        let dense_count = scalar_count + self.dense_vectors.iter().map(Range::len).sum::<usize>();
+        if dense_count == self.zeros.len() && features.len() == dense_count {
+            return; // The previous row has also set all features.
+        }
+        features.clone_from(&self.dense_features);
+        features.extend_from_slice(&self.vector_features);
+        self.dense_vectors.iter().for_each(|range| features.extend(range.start as u32..range.end as u32));
+        if !features.is_sorted_by(|a, b| a < b) {
+            features.sort();
+            features.dedup();
+        }
+    }
+
+    /// Parses a value as text, and caches its ID if it is a class.
     fn parse_cell(&mut self, index: usize, column: &Scalars, row: usize) -> ParseResult<()> {
         let position = self.positions[index];
         let rejects_text = self.rejects_text(position);
-        let (parser, cache) = (&mut self.parser, &mut self.caches[index]);
-        match parser.plan.roles[position] {
-            Role::Categorical(category) => {
-                // An earlier row of this batch may have had the same value.
-                let id = cache.get(column, row);
-                if id != UNKNOWN {
-                    parser.one_hot.push(id);
-                    return Ok(());
-                }
-                let count = parser.one_hot.len();
-                parser.parse_category(
-                    position,
-                    category,
-                    column.get(row).text(&mut self.buffer).as_bytes(),
-                )?;
-                parser.one_hot.get(count).into_iter().for_each(|id| cache.insert(column, row, *id));
-            }
-            role => {
-                let text = column.get(row).text(&mut self.buffer);
-                if rejects_text && !is_missing(text) {
-                    let (snippet, name) = (excerpt(text.as_bytes()), &parser.plan.column_names[position]);
-                    let hint = if text.parse::<f64>().is_ok() {
-                        format!("; --numeric {name:?} reads it as one")
-                    } else {
-                        String::new()
-                    };
-                    return Err(format!("value {snippet:?} (column {name:?}) is text, not a number{hint}"));
-                }
-                parser.parse_field(position, text.as_bytes())?;
-                if let (Role::Label, Label::ClassText) = (role, parser.label) {
-                    parser.labels.get(&parser.class).into_iter().for_each(|id| cache.insert(column, row, id));
-                }
-            }
+        let (parser, text) = (&mut self.parser, column.get(row).text(&mut self.buffer));
+        if rejects_text && !is_missing(text) {
+            let (snippet, name) = (excerpt(text.as_bytes()), &parser.plan.column_names[position]);
+            let hint = if text.parse::<f64>().is_ok() {
+                format!("; --numeric {name:?} reads it as one")
+            } else {
+                String::new()
+            };
+            return Err(format!("value {snippet:?} (column {name:?}) is text, not a number{hint}"));
+        }
+        parser.parse_field(position, text.as_bytes())?;
+        if let (Role::Label, Label::ClassText) = (parser.plan.roles[position], parser.label) {
+            parser
+                .labels
+                .get(&parser.class)
+                .into_iter()
+                .for_each(|id| self.caches[index].insert(column, row, id));
         }
         Ok(())
     }
@@ -371,15 +432,16 @@ impl<'a> BatchParser<'a> {
         vectors: &Vectors,
         row: usize,
     ) -> ParseResult<()> {
-        let BatchParser { parser, vector_features, buffer, .. } = self;
-        let is_finite =
-            |values: &&[f64]| values.iter().fold(true, |all, value| all & (*value as f32).is_finite());
+        let BatchParser { parser, vector_features, dense_vectors, buffer, .. } = self;
+        let is_finite = |values: &&[f64]| {
+            values.iter().fold(1, |all, value| all & u64::from(value.abs() <= f32::MAX.into())) == 1
+        };
         if let Some(values) = vectors.dense_row(row).filter(is_finite) {
             let features = &mut parser.values[first..first + values.len()];
             features.copy_from_slice(values);
             let origins = parser.plan.names.origins.get(first..).unwrap_or_default();
             features.iter_mut().zip(origins).for_each(|(value, origin)| *value -= origin);
-            vector_features.extend(first as u32..(first + values.len()) as u32);
+            dense_vectors.push(first..first + values.len());
             return Ok(());
         }
         let is_present = vectors.for_each(row, |index, value| {
