@@ -147,6 +147,10 @@ impl Comm {
                 for (_, from) in &peers {
                     self.receive_parts(*from, 0, &mut all_parts)?;
                 }
+                // A compressed part may be far smaller than the memory that it expands to.
+                if let Some((_, surplus, _)) = all_parts.get(leaves) {
+                    return Err(surplus.bad(format!("expected at most {leaves} parts of a sum")));
+                }
                 for (_, message, _) in &mut all_parts[local_parts.len()..] {
                     pool.decode_part(message, range.len() * size_of::<T>())?;
                 }
