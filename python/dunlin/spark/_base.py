@@ -157,5 +157,7 @@ class _Reader(util.MLReader):
         rows = self.sparkSession.read.schema(_storage.SCHEMA).parquet(os.path.join(path, "data")).collect()
         model = self._class(_storage.from_rows(rows))
         model._resetUid(metadata["uid"])
+        for params in (metadata["paramMap"], metadata["defaultParamMap"]):
+            params.pop("rank", None)  # Older ALS models store it as a parameter too.
         util.DefaultParamsReader.getAndSetParams(model, metadata)
         return model

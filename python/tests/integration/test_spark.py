@@ -1,5 +1,6 @@
 """`dunlin.spark` on two executor processes, checked against MLlib and NumPy."""
 
+import json
 import os
 import signal
 import socket
@@ -134,7 +135,7 @@ def test_kmeans_finds_the_means_even_if_a_worker_has_no_rows(spark):
 
 
 @pytest.mark.parametrize("is_implicit", [False, True])
-def test_als_learns_two_groups_of_users(spark, is_implicit):
+def test_als_learns_two_groups_of_users(spark, is_implicit, tmp_path):
     users, items = np.divmod(np.random.default_rng(3).permutation(40 * 20), 20)
     likes = users % 2 == items % 2
     ratings = likes * 3.0 + (not is_implicit)
@@ -149,6 +150,9 @@ def test_als_learns_two_groups_of_users(spark, is_implicit):
         assert predictions[600:800][likes[600:]].min() > predictions[600:800][~likes[600:]].max()
         return
     np.testing.assert_allclose(predictions[600:800], ratings[600:], atol=0.1)
+    model.save(str(tmp_path / "model"))
+    add_saved_parameter(tmp_path / "model", "rank", 2)  # as in older models
+    model = type(model).load(str(tmp_path / "model"))
     assert model.setColdStartStrategy("drop").transform(unknown).count() == 0
     recommendations = model.recommendForAllUsers(3).collect()
     assert len(recommendations) == 40
@@ -156,6 +160,14 @@ def test_als_learns_two_groups_of_users(spark, is_implicit):
         expected = np.sort(predictions[:800][columns["user"] == user])[::-1][:3]
         np.testing.assert_allclose([pair.rating for pair in best], expected, atol=1e-5)
         assert {pair.item % 2 for pair in best} == {(user + 5000) // 1000 % 2}
+
+
+def add_saved_parameter(model_path, name, value):
+    (file,) = model_path.glob("metadata/part-*")
+    metadata = json.loads(file.read_text())
+    metadata["paramMap"][name] = metadata["defaultParamMap"][name] = value
+    file.write_text(json.dumps(metadata))
+    file.with_name(f".{file.name}.crc").unlink()
 
 
 @pytest.fixture(scope="module")
