@@ -349,6 +349,8 @@ def train(
             terms=env.get("DUNLIN_SPOT_TERMS", "{}"),
             leader_copy=has_copy,
         )
+        if completed is not None and (completed >= total or hooks.has_stopped_early):
+            plan.loss_monitor.compare_postponed()
     if completed is None:
         print_message("another leader has finished the run; rerun the command to load the model")
         sys.exit(0)

@@ -393,21 +393,18 @@ def test_a_leader_of_workers_compares_a_new_term_or_warns(leader_copy, tmp_path)
 def test_a_leader_without_a_copy_resumes_with_the_stored_policy(tmp_path, monkeypatch):
     monkeypatch.setattr(step_loss, "_MAX_CHECKED_BYTES", 0)
     annealed(torch.sum).train(out=tmp_path, steps=3)
-    output = launch(__file__, False, tmp_path, "sum", workers=2)
+    output = launch(__file__, False, tmp_path, "sum", "--validate", workers=2)
     assert output.stdout.split() == list(map(str, annealed(torch.sum).train()[3:]))
 
 
-def test_a_leader_without_a_copy_compares_the_loss_when_it_validates(tmp_path):
-    assert "a new run with leader_copy=True" in launch(__file__, False, tmp_path, "sum", workers=2, status=1).stderr
+@pytest.mark.parametrize("flags", [["--validate"], []])
+def test_a_leader_without_a_copy_compares_the_loss_once_it_has_the_weights(tmp_path, flags):
+    output = launch(__file__, False, tmp_path, "sum", *flags, workers=2, status=1)
+    assert "a new run with leader_copy=True" in output.stderr
 
 
 if __name__ == "__main__":
     step_loss._MAX_CHECKED_BYTES = 0
     program = annealed(getattr(torch, sys.argv[3]))
-    options = {
-        "leader_copy": sys.argv[1] == "True",
-        "out": sys.argv[2],
-        "validation": program.data,
-        "validate_every": 3,
-    }
-    print(*program.train(stages=2, **options))
+    validation = {"validation": program.data, "validate_every": 3} if "--validate" in sys.argv else {}
+    print(*program.train(stages=2, leader_copy=sys.argv[1] == "True", out=sys.argv[2], **validation))
