@@ -7,7 +7,7 @@
 //! sequentially (Goto and van de Geijn 2008, `Anatomy of high-performance matrix multiplication`). A *line*
 //! is a row of L or a column of R.
 
-use crate::isa::{self, Isa};
+use crate::isa::Isa;
 use crate::simd::{self, Simd};
 use crate::sparse_product::{SparseFactor, TILE_COLUMNS, prefetch_run};
 use dunlin_os::memory::prefetch_at;
@@ -47,13 +47,22 @@ struct PackedMatrix {
 impl PackedMatrix {
     /// Packs a matrix in which element d of line l is `values[l * strides[0] + d * strides[1]]`. `depth` is
     /// the length of a line, which is the inner dimension of the product.
-    fn pack<const W: usize>(&mut self, values: &[f32], strides: [usize; 2], lines: usize, depth: usize) {
+    fn pack<const W: usize>(
+        &mut self,
+        level: Isa,
+        values: &[f32],
+        strides: [usize; 2],
+        lines: usize,
+        depth: usize,
+    ) {
         (self.lines, self.depth, self.width) = (lines, depth, W);
-        self.values.resize(lines.div_ceil(W) * depth * W + 15, 0.0);
+        let length = lines.div_ceil(W) * depth * W;
+        self.values.resize(length + 15, 0.0);
         self.start = self.values.as_ptr().align_offset(64).min(15);
-        let panels = self.values[self.start..].chunks_exact_mut((depth * W).max(1));
+        let panels = self.values[self.start..][..length].chunks_exact_mut((depth * W).max(1));
         for (panel, start) in panels.zip((0..lines).step_by(W)) {
             pack_panel::<W>(
+                level,
                 panel.as_chunks_mut().0,
                 &values[start * strides[0]..],
                 strides,
@@ -65,6 +74,7 @@ impl PackedMatrix {
 
 /// Interleaves the first `count` lines of `source` in `rows`, and pads them with zeros.
 fn pack_panel<const W: usize>(
+    level: Isa,
     rows: &mut [[f32; W]],
     source: &[f32],
     [line_stride, depth_stride]: [usize; 2],
@@ -82,7 +92,7 @@ fn pack_panel<const W: usize>(
             }
         }
     } else if depth_stride == 1 && count == W && W.is_multiple_of(8) {
-        simd::run(isa::level().min(Isa::Avx2), Transpose { rows, source, line_stride });
+        simd::run(level.min(Isa::Avx2), Transpose { rows, source, line_stride });
     } else {
         for (block, rows) in rows.chunks_mut(PACK_BLOCK).enumerate() {
             for l in 0..W {
@@ -166,8 +176,8 @@ impl Product {
     /// `values[l * strides[0] + d * strides[1]]`.
     pub fn left(&mut self, values: &[f32], strides: [usize; 2], lines: usize, depth: usize) -> &mut Product {
         match self.level {
-            Isa::Avx512 => self.left.pack::<12>(values, strides, lines, depth),
-            _ => self.left.pack::<6>(values, strides, lines, depth),
+            Isa::Avx512 => self.left.pack::<12>(self.level, values, strides, lines, depth),
+            _ => self.left.pack::<6>(self.level, values, strides, lines, depth),
         }
         self
     }
@@ -176,8 +186,8 @@ impl Product {
     /// `values[l * strides[0] + d * strides[1]]`.
     pub fn right(&mut self, values: &[f32], strides: [usize; 2], lines: usize, depth: usize) -> &mut Product {
         match self.level {
-            Isa::Avx512 => self.right.pack::<32>(values, strides, lines, depth),
-            _ => self.right.pack::<16>(values, strides, lines, depth),
+            Isa::Avx512 => self.right.pack::<32>(self.level, values, strides, lines, depth),
+            _ => self.right.pack::<16>(self.level, values, strides, lines, depth),
         }
         self
     }
@@ -221,6 +231,7 @@ impl Product {
             for column in (0..columns).step_by(TILE_COLUMNS) {
                 let count = TILE_COLUMNS.min(columns - column);
                 pack_panel(
+                    self.level,
                     panel,
                     &right[column * right_strides[0] + start * right_strides[1]..],
                     right_strides,
@@ -346,6 +357,16 @@ mod tests {
             (state >> 8) as f32 / (1 << 23) as f32 - 1.0
         };
         (0..count).map(|_| next()).collect()
+    }
+
+    #[test]
+    fn empty_factors_add_nothing() {
+        let mut out = [1.0; 40 * 40];
+        Product::new(Isa::detected())
+            .left(&[], [1, 40], 40, 0)
+            .right(&[], [1, 40], 40, 0)
+            .add_to(&mut out, 40);
+        assert!(out.iter().all(|value| *value == 1.0));
     }
 
     #[test]
