@@ -1,6 +1,6 @@
 //! Runtime selection of the vector instruction set, so that one binary runs on any CPU.
 //!
-//! All levels give bitwise identical results, so the level affects only speed. Every run records it.
+//! All levels give bitwise identical results, so the level affects only speed. Every run records [`level`].
 
 use serde::{Deserialize, Serialize};
 use std::sync::OnceLock;
@@ -86,7 +86,8 @@ pub fn level() -> Isa {
 /// Returns the level for work that consists mostly of matrix products: the highest that [`limit`] allows. Such work
 /// gains more from AVX-512 than it loses if the CPU downclocks.
 pub fn matrix_level() -> Isa {
-    limited_or(Isa::detected())
+    static LEVEL: OnceLock<Isa> = OnceLock::new();
+    *LEVEL.get_or_init(|| limited_or(Isa::detected()))
 }
 
 fn limited_or(default: Isa) -> Isa {

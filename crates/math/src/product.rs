@@ -91,7 +91,7 @@ fn pack_panel<const W: usize>(
                 }
             }
         }
-    } else if depth_stride == 1 && count == W && W.is_multiple_of(8) {
+    } else if depth_stride == 1 && count == W && W >= 8 {
         simd::run(level.min(Isa::Avx2), Transpose { rows, source, line_stride });
     } else {
         for (block, rows) in rows.chunks_mut(PACK_BLOCK).enumerate() {
@@ -116,7 +116,7 @@ fn pack_panel<const W: usize>(
     }
 }
 
-/// The kernel of [`pack_panel`] for `W` contiguous lines, where `W` is a multiple of 8.
+/// The kernel of [`pack_panel`] for `W` contiguous lines, where `W` is at least 8.
 struct Transpose<'a, const W: usize> {
     rows: &'a mut [[f32; W]],
     source: &'a [f32],
@@ -130,10 +130,11 @@ impl<const W: usize> simd::Kernel for Transpose<'_, W> {
     fn run<S: Simd>(self, simd: S) {
         let Transpose { rows, source, line_stride } = self;
         let (blocks, rest) = rows.as_chunks_mut::<8>();
-        for group in 0..W / 8 {
+        // The last group of eight lines may overlap the previous one.
+        for first in (0..W).step_by(8).map(|first| first.min(W.saturating_sub(8))) {
             let mut lines = [&[][..]; 8];
             for (l, line) in lines.iter_mut().enumerate() {
-                *line = &source[(8 * group + l) * line_stride..].as_chunks::<8>().0[..blocks.len()];
+                *line = &source[(first + l) * line_stride..].as_chunks::<8>().0[..blocks.len()];
             }
             for (index, block) in blocks.iter_mut().enumerate() {
                 let mut tile = [&[0.0; 8]; 8];
@@ -142,7 +143,7 @@ impl<const W: usize> simd::Kernel for Transpose<'_, W> {
                     prefetch_at(*row, 8 * line_stride);
                 }
                 for (row, values) in block.iter_mut().zip(simd.transpose(tile)) {
-                    row.as_chunks_mut().0[group] = values;
+                    row[first..][..8].copy_from_slice(&values);
                 }
             }
         }
@@ -404,7 +405,7 @@ mod tests {
     #[test]
     fn product_matches_naive_loop_at_every_level() {
         for [lines, depth, columns] in
-            [[1, 1, 1], [6, 16, 16], [7, 300, 17], [13, 5, 33], [150, 3, 40], [25, 576, 20], [3, 0, 5]]
+            [[1, 1, 1], [6, 16, 16], [7, 300, 17], [13, 19, 33], [150, 3, 40], [25, 576, 20], [3, 0, 5]]
         {
             let (left, right) = (random_values(lines * depth, 1), random_values(depth * columns, 2));
             let start = random_values(lines * (columns + 3), 3);

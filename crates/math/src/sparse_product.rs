@@ -45,28 +45,11 @@ impl SparseFactor {
         );
         // In a column-major matrix, the elements of a row may all compete for the same cache set.
         let copied_rows = if strides[0] == 1 { rows - rows % 16 } else { 0 };
-        let mut strip = std::mem::take(&mut self.strip);
-        strip.resize(offsets.len(), [0.0; 16]);
-        let (mut masks, groups) = (std::mem::take(&mut self.masks), offsets.len().div_ceil(64));
-        masks.resize(groups, [0; 16]);
         vectorize(
             #[inline(always)]
             || {
                 for first in (0..copied_rows).step_by(16) {
-                    for (column, copy) in strip.iter_mut().enumerate() {
-                        *copy = values[first + column * strides[1]..].as_chunks().0[0];
-                    }
-                    for (masks, columns) in masks.iter_mut().zip(strip.chunks(64)) {
-                        *masks = nonzero_masks(columns);
-                    }
-                    for row in 0..16 {
-                        self.push_row(
-                            offsets,
-                            #[inline(always)]
-                            |group| masks[group][row],
-                            |column| strip[column][row],
-                        );
-                    }
+                    self.push_strip(&values[first..], strides[1], offsets);
                 }
                 for row in copied_rows..rows {
                     let row = &values[row * strides[0]..];
@@ -82,8 +65,30 @@ impl SparseFactor {
                 }
             },
         );
-        (self.strip, self.masks) = (strip, masks);
         self
+    }
+
+    /// Adds the first 16 rows of a column-major matrix.
+    #[inline(always)]
+    fn push_strip(&mut self, values: &[f32], stride: usize, offsets: &[usize]) {
+        let (mut strip, mut masks) = (std::mem::take(&mut self.strip), std::mem::take(&mut self.masks));
+        strip.resize(offsets.len(), [0.0; 16]);
+        for (column, copy) in strip.iter_mut().enumerate() {
+            *copy = values[column * stride..].as_chunks().0[0];
+        }
+        masks.clear();
+        for columns in strip.chunks(64) {
+            masks.push(nonzero_masks(columns));
+        }
+        for row in 0..16 {
+            self.push_row(
+                offsets,
+                #[inline(always)]
+                |group| masks[group][row],
+                |column| strip[column][row],
+            );
+        }
+        (self.strip, self.masks) = (strip, masks);
     }
 
     /// Adds a row, given a bit `mask` of the nonzeros in each group of 64 columns, and the `value` in each column.
