@@ -170,7 +170,7 @@ impl Comm {
             return self.reduce_along_rank_tree::<T>(parts, leaves, length, op);
         }
         if is_small || self.members().len() == 1 {
-            let all_parts = self.exchange_parts(&parts, 0)?;
+            let all_parts = self.exchange_parts(&parts, leaves, 0)?;
             return combine::<T>(all_parts, leaves, length, op).map(Arc::new);
         }
         if self.locality() != Locality::Threads {
@@ -184,7 +184,7 @@ impl Comm {
         let size = members.len();
         let shard =
             move |member_index: usize| length * member_index / size..length * (member_index + 1) / size;
-        let local_shard = self.exchange_parts(&parts, shard(member_index).start * size_of::<T>())?;
+        let local_shard = self.exchange_parts(&parts, leaves, shard(member_index).start * size_of::<T>())?;
         let local_shard = Arc::new(combine::<T>(local_shard, leaves, shard(member_index).len(), op)?);
         for to in self.other_ranks() {
             self.send(to, Channel::COLLECTIVE, Message::shared(&Vec::<Node>::new(), local_shard.clone()))?;
@@ -209,7 +209,12 @@ impl Comm {
 
     /// Exchanges parts all-to-all and returns those of all ranks. `start` is the byte offset of the values
     /// that this rank needs.
-    fn exchange_parts(&mut self, parts: &[(Node, Arc<Buffer>)], start: usize) -> Result<Vec<Part>> {
+    fn exchange_parts(
+        &mut self,
+        parts: &[(Node, Arc<Buffer>)],
+        leaves: usize,
+        start: usize,
+    ) -> Result<Vec<Part>> {
         let (rank, count) = (self.rank(), parts.len() as u32);
         for to in self.other_ranks() {
             for (node, part) in parts {
@@ -221,17 +226,27 @@ impl Comm {
         };
         let mut all_parts: Vec<Part> = parts.iter().map(local_part).collect();
         for from in self.other_ranks() {
-            self.receive_parts(from, start, &mut all_parts)?;
+            self.receive_parts(from, leaves, start, &mut all_parts)?;
         }
         sort_by_leaf(&mut all_parts);
         Ok(all_parts)
     }
 
-    /// Receives all parts from rank `from`. Their values start at byte `start`.
-    fn receive_parts(&mut self, from: usize, start: usize, parts: &mut Vec<Part>) -> Result<()> {
+    /// Receives all parts from rank `from`. Their values start at byte `start`. Rejects more parts than `leaves`,
+    /// which bounds the memory even if each is expanded later.
+    fn receive_parts(
+        &mut self,
+        from: usize,
+        leaves: usize,
+        start: usize,
+        parts: &mut Vec<Part>,
+    ) -> Result<()> {
         let mut remaining = None;
         while remaining != Some(0) {
             let message = self.recv(Channel::COLLECTIVE, Some(from), "all_reduce")?;
+            if parts.len() >= leaves {
+                return Err(message.bad(format!("expected at most {leaves} parts of a sum")));
+            }
             let (node, count): (Node, u32) = message.head()?;
             remaining = Some(remaining.unwrap_or(count).saturating_sub(1));
             parts.push((node, message, start));
@@ -264,7 +279,7 @@ impl Comm {
         let local_part = |(node, body)| (node, Message { from: rank, head: Vec::new(), body }, 0);
         let mut all_parts: Vec<Part> = parts.into_iter().map(local_part).collect();
         for child in &children {
-            self.receive_parts(*child, 0, &mut all_parts)?;
+            self.receive_parts(*child, leaves, 0, &mut all_parts)?;
         }
         sort_by_leaf(&mut all_parts);
         let result = if member_index == 0 {

@@ -145,11 +145,7 @@ impl Comm {
                     all_parts.push((*node, Message { from: rank, head: Vec::new(), body }, start));
                 }
                 for (_, from) in &peers {
-                    self.receive_parts(*from, 0, &mut all_parts)?;
-                }
-                // A compressed part may be far smaller than the memory that it expands to.
-                if let Some((_, surplus, _)) = all_parts.get(leaves) {
-                    return Err(surplus.bad(format!("expected at most {leaves} parts of a sum")));
+                    self.receive_parts(*from, leaves, 0, &mut all_parts)?;
                 }
                 for (_, message, _) in &mut all_parts[local_parts.len()..] {
                     pool.decode_part(message, range.len() * size_of::<T>())?;
@@ -200,6 +196,27 @@ mod tests {
                 Ok(values)
             });
             assert!(sums.unwrap().iter().all(|sum| *sum == expected));
+        }
+    }
+
+    #[test]
+    fn more_parts_than_leaves_are_rejected() {
+        for is_chunked in [false, true] {
+            let outcome = Cluster::Threads(2).run_closure(|comm| {
+                let leaf = Node::leaf(comm.rank());
+                if is_chunked {
+                    return comm.reduce_chunked(
+                        &vec![(leaf, None); 2],
+                        &mut [0.0f32; 4],
+                        3,
+                        Op::Sum,
+                        Encoding::Compressed,
+                    );
+                }
+                comm.all_reduce_tree::<f32>(vec![(leaf, Buffer::zeroed(16)); 2], 3, 4, Op::Sum).map(drop)
+            });
+            let error = outcome.unwrap_err().to_string();
+            assert!(error.contains("at most 3 parts"), "{error}");
         }
     }
 }
