@@ -235,8 +235,7 @@ impl Dictionary {
     /// Starts to load the memory that a lookup of `value` will read.
     #[inline(always)]
     pub(crate) fn prefetch(&self, column: usize, value: &[u8]) {
-        let table = &self.tables[column];
-        prefetch(&table.slots[table.first_position(hash(&self.hasher, prefix(value), value))..]);
+        prefetch(self.probed_slots(column, value));
     }
 
     /// Works like [`Dictionary::prefetch`] for a value that may well be absent. Its lookup often probes the next cache
@@ -244,10 +243,16 @@ impl Dictionary {
     #[inline(always)]
     pub(crate) fn prefetch_absent(&self, column: usize, value: &[u8]) {
         const SLOTS_PER_CACHE_LINE: usize = 4;
+        let slots = self.probed_slots(column, value);
+        prefetch(slots);
+        prefetch_at(slots, SLOTS_PER_CACHE_LINE - 1);
+    }
+
+    /// Returns the slots from the one at which a lookup of `value` starts.
+    #[inline(always)]
+    fn probed_slots(&self, column: usize, value: &[u8]) -> &[Slot] {
         let table = &self.tables[column];
-        let position = table.first_position(hash(&self.hasher, prefix(value), value));
-        prefetch_at(&table.slots, position);
-        prefetch_at(&table.slots, position + SLOTS_PER_CACHE_LINE - 1);
+        &table.slots[table.first_position(hash(&self.hasher, prefix(value), value))..]
     }
 
     #[inline(always)]

@@ -177,7 +177,9 @@ impl Accumulator {
                 self.add_values(&ratings.ratings);
             }
             Contents::Documents(documents) => {
-                documents.counts.iter().for_each(|count| self.add_totals(1, [f64::from(*count); 3]))
+                let counts = || documents.counts.iter().map(|count| u64::from(*count));
+                let totals = [counts().sum(), counts().min().unwrap_or(0), counts().max().unwrap_or(0)];
+                self.add_totals(documents.counts.len(), totals.map(|total| total as f64));
             }
         }
     }
