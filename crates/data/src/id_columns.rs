@@ -4,8 +4,9 @@
 //! second time, which preserves the difference between integers and text.
 
 use crate::column_lookup;
-use crate::columnar::{BatchFile, RangeIndex, ReadMode, Scalars, add_location, directory_values};
+use crate::columnar::{BatchFile, RangeIndex, ReadMode, Scalars, directory_values};
 use crate::container::is_columnar;
+use crate::decode_errors::add_location;
 use crate::messages::unknown_name_error;
 use crate::parse::ParseResult;
 use crate::{ChunkLocation, Scratch, ScratchFile, multi_file, storage};

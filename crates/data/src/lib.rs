@@ -48,6 +48,7 @@ mod compat;
 mod container;
 mod corpus;
 mod csv;
+mod decode_errors;
 mod detect;
 mod dictionary;
 pub mod distributed;

@@ -1,19 +1,17 @@
-//! A file of record batches in any of the supported formats, and protection against damaged ones.
+//! A file of record batches in any of the supported formats.
 
 use super::ipc::{self, IpcFile};
 use super::parquet::ParquetFile;
 use crate::container::{Container, detect};
+use crate::decode_errors::{add_location, catch_panic, decode_error};
 use crate::splits::FileRange;
 use crate::{Reader, Scratch, storage};
 use arrow_array::RecordBatch;
 use arrow_schema::SchemaRef;
 use dunlin_error::{Error, Result};
 use dunlin_os::fs::scratch_dir;
-use std::cell::Cell;
 use std::io::Read;
 use std::ops::Range;
-use std::panic::{self, AssertUnwindSafe};
-use std::sync::Once;
 
 /// The number of bytes at the end of a file that are fetched by the first read. They usually include the
 /// whole footer.
@@ -214,45 +212,6 @@ impl<'a> BatchFile<'a> {
         };
         format!("{}: row {}", self.name, earlier_rows.saturating_add(row as u64 + 1))
     }
-}
-
-/// Creates a decoding error, to which [`add_location`] adds the location.
-pub(super) fn decode_error(cause: impl std::fmt::Display) -> Error {
-    Error::Damaged(cause.to_string())
-}
-
-/// Turns a decoding error into a message for the user, and returns any other error unchanged.
-pub(crate) fn add_location(location: &str, error: Error) -> Error {
-    match error {
-        Error::Damaged(cause) => {
-            let cause: String = cause.lines().next().unwrap_or_default().chars().take(200).collect();
-            Error::Data(format!(
-                "{location}: the file is damaged or incomplete ({cause}); write or copy it again"
-            ))
-        }
-        other => other,
-    }
-}
-
-/// Runs `decode` and turns a panic into a decoding error. The decoders panic on some kinds of damage.
-pub(super) fn catch_panic<T>(decode: impl FnOnce() -> Result<T>) -> Result<T> {
-    thread_local!(static IS_GUARDED: Cell<bool> = const { Cell::new(false) });
-    static INSTALL_HOOK: Once = Once::new();
-    INSTALL_HOOK.call_once(|| {
-        let previous_hook = panic::take_hook();
-        panic::set_hook(Box::new(move |info| {
-            if !IS_GUARDED.get() {
-                previous_hook(info);
-            }
-        }));
-    });
-    let was_guarded = IS_GUARDED.replace(true);
-    let outcome = panic::catch_unwind(AssertUnwindSafe(decode));
-    IS_GUARDED.set(was_guarded);
-    outcome.unwrap_or_else(|panic| {
-        let text = panic.downcast_ref::<String>().map(String::as_str).or(panic.downcast_ref().copied());
-        Err(decode_error(text.unwrap_or("invalid data")))
-    })
 }
 
 /// Appends the next `count` bytes of `reader`, which reads the file `name`, to `buffer`.

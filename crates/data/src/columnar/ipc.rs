@@ -1,6 +1,7 @@
 //! Record batches from the Arrow IPC file and stream formats.
 
-use super::file::{Batches, DecodedSize, VALUE_BYTES, decode_error, read_footer, read_more, read_range};
+use super::file::{Batches, DecodedSize, VALUE_BYTES, read_footer, read_more, read_range};
+use crate::decode_errors::decode_error;
 use crate::storage;
 use arrow_buffer::Buffer;
 use arrow_ipc::reader::{FileDecoder, StreamReader};

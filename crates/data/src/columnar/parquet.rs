@@ -3,9 +3,8 @@
 mod chunks;
 mod spill;
 
-use super::file::{
-    Batches, DecodedSize, MemoryBudget, ReadMode, VALUE_BYTES, decode_error, or_error, read_footer,
-};
+use super::file::{Batches, DecodedSize, MemoryBudget, ReadMode, VALUE_BYTES, or_error, read_footer};
+use crate::decode_errors::decode_error;
 use arrow_schema::{DataType, Schema, SchemaRef};
 use chunks::{Chunks, decoder_bytes};
 use dunlin_error::Result;

@@ -1,8 +1,9 @@
 //! The columns of a dataset, as derived from the Arrow schema and the path of its first file.
 
-use super::file::{BatchFile, ReadMode, add_location, catch_panic};
+use super::file::{BatchFile, ReadMode};
 use super::vectors::{SPARK_FIELDS, Vectors};
 use super::{pandas, partitions};
+use crate::decode_errors::{add_location, catch_panic};
 use crate::splits::FileRange;
 use crate::{Format, Reader};
 use arrow_schema::{DataType, Schema};

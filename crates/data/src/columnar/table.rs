@@ -1,11 +1,12 @@
 //! The files of a dataset as one table, whose columns are matched by name.
 
-use super::file::{BatchFile, MemoryBudget, ReadMode, add_location, catch_panic};
+use super::file::{BatchFile, MemoryBudget, ReadMode};
 use super::partitions;
 use super::schema::{self, Field, FieldKind, Key, Type};
 use super::values::{Scalars, Values};
 use super::vectors::{Lists, Vectors, check_lengths};
 use crate::collective::Group;
+use crate::decode_errors::{add_location, catch_panic};
 use crate::input::MemoryGuard;
 use crate::splits::{FileRange, ParseAttempt, Splits};
 use crate::{Format, Reader, column_lookup};

@@ -1,7 +1,7 @@
 //! Decoding of Arrow arrays of numbers, text and dates.
 
-use super::file::{catch_panic, decode_error};
 use super::schema::scalar_type;
+use crate::decode_errors::{catch_panic, decode_error};
 use arrow_array::cast::AsArray;
 use arrow_array::types::*;
 use arrow_array::{Array, ArrayRef, GenericStringArray, OffsetSizeTrait};

@@ -1,8 +1,8 @@
 //! Decoding of lists of numbers and of Spark ML vectors.
 
-use super::file::decode_error;
 use super::table::RowError;
 use super::values::{NULL, Scalars, Values};
+use crate::decode_errors::decode_error;
 use arrow_array::Array;
 use arrow_array::cast::AsArray;
 use arrow_buffer::ArrowNativeType;

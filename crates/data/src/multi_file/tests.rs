@@ -108,9 +108,13 @@ fn a_table_is_read_only_if_its_log_confirms_all_files() {
     };
     let restored = read_table("_delta_log", &[&[ADD_A, DELETE_ROWS], &[ADD_B, REMOVE_B]]);
     assert_eq!(restored.unwrap().0.shape.rows, 2);
-    for last in [&[REMOVE_B][..], &[REMOVE_B, ADD_ABSENT], &[DELETE_ROWS, REMOVE_B], &[ADD_ABSENT]] {
+    for last in [&[REMOVE_B][..], &[REMOVE_B, ADD_ABSENT], &[DELETE_ROWS, REMOVE_B]] {
         assert_rejected(read_table("_delta_log", &[&[ADD_A, ADD_B], last]), &["is a Delta Lake table"]);
     }
     assert_rejected(read_table("_delta_log", &[&[ADD_A]]), &["is a Delta Lake table"]);
+    assert_rejected(
+        read_table("_delta_log", &[&[ADD_A, ADD_B, ADD_ABSENT]]),
+        &["lacks its file c.svm", "other hosts"],
+    );
     assert_rejected(read_table(".hoodie", &[]), &["is a Hudi table"]);
 }

@@ -1,6 +1,7 @@
 //! Rejection of Delta Lake and Hudi tables. An update leaves the old files in place, and only the table's log says so.
 
 use super::is_partition;
+use crate::decode_errors::{add_location, catch_panic, decode_error};
 use arrow_array::RecordBatch;
 use arrow_array::cast::AsArray;
 use dunlin_error::{Error, Result};
@@ -50,12 +51,20 @@ pub(crate) fn check_directory(directory: &str, files: &[String]) -> Result<()> {
         if !log.is_dir() {
             continue;
         }
-        let current = current_files(&log).map_err(Error::io(log.display().to_string()))?;
-        let expected = current.into_iter().map(|(path, has_deletions)| (table.join(path), has_deletions));
-        let names = files.iter().filter_map(|file| Path::new(file).strip_prefix(directory).ok());
-        let found: Files = names.map(|name| (absolute.join(name), false)).collect();
-        if !expected.filter(|(path, _)| path.starts_with(&absolute)).eq(found) {
+        let current = current_files(&log)?.into_iter();
+        let mut unseen: Files =
+            current.map(|(path, has_deletions)| (table.join(path), has_deletions)).collect();
+        let mut names = files.iter().filter_map(|file| Path::new(file).strip_prefix(directory).ok());
+        if names.any(|name| unseen.remove(&absolute.join(name)) != Some(false)) {
             return reject_log(directory, DELTA_LOG);
+        }
+        if let Some(missing) = unseen.keys().find_map(|path| path.strip_prefix(&absolute).ok()) {
+            return Err(Error::Data(format!(
+                "{directory} is a Delta Lake table that lacks its file {}; copy that, or if other hosts hold the \
+                 remaining files, use the pattern '{}/**/*.parquet'",
+                missing.display(),
+                directory.trim_end_matches('/')
+            )));
         }
     }
     Ok(())
@@ -89,21 +98,28 @@ fn decode_path(uri: &str) -> PathBuf {
 }
 
 /// Returns the files in the latest version of a Delta Lake table, except those that only a checkpoint's sidecars list.
-fn current_files(log: &Path) -> io::Result<Files> {
+fn current_files(log: &Path) -> Result<Files> {
+    let unreadable = |error| Error::io(log.display().to_string())(error);
     let (mut files, mut version) = (Files::new(), 0);
     let last_checkpoint = std::fs::read(log.join("_last_checkpoint")).unwrap_or_default();
     if let Ok(LastCheckpoint { version: last }) = serde_json::from_slice(&last_checkpoint) {
         let prefix = format!("{last:020}.checkpoint.");
-        for entry in std::fs::read_dir(log)? {
-            let name = entry?.file_name().to_string_lossy().into_owned();
+        for entry in std::fs::read_dir(log).map_err(unreadable)? {
+            let name = entry.map_err(unreadable)?.file_name().to_string_lossy().into_owned();
             if name.starts_with(&prefix) && name.ends_with(".parquet") {
-                // The decoder panics on some kinds of damage.
-                let part = std::panic::catch_unwind(|| read_checkpoint(&log.join(&name)));
-                files.extend(part.map_err(|_| io::Error::other(format!("{name} is damaged")))??);
+                let path = log.join(name);
+                let file = File::open(&path).map_err(unreadable)?;
+                let part = catch_panic(|| read_checkpoint(file).map_err(decode_error));
+                files.extend(part.map_err(|error| add_location(&path.to_string_lossy(), error))?);
                 version = u64::from(last) + 1;
             }
         }
     }
+    apply_commits(log, version, files).map_err(unreadable)
+}
+
+/// Updates `files` with the commits from `version` on.
+fn apply_commits(log: &Path, mut version: u64, mut files: Files) -> io::Result<Files> {
     loop {
         let commit = match File::open(log.join(format!("{version:020}.json"))) {
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(files),
@@ -123,13 +139,13 @@ fn current_files(log: &Path) -> io::Result<Files> {
     }
 }
 
-fn read_checkpoint(path: &Path) -> io::Result<Files> {
+fn read_checkpoint(file: File) -> parquet::errors::Result<Files> {
     let options = ArrowReaderOptions::new().with_skip_arrow_metadata(true);
-    let reader = ParquetRecordBatchReaderBuilder::try_new_with_options(File::open(path)?, options)?;
+    let reader = ParquetRecordBatchReaderBuilder::try_new_with_options(file, options)?;
     let columns = ProjectionMask::columns(reader.parquet_schema(), ["add.path", "add.deletionVector"]);
     let mut files = Files::new();
     for batch in reader.with_projection(columns).build()? {
-        files.extend(added_files(&batch.map_err(io::Error::other)?).unwrap_or_default());
+        files.extend(added_files(&batch?).unwrap_or_default());
     }
     Ok(files)
 }

@@ -1,6 +1,7 @@
 //! The bytes of a row group's selected column chunks, fetched ahead of the decoder and checked page by page.
 
-use crate::columnar::file::{ReadMode, decode_error, read_more};
+use crate::columnar::file::{ReadMode, read_more};
+use crate::decode_errors::decode_error;
 use crate::location::is_remote;
 use crate::storage;
 use bytes::{Buf, Bytes};

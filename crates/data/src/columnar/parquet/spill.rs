@@ -4,7 +4,8 @@
 //! file, from which whole batches are then assembled.
 
 use super::{Leaf, RowGroup};
-use crate::columnar::file::{Batches, MemoryBudget, ReadMode, decode_error, or_error};
+use crate::columnar::file::{Batches, MemoryBudget, ReadMode, or_error};
+use crate::decode_errors::decode_error;
 use crate::scratch_file::{ChunkLocation, ScratchFile};
 use arrow_array::RecordBatch;
 use arrow_ipc::reader::StreamReader;
