@@ -75,6 +75,9 @@ class Estimator(ml.Estimator, CommonParams, util.DefaultParamsReadable, util.Def
 class Model(ml.Model, CommonParams, util.MLReadable, util.MLWritable):
     """A fitted model, which consists of NumPy arrays."""
 
+    #: The parameters that only earlier versions have saved.
+    _retired_params: ClassVar[tuple[str, ...]] = ()
+
     def __init__(self, arrays: _storage.Arrays) -> None:
         CommonParams.__init__(self)
         self._arrays = arrays
@@ -158,6 +161,7 @@ class _Reader(util.MLReader):
         model = self._class(_storage.from_rows(rows))
         model._resetUid(metadata["uid"])
         for params in (metadata["paramMap"], metadata["defaultParamMap"]):
-            params.pop("rank", None)  # Older ALS models store it as a parameter too.
+            for name in model._retired_params:
+                params.pop(name, None)
         util.DefaultParamsReader.getAndSetParams(model, metadata)
         return model

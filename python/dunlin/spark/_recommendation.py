@@ -46,6 +46,8 @@ def _predict(arrays: Arrays, user_ids: Any, item_ids: Any) -> Any:
 class ALSModel(Model, _ALSParams):
     """A model fitted by `ALS`. It predicts `globalMean` plus the dot product of the user's and the item's factors."""
 
+    _retired_params = ("rank",)
+
     @property
     def rank(self) -> int:
         """The number of factors."""
