@@ -1,7 +1,7 @@
 """Splits a backward pass in two, so that the previous stage does not wait for this stage's weight gradients.
 
 The first part computes everything except the weight gradients of matrix products and convolutions, and records the
-gradient that reaches each of them. The second part runs those autograd nodes again, for their weights alone.
+gradient that reaches each of them. The second part computes the weight gradients from those.
 Only weights with a single use are postponed, so no sum changes its order and the result is bitwise that of one pass.
 
 The schedule follows Qi et al., "Zero Bubble Pipeline Parallelism" (2024).
@@ -43,23 +43,43 @@ class _Product:
 
     def factorable_weight(self, candidates: Container[Tensor]) -> Tensor | None:
         """Returns the right operand's weight, if it is a candidate whose gradient is worth storing as `factors`."""
-        if type(self.node).__name__ == "ConvolutionBackward0" or getattr(self.node, "_saved_alpha", 1) != 1:
+        weight = self.weights[-1]
+        if weight not in candidates or not self._is_plain_product():
             return None
-        weight, source = self.weights[-1], self.node.next_functions[-1][0]
-        source = operands_of(source)[0] if self._is_transposed() else source
-        if weight not in candidates or not hasattr(source, "variable") or source.variable is not weight:
-            return None
-        inputs = self._inputs()
-        is_small = len(inputs) * sum(weight.shape) <= _MAX_FACTOR_FRACTION * weight.numel()
-        # Rounding may depend on strides and alignment, so the copy of the inputs must have the same.
-        is_reproducible = _is_plain(weight) and _is_plain(inputs) and inputs.data_ptr() % _ALIGNMENT == 0
-        return weight if is_small and is_reproducible and not is_observed(source) else None
+        return weight if len(self._inputs()) * sum(weight.shape) <= _MAX_FACTOR_FRACTION * weight.numel() else None
 
     def factors(self, gradient: Tensor) -> FactoredGradient:
         """Returns the product that autograd would compute for `factorable_weight`, given the output's gradient."""
         inputs = self._inputs().detach().clone()  # the next forward pass may overwrite them
-        left, right = (gradient, inputs) if self._is_transposed() else (inputs, gradient)
-        return FactoredGradient(left.t(), right)
+        return FactoredGradient(*self._operands(gradient, inputs))
+
+    def accumulate(self, gradient: Tensor) -> None:
+        """Adds to the `grad` of the weights, given the output's gradient."""
+        weight, *others = self.weights
+        can_assign = not others and weight.grad is None and not weight._post_accumulate_grad_hooks
+        if can_assign and _is_dense(gradient) and self._is_plain_product():
+            # Autograd would traverse the whole graph again, which can take almost as long as the product.
+            weight.grad = torch.mm(*self._operands(gradient, self._inputs().detach()))
+            return
+        # The recorded gradient has already passed the hooks of the product's output, which now run again on a copy.
+        with self.node.register_prehook(lambda _: (gradient,)):
+            edge = torch.autograd.graph.GradientEdge(self.node, 0)
+            torch.autograd.backward([edge], [gradient.clone()], inputs=self.weights)
+
+    def _is_plain_product(self) -> bool:
+        """Returns whether the last weight is the right operand, and its gradient is just a product of `_operands`."""
+        if type(self.node).__name__ == "ConvolutionBackward0" or getattr(self.node, "_saved_alpha", 1) != 1:
+            return False
+        weight, source = self.weights[-1], self.node.next_functions[-1][0]
+        source = operands_of(source)[0] if self._is_transposed() else source
+        if getattr(source, "variable", None) is not weight or is_observed(source):
+            return False
+        inputs = self._inputs()
+        # Rounding may depend on strides and alignment, so a copy of the inputs must have the same.
+        return _is_plain(weight) and _is_plain(inputs) and inputs.data_ptr() % _ALIGNMENT == 0
+
+    def _operands(self, gradient: Tensor, inputs: Tensor) -> tuple[Tensor, Tensor]:
+        return (gradient.t(), inputs) if self._is_transposed() else (inputs.t(), gradient)
 
     def _inputs(self) -> Tensor:
         return getattr(self.node, f"_saved_{_PRODUCTS[type(self.node).__name__]}")
@@ -109,9 +129,7 @@ class SplitBackward:
         factors = {}
         for product in self._products:
             gradient, weight = product.gradient, product.factorable_weight(candidates)
-            if weight is None or gradient is None:
-                continue
-            if type(gradient) is Tensor and gradient.layout == torch.strided:
+            if weight is not None and gradient is not None and _is_dense(gradient):
                 factors[product.weights.pop()] = product.factors(gradient)
         return factors
 
@@ -120,17 +138,17 @@ class SplitBackward:
         while self._products:
             product = self._products.pop()
             if product.gradient is not None and product.weights:
-                # The recorded gradient has already passed the hooks of the product's output, which now run again
-                # on a copy.
-                with product.node.register_prehook(lambda _, recorded=product.gradient: (recorded,)):
-                    edge = torch.autograd.graph.GradientEdge(product.node, 0)
-                    torch.autograd.backward([edge], [product.gradient.clone()], inputs=product.weights)
+                product.accumulate(product.gradient)
+
+
+def _is_dense(tensor: Tensor) -> bool:
+    return type(tensor) in (Tensor, nn.Parameter) and tensor.layout == torch.strided
 
 
 def _is_plain(matrix: Tensor) -> bool:
     """Returns whether a matrix is an ordinary row-major one, with float32 values on the CPU."""
-    is_dense = type(matrix) in (Tensor, nn.Parameter) and matrix.layout == torch.strided
-    return is_dense and matrix.is_cpu and matrix.dtype == torch.float32 and matrix.stride() == (matrix.shape[1], 1)
+    is_cpu_float32 = matrix.is_cpu and matrix.dtype == torch.float32
+    return _is_dense(matrix) and is_cpu_float32 and matrix.stride() == (matrix.shape[1], 1)
 
 
 def _own_weights(node: Node, consumers: Counter[Node]) -> list[Tensor]:
@@ -147,4 +165,7 @@ def _own_weights(node: Node, consumers: Counter[Node]) -> list[Tensor]:
         if consumers[source] == 1 and isinstance(getattr(source, "variable", None), nn.Parameter):
             weights.append(source.variable)
     # Without another operand, the first part would not reach the node.
-    return weights if len(weights) < len(operands) else []
+    if len(weights) == len(operands):
+        return []
+    # The gradient of a linear layer's bias is cheap in the first part. A convolution computes it with its weight's.
+    return [weight for weight in weights if weight.ndim > 1 or type(node).__name__ == "ConvolutionBackward0"]

@@ -39,6 +39,15 @@ def with_hooks_in_place(network, x):
     return (hidden + other).tanh()
 
 
+def with_weight_hooks(network, x):
+    def halve(weight):
+        weight.grad /= 2
+
+    network.first.weight.register_hook(lambda gradient: 3 * gradient)
+    network.second.weight.register_post_accumulate_grad_hook(halve)
+    return network.second(network.first(x))
+
+
 def with_autocast(network, x):
     with torch.autocast("cpu", torch.bfloat16):
         return network.second(network.first(x))
@@ -52,6 +61,8 @@ CASES = {
     "llama": (lambda n, x: n.llama(x), {"llama.gate_proj", "llama.up_proj", "llama.down_proj"}),
     "autocast": (with_autocast, {"first", "second"}),
     "gradient hook": (with_gradient_hook, {"first"}),
+    "weight hooks": (with_weight_hooks, {"first", "second"}),
+    "left operand": (lambda n, x: n.second.weight @ x[0].T, {"second"}),
     "hooks in place": (with_hooks_in_place, {"first"}),
     "reused weight": (lambda n, x: n.second(n.first(n.first(n.first(x)))), {"second"}),
     "weight penalty": (lambda n, x: n.second(n.first(x)) + n.second.weight.square().sum(), {"first"}),
