@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor, nn
 
-from . import sliced_adam
+from . import fused_adam
 from .buffers import Snapshot, identical
 from .model import Model
 from .nested import detached, differentiable, map_tensors, tensors
@@ -91,7 +91,7 @@ def estimate_update_ms(model: Model) -> list[float]:
         optimizer = type(original)([original.param_groups[0] | {"params": [weight]}])
         for _ in range(3):  # the first update also creates the state
             start = _milliseconds()
-            sliced_adam.step(optimizer)
+            fused_adam.step(optimizer)
             times.append(_milliseconds() - start)
     except Exception:  # for example, `SparseAdam` rejects a dense gradient
         return []

@@ -15,7 +15,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from .. import _torch_state
-from . import buffers, codec, sliced_adam
+from . import buffers, codec, fused_adam
 from .allocator import MemoryBudget, release_free_memory
 from .callbacks import AfterStep
 from .codec import Bytes, pack, pack_on, unpack
@@ -343,7 +343,7 @@ class Replica:
                 self._last_updates[index] = step, self._multipliers(optimizer)
                 parameters = self._model.parameters[index]
                 with self._model.ties.originals(parameters), self._variables[index].recording(optimizer):
-                    sliced_adam.step(optimizer)
+                    fused_adam.step(optimizer)
         self._model.zero_grad()
         self.after_step(step + 1, self._step_loss, has_weights=True)
 

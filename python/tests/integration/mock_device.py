@@ -64,7 +64,9 @@ def train(device, out, stages):
     shared = nn.Linear(6, 6)
     model = nn.Sequential(nn.Linear(5, 6), shared, nn.BatchNorm1d(6), nn.Tanh(), shared, nn.Linear(6, 3)).to(device)
     settings = {"global_batch": 8, "micro_batches": 2, "clip": 0.5, "stages": stages, "leader_copy": False}
-    result = spot.train(model, nn.CrossEntropyLoss(), dataset, optimizer=spot.AdamW(lr=0.1), out=out, **settings)
+    # Both devices must round alike, because Adam amplifies the noise in the gradient of a bias before a batch norm.
+    optimizer = spot.AdamW(lr=0.1, fused=False)
+    result = spot.train(model, nn.CrossEntropyLoss(), dataset, optimizer=optimizer, out=out, **settings)
     assert {parameter.device.type for parameter in model.parameters()} == {device}
     return [result.losses, {name: value.cpu() for name, value in model.state_dict().items()}]
 
