@@ -266,7 +266,7 @@ def _probe(model: Model, samples: int, result: Fingerprint) -> None:
                         value = model.run_layer(index, inputs)
                     else:
                         value, terms = trace(partial(model.run_loss, map_tensors(torch.clone, inputs), target), samples)
-                        mode.settings += [term.site for term, _, _ in terms]
+                        mode.settings += [traced.term.site for traced in terms]
                 if roots := differentiable(value):
                     model.trial_backward(roots, [synthetic_values(root) for root in roots])
         except Exception as error:  # the synthetic state may be invalid for this layer, but then it is on every host

@@ -54,9 +54,9 @@ def _is_sum(single: list[Term], doubled: list[Term]) -> bool:
     # Noise can double the value of a mean too, so the weights must agree: a sum keeps its own, and means that are added
     # up in a loop double theirs.
     factor = 1 if all(term.is_sum for term in single) and len(single) == len(doubled) else 2
-    return isclose(factor * _weight(single), _weight(doubled), rel_tol=_WEIGHT_TOLERANCE) and _MIN_DOUBLING * magnitude(
-        single
-    ) < magnitude(doubled) < _MAX_DOUBLING * magnitude(single)
+    weights_agree = isclose(factor * _weight(single), _weight(doubled), rel_tol=_WEIGHT_TOLERANCE)
+    value_doubles = _MIN_DOUBLING * magnitude(single) < magnitude(doubled) < _MAX_DOUBLING * magnitude(single)
+    return weights_agree and value_doubles
 
 
 def _weight(terms: list[Term]) -> float:

@@ -5,11 +5,11 @@ it uses class weights or `ignore_index`, averages over a selection such as `x[ma
 `mask.sum()`. A zero denominator is replaced by 1, because other micro-batches may have samples for that term.
 """
 
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Callable
 from dataclasses import dataclass
 from math import prod
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
@@ -62,11 +62,21 @@ class Term:
     #: The derivative of the loss with respect to the reduction.
     coefficient: float = 0.0
     value: float = 0.0
+    #: Whether it continues the previous sum at its site, with which it shares its weight and denominator.
+    is_later_chunk: bool = False
 
     @property
     def is_sum(self) -> bool:
         """Whether the reduction itself divides by nothing."""
         return self.full_size is None and not self.is_weighted
+
+
+class TracedTerm(NamedTuple):
+    """A term, with its value and its coefficient as tensors of the autograd graph."""
+
+    term: Term
+    output: Tensor
+    coefficient: Tensor
 
 
 @dataclass(frozen=True)
@@ -88,10 +98,8 @@ def magnitude(terms: list[Term]) -> float:
     return sum(abs(term.coefficient * term.value) for term in terms)
 
 
-def trace(
-    loss: Callable[[], Tensor], samples: int, *, create_graph: bool = False
-) -> tuple[Tensor, list[tuple[Term, Tensor, Tensor]]]:
-    """Returns the loss of a micro-batch and the terms that contribute to it, each with its value and coefficient."""
+def trace(loss: Callable[[], Tensor], samples: int, *, create_graph: bool = False) -> tuple[Tensor, list[TracedTerm]]:
+    """Returns the loss of a micro-batch and the terms that contribute to it."""
     tracer = _Tracer(samples)
     with tracer.active():
         value = loss()
@@ -101,13 +109,17 @@ def trace(
         value, tracer.outputs, retain_graph=True, create_graph=create_graph, allow_unused=True
     )
     contributing = []
+    previous_scalings: dict[tuple[str, int], object] = {}
     for index, (term, output) in enumerate(zip(tracer.terms, tracer.outputs, strict=True)):
         coefficient: Tensor | None = coefficients[index]
         if coefficient is None:
             continue
         term.coefficient, term.value = float(coefficient.detach()), float(output.detach())
         if term.coefficient != 0:
-            contributing.append((term, output, coefficient))
+            call, scaling = (term.site, term.iteration), (term.coefficient, tracer.denominators[index])
+            term.is_later_chunk = term.is_sum and previous_scalings.get(call) == scaling
+            previous_scalings[call] = scaling
+            contributing.append(TracedTerm(term, output, coefficient))
         elif term.is_weighted and term.is_empty and term.is_scaled:
             raise ValueError("the loss multiplies a mean over no samples by their count; use reduction='sum' instead")
     return value, contributing
@@ -118,6 +130,8 @@ class _Tracer(Interceptor):
         super().__init__()
         self.terms: list[Term] = []
         self.outputs: list[Tensor] = []
+        #: The identities of what has scaled each term. Equal values would not do, because counts can agree by chance.
+        self.denominators = defaultdict[int, list[object]](list)
         self._samples = samples
         self._origins: dict[Tensor, _Origin] = {}
         #: Counts that were converted to Python numbers, whose later uses cannot be traced.
@@ -176,6 +190,8 @@ class _Tracer(Interceptor):
         terms = {index: self.terms[index] for index in self._merge_origins(tensors(scaled)).terms}
         # Dividing a mean by 1, as in `loss / accumulation_steps`, is unrelated to any count that the script has read.
         has_mean = any(not term.is_sum or index in self._averaged_sums for index, term in terms.items())
+        # `_origins` keeps its tensors alive. Any other factor is identified with this operation.
+        identity = id(factor) if isinstance(factor, Tensor) and factor in self._origins else object()
         for index, term in terms.items():
             if isinstance(factor, Tensor):
                 count = self._merge_origins([factor]).count
@@ -189,6 +205,8 @@ class _Tracer(Interceptor):
                 # A constant may match by chance, so a sum of 0 can still turn out to be empty.
                 is_size = divides and (factor in self._python_counts or factor % self._samples == 0)
                 is_denominator = is_size and bool(self.outputs[index] != 0)
+            if divides or is_count:
+                self.denominators[index].append(identity)
             if divides and is_denominator:
                 self._averaged_sums.add(index)
             term.is_scaled |= is_count or is_zero

@@ -75,7 +75,7 @@ class LaneLoss:
 def first_attempt(loss: Callable[[], Tensor], samples: int, share: float) -> tuple[Tensor, LaneLoss]:
     """Evaluates a micro-batch's loss and chooses its weight, without knowing the global denominators."""
     value, traced = trace(loss, samples)
-    terms = [term for term, _, _ in traced]
+    terms = [each.term for each in traced]
     total, sum_of_terms = float(value.detach()), sum(term.coefficient * term.value for term in terms)
     lane = LaneLoss(share, 1.0, abs(total - sum_of_terms) / (max(abs(total), abs(sum_of_terms)) or 1), terms)
     first_term = next((term for term in terms if not term.is_empty), None)
@@ -128,9 +128,15 @@ def _factors(lanes: list[LaneLoss]) -> dict[int, float]:
         raise UnalignedTerms(" and ".join(sites))
     # The loss may skip a term that has no samples.
     groups: dict[tuple[str, int], dict[int, list[tuple[float, Term]]]] = {}
+    # The number of chunks may differ between micro-batches, so the first one stands for the others.
+    first_chunks: dict[int, int] = {}
     for index, lane in enumerate(lanes):
         for term in (term for term in lane.terms if term.site in sites):
-            groups.setdefault((term.site, term.iteration), {}).setdefault(index, []).append((lane.share, term))
+            earlier = groups.setdefault((term.site, term.iteration), {}).setdefault(index, [])
+            if term.is_later_chunk:
+                first_chunks[id(term)] = id(earlier[-1][1])
+            else:
+                earlier.append((lane.share, term))
     factors = {}
     for (site, _), by_lane in groups.items():
         calls = by_lane.values()
@@ -142,7 +148,7 @@ def _factors(lanes: list[LaneLoss]) -> dict[int, float]:
                 total = sum(_denominator(term, is_scaled) for _, term in instances if not term.is_empty)
                 for share, term in instances:
                     factors[id(term)] = (_denominator(term, is_scaled) / total if total else 1.0) / share
-    return factors
+    return factors | {later: factors[first] for later, first in first_chunks.items() if first in factors}
 
 
 def _denominator(term: Term, is_scaled: bool) -> float:
