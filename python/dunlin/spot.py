@@ -316,14 +316,15 @@ def train(
         guard = SideEffectGuard(model, optimizer, micro_batch, fingerprint)
         after_step = AfterStep(callbacks, validate, guard.for_callbacks, hooks.stop_early)
         step_hooks = StepHooks(model, optimizer, set_hyperparameters, guard.for_step_hooks)
+        leader = make_replica(
+            loss_monitor=plan.loss_monitor,
+            fingerprint=fingerprint,
+            after_step=after_step,
+            step_hooks=step_hooks,
+            has_copy=has_copy,
+        )
         completed, total = run_spot_leader(
-            make_replica(
-                loss_monitor=plan.loss_monitor,
-                fingerprint=fingerprint,
-                after_step=after_step,
-                step_hooks=step_hooks,
-                has_copy=has_copy,
-            ),
+            leader,
             hooks,
             monitor,
             rendezvous=rendezvous,
@@ -350,7 +351,7 @@ def train(
             leader_copy=has_copy,
         )
         if completed is not None and (completed >= total or hooks.has_stopped_early):
-            plan.loss_monitor.compare_postponed()
+            leader.check_trained_model(completed)
     if completed is None:
         print_message("another leader has finished the run; rerun the command to load the model")
         sys.exit(0)

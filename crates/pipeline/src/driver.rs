@@ -217,7 +217,10 @@ pub fn run_tensor_leader(
             events.iter().try_for_each(|event| recorder.write(hooks, event.clone())).and(poll_result)?;
             send_all(endpoint.as_ref(), &mut node.outbox);
             if let Some(store) = &mut node.full_replica.store {
-                events.iter().try_for_each(|event| observer.observe(event, model, &mut **store))?;
+                let has_ended = node.leader.is_finished();
+                events
+                    .iter()
+                    .try_for_each(|event| observer.observe(event, has_ended, model, &mut **store))?;
             }
             if node.is_finished() {
                 return Ok(node.leader.steps());

@@ -217,7 +217,7 @@ pub trait TensorModel {
         self.restore(layer, state)
     }
 
-    /// Works like [`TensorModel::restore_weights`], for the next call of [`TensorModel::after_step`]. A model can save
+    /// Works like [`TensorModel::restore_weights`], until the next call of [`TensorModel::keep`]. A model can save
     /// memory by keeping these weights in files.
     fn restore_temporary_weights(&mut self, layer: u32, state: Arc<Buffer>) -> Result<()> {
         self.restore_weights(layer, state)
@@ -233,6 +233,18 @@ pub trait TensorModel {
     /// `has_weights` for the duration of the call after each [interval](TensorModel::evaluation_interval) and after the
     /// last step, unless the checkpoint has failed. After a rollback, steps are reported again.
     fn after_step(&mut self, _steps: u64, _loss: f64, _has_weights: bool) -> Result<()> {
+        Ok(())
+    }
+
+    /// Returns whether a leader that has no copy needs the weights to finish its [review](TensorModel::review) of any
+    /// of the first `steps` steps.
+    fn has_postponed_checks(&mut self, _steps: u64) -> Result<bool> {
+        Ok(false)
+    }
+
+    /// Runs those checks on the weights of the checkpoint after `steps` steps. At the end of a run, this is left to
+    /// the caller of [`crate::run_tensor_leader`].
+    fn run_postponed_checks(&mut self, _steps: u64) -> Result<()> {
         Ok(())
     }
 }

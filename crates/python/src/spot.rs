@@ -324,6 +324,14 @@ impl TensorModel for PyModel {
             object.call_method1("after_step", (steps, loss, has_weights)).map(|_| ())
         })
     }
+
+    fn has_postponed_checks(&mut self, steps: u64) -> comm::Result<bool> {
+        self.with_object(|_, object| object.call_method1("has_postponed_checks", (steps,))?.extract())
+    }
+
+    fn run_postponed_checks(&mut self, steps: u64) -> comm::Result<()> {
+        self.with_object(|_, object| object.call_method1("run_postponed_checks", (steps,)).map(|_| ()))
+    }
 }
 
 /// The Python hooks object, which receives events as JSON, and the `StallMonitor`.
@@ -524,6 +532,12 @@ pub(crate) fn run_spot_leader(
 #[pyfunction]
 pub(crate) fn memory_limit() -> Option<u64> {
     dunlin_os::memory::physical_limit()
+}
+
+/// Returns the squared norm of a contiguous array in double precision, which PyTorch computes only from a copy.
+#[pyfunction]
+pub(crate) fn squared_norm(values: PyReadonlyArray1<f32>) -> PyResult<f64> {
+    Ok(dunlin_math::reduce::add_squares([0.0; 8], values.as_slice()?).iter().sum())
 }
 
 /// Runs a worker for the leader at `rendezvous` or `hooks.find_leader()`, until the run ends or the worker

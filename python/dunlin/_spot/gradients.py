@@ -17,6 +17,7 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
+from .._core import squared_norm
 from .allocator import MAX_HEAP_BYTES
 from .autograd_graph import graph_nodes, may_reenter
 from .embedding_backward import capturing_rows
@@ -28,8 +29,6 @@ _CAN_COUNT_USERS = hasattr(torch._C, "_storage_Use_Count")
 _HAS_ACCUMULATION_HOOKS = hasattr(Tensor, "register_post_accumulate_grad_hook")
 #: The size from which a gradient is worth adding to a sum, and freeing, before the backward pass ends.
 _MIN_EARLY_ELEMENTS = 1 << 18
-#: The number of values that are converted to float64 at a time. They fit in the cache.
-_NORM_BLOCK_ELEMENTS = 1 << 15
 
 
 @dataclass(frozen=True)
@@ -121,9 +120,7 @@ def _squared_norm(values: Tensor) -> float:
     """Returns the squared norm of a vector, computed in float64."""
     if values.device.type not in ("cpu", "mps"):  # Apple's GPUs lack float64
         return float(torch.linalg.vector_norm(values, dtype=torch.float64)) ** 2
-    # On the CPU, `vector_norm` would convert the whole vector first.
-    blocks = values.cpu().split(_NORM_BLOCK_ELEMENTS) if values.numel() > _NORM_BLOCK_ELEMENTS else [values.cpu()]
-    return sum(float(block.dot(block)) for block in map(Tensor.double, blocks))
+    return squared_norm(values.cpu().numpy())
 
 
 def hooks(parameter: Tensor) -> dict[Any, Any]:

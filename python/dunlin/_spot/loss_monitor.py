@@ -19,6 +19,8 @@ from torch import Tensor
 from .loss_policy import LossPolicy
 from .normalization import LaneLoss
 
+#: The largest batch that is compared with plain PyTorch.
+MAX_COMPARED_SAMPLES = 64
 #: The factor by which the weight of a term may grow before it is compared again.
 _MAX_WEIGHT_GROWTH = 10
 #: The fraction of a loss from which the part outside its terms cannot be due to rounding, even with 16 bits.
@@ -34,8 +36,10 @@ class Trigger(NamedTuple):
     trait: str | None
     #: The step and the lane of the micro-batch that has shown it.
     origin: tuple[int, int]
-    #: The samples of the step, starting with that micro-batch.
+    #: Samples of the step, starting with that micro-batch.
     samples: list[int]
+    #: Whether the step was committed without the comparison, because the leader had no weights.
+    is_postponed: bool = False
 
 
 @dataclass
@@ -62,7 +66,7 @@ class Coverage:
             return None
         lanes = list(dict.fromkeys([*changed.values(), *range(len(samples))]))
         ordered = [sample for lane in lanes for sample in samples[lane].tolist()]
-        return Trigger(next(iter(changed), None), (step, lanes[0]), ordered)
+        return Trigger(next(iter(changed), None), (step, lanes[0]), ordered[:MAX_COMPARED_SAMPLES])
 
 
 @dataclass
@@ -91,23 +95,29 @@ class LossMonitor:
             return
         scheduled, own = (coverage.advance(step, losses, samples) for coverage in (self.coverage, self._own_coverage))
         if self.has_copy:
+            self.compare_postponed(step)  # an earlier leader may have had no copy
             if scheduled:
                 self._update_policy(scheduled)
             if own and own != scheduled and self._update_policy(own):
                 _warn_policy_changed()
         elif own:
-            self._postponed[own.trait] = own
+            self._postponed[own.trait] = own._replace(is_postponed=True)
             warn_not_compared(own)
 
-    def compare_postponed(self) -> None:
-        """Runs the comparisons that have waited for the weights of a checkpoint."""
-        while self._postponed:
-            self._update_policy(self._postponed.popitem()[1])
+    def postponed(self, steps: int) -> list[Trigger]:
+        """Returns the comparisons of the first `steps` steps that wait for the weights."""
+        return [trigger for trigger in self._postponed.values() if trigger.origin[0] < steps]
+
+    def compare_postponed(self, steps: int) -> None:
+        """Runs the comparisons for which the weights after `steps` steps are recent enough."""
+        for trigger in self.postponed(steps):
+            self._update_policy(self._postponed.pop(trigger.trait))
 
     def encode(self) -> str:
         """Returns the state from which another leader can continue. Checkpoints store it."""
         policies = {"initial": self._initial_policy, "current": self.policy.encode(), "exact": self.exact}
-        return json.dumps(policies | {"weights": self.coverage.weights, "step": self.coverage.latest_step})
+        coverage = {"weights": self.coverage.weights, "step": self.coverage.latest_step}
+        return json.dumps(policies | coverage | {"postponed": list(self._postponed.values())})
 
     def load(self, step: int, encoded: str) -> None:
         """Continues from the state before a step, if this leader is new or the run was rolled back."""
@@ -115,6 +125,8 @@ class LossMonitor:
         if not encoded or previous in (step - 1, step):
             return
         state = json.loads(encoded)
+        for trait, origin, samples, is_postponed in state.get("postponed", []):
+            self._postponed[trait] = Trigger(trait, tuple(origin), samples, is_postponed)
         policy = LossPolicy.decode(state["current"])
         if state["exact"] == self.exact and self._initial_policy in (state["initial"], state["current"]):
             if policy != self.policy:

@@ -352,11 +352,22 @@ class Replica:
         return None if self._after_step is None else self._after_step.evaluation_interval
 
     def after_step(self, steps: int, loss: float, has_weights: bool) -> None:
-        """Runs the leader's validation, callbacks and postponed comparisons."""
+        """Runs the leader's validation and callbacks."""
         if self._after_step is not None:
             self._after_step(steps, loss, has_weights)
-        if has_weights:
-            self._loss_monitor.compare_postponed()
+
+    def has_postponed_checks(self, steps: int) -> bool:
+        """Returns whether a leader without a copy needs the weights after `steps` steps to compare the loss."""
+        return bool(self._loss_monitor.postponed(steps))
+
+    def run_postponed_checks(self, steps: int) -> None:
+        """Runs those comparisons, once the weights are loaded."""
+        self._loss_monitor.compare_postponed(steps)
+
+    def check_trained_model(self, steps: int) -> None:
+        """Runs the remaining comparisons. If the run was already complete, its checkpoint lists them."""
+        self._loss_monitor.load(steps, self._monitor_state)
+        self.run_postponed_checks(steps)
 
     def serialize(self, index: int) -> list[Bytes]:
         """Returns a layer's parameters, buffers and optimizer state, in chunks that are valid until it changes."""

@@ -78,11 +78,12 @@ def prepare(
         _report(difference, strict)
     if findings.skip_reasons:
         warnings.warn(f"could not compare a training step with plain PyTorch: {findings.skip_reasons[0]}", stacklevel=3)
+    _warn_if_imprecise(findings)
 
     def compare_again(trigger: Trigger, policy: LossPolicy) -> LossPolicy | None:
         with compared_model() as compared:
             found = verify_micro_batches(compared, micro_batch, lanes, exact, activation_mib, trigger, policy)
-        if not has_copy and found.policy != policy:
+        if trigger.is_postponed and found.policy != policy:
             found.differences.append("earlier steps were computed incorrectly; start a new run with leader_copy=True")
         is_known_obstacle = trigger.origin[0] == 0 and findings.skip_reasons
         if found.differences or not is_known_obstacle:
@@ -104,9 +105,19 @@ def prepare(
     return Plan(profiles, update_ms, width, stages, monitor)
 
 
+def _warn_if_imprecise(findings: Findings) -> None:
+    if findings.is_imprecise and not findings.differences and findings.policy.gather is not Gather.ALWAYS:
+        warnings.warn(
+            "the loss was compared with plain PyTorch in low precision, which can hide a difference of 3%. Training "
+            "differs unless all its terms are means or sums over samples or tokens",
+            stacklevel=1,
+        )
+
+
 def _report_later_findings(findings: Findings, trigger: Trigger, strict: bool) -> None:
     """Reports a comparison during training that has found a difference or was incomplete."""
     trait = trigger.trait
+    _warn_if_imprecise(findings)
     if findings.differences:
         change = f"now depends on {trait}" if trait else "has changed since the start"
         _report(f"the loss {change}, and {findings.differences[0]}", strict)

@@ -27,7 +27,7 @@ from torch.optim import Optimizer
 from .._optimizer_state import load_exactly
 from .buffers import buffers_of, overwrite
 from .comparison_mode import ComparisonMode, comparison_mode
-from .loss_monitor import Coverage, LossMonitor, Trigger, is_custom
+from .loss_monitor import MAX_COMPARED_SAMPLES, Coverage, LossMonitor, Trigger, is_custom
 from .loss_policy import Gather, LossPolicy
 from .loss_structure import find_nonlinear_site, find_sums
 from .loss_terms import magnitude
@@ -43,7 +43,7 @@ from .ties import trainable
 from .vector import Vector
 
 #: Bounds on the compared batch. Three samples are the fewest that can be split unevenly.
-_MIN_SAMPLES, _MAX_SAMPLES, _MAX_ACTIVATION_MIB = 3, 64, 256
+_MIN_SAMPLES, _MAX_ACTIVATION_MIB = 3, 256
 #: The largest output of a global batch that the leader gathers.
 _MAX_GATHERED_MIB = 256
 #: Relative tolerances for values, and for the gradient or the update of each layer.
@@ -67,6 +67,8 @@ class Findings:
     skip_reasons: list[str] = field(default_factory=list)
     policy: LossPolicy = field(default_factory=LossPolicy)
     coverage: Coverage = field(default_factory=Coverage)
+    #: Whether a loss that is more than one mean from PyTorch has needed the tolerances of low precision.
+    is_imprecise: bool = False
 
     @contextmanager
     def attempt(self) -> Iterator[None]:
@@ -147,7 +149,7 @@ def verify_micro_batches(
 def _with_fixed_samples(model: Model, micro_batch: int, activation_mib: float, preferred: Sequence[int] = ()) -> Model:
     """Returns `model` with a dataset of the samples to compare: the `preferred` ones, repeated, or else random ones."""
     sample_count = max(
-        _MIN_SAMPLES, min(_MAX_SAMPLES, int(_MAX_ACTIVATION_MIB * micro_batch / max(activation_mib, 1e-9)))
+        _MIN_SAMPLES, min(MAX_COMPARED_SAMPLES, int(_MAX_ACTIVATION_MIB * micro_batch / max(activation_mib, 1e-9)))
     )
     model.reseed(0, 0, DATA_STREAM)
     indices = preferred or random.Random(0).choices(range(len(model.dataset)), k=sample_count)
@@ -178,29 +180,26 @@ def _compare_micro_batches(model: Model, micro_batch: int, lanes: int, exact: bo
 class _Reference:
     """A step of plain PyTorch on the first samples. With `is_split`, all steps run in `comparison_mode`.
 
-    They then avoid autocast, whose rounding would hide a loss that is wrong by a few percent.
+    They then use single precision if possible, because coarser rounding would hide a slightly wrong loss.
     """
 
     def __init__(self, model: Model, samples: int, is_split: bool) -> None:
         self._model, self._samples, self._is_split = model, samples, is_split
         #: Whether a pipeline step has shown that the loss is more than one mean from PyTorch.
         self.has_custom_loss = False
-        self._avoids_autocast = is_split
+        self._uses_single_precision = is_split
         try:
-            self.step = self.repeat()
-        except RuntimeError:
+            self.step, self._step_mode = self.run()
+        except Exception:
             if not is_split:
                 raise
-            self._avoids_autocast = False  # the script may rely on the types that autocast returns
-            self.step = self.repeat()
+            self._uses_single_precision = False  # the script may rely on its 16-bit types
+            self.step, self._step_mode = self.run()
 
-    def repeat(self) -> _Step:
-        """Runs the step in the current state of the script."""
+    def run(self) -> tuple[_Step, ComparisonMode | None]:
+        """Runs the step in the current state of the script, and also returns the mode that has observed it."""
         with self.mode() as mode:
-            step = _plain_step(self._model, self._samples)
-        if mode is not None:
-            self.is_low_precision = mode.is_low_precision  # this saves the property's own step
-        return step
+            return _plain_step(self._model, self._samples), mode
 
     def compare(self, sizes: list[int], findings: Findings) -> str | None:
         """Describes how micro-batches of the given sizes differ from this step, if that can be determined."""
@@ -261,8 +260,9 @@ class _Reference:
     @cached_property
     def is_low_precision(self) -> bool:
         """Whether any operation uses fewer than 24 significant bits."""
-        with comparison_mode(self._model) as mode:
-            _plain_step(self._model, self._samples)
+        if (mode := self._step_mode) is None:
+            with comparison_mode(self._model) as mode:
+                _plain_step(self._model, self._samples)
         return bool(mode.is_low_precision)
 
     @cached_property
@@ -274,7 +274,9 @@ class _Reference:
 
     def mode(self) -> AbstractContextManager[ComparisonMode | None]:
         """Returns the context for any step that is compared with this one."""
-        return comparison_mode(self._model, avoids_autocast=self._avoids_autocast) if self._is_split else nullcontext()
+        if not self._is_split:
+            return nullcontext()
+        return comparison_mode(self._model, in_single_precision=self._uses_single_precision)
 
 
 def _compare_container(model: Model, container: Iterable[nn.Module], samples: int) -> list[str]:
@@ -316,6 +318,7 @@ def _compare_splits(model: Model, splits: list[list[int]], batch: int, exact: bo
     for sizes in splits:
         mismatch = references[sum(sizes)].compare(sizes, findings)
         if sizes is splits[0] and first.has_custom_loss and not is_gathering:
+            findings.is_imprecise = first.is_low_precision
             with suppress(Exception):  # for example, the model accepts no batch of one sample
                 sums, inspected = find_sums(model, first.mode)
                 findings.coverage.record(inspected)
@@ -331,12 +334,14 @@ def _compare_splits(model: Model, splits: list[list[int]], batch: int, exact: bo
                 findings.policy = policy
                 return
         findings.policy = LossPolicy(normalize=False)
-        index = _first_batch_dependent_layer(model, sizes, first)
+        index = None
+        with suppress(Exception):  # the difference must be reported even if its cause remains unknown
+            index = _first_batch_dependent_layer(model, sizes, first)
         if model.objective is not None and index in (None, len(model) - 1):  # that layer includes the loss
             cause = (
                 f"with micro-batches, {mismatch}. The model must treat samples independently, and the loss cannot be a "
                 "function of the whole batch. Use means or sums over samples or tokens, and count tokens with "
-                "mask.sum(), or use micro_batches=1"
+                "mask.sum() over all dimensions, or use micro_batches=1"
             )
         elif index is not None:
             cause = f"{model.label(index)} combines the samples of a batch, so {mismatch}; use micro_batches=1"
@@ -464,8 +469,8 @@ def _first_batch_dependent_layer(model: Model, sizes: list[int], reference: _Ref
     """Returns the first layer whose output values depend on how the batch is split, in whichever dimension."""
 
     def outputs(start: int, end: int) -> list[list[Tensor]]:
-        value, by_layer = model.load(0, 0, list(range(start, end)))[0], []
-        with model.dry_run(), reference.mode():
+        with reference.mode(), model.dry_run():
+            value, by_layer = model.load(0, 0, list(range(start, end)))[0], []
             for index in range(len(model)):
                 value = model.run_layer(index, value)
                 by_layer.append([tensor.detach().real.flatten().float().clone() for tensor in tensors(value)])
@@ -592,7 +597,7 @@ def _find_shared_changes(model: Model, given: object, reference: _Reference) -> 
         return []
     for name in changed_names(plain_values(vars(given)), attributes):
         with _attribute_changed(given, name, attributes[name]):
-            found = reference.repeat()
+            found, _ = reference.run()
         if reference.difference(found) and not reference.is_random:
             return [
                 f"{type(given).__name__}.step changes optimizer.{name}, which the model or the loss uses, but each "

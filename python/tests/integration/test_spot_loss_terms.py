@@ -9,17 +9,18 @@ from functools import partial
 import pytest
 import torch
 from dunlin import spot
-from dunlin._spot import step_loss
+from dunlin._spot import single_precision, step_loss
 from dunlin._spot.loss_monitor import Coverage
 from dunlin._spot.loss_terms import trace
 from dunlin._spot.normalization import first_attempt
-from spot_support import assert_matches_plain, classifier, launch
+from spot_support import assert_matches_plain, classifier, launch, ledger
 from torch import nn
 from torch.nn import functional as F
 from torch.utils.data import DataLoader
 
 pytestmark = pytest.mark.filterwarnings("error:.*could not (be )?compare")
 
+LONG_RUN = {"steps": 10_000, "save_every": 0.01}
 ONES = torch.ones(3, dtype=torch.long)
 #: The arguments of each loss function, given positive values of shape (3, 5, 7).
 ARGUMENTS = {
@@ -132,6 +133,30 @@ def skipped_tasks_and_a_later_term(_, x, y):
     return total + F.cross_entropy(x, y, ignore_index=0)
 
 
+def chunk_sums(x, y):
+    chunks = zip(x.split(2), y.split(2), strict=True)
+    return [F.cross_entropy(*chunk, ignore_index=0, reduction="sum") for chunk in chunks]
+
+
+@pytest.mark.parametrize(
+    "loss",
+    [
+        lambda x, y: sum(chunk_sums(x, y)) / (y > 0).sum(),
+        lambda x, y: torch.stack(chunk_sums(x, y)).sum() / max(int((y > 0).sum()), 1),
+        lambda x, y: sum(part / count for count in [(y > 0).sum()] for part in chunk_sums(x, y)) + x.square().mean(),
+    ],
+)
+def test_a_mean_over_tokens_may_be_summed_in_chunks(loss):
+    assert_ordinary_model_matches_plain(partial(classifier, loss=loss))
+
+
+@pytest.mark.parametrize("count", [torch.sum, lambda mask: int(mask.sum())])
+def test_means_per_sample_are_not_chunks_even_if_their_counts_agree(count):
+    rows = torch.ones(3, 4, requires_grad=True)
+    _, terms = trace(lambda: sum(row.sum() / count(row > 0) for row in rows) / 3, 3)
+    assert [each.term.is_later_chunk for each in terms] == [False] * 3
+
+
 @pytest.mark.parametrize("micro_batches", [5, 12])
 @pytest.mark.parametrize(
     "loss", [sums_means_and_a_penalty, loop_of_means, learned_weight, skipped_tasks, skipped_tasks_and_a_later_term]
@@ -232,11 +257,45 @@ def test_a_script_may_rely_on_the_types_of_autocast():
     assert program.train(autocast=torch.bfloat16) == pytest.approx(classifier().train_plain(), rel=1e-2)
 
 
-def test_half_precision_weights_hide_neither_a_small_sum_nor_a_root():
+def test_half_precision_weights_do_not_hide_a_small_function_of_the_batch():
+    with pytest.raises(ValueError, match="function of the whole batch"):
+        in_half_precision(with_small_term(lambda x: 10 * x.amax(0).mean())).train(split=False)
+
+
+class GrowingCache(nn.Module):
+    """Keeps a table in the type of its input, as rotary embeddings do."""
+
+    table = ()
+
+    def forward(self, x):
+        """Returns the values of the input."""
+        if len(self.table) < len(x):
+            self.table = torch.ones_like(x)
+        return x * self.table[: len(x)]
+
+
+@pytest.mark.filterwarnings("error:.*low precision")
+@pytest.mark.parametrize("split", [False, True])
+def test_a_comparison_in_single_precision_does_not_affect_training(split, monkeypatch):
+    def train():
+        torch.manual_seed(0)
+        program = classifier(nn.Linear(8, 8), GrowingCache(), nn.Linear(8, 8), loss=with_small_term(torch.mean).loss)
+        program.model[3].weight = program.model[1].weight
+        return in_half_precision(program).train(split=split, steps=10), program.model.state_dict()
+
+    found = train()
+    monkeypatch.setattr(single_precision, "_MAX_ELEMENTS", 0)
+    with pytest.warns(UserWarning, match="low precision"):
+        torch.testing.assert_close(found, train(), rtol=0, atol=0)
+
+
+def test_large_half_precision_weights_hide_neither_a_small_sum_nor_a_root(monkeypatch):
     def make(term):
         return in_half_precision(with_small_term(term))
 
-    assert make(torch.sum).train(split=False)[0] == pytest.approx(make(torch.sum).train_plain()[0], rel=2e-4)
+    monkeypatch.setattr(single_precision, "_MAX_ELEMENTS", 0)
+    with pytest.warns(UserWarning, match="low precision"):
+        assert make(torch.sum).train(split=False)[0] == pytest.approx(make(torch.sum).train_plain()[0], rel=2e-4)
     with pytest.raises(ValueError, match=r"the weight of `mean in .* changes"):
         make(lambda x: x.mean().sqrt()).train(split=False)
 
@@ -397,14 +456,19 @@ def test_a_leader_without_a_copy_resumes_with_the_stored_policy(tmp_path, monkey
     assert output.stdout.split() == list(map(str, annealed(torch.sum).train()[3:]))
 
 
-@pytest.mark.parametrize("flags", [["--validate"], []])
+@pytest.mark.parametrize("flags", [["--validate"], ["--save"], []])
 def test_a_leader_without_a_copy_compares_the_loss_once_it_has_the_weights(tmp_path, flags):
     output = launch(__file__, False, tmp_path, "sum", *flags, workers=2, status=1)
     assert "a new run with leader_copy=True" in output.stderr
+    assert len(ledger(tmp_path, "step")) < LONG_RUN["steps"]
+    for leader_copy in (False, True):
+        rerun = launch(__file__, leader_copy, tmp_path, "sum", *flags, workers=2, status=1)
+        assert "a new run with leader_copy=True" in rerun.stderr
 
 
 if __name__ == "__main__":
     step_loss._MAX_CHECKED_BYTES = 0
     program = annealed(getattr(torch, sys.argv[3]))
-    validation = {"validation": program.data, "validate_every": 3} if "--validate" in sys.argv else {}
-    print(*program.train(stages=2, leader_copy=sys.argv[1] == "True", out=sys.argv[2], **validation))
+    options = {"validation": program.data, "validate_every": 3} if "--validate" in sys.argv else {}
+    options |= LONG_RUN if "--save" in sys.argv else {}
+    print(*program.train(stages=2, leader_copy=sys.argv[1] == "True", out=sys.argv[2], **options))

@@ -92,7 +92,8 @@ def test_the_norm_for_clipping_does_not_copy_the_gradient():
     gradient = torch.full([1_000_001], 2.0**70)  # the squares overflow float32
     with torch.profiler.profile(activities=[torch.profiler.ProfilerActivity.CPU], profile_memory=True) as profiler:
         assert _squared_norm(gradient) == len(gradient) * 2.0**140
-    assert 0 < max(event.cpu_memory_usage for event in profiler.events()) < len(gradient)
+        probe = gradient[:100].clone()
+    assert max(event.cpu_memory_usage for event in profiler.events()) == probe.nbytes
 
 
 def test_serializing_a_layer_does_not_copy_its_weights():

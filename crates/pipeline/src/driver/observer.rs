@@ -8,7 +8,7 @@ use dunlin_comm::Result;
 use std::cmp::Reverse;
 use std::num::NonZeroU64;
 
-/// The caller of [`TensorModel::after_step`].
+/// The caller of [`TensorModel::after_step`] and [`TensorModel::run_postponed_checks`].
 pub(super) struct StepObserver {
     /// See [`TensorModel::evaluation_interval`].
     interval: Option<NonZeroU64>,
@@ -40,6 +40,7 @@ impl StepObserver {
     pub(super) fn observe(
         &mut self,
         event: &Event,
+        has_ended: bool,
         model: &mut dyn TensorModel,
         store: &mut dyn LayerStore,
     ) -> Result<()> {
@@ -59,13 +60,21 @@ impl StepObserver {
                     false => model.after_step(steps, loss, false)?,
                 }
             }
-            Event::Saved { step, .. } => {
-                if let Some((steps, loss)) = self.waiting.take_if(|(steps, _)| *steps == step) {
+            Event::Saved { step: steps, .. } => {
+                let waiting = self.waiting.take_if(|(waiting_steps, _)| *waiting_steps == steps);
+                // A leader that is being preempted has no time for checks.
+                let has_checks = !has_ended && model.has_postponed_checks(steps)?;
+                if waiting.is_some() || has_checks {
                     for layer in self.layers.iter().copied() {
                         let state = checkpoint::into_shared(store.read(steps, layer)?);
                         model.restore_temporary_weights(layer, state)?;
                     }
-                    model.after_step(steps, loss, true)?;
+                    if has_checks {
+                        model.run_postponed_checks(steps)?;
+                    }
+                    if let Some((_, loss)) = waiting {
+                        model.after_step(steps, loss, true)?;
+                    }
                     model.keep(0..0);
                 }
             }
