@@ -11,11 +11,13 @@ use super::input::{Input, Replay};
 use super::location::is_stream;
 use super::messages::{count_with_noun, join_truncated};
 use super::splits::{Boundary, FileSet, Inputs, Splits};
+use super::storage::table_formats::obsolete_rows_warning;
 use super::{
     Data, Format, Kind, Missing, Names, Notes, ReadOptions, Schema, column_lookup, columnar, csv, docword,
     idx, matrix_market, multi_file, pair_rows, ratings, sample, storage, svmlight, synth,
 };
 use dunlin_error::{Error, Result};
+use std::collections::HashSet;
 use std::io::Read;
 use std::path::Path;
 
@@ -246,7 +248,13 @@ impl<'a> Reader<'a> {
                 .remarks
                 .push(format!("skipped files of 0 bytes, which may be failed writes: {names}"));
         }
-        self.warn_about_unused_keys(&mut loaded, splits);
+        // Listing has checked the directories.
+        let obsolete_rows = files.inspect_first(group, |_| {
+            let is_checked = files.source.lines().all(|line| Path::new(line).is_dir());
+            Ok(if is_checked { None } else { obsolete_rows_warning(&splits.file_names()) })
+        })?;
+        loaded.notes.understood.remarks.extend(obsolete_rows);
+        self.warn_about_paths(&mut loaded, splits);
         self.check_has_labels(&loaded, splits).map(|()| loaded)
     }
 
@@ -428,7 +436,7 @@ impl<'a> Reader<'a> {
             return Err(splits.head.file_error(message));
         }
         self.check_has_labels(&loaded, splits)?;
-        self.warn_about_unused_keys(&mut loaded, splits);
+        self.warn_about_paths(&mut loaded, splits);
         let detected_format = &mut loaded.notes.understood;
         detected_format.remarks.append(&mut splits.encoding.remarks);
         detected_format.encoding = splits.encoding.encoding.take();
@@ -436,9 +444,22 @@ impl<'a> Reader<'a> {
         Ok(loaded)
     }
 
-    /// Warns about `key=value` directories that tell the files of a training table apart, but are not columns.
-    fn warn_about_unused_keys(self, loaded: &mut LoadedData, splits: &Splits) {
-        if !self.is_training() || loaded.data.shape.kind != Kind::Labelled || loaded.schema.columns.is_empty()
+    /// Warns about files that are selected twice, and about `key=value` directories that tell the files of a training
+    /// table apart, but are not columns.
+    fn warn_about_paths(self, loaded: &mut LoadedData, splits: &Splits) {
+        let (mut repeated, mut seen) = (splits.file_names(), HashSet::new());
+        repeated.retain(|name| !seen.insert(Path::new(".").join(name)));
+        if !repeated.is_empty() {
+            let names = join_truncated(repeated.into_iter().map(String::from));
+            loaded
+                .notes
+                .understood
+                .remarks
+                .push(format!("the paths overlap, so these files are read again: {names}"));
+        }
+        if !self.is_training()
+            || loaded.data.shape.kind == Kind::Documents
+            || loaded.schema.columns.is_empty()
         {
             return;
         }

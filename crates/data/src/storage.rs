@@ -4,6 +4,7 @@
 //! ([`list_objects`]) or looking an object up again ([`refresh`]) *pins* the current version of each object in this
 //! process. [`metadata`] then needs no request, and reads fail if the object has been replaced since.
 
+mod delta_log;
 mod listing;
 mod pins;
 pub(crate) mod table_formats;

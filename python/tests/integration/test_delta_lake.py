@@ -1,17 +1,24 @@
 """Tests of Delta Lake tables as delta-rs writes them."""
 
 import json
+import shutil
 import subprocess
+from concurrent.futures import ThreadPoolExecutor
 
 import pyarrow as pa
 import pytest
 from deltalake import DeltaTable, write_deltalake
+from ports import reserve_ports
+
+
+def run(*arguments, cwd=None):
+    command = ["dunlin", *arguments, "--label", "y", "--categorical", "auto"]
+    return subprocess.run(command, capture_output=True, text=True, timeout=60, check=False, cwd=cwd)
 
 
 def count_rows(path):
     """Returns the number of rows that Dunlin reads, or `None` if it rejects the table."""
-    command = ["dunlin", "data", path, "--label", "y", "--categorical", "auto", "--json"]
-    result = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
+    result = run("data", path, "--json")
     if result.returncode:
         assert "is a Delta Lake table" in result.stderr
         return None
@@ -57,3 +64,60 @@ def test_a_deletion_vector_is_found_in_a_checkpoint(tmp_path):
     DeltaTable(tmp_path).create_checkpoint()
     commit.unlink()
     assert count_rows(tmp_path) is None
+
+
+def create(path, appends=1):
+    for _ in range(appends):
+        write_deltalake(path, pa.table({"x": range(12), "y": [0, 1] * 6}), mode="append")
+    return DeltaTable(path)
+
+
+def test_tables_in_partition_directories_are_checked_and_patterns_warn(tmp_path):
+    def warns():
+        result = run("train", "logistic", "--train", tmp_path / "**/*.parquet")
+        assert result.returncode == 0
+        return "deleted and repeated rows" in result.stderr
+
+    create(tmp_path / "year=1")
+    table = create(tmp_path / "year=2")
+    assert (count_rows(tmp_path), warns()) == (24, False)
+    table.delete("x = 3")
+    assert (count_rows(tmp_path), warns()) == (None, True)
+
+
+@pytest.mark.parametrize(
+    ("pattern", "contents"), [("_delta_log/*1.json", None), ("_delta_log/*2.json", '{"add"'), ("*.parquet", "")]
+)
+def test_a_missing_or_damaged_file_is_named(tmp_path, pattern, contents):
+    create(tmp_path, appends=3)
+    (file := next(tmp_path.glob(pattern))).unlink()
+    if contents is not None:
+        file.write_text(contents)
+    result = run("data", tmp_path)
+    assert result.returncode == 2
+    assert file.name in result.stderr
+
+
+def test_a_checkpoint_is_found_without_its_hint(tmp_path):
+    create(tmp_path, appends=3)
+    expire_commits(tmp_path)
+    (tmp_path / "_delta_log/_last_checkpoint").unlink()
+    assert count_rows(tmp_path) == 36
+
+
+@pytest.mark.parametrize("differ", [False, True])
+def test_hosts_need_the_same_version(tmp_path, differ):
+    def train(rank):
+        cluster = ["--cluster", "hosts:../hosts", "--rank", rank]
+        return run("train", "logistic", "--train", "table", *cluster, cwd=tmp_path / rank)
+
+    table = create(tmp_path / "0/table")
+    shutil.copytree(tmp_path / "0", tmp_path / "1", copy_function=shutil.copy)
+    if differ:
+        table.delete("x = 3")
+        table.vacuum(retention_hours=0, dry_run=False, enforce_retention_duration=False)
+    with reserve_ports(2) as ports, ThreadPoolExecutor(2) as pool:
+        (tmp_path / "hosts").write_text("".join(f"127.0.0.1:{port}\n" for port in ports))
+        leader, _ = pool.map(train, "01")
+    assert leader.returncode == (2 if differ else 0)
+    assert ("different versions" if differ else "12 rows") in leader.stderr

@@ -118,3 +118,23 @@ fn a_table_is_read_only_if_its_log_confirms_all_files() {
     );
     assert_rejected(read_table(".hoodie", &[]), &["is a Hudi table"]);
 }
+
+#[test]
+fn overlapping_paths_and_lost_keys_are_reported() {
+    let directory = TestDir::new();
+    for rating in [4, 5] {
+        std::fs::create_dir(directory.path(&format!("rating={rating}"))).unwrap();
+        directory.write(&format!("rating={rating}/a.csv"), b"user,item,price\n1,a,3\n");
+    }
+    let remarks = |paths: [&str; 2]| {
+        let source = paths.map(|path| directory.path(path)).join("\n");
+        let options = ReadOptions { format: Some(crate::Format::Ratings), ..one_block() };
+        read_with_notes(&source, &options, None).unwrap().1.understood.remarks.join("; ")
+    };
+    let distinct = remarks(["rating=4", "rating=5"]);
+    assert!(
+        distinct.contains("key \"rating\" is not a column") && !distinct.contains("overlap"),
+        "{distinct}"
+    );
+    assert!(remarks(["rating=4", "./rating=4/a.csv"]).contains("the paths overlap"));
+}

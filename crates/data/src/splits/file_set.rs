@@ -206,10 +206,26 @@ impl FileSet {
             hosts: hosts.into_iter().map(|(_, ranks)| ranks).collect(),
         };
         set.check_object_versions(manifest)?;
+        if manifest.is_none() && set.hosts.len() > 1 {
+            group.share_error(set.check_table_versions())?;
+        }
         match manifest {
             Some(manifest) => set.check_has_all(manifest).map(|()| Some(set)),
             None => Ok((!set.files.is_empty() && found_lines.len() == source.lines().count()).then_some(set)),
         }
+    }
+
+    /// Checks that other hosts add no files to a Delta Lake table on this one, since the union would repeat rows.
+    fn check_table_versions(&self) -> Result<()> {
+        let names: Vec<&str> = self.files.iter().map(|file| file.name.as_str()).collect();
+        self.source.lines().filter(|line| Path::new(line).is_dir()).try_for_each(|directory| {
+            // Listing has already checked this host's own files.
+            storage::table_formats::check_directory(directory, &names).map_err(|_| {
+                Error::Data(format!(
+                    "{directory}: the hosts have different versions of this Delta Lake table; copy one version to all"
+                ))
+            })
+        })
     }
 
     /// Checks that all ranks see the same version of each object, and that it is the one in `manifest`.

@@ -58,7 +58,10 @@ fn list_prefix(source: &str, bucket: &Bucket, directory: &str) -> Result<Objects
     for (key, metadata) in list(source, bucket, &prefix, true)?.objects {
         let Some(relative) = key.strip_prefix(&prefix) else { continue };
         // Reading the log would take a request for each commit.
-        table_formats::reject_log(source, relative.split('/').next().unwrap_or_default())?;
+        table_formats::reject_log(
+            source,
+            relative.split('/').find(|name| !is_partition(name)).unwrap_or_default(),
+        )?;
         if is_data(source, bucket, &key, prefix.len())? {
             objects.push((key, metadata));
         }

@@ -117,6 +117,8 @@ fn prefixes_and_patterns_select_data_files() {
     store.put("table/_delta_log/0.json", "{}");
     assert_error(expand("table"), &["is a Delta Lake table"]);
     assert_error(expand("table/year=1/day=2"), &["is a Delta Lake table"]);
+    store.put("tables/year=1/_delta_log/0.json", "{}");
+    assert_error(expand("tables"), &["is a Delta Lake table"]);
     assert_error(expand("text"), &["only for Parquet and Arrow files"]);
     assert_error(expand("d2/*"), &["subdirectories such as old"]);
     assert_error(expand("d/*.tsv"), &["no objects match"]);

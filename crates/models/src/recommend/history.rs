@@ -243,7 +243,8 @@ const ALLOWED_CHANGES: &str = "its user-item pairs must remain, and new ones mus
 
 fn changed_error(source: &str, rule: &str) -> Error {
     Error::Usage(format!(
-        "the training data {} has changed since the model or one of its ancestors was trained on it ({rule})",
+        "the training data {} has changed since the model or one of its ancestors was trained on it ({rule}), or \
+         this host has only some of its files",
         source.replace('\n', ", ")
     ))
 }
