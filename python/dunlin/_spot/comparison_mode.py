@@ -14,14 +14,10 @@ from .devices import is_autocast_enabled, is_half
 from .interception import Interceptor
 from .model import Model
 from .nested import tensors
-from .single_precision import single_precision
 
 _EVAL_MODULES = (nn.modules.batchnorm._BatchNorm, nn.modules.dropout._DropoutNd, nn.MultiheadAttention, nn.RReLU)
 #: The TorchScript module type, if there is one. TorchScript is being removed from PyTorch.
 _SCRIPT_MODULES = (torch.jit.ScriptModule,) if hasattr(torch.jit, "ScriptModule") else ()
-#: The functions that usually assemble a batch. They do not round.
-_COLLATION_FUNCTIONS = {"stack", "cat", "getitem", "pad_sequence"}
-_CASTS = {"to", "type", "type_as", "half", "bfloat16"}
 _RANDOM_FUNCTIONS = {"rand", "rand_like", "randn", "randn_like", "normal", "uniform", "bernoulli", "exponential"}
 #: The constant that replaces all random values. It is within the usual range of the continuous distributions in
 #: `_RANDOM_FUNCTIONS`.
@@ -31,9 +27,9 @@ _RANDOM_REPLACEMENT = 0.75
 class ComparisonMode(Interceptor):
     """A mode that replaces dropout, noise and batch normalization calls with per-sample, deterministic operations."""
 
-    def __init__(self, *, avoids_autocast: bool = False, avoids_half_casts: bool = False) -> None:
+    def __init__(self, *, avoids_autocast: bool = False) -> None:
         super().__init__()
-        self._avoids_autocast, self._avoids_half_casts = avoids_autocast, avoids_half_casts
+        self._avoids_autocast = avoids_autocast
         #: Whether any operation may have used fewer than 24 significant bits.
         self.is_low_precision = torch.get_float32_matmul_precision() != "highest"
         #: The arguments of replaced calls and of loss functions. The outputs may not reveal a difference in these.
@@ -62,12 +58,10 @@ class ComparisonMode(Interceptor):
             kwargs = {**kwargs, "training": False}
         with _without_autocast([args, kwargs]) if self._avoids_autocast else nullcontext():
             result = function(*args, **kwargs)
-        if self._avoids_half_casts and name in _CASTS and isinstance(result, torch.Tensor) and is_half(result):
-            result = args[0].to(result.device, torch.float32)  # this includes moving a 16-bit batch to the device
         if name in _RANDOM_FUNCTIONS:
             result.data.fill_(1 if name == "bernoulli" else _RANDOM_REPLACEMENT)
         for tensor in tensors(result):  # CUDA convolutions use TF32 by default
-            self.is_low_precision |= tensor.is_cuda or (is_half(tensor) and name not in _COLLATION_FUNCTIONS)
+            self.is_low_precision |= tensor.is_cuda or is_half(tensor)
         return result
 
 
@@ -79,22 +73,21 @@ def _without_autocast(arguments: Any) -> Any:
 
 
 @contextmanager
-def comparison_mode(model: Model, *, in_single_precision: bool = False) -> Iterator[ComparisonMode]:
+def comparison_mode(model: Model, *, avoids_autocast: bool = False) -> Iterator[ComparisonMode]:
     """Makes the standard layers of `model` deterministic and independent of the other samples in the batch."""
     modules = [module for layer in model.layers for module in layer.modules()]
     switched_modules: list[Any] = [
         module for module in modules if module.training and isinstance(module, (*_EVAL_MODULES, *_SCRIPT_MODULES))
     ]
     rnn_dropouts = {module: module.dropout for module in modules if isinstance(module, nn.RNNBase)}
+    mode = ComparisonMode(avoids_autocast=avoids_autocast)
     try:
         for module in switched_modules:
             module.training = False
         for rnn in rnn_dropouts:
             rnn.dropout = 0.0  # cuDNN has no backward pass in evaluation mode
-        with single_precision(model) if in_single_precision else nullcontext(False) as is_converted:
-            mode = ComparisonMode(avoids_autocast=in_single_precision, avoids_half_casts=is_converted)
-            with mode.active():
-                yield mode
+        with mode.active():
+            yield mode
     finally:
         for module in switched_modules:
             module.training = True

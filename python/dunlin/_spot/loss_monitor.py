@@ -38,6 +38,8 @@ class Trigger(NamedTuple):
     origin: tuple[int, int]
     #: Samples of the step, starting with that micro-batch.
     samples: list[int]
+    #: The size of that micro-batch.
+    origin_size: int
     #: Whether the step was committed without the comparison, because the leader had no weights.
     is_postponed: bool = False
 
@@ -66,7 +68,9 @@ class Coverage:
             return None
         lanes = list(dict.fromkeys([*changed.values(), *range(len(samples))]))
         ordered = [sample for lane in lanes for sample in samples[lane].tolist()]
-        return Trigger(next(iter(changed), None), (step, lanes[0]), ordered[:MAX_COMPARED_SAMPLES])
+        return Trigger(
+            next(iter(changed), None), (step, lanes[0]), ordered[:MAX_COMPARED_SAMPLES], len(samples[lanes[0]])
+        )
 
 
 @dataclass
@@ -125,8 +129,8 @@ class LossMonitor:
         if not encoded or previous in (step - 1, step):
             return
         state = json.loads(encoded)
-        for trait, origin, samples, is_postponed in state.get("postponed", []):
-            self._postponed[trait] = Trigger(trait, tuple(origin), samples, is_postponed)
+        for trait, origin, *others in state.get("postponed", []):
+            self._postponed[trait] = Trigger(trait, tuple(origin), *others)
         policy = LossPolicy.decode(state["current"])
         if state["exact"] == self.exact and self._initial_policy in (state["initial"], state["current"]):
             if policy != self.policy:
@@ -196,3 +200,9 @@ def _traits(losses: list[LaneLoss]) -> Iterator[tuple[str, float, int]]:
         for lane in lanes:
             if by_lane.get(lane) != by_lane.get(lanes[0]):
                 yield f"a sign or condition of `{site}` that differs between micro-batches", 1, lane
+    # Normalization assumes that a micro-batch skips a division only if its count is zero.
+    divisions = [{term.division for term in loss.terms} for loss in losses]
+    scaled = {term.division: term.site for loss in losses for term in loss.terms if term.division and term.is_scaled}
+    for division, site in scaled.items():
+        for lane in (lane for lane, present in enumerate(divisions) if division not in present):
+            yield f"a condition under which some micro-batches skip `{site}`", 1, lane

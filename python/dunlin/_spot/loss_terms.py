@@ -5,10 +5,10 @@ it uses class weights or `ignore_index`, averages over a selection such as `x[ma
 `mask.sum()`. A zero denominator is replaced by 1, because other micro-batches may have samples for that term.
 """
 
-from collections import Counter, defaultdict
+from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass
-from math import prod
+from math import nan, prod
 from typing import Any, NamedTuple
 
 import torch
@@ -62,8 +62,17 @@ class Term:
     #: The derivative of the loss with respect to the reduction.
     coefficient: float = 0.0
     value: float = 0.0
-    #: Whether it continues the previous sum at its site, with which it shares its weight and denominator.
-    is_later_chunk: bool = False
+    #: For a sum: the site and iteration of the first operation that has normalized it, and the product of all divisors.
+    #: That is NaN if one of them is a vector.
+    division: tuple[str, int] | None = None
+    divisor: float = 1.0
+    #: Identifies those divisors within the micro-batch. Their values would not do, because counts can agree by chance.
+    divisor_ids: tuple[int, ...] = ()
+
+    @property
+    def call(self) -> tuple[str, int]:
+        """The site and the iteration."""
+        return self.site, self.iteration
 
     @property
     def is_sum(self) -> bool:
@@ -109,16 +118,12 @@ def trace(loss: Callable[[], Tensor], samples: int, *, create_graph: bool = Fals
         value, tracer.outputs, retain_graph=True, create_graph=create_graph, allow_unused=True
     )
     contributing = []
-    previous_scalings: dict[tuple[str, int], object] = {}
     for index, (term, output) in enumerate(zip(tracer.terms, tracer.outputs, strict=True)):
         coefficient: Tensor | None = coefficients[index]
         if coefficient is None:
             continue
         term.coefficient, term.value = float(coefficient.detach()), float(output.detach())
         if term.coefficient != 0:
-            call, scaling = (term.site, term.iteration), (term.coefficient, tracer.denominators[index])
-            term.is_later_chunk = term.is_sum and previous_scalings.get(call) == scaling
-            previous_scalings[call] = scaling
             contributing.append(TracedTerm(term, output, coefficient))
         elif term.is_weighted and term.is_empty and term.is_scaled:
             raise ValueError("the loss multiplies a mean over no samples by their count; use reduction='sum' instead")
@@ -130,8 +135,7 @@ class _Tracer(Interceptor):
         super().__init__()
         self.terms: list[Term] = []
         self.outputs: list[Tensor] = []
-        #: The identities of what has scaled each term. Equal values would not do, because counts can agree by chance.
-        self.denominators = defaultdict[int, list[object]](list)
+        self._divisor_ids: dict[object, int] = {}
         self._samples = samples
         self._origins: dict[Tensor, _Origin] = {}
         #: Counts that were converted to Python numbers, whose later uses cannot be traced.
@@ -190,8 +194,7 @@ class _Tracer(Interceptor):
         terms = {index: self.terms[index] for index in self._merge_origins(tensors(scaled)).terms}
         # Dividing a mean by 1, as in `loss / accumulation_steps`, is unrelated to any count that the script has read.
         has_mean = any(not term.is_sum or index in self._averaged_sums for index, term in terms.items())
-        # `_origins` keeps its tensors alive. Any other factor is identified with this operation.
-        identity = id(factor) if isinstance(factor, Tensor) and factor in self._origins else object()
+        normalized = []
         for index, term in terms.items():
             if isinstance(factor, Tensor):
                 count = self._merge_origins([factor]).count
@@ -205,12 +208,26 @@ class _Tracer(Interceptor):
                 # A constant may match by chance, so a sum of 0 can still turn out to be empty.
                 is_size = divides and (factor in self._python_counts or factor % self._samples == 0)
                 is_denominator = is_size and bool(self.outputs[index] != 0)
-            if divides or is_count:
-                self.denominators[index].append(identity)
+            if term.is_sum and (is_count or (divides and not isinstance(factor, Tensor))):
+                normalized.append(term)
             if divides and is_denominator:
                 self._averaged_sums.add(index)
             term.is_scaled |= is_count or is_zero
             term.is_empty |= is_zero
+        if normalized:
+            self._record_divisor(normalized, factor, divides)
+
+    def _record_divisor(self, terms: list[Term], factor: Any, divides: bool) -> None:
+        stack = user_stack(trace.__code__)
+        division = describe_site("div", stack), iteration_of(stack, self._conditions)
+        # A Python number is identified with this operation. A vector holds another divisor for each term.
+        identity, is_scalar = (factor, factor.numel() == 1) if isinstance(factor, Tensor) else (object(), True)
+        for term in terms:
+            term.divisor_ids += (
+                self._divisor_ids.setdefault(identity if is_scalar else object(), len(self._divisor_ids)),
+            )
+            term.division = term.division or division
+            term.divisor *= (abs(float(factor)) or 1) ** (1 if divides else -1) if is_scalar else nan
 
     def _divide(self, dividend: Any, divisor: Any, origin: _Origin) -> tuple[tuple[Any, ...], _Origin]:
         self._mark_scaled_terms(dividend, divisor, divides=True)

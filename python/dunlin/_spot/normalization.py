@@ -8,11 +8,14 @@ Each micro-batch therefore weights its loss in proportion to `d`, and the leader
 terms need different factors, no single scale is right, and the step is computed again with the exact factors.
 
 A *summed* term adds over the samples instead of averaging them, and needs the factor `1 / share`.
+
+Sums that share a divisor, such as the chunks of a mean over tokens, have one global denominator. It includes the
+micro-batches that have only some of them.
 """
 
 from collections.abc import Callable, Container
-from dataclasses import dataclass
-from math import isclose
+from dataclasses import dataclass, replace
+from math import isclose, isnan
 from typing import Any
 
 from torch import Tensor
@@ -126,17 +129,45 @@ def _factors(lanes: list[LaneLoss]) -> dict[int, float]:
         if all(term.size == term.full_size and not (term.is_scaled or term.is_empty) for term in candidates):
             return {}
         raise UnalignedTerms(" and ".join(sites))
+    factors: dict[int, float] = {}
+    for calls in _linked_calls(lanes):
+        factors |= _shared_divisor_factors(lanes, calls)
+    others = [replace(lane, terms=[term for term in lane.terms if id(term) not in factors]) for lane in lanes]
+    return factors | _aligned_factors(others, sites)
+
+
+def _linked_calls(lanes: list[LaneLoss]) -> list[set[object]]:
+    """Groups the calls of sums that have a common division, or the same divisors in some micro-batch."""
+    groups: dict[object, set[object]] = {}
+    for index, lane in enumerate(lanes):
+        for term in (term for term in lane.terms if term.division):
+            keys = term.call, term.division, (index, term.divisor_ids)
+            *others, largest = sorted((groups.setdefault(key, {key}) for key in keys), key=len)
+            for other in (other for other in others if other is not largest):
+                largest |= other
+                groups |= dict.fromkeys(other, largest)
+    return list({id(group): group for group in groups.values()}.values())
+
+
+def _shared_divisor_factors(lanes: list[LaneLoss], calls: Container[object]) -> dict[int, float]:
+    """Returns the factors of these `calls`, if they differ between micro-batches but have one divisor in each."""
+    parts = [(lane.share, [term for term in lane.terms if term.division and term.call in calls]) for lane in lanes]
+    parts = [(share, terms) for share, terms in parts if terms]
+    is_shared = all(term.divisor_ids == terms[0].divisor_ids for _, terms in parts for term in terms)
+    is_aligned = len({tuple(term.call for term in terms) for _, terms in parts}) == 1
+    total = sum(terms[0].divisor for _, terms in parts if not terms[0].is_empty)
+    if is_aligned or not is_shared or isnan(total) or not any(terms[0].is_scaled for _, terms in parts):
+        return {}
+    return {id(term): (term.divisor / total if total else 1.0) / share for share, terms in parts for term in terms}
+
+
+def _aligned_factors(lanes: list[LaneLoss], sites: Container[str]) -> dict[int, float]:
+    """Returns the factors of the terms at these `sites`, which each have their own denominator."""
     # The loss may skip a term that has no samples.
     groups: dict[tuple[str, int], dict[int, list[tuple[float, Term]]]] = {}
-    # The number of chunks may differ between micro-batches, so the first one stands for the others.
-    first_chunks: dict[int, int] = {}
     for index, lane in enumerate(lanes):
         for term in (term for term in lane.terms if term.site in sites):
-            earlier = groups.setdefault((term.site, term.iteration), {}).setdefault(index, [])
-            if term.is_later_chunk:
-                first_chunks[id(term)] = id(earlier[-1][1])
-            else:
-                earlier.append((lane.share, term))
+            groups.setdefault(term.call, {}).setdefault(index, []).append((lane.share, term))
     factors = {}
     for (site, _), by_lane in groups.items():
         calls = by_lane.values()
@@ -148,7 +179,7 @@ def _factors(lanes: list[LaneLoss]) -> dict[int, float]:
                 total = sum(_denominator(term, is_scaled) for _, term in instances if not term.is_empty)
                 for share, term in instances:
                     factors[id(term)] = (_denominator(term, is_scaled) / total if total else 1.0) / share
-    return factors | {later: factors[first] for later, first in first_chunks.items() if first in factors}
+    return factors
 
 
 def _denominator(term: Term, is_scaled: bool) -> float:

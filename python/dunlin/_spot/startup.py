@@ -16,6 +16,9 @@ from .profiling import LayerProfile, estimate_update_ms, profile
 from .step_hooks import without_global_hooks
 from .verification import Findings, verify, verify_micro_batches
 
+#: The relative error of a loss in low precision above which it may not be due to rounding alone.
+_MAX_UNREPORTED_ERROR = 1e-4
+
 
 class Plan(NamedTuple):
     """What the checks determined about a model."""
@@ -106,10 +109,11 @@ def prepare(
 
 
 def _warn_if_imprecise(findings: Findings) -> None:
-    if findings.is_imprecise and not findings.differences and findings.policy.gather is not Gather.ALWAYS:
+    if findings.tolerated_error > _MAX_UNREPORTED_ERROR and not findings.differences:
         warnings.warn(
-            "the loss was compared with plain PyTorch in low precision, which can hide a difference of 3%. Training "
-            "differs unless all its terms are means or sums over samples or tokens",
+            f"with micro-batches, the loss differs from plain PyTorch by more than {_MAX_UNREPORTED_ERROR:.2%}. If all "
+            "its terms are means or sums over samples or tokens, that is rounding in low precision, which computing "
+            "the loss in float32 reduces. Otherwise use micro_batches=1",
             stacklevel=1,
         )
 

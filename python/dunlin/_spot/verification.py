@@ -67,8 +67,15 @@ class Findings:
     skip_reasons: list[str] = field(default_factory=list)
     policy: LossPolicy = field(default_factory=LossPolicy)
     coverage: Coverage = field(default_factory=Coverage)
-    #: Whether a loss that is more than one mean from PyTorch has needed the tolerances of low precision.
-    is_imprecise: bool = False
+    #: For each policy, the largest relative error of a custom loss that was tolerated because of low precision.
+    tolerated_errors: dict[LossPolicy, float] = field(default_factory=dict)
+
+    @property
+    def tolerated_error(self) -> float:
+        """That error for the selected policy. It is 0 if the leader evaluates the loss on the global batch."""
+        if self.policy.gather is Gather.ALWAYS:
+            return 0.0
+        return self.tolerated_errors.get(replace(self.policy, gather=Gather.NEVER), 0.0)
 
     @contextmanager
     def attempt(self) -> Iterator[None]:
@@ -140,7 +147,7 @@ def verify_micro_batches(
     with findings.attempt():  # a failure to load a sample must not end the run
         model = _with_fixed_samples(model, micro_batch, activation_mib, trigger.samples)
         model.shared_streams = trigger.origin
-        _compare_micro_batches(model, micro_batch, lanes, exact, findings)
+        _compare_micro_batches(model, micro_batch, lanes, exact, findings, trigger.origin_size if trigger.trait else 0)
     if findings.policy.gather is not Gather.ALWAYS:
         findings.policy = replace(findings.policy, gather=policy.gather)
     return findings
@@ -160,11 +167,15 @@ def _with_fixed_samples(model: Model, micro_batch: int, activation_mib: float, p
     return model
 
 
-def _compare_micro_batches(model: Model, micro_batch: int, lanes: int, exact: bool, findings: Findings) -> None:
+def _compare_micro_batches(
+    model: Model, micro_batch: int, lanes: int, exact: bool, findings: Findings, leading: int = 0
+) -> None:
+    """Compares several splits of the dataset. In one of them, the `leading` samples form a micro-batch."""
     sample_count, model = len(model.dataset), copy(model)
     # In a random order, every micro-batch might be padded to the same length, which would hide the effects of padding.
     sizes = _sample_sizes(model)
-    model.dataset = [model.dataset[index] for index in sorted(range(sample_count), key=sizes.__getitem__)]
+    order = sorted(range(sample_count), key=lambda index: (index >= leading, sizes[index]))
+    model.dataset = [model.dataset[index] for index in order]
     # Unequal sizes expose a wrong weighting even if the data are uniform.
     splits = [
         [sample_count // 4, sample_count // 3, sample_count - sample_count // 4 - sample_count // 3]
@@ -173,6 +184,8 @@ def _compare_micro_batches(model: Model, micro_batch: int, lanes: int, exact: bo
     ]
     if 2 * micro_batch <= sample_count:
         splits.append([micro_batch] * min(lanes, sample_count // micro_batch))
+    if 0 < leading < sample_count and all(split[0] != leading for split in splits):
+        splits.append([leading, sample_count - leading])
     with findings.attempt():
         _compare_splits(model, splits, micro_batch * lanes, exact, findings)
 
@@ -180,20 +193,20 @@ def _compare_micro_batches(model: Model, micro_batch: int, lanes: int, exact: bo
 class _Reference:
     """A step of plain PyTorch on the first samples. With `is_split`, all steps run in `comparison_mode`.
 
-    They then use single precision if possible, because coarser rounding would hide a slightly wrong loss.
+    They then avoid autocast, whose rounding would hide a loss that is wrong by a few percent.
     """
 
     def __init__(self, model: Model, samples: int, is_split: bool) -> None:
         self._model, self._samples, self._is_split = model, samples, is_split
         #: Whether a pipeline step has shown that the loss is more than one mean from PyTorch.
         self.has_custom_loss = False
-        self._uses_single_precision = is_split
+        self._avoids_autocast = is_split
         try:
             self.step, self._step_mode = self.run()
-        except Exception:
+        except RuntimeError:
             if not is_split:
                 raise
-            self._uses_single_precision = False  # the script may rely on its 16-bit types
+            self._avoids_autocast = False  # the script may rely on the types that autocast returns
             self.step, self._step_mode = self.run()
 
     def run(self) -> tuple[_Step, ComparisonMode | None]:
@@ -207,20 +220,20 @@ class _Reference:
             findings.skip_reasons.append(f"the loss of the compared batch is {self.step.loss}")
             return None
         try:
-            mismatch = self.mismatch(sizes, findings.policy, findings.coverage)
+            mismatch = self.mismatch(sizes, findings.policy, findings)
         except UnalignedTerms:  # typically a loop over samples, whose means are meant to be per sample
             findings.policy = replace(findings.policy, normalize=False)
-            mismatch = self.mismatch(sizes, findings.policy, findings.coverage)
+            mismatch = self.mismatch(sizes, findings.policy, findings)
         if mismatch and self.is_random:
             findings.skip_reasons.append("the model or the loss uses randomness that cannot be disabled")
             return None
         return mismatch
 
-    def mismatch(self, sizes: list[int], policy: LossPolicy, coverage: Coverage) -> str | None:
+    def mismatch(self, sizes: list[int], policy: LossPolicy, findings: Findings) -> str | None:
         """Describes how a pipeline step differs from this step by more than rounding."""
         with self.mode():
             step = _pipeline_step(self._model, sizes, policy)
-            coverage.record(step.lanes)
+            findings.coverage.record(step.lanes)
             self.has_custom_loss |= is_custom(step.lanes)
             if mismatch := self.difference(step):
                 return mismatch
@@ -229,6 +242,9 @@ class _Reference:
         is_averaged = policy.gather is not Gather.ALWAYS or self._model.last_layer_reduces
         if is_averaged and self.has_custom_loss and self._nonlinear_site:
             return f"the weight of `{self._nonlinear_site}` changes"
+        if self._is_split and self.has_custom_loss and self.is_low_precision:
+            error = abs(step.loss - self.step.loss) / (_loss_scale(self.step, step) or 1)
+            findings.tolerated_errors[policy] = max(error, findings.tolerated_errors.get(policy, 0))
         return None
 
     @cached_property
@@ -274,9 +290,7 @@ class _Reference:
 
     def mode(self) -> AbstractContextManager[ComparisonMode | None]:
         """Returns the context for any step that is compared with this one."""
-        if not self._is_split:
-            return nullcontext()
-        return comparison_mode(self._model, in_single_precision=self._uses_single_precision)
+        return comparison_mode(self._model, avoids_autocast=self._avoids_autocast) if self._is_split else nullcontext()
 
 
 def _compare_container(model: Model, container: Iterable[nn.Module], samples: int) -> list[str]:
@@ -310,7 +324,7 @@ def _compare_splits(model: Model, splits: list[list[int]], batch: int, exact: bo
     def matches(policy: LossPolicy, sizes: list[int]) -> bool:
         with suppress(Exception):  # for example, the batch is not the first dimension of the output
             is_allowed = policy.gather is Gather.NEVER or not restriction
-            return is_allowed and not references[sum(sizes)].mismatch(sizes, policy, findings.coverage)
+            return is_allowed and not references[sum(sizes)].mismatch(sizes, policy, findings)
         return False
 
     sums: set[str] = set()
@@ -318,7 +332,6 @@ def _compare_splits(model: Model, splits: list[list[int]], batch: int, exact: bo
     for sizes in splits:
         mismatch = references[sum(sizes)].compare(sizes, findings)
         if sizes is splits[0] and first.has_custom_loss and not is_gathering:
-            findings.is_imprecise = first.is_low_precision
             with suppress(Exception):  # for example, the model accepts no batch of one sample
                 sums, inspected = find_sums(model, first.mode)
                 findings.coverage.record(inspected)
@@ -436,9 +449,8 @@ def _mismatch(
         for name, value in buffers.items():
             if exceeds(partial(buffer, index, name), tolerance * _norm(value)):
                 return f"buffer {name} of {model.label(index)} gets a different value"
-    # Terms that cancel leave their rounding errors behind. So do the values within a mean, which are unknown.
-    terms = sum(lane.share * magnitude(lane.terms) for lane in actual.lanes)
-    scale = max(abs(expected.loss), terms, 1 if is_low_precision else 0)
+    # The values within a mean may cancel too, but they are unknown.
+    scale = max(_loss_scale(expected, actual), 1 if is_low_precision else 0)
     loss_differs = exceeds(lambda step: [torch.tensor(step.loss, dtype=torch.float64)], tolerance * scale)
     if loss_differs or isfinite(actual.loss) != isfinite(expected.loss):
         return f"the loss is {actual.loss:.7g} instead of {expected.loss:.7g}"
@@ -455,6 +467,11 @@ def _mismatch(
     return None
 
 
+def _loss_scale(expected: _Step, actual: _Step) -> float:
+    """Returns the size to which the rounding error of a loss is proportional. Terms that cancel leave theirs behind."""
+    return max(abs(expected.loss), sum(lane.share * magnitude(lane.terms) for lane in actual.lanes))
+
+
 def _norm(tensor: Tensor) -> float:
     return float(tensor.detach().to_dense().real.cpu().double().nan_to_num(0, 0, 0).norm())
 
@@ -469,8 +486,8 @@ def _first_batch_dependent_layer(model: Model, sizes: list[int], reference: _Ref
     """Returns the first layer whose output values depend on how the batch is split, in whichever dimension."""
 
     def outputs(start: int, end: int) -> list[list[Tensor]]:
-        with reference.mode(), model.dry_run():
-            value, by_layer = model.load(0, 0, list(range(start, end)))[0], []
+        value, by_layer = model.load(0, 0, list(range(start, end)))[0], []
+        with model.dry_run(), reference.mode():
             for index in range(len(model)):
                 value = model.run_layer(index, value)
                 by_layer.append([tensor.detach().real.flatten().float().clone() for tensor in tensors(value)])

@@ -9,10 +9,10 @@ from functools import partial
 import pytest
 import torch
 from dunlin import spot
-from dunlin._spot import single_precision, step_loss
+from dunlin._spot import step_loss
 from dunlin._spot.loss_monitor import Coverage
 from dunlin._spot.loss_terms import trace
-from dunlin._spot.normalization import first_attempt
+from dunlin._spot.normalization import UnalignedTerms, first_attempt, global_factors
 from spot_support import assert_matches_plain, classifier, launch, ledger
 from torch import nn
 from torch.nn import functional as F
@@ -133,28 +133,73 @@ def skipped_tasks_and_a_later_term(_, x, y):
     return total + F.cross_entropy(x, y, ignore_index=0)
 
 
-def chunk_sums(x, y):
-    chunks = zip(x.split(2), y.split(2), strict=True)
-    return [F.cross_entropy(*chunk, ignore_index=0, reduction="sum") for chunk in chunks]
+def chunk_sums(x, y, skips=False):
+    sums = []
+    for logits, labels in zip(x.split(2), y.split(2), strict=True):
+        if skips and not labels.any():
+            continue
+        sums.append(F.cross_entropy(logits, labels, ignore_index=0, reduction="sum"))
+    return sums
+
+
+def first_chunk_apart(x, y):
+    total = F.cross_entropy(x[:2], y[:2], ignore_index=0, reduction="sum")
+    if len(y) > 2:
+        total += F.cross_entropy(x[2:], y[2:], ignore_index=0, reduction="sum")
+    return total / (y > 0).sum()
+
+
+def optional_sum(x, y):
+    count = (y > 0).sum()
+    extra = 0.1 * x[y == 3].square().sum() / count if (y == 3).any() else 0
+    return extra + F.cross_entropy(x, y, ignore_index=0, reduction="sum") / count
 
 
 @pytest.mark.parametrize(
     "loss",
     [
         lambda x, y: sum(chunk_sums(x, y)) / (y > 0).sum(),
+        lambda x, y: sum(chunk_sums(x, y, skips=True)) / (y > 0).sum().clamp(min=1),
         lambda x, y: torch.stack(chunk_sums(x, y)).sum() / max(int((y > 0).sum()), 1),
         lambda x, y: sum(part / count for count in [(y > 0).sum()] for part in chunk_sums(x, y)) + x.square().mean(),
+        first_chunk_apart,
+        optional_sum,
     ],
 )
 def test_a_mean_over_tokens_may_be_summed_in_chunks(loss):
     assert_ordinary_model_matches_plain(partial(classifier, loss=loss))
 
 
-@pytest.mark.parametrize("count", [torch.sum, lambda mask: int(mask.sum())])
-def test_means_per_sample_are_not_chunks_even_if_their_counts_agree(count):
-    rows = torch.ones(3, 4, requires_grad=True)
-    _, terms = trace(lambda: sum(row.sum() / count(row > 0) for row in rows) / 3, 3)
-    assert [each.term.is_later_chunk for each in terms] == [False] * 3
+def traced_lanes(loss, labels):
+    batches = [(torch.ones(len(y), 4, requires_grad=True), torch.tensor(y)) for y in labels]
+    return [first_attempt(partial(loss, x, y), len(y), 1 / len(labels))[1] for x, y in batches]
+
+
+def test_micro_batches_need_no_chunk_in_common():
+    lanes = traced_lanes(lambda x, y: sum(chunk_sums(x, y, skips=True)) / y.sum(), [[1, 0, 0, 0], [0, 0, 1, 2]])
+    assert global_factors(lanes, normalize=True) == [[0.5], [1.5]]
+
+
+@pytest.mark.parametrize(
+    "loss",
+    [
+        lambda x, _: sum(row.sum() / (row > 0).sum() for row in x) / len(x),
+        lambda x, _: sum(row.sum() / int((row > 0).sum()) for row in x) / len(x),
+        lambda x, _: (torch.stack([row.sum() for row in x]) / torch.stack([(row > 0).sum() for row in x])).mean(),
+    ],
+)
+def test_means_per_sample_are_not_chunks_even_if_their_counts_agree(loss):
+    with pytest.raises(UnalignedTerms):
+        global_factors(traced_lanes(loss, [[1, 1], [1, 1, 1]]), normalize=True)
+
+
+def test_the_first_skip_of_a_division_is_compared():
+    def loss(x, y):
+        return x.mean() + (x[y == 1].sum() / y.sum() if (y == 1).any() else 0)
+
+    coverage = Coverage()
+    coverage.record(traced_lanes(loss, [[1], [1]]))
+    assert coverage.advance(1, traced_lanes(loss, [[1], [2]]), [ONES, ONES]).origin == (1, 1)
 
 
 @pytest.mark.parametrize("micro_batches", [5, 12])
@@ -257,45 +302,14 @@ def test_a_script_may_rely_on_the_types_of_autocast():
     assert program.train(autocast=torch.bfloat16) == pytest.approx(classifier().train_plain(), rel=1e-2)
 
 
-def test_half_precision_weights_do_not_hide_a_small_function_of_the_batch():
-    with pytest.raises(ValueError, match="function of the whole batch"):
-        in_half_precision(with_small_term(lambda x: 10 * x.amax(0).mean())).train(split=False)
-
-
-class GrowingCache(nn.Module):
-    """Keeps a table in the type of its input, as rotary embeddings do."""
-
-    table = ()
-
-    def forward(self, x):
-        """Returns the values of the input."""
-        if len(self.table) < len(x):
-            self.table = torch.ones_like(x)
-        return x * self.table[: len(x)]
-
-
 @pytest.mark.filterwarnings("error:.*low precision")
-@pytest.mark.parametrize("split", [False, True])
-def test_a_comparison_in_single_precision_does_not_affect_training(split, monkeypatch):
-    def train():
-        torch.manual_seed(0)
-        program = classifier(nn.Linear(8, 8), GrowingCache(), nn.Linear(8, 8), loss=with_small_term(torch.mean).loss)
-        program.model[3].weight = program.model[1].weight
-        return in_half_precision(program).train(split=split, steps=10), program.model.state_dict()
-
-    found = train()
-    monkeypatch.setattr(single_precision, "_MAX_ELEMENTS", 0)
-    with pytest.warns(UserWarning, match="low precision"):
-        torch.testing.assert_close(found, train(), rtol=0, atol=0)
-
-
-def test_large_half_precision_weights_hide_neither_a_small_sum_nor_a_root(monkeypatch):
+def test_half_precision_weights_do_not_hide_a_small_difference():
     def make(term):
         return in_half_precision(with_small_term(term))
 
-    monkeypatch.setattr(single_precision, "_MAX_ELEMENTS", 0)
-    with pytest.warns(UserWarning, match="low precision"):
-        assert make(torch.sum).train(split=False)[0] == pytest.approx(make(torch.sum).train_plain()[0], rel=2e-4)
+    assert make(torch.sum).train(split=False)[0] == pytest.approx(make(torch.sum).train_plain()[0], rel=2e-4)
+    with pytest.warns(UserWarning, match="differs from plain PyTorch by more than"):
+        make(lambda x: 10 * x.amax(0).mean()).train(split=False)
     with pytest.raises(ValueError, match=r"the weight of `mean in .* changes"):
         make(lambda x: x.mean().sqrt()).train(split=False)
 
