@@ -47,6 +47,11 @@ def iteration_of(stack: Stack, conditions: Counter[Stack]) -> int:
     return max((count for condition, count in conditions.items() if _may_guard(condition, stack)), default=1)
 
 
+def is_in_loop(stack: Stack) -> bool:
+    """Returns whether any frame is executing a loop or a comprehension."""
+    return any(start <= order <= end for code, order, _ in stack for start, end in _loops(code).items())
+
+
 def _may_guard(condition: Stack, call: Stack) -> bool:
     """Returns whether `condition` precedes `call` in the same function, and is in no loop that has ended."""
     depth = len(condition) - 1

@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
-from .call_sites import Stack, describe_site, iteration_of, user_stack
+from .call_sites import Stack, describe_site, is_in_loop, iteration_of, user_stack
 from .interception import Interceptor
 from .nested import leaves, tensors
 
@@ -62,9 +62,9 @@ class Term:
     #: The derivative of the loss with respect to the reduction.
     coefficient: float = 0.0
     value: float = 0.0
-    #: For a sum: the site and iteration of the first operation that has normalized it, and the product of all divisors.
-    #: That is NaN if one of them is a vector.
+    #: For a sum: identifies the first operation that has normalized it, across micro-batches.
     division: tuple[str, int] | None = None
+    #: The product of its divisors, or NaN if one of them is a vector.
     divisor: float = 1.0
     #: Identifies those divisors within the micro-batch. Their values would not do, because counts can agree by chance.
     divisor_ids: tuple[int, ...] = ()
@@ -219,14 +219,14 @@ class _Tracer(Interceptor):
 
     def _record_divisor(self, terms: list[Term], factor: Any, divides: bool) -> None:
         stack = user_stack(trace.__code__)
-        division = describe_site("div", stack), iteration_of(stack, self._conditions)
+        # A division in a loop may serve another task in each micro-batch, so only its term identifies it.
+        division = None if is_in_loop(stack) else (describe_site("div", stack), 1)
         # A Python number is identified with this operation. A vector holds another divisor for each term.
-        identity, is_scalar = (factor, factor.numel() == 1) if isinstance(factor, Tensor) else (object(), True)
+        identity, is_scalar = (factor, factor.ndim == 0) if isinstance(factor, Tensor) else (object(), True)
+        divisor_id = self._divisor_ids.setdefault(identity, len(self._divisor_ids))
         for term in terms:
-            term.divisor_ids += (
-                self._divisor_ids.setdefault(identity if is_scalar else object(), len(self._divisor_ids)),
-            )
-            term.division = term.division or division
+            term.divisor_ids += (divisor_id,)
+            term.division = term.division or division or term.call
             term.divisor *= (abs(float(factor)) or 1) ** (1 if divides else -1) if is_scalar else nan
 
     def _divide(self, dividend: Any, divisor: Any, origin: _Origin) -> tuple[tuple[Any, ...], _Origin]:

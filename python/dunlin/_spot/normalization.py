@@ -141,7 +141,10 @@ def _linked_calls(lanes: list[LaneLoss]) -> list[set[object]]:
     groups: dict[object, set[object]] = {}
     for index, lane in enumerate(lanes):
         for term in (term for term in lane.terms if term.division):
-            keys = term.call, term.division, (index, term.divisor_ids)
+            # Divisions in different iterations stay apart. Linking them would pass the comparison with PyTorch, but
+            # fail in a later step whose micro-batches have no iteration in common.
+            iteration = term.iteration if term.division == term.call else None
+            keys = term.call, term.division, (index, iteration, term.divisor_ids)
             *others, largest = sorted((groups.setdefault(key, {key}) for key in keys), key=len)
             for other in (other for other in others if other is not largest):
                 largest |= other

@@ -42,7 +42,7 @@ from .step_loss import can_check
 from .ties import trainable
 from .vector import Vector
 
-#: Bounds on the compared batch. Three samples are the fewest that can be split unevenly.
+#: Further bounds on the compared batch. Three samples are the fewest that can be split unevenly.
 _MIN_SAMPLES, _MAX_ACTIVATION_MIB = 3, 256
 #: The largest output of a global batch that the leader gathers.
 _MAX_GATHERED_MIB = 256

@@ -193,6 +193,31 @@ def test_means_per_sample_are_not_chunks_even_if_their_counts_agree(loss):
         global_factors(traced_lanes(loss, [[1, 1], [1, 1, 1]]), normalize=True)
 
 
+@pytest.mark.parametrize(
+    "combine",
+    [
+        lambda sums, counts: sum(total / count for total, count in zip(sums, counts, strict=True)),
+        lambda sums, counts: sum([total / int(count) for total, count in zip(sums, counts, strict=True)]),
+        lambda sums, counts: (torch.stack(sums) / torch.stack(counts)).sum(),
+    ],
+)
+def test_tasks_are_not_chunks_even_if_each_micro_batch_has_only_one(combine):
+    def loss(x, y):
+        parts = [(x[y == task].sum(), (y == task).sum()) for task in range(2) if (y == task).any()]
+        return combine(*zip(*parts, strict=True))
+
+    assert global_factors(traced_lanes(loss, [[0, 0], [1, 1]]), normalize=True) == [[2], [2]]
+
+
+def test_skipped_chunks_that_are_divided_in_their_loop_are_rejected():
+    def loss(x, y):
+        count = (y > 0).sum()
+        return 0 * x.mean() + sum(part / count for part in chunk_sums(x, y, skips=True))
+
+    with pytest.raises(ValueError, match="would differ from plain PyTorch"):
+        classifier(loss=loss).train(split=False)
+
+
 def test_the_first_skip_of_a_division_is_compared():
     def loss(x, y):
         return x.mean() + (x[y == 1].sum() / y.sum() if (y == 1).any() else 0)
