@@ -102,6 +102,11 @@ def aligned(size: int) -> int:
     return -(-size // _ALIGNMENT) * _ALIGNMENT
 
 
+def is_dense(tensor: Tensor) -> bool:
+    """Returns whether a tensor is neither sparse nor of a subclass, which may store its values differently."""
+    return type(tensor) in (Tensor, torch.nn.Parameter) and tensor.layout == torch.strided
+
+
 def flat_bytes(tensor: Tensor) -> Tensor:
     """Returns the bytes of a tensor in row-major order, on its device."""
     if tensor.requires_grad or tensor.layout != torch.strided:

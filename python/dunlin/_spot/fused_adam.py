@@ -13,6 +13,8 @@ import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
+from .codec import is_dense
+
 _IS_SUPPORTED = torch.__version__ >= "2.5"  # this string compares as a version
 _MOMENTS = ("exp_avg", "exp_avg_sq", "max_exp_avg_sq")
 
@@ -64,11 +66,9 @@ def _split_groups(optimizer: Optimizer) -> Iterator[dict[str, Any]]:
 
 def _can_fuse(parameter: Tensor, state: dict[str, Any]) -> bool:
     """Returns whether all operands are plain float32 arrays of one shape. The kernel ignores their strides."""
-    expected = True, torch.strided, torch.float32, parameter.shape
+    expected = True, torch.float32, parameter.shape
     operands: list[Any] = [parameter, parameter.grad, *(state[name] for name in _MOMENTS if name in state)]
     return all(
-        type(tensor) in (Tensor, torch.nn.Parameter)
-        and (tensor.is_cpu, tensor.layout, tensor.dtype, tensor.shape) == expected
-        and tensor.is_contiguous()
+        is_dense(tensor) and (tensor.is_cpu, tensor.dtype, tensor.shape) == expected and tensor.is_contiguous()
         for tensor in operands
     )

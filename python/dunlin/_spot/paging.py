@@ -20,7 +20,7 @@ from torch import Tensor, UntypedStorage, nn
 
 from .. import _torch_state
 from .allocator import MAX_HEAP_BYTES, map_file, move_mapping, release_mapped_pages, unmap
-from .codec import raw_bytes
+from .codec import is_dense, raw_bytes
 
 #: The size from which a tensor is worth a file of its own.
 _MIN_PAGED_BYTES = 1 << 17
@@ -55,7 +55,7 @@ def load_on_demand(encoded: memoryview) -> Any:
 
 def is_paged(tensor: Tensor) -> bool:
     """Returns whether a tensor's memory is in a file of `paged_copy`."""
-    is_plain = type(tensor) in (Tensor, nn.Parameter) and tensor.is_cpu and tensor.layout == torch.strided
+    is_plain = is_dense(tensor) and tensor.is_cpu
     return bool(_MAPPINGS) and is_plain and tensor.untyped_storage().data_ptr() in _MAPPINGS
 
 

@@ -17,6 +17,7 @@ import torch
 from torch import Tensor, nn
 
 from .autograd_graph import Node, count_consumers, is_observed, is_saved_directly, may_reenter, operands_of
+from .codec import is_dense
 from .factored_gradient import FactoredGradient
 
 #: The nodes whose weight gradients are worth postponing, each with the name of one tensor that it saves.
@@ -57,7 +58,7 @@ class _Product:
         """Adds to the `grad` of the weights, given the output's gradient."""
         weight, *others = self.weights
         can_assign = not others and weight.grad is None and not weight._post_accumulate_grad_hooks
-        if can_assign and _is_dense(gradient) and self._is_plain_product():
+        if can_assign and is_dense(gradient) and self._is_plain_product():
             # Autograd would traverse the whole graph again, which can take almost as long as the product.
             weight.grad = torch.mm(*self._operands(gradient, self._inputs().detach()))
             return
@@ -129,7 +130,7 @@ class SplitBackward:
         factors = {}
         for product in self._products:
             gradient, weight = product.gradient, product.factorable_weight(candidates)
-            if weight is not None and gradient is not None and _is_dense(gradient):
+            if weight is not None and gradient is not None and is_dense(gradient):
                 factors[product.weights.pop()] = product.factors(gradient)
         return factors
 
@@ -141,14 +142,10 @@ class SplitBackward:
                 product.accumulate(product.gradient)
 
 
-def _is_dense(tensor: Tensor) -> bool:
-    return type(tensor) in (Tensor, nn.Parameter) and tensor.layout == torch.strided
-
-
 def _is_plain(matrix: Tensor) -> bool:
     """Returns whether a matrix is an ordinary row-major one, with float32 values on the CPU."""
     is_cpu_float32 = matrix.is_cpu and matrix.dtype == torch.float32
-    return _is_dense(matrix) and is_cpu_float32 and matrix.stride() == (matrix.shape[1], 1)
+    return is_dense(matrix) and is_cpu_float32 and matrix.stride() == (matrix.shape[1], 1)
 
 
 def _own_weights(node: Node, consumers: Counter[Node]) -> list[Tensor]:
