@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
-from .call_sites import Stack, describe_site, is_in_loop, iteration_of, user_stack
+from .call_sites import Stack, describe_site, follows_once, iteration_of, user_stack
 from .interception import Interceptor
 from .nested import leaves, tensors
 
@@ -135,6 +135,7 @@ class _Tracer(Interceptor):
         super().__init__()
         self.terms: list[Term] = []
         self.outputs: list[Tensor] = []
+        self._stacks: list[Stack] = []
         self._divisor_ids: dict[object, int] = {}
         self._samples = samples
         self._origins: dict[Tensor, _Origin] = {}
@@ -209,7 +210,7 @@ class _Tracer(Interceptor):
                 is_size = divides and (factor in self._python_counts or factor % self._samples == 0)
                 is_denominator = is_size and bool(self.outputs[index] != 0)
             if term.is_sum and (is_count or (divides and not isinstance(factor, Tensor))):
-                normalized.append(term)
+                normalized.append(index)
             if divides and is_denominator:
                 self._averaged_sums.add(index)
             term.is_scaled |= is_count or is_zero
@@ -217,17 +218,23 @@ class _Tracer(Interceptor):
         if normalized:
             self._record_divisor(normalized, factor, divides)
 
-    def _record_divisor(self, terms: list[Term], factor: Any, divides: bool) -> None:
+    def _record_divisor(self, indices: list[int], factor: Any, divides: bool) -> None:
         stack = user_stack(trace.__code__)
-        # A division in a loop may serve another task in each micro-batch, so only its term identifies it.
-        division = None if is_in_loop(stack) else (describe_site("div", stack), 1)
+        # One line may hold several divisions, so this names the instructions.
+        division = (
+            describe_site(f"div {[frame.order for frame in stack]}", stack),
+            iteration_of(stack, self._conditions),
+        )
         # A Python number is identified with this operation. A vector holds another divisor for each term.
         identity, is_scalar = (factor, factor.ndim == 0) if isinstance(factor, Tensor) else (object(), True)
         divisor_id = self._divisor_ids.setdefault(identity, len(self._divisor_ids))
-        for term in terms:
+        divisor = (abs(float(factor)) or 1) ** (1 if divides else -1) if is_scalar else nan
+        for index in indices:
+            term = self.terms[index]
             term.divisor_ids += (divisor_id,)
-            term.division = term.division or division or term.call
-            term.divisor *= (abs(float(factor)) or 1) ** (1 if divides else -1) if is_scalar else nan
+            term.divisor *= divisor
+            # A repeated division may serve another task in each micro-batch, so only its term identifies it.
+            term.division = term.division or (division if follows_once(stack, self._stacks[index]) else term.call)
 
     def _divide(self, dividend: Any, divisor: Any, origin: _Origin) -> tuple[tuple[Any, ...], _Origin]:
         self._mark_scaled_terms(dividend, divisor, divides=True)
@@ -267,6 +274,7 @@ class _Tracer(Interceptor):
         copy = result.clone()  # the loss may modify it in place
         self._origins[copy] = _Origin(frozenset([len(self.terms)]))
         self.terms.append(term)
+        self._stacks.append(stack)
         self.outputs.append(result)
         return copy
 

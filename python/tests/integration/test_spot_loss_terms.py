@@ -198,6 +198,8 @@ def test_means_per_sample_are_not_chunks_even_if_their_counts_agree(loss):
     [
         lambda sums, counts: sum(total / count for total, count in zip(sums, counts, strict=True)),
         lambda sums, counts: sum([total / int(count) for total, count in zip(sums, counts, strict=True)]),
+        lambda sums, counts: sum(map(torch.div, sums, counts)),
+        lambda sums, counts: sum(map(lambda total, count: total / count, sums, counts)),
         lambda sums, counts: (torch.stack(sums) / torch.stack(counts)).sum(),
     ],
 )
@@ -207,6 +209,23 @@ def test_tasks_are_not_chunks_even_if_each_micro_batch_has_only_one(combine):
         return combine(*zip(*parts, strict=True))
 
     assert global_factors(traced_lanes(loss, [[0, 0], [1, 1]]), normalize=True) == [[2], [2]]
+
+
+def test_tasks_are_not_chunks_even_if_one_line_divides_them():
+    def loss(x, y):
+        sums = [x[y == task].sum() if (y == task).any() else 0 for task in range(2)]
+        counts = [(y == task).sum().clamp(min=1) for task in range(2)]
+        return sums[0] / counts[0] + sums[1] / counts[1]
+
+    assert global_factors(traced_lanes(loss, [[0, 0], [1, 1]]), normalize=True) == [[2], [2]]
+
+
+def test_tasks_are_not_chunks_even_if_map_computes_them():
+    def task_loss(x, y, task):
+        return x[y == task].sum() / (y == task).sum() if (y == task).any() else 0
+
+    lanes = traced_lanes(lambda x, y: sum(map(partial(task_loss, x, y), range(2))), [[0, 0], [1, 1]])
+    assert global_factors(lanes, normalize=True) == [[2], [2]]
 
 
 def test_skipped_chunks_that_are_divided_in_their_loop_are_rejected():
