@@ -47,24 +47,6 @@ def iteration_of(stack: Stack, conditions: Counter[Stack]) -> int:
     return max((count for condition, count in conditions.items() if _may_guard(condition, stack)), default=1)
 
 
-def follows_once(operation: Stack, call: Stack) -> bool:
-    """Returns whether `operation` is an operator outside all loops, in a function that was running during `call`.
-
-    Any other operation may be repeated without a visible loop, for example by `map`.
-    """
-    if not operation or operation[:-1] != call[: len(operation) - 1]:
-        return False
-    is_in_loop = any(start <= order <= end for code, order, _ in operation for start, end in _loops(code).items())
-    return not is_in_loop and operation[-1].order in _operators(operation[-1].code)
-
-
-@cache
-def _operators(code: CodeType) -> set[int]:
-    """Returns the instructions of binary operators such as ``/``."""
-    order = _instruction_order(code)
-    return {order[each.offset] for each in dis.get_instructions(code) if each.opname.startswith(("BINARY", "INPLACE"))}
-
-
 def _may_guard(condition: Stack, call: Stack) -> bool:
     """Returns whether `condition` precedes `call` in the same function, and is in no loop that has ended."""
     depth = len(condition) - 1

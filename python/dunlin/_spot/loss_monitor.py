@@ -9,6 +9,7 @@ last layer, from whose reports a new leader loads it.
 
 import json
 import warnings
+from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from copy import deepcopy
 from dataclasses import dataclass, field
@@ -17,7 +18,8 @@ from typing import NamedTuple
 from torch import Tensor
 
 from .loss_policy import LossPolicy
-from .normalization import LaneLoss
+from .normalization import LaneLoss, possible_alternatives
+from .shared_divisors import group_sums
 
 #: The largest batch that is compared with plain PyTorch.
 MAX_COMPARED_SAMPLES = 64
@@ -137,7 +139,7 @@ class LossMonitor:
                 self._own_coverage = Coverage()
             self._initial_policy, self.policy = state["initial"], policy
             self.coverage = Coverage(state["weights"], state["step"])
-        elif policy != self.policy:
+        elif not policy.has_same_effect(self.policy):
             _warn_policy_changed()
 
     def _update_policy(self, trigger: Trigger) -> bool:
@@ -149,7 +151,7 @@ class LossMonitor:
         if new.normalize != old.normalize or not new.summed >= old.summed:  # terms of other samples may be affected
             self.coverage.weights, self._own_coverage.weights = {}, {}
         self.policy = new
-        return new != old
+        return not new.has_same_effect(old)
 
 
 def is_custom(losses: list[LaneLoss]) -> bool:
@@ -190,7 +192,7 @@ def _traits(losses: list[LaneLoss]) -> Iterator[tuple[str, float, int]]:
             yield "a part that is neither a mean nor a sum", 1, lane
         for term in loss.terms:
             signs.setdefault(term.site, {}).setdefault(lane, set()).add(term.coefficient > 0)
-            if term.is_weighted or term.is_scaled:
+            if term.has_variable_denominator:
                 may_be_skipped.add(term.site)
             # A zero reveals nothing, and a weight that depends on a count varies widely between micro-batches.
             if term.value or term.is_empty:
@@ -200,9 +202,33 @@ def _traits(losses: list[LaneLoss]) -> Iterator[tuple[str, float, int]]:
         for lane in lanes:
             if by_lane.get(lane) != by_lane.get(lanes[0]):
                 yield f"a sign or condition of `{site}` that differs between micro-batches", 1, lane
-    # Normalization assumes that a micro-batch skips a division only if its count is zero.
-    divisions = [{term.division for term in loss.terms} for loss in losses]
-    scaled = {term.division: term.site for loss in losses for term in loss.terms if term.division and term.is_scaled}
-    for division, site in scaled.items():
-        for lane in (lane for lane, present in enumerate(divisions) if division not in present):
-            yield f"a condition under which some micro-batches skip `{site}`", 1, lane
+    for trait, lane in _skipped_terms(losses):
+        yield trait, 1, lane
+
+
+def _skipped_terms(losses: list[LaneLoss]) -> Iterator[tuple[str, int]]:
+    """Yields the traits of terms that only some micro-batches compute. Normalization assumes that their count is 0."""
+    sites = [{term.site for term in loss.terms} for loss in losses]
+    for pair in possible_alternatives(losses):
+        for site, other in (pair, pair[::-1]):
+            lane = next(lane for lane, computed in enumerate(sites) if site in computed)
+            yield f"a condition under which micro-batches compute `{site}` without `{other}`", lane
+    groups = group_sums([loss.terms for loss in losses], chunked=())
+    group_of = {id(term): index for index, group in enumerate(groups) for terms in group.values() for term in terms}
+    # The number of divisions that each micro-batch makes, for each group of sums and each other call.
+    divisions: dict[object, Counter[int]] = {index: Counter(group.keys()) for index, group in enumerate(groups)}
+    scaled: dict[object, str] = {}
+    for lane, loss in enumerate(losses):
+        for term in (term for term in loss.terms if term.divisor_ids):
+            if id(term) not in group_of:
+                divisions.setdefault(term.call, Counter())[lane] += 1
+            if term.is_scaled:
+                scaled[group_of.get(id(term), term.call)] = term.site
+    for key, site in scaled.items():
+        [(fullest, most)] = divisions[key].most_common(1)
+        for lane in (lane for lane in range(len(losses)) if divisions[key][lane] < most):
+            if site in sites[lane]:  # the comparison needs both micro-batches
+                yield f"a loop in which some micro-batches skip `{site}`", lane
+                yield f"a loop in which only some micro-batches compute `{site}`", fullest
+            else:
+                yield f"a condition under which some micro-batches skip `{site}`", lane

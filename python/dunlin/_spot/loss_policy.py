@@ -1,6 +1,6 @@
 """The ways in which the leader can combine the losses of micro-batches. `step_loss` implements them."""
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from enum import Enum, auto
 from typing import Any
 
@@ -22,18 +22,40 @@ class LossPolicy:
     gather: Gather = Gather.NEVER
     #: The sites of the terms that are sums over the samples.
     summed: frozenset[str] = frozenset()
+    #: The sites whose sums are all chunks of one mean.
+    chunked: frozenset[str] = frozenset()
+    #: Sets of sites that one batch has computed with separate denominators. They are not alternatives of one term.
+    independent: frozenset[frozenset[str]] = frozenset()
 
     @property
     def is_mean(self) -> bool:
         """Whether the loss is a mean over samples or tokens, as far as is known."""
         return self.gather is not Gather.ALWAYS and not self.summed
 
+    def with_sites_of(self, other: "LossPolicy") -> "LossPolicy":
+        """Adds what another policy records about the terms."""
+        new_sets = {sites for sites in other.independent if not any(sites <= known for known in self.independent)}
+        return replace(
+            self,
+            summed=self.summed | other.summed,
+            chunked=self.chunked | other.chunked,
+            independent=self.independent | new_sets,
+        )
+
+    def has_same_effect(self, other: "LossPolicy") -> bool:
+        """Returns whether both policies give the same result for all steps that both accept."""
+        return replace(self, independent=other.independent) == other
+
     def encode(self) -> list[Any]:
         """Returns the fields as JSON data. Checkpoints store it."""
-        return [self.normalize, self.gather.name, sorted(self.summed)]
+        structure = [sorted(self.chunked), sorted(map(sorted, self.independent))]
+        return [self.normalize, self.gather.name, sorted(self.summed), *(structure if any(structure) else [])]
 
     @staticmethod
     def decode(fields: list[Any]) -> "LossPolicy":
         """Reverses `encode`."""
-        normalize, gather, summed = fields
-        return LossPolicy(normalize, Gather[gather], frozenset(summed))
+        normalize, gather, summed, *structure = fields
+        chunked, independent = structure or ([], [])
+        return LossPolicy(
+            normalize, Gather[gather], frozenset(summed), frozenset(chunked), frozenset(map(frozenset, independent))
+        )

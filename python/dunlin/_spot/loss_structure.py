@@ -5,9 +5,11 @@ from contextlib import AbstractContextManager
 from functools import partial
 from math import isclose
 
+from .loss_policy import LossPolicy
 from .loss_terms import Term, magnitude
 from .model import Model
 from .normalization import LaneLoss, first_attempt
+from .shared_divisors import chunked_sites, independent_sites, sites_with_equal_divisors
 
 #: The range of ratios that count as doubling. It excludes the square root and the square of a sum.
 _MIN_DOUBLING, _MAX_DOUBLING = 1.5, 2.8
@@ -34,6 +36,25 @@ def find_sums(
         single, doubled = trace_both()
         sums |= {site for site in zeros if _is_sum(_calls(site, single), _calls(site, doubled))}
     return sums, single
+
+
+def find_denominators(model: Model, samples: int) -> LossPolicy:
+    """Returns a policy that records which terms share a denominator in an unsplit batch of the first `samples`."""
+    terms = _trace(model, list(range(samples))).terms
+    sites = independent_sites(terms)
+    return LossPolicy(chunked=chunked_sites(terms), independent=frozenset([sites] if len(sites) > 1 else []))
+
+
+def guess_chunked_sites(model: Model) -> frozenset[str]:
+    """Returns the sites whose sums seem to be chunks of one mean. Counts can agree by chance, so this needs a check."""
+    unsplit = _trace(model, list(range(len(model.dataset))))
+    losses = [_trace(model, batch) for batch in _equal_batches(model, min(4, len(model.dataset)))]
+    return frozenset(
+        site
+        for site in sites_with_equal_divisors([loss.terms for loss in [unsplit, *losses]])
+        # If all samples have one length, their separate means have equal divisors too, but in every batch.
+        if len(_calls(site, [unsplit])) > 1 and len({term.divisor for term in _calls(site, losses)}) > 1
+    )
 
 
 def find_nonlinear_site(model: Model) -> str | None:

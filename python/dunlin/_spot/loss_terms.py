@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
-from .call_sites import Stack, describe_site, follows_once, iteration_of, user_stack
+from .call_sites import Stack, describe_site, iteration_of, user_stack
 from .interception import Interceptor
 from .nested import leaves, tensors
 
@@ -62,9 +62,7 @@ class Term:
     #: The derivative of the loss with respect to the reduction.
     coefficient: float = 0.0
     value: float = 0.0
-    #: For a sum: identifies the first operation that has normalized it, across micro-batches.
-    division: tuple[str, int] | None = None
-    #: The product of its divisors, or NaN if one of them is a vector.
+    #: For a sum: the product of its divisors, or NaN if one of them is a vector.
     divisor: float = 1.0
     #: Identifies those divisors within the micro-batch. Their values would not do, because counts can agree by chance.
     divisor_ids: tuple[int, ...] = ()
@@ -73,6 +71,11 @@ class Term:
     def call(self) -> tuple[str, int]:
         """The site and the iteration."""
         return self.site, self.iteration
+
+    @property
+    def has_variable_denominator(self) -> bool:
+        """Whether the denominator, including any count by which the term is divided, can depend on the data."""
+        return self.is_weighted or self.is_scaled
 
     @property
     def is_sum(self) -> bool:
@@ -135,7 +138,6 @@ class _Tracer(Interceptor):
         super().__init__()
         self.terms: list[Term] = []
         self.outputs: list[Tensor] = []
-        self._stacks: list[Stack] = []
         self._divisor_ids: dict[object, int] = {}
         self._samples = samples
         self._origins: dict[Tensor, _Origin] = {}
@@ -219,12 +221,6 @@ class _Tracer(Interceptor):
             self._record_divisor(normalized, factor, divides)
 
     def _record_divisor(self, indices: list[int], factor: Any, divides: bool) -> None:
-        stack = user_stack(trace.__code__)
-        # One line may hold several divisions, so this names the instructions.
-        division = (
-            describe_site(f"div {[frame.order for frame in stack]}", stack),
-            iteration_of(stack, self._conditions),
-        )
         # A Python number is identified with this operation. A vector holds another divisor for each term.
         identity, is_scalar = (factor, factor.ndim == 0) if isinstance(factor, Tensor) else (object(), True)
         divisor_id = self._divisor_ids.setdefault(identity, len(self._divisor_ids))
@@ -233,8 +229,6 @@ class _Tracer(Interceptor):
             term = self.terms[index]
             term.divisor_ids += (divisor_id,)
             term.divisor *= divisor
-            # A repeated division may serve another task in each micro-batch, so only its term identifies it.
-            term.division = term.division or (division if follows_once(stack, self._stacks[index]) else term.call)
 
     def _divide(self, dividend: Any, divisor: Any, origin: _Origin) -> tuple[tuple[Any, ...], _Origin]:
         self._mark_scaled_terms(dividend, divisor, divides=True)
@@ -274,7 +268,6 @@ class _Tracer(Interceptor):
         copy = result.clone()  # the loss may modify it in place
         self._origins[copy] = _Origin(frozenset([len(self.terms)]))
         self.terms.append(term)
-        self._stacks.append(stack)
         self.outputs.append(result)
         return copy
 

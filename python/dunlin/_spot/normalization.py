@@ -8,19 +8,19 @@ Each micro-batch therefore weights its loss in proportion to `d`, and the leader
 terms need different factors, no single scale is right, and the step is computed again with the exact factors.
 
 A *summed* term adds over the samples instead of averaging them, and needs the factor `1 / share`.
-
-Sums that share a divisor, such as the chunks of a mean over tokens, have one global denominator. It includes the
-micro-batches that have only some of them.
 """
 
-from collections.abc import Callable, Container
-from dataclasses import dataclass, replace
-from math import isclose, isnan
-from typing import Any
+from collections.abc import Callable, Iterable, Iterator
+from dataclasses import dataclass
+from itertools import combinations
+from math import isclose
+from typing import Any, NamedTuple
 
 from torch import Tensor
 
-from .loss_terms import Term, trace
+from .loss_policy import LossPolicy
+from .loss_terms import Term, magnitude, trace
+from .shared_divisors import group_sums
 
 #: Factors that differ by less than this are equal up to float32 rounding.
 _TOLERANCE = 1e-6
@@ -75,6 +75,11 @@ class LaneLoss:
         return LaneLoss(share, weight, remainder, [Term(*term) for term in terms])
 
 
+def step_magnitude(lanes: list[LaneLoss]) -> float:
+    """Returns the loss of a step if no terms canceled. They do in `1 - x.mean()`, but their rounding errors remain."""
+    return sum(lane.share * magnitude(lane.terms) for lane in lanes)
+
+
 def first_attempt(loss: Callable[[], Tensor], samples: int, share: float) -> tuple[Tensor, LaneLoss]:
     """Evaluates a micro-batch's loss and chooses its weight, without knowing the global denominators."""
     value, traced = trace(loss, samples)
@@ -82,7 +87,7 @@ def first_attempt(loss: Callable[[], Tensor], samples: int, share: float) -> tup
     total, sum_of_terms = float(value.detach()), sum(term.coefficient * term.value for term in terms)
     lane = LaneLoss(share, 1.0, abs(total - sum_of_terms) / (max(abs(total), abs(sum_of_terms)) or 1), terms)
     first_term = next((term for term in terms if not term.is_empty), None)
-    if first_term and (first_term.is_weighted or first_term.is_scaled) and not lane.has_remainder and share < 1:
+    if first_term and first_term.has_variable_denominator and not lane.has_remainder and share < 1:
         # The weight is exactly 1 for an ordinary mean.
         lane.weight = _denominator(first_term, first_term.is_scaled) / (first_term.full_size or samples)
     return value, lane
@@ -100,11 +105,16 @@ def second_attempt(loss: Callable[[], Tensor], samples: int, factors: list[float
     return value
 
 
-def global_factors(lanes: list[LaneLoss], normalize: bool, summed: Container[str] = ()) -> list[list[float]]:
-    """Returns the factor that each term of each micro-batch needs, given the sites of the `summed` terms."""
-    factors = _factors(lanes) if normalize and len(lanes) > 1 else {}
+def global_factors(lanes: list[LaneLoss], policy: LossPolicy) -> list[list[float]]:
+    """Returns the factor that each term of each micro-batch needs."""
+    factors: dict[int, float] = {}
+    for parts in _global_means(lanes, policy) if policy.normalize and len(lanes) > 1 else []:
+        total = sum(part.denominator for part in parts if not part.terms[0].is_empty)
+        for lane, denominator, terms in parts:
+            factors |= dict.fromkeys(map(id, terms), (denominator / total if total else 1.0) / lanes[lane].share)
     return [
-        [1 / lane.share if term.site in summed else factors.get(id(term), 1.0) for term in lane.terms] for lane in lanes
+        [1 / lane.share if term.site in policy.summed else factors.get(id(term), 1.0) for term in lane.terms]
+        for lane in lanes
     ]
 
 
@@ -120,69 +130,55 @@ def common_scale(lanes: list[LaneLoss], factors: list[list[float]]) -> float | N
     return None
 
 
-def _factors(lanes: list[LaneLoss]) -> dict[int, float]:
-    """Returns the factors of the terms with data-dependent denominators, by the `id` of the term."""
-    candidates = [term for lane in lanes for term in lane.terms if term.is_weighted or term.is_scaled]
-    sites = sorted({term.site for term in candidates})
-    if not any({term.site for term in lane.terms}.issuperset(sites) for lane in lanes):
-        # The sites may be alternative branches that compute the same term.
-        if all(term.size == term.full_size and not (term.is_scaled or term.is_empty) for term in candidates):
-            return {}
-        raise UnalignedTerms(" and ".join(sites))
-    factors: dict[int, float] = {}
-    for calls in _linked_calls(lanes):
-        factors |= _shared_divisor_factors(lanes, calls)
-    others = [replace(lane, terms=[term for term in lane.terms if id(term) not in factors]) for lane in lanes]
-    return factors | _aligned_factors(others, sites)
+def possible_alternatives(lanes: list[LaneLoss], independent: Iterable[frozenset[str]] = ()) -> list[tuple[str, str]]:
+    """Returns the pairs of sites that may be two branches for the same term, because no batch has computed both."""
+    seen = {frozenset(term.site for term in lane.terms) for lane in lanes}.union(independent)
+    pairs = combinations(sorted(_normalized_sites(lanes)), 2)
+    return [pair for pair in pairs if not any(sites.issuperset(pair) for sites in seen)]
 
 
-def _linked_calls(lanes: list[LaneLoss]) -> list[set[object]]:
-    """Groups the calls of sums that have a common division, or the same divisors in some micro-batch."""
-    groups: dict[object, set[object]] = {}
+def _normalized_sites(lanes: list[LaneLoss]) -> set[str]:
+    return {term.site for lane in lanes for term in lane.terms if term.has_variable_denominator}
+
+
+class _Part(NamedTuple):
+    """What one micro-batch contributes to a mean over the global batch."""
+
+    lane: int
+    #: Its denominator, up to a factor that is the same for all parts of the mean.
+    denominator: float
+    terms: list[Term]
+
+
+def _global_means(lanes: list[LaneLoss], policy: LossPolicy) -> Iterator[list[_Part]]:
+    """Yields the parts of each mean whose denominator depends on the data."""
+    if alternatives := possible_alternatives(lanes, policy.independent):
+        variable = (term for lane in lanes for term in lane.terms if term.has_variable_denominator)
+        if any(term.size != term.full_size or term.is_scaled or term.is_empty for term in variable):
+            raise UnalignedTerms(" and ".join(alternatives[0]))
+        return
+    grouped: set[int] = set()
+    for group in group_sums([lane.terms for lane in lanes], policy.chunked):
+        # Different calls may have different weights, so their coefficients cannot be compared.
+        if len({tuple(term.call for term in terms) for terms in group.values()}) > 1:
+            grouped.update(id(term) for terms in group.values() for term in terms)
+            yield [_Part(lane, terms[0].divisor, terms) for lane, terms in group.items()]
+    # Every other call has its own denominator. The loss may skip it in a micro-batch that has no samples for it.
+    sites = _normalized_sites(lanes)
+    calls: dict[tuple[str, int], dict[int, list[Term]]] = {}
     for index, lane in enumerate(lanes):
-        for term in (term for term in lane.terms if term.division):
-            # Divisions in different iterations stay apart. Linking them would pass the comparison with PyTorch, but
-            # fail in a later step whose micro-batches have no iteration in common.
-            iteration = term.iteration if term.division == term.call else None
-            keys = term.call, term.division, (index, iteration, term.divisor_ids)
-            *others, largest = sorted((groups.setdefault(key, {key}) for key in keys), key=len)
-            for other in (other for other in others if other is not largest):
-                largest |= other
-                groups |= dict.fromkeys(other, largest)
-    return list({id(group): group for group in groups.values()}.values())
-
-
-def _shared_divisor_factors(lanes: list[LaneLoss], calls: Container[object]) -> dict[int, float]:
-    """Returns the factors of these `calls`, if they differ between micro-batches but have one divisor in each."""
-    parts = [(lane.share, [term for term in lane.terms if term.division and term.call in calls]) for lane in lanes]
-    parts = [(share, terms) for share, terms in parts if terms]
-    is_shared = all(term.divisor_ids == terms[0].divisor_ids for _, terms in parts for term in terms)
-    is_aligned = len({tuple(term.call for term in terms) for _, terms in parts}) == 1
-    total = sum(terms[0].divisor for _, terms in parts if not terms[0].is_empty)
-    if is_aligned or not is_shared or isnan(total) or not any(terms[0].is_scaled for _, terms in parts):
-        return {}
-    return {id(term): (term.divisor / total if total else 1.0) / share for share, terms in parts for term in terms}
-
-
-def _aligned_factors(lanes: list[LaneLoss], sites: Container[str]) -> dict[int, float]:
-    """Returns the factors of the terms at these `sites`, which each have their own denominator."""
-    # The loss may skip a term that has no samples.
-    groups: dict[tuple[str, int], dict[int, list[tuple[float, Term]]]] = {}
-    for index, lane in enumerate(lanes):
-        for term in (term for term in lane.terms if term.site in sites):
-            groups.setdefault(term.call, {}).setdefault(index, []).append((lane.share, term))
-    factors = {}
-    for (site, _), by_lane in groups.items():
-        calls = by_lane.values()
-        if len(set(map(len, calls))) > 1:
+        for term in (term for term in lane.terms if term.site in sites and id(term) not in grouped):
+            calls.setdefault(term.call, {}).setdefault(index, []).append(term)
+    chunk_lanes: dict[str, list[int]] = {}
+    for (site, _), by_lane in calls.items():
+        lacks_chunk = site in policy.chunked and chunk_lanes.setdefault(site, list(by_lane)) != list(by_lane)
+        if lacks_chunk or len(set(map(len, by_lane.values()))) > 1:
             raise UnalignedTerms(site)
-        for instances in zip(*calls, strict=True):
-            is_scaled = any(term.is_scaled for _, term in instances)
-            if is_scaled or any(term.is_weighted for _, term in instances):
-                total = sum(_denominator(term, is_scaled) for _, term in instances if not term.is_empty)
-                for share, term in instances:
-                    factors[id(term)] = (_denominator(term, is_scaled) / total if total else 1.0) / share
-    return factors
+        for terms in zip(*by_lane.values(), strict=True):
+            if any(term.has_variable_denominator for term in terms):
+                is_scaled = any(term.is_scaled for term in terms)
+                pairs = zip(by_lane, terms, strict=True)
+                yield [_Part(lane, _denominator(term, is_scaled), [term]) for lane, term in pairs]
 
 
 def _denominator(term: Term, is_scaled: bool) -> float:

@@ -4,6 +4,7 @@ import inspect
 import warnings
 from collections.abc import Iterable
 from contextlib import AbstractContextManager, nullcontext
+from dataclasses import replace
 from typing import NamedTuple
 
 from torch import nn
@@ -86,7 +87,9 @@ def prepare(
     def compare_again(trigger: Trigger, policy: LossPolicy) -> LossPolicy | None:
         with compared_model() as compared:
             found = verify_micro_batches(compared, micro_batch, lanes, exact, activation_mib, trigger, policy)
-        if trigger.is_postponed and found.policy != policy:
+        if trigger.is_postponed and not trigger.trait:  # a step that needs more chunked sites has its own trigger
+            found.policy = replace(found.policy, chunked=found.policy.chunked & policy.chunked)
+        if trigger.is_postponed and not found.policy.has_same_effect(policy):
             found.differences.append("earlier steps were computed incorrectly; start a new run with leader_copy=True")
         is_known_obstacle = trigger.origin[0] == 0 and findings.skip_reasons
         if found.differences or not is_known_obstacle:

@@ -23,7 +23,7 @@ from .autograd_graph import graph_leaves
 from .devices import is_half
 from .loss_monitor import LossMonitor
 from .loss_policy import Gather
-from .loss_terms import magnitude, trace
+from .loss_terms import trace
 from .model import Model
 from .nested import detached, differentiable, leaves, map_tensors, rebuild, tensors
 from .normalization import LaneLoss, UnalignedTerms
@@ -142,7 +142,7 @@ class StepLoss:
         if gather_request["always"] or len(losses) < len(reports):
             return gather_request
         try:
-            factors = normalization.global_factors(losses, policy.normalize, policy.summed)
+            factors = normalization.global_factors(losses, policy)
         except UnalignedTerms:
             if policy.gather is Gather.NEVER:
                 raise
@@ -162,9 +162,7 @@ class StepLoss:
             expected = self._global_loss(reports).item()
         except Exception:  # a valid loss may support only the micro-batch size
             return False
-        # Terms that cancel, as in `1 - similarity.mean()`, leave their rounding errors behind.
-        terms = sum(loss.share * magnitude(loss.terms) for loss in losses)
-        limit = reports[0].tolerance * max(sum(map(abs, parts)), terms)
+        limit = reports[0].tolerance * max(sum(map(abs, parts)), normalization.step_magnitude(losses))
         is_close = isfinite(limit) and abs(sum(parts) - expected) <= limit
         return isfinite(expected) and not is_close and self._is_reproducible(reports)
 

@@ -15,7 +15,7 @@ from torch.autograd.graph import saved_tensors_hooks
 from . import normalization
 from .buffers import Snapshot
 from .loss_monitor import LossMonitor
-from .loss_policy import Gather
+from .loss_policy import Gather, LossPolicy
 from .model import Model
 from .nested import call
 from .paging import paged_out_after_use
@@ -88,15 +88,16 @@ class Validation:
                 values.append(value.item())
                 losses.append(loss)
                 del value  # free the activations
+        averaging = LossPolicy(normalize=False)
         try:
-            factors = normalization.global_factors(losses, policy.normalize and policy.is_mean)
+            factors = normalization.global_factors(losses, policy if policy.is_mean else averaging)
         except normalization.UnalignedTerms:
             warnings.warn(
                 f"the validation loss is an average over batches of {batch} samples, because they compute different "
                 "terms. For the loss of the whole dataset, compute every term for every batch",
                 stacklevel=1,
             )
-            factors = normalization.global_factors(losses, normalize=False)
+            factors = normalization.global_factors(losses, averaging)
         return sum(
             loss.share * loss.normalized(value, loss_factors)
             for loss, value, loss_factors in zip(losses, values, factors, strict=True)

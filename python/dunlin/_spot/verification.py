@@ -29,11 +29,10 @@ from .buffers import buffers_of, overwrite
 from .comparison_mode import ComparisonMode, comparison_mode
 from .loss_monitor import MAX_COMPARED_SAMPLES, Coverage, LossMonitor, Trigger, is_custom
 from .loss_policy import Gather, LossPolicy
-from .loss_structure import find_nonlinear_site, find_sums
-from .loss_terms import magnitude
+from .loss_structure import find_denominators, find_nonlinear_site, find_sums, guess_chunked_sites
 from .model import DATA_STREAM, OPTIMIZER_STREAM, Model
 from .nested import call, tensors
-from .normalization import LaneLoss, UnalignedTerms
+from .normalization import LaneLoss, UnalignedTerms, step_magnitude
 from .optimizers import HOOK_ATTRIBUTES, OptimizerVariables, changed_names, plain_values
 from .reachable_state import ReachableState, changed_paths
 from .replica import Replica
@@ -132,6 +131,8 @@ def verify(
             )
         findings.differences += _compare_updates(model, reference.step)
         findings.differences += _find_shared_changes(model, optimizer, reference)
+        if lanes == 1 and reference.has_custom_loss:  # validation still combines batches
+            findings.policy = find_denominators(model, single_batch_size)
     if lanes > 1 and not findings.differences:
         findings.coverage = Coverage()  # one micro-batch has shown nothing about how several are combined
         _compare_micro_batches(model, micro_batch, lanes, exact, findings)
@@ -231,8 +232,10 @@ class _Reference:
 
     def mismatch(self, sizes: list[int], policy: LossPolicy, findings: Findings) -> str | None:
         """Describes how a pipeline step differs from this step by more than rounding."""
-        with self.mode():
+        with self.mode() as mode:
             step = _pipeline_step(self._model, sizes, policy)
+            if mode and self._step_mode and mode.has_kept_autocast != self._step_mode.has_kept_autocast:
+                self.is_low_precision = True  # only one of the steps has used a tensor that was cached under autocast
             findings.coverage.record(step.lanes)
             self.has_custom_loss |= is_custom(step.lanes)
             if mismatch := self.difference(step):
@@ -327,22 +330,33 @@ def _compare_splits(model: Model, splits: list[list[int]], batch: int, exact: bo
             return is_allowed and not references[sum(sizes)].mismatch(sizes, policy, findings)
         return False
 
-    sums: set[str] = set()
-    gathering, is_gathering = LossPolicy(gather=Gather.ALWAYS), findings.policy.gather is Gather.ALWAYS
+    def alternatives() -> Iterator[LossPolicy]:
+        yield learned  # earlier findings may be obsolete
+        # Gathering an ordinary model's losses would average them and hide the terms.
+        yield gathering if model.objective is None else LossPolicy(normalize=False)
+        guessed = frozenset[str]()
+        with suppress(Exception), first.mode():
+            guessed = guess_chunked_sites(model)
+        if guessed:
+            yield replace(learned, chunked=learned.chunked | guessed)
+
+    initial, learned = findings.policy, LossPolicy()
+    gathering, is_gathering = LossPolicy(gather=Gather.ALWAYS), initial.gather is Gather.ALWAYS
     for sizes in splits:
         mismatch = references[sum(sizes)].compare(sizes, findings)
         if sizes is splits[0] and first.has_custom_loss and not is_gathering:
+            with first.mode():
+                learned = find_denominators(model, sum(sizes))
             with suppress(Exception):  # for example, the model accepts no batch of one sample
                 sums, inspected = find_sums(model, first.mode)
+                learned = replace(learned, summed=frozenset(sums))
                 findings.coverage.record(inspected)
-            if not sums <= findings.policy.summed:
-                findings.policy = replace(findings.policy, summed=findings.policy.summed | sums)
+            if (extended := initial.with_sites_of(learned)) != initial:
+                findings.policy = extended
                 mismatch = first.compare(sizes, findings)
         if not mismatch:
             continue
-        # Earlier findings may be obsolete. Gathering an ordinary model's losses would average them and hide the terms.
-        fallback = gathering if model.objective is None else LossPolicy(normalize=False)
-        for policy in [] if is_gathering else [LossPolicy(summed=frozenset(sums)), fallback]:
+        for policy in [] if is_gathering else alternatives():
             if policy != findings.policy and all(matches(policy, split) for split in splits):
                 findings.policy = policy
                 return
@@ -468,8 +482,8 @@ def _mismatch(
 
 
 def _loss_scale(expected: _Step, actual: _Step) -> float:
-    """Returns the size to which the rounding error of a loss is proportional. Terms that cancel leave theirs behind."""
-    return max(abs(expected.loss), sum(lane.share * magnitude(lane.terms) for lane in actual.lanes))
+    """Returns the size to which the rounding error of a loss is proportional."""
+    return max(abs(expected.loss), step_magnitude(actual.lanes))
 
 
 def _norm(tensor: Tensor) -> float:

@@ -1,6 +1,7 @@
 """Losses whose errors a comparison at startup can miss: with padding, under autocast, in a warmup or in validation."""
 
 import copy
+import json
 import random
 import sys
 from dataclasses import replace
@@ -11,8 +12,10 @@ import torch
 from dunlin import spot
 from dunlin._spot import step_loss
 from dunlin._spot.loss_monitor import Coverage
+from dunlin._spot.loss_policy import LossPolicy
 from dunlin._spot.loss_terms import trace
 from dunlin._spot.normalization import UnalignedTerms, first_attempt, global_factors
+from dunlin._spot.shared_divisors import chunked_sites
 from spot_support import assert_matches_plain, classifier, launch, ledger
 from torch import nn
 from torch.nn import functional as F
@@ -162,6 +165,10 @@ def optional_sum(x, y):
         lambda x, y: sum(chunk_sums(x, y, skips=True)) / (y > 0).sum().clamp(min=1),
         lambda x, y: torch.stack(chunk_sums(x, y)).sum() / max(int((y > 0).sum()), 1),
         lambda x, y: sum(part / count for count in [(y > 0).sum()] for part in chunk_sums(x, y)) + x.square().mean(),
+        lambda x, y: sum(part / count for count in [(y > 0).sum()] for part in chunk_sums(x, y, skips=True)) + x.mean(),
+        lambda x, y: sum(part / (y > 0).sum() for part in chunk_sums(x, y)),
+        lambda x, y: sum(part / count for count in [max(int((y > 0).sum()), 1)] for part in chunk_sums(x, y)),
+        lambda x, y: sum(sum(chunk_sums(x, labels)) / (labels > 0).sum() for labels in (y, y // 2)),
         first_chunk_apart,
         optional_sum,
     ],
@@ -175,9 +182,14 @@ def traced_lanes(loss, labels):
     return [first_attempt(partial(loss, x, y), len(y), 1 / len(labels))[1] for x, y in batches]
 
 
+def learned_factors(loss, labels):
+    [unsplit] = traced_lanes(loss, [[label for batch in labels for label in batch]])
+    return global_factors(traced_lanes(loss, labels), LossPolicy(chunked=chunked_sites(unsplit.terms)))
+
+
 def test_micro_batches_need_no_chunk_in_common():
-    lanes = traced_lanes(lambda x, y: sum(chunk_sums(x, y, skips=True)) / y.sum(), [[1, 0, 0, 0], [0, 0, 1, 2]])
-    assert global_factors(lanes, normalize=True) == [[0.5], [1.5]]
+    labels = [[1, 0, 0, 0], [0, 0, 1, 2]]
+    assert learned_factors(lambda x, y: sum(chunk_sums(x, y, skips=True)) / y.sum(), labels) == [[0.5], [1.5]]
 
 
 @pytest.mark.parametrize(
@@ -190,7 +202,7 @@ def test_micro_batches_need_no_chunk_in_common():
 )
 def test_means_per_sample_are_not_chunks_even_if_their_counts_agree(loss):
     with pytest.raises(UnalignedTerms):
-        global_factors(traced_lanes(loss, [[1, 1], [1, 1, 1]]), normalize=True)
+        learned_factors(loss, [[1, 1], [1, 1, 1]])
 
 
 @pytest.mark.parametrize(
@@ -208,7 +220,7 @@ def test_tasks_are_not_chunks_even_if_each_micro_batch_has_only_one(combine):
         parts = [(x[y == task].sum(), (y == task).sum()) for task in range(2) if (y == task).any()]
         return combine(*zip(*parts, strict=True))
 
-    assert global_factors(traced_lanes(loss, [[0, 0], [1, 1]]), normalize=True) == [[2], [2]]
+    assert learned_factors(loss, [[0, 0], [1, 1]]) == [[2], [2]]
 
 
 def test_tasks_are_not_chunks_even_if_one_line_divides_them():
@@ -217,24 +229,53 @@ def test_tasks_are_not_chunks_even_if_one_line_divides_them():
         counts = [(y == task).sum().clamp(min=1) for task in range(2)]
         return sums[0] / counts[0] + sums[1] / counts[1]
 
-    assert global_factors(traced_lanes(loss, [[0, 0], [1, 1]]), normalize=True) == [[2], [2]]
+    assert learned_factors(loss, [[0, 0], [1, 1]]) == [[2], [2]]
 
 
 def test_tasks_are_not_chunks_even_if_map_computes_them():
     def task_loss(x, y, task):
         return x[y == task].sum() / (y == task).sum() if (y == task).any() else 0
 
-    lanes = traced_lanes(lambda x, y: sum(map(partial(task_loss, x, y), range(2))), [[0, 0], [1, 1]])
-    assert global_factors(lanes, normalize=True) == [[2], [2]]
+    factors = learned_factors(lambda x, y: sum(map(partial(task_loss, x, y), range(2))), [[0, 0], [1, 1]])
+    assert factors == [[2], [2]]
 
 
-def test_skipped_chunks_that_are_divided_in_their_loop_are_rejected():
-    def loss(x, y):
-        count = (y > 0).sum()
-        return 0 * x.mean() + sum(part / count for part in chunk_sums(x, y, skips=True))
+def weighted_classes(x, y):
+    return sum((1 + task) * x[y == task, task].exp().sum() for task in range(4) if (y == task).any()) / (y + 1).sum()
 
-    with pytest.raises(ValueError, match="would differ from plain PyTorch"):
-        classifier(loss=loss).train(split=False)
+
+def independent_tasks(x, y):
+    total = x.square().mean()
+    if (y == 1).any():
+        total += x[y == 1].exp().sum() / (y == 1).sum()
+    if (y == 2).any():
+        total += F.cross_entropy(x[y == 2], y[y == 2])
+    return total
+
+
+@pytest.mark.parametrize("loss", [weighted_classes, independent_tasks, partial(skipped_tasks, None)])
+def test_tasks_may_first_appear_in_separate_micro_batches_during_training(loss):
+    def make():
+        program, labels = classifier(loss=loss, micro_batches=12), torch.zeros(5000, dtype=torch.long)
+        labels[[14, 20, 27, 33]] = torch.tensor([1, 2, 2, 1])
+        return replace(program, data=list(zip(torch.randn(5000, 6), labels, strict=True)))
+
+    plain = make()
+    expected = replace(plain, data=plain.data[:48]).train_plain()
+    assert make().train(split=False, steps=4) == pytest.approx(expected, rel=1e-5)
+
+
+def test_validation_combines_chunks_if_training_has_one_micro_batch():
+    program, seen = classifier(loss=weighted_classes, micro_batches=1), []
+    x, y = torch.randn(24, 6), torch.arange(24) // 12
+    program.train(validation=list(zip(x, y, strict=True)), callbacks=[seen.append])
+    assert seen[-1].validation_loss == pytest.approx(weighted_classes(program.model(x), y).item(), rel=1e-5)
+
+
+def test_a_stored_policy_keeps_its_sites():
+    policy = LossPolicy(chunked=frozenset("a"), independent=frozenset([frozenset("bc")]))
+    assert LossPolicy.decode(json.loads(json.dumps(policy.encode()))) == policy
+    assert LossPolicy.decode([True, "NEVER", ["a"]]) == LossPolicy(summed=frozenset("a"))
 
 
 def test_the_first_skip_of_a_division_is_compared():
@@ -339,6 +380,25 @@ def test_autocast_does_not_hide_a_small_function_of_the_batch(is_in_script):
         program.model.forward = torch.autocast("cpu", torch.bfloat16)(program.model.forward)
     with pytest.raises(ValueError, match="function of the whole batch"):
         program.train(split=False, autocast=None if is_in_script else torch.bfloat16)
+
+
+class CachedTable(nn.Module):
+    """Adds a table that it computes once for each batch size."""
+
+    def __init__(self):
+        super().__init__()
+        self.tables = {}
+
+    def forward(self, x):
+        """Returns the sum."""
+        if len(x) not in self.tables:
+            self.tables[len(x)] = torch.ones(len(x), 1) @ torch.linspace(0, 1, x.shape[1])[None]
+        return x + self.tables[len(x)]
+
+
+def test_comparing_without_autocast_leaves_nothing_in_a_cache():
+    classifier(cache := CachedTable()).train(autocast=torch.bfloat16)
+    assert {table.dtype for table in cache.tables.values()} == {torch.bfloat16}
 
 
 def test_a_script_may_rely_on_the_types_of_autocast():
@@ -487,8 +547,9 @@ def test_routine_comparisons_become_rare_and_skip_a_plain_loss():
 
 def test_validation_warns_if_its_batches_compute_different_terms():
     def loss(x, y):
-        total = x[y == 0].mean() if (y == 0).any() else 0
-        return total + x[y > 0].exp().mean() if (y > 0).any() else total
+        if (y > 0).any():
+            return x[y > 0].exp().mean()
+        return x[y == 0].mean()
 
     validation = [(torch.randn(6), torch.tensor(index // 12)) for index in range(24)]
     with pytest.warns(UserWarning, match="average over batches of 12"):
