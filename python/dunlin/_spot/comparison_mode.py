@@ -3,13 +3,13 @@
 It disables random noise and batch statistics, which would make correct results differ.
 """
 
-from collections import OrderedDict, defaultdict
 from collections.abc import Iterator
 from contextlib import contextmanager, nullcontext
 from typing import Any
+from weakref import WeakValueDictionary
 
 import torch
-from torch import nn
+from torch import Tensor, nn
 
 from .devices import is_autocast_enabled, is_half
 from .interception import Interceptor
@@ -31,8 +31,8 @@ class ComparisonMode(Interceptor):
     def __init__(self, *, avoids_autocast: bool = False) -> None:
         super().__init__()
         self._avoids_autocast = avoids_autocast
-        #: Whether autocast was disabled for any call, and whether any call kept it because of a 16-bit argument.
-        self.has_disabled_autocast = self.has_kept_autocast = False
+        #: The tensors that were computed from parameters, including frozen ones, by `id`.
+        self._activations = WeakValueDictionary[int, Tensor]()
         #: Whether any operation may have used fewer than 24 significant bits.
         self.is_low_precision = torch.get_float32_matmul_precision() != "highest"
         #: The arguments of replaced calls and of loss functions. The outputs may not reveal a difference in these.
@@ -59,30 +59,31 @@ class ComparisonMode(Interceptor):
             args, kwargs = (args[0], torch.zeros_like(ones), ones), {**kwargs, "training": False}
         elif ("dropout" in name or name == "multi_head_attention_forward") and "training" in kwargs:
             kwargs = {**kwargs, "training": False}
-        with self._without_autocast([args, kwargs]) if self._avoids_autocast else nullcontext():
-            result = function(*args, **kwargs)
+        result = self._call_precisely(function, args, kwargs) if self._avoids_autocast else function(*args, **kwargs)
         if name in _RANDOM_FUNCTIONS:
             result.data.fill_(1 if name == "bernoulli" else _RANDOM_REPLACEMENT)
         for tensor in tensors(result):  # CUDA convolutions use TF32 by default
             self.is_low_precision |= tensor.is_cuda or is_half(tensor)
         return result
 
-    def _without_autocast(self, arguments: Any) -> Any:
-        """Disables autocast for one call, unless it may be needed to give the `arguments` a common type."""
-        if not (is_autocast_enabled() and (operands := tensors(arguments))):
-            return nullcontext()
-        if any(map(is_half, operands)):
-            self.has_kept_autocast = True
-            return nullcontext()
-        self.has_disabled_autocast = True
-        return torch.autocast("cuda" if operands[0].is_cuda else "cpu", enabled=False)
+    def _call_precisely(self, function: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+        """Makes a call without autocast, unless that may be needed to give the arguments a common type.
 
+        Calls that depend on no parameter keep it too, because the script may cache their results for training.
+        """
+        operands = tensors([args, kwargs])
+        if not any(map(self._is_activation, operands)):
+            return function(*args, **kwargs)
+        disables = is_autocast_enabled() and not any(map(is_half, operands))
+        with torch.autocast("cuda" if operands[0].is_cuda else "cpu", enabled=False) if disables else nullcontext():
+            result = function(*args, **kwargs)
+        # Converting a constant, as in `table.to(x)`, does not make it an activation.
+        is_conversion = function in (Tensor.to, Tensor.type_as) and not self._is_activation(operands[0])
+        self._activations.update({} if is_conversion else {id(tensor): tensor for tensor in tensors(result)})
+        return result
 
-def _attribute_dicts(roots: list[nn.Module]) -> Iterator[dict[Any, Any]]:
-    """Yields the dictionaries in which modules can cache tensors: their attributes, and those that are dictionaries."""
-    for attributes in (vars(module) for root in roots for module in root.modules()):
-        yield attributes
-        yield from (value for value in attributes.values() if type(value) in (dict, OrderedDict, defaultdict))
+    def _is_activation(self, tensor: Tensor) -> bool:
+        return tensor.requires_grad or isinstance(tensor, nn.Parameter) or id(tensor) in self._activations
 
 
 @contextmanager
@@ -94,7 +95,6 @@ def comparison_mode(model: Model, *, avoids_autocast: bool = False) -> Iterator[
     ]
     rnn_dropouts = {module: module.dropout for module in modules if isinstance(module, nn.RNNBase)}
     mode = ComparisonMode(avoids_autocast=avoids_autocast)
-    saved_dicts = [(each, dict(each)) for each in _attribute_dicts(model.roots if avoids_autocast else [])]
     try:
         for module in switched_modules:
             module.training = False
@@ -103,10 +103,6 @@ def comparison_mode(model: Model, *, avoids_autocast: bool = False) -> Iterator[
         with mode.active():
             yield mode
     finally:
-        # Training must not reuse a cached tensor that autocast would have computed in lower precision.
-        for each, contents in saved_dicts if mode.has_disabled_autocast else []:
-            each.clear()
-            each.update(contents)
         for module in switched_modules:
             module.training = True
         for rnn, dropout in rnn_dropouts.items():

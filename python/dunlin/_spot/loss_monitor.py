@@ -9,7 +9,6 @@ last layer, from whose reports a new leader loads it.
 
 import json
 import warnings
-from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from copy import deepcopy
 from dataclasses import dataclass, field
@@ -17,9 +16,9 @@ from typing import NamedTuple
 
 from torch import Tensor
 
+from .loss_ambiguities import find_ambiguities
 from .loss_policy import LossPolicy
-from .normalization import LaneLoss, possible_alternatives
-from .shared_divisors import group_sums
+from .normalization import LaneLoss
 
 #: The largest batch that is compared with plain PyTorch.
 MAX_COMPARED_SAMPLES = 64
@@ -40,8 +39,8 @@ class Trigger(NamedTuple):
     origin: tuple[int, int]
     #: Samples of the step, starting with that micro-batch.
     samples: list[int]
-    #: The size of that micro-batch.
-    origin_size: int
+    #: The sizes of the micro-batches, in that order.
+    sizes: list[int]
     #: Whether the step was committed without the comparison, because the leader had no weights.
     is_postponed: bool = False
 
@@ -70,9 +69,8 @@ class Coverage:
             return None
         lanes = list(dict.fromkeys([*changed.values(), *range(len(samples))]))
         ordered = [sample for lane in lanes for sample in samples[lane].tolist()]
-        return Trigger(
-            next(iter(changed), None), (step, lanes[0]), ordered[:MAX_COMPARED_SAMPLES], len(samples[lanes[0]])
-        )
+        sizes = [len(samples[lane]) for lane in lanes[:MAX_COMPARED_SAMPLES]]
+        return Trigger(next(iter(changed), None), (step, lanes[0]), ordered[:MAX_COMPARED_SAMPLES], sizes)
 
 
 @dataclass
@@ -131,8 +129,10 @@ class LossMonitor:
         if not encoded or previous in (step - 1, step):
             return
         state = json.loads(encoded)
-        for trait, origin, *others in state.get("postponed", []):
-            self._postponed[trait] = Trigger(trait, tuple(origin), *others)
+        for trait, origin, samples, sizes, _ in state.get("postponed", []):
+            if isinstance(sizes, int):  # older checkpoints have only the first size
+                sizes = [sizes, len(samples)]
+            self._postponed[trait] = Trigger(trait, tuple(origin), samples, sizes, is_postponed=True)
         policy = LossPolicy.decode(state["current"])
         if state["exact"] == self.exact and self._initial_policy in (state["initial"], state["current"]):
             if policy != self.policy:
@@ -202,33 +202,6 @@ def _traits(losses: list[LaneLoss]) -> Iterator[tuple[str, float, int]]:
         for lane in lanes:
             if by_lane.get(lane) != by_lane.get(lanes[0]):
                 yield f"a sign or condition of `{site}` that differs between micro-batches", 1, lane
-    for trait, lane in _skipped_terms(losses):
-        yield trait, 1, lane
-
-
-def _skipped_terms(losses: list[LaneLoss]) -> Iterator[tuple[str, int]]:
-    """Yields the traits of terms that only some micro-batches compute. Normalization assumes that their count is 0."""
-    sites = [{term.site for term in loss.terms} for loss in losses]
-    for pair in possible_alternatives(losses):
-        for site, other in (pair, pair[::-1]):
-            lane = next(lane for lane, computed in enumerate(sites) if site in computed)
-            yield f"a condition under which micro-batches compute `{site}` without `{other}`", lane
-    groups = group_sums([loss.terms for loss in losses], chunked=())
-    group_of = {id(term): index for index, group in enumerate(groups) for terms in group.values() for term in terms}
-    # The number of divisions that each micro-batch makes, for each group of sums and each other call.
-    divisions: dict[object, Counter[int]] = {index: Counter(group.keys()) for index, group in enumerate(groups)}
-    scaled: dict[object, str] = {}
-    for lane, loss in enumerate(losses):
-        for term in (term for term in loss.terms if term.divisor_ids):
-            if id(term) not in group_of:
-                divisions.setdefault(term.call, Counter())[lane] += 1
-            if term.is_scaled:
-                scaled[group_of.get(id(term), term.call)] = term.site
-    for key, site in scaled.items():
-        [(fullest, most)] = divisions[key].most_common(1)
-        for lane in (lane for lane in range(len(losses)) if divisions[key][lane] < most):
-            if site in sites[lane]:  # the comparison needs both micro-batches
-                yield f"a loop in which some micro-batches skip `{site}`", lane
-                yield f"a loop in which only some micro-batches compute `{site}`", fullest
-            else:
-                yield f"a condition under which some micro-batches skip `{site}`", lane
+    for description, lane, other_lane in find_ambiguities(losses):  # the comparison needs both micro-batches
+        yield description, 1, lane
+        yield f"{description} (other case)", 1, other_lane

@@ -4,6 +4,9 @@ from dataclasses import dataclass, replace
 from enum import Enum, auto
 from typing import Any
 
+from .loss_terms import Term
+from .shared_divisors import chunked_sites, independent_sites, sites_with_unequal_divisors
+
 
 class Gather(Enum):
     """When the leader evaluates the loss on the global batch."""
@@ -32,15 +35,13 @@ class LossPolicy:
         """Whether the loss is a mean over samples or tokens, as far as is known."""
         return self.gather is not Gather.ALWAYS and not self.summed
 
-    def with_sites_of(self, other: "LossPolicy") -> "LossPolicy":
-        """Adds what another policy records about the terms."""
-        new_sets = {sites for sites in other.independent if not any(sites <= known for known in self.independent)}
-        return replace(
-            self,
-            summed=self.summed | other.summed,
-            chunked=self.chunked | other.chunked,
-            independent=self.independent | new_sets,
-        )
+    def learned_from(self, terms: list[Term]) -> "LossPolicy":
+        """Returns this policy, updated with the denominators of the `terms` of an unsplit batch."""
+        sites, independent = independent_sites(terms), self.independent
+        if len(sites) > 1 and not any(sites <= known for known in independent):
+            independent |= {sites}
+        chunked = (self.chunked | chunked_sites(terms)) - sites_with_unequal_divisors(terms)
+        return replace(self, chunked=chunked, independent=independent)
 
     def has_same_effect(self, other: "LossPolicy") -> bool:
         """Returns whether both policies give the same result for all steps that both accept."""

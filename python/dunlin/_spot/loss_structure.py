@@ -4,12 +4,12 @@ from collections.abc import Callable, Iterable
 from contextlib import AbstractContextManager
 from functools import partial
 from math import isclose
+from random import Random
 
-from .loss_policy import LossPolicy
 from .loss_terms import Term, magnitude
 from .model import Model
 from .normalization import LaneLoss, first_attempt
-from .shared_divisors import chunked_sites, independent_sites, sites_with_equal_divisors
+from .shared_divisors import sites_with_equal_divisors
 
 #: The range of ratios that count as doubling. It excludes the square root and the square of a sum.
 _MIN_DOUBLING, _MAX_DOUBLING = 1.5, 2.8
@@ -38,22 +38,22 @@ def find_sums(
     return sums, single
 
 
-def find_denominators(model: Model, samples: int) -> LossPolicy:
-    """Returns a policy that records which terms share a denominator in an unsplit batch of the first `samples`."""
-    terms = _trace(model, list(range(samples))).terms
-    sites = independent_sites(terms)
-    return LossPolicy(chunked=chunked_sites(terms), independent=frozenset([sites] if len(sites) > 1 else []))
+def unsplit_terms(model: Model) -> list[Term]:
+    """Returns the terms of the loss for all samples."""
+    return _trace(model, list(range(len(model.dataset)))).terms
 
 
 def guess_chunked_sites(model: Model) -> frozenset[str]:
     """Returns the sites whose sums seem to be chunks of one mean. Counts can agree by chance, so this needs a check."""
-    unsplit = _trace(model, list(range(len(model.dataset))))
-    losses = [_trace(model, batch) for batch in _equal_batches(model, min(4, len(model.dataset)))]
+    unsplit = unsplit_terms(model)
+    # The dataset may be sorted, or repeat a few samples, so consecutive samples would give similar batches.
+    samples, generator = range(len(model.dataset)), Random(0)
+    losses = [_trace(model, generator.sample(samples, max(1, len(samples) // 8))) for _ in range(8)]
     return frozenset(
         site
-        for site in sites_with_equal_divisors([loss.terms for loss in [unsplit, *losses]])
+        for site in sites_with_equal_divisors([unsplit, *(loss.terms for loss in losses)])
         # If all samples have one length, their separate means have equal divisors too, but in every batch.
-        if len(_calls(site, [unsplit])) > 1 and len({term.divisor for term in _calls(site, losses)}) > 1
+        if sum(term.site == site for term in unsplit) > 1 and len({term.divisor for term in _calls(site, losses)}) > 1
     )
 
 

@@ -10,11 +10,13 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from math import nan, prod
 from typing import Any, NamedTuple
+from zlib import crc32
 
 import torch
 from torch import Tensor
 
 from .call_sites import Stack, describe_site, iteration_of, user_stack
+from .codec import raw_bytes
 from .interception import Interceptor
 from .nested import leaves, tensors
 
@@ -66,6 +68,10 @@ class Term:
     divisor: float = 1.0
     #: Identifies those divisors within the micro-batch. Their values would not do, because counts can agree by chance.
     divisor_ids: tuple[int, ...] = ()
+    #: If its divisor 1 was taken for a count, although it may replace one of 0: where the loss has read that 0.
+    ignored_zero: str = ""
+    #: Identifies the result of the latest call of `unique`. A loop over it has another task in each iteration.
+    distinct_values: int = 0
 
     @property
     def call(self) -> tuple[str, int]:
@@ -143,7 +149,10 @@ class _Tracer(Interceptor):
         self._origins: dict[Tensor, _Origin] = {}
         #: Counts that were converted to Python numbers, whose later uses cannot be traced.
         self._python_counts: set[float] = set()
-        self._has_read_zero = False
+        #: Where the loss has last read a count of zero, if anywhere.
+        self._read_zero = ""
+        self._has_read_one = False
+        self._distinct_values = 0
         #: The indices of the sums that have been divided by a count or by a multiple of the batch size.
         self._averaged_sums: set[int] = set()
         self._conditions = Counter[Stack]()
@@ -163,6 +172,8 @@ class _Tracer(Interceptor):
             self._record_python_conversion(name, result, origin)
             if name in _CONDITIONS or (origin.count is not None and isinstance(result, int | torch.Size)):
                 self._conditions[user_stack(trace.__code__)] += 1
+        elif name == "unique" and not outputs[0].requires_grad:
+            self._distinct_values = crc32(raw_bytes(outputs[0]).data)
         elif _has_data_dependent_size(name, args, kwargs):
             origin = _Origin(origin.terms, outputs[0].numel(), origin.divisor)
         elif isinstance(result, Tensor) and result.ndim == 0 and not origin.terms:
@@ -186,8 +197,11 @@ class _Tracer(Interceptor):
 
     def _record_python_conversion(self, name: str, result: Any, origin: _Origin) -> None:
         if origin.count is not None and isinstance(result, int | float | torch.Size):
-            self._has_read_zero |= origin.count == 0
+            if origin.count == 0:
+                stack = user_stack(trace.__code__)
+                self._read_zero = f"`{describe_site(name, stack)}` in iteration {self._conditions[stack] + 1}"
             if not isinstance(result, bool):
+                self._has_read_one |= origin.count != 0 and 1 in leaves(result)
                 self._python_counts.update(leaves(result))
         elif name in ("tolist", "numpy") and not origin.terms:
             self._python_counts.add(self._samples)  # from now on, any Python number may be derived from a count
@@ -206,7 +220,9 @@ class _Tracer(Interceptor):
                 is_denominator = is_count
             else:
                 is_guard = (factor == 1 and not has_mean) or abs(factor) <= _MAX_EPSILON  # as in max(count, 1)
-                is_zero = divides and self._has_read_zero and is_guard and not term.is_weighted
+                is_zero = divides and bool(self._read_zero) and is_guard and not term.is_weighted
+                if is_zero and factor == 1 and self._has_read_one and self.outputs[index] != 0:
+                    is_zero, term.ignored_zero = False, self._read_zero
                 is_count = factor in self._python_counts or (bool(self._python_counts) and factor != self._samples)
                 # A constant may match by chance, so a sum of 0 can still turn out to be empty.
                 is_size = divides and (factor in self._python_counts or factor % self._samples == 0)
@@ -233,7 +249,7 @@ class _Tracer(Interceptor):
     def _divide(self, dividend: Any, divisor: Any, origin: _Origin) -> tuple[tuple[Any, ...], _Origin]:
         self._mark_scaled_terms(dividend, divisor, divides=True)
         if not isinstance(divisor, Tensor):
-            return (dividend, 1 if origin.terms and self._has_read_zero and divisor == 0 else divisor), origin
+            return (dividend, 1 if origin.terms and self._read_zero and divisor == 0 else divisor), origin
         count = self._merge_origins([divisor]).count
         if count is None or divisor.ndim > 0 or divisor.requires_grad:
             return (dividend, divisor), origin
@@ -264,6 +280,7 @@ class _Tracer(Interceptor):
             full_size=full_size if is_mean and origin.count is None else None,
             is_weighted=is_weighted or origin.divisor is not None,
             is_empty=size == 0 or origin.divisor == 0,
+            distinct_values=self._distinct_values,
         )
         copy = result.clone()  # the loss may modify it in place
         self._origins[copy] = _Origin(frozenset([len(self.terms)]))

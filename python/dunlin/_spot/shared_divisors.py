@@ -60,10 +60,13 @@ def chunked_sites(terms: list[Term]) -> frozenset[str]:
 
 def sites_with_equal_divisors(batches: Sequence[list[Term]]) -> frozenset[str]:
     """Returns the sites whose divisors have one value in each batch, as when each chunk recomputes the count."""
-    computed = {term.site for terms in batches for term in terms}
-    for terms in batches:
-        computed -= {term.site for term in terms} - _sites_with_one(terms, lambda term: term.divisor)
-    return frozenset(computed)
+    computed = frozenset(term.site for terms in batches for term in terms)
+    return computed.difference(*map(sites_with_unequal_divisors, batches))
+
+
+def sites_with_unequal_divisors(terms: list[Term]) -> set[str]:
+    """Returns the sites of a batch that cannot be chunks of one mean."""
+    return {term.site for term in terms} - _sites_with_one(terms, lambda term: term.divisor)
 
 
 def independent_sites(terms: list[Term]) -> frozenset[str]:

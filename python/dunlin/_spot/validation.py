@@ -4,9 +4,10 @@ import warnings
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from copy import copy
+from dataclasses import replace
 from functools import partial
 from itertools import pairwise
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor, nn
@@ -14,15 +15,32 @@ from torch.autograd.graph import saved_tensors_hooks
 
 from . import normalization
 from .buffers import Snapshot
+from .loss_ambiguities import find_ambiguities
 from .loss_monitor import LossMonitor
 from .loss_policy import Gather, LossPolicy
+from .loss_terms import magnitude
 from .model import Model
 from .nested import call
+from .normalization import UnalignedTerms
 from .paging import paged_out_after_use
 from .run_hooks import RunHooks
+from .shared_divisors import sites_with_equal_divisors
 
 #: The size above which autograd does not keep a tensor. The terms of a loss are combined as scalars or short vectors.
 _MAX_SAVED_ELEMENTS = 1 << 8
+_AVERAGING = LossPolicy(normalize=False)
+#: The maximum number of pairs of batches that are also evaluated together.
+_MAX_CHECKED_PAIRS = 8
+#: The relative difference from the loss of such a pair that counts as rounding.
+_TOLERANCE = 1e-4
+
+
+class _Batch(NamedTuple):
+    """The loss of some validation samples."""
+
+    indices: list[int]
+    value: float
+    loss: normalization.LaneLoss
 
 
 class Validation:
@@ -68,8 +86,7 @@ class Validation:
         return self.losses[step]
 
     def _dataset_loss(self) -> float:
-        samples, values, losses = len(self._model.dataset), [], []
-        policy = self._monitor.policy
+        samples, policy = len(self._model.dataset), self._monitor.policy
         batch = self._micro_batch if policy.is_mean and policy.gather is Gather.NEVER else self._global_batch
         # As in training, a single leftover sample joins the previous batch.
         is_merged = batch > 1 and samples > 1
@@ -83,25 +100,42 @@ class Validation:
         ):
             for layer in layers:
                 layer.eval()
-            for start, end in pairwise(bounds):
-                value, loss = self._traced_loss(layers, list(range(start, end)))
-                values.append(value.item())
-                losses.append(loss)
-                del value  # free the activations
-        averaging = LossPolicy(normalize=False)
-        try:
-            factors = normalization.global_factors(losses, policy if policy.is_mean else averaging)
-        except normalization.UnalignedTerms:
+            batches = [self._evaluate(layers, list(range(start, end))) for start, end in pairwise(bounds)]
+            policy = self._best_policy(layers, batches, policy) if policy.is_mean else _AVERAGING
+        with suppress(UnalignedTerms):
+            return _combine(batches, policy)
+        warnings.warn(
+            f"the validation loss is an average over batches of {batch} samples, because they compute different "
+            "terms. For the loss of the whole dataset, compute every term for every batch",
+            stacklevel=1,
+        )
+        return _combine(batches, _AVERAGING)
+
+    def _best_policy(self, layers: list[nn.Module], batches: list[_Batch], policy: LossPolicy) -> LossPolicy:
+        """Adapts the `policy` of training, which may never have combined such batches, and warns if that fails."""
+        unions = []
+        for pair in _doubtful_pairs(batches):
+            with suppress(Exception):  # the model may accept only one batch size
+                unions.append((pair, self._evaluate(layers, pair[0].indices + pair[1].indices)))
+        for _, union in unions:
+            policy = policy.learned_from(union.loss.terms)
+
+        def error(candidate: LossPolicy) -> float:
+            return max([_TOLERANCE, *(_relative_error(pair, union, candidate) for pair, union in unions)])
+
+        guessed = sites_with_equal_divisors([union.loss.terms for _, union in unions])
+        best = min(policy, _AVERAGING, replace(policy, normalize=True, chunked=guessed), key=error)
+        if error(best) > _TOLERANCE:
             warnings.warn(
-                f"the validation loss is an average over batches of {batch} samples, because they compute different "
-                "terms. For the loss of the whole dataset, compute every term for every batch",
+                "the validation loss depends on how the samples are batched. Unless that is due to randomness or low "
+                "precision, compute every term for every batch, as a mean over samples or tokens",
                 stacklevel=1,
             )
-            factors = normalization.global_factors(losses, averaging)
-        return sum(
-            loss.share * loss.normalized(value, loss_factors)
-            for loss, value, loss_factors in zip(losses, values, factors, strict=True)
-        )
+        return best
+
+    def _evaluate(self, layers: list[nn.Module], indices: list[int]) -> _Batch:
+        value, loss = self._traced_loss(layers, indices)
+        return _Batch(indices, value.item(), loss)
 
     def _traced_loss(self, layers: list[nn.Module], indices: list[int]) -> tuple[Tensor, normalization.LaneLoss]:
         """Returns the loss of a batch and its terms, if possible without keeping the activations of the whole model."""
@@ -118,6 +152,34 @@ class Validation:
         for layer in layers:
             value = call(layer, value)
         return self._model.run_loss(value, target)
+
+
+def _doubtful_pairs(batches: list[_Batch]) -> list[list[_Batch]]:
+    """Returns pairs of batches whose terms alone do not show how to combine them."""
+    ambiguities = {each.description: each for each in find_ambiguities([batch.loss for batch in batches])}
+    pairs = [(each.lane, each.other_lane) for each in ambiguities.values()]
+    # A loop may go over tasks, which the batches share, or over samples.
+    sites = [term.site for term in batches[0].loss.terms if term.has_variable_denominator]
+    pairs += [(0, len(batches) - 1)] if len(set(sites)) < len(sites) else []
+    distinct = dict.fromkeys((min(pair), max(pair)) for pair in pairs if pair[0] != pair[1])
+    return [[batches[first], batches[second]] for first, second in distinct][:_MAX_CHECKED_PAIRS]
+
+
+def _combine(batches: list[_Batch], policy: LossPolicy) -> float:
+    """Returns the loss of the union of `batches`."""
+    samples = sum(len(batch.indices) for batch in batches)
+    losses = [replace(batch.loss, share=len(batch.indices) / samples) for batch in batches]
+    parts = zip(batches, losses, normalization.global_factors(losses, policy), strict=True)
+    return sum(loss.share * loss.normalized(batch.value, factors) for batch, loss, factors in parts)
+
+
+def _relative_error(batches: list[_Batch], union: _Batch, policy: LossPolicy) -> float:
+    """Returns how far `_combine` is from the loss of the `union`, from 0 to 1."""
+    try:
+        difference = abs(_combine(batches, policy) - union.value)
+    except UnalignedTerms:
+        return 1
+    return min(1, difference / (max(abs(union.value), magnitude(union.loss.terms)) or 1))
 
 
 def _save_if_small(tensor: Tensor) -> Tensor | None:

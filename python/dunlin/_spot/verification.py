@@ -29,7 +29,7 @@ from .buffers import buffers_of, overwrite
 from .comparison_mode import ComparisonMode, comparison_mode
 from .loss_monitor import MAX_COMPARED_SAMPLES, Coverage, LossMonitor, Trigger, is_custom
 from .loss_policy import Gather, LossPolicy
-from .loss_structure import find_denominators, find_nonlinear_site, find_sums, guess_chunked_sites
+from .loss_structure import find_nonlinear_site, find_sums, guess_chunked_sites, unsplit_terms
 from .model import DATA_STREAM, OPTIMIZER_STREAM, Model
 from .nested import call, tensors
 from .normalization import LaneLoss, UnalignedTerms, step_magnitude
@@ -131,8 +131,6 @@ def verify(
             )
         findings.differences += _compare_updates(model, reference.step)
         findings.differences += _find_shared_changes(model, optimizer, reference)
-        if lanes == 1 and reference.has_custom_loss:  # validation still combines batches
-            findings.policy = find_denominators(model, single_batch_size)
     if lanes > 1 and not findings.differences:
         findings.coverage = Coverage()  # one micro-batch has shown nothing about how several are combined
         _compare_micro_batches(model, micro_batch, lanes, exact, findings)
@@ -148,7 +146,7 @@ def verify_micro_batches(
     with findings.attempt():  # a failure to load a sample must not end the run
         model = _with_fixed_samples(model, micro_batch, activation_mib, trigger.samples)
         model.shared_streams = trigger.origin
-        _compare_micro_batches(model, micro_batch, lanes, exact, findings, trigger.origin_size if trigger.trait else 0)
+        _compare_micro_batches(model, micro_batch, lanes, exact, findings, trigger.sizes if trigger.trait else ())
     if findings.policy.gather is not Gather.ALWAYS:
         findings.policy = replace(findings.policy, gather=policy.gather)
     return findings
@@ -169,13 +167,14 @@ def _with_fixed_samples(model: Model, micro_batch: int, activation_mib: float, p
 
 
 def _compare_micro_batches(
-    model: Model, micro_batch: int, lanes: int, exact: bool, findings: Findings, leading: int = 0
+    model: Model, micro_batch: int, lanes: int, exact: bool, findings: Findings, leading: Sequence[int] = ()
 ) -> None:
-    """Compares several splits of the dataset. In one of them, the `leading` samples form a micro-batch."""
+    """Compares several splits of the dataset. One of them has the `leading` sizes, as far as there are samples."""
     sample_count, model = len(model.dataset), copy(model)
     # In a random order, every micro-batch might be padded to the same length, which would hide the effects of padding.
     sizes = _sample_sizes(model)
-    order = sorted(range(sample_count), key=lambda index: (index >= leading, sizes[index]))
+    kept = min(sum(leading), sample_count)
+    order = [*range(kept), *sorted(range(kept, sample_count), key=sizes.__getitem__)]
     model.dataset = [model.dataset[index] for index in order]
     # Unequal sizes expose a wrong weighting even if the data are uniform.
     splits = [
@@ -185,8 +184,9 @@ def _compare_micro_batches(
     ]
     if 2 * micro_batch <= sample_count:
         splits.append([micro_batch] * min(lanes, sample_count // micro_batch))
-    if 0 < leading < sample_count and all(split[0] != leading for split in splits):
-        splits.append([leading, sample_count - leading])
+    bounds = sorted({0, *(min(end, kept) for end in accumulate(leading))})
+    if len(bounds) > 2 and (original := [end - start for start, end in pairwise(bounds)]) not in splits:
+        splits.append(original)
     with findings.attempt():
         _compare_splits(model, splits, micro_batch * lanes, exact, findings)
 
@@ -232,10 +232,8 @@ class _Reference:
 
     def mismatch(self, sizes: list[int], policy: LossPolicy, findings: Findings) -> str | None:
         """Describes how a pipeline step differs from this step by more than rounding."""
-        with self.mode() as mode:
+        with self.mode():
             step = _pipeline_step(self._model, sizes, policy)
-            if mode and self._step_mode and mode.has_kept_autocast != self._step_mode.has_kept_autocast:
-                self.is_low_precision = True  # only one of the steps has used a tensor that was cached under autocast
             findings.coverage.record(step.lanes)
             self.has_custom_loss |= is_custom(step.lanes)
             if mismatch := self.difference(step):
@@ -346,12 +344,14 @@ def _compare_splits(model: Model, splits: list[list[int]], batch: int, exact: bo
         mismatch = references[sum(sizes)].compare(sizes, findings)
         if sizes is splits[0] and first.has_custom_loss and not is_gathering:
             with first.mode():
-                learned = find_denominators(model, sum(sizes))
+                unsplit = unsplit_terms(model)
+            learned = learned.learned_from(unsplit)
             with suppress(Exception):  # for example, the model accepts no batch of one sample
                 sums, inspected = find_sums(model, first.mode)
                 learned = replace(learned, summed=frozenset(sums))
                 findings.coverage.record(inspected)
-            if (extended := initial.with_sites_of(learned)) != initial:
+            extended = replace(initial.learned_from(unsplit), summed=initial.summed | learned.summed)
+            if extended != initial:
                 findings.policy = extended
                 mismatch = first.compare(sizes, findings)
         if not mismatch:

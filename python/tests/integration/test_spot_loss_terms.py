@@ -15,7 +15,6 @@ from dunlin._spot.loss_monitor import Coverage
 from dunlin._spot.loss_policy import LossPolicy
 from dunlin._spot.loss_terms import trace
 from dunlin._spot.normalization import UnalignedTerms, first_attempt, global_factors
-from dunlin._spot.shared_divisors import chunked_sites
 from spot_support import assert_matches_plain, classifier, launch, ledger
 from torch import nn
 from torch.nn import functional as F
@@ -184,7 +183,7 @@ def traced_lanes(loss, labels):
 
 def learned_factors(loss, labels):
     [unsplit] = traced_lanes(loss, [[label for batch in labels for label in batch]])
-    return global_factors(traced_lanes(loss, labels), LossPolicy(chunked=chunked_sites(unsplit.terms)))
+    return global_factors(traced_lanes(loss, labels), LossPolicy().learned_from(unsplit.terms))
 
 
 def test_micro_batches_need_no_chunk_in_common():
@@ -253,23 +252,66 @@ def independent_tasks(x, y):
     return total
 
 
-@pytest.mark.parametrize("loss", [weighted_classes, independent_tasks, partial(skipped_tasks, None)])
-def test_tasks_may_first_appear_in_separate_micro_batches_during_training(loss):
-    def make():
-        program, labels = classifier(loss=loss, micro_batches=12), torch.zeros(5000, dtype=torch.long)
-        labels[[14, 20, 27, 33]] = torch.tensor([1, 2, 2, 1])
-        return replace(program, data=list(zip(torch.randn(5000, 6), labels, strict=True)))
+def tasks_within_chunks(x, y):
+    totals = [0, 0, 0]
+    for column in x.unbind(1):
+        for task in range(3):
+            if (y == task).any():
+                totals[task] += column[y == task].square().sum()
+    return sum(total / (y == task).sum().clamp(min=1) for task, total in enumerate(totals))
 
-    plain = make()
+
+def tasks_with_python_counts(x, y):
+    counts = [int((y == task).sum()) for task in range(3)]
+    return sum(x[y == task].square().sum() / max(count, 1) for task, count in enumerate(counts))
+
+
+def with_rare_tasks(loss):
+    """Returns a program in which the labels 1 and 2 first occur in the second step, in separate micro-batches."""
+    program, labels = classifier(loss=loss, micro_batches=12), torch.zeros(5000, dtype=torch.long)
+    labels[[14, 20, 27, 33]] = torch.tensor([1, 2, 2, 1])
+    return replace(program, data=list(zip(torch.randn(5000, 6), labels, strict=True)))
+
+
+@pytest.mark.parametrize(
+    "loss",
+    [weighted_classes, independent_tasks, partial(skipped_tasks, None), tasks_within_chunks, tasks_with_python_counts],
+)
+def test_tasks_may_first_appear_during_training(loss):
+    plain = with_rare_tasks(loss)
     expected = replace(plain, data=plain.data[:48]).train_plain()
-    assert make().train(split=False, steps=4) == pytest.approx(expected, rel=1e-5)
+    assert with_rare_tasks(loss).train(split=False, steps=4) == pytest.approx(expected, rel=1e-5)
 
 
-def test_validation_combines_chunks_if_training_has_one_micro_batch():
-    program, seen = classifier(loss=weighted_classes, micro_batches=1), []
-    x, y = torch.randn(24, 6), torch.arange(24) // 12
-    program.train(validation=list(zip(x, y, strict=True)), callbacks=[seen.append])
-    assert seen[-1].validation_loss == pytest.approx(weighted_classes(program.model(x), y).item(), rel=1e-5)
+@pytest.mark.parametrize(
+    "loss",
+    [
+        lambda x, y: torch.stack([x[y == task].exp().mean() for task in range(3) if (y == task).any()]).mean(),
+        lambda x, y: sum(F.cross_entropy(x[y == task], y[y == task]) for task in y.unique().tolist()),
+    ],
+)
+def test_a_loss_that_depends_on_the_tasks_in_a_batch_fails_when_a_second_task_appears(loss):
+    seen = []
+    with pytest.raises(ValueError, match="the loss now depends on"):
+        with_rare_tasks(loss).train(split=False, steps=4, callbacks=[seen.append])
+    assert len(seen) == 1
+
+
+@pytest.mark.parametrize("micro_batches", [1, 12])
+@pytest.mark.parametrize(
+    "loss",
+    [
+        weighted_classes,
+        independent_tasks,
+        lambda x, y: sum(x[y == task].exp().sum() / (y + 1).sum() for task in range(3) if (y == task).any()),
+        lambda x, y: sum(row.exp().sum() / (label + 1).sum() for row, label in zip(x, y, strict=True)) / len(y),
+    ],
+)
+def test_validation_may_have_tasks_that_training_lacks(loss, micro_batches):
+    program, seen = replace(with_rare_tasks(loss), micro_batches=micro_batches), []
+    x, y = torch.randn(24, 6), 1 + torch.arange(24) // 12
+    program.train(split=False, steps=1, validation=list(zip(x, y, strict=True)), callbacks=[seen.append])
+    assert seen[-1].validation_loss == pytest.approx(loss(program.model(x), y).item(), rel=1e-5)
 
 
 def test_a_stored_policy_keeps_its_sites():
@@ -552,7 +594,7 @@ def test_validation_warns_if_its_batches_compute_different_terms():
         return x[y == 0].mean()
 
     validation = [(torch.randn(6), torch.tensor(index // 12)) for index in range(24)]
-    with pytest.warns(UserWarning, match="average over batches of 12"):
+    with pytest.warns(UserWarning, match="depends on how the samples are batched"):
         classifier(loss=loss, micro_batches=1).train(validation=validation)
 
 
