@@ -222,8 +222,10 @@ fn positions(names: &[String], header: &[&str], width: usize) -> Result<Vec<usiz
 /// # Errors
 /// Returns [`Error::Data`] if a file is damaged or has several columns.
 pub fn read_columnar_ids(source: &str) -> Result<Option<Vec<String>>> {
+    let files = multi_file::expand(source)?.unwrap_or_else(|| vec![source.into()]);
+    storage::table_formats::check(source, &files)?;
     let mut ids = Vec::new();
-    for name in multi_file::expand(source)?.unwrap_or_else(|| vec![source.into()]) {
+    for name in files {
         let file = match storage::metadata(&name)? {
             Some(metadata) if metadata.bytes == 0 && name != source => continue,
             Some(metadata) if is_columnar(&name)? => BatchFile::open(&name, metadata.bytes)?,

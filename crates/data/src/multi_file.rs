@@ -72,9 +72,8 @@ fn find(source: &str) -> Result<Option<Vec<String>>> {
         check_partitioned_objects(source, &objects)?;
         objects
     } else if path.is_dir() {
-        let files = regular_files(source, entries(path)?)?;
-        storage::table_formats::check_directory(source, &files)?;
-        files
+        regular_files(source, entries(path)?)
+            .map_err(|error| storage::table_formats::explain_listing_error(source, error))?
     } else if !path.exists() && source.contains(['*', '?', '[']) {
         reject_unsupported_url(path)?;
         expand_glob(source)?

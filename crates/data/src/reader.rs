@@ -11,7 +11,7 @@ use super::input::{Input, Replay};
 use super::location::is_stream;
 use super::messages::{count_with_noun, join_truncated};
 use super::splits::{Boundary, FileSet, Inputs, Splits};
-use super::storage::table_formats::obsolete_rows_warning;
+use super::storage::table_formats;
 use super::{
     Data, Format, Kind, Missing, Names, Notes, ReadOptions, Schema, column_lookup, columnar, csv, docword,
     idx, matrix_market, multi_file, pair_rows, ratings, sample, storage, svmlight, synth,
@@ -229,6 +229,7 @@ impl<'a> Reader<'a> {
             Inputs::Source(source) => self.read(source),
             Inputs::Files(files) if files.is_columnar(group)? => self.read_columnar(files, group),
             Inputs::Files(files) => {
+                files.check_tables(group)?;
                 let encodings = (self.options.encoding.as_deref(), self.training_encoding());
                 self.parse_splits(&mut Splits::open(files, group, encodings)?)
             }
@@ -236,6 +237,7 @@ impl<'a> Reader<'a> {
     }
 
     fn read_columnar(self, files: &FileSet, group: Group) -> Result<LoadedData> {
+        let obsolete_rows = files.check_tables(group)?;
         let splits = &mut Splits::open_columnar(files, group)?;
         splits.divide(Boundary::Batch(columnar::nearest_batch_start))?;
         let mut loaded = read_table(splits, self)?;
@@ -248,11 +250,6 @@ impl<'a> Reader<'a> {
                 .remarks
                 .push(format!("skipped files of 0 bytes, which may be failed writes: {names}"));
         }
-        // Listing has checked the directories.
-        let obsolete_rows = files.inspect_first(group, |_| {
-            let is_checked = files.source.lines().all(|line| Path::new(line).is_dir());
-            Ok(if is_checked { None } else { obsolete_rows_warning(&splits.file_names()) })
-        })?;
         loaded.notes.understood.remarks.extend(obsolete_rows);
         self.warn_about_paths(&mut loaded, splits);
         self.check_has_labels(&loaded, splits).map(|()| loaded)
@@ -373,6 +370,8 @@ impl<'a> Reader<'a> {
                 "{name}: Parquet and Arrow input must consist of non-empty regular files"
             )));
         }
+        // The first file of a table may be a deletion vector.
+        table_formats::check(source, &all_files)?;
         let mut replay = Replay::new(|encoding| match &files {
             Some(files) => Input::open_all(source, files.clone(), encoding),
             None => Input::open_as(source, encoding),

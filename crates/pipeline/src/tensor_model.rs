@@ -45,7 +45,7 @@ pub trait TensorModel {
     /// Converts the result of [`Tensor::to_buffer`] on another worker. An empty buffer gives an empty tensor.
     fn decode_tensor(&mut self, buffer: Arc<Buffer>) -> Result<Box<dyn Tensor>>;
 
-    /// Creates a worker's data plane for a new layout. With `None`, tensors travel like all other messages.
+    /// Creates a worker's data plane for a new layout. `None` selects Dunlin's own transport.
     /// All workers must make the same choice.
     fn open_data_plane(&mut self, _link: DataPlaneLink) -> Result<Option<Box<dyn DataPlane>>> {
         Ok(None)

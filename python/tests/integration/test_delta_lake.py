@@ -3,9 +3,11 @@
 import json
 import shutil
 import subprocess
+import uuid
 from concurrent.futures import ThreadPoolExecutor
 
 import pyarrow as pa
+import pyarrow.parquet as pq
 import pytest
 from deltalake import DeltaTable, write_deltalake
 from ports import reserve_ports
@@ -105,19 +107,51 @@ def test_a_checkpoint_is_found_without_its_hint(tmp_path):
     assert count_rows(tmp_path) == 36
 
 
-@pytest.mark.parametrize("differ", [False, True])
-def test_hosts_need_the_same_version(tmp_path, differ):
+@pytest.mark.parametrize("extension", ["json", "parquet"])
+def test_a_checkpoint_may_list_its_files_in_sidecars(tmp_path, extension):
+    # delta-rs reads such checkpoints, but does not write them.
+    create(tmp_path, appends=3)
+    expire_commits(tmp_path)
+    (classic,) = (log := tmp_path / "_delta_log").glob("*.checkpoint.parquet")
+    actions = pq.read_table(classic)
+    classic.unlink()
+    (log / "_sidecars").mkdir()
+    pq.write_table(actions.select(["add"]).drop_null(), sidecar := log / "_sidecars/files.parquet")
+    rows = [{name: actions[name].drop_null()[0].as_py(maps_as_pydicts="strict")} for name in ("protocol", "metaData")]
+    rows.append({"sidecar": {"path": sidecar.name, "sizeInBytes": sidecar.stat().st_size, "modificationTime": 0}})
+    checkpoint = classic.with_suffix(f".{uuid.UUID(int=1)}.{extension}")
+    if extension == "json":
+        checkpoint.write_text("\n".join(map(json.dumps, rows)))
+    else:
+        pq.write_table(pa.Table.from_pylist(rows, actions.schema), checkpoint)
+    assert count_rows(tmp_path) == DeltaTable(tmp_path).count() == 36
+
+
+@pytest.mark.parametrize("expires", [False, True])
+def test_column_mapping_is_named(tmp_path, expires):
+    rows = pa.table({"x": range(12), "y": [0, 1] * 6})
+    write_deltalake(tmp_path, rows, configuration={"delta.columnMapping.mode": "name"})
+    if expires:
+        expire_commits(tmp_path)
+    assert "with column mapping" in run("data", tmp_path).stderr
+
+
+@pytest.mark.parametrize("copies", ["identical", "partial", "different"])
+def test_hosts_need_the_same_version(tmp_path, copies):
     def train(rank):
         cluster = ["--cluster", "hosts:../hosts", "--rank", rank]
         return run("train", "logistic", "--train", "table", *cluster, cwd=tmp_path / rank)
 
-    table = create(tmp_path / "0/table")
+    table = create(tmp_path / "0/table", appends=2)
     shutil.copytree(tmp_path / "0", tmp_path / "1", copy_function=shutil.copy)
-    if differ:
+    if copies == "partial":
+        for rank in range(2):
+            sorted(tmp_path.glob(f"{rank}/table/*.parquet"))[rank].unlink()
+    if differ := copies == "different":
         table.delete("x = 3")
         table.vacuum(retention_hours=0, dry_run=False, enforce_retention_duration=False)
     with reserve_ports(2) as ports, ThreadPoolExecutor(2) as pool:
         (tmp_path / "hosts").write_text("".join(f"127.0.0.1:{port}\n" for port in ports))
         leader, _ = pool.map(train, "01")
     assert leader.returncode == (2 if differ else 0)
-    assert ("different versions" if differ else "12 rows") in leader.stderr
+    assert ("different versions" if differ else "24 rows") in leader.stderr

@@ -112,10 +112,7 @@ fn a_table_is_read_only_if_its_log_confirms_all_files() {
         assert_rejected(read_table("_delta_log", &[&[ADD_A, ADD_B], last]), &["is a Delta Lake table"]);
     }
     assert_rejected(read_table("_delta_log", &[&[ADD_A]]), &["is a Delta Lake table"]);
-    assert_rejected(
-        read_table("_delta_log", &[&[ADD_A, ADD_B, ADD_ABSENT]]),
-        &["lacks its file c.svm", "other hosts"],
-    );
+    assert_rejected(read_table("_delta_log", &[&[ADD_A, ADD_B, ADD_ABSENT]]), &["c.svm is missing"]);
     assert_rejected(read_table(".hoodie", &[]), &["is a Hudi table"]);
 }
 

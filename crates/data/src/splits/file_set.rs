@@ -9,7 +9,7 @@ use crate::container::is_columnar;
 use crate::location::{is_remote, is_stdin_or_builtin};
 use crate::messages::join_truncated;
 use crate::multi_file;
-use crate::storage::{self, Metadata};
+use crate::storage::{self, Metadata, table_formats};
 use dunlin_error::{Error, Result};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -54,10 +54,11 @@ pub struct FileSet {
     pub(crate) empty_files: Vec<String>,
     /// Sets of ranks that have identical listings, ordered by their lowest rank. A shared file system gives one set.
     hosts: Vec<Vec<usize>>,
+    /// Whether a [`Manifest`] has selected the files.
+    is_from_manifest: bool,
 }
 
-/// The names and sizes of the files of a dataset, and the versions of those that are objects. Once a run has started,
-/// they must not change.
+/// The name, size and object version of each file of a dataset. These must not change during a run.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Manifest(Vec<(String, u64, Option<String>)>);
 
@@ -204,28 +205,33 @@ impl FileSet {
             files,
             empty_files,
             hosts: hosts.into_iter().map(|(_, ranks)| ranks).collect(),
+            is_from_manifest: manifest.is_some(),
         };
         set.check_object_versions(manifest)?;
-        if manifest.is_none() && set.hosts.len() > 1 {
-            group.share_error(set.check_table_versions())?;
-        }
         match manifest {
             Some(manifest) => set.check_has_all(manifest).map(|()| Some(set)),
             None => Ok((!set.files.is_empty() && found_lines.len() == source.lines().count()).then_some(set)),
         }
     }
 
-    /// Checks that other hosts add no files to a Delta Lake table on this one, since the union would repeat rows.
-    fn check_table_versions(&self) -> Result<()> {
-        let names: Vec<&str> = self.files.iter().map(|file| file.name.as_str()).collect();
-        self.source.lines().filter(|line| Path::new(line).is_dir()).try_for_each(|directory| {
-            // Listing has already checked this host's own files.
-            storage::table_formats::check_directory(directory, &names).map_err(|_| {
-                Error::Data(format!(
-                    "{directory}: the hosts have different versions of this Delta Lake table; copy one version to all"
-                ))
+    /// Runs [`table_formats::check`] on the files of all hosts, with the logs of each. All ranks must call this.
+    pub(crate) fn check_tables(&self, group: Group) -> Result<Option<String>> {
+        // A run keeps the files that it has checked, even if their table has a newer version.
+        if self.is_from_manifest {
+            return Ok(None);
+        }
+        let check = || {
+            let names: Vec<&String> = self.files.iter().map(|file| &file.name).collect();
+            table_formats::check(&self.source, &names).map_err(|error| match self.hosts.len() {
+                1 => error,
+                _ => Error::Data(format!(
+                    "{error}. If the hosts have different versions of it, copy one to all"
+                )),
             })
-        })
+        };
+        let is_first_of_host = self.hosts.iter().any(|ranks| ranks[0] == group.rank());
+        let warning = group.share_error(if is_first_of_host { check() } else { Ok(None) })?;
+        group.all_reduce(warning, |first, later| *first = first.take().or(later))
     }
 
     /// Checks that all ranks see the same version of each object, and that it is the one in `manifest`.

@@ -5,7 +5,7 @@ use dunlin_error::{Error, Result};
 use dunlin_store::bucket::{Bucket, Listing};
 use glob::{MatchOptions, Pattern};
 
-const WILDCARDS: [char; 3] = ['*', '?', '['];
+pub(super) const WILDCARDS: [char; 3] = ['*', '?', '['];
 
 /// Keys with their metadata.
 type Objects = Vec<(String, Metadata)>;
@@ -53,15 +53,15 @@ fn list(source: &str, bucket: &Bucket, prefix: &str, is_recursive: bool) -> Resu
 
 fn list_prefix(source: &str, bucket: &Bucket, directory: &str) -> Result<Objects> {
     let prefix = if directory.is_empty() { String::new() } else { format!("{directory}/") };
-    reject_partition_of_table(source, bucket, directory)?;
+    if table_formats::table_root(directory.as_ref()) != directory {
+        table_formats::reject(source, table_format(bucket, directory))?;
+    }
     let mut objects = Vec::new();
     for (key, metadata) in list(source, bucket, &prefix, true)?.objects {
         let Some(relative) = key.strip_prefix(&prefix) else { continue };
         // Reading the log would take a request for each commit.
-        table_formats::reject_log(
-            source,
-            relative.split('/').find(|name| !is_partition(name)).unwrap_or_default(),
-        )?;
+        let outermost = relative.split('/').find(|name| !is_partition(name));
+        table_formats::reject(source, outermost.and_then(table_formats::format_of_log))?;
         if is_data(source, bucket, &key, prefix.len())? {
             objects.push((key, metadata));
         }
@@ -69,16 +69,18 @@ fn list_prefix(source: &str, bucket: &Bucket, directory: &str) -> Result<Objects
     Ok(objects)
 }
 
-/// Rejects a `key=value` directory of a Delta Lake or Hudi table.
-fn reject_partition_of_table(source: &str, bucket: &Bucket, directory: &str) -> Result<()> {
+/// Returns the format of the table, if any, to which the object at `url` belongs.
+pub(super) fn table_format_of_object(url: &str) -> Option<&'static str> {
+    let (bucket, key) = Bucket::open(url).ok()?;
+    table_format(&bucket, key.rsplit_once('/').map_or("", |(directory, _)| directory))
+}
+
+/// Returns the format of the table, if any, that `directory` is or is a partition of.
+fn table_format(bucket: &Bucket, directory: &str) -> Option<&'static str> {
     let root = table_formats::table_root(directory.as_ref());
-    if root == directory {
-        return Ok(());
-    }
     // The credentials may cover only the partition.
-    let Ok(listing) = bucket.list(&root.join("").to_string_lossy(), false) else { return Ok(()) };
-    let mut names = listing.directories.iter().filter_map(|path| path.rsplit('/').next());
-    names.try_for_each(|name| table_formats::reject_log(source, name))
+    let listing = bucket.list(&root.join("").to_string_lossy(), false).ok()?;
+    listing.directories.iter().find_map(|path| table_formats::format_of_log(path.rsplit('/').next()?))
 }
 
 /// Lists the objects that match `pattern` or are in a `key=value` directory that matches it.

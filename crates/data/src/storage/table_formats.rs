@@ -1,20 +1,27 @@
 //! Rejection of Delta Lake and Hudi tables. An update leaves the old files in place, and only the table's log says so.
 
-use super::{delta_log, is_partition, is_remote};
+use super::{delta_log, is_partition, is_remote, listing};
 use dunlin_error::{Error, Result};
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 pub(super) const DELTA_LOG: &str = "_delta_log";
 const HUDI_LOG: &str = ".hoodie";
+const COLUMN_MAPPING: &str =
+    "with column mapping, whose files may have renamed and dropped columns; export it to Parquet";
 
-/// Rejects `table` if its `subdirectory` is the log of a table format.
-pub(super) fn reject_log(table: &str, subdirectory: &str) -> Result<()> {
-    let format = match subdirectory {
-        DELTA_LOG => "Delta Lake",
-        HUDI_LOG => "Hudi",
-        _ => return Ok(()),
-    };
+/// Returns the table format whose log is in a subdirectory of this `name`.
+pub(super) fn format_of_log(name: &str) -> Option<&'static str> {
+    match name {
+        DELTA_LOG => Some("Delta Lake"),
+        HUDI_LOG => Some("Hudi"),
+        _ => None,
+    }
+}
+
+/// Rejects `table` if it has a table `format`.
+pub(super) fn reject(table: &str, format: Option<&str>) -> Result<()> {
+    let Some(format) = format else { return Ok(()) };
     Err(Error::Data(format!(
         "{table} is a {format} table, whose files may include deleted and repeated rows; export it to Parquet, or read \
          all its files with the pattern '{}/**/*.parquet'",
@@ -28,20 +35,46 @@ pub(super) fn table_root(directory: &Path) -> &Path {
     directory.ancestors().find(is_root).unwrap_or(directory)
 }
 
-/// Rejects a local `directory` that is, contains or belongs to a table, unless a Delta Lake log confirms that those of
-/// the `files` that are in it hold exactly the current rows.
-pub(crate) fn check_directory(directory: &str, files: &[impl AsRef<Path>]) -> Result<()> {
-    let absolute = std::fs::canonicalize(directory).map_err(Error::io(directory))?;
-    let names = files.iter().filter_map(|file| file.as_ref().strip_prefix(directory).ok());
-    check_tables(&names.map(|name| absolute.join(name)).collect(), Some(&absolute))
+/// Checks the `files` that `source` selects against the logs of their tables. Returns a warning if a pattern or a file
+/// name may select obsolete rows.
+///
+/// # Errors
+/// Returns [`Error::Data`] if a local directory of `source` is, contains or belongs to a table, unless a Delta Lake log
+/// confirms that the `files` in it hold exactly the current rows.
+pub(crate) fn check(source: &str, files: &[impl AsRef<str>]) -> Result<Option<String>> {
+    let files: Vec<&str> = files.iter().map(AsRef::as_ref).collect();
+    let directories: Vec<&str> = source.lines().filter(|line| Path::new(line).is_dir()).collect();
+    directories.iter().try_for_each(|directory| check_directory(directory, &files))?;
+    let is_unchecked =
+        |name: &&str| !directories.iter().any(|directory| Path::new(name).starts_with(directory));
+    let parquet_files = files.into_iter().filter(|name| name.ends_with(".parquet"));
+    let (objects, local): (Vec<&str>, Vec<&str>) =
+        parquet_files.filter(is_unchecked).partition(|name| is_remote(name));
+    let paths = local.iter().filter_map(|name| std::path::absolute(name).ok()).collect();
+    let problem = check_tables(&paths, None).err().map(|error| error.to_string()).or_else(|| {
+        // Listing has checked the prefixes. Looking at every directory of a pattern would take a request for each.
+        let object = objects.first().filter(|_| source.contains(listing::WILDCARDS))?;
+        Some(format!("{object} belongs to a {} table", listing::table_format_of_object(object)?))
+    });
+    Ok(problem.map(|problem| format!("the selected files may include deleted and repeated rows: {problem}")))
 }
 
-/// Returns a warning unless all local `files` that belong to a table are known to hold only current rows.
-pub(crate) fn obsolete_rows_warning(files: &[&str]) -> Option<String> {
-    let paths =
-        files.iter().filter(|name| !is_remote(name)).filter_map(|name| std::path::absolute(name).ok());
-    let error = check_tables(&paths.collect(), None).err()?;
-    Some(format!("the selected files may include deleted and repeated rows: {error}"))
+/// Explains why a `directory` could not be listed, if it is a table whose files are in subdirectories with random names.
+pub(crate) fn explain_listing_error(directory: &str, error: Error) -> Error {
+    match delta_log::read(&Path::new(directory).join(DELTA_LOG)) {
+        Ok(snapshot) if snapshot.has_column_mapping => delta_error(directory.as_ref(), COLUMN_MAPPING),
+        _ => error,
+    }
+}
+
+fn delta_error(table: &Path, problem: &str) -> Error {
+    Error::Data(format!("{} is a Delta Lake table {problem}", table.display()))
+}
+
+fn check_directory(directory: &str, files: &[&str]) -> Result<()> {
+    let absolute = std::fs::canonicalize(directory).map_err(Error::io(directory))?;
+    let names = files.iter().filter_map(|file| Path::new(file).strip_prefix(directory).ok());
+    check_tables(&names.map(|name| absolute.join(name)).collect(), Some(&absolute))
 }
 
 /// Checks absolute `paths` against the logs of their tables. They must include all files of the `whole` directory.
@@ -50,15 +83,17 @@ fn check_tables(paths: &BTreeSet<PathBuf>, whole: Option<&Path>) -> Result<()> {
     let mut candidates = BTreeSet::new();
     for parent in parents {
         candidates.extend(parent.ancestors().take_while(|path| path.starts_with(table_root(parent))));
+        // With column mapping, files are in subdirectories with random names.
+        candidates.extend(parent.parent().filter(|_| parent.file_name().is_some_and(|name| name.len() == 2)));
     }
     for table in candidates {
         if table.join(HUDI_LOG).is_dir() {
-            return reject_log(&table.to_string_lossy(), HUDI_LOG);
+            return reject(&table.to_string_lossy(), format_of_log(HUDI_LOG));
         }
         if table.join(DELTA_LOG).is_dir()
             && let Some(problem) = find_problem(table, paths, whole)?
         {
-            return Err(Error::Data(format!("{} is a Delta Lake table {problem}", table.display())));
+            return Err(delta_error(table, &problem));
         }
     }
     Ok(())
@@ -66,26 +101,22 @@ fn check_tables(paths: &BTreeSet<PathBuf>, whole: Option<&Path>) -> Result<()> {
 
 /// Describes how the `paths` in a Delta Lake `table` differ from its latest version, and what to do.
 fn find_problem(table: &Path, paths: &BTreeSet<PathBuf>, whole: Option<&Path>) -> Result<Option<String>> {
-    let mut unseen = delta_log::current_files(&table.join(DELTA_LOG))?;
+    let delta_log::Snapshot { files: mut unseen, has_column_mapping } =
+        delta_log::read(&table.join(DELTA_LOG))?;
+    if has_column_mapping {
+        return Ok(Some(COLUMN_MAPPING.into()));
+    }
     for name in paths.range(table.to_path_buf()..).map_while(|path| path.strip_prefix(table).ok()) {
         let problem = match unseen.remove(name) {
             None => {
                 "is not in its latest version; remove such files with a full VACUUM, or export the table to Parquet"
             }
             Some(true) => "has deleted rows; export the table to Parquet",
-            Some(false) if table.join(name).metadata().is_ok_and(|file| file.len() == 0) => {
-                "is empty; copy it again"
-            }
             Some(false) => continue,
         };
         return Ok(Some(format!("whose file {} {problem}", name.display())));
     }
     let Some(whole) = whole else { return Ok(None) };
-    Ok(unseen.keys().find(|name| table.join(name).starts_with(whole)).map(|name| {
-        format!(
-            "that lacks its file {}; copy that, or if other hosts hold the remaining files, use a pattern that ends \
-             in '**/*.parquet'",
-            name.display()
-        )
-    }))
+    let missing = unseen.keys().find(|name| table.join(name).starts_with(whole));
+    Ok(missing.map(|name| format!("whose file {} is missing or empty; copy it again", name.display())))
 }

@@ -117,6 +117,11 @@ fn prefixes_and_patterns_select_data_files() {
     store.put("table/_delta_log/0.json", "{}");
     assert_error(expand("table"), &["is a Delta Lake table"]);
     assert_error(expand("table/year=1/day=2"), &["is a Delta Lake table"]);
+    let warning = |source, key| super::table_formats::check(&store.url(source), &[store.url(key)]).unwrap();
+    assert!(
+        warning("table/**/*", "table/year=1/p.parquet").unwrap().contains("belongs to a Delta Lake table")
+    );
+    assert_eq!(warning("d/*", "d/p.parquet"), None);
     store.put("tables/year=1/_delta_log/0.json", "{}");
     assert_error(expand("tables"), &["is a Delta Lake table"]);
     assert_error(expand("text"), &["only for Parquet and Arrow files"]);
