@@ -22,8 +22,8 @@
 //! The solvers above are those of the public [`Config`]. The entry in [`crate::MODELS`] also offers
 //! preconditioned L-BFGS (`linear/plbfgs.rs`), which `solver=auto` then prefers on one lane
 //! (`linear/selection.rs`). On several lanes, `auto` prefers conjugate gradients (`ds_softmax/pcg.rs`), which
-//! need the same number of epochs on any number of lanes. If the features are scaled, dual ascent provides
-//! their warm start. That entry has an intercept by default.
+//! need the same number of epochs on any number of lanes. Dense features get a stronger preconditioner, and
+//! other scaled ones a warm start by dual ascent. That entry has an intercept by default.
 //!
 //! # Dual ascent on several lanes
 //!
@@ -52,7 +52,7 @@ pub use reserve::Reserve;
 use crate::kernel::Rows;
 use crate::linear::losses::CrossEntropy;
 use crate::linear::plbfgs::{self, Plbfgs};
-use crate::linear::selection::is_normalized_text;
+use crate::linear::selection::{MAX_CORRELATED_FEATURES, is_normalized_text};
 use crate::linear::settings::{BaseConfig, ExtendedConfig, ExtraSolver};
 use crate::linear::{
     Bias, check, check_rows, inherited_weight, is_within_tolerance, mean_metric, quasi_newton, test_metrics,
@@ -90,6 +90,8 @@ pub struct DsSoftmax {
     plbfgs: Option<Plbfgs>,
     /// Whether conjugate gradients are in use. [`Solver`] has no variant for them either.
     uses_pcg: bool,
+    /// Whether their preconditioner includes the correlations between features, as under `solver=block-pcg`.
+    uses_correlations: bool,
     /// Number of ring passes (full rotations of the class blocks) that conjugate gradients spend on
     /// initialization.
     pcg_init_passes: usize,
@@ -118,7 +120,7 @@ impl DsSoftmax {
             return solver.plan(weights, self.rows);
         }
         if self.uses_pcg {
-            let plan = pcg::plan(weights, self.rows, lanes, self.warm_start_passes > 0);
+            let plan = pcg::plan(self, weights, lanes);
             return Plan { rounds: self.pcg_init_passes, ..plan };
         }
         let tables = if self.has_newton_tables {
@@ -242,9 +244,11 @@ impl DsSoftmax {
 }
 
 impl BaseConfig for Config {
-    const EXTRA_SOLVERS: &[ExtraSolver] = &[ExtraSolver::Plbfgs, ExtraSolver::Pcg, ExtraSolver::DualPcg];
+    const EXTRA_SOLVERS: &[ExtraSolver] =
+        &[ExtraSolver::Plbfgs, ExtraSolver::Pcg, ExtraSolver::DualPcg, ExtraSolver::BlockPcg];
     const HAS_BOOLEAN_BIAS: bool = true;
-    const WARM_START_SOLVERS: &[ExtraSolver] = &[ExtraSolver::Pcg, ExtraSolver::Plbfgs];
+    const WARM_START_SOLVERS: &[ExtraSolver] =
+        &[ExtraSolver::Pcg, ExtraSolver::Plbfgs, ExtraSolver::BlockPcg];
 
     fn extend_read_options(settings: &ExtendedConfig<Config>, options: &mut ReadOptions) {
         options.from_origins = settings.is_bias_auto;
@@ -257,10 +261,17 @@ impl Build<DsSoftmax> for ExtendedConfig<Config> {
             // Of the solvers that can start from a parent, use the one with the same objective as a new run.
             let (new, _) = ExtendedConfig { has_parent: false, ..self.clone() }.build(context)?;
             let uses_plbfgs = new.plbfgs.is_some() || (new.has_newton_tables && context.lanes == 1);
-            let solver = if uses_plbfgs { ExtraSolver::Plbfgs } else { ExtraSolver::Pcg };
+            let solver = match uses_plbfgs {
+                true => ExtraSolver::Plbfgs,
+                false if new.uses_correlations => ExtraSolver::BlockPcg,
+                false => ExtraSolver::Pcg,
+            };
             return ExtendedConfig { extra_solver: Some(solver), ..self.clone() }.build(context);
         }
-        let is_pcg_requested = matches!(self.extra_solver, Some(ExtraSolver::Pcg | ExtraSolver::DualPcg));
+        let is_pcg_requested = matches!(
+            self.extra_solver,
+            Some(ExtraSolver::Pcg | ExtraSolver::DualPcg | ExtraSolver::BlockPcg)
+        );
         let bias = if self.is_bias_auto && !self.is_legacy() { Bias::Auto } else { self.base.bias.into() };
         let (config, shape) = (&Config { bias: bias.is_enabled(), ..self.base.clone() }, context.shape);
         let usage_error = |text: String| Err(Error::Usage(format!("ds-softmax: {text}")));
@@ -277,8 +288,16 @@ impl Build<DsSoftmax> for ExtendedConfig<Config> {
         let is_solver_auto = config.solver == Solver::Auto && !is_pcg_requested;
         let plbfgs = self.select_plbfgs(objective, is_solver_auto, context)?.map(Plbfgs::transposed);
         let uses_pcg = is_pcg_requested || (is_solver_auto && self.prefers_rotating_pcg(&objective, context));
+        let is_auto_pcg = is_solver_auto && uses_pcg;
+        let uses_correlations = self.extra_solver == Some(ExtraSolver::BlockPcg)
+            || (is_auto_pcg && self.prefers_block_pcg(context));
         let has_warm_start = self.extra_solver == Some(ExtraSolver::DualPcg)
-            || (is_solver_auto && uses_pcg && self.prefers_warm_start(&objective, context));
+            || (is_auto_pcg && !uses_correlations && self.prefers_warm_start(&objective, context));
+        if uses_correlations && features > MAX_CORRELATED_FEATURES {
+            return usage_error(format!(
+                "solver = block-pcg allows {MAX_CORRELATED_FEATURES} features, but the data has {features}; use solver = pcg"
+            ));
+        }
         let has_newton_tables = match config.solver {
             Solver::Auto if plbfgs.is_some() || uses_pcg || (context.lanes > 1 && !self.is_legacy()) => false,
             Solver::Auto => quasi_newton::is_suitable(width, classes, config.c, shape),
@@ -302,9 +321,13 @@ impl Build<DsSoftmax> for ExtendedConfig<Config> {
             isa: isa::level(),
             plbfgs,
             uses_pcg,
-            // `auto` must return a trained model after any number of epochs, so it starts one ring pass
-            // sooner.
-            pcg_init_passes: if is_pcg_requested || has_warm_start { 1 } else { 2 },
+            uses_correlations,
+            // A second ring pass gives a trained model after one epoch. Stored runs of `solver=pcg` lack it.
+            pcg_init_passes: if self.extra_solver == Some(ExtraSolver::Pcg) || has_warm_start {
+                1
+            } else {
+                2
+            },
             warm_start_passes: if has_warm_start { pcg::WARM_START_PASSES } else { 0 },
             has_parent: false,
             bias,

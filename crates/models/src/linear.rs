@@ -4,7 +4,7 @@
 pub(crate) mod cholesky;
 pub(crate) mod log_loss;
 pub(crate) mod losses;
-mod panel;
+pub(crate) mod panel;
 pub(crate) mod pass;
 pub(crate) mod pcg;
 pub(crate) mod plbfgs;

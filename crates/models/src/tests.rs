@@ -101,7 +101,7 @@ fn an_unknown_solver_lists_the_allowed_ones_once() {
     let error = |model, solver| find(model).unwrap().settings([("solver", solver)]).unwrap_err().to_string();
     assert_eq!(
         error("ds-softmax", "x"),
-        "--set solver=x: unknown value (expected auto, pcg, dual-pcg, plbfgs, newton, dual or stochastic; the default is \"auto\")"
+        "--set solver=x: unknown value (expected auto, pcg, dual-pcg, block-pcg, plbfgs, newton, dual or stochastic; the default is \"auto\")"
     );
     assert!(error("softmax", "dual-pcg").contains("unknown value"));
 }

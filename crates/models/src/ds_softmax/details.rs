@@ -20,16 +20,17 @@ pub(super) const ABOUT: ModelInfo = ModelInfo {
             "auto, true or false",
             "adds an intercept: true is penalized like a weight; auto is unpenalized with solver=plbfgs \
              or newton and penalized otherwise, except that it stays zero for normalized sparse rows \
-             on several lanes with a solver other than pcg or dual-pcg",
+             on several lanes with a solver other than pcg and its variants",
         )
         .before("false"),
         setting(
             "solver",
-            "auto, pcg, dual-pcg, plbfgs, newton, dual or stochastic",
-            "preconditioned conjugate gradients, the same after a warm start by dual ascent, plbfgs and newton \
+            "auto, pcg, dual-pcg, block-pcg, plbfgs, newton, dual or stochastic",
+            "preconditioned conjugate gradients, the same after a warm start by dual ascent, the same with the \
+             correlations between features, plbfgs and newton \
              as for softmax (one lane only), dual ascent, or the stochastic steps of the DS-MLR paper; auto: \
-             as for softmax on one lane, else dual-pcg for scaled features, pcg for others, or dual for large \
-             models with few rows",
+             as for softmax on one lane, else block-pcg for dense features, dual-pcg for other scaled ones, pcg for \
+             the rest, or dual for large models with few rows",
         ),
         TOLERANCE,
         setting(
@@ -113,6 +114,11 @@ pub(super) const ABOUT: ModelInfo = ModelInfo {
             "(features + bias) x 2 classes",
             "solver=plbfgs or pcg: curvature-weighted feature sums, of shape classes x 2 (features + bias) \
              for pcg; working memory, not saved",
+        ),
+        table(
+            "outer_products",
+            "classes x triangle of (features + bias + 1)",
+            "solver=block-pcg: the sampled Hessian of each class; working memory, not saved",
         ),
         TABLE_DESCRIPTIONS[1],
         TABLE_DESCRIPTIONS[2],

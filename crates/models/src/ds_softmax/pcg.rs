@@ -8,17 +8,11 @@
 //! 2. The *gradient pass* takes the best step and accumulates the gradient g and the curvature there, using
 //!    the softmax normalizers that the search pass stored for each row.
 //!
-//! Initialization is a gradient pass at zero weights and, under `solver=auto`, also the first search pass.
+//! Initialization is a gradient pass at zero weights and, except under `solver=pcg`, also the first search pass.
 //! Each epoch is one ring pass, so the weights change in every second epoch.
 //!
-//! The direction is updated as d ← −z + β d, with z = P⁻¹g and the β of Hestenes and Stiefel. P is the
-//! preconditioner of `plbfgs` without its dense block. For each class,
-//!
-//! ```text
-//! P = I + diag(Σ h (x − μ)²) + (Σ h) μ μᵀ
-//! ```
-//!
-//! where h is a row's curvature and μ the h-weighted mean of the rows. The mean of z over the classes is
+//! The direction is updated as d ← −z + β d, with z = P⁻¹g and the β of Hestenes and Stiefel. P approximates
+//! the Hessian of each class (`pcg/preconditioner.rs`). The mean of z over the classes is
 //! subtracted from z, because a step along that mean would change no probability and only add to the penalty.
 //!
 //! A step is taken only if it lowers F (`pcg/line_search.rs`). F is 1-strongly convex, so F − ½‖g‖² is a
@@ -37,6 +31,7 @@
 
 mod kernels;
 mod line_search;
+mod preconditioner;
 #[cfg(test)]
 mod tests;
 mod warm_start;
@@ -49,6 +44,7 @@ use dunlin::table::Type;
 use dunlin::{Axis, Error, Params, Result, Sums, TableSpec, Unit};
 use kernels::RowState;
 use line_search::{LineSamples, Search, TRIAL_STEPS};
+use preconditioner::{Moments, outer_products_len};
 use std::ops::Range;
 
 pub(super) use warm_start::WARM_START_PASSES;
@@ -66,6 +62,8 @@ const CLASS_STATE: usize = 5;
 /// the warm start. Ring pass n adds to row n mod 3, reads the row of the previous ring pass and clears that
 /// of the next.
 const SEARCH_STATE: usize = 6;
+/// Only for `solver=block-pcg`; see [`outer_products_len`].
+const OUTER_PRODUCTS: usize = 7;
 
 /// The kind of work that a ring pass does.
 #[derive(Clone, Copy, PartialEq)]
@@ -132,12 +130,12 @@ fn update_ring_pass_sums(
     update(bytemuck::from_bytes_mut(bytemuck::cast_slice_mut(fields)), class_sum);
 }
 
-/// Returns the plan for the table `weights` and `rows` training rows on `lanes` lanes.
-pub(super) fn plan(weights: TableSpec, rows: usize, lanes: usize, has_warm_start: bool) -> Plan {
+/// Returns the plan for the table `weights` of `model` on `lanes` lanes.
+pub(super) fn plan(model: &DsSoftmax, weights: TableSpec, lanes: usize) -> Plan {
     let (classes, width) = (weights.rows, weights.width);
     let rotating_table =
         |name: &str, width| TableSpec::new(name, classes, width).axis(Axis::Output).working();
-    let tables = vec![
+    let mut tables = vec![
         weights,
         rotating_table("direction", width),
         rotating_table("gradient", width),
@@ -149,9 +147,13 @@ pub(super) fn plan(weights: TableSpec, rows: usize, lanes: usize, has_warm_start
             .axis(Axis::Whole)
             .working(),
     ];
-    let warm_start_bytes = if has_warm_start { warm_start::bytes_per_row(classes, lanes) } else { 0 };
+    if model.uses_correlations {
+        tables.push(rotating_table("outer_products", outer_products_len(width)).element(Type::F64));
+    }
+    let warm_start_bytes =
+        if model.warm_start_passes > 0 { warm_start::bytes_per_row(classes, lanes) } else { 0 };
     let row_bytes = size_of::<RowState>().max(warm_start_bytes) + 4 * super::evaluate::ROW_STATISTICS;
-    Plan { local_bytes: rows as f64 * row_bytes as f64, ..Plan::new(tables) }
+    Plan { local_bytes: model.rows as f64 * row_bytes as f64, ..Plan::new(tables) }
 }
 
 /// Returns the lower bound on the optimum, given the objective `primal` and the sums of
@@ -245,6 +247,9 @@ impl DsSoftmax {
                     _ => previous_sums.search.choose(&previous_sums.line),
                 };
                 if is_first_unit {
+                    if self.uses_correlations {
+                        self.begin_sampling(params, classes.clone());
+                    }
                     take_step(params, classes.clone(), previous_sums.search.steps()[step_index]);
                 }
                 self.add_gradient(unit.block, params, step_index, bytemuck::cast_slice(&local.offsets));
@@ -320,40 +325,32 @@ impl DsSoftmax {
         }
     }
 
-    /// Computes z = P⁻¹g for `classes` by the Sherman–Morrison formula, and adds their terms to the sums of
+    /// Computes z = P⁻¹g for `classes`, and adds their terms to the sums of
     /// `ring_pass`. Returns whether the results are finite.
     fn precondition(&self, params: &mut Params, ring_pass: usize, classes: Range<usize>) -> bool {
         let width = self.width();
         let (mut products, mut class_sum) = (Products::default(), vec![0.0; width]);
-        let mut diagonal = vec![0.0; width];
+        let mut z = vec![0.0; width];
         for class in classes {
-            let curvature = class_state(params, class).curvature.max(f64::MIN_POSITIVE);
-            let [gradient, previous_gradient, direction, mut moments] =
-                params.tables_mut::<f32, 4>([GRADIENT, PREVIOUS_GRADIENT, DIRECTION, MOMENTS]);
-            let (gradient, previous_gradient, direction) =
-                (gradient.row(class), previous_gradient.row(class), direction.row(class));
-            let (sums, squares) = moments.row_mut(class).split_at_mut(width);
-            let (mut numerator, mut denominator) = (0.0, curvature);
-            for feature in 0..width {
-                let sum = f64::from(sums[feature]);
-                diagonal[feature] = 1.0 + (f64::from(squares[feature]) - sum * sum / curvature).max(0.0);
-                numerator += sum / diagonal[feature] * f64::from(gradient[feature]);
-                denominator += sum / diagonal[feature] * sum;
-            }
-            if !diagonal.iter().all(|value| value.is_finite()) {
+            let [gradient, previous_gradient, direction, moments] =
+                [GRADIENT, PREVIOUS_GRADIENT, DIRECTION, MOMENTS]
+                    .map(|table| params.table::<f32>(table).row(class));
+            let moments = Moments {
+                curvature: class_state(params, class).curvature.max(f64::MIN_POSITIVE),
+                sums: &moments[..width],
+                squares: &moments[width..],
+                outer_products: self.uses_correlations.then(|| params.table(OUTER_PRODUCTS).row(class)),
+            };
+            if !moments.solve(gradient, &mut z) {
                 return false;
             }
-            let factor = numerator / denominator;
             for feature in 0..width {
                 let (g, d) = (f64::from(gradient[feature]), f64::from(direction[feature]));
-                let (y, z) = (
-                    g - f64::from(previous_gradient[feature]),
-                    (g - factor * f64::from(sums[feature])) / diagonal[feature],
-                );
-                sums[feature] = z as f32;
-                class_sum[feature] += z;
-                products.add(g, y, z, d);
+                class_sum[feature] += z[feature];
+                products.add(g, g - f64::from(previous_gradient[feature]), z[feature], d);
             }
+            let mut moments = params.table_mut::<f32>(MOMENTS);
+            moments.row_mut(class).iter_mut().zip(&z).for_each(|(stored, z)| *stored = *z as f32);
         }
         update_ring_pass_sums(params, ring_pass, |sums, shared_total| {
             sums.products.merge(&products);

@@ -20,7 +20,7 @@ type Tile = [[f64; TILE_WIDTH]; TILE_HEIGHT];
 #[repr(align(64))]
 struct Strip([[f64; TILE_WIDTH]; MAX_ROWS + 1]);
 
-pub(super) struct Panel {
+pub(crate) struct Panel {
     size: usize,
     rows: usize,
     /// The last strip is padded with zeros.
@@ -30,14 +30,14 @@ pub(super) struct Panel {
 }
 
 impl Panel {
-    pub(super) fn new(size: usize, outputs: usize) -> Panel {
+    pub(crate) fn new(size: usize, outputs: usize) -> Panel {
         let strips = vec![Strip([[0.0; TILE_WIDTH]; MAX_ROWS + 1]); size.div_ceil(TILE_WIDTH)];
         Panel { size, rows: 0, strips, curvatures: vec![[0.0; MAX_ROWS]; outputs] }
     }
 
     /// Appends a `row` with a `curvature` for each output. A full panel must be drained first.
     #[inline(always)]
-    pub(super) fn push(&mut self, row: &[f64], curvature: impl Fn(usize) -> f64) {
+    pub(crate) fn push(&mut self, row: &[f64], curvature: impl Fn(usize) -> f64) {
         for (output, curvatures) in self.curvatures.iter_mut().enumerate() {
             curvatures[self.rows] = curvature(output);
         }
@@ -47,13 +47,13 @@ impl Panel {
         self.rows += 1;
     }
 
-    pub(super) fn is_full(&self) -> bool {
+    pub(crate) fn is_full(&self) -> bool {
         self.rows == MAX_ROWS
     }
 
     /// Removes all rows and adds them to the triangle of each output, which `triangle_of` finds in `sums`.
     #[inline(always)]
-    pub(super) fn drain<S: ?Sized>(
+    pub(crate) fn drain<S: ?Sized>(
         &mut self,
         sums: &mut S,
         triangle_of: impl Fn(&mut S, usize) -> &mut [f64],

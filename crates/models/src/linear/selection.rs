@@ -38,6 +38,13 @@ const MAX_SMALL_MODEL_WEIGHTS: usize = 1 << 21;
 /// The limit on a lane's dual variables in the warm start of `ds-softmax`, which take two bytes each.
 const MAX_WARM_START_DUALS: usize = 1 << 29;
 
+/// The maximum number of features for `block-pcg`, at which a class's block of the Hessian takes 17 MB.
+pub(crate) const MAX_CORRELATED_FEATURES: usize = 2048;
+/// Up to this value of classes × features², the blocks of `block-pcg` take 1 MB, and cost little for any number of rows.
+const MAX_SMALL_BLOCK_ENTRIES: usize = 1 << 18;
+/// With fewer rows per lane and feature, sending those blocks at 1 Gbit/s takes much longer than a pass over the rows.
+const MIN_LANE_ROWS_PER_FEATURE: usize = 64;
+
 /// Returns the mean of C ‖x‖² over the rows, which estimates the condition number of the problem.
 fn condition_estimate(c: f64, shape: &Shape) -> f64 {
     c * shape.mean_weight() * shape.mean_square
@@ -141,6 +148,18 @@ impl<C> ExtendedConfig<C> {
             && duals_per_lane <= MAX_WARM_START_DUALS
     }
 
+    /// Returns whether `auto` prefers `block-pcg` to `pcg` and `dual-pcg`. It does so for dense rows, if there are
+    /// enough of them to outweigh the arithmetic, the memory and the traffic of its blocks.
+    pub(crate) fn prefers_block_pcg(&self, context: &TrainingContext) -> bool {
+        let (&Shape { rows, columns, entries, .. }, classes) = (context.shape, context.shape.classes.len());
+        let min_rows_per_feature = (2 * columns).max(classes).max(MIN_LANE_ROWS_PER_FEATURE * context.lanes);
+        self.rules_version >= 6
+            && columns <= MAX_CORRELATED_FEATURES
+            && 4 * entries >= rows * columns
+            && (classes * columns * columns <= MAX_SMALL_BLOCK_ENTRIES
+                || rows >= min_rows_per_feature * columns)
+    }
+
     /// Returns `plbfgs` if it is requested or is the best choice, and `None` to let the model choose among
     /// its other solvers.
     ///
@@ -164,7 +183,8 @@ impl<C> ExtendedConfig<C> {
         }
         let (run_description, fix, fallback) = match context.strategy {
             StrategyKind::Rotation if context.lanes > 1 => {
-                (format!("on {} lanes", context.lanes), "train `softmax` instead, or use --lanes 1", "pcg")
+                let solver = if self.prefers_block_pcg(context) { "block-pcg" } else { "pcg" };
+                (format!("on {} lanes", context.lanes), "train `softmax` instead, or use --lanes 1", solver)
             }
             StrategyKind::AllReduce | StrategyKind::Bsp | StrategyKind::Rotation => {
                 let is_chosen = is_required || !has_better_solver(&objective, context);

@@ -19,14 +19,15 @@ pub(crate) const STANDARDIZE: Setting = setting(
 
 pub(crate) const AUTO_RULES: Setting = setting(
     "auto_rules",
-    "1 to 5",
+    "1 to 6",
     "version of the rules that resolve auto; stored runs keep their version, and with it their solver and intercept",
 )
 .before("1");
 
 /// The version of `auto_rules` for new runs. Version 2 added `plbfgs` and the default intercept, version 3
-/// added `pcg`, version 4 added `dual-pcg`, and version 5 extended `pcg` to `softmax` and `svm`.
-const LATEST_RULES_VERSION: u8 = 5;
+/// added `pcg`, version 4 added `dual-pcg`, version 5 extended `pcg` to `softmax` and `svm`, and version 6
+/// added `block-pcg`.
+const LATEST_RULES_VERSION: u8 = 6;
 
 /// Whether the penalty applies to the weights of standardized features.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -43,6 +44,7 @@ pub(crate) enum ExtraSolver {
     Plbfgs,
     Pcg,
     DualPcg,
+    BlockPcg,
 }
 
 impl ExtraSolver {
@@ -52,6 +54,7 @@ impl ExtraSolver {
             ExtraSolver::Plbfgs => "plbfgs",
             ExtraSolver::Pcg => "pcg",
             ExtraSolver::DualPcg => "dual-pcg",
+            ExtraSolver::BlockPcg => "block-pcg",
         }
     }
 }

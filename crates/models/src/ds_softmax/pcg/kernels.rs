@@ -1,6 +1,7 @@
 //! The passes of conjugate gradients over the rows of a data block.
 
 use super::line_search::{LineSamples, TRIAL_STEPS};
+use super::preconditioner::{Sample, offer};
 use super::{DIRECTION, GRADIENT, MOMENTS, update_class_state};
 use crate::ds_softmax::compact::CompactBlock;
 use crate::ds_softmax::tile::Tile;
@@ -9,7 +10,7 @@ use crate::kernel::Rows;
 use bytemuck::{Pod, Zeroable};
 use dunlin::{Block, Params};
 use dunlin_math::isa::{Kernel, run_at};
-use dunlin_math::loops::{exp, ln, max_value, sum};
+use dunlin_math::loops::{exp, ln};
 use std::mem::replace;
 use std::ops::Range;
 
@@ -62,36 +63,46 @@ impl RowState {
 
     /// Adds classes with the given `margins` w·x and their derivatives d·x. A margin of `f32::MIN` with a
     /// derivative of 0 marks an absent class: its terms vanish as soon as any other class is added. `terms`
-    /// is scratch space.
+    /// is scratch space, and must be longer than `margins`.
+    ///
+    /// The trial steps are the SIMD lanes, so the cost stays proportional to the classes even if a lane has few.
     #[inline(always)]
     fn add(
         &mut self,
         steps: [f32; TRIAL_STEPS],
         margins: &[f32],
         margin_derivatives: &[f32],
-        terms: &mut [Vec<f32>; 2],
+        terms: &mut [[f32; TRIAL_STEPS]],
     ) {
-        let (count, [exp_sums, derivative_sums]) = (margins.len(), terms);
-        let (margin_derivatives, exp_sums, derivative_sums) =
-            (&margin_derivatives[..count], &mut exp_sums[..count], &mut derivative_sums[..count]);
-        for (trial, step) in steps.into_iter().enumerate() {
-            for class in 0..count {
-                exp_sums[class] = step.mul_add(margin_derivatives[class], margins[class]);
+        // The last element rescales the earlier sums to the new maximum.
+        let (count, mut max_margins) = (margins.len(), self.max_margins);
+        let (terms, margin_derivatives) = (&mut terms[..=count], &margin_derivatives[..count]);
+        terms[count] = max_margins;
+        for class in 0..count {
+            for trial in 0..TRIAL_STEPS {
+                let margin = steps[trial].mul_add(margin_derivatives[class], margins[class]);
+                max_margins[trial] = if margin > max_margins[trial] { margin } else { max_margins[trial] };
+                terms[class][trial] = margin;
             }
-            let (old_max, largest) = (self.max_margins[trial], max_value(exp_sums));
-            if largest > old_max {
-                let factor = exp_or_zero(old_max - largest);
-                self.max_margins[trial] = largest;
-                self.exp_sums[trial] *= factor;
-                self.derivative_sums[trial] *= factor;
+        }
+        self.max_margins = max_margins;
+        for terms in terms.iter_mut() {
+            terms.iter_mut().zip(max_margins).for_each(|(term, max)| *term -= max);
+        }
+        for term in terms.as_flattened_mut() {
+            *term = exp_or_zero(*term);
+        }
+        let mut partial_sums = [[[0.0; TRIAL_STEPS]; SIMD_WIDTH]; 2];
+        for class in 0..count {
+            for trial in 0..TRIAL_STEPS {
+                partial_sums[0][class % SIMD_WIDTH][trial] += terms[class][trial];
+                partial_sums[1][class % SIMD_WIDTH][trial] += terms[class][trial] * margin_derivatives[class];
             }
-            let max_margin = self.max_margins[trial];
-            for class in 0..count {
-                exp_sums[class] = exp_or_zero(exp_sums[class] - max_margin);
-                derivative_sums[class] = exp_sums[class] * margin_derivatives[class];
-            }
-            self.exp_sums[trial] += sum(exp_sums);
-            self.derivative_sums[trial] += sum(derivative_sums);
+        }
+        for (trial, factor) in terms[count].into_iter().enumerate() {
+            self.exp_sums[trial] = factor * self.exp_sums[trial] + total(&partial_sums[0], trial);
+            self.derivative_sums[trial] =
+                factor * self.derivative_sums[trial] + total(&partial_sums[1], trial);
         }
     }
 
@@ -114,6 +125,13 @@ impl RowState {
                 if other_probability < f64::from(MIN_PROBABILITY) { 0.0 } else { other_probability as f32 };
         }
     }
+}
+
+/// Adds up the partial `sums` of a `trial` in the order of [`dunlin_math::loops::sum`], which stored runs rely on.
+#[inline(always)]
+fn total(sums: &[[f32; TRIAL_STEPS]; SIMD_WIDTH], trial: usize) -> f32 {
+    let pair = |first: usize| sums[first][trial] + sums[first + 4][trial];
+    (pair(0) + pair(2)) + (pair(1) + pair(3))
 }
 
 /// Returns exp(`log_probability`), or 0 below [`MIN_PROBABILITY`].
@@ -149,7 +167,7 @@ impl Kernel for TrialScores<'_> {
     fn run(self) {
         let Visit { mut rows, labels, classes, tile, bias } = self.visit;
         let (mut scores, count, padded_classes) = (vec![0.0; tile.width], classes.len(), tile.width / 2);
-        let mut terms = [vec![0.0; padded_classes], vec![0.0; padded_classes]];
+        let mut terms = vec![[0.0; TRIAL_STEPS]; count + 1];
         for (row, (state, label)) in self.states.iter_mut().zip(labels).enumerate() {
             let next_columns = rows.stored_columns(row + 1);
             let (columns, values) = rows.row(row);
@@ -157,12 +175,11 @@ impl Kernel for TrialScores<'_> {
             tile.prefetch(next_columns);
             let label = (*label as usize).wrapping_sub(classes.start);
             let (margins, margin_derivatives) = scores.split_at_mut(padded_classes);
-            margins[count..].fill(f32::MIN);
             if label < count {
                 state.true_class =
                     [replace(&mut margins[label], f32::MIN), replace(&mut margin_derivatives[label], 0.0)];
             }
-            state.add(self.steps, margins, margin_derivatives, &mut terms);
+            state.add(self.steps, &margins[..count], margin_derivatives, &mut terms);
         }
     }
 }
@@ -178,6 +195,9 @@ struct Gradient<'a> {
     sums: &'a mut Tile,
     /// Receives Σ h x².
     squares: &'a mut Tile,
+    /// The data block, and the samples that receive some of its rows.
+    block: &'a Block,
+    samples: &'a mut [Sample],
 }
 
 impl Kernel for Gradient<'_> {
@@ -210,6 +230,7 @@ impl Kernel for Gradient<'_> {
             }
             factors[count..2 * count].copy_from_slice(&curvatures[..count]);
             totals.iter_mut().zip(&curvatures).for_each(|(total, h)| *total += f64::from(*h));
+            offer(self.samples, self.block, row, &curvatures);
             squared_values.clear();
             squared_values.extend(values.iter().map(|value| value * value));
             self.sums.add_to_all(columns, values, bias, &factors);
@@ -258,15 +279,20 @@ impl DsSoftmax {
     /// be those after the trial step with index `trial`.
     pub(super) fn add_gradient(&self, block: &Block, params: &mut Params, trial: usize, states: &[RowState]) {
         let (width, c) = (self.width(), self.config.c);
-        let block = self.compact(block, params);
+        let compact = self.compact(block, params);
         for classes in tiles(params) {
-            let Some((rows, labels)) = block.rows() else { return };
+            let Some((rows, labels)) = compact.rows() else { return };
             let count = classes.len();
-            let tile = block.weight_tile(params, classes.clone());
-            let (mut sums, mut squares) = (block.zeroed_tile(2 * count), block.zeroed_tile(count));
-            let visit = Visit { rows, labels, classes: classes.clone(), tile: &tile, bias: block.bias };
-            let totals =
-                run_at(self.isa, Gradient { visit, trial, states, sums: &mut sums, squares: &mut squares });
+            let tile = compact.weight_tile(params, classes.clone());
+            let (mut sums, mut squares) = (compact.zeroed_tile(2 * count), compact.zeroed_tile(count));
+            let visit = Visit { rows, labels, classes: classes.clone(), tile: &tile, bias: compact.bias };
+            let samples = &mut self.empty_samples(params, classes.clone());
+            let kernel =
+                Gradient { visit, trial, states, sums: &mut sums, squares: &mut squares, block, samples };
+            let totals = run_at(self.isa, kernel);
+            for (class, sample) in classes.clone().zip(&*samples) {
+                self.add_sample(block, params, class, sample);
+            }
             let first_row = classes.start - params.table::<f32>(WEIGHTS).range().start;
             for (source, offset, table, column) in
                 [(&sums, 0, GRADIENT, 0), (&sums, count, MOMENTS, 0), (&squares, 0, MOMENTS, width)]

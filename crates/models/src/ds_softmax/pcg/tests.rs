@@ -104,6 +104,26 @@ fn converges_on_unscaled_digits_with_any_number_of_lanes() {
 }
 
 #[test]
+fn auto_uses_the_correlations_of_dense_features_and_needs_few_epochs() {
+    let (c, optimum) = DIGITS_OPTIMA[1];
+    for lanes in [2, 8, 32] {
+        let trained = train(&configure("ds-softmax", DIGITS, lanes, &[("c", c)]));
+        trained.assert_converged(optimum, 1e-3);
+        assert!(trained.outcome.epochs <= 40, "{lanes} lanes: {} epochs", trained.outcome.epochs);
+    }
+    let stored = train(&configure("ds-softmax", DIGITS, 2, &[("c", c), ("auto_rules", "5")]));
+    let diagonal = train(&configure("ds-softmax", DIGITS, 2, &[("c", c), ("solver", "pcg")]));
+    assert_eq!(weights(&stored.model), weights(&diagonal.model));
+}
+
+#[test]
+fn block_pcg_rejects_too_many_features() {
+    let run = configure("ds-softmax", "synth:softmax?n=50&columns=3000", 2, &[("solver", "block-pcg")]);
+    let error = crate::train(&Cluster::Threads(1), &run, &load(&run)).unwrap_err().to_string();
+    assert!(error.contains("allows 2048 features"), "{error}");
+}
+
+#[test]
 fn epochs_do_not_depend_on_the_lanes() {
     for bias in ["true", "false"] {
         let optimum = many_classes_optimum(bias);
@@ -180,7 +200,7 @@ fn auto_keeps_dual_ascent_where_pcg_would_need_more_memory() {
 fn reaches_a_tight_tolerance_with_several_blocks_per_lane_and_either_rotation() {
     let optimum = many_classes_optimum("true");
     for (strategy, lanes) in [("rotation", 1), ("rotation", 3), ("rotation:async", 3)] {
-        for (solver, warm_start_epochs) in [("pcg", 0), ("dual-pcg", 2)] {
+        for (solver, warm_start_epochs) in [("pcg", 0), ("dual-pcg", 2), ("block-pcg", 0)] {
             let mut run =
                 configure("ds-softmax", MANY_CLASSES, lanes, &[("solver", solver), ("tolerance", "1e-8")]);
             (run.strategy, run.workers, run.read.blocks) = (strategy.parse().unwrap(), lanes, 3 * lanes);
@@ -193,9 +213,9 @@ fn reaches_a_tight_tolerance_with_several_blocks_per_lane_and_either_rotation() 
 
 #[test]
 fn objective_never_rises_with_extreme_c_or_beyond_convergence() {
-    for c in ["1e-9", "1e4", "1e9"] {
+    for (solver, c) in ["1e-9", "1e4", "1e9"].into_iter().flat_map(|c| [("pcg", c), ("block-pcg", c)]) {
         let mut run =
-            configure("ds-softmax", DIGITS, 4, &[("solver", "pcg"), ("c", c), ("tolerance", "1e-300")]);
+            configure("ds-softmax", DIGITS, 4, &[("solver", solver), ("c", c), ("tolerance", "1e-300")]);
         run.stop.epochs = 120;
         let trained = train(&run);
         let &(final_objective, _) = trained.history.last().unwrap();
@@ -208,6 +228,7 @@ fn objective_never_rises_with_extreme_c_or_beyond_convergence() {
 fn workers_and_resuming_do_not_change_the_model() {
     // Stop after each kind of ring pass.
     assert_independent_of_workers_and_resuming(("solver", "pcg"), 6, &[3, 4]);
+    assert_independent_of_workers_and_resuming(("solver", "block-pcg"), 6, &[3, 4]);
     assert_independent_of_workers_and_resuming(("auto_rules", "3"), 6, &[2]);
     assert_independent_of_workers_and_resuming(("solver", "dual-pcg"), 8, &[1, 3, 4]);
     assert_independent_of_workers_and_resuming(("solver", "dual-pcg"), 32, &[2]);
