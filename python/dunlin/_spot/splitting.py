@@ -73,6 +73,11 @@ class _Splitter:
             flow.forbid(min(flow.uses[buffer], default=0), max(flow.uses[buffer], default=0), f"{reason} repeatedly")
         names, blocks = {unit: flow.name(unit) for unit in units}, {unit for unit in units if units[unit]}
         self._program = Program(objective, names, blocks, whole.seed_generators, whole.device)
+        #: For each block, the blocks of its list.
+        self._siblings: dict[nn.Module, set[nn.Module]] = {}
+        for module in objective.modules():
+            members = blocks.intersection(module.children())
+            self._siblings |= dict.fromkeys(members, members)
         if is_call_order_random(self._program, flow, batch):
             raise ValueError("it calls its blocks at random; disable LayerDrop to split it")
         snapshot.rewind()
@@ -81,9 +86,9 @@ class _Splitter:
         """Returns the positions of the cuts, and the reason why the first missing one was dropped."""
         calls, obstacles = self._flow.calls, self._flow.obstacles
         counts = Counter(calls)
-        candidates = [position for position, unit in enumerate(calls, 1) if unit in self._program.blocks]
+        candidates = [position for position, unit in enumerate(calls, 1) if self._may_end_stage(unit)]
         if not candidates:
-            return [], "it does not call its repeated blocks"
+            return [], "it does not call its repeated blocks in sequence"
         for position in candidates:
             if counts[calls[position - 1]] > 1:
                 obstacles.setdefault(position, f"it calls {self._flow.name(calls[position - 1])} several times")
@@ -95,6 +100,11 @@ class _Splitter:
         dropped = [position for position in candidates if position not in cuts]
         return cuts, obstacles.get(dropped[0], "its loss changes when it is cut") if dropped else None
 
+    def _may_end_stage(self, unit: nn.Module) -> bool:
+        """Returns whether a called unit is a block, and not the one that this batch has chosen, like a task's head."""
+        siblings = self._siblings.get(unit, set())
+        return len(siblings) == 1 or len(siblings.intersection(self._flow.calls)) > 1
+
     def segments(self, cuts: list[int]) -> list[nn.Module]:
         """Returns the segments between some cuts."""
         flow = self._flow
@@ -102,13 +112,16 @@ class _Splitter:
         for position, unit in enumerate(flow.calls):
             parts[bisect_right(cuts, position)].called.add(unit)
         held: list[set[Tensor]] = [set() for _ in parts]
-        index = 0
+        end = 0
         for unit in self._program.names:
-            # A unit that was not called belongs where its weights were used, or else with the unit before it.
-            state = [*unit.parameters(), *unit.buffers()]
-            positions = [position for position, called in enumerate(flow.calls) if called is unit]
-            positions = positions or [position for tensor in state for position in flow.uses[tensor]]
-            index = bisect_right(cuts, min(positions)) if positions else index
+            # Another batch may call a unit that this one has not. It belongs where its weights were used, or in place
+            # of the last call in its list, or else after the unit before it.
+            state, siblings = [*unit.parameters(), *unit.buffers()], self._siblings.get(unit, ())
+            calls = [position for position, called in enumerate(flow.calls) if called is unit]
+            positions = calls or [position for tensor in state for position in flow.uses[tensor]]
+            positions = positions or [position for position, called in enumerate(flow.calls) if called in siblings][-1:]
+            start = min(positions, default=end)
+            index, end = bisect_right(cuts, start), start + bool(calls)
             parts[index].units.append(unit)
             parts[index].called.add(unit)
             held[index].update(state)

@@ -194,6 +194,34 @@ def test_control_flow_that_changes_later_is_an_error():
     assert len(program(sometimes_shallow).train(global_batch=5, micro_batches=4, strict=False, split=False)) == 9
 
 
+class MultiTask(nn.Module):
+    """A trunk with one stem and one head per task. The head of the last task is outside the list."""
+
+    def __init__(self):
+        super().__init__()
+        self.heads = nn.ModuleList(nn.Linear(8, 4) for _ in range(2))
+        self.stems = nn.ModuleList(nn.Linear(6, 8) for _ in range(3))
+        self.blocks = nn.Sequential(nn.Linear(8, 8), nn.Linear(8, 8))
+        self.last_head = nn.Linear(8, 4)
+
+    def forward(self, x):
+        """Takes the task of each sample from its first value."""
+        tasks = [(task, rows) for task in range(3) if (rows := x[:, 0] == task).any()]
+        hidden = self.blocks(sum(self.stems[task](x) * rows[:, None] for task, rows in tasks)).tanh()
+        return sum([*self.heads, self.last_head][task](hidden) * rows[:, None] for task, rows in tasks)
+
+
+def test_batches_may_choose_among_stems_and_heads():
+    def make():
+        base = program(plain)
+        x, y = torch.randn(36, 6), torch.arange(36) % 4
+        x[:, 0] = (1 + torch.arange(36) // 12) % 3
+        return replace(base, model=MultiTask(), data=list(zip(x, y, strict=True)))
+
+    assert len(build(make())) == 3
+    assert_matches_plain(make)
+
+
 class Tagged(torch.Tensor):
     """A subclass without behavior of its own."""
 
