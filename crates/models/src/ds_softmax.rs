@@ -23,7 +23,7 @@
 //! preconditioned L-BFGS (`linear/plbfgs.rs`), which `solver=auto` then prefers on one lane
 //! (`linear/selection.rs`). On several lanes, `auto` prefers conjugate gradients (`ds_softmax/pcg.rs`), which
 //! need the same number of epochs on any number of lanes. Dense features get a stronger preconditioner, and
-//! other scaled ones a warm start by dual ascent. That entry has an intercept by default.
+//! scaled ones a warm start by dual ascent. That entry has an intercept by default.
 //!
 //! # Dual ascent on several lanes
 //!
@@ -292,7 +292,7 @@ impl Build<DsSoftmax> for ExtendedConfig<Config> {
         let uses_correlations = self.extra_solver == Some(ExtraSolver::BlockPcg)
             || (is_auto_pcg && self.prefers_block_pcg(context));
         let has_warm_start = self.extra_solver == Some(ExtraSolver::DualPcg)
-            || (is_auto_pcg && !uses_correlations && self.prefers_warm_start(&objective, context));
+            || (is_auto_pcg && self.prefers_warm_start(&objective, context));
         if uses_correlations && features > MAX_CORRELATED_FEATURES {
             return usage_error(format!(
                 "solver = block-pcg allows {MAX_CORRELATED_FEATURES} features, but the data has {features}; use solver = pcg"

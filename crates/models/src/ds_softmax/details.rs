@@ -29,7 +29,7 @@ pub(super) const ABOUT: ModelInfo = ModelInfo {
             "preconditioned conjugate gradients, the same after a warm start by dual ascent, the same with the \
              correlations between features, plbfgs and newton \
              as for softmax (one lane only), dual ascent, or the stochastic steps of the DS-MLR paper; auto: \
-             as for softmax on one lane, else block-pcg for dense features, dual-pcg for other scaled ones, pcg for \
+             as for softmax on one lane, else block-pcg for dense features, dual-pcg for scaled ones, their combination for both, pcg for \
              the rest, or dual for large models with few rows",
         ),
         TOLERANCE,

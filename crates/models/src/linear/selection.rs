@@ -148,7 +148,7 @@ impl<C> ExtendedConfig<C> {
             && duals_per_lane <= MAX_WARM_START_DUALS
     }
 
-    /// Returns whether `auto` prefers `block-pcg` to `pcg` and `dual-pcg`. It does so for dense rows, if there are
+    /// Returns whether `auto` uses the preconditioner of `block-pcg`. It does so for dense rows, if there are
     /// enough of them to outweigh the arithmetic, the memory and the traffic of its blocks.
     pub(crate) fn prefers_block_pcg(&self, context: &TrainingContext) -> bool {
         let (&Shape { rows, columns, entries, .. }, classes) = (context.shape, context.shape.classes.len());

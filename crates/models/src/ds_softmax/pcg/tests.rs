@@ -117,6 +117,16 @@ fn auto_uses_the_correlations_of_dense_features_and_needs_few_epochs() {
 }
 
 #[test]
+fn auto_keeps_the_warm_start_for_dense_scaled_features() {
+    let [auto, diagonal] = ["auto", "dual-pcg"].map(|solver| {
+        let settings = [("c", "0.005"), ("solver", solver), ("tolerance", "1e-6")];
+        train(&configure("ds-softmax", DIGITS, 4, &settings))
+    });
+    assert_eq!(auto.history[..3], diagonal.history[..3]);
+    assert!(auto.outcome.epochs < diagonal.outcome.epochs);
+}
+
+#[test]
 fn block_pcg_rejects_too_many_features() {
     let run = configure("ds-softmax", "synth:softmax?n=50&columns=3000", 2, &[("solver", "block-pcg")]);
     let error = crate::train(&Cluster::Threads(1), &run, &load(&run)).unwrap_err().to_string();
