@@ -3,7 +3,7 @@
 It disables random noise and batch statistics, which would make correct results differ.
 """
 
-from collections.abc import Iterator
+from collections.abc import Container, Iterator
 from contextlib import contextmanager, nullcontext
 from typing import Any
 from weakref import WeakValueDictionary
@@ -28,10 +28,10 @@ _RANDOM_REPLACEMENT = 0.75
 class ComparisonMode(Interceptor):
     """A mode that replaces dropout, noise and batch normalization calls with per-sample, deterministic operations."""
 
-    def __init__(self, *, avoids_autocast: bool = False) -> None:
+    def __init__(self, *, avoids_autocast: bool = False, batch_ids: Container[int] = ()) -> None:
         super().__init__()
-        self._avoids_autocast = avoids_autocast
-        #: The tensors that were computed from parameters, including frozen ones, by `id`.
+        self._avoids_autocast, self._batch_ids = avoids_autocast, batch_ids
+        #: The tensors that were computed from the batch or from parameters, including frozen ones, by `id`.
         self._activations = WeakValueDictionary[int, Tensor]()
         #: Whether any operation may have used fewer than 24 significant bits.
         self.is_low_precision = torch.get_float32_matmul_precision() != "highest"
@@ -69,7 +69,7 @@ class ComparisonMode(Interceptor):
     def _call_precisely(self, function: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
         """Makes a call without autocast, unless that may be needed to give the arguments a common type.
 
-        Calls that depend on no parameter keep it too, because the script may cache their results for training.
+        Calls on constants keep it too, because the script may cache their results for training.
         """
         operands = tensors([args, kwargs])
         if not any(map(self._is_activation, operands)):
@@ -83,7 +83,8 @@ class ComparisonMode(Interceptor):
         return result
 
     def _is_activation(self, tensor: Tensor) -> bool:
-        return tensor.requires_grad or isinstance(tensor, nn.Parameter) or id(tensor) in self._activations
+        is_source = isinstance(tensor, nn.Parameter) or id(tensor) in self._batch_ids
+        return is_source or tensor.requires_grad or id(tensor) in self._activations
 
 
 @contextmanager
@@ -94,7 +95,7 @@ def comparison_mode(model: Model, *, avoids_autocast: bool = False) -> Iterator[
         module for module in modules if module.training and isinstance(module, (*_EVAL_MODULES, *_SCRIPT_MODULES))
     ]
     rnn_dropouts = {module: module.dropout for module in modules if isinstance(module, nn.RNNBase)}
-    mode = ComparisonMode(avoids_autocast=avoids_autocast)
+    mode = ComparisonMode(avoids_autocast=avoids_autocast, batch_ids=model.batch_tensors)
     try:
         for module in switched_modules:
             module.training = False

@@ -27,8 +27,8 @@ def find_ambiguities(losses: list[LaneLoss]) -> Iterator[Ambiguity]:
             first_lane, first = first_calls.setdefault(term.site, (lane, term))
             if term.has_variable_denominator and term.distinct_values != first.distinct_values and lane != first_lane:
                 yield Ambiguity(f"the result of `unique` before `{term.site}`", lane, first_lane)
-            if term.ignored_zero:
-                description = f"a division of `{term.site}` by 1 after a Python count of 0 from {term.ignored_zero}"
+            if term.ambiguous_counts:
+                description = f"a division of `{term.site}` by the Python number 1 ({term.ambiguous_counts})"
                 yield Ambiguity(description, lane, (lane + 1) % len(losses))
     for site, other in possible_alternatives(losses):
         description = f"a condition under which micro-batches compute either `{site}` or `{other}`"

@@ -16,9 +16,10 @@ import torch
 from torch import Tensor
 
 from .call_sites import Stack, describe_site, iteration_of, user_stack
-from .codec import raw_bytes
+from .codec import is_dense, raw_bytes
 from .interception import Interceptor
-from .nested import leaves, tensors
+from .nested import tensors
+from .python_counts import PythonCounts
 
 _MEANS = {"mean", "nanmean"}
 _SUMS = {"sum", "nansum", "count_nonzero", "dot"}
@@ -68,8 +69,8 @@ class Term:
     divisor: float = 1.0
     #: Identifies those divisors within the micro-batch. Their values would not do, because counts can agree by chance.
     divisor_ids: tuple[int, ...] = ()
-    #: If its divisor 1 was taken for a count, although it may replace one of 0: where the loss has read that 0.
-    ignored_zero: str = ""
+    #: If it is unclear whether its divisor 1 stands for a count of 0 or of 1: where the loss has read these counts.
+    ambiguous_counts: str = ""
     #: Identifies the result of the latest call of `unique`. A loop over it has another task in each iteration.
     distinct_values: int = 0
 
@@ -147,11 +148,9 @@ class _Tracer(Interceptor):
         self._divisor_ids: dict[object, int] = {}
         self._samples = samples
         self._origins: dict[Tensor, _Origin] = {}
-        #: Counts that were converted to Python numbers, whose later uses cannot be traced.
-        self._python_counts: set[float] = set()
-        #: Where the loss has last read a count of zero, if anywhere.
-        self._read_zero = ""
-        self._has_read_one = False
+        self._counts = PythonCounts()
+        #: The indices of the sums that seem to cover only the samples of a mask, and would be 0 without any.
+        self._masked_sums: set[int] = set()
         self._distinct_values = 0
         #: The indices of the sums that have been divided by a count or by a multiple of the batch size.
         self._averaged_sums: set[int] = set()
@@ -197,14 +196,12 @@ class _Tracer(Interceptor):
 
     def _record_python_conversion(self, name: str, result: Any, origin: _Origin) -> None:
         if origin.count is not None and isinstance(result, int | float | torch.Size):
-            if origin.count == 0:
-                stack = user_stack(trace.__code__)
-                self._read_zero = f"`{describe_site(name, stack)}` in iteration {self._conditions[stack] + 1}"
-            if not isinstance(result, bool):
-                self._has_read_one |= origin.count != 0 and 1 in leaves(result)
-                self._python_counts.update(leaves(result))
+            stack = user_stack(trace.__code__)
+            # One line may read several counts.
+            site = describe_site(f"{name} #{stack[-1].order}" if stack else name, stack)
+            self._counts.record(site, origin.count, result)
         elif name in ("tolist", "numpy") and not origin.terms:
-            self._python_counts.add(self._samples)  # from now on, any Python number may be derived from a count
+            self._counts.values.add(self._samples)  # from now on, any Python number may be derived from a count
 
     def _mark_scaled_terms(self, scaled: Any, factor: Any, divides: bool = False) -> None:
         """Marks the terms in `scaled` if `factor` is a count."""
@@ -220,12 +217,13 @@ class _Tracer(Interceptor):
                 is_denominator = is_count
             else:
                 is_guard = (factor == 1 and not has_mean) or abs(factor) <= _MAX_EPSILON  # as in max(count, 1)
-                is_zero = divides and bool(self._read_zero) and is_guard and not term.is_weighted
-                if is_zero and factor == 1 and self._has_read_one and self.outputs[index] != 0:
-                    is_zero, term.ignored_zero = False, self._read_zero
-                is_count = factor in self._python_counts or (bool(self._python_counts) and factor != self._samples)
+                is_zero = divides and bool(self._counts.zero_sites) and is_guard and not term.is_weighted
+                if is_zero and factor == 1 and self._counts.one_sites and self.outputs[index] != 0:
+                    is_zero = bool(self._counts.current_zero_sites) and index not in self._masked_sums
+                    term.ambiguous_counts = f"{self._counts.describe()}, taken for {0 if is_zero else 1}"
+                is_count = factor in self._counts.values or (bool(self._counts.values) and factor != self._samples)
                 # A constant may match by chance, so a sum of 0 can still turn out to be empty.
-                is_size = divides and (factor in self._python_counts or factor % self._samples == 0)
+                is_size = divides and (factor in self._counts.values or factor % self._samples == 0)
                 is_denominator = is_size and bool(self.outputs[index] != 0)
             if term.is_sum and (is_count or (divides and not isinstance(factor, Tensor))):
                 normalized.append(index)
@@ -249,7 +247,7 @@ class _Tracer(Interceptor):
     def _divide(self, dividend: Any, divisor: Any, origin: _Origin) -> tuple[tuple[Any, ...], _Origin]:
         self._mark_scaled_terms(dividend, divisor, divides=True)
         if not isinstance(divisor, Tensor):
-            return (dividend, 1 if origin.terms and self._read_zero and divisor == 0 else divisor), origin
+            return (dividend, 1 if origin.terms and self._counts.zero_sites and divisor == 0 else divisor), origin
         count = self._merge_origins([divisor]).count
         if count is None or divisor.ndim > 0 or divisor.requires_grad:
             return (dividend, divisor), origin
@@ -282,6 +280,8 @@ class _Tracer(Interceptor):
             is_empty=size == 0 or origin.divisor == 0,
             distinct_values=self._distinct_values,
         )
+        if not is_mean and _seems_masked(name, args, kwargs, origin):
+            self._masked_sums.add(len(self.terms))
         copy = result.clone()  # the loss may modify it in place
         self._origins[copy] = _Origin(frozenset([len(self.terms)]))
         self.terms.append(term)
@@ -295,6 +295,16 @@ def _has_data_dependent_size(name: str, args: tuple[Any, ...], kwargs: dict[str,
         return any(index.dtype == torch.bool for index in tensors(args[1]))
     is_nonzero = name == "where" and len(args) + len(kwargs) == 1
     return is_nonzero or name in ("masked_select", "nonzero", "argwhere", "pack_padded_sequence")
+
+
+def _seems_masked(name: str, args: tuple[Any, ...], kwargs: dict[str, Any], origin: _Origin) -> bool:
+    """Returns whether a sum seems to cover a single sample, unlike a detector's sum over all anchors."""
+    if name in _CLASS_LOSSES:
+        return _denominator(name, args, kwargs | {"weight": None})[0] == 1
+    values = args[0].detach()
+    if origin.count is not None and values.shape[:1] == (1,):
+        return True
+    return is_dense(values) and bool(2 * values.count_nonzero() <= values.numel() + 1)
 
 
 def _denominator(name: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> tuple[float, float]:

@@ -6,6 +6,7 @@ from contextlib import contextmanager
 from copy import copy
 from hashlib import blake2b
 from typing import Any
+from weakref import WeakValueDictionary
 
 import numpy as np
 import torch
@@ -90,6 +91,8 @@ class Model:
         self.last_layer_reduces = objective is not None
         #: Why an ordinary model was not split after every block, if it was not.
         self.split_obstacle: str | None = None
+        #: The tensors that `load` has returned and that still exist, by `id`.
+        self.batch_tensors = WeakValueDictionary[int, Tensor]()
         self.zero_grad()
 
     def __len__(self) -> int:
@@ -167,6 +170,7 @@ class Model:
         if not isinstance(batch, list | tuple) or len(batch) != 2:
             raise ValueError("each sample must be a pair (input, target); either may be a tensor, a tuple or a dict")
         inputs, target = map_tensors(lambda tensor: tensor.to(self.device), batch)
+        self.batch_tensors.update({id(tensor): tensor for tensor in tensors([inputs, target])})
         return inputs, target
 
     def run_layer(self, index: int, inputs: Any, step: int = 0, lane: int = 0, recompute: bool = False) -> Any:

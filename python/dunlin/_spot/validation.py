@@ -7,6 +7,7 @@ from copy import copy
 from dataclasses import replace
 from functools import partial
 from itertools import pairwise
+from math import isclose
 from typing import Any, NamedTuple
 
 import torch
@@ -126,12 +127,21 @@ class Validation:
         guessed = sites_with_equal_divisors([union.loss.terms for _, union in unions])
         best = min(policy, _AVERAGING, replace(policy, normalize=True, chunked=guessed), key=error)
         if error(best) > _TOLERANCE:
+            if any(self._is_random(layers, union) for _, union in unions):
+                return policy
             warnings.warn(
-                "the validation loss depends on how the samples are batched. Unless that is due to randomness or low "
-                "precision, compute every term for every batch, as a mean over samples or tokens",
+                "the validation loss depends on how the samples are batched. Unless that is due to low precision, "
+                "compute every term for every batch, as a mean over samples or tokens",
                 stacklevel=1,
             )
         return best
+
+    def _is_random(self, layers: list[nn.Module], batch: _Batch) -> bool:
+        """Returns whether the loss of a batch depends on the seed, as it does with random masking."""
+        reseeded = copy(self)
+        reseeded._model = copy(self._model)
+        reseeded._model.seed += 1
+        return not isclose(reseeded._evaluate(layers, batch.indices).value, batch.value, rel_tol=_TOLERANCE)
 
     def _evaluate(self, layers: list[nn.Module], indices: list[int]) -> _Batch:
         value, loss = self._traced_loss(layers, indices)

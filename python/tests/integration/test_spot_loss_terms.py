@@ -314,6 +314,32 @@ def test_validation_may_have_tasks_that_training_lacks(loss, micro_batches):
     assert seen[-1].validation_loss == pytest.approx(loss(program.model(x), y).item(), rel=1e-5)
 
 
+def test_a_logged_count_of_one_does_not_affect_a_sum_over_all_anchors():
+    def loss(x, y):
+        assert (y >= 0).sum().item() > 0
+        return x.square().sum() / max((y == 1).sum().item(), 1)
+
+    assert_ordinary_model_matches_plain(partial(classifier, loss=loss, micro_batches=12))
+
+
+@pytest.mark.filterwarnings("error")
+def test_random_masks_do_not_change_how_validation_batches_are_combined():
+    masks = []
+
+    def collate(samples):
+        masks.append(torch.rand(len(samples), 50) < torch.rand(()))
+        return torch.stack(samples), masks[-1]
+
+    def compute_loss(model, batch):
+        return sum(model(batch[0])[:, [head]].expand(-1, 50)[batch[1]].exp().mean() for head in range(2))
+
+    program, x, seen = classifier(loss=None, micro_batches=1), torch.randn(36, 6), []
+    callbacks = [lambda progress: masks.clear() if progress.validation_loss is None else seen.append(progress)]
+    program.train(data=x, collate=collate, compute_loss=compute_loss, validation=x, callbacks=callbacks, split=False)
+    expected = compute_loss(program.model, (x, torch.cat(masks[1:4])))  # these follow the last training batch
+    assert seen[-1].validation_loss == pytest.approx(expected.item(), rel=1e-5)
+
+
 def test_a_stored_policy_keeps_its_sites():
     policy = LossPolicy(chunked=frozenset("a"), independent=frozenset([frozenset("bc")]))
     assert LossPolicy.decode(json.loads(json.dumps(policy.encode()))) == policy
@@ -441,6 +467,13 @@ class CachedTable(nn.Module):
 def test_comparing_without_autocast_leaves_nothing_in_a_cache():
     classifier(cache := CachedTable()).train(autocast=torch.bfloat16)
     assert {table.dtype for table in cache.tables.values()} == {torch.bfloat16}
+
+
+def test_a_fixed_projection_of_the_input_is_compared_without_autocast():
+    program, filters = with_small_term(lambda x: 10 * x.amax(0).mean()), torch.eye(6)
+    program.model.register_forward_pre_hook(lambda _, inputs: inputs[0] @ filters)
+    with pytest.raises(ValueError, match="function of the whole batch"):
+        program.train(split=False, autocast=torch.bfloat16)
 
 
 def test_a_script_may_rely_on_the_types_of_autocast():
