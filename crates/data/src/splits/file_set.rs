@@ -16,6 +16,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::{HashMap, HashSet};
 use std::hash::Hasher;
 use std::path::Path;
+use std::sync::OnceLock;
 use twox_hash::XxHash3_64;
 
 /// A file, as one rank sees it.
@@ -54,8 +55,8 @@ pub struct FileSet {
     pub(crate) empty_files: Vec<String>,
     /// Sets of ranks that have identical listings, ordered by their lowest rank. A shared file system gives one set.
     hosts: Vec<Vec<usize>>,
-    /// Whether a [`Manifest`] has selected the files.
-    is_from_manifest: bool,
+    /// The result of [`FileSet::check_tables`].
+    table_warning: OnceLock<Option<String>>,
 }
 
 /// The name, size and object version of each file of a dataset. These must not change during a run.
@@ -205,7 +206,8 @@ impl FileSet {
             files,
             empty_files,
             hosts: hosts.into_iter().map(|(_, ranks)| ranks).collect(),
-            is_from_manifest: manifest.is_some(),
+            // A run keeps the files that it has checked, even if their table has a newer version.
+            table_warning: manifest.map_or_else(OnceLock::new, |_| OnceLock::from(None)),
         };
         set.check_object_versions(manifest)?;
         match manifest {
@@ -214,11 +216,14 @@ impl FileSet {
         }
     }
 
-    /// Runs [`table_formats::check`] on the files of all hosts, with the logs of each. All ranks must call this.
-    pub(crate) fn check_tables(&self, group: Group) -> Result<Option<String>> {
-        // A run keeps the files that it has checked, even if their table has a newer version.
-        if self.is_from_manifest {
-            return Ok(None);
+    /// Checks the files of all hosts against the table logs of each, once, and returns a warning for a pattern. All ranks
+    /// must call this, and before they rely on the [`Manifest`].
+    ///
+    /// # Errors
+    /// Returns [`Error::Data`] if a directory is a Delta Lake or Hudi table whose files may not hold its current rows.
+    pub fn check_tables(&self, group: Group) -> Result<Option<String>> {
+        if let Some(warning) = self.table_warning.get() {
+            return Ok(warning.clone());
         }
         let check = || {
             let names: Vec<&String> = self.files.iter().map(|file| &file.name).collect();
@@ -231,7 +236,8 @@ impl FileSet {
         };
         let is_first_of_host = self.hosts.iter().any(|ranks| ranks[0] == group.rank());
         let warning = group.share_error(if is_first_of_host { check() } else { Ok(None) })?;
-        group.all_reduce(warning, |first, later| *first = first.take().or(later))
+        let warning = group.all_reduce(warning, |first, later| *first = first.take().or(later))?;
+        Ok(self.table_warning.get_or_init(|| warning).clone())
     }
 
     /// Checks that all ranks see the same version of each object, and that it is the one in `manifest`.

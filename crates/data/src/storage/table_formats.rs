@@ -2,7 +2,7 @@
 
 use super::{delta_log, is_partition, is_remote, listing};
 use dunlin_error::{Error, Result};
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, HashMap};
 use std::path::{Path, PathBuf};
 
 pub(super) const DELTA_LOG: &str = "_delta_log";
@@ -42,20 +42,28 @@ pub(super) fn table_root(directory: &Path) -> &Path {
 /// Returns [`Error::Data`] if a local directory of `source` is, contains or belongs to a table, unless a Delta Lake log
 /// confirms that the `files` in it hold exactly the current rows.
 pub(crate) fn check(source: &str, files: &[impl AsRef<str>]) -> Result<Option<String>> {
-    let files: Vec<&str> = files.iter().map(AsRef::as_ref).collect();
-    let directories: Vec<&str> = source.lines().filter(|line| Path::new(line).is_dir()).collect();
-    directories.iter().try_for_each(|directory| check_directory(directory, &files))?;
-    let is_unchecked =
-        |name: &&str| !directories.iter().any(|directory| Path::new(name).starts_with(directory));
-    let parquet_files = files.into_iter().filter(|name| name.ends_with(".parquet"));
-    let (objects, local): (Vec<&str>, Vec<&str>) =
-        parquet_files.filter(is_unchecked).partition(|name| is_remote(name));
-    let paths = local.iter().filter_map(|name| std::path::absolute(name).ok()).collect();
-    let problem = check_tables(&paths, None).err().map(|error| error.to_string()).or_else(|| {
-        // Listing has checked the prefixes. Looking at every directory of a pattern would take a request for each.
-        let object = objects.first().filter(|_| source.contains(listing::WILDCARDS))?;
-        Some(format!("{object} belongs to a {} table", listing::table_format_of_object(object)?))
-    });
+    let mut directories = HashMap::new();
+    for line in source.lines().filter(|line| Path::new(line).is_dir()) {
+        directories.insert(Path::new(line), std::fs::canonicalize(line).map_err(Error::io(line))?);
+    }
+    let (mut in_directories, mut others, mut first_object) = (BTreeSet::new(), BTreeSet::new(), None);
+    for name in files.iter().map(AsRef::as_ref) {
+        let path = Path::new(name);
+        let resolve = |parent| Some(directories.get(parent)?.join(path.strip_prefix(parent).ok()?));
+        match path.ancestors().find_map(resolve) {
+            Some(absolute) => in_directories.extend([absolute]),
+            None if !name.ends_with(".parquet") => {}
+            None if is_remote(name) => first_object = first_object.or(Some(name)),
+            None => others.extend(std::path::absolute(name)),
+        }
+    }
+    check_tables(&in_directories, &directories.into_values().collect())?;
+    let problem =
+        check_tables(&others, &BTreeSet::new()).err().map(|error| error.to_string()).or_else(|| {
+            // Listing has checked the prefixes. Looking at every directory of a pattern would take a request for each.
+            let object = first_object.filter(|_| source.contains(listing::WILDCARDS))?;
+            Some(format!("{object} belongs to a {} table", listing::table_format_of_object(object)?))
+        });
     Ok(problem.map(|problem| format!("the selected files may include deleted and repeated rows: {problem}")))
 }
 
@@ -71,14 +79,8 @@ fn delta_error(table: &Path, problem: &str) -> Error {
     Error::Data(format!("{} is a Delta Lake table {problem}", table.display()))
 }
 
-fn check_directory(directory: &str, files: &[&str]) -> Result<()> {
-    let absolute = std::fs::canonicalize(directory).map_err(Error::io(directory))?;
-    let names = files.iter().filter_map(|file| Path::new(file).strip_prefix(directory).ok());
-    check_tables(&names.map(|name| absolute.join(name)).collect(), Some(&absolute))
-}
-
-/// Checks absolute `paths` against the logs of their tables. They must include all files of the `whole` directory.
-fn check_tables(paths: &BTreeSet<PathBuf>, whole: Option<&Path>) -> Result<()> {
+/// Checks absolute `paths` against the logs of their tables. They must include all files of the `whole` directories.
+fn check_tables(paths: &BTreeSet<PathBuf>, whole: &BTreeSet<PathBuf>) -> Result<()> {
     let parents: BTreeSet<&Path> = paths.iter().filter_map(|path| path.parent()).collect();
     let mut candidates = BTreeSet::new();
     for parent in parents {
@@ -100,7 +102,11 @@ fn check_tables(paths: &BTreeSet<PathBuf>, whole: Option<&Path>) -> Result<()> {
 }
 
 /// Describes how the `paths` in a Delta Lake `table` differ from its latest version, and what to do.
-fn find_problem(table: &Path, paths: &BTreeSet<PathBuf>, whole: Option<&Path>) -> Result<Option<String>> {
+fn find_problem(
+    table: &Path,
+    paths: &BTreeSet<PathBuf>,
+    whole: &BTreeSet<PathBuf>,
+) -> Result<Option<String>> {
     let delta_log::Snapshot { files: mut unseen, has_column_mapping } =
         delta_log::read(&table.join(DELTA_LOG))?;
     if has_column_mapping {
@@ -116,7 +122,7 @@ fn find_problem(table: &Path, paths: &BTreeSet<PathBuf>, whole: Option<&Path>) -
         };
         return Ok(Some(format!("whose file {} {problem}", name.display())));
     }
-    let Some(whole) = whole else { return Ok(None) };
-    let missing = unseen.keys().find(|name| table.join(name).starts_with(whole));
+    let missing =
+        unseen.keys().find(|name| table.join(name).ancestors().any(|parent| whole.contains(parent)));
     Ok(missing.map(|name| format!("whose file {} is missing or empty; copy it again", name.display())))
 }

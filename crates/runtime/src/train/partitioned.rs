@@ -109,6 +109,7 @@ pub(super) fn load(
 fn choose_mode(run: &Run, group: Group) -> Result<(LoadingMode, Option<InputFiles>)> {
     match InputFiles::list(run, None, group)? {
         Some(files) if files.should_split(run, group)? => {
+            files.sets().try_for_each(|set| set.check_tables(group).map(drop))?;
             let manifests =
                 Manifests { train: files.train.manifest(), test: files.test.as_ref().map(FileSet::manifest) };
             Ok((LoadingMode::Partitioned(manifests), Some(files)))
