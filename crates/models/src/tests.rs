@@ -77,7 +77,8 @@ fn documented_tables_match_actual_tables() {
                 &[&[("solver", "newton"), ("bias", "false")], &[("solver", "newton"), ("bias", "free")], &[]]
             }
             "softmax" => &[&[("solver", "lbfgs")], &[("solver", "newton")], &[]],
-            "svm" | "ds-softmax" => &[&[("solver", "newton")], &[]],
+            "svm" => &[&[("solver", "newton")], &[]],
+            "ds-softmax" => &[&[("solver", "newton")], &[("solver", "block-pcg")], &[]],
             "lasso" => &[&[("lambda", "1")], &[]],
             "mlp" | "lenet" => &[&[], &[("optimiser", "sgd"), ("average", "0.9")]],
             _ => &[&[]],
