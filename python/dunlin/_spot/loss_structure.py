@@ -43,9 +43,8 @@ def unsplit_terms(model: Model) -> list[Term]:
     return _trace(model, list(range(len(model.dataset)))).terms
 
 
-def guess_chunked_sites(model: Model) -> frozenset[str]:
+def guess_chunked_sites(model: Model, unsplit: list[Term]) -> frozenset[str]:
     """Returns the sites whose sums seem to be chunks of one mean. Counts can agree by chance, so this needs a check."""
-    unsplit = unsplit_terms(model)
     # The dataset may be sorted, or repeat a few samples, so consecutive samples would give similar batches.
     samples, generator = range(len(model.dataset)), Random(0)
     losses = [_trace(model, generator.sample(samples, max(1, len(samples) // 8))) for _ in range(8)]

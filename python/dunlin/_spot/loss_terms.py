@@ -226,7 +226,7 @@ class _Tracer(Interceptor):
                 is_size = divides and (factor in self._counts.values or factor % self._samples == 0)
                 is_denominator = is_size and bool(self.outputs[index] != 0)
             if term.is_sum and (is_count or (divides and not isinstance(factor, Tensor))):
-                normalized.append(index)
+                normalized.append(term)
             if divides and is_denominator:
                 self._averaged_sums.add(index)
             term.is_scaled |= is_count or is_zero
@@ -234,13 +234,12 @@ class _Tracer(Interceptor):
         if normalized:
             self._record_divisor(normalized, factor, divides)
 
-    def _record_divisor(self, indices: list[int], factor: Any, divides: bool) -> None:
+    def _record_divisor(self, terms: list[Term], factor: Any, divides: bool) -> None:
         # A Python number is identified with this operation. A vector holds another divisor for each term.
         identity, is_scalar = (factor, factor.ndim == 0) if isinstance(factor, Tensor) else (object(), True)
         divisor_id = self._divisor_ids.setdefault(identity, len(self._divisor_ids))
         divisor = (abs(float(factor)) or 1) ** (1 if divides else -1) if is_scalar else nan
-        for index in indices:
-            term = self.terms[index]
+        for term in terms:
             term.divisor_ids += (divisor_id,)
             term.divisor *= divisor
 

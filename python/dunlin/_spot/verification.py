@@ -30,6 +30,7 @@ from .comparison_mode import ComparisonMode, comparison_mode
 from .loss_monitor import MAX_COMPARED_SAMPLES, Coverage, LossMonitor, Trigger, is_custom
 from .loss_policy import Gather, LossPolicy
 from .loss_structure import find_nonlinear_site, find_sums, guess_chunked_sites, unsplit_terms
+from .loss_terms import Term
 from .model import DATA_STREAM, OPTIMIZER_STREAM, Model
 from .nested import call, tensors
 from .normalization import LaneLoss, UnalignedTerms, step_magnitude
@@ -334,10 +335,11 @@ def _compare_splits(model: Model, splits: list[list[int]], batch: int, exact: bo
         yield gathering if model.objective is None else LossPolicy(normalize=False)
         guessed = frozenset[str]()
         with suppress(Exception), first.mode():
-            guessed = guess_chunked_sites(model)
+            guessed = guess_chunked_sites(model, unsplit or unsplit_terms(model))
         if guessed:
             yield replace(learned, chunked=learned.chunked | guessed)
 
+    unsplit: list[Term] = []
     initial, learned = findings.policy, LossPolicy()
     gathering, is_gathering = LossPolicy(gather=Gather.ALWAYS), initial.gather is Gather.ALWAYS
     for sizes in splits:
