@@ -105,11 +105,7 @@ class Validation:
             policy = self._best_policy(layers, batches, policy) if policy.is_mean else _AVERAGING
         with suppress(UnalignedTerms):
             return _combine(batches, policy)
-        warnings.warn(
-            f"the validation loss is an average over batches of {batch} samples, because they compute different "
-            "terms. For the loss of the whole dataset, compute every term for every batch",
-            stacklevel=1,
-        )
+        _warn_averaged(batches)
         return _combine(batches, _AVERAGING)
 
     def _best_policy(self, layers: list[nn.Module], batches: list[_Batch], policy: LossPolicy) -> LossPolicy:
@@ -134,6 +130,8 @@ class Validation:
                 "compute every term for every batch, as a mean over samples or tokens",
                 stacklevel=1,
             )
+        elif policy.normalize and not best.normalize:  # pairs may match an average although the dataset does not
+            _warn_averaged(batches)
         return best
 
     def _is_random(self, layers: list[nn.Module], batch: _Batch) -> bool:
@@ -162,6 +160,14 @@ class Validation:
         for layer in layers:
             value = call(layer, value)
         return self._model.run_loss(value, target)
+
+
+def _warn_averaged(batches: list[_Batch]) -> None:
+    warnings.warn(
+        f"the validation loss is an average over batches of {len(batches[0].indices)} samples, because they compute "
+        "different terms. For the loss of the whole dataset, compute every term for every batch",
+        stacklevel=1,
+    )
 
 
 def _doubtful_pairs(batches: list[_Batch]) -> list[list[_Batch]]:

@@ -11,7 +11,7 @@ import pytest
 import torch
 from dunlin import spot
 from dunlin._spot import step_loss
-from dunlin._spot.loss_monitor import Coverage
+from dunlin._spot.loss_monitor import Coverage, LossMonitor
 from dunlin._spot.loss_policy import LossPolicy
 from dunlin._spot.loss_terms import trace
 from dunlin._spot.normalization import UnalignedTerms, first_attempt, global_factors
@@ -629,6 +629,21 @@ def test_validation_warns_if_its_batches_compute_different_terms():
     validation = [(torch.randn(6), torch.tensor(index // 12)) for index in range(24)]
     with pytest.warns(UserWarning, match="depends on how the samples are batched"):
         classifier(loss=loss, micro_batches=1).train(validation=validation)
+
+
+def test_validation_warns_if_only_an_average_matches_its_pairs_of_batches():
+    def loss(x, y):
+        return torch.stack([x[y == task].exp().mean() for task in range(4) if (y == task).any()]).mean()
+
+    validation = [(torch.randn(6), torch.tensor(index // 24)) for index in range(36)]
+    with pytest.warns(UserWarning, match="average over batches of 12"):
+        classifier(loss=loss, micro_batches=1).train(validation=validation)
+
+
+def test_a_stored_comparison_may_have_only_the_size_of_its_first_micro_batch():
+    monitor = LossMonitor()
+    monitor.load(3, json.dumps(json.loads(monitor.encode()) | {"postponed": [["a", [2, 1], [7, 8, 9], 1, True]]}))
+    assert monitor.postponed(3) == [("a", (2, 1), [7, 8, 9], [1, 3], True)]
 
 
 def test_the_leader_starts_gathering_large_outputs_once_a_root_has_gained_weight(monkeypatch):
