@@ -1,5 +1,6 @@
 """The ways in which the leader can combine the losses of micro-batches. `step_loss` implements them."""
 
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
 from enum import Enum, auto
 from typing import Any
@@ -42,6 +43,12 @@ class LossPolicy:
             independent |= {sites}
         chunked = (self.chunked | chunked_sites(terms)) - sites_with_unequal_divisors(terms)
         return replace(self, chunked=chunked, independent=independent)
+
+    def candidates(self, fallback: "LossPolicy", guess_chunked: Callable[[], frozenset[str]]) -> Iterator["LossPolicy"]:
+        """Yields the policies to check against an unsplit batch, in order of preference. The guess may be slow."""
+        yield self
+        yield fallback
+        yield replace(self, normalize=True, chunked=self.chunked | guess_chunked())
 
     def has_same_effect(self, other: "LossPolicy") -> bool:
         """Returns whether both policies give the same result for all steps that both accept."""

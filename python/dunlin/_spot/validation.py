@@ -1,7 +1,7 @@
 """Computes the loss on a validation set, with the leader's copy of the model or the weights of a checkpoint."""
 
 import warnings
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
 from copy import copy
 from dataclasses import replace
@@ -16,7 +16,7 @@ from torch.autograd.graph import saved_tensors_hooks
 
 from . import normalization
 from .buffers import Snapshot
-from .loss_ambiguities import find_ambiguities
+from .loss_ambiguities import Ambiguity, find_ambiguities
 from .loss_monitor import LossMonitor
 from .loss_policy import Gather, LossPolicy
 from .loss_terms import magnitude
@@ -110,8 +110,9 @@ class Validation:
 
     def _best_policy(self, layers: list[nn.Module], batches: list[_Batch], policy: LossPolicy) -> LossPolicy:
         """Adapts the `policy` of training, which may never have combined such batches, and warns if that fails."""
+        ambiguities = {each.description: each for each in find_ambiguities([batch.loss for batch in batches])}
         unions = []
-        for pair in _doubtful_pairs(batches):
+        for pair in _doubtful_pairs(batches, ambiguities.values()):
             with suppress(Exception):  # the model may accept only one batch size
                 unions.append((pair, self._evaluate(layers, pair[0].indices + pair[1].indices)))
         for _, union in unions:
@@ -120,19 +121,33 @@ class Validation:
         def error(candidate: LossPolicy) -> float:
             return max([_TOLERANCE, *(_relative_error(pair, union, candidate) for pair, union in unions)])
 
-        guessed = sites_with_equal_divisors([union.loss.terms for _, union in unions])
-        best = min(policy, _AVERAGING, replace(policy, normalize=True, chunked=guessed), key=error)
+        guess_chunked = partial(sites_with_equal_divisors, [union.loss.terms for _, union in unions])
+        best = min(policy.candidates(_AVERAGING, guess_chunked), key=error)
+        if not unions or (error(best) > _TOLERANCE and any(self._is_random(layers, union) for _, union in unions)):
+            if unchecked := ambiguities.keys() - self._monitor.coverage.weights.keys():
+                warnings.warn(
+                    f"the validation loss depends on {min(unchecked)}, which could not be checked on a larger batch. "
+                    "It is exact if every term is a mean over samples or tokens",
+                    stacklevel=1,
+                )
+            return policy
         if error(best) > _TOLERANCE:
-            if any(self._is_random(layers, union) for _, union in unions):
-                return policy
             warnings.warn(
                 "the validation loss depends on how the samples are batched. Unless that is due to low precision, "
                 "compute every term for every batch, as a mean over samples or tokens",
                 stacklevel=1,
             )
-        elif policy.normalize and not best.normalize:  # pairs may match an average although the dataset does not
+        elif policy.normalize and not best.normalize and not all(self._is_per_sample(layers, *each) for each in unions):
             _warn_averaged(batches)
         return best
+
+    def _is_per_sample(self, layers: list[nn.Module], pair: list[_Batch], union: _Batch) -> bool:
+        """Returns whether each sample has its own terms. Two batches of one task each would match an average too."""
+        with suppress(Exception):  # the model may reject the batch size
+            repeated = self._evaluate(layers, union.indices + pair[0].indices)
+            has_more_terms = len(repeated.loss.terms) > len(union.loss.terms)
+            return has_more_terms and _relative_error([*pair, pair[0]], repeated, _AVERAGING) <= _TOLERANCE
+        return False
 
     def _is_random(self, layers: list[nn.Module], batch: _Batch) -> bool:
         """Returns whether the loss of a batch depends on the seed, as it does with random masking."""
@@ -170,10 +185,9 @@ def _warn_averaged(batches: list[_Batch]) -> None:
     )
 
 
-def _doubtful_pairs(batches: list[_Batch]) -> list[list[_Batch]]:
+def _doubtful_pairs(batches: list[_Batch], ambiguities: Iterable[Ambiguity]) -> list[list[_Batch]]:
     """Returns pairs of batches whose terms alone do not show how to combine them."""
-    ambiguities = {each.description: each for each in find_ambiguities([batch.loss for batch in batches])}
-    pairs = [(each.lane, each.other_lane) for each in ambiguities.values()]
+    pairs = [(each.lane, each.other_lane) for each in ambiguities]
     # A loop may go over tasks, which the batches share, or over samples.
     sites = [term.site for term in batches[0].loss.terms if term.has_variable_denominator]
     pairs += [(0, len(batches) - 1)] if len(set(sites)) < len(sites) else []

@@ -329,15 +329,10 @@ def _compare_splits(model: Model, splits: list[list[int]], batch: int, exact: bo
             return is_allowed and not references[sum(sizes)].mismatch(sizes, policy, findings)
         return False
 
-    def alternatives() -> Iterator[LossPolicy]:
-        yield learned  # earlier findings may be obsolete
-        # Gathering an ordinary model's losses would average them and hide the terms.
-        yield gathering if model.objective is None else LossPolicy(normalize=False)
-        guessed = frozenset[str]()
+    def guess_chunked() -> frozenset[str]:
         with suppress(Exception), first.mode():
-            guessed = guess_chunked_sites(model, unsplit or unsplit_terms(model))
-        if guessed:
-            yield replace(learned, chunked=learned.chunked | guessed)
+            return guess_chunked_sites(model, unsplit or unsplit_terms(model))
+        return frozenset()
 
     unsplit: list[Term] = []
     initial, learned = findings.policy, LossPolicy()
@@ -358,7 +353,9 @@ def _compare_splits(model: Model, splits: list[list[int]], batch: int, exact: bo
                 mismatch = first.compare(sizes, findings)
         if not mismatch:
             continue
-        for policy in [] if is_gathering else alternatives():
+        # Gathering an ordinary model's losses would average them and hide the terms.
+        fallback = gathering if model.objective is None else LossPolicy(normalize=False)
+        for policy in [] if is_gathering else learned.candidates(fallback, guess_chunked):  # `initial` may be obsolete
             if policy != findings.policy and all(matches(policy, split) for split in splits):
                 findings.policy = policy
                 return

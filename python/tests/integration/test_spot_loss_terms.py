@@ -297,6 +297,7 @@ def test_a_loss_that_depends_on_the_tasks_in_a_batch_fails_when_a_second_task_ap
     assert len(seen) == 1
 
 
+@pytest.mark.filterwarnings("error:the validation loss")
 @pytest.mark.parametrize("micro_batches", [1, 12])
 @pytest.mark.parametrize(
     "loss",
@@ -312,6 +313,17 @@ def test_validation_may_have_tasks_that_training_lacks(loss, micro_batches):
     x, y = torch.randn(24, 6), 1 + torch.arange(24) // 12
     program.train(split=False, steps=1, validation=list(zip(x, y, strict=True)), callbacks=[seen.append])
     assert seen[-1].validation_loss == pytest.approx(loss(program.model(x), y).item(), rel=1e-5)
+
+
+@pytest.mark.parametrize(("noise", "warning"), [(0, "is an average over batches"), (1, "could not be checked")])
+def test_validation_warns_about_a_mean_over_the_tasks_in_a_batch(noise, warning):
+    def loss(x, y):
+        x = x + noise * torch.rand_like(x)
+        return torch.stack([x[y == task].exp().mean() for task in range(3) if (y == task).any()]).mean()
+
+    validation = list(zip(torch.randn(36, 6), 1 + torch.arange(36) // 24, strict=True))
+    with pytest.warns(UserWarning, match=warning):
+        with_rare_tasks(loss).train(split=False, steps=1, validation=validation)
 
 
 def test_a_logged_count_of_one_does_not_affect_a_sum_over_all_anchors():
