@@ -11,6 +11,7 @@ from weakref import WeakValueDictionary
 import torch
 from torch import Tensor, nn
 
+from .dataflow import observe_call
 from .devices import is_autocast_enabled, is_half
 from .interception import Interceptor
 from .model import Model
@@ -59,28 +60,29 @@ class ComparisonMode(Interceptor):
             args, kwargs = (args[0], torch.zeros_like(ones), ones), {**kwargs, "training": False}
         elif ("dropout" in name or name == "multi_head_attention_forward") and "training" in kwargs:
             kwargs = {**kwargs, "training": False}
-        result = self._call_precisely(function, args, kwargs) if self._avoids_autocast else function(*args, **kwargs)
+        result = (
+            self._call_precisely(name, function, args, kwargs) if self._avoids_autocast else function(*args, **kwargs)
+        )
         if name in _RANDOM_FUNCTIONS:
             result.data.fill_(1 if name == "bernoulli" else _RANDOM_REPLACEMENT)
         for tensor in tensors(result):  # CUDA convolutions use TF32 by default
             self.is_low_precision |= tensor.is_cuda or is_half(tensor)
         return result
 
-    def _call_precisely(self, function: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+    def _call_precisely(self, name: str, function: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
         """Makes a call without autocast, unless that may be needed to give the arguments a common type.
 
         Calls on constants keep it too, because the script may cache their results for training.
         """
-        operands = tensors([args, kwargs])
-        if not any(map(self._is_activation, operands)):
+        arguments = tensors([args, kwargs])
+        if not any(map(self._is_activation, arguments)):
             return function(*args, **kwargs)
-        disables = is_autocast_enabled() and not any(map(is_half, operands))
-        with torch.autocast("cuda" if operands[0].is_cuda else "cpu", enabled=False) if disables else nullcontext():
-            result = function(*args, **kwargs)
-        # Converting a constant, as in `table.to(x)`, does not make it an activation.
-        is_conversion = function in (Tensor.to, Tensor.type_as) and not self._is_activation(operands[0])
-        self._activations.update({} if is_conversion else {id(tensor): tensor for tensor in tensors(result)})
-        return result
+        disables = is_autocast_enabled() and not any(map(is_half, arguments))
+        with torch.autocast("cuda" if arguments[0].is_cuda else "cpu", enabled=False) if disables else nullcontext():
+            call = observe_call(name, function, args, kwargs)
+        if any(map(self._is_activation, call.operands)):
+            self._activations.update({id(tensor): tensor for tensor in call.produced})
+        return call.result
 
     def _is_activation(self, tensor: Tensor) -> bool:
         is_source = isinstance(tensor, nn.Parameter) or id(tensor) in self._batch_ids
