@@ -72,8 +72,7 @@ fn find(source: &str) -> Result<Option<Vec<String>>> {
         check_partitioned_objects(source, &objects)?;
         objects
     } else if path.is_dir() {
-        regular_files(source, entries(path)?)
-            .map_err(|error| storage::table_formats::explain_listing_error(source, error))?
+        regular_files(source, entries(path)?)?
     } else if !path.exists() && source.contains(['*', '?', '[']) {
         reject_unsupported_url(path)?;
         expand_glob(source)?
@@ -163,6 +162,7 @@ fn regular_files(source: &str, mut paths: Vec<PathBuf>) -> Result<Vec<String>> {
         {
             files.extend(nested);
         } else if path.is_dir() && may_hold_data(&path)? {
+            storage::table_formats::reject_subdirectory(&path)?;
             let parent =
                 Some(Path::new(source)).filter(|source| source.is_dir()).or(path.parent()).unwrap_or(&path);
             return Err(Error::Data(format!(

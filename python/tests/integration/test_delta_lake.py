@@ -13,8 +13,8 @@ from deltalake import DeltaTable, write_deltalake
 from ports import reserve_ports
 
 
-def run(*arguments, cwd=None):
-    command = ["dunlin", *arguments, "--label", "y", "--categorical", "auto"]
+def run(*arguments, cwd=None, label="y"):
+    command = ["dunlin", *arguments, "--label", label, "--categorical", "auto"]
     return subprocess.run(command, capture_output=True, text=True, timeout=60, check=False, cwd=cwd)
 
 
@@ -134,6 +134,9 @@ def test_column_mapping_is_named(tmp_path, expires):
     if expires:
         expire_commits(tmp_path)
     assert "with column mapping" in run("data", tmp_path).stderr
+    label = pq.read_schema(next(tmp_path.glob("??/*.parquet"))).names[1]
+    result = run("train", "logistic", "--train", tmp_path / "**/*.parquet", label=label)
+    assert "with column mapping, whose files" in result.stderr
 
 
 @pytest.mark.parametrize("copies", ["identical", "partial", "different"])

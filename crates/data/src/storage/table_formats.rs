@@ -7,8 +7,6 @@ use std::path::{Path, PathBuf};
 
 pub(super) const DELTA_LOG: &str = "_delta_log";
 const HUDI_LOG: &str = ".hoodie";
-const COLUMN_MAPPING: &str =
-    "with column mapping, whose files may have renamed and dropped columns; export it to Parquet";
 
 /// Returns the table format whose log is in a subdirectory of this `name`.
 pub(super) fn format_of_log(name: &str) -> Option<&'static str> {
@@ -67,12 +65,16 @@ pub(crate) fn check(source: &str, files: &[impl AsRef<str>]) -> Result<Option<St
     Ok(problem.map(|problem| format!("the selected files may include deleted and repeated rows: {problem}")))
 }
 
-/// Explains why a `directory` could not be listed, if it is a table whose files are in subdirectories with random names.
-pub(crate) fn explain_listing_error(directory: &str, error: Error) -> Error {
-    match delta_log::read(&Path::new(directory).join(DELTA_LOG)) {
-        Ok(snapshot) if snapshot.has_column_mapping => delta_error(directory.as_ref(), COLUMN_MAPPING),
-        _ => error,
-    }
+/// Rejects a `directory` that is no partition, if it is in a Delta Lake table. Only the log describes its columns.
+pub(crate) fn reject_subdirectory(directory: &Path) -> Result<()> {
+    let Some(table) = directory.parent().filter(|table| table.join(DELTA_LOG).is_dir()) else {
+        return Ok(());
+    };
+    let problem = format!(
+        "with files in {}, as with column mapping or random file prefixes; export it to Parquet",
+        directory.display()
+    );
+    Err(delta_error(table, &problem))
 }
 
 fn delta_error(table: &Path, problem: &str) -> Error {
@@ -84,9 +86,9 @@ fn check_tables(paths: &BTreeSet<PathBuf>, whole: &BTreeSet<PathBuf>) -> Result<
     let parents: BTreeSet<&Path> = paths.iter().filter_map(|path| path.parent()).collect();
     let mut candidates = BTreeSet::new();
     for parent in parents {
-        candidates.extend(parent.ancestors().take_while(|path| path.starts_with(table_root(parent))));
-        // With column mapping, files are in subdirectories with random names.
-        candidates.extend(parent.parent().filter(|_| parent.file_name().is_some_and(|name| name.len() == 2)));
+        // A pattern can select files at any depth of a table, but a directory only those in partitions.
+        let may_be_table = |path: &&Path| whole.is_empty() || path.starts_with(table_root(parent));
+        candidates.extend(parent.ancestors().take_while(may_be_table));
     }
     for table in candidates {
         if table.join(HUDI_LOG).is_dir() {
@@ -110,7 +112,10 @@ fn find_problem(
     let delta_log::Snapshot { files: mut unseen, has_column_mapping } =
         delta_log::read(&table.join(DELTA_LOG))?;
     if has_column_mapping {
-        return Ok(Some(COLUMN_MAPPING.into()));
+        return Ok(Some(
+            "with column mapping, whose files may have renamed and dropped columns; export it to Parquet"
+                .into(),
+        ));
     }
     for name in paths.range(table.to_path_buf()..).map_while(|path| path.strip_prefix(table).ok()) {
         let problem = match unseen.remove(name) {
