@@ -10,7 +10,7 @@ use crate::kernel::Rows;
 use bytemuck::{Pod, Zeroable};
 use dunlin::{Block, Params};
 use dunlin_math::isa::{Kernel, run_at};
-use dunlin_math::loops::{exp, ln};
+use dunlin_math::loops::{exp, ln, sum};
 use std::mem::replace;
 use std::ops::Range;
 
@@ -100,9 +100,12 @@ impl RowState {
             }
         }
         for (trial, factor) in terms[count].into_iter().enumerate() {
-            self.exp_sums[trial] = factor * self.exp_sums[trial] + total(&partial_sums[0], trial);
-            self.derivative_sums[trial] =
-                factor * self.derivative_sums[trial] + total(&partial_sums[1], trial);
+            for (total, sums) in
+                [&mut self.exp_sums, &mut self.derivative_sums].into_iter().zip(&partial_sums)
+            {
+                total[trial] = factor * total[trial]
+                    + sum(&std::array::from_fn::<_, SIMD_WIDTH, _>(|index| sums[index][trial]));
+            }
         }
     }
 
@@ -125,13 +128,6 @@ impl RowState {
                 if other_probability < f64::from(MIN_PROBABILITY) { 0.0 } else { other_probability as f32 };
         }
     }
-}
-
-/// Adds up the partial `sums` of a `trial` in the order of [`dunlin_math::loops::sum`], which stored runs rely on.
-#[inline(always)]
-fn total(sums: &[[f32; TRIAL_STEPS]; SIMD_WIDTH], trial: usize) -> f32 {
-    let pair = |first: usize| sums[first][trial] + sums[first + 4][trial];
-    (pair(0) + pair(2)) + (pair(1) + pair(3))
 }
 
 /// Returns exp(`log_probability`), or 0 below [`MIN_PROBABILITY`].
@@ -290,9 +286,7 @@ impl DsSoftmax {
             let kernel =
                 Gradient { visit, trial, states, sums: &mut sums, squares: &mut squares, block, samples };
             let totals = run_at(self.isa, kernel);
-            for (class, sample) in classes.clone().zip(&*samples) {
-                self.add_sample(block, params, class, sample);
-            }
+            self.add_samples(block, params, samples);
             let first_row = classes.start - params.table::<f32>(WEIGHTS).range().start;
             for (source, offset, table, column) in
                 [(&sums, 0, GRADIENT, 0), (&sums, count, MOMENTS, 0), (&squares, 0, MOMENTS, width)]

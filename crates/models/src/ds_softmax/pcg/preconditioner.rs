@@ -34,6 +34,7 @@ pub(super) fn outer_products_len(width: usize) -> usize {
 
 /// The rows of one data block that are sampled for a class.
 pub(super) struct Sample {
+    class: usize,
     /// Rows with at least this curvature are always sampled.
     threshold: f32,
     /// Each row, and its curvature divided by the probability of sampling it.
@@ -71,21 +72,28 @@ impl DsSoftmax {
     pub(super) fn empty_samples(&self, params: &Params, classes: Range<usize>) -> Vec<Sample> {
         let threshold = |class| params.table::<f64>(OUTER_PRODUCTS).row(class)[0] as f32;
         let sampled_classes = classes.filter(|_| self.uses_correlations);
-        sampled_classes.map(|class| Sample { threshold: threshold(class), rows: Vec::new() }).collect()
+        sampled_classes.map(|class| Sample { class, threshold: threshold(class), rows: Vec::new() }).collect()
     }
 
-    /// Adds a `sample` of `block` to the outer products of `class`.
-    pub(super) fn add_sample(&self, block: &Block, params: &mut Params, class: usize, sample: &Sample) {
+    /// Adds the `samples` of `block` to the outer products of their classes.
+    pub(super) fn add_samples(&self, block: &Block, params: &mut Params, samples: &[Sample]) {
+        if !self.uses_correlations {
+            return;
+        }
         let Some((rows, _)) = Rows::new(block) else { return };
         let (width, mut table) = (self.width(), params.table_mut::<f64>(OUTER_PRODUCTS));
         let (mut panel, mut dense) = (Panel::new(width + 1, 1), vec![1.0; width + 1]);
-        for (index, (row, weight)) in sample.rows.iter().enumerate() {
-            // The column of the bias stays 0, since any constant has no variance.
-            dense[..width].fill(0.0);
-            rows.scatter(*row, &mut dense);
-            panel.push(&dense, |_| self.config.c * f64::from(*weight));
-            if panel.is_full() || index + 1 == sample.rows.len() {
-                panel.drain(&mut table, |table: &mut TableMut<f64>, _| &mut table.row_mut(class)[1..]);
+        for sample in samples {
+            for (index, (row, weight)) in sample.rows.iter().enumerate() {
+                // The column of the bias stays 0, since any constant has no variance.
+                dense[..width].fill(0.0);
+                rows.scatter(*row, &mut dense);
+                panel.push(&dense, |_| self.config.c * f64::from(*weight));
+                if panel.is_full() || index + 1 == sample.rows.len() {
+                    panel.drain(&mut table, |table: &mut TableMut<f64>, _| {
+                        &mut table.row_mut(sample.class)[1..]
+                    });
+                }
             }
         }
     }
