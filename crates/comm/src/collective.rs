@@ -9,13 +9,16 @@
 //! The *members* are the ranks that take part in collectives. By default, all ranks are members.
 
 use crate::{Buffer, Channel, Comm, Locality, Message, Result};
+pub(crate) use chunked::BufferPool;
 use chunked::Encoding;
 use std::sync::Arc;
 use tree::{fold, fold_reversed};
 
 mod chunked;
+mod segmented;
 mod tree;
 
+pub use segmented::SegmentedArray;
 pub use tree::{Node, Number, Op, TreeReducer};
 
 // The released name of this type.
@@ -128,21 +131,23 @@ impl Comm {
     /// assert_eq!(sums.unwrap(), [[3.0, 3.0]; 3]);
     /// ```
     pub fn all_reduce<T: Number>(&mut self, values: &mut [T], op: Op) -> Result<()> {
-        if size_of_val(values) > SMALL_ARRAY_BYTES
-            && self.members().len() > 1
-            && self.locality() != Locality::Threads
-        {
-            return self.reduce_chunked(
-                &[(Node::leaf(self.member_index()), None)],
-                values,
-                self.members().len(),
-                op,
-                Encoding::for_locality(self.locality()),
-            );
+        self.all_reduce_segments(SegmentedArray::in_place(values), op)
+    }
+
+    /// Works like [`Comm::all_reduce`], but on several slices, whose results may be written elsewhere.
+    ///
+    /// # Errors
+    /// Returns the errors of [`Comm::all_reduce`].
+    pub fn all_reduce_segments<T: Number>(&mut self, mut array: SegmentedArray<T>, op: Op) -> Result<()> {
+        let (leaf, leaves, length) = (Node::leaf(self.member_index()), self.members().len(), array.len());
+        if length * size_of::<T>() > SMALL_ARRAY_BYTES && leaves > 1 && self.locality() != Locality::Threads {
+            let encoding = Encoding::for_locality(self.locality());
+            return self.reduce_chunked(&[(leaf, None)], array, leaves, op, encoding);
         }
-        let part = (Node::leaf(self.member_index()), Buffer::from(&*values));
-        let result = self.all_reduce_tree::<T>(vec![part], self.members().len(), values.len(), op)?;
-        values.copy_from_slice(result.slice(0, values.len()).unwrap_or_default());
+        let mut input = Buffer::zeroed(length * size_of::<T>());
+        array.read(0, input.slice_mut(0, length).unwrap_or_default());
+        let result = self.all_reduce_tree::<T>(vec![(leaf, input)], leaves, length, op)?;
+        array.write(0, result.slice(0, length).unwrap_or_default());
         Ok(())
     }
 
@@ -176,8 +181,8 @@ impl Comm {
         if self.locality() != Locality::Threads {
             let mut result = Buffer::zeroed(length * size_of::<T>());
             let parts: Vec<_> = parts.into_iter().map(|(node, part)| (node, Some(part))).collect();
-            let values = result.slice_mut::<T>(0, length).unwrap_or_default();
-            self.reduce_chunked(&parts, values, leaves, op, Encoding::for_locality(self.locality()))?;
+            let array = SegmentedArray::in_place(result.slice_mut::<T>(0, length).unwrap_or_default());
+            self.reduce_chunked(&parts, array, leaves, op, Encoding::for_locality(self.locality()))?;
             return Ok(Arc::new(result));
         }
         let (member_index, members) = (self.member_index(), self.members().to_vec());

@@ -6,6 +6,7 @@
 
 mod timeouts;
 
+use crate::collective::BufferPool;
 use crate::link::{Link, Locality};
 use crate::message::{Channel, Message, Outbox, Service};
 use crate::progress::WARN_AFTER;
@@ -32,6 +33,8 @@ pub struct Comm {
     members: Vec<usize>,
     /// The index of this rank in `members`.
     member_index: usize,
+    /// The buffers of the latest large all-reduce. New ones would cause page faults.
+    pub(crate) chunk_buffers: BufferPool,
     /// Timeout and warning settings.
     pub waits: Waits,
     /// How long a wait lasts before it triggers a warning.
@@ -65,6 +68,7 @@ impl Comm {
             counters: Counters::default(),
             members: (0..size).collect(),
             member_index: rank,
+            chunk_buffers: BufferPool::default(),
             waits: Waits::default(),
             warn_after: WARN_AFTER,
             _listener: None,

@@ -6,7 +6,7 @@
 
 use super::{DataParallel, SyncPoint, catch_change};
 use crate::{Error, Result};
-use dunlin_comm::collective::{Number, Op};
+use dunlin_comm::collective::{Number, Op, SegmentedArray};
 use dunlin_comm::{Buffer, Message};
 
 /// A rank's progress through the sequence of transactions.
@@ -45,6 +45,14 @@ impl DataParallel {
     /// Returns the errors of [`DataParallel::try_all_gather`].
     pub fn try_sum<T: Number>(&mut self, values: &mut [T]) -> Result<bool> {
         Ok(self.attempt(|group| Ok(group.comm()?.all_reduce(values, Op::Sum)?))?.is_some())
+    }
+
+    /// Works like [`DataParallel::try_sum`], but for any `op` and on several slices.
+    ///
+    /// # Errors
+    /// Returns the errors of [`DataParallel::try_all_gather`].
+    pub fn try_reduce<T: Number>(&mut self, array: SegmentedArray<T>, op: Op) -> Result<bool> {
+        Ok(self.attempt(|group| Ok(group.comm()?.all_reduce_segments(array, op)?))?.is_some())
     }
 
     /// Sums like [`DataParallel::try_sum`], but in the transfer format. `residuals` carries the quantization
