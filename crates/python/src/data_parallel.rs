@@ -7,6 +7,7 @@ use crate::errors::to_py_err;
 use crate::watchdog::exit_with_stacks;
 use dunlin::algorithm::strategy_spec::StrategySpec;
 use dunlin::codec::quantization::Transfer;
+use dunlin::comm::collective::{Number, Op, SegmentedArray};
 use dunlin::comm::failure_detector::{abort_cluster, print_error};
 use dunlin::comm::time::sleep;
 use dunlin::comm::{self, Hosts};
@@ -15,7 +16,8 @@ use dunlin::replica::ReplicaSpec;
 use dunlin::{Error, Result};
 use dunlin_os::sync::lock;
 use dunlin_runtime::cluster::Coordinator;
-use numpy::{PyArray1, PyReadwriteArray1};
+use numpy::{Element, PyArray1, PyReadonlyArray1, PyReadwriteArray1};
+use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;
 use pyo3::types::PyBytes;
 use std::borrow::Cow;
@@ -39,6 +41,9 @@ static LATEST_HOSTS: Mutex<Option<Hosts>> = Mutex::new(None);
 
 /// A membership view: the step at which it took effect, and the initial ranks of its members.
 type View = (u64, Vec<usize>);
+
+/// The input and the output of each segment of a [`SegmentedArray`].
+type Segments<'py, T> = Vec<(Option<PyReadonlyArray1<'py, T>>, PyReadwriteArray1<'py, T>)>;
 
 /// Returns the rendezvous address: the launcher's host, at `DUNLIN_PORT` if that is set. Otherwise the
 /// port after `MASTER_PORT` is used, which leaves `MASTER_PORT` itself to `torch.distributed`.
@@ -95,6 +100,21 @@ impl Member {
             }
         };
         py.detach(|| work().inspect_err(abort_on_timeout)).map_err(to_py_err)
+    }
+
+    fn reduce<T: Element + Number>(
+        &self,
+        py: Python,
+        mut segments: Segments<T>,
+        is_mean: bool,
+    ) -> PyResult<bool> {
+        let mut pairs = Vec::new();
+        for (input, output) in &mut segments {
+            pairs.push((input.as_ref().map(PyReadonlyArray1::as_slice).transpose()?, output.as_slice_mut()?));
+        }
+        let array = SegmentedArray::new(pairs)
+            .ok_or_else(|| PyValueError::new_err("each input must be as long as its output"))?;
+        self.with_member(py, |member| member.try_reduce(array, if is_mean { Op::Mean } else { Op::Sum }))
     }
 }
 
@@ -260,19 +280,17 @@ impl Member {
         Ok(gathered.map(|gathered| gathered.into_iter().map(|bytes| PyBytes::new(py, &bytes)).collect()))
     }
 
-    /// Sums `values` over all ranks. Returns false if the transaction was interrupted.
-    fn sum_f32(&self, py: Python, mut values: PyReadwriteArray1<f32>) -> PyResult<bool> {
-        let values = values.as_slice_mut()?;
-        self.with_member(py, |member| member.try_sum(values))
+    /// Sums or averages `segments` over all ranks. Returns false if the transaction was interrupted.
+    fn reduce_f32(&self, py: Python, segments: Segments<f32>, is_mean: bool) -> PyResult<bool> {
+        self.reduce(py, segments, is_mean)
     }
 
-    /// Sums like `sum_f32`, in double precision.
-    fn sum_f64(&self, py: Python, mut values: PyReadwriteArray1<f64>) -> PyResult<bool> {
-        let values = values.as_slice_mut()?;
-        self.with_member(py, |member| member.try_sum(values))
+    /// Works like `reduce_f32`, in double precision.
+    fn reduce_f64(&self, py: Python, segments: Segments<f64>, is_mean: bool) -> PyResult<bool> {
+        self.reduce(py, segments, is_mean)
     }
 
-    /// Sums like `sum_f32`, but sends the values in the compressed format given to `join`. `residuals`
+    /// Sums like `reduce_f32`, but sends the values in the compressed format given to `join`. `residuals`
     /// carries the quantization error over to the next call (error feedback).
     fn sum_quantized(
         &self,

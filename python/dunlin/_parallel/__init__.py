@@ -12,11 +12,12 @@ The modules, in import order:
 - `forks`: ends the data loader workers of a killed process
 - `group`: collectives that survive the failure of a worker
 - `sampler`: which worker gets which samples, and the weight of each batch
+- `gradient_buffer`: the memory in which a gradient is averaged
 - `replica`: the joined models, their parameters and their optimizers
 - `state`: copies a replica's state to another process
 - `hooks`: observes backward passes and optimizer steps
 - `gradients`: averages gradients
-- `overlap`: sums gradients during the backward pass
+- `overlap`: averages gradients during the backward pass
 - `consistency`: detects workers that are out of step or have diverged
 - `strategy`, `allreduce`, `averaging`: when and what the workers synchronize
 - `session`: joining, late joining and leaving

@@ -23,7 +23,7 @@ from .._torch_state import dumps, loads
 from . import consistency, gradients, state
 from .group import Group, Header, Options
 from .hooks import BackwardHooks, Closure, eager, scaled, watch_assignments
-from .overlap import PROPOSAL, Overlap
+from .overlap import PROPOSAL, Overlap, can_send_early
 from .replica import Replica, Slot, checksum, digest
 from .sampler import Epoch, Sampler
 from .strategy import Strategy
@@ -49,6 +49,8 @@ class AllReduce(Strategy):
         self._hooks = BackwardHooks(self)
         #: The order in which gradients became ready in the current backward pass.
         self._order: list[Slot] = []
+        #: The slots whose local gradients come from that pass, or from earlier ones without a change by the script.
+        self._accumulated: list[Slot] = []
         #: The orders of earlier passes, keyed by their first slot. They predict the order for `Overlap`.
         self._predicted_orders: dict[Slot, list[Slot]] = {}
         self._overlap: Overlap | None = None
@@ -104,13 +106,16 @@ class AllReduce(Strategy):
 
     def begin_backward(self) -> None:
         self._finish_overlap()  # The previous pass may have raised.
-        self._order = []
+        self._order, self._accumulated = [], []
+        for slot in self.replica.slots:
+            if slot.local_version is not None and getattr(slot.parameter.grad, "_version", None) == slot.local_version:
+                self._accumulated.append(slot)
+            else:
+                slot.uneven_parts = []  # The script has discarded the earlier passes.
         self.sampler.begin_backward()
         self._closure_weights.add((self.sampler.weight, self.sampler.is_uneven))
 
     def scale_gradient(self, slot: Slot, gradient: Tensor) -> Tensor:
-        if slot.parameter.grad is None or slot.parameter.grad._version != slot.local_version:
-            slot.uneven_parts = []  # The script has discarded the earlier passes.
         if self.sampler.is_uneven:
             gradient = scaled(gradient, self.sampler.weight)
             slot.uneven_parts.append((self.sampler.weights, gradient.detach().to("cpu", copy=True)))
@@ -121,6 +126,7 @@ class AllReduce(Strategy):
         if slot.parameter.grad is None or self.is_catching_up:
             return
         _record_local(slot, slot.parameter.grad)
+        self._accumulated.append(slot)
         self._is_between_steps = False
         if self.replica.is_paused(slot):
             slot.local_norm = _norm(slot.parameter.grad)
@@ -134,6 +140,9 @@ class AllReduce(Strategy):
             self._overlap.gradient_ready(slot)
 
     def end_backward(self) -> None:
+        for slot in self._accumulated:
+            if slot.parameter.grad is not None:  # Views of one buffer share their version counter.
+                slot.local_version = slot.parameter.grad._version
         self.replica.refresh()
         self._order += [slot for slot in self._hook_new_parameters() if not self.replica.is_paused(slot)]
         if self._order:
@@ -141,10 +150,10 @@ class AllReduce(Strategy):
             # checkpointed shared layers, because they cannot be sent early.
             counts = Counter(self._order)
             self._predicted_orders[self._order[0]] = [
-                slot for slot in counts if counts[slot] == 1 and not getattr(slot.parameter.grad, "is_sparse", True)
+                slot for slot in counts if counts[slot] == 1 and can_send_early(slot)
             ]
             with self.surviving_eviction():
-                self._average(self._pending_slots(), self._finish_overlap())
+                self._average(self._pending_slots(), ends_backward=True)
 
     def before_step(self, optimizer: Optimizer, closure: Closure | None) -> Closure | None:
         if self._hooks.in_backward:
@@ -215,11 +224,14 @@ class AllReduce(Strategy):
 
     def _adopt_gradients(self, slots: list[Slot]) -> list[Slot]:
         """Treat gradients that no hook has seen as the result of the latest backward pass, and return their slots."""
-        for slot in slots:
-            if slot.parameter.grad is not None:
-                slot.parameter.grad = self.scale_gradient(slot, slot.parameter.grad.detach().clone())
-                _record_local(slot, slot.parameter.grad)
-        return [slot for slot in slots if slot.parameter.grad is not None]
+        adopted = {slot: slot.parameter.grad for slot in slots if slot.parameter.grad is not None}
+        for slot in adopted:
+            slot.uneven_parts = []
+        # Scale all gradients before writing any, because several parameters may have the same.
+        weighted = {slot: self.scale_gradient(slot, gradient.detach().clone()) for slot, gradient in adopted.items()}
+        for slot, values in weighted.items():
+            _record_local(slot, _overwrite_gradient(slot, values))
+        return list(adopted)
 
     def _average_remaining(self, optimizer: Optimizer) -> None:
         """Average gradients that were assigned by the script or accumulated only inside ``no_sync()``."""
@@ -265,18 +277,20 @@ class AllReduce(Strategy):
                         "torch.autograd.backward(parameters, gradients)",
                     )
 
-    def _average(self, pending: list[Slot], summed: dict[Slot, Tensor] | None = None, **fields: Any) -> list[Header]:
+    def _average(self, pending: list[Slot], *, ends_backward: bool = False, **fields: Any) -> list[Header]:
         """Average the `pending` gradients, and return the headers of the contributors."""
         parts = [(slot, *part) for slot in pending for part in slot.uneven_parts]
         weighted_ranks = sorted({rank for _, weights, _ in parts for rank in weights})
-        headers = self._average_once(pending, summed, weighted_ranks=weighted_ranks, **fields)
+        headers = self._average_once(pending, ends_backward=ends_backward, weighted_ranks=weighted_ranks, **fields)
         ranks = [header["rank"] for header in headers]
         if any(set(header["weighted_ranks"]).difference(ranks) for header in headers):
             # The weights included a worker that has failed or left. Correct the local gradients and average again.
+            corrected = {slot: slot.parameter.grad for slot, *_ in parts if slot.parameter.grad is not None}
             for slot, weights, part in parts:
-                if slot.parameter.grad is not None and (total := sum(weights.get(rank, 0.0) for rank in ranks)):
-                    correction = part.to(slot.parameter.device) * (len(ranks) / total - 1)
-                    slot.parameter.grad = slot.parameter.grad + correction
+                if slot in corrected and (total := sum(weights.get(rank, 0.0) for rank in ranks)):
+                    corrected[slot] = corrected[slot] + part.to(slot.parameter.device) * (len(ranks) / total - 1)
+            for slot, values in corrected.items():
+                _overwrite_gradient(slot, values)
             if len(self._average_once(pending)) != len(ranks):
                 self.group.fail("two successive worker failures within one unevenly split batch are unsupported")
         if parts and self.sampler.assumes_mean:
@@ -290,19 +304,21 @@ class AllReduce(Strategy):
             slot.uneven_parts = []
         return headers
 
-    def _average_once(
-        self, pending: list[Slot], summed: dict[Slot, Tensor] | None = None, **fields: Any
-    ) -> list[Header]:
-        headers = self._run_round(
-            _BACKWARD,
-            summed,
-            summed_in=self.group.generation if summed else None,
-            batches=self.sampler.describe_batches(),
-            datasets=self.datasets.pending(epoch.stream for epoch in self.sampler.current),
-            is_weighted=self.sampler.is_uneven,
-            admits=self.group.error is None and self._can_admit(),
+    def _average_once(self, pending: list[Slot], *, ends_backward: bool = False, **fields: Any) -> list[Header]:
+        # Prepare the header while the last bucket is still in transit.
+        fields |= {
+            "batches": self.sampler.describe_batches(),
+            "datasets": self.datasets.pending(epoch.stream for epoch in self.sampler.current),
+            "is_weighted": self.sampler.is_uneven,
             **gradients.describe(self.replica.slots, pending, quantizes=self.options.transfer != "f32"),
             **self._describe_replica(),
+        }
+        averaged = self._finish_overlap() if ends_backward else None
+        headers = self._run_round(
+            _BACKWARD,
+            averaged,
+            averaged_in=self.group.generation if averaged else None,
+            admits=self.group.error is None and self._can_admit(),
             **fields,
         )
         ranks = [header["rank"] for header in headers]
@@ -369,15 +385,15 @@ class AllReduce(Strategy):
         buffers = {name: [list(buffer.shape), checksum(buffer)] for name, buffer in self.replica.buffers().items()}
         return {"layout": digest(self.replica.layout()), "buffers": buffers}
 
-    def _finish_overlap(self) -> dict[Slot, Tensor]:
+    def _finish_overlap(self) -> set[Slot]:
         overlap, self._overlap = self._overlap, None
-        return {} if overlap is None else overlap.finish()
+        return set() if overlap is None else overlap.finish()
 
-    def _run_round(self, operation: str, summed: dict[Slot, Tensor] | None = None, **fields: Any) -> list[Header]:
+    def _run_round(self, operation: str, averaged: set[Slot] | None = None, **fields: Any) -> list[Header]:
         """Run one round, and return the headers of the workers that contributed, by rank."""
         self._finish_overlap()
         fields |= {"operation": operation, "steps": self.steps, "checksums": self._checksums}
-        headers, updates = self.group.transaction(lambda: self._communicate(fields, summed or {}))
+        headers, updates = self.group.transaction(lambda: self._communicate(fields, averaged or set()))
         self._checksums = {}
         for update in updates:
             update()
@@ -385,7 +401,7 @@ class AllReduce(Strategy):
             self.sampler.commit([header["rank"] for header in headers])
         return headers
 
-    def _communicate(self, fields: Header, summed: dict[Slot, Tensor]) -> tuple[list[Header], list[Update]]:
+    def _communicate(self, fields: Header, averaged: set[Slot]) -> tuple[list[Header], list[Update]]:
         """Run the collectives of a round without changing any local state."""
         all_headers = self.group.gather_headers(**fields)
         while any(header["operation"] == PROPOSAL for header in all_headers):
@@ -397,8 +413,8 @@ class AllReduce(Strategy):
             consistency.check(
                 self.group, [{"rank": header["rank"], "layout": header["layout"]} for header in all_headers]
             )
-            is_summed = all(header.get("summed_in") == self.group.generation for header in all_headers)
-            reduction = gradients.Reduction(self.group, self.replica.slots, active, summed if is_summed else {})
+            is_valid = all(header.get("averaged_in") == self.group.generation for header in all_headers)
+            reduction = gradients.Reduction(self.group, self.replica.slots, active, averaged if is_valid else set())
             return active, [reduction.apply, *self._broadcast_buffers(active)]
         if operation in (_MEAN, _LEAVE) and len(active) == len(all_headers) and self.options.check_every:
             return active, self._broadcast_buffers(active)
@@ -439,6 +455,24 @@ class AllReduce(Strategy):
                 state.load_optimizer_states(replica, optimizers, replica.optimizers.values())
 
         return [load]
+
+
+def _overwrite_gradient(slot: Slot, values: Tensor) -> Tensor:
+    """Set a gradient and return it. This happens in place if possible, since the script may clear it through a view."""
+    gradient = slot.parameter.grad
+    if gradient is None or not _is_writable(slot, gradient):
+        slot.parameter.grad = values
+        return values
+    gradient.data.copy_(values.detach())
+    return gradient
+
+
+def _is_writable(slot: Slot, gradient: Tensor) -> bool:
+    if gradient.is_sparse or gradient.requires_grad or gradient.is_inference() or 0 in gradient.stride():
+        return False
+    # A result of ``torch.autograd.grad`` can be another tensor of the script, such as its ``grad_outputs``.
+    result = None if slot.autograd_checksum is None or slot.autograd_result is None else slot.autograd_result[0]
+    return result is None or result.is_sparse or result.data_ptr() != gradient.data_ptr()
 
 
 def _record_local(slot: Slot, gradient: Tensor) -> None:

@@ -24,6 +24,8 @@ T = TypeVar("T")
 
 #: A worker's description of the operation that it is about to perform. It always has a ``rank``.
 Header = dict[str, Any]
+#: The input and the output of a reduction. Without an input, the output is reduced in place.
+Segment = tuple[NDArray[Any] | None, NDArray[Any]]
 
 _MAX_TIMEOUT = 365 * 24 * 3600
 #: The exit code after which a launcher replaces a process.
@@ -201,13 +203,15 @@ class Group:
 
     def sum(self, values: NDArray[Any], residuals: NDArray[np.float32] | None = None) -> None:
         """Sum `values` in place: exactly, or in the transfer format if there are `residuals` for error feedback."""
-        if residuals is not None:
-            completed = self.member.sum_quantized(values, residuals)
-        elif values.dtype == np.float64:
-            completed = self.member.sum_f64(values)
-        else:
-            completed = self.member.sum_f32(values)
-        if not completed:
+        if residuals is None:
+            self.reduce([(None, values)], is_mean=False)
+        elif not self.member.sum_quantized(values, residuals):
+            raise Interrupted
+
+    def reduce(self, segments: list[Segment], *, is_mean: bool) -> None:
+        """Sum or average `segments` of one type in a single collective."""
+        reduce = self.member.reduce_f64 if segments[0][1].dtype == np.float64 else self.member.reduce_f32
+        if not reduce(segments, is_mean):
             raise Interrupted
 
     def _warn_about_stall(self, warning: str) -> None:

@@ -1,7 +1,7 @@
-"""Sums gradients in a background thread while the backward pass computes the remaining ones.
+"""Averages gradients in a background thread while the backward pass computes the remaining ones.
 
 The order of the gradients is predicted from an earlier pass. If the workers predict differently, or a gradient changes
-after it was sent, the sums are discarded. Values are summed independently, so overlap never changes the result.
+after it was sent, the means are discarded. Values are summed independently, so overlap never changes the result.
 """
 
 from __future__ import annotations
@@ -13,8 +13,8 @@ from threading import Thread
 from torch import Tensor
 
 from .._worker_log import waiting
-from .gradients import Bucket, partition
-from .group import Group, Interrupted
+from .gradients import partition
+from .group import Group, Interrupted, Segment
 from .replica import Slot, digest
 
 #: The operation in the header with which a worker proposes overlap.
@@ -22,28 +22,31 @@ PROPOSAL = "overlap"
 
 
 class Overlap:
-    """The background sums of one backward pass. They are the first collectives of the next transaction."""
+    """The background means of one backward pass. They are the first collectives of the next transaction."""
 
     def __init__(self, group: Group, order: list[Slot]) -> None:
         self._group = group
         self._unsent = deque(partition(order))
         self._ready: set[Slot] = set()
-        self._sent: dict[Slot, tuple[int, int] | None] = {}
-        self._queue = SimpleQueue[Bucket | None]()
-        self._summed: list[Bucket] = []
+        #: Each gradient and its version counter, when it was sent.
+        self._sent: dict[Slot, tuple[Tensor | None, int]] = {}
+        self._queue = SimpleQueue[list[Segment] | None]()
+        self._is_complete = False
         self._error: Exception | None = None
         plan = digest([f"{slot.name} {slot.parameter.shape} {slot.parameter.dtype}" for slot in order])
-        self._thread = Thread(target=self._sum_buckets, args=(plan,), name="dunlin-overlap", daemon=True)
+        self._thread = Thread(target=self._average_buckets, args=(plan,), name="dunlin-overlap", daemon=True)
         self._thread.start()
 
     def gradient_ready(self, slot: Slot) -> None:
         """Send every bucket that is now complete."""
+        if len(getattr(slot.parameter, "_post_accumulate_grad_hooks", None) or ()) > 1:
+            return  # A hook of the script may still change the gradient through ``.data``.
         self._ready.add(slot)
         while self._unsent and self._ready.issuperset(self._unsent[0]):
             self._send()
 
-    def finish(self) -> dict[Slot, Tensor]:
-        """Send the remaining buckets and return the sums, or nothing if they cannot be used."""
+    def finish(self) -> set[Slot]:
+        """Send the remaining buckets, and return the slots whose buffers hold valid means."""
         while self._unsent:
             self._send()
         self._queue.put(None)
@@ -51,28 +54,35 @@ class Overlap:
             self._thread.join()
         if self._error is not None:
             raise self._error
-        if any(_version(slot) != version for slot, version in self._sent.items()):
-            return {}
-        return {slot: view for bucket in self._summed for slot, view in bucket.views.items()}
+        is_valid = self._is_complete and all(
+            slot.parameter.grad is gradient and _version(slot) == version
+            for slot, (gradient, version) in self._sent.items()
+        )
+        return set(self._sent) if is_valid else set()
 
     def _send(self) -> None:
         slots = self._unsent.popleft()
-        self._sent |= {slot: _version(slot) for slot in slots}
-        self._queue.put(Bucket.of(slots))
+        self._sent |= {slot: (slot.parameter.grad, _version(slot)) for slot in slots}
+        self._queue.put([slot.buffer.load(slot.parameter) for slot in slots])
 
-    def _sum_buckets(self, plan: int) -> None:
+    def _average_buckets(self, plan: int) -> None:
         try:
             headers = self._group.gather_headers(operation=PROPOSAL, plan=plan)
             if all(header.get("plan") == plan for header in headers):
                 while (bucket := self._queue.get()) is not None:
-                    self._group.sum(bucket.values)
-                    self._summed.append(bucket)
+                    self._group.reduce(bucket, is_mean=True)
+                self._is_complete = True
         except Interrupted:
-            self._summed.clear()
+            pass  # The transaction will be repeated.
         except Exception as error:
             self._error = error
 
 
-def _version(slot: Slot) -> tuple[int, int] | None:
+def can_send_early(slot: Slot) -> bool:
+    """Return whether a gradient is dense and has its own version counter, unlike the views of one flat buffer."""
     gradient = slot.parameter.grad
-    return None if gradient is None else (id(gradient), gradient._version)
+    return gradient is not None and not gradient.is_sparse and gradient._base is None
+
+
+def _version(slot: Slot) -> int:
+    return 0 if slot.parameter.grad is None else int(slot.parameter.grad._version)

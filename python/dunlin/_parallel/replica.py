@@ -13,6 +13,8 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
+from .gradient_buffer import GradientBuffer
+
 
 @dataclass(eq=False)
 class Slot:
@@ -37,8 +39,8 @@ class Slot:
     uneven_parts: list[tuple[dict[int, float], Tensor]] = field(default_factory=list)
     #: The quantization error that is added to the next gradient.
     residual: Any = None
-    #: The `gradients.Bucket` in which the gradient was last summed, for reuse.
-    bucket: Any = None
+    #: Where the gradient is averaged.
+    buffer: GradientBuffer = field(default_factory=GradientBuffer)
 
 
 class Replica:
@@ -92,8 +94,6 @@ class Replica:
                     slot = slots_by_id[id(parameter)] = self._by_id.get(id(parameter)) or Slot(parameter)
                     slot.name, slot.models = _qualified_name(model_id, name), set()
                 slots_by_id[id(parameter)].models.add(model_id)
-        for key in self._by_id.keys() - slots_by_id.keys():
-            self._by_id[key].bucket = None  # The bucket refers to the slot, so only a garbage collection would free it.
         self._by_id, self.slots = slots_by_id, list(slots_by_id.values())
 
     def slots_of(self, optimizer: Optimizer) -> list[Slot]:

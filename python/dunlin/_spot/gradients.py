@@ -18,6 +18,7 @@ import torch
 from torch import Tensor, nn
 
 from .._core import squared_norm
+from .._tensor_memory import owns_memory
 from .allocator import MAX_HEAP_BYTES
 from .autograd_graph import graph_nodes, may_reenter
 from .embedding_backward import capturing_rows
@@ -25,7 +26,6 @@ from .model import Model
 from .sparse_rows import SparseRows
 from .vector import Chunk, Vector
 
-_CAN_COUNT_USERS = hasattr(torch._C, "_storage_Use_Count")
 _HAS_ACCUMULATION_HOOKS = hasattr(Tensor, "register_post_accumulate_grad_hook")
 #: The size from which a gradient is worth adding to a sum, and freeing, before the backward pass ends.
 _MIN_EARLY_ELEMENTS = 1 << 18
@@ -108,12 +108,7 @@ def take_gradient(parameter: Tensor) -> Tensor | None:
     if parameter.grad is None:
         return None
     gradient, parameter.grad = parameter.grad.data, None
-    if _CAN_COUNT_USERS and type(gradient) is Tensor and gradient.layout == torch.strided:
-        storage = gradient.untyped_storage()
-        # The two users are `gradient` and `storage`. Memory that NumPy owns is not resizable.
-        if storage.resizable() and torch._C._storage_Use_Count(storage._cdata) == 2:
-            return gradient
-    return gradient.clone()
+    return gradient if owns_memory(gradient) else gradient.clone()
 
 
 def _squared_norm(values: Tensor) -> float:

@@ -3,7 +3,7 @@
 import os
 import re
 import time
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from copy import deepcopy
 from functools import partial
 from itertools import chain, pairwise
@@ -337,6 +337,96 @@ def test_overlap_between_hosts_is_bitwise_identical(is_irregular):
     assert not any(local[0][1])
     assert any(remote[0][1])
     assert all(remote[0][1][1:]) != is_irregular
+
+
+#: Ways in which a script may hold on to the memory of a gradient.
+ALIASES = {
+    "none": lambda gradient: gradient,
+    "view": lambda gradient: gradient[:],
+    "data": lambda gradient: gradient.data,
+    "numpy": lambda gradient: gradient.numpy(),
+    "dlpack": torch.from_dlpack,
+}
+
+
+def large_gradients():
+    shapes = dict.fromkeys([*ALIASES, "external", "kept", "shared"], (300, 300)) | {"empty": (0, 300)}
+    weights = {name: torch.zeros(shape) for name, shape in shapes.items()} | {"transposed": torch.zeros(300, 300).t()}
+    for dtype in ("float64", "complex64", "bfloat16"):
+        weights[f"as_{dtype}"] = torch.zeros(300, 300, dtype=getattr(torch, dtype))
+    model, pattern = nn.ParameterDict(weights), torch.arange(300.0) % 4
+    flock = dunlin.join(model, sgd(model))
+    for name in ALIASES:
+        model[name].grad = torch.zeros(300, 300)
+    aliases = [alias(model[name].grad) for name, alias in ALIASES.items()] + [torch.zeros(300, 300).numpy().copy()]
+    model["external"].grad, kept = torch.from_numpy(aliases[-1]), []
+    model["shared"].grad = torch.zeros(300, 300).share_memory_()
+    for step in range(1, 4):
+        model["kept"].grad, address = None, model["none"].grad.data_ptr()
+        model.zero_grad(set_to_none=False)
+        sum((weight.real * pattern * step * 2 * flock.rank).sum() for weight in model.values()).backward()
+        for gradient in [*(weight.grad for weight in model.values()), *map(torch.as_tensor, aliases)]:
+            assert (gradient == step * pattern).all()
+        assert model["none"].grad.data_ptr() != address
+        assert model["shared"].grad.is_shared()
+        kept.append(model["kept"].grad)
+    flock.leave()
+    return [gradient[0, 1].item() for gradient in kept]
+
+
+@pytest.mark.parametrize("options", [{}, {"address": REMOTE}])
+def test_every_reference_to_a_large_gradient_sees_the_mean(options):
+    assert launch(large_gradients, **options) == [[1, 2, 3]] * 2
+
+
+def clamp_data(weight):
+    weight.grad.data.clamp_(-1, 1)
+
+
+def clipped_in_a_hook():
+    model, found = nn.Linear(600, 600, bias=False), []
+    flock = dunlin.join(model, sgd(model))
+    model.weight.register_post_accumulate_grad_hook(clamp_data)
+    for _ in range(3):
+        model.zero_grad()
+        (5 * model.weight.sum()).backward()
+        found.append(model.weight.grad.max().item())
+    flock.leave()
+    return found
+
+
+def test_overlap_waits_for_the_hooks_of_the_script():
+    assert launch(clipped_in_a_hook, address=REMOTE) == [[1, 1, 1]] * 2
+
+
+def flat_gradient_buffer(method):
+    model, flat, found = nn.Linear(2, 1), torch.zeros(3), []
+    optimizer = sgd(model)
+    flock = dunlin.join(model, optimizer)
+    model.weight.grad, model.bias.grad = flat[None, :2], flat[2:]
+    loader = flock.loader(torch.ones(10, 2), batch=2, weighted=True)
+    for step, points in enumerate(chain(loader, loader)):
+        if (step, flock.rank) == (1, 2):  # This batch is split unevenly.
+            die()
+        flat.zero_()
+        if method == "assigned":
+            flat.add_(2)
+        else:
+            with flock.no_sync():
+                model(points).mean().backward()
+            with flock.no_sync() if method == "accumulated" else nullcontext():
+                model(points).mean().backward()
+        optimizer.step()
+        found += [model.weight.grad[0, 0].item(), model.bias.grad.item(), flat[0].item()]
+    flock.leave()
+    return found
+
+
+@pytest.mark.parametrize("method", ["assigned", "accumulated", "averaged"])
+def test_gradients_may_be_views_of_one_buffer(method):
+    found = launch(flat_gradient_buffer, method, ranks=3)[0]
+    assert len(found) >= 15
+    assert found == pytest.approx([2] * len(found))
 
 
 def convolution(directory):

@@ -1,0 +1,54 @@
+"""Inspects and exposes the memory of tensors, for code that avoids copying them."""
+
+import sys
+from functools import cache
+from types import SimpleNamespace
+from typing import Any
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+from torch import Tensor
+
+_CAN_COUNT_USERS = hasattr(torch._C, "_storage_Use_Count") and hasattr(Tensor, "_use_count")
+
+
+def owns_memory(tensor: Tensor, *, is_gradient: bool = False) -> bool:
+    """Returns whether a dense tensor's memory is reachable only through this Python object.
+
+    If the tensor `is_gradient`, its parameter may refer to it too.
+    """
+    if not _CAN_COUNT_USERS or type(tensor) is not Tensor or tensor.layout != torch.strided:
+        return False
+    if _count_users(tensor) != _users_of_new_tensor(is_gradient):
+        return False
+    storage = tensor.untyped_storage()
+    return storage.resizable() and not (tensor.is_cpu and storage.is_shared())  # NumPy's memory is not resizable
+
+
+def _count_users(tensor: Tensor) -> tuple[int, int, int]:
+    """Returns reference counts that reveal DLPack exports, views, and variables that hold the storage."""
+    storage = tensor.untyped_storage()
+    return tensor._use_count(), torch._C._storage_Use_Count(storage._cdata), sys.getrefcount(storage)
+
+
+@cache
+def _users_of_new_tensor(is_gradient: bool) -> tuple[int, int, int]:
+    parameter, tensor = torch.empty(1, device="cpu"), torch.empty(1, device="cpu")
+    parameter.grad = tensor if is_gradient else None
+    return _count_users(tensor)
+
+
+def as_floats(tensor: Tensor) -> NDArray[Any]:
+    """Returns a flat view of a contiguous real or complex CPU tensor, which must not be resized while the view exists.
+
+    `Tensor.numpy` would forbid resizing permanently, and `owns_memory` could then not recognize the memory.
+    """
+    parts = 2 if tensor.is_complex() else 1
+    interface = {
+        "version": 3,
+        "shape": (parts * tensor.numel(),),
+        "typestr": f"=f{tensor.element_size() // parts}",
+        "data": (tensor.data_ptr(), False),
+    }
+    return np.asarray(SimpleNamespace(__array_interface__=interface, owner=tensor))
