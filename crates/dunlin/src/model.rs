@@ -27,7 +27,7 @@ use crate::table::TableSpec;
 use crate::util::humanize;
 use crate::{Error, Result};
 use erased::ErasedAlgorithm;
-use serde_json::Value;
+use serde_json::{Number, Value};
 
 /// Metrics by name.
 pub type Metrics = Vec<(&'static str, f64)>;
@@ -189,7 +189,10 @@ impl Model {
             let description = self.details.settings.iter().find(|setting| setting.name == key);
             let allowed =
                 description.map_or(String::new(), |setting| format!("expected {}; ", setting.range));
-            *slot = serde_json::from_str(text).unwrap_or_else(|_| Value::String(text.into()));
+            // JSON does not allow numbers such as `.5`.
+            let number = text.parse().ok().filter(|_| text.contains('.')).and_then(Number::from_f64);
+            *slot = serde_json::from_str(text)
+                .unwrap_or_else(|_| number.map_or_else(|| text.into(), Value::Number));
             settings = (self.check)(settings).map_err(|reason| {
                 // Serde's list of variants would repeat the allowed values, and can be incomplete.
                 let reason = match description.is_some() && reason.starts_with("unknown variant") {

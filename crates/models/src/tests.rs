@@ -98,6 +98,13 @@ fn documented_tables_match_actual_tables() {
 }
 
 #[test]
+fn numbers_need_no_digit_on_both_sides_of_the_point() {
+    for (text, expected) in [(".5", 0.5), ("1.", 1.0), ("1.e-2", 0.01)] {
+        assert_eq!(find("lasso").unwrap().settings([("l1_ratio", text)]).unwrap()["l1_ratio"], expected);
+    }
+}
+
+#[test]
 fn an_unknown_solver_lists_the_allowed_ones_once() {
     let error = |model, solver| find(model).unwrap().settings([("solver", solver)]).unwrap_err().to_string();
     assert_eq!(
