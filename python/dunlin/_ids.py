@@ -43,6 +43,11 @@ class Ids:
             missing = np.flatnonzero(list(map(is_missing, array)) if pandas is None else pandas.isna(array))
             if len(missing):
                 raise ValueError(f"row {missing[0]}: the {noun} ID is missing; remove the rows without an ID")
+        if array.dtype.kind == "f" and (large := array[np.abs(array) >= 2 / np.finfo(array.dtype).eps]).size:
+            warn(
+                f"{noun} IDs such as {large[0]:.0f} are floating-point numbers that may have been rounded, which "
+                f"merges or splits {noun}s; pass the IDs as integers or text"
+            )
         if pandas is not None:
             indices, known = pandas.factorize(array, sort=True)
         else:

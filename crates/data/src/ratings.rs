@@ -138,6 +138,8 @@ struct ParseStats {
     dropped_rows: Vec<u64>,
     /// The number of user-item pairs without a rating.
     unrated: u64,
+    /// The first user ID and the first item ID that are floats too large to be exact.
+    rounded_ids: [Option<String>; 2],
 }
 
 impl ParseStats {
@@ -146,6 +148,9 @@ impl ParseStats {
         self.rows += next.rows;
         self.trailing_empty_rows += next.trailing_empty_rows;
         self.unrated += next.unrated;
+        for (first, later) in self.rounded_ids.iter_mut().zip(next.rounded_ids) {
+            *first = first.take().or(later);
+        }
         self
     }
 }
@@ -396,17 +401,9 @@ fn finish(
         remarks.push(format!("skipped {rows} at the end of the table"));
     }
     let (data, notes) = builder::finish_splits((builders, &splits.assignment), &splits.name(), reader)?;
-    if reader.is_training() {
-        for (role, ids) in [("user", &data.names.rows), ("item", &data.names.columns)] {
-            if let Some(marker) = ids.iter().find(|id| is_missing_class(id)) {
-                remarks.push(format!("{marker:?} is read as one {role}; --missing drop skips such rows"));
-            }
-            if let Some(id) = find_id_with_and_without_fraction(ids) {
-                remarks.push(format!(
-                    "{id} and {id}.0 are read as different {role}s; write all IDs in the same way"
-                ));
-            }
-        }
+    let roles = [("user", &data.names.rows), ("item", &data.names.columns)];
+    for ((role, ids), rounded_id) in roles.into_iter().zip(&stats.rounded_ids) {
+        remarks.extend(id_warnings(role, if reader.is_training() { ids } else { &[] }, rounded_id.as_ref()));
     }
     let header = schema.header.filter(|_| !reader.is_dataframe);
     let detected_format = DetectedFormat { header, remarks, ..DetectedFormat::default() };
@@ -420,6 +417,32 @@ fn finish(
         },
         schema,
     })
+}
+
+/// Describes the `ids` of a `role` that may not mean what the user expects. See [`ParseStats::rounded_ids`].
+fn id_warnings(role: &str, ids: &[String], rounded_id: Option<&String>) -> Vec<String> {
+    let mut warnings = Vec::new();
+    if let Some(marker) = ids.iter().find(|id| is_missing_class(id)) {
+        warnings.push(format!("{marker:?} is read as one {role}; --missing drop skips such rows"));
+    }
+    if let Some(id) = find_id_with_and_without_fraction(ids) {
+        warnings
+            .push(format!("{id} and {id}.0 are read as different {role}s; write all IDs in the same way"));
+    }
+    if let Some(id) = rounded_id.or_else(|| ids.iter().find(|id| is_in_scientific_notation(id))) {
+        warnings.push(format!(
+            "{role} IDs such as {id} are floating-point numbers that may have been rounded, which merges or splits \
+             {role}s; save the IDs as integers or text"
+        ));
+    }
+    warnings
+}
+
+/// Returns whether `id` looks like `4.61169E+18`, as spreadsheets and pandas write a long integer after rounding it.
+fn is_in_scientific_notation(id: &str) -> bool {
+    matches!(id.strip_prefix('-').unwrap_or(id).as_bytes(), [_, b'.' | b',', ..])
+        && id.contains(['e', 'E'])
+        && id.replace(',', ".").parse::<f64>().is_ok()
 }
 
 /// Returns an ID such as `7` if `7.0` occurs too. pandas writes integers that way if their column has a missing value.

@@ -67,6 +67,14 @@ impl<'a> Cell<'a> {
         }
     }
 
+    /// Returns whether the value is a float to which several integers round.
+    pub(crate) fn may_be_rounded_integer(self) -> bool {
+        matches!(self, Cell::Single(_) | Cell::Double(_))
+            && self.number().abs() >= 1.0
+            && self.number().fract() == 0.0
+            && self.integer().is_none()
+    }
+
     /// Returns the value as a field of a CSV file. A number is formatted in `buffer`.
     #[inline]
     pub(crate) fn text<'b>(self, buffer: &'b mut String) -> &'b str

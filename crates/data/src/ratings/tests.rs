@@ -210,7 +210,7 @@ fn implicit_feedback_counts_default_to_one() {
 }
 
 #[test]
-fn id_that_is_also_written_with_a_fraction_is_reported() {
+fn ids_that_were_written_as_floats_are_reported() {
     let options = ReadOptions { kind: Some(crate::Kind::Ratings), ..ReadOptions::default() };
     let warnings = |second: &str| {
         let table = format!("user,item,rating\n7,a,3\n{second},a,4\n");
@@ -218,4 +218,10 @@ fn id_that_is_also_written_with_a_fraction_is_reported() {
     };
     assert!(warnings("7.0").contains("7 and 7.0 are read as different users"));
     assert!(!warnings("8.0").contains("different"));
+    for id in ["4.61169E+18", "-4.611686018427388e+18", "1.2345678E17", "\"4,6E+18\""] {
+        assert!(warnings(id).contains("may have been rounded"), "{id}");
+    }
+    for id in ["4611686018427387905", "1.5", "12e45", "j.doe"] {
+        assert!(!warnings(id).contains("rounded"), "{id}");
+    }
 }

@@ -115,8 +115,9 @@ impl BatchParser<'_> {
     #[inline(always)]
     fn add_rating(&mut self, [users, items]: [&Scalars; 2], row: usize, rating: f32) -> ParseResult<()> {
         let [user_ids, item_ids] = self.builder.ids()?;
-        let user = index(user_ids, &mut self.caches[USER], (users, row), &mut self.buffer)?;
-        let item = index(item_ids, &mut self.caches[ITEM], (items, row), &mut self.buffer)?;
+        let [rounded_user, rounded_item] = &mut self.stats.rounded_ids;
+        let user = index(user_ids, &mut self.caches[USER], (users, row), &mut self.buffer, rounded_user)?;
+        let item = index(item_ids, &mut self.caches[ITEM], (items, row), &mut self.buffer, rounded_item)?;
         self.builder.add_indexed(user, item, rating);
         Ok(())
     }
@@ -151,6 +152,7 @@ fn index(
     cache: &mut IdCache,
     (column, row): (&Scalars, usize),
     buffer: &mut String,
+    rounded_id: &mut Option<String>,
 ) -> ParseResult<u32> {
     let cell = column.get(row);
     if let Some(index) = cell.integer().and_then(|integer| ids.add_integer(integer)) {
@@ -160,6 +162,9 @@ fn index(
     if index == UNKNOWN {
         index = ids.add(cell.text(buffer).as_bytes())?;
         cache.insert(column, row, index);
+        if rounded_id.is_none() && cell.may_be_rounded_integer() {
+            *rounded_id = Some(cell.text(buffer).into());
+        }
     }
     Ok(index)
 }
