@@ -441,6 +441,7 @@ def fit_ratings(model: str, ratings: _core.Ratings, reader: _data.Reader, verbos
     """Trains a recommender on ratings whose IDs `reader` has converted to indices."""
     with progress_callbacks(model, options.get("epochs"), verbose) as progress:
         core = _core.train(_options(model, **options), (ratings, None, None), None, _combine_callbacks(progress))
+    _forward_engine_warnings(core)
     return Model(core, reader)
 
 

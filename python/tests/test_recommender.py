@@ -10,6 +10,7 @@ from uuid import UUID
 
 import dunlin
 import numpy as np
+import pandas as pd
 import pytest
 
 
@@ -341,3 +342,30 @@ def test_warm_start_does_not_hide_that_the_seen_items_are_unknown(ratings: Any, 
     recommender.warm_start = True
     with pytest.raises(ValueError, match="seen="):
         recommender.fit(*later).recommend(50)
+
+
+@pytest.mark.filterwarnings("error")
+@pytest.mark.parametrize(("dtype", "limit"), [(np.float32, 2**24), (np.float64, 2**53)])
+@pytest.mark.parametrize("is_file", [False, True])
+def test_float_ids_that_may_have_been_rounded_are_reported(tmp_path, dtype, limit, is_file):
+    def train(largest):
+        table = pd.DataFrame({"user": np.array([-0.0, 1.5, largest], dtype), "item": [1, 2, 1], "rating": [3, 4, 5]})
+        if not is_file:
+            return dunlin.Recommender().fit(table["user"], table["item"], table["rating"])
+        table.to_parquet(tmp_path / "ratings.parquet")
+        return dunlin.train("mf", tmp_path / "ratings.parquet")
+
+    train(limit - 1)
+    with pytest.warns(UserWarning, match=f"user IDs such as {limit} are floating-point"):
+        train(limit + 1)
+
+
+@pytest.mark.filterwarnings("error")
+@pytest.mark.parametrize("repeats", [1, 50])
+def test_large_counts_suggest_a_smaller_alpha(repeats):
+    users, items = np.tile([[0, 0, 1, 2], [0, 1, 1, 2]], repeats)
+    counts = np.full(len(users), 200 / repeats)
+    with pytest.warns(RuntimeWarning, match="mean count of a pair is 200.*alpha=5e-3"):
+        dunlin.Recommender(implicit=True).fit(users, items, counts)
+    dunlin.Recommender(implicit=True, alpha=5e-3).fit(users, items, counts)
+    dunlin.Recommender(implicit=True, regularization=100).fit(users, items, counts)

@@ -462,6 +462,11 @@ pub trait Algorithm: Sized + Send + Sync + 'static {
         None
     }
 
+    /// Returns a warning if the settings do not suit the data. Called on rank 0 after training.
+    fn settings_warning(&self, _params: &Params) -> Option<String> {
+        None
+    }
+
     /// Calls `out(row, values)` with the prediction for each row of `block`, in order.
     ///
     /// # Errors

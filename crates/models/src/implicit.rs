@@ -110,12 +110,15 @@ impl Implicit {
 
     /// Returns the weight λ of the L2 penalty.
     pub(crate) fn penalty(&self, params: &Params) -> f32 {
-        let pairs = if self.has_pair_count {
+        self.config.penalty(&self.shape, self.pair_count(params))
+    }
+
+    fn pair_count(&self, params: &Params) -> usize {
+        if self.has_pair_count {
             params.table::<f64>(PAIR_COUNT).row(0)[0] as usize
         } else {
             self.shape.entries
-        };
-        self.config.penalty(&self.shape, pairs)
+        }
     }
 
     /// Returns the counts of a block by the rows of `table`, which is [`USERS`] or [`ITEMS`].
@@ -351,6 +354,10 @@ impl Algorithm for Implicit {
 
     fn baseline(&self, _: &Params, users_per_item: &[u32]) -> Option<Baseline> {
         ranking::popularity_baseline(users_per_item, self.config.k)
+    }
+
+    fn settings_warning(&self, params: &Params) -> Option<String> {
+        self.config.confidence_warning(&self.shape, self.pair_count(params))
     }
 
     /// Predicts the score of each (user, item) pair, or 0 if either was not seen in training.

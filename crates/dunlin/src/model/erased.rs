@@ -80,6 +80,8 @@ pub(crate) trait DynAlgorithm: Send + Sync {
     fn metrics(&self, train: &Sums, test: Option<&Sums>, params: &Params) -> Measured;
     /// Calls [`Algorithm::baseline`].
     fn baseline(&self, params: &Params, users_per_item: &[u32]) -> Option<Baseline>;
+    /// Calls [`Algorithm::settings_warning`].
+    fn settings_warning(&self, params: &Params) -> Option<String>;
     /// Calls [`Algorithm::predict`].
     fn predict(&self, block: &Block, params: &Params, out: &mut dyn FnMut(usize, &[f32])) -> Result<()>;
     /// Calls [`Algorithm::named_columns`].
@@ -260,6 +262,10 @@ impl<A: Algorithm> DynAlgorithm for ErasedAlgorithm<A> {
 
     fn baseline(&self, params: &Params, users_per_item: &[u32]) -> Option<Baseline> {
         self.algorithm.baseline(params, users_per_item)
+    }
+
+    fn settings_warning(&self, params: &Params) -> Option<String> {
+        self.algorithm.settings_warning(params)
     }
 
     fn predict(&self, block: &Block, params: &Params, out: &mut dyn FnMut(usize, &[f32])) -> Result<()> {

@@ -547,6 +547,9 @@ impl<'a> Worker<'a> {
             {
                 self.state.observer.event(&event);
             }
+            if let Some(text) = self.state.algorithm.settings_warning(&self.state.params) {
+                self.state.observer.event(&Event::Warning { text });
+            }
             self.state.observer.event(&Event::Ended { reason, outcome: Box::new(outcome.clone()) });
         }
         self.state.comm.barrier()?;

@@ -6,6 +6,9 @@ use dunlin::data::ReadOptions;
 use dunlin::{Error, Result, Shape};
 use serde::{Deserialize, Serialize};
 
+/// The mean count, also after its multiplication by α, above which the automatic penalty is too weak.
+const LARGE_MEAN_COUNT: f64 = 20.0;
+
 /// Settings of [`Implicit`](super::Implicit).
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct Config {
@@ -75,6 +78,19 @@ impl Config {
         let noise_level = (counts / users).sqrt() + (counts / items).sqrt();
         let top_singular_value = counts / (users * items).sqrt();
         ((1.0 + self.alpha).sqrt() * noise_level.min(0.25 * top_singular_value)) as f32
+    }
+
+    /// Returns a warning if the counts are far larger than [`Config::penalty`] assumes, as play counts are.
+    pub(super) fn confidence_warning(&self, shape: &Shape, pairs: usize) -> Option<String> {
+        let mean_count = shape.mean_target * shape.entries as f64 / pairs as f64;
+        let is_large = pairs > 0 && self.alpha.min(1.0) * mean_count > LARGE_MEAN_COUNT;
+        (is_large && self.regularisation == 0.0).then(|| {
+            format!(
+                "the mean count of a pair is {mean_count:.0}, but the default penalty suits counts near 1; \
+                 recommendations are probably better with alpha={:.0e}",
+                mean_count.recip()
+            )
+        })
     }
 }
 
