@@ -113,7 +113,23 @@ def test_every_strategy_fits_an_intercept(model, strategy):
 )
 def test_first_order_solvers_reject_unscaled_features(model, strategy, fix):
     with pytest.raises(ValueError, match=f"too large to converge.*{fix}"):
-        dunlin.train(model, wide_table(), strategy=strategy, lanes=4)
+        dunlin.train(model, wide_table(), strategy=strategy, lanes=4, set={"c": 1})
+
+
+@pytest.mark.parametrize("lanes", [2, 8])
+@pytest.mark.parametrize("solver", ["auto", "pcg", "dual-pcg"])
+@pytest.mark.parametrize("convert", [np.asarray, sp.csr_matrix])
+def test_ds_softmax_standardizes_on_several_lanes(lanes, solver, convert):
+    X, y = load_wine(return_X_y=True)
+    X[:, 1] = 42 + X[:, 1] / 50  # like a latitude
+    X[::9, [0, 5, 12]] = 0
+    X = X.astype(np.float32)
+    standardized = np.c_[StandardScaler().fit_transform(X.astype(float)), np.ones(len(y))]
+    reference = LogisticRegression(fit_intercept=False, tol=1e-10, max_iter=1000).fit(standardized, y)
+    run = dunlin.train("ds-softmax", (convert(X), y), lanes=lanes, set={"solver": solver, "tolerance": 1e-6})
+    assert run.reason == "converged"
+    assert run.metrics["train_objective"] == pytest.approx(log_objective(reference, standardized, y), rel=1e-4)
+    np.testing.assert_allclose(run.predict(convert(X)), reference.predict_proba(standardized), atol=2e-3)
 
 
 @pytest.mark.filterwarnings("ignore::dunlin.ConvergenceWarning")

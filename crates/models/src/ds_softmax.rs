@@ -51,8 +51,8 @@ pub use reserve::Reserve;
 
 use crate::kernel::Rows;
 use crate::linear::losses::CrossEntropy;
-use crate::linear::plbfgs::{self, Plbfgs};
-use crate::linear::selection::{MAX_CORRELATED_FEATURES, is_normalized_text};
+use crate::linear::plbfgs::{self, Objective, Plbfgs};
+use crate::linear::selection::{MAX_CORRELATED_FEATURES, check_condition, is_normalized_text};
 use crate::linear::settings::{BaseConfig, ExtendedConfig, ExtraSolver};
 use crate::linear::{
     Bias, check, check_rows, inherited_weight, is_within_tolerance, mean_metric, quasi_newton, test_metrics,
@@ -60,15 +60,16 @@ use crate::linear::{
 use compact::CompactBlock;
 use dunlin::algorithm::metadata::ModelInfo;
 use dunlin::algorithm::warm_start::{RowInitializer, WarmStart};
-use dunlin::algorithm::{Build, Measured, Plan, TableAccess, TrainingContext};
+use dunlin::algorithm::{Build, Measured, Plan, Survey, TableAccess, TrainingContext};
 use dunlin::data::{Names, ReadOptions};
 use dunlin::{Algorithm, Axis, Block, Error, Params, Result, Shape, Sums, TableSpec, Unit};
 use dunlin_math::isa::{self, Isa, run_at, run_wide};
 use evaluate::{CLASSES_PER_TILE, Scores, finish_statistics, initial_statistics, macro_f1};
+use pcg::Standardization;
 use reserve::MultiplierUpdate;
 pub use settings::{Config, Solver};
 use std::ops::Range;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 /// The entry in [`crate::MODELS`].
 pub(crate) const MODEL: dunlin::model::Model =
@@ -99,6 +100,12 @@ pub struct DsSoftmax {
     warm_start_passes: usize,
     /// Whether that point is the weights of a parent model, instead of the result of dual ascent.
     has_parent: bool,
+    /// The objective, if conjugate gradients may standardize the features.
+    standardized_objective: Option<Objective>,
+    /// Whether `auto` has chosen the solver, and must reject large features that are not standardized.
+    is_solver_auto: bool,
+    /// Set by the survey of the training data.
+    standardization: OnceLock<Standardization>,
 }
 
 /// Index of the weight table, which has shape (classes, features + bias).
@@ -252,6 +259,15 @@ impl BaseConfig for Config {
 
     fn extend_read_options(settings: &ExtendedConfig<Config>, options: &mut ReadOptions) {
         options.from_origins = settings.is_bias_auto;
+        if settings.rules_version >= 7 {
+            settings.disable_scale_warning(settings.base.solver == Solver::Auto, settings.bias(), options);
+        }
+    }
+}
+
+impl ExtendedConfig<Config> {
+    fn bias(&self) -> Bias {
+        if self.is_bias_auto && !self.is_legacy() { Bias::Auto } else { self.base.bias.into() }
     }
 }
 
@@ -272,7 +288,7 @@ impl Build<DsSoftmax> for ExtendedConfig<Config> {
             self.extra_solver,
             Some(ExtraSolver::Pcg | ExtraSolver::DualPcg | ExtraSolver::BlockPcg)
         );
-        let bias = if self.is_bias_auto && !self.is_legacy() { Bias::Auto } else { self.base.bias.into() };
+        let bias = self.bias();
         let (config, shape) = (&Config { bias: bias.is_enabled(), ..self.base.clone() }, context.shape);
         let usage_error = |text: String| Err(Error::Usage(format!("ds-softmax: {text}")));
         check("ds-softmax", config.c, config.tolerance, shape)?;
@@ -286,8 +302,16 @@ impl Build<DsSoftmax> for ExtendedConfig<Config> {
         let width = features + usize::from(config.bias);
         let objective = self.objective("ds-softmax", plbfgs::Loss::Softmax, config.c, bias);
         let is_solver_auto = config.solver == Solver::Auto && !is_pcg_requested;
-        let plbfgs = self.select_plbfgs(objective, is_solver_auto, context)?.map(Plbfgs::transposed);
-        let uses_pcg = is_pcg_requested || (is_solver_auto && self.prefers_rotating_pcg(&objective, context));
+        let may_use_pcg =
+            is_pcg_requested || (is_solver_auto && self.extra_solver.is_none() && context.lanes > 1);
+        let may_standardize = may_use_pcg && self.may_standardize_rotating_pcg(&objective, context);
+        let plbfgs = match may_standardize {
+            true => None,
+            false => self.select_plbfgs(objective, is_solver_auto, context)?.map(Plbfgs::transposed),
+        };
+        let uses_pcg = is_pcg_requested
+            || may_standardize
+            || (is_solver_auto && self.prefers_rotating_pcg(&objective, context));
         let is_auto_pcg = is_solver_auto && uses_pcg;
         let uses_correlations = self.extra_solver == Some(ExtraSolver::BlockPcg)
             || (is_auto_pcg && self.prefers_block_pcg(context));
@@ -330,6 +354,9 @@ impl Build<DsSoftmax> for ExtendedConfig<Config> {
             },
             warm_start_passes: if has_warm_start { pcg::WARM_START_PASSES } else { 0 },
             has_parent: false,
+            standardized_objective: may_standardize.then_some(objective),
+            is_solver_auto,
+            standardization: OnceLock::new(),
             bias,
         };
         if config.solver == Solver::Stochastic && config.rate * model.lambda() >= 1.0 {
@@ -375,6 +402,21 @@ impl Algorithm for DsSoftmax {
         })])
     }
 
+    fn survey_lanes(&self, data: &mut Survey) -> Result<usize> {
+        let Some(objective) = &self.standardized_objective else { return Ok(1) };
+        let standardization = Standardization::measure(self, objective, data)?;
+        if let Some(mean_square) = standardization.unscaled_mean_square.filter(|_| self.is_solver_auto) {
+            let run_description = format!("on {} lanes", data.lanes);
+            check_condition(
+                objective,
+                objective.c * mean_square,
+                (&run_description, "train `softmax` instead", "pcg"),
+            )?;
+        }
+        self.standardization.get_or_init(|| standardization);
+        Ok(1)
+    }
+
     fn changes_model(&self, epoch: usize) -> bool {
         !self.uses_pcg || self.ring_pass_kind(epoch + self.pcg_init_passes) != pcg::RingPassKind::Search
     }
@@ -384,15 +426,16 @@ impl Algorithm for DsSoftmax {
     }
 
     fn begin(&self, unit: &Unit, params: &mut Params, local: Option<Local>) -> Result<Local> {
-        let labeled_rows = Rows::new(unit.block);
-        let mut local = match (local, labeled_rows) {
-            (Some(local), _) => local,
-            (None, labeled_rows) => {
+        let mut local = match local {
+            Some(local) => local,
+            None => {
                 check_rows("ds-softmax", unit.block, self.features, self.classes)?;
-                let row_count = labeled_rows.as_ref().map_or(0, |(_, labels)| labels.len());
-                labeled_rows.map_or_else(Local::default, |(mut rows, _)| {
-                    Local::new(&mut rows, row_count, self.bias.is_enabled())
-                })
+                let standardized =
+                    self.active_standardization().map(|standardization| standardization.apply(unit.block));
+                Rows::new(standardized.as_ref().unwrap_or(unit.block))
+                    .map_or_else(Local::default, |(mut rows, labels)| {
+                        Local::new(&mut rows, labels.len(), self.bias.is_enabled())
+                    })
             }
         };
         if let Some(solver) = &self.plbfgs {
@@ -459,11 +502,14 @@ impl Algorithm for DsSoftmax {
         if unit.counts_rows {
             let weights = params.table::<f32>(WEIGHTS);
             let squared_norm = |values: &[f32]| crate::softmax::lbfgs::dot_f64(self.isa, values, values);
-            let weight_norm_squared = match self.bias {
-                Bias::Free => {
+            let weight_norm_squared = match self.active_standardization() {
+                Some(standardization) => {
+                    weights.range().map(|class| standardization.squared_norm(weights.row(class))).sum()
+                }
+                None if self.bias == Bias::Free => {
                     weights.range().map(|class| squared_norm(&weights.row(class)[..self.features])).sum()
                 }
-                _ => squared_norm(weights.flat()),
+                None => squared_norm(weights.flat()),
             };
             sums.add("square_norm", weight_norm_squared);
             if self.uses_pcg && local.is_some() {

@@ -120,6 +120,11 @@ pub(super) const ABOUT: ModelInfo = ModelInfo {
             "classes x triangle of (features + bias + 1)",
             "solver=block-pcg: the sampled Hessian of each class; working memory, not saved",
         ),
+        table(
+            "intercept_errors",
+            "classes x 1",
+            "solver=pcg on centered features: the rounding error of each intercept; working memory, not saved",
+        ),
         TABLE_DESCRIPTIONS[1],
         TABLE_DESCRIPTIONS[2],
         TABLE_DESCRIPTIONS[3],

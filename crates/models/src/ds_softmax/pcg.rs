@@ -32,6 +32,7 @@
 mod kernels;
 mod line_search;
 mod preconditioner;
+mod standardization;
 #[cfg(test)]
 mod tests;
 mod warm_start;
@@ -47,6 +48,7 @@ use line_search::{LineSamples, Search, TRIAL_STEPS};
 use preconditioner::{Moments, outer_products_len};
 use std::ops::Range;
 
+pub(super) use standardization::Standardization;
 pub(super) use warm_start::WARM_START_PASSES;
 
 /// The search direction, or the iterate of the warm start.
@@ -150,6 +152,9 @@ pub(super) fn plan(model: &DsSoftmax, weights: TableSpec, lanes: usize) -> Plan 
     if model.uses_correlations {
         tables.push(rotating_table("outer_products", outer_products_len(width)).element(Type::F64));
     }
+    if model.standardized_objective.is_some() {
+        tables.push(rotating_table("intercept_errors", 1));
+    }
     let warm_start_bytes =
         if model.warm_start_passes > 0 { warm_start::bytes_per_row(classes, lanes) } else { 0 };
     let row_bytes = size_of::<RowState>().max(warm_start_bytes) + 4 * super::evaluate::ROW_STATISTICS;
@@ -171,6 +176,11 @@ fn conjugate_beta(sums: &RingPassSums) -> f64 {
 }
 
 impl DsSoftmax {
+    /// Returns the index of the last table, which only runs with a [`Standardization`] have.
+    fn intercept_error_table(&self) -> usize {
+        OUTER_PRODUCTS + usize::from(self.uses_correlations)
+    }
+
     fn first_gradient_pass(&self) -> usize {
         if self.warm_start_passes > 0 { self.warm_start_passes + 1 } else { 0 }
     }
@@ -197,6 +207,10 @@ impl DsSoftmax {
         params: &mut Params,
         local: &mut Local,
     ) -> Result<()> {
+        self.standardized(unit, params, |unit, params| self.visit(unit, ring_pass, params, local))
+    }
+
+    fn visit(&self, unit: &Unit, ring_pass: usize, params: &mut Params, local: &mut Local) -> Result<()> {
         let block_rows = local.squares.len();
         if block_rows == 0 {
             return Ok(());

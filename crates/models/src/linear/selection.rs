@@ -138,6 +138,23 @@ impl<C> ExtendedConfig<C> {
         self.rules_version >= 3 && context.lanes > 1 && has_acceptable_memory
     }
 
+    /// Returns whether the `pcg` of `ds-softmax` may scale or center the features. It scales them wherever a single lane
+    /// would, and centers them to approximate the unpenalized intercept of a single lane.
+    pub(crate) fn may_standardize_rotating_pcg(
+        &self,
+        objective: &Objective,
+        context: &TrainingContext,
+    ) -> bool {
+        let single_lane = TrainingContext::single_lane(context.strategy, context.shape);
+        let may_be_tabular = self.rules_version >= 7
+            && !has_better_solver(&Objective { standardize: Standardize::Auto, ..*objective }, &single_lane);
+        match objective.standardize {
+            Standardize::Always => true,
+            Standardize::Auto => may_be_tabular,
+            Standardize::Never => may_be_tabular && objective.bias == Bias::Auto,
+        }
+    }
+
     /// Returns whether `auto` starts the `pcg` of `ds-softmax` with dual ascent. It does so if the features
     /// are small enough that a single lane would use dual ascent.
     pub(crate) fn prefers_warm_start(&self, objective: &Objective, context: &TrainingContext) -> bool {
@@ -195,19 +212,33 @@ impl<C> ExtendedConfig<C> {
             other => (format!("under --strategy {}", other.name()), "use --strategy allreduce", "proximal"),
         };
         if is_required {
-            return usage_error(format!(
-                "solver=plbfgs and standardise=true are not supported {run_description}; {fix}"
-            ));
+            let setting = if self.extra_solver.is_some() { "solver=plbfgs" } else { "standardise=true" };
+            return usage_error(format!("{setting} is not supported {run_description}; {fix}"));
         }
-        let condition_estimate = condition_estimate(objective.c, context.shape);
-        if condition_estimate > MAX_FIRST_ORDER_CONDITION {
-            return usage_error(format!(
-                "the features are too large to converge {run_description}: c times the mean squared row norm is {condition_estimate:.1e}, and the limit \
-                 is {MAX_FIRST_ORDER_CONDITION}; {fix}, or standardize the features (solver={fallback} skips this check)"
-            ));
-        }
+        check_condition(
+            &objective,
+            condition_estimate(objective.c, context.shape),
+            (&run_description, fix, fallback),
+        )?;
         Ok(None)
     }
+}
+
+/// Rejects a problem whose `condition_estimate` is too large for the `fallback` solver.
+pub(crate) fn check_condition(
+    objective: &Objective,
+    condition_estimate: f64,
+    (run_description, fix, fallback): (&str, &str, &str),
+) -> Result<()> {
+    if condition_estimate > MAX_FIRST_ORDER_CONDITION {
+        return Err(Error::Usage(format!(
+            "{}: the features are too large to converge {run_description}: c times the mean squared row norm is \
+             {condition_estimate:.1e}, and the limit is {MAX_FIRST_ORDER_CONDITION}; {fix}, or standardize the features \
+             (solver={fallback} skips this check)",
+            objective.model
+        )));
+    }
+    Ok(())
 }
 
 /// Returns whether the model's built-in choice between `newton` and `dual` is preferable to `plbfgs`.

@@ -22,9 +22,11 @@ const MANY_CLASSES: &str = "synth:softmax?n=1500&columns=60&nonzeros=8&classes=7
 /// ones.
 const DIGITS_OPTIMA: [(&str, f64); 2] = [("0.01", 1.941_102_84), ("1", 12.852_229_2)];
 
+/// Returns a run that neither scales nor centers the features, unless the `settings` request it.
 fn configure(model: &str, train: &str, lanes: usize, settings: &[(&str, &str)]) -> Run {
     let mut run = Run { lanes, ..crate::run(model, train).unwrap() };
-    run.settings = crate::find(model).unwrap().settings(settings.iter().copied()).unwrap();
+    let settings = [("bias", "true")].into_iter().chain(settings.iter().copied());
+    run.settings = crate::find(model).unwrap().settings(settings).unwrap();
     (run.read.blocks, run.stop.epochs) = (lanes, 200);
     run
 }
@@ -127,6 +129,34 @@ fn auto_keeps_the_warm_start_for_dense_scaled_features() {
 }
 
 #[test]
+fn standardized_features_give_the_optimum_of_a_single_lane() {
+    for (data, bias) in [(DIGITS, "true"), (MANY_CLASSES, "false")] {
+        let run = |lanes, tolerance| {
+            train(&configure(
+                "ds-softmax",
+                data,
+                lanes,
+                &[("standardise", "true"), ("bias", bias), ("tolerance", tolerance)],
+            ))
+            .outcome
+        };
+        let (expected, actual) = (run(1, "1e-5").metrics["train_objective"], run(8, "1e-4"));
+        assert_eq!(actual.reason, "converged");
+        assert!(
+            (actual.metrics["train_objective"] / expected - 1.0).abs() < 1e-4,
+            "{data}: {:?}",
+            actual.metrics
+        );
+    }
+}
+
+#[test]
+fn older_rules_do_not_standardize_on_several_lanes() {
+    let run = configure("ds-softmax", DIGITS, 2, &[("bias", "auto"), ("auto_rules", "6")]);
+    train(&run).assert_converged(DIGITS_OPTIMA[1].1, 1e-3);
+}
+
+#[test]
 fn block_pcg_rejects_too_many_features() {
     let run = configure("ds-softmax", "synth:softmax?n=50&columns=3000", 2, &[("solver", "block-pcg")]);
     let error = crate::train(&Cluster::Threads(1), &run, &load(&run)).unwrap_err().to_string();
@@ -202,7 +232,8 @@ fn auto_keeps_dual_ascent_where_pcg_would_need_more_memory() {
         let shape = dunlin::Shape { rows, ..shape.clone() };
         let context =
             TrainingContext { lanes: 2, ..TrainingContext::single_lane(StrategyKind::Rotation, &shape) };
-        assert_eq!(ExtendedConfig::<Config>::default().build(&context).unwrap().0.uses_pcg, uses_pcg);
+        let settings = ExtendedConfig::<Config> { is_bias_auto: false, ..ExtendedConfig::default() };
+        assert_eq!(settings.build(&context).unwrap().0.uses_pcg, uses_pcg);
     }
 }
 
@@ -240,6 +271,7 @@ fn workers_and_resuming_do_not_change_the_model() {
     assert_independent_of_workers_and_resuming(("solver", "pcg"), 6, &[3, 4]);
     assert_independent_of_workers_and_resuming(("solver", "block-pcg"), 6, &[3, 4]);
     assert_independent_of_workers_and_resuming(("auto_rules", "3"), 6, &[2]);
+    assert_independent_of_workers_and_resuming(("standardise", "true"), 6, &[2, 6]);
     assert_independent_of_workers_and_resuming(("solver", "dual-pcg"), 8, &[1, 3, 4]);
     assert_independent_of_workers_and_resuming(("solver", "dual-pcg"), 32, &[2]);
 }
