@@ -47,3 +47,15 @@ fn unsupported_communication_options_are_rejected() {
     assert_rejected("--workers 2 --strategy rotation --transfer bf16", "rotation sends the rows themselves");
     assert_rejected("--strategy bsp --transfer bf16", "a single lane sends no updates");
 }
+
+#[test]
+fn compression_does_not_round_the_rows_that_initialization_copies() {
+    let dir = TestDir::new();
+    let rows = (0..200).map(|row| format!("{},{},{}\n", 200_000 + row * 7919 % 503, 90_000 + row, row % 2));
+    dir.write("prices.csv", format!("a,b,label\n{}", rows.collect::<String>()));
+    let [exact, compressed] = ["f32", "f16"].map(|format| {
+        let flags = format!("--workers 2 --strategy bsp --epochs 1 --json --compression {format}");
+        dir.run_line(&format!("train kmeans --train prices.csv {flags}")).assert_exit(0).json()
+    });
+    assert_eq!(exact["metrics"], compressed["metrics"]);
+}

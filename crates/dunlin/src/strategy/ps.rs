@@ -85,6 +85,8 @@ pub struct ParameterServer {
     /// The wire format of each table; `error_feedback` holds each hosted lane's quantization residuals.
     formats: Vec<Format>,
     error_feedback: Vec<ErrorFeedback>,
+    /// The number of initial clocks, whose updates are not quantized.
+    init_clocks: u64,
     /// In lockstep: the first clock not yet applied to the tables; `combined` holds the received sums as
     /// (clock, shard, lanes, update).
     applied_clocks: u64,
@@ -145,6 +147,7 @@ impl ParameterServer {
             hosted: lanes.hosted.clone(),
             formats: vec![Format::F32; geometry.len()],
             error_feedback: lanes.hosted.clone().map(|_| ErrorFeedback::default()).collect(),
+            init_clocks: 0,
             applied_clocks: clock,
             combined: Vec::new(),
             views: vec![vec![view; geometry.len()]; shards],
@@ -164,6 +167,11 @@ impl ParameterServer {
         let formats = specs().map(|spec| transfer.format_of(spec)).collect();
         let error_feedback = self.hosted.clone().map(|_| ErrorFeedback::new(transfer, specs())).collect();
         ParameterServer { formats, error_feedback, ..self }
+    }
+
+    /// Exempts initialization from quantization. It may copy data rows into tables, and no later update corrects these.
+    pub(crate) fn with_init_clocks(self, init_clocks: u64) -> ParameterServer {
+        ParameterServer { init_clocks, ..self }
     }
 
     /// Lets each of the `workers` workers send up to `bytes_per_second`, using spare bandwidth for early
@@ -249,10 +257,11 @@ impl ParameterServer {
     fn extract_updates(
         &mut self,
         params: &mut Params,
-        lane: usize,
+        (lane, clock): (usize, u64),
         after_extraction: AfterExtraction,
     ) -> Vec<Part> {
         let (shards, feedback) = (self.shard_ranks.len(), &mut self.error_feedback[lane - self.hosted.start]);
+        let feedback = if clock < self.init_clocks { &mut ErrorFeedback::default() } else { feedback };
         params.take_quantized_updates(
             &self.geometry,
             shards,
@@ -301,7 +310,7 @@ impl ParameterServer {
             return Ok(());
         }
         let deferred_rows = select_rows(params, &chosen);
-        let parts = self.extract_updates(params, lane, AfterExtraction::Keep);
+        let parts = self.extract_updates(params, (lane, clock), AfterExtraction::Keep);
         params
             .replicas
             .iter_mut()
@@ -514,7 +523,7 @@ impl Strategy for ParameterServer {
         let Some(sums) = clock_sums else { return self.send_within_budget(comm, params, lane, clock) };
         let shards = self.shard_ranks.len();
         if self.consistency != Consistency::LockStep {
-            let parts = self.extract_updates(params, lane, AfterExtraction::Keep);
+            let parts = self.extract_updates(params, (lane, clock), AfterExtraction::Keep);
             for (shard, part) in parts.into_iter().enumerate() {
                 self.send(comm, shard, (Node::leaf(lane), clock), Vec::new(), part.clone())?;
                 self.unconfirmed[shard].push(PendingUpdate { lane, clock, sequence: u32::MAX, part });
@@ -523,7 +532,7 @@ impl Strategy for ParameterServer {
         }
         let is_last_lane = self.updates[0].len() + 1 == self.hosted.len();
         let after_extraction = if is_last_lane { AfterExtraction::Leave } else { AfterExtraction::Restore };
-        let parts = self.extract_updates(params, lane, after_extraction);
+        let parts = self.extract_updates(params, (lane, clock), after_extraction);
         for (updates, part) in self.updates.iter_mut().zip(parts) {
             updates.push((Node::leaf(lane), part));
         }

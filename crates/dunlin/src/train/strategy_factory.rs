@@ -115,6 +115,7 @@ fn make_parameter_server(state: &mut TrainingState, clock: u64) -> Result<Parame
         clock,
     )
     .with_transfer(&run.transfer, &state.params)
+    .with_init_clocks(state.init_clocks)
     .with_budget(run.bandwidth, run.workers);
     for (lane, residuals) in std::mem::take(&mut state.restored.lane_tables) {
         for (table, bytes) in residuals {
