@@ -7,7 +7,7 @@ import scipy.sparse as sp
 from sklearn.datasets import load_breast_cancer, load_wine
 from sklearn.linear_model import LogisticRegression
 from sklearn.pipeline import make_pipeline
-from sklearn.preprocessing import OneHotEncoder, StandardScaler
+from sklearn.preprocessing import OneHotEncoder, StandardScaler, normalize
 from sklearn.svm import SVC, LinearSVC
 
 
@@ -114,6 +114,23 @@ def test_every_strategy_fits_an_intercept(model, strategy):
 def test_first_order_solvers_reject_unscaled_features(model, strategy, fix):
     with pytest.raises(ValueError, match=f"too large to converge.*{fix}"):
         dunlin.train(model, wide_table(), strategy=strategy, lanes=4, set={"c": 1})
+
+
+@pytest.mark.filterwarnings("error::RuntimeWarning", "ignore::dunlin.ConvergenceWarning")
+@pytest.mark.parametrize("strategy", ["ssp:2", "scheduled"])
+def test_a_strategy_that_cannot_standardize_warns(strategy):
+    X, y = load_breast_cancer(return_X_y=True)
+    X = X[:, X.max(axis=0) < 1]
+    with pytest.warns(RuntimeWarning, match="does not standardize"):
+        dunlin.train("logistic", (X, y), strategy=strategy, epochs=3)
+    dunlin.train("logistic", (X, y), strategy=strategy, epochs=3, set={"standardise": False})
+    dunlin.train("logistic", (StandardScaler().fit_transform(X), y), strategy=strategy, epochs=3)
+
+
+def test_normalized_text_with_a_small_vocabulary_is_not_standardized():
+    X = normalize(sp.random(300, 100, density=0.2, format="csr", random_state=0))
+    y = X[:, :3].toarray().argmax(axis=1)
+    assert_optimal(dunlin.train("softmax", (X, y)), log_objective(LogisticRegression(tol=1e-10).fit(X, y), X, y))
 
 
 @pytest.mark.parametrize("lanes", [2, 8])

@@ -52,7 +52,9 @@ pub use reserve::Reserve;
 use crate::kernel::Rows;
 use crate::linear::losses::CrossEntropy;
 use crate::linear::plbfgs::{self, Objective, Plbfgs};
-use crate::linear::selection::{MAX_CORRELATED_FEATURES, check_condition, is_normalized_text};
+use crate::linear::selection::{
+    MAX_CORRELATED_FEATURES, STANDARDIZE_ADVICE, check_condition, is_normalized_text,
+};
 use crate::linear::settings::{BaseConfig, ExtendedConfig, ExtraSolver};
 use crate::linear::{
     Bias, check, check_rows, inherited_weight, is_within_tolerance, mean_metric, quasi_newton, test_metrics,
@@ -300,7 +302,7 @@ impl Build<DsSoftmax> for ExtendedConfig<Config> {
         }
         let (rows, features, classes) = (shape.rows, shape.columns, shape.classes.len());
         let width = features + usize::from(config.bias);
-        let objective = self.objective("ds-softmax", plbfgs::Loss::Softmax, config.c, bias);
+        let objective = self.objective("ds-softmax", plbfgs::Loss::Softmax, config.c, bias, context.shape);
         let is_solver_auto = config.solver == Solver::Auto && !is_pcg_requested;
         let may_use_pcg =
             is_pcg_requested || (is_solver_auto && self.extra_solver.is_none() && context.lanes > 1);
@@ -314,7 +316,7 @@ impl Build<DsSoftmax> for ExtendedConfig<Config> {
             || (is_solver_auto && self.prefers_rotating_pcg(&objective, context));
         let is_auto_pcg = is_solver_auto && uses_pcg;
         let uses_correlations = self.extra_solver == Some(ExtraSolver::BlockPcg)
-            || (is_auto_pcg && self.prefers_block_pcg(context));
+            || (is_auto_pcg && self.prefers_block_pcg(&objective, context));
         let has_warm_start = self.extra_solver == Some(ExtraSolver::DualPcg)
             || (is_auto_pcg && self.prefers_warm_start(&objective, context));
         if uses_correlations && features > MAX_CORRELATED_FEATURES {
@@ -410,7 +412,7 @@ impl Algorithm for DsSoftmax {
             check_condition(
                 objective,
                 objective.c * mean_square,
-                (&run_description, "train `softmax` instead", "pcg"),
+                (&run_description, STANDARDIZE_ADVICE, "pcg"),
             )?;
         }
         self.standardization.get_or_init(|| standardization);

@@ -56,6 +56,7 @@ use crate::linear::log_loss::{Entropy, Losses};
 use crate::linear::losses::LogLoss;
 use crate::linear::plbfgs;
 use crate::linear::preconditioned::Preconditioned;
+use crate::linear::selection::unstandardized_warning;
 use crate::linear::settings::{BaseConfig, ExtendedConfig};
 use crate::linear::{
     add_accuracy_counts, check, check_rows, is_within_tolerance, listed_features, mean_per_row, quasi_newton,
@@ -94,6 +95,8 @@ pub struct Logistic {
     preconditioned: Option<Preconditioned>,
     /// For `solver=proximal`: the maximum age, in clocks, of the weights that a step is computed from.
     max_delay: u64,
+    /// See [`Algorithm::settings_warning`].
+    warning: Option<String>,
 }
 
 /// Index of the weight table, which has shape (features + bias, 1).
@@ -327,7 +330,8 @@ impl Build<Logistic> for ExtendedConfig<Config> {
                  instead"
             )));
         }
-        let mut objective = self.objective("logistic", plbfgs::Loss::Logistic, config.c, config.bias);
+        let mut objective =
+            self.objective("logistic", plbfgs::Loss::Logistic, config.c, config.bias, context.shape);
         objective.is_l1 = config.penalty == Penalty::L1;
         let preconditioned = self.select_preconditioned(objective, config.solver == Solver::Auto, context)?;
         let is_preconditioned = preconditioned.is_some();
@@ -351,6 +355,7 @@ impl Build<Logistic> for ExtendedConfig<Config> {
             features: shape.columns,
             isa: isa::level(),
             max_delay: max_delay(context.staleness),
+            warning: unstandardized_warning(&objective, context).filter(|_| config.solver == Solver::Auto),
         };
         let plan = model.plan(context);
         Ok((model, plan))
@@ -410,6 +415,10 @@ impl Algorithm for Logistic {
                 newton::evaluate(self, unit, scores, params, sums)
             }
         }
+    }
+
+    fn settings_warning(&self, _: &Params) -> Option<String> {
+        self.warning.clone()
     }
 
     fn needs_full_pass(&self, _: &Params) -> bool {

@@ -269,7 +269,8 @@ impl Build<Softmax> for ExtendedConfig<Config> {
         let (features, classes) = (shape.columns, shape.classes.len());
         let rows = features + usize::from(config.bias.is_enabled());
         let is_ill_conditioned = config.c * shape.mean_weight() * shape.mean_square > MAX_DUAL_CONDITION;
-        let objective = self.objective("softmax", plbfgs::Loss::Softmax, config.c, config.bias);
+        let objective =
+            self.objective("softmax", plbfgs::Loss::Softmax, config.c, config.bias, context.shape);
         let preconditioned = self.select_preconditioned(objective, config.solver == Solver::Auto, context)?;
         let is_preconditioned = preconditioned.is_some();
         let solver = match config.solver {

@@ -216,7 +216,7 @@ impl Build<Svm> for ExtendedConfig<Config> {
         let (features, labels) = (shape.columns, shape.classes.clone());
         let is_smooth = config.loss == Loss::SquaredHinge;
         let loss = if is_smooth { plbfgs::Loss::SquaredHinge } else { plbfgs::Loss::Hinge };
-        let objective = self.objective("svm", loss, config.c, config.bias);
+        let objective = self.objective("svm", loss, config.c, config.bias, context.shape);
         let preconditioned = self.select_preconditioned(objective, config.solver == Solver::Auto, context)?;
         let is_preconditioned = preconditioned.is_some();
         let mut model = Svm {

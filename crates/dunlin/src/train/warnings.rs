@@ -91,7 +91,7 @@ pub(super) fn convergence_warning(run: &Run, default_epochs: usize, outcome: &Ou
     let fix = match run.strategy.is_stale() {
         true => "stale reads need a slow first-order solver, so use --strategy allreduce",
         false if run.rotates() && run.settings["solver"] != "pcg" => {
-            "increase --epochs, train softmax, or use --set solver=pcg if auto has not chosen it"
+            "increase --epochs, train softmax, or try --set solver=pcg, or solver=block-pcg for dense features"
         }
         false => "standardize the features, strengthen the penalty or increase --epochs",
     };

@@ -4,7 +4,7 @@
 //! (`pcg`).
 
 use super::pcg::Pcg;
-use super::plbfgs::{Loss, Objective, Plbfgs};
+use super::plbfgs::{Loss, MAX_SPARSE_NUMERIC_FEATURES, Objective, Plbfgs};
 use super::preconditioned::Preconditioned;
 use super::settings::{ExtendedConfig, ExtraSolver, Standardize};
 use super::{Bias, quasi_newton};
@@ -21,6 +21,8 @@ const MAX_MULTICLASS_WEIGHTS: usize = 1 << 23;
 const MAX_FIRST_ORDER_CONDITION: f64 = 1e4;
 /// Sparse rows with more nonzeros than this are assumed to be images rather than tabular data.
 const MAX_TABULAR_NONZEROS: usize = 128;
+/// Sparse rows of unit norm with fewer nonzeros than this may be one indicator and some very small numbers.
+const MIN_WORDS_PER_ROW: usize = 8;
 
 /// The minimum number of features for the sharded solver `pcg`. With fewer, the vectors of `plbfgs` are cheap
 /// to replicate, and its dense block covers more of the features.
@@ -42,8 +44,13 @@ const MAX_WARM_START_DUALS: usize = 1 << 29;
 pub(crate) const MAX_CORRELATED_FEATURES: usize = 2048;
 /// Up to this value of classes × features², the blocks of `block-pcg` take 1 MB, and cost little for any number of rows.
 const MAX_SMALL_BLOCK_ENTRIES: usize = 1 << 18;
+/// The same limit for features that may be scaled. That often weakens the penalty, so that `pcg` would not converge.
+const MAX_SCALED_BLOCK_ENTRIES: usize = 1 << 23;
 /// With fewer rows per lane and feature, sending those blocks at 1 Gbit/s takes much longer than a pass over the rows.
 const MIN_LANE_ROWS_PER_FEATURE: usize = 64;
+
+/// What to do if the features are too large for `ds-softmax` on several lanes.
+pub(crate) const STANDARDIZE_ADVICE: &str = "add --set standardise=true, train `softmax` instead";
 
 /// Returns the mean of C ‖x‖² over the rows, which estimates the condition number of the problem.
 fn condition_estimate(c: f64, shape: &Shape) -> f64 {
@@ -55,11 +62,54 @@ pub(crate) fn is_normalized_text(shape: &Shape) -> bool {
     shape.mean_square <= 1.001 && 8 * (shape.entries / shape.rows.max(1)) < shape.columns
 }
 
+/// Returns whether the rows are like TF-IDF vectors, but have so few features that their statistics would suggest a table.
+fn has_small_vocabulary(shape: &Shape) -> bool {
+    let nonzeros_per_row = shape.entries / shape.rows.max(1);
+    shape.columns <= MAX_SPARSE_NUMERIC_FEATURES
+        && (MIN_WORDS_PER_ROW..shape.columns / 2).contains(&nonzeros_per_row)
+        && (0.9..=1.001).contains(&shape.mean_square) // Some rows may be empty.
+}
+
+/// Returns whether `auto` may standardize the data on a single lane. Only the statistics of the features can confirm it.
+fn may_be_unscaled_table(objective: &Objective, shape: &Shape) -> bool {
+    // Indicators and features that are already standardized have a mean square of 1.
+    let has_unit_values = (shape.mean_square - shape.entries as f64 / shape.rows.max(1) as f64).abs() < 1e-4;
+    let single_lane = TrainingContext::single_lane(StrategyKind::AllReduce, shape);
+    !has_unit_values
+        && !has_better_solver(&Objective { standardize: Standardize::Auto, ..*objective }, &single_lane)
+}
+
+/// Returns a warning if the default strategy may standardize the features, but that of this run cannot.
+pub(crate) fn unstandardized_warning(objective: &Objective, context: &TrainingContext) -> Option<String> {
+    let is_affected = objective.standardize == Standardize::Auto
+        && !matches!(context.strategy, StrategyKind::AllReduce | StrategyKind::Bsp)
+        && !is_normalized_text(context.shape)
+        && may_be_unscaled_table(objective, context.shape);
+    is_affected.then(|| {
+        format!(
+            "--strategy {} does not standardize the features, so the model may be much worse if their scales differ from 1; \
+             use --strategy allreduce, or confirm with --set standardise=false",
+            context.strategy.name()
+        )
+    })
+}
+
 impl<C> ExtendedConfig<C> {
     /// Returns the objective with an L2 penalty. An explicit `c` or `bias` turns automatic standardization
     /// off.
-    pub(crate) fn objective(&self, model: &'static str, loss: Loss, c: f64, bias: Bias) -> Objective {
-        Objective { model, loss, c, is_l1: false, bias, standardize: self.effective_standardize(bias) }
+    pub(crate) fn objective(
+        &self,
+        model: &'static str,
+        loss: Loss,
+        c: f64,
+        bias: Bias,
+        shape: &Shape,
+    ) -> Objective {
+        let standardize = match self.effective_standardize(bias) {
+            Standardize::Auto if self.rules_version >= 7 && has_small_vocabulary(shape) => Standardize::Never,
+            choice => choice,
+        };
+        Objective { model, loss, c, is_l1: false, bias, standardize }
     }
 
     fn effective_standardize(&self, bias: Bias) -> Standardize {
@@ -145,13 +195,15 @@ impl<C> ExtendedConfig<C> {
         objective: &Objective,
         context: &TrainingContext,
     ) -> bool {
-        let single_lane = TrainingContext::single_lane(context.strategy, context.shape);
-        let may_be_tabular = self.rules_version >= 7
-            && !has_better_solver(&Objective { standardize: Standardize::Auto, ..*objective }, &single_lane);
+        let may_be_tabular = self.rules_version >= 7 && may_be_unscaled_table(objective, context.shape);
         match objective.standardize {
             Standardize::Always => true,
             Standardize::Auto => may_be_tabular,
-            Standardize::Never => may_be_tabular && objective.bias == Bias::Auto,
+            Standardize::Never => {
+                may_be_tabular
+                    && objective.bias == Bias::Auto
+                    && (self.extra_solver.is_some() || self.prefers_rotating_pcg(objective, context))
+            }
         }
     }
 
@@ -167,14 +219,16 @@ impl<C> ExtendedConfig<C> {
 
     /// Returns whether `auto` uses the preconditioner of `block-pcg`. It does so for dense rows, if there are
     /// enough of them to outweigh the arithmetic, the memory and the traffic of its blocks.
-    pub(crate) fn prefers_block_pcg(&self, context: &TrainingContext) -> bool {
+    pub(crate) fn prefers_block_pcg(&self, objective: &Objective, context: &TrainingContext) -> bool {
+        let may_scale = objective.standardize != Standardize::Never
+            && self.may_standardize_rotating_pcg(objective, context);
+        let max_entries = if may_scale { MAX_SCALED_BLOCK_ENTRIES } else { MAX_SMALL_BLOCK_ENTRIES };
         let (&Shape { rows, columns, entries, .. }, classes) = (context.shape, context.shape.classes.len());
         let min_rows_per_feature = (2 * columns).max(classes).max(MIN_LANE_ROWS_PER_FEATURE * context.lanes);
         self.rules_version >= 6
             && columns <= MAX_CORRELATED_FEATURES
             && 4 * entries >= rows * columns
-            && (classes * columns * columns <= MAX_SMALL_BLOCK_ENTRIES
-                || rows >= min_rows_per_feature * columns)
+            && (classes * columns * columns <= max_entries || rows >= min_rows_per_feature * columns)
     }
 
     /// Returns `plbfgs` if it is requested or is the best choice, and `None` to let the model choose among
@@ -200,14 +254,19 @@ impl<C> ExtendedConfig<C> {
         }
         let (run_description, fix, fallback) = match context.strategy {
             StrategyKind::Rotation if context.lanes > 1 => {
-                let solver = if self.prefers_block_pcg(context) { "block-pcg" } else { "pcg" };
-                (format!("on {} lanes", context.lanes), "train `softmax` instead, or use --lanes 1", solver)
+                let solver = if self.prefers_block_pcg(&objective, context) { "block-pcg" } else { "pcg" };
+                let fix = if is_required {
+                    "train `softmax` instead, or use --lanes 1"
+                } else {
+                    STANDARDIZE_ADVICE
+                };
+                (format!("on {} lanes", context.lanes), fix, solver)
             }
             StrategyKind::AllReduce | StrategyKind::Bsp | StrategyKind::Rotation => {
                 let is_chosen = is_required || !has_better_solver(&objective, context);
                 return Ok(is_chosen.then(|| Plbfgs::new(objective, context.shape)));
             }
-            // Coordinate descent does not depend on the units of the features.
+            // Coordinate descent converges whatever the units of the features are.
             StrategyKind::Scheduled if !is_required => return Ok(None),
             other => (format!("under --strategy {}", other.name()), "use --strategy allreduce", "proximal"),
         };
@@ -233,7 +292,7 @@ pub(crate) fn check_condition(
     if condition_estimate > MAX_FIRST_ORDER_CONDITION {
         return Err(Error::Usage(format!(
             "{}: the features are too large to converge {run_description}: c times the mean squared row norm is \
-             {condition_estimate:.1e}, and the limit is {MAX_FIRST_ORDER_CONDITION}; {fix}, or standardize the features \
+             {condition_estimate:.1e}, and the limit is {MAX_FIRST_ORDER_CONDITION}; {fix}, or scale the features down \
              (solver={fallback} skips this check)",
             objective.model
         )));

@@ -15,6 +15,9 @@ use dunlin::algorithm::Survey;
 use dunlin::data::{Contents, SparseRows};
 use dunlin::{Block, Error, Params, Result, Unit};
 
+/// A lower limit that keeps the weights of vanishing features finite in single precision.
+const MIN_SCALE: f64 = 1e-34;
+
 /// The map from each feature x to (x − offset) / scale.
 #[derive(Clone, Debug, Default)]
 pub(in crate::ds_softmax) struct Standardization {
@@ -74,8 +77,7 @@ impl Standardization {
                 objective.bias == Bias::Auto && non_binary > 0.0 && mean * mean > statistics.variance;
             let squared_scale = statistics.squared_scale(is_scaled);
             result.offsets.push(if is_centered { mean as f32 } else { 0.0 });
-            // The lower limit keeps the weights of vanishing features finite.
-            result.inverse_scales.push(squared_scale.max(f32::MIN_POSITIVE.into()).sqrt().recip() as f32);
+            result.inverse_scales.push(squared_scale.sqrt().max(MIN_SCALE).recip() as f32);
             result.changed.extend((is_centered || squared_scale != 1.0).then_some(feature));
             mean_square += statistics.variance + if is_centered { 0.0 } else { mean * mean };
         }

@@ -10,7 +10,7 @@ use dunlin_math::loops::ln;
 
 /// Data with more numeric features than this, mostly zero, is assumed to be text or images, whose features
 /// share one unit.
-const MAX_SPARSE_NUMERIC_FEATURES: usize = 256;
+pub(crate) const MAX_SPARSE_NUMERIC_FEATURES: usize = 256;
 /// A variance below this fraction of the mean square is rounding error.
 const MIN_RELATIVE_VARIANCE: f64 = 1e-13;
 
