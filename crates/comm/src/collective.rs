@@ -9,7 +9,6 @@
 //! The *members* are the ranks that take part in collectives. By default, all ranks are members.
 
 use crate::{Buffer, Channel, Comm, Locality, Message, Result};
-pub(crate) use chunked::BufferPool;
 use chunked::Encoding;
 use std::sync::Arc;
 use tree::{fold, fold_reversed};

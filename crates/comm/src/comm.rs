@@ -6,14 +6,14 @@
 
 mod timeouts;
 
-use crate::collective::BufferPool;
 use crate::link::{Link, Locality};
 use crate::message::{Channel, Message, Outbox, Service};
 use crate::progress::WARN_AFTER;
 use crate::wire::{Frame, Kind};
-use crate::{Error, RankFailure, Result, Time};
+use crate::{Buffer, Error, RankFailure, Result, Time};
 use dunlin_os::sync::lock;
 use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
 use std::time::Duration;
 pub use timeouts::{DEFAULT_STALL_TIMEOUT, Waits, Warn};
 
@@ -34,7 +34,7 @@ pub struct Comm {
     /// The index of this rank in `members`.
     member_index: usize,
     /// The buffers of the latest large all-reduce. New ones would cause page faults.
-    pub(crate) chunk_buffers: BufferPool,
+    pub(crate) chunk_buffers: Vec<Arc<Buffer>>,
     /// Timeout and warning settings.
     pub waits: Waits,
     /// How long a wait lasts before it triggers a warning.
@@ -68,7 +68,7 @@ impl Comm {
             counters: Counters::default(),
             members: (0..size).collect(),
             member_index: rank,
-            chunk_buffers: BufferPool::default(),
+            chunk_buffers: Vec::new(),
             waits: Waits::default(),
             warn_after: WARN_AFTER,
             _listener: None,

@@ -51,8 +51,7 @@ impl Encoding {
 }
 
 /// Buffers that are reused once the link has released them.
-#[derive(Default)]
-pub(crate) struct BufferPool(Vec<Arc<Buffer>>);
+struct BufferPool(Vec<Arc<Buffer>>);
 
 impl BufferPool {
     /// Returns a buffer of `length` bytes with unspecified contents.
@@ -167,7 +166,7 @@ impl Comm {
             start..(start + chunk_length).min(end)
         };
         let peers = self.other_members();
-        let mut pool = std::mem::take(&mut self.chunk_buffers);
+        let mut pool = BufferPool(std::mem::take(&mut self.chunk_buffers));
         for round in 0..rounds + 2 * PIPELINE_DEPTH {
             for (peer_index, to) in peers.iter().filter(|_| round < rounds) {
                 let range = chunk(*peer_index, round);
@@ -209,7 +208,7 @@ impl Comm {
             }
         }
         pool.0.truncate(MAX_IDLE_BUFFERS);
-        self.chunk_buffers = pool;
+        self.chunk_buffers = pool.0;
         Ok(())
     }
 }
