@@ -48,7 +48,8 @@ class LossPolicy:
         """Yields the policies to check against an unsplit batch, in order of preference. The guess may be slow."""
         yield self
         yield fallback
-        yield replace(self, normalize=True, chunked=self.chunked | guess_chunked())
+        if (guessed := replace(self, normalize=True, chunked=self.chunked | guess_chunked())) != self:
+            yield guessed
 
     def has_same_effect(self, other: "LossPolicy") -> bool:
         """Returns whether both policies give the same result for all steps that both accept."""
