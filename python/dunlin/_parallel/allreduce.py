@@ -225,12 +225,14 @@ class AllReduce(Strategy):
     def _adopt_gradients(self, slots: list[Slot]) -> list[Slot]:
         """Treat gradients that no hook has seen as the result of the latest backward pass, and return their slots."""
         adopted = {slot: slot.parameter.grad for slot in slots if slot.parameter.grad is not None}
-        for slot in adopted:
+        weighted = {}
+        for slot, gradient in adopted.items():
             slot.uneven_parts = []
-        # Scale all gradients before writing any, because several parameters may have the same.
-        weighted = {slot: self.scale_gradient(slot, gradient.detach().clone()) for slot, gradient in adopted.items()}
-        for slot, values in weighted.items():
-            _record_local(slot, _overwrite_gradient(slot, values))
+            if self.sampler.is_uneven or not _is_writable(slot, gradient):
+                weighted[slot] = self.scale_gradient(slot, gradient.detach().clone())
+        # Write only after all gradients are scaled, because several parameters may have the same.
+        for slot, gradient in adopted.items():
+            _record_local(slot, _overwrite_gradient(slot, weighted[slot]) if slot in weighted else gradient)
         return list(adopted)
 
     def _average_remaining(self, optimizer: Optimizer) -> None:

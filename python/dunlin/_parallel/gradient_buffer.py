@@ -24,18 +24,14 @@ class GradientBuffer:
     """The buffer of one parameter. It has at least single precision, and is allocated on first use."""
 
     def __init__(self) -> None:
-        self._tensor = torch.empty(0, device="cpu")
-        self._layout: tuple[torch.Size, torch.dtype] | None = None
+        self._tensor = torch.empty(0, dtype=torch.float32, device="cpu")
         #: A flat view of the buffer.
-        self.values: NDArray[Any] = np.empty(0)
+        self.values: NDArray[Any] = np.empty(0, np.float32)
 
     def load(self, parameter: Tensor, *, contributes: bool = True, copies: bool = True) -> Segment:
         """Prepare the reduction of a parameter's gradient. Unless this `copies` it, it must not change meanwhile."""
-        if self._layout != (parameter.shape, parameter.dtype):
-            self._layout, dtype = (
-                (parameter.shape, parameter.dtype),
-                torch.promote_types(parameter.dtype, torch.float32),
-            )
+        dtype = torch.promote_types(parameter.dtype, torch.float32)
+        if (self._tensor.shape, self._tensor.dtype) != (parameter.shape, dtype):
             with torch.inference_mode(False):  # Later rounds write to the buffer too.
                 self._replace(torch.empty(parameter.shape, dtype=dtype, device="cpu"))
         gradient = parameter.grad
@@ -74,9 +70,5 @@ class GradientBuffer:
         if gradient.requires_grad or gradient.is_inference() or gradient.is_conj() or gradient.is_neg():
             return False
         own = self._tensor
-        return (gradient.is_cpu, gradient.dtype, gradient.shape, gradient.stride()) == (
-            True,
-            own.dtype,
-            own.shape,
-            own.stride(),
-        )
+        has_same_layout = gradient.shape == own.shape and gradient.stride() == own.stride()
+        return bool(gradient.is_cpu and gradient.dtype == own.dtype and has_same_layout)
