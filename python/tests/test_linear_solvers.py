@@ -109,11 +109,12 @@ def test_every_strategy_fits_an_intercept(model, strategy):
 
 
 @pytest.mark.parametrize(
-    ("model", "strategy", "fix"), [("logistic", "ssp:2", "allreduce"), ("ds-softmax", "rotation", "`softmax`")]
+    ("model", "strategy", "c", "fix"),
+    [("logistic", "ssp:2", "auto", "allreduce"), ("ds-softmax", "rotation", 1, "`softmax`")],
 )
-def test_first_order_solvers_reject_unscaled_features(model, strategy, fix):
+def test_first_order_solvers_reject_unscaled_features(model, strategy, c, fix):
     with pytest.raises(ValueError, match=f"too large to converge.*{fix}"):
-        dunlin.train(model, wide_table(), strategy=strategy, lanes=4, set={"c": 1})
+        dunlin.train(model, wide_table(), strategy=strategy, lanes=4, set={"c": c})
 
 
 @pytest.mark.filterwarnings("error::RuntimeWarning", "ignore::dunlin.ConvergenceWarning")
