@@ -134,7 +134,9 @@ def test_column_mapping_is_named(tmp_path, expires):
     if expires:
         expire_commits(tmp_path)
     assert "with column mapping" in run("data", tmp_path).stderr
-    label = pq.read_schema(next(tmp_path.glob("??/*.parquet"))).names[1]
+    file = next(tmp_path.glob("??/*.parquet"))
+    label = pq.read_schema(file).names[1]
+    assert "with column mapping" in run("data", file.parent, label=label).stderr
     result = run("train", "logistic", "--train", tmp_path / "**/*.parquet", label=label)
     assert "with column mapping, whose files" in result.stderr
 

@@ -55,6 +55,9 @@ pub(crate) fn check(source: &str, files: &[impl AsRef<str>]) -> Result<Option<St
             None => others.extend(std::path::absolute(name)),
         }
     }
+    let parquet_files = in_directories.iter().filter(|path| path.extension() == Some("parquet".as_ref()));
+    let roots: BTreeSet<&Path> = parquet_files.filter_map(|path| path.parent().map(table_root)).collect();
+    roots.into_iter().filter(|root| !root.join(DELTA_LOG).is_dir()).try_for_each(reject_subdirectory)?;
     check_tables(&in_directories, &directories.into_values().collect())?;
     let problem =
         check_tables(&others, &BTreeSet::new()).err().map(|error| error.to_string()).or_else(|| {
