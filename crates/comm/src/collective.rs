@@ -143,8 +143,13 @@ impl Comm {
             let encoding = Encoding::for_locality(self.locality());
             return self.reduce_chunked(&[(leaf, None)], array, leaves, op, encoding);
         }
-        let mut input = Buffer::zeroed(length * size_of::<T>());
-        array.read(0, input.slice_mut(0, length).unwrap_or_default());
+        let mut input = Buffer::new();
+        if let Some(values) = array.input(&(0..length)) {
+            input.extend(values);
+        } else {
+            input.resize(length * size_of::<T>());
+            array.read(0, input.slice_mut(0, length).unwrap_or_default());
+        }
         let result = self.all_reduce_tree::<T>(vec![(leaf, input)], leaves, length, op)?;
         array.write(0, result.slice(0, length).unwrap_or_default());
         Ok(())

@@ -35,7 +35,7 @@ impl DataParallel {
         })
     }
 
-    /// Sums `values` over all ranks. Returns false, and leaves `values` unspecified, if the transaction was
+    /// Reduces `array` over all ranks. Returns false, and leaves its output unspecified, if the transaction was
     /// interrupted.
     ///
     /// # Blocking
@@ -43,19 +43,11 @@ impl DataParallel {
     ///
     /// # Errors
     /// Returns the errors of [`DataParallel::try_all_gather`].
-    pub fn try_sum<T: Number>(&mut self, values: &mut [T]) -> Result<bool> {
-        Ok(self.attempt(|group| Ok(group.comm()?.all_reduce(values, Op::Sum)?))?.is_some())
-    }
-
-    /// Works like [`DataParallel::try_sum`], but for any `op` and on several slices.
-    ///
-    /// # Errors
-    /// Returns the errors of [`DataParallel::try_all_gather`].
     pub fn try_reduce<T: Number>(&mut self, array: SegmentedArray<T>, op: Op) -> Result<bool> {
         Ok(self.attempt(|group| Ok(group.comm()?.all_reduce_segments(array, op)?))?.is_some())
     }
 
-    /// Sums like [`DataParallel::try_sum`], but in the transfer format. `residuals` carries the quantization
+    /// Sums like [`DataParallel::try_reduce`], but in the transfer format. `residuals` carries the quantization
     /// error from one call to the next.
     ///
     /// # Errors

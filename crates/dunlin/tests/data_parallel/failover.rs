@@ -2,6 +2,7 @@
 
 use dunlin::Result;
 use dunlin::codec::quantization::Format;
+use dunlin::comm::collective::{Op, SegmentedArray};
 use dunlin::comm::session::{Election, Leader};
 use dunlin::comm::time::sleep;
 use dunlin::comm::{self, Hosts};
@@ -157,7 +158,7 @@ fn train(member: DataParallel, mut script: impl FnMut(&History) -> Action) -> Re
         }
         let [contributors, admits] = loop {
             let mut sums = [1 << member.id(), u64::from(member.has_pending_join())];
-            member.try_sum(&mut sums)?;
+            member.try_reduce(SegmentedArray::new([(None, &mut sums[..])]).unwrap(), Op::Sum)?;
             if member.commit()? {
                 break sums;
             }
