@@ -505,9 +505,10 @@ impl Algorithm for DsSoftmax {
             let weights = params.table::<f32>(WEIGHTS);
             let squared_norm = |values: &[f32]| crate::softmax::lbfgs::dot_f64(self.isa, values, values);
             let weight_norm_squared = match self.active_standardization() {
-                Some(standardization) => {
-                    weights.range().map(|class| standardization.squared_norm(weights.row(class))).sum()
-                }
+                Some(standardization) => weights
+                    .range()
+                    .map(|class| squared_norm(&standardization.standardized_weights(weights.row(class))))
+                    .sum(),
                 None if self.bias == Bias::Free => {
                     weights.range().map(|class| squared_norm(&weights.row(class)[..self.features])).sum()
                 }

@@ -149,11 +149,11 @@ impl Standardization {
         self.changed.iter().for_each(|feature| weights[*feature] /= self.inverse_scales[*feature]);
     }
 
-    /// Returns the squared norm that the `weights` of a class have after standardization.
-    pub(in crate::ds_softmax) fn squared_norm(&self, weights: &[f32]) -> f64 {
+    /// Returns the `weights` of a class in the units of the standardized features.
+    pub(in crate::ds_softmax) fn standardized_weights(&self, weights: &[f32]) -> Vec<f32> {
         let mut standardized = weights.to_vec();
         self.standardize_weights(&mut standardized, 0.0);
-        standardized.into_iter().map(|weight| f64::from(weight).powi(2)).sum()
+        standardized
     }
 
     /// Reverses [`Standardization::standardize_weights`], and returns the rounding error of the intercept.
