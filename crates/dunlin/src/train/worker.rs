@@ -158,6 +158,12 @@ impl<'a> Worker<'a> {
             return self.finish(reason);
         }
         self.sampling.announce(&mut self.state);
+        if self.state.comm.rank() == 0
+            && !is_resumed
+            && let Some(text) = self.state.algorithm.settings_warning(&self.state.params)
+        {
+            self.state.observer.event(&Event::Warning { text });
+        }
         if resumes_from_disk
             && self.early_stopping.lacks_evaluation(self.state.position)
             && let Some(reason) =
@@ -546,9 +552,6 @@ impl<'a> Worker<'a> {
                 convergence_warning(self.state.run, self.state.algorithm.model().epochs, &outcome)
             {
                 self.state.observer.event(&event);
-            }
-            if let Some(text) = self.state.algorithm.settings_warning(&self.state.params) {
-                self.state.observer.event(&Event::Warning { text });
             }
             self.state.observer.event(&Event::Ended { reason, outcome: Box::new(outcome.clone()) });
         }
