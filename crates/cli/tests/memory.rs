@@ -49,13 +49,26 @@ fn on_disk_data_gives_identical_results() {
 }
 
 #[test]
+fn a_solver_that_needs_whole_lanes_keeps_its_blocks() {
+    let (dir, padding) = (TestDir::new(), "0".repeat(200));
+    dir.write("rows.csv", format!("1.{padding},2.5\n2.{padding},4.5\n").repeat(10_000));
+    dir.run_line("train lasso --train rows.csv --set solver=workingset --memory 40MB").assert_exit(0);
+}
+
+#[test]
 fn blocks_are_chosen_to_fit_the_budget() {
     let dir = TestDir::new();
     let features: String = (1..=200).map(|column| format!(" {column}:1")).collect();
     dir.write("rows.svm", format!("0{features}\n1{features} 201:1\n").repeat(5000));
     let train = "train logistic --train rows.svm --set solver=pcg --epochs 1 --memory 32MB";
-    dir.run_line(&format!("{train} --blocks 1")).assert_exit(2).assert_error(&["the worker needs about"]);
-    dir.run_line(train).assert_exit(0);
+    let rejected = dir.run_line(&format!("{train} --blocks 1"));
+    rejected.assert_exit(2).assert_error(&["the worker needs about", "more --blocks, such as 32"]);
+    dir.run_line(&format!("{train} --blocks 32")).assert_exit(0);
+    dir.run_line(&train.replace("32MB", "48MB")).assert_exit(0);
+
+    let train = format!("{train} --out run --checkpoint-epochs 1 --resume");
+    dir.run_line(&train).assert_exit(0);
+    dir.run_line(&train.replace("1 --memory 32MB", "2 --memory 1GB")).assert_exit(0);
 }
 
 fn assert_within_budget(dir: &TestDir, line: &str, megabytes: f64) {

@@ -286,8 +286,10 @@ pub trait Settings: Serialize + DeserializeOwned + Default + Clone + Send + Sync
     }
 
     /// Adapts the settings to a run with several blocks per lane, for example by resolving `auto` to a solver that
-    /// supports them.
-    fn prepare_for_many_blocks(&mut self, _strategy: StrategyKind) {}
+    /// supports them. Returns false if the settings need a single block per lane.
+    fn prepare_for_many_blocks(&mut self, _strategy: StrategyKind) -> bool {
+        true
+    }
 }
 
 /// Settings that construct algorithm `A`; see [`crate::model::model_with`].
@@ -462,7 +464,7 @@ pub trait Algorithm: Sized + Send + Sync + 'static {
         None
     }
 
-    /// Returns a warning if the settings do not suit the data. Called on rank 0 after training.
+    /// Returns a warning if the settings do not suit the data. Called on rank 0 after initialization.
     fn settings_warning(&self, _params: &Params) -> Option<String> {
         None
     }

@@ -74,7 +74,7 @@ pub struct Model {
     /// Calls [`Settings::prepare_warm_start`], and returns the adapted settings too.
     prepare_warm_start: fn(&Value) -> Result<(Value, WarmStartRules)>,
     /// Calls [`Settings::prepare_for_many_blocks`], and returns the adapted settings.
-    prepare_for_many_blocks: fn(&Value, StrategyKind) -> Result<Value>,
+    prepare_for_many_blocks: fn(&Value, StrategyKind) -> Result<Option<Value>>,
     create: Create,
 }
 
@@ -126,8 +126,9 @@ const fn entry<A: Algorithm, S: Settings>(create: Create) -> Model {
         },
         prepare_for_many_blocks: |settings, strategy| {
             let mut config = config::<A, S>(settings)?;
-            config.prepare_for_many_blocks(strategy);
-            Ok(serde_json::to_value(config).unwrap_or_default())
+            Ok(config
+                .prepare_for_many_blocks(strategy)
+                .then(|| serde_json::to_value(config).unwrap_or_default()))
         },
         create,
     }
@@ -214,16 +215,20 @@ impl Model {
         (self.gains_from_workers)(settings, shape)
     }
 
-    /// Adapts the settings of `run` to its number of blocks; see [`Settings::prepare_for_many_blocks`].
+    /// Adapts the settings of `run` to its number of blocks, and returns whether they support it; see
+    /// [`Settings::prepare_for_many_blocks`].
     ///
     /// # Errors
     /// Returns [`Error::Usage`] if the settings are invalid.
-    pub fn adapt_to_blocks(&self, run: &mut Run) -> Result<()> {
+    pub fn adapt_to_blocks(&self, run: &mut Run) -> Result<bool> {
         // A warm start has already chosen its solver.
         if run.read.blocks > run.lanes && run.settings.get(PARENT_KEY).is_none() {
-            run.settings = (self.prepare_for_many_blocks)(&run.settings, run.strategy.kind())?;
+            let Some(settings) = (self.prepare_for_many_blocks)(&run.settings, run.strategy.kind())? else {
+                return Ok(false);
+            };
+            run.settings = settings;
         }
-        Ok(())
+        Ok(true)
     }
 
     /// Returns the default maximum number of epochs for a run with these `settings`, which may name a parent.

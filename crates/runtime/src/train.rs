@@ -324,7 +324,12 @@ impl TrainJob {
                 &run,
                 (source.shape(), source.compact_names()),
                 source.largest_block().unwrap_or(0),
-            )?;
+            );
+            // Rank 0 reports first. It also holds the names, so only its advice is sufficient.
+            if comm.rank() > 0 || estimate.is_ok() {
+                comm.barrier()?;
+            }
+            let estimate = estimate?;
             if comm.rank() == 0 && !self.quiet {
                 log_line(&format!("dunlin: estimated memory per worker: {}", estimate.describe()));
             }

@@ -57,11 +57,12 @@ impl TrainFlags {
         let lanes = lanes_for(&strategy, workers, flags.lanes)?;
         let seed = flags.seed.unwrap_or(1);
         let memory = flags.memory.as_deref().map(|text| parse_bytes("--memory", text)).transpose()?;
-        let blocks = model.default_blocks(lanes, &strategy);
+        let default_blocks = model.default_blocks(lanes, &strategy);
         // All hosts must choose the same number, but they may hold different local files.
         let sees_all_input = !backend.is_multi_host() || train.lines().all(dunlin::util::location::is_remote);
         let input_bytes = || if sees_all_input { estimate_input_bytes(&train) } else { 0 };
-        let blocks = memory.map_or(blocks, |budget| blocks_within(budget, input_bytes(), lanes, blocks));
+        let blocks = memory
+            .map_or(default_blocks, |budget| blocks_within(budget, input_bytes(), lanes, default_blocks));
         let inherited = parent.as_ref().map(ParentCard::read_options).unwrap_or_default();
         let read = flags.read_options(model, &settings, ReadOptions { blocks, ..inherited })?;
         let epochs = model.default_epochs(&settings);
@@ -98,7 +99,9 @@ impl TrainFlags {
             rehost: parse_auto_or_off("--rehost", flags.rehost.as_deref())?,
             memory,
         };
-        model.adapt_to_blocks(&mut run)?;
+        if !model.adapt_to_blocks(&mut run)? && flags.blocks.is_none() {
+            run.read.blocks = default_blocks; // The estimate is cautious, so they may still fit.
+        }
         run.check_strategy().and_then(|()| model.check_transfer(&run))?;
         run.check_validation()?;
         let (isa, exports) = (flags.isa.clone(), parse_auto_or_off("--exports", flags.exports.as_deref())?);

@@ -12,15 +12,15 @@ use parquet::arrow::ProjectionMask;
 use parquet::arrow::arrow_reader::{
     ArrowReaderMetadata, ArrowReaderOptions, ParquetRecordBatchReaderBuilder,
 };
-use parquet::basic::Encoding;
+use parquet::basic::{Encoding, Type};
 use parquet::file::metadata::{
     ColumnChunkMetaData, ParquetMetaDataOptions, ParquetMetaDataReader, ParquetStatisticsPolicy,
 };
 use std::ops::Range;
 use std::sync::Arc;
 
-/// The approximate number of values in a batch, which keeps it in the CPU cache.
-const BATCH_VALUES: u64 = 1 << 16;
+/// The approximate size of a batch, which keeps it in the CPU cache.
+const BATCH_BYTES: u64 = 512 << 10;
 const MAX_BATCH_ROWS: u64 = 8192;
 const MIN_BATCH_ROWS: u64 = 64;
 /// The memory for a column's description and its part of the smallest batch, in all their forms.
@@ -84,10 +84,10 @@ impl ParquetFile {
 
     pub(super) fn decoded_size(&self) -> DecodedSize {
         let chunks = self.metadata.metadata().row_groups().iter().flat_map(|group| group.columns());
-        let values: f64 = chunks.map(|chunk| chunk.num_values() as f64).sum();
+        let bytes: f64 = chunks.map(|chunk| value_bytes(chunk) as f64).sum();
         let metadata = self.metadata.metadata().memory_size() + COLUMN_BYTES * self.schema().fields().len();
         let indivisible_bytes = if metadata < MIN_COUNTED_METADATA_BYTES { 0 } else { metadata as u64 };
-        DecodedSize { expansion: values * VALUE_BYTES as f64 / self.size as f64, indivisible_bytes }
+        DecodedSize { expansion: bytes / self.size as f64, indivisible_bytes }
     }
 
     pub(super) fn rows_before(&self, group: usize) -> u64 {
@@ -122,10 +122,8 @@ impl ParquetFile {
             .map(|leaf| (schema.get_column_root_idx(leaf), metadata.column(leaf)))
             .filter(|(root, _)| columns.binary_search(root).is_ok())
             .collect();
-        let values =
-            leaves.iter().fold(0u64, |sum, (_, chunk)| sum.saturating_add(chunk.num_values() as u64));
-        let batch_rows =
-            (BATCH_VALUES / (values / rows).max(1)).clamp(MIN_BATCH_ROWS, MAX_BATCH_ROWS) as usize;
+        let bytes = leaves.iter().map(|(_, chunk)| value_bytes(chunk)).fold(0, u64::saturating_add);
+        let batch_rows = (BATCH_BYTES / (bytes / rows).max(1)).clamp(MIN_BATCH_ROWS, MAX_BATCH_ROWS) as usize;
         let group = RowGroup { file: self, name, index, rows, batch_rows, read_mode, shares_buffers: true };
         match &self.budget {
             Some(budget) if columns.len() > 1 && group.decoder_bytes(&leaves) > budget.for_decoding() => {
@@ -194,6 +192,15 @@ impl RowGroup<'_> {
         ArrowReaderMetadata::try_new(metadata.metadata().clone(), options)
             .unwrap_or_else(|_| metadata.clone())
     }
+}
+
+/// Estimates the size of the decoded values of `chunk`. Only recent writers record the length of dictionary-encoded text.
+fn value_bytes(chunk: &ColumnChunkMetaData) -> u64 {
+    let text_bytes = match chunk.column_type() {
+        Type::BYTE_ARRAY => chunk.unencoded_byte_array_data_bytes().unwrap_or(chunk.uncompressed_size()),
+        _ => 0,
+    };
+    (chunk.num_values() as u64).saturating_mul(VALUE_BYTES).max(text_bytes.max(0) as u64)
 }
 
 /// Returns whether all pages of `chunk` are likely to be dictionary-encoded. Writers switch to the plain encoding

@@ -25,6 +25,9 @@ const PLANNING_BYTES_PER_FEATURE: f64 = 16.0;
 /// Bytes per item that every worker of a recommender may hold beside the tables, such as a learning rate.
 const BYTES_PER_ITEM: f64 = 4.0;
 
+/// The largest value of `--blocks`.
+const MAX_BLOCKS: usize = 1_000_000;
+
 /// Number of blocks that are prefetched.
 pub(crate) const PREFETCH_BLOCKS: usize = 2;
 
@@ -38,15 +41,18 @@ pub(crate) const MIGRATION_BLOCKS: usize = 5;
 /// The ratio of the budget to the input bytes per block that [`blocks_within`] aims for. It leaves room for
 /// compressed input, which grows when it is read.
 const BUDGET_PER_BLOCK: u64 = 64;
+/// The assumed ratio of a block's memory to its input bytes. A sparse entry takes 8 bytes, and a short CSV field half that.
+const INPUT_EXPANSION: f64 = 2.0;
 
 /// Returns the number of blocks for `input_bytes` of files on `lanes` lanes with a memory `budget`. The number can
-/// affect the result, so it is `default` unless the blocks that are in memory together would exceed the budget.
+/// affect the result, so it is `default` unless the blocks that are in memory together may exceed the budget.
 pub fn blocks_within(budget: u64, input_bytes: u64, lanes: usize, default: usize) -> usize {
-    if BLOCKS_IN_MEMORY as u64 * (input_bytes / default.max(1) as u64) <= budget {
+    let block_bytes = INPUT_EXPANSION * input_bytes as f64 / default.max(1) as f64;
+    if PROCESS_BYTES + READ_BUFFER_BYTES + BLOCKS_IN_MEMORY as f64 * block_bytes <= budget as f64 {
         return default;
     }
     let blocks = input_bytes.div_ceil((budget / BUDGET_PER_BLOCK).max(1)) as usize;
-    blocks.next_multiple_of(lanes.max(1)).min(1_000_000)
+    blocks.next_multiple_of(lanes.max(1)).min(MAX_BLOCKS).max(default)
 }
 
 /// The inputs of a memory estimate, other than the [`Run`].
@@ -247,6 +253,9 @@ impl MemoryInputs {
         };
         let without_data = MemoryInputs { largest_block: 0, ..self.clone() };
         let advice = match fewest_workers(self) {
+            _ if let Some(blocks) = self.sufficient_blocks(run, budget) => {
+                more_blocks_advice(self.kind, blocks)
+            }
             Some(workers) if is_sharded => format!(
                 "use a larger --memory, or at least --workers {workers} on more machines; more may be needed, because \
                  every lane stores the features that its rows use"
@@ -256,11 +265,9 @@ impl MemoryInputs {
                     "a larger --memory, or {strategy_flag}--workers {workers} on more machines, would be enough"
                 )
             }
-            None if without_data.estimate(run, run.workers).total() < budget
-                || fewest_workers(&without_data).is_some() =>
-            {
-                more_blocks_advice(self.kind)
-            }
+            None if let Some(workers) = fewest_workers(&without_data) => format!(
+                "use a larger --memory, or more --blocks and {strategy_flag}at least --workers {workers} on more machines"
+            ),
             None => {
                 let reason =
                     without_data.estimate(&larger_run, 1000).infeasibility_reason(&larger_run, budget);
@@ -274,17 +281,28 @@ impl MemoryInputs {
             estimate.describe()
         )))
     }
+
+    /// Returns a number of blocks with which `run` fits the `budget`, even if they are somewhat uneven.
+    fn sufficient_blocks(&self, run: &Run, budget: f64) -> Option<usize> {
+        let blocks = run.read.blocks.max(1);
+        let fits = |factor: &usize| {
+            let smaller = MemoryInputs { largest_block: 2 * self.largest_block / factor, ..self.clone() };
+            smaller.estimate(run, run.workers).total() <= budget
+        };
+        let mut factors =
+            (1..).map(|power| 1 << power).take_while(|factor| factor * blocks <= MAX_BLOCKS.min(self.rows));
+        factors.find(fits).map(|factor| factor * blocks)
+    }
 }
 
-fn more_blocks_advice(kind: Kind) -> String {
+fn more_blocks_advice(kind: Kind, blocks: usize) -> String {
     let exception = match kind {
         Kind::Labelled => "",
         Kind::Documents => ", or a larger --memory if one document fills a block",
         Kind::Ratings => ", or a larger --memory if the ratings of one user fill a block",
     };
     format!(
-        "no number of workers would be enough: {BLOCKS_IN_MEMORY} blocks of the data are in memory at a time; use \
-         more --blocks{exception}"
+        "{BLOCKS_IN_MEMORY} blocks of the data are in memory at a time; use more --blocks, such as {blocks}{exception}"
     )
 }
 
@@ -402,7 +420,8 @@ mod tests {
 
     #[test]
     fn blocks_are_added_only_if_the_default_cannot_fit() {
-        assert_eq!(blocks_within(640, 400, 2, 2), 2);
+        assert_eq!(blocks_within(640_000_000, 200_000_000, 2, 2), 2);
+        assert_eq!(blocks_within(64_000_000, 19_000_000, 1, 1), 19, "the process needs memory too");
         assert_eq!(blocks_within(640, 0, 1, 1), 1);
         assert_eq!(blocks_within(640, 1000, 3, 3), 102);
         assert_eq!(blocks_within(1, 1 << 40, 1, 1), 1_000_000);
@@ -569,6 +588,6 @@ mod tests {
         assert!(error.contains("no number of workers") && error.contains("--strategy bsp"), "{error}");
         let data = MemoryInputs { tables: Vec::new(), ..inputs(1000, 100_000_000) };
         let error = rejection(data, "bsp", 200_000_000);
-        assert!(error.contains("no number of workers") && error.contains("more --blocks"), "{error}");
+        assert!(error.contains("more --blocks and at least --workers"), "{error}");
     }
 }

@@ -241,10 +241,11 @@ impl Settings for LassoSettings {
     }
 
     /// Selects `cg`. The other solvers need all rows of a lane at once.
-    fn prepare_for_many_blocks(&mut self, strategy: StrategyKind) {
+    fn prepare_for_many_blocks(&mut self, strategy: StrategyKind) -> bool {
         if self.option_excluding_cg(strategy).is_none() {
             self.solver = SolverName::Cg;
         }
+        self.solver == SolverName::Cg
     }
 }
 
