@@ -5,7 +5,7 @@ use dunlin::{Error, Result};
 use dunlin_os::fs::AtomicFile;
 use parquet::arrow::ArrowWriter;
 use parquet::basic::Compression;
-use parquet::file::properties::WriterProperties;
+use parquet::file::properties::{EnabledStatistics, WriterProperties};
 use std::fs::File;
 use std::io::{BufWriter, Write};
 use std::path::{Path, PathBuf};
@@ -121,12 +121,7 @@ impl ParquetWriter<'_> {
     pub(crate) fn write(&mut self, columns: Vec<Column>) -> Result<()> {
         let batch = RecordBatch::try_from_iter_with_nullable(columns).map_err(write_error(self.context))?;
         if let Some(file) = self.file.take() {
-            // Disable dictionary encoding, which would cost memory for every column although predicted values
-            // rarely repeat.
-            let properties = WriterProperties::builder()
-                .set_compression(Compression::SNAPPY)
-                .set_dictionary_enabled(false);
-            let writer = ArrowWriter::try_new(file, batch.schema(), Some(properties.build()));
+            let writer = ArrowWriter::try_new(file, batch.schema(), Some(writer_properties(&batch)));
             self.writer = Some(writer.map_err(write_error(self.context))?);
         }
         let Some(writer) = &mut self.writer else { return Ok(()) };
@@ -136,6 +131,19 @@ impl ParquetWriter<'_> {
         }
         Ok(())
     }
+}
+
+/// Returns settings that need little memory per column, since there may be one for each of thousands of classes.
+/// Predicted values rarely repeat, so they would gain little from a dictionary or from compression.
+fn writer_properties(batch: &RecordBatch) -> WriterProperties {
+    let mut properties = WriterProperties::builder()
+        .set_dictionary_enabled(false)
+        .set_statistics_enabled(EnabledStatistics::Chunk)
+        .set_offset_index_disabled(true);
+    for field in batch.schema().fields().iter().filter(|field| !field.data_type().is_floating()) {
+        properties = properties.set_column_compression(field.name().as_str().into(), Compression::SNAPPY);
+    }
+    properties.build()
 }
 
 fn write_error<E: std::error::Error + Send + Sync + 'static>(context: &str) -> impl Fn(E) -> Error {

@@ -9,7 +9,7 @@ use dunlin::data::IdRows;
 use dunlin::{Error, Result};
 use std::sync::Arc;
 
-/// The size of the encoded rows that are converted to columns together.
+/// The size of the encoded rows that are converted to columns together, and the limit for their IDs.
 const BATCH_BYTES: usize = 1 << 20;
 
 /// Writes the ID columns, `label` for a classifier, and the values that `format` selects.
@@ -37,9 +37,9 @@ pub(super) fn write(
     formatter.predictor.predict(&data, &encode, &mut |rows| {
         batcher.pending.extend_from_slice(&rows.bytes);
         batcher.width = rows.width;
-        if batcher.pending.len() >= BATCH_BYTES { batcher.write_batch(out) } else { Ok(()) }
+        if batcher.pending.len() >= BATCH_BYTES { batcher.flush(out) } else { Ok(()) }
     })?;
-    batcher.write_batch(out)
+    batcher.flush(out)
 }
 
 /// A converter of encoded rows to columns.
@@ -73,12 +73,15 @@ impl Batcher<'_> {
         }
     }
 
-    /// Returns the ID columns of the next `rows` rows.
+    /// Returns the ID columns of the next `rows` rows, or of fewer if the IDs are long.
     fn id_columns(&mut self, rows: usize) -> Result<Vec<Column>> {
         let Some(ids) = &mut self.ids else { return Ok(Vec::new()) };
         let mut builders: Vec<StringBuilder> = ids.names.iter().map(|_| StringBuilder::new()).collect();
         for _ in 0..rows {
             ids.next_row(&mut |column, value| builders[column].append_option(value))?;
+            if builders.iter().map(|builder| builder.values_slice().len()).sum::<usize>() >= BATCH_BYTES {
+                break;
+            }
         }
         let column = |(index, mut builder): (usize, StringBuilder)| {
             let text = builder.finish();
@@ -91,10 +94,15 @@ impl Batcher<'_> {
         Ok(builders.into_iter().enumerate().map(column).collect())
     }
 
-    fn write_batch(&mut self, out: &mut ParquetWriter) -> Result<()> {
-        if self.pending.is_empty() {
-            return Ok(());
+    fn flush(&mut self, out: &mut ParquetWriter) -> Result<()> {
+        while !self.pending.is_empty() {
+            self.write_batch(out)?;
         }
+        Ok(())
+    }
+
+    /// Writes and removes the first pending rows.
+    fn write_batch(&mut self, out: &mut ParquetWriter) -> Result<()> {
         let (names, formatter, saved_model) =
             (self.names(), self.formatter, self.formatter.predictor.model());
         let stride = names.len();
@@ -104,8 +112,9 @@ impl Batcher<'_> {
                 "--id-columns {name}: the predictions have a column of that name; omit it, or write text instead of Parquet"
             )));
         }
+        let end = columns.first().map_or(self.pending.len(), |(_, ids, _)| 4 * stride * ids.len());
         for (index, name) in names.into_iter().enumerate() {
-            let words = self.pending.as_chunks::<4>().0[index..].iter().step_by(stride);
+            let words = self.pending[..end].as_chunks::<4>().0[index..].iter().step_by(stride);
             let classes = words.clone().map(|word| u32::from_le_bytes(*word) as usize);
             let values = words.map(|word| f32::from_le_bytes(*word));
             let is_label = index == 0 && formatter.predicted.is_classification();
@@ -126,7 +135,7 @@ impl Batcher<'_> {
             };
             columns.push((name, array, false));
         }
-        self.pending.clear();
+        self.pending.drain(..end);
         out.write(columns)
     }
 }
