@@ -20,6 +20,8 @@ from ._tables import Column, column_names, to_text
 _FILE_OPTIONS = {"format", "encoding", "header", "zero_based", "vocabulary", "documents", "hash-bits"}
 #: The reading options that a numeric array accepts without going through the table reader.
 _ARRAY_OPTIONS = {"blocks", "decimal"}
+#: The reading options that refer to columns.
+_COLUMN_OPTIONS = ("label", "weight", "ignore", "numeric", "categorical", "text")
 
 
 def file_list(data: object) -> str | None:
@@ -181,7 +183,8 @@ class Reader:
             names = ["user", "item", "rating"][: len(data)]
             return list(map(Column.convert, names, data)), {"columns": [f"{name}={name}" for name in names]}
         rows, labels, weights = _split_labels_and_weights(data)
-        columns, roles = _tables.columns(rows, list(self.table_columns) or self.columns), {}
+        may_expand = functools.partial(self._may_expand, column_names(rows), flags)
+        columns, roles = _tables.columns(rows, list(self.table_columns) or self.columns, may_expand), {}
         if isinstance(data, tuple) and "label" not in flags:
             roles["label"] = ["none"]
         for role, values in (("label", labels), ("weight", weights)):
@@ -196,6 +199,18 @@ class Reader:
             columns.append(Column.convert(name, values))
             roles[role] = [name]
         return columns, roles
+
+    def _may_expand(self, names: list[str], flags: _core.Flags, name: str) -> bool:
+        """Returns whether the numeric lists in the column `name` are features. The table has the columns `names`."""
+        if self.kind != "features" or self.table_columns or self.columns:
+            return f"{name}[0]" in (self.table_columns or self.columns)
+        references = {value.strip().lower() for option in _COLUMN_OPTIONS for value in flags.get(option, [])}
+        position = names.index(name) if name in names else -1
+        if references & {name.strip().lower(), str(position)}:
+            return False
+        if any(value.isdecimal() and value not in names and int(value) > position for value in references):
+            raise ValueError(f"column {literal(name)} has lists, so refer to later columns by name, not by position")
+        return True
 
     def _add_table_defaults(self, columns: list[Column], flags: _core.Flags) -> _core.Flags:
         """Adds the defaults for an in-memory table: text columns are categorical, and missing values are imputed."""
@@ -221,7 +236,7 @@ class Reader:
         # Without `label`, the last column must remain available as the label.
         declared_categorical = [
             column.name
-            for column in columns_not_named_by("label", "weight", "ignore", "numeric", "categorical", "text")
+            for column in columns_not_named_by(*_COLUMN_OPTIONS)
             if column.is_categorical and ("label" in flags or column is not columns[-1])
         ]
         incomplete = [column.name for column in columns_not_named_by("ignore", "text") if len(column.missing_rows())]

@@ -9,7 +9,7 @@ from __future__ import annotations
 import datetime
 import decimal
 import sys
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
@@ -19,6 +19,8 @@ if TYPE_CHECKING:
     from numpy.typing import NDArray
 
     from . import _core
+
+_NUMBER_TYPES = ("float", "double", "halffloat", "int", "uint")
 
 
 def is_missing(value: Any) -> bool:
@@ -58,7 +60,7 @@ class Column:
         if len(getattr(source, "shape", ())) > 1:
             source = np.asarray(source).ravel()
         type_name = _type_name(source)
-        if type_name.startswith(("float", "double", "halffloat", "int", "uint")):
+        if type_name.startswith(_NUMBER_TYPES):
             array = np.asarray(source)
             if array.dtype.kind in "iu" and np.can_cast(array.dtype, np.int64):
                 return Column(name, np.ascontiguousarray(array, dtype=np.int64))
@@ -150,13 +152,41 @@ def matrix(data: Any) -> NDArray[Any]:
     return array
 
 
-def columns(data: Any, default_names: list[str]) -> list[Column]:
-    """Converts a table. The columns of an array are named by `default_names` if these fit, or else by position."""
+def columns(data: Any, default_names: list[str], may_expand: Callable[[str], bool]) -> list[Column]:
+    """Converts a table. The columns of an array are named by `default_names` if these fit, or else by position.
+
+    If `may_expand` its name, a column of numeric lists becomes one column per element, as in a Parquet file.
+    """
     series = _series(data)
     names = column_names(data) or default_names
     if len(names) != len(series):
         names = [str(position) for position in range(len(series))]
-    return [Column.convert(name, source) for name, source in zip(names, series, strict=True)]
+    converted = []
+    for name, source in zip(names, series, strict=True):
+        if (vectors := _stack_vectors(source)) is not None and may_expand(name):
+            converted += [Column.convert(f"{name}[{index}]", values) for index, values in enumerate(vectors.T)]
+        else:
+            converted.append(Column.convert(name, source))
+    return converted
+
+
+def _stack_vectors(source: Any) -> NDArray[Any] | None:
+    """Returns a column of equally long numeric lists as a matrix, with NaN for missing lists, or else `None`."""
+    if _type_name(source).startswith((*_NUMBER_TYPES, "str", "large_str")) or _is_categorical(source):
+        return None
+    rows = source if isinstance(source, list | tuple) else np.asarray(source)
+    first = next((row for row in rows if not is_missing(row)), None)
+    if not isinstance(first, list | np.ndarray) or not len(first):
+        return None
+    blank = np.full(len(first), np.nan, np.float32)
+    try:
+        vectors = np.array([blank if is_missing(row) else row for row in rows])
+        if vectors.dtype.kind == "O" and not any(isinstance(value, str) for value in vectors.flat):
+            vectors = vectors.astype(np.float64)  # Some elements are `None`.
+    except (TypeError, ValueError):
+        return None
+    is_numeric = vectors.dtype.kind in "biuf" and vectors.ndim == 2
+    return vectors.astype(np.promote_types(vectors.dtype, np.float32), copy=False) if is_numeric else None
 
 
 def find(columns: list[Column], name: str) -> Column | None:
@@ -179,7 +209,8 @@ def numeric_matrix(data: Any, selected: list[str]) -> NDArray[Any] | None:
         arrays = []
         for source in series:
             array = np.asarray(source)
-            if array.dtype.kind not in "biuf" or np.isnan(array).any() or (not selected and _is_categorical(source)):
+            is_numeric = array.dtype.kind in "biuf" and array.ndim == 1
+            if not is_numeric or np.isnan(array).any() or (not selected and _is_categorical(source)):
                 return None
             arrays.append(array)
         data = np.array(arrays).T

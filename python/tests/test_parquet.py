@@ -133,6 +133,44 @@ def test_memory_limit_counts_decoded_values(tmp_path):
     assert "smaller batches" in error.value.stderr
 
 
+@pytest.mark.parametrize(
+    "convert",
+    [pa.table, pa.Table.to_pandas, pa.Table.to_pydict, pl.from_arrow],
+    ids=["arrow", "pandas", "dict", "polars"],
+)
+@pytest.mark.parametrize("size", [-1, 3])
+def test_list_columns_are_features_in_memory_too(tmp_path, convert, size):
+    vectors = np.random.default_rng(0).normal(size=(8, 3)).round(2).repeat(10, axis=0)
+    rows = [None if size < 0 else [1, 2, 3], [0, None, 1], *vectors[2:].tolist()]
+    table = pa.table({"e": pa.array(rows, pa.list_(pa.float64(), size)), "label": (vectors[:, 0] > 0) * 1})
+    pq.write_table(table, file := tmp_path / "rows.parquet")
+    from_file, from_memory = (dunlin.train("logistic", data, **OPTIONS) for data in (file, convert(table)))
+    for model, data in [(from_file, convert(table)), (from_memory, convert(table)), (from_memory, file)]:
+        np.testing.assert_allclose(model.predict(data), from_file.predict(file), atol=1e-5)
+    with pytest.raises(ValueError, match="by name, not by position"):
+        dunlin.train("logistic", convert(table), label=1)
+
+
+@pytest.mark.parametrize("write", [pd.DataFrame.to_parquet, pd.DataFrame.to_feather])
+def test_a_category_of_numbers_is_categorical(tmp_path, write):
+    codes = np.arange(90) % 3
+    frame = pd.DataFrame({"code": pd.Categorical(10 * codes), "label": codes % 2})
+    write(frame, file := tmp_path / "rows")
+    found, expected = (dunlin.train("logistic", data, **OPTIONS) for data in (file, frame))
+    np.testing.assert_allclose(found.predict(file), expected.predict(frame), atol=1e-6)
+    assert found.metrics["train_accuracy"] == 1
+    assert dunlin.train("logistic", file, numeric=["code"], **OPTIONS).metrics["train_accuracy"] < 0.7
+
+
+def test_long_ids_stay_aligned_in_parquet_output(tmp_path):
+    labels = np.random.default_rng(0).integers(2, size=900)
+    table = pa.table({"id": [f"row {row} " * 500 for row in range(900)], "x": labels, "label": labels})
+    pq.write_table(table, file := tmp_path / "rows.parquet")
+    run_cli("train", "logistic", "--train", file, "--ignore=id", "--out", tmp_path / "run")
+    run_cli("predict", tmp_path / "run", file, "--id-columns=id", "--labels", "--output", tmp_path / "out.parquet")
+    assert pq.read_table(tmp_path / "out.parquet").to_pydict() == table.drop(["x"]).to_pydict()
+
+
 def test_periods_are_not_copied_as_their_ordinals(tmp_path):
     frame = pd.DataFrame({"x": np.arange(20) % 2, "label": np.arange(20) % 2})
     frame.to_parquet(tmp_path / "train")

@@ -54,6 +54,8 @@ pub(crate) struct Field {
     pub(crate) is_ignored: bool,
     /// Whether the first file stores the values as floats of at most 32 bits.
     pub(crate) is_single_precision: bool,
+    /// Whether the first file declares its numbers to be categories, as pandas does for the type `category`.
+    pub(crate) is_categorical: bool,
     pub(super) key: Key,
 }
 
@@ -212,7 +214,15 @@ pub(super) fn describe(
         let is_ignored = reader.options.ignore.iter().any(|name| {
             *name == key.0 || !names.contains(name) && name.trim().to_lowercase() == key.0.to_lowercase()
         });
-        Field { name: key.0.clone(), value_type, kind, is_ignored, is_single_precision: false, key }
+        Field {
+            name: key.0.clone(),
+            value_type,
+            kind,
+            is_ignored,
+            is_single_precision: false,
+            is_categorical: false,
+            key,
+        }
     };
     let mut fields = Vec::new();
     for (key, position) in keys {
@@ -221,6 +231,8 @@ pub(super) fn describe(
         let unsupported = || Type::Unsupported(format!("has type {data_type}"));
         let mut field = new_field(key, scalar_type(data_type).unwrap_or_else(unsupported), kind);
         field.is_single_precision = is_single_precision(data_type);
+        field.is_categorical =
+            !is_legacy && matches!(data_type, DataType::Dictionary(_, values) if values.is_numeric());
         if is_legacy && format == Format::Ratings && (data_type.is_temporal() || !field.is_scalar())
             || is_legacy && format == Format::Csv && reader.options.ignore.contains(&field.name)
         {

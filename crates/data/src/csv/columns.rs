@@ -393,6 +393,10 @@ impl<'a> Columns<'a> {
             }
             plan.names.label = Some(self.column_names[position].clone());
         }
+        if options.infers_categorical() {
+            let declared = (0..self.fields.len()).filter(|position| self.fields[*position].is_categorical);
+            categorical.extend(declared.filter(|position| !plan.formats[*position].is_declared));
+        }
         self.plan_features(&mut plan, &categorical, profile);
         self.choose_decimals(&mut plan, profile);
         let numeric: Vec<usize> =
