@@ -190,7 +190,7 @@ impl Settings for Config {
 
     /// Requires the earlier data for ALS, which replaces a row with the solution for the ratings that it is given.
     fn prepare_warm_start(&mut self) -> Result<Option<WarmStartRules>> {
-        let rules = |absent| WarmStartRules::new(absent, &["rank", "bias"]);
+        let rules = |absent| WarmStartRules::new(absent, &["rank", "bias", "center"]);
         Ok(Some(match self.solver {
             Solver::Sgd => rules(Absent::Unchanged).with_epochs(WARM_START_EPOCHS),
             Solver::Als => rules(Absent::Rejected),
@@ -223,7 +223,7 @@ impl Build<Mf> for Options {
             isa: dunlin_math::isa::level(),
             users: shape.rows,
             items: shape.columns,
-            mean: shape.mean_target as f32,
+            mean: self.mean(shape),
             range: (shape.min_target, shape.max_target),
             unit: if config.unit > 0.0 { config.unit as f32 } else { rating_scale(shape) },
             rotates: strategy == StrategyKind::Rotation,
@@ -244,7 +244,7 @@ impl Algorithm for Mf {
 
     /// Creates a model without damping, for which [`Config`] has no field.
     fn new(config: &Config, context: &TrainingContext) -> Result<(Mf, Plan)> {
-        Options { config: config.clone(), damping: Damping::Off }.build(context)
+        Options { config: config.clone(), damping: Damping::Off, ..Options::default() }.build(context)
     }
 
     /// Continues the learning rate schedule where a default run ends. The initial rate would undo the parent's fit.

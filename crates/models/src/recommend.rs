@@ -106,10 +106,10 @@ impl Scorer {
         let shape = &saved.card.shape;
         let (rank, mean, objective) = match saved.card.model.as_str() {
             "mf" => {
-                let mf::Options { config, .. } = settings(saved)?;
+                let options @ mf::Options { config, .. } = &settings(saved)?;
                 let unit = if config.unit > 0.0 { config.unit } else { f64::from(mf::rating_scale(shape)) };
                 let penalties = [config.regularisation * unit, config.regularisation];
-                (config.rank, shape.mean_target as f32, Objective::Explicit { penalties })
+                (config.rank, options.mean(shape), Objective::Explicit { penalties })
             }
             "implicit" => {
                 let options: implicit::Options = settings(saved)?;

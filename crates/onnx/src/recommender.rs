@@ -54,7 +54,8 @@ fn scores(graph: &mut Graph, model: &SavedModel) -> Result<Value> {
 
 pub(crate) fn mf(graph: &mut Graph, model: &SavedModel) -> Result<()> {
     let (scores, shape) = (scores(graph, model)?, &model.card.shape);
-    let ratings = graph.op_with_row("Add", &scores, Float, &[shape.mean_target]);
+    let mean = if model.card.settings["center"] == false { 0.0 } else { shape.mean_target };
+    let ratings = graph.op_with_row("Add", &scores, Float, &[mean]);
     let [min, max] =
         [shape.min_target, shape.max_target].map(|bound| graph.numbers(Float, &[], &[bound.into()]));
     let ratings = graph.op("Clip", &[&ratings, &min, &max]);

@@ -113,7 +113,7 @@ def test_lenet(tmp_path, image, size):
     assert_same_predictions(tmp_path, f"lenet --set image={image} --epochs 2", train, images)
 
 
-@pytest.mark.parametrize("arguments", ["mf", "mf --set bias=false", "implicit"])
+@pytest.mark.parametrize("arguments", ["mf", "mf --set bias=false", "mf --set center=false", "implicit"])
 def test_recommenders(tmp_path, arguments):
     rng = np.random.default_rng(0)
     pairs = pd.DataFrame({"user": rng.integers(1, 30, 400), "item": [f"film {i}" for i in rng.integers(0, 40, 400)]})

@@ -142,7 +142,7 @@ deserialize_config!(
         scale: f64,
         unit: f64,
     },
-    |key, _| key == "damping"
+    |key, value| key == "damping" || (key == "center" && value == true)
 );
 
 deserialize_config!(

@@ -43,6 +43,7 @@ pub(super) const ABOUT: ModelInfo = ModelInfo {
              million ratings in total and 100 per item",
         )
         .before("off"),
+        setting("center", "true or false", "whether predictions add the mean rating").before("true"),
     ],
     tables: &[
         table("users", "users x (rank + bias)", "user factors, then the bias; stored on the user's lane"),

@@ -130,11 +130,24 @@ pub(crate) struct Options {
     pub(crate) config: Config,
     #[serde(default)]
     pub(super) damping: Damping,
+    #[serde(default = "is_centered_by_default")]
+    pub(super) center: bool,
+}
+
+fn is_centered_by_default() -> bool {
+    true
+}
+
+impl Options {
+    /// Returns the constant term of every prediction.
+    pub(crate) fn mean(&self, shape: &Shape) -> f32 {
+        if self.center { shape.mean_target as f32 } else { 0.0 }
+    }
 }
 
 impl Default for Options {
     fn default() -> Options {
-        Options { config: Config::default(), damping: Damping::Auto }
+        Options { config: Config::default(), damping: Damping::Auto, center: is_centered_by_default() }
     }
 }
 
