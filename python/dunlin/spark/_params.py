@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from pyspark.ml.param import Param, Params, TypeConverters
+from pyspark.ml.param.shared import HasWeightCol
 
 from .._paths import local_path
 
@@ -131,7 +132,7 @@ class HasPrediction(CommonParams):
     predictionCol = Declared("the output column of predictions", TEXT, "prediction")
 
 
-class HasWeight(CommonParams):
-    """The parameters of models that support sample weights."""
+class HasWeight(CommonParams, HasWeightCol):
+    """The parameters of models that support sample weights. `OneVsRest` recognizes them by `HasWeightCol`."""
 
     weightCol = Declared("the column of sample weights", TEXT)

@@ -44,7 +44,7 @@ def _predict(arrays: Arrays, user_ids: Any, item_ids: Any) -> Any:
 
 
 class ALSModel(Model, _ALSParams):
-    """A model fitted by `ALS`. It predicts `globalMean` plus the dot product of the user's and the item's factors."""
+    """A model fitted by `ALS`. It predicts the dot product of the user's and the item's factors."""
 
     _retired_params = ("rank",)
 
@@ -55,7 +55,7 @@ class ALSModel(Model, _ALSParams):
 
     @property
     def globalMean(self) -> float:
-        """The mean of the training ratings, or 0 for implicit feedback."""
+        """The constant that predictions add. It is 0, except in older saved models."""
         return float(self._arrays["mean"])
 
     @property
@@ -139,12 +139,12 @@ class ALS(Estimator, _ALSParams):
         flags = {"columns": ["user=user", "item=item", "rating=label"]}
         if self._get("implicitPrefs"):
             return self._make_options("implicit", {**settings, "alpha": self._get("alpha")}, flags=flags)
-        settings.update(solver="als", bias=False, unit=1)
+        settings.update(solver="als", bias=False, center=False, unit=1)
         # An epoch of `mf` updates either the users or the items.
         return self._make_options("mf", settings, flags=flags, epochs=2 * self._get("maxIter"), eval_every=2)
 
     def _extract(self, trained: _core.Trained, statistics: Statistics) -> Arrays:
-        arrays = {"mean": np.array(statistics.label_mean if trained.model == "mf" else 0.0)}
+        arrays = {"mean": np.array(0.0)}
         for side, names in (("user", trained.row_names()), ("item", trained.column_names())):
             ids = np.array(list(map(int, names)), np.int64)
             order = np.argsort(ids)

@@ -17,7 +17,7 @@ import pytest
 from dunlin.spark import ALS, LDA, KMeans, KMeansModel, LinearRegression, LogisticRegression, _barrier
 from dunlin.spark._rendezvous import Rendezvous
 from pyspark import TaskContext
-from pyspark.ml import Pipeline, PipelineModel, classification, regression
+from pyspark.ml import Pipeline, PipelineModel, classification, recommendation, regression
 from pyspark.ml.feature import VectorAssembler
 from pyspark.ml.linalg import Vectors
 from pyspark.sql import SparkSession, functions
@@ -123,6 +123,13 @@ def test_linear_regression_matches_mllib(rows, options):
     np.testing.assert_allclose(found, reference, atol=0.02)
 
 
+def test_one_vs_rest_passes_weights_of_any_scale(rows):
+    weighted = rows.withColumn("weight", (1 + 20 * rows.label) * 1e-12)
+    model = classification.OneVsRest(classifier=LogisticRegression(numWorkers=2), weightCol="weight").fit(weighted)
+    expected = classification.LogisticRegression(weightCol="weight").fit(weighted)
+    np.testing.assert_allclose(model.models[1].coefficients, expected.coefficients, atol=1e-2)
+
+
 def test_kmeans_finds_the_means_even_if_a_worker_has_no_rows(spark):
     labels = np.arange(90) % 3
     points = np.random.default_rng(2).normal(size=(90, 2)) + 20 * labels[:, None] + 1e6
@@ -160,6 +167,16 @@ def test_als_learns_two_groups_of_users(spark, is_implicit, tmp_path):
         expected = np.sort(predictions[:800][columns["user"] == user])[::-1][:3]
         np.testing.assert_allclose([pair.rating for pair in best], expected, atol=1e-5)
         assert {pair.item % 2 for pair in best} == {(user + 5000) // 1000 % 2}
+
+
+def test_als_has_the_objective_of_mllib(spark):
+    random, (users, items) = np.random.default_rng(0), np.divmod(np.arange(600), 20)
+    ratings = 3 + random.normal(size=30)[users] / 2 + random.normal(size=20)[items] / 2
+    frame = spark.createDataFrame(pa.table({"id": np.arange(600), "user": users, "item": items, "rating": ratings}))
+    options = {"rank": 2, "regParam": 0.5, "maxIter": 8}
+    estimators = ALS(numWorkers=2, **options), recommendation.ALS(seed=1, **options).setNumBlocks(1)
+    found, expected = (collect(estimator.fit(frame).transform(frame), "prediction") for estimator in estimators)
+    np.testing.assert_allclose(found, expected, atol=0.03)
 
 
 def add_saved_parameter(model_path, name, value):
