@@ -143,6 +143,12 @@ def fit(
     """Runs the CLI with `arguments` on the training and test `datasets`. Block i goes to rank i modulo `workers`."""
     # The datasets are computed first, because their tasks need the CPUs that the ranks reserve.
     blocks = {name: list(enumerate(dataset.to_arrow_refs())) for name, dataset in datasets.items()}
+    # So do the tasks that convert pandas blocks, which `to_arrow_refs` only submits.
+    pending = list({block for indexed in blocks.values() for _, block in indexed})
+    while pending:
+        converted, pending = ray.wait(pending, num_returns=len(pending), timeout=timeout, fetch_local=False)
+        if not converted:
+            raise RuntimeError(f"Ray converted no block in {timeout:g} seconds; free a CPU, or raise placement_timeout")
     with _reserve_cpus(workers, timeout) as placements:
         actor, ranks = ray.remote(num_cpus=1)(_Rank), []
         restarts = [0, *[_MAX_RESTARTS] * (workers - 1)]

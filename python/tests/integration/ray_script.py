@@ -95,6 +95,11 @@ def main():
     np.testing.assert_array_equal(dunlin.load("run").table("weights"), expected.table("weights"))
     np.testing.assert_array_equal(run.predict(table), expected.predict(table))
 
+    # Converting pandas blocks takes tasks, which must not wait for the CPUs of the ranks.
+    frames = ray.data.from_pandas([table.slice(start, 10).to_pandas() for start in range(0, 600, 10)])
+    run = dunlin.train("logistic", frames, **options, cluster=dunlin.ray(2))
+    np.testing.assert_array_equal(run.table("weights"), expected.table("weights"))
+
     with pytest.raises(ValueError, match="nowhere"):
         dunlin.train("logistic", dataset, label="nowhere", cluster=dunlin.ray(2))
     broken = ray.data.from_arrow([table, table])
