@@ -126,7 +126,12 @@ class Segment(nn.Module):
             intercept_calls(program.names, run_unit),
             suppress(EndOfPass),
         ):
-            loss = program.objective(map_tensors(torch.clone, batch))  # the model may modify its batch
+            try:
+                loss = program.objective(map_tensors(torch.clone, batch))  # the model may modify its batch
+            except (LookupError, TypeError, AttributeError) as error:
+                if position < replayed:  # the previous segment has run this code without an error
+                    raise _control_flow_error(f"needed a side effect of an earlier block ({error!r})") from error
+                raise
         if versions != [buffer._version for buffer in self.buffers(recurse=False)]:
             raise _control_flow_error("modified a buffer outside its blocks")
         if position < replayed or (part.last is not None and not activations):

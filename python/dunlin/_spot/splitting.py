@@ -5,7 +5,7 @@ Every process does this on its own, and the fingerprints confirm that they agree
 
 from bisect import bisect_right
 from collections import Counter
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from math import isclose, isnan
 from typing import Any, NamedTuple
 
@@ -17,13 +17,15 @@ from .call_order import is_call_order_random
 from .codec import describe
 from .dataflow import Dataflow
 from .model import Model
-from .nested import detached, map_tensors
+from .nested import detached, map_tensors, tensors
 from .placeholders import is_placeholder, synthetic_state
 from .segment import Part, Program, Segment
 from .units import find_units
 
 #: The split model performs the same operations, so its loss can differ only through nondeterministic kernels.
 _TOLERANCE = 1e-6
+#: The number of further micro-batches that are searched for other kinds of inputs, and the most kinds that are used.
+_PROBES, _MAX_KINDS = 8, 3
 
 
 class Split(NamedTuple):
@@ -35,21 +37,34 @@ class Split(NamedTuple):
 
 
 def split(whole: Model, samples: int) -> Split:
-    """Splits the only layer of `whole`, which is an `Objective`, by running it on a micro-batch."""
+    """Splits the only layer of `whole`, which is an `Objective`, by running it on each kind of micro-batch."""
     units = find_units(whole.layers[0])
     if not any(units.values()):
         return Split(whole.layers, "it has no repeated blocks in an uncompiled nn.ModuleList or nn.Sequential")
-    (batch,), _ = whole.load(0, 0, list(range(samples)))
+    batches = _kinds_of_batches(whole, samples)
     # There is no backward pass, so the saved activations are discarded.
     discard_activations = torch.autograd.graph.saved_tensors_hooks(lambda _: None, _no_activation)
     try:
-        describe(batch, [])  # the batch is sent with the activations
+        describe(batches[0], [])  # the batch is sent with the activations
         with whole.dry_run(), synthetic_state(whole.layers, is_placeholder), discard_activations:
-            splitter = _Splitter(whole, units, batch)
-            cuts, obstacle = splitter.choose_cuts()
+            for traced in batches:
+                splitter = _Splitter(whole, units, traced)
+                cuts, obstacle = splitter.choose_cuts(batches)
+                if cuts:
+                    break
     except Exception as error:  # if the unsplit model fails too, the startup checks report that
         return Split(whole.layers, str(error))
     return Split(splitter.segments(cuts) if cuts else whole.layers, obstacle)
+
+
+def _kinds_of_batches(whole: Model, samples: int) -> list[Any]:
+    """Returns the first micro-batch, and some with other inputs, such as the images that only some samples have."""
+    kinds: dict[tuple[int, ...], Any] = {}
+    for start in sorted({(len(whole.dataset) - samples) * probe // _PROBES for probe in range(_PROBES + 1)}):
+        with suppress(Exception) if kinds else nullcontext():  # the step that needs a bad sample reports it
+            (batch,), _ = whole.load(0, 0, list(range(start, start + samples)))
+            kinds.setdefault(tuple(tensor.ndim for tensor in tensors(batch)), batch)
+    return list(kinds.values())[:_MAX_KINDS]
 
 
 def _no_activation(_: None) -> Tensor:
@@ -58,7 +73,7 @@ def _no_activation(_: None) -> Tensor:
 
 class _Splitter:
     def __init__(self, whole: Model, units: dict[nn.Module, bool], batch: Any) -> None:
-        self._whole, self._batch, objective = whole, batch, whole.layers[0]
+        self._whole, objective = whole, whole.layers[0]
         whole.run_layer(0, (batch,))  # fill the caches, which would look like tensors that bypass the blocks
         self._state: dict[str, Tensor] = dict([*objective.named_parameters(), *objective.named_buffers()])
         snapshot = Snapshot(objective)
@@ -82,8 +97,8 @@ class _Splitter:
             raise ValueError("it calls its blocks at random; disable LayerDrop to split it")
         snapshot.rewind()
 
-    def choose_cuts(self) -> tuple[list[int], str | None]:
-        """Returns the positions of the cuts, and the reason why the first missing one was dropped."""
+    def choose_cuts(self, batches: list[Any]) -> tuple[list[int], str | None]:
+        """Returns the positions of the cuts that suit all `batches`, and why the first missing one was dropped."""
         calls, obstacles = self._flow.calls, self._flow.obstacles
         counts = Counter(calls)
         candidates = [position for position, unit in enumerate(calls, 1) if self._may_end_stage(unit)]
@@ -93,7 +108,7 @@ class _Splitter:
             if counts[calls[position - 1]] > 1:
                 obstacles.setdefault(position, f"it calls {self._flow.name(calls[position - 1])} several times")
         cuts = [position for position in candidates if position not in obstacles]
-        expected = self._loss([])
+        expected = [(batch, self._loss([], batch)) for batch in batches]
         if not self._matches(cuts, expected):
             cuts = [position for position in cuts if self._matches([position], expected)]
             cuts = cuts if self._matches(cuts, expected) else []
@@ -136,16 +151,16 @@ class _Splitter:
                     parts[index].tensors[name] = tensor
         return [Segment(self._program, part) for part in parts]
 
-    def _matches(self, cuts: list[int], expected: float) -> bool:
+    def _matches(self, cuts: list[int], expected: list[tuple[Any, float]]) -> bool:
         with suppress(Exception):
-            found = self._loss(cuts)
-            return isclose(found, expected, rel_tol=_TOLERANCE) or (isnan(found) and isnan(expected))
+            pairs = ((self._loss(cuts, batch), loss) for batch, loss in expected)
+            return all(isclose(*pair, rel_tol=_TOLERANCE) or all(map(isnan, pair)) for pair in pairs)
         return False
 
-    def _loss(self, cuts: list[int]) -> float:
+    def _loss(self, cuts: list[int], batch: Any) -> float:
         snapshot = Snapshot(self._program.objective)
         self._whole.reseed(0, 0, 0)
-        value: Any = (self._batch,)
+        value: Any = (batch,)
         try:
             for segment in self.segments(cuts):
                 value = segment(*map_tensors(torch.clone, detached(value)))

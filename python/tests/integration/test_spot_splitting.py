@@ -185,6 +185,21 @@ def test_every_stage_draws_the_same_noise():
     assert not noises[0].equal(noises[3])
 
 
+def test_cuts_suit_inputs_that_the_first_micro_batch_lacks():
+    def with_optional_gate(net, inputs):
+        x, *gates = inputs
+        first = net.blocks[0](net.stem(x))
+        hidden = net.blocks[2](net.blocks[1](first))
+        return net.head(hidden + first * gates[0] if gates else hidden)
+
+    def make():
+        task = program(with_optional_gate)
+        return replace(task, data=[([x] if i < 24 else [x, x[:1]], y) for i, (x, y) in enumerate(task.data)])
+
+    assert len(build(make())) == 2  # only the cut after the first block remains
+    assert_matches_plain(make)
+
+
 def test_control_flow_that_changes_later_is_an_error():
     def sometimes_shallow(net, x):
         return net.head(net.stem(x)) if len(x) == 1 else plain(net, x)
