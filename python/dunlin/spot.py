@@ -375,7 +375,7 @@ def pretrained(
     name: str | os.PathLike[str],
     model_class: Any = None,
     *,
-    dtype: torch.dtype | None = None,
+    dtype: torch.dtype | str | None = None,
     device: torch.device | str = "cpu",
     revision: str | None = None,
     **settings: Any,
@@ -384,7 +384,7 @@ def pretrained(
 
     The leader, or a single process, gets all weights. Unless the leader trains a copy of the model, it keeps them in
     temporary files, which the OS reads on demand. On a worker, the parameters are NaN and occupy no memory until
-    `train` assigns it a stage. Before that, a script may freeze parameters and add adapters, but not use their values.
+    `train` assigns it a stage. Before that, a script may freeze or change them, but not use their values.
 
     Parameters
     ----------
@@ -394,12 +394,13 @@ def pretrained(
         A class such as `AutoModelForSequenceClassification`. The default is the architecture in ``config.json``.
     dtype, device
         The type and location of the parameters. The default type is `torch.float32`, whatever the files contain.
+        ``"auto"`` selects the checkpoint's type.
     revision
         The branch, tag or commit on the Hub.
     settings
         Changes to the configuration, such as ``num_labels=3``, and these arguments of `from_pretrained`:
         `ignore_mismatched_sizes`, `trust_remote_code`, `token`, `cache_dir`, `subfolder`, `local_files_only`,
-        `force_download` and `proxies`.
+        `force_download`, `proxies`, `config`, `add_pooling_layer`, `use_safetensors` and `low_cpu_mem_usage`.
     """
     import torch
 

@@ -7,6 +7,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from .ignored_writes import stop_ignoring_writes
 from .model import Model
 from .objective import Objective
 from .optimizers import as_factory
@@ -28,6 +29,7 @@ def build_model(
     is_distributed: bool = False,
 ) -> Model:
     """Uses a sequence of layers as it is, and splits any other module into layers."""
+    stop_ignoring_writes()
     make = partial(
         Model,
         dataset=dataset,

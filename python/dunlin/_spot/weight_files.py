@@ -48,8 +48,8 @@ class WeightFiles:
         file, key, digest = reference
         if file >= len(self._paths):
             raise ValueError(f"the weight {key} is stored in a pretrained model; load it with dunlin.spot.pretrained")
-        value = self._read(file, key, parameter.dtype)
-        if _digest(value) != digest:
+        value = self._read(file, key, parameter.dtype) if key in _keys(self._paths[file]) else None
+        if value is None or _digest(value) != digest:
             raise ValueError(
                 f"{self._paths[file]}: the weight {key} differs from the one that this run started with; use the same "
                 "files on every host, for example by passing revision= to dunlin.spot.pretrained"
@@ -62,9 +62,7 @@ class WeightFiles:
         if dtype not in self._indexes:
             index = self._indexes[dtype] = {}
             for file, path in enumerate(self._paths):
-                with _open(path) as stored:
-                    keys = stored.keys()
-                for key in keys:
+                for key in _keys(path):
                     digest = _digest(self._read(file, key, dtype))
                     index[digest] = file, key, digest
         return self._indexes[dtype]
@@ -72,6 +70,18 @@ class WeightFiles:
     def _read(self, file: int, key: str, dtype: torch.dtype) -> Tensor:
         with _open(self._paths[file]) as stored:
             return stored.get_tensor(key).to(dtype, copy=True)  # the tensor may map the file
+
+
+def stored_dtype(path: Path) -> torch.dtype:
+    """Returns the type of the first floating-point tensor in a file."""
+    with _open(path) as stored:
+        dtypes = (stored.get_tensor(key).dtype for key in _keys(path))
+        return next((dtype for dtype in dtypes if dtype.is_floating_point), torch.float32)
+
+
+def _keys(path: Path) -> list[str]:
+    with _open(path) as stored:
+        return list(stored.keys())
 
 
 def _open(path: Path) -> Any:

@@ -1,7 +1,9 @@
 """`spot.train` on unmodified Transformers and PEFT models. `long/test_spot_layouts.py` has all layouts."""
 
+import copy
 from pathlib import Path
 
+import peft
 import pytest
 import torch
 import transformers
@@ -162,6 +164,51 @@ def test_a_worker_builds_the_parameters_that_transformers_loads(architecture, se
     models = [load(tmp_path, dtype=torch.float16) for load in (spot.pretrained, transformers.AutoModel.from_pretrained)]
     found, expected = ([(weight.dtype, weight.requires_grad) for weight in model.parameters()] for model in models)
     assert found == expected
+
+
+def test_a_worker_gets_the_weights_that_the_script_changes_in_place(folder, monkeypatch):
+    def prepare():
+        adapted = peft.get_peft_model(spot.pretrained(folder), peft.LoraConfig(init_lora_weights=False))
+        model = adapted.merge_and_unload().requires_grad_()
+        first, second = model.model.layers[:2]
+        torch.nn.init.ones_(model.model.norm.weight)
+        torch.nn.init.orthogonal_(first.mlp.up_proj.weight)
+        torch.nn.init.trunc_normal_(first.mlp.gate_proj.weight)
+        first.mlp.down_proj.reset_parameters()
+        first.self_attn.o_proj.weight.data.chunk(2)[0].zero_()
+        second.mlp.load_state_dict(first.mlp.state_dict())
+        second.self_attn = copy.deepcopy(second.self_attn)
+        model.lm_head.weight.data[-2:] = 0.5
+        return model
+
+    whole = prepare()
+    monkeypatch.setenv("DUNLIN_SPOT_ROLE", "work")
+    model = prepare()
+    leader, worker = replica_of(whole), replica_of(model)
+    assert {type(weight) for weight in model.parameters()} == {torch.nn.Parameter}
+    assert all(map(is_placeholder, model.parameters()))
+    for layer in range(len(model.model.layers) + 1):
+        worker.restore(layer, layer_state(leader, layer))
+    torch.testing.assert_close(model.state_dict(), whole.state_dict(), rtol=0, atol=0)
+
+
+@pytest.mark.parametrize("role", ["lead", "work"])
+def test_pretrained_builds_the_model_of_from_pretrained(folder, tmp_path, monkeypatch, role):
+    monkeypatch.setenv("DUNLIN_SPOT_ROLE", role)
+    tower = {"hidden_size": 8, "intermediate_size": 8, "num_hidden_layers": 1, "num_attention_heads": 2}
+    clip, bert = tmp_path / "clip", tmp_path / "bert"
+    transformers.CLIPModel(transformers.CLIPConfig(text_config=tower, vision_config=tower)).save_pretrained(clip)
+    transformers.BertModel(transformers.BertConfig(**tower)).save_pretrained(bert)
+    for path, model_class, settings in [
+        (clip, transformers.CLIPVisionModel, {"dtype": "bfloat16"}),
+        (bert, transformers.AutoModel, {"add_pooling_layer": False, "use_safetensors": True}),
+        (bert, transformers.BertForTokenClassification, {"config": transformers.BertConfig(num_labels=5, **tower)}),
+        (folder, transformers.LlamaForCausalLM, {"dtype": "auto", "eos_token_id": 13}),
+    ]:
+        models = spot.pretrained(path, model_class, **settings), model_class.from_pretrained(path, **settings)
+        found, expected = ([(weight.shape, weight.dtype) for weight in model.parameters()] for model in models)
+        assert found == expected
+    assert models[0].generation_config.eos_token_id == 13
 
 
 def test_a_loss_that_depends_on_padding_needs_samples_of_one_length():
