@@ -19,6 +19,7 @@ from .._core import Member
 from .._messages import translate
 from .._worker_log import waiting
 from . import forks, stalls
+from .background import BackgroundThread
 
 T = TypeVar("T")
 
@@ -93,6 +94,9 @@ class Group:
         #: The number of memberships so far.
         self.generation = 0
         self._resources = ExitStack()
+        #: Runs the collectives that overlap with a backward pass.
+        self.background = BackgroundThread("dunlin-overlap")
+        self._resources.callback(self.background.stop)
         self.watchdog = stalls.StallReporter(f"{self.rank_name} {self.rank}", timeout)
         self._resources.enter_context(self.watchdog)
         self.watchdog.arm()

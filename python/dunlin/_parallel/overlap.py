@@ -6,9 +6,10 @@ after it was sent, the means are discarded. Values are summed independently, so 
 
 from __future__ import annotations
 
+import os
 from collections import deque
+from functools import partial
 from queue import SimpleQueue
-from threading import Thread
 
 from torch import Tensor
 
@@ -31,11 +32,8 @@ class Overlap:
         #: Each gradient and its version counter, when it was sent.
         self._sent: dict[Slot, tuple[Tensor | None, int]] = {}
         self._queue = SimpleQueue[list[Segment] | None]()
-        self._is_complete = False
-        self._error: Exception | None = None
         plan = digest([f"{slot.name} {slot.parameter.shape} {slot.parameter.dtype}" for slot in order])
-        self._thread = Thread(target=self._average_buckets, args=(plan,), name="dunlin-overlap", daemon=True)
-        self._thread.start()
+        self._is_complete = group.background.submit(partial(self._average_buckets, plan))
 
     def gradient_ready(self, slot: Slot) -> None:
         """Send every bucket that is now complete."""
@@ -51,10 +49,8 @@ class Overlap:
             self._send()
         self._queue.put(None)
         with waiting:
-            self._thread.join()
-        if self._error is not None:
-            raise self._error
-        is_valid = self._is_complete and all(
+            is_complete = self._is_complete.result()
+        is_valid = is_complete and all(
             slot.parameter.grad is gradient and _version(slot) == version
             for slot, (gradient, version) in self._sent.items()
         )
@@ -64,18 +60,19 @@ class Overlap:
         slots = self._unsent.popleft()
         self._sent |= {slot: (slot.parameter.grad, _version(slot)) for slot in slots}
         self._queue.put([slot.buffer.load(slot.parameter) for slot in slots])
+        os.sched_yield()  # If all cores are busy, the link would otherwise idle until this thread's time slice ends.
 
-    def _average_buckets(self, plan: int) -> None:
+    def _average_buckets(self, plan: int) -> bool:
+        """Return whether all buckets were averaged."""
         try:
             headers = self._group.gather_headers(operation=PROPOSAL, plan=plan)
-            if all(header.get("plan") == plan for header in headers):
-                while (bucket := self._queue.get()) is not None:
-                    self._group.reduce(bucket, is_mean=True)
-                self._is_complete = True
+            if any(header.get("plan") != plan for header in headers):
+                return False
+            while (bucket := self._queue.get()) is not None:
+                self._group.reduce(bucket, is_mean=True)
         except Interrupted:
-            pass  # The transaction will be repeated.
-        except Exception as error:
-            self._error = error
+            return False  # The transaction will be repeated.
+        return True
 
 
 def can_send_early(slot: Slot) -> bool:
