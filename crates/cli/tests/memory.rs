@@ -50,9 +50,10 @@ fn on_disk_data_gives_identical_results() {
 
 #[test]
 fn a_solver_that_needs_whole_lanes_keeps_its_blocks() {
-    let (dir, padding) = (TestDir::new(), "0".repeat(200));
-    dir.write("rows.csv", format!("1.{padding},2.5\n2.{padding},4.5\n").repeat(10_000));
-    dir.run_line("train lasso --train rows.csv --set solver=workingset --memory 40MB").assert_exit(0);
+    let (dir, note) = (TestDir::new(), "a ".repeat(100));
+    dir.write("rows.csv", "note,x,y\n".to_string() + &format!("{note},1,2.5\n{note},2,4.5\n").repeat(5000));
+    dir.run_line("train lasso --train rows.csv --ignore note --set solver=workingset --memory 40MB")
+        .assert_exit(0);
 }
 
 #[test]
@@ -62,8 +63,8 @@ fn blocks_are_chosen_to_fit_the_budget() {
     dir.write("rows.svm", format!("0{features}\n1{features} 201:1\n").repeat(5000));
     let train = "train logistic --train rows.svm --set solver=pcg --epochs 1 --memory 32MB";
     let rejected = dir.run_line(&format!("{train} --blocks 1"));
-    rejected.assert_exit(2).assert_error(&["the worker needs about", "more --blocks, such as 32"]);
-    dir.run_line(&format!("{train} --blocks 32")).assert_exit(0);
+    rejected.assert_exit(2).assert_error(&["the worker needs about", "more --blocks, such as 16"]);
+    dir.run_line(&format!("{train} --blocks 16")).assert_exit(0);
     dir.run_line(&train.replace("32MB", "48MB")).assert_exit(0);
 
     let train = format!("{train} --out run --checkpoint-epochs 1 --resume");

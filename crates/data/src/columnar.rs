@@ -19,7 +19,7 @@ pub(crate) mod tests;
 mod values;
 mod vectors;
 
-pub(crate) use file::{BatchFile, ReadMode, nearest_batch_start};
+pub(crate) use file::{BatchFile, ReadMode, VALUE_BYTES, nearest_batch_start};
 pub(crate) use id_cache::IdCache;
 pub(crate) use pandas::RangeIndex;
 pub(crate) use partitions::{parse as directory_values, varying_keys};

@@ -1,23 +1,35 @@
 //! The memory that an input takes once it is decoded, estimated before it is read.
 
-use crate::columnar::BatchFile;
-use crate::input::base_name;
+use crate::columnar::{BatchFile, VALUE_BYTES};
+use crate::input::{Input, base_name};
 use crate::splits::FileSet;
 
 /// The assumed compression ratio of a text file.
 const TEXT_COMPRESSION_RATIO: f64 = 4.0;
+/// The start of a text file from which the length of its fields is estimated.
+const SAMPLE_BYTES: usize = 256 << 10;
 
-/// Returns the size of the files that `source` selects on this host, or their decoded size if that is larger. It is
-/// extrapolated from the largest file. Returns 0 if the size is unknown; reading the source reports any problem with it.
+/// Returns the decoded size of the files that `source` selects on this host. It is extrapolated from the largest file.
+/// Returns 0 if the size is unknown; reading the source reports any problem with it.
 pub fn estimate_input_bytes(source: &str) -> u64 {
     let Some(files) = FileSet::list_on_this_host(source) else { return 0 };
     let Some((name, size)) = files.largest_file() else { return 0 };
     let expansion = match BatchFile::open(name, size).and_then(|file| file.decoded_size()) {
         Ok(decoded) => decoded.expansion.max(1.0),
-        Err(_) if !name.ends_with(base_name(name)) => TEXT_COMPRESSION_RATIO,
-        Err(_) => 1.0,
+        Err(_) if !name.ends_with(base_name(name)) => {
+            TEXT_COMPRESSION_RATIO * text_expansion(name).unwrap_or(1.0)
+        }
+        Err(_) => text_expansion(name).unwrap_or(1.0),
     };
     (files.bytes() as f64 * expansion) as u64
+}
+
+/// Returns the decoded bytes per byte of text, if each field or word becomes a value. Returns `None` for a binary file.
+fn text_expansion(name: &str) -> Option<f64> {
+    let mut input = Input::open(name).ok().filter(|input| !input.is_workbook())?;
+    let head = input.head(SAMPLE_BYTES).ok().filter(|head| !head.is_empty() && !head.contains(&0))?;
+    let fields = head.split(|byte| b",;|\t \r\n".contains(byte)).filter(|field| !field.is_empty());
+    Some(VALUE_BYTES as f64 * fields.count() as f64 / head.len() as f64)
 }
 
 #[cfg(test)]
@@ -37,8 +49,8 @@ mod tests {
         directory.write("text", &encode(vec![("a", text)], 4, 500));
         assert!(estimate_input_bytes(&directory.path("text")).abs_diff(1000 * 500) <= 1);
         directory.write("a.csv", b"x,y\n1,2\n");
-        assert_eq!([&directory.path("a.csv"), "sample:digits"].map(estimate_input_bytes), [8, 0]);
+        assert_eq!([&directory.path("a.csv"), "sample:digits"].map(estimate_input_bytes), [32, 0]);
         directory.write("a.csv.gz", b"x,y\n1,2\n");
-        assert_eq!(estimate_input_bytes(&directory.path("a.csv.gz")), 32);
+        assert_eq!(estimate_input_bytes(&directory.path("a.csv.gz")), 128);
     }
 }

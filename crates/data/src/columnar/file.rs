@@ -41,7 +41,7 @@ pub(crate) fn nearest_batch_start(name: &str, size: u64, offset: u64) -> u64 {
 }
 
 /// The bytes that a decoded value is assumed to take.
-pub(super) const VALUE_BYTES: u64 = 8;
+pub(crate) const VALUE_BYTES: u64 = 8;
 
 /// An estimate of the memory for decoding a file.
 #[derive(Default)]

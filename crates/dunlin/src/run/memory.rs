@@ -25,7 +25,7 @@ const PLANNING_BYTES_PER_FEATURE: f64 = 16.0;
 /// Bytes per item that every worker of a recommender may hold beside the tables, such as a learning rate.
 const BYTES_PER_ITEM: f64 = 4.0;
 
-/// The largest value of `--blocks`.
+/// The largest number of blocks that is chosen or suggested.
 const MAX_BLOCKS: usize = 1_000_000;
 
 /// Number of blocks that are prefetched.
@@ -39,15 +39,15 @@ pub(crate) const BLOCKS_IN_MEMORY: usize = PREFETCH_BLOCKS + 1;
 pub(crate) const MIGRATION_BLOCKS: usize = 5;
 
 /// The ratio of the budget to the input bytes per block that [`blocks_within`] aims for. It leaves room for
-/// compressed input, which grows when it is read.
+/// input that is much larger than its estimate.
 const BUDGET_PER_BLOCK: u64 = 64;
-/// The assumed ratio of a block's memory to its input bytes. A sparse entry takes 8 bytes, and a short CSV field half that.
-const INPUT_EXPANSION: f64 = 2.0;
+/// The factor on the estimated size of a block, which leaves room for the model and for uneven blocks.
+const BLOCK_MARGIN: f64 = 1.5;
 
-/// Returns the number of blocks for `input_bytes` of files on `lanes` lanes with a memory `budget`. The number can
+/// Returns the number of blocks for `input_bytes` of decoded data on `lanes` lanes with a memory `budget`. The number can
 /// affect the result, so it is `default` unless the blocks that are in memory together may exceed the budget.
 pub fn blocks_within(budget: u64, input_bytes: u64, lanes: usize, default: usize) -> usize {
-    let block_bytes = INPUT_EXPANSION * input_bytes as f64 / default.max(1) as f64;
+    let block_bytes = BLOCK_MARGIN * input_bytes as f64 / default.max(1) as f64;
     if PROCESS_BYTES + READ_BUFFER_BYTES + BLOCKS_IN_MEMORY as f64 * block_bytes <= budget as f64 {
         return default;
     }
@@ -289,15 +289,14 @@ impl MemoryInputs {
             let smaller = MemoryInputs { largest_block: 2 * self.largest_block / factor, ..self.clone() };
             smaller.estimate(run, run.workers).total() <= budget
         };
-        let mut factors =
-            (1..).map(|power| 1 << power).take_while(|factor| factor * blocks <= MAX_BLOCKS.min(self.rows));
+        let mut factors = (1..).map(|power| 1 << power).take_while(|factor| factor * blocks <= MAX_BLOCKS);
         factors.find(fits).map(|factor| factor * blocks)
     }
 }
 
 fn more_blocks_advice(kind: Kind, blocks: usize) -> String {
     let exception = match kind {
-        Kind::Labelled => "",
+        Kind::Labelled => ", or a larger --memory",
         Kind::Documents => ", or a larger --memory if one document fills a block",
         Kind::Ratings => ", or a larger --memory if the ratings of one user fill a block",
     };
