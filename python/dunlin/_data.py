@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import functools
 import os
-from collections.abc import Mapping
+import re
+from collections.abc import Callable, Mapping
 from typing import Any
 
 import numpy as np
@@ -183,8 +184,8 @@ class Reader:
             names = ["user", "item", "rating"][: len(data)]
             return list(map(Column.convert, names, data)), {"columns": [f"{name}={name}" for name in names]}
         rows, labels, weights = _split_labels_and_weights(data)
-        may_expand = functools.partial(self._may_expand, column_names(rows), flags)
-        columns, roles = _tables.columns(rows, list(self.table_columns) or self.columns, may_expand), {}
+        known = list(self.table_columns) or self.columns
+        columns, roles = _tables.columns(rows, known, self._column_converter(column_names(rows), known, flags)), {}
         if isinstance(data, tuple) and "label" not in flags:
             roles["label"] = ["none"]
         for role, values in (("label", labels), ("weight", weights)):
@@ -200,17 +201,35 @@ class Reader:
             roles[role] = [name]
         return columns, roles
 
-    def _may_expand(self, names: list[str], flags: _core.Flags, name: str) -> bool:
-        """Returns whether the numeric lists in the column `name` are features. The table has the columns `names`."""
-        if self.kind != "features" or self.table_columns or self.columns:
-            return f"{name}[0]" in (self.table_columns or self.columns)
+    def _column_converter(
+        self, names: list[str], known: list[str], flags: _core.Flags
+    ) -> Callable[[str, Any], list[Column]]:
+        """Returns a converter for a table with the columns `names`, which expands the lists that are features.
+
+        If the model is trained, `known` has the names of its features.
+        """
+        present = set(names or known)
+        elements = (re.fullmatch(r"(.*)\[(\d+)]", name) for name in known if name.endswith("]"))
+        known_lengths = {match[1]: int(match[2]) + 1 for match in elements if match and match[0] not in present}
         references = {value.strip().lower() for option in _COLUMN_OPTIONS for value in flags.get(option, [])}
-        position = names.index(name) if name in names else -1
-        if references & {name.strip().lower(), str(position)}:
-            return False
-        if any(value.isdecimal() and value not in names and int(value) > position for value in references):
-            raise ValueError(f"column {literal(name)} has lists, so refer to later columns by name, not by position")
-        return True
+
+        def length_of(name: str, source: Any) -> int:
+            if known:
+                return (_tables.list_length(source) or known_lengths[name]) if name in known_lengths else 0
+            if self.kind != "features" or name not in present or not (length := _tables.list_length(source)):
+                return 0
+            position = names.index(name)
+            if references & {name.strip().lower(), str(position)} and name not in flags.get("numeric", []):
+                return 0
+            if any(value.isdecimal() and value not in present and int(value) > position for value in references):
+                raise ValueError(f"column {literal(name)} has lists; refer to later columns by name, not by position")
+            return length
+
+        def convert(name: str, source: Any) -> list[Column]:
+            length = length_of(name, source)
+            return _tables.expand_lists(name, source, length) if length else [Column.convert(name, source)]
+
+        return convert
 
     def _add_table_defaults(self, columns: list[Column], flags: _core.Flags) -> _core.Flags:
         """Adds the defaults for an in-memory table: text columns are categorical, and missing values are imputed."""

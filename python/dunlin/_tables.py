@@ -8,6 +8,8 @@ from __future__ import annotations
 
 import datetime
 import decimal
+import itertools
+import numbers
 import sys
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
@@ -58,6 +60,8 @@ class Column:
     def convert(name: str, source: Any) -> Column:
         """Converts a series, an Arrow array, a NumPy array or a list."""
         if len(getattr(source, "shape", ())) > 1:
+            if source.shape[0] > 1 and np.prod(source.shape[1:]) > 1:
+                raise ValueError(f"column {name!r} has the shape {source.shape}; expected one value per row")
             source = np.asarray(source).ravel()
         type_name = _type_name(source)
         if type_name.startswith(_NUMBER_TYPES):
@@ -152,41 +156,46 @@ def matrix(data: Any) -> NDArray[Any]:
     return array
 
 
-def columns(data: Any, default_names: list[str], may_expand: Callable[[str], bool]) -> list[Column]:
+def columns(data: Any, default_names: list[str], convert: Callable[[str, Any], list[Column]]) -> list[Column]:
     """Converts a table. The columns of an array are named by `default_names` if these fit, or else by position.
 
-    If `may_expand` its name, a column of numeric lists becomes one column per element, as in a Parquet file.
+    `convert` gets the name and the values of each column.
     """
     series = _series(data)
     names = column_names(data) or default_names
     if len(names) != len(series):
         names = [str(position) for position in range(len(series))]
-    converted = []
-    for name, source in zip(names, series, strict=True):
-        if (vectors := _stack_vectors(source)) is not None and may_expand(name):
-            converted += [Column.convert(f"{name}[{index}]", values) for index, values in enumerate(vectors.T)]
-        else:
-            converted.append(Column.convert(name, source))
-    return converted
+    return [column for name, source in zip(names, series, strict=True) for column in convert(name, source)]
 
 
-def _stack_vectors(source: Any) -> NDArray[Any] | None:
-    """Returns a column of equally long numeric lists as a matrix, with NaN for missing lists, or else `None`."""
+def _rows(source: Any) -> Any:
+    return source if isinstance(source, list | tuple) else np.asarray(source)
+
+
+def list_length(source: Any) -> int:
+    """Returns the length of the first nonempty list in a column of numeric lists, or 0 for any other column."""
+    if getattr(source, "ndim", 1) == 2:
+        return int(source.shape[1]) if source.shape[1] > 1 else 0
     if _type_name(source).startswith((*_NUMBER_TYPES, "str", "large_str")) or _is_categorical(source):
-        return None
-    rows = source if isinstance(source, list | tuple) else np.asarray(source)
-    first = next((row for row in rows if not is_missing(row)), None)
-    if not isinstance(first, list | np.ndarray) or not len(first):
-        return None
-    blank = np.full(len(first), np.nan, np.float32)
-    try:
-        vectors = np.array([blank if is_missing(row) else row for row in rows])
-        if vectors.dtype.kind == "O" and not any(isinstance(value, str) for value in vectors.flat):
-            vectors = vectors.astype(np.float64)  # Some elements are `None`.
-    except (TypeError, ValueError):
-        return None
-    is_numeric = vectors.dtype.kind in "biuf" and vectors.ndim == 2
-    return vectors.astype(np.promote_types(vectors.dtype, np.float32), copy=False) if is_numeric else None
+        return 0
+    for row in itertools.filterfalse(is_missing, _rows(source)):
+        if not isinstance(row, list | tuple | np.ndarray):
+            break
+        if len(row):
+            return len(row) if all(isinstance(value, numbers.Number | np.bool_ | None) for value in row) else 0
+    return 0
+
+
+def expand_lists(name: str, source: Any, length: int) -> list[Column]:
+    """Converts numeric lists to the columns `name[0]`, `name[1]` and so on, as the Parquet reader does."""
+    blank = np.full(length, np.nan, np.float32)
+    rows = [blank if is_missing(row) else row for row in _rows(source)]
+    for index, row in enumerate(rows):
+        if not _is_sequence(row) or len(row) != length:
+            raise ValueError(f"row {index}: column {name!r} needs a list of {length} numbers, like its other rows")
+    vectors = np.array(rows).reshape(len(rows), length)
+    vectors = vectors if vectors.dtype == np.float32 else vectors.astype(np.float64)
+    return [Column.convert(f"{name}[{index}]", values) for index, values in enumerate(vectors.T)]
 
 
 def find(columns: list[Column], name: str) -> Column | None:

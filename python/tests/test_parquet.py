@@ -151,6 +151,18 @@ def test_list_columns_are_features_in_memory_too(tmp_path, convert, size):
         dunlin.train("logistic", convert(table), label=1)
 
 
+def test_matrices_and_missing_or_ragged_lists_in_memory(tmp_path):
+    vectors = np.random.default_rng(0).normal(size=(40, 3))
+    assert dunlin.train("kmeans", {"e": vectors}, set={"clusters": 2}).predict({"e": vectors}).shape == (40, 2)
+    table = {"e": list(map(tuple, vectors)), "x": vectors[:, 0], "label": np.arange(40) % 2}
+    dunlin.train("logistic", table, ignore=["e[0]"], **OPTIONS).save(tmp_path / "model")
+    model = dunlin.load(tmp_path / "model")
+    found, expected = (model.predict([{"e": row, "x": 1.0}]) for row in (None, vectors.mean(axis=0)))
+    np.testing.assert_allclose(found, expected, atol=1e-6)
+    with pytest.raises(ValueError, match="row 0: column 'e' needs a list of 3"):
+        dunlin.train("logistic", table | {"e": [[], *vectors[1:]]}, **OPTIONS)
+
+
 @pytest.mark.parametrize("write", [pd.DataFrame.to_parquet, pd.DataFrame.to_feather])
 def test_a_category_of_numbers_is_categorical(tmp_path, write):
     codes = np.arange(90) % 3
