@@ -18,8 +18,10 @@ from ._base import Estimator, Model
 from ._params import BOOLEAN, TEXT, Declared, HasFeatures, HasPrediction, HasWeight, choice, integer, number
 from ._storage import Arrays
 
-#: The largest value of the setting `c`, for sample weights of 1. It stands for no penalty.
+#: The largest value of the setting `c`, which stands for no penalty.
 _MAX_C = 1e9
+#: The largest `regParam` that may take the place of a smaller one.
+_NEGLIGIBLE_PENALTY = 1e-8
 #: MLlib standardizes all features, whereas `logistic` and `softmax` skip those whose only values are 0 and 1. After
 #: multiplication by this factor, they treat these like any other. Standardization cancels the factor.
 _INDICATOR_SCALE = 1 + 2**-10
@@ -151,11 +153,12 @@ class LogisticRegression(Estimator, _LogisticParams):
         if self._get("standardization") and (correction := 1 - statistics.squared_weight / statistics.weight**2) > 0:
             # MLlib scales by the sample variance, and the solver by the population variance.
             penalty /= math.sqrt(correction) if is_l1 else correction
-        max_c = _MAX_C * statistics.weight / statistics.squared_weight
+        if max(penalty, _NEGLIGIBLE_PENALTY) * statistics.weight * _MAX_C < 1:
+            raise ValueError(f"the weights add up to only {statistics.weight:g}; scale them to a mean of about 1")
         settings = {
-            "c": min(max_c, 1 / (penalty * statistics.weight)) if penalty else max_c,
+            "c": min(_MAX_C, 1 / (penalty * statistics.weight)) if penalty else _MAX_C,
             "bias": "free" if self._get("fitIntercept") else False,
-            # Without a penalty, standardization only keeps `max_c` negligible for features in small units.
+            # Without a penalty, this only keeps the effect of `_MAX_C` negligible for features in small units.
             "standardise": self._get("standardization") or not penalty,
             "tolerance": self._get("tol"),
             **({"penalty": "l1"} if is_l1 and penalty else {}),

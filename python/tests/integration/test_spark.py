@@ -123,11 +123,13 @@ def test_linear_regression_matches_mllib(rows, options):
     np.testing.assert_allclose(found, reference, atol=0.02)
 
 
-def test_one_vs_rest_passes_weights_of_any_scale(rows):
-    weighted = rows.withColumn("weight", (1 + 20 * rows.label) * 1e-12)
+def test_one_vs_rest_passes_weights(rows):
+    weighted = rows.withColumn("weight", 1 + 20 * rows.label)
     model = classification.OneVsRest(classifier=LogisticRegression(numWorkers=2), weightCol="weight").fit(weighted)
     expected = classification.LogisticRegression(weightCol="weight").fit(weighted)
     np.testing.assert_allclose(model.models[1].coefficients, expected.coefficients, atol=1e-2)
+    with pytest.raises(ValueError, match="the weights add up to only"):
+        LogisticRegression(numWorkers=2, weightCol="weight").fit(rows.withColumn("weight", rows.weight * 1e-12))
 
 
 def test_kmeans_finds_the_means_even_if_a_worker_has_no_rows(spark):
