@@ -176,9 +176,11 @@ def test_a_worker_gets_the_weights_that_the_script_changes_in_place(folder, monk
         torch.nn.init.trunc_normal_(first.mlp.gate_proj.weight)
         first.mlp.down_proj.reset_parameters()
         first.self_attn.o_proj.weight.data.chunk(2)[0].zero_()
-        second.mlp.load_state_dict(first.mlp.state_dict())
+        second.mlp.load_state_dict(copy.deepcopy(first.mlp.state_dict()))
+        second.mlp.up_proj.weight = torch.nn.Parameter(second.mlp.up_proj.weight)
         second.self_attn = copy.deepcopy(second.self_attn)
         model.lm_head.weight.data[-2:] = 0.5
+        assert f"{model.lm_head.weight[-1, 0]:.1f}" in ("0.5", "nan")
         return model
 
     whole = prepare()
