@@ -5,6 +5,7 @@ Every process does this on its own, and the fingerprints confirm that they agree
 
 from bisect import bisect_right
 from collections import Counter
+from collections.abc import Hashable, Mapping
 from contextlib import nullcontext, suppress
 from math import isclose, isnan
 from typing import Any, NamedTuple
@@ -17,7 +18,7 @@ from .call_order import is_call_order_random
 from .codec import describe
 from .dataflow import Dataflow
 from .model import Model
-from .nested import detached, map_tensors, tensors
+from .nested import detached, map_tensors
 from .placeholders import is_placeholder, synthetic_state
 from .segment import Part, Program, Segment
 from .units import find_units
@@ -25,7 +26,7 @@ from .units import find_units
 #: The split model performs the same operations, so its loss can differ only through nondeterministic kernels.
 _TOLERANCE = 1e-6
 #: The number of further micro-batches that are searched for other kinds of inputs, and the most kinds that are used.
-_PROBES, _MAX_KINDS = 8, 3
+_PROBES, _MAX_KINDS = 8, 4
 
 
 class Split(NamedTuple):
@@ -47,24 +48,37 @@ def split(whole: Model, samples: int) -> Split:
     try:
         describe(batches[0], [])  # the batch is sent with the activations
         with whole.dry_run(), synthetic_state(whole.layers, is_placeholder), discard_activations:
+            results: list[tuple[_Splitter, list[int], str | None]] = []
             for traced in batches:
-                splitter = _Splitter(whole, units, traced)
-                cuts, obstacle = splitter.choose_cuts(batches)
-                if cuts:
+                with suppress(Exception) if results else nullcontext():
+                    splitter = _Splitter(whole, units, traced)
+                    results.append((splitter, *splitter.choose_cuts(batches)))
+                if results[-1][2] is None:  # no cut was dropped
                     break
     except Exception as error:  # if the unsplit model fails too, the startup checks report that
         return Split(whole.layers, str(error))
+    splitter, cuts, obstacle = max(results, key=lambda result: len(result[1]))
     return Split(splitter.segments(cuts) if cuts else whole.layers, obstacle)
 
 
 def _kinds_of_batches(whole: Model, samples: int) -> list[Any]:
     """Returns the first micro-batch, and some with other inputs, such as the images that only some samples have."""
-    kinds: dict[tuple[int, ...], Any] = {}
-    for start in sorted({(len(whole.dataset) - samples) * probe // _PROBES for probe in range(_PROBES + 1)}):
+    kinds: dict[Hashable, Any] = {}
+    for probe in range(_PROBES + 1):
+        start = (len(whole.dataset) - samples) * probe // _PROBES
         with suppress(Exception) if kinds else nullcontext():  # the step that needs a bad sample reports it
-            (batch,), _ = whole.load(0, 0, list(range(start, start + samples)))
-            kinds.setdefault(tuple(tensor.ndim for tensor in tensors(batch)), batch)
+            (batch,), _ = whole.load(0, probe, list(range(start, start + samples)))
+            kinds.setdefault(_kind(batch), batch)
     return list(kinds.values())[:_MAX_KINDS]
+
+
+def _kind(value: Any) -> Hashable:
+    """Returns the structure of a batch, without the sizes of its tensors and the lengths of its lists."""
+    if isinstance(value, Mapping):
+        return frozenset((key, _kind(item)) for key, item in value.items())
+    if isinstance(value, list | tuple):
+        return (frozenset if isinstance(value, list) else tuple)(map(_kind, value))
+    return value.ndim if isinstance(value, Tensor) else type(value).__name__
 
 
 def _no_activation(_: None) -> Tensor:
@@ -108,7 +122,10 @@ class _Splitter:
             if counts[calls[position - 1]] > 1:
                 obstacles.setdefault(position, f"it calls {self._flow.name(calls[position - 1])} several times")
         cuts = [position for position in candidates if position not in obstacles]
-        expected = [(batch, self._loss([], batch)) for batch in batches]
+        expected: list[tuple[Any, float]] = []
+        for batch in batches:
+            with suppress(Exception) if expected else nullcontext():  # a malformed sample fails without cuts too
+                expected.append((batch, self._loss([], batch)))
         if not self._matches(cuts, expected):
             cuts = [position for position in cuts if self._matches([position], expected)]
             cuts = cuts if self._matches(cuts, expected) else []
