@@ -21,7 +21,7 @@ from .codec import checksum, describe
 from .nested import call, differentiable, map_tensors, tensors
 from .paging import page_out, paged_out_after_use
 from .placeholders import is_placeholder
-from .ties import Ties, trainable
+from .ties import Ties, find_shared_memory, trainable
 
 #: The sentinel layer index that selects the random stream for data loading in `Model.reseed`.
 DATA_STREAM = -1
@@ -68,6 +68,10 @@ class Model:
         devices = [parameter.device for layer in self.layers for parameter in layer.parameters()]
         self.device = devices[0] if devices else torch.device("cpu")
         self._has_gpu = any(device.type != "cpu" for device in devices) or torch.cuda.device_count() > 0
+        #: Why the layers cannot be loaded from another process or a checkpoint, if they cannot.
+        self.load_obstacle = find_shared_memory(nn.ModuleList(self.layers) if objective is None else objective)
+        if self.load_obstacle and is_distributed:
+            raise ValueError(self.load_obstacle)
         self.ties = Ties(self.layers)
         #: The trainable parameters of each layer.
         self.parameters = [trainable(layer) for layer in self.layers]

@@ -398,6 +398,8 @@ class Replica:
 
     def restore(self, index: int, encoded: Bytes) -> None:
         """Loads the result of `serialize`."""
+        if self._model.load_obstacle:
+            raise ValueError(self._model.load_obstacle)
         state = _torch_state.loads(encoded.data)
         self._load_layer(index, state, self._paged, copies=False)
         if state["optimizer"] is not None and self._model.parameters[index]:

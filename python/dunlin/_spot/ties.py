@@ -3,14 +3,17 @@
 Each layer trains its own copy, so that layers can run in different processes. The copies' gradients are summed.
 """
 
+from collections import defaultdict
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from copy import deepcopy
 from functools import partial
+from itertools import combinations
 from typing import Any
 
-from torch import nn
+from torch import Tensor, nn
 
+from .codec import is_dense
 from .paging import is_paged, page_out, paged_copy
 from .placeholders import is_placeholder
 
@@ -18,6 +21,31 @@ from .placeholders import is_placeholder
 def trainable(module: nn.Module) -> list[nn.Parameter]:
     """Returns the parameters of `module` that require a gradient."""
     return [parameter for parameter in module.parameters() if parameter.requires_grad]
+
+
+def find_shared_memory(module: nn.Module) -> str | None:
+    """Describes a trainable parameter whose memory another tensor uses too. Transfers and checkpoints separate them."""
+    by_storage = defaultdict[int, list[tuple[str, Tensor]]](list)
+    for name, tensor in [*module.named_parameters(), *module.named_buffers()]:
+        if is_dense(tensor) and tensor.numel() and not is_placeholder(tensor):
+            by_storage[tensor.untyped_storage().data_ptr()].append((name, tensor))
+    for named in by_storage.values():
+        for (name, tensor), (other_name, other) in combinations(named, 2):
+            if (tensor.requires_grad or other.requires_grad) and _overlap(tensor, other):
+                return (
+                    f"{name} and {other_name} share their memory, which workers and checkpoints cannot preserve; "
+                    "assign the same nn.Parameter to both, or clone one"
+                )
+    return None
+
+
+def _overlap(first: Tensor, second: Tensor) -> bool:
+    """Returns whether one of two tensors in the same storage starts at an element of the other."""
+    first, second = sorted([first, second], key=Tensor.data_ptr)
+    offset = (second.data_ptr() - first.data_ptr()) // first.element_size()
+    for stride, size in sorted(zip(first.stride(), first.shape, strict=True), reverse=True):
+        offset -= stride * min(offset // max(stride, 1), size - 1)
+    return bool(offset == 0)
 
 
 def _swap(first: nn.Parameter, second: nn.Parameter) -> None:

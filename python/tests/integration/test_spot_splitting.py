@@ -186,18 +186,38 @@ def test_every_stage_draws_the_same_noise():
 
 
 def test_cuts_suit_inputs_that_the_first_micro_batch_lacks():
-    def with_optional_gate(net, inputs):
-        x, *gates = inputs
+    def with_optional_gate(net, x, gate=None):
         first = net.blocks[0](net.stem(x))
         hidden = net.blocks[2](net.blocks[1](first))
-        return net.head(hidden + first * gates[0] if gates else hidden)
+        return net.head(hidden if gate is None else hidden + first * gate)
 
     def make():
-        task = program(with_optional_gate)
-        return replace(task, data=[([x] if i < 24 else [x, x[:1]], y) for i, (x, y) in enumerate(task.data)])
+        task = program(lambda net, inputs: with_optional_gate(net, **inputs))
+        samples = [({"x": x} if i < 24 else {"x": x, "gate": x[:1]}, y) for i, (x, y) in enumerate(task.data)]
+        return replace(task, data=samples, micro_batches=1)
 
     assert len(build(make())) == 2  # only the cut after the first block remains
-    assert_matches_plain(make)
+    with pytest.warns(UserWarning, match="could not compare"):  # the default collator cannot mix the kinds of samples
+        assert_matches_plain(make)
+
+
+def test_a_malformed_sample_removes_no_cut():
+    task = program(plain)
+    malformed = [(torch.zeros(2, 2), torch.tensor(0))] * 3
+    assert len(build(replace(task, data=[*task.data, *malformed]))) == len(build(task)) == 4
+
+
+def test_parameters_that_share_memory_cannot_be_loaded(tmp_path):
+    def make(start):
+        task, flat = program(plain), torch.randn(8, 16)
+        task.model.blocks[0][0].weight.data = flat[:, :8]
+        task.model.blocks[1][0].weight.data = flat[:, start : start + 8]
+        return task
+
+    assert build(make(8)).load_obstacle is None
+    assert_matches_plain(partial(make, 4), out=tmp_path)
+    with pytest.raises(ValueError, match=r"blocks\.0\.0\.weight and .* share their memory"):
+        make(4).train(out=tmp_path, epochs=2)
 
 
 def test_control_flow_that_changes_later_is_an_error():
