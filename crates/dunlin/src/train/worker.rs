@@ -159,7 +159,6 @@ impl<'a> Worker<'a> {
         }
         self.sampling.announce(&mut self.state);
         if self.state.comm.rank() == 0
-            && !is_resumed
             && let Some(text) = self.state.algorithm.settings_warning(&self.state.params)
         {
             self.state.observer.event(&Event::Warning { text });
