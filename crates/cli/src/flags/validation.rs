@@ -62,6 +62,7 @@ impl TrainFlags {
         let sees_all_input = !backend.is_multi_host() || train.lines().all(dunlin::util::location::is_remote);
         let input_bytes = || if sees_all_input { estimate_input_bytes(&train) } else { 0 };
         let blocks = memory
+            .filter(|_| flags.blocks.is_none())
             .map_or(default_blocks, |budget| blocks_within(budget, input_bytes(), lanes, default_blocks));
         let inherited = parent.as_ref().map(ParentCard::read_options).unwrap_or_default();
         let read = flags.read_options(model, &settings, ReadOptions { blocks, ..inherited })?;

@@ -4,6 +4,7 @@ use super::Model;
 use crate::algorithm::strategy_spec::StrategySpec;
 use crate::data::Kind;
 use crate::replica::ReplicaSpec;
+use crate::run::memory::MAX_BLOCKS;
 use crate::{Error, Result};
 
 /// Default blocks per lane: enough to divide an epoch into clocks, and few enough to amortize the per-block
@@ -28,7 +29,7 @@ impl Model {
             (_, Kind::Ratings) => RATINGS_BLOCKS_PER_LANE,
             _ => BLOCKS_PER_LANE,
         };
-        lanes.saturating_mul(per_lane).clamp(1, 1_000_000)
+        lanes.saturating_mul(per_lane).clamp(1, MAX_BLOCKS)
     }
 }
 

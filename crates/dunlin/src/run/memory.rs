@@ -26,7 +26,7 @@ const PLANNING_BYTES_PER_FEATURE: f64 = 16.0;
 const BYTES_PER_ITEM: f64 = 4.0;
 
 /// The largest number of blocks that is chosen or suggested.
-const MAX_BLOCKS: usize = 1_000_000;
+pub(crate) const MAX_BLOCKS: usize = 1_000_000;
 
 /// Number of blocks that are prefetched.
 pub(crate) const PREFETCH_BLOCKS: usize = 2;
@@ -289,7 +289,7 @@ impl MemoryInputs {
             let smaller = MemoryInputs { largest_block: 2 * self.largest_block / factor, ..self.clone() };
             smaller.estimate(run, run.workers).total() <= budget
         };
-        let mut factors = (1..).map(|power| 1 << power).take_while(|factor| factor * blocks <= MAX_BLOCKS);
+        let mut factors = (2..).map(|power| 1 << power).take_while(|factor| factor * blocks <= MAX_BLOCKS);
         factors.find(fits).map(|factor| factor * blocks)
     }
 }
