@@ -48,7 +48,9 @@ class WeightFiles:
         file, key, digest = reference
         if file >= len(self._paths):
             raise ValueError(f"the weight {key} is stored in a pretrained model; load it with dunlin.spot.pretrained")
-        value = self._read(file, key, parameter.dtype) if key in _keys(self._paths[file]) else None
+        with _open(self._paths[file]) as stored:
+            keys = stored.keys()
+            value = _read(stored, key, parameter.dtype) if key in keys else None
         if value is None or _digest(value) != digest:
             raise ValueError(
                 f"{self._paths[file]}: the weight {key} differs from the one that this run started with; use the same "
@@ -63,13 +65,14 @@ class WeightFiles:
             index = self._indexes[dtype] = {}
             for file, path in enumerate(self._paths):
                 for key in _keys(path):
-                    digest = _digest(self._read(file, key, dtype))
+                    with _open(path) as stored:
+                        digest = _digest(_read(stored, key, dtype))
                     index[digest] = file, key, digest
         return self._indexes[dtype]
 
-    def _read(self, file: int, key: str, dtype: torch.dtype) -> Tensor:
-        with _open(self._paths[file]) as stored:
-            return stored.get_tensor(key).to(dtype, copy=True)  # the tensor may map the file
+
+def _read(stored: Any, key: str, dtype: torch.dtype) -> Tensor:
+    return stored.get_tensor(key).to(dtype, copy=True)  # the tensor may map the file
 
 
 def stored_dtype(path: Path) -> torch.dtype:
