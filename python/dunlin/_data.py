@@ -5,7 +5,7 @@ from __future__ import annotations
 import functools
 import os
 import re
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from typing import Any
 
 import numpy as np
@@ -184,8 +184,7 @@ class Reader:
             names = ["user", "item", "rating"][: len(data)]
             return list(map(Column.convert, names, data)), {"columns": [f"{name}={name}" for name in names]}
         rows, labels, weights = _split_labels_and_weights(data)
-        known = list(self.table_columns) or self.columns
-        columns, roles = _tables.columns(rows, known, self._column_converter(column_names(rows), known, flags)), {}
+        columns, roles = self._convert_table(rows, flags), {}
         if isinstance(data, tuple) and "label" not in flags:
             roles["label"] = ["none"]
         for role, values in (("label", labels), ("weight", weights)):
@@ -201,13 +200,10 @@ class Reader:
             roles[role] = [name]
         return columns, roles
 
-    def _column_converter(
-        self, names: list[str], known: list[str], flags: _core.Flags
-    ) -> Callable[[str, Any], list[Column]]:
-        """Returns a converter for a table with the columns `names`, which expands the lists that are features.
-
-        If the model is trained, `known` has the names of its features.
-        """
+    def _convert_table(self, rows: Any, flags: _core.Flags) -> list[Column]:
+        """Converts the columns of a table, and expands the lists that are features."""
+        names = column_names(rows)
+        known = list(self.table_columns) or self.columns  # The features of a trained model.
         present = set(names or known)
         elements = (re.fullmatch(r"(.*)\[(\d+)]", name) for name in known if name.endswith("]"))
         known_lengths = {match[1]: int(match[2]) + 1 for match in elements if match and match[0] not in present}
@@ -225,11 +221,11 @@ class Reader:
                 raise ValueError(f"column {literal(name)} has lists; refer to later columns by name, not by position")
             return length
 
-        def convert(name: str, source: Any) -> list[Column]:
+        columns = []
+        for name, source in _tables.named_series(rows, known):
             length = length_of(name, source)
-            return _tables.expand_lists(name, source, length) if length else [Column.convert(name, source)]
-
-        return convert
+            columns += _tables.expand_lists(name, source, length) if length else [Column.convert(name, source)]
+        return columns
 
     def _add_table_defaults(self, columns: list[Column], flags: _core.Flags) -> _core.Flags:
         """Adds the defaults for an in-memory table: text columns are categorical, and missing values are imputed."""

@@ -11,7 +11,7 @@ import decimal
 import itertools
 import numbers
 import sys
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
@@ -23,6 +23,8 @@ if TYPE_CHECKING:
     from . import _core
 
 _NUMBER_TYPES = ("float", "double", "halffloat", "int", "uint")
+#: The starts of the names of types whose values cannot be lists.
+_SCALAR_TYPES = (*_NUMBER_TYPES, "str", "large_str", "bool", "date", "time", "duration", "decimal")
 
 
 def is_missing(value: Any) -> bool:
@@ -156,16 +158,13 @@ def matrix(data: Any) -> NDArray[Any]:
     return array
 
 
-def columns(data: Any, default_names: list[str], convert: Callable[[str, Any], list[Column]]) -> list[Column]:
-    """Converts a table. The columns of an array are named by `default_names` if these fit, or else by position.
-
-    `convert` gets the name and the values of each column.
-    """
+def named_series(data: Any, default_names: list[str]) -> list[tuple[str, Any]]:
+    """Returns a table's columns. Those of an array are named by `default_names` if these fit, or else by position."""
     series = _series(data)
     names = column_names(data) or default_names
     if len(names) != len(series):
         names = [str(position) for position in range(len(series))]
-    return [column for name, source in zip(names, series, strict=True) for column in convert(name, source)]
+    return list(zip(names, series, strict=True))
 
 
 def _rows(source: Any) -> Any:
@@ -176,7 +175,7 @@ def list_length(source: Any) -> int:
     """Returns the length of the first nonempty list in a column of numeric lists, or 0 for any other column."""
     if getattr(source, "ndim", 1) == 2:
         return int(source.shape[1]) if source.shape[1] > 1 else 0
-    if _type_name(source).startswith((*_NUMBER_TYPES, "str", "large_str")) or _is_categorical(source):
+    if _type_name(source).startswith(_SCALAR_TYPES) or _is_categorical(source):
         return 0
     for row in itertools.filterfalse(is_missing, _rows(source)):
         if not isinstance(row, list | tuple | np.ndarray):
