@@ -12,6 +12,7 @@ from .model import Model
 from .objective import Objective
 from .optimizers import as_factory
 from .splitting import split
+from .ties import find_shared_memory
 
 
 def build_model(
@@ -39,12 +40,19 @@ def build_model(
         is_distributed=is_distributed,
     )
     if loss is not None and compute_loss is None and autocast is None and may_split and _is_sequence(given):
-        return make(given, loss)
-    objective = Objective(given, loss, compute_loss, autocast)
-    whole = make([objective], _last_output, objective=objective)
-    layers, obstacle = split(whole, micro_batch) if may_split else (whole.layers, None)
-    model = make(layers, _last_output, objective=objective)
-    model.split_obstacle = obstacle
+        model = make(given, loss)
+    else:
+        objective = Objective(given, loss, compute_loss, autocast)
+        whole = make([objective], _last_output, objective=objective)
+        layers, obstacle = split(whole, micro_batch) if may_split else (whole.layers, None)
+        model = make(layers, _last_output, objective=objective)
+        model.split_obstacle = obstacle
+    with model.ties.restored():
+        module = nn.ModuleList(model.layers) if model.objective is None else model.objective
+        model.load_obstacle = find_shared_memory(module)
+    if model.load_obstacle and is_distributed:
+        model.ties.restore()
+        raise ValueError(model.load_obstacle)
     return model
 
 

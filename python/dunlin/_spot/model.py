@@ -21,7 +21,7 @@ from .codec import checksum, describe
 from .nested import call, differentiable, map_tensors, tensors
 from .paging import page_out, paged_out_after_use
 from .placeholders import is_placeholder
-from .ties import Ties, find_shared_memory, trainable
+from .ties import Ties, trainable
 
 #: The sentinel layer index that selects the random stream for data loading in `Model.reseed`.
 DATA_STREAM = -1
@@ -69,9 +69,7 @@ class Model:
         self.device = devices[0] if devices else torch.device("cpu")
         self._has_gpu = any(device.type != "cpu" for device in devices) or torch.cuda.device_count() > 0
         #: Why the layers cannot be loaded from another process or a checkpoint, if they cannot.
-        self.load_obstacle = find_shared_memory(nn.ModuleList(self.layers) if objective is None else objective)
-        if self.load_obstacle and is_distributed:
-            raise ValueError(self.load_obstacle)
+        self.load_obstacle: str | None = None
         self.ties = Ties(self.layers)
         #: The trainable parameters of each layer.
         self.parameters = [trainable(layer) for layer in self.layers]

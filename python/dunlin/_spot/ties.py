@@ -9,8 +9,11 @@ from contextlib import contextmanager
 from copy import deepcopy
 from functools import partial
 from itertools import combinations
+from types import SimpleNamespace
 from typing import Any
 
+import numpy as np
+from numpy.typing import NDArray
 from torch import Tensor, nn
 
 from .codec import is_dense
@@ -27,7 +30,7 @@ def find_shared_memory(module: nn.Module) -> str | None:
     """Describes a trainable parameter whose memory another tensor uses too. Transfers and checkpoints separate them."""
     by_storage = defaultdict[int, list[tuple[str, Tensor]]](list)
     for name, tensor in [*module.named_parameters(), *module.named_buffers()]:
-        if is_dense(tensor) and tensor.numel() and not is_placeholder(tensor):
+        if is_dense(tensor) and tensor.numel() and tensor.data_ptr() and not is_placeholder(tensor):
             by_storage[tensor.untyped_storage().data_ptr()].append((name, tensor))
     for named in by_storage.values():
         for (name, tensor), (other_name, other) in combinations(named, 2):
@@ -40,12 +43,21 @@ def find_shared_memory(module: nn.Module) -> str | None:
 
 
 def _overlap(first: Tensor, second: Tensor) -> bool:
-    """Returns whether one of two tensors in the same storage starts at an element of the other."""
-    first, second = sorted([first, second], key=Tensor.data_ptr)
-    offset = (second.data_ptr() - first.data_ptr()) // first.element_size()
-    for stride, size in sorted(zip(first.stride(), first.shape, strict=True), reverse=True):
-        offset -= stride * min(offset // max(stride, 1), size - 1)
-    return bool(offset == 0)
+    """Returns whether two tensors in the same storage have a byte in common."""
+    return np.shares_memory(_addresses(first), _addresses(second))
+
+
+def _addresses(tensor: Tensor) -> NDArray[Any]:
+    """Returns an array with the layout of `tensor`. It must not be read, because the tensor may be on a GPU."""
+    size = tensor.element_size()
+    interface = {
+        "version": 3,
+        "data": (tensor.data_ptr(), True),
+        "typestr": f"|V{size}",
+        "shape": tuple(tensor.shape),
+        "strides": tuple(size * stride for stride in tensor.stride()),
+    }
+    return np.asarray(SimpleNamespace(__array_interface__=interface))
 
 
 def _swap(first: nn.Parameter, second: nn.Parameter) -> None:

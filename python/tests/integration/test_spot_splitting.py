@@ -2,6 +2,7 @@
 
 from dataclasses import replace
 from functools import partial
+from itertools import combinations, product
 
 import dunlin
 import numpy as np
@@ -10,6 +11,7 @@ import torch
 from dunlin import spot
 from dunlin._spot.building import build_model
 from dunlin._spot.replica import Replica
+from dunlin._spot.ties import find_shared_memory
 from spot_support import assert_matches_plain, classifier, layer_state
 from torch import nn
 from torch.nn import functional as F
@@ -218,6 +220,14 @@ def test_parameters_that_share_memory_cannot_be_loaded(tmp_path):
     assert_matches_plain(partial(make, 4), out=tmp_path)
     with pytest.raises(ValueError, match=r"blocks\.0\.0\.weight and .* share their memory"):
         make(4).train(out=tmp_path, epochs=2)
+
+
+def test_shared_memory_is_found_for_any_two_views():
+    cuts = [0, 2, slice(None), slice(1, None), slice(None, None, 2), slice(1, None, 2)]
+    indices, matrix = torch.arange(20).view(4, 5), torch.zeros(4, 5, dtype=torch.bfloat16)
+    for views in combinations(product(cuts, repeat=2), 2):
+        module = nn.ParameterList(nn.Parameter(matrix[view]) for view in views)
+        assert bool(find_shared_memory(module)) == torch.isin(*(indices[view] for view in views)).any(), views
 
 
 def test_control_flow_that_changes_later_is_an_error():
