@@ -48,13 +48,15 @@ def split(whole: Model, samples: int) -> Split:
     try:
         describe(batches[0], [])  # the batch is sent with the activations
         with whole.dry_run(), synthetic_state(whole.layers, is_placeholder), discard_activations:
-            results: list[tuple[_Splitter, list[int], str | None]] = []
-            for traced in batches:
-                with suppress(Exception) if results else nullcontext():
-                    splitter = _Splitter(whole, units, traced)
-                    results.append((splitter, *splitter.choose_cuts(batches)))
+            first = _Splitter(whole, units, batches[0])
+            expected = first.unsplit_losses(batches)
+            results = [(first, *first.choose_cuts(expected))]
+            for traced, _ in expected[1:]:
                 if results[-1][2] is None:  # no cut was dropped
                     break
+                with suppress(Exception):
+                    splitter = _Splitter(whole, units, traced)
+                    results.append((splitter, *splitter.choose_cuts(expected)))
     except Exception as error:  # if the unsplit model fails too, the startup checks report that
         return Split(whole.layers, str(error))
     splitter, cuts, obstacle = max(results, key=lambda result: len(result[1]))
@@ -111,8 +113,16 @@ class _Splitter:
             raise ValueError("it calls its blocks at random; disable LayerDrop to split it")
         snapshot.rewind()
 
-    def choose_cuts(self, batches: list[Any]) -> tuple[list[int], str | None]:
-        """Returns the positions of the cuts that suit all `batches`, and why the first missing one was dropped."""
+    def unsplit_losses(self, batches: list[Any]) -> list[tuple[Any, float]]:
+        """Returns each batch with its loss. It omits malformed ones after the first, which fail without cuts too."""
+        losses = [(batches[0], self._loss([], batches[0]))]
+        for batch in batches[1:]:
+            with suppress(Exception):
+                losses.append((batch, self._loss([], batch)))
+        return losses
+
+    def choose_cuts(self, expected: list[tuple[Any, float]]) -> tuple[list[int], str | None]:
+        """Returns the cuts that give the `expected` losses, and why the first missing one was dropped."""
         calls, obstacles = self._flow.calls, self._flow.obstacles
         counts = Counter(calls)
         candidates = [position for position, unit in enumerate(calls, 1) if self._may_end_stage(unit)]
@@ -122,10 +132,6 @@ class _Splitter:
             if counts[calls[position - 1]] > 1:
                 obstacles.setdefault(position, f"it calls {self._flow.name(calls[position - 1])} several times")
         cuts = [position for position in candidates if position not in obstacles]
-        expected: list[tuple[Any, float]] = []
-        for batch in batches:
-            with suppress(Exception) if expected else nullcontext():  # a malformed sample fails without cuts too
-                expected.append((batch, self._loss([], batch)))
         if not self._matches(cuts, expected):
             cuts = [position for position in cuts if self._matches([position], expected)]
             cuts = cuts if self._matches(cuts, expected) else []
