@@ -149,6 +149,16 @@ fn lasso_reaches_the_same_optimum_with_several_blocks_per_lane() {
 }
 
 #[test]
+fn more_blocks_are_suggested_only_if_the_solver_supports_them() {
+    let dir = TestDir::new();
+    let train = "train lasso --train synth:lasso?n=20000&columns=100 --workers 1 --blocks 1 --memory 32MB";
+    dir.run_line(train).assert_exit(2).assert_error(&["use more --blocks"]);
+    dir.run_line(&format!("{train} --set solver=workingset"))
+        .assert_exit(2)
+        .assert_error(&["all rows of a lane at once"]);
+}
+
+#[test]
 fn small_or_invalid_budget_is_rejected() {
     let dir = TestDir::new();
     let too_small = dir.run_line(&format!("train {MF} --memory 5MB")).assert_exit(2);

@@ -314,25 +314,19 @@ impl TrainJob {
         }
         dunlin_os::memory::release_free_memory();
         let source = &*shared_source;
-        let memory_check = model.check_copies(&run, source.shape(), source.compact_names());
-        match &self.validation {
-            Some(validation) => validation.finish(comm, memory_check)?,
-            None => memory_check?,
-        }
-        if run.memory.is_some() {
-            let estimate = model.check_budget(
-                &run,
-                (source.shape(), source.compact_names()),
-                source.largest_block().unwrap_or(0),
-            );
-            // Rank 0 reports first. It also holds the names, so only its advice is sufficient.
-            if comm.rank() > 0 || estimate.is_ok() {
-                comm.barrier()?;
-            }
-            let estimate = estimate?;
-            if comm.rank() == 0 && !self.quiet {
-                log_line(&format!("dunlin: estimated memory per worker: {}", estimate.describe()));
-            }
+        let memory_check = model.check_copies(&run, source.shape(), source.compact_names()).and_then(|()| {
+            let data = (source.shape(), source.compact_names());
+            run.memory
+                .map(|_| model.check_budget(&run, data, source.largest_block().unwrap_or(0)))
+                .transpose()
+        });
+        // Rank 0 also holds the names, so only its advice about --memory is sufficient.
+        let estimate = match self.validation.is_some() || run.memory.is_some() {
+            true => Validation::finish(self.validation.as_ref(), comm, memory_check)?,
+            false => memory_check?,
+        };
+        if let Some(estimate) = estimate.filter(|_| comm.rank() == 0 && !self.quiet) {
+            log_line(&format!("dunlin: estimated memory per worker: {}", estimate.describe()));
         }
         let out = run.out.as_ref().filter(|_| comm.rank() == 0);
         let (run_dir, restart_warning) =

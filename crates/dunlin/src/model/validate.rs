@@ -75,7 +75,12 @@ impl Model {
         {
             needs.names += COMPACT_NAME_BYTES * shape.columns.saturating_sub(columns.len()) as f64;
         }
-        needs.check_solver(run, algorithm.sharded().is_some())
+        let solver = memory::SolverTraits {
+            is_sharded: algorithm.sharded().is_some(),
+            supports_more_blocks: (self.prepare_for_many_blocks)(&run.settings, run.strategy.kind())?
+                .is_some(),
+        };
+        needs.check_solver(run, solver)
     }
 
     /// Checks that the model supports the strategy.

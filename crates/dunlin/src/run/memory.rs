@@ -55,6 +55,15 @@ pub fn blocks_within(budget: u64, input_bytes: u64, lanes: usize, default: usize
     blocks.next_multiple_of(lanes.max(1)).min(MAX_BLOCKS).max(default)
 }
 
+/// The properties of a solver that determine how a run can use less memory.
+#[derive(Clone, Copy)]
+pub(crate) struct SolverTraits {
+    /// Whether each lane stores the features that it uses. A suggested number of workers is then only a lower bound.
+    pub(crate) is_sharded: bool,
+    /// Whether a lane may have several blocks.
+    pub(crate) supports_more_blocks: bool,
+}
+
 /// The inputs of a memory estimate, other than the [`Run`].
 #[derive(Clone, Debug)]
 pub struct MemoryInputs {
@@ -228,12 +237,11 @@ impl MemoryInputs {
     /// Returns [`Error::Usage`] with the estimate and the smallest sufficient number of workers, or the
     /// reason why none suffices.
     pub fn check(&self, run: &Run) -> Result<Estimate> {
-        self.check_solver(run, false)
+        self.check_solver(run, SolverTraits { is_sharded: false, supports_more_blocks: true })
     }
 
-    /// Works like [`MemoryInputs::check`]. If the solver `is_sharded`, the number of workers is only a lower bound,
-    /// because it depends on how many features their lanes would share.
-    pub(crate) fn check_solver(&self, run: &Run, is_sharded: bool) -> Result<Estimate> {
+    /// Works like [`MemoryInputs::check`], with advice that suits the `solver`.
+    pub(crate) fn check_solver(&self, run: &Run, solver: SolverTraits) -> Result<Estimate> {
         let estimate = self.estimate(run, run.workers);
         let Some(budget) = run.memory.map(|bytes| bytes as f64) else { return Ok(estimate) };
         if estimate.total() <= budget {
@@ -253,10 +261,11 @@ impl MemoryInputs {
         };
         let without_data = MemoryInputs { largest_block: 0, ..self.clone() };
         let advice = match fewest_workers(self) {
-            _ if let Some(blocks) = self.sufficient_blocks(run, budget) => {
+            None if !solver.supports_more_blocks => "use a larger --memory, more --lanes or another solver, because this one needs all rows of a lane at once".into(),
+            _ if solver.supports_more_blocks && let Some(blocks) = self.sufficient_blocks(run, budget) => {
                 more_blocks_advice(self.kind, blocks)
             }
-            Some(workers) if is_sharded => format!(
+            Some(workers) if solver.is_sharded => format!(
                 "use a larger --memory, or at least --workers {workers} on more machines; more may be needed, because \
                  every lane stores the features that its rows use"
             ),

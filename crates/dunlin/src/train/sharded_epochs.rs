@@ -6,6 +6,7 @@ use super::block_cache::{BlockCache, Blocks};
 use super::lane::Lane;
 use super::state::TrainingState;
 use crate::data::Block;
+use crate::run::memory::SolverTraits;
 use crate::sharding::{DynSharded, Exchange, Shard, ShardGroup, ShardedState};
 use crate::table::Params;
 use crate::{Error, Result};
@@ -96,7 +97,7 @@ fn check_memory(state: &TrainingState, shards: &[Shard]) -> Result<()> {
     let mut inputs =
         state.algorithm.memory_inputs(state.run, 2 * block, (&state.source.shape, &state.source.names));
     inputs.local_bytes += per_lane * state.run.lanes as f64;
-    inputs.check_solver(state.run, true).map(drop)
+    inputs.check_solver(state.run, SolverTraits { is_sharded: true, supports_more_blocks: true }).map(drop)
 }
 
 /// Runs `work` with the solver and the hosted lanes, and returns the seconds that it waited for other workers.

@@ -137,12 +137,20 @@ impl Validation {
     /// wait for the leader to pass, so that an error that occurs on all ranks is reported by the leader.
     ///
     /// All ranks must call this.
-    pub(super) fn finish(&self, comm: &mut Comm, last_check: Result<()>) -> Result<()> {
+    pub(super) fn finish<T>(
+        policy: Option<&Validation>,
+        comm: &mut Comm,
+        last_check: Result<T>,
+    ) -> Result<T> {
         if comm.rank() > 0 || last_check.is_ok() {
             comm.broadcast(0, Message::default())?;
         }
-        last_check.map_err(|error| self.reject(comm, error))?;
-        Ok(comm.barrier()?)
+        let value = last_check.map_err(|error| match policy {
+            Some(policy) => policy.reject(comm, error),
+            None => error,
+        })?;
+        comm.barrier()?;
+        Ok(value)
     }
 
     /// Withdraws this worker because of a local `error`, if the run can continue without it. Returns the
