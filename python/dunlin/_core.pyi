@@ -19,8 +19,8 @@ Sparse = tuple[NDArray[np.int64], NDArray[np.int32], NDArray[Any], int]
 Ratings = tuple[NDArray[np.uint32], NDArray[np.uint32], Float32s, list[str], list[str]]
 #: Reading options, as the values of the equivalent CLI flags.
 Flags = dict[str, list[str]]
-#: A column's name and its values, which are either numbers or indices into a list of distinct values.
-Column = tuple[str, NDArray[Any] | tuple[NDArray[np.int64], list[str | float]]]
+#: A column's name and its values, which are numbers, indices into distinct values, or lists' lengths and elements.
+Column = tuple[str, NDArray[Any] | tuple[NDArray[np.int64], list[str | float] | NDArray[Any]]]
 
 class Table(TypedDict):
     name: str

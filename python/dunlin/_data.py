@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import functools
 import os
-import re
 from collections.abc import Mapping
 from typing import Any
 
@@ -201,30 +200,22 @@ class Reader:
         return columns, roles
 
     def _convert_table(self, rows: Any, flags: _core.Flags) -> list[Column]:
-        """Converts the columns of a table, and expands the lists that are features."""
-        names = column_names(rows)
-        known = list(self.table_columns) or self.columns  # The features of a trained model.
-        present = set(names or known)
-        elements = (re.fullmatch(r"(.*)\[(\d+)]", name) for name in known if name.endswith("]"))
-        known_lengths = {match[1]: int(match[2]) + 1 for match in elements if match and match[0] not in present}
-        references = {value.strip().lower() for option in _COLUMN_OPTIONS for value in flags.get(option, [])}
-
-        def length_of(name: str, source: Any) -> int:
-            if known:
-                return (_tables.list_length(source) or known_lengths[name]) if name in known_lengths else 0
-            if self.kind != "features" or name not in present or not (length := _tables.list_length(source)):
-                return 0
-            position = names.index(name)
-            if references & {name.strip().lower(), str(position)} and name not in flags.get("numeric", []):
-                return 0
-            if any(value.isdecimal() and value not in present and int(value) > position for value in references):
-                raise ValueError(f"column {literal(name)} has lists; refer to later columns by name, not by position")
-            return length
-
+        """Converts the columns of a table. Lists of numbers become text if an option gives them another role."""
+        named = _tables.named_series(rows, list(self.table_columns), self.columns)
+        options = [option for option in _COLUMN_OPTIONS if option != "numeric"]
+        references = {value.strip().lower() for option in options for value in flags.get(option, [])}
+        positions = [int(value) for value in references.difference(name for name, _ in named) if value.isdecimal()]
         columns = []
-        for name, source in _tables.named_series(rows, known):
-            length = length_of(name, source)
-            columns += _tables.expand_lists(name, source, length) if length else [Column.convert(name, source)]
+        for position, (name, source) in enumerate(named):
+            is_feature = (
+                self.kind == "features" and name.strip().lower() not in references and position not in positions
+            )
+            if not (is_feature and _tables.has_lists(source)):
+                columns.append(Column.convert(name, source))
+            elif not self.columns and position < max(positions, default=0):  # The reader counts each element.
+                raise ValueError(f"column {literal(name)} has lists; refer to later columns by name, not by position")
+            else:
+                columns.append(Column.convert_lists(name, source))
         return columns
 
     def _add_table_defaults(self, columns: list[Column], flags: _core.Flags) -> _core.Flags:
@@ -245,7 +236,7 @@ class Reader:
                 _check_labels(label, columns)
         for column in columns_not_named_by("ignore", "numeric", "categorical"):
             # Reject infinite values, because the Rust reader would treat `inf` as a category.
-            if len(rows := np.flatnonzero(np.isinf(column.values))):
+            if len(rows := column.infinite_rows()):
                 name = literal(column.name)
                 raise ValueError(f"row {rows[0]}: column {name} is infinite; numeric=[{name}] treats this as missing")
         # Without `label`, the last column must remain available as the label.
@@ -254,7 +245,7 @@ class Reader:
             for column in columns_not_named_by(*_COLUMN_OPTIONS)
             if column.is_categorical and ("label" in flags or column is not columns[-1])
         ]
-        incomplete = [column.name for column in columns_not_named_by("ignore", "text") if len(column.missing_rows())]
+        incomplete = [column.name for column in columns_not_named_by("ignore", "text") if column.has_missing()]
         if incomplete and "missing" not in flags:
             overflow_note = f" and {len(incomplete) - 10} more" if len(incomplete) > 10 else ""
             warn(

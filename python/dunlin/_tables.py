@@ -49,14 +49,16 @@ def to_text(value: Any) -> str:
 
 @dataclass
 class Column:
-    """A column of a table: numbers, or indices into a list of distinct values."""
+    """A column of a table: numbers, indices into a list of distinct values, or lists of numbers."""
 
     name: str
-    #: Numbers with NaN for missing values, or indices into `distinct` with -1 for missing values.
+    #: Numbers with NaN for missing values. Indices into `distinct` and the lengths of lists have -1 instead.
     values: NDArray[Any]
     distinct: list[Any] | None = None
     #: Whether the table declares the column as categorical, whatever its values look like.
     is_categorical: bool = False
+    #: The concatenated lists.
+    elements: NDArray[Any] | None = None
 
     @staticmethod
     def convert(name: str, source: Any) -> Column:
@@ -75,12 +77,40 @@ class Column:
                 return Column(name, np.ascontiguousarray(array, dtype=np.promote_types(array.dtype, np.float32)))
         return Column(name, *_factorize(source), _is_categorical(source))
 
+    @staticmethod
+    def convert_lists(name: str, source: Any) -> Column:
+        """Converts a matrix, or a column for which `has_lists` holds."""
+        rows = _rows(source)
+        if getattr(rows, "ndim", 1) == 2:
+            lengths, elements = np.full(len(rows), rows.shape[1]), rows.ravel()
+        else:
+            lengths = np.array([-1 if is_missing(row) else len(row) if _is_sequence(row) else 1 for row in rows])
+            elements = np.concatenate(list(itertools.compress(rows, lengths > 0)), axis=None)
+        try:
+            elements = np.ascontiguousarray(elements, np.float32 if elements.dtype == np.float32 else np.float64)
+        except (TypeError, ValueError) as error:
+            raise ValueError(f"column {name!r} needs a list of numbers in every row: {error}") from None
+        return Column(name, lengths.astype(np.int64), elements=elements)
+
+    def has_missing(self) -> bool:
+        """Returns whether a value or an element of a list is missing."""
+        return len(self.missing_rows()) > 0 or (self.elements is not None and bool(np.isnan(self.elements).any()))
+
+    def infinite_rows(self) -> NDArray[np.intp]:
+        """Returns the positions of the infinite values, or of the lists that have one."""
+        if self.elements is None:
+            return np.flatnonzero(np.isinf(self.values))
+        return np.searchsorted(self.values.clip(0).cumsum(), np.flatnonzero(np.isinf(self.elements)), side="right")
+
     def missing_rows(self) -> NDArray[np.intp]:
         """Returns the positions of the missing values."""
-        return np.flatnonzero(np.isnan(self.values) if self.distinct is None else self.values < 0)
+        is_numeric = self.distinct is None and self.elements is None
+        return np.flatnonzero(np.isnan(self.values) if is_numeric else self.values < 0)
 
     def to_core(self) -> _core.Column:
         """Returns the column in the form that the extension module takes."""
+        if self.elements is not None:
+            return self.name, (self.values, self.elements)
         return self.name, self.values if self.distinct is None else (self.values, list(map(_to_field, self.distinct)))
 
 
@@ -158,12 +188,11 @@ def matrix(data: Any) -> NDArray[Any]:
     return array
 
 
-def named_series(data: Any, default_names: list[str]) -> list[tuple[str, Any]]:
-    """Returns a table's columns. Those of an array are named by `default_names` if these fit, or else by position."""
+def named_series(data: Any, *default_names: list[str]) -> list[tuple[str, Any]]:
+    """Returns a table's columns. Those of an array get the first `default_names` that fit, or their positions."""
     series = _series(data)
-    names = column_names(data) or default_names
-    if len(names) != len(series):
-        names = [str(position) for position in range(len(series))]
+    positions = [str(position) for position in range(len(series))]
+    names = next(names for names in (column_names(data), *default_names, positions) if len(names) == len(series))
     return list(zip(names, series, strict=True))
 
 
@@ -171,30 +200,18 @@ def _rows(source: Any) -> Any:
     return source if isinstance(source, list | tuple) else np.asarray(source)
 
 
-def list_length(source: Any) -> int:
-    """Returns the length of the first nonempty list in a column of numeric lists, or 0 for any other column."""
+def has_lists(source: Any) -> bool:
+    """Returns whether a column is a matrix, or its first nonempty value is a list of numbers."""
     if getattr(source, "ndim", 1) == 2:
-        return int(source.shape[1]) if source.shape[1] > 1 else 0
+        return bool(source.shape[1] > 1)
     if _type_name(source).startswith(_SCALAR_TYPES) or _is_categorical(source):
-        return 0
+        return False
     for row in itertools.filterfalse(is_missing, _rows(source)):
         if not isinstance(row, list | tuple | np.ndarray):
             break
         if len(row):
-            return len(row) if all(isinstance(value, numbers.Number | np.bool_ | None) for value in row) else 0
-    return 0
-
-
-def expand_lists(name: str, source: Any, length: int) -> list[Column]:
-    """Converts numeric lists to the columns `name[0]`, `name[1]` and so on, as the Parquet reader does."""
-    blank = np.full(length, np.nan, np.float32)
-    rows = [blank if is_missing(row) else row for row in _rows(source)]
-    for index, row in enumerate(rows):
-        if not _is_sequence(row) or len(row) != length:
-            raise ValueError(f"row {index}: column {name!r} needs a list of {length} numbers, like its other rows")
-    vectors = np.array(rows).reshape(len(rows), length)
-    vectors = vectors if vectors.dtype == np.float32 else vectors.astype(np.float64)
-    return [Column.convert(f"{name}[{index}]", values) for index, values in enumerate(vectors.T)]
+            return all(isinstance(value, numbers.Number | np.bool_ | None) for value in row)
+    return False
 
 
 def find(columns: list[Column], name: str) -> Column | None:

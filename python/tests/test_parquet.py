@@ -159,8 +159,19 @@ def test_matrices_and_missing_or_ragged_lists_in_memory(tmp_path):
     model = dunlin.load(tmp_path / "model")
     found, expected = (model.predict([{"e": row, "x": 1.0}]) for row in (None, vectors.mean(axis=0)))
     np.testing.assert_allclose(found, expected, atol=1e-6)
-    with pytest.raises(ValueError, match="row 0: column 'e' needs a list of 3"):
-        dunlin.train("logistic", table | {"e": [[], *vectors[1:]]}, **OPTIONS)
+    with pytest.raises(ValueError, match='row 1: column "e" has 0 values, but 3'):
+        dunlin.train("logistic", table | {"e": [vectors[0], [], *vectors[2:]]}, **OPTIONS)
+    pq.write_table(pa.table({"e": [None], "x": [1.0]}), file := tmp_path / "untyped.parquet")
+    np.testing.assert_allclose(model.predict(file), expected, atol=1e-6)
+
+
+def test_text_columns_use_the_decimal_mark_of_the_training_file(tmp_path):
+    (text := tmp_path / "rows.csv").write_text(
+        "x;z;y\n" + "".join(f"{i},5;{i % 7},25;{i + i % 7}\n" for i in range(50))
+    )
+    model = dunlin.train("lasso", text, label="y")
+    pq.write_table(pa.table({"x": ["1,234"], "z": [2.125]}), file := tmp_path / "new.parquet")
+    np.testing.assert_array_equal(model.predict(file), model.predict({"x": [1.234], "z": [2.125]}))
 
 
 @pytest.mark.parametrize("write", [pd.DataFrame.to_parquet, pd.DataFrame.to_feather])

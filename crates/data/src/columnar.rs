@@ -1,4 +1,4 @@
-//! The reader for Parquet files and for Arrow IPC files and streams.
+//! The reader for Parquet files, Arrow IPC files and streams, and DataFrames.
 //!
 //! `file` reads record batches, `values` decodes their arrays, and `table` presents the files of a dataset as
 //! one table. The `typed` modules of the table, ratings and docword readers add its rows to the same builders

@@ -86,7 +86,7 @@ pub(crate) fn read(splits: &mut Splits, reader: Reader) -> Result<LoadedData> {
             })
         },
     )?;
-    if !reader.is_dataframe && reader.schema.is_none_or(|schema| schema.header != Some(true)) {
+    if reader.schema.is_none_or(|schema| schema.header != Some(true)) {
         loaded.notes.understood.remarks.extend(layout.doubtful_header_warning(&sample));
     }
     Ok(loaded)

@@ -237,7 +237,7 @@ mod tests {
         let options =
             ReadOptions { categorical: vec!["city".into(), "shop".into()], ..ReadOptions::default() };
         [false, true].map(|keeps_names_compact| {
-            Reader { keeps_names_compact, ..Reader::new(&options) }.read_frame("table", table.into()).unwrap()
+            crate::testing::read_csv(Reader { keeps_names_compact, ..Reader::new(&options) }, table)
         })
     }
 

@@ -16,6 +16,7 @@ use super::{
     Data, Format, Kind, Missing, Names, Notes, ReadOptions, Schema, column_lookup, columnar, csv, docword,
     idx, matrix_market, multi_file, pair_rows, ratings, sample, storage, svmlight, synth,
 };
+use arrow_array::RecordBatch;
 use dunlin_error::{Error, Result};
 use std::collections::HashSet;
 use std::io::Read;
@@ -77,9 +78,10 @@ pub struct Reader<'a> {
     pub(crate) training_data: Option<&'a Data>,
     pub(crate) schema: Option<&'a Schema>,
     pub(crate) purpose: Purpose,
-    /// Whether the input is a DataFrame: either serialized as CSV, or stored in Parquet or Arrow files. Its
-    /// dialect needs no detection.
+    /// Whether the input has typed columns, as DataFrames and Parquet and Arrow files do.
     pub(crate) is_dataframe: bool,
+    /// Whether it is a DataFrame in memory, which follows the rules of the CSV file that it may have come from.
+    pub(crate) is_in_memory: bool,
     pub(crate) legacy_rules: bool,
     /// Whether the result becomes [`Batches`](super::Batches). It then gets no copy of the training names, and ratings in
     /// file order are divided into several blocks.
@@ -112,6 +114,7 @@ impl<'a> Reader<'a> {
             schema: None,
             purpose,
             is_dataframe: false,
+            is_in_memory: false,
             legacy_rules: false,
             reads_batches: false,
             keeps_names_compact: false,
@@ -182,7 +185,7 @@ impl<'a> Reader<'a> {
         self,
         dialect: &dunlin_text::Dialect,
     ) -> Result<Option<super::id_columns::IdRecorder<'a>>> {
-        self.id_columns.filter(|_| !self.is_dataframe).map(|columns| columns.record(dialect)).transpose()
+        self.id_columns.map(|columns| columns.record(dialect)).transpose()
     }
 
     /// Reads any source that [`read_with_notes`] accepts.
@@ -195,26 +198,23 @@ impl<'a> Reader<'a> {
         self.pair_rows(source, self.read_rows(source)?)
     }
 
-    /// Reads a data frame that was serialized as UTF-8 CSV with a header. `name` is used in messages. A
-    /// caller that formats fractions itself must set [`ReadOptions::decimal_comma`].
+    /// Reads a DataFrame. `name` is used in messages. If it has fractions, [`ReadOptions::decimal_comma`] must be set,
+    /// and those in columns with decimal commas must be text.
     ///
     /// # Errors
     /// Returns the errors of [`Reader::read`].
-    pub fn read_frame(self, name: &str, csv: Vec<u8>) -> Result<LoadedData> {
-        let options = &ReadOptions {
-            format: Some(if self.options.kind == Some(Kind::Ratings) {
-                Format::Ratings
-            } else {
-                Format::Csv
-            }),
-            encoding: Some("utf-8".into()),
-            header: Some(true),
-            ..self.options.clone()
-        };
-        self.pair_rows(
-            name,
-            Reader { options, is_dataframe: true, ..self }.parse(Replay::from_bytes(name, csv.into()))?,
-        )
+    pub fn read_frame(self, name: &str, frame: &RecordBatch) -> Result<LoadedData> {
+        let format = if self.options.kind == Some(Kind::Ratings) { Format::Ratings } else { Format::Csv };
+        let options = &ReadOptions { format: Some(format), ..self.options.clone() };
+        let splits = &mut Splits::of_frame(name, frame)?;
+        let loaded = read_table(splits, Reader { options, is_in_memory: true, ..self })?;
+        self.check_has_labels(&loaded, splits)?;
+        self.pair_rows(name, loaded)
+    }
+
+    /// Returns whether rows of typed columns that have no values are skipped, as they are in a CSV file.
+    pub(crate) fn skips_empty_rows(self) -> bool {
+        (self.legacy_rules || self.is_in_memory) && self.purpose != Purpose::Prediction
     }
 
     pub(crate) fn pair_rows(self, name: &str, loaded: LoadedData) -> Result<LoadedData> {
@@ -488,7 +488,7 @@ impl<'a> Reader<'a> {
     }
 }
 
-/// Reads Parquet or Arrow files as features, ratings or documents. All ranks must call this.
+/// Reads typed columns as features, ratings or documents. All ranks must call this.
 ///
 /// # Errors
 /// Returns [`Error::Data`] with the file and row if a file is damaged, has other columns than

@@ -13,6 +13,7 @@ use crate::collective::{Assignment, Group, SharedError, malformed_message};
 use crate::input::{FileSegment, Input, Replay, choose_encoding, decodes};
 use crate::progress::Pass;
 use crate::{DetectedFormat, storage};
+use arrow_array::RecordBatch;
 pub(crate) use boundary::Boundary;
 use dunlin_error::{Error, Result};
 pub use file_set::{FileSet, Manifest};
@@ -53,6 +54,8 @@ enum SplitSource<'a> {
         is_head_consumed: bool,
     },
     Files(Files<'a>),
+    /// One split that consists of a DataFrame.
+    Frame(FileRange<'a>),
 }
 
 struct Files<'a> {
@@ -71,6 +74,8 @@ pub(crate) struct FileRange<'a> {
     /// The size of the whole file.
     pub(crate) size: u64,
     pub(crate) bytes: Range<u64>,
+    /// The rows, if they are in memory. They then count as a file of one byte.
+    pub(crate) frame: Option<&'a RecordBatch>,
 }
 
 /// The result of parsing a split, in the form in which it is sent to the other ranks.
@@ -106,6 +111,17 @@ impl<'a> Splits<'a> {
             encoding: DetectedFormat::default(),
             split_source: SplitSource::Undivided { replay, is_head_consumed: false },
         }
+    }
+
+    /// Creates one split from a DataFrame, which is read as a [`FileRange`].
+    pub(crate) fn of_frame(name: &'a str, frame: &'a RecordBatch) -> Result<Splits<'a>> {
+        Ok(Splits {
+            first_file: name.into(),
+            head: Input::from_head(name, Vec::new())?,
+            assignment: Assignment::single(),
+            encoding: DetectedFormat::default(),
+            split_source: SplitSource::Frame(FileRange { name, size: 1, bytes: 0..1, frame: Some(frame) }),
+        })
     }
 
     /// Opens a set of files, which must be [divided](Splits::divide) before they are parsed. The encodings have
@@ -167,7 +183,7 @@ impl<'a> Splits<'a> {
     /// Returns the paths or patterns that select the input, one per line.
     pub(crate) fn source(&self) -> &str {
         match &self.split_source {
-            SplitSource::Undivided { .. } => self.head.name(),
+            SplitSource::Undivided { .. } | SplitSource::Frame(_) => self.head.name(),
             SplitSource::Files(files) => &files.set.source,
         }
     }
@@ -177,6 +193,7 @@ impl<'a> Splits<'a> {
         match &self.split_source {
             SplitSource::Undivided { replay, .. } => replay.files.iter().map(String::as_str).collect(),
             SplitSource::Files(files) => files.set.files.iter().map(|file| file.name.as_str()).collect(),
+            SplitSource::Frame(_) => Vec::new(),
         }
     }
 
@@ -189,14 +206,14 @@ impl<'a> Splits<'a> {
     pub(crate) fn is_repeatable(&self) -> bool {
         match &self.split_source {
             SplitSource::Undivided { replay, .. } => replay.is_complete(),
-            SplitSource::Files(_) => true,
+            SplitSource::Files(_) | SplitSource::Frame(_) => true,
         }
     }
 
     /// Returns the total size of the files, or `None` if the input is not divided.
     pub(crate) fn divided_bytes(&self) -> Option<u64> {
         match &self.split_source {
-            SplitSource::Undivided { .. } => None,
+            SplitSource::Undivided { .. } | SplitSource::Frame(_) => None,
             SplitSource::Files(files) => Some(files.set.bytes()),
         }
     }
@@ -241,6 +258,7 @@ impl<'a> Splits<'a> {
     pub(crate) fn reopen(&self, split: usize) -> Result<Input> {
         match &self.split_source {
             SplitSource::Undivided { replay, .. } => replay.reopen(),
+            SplitSource::Frame(_) => Err(self.head.file_error("a DataFrame cannot be read as text")),
             SplitSource::Files(files) => {
                 let segments = files
                     .ranges(split)
@@ -296,6 +314,9 @@ impl<'a> Splits<'a> {
         &self,
         mut parse: impl FnMut(&[FileRange]) -> Result<ParseAttempt<T>>,
     ) -> Result<ParseAttempt<Vec<T>>> {
+        if let SplitSource::Frame(range) = &self.split_source {
+            return Ok(parse(std::slice::from_ref(range))?.map(|value| vec![value]));
+        }
         let (files, mut values) = (self.files()?, Vec::new());
         let combined = self.parse_local(&mut |split| {
             let parsed = parse(&files.ranges(split).collect::<Vec<_>>());
@@ -315,9 +336,12 @@ impl<'a> Splits<'a> {
     /// or the error on all ranks.
     pub(crate) fn scan_ranges<S: Serialize + DeserializeOwned>(
         &self,
-        state: S,
+        mut state: S,
         mut step: impl FnMut(&mut S, &FileRange) -> Result<ControlFlow<()>>,
     ) -> Result<S> {
+        if let SplitSource::Frame(range) = &self.split_source {
+            return step(&mut state, range).map(|_| state);
+        }
         let (files, local): (_, Vec<usize>) = (self.files()?, self.assignment.local().collect());
         let (state, error) =
             self.assignment.fold_until((state, None::<SharedError>), &mut |position, (state, error)| {
@@ -337,7 +361,7 @@ impl<'a> Splits<'a> {
     fn files(&self) -> Result<&Files<'a>> {
         match &self.split_source {
             SplitSource::Files(files) => Ok(files),
-            SplitSource::Undivided { .. } => Err(self.head.file_error("a stream cannot be read in ranges")),
+            _ => Err(self.head.file_error("a stream cannot be read in ranges")),
         }
     }
 
@@ -447,7 +471,7 @@ impl Files<'_> {
         self.indices(split).map(move |index| {
             let (file, offset) = (&self.set.files[index], self.offsets[index]);
             let bytes = start.saturating_sub(offset)..(end - offset).min(file.bytes);
-            FileRange { name: &file.name, size: file.bytes, bytes }
+            FileRange { name: &file.name, size: file.bytes, bytes, frame: None }
         })
     }
 }

@@ -1,6 +1,6 @@
 //! Helpers for the tests of this crate.
 
-use crate::{Data, Notes, ReadOptions, describe_data};
+use crate::{Data, Format, Kind, LoadedData, Notes, ReadOptions, Reader, describe_data};
 use dunlin_error::{Error, Result};
 use dunlin_os::temp_dir::TempDir;
 
@@ -33,6 +33,15 @@ impl TestDir {
 
 pub(crate) fn one_block() -> ReadOptions {
     ReadOptions { blocks: 1, ..ReadOptions::default() }
+}
+
+/// Reads a valid CSV file with a header.
+pub(crate) fn read_csv(reader: Reader, text: &str) -> LoadedData {
+    let format = if reader.options.kind == Some(Kind::Ratings) { Format::Ratings } else { Format::Csv };
+    let options = &ReadOptions { format: Some(format), header: Some(true), ..reader.options.clone() };
+    Reader { options, ..reader }
+        .read_stream("table", Box::new(std::io::Cursor::new(text.to_string())))
+        .unwrap()
 }
 
 /// Asserts that reading failed with a message that contains all of `parts`.

@@ -135,7 +135,7 @@ pub(crate) fn read(
     }
 }
 
-/// Reads an in-memory table by converting it to CSV and passing that to the file reader.
+/// Reads an in-memory table.
 fn read_table(py: Python, table: &Table, options: &ReadOptions, purpose: Purpose) -> PyResult<Dataset> {
     let (name, mut options) = (&table.name, with_flags(options.clone(), &table.flags).map_err(to_py_err)?);
     let (training_label, schema) = match purpose {
@@ -144,8 +144,7 @@ fn read_table(py: Python, table: &Table, options: &ReadOptions, purpose: Purpose
             (reference.names.label.as_ref(), Some(schema))
         }
     };
-    // This function formats the table's numbers itself, so it knows their decimal separator and the reader
-    // must not guess it.
+    // The decimal separator of typed numbers is known, so the reader must not guess it.
     if table.has_fractions() {
         options.decimal_comma =
             options.decimal_comma.or(schema.and_then(Schema::decimal_comma)).or(Some(false));
@@ -153,12 +152,8 @@ fn read_table(py: Python, table: &Table, options: &ReadOptions, purpose: Purpose
     let decimal_comma = |column: &str| {
         schema.and_then(|schema| schema.column_decimal_comma(column)).or(options.decimal_comma) == Some(true)
     };
-    let (csv, lines) = table.to_csv(py, decimal_comma)?;
-    let loaded =
-        py.detach(|| purpose.reader(&options).read_frame(name, csv)).map_err(|error| match error {
-            Error::Data(message) | Error::Usage(message) => to_py_err(Error::Data(lines.rewrite(&message))),
-            other => to_py_err(other),
-        })?;
+    let frame = table.to_arrow(decimal_comma)?;
+    let loaded = py.detach(|| purpose.reader(&options).read_frame(name, &frame)).map_err(to_py_err)?;
     let mut warnings = loaded.notes.warnings();
     let is_label_guessed =
         options.label.is_none() && training_label.is_none() && options.kind == Some(Kind::Labelled);
@@ -173,16 +168,16 @@ fn read_table(py: Python, table: &Table, options: &ReadOptions, purpose: Purpose
             // The samples of documents are their tokens.
             let count = if loaded.data.shape.kind == Kind::Documents { Block::rows } else { Block::samples };
             let rows: usize = loaded.data.blocks.iter().map(count).sum();
-            if rows + loaded.notes.left_out.len() != lines.rows() {
+            if rows + loaded.notes.left_out.len() != frame.num_rows() {
                 return Err(to_py_err(Error::Data(format!(
                     "{name}: only {rows} of {} rows can be predicted; remove the empty rows",
-                    lines.rows()
+                    frame.num_rows()
                 ))));
             }
         }
         _ => {}
     }
-    let warnings = warnings.iter().map(|text| format!("{name}: {}", lines.rewrite(text))).collect();
+    let warnings = warnings.iter().map(|text| format!("{name}: {text}")).collect();
     Ok(Dataset { data: loaded.data, schema: loaded.schema, warnings })
 }
 

@@ -1,4 +1,4 @@
-//! A file of record batches in any of the supported formats.
+//! A file of record batches in any of the supported formats, or a DataFrame.
 
 use super::ipc::{self, IpcFile};
 use super::parquet::ParquetFile;
@@ -16,6 +16,8 @@ use std::ops::Range;
 /// The number of bytes at the end of a file that are fetched by the first read. They usually include the
 /// whole footer.
 const TAIL_BYTES: u64 = 64 << 10;
+/// The number of rows in a batch of a DataFrame. Its first batch is decoded several times, to find the columns' types.
+const FRAME_BATCH_ROWS: usize = 8192;
 
 /// Record batches. A decoding error is an [`Error::Damaged`] that does not name the file.
 pub(crate) type Batches<'a> = Box<dyn Iterator<Item = Result<RecordBatch>> + 'a>;
@@ -83,6 +85,7 @@ enum Contents {
     Parquet(ParquetFile),
     IpcFile(IpcFile),
     IpcStream(SchemaRef),
+    Frame(RecordBatch),
 }
 
 impl<'a> BatchFile<'a> {
@@ -104,6 +107,7 @@ impl<'a> BatchFile<'a> {
             Contents::Parquet(file) => file.schema(),
             Contents::IpcFile(file) => &file.schema,
             Contents::IpcStream(schema) => schema,
+            Contents::Frame(frame) => frame.schema_ref(),
         }
     }
 
@@ -133,7 +137,7 @@ impl<'a> BatchFile<'a> {
         catch_panic(|| match &self.contents {
             Contents::Parquet(file) => Ok(file.decoded_size()),
             Contents::IpcFile(file) => file.decoded_size(self.name),
-            Contents::IpcStream(_) => Ok(DecodedSize::default()),
+            Contents::IpcStream(_) | Contents::Frame(_) => Ok(DecodedSize::default()),
         })
     }
 
@@ -143,6 +147,13 @@ impl<'a> BatchFile<'a> {
         range: &FileRange<'a>,
         budget: Option<&MemoryBudget>,
     ) -> Result<BatchFile<'a>> {
+        if let Some(frame) = range.frame {
+            return Ok(BatchFile {
+                name: range.name,
+                size: range.size,
+                contents: Contents::Frame(frame.clone()),
+            });
+        }
         let mut file = BatchFile::open(range.name, range.size)?;
         let Some(budget) = budget else { return Ok(file) };
         if let Contents::Parquet(parquet) = &mut file.contents {
@@ -171,7 +182,7 @@ impl<'a> BatchFile<'a> {
         match &self.contents {
             Contents::Parquet(file) => &file.starts,
             Contents::IpcFile(file) => &file.starts,
-            Contents::IpcStream(_) => &[0],
+            Contents::IpcStream(_) | Contents::Frame(_) => &[0],
         }
     }
 
@@ -193,6 +204,13 @@ impl<'a> BatchFile<'a> {
             Contents::Parquet(file) => Ok(file.batches(self.name, parts, columns, read_mode)),
             Contents::IpcFile(file) => file.batches(self.name, parts, columns),
             Contents::IpcStream(_) => ipc::stream_batches(self.name, self.size, columns),
+            Contents::Frame(frame) => {
+                let (frame, rows) = (frame.project(columns).map_err(decode_error)?, frame.num_rows());
+                let starts = (0..rows).step_by(FRAME_BATCH_ROWS);
+                Ok(Box::new(
+                    starts.map(move |start| Ok(frame.slice(start, FRAME_BATCH_ROWS.min(rows - start)))),
+                ))
+            }
         });
         let mut batches = or_error(result);
         let checked_batches =
@@ -204,6 +222,8 @@ impl<'a> BatchFile<'a> {
     /// batch at or after the byte position `start`.
     pub(super) fn location(&self, start: u64, row: usize) -> String {
         let earlier_rows = match &self.contents {
+            // The rows of a DataFrame count from 0, as in `iloc`.
+            Contents::Frame(_) => return format!("{}, row {row}", self.name),
             Contents::Parquet(file) => file.rows_before(self.parts_in(&(0..start)).end),
             _ => {
                 let batches = self.batches(&(0..start), &[], ReadMode::AllRows);

@@ -178,6 +178,18 @@ fn first_length(file: &BatchFile, range: &FileRange, position: usize) -> Result<
     Ok(None)
 }
 
+/// Returns the length of each column of lists in the training table, from the names of its elements.
+fn training_list_lengths(reader: Reader<'_>) -> HashMap<&str, usize> {
+    let columns = reader.training_data.and(reader.schema).map_or(&[][..], |schema| &schema.columns);
+    let elements = columns.iter().filter_map(|name| name.strip_suffix(']')?.rsplit_once('['));
+    let mut lengths = HashMap::new();
+    elements.for_each(|(name, _)| *lengths.entry(name).or_insert(0) += 1);
+    for name in columns {
+        lengths.remove(name.as_str());
+    }
+    lengths
+}
+
 /// Returns the types of those `columns` that are scalar and have a value in the first batch of `file`. Reading the rows
 /// reports any damage.
 pub(super) fn types_with_values(
@@ -224,12 +236,15 @@ pub(super) fn describe(
             key,
         }
     };
-    let mut fields = Vec::new();
+    let (mut fields, training_lengths) = (Vec::new(), training_list_lengths(reader));
     for (key, position) in keys {
         let data_type = schema.field(position).data_type();
         let kind = if index.contains(&key.0) && !is_legacy { FieldKind::Index } else { FieldKind::Column };
         let unsupported = || Type::Unsupported(format!("has type {data_type}"));
-        let mut field = new_field(key, scalar_type(data_type).unwrap_or_else(unsupported), kind);
+        // A DataFrame often comes from `read_csv`, which leaves numbers such as `$1,200` as text.
+        let value_type =
+            scalar_type(data_type).map(|declared| if reader.is_in_memory { Type::Unknown } else { declared });
+        let mut field = new_field(key, value_type.unwrap_or_else(unsupported), kind);
         field.is_single_precision = is_single_precision(data_type);
         field.is_categorical =
             !is_legacy && matches!(data_type, DataType::Dictionary(_, values) if values.is_numeric());
@@ -238,18 +253,24 @@ pub(super) fn describe(
         {
             continue;
         }
-        if (is_list(data_type) || is_spark_vector(data_type))
-            && !field.is_ignored
-            && format != Format::Ratings
-        {
-            match first_length(file, range, position)? {
+        let has_vectors = is_list(data_type) || is_spark_vector(data_type);
+        let is_used = !field.is_ignored && format != Format::Ratings;
+        // New data may have only nulls in a column of lists, whose type the writer then cannot know.
+        let known_length = match training_lengths.get(field.name.as_str()) {
+            Some(length) if is_used && file.has_only_nulls(&(0..range.size), position)? => Some(*length),
+            _ => None,
+        };
+        if is_used && (has_vectors || known_length.is_some()) {
+            let length =
+                if known_length.is_some() { known_length } else { first_length(file, range, position)? };
+            match length {
                 None | Some(0) => field.value_type = Type::Unsupported("starts without values".into()),
                 Some(length) if length > MAX_VECTOR_SIZE => {
                     field.value_type = Type::Unsupported(format!(
                         "has {length} values per row (the maximum is {MAX_VECTOR_SIZE})"
                     ));
                 }
-                Some(length) if format == Format::Csv && is_list(data_type) => {
+                Some(length) if format == Format::Csv && !is_spark_vector(data_type) => {
                     fields.extend((0..length).map(|index| Field {
                         name: format!("{}[{index}]", field.name),
                         value_type: Type::Number,

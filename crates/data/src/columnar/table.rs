@@ -119,7 +119,8 @@ impl<'a> Table<'a> {
                     found.insert(ColumnSearch::new(range.name, format, fields))
                 }
             };
-            Ok(if reader.legacy_rules { ControlFlow::Break(()) } else { search.add_types(&file, range) })
+            let is_final = reader.legacy_rules || reader.is_in_memory;
+            Ok(if is_final { ControlFlow::Break(()) } else { search.add_types(&file, range) })
         })?;
         let ColumnSearch { first_file: file, format, fields, .. } =
             found.ok_or_else(|| Error::Data(format!("{}: no rows", splits.name())))?;
@@ -372,7 +373,7 @@ fn find_later_columns(splits: &Splits, fields: &[Field], names: &[String]) -> Re
         return Ok(unknown);
     }
     let (found, _) = splits.scan_ranges((Vec::new(), unknown), |(found, unknown), range| {
-        let file = BatchFile::open(range.name, range.size)?;
+        let file = BatchFile::open_within_budget(range, None)?;
         found.extend(unknown.extract_if(.., |name| file.schema().fields().find(name).is_some()));
         Ok(if unknown.is_empty() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) })
     })?;

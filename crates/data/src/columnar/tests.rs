@@ -461,8 +461,11 @@ fn parquet_columns_that_exceed_the_memory_budget_give_the_same_data() {
     let size = std::fs::metadata(name).unwrap().len();
     let scan = |budget| -> Vec<RecordBatch> {
         let budget = MemoryBudget::of(Reader::new(&options).with_memory_budget(budget));
-        let file = BatchFile::open_within_budget(&FileRange { name, size, bytes: 0..size }, budget.as_ref())
-            .unwrap();
+        let file = BatchFile::open_within_budget(
+            &FileRange { name, size, bytes: 0..size, frame: None },
+            budget.as_ref(),
+        )
+        .unwrap();
         file.batches(&(0..size), &[0, 3], ReadMode::FirstRows).map(Result::unwrap).collect()
     };
     assert!(scan(Some(1)) == scan(None));

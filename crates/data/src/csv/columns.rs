@@ -461,10 +461,8 @@ impl<'a> Columns<'a> {
             } else if self.reader.options.infers_categorical() && !plan.formats[position].is_declared {
                 // Data frames must load without options, so numeric ID columns are skipped automatically. For
                 // a file, the error message suggests `--ignore` instead.
-                let is_id = self.reader.is_dataframe
-                    && self.fields.is_empty()
-                    && !self.reader.legacy_rules
-                    && self.is_numeric_id(position);
+                let is_id =
+                    self.reader.is_in_memory && !self.reader.legacy_rules && self.is_numeric_id(position);
                 if is_id { ColumnType::Identifier } else { self.column_type(position, profile) }
             } else {
                 ColumnType::Numeric

@@ -146,7 +146,7 @@ pub(super) mod tests {
             .zip([0, 1].iter().cycle())
             .map(|(value, label)| format!("{value},{label}\n"))
             .collect();
-        reader.read_frame("table", format!("c,label\n{rows}").into()).unwrap()
+        crate::testing::read_csv(reader, &format!("c,label\n{rows}"))
     }
 
     #[test]

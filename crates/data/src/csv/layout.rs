@@ -35,12 +35,8 @@ impl Layout {
     /// Detects the layout from `head`, the first lines of the table.
     pub(super) fn detect(head: &str, reader: Reader) -> std::result::Result<Layout, AmbiguousDialect> {
         let mut hints = reader.options.hints(false);
-        let known_dialect =
-            if reader.is_dataframe { with_header(head, b',') } else { with_training_header(head, reader) };
-        let mut dialect = match known_dialect {
-            Some(dialect)
-                if !reader.is_dataframe && reader.schema.is_some_and(|schema| schema.has_subheader) =>
-            {
+        let mut dialect = match with_training_header(head, reader) {
+            Some(dialect) if reader.schema.is_some_and(|schema| schema.has_subheader) => {
                 sniff_with_schema(head, hints, reader)
                     .ok()
                     .filter(|stacked| stacked.names == dialect.names)
@@ -49,7 +45,7 @@ impl Layout {
             Some(dialect) => dialect,
             None => correct_for_text(sniff_with_schema(head, hints, reader)?, head, reader),
         };
-        if reader.purpose == Purpose::Prediction && !reader.is_dataframe {
+        if reader.purpose == Purpose::Prediction {
             include_leading_rows(head, &mut dialect);
         }
         hints.decimals.get_or_insert(if dialect.decimals == Decimals::Comma {
@@ -60,12 +56,7 @@ impl Layout {
         let from_first_line = Dialect { first_line: 1, ..dialect.clone() };
         let header = rows(head, &from_first_line).flatten().take_while(|row| row.line < dialect.first_line);
         let has_subheader = header.skip_while(|row| row.fields != dialect.names).count() > 1;
-        Ok(Layout {
-            dialect,
-            has_subheader,
-            hints,
-            skips_extra_lines: !reader.is_dataframe && !reader.legacy_rules,
-        })
+        Ok(Layout { dialect, has_subheader, hints, skips_extra_lines: !reader.legacy_rules })
     }
 
     /// Returns the layout of a table that is not stored as text.

@@ -188,7 +188,7 @@ fn schema(plan: &Plan, layout: &Layout, reader: Reader) -> Schema {
     Schema {
         has_subheader: layout.has_subheader,
         header: Some(!layout.dialect.names.is_empty()),
-        // A data frame is always serialized with decimal points, which says nothing about the user's
+        // Typed columns are formatted with decimal points, which says nothing about the user's
         // files, so only a decimal comma is stored.
         decimal_comma: plan.decimal_comma.filter(|comma| *comma || !reader.is_dataframe),
         column_decimal_comma: marks.collect(),

@@ -196,10 +196,7 @@ impl<'a> RowParser<'a> {
                     if let Some((line, _)) = self.footnotes {
                         return Err(self.misplaced_footnote(line));
                     }
-                    self.stats.last_row_totals_label = TOTAL_ROW_LABELS
-                        .iter()
-                        .position(|total| first.eq_ignore_ascii_case(total.as_bytes()));
-                    self.stats.totals_row_count += u64::from(self.stats.last_row_totals_label.is_some());
+                    self.record_first_value(first);
                 }
                 return parse(self).map_err(|message| {
                     // A wrong number of fields moves values into other columns, so it is the real problem.
@@ -213,6 +210,13 @@ impl<'a> RowParser<'a> {
             }
         }
         Ok(())
+    }
+
+    /// Records whether the `first` value of a row marks it as a row of totals.
+    fn record_first_value(&mut self, first: &[u8]) {
+        self.stats.last_row_totals_label =
+            TOTAL_ROW_LABELS.iter().position(|total| first.eq_ignore_ascii_case(total.as_bytes()));
+        self.stats.totals_row_count += u64::from(self.stats.last_row_totals_label.is_some());
     }
 
     /// Returns the error for a `line` that looked like a footnote but is followed by rows of data.
@@ -239,7 +243,7 @@ impl<'a> RowParser<'a> {
             return Ok(());
         }
         self.pending_empty_rows.get_or_insert((self.lines, 0)).1 += 1;
-        let may_be_padding = !self.reader.is_dataframe && (is_blank_line || self.missing == Missing::Refuse);
+        let may_be_padding = is_blank_line || self.missing == Missing::Refuse;
         if may_be_padding { Ok(()) } else { self.add_pending_rows() }
     }
 

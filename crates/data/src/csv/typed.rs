@@ -1,10 +1,10 @@
-//! Reading of a table of features from Parquet or Arrow files, by the same plan as for text.
+//! Reading of a table of features from typed columns, by the same plan as for text.
 
 use super::columns::{Columns, Plan, Role};
 use super::layout::Layout;
 use super::parser::{BatchParser, ParsedSplit};
 use super::profile::Profile;
-use crate::columnar::Table;
+use crate::columnar::{FieldKind, Table};
 use crate::splits::{ParseAttempt, Splits};
 use crate::{LoadedData, ReadOptions, Reader};
 use dunlin_error::Result;
@@ -13,9 +13,13 @@ use std::ops::ControlFlow;
 
 /// Reads `table`. All ranks must call this.
 pub(crate) fn read(splits: &mut Splits, table: &Table, reader: Reader) -> Result<LoadedData> {
-    // Values of numeric columns are always formatted with a decimal point, so `--decimal` applies only to the
+    // In files, the values of numeric columns are formatted with a decimal point, so `--decimal` applies only to the
     // text columns.
-    let mut options = ReadOptions { decimal_comma: Some(false), ..reader.options.clone() };
+    let (decimals, decimal_comma, text_decimal_comma) = match reader.is_in_memory {
+        true => (Decimals::Plain, reader.options.decimal_comma, None),
+        false => (Decimals::Point, Some(false), reader.options.decimal_comma),
+    };
+    let mut options = ReadOptions { decimal_comma, ..reader.options.clone() };
     if reader.legacy_rules {
         // Under the legacy rules, the table already lacks the ignored columns. Remove their names from the
         // options, where they would be reported as unknown.
@@ -24,8 +28,8 @@ pub(crate) fn read(splits: &mut Splits, table: &Table, reader: Reader) -> Result
             |name: &String| table.fields.iter().any(|field| field.name.eq_ignore_ascii_case(name));
         options.ignore.retain(|name| is_position(name) || is_present(name));
     }
-    let (text_decimal_comma, reader) = (reader.options.decimal_comma, Reader { options: &options, ..reader });
-    let layout = Layout::of_typed_table(table.dialect(Decimals::Point));
+    let reader = Reader { options: &options, ..reader };
+    let layout = Layout::of_typed_table(table.dialect(decimals));
     let sample = table.sample(splits, &table.scalar_positions())?;
     let columns =
         Columns::new(&table.file, &layout.dialect, &sample, reader).with_types(table, text_decimal_comma);
@@ -59,7 +63,12 @@ fn parse(
     table: &Table,
     (plan, columns, layout): (&Plan, &Columns, &Layout),
 ) -> Result<ParseAttempt<Vec<ParsedSplit>>> {
-    let is_used = |position: &usize| !matches!(plan.roles[*position], Role::Skip | Role::Empty);
+    // Any column of a DataFrame can show that a row is not empty, or has totals.
+    let is_used = |position: &usize| {
+        let field = &table.fields[*position];
+        !matches!(plan.roles[*position], Role::Skip | Role::Empty)
+            || columns.reader.is_in_memory && field.is_scalar() && field.kind == FieldKind::Column
+    };
     let positions: Vec<usize> = (0..plan.roles.len()).filter(is_used).collect();
     splits.try_parse_ranges(|ranges| {
         let mut parser = BatchParser::new(plan, columns, layout, &positions);

@@ -120,16 +120,6 @@ fn is_rating_guessed(
         && find_training_columns(&dialect.names, training_schema)[RATING].is_none()
 }
 
-/// Returns the dialect of a serialized data frame, which is comma-separated and has a header.
-fn frame_dialect(head: &str, hints: Hints) -> Option<Dialect> {
-    let decimals = hints.decimals.unwrap_or_default();
-    let dialect =
-        Dialect { separator: Separator::Byte(b','), decimals, width: 0, names: Vec::new(), first_line: 1 };
-    let Row { line, fields: names } = rows(head, &dialect).next()?.ok()?;
-    let first_line = line + 1 + names.iter().map(|name| name.matches('\n').count()).sum::<usize>();
-    Some(Dialect { width: names.len(), names, first_line, ..dialect })
-}
-
 fn decimals(is_comma: bool) -> Decimals {
     if is_comma { Decimals::Comma } else { Decimals::Point }
 }
@@ -165,9 +155,6 @@ fn detect_dialect(
     (reader, group): (Reader, Group),
     training_schema: &Schema,
 ) -> Result<std::result::Result<Dialect, AmbiguousDialect>> {
-    if let Some(dialect) = reader.is_dataframe.then(|| frame_dialect(head, hints)).flatten() {
-        return Ok(Ok(dialect));
-    }
     let detected = sniff(head, &hints);
     if hints.header.is_some() || (reader.is_training() && training_schema.roles.is_empty()) {
         return Ok(detected);

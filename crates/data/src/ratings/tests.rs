@@ -214,7 +214,7 @@ fn ids_that_were_written_as_floats_are_reported() {
     let options = ReadOptions { kind: Some(crate::Kind::Ratings), ..ReadOptions::default() };
     let warnings = |second: &str| {
         let table = format!("user,item,rating\n7,a,3\n{second},a,4\n");
-        Reader::new(&options).read_frame("table", table.into()).unwrap().notes.warnings().join("; ")
+        crate::testing::read_csv(Reader::new(&options), &table).notes.warnings().join("; ")
     };
     assert!(warnings("7.0").contains("7 and 7.0 are read as different users"));
     assert!(!warnings("8.0").contains("different"));

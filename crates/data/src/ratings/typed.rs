@@ -1,4 +1,4 @@
-//! Reading of ratings from Parquet or Arrow files.
+//! Reading of ratings from typed columns.
 
 use super::columns::{ABSENT, ITEM, RATING, USER};
 use super::ids::Ids;
@@ -125,8 +125,7 @@ impl BatchParser<'_> {
     /// Drops a row that lacks a value or has an invalid rating, or returns the error for it.
     #[cold]
     fn reject(&mut self, columns: &[&Scalars], row: usize) -> ParseResult<()> {
-        // Earlier releases skipped rows without values.
-        if self.reader.legacy_rules && columns.iter().all(|column| column.get(row) == Cell::Null) {
+        if self.reader.skips_empty_rows() && columns.iter().all(|column| column.get(row) == Cell::Null) {
             return Ok(());
         }
         let missing_role = (USER..=ITEM).find(|role| self.lacks_id(columns[*role], row));

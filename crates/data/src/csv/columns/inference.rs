@@ -73,15 +73,17 @@ impl Columns<'_> {
         };
         let numeric: Vec<usize> = (0..plan.roles.len()).filter(is_numeric).collect();
         let explicit = self.reader.options.decimal_comma;
-        // For a data frame, the option only describes how its float columns were serialized. Its text columns
+        // For a data frame, the option only describes how its float columns are formatted. Its text columns
         // may still use another decimal mark.
         let allows_column_marks =
             !self.reader.legacy_rules && (explicit.is_none() || self.reader.is_dataframe);
+        let is_typed_file = self.reader.is_dataframe && !self.reader.is_in_memory;
         for (position, format) in plan.formats.iter_mut().enumerate().filter(|_| allows_column_marks) {
-            let training_mark = self
-                .reader
-                .schema
-                .and_then(|schema| schema.column_decimal_comma(&self.column_names[position]));
+            let training_mark = self.reader.schema.and_then(|schema| {
+                schema
+                    .column_decimal_comma(&self.column_names[position])
+                    .or(schema.decimal_comma.filter(|_| is_typed_file))
+            });
             format.decimal_comma = training_mark.map(|training_mark| {
                 profile.columns[position].decimals.is_decimal_comma().unwrap_or(training_mark)
             });

@@ -12,7 +12,6 @@ use crate::csv::layout::Layout;
 use crate::dictionary::with_upcoming;
 use crate::messages::excerpt;
 use crate::parse::ParseResult;
-use crate::reader::Purpose;
 use dunlin_math::isa::vectorize;
 use dunlin_os::memory::prefetch_at;
 use dunlin_text::is_missing;
@@ -32,6 +31,7 @@ enum PreparedColumn<'b> {
     Vector(usize, &'b Vectors),
     /// A column whose values all remain to be parsed.
     Text,
+    Unused,
 }
 
 /// The prepared columns of a batch, arranged so that most values of a row are copied without a branch.
@@ -58,6 +58,7 @@ impl<'p> PreparedBatch<'p> {
                     masks.zip(ids).for_each(|(mask, id)| *mask |= u32::from(*id == UNKNOWN) << bit);
                     categories.push(&ids[..]);
                 }
+                PreparedColumn::Unused => {}
                 _ => masks.for_each(|mask| *mask |= 1 << bit),
             }
         }
@@ -184,16 +185,19 @@ impl<'a> BatchParser<'a> {
             (0..batch.columns.len()).map(|index| self.prepare(batch, index)).collect();
         self.encode_new_categories(batch, &mut prepared)?;
         let prepared = PreparedBatch::new(&prepared, batch.rows);
-        // Earlier releases skipped rows without values.
-        let skips_empty_rows =
-            self.parser.reader.legacy_rules && self.parser.reader.purpose != Purpose::Prediction;
+        let skips_empty_rows = self.parser.reader.skips_empty_rows();
         for row in 0..batch.rows {
             if row % ROWS_PER_CACHE_LINE == 0 {
                 prepared.prefetch_rows(row + 2 * ROWS_PER_CACHE_LINE);
             }
-            if !(skips_empty_rows && batch.scalars().all(|column| column.get(row) == Cell::Null)) {
-                self.add_row(batch, &prepared, row).map_err(|message| RowError { row, message })?;
+            if skips_empty_rows {
+                match batch.scalars().map(|column| column.get(row)).find(|cell| *cell != Cell::Null) {
+                    None => continue,
+                    Some(Cell::Text(text)) => self.parser.record_first_value(text.as_bytes()),
+                    Some(_) => self.parser.record_first_value(b""),
+                }
             }
+            self.add_row(batch, &prepared, row).map_err(|message| RowError { row, message })?;
         }
         Ok(())
     }
@@ -254,6 +258,7 @@ impl<'a> BatchParser<'a> {
                 PreparedColumn::Category(self.known_categories(batch, index, column, category))
             }
             Role::Text => PreparedColumn::Text,
+            Role::Skip | Role::Empty => PreparedColumn::Unused,
             Role::Label if !self.parser.is_regression => {
                 self.caches[index].start_batch(column);
                 PreparedColumn::Class(self.caches[index].get_all(column, batch.rows))
