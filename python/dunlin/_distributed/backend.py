@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import inspect
 import os
+import sys
 from collections.abc import Callable
-from functools import wraps
+from functools import partial, wraps
 from typing import Any
 from weakref import WeakSet
 
@@ -20,6 +21,7 @@ from .._parallel.group import Group
 from .._parallel.hooks import Closure, StepHooks, eager
 from .._parallel.replica import is_sharded
 from .._parallel.session import Session
+from .checkpoint import CHECKPOINT_MODULE, CheckpointGather
 from .compression import Compression
 from .connection import connect
 from .job import Job
@@ -41,13 +43,14 @@ class Backend:
         self._has_models = False
         #: Under local SGD: the script's optimizers, including those that have not taken a step.
         self._optimizers = WeakSet[Optimizer]()
-        #: Whether this rank counts toward the mean of the gradients.
-        self._is_counted = True
         dist.Backend.register_backend(NAME, self._create_group, devices=["cpu", "cuda"])
         # These modules have each imported the functions by name.
         modules = [distributed_c10d, dist, device_mesh]
         _wrap(modules, "init_process_group", self._init_process_group)
         _wrap(modules, "new_group", self._new_group)
+        checkpoints = CheckpointGather()
+        _wrap([dist], "gather_object", partial(self._gather_objects, checkpoints.gather))
+        _wrap([dist], "all_gather_object", partial(self._gather_objects, checkpoints.all_gather))
         _wrap([DistributedDataParallel], "__init__", self._init_ddp)
         _call_before(DistributedDataParallel, "forward", self._before_forward)
         _wrap([DistributedDataParallel], "_match_all_reduce_for_bwd_pass", self._reduce_without_data)
@@ -92,6 +95,13 @@ class Backend:
             unsupported(f"a subgroup, here of ranks {list(ranks)},")
         return original(backend=NAME)
 
+    def _gather_objects(
+        self, for_checkpoints: Callable[..., None], original: Callable[..., None], *args: Any, **kwargs: Any
+    ) -> None:
+        if sys._getframe(2).f_globals.get("__name__") == CHECKPOINT_MODULE:
+            return for_checkpoints(self.job, *args, **kwargs)
+        return original(*args, **kwargs)
+
     def _create_group(self, *_: Any) -> ElasticProcessGroup:
         is_default_group = not dist.is_initialized()
         return ElasticProcessGroup(self.job, self.finish if is_default_group else lambda: None)
@@ -115,22 +125,25 @@ class Backend:
             setattr(ddp, "forward_sync_buffers" if hasattr(ddp, "forward_sync_buffers") else "broadcast_buffers", False)
             ddp.register_comm_hook(self._local_sgd.reduce_bucket, _run_hook)
         elif self._settings.compression != "f32":
-            compression = Compression(job, ddp.process_group, lambda: self._is_counted)
+            compression = Compression(job, ddp.process_group)
             ddp.register_comm_hook(compression.reduce_bucket, _run_hook)
 
     def _reduce_without_data(self, original: Callable[..., None], ddp: Any) -> None:
         """Contribute zeros within ``ddp.join()``. DDP leaves the choice of the divisor to a communication hook."""
-        self._is_counted = ddp._divide_by_initial_world_size
+        has_script_hook = bool(ddp._comm_hooks) and self._settings.compression == "f32"
+        self.job.is_counted = ddp._divide_by_initial_world_size or has_script_hook
         try:
             original(ddp)
         finally:
-            self._is_counted = True
+            self.job.is_counted = True
 
     def _before_forward(self, ddp: Any, /, *args: Any, **kwargs: Any) -> None:
         if self._local_sgd is not None:
             self._local_sgd.write_average(ddp.module)
         if not self.job.has_left and ddp.module.training and torch.is_grad_enabled():
             self.job.training.count_batch((args, kwargs), ddp.dim)
+            if self._local_sgd is not None:
+                self._local_sgd.awaits_backward = ddp.require_backward_grad_sync
 
     def _before_use(self, module: nn.Module, /, *_: Any, **__: Any) -> None:
         if self._local_sgd is not None:
@@ -138,8 +151,9 @@ class Backend:
 
     def _before_mode_change(self, module: nn.Module, mode: bool = True) -> None:
         # Scripts also put single layers in evaluation mode while they train, to freeze their statistics.
-        if not mode and self._local_sgd is not None and module is self._local_sgd.model:
-            self._local_sgd.request_average(module)
+        local_sgd = self._local_sgd
+        if not mode and local_sgd is not None and module is local_sgd.model and not local_sgd.awaits_backward:
+            local_sgd.request_average(module)
 
     def _before_step(self, optimizer: Optimizer, closure: Closure | None) -> Closure | None:
         job = self.job

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from math import isfinite
 from typing import Any
 
 import numpy as np
@@ -11,6 +11,7 @@ from numpy.typing import NDArray
 from torch import Tensor
 from torch.utils.weak import WeakIdKeyDictionary
 
+from .._parallel.gradients import magnitude
 from .._parallel.group import Header
 from .job import Job
 from .process_group import ElasticProcessGroup
@@ -19,9 +20,7 @@ from .process_group import ElasticProcessGroup
 class Compression:
     """The ``allreduce`` strategy with ``--compression``."""
 
-    def __init__(self, job: Job, process_group: ElasticProcessGroup, is_counted: Callable[[], bool]) -> None:
-        #: Returns whether this rank counts toward the divisor of the mean.
-        self._is_counted = is_counted
+    def __init__(self, job: Job, process_group: ElasticProcessGroup) -> None:
         self._job, self._process_group = job, process_group
         #: The quantization error of each parameter. It is not kept by bucket, because DDP rebuilds its buckets.
         self._residuals = WeakIdKeyDictionary()
@@ -34,21 +33,29 @@ class Compression:
                 f"dunlin: --compression needs dense gradients of at most 32 bits, not {gradients.layout} "
                 f"{gradients.dtype}; convert the model, or remove the flag"
             )
-        previous = [self._residuals.get(each, np.zeros(each.numel(), np.float32)) for each in parameters]
+        sizes = [parameter.numel() for parameter in parameters]
 
-        def average(headers: list[Header]) -> tuple[Tensor, NDArray[np.float32]]:
-            total, residuals = gradients.to("cpu", torch.float32, copy=True), np.concatenate(previous)
-            # Do not quantize non-finite gradients, because that would hide an overflow from GradScaler.
-            self._job.group.sum(total.numpy(), residuals if all(header["is_finite"] for header in headers) else None)
-            total.div_(max(1, sum(header["is_counted"] for header in headers)))
-            return total, np.nan_to_num(residuals, copy=False, posinf=0, neginf=0)
+        def average(headers: list[Header]) -> tuple[Tensor, dict[Tensor, NDArray[np.float32]] | None]:
+            total = gradients.to("cpu", torch.float32, copy=True)
+            divisor = max(1, sum(header["is_counted"] for header in headers))
+            bounds = np.sum([header["magnitudes"] for header in headers], axis=0)
+            if not isfinite(bounds.max()):  # Quantization would hide an overflow from GradScaler.
+                self._job.group.sum(total.numpy())
+                return total.div_(divisor), None
+            residuals = np.zeros(len(total), np.float32)
+            parts = zip(parameters, np.split(residuals, np.cumsum(sizes[:-1], dtype=int)), bounds, strict=True)
+            # DDP discards the result for a parameter that no rank has used, so its residual must wait.
+            used = {parameter: part for parameter, part, bound in parts if bound > 0}
+            for parameter, part in used.items():
+                part[:] = self._residuals.get(parameter, 0)
+            self._job.group.sum_quantized(total.numpy(), residuals, bounds.max())
+            return total.div_(divisor), used
 
         operation = f"the all_reduce of {gradients.numel()} gradients"
-        is_finite = bool(gradients.isfinite().all())
-        mean, residuals = self._process_group.run(
-            operation, average, is_finite=is_finite, is_counted=self._is_counted()
-        )
-        parts = np.split(residuals, np.cumsum([len(part) for part in previous[:-1]], dtype=int))
-        for parameter, part in zip(parameters, parts, strict=True):
-            self._residuals[parameter] = part
+        magnitudes = list(map(magnitude, gradients.split(sizes)))
+        mean, residuals = self._process_group.run(operation, average, magnitudes=magnitudes)
+        if residuals is None:
+            self._residuals.clear()  # GradScaler now lowers its scale, which would inflate them.
+        else:
+            self._residuals.update(residuals)
         return gradients.copy_(mean)

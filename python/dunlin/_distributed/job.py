@@ -47,6 +47,8 @@ class Job:
         self.answer_requests: Callable[[list[Header]], bool] = lambda _: True
         #: Whether an optimizer is running, so that the state may be inconsistent.
         self.is_stepping = False
+        #: Whether this rank counts toward the mean of the gradients. Within ``ddp.join()``, one without data may not.
+        self.is_counted = True
         #: The number of process groups so far. All ranks create them in the same order.
         self.process_groups = 0
         self.has_left = False
@@ -67,18 +69,23 @@ class Job:
         self,
         operation: str,
         collectives: Callable[[list[Header]], T],
-        payload: bytes = b"",
+        payload: Callable[[], bytes] = bytes,
         **fields: Any,
     ) -> T:
         """Exchange headers, and return the result of `collectives`, which receives them in rank order.
 
         All ranks must be in the same `operation`. After a failure `collectives` may be called again, so it must not
-        change any state.
+        change any state. The `payload` is also computed again, because an average in between may change its tensor.
         """
 
         def attempt() -> tuple[list[Header], T | None]:
-            position = {"steps": self.training.progress.steps, "is_mid_step": self.training.is_mid_step}
-            headers = self._gather_headers({"operation": operation, **position, **fields}, payload)
+            training = self.training
+            position = {
+                "steps": training.progress.steps,
+                "is_mid_step": training.is_mid_step,
+                "is_counted": self.is_counted,
+            }
+            headers = self._gather_headers({"operation": operation, **position, **fields}, payload())
             if _has_request(headers):
                 return headers, None
             if other := next((other for other in headers if other["operation"] != headers[0]["operation"]), None):

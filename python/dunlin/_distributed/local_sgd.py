@@ -34,15 +34,19 @@ class LocalSgd:
         except ValueError as error:
             raise NotImplementedError(f"dunlin: {str(error).removeprefix('join: ')}") from None
         self.model, self._job, self._interval = model, job, interval
-        self._replica = Replica()
+        self._replica = Replica(includes_extras=False)  # As with DDP, other parameters belong to each rank alone.
+        self._replica.add(model, None)
         sampler = Sampler(job.group.rank, job.group.members)
         self._strategy = averaging.Averaging(job.group, self._replica, sampler, job.settings.options)
+        self._strategy.models_changed()  # A GAN has frozen some of these parameters by its first step.
         self._weights = TrainedWeights(self._replica, self._strategy)
         #: The optimizer steps after which the replicas were last identical, and before which a request is pointless.
         self._identical_at, self._next_request = 0, 1
         #: The process and thread that train. Others, such as a background checkpoint writer, must not communicate.
         self._trainer: tuple[int, int] | None = None
         self._has_gradients = False
+        #: Whether a backward pass is due, before which the weights must not change.
+        self.awaits_backward = False
         job.answer_requests = self._answer_requests
 
     @property
@@ -56,7 +60,7 @@ class LocalSgd:
 
     def reduce_bucket(self, bucket: Any) -> Tensor:
         """Return the gradients in a bucket of ``DistributedDataParallel`` unchanged."""
-        self._has_gradients = True
+        self._has_gradients, self.awaits_backward = True, False
         return bucket.buffer()
 
     def reject_master_weights(self, optimizer: Optimizer, all_optimizers: Iterable[Optimizer]) -> None:
@@ -74,11 +78,10 @@ class LocalSgd:
 
     def before_step(self, optimizer: Optimizer, closure: Closure | None) -> Closure | None:
         """Prepare an optimizer step, and return the closure that it must use."""
-        self._trainer = (os.getpid(), threading.get_ident())
-        if not self._replica.models:
-            self._replica.add(self.model, optimizer)
-            self._strategy.models_changed()
         self._replica.track(optimizer)
+        if self._trainer is None:
+            self._strategy.models_changed()
+        self._trainer, self.awaits_backward = (os.getpid(), threading.get_ident()), False
         self._weights.write_average()
         if self._steps == 1 or self._steps % self._interval == 0:  # This reads all parameters.
             self._weights.find_constraints()

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable
-from functools import reduce
+from functools import partial, reduce
 from typing import Any, NoReturn, TypeVar
 
 import numpy as np
@@ -66,7 +66,13 @@ class ElasticProcessGroup(ProcessGroup):
         self._group_name = self._group_desc = ""
         self._number, job.process_groups = job.process_groups, job.process_groups + 1
 
-    def run(self, operation: str, collectives: Callable[[list[Header]], T], payload: bytes = b"", **fields: Any) -> T:
+    def run(
+        self,
+        operation: str,
+        collectives: Callable[[list[Header]], T],
+        payload: Callable[[], bytes] = bytes,
+        **fields: Any,
+    ) -> T:
         """Call `Job.run`. All groups share one connection, so the operation must name its group."""
         suffix = f" in process group {self._number}" if self._number else ""
         return self._job.run(operation + suffix, collectives, payload, **fields)
@@ -155,7 +161,7 @@ class ElasticProcessGroup(ProcessGroup):
     gather_single = gather_into_tensor = _rejected("gather into a single tensor")
 
     def _broadcast(self, name: str, tensor: Tensor, like: Tensor, root: int) -> Tensor:
-        payload = _to_bytes(tensor) if self.rank() == root else b""
+        payload = partial(_to_bytes, tensor) if self.rank() == root else bytes
         headers = self.run(_describe(f"{name}(src={root})", like), list, payload)
         self._check_root(name, root)
         return next(_from_bytes(header["payload"], like) for header in headers if header["rank"] == root)
@@ -166,7 +172,7 @@ class ElasticProcessGroup(ProcessGroup):
 
     def _gather(self, name: str, tensor: Tensor) -> list[Tensor]:
         """Return the tensor of each rank. A failed rank's is copied from a surviving rank, if that is allowed."""
-        headers = self.run(_describe(name, tensor), list, _to_bytes(tensor))
+        headers = self.run(_describe(name, tensor), list, partial(_to_bytes, tensor))
         parts = {header["rank"]: _from_bytes(header["payload"], tensor) for header in headers}
         failed = [rank for rank in range(self.size()) if rank not in parts]
         # Frameworks gather scalars in every step, such as losses and token counts, only to sum them.
@@ -174,6 +180,13 @@ class ElasticProcessGroup(ProcessGroup):
             self._job.fail(
                 f"{_describe(name, tensor)} needs the values of rank {failed[0]}, which has failed. If they are used "
                 "only for metrics, pass --approximate-gather to substitute those of a surviving rank"
+            )
+        is_evaluating = not any(model.training for model in self._job.training.models)
+        if failed and is_evaluating and not self._job.settings.approximate_gather:
+            self._job.group.warn_once(
+                "gather",
+                f"rank {failed[0]} has failed, so {name} repeats the value of a surviving rank in its place. That "
+                "estimates a metric, but gathered predictions are wrong",
             )
         survivors = list(parts.values())
         parts |= {rank: survivors[index % len(survivors)] for index, rank in enumerate(failed)}
@@ -188,26 +201,38 @@ class ElasticProcessGroup(ProcessGroup):
         wide = torch.promote_types(tensor.dtype, torch.float32) if tensor.is_floating_point() else tensor.dtype
         is_sum = kind in ("SUM", "AVG")
 
-        def sum_values(headers: list[Header]) -> tuple[Tensor, int]:
+        def sum_values(headers: list[Header]) -> tuple[Tensor, list[Header]]:
             total = tensor.detach().to("cpu", wide, copy=True, memory_format=torch.contiguous_format)
             self._job.group.sum(total.view(-1).numpy())
-            return total, len(headers)
+            return total, headers
 
-        def combine_payloads(headers: list[Header]) -> tuple[Tensor, int]:
+        def combine_payloads(headers: list[Header]) -> tuple[Tensor, list[Header]]:
             parts = (_from_bytes(header["payload"], tensor).to(wide) for header in headers)
-            return reduce(_REDUCTIONS[kind], parts), len(headers)
+            return reduce(_REDUCTIONS[kind], parts), headers
 
         if is_sum and tensor.is_floating_point() and tensor.numel() > _MAX_GATHERED_SUM:
-            total, count = self.run(operation, sum_values)
+            total, headers = self.run(operation, sum_values)
         else:
-            total, count = self.run(operation, combine_payloads, _to_bytes(tensor))
+            total, headers = self.run(operation, combine_payloads, partial(_to_bytes, tensor))
         if kind == "AVG":
-            return total.div(count, rounding_mode=None if total.is_floating_point() else "trunc")
-        if not is_sum or count == self.size():
-            return total
-        if total.is_floating_point() or total.is_complex():
-            return total.mul_(self.size() / count)
-        return (total.long() * self.size() + count // 2) // count
+            return total.div(len(headers), rounding_mode=None if total.is_floating_point() else "trunc")
+        return self._scale_up(total, headers) if is_sum and len(headers) < self.size() else total
+
+    def _scale_up(self, total: Tensor, headers: list[Header]) -> Tensor:
+        """Estimate a sum over all ranks from the `total` of the surviving ones."""
+        size, survivors = self.size(), [header["rank"] for header in headers]
+        has_parts = total.dim() > 0 and total.numel() > 0 and len(total) % size == 0
+        if has_parts and total.reshape(size, -1).any(1).nonzero().flatten().tolist() == survivors:
+            self._job.group.warn_once(
+                "padded sum",
+                "a sum is zero exactly in the parts of the failed ranks. If the script uses it to gather values, these "
+                f"are wrong, because sums are now scaled by {size}/{len(survivors)}; use all_gather instead",
+            )
+        if not (total.is_floating_point() or total.is_complex()):
+            return (total.long() * size + len(survivors) // 2) // len(survivors)
+        # Within `ddp.join()`, DDP has divided by the scaled number of ranks with data, which it rounds down.
+        counted = max(1, sum(header["is_counted"] for header in headers))
+        return total.mul_(counted * size // len(survivors)).div_(counted)
 
 
 def _describe(name: str, tensor: Tensor) -> str:

@@ -52,7 +52,9 @@ class TrainedWeights:
                 if name in buffers and buffers[name].shape == trained.shape:
                     buffers[name] = trained
         means = [(slot.parameter, value.clone(), value) for slot, value in values.items()]
-        buffer_means, targets = self._strategy.average(buffers), self._replica.buffers()
+        # As with DDP, other buffers get the values of rank 0. The mean of the ranks' feature queues is meaningless.
+        statistics = {name for name in buffers if name.endswith(("running_mean", "running_var"))}
+        buffer_means, targets = self._strategy.average(buffers, statistics), self._replica.buffers()
         means += [(targets[name], buffers[name], mean) for name, mean in buffer_means.items() if name in targets]
         self._means = {id(entry[0]): entry for entry in means}
 

@@ -5,7 +5,7 @@ The *engine*, which is the Rust extension module, decides when to average and pe
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Container, Iterator
 from contextlib import contextmanager
 
 import numpy as np
@@ -14,6 +14,7 @@ from numpy.typing import NDArray
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
+from .._core import Member
 from .._torch_state import dumps, loads
 from .._worker_log import waiting
 from . import consistency, state
@@ -39,9 +40,11 @@ class Averaging(Strategy):
 
     def __init__(self, group: Group, replica: Replica, sampler: Sampler, options: Options) -> None:
         super().__init__(group, replica, sampler, options)
+        _, self._interval = Member.describe_strategy(options.strategy)
         self._views: dict[Slot, Tensor] = {}
         self._flat = np.empty(0, np.float32)
-        #: Parameters that have required a gradient at some point. Averaging the others would only add rounding errors.
+        #: Parameters that have required a gradient, under local SGD only since the last average. Writing the others
+        #: would add rounding errors, or the outer momentum of DiLoCo.
         self._trained_slots: set[Slot] = set()
         self._has_stepped = False
         self._is_between_steps = False
@@ -56,7 +59,11 @@ class Averaging(Strategy):
         optimized = {
             slot for optimizer in self.replica.optimizers.values() for slot in self.replica.slots_of(optimizer)
         }
-        slots = [slot for slot in self.replica.slots if slot.parameter.requires_grad or slot in optimized]
+        slots = [
+            slot
+            for slot in self.replica.slots
+            if slot.parameter.requires_grad or slot in optimized or slot in self._views
+        ]
         self._flat = np.zeros(sum(slot.parameter.numel() for slot in slots), np.float32)
         self._views = _split(torch.from_numpy(self._flat), slots)
 
@@ -98,6 +105,8 @@ class Averaging(Strategy):
         return eager(prepared_closure)
 
     def after_step(self, optimizer: Optimizer) -> None:
+        if self._interval and self.steps % self._interval == 0:
+            self._trained_slots.clear()
         self._read_parameters()
         with self._communicating():
             self.group.member.stepped(self._flat)
@@ -115,7 +124,7 @@ class Averaging(Strategy):
         changed_share = len(self.changed_slots()) / max(1, len(self._trained_slots)) if self._has_stepped else None
         self._read_parameters()
         buffers = self.replica.buffers()
-        averaged_buffers = self.average(buffers, changed_share)
+        averaged_buffers = self.average(buffers, buffers, changed_share)
         self._write_parameters()
         state.load_tensors(buffers, averaged_buffers)
 
@@ -127,8 +136,10 @@ class Averaging(Strategy):
         """Return the parameters that differ from `trained_values`."""
         return [slot for slot, view in self.trained_values().items() if not has_values(slot.parameter, view)]
 
-    def average(self, buffers: dict[str, Tensor], changed_share: float | None = None) -> dict[str, Tensor]:
-        """Average `trained_values` in place, and return the averages of `buffers`. The model does not change."""
+    def average(
+        self, buffers: dict[str, Tensor], statistics: Container[str], changed_share: float | None = None
+    ) -> dict[str, Tensor]:
+        """Average `trained_values` in place, and return the new values of `buffers`. The model does not change."""
 
         def average() -> tuple[NDArray[np.float32], dict[str, Tensor], list[Header]]:
             # After a failure, the engine repeats the mean on the workers that have not finished it. The others repeat
@@ -137,7 +148,7 @@ class Averaging(Strategy):
                 mean = self.group.member.mean(self._flat)
             self.group.refresh()
             datasets = self.datasets.pending(self.sampler.datasets)
-            averaged_buffers = self._average_buffers(buffers)
+            averaged_buffers = self._average_buffers(buffers, statistics)
             return mean, averaged_buffers, self.group.gather_headers(datasets=datasets, changed_share=changed_share)
 
         self._flat[:], averaged_buffers, headers = self.group.transaction(average)
@@ -169,10 +180,12 @@ class Averaging(Strategy):
                 "with uneven inputs or GradScaler, use 'allreduce'"
             )
 
-    def _average_buffers(self, buffers: dict[str, Tensor]) -> dict[str, Tensor]:
-        """Return the means of the floating-point buffers, and the leader's values of the others."""
+    def _average_buffers(self, buffers: dict[str, Tensor], statistics: Container[str]) -> dict[str, Tensor]:
+        """Return the means of the floating-point buffers in `statistics`, and the leader's values of the others."""
         floats = [
-            name for name, buffer in buffers.items() if buffer.is_floating_point() and buffer.layout == torch.strided
+            name
+            for name, buffer in buffers.items()
+            if name in statistics and buffer.is_floating_point() and buffer.layout == torch.strided
         ]
         others = {name: buffer.detach() for name, buffer in buffers.items() if name not in floats}
         data = self.group.broadcast(self.group.leader, lambda: dumps(others))

@@ -34,6 +34,11 @@ def partition(slots: list[Slot]) -> Iterator[list[Slot]]:
         yield bucket
 
 
+def magnitude(gradient: Tensor) -> float:
+    """Return the largest absolute value, or NaN if there is one."""
+    return float(gradient.detach().abs().max()) if gradient.numel() else 0.0
+
+
 def describe(slots: list[Slot], pending: list[Slot], *, quantizes: bool) -> Header:
     """Return the header fields that `Reduction` needs from this worker."""
     pending_slots = set(pending)
@@ -42,8 +47,8 @@ def describe(slots: list[Slot], pending: list[Slot], *, quantizes: bool) -> Head
     return {
         "pending": [index for index in gradients if slots[index] in pending_slots],
         "dense": list(dense),
-        # Do not quantize non-finite gradients, because that would hide an overflow from GradScaler.
-        "quantizes": quantizes and all(bool(gradient.isfinite().all()) for gradient in dense.values()),
+        "quantizes": quantizes,
+        "magnitude": float(np.max(list(map(magnitude, dense.values())), initial=0)) if quantizes else 0,
     }
 
 
@@ -59,9 +64,12 @@ class Reduction:
         dense = pending & {index for header in headers for index in header["dense"]}
         self._dense = [slots[index] for index in sorted(dense)]
         self._sparse_sums: dict[Slot, Tensor] = {}
-        self._residuals: dict[Slot, NDArray[Any]] = {}
+        # Quantization would hide an overflow from GradScaler, whose lower scale would then inflate the residuals.
+        self._bound = sum(header["magnitude"] for header in headers)
+        quantizes = np.isfinite(self._bound) and all(header["quantizes"] for header in headers)
+        self._residuals: dict[Slot, NDArray[Any] | None] = {} if np.isfinite(self._bound) else dict.fromkeys(slots)
         for wire_type, remaining in groupby((slot for slot in self._dense if slot not in averaged), _wire_type):
-            if wire_type is np.float32 and all(header["quantizes"] for header in headers):
+            if wire_type is np.float32 and quantizes:
                 for bucket in partition(list(remaining)):
                     self._average_quantized(bucket)
             else:
@@ -73,7 +81,8 @@ class Reduction:
         """Replace the local gradients with the means."""
         for slot in self._dense:
             slot.buffer.store(slot.parameter)
-            slot.residual = self._residuals.get(slot, slot.residual)
+        for slot, residual in self._residuals.items():
+            slot.residual = residual
         for slot, total in self._sparse_sums.items():
             slot.parameter.grad = total.div_(self._divisor).to(slot.parameter.device, slot.parameter.dtype)
         for slot in [*self._dense, *self._sparse_sums]:
@@ -96,8 +105,7 @@ class Reduction:
             self._residuals[slot] = part
             if slot.residual is not None:
                 part[:] = slot.residual
-        self._group.sum(values, residuals)
-        np.nan_to_num(residuals, copy=False, posinf=0, neginf=0)
+        self._group.sum_quantized(values, residuals, self._bound)
         for slot, total in zip(slots, np.split(values, offsets), strict=True):
             self._divide(total, slot)
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import logging
+import math
 import warnings
 from collections.abc import Callable
 from contextlib import ExitStack
@@ -32,6 +33,8 @@ _MAX_TIMEOUT = 365 * 24 * 3600
 #: The exit code after which a launcher replaces a process.
 FAILURE_EXIT_CODE = 4
 _LOG = logging.getLogger("dunlin")
+#: The exponent of the largest power of two in half precision.
+_MAX_F16_EXPONENT = 15
 
 
 @dataclass(frozen=True)
@@ -205,12 +208,22 @@ class Group:
         self.gather(produce() if len(self.members) > 1 else b"")
         return None
 
-    def sum(self, values: NDArray[Any], residuals: NDArray[np.float32] | None = None) -> None:
-        """Sum `values` in place: exactly, or in the transfer format if there are `residuals` for error feedback."""
-        if residuals is None:
-            self.reduce([(None, values)], is_mean=False)
-        elif not self.member.sum_quantized(values, residuals):
+    def sum(self, values: NDArray[Any]) -> None:
+        """Sum `values` in place."""
+        self.reduce([(None, values)], is_mean=False)
+
+    def sum_quantized(self, values: NDArray[np.float32], residuals: NDArray[np.float32], bound: float) -> None:
+        """Sum `values` in the transfer format, with error feedback. All workers pass the same `bound` on the sum."""
+        # ``f16`` would clamp the gradients that GradScaler has scaled. Scaling by a power of two is exact.
+        excess = math.frexp(bound)[1] - _MAX_F16_EXPONENT
+        scaled = [values, residuals] if excess > 0 else []
+        for array in scaled:
+            array *= 2.0**-excess
+        if not self.member.sum_quantized(values, residuals):
             raise Interrupted
+        for array in scaled:
+            array *= 2.0**excess
+        np.nan_to_num(residuals, copy=False, posinf=0, neginf=0)
 
     def reduce(self, segments: list[Segment], *, is_mean: bool) -> None:
         """Sum or average `segments` of one type in a single collective."""

@@ -46,7 +46,9 @@ class Slot:
 class Replica:
     """This process's copy of everything that is trained."""
 
-    def __init__(self) -> None:
+    def __init__(self, *, includes_extras: bool = True) -> None:
+        #: Whether it includes the optimizers' parameters that are outside the models.
+        self._includes_extras = includes_extras
         self.models: dict[int, nn.Module] = {}
         self.slots: list[Slot] = []
         #: The most recently used optimizer for each `optimizer_key`.
@@ -57,11 +59,14 @@ class Replica:
         self._next_model_id = 0
         self._paused: list[int] = []
 
-    def add(self, model: nn.Module, optimizer: Optimizer) -> int:
+    def add(self, model: nn.Module, optimizer: Optimizer | None) -> int:
         """Track `model` and the parameters of `optimizer`, and return the model's ID."""
         model_id, self._next_model_id = self._next_model_id, self._next_model_id + 1
         self.models[model_id], self._extra_parameters[model_id] = model, []
-        self.track(optimizer, model_id)
+        if optimizer is None:
+            self.refresh()
+        else:
+            self.track(optimizer, model_id)
         return model_id
 
     def remove(self, model_id: int) -> None:
@@ -76,7 +81,8 @@ class Replica:
             if not (slots := self.slots_of(optimizer)):
                 return False
             model_id = min(slots[0].models)
-        if extras := [parameter for parameter in optimized_parameters(optimizer) if id(parameter) not in self._by_id]:
+        extras = [parameter for parameter in optimized_parameters(optimizer) if id(parameter) not in self._by_id]
+        if extras and self._includes_extras:
             self._extra_parameters[model_id] += extras
             self.refresh()
         self.optimizers[self.optimizer_key(optimizer)] = optimizer

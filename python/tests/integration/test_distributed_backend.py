@@ -440,6 +440,111 @@ def test_gathers_are_approximated_on_request():
     ]
 
 
+def save_and_join_without_rank_1(directory):
+    checkpoint = importlib.import_module("torch.distributed.checkpoint")
+    saved = DistributedDataParallel(mlp()).state_dict()
+    checkpoint.save(saved, checkpoint_id=directory)
+    checkpoint.load(loaded := {name: 0 * tensor for name, tensor in saved.items()}, checkpoint_id=directory)
+    assert_identical([saved, loaded])
+    model, gradients = DistributedDataParallel(nn.Linear(1, 1)), []
+    with model.join(divide_by_initial_world_size=False):
+        for _ in range(1 + launcher_rank()):
+            model.zero_grad()
+            model(torch.ones(1)).backward()
+            gradients.append(model.module.weight.grad.item())
+    with pytest.warns(RuntimeWarning, match="use all_gather"):
+        dist.all_reduce(torch.eye(3)[launcher_rank()])
+    return gradients
+
+
+def test_distributed_checkpoints_and_uneven_inputs_work_after_a_failure(tmp_path):
+    results = launch(in_group, Settings(), after_a_failure, partial(save_and_join_without_rank_1, tmp_path), ranks=3)
+    assert results == [[1], None, [1, 1, 1]]
+
+
+def fail_while_writing(directory):
+    checkpoint = importlib.import_module("torch.distributed.checkpoint")
+    writer = checkpoint.FileSystemWriter(directory)
+    if launcher_rank() == 1:
+        writer.write_data = lambda *_: die()
+    checkpoint.save(mlp().state_dict(), storage_writer=writer)
+
+
+def test_an_incomplete_distributed_checkpoint_is_an_error(tmp_path):
+    first, _ = launch(in_group, Settings(approximate_gather=True), fail_while_writing, tmp_path, may_fail=True)
+    assert "which is incomplete" in first
+    assert not (tmp_path / ".metadata").exists()
+
+
+class Heads(nn.Module):
+    """Two vectors, of which a step uses one. Its gradient is the `factor`."""
+
+    def __init__(self):
+        super().__init__()
+        self.heads = nn.ParameterList(torch.zeros(100) for _ in range(2))
+
+    def forward(self, head, factor):
+        """Return the loss."""
+        return self.heads[head].sum() * factor
+
+
+def compressed_gradients(inputs, compression=None):
+    """Return the used head's gradient for each of `inputs`. With a `compression`, this uses `dunlin.join`."""
+    model, gradients = Heads(), []
+    optimizer = torch.optim.SGD(model.parameters(), lr=0)
+    forward = model if compression else DistributedDataParallel(model, find_unused_parameters=True)
+    flock = dunlin.join(model, optimizer, transfer=compression) if compression else None
+    for head, factor in inputs:
+        forward(head, factor).backward()
+        gradients.append(model.heads[head].grad.clone())
+        optimizer.zero_grad()
+        optimizer.step()
+    if flock is not None:
+        flock.leave()
+    return torch.stack(gradients)
+
+
+@pytest.mark.parametrize("uses_join", [False, True])
+def test_compression_supports_loss_scaling_and_unused_parameters(uses_join):
+    def gradients(compression, inputs):
+        if uses_join:
+            return launch(compressed_gradients, inputs, compression)[0]
+        return launch(in_group, Settings(compression=compression), compressed_gradients, inputs)[0]
+
+    large, overflow, small = gradients("f16", [(0, 1e9), (0, torch.inf), (0, 1)])
+    torch.testing.assert_close(large, torch.full([100], 1e9), rtol=1e-3, atol=0)
+    assert overflow.isinf().all()
+    assert (small == 1).all()
+    assert 0.8 < gradients("top", [(0, 1), (1, 1)] * 400).mean() < 1.01
+
+
+def train_parts_in_turn():
+    network, rank = mlp(), launcher_rank()
+    network.register_buffer("queue", torch.zeros(1))
+    model, shard = DistributedDataParallel(network, find_unused_parameters=True), nn.Parameter(torch.tensor(9.0 * rank))
+    layers = network[0], network[-1]
+    optimizers = [torch.optim.SGD([*layer.parameters(), shard], lr=0.1) for layer in layers]
+    for step in range(11):
+        active = int(step >= 4)
+        network.requires_grad_(False).queue.fill_(1 + rank)
+        layers[active].requires_grad_()
+        loss, before = cross_entropy(model(batch(step)[0]), batch(step)[1]), parameters(network)
+        frozen = parameters(layers[1 - active])
+        model.eval().train()
+        assert_identical([before, parameters(network)])
+        loss.backward()
+        optimizers[active].step()
+        assert_identical([frozen, parameters(layers[1 - active])])
+    assert shard == 9 * rank
+    return network.state_dict()
+
+
+def test_diloco_changes_only_what_ddp_trains():
+    states = launch(in_group, Settings("diloco:4"), train_parts_in_turn)
+    assert_identical(states)
+    assert states[1]["queue"] == 1
+
+
 def kill_rank_0_during_a_long_step(_, step):
     if step == 6:
         await_all_ranks()

@@ -227,7 +227,7 @@ def test_shared_memory_is_found_for_any_two_views():
     indices, matrix = torch.arange(20).view(4, 5), torch.zeros(4, 5, dtype=torch.bfloat16)
     for views in combinations(product(cuts, repeat=2), 2):
         module = nn.ParameterList(nn.Parameter(matrix[view]) for view in views)
-        assert bool(find_shared_memory(module)) == torch.isin(*(indices[view] for view in views)).any(), views
+        assert bool(find_shared_memory(module)) == torch.isin(*(indices[view].clone() for view in views)).any(), views
 
 
 def test_control_flow_that_changes_later_is_an_error():
