@@ -84,7 +84,8 @@ fn hosts_may_hold_different_parts() {
     let line = "train logistic --train data --categorical shop,city --lanes 3 --epochs 3 --out run";
     let (hosts, single_host) =
         ([&[][..], &[0, 2, 3], &[1, 3, 10]].map(|parts| host(parts, 500)), host(&[0, 1, 2, 3, 10], 500));
-    start(&hosts, line).into_iter().for_each(|rank| drop(rank.wait().assert_exit(0)));
+    let ranks: Vec<_> = start(&hosts, line).into_iter().map(|rank| rank.wait().assert_exit(0)).collect();
+    assert_contains(&ranks[0].err, "data has no files on rank 0; the dataset consists of the 5 files");
     single_host.run_line(line).assert_exit(0);
     assert!(hosts[0].model("run") == single_host.model("run"));
 }
@@ -95,6 +96,22 @@ fn different_files_with_one_name_are_rejected() {
     hosts[1].write("data/part-0.csv", table(2, 500));
     for rank in start(&hosts, "train logistic --train data --categorical shop,city") {
         rank.wait().assert_exit(2).assert_error(&["rank 1 on the host", "data/part-0.csv differs"]);
+    }
+}
+
+#[test]
+fn copies_with_the_timestamps_of_an_archive_are_compared() {
+    let hosts = [host(&[0], 500), host(&[0, 1], 500)];
+    hosts[1].write("data/part-0.csv", table(0, 500).replace("city 1", "city 2"));
+    for host in &hosts {
+        std::fs::File::open(host.path("data/part-0.csv"))
+            .unwrap()
+            .set_modified(std::time::UNIX_EPOCH)
+            .unwrap();
+        std::thread::sleep(std::time::Duration::from_millis(20)); // The kernel's clock for files is coarse.
+    }
+    for rank in start(&hosts, "train logistic --train data --categorical shop,city") {
+        rank.wait().assert_exit(2).assert_error(&["data/part-0.csv differs"]);
     }
 }
 

@@ -52,10 +52,12 @@ pub(crate) fn expand(source: &str) -> Result<Option<Vec<String>>> {
         }));
     }
     // Spark and Hadoop write an empty file for an empty partition.
-    let has_data =
-        |name: &String| !storage::metadata(name).is_ok_and(|files| files.is_some_and(|file| file.bytes == 0));
-    files.drain(..files.iter().position(has_data).unwrap_or(0));
+    files.drain(..files.iter().position(|name| has_data(name)).unwrap_or(0));
     Ok(Some(files))
+}
+
+fn has_data(name: &str) -> bool {
+    !storage::metadata(name).is_ok_and(|file| file.is_some_and(|file| file.bytes == 0))
 }
 
 /// Lists the files, if any, that one line of a source selects. A plain path selects itself, whether or not it
@@ -116,7 +118,7 @@ fn check_partitioned_objects(source: &str, objects: &[String]) -> Result<()> {
     let is_nested = |name: &&String| {
         name.strip_prefix(source).is_some_and(|rest| rest.trim_start_matches('/').contains('/'))
     };
-    match objects.iter().find(is_nested) {
+    match objects.iter().filter(is_nested).find(|name| has_data(name)) {
         Some(name) if !is_columnar(name)? => Err(Error::Data(format!(
             "{source}: {name} is in a subdirectory; select such files with a pattern, such as '{}/**/*.csv'. Directory names \
              such as region=1 become columns only for Parquet and Arrow files",

@@ -15,6 +15,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::collections::{HashMap, HashSet};
 use std::hash::Hasher;
+use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::sync::OnceLock;
 use twox_hash::XxHash3_64;
@@ -26,6 +27,15 @@ struct ListedFile {
     line: usize,
     name: String,
     metadata: Metadata,
+    /// See [`copy_time`].
+    copy_time: Option<(i64, i64)>,
+}
+
+/// Returns the time at which a local file was put on this file system, if its modification time cannot identify its
+/// contents. Archives and images store that in whole seconds, often the same for all versions.
+fn copy_time(name: &str) -> Option<(i64, i64)> {
+    let file = std::fs::metadata(name).ok().filter(|file| file.mtime_nsec() == 0)?;
+    Some((file.ctime(), file.ctime_nsec()))
 }
 
 /// The files on one host; `None` if the source does not consist of regular files there.
@@ -76,7 +86,9 @@ fn try_list_local(source: &str) -> Result<Listing> {
         }
         for name in multi_file::list(pattern)? {
             match storage::metadata(&name)? {
-                Some(metadata) => listing.push(ListedFile { line, name, metadata }),
+                Some(metadata) => {
+                    listing.push(ListedFile { line, copy_time: copy_time(&name), name, metadata })
+                }
                 None if Path::new(&name).exists() => return Ok(None),
                 None => {}
             }
@@ -195,7 +207,7 @@ impl FileSet {
                 host_indices: copies.iter().map(|(host, _)| *host).collect(),
                 local: local.map(|(_, copy)| copy.metadata.clone()),
                 object_version: is_remote(&first.name).then(|| first.metadata.version.clone()),
-                has_differing_metadata: copies.iter().any(|(_, copy)| copy.metadata != first.metadata),
+                has_differing_metadata: copies.iter().any(|(_, copy)| *copy != first),
             }
         };
         let files =
@@ -289,6 +301,18 @@ impl FileSet {
         self.files.iter().any(|file| file.host_indices[0] != 0)
     }
 
+    /// Returns a warning if the hosts hold different parts and some hold none, as after a failure to mount a disk.
+    pub fn empty_host_warning(&self) -> Option<String> {
+        let holders: HashSet<&usize> = self.files.iter().flat_map(|file| &file.host_indices).collect();
+        let empty_hosts = (0..self.hosts.len()).filter(|host| !holders.contains(host));
+        let ranks =
+            join_truncated(empty_hosts.flat_map(|host| &self.hosts[host]).map(|rank| format!("rank {rank}")));
+        (!ranks.is_empty() && self.colocated_runs().count() > 1).then(|| {
+            let (source, count) = (self.source.replace('\n', ", "), self.files.len());
+            format!("{source} has no files on {ranks}; the dataset consists of the {count} files on the other hosts")
+        })
+    }
+
     /// Returns the ranks that have `file`, in ascending order.
     pub(super) fn ranks_with(&self, file: &File) -> Vec<usize> {
         let mut ranks: Vec<usize> =
@@ -325,7 +349,7 @@ impl FileSet {
         self.files.len()
     }
 
-    /// Compares the copies of each file, unless they have the same size and modification time. Returns the name
+    /// Compares the copies of each file, unless they have the same size and precise modification time. Returns the name
     /// of a local file that differs from the copy on the lowest rank. All ranks must call this.
     ///
     /// # Errors

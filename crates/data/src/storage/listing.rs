@@ -4,6 +4,7 @@ use super::{Metadata, is_in_internal_directory, is_metadata, is_partition, pins,
 use dunlin_error::{Error, Result};
 use dunlin_store::bucket::{Bucket, Listing};
 use glob::{MatchOptions, Pattern};
+use std::collections::HashSet;
 
 pub(super) const WILDCARDS: [char; 3] = ['*', '?', '['];
 
@@ -43,11 +44,22 @@ pub(crate) fn list_objects(source: &str) -> Result<Option<Vec<String>>> {
     }
 }
 
-/// Lists the non-empty objects whose keys start with `prefix`. Empty objects have no rows, and many tools create them
-/// to mark directories.
+/// Lists the objects whose keys start with `prefix`. Many tools mark directories with empty objects, so those are
+/// omitted unless they look like failed writes of Parquet or Arrow files.
 fn list(source: &str, bucket: &Bucket, prefix: &str, is_recursive: bool) -> Result<Listing> {
     let mut listing = bucket.list(prefix, is_recursive).map_err(|failure| failure.into_error(source))?;
-    listing.objects.retain(|(_, object)| object.bytes > 0);
+    let parents =
+        listing.objects.iter().flat_map(|(key, _)| key.match_indices('/').map(|(end, _)| &key[..end]));
+    let is_columnar =
+        |key: &str| [".parquet", ".arrow", ".feather"].iter().any(|extension| key.ends_with(extension));
+    let directories: HashSet<String> = parents
+        .chain(listing.directories.iter().map(String::as_str))
+        .filter(|key| is_columnar(key))
+        .map(String::from)
+        .collect();
+    listing
+        .objects
+        .retain(|(key, object)| object.bytes > 0 || is_columnar(key) && !directories.contains(key));
     Ok(listing)
 }
 

@@ -205,3 +205,20 @@ fn azure_requests() {
         assert!(authorization.starts_with("SharedKey tester:"), "{authorization}");
     }
 }
+
+#[test]
+fn empty_parquet_parts_are_listed_but_directory_markers_are_not() {
+    let store = MockStore::start("s3");
+    for (key, contents) in [
+        ("t.parquet", ""),
+        ("t.parquet/k=1", ""),
+        ("t.parquet/k=1/0.parquet", ""),
+        ("t.parquet/k=1/1.parquet", "PAR1\0"),
+    ] {
+        store.put(key, contents);
+    }
+    for source in ["t.parquet", "**/*.parquet"] {
+        let files = crate::splits::FileSet::list_on_this_host(&store.url(source)).unwrap();
+        assert_eq!(files.empty_files, [store.url("t.parquet/k=1/0.parquet")], "{source}");
+    }
+}

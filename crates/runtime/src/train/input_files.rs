@@ -53,7 +53,7 @@ impl InputChecksums {
             if !is_read && !leader_checksums.contains(&checksum_of_input(&file)?) {
                 return Err(Error::Data(format!(
                     "{} holds data that rank 0 does not have, which training would skip; hosts can hold different parts only \
-                     of a table, svmlight or ratings dataset, at the same path and from the start of the run",
+                     of a table, svmlight or ratings dataset, at the same path, from the start of the run and without --from",
                     file.display()
                 )));
             }

@@ -110,6 +110,10 @@ fn choose_mode(run: &Run, group: Group) -> Result<(LoadingMode, Option<InputFile
     match InputFiles::list(run, None, group)? {
         Some(files) if files.should_split(run, group)? => {
             files.sets().try_for_each(|set| set.check_tables(group).map(drop))?;
+            for warning in files.sets().filter(|_| group.rank() == 0).filter_map(FileSet::empty_host_warning)
+            {
+                log_line(&format!("dunlin: warning: {warning}"));
+            }
             let manifests =
                 Manifests { train: files.train.manifest(), test: files.test.as_ref().map(FileSet::manifest) };
             Ok((LoadingMode::Partitioned(manifests), Some(files)))
