@@ -360,9 +360,12 @@ impl TrainJob {
                 Some(run_dir) => run_dir.diagnose(error),
                 None => error,
             });
-        if let Err(error) = &outcome {
+        // Another host may still fail before it reports its outcome, and its input files may exist nowhere else.
+        if outcome.is_err() || self.validation.is_some() {
             *self.control.recovery_state() =
                 Some(shared_source).filter(|_| !comm.locality().is_one_process());
+        }
+        if let Err(error) = &outcome {
             observer.event(&Event::Failed { text: error.to_string() });
             observer.run_dir.iter_mut().for_each(|run_dir| run_dir.record_failure(error));
         }

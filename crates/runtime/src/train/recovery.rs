@@ -148,6 +148,7 @@ impl TrainingRun {
         let job = &self.job;
         let error = match result {
             Ok(outcomes) => {
+                *job.control.recovery_state() = None;
                 let outcome = outcomes.into_iter().next();
                 job.notify_admission(|controller| {
                     outcome.iter().for_each(|outcome| controller.record_end(&outcome.reason))
