@@ -149,13 +149,18 @@ fn lasso_reaches_the_same_optimum_with_several_blocks_per_lane() {
 }
 
 #[test]
-fn more_blocks_are_suggested_only_if_the_solver_supports_them() {
+fn more_blocks_are_suggested_only_if_the_run_can_use_them() {
     let dir = TestDir::new();
     let train = "train lasso --train synth:lasso?n=20000&columns=100 --workers 1 --blocks 1 --memory 32MB";
     dir.run_line(train).assert_exit(2).assert_error(&["use more --blocks"]);
     dir.run_line(&format!("{train} --set solver=workingset"))
         .assert_exit(2)
         .assert_error(&["all rows of a lane at once"]);
+    let unlimited = train.replace("--memory 32MB", "--epochs 1 --checkpoint-epochs 1 --out run");
+    dir.run_line(&unlimited).assert_exit(0);
+    dir.run_line(&format!("{train} --out run --resume"))
+        .assert_exit(2)
+        .assert_error(&["checkpoint fixes --blocks"]);
 }
 
 #[test]
