@@ -82,6 +82,8 @@ class Reader:
     label_name: str | None = None
     #: Whether the model has hashed features, which `columns` omits.
     is_hashed: bool = False
+    #: The columns that the model reads as categories or words.
+    text_columns: tuple[str, ...] = ()
 
     def __init__(self, kind: str, ids: tuple[Ids, Ids] | None = None, classes: list[str] | None = None) -> None:
         """Creates a reader for this kind of data. IDs and classes default to those of the training data."""
@@ -91,10 +93,17 @@ class Reader:
         #: The names of the features, if they have any.
         self.columns: list[str] = []
 
-    def use_names(self, rows: list[str], columns: list[str], classes: list[str], is_hashed: bool) -> None:
+    def use_names(
+        self, rows: list[str], columns: list[str], classes: list[str], is_hashed: bool, text_columns: list[str]
+    ) -> None:
         """Adopts the names that the Rust reader found in the training data."""
         self.ids = (Ids.parse(rows), Ids.parse(columns)) if self.kind == "ratings" else None
         self.columns, self.classes, self.is_hashed = columns, classes, is_hashed
+        self.text_columns = tuple(text_columns)
+
+    def use_names_of(self, core: _core.Trained) -> None:
+        """Adopts the names of a trained model."""
+        self.use_names(core.row_names(), core.column_names(), core.class_names(), core.is_hashed(), core.text_columns())
 
     def training_data(
         self, data: Any, flags: _core.Flags, needs_labels: bool
@@ -200,23 +209,31 @@ class Reader:
         return columns, roles
 
     def _convert_table(self, rows: Any, flags: _core.Flags) -> list[Column]:
-        """Converts the columns of a table. Lists of numbers become text if an option gives them another role."""
+        """Converts the columns of a table. Lists of numbers become text if they have another role than features."""
         named = _tables.named_series(rows, list(self.table_columns), self.columns)
-        options = [option for option in _COLUMN_OPTIONS if option != "numeric"]
-        references = {value.strip().lower() for option in options for value in flags.get(option, [])}
-        positions = [int(value) for value in references.difference(name for name, _ in named) if value.isdecimal()]
-        columns = []
-        for position, (name, source) in enumerate(named):
-            is_feature = (
-                self.kind == "features" and name.strip().lower() not in references and position not in positions
-            )
-            if not (is_feature and _tables.has_lists(source)):
-                columns.append(Column.convert(name, source))
-            elif not self.columns and position < max(positions, default=0):  # The reader counts each element.
+        names = {name for name, _ in named}
+        roles = {name.lower(): "text" for name in self.text_columns}
+        roles |= {value.strip().lower(): option for option in _COLUMN_OPTIONS for value in flags.get(option, [])}
+        last_position = max((int(value) for value in roles.keys() - names if value.isdecimal()), default=0)
+        known_lists = {name.rpartition("[")[0] for name in self.columns if name.endswith("]") and name not in names}
+
+        def convert(position: int, name: str, source: Any) -> Column:
+            role = roles.get(name.strip().lower(), None if str(position) in names else roles.get(str(position)))
+            if name in known_lists:
+                return Column.convert_lists(name, source)
+            if role not in (None, "ignore", "numeric"):
+                return Column.convert(name, source)
+            if not _tables.has_lists(source):
+                return Column.convert_feature(name, source)
+            if role == "ignore" or (self.kind == "features" and self.columns and name not in self.columns):
+                return Column(name, np.full(len(source), np.nan))  # The column is unused.
+            if self.kind != "features":
+                return Column.convert(name, source)
+            if position < last_position:  # The reader counts each element as a column.
                 raise ValueError(f"column {literal(name)} has lists; refer to later columns by name, not by position")
-            else:
-                columns.append(Column.convert_lists(name, source))
-        return columns
+            return Column.convert_lists(name, source)
+
+        return [convert(position, name, source) for position, (name, source) in enumerate(named)]
 
     def _add_table_defaults(self, columns: list[Column], flags: _core.Flags) -> _core.Flags:
         """Adds the defaults for an in-memory table: text columns are categorical, and missing values are imputed."""
@@ -238,7 +255,8 @@ class Reader:
             # Reject infinite values, because the Rust reader would treat `inf` as a category.
             if len(rows := column.infinite_rows()):
                 name = literal(column.name)
-                raise ValueError(f"row {rows[0]}: column {name} is infinite; numeric=[{name}] treats this as missing")
+                fix = f"numeric=[{name}] treats this as missing" if column.elements is None else "use NaN instead"
+                raise ValueError(f"row {rows[0]}: column {name} is infinite; {fix}")
         # Without `label`, the last column must remain available as the label.
         declared_categorical = [
             column.name

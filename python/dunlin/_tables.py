@@ -10,6 +10,7 @@ import datetime
 import decimal
 import itertools
 import numbers
+import re
 import sys
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
@@ -25,6 +26,10 @@ if TYPE_CHECKING:
 _NUMBER_TYPES = ("float", "double", "halffloat", "int", "uint")
 #: The starts of the names of types whose values cannot be lists.
 _SCALAR_TYPES = (*_NUMBER_TYPES, "str", "large_str", "bool", "date", "time", "duration", "decimal")
+#: The same for types that pandas, Polars and Arrow can all encode with a dictionary.
+_ENCODED_TYPES = ("str", "large_str", "bool", "date", "categor", "enum", "dictionary")
+#: The types of timestamps without a time zone in NumPy, Arrow and Polars.
+_NAIVE_TIMESTAMP = re.compile(r"(datetime64|timestamp)\[\w+]|datetime\(.*time_zone=none\)")
 
 
 def is_missing(value: Any) -> bool:
@@ -52,7 +57,7 @@ class Column:
     """A column of a table: numbers, indices into a list of distinct values, or lists of numbers."""
 
     name: str
-    #: Numbers with NaN for missing values. Indices into `distinct` and the lengths of lists have -1 instead.
+    #: Numbers or timestamps, which are NaN if missing. Indices into `distinct` and the lengths of lists are then -1.
     values: NDArray[Any]
     distinct: list[Any] | None = None
     #: Whether the table declares the column as categorical, whatever its values look like.
@@ -63,6 +68,7 @@ class Column:
     @staticmethod
     def convert(name: str, source: Any) -> Column:
         """Converts a series, an Arrow array, a NumPy array or a list."""
+        source = _unmask(source)
         if len(getattr(source, "shape", ())) > 1:
             if source.shape[0] > 1 and np.prod(source.shape[1:]) > 1:
                 raise ValueError(f"column {name!r} has the shape {source.shape}; expected one value per row")
@@ -78,18 +84,29 @@ class Column:
         return Column(name, *_factorize(source), _is_categorical(source))
 
     @staticmethod
+    def convert_feature(name: str, source: Any) -> Column:
+        """Like `convert`, but faster for a list of floats and for timestamps, whose Python values it does not keep."""
+        if isinstance(source, list) and all(type(value) is float for value in source):
+            return Column(name, np.array(source))
+        if _NAIVE_TIMESTAMP.fullmatch(_type_name(source)) and (times := np.asarray(source)).ndim == 1:
+            microseconds = np.ascontiguousarray(times, "M8[us]")
+            if times.dtype.kind == "M" and np.array_equal(times, microseconds, equal_nan=True):
+                return Column(name, microseconds)
+        return Column.convert(name, source)
+
+    @staticmethod
     def convert_lists(name: str, source: Any) -> Column:
-        """Converts a matrix, or a column for which `has_lists` holds."""
+        """Converts a matrix, or a column of lists of numbers."""
         rows = _rows(source)
-        if getattr(rows, "ndim", 1) == 2:
-            lengths, elements = np.full(len(rows), rows.shape[1]), rows.ravel()
-        else:
-            lengths = np.array([-1 if is_missing(row) else len(row) if _is_sequence(row) else 1 for row in rows])
-            elements = np.concatenate(list(itertools.compress(rows, lengths > 0)), axis=None)
         try:
+            if getattr(rows, "ndim", 1) == 2:
+                lengths, elements = np.full(len(rows), rows.shape[1]), rows.ravel()
+            else:
+                lengths = np.array([-1 if is_missing(row) else len(row) for row in rows])
+                elements = np.concatenate([np.empty(0, np.float32), *itertools.compress(rows, lengths > 0)])
             elements = np.ascontiguousarray(elements, np.float32 if elements.dtype == np.float32 else np.float64)
         except (TypeError, ValueError) as error:
-            raise ValueError(f"column {name!r} needs a list of numbers in every row: {error}") from None
+            raise ValueError(f"column {name!r} needs a flat list of numbers in every row: {error}") from None
         return Column(name, lengths.astype(np.int64), elements=elements)
 
     def has_missing(self) -> bool:
@@ -118,6 +135,8 @@ def _to_field(value: Any) -> str | float:
     """Returns a value as text, or as a number if its text depends on the decimal separator."""
     if isinstance(value, datetime.timedelta):
         return value.total_seconds()
+    if isinstance(value, np.float32):
+        value = float(str(value))  # The shortest decimal, as in a file.
     if isinstance(value, float | np.floating | decimal.Decimal) and abs(value) < 2**53:
         return float(value)
     return to_text(value)
@@ -125,6 +144,34 @@ def _to_field(value: Any) -> str | float:
 
 def _factorize(source: Any) -> tuple[NDArray[np.int64], list[Any]]:
     """Returns the index of each value, or -1 if it is missing, and the distinct values."""
+    if (encoded := _dictionary_encode(source)) is None:
+        return _factorize_objects(source)
+    codes, dictionary = encoded
+    if _is_categorical(source) and (values := np.asarray(dictionary)).dtype == np.float32:
+        dictionary = list(values)  # `tolist` would widen them.
+    indices, distinct = _factorize_objects(dictionary)
+    return np.append(indices, -1)[np.asarray(codes)], distinct
+
+
+def _dictionary_encode(source: Any) -> tuple[Any, Any] | None:
+    """Lets a column's library find the distinct values, which avoids a Python object per row. Nulls get the code -1."""
+    type_name = _type_name(source)
+    if not type_name.startswith(_ENCODED_TYPES) or type_name.startswith(("struct", "string_view")):
+        return None
+    if hasattr(source, "factorize"):  # pandas
+        codes, dictionary = source.factorize()
+        return codes, dictionary
+    if hasattr(source, "dictionary_encode"):  # Arrow
+        encoded = source.dictionary_encode()
+        encoded = encoded.combine_chunks() if hasattr(encoded, "chunks") else encoded
+        return encoded.indices.cast("int64").fill_null(-1), encoded.dictionary
+    if hasattr(source, "replace_strict") and source.null_count() < len(source):  # Polars
+        dictionary = source.drop_nulls().unique(maintain_order=True)
+        return source.replace_strict(dictionary, range(len(dictionary)), default=-1), dictionary
+    return None
+
+
+def _factorize_objects(source: Any) -> tuple[NDArray[np.int64], list[Any]]:
     if isinstance(source, np.ndarray) and source.dtype.kind in "mM":
         source = source.astype(f"{source.dtype.kind}8[us]")  # `tolist` turns nanoseconds into integers.
     method = next((name for name in ("tolist", "to_list", "to_pylist") if hasattr(source, name)), None)
@@ -132,7 +179,7 @@ def _factorize(source: Any) -> tuple[NDArray[np.int64], list[Any]]:
     try:
         indices = dict.fromkeys(values, -1)
     except TypeError:  # Nested values, such as lists, are not hashable.
-        return _factorize([None if is_missing(value) else to_text(value) for value in values])
+        return _factorize_objects([None if is_missing(value) else to_text(value) for value in values])
     distinct = [value for value in indices if not is_missing(value)]
     indices.update(zip(distinct, range(len(distinct)), strict=True))
     return np.fromiter(map(indices.__getitem__, values), np.int64, len(values)), distinct
@@ -142,7 +189,9 @@ def materialize(data: Any) -> Any:
     """Converts lazy tables, Arrow streams and records (dicts of values) to tables; returns other data unchanged."""
     if isinstance(data, tuple) and data:
         return (materialize(data[0]), *data[1:])
-    if type(data) is dict and data and not any(map(_is_sequence, data.values())):
+    if type(data) is dict and not all(map(_is_sequence, data.values())):
+        if any(map(_is_sequence, data.values())):
+            raise ValueError("the dict mixes single values and sequences; pass whole columns, or a list of records")
         data = [data]
     if isinstance(data, list) and data and all(isinstance(record, Mapping) for record in data):
         names = dict.fromkeys(name for record in data for name in record)
@@ -174,15 +223,22 @@ def has_text(data: Any) -> bool:
 def _series(data: Any) -> list[Any]:
     """Returns the columns of a table or of a two-dimensional array, in their library's type."""
     if hasattr(data, "items") and column_names(data):
-        return [column for _, column in data.items()]
+        return [_unmask(column) for _, column in data.items()]
     if hasattr(data, "get_columns"):
         return list(data.get_columns())
     return list(data.columns if hasattr(data, "column_names") else matrix(data).T)
 
 
+def _unmask(data: Any) -> Any:
+    """Replaces the masked values of a NumPy array with NaN."""
+    if isinstance(data, np.ma.MaskedArray) and data.mask.any():
+        return np.where(data.mask, np.nan, data.data if data.dtype.kind == "f" else data.data.astype(object))
+    return data
+
+
 def matrix(data: Any) -> NDArray[Any]:
     """Converts data to a two-dimensional array."""
-    array = np.asarray(data)
+    array = np.asarray(_unmask(data))
     if array.ndim != 2:
         raise ValueError(f"expected a two-dimensional array or a table, got shape {array.shape}")
     return array

@@ -149,7 +149,7 @@ def load(path: str | PathLike[str]) -> Model:
 def from_core(core: _core.Trained) -> Model:
     """Wraps a model whose training data was read from files."""
     reader = _data.Reader(_data_kind(core.model))
-    reader.use_names(core.row_names(), core.column_names(), core.class_names(), core.is_hashed())
+    reader.use_names_of(core)
     return Model(core, reader)
 
 
@@ -344,10 +344,10 @@ class Job:
         engine_has_names = isinstance(rows[0], str | dict) or parent is not None
 
         def convert_test(
-            row_names: list[str], columns: list[str], classes: list[str], is_hashed: bool
+            row_names: list[str], columns: list[str], classes: list[str], is_hashed: bool, text_columns: list[str]
         ) -> _core.LabeledInput:
             if engine_has_names:
-                reader.use_names(row_names, columns, classes, is_hashed)
+                reader.use_names(row_names, columns, classes, is_hashed, text_columns)
             return reader.test_data(test, {}, needs_labels or "weight" in flags, "test")
 
         self._reader, self._engine_has_names = reader, engine_has_names
@@ -368,7 +368,7 @@ class Job:
     def finish(self, core: _core.Trained, *, is_remote: bool = False) -> Model:
         """Wraps the trained model and issues its warnings. A remote run may have used the data of another process."""
         if self._engine_has_names or (is_remote and not _matches_reader(self._reader, core)):
-            self._reader.use_names(core.row_names(), core.column_names(), core.class_names(), core.is_hashed())
+            self._reader.use_names_of(core)
         _forward_engine_warnings(core)
         return Model(core, self._reader)
 

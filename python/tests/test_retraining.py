@@ -310,6 +310,12 @@ def test_ratings_in_memory_give_the_same_model_on_threads_and_processes(tmp_path
     assert cards[1]["parent"]["xxh3"] == cards[0]["xxh3"]
 
 
+def test_a_categorical_column_of_the_parent_is_not_taken_for_ids() -> None:
+    new = pd.DataFrame({"shop": [f"shop{i}" for i in range(150)], "x": np.arange(150) % 5, "y": np.arange(150) % 2})
+    parent = dunlin.train("logistic", pd.concat([new] * 20), label="y")
+    assert dunlin.train("logistic", new, parent=parent).evaluate(new)["test_accuracy"] == 1
+
+
 def test_an_incompatible_parent_is_rejected(tmp_path: Path) -> None:
     old = table(1, ["Oslo", "Lima"], ["b", "d"])
     parent = dunlin.train("logistic", old, label="y")

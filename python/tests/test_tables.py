@@ -339,3 +339,47 @@ def test_hashed_categories_predict_like_one_hot_ones(tmp_path):
         assert list(model.predict(path).argmax(axis=1)) == list(shops % 2)
         np.testing.assert_array_equal(model.predict(frame), model.predict(path))
     assert "shop 7" not in (tmp_path / "run" / "names.json").read_text()
+
+
+@pytest.mark.parametrize("library", LIBRARIES)
+@pytest.mark.parametrize(
+    "values",
+    [
+        pd.Series(["b", None, "a"]),
+        pd.Series(["b", None, "a"], dtype="category"),
+        pd.Series([0.1, None, 0.7], dtype="float32").astype("category"),
+        pd.Series(["2020-01-02", None, "2020-01-02 03:04:05.25"], dtype="datetime64[ns]"),
+        pd.Series([datetime.date(2020, 1, 2), None, datetime.date(1, 1, 1)]),
+        pd.Series([True, None, False], dtype="boolean"),
+    ],
+    ids=lambda values: str(values.dtype),
+)
+def test_categories_of_any_type_match_their_parquet_file(tmp_path, library, values):
+    df = pd.concat([pd.DataFrame({"c": values, "y": [1.0, 5.0, 9.0]})] * 20, ignore_index=True)
+    df.to_parquet(file := tmp_path / "rows.parquet")
+    model = dunlin.train("lasso", LIBRARIES[library](df), label="y", categorical=["c"])
+    for data in (file, df, LIBRARIES[library](df)):
+        np.testing.assert_allclose(model.predict(data), df["y"], atol=0.1)
+
+
+def test_both_zeros_are_one_category():
+    model = dunlin.train("lasso", {"c": np.tile([0.0, -0.0, 1.0], 20), "y": [0, 4, 9] * 20}, categorical=["c"])
+    np.testing.assert_allclose(model.predict({"c": [0.0, -0.0]}), 2, atol=0.1)
+
+
+def test_masked_values_are_missing_and_floats_have_no_thousands_separator():
+    model = dunlin.train("lasso", {"x": np.arange(41.0), "y": np.arange(41.0)})
+    np.testing.assert_allclose(model.predict({"x": np.ma.masked_less([-999, 3], 0)}), [20, 3], atol=0.1)
+    np.testing.assert_allclose(model.predict({"x": [1.125, "1,000.5"]}), [1.125, 1000.5], rtol=0.1)
+    with pytest.raises(ValueError, match="decimal"):
+        model.predict({"x": [1.125, "0,5"]})
+
+
+def test_lists_keep_their_role_and_length_from_training():
+    table = {"e": np.eye(3)[np.arange(60) % 3], "tags": [(1,), (1, 2)] * 30, "y": [0.0, 4.0] * 30}
+    model = dunlin.train("lasso", table, categorical=["tags"])
+    np.testing.assert_allclose(model.predict(table | {"extra": [[1], ["a"]] * 30}), table["y"], atol=0.1)
+    np.testing.assert_allclose(model.predict(pd.DataFrame({"e": [np.nan], "tags": [(1, 2)]})), 4, atol=0.1)
+    for row, problem in [([1, 2, 3, 4], "4 values per row, but 3"), ([[1, 2]] * 3, "flat list")]:
+        with pytest.raises(ValueError, match=problem):
+            model.predict([{"e": row, "tags": (1,)}])

@@ -92,6 +92,8 @@ pub struct Reader<'a> {
     pub(crate) id_columns: Option<&'a super::IdColumns>,
     /// The schema of the model that training starts from.
     pub(crate) parent: Option<&'a Schema>,
+    /// The categorical columns of that model.
+    pub(crate) parent_categories: &'a [super::Category],
     /// The value of `--memory`.
     pub(crate) memory_budget: Option<u64>,
 }
@@ -120,6 +122,7 @@ impl<'a> Reader<'a> {
             keeps_names_compact: false,
             id_columns: None,
             parent: None,
+            parent_categories: &[],
             memory_budget: None,
         }
     }
@@ -156,9 +159,9 @@ impl<'a> Reader<'a> {
 
     /// Reads the training data of a model that starts from one with this `schema`. The vocabulary of raw text then
     /// includes the parent's. With TF-IDF it equals the parent's, because new words would change all weights. Hashed
-    /// columns are compared with the parent's.
-    pub fn with_parent(self, schema: &'a Schema) -> Reader<'a> {
-        Reader { parent: Some(schema), ..self }
+    /// columns are compared with the parent's, and the categorical columns in `names` are never taken for IDs.
+    pub fn with_parent(self, names: &'a Names, schema: &'a Schema) -> Reader<'a> {
+        Reader { parent: Some(schema), parent_categories: &names.categories, ..self }
     }
 
     /// Infers column types and classes as older releases did, which stored no schema, so that their runs can

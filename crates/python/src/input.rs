@@ -60,8 +60,8 @@ pub(crate) type LabeledInput<'py> = (Input<'py>, Option<LabelArray<'py>>, Option
 /// schema of the training data.
 #[derive(Clone, Copy)]
 pub(crate) enum Purpose<'a> {
-    /// Training, with the schema of the parent model if there is one.
-    Training(Option<&'a Schema>),
+    /// Training, with the names and schema of the parent model if there is one.
+    Training(Option<(&'a Names, &'a Schema)>),
     /// Training, by the rules of earlier releases.
     LegacyTraining,
     Evaluation(&'a Data, &'a Schema),
@@ -79,7 +79,7 @@ impl<'a> Purpose<'a> {
     fn reader(self, options: &'a ReadOptions) -> Reader<'a> {
         match self {
             Purpose::Training(None) => Reader::new(options),
-            Purpose::Training(Some(parent)) => Reader::new(options).with_parent(parent),
+            Purpose::Training(Some((names, schema))) => Reader::new(options).with_parent(names, schema),
             Purpose::LegacyTraining => Reader::new(options).with_legacy_rules(),
             Purpose::Evaluation(reference, schema) => Reader::new(options).for_evaluation(reference, schema),
             Purpose::Prediction(reference, schema) => Reader::new(options).for_prediction(reference, schema),

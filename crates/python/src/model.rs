@@ -181,6 +181,11 @@ impl TrainedModel {
         self.saved_model.card.run.read.hash_bits().is_some()
     }
 
+    /// Returns the columns that are read as categories or words.
+    fn text_columns(&self) -> Vec<String> {
+        crate::table::text_columns(&self.saved_model.names, self.saved_model.schema())
+    }
+
     /// Returns the class names in the order of the prediction columns, or an empty list for numeric labels.
     fn class_names(&self) -> Vec<String> {
         self.saved_model.names.classes.clone()

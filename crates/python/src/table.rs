@@ -3,15 +3,21 @@
 use crate::options::Flags;
 use arrow_array::{
     ArrayRef, DictionaryArray, Float32Array, Float64Array, Int32Array, Int64Array, LargeListArray,
-    LargeStringArray, RecordBatch,
+    LargeStringArray, RecordBatch, TimestampMicrosecondArray,
 };
 use arrow_buffer::OffsetBuffer;
 use arrow_schema::{ArrowError, Field};
+use dunlin::data::{Names, Schema};
 use numpy::PyReadonlyArray1;
+use numpy::datetime::Datetime;
+use numpy::datetime::units::Microseconds;
 use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;
 use std::fmt::Display;
 use std::sync::Arc;
+
+/// NumPy's representation of a missing timestamp.
+const NOT_A_TIME: i64 = i64::MIN;
 
 /// A table, as `python/dunlin/_tables.py` converts it.
 #[derive(FromPyObject)]
@@ -28,6 +34,7 @@ pub(crate) struct Table<'py> {
 #[derive(FromPyObject)]
 enum Values<'py> {
     Numbers(Numbers<'py>),
+    Timestamps(PyReadonlyArray1<'py, Datetime<Microseconds>>),
     /// The length of each list, and the elements of all lists.
     Lists(PyReadonlyArray1<'py, i64>, Numbers<'py>),
     /// Indices into a list of distinct values.
@@ -61,8 +68,13 @@ impl Numbers<'_> {
         Ok(match self {
             Numbers::Float64(values) if decimal_comma => to_text(values.as_slice()?, f64::is_nan),
             Numbers::Float32(values) if decimal_comma => to_text(values.as_slice()?, f32::is_nan),
-            Numbers::Float64(values) => Arc::new(Float64Array::from(values.as_slice()?.to_vec())),
-            Numbers::Float32(values) => Arc::new(Float32Array::from(values.as_slice()?.to_vec())),
+            // Adding zero turns -0 into 0, so that they are one category.
+            Numbers::Float64(values) => {
+                Arc::new(Float64Array::from_iter_values(values.as_slice()?.iter().map(|value| value + 0.0)))
+            }
+            Numbers::Float32(values) => {
+                Arc::new(Float32Array::from_iter_values(values.as_slice()?.iter().map(|value| value + 0.0)))
+            }
             Numbers::Integer(values) => Arc::new(Int64Array::from(values.as_slice()?.to_vec())),
         })
     }
@@ -72,6 +84,13 @@ impl Values<'_> {
     fn to_arrow(&self, decimal_comma: bool) -> PyResult<ArrayRef> {
         match self {
             Values::Numbers(numbers) => numbers.to_arrow(decimal_comma),
+            Values::Timestamps(times) => {
+                let ticks = times
+                    .as_slice()?
+                    .iter()
+                    .map(|time| Some(i64::from(*time)).filter(|ticks| *ticks != NOT_A_TIME));
+                Ok(Arc::new(ticks.collect::<TimestampMicrosecondArray>()))
+            }
             Values::Lists(lengths, elements) => {
                 let (lengths, elements) = (lengths.as_slice()?, elements.to_arrow(false)?);
                 let lists = LargeListArray::try_new(
@@ -87,15 +106,34 @@ impl Values<'_> {
             Values::Indexed(indices, values) => {
                 let key = |index: &i64| i32::try_from(*index).ok().filter(|key| *key >= 0);
                 let keys: Int32Array = indices.as_slice()?.iter().map(key).collect();
+                let has_commas = values.iter().any(is_number_with_comma);
                 let texts = LargeStringArray::from_iter_values(values.iter().map(|value| match value {
                     Value::Text(text) => normalize_line_breaks(text),
                     Value::Number(number) if decimal_comma => with_decimal_comma(number),
-                    Value::Number(number) => number.to_string(),
+                    Value::Number(number) if has_commas => with_unambiguous_point(*number),
+                    Value::Number(number) => (number + 0.0).to_string(),
                 }));
                 Ok(Arc::new(DictionaryArray::try_new(keys, Arc::new(texts)).map_err(to_value_error)?))
             }
         }
     }
+}
+
+/// Returns the columns that a model reads as categories or words.
+pub(crate) fn text_columns(names: &Names, schema: &Schema) -> Vec<String> {
+    names.categories.iter().map(|category| &category.column).chain(schema.text_columns()).cloned().collect()
+}
+
+/// Returns whether `value` is text such as `0,5` or `1,200`.
+fn is_number_with_comma(value: &Value) -> bool {
+    let has_comma = |bytes: &[u8; 3]| matches!(bytes, [b'0'..=b'9', b',', b'0'..=b'9']);
+    matches!(value, Value::Text(text) if text.as_bytes().array_windows().any(has_comma))
+}
+
+/// Formats a number so that its decimal point cannot be taken for a thousands separator.
+fn with_unambiguous_point(number: f64) -> String {
+    let text = number.to_string();
+    if text.split_once('.').is_some_and(|(_, fraction)| fraction.len() == 3) { text + "0" } else { text }
 }
 
 fn is_fraction(number: f64) -> bool {
@@ -126,6 +164,7 @@ impl Table<'_> {
     pub(crate) fn has_fractions(&self) -> bool {
         self.columns.iter().any(|(_, values)| match values {
             Values::Numbers(numbers) | Values::Lists(_, numbers) => numbers.has_fractions(),
+            Values::Timestamps(_) => false,
             Values::Indexed(_, values) => {
                 values.iter().any(|value| matches!(value, Value::Number(number) if is_fraction(*number)))
             }

@@ -12,7 +12,7 @@ use dunlin::algorithm::StrategyKind;
 use dunlin::checkpoint::newest_manifest;
 use dunlin::comm::Cluster;
 use dunlin::data::{Data, Kind, ReadOptions, Schema, hold_out};
-use dunlin::model::{Model, Parent, SavedModel, default_eval_every, lanes_for};
+use dunlin::model::{Model, Parent, default_eval_every, lanes_for};
 use dunlin::run::event::Event;
 use dunlin::run::{Run, Stop};
 use dunlin::train::{Source, StopToken};
@@ -146,7 +146,7 @@ fn prepare(
         options.parent.as_ref().map_or(Ok(None), |parent| parent.get().load(&run)).map_err(to_py_err)?;
     let purpose = match rules {
         Rules::Legacy => Purpose::LegacyTraining,
-        Rules::Current => Purpose::Training(saved.as_ref().map(SavedModel::schema)),
+        Rules::Current => Purpose::Training(saved.as_ref().map(|parent| (&parent.names, parent.schema()))),
     };
     let mut dataset = read(py, train, &run.read, purpose)?;
     if may_use_one_worker
@@ -189,8 +189,14 @@ fn prepare(
     let read_test = |mut test: Bound<PyAny>| -> PyResult<Data> {
         if test.is_callable() {
             let names = &train_data.names;
-            test =
-                test.call1((&names.rows, &names.columns, &names.classes, run.read.hash_bits().is_some()))?;
+            let text_columns = crate::table::text_columns(names, &schema);
+            test = test.call1((
+                &names.rows,
+                &names.columns,
+                &names.classes,
+                run.read.hash_bits().is_some(),
+                text_columns,
+            ))?;
         }
         let purpose = Purpose::Evaluation(&train_data, &schema);
         Ok(read(py, &test.extract()?, &run.read, purpose)?.emit_warnings(warn)?.data)

@@ -255,15 +255,19 @@ pub(super) fn describe(
         }
         let has_vectors = is_list(data_type) || is_spark_vector(data_type);
         let is_used = !field.is_ignored && format != Format::Ratings;
+        let training_length = training_lengths.get(field.name.as_str()).copied().filter(|_| is_used);
         // New data may have only nulls in a column of lists, whose type the writer then cannot know.
-        let known_length = match training_lengths.get(field.name.as_str()) {
-            Some(length) if is_used && file.has_only_nulls(&(0..range.size), position)? => Some(*length),
-            _ => None,
-        };
-        if is_used && (has_vectors || known_length.is_some()) {
-            let length =
-                if known_length.is_some() { known_length } else { first_length(file, range, position)? };
-            match length {
+        let lacks_lists = training_length.is_some() && file.has_only_nulls(&(0..range.size), position)?;
+        if lacks_lists || is_used && has_vectors {
+            match if lacks_lists { training_length } else { first_length(file, range, position)? } {
+                Some(length)
+                    if let Some(expected) = training_length.filter(|expected| *expected != length) =>
+                {
+                    return Err(Error::Data(format!(
+                        "{}: column {:?} has {length} values per row, but {expected} in the training data",
+                        range.name, field.name
+                    )));
+                }
                 None | Some(0) => field.value_type = Type::Unsupported("starts without values".into()),
                 Some(length) if length > MAX_VECTOR_SIZE => {
                     field.value_type = Type::Unsupported(format!(

@@ -468,7 +468,14 @@ impl<'a> Columns<'a> {
                 ColumnType::Numeric
             };
             match column_type {
-                ColumnType::Date | ColumnType::Identifier => {
+                // In a small batch of new rows, each value of a parent's column may occur only once.
+                ColumnType::Date | ColumnType::Identifier
+                    if !self
+                        .reader
+                        .parent_categories
+                        .iter()
+                        .any(|category| category.column == *column_name) =>
+                {
                     plan.roles[position] = Role::Skip;
                     plan.needs_larger_sample |= column_type == ColumnType::Identifier;
                     let contents = if column_type == ColumnType::Date { "dates" } else { "IDs or free text" };
@@ -478,7 +485,7 @@ impl<'a> Columns<'a> {
                     }
                     plan.remarks.push(remark);
                 }
-                ColumnType::Categorical => {
+                ColumnType::Categorical | ColumnType::Date | ColumnType::Identifier => {
                     plan.roles[position] = Role::Categorical(plan.names.categories.len());
                     plan.names.categories.push(Category { column: column_name.clone(), words: Vec::new() });
                     if !categorical.contains(&position) && column.has_numbers() {

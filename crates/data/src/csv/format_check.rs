@@ -219,7 +219,9 @@ mod tests {
     fn retraining_compares_with_the_parent_and_remembers_its_values() {
         let options = options();
         let parent = read(Reader::new(&options), (0..1000).map(TIMESTAMP));
-        let retrain = |values: Vec<String>| read(Reader::new(&options).with_parent(&parent.schema), values);
+        let retrain = |values: Vec<String>| {
+            read(Reader::new(&options).with_parent(&parent.data.names, &parent.schema), values)
+        };
         assert_eq!(retrain((0..1100).map(TIMESTAMP).collect()).notes.warnings(), [""; 0]);
         let child = retrain((0..1000).map(|index| TIMESTAMP(index).replace(' ', "T")).collect());
         assert!(matches!(&child.notes.warnings()[..], [text] if text.contains("the parent's training data")));

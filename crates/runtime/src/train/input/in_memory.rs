@@ -37,7 +37,8 @@ impl InMemory {
     /// Reads the data, extended with the users, columns and classes that only the `parent` has.
     pub(super) fn read(loader: Loader, parent: Option<SavedModel>) -> Result<InMemory> {
         let (run, reader, _spinner) = (loader.run, Reader::new(&loader.run.read), loader.spinner());
-        let training_reader = parent.as_ref().map_or(reader, |parent| reader.with_parent(parent.schema()));
+        let training_reader =
+            parent.as_ref().map_or(reader, |parent| reader.with_parent(&parent.names, parent.schema()));
         let LoadedData { data: mut train, notes, schema, .. } = training_reader.read(&run.train)?;
         let (description, full_shape) = (describe_data(&train, &notes), train.shape.clone());
         let (mut validation, mut format) = (None, notes.understood);
