@@ -394,7 +394,7 @@ impl DataParallel {
                 false => Ok(()),
             };
             let is_synchronized = match catch_change(overlapped)? {
-                Ok(()) => self.synchronize(SyncPoint::Gradients, parameters)?,
+                Ok(()) => self.synchronize(SyncPoint::Gradients, parameters, &[])?,
                 Err(change) => self.regroup(change, SyncPoint::Gradients, parameters)?,
             };
             if is_synchronized {
@@ -415,7 +415,22 @@ impl DataParallel {
     /// # Errors
     /// Returns the errors of [`DataParallel::gradients`].
     pub fn stepped(&mut self, parameters: &mut [f32]) -> Result<()> {
-        while !self.synchronize(SyncPoint::Parameters, parameters)? {}
+        self.stepped_tensors(parameters, &[])
+    }
+
+    /// Works like [`DataParallel::stepped`] for consecutive tensors of these `sizes`, on which all ranks must agree. The
+    /// outer momentum of DiLoCo then does not move frozen layers.
+    ///
+    /// # Errors
+    /// Returns the errors of [`DataParallel::gradients`], and [`Error::Usage`] if the tensors exceed `parameters`.
+    pub fn stepped_tensors(&mut self, parameters: &mut [f32], sizes: &[usize]) -> Result<()> {
+        if sizes.iter().sum::<usize>() > parameters.len() {
+            return Err(Error::Usage(format!(
+                "the tensors have more than the {} parameters",
+                parameters.len()
+            )));
+        }
+        while !self.synchronize(SyncPoint::Parameters, parameters, sizes)? {}
         self.step += 1;
         Ok(())
     }
@@ -504,7 +519,7 @@ impl DataParallel {
     }
 
     /// Synchronizes at `point`. Returns false if a membership change interrupted it and it must be retried.
-    fn synchronize(&mut self, point: SyncPoint, parameters: &mut [f32]) -> Result<bool> {
+    fn synchronize(&mut self, point: SyncPoint, parameters: &mut [f32], sizes: &[usize]) -> Result<bool> {
         let (step, previous_sums) = (self.step, self.mailbox.sums);
         // Under `gossip:pairs`, a rank that is behind skips the exchange until it has caught up, because
         // partners at different steps would deadlock.
@@ -515,7 +530,7 @@ impl DataParallel {
         }
         let outcome = self.with_replica(parameters, |sync, group, replicas| match point {
             SyncPoint::Gradients => sync.gradients(group, step, replicas),
-            SyncPoint::Parameters => sync.parameters(group, step, replicas),
+            SyncPoint::Parameters => sync.tensors(group, step, replicas, sizes),
         });
         if let Err(change) = catch_change(outcome)? {
             return self.regroup(change, point, parameters);

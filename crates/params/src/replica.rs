@@ -76,6 +76,21 @@ pub trait ReplicaSync: Send {
         Ok(())
     }
 
+    /// Works like [`ReplicaSync::parameters`] for consecutive tensors of these `sizes`. An outer optimizer skips those
+    /// that no lane has changed, such as frozen layers.
+    ///
+    /// # Errors
+    /// Returns an error on a worker failure or timeout.
+    fn tensors(
+        &mut self,
+        group: &mut LaneGroup,
+        step: u64,
+        replicas: &mut [Replica],
+        _sizes: &[usize],
+    ) -> Result<()> {
+        self.parameters(group, step, replicas)
+    }
+
     /// Resets a lane's state after a worker failure, which drops all messages in flight and may change the
     /// set of lanes. If `is_copy` is true, the lane's own state was lost and `state` comes from another lane.
     #[doc(alias = "reset")]

@@ -321,10 +321,10 @@ impl Member {
         self.with_member(py, |member| member.gradients(parameters, gradient, samples))
     }
 
-    /// Completes a step after the optimizer has updated `parameters`.
-    fn stepped(&self, py: Python, mut parameters: PyReadwriteArray1<f32>) -> PyResult<()> {
+    /// Completes a step after the optimizer has updated `parameters`, which are tensors of these `sizes`.
+    fn stepped(&self, py: Python, mut parameters: PyReadwriteArray1<f32>, sizes: Vec<usize>) -> PyResult<()> {
         let parameters = parameters.as_slice_mut()?;
-        self.with_member(py, |member| member.stepped(parameters))
+        self.with_member(py, |member| member.stepped_tensors(parameters, &sizes))
     }
 
     /// Returns the mean of `parameters` over all ranks.

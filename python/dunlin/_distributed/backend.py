@@ -59,6 +59,7 @@ class Backend:
         if settings.interval:
             for name in ("state_dict", "load_state_dict", "__getstate__"):
                 _call_before(nn.Module, name, self._before_use)
+            _call_before(DistributedDataParallel, "_post_forward", self._after_forward)
             _call_before(nn.Module, "train", self._before_mode_change)
             _call_before(Optimizer, "__init__", lambda optimizer, /, *_, **__: self._optimizers.add(optimizer))
         StepHooks(self._before_step, self._after_step)
@@ -114,15 +115,16 @@ class Backend:
                 unsupported(f"parameter {name}, which DistributedDataParallel does not reduce in its buckets,")
         job.training.models[model], self._has_models = None, True
         if interval := self._settings.interval:
+            sync_option = "forward_sync_buffers" if hasattr(ddp, "forward_sync_buffers") else "broadcast_buffers"
             if self._local_sgd is None:
-                self._local_sgd = LocalSgd(job, model, interval)
+                self._local_sgd = LocalSgd(job, model, interval, shares_buffers=getattr(ddp, sync_option))
             elif self._local_sgd.model is not model:
                 raise NotImplementedError(
                     f"dunlin: --strategy {self._settings.strategy} supports one DistributedDataParallel model, and "
                     f"this {type(model).__name__} is a second one; use --strategy allreduce"
                 )
             # Broadcasting the buffers would make the ranks wait for each other in every step.
-            setattr(ddp, "forward_sync_buffers" if hasattr(ddp, "forward_sync_buffers") else "broadcast_buffers", False)
+            setattr(ddp, sync_option, False)
             ddp.register_comm_hook(self._local_sgd.reduce_bucket, _run_hook)
         elif self._settings.compression != "f32":
             compression = Compression(job, ddp.process_group)
@@ -142,8 +144,10 @@ class Backend:
             self._local_sgd.write_average(ddp.module)
         if not self.job.has_left and ddp.module.training and torch.is_grad_enabled():
             self.job.training.count_batch((args, kwargs), ddp.dim)
-            if self._local_sgd is not None:
-                self._local_sgd.awaits_backward = ddp.require_backward_grad_sync
+
+    def _after_forward(self, _: Any, output: Any) -> None:
+        if self._local_sgd is not None:
+            self._local_sgd.await_backward(output)
 
     def _before_use(self, module: nn.Module, /, *_: Any, **__: Any) -> None:
         if self._local_sgd is not None:
@@ -152,7 +156,7 @@ class Backend:
     def _before_mode_change(self, module: nn.Module, mode: bool = True) -> None:
         # Scripts also put single layers in evaluation mode while they train, to freeze their statistics.
         local_sgd = self._local_sgd
-        if not mode and local_sgd is not None and module is local_sgd.model and not local_sgd.awaits_backward:
+        if not mode and local_sgd is not None and module is local_sgd.model and not local_sgd.pending_graphs:
             local_sgd.request_average(module)
 
     def _before_step(self, optimizer: Optimizer, closure: Closure | None) -> Closure | None:

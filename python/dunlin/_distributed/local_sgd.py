@@ -10,11 +10,13 @@ from __future__ import annotations
 
 import os
 import threading
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from typing import Any
+from weakref import WeakSet
 
 from torch import Tensor, nn
 from torch.optim import Optimizer
+from torch.utils._pytree import tree_leaves
 
 from .._parallel import averaging
 from .._parallel.group import Header
@@ -28,7 +30,7 @@ from .swaps import TrainedWeights
 class LocalSgd:
     """Averages the replicas of one model."""
 
-    def __init__(self, job: Job, model: nn.Module, interval: int) -> None:
+    def __init__(self, job: Job, model: nn.Module, interval: int, *, shares_buffers: bool) -> None:
         try:
             averaging.check_supported(model, job.settings.strategy)
         except ValueError as error:
@@ -39,14 +41,14 @@ class LocalSgd:
         sampler = Sampler(job.group.rank, job.group.members)
         self._strategy = averaging.Averaging(job.group, self._replica, sampler, job.settings.options)
         self._strategy.models_changed()  # A GAN has frozen some of these parameters by its first step.
-        self._weights = TrainedWeights(self._replica, self._strategy)
+        self._weights = TrainedWeights(self._replica, self._strategy, shares_buffers)
         #: The optimizer steps after which the replicas were last identical, and before which a request is pointless.
         self._identical_at, self._next_request = 0, 1
         #: The process and thread that train. Others, such as a background checkpoint writer, must not communicate.
         self._trainer: tuple[int, int] | None = None
         self._has_gradients = False
-        #: Whether a backward pass is due, before which the weights must not change.
-        self.awaits_backward = False
+        #: A hook of each autograd graph that still awaits its backward pass. Only the graph keeps it alive.
+        self.pending_graphs = WeakSet[Callable[..., None]]()
         job.answer_requests = self._answer_requests
 
     @property
@@ -58,9 +60,20 @@ class LocalSgd:
         is_trainer = self._trainer == (os.getpid(), threading.get_ident())
         return is_trainer and not (self._job.is_stepping or self._job.failure)
 
+    def await_backward(self, output: Any) -> None:
+        """Track the graph of a forward pass until a backward pass starts, or the script discards it."""
+
+        def on_backward(_: Any) -> None:
+            self.pending_graphs.clear()
+
+        self.pending_graphs.add(on_backward)
+        for tensor in tree_leaves(output):
+            if isinstance(tensor, Tensor) and tensor.grad_fn is not None:
+                tensor.grad_fn.register_prehook(on_backward)
+
     def reduce_bucket(self, bucket: Any) -> Tensor:
         """Return the gradients in a bucket of ``DistributedDataParallel`` unchanged."""
-        self._has_gradients, self.awaits_backward = True, False
+        self._has_gradients = True
         return bucket.buffer()
 
     def reject_master_weights(self, optimizer: Optimizer, all_optimizers: Iterable[Optimizer]) -> None:
@@ -81,7 +94,8 @@ class LocalSgd:
         self._replica.track(optimizer)
         if self._trainer is None:
             self._strategy.models_changed()
-        self._trainer, self.awaits_backward = (os.getpid(), threading.get_ident()), False
+        self._trainer = (os.getpid(), threading.get_ident())
+        self.pending_graphs.clear()
         self._weights.write_average()
         if self._steps == 1 or self._steps % self._interval == 0:  # This reads all parameters.
             self._weights.find_constraints()

@@ -19,7 +19,9 @@ from .._parallel.state import load_tensor
 class TrainedWeights:
     """The trained weights of a replica, and their average over the ranks."""
 
-    def __init__(self, replica: Replica, strategy: Averaging) -> None:
+    def __init__(self, replica: Replica, strategy: Averaging, shares_buffers: bool) -> None:
+        #: Whether buffers other than running statistics get the values of rank 0, as with DDP, or stay in each rank.
+        self._shares_buffers = shares_buffers
         self._replica, self._strategy = replica, strategy
         #: The buffers after the latest step. The strategy has the parameters.
         self._buffers: dict[str, Tensor] = {}
@@ -52,8 +54,8 @@ class TrainedWeights:
                 if name in buffers and buffers[name].shape == trained.shape:
                     buffers[name] = trained
         means = [(slot.parameter, value.clone(), value) for slot, value in values.items()]
-        # As with DDP, other buffers get the values of rank 0. The mean of the ranks' feature queues is meaningless.
         statistics = {name for name in buffers if name.endswith(("running_mean", "running_var"))}
+        buffers = {name: buffer for name, buffer in buffers.items() if self._shares_buffers or name in statistics}
         buffer_means, targets = self._strategy.average(buffers, statistics), self._replica.buffers()
         means += [(targets[name], buffers[name], mean) for name, mean in buffer_means.items() if name in targets]
         self._means = {id(entry[0]): entry for entry in means}

@@ -14,7 +14,6 @@ from numpy.typing import NDArray
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from .._core import Member
 from .._torch_state import dumps, loads
 from .._worker_log import waiting
 from . import consistency, state
@@ -40,11 +39,9 @@ class Averaging(Strategy):
 
     def __init__(self, group: Group, replica: Replica, sampler: Sampler, options: Options) -> None:
         super().__init__(group, replica, sampler, options)
-        _, self._interval = Member.describe_strategy(options.strategy)
         self._views: dict[Slot, Tensor] = {}
         self._flat = np.empty(0, np.float32)
-        #: Parameters that have required a gradient, under local SGD only since the last average. Writing the others
-        #: would add rounding errors, or the outer momentum of DiLoCo.
+        #: Parameters that have required a gradient at some point. Averaging the others would only add rounding errors.
         self._trained_slots: set[Slot] = set()
         self._has_stepped = False
         self._is_between_steps = False
@@ -105,11 +102,9 @@ class Averaging(Strategy):
         return eager(prepared_closure)
 
     def after_step(self, optimizer: Optimizer) -> None:
-        if self._interval and self.steps % self._interval == 0:
-            self._trained_slots.clear()
         self._read_parameters()
         with self._communicating():
-            self.group.member.stepped(self._flat)
+            self.group.member.stepped(self._flat, [view.numel() for view in self._views.values()])
         self._write_parameters()
         self.steps += 1
         self._has_stepped = self._is_between_steps = True
@@ -223,8 +218,8 @@ class Averaging(Strategy):
         for slot in self.replica.slots_of(optimizer):
             if slot.parameter.grad is not None and (slot not in self._views or slot.parameter.dtype != torch.float32):
                 self.group.fail(
-                    f"parameter {slot.name} was added, unfrozen or converted after join(), which strategy "
-                    f"{self.options.strategy!r} does not support; give it to the optimizer before join(), as "
+                    f"parameter {slot.name} was added, unfrozen or converted during training, which strategy "
+                    f"{self.options.strategy!r} does not support; give it to the optimizer from the start, as "
                     "float32, or use strategy='allreduce'"
                 )
         if self.group.rank in self.group.late_joiners:

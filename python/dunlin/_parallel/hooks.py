@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import traceback
 import weakref
 from collections.abc import Callable
 from contextlib import suppress
@@ -163,7 +164,7 @@ class StepHooks:
         if hasattr(module, "register_optimizer_step_pre_hook"):
             self._handles = [
                 module.register_optimizer_step_pre_hook(eager(self._pre_hook)),
-                module.register_optimizer_step_post_hook(eager(lambda optimizer, *_: after(optimizer))),
+                module.register_optimizer_step_post_hook(eager(self._post_hook)),
             ]
 
     def wrap_step(self, optimizer: Any) -> None:
@@ -178,7 +179,7 @@ class StepHooks:
                 return original(*args[1:], **kwargs)
             args, kwargs = self._pre_hook(optimizer, args, kwargs)
             result = original(*args[1:], **kwargs)
-            self._after(optimizer)
+            self._post_hook(optimizer)
             return result
 
         optimizer.step = MethodType(step, optimizer)  # Schedulers expect a bound method.
@@ -189,11 +190,24 @@ class StepHooks:
         for handle in self._handles:
             handle.remove()
 
+    def _post_hook(self, optimizer: Optimizer, *_: Any) -> None:
+        if not _only_creates_state(optimizer):
+            self._after(optimizer)
+
     def _pre_hook(self, optimizer: Optimizer, args: Any, kwargs: Any) -> tuple[Any, Any]:
+        if _only_creates_state(optimizer):
+            return args, kwargs
         if len(args) > 1 and callable(args[1]):  # args[0] is the optimizer.
             return (args[0], self._before(optimizer, args[1]), *args[2:]), kwargs
         closure = self._before(optimizer, kwargs.get("closure"))
         return args, kwargs if closure is None else {**kwargs, "closure": closure}
+
+
+def _only_creates_state(optimizer: Optimizer) -> bool:
+    """Return whether this is the dummy step that ``torch.distributed.checkpoint`` takes before it loads the weights."""
+    if any(isinstance(group.get("lr"), float) and group["lr"] for group in getattr(optimizer, "param_groups", [])):
+        return False
+    return any(frame.f_code.co_name == "_init_optim_state" for frame, _ in traceback.walk_stack(None))
 
 
 def watch_assignments(replica: Replica, assigned: Callable[[torch.Tensor], None]) -> list[Any]:

@@ -458,7 +458,13 @@ def save_and_join_without_rank_1(directory):
 
 
 def test_distributed_checkpoints_and_uneven_inputs_work_after_a_failure(tmp_path):
-    results = launch(in_group, Settings(), after_a_failure, partial(save_and_join_without_rank_1, tmp_path), ranks=3)
+    results = launch(
+        in_group,
+        Settings(state_dir=tmp_path),
+        after_a_failure,
+        partial(save_and_join_without_rank_1, tmp_path),
+        ranks=3,
+    )
     assert results == [[1], None, [1, 1, 1]]
 
 
@@ -471,7 +477,9 @@ def fail_while_writing(directory):
 
 
 def test_an_incomplete_distributed_checkpoint_is_an_error(tmp_path):
-    first, _ = launch(in_group, Settings(approximate_gather=True), fail_while_writing, tmp_path, may_fail=True)
+    first, _ = launch(
+        in_group, Settings(approximate_gather=True, state_dir=tmp_path), fail_while_writing, tmp_path, may_fail=True
+    )
     assert "which is incomplete" in first
     assert not (tmp_path / ".metadata").exists()
 
@@ -536,13 +544,36 @@ def train_parts_in_turn():
         optimizers[active].step()
         assert_identical([frozen, parameters(layers[1 - active])])
     assert shard == 9 * rank
-    return network.state_dict()
+    model(batch(0)[0])  # A discarded graph does not prevent the average.
+    model.eval()
+    return [tensor.detach().clone() for tensor in weights(network)]
 
 
 def test_diloco_changes_only_what_ddp_trains():
     states = launch(in_group, Settings("diloco:4"), train_parts_in_turn)
     assert_identical(states)
-    assert states[1]["queue"] == 1
+    assert states[1][-1] == 1
+
+
+def resume_and_save(directory):
+    from torch.distributed import checkpoint
+    from torch.distributed.checkpoint.state_dict import get_state_dict
+
+    model = DistributedDataParallel(mlp())
+    optimizer = torch.optim.Adam(model.parameters(), lr=0)
+    get_state_dict(model, optimizer)
+    load(model, loaded := [2 * tensor for tensor in parameters(model)])
+    train(model, optimizer, map(batch, range(8)))
+    assert_identical([loaded, parameters(model)])
+    _, state = get_state_dict(model, optimizer)
+    checkpoint.save(own := state["state"], checkpoint_id=directory)
+    checkpoint.load(saved := copy.deepcopy(own), checkpoint_id=directory)
+    return own, saved
+
+
+def test_diloco_resumes_from_a_distributed_checkpoint_and_saves_the_optimizer_of_one_rank(tmp_path):
+    (own, saved), (_, other) = launch(in_group, Settings("diloco:4"), resume_and_save, tmp_path)
+    assert_identical([own, saved, other])
 
 
 def kill_rank_0_during_a_long_step(_, step):

@@ -15,6 +15,7 @@
 use super::{LaneGroup, Replica, ReplicaSync};
 use crate::Result;
 use crate::codec::quantization::Format;
+use std::ops::Range;
 
 /// The per-worker state of local SGD. With an outer optimizer or quantization, each lane keeps the anchor,
 /// the momentum buffer and its quantization residuals.
@@ -45,6 +46,16 @@ impl ReplicaSync for LocalSgd {
     }
 
     fn parameters(&mut self, group: &mut LaneGroup, step: u64, replicas: &mut [Replica]) -> Result<()> {
+        self.tensors(group, step, replicas, &[])
+    }
+
+    fn tensors(
+        &mut self,
+        group: &mut LaneGroup,
+        step: u64,
+        replicas: &mut [Replica],
+        sizes: &[usize],
+    ) -> Result<()> {
         if !(step + 1).is_multiple_of(self.every) {
             return Ok(());
         }
@@ -61,6 +72,7 @@ impl ReplicaSync for LocalSgd {
                 false => delta.extend_from_slice(replica.parameters),
             }
         }
+        let unchanged = self.unchanged_tensors(group, sizes)?;
         let mut deltas: Vec<&mut [f32]> = self.ways.iter_mut().map(|delta| &mut delta[..]).collect();
         if group.format == Format::F32 {
             group.sum(&mut deltas)?;
@@ -71,17 +83,21 @@ impl ReplicaSync for LocalSgd {
             });
             group.sum_quantized(&mut deltas, &mut residuals.collect::<Vec<_>>())?;
         }
-        for (replica, deltas) in replicas.iter_mut().zip(&self.ways) {
+        for (replica, deltas) in replicas.iter_mut().zip(&mut self.ways) {
             let (parameters, length) = (&mut *replica.parameters, deltas.len());
             if !needs_anchor {
-                parameters.iter_mut().zip(deltas).for_each(|(parameter, sum)| *parameter = sum / lanes);
+                parameters.iter_mut().zip(deltas).for_each(|(parameter, sum)| *parameter = *sum / lanes);
                 continue;
             }
             let (anchors, velocities) = replica.kept.split_at_mut(length);
+            for range in &unchanged {
+                velocities[range.clone()].fill(0.0);
+                deltas[range.clone()].fill(0.0); // Quantization has added residuals.
+            }
             for (((parameter, delta), anchor), velocity) in
                 parameters.iter_mut().zip(deltas).zip(anchors).zip(velocities)
             {
-                let delta = delta / lanes;
+                let delta = *delta / lanes;
                 *velocity = self.momentum * *velocity + delta;
                 *anchor -= self.rate * (delta + self.momentum * *velocity);
                 *parameter = *anchor;
@@ -92,6 +108,21 @@ impl ReplicaSync for LocalSgd {
 }
 
 impl LocalSgd {
+    /// Returns the ranges of the tensors whose displacement is zero in all lanes, if momentum would move them.
+    fn unchanged_tensors(&self, group: &mut LaneGroup, sizes: &[usize]) -> Result<Vec<Range<usize>>> {
+        if sizes.is_empty() || self.momentum == 0.0 {
+            return Ok(Vec::new());
+        }
+        let ranges = sizes.iter().scan(0, |end, size| Some(std::mem::replace(end, *end + size)..*end));
+        let changes_of = |delta: &Vec<f32>| {
+            ranges.clone().map(|range| f32::from(delta[range].iter().any(|value| *value != 0.0))).collect()
+        };
+        let mut changes: Vec<Vec<f32>> = self.ways.iter().map(changes_of).collect();
+        group.sum(&mut changes.iter_mut().map(Vec::as_mut_slice).collect::<Vec<_>>())?;
+        let counts = changes.into_iter().next().unwrap_or_default();
+        Ok(ranges.zip(counts).filter(|(_, lanes)| *lanes == 0.0).map(|(range, _)| range).collect())
+    }
+
     /// Returns whether lanes need the parameters of the last averaging round.
     fn needs_anchor(&self, group: &LaneGroup) -> bool {
         self.momentum != 0.0 || self.rate != 1.0 || group.format != Format::F32
