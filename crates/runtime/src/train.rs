@@ -143,6 +143,9 @@ struct TrainJob {
     /// The writer of this process's latest attempt as rank 0.
     #[serde(skip)]
     run_writer: Mutex<Option<RunWriter>>,
+    /// The outcome with which this process has finished as rank 0, until another attempt opens the run directory.
+    #[serde(skip)]
+    saved_outcome: Mutex<Option<Outcome>>,
     /// The control handle of the process that runs this copy of the job.
     #[serde(skip, default = "RunControl::current")]
     control: Arc<RunControl>,
@@ -197,6 +200,7 @@ impl TrainJob {
             validation: Validation::new(&run, &cluster, control),
             admission,
             run_writer: Mutex::default(),
+            saved_outcome: Mutex::default(),
             control: control.clone(),
         };
         let mut training = TrainingRun::new(run, job, &cluster);
@@ -328,6 +332,7 @@ impl TrainJob {
         if let Some(estimate) = estimate.filter(|_| comm.rank() == 0 && !self.quiet) {
             log_line(&format!("dunlin: estimated memory per worker: {}", estimate.describe()));
         }
+        *lock(&self.saved_outcome) = None;
         let out = run.out.as_ref().filter(|_| comm.rank() == 0);
         let (run_dir, restart_warning) =
             out.map(|out| self.open_run_dir(out, &run, source)).transpose()?.unzip();
@@ -372,6 +377,7 @@ impl TrainJob {
         if outcome.as_ref().is_ok_and(|outcome| outcome.reason == "interrupted") {
             self.control.mark_interrupted();
         }
+        *lock(&self.saved_outcome) = outcome.as_ref().ok().filter(|_| comm.rank() == 0).cloned();
         outcome
     }
 }

@@ -20,6 +20,7 @@ use dunlin::run::Run;
 use dunlin::run::event::Outcome;
 use dunlin::train::{INTERRUPTED, has_training_started};
 use dunlin::{Error, Result, checkpoint};
+use dunlin_os::sync::lock;
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::path::Path;
 use std::sync::atomic::Ordering;
@@ -146,7 +147,9 @@ impl TrainingRun {
     /// Records how the session ended, and returns this process's outcome if it has one.
     pub(super) fn finish(self, result: comm::Result<Vec<Outcome>>) -> Result<Option<Outcome>> {
         let job = &self.job;
-        let error = match result {
+        // Once the model is saved, workers exit. A failure of another one may then leave too few for a recovery.
+        let saved_outcome = lock(&job.saved_outcome).take();
+        let error = match result.or_else(|error| saved_outcome.map(|outcome| vec![outcome]).ok_or(error)) {
             Ok(outcomes) => {
                 *job.control.recovery_state() = None;
                 let outcome = outcomes.into_iter().next();
