@@ -108,7 +108,7 @@ fn copies_with_the_timestamps_of_an_archive_are_compared() {
             .unwrap()
             .set_modified(std::time::UNIX_EPOCH)
             .unwrap();
-        std::thread::sleep(std::time::Duration::from_millis(20)); // The kernel's clock for files is coarse.
+        dunlin_os::time::sleep(std::time::Duration::from_millis(20)); // The kernel's clock for files is coarse.
     }
     for rank in start(&hosts, "train logistic --train data --categorical shop,city") {
         rank.wait().assert_exit(2).assert_error(&["data/part-0.csv differs"]);

@@ -260,12 +260,11 @@ impl MemoryInputs {
                 .find(|workers| inputs.estimate(&larger_run, *workers).total() <= budget)
         };
         let without_data = MemoryInputs { largest_block: 0, ..self.clone() };
-        let is_resumed = run.resume && run.checkpoint_dir().is_some_and(crate::checkpoint::any);
         let advice = match fewest_workers(self) {
             None if !solver.supports_more_blocks => "use a larger --memory, more --lanes or another solver, because this one needs all rows of a lane at once".into(),
-            _ if is_resumed && self.sufficient_blocks(run, budget).is_some() => "use a larger --memory or start a new run, because the checkpoint fixes --blocks".into(),
             _ if solver.supports_more_blocks && let Some(blocks) = self.sufficient_blocks(run, budget) => {
-                more_blocks_advice(self.kind, blocks)
+                let caveat = if run.resume { ". A checkpoint fixes --blocks, so more of them need a new run" } else { "" };
+                more_blocks_advice(self.kind, blocks) + caveat
             }
             Some(workers) if solver.is_sharded => format!(
                 "use a larger --memory, or at least --workers {workers} on more machines; more may be needed, because \
