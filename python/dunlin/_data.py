@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import functools
 import os
+import re
 from collections.abc import Mapping
 from typing import Any
 
@@ -175,7 +176,11 @@ class Reader:
             features = None if needs_reader else _tables.numeric_matrix(rows, self.columns)
         if features is None:
             return None
-        weights = None if weights is None else np.ascontiguousarray(weights, dtype=np.float64).ravel()
+        weights = (
+            None
+            if weights is None
+            else np.ascontiguousarray(_tables.with_explicit_nulls(weights), dtype=np.float64).ravel()
+        )
         return features, None if labels is None else self.labels(labels), weights
 
     def _reorder_word_columns(self, rows: Any) -> Any:
@@ -215,7 +220,8 @@ class Reader:
         roles = {name.lower(): "text" for name in self.text_columns}
         roles |= {value.strip().lower(): option for option in _COLUMN_OPTIONS for value in flags.get(option, [])}
         last_position = max((int(value) for value in roles.keys() - names if value.isdecimal()), default=0)
-        known_lists = {name.rpartition("[")[0] for name in self.columns if name.endswith("]") and name not in names}
+        absent = (name for name in (*self.columns, *self.text_columns) if name.endswith("]") and name not in names)
+        known_lists = {element[1] for name in absent if (element := re.fullmatch(r"(.*)\[\d+]", name))}
 
         def convert(position: int, name: str, source: Any) -> Column:
             role = roles.get(name.strip().lower(), None if str(position) in names else roles.get(str(position)))
@@ -295,7 +301,7 @@ class Reader:
 
     def ratings(self, users: Any, items: Any, values: Any) -> _core.Ratings:
         """Converts ratings, replacing IDs by their indices."""
-        scores = np.ascontiguousarray(values, dtype=np.float32).ravel()
+        scores = np.ascontiguousarray(_tables.with_explicit_nulls(values), dtype=np.float32).ravel()
         if self.ids is not None:
             user_ids, item_ids = self.ids
             return user_ids.indices_or_warn(users, "user"), item_ids.indices_or_warn(items, "item"), scores, [], []

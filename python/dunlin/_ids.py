@@ -13,7 +13,7 @@ import numpy as np
 
 from . import _core
 from ._messages import warn
-from ._tables import is_missing, to_text
+from ._tables import is_missing, to_text, with_explicit_nulls
 
 if TYPE_CHECKING:
     from numpy.typing import NDArray
@@ -140,7 +140,7 @@ class Ids:
 
 def as_ids(values: Any) -> NDArray[Any]:
     """Returns IDs as a one-dimensional array."""
-    array = np.asarray(values)
+    array = np.asarray(with_explicit_nulls(values))
     if array.ndim > 1:
         raise ValueError(f"expected a one-dimensional sequence of IDs, got shape {array.shape}")
     if array.dtype.kind == "f" and isinstance(values, list | tuple) and (np.abs(array) >= np.float64(2**53)).any():

@@ -27,7 +27,7 @@ _NUMBER_TYPES = ("float", "double", "halffloat", "int", "uint")
 #: The starts of the names of types whose values cannot be lists.
 _SCALAR_TYPES = (*_NUMBER_TYPES, "str", "large_str", "bool", "date", "time", "duration", "decimal")
 #: The same for types that pandas, Polars and Arrow can all encode with a dictionary.
-_ENCODED_TYPES = ("str", "large_str", "bool", "date", "categor", "enum", "dictionary")
+_ENCODED_TYPES = ("str", "large_str", "bool", "date", "categor", "enum")
 #: The types of timestamps without a time zone in NumPy, Arrow and Polars.
 _NAIVE_TIMESTAMP = re.compile(r"(datetime64|timestamp)\[\w+]|datetime\(.*time_zone=none\)")
 
@@ -88,7 +88,7 @@ class Column:
         """Like `convert`, but faster for a list of floats and for timestamps, whose Python values it does not keep."""
         if isinstance(source, list) and all(type(value) is float for value in source):
             return Column(name, np.array(source))
-        if _NAIVE_TIMESTAMP.fullmatch(_type_name(source)) and (times := np.asarray(source)).ndim == 1:
+        if _NAIVE_TIMESTAMP.fullmatch(_type_name(source)) and (times := np.asarray(_unmask(source))).ndim == 1:
             microseconds = np.ascontiguousarray(times, "M8[us]")
             if times.dtype.kind == "M" and np.array_equal(times, microseconds, equal_nan=True):
                 return Column(name, microseconds)
@@ -135,8 +135,6 @@ def _to_field(value: Any) -> str | float:
     """Returns a value as text, or as a number if its text depends on the decimal separator."""
     if isinstance(value, datetime.timedelta):
         return value.total_seconds()
-    if isinstance(value, np.float32):
-        value = float(str(value))  # The shortest decimal, as in a file.
     if isinstance(value, float | np.floating | decimal.Decimal) and abs(value) < 2**53:
         return float(value)
     return to_text(value)
@@ -144,11 +142,10 @@ def _to_field(value: Any) -> str | float:
 
 def _factorize(source: Any) -> tuple[NDArray[np.int64], list[Any]]:
     """Returns the index of each value, or -1 if it is missing, and the distinct values."""
+    source = _decode_dictionary(source)
     if (encoded := _dictionary_encode(source)) is None:
         return _factorize_objects(source)
     codes, dictionary = encoded
-    if _is_categorical(source) and (values := np.asarray(dictionary)).dtype == np.float32:
-        dictionary = list(values)  # `tolist` would widen them.
     indices, distinct = _factorize_objects(dictionary)
     return np.append(indices, -1)[np.asarray(codes)], distinct
 
@@ -223,17 +220,36 @@ def has_text(data: Any) -> bool:
 def _series(data: Any) -> list[Any]:
     """Returns the columns of a table or of a two-dimensional array, in their library's type."""
     if hasattr(data, "items") and column_names(data):
-        return [_unmask(column) for _, column in data.items()]
+        return [column for _, column in data.items()]
     if hasattr(data, "get_columns"):
         return list(data.get_columns())
     return list(data.columns if hasattr(data, "column_names") else matrix(data).T)
 
 
 def _unmask(data: Any) -> Any:
-    """Replaces the masked values of a NumPy array with NaN."""
-    if isinstance(data, np.ma.MaskedArray) and data.mask.any():
-        return np.where(data.mask, np.nan, data.data if data.dtype.kind == "f" else data.data.astype(object))
-    return data
+    """Replaces the masked values of a NumPy array with NaN or NaT."""
+    if not (isinstance(data, np.ma.MaskedArray) and data.mask.any()):
+        return data
+    values = data.data.astype(data.dtype if data.dtype.kind in "fmM" else object)
+    values[data.mask] = "NaT" if data.dtype.kind in "mM" else np.nan
+    return values
+
+
+def _decode_dictionary(data: Any) -> Any:
+    """Decodes an Arrow column of dictionaries, which may differ between its chunks and have unused entries."""
+    if not (hasattr(type(data), "chunks") and _type_name(data).startswith("dictionary")):
+        return data
+    import pyarrow
+
+    try:
+        return pyarrow.chunked_array([chunk.dictionary_decode() for chunk in data.chunks], data.type.value_type)
+    except pyarrow.ArrowNotImplementedError:
+        return data.to_pylist()
+
+
+def with_explicit_nulls(data: Any) -> Any:
+    """Prepares a column for `np.asarray`, which would replace masked values and the nulls of Arrow's dictionaries."""
+    return _unmask(_decode_dictionary(data))
 
 
 def matrix(data: Any) -> NDArray[Any]:
@@ -253,7 +269,7 @@ def named_series(data: Any, *default_names: list[str]) -> list[tuple[str, Any]]:
 
 
 def _rows(source: Any) -> Any:
-    return source if isinstance(source, list | tuple) else np.asarray(source)
+    return source if isinstance(source, list | tuple) else np.asarray(_unmask(source))
 
 
 def has_lists(source: Any) -> bool:
@@ -289,7 +305,7 @@ def numeric_matrix(data: Any, selected: list[str]) -> NDArray[Any] | None:
             series = [by_name[name] for name in selected]
         arrays = []
         for source in series:
-            array = np.asarray(source)
+            array = np.asarray(with_explicit_nulls(source))
             is_numeric = array.dtype.kind in "biuf" and array.ndim == 1
             if not is_numeric or np.isnan(array).any() or (not selected and _is_categorical(source)):
                 return None

@@ -49,6 +49,7 @@ class Model:
     def __init__(self, core: _core.Trained, reader: _data.Reader) -> None:
         self._core = core
         self._reader = reader
+        reader.text_columns = tuple(core.text_columns())  # Older pickles lack them.
         record = json.loads(core.record)
         outcome = record.get("outcome", {})
         #: The name of the model, as passed to `train`.

@@ -347,7 +347,7 @@ def test_hashed_categories_predict_like_one_hot_ones(tmp_path):
     [
         pd.Series(["b", None, "a"]),
         pd.Series(["b", None, "a"], dtype="category"),
-        pd.Series([0.1, None, 0.7], dtype="float32").astype("category"),
+        pd.Series([-0.0, None, 0.7], dtype="float32"),
         pd.Series(["2020-01-02", None, "2020-01-02 03:04:05.25"], dtype="datetime64[ns]"),
         pd.Series([datetime.date(2020, 1, 2), None, datetime.date(1, 1, 1)]),
         pd.Series([True, None, False], dtype="boolean"),
@@ -362,14 +362,27 @@ def test_categories_of_any_type_match_their_parquet_file(tmp_path, library, valu
         np.testing.assert_allclose(model.predict(data), df["y"], atol=0.1)
 
 
-def test_both_zeros_are_one_category():
-    model = dunlin.train("lasso", {"c": np.tile([0.0, -0.0, 1.0], 20), "y": [0, 4, 9] * 20}, categorical=["c"])
-    np.testing.assert_allclose(model.predict({"c": [0.0, -0.0]}), 2, atol=0.1)
+def test_arrow_dictionaries_may_have_nulls_unused_entries_and_many_chunks():
+    def column(*chunks):
+        return pa.chunked_array(
+            [pa.DictionaryArray.from_arrays(pa.array(keys, "int8"), names) for keys, names in chunks]
+        )
+
+    x = np.arange(200) % 2
+    assert dunlin.train("logistic", (x[:, None], column((x + 1, ["a", "b", "c"])))).classes.tolist() == ["b", "c"]
+    shops = column(*((range(100), [f"{city}{i}" for i in range(100)]) for city in "ab"))
+    assert dunlin.train("logistic", pa.table({"shop": shops, "label": x})).metrics["train_accuracy"] == 1
+    model, codes = dunlin.train("lasso", ({"x": x}, 1.0 * x)), column(([None, 1], [0, 1]))
+    np.testing.assert_allclose(model.predict(pa.table({"x": codes})), [0.5, 1], atol=0.01)
+    with pytest.raises(ValueError, match="item ID is missing"):
+        dunlin.Recommender().fit([1, 2], codes, [3, 4])
 
 
 def test_masked_values_are_missing_and_floats_have_no_thousands_separator():
     model = dunlin.train("lasso", {"x": np.arange(41.0), "y": np.arange(41.0)})
     np.testing.assert_allclose(model.predict({"x": np.ma.masked_less([-999, 3], 0)}), [20, 3], atol=0.1)
+    durations = np.ma.array([0, 3 * 10**9], "m8[ns]", mask=[True, False])
+    np.testing.assert_allclose(model.predict({"x": durations}), [20, 3], atol=0.1)
     np.testing.assert_allclose(model.predict({"x": [1.125, "1,000.5"]}), [1.125, 1000.5], rtol=0.1)
     with pytest.raises(ValueError, match="decimal"):
         model.predict({"x": [1.125, "0,5"]})

@@ -68,13 +68,8 @@ impl Numbers<'_> {
         Ok(match self {
             Numbers::Float64(values) if decimal_comma => to_text(values.as_slice()?, f64::is_nan),
             Numbers::Float32(values) if decimal_comma => to_text(values.as_slice()?, f32::is_nan),
-            // Adding zero turns -0 into 0, so that they are one category.
-            Numbers::Float64(values) => {
-                Arc::new(Float64Array::from_iter_values(values.as_slice()?.iter().map(|value| value + 0.0)))
-            }
-            Numbers::Float32(values) => {
-                Arc::new(Float32Array::from_iter_values(values.as_slice()?.iter().map(|value| value + 0.0)))
-            }
+            Numbers::Float64(values) => Arc::new(Float64Array::from(values.as_slice()?.to_vec())),
+            Numbers::Float32(values) => Arc::new(Float32Array::from(values.as_slice()?.to_vec())),
             Numbers::Integer(values) => Arc::new(Int64Array::from(values.as_slice()?.to_vec())),
         })
     }
@@ -111,7 +106,7 @@ impl Values<'_> {
                     Value::Text(text) => normalize_line_breaks(text),
                     Value::Number(number) if decimal_comma => with_decimal_comma(number),
                     Value::Number(number) if has_commas => with_unambiguous_point(*number),
-                    Value::Number(number) => (number + 0.0).to_string(),
+                    Value::Number(number) => number.to_string(),
                 }));
                 Ok(Arc::new(DictionaryArray::try_new(keys, Arc::new(texts)).map_err(to_value_error)?))
             }
@@ -127,7 +122,7 @@ pub(crate) fn text_columns(names: &Names, schema: &Schema) -> Vec<String> {
 /// Returns whether `value` is text such as `0,5` or `1,200`.
 fn is_number_with_comma(value: &Value) -> bool {
     let has_comma = |bytes: &[u8; 3]| matches!(bytes, [b'0'..=b'9', b',', b'0'..=b'9']);
-    matches!(value, Value::Text(text) if text.as_bytes().array_windows().any(has_comma))
+    matches!(value, Value::Text(text) if text.as_bytes().array_windows().any(has_comma) && !text.contains(char::is_alphabetic))
 }
 
 /// Formats a number so that its decimal point cannot be taken for a thousands separator.

@@ -17,6 +17,7 @@ from sklearn.utils.validation import _check_sample_weight, validate_data
 
 from .. import _core
 from .._messages import translate
+from .._tables import with_explicit_nulls
 from .._train import Callback, Model, convergence_advice, fit
 
 
@@ -41,7 +42,7 @@ class Estimator(BaseEstimator):
     def _validate_input(self, X: Any, *y: Any, **options: Any) -> Any:
         """Validates X, or X and y, as scikit-learn does. Pass `reset=False` for anything but training data."""
         types = [np.float64, np.float32]
-        return validate_data(self, X, *y, accept_sparse="csr", dtype=types, **options)
+        return validate_data(self, X, *map(with_explicit_nulls, y), accept_sparse="csr", dtype=types, **options)
 
     def _sample_weights(self, X: Any, sample_weight: Any) -> NDArray[np.float64] | None:
         """Returns the validated sample weights, or `None` if there are none."""

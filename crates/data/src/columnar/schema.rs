@@ -182,8 +182,9 @@ fn first_length(file: &BatchFile, range: &FileRange, position: usize) -> Result<
 fn training_list_lengths(reader: Reader<'_>) -> HashMap<&str, usize> {
     let columns = reader.training_data.and(reader.schema).map_or(&[][..], |schema| &schema.columns);
     let elements = columns.iter().filter_map(|name| name.strip_suffix(']')?.rsplit_once('['));
-    let mut lengths = HashMap::new();
-    elements.for_each(|(name, _)| *lengths.entry(name).or_insert(0) += 1);
+    // The last element of a list replaces the earlier ones.
+    let mut lengths: HashMap<&str, usize> =
+        elements.filter_map(|(name, index)| Some((name, index.parse::<u32>().ok()? as usize + 1))).collect();
     for name in columns {
         lengths.remove(name.as_str());
     }

@@ -31,6 +31,19 @@ pub(crate) struct ColumnSummary {
     patterns: BTreeSet<String>,
 }
 
+impl ColumnSummary {
+    /// Returns whether `value` is a time at midnight that had the other spelling in training. Typed columns give only the
+    /// date, but a CSV file usually has the time too.
+    fn spells_midnight_differently(&self, value: &str) -> bool {
+        const MIDNIGHT: &str = " 00:00:00";
+        let is_familiar = |value: &str| self.patterns.contains(&pattern(value));
+        match value.strip_suffix(MIDNIGHT) {
+            Some(date) => is_familiar(date),
+            None => !is_familiar(value) && is_familiar(&format!("{value}{MIDNIGHT}")),
+        }
+    }
+}
+
 /// A hashed column of the table that has been parsed.
 struct HashedColumn<'a> {
     name: String,
@@ -125,6 +138,15 @@ impl HashedColumn<'_> {
 
     /// Returns a warning if the values seem to have another format than those of the `training` data.
     fn format_warning(&self, training: &ColumnSummary, description: &str) -> Option<String> {
+        if let Some(value) =
+            self.first_values.iter().find(|value| training.spells_midnight_differently(value))
+        {
+            return Some(format!(
+                "column {:?} is hashed, and {description} spells times at midnight differently from {value:?}, so they \
+                 do not match; use the same file format for both",
+                self.name
+            ));
+        }
         let is_unfamiliar =
             |value: &&&str| !training.patterns.is_empty() && !training.patterns.contains(&pattern(value));
         let unfamiliar: Vec<&&str> = self.first_values.iter().filter(is_unfamiliar).collect();
@@ -212,6 +234,23 @@ mod tests {
             for rows in [5000..5001, 4000..4300, 0..10_000, 8000..12_000] {
                 assert_eq!(warnings(spelling, spelling, rows), [""; 0]);
             }
+        }
+    }
+
+    #[test]
+    fn two_spellings_of_midnight_are_reported() {
+        let options = options();
+        let hours = |midnight| {
+            (0..240)
+                .map(move |hour| format!("2024-01-01 {:02}:00:00", hour % 24).replace(" 00:00:00", midnight))
+        };
+        for (trained, new) in [("", " 00:00:00"), (" 00:00:00", ""), ("", "")] {
+            let training = read(Reader::new(&options), hours(trained));
+            let reader = Reader::new(&options).for_evaluation(&training.data, &training.schema);
+            assert_eq!(
+                read(reader, hours(new)).notes.warnings().concat().contains("midnight"),
+                trained != new
+            );
         }
     }
 
