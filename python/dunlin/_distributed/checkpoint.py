@@ -32,7 +32,7 @@ class CheckpointGather:
         if is_dataclass(obj) and not isinstance(obj, type):
             self._planned, substitute = set(objects), replace(obj, items=[])
             if hasattr(obj, "usable"):  # Otherwise, a cached plan would take its place.
-                substitute = replace(substitute, usable=True)
+                substitute = replace(substitute, usable=True, planner_data=substitute.planner_data or {})
         elif isinstance(obj, list):
             if failed := self._planned.difference(objects):
                 job.fail(f"rank {min(failed)} has failed while writing a distributed checkpoint, which is incomplete")

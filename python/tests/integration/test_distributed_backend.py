@@ -468,6 +468,21 @@ def test_distributed_checkpoints_and_uneven_inputs_work_after_a_failure(tmp_path
     assert results == [[1], None, [1, 1, 1]]
 
 
+def save_with_cached_plans(directory):
+    checkpoint = importlib.import_module("torch.distributed.checkpoint")
+    saved = DistributedDataParallel(mlp()).state_dict()
+    for step in range(5, 8):
+        kill_rank_1(None, step)
+        planner, path = checkpoint.DefaultSavePlanner(enable_plan_caching=True), directory / str(step)
+        checkpoint.save(saved, checkpoint_id=path, planner=planner)
+        checkpoint.load(loaded := {name: 0 * tensor for name, tensor in saved.items()}, checkpoint_id=path)
+    return saved, loaded
+
+
+def test_cached_checkpoint_plans_work_after_a_failure(tmp_path):
+    assert_identical(launch(in_group, Settings(state_dir=tmp_path), save_with_cached_plans, tmp_path, ranks=3)[2])
+
+
 def fail_while_writing(directory):
     checkpoint = importlib.import_module("torch.distributed.checkpoint")
     writer = checkpoint.FileSystemWriter(directory)
