@@ -148,7 +148,7 @@ impl TrainingRun {
     pub(super) fn finish(self, result: comm::Result<Vec<Outcome>>) -> Result<Option<Outcome>> {
         let job = &self.job;
         // Once the model is saved, workers exit. A failure of another one may then leave too few for a recovery.
-        let saved_outcome = lock(&job.saved_outcome).take();
+        let saved_outcome = lock(&job.saved_outcome).take().filter(|_| job.is_restart);
         let error = match result.or_else(|error| saved_outcome.map(|outcome| vec![outcome]).ok_or(error)) {
             Ok(outcomes) => {
                 *job.control.recovery_state() = None;
