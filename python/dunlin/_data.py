@@ -176,11 +176,8 @@ class Reader:
             features = None if needs_reader else _tables.numeric_matrix(rows, self.columns)
         if features is None:
             return None
-        weights = (
-            None
-            if weights is None
-            else np.ascontiguousarray(_tables.with_explicit_nulls(weights), dtype=np.float64).ravel()
-        )
+        if weights is not None:
+            weights = np.ascontiguousarray(_tables.with_explicit_nulls(weights), dtype=np.float64).ravel()
         return features, None if labels is None else self.labels(labels), weights
 
     def _reorder_word_columns(self, rows: Any) -> Any:
@@ -231,7 +228,8 @@ class Reader:
                 return Column.convert(name, source)
             if not _tables.has_lists(source):
                 return Column.convert_feature(name, source)
-            if role == "ignore" or (self.kind == "features" and self.columns and name not in self.columns):
+            is_unknown = bool(self.columns) and name.strip().lower() not in map(str.lower, self.columns)
+            if role == "ignore" or (self.kind == "features" and is_unknown):
                 return Column(name, np.full(len(source), np.nan))  # The column is unused.
             if self.kind != "features":
                 return Column.convert(name, source)
