@@ -64,10 +64,11 @@ fn parse(
     (plan, columns, layout): (&Plan, &Columns, &Layout),
 ) -> Result<ParseAttempt<Vec<ParsedSplit>>> {
     // Any column of a DataFrame can show that a row is not empty, or has totals.
+    let needs_all_columns = columns.reader.is_in_memory && columns.reader.skips_empty_rows();
     let is_used = |position: &usize| {
         let field = &table.fields[*position];
         !matches!(plan.roles[*position], Role::Skip | Role::Empty)
-            || columns.reader.is_in_memory && field.is_scalar() && field.kind == FieldKind::Column
+            || needs_all_columns && field.is_scalar() && field.kind == FieldKind::Column
     };
     let positions: Vec<usize> = (0..plan.roles.len()).filter(is_used).collect();
     splits.try_parse_ranges(|ranges| {
