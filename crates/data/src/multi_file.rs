@@ -56,7 +56,8 @@ pub(crate) fn expand(source: &str) -> Result<Option<Vec<String>>> {
     Ok(Some(files))
 }
 
-fn has_data(name: &str) -> bool {
+/// Returns false only for a file that is known to have 0 bytes.
+pub(crate) fn has_data(name: &str) -> bool {
     !storage::metadata(name).is_ok_and(|file| file.is_some_and(|file| file.bytes == 0))
 }
 

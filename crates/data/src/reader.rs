@@ -14,7 +14,7 @@ use super::splits::{Boundary, FileSet, Inputs, Splits};
 use super::storage::table_formats;
 use super::{
     Data, Format, Kind, Missing, Names, Notes, ReadOptions, Schema, column_lookup, columnar, csv, docword,
-    idx, matrix_market, multi_file, pair_rows, ratings, sample, storage, svmlight, synth,
+    idx, matrix_market, multi_file, pair_rows, ratings, sample, svmlight, synth,
 };
 use arrow_array::RecordBatch;
 use dunlin_error::{Error, Result};
@@ -359,8 +359,11 @@ impl<'a> Reader<'a> {
         }
         let files = multi_file::expand(source)?;
         let all_files = files.clone().unwrap_or_else(|| vec![source.to_string()]);
-        let is_empty = |name: &&String| matches!(storage::metadata(name), Ok(Some(file)) if file.bytes == 0);
-        if all_files.iter().find(|name| !is_empty(name)).map_or(Ok(false), |first| is_columnar(first))? {
+        if all_files
+            .iter()
+            .find(|name| multi_file::has_data(name))
+            .map_or(Ok(false), |first| is_columnar(first))?
+        {
             if let Some(files) = FileSet::list(source, None, Group::single())? {
                 return self.read_columnar(&files, Group::single());
             }
