@@ -33,7 +33,7 @@ mod tests;
 
 use crate::exports::factors_tsv;
 use als::{AlsState, Layout};
-use damping::{Damping, Multipliers};
+use damping::Multipliers;
 use dunlin::algorithm::metadata::ModelInfo;
 use dunlin::algorithm::warm_start::{Absent, RowInitializer, WarmStart, WarmStartRules};
 use dunlin::algorithm::{
@@ -44,8 +44,8 @@ use dunlin::{Algorithm, Axis, Block, Error, Init, Params, Result, Shape, Sums, T
 use dunlin_math::isa::Isa;
 use kernel::Pass;
 use predict::{Model, Rows, predict};
+pub(crate) use settings::Options;
 pub use settings::{Config, Schedule, Solver};
-pub(crate) use settings::{Options, rating_scale};
 use std::sync::{Arc, OnceLock};
 
 /// The entry in [`crate::MODELS`].
@@ -215,6 +215,9 @@ impl Build<Mf> for Options {
     ) -> Result<(Mf, Plan)> {
         let config = &self.config;
         config.check()?;
+        if !(0.0..).contains(&self.max_spread) {
+            return Err(Error::Usage(format!("mf: max_spread = {}; it must be at least 0", self.max_spread)));
+        }
         if shape.kind != Kind::Ratings {
             return Err(Error::Usage(format!("mf requires ratings, but got {:?} data", shape.kind)));
         }
@@ -225,7 +228,7 @@ impl Build<Mf> for Options {
             items: shape.columns,
             mean: self.mean(shape),
             range: (shape.min_target, shape.max_target),
-            unit: if config.unit > 0.0 { config.unit as f32 } else { rating_scale(shape) },
+            unit: self.unit(shape) as f32,
             rotates: strategy == StrategyKind::Rotation,
             is_in_memory,
             first_epoch: 0,
@@ -244,7 +247,7 @@ impl Algorithm for Mf {
 
     /// Creates a model without damping, for which [`Config`] has no field.
     fn new(config: &Config, context: &TrainingContext) -> Result<(Mf, Plan)> {
-        Options { config: config.clone(), damping: Damping::Off, ..Options::default() }.build(context)
+        Options::released(config.clone()).build(context)
     }
 
     /// Continues the learning rate schedule where a default run ends. The initial rate would undo the parent's fit.

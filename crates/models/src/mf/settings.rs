@@ -4,10 +4,13 @@ use super::damping::Damping;
 use dunlin::{Error, Result, Shape};
 use serde::{Deserialize, Serialize};
 
-/// Ratings are left unscaled if half of their maximum possible standard deviation, given their mean and
-/// range, lies in this interval. It includes ratings of up to ten stars, which train well with the same
-/// learning rates as five stars.
-const UNSCALED_RANGE: std::ops::RangeInclusive<f64> = 0.25..=4.5;
+/// The default `max_spread`. It includes ratings of up to ten stars, which train well with the same learning rates as
+/// five stars.
+const DEFAULT_MAX_SPREAD: f64 = 5.0;
+/// The `max_spread` of earlier releases. It remains that of ALS, which has no learning rate that could be too large.
+const RELEASED_MAX_SPREAD: f64 = 9.0;
+/// The spread below which ratings are scaled up.
+const MIN_SPREAD: f64 = 0.5;
 
 /// The minimum scale as a fraction of the rating range. A single outlier barely changes the standard
 /// deviation but could destabilize a step.
@@ -132,6 +135,12 @@ pub(crate) struct Options {
     pub(super) damping: Damping,
     #[serde(default = "is_centered_by_default")]
     pub(super) center: bool,
+    #[serde(default = "released_max_spread")]
+    pub(super) max_spread: f64,
+}
+
+fn released_max_spread() -> f64 {
+    RELEASED_MAX_SPREAD
 }
 
 fn is_centered_by_default() -> bool {
@@ -143,22 +152,41 @@ impl Options {
     pub(crate) fn mean(&self, shape: &Shape) -> f32 {
         if self.center { shape.mean_target as f32 } else { 0.0 }
     }
+
+    /// Returns the scale by which ratings are divided in training.
+    pub(crate) fn unit(&self, shape: &Shape) -> f64 {
+        match self.config.solver {
+            _ if self.config.unit > 0.0 => self.config.unit,
+            Solver::Sgd => rating_scale(shape, self.max_spread).into(),
+            Solver::Als => rating_scale(shape, RELEASED_MAX_SPREAD).into(),
+        }
+    }
+
+    /// Returns the settings with which earlier releases trained `config`.
+    pub(super) fn released(config: Config) -> Options {
+        Options { config, damping: Damping::Off, max_spread: RELEASED_MAX_SPREAD, ..Options::default() }
+    }
 }
 
 impl Default for Options {
     fn default() -> Options {
-        Options { config: Config::default(), damping: Damping::Auto, center: is_centered_by_default() }
+        Options {
+            config: Config::default(),
+            damping: Damping::Auto,
+            center: is_centered_by_default(),
+            max_spread: DEFAULT_MAX_SPREAD,
+        }
     }
 }
 
-/// Returns the rating scale: the standard deviation, subject to [`UNSCALED_RANGE`] and [`MIN_UNIT_FRACTION`].
+/// Returns 1 if the spread of the ratings is between [`MIN_SPREAD`] and `max_spread`, and otherwise their standard
+/// deviation, subject to [`MIN_UNIT_FRACTION`].
 ///
-/// The standard deviation is about 1 for ratings from 1 to 5, and never exceeds
-/// √((max − mean) (mean − min)) (Bhatia and Davis 2000).
-pub(crate) fn rating_scale(shape: &Shape) -> f32 {
+/// The *spread* is √((max − mean) (mean − min)), the largest possible standard deviation (Bhatia and Davis 2000).
+fn rating_scale(shape: &Shape, max_spread: f64) -> f32 {
     let (low, high, mean) = (f64::from(shape.min_target), f64::from(shape.max_target), shape.mean_target);
-    let max_deviation = ((high - mean) * (mean - low)).max(0.0).sqrt();
+    let spread = ((high - mean) * (mean - low)).max(0.0).sqrt();
     let deviation = (shape.mean_square - mean * mean).max(0.0).sqrt();
     let unit = deviation.max(MIN_UNIT_FRACTION * (high - low)) as f32;
-    if unit.is_normal() && !UNSCALED_RANGE.contains(&(max_deviation / 2.0)) { unit } else { 1.0 }
+    if unit.is_normal() && !(MIN_SPREAD..=max_spread).contains(&spread) { unit } else { 1.0 }
 }
