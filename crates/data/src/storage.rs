@@ -18,6 +18,7 @@ use dunlin_store::bucket::{Bucket, Failure, ObjectReader};
 pub(crate) use listing::list_objects;
 use std::io::{ErrorKind, Read, Seek, SeekFrom};
 use std::ops::Range;
+use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::time::UNIX_EPOCH;
 
@@ -62,8 +63,18 @@ pub(crate) fn is_partition(name: &str) -> bool {
 
 /// Returns the metadata of `name`, or `None` if it is not a regular file.
 pub(crate) fn metadata(name: &str) -> Result<Option<Metadata>> {
+    Ok(metadata_with_copy_time(name)?.map(|(metadata, _)| metadata))
+}
+
+/// The time at which a local file was put on this file system, if its modification time cannot identify its contents.
+/// Archives and images store that in whole seconds, often the same for all versions.
+pub(crate) type CopyTime = Option<(i64, i64)>;
+
+/// Works like [`metadata`], and also returns the file's [`CopyTime`].
+pub(crate) fn metadata_with_copy_time(name: &str) -> Result<Option<(Metadata, CopyTime)>> {
     if is_remote(name) {
-        return pins::pinned(name).map_or_else(|| refresh(name), |pinned| Ok(Some(pinned)));
+        let object = pins::pinned(name).map_or_else(|| refresh(name), |pinned| Ok(Some(pinned)))?;
+        return Ok(object.map(|metadata| (metadata, None)));
     }
     let metadata = match std::fs::metadata(name) {
         Ok(metadata) if metadata.is_file() => metadata,
@@ -72,7 +83,8 @@ pub(crate) fn metadata(name: &str) -> Result<Option<Metadata>> {
     };
     let modified =
         metadata.modified().map_err(Error::io(name))?.duration_since(UNIX_EPOCH).unwrap_or_default();
-    Ok(Some(Metadata { bytes: metadata.len(), version: modified.as_nanos().to_string() }))
+    let copy_time = (metadata.mtime_nsec() == 0).then(|| (metadata.ctime(), metadata.ctime_nsec()));
+    Ok(Some((Metadata { bytes: metadata.len(), version: modified.as_nanos().to_string() }, copy_time)))
 }
 
 /// Returns the total size of the files `names`, or 0 if any of them is not a regular file.

@@ -68,6 +68,17 @@ impl Field {
         matches!(self.value_type, Type::Number | Type::Text | Type::Unknown)
     }
 
+    /// Checks that the lists or vectors of this column in `file` have the `expected` length of the training data.
+    pub(crate) fn check_length(&self, file: &str, length: usize, expected: usize) -> Result<()> {
+        match length == expected {
+            true => Ok(()),
+            false => Err(Error::Data(format!(
+                "{file}: column {:?} has {length} values per row, but {expected} in the training data",
+                self.name
+            ))),
+        }
+    }
+
     /// Describes the values of the column, for a message.
     pub(super) fn describe_contents(&self) -> &'static str {
         match (&self.value_type, self.kind) {
@@ -260,15 +271,11 @@ pub(super) fn describe(
         // New data may have only nulls in a column of lists, whose type the writer then cannot know.
         let lacks_lists = training_length.is_some() && file.has_only_nulls(&(0..range.size), position)?;
         if lacks_lists || is_used && has_vectors {
-            match if lacks_lists { training_length } else { first_length(file, range, position)? } {
-                Some(length)
-                    if let Some(expected) = training_length.filter(|expected| *expected != length) =>
-                {
-                    return Err(Error::Data(format!(
-                        "{}: column {:?} has {length} values per row, but {expected} in the training data",
-                        range.name, field.name
-                    )));
-                }
+            let length = if lacks_lists { training_length } else { first_length(file, range, position)? };
+            if let Some((length, expected)) = length.zip(training_length) {
+                field.check_length(range.name, length, expected)?;
+            }
+            match length {
                 None | Some(0) => field.value_type = Type::Unsupported("starts without values".into()),
                 Some(length) if length > MAX_VECTOR_SIZE => {
                     field.value_type = Type::Unsupported(format!(

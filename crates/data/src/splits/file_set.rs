@@ -9,13 +9,12 @@ use crate::container::is_columnar;
 use crate::location::{is_remote, is_stdin_or_builtin};
 use crate::messages::join_truncated;
 use crate::multi_file;
-use crate::storage::{self, Metadata, table_formats};
+use crate::storage::{self, CopyTime, Metadata, table_formats};
 use dunlin_error::{Error, Result};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::collections::{HashMap, HashSet};
 use std::hash::Hasher;
-use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::sync::OnceLock;
 use twox_hash::XxHash3_64;
@@ -27,15 +26,7 @@ struct ListedFile {
     line: usize,
     name: String,
     metadata: Metadata,
-    /// See [`copy_time`].
-    copy_time: Option<(i64, i64)>,
-}
-
-/// Returns the time at which a local file was put on this file system, if its modification time cannot identify its
-/// contents. Archives and images store that in whole seconds, often the same for all versions.
-fn copy_time(name: &str) -> Option<(i64, i64)> {
-    let file = std::fs::metadata(name).ok().filter(|file| file.mtime_nsec() == 0)?;
-    Some((file.ctime(), file.ctime_nsec()))
+    copy_time: CopyTime,
 }
 
 /// The files on one host; `None` if the source does not consist of regular files there.
@@ -85,10 +76,8 @@ fn try_list_local(source: &str) -> Result<Listing> {
             return Ok(None);
         }
         for name in multi_file::list(pattern)? {
-            match storage::metadata(&name)? {
-                Some(metadata) => {
-                    listing.push(ListedFile { line, copy_time: copy_time(&name), name, metadata })
-                }
+            match storage::metadata_with_copy_time(&name)? {
+                Some((metadata, copy_time)) => listing.push(ListedFile { line, name, metadata, copy_time }),
                 None if Path::new(&name).exists() => return Ok(None),
                 None => {}
             }

@@ -84,13 +84,7 @@ impl<'a> Columns<'a> {
                             .take_while(|(feature, index)| **feature == element(*index))
                             .count()
             };
-            if range.len() != size {
-                return Err(Error::Data(format!(
-                    "{}: column {name:?} has {size} values per row, but {} in the training data",
-                    self.location,
-                    range.len()
-                )));
-            }
+            self.fields[position].check_length(&self.location, size, range.len())?;
             plan.roles[position] = Role::Vector(range.start as u32);
             is_assigned[range].fill(true);
         }
