@@ -161,7 +161,7 @@ impl TrainJob {
         run: &Run,
         mut cluster: Cluster,
         source: Option<Source>,
-        Output { quiet, events, exports, accepts_estimates, started_at }: Output,
+        output: Output,
         is_elastic: bool,
         control: &Arc<RunControl>,
     ) -> Result<Option<Outcome>> {
@@ -178,13 +178,27 @@ impl TrainJob {
             run.spare = Some(directory.path().into());
             run.checkpoint.seconds = Some(CHECKPOINT_SECONDS);
         }
+        let job = TrainJob::new(&run, &mut cluster, source, output, can_recover, control);
+        let mut training = TrainingRun::new(run, job, &cluster);
+        let result = Session::new(cluster).run(&mut training);
+        training.finish(result)
+    }
+
+    fn new(
+        run: &Run,
+        cluster: &mut Cluster,
+        source: Option<Source>,
+        Output { quiet, events, exports, accepts_estimates, started_at }: Output,
+        can_recover: bool,
+        control: &Arc<RunControl>,
+    ) -> TrainJob {
         // A worker may leave only if workers can also join at any time.
         let has_min_workers = matches!(cluster, Cluster::Hosts(Hosts { least: Some(_), .. }));
         let workers_can_leave = run.out.is_some()
             && (run.cluster.starts_with("join") || (run.cluster == "env" && can_recover && has_min_workers));
-        let admission = AdmissionController::new(&run, &mut cluster, control)
+        let admission = AdmissionController::new(run, cluster, control)
             .map(|controller| Arc::new(Mutex::new(controller)));
-        let job = TrainJob {
+        TrainJob {
             run: String::new(),
             quiet,
             events,
@@ -192,20 +206,17 @@ impl TrainJob {
             accepts_estimates,
             load_seconds: if source.is_some() { unix_time() - started_at } else { 0.0 },
             ranks_load_data: source.is_none(),
-            resumed_fingerprint: resumed_fingerprint(&run),
+            resumed_fingerprint: resumed_fingerprint(run),
             can_recover,
             workers_can_leave,
             source: source.map(Arc::new),
             is_restart: false,
-            validation: Validation::new(&run, &cluster, control),
+            validation: Validation::new(run, cluster, control),
             admission,
             run_writer: Mutex::default(),
             saved_outcome: Mutex::default(),
             control: control.clone(),
-        };
-        let mut training = TrainingRun::new(run, job, &cluster);
-        let result = Session::new(cluster).run(&mut training);
-        training.finish(result)
+        }
     }
 
     fn notify_admission(&self, action: impl FnOnce(&mut AdmissionController)) {

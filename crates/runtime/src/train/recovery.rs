@@ -148,6 +148,7 @@ impl TrainingRun {
     pub(super) fn finish(self, result: comm::Result<Vec<Outcome>>) -> Result<Option<Outcome>> {
         let job = &self.job;
         // Once the model is saved, workers exit. A failure of another one may then leave too few for a recovery.
+        // The leader still attempts one, because workers that have seen the failure wait for it.
         let saved_outcome = lock(&job.saved_outcome).take().filter(|_| job.is_restart);
         let error = match result.or_else(|error| saved_outcome.map(|outcome| vec![outcome]).ok_or(error)) {
             Ok(outcomes) => {
@@ -197,5 +198,37 @@ impl TrainingRun {
             }
             error => error.into(),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::train::Output;
+    use std::sync::Arc;
+
+    /// Ends a run whose recovery from a worker failure has failed.
+    fn finish_without_recovery(has_trained: bool) -> Result<Option<Outcome>> {
+        let run = Run { model: "mf".into(), train: "sample:ratings".into(), ..Run::default() };
+        let mut cluster = Cluster::Threads(1);
+        let job = TrainJob::new(&run, &mut cluster, None, Output::new(true, false), true, &Arc::default());
+        let mut training = TrainingRun::new(run, job, &cluster);
+        if has_trained {
+            training.resume(&cluster).unwrap();
+        }
+        let failure = RankFailure {
+            rank: 1,
+            cause: "it was killed".into(),
+            held: String::new(),
+            status: RankFailure::GONE,
+        };
+        assert!(training.suspend(&Interruption::WorkerFailed(failure.clone())));
+        training.finish(Err(comm::Error::Lost(failure)))
+    }
+
+    #[test]
+    fn a_worker_failure_is_an_error_only_until_the_model_is_saved() {
+        assert!(finish_without_recovery(false).is_err());
+        assert_eq!(finish_without_recovery(true).unwrap().unwrap().epochs, 20);
     }
 }
