@@ -42,14 +42,11 @@ class Compression:
             if not isfinite(bounds.max()):  # Quantization would hide an overflow from GradScaler.
                 self._job.group.sum(total.numpy())
                 return total.div_(divisor), None
-            residuals = np.zeros(len(total), np.float32)
-            parts = zip(parameters, np.split(residuals, np.cumsum(sizes[:-1], dtype=int)), bounds, strict=True)
             # DDP discards the result for a parameter that no rank has used, so its residual must wait.
-            used = {parameter: part for parameter, part, bound in parts if bound > 0}
-            for parameter, part in used.items():
-                part[:] = self._residuals.get(parameter, 0)
-            self._job.group.sum_quantized(total.numpy(), residuals, bounds.max())
-            return total.div_(divisor), used
+            used = {index: parameter for index, parameter in enumerate(parameters) if bounds[index] > 0}
+            previous = [self._residuals.get(used[index]) if index in used else None for index in range(len(sizes))]
+            residuals = self._job.group.sum_quantized(total.numpy(), sizes, previous, bounds.max())
+            return total.div_(divisor), {parameter: residuals[index] for index, parameter in used.items()}
 
         operation = f"the all_reduce of {gradients.numel()} gradients"
         magnitudes = list(map(magnitude, gradients.split(sizes)))

@@ -99,14 +99,10 @@ class Reduction:
 
     def _average_quantized(self, slots: list[Slot]) -> None:
         parts = [output if source is None else source for source, output in self._load(slots)]
-        values, offsets = np.concatenate(parts), np.cumsum([len(part) for part in parts[:-1]], dtype=int)
-        residuals = np.zeros_like(values)
-        for slot, part in zip(slots, np.split(residuals, offsets), strict=True):
-            self._residuals[slot] = part
-            if slot.residual is not None:
-                part[:] = slot.residual
-        self._group.sum_quantized(values, residuals, self._bound)
-        for slot, total in zip(slots, np.split(values, offsets), strict=True):
+        values, sizes = np.concatenate(parts), list(map(len, parts))
+        residuals = self._group.sum_quantized(values, sizes, [slot.residual for slot in slots], self._bound)
+        self._residuals.update(zip(slots, residuals, strict=True))
+        for slot, total in zip(slots, np.split(values, np.cumsum(sizes[:-1], dtype=int)), strict=True):
             self._divide(total, slot)
 
     def _divide(self, total: NDArray[Any], slot: Slot) -> None:

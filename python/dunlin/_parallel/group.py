@@ -212,8 +212,19 @@ class Group:
         """Sum `values` in place."""
         self.reduce([(None, values)], is_mean=False)
 
-    def sum_quantized(self, values: NDArray[np.float32], residuals: NDArray[np.float32], bound: float) -> None:
-        """Sum `values` in the transfer format, with error feedback. All workers pass the same `bound` on the sum."""
+    def sum_quantized(
+        self, values: NDArray[np.float32], sizes: list[int], previous: list[NDArray[np.float32] | None], bound: float
+    ) -> list[NDArray[np.float32]]:
+        """Sum `values`, which are tensors of these `sizes`, in place and in the transfer format.
+
+        Adds the `previous` residual of each tensor, and returns the new ones. All workers pass the same `bound` on
+        the sum.
+        """
+        residuals = np.zeros_like(values)
+        parts = np.split(residuals, np.cumsum(sizes[:-1], dtype=int))
+        for part, residual in zip(parts, previous, strict=True):
+            if residual is not None:
+                part[:] = residual
         # ``f16`` would clamp the gradients that GradScaler has scaled. Scaling by a power of two is exact.
         excess = math.frexp(bound)[1] - _MAX_F16_EXPONENT
         scaled = [values, residuals] if excess > 0 else []
@@ -224,6 +235,7 @@ class Group:
         for array in scaled:
             array *= 2.0**excess
         np.nan_to_num(residuals, copy=False, posinf=0, neginf=0)
+        return parts
 
     def reduce(self, segments: list[Segment], *, is_mean: bool) -> None:
         """Sum or average `segments` of one type in a single collective."""
