@@ -25,7 +25,7 @@ use crate::algorithm::strategy_spec::StrategySpec;
 use crate::codec::quantization::Format;
 use crate::placement::Placement;
 use crate::replica::overlap::ReducedBuckets;
-use crate::replica::{AllReduce, LaneGroup, Mailbox, Replica, ReplicaSpec, ReplicaSync, drain};
+use crate::replica::{AllReduce, LaneGroup, Mailbox, Replica, ReplicaSpec, ReplicaSync, TensorInfo, drain};
 use crate::{Error, Result};
 use admission::Origin;
 use dunlin_comm::session::{Generation, Interruption, Session};
@@ -418,21 +418,27 @@ impl DataParallel {
         self.stepped_tensors(parameters, &[])
     }
 
-    /// Works like [`DataParallel::stepped`] for consecutive tensors of these `sizes`, on which all ranks must agree. The
-    /// outer momentum of DiLoCo then does not move frozen layers.
+    /// Works like [`DataParallel::stepped`] for parameters that consist of `tensors`, on whose sizes all ranks must
+    /// agree. The outer momentum of DiLoCo then neither moves frozen layers nor continues the jump to loaded weights.
     ///
     /// # Errors
     /// Returns the errors of [`DataParallel::gradients`], and [`Error::Usage`] if the tensors exceed `parameters`.
-    pub fn stepped_tensors(&mut self, parameters: &mut [f32], sizes: &[usize]) -> Result<()> {
-        if sizes.iter().sum::<usize>() > parameters.len() {
+    pub fn stepped_tensors(&mut self, parameters: &mut [f32], tensors: &[TensorInfo]) -> Result<()> {
+        if tensors.iter().map(TensorInfo::size).sum::<usize>() > parameters.len() {
             return Err(Error::Usage(format!(
                 "the tensors have more than the {} parameters",
                 parameters.len()
             )));
         }
-        while !self.synchronize(SyncPoint::Parameters, parameters, sizes)? {}
+        while !self.synchronize(SyncPoint::Parameters, parameters, tensors)? {}
         self.step += 1;
         Ok(())
+    }
+
+    /// Returns the outer momentum of DiLoCo, with a value for each parameter, to save or restore it. It must stay the
+    /// same on all ranks. It is empty for other strategies, and before the first [`DataParallel::gradients`].
+    pub fn outer_momentum(&mut self) -> &mut [f32] {
+        self.sync.outer_momentum(&mut self.sync_state)
     }
 
     /// Returns the mean of `parameters` over all ranks, which must all call this at the same step. Training
@@ -519,7 +525,12 @@ impl DataParallel {
     }
 
     /// Synchronizes at `point`. Returns false if a membership change interrupted it and it must be retried.
-    fn synchronize(&mut self, point: SyncPoint, parameters: &mut [f32], sizes: &[usize]) -> Result<bool> {
+    fn synchronize(
+        &mut self,
+        point: SyncPoint,
+        parameters: &mut [f32],
+        tensors: &[TensorInfo],
+    ) -> Result<bool> {
         let (step, previous_sums) = (self.step, self.mailbox.sums);
         // Under `gossip:pairs`, a rank that is behind skips the exchange until it has caught up, because
         // partners at different steps would deadlock.
@@ -530,7 +541,7 @@ impl DataParallel {
         }
         let outcome = self.with_replica(parameters, |sync, group, replicas| match point {
             SyncPoint::Gradients => sync.gradients(group, step, replicas),
-            SyncPoint::Parameters => sync.tensors(group, step, replicas, sizes),
+            SyncPoint::Parameters => sync.tensors(group, step, replicas, tensors),
         });
         if let Err(change) = catch_change(outcome)? {
             return self.regroup(change, point, parameters);

@@ -51,6 +51,26 @@ pub struct Replica<'a> {
     pub kept: &'a mut Vec<f32>,
 }
 
+/// One of the consecutive tensors that make up a replica's parameters.
+#[derive(Clone, Copy, Debug)]
+pub struct TensorInfo {
+    size: usize,
+    steps_since_load: Option<u64>,
+}
+
+impl TensorInfo {
+    /// Describes a tensor of `size` values. If the program has overwritten it, as by loading a checkpoint,
+    /// `steps_since_load` counts the optimizer steps since then, including the current one.
+    pub fn new(size: usize, steps_since_load: Option<u64>) -> TensorInfo {
+        TensorInfo { size, steps_since_load }
+    }
+
+    /// Returns the number of values.
+    pub fn size(&self) -> usize {
+        self.size
+    }
+}
+
 /// An algorithm that synchronizes replicas. A worker passes all of its lanes to each call, in lane order.
 pub trait ReplicaSync: Send {
     /// Turns the local gradients of `step`, counted from 0, into the gradients that the optimizers should
@@ -76,8 +96,8 @@ pub trait ReplicaSync: Send {
         Ok(())
     }
 
-    /// Works like [`ReplicaSync::parameters`] for consecutive tensors of these `sizes`. An outer optimizer skips those
-    /// that no lane has changed, such as frozen layers.
+    /// Works like [`ReplicaSync::parameters`] for parameters that consist of `tensors`. An outer optimizer skips
+    /// those that no lane has changed, such as frozen layers, and restarts for those that any lane has overwritten.
     ///
     /// # Errors
     /// Returns an error on a worker failure or timeout.
@@ -86,9 +106,14 @@ pub trait ReplicaSync: Send {
         group: &mut LaneGroup,
         step: u64,
         replicas: &mut [Replica],
-        _sizes: &[usize],
+        _tensors: &[TensorInfo],
     ) -> Result<()> {
         self.parameters(group, step, replicas)
+    }
+
+    /// Returns the part of a lane's `state` that is the momentum of an outer optimizer, which may be empty.
+    fn outer_momentum<'a>(&self, _state: &'a mut [f32]) -> &'a mut [f32] {
+        &mut []
     }
 
     /// Resets a lane's state after a worker failure, which drops all messages in flight and may change the

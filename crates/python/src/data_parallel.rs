@@ -12,7 +12,7 @@ use dunlin::comm::failure_detector::{abort_cluster, print_error};
 use dunlin::comm::time::sleep;
 use dunlin::comm::{self, Hosts};
 use dunlin::data_parallel::DataParallel;
-use dunlin::replica::ReplicaSpec;
+use dunlin::replica::{ReplicaSpec, TensorInfo};
 use dunlin::{Error, Result};
 use dunlin_os::sync::lock;
 use dunlin_runtime::cluster::Coordinator;
@@ -321,10 +321,30 @@ impl Member {
         self.with_member(py, |member| member.gradients(parameters, gradient, samples))
     }
 
-    /// Completes a step after the optimizer has updated `parameters`, which are tensors of these `sizes`.
-    fn stepped(&self, py: Python, mut parameters: PyReadwriteArray1<f32>, sizes: Vec<usize>) -> PyResult<()> {
+    /// Completes a step after the optimizer has updated `parameters`. `tensors` has the arguments of [`TensorInfo::new`].
+    fn stepped(
+        &self,
+        py: Python,
+        mut parameters: PyReadwriteArray1<f32>,
+        tensors: Vec<(usize, Option<u64>)>,
+    ) -> PyResult<()> {
+        let tensors: Vec<_> = tensors.into_iter().map(|(size, steps)| TensorInfo::new(size, steps)).collect();
         let parameters = parameters.as_slice_mut()?;
-        self.with_member(py, |member| member.stepped_tensors(parameters, &sizes))
+        self.with_member(py, |member| member.stepped_tensors(parameters, &tensors))
+    }
+
+    /// Returns a copy of DiLoCo's outer momentum, which is empty for other strategies.
+    fn outer_momentum<'py>(&self, py: Python<'py>) -> PyResult<Bound<'py, PyArray1<f32>>> {
+        Ok(PyArray1::from_vec(py, self.with_member(py, |member| Ok(member.outer_momentum().to_vec()))?))
+    }
+
+    /// Replaces the outer momentum, if the strategy has one.
+    fn set_outer_momentum(&self, py: Python, values: PyReadonlyArray1<f32>) -> PyResult<()> {
+        let values = values.as_slice()?;
+        self.with_member(py, |member| {
+            member.outer_momentum().iter_mut().zip(values).for_each(|(target, value)| *target = *value);
+            Ok(())
+        })
     }
 
     /// Returns the mean of `parameters` over all ranks.

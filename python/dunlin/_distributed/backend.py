@@ -26,6 +26,7 @@ from .compression import Compression
 from .connection import connect
 from .job import Job
 from .local_sgd import LocalSgd
+from .outer_momentum import OuterMomentum
 from .process_group import NAME, ElasticProcessGroup, completed, unsupported
 from .settings import Settings
 
@@ -40,6 +41,7 @@ class Backend:
         #: Whether the script has called ``init_process_group``.
         self.is_used = False
         self._local_sgd: LocalSgd | None = None
+        self._outer_momentum = OuterMomentum()
         self._has_models = False
         #: Under local SGD: the script's optimizers, including those that have not taken a step.
         self._optimizers = WeakSet[Optimizer]()
@@ -62,6 +64,8 @@ class Backend:
             _call_before(DistributedDataParallel, "_post_forward", self._after_forward)
             _call_before(nn.Module, "train", self._before_mode_change)
             _call_before(Optimizer, "__init__", lambda optimizer, /, *_, **__: self._optimizers.add(optimizer))
+            _wrap([Optimizer], "state_dict", self._save_optimizer)
+            _call_before(Optimizer, "load_state_dict", self._outer_momentum.load)
         StepHooks(self._before_step, self._after_step)
         Session.conflict = "--strategy and --compression are for scripts without dunlin.join; pass them to join()"
 
@@ -117,7 +121,9 @@ class Backend:
         if interval := self._settings.interval:
             sync_option = "forward_sync_buffers" if hasattr(ddp, "forward_sync_buffers") else "broadcast_buffers"
             if self._local_sgd is None:
-                self._local_sgd = LocalSgd(job, model, interval, shares_buffers=getattr(ddp, sync_option))
+                self._local_sgd = LocalSgd(
+                    job, model, interval, self._outer_momentum, shares_buffers=getattr(ddp, sync_option)
+                )
             elif self._local_sgd.model is not model:
                 raise NotImplementedError(
                     f"dunlin: --strategy {self._settings.strategy} supports one DistributedDataParallel model, and "
@@ -133,11 +139,11 @@ class Backend:
     def _reduce_without_data(self, original: Callable[..., None], ddp: Any) -> None:
         """Contribute zeros within ``ddp.join()``. DDP leaves the choice of the divisor to a communication hook."""
         has_script_hook = bool(ddp._comm_hooks) and self._settings.compression == "f32"
-        self.job.is_counted = ddp._divide_by_initial_world_size or has_script_hook
+        self.job.has_data, self.job.is_counted = False, ddp._divide_by_initial_world_size or has_script_hook
         try:
             original(ddp)
         finally:
-            self.job.is_counted = True
+            self.job.has_data = self.job.is_counted = True
 
     def _before_forward(self, ddp: Any, /, *args: Any, **kwargs: Any) -> None:
         if self._local_sgd is not None:
@@ -156,8 +162,15 @@ class Backend:
     def _before_mode_change(self, module: nn.Module, mode: bool = True) -> None:
         # Scripts also put single layers in evaluation mode while they train, to freeze their statistics.
         local_sgd = self._local_sgd
-        if not mode and local_sgd is not None and module is local_sgd.model and not local_sgd.pending_graphs:
+        if not mode and local_sgd is not None and module is local_sgd.model:
             local_sgd.request_average(module)
+
+    def _save_optimizer(self, original: Callable[..., dict[str, Any]], optimizer: Optimizer) -> dict[str, Any]:
+        state_dict = original(optimizer)
+        # A distributed checkpoint loads only into a state dict with the same entries.
+        if not sys._getframe(2).f_globals.get("__name__", "").startswith("torch.distributed.checkpoint"):
+            self._outer_momentum.save(optimizer, state_dict)
+        return state_dict
 
     def _before_step(self, optimizer: Optimizer, closure: Closure | None) -> Closure | None:
         job = self.job

@@ -47,8 +47,9 @@ class Job:
         self.answer_requests: Callable[[list[Header]], bool] = lambda _: True
         #: Whether an optimizer is running, so that the state may be inconsistent.
         self.is_stepping = False
-        #: Whether this rank counts toward the mean of the gradients. Within ``ddp.join()``, one without data may not.
-        self.is_counted = True
+        #: Whether this rank has data, and whether it counts toward the mean of the gradients. Only ``ddp.join()``
+        #: changes these.
+        self.has_data = self.is_counted = True
         #: The number of process groups so far. All ranks create them in the same order.
         self.process_groups = 0
         self.has_left = False
@@ -83,6 +84,7 @@ class Job:
             position = {
                 "steps": training.progress.steps,
                 "is_mid_step": training.is_mid_step,
+                "has_data": self.has_data,
                 "is_counted": self.is_counted,
             }
             headers = self._gather_headers({"operation": operation, **position, **fields}, payload())

@@ -14,6 +14,7 @@ from collections.abc import Callable, Iterable
 from typing import Any
 from weakref import WeakSet
 
+import numpy as np
 from torch import Tensor, nn
 from torch.optim import Optimizer
 from torch.utils._pytree import tree_leaves
@@ -21,21 +22,24 @@ from torch.utils._pytree import tree_leaves
 from .._parallel import averaging
 from .._parallel.group import Header
 from .._parallel.hooks import Closure
-from .._parallel.replica import Replica
+from .._parallel.replica import Replica, checksum
 from .._parallel.sampler import Sampler
 from .job import AVERAGE_REQUEST, Job
+from .outer_momentum import OuterMomentum
 from .swaps import TrainedWeights
 
 
 class LocalSgd:
     """Averages the replicas of one model."""
 
-    def __init__(self, job: Job, model: nn.Module, interval: int, *, shares_buffers: bool) -> None:
+    def __init__(
+        self, job: Job, model: nn.Module, interval: int, momentum: OuterMomentum, *, shares_buffers: bool
+    ) -> None:
         try:
             averaging.check_supported(model, job.settings.strategy)
         except ValueError as error:
             raise NotImplementedError(f"dunlin: {str(error).removeprefix('join: ')}") from None
-        self.model, self._job, self._interval = model, job, interval
+        self.model, self._job, self._interval, self._momentum = model, job, interval, momentum
         self._replica = Replica(includes_extras=False)  # As with DDP, other parameters belong to each rank alone.
         self._replica.add(model, None)
         sampler = Sampler(job.group.rank, job.group.members)
@@ -48,7 +52,7 @@ class LocalSgd:
         self._trainer: tuple[int, int] | None = None
         self._has_gradients = False
         #: A hook of each autograd graph that still awaits its backward pass. Only the graph keeps it alive.
-        self.pending_graphs = WeakSet[Callable[..., None]]()
+        self._pending_graphs = WeakSet[Callable[..., None]]()
         job.answer_requests = self._answer_requests
 
     @property
@@ -60,13 +64,17 @@ class LocalSgd:
         is_trainer = self._trainer == (os.getpid(), threading.get_ident())
         return is_trainer and not (self._job.is_stepping or self._job.failure)
 
+    @property
+    def _awaits_backward(self) -> bool:
+        return self._job.training.is_mid_step and bool(self._pending_graphs)
+
     def await_backward(self, output: Any) -> None:
         """Track the graph of a forward pass until a backward pass starts, or the script discards it."""
 
         def on_backward(_: Any) -> None:
-            self.pending_graphs.clear()
+            self._pending_graphs.clear()
 
-        self.pending_graphs.add(on_backward)
+        self._pending_graphs.add(on_backward)
         for tensor in tree_leaves(output):
             if isinstance(tensor, Tensor) and tensor.grad_fn is not None:
                 tensor.grad_fn.register_prehook(on_backward)
@@ -95,7 +103,7 @@ class LocalSgd:
         if self._trainer is None:
             self._strategy.models_changed()
         self._trainer = (os.getpid(), threading.get_ident())
-        self.pending_graphs.clear()
+        self._pending_graphs.clear()
         self._weights.write_average()
         if self._steps == 1 or self._steps % self._interval == 0:  # This reads all parameters.
             self._weights.find_constraints()
@@ -106,10 +114,11 @@ class LocalSgd:
         is_due = self._steps % self._interval == 0
         with self._job.communicating():
             if is_due:
-                self._job.barrier(f"the average after {self._steps} optimizer steps")
+                self._begin_round()
             self._strategy.after_step(optimizer)
             self._weights.record_step()
             if is_due:
+                self._momentum.record(self._strategy.outer_momentum())
                 self._job.training.count_contributions(self._job.group.members)
 
     def request_average(self, module: nn.Module) -> None:
@@ -118,7 +127,7 @@ class LocalSgd:
         if (
             self._steps >= self._next_request
             and self._is_between_steps
-            and not job.has_left
+            and not (job.has_left or self._awaits_backward)
             and any(module is part for part in self.model.modules())
         ):
             job.barrier(AVERAGE_REQUEST)
@@ -140,12 +149,37 @@ class LocalSgd:
         if self._identical_at != self._steps:
             self._average()
         self._weights.write_average()
-        if self._steps % self._interval and (names := self._weights.unaveraged()):
-            self._job.group.warn_once(
+        self._warn_about_differences()
+
+    def _begin_round(self) -> None:
+        """Wait for the other ranks. In the first round, all adopt the outer momentum that rank 0 has loaded."""
+        group = self._job.group
+        sends = self._steps == self._interval and group.rank == 0
+        payload = self._momentum.serialize(self._strategy.parameters()) if sends else b""
+        headers = self._job.run(f"the average after {self._steps} optimizer steps", list, lambda: payload)
+        if momentum := headers[0]["payload"]:
+            group.member.set_outer_momentum(np.frombuffer(momentum, np.float32))
+
+    def _warn_about_differences(self) -> None:
+        group, parameters = self._job.group, self._replica.parameters()
+        checksums = {name: checksum(parameter) for name, parameter in parameters.items()}
+        headers = self._job.run("the comparison of the replicas", list, checksums=checksums)
+        differing = [name for name in checksums if len({header["checksums"].get(name) for header in headers}) > 1]
+        if swapped := [
+            name for name in self._weights.unaveraged() if self._steps % self._interval or name in differing
+        ]:
+            group.warn_once(
                 "swap",
-                f"the script changed parameter {names[0]} after the last optimizer step, so rank "
-                f"{self._job.group.rank} keeps that value instead of the average of the replicas. To change the "
-                "averaged model, first call model.eval()",
+                f"the script changed parameter {swapped[0]} after the last optimizer step, so rank {group.rank} "
+                "keeps that value instead of the average of the replicas. To change the averaged model, first call "
+                "model.eval()",
+            )
+        elif group.rank == 0 and (frozen := [name for name in differing if not parameters[name].requires_grad]):
+            group.warn_once(
+                "frozen",
+                f"parameter {frozen[0]} differs between the ranks, because --strategy {self._job.settings.strategy} "
+                "does not average frozen parameters, such as those of a momentum encoder. Average it with all_reduce, "
+                "or use --strategy allreduce",
             )
 
     def _answer_requests(self, headers: list[Header]) -> bool:

@@ -216,23 +216,50 @@ class ElasticProcessGroup(ProcessGroup):
             total, headers = self.run(operation, combine_payloads, partial(_to_bytes, tensor))
         if kind == "AVG":
             return total.div(len(headers), rounding_mode=None if total.is_floating_point() else "trunc")
-        return self._scale_up(total, headers) if is_sum and len(headers) < self.size() else total
+        if not is_sum or len(headers) == self.size():
+            return total
+        parts = {header["rank"]: _from_bytes(header["payload"], tensor) for header in headers if header["payload"]}
+        if _is_padded_gather(total, parts, headers, self.size()):
+            self._warn_about_padding("gather", "all_gather")
+        elif _is_padded_broadcast(parts, headers):
+            self._warn_about_padding("broadcast", "broadcast")
+        return self._scale_up(total, headers)
+
+    def _warn_about_padding(self, purpose: str, replacement: str) -> None:
+        self._job.group.warn_once(
+            f"padded {purpose}",
+            f"the script seems to {purpose} values by adding zeros to them. If so, they are wrong, because sums are "
+            f"scaled up to the world size after a rank has failed; use {replacement} instead",
+        )
 
     def _scale_up(self, total: Tensor, headers: list[Header]) -> Tensor:
         """Estimate a sum over all ranks from the `total` of the surviving ones."""
-        size, survivors = self.size(), [header["rank"] for header in headers]
-        has_parts = total.dim() > 0 and total.numel() > 0 and len(total) % size == 0
-        if has_parts and total.reshape(size, -1).any(1).nonzero().flatten().tolist() == survivors:
-            self._job.group.warn_once(
-                "padded sum",
-                "a sum is zero exactly in the parts of the failed ranks. If the script uses it to gather values, these "
-                f"are wrong, because sums are now scaled by {size}/{len(survivors)}; use all_gather instead",
-            )
+        size, survivors = self.size(), len(headers)
         if not (total.is_floating_point() or total.is_complex()):
-            return (total.long() * size + len(survivors) // 2) // len(survivors)
+            return (total.long() * size + survivors // 2) // survivors
         # Within `ddp.join()`, DDP has divided by the scaled number of ranks with data, which it rounds down.
         counted = max(1, sum(header["is_counted"] for header in headers))
-        return total.mul_(counted * size // len(survivors)).div_(counted)
+        return total.mul_(counted * size // survivors).div_(counted)
+
+
+def _is_padded_gather(total: Tensor, parts: dict[int, Tensor], headers: list[Header], size: int) -> bool:
+    """Return whether each rank has filled only its own rows of a sum. The `parts` of a large sum are unknown."""
+    if total.dim() == 0 or total.numel() == 0 or len(total) % size:
+        return False
+
+    def owners(tensor: Tensor) -> list[int]:
+        return list(tensor.reshape(size, -1).any(1).nonzero().flatten().tolist())
+
+    survivors = [header["rank"] for header in headers]
+    return owners(total) == survivors and all(owners(part) == [rank] for rank, part in parts.items())
+
+
+def _is_padded_broadcast(parts: dict[int, Tensor], headers: list[Header]) -> bool:
+    """Return whether only rank 0 has contributed to a sum, other than a flag or its gradients within ``ddp.join()``."""
+    if len(parts) < 2 or not all(header["has_data"] for header in headers):
+        return False
+    contributors = [rank for rank, part in parts.items() if part.any()]
+    return contributors == [0] and bool(((parts[0] != 0) & (parts[0] != 1)).any())
 
 
 def _describe(name: str, tensor: Tensor) -> str:

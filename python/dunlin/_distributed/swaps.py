@@ -54,9 +54,9 @@ class TrainedWeights:
                 if name in buffers and buffers[name].shape == trained.shape:
                     buffers[name] = trained
         means = [(slot.parameter, value.clone(), value) for slot, value in values.items()]
-        statistics = {name for name in buffers if name.endswith(("running_mean", "running_var"))}
+        statistics = self._replica.running_statistics()
         buffers = {name: buffer for name, buffer in buffers.items() if self._shares_buffers or name in statistics}
-        buffer_means, targets = self._strategy.average(buffers, statistics), self._replica.buffers()
+        buffer_means, targets = self._strategy.average(buffers), self._replica.buffers()
         means += [(targets[name], buffers[name], mean) for name, mean in buffer_means.items() if name in targets]
         self._means = {id(entry[0]): entry for entry in means}
 

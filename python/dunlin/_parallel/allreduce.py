@@ -338,9 +338,9 @@ class AllReduce(Strategy):
     def _warn_about_local_buffers(self, headers: list[Header]) -> None:
         """Warn about buffers that differed, since the forward pass may have read them before they were copied."""
         if names := _differing_buffers(headers):
-            buffers, running_statistics = self.replica.buffers(), self.replica.running_statistics()
+            statistics = self.replica.running_statistics()
             for name in names:
-                if id(buffers[name]) not in running_statistics:
+                if name not in statistics or not statistics[name].training:  # Training updates them without reading.
                     self.group.warn_once(
                         "buffer",
                         f"buffer {name} differed between the processes, and the leader's value was copied after "

@@ -5,7 +5,7 @@ The *engine*, which is the Rust extension module, decides when to average and pe
 
 from __future__ import annotations
 
-from collections.abc import Container, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager
 
 import numpy as np
@@ -19,6 +19,7 @@ from .._worker_log import waiting
 from . import consistency, state
 from .group import Group, Header, Options
 from .hooks import Closure, eager
+from .load_detector import LoadDetector
 from .replica import Replica, Slot, has_values
 from .sampler import Epoch, Sampler
 from .strategy import Strategy
@@ -43,6 +44,7 @@ class Averaging(Strategy):
         self._flat = np.empty(0, np.float32)
         #: Parameters that have required a gradient at some point. Averaging the others would only add rounding errors.
         self._trained_slots: set[Slot] = set()
+        self._loads = LoadDetector()
         self._has_stepped = False
         self._is_between_steps = False
         #: On a late joiner: the epochs and learning rates of each optimizer's latest step.
@@ -50,6 +52,7 @@ class Averaging(Strategy):
 
     def catch_up(self, steps: int) -> None:
         super().catch_up(steps)
+        self._loads = LoadDetector()
         self._has_stepped = self._is_between_steps = False
 
     def models_changed(self) -> None:
@@ -103,8 +106,9 @@ class Averaging(Strategy):
 
     def after_step(self, optimizer: Optimizer) -> None:
         self._read_parameters()
+        tensors = [(slot.parameter.numel(), self._loads.steps_since_load(slot, self.steps + 1)) for slot in self._views]
         with self._communicating():
-            self.group.member.stepped(self._flat, [view.numel() for view in self._views.values()])
+            self.group.member.stepped(self._flat, tensors)
         self._write_parameters()
         self.steps += 1
         self._has_stepped = self._is_between_steps = True
@@ -117,9 +121,10 @@ class Averaging(Strategy):
     def synchronize(self, *, is_leaving: bool) -> None:
         # Weight constraints may change a few parameters in only some workers, whereas a swap changes most of them.
         changed_share = len(self.changed_slots()) / max(1, len(self._trained_slots)) if self._has_stepped else None
+        self._detect_loads()
         self._read_parameters()
         buffers = self.replica.buffers()
-        averaged_buffers = self.average(buffers, buffers, changed_share)
+        averaged_buffers = self.average(buffers, changed_share)
         self._write_parameters()
         state.load_tensors(buffers, averaged_buffers)
 
@@ -127,13 +132,20 @@ class Averaging(Strategy):
         """Return the host copies of the trained parameters, as of the latest step or average."""
         return {slot: view for slot, view in self._views.items() if slot in self._trained_slots}
 
+    def parameters(self) -> list[Tensor]:
+        """Return the parameters in the engine's order."""
+        return [slot.parameter for slot in self._views]
+
+    def outer_momentum(self) -> dict[Tensor, Tensor]:
+        """Return a copy of the outer momentum of each parameter, if the strategy has one."""
+        flat = torch.from_numpy(self.group.member.outer_momentum())
+        return {slot.parameter: part for slot, part in _split(flat, list(self._views) if len(flat) else []).items()}
+
     def changed_slots(self) -> list[Slot]:
         """Return the parameters that differ from `trained_values`."""
         return [slot for slot, view in self.trained_values().items() if not has_values(slot.parameter, view)]
 
-    def average(
-        self, buffers: dict[str, Tensor], statistics: Container[str], changed_share: float | None = None
-    ) -> dict[str, Tensor]:
+    def average(self, buffers: dict[str, Tensor], changed_share: float | None = None) -> dict[str, Tensor]:
         """Average `trained_values` in place, and return the new values of `buffers`. The model does not change."""
 
         def average() -> tuple[NDArray[np.float32], dict[str, Tensor], list[Header]]:
@@ -143,7 +155,7 @@ class Averaging(Strategy):
                 mean = self.group.member.mean(self._flat)
             self.group.refresh()
             datasets = self.datasets.pending(self.sampler.datasets)
-            averaged_buffers = self._average_buffers(buffers, statistics)
+            averaged_buffers = self._average_buffers(buffers)
             return mean, averaged_buffers, self.group.gather_headers(datasets=datasets, changed_share=changed_share)
 
         self._flat[:], averaged_buffers, headers = self.group.transaction(average)
@@ -175,8 +187,9 @@ class Averaging(Strategy):
                 "with uneven inputs or GradScaler, use 'allreduce'"
             )
 
-    def _average_buffers(self, buffers: dict[str, Tensor], statistics: Container[str]) -> dict[str, Tensor]:
-        """Return the means of the floating-point buffers in `statistics`, and the leader's values of the others."""
+    def _average_buffers(self, buffers: dict[str, Tensor]) -> dict[str, Tensor]:
+        """Return the means of the running statistics, and the leader's values of the other buffers."""
+        statistics = self.replica.running_statistics()
         floats = [
             name
             for name, buffer in buffers.items()
@@ -195,6 +208,7 @@ class Averaging(Strategy):
         """Start the engine's step, once the gradients are complete."""
         self.sampler.begin_backward(accumulates=True)
         self._check_step(optimizer)
+        self._detect_loads()
         # Only `auto` reads gradients. Other strategies read the parameters here only to initialize their state.
         reads_gradients = self.options.strategy == "auto"
         if reads_gradients or not self._has_stepped:
@@ -229,6 +243,10 @@ class Averaging(Strategy):
             if epochs == self.sampler.current and previous_rates != rates:
                 self.group.fail("a process that joins late supports per-batch schedulers only under 'allreduce'")
             self._learning_rates[key] = (self.sampler.current, rates)
+
+    def _detect_loads(self) -> None:
+        if self._has_stepped:
+            self._loads.check(self.trained_values(), self.steps)
 
     def _read_parameters(self) -> None:
         for slot, view in self._views.items():

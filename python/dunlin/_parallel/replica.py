@@ -121,10 +121,15 @@ class Replica:
         models = self.models.items()
         return {_qualified_name(key, name): buffer for key, model in models for name, buffer in model.named_buffers()}
 
-    def running_statistics(self) -> set[int]:
-        """Return the IDs of the buffers that normalization layers update, but do not use, in training mode."""
-        layers = [module for module in self.modules().values() if isinstance(module, nn.modules.batchnorm._NormBase)]
-        return {id(buffer) for layer in layers if layer.training for buffer in layer.buffers(recurse=False)}
+    def running_statistics(self) -> dict[str, nn.Module]:
+        """Return the names of the buffers in which normalization layers keep statistics, each with its layer."""
+        return {
+            _qualified_name(key, name): layer
+            for key, model in self.models.items()
+            for prefix, layer in model.named_modules()
+            for name, _ in layer.named_buffers(prefix, recurse=False)
+            if name.endswith(("running_mean", "running_var", "num_batches_tracked"))
+        }
 
     def modules(self) -> dict[str, nn.Module]:
         """Return all modules by name."""

@@ -452,8 +452,11 @@ def save_and_join_without_rank_1(directory):
             model.zero_grad()
             model(torch.ones(1)).backward()
             gradients.append(model.module.weight.grad.item())
+    dist.all_reduce(torch.tensor([3, 0, 5]))  # These counts must not use up the warning.
     with pytest.warns(RuntimeWarning, match="use all_gather"):
         dist.all_reduce(torch.eye(3)[launcher_rank()])
+    with pytest.warns(RuntimeWarning, match="use broadcast"):
+        dist.all_reduce(torch.tensor(0 if launcher_rank() else 42))
     return gradients
 
 
@@ -541,6 +544,71 @@ def test_compression_supports_loss_scaling_and_unused_parameters(uses_join):
     assert 0.8 < gradients("top", [(0, 1), (1, 1)] * 400).mean() < 1.01
 
 
+def train_from(checkpoint, steps, earlier_steps=0, uses_join=False):
+    """Take `earlier_steps`, load `checkpoint` and take `steps`. Return the new checkpoint."""
+    network = mlp()
+    optimizer = torch.optim.SGD(network.parameters(), lr=0.1)
+    flock = dunlin.join(network, optimizer, strategy="diloco:4") if uses_join else None
+    model = network if uses_join else DistributedDataParallel(network)
+    train(model, optimizer, map(batch, range(earlier_steps)))
+    for target, state in zip([network, optimizer], checkpoint, strict=False):
+        target.load_state_dict(state)
+    train(model, optimizer, map(batch, steps))
+    if uses_join:
+        flock.leave()
+    return network.state_dict(), optimizer.state_dict()
+
+
+def test_diloco_resumes_with_its_outer_momentum():
+    def checkpoint_after(*arguments):
+        return launch(in_group, Settings("diloco:4"), train_from, *arguments)[1]
+
+    checkpoint = checkpoint_after([], range(8))
+    assert_identical([checkpoint_after(checkpoint, range(8, 16))[0], checkpoint_after([], range(16))[0]])
+    plain = sgd(mlp())
+    plain.load_state_dict(checkpoint[1])
+    assert set(plain.state_dict()) == {"state", "param_groups"}
+
+
+def test_the_outer_optimizer_restarts_after_a_load():
+    other = [{name: -tensor for name, tensor in mlp().state_dict().items()}]
+    averaged = launch(in_group, Settings("local:4"), train_from, other, range(4))[0][0]
+    expected = launch(in_group, Settings("diloco:4"), train_from, [averaged], range(4, 8))[0][0]
+    assert_identical([expected, launch(in_group, Settings("diloco:4"), train_from, other, range(8), 8)[0][0]])
+    assert_identical([expected, launch(train_from, other, range(8), 8, True)[0][0]])
+    assert_identical([averaged, launch(in_group, Settings("local:4", "top"), train_from, other, range(4), 8)[0][0]])
+
+
+def end_with_a_local_parameter(is_frozen):
+    network = mlp()
+    bias = network[0].bias.requires_grad_(not is_frozen)
+    train(DistributedDataParallel(network), sgd(network), map(batch, range(4)))
+    bias.data += 1 + launcher_rank()
+    message = "0.bias differs between the ranks" if is_frozen else "changed parameter 0.bias"
+    with pytest.warns(RuntimeWarning, match=message) if launcher_rank() == 0 or not is_frozen else nullcontext():
+        dist.destroy_process_group()
+    return "checked"
+
+
+@pytest.mark.parametrize("is_frozen", [False, True])
+def test_replicas_that_end_differently_give_a_warning(is_frozen):
+    script = partial(end_with_a_local_parameter, is_frozen)
+    assert launch(in_successive_groups, Settings("local:4"), script) == [["checked"]] * 2
+
+
+def join_with_buffers():
+    model = nn.BatchNorm1d(1)
+    model.register_buffer("queue", torch.zeros(1))
+    flock = dunlin.join(model, sgd(model), strategy="local:4")
+    model.queue[0] = model.running_mean[0] = 1 + launcher_rank()
+    flock.leave()
+    return model.queue.item(), model.running_mean.item()
+
+
+def test_join_averages_only_running_statistics():
+    assert launch(join_with_buffers) == [(1, 1.5)] * 2
+
+
 def train_parts_in_turn():
     network, rank = mlp(), launcher_rank()
     network.register_buffer("queue", torch.zeros(1))
@@ -553,7 +621,7 @@ def train_parts_in_turn():
         layers[active].requires_grad_()
         loss, before = cross_entropy(model(batch(step)[0]), batch(step)[1]), parameters(network)
         frozen = parameters(layers[1 - active])
-        model.eval().train()
+        model.eval().train().state_dict()
         assert_identical([before, parameters(network)])
         loss.backward()
         optimizers[active].step()

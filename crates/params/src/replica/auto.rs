@@ -15,7 +15,7 @@
 use super::gossip::{Gossip, Graph};
 use super::local_sgd::LocalSgd;
 use super::spec::DEFAULT_OUTER_STEP;
-use super::{LaneGroup, LaneMessage, Replica, ReplicaSync};
+use super::{LaneGroup, LaneMessage, Replica, ReplicaSync, TensorInfo};
 use crate::Result;
 use dunlin_comm::Time;
 
@@ -272,6 +272,16 @@ impl ReplicaSync for Auto {
     }
 
     fn parameters(&mut self, group: &mut LaneGroup, step: u64, replicas: &mut [Replica]) -> Result<()> {
+        self.tensors(group, step, replicas, &[])
+    }
+
+    fn tensors(
+        &mut self,
+        group: &mut LaneGroup,
+        step: u64,
+        replicas: &mut [Replica],
+        tensors: &[TensorInfo],
+    ) -> Result<()> {
         let Some(first) = replicas.first() else { return Ok(()) };
         let [interval, last_sync, last_review] =
             [Slot::Interval, Slot::LastSync, Slot::LastReview].map(|slot| first.kept[slot as usize]);
@@ -286,7 +296,9 @@ impl ReplicaSync for Auto {
             }
             let mut local = std::mem::take(&mut self.local);
             let result = self.timed(group, |group| {
-                with_local_sgd_state(replicas, |local_replicas| local.parameters(group, 0, local_replicas))
+                with_local_sgd_state(replicas, |local_replicas| {
+                    local.average(group, (steps - last_sync) as u64, local_replicas, tensors)
+                })
             });
             self.local = local;
             result?;

@@ -10,9 +10,12 @@
 //! ```
 //! The defaults are μ = 0.9 and η = 0.7. Plain averaging is the case μ = 0, η = 1.
 //!
+//! Loading other weights is a displacement too, which momentum would repeat sevenfold. The round after a load
+//! therefore averages the affected tensors exactly, and resets their momentum.
+//!
 //! Invariants: all θ_i are bitwise identical after a round, and plain averaging preserves Σ θ_i.
 
-use super::{LaneGroup, Replica, ReplicaSync};
+use super::{LaneGroup, Replica, ReplicaSync, TensorInfo};
 use crate::Result;
 use crate::codec::quantization::Format;
 use std::ops::Range;
@@ -54,11 +57,44 @@ impl ReplicaSync for LocalSgd {
         group: &mut LaneGroup,
         step: u64,
         replicas: &mut [Replica],
-        sizes: &[usize],
+        tensors: &[TensorInfo],
     ) -> Result<()> {
-        if !(step + 1).is_multiple_of(self.every) {
-            return Ok(());
+        match (step + 1).is_multiple_of(self.every) {
+            true => self.average(group, self.every, replicas, tensors),
+            false => Ok(()),
         }
+    }
+
+    fn outer_momentum<'a>(&self, state: &'a mut [f32]) -> &'a mut [f32] {
+        let length = if self.momentum == 0.0 { 0 } else { state.len() / 3 };
+        &mut state[length..2 * length]
+    }
+}
+
+/// The ranges of the parameters to which the outer step does not apply.
+#[derive(Default)]
+struct Exemptions {
+    /// Tensors whose displacement is zero in all lanes, and that momentum would move.
+    unchanged: Vec<Range<usize>>,
+    /// Tensors that any lane has overwritten.
+    loaded: Vec<Range<usize>>,
+}
+
+/// Returns the sum over all lanes of the `values` of each local lane.
+fn sum_over_lanes(group: &mut LaneGroup, mut values: Vec<Vec<f32>>) -> Result<Vec<f32>> {
+    group.sum(&mut values.iter_mut().map(Vec::as_mut_slice).collect::<Vec<_>>())?;
+    Ok(values.pop().unwrap_or_default())
+}
+
+impl LocalSgd {
+    /// Runs the averaging round after this many local `steps`.
+    pub(super) fn average(
+        &mut self,
+        group: &mut LaneGroup,
+        steps: u64,
+        replicas: &mut [Replica],
+        tensors: &[TensorInfo],
+    ) -> Result<()> {
         let (lanes, needs_anchor) = (group.lanes() as f32, self.needs_anchor(group));
         // Leave the parameters unchanged until the reduction succeeds, because recovery may continue from
         // them.
@@ -72,7 +108,15 @@ impl ReplicaSync for LocalSgd {
                 false => delta.extend_from_slice(replica.parameters),
             }
         }
-        let unchanged = self.unchanged_tensors(group, sizes)?;
+        let Exemptions { unchanged, loaded } = self.find_exemptions(group, steps, tensors)?;
+        let mut loaded_means = Vec::new();
+        for range in &loaded {
+            let values = replicas.iter().map(|replica| replica.parameters[range.clone()].to_vec()).collect();
+            let mut mean = sum_over_lanes(group, values)?;
+            mean.iter_mut().for_each(|value| *value /= lanes);
+            loaded_means.push(mean);
+            self.ways.iter_mut().for_each(|delta| delta[range.clone()].fill(0.0));
+        }
         let mut deltas: Vec<&mut [f32]> = self.ways.iter_mut().map(|delta| &mut delta[..]).collect();
         if group.format == Format::F32 {
             group.sum(&mut deltas)?;
@@ -89,8 +133,13 @@ impl ReplicaSync for LocalSgd {
                 parameters.iter_mut().zip(deltas).for_each(|(parameter, sum)| *parameter = *sum / lanes);
                 continue;
             }
-            let (anchors, velocities) = replica.kept.split_at_mut(length);
-            for range in &unchanged {
+            let (anchors, rest) = replica.kept.split_at_mut(length);
+            let (velocities, residuals) = rest.split_at_mut(length);
+            for (range, mean) in loaded.iter().zip(&loaded_means) {
+                anchors[range.clone()].copy_from_slice(mean);
+                residuals[range.clone()].fill(0.0);
+            }
+            for range in unchanged.iter().chain(&loaded) {
                 velocities[range.clone()].fill(0.0);
                 deltas[range.clone()].fill(0.0); // Quantization has added residuals.
             }
@@ -105,22 +154,33 @@ impl ReplicaSync for LocalSgd {
         }
         Ok(())
     }
-}
 
-impl LocalSgd {
-    /// Returns the ranges of the tensors whose displacement is zero in all lanes, if momentum would move them.
-    fn unchanged_tensors(&self, group: &mut LaneGroup, sizes: &[usize]) -> Result<Vec<Range<usize>>> {
-        if sizes.is_empty() || self.momentum == 0.0 {
-            return Ok(Vec::new());
+    fn find_exemptions(
+        &self,
+        group: &mut LaneGroup,
+        steps: u64,
+        tensors: &[TensorInfo],
+    ) -> Result<Exemptions> {
+        let mut exemptions = Exemptions::default();
+        if tensors.is_empty() || !self.needs_anchor(group) {
+            return Ok(exemptions);
         }
-        let ranges = sizes.iter().scan(0, |end, size| Some(std::mem::replace(end, *end + size)..*end));
-        let changes_of = |delta: &Vec<f32>| {
-            ranges.clone().map(|range| f32::from(delta[range].iter().any(|value| *value != 0.0))).collect()
+        let ranges =
+            tensors.iter().scan(0, |end, tensor| Some(std::mem::replace(end, *end + tensor.size)..*end));
+        let flags_of = |delta: &Vec<f32>| {
+            let changes = ranges.clone().map(|range| delta[range].iter().any(|value| *value != 0.0));
+            let loads = tensors.iter().map(|tensor| tensor.steps_since_load.is_some_and(|age| age <= steps));
+            changes.chain(loads).map(f32::from).collect()
         };
-        let mut changes: Vec<Vec<f32>> = self.ways.iter().map(changes_of).collect();
-        group.sum(&mut changes.iter_mut().map(Vec::as_mut_slice).collect::<Vec<_>>())?;
-        let counts = changes.into_iter().next().unwrap_or_default();
-        Ok(ranges.zip(counts).filter(|(_, lanes)| *lanes == 0.0).map(|(range, _)| range).collect())
+        let counts = sum_over_lanes(group, self.ways.iter().map(flags_of).collect())?;
+        for ((range, changes), loads) in ranges.zip(&counts).zip(counts.iter().skip(tensors.len())) {
+            if *loads > 0.0 {
+                exemptions.loaded.push(range);
+            } else if *changes == 0.0 && self.momentum != 0.0 {
+                exemptions.unchanged.push(range);
+            }
+        }
+        Ok(exemptions)
     }
 
     /// Returns whether lanes need the parameters of the last averaging round.
