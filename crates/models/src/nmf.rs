@@ -89,6 +89,8 @@ const INFERENCE_SWEEPS: usize = 50;
 const MAX_EXPORTED_COMPONENTS: usize = 10_000;
 /// A row counts as fitted if its squared error is below this fraction of its squared norm.
 const FIT_TOLERANCE: f64 = 1e-6;
+/// The number of rows per block whose residuals may reseed a component.
+const MAX_RESIDUAL_ROWS: usize = 1024;
 /// The smallest initial weight, as a fraction of the largest in its row. Weights must start positive, because
 /// multiplicative updates cannot leave 0.
 const MIN_INITIAL_WEIGHT: f32 = 0.01;
@@ -236,6 +238,30 @@ impl Nmf {
             true => Ok(()),
             false => Err(Error::Diverged("nmf: the objective is not finite".into())),
         }
+    }
+
+    /// Stores the largest positive residual among the first rows for reseeding. With one large column, such as a year,
+    /// all rows are nearly parallel and count as fitted, although their other values are not.
+    fn store_residual(&self, rows: Rows, weights: &[f32], params: &mut Params) {
+        let (rank, components) = (self.config.components, params.table::<f32>(COMPONENTS));
+        let for_each_residual = |row: usize, visit: &mut dyn FnMut(usize, f64)| {
+            rows.for_each_entry(row, |feature, value| {
+                let terms = components.row(feature).iter().zip(&weights[row * rank..][..rank]);
+                let fit: f64 = terms.map(|(entry, weight)| f64::from(*entry) * f64::from(*weight)).sum();
+                if f64::from(value) - fit > FIT_TOLERANCE.sqrt() * f64::from(value) {
+                    visit(feature, f64::from(value) - fit);
+                }
+            });
+        };
+        let errors = (0..rows.count().min(MAX_RESIDUAL_ROWS)).map(|row| {
+            let mut error = 0.0;
+            for_each_residual(row, &mut |_, residual| error += residual * residual);
+            error
+        });
+        let Some((row, error)) = worst_row(errors, 0.0) else { return };
+        let mut values = vec![0.0; self.features];
+        for_each_residual(row, &mut |feature, residual| values[feature] = residual as f32);
+        RESEED.store(params, Rows::Dense { width: self.features, values: &values, count: 1 }, 0, error);
     }
 
     /// Replaces the first unused component with the row in [`RESEED_ROW`], if one is stored.
@@ -401,6 +427,8 @@ impl Algorithm for Nmf {
                 candidate.filter(|(row, error)| *error > FIT_TOLERANCE * rows.squared_norm(*row))
             {
                 RESEED.store(params, rows, row, error);
+            } else if min_error == 0.0 {
+                self.store_residual(rows, &local.0, params);
             }
         }
         add_products(rows, &local.0, &mut params.table_mut(WEIGHT_DATA_PRODUCTS));

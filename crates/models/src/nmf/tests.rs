@@ -237,6 +237,20 @@ fn unused_component_is_reseeded() {
 }
 
 #[test]
+fn a_large_column_does_not_leave_components_unused() {
+    let mut rng = stream(SEED, "test years", &[]);
+    let mut value = |column: usize| if column == 0 { 2015.0 + 10.0 * rng.unit() } else { rng.unit() } as f32;
+    let rows: Vec<Vec<f32>> = (0..500).map(|_| (0..5).map(&mut value).collect()).collect();
+    let [one, four] = [1, 4].map(|components| {
+        let mut run = new_run(&config(components), data(&rows, 2, true), 2);
+        train(&mut run, 50);
+        assert_eq!(run.params.table::<f64>(STATE).row(0)[UNUSED_COUNT], 0.0);
+        metric(&run, "train_objective")
+    });
+    assert!(four < 0.8 * one, "{four} against {one} with one component");
+}
+
+#[test]
 fn handles_degenerate_rows() {
     // Include a column of ones, a column of zeros and all-zero rows, and then an all-zero matrix.
     let mut rows = synthetic_rows(40, 6, 2, 0.0);
