@@ -47,8 +47,8 @@ pub(super) const ABOUT: ModelInfo = ModelInfo {
         setting(
             "max_spread",
             "at least 0",
-            "for solver=sgd and unit=0: ratings are scaled if √((max − mean) (mean − min)) exceeds this; \
-             it is at most 5 for ten stars",
+            "for unit=0: ratings are scaled if √((max − mean) (mean − min)) exceeds this; \
+             it is at most 2.5 for five stars",
         )
         .before("9"),
     ],

@@ -4,10 +4,9 @@ use super::damping::Damping;
 use dunlin::{Error, Result, Shape};
 use serde::{Deserialize, Serialize};
 
-/// The default `max_spread`. It includes ratings of up to ten stars, which train well with the same learning rates as
-/// five stars.
-const DEFAULT_MAX_SPREAD: f64 = 5.0;
-/// The `max_spread` of earlier releases. It remains that of ALS, which has no learning rate that could be too large.
+/// The default `max_spread`, which is that of zero to five stars. The default rate and penalty suit these.
+const DEFAULT_MAX_SPREAD: f64 = 2.5;
+/// The `max_spread` of earlier releases.
 const RELEASED_MAX_SPREAD: f64 = 9.0;
 /// The spread below which ratings are scaled up.
 const MIN_SPREAD: f64 = 0.5;
@@ -155,11 +154,7 @@ impl Options {
 
     /// Returns the scale by which ratings are divided in training.
     pub(crate) fn unit(&self, shape: &Shape) -> f64 {
-        match self.config.solver {
-            _ if self.config.unit > 0.0 => self.config.unit,
-            Solver::Sgd => rating_scale(shape, self.max_spread).into(),
-            Solver::Als => rating_scale(shape, RELEASED_MAX_SPREAD).into(),
-        }
+        if self.config.unit > 0.0 { self.config.unit } else { rating_scale(shape, self.max_spread).into() }
     }
 
     /// Returns the settings with which earlier releases trained `config`.
