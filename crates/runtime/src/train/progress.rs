@@ -140,8 +140,8 @@ pub(crate) struct ProgressPrinter {
     bar: Option<Bar>,
     /// Whether to log checkpoints, which is the case if the user requested them.
     logs_checkpoints: bool,
-    /// The test RMSE of the last evaluation, or infinity before the first.
-    test_rmse: f64,
+    /// The lowest test RMSE so far. Under ALS, the RMSE can fall in every other epoch while it rises overall.
+    min_test_rmse: f64,
     /// Whether the last evaluation improved the test RMSE by more than 0.02%.
     is_rmse_falling: bool,
 }
@@ -151,7 +151,7 @@ impl ProgressPrinter {
         ProgressPrinter {
             bar: None,
             logs_checkpoints: false,
-            test_rmse: f64::INFINITY,
+            min_test_rmse: f64::INFINITY,
             is_rmse_falling: false,
         }
     }
@@ -235,8 +235,8 @@ impl ProgressPrinter {
         report: &Report,
     ) {
         if let Some(rmse) = metrics.get("test_rmse") {
-            self.is_rmse_falling = *rmse < 0.9998 * self.test_rmse;
-            self.test_rmse = *rmse;
+            self.is_rmse_falling = *rmse < 0.9998 * self.min_test_rmse;
+            self.min_test_rmse = rmse.min(self.min_test_rmse);
         }
         if let Some(bar) = &mut self.bar {
             return bar.update(seconds, epochs as f64, Some(metrics));
