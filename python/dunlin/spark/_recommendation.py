@@ -83,33 +83,48 @@ class ALSModel(Model, _ALSParams):
 
     def recommendForAllUsers(self, numItems: int) -> DataFrame:
         """Returns the `numItems` best items for each user. As in MLlib, they may include items that the user rated."""
-        users = SparkSession.active().createDataFrame(pa.table({self._get("userCol"): self._arrays["user_ids"]}))
-        return self.recommendForUserSubset(users, numItems)
+        return self._recommend("user", "item", None, numItems)
 
     def recommendForUserSubset(self, dataset: DataFrame, numItems: int) -> DataFrame:
         """Returns the `numItems` best items for each distinct user in `dataset` that the model knows."""
-        if numItems < 1:
-            raise ValueError(f"numItems={numItems}: expected at least 1")
-        user, item, context = self._get("userCol"), self._get("itemCol"), dataset.sparkSession.sparkContext
-        shared, count = context.broadcast(self._arrays), min(numItems, len(self._arrays["item_ids"]))
+        return self._recommend("user", "item", dataset, numItems)
+
+    def recommendForAllItems(self, numUsers: int) -> DataFrame:
+        """Returns the `numUsers` best users for each item."""
+        return self._recommend("item", "user", None, numUsers)
+
+    def recommendForItemSubset(self, dataset: DataFrame, numUsers: int) -> DataFrame:
+        """Returns the `numUsers` best users for each distinct item in `dataset` that the model knows."""
+        return self._recommend("item", "user", dataset, numUsers)
+
+    def _recommend(self, side: str, other_side: str, dataset: DataFrame | None, count: int) -> DataFrame:
+        """Ranks the `other_side` for the IDs of `side` in `dataset`, or for all of them."""
+        if count < 1:
+            raise ValueError(f"num{other_side.title()}s={count}: expected at least 1")
+        column, other_column = self._get(f"{side}Col"), self._get(f"{other_side}Col")
+        if dataset is None:
+            dataset = SparkSession.active().createDataFrame(pa.table({column: self._arrays[f"{side}_ids"]}))
+        context = dataset.sparkSession.sparkContext
+        shared, count = context.broadcast(self._arrays), min(count, len(self._arrays[f"{other_side}_ids"]))
 
         def recommend(batches: Iterator[Any]) -> Iterator[Any]:
             arrays = shared.value
-            step = max(1, _MAX_SCORES // len(arrays["item_ids"]))
+            candidates = arrays[f"{other_side}_ids"]
+            step = max(1, _MAX_SCORES // len(candidates))
             for ids in (batch[0].slice(start, step) for batch in batches for start in range(0, len(batch), step)):
-                factors, is_known = _find(arrays, "user", ids)
-                scores = factors[is_known] @ arrays["item_factors"].T + np.float32(arrays["mean"])
+                factors, is_known = _find(arrays, side, ids)
+                scores = factors[is_known] @ arrays[f"{other_side}_factors"].T + np.float32(arrays["mean"])
                 best = np.argpartition(-scores, count - 1, axis=1)[:, :count]
                 best = np.take_along_axis(best, np.argsort(-np.take_along_axis(scores, best, 1), axis=1), 1)
-                fields = [arrays["item_ids"][best].ravel(), np.take_along_axis(scores, best, 1).ravel()]
-                pairs = pa.StructArray.from_arrays(fields, [item, "rating"])
+                fields = [candidates[best].ravel(), np.take_along_axis(scores, best, 1).ravel()]
+                pairs = pa.StructArray.from_arrays(fields, [other_column, "rating"])
                 lists = pa.ListArray.from_arrays(pa.array(np.arange(len(best) + 1) * count, pa.int32()), pairs)
-                yield pa.record_batch({user: ids.filter(is_known), "recommendations": lists})
+                yield pa.record_batch({column: ids.filter(is_known), "recommendations": lists})
 
-        pair = types.StructType().add(item, "long").add("rating", "float")
-        schema = types.StructType().add(user, "long").add("recommendations", types.ArrayType(pair))
-        users = dataset.select(self._ids(dataset, "user").alias("user")).repartition(context.defaultParallelism, "user")
-        return users.distinct().mapInArrow(recommend, schema)
+        pair = types.StructType().add(other_column, "long").add("rating", "float")
+        schema = types.StructType().add(column, "long").add("recommendations", types.ArrayType(pair))
+        ids = dataset.where(_columns.column(column).isNotNull()).select(self._ids(dataset, side).alias("id"))
+        return ids.repartition(context.defaultParallelism, "id").distinct().mapInArrow(recommend, schema)
 
 
 class ALS(Estimator, _ALSParams):
@@ -120,8 +135,8 @@ class ALS(Estimator, _ALSParams):
     _model_class = ALSModel
 
     def _select(self, dataset: DataFrame) -> dict[str, Column]:
-        if self._get("implicitPrefs") and not self._get("regParam"):
-            raise ValueError("implicitPrefs=True needs a regParam above 0")
+        if self._get("implicitPrefs") and not (self._get("regParam") and self._get("alpha")):
+            raise ValueError("implicitPrefs=True needs an alpha and a regParam above 0")
         columns = {side: _columns.ids(dataset, self._get(f"{side}Col")) for side in ("user", "item")}
         rating = self._get("ratingCol")
         return {**columns, "label": _columns.numbers(dataset, rating) if rating else functions.lit(1.0)}

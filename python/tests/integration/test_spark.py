@@ -169,6 +169,10 @@ def test_als_learns_two_groups_of_users(spark, is_implicit, tmp_path):
         expected = np.sort(predictions[:800][columns["user"] == user])[::-1][:3]
         np.testing.assert_allclose([pair.rating for pair in best], expected, atol=1e-5)
         assert {pair.item % 2 for pair in best} == {(user + 5000) // 1000 % 2}
+    item = int(columns["item"][0])
+    (best,) = model.recommendForItemSubset(spark.createDataFrame([(item,), (None,)], "item long"), 1).collect()
+    highest = predictions[:800][columns["item"] == item].max()
+    assert best.recommendations[0].rating == pytest.approx(highest, abs=1e-5)
 
 
 def test_als_has_the_objective_of_mllib(spark):
