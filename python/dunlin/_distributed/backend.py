@@ -64,7 +64,7 @@ class Backend:
             _call_before(DistributedDataParallel, "_post_forward", self._after_forward)
             _call_before(nn.Module, "train", self._before_mode_change)
             _call_before(Optimizer, "__init__", lambda optimizer, /, *_, **__: self._optimizers.add(optimizer))
-            _wrap([Optimizer], "state_dict", self._save_optimizer)
+            _wrap([Optimizer], "state_dict", self._outer_momentum.save)
             _call_before(Optimizer, "load_state_dict", self._outer_momentum.load)
         StepHooks(self._before_step, self._after_step)
         Session.conflict = "--strategy and --compression are for scripts without dunlin.join; pass them to join()"
@@ -112,6 +112,8 @@ class Backend:
         return ElasticProcessGroup(self.job, self.finish if is_default_group else lambda: None)
 
     def _init_ddp(self, original: Callable[..., None], ddp: Any, *args: Any, **kwargs: Any) -> None:
+        if self._local_sgd is not None:  # DDP overwrites any layers of earlier models with those of rank 0.
+            self._local_sgd.synchronize()
         original(ddp, *args, **kwargs)
         job, model = self.job, ddp.module
         for name, parameter in model.named_parameters():
@@ -121,14 +123,8 @@ class Backend:
         if interval := self._settings.interval:
             sync_option = "forward_sync_buffers" if hasattr(ddp, "forward_sync_buffers") else "broadcast_buffers"
             if self._local_sgd is None:
-                self._local_sgd = LocalSgd(
-                    job, model, interval, self._outer_momentum, shares_buffers=getattr(ddp, sync_option)
-                )
-            elif self._local_sgd.model is not model:
-                raise NotImplementedError(
-                    f"dunlin: --strategy {self._settings.strategy} supports one DistributedDataParallel model, and "
-                    f"this {type(model).__name__} is a second one; use --strategy allreduce"
-                )
+                self._local_sgd = LocalSgd(job, interval, self._outer_momentum)
+            self._local_sgd.add_model(model, shares_buffers=getattr(ddp, sync_option))
             # Broadcasting the buffers would make the ranks wait for each other in every step.
             setattr(ddp, sync_option, False)
             ddp.register_comm_hook(self._local_sgd.reduce_bucket, _run_hook)
@@ -162,15 +158,8 @@ class Backend:
     def _before_mode_change(self, module: nn.Module, mode: bool = True) -> None:
         # Scripts also put single layers in evaluation mode while they train, to freeze their statistics.
         local_sgd = self._local_sgd
-        if not mode and local_sgd is not None and module is local_sgd.model:
+        if not mode and local_sgd is not None and local_sgd.has_model(module) and not local_sgd.awaits_backward:
             local_sgd.request_average(module)
-
-    def _save_optimizer(self, original: Callable[..., dict[str, Any]], optimizer: Optimizer) -> dict[str, Any]:
-        state_dict = original(optimizer)
-        # A distributed checkpoint loads only into a state dict with the same entries.
-        if not sys._getframe(2).f_globals.get("__name__", "").startswith("torch.distributed.checkpoint"):
-            self._outer_momentum.save(optimizer, state_dict)
-        return state_dict
 
     def _before_step(self, optimizer: Optimizer, closure: Closure | None) -> Closure | None:
         job = self.job

@@ -22,7 +22,7 @@ from torch.utils._pytree import tree_leaves
 from .._parallel import averaging
 from .._parallel.group import Header
 from .._parallel.hooks import Closure
-from .._parallel.replica import Replica, checksum
+from .._parallel.replica import Replica, checksum, digest, optimized_parameters
 from .._parallel.sampler import Sampler
 from .job import AVERAGE_REQUEST, Job
 from .outer_momentum import OuterMomentum
@@ -30,22 +30,16 @@ from .swaps import TrainedWeights
 
 
 class LocalSgd:
-    """Averages the replicas of one model."""
+    """Averages the replicas of the models that the script is training."""
 
-    def __init__(
-        self, job: Job, model: nn.Module, interval: int, momentum: OuterMomentum, *, shares_buffers: bool
-    ) -> None:
-        try:
-            averaging.check_supported(model, job.settings.strategy)
-        except ValueError as error:
-            raise NotImplementedError(f"dunlin: {str(error).removeprefix('join: ')}") from None
-        self.model, self._job, self._interval, self._momentum = model, job, interval, momentum
+    def __init__(self, job: Job, interval: int, momentum: OuterMomentum) -> None:
+        self._job, self._interval, self._momentum = job, interval, momentum
         self._replica = Replica(includes_extras=False)  # As with DDP, other parameters belong to each rank alone.
-        self._replica.add(model, None)
         sampler = Sampler(job.group.rank, job.group.members)
         self._strategy = averaging.Averaging(job.group, self._replica, sampler, job.settings.options)
-        self._strategy.models_changed()  # A GAN has frozen some of these parameters by its first step.
-        self._weights = TrainedWeights(self._replica, self._strategy, shares_buffers)
+        self._weights = TrainedWeights(self._replica, self._strategy)
+        #: The optimizer steps after which the script last wrapped a new model.
+        self._added_at = 0
         #: The optimizer steps after which the replicas were last identical, and before which a request is pointless.
         self._identical_at, self._next_request = 0, 1
         #: The process and thread that train. Others, such as a background checkpoint writer, must not communicate.
@@ -65,14 +59,50 @@ class LocalSgd:
         return is_trainer and not (self._job.is_stepping or self._job.failure)
 
     @property
-    def _awaits_backward(self) -> bool:
-        return self._job.training.is_mid_step and bool(self._pending_graphs)
+    def awaits_backward(self) -> bool:
+        """Whether the graph of a forward pass exists, whose backward pass has not started."""
+        return bool(self._pending_graphs)
+
+    def has_model(self, module: nn.Module) -> bool:
+        """Return whether `module` is one of the models that are being averaged."""
+        return any(module is model for model in self._replica.models.values())
+
+    def synchronize(self) -> None:
+        """Make the replicas identical before all ranks wrap a model."""
+        with self._job.communicating():
+            self._job.barrier(f"DistributedDataParallel() after {self._steps} optimizer steps")
+            self._make_identical()
+
+    def add_model(self, model: nn.Module, *, shares_buffers: bool) -> None:
+        """Start averaging `model`, while the replicas are identical.
+
+        Models from earlier steps are set aside until they train again, so that the folds of a
+        cross-validation do not accumulate.
+        """
+        try:
+            averaging.check_supported(model, self._job.settings.strategy)
+        except ValueError as error:
+            raise NotImplementedError(f"dunlin: {str(error).removeprefix('join: ')}") from None
+        if shares_buffers:
+            self._weights.broadcasting_models.add(model)
+        if self.has_model(model):
+            return
+        if self._added_at != self._steps:
+            self._added_at = self._steps
+            for model_id in list(self._replica.models):
+                self._replica.remove(model_id)
+        self._replica.add(model, None)
+        self._strategy.restart()  # A GAN has frozen some of these parameters by its first step.
 
     def await_backward(self, output: Any) -> None:
         """Track the graph of a forward pass until a backward pass starts, or the script discards it."""
+        steps, identical_at = self._steps, self._identical_at
 
         def on_backward(_: Any) -> None:
             self._pending_graphs.clear()
+            # The gradient needs the weights of the forward pass. `before_step` writes the average again.
+            if steps == self._steps and identical_at != self._identical_at:
+                self._weights.undo_average()
 
         self._pending_graphs.add(on_backward)
         for tensor in tree_leaves(output):
@@ -99,12 +129,15 @@ class LocalSgd:
 
     def before_step(self, optimizer: Optimizer, closure: Closure | None) -> Closure | None:
         """Prepare an optimizer step, and return the closure that it must use."""
+        self._weights.write_average()
+        for model in self._job.training.models:
+            if not self.has_model(model) and self._resumes(optimizer, model):
+                self._replica.add(model, None)
         self._replica.track(optimizer)
-        if self._trainer is None:
-            self._strategy.models_changed()
+        if self._trainer is None or not self._strategy.covers(optimizer):
+            self._strategy.restart()
         self._trainer = (os.getpid(), threading.get_ident())
         self._pending_graphs.clear()
-        self._weights.write_average()
         if self._steps == 1 or self._steps % self._interval == 0:  # This reads all parameters.
             self._weights.find_constraints()
         return self._strategy.before_step(optimizer, closure)
@@ -117,18 +150,19 @@ class LocalSgd:
                 self._begin_round()
             self._strategy.after_step(optimizer)
             self._weights.record_step()
+            self._momentum.discard(self._strategy.just_loaded())
             if is_due:
                 self._momentum.record(self._strategy.outer_momentum())
                 self._job.training.count_contributions(self._job.group.members)
 
     def request_average(self, module: nn.Module) -> None:
-        """Make the replicas identical if `module` is part of the model and all ranks are at the same step."""
+        """Make the replicas identical if `module` is part of a model and all ranks are at the same step."""
         job = self._job
         if (
             self._steps >= self._next_request
             and self._is_between_steps
-            and not (job.has_left or self._awaits_backward)
-            and any(module is part for part in self.model.modules())
+            and not job.has_left
+            and any(module is part for part in self._replica.modules().values())
         ):
             job.barrier(AVERAGE_REQUEST)
         self.write_average(module)
@@ -146,17 +180,29 @@ class LocalSgd:
                 "optimizer step; train the model's own parameters, not master weights, with a subclass of "
                 "torch.optim.Optimizer, or use --strategy allreduce"
             )
+        self._make_identical()
+        self._warn_about_differences()
+
+    def _make_identical(self) -> None:
         if self._identical_at != self._steps:
             self._average()
         self._weights.write_average()
-        self._warn_about_differences()
+
+    def _resumes(self, optimizer: Optimizer, model: nn.Module) -> bool:
+        """Return whether `optimizer` has a parameter of `model` that no current model shares."""
+        tracked = {slot.parameter for slot in self._replica.slots}
+        return not (set(optimized_parameters(optimizer)) - tracked).isdisjoint(model.parameters())
 
     def _begin_round(self) -> None:
         """Wait for the other ranks. In the first round, all adopt the outer momentum that rank 0 has loaded."""
-        group = self._job.group
+        group, parameters = self._job.group, self._strategy.parameters()
         sends = self._steps == self._interval and group.rank == 0
-        payload = self._momentum.serialize(self._strategy.parameters()) if sends else b""
-        headers = self._job.run(f"the average after {self._steps} optimizer steps", list, lambda: payload)
+        payload = self._momentum.serialize(parameters.values()) if sends else b""
+        headers = self._job.run(
+            f"the average after {self._steps} optimizer steps", list, lambda: payload, layout=digest(list(parameters))
+        )
+        if len({header["layout"] for header in headers}) > 1:
+            self._job.fail("the ranks train different parameters; unfreeze the same layers in all of them")
         if momentum := headers[0]["payload"]:
             group.member.set_outer_momentum(np.frombuffer(momentum, np.float32))
 

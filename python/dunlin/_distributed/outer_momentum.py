@@ -1,8 +1,9 @@
-"""Stores the outer momentum of DiLoCo in the script's checkpoints, as an entry of each optimizer's state dict."""
+"""Stores the outer momentum of DiLoCo in the script's checkpoints, as an attribute of each optimizer's state dict."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections import OrderedDict
+from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
 import torch
@@ -12,8 +13,9 @@ from torch.utils.weak import WeakIdKeyDictionary
 
 from .._parallel.replica import optimized_parameters
 
-#: The entry, which maps the indices of parameters to tensors. PyTorch ignores it when it loads a state dict.
-_KEY = "dunlin_outer_momentum"
+#: The attribute, which maps the indices of parameters to tensors. `torch.save` keeps it, like the ``_metadata`` of a
+#: module's state dict. An entry would break code that expects certain keys, such as ``torch.distributed.checkpoint``.
+_ATTRIBUTE = "dunlin_outer_momentum"
 
 
 class OuterMomentum:
@@ -26,18 +28,25 @@ class OuterMomentum:
         """Record the momentum of some parameters."""
         self._values.update(values)
 
-    def save(self, optimizer: Optimizer, state_dict: dict[str, Any]) -> None:
-        """Add the momentum of the parameters of `optimizer` to its `state_dict`."""
-        parameters = enumerate(optimized_parameters(optimizer))
-        if entry := {index: self._values[parameter] for index, parameter in parameters if parameter in self._values}:
-            state_dict[_KEY] = entry
+    def discard(self, parameters: Iterable[Tensor]) -> None:
+        """Forget the momentum of `parameters`."""
+        for parameter in parameters:
+            self._values.pop(parameter, None)
+
+    def save(self, original: Callable[[Optimizer], dict[str, Any]], optimizer: Optimizer) -> dict[str, Any]:
+        """Return the `original` state dict of `optimizer`, with the momentum of its parameters."""
+        state_dict, parameters = original(optimizer), enumerate(optimized_parameters(optimizer))
+        if saved := {index: self._values[parameter] for index, parameter in parameters if parameter in self._values}:
+            state_dict = OrderedDict(state_dict)
+            setattr(state_dict, _ATTRIBUTE, saved)
+        return state_dict
 
     def load(self, optimizer: Optimizer, state_dict: dict[str, Any]) -> None:
         """Record the momentum in a `state_dict` of `optimizer`."""
-        entry = state_dict.get(_KEY, {})
+        saved = getattr(state_dict, _ATTRIBUTE, {})
         for index, parameter in enumerate(optimized_parameters(optimizer)):
-            if index in entry and entry[index].shape == parameter.shape:
-                self._values[parameter] = entry[index].to("cpu", torch.float32)
+            if index in saved and saved[index].shape == parameter.shape and saved[index].isfinite().all():
+                self._values[parameter] = saved[index].to("cpu", torch.float32)
 
     def serialize(self, parameters: Iterable[Tensor]) -> bytes:
         """Return the concatenated momentum of `parameters`, or no bytes if none is known."""

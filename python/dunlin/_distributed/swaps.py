@@ -8,6 +8,7 @@ the script has swapped in other weights, or restores a copy from before the aver
 from __future__ import annotations
 
 from itertools import chain
+from weakref import WeakSet
 
 from torch import Tensor, nn
 
@@ -19,9 +20,9 @@ from .._parallel.state import load_tensor
 class TrainedWeights:
     """The trained weights of a replica, and their average over the ranks."""
 
-    def __init__(self, replica: Replica, strategy: Averaging, shares_buffers: bool) -> None:
-        #: Whether buffers other than running statistics get the values of rank 0, as with DDP, or stay in each rank.
-        self._shares_buffers = shares_buffers
+    def __init__(self, replica: Replica, strategy: Averaging) -> None:
+        #: The models whose buffers get the values of rank 0, as with DDP. Running statistics are always averaged.
+        self.broadcasting_models = WeakSet[nn.Module]()
         self._replica, self._strategy = replica, strategy
         #: The buffers after the latest step. The strategy has the parameters.
         self._buffers: dict[str, Tensor] = {}
@@ -54,9 +55,10 @@ class TrainedWeights:
                 if name in buffers and buffers[name].shape == trained.shape:
                     buffers[name] = trained
         means = [(slot.parameter, value.clone(), value) for slot, value in values.items()]
-        statistics = self._replica.running_statistics()
-        buffers = {name: buffer for name, buffer in buffers.items() if self._shares_buffers or name in statistics}
-        buffer_means, targets = self._strategy.average(buffers), self._replica.buffers()
+        statistics, targets = self._replica.running_statistics(), self._replica.buffers()
+        shared = {buffer for model in self.broadcasting_models for buffer in model.buffers()}
+        buffers = {name: buffer for name, buffer in buffers.items() if name in statistics or targets[name] in shared}
+        buffer_means = self._strategy.average(buffers)
         means += [(targets[name], buffers[name], mean) for name, mean in buffer_means.items() if name in targets]
         self._means = {id(entry[0]): entry for entry in means}
 
@@ -72,6 +74,12 @@ class TrainedWeights:
                 load_tensor(tensor, mean)
                 written.add(key)
         self._swapped = [slot for slot in self._swapped if id(slot.parameter) not in written]
+
+    def undo_average(self) -> None:
+        """Restore the trained values that `write_average` has replaced."""
+        for tensor, trained, mean in self._means.values():
+            if has_values(tensor, mean):
+                load_tensor(tensor, trained)
 
     def unaveraged(self) -> list[str]:
         """Return the names of the parameters that the script has changed and that the average has not replaced."""

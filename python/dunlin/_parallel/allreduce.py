@@ -69,8 +69,8 @@ class AllReduce(Strategy):
     def size(self) -> int:
         return len(self.group.participants)
 
-    def catch_up(self, steps: int) -> None:
-        super().catch_up(steps)
+    def catch_up(self, snapshot: state.State) -> None:
+        super().catch_up(snapshot)
         self._checksums, self._is_between_steps, self._is_admission_due = {}, False, False
         for slot in self.replica.slots:
             slot.local_version, slot.is_averaged, slot.uneven_parts, slot.residual = None, False, [], None

@@ -44,14 +44,20 @@ class Averaging(Strategy):
         self._flat = np.empty(0, np.float32)
         #: Parameters that have required a gradient at some point. Averaging the others would only add rounding errors.
         self._trained_slots: set[Slot] = set()
+        #: On a late joiner: the names of those parameters in the other workers.
+        self._trained_elsewhere: set[str] = set()
         self._loads = LoadDetector()
         self._has_stepped = False
         self._is_between_steps = False
         #: On a late joiner: the epochs and learning rates of each optimizer's latest step.
         self._learning_rates: dict[str, tuple[list[Epoch], list[float | None]]] = {}
 
-    def catch_up(self, steps: int) -> None:
-        super().catch_up(steps)
+    def snapshot(self) -> state.State:
+        return super().snapshot() | {"trained": [slot.name for slot in self._trained_slots]}
+
+    def catch_up(self, snapshot: state.State) -> None:
+        super().catch_up(snapshot)
+        self._trained_elsewhere = set(snapshot["trained"])
         self._loads = LoadDetector()
         self._has_stepped = self._is_between_steps = False
 
@@ -66,6 +72,19 @@ class Averaging(Strategy):
         ]
         self._flat = np.zeros(sum(slot.parameter.numel() for slot in slots), np.float32)
         self._views = _split(torch.from_numpy(self._flat), slots)
+
+    def restart(self) -> None:
+        """Continue local SGD with the current models. All workers must call this between the same two averages."""
+        self.models_changed()
+        self._trained_slots &= self._views.keys()
+        self._loads = LoadDetector()
+        if self.steps:
+            self._read_parameters()
+            self._loads.record(self._views, self.steps)
+
+    def covers(self, optimizer: Optimizer) -> bool:
+        """Return whether all parameters that `optimizer` trains in the replica are being averaged."""
+        return all(slot in self._views for slot in self.replica.slots_of(optimizer) if slot.parameter.requires_grad)
 
     def describe_setup(self) -> list[str]:
         return [*super().describe_setup(), f"{self._flat.size} trainable values"]
@@ -105,6 +124,7 @@ class Averaging(Strategy):
         return eager(prepared_closure)
 
     def after_step(self, optimizer: Optimizer) -> None:
+        self._loads.after_step(self._views, self.steps)
         self._read_parameters()
         tensors = [(slot.parameter.numel(), self._loads.steps_since_load(slot, self.steps + 1)) for slot in self._views]
         with self._communicating():
@@ -132,14 +152,18 @@ class Averaging(Strategy):
         """Return the host copies of the trained parameters, as of the latest step or average."""
         return {slot: view for slot, view in self._views.items() if slot in self._trained_slots}
 
-    def parameters(self) -> list[Tensor]:
-        """Return the parameters in the engine's order."""
-        return [slot.parameter for slot in self._views]
+    def parameters(self) -> dict[str, Tensor]:
+        """Return the parameters by name, in the engine's order."""
+        return {slot.name: slot.parameter for slot in self._views}
 
     def outer_momentum(self) -> dict[Tensor, Tensor]:
         """Return a copy of the outer momentum of each parameter, if the strategy has one."""
         flat = torch.from_numpy(self.group.member.outer_momentum())
         return {slot.parameter: part for slot, part in _split(flat, list(self._views) if len(flat) else []).items()}
+
+    def just_loaded(self) -> list[Tensor]:
+        """Return the parameters that the script loaded just before the latest step."""
+        return [slot.parameter for slot in self._views if self._loads.steps_since_load(slot, self.steps) == 1]
 
     def changed_slots(self) -> list[Slot]:
         """Return the parameters that differ from `trained_values`."""
@@ -245,13 +269,13 @@ class Averaging(Strategy):
             self._learning_rates[key] = (self.sampler.current, rates)
 
     def _detect_loads(self) -> None:
-        if self._has_stepped:
-            self._loads.check(self.trained_values(), self.steps)
+        if self._has_stepped and self.options.splits_batches:  # Only such strategies have an outer optimizer.
+            self._loads.before_step(self.trained_values())
 
     def _read_parameters(self) -> None:
         for slot, view in self._views.items():
             view.copy_(slot.parameter.detach())
-            if slot.parameter.requires_grad:
+            if slot.parameter.requires_grad or slot.name in self._trained_elsewhere:
                 self._trained_slots.add(slot)
 
     def _write_parameters(self) -> None:

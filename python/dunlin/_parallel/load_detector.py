@@ -1,46 +1,60 @@
 """Detects that the script has overwritten parameters between two optimizer steps, as by loading a checkpoint.
 
-An outer optimizer must not mistake that jump for progress. A change that recurs every few steps, such as a weight
-constraint or Lookahead, is part of the training.
+An outer optimizer must not mistake that jump for progress. A mask or a constraint moves a parameter no further than a
+step does, and Lookahead no further than a few steps, so such changes count as training.
 """
 
 from __future__ import annotations
+
+from collections.abc import Iterable
 
 import torch
 from torch import Tensor
 
 from .replica import Slot, has_values
 
-#: A change recurs if the previous one was at most this many optimizer steps earlier.
-_MAX_RECURRENCE = 10
-#: A load changes nearly all values of a tensor, so about this many are compared.
-_SAMPLE_SIZE = 64
+#: A change is a load if its norm exceeds that of the following optimizer step by this factor.
+_MAX_STEPS = 4
+#: The fraction of a parameter's norm up to which a change is due to rounding.
+_ROUNDING_ERROR = 1e-6
 
 
 class LoadDetector:
-    """The steps at which the script has changed each parameter."""
+    """The step at which each parameter was last loaded."""
 
     def __init__(self) -> None:
-        self._changed_at: dict[Slot, int] = {}
         self._loaded_at: dict[Slot, int] = {}
+        #: The norms of the script's changes since the latest step.
+        self._changes: dict[Slot, float] = {}
+        #: For each parameter that the script has ever changed, the norm of its latest update.
+        self._updates: dict[Slot, float] = {}
 
-    def check(self, trained: dict[Slot, Tensor], steps: int) -> None:
-        """Compare the parameters with their `trained` values after this many `steps`."""
-        loaded = []
-        for slot, values in trained.items():
-            if has_values(_sample(slot.parameter.detach()), _sample(values)):
-                continue
-            previous, self._changed_at[slot] = self._changed_at.get(slot), steps
-            if previous is None or not 0 < steps - previous <= _MAX_RECURRENCE:
-                loaded.append(slot)
-        # The load of a whole model includes its constrained parameters.
-        self._loaded_at |= dict.fromkeys(trained if 2 * len(loaded) > len(trained) else loaded, steps)
+    def before_step(self, copies: dict[Slot, Tensor]) -> None:
+        """Measure how the parameters differ from their `copies`, and update those."""
+        for slot, copy in copies.items():
+            if not has_values(slot.parameter, copy):
+                self._changes[slot] = self._changes.get(slot, 0.0) + _distance(slot, copy)
+                self._updates.setdefault(slot, 0.0)
+                copy.copy_(slot.parameter.detach())
+
+    def after_step(self, copies: dict[Slot, Tensor], earlier_steps: int) -> None:
+        """Compare those changes with the optimizer's update, which `copies` still lack."""
+        for slot, previous in self._updates.items():
+            if slot in copies:
+                self._updates[slot] = _distance(slot, copies[slot]) or previous
+                limit = _MAX_STEPS * self._updates[slot] + _ROUNDING_ERROR * float(copies[slot].norm())
+                if slot in self._changes and not self._changes[slot] <= limit:  # The script may have replaced NaN.
+                    self._loaded_at[slot] = earlier_steps
+        self._changes.clear()
+
+    def record(self, slots: Iterable[Slot], steps: int) -> None:
+        """Record that `slots` were loaded after this many `steps`."""
+        self._loaded_at |= dict.fromkeys(slots, steps)
 
     def steps_since_load(self, slot: Slot, steps: int) -> int | None:
         """Return how many of the first `steps` followed the latest load of `slot`, or ``None`` without a load."""
         return steps - self._loaded_at[slot] if slot in self._loaded_at else None
 
 
-def _sample(tensor: Tensor) -> Tensor:
-    # An odd stride reaches all columns of a matrix whose width is a power of two.
-    return torch.flatten(tensor)[:: tensor.numel() // _SAMPLE_SIZE | 1]
+def _distance(slot: Slot, copy: Tensor) -> float:
+    return float(torch.dist(slot.parameter.detach().to(copy), copy))

@@ -210,7 +210,7 @@ class Session:
         if self._snapshot["ordinal"] != strategy.group.ordinal:
             strategy.group.fail("joining late is unsupported once the other processes have left and joined again")
         self._skipped_epochs, self._cursors = set(self._snapshot["skip"]), self._snapshot["cursors"]
-        strategy.catch_up(self._snapshot["steps"])
+        strategy.catch_up(self._snapshot)
 
     def _rejoin(self, strategy: Strategy) -> None:
         strategy.group.rejoin()
@@ -302,7 +302,7 @@ class Session:
 
     def _take_snapshot(self) -> bytes:
         assert self._strategy is not None
-        counters = {"steps": self._strategy.steps, "ordinal": self._strategy.group.ordinal, "setup": self._setup}
+        counters = self._strategy.snapshot() | {"ordinal": self._strategy.group.ordinal, "setup": self._setup}
         progress = self.sampler.progress()
         # If this process joined late too, it has not trained on the earlier epochs itself.
         progress["skip"] += sorted(self._skipped_epochs | (self._cursors.keys() - progress["cursors"].keys()))

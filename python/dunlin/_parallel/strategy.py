@@ -14,6 +14,7 @@ from .group import Group, Options
 from .hooks import Closure
 from .replica import Replica
 from .sampler import Epoch, Sampler
+from .state import State
 
 
 class Strategy(ABC):
@@ -34,9 +35,13 @@ class Strategy(ABC):
         """The number of workers, as reported to the script."""
         return len(self.group.members)
 
-    def catch_up(self, steps: int) -> None:
-        """Start as a late joiner that was admitted after `steps` optimizer steps."""
-        self.steps, self.is_catching_up, self.is_evicted = steps, True, False
+    def snapshot(self) -> State:
+        """Return what a late joiner needs to know about this strategy."""
+        return {"steps": self.steps}
+
+    def catch_up(self, snapshot: State) -> None:
+        """Start as a late joiner, from another worker's `snapshot`."""
+        self.steps, self.is_catching_up, self.is_evicted = snapshot["steps"], True, False
 
     @contextmanager
     def surviving_eviction(self) -> Iterator[None]:

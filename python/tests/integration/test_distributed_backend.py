@@ -565,9 +565,7 @@ def test_diloco_resumes_with_its_outer_momentum():
 
     checkpoint = checkpoint_after([], range(8))
     assert_identical([checkpoint_after(checkpoint, range(8, 16))[0], checkpoint_after([], range(16))[0]])
-    plain = sgd(mlp())
-    plain.load_state_dict(checkpoint[1])
-    assert set(plain.state_dict()) == {"state", "param_groups"}
+    assert set(checkpoint[1]) == {"state", "param_groups"}
 
 
 def test_the_outer_optimizer_restarts_after_a_load():
@@ -577,6 +575,66 @@ def test_the_outer_optimizer_restarts_after_a_load():
     assert_identical([expected, launch(in_group, Settings("diloco:4"), train_from, other, range(8), 8)[0][0]])
     assert_identical([expected, launch(train_from, other, range(8), 8, True)[0][0]])
     assert_identical([averaged, launch(in_group, Settings("local:4", "top"), train_from, other, range(4), 8)[0][0]])
+
+
+def roll_back(has_nan):
+    """Return the weights four steps after a rollback, in a script that also decays them after each step."""
+    model = DistributedDataParallel(mlp())
+    optimizer, initial = torch.optim.SGD(model.parameters(), lr=0.01), parameters(model)
+    for step in range(12):
+        if step == 8:
+            load(model, [-tensor for tensor in initial])
+        train(model, optimizer, [batch(step)])
+        load(model, [tensor * (torch.nan if has_nan and step == 2 else 0.9999) for tensor in parameters(model)])
+    return parameters(model)
+
+
+def test_a_load_is_detected_among_other_changes():
+    scripts = partial(roll_back, False), partial(roll_back, True)
+    expected = launch(in_group, Settings("local:4"), scripts[0])[0]
+    assert_identical([expected, *launch(in_successive_groups, Settings("diloco:4"), *scripts)[0]])
+
+
+def save_before_backward():
+    model = DistributedDataParallel(mlp())
+    train(model, sgd(model), [batch(0)])
+    load(local := mlp(), parameters(model))
+    model.zero_grad()
+    loss = model(batch(1)[0]).sum() + local(batch(1)[0]).sum()
+    saved = copy.deepcopy(model.state_dict())
+    loss.backward()
+    assert_identical([model.module[0].weight.grad, local[0].weight.grad])
+    return saved
+
+
+def test_saving_before_a_backward_pass_averages_and_keeps_the_gradient():
+    assert_identical(launch(in_group, Settings("local:4"), save_before_backward))
+
+
+def train_several_models():
+    """Train two models in turn, then both together, and unfreeze a layer. Plain SGD commutes with averaging."""
+    models, optimizers = [], []
+    for width in (16, 8):
+        models.append(DistributedDataParallel(mlp(width=width)))
+        optimizers.append(torch.optim.SGD(models[-1].parameters(), lr=0.1))
+        train(models[-1], optimizers[-1], map(batch, range(3)))
+    for step in range(5):
+        train(models[step % 2], optimizers[step % 2], [batch(step)])
+    network = mlp().requires_grad_(False)
+    optimizer = torch.optim.SGD(network[-1].requires_grad_().parameters(), lr=0.1)
+    train(DistributedDataParallel(network), optimizer, map(batch, range(3)))
+    optimizer.add_param_group({"params": network[0].requires_grad_().parameters()})
+    models.append(DistributedDataParallel(network))
+    train(models[-1], optimizer, map(batch, range(7)))
+    return [model.state_dict() for model in models]
+
+
+def test_local_sgd_trains_several_models_and_unfrozen_layers():
+    gloo = launch(in_group, None, train_several_models)
+    torch.testing.assert_close(launch(in_group, Settings("local:1"), train_several_models), gloo)
+    anchored = launch(in_group, Settings("local:4", "f16"), train_several_models)
+    assert_identical(anchored)
+    torch.testing.assert_close(anchored, launch(in_group, Settings("local:4"), train_several_models), rtol=0, atol=1e-3)
 
 
 def end_with_a_local_parameter(is_frozen):
@@ -621,7 +679,7 @@ def train_parts_in_turn():
         layers[active].requires_grad_()
         loss, before = cross_entropy(model(batch(step)[0]), batch(step)[1]), parameters(network)
         frozen = parameters(layers[1 - active])
-        model.eval().train().state_dict()
+        model.eval().train()
         assert_identical([before, parameters(network)])
         loss.backward()
         optimizers[active].step()
@@ -770,8 +828,6 @@ def unsupported_features():
         ZeroRedundancyOptimizer(model.parameters(), torch.optim.SGD, lr=0.1).step()
     with rejected("own communication hook"):
         model.register_comm_hook(None, fp16_compress_hook)
-    with rejected("is a second one"):
-        DistributedDataParallel(mlp())
     with rejected("for scripts without dunlin.join"):
         dunlin.join(model, sgd(model))
     with rejected(r"rank 0 is in all_reduce SUM of 1 values .* rank 1 is in all_reduce SUM of 2 values"):

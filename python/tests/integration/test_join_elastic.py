@@ -154,6 +154,28 @@ def test_other_strategies_reject_a_per_batch_scheduler_on_a_late_joiner(tmp_path
     assert "per-batch schedulers" in late
 
 
+def freeze_before_a_join():
+    model = mlp()
+    optimizer = sgd(model)
+    flock = dunlin.join(model, optimizer, "diloco:8")
+    loader = flock.loader(classification(40), 2)
+    for epoch in range(3):
+        model[0].requires_grad_(epoch == 0)
+        for index, batch in enumerate(loader):
+            if (flock.rank, epoch) == (1, 1):
+                die()
+            if (flock.rank, epoch, index) == (0, 1, 0):
+                flock.mean()  # This detects the failure before the next outer step.
+            await_joiner(flock, 2)
+            train(model, optimizer, [batch])
+    flock.leave()
+    return model.state_dict()
+
+
+def test_a_late_joiner_averages_layers_that_were_frozen_before_it_joined():
+    assert_identical(launch(freeze_before_a_join, replace=True))
+
+
 def with_step_counter(samples, steps, optimizer_state):
     model = mlp()
     optimizer = sgd(model)

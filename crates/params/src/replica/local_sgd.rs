@@ -38,10 +38,11 @@ pub struct LocalSgd {
 
 impl ReplicaSync for LocalSgd {
     fn gradients(&mut self, group: &mut LaneGroup, _: u64, replicas: &mut [Replica]) -> Result<()> {
-        for replica in
-            replicas.iter_mut().filter(|replica| self.needs_anchor(group) && replica.kept.is_empty())
+        let lacks_state = |replica: &&mut Replica| replica.kept.len() != 3 * replica.parameters.len();
+        for replica in replicas.iter_mut().filter(|replica| self.needs_anchor(group) && lacks_state(replica))
         {
-            // All replicas are identical before the first step.
+            // All replicas are identical before the first step. A program that adds tensors later reports all as loaded.
+            replica.kept.clear();
             replica.kept.extend_from_slice(replica.parameters);
             replica.kept.resize(3 * replica.parameters.len(), 0.0);
         }
