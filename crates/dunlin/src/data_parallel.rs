@@ -102,6 +102,8 @@ pub struct DataParallel {
     last_reduction: Vec<f32>,
     reductions: u64,
     step: u64,
+    /// The step from which the strategy counts.
+    first_step: u64,
     /// The step of the most advanced rank at the last membership change.
     latest_step: u64,
     views: Vec<View>,
@@ -261,6 +263,7 @@ impl DataParallel {
             last_reduction: Vec::new(),
             reductions: 0,
             step: 0,
+            first_step: 0,
             latest_step: 0,
             views: Vec::new(),
             generation: Generation::default(),
@@ -435,6 +438,13 @@ impl DataParallel {
         Ok(())
     }
 
+    /// Starts local SGD or DiLoCo afresh, for another model. All ranks must call this at the same step, and then
+    /// continue from identical parameters. No rank may join afterwards.
+    pub fn reset_strategy(&mut self) {
+        self.sync_state.clear();
+        self.first_step = self.step;
+    }
+
     /// Returns the outer momentum of DiLoCo, with a value for each parameter, to save or restore it. It must stay the
     /// same on all ranks. It is empty for other strategies, and before the first [`DataParallel::gradients`].
     pub fn outer_momentum(&mut self) -> &mut [f32] {
@@ -539,6 +549,7 @@ impl DataParallel {
         {
             return Ok(true);
         }
+        let step = step - self.first_step;
         let outcome = self.with_replica(parameters, |sync, group, replicas| match point {
             SyncPoint::Gradients => sync.gradients(group, step, replicas),
             SyncPoint::Parameters => sync.tensors(group, step, replicas, tensors),

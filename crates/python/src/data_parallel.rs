@@ -333,6 +333,14 @@ impl Member {
         self.with_member(py, |member| member.stepped_tensors(parameters, &tensors))
     }
 
+    /// Starts the strategy afresh, for another model.
+    fn reset_strategy(&self, py: Python) -> PyResult<()> {
+        self.with_member(py, |member| {
+            member.reset_strategy();
+            Ok(())
+        })
+    }
+
     /// Returns a copy of DiLoCo's outer momentum, which is empty for other strategies.
     fn outer_momentum<'py>(&self, py: Python<'py>) -> PyResult<Bound<'py, PyArray1<f32>>> {
         Ok(PyArray1::from_vec(py, self.with_member(py, |member| Ok(member.outer_momentum().to_vec()))?))

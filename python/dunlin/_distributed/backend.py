@@ -156,10 +156,8 @@ class Backend:
             self._local_sgd.request_average(module)
 
     def _before_mode_change(self, module: nn.Module, mode: bool = True) -> None:
-        # Scripts also put single layers in evaluation mode while they train, to freeze their statistics.
-        local_sgd = self._local_sgd
-        if not mode and local_sgd is not None and local_sgd.has_model(module) and not local_sgd.awaits_backward:
-            local_sgd.request_average(module)
+        if not mode and self._local_sgd is not None:
+            self._local_sgd.before_evaluation(module)
 
     def _before_step(self, optimizer: Optimizer, closure: Closure | None) -> Closure | None:
         job = self.job

@@ -22,7 +22,7 @@ from torch.utils._pytree import tree_leaves
 from .._parallel import averaging
 from .._parallel.group import Header
 from .._parallel.hooks import Closure
-from .._parallel.replica import Replica, checksum, digest, optimized_parameters
+from .._parallel.replica import Replica, Slot, checksum, digest, optimized_parameters
 from .._parallel.sampler import Sampler
 from .job import AVERAGE_REQUEST, Job
 from .outer_momentum import OuterMomentum
@@ -40,6 +40,8 @@ class LocalSgd:
         self._weights = TrainedWeights(self._replica, self._strategy)
         #: The optimizer steps after which the script last wrapped a new model.
         self._added_at = 0
+        #: The parameters that have not trained since a requested average. The script may have finished with them.
+        self._idle: set[Slot] = set()
         #: The optimizer steps after which the replicas were last identical, and before which a request is pointless.
         self._identical_at, self._next_request = 0, 1
         #: The process and thread that train. Others, such as a background checkpoint writer, must not communicate.
@@ -54,18 +56,13 @@ class LocalSgd:
         return self._job.training.progress.steps
 
     @property
+    def _model_steps(self) -> int:
+        return self._steps - self._added_at
+
+    @property
     def _is_between_steps(self) -> bool:
         is_trainer = self._trainer == (os.getpid(), threading.get_ident())
         return is_trainer and not (self._job.is_stepping or self._job.failure)
-
-    @property
-    def awaits_backward(self) -> bool:
-        """Whether the graph of a forward pass exists, whose backward pass has not started."""
-        return bool(self._pending_graphs)
-
-    def has_model(self, module: nn.Module) -> bool:
-        """Return whether `module` is one of the models that are being averaged."""
-        return any(module is model for model in self._replica.models.values())
 
     def synchronize(self) -> None:
         """Make the replicas identical before all ranks wrap a model."""
@@ -85,14 +82,16 @@ class LocalSgd:
             raise NotImplementedError(f"dunlin: {str(error).removeprefix('join: ')}") from None
         if shares_buffers:
             self._weights.broadcasting_models.add(model)
-        if self.has_model(model):
+        if self._has_model(model):
             return
-        if self._added_at != self._steps:
-            self._added_at = self._steps
+        if self._model_steps:
+            self._added_at, self._idle = self._steps, set()
+            self._momentum.discard(self._replica.parameters().values())
+            self._strategy.reset()
             for model_id in list(self._replica.models):
                 self._replica.remove(model_id)
         self._replica.add(model, None)
-        self._strategy.restart()  # A GAN has frozen some of these parameters by its first step.
+        self._strategy.update_layout()  # A GAN has frozen some of these parameters by its first step.
 
     def await_backward(self, output: Any) -> None:
         """Track the graph of a forward pass until a backward pass starts, or the script discards it."""
@@ -131,20 +130,21 @@ class LocalSgd:
         """Prepare an optimizer step, and return the closure that it must use."""
         self._weights.write_average()
         for model in self._job.training.models:
-            if not self.has_model(model) and self._resumes(optimizer, model):
+            if not self._has_model(model) and self._resumes(optimizer, model):
                 self._replica.add(model, None)
         self._replica.track(optimizer)
-        if self._trainer is None or not self._strategy.covers(optimizer):
-            self._strategy.restart()
+        if not self._model_steps or not self._strategy.covers(optimizer):
+            self._strategy.update_layout()
+        self._idle -= {slot for slot in self._replica.slots_of(optimizer) if slot.parameter.requires_grad}
         self._trainer = (os.getpid(), threading.get_ident())
         self._pending_graphs.clear()
-        if self._steps == 1 or self._steps % self._interval == 0:  # This reads all parameters.
+        if self._model_steps == 1 or self._model_steps % self._interval == 0:  # This reads all parameters.
             self._weights.find_constraints()
         return self._strategy.before_step(optimizer, closure)
 
     def after_step(self, optimizer: Optimizer) -> None:
         """Finish an optimizer step, which has been counted, and average the parameters if that is due."""
-        is_due = self._steps % self._interval == 0
+        is_due = self._model_steps % self._interval == 0
         with self._job.communicating():
             if is_due:
                 self._begin_round()
@@ -154,6 +154,15 @@ class LocalSgd:
             if is_due:
                 self._momentum.record(self._strategy.outer_momentum())
                 self._job.training.count_contributions(self._job.group.members)
+
+    def before_evaluation(self, module: nn.Module) -> None:
+        """Request an average if the script is about to evaluate a model."""
+        # While they train, scripts also put single layers or a teacher in evaluation mode.
+        if not self._has_model(module) or self._pending_graphs:
+            return
+        optimized = {tensor for each in self._job.training.optimizers for tensor in optimized_parameters(each)}
+        if module.training or not self._job.training.optimizers or not optimized.isdisjoint(module.parameters()):
+            self.request_average(module)
 
     def request_average(self, module: nn.Module) -> None:
         """Make the replicas identical if `module` is part of a model and all ranks are at the same step."""
@@ -183,6 +192,9 @@ class LocalSgd:
         self._make_identical()
         self._warn_about_differences()
 
+    def _has_model(self, module: nn.Module) -> bool:
+        return any(module is model for model in self._replica.models.values())
+
     def _make_identical(self) -> None:
         if self._identical_at != self._steps:
             self._average()
@@ -196,7 +208,9 @@ class LocalSgd:
     def _begin_round(self) -> None:
         """Wait for the other ranks. In the first round, all adopt the outer momentum that rank 0 has loaded."""
         group, parameters = self._job.group, self._strategy.parameters()
-        sends = self._steps == self._interval and group.rank == 0
+        self._strategy.skip_outer_step(self._idle)
+        self._idle = set()
+        sends = self._model_steps == self._interval and group.rank == 0
         payload = self._momentum.serialize(parameters.values()) if sends else b""
         headers = self._job.run(
             f"the average after {self._steps} optimizer steps", list, lambda: payload, layout=digest(list(parameters))
@@ -211,9 +225,10 @@ class LocalSgd:
         checksums = {name: checksum(parameter) for name, parameter in parameters.items()}
         headers = self._job.run("the comparison of the replicas", list, checksums=checksums)
         differing = [name for name in checksums if len({header["checksums"].get(name) for header in headers}) > 1]
-        if swapped := [
-            name for name in self._weights.unaveraged() if self._steps % self._interval or name in differing
-        ]:
+        swapped = [
+            name for name in self._weights.unaveraged() if self._model_steps % self._interval or name in differing
+        ]
+        if swapped:
             group.warn_once(
                 "swap",
                 f"the script changed parameter {swapped[0]} after the last optimizer step, so rank {group.rank} "
@@ -243,6 +258,7 @@ class LocalSgd:
 
     def _average(self) -> None:
         self._weights.average()
+        self._idle = set(self._replica.slots)
         self._weights.write_average()
         self._identical_at, self._next_request = self._steps, self._steps + 1
         self._job.training.count_contributions(self._job.group.participants)

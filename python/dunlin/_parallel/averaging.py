@@ -5,7 +5,7 @@ The *engine*, which is the Rust extension module, decides when to average and pe
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 
 import numpy as np
@@ -73,14 +73,22 @@ class Averaging(Strategy):
         self._flat = np.zeros(sum(slot.parameter.numel() for slot in slots), np.float32)
         self._views = _split(torch.from_numpy(self._flat), slots)
 
-    def restart(self) -> None:
-        """Continue local SGD with the current models. All workers must call this between the same two averages."""
+    def reset(self) -> None:
+        """Start local SGD afresh. All workers must call this at the same step, while their replicas are identical."""
+        self.group.member.reset_strategy()
+        self.steps, self._has_stepped, self._trained_slots, self._loads = 0, False, set(), LoadDetector()
+
+    def update_layout(self) -> None:
+        """Continue local SGD with the current parameters. All workers must call this between the same two averages."""
         self.models_changed()
         self._trained_slots &= self._views.keys()
-        self._loads = LoadDetector()
         if self.steps:
             self._read_parameters()
-            self._loads.record(self._views, self.steps)
+            self.skip_outer_step(self._views)
+
+    def skip_outer_step(self, slots: Iterable[Slot]) -> None:
+        """Make the next average of `slots` exact and reset their outer momentum, as after a load."""
+        self._loads.record(slots, self.steps)
 
     def covers(self, optimizer: Optimizer) -> bool:
         """Return whether all parameters that `optimizer` trains in the replica are being averaged."""

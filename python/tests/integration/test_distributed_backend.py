@@ -637,6 +637,22 @@ def test_local_sgd_trains_several_models_and_unfrozen_layers():
     torch.testing.assert_close(anchored, launch(in_group, Settings("local:4"), train_several_models), rtol=0, atol=1e-3)
 
 
+def train_folds_and_a_student():
+    folds = [train_ddp(6, end=evaluate)[0] for _ in range(2)]
+    teacher, student = DistributedDataParallel(mlp()), DistributedDataParallel(mlp())
+    train(teacher, sgd(teacher), map(batch, range(6)))
+    teacher.eval()
+    train(student, optimizer := sgd(student), map(batch, range(3)))
+    teacher.eval()
+    return [*folds, parameters(teacher)], optimizer.param_groups[0]["params"][0].detach().clone()
+
+
+def test_diloco_treats_successive_models_alike_and_leaves_finished_ones_alone():
+    models, students = zip(*launch(in_group, Settings("diloco:4"), train_folds_and_a_student, ranks=3), strict=True)
+    torch.testing.assert_close(models[0], [reference(6, interval=4, momentum=0.9, rate=0.7)] * 3)
+    assert not torch.equal(students[0], students[1])  # The teacher's eval() has not averaged them.
+
+
 def end_with_a_local_parameter(is_frozen):
     network = mlp()
     bias = network[0].bias.requires_grad_(not is_frozen)
