@@ -33,7 +33,7 @@ mod tests;
 
 use crate::exports::factors_tsv;
 use als::{AlsState, Layout};
-use damping::Multipliers;
+use damping::{Damping, Multipliers};
 use dunlin::algorithm::metadata::ModelInfo;
 use dunlin::algorithm::warm_start::{Absent, RowInitializer, WarmStart, WarmStartRules};
 use dunlin::algorithm::{
@@ -44,8 +44,8 @@ use dunlin::{Algorithm, Axis, Block, Error, Init, Params, Result, Shape, Sums, T
 use dunlin_math::isa::Isa;
 use kernel::Pass;
 use predict::{Model, Rows, predict};
-pub(crate) use settings::Options;
 pub use settings::{Config, Schedule, Solver};
+pub(crate) use settings::{Options, rating_scale};
 use std::sync::{Arc, OnceLock};
 
 /// The entry in [`crate::MODELS`].
@@ -77,6 +77,7 @@ pub struct Mf {
     range: (f32, f32),
     /// The rating scale s.
     unit: f32,
+    scale_warning: Option<String>,
     /// Whether item rows rotate between lanes.
     rotates: bool,
     /// Whether the ratings are in memory, so that indices of them may be too.
@@ -215,9 +216,6 @@ impl Build<Mf> for Options {
     ) -> Result<(Mf, Plan)> {
         let config = &self.config;
         config.check()?;
-        if !(0.0..).contains(&self.max_spread) {
-            return Err(Error::Usage(format!("mf: max_spread = {}; it must be at least 0", self.max_spread)));
-        }
         if shape.kind != Kind::Ratings {
             return Err(Error::Usage(format!("mf requires ratings, but got {:?} data", shape.kind)));
         }
@@ -228,7 +226,8 @@ impl Build<Mf> for Options {
             items: shape.columns,
             mean: self.mean(shape),
             range: (shape.min_target, shape.max_target),
-            unit: self.unit(shape) as f32,
+            unit: if config.unit > 0.0 { config.unit as f32 } else { rating_scale(shape) },
+            scale_warning: config.scale_warning(shape),
             rotates: strategy == StrategyKind::Rotation,
             is_in_memory,
             first_epoch: 0,
@@ -247,7 +246,7 @@ impl Algorithm for Mf {
 
     /// Creates a model without damping, for which [`Config`] has no field.
     fn new(config: &Config, context: &TrainingContext) -> Result<(Mf, Plan)> {
-        Options::released(config.clone()).build(context)
+        Options { config: config.clone(), damping: Damping::Off, ..Options::default() }.build(context)
     }
 
     /// Continues the learning rate schedule where a default run ends. The initial rate would undo the parent's fit.
@@ -342,6 +341,10 @@ impl Algorithm for Mf {
             ratings.items.iter().for_each(|item| sums.row_mut(*item as usize)[total_column] += 1.0);
         }
         Ok(local)
+    }
+
+    fn settings_warning(&self, _: &Params) -> Option<String> {
+        self.scale_warning.clone()
     }
 
     fn begin_uses_tables(&self) -> bool {

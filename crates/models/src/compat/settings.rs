@@ -142,7 +142,7 @@ deserialize_config!(
         scale: f64,
         unit: f64,
     },
-    |key, value| matches!(key, "damping" | "max_spread") || (key == "center" && value == true)
+    |key, value| key == "damping" || (key == "center" && value == true)
 );
 
 deserialize_config!(

@@ -44,13 +44,6 @@ pub(super) const ABOUT: ModelInfo = ModelInfo {
         )
         .before("off"),
         setting("center", "true or false", "whether predictions add the mean rating").before("true"),
-        setting(
-            "max_spread",
-            "at least 0",
-            "for unit=0: ratings are scaled if √((max − mean) (mean − min)) exceeds this; \
-             it is at most 2.5 for five stars",
-        )
-        .before("9"),
     ],
     tables: &[
         table("users", "users x (rank + bias)", "user factors, then the bias; stored on the user's lane"),

@@ -4,12 +4,12 @@ use super::damping::Damping;
 use dunlin::{Error, Result, Shape};
 use serde::{Deserialize, Serialize};
 
-/// The default `max_spread`, which is that of zero to five stars. The default rate and penalty suit these.
-const DEFAULT_MAX_SPREAD: f64 = 2.5;
-/// The `max_spread` of earlier releases.
-const RELEASED_MAX_SPREAD: f64 = 9.0;
-/// The spread below which ratings are scaled up.
-const MIN_SPREAD: f64 = 0.5;
+/// Ratings are left unscaled if half of their maximum possible standard deviation, given their mean and
+/// range, lies in this interval. Stored order logs and run files depend on it.
+const UNSCALED_RANGE: std::ops::RangeInclusive<f64> = 0.25..=4.5;
+
+/// The largest standard deviation of ratings from 1 to 5, which the default rate and penalty suit.
+const MAX_STAR_DEVIATION: f64 = 2.0;
 
 /// The minimum scale as a fraction of the rating range. A single outlier barely changes the standard
 /// deviation but could destabilize a step.
@@ -114,6 +114,17 @@ impl Config {
         Ok(())
     }
 
+    /// Returns a warning if the automatic scale leaves ratings unscaled that vary more than five stars can.
+    pub(super) fn scale_warning(&self, shape: &Shape) -> Option<String> {
+        let deviation = standard_deviation(shape);
+        (self.unit == 0.0 && rating_scale(shape) == 1.0 && deviation > MAX_STAR_DEVIATION).then(|| {
+            format!(
+                "the ratings have a standard deviation of {deviation:.1}, but the default rate and penalty suit one \
+                 near 1; training may overfit or diverge without unit={deviation:.1}"
+            )
+        })
+    }
+
     /// Returns the learning rate in the zero-based `epoch`.
     pub fn rate_at(&self, epoch: usize) -> f64 {
         let t = epoch as f64;
@@ -134,12 +145,6 @@ pub(crate) struct Options {
     pub(super) damping: Damping,
     #[serde(default = "is_centered_by_default")]
     pub(super) center: bool,
-    #[serde(default = "released_max_spread")]
-    pub(super) max_spread: f64,
-}
-
-fn released_max_spread() -> f64 {
-    RELEASED_MAX_SPREAD
 }
 
 fn is_centered_by_default() -> bool {
@@ -151,37 +156,25 @@ impl Options {
     pub(crate) fn mean(&self, shape: &Shape) -> f32 {
         if self.center { shape.mean_target as f32 } else { 0.0 }
     }
-
-    /// Returns the scale by which ratings are divided in training.
-    pub(crate) fn unit(&self, shape: &Shape) -> f64 {
-        if self.config.unit > 0.0 { self.config.unit } else { rating_scale(shape, self.max_spread).into() }
-    }
-
-    /// Returns the settings with which earlier releases trained `config`.
-    pub(super) fn released(config: Config) -> Options {
-        Options { config, damping: Damping::Off, max_spread: RELEASED_MAX_SPREAD, ..Options::default() }
-    }
 }
 
 impl Default for Options {
     fn default() -> Options {
-        Options {
-            config: Config::default(),
-            damping: Damping::Auto,
-            center: is_centered_by_default(),
-            max_spread: DEFAULT_MAX_SPREAD,
-        }
+        Options { config: Config::default(), damping: Damping::Auto, center: is_centered_by_default() }
     }
 }
 
-/// Returns 1 if the spread of the ratings is between [`MIN_SPREAD`] and `max_spread`, and otherwise their standard
-/// deviation, subject to [`MIN_UNIT_FRACTION`].
+/// Returns the rating scale: the standard deviation, subject to [`UNSCALED_RANGE`] and [`MIN_UNIT_FRACTION`].
 ///
-/// The *spread* is √((max − mean) (mean − min)), the largest possible standard deviation (Bhatia and Davis 2000).
-fn rating_scale(shape: &Shape, max_spread: f64) -> f32 {
+/// The standard deviation is about 1 for ratings from 1 to 5, and never exceeds
+/// √((max − mean) (mean − min)) (Bhatia and Davis 2000).
+pub(crate) fn rating_scale(shape: &Shape) -> f32 {
     let (low, high, mean) = (f64::from(shape.min_target), f64::from(shape.max_target), shape.mean_target);
-    let spread = ((high - mean) * (mean - low)).max(0.0).sqrt();
-    let deviation = (shape.mean_square - mean * mean).max(0.0).sqrt();
-    let unit = deviation.max(MIN_UNIT_FRACTION * (high - low)) as f32;
-    if unit.is_normal() && !(MIN_SPREAD..=max_spread).contains(&spread) { unit } else { 1.0 }
+    let max_deviation = ((high - mean) * (mean - low)).max(0.0).sqrt();
+    let unit = standard_deviation(shape).max(MIN_UNIT_FRACTION * (high - low)) as f32;
+    if unit.is_normal() && !UNSCALED_RANGE.contains(&(max_deviation / 2.0)) { unit } else { 1.0 }
+}
+
+fn standard_deviation(shape: &Shape) -> f64 {
+    (shape.mean_square - shape.mean_target * shape.mean_target).max(0.0).sqrt()
 }

@@ -504,20 +504,19 @@ fn star_ratings_stay_unscaled_and_outliers_do_not_diverge() {
         (1.0, 3.5, 5.0, 1.1, 1.0),
         (1.0, 4.7, 5.0, 0.4, 1.0),
         (0.5, 3.0, 5.0, 1.1, 1.0),
-        (0.0, 2.5, 5.0, 2.0, 1.0),
-        (0.0, 5.0, 10.0, 2.0, 2.0),
-        (84.0, 92.0, 100.0, 4.0, 4.0),
         (0.0, 50.0, 100.0, 20.0, 20.0),
         (0.0, 2.0, 3200.0, 8.0, 100.0),
         (3.0, 3.0, 3.0, 0.0, 1.0),
     ] {
         (shape.min_target, shape.mean_target, shape.max_target) = (low, mean, high);
         shape.mean_square = f64::powi(deviation, 2) + f64::powi(mean, 2);
-        assert_eq!(Options::default().unit(&shape), expected, "{low} to {high}");
+        assert_eq!(rating_scale(&shape), expected, "{low} to {high}");
+        assert_eq!(Config::default().scale_warning(&shape), None);
     }
     (shape.min_target, shape.mean_target, shape.max_target) = (84.0, 92.0, 100.0);
-    let stored: Options = serde_json::from_value(serde_json::to_value(Config::default()).unwrap()).unwrap();
-    assert_eq!(stored.unit(&shape), 1.0);
+    shape.mean_square = 92.0 * 92.0 + 16.0;
+    assert!(Config::default().scale_warning(&shape).unwrap().ends_with("unit=4.0"));
+    assert_eq!(Config { unit: 1.0, ..Config::default() }.scale_warning(&shape), None);
     // Play counts: all are 1, except for one of 10,000.
     let mut rows: Vec<_> = (0..400).map(|at| (at / 10, at % 10, 1.0f32)).collect();
     rows[200].2 = 10_000.0;
