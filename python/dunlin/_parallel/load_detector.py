@@ -7,6 +7,7 @@ step does, and Lookahead no further than a few steps, so such changes count as t
 from __future__ import annotations
 
 from collections.abc import Iterable
+from math import isnan
 
 import torch
 from torch import Tensor
@@ -32,8 +33,8 @@ class LoadDetector:
     def before_step(self, copies: dict[Slot, Tensor]) -> None:
         """Measure how the parameters differ from their `copies`, and update those."""
         for slot, copy in copies.items():
-            if not has_values(slot.parameter, copy):
-                self._changes[slot] = self._changes.get(slot, 0.0) + _distance(slot, copy)
+            if change := _distance(slot, copy):
+                self._changes[slot] = self._changes.get(slot, 0.0) + change
                 self._updates.setdefault(slot, 0.0)
                 copy.copy_(slot.parameter.detach())
 
@@ -57,4 +58,6 @@ class LoadDetector:
 
 
 def _distance(slot: Slot, copy: Tensor) -> float:
-    return float(torch.dist(slot.parameter.detach().to(copy), copy))
+    """Return the norm of the difference. Equal infinities, as in an attention mask, do not differ."""
+    distance = float(torch.dist(slot.parameter.detach().to(copy), copy))
+    return 0.0 if isnan(distance) and has_values(slot.parameter, copy) else distance
