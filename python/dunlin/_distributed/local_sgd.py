@@ -171,7 +171,7 @@ class LocalSgd:
             self._steps >= self._next_request
             and self._is_between_steps
             and not job.has_left
-            and any(module is part for part in self._replica.modules().values())
+            and any(module is part for model in self._replica.models.values() for part in model.modules())
         ):
             job.barrier(AVERAGE_REQUEST)
         self.write_average(module)

@@ -74,7 +74,7 @@ class Averaging(Strategy):
         self._views = _split(torch.from_numpy(self._flat), slots)
 
     def reset(self) -> None:
-        """Start local SGD afresh. All workers must call this at the same step, while their replicas are identical."""
+        """Reset local SGD. All workers must call this at the same step, while their replicas are identical."""
         self.group.member.reset_strategy()
         self.steps, self._has_stepped, self._trained_slots, self._loads = 0, False, set(), LoadDetector()
 

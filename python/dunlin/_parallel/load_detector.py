@@ -43,9 +43,10 @@ class LoadDetector:
         for slot, previous in self._updates.items():
             if slot in copies:
                 self._updates[slot] = _distance(slot, copies[slot]) or previous
-                limit = _MAX_STEPS * self._updates[slot] + _ROUNDING_ERROR * float(copies[slot].norm())
-                if slot in self._changes and not self._changes[slot] <= limit:  # The script may have replaced NaN.
-                    self._loaded_at[slot] = earlier_steps
+        for slot in self._changes.keys() & copies.keys():
+            limit = _MAX_STEPS * self._updates[slot] + _ROUNDING_ERROR * float(copies[slot].norm())
+            if not self._changes[slot] <= limit:  # The script may have replaced NaN.
+                self._loaded_at[slot] = earlier_steps
         self._changes.clear()
 
     def record(self, slots: Iterable[Slot], steps: int) -> None:
