@@ -438,7 +438,7 @@ impl DataParallel {
         Ok(())
     }
 
-    /// Starts local SGD or DiLoCo afresh, for another model. All ranks must call this at the same step, and then
+    /// Resets local SGD or DiLoCo for another model. All ranks must call this at the same step, and then
     /// continue from identical parameters. No rank may join afterwards.
     pub fn reset_strategy(&mut self) {
         self.sync_state.clear();

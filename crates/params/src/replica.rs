@@ -53,6 +53,7 @@ pub struct Replica<'a> {
 
 /// One of the consecutive tensors that make up a replica's parameters.
 #[derive(Clone, Copy, Debug)]
+#[non_exhaustive]
 pub struct TensorInfo {
     size: usize,
     steps_since_load: Option<u64>,

@@ -333,7 +333,7 @@ impl Member {
         self.with_member(py, |member| member.stepped_tensors(parameters, &tensors))
     }
 
-    /// Starts the strategy afresh, for another model.
+    /// Resets the strategy for another model.
     fn reset_strategy(&self, py: Python) -> PyResult<()> {
         self.with_member(py, |member| {
             member.reset_strategy();
