@@ -147,9 +147,9 @@ class Backend:
         if not self.job.has_left and ddp.module.training and torch.is_grad_enabled():
             self.job.training.count_batch((args, kwargs), ddp.dim)
 
-    def _after_forward(self, _: Any, output: Any) -> None:
+    def _after_forward(self, ddp: Any, output: Any) -> None:
         if self._local_sgd is not None:
-            self._local_sgd.await_backward(output)
+            self._local_sgd.await_backward(ddp.module, output)
 
     def _before_use(self, module: nn.Module, /, *_: Any, **__: Any) -> None:
         if self._local_sgd is not None:

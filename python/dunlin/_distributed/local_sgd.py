@@ -12,7 +12,7 @@ import os
 import threading
 from collections.abc import Callable, Iterable
 from typing import Any
-from weakref import WeakSet
+from weakref import WeakKeyDictionary, WeakSet, ref
 
 import numpy as np
 from torch import Tensor, nn
@@ -47,8 +47,8 @@ class LocalSgd:
         #: The process and thread that train. Others, such as a background checkpoint writer, must not communicate.
         self._trainer: tuple[int, int] | None = None
         self._has_gradients = False
-        #: A hook of each autograd graph that still awaits its backward pass. Only the graph keeps it alive.
-        self._pending_graphs = WeakSet[Callable[..., None]]()
+        #: For each model, a hook of each autograd graph that awaits its backward pass. Only the graph keeps it alive.
+        self._pending_graphs = WeakKeyDictionary[nn.Module, WeakSet[Callable[..., None]]]()
         job.answer_requests = self._answer_requests
 
     @property
@@ -93,17 +93,19 @@ class LocalSgd:
         self._replica.add(model, None)
         self._strategy.update_layout()  # A GAN has frozen some of these parameters by its first step.
 
-    def await_backward(self, output: Any) -> None:
-        """Track the graph of a forward pass until a backward pass starts, or the script discards it."""
+    def await_backward(self, model: nn.Module, output: Any) -> None:
+        """Track the graph of a forward pass until a backward pass reaches `model`, or the script discards the graph."""
         steps, identical_at = self._steps, self._identical_at
+        pending = self._pending_graphs.setdefault(model, WeakSet())
+        reference = ref(model)  # The model may hold its graph, and the garbage collector cannot free such a cycle.
 
         def on_backward(_: Any) -> None:
-            self._pending_graphs.clear()
+            pending.clear()
             # The gradient needs the weights of the forward pass. `before_step` writes the average again.
             if steps == self._steps and identical_at != self._identical_at:
-                self._weights.undo_average()
+                self._weights.undo_average(reference())
 
-        self._pending_graphs.add(on_backward)
+        pending.add(on_backward)
         for tensor in tree_leaves(output):
             if isinstance(tensor, Tensor) and tensor.grad_fn is not None:
                 tensor.grad_fn.register_prehook(on_backward)
@@ -158,7 +160,7 @@ class LocalSgd:
     def before_evaluation(self, module: nn.Module) -> None:
         """Request an average if the script is about to evaluate a model."""
         # While they train, scripts also put single layers or a teacher in evaluation mode.
-        if not self._has_model(module) or self._pending_graphs:
+        if not self._has_model(module) or self._pending_graphs.get(module):
             return
         optimized = {tensor for each in self._job.training.optimizers for tensor in optimized_parameters(each)}
         if module.training or not self._job.training.optimizers or not optimized.isdisjoint(module.parameters()):

@@ -66,24 +66,26 @@ class TrainedWeights:
         """Write the average to those tensors of `module`, or of the replica, that have their trained values."""
         if not self._means:
             return
-        keys = self._means if module is None else map(id, chain(module.parameters(), module.buffers()))
         written = set()
-        for key in self._means.keys() & keys:
-            tensor, trained, mean = self._means[key]
+        for tensor, trained, mean in self._means_of(module):
             if has_values(tensor, trained):
                 load_tensor(tensor, mean)
-                written.add(key)
+                written.add(id(tensor))
         self._swapped = [slot for slot in self._swapped if id(slot.parameter) not in written]
 
-    def undo_average(self) -> None:
-        """Restore the trained values that `write_average` has replaced."""
-        for tensor, trained, mean in self._means.values():
+    def undo_average(self, module: nn.Module | None) -> None:
+        """Restore the trained values that `write_average` has replaced in `module`, or in the replica."""
+        for tensor, trained, mean in self._means_of(module):
             if has_values(tensor, mean):
                 load_tensor(tensor, trained)
 
     def unaveraged(self) -> list[str]:
         """Return the names of the parameters that the script has changed and that the average has not replaced."""
         return [slot.name for slot in self._swapped]
+
+    def _means_of(self, module: nn.Module | None) -> list[tuple[Tensor, Tensor, Tensor]]:
+        keys = self._means if module is None else map(id, chain(module.parameters(), module.buffers()))
+        return [self._means[key] for key in self._means.keys() & keys]
 
     def _copy_buffers(self) -> dict[str, Tensor]:
         return {name: buffer.detach().clone() for name, buffer in self._replica.buffers().items()}

@@ -607,8 +607,26 @@ def save_before_backward():
     return saved
 
 
-def test_saving_before_a_backward_pass_averages_and_keeps_the_gradient():
-    assert_identical(launch(in_group, Settings("local:4"), save_before_backward))
+def evaluate_before_the_backward_pass_of_a_teacher():
+    """Return the student's parameters before and after its eval(), which the teacher's graph outlives."""
+    teacher, student = DistributedDataParallel(mlp()), DistributedDataParallel(mlp())
+    for model in (teacher, student):
+        train(model, sgd(model), [batch(0)])
+    load(local := mlp(), parameters(teacher))
+    teacher.zero_grad()
+    loss, trained = teacher(batch(1)[0]).sum() + local(batch(1)[0]).sum(), parameters(student)
+    student.eval()
+    loss.backward()
+    assert_identical([teacher.module[0].weight.grad, local[0].weight.grad])
+    return trained, parameters(student)
+
+
+def test_an_average_before_a_backward_pass_keeps_the_gradient():
+    scripts = save_before_backward, evaluate_before_the_backward_pass_of_a_teacher
+    saved, students = zip(*launch(in_successive_groups, Settings("local:4"), *scripts), strict=True)
+    assert_identical(saved)
+    trained, evaluated = zip(*students, strict=True)
+    assert_identical([[sum(values) / 2 for values in zip(*trained, strict=True)], *evaluated])
 
 
 def train_several_models():
