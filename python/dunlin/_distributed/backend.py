@@ -42,7 +42,7 @@ class Backend:
         self.is_used = False
         self._local_sgd: LocalSgd | None = None
         self._outer_momentum = OuterMomentum()
-        self._has_models = False
+        self._model_count = 0
         #: Under local SGD: the script's optimizers, including those that have not taken a step.
         self._optimizers = WeakSet[Optimizer]()
         dist.Backend.register_backend(NAME, self._create_group, devices=["cpu", "cuda"])
@@ -119,7 +119,8 @@ class Backend:
         for name, parameter in model.named_parameters():
             if name in ddp.parameters_to_ignore and parameter.requires_grad:
                 unsupported(f"parameter {name}, which DistributedDataParallel does not reduce in its buckets,")
-        job.training.models[model], self._has_models = None, True
+        self._model_count += 1
+        job.training.models.setdefault(model, self._model_count)
         if interval := self._settings.interval:
             sync_option = "forward_sync_buffers" if hasattr(ddp, "forward_sync_buffers") else "broadcast_buffers"
             if self._local_sgd is None:
@@ -165,7 +166,7 @@ class Backend:
             return closure
         if is_sharded(optimizer):
             unsupported("ZeroRedundancyOptimizer")
-        if not self._has_models and job.world_size > 1:
+        if not self._model_count and job.world_size > 1:
             unsupported("training without DistributedDataParallel, as with FSDP or DeepSpeed,")
         # Local SGD averages only the model's own parameters, and a wrapper saves the optimizer that it steps.
         if not job.training.track(optimizer, accepts_masters=self._local_sgd is None and not job.is_stepping):

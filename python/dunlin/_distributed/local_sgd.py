@@ -40,6 +40,11 @@ class LocalSgd:
         self._weights = TrainedWeights(self._replica, self._strategy)
         #: The optimizer steps after which the script last wrapped a new model.
         self._added_at = 0
+        #: The IDs of the models that an optimizer has trained since then.
+        self._trained_models: set[int] = set()
+        #: For each model that was set aside, those that were set aside with it and that no optimizer had trained, such
+        #: as its moving average.
+        self._followers = WeakKeyDictionary[nn.Module, list[nn.Module]]()
         #: The parameters that have not trained since a requested average. The script may have finished with them.
         self._idle: set[Slot] = set()
         #: The optimizer steps after which the replicas were last identical, and before which a request is pointless.
@@ -88,8 +93,7 @@ class LocalSgd:
             self._added_at, self._idle = self._steps, set()
             self._momentum.discard(self._replica.parameters().values())
             self._strategy.reset()
-            for model_id in list(self._replica.models):
-                self._replica.remove(model_id)
+            self._set_models_aside()
         self._replica.add(model, None)
         self._strategy.update_layout()  # A GAN has frozen some of these parameters by its first step.
 
@@ -133,11 +137,15 @@ class LocalSgd:
         self._weights.write_average()
         for model in self._job.training.models:
             if not self._has_model(model) and self._resumes(optimizer, model):
-                self._replica.add(model, None)
+                for resumed in [model, *self._followers.pop(model, [])]:
+                    if not self._has_model(resumed):
+                        self._replica.add(resumed, None)
         self._replica.track(optimizer)
         if not self._model_steps or not self._strategy.covers(optimizer):
             self._strategy.update_layout()
-        self._idle -= {slot for slot in self._replica.slots_of(optimizer) if slot.parameter.requires_grad}
+        trained = {slot for slot in self._replica.slots_of(optimizer) if slot.parameter.requires_grad}
+        self._idle -= trained
+        self._trained_models.update(*(slot.models for slot in trained))
         self._trainer = (os.getpid(), threading.get_ident())
         self._pending_graphs.clear()
         if self._model_steps == 1 or self._model_steps % self._interval == 0:  # This reads all parameters.
@@ -202,6 +210,15 @@ class LocalSgd:
             self._average()
         self._weights.write_average()
 
+    def _set_models_aside(self) -> None:
+        models = dict(self._replica.models)
+        followers = [model for model_id, model in models.items() if model_id not in self._trained_models]
+        for model_id, model in models.items():
+            self._replica.remove(model_id)
+            if model_id in self._trained_models:
+                self._followers[model] = followers
+        self._trained_models.clear()
+
     def _resumes(self, optimizer: Optimizer, model: nn.Module) -> bool:
         """Return whether `optimizer` has a parameter of `model` that no current model shares."""
         tracked = {slot.parameter for slot in self._replica.slots}
@@ -225,7 +242,13 @@ class LocalSgd:
     def _warn_about_differences(self) -> None:
         group, parameters = self._job.group, self._replica.parameters()
         checksums = {name: checksum(parameter) for name, parameter in parameters.items()}
-        headers = self._job.run("the comparison of the replicas", list, checksums=checksums)
+        set_aside = {
+            f"{name} of DistributedDataParallel model {number}": checksum(parameter)
+            for model, number in self._job.training.models.items()
+            if not self._has_model(model)
+            for name, parameter in model.named_parameters()
+        }
+        headers = self._job.run("the comparison of the replicas", list, checksums=checksums, set_aside=set_aside)
         differing = [name for name in checksums if len({header["checksums"].get(name) for header in headers}) > 1]
         swapped = [
             name for name in self._weights.unaveraged() if self._model_steps % self._interval or name in differing
@@ -244,6 +267,15 @@ class LocalSgd:
                 "does not average frozen parameters, such as those of a momentum encoder. Average it with all_reduce, "
                 "or use --strategy allreduce",
             )
+        for name, own in set_aside.items() if group.rank == 0 else []:
+            # Another rank may already have freed the model.
+            if any(header["set_aside"].get(name, own) != own for header in headers):
+                group.warn_once(
+                    "set aside",
+                    f"parameter {name} differs between the ranks. It has not been averaged since the script wrapped a "
+                    "later model, because no optimizer trains it. Wrap all models before training, or average it with "
+                    "all_reduce",
+                )
 
     def _answer_requests(self, headers: list[Header]) -> bool:
         requests = {header["rank"]: header["steps"] for header in headers if header["operation"] == AVERAGE_REQUEST}

@@ -29,8 +29,9 @@ class Training:
     """The training state of this process."""
 
     def __init__(self) -> None:
-        #: The modules that ``DistributedDataParallel`` has wrapped, and their optimizers. Both are ordered sets.
-        self.models = WeakKeyDictionary[nn.Module, None]()
+        #: The modules that ``DistributedDataParallel`` has wrapped, each with a number on which all ranks agree.
+        self.models = WeakKeyDictionary[nn.Module, int]()
+        #: Their optimizers, as an ordered set.
         self.optimizers = WeakKeyDictionary[Optimizer, None]()
         self.progress = Progress()
         #: Whether a forward pass in training mode has run since the last optimizer step.

@@ -655,6 +655,25 @@ def test_local_sgd_trains_several_models_and_unfrozen_layers():
     torch.testing.assert_close(anchored, launch(in_group, Settings("local:4"), train_several_models), rtol=0, atol=1e-3)
 
 
+def train_with_a_moving_average():
+    """Wrap further models during training. The mean of the ranks' moving averages follows the mean of the models."""
+    model, average = DistributedDataParallel(mlp()), DistributedDataParallel(mlp())
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+    for step in range(3):
+        if step:
+            DistributedDataParallel(mlp())
+        train(model, optimizer, [batch(step)])
+        load(average, map(partial(torch.lerp, weight=0.5), parameters(average), parameters(model)))
+    train(model, optimizer, [batch(3)])
+    return average.state_dict()
+
+
+def test_a_moving_average_is_averaged_after_a_later_model_is_wrapped():
+    found = launch(in_group, Settings("local:4"), train_with_a_moving_average)
+    assert_identical(found)
+    torch.testing.assert_close(found, launch(in_group, None, train_with_a_moving_average))
+
+
 def train_folds_and_a_student():
     folds = [train_ddp(6, end=evaluate)[0] for _ in range(2)]
     teacher, student = DistributedDataParallel(mlp()), DistributedDataParallel(mlp())
@@ -682,10 +701,20 @@ def end_with_a_local_parameter(is_frozen):
     return "checked"
 
 
-@pytest.mark.parametrize("is_frozen", [False, True])
-def test_replicas_that_end_differently_give_a_warning(is_frozen):
-    script = partial(end_with_a_local_parameter, is_frozen)
-    assert launch(in_successive_groups, Settings("local:4"), script) == [["checked"]] * 2
+def change_a_finished_model():
+    finished = DistributedDataParallel(mlp())
+    train(finished, sgd(finished), [batch(0)])
+    train_ddp(1)
+    finished.module[0].bias.data += launcher_rank()
+    message = "0.bias of DistributedDataParallel model 1 differs"
+    with pytest.warns(RuntimeWarning, match=message) if launcher_rank() == 0 else nullcontext():
+        dist.destroy_process_group()
+    return "checked"
+
+
+def test_replicas_that_end_differently_give_a_warning():
+    scripts = change_a_finished_model, *(partial(end_with_a_local_parameter, is_frozen) for is_frozen in (False, True))
+    assert launch(in_successive_groups, Settings("local:4"), *scripts) == [["checked"] * 3] * 2
 
 
 def join_with_buffers():
