@@ -201,24 +201,23 @@ class ElasticProcessGroup(ProcessGroup):
         wide = torch.promote_types(tensor.dtype, torch.float32) if tensor.is_floating_point() else tensor.dtype
         is_sum = kind in ("SUM", "AVG")
 
-        def sum_values(headers: list[Header]) -> tuple[Tensor, list[Header]]:
+        def sum_values(headers: list[Header]) -> tuple[Tensor, dict[int, Tensor], list[Header]]:
             total = tensor.detach().to("cpu", wide, copy=True, memory_format=torch.contiguous_format)
             self._job.group.sum(total.view(-1).numpy())
-            return total, headers
+            return total, {}, headers
 
-        def combine_payloads(headers: list[Header]) -> tuple[Tensor, list[Header]]:
-            parts = (_from_bytes(header["payload"], tensor).to(wide) for header in headers)
-            return reduce(_REDUCTIONS[kind], parts), headers
+        def combine_payloads(headers: list[Header]) -> tuple[Tensor, dict[int, Tensor], list[Header]]:
+            parts = {header["rank"]: _from_bytes(header["payload"], tensor).to(wide) for header in headers}
+            return reduce(_REDUCTIONS[kind], parts.values()), parts, headers
 
         if is_sum and tensor.is_floating_point() and tensor.numel() > _MAX_GATHERED_SUM:
-            total, headers = self.run(operation, sum_values)
+            total, parts, headers = self.run(operation, sum_values)
         else:
-            total, headers = self.run(operation, combine_payloads, partial(_to_bytes, tensor))
+            total, parts, headers = self.run(operation, combine_payloads, partial(_to_bytes, tensor))
         if kind == "AVG":
             return total.div(len(headers), rounding_mode=None if total.is_floating_point() else "trunc")
         if not is_sum or len(headers) == self.size():
             return total
-        parts = {header["rank"]: _from_bytes(header["payload"], tensor) for header in headers if header["payload"]}
         if _is_padded_gather(total, parts, headers, self.size()):
             self._warn_about_padding("gather", "all_gather")
         elif _is_padded_broadcast(parts, headers):

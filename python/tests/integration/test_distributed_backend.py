@@ -11,12 +11,14 @@ from datetime import timedelta
 from functools import partial
 from logging.handlers import BufferingHandler
 from threading import Timer
+from unittest.mock import patch
 
 import dunlin
 import psutil
 import pytest
 import torch
 import torch.distributed as dist
+from dunlin._distributed import process_group
 from dunlin._distributed.__main__ import run
 from dunlin._distributed.backend import Backend
 from dunlin._distributed.connection import connect
@@ -404,7 +406,9 @@ def after_a_failure(last_call):
     rank = launcher_rank()
     train_ddp(7, kill_rank_1)
     count, largest, scalars = torch.tensor([rank + 1, 1]), torch.tensor(rank), list(torch.empty(3))
-    dist.all_reduce(count)
+    with patch.object(process_group, "_from_bytes", wraps=process_group._from_bytes) as decode:
+        dist.all_reduce(count)
+    assert decode.call_count == 2
     dist.all_reduce(largest, dist.ReduceOp.MAX)
     dist.all_gather(scalars, torch.tensor(rank + 1.0))
     assert (count.tolist(), largest, scalars) == ([6, 3], 2, [1, 1, 3])
