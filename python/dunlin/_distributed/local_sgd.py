@@ -148,9 +148,10 @@ class LocalSgd:
         self._trained_models.update(*(slot.models for slot in trained))
         self._trainer = (os.getpid(), threading.get_ident())
         self._pending_graphs.clear()
-        if self._model_steps == 1 or self._model_steps % self._interval == 0:  # This reads all parameters.
+        closure = self._strategy.before_step(optimizer, closure)
+        if self._model_steps == 1 or self._model_steps % self._interval == 0:  # This may read all parameters.
             self._weights.find_constraints()
-        return self._strategy.before_step(optimizer, closure)
+        return closure
 
     def after_step(self, optimizer: Optimizer) -> None:
         """Finish an optimizer step, which has been counted, and average the parameters if that is due."""

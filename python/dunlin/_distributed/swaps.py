@@ -34,8 +34,8 @@ class TrainedWeights:
         self._swapped: list[Slot] = []
 
     def find_constraints(self) -> None:
-        """Record which parameters have changed since the latest step. Call this just before the next one."""
-        self._constrained = set(self._strategy.changed_slots())
+        """Record which parameters have changed since the latest step. Call this after the next has begun."""
+        self._constrained = set(self._strategy.changed_before_step())
 
     def record_step(self) -> None:
         """Record the weights after an optimizer step."""

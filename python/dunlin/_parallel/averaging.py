@@ -47,6 +47,8 @@ class Averaging(Strategy):
         #: On a late joiner: the names of those parameters in the other workers.
         self._trained_elsewhere: set[str] = set()
         self._loads = LoadDetector()
+        #: The parameters that the script changed before the current step, if the load detector has compared them.
+        self._detected_changes: list[Slot] | None = None
         self._has_stepped = False
         self._is_between_steps = False
         #: On a late joiner: the epochs and learning rates of each optimizer's latest step.
@@ -115,6 +117,7 @@ class Averaging(Strategy):
             self.group.refresh()
 
     def before_step(self, optimizer: Optimizer, closure: Closure | None) -> Closure | None:
+        self._detected_changes = None
         if closure is None:
             self._prepare(optimizer)
             return None
@@ -176,6 +179,10 @@ class Averaging(Strategy):
     def changed_slots(self) -> list[Slot]:
         """Return the parameters that differ from `trained_values`."""
         return [slot for slot, view in self.trained_values().items() if not has_values(slot.parameter, view)]
+
+    def changed_before_step(self) -> list[Slot]:
+        """Return the parameters that the script has changed since the latest step. Call this after `before_step`."""
+        return self.changed_slots() if self._detected_changes is None else self._detected_changes
 
     def average(self, buffers: dict[str, Tensor], changed_share: float | None = None) -> dict[str, Tensor]:
         """Average `trained_values` in place, and return the new values of `buffers`. The model does not change."""
@@ -277,8 +284,8 @@ class Averaging(Strategy):
             self._learning_rates[key] = (self.sampler.current, rates)
 
     def _detect_loads(self) -> None:
-        if self._has_stepped and self.options.splits_batches:  # Only such strategies have an outer optimizer.
-            self._loads.before_step(self.trained_values())
+        if self.options.averages_changes:
+            self._detected_changes = self._loads.before_step(self.trained_values()) if self._has_stepped else []
 
     def _read_parameters(self) -> None:
         for slot, view in self._views.items():

@@ -62,6 +62,21 @@ class Options:
         """Whether the workers must take equally many steps, and therefore split every global batch."""
         return Member.describe_strategy(self.strategy)[0]
 
+    @cached_property
+    def interval(self) -> int | None:
+        """The optimizer steps between two averages of local SGD or DiLoCo, or ``None`` for other strategies."""
+        return Member.describe_strategy(self.strategy)[1]
+
+    @cached_property
+    def is_diloco(self) -> bool:
+        """Whether the strategy is local SGD with an outer optimizer."""
+        return self.interval is not None and not self.strategy.startswith("local:")
+
+    @cached_property
+    def averages_changes(self) -> bool:
+        """Whether the strategy averages the changes since its latest round, which must not include a load."""
+        return self.is_diloco or self.strategy == "auto" or (self.interval is not None and self.transfer != "f32")
+
 
 class Interrupted(Exception):
     """A membership change has interrupted the current transaction."""

@@ -30,13 +30,16 @@ class LoadDetector:
         #: For each parameter that the script has ever changed, the norm of its latest update.
         self._updates: dict[Slot, float] = {}
 
-    def before_step(self, copies: dict[Slot, Tensor]) -> None:
-        """Measure how the parameters differ from their `copies`, and update those."""
+    def before_step(self, copies: dict[Slot, Tensor]) -> list[Slot]:
+        """Measure how the parameters differ from their `copies`, update those, and return the changed parameters."""
+        changed = []
         for slot, copy in copies.items():
             if change := _distance(slot, copy):
                 self._changes[slot] = self._changes.get(slot, 0.0) + change
                 self._updates.setdefault(slot, 0.0)
                 copy.copy_(slot.parameter.detach())
+                changed.append(slot)
+        return changed
 
     def after_step(self, copies: dict[Slot, Tensor], earlier_steps: int) -> None:
         """Compare those changes with the optimizer's update, which `copies` still lack."""

@@ -24,6 +24,8 @@ from dunlin._distributed.backend import Backend
 from dunlin._distributed.connection import connect
 from dunlin._distributed.job import JobFailed
 from dunlin._distributed.settings import Settings
+from dunlin._parallel.averaging import Averaging
+from dunlin._parallel.load_detector import LoadDetector
 from join_support import assert_identical, await_all_ranks, classification, die, launch, launcher_rank, mlp, sgd, train
 from torch import nn
 from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import fp16_compress_hook
@@ -593,9 +595,15 @@ def roll_back(has_nan):
     return parameters(model)
 
 
+def without(owner, name, function):
+    """Call `function`, and check that it does not call the method `name` of `owner`."""
+    with patch.object(owner, name, side_effect=AssertionError(f"{name} is redundant")):
+        return function()
+
+
 def test_a_load_is_detected_among_other_changes():
-    scripts = partial(roll_back, False), partial(roll_back, True)
-    expected = launch(in_group, Settings("local:4"), scripts[0])[0]
+    scripts = [partial(without, Averaging, "changed_slots", partial(roll_back, has_nan)) for has_nan in (False, True)]
+    expected = launch(in_group, Settings("local:4"), without, LoadDetector, "before_step", partial(roll_back, False))[0]
     assert_identical([expected, *launch(in_successive_groups, Settings("diloco:4"), *scripts)[0]])
 
 
