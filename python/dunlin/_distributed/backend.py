@@ -17,6 +17,7 @@ from torch.distributed import device_mesh, distributed_c10d
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
+from .._parallel import outer_momentum
 from .._parallel.group import Group
 from .._parallel.hooks import Closure, StepHooks, eager
 from .._parallel.replica import is_sharded
@@ -26,7 +27,6 @@ from .compression import Compression
 from .connection import connect
 from .job import Job
 from .local_sgd import LocalSgd
-from .outer_momentum import OuterMomentum
 from .process_group import NAME, ElasticProcessGroup, completed, unsupported
 from .settings import Settings
 
@@ -41,7 +41,6 @@ class Backend:
         #: Whether the script has called ``init_process_group``.
         self.is_used = False
         self._local_sgd: LocalSgd | None = None
-        self._outer_momentum = OuterMomentum()
         self._model_count = 0
         #: Under local SGD: the script's optimizers, including those that have not taken a step.
         self._optimizers = WeakSet[Optimizer]()
@@ -64,8 +63,7 @@ class Backend:
             _call_before(DistributedDataParallel, "_post_forward", self._after_forward)
             _call_before(nn.Module, "train", self._before_mode_change)
             _call_before(Optimizer, "__init__", lambda optimizer, /, *_, **__: self._optimizers.add(optimizer))
-            _wrap([Optimizer], "state_dict", self._outer_momentum.save)
-            _call_before(Optimizer, "load_state_dict", self._outer_momentum.load)
+            outer_momentum.install()
         StepHooks(self._before_step, self._after_step)
         Session.conflict = "--strategy and --compression are for scripts without dunlin.join; pass them to join()"
 
@@ -124,7 +122,7 @@ class Backend:
         if interval := self._settings.interval:
             sync_option = "forward_sync_buffers" if hasattr(ddp, "forward_sync_buffers") else "broadcast_buffers"
             if self._local_sgd is None:
-                self._local_sgd = LocalSgd(job, interval, self._outer_momentum)
+                self._local_sgd = LocalSgd(job, interval)
             self._local_sgd.add_model(model, shares_buffers=getattr(ddp, sync_option))
             # Broadcasting the buffers would make the ranks wait for each other in every step.
             setattr(ddp, sync_option, False)

@@ -19,21 +19,20 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 from torch.utils._pytree import tree_leaves
 
-from .._parallel import averaging
+from .._parallel import averaging, outer_momentum
 from .._parallel.group import Header
 from .._parallel.hooks import Closure
 from .._parallel.replica import Replica, Slot, checksum, digest, optimized_parameters
 from .._parallel.sampler import Sampler
 from .job import AVERAGE_REQUEST, Job
-from .outer_momentum import OuterMomentum
 from .swaps import TrainedWeights
 
 
 class LocalSgd:
     """Averages the replicas of the models that the script is training."""
 
-    def __init__(self, job: Job, interval: int, momentum: OuterMomentum) -> None:
-        self._job, self._interval, self._momentum = job, interval, momentum
+    def __init__(self, job: Job, interval: int) -> None:
+        self._job, self._interval = job, interval
         self._replica = Replica(includes_extras=False)  # As with DDP, other parameters belong to each rank alone.
         sampler = Sampler(job.group.rank, job.group.members)
         self._strategy = averaging.Averaging(job.group, self._replica, sampler, job.settings.options)
@@ -91,7 +90,7 @@ class LocalSgd:
             return
         if self._model_steps:
             self._added_at, self._idle = self._steps, set()
-            self._momentum.discard(self._replica.parameters().values())
+            outer_momentum.discard(self._replica.parameters().values())
             self._strategy.reset()
             self._set_models_aside()
         self._replica.add(model, None)
@@ -134,6 +133,8 @@ class LocalSgd:
 
     def before_step(self, optimizer: Optimizer, closure: Closure | None) -> Closure | None:
         """Prepare an optimizer step, and return the closure that it must use."""
+        if not self._steps:
+            self._strategy.warn_about_missing_momentum(optimizer, "Save optimizer.state_dict() with torch.save")
         self._weights.write_average()
         for model in self._job.training.models:
             if not self._has_model(model) and self._resumes(optimizer, model):
@@ -161,9 +162,7 @@ class LocalSgd:
                 self._begin_round()
             self._strategy.after_step(optimizer)
             self._weights.record_step()
-            self._momentum.discard(self._strategy.just_loaded())
             if is_due:
-                self._momentum.record(self._strategy.outer_momentum())
                 self._job.training.count_contributions(self._job.group.members)
 
     def before_evaluation(self, module: nn.Module) -> None:
@@ -231,7 +230,7 @@ class LocalSgd:
         self._strategy.skip_outer_step(self._idle)
         self._idle = set()
         sends = self._model_steps == self._interval and group.rank == 0
-        payload = self._momentum.serialize(parameters.values()) if sends else b""
+        payload = outer_momentum.serialize(parameters.values()) if sends else b""
         headers = self._job.run(
             f"the average after {self._steps} optimizer steps", list, lambda: payload, layout=digest(list(parameters))
         )

@@ -16,7 +16,7 @@ from torch.optim import Optimizer
 
 from .._torch_state import dumps, loads
 from .._worker_log import waiting
-from . import consistency, state
+from . import consistency, outer_momentum, state
 from .group import Group, Header, Options
 from .hooks import Closure, eager
 from .load_detector import LoadDetector
@@ -143,6 +143,11 @@ class Averaging(Strategy):
         self._write_parameters()
         self.steps += 1
         self._has_stepped = self._is_between_steps = True
+        if interval := self.options.is_diloco and self.options.interval:
+            loaded = [slot for slot in self._views if self._loads.steps_since_load(slot, self.steps) == 1]
+            outer_momentum.discard(slot.parameter for slot in loaded)
+            if self.steps % interval == 0:
+                self._record_outer_momentum()
         self.group.refresh()
         members = self.group.members_at_step if self.options.splits_batches else sorted(self.group.members)
         self.sampler.commit(members)
@@ -167,14 +172,14 @@ class Averaging(Strategy):
         """Return the parameters by name, in the engine's order."""
         return {slot.name: slot.parameter for slot in self._views}
 
-    def outer_momentum(self) -> dict[Tensor, Tensor]:
-        """Return a copy of the outer momentum of each parameter, if the strategy has one."""
-        flat = torch.from_numpy(self.group.member.outer_momentum())
-        return {slot.parameter: part for slot, part in _split(flat, list(self._views) if len(flat) else []).items()}
-
-    def just_loaded(self) -> list[Tensor]:
-        """Return the parameters that the script loaded just before the latest step."""
-        return [slot.parameter for slot in self._views if self._loads.steps_since_load(slot, self.steps) == 1]
+    def warn_about_missing_momentum(self, optimizer: Optimizer, advice: str) -> None:
+        """Warn if DiLoCo resumes without its outer momentum. Call this before the job's first step."""
+        if self.options.is_diloco and self.group.rank == self.group.leader and outer_momentum.is_missing(optimizer):
+            self.group.warn_once(
+                "momentum",
+                f"this {type(optimizer).__name__} has state from earlier training, but not the outer momentum of "
+                f"DiLoCo, which therefore starts from zero. {advice}; torch.distributed.checkpoint drops the momentum",
+            )
 
     def changed_slots(self) -> list[Slot]:
         """Return the parameters that differ from `trained_values`."""
@@ -287,6 +292,10 @@ class Averaging(Strategy):
         if self.options.averages_changes:
             self._detected_changes = self._loads.before_step(self.trained_values()) if self._has_stepped else []
 
+    def _record_outer_momentum(self) -> None:
+        if len(flat := torch.from_numpy(self.group.member.outer_momentum())):
+            outer_momentum.record({slot.parameter: part for slot, part in _split(flat, list(self._views)).items()})
+
     def _read_parameters(self) -> None:
         for slot, view in self._views.items():
             view.copy_(slot.parameter.detach())
@@ -296,6 +305,31 @@ class Averaging(Strategy):
     def _write_parameters(self) -> None:
         for slot in self._trained_slots:
             slot.parameter.data.copy_(self._views[slot])
+
+
+class Diloco(Averaging):
+    """DiLoCo in `dunlin.join`. It starts from the outer momentum that the leader has loaded since it joined."""
+
+    def __init__(self, group: Group, replica: Replica, sampler: Sampler, options: Options) -> None:
+        super().__init__(group, replica, sampler, options)
+        outer_momentum.install()
+
+    def broadcast_initial_state(self) -> None:
+        super().broadcast_initial_state()
+        outer_momentum.discard(self.parameters().values())  # from an earlier session
+
+    def _prepare(self, optimizer: Optimizer) -> None:
+        super()._prepare(optimizer)  # The engine allocates the momentum here.
+        if not self.steps:
+            self.warn_about_missing_momentum(
+                optimizer, "Save optimizer.state_dict() with torch.save, and load it after join()"
+            )
+            own = outer_momentum.serialize(self.parameters().values())
+            received = self.group.transaction(lambda: self.group.broadcast(self.group.leader, lambda: own))
+            if momentum := own if received is None else received:
+                self.group.member.set_outer_momentum(np.frombuffer(momentum, np.float32))
+        elif not self._has_stepped:  # A late joiner has received newer momentum than its script has loaded.
+            self._record_outer_momentum()
 
 
 def _split(flat: Tensor, slots: list[Slot]) -> dict[Slot, Tensor]:

@@ -78,7 +78,8 @@ class Session:
             _warn_if_restarted()
             return
         self.sampler = Sampler(group.rank, self._batch_members(group))
-        strategy_class = AllReduce if options.strategy == "allreduce" else averaging.Averaging
+        averaging_class = averaging.Diloco if options.is_diloco else averaging.Averaging
+        strategy_class = AllReduce if options.strategy == "allreduce" else averaging_class
         self._strategy = strategy_class(group, self.replica, self.sampler, options)
         self._receive_snapshot(self._strategy)
         if group.ordinal == 0 and self.is_leader and not self._strategy.is_catching_up:

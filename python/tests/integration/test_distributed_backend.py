@@ -2,10 +2,12 @@
 
 import copy
 import importlib
+import io
 import logging
 import os
 import signal
 import time
+import warnings
 from contextlib import nullcontext, suppress
 from datetime import timedelta
 from functools import partial
@@ -148,10 +150,10 @@ def train_ddp(steps, before_step=None, end=None, width=16):
     return parameters(model), handler.buffer
 
 
-def reference(steps, interval=None, momentum=0.0, rate=1.0, failed_at=None, width=16):
+def reference(steps, interval=None, momentum=0.0, rate=1.0, failed_at=None, width=16, inner_momentum=0.5):
     """Train three replicas in this process. From the step `failed_at` on, rank 1 no longer contributes."""
     models = {rank: mlp(width=width) for rank in range(3)}
-    optimizers = {rank: sgd(model) for rank, model in models.items()}
+    optimizers = {rank: torch.optim.SGD(model.parameters(), 0.1, inner_momentum) for rank, model in models.items()}
     anchor, velocity = nn.utils.parameters_to_vector(models[0].parameters()).detach(), 0
 
     def mean():
@@ -565,13 +567,45 @@ def train_from(checkpoint, steps, earlier_steps=0, uses_join=False):
     return network.state_dict(), optimizer.state_dict()
 
 
-def test_diloco_resumes_with_its_outer_momentum():
-    def checkpoint_after(*arguments):
-        return launch(in_group, Settings("diloco:4"), train_from, *arguments)[1]
+def train_and_resume(uses_join):
+    """Train for eight steps, and for eight more from a checkpoint. Only rank 0's has the outer momentum."""
+    torch.save(train_from([], range(8), uses_join=uses_join), file := io.BytesIO())
+    model_state, optimizer_state = torch.load(io.BytesIO(file.getvalue()))
+    assert set(optimizer_state) == {"state", "param_groups"}
+    if not uses_join:
+        dist.destroy_process_group()
+        dist.init_process_group()
+    checkpoint = model_state, dict(optimizer_state) if launcher_rank() else optimizer_state
+    return list(train_from(checkpoint, range(8, 16), uses_join=uses_join)[0].values())
 
-    checkpoint = checkpoint_after([], range(8))
-    assert_identical([checkpoint_after(checkpoint, range(8, 16))[0], checkpoint_after([], range(16))[0]])
-    assert set(checkpoint[1]) == {"state", "param_groups"}
+
+def test_diloco_resumes_with_its_outer_momentum():
+    found = launch(in_group, Settings("diloco:4"), train_and_resume, False, ranks=3)
+    found += launch(train_and_resume, True, ranks=3)
+    assert_identical(found)
+    torch.testing.assert_close(found[0], reference(16, interval=4, momentum=0.9, rate=0.7, inner_momentum=0))
+
+
+def load_and_join(checkpoint):
+    network = mlp()
+    optimizer = sgd(network)
+    optimizer.load_state_dict(checkpoint)
+    flock = dunlin.join(network, optimizer, strategy="diloco:4")
+    with warnings.catch_warnings(record=True) as caught:
+        train(network, optimizer, map(batch, range(4)))
+    flock.leave()
+    return optimizer.state_dict(), [str(warning.message) for warning in caught]
+
+
+def load_before_joining():
+    checkpoint, at_start = load_and_join(sgd(mlp()).state_dict())
+    return at_start, load_and_join(checkpoint)[1]
+
+
+def test_join_warns_if_the_optimizer_was_loaded_earlier():
+    (at_start, (warning,)), other = launch(load_before_joining)
+    assert "load it after join()" in warning
+    assert (at_start, other) == ([], ([], []))
 
 
 def test_the_outer_optimizer_restarts_after_a_load():
@@ -773,17 +807,26 @@ def test_diloco_changes_only_what_ddp_trains():
 
 def resume_and_save(directory):
     from torch.distributed import checkpoint
-    from torch.distributed.checkpoint.state_dict import get_state_dict
+    from torch.distributed.checkpoint.state_dict import get_state_dict, set_state_dict
 
     model = DistributedDataParallel(mlp())
     optimizer = torch.optim.Adam(model.parameters(), lr=0)
     get_state_dict(model, optimizer)
     load(model, loaded := [2 * tensor for tensor in parameters(model)])
-    train(model, optimizer, map(batch, range(8)))
+    with warnings.catch_warnings():
+        warnings.filterwarnings("error", ".*outer momentum")
+        train(model, optimizer, map(batch, range(8)))
     assert_identical([loaded, parameters(model)])
-    _, state = get_state_dict(model, optimizer)
+    model_state, state = get_state_dict(model, optimizer)
     checkpoint.save(own := state["state"], checkpoint_id=directory)
     checkpoint.load(saved := copy.deepcopy(own), checkpoint_id=directory)
+    dist.destroy_process_group()
+    dist.init_process_group()
+    model = DistributedDataParallel(mlp())
+    optimizer = torch.optim.Adam(model.parameters())
+    set_state_dict(model, optimizer, model_state_dict=model_state, optim_state_dict=copy.deepcopy(state))
+    with pytest.warns(RuntimeWarning, match="not the outer momentum") if launcher_rank() == 0 else nullcontext():
+        train(model, optimizer, [batch(8)])
     return own, saved
 
 
