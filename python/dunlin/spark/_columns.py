@@ -28,7 +28,8 @@ def find(dataset: DataFrame, name: str) -> types.StructField | None:
     return next((field for field in dataset.schema if key(field.name) == key(name)), None)
 
 
-def _type_of(dataset: DataFrame, name: str) -> Any:
+def type_of(dataset: DataFrame, name: str) -> Any:
+    """Returns the type of a column, which must exist."""
     if (field := find(dataset, name)) is None:
         raise ValueError(f"column {name!r} does not exist (available: {', '.join(dataset.columns)})")
     return field.dataType
@@ -40,14 +41,14 @@ def _wrong_type(name: str, found: Any, expected: str) -> ValueError:
 
 def numbers(dataset: DataFrame, name: str) -> Column:
     """Returns a numeric column as doubles."""
-    if not isinstance(found := _type_of(dataset, name), types.NumericType):
+    if not isinstance(found := type_of(dataset, name), types.NumericType):
         raise _wrong_type(name, found, "numbers")
     return column(name).cast("double")
 
 
 def ids(dataset: DataFrame, name: str) -> Column:
     """Returns a column of IDs as 64-bit integers."""
-    if not isinstance(found := _type_of(dataset, name), types.NumericType):
+    if not isinstance(found := type_of(dataset, name), types.NumericType):
         raise _wrong_type(name, found, "integer IDs; convert other IDs with StringIndexer")
     value = column(name)
     if isinstance(found, types.IntegralType):
@@ -62,7 +63,7 @@ def vectors(dataset: DataFrame, name: str) -> Column:
     Dense vectors get empty `indices` instead of null. Spark converts a run of null lists to Arrow in quadratic time,
     which would take five times as long as the values do.
     """
-    found, value = _type_of(dataset, name), column(name)
+    found, value = type_of(dataset, name), column(name)
     no_indices = functions.array().cast("array<int>")
     if isinstance(found, VectorUDT):
         struct = functions.unwrap_udt(value)
@@ -94,12 +95,14 @@ def vector_sizes(array: Any) -> Any:
     return np.where(is_dense, array.field("values").value_lengths(), array.field("size").fill_null(0))
 
 
-def scale_vectors(array: Any, factor: float) -> Any:
-    """Returns the vectors multiplied by `factor`."""
+def scale_vectors(array: Any, factor: float | NDArray[Any]) -> Any:
+    """Returns the vectors multiplied by `factor`, which is a number or has one element per feature."""
+    if isinstance(factor, np.ndarray):
+        factor = factor[_feature_indices(array, len(factor))]
     fields = {field.name: array.field(field.name) for field in array.type}
     values = fields["values"]
-    scaled = pa.array(values.values.to_numpy(zero_copy_only=False) * factor)
-    fields["values"] = pa.ListArray.from_arrays(values.offsets, scaled, type=values.type)
+    offsets, scaled = values.offsets.to_numpy(), values.flatten().to_numpy(zero_copy_only=False) * factor
+    fields["values"] = pa.ListArray.from_arrays(offsets - offsets[0], scaled, type=values.type)
     return pa.StructArray.from_arrays(list(fields.values()), fields=list(array.type))
 
 
@@ -108,16 +111,21 @@ def to_matrix(array: Any, size: int) -> Any:
     if len(others := np.setdiff1d(vector_sizes(array), [size])):
         raise ValueError(f"a feature vector has the size {others[0]}, but the model was trained on the size {size}")
     values = to_numpy(array.field("values").flatten(), "feature")
-    is_dense = array.field("type").to_numpy() == _DENSE
-    if is_dense.all():
+    if (array.field("type").to_numpy() == _DENSE).all():
         return values.reshape(-1, size)
-    lengths = array.field("values").value_lengths().to_numpy()
-    indices, in_dense_row = np.empty(len(values), np.int32), np.repeat(is_dense, lengths)
+    offsets = np.append(0, array.field("values").value_lengths().to_numpy().cumsum())
+    return scipy.sparse.csr_matrix((values, _feature_indices(array, size), offsets), shape=(len(array), size))
+
+
+def _feature_indices(array: Any, size: int) -> NDArray[np.int32]:
+    """Returns the index of each stored value in its vector, which has this `size`."""
+    in_dense_row = np.repeat(array.field("type").to_numpy() == _DENSE, array.field("values").value_lengths().to_numpy())
+    indices = np.empty(len(in_dense_row), np.int32)
     indices[in_dense_row] = np.arange(in_dense_row.sum()) % size
     indices[~in_dense_row] = array.field("indices").flatten().to_numpy()
     if len(indices) and not 0 <= indices.min() <= indices.max() < size:
         raise ValueError(f"a sparse feature vector has an index outside its size {size}")
-    return scipy.sparse.csr_matrix((values, indices, np.append(0, lengths.cumsum())), shape=(len(array), size))
+    return indices
 
 
 def to_lists(matrix: NDArray[Any]) -> Any:

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import math
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 import pyarrow as pa
 from pyspark.ml.functions import array_to_vector
-from pyspark.ml.linalg import DenseMatrix, DenseVector
+from pyspark.ml.linalg import DenseMatrix, DenseVector, VectorUDT
+from pyspark.ml.stat import Summarizer
 from pyspark.sql import Column, DataFrame, functions
 
 from .. import _core
@@ -17,6 +18,9 @@ from ._barrier import Statistics
 from ._base import Estimator, Model
 from ._params import BOOLEAN, TEXT, Declared, HasFeatures, HasPrediction, HasWeight, choice, integer, number
 from ._storage import Arrays
+
+if TYPE_CHECKING:
+    from numpy.typing import NDArray
 
 #: The largest value of the setting `c`, which stands for no penalty.
 _MAX_C = 1e9
@@ -192,14 +196,42 @@ class LinearRegression(Estimator, _RegressionParams):
     """Least squares with an optional elastic net penalty."""
 
     _model_class = LinearRegressionModel
+    #: The factors that standardize the features, if the solver cannot.
+    _factors: NDArray[Any] | None = None
 
-    def _select(self, dataset: DataFrame) -> dict[str, Column]:
-        # `lasso` would scale each feature by its root mean square, and MLlib by its standard deviation.
+    def _fit(self, dataset: DataFrame) -> Any:
+        estimator = self.copy()
+        # Without an intercept, `lasso` would scale a feature by its root mean square, not by its standard deviation.
         if self._get("standardization") and self._get("regParam") and not self._get("fitIntercept"):
-            raise ValueError(
-                "fitIntercept=False with a regParam needs standardization=False; scale the features with StandardScaler"
-            )
-        return super()._select(dataset)
+            estimator._factors = self._inverse_deviations(dataset)
+        return Estimator._fit(estimator, dataset)
+
+    def _inverse_deviations(self, dataset: DataFrame) -> NDArray[Any] | None:
+        """Returns the inverse standard deviation of each feature, or 0 if it is constant.
+
+        This skips invalid rows, which training reports, and returns `None` if no row is left.
+        """
+        name, weight = self._get("featuresCol"), self._select(dataset).get("weight", functions.lit(1.0))
+        vector = _columns.column(name)
+        is_valid = vector.isNotNull() & (weight > 0) & ~functions.isnan(weight)
+        if not isinstance(_columns.type_of(dataset, name), VectorUDT):
+            is_valid &= functions.forall(vector, lambda value: value.isNotNull())
+            vector = array_to_vector(vector)
+        # MLlib uses the population variance, and `Summarizer` returns the sample variance.
+        correction = 1 - functions.sum(weight * weight) / functions.sum(weight) ** 2
+        # Unlike a global aggregate, a group does not exist without rows, on which `Summarizer` would fail.
+        group = dataset.where(is_valid).groupBy(functions.lit(True).alias("all"))
+        if (summary := group.agg(Summarizer.variance(vector, weight), correction).first()) is None:
+            return None
+        # Rounding hides the order in which Spark added the rows.
+        deviations = np.sqrt(summary[1].toArray() * summary[2]).astype(np.float32).astype(np.float64)
+        return 1 / np.where(deviations > 0, deviations, np.inf)
+
+    def _prepare(self, batch: Any) -> Any:
+        if self._factors is None:
+            return batch
+        features = _columns.scale_vectors(batch["features"], self._factors)
+        return batch.set_column(batch.schema.get_field_index("features"), "features", features)
 
     def _run_options(self, statistics: Statistics) -> _core.Options:
         penalty, share = self._get("regParam"), self._get("elasticNetParam")
@@ -210,12 +242,14 @@ class LinearRegression(Estimator, _RegressionParams):
             "lambda": l1 + l2,
             "l1_ratio": l1 / (l1 + l2) if penalty else 0.0,
             "intercept": self._get("fitIntercept"),
-            "standardise": self._get("standardization"),
+            "standardise": self._get("standardization") and self._factors is None,
             "tolerance": self._get("tol"),
         }
         return self._make_options("lasso", settings)
 
     def _extract(self, trained: _core.Trained, statistics: Statistics) -> Arrays:
         coefficients, offsets = _linear_function(trained, "coefficients", statistics.sizes[0])
+        if self._factors is not None:
+            coefficients = coefficients * self._factors
         label_origin = sum(trained.origins()[statistics.sizes[0] :])
         return {"coefficients": coefficients, "intercepts": label_origin + offsets + trained.table("intercept")[0]}

@@ -114,6 +114,7 @@ def test_logistic_regression_matches_mllib(rows, options):
         {},
         {"regParam": 0.5, "fitIntercept": False, "standardization": False, "tol": 1e-10},
         {"regParam": 0.8, "elasticNetParam": 0.3, "weightCol": "weight"},
+        {"regParam": 20.0, "elasticNetParam": 0.3, "weightCol": "weight", "fitIntercept": False, "tol": 1e-10},
     ],
 )
 def test_linear_regression_matches_mllib(rows, options):
@@ -313,7 +314,7 @@ def test_unsupported_parameters_are_rejected():
     [
         (KMeans(numWorkers=3, slotTimeout=0), "true", "numWorkers=3 needs as many task slots"),
         (KMeans(featuresCol="a"), "true", "column 'a' has the type double"),
-        (LinearRegression(fitIntercept=False, regParam=0.5), "true", "needs standardization=False"),
+        (LinearRegression(fitIntercept=False, regParam=0.5), "id < 0", "no rows"),
         (ALS(userCol="id", itemCol="class", ratingCol="a", implicitPrefs=True), "true", "negative ratings"),
         (KMeans(), "id < 0", "no rows"),
         (KMeans(k=50), "id < 9", "clusters"),
