@@ -9,6 +9,7 @@ from os import PathLike
 from typing import TYPE_CHECKING, Any
 
 from . import _core
+from ._messages import TOO_MANY_LANES, translate
 from ._partitions import Partitions, Result, Spool, is_ray_dataset
 from ._paths import absolute, run_location
 
@@ -301,6 +302,17 @@ class _Ray(Cluster):
         with _ray_data.worker_tasks(worker_arguments, variables, self.workers, self._timeout):
             yield [_find_cli(), *words, "--cluster=env"], {**variables, "RANK": "0"}
 
+    def fit(
+        self,
+        options: _core.Options,
+        train: LabeledInput,
+        test: TestData | None,
+        watch: JsonCallback | None,
+        verbose: bool,
+    ) -> _core.Trained:
+        with _naming_workers(options):
+            return super().fit(options, train, test, watch, verbose)
+
     def _fit_distributed(self, options: _core.Options, datasets: dict[str, Any], verbose: bool) -> Result:
         if not all(map(is_ray_dataset, datasets.values())):
             return super()._fit_distributed(options, datasets, verbose)
@@ -310,9 +322,21 @@ class _Ray(Cluster):
         self._check_workers(options)
         out = self.out and absolute(self.out)
         _ray_data.connect()
-        return _ray_data.fit(
-            datasets, cli_arguments(options), self.workers, new_token(), out, self.resume, verbose, self._timeout
-        )
+        with _naming_workers(options):
+            return _ray_data.fit(
+                datasets, cli_arguments(options), self.workers, new_token(), out, self.resume, verbose, self._timeout
+            )
+
+
+@contextmanager
+def _naming_workers(options: _core.Options) -> Iterator[None]:
+    """Reports too many lanes as too many workers, unless the caller chose the number of lanes."""
+    try:
+        yield
+    except ValueError as error:
+        if options["lanes"] is None and (match := TOO_MANY_LANES.search(str(error))):
+            error.args = (translate(match[0], lanes="workers"),)
+        raise
 
 
 def ray(

@@ -55,8 +55,12 @@ _FLAG_NAMES = "|".join(_LIST_FLAGS + _MAPPING_FLAGS + _NUMBER_FLAGS + _SWITCH_FL
 #: Matches a flag and its value. It also matches quoted text, so that a flag inside a data value or a column name is
 #: skipped.
 _FLAG = re.compile(rf"{_QUOTED}|(?<![\w/-])--({_FLAG_NAMES})(?![\w-])(?: ({_VALUE}))?")
+#: Matches quoted text, or the name of a setting that is followed by its value.
+_NAME = re.compile(rf"{_QUOTED}|\b(\w+) = ")
+#: Matches the error for data with fewer blocks than lanes, and captures the option and the number of blocks.
+TOO_MANY_LANES = re.compile(r"(--lanes \d+): the data has (\d+) blocks, and every lane needs at least one")
 #: Matches the reader's notes that only confirm the roles of columns. They are not issued as warnings.
-_CONFIRMATION = re.compile(r': (user, item and rating: columns .*"|column ".*" has the weights of rows)$')
+_CONFIRMATION = re.compile(r'(^|: )(user, item and rating: columns .*"|column ".*" has the weights of rows)$')
 
 
 def warn(message: str, category: type[Warning] = DataWarning) -> None:
@@ -69,8 +73,11 @@ def warn(message: str, category: type[Warning] = DataWarning) -> None:
     warnings.warn(translate(message), category, stacklevel=level)
 
 
-def translate(message: str, **arguments: str) -> str:
-    """Rewrites the CLI flags in a message as keyword arguments. `arguments` names those of `_OPTIONAL_FLAGS`.
+def translate(message: str, columns: Mapping[str, str] | None = None, /, **arguments: str) -> str:
+    """Rewrites the CLI flags in a message as keyword arguments.
+
+    `arguments` has the caller's names for flags and settings, and enables those of `_OPTIONAL_FLAGS`. `columns` has
+    its names for the columns that the CLI reads.
 
     >>> translate('--missing drop skips such rows; --ignore "unit price" skips the column')
     'missing="drop" skips such rows; ignore=["unit price"] skips the column'
@@ -78,10 +85,22 @@ def translate(message: str, **arguments: str) -> str:
     'omit `label` or `weight`'
     >>> translate("--compression f8: unknown format", compression="transfer")
     'transfer="f8": unknown format'
+    >>> translate('clusters = 9 for "features[2]"', {"features": "pixels"}, clusters="k")
+    'k=9 for "pixels[2]"'
     """
+    if "lanes" in arguments:
+        message = TOO_MANY_LANES.sub(r"\1: the data is too small for that many workers; use at most \2", message)
+    message = _NAME.sub(partial(_rename, columns or {}, arguments), message)
     message = _FLAG.sub(partial(_keyword_argument, arguments), message).replace("`dunlin predict`", "`predict`")
     message = re.sub(r"^--from\b", "parent", message)
     return re.sub(r"`dunlin train ([\w-]+)`", r'dunlin.train("\1", ...)', message)
+
+
+def _rename(columns: Mapping[str, str], arguments: Mapping[str, str], match: re.Match[str]) -> str:
+    if setting := match[1]:
+        return f"{arguments[setting]}=" if setting in arguments else match[0]
+    column, bracket, index = match[0][1:-1].partition("[")
+    return literal(columns[column] + bracket + index) if column in columns else match[0]
 
 
 def _keyword_argument(arguments: Mapping[str, str], match: re.Match[str]) -> str:

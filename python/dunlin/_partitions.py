@@ -11,6 +11,7 @@ import itertools
 import json
 import operator
 import os
+import re
 import socket
 import sys
 from collections.abc import Iterable, Iterator, Mapping
@@ -25,6 +26,9 @@ from ._paths import absolute
 
 #: The subdirectories of a `Spool` that hold the training and the test data.
 TRAIN, TEST = "train", "test"
+
+#: Matches a file of a `Spool` in a message, with the row if there is one.
+_FILE = re.compile(rf"\b({TRAIN}|{TEST})/part-(\d+)-\d+-(\d+)\.arrow(: row \d+)?")
 
 #: A script that waits for the end of its input, which also comes when this process is killed. It then kills the
 #: process whose ID was the last line, if any, and removes the directory `$1`.
@@ -98,15 +102,16 @@ class Spool:
     """A temporary directory with the partitions of one rank. Use it as a context manager.
 
     Schedulers cancel a task by killing it, so a separate process removes the directory and ends the CLI in that case.
+    Messages name the partitions instead of their files, with the scheduler's `term` for a partition.
     """
 
-    def __init__(self, rank: int, parent: str | None = None) -> None:
+    def __init__(self, rank: int, parent: str | None = None, term: str = "partition") -> None:
         import subprocess
         import tempfile
 
         from ._subprocess import find_cli
 
-        self._rank = rank
+        self._rank, self._term = rank, term
         #: The exception that ended `write`, if any.
         self.failure: Exception | None = None
         self._cli = os.path.abspath(find_cli())
@@ -203,11 +208,22 @@ class Spool:
         finally:
             self._kill_on_exit(None)
         if process.exit_code != 0:
-            raise process.error()
+            error = process.error()
+            error.args = (self._name_partitions(str(error)),)
+            raise error
         if self._rank != 0:
             return None
         trained = _core.Trained.load(run_directory, json.dumps(process.record))
-        return Result(trained, process.data_warnings(TRAIN, TEST))
+        return Result(trained, list(map(self._name_partitions, process.data_warnings(TRAIN, TEST))))
+
+    def _name_partitions(self, message: str) -> str:
+        def name(match: re.Match[str]) -> str:
+            source, index, number, row = match.groups("")
+            partition = f"{self._term} {index} of the {'training' if source == TRAIN else 'test'} data"
+            # Rows are counted from the start of the file, so only those of the first file match the partition's.
+            return partition + row if number == "0" else f"a later batch of {partition}"
+
+        return _FILE.sub(name, message)
 
     def _kill_on_exit(self, pid: int | None) -> None:
         assert self._cleaner.stdin is not None

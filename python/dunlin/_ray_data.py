@@ -108,7 +108,7 @@ class _Rank:
         """Fetches and stores this rank's blocks, one at a time, unless it already has."""
         if self._is_written:
             return
-        self._spool = Spool(self._rank)
+        self._spool = Spool(self._rank, term="block")
         for name, references in self._blocks.items():
             self._spool.write(name, ((index, ray.get(reference)) for index, reference in references))
         if failure := self._spool.failure:

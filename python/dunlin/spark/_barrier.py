@@ -5,6 +5,7 @@ from __future__ import annotations
 import functools
 import json
 import os
+import re
 import shutil
 import time
 import uuid
@@ -28,6 +29,8 @@ if TYPE_CHECKING:
 
 #: The part of Spark's error message that distinguishes a failed task from a canceled or rejected job.
 _TASK_FAILED = "failed barrier ResultStage"
+#: Matches the partition and the row at the start of an error.
+_LOCATION = re.compile(r"^(a later batch of )?partition \d+ of the training data: (row \d+: )?")
 #: Spark's limit on the bytes of an Arrow batch, and the value that turns it off.
 _BATCH_LIMIT, _UNLIMITED = "spark.sql.execution.arrow.maxBytesPerBatch", str(2**31 - 1)
 #: The mean size up to which batches need no limit. It is a quarter of the default limit, because rows differ in size.
@@ -52,18 +55,21 @@ class Statistics:
     def add_batch(self, batch: Any) -> None:
         """Validates and adds a batch, which may have the columns `features`, `label` and `weight`."""
         names = batch.schema.names
-        weights = _columns.to_numpy(batch["weight"], "weight") if "weight" in names else np.ones(batch.num_rows)
-        if (weights < 0).any():
-            raise ValueError(f"the weight {weights.min()} is negative")
+        with _columns.checking("weight"):
+            weights = _columns.to_numpy(batch["weight"], "weight") if "weight" in names else np.ones(batch.num_rows)
+            if (weights < 0).any():
+                raise ValueError(f"the weight {weights.min()} is negative")
         other = Statistics(batch.num_rows, float(weights.sum()), float(np.square(weights).sum()))
         if "label" in names:
-            labels = _columns.to_numpy(batch["label"], "label")
+            with _columns.checking("label"):
+                labels = _columns.to_numpy(batch["label"], "value")
             other.max_label = float(labels.max(initial=0))
             other.label_mean = float((weights * labels).sum() / (other.weight or 1))
             other.label_scatter = float((weights * np.square(labels - other.label_mean)).sum())
         if "features" in names:
-            _columns.to_numpy(batch["features"].field("values").flatten(), "feature")
-            other.sizes = np.unique(_columns.vector_sizes(batch["features"])).tolist()
+            with _columns.checking("features"):
+                _columns.to_numpy(batch["features"].field("values").flatten(), "feature")
+                other.sizes = np.unique(_columns.vector_sizes(batch["features"])).tolist()
         self.add(other)
 
     def add(self, other: Statistics) -> None:
@@ -92,7 +98,8 @@ def fit(estimator: Estimator, dataset: DataFrame) -> _storage.Arrays:
     is_cached = dataset.storageLevel.useMemory or dataset.storageLevel.useDisk
     steps = _steps_since_shuffle(rows) if is_cached and out is None else []
     # Spark must not see an unsuitable barrier stage, because rejecting it can shut down the Spark context.
-    if steps and all(step.getNumPartitions() == workers and not step.isBarrier() for step in steps):
+    keeps_partitions = steps and all(step.getNumPartitions() == workers and not step.isBarrier() for step in steps)
+    if keeps_partitions:
         # The limit also applies to Python functions that compute the rows, so it stays until the cache is filled.
         needs_limit = not (_is_cache_filled(rows, steps) and _has_small_batches(rows))
     else:
@@ -101,7 +108,9 @@ def fit(estimator: Estimator, dataset: DataFrame) -> _storage.Arrays:
         rows, needs_limit = rows.repartition(workers, key).sortWithinPartitions(key), True
     arrays = _storage.from_rows(_run_stage(rows, task, needs_limit))
     if not arrays or "error" in arrays:
-        raise ValueError(arrays["error"].item() if arrays else "the training data has no rows")
+        message = estimator._translate(arrays["error"].item()) if arrays else "the training data has no rows"
+        # A position after the shuffle does not locate a row of `dataset`.
+        raise ValueError(message if keeps_partitions else _LOCATION.sub("", message))
     return arrays
 
 
@@ -186,6 +195,9 @@ def _run_task(
             arrays = _train(group, estimator, token, out, batches)
     except ValueError as error:
         arrays = {"error": np.array(str(error))} if context.partitionId() == 0 else None
+    except RuntimeError as error:
+        error.args = (estimator._translate(str(error)),)
+        raise
     except KeyboardInterrupt as error:
         raise RuntimeError(f"training was interrupted: {error}") from None
     if arrays is not None:
@@ -206,7 +218,7 @@ def _train(
     with Spool(rank, os.environ.get("SPARK_LOCAL_DIRS", "").split(",")[0] or None) as spool:
         spool.write(TRAIN, [(rank, prepared())])
         if isinstance(spool.failure, ValueError):
-            message["error"] = f"rank {rank}: {spool.failure}"
+            message["error"] = f"partition {rank} of the training data: {spool.failure}"
         elif spool.failure is not None:
             raise rank_failure(rank, describe(spool.failure)) from spool.failure
         if rank == 0:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 from collections.abc import Callable, Mapping
 from typing import Any, ClassVar
 
@@ -14,19 +15,33 @@ from pyspark.ml import util
 from pyspark.sql import Column, DataFrame, functions
 
 from .. import _core, _data
-from .._messages import ConvergenceWarning, warn
+from .._messages import ConvergenceWarning, translate, warn
 from .._train import _NOT_CONVERGED, _options
 from . import _barrier, _columns, _storage
 from ._params import CommonParams
 
 #: The version of the saved arrays.
 _FORMAT = 1
+#: The parameters that correspond to flags and settings of the CLI in all estimators.
+_PARAMS = {"lanes": "numWorkers", "workers": "numWorkers", "epochs": "maxIter", "tolerance": "tol"}
+#: The name under which the CLI reads the column of each parameter.
+_COLUMN_PARAMS = {f"{name}Col": name for name in ("features", "label", "weight", "user", "item")}
+_COLUMN_PARAMS["ratingCol"] = "label"
+#: Patterns of the CLI's messages that name its ranks, files and models or a derived setting, and their replacements.
+_PHRASES = {
+    r"^(rank \d+: )?((train|kmeans|logistic|softmax|lasso|mf|implicit|lda-vb): )?": "",
+    r"\b(train|use) lasso\b": "use LinearRegression",
+    r"lower `c` \(it is [^)]*\)": "increase regParam",
+    r" at lambda = \S+; increase lambda or lambda_fraction": "; increase regParam",
+}
 
 
 class Estimator(ml.Estimator, CommonParams, util.DefaultParamsReadable, util.DefaultParamsWritable):
     """An estimator that trains in a barrier stage. `_prepare`, `_run_options` and `_extract` run on the executors."""
 
     _model_class: ClassVar[type[Model]]
+    #: The parameters that correspond to this model's settings, for error messages.
+    _setting_params: ClassVar[Mapping[str, str]] = {}
 
     def __init__(self, **params: Any) -> None:
         CommonParams.__init__(self, **params)
@@ -58,14 +73,21 @@ class Estimator(ml.Estimator, CommonParams, util.DefaultParamsReadable, util.Def
         options = {"flags": flags, "epochs": self._get("maxIter"), "seed": self._get("seed"), **overrides}
         return _options(model, settings=_data.settings(settings), **options)
 
+    def _translate(self, message: str) -> str:
+        """Rewrites a message of the CLI in terms of this estimator's parameters and columns."""
+        for pattern, replacement in _PHRASES.items():
+            message = re.sub(pattern, replacement, message)
+        columns = {name: self._get(param) or name for param, name in _COLUMN_PARAMS.items() if self.hasParam(param)}
+        return translate(message, columns, **_PARAMS, **self._setting_params)
+
     def _fit(self, dataset: DataFrame) -> Any:
         model = self._model_class(_barrier.fit(self, dataset))
         record = model._record
         for message in record["data_warnings"]:
-            warn(message)
+            warn(self._translate(message))
         for message in record["warnings"]:
             if not message.startswith(_NOT_CONVERGED):
-                warn(message, RuntimeWarning)
+                warn(self._translate(message), RuntimeWarning)
         if record["outcome"]["reason"] == "epochs_used_up":
             message = f"{type(self).__name__} did not converge with maxIter={self._get('maxIter')}; increase it"
             warn(message, ConvergenceWarning)

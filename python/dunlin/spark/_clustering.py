@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from typing import Any
+from collections.abc import Mapping
+from typing import Any, ClassVar
 
 import numpy as np
 from pyspark.ml.functions import array_to_vector
@@ -53,6 +54,7 @@ class KMeans(Estimator, _KMeansParams):
     """K-means clustering by Lloyd's algorithm."""
 
     _model_class = KMeansModel
+    _setting_params: ClassVar[Mapping[str, str]] = {"clusters": "k"}
 
     def _run_options(self, statistics: Statistics) -> _core.Options:
         start = "random" if self._get("initMode") == "random" else "plusplus"
@@ -111,6 +113,11 @@ class LDA(Estimator, _LDAParams):
     """Latent Dirichlet allocation on vectors of word counts, as from `CountVectorizer`."""
 
     _model_class = LDAModel
+    _setting_params: ClassVar[Mapping[str, str]] = {
+        "topics": "k",
+        "alpha": "docConcentration",
+        "beta": "topicConcentration",
+    }
 
     def _prior(self, name: str) -> float:
         return float(self._get(name) if self.isDefined(name) else 1 / self._get("k"))

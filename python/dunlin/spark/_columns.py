@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -77,6 +79,15 @@ def vectors(dataset: DataFrame, name: str) -> Column:
         value.cast("array<double>").alias("values"),
     )
     return functions.when(value.isNotNull(), struct)
+
+
+@contextmanager
+def checking(name: str) -> Iterator[None]:
+    """Adds the selected column `name` to a `ValueError`, in the format of the CLI."""
+    try:
+        yield
+    except ValueError as error:
+        raise ValueError(f'{error} (column "{name}")') from None
 
 
 def to_numpy(array: Any, role: str) -> NDArray[Any]:

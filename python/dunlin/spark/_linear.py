@@ -139,8 +139,9 @@ class LogisticRegression(Estimator, _LogisticParams):
 
     def _prepare(self, batch: Any) -> Any:
         labels = batch["label"].to_numpy()
-        if len(invalid := labels[(labels < 0) | (labels != np.floor(labels))]):
-            raise ValueError(f"invalid label {invalid[0]}: expected 0, 1, 2 and so on; convert with StringIndexer")
+        with _columns.checking("label"):
+            if len(invalid := labels[(labels < 0) | (labels != np.floor(labels))]):
+                raise ValueError(f"invalid label {invalid[0]}: expected 0, 1, 2 and so on; convert with StringIndexer")
         columns = dict(zip(batch.schema.names, batch.columns, strict=True))
         columns["label"] = pa.array(labels.astype(np.int64))
         if self._scale != 1:

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from typing import Any
+from collections.abc import Iterator, Mapping
+from typing import Any, ClassVar
 
 import numpy as np
 import pyarrow as pa
@@ -133,6 +133,7 @@ class ALS(Estimator, _ALSParams):
     rank = Declared("the number of factors", integer(1), 10)
 
     _model_class = ALSModel
+    _setting_params: ClassVar[Mapping[str, str]] = {"rank": "rank", "alpha": "alpha", "regularisation": "regParam"}
 
     def _select(self, dataset: DataFrame) -> dict[str, Column]:
         if self._get("implicitPrefs") and not (self._get("regParam") and self._get("alpha")):
@@ -143,10 +144,12 @@ class ALS(Estimator, _ALSParams):
 
     def _prepare(self, batch: Any) -> Any:
         for side in ("user", "item"):
-            _columns.to_numpy(batch[side], f"{side} ID")
+            with _columns.checking(side):
+                _columns.to_numpy(batch[side], f"{side} ID")
         # MLlib treats a negative rating as a dislike, but `implicit` would subtract it from the count.
-        if self._get("implicitPrefs") and (batch["label"].to_numpy() < 0).any():
-            raise ValueError("implicitPrefs=True does not support negative ratings; remove such rows")
+        with _columns.checking("label"):
+            if self._get("implicitPrefs") and (batch["label"].to_numpy() < 0).any():
+                raise ValueError("implicitPrefs=True does not support negative ratings; remove such rows")
         return batch
 
     def _run_options(self, statistics: Statistics) -> _core.Options:

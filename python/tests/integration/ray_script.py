@@ -100,8 +100,11 @@ def main():
     run = dunlin.train("logistic", frames, **options, cluster=dunlin.ray(2))
     np.testing.assert_array_equal(run.table("weights"), expected.table("weights"))
 
-    with pytest.raises(ValueError, match="nowhere"):
-        dunlin.train("logistic", dataset, label="nowhere", cluster=dunlin.ray(2))
+    incomplete = ray.data.from_arrow([table, table.set_column(0, "x", pa.array([1.0, None] * 300))])
+    with pytest.raises(ValueError, match='block 1 of the training data: row 2: no value in column "x"'):
+        dunlin.train("logistic", incomplete, **options, cluster=dunlin.ray(2))
+    with pytest.raises(ValueError, match=r"^workers=2: the data is too small"):
+        dunlin.train("kmeans", np.ones((1, 2)), set={"clusters": 1}, cluster=dunlin.ray(2))
     broken = ray.data.from_arrow([table, table])
     broken.to_arrow_refs = lambda: [ray.put(table), ray.put([1])]
     with pytest.raises(RuntimeError, match="rank 1: failed to supply its partitions: TypeError: expected Arrow"):

@@ -317,13 +317,21 @@ def test_unsupported_parameters_are_rejected():
         (LinearRegression(fitIntercept=False, regParam=0.5), "id < 0", "no rows"),
         (ALS(userCol="id", itemCol="class", ratingCol="a", implicitPrefs=True), "true", "negative ratings"),
         (KMeans(), "id < 0", "no rows"),
-        (KMeans(k=50), "id < 9", "clusters"),
-        (LogisticRegression(labelCol="target"), "id = 0", r"rank \d: invalid label"),
+        (KMeans(k=50), "id < 9", "^k=50; allowed"),
+        (KMeans(k=1, numWorkers=2), "id = 0", "^numWorkers=2: the data is too small .* at most 1$"),
+        (LogisticRegression(), "label = 0", r"^all \d+ rows have the label 0"),
+        (LogisticRegression(labelCol="target"), "id = 0", r'invalid label .*"target"'),
     ],
 )
 def test_invalid_input_is_reported_on_the_driver(rows, estimator, condition, message):
     with pytest.raises(ValueError, match=message):
         estimator.fit(rows.where(condition))
+
+
+def test_errors_name_the_column_and_no_shuffled_partition(spark):
+    frame = spark.range(4).select(functions.array(functions.lit(0.5)).alias("counts"))
+    with pytest.raises(ValueError, match=r'^word 0 has the count 0\.5; .* \(column "counts"\)$'):
+        LDA(featuresCol="counts").fit(frame)
 
 
 def test_transform_keeps_vector_columns_unchanged(spark):
