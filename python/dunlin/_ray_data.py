@@ -23,6 +23,8 @@ from ._subprocess import INTERRUPTED, CliProcess, find_cli
 _MAX_RESTARTS = 3
 #: The time in seconds that a canceled task has to end its CLI process.
 _CANCEL_TIMEOUT = 30.0
+#: The time in seconds that the other actors have to finish after rank 0. One that is waiting to rejoin never does.
+_EXIT_TIMEOUT = 10.0
 
 
 def connect() -> None:
@@ -130,6 +132,16 @@ class _Rank:
             return self._spool.train(*arguments)
 
 
+def _wait_for_runs(runs: list[Any]) -> None:
+    """Waits for rank 0 and then for the others, which removing the placement group would interrupt in their cleanup."""
+    ray.wait(runs[:1])
+    ended, _ = ray.wait(runs, num_returns=len(runs), timeout=_EXIT_TIMEOUT)
+    for run in ended:
+        # The other ranks repeat the error of rank 0, and Ray logs every error that is not fetched.
+        with suppress(ray.exceptions.RayError):
+            ray.get(run)
+
+
 def fit(
     datasets: dict[str, Any],
     arguments: list[str],
@@ -165,6 +177,7 @@ def fit(
                 )
                 for rank in range(workers)
             ]
+            _wait_for_runs(runs)
             # Rank 0 recovers from the failure of another rank, or reports it.
             result: Result = ray.get(runs[0])
         except ray.exceptions.RayTaskError as error:

@@ -8,7 +8,7 @@ from pathlib import Path
 import dunlin
 
 
-def test_ray_matches_threads(tmp_path):
+def test_ray_matches_threads(tmp_path, capfd):
     # Without this configuration, Ray queries cloud metadata servers and reports usage statistics.
     (tmp_path / "ray_bootstrap_config.yaml").write_text("provider: {type: local}\n")
     quiet = {"RAY_USAGE_STATS_ENABLED": "0", "RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER": "0", "HOME": str(tmp_path)}
@@ -16,3 +16,7 @@ def test_ray_matches_threads(tmp_path):
     variables = {**os.environ, **quiet, "AWS_EC2_METADATA_DISABLED": "true", "PYTHONPATH": path}
     script = Path(__file__).with_name("ray_script.py")
     subprocess.run([sys.executable, script], env=variables, cwd=tmp_path, check=True, timeout=600)
+    # Ray prints these if it terminates an actor during its cleanup, or if the error of a rank is not fetched.
+    output = "".join(capfd.readouterr())
+    assert "in sigterm_handler" not in output
+    assert "Unhandled error" not in output
