@@ -145,6 +145,8 @@ class Backend:
             self._local_sgd.write_average(ddp.module)
         if not self.job.has_left and ddp.module.training and torch.is_grad_enabled():
             self.job.training.count_batch((args, kwargs), ddp.dim)
+            if self._local_sgd is not None and self._local_sgd.is_training(ddp.module):
+                self.job.training.is_mid_step = True
 
     def _after_forward(self, ddp: Any, output: Any) -> None:
         if self._local_sgd is not None:

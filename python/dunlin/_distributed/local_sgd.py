@@ -39,8 +39,8 @@ class LocalSgd:
         self._weights = TrainedWeights(self._replica, self._strategy)
         #: The optimizer steps after which the script last wrapped a new model.
         self._added_at = 0
-        #: The IDs of the models that an optimizer has trained since then.
-        self._trained_models: set[int] = set()
+        #: For the ID of each model that an optimizer has trained since then, the steps before its latest one.
+        self._trained_at: dict[int, int] = {}
         #: For each model that was set aside, those that were set aside with it and that no optimizer had trained, such
         #: as its moving average.
         self._followers = WeakKeyDictionary[nn.Module, list[nn.Module]]()
@@ -96,6 +96,11 @@ class LocalSgd:
         self._replica.add(model, None)
         self._strategy.update_layout()  # A GAN has frozen some of these parameters by its first step.
 
+    def is_training(self, model: nn.Module) -> bool:
+        """Return whether an optimizer has trained `model` within one interval, unlike a teacher."""
+        recent = (model_id for model_id, steps in self._trained_at.items() if self._steps - steps <= self._interval)
+        return any(self._replica.models[model_id] is model for model_id in recent)
+
     def await_backward(self, model: nn.Module, output: Any) -> None:
         """Track the graph of a forward pass until a backward pass reaches `model`, or the script discards the graph."""
         steps, identical_at = self._steps, self._identical_at
@@ -133,8 +138,6 @@ class LocalSgd:
 
     def before_step(self, optimizer: Optimizer, closure: Closure | None) -> Closure | None:
         """Prepare an optimizer step, and return the closure that it must use."""
-        if not self._steps:
-            self._strategy.warn_about_missing_momentum(optimizer, "Save optimizer.state_dict() with torch.save")
         self._weights.write_average()
         for model in self._job.training.models:
             if not self._has_model(model) and self._resumes(optimizer, model):
@@ -146,7 +149,7 @@ class LocalSgd:
             self._strategy.update_layout()
         trained = {slot for slot in self._replica.slots_of(optimizer) if slot.parameter.requires_grad}
         self._idle -= trained
-        self._trained_models.update(*(slot.models for slot in trained))
+        self._trained_at |= {model_id: self._steps for slot in trained for model_id in slot.models}
         self._trainer = (os.getpid(), threading.get_ident())
         self._pending_graphs.clear()
         closure = self._strategy.before_step(optimizer, closure)
@@ -168,7 +171,8 @@ class LocalSgd:
     def before_evaluation(self, module: nn.Module) -> None:
         """Request an average if the script is about to evaluate a model."""
         # While they train, scripts also put single layers or a teacher in evaluation mode.
-        if not self._has_model(module) or self._pending_graphs.get(module):
+        pending = (model for model, graphs in self._pending_graphs.items() if graphs)
+        if not self._has_model(module) or any(model is module or self.is_training(model) for model in pending):
             return
         optimized = {tensor for each in self._job.training.optimizers for tensor in optimized_parameters(each)}
         if module.training or not self._job.training.optimizers or not optimized.isdisjoint(module.parameters()):
@@ -212,12 +216,12 @@ class LocalSgd:
 
     def _set_models_aside(self) -> None:
         models = dict(self._replica.models)
-        followers = [model for model_id, model in models.items() if model_id not in self._trained_models]
+        followers = [model for model_id, model in models.items() if model_id not in self._trained_at]
         for model_id, model in models.items():
             self._replica.remove(model_id)
-            if model_id in self._trained_models:
+            if model_id in self._trained_at:
                 self._followers[model] = followers
-        self._trained_models.clear()
+        self._trained_at.clear()
 
     def _resumes(self, optimizer: Optimizer, model: nn.Module) -> bool:
         """Return whether `optimizer` has a parameter of `model` that no current model shares."""

@@ -34,7 +34,7 @@ class Training:
         #: Their optimizers, as an ordered set.
         self.optimizers = WeakKeyDictionary[Optimizer, None]()
         self.progress = Progress()
-        #: Whether a forward pass in training mode has run since the last optimizer step.
+        #: Under local SGD: whether a model that is being trained has run a forward pass since the last optimizer step.
         self.is_mid_step = False
         #: For each rank, this process's progress when that rank last contributed to the model.
         self._contributions: dict[int, Progress] = {}
@@ -57,7 +57,7 @@ class Training:
 
     def count_batch(self, inputs: Any, dim: int) -> None:
         """Count a forward pass. The size of its first tensor along `dim` is taken as the number of samples."""
-        done, self.is_mid_step = self.progress, True
+        done = self.progress
         self.progress = Progress(done.steps, done.batches + 1, done.samples + _batch_size(inputs, dim))
 
     def count_step(self) -> None:

@@ -38,6 +38,9 @@ def check_supported(model: nn.Module, strategy: str) -> None:
 class Averaging(Strategy):
     """Passes a flat host copy of the parameters to the engine after every optimizer step."""
 
+    #: How a script keeps the outer momentum of DiLoCo.
+    _MOMENTUM_ADVICE = "Save optimizer.state_dict() with torch.save"
+
     def __init__(self, group: Group, replica: Replica, sampler: Sampler, options: Options) -> None:
         super().__init__(group, replica, sampler, options)
         self._views: dict[Slot, Tensor] = {}
@@ -50,6 +53,7 @@ class Averaging(Strategy):
         #: The parameters that the script changed before the current step, if the load detector has compared them.
         self._detected_changes: list[Slot] | None = None
         self._has_stepped = False
+        self._was_reset = False
         self._is_between_steps = False
         #: On a late joiner: the epochs and learning rates of each optimizer's latest step.
         self._learning_rates: dict[str, tuple[list[Epoch], list[float | None]]] = {}
@@ -79,6 +83,7 @@ class Averaging(Strategy):
         """Reset local SGD. All workers must call this at the same step, while their replicas are identical."""
         self.group.member.reset_strategy()
         self.steps, self._has_stepped, self._trained_slots, self._loads = 0, False, set(), LoadDetector()
+        self._was_reset = True
 
     def update_layout(self) -> None:
         """Continue local SGD with the current parameters. All workers must call this between the same two averages."""
@@ -172,15 +177,6 @@ class Averaging(Strategy):
         """Return the parameters by name, in the engine's order."""
         return {slot.name: slot.parameter for slot in self._views}
 
-    def warn_about_missing_momentum(self, optimizer: Optimizer, advice: str) -> None:
-        """Warn if DiLoCo resumes without its outer momentum. Call this before the job's first step."""
-        if self.options.is_diloco and self.group.rank == self.group.leader and outer_momentum.is_missing(optimizer):
-            self.group.warn_once(
-                "momentum",
-                f"this {type(optimizer).__name__} has state from earlier training, but not the outer momentum of "
-                f"DiLoCo, which therefore starts from zero. {advice}; torch.distributed.checkpoint drops the momentum",
-            )
-
     def changed_slots(self) -> list[Slot]:
         """Return the parameters that differ from `trained_values`."""
         return [slot for slot, view in self.trained_values().items() if not has_values(slot.parameter, view)]
@@ -265,6 +261,8 @@ class Averaging(Strategy):
         # The engine expects a count of samples, which is at least 1 for a batch that is not padding.
         with self._communicating():
             self.group.member.gradients(self._flat, flat, self.sampler.weight * len(self.sampler.members))
+        if self.options.is_diloco and not (self.steps or self._was_reset) and self.group.rank == self.group.leader:
+            self._warn_about_missing_momentum(optimizer)
         for slot, view in views.items():
             parameter = slot.parameter
             if parameter.grad is not None and parameter.grad.is_sparse:
@@ -292,6 +290,16 @@ class Averaging(Strategy):
         if self.options.averages_changes:
             self._detected_changes = self._loads.before_step(self.trained_values()) if self._has_stepped else []
 
+    def _warn_about_missing_momentum(self, optimizer: Optimizer) -> None:
+        """Warn if a job resumes without its outer momentum. With ``momentum=0``, the engine allocates none."""
+        if outer_momentum.is_missing(optimizer) and len(self.group.member.outer_momentum()):
+            self.group.warn_once(
+                "momentum",
+                f"this {type(optimizer).__name__} has state from earlier training, but not the outer momentum of "
+                f"DiLoCo, which therefore starts from zero. {self._MOMENTUM_ADVICE}; torch.distributed.checkpoint "
+                "drops the momentum",
+            )
+
     def _record_outer_momentum(self) -> None:
         if len(flat := torch.from_numpy(self.group.member.outer_momentum())):
             outer_momentum.record({slot.parameter: part for slot, part in _split(flat, list(self._views)).items()})
@@ -310,6 +318,8 @@ class Averaging(Strategy):
 class Diloco(Averaging):
     """DiLoCo in `dunlin.join`. It starts from the outer momentum that the leader has loaded since it joined."""
 
+    _MOMENTUM_ADVICE = f"{Averaging._MOMENTUM_ADVICE}, and load it after join()"
+
     def __init__(self, group: Group, replica: Replica, sampler: Sampler, options: Options) -> None:
         super().__init__(group, replica, sampler, options)
         outer_momentum.install()
@@ -321,9 +331,6 @@ class Diloco(Averaging):
     def _prepare(self, optimizer: Optimizer) -> None:
         super()._prepare(optimizer)  # The engine allocates the momentum here.
         if not self.steps:
-            self.warn_about_missing_momentum(
-                optimizer, "Save optimizer.state_dict() with torch.save, and load it after join()"
-            )
             own = outer_momentum.serialize(self.parameters().values())
             received = self.group.transaction(lambda: self.group.broadcast(self.group.leader, lambda: own))
             if momentum := own if received is None else received:

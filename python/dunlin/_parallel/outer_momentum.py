@@ -40,11 +40,11 @@ def install() -> None:
 
     @wraps(load)
     def load_state_dict(self: Optimizer, state_dict: dict[str, Any]) -> None:
+        load(self, state_dict)  # If this rejects the checkpoint, the script may start from scratch.
         saved = getattr(state_dict, _ATTRIBUTE, {})
         for index, parameter in enumerate(optimized_parameters(self)):
             if index in saved and saved[index].shape == parameter.shape and saved[index].isfinite().all():
                 record({parameter: saved[index].to("cpu", torch.float32)})
-        load(self, state_dict)
 
     for method in (state_dict, load_state_dict):
         setattr(Optimizer, method.__name__, eager(method))

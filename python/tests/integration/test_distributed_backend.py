@@ -586,11 +586,11 @@ def test_diloco_resumes_with_its_outer_momentum():
     torch.testing.assert_close(found[0], reference(16, interval=4, momentum=0.9, rate=0.7, inner_momentum=0))
 
 
-def load_and_join(checkpoint):
+def load_and_join(checkpoint, strategy="diloco:4"):
     network = mlp()
     optimizer = sgd(network)
     optimizer.load_state_dict(checkpoint)
-    flock = dunlin.join(network, optimizer, strategy="diloco:4")
+    flock = dunlin.join(network, optimizer, strategy=strategy)
     with warnings.catch_warnings(record=True) as caught:
         train(network, optimizer, map(batch, range(4)))
     flock.leave()
@@ -599,13 +599,25 @@ def load_and_join(checkpoint):
 
 def load_before_joining():
     checkpoint, at_start = load_and_join(sgd(mlp()).state_dict())
-    return at_start, load_and_join(checkpoint)[1]
+    return at_start + load_and_join(checkpoint, "diloco:4,momentum=0")[1], load_and_join(checkpoint)[1]
 
 
 def test_join_warns_if_the_optimizer_was_loaded_earlier():
-    (at_start, (warning,)), other = launch(load_before_joining)
+    (needless, (warning,)), other = launch(load_before_joining)
     assert "load it after join()" in warning
-    assert (at_start, other) == ([], ([], []))
+    assert (needless, other) == ([], ([], []))
+
+
+def load_an_unsuitable_checkpoint():
+    _, checkpoint = train_from([], range(4))
+    optimizer = sgd(mlp()[0])
+    with pytest.raises(ValueError, match="doesn't match"):
+        optimizer.load_state_dict(checkpoint)
+    return hasattr(optimizer.state_dict(), "dunlin_outer_momentum")
+
+
+def test_a_rejected_checkpoint_leaves_no_outer_momentum():
+    assert launch(in_group, Settings("diloco:4"), load_an_unsuitable_checkpoint) == [False, False]
 
 
 def test_the_outer_optimizer_restarts_after_a_load():
@@ -653,26 +665,62 @@ def save_before_backward():
     return saved
 
 
-def evaluate_before_the_backward_pass_of_a_teacher():
-    """Return the student's parameters before and after its eval(), which the teacher's graph outlives."""
-    teacher, student = DistributedDataParallel(mlp()), DistributedDataParallel(mlp())
-    for model in (teacher, student):
+def save_between_two_forward_passes():
+    """The backward pass of the first model must not restore the weights that the second has replaced by then."""
+    first, second = DistributedDataParallel(mlp()), DistributedDataParallel(mlp())
+    for model in (first, second):
         train(model, sgd(model), [batch(0)])
-    load(local := mlp(), parameters(teacher))
-    teacher.zero_grad()
-    loss, trained = teacher(batch(1)[0]).sum() + local(batch(1)[0]).sum(), parameters(student)
-    student.eval()
-    loss.backward()
-    assert_identical([teacher.module[0].weight.grad, local[0].weight.grad])
-    return trained, parameters(student)
+    load(local := mlp(), parameters(first))
+    first.zero_grad()
+    loss, saved = first(batch(1)[0]).sum() + local(batch(1)[0]).sum(), copy.deepcopy(second.state_dict())
+    (loss + second(batch(1)[0]).sum()).backward()
+    assert_identical([first.module[0].weight.grad, local[0].weight.grad])
+    assert_identical([list(saved.values()), parameters(second)])
+    return saved
 
 
 def test_an_average_before_a_backward_pass_keeps_the_gradient():
-    scripts = save_before_backward, evaluate_before_the_backward_pass_of_a_teacher
-    saved, students = zip(*launch(in_successive_groups, Settings("local:4"), *scripts), strict=True)
-    assert_identical(saved)
-    trained, evaluated = zip(*students, strict=True)
-    assert_identical([[sum(values) / 2 for values in zip(*trained, strict=True)], *evaluated])
+    scripts = save_before_backward, save_between_two_forward_passes
+    assert_identical(launch(in_successive_groups, Settings("local:4"), *scripts))
+
+
+def evaluate_after_a_teacher(evaluating):
+    """Return the student's parameters before and after its eval(), which the teacher's graph outlives."""
+    teacher, student = DistributedDataParallel(mlp()), DistributedDataParallel(mlp())
+    train(teacher, sgd(teacher), [batch(0)])
+    train(student, sgd(student), map(batch, range(4)))
+    _targets, trained = teacher(batch(1)[0]), parameters(student)
+    if launcher_rank() in evaluating:
+        student.eval()
+    dist.barrier()
+    return trained, parameters(student)
+
+
+def test_the_forward_pass_of_a_teacher_does_not_prevent_an_average():
+    scripts = (partial(evaluate_after_a_teacher, ranks) for ranks in ([0, 1], [0]))
+    for students in zip(*launch(in_successive_groups, Settings("local:4"), *scripts), strict=True):
+        trained, evaluated = zip(*students, strict=True)
+        assert_identical([[sum(values) / 2 for values in zip(*trained, strict=True)], *evaluated])
+
+
+def train_with_a_critic(changes_mode):
+    """Train two models in turn. The second also scores the output of the first, as in a GAN."""
+    model, critic = DistributedDataParallel(mlp()), DistributedDataParallel(mlp())
+    optimizer, critic_optimizer = sgd(model), sgd(critic)
+    train(model, optimizer, [batch(0)])
+    for step in range(1, 6):
+        train(critic.train(), critic_optimizer, [batch(step)])
+        optimizer.zero_grad()
+        output = model(batch(step)[0])
+        critic.train(not changes_mode)
+        critic(output.repeat(1, 2)).mean().backward()
+        optimizer.step()
+    return model.state_dict(), critic.state_dict()
+
+
+def test_eval_within_the_step_of_another_model_averages_nothing():
+    scripts = (partial(train_with_a_critic, changes_mode) for changes_mode in (False, True))
+    assert_identical(launch(in_successive_groups, Settings("diloco:4"), *scripts)[0])
 
 
 def train_several_models():
