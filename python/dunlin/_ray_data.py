@@ -136,7 +136,7 @@ def _wait_for_runs(runs: list[Any]) -> None:
     """Waits for rank 0 and then for the others, which removing the placement group would interrupt in their cleanup."""
     ray.wait(runs[:1])
     ended, _ = ray.wait(runs, num_returns=len(runs), timeout=_EXIT_TIMEOUT)
-    for run in ended:
+    for run in set(ended) - {runs[0]}:
         # The other ranks repeat the error of rank 0, and Ray logs every error that is not fetched.
         with suppress(ray.exceptions.RayError):
             ray.get(run)
