@@ -48,6 +48,40 @@ def overwrite(tensor: Tensor, value: Tensor) -> None:
         tensor.data = value.to(tensor.device, copy=True)
 
 
+class _LengthCache:
+    """The saved state of a module whose non-persistent buffers may depend on the longest input so far.
+
+    Dynamic rotary embeddings replace their frequencies and record that length, so both must be restored together.
+    """
+
+    def __init__(self, module: nn.Module) -> None:
+        self._module, self._numbers = module, _numbers(module)
+        self._buffers = {name: module._buffers.get(name) for name in module._non_persistent_buffers_set}
+
+    def rewind(self) -> None:
+        """Restores the buffers and the numbers, if a buffer of the same shape and an integer have been replaced."""
+        module = self._module
+        pairs = [(old, module._buffers.get(name)) for name, old in self._buffers.items()]
+        if not any(
+            old is not None and new is not None and new is not old and new.shape == old.shape for old, new in pairs
+        ):
+            return
+        numbers = _numbers(module)
+        if any(_is_integer(value) and value is not self._numbers.get(name) for name, value in numbers.items()):
+            for name in numbers:
+                del vars(module)[name]
+            vars(module).update(self._numbers)
+            module._buffers.update({name: old for name, old in self._buffers.items() if name in module._buffers})
+
+
+def _numbers(module: nn.Module) -> dict[str, object]:
+    return {name: value for name, value in vars(module).items() if isinstance(value, float) or _is_integer(value)}
+
+
+def _is_integer(value: object) -> bool:
+    return type(value) is int or (isinstance(value, Tensor) and value.ndim == 0 and not value.is_floating_point())
+
+
 class Snapshot:
     """The saved buffers of a layer: all of them, or the small persistent ones and those named in `mutable`."""
 
@@ -59,11 +93,14 @@ class Snapshot:
             or buffer.name in mutable
             or (buffer.is_persistent and buffer.tensor.numel() <= _MAX_CHECKED_ELEMENTS)
         ]
+        self._caches = [_LengthCache(module) for module in layer.modules() if module._non_persistent_buffers_set]
         self._in_place: list[tuple[Tensor, Tensor]] = []
 
     def rewind(self) -> dict[str, Tensor]:
         """Restores the saved values, and returns the new values of the buffers that had changed."""
         changed, self._in_place = {}, []
+        for cache in self._caches:
+            cache.rewind()
         for buffer, saved in self._saved:
             current = getattr(buffer.module, buffer.attribute)
             if current is None or (not buffer.is_persistent and current.shape != saved.shape):

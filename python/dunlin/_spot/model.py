@@ -265,6 +265,9 @@ class Model:
             finally:
                 if not keeps_gradients:
                     self.zero_grad()
+                for module, is_training in modes.items():  # parents come before their children
+                    if module.training != is_training:
+                        module.train(is_training)  # an override may clear a cache or unmerge an adapter
                 for module, is_training in modes.items():
                     module.training = is_training
 
@@ -305,7 +308,9 @@ class Model:
                     checksums[index, name] = parameter, _checksum(parameter)
                 else:
                     saved[parameter] = parameter.detach().to("cpu", copy=True)
-        snapshots = [Snapshot(module) for module in [*self.layers, self.loss] if isinstance(module, nn.Module)]
+        # The segments of an ordinary model omit its modules without weights.
+        modules = dict.fromkeys([*self.roots, *self.layers, *([self.loss] if isinstance(self.loss, nn.Module) else [])])
+        snapshots = [Snapshot(module) for module in modules]
         flags = {
             (module, name): value
             for root in self.roots
@@ -328,8 +333,9 @@ class Model:
         for (index, name), (parameter, expected) in checksums.items():
             if _checksum(parameter) != expected:
                 raise ValueError(
-                    f"{self.label(index)} modifies its parameter {name} in the forward pass, so workers would diverge; "
-                    "constrain the layer's output instead"
+                    f"{self.label(index)} modifies its parameter {name} in the forward pass or in evaluation mode, so "
+                    "workers would diverge; constrain the layer's output instead, and do not merge or rescale weights "
+                    "for evaluation"
                 )
 
 

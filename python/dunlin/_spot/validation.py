@@ -1,8 +1,8 @@
 """Computes the loss on a validation set, with the leader's copy of the model or the weights of a checkpoint."""
 
 import warnings
-from collections.abc import Iterable, Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Iterable
+from contextlib import suppress
 from copy import copy
 from dataclasses import replace
 from functools import partial
@@ -10,12 +10,10 @@ from itertools import pairwise
 from math import isclose
 from typing import Any, NamedTuple
 
-import torch
 from torch import Tensor, nn
 from torch.autograd.graph import saved_tensors_hooks
 
 from . import normalization
-from .buffers import Snapshot
 from .loss_ambiguities import Ambiguity, find_ambiguities
 from .loss_monitor import LossMonitor
 from .loss_policy import Gather, LossPolicy
@@ -23,7 +21,6 @@ from .loss_terms import magnitude
 from .model import Model
 from .nested import call
 from .normalization import UnalignedTerms
-from .paging import paged_out_after_use
 from .run_hooks import RunHooks
 from .shared_divisors import sites_with_equal_divisors
 
@@ -92,13 +89,9 @@ class Validation:
         # As in training, a single leftover sample joins the previous batch.
         is_merged = batch > 1 and samples > 1
         bounds = [*range(0, samples - is_merged, batch), samples]
-        # The terms of the loss are found through autograd.
-        with (
-            self._model.as_given() as layers,
-            _buffers_restored(layers),
-            paged_out_after_use(layers),
-            torch.enable_grad(),
-        ):
+        # Evaluation mode may change weights and buffers, which workers would miss. The dry run also enables autograd,
+        # through which the terms of the loss are found.
+        with self._model.dry_run(), self._model.as_given() as layers:
             for layer in layers:
                 layer.eval()
             batches = [self._evaluate(layers, list(range(start, end))) for start, end in pairwise(bounds)]
@@ -220,12 +213,3 @@ def _load_saved(tensor: Tensor | None) -> Tensor:
     if tensor is None:
         raise RuntimeError("validation has discarded an activation that a backward pass needs")
     return tensor
-
-
-@contextmanager
-def _buffers_restored(layers: list[nn.Module]) -> Iterator[None]:
-    """Undoes updates that also happen in evaluation mode, as in quantization observers, since workers miss them."""
-    snapshots = [Snapshot(layer) for layer in layers]
-    yield
-    for snapshot in snapshots:
-        snapshot.rewind()

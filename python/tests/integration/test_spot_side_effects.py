@@ -289,11 +289,71 @@ def test_a_counter_outside_the_buffers_is_a_warning():
         classifier(WarmUp()).train(steps=1)
 
 
-def test_validation_does_not_update_buffers():
-    found, expected = (classifier(FakeQuantize(), micro_batches=1) for _ in range(2))
+class MergingAdapter(nn.Linear):
+    """A layer that adds its adapter to the weight in evaluation mode, as those of `loralib` do."""
+
+    def __init__(self):
+        super().__init__(8, 8)
+        self.adapter, self.is_merged = nn.Parameter(torch.randn(8, 8)), False
+
+    def train(self, mode=True):
+        """Merges or unmerges the adapter."""
+        if self.is_merged == mode:
+            self.weight.data.add_(self.adapter.data, alpha=-1 if mode else 1)
+            self.is_merged = not mode
+        return super().train(mode)
+
+    def forward(self, x):
+        """Applies the weight and the adapter."""
+        return super().forward(x) + (0 if self.is_merged else F.linear(x, self.adapter))
+
+
+class CachedBias(nn.Linear):
+    """A layer that caches its bias until it returns to training mode, as the attention of LeViT does."""
+
+    def __init__(self):
+        super().__init__(8, 8)
+        self.cache = {}
+
+    def train(self, mode=True):
+        """Clears the cache for training."""
+        self.cache = {} if mode else self.cache
+        return super().train(mode)
+
+    def forward(self, x):
+        """Applies the weight and the bias."""
+        return F.linear(x, self.weight, self.bias if self.training else self.cache.setdefault(0, self.bias.clone()))
+
+
+@pytest.mark.parametrize("layer", [FakeQuantize, MergingAdapter, CachedBias])
+def test_validation_does_not_change_the_model(layer):
+    found = classifier(layer(), micro_batches=1)
+    expected = copy.deepcopy(found)
     found.train(validation=found.data, validate_every=1)
-    expected.train_plain()
-    torch.testing.assert_close(found.model.state_dict(), expected.model.state_dict())
+    expected.train()
+    torch.testing.assert_close(found.model.state_dict(), expected.model.state_dict(), rtol=0, atol=0)
+    assert found.model.eval()(torch.ones(2, 6)).equal(expected.model.eval()(torch.ones(2, 6)))
+
+
+class DynamicFrequencies(nn.Module):
+    """A layer that rescales a buffer for its longest input, as dynamic rotary embeddings in Transformers do."""
+
+    def __init__(self):
+        super().__init__()
+        self.length = 4
+        self.register_buffer("frequencies", torch.ones(8), persistent=False)
+
+    def forward(self, x):
+        """Updates the frequencies if necessary, and applies them."""
+        if x.shape[1] > self.length:
+            self.length = torch.tensor(x.shape[1])
+            self.register_buffer("frequencies", torch.ones(8) / self.length, persistent=False)
+        return x * self.frequencies
+
+
+@pytest.mark.parametrize("options", [{}, {"split": False}])
+def test_a_buffer_stays_consistent_with_the_length_that_it_was_computed_for(options):
+    assert_matches_plain(lambda: classifier(DynamicFrequencies()), **options)
 
 
 def test_validation_does_not_end_with_a_single_sample():
