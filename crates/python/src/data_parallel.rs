@@ -349,9 +349,17 @@ impl Member {
     /// Replaces the outer momentum, if the strategy has one.
     fn set_outer_momentum(&self, py: Python, values: PyReadonlyArray1<f32>) -> PyResult<()> {
         let values = values.as_slice()?;
-        self.with_member(py, |member| {
-            member.outer_momentum().iter_mut().zip(values).for_each(|(target, value)| *target = *value);
-            Ok(())
+        self.with_member(py, |member| match member.outer_momentum() {
+            [] => Ok(()),
+            momentum if momentum.len() == values.len() => {
+                momentum.copy_from_slice(values);
+                Ok(())
+            }
+            momentum => Err(Error::Usage(format!(
+                "the outer momentum has {} values, but the model has {}; load the checkpoint of this model",
+                values.len(),
+                momentum.len()
+            ))),
         })
     }
 

@@ -115,8 +115,8 @@ impl Auto {
             local_total(Slot::Samples),
         ]);
         lane_measurements[0][3 + replicas[0].lane] = syncing;
-        group.sum(&mut lane_measurements.iter_mut().map(|sums| &mut sums[..]).collect::<Vec<_>>())?;
-        let (sums, syncing) = lane_measurements[0].split_at(3);
+        let totals = group.sum_vectors(lane_measurements)?;
+        let (sums, syncing) = totals.split_at(3);
         let worker_sync_seconds = syncing.iter().filter(|seconds| **seconds > 0.0);
         let minimum =
             worker_sync_seconds.clone().fold(f32::INFINITY, |minimum, seconds| minimum.min(*seconds));

@@ -231,6 +231,12 @@ impl LaneGroup<'_> {
         Ok(())
     }
 
+    /// Returns the [sum](Self::sum) over all lanes, given one vector per local lane.
+    pub(super) fn sum_vectors(&mut self, mut vectors: Vec<Vec<f32>>) -> Result<Vec<f32>> {
+        self.sum(&mut vectors.iter_mut().map(Vec::as_mut_slice).collect::<Vec<_>>())?;
+        Ok(vectors.pop().unwrap_or_default())
+    }
+
     /// Sums like [`LaneGroup::sum`], with quantized messages. Each lane reduces one shard and broadcasts it.
     /// `residuals` holds each lane's residuals, which are added to its input and updated only if the
     /// reduction succeeds.

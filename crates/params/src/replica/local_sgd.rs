@@ -81,10 +81,15 @@ struct Exemptions {
     loaded: Vec<Range<usize>>,
 }
 
-/// Returns the sum over all lanes of the `values` of each local lane.
-fn sum_over_lanes(group: &mut LaneGroup, mut values: Vec<Vec<f32>>) -> Result<Vec<f32>> {
-    group.sum(&mut values.iter_mut().map(Vec::as_mut_slice).collect::<Vec<_>>())?;
-    Ok(values.pop().unwrap_or_default())
+/// Returns the sums over all lanes of the parameters in `ranges`, concatenated.
+fn sum_ranges(group: &mut LaneGroup, replicas: &[Replica], ranges: &[Range<usize>]) -> Result<Vec<f32>> {
+    if ranges.is_empty() {
+        return Ok(Vec::new());
+    }
+    let concatenate = |replica: &Replica| {
+        ranges.iter().map(|range| &replica.parameters[range.clone()]).collect::<Vec<_>>().concat()
+    };
+    group.sum_vectors(replicas.iter().map(concatenate).collect())
 }
 
 impl LocalSgd {
@@ -110,12 +115,8 @@ impl LocalSgd {
             }
         }
         let Exemptions { unchanged, loaded } = self.find_exemptions(group, steps, tensors)?;
-        let mut loaded_means = Vec::new();
+        let loaded_sums = sum_ranges(group, replicas, &loaded)?;
         for range in &loaded {
-            let values = replicas.iter().map(|replica| replica.parameters[range.clone()].to_vec()).collect();
-            let mut mean = sum_over_lanes(group, values)?;
-            mean.iter_mut().for_each(|value| *value /= lanes);
-            loaded_means.push(mean);
             self.ways.iter_mut().for_each(|delta| delta[range.clone()].fill(0.0));
         }
         let mut deltas: Vec<&mut [f32]> = self.ways.iter_mut().map(|delta| &mut delta[..]).collect();
@@ -136,8 +137,12 @@ impl LocalSgd {
             }
             let (anchors, rest) = replica.kept.split_at_mut(length);
             let (velocities, residuals) = rest.split_at_mut(length);
-            for (range, mean) in loaded.iter().zip(&loaded_means) {
-                anchors[range.clone()].copy_from_slice(mean);
+            let mut sums = loaded_sums.iter();
+            for range in &loaded {
+                anchors[range.clone()]
+                    .iter_mut()
+                    .zip(&mut sums)
+                    .for_each(|(anchor, sum)| *anchor = sum / lanes);
                 residuals[range.clone()].fill(0.0);
             }
             for range in unchanged.iter().chain(&loaded) {
@@ -173,7 +178,7 @@ impl LocalSgd {
             let loads = tensors.iter().map(|tensor| tensor.steps_since_load.is_some_and(|age| age <= steps));
             changes.chain(loads).map(f32::from).collect()
         };
-        let counts = sum_over_lanes(group, self.ways.iter().map(flags_of).collect())?;
+        let counts = group.sum_vectors(self.ways.iter().map(flags_of).collect())?;
         for ((range, changes), loads) in ranges.zip(&counts).zip(counts.iter().skip(tensors.len())) {
             if *loads > 0.0 {
                 exemptions.loaded.push(range);
