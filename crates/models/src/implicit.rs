@@ -10,9 +10,9 @@
 //! ```
 //!
 //! Each epoch updates the users with the items fixed, and then the items. A few conjugate-gradient steps
-//! solve the linear system of each user or item. The Gram matrix of the fixed factors, G = Σ q qᵀ, accounts
-//! for the unobserved pairs and is shared by all systems. Only observed pairs are therefore visited, and an
-//! epoch costs
+//! solve the linear system of each user or item, starting from its previous factors (Takács, Pilászy and Tikk
+//! 2011). The Gram matrix of the fixed factors, G = Σ q qᵀ, accounts for the unobserved pairs and is shared
+//! by all systems. Only observed pairs are therefore visited, and a step costs
 //!
 //! ```text
 //! O(counts · rank + (users + items) · rank²)
@@ -45,7 +45,7 @@ use serde::{Deserialize, Serialize};
 pub use settings::Config;
 use settings::Density;
 pub(crate) use settings::Options;
-use solve::{CG_STEPS, ItemStep, PartialSums, SolveRows, SumKind, WeightedLoss};
+use solve::{ItemStep, PartialSums, SolveRows, SumKind, WeightedLoss};
 use std::borrow::Cow;
 use std::sync::{Arc, OnceLock};
 
@@ -66,9 +66,6 @@ const USER_GRAM: usize = 5;
 /// λ.
 const PAIR_COUNT: usize = 6;
 
-/// The number of clocks per epoch.
-const CLOCKS_PER_EPOCH: usize = 1 + CG_STEPS;
-
 /// Weighted alternating least squares. See the module documentation.
 #[derive(Clone, Debug)]
 pub struct Implicit {
@@ -76,6 +73,8 @@ pub struct Implicit {
     users: usize,
     items: usize,
     shape: Shape,
+    /// The requested number of conjugate-gradient steps per epoch.
+    cg_steps: usize,
     /// Whether the table [`PAIR_COUNT`] exists.
     has_pair_count: bool,
     /// Whether the pairs are in memory, so that their [`BlockCounts`] may be too.
@@ -166,7 +165,7 @@ impl Build<Implicit> for Options {
         &self,
         &TrainingContext { shape, at_hand: is_in_memory, .. }: &TrainingContext,
     ) -> Result<(Implicit, Plan)> {
-        self.config.check()?;
+        self.check()?;
         if shape.kind != Kind::Ratings {
             return Err(Error::Usage(format!(
                 "implicit requires user-item pairs, but got {:?} data",
@@ -178,6 +177,7 @@ impl Build<Implicit> for Options {
             users: shape.rows,
             items: shape.columns,
             shape: shape.clone(),
+            cg_steps: self.resolve_cg_steps(shape),
             is_in_memory,
             has_pair_count: self.density == Density::Pairs && self.config.regularisation == 0.0,
         };
@@ -201,7 +201,7 @@ impl Algorithm for Implicit {
 
     /// Returns one clock for the users plus one per conjugate-gradient step of the items.
     fn survey(&self, _: usize, _: u64, _: &mut LaneBlocks) -> Result<usize> {
-        Ok(CLOCKS_PER_EPOCH)
+        Ok(1 + self.cg_steps)
     }
 
     fn begin(&self, unit: &Unit, params: &mut Params, _: Option<BlockCounts>) -> Result<BlockCounts> {
@@ -230,10 +230,10 @@ impl Algorithm for Implicit {
     /// which of the two was done, and `last` marks the last clock of the epoch.
     fn step(&self, unit: &Unit, params: &mut Params, local: &mut BlockCounts, sums: &mut Sums) -> Result<()> {
         let Some(ratings) = ratings(unit.block) else { return Ok(()) };
-        if unit.visits != CLOCKS_PER_EPOCH {
-            return Err(Error::Usage(format!(
-                "implicit: requires {CLOCKS_PER_EPOCH} clocks per epoch; omit --clocks-per-epoch"
-            )));
+        if unit.visits < 2 {
+            return Err(Error::Usage(
+                "implicit: requires at least 2 clocks per epoch; omit --clocks-per-epoch".into(),
+            ));
         }
         let lists_by = |table| self.count_lists(table, unit.block, ratings, local);
         let (rank, range) = (self.config.rank, unit.block.first_row..unit.block.end_row);
@@ -248,10 +248,10 @@ impl Algorithm for Implicit {
             return Ok(());
         }
         let items = PaddedRows::from_table(params.table(ITEMS), 0..self.items, rank);
-        let (gram, penalty) = (&items.gram(), self.penalty(params));
+        let (gram, penalty, steps) = (&items.gram(), self.penalty(params), unit.visits - 1);
         simd::run(
             isa::level(),
-            SolveRows { lists: &lists_by(USERS), unknowns: &mut users, fixed: &items, gram, penalty },
+            SolveRows { lists: &lists_by(USERS), unknowns: &mut users, fixed: &items, gram, penalty, steps },
         );
         users.copy_to(params.table_mut(USERS), range.start);
         let (gram, mut table) = (users.gram(), params.table_mut::<f32>(USER_GRAM));

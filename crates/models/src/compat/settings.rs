@@ -66,8 +66,10 @@ deserialize_config!(
     is_extension::<ds_softmax::Config>
 );
 
-deserialize_config!(implicit { rank: usize, alpha: f64, regularisation: f64, k: usize }, |key, _| key
-    == "density");
+deserialize_config!(implicit { rank: usize, alpha: f64, regularisation: f64, k: usize }, |key, _| matches!(
+    key,
+    "density" | "cg_steps"
+));
 
 deserialize_config!(kmeans { clusters: usize, batch: usize, start: kmeans::InitMethod }, |key, _| matches!(
     key,

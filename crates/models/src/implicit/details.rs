@@ -26,6 +26,13 @@ pub(super) const ABOUT: ModelInfo = ModelInfo {
              the file",
         )
         .before("lines"),
+        setting(
+            "cg_steps",
+            "0 to 1024",
+            "conjugate-gradient steps per user and item in each epoch; 0 chooses 3 to 16 from the mean \
+             confidence",
+        )
+        .before("3"),
     ],
     tables: &[
         table("users", "users x rank", "user factors; stored on the user's lane"),

@@ -8,6 +8,10 @@ use serde::{Deserialize, Serialize};
 
 /// The mean count, also after its multiplication by α, above which the automatic penalty is too weak.
 const LARGE_MEAN_COUNT: f64 = 20.0;
+/// The range of the automatic number of conjugate-gradient steps per epoch.
+const MIN_AUTO_CG_STEPS: usize = 3;
+const MAX_AUTO_CG_STEPS: usize = 16;
+const MAX_CG_STEPS: usize = 1024;
 
 /// Settings of [`Implicit`](super::Implicit).
 #[derive(Clone, Debug, PartialEq, Serialize)]
@@ -33,8 +37,8 @@ impl Settings for Config {
         options.deeds = true;
     }
 
-    /// Estimates the work as `rank` products per count. Workers synchronize four times per epoch, and each
-    /// repeats the per-item work.
+    /// Estimates the work as `rank` products per count. Workers synchronize at least four times per epoch, and
+    /// each repeats the per-item work.
     fn gains_from_workers(&self, shape: Option<&Shape>) -> bool {
         let is_large = |shape: &Shape| shape.entries * self.rank >= 50_000_000;
         shape.is_none_or(|shape| is_large(shape) && shape.entries >= shape.columns * self.rank)
@@ -42,7 +46,7 @@ impl Settings for Config {
 }
 
 impl Config {
-    pub(super) fn check(&self) -> Result<()> {
+    fn check(&self) -> Result<()> {
         let usage = |text: String| Err(Error::Usage(format!("implicit: {text}")));
         if !(1..=1024).contains(&self.rank) {
             return usage(format!("rank = {}; it must be 1 to 1024", self.rank));
@@ -112,11 +116,43 @@ pub(crate) struct Options {
     pub(crate) config: Config,
     #[serde(default)]
     pub(crate) density: Density,
+    /// Conjugate-gradient steps per epoch; 0 chooses them from the confidences.
+    #[serde(default = "legacy_cg_steps")]
+    pub(crate) cg_steps: usize,
+}
+
+/// Returns the steps of saved settings without a `cg_steps` key.
+fn legacy_cg_steps() -> usize {
+    3
+}
+
+impl Options {
+    pub(super) fn check(&self) -> Result<()> {
+        if self.cg_steps > MAX_CG_STEPS {
+            let steps = self.cg_steps;
+            return Err(Error::Usage(format!(
+                "implicit: cg_steps = {steps}; it must be 0 to {MAX_CG_STEPS}"
+            )));
+        }
+        self.config.check()
+    }
+
+    /// Returns the number of conjugate-gradient steps per epoch.
+    ///
+    /// The condition number of a user's or item's system grows with the confidences, and the steps that
+    /// solve it with the square root of the condition number.
+    pub(super) fn resolve_cg_steps(&self, shape: &Shape) -> usize {
+        if self.cg_steps > 0 {
+            return self.cg_steps;
+        }
+        let mean_confidence = 1.0 + self.config.alpha * shape.mean_target.max(0.0);
+        ((0.5 * mean_confidence.sqrt()).round() as usize).clamp(MIN_AUTO_CG_STEPS, MAX_AUTO_CG_STEPS)
+    }
 }
 
 impl Default for Options {
     fn default() -> Options {
-        Options { config: Config::default(), density: Density::Pairs }
+        Options { config: Config::default(), density: Density::Pairs, cg_steps: 0 }
     }
 }
 

@@ -11,9 +11,6 @@ use dunlin_math::simd::{Kernel, Simd};
 
 /// The maximum number of chunks in a panel.
 const MAX_PANEL_CHUNKS: usize = 4;
-/// The number of conjugate-gradient steps per epoch, warm-started from the previous epoch's factors (Takács,
-/// Pilászy and Tikk 2011).
-pub(super) const CG_STEPS: usize = 3;
 
 /// Calls `$function::<C>` for a panel of C chunks.
 macro_rules! dispatch_panel_width {
@@ -173,7 +170,7 @@ fn add_partial_sum<S: Simd>(
     add_weighted_rows(simd, fixed, ids, scratch, sums);
 }
 
-/// A kernel that improves every row x of `unknowns` by [`CG_STEPS`] conjugate-gradient steps on the system
+/// A kernel that improves every row x of `unknowns` by `steps` conjugate-gradient steps on the system
 ///
 /// ```text
 /// (G + Σ w y yᵀ + λ I) x = Σ (1 + w) y
@@ -186,6 +183,7 @@ pub(super) struct SolveRows<'a> {
     pub(super) fixed: &'a PaddedRows,
     pub(super) gram: &'a PaddedRows,
     pub(super) penalty: f32,
+    pub(super) steps: usize,
 }
 
 impl Kernel for SolveRows<'_> {
@@ -211,7 +209,7 @@ impl Kernel for SolveRows<'_> {
             zip_apply(&mut residual, x, |residual, x| residual - self.penalty * x);
             direction.copy_from_slice(&residual);
             let mut squared_residual = dot(simd, &residual, &residual);
-            for _ in 0..CG_STEPS {
+            for _ in 0..self.steps {
                 product.fill([0.0; CHUNK_LEN]);
                 add_partial_sum(
                     simd,

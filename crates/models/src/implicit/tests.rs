@@ -7,6 +7,9 @@ use dunlin::algorithm::serial::Serial;
 use dunlin::data::ReadOptions;
 use dunlin::rng::stream;
 
+/// One clock for the users, and three conjugate-gradient steps.
+const CLOCKS_PER_EPOCH: usize = 4;
+
 /// Generates clicks: user u clicks item i with high probability if u ≡ i (mod 4), and rarely otherwise. About
 /// a fifth of the clicks are held out for testing.
 fn clicks(users: usize, items: usize, blocks: usize) -> (Data, Data) {
@@ -92,6 +95,30 @@ fn converges_to_stationary_point_and_reports_exact_objective() {
         };
         assert!(gradient(0).abs() < 0.05 && gradient(1).abs() < 0.05, "{} {}", gradient(0), gradient(1));
     }
+}
+
+/// As many steps as there are factors solve each system exactly, as MLlib's Cholesky factorization does.
+#[test]
+fn large_confidences_get_enough_steps_to_match_exact_solutions() {
+    let (train, _) = clicks(60, 50, 1);
+    let clocks = |options: Options| {
+        let (model, _) = options.build(&crate::testing::context(&train.shape)).unwrap();
+        model.survey(1, 1, &mut |_, _| Ok(())).unwrap()
+    };
+    let large = Config { rank: 16, alpha: 1000.0, regularisation: 0.1, k: 6 };
+    let objective = |clocks: usize| {
+        let mut model = Serial::<Implicit>::new(&large, train.clone(), 1, clocks, 1).unwrap();
+        crate::testing::train(&mut model, 10);
+        model.metrics(None)[0].1
+    };
+    let exact = objective(1 + 4 * large.rank);
+    let automatic = objective(clocks(Options { config: large.clone(), ..Options::default() }));
+    assert!(automatic < 1.03 * exact, "{automatic}, but {exact} with exact solutions");
+    assert!(objective(CLOCKS_PER_EPOCH) > 1.1 * exact, "three steps should be too few for this test");
+
+    assert_eq!(clocks(Options { config: config(), ..Options::default() }), CLOCKS_PER_EPOCH);
+    let stored = serde_json::from_value(serde_json::to_value(&large).unwrap()).unwrap();
+    assert_eq!(clocks(stored), CLOCKS_PER_EPOCH);
 }
 
 #[test]
