@@ -23,30 +23,30 @@
 //!
 //! Predictions and metrics use exact codes (`factors/active_set.rs`).
 //!
-//! Atoms are initialized from data rows. An unused atom is replaced by the worst-fitting row
-//! (`factors/reseed.rs`).
+//! Atoms are initialized from data rows (`sparse_coding/init.rs`). An unused atom is replaced by the worst-fitting
+//! row (`factors/reseed.rs`).
 
 mod code;
 mod details;
+mod init;
 #[cfg(test)]
 mod tests;
 
 use crate::factors::active_set::Problem;
 use crate::factors::{
     ReseedSlot, add_products, check_rows, components_tsv, emit_coefficients, flat, gains_from_workers, gram,
-    products, sample_distinct, sparsify, squared_errors, worst_row, zero_baseline,
+    products, sparsify, squared_errors, worst_row, zero_baseline,
 };
 use code::encode;
 use dunlin::algorithm::metadata::ModelInfo;
 use dunlin::algorithm::warm_start::{Absent, RowInitializer, WarmStart, WarmStartRules};
-use dunlin::algorithm::{Baseline, LaneBlocks, Measured, Plan, Settings, TrainingContext};
+use dunlin::algorithm::{Baseline, LaneBlocks, Measured, Plan, Settings, Survey, TrainingContext};
 use dunlin::data::Rows;
 use dunlin::data::{Kind, Names, ReadOptions};
-use dunlin::rng::stream;
 use dunlin::table::Type;
 use dunlin::{Algorithm, Axis, Block, Error, Params, Result, Shape, Sums, TableSpec, Unit};
 use serde::{Deserialize, Serialize};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 /// The entry in [`crate::MODELS`].
 pub(crate) const MODEL: dunlin::model::Model = dunlin::model::model::<SparseCoding>();
@@ -77,7 +77,8 @@ const MAX_ELEMENTS: usize = 1 << 28;
 const MAX_EXPORTED_ATOMS: usize = 10_000;
 /// A row counts as fitted if its squared error is below this fraction of its squared norm.
 const FIT_TOLERANCE: f64 = 1e-6;
-/// An atom is unused if its diagonal entry of A is below this fraction of the largest.
+/// An atom is unused if its diagonal entry of A is below this fraction of the median. The largest entry
+/// may be an outlier's.
 const UNUSED_THRESHOLD: f64 = 1e-9;
 /// The tolerance of coordinate descent from which the exact solver is the faster way to continue.
 const WARM_START_TOLERANCE: f64 = 0.01;
@@ -113,6 +114,8 @@ pub struct SparseCoding {
     rows: usize,
     features: usize,
     has_parent: bool,
+    /// The rows to which the first atoms are fixed.
+    outliers: OnceLock<Vec<usize>>,
 }
 
 impl SparseCoding {
@@ -130,6 +133,10 @@ impl SparseCoding {
             working_table("code_seed", features, 1).axis(Axis::Feature),
             working_f64("code_state", 1, 3),
         ])
+    }
+
+    fn outliers(&self) -> &[usize] {
+        self.outliers.get().map_or(&[], Vec::as_slice)
     }
 
     /// Returns the codes of coordinate descent, of shape (rows, K), given the `correlations` Dᵀx of the rows.
@@ -160,7 +167,8 @@ impl SparseCoding {
     fn update_atoms(&self, params: &mut Params) -> Vec<usize> {
         let (atom_count, features) = (self.config.atoms, self.features);
         let code_gram = flat(params.table(CODE_GRAM));
-        let largest = code_gram.iter().step_by(atom_count + 1).copied().fold(0.0, f64::max);
+        let mut diagonal: Vec<f64> = code_gram.iter().step_by(atom_count + 1).copied().collect();
+        let median = *diagonal.select_nth_unstable_by((atom_count - 1) / 2, f64::total_cmp).1;
         let mut atoms = vec![0.0f64; atom_count * features];
         let mut data_code_products = vec![0.0f64; atom_count * features];
         for feature in 0..features {
@@ -174,8 +182,8 @@ impl SparseCoding {
             }
         }
         let mut unused = Vec::new();
-        for (k, code_gram) in code_gram.chunks_exact(atom_count).enumerate() {
-            if code_gram[k] <= UNUSED_THRESHOLD * largest {
+        for (k, code_gram) in code_gram.chunks_exact(atom_count).enumerate().skip(self.outliers().len()) {
+            if code_gram[k] <= UNUSED_THRESHOLD * median {
                 unused.push(k);
                 continue;
             }
@@ -268,7 +276,13 @@ impl Algorithm for SparseCoding {
         if !(config.tolerance > 0.0 && config.tolerance < 1.0) {
             return usage(format!("tolerance = {}; allowed: above 0, below 1", config.tolerance));
         }
-        let model = SparseCoding { config: config.clone(), rows, features, has_parent: false };
+        let model = SparseCoding {
+            config: config.clone(),
+            rows,
+            features,
+            has_parent: false,
+            outliers: OnceLock::new(),
+        };
         let plan = model.plan();
         Ok((model, plan))
     }
@@ -283,8 +297,14 @@ impl Algorithm for SparseCoding {
         sparsify(block);
     }
 
-    /// Returns the number of clocks per epoch, which is the number of mini-batches.
-    fn survey(&self, _: usize, _: u64, _: &mut LaneBlocks) -> Result<usize> {
+    fn survey(&self, lanes: usize, seed: u64, blocks: &mut LaneBlocks) -> Result<usize> {
+        self.survey_lanes(&mut Survey::new(lanes, seed, blocks))
+    }
+
+    /// Finds the outliers, and returns the number of clocks per epoch, which is the number of mini-batches.
+    fn survey_lanes(&self, data: &mut Survey) -> Result<usize> {
+        // Another call finds the same rows, so the first result can stay.
+        let _ = self.outliers.set(init::find_outliers(data, self.config.atoms)?);
         Ok(if self.config.batch == 0 { 1 } else { self.rows.div_ceil(self.config.batch) })
     }
 
@@ -292,17 +312,23 @@ impl Algorithm for SparseCoding {
         Some("batch")
     }
 
-    /// Initializes the atoms to random rows, normalized to unit length. An all-zero row leaves its atom
-    /// unused.
+    /// Initializes the atoms to rows, normalized to unit length. An all-zero row leaves its atom unused. With a
+    /// parent, only outliers replace its atoms.
     fn begin(&self, unit: &Unit, params: &mut Params, _: Option<()>) -> Result<()> {
         check_rows(unit.block, "sparse-coding", self.features, f32::is_finite, "finite numbers")?;
-        let Some(rows) = Rows::of(unit.block).filter(|_| !self.has_parent) else { return Ok(()) };
+        let Some(rows) = Rows::of(unit.block) else { return Ok(()) };
         let first_row = unit.block.first_row;
         let mut atoms = params.table_mut::<f32>(ATOMS);
-        let rng = stream(unit.seed, "sparse-coding rows", &[]);
-        for (atom, row) in sample_distinct(rng, self.rows, self.config.atoms).into_iter().enumerate() {
+        let initial_rows = match self.has_parent {
+            true => self.outliers().to_vec(),
+            false => init::initial_rows(unit.seed, self.rows, self.config.atoms, self.outliers()),
+        };
+        for (atom, row) in initial_rows.into_iter().enumerate() {
             if !(first_row..unit.block.end_row).contains(&row) {
                 continue;
+            }
+            if self.has_parent {
+                (0..self.features).for_each(|feature| atoms.row_mut(feature)[atom] = 0.0);
             }
             let norm = rows.squared_norm(row - first_row).sqrt();
             rows.for_each_entry(row - first_row, |feature, value| {

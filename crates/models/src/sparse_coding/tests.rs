@@ -5,6 +5,7 @@ use crate::testing::{dot, metric, train};
 use dunlin::Data;
 use dunlin::algorithm::serial::Serial;
 use dunlin::placement::{block_order, share};
+use dunlin::rng::stream;
 
 const SEED: u64 = 5;
 
@@ -221,6 +222,35 @@ fn unused_atom_is_reseeded() {
         train(&mut run, 2);
         assert_eq!(run.params.table::<f64>(STATE).row(0)[UNUSED_COUNT], 0.0);
         assert!(metric(&run, "train_objective") < 0.5 * before);
+    }
+}
+
+/// With an atom of its own, an outlier x adds λ ‖x‖ to the objective, which no dictionary can undercut by much.
+#[test]
+fn outliers_get_one_atom_per_column_and_do_not_disturb_the_other_rows() {
+    let clean = synthetic_rows(200, 12, 5);
+    let trained = |rows: &[Vec<f32>], atom_count: usize, lanes: usize| {
+        let mut run = new_run(&config(atom_count), data(rows, 8, true), lanes, 2);
+        train(&mut run, 30);
+        atoms(&run)
+    };
+    let objective = |row: &Vec<f32>, atoms: &[Vec<f64>]| {
+        reference_objective(row, atoms, &reference_code(row, atoms, 0.5), 0.5)
+    };
+    let clean_objective =
+        |atoms: &[Vec<f64>]| clean[..20].iter().map(|row| objective(row, atoms)).sum::<f64>();
+    let expected = clean_objective(&trained(&clean, 6, 1));
+    for (value, lanes) in [(1e4, 1), (1e7, 4)] {
+        let mut rows = clean.clone();
+        for (row, column) in [(30, 2), (90, 2), (150, 2), (199, 7)] {
+            rows[row][column] = value;
+        }
+        let atoms = trained(&rows, 8, lanes);
+        for column in [2, 7] {
+            assert_eq!(atoms.iter().filter(|atom| atom[column] > 0.999).count(), 1, "{value}: {atoms:?}");
+        }
+        let actual = clean_objective(&atoms);
+        assert!(actual < 1.2 * expected, "{value}: {actual}, but {expected} without outliers");
     }
 }
 

@@ -1,0 +1,97 @@
+//! Chooses the rows that become the initial atoms.
+//!
+//! They are a uniform sample, except that each *outlier*, a row that is far larger than the typical one, gets an atom.
+//! Otherwise, a single update would bend all atoms toward that row. It would then fit almost exactly, with a large
+//! code, and only the penalty on that code would move the atoms back, very slowly. An outlier's atom is never updated,
+//! because the mini-batches without the outlier would pull it away.
+
+use crate::factors::sample_distinct;
+use dunlin::algorithm::Survey;
+use dunlin::data::Rows;
+use dunlin::rng::stream;
+use dunlin::{Block, Result};
+use serde::{Deserialize, Serialize};
+
+/// The minimum ratio of an outlier's squared norm to the typical one.
+const MIN_OUTLIER_RATIO: f64 = 100.0;
+
+#[derive(Clone, Copy, Serialize, Deserialize)]
+struct LargeRow {
+    row: usize,
+    squared_norm: f64,
+    /// The column of the largest value. Rows that share it, as with a placeholder such as 99999, need only one atom.
+    column: usize,
+}
+
+/// A summary of the norms of the nonzero rows.
+#[derive(Clone, Default, Serialize, Deserialize)]
+struct Norms {
+    count: usize,
+    /// The sum of the logarithms of the squared norms. Outliers barely affect the geometric mean.
+    log_sum: f64,
+    /// The largest rows with distinct columns, in descending order.
+    largest: Vec<LargeRow>,
+}
+
+impl Norms {
+    fn add_block(&mut self, block: &Block, limit: usize) {
+        let Some(rows) = Rows::of(block) else { return };
+        for row in 0..rows.count() {
+            let squared_norm = rows.squared_norm(row);
+            if !squared_norm.is_normal() {
+                continue;
+            }
+            self.count += 1;
+            self.log_sum += libm::log(squared_norm);
+            if self.largest.len() == limit
+                && self.largest.last().is_none_or(|last| last.squared_norm >= squared_norm)
+            {
+                continue;
+            }
+            let mut peak = (0, 0.0);
+            rows.for_each_entry(row, |column, value| {
+                if value.abs() > peak.1 {
+                    peak = (column, value.abs());
+                }
+            });
+            self.insert(LargeRow { row: block.first_row + row, squared_norm, column: peak.0 }, limit);
+        }
+    }
+
+    fn merge(&mut self, other: Norms, limit: usize) {
+        self.count += other.count;
+        self.log_sum += other.log_sum;
+        other.largest.into_iter().for_each(|row| self.insert(row, limit));
+    }
+
+    /// Adds a row to `largest`, unless `limit` rows or one with the same column are at least as large.
+    fn insert(&mut self, new: LargeRow, limit: usize) {
+        let position = self.largest.partition_point(|row| row.squared_norm >= new.squared_norm);
+        if self.largest[..position].iter().all(|row| row.column != new.column) {
+            self.largest.retain(|row| row.column != new.column);
+            self.largest.insert(position, new);
+            self.largest.truncate(limit);
+        }
+    }
+}
+
+/// Returns the outliers that get one of the `atoms`, at most half of them. Each has a larger squared norm than an atom's
+/// share of typical rows.
+pub(super) fn find_outliers(data: &mut Survey, atoms: usize) -> Result<Vec<usize>> {
+    let limit = atoms / 2;
+    let Norms { count, log_sum, largest } = data.reduce(
+        Norms::default(),
+        |norms, block| norms.add_block(block, limit),
+        |norms, other| norms.merge(other, limit),
+    )?;
+    let typical = libm::exp(log_sum / count as f64);
+    let threshold = typical * MIN_OUTLIER_RATIO.max(count as f64 / atoms as f64);
+    Ok(largest.iter().filter(|row| row.squared_norm > threshold).map(|row| row.row).collect())
+}
+
+/// Returns the row, out of `rows`, for each of the `atoms`.
+pub(super) fn initial_rows(seed: u64, rows: usize, atoms: usize, outliers: &[usize]) -> Vec<usize> {
+    let sample = sample_distinct(stream(seed, "sparse-coding rows", &[]), rows, atoms);
+    let others = sample.into_iter().filter(|row| !outliers.contains(row));
+    outliers.iter().copied().chain(others).take(atoms).collect()
+}
