@@ -14,4 +14,5 @@ pub mod loops;
 pub mod product;
 pub mod reduce;
 pub mod simd;
+pub mod small_counts;
 pub mod sparse_product;

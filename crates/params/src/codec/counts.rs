@@ -14,11 +14,12 @@ use super::{Encoding, Entry, Part};
 use crate::Result;
 use crate::table::Type;
 use dunlin_comm::{Buffer, Message};
-use dunlin_math::isa::{self, Kernel};
+use dunlin_math::isa::{self, Isa, Kernel};
+use dunlin_math::small_counts;
 use std::sync::Arc;
 
 /// Counts per group, and groups per section: the number of bits in a mask.
-const GROUP: usize = 64;
+const GROUP: usize = small_counts::GROUP_LEN;
 const MASK_BYTES: usize = GROUP / 8;
 /// Counts per section.
 const SECTION: usize = GROUP * GROUP;
@@ -50,7 +51,7 @@ pub fn pack_counts(element: Type, numbers: Arc<Buffer>) -> Part {
     if element != Type::I32 || numbers.is_empty() {
         return Part { entries: Vec::new(), body: numbers };
     }
-    let body = isa::run(Pack { counts: bytemuck::cast_slice(numbers.bytes()) });
+    let body = isa::run(Pack { level: isa::level(), counts: bytemuck::cast_slice(numbers.bytes()) });
     match body.len() < numbers.len() {
         true => Part { entries: vec![ENCODED], body: Arc::new(body) },
         false => Part { entries: Vec::new(), body: numbers },
@@ -83,7 +84,8 @@ pub fn unpack_counts(
     }
     let mut numbers = Buffer::zeroed(bytes);
     let counts = bytemuck::cast_slice_mut(numbers.bytes_mut());
-    if entries != [ENCODED] || isa::run(Unpack { encoded: message.body.bytes(), counts }).is_none() {
+    let unpack = Unpack { level: isa::level(), encoded: message.body.bytes(), counts };
+    if entries != [ENCODED] || isa::run(unpack).is_none() {
         return Err(message.bad(format!("{description} with truncated or invalid counts")).into());
     }
     Ok(Arc::new(numbers))
@@ -110,13 +112,17 @@ fn take_lowest_bit(mask: &mut u64) -> usize {
     bit
 }
 
-/// Encodes a group that has nonzero counts at the start of `out`, and returns the number of bytes.
+/// Encodes the nonzero counts of a group at the start of `out`. Returns their mask and the number of bytes.
 #[inline(always)]
-fn pack_group(group: &[u32; GROUP], mut mask: u64, out: &mut [u8]) -> usize {
-    out[..MASK_BYTES].copy_from_slice(&mask.to_le_bytes());
-    let mut end = MASK_BYTES;
-    while mask != 0 {
-        let mut count = group[take_lowest_bit(&mut mask)];
+fn pack_group(level: Isa, group: &[u32; GROUP], out: &mut [u8]) -> (u64, usize) {
+    // The LEB128 encoding of a small count is its low byte.
+    if let Some(mask) = out.first_chunk_mut().and_then(|out| small_counts::compress(level, group, out)) {
+        return (mask, mask.count_ones() as usize);
+    }
+    let mask = nonzero_mask(group);
+    let (mut remaining, mut end) = (mask, 0);
+    while remaining != 0 {
+        let mut count = group[take_lowest_bit(&mut remaining)];
         while count >= 0x80 {
             out[end] = count as u8 | 0x80;
             (end, count) = (end + 1, count >> 7);
@@ -124,10 +130,11 @@ fn pack_group(group: &[u32; GROUP], mut mask: u64, out: &mut [u8]) -> usize {
         out[end] = count as u8;
         end += 1;
     }
-    end
+    (mask, end)
 }
 
 struct Pack<'a> {
+    level: Isa,
     counts: &'a [u32],
 }
 
@@ -150,10 +157,11 @@ impl Kernel for Pack<'_> {
                         &padded
                     }
                 };
-                let mask = nonzero_mask(group);
+                let (mask, bytes) = pack_group(self.level, group, &mut out[end + MASK_BYTES..]);
                 if mask != 0 {
                     groups |= 1 << index;
-                    end += pack_group(group, mask, &mut out[end..]);
+                    out[end..][..MASK_BYTES].copy_from_slice(&mask.to_le_bytes());
+                    end += MASK_BYTES + bytes;
                 }
             }
             out[..MASK_BYTES].copy_from_slice(&groups.to_le_bytes());
@@ -164,8 +172,9 @@ impl Kernel for Pack<'_> {
 }
 
 struct Unpack<'a> {
+    level: Isa,
     encoded: &'a [u8],
-    /// Zeroed counts. Only the nonzero ones are written, so that pages that hold only zeros are never mapped.
+    /// Zeroed counts. Groups of zeros are not written, so that pages that hold only zeros are never mapped.
     counts: &'a mut [u32],
 }
 
@@ -181,6 +190,12 @@ impl Kernel for Unpack<'_> {
             while groups != 0 {
                 let group = section.get_mut(GROUP * take_lowest_bit(&mut groups)..)?;
                 let mut mask = read_mask(&mut rest)?;
+                if let (Some(bytes), Some(group)) = (rest.first_chunk(), group.first_chunk_mut())
+                    && small_counts::expand(self.level, mask, bytes, group)
+                {
+                    rest = &rest[mask.count_ones() as usize..];
+                    continue;
+                }
                 while mask != 0 {
                     *group.get_mut(take_lowest_bit(&mut mask))? = read_count(&mut rest)?;
                 }
@@ -246,6 +261,24 @@ mod tests {
             let part = pack(&counts);
             assert!(part.body.len() <= 4 * length, "seed {seed}");
             assert_eq!(unpack(part.body.bytes(), &part.entries, length).unwrap(), counts, "seed {seed}");
+        }
+    }
+
+    #[test]
+    fn all_instruction_sets_use_the_same_bytes() {
+        for seed in 0..100 {
+            let mut rng = stream(seed, "small counts", &[]);
+            let (inverse_density, bound) = (1 << rng.below(8), 126 + rng.below(6));
+            let length = rng.below(2 * SECTION);
+            let draw = |_| if rng.below(inverse_density) == 0 { rng.below(bound) as u32 } else { 0 };
+            let counts: Vec<u32> = (0..length).map(draw).collect();
+            let expected = Pack { level: Isa::Portable, counts: &counts }.run();
+            for level in Isa::available() {
+                assert_eq!(Pack { level, counts: &counts }.run().bytes(), expected.bytes(), "seed {seed}");
+                let mut decoded = vec![0; length];
+                Unpack { level, encoded: expected.bytes(), counts: &mut decoded }.run().unwrap();
+                assert_eq!(decoded, counts, "seed {seed}");
+            }
         }
     }
 
