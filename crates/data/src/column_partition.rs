@@ -154,8 +154,9 @@ impl Block {
             }
             Contents::Documents(documents) => {
                 let mut cells = vec![Documents { offsets: vec![0], ..Documents::default() }; ranges.len()];
+                let indices = cell_indices(ranges, &documents.words);
                 for bounds in documents.offsets.windows(2) {
-                    distribute(&mut cells, ranges, bounds, &documents.words, |cell, index| {
+                    distribute(&mut cells, bounds, &indices, |cell, index| {
                         cell.words.push(documents.words[index]);
                         cell.counts.push(documents.counts[index]);
                     });
@@ -172,8 +173,9 @@ impl Block {
                     ..SparseRows::default()
                 };
                 let mut cells = vec![empty; ranges.len()];
+                let indices = cell_indices(ranges, &rows.columns);
                 for bounds in rows.offsets.windows(2) {
-                    distribute(&mut cells, ranges, bounds, &rows.columns, |cell, index| {
+                    distribute(&mut cells, bounds, &indices, |cell, index| {
                         cell.columns.push(rows.columns[index]);
                         cell.values.push(rows.values[index]);
                     });
@@ -211,17 +213,16 @@ fn cell_indices(ranges: &[Range<usize>], columns: &[u32]) -> Vec<u32> {
     columns.iter().map(index).collect()
 }
 
-/// Calls `append` for each entry from `bounds[0]` to `bounds[1]`, with the cell that owns the entry's column.
+/// Calls `append` for each entry from `bounds[0]` to `bounds[1]`, with its cell according to `cell_indices`.
 fn distribute<C>(
     cells: &mut [C],
-    ranges: &[Range<usize>],
     bounds: &[u32],
-    columns: &[u32],
+    cell_indices: &[u32],
     mut append: impl FnMut(&mut C, usize),
 ) {
     let entries = bounds[0] as usize..bounds[1] as usize;
-    for (index, column) in entries.clone().zip(&columns[entries]) {
-        if let Some(cell) = cells.get_mut(cell_index(ranges, *column)) {
+    for (index, cell) in entries.clone().zip(&cell_indices[entries]) {
+        if let Some(cell) = cells.get_mut(*cell as usize) {
             append(cell, index);
         }
     }

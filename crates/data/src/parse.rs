@@ -11,6 +11,9 @@ const POWERS_OF_TEN: [f64; 23] = [
     1e19, 1e20, 1e21, 1e22,
 ];
 
+/// A word in which every byte is 1.
+const ONES: u64 = u64::from_le_bytes([1; 8]);
+
 /// Returns whether `byte` separates tokens within a line.
 #[inline(always)]
 pub(crate) fn is_blank(byte: u8) -> bool {
@@ -44,13 +47,35 @@ pub(crate) fn tokens(line: &[u8]) -> impl Iterator<Item = &[u8]> {
 /// or more than 18.
 #[inline(always)]
 pub(crate) fn parse_digits(line: &[u8], offset: usize) -> Option<(u64, usize)> {
-    let mut value = 0u64;
-    let mut end = offset;
+    let (mut value, length) = read_word(line, offset).map_or((0, 0), leading_digits);
+    let mut end = offset + length;
     while end < line.len() && line[end].is_ascii_digit() {
         value = value.wrapping_mul(10).wrapping_add(u64::from(line[end] - b'0'));
         end += 1;
     }
     (end > offset && end - offset <= 18).then_some((value, end))
+}
+
+/// Returns the eight bytes from `offset` on, padded with zeros, unless `line` is shorter than eight bytes.
+#[inline(always)]
+fn read_word(line: &[u8], offset: usize) -> Option<u64> {
+    let start = offset.min(line.len().checked_sub(8)?);
+    u64::from_le_bytes(*line[start..].first_chunk()?).checked_shr(8 * (offset - start).min(8) as u32)
+}
+
+/// Returns the value and the number of the digits at the start of a little-endian `word`.
+///
+/// It has no branches. The exit of a loop would often be mispredicted, because IDs vary in length.
+#[inline(always)]
+fn leading_digits(word: u64) -> (u64, usize) {
+    let digits = word ^ (ONES * u64::from(b'0'));
+    let above_nine = (digits.wrapping_add(ONES * (0x80 - 10)) | digits) & (ONES << 7);
+    let length = above_nine.trailing_zeros() / 8;
+    // Prepend zeros, and then combine neighboring digits, pairs and quadruples.
+    let digits = digits.unbounded_shl(8 * (8 - length));
+    let pairs = (digits * 10 + (digits >> 8)) & 0x00ff_00ff_00ff_00ff;
+    let quadruples = (pairs * 100 + (pairs >> 16)) & 0x0000_ffff_0000_ffff;
+    ((quadruples & 0xffff) * 10_000 + (quadruples >> 32), length as usize)
 }
 
 /// Parses a token that consists of 1 to 18 digits.
@@ -178,7 +203,6 @@ pub(crate) fn bad_label(token: &[u8]) -> String {
 /// It compares eight bytes at a time. Most fields are too short for a call to `memchr` to pay off.
 #[inline(always)]
 pub(crate) fn field_end(line: &[u8], mut offset: usize, separator: u8) -> usize {
-    const ONES: u64 = u64::from_le_bytes([1; 8]);
     while let Some(bytes) = line[offset..].first_chunk() {
         let differences = u64::from_le_bytes(*bytes) ^ (ONES * u64::from(separator));
         // The lowest set bit is in the first byte that is zero.
@@ -214,6 +238,26 @@ mod tests {
         }
         for invalid in ["", "-", ".", "1e", "+-1", "1_0", "0x1", "1.2.3", "e5", "nan", "-inf", "1e999"] {
             assert_eq!(parse_float(invalid.as_bytes(), 0), None, "{invalid}");
+        }
+    }
+
+    #[test]
+    fn digits_are_parsed_at_any_offset_as_by_the_standard_library() {
+        let mut rng = dunlin_rng::stream(5, "digits", &[]);
+        for _ in 0..5000 {
+            let (length, mean_digits) = (rng.below(30), 1 + rng.below(20));
+            let byte = |_| match rng.below(mean_digits) {
+                0 => [b'/', b':', 0, 0xb5, 0xff, rng.next() as u8][rng.below(6)],
+                _ => b'0' + rng.below(10) as u8,
+            };
+            let line: Vec<u8> = (0..length).map(byte).collect();
+            for offset in 0..=length {
+                let digits = line[offset..].iter().take_while(|byte| byte.is_ascii_digit()).count();
+                let text = std::str::from_utf8(&line[offset..][..digits]).unwrap();
+                let expected =
+                    text.parse().ok().filter(|_| digits <= 18).map(|value| (value, offset + digits));
+                assert_eq!(parse_digits(&line, offset), expected, "{line:?} at {offset}");
+            }
         }
     }
 

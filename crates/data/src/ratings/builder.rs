@@ -44,8 +44,7 @@ impl RatingsBuilder {
     /// Adds a rating.
     #[inline(always)]
     pub(crate) fn add(&mut self, user: &[u8], item: &[u8], rating: f32) -> ParseResult<()> {
-        if self.users.are_integers()
-            && self.items.are_integers()
+        if self.has_integer_ids()
             && let (Some(user), Some(item)) = (Ids::as_integer(user), Ids::as_integer(item))
         {
             return self.add_integers([user, item], rating);
@@ -56,8 +55,15 @@ impl RatingsBuilder {
         Ok(())
     }
 
+    /// Returns whether all IDs so far are plain integers.
     #[inline(always)]
-    fn add_integers(&mut self, ids: [u64; 2], rating: f32) -> ParseResult<()> {
+    pub(super) fn has_integer_ids(&self) -> bool {
+        self.users.are_integers() && self.items.are_integers()
+    }
+
+    /// Adds a rating with integer `ids`, if the builder [has only those](Self::has_integer_ids).
+    #[inline(always)]
+    pub(super) fn add_integers(&mut self, ids: [u64; 2], rating: f32) -> ParseResult<()> {
         self.pending.push((ids, rating));
         if self.pending.len() < BATCH_LEN { Ok(()) } else { self.index_pending() }
     }

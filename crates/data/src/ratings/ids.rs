@@ -4,7 +4,7 @@ use crate::UNKNOWN;
 use crate::collective::{Indexer, Keys, partition};
 use crate::dictionary::{Dictionary, Entries};
 use crate::messages::excerpt;
-use crate::parse::{ParseResult, parse_integer};
+use crate::parse::{ParseResult, parse_digits};
 use dunlin_error::{Error, Result};
 use foldhash::HashMap;
 use serde::{Deserialize, Serialize};
@@ -15,7 +15,7 @@ const MAX_IDS: usize = i32::MAX as usize;
 /// Integer IDs below this limit are looked up in an array, and larger ones in a hash map.
 const DENSE_LIMIT: u64 = 1 << 22;
 
-/// IDs from this value on have too many digits for [`parse_integer`], and are stored as text.
+/// IDs from this value on have too many digits for [`parse_digits`], and are stored as text.
 const INTEGER_LIMIT: u64 = 10u64.pow(18);
 
 /// A set of IDs, each with a provisional index in order of first appearance. No strings are stored as long as
@@ -55,7 +55,13 @@ impl Ids {
     /// Parses `id` as an integer if it consists of digits without leading zeros.
     #[inline(always)]
     pub(super) fn as_integer(id: &[u8]) -> Option<u64> {
-        parse_integer(id).filter(|_| id[0] != b'0' || id.len() == 1)
+        Ids::integer_at(id, 0).filter(|(_, end)| *end == id.len()).map(|(integer, _)| integer)
+    }
+
+    /// Parses the digits at `offset`, unless they have leading zeros. Also returns their end.
+    #[inline(always)]
+    pub(super) fn integer_at(line: &[u8], offset: usize) -> Option<(u64, usize)> {
+        parse_digits(line, offset).filter(|(_, end)| line[offset] != b'0' || *end == offset + 1)
     }
 
     #[inline(always)]
