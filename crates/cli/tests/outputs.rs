@@ -285,3 +285,39 @@ fn plan_estimates_epoch_time_on_simulated_clusters() {
         assert!(rejected.err.contains(message), "{rejected}");
     }
 }
+
+#[test]
+fn outputs_never_replace_inputs_or_the_files_of_a_run() {
+    let dir = TestDir::new();
+    dir.write("a.csv", "x,label\n1,0\n2,1\n").write("r.tsv", "1\t1\t4\n2\t2\t2\n1\t2\t3\n2\t1\t1\n");
+    dunlin(&dir, "train logistic --train a.csv --out run --quiet").assert_exit(0);
+    for (line, file) in [
+        ("predict run *.csv --output", "a.csv"),
+        ("data a.csv --write", "a.csv"),
+        ("train mf --train r.tsv --lanes 2 --strategy rotation:async --quiet --log-order", "r.tsv"),
+        ("predict run a.csv --output", "run/model.json"),
+        ("export run --onnx --output", "run/model.json"),
+        ("show run --html", "run/events.jsonl"),
+    ] {
+        let contents = dir.text(file);
+        assert_contains(&dunlin(&dir, &format!("{line} {file}")).assert_exit(2).err, "choose another name");
+        assert_eq!(dir.text(file), contents, "{line}");
+    }
+    for _ in 0..2 {
+        dunlin(&dir, "predict run *.csv --output run/predictions.tsv").assert_exit(0);
+    }
+}
+
+#[test]
+fn new_documents_are_read_with_their_own_vocabulary() {
+    let dir = TestDir::new();
+    dir.write("docword.old.txt", "2\n4\n4\n1 1 50\n1 2 50\n2 3 50\n2 4 50\n")
+        .write("words.txt", "cat\ndog\ntax\nlaw\n");
+    dir.write("docword.new.txt", "1\n4\n2\n1 1 9\n1 2 9\n").write("vocab.new.txt", "tax\nlaw\ncat\ndog\n");
+    dir.write("docword.same.txt", "1\n4\n2\n1 3 9\n1 4 9\n");
+    dunlin(&dir, "train lda --train docword.old.txt --vocabulary words.txt --set topics=2 --out run --quiet")
+        .assert_exit(0);
+    std::fs::remove_file(dir.path("words.txt")).unwrap();
+    let predict = |name: &str| dunlin(&dir, &format!("predict run docword.{name}.txt")).assert_exit(0).out;
+    assert_eq!(predict("new"), predict("same"));
+}

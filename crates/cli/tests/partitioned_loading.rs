@@ -66,6 +66,23 @@ fn processes_and_threads_train_the_model_of_one_worker() {
 }
 
 #[test]
+fn a_file_in_another_directory_is_a_copy_only_if_its_contents_are_equal() {
+    let rows = table(0, 60_000);
+    for (contents, code) in [(rows.clone(), 0), (rows.replacen("city 1", "city 2", 1), 2)] {
+        let (dir, host_list) = (TestDir::new(), addresses(2).join("\n"));
+        dir.write("hosts.txt", host_list);
+        let ranks = [(0, &rows), (1, &contents)].map(|(rank, contents)| {
+            std::fs::create_dir(dir.path(&format!("day{rank}"))).unwrap();
+            dir.write(&format!("day{rank}/part.csv"), contents).start_line(&format!(
+                "train logistic --train day{rank} --ignore shop,city --epochs 1 --cluster hosts:hosts.txt --rank {rank}"
+            ))
+        });
+        let [_, worker] = ranks.map(|rank| rank.wait().assert_exit(code));
+        assert_eq!(worker.err.contains("day1/part.csv holds data that is not part of the run"), code != 0);
+    }
+}
+
+#[test]
 fn cross_validation_before_training_sends_no_rows() {
     let dir = host(&[0, 1], 30_000);
     let line = "train lasso --train data --label x --ignore shop,city --strategy scheduled --set cut=rows \

@@ -42,9 +42,10 @@ pub(crate) use format_check::ColumnSummary;
 use format_check::FormatCheck;
 pub(crate) use labels::is_missing_class;
 use layout::Layout;
-pub(crate) use layout::{has_training_header, include_leading_rows};
+pub(crate) use layout::has_training_header;
 use parser::{ParsedSplit, RowParser};
 use profile::{MAX_TRACKED_VALUES, Profile};
+pub use vocabulary::match_spellings;
 
 /// The number of rows that the first plan is made from.
 const SAMPLE_ROWS: usize = 200;

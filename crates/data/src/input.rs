@@ -1,20 +1,22 @@
 //! Buffered reading of lines or bytes from files and standard input, with decompression and text decoding.
 //! The input is streamed and never held in memory as a whole.
 
+mod encodings;
 mod memory_guard;
 mod replay;
 mod segment;
 
 use super::messages::similar_names;
-use super::multi_file::{RemainingFiles, skip_header};
+use super::multi_file::{FirstTable, RemainingFiles, skip_header};
 use super::parse::ParseResult;
 use crate::location::{is_remote, reject_unsupported_url};
 use crate::progress::CountingReader;
 use crate::{storage, workbook};
 use dunlin_error::{Error, Result};
 use dunlin_text::{DecodeError, DecodingReader, DetectedEncoding, Dialect, Encoding, Hints, decompress};
+pub(crate) use encodings::{EncodingOverride, fallback_encoding, needs_encoding};
 pub(crate) use memory_guard::MemoryGuard;
-pub(crate) use replay::{Replay, choose_encoding, decodes};
+pub(crate) use replay::Replay;
 pub(crate) use segment::FileSegment;
 use std::collections::VecDeque;
 use std::io::{Cursor, ErrorKind, Read};
@@ -44,6 +46,8 @@ pub(crate) struct Input {
     remark: Option<String>,
     /// The encoding and line endings of the current file.
     detected: DetectedEncoding,
+    /// The last encoding other than UTF-8 among the earlier files.
+    earlier_encoding: Option<DetectedEncoding>,
     /// The part of the current file that is read, unless it is the whole file.
     segment: Option<FileSegment>,
     /// Decoded input, of which `start..end` has not been consumed yet.
@@ -131,6 +135,7 @@ impl Input {
         Ok(Input {
             name,
             detected: reader.detected_encoding(),
+            earlier_encoding: None,
             segment: None,
             reader,
             compression,
@@ -146,9 +151,10 @@ impl Input {
         })
     }
 
-    /// Returns the detected encoding and line endings.
-    pub(crate) fn detected_encoding(&self) -> DetectedEncoding {
-        self.detected
+    /// Returns the last encoding other than UTF-8 among the files so far.
+    pub(crate) fn non_utf8_encoding(&self) -> Option<DetectedEncoding> {
+        let is_other = self.detected.encoding.is_some_and(|encoding| encoding.name() != "utf-8");
+        is_other.then_some(self.detected).or(self.earlier_encoding)
     }
 
     /// Returns whether the current file is a sheet of a workbook.
@@ -222,7 +228,7 @@ impl Input {
     ///
     /// # Errors
     /// Returns the errors of [`Input::open_as`].
-    pub(crate) fn open_all(title: &str, files: Vec<String>, encoding: Option<&str>) -> Result<Input> {
+    pub(crate) fn open_all(title: &str, files: Vec<String>, encoding: &EncodingOverride) -> Result<Input> {
         Input::open_segments(
             title,
             files.iter().map(|name| FileSegment::entire_file(name)).collect(),
@@ -237,24 +243,29 @@ impl Input {
         title: &str,
         mut files: VecDeque<FileSegment>,
         placeholder: Option<&str>,
-        encoding: Option<&str>,
+        encoding: &EncodingOverride,
     ) -> Result<Input> {
         let input = match placeholder {
             Some(name) => Input::from_head(name, Vec::new())?,
             None => files.pop_front().unwrap_or_else(|| FileSegment::entire_file("")).open(encoding)?,
         };
-        let (title, encoding) = (title.replace('\n', ", "), encoding.map(String::from));
+        let (title, encoding) = (title.replace('\n', ", "), encoding.clone());
         let remaining = RemainingFiles { title, files, encoding, is_concatenated: false, first: None };
         Ok(Input { remaining: Some(Box::new(remaining)), ..input })
     }
 
     /// Makes [`Input::next_line`] continue into the following files. For a table, `table` is the layout of
-    /// the first file, which the others must match.
-    pub(crate) fn concatenate_files(&mut self, table: Option<(&Dialect, Hints)>) {
+    /// the first file, which the others must match, and whether the [legacy rules](crate::Reader) apply.
+    pub(crate) fn concatenate_files(&mut self, table: Option<(&Dialect, Hints, bool)>) {
         let name = self.name.clone();
         if let Some(remaining) = &mut self.remaining {
             remaining.is_concatenated = true;
-            remaining.first = table.map(|(dialect, hints)| (dialect.clone(), hints, name));
+            remaining.first = table.map(|(dialect, hints, legacy_rules)| FirstTable {
+                name,
+                dialect: dialect.clone(),
+                hints,
+                legacy_rules,
+            });
         }
     }
 
@@ -269,12 +280,13 @@ impl Input {
             self.name = remaining.title; // Later messages refer to the whole dataset.
             return Ok(false);
         };
-        let mut next = file.open(remaining.encoding.as_deref())?;
+        let mut next = file.open(&remaining.encoding)?;
         if let Some(first) = remaining.first.as_ref().filter(|_| file.starts_file()) {
             skip_header(&mut next, first)?;
         }
         *self = Input {
             remaining: Some(remaining),
+            earlier_encoding: self.non_utf8_encoding(),
             memory: self.memory,
             unchecked_bytes: self.unchecked_bytes,
             ..next
@@ -350,28 +362,15 @@ impl Input {
     }
 
     /// Implements [`Input::next_line`]. It stops at the end of the current file unless `may_change_file` is set.
+    #[inline(always)]
     fn read_line(&mut self, may_change_file: bool) -> Result<Option<&[u8]>> {
-        let mut searched = 0;
         self.line += 1;
-        let length = loop {
-            let rest = &self.buffer[self.start + searched..self.end];
-            if let Some(offset) = memchr::memchr(b'\n', rest) {
-                break searched + offset;
-            }
-            searched += rest.len();
-            if searched > MAX_LINE_BYTES {
-                return Err(self.line_too_long(self.line));
-            }
-            if !self.fill()? {
-                if searched == 0 {
-                    if !may_change_file || !self.next_concatenated_file()? {
-                        return Ok(None);
-                    }
-                    self.line += 1;
-                    continue;
-                }
-                break searched;
-            }
+        let length = match memchr::memchr(b'\n', &self.buffer[self.start..self.end]) {
+            Some(length) => length,
+            None => match self.fill_line(may_change_file)? {
+                Some(length) => length,
+                None => return Ok(None),
+            },
         };
         let from = self.start;
         self.start = (from + length + 1).min(self.end);
@@ -379,12 +378,38 @@ impl Input {
         Ok(Some(line.strip_suffix(b"\r").unwrap_or(line)))
     }
 
+    /// Completes the partial line in the buffer. Returns its length, or `None` at the end of the input.
+    #[inline(never)]
+    fn fill_line(&mut self, may_change_file: bool) -> Result<Option<usize>> {
+        let mut searched = 0;
+        loop {
+            let rest = &self.buffer[self.start + searched..self.end];
+            if let Some(offset) = memchr::memchr(b'\n', rest) {
+                return Ok(Some(searched + offset));
+            }
+            searched += rest.len();
+            if searched > MAX_LINE_BYTES {
+                return Err(self.line_too_long(self.line));
+            }
+            if self.fill()? {
+                continue;
+            }
+            if searched > 0 {
+                return Ok(Some(searched));
+            }
+            if !may_change_file || !self.next_concatenated_file()? {
+                return Ok(None);
+            }
+            self.line += 1;
+        }
+    }
+
     /// Calls `visit` with each remaining line.
     ///
     /// # Errors
     /// Returns the errors of [`Input::next_line`] and those of `visit`, with the file and line added.
     pub(crate) fn for_each_line(&mut self, mut visit: impl FnMut(&[u8]) -> ParseResult<()>) -> Result<()> {
-        while let Some(line) = self.next_line()? {
+        while let Some(line) = self.read_line(true)? {
             visit(line).map_err(|message| self.error(message))?;
         }
         Ok(())

@@ -105,6 +105,7 @@ pub use batches::Batches;
 pub use block_store::BlockStore;
 pub use column_partition::{ColumnCounts, extract_columns, partition_columns};
 pub use compat::*;
+pub use csv::match_spellings;
 pub use float_text::push_f32;
 pub use holdout::{HoldOut, hold_out, hold_out_on_disk, split_into_folds};
 pub use id_columns::{IdColumns, IdRows, read_columnar_ids};
@@ -123,7 +124,9 @@ pub use scratch_file::{ChunkLocation, Scratch, ScratchFile};
 #[doc(hidden)]
 pub use shuffle::for_each_shuffled;
 pub use shuffle::{shuffle_on_disk, shuffle_rows};
-pub use source_files::{locate_source, object_versions, selected_files, source_files, to_relative_path};
+pub use source_files::{
+    check_overwrite, locate_source, object_versions, selected_files, source_files, to_relative_path,
+};
 pub use spill::{SpillTarget, read_to_disk};
 pub use suggested_fix::Fix;
 pub use summary::{DetectedFormat, Summary, describe_data, summary};

@@ -3,12 +3,14 @@
 //! The files are read as if concatenated. Matches of a pattern and files in a directory are in natural order,
 //! so `day-2` precedes `day-10`. Each file may have a header, which must match that of the first file.
 
-use super::input::{FileSegment, Input};
+mod headers;
+
+use super::input::{EncodingOverride, FileSegment};
 use crate::container::is_columnar;
 use crate::location::{is_remote, reject_unsupported_url};
 use crate::storage;
 use dunlin_error::{Error, Result};
-use dunlin_text::{Dialect, Hints, sniff};
+pub(crate) use headers::{FirstTable, include_leading_rows, skip_header};
 use std::collections::{HashSet, VecDeque};
 use std::path::{Path, PathBuf};
 
@@ -21,11 +23,11 @@ pub(crate) struct RemainingFiles {
     pub(crate) title: String,
     /// The files that have not been opened yet.
     pub(crate) files: VecDeque<FileSegment>,
-    pub(crate) encoding: Option<String>,
+    pub(crate) encoding: EncodingOverride,
     /// Whether reading lines continues into the next file automatically.
     pub(crate) is_concatenated: bool,
-    /// The layout, detection hints and name of the first file, for formats that may have a header.
-    pub(crate) first: Option<(Dialect, Hints, String)>,
+    /// The first file, for formats that may have a header.
+    pub(crate) first: Option<FirstTable>,
 }
 
 /// Expands `source` into an ordered list of files. Returns `None` if it is a plain path, whether or not it
@@ -205,70 +207,6 @@ pub(crate) fn sort_key(name: &str) -> (String, String) {
         key.push(character);
     }
     (key, name.into())
-}
-
-/// Skips the title lines and header of `next`, if it has any.
-///
-/// # Errors
-/// Returns [`Error::Data`] describing the difference if its columns do not match those of the first file.
-pub(crate) fn skip_header(next: &mut Input, (first, hints, file): &(Dialect, Hints, String)) -> Result<()> {
-    let head = next.first_lines()?;
-    if head.trim().is_empty() {
-        return Ok(());
-    }
-    let dialect = sniff(&head, hints).map_err(|error| next.file_error(error))?;
-    let mismatch = |problem: String| {
-        Err(next.file_error(match is_columnar(next.name())? {
-            true => {
-                format!("this is a Parquet or Arrow file, but {file} is text; select one kind with a pattern")
-            }
-            false => format!("{problem}; all files of a dataset must have the same columns"),
-        }))
-    };
-    if dialect.width != first.width {
-        let extra_name = |one: &Dialect, other: &Dialect| {
-            one.names.iter().find(|name| !other.names.contains(name)).cloned()
-        };
-        let detail = match (extra_name(first, &dialect), extra_name(&dialect, first)) {
-            (Some(name), _) if !dialect.names.is_empty() => format!(" ({name:?} is missing)"),
-            (None, Some(name)) if !first.names.is_empty() => format!(" (without {name:?})"),
-            _ => String::new(),
-        };
-        return mismatch(format!("{} columns, but {file} has {}{detail}", dialect.width, first.width));
-    }
-    if dialect.separator != first.separator {
-        return mismatch(format!(
-            "separated by {}, but {file} is separated by {}",
-            dialect.separator, first.separator
-        ));
-    }
-    // If a file was split into parts, only the first part has a header.
-    if !dialect.names.is_empty() && dialect.names != first.names {
-        let positions = 0..dialect.names.len().max(first.names.len());
-        let name =
-            |dialect: &Dialect, position: usize| dialect.names.get(position).cloned().unwrap_or_default();
-        let position = positions
-            .into_iter()
-            .find(|position| name(&dialect, *position) != name(first, *position))
-            .unwrap_or(0);
-        return mismatch(match first.names.is_empty() {
-            true => {
-                format!("this file has a header ({}), but {file} does not", dialect.names.join(", "))
-            }
-            false => {
-                format!(
-                    "column {} is {:?}, but it is {:?} in {file}",
-                    position + 1,
-                    name(&dialect, position),
-                    name(first, position)
-                )
-            }
-        });
-    }
-    // Do not skip empty rows below the header, because they need predictions too.
-    let is_empty = |line: &&&str| line.bytes().all(|byte| b",;|\t\" ".contains(&byte));
-    let preceding_lines: Vec<&str> = head.lines().take(dialect.first_line - 1).collect();
-    next.skip(preceding_lines.len() - preceding_lines.iter().rev().take_while(is_empty).count())
 }
 
 #[cfg(test)]

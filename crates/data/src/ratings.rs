@@ -26,7 +26,7 @@ use super::collective::Group;
 use super::csv::is_missing_class;
 use super::input::Input;
 use super::messages::{count_with_noun, dropped_rows_warning, excerpt};
-use super::parse::{ParseResult, bad_number, is_blank, parse_float_until, skip_blanks, token_end};
+use super::parse::{ParseResult, bad_number, field_end, is_blank, parse_float_until, skip_blanks, token_end};
 use super::reader::{LoadedData, Purpose, Reader};
 use super::splits::{Boundary, Splits};
 use super::{Contents, Data, DetectedFormat, Missing, Notes, ReadOptions, Schema, UNKNOWN};
@@ -42,7 +42,7 @@ use dunlin_text::{
 use ids::Ids;
 use layout::Layout;
 use serde::{Deserialize, Serialize};
-use std::collections::HashSet;
+use std::collections::HashMap;
 use std::io::Write;
 
 /// The role of a column that is not the user, the item or the rating. Roles index the fields in
@@ -69,6 +69,49 @@ struct LineFormat {
 }
 
 impl LineFormat {
+    /// Works like [`LineFormat::parse_fast`] in a single pass, for the most common lines: their IDs are integers, and
+    /// nothing surrounds their separators.
+    #[inline(always)]
+    fn parse_integers(&self, line: &[u8]) -> Option<([u64; 2], f32)> {
+        let Separator::Byte(separator @ (b',' | b';' | b'\t' | b'|')) = self.separator else { return None };
+        let (mut ids, mut rating, mut start) = ([None; 2], self.constant_rating, 0);
+        for role in &self.roles {
+            let first = *line.get(start)?;
+            let end = match usize::from(*role) {
+                role @ (USER | ITEM) => {
+                    let (id, end) = Ids::integer_at(line, start)?;
+                    ids[role] = Some(id);
+                    end
+                }
+                RATING => {
+                    let (value, end) = self.parse_rating(line, start, separator)?;
+                    rating = Some(value);
+                    end
+                }
+                _ if first == b'"' || is_blank(first) => return None,
+                _ => field_end(line, start, separator),
+            };
+            if line.get(end).is_some_and(|byte| *byte != separator) {
+                return None;
+            }
+            start = end + 1;
+        }
+        // In the Netflix Prize layout, no column has the item.
+        (start > line.len()).then_some(([ids[USER]?, ids[ITEM]?], rating?))
+    }
+
+    /// Parses a finite rating from `offset` to whitespace or the byte `stop`. Also returns its end.
+    #[inline(always)]
+    fn parse_rating(&self, line: &[u8], offset: usize, stop: u8) -> Option<(f32, usize)> {
+        let (value, end) = match self.decimals {
+            // The parser would take a separating comma for the decimal mark.
+            Decimals::Comma if stop == b',' => None,
+            Decimals::Comma => parse_float_until::<b','>(line, offset, stop),
+            Decimals::Plain | Decimals::Point => parse_float_until::<b'.'>(line, offset, stop),
+        }?;
+        (value as f32).is_finite().then_some((value as f32, end))
+    }
+
     /// Returns the user, item and rating of a line that has one field per column, no quotes and no missing
     /// values. Returns `None` for any other line.
     #[inline(always)]
@@ -89,13 +132,9 @@ impl LineFormat {
             let is_complete = count == self.roles.len() && !user.is_empty() && !item.is_empty();
             return is_complete.then_some((user, item, value));
         }
-        let number = match self.decimals {
-            Decimals::Comma => parse_float_until::<b','>(rating, 0, b' '),
-            Decimals::Plain | Decimals::Point => parse_float_until::<b'.'>(rating, 0, b' '),
-        };
-        let (value, end) = number?;
-        let is_complete = count == self.roles.len() && end == rating.len() && (value as f32).is_finite();
-        (is_complete && !user.is_empty() && !item.is_empty()).then_some((user, item, value as f32))
+        let (value, end) = self.parse_rating(rating, 0, b' ')?;
+        let is_complete = count == self.roles.len() && end == rating.len();
+        (is_complete && !user.is_empty() && !item.is_empty()).then_some((user, item, value))
     }
 }
 
@@ -235,12 +274,16 @@ impl RatingsParser {
 
     #[inline(always)]
     fn parse_line(&mut self, line: &[u8]) -> ParseResult<()> {
+        if self.is_in_quoted_field || self.pending_empty_rows > 0 {
+            return self.parse_slow(line);
+        }
+        if self.builder.has_integer_ids()
+            && let Some((ids, rating)) = self.format.parse_integers(line)
+        {
+            return self.builder.add_integers(ids, rating);
+        }
         match self.format.parse_fast(line) {
-            Some((user, item, rating))
-                if !self.is_in_quoted_field && self.pending_empty_rows == 0 && !self.lacks_id(user, item) =>
-            {
-                self.builder.add(user, item, rating)
-            }
+            Some((user, item, rating)) if !self.lacks_id(user, item) => self.builder.add(user, item, rating),
             _ => self.parse_slow(line),
         }
     }
@@ -425,9 +468,9 @@ fn id_warnings(role: &str, ids: &[String], rounded_id: Option<&String>) -> Vec<S
     if let Some(marker) = ids.iter().find(|id| is_missing_class(id)) {
         warnings.push(format!("{marker:?} is read as one {role}; --missing drop skips such rows"));
     }
-    if let Some(id) = find_id_with_and_without_fraction(ids) {
+    if let Some((id, other)) = find_id_with_and_without_fraction(ids) {
         warnings
-            .push(format!("{id} and {id}.0 are read as different {role}s; write all IDs in the same way"));
+            .push(format!("{id} and {other} are read as different {role}s; write all IDs in the same way"));
     }
     if let Some(id) = rounded_id.or_else(|| ids.iter().find(|id| is_in_scientific_notation(id))) {
         warnings.push(format!(
@@ -445,10 +488,14 @@ fn is_in_scientific_notation(id: &str) -> bool {
         && id.replace(',', ".").parse::<f64>().is_ok()
 }
 
-/// Returns an ID such as `7` if `7.0` occurs too. pandas writes integers that way if their column has a missing value.
-fn find_id_with_and_without_fraction(ids: &[String]) -> Option<&String> {
-    let stems: HashSet<&str> = ids.iter().filter_map(|id| id.strip_suffix(".0")).collect();
-    ids.iter().find(|id| stems.contains(id.as_str()) && Ids::as_integer(id.as_bytes()).is_some())
+/// Returns two IDs such as `7` and `7.0`, if both occur. pandas writes integers that way if their column has a missing value.
+fn find_id_with_and_without_fraction(ids: &[String]) -> Option<(&String, &String)> {
+    let with_zero_fraction = ids.iter().filter(|id| id.ends_with('0'));
+    let by_stem: HashMap<&str, &String> =
+        with_zero_fraction.filter_map(|id| Some((id.trim_end_matches('0').strip_suffix('.')?, id))).collect();
+    ids.iter().find_map(|id| {
+        Some((id, *by_stem.get(id.as_str())?)).filter(|_| Ids::as_integer(id.as_bytes()).is_some())
+    })
 }
 
 /// Parses one split of a table with this `layout`, or of the Netflix Prize layout if there is none.
@@ -467,7 +514,7 @@ fn parse_split(
         }
         None => RatingsParser::netflix(reader.options.missing, builder),
     };
-    input.concatenate_files(layout.map(|layout| (&layout.dialect, layout.hints)));
+    input.concatenate_files(layout.map(|layout| (&layout.dialect, layout.hints, reader.legacy_rules)));
     let mut ids = layout.map_or(Ok(None), |layout| reader.id_recorder(&layout.dialect))?;
     let mut report_progress = group.progress_reporter();
     input.for_each_file(|input| {

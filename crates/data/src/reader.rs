@@ -380,7 +380,7 @@ impl<'a> Reader<'a> {
         table_formats::check(source, &all_files)?;
         let mut replay = Replay::new(|encoding| match &files {
             Some(files) => Input::open_all(source, files.clone(), encoding),
-            None => Input::open_as(source, encoding),
+            None => Input::open_as(source, encoding.of(source)),
         });
         replay.files = &all_files;
         self.parse(if all_files.iter().any(|file| is_stream(file)) { replay.only_once() } else { replay })
@@ -500,7 +500,7 @@ impl<'a> Reader<'a> {
 /// Returns [`Error::Data`] with the file and row if a file is damaged, has other columns than
 /// the first or has an invalid value.
 fn read_table(splits: &mut Splits, reader: Reader) -> Result<LoadedData> {
-    let table = columnar::Table::open(splits, reader, detect_from_columns)?;
+    let mut table = columnar::Table::open(splits, reader, detect_from_columns)?;
     let mut options = ReadOptions { encoding: None, header: None, ..reader.options.clone() };
     options.ignore.retain(|name| !table.ignored_later_columns.contains(name));
     if table.format != Format::Csv {
@@ -514,9 +514,9 @@ fn read_table(splits: &mut Splits, reader: Reader) -> Result<LoadedData> {
     }
     let reader = Reader { options: &options, is_dataframe: true, ..reader };
     match table.format {
-        Format::Ratings => ratings::typed::read(splits, &table, reader),
+        Format::Ratings => ratings::typed::read(splits, &mut table, reader),
         Format::Docword => docword::typed::read(splits, &table, reader).map(LoadedData::from),
-        _ => csv::typed::read(splits, &table, reader),
+        _ => csv::typed::read(splits, &mut table, reader),
     }
 }
 

@@ -1,11 +1,11 @@
-//! The list of files that make up a dataset, for staging them on other hosts.
+//! The list of files that make up a dataset, for staging them on other hosts and protecting them from outputs.
 
 use super::corpus::Corpus;
 use super::input::Input;
 use super::{Pairing, ReadOptions, docword, idx, multi_file};
 use crate::location::{is_remote, is_stdin_or_builtin};
 use crate::storage;
-use dunlin_error::Result;
+use dunlin_error::{Error, Result};
 use std::collections::BTreeMap;
 use std::path::{Component, Path, PathBuf};
 
@@ -54,6 +54,34 @@ pub fn selected_files(source: &str) -> Result<Vec<PathBuf>> {
     }
     files.retain(|file| file.is_file());
     Ok(files)
+}
+
+/// Checks that writing `path`, the value of `flag`, replaces neither a file of one of the `sources` nor an essential file
+/// of a run directory.
+///
+/// # Errors
+/// Returns [`Error::Usage`] if it would.
+pub fn check_overwrite(flag: &str, path: &Path, sources: &[&str]) -> Result<()> {
+    const RUN_FILES: [&str; 5] =
+        ["model.safetensors", "model.json", "names.json", "run.json", "events.jsonl"];
+    let Ok(target) = path.canonicalize() else { return Ok(()) };
+    let mut inputs: Vec<PathBuf> = sources.iter().map(PathBuf::from).collect();
+    // Reading reports a source that cannot be listed.
+    for file in sources.iter().flat_map(|source| selected_files(source).unwrap_or_default()) {
+        inputs.extend(docword::find_vocabulary(&file.to_string_lossy()).ok().flatten());
+        inputs.push(file);
+    }
+    // A run directory within an input directory is not read.
+    let is_in_run_dir = target.parent().is_some_and(multi_file::is_run_dir);
+    let is_input = |input: PathBuf| target == input || !is_in_run_dir && target.starts_with(input);
+    let problem = if inputs.iter().any(|input| input.canonicalize().is_ok_and(is_input)) {
+        "this is an input file"
+    } else if is_in_run_dir && RUN_FILES.iter().any(|name| target.ends_with(name)) {
+        "this file belongs to a run"
+    } else {
+        return Ok(());
+    };
+    Err(Error::Usage(format!("{flag} {}: {problem}; choose another name", path.display())))
 }
 
 /// Returns a `source` that was given in the working directory `original`, for use in the current one. A relative path or

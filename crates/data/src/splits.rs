@@ -10,7 +10,7 @@ mod boundary;
 mod file_set;
 
 use crate::collective::{Assignment, Group, SharedError, malformed_message};
-use crate::input::{FileSegment, Input, Replay, choose_encoding, decodes};
+use crate::input::{EncodingOverride, FileSegment, Input, Replay, fallback_encoding, needs_encoding};
 use crate::progress::Pass;
 use crate::{DetectedFormat, storage};
 use arrow_array::RecordBatch;
@@ -42,7 +42,7 @@ pub(crate) struct Splits<'a> {
     pub(crate) assignment: Assignment<'a>,
     /// The name of the first file.
     first_file: String,
-    /// The encoding of the last file that was parsed, and any remark about it.
+    /// The last encoding other than UTF-8 among the parsed files, and any remark about it.
     pub(crate) encoding: DetectedFormat,
     split_source: SplitSource<'a>,
 }
@@ -60,8 +60,7 @@ enum SplitSource<'a> {
 
 struct Files<'a> {
     set: &'a FileSet,
-    /// The encoding to use instead of detecting one.
-    encoding: Option<String>,
+    encoding: EncodingOverride,
     /// The position of each file in the concatenation of all files, followed by their total size.
     offsets: Vec<u64>,
     /// The position at which each split starts, followed by the total size.
@@ -91,7 +90,7 @@ enum SplitOutcome {
 
 /// The combined result of all splits, if none of them returned an error.
 enum CombinedOutcome {
-    /// All splits were parsed, and this is the encoding of the last one.
+    /// All splits were parsed, and this is their [encoding](Splits::encoding).
     Parsed(DetectedFormat),
     /// The split with this index ended inside a row.
     Misaligned(usize),
@@ -125,34 +124,38 @@ impl<'a> Splits<'a> {
     }
 
     /// Opens a set of files, which must be [divided](Splits::divide) before they are parsed. The encodings have
-    /// the same meaning as in [`choose_encoding`].
+    /// the same meaning as in [`fallback_encoding`].
     pub(crate) fn open(
         set: &'a FileSet,
         group: Group<'a>,
-        encodings: (Option<&str>, Option<&str>),
+        (explicit, training_encoding): (Option<&str>, Option<&str>),
     ) -> Result<Splits<'a>> {
-        let all_decode = |encoding: Option<&str>| {
-            let mut local = set.files.iter().filter(|file| set.first_rank_with(file) == group.rank());
-            let decodes = local.all(|file| decodes(Input::open_as(&file.name, encoding)));
-            group.all_reduce(decodes, |all, other| *all &= other)
+        let encoding = match fallback_encoding(explicit, training_encoding) {
+            None => EncodingOverride::for_all(explicit),
+            Some(fallback) => {
+                let local = set.files.iter().filter(|file| set.first_rank_with(file) == group.rank());
+                let mut names: Vec<String> = local.map(|file| file.name.clone()).collect();
+                names.retain(|name| needs_encoding(fallback, |encoding| Input::open_as(name, encoding)));
+                EncodingOverride::for_files(fallback, group.concat(names)?)
+            }
         };
-        let encoding = choose_encoding(encodings, all_decode)?;
         let first = &set.files[0];
         let owner = set.first_rank_with(first);
-        let head = group.compute_on(owner, || Input::open_as(&first.name, encoding)?.into_head())?;
+        let head =
+            group.compute_on(owner, || Input::open_as(&first.name, encoding.of(&first.name))?.into_head())?;
         Splits::with_head(set, group, head, encoding)
     }
 
     /// Opens a set of Parquet or Arrow files, which must be [divided](Splits::divide). Their splits are read as [`FileRange`]s.
     pub(crate) fn open_columnar(set: &'a FileSet, group: Group<'a>) -> Result<Splits<'a>> {
-        Splits::with_head(set, group, Vec::new(), None)
+        Splits::with_head(set, group, Vec::new(), EncodingOverride::default())
     }
 
     fn with_head(
         set: &'a FileSet,
         group: Group<'a>,
         head: Vec<u8>,
-        encoding: Option<&str>,
+        encoding: EncodingOverride,
     ) -> Result<Splits<'a>> {
         let first = &set.files[0];
         let owner = set.first_rank_with(first);
@@ -163,12 +166,7 @@ impl<'a> Splits<'a> {
             assignment: Assignment { group, owners: vec![owner] },
             first_file: first.name.clone(),
             encoding: DetectedFormat::default(),
-            split_source: SplitSource::Files(Files {
-                set,
-                encoding: encoding.map(String::from),
-                offsets,
-                bounds: Vec::new(),
-            }),
+            split_source: SplitSource::Files(Files { set, encoding, offsets, bounds: Vec::new() }),
         })
     }
 
@@ -265,7 +263,7 @@ impl<'a> Splits<'a> {
                     .map(|range| FileSegment::new(range.name, range.bytes, range.size))
                     .collect();
                 let placeholder = (split > 0).then_some(self.first_file.as_str());
-                Input::open_segments(&files.set.source, segments, placeholder, files.encoding.as_deref())
+                Input::open_segments(&files.set.source, segments, placeholder, &files.encoding)
             }
         }
     }
@@ -385,6 +383,8 @@ impl<'a> Splits<'a> {
         let mut encoding = DetectedFormat::default();
         for (split, outcome) in self.assignment.all_gather(outcomes)?.into_iter().enumerate() {
             match outcome.ok_or_else(malformed_message)? {
+                SplitOutcome::Parsed(detected)
+                    if detected.encoding.is_none() && encoding.encoding.is_some() => {}
                 SplitOutcome::Parsed(detected) => encoding = detected,
                 SplitOutcome::Misaligned => return Ok(CombinedOutcome::Misaligned(split)),
                 SplitOutcome::Retryable(problem) => return Ok(CombinedOutcome::Retryable(problem)),
@@ -416,7 +416,7 @@ impl<'a> Splits<'a> {
 
 fn encoding_of(input: &Input) -> DetectedFormat {
     let mut format = DetectedFormat::default();
-    format.record_encoding(input.detected_encoding());
+    input.non_utf8_encoding().into_iter().for_each(|detected| format.record_encoding(detected));
     format.remarks.extend(input.remark());
     format
 }
@@ -453,7 +453,7 @@ impl Files<'_> {
     fn align(&self, position: u64, boundary: Boundary) -> Result<u64> {
         let index = self.file_at(position);
         let (file, start) = (&self.set.files[index], self.offsets[index]);
-        Ok(start + boundary.align(file, position - start, self.encoding.as_deref())?)
+        Ok(start + boundary.align(file, position - start, self.encoding.of(&file.name))?)
     }
 
     /// Returns the indices of the files that `split` overlaps.

@@ -1,6 +1,7 @@
 //! The destination of predictions and recommendations: standard output, or a text or Parquet file.
 
 use arrow_array::{ArrayRef, RecordBatch};
+use dunlin::data::check_overwrite;
 use dunlin::{Error, Result};
 use dunlin_os::fs::AtomicFile;
 use parquet::arrow::ArrowWriter;
@@ -8,7 +9,7 @@ use parquet::basic::Compression;
 use parquet::file::properties::{EnabledStatistics, WriterProperties};
 use std::fs::File;
 use std::io::{BufWriter, Write};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 /// The memory that the Parquet writer may hold before it ends a row group.
 const ROW_GROUP_BYTES: usize = 16 << 20;
@@ -20,18 +21,14 @@ fn has_extension(path: &Path, expected: &str) -> bool {
     path.extension().is_some_and(|extension| extension.eq_ignore_ascii_case(expected))
 }
 
-/// Checks that results can be written to `path`, the value of `--output`, without replacing one of the `inputs` or
-/// a file in one of them.
+/// Checks that results can be written to `path`, the value of `--output`, without replacing a file of the `inputs`.
 ///
 /// # Errors
 /// Returns [`Error::Usage`] with the reason.
-pub fn check_path(path: &Path, inputs: &[&Path], is_json: bool) -> Result<()> {
+pub fn check_path(path: &Path, inputs: &[&str], is_json: bool) -> Result<()> {
     dunlin::util::location::require_local(path)?;
-    let is_input = |path: PathBuf| {
-        inputs.iter().any(|input| input.canonicalize().is_ok_and(|input| path.starts_with(input)))
-    };
+    check_overwrite("--output", path, inputs)?;
     let problem = match path.parent() {
-        _ if path.canonicalize().is_ok_and(is_input) => "this is an input file; choose another name",
         _ if is_json && has_extension(path, "parquet") => {
             "--json cannot be written as Parquet; omit it, or choose another name"
         }

@@ -1,7 +1,7 @@
 //! Records how a run loads its data, so that it loads the same data after every restart.
 
 use dunlin::Result;
-use dunlin::data::distributed::Manifest;
+use dunlin::data::distributed::{Group, Manifest};
 use dunlin::run::Run;
 use serde::{Deserialize, Serialize};
 
@@ -22,11 +22,11 @@ pub(crate) struct Manifests {
 }
 
 impl Manifests {
-    /// Checks that the sources of `run` select no other files on this host.
-    pub(crate) fn check_complete(&self, run: &Run) -> Result<()> {
+    /// Returns a file on this host that the sources of the `runs` select, but that is not part of the dataset. All
+    /// ranks must call this.
+    pub(crate) fn find_extra_file(&self, runs: &[&Run], group: Group) -> Result<Option<String>> {
         let manifests: Vec<&Manifest> = std::iter::once(&self.train).chain(&self.test).collect();
-        std::iter::once(&run.train)
-            .chain(&run.test)
-            .try_for_each(|source| Manifest::check_complete(&manifests, source))
+        let sources = runs.iter().flat_map(|run| std::iter::once(&run.train).chain(&run.test));
+        Manifest::find_extra_file(&manifests, &Vec::from_iter(sources.map(String::as_str)), group)
     }
 }

@@ -1,5 +1,6 @@
 //! Checks that output paths are writable before any long computation starts.
 
+use dunlin::data::check_overwrite;
 use dunlin::{Error, Result};
 use dunlin_store::Store;
 use std::fs::OpenOptions;
@@ -55,8 +56,8 @@ pub fn check_directory(flag: &str, directory: &Path) -> Result<()> {
 /// Checks that a file can be written, without modifying an existing file.
 ///
 /// # Errors
-/// Returns [`Error::Usage`], naming `flag`, if the file is not writable.
-pub fn check_file(flag: &str, file: &Path) -> Result<()> {
+/// Returns [`Error::Usage`], naming `flag`, if the file is not writable or belongs to the `inputs` or to a run.
+pub fn check_file(flag: &str, file: &Path, inputs: &[&str]) -> Result<()> {
     let invalid =
         |cause: String| Error::Usage(format!("{flag} {}: cannot write the file: {cause}", file.display()));
     if file.as_os_str().is_empty() {
@@ -65,6 +66,7 @@ pub fn check_file(flag: &str, file: &Path) -> Result<()> {
     if file.is_dir() {
         return Err(invalid("this is a directory; specify a file".into()));
     }
+    check_overwrite(flag, file, inputs)?;
     let is_new = !file.exists();
     OpenOptions::new().append(true).create(true).open(file).map_err(|error| invalid(error.to_string()))?;
     if is_new {

@@ -369,7 +369,8 @@ impl TrainJob {
             restart_warning: restart_warning.flatten(),
         };
         if let (Some(order_file), 0) = (&run.log_order, comm.rank()) {
-            check_file("--log-order", order_file)?; // the file may be inside the run directory, which exists only now
+            // The file may be inside the run directory, which exists only now.
+            check_file("--log-order", order_file, &[&run.train, run.test.as_deref().unwrap_or_default()])?;
         }
         let outcome =
             model.train(&run, source, comm, &mut observer).map_err(|error| match &observer.run_dir {

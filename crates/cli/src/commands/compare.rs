@@ -44,7 +44,7 @@ impl Compare {
         if let Some(metric) = &self.metric {
             compare::check_metric(&TrainFlags { strategy: None, ..self.flags.clone() }.check()?.run, metric)?;
         }
-        self.html.iter().try_for_each(|file| output_paths::check_file("--html", file))?;
+        self.html.iter().try_for_each(|file| output_paths::check_file("--html", file, &[]))?;
         self.report(compare::train_all(runs, self.flags.out.as_deref(), self.quiet || self.json)?)
     }
 

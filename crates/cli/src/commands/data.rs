@@ -4,6 +4,7 @@ use crate::flags::ReadArgs;
 use dunlin::data::{Format, LoadedData, ReadOptions, Reader, describe_data, summary, write};
 use dunlin::{Error, Result};
 use dunlin_runtime::console::print_line;
+use dunlin_runtime::output_paths::check_file;
 use std::io::{BufWriter, Write};
 use std::path::PathBuf;
 
@@ -29,7 +30,7 @@ pub(crate) struct DataCommand {
 
 impl DataCommand {
     pub(crate) fn run(self) -> Result<()> {
-        self.write.iter().try_for_each(|path| dunlin_runtime::output_paths::check_file("--write", path))?;
+        self.write.iter().try_for_each(|path| check_file("--write", path, &[&self.source]))?;
         let options =
             ReadOptions { targets: self.targets, ..self.read_args.apply_to(ReadOptions::default())? };
         let LoadedData { data, notes, .. } = Reader::new(&options).with_compact_names().read(&self.source)?;

@@ -1,6 +1,7 @@
 //! `dunlin export`: converts a trained model to a format that other programs run.
 
 use dunlin::Result;
+use dunlin::data::check_overwrite;
 use dunlin::model::SavedModel;
 use dunlin_runtime::console::log_line;
 use std::path::PathBuf;
@@ -19,6 +20,7 @@ pub(crate) struct Export {
 
 impl Export {
     pub(crate) fn run(self) -> Result<()> {
+        check_overwrite("--output", &self.output, &[])?;
         dunlin_onnx::export(&SavedModel::load(&self.run, dunlin_models::MODELS)?, &self.output)?;
         log_line(&format!("dunlin: wrote {}", self.output.display()));
         Ok(())

@@ -10,7 +10,7 @@ use dunlin_report::quality::{ModelSummary, evaluation_tables};
 use dunlin_runtime::console::{log_line, print_line};
 use dunlin_runtime::train::log_data_warnings;
 use std::io::IsTerminal;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Predict {
@@ -61,9 +61,7 @@ pub(crate) struct Eval {
 
 impl Predict {
     pub(crate) fn run(self) -> Result<()> {
-        self.output
-            .iter()
-            .try_for_each(|path| output::check_path(path, &[Path::new(&self.file)], self.json))?;
+        self.output.iter().try_for_each(|path| output::check_path(path, &[&self.file], self.json))?;
         let predictor = self.limits.open(&self.run)?;
         let (saved_model, scratch) = (predictor.model(), predictor.scratch());
         let options = self.read_args.apply_to(saved_model.prediction_options())?;

@@ -91,8 +91,9 @@ impl Recommend {
 
     fn check_output(&self, path: &Path, saved_model: &SavedModel) -> Result<()> {
         let training_data = training_sources(&self.run, saved_model);
-        let ratings = training_data.iter().chain(&self.seen.seen).chain(&self.new).map(Path::new);
-        output::check_path(path, &Vec::from_iter(ratings.chain(self.users.as_deref())), self.json)
+        let ratings = training_data.iter().chain(&self.seen.seen).chain(&self.new).map(String::as_str);
+        let users = self.users.as_deref().and_then(Path::to_str);
+        output::check_path(path, &Vec::from_iter(ratings.chain(users)), self.json)
     }
 
     /// Returns the names and indices of the requested users.

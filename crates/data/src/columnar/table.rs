@@ -77,6 +77,8 @@ pub(crate) struct Table<'a> {
     /// Whether later files may have columns that the first file lacks. This is false for a training table,
     /// because those features would be dropped silently.
     allows_more_columns: bool,
+    /// The columns that later files must not add in any case; see [`Table::reject_later_column`].
+    is_optional_role: Box<dyn Fn(&str) -> bool>,
     memory_budget: Option<MemoryBudget>,
 }
 
@@ -136,8 +138,15 @@ impl<'a> Table<'a> {
             source,
             group: splits.group(),
             allows_more_columns,
+            is_optional_role: Box::new(|_| false),
             memory_budget,
         })
+    }
+
+    /// Rejects a later file that adds a column for whose name `is_optional_role` holds, such as the weights. The first file
+    /// determines the roles, so its values would be ignored.
+    pub(crate) fn reject_later_column(&mut self, is_optional_role: impl Fn(&str) -> bool + 'static) {
+        self.is_optional_role = Box::new(is_optional_role);
     }
 
     /// Returns the dialect of the equivalent CSV file.
@@ -273,19 +282,17 @@ impl<'a> Table<'a> {
         read_mode: ReadMode,
     ) -> Result<ParseAttempt<Decoder<'_>>> {
         let (keys, path, first) = (schema::keys(file.schema()), range.name, &self.file);
-        if !self.allows_more_columns {
-            let expected_keys: HashSet<&Key> = self.fields.iter().map(|field| &field.key).collect();
-            let directories = partitions::parse(partitions::relative_path(path, &self.source));
-            let mut file_keys = keys
-                .iter()
-                .map(|(key, _)| key.clone())
-                .chain(directories.into_iter().map(|(key, _)| (key, 0)));
-            let is_expected =
-                |key: &Key| expected_keys.contains(key) || self.ignored_later_columns.contains(&key.0);
-            if let Some((name, _)) = file_keys.find(|key| !is_expected(key)) {
-                return Ok(Err(format!(
-                    "it has a column {name:?}, which {first} lacks (--ignore {name:?} skips it)"
-                )));
+        let expected_keys: HashSet<&Key> = self.fields.iter().map(|field| &field.key).collect();
+        let directories = partitions::parse(partitions::relative_path(path, &self.source));
+        let file_keys =
+            keys.iter().map(|(key, _)| key.clone()).chain(directories.into_iter().map(|(key, _)| (key, 0)));
+        for (name, _) in file_keys.filter(|key| !expected_keys.contains(key)) {
+            let problem = format!("it has a column {name:?}, which {first} lacks");
+            if (self.is_optional_role)(&name) {
+                return Ok(Err(problem));
+            }
+            if !self.allows_more_columns && !self.ignored_later_columns.contains(&name) {
+                return Ok(Err(format!("{problem} (--ignore {name:?} skips it)")));
             }
         }
         let (columns, directories): (HashMap<Key, usize>, _) =

@@ -497,3 +497,57 @@ fn metadata_counts_toward_the_memory_budget() {
     assert!(error.contains("its metadata takes about"), "{error}");
     assert_eq!(read(20_000_000).unwrap().data.shape.columns, 2999);
 }
+
+#[test]
+fn later_files_cannot_add_weights_or_counts() {
+    let directory = TestDir::new();
+    let write = |name: &str, columns: &[&str]| {
+        let columns = columns.iter().map(|column| (*column, integers(&[1, 2]))).collect();
+        directory.write(name, &encode(columns, 2, 10));
+    };
+    write("a0.parquet", &["x", "label"]);
+    write("a1.parquet", &["x", "label", "w"]);
+    let options = ReadOptions { weight: Some("w".into()), ..one_block() };
+    let trained = Reader::new(&options).read(&directory.path("a1.parquet")).unwrap();
+    let (reader, source) = (Reader::new(&options), directory.path("a*"));
+    let evaluated = reader.for_evaluation(&trained.data, &trained.schema).read(&source);
+    assert_rejected(
+        evaluated.map(|loaded| (loaded.data, loaded.notes)),
+        &["a1.parquet: it has a column \"w\""],
+    );
+    let predicted = reader.for_prediction(&trained.data, &trained.schema).read(&source).unwrap();
+    assert_eq!(predicted.data.blocks[0].rows(), 4);
+
+    write("b0.parquet", &["user", "item"]);
+    write("b1.parquet", &["user", "item", "device"]);
+    write("b2.parquet", &["user", "item", "count"]);
+    let implicit = ReadOptions { deeds: true, kind: Some(Kind::Ratings), ..one_block() };
+    let read = |pattern: &str| read_with_notes(&directory.path(pattern), &implicit, None);
+    assert_eq!(read("b[01]*").unwrap().0.shape.samples, 4);
+    assert_rejected(read("b*"), &["b2.parquet: it has a column \"count\""]);
+}
+
+#[test]
+fn decimal_and_integer_ids_of_equal_value_are_one_user() {
+    let directory = TestDir::new();
+    let decimals = Decimal128Array::from(vec![100, 250]).with_precision_and_scale(38, 2).unwrap();
+    for (name, users) in [("0.parquet", integers(&[1, 2])), ("1.parquet", Arc::new(decimals))] {
+        let columns = vec![("user", users), ("item", integers(&[5, 6])), ("rating", integers(&[3, 4]))];
+        directory.write(name, &encode(columns, 2, 10));
+    }
+    let (data, _) = read_with_notes(&directory.path(""), &one_block(), None).unwrap();
+    assert_eq!(data.names.rows, ["1", "2", "2.50"]);
+}
+
+#[test]
+fn decimal_categories_do_not_depend_on_their_scale() {
+    let directory = TestDir::new();
+    for (scale, digits) in [(1, [15, 100]), (3, [1500, 10_000])] {
+        let decimals = Decimal128Array::from(digits.to_vec()).with_precision_and_scale(9, scale).unwrap();
+        let columns = vec![("size", Arc::new(decimals) as ArrayRef), ("label", integers(&[0, 1]))];
+        directory.write(&format!("{scale}.parquet"), &encode(columns, 2, 10));
+    }
+    let options = ReadOptions { categorical: vec!["size".into()], ..one_block() };
+    let (data, _) = read_with_notes(&directory.path(""), &options, None).unwrap();
+    assert_eq!(data.names.columns, ["size=1.5", "size=10"]);
+}

@@ -67,6 +67,14 @@ impl<'a> Cell<'a> {
         }
     }
 
+    /// Converts a decimal such as `7.00` to an integer. Databases export their numeric IDs that way.
+    #[inline(always)]
+    pub(crate) fn without_zero_fraction(self) -> Cell<'a> {
+        let Cell::Decimal(digits, scale @ 1..=38) = self else { return self };
+        let unit = 10i128.pow(scale as u32);
+        i64::try_from(digits / unit).ok().filter(|_| digits % unit == 0).map_or(self, Cell::Integer)
+    }
+
     /// Returns whether the value is a float to which several integers round.
     pub(crate) fn may_be_rounded_integer(self) -> bool {
         matches!(self, Cell::Single(_) | Cell::Double(_))

@@ -4,6 +4,7 @@
 use super::columns::unique_names;
 use crate::Kind;
 use crate::input::Input;
+use crate::multi_file::include_leading_rows;
 use crate::reader::{Purpose, Reader};
 use dunlin_error::Result;
 use dunlin_text::{
@@ -114,7 +115,7 @@ impl Layout {
     /// Advances `input` to the first row.
     pub(super) fn skip_header(&self, input: &mut Input) -> Result<()> {
         input.skip(self.dialect.first_line - 1)?;
-        input.concatenate_files(Some((&self.dialect, self.hints)));
+        input.concatenate_files(Some((&self.dialect, self.hints, !self.skips_extra_lines)));
         Ok(())
     }
 }
@@ -218,18 +219,4 @@ fn sniff_with_schema(
         }
         _ => detected,
     }
-}
-
-/// Moves the first row back over empty rows, and over rows of a table without a header that were mistaken for
-/// titles.
-pub(crate) fn include_leading_rows(head: &str, dialect: &mut Dialect) {
-    let preceding_lines: Vec<&str> = head.lines().take(dialect.first_line - 1).collect();
-    let is_row = |line: &&&str| {
-        let mut splitter = dunlin_text::FieldSplitter::new(dialect.separator);
-        let may_be_data = dialect.names.is_empty() && !line.starts_with("# ") && !line.starts_with("sep=");
-        splitter.add(line.as_bytes()) == Ok(true)
-            && (splitter.fields().all(<[u8]>::is_empty)
-                || may_be_data && splitter.fields().count() == dialect.width)
-    };
-    dialect.first_line -= preceding_lines.iter().rev().take_while(is_row).count();
 }

@@ -5,14 +5,20 @@ use super::layout::Layout;
 use super::parser::{BatchParser, ParsedSplit};
 use super::profile::Profile;
 use crate::columnar::{FieldKind, Table};
+use crate::reader::Purpose;
 use crate::splits::{ParseAttempt, Splits};
-use crate::{LoadedData, ReadOptions, Reader};
+use crate::{LoadedData, ReadOptions, Reader, column_lookup};
 use dunlin_error::Result;
 use dunlin_text::Decimals;
 use std::ops::ControlFlow;
 
 /// Reads `table`. All ranks must call this.
-pub(crate) fn read(splits: &mut Splits, table: &Table, reader: Reader) -> Result<LoadedData> {
+pub(crate) fn read(splits: &mut Splits, table: &mut Table, reader: Reader) -> Result<LoadedData> {
+    let weight = reader.training_data.and_then(|data| data.names.weight.clone());
+    if let Some(weight) = weight.filter(|_| reader.purpose != Purpose::Prediction) {
+        table.reject_later_column(move |name| column_lookup::by_name(&[name], &weight).is_some());
+    }
+    let table = &*table;
     // In files, the values of numeric columns are formatted with a decimal point, so `--decimal` applies only to the
     // text columns.
     let (decimals, decimal_comma, text_decimal_comma) = match reader.is_in_memory {

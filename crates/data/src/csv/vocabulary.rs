@@ -40,6 +40,17 @@ impl Vocabulary {
     }
 }
 
+/// Returns, for each of `values`, the position of the category or class in `known` that it spells differently, as `1`
+/// does `01` or `True`. No position is returned twice. The lists must have no value in common.
+pub fn match_spellings(values: &[&str], known: &[&str]) -> Vec<Option<usize>> {
+    let with_variants = known.iter().copied().zip(0..).filter(|(value, _)| has_variants(value));
+    let (vocabulary, mut is_matched) = (Vocabulary::from_entries(with_variants), vec![false; known.len()]);
+    let positions = values.iter().map(|value| Some(vocabulary.find(value)? as usize));
+    positions
+        .map(|position| position.filter(|position| !std::mem::replace(&mut is_matched[*position], true)))
+        .collect()
+}
+
 /// Returns whether `value` may match a differently spelled one in [`Vocabulary::find`].
 #[inline]
 pub(super) fn has_variants(value: &str) -> bool {

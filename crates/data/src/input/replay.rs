@@ -1,14 +1,13 @@
 //! Input that can be read more than once, for inference that needs a second pass.
 
-use super::Input;
+use super::{EncodingOverride, Input, fallback_encoding, needs_encoding};
 use dunlin_error::{Error, Result};
-use dunlin_text::EncodingSource;
 use std::io::{Cursor, Read};
 use std::rc::Rc;
 
-/// A function that opens an input from its start, with the given encoding or a detected one.
-type Open<'a> = Box<dyn Fn(Option<&str>) -> Result<Input> + 'a>;
-type OpenOnce<'a> = Box<dyn FnOnce(Option<&str>) -> Result<Input> + 'a>;
+/// A function that opens an input from its start.
+type Open<'a> = Box<dyn Fn(&EncodingOverride) -> Result<Input> + 'a>;
+type OpenOnce<'a> = Box<dyn FnOnce(&EncodingOverride) -> Result<Input> + 'a>;
 
 /// An input that can be reopened. For a long stream, only the start can be read again.
 pub(crate) struct Replay<'a> {
@@ -16,18 +15,26 @@ pub(crate) struct Replay<'a> {
     /// The full contents of an input that can be read only once, until [`Replay::open`] takes them.
     one_shot: Option<OpenOnce<'a>>,
     is_complete: bool,
-    encoding: Option<String>,
+    encoding: EncodingOverride,
     /// The files that make up the input, if they are known.
     pub(crate) files: &'a [String],
 }
 
 impl<'a> Replay<'a> {
-    pub(crate) fn new(open: impl Fn(Option<&str>) -> Result<Input> + 'a) -> Replay<'a> {
-        Replay { open: Box::new(open), one_shot: None, is_complete: true, encoding: None, files: &[] }
+    pub(crate) fn new(open: impl Fn(&EncodingOverride) -> Result<Input> + 'a) -> Replay<'a> {
+        Replay {
+            open: Box::new(open),
+            one_shot: None,
+            is_complete: true,
+            encoding: EncodingOverride::default(),
+            files: &[],
+        }
     }
 
     pub(crate) fn from_bytes(name: &'a str, bytes: Rc<[u8]>) -> Replay<'a> {
-        Replay::new(move |encoding| Input::new_as(name, Box::new(Cursor::new(bytes.clone())), encoding))
+        Replay::new(move |encoding| {
+            Input::new_as(name, Box::new(Cursor::new(bytes.clone())), encoding.of(name))
+        })
     }
 
     /// Buffers up to `max_bytes` of a stream.
@@ -45,7 +52,7 @@ impl<'a> Replay<'a> {
         let start: Rc<[u8]> = start.into();
         let full_stream = Cursor::new(start.clone()).chain(Cursor::new(partial_line)).chain(stream);
         let one_shot: OpenOnce =
-            Box::new(move |encoding| Input::new_as(name, Box::new(full_stream), encoding));
+            Box::new(move |encoding| Input::new_as(name, Box::new(full_stream), encoding.of(name)));
         Ok(Replay { one_shot: Some(one_shot), is_complete: false, ..Replay::from_bytes(name, start) })
     }
 
@@ -55,57 +62,33 @@ impl<'a> Replay<'a> {
         Replay { one_shot: Some(Box::new(self.open)), is_complete: false, ..unopenable }
     }
 
-    /// Opens the input for the first pass, with the result of [`choose_encoding`].
+    /// Opens the input for the first pass, and chooses its encodings; see [`fallback_encoding`].
     pub(crate) fn open(&mut self, explicit: Option<&str>, training_encoding: Option<&str>) -> Result<Input> {
-        self.encoding =
-            choose_encoding((explicit, training_encoding), |encoding| Ok(decodes((self.open)(encoding))))?
-                .map(String::from);
+        self.encoding = match fallback_encoding(explicit, training_encoding) {
+            None => EncodingOverride::for_all(explicit),
+            Some(fallback) if self.files.is_empty() || !self.is_complete => {
+                let open = |encoding: Option<&str>| (self.open)(&EncodingOverride::for_all(encoding));
+                EncodingOverride::for_all(needs_encoding(fallback, open).then_some(fallback))
+            }
+            Some(fallback) => {
+                let needs =
+                    |file: &&String| needs_encoding(fallback, |encoding| Input::open_as(file, encoding));
+                EncodingOverride::for_files(fallback, self.files.iter().filter(needs).cloned().collect())
+            }
+        };
         match self.one_shot.take() {
-            Some(open) => open(self.encoding.as_deref()),
+            Some(open) => open(&self.encoding),
             None => self.reopen(),
         }
     }
 
     /// Opens the input for another pass.
     pub(crate) fn reopen(&self) -> Result<Input> {
-        (self.open)(self.encoding.as_deref())
+        (self.open)(&self.encoding)
     }
 
     /// Returns whether [`Replay::reopen`] yields the whole input.
     pub(crate) fn is_complete(&self) -> bool {
         self.is_complete
     }
-}
-
-/// Returns the encoding to use instead of a detected one. An `explicit` encoding always applies. The
-/// `training_encoding` applies if the input is not valid Unicode but is valid in that encoding. `all_decode`
-/// returns whether all input files decode with a given encoding, or with the detected one for `None`.
-pub(crate) fn choose_encoding<'e>(
-    (explicit, training_encoding): (Option<&'e str>, Option<&'e str>),
-    all_decode: impl Fn(Option<&str>) -> Result<bool>,
-) -> Result<Option<&'e str>> {
-    Ok(match training_encoding.filter(|name| explicit.is_none() && !is_utf16(name)) {
-        Some(name) if !all_decode(None)? && all_decode(Some(name))? => training_encoding,
-        _ => explicit,
-    })
-}
-
-/// Returns whether an opened `input` decodes without errors and without guessing a code page.
-pub(crate) fn decodes(input: Result<Input>) -> bool {
-    let Ok(mut input) = input else { return false };
-    input.concatenate_files(None);
-    loop {
-        let detected = input.detected_encoding();
-        if detected.how == EncodingSource::Guessed {
-            return detected.encoding.is_none_or(|encoding| is_utf16(&encoding.name()));
-        }
-        match input.next_line() {
-            Ok(Some(_)) => {}
-            end => return end.is_ok(),
-        }
-    }
-}
-
-fn is_utf16(encoding: &str) -> bool {
-    encoding.starts_with("utf-16")
 }

@@ -1,6 +1,6 @@
 //! Byte ranges of text files.
 
-use super::{Input, explain_io_error};
+use super::{EncodingOverride, Input, explain_io_error};
 use crate::storage;
 use dunlin_error::Result;
 use dunlin_text::DecodingReader;
@@ -34,8 +34,8 @@ impl FileSegment {
     }
 
     /// Opens the segment. Its encoding is always detected from the start of the file.
-    pub(super) fn open(&self, encoding: Option<&str>) -> Result<Input> {
-        let input = Input::open_as(&self.name, encoding)?;
+    pub(super) fn open(&self, encoding: &EncodingOverride) -> Result<Input> {
+        let input = Input::open_as(&self.name, encoding.of(&self.name))?;
         let Some((bytes, _)) = &self.part else { return Ok(input) };
         let reader =
             DecodingReader::continuing(storage::open_range(&self.name, bytes.clone())?, input.detected)

@@ -1,7 +1,7 @@
 //! Tests of multi-file datasets.
 
 use crate::testing::{TestDir, assert_rejected, one_block};
-use crate::{Data, Notes, ReadOptions, Scratch, read_to_disk, read_with_notes};
+use crate::{Data, Missing, Notes, ReadOptions, Reader, Scratch, read_to_disk, read_with_notes};
 use dunlin_error::Result;
 
 fn read(directory: &TestDir, pattern: &str) -> Result<(Data, Notes)> {
@@ -45,6 +45,48 @@ fn text_formats_support_multiple_files() {
     for (pattern, rows, columns) in [("a*.csv", 2, 2), ("b*.svm", 2, 2), ("docword.c?.txt", 3, 3)] {
         let (data, _) = read(&directory, pattern).unwrap();
         assert_eq!((data.shape.rows, data.shape.columns), (rows, columns), "{pattern}");
+    }
+}
+
+#[test]
+fn later_files_give_the_rows_of_the_concatenated_table() {
+    const YEARS: &str = "store,2022,2023,label\n";
+    let dropping = ReadOptions { missing: Missing::Drop, ignore: vec!["id".into()], ..one_block() };
+    let with_header = ReadOptions { header: Some(true), ..one_block() };
+    for (options, header, first, later) in [
+        (one_block(), "user,item,rating\n", "ann,x,1\nbob,y,2\n", "#dan,x,3\neve,y,2\n"),
+        (dropping, "id,x,y,label\n", "A1,1,2,0\nA0,3,2,1\n", "A2,,,\nA3,2,1,1\n"),
+        (with_header, "x,y,label\n", "1,2,0\n3,2,1\n", "4,5,0\n2,1,1\n"),
+        (one_block(), YEARS, "1,0.5,2,0\n2,3,2,1\n", ""),
+    ] {
+        let whole = [header, first, later].concat();
+        let files = [
+            ("whole.csv", &*whole),
+            ("0.csv", &[header, first].concat()),
+            ("1.csv", header),
+            ("2.csv", later),
+        ];
+        let directory = TestDir::with_files(&files);
+        let [(parts, notes), (whole, expected)] = ["?.csv", "whole.csv"]
+            .map(|name| read_with_notes(&directory.path(name), &options, None).unwrap());
+        assert_eq!((parts, notes.left_out), (whole, expected.left_out), "{header}{later}");
+    }
+}
+
+#[test]
+fn each_file_has_its_own_encoding_in_training_and_evaluation() {
+    let table = format!("x,city,label\n{}", "1,Málaga,1\n2,Zürich,0\n".repeat(50));
+    let legacy: Vec<u8> = table.chars().map(|letter| letter as u8).collect();
+    let options = ReadOptions { categorical: vec!["city".into()], ..one_block() };
+    for legacy_name in ["0.csv", "2.csv"] {
+        let directory = TestDir::with_files(&[("1.csv", &table)]);
+        directory.write(legacy_name, &legacy);
+        let source = directory.path("*.csv");
+        let trained = Reader::new(&options).read(&source).unwrap();
+        assert_eq!(trained.data.names.columns, ["x", "city=Málaga", "city=Zürich"]);
+        assert_eq!(trained.notes.understood.encoding.as_deref(), Some("windows-1252"));
+        let reader = Reader::new(&options).for_evaluation(&trained.data, &trained.schema);
+        assert_eq!(reader.read(&source).unwrap().data.blocks, trained.data.blocks);
     }
 }
 

@@ -7,9 +7,9 @@ use super::columns::{
 };
 use crate::collective::Group;
 use crate::column_lookup;
-use crate::csv::include_leading_rows;
 use crate::csv::numbers::DecimalEvidence;
 use crate::input::Input;
+use crate::multi_file::include_leading_rows;
 use crate::reader::{Purpose, Reader};
 use crate::{Names, ReadOptions, Schema};
 use dunlin_error::Result;

@@ -11,6 +11,58 @@ fn parse(name: &str, bytes: &[u8], options: &ReadOptions) -> Result<(Data, Notes
     read_from(Box::new(std::io::Cursor::new(bytes.to_vec())), name, options, None)
 }
 
+#[test]
+fn single_pass_parser_agrees_with_the_field_splitter() {
+    use super::{ITEM, LineFormat, OTHER_ROLE, RATING, USER, ids::Ids};
+    use dunlin_text::{Decimals, Separator};
+    let fields = [
+        "7",
+        "0",
+        "31",
+        "123456789",
+        "042",
+        "4.5",
+        "4,5",
+        "-1",
+        "1e2",
+        "1e99",
+        "",
+        " 3",
+        "\"5",
+        " \"",
+        "x y",
+    ];
+    let (mut rng, mut accepted) = (dunlin_rng::stream(1, "rating lines", &[]), 0);
+    for _ in 0..100_000 {
+        let separator = b",;\t|"[rng.below(4)];
+        let constant_rating = (rng.below(4) == 0).then_some(1.0);
+        let mut roles = vec![USER as u8, ITEM as u8];
+        roles.extend(constant_rating.is_none().then_some(RATING as u8));
+        roles.extend((rng.below(2) == 0).then_some(OTHER_ROLE));
+        rng.shuffle(&mut roles);
+        let decimals = [Decimals::Plain, Decimals::Comma][rng.below(2)];
+        let format = LineFormat {
+            separator: Separator::Byte(separator),
+            decimals,
+            roles,
+            constant_rating,
+            current_item: None,
+        };
+        let count = 2 + rng.below(4);
+        let line = (0..count)
+            .map(|_| fields[rng.below(fields.len())].as_bytes())
+            .collect::<Vec<_>>()
+            .join(&separator);
+        let Some(([user, item], rating)) = format.parse_integers(&line) else { continue };
+        let expected = format.parse_fast(&line);
+        let expected =
+            expected.map(|(user, item, rating)| (Ids::as_integer(user), Ids::as_integer(item), rating));
+        assert_eq!(Some((Some(user), Some(item), rating)), expected, "{}", line.escape_ascii());
+        accepted += 1;
+    }
+    assert!(accepted > 500, "{accepted}");
+}
+
 /// Returns every rating as `user item rating`, sorted.
 fn sorted_ratings(data: &Data) -> Vec<String> {
     let mut list = Vec::new();

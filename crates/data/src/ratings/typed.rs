@@ -1,6 +1,6 @@
 //! Reading of ratings from typed columns.
 
-use super::columns::{ABSENT, ITEM, RATING, USER};
+use super::columns::{ABSENT, ITEM, RATING, USER, assign_roles_by_name};
 use super::ids::Ids;
 use super::layout::Layout;
 use super::{ParseStats, RatingsBuilder, find_named_columns};
@@ -14,7 +14,7 @@ use dunlin_error::{Error, Result};
 use dunlin_text::{Decimals, is_missing, parse_number};
 
 /// Reads `table`. All ranks must call this.
-pub(crate) fn read(splits: &Splits, table: &Table, reader: Reader) -> Result<LoadedData> {
+pub(crate) fn read(splits: &Splits, table: &mut Table, reader: Reader) -> Result<LoadedData> {
     super::check_missing(reader.options)?;
     let hints = reader.options.hints(true);
     let dialect = table.dialect(hints.decimals.unwrap_or_default());
@@ -32,7 +32,10 @@ pub(crate) fn read(splits: &Splits, table: &Table, reader: Reader) -> Result<Loa
         (reader, splits.group()),
     )?;
     let [user, item, rating] = layout.columns.by_role;
-    let mut positions = vec![user, item];
+    if rating == ABSENT && reader.purpose != Purpose::Prediction && !reader.legacy_rules {
+        table.reject_later_column(|name| assign_roles_by_name(&[name.into()], [None; 4])[RATING].is_some());
+    }
+    let (table, mut positions) = (&*table, vec![user, item]);
     positions
         .extend(Some(rating).filter(|rating| *rating != ABSENT && reader.purpose != Purpose::Prediction));
     if let Some(field) =
@@ -116,8 +119,9 @@ impl BatchParser<'_> {
     fn add_rating(&mut self, [users, items]: [&Scalars; 2], row: usize, rating: f32) -> ParseResult<()> {
         let [user_ids, item_ids] = self.builder.ids()?;
         let [rounded_user, rounded_item] = &mut self.stats.rounded_ids;
-        let user = index(user_ids, &mut self.caches[USER], (users, row), &mut self.buffer, rounded_user)?;
-        let item = index(item_ids, &mut self.caches[ITEM], (items, row), &mut self.buffer, rounded_item)?;
+        let (buffer, legacy_rules) = (&mut self.buffer, self.reader.legacy_rules);
+        let user = index(user_ids, &mut self.caches[USER], (users, row), buffer, rounded_user, legacy_rules)?;
+        let item = index(item_ids, &mut self.caches[ITEM], (items, row), buffer, rounded_item, legacy_rules)?;
         self.builder.add_indexed(user, item, rating);
         Ok(())
     }
@@ -152,8 +156,9 @@ fn index(
     (column, row): (&Scalars, usize),
     buffer: &mut String,
     rounded_id: &mut Option<String>,
+    legacy_rules: bool,
 ) -> ParseResult<u32> {
-    let cell = column.get(row);
+    let cell = if legacy_rules { column.get(row) } else { column.get(row).without_zero_fraction() };
     if let Some(index) = cell.integer().and_then(|integer| ids.add_integer(integer)) {
         return index;
     }

@@ -13,7 +13,7 @@ use crate::storage::{self, CopyTime, Metadata, table_formats};
 use dunlin_error::{Error, Result};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeSet, HashMap, HashSet};
 use std::hash::Hasher;
 use std::path::Path;
 use std::sync::OnceLock;
@@ -86,30 +86,73 @@ fn try_list_local(source: &str) -> Result<Listing> {
     Ok(Some(listing))
 }
 
+/// Returns the name of a file without its directory, which may differ between hosts.
+fn base_name(name: &str) -> &str {
+    name.rsplit('/').next().unwrap_or(name)
+}
+
+fn checksum(name: &str, bytes: u64, group: Group) -> Result<u64> {
+    let mut hasher = XxHash3_64::new();
+    storage::scan(name, 0..bytes, |bytes| {
+        hasher.write(bytes);
+        group.report_progress();
+    })?;
+    Ok(hasher.finish())
+}
+
 impl Manifest {
-    /// Checks that every file that `source` selects on this host is in one of the `manifests`. Only file
-    /// names and sizes are compared, since directories may differ between hosts.
+    /// Returns a file that the `sources` select on this host, and whose data is in none of the `manifests`. A file in
+    /// another directory counts as a copy if it has the same name and contents. All ranks must call this.
     ///
     /// # Errors
-    /// Returns [`Error::Data`] with the first file that is not in any of the `manifests`, or an error if `source` cannot
-    /// be listed.
-    pub fn check_complete(manifests: &[&Manifest], source: &str) -> Result<()> {
-        let key = |name: &str, bytes: u64| (name.rsplit('/').next().unwrap_or(name).to_string(), bytes);
-        let manifest_files: HashSet<_> = manifests
-            .iter()
-            .flat_map(|manifest| &manifest.0)
-            .map(|(name, bytes, _)| key(name, *bytes))
-            .collect();
-        match try_list_local(source)?.iter().flatten().find(|file| {
-            file.metadata.bytes > 0 && !manifest_files.contains(&key(&file.name, file.metadata.bytes))
-        }) {
-            None => Ok(()),
-            Some(file) => Err(Error::Data(format!(
-                "{} holds data that is not part of the run, which training would skip; start all hosts together and with \
-                 the same path, or remove the file",
-                file.name
-            ))),
+    /// Returns an error if a source cannot be listed or read, or a rank fails.
+    pub fn find_extra_file(
+        manifests: &[&Manifest],
+        sources: &[&str],
+        group: Group,
+    ) -> Result<Option<String>> {
+        let entries = || manifests.iter().flat_map(|manifest| &manifest.0);
+        let known: HashSet<(&str, u64)> = entries().map(|(name, bytes, _)| (name.as_str(), *bytes)).collect();
+        let mut others = BTreeSet::new();
+        for source in sources {
+            let files =
+                try_list_local(source)?.into_iter().flatten().map(|file| (file.name, file.metadata.bytes));
+            others.extend(
+                files.filter(|(name, bytes)| *bytes > 0 && !known.contains(&(name.as_str(), *bytes))),
+            );
         }
+        let key = |name: &str, bytes: u64| (base_name(name).to_string(), bytes);
+        let wanted: BTreeSet<_> = others.iter().map(|(name, bytes)| key(name, *bytes)).collect();
+        let wanted = group.all_reduce(wanted, |all, other| all.extend(other))?;
+        if wanted.is_empty() {
+            return Ok(None);
+        }
+        let originals: Vec<_> =
+            entries().filter(|(name, bytes, _)| wanted.contains(&key(name, *bytes))).collect();
+        // The lowest rank that has an original reads it.
+        let checksums = group.fold(vec![None; originals.len()], |checksums: &mut Vec<Option<u64>>| {
+            for (slot, (name, bytes, _)) in checksums.iter_mut().zip(&originals) {
+                if slot.is_none() && storage::metadata(name)?.is_some_and(|local| local.bytes == *bytes) {
+                    *slot = Some(checksum(name, *bytes, group)?);
+                }
+            }
+            Ok(())
+        })?;
+        let mut by_key: HashMap<_, Vec<Option<u64>>> = HashMap::new();
+        for ((name, bytes, _), checksum) in originals.into_iter().zip(checksums) {
+            by_key.entry(key(name, *bytes)).or_default().push(checksum);
+        }
+        for (name, bytes) in others {
+            // After a worker failure, no host may have the original any longer.
+            let is_copy = match by_key.get(&key(&name, bytes)) {
+                Some(sums) => sums.contains(&None) || sums.contains(&Some(checksum(&name, bytes, group)?)),
+                None => false,
+            };
+            if !is_copy {
+                return Ok(Some(name));
+            }
+        }
+        Ok(None)
     }
 }
 
@@ -349,13 +392,7 @@ impl FileSet {
             return Ok(None);
         }
         let checksum = |file: &&File| {
-            let Some(local) = &file.local else { return Ok(None) };
-            let mut hasher = XxHash3_64::new();
-            storage::scan(&file.name, 0..local.bytes, |bytes| {
-                hasher.write(bytes);
-                group.report_progress();
-            })?;
-            Ok(Some(hasher.finish()))
+            file.local.as_ref().map(|local| checksum(&file.name, local.bytes, group)).transpose()
         };
         let local: Vec<Option<u64>> = candidates.iter().map(checksum).collect::<Result<_>>()?;
         let expected = group.all_reduce(local.clone(), |first, later| {

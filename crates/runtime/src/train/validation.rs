@@ -11,6 +11,7 @@ use crate::control::RunControl;
 use crate::loading::Manifests;
 use dunlin::comm::rendezvous::environment::host_name;
 use dunlin::comm::{self, Buffer, Cluster, Comm, Hosts, Message, RankFailure, failure_detector};
+use dunlin::loading::with_group;
 use dunlin::run::Run;
 use dunlin::train::Source;
 use dunlin::{Error, Result, checkpoint};
@@ -77,13 +78,24 @@ impl Validation {
     }
 
     /// Compares this worker's flags and files with those of the leader's `run`, which loads its data in parts.
-    pub(super) fn check_partitioned(&self, comm: &Comm, run: &Run, manifests: &Manifests) -> Result<()> {
-        let Some(local_run) = self.control.validation().unvalidated_run.clone().filter(|_| comm.rank() > 0)
-        else {
-            return Ok(());
-        };
-        let result = manifests.check_complete(run).and_then(|()| manifests.check_complete(&local_run));
-        result.map_err(|error| self.reject_extra_data(comm, error))?;
+    ///
+    /// All ranks must call this.
+    pub(super) fn check_partitioned(&self, comm: &mut Comm, run: &Run, manifests: &Manifests) -> Result<()> {
+        let local_run = self.control.validation().unvalidated_run.clone().filter(|_| comm.rank() > 0);
+        let runs = local_run.as_ref().map_or_else(Vec::new, |local_run| vec![run, local_run]);
+        let extra_file = with_group(comm, run, |group| manifests.find_extra_file(&runs, group));
+        let extra_file = extra_file.map_err(|error| match error {
+            Error::Comm(_) => error,
+            _ => self.reject_extra_data(comm, error),
+        })?;
+        if let Some(file) = extra_file {
+            let error = Error::Data(format!(
+                "{file} holds data that is not part of the run, which training would skip; start all hosts together and with \
+                 the same path, or remove the file"
+            ));
+            return Err(self.reject_extra_data(comm, error));
+        }
+        let Some(local_run) = local_run else { return Ok(()) };
         self.check_flags(&local_run, run).map_err(|error| self.reject(comm, error))?;
         self.control.validation().unvalidated_run = None;
         Ok(())

@@ -73,7 +73,7 @@ impl Replay {
     pub(crate) fn run(self) -> Result<()> {
         let notice = self.planner.notice()?;
         if let Some(file) = &self.html {
-            output_paths::check_file("--html", file)?;
+            output_paths::check_file("--html", file, &[])?;
         }
         let policies = self.policy_names()?;
         let cost_model = self.planner.cost_model()?;

@@ -1,0 +1,125 @@
+//! Finds the first row in the later files of a table, each of which may or may not repeat the header.
+
+use crate::container::is_columnar;
+use crate::input::Input;
+use dunlin_error::Result;
+use dunlin_text::{AmbiguousDialect, Dialect, Hints, Row, parse_number, rows, sniff};
+
+/// The first file of a table, which the others must match.
+pub(crate) struct FirstTable {
+    pub(crate) name: String,
+    pub(crate) dialect: Dialect,
+    pub(crate) hints: Hints,
+    /// Whether later files are read as older releases did, which stored runs rely on.
+    pub(crate) legacy_rules: bool,
+}
+
+impl FirstTable {
+    /// Detects the dialect of a later file that starts with `head`. A few rows are weak evidence of a header, so its first
+    /// row is compared with the known one.
+    fn sniff_later(&self, head: &str) -> std::result::Result<Dialect, AmbiguousDialect> {
+        let (names, hints) = (&self.dialect.names, self.hints);
+        let first_row = rows(head, &Dialect { first_line: 1, ..self.dialect.clone() }).flatten().next();
+        let Some(Row { fields, .. }) = first_row.filter(|_| !self.legacy_rules) else {
+            return sniff(head, &hints);
+        };
+        let is_number = |field: &String| parse_number(field, self.dialect.decimals).is_some();
+        let is_name = |field: &&String| !field.is_empty() && names.contains(field);
+        let shared_names = || fields.iter().filter(is_name);
+        let is_header =
+            fields == *names || 2 * shared_names().count() > fields.len() && !shared_names().all(is_number);
+        if is_header {
+            return sniff(head, &Hints { header: Some(true), ..hints });
+        }
+        // `--header yes` need not apply to a row with numbers, unless the known names include numbers too.
+        let is_data =
+            shared_names().next().is_none() && fields.iter().any(is_number) && !names.iter().any(is_number);
+        let detected = is_data.then(|| sniff(head, &Hints { header: None, ..hints }).ok()).flatten();
+        let mut dialect =
+            detected.filter(|dialect| dialect.names.is_empty()).map_or_else(|| sniff(head, &hints), Ok)?;
+        // A row such as `#1004,2,3` looks like a comment. Keep it, unless the first file has such lines and no header.
+        if !names.is_empty() || self.dialect.first_line == 1 {
+            include_leading_rows(head, &mut dialect);
+        }
+        Ok(dialect)
+    }
+}
+
+/// Skips the title lines and header of `next`, if it has any.
+///
+/// # Errors
+/// Returns [`Error::Data`] describing the difference if its columns do not match those of the first file.
+pub(crate) fn skip_header(next: &mut Input, table: &FirstTable) -> Result<()> {
+    let FirstTable { name: file, dialect: first, .. } = table;
+    let head = next.first_lines()?;
+    if head.trim().is_empty() {
+        return Ok(());
+    }
+    let dialect = table.sniff_later(&head).map_err(|error| next.file_error(error))?;
+    let mismatch = |problem: String| {
+        Err(next.file_error(match is_columnar(next.name())? {
+            true => {
+                format!("this is a Parquet or Arrow file, but {file} is text; select one kind with a pattern")
+            }
+            false => format!("{problem}; all files of a dataset must have the same columns"),
+        }))
+    };
+    if dialect.width != first.width {
+        let extra_name = |one: &Dialect, other: &Dialect| {
+            one.names.iter().find(|name| !other.names.contains(name)).cloned()
+        };
+        let detail = match (extra_name(first, &dialect), extra_name(&dialect, first)) {
+            (Some(name), _) if !dialect.names.is_empty() => format!(" ({name:?} is missing)"),
+            (None, Some(name)) if !first.names.is_empty() => format!(" (without {name:?})"),
+            _ => String::new(),
+        };
+        return mismatch(format!("{} columns, but {file} has {}{detail}", dialect.width, first.width));
+    }
+    if dialect.separator != first.separator {
+        return mismatch(format!(
+            "separated by {}, but {file} is separated by {}",
+            dialect.separator, first.separator
+        ));
+    }
+    // If a file was split into parts, only the first part has a header.
+    if !dialect.names.is_empty() && dialect.names != first.names {
+        let positions = 0..dialect.names.len().max(first.names.len());
+        let name =
+            |dialect: &Dialect, position: usize| dialect.names.get(position).cloned().unwrap_or_default();
+        let position = positions
+            .into_iter()
+            .find(|position| name(&dialect, *position) != name(first, *position))
+            .unwrap_or(0);
+        return mismatch(match first.names.is_empty() {
+            true => {
+                format!("this file has a header ({}), but {file} does not", dialect.names.join(", "))
+            }
+            false => {
+                format!(
+                    "column {} is {:?}, but it is {:?} in {file}",
+                    position + 1,
+                    name(&dialect, position),
+                    name(first, position)
+                )
+            }
+        });
+    }
+    // Do not skip empty rows below the header, because they need predictions too.
+    let is_empty = |line: &&&str| line.bytes().all(|byte| b",;|\t\" ".contains(&byte));
+    let preceding_lines: Vec<&str> = head.lines().take(dialect.first_line - 1).collect();
+    next.skip(preceding_lines.len() - preceding_lines.iter().rev().take_while(is_empty).count())
+}
+
+/// Moves the first row back over empty rows, and over rows of a table without a header that were mistaken for
+/// titles.
+pub(crate) fn include_leading_rows(head: &str, dialect: &mut Dialect) {
+    let preceding_lines: Vec<&str> = head.lines().take(dialect.first_line - 1).collect();
+    let is_row = |line: &&&str| {
+        let mut splitter = dunlin_text::FieldSplitter::new(dialect.separator);
+        let may_be_data = dialect.names.is_empty() && !line.starts_with("# ") && !line.starts_with("sep=");
+        splitter.add(line.as_bytes()) == Ok(true)
+            && (splitter.fields().all(<[u8]>::is_empty)
+                || may_be_data && splitter.fields().count() == dialect.width)
+    };
+    dialect.first_line -= preceding_lines.iter().rev().take_while(is_row).count();
+}
