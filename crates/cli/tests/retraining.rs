@@ -86,6 +86,20 @@ fn respelled_integer_ids_are_matched_or_reported() {
 }
 
 #[test]
+fn respelled_classes_and_categories_are_those_of_the_parent() {
+    let dir = TestDir::new();
+    let table = |rows: &str| format!("flag,label\n{}", rows.repeat(20));
+    dir.write("old.csv", table("True,01\nFalse,10\n")).write("new.csv", table("0,10\n1,1\n"));
+    dunlin(&dir, "train softmax --train old.csv --categorical flag --out old --quiet").assert_exit(0);
+    let retrained = dunlin(&dir, "train --from old --train new.csv --test new.csv --out new --json")
+        .assert_exit(0)
+        .json();
+    assert_eq!(retrained["metrics"]["parent_test_accuracy"], 1.0);
+    assert_eq!(retrained["data"]["columns"], 2);
+    assert_eq!(dunlin(&dir, "predict new old.csv --labels").assert_exit(0).out, "01\n10\n".repeat(20));
+}
+
+#[test]
 fn seen_items_need_the_files_of_all_ancestors_but_not_their_runs() {
     let dir = with_ratings();
     let unseen = 36 - ratings(31..32, 0..36).lines().count();

@@ -273,11 +273,12 @@ impl SavedModel {
         &self.schema
     }
 
-    /// Returns the options for reading evaluation data. The encoding, header and decimal mark are left to the
-    /// file and the schema.
+    /// Returns the options for reading evaluation data. The encoding, header, decimal mark and vocabulary are
+    /// left to the file and the schema.
     pub fn evaluation_options(&self) -> ReadOptions {
         let kind = Some(self.card.shape.kind);
-        ReadOptions { kind, encoding: None, header: None, decimal_comma: None, ..self.card.run.read.clone() }
+        let options = self.card.run.read.clone();
+        ReadOptions { kind, encoding: None, header: None, decimal_comma: None, vocabulary: None, ..options }
     }
 
     /// Returns the options for reading rows to predict, which never drop or pair rows.

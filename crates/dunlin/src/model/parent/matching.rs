@@ -6,9 +6,9 @@
 use super::column_noun;
 use super::reindex::Reindex;
 use crate::algorithm::warm_start::WarmStart;
-use crate::data::{Contents, Data, Kind, Names, ReadOptions, Shape, UNKNOWN};
+use crate::data::{Contents, Data, Kind, Names, ReadOptions, Shape, UNKNOWN, match_spellings};
 use crate::table::Params;
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::mem::take;
 
 /// The first column that [`Names::far_columns`] applies to.
@@ -204,7 +204,8 @@ impl Matching {
         for (index, key) in parent_keys.iter().enumerate().rev() {
             positions.entry(*key).or_default().push(index as u32);
         }
-        let matches: Vec<_> = keys.iter().map(|key| positions.get_mut(key).and_then(Vec::pop)).collect();
+        let mut matches: Vec<_> = keys.iter().map(|key| positions.get_mut(key).and_then(Vec::pop)).collect();
+        match_respelled_values(&keys, &parent_keys, &mut matches);
         if matches.iter().all(Option::is_none) {
             let (noun, example) = (column_noun(data.shape.kind), parent.names.column_name(0));
             return Err(format!("the training data has none of the parent's {noun}, such as {example:?}"));
@@ -230,7 +231,9 @@ impl Matching {
         if parent.names.classes.is_empty() && data.names.classes.is_empty() {
             (self.classes, self.shape.classes) = Union::sorted(&data.shape.classes, &parent.shape.classes);
         } else {
-            (self.classes, self.names.classes) = Union::sorted(&labels(data), &labels(parent));
+            let parent_labels = labels(parent);
+            let labels = respell(labels(data), &parent_labels);
+            (self.classes, self.names.classes) = Union::sorted(&labels, &parent_labels);
             self.shape.classes = (0..self.classes.len() as i64).collect();
         }
         match self.classes.new_count() == data.shape.classes.len() {
@@ -342,6 +345,46 @@ fn column_keys(data: &Data) -> Vec<Key<'_>> {
         }
     }
     keys
+}
+
+/// Completes the exact `matches` with the categorical values that the parent spells differently, as `eval` does.
+fn match_respelled_values(keys: &[Key], parent_keys: &[Key], matches: &mut [Option<u32>]) {
+    let mut is_matched = vec![false; parent_keys.len()];
+    matches.iter().flatten().for_each(|index| is_matched[*index as usize] = true);
+    let known = unmatched_values(parent_keys, |index| is_matched[index]);
+    for (column, (values, indices)) in unmatched_values(keys, |index| matches[index].is_some()) {
+        let Some((known_values, known_indices)) = known.get(column) else { continue };
+        for (index, position) in indices.into_iter().zip(match_spellings(&values, known_values)) {
+            matches[index] = position.map(|position| known_indices[position] as u32);
+        }
+    }
+}
+
+/// Returns the values of each categorical column that have no match, with their indices in `keys`.
+fn unmatched_values<'a>(
+    keys: &[Key<'a>],
+    is_matched: impl Fn(usize) -> bool,
+) -> HashMap<&'a str, (Vec<&'a str>, Vec<usize>)> {
+    let mut by_column: HashMap<_, (Vec<_>, Vec<_>)> = HashMap::new();
+    for (index, key) in keys.iter().enumerate().filter(|(index, _)| !is_matched(*index)) {
+        if let Key::Value(column, value) = *key {
+            by_column.entry(column).or_default().extend([(value, index)]);
+        }
+    }
+    by_column
+}
+
+/// Replaces the `labels` that the parent spells differently with its own.
+fn respell(labels: Vec<String>, parent_labels: &[String]) -> Vec<String> {
+    fn difference<'a>(labels: &'a [String], others: &[String]) -> Vec<&'a str> {
+        let others: HashSet<&String> = others.iter().collect();
+        labels.iter().filter(|label| !others.contains(label)).map(String::as_str).collect()
+    }
+    let (new, absent) = (difference(&labels, parent_labels), difference(parent_labels, &labels));
+    let matches = new.iter().zip(match_spellings(&new, &absent));
+    let spellings: HashMap<&str, &str> =
+        matches.filter_map(|(label, position)| Some((*label, absent[position?]))).collect();
+    labels.iter().map(|label| spellings.get(label.as_str()).copied().unwrap_or(label).into()).collect()
 }
 
 /// Returns the zero-based ID that the file gives to each numbered column.
