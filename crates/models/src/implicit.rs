@@ -73,8 +73,10 @@ pub struct Implicit {
     users: usize,
     items: usize,
     shape: Shape,
-    /// The requested number of conjugate-gradient steps per epoch.
+    /// The number of conjugate-gradient steps per epoch, and whether the user has set it. Otherwise,
+    /// `--clocks-per-epoch` may override it.
     cg_steps: usize,
+    has_explicit_steps: bool,
     /// Whether the table [`PAIR_COUNT`] exists.
     has_pair_count: bool,
     /// Whether the pairs are in memory, so that their [`BlockCounts`] may be too.
@@ -178,6 +180,7 @@ impl Build<Implicit> for Options {
             items: shape.columns,
             shape: shape.clone(),
             cg_steps: self.resolve_cg_steps(shape),
+            has_explicit_steps: self.cg_steps > 0,
             is_in_memory,
             has_pair_count: self.density == Density::Pairs && self.config.regularisation == 0.0,
         };
@@ -230,10 +233,11 @@ impl Algorithm for Implicit {
     /// which of the two was done, and `last` marks the last clock of the epoch.
     fn step(&self, unit: &Unit, params: &mut Params, local: &mut BlockCounts, sums: &mut Sums) -> Result<()> {
         let Some(ratings) = ratings(unit.block) else { return Ok(()) };
-        if unit.visits < 2 {
-            return Err(Error::Usage(
-                "implicit: requires at least 2 clocks per epoch; omit --clocks-per-epoch".into(),
-            ));
+        if unit.visits < 2 || self.has_explicit_steps && unit.visits != 1 + self.cg_steps {
+            let clocks = 1 + self.cg_steps;
+            return Err(Error::Usage(format!(
+                "implicit: requires {clocks} clocks per epoch; omit --clocks-per-epoch"
+            )));
         }
         let lists_by = |table| self.count_lists(table, unit.block, ratings, local);
         let (rank, range) = (self.config.rank, unit.block.first_row..unit.block.end_row);

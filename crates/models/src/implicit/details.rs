@@ -29,7 +29,7 @@ pub(super) const ABOUT: ModelInfo = ModelInfo {
         setting(
             "cg_steps",
             "0 to 1024",
-            "conjugate-gradient steps per user and item in each epoch; 0 chooses 3 to 16 from the mean \
+            "conjugate-gradient steps per user and item in each epoch; 0 chooses 3 to 32 from the mean \
              confidence",
         )
         .before("3"),

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 const LARGE_MEAN_COUNT: f64 = 20.0;
 /// The range of the automatic number of conjugate-gradient steps per epoch.
 const MIN_AUTO_CG_STEPS: usize = 3;
-const MAX_AUTO_CG_STEPS: usize = 16;
+const MAX_AUTO_CG_STEPS: usize = 32;
 const MAX_CG_STEPS: usize = 1024;
 
 /// Settings of [`Implicit`](super::Implicit).
@@ -146,7 +146,8 @@ impl Options {
             return self.cg_steps;
         }
         let mean_confidence = 1.0 + self.config.alpha * shape.mean_target.max(0.0);
-        ((0.5 * mean_confidence.sqrt()).round() as usize).clamp(MIN_AUTO_CG_STEPS, MAX_AUTO_CG_STEPS)
+        ((mean_confidence.sqrt() - MIN_AUTO_CG_STEPS as f64) as usize)
+            .clamp(MIN_AUTO_CG_STEPS, MAX_AUTO_CG_STEPS)
     }
 }
 
