@@ -45,6 +45,7 @@ use dunlin::data::Rows;
 use dunlin::data::{Kind, Names, ReadOptions};
 use dunlin::table::Type;
 use dunlin::{Algorithm, Axis, Block, Error, Params, Result, Shape, Sums, TableSpec, Unit};
+use init::LargeRow;
 use serde::{Deserialize, Serialize};
 use std::sync::{Arc, OnceLock};
 
@@ -115,7 +116,7 @@ pub struct SparseCoding {
     features: usize,
     has_parent: bool,
     /// The rows to which the first atoms are fixed.
-    outliers: OnceLock<Vec<usize>>,
+    outliers: OnceLock<Vec<LargeRow>>,
 }
 
 impl SparseCoding {
@@ -135,7 +136,7 @@ impl SparseCoding {
         ])
     }
 
-    fn outliers(&self) -> &[usize] {
+    fn outliers(&self) -> &[LargeRow] {
         self.outliers.get().map_or(&[], Vec::as_slice)
     }
 
@@ -182,7 +183,14 @@ impl SparseCoding {
             }
         }
         let mut unused = Vec::new();
-        for (k, code_gram) in code_gram.chunks_exact(atom_count).enumerate().skip(self.outliers().len()) {
+        for (k, code_gram) in code_gram.chunks_exact(atom_count).enumerate() {
+            if self
+                .outliers()
+                .get(k)
+                .is_some_and(|outlier| outlier.has_atom(&atoms[k * features..][..features]))
+            {
+                continue;
+            }
             if code_gram[k] <= UNUSED_THRESHOLD * median {
                 unused.push(k);
                 continue;
@@ -319,9 +327,10 @@ impl Algorithm for SparseCoding {
         let Some(rows) = Rows::of(unit.block) else { return Ok(()) };
         let first_row = unit.block.first_row;
         let mut atoms = params.table_mut::<f32>(ATOMS);
+        let outliers: Vec<usize> = self.outliers().iter().map(|outlier| outlier.row).collect();
         let initial_rows = match self.has_parent {
-            true => self.outliers().to_vec(),
-            false => init::initial_rows(unit.seed, self.rows, self.config.atoms, self.outliers()),
+            true => outliers,
+            false => init::initial_rows(unit.seed, self.rows, self.config.atoms, &outliers),
         };
         for (atom, row) in initial_rows.into_iter().enumerate() {
             if !(first_row..unit.block.end_row).contains(&row) {

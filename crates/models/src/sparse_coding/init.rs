@@ -15,12 +15,22 @@ use serde::{Deserialize, Serialize};
 /// The minimum ratio of an outlier's squared norm to the typical one.
 const MIN_OUTLIER_RATIO: f64 = 100.0;
 
-#[derive(Clone, Copy, Serialize, Deserialize)]
-struct LargeRow {
-    row: usize,
+/// A row that may be an outlier.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub(super) struct LargeRow {
+    pub(super) row: usize,
     squared_norm: f64,
     /// The column of the largest value. Rows that share it, as with a placeholder such as 99999, need only one atom.
     column: usize,
+    largest_value: f32,
+}
+
+impl LargeRow {
+    /// Returns whether `atom` was initialized from this row. It was not in a checkpoint of an older release.
+    pub(super) fn has_atom(&self, atom: &[f64]) -> bool {
+        let expected = f64::from(self.largest_value) / self.squared_norm.sqrt();
+        atom.get(self.column).is_some_and(|value| (value - expected).abs() < 1e-6)
+    }
 }
 
 /// A summary of the norms of the nonzero rows.
@@ -48,13 +58,14 @@ impl Norms {
             {
                 continue;
             }
-            let mut peak = (0, 0.0);
+            let mut large =
+                LargeRow { row: block.first_row + row, squared_norm, column: 0, largest_value: 0.0 };
             rows.for_each_entry(row, |column, value| {
-                if value.abs() > peak.1 {
-                    peak = (column, value.abs());
+                if value.abs() > large.largest_value.abs() {
+                    (large.column, large.largest_value) = (column, value);
                 }
             });
-            self.insert(LargeRow { row: block.first_row + row, squared_norm, column: peak.0 }, limit);
+            self.insert(large, limit);
         }
     }
 
@@ -77,7 +88,7 @@ impl Norms {
 
 /// Returns the outliers that get one of the `atoms`, at most half of them. Each has a larger squared norm than an atom's
 /// share of typical rows.
-pub(super) fn find_outliers(data: &mut Survey, atoms: usize) -> Result<Vec<usize>> {
+pub(super) fn find_outliers(data: &mut Survey, atoms: usize) -> Result<Vec<LargeRow>> {
     let limit = atoms / 2;
     let Norms { count, log_sum, largest } = data.reduce(
         Norms::default(),
@@ -86,7 +97,7 @@ pub(super) fn find_outliers(data: &mut Survey, atoms: usize) -> Result<Vec<usize
     )?;
     let typical = libm::exp(log_sum / count as f64);
     let threshold = typical * MIN_OUTLIER_RATIO.max(count as f64 / atoms as f64);
-    Ok(largest.iter().filter(|row| row.squared_norm > threshold).map(|row| row.row).collect())
+    Ok(largest.into_iter().filter(|row| row.squared_norm > threshold).collect())
 }
 
 /// Returns the row, out of `rows`, for each of the `atoms`.
