@@ -7,6 +7,7 @@ use crate::location::{is_remote, is_stdin_or_builtin};
 use crate::storage;
 use dunlin_error::{Error, Result};
 use std::collections::BTreeMap;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Component, Path, PathBuf};
 
 /// Returns the sorted paths of all local files that reading `source` with these `options` opens, including
@@ -71,10 +72,13 @@ pub fn check_overwrite(flag: &str, path: &Path, sources: &[&str]) -> Result<()> 
         inputs.extend(docword::find_vocabulary(&file.to_string_lossy()).ok().flatten());
         inputs.push(file);
     }
-    // A run directory within an input directory is not read.
+    let identity = |path: &Path| path.metadata().ok().map(|file| (file.dev(), file.ino()));
     let is_in_run_dir = target.parent().is_some_and(multi_file::is_run_dir);
-    let is_input = |input: PathBuf| target == input || !is_in_run_dir && target.starts_with(input);
-    let problem = if inputs.iter().any(|input| input.canonicalize().is_ok_and(is_input)) {
+    // Readers skip run directories and hidden files within an input directory.
+    let is_skipped = is_in_run_dir || storage::is_metadata(&target);
+    let holders: Vec<_> =
+        target.ancestors().take(if is_skipped { 1 } else { usize::MAX }).filter_map(identity).collect();
+    let problem = if inputs.iter().filter_map(|input| identity(input)).any(|input| holders.contains(&input)) {
         "this is an input file"
     } else if is_in_run_dir && RUN_FILES.iter().any(|name| target.ends_with(name)) {
         "this file belongs to a run"
