@@ -320,4 +320,6 @@ fn new_documents_are_read_with_their_own_vocabulary() {
     std::fs::remove_file(dir.path("words.txt")).unwrap();
     let predict = |name: &str| dunlin(&dir, &format!("predict run docword.{name}.txt")).assert_exit(0).out;
     assert_eq!(predict("new"), predict("same"));
+    dir.write("vocab.same.txt", "CAT\nDOG\nTAX\nLAW\n");
+    assert_contains(&dunlin(&dir, "predict run docword.same.txt").assert_exit(2).err, "--vocabulary");
 }

@@ -191,7 +191,7 @@ pub(crate) fn read(
     let size_on_disk = || Some(storage::metadata(splits.first_file()).ok()??.bytes);
     let file = FileInfo {
         name: splits.first_file().into(),
-        columns: word_map(header.words, &vocabulary, training_data),
+        columns: word_map(splits.first_file(), header.words, &vocabulary, training_data)?,
         // The shortest entry has six bytes.
         min_entries: splits
             .divided_bytes()
@@ -513,14 +513,28 @@ impl WordMap {
     }
 }
 
-fn word_map(words: u64, vocabulary: &[String], training_data: Option<&Data>) -> WordMap {
-    let Some(training_data) = training_data else { return WordMap::Identity(words) };
+/// Matches the `vocabulary` of the file `source` with that of the training data, if there is any.
+fn word_map(
+    source: &str,
+    words: u64,
+    vocabulary: &[String],
+    training_data: Option<&Data>,
+) -> Result<WordMap> {
+    let Some(training_data) = training_data else { return Ok(WordMap::Identity(words)) };
     let training_vocabulary = &training_data.names.columns;
     if vocabulary.is_empty() || training_vocabulary.is_empty() || vocabulary == training_vocabulary {
-        return WordMap::Identity(training_data.shape.columns as u64);
+        return Ok(WordMap::Identity(training_data.shape.columns as u64));
     }
     let positions: HashMap<&str, u32> = training_vocabulary.iter().map(String::as_str).zip(0..).collect();
-    WordMap::ByName(vocabulary.iter().map(|word| positions.get(word.as_str()).copied()).collect())
+    let columns: Vec<_> = vocabulary.iter().map(|word| positions.get(word.as_str()).copied()).collect();
+    if columns.iter().all(Option::is_none) {
+        return Err(Error::Data(format!(
+            "{source}: its vocabulary has none of the training data's words, such as {:?}; select another one with \
+             --vocabulary",
+            training_vocabulary[0]
+        )));
+    }
+    Ok(WordMap::ByName(columns))
 }
 
 /// Reads the vocabulary that the options name or that is next to `source`. Returns an empty list if there is

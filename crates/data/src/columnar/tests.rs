@@ -536,7 +536,7 @@ fn decimal_and_integer_ids_of_equal_value_are_one_user() {
         directory.write(name, &encode(columns, 2, 10));
     }
     let (data, _) = read_with_notes(&directory.path(""), &one_block(), None).unwrap();
-    assert_eq!(data.names.rows, ["1", "2", "2.50"]);
+    assert_eq!(data.names.rows, ["1", "2", "2.5"]);
 }
 
 #[test]

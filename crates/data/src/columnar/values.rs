@@ -67,12 +67,19 @@ impl<'a> Cell<'a> {
         }
     }
 
-    /// Converts a decimal such as `7.00` to an integer. Databases export their numeric IDs that way.
-    #[inline(always)]
-    pub(crate) fn without_zero_fraction(self) -> Cell<'a> {
-        let Cell::Decimal(digits, scale @ 1..=38) = self else { return self };
-        let unit = 10i128.pow(scale as u32);
-        i64::try_from(digits / unit).ok().filter(|_| digits % unit == 0).map_or(self, Cell::Integer)
+    /// Returns the [text](Cell::text) of an ID or a category. A decimal has no trailing zeros, so that its scale does not
+    /// matter, except under the `legacy_rules`.
+    #[inline]
+    pub(crate) fn key<'b>(self, buffer: &'b mut String, legacy_rules: bool) -> &'b str
+    where
+        'a: 'b,
+    {
+        match self {
+            Cell::Decimal(_, 1..) if !legacy_rules => {
+                self.text(buffer).trim_end_matches('0').trim_end_matches('.')
+            }
+            _ => self.text(buffer),
+        }
     }
 
     /// Returns whether the value is a float to which several integers round.

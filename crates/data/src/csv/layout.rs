@@ -4,7 +4,7 @@
 use super::columns::unique_names;
 use crate::Kind;
 use crate::input::Input;
-use crate::multi_file::include_leading_rows;
+use crate::multi_file::{include_commented_rows, include_leading_rows};
 use crate::reader::{Purpose, Reader};
 use dunlin_error::Result;
 use dunlin_text::{
@@ -48,6 +48,8 @@ impl Layout {
         };
         if reader.purpose == Purpose::Prediction {
             include_leading_rows(head, &mut dialect);
+        } else if !reader.legacy_rules {
+            include_commented_rows(head, &mut dialect);
         }
         hints.decimals.get_or_insert(if dialect.decimals == Decimals::Comma {
             Decimals::Comma

@@ -14,7 +14,7 @@ pub(crate) fn read(splits: &Splits, table: &Table, reader: Reader) -> Result<(Da
     let (position, words) = find_counts(table)?;
     let vocabulary = group
         .compute_on(splits.assignment.owners[0], || read_vocabulary(&table.file, options, words as u64))?;
-    let columns = word_map(words as u64, &vocabulary, training_data);
+    let columns = word_map(&table.file, words as u64, &vocabulary, training_data)?;
     let mut dropped = 0;
     let builders = splits.try_parse_ranges(|ranges| {
         let mut builder = DocumentsBuilder::new(options);

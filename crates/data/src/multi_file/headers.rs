@@ -1,9 +1,11 @@
-//! Finds the first row in the later files of a table, each of which may or may not repeat the header.
+//! Finds the first row in each file of a table. A later file may or may not repeat the header.
 
 use crate::container::is_columnar;
 use crate::input::Input;
 use dunlin_error::Result;
-use dunlin_text::{AmbiguousDialect, Dialect, Hints, Row, parse_number, rows, sniff};
+use dunlin_text::{
+    AmbiguousDialect, Dialect, FieldSplitter, Hints, Row, is_missing, parse_number, rows, sniff,
+};
 
 /// The first file of a table, which the others must match.
 pub(crate) struct FirstTable {
@@ -19,16 +21,16 @@ impl FirstTable {
     /// row is compared with the known one.
     fn sniff_later(&self, head: &str) -> std::result::Result<Dialect, AmbiguousDialect> {
         let (names, hints) = (&self.dialect.names, self.hints);
-        let first_row = rows(head, &Dialect { first_line: 1, ..self.dialect.clone() }).flatten().next();
-        let Some(Row { fields, .. }) = first_row.filter(|_| !self.legacy_rules) else {
+        let layout = Dialect { first_line: 1, ..self.dialect.clone() };
+        let mut later_rows = rows(head, &layout).flatten();
+        let Some(Row { fields, .. }) = later_rows.next().filter(|_| !self.legacy_rules) else {
             return sniff(head, &hints);
         };
         let is_number = |field: &String| parse_number(field, self.dialect.decimals).is_some();
         let is_name = |field: &&String| !field.is_empty() && names.contains(field);
         let shared_names = || fields.iter().filter(is_name);
-        let is_header =
-            fields == *names || 2 * shared_names().count() > fields.len() && !shared_names().all(is_number);
-        if is_header {
+        let resembles_header = 2 * shared_names().count() > fields.len() && !shared_names().all(is_number);
+        if fields == *names || resembles_header && later_rows.next().is_none() {
             return sniff(head, &Hints { header: Some(true), ..hints });
         }
         // `--header yes` need not apply to a row with numbers, unless the known names include numbers too.
@@ -37,9 +39,9 @@ impl FirstTable {
         let detected = is_data.then(|| sniff(head, &Hints { header: None, ..hints }).ok()).flatten();
         let mut dialect =
             detected.filter(|dialect| dialect.names.is_empty()).map_or_else(|| sniff(head, &hints), Ok)?;
-        // A row such as `#1004,2,3` looks like a comment. Keep it, unless the first file has such lines and no header.
-        if !names.is_empty() || self.dialect.first_line == 1 {
-            include_leading_rows(head, &mut dialect);
+        // Unless the first file starts with titles or comments, a line that resembles the rows is one of them.
+        if self.dialect.first_line <= 1 + usize::from(!names.is_empty()) {
+            include_similar_rows(head, &mut dialect, |_| true);
         }
         Ok(dialect)
     }
@@ -113,13 +115,41 @@ pub(crate) fn skip_header(next: &mut Input, table: &FirstTable) -> Result<()> {
 /// Moves the first row back over empty rows, and over rows of a table without a header that were mistaken for
 /// titles.
 pub(crate) fn include_leading_rows(head: &str, dialect: &mut Dialect) {
+    include_rows(head, dialect, |_| true);
+}
+
+/// Moves the first row of a table without a header back over rows such as `#1004,2,3`, which were mistaken for comments.
+pub(crate) fn include_commented_rows(head: &str, dialect: &mut Dialect) {
+    let decimals = dialect.decimals;
+    let has_number = |fields: &[String]| fields.iter().any(|field| parse_number(field, decimals).is_some());
+    include_similar_rows(head, dialect, |fields| fields[0].starts_with('#') && has_number(fields));
+}
+
+/// Includes the lines that `may_be_row`, and that have no text where the first row has a number.
+fn include_similar_rows(head: &str, dialect: &mut Dialect, may_be_row: impl Fn(&[String]) -> bool) {
+    let Some(first) = rows(head, dialect).flatten().next().filter(|_| dialect.names.is_empty()) else {
+        return;
+    };
+    let decimals = dialect.decimals;
+    let is_number = |field: &String| parse_number(field, decimals).is_some();
+    let fits =
+        |(field, below): (&String, &String)| is_number(field) || is_missing(field) || !is_number(below);
+    include_rows(head, dialect, |fields| may_be_row(fields) && fields.iter().zip(&first.fields).all(fits));
+}
+
+/// Moves the first row back over empty rows and, without a header, over lines of the table's width that `may_be_row`.
+fn include_rows(head: &str, dialect: &mut Dialect, may_be_row: impl Fn(&[String]) -> bool) {
     let preceding_lines: Vec<&str> = head.lines().take(dialect.first_line - 1).collect();
     let is_row = |line: &&&str| {
-        let mut splitter = dunlin_text::FieldSplitter::new(dialect.separator);
+        let mut splitter = FieldSplitter::new(dialect.separator);
+        if splitter.add(line.as_bytes()) != Ok(true) {
+            return false;
+        }
+        let fields: Vec<String> =
+            splitter.fields().map(|field| String::from_utf8_lossy(field).into()).collect();
         let may_be_data = dialect.names.is_empty() && !line.starts_with("# ") && !line.starts_with("sep=");
-        splitter.add(line.as_bytes()) == Ok(true)
-            && (splitter.fields().all(<[u8]>::is_empty)
-                || may_be_data && splitter.fields().count() == dialect.width)
+        fields.iter().all(String::is_empty)
+            || may_be_data && fields.len() == dialect.width && may_be_row(&fields)
     };
     dialect.first_line -= preceding_lines.iter().rev().take_while(is_row).count();
 }

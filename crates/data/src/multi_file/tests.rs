@@ -1,7 +1,7 @@
 //! Tests of multi-file datasets.
 
 use crate::testing::{TestDir, assert_rejected, one_block};
-use crate::{Data, Missing, Notes, ReadOptions, Reader, Scratch, read_to_disk, read_with_notes};
+use crate::{Data, Format, Missing, Notes, ReadOptions, Reader, Scratch, read_to_disk, read_with_notes};
 use dunlin_error::Result;
 
 fn read(directory: &TestDir, pattern: &str) -> Result<(Data, Notes)> {
@@ -70,6 +70,22 @@ fn later_files_give_the_rows_of_the_concatenated_table() {
         let [(parts, notes), (whole, expected)] = ["?.csv", "whole.csv"]
             .map(|name| read_with_notes(&directory.path(name), &options, None).unwrap());
         assert_eq!((parts, notes.left_out), (whole, expected.left_out), "{header}{later}");
+    }
+}
+
+#[test]
+fn titles_and_comments_are_told_from_rows_by_their_values() {
+    for (first, later, rows) in [
+        ("Day 1,,\nuser,item,rating\nann,x,1\n", "Day 2,,\nbob,y,2\n", 2),
+        ("user,item,rating\n1,2,1\n", "Day 2,,\n2,2,2\n", 2),
+        ("user,item,rating\n1,2,1\n", "#4,3,1\n2,2,2\n", 2),
+        ("#dan,x,3\nann,x,1\n", "#eve,x,3\nbob,y,2\n", 4),
+        ("user,item,rating\nann,x,1\n", "user,item,2\nbob,y,2\n", 3),
+    ] {
+        let directory = TestDir::with_files(&[("0.csv", first), ("1.csv", later)]);
+        let options = ReadOptions { format: Some(Format::Ratings), ..one_block() };
+        let (data, _) = read_with_notes(&directory.path(""), &options, None).unwrap();
+        assert_eq!(data.shape.samples, rows, "{first}{later}");
     }
 }
 

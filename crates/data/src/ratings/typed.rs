@@ -158,13 +158,13 @@ fn index(
     rounded_id: &mut Option<String>,
     legacy_rules: bool,
 ) -> ParseResult<u32> {
-    let cell = if legacy_rules { column.get(row) } else { column.get(row).without_zero_fraction() };
+    let cell = column.get(row);
     if let Some(index) = cell.integer().and_then(|integer| ids.add_integer(integer)) {
         return index;
     }
     let mut index = cache.get(column, row);
     if index == UNKNOWN {
-        index = ids.add(cell.text(buffer).as_bytes())?;
+        index = ids.add(cell.key(buffer, legacy_rules).as_bytes())?;
         cache.insert(column, row, index);
         if rounded_id.is_none() && cell.may_be_rounded_integer() {
             *rounded_id = Some(cell.text(buffer).into());

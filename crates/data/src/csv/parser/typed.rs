@@ -234,13 +234,7 @@ impl<'a> BatchParser<'a> {
             // An earlier row of this batch may have had the same value.
             ids[*row] = cache.get(column, *row);
             if ids[*row] == UNKNOWN {
-                // The parts of a dataset may store the same decimal with different scales.
-                let text = match cell {
-                    Cell::Decimal(_, 1..) if !parser.reader.legacy_rules => {
-                        cell.text(buffer).trim_end_matches('0').trim_end_matches('.')
-                    }
-                    _ => cell.text(buffer),
-                };
+                let text = cell.key(buffer, parser.reader.legacy_rules);
                 let id = parser.categories.encode(*category, text.as_bytes());
                 ids[*row] = id.map_err(|message| RowError { row: *row, message })?.unwrap_or(UNKNOWN);
                 cache.insert(column, *row, ids[*row]);
