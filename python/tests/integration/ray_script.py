@@ -100,6 +100,8 @@ def main():
     run = dunlin.train("logistic", frames, **options, cluster=dunlin.ray(2))
     np.testing.assert_array_equal(run.table("weights"), expected.table("weights"))
 
+    with pytest.raises(ValueError, match="nowhere"):
+        dunlin.train("logistic", dataset, label="nowhere", cluster=dunlin.ray(2))
     incomplete = ray.data.from_arrow([table, table.set_column(0, "x", pa.array([1.0, None] * 300))])
     with pytest.raises(ValueError, match='block 1 of the training data: row 2: no value in column "x"'):
         dunlin.train("logistic", incomplete, **options, cluster=dunlin.ray(2))

@@ -74,7 +74,7 @@ fn later_files_give_the_rows_of_the_concatenated_table() {
 }
 
 #[test]
-fn titles_and_comments_are_told_from_rows_by_their_values() {
+fn skips_titles_and_comments_but_keeps_similar_data_rows() {
     for (first, later, rows) in [
         ("Day 1,,\nuser,item,rating\nann,x,1\n", "Day 2,,\nbob,y,2\n", 2),
         ("user,item,rating\n1,2,1\n", "Day 2,,\n2,2,2\n", 2),
