@@ -55,9 +55,9 @@ class Backend:
         _wrap([DistributedDataParallel], "__init__", self._init_ddp)
         _call_before(DistributedDataParallel, "forward", self._before_forward)
         _wrap([DistributedDataParallel], "_match_all_reduce_for_bwd_pass", self._reduce_without_data)
-        if settings.interval or settings.compression != "f32":
+        if settings.options.interval or settings.compression != "f32":
             _call_before(DistributedDataParallel, "register_comm_hook", _reject_second_hook)
-        if settings.interval:
+        if settings.options.interval:
             for name in ("state_dict", "load_state_dict", "__getstate__"):
                 _call_before(nn.Module, name, self._before_use)
             _call_before(DistributedDataParallel, "_post_forward", self._after_forward)
@@ -119,7 +119,7 @@ class Backend:
                 unsupported(f"parameter {name}, which DistributedDataParallel does not reduce in its buckets,")
         self._model_count += 1
         job.training.models.setdefault(model, self._model_count)
-        if interval := self._settings.interval:
+        if interval := self._settings.options.interval:
             sync_option = "forward_sync_buffers" if hasattr(ddp, "forward_sync_buffers") else "broadcast_buffers"
             if self._local_sgd is None:
                 self._local_sgd = LocalSgd(job, interval)

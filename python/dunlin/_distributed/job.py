@@ -162,7 +162,7 @@ class Job:
         Scripts also destroy their process group while an exception propagates. If the others are still running, this
         rank then counts as failed.
         """
-        steps = f" after {self.training.progress.steps} optimizer steps" if self.settings.interval else ""
+        steps = f" after {self.training.progress.steps} optimizer steps" if self.settings.options.interval else ""
         with self.communicating():
             try:
                 self.barrier(f"the end of the script{steps}", has_exception=isinstance(sys.exc_info()[1], Exception))

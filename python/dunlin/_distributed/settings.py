@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from dataclasses import dataclass
+from functools import cached_property
 
-from .._core import Member
 from .._parallel.group import Options
 
 #: Exit codes of ``dunlin``.
@@ -24,23 +25,17 @@ class Settings:
     state_dir: str = "."
 
     def __post_init__(self) -> None:
-        if self.strategy != "allreduce" and not self.interval:
-            raise ValueError(
-                f"invalid value '{self.strategy}' for --strategy: expected allreduce, local:STEPS or diloco:STEPS, "
-                "such as diloco:100. The other strategies need dunlin.join"
-            )
+        with suppress(ValueError):  # The parser's message would also list the strategies of `dunlin.join`.
+            if self.strategy == "allreduce" or self.options.interval:
+                return
+        raise ValueError(
+            f"invalid value '{self.strategy}' for --strategy: expected allreduce, local:STEPS or diloco:STEPS, "
+            "such as diloco:100. The other strategies need dunlin.join"
+        )
 
-    @property
+    @cached_property
     def options(self) -> Options:
         """The equivalent arguments of `dunlin.join`."""
         return Options(
             self.strategy, self.compression, self.min_workers, seed=0, timeout=_TIMEOUT, check_every=0, coordinator=None
         )
-
-    @property
-    def interval(self) -> int | None:
-        """The optimizer steps between two averages of local SGD or DiLoCo, or ``None`` for other strategies."""
-        try:
-            return Member.describe_strategy(self.strategy)[1]
-        except ValueError:
-            return None

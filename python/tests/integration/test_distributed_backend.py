@@ -311,7 +311,7 @@ def test_saving_and_evaluating_average_only_the_trained_weights():
 )
 def test_compression_approximates_the_exact_result(strategy, compression):
     first, _, last = launch(in_group, Settings(strategy, compression), train_ddp, 10, kill_rank_1, evaluate, ranks=3)
-    exact = reference(10, interval=Settings(strategy).interval, failed_at=6)
+    exact = reference(10, interval=Settings(strategy).options.interval, failed_at=6)
     assert_identical([first[0], last[0]])
     torch.testing.assert_close(first[0], exact, rtol=0, atol=0.01)
     assert not torch.allclose(first[0][0], exact[0], rtol=0, atol=1e-6)
