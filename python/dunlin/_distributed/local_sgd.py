@@ -14,7 +14,6 @@ from collections.abc import Callable, Iterable
 from typing import Any
 from weakref import WeakKeyDictionary, WeakSet, ref
 
-import numpy as np
 from torch import Tensor, nn
 from torch.optim import Optimizer
 from torch.utils._pytree import tree_leaves
@@ -162,7 +161,11 @@ class LocalSgd:
         is_due = self._model_steps % self._interval == 0
         with self._job.communicating():
             if is_due:
-                self._begin_round()
+                self._wait_for_ranks(f"the average after {self._steps} optimizer steps")
+                self._strategy.skip_outer_step(self._idle)
+                self._idle = set()
+            elif self._model_steps == 1 and self._strategy.options.is_diloco:  # It broadcasts the outer momentum.
+                self._wait_for_ranks(f"the start of DiLoCo in optimizer step {self._steps}")
             self._strategy.after_step(optimizer)
             self._weights.record_step()
             if is_due:
@@ -228,20 +231,11 @@ class LocalSgd:
         tracked = {slot.parameter for slot in self._replica.slots}
         return not (set(optimized_parameters(optimizer)) - tracked).isdisjoint(model.parameters())
 
-    def _begin_round(self) -> None:
-        """Wait for the other ranks. In the first round, all adopt the outer momentum that rank 0 has loaded."""
-        group, parameters = self._job.group, self._strategy.parameters()
-        self._strategy.skip_outer_step(self._idle)
-        self._idle = set()
-        sends = self._model_steps == self._interval and group.rank == 0
-        payload = outer_momentum.serialize(parameters.values()) if sends else b""
-        headers = self._job.run(
-            f"the average after {self._steps} optimizer steps", list, lambda: payload, layout=digest(list(parameters))
-        )
+    def _wait_for_ranks(self, operation: str) -> None:
+        """Wait until all ranks are in `operation`, because the strategy's own collectives exchange no headers."""
+        headers = self._job.run(operation, list, layout=digest(list(self._strategy.parameters())))
         if len({header["layout"] for header in headers}) > 1:
             self._job.fail("the ranks train different parameters; unfreeze the same layers in all of them")
-        if momentum := headers[0]["payload"]:
-            group.member.set_outer_momentum(np.frombuffer(momentum, np.float32))
 
     def _warn_about_differences(self) -> None:
         group, parameters = self._job.group, self._replica.parameters()

@@ -140,6 +140,8 @@ class Averaging(Strategy):
         return eager(prepared_closure)
 
     def after_step(self, optimizer: Optimizer) -> None:
+        if self.options.is_diloco and not self.steps:
+            self._broadcast_outer_momentum()
         self._loads.after_step(self._views, self.steps)
         self._read_parameters()
         tensors = [(slot.parameter.numel(), self._loads.steps_since_load(slot, self.steps + 1)) for slot in self._views]
@@ -300,6 +302,13 @@ class Averaging(Strategy):
                 "drops the momentum",
             )
 
+    def _broadcast_outer_momentum(self) -> None:
+        """Start from the momentum that the leader has loaded. The engine allocates its buffer in `_prepare`."""
+        own = outer_momentum.serialize(self.parameters().values())
+        received = self.group.transaction(lambda: self.group.broadcast(self.group.leader, lambda: own))
+        if momentum := own if received is None else received:
+            self.group.member.set_outer_momentum(np.frombuffer(momentum, np.float32))
+
     def _record_outer_momentum(self) -> None:
         if len(flat := torch.from_numpy(self.group.member.outer_momentum())):
             outer_momentum.record({slot.parameter: part for slot, part in _split(flat, list(self._views)).items()})
@@ -329,13 +338,8 @@ class Diloco(Averaging):
         outer_momentum.discard(self.parameters().values())  # from an earlier session
 
     def _prepare(self, optimizer: Optimizer) -> None:
-        super()._prepare(optimizer)  # The engine allocates the momentum here.
-        if not self.steps:
-            own = outer_momentum.serialize(self.parameters().values())
-            received = self.group.transaction(lambda: self.group.broadcast(self.group.leader, lambda: own))
-            if momentum := own if received is None else received:
-                self.group.member.set_outer_momentum(np.frombuffer(momentum, np.float32))
-        elif not self._has_stepped:  # A late joiner has received newer momentum than its script has loaded.
+        super()._prepare(optimizer)
+        if self.steps and not self._has_stepped:  # A late joiner has newer momentum than its script has loaded.
             self._record_outer_momentum()
 
 
