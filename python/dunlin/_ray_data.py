@@ -7,9 +7,10 @@ and the driver handles only references to the blocks.
 from __future__ import annotations
 
 import os
+import signal
 import warnings
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import closing, contextmanager, suppress
 from typing import Any
 
 import ray
@@ -21,9 +22,9 @@ from ._subprocess import INTERRUPTED, CliProcess, find_cli
 
 #: The number of times that a failed rank is restarted.
 _MAX_RESTARTS = 3
-#: The time in seconds that a canceled task has to end its CLI process.
+#: The time in seconds that a canceled task or a terminated actor has to end.
 _CANCEL_TIMEOUT = 30.0
-#: The time in seconds that the other actors have to finish after rank 0. One that is waiting to rejoin never does.
+#: The time in seconds that the actors have to finish once the outcome is known. One that waits to rejoin never does.
 _EXIT_TIMEOUT = 10.0
 
 
@@ -51,6 +52,18 @@ def _reserve_cpus(count: int, timeout: float) -> Iterator[list[Any]]:
         yield [PlacementGroupSchedulingStrategy(group, index) for index in range(count)]
     finally:
         remove_placement_group(group)  # This also ends its tasks and actors.
+
+
+def _drain(calls: list[Any], timeout: float) -> dict[Any, Exception]:
+    """Waits up to `timeout` seconds for `calls`, and returns their errors. Ray logs every error that is not fetched."""
+    ended, _ = ray.wait(calls, num_returns=len(calls), timeout=timeout) if calls else ([], [])
+    errors = {}
+    for call in ended:
+        try:
+            ray.get(call)
+        except ray.exceptions.RayError as error:
+            errors[call] = getattr(error, "cause", error)
+    return errors
 
 
 def leader_variables() -> dict[str, str]:
@@ -81,28 +94,21 @@ def worker_tasks(arguments: list[str], variables: dict[str, str], workers: int, 
         try:
             yield
         finally:
-            _end_tasks(ranks)
-
-
-def _end_tasks(ranks: list[Any]) -> None:
-    """Cancels the tasks of ranks 1 and up, which may be waiting to rejoin, and warns about those that failed."""
-    for task in ranks:
-        ray.cancel(task)
-    ended, _ = ray.wait(ranks, num_returns=len(ranks), timeout=_CANCEL_TIMEOUT) if ranks else ([], [])
-    for task in ended:
-        try:
-            ray.get(task)
-        except ray.exceptions.RayError as error:
-            cause = getattr(error, "cause", error)
-            # Rank 0 reports invalid input itself.
-            if not isinstance(cause, ray.exceptions.TaskCancelledError | ValueError):
-                warnings.warn(f"rank {ranks.index(task) + 1} failed: {cause}", RuntimeWarning, stacklevel=1)
+            for rank in ranks:  # They may be waiting to rejoin.
+                ray.cancel(rank)
+            for rank, error in _drain(ranks, _CANCEL_TIMEOUT).items():
+                # Rank 0 reports invalid input itself.
+                if not isinstance(error, ray.exceptions.TaskCancelledError | ValueError):
+                    warnings.warn(f"rank {ranks.index(rank) + 1} failed: {error}", RuntimeWarning, stacklevel=1)
 
 
 class _Rank:
     """The actor of one rank. If it or its node fails, Ray may construct it again and repeat the call to `train`."""
 
     def __init__(self, rank: int, blocks: dict[str, list[tuple[int, Any]]]) -> None:
+        # Removing the placement group sends SIGTERM twice. Ray's handler raises `SystemExit`, which prints a traceback
+        # if it interrupts a finalizer. Ray's shutdown then kills the process that would clean up after the `Spool`.
+        signal.signal(signal.SIGTERM, signal.SIG_DFL)
         self._rank, self._blocks = rank, blocks
         self._is_written = False
 
@@ -125,21 +131,52 @@ class _Rank:
     def train(self, restarts: int, *arguments: Any) -> Result | None:
         """Calls `Spool.train`, and calls it again up to `restarts` times if the CLI is killed or fails."""
         self.write()
-        with self._spool:
+        with closing(self):
             for _ in range(restarts):
                 with suppress(RuntimeError):
                     return self._spool.train(*arguments)
             return self._spool.train(*arguments)
 
+    def close(self) -> None:
+        """Removes this rank's blocks, if it has stored them."""
+        if self._is_written:
+            self._is_written = False
+            self._spool.close()
 
-def _wait_for_runs(runs: list[Any]) -> None:
-    """Waits for rank 0 and then for the others, which removing the placement group would interrupt in their cleanup."""
-    ray.wait(runs[:1])
-    ended, _ = ray.wait(runs, num_returns=len(runs), timeout=_EXIT_TIMEOUT)
-    for run in set(ended) - {runs[0]}:
-        # The other ranks repeat the error of rank 0, and Ray logs every error that is not fetched.
-        with suppress(ray.exceptions.RayError):
-            ray.get(run)
+
+@contextmanager
+def _start_actors(
+    blocks: dict[str, list[tuple[int, Any]]], restarts: list[int], timeout: float
+) -> Iterator[tuple[list[Any], list[Any]]]:
+    """Starts an actor for each limit in `restarts`. Yields the actors, and a list for their calls that may be pending.
+
+    Afterwards, the actors get time to finish those calls, unless the driver was interrupted, and are then terminated.
+    """
+    actor = ray.remote(num_cpus=1)(_Rank)
+    ranks: list[Any] = []
+    calls: list[Any] = []
+    closings: list[Any] = []
+    try:
+        with _reserve_cpus(len(restarts), timeout) as placements:
+            for rank, (placement, limit) in enumerate(zip(placements, restarts, strict=True)):
+                share = {name: indexed[rank :: len(restarts)] for name, indexed in blocks.items()}
+                options = {"scheduling_strategy": placement, "max_restarts": limit, "max_task_retries": limit}
+                ranks.append(actor.options(**options).remote(rank, share))
+            exit_timeout = _EXIT_TIMEOUT
+            try:
+                yield ranks, calls
+            except KeyboardInterrupt:
+                exit_timeout = 0
+                raise
+            finally:
+                # Without retries, such a call ends once its actor has either cleaned up or exited.
+                closings = [rank.close.options(max_task_retries=0).remote() for rank in ranks]
+                _drain(calls + closings, exit_timeout)
+    finally:
+        # Killing an actor, as Ray also does when the driver exits, kills the cleanup process of its `Spool` too.
+        _drain(closings, _CANCEL_TIMEOUT)
+        for rank in ranks:
+            ray.kill(rank)  # Otherwise, Ray keeps trying to restart it.
 
 
 def fit(
@@ -161,15 +198,11 @@ def fit(
         converted, pending = ray.wait(pending, num_returns=len(pending), timeout=timeout, fetch_local=False)
         if not converted:
             raise RuntimeError(f"Ray converted no block in {timeout:g} seconds; free a CPU, or raise placement_timeout")
-    with _reserve_cpus(workers, timeout) as placements:
-        actor, ranks = ray.remote(num_cpus=1)(_Rank), []
-        restarts = [0, *[_MAX_RESTARTS] * (workers - 1)]
-        for rank, (placement, limit) in enumerate(zip(placements, restarts, strict=True)):
-            share = {name: indexed[rank::workers] for name, indexed in blocks.items()}
-            options = {"scheduling_strategy": placement, "max_restarts": limit, "max_task_retries": limit}
-            ranks.append(actor.options(**options).remote(rank, share))
-        try:
-            ray.get([rank.write.remote() for rank in ranks])
+    restarts = [0, *[_MAX_RESTARTS] * (workers - 1)]
+    try:
+        with _start_actors(blocks, restarts, timeout) as (ranks, calls):
+            calls += [rank.write.remote() for rank in ranks]
+            ray.get(calls)
             variables = {"WORLD_SIZE": str(workers), **ray.get(ranks[0].address.remote()), **token}
             runs = [
                 ranks[rank].train.remote(
@@ -177,12 +210,12 @@ def fit(
                 )
                 for rank in range(workers)
             ]
-            _wait_for_runs(runs)
+            calls += runs[1:]
             # Rank 0 recovers from the failure of another rank, or reports it.
             result: Result = ray.get(runs[0])
-        except ray.exceptions.RayTaskError as error:
-            # Ray replaces the `KeyboardInterrupt` of an interrupted run.
-            if isinstance(error.cause, ray.exceptions.TaskCancelledError):
-                raise KeyboardInterrupt("the run was interrupted by a signal to one of its ranks") from None
-            raise error.cause from None
-        return result
+    except ray.exceptions.RayTaskError as error:
+        # Ray replaces the `KeyboardInterrupt` of an interrupted run.
+        if isinstance(error.cause, ray.exceptions.TaskCancelledError):
+            raise KeyboardInterrupt("the run was interrupted by a signal to one of its ranks") from None
+        raise error.cause from None
+    return result

@@ -1,11 +1,13 @@
 """The checks of `test_ray.py`, which sets the environment that keeps Ray off the network. Do not run this directly."""
 
 import os
+import tempfile
 import threading
 import time
 import warnings
 from contextlib import contextmanager
 from pathlib import Path
+from unittest.mock import patch
 
 
 def find_rank(rank):
@@ -50,6 +52,28 @@ def killing_rank_1(out, kills_actor=False):
     yield
     thread.join()
     assert has_rejoined.is_set()
+
+
+class Finalizing:
+    """A block whose rank is in a finalizer until it is terminated. Python prints an exception that is raised there."""
+
+    def __iter__(self):
+        class Blocker:
+            def __del__(self):
+                Path(tempfile.gettempdir(), "finalizing").touch()
+                time.sleep(120)
+
+        Blocker()
+
+
+class Invalid:
+    """A block that yields an invalid batch once another rank is `Finalizing`."""
+
+    def __iter__(self):
+        deadline = time.monotonic() + 120
+        while not Path(tempfile.gettempdir(), "finalizing").exists() and time.monotonic() < deadline:
+            time.sleep(0.05)
+        yield 1
 
 
 def main():
@@ -108,8 +132,11 @@ def main():
     with pytest.raises(ValueError, match=r"^workers=2: the data is too small"):
         dunlin.train("kmeans", np.ones((1, 2)), set={"clusters": 1}, cluster=dunlin.ray(2))
     broken = ray.data.from_arrow([table, table])
-    broken.to_arrow_refs = lambda: [ray.put(table), ray.put([1])]
-    with pytest.raises(RuntimeError, match="rank 1: failed to supply its partitions: TypeError: expected Arrow"):
+    broken.to_arrow_refs = lambda: [ray.put(Finalizing()), ray.put(Invalid())]
+    with (
+        patch("dunlin._ray_data._EXIT_TIMEOUT", 0),
+        pytest.raises(RuntimeError, match="rank 1: failed to supply its partitions: TypeError: expected Arrow"),
+    ):
         dunlin.train("logistic", broken, **options, cluster=dunlin.ray(2))
     with pytest.raises(ValueError, match=r"needs cluster=dunlin\.ray"):
         dunlin.train("logistic", dataset, **options)
