@@ -54,21 +54,21 @@ class Statistics:
 
     def add_batch(self, batch: Any) -> None:
         """Validates and adds a batch, which may have the columns `features`, `label` and `weight`."""
-        names = batch.schema.names
+        names, rows = batch.schema.names, batch.num_rows
         with _columns.checking("weight"):
-            weights = _columns.to_numpy(batch["weight"], "weight") if "weight" in names else np.ones(batch.num_rows)
+            weights = _columns.to_training_values(batch["weight"], "weight") if "weight" in names else np.ones(rows)
             if (weights < 0).any():
                 raise ValueError(f"the weight {weights.min()} is negative")
-        other = Statistics(batch.num_rows, float(weights.sum()), float(np.square(weights).sum()))
+        other = Statistics(rows, float(weights.sum()), float(np.square(weights).sum()))
         if "label" in names:
             with _columns.checking("label"):
-                labels = _columns.to_numpy(batch["label"], "value")
+                labels = _columns.to_training_values(batch["label"], "value")
             other.max_label = float(labels.max(initial=0))
             other.label_mean = float((weights * labels).sum() / (other.weight or 1))
             other.label_scatter = float((weights * np.square(labels - other.label_mean)).sum())
         if "features" in names:
             with _columns.checking("features"):
-                _columns.to_numpy(batch["features"].field("values").flatten(), "feature")
+                _columns.to_training_values(batch["features"].field("values").flatten(), "feature")
                 other.sizes = np.unique(_columns.vector_sizes(batch["features"])).tolist()
         self.add(other)
 
@@ -82,8 +82,20 @@ class Statistics:
         self.squared_weight += other.squared_weight
         self.max_label = max(self.max_label, other.max_label)
         self.sizes = sorted({*self.sizes, *other.sizes})
-        if len(self.sizes) > 1:
-            raise ValueError(f"the feature vectors differ in size: found {self.sizes[0]} and {self.sizes[1]}")
+        _columns.check_same_size(self.sizes)
+
+    def check_not_empty(self) -> None:
+        """Checks that the summary of all partitions includes rows with a positive weight."""
+        if not self.rows:
+            raise ValueError("the training data has no rows")
+        with _columns.checking("weight"):
+            if not self.weight:
+                raise ValueError("all weights are zero; at least one must be positive")
+            if self.weight < _columns.MIN_SINGLE:
+                raise ValueError(
+                    f"the weights add up to only {self.weight:g}, which is zero in single precision; "
+                    "scale them to a mean of about 1"
+                )
 
 
 def fit(estimator: Estimator, dataset: DataFrame) -> _storage.Arrays:
@@ -230,8 +242,7 @@ def _train(
             if "error" in other_message:
                 raise ValueError(other_message["error"])
             statistics.add(Statistics(**other))
-        if not statistics.weight:
-            raise ValueError("all weights are zero" if statistics.rows else "the training data has no rows")
+        statistics.check_not_empty()
         # All tasks are restarted when one fails, so the ranks need no recovery of their own.
         arguments = [*cli_arguments(estimator._run_options(statistics)), "--elastic=off"]
         if out is not None:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any
 
@@ -17,6 +17,8 @@ if TYPE_CHECKING:
 
 #: The value of the field `type` of a dense Spark vector.
 _DENSE = 1
+#: The smallest and the largest positive number in single precision, in which training stores its data.
+MIN_SINGLE, MAX_SINGLE = float(np.finfo(np.float32).smallest_subnormal), float(np.finfo(np.float32).max)
 
 
 def column(name: str) -> Column:
@@ -81,6 +83,11 @@ def vectors(dataset: DataFrame, name: str) -> Column:
     return functions.when(value.isNotNull(), struct)
 
 
+def size_of(vector: Column) -> Column:
+    """Returns the size of each vector in a result of `vectors`."""
+    return functions.when(vector["type"] == _DENSE, functions.size(vector["values"])).otherwise(vector["size"])
+
+
 @contextmanager
 def checking(name: str) -> Iterator[None]:
     """Adds the selected column `name` to a `ValueError`, in the format of the CLI."""
@@ -96,6 +103,28 @@ def to_numpy(array: Any, role: str) -> NDArray[Any]:
     if array.null_count or not np.isfinite(values).all():
         raise ValueError(f"a {role} is null, NaN or otherwise invalid; remove or correct such rows")
     return values
+
+
+def to_training_values(array: Any, role: str) -> NDArray[Any]:
+    """Converts an Arrow array like `to_numpy`, and checks that its numbers are within the range of single precision."""
+    values: NDArray[Any] = array.to_numpy(zero_copy_only=False)
+    if not -MAX_SINGLE <= values.min(initial=0) <= values.max(initial=0) <= MAX_SINGLE:  # Null has become NaN.
+        largest = values[np.abs(to_numpy(array, role)).argmax()]
+        raise ValueError(
+            f"the {role} {largest:g} is outside the range of single precision, ±{MAX_SINGLE:.2g}; "
+            "scale the column or remove such rows"
+        )
+    return values
+
+
+def check_same_size(sizes: Iterable[int]) -> None:
+    """Checks that the feature vectors, which have these `sizes`, all have the same one."""
+    if len(distinct := sorted(set(sizes))) > 1:
+        with checking("features"):
+            raise ValueError(
+                f"the feature vectors differ in size: found {distinct[0]} and {distinct[1]}; "
+                "pad them to one size or remove such rows"
+            )
 
 
 def vector_sizes(array: Any) -> Any:

@@ -24,6 +24,8 @@ if TYPE_CHECKING:
 
 #: The largest value of the setting `c`, which stands for no penalty.
 _MAX_C = 1e9
+#: The largest class label. Single precision cannot represent every integer above it.
+_MAX_LABEL = 2**24
 #: The largest `regParam` that may take the place of a smaller one.
 _NEGLIGIBLE_PENALTY = 1e-8
 #: MLlib standardizes all features, whereas `logistic` and `softmax` skip those whose only values are 0 and 1. After
@@ -142,6 +144,10 @@ class LogisticRegression(Estimator, _LogisticParams):
         with _columns.checking("label"):
             if len(invalid := labels[(labels < 0) | (labels != np.floor(labels))]):
                 raise ValueError(f"invalid label {invalid[0]}: expected 0, 1, 2 and so on; convert with StringIndexer")
+            if (largest := labels.max(initial=0)) > _MAX_LABEL:
+                raise ValueError(
+                    f"the label {largest:.9g} exceeds the limit of {_MAX_LABEL}; convert with StringIndexer"
+                )
         columns = dict(zip(batch.schema.names, batch.columns, strict=True))
         columns["label"] = pa.array(labels.astype(np.int64))
         if self._scale != 1:
@@ -213,24 +219,33 @@ class LinearRegression(Estimator, _RegressionParams):
         This skips invalid rows, which training reports, and returns `None` if no row is left.
         """
         name, weight = self._get("featuresCol"), self._select(dataset).get("weight", functions.lit(1.0))
-        vector = _columns.column(name)
-        is_valid = vector.isNotNull() & (weight > 0) & ~functions.isnan(weight)
+        vector, size = _columns.column(name), _columns.size_of(_columns.vectors(dataset, name))
+        is_valid = vector.isNotNull() & (size > 0) & weight.between(_columns.MIN_SINGLE, _columns.MAX_SINGLE)
         if not isinstance(_columns.type_of(dataset, name), VectorUDT):
             is_valid &= functions.forall(vector, lambda value: value.isNotNull())
             vector = array_to_vector(vector)
         # MLlib uses the population variance, and `Summarizer` returns the sample variance.
         correction = 1 - functions.sum(weight * weight) / functions.sum(weight) ** 2
-        # Unlike a global aggregate, a group does not exist without rows, on which `Summarizer` would fail.
-        group = dataset.where(is_valid).groupBy(functions.lit(True).alias("all"))
-        if (summary := group.agg(Summarizer.variance(vector, weight), correction).first()) is None:
+        # `Summarizer` fails on vectors of different sizes, and in a global aggregate without rows.
+        groups = dataset.where(is_valid).groupBy(size.alias("size"))
+        summaries = groups.agg(Summarizer.variance(vector, weight), correction).take(2)
+        if not summaries:
             return None
+        try:
+            _columns.check_same_size(summary["size"] for summary in summaries)
+        except ValueError as error:
+            raise ValueError(self._translate(str(error))) from None
+        _, variances, factor = summaries[0]
         # Rounding hides the order in which Spark added the rows.
-        deviations = np.sqrt(summary[1].toArray() * summary[2]).astype(np.float32).astype(np.float64)
+        with np.errstate(over="ignore"):
+            deviations = np.sqrt(variances.toArray() * factor).astype(np.float32).astype(np.float64)
         return 1 / np.where(deviations > 0, deviations, np.inf)
 
     def _prepare(self, batch: Any) -> Any:
         if self._factors is None:
             return batch
+        # The factors do not reflect rows with the weight 0.
+        _columns.check_same_size([len(self._factors), *np.unique(_columns.vector_sizes(batch["features"]))])
         features = _columns.scale_vectors(batch["features"], self._factors)
         return batch.set_column(batch.schema.get_field_index("features"), "features", features)
 

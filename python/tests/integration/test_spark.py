@@ -328,6 +328,39 @@ def test_invalid_input_is_reported_on_the_driver(rows, estimator, condition, mes
         estimator.fit(rows.where(condition))
 
 
+def summarize(estimator, **columns):
+    """Validates a row as a task does, without starting Spark."""
+    vector = {"type": 1, "size": 1, "indices": [], "values": [columns.pop("feature", 1.0)]}
+    columns = {"features": vector, "label": 1.0, "weight": 1.0, **columns}
+    statistics, batch = _barrier.Statistics(), pa.record_batch({name: [value] for name, value in columns.items()})
+    statistics.add_batch(batch)
+    estimator._prepare(batch)
+    statistics.check_not_empty()
+
+
+@pytest.mark.parametrize(
+    ("estimator", "columns", "message"),
+    [
+        (LinearRegression, {"label": -1e200}, r'the value -1e\+200 is outside the range .*; scale .*"label"'),
+        (LinearRegression, {"weight": 1e39}, r'the weight 1e\+39 is outside the range .*; scale .*"weight"'),
+        (LinearRegression, {"feature": 1e39}, r'the feature 1e\+39 is outside the range .*; scale .*"features"'),
+        (LogisticRegression, {"weight": 1e-200}, r'only 1e-200, which is zero in single .*; scale .*"weight"'),
+        (LogisticRegression, {"label": 2.0**24 + 1}, r'the label 16777217 exceeds .*StringIndexer .*"label"'),
+    ],
+)
+def test_numbers_beyond_single_precision_are_rejected(estimator, columns, message):
+    with pytest.raises(ValueError, match=message):
+        summarize(estimator(), **columns)
+
+
+def test_standardizing_without_an_intercept_reports_different_sizes(spark):
+    # `Summarizer` would also fail on the empty vector, and the last weight would cause a division by zero.
+    query = "values (array(1), 1D), (array(1, 2), 1D), (array(), 1D), (array(1, 2, 3), 1e-200) as data(x, weight)"
+    estimator = LinearRegression(featuresCol="x", labelCol="weight", weightCol="weight", regParam=1, fitIntercept=False)
+    with pytest.raises(ValueError, match=r'differ in size: found 1 and 2; pad .* \(column "x"\)$'):
+        estimator.fit(spark.sql(query))
+
+
 def test_errors_name_the_column_and_no_shuffled_partition(spark):
     frame = spark.range(4).select(functions.array(functions.lit(0.5)).alias("counts"))
     with pytest.raises(ValueError, match=r'^word 0 has the count 0\.5; .* \(column "counts"\)$'):
