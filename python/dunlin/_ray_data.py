@@ -22,6 +22,8 @@ from ._subprocess import INTERRUPTED, CliProcess, find_cli
 
 #: The number of times that a failed rank is restarted.
 _MAX_RESTARTS = 3
+#: The time in seconds that the tasks have to finish after rank 0, before they are canceled.
+_CANCEL_DELAY = 2.0
 #: The time in seconds that a canceled task or a terminated actor has to end.
 _CANCEL_TIMEOUT = 30.0
 #: The time in seconds that the actors have to finish once the outcome is known. One that waits to rejoin never does.
@@ -94,7 +96,9 @@ def worker_tasks(arguments: list[str], variables: dict[str, str], workers: int, 
         try:
             yield
         finally:
-            for rank in ranks:  # They may be waiting to rejoin.
+            # Canceling a task just as it finishes can crash the driver of Ray 2.61.
+            _, running = ray.wait(ranks, num_returns=len(ranks), timeout=_CANCEL_DELAY) if ranks else ([], [])
+            for rank in running:  # They may be waiting to rejoin.
                 ray.cancel(rank)
             for rank, error in _drain(ranks, _CANCEL_TIMEOUT).items():
                 # Rank 0 reports invalid input itself.
