@@ -318,6 +318,7 @@ def train(
         step_hooks = StepHooks(model, optimizer, set_hyperparameters, guard.for_step_hooks)
         leader = make_replica(
             loss_monitor=plan.loss_monitor,
+            cache_monitor=plan.cache_monitor,
             fingerprint=fingerprint,
             after_step=after_step,
             step_hooks=step_hooks,

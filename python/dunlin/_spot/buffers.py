@@ -1,6 +1,7 @@
 """Handles module buffers that change in the forward pass, such as the running means of batch normalization.
 
 Every micro-batch starts from the same values. After the step, a buffer becomes the mean of the micro-batches' results.
+A buffer that is only a cache is restored by `caches` first, and so does not count as changed.
 """
 
 from collections.abc import Collection, Iterator
@@ -12,7 +13,7 @@ from .codec import flat_bytes
 
 #: The size up to which a buffer is checked for changes after every micro-batch. Larger buffers are checked only if they
 #: changed during profiling.
-_MAX_CHECKED_ELEMENTS = 1 << 16
+MAX_CHECKED_ELEMENTS = 1 << 16
 
 
 class Buffer(NamedTuple):
@@ -48,40 +49,6 @@ def overwrite(tensor: Tensor, value: Tensor) -> None:
         tensor.data = value.to(tensor.device, copy=True)
 
 
-class _LengthCache:
-    """The saved state of a module whose non-persistent buffers may depend on the longest input so far.
-
-    Dynamic rotary embeddings replace their frequencies and record that length, so both must be restored together.
-    """
-
-    def __init__(self, module: nn.Module) -> None:
-        self._module, self._numbers = module, _numbers(module)
-        self._buffers = {name: module._buffers.get(name) for name in module._non_persistent_buffers_set}
-
-    def rewind(self) -> None:
-        """Restores the buffers and the numbers, if a buffer of the same shape and an integer have been replaced."""
-        module = self._module
-        pairs = [(old, module._buffers.get(name)) for name, old in self._buffers.items()]
-        if not any(
-            old is not None and new is not None and new is not old and new.shape == old.shape for old, new in pairs
-        ):
-            return
-        numbers = _numbers(module)
-        if any(_is_integer(value) and value is not self._numbers.get(name) for name, value in numbers.items()):
-            for name in numbers:
-                del vars(module)[name]
-            vars(module).update(self._numbers)
-            module._buffers.update({name: old for name, old in self._buffers.items() if name in module._buffers})
-
-
-def _numbers(module: nn.Module) -> dict[str, object]:
-    return {name: value for name, value in vars(module).items() if isinstance(value, float) or _is_integer(value)}
-
-
-def _is_integer(value: object) -> bool:
-    return type(value) is int or (isinstance(value, Tensor) and value.ndim == 0 and not value.is_floating_point())
-
-
 class Snapshot:
     """The saved buffers of a layer: all of them, or the small persistent ones and those named in `mutable`."""
 
@@ -91,20 +58,17 @@ class Snapshot:
             for buffer in buffers_of(layer)
             if mutable is None
             or buffer.name in mutable
-            or (buffer.is_persistent and buffer.tensor.numel() <= _MAX_CHECKED_ELEMENTS)
+            or (buffer.is_persistent and buffer.tensor.numel() <= MAX_CHECKED_ELEMENTS)
         ]
-        self._caches = [_LengthCache(module) for module in layer.modules() if module._non_persistent_buffers_set]
         self._in_place: list[tuple[Tensor, Tensor]] = []
 
     def rewind(self) -> dict[str, Tensor]:
         """Restores the saved values, and returns the new values of the buffers that had changed."""
         changed, self._in_place = {}, []
-        for cache in self._caches:
-            cache.rewind()
         for buffer, saved in self._saved:
             current = getattr(buffer.module, buffer.attribute)
             if current is None or (not buffer.is_persistent and current.shape != saved.shape):
-                continue  # this is a cache, and restoring it could contradict other attributes of the module
+                continue  # this is a cache, and restoring only the buffer could contradict the module's attributes
             if not identical(current, saved):
                 changed[buffer.name] = current.detach().clone()
                 if current is buffer.tensor:

@@ -4,7 +4,7 @@ Such dependencies break when the layers run in different processes.
 """
 
 import weakref
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any
 
 import torch
@@ -19,10 +19,13 @@ from .nested import detached, map_tensors, tensors
 from .optimizers import changed_names
 from .side_effects import numeric_attributes
 
+#: Functions that do not use the values of their first argument.
+_OVERWRITES = {"copy", "fill", "zero", "setitem"}
+
 
 @dataclass
 class Dependencies:
-    """The hidden dependencies of a model. Each field describes one example of its kind, or is `None`."""
+    """The hidden dependencies of a model. Each text describes one example of its kind, or is `None`."""
 
     #: A use of another layer's tensors, which works only within one stage.
     cross_layer: str | None = None
@@ -32,16 +35,20 @@ class Dependencies:
     external_state: str | None = None
     #: The name of an ordinary attribute that changes in every forward pass, and may or may not affect the result.
     counter: str | None = None
+    #: The caches that every pass computes anew.
+    recomputed_caches: set[str] = field(default_factory=set)
 
 
 def find_dependencies(model: Model, samples: int) -> Dependencies:
-    """Runs the forward pass on a micro-batch and inspects it."""
+    """Runs the forward pass on a micro-batch and inspects it. Sets `model.running_attributes`."""
     dependencies = Dependencies()
     with model.dry_run() as saved_parameters:
         loss_buffers = Snapshot(model.loss if isinstance(model.loss, nn.Module) else nn.Module())
         # The first pass fills caches. A leaf tensor that appears in both passes is not a temporary.
         first, attributes = _Tracker(model).run(samples), numeric_attributes(model)
+        caches = model.save_caches()
         second = _Tracker(model).run(samples)
+        running, dependencies.recomputed_caches = caches.repetition(second.was_read)
         dependencies.counter = min(changed_names(attributes, numeric_attributes(model)), default=None)
         dependencies.cross_layer = second.cross_layer
         if changed := loss_buffers.rewind():
@@ -66,6 +73,7 @@ def find_dependencies(model: Model, samples: int) -> Dependencies:
                 if weight in saved_parameters and not identical(weight, saved_parameters[weight])
             ]:
                 dependencies.mutation = f"{model.label(index)} modifies its parameter {names[0]} in the forward pass"
+    model.running_attributes.update(running)  # only now, so that these passes are not counted
     return dependencies
 
 
@@ -77,6 +85,8 @@ class _Tracker(Interceptor):
         self.cross_layer: str | None = None
         self.external_leaves: dict[Tensor, int] = {}
         self._model, self._index = model, 0
+        #: Whether the first use of each tensor has read its values, by `id`.
+        self._is_first_read: dict[int, bool] = {}
         self._owners: dict[int, tuple[weakref.ref[Tensor], set[int]]] = {}
         for index, layer in enumerate(model.layers):
             self._assign_owner([*layer.parameters(), *layer.buffers()], index)
@@ -100,12 +110,19 @@ class _Tracker(Interceptor):
 
     def intercept(self, name: str, function: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
         call = observe_call(name, function, args, kwargs)
+        for operand in call.operands:
+            is_overwritten = operand is (args[0] if name in _OVERWRITES else kwargs.get("out"))
+            self._is_first_read.setdefault(id(operand), not is_overwritten)
         # Arguments count even if only their shape is used, because another process may not have them at all.
         arguments = set(tensors([args, kwargs]))
         for argument in arguments if call.operands or call.produced else ():
             self._record_use(argument)
         self._assign_owner(list(set(call.produced) - arguments), self._index)
         return call.result
+
+    def was_read(self, tensor: Tensor) -> bool:
+        """Returns whether the pass has used the initial values of a tensor that is older than the pass."""
+        return self._is_first_read.get(id(tensor), False)
 
     def _owners_of(self, tensor: Tensor) -> set[int]:
         entry = self._owners.get(id(tensor))

@@ -17,6 +17,7 @@ from torch.utils.data import TensorDataset, default_collate
 from torch.utils.hooks import RemovableHandle
 
 from .buffers import Snapshot, buffers_of, overwrite
+from .caches import CacheSnapshot
 from .codec import checksum, describe
 from .nested import call, differentiable, map_tensors, tensors
 from .paging import page_out, paged_out_after_use
@@ -81,6 +82,8 @@ class Model:
         ]
         #: The names of each layer's buffers that changed during profiling.
         self.mutable_buffers: list[list[str]] = [[] for _ in self.layers]
+        #: The counters and statistics that modules change in every pass. Unlike caches, they are not restored.
+        self.running_attributes: set[str] = set()
         #: If set, all micro-batches of step 0 use the random streams of this step and lane.
         self.shared_streams: tuple[int, int] | None = None
         #: Whether a backward pass draws random numbers, for example in a hook. The startup passes set this.
@@ -95,6 +98,9 @@ class Model:
         self.split_obstacle: str | None = None
         #: The tensors that `load` has returned and that still exist, by `id`.
         self.batch_tensors = WeakValueDictionary[int, Tensor]()
+        held = {module for layer in self.layers for module in layer.modules()}
+        #: The modules without weights between the blocks of a split model. Every segment may run them.
+        self._unowned = set() if objective is None else set(objective.modules()) - held
         self.zero_grad()
 
     def __len__(self) -> int:
@@ -104,6 +110,19 @@ class Model:
     def roots(self) -> list[nn.Module]:
         """The user's modules, which compute the argument of the loss when they are called in order."""
         return self.layers if self.objective is None else [self.objective]
+
+    def named_roots(self) -> list[tuple[str, nn.Module]]:
+        """Returns the user's modules with their names for messages."""
+        if self.objective is not None:
+            return list(self.objective.named_children())
+        return [(f"layers[{index}]", layer) for index, layer in enumerate(self.layers)]
+
+    def save_caches(self, first: int = 0, last: int | None = None) -> CacheSnapshot:
+        """Returns the current caches of all modules that a range of layers and the loss may run."""
+        roots = self.named_roots() if self.objective is not None else self.named_roots()[first:last]
+        roots += [("loss", self.loss)] if isinstance(self.loss, nn.Module) else []
+        modules = {module: name for prefix, root in roots for name, module in root.named_modules(prefix=prefix)}
+        return CacheSnapshot(modules, self.running_attributes, self._unowned)
 
     def name(self, index: int) -> str:
         """Returns a layer's class name, or its name in the ordinary model."""
@@ -294,9 +313,9 @@ class Model:
     def dry_run(self, *, changes_weights: bool = False) -> Iterator[dict[nn.Parameter, Tensor]]:
         """Allows passes that leave the model unchanged, and yields a copy of each parameter that may change.
 
-        On exit, restores those parameters, the buffers and boolean attributes such as `initialized`. In a distributed
-        run, a forward pass must not change parameters, so large ones are only checked, unless they are trainable and
-        the caller `changes_weights`.
+        On exit, restores those parameters, the buffers, the caches and boolean attributes such as `initialized`. In a
+        distributed run, a forward pass must not change parameters, so large ones are only checked, unless they are
+        trainable and the caller `changes_weights`.
         """
         saved, checksums = {}, {}
         for index, layer in enumerate(self.layers):
@@ -310,7 +329,7 @@ class Model:
                     saved[parameter] = parameter.detach().to("cpu", copy=True)
         # The segments of an ordinary model omit its modules without weights.
         modules = dict.fromkeys([*self.roots, *self.layers, *([self.loss] if isinstance(self.loss, nn.Module) else [])])
-        snapshots = [Snapshot(module) for module in modules]
+        caches, snapshots = self.save_caches(), [Snapshot(module) for module in modules]
         flags = {
             (module, name): value
             for root in self.roots
@@ -328,6 +347,7 @@ class Model:
             for (module, name), flag in flags.items():
                 if name in vars(module):
                     vars(module)[name] = flag
+            caches.rewind()
             for snapshot in snapshots:
                 snapshot.rewind()
         for (index, name), (parameter, expected) in checksums.items():

@@ -131,7 +131,7 @@ def _profile_layers(model: Model, samples: int, exact: bool) -> tuple[list[Layer
 
 def _profile_layer(model: Model, index: int, inputs: Any, target: Any) -> tuple[Any, list[Tensor], float, float]:
     """Runs a layer once. Returns its output, all tensors that must be reproducible, and the time of both passes."""
-    inputs, snapshot = detached(inputs), Snapshot(model.layers[index])
+    inputs, caches, snapshot = detached(inputs), model.save_caches(index, index + 1), Snapshot(model.layers[index])
     start = _milliseconds()
     output = model.run_layer(index, inputs)
     if index + 1 == len(model):
@@ -143,6 +143,7 @@ def _profile_layer(model: Model, index: int, inputs: Any, target: Any) -> tuple[
     gradients = [source.grad for source in [*tensors(inputs), *model.parameters[index]]]
     model.zero_grad()
     page_out(model.layers[index].parameters())
+    caches.rewind()
     model.mutable_buffers[index] = list(snapshot.rewind())
     output = detached(output)
     return output, tensors([output, gradients]), middle - start, end - middle

@@ -6,6 +6,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass, field
 from math import isclose
+from operator import itemgetter
 from typing import Any, cast
 
 import numpy as np
@@ -17,6 +18,7 @@ from torch.optim import Optimizer
 from .. import _torch_state
 from . import buffers, codec, fused_adam
 from .allocator import MemoryBudget, release_free_memory
+from .caches import CacheMonitor, CacheSnapshot, Changes
 from .callbacks import AfterStep
 from .codec import Bytes, pack, pack_on, unpack
 from .data_plane import DataPlane, Link
@@ -53,10 +55,12 @@ class _InFlight:
 
     step: int
     inputs: Any
+    caches: CacheSnapshot
     recomputed: set[int] = field(default_factory=set)
     output: Any = None
     snapshots: list[buffers.Snapshot] = field(default_factory=list)
     changed_buffers: Buffers = field(default_factory=dict)
+    changed_caches: Changes = field(default_factory=dict)
     loss: LaneResult | None = None
     #: After `Replica.backward_input`: the rest of the backward pass, and the parameter gradients so far.
     postponed: tuple[SplitBackward, list[Tensor | None]] | None = None
@@ -86,6 +90,7 @@ class Replica:
         clip: float | None = None,
         exact: bool = True,
         loss_monitor: LossMonitor | None = None,
+        cache_monitor: CacheMonitor | None = None,
         fingerprint: Fingerprint | None = None,
         after_step: AfterStep | None = None,
         step_hooks: StepHooks | None = None,
@@ -95,7 +100,7 @@ class Replica:
         stage_memory_mib: int | None = None,
     ) -> None:
         self._model, self._schedule, self._clip, self._fingerprint = model, schedule, clip, fingerprint
-        self._loss_monitor = loss_monitor or LossMonitor()
+        self._loss_monitor, self._cache_monitor = loss_monitor or LossMonitor(), cache_monitor
         #: The state of the leader's monitor at the latest update. It is saved and transferred with the last layer.
         self._monitor_state = ""
         self.loss = StepLoss(model, self._loss_monitor)
@@ -145,7 +150,7 @@ class Replica:
         value, target = model.load(step, lane, samples.tolist()) if needs_samples else (None, ())
         if received is not None:
             value = unpack(received.flatten(), model.device)
-        in_flight = self._in_flight[lane] = _InFlight(step, value)
+        in_flight = self._in_flight[lane] = _InFlight(step, value, model.save_caches(first, last))
         in_flight.snapshots = [
             buffers.Snapshot(model.layers[index], model.mutable_buffers[index]) for index in range(first, last)
         ]
@@ -160,6 +165,8 @@ class Replica:
                 in_flight.loss = self.loss.evaluate((step, lane, indices, share), value, target)
         in_flight.output = value
         result = self._encode(value) if in_flight.loss is None else in_flight.loss.value
+        in_flight.caches.rewind()
+        in_flight.changed_caches = in_flight.caches.changes()
         for index, snapshot in enumerate(in_flight.snapshots, first):
             if changed := snapshot.rewind():
                 in_flight.changed_buffers[index] = changed
@@ -213,18 +220,21 @@ class Replica:
         loss = in_flight.loss
         self._report = [lane, share, in_flight.changed_buffers, loss and loss.report, loss.value if loss else 0.0]
         self._report.append((in_flight.step, self._monitor_state) if loss and lane == 0 else None)
+        self._report.append(in_flight.changed_caches)
         upstream = self._encode(in_flight.input_gradients()) if first > 0 and in_flight.postponed is None else None
         return result, upstream
 
     def lane_report(self) -> Bytes:
-        """Returns the changed buffers and the loss terms of the last micro-batch."""
+        """Returns the changed buffers and caches and the loss terms of the last micro-batch."""
         return pack(self._report)
 
     def review(self, reports: list[Bytes]) -> Bytes | float:
         """Returns the scale that normalizes the step's loss, or the correction with which to repeat the step."""
         lanes: dict[int, tuple[float, Buffers]] = {}
+        caches = defaultdict[int, Changes](dict)
         losses, total = [], 0.0
-        for lane, share, changed, loss, value, state in sorted(map(unpack, reports), key=lambda report: report[0]):
+        for lane, share, changed, loss, value, state, cached in sorted(map(unpack, reports), key=itemgetter(0)):
+            caches[lane].update(cached)
             if state is not None:
                 self._loss_monitor.load(*state)
             total += share * value
@@ -234,6 +244,8 @@ class Replica:
         outcome = self.loss.review(losses)
         if isinstance(outcome, dict):
             return pack(outcome)
+        if self._cache_monitor is not None:
+            self._cache_monitor.review(list(caches.values()))
         self._scale, self._step_loss, self._changed_buffers = outcome, outcome * total, list(lanes.values())
         return outcome
 
@@ -381,6 +393,7 @@ class Replica:
             "stored": stored,
             "buffers": {name: buffer.data for name, buffer in layer.named_buffers()},
             "running": self._model.mutable_buffers[index],
+            "running_attributes": sorted(self._model.running_attributes),
             "last_update": self._last_updates.get(index),
             "optimizer": None if optimizer is None else optimizer.state_dict(),
             "optimizer_variables": {} if optimizer is None else self._variables[index].state(optimizer, names),
@@ -437,6 +450,7 @@ class Replica:
         for name, tensor in local.items():
             tensor.data = paged_copy(saved[name]) if tensor in paged else saved[name].to(tensor.device, copy=copies)
         self._model.mutable_buffers[index] = state["running"]
+        self._model.running_attributes.update(state.get("running_attributes", ()))
         self._optimizers.pop(index, None)
         self._last_updates.pop(index, None)
         if state.get("last_update"):
@@ -482,10 +496,11 @@ class Replica:
 
     @contextmanager
     def _undone_on_error(self, in_flight: _InFlight) -> Iterator[None]:
-        """Undoes a failed pass's changes to buffers and gradients, so that a retry gives the fault-free result."""
+        """Undoes a failed pass's changes, so that a retry gives the fault-free result."""
         try:
             yield
         except BaseException:
+            in_flight.caches.rewind()
             for snapshot in in_flight.snapshots:
                 snapshot.rewind()
             self._model.zero_grad()
@@ -493,12 +508,14 @@ class Replica:
 
     @contextmanager
     def _backward_state(self, in_flight: _InFlight, lane: int, first: int, last: int) -> Iterator[None]:
-        """Seeds a backward pass, and reapplies the buffer changes of the layers that it does not recompute."""
+        """Seeds a backward pass, and reapplies the changes to caches, and to the buffers of layers not recomputed."""
         self._model.reseed_backward(in_flight.step, lane, last - 1)
         for index in in_flight.changed_buffers.keys() - in_flight.recomputed:
             in_flight.snapshots[index - first].replay()
+        in_flight.caches.replay()
         with self._layout.hooks_deferred(), self._undone_on_error(in_flight):
             yield
+        in_flight.caches.undo_replay()
         for index in in_flight.changed_buffers:
             in_flight.snapshots[index - first].rewind()
 

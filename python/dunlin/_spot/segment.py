@@ -19,6 +19,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from .buffers import buffers_of
 from .codec import construct, describe
 from .nested import map_tensors, tensors
 from .unavailable import Unavailable
@@ -62,9 +63,12 @@ class Segment(nn.Module):
         self.title = "the head" if part.last is None else program.names[part.last]
         for unit in part.units:
             self.add_module(program.names[unit].replace(".", "/"), unit)
+        caches = {buffer.name for buffer in buffers_of(program.objective) if not buffer.is_persistent}
         for name, tensor in part.tensors.items():
-            register = self.register_parameter if isinstance(tensor, nn.Parameter) else self.register_buffer
-            register(name.replace(".", "/"), tensor)
+            if isinstance(tensor, nn.Parameter):
+                self.register_parameter(name.replace(".", "/"), tensor)
+            else:
+                self.register_buffer(name.replace(".", "/"), tensor, persistent=name not in caches)
         own_names = {parameter: name for name, parameter in self.named_parameters()}
         own_modules = set(self.modules())
         #: The other places where the model refers to this segment's parameters, which `Ties` may replace with copies.
@@ -117,7 +121,7 @@ class Segment(nn.Module):
             program.seed(f"{seed} {position}")
             return output
 
-        versions = [buffer._version for buffer in self.buffers(recurse=False)]
+        versions = self._buffer_versions()
         program.seed(f"{seed} 0")
         foreign = [parameters.get(attribute) for parameters, attribute in self._foreign]
         with (
@@ -132,11 +136,16 @@ class Segment(nn.Module):
                 if position < replayed:  # the previous segment has run this code without an error
                     raise _control_flow_error(f"needed a side effect of an earlier block ({error!r})") from error
                 raise
-        if versions != [buffer._version for buffer in self.buffers(recurse=False)]:
+        if versions != self._buffer_versions():
             raise _control_flow_error("modified a buffer outside its blocks")
         if position < replayed or (part.last is not None and not activations):
             raise _control_flow_error("skipped a block")
         return (batch, "\n".join([seed, *calls]), activations.pop()) if activations else loss
+
+    def _buffer_versions(self) -> list[int]:
+        """Returns the versions of the buffers outside the units, except for those that may be caches."""
+        named = self.named_buffers(recurse=False)
+        return [buffer._version for name, buffer in named if name not in self._non_persistent_buffers_set]
 
     def _unavailable_error(self, source: Tensor | None) -> RuntimeError:
         names = [name for name, parameter in self._program.objective.named_parameters() if parameter is source]

@@ -7,7 +7,7 @@ from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import Any
 
 import torch
-from torch import Tensor, nn
+from torch import Tensor
 from torch.optim import Optimizer
 
 from .buffers import buffers_of
@@ -23,7 +23,7 @@ def numeric_attributes(model: Model) -> dict[str, Any]:
     """Returns the numbers that the modules hold as ordinary attributes, by their qualified names."""
     return {
         f"{prefix}.{name}": value
-        for root_name, root in _named_roots(model)
+        for root_name, root in model.named_roots()
         for prefix, module in root.named_modules(prefix=root_name)
         for name, value in vars(module).items()
         if type(value) in (int, float)
@@ -119,7 +119,7 @@ class SideEffectGuard:
 
     def _snapshot(self) -> dict[str, Any]:
         model = self._model
-        roots = [*_named_roots(model), ("dataset", model.dataset), ("collate", model.collate)]
+        roots = [*model.named_roots(), ("dataset", model.dataset), ("collate", model.collate)]
         if model.objective is None:
             roots.append(("loss", model.loss))
         else:
@@ -138,15 +138,9 @@ def _first_change(old: dict[str, Any], new: dict[str, Any]) -> str | None:
     return next((name for name in changed_names(old, new) if name in old), None)
 
 
-def _named_roots(model: Model) -> list[tuple[str, nn.Module]]:
-    if model.objective is not None:
-        return list(model.objective.named_children())
-    return [(f"layers[{index}]", layer) for index, layer in enumerate(model.layers)]
-
-
 def _named_state(model: Model) -> Iterator[tuple[str, Tensor]]:
     """Yields the dense parameters and persistent buffers of the user's modules."""
-    for prefix, root in _named_roots(model):
+    for prefix, root in model.named_roots():
         buffers = [(buffer.name, buffer.tensor) for buffer in buffers_of(root) if buffer.is_persistent]
         for name, tensor in [*root.named_parameters(), *buffers]:
             if tensor.layout == torch.strided:

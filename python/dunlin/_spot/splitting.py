@@ -181,12 +181,13 @@ class _Splitter:
         return False
 
     def _loss(self, cuts: list[int], batch: Any) -> float:
-        snapshot = Snapshot(self._program.objective)
+        caches, snapshot = self._whole.save_caches(), Snapshot(self._program.objective)
         self._whole.reseed(0, 0, 0)
         value: Any = (batch,)
         try:
             for segment in self.segments(cuts):
                 value = segment(*map_tensors(torch.clone, detached(value)))
         finally:
+            caches.rewind()
             snapshot.rewind()
         return float(value.detach())

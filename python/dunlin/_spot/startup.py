@@ -9,6 +9,7 @@ from typing import NamedTuple
 
 from torch import nn
 
+from .caches import CacheMonitor
 from .dependencies import find_dependencies
 from .loss_monitor import LossMonitor, Trigger, warn_not_compared
 from .loss_policy import Gather, LossPolicy
@@ -31,6 +32,7 @@ class Plan(NamedTuple):
     width: int
     stages: int | None
     loss_monitor: LossMonitor
+    cache_monitor: CacheMonitor
 
 
 def prepare(
@@ -108,7 +110,7 @@ def prepare(
         )
     with without_global_hooks():
         update_ms = estimate_update_ms(model) if is_distributed and stages != 1 else []
-    return Plan(profiles, update_ms, width, stages, monitor)
+    return Plan(profiles, update_ms, width, stages, monitor, CacheMonitor(dependencies.recomputed_caches))
 
 
 def _warn_if_imprecise(findings: Findings) -> None:

@@ -25,14 +25,14 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from .._optimizer_state import load_exactly
-from .buffers import buffers_of, overwrite
+from .buffers import MAX_CHECKED_ELEMENTS, buffers_of, overwrite
 from .comparison_mode import ComparisonMode, comparison_mode
 from .loss_monitor import MAX_COMPARED_SAMPLES, Coverage, LossMonitor, Trigger, is_custom
 from .loss_policy import Gather, LossPolicy
 from .loss_structure import find_nonlinear_site, find_sums, guess_chunked_sites, unsplit_terms
 from .loss_terms import Term
 from .model import DATA_STREAM, OPTIMIZER_STREAM, Model
-from .nested import call, tensors
+from .nested import call, map_tensors, tensors
 from .normalization import LaneLoss, UnalignedTerms, step_magnitude
 from .optimizers import HOOK_ATTRIBUTES, OptimizerVariables, changed_names, plain_values
 from .reachable_state import ReachableState, changed_paths
@@ -100,7 +100,9 @@ class _Step:
 
 
 def _gradients(model: Model) -> list[list[Tensor | None]]:
-    return [[parameter.grad for parameter in trainable(layer)] for layer in model.layers]
+    """Returns the gradients. Small ones are copied, because they may be views of a cache that a dry run restores."""
+    keep = partial(map_tensors, lambda tensor: tensor.clone() if tensor.numel() <= MAX_CHECKED_ELEMENTS else tensor)
+    return [[keep(parameter.grad) for parameter in trainable(layer)] for layer in model.layers]
 
 
 def _buffers(model: Model) -> list[dict[str, Tensor]]:

@@ -10,7 +10,7 @@ import signal
 import subprocess
 import sys
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import cache, partial
 from pathlib import Path
 from typing import Any
@@ -58,6 +58,7 @@ class Task:
     micro_batches: int = 4
     autocast: Any = None
     compute_loss: Any = None
+    strict: bool = True
 
     def optimizer_and_scheduler(self):
         """Returns AdamW without weight decay for vectors, and a schedule that also changes its momentum."""
@@ -106,6 +107,20 @@ def llama(dropout, **settings):
     return Task(transformers.LlamaForCausalLM(config))
 
 
+def scaled_rope(dropout, kind):
+    """Returns a Llama whose rotary frequencies change for more than 12 tokens. Its large weights amplify that."""
+    rope = {"rope_type": kind, "factor": 4.0, "rope_theta": 100.0}
+    if kind == "longrope":
+        rope |= {"original_max_position_embeddings": 12, "short_factor": [1.0] * 4, "long_factor": [4.0] * 4}
+    positions = 48 if kind == "longrope" else 12
+    return llama(dropout, rope_parameters=rope, max_position_embeddings=positions, initializer_range=0.3)
+
+
+def dynamic_rope(dropout):
+    """Its result depends on the lengths in a micro-batch, and so differs from plain PyTorch."""
+    return replace(scaled_rope(dropout, "dynamic"), strict=False)
+
+
 def bert(dropout):
     dropouts = {"hidden_dropout_prob": dropout, "attention_probs_dropout_prob": dropout}
     return Task(transformers.BertForMaskedLM(transformers.BertConfig(vocab_size=VOCABULARY, **SIZE, **dropouts)))
@@ -147,7 +162,7 @@ def t5(dropout):
     return Task(transformers.T5ForConditionalGeneration(config))
 
 
-TASKS = {function.__name__: function for function in [gpt2, llama, bert, vit, resnet, lora, bf16, t5]}
+TASKS = {function.__name__: function for function in [gpt2, llama, bert, vit, resnet, lora, bf16, t5, dynamic_rope]}
 TASKS["checkpointed"] = partial(checkpointed, reentrant=False)
 TASKS["reentrant"] = partial(checkpointed, reentrant=True)
 

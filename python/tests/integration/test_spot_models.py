@@ -1,6 +1,7 @@
 """`spot.train` on unmodified Transformers and PEFT models. `long/test_spot_layouts.py` has all layouts."""
 
 import copy
+from dataclasses import replace
 from pathlib import Path
 
 import peft
@@ -20,6 +21,7 @@ from spot_models import (
     llama,
     make_task,
     pad,
+    scaled_rope,
     sentences,
 )
 from spot_support import launch, layer_state, ledger
@@ -34,6 +36,31 @@ def test_training_matches_plain_pytorch(name, tmp_path):
     torch.testing.assert_close(found.train(out=tmp_path).losses, expected.train_plain(), rtol=0, atol=tolerance)
     torch.testing.assert_close(found.model.state_dict(), expected.model.state_dict(), rtol=0, atol=tolerance)
     assert ledger(tmp_path, "begun")[0]["layers"] == 4
+
+
+def rope_task(kind, lengths, micro_batches):
+    """Returns a task with one step for each of the `lengths`."""
+    torch.manual_seed(0)
+    rows = [row for length in lengths for row in torch.randint(3, VOCABULARY, (BATCH, length))]
+    dataset = [{"input_ids": row, "labels": row} for row in rows]
+    return replace(scaled_rope(0.0, kind), dataset=dataset, micro_batches=micro_batches)
+
+
+@pytest.mark.filterwarnings("error:.*is a cache")
+def test_longrope_is_split_and_matches_plain_pytorch(tmp_path):
+    found, expected = (rope_task("longrope", [19, 6, 14], 1) for _ in range(2))
+    torch.testing.assert_close(found.train(out=tmp_path).losses, expected.train_plain(), rtol=0, atol=1e-5)
+    assert ledger(tmp_path, "begun")[0]["layers"] == 4
+
+
+def test_dynamic_rope_depends_only_on_the_current_micro_batch():
+    found, expected = (rope_task("dynamic", [19, 14, 6], 1) for _ in range(2))
+    with pytest.warns(UserWarning, match=r"rotary_emb\.inv_freq is a cache whose values differ"):
+        losses = found.train().losses
+    # Plain PyTorch would apply the frequencies for 19 tokens to 14. A short input resets them.
+    body, short = expected.model.model, (torch.zeros(1), torch.zeros(1, 1))
+    body.register_forward_pre_hook(lambda *_: body.rotary_emb(*short) and None)
+    torch.testing.assert_close(losses, expected.train_plain(), rtol=0, atol=1e-5)
 
 
 def test_only_the_cuts_that_no_tensor_bypasses_are_kept():

@@ -335,27 +335,6 @@ def test_validation_does_not_change_the_model(layer):
     assert found.model.eval()(torch.ones(2, 6)).equal(expected.model.eval()(torch.ones(2, 6)))
 
 
-class DynamicFrequencies(nn.Module):
-    """A layer that rescales a buffer for its longest input, as dynamic rotary embeddings in Transformers do."""
-
-    def __init__(self):
-        super().__init__()
-        self.length = 4
-        self.register_buffer("frequencies", torch.ones(8), persistent=False)
-
-    def forward(self, x):
-        """Updates the frequencies if necessary, and applies them."""
-        if x.shape[1] > self.length:
-            self.length = torch.tensor(x.shape[1])
-            self.register_buffer("frequencies", torch.ones(8) / self.length, persistent=False)
-        return x * self.frequencies
-
-
-@pytest.mark.parametrize("options", [{}, {"split": False}])
-def test_a_buffer_stays_consistent_with_the_length_that_it_was_computed_for(options):
-    assert_matches_plain(lambda: classifier(DynamicFrequencies()), **options)
-
-
 def test_validation_does_not_end_with_a_single_sample():
     program = classifier(loss=lambda output, y: F.binary_cross_entropy_with_logits(output[:, 0].squeeze(), y / 3))
     validation = Subset(program.data, range(7))

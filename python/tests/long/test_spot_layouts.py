@@ -12,7 +12,7 @@ def test_every_layout_matches_one_process(name, stages, tmp_path):
     assert_layout_matches_one_process(name, stages, tmp_path)
 
 
-@pytest.mark.parametrize("name", ["bf16", "checkpointed", "reentrant", "t5"])
+@pytest.mark.parametrize("name", ["bf16", "checkpointed", "reentrant", "t5", "dynamic_rope"])
 def test_other_features_match_one_process(name, tmp_path):
     assert_layout_matches_one_process(name, 3, tmp_path)
 
