@@ -328,11 +328,16 @@ class CachedBias(nn.Linear):
 @pytest.mark.parametrize("layer", [FakeQuantize, MergingAdapter, CachedBias])
 def test_validation_does_not_change_the_model(layer):
     found = classifier(layer(), micro_batches=1)
-    expected = copy.deepcopy(found)
-    found.train(validation=found.data, validate_every=1)
+    expected, plain = copy.deepcopy(found), copy.deepcopy(found)
+    losses = found.train(validation=found.data, validate_every=1)
     expected.train()
     torch.testing.assert_close(found.model.state_dict(), expected.model.state_dict(), rtol=0, atol=0)
-    assert found.model.eval()(torch.ones(2, 6)).equal(expected.model.eval()(torch.ones(2, 6)))
+    # Plain PyTorch must not validate, because that would update the observer. It sees the same batches.
+    torch.testing.assert_close(losses, plain.train_plain(), rtol=1e-5, atol=1e-5)
+    torch.testing.assert_close(found.model.state_dict(), plain.model.state_dict())
+    output = found.model.eval()(torch.ones(2, 6))
+    assert output.equal(expected.model.eval()(torch.ones(2, 6)))
+    torch.testing.assert_close(output, plain.model.eval()(torch.ones(2, 6)))
 
 
 def test_validation_does_not_end_with_a_single_sample():
