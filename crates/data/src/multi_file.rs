@@ -10,7 +10,7 @@ use crate::container::is_columnar;
 use crate::location::{is_remote, reject_unsupported_url};
 use crate::storage;
 use dunlin_error::{Error, Result};
-pub(crate) use headers::{FirstTable, include_commented_rows, include_leading_rows, skip_header};
+pub(crate) use headers::{FirstTable, include_leading_rows, skip_header};
 use std::collections::{HashSet, VecDeque};
 use std::path::{Path, PathBuf};
 

@@ -4,8 +4,8 @@
 use super::columns::unique_names;
 use crate::Kind;
 use crate::input::Input;
-use crate::multi_file::{include_commented_rows, include_leading_rows};
-use crate::reader::{Purpose, Reader};
+use crate::multi_file::include_leading_rows;
+use crate::reader::Reader;
 use dunlin_error::Result;
 use dunlin_text::{
     AmbiguousDialect, Decimals, Dialect, Hints, LABEL_NAMES, Row, Separator, is_missing, parse_number, rows,
@@ -21,6 +21,8 @@ pub(super) struct Layout {
     hints: Hints,
     /// Whether repeated headers and footnotes below the header are recognized and skipped.
     skips_extra_lines: bool,
+    /// Whether the remaining files are read as older releases did.
+    legacy_rules: bool,
 }
 
 /// A line below the header that is not a row of data.
@@ -46,11 +48,7 @@ impl Layout {
             Some(dialect) => dialect,
             None => correct_for_text(sniff_with_schema(head, hints, reader)?, head, reader),
         };
-        if reader.purpose == Purpose::Prediction {
-            include_leading_rows(head, &mut dialect);
-        } else if !reader.legacy_rules {
-            include_commented_rows(head, &mut dialect);
-        }
+        include_leading_rows(head, &mut dialect, reader);
         hints.decimals.get_or_insert(if dialect.decimals == Decimals::Comma {
             Decimals::Comma
         } else {
@@ -59,12 +57,19 @@ impl Layout {
         let from_first_line = Dialect { first_line: 1, ..dialect.clone() };
         let header = rows(head, &from_first_line).flatten().take_while(|row| row.line < dialect.first_line);
         let has_subheader = header.skip_while(|row| row.fields != dialect.names).count() > 1;
-        Ok(Layout { dialect, has_subheader, hints, skips_extra_lines: !reader.legacy_rules })
+        let legacy_rules = reader.legacy_rules;
+        Ok(Layout { dialect, has_subheader, hints, skips_extra_lines: !legacy_rules, legacy_rules })
     }
 
     /// Returns the layout of a table that is not stored as text.
     pub(super) fn of_typed_table(dialect: Dialect) -> Layout {
-        Layout { dialect, has_subheader: false, hints: Hints::default(), skips_extra_lines: false }
+        Layout {
+            dialect,
+            has_subheader: false,
+            hints: Hints::default(),
+            skips_extra_lines: false,
+            legacy_rules: false,
+        }
     }
 
     /// Returns the kind of non-data line that has these fields, or `None` for a row of data.
@@ -117,7 +122,7 @@ impl Layout {
     /// Advances `input` to the first row.
     pub(super) fn skip_header(&self, input: &mut Input) -> Result<()> {
         input.skip(self.dialect.first_line - 1)?;
-        input.concatenate_files(Some((&self.dialect, self.hints, !self.skips_extra_lines)));
+        input.concatenate_files(Some((&self.dialect, self.hints, self.legacy_rules)));
         Ok(())
     }
 }

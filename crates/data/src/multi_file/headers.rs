@@ -2,6 +2,7 @@
 
 use crate::container::is_columnar;
 use crate::input::Input;
+use crate::reader::{Purpose, Reader};
 use dunlin_error::Result;
 use dunlin_text::{
     AmbiguousDialect, Dialect, FieldSplitter, Hints, Row, is_missing, parse_number, rows, sniff,
@@ -112,17 +113,16 @@ pub(crate) fn skip_header(next: &mut Input, table: &FirstTable) -> Result<()> {
     next.skip(preceding_lines.len() - preceding_lines.iter().rev().take_while(is_empty).count())
 }
 
-/// Moves the first row back over empty rows, and over rows of a table without a header that were mistaken for
-/// titles.
-pub(crate) fn include_leading_rows(head: &str, dialect: &mut Dialect) {
-    include_rows(head, dialect, |_| true);
-}
-
 /// Moves the first row of a table without a header back over rows such as `#1004,2,3`, which were mistaken for comments.
-pub(crate) fn include_commented_rows(head: &str, dialect: &mut Dialect) {
+/// Every row needs a prediction, so for that purpose it also moves over empty rows and those that resemble titles.
+pub(crate) fn include_leading_rows(head: &str, dialect: &mut Dialect, reader: Reader) {
     let decimals = dialect.decimals;
     let has_number = |fields: &[String]| fields.iter().any(|field| parse_number(field, decimals).is_some());
-    include_similar_rows(head, dialect, |fields| fields[0].starts_with('#') && has_number(fields));
+    if reader.purpose == Purpose::Prediction {
+        include_rows(head, dialect, |_| true);
+    } else if !reader.legacy_rules {
+        include_similar_rows(head, dialect, |fields| fields[0].starts_with('#') && has_number(fields));
+    }
 }
 
 /// Includes the lines that `may_be_row`, and that have no text where the first row has a number.

@@ -9,7 +9,7 @@ use crate::collective::Group;
 use crate::column_lookup;
 use crate::csv::numbers::DecimalEvidence;
 use crate::input::Input;
-use crate::multi_file::{include_commented_rows, include_leading_rows};
+use crate::multi_file::include_leading_rows;
 use crate::reader::{Purpose, Reader};
 use crate::{Names, ReadOptions, Schema};
 use dunlin_error::Result;
@@ -40,11 +40,7 @@ impl Layout {
             dialect = detect_dialect(head, hints, (reader, group), training_schema)?;
         }
         let mut dialect = dialect.map_err(|ambiguity| input.file_error(ambiguity))?;
-        if reader.purpose == Purpose::Prediction {
-            include_leading_rows(head, &mut dialect);
-        } else if !reader.legacy_rules {
-            include_commented_rows(head, &mut dialect);
-        }
+        include_leading_rows(head, &mut dialect, reader);
         let sample: Vec<Row> =
             rows(head, &dialect).take(SAMPLE_ROWS).map_while(std::result::Result::ok).collect();
         Layout::from_sample(input.name(), dialect, &sample, hints, (reader, group))
