@@ -8,7 +8,7 @@ use super::reindex::Reindex;
 use crate::algorithm::warm_start::WarmStart;
 use crate::data::{Contents, Data, Kind, Names, ReadOptions, Shape, UNKNOWN, match_spellings};
 use crate::table::Params;
-use std::collections::{HashMap, HashSet};
+use std::collections::HashMap;
 use std::mem::take;
 
 /// The first column that [`Names::far_columns`] applies to.
@@ -199,13 +199,7 @@ impl Matching {
         if data.shape.kind == Kind::Labelled {
             check_table_columns((parent, &parent_keys), (data, &keys))?;
         }
-        // A name that occurs several times is matched in order.
-        let mut positions: HashMap<Key, Vec<u32>> = HashMap::new();
-        for (index, key) in parent_keys.iter().enumerate().rev() {
-            positions.entry(*key).or_default().push(index as u32);
-        }
-        let mut matches: Vec<_> = keys.iter().map(|key| positions.get_mut(key).and_then(Vec::pop)).collect();
-        match_respelled_values(&keys, &parent_keys, &mut matches);
+        let matches = match_keys(&keys, &parent_keys);
         if matches.iter().all(Option::is_none) {
             let (noun, example) = (column_noun(data.shape.kind), parent.names.column_name(0));
             return Err(format!("the training data has none of the parent's {noun}, such as {example:?}"));
@@ -232,7 +226,7 @@ impl Matching {
             (self.classes, self.shape.classes) = Union::sorted(&data.shape.classes, &parent.shape.classes);
         } else {
             let parent_labels = labels(parent);
-            let labels = respell(labels(data), &parent_labels);
+            let labels = respell(&labels(data), &parent_labels);
             (self.classes, self.names.classes) = Union::sorted(&labels, &parent_labels);
             self.shape.classes = (0..self.classes.len() as i64).collect();
         }
@@ -347,8 +341,15 @@ fn column_keys(data: &Data) -> Vec<Key<'_>> {
     keys
 }
 
-/// Completes the exact `matches` with the categorical values that the parent spells differently, as `eval` does.
-fn match_respelled_values(keys: &[Key], parent_keys: &[Key], matches: &mut [Option<u32>]) {
+/// Returns the parent's index of each of `keys`. As in `eval`, a categorical value without an exact match may be one
+/// that the parent spells differently.
+fn match_keys(keys: &[Key], parent_keys: &[Key]) -> Vec<Option<u32>> {
+    // A name that occurs several times is matched in order.
+    let mut positions: HashMap<Key, Vec<u32>> = HashMap::new();
+    for (index, key) in parent_keys.iter().enumerate().rev() {
+        positions.entry(*key).or_default().push(index as u32);
+    }
+    let mut matches: Vec<_> = keys.iter().map(|key| positions.get_mut(key).and_then(Vec::pop)).collect();
     let mut is_matched = vec![false; parent_keys.len()];
     matches.iter().flatten().for_each(|index| is_matched[*index as usize] = true);
     let known = unmatched_values(parent_keys, |index| is_matched[index]);
@@ -358,6 +359,7 @@ fn match_respelled_values(keys: &[Key], parent_keys: &[Key], matches: &mut [Opti
             matches[index] = position.map(|position| known_indices[position] as u32);
         }
     }
+    matches
 }
 
 /// Returns the values of each categorical column that have no match, with their indices in `keys`.
@@ -375,16 +377,13 @@ fn unmatched_values<'a>(
 }
 
 /// Replaces the `labels` that the parent spells differently with its own.
-fn respell(labels: Vec<String>, parent_labels: &[String]) -> Vec<String> {
-    fn difference<'a>(labels: &'a [String], others: &[String]) -> Vec<&'a str> {
-        let others: HashSet<&String> = others.iter().collect();
-        labels.iter().filter(|label| !others.contains(label)).map(String::as_str).collect()
-    }
-    let (new, absent) = (difference(&labels, parent_labels), difference(parent_labels, &labels));
-    let matches = new.iter().zip(match_spellings(&new, &absent));
-    let spellings: HashMap<&str, &str> =
-        matches.filter_map(|(label, position)| Some((*label, absent[position?]))).collect();
-    labels.iter().map(|label| spellings.get(label.as_str()).copied().unwrap_or(label).into()).collect()
+fn respell(labels: &[String], parent_labels: &[String]) -> Vec<String> {
+    let [keys, parent_keys] = [labels, parent_labels]
+        .map(|labels| Vec::from_iter(labels.iter().map(|label| Key::Value("", label))));
+    let matches = labels.iter().zip(match_keys(&keys, &parent_keys));
+    matches
+        .map(|(label, index)| index.map_or(label, |index| &parent_labels[index as usize]).clone())
+        .collect()
 }
 
 /// Returns the zero-based ID that the file gives to each numbered column.
