@@ -235,18 +235,55 @@ fn prefetch_row(values: &[u32]) {
 }
 
 /// Returns the position after shuffling of each of the `local` rows, out of `rows` in total.
+///
+/// It repeats the swaps of [`Stream::shuffle`](dunlin_rng::Stream::shuffle), but follows only the local rows, so each
+/// row of another rank costs one bit.
 fn destinations(rows: usize, local: Range<usize>) -> Result<Vec<u32>> {
     let count = u32::try_from(rows)
         .map_err(|_| Error::Data(format!("cannot shuffle {rows} rows; the maximum is {}", u32::MAX)))?;
-    let mut order: Vec<u32> = (0..count).collect();
-    stream(0, "mix", &[rows as u64]).shuffle(&mut order);
+    let (mut rng, mut unplaced) = (stream(0, "mix", &[rows as u64]), TrackedRows::new(rows, local.clone()));
     let mut destinations = vec![0; local.len()];
-    for (row, position) in order.into_iter().zip(0..) {
-        if let Some(destination) = destinations.get_mut((row as usize).wrapping_sub(local.start)) {
-            *destination = position;
+    for last in (1..count).rev() {
+        let chosen = rng.below(last as usize + 1) as u32;
+        if let Some(row) = unplaced.remove(chosen) {
+            destinations[row as usize - local.start] = last;
+        }
+        if let Some(row) = unplaced.remove(last) {
+            unplaced.insert(chosen, row);
         }
     }
     Ok(destinations)
+}
+
+/// The positions of some rows during a shuffle.
+struct TrackedRows {
+    /// One bit per position, which is set if a tracked row is there.
+    is_occupied: Vec<u64>,
+    /// The rows that have left their original position, by their current one.
+    moved: foldhash::HashMap<u32, u32>,
+}
+
+impl TrackedRows {
+    fn new(rows: usize, tracked: Range<usize>) -> TrackedRows {
+        let mut is_occupied = vec![0; rows.div_ceil(64)];
+        tracked.for_each(|row| is_occupied[row / 64] |= 1 << (row % 64));
+        TrackedRows { is_occupied, moved: Default::default() }
+    }
+
+    /// Removes and returns the tracked row at `position`, if there is one.
+    #[inline(always)]
+    fn remove(&mut self, position: u32) -> Option<u32> {
+        let (word, bit) = (&mut self.is_occupied[position as usize / 64], 1 << (position % 64));
+        (*word & bit != 0).then(|| {
+            *word ^= bit;
+            self.moved.remove(&position).unwrap_or(position)
+        })
+    }
+
+    fn insert(&mut self, position: u32, row: u32) {
+        self.is_occupied[position as usize / 64] |= 1 << (position % 64);
+        self.moved.insert(position, row);
+    }
 }
 
 /// Fills `stub` with the rows whose records are in `chunks`, reusing the memory of `reusable`. Returns `None`
@@ -315,6 +352,19 @@ fn recycle<T>(mut used: Vec<T>, capacity: usize) -> Vec<T> {
 mod tests {
     use super::*;
     use crate::{ReadOptions, read};
+
+    #[test]
+    fn destinations_are_those_of_the_whole_permutation() {
+        for (rows, local) in [(0, 0..0), (1, 0..1), (2, 1..2), (64, 0..64), (1000, 0..1), (1000, 300..700)] {
+            let mut order: Vec<usize> = (0..rows).collect();
+            stream(0, "mix", &[rows as u64]).shuffle(&mut order);
+            let destinations = destinations(rows, local.clone()).unwrap();
+            assert!(
+                destinations.into_iter().map(|position| order[position as usize]).eq(local),
+                "{rows} rows"
+            );
+        }
+    }
 
     /// Shuffling is deterministic and preserves every row with its class.
     #[test]
