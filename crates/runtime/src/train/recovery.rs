@@ -22,7 +22,6 @@ use dunlin::train::{INTERRUPTED, has_training_started};
 use dunlin::{Error, Result, checkpoint};
 use dunlin_os::sync::lock;
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
-use std::path::Path;
 use std::sync::atomic::Ordering;
 
 /// How often a leader may be deposed while it keeps winning its election. Beyond that, the run directory has a second
@@ -131,13 +130,12 @@ impl TrainingRun {
         };
         let workers =
             if self.is_multi_host { "with the surviving workers" } else { "with a replacement process" };
-        let is_visible = |out: &Path| out.exists() || dunlin_store::is_url(&out.to_string_lossy());
+        // The leader may have another directory, or may still be committing a checkpoint.
+        let is_leader = lock(&self.job.run_writer).is_some();
         let starting_point = match self.run.checkpoint_dir().map(checkpoint::try_last) {
             _ if self.recovered_clock().is_some() => "from the current state".into(),
             Some(Ok(Some(name))) => format!("from checkpoint {name}"),
-            Some(Ok(None)) if self.run.checkpoint_dir().is_some_and(is_visible) => {
-                "from the start, because there is no checkpoint yet".into()
-            }
+            Some(Ok(None)) if is_leader => "from the start, because there is no checkpoint yet".into(),
             Some(_) => "from the leader's latest checkpoint, if it has one".into(),
             None => "from the start".into(),
         };
