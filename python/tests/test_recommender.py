@@ -369,3 +369,11 @@ def test_large_counts_suggest_a_smaller_alpha(repeats):
         dunlin.Recommender(implicit=True).fit(users, items, counts)
     dunlin.Recommender(implicit=True, alpha=5e-3).fit(users, items, counts)
     dunlin.Recommender(implicit=True, regularization=100).fit(users, items, counts)
+
+
+@pytest.mark.filterwarnings("error")
+def test_repeated_events_suggest_more_conjugate_gradient_steps():
+    users, items = np.tile([[0, 0, 1, 2], [0, 1, 1, 2]], 10)
+    with pytest.warns(RuntimeWarning, match="mean count of a pair is 10, which 3 .* set cg_steps=17"):
+        dunlin.Recommender(implicit=True, alpha=40).fit(users, items)
+    dunlin.Recommender(implicit=True, alpha=40).fit(users[:4], items[:4], np.full(4, 10))

@@ -361,7 +361,10 @@ impl Algorithm for Implicit {
     }
 
     fn settings_warning(&self, params: &Params) -> Option<String> {
-        self.config.confidence_warning(&self.shape, self.pair_count(params))
+        let pairs = Some(self.pair_count(params)).filter(|pairs| *pairs > 0)?;
+        let mean_count = self.shape.mean_target * self.shape.entries as f64 / pairs as f64;
+        let cg_steps = self.config.cg_steps_warning(mean_count, self.cg_steps);
+        self.config.confidence_warning(mean_count).or(cg_steps.filter(|_| !self.has_explicit_steps))
     }
 
     /// Predicts the score of each (user, item) pair, or 0 if either was not seen in training.

@@ -84,10 +84,30 @@ impl Config {
         ((1.0 + self.alpha).sqrt() * noise_level.min(0.25 * top_singular_value)) as f32
     }
 
+    /// Returns the conjugate-gradient steps per epoch for pairs with this mean count.
+    ///
+    /// The condition number of a user's or item's system grows with the confidences, and the steps that
+    /// solve it with the square root of the condition number.
+    fn suitable_cg_steps(&self, mean_count: f64) -> usize {
+        let mean_confidence = 1.0 + self.alpha * mean_count.max(0.0);
+        ((mean_confidence.sqrt() - MIN_AUTO_CG_STEPS as f64) as usize)
+            .clamp(MIN_AUTO_CG_STEPS, MAX_AUTO_CG_STEPS)
+    }
+
+    /// Returns a warning if repeated lines make the counts so large that they need over twice the `cg_steps`.
+    pub(super) fn cg_steps_warning(&self, mean_count: f64, cg_steps: usize) -> Option<String> {
+        let suitable = self.suitable_cg_steps(mean_count);
+        (suitable > 2 * cg_steps).then(|| {
+            format!(
+                "the mean count of a pair is {mean_count:.0}, which {cg_steps} conjugate gradient steps per epoch fit \
+                 slowly; set cg_steps={suitable}"
+            )
+        })
+    }
+
     /// Returns a warning if the counts are far larger than [`Config::penalty`] assumes, as play counts are.
-    pub(super) fn confidence_warning(&self, shape: &Shape, pairs: usize) -> Option<String> {
-        let mean_count = shape.mean_target * shape.entries as f64 / pairs as f64;
-        let is_large = pairs > 0 && self.alpha.min(1.0) * mean_count > LARGE_MEAN_COUNT;
+    pub(super) fn confidence_warning(&self, mean_count: f64) -> Option<String> {
+        let is_large = self.alpha.min(1.0) * mean_count > LARGE_MEAN_COUNT;
         (is_large && self.regularisation == 0.0).then(|| {
             format!(
                 "the mean count of a pair is {mean_count:.0}, but the default penalty suits counts near 1; \
@@ -137,17 +157,10 @@ impl Options {
         self.config.check()
     }
 
-    /// Returns the number of conjugate-gradient steps per epoch.
-    ///
-    /// The condition number of a user's or item's system grows with the confidences, and the steps that
-    /// solve it with the square root of the condition number.
+    /// Returns the number of conjugate-gradient steps per epoch. The pairs have not been counted yet, so it assumes
+    /// that each has one line.
     pub(super) fn resolve_cg_steps(&self, shape: &Shape) -> usize {
-        if self.cg_steps > 0 {
-            return self.cg_steps;
-        }
-        let mean_confidence = 1.0 + self.config.alpha * shape.mean_target.max(0.0);
-        ((mean_confidence.sqrt() - MIN_AUTO_CG_STEPS as f64) as usize)
-            .clamp(MIN_AUTO_CG_STEPS, MAX_AUTO_CG_STEPS)
+        if self.cg_steps > 0 { self.cg_steps } else { self.config.suitable_cg_steps(shape.mean_target) }
     }
 }
 
