@@ -393,6 +393,13 @@ flags_with_data_options! {
     }
 }
 
+impl ReadArgs {
+    /// Returns the paths and patterns that reading `source` with these flags opens.
+    pub(crate) fn inputs(&self, source: &str) -> Vec<String> {
+        self.vocabulary.iter().map(|file| file.display().to_string()).chain([source.into()]).collect()
+    }
+}
+
 impl TrainFlags {
     /// Returns these flags with every value that is set in `overrides` taking precedence. Model settings are
     /// overridden individually.

@@ -290,8 +290,20 @@ fn plan_estimates_epoch_time_on_simulated_clusters() {
 fn outputs_never_replace_inputs_or_the_files_of_a_run() {
     let dir = TestDir::new();
     dir.write("a.csv", "x,label\n1,0\n2,1\n").write("r.tsv", "1\t1\t4\n2\t2\t2\n1\t2\t3\n2\t1\t1\n");
+    dir.write("new.txt", "x\n1\n")
+        .write("docword.txt", "1\n2\n2\n1 1 9\n1 2 9\n")
+        .write("words", "cat\ndog\n");
+    dir.write("trace", "0,4\n1,3\n").write("prices", "seconds,zone,dollars_per_hour\n0,a,1\n");
     dunlin(&dir, "train logistic --train a.csv --out run --quiet").assert_exit(0);
     for (line, file) in [
+        ("predict run new.txt --output", "a.csv"),
+        ("export run --onnx --output", "a.csv"),
+        ("show run --html", "a.csv"),
+        ("data docword.txt --vocabulary words --write", "words"),
+        ("compare lda --train docword.txt --vocabulary words --workers 2 --html", "words"),
+        ("spot trace trace --html", "trace"),
+        ("spot replay trace --model bert --html", "trace"),
+        ("spot replay trace --model bert --prices prices --html", "prices"),
         ("predict run *.csv --output", "a.csv"),
         ("data a.csv --write", "a.csv"),
         ("train mf --train r.tsv --lanes 2 --strategy rotation:async --quiet --log-order", "r.tsv"),

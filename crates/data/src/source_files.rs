@@ -62,13 +62,14 @@ pub fn selected_files(source: &str) -> Result<Vec<PathBuf>> {
 ///
 /// # Errors
 /// Returns [`Error::Usage`] if it would.
-pub fn check_overwrite(flag: &str, path: &Path, sources: &[&str]) -> Result<()> {
+pub fn check_overwrite(flag: &str, path: &Path, sources: &[String]) -> Result<()> {
     const RUN_FILES: [&str; 5] =
         ["model.safetensors", "model.json", "names.json", "run.json", "events.jsonl"];
     let Ok(target) = path.canonicalize() else { return Ok(()) };
-    let mut inputs: Vec<PathBuf> = sources.iter().map(PathBuf::from).collect();
+    let local_sources = sources.iter().flat_map(|source| source.lines()).filter(|line| !is_remote(line));
+    let mut inputs: Vec<PathBuf> = local_sources.clone().map(PathBuf::from).collect();
     // Reading reports a source that cannot be listed.
-    for file in sources.iter().flat_map(|source| selected_files(source).unwrap_or_default()) {
+    for file in local_sources.flat_map(|source| selected_files(source).unwrap_or_default()) {
         inputs.extend(docword::find_vocabulary(&file.to_string_lossy()).ok().flatten());
         inputs.push(file);
     }

@@ -1,6 +1,9 @@
 //! Checks that output paths are writable before any long computation starts.
 
-use dunlin::data::check_overwrite;
+use dunlin::checkpoint::run_metadata::RunMetadata;
+use dunlin::data::{check_overwrite, locate_source};
+use dunlin::model::registry;
+use dunlin::run::Run;
 use dunlin::{Error, Result};
 use dunlin_store::Store;
 use std::fs::OpenOptions;
@@ -57,7 +60,7 @@ pub fn check_directory(flag: &str, directory: &Path) -> Result<()> {
 ///
 /// # Errors
 /// Returns [`Error::Usage`], naming `flag`, if the file is not writable or belongs to the `inputs` or to a run.
-pub fn check_file(flag: &str, file: &Path, inputs: &[&str]) -> Result<()> {
+pub fn check_file(flag: &str, file: &Path, inputs: &[String]) -> Result<()> {
     let invalid =
         |cause: String| Error::Usage(format!("{flag} {}: cannot write the file: {cause}", file.display()));
     if file.as_os_str().is_empty() {
@@ -73,6 +76,33 @@ pub fn check_file(flag: &str, file: &Path, inputs: &[&str]) -> Result<()> {
         let _ = std::fs::remove_file(file); // created by this check and still empty
     }
     Ok(())
+}
+
+/// Returns the paths and patterns that `run` reads, and the training data of its ancestors.
+pub fn run_inputs(run: &Run) -> Vec<String> {
+    let files = run.read.vocabulary.iter().chain(&run.replay).map(|file| file.display().to_string());
+    let mut inputs: Vec<String> = files.chain(run.test.clone()).chain([run.train.clone()]).collect();
+    if let Some(parent) = run.parent() {
+        let mut directories = parent.origins.into_iter().map(|origin| origin?.working_directory);
+        inputs.extend(
+            parent.training_data.into_iter().map(|source| locate(source, directories.next().flatten())),
+        );
+    }
+    inputs
+}
+
+/// Returns the [`run_inputs`] of the run or registry at `location`, or nothing if it has no readable `run.json`.
+pub fn stored_inputs(location: &Path) -> Vec<String> {
+    let stored = registry::resolve(location).and_then(|directory| RunMetadata::read(&directory, &[]));
+    let Ok(Some(RunMetadata { run, working_directory, .. })) = stored else { return Vec::new() };
+    run_inputs(&run).into_iter().map(|source| locate(source, working_directory.clone())).collect()
+}
+
+fn locate(source: String, working_directory: Option<String>) -> String {
+    match working_directory {
+        Some(directory) => locate_source(&source, Path::new(&directory)),
+        None => source,
+    }
 }
 
 /// Converts an I/O error on the run directory to a usage error, since the user must choose another `--out`.

@@ -20,7 +20,7 @@ use crate::cluster::{ClusterOptions, ClusterSpec};
 use crate::console::{log_line, print_line};
 use crate::control::RunControl;
 use crate::election::Signature;
-use crate::output_paths::check_file;
+use crate::output_paths::{check_file, run_inputs};
 use crate::run_dir::{RunDir, check_shared};
 use crate::signals;
 use dunlin::comm::Job;
@@ -370,7 +370,7 @@ impl TrainJob {
         };
         if let (Some(order_file), 0) = (&run.log_order, comm.rank()) {
             // The file may be inside the run directory, which exists only now.
-            check_file("--log-order", order_file, &[&run.train, run.test.as_deref().unwrap_or_default()])?;
+            check_file("--log-order", order_file, &run_inputs(&run))?;
         }
         let outcome =
             model.train(&run, source, comm, &mut observer).map_err(|error| match &observer.run_dir {

@@ -4,6 +4,7 @@ use dunlin::Result;
 use dunlin::data::check_overwrite;
 use dunlin::model::SavedModel;
 use dunlin_runtime::console::log_line;
+use dunlin_runtime::output_paths::stored_inputs;
 use std::path::PathBuf;
 
 #[derive(Debug, clap::Args)]
@@ -20,7 +21,7 @@ pub(crate) struct Export {
 
 impl Export {
     pub(crate) fn run(self) -> Result<()> {
-        check_overwrite("--output", &self.output, &[])?;
+        check_overwrite("--output", &self.output, &stored_inputs(&self.run))?;
         dunlin_onnx::export(&SavedModel::load(&self.run, dunlin_models::MODELS)?, &self.output)?;
         log_line(&format!("dunlin: wrote {}", self.output.display()));
         Ok(())

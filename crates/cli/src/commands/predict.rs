@@ -8,6 +8,7 @@ use dunlin_report::output;
 use dunlin_report::predictions::{PredictionFormat, PredictionFormatter, PredictionInput};
 use dunlin_report::quality::{ModelSummary, evaluation_tables};
 use dunlin_runtime::console::{log_line, print_line};
+use dunlin_runtime::output_paths::stored_inputs;
 use dunlin_runtime::train::log_data_warnings;
 use std::io::IsTerminal;
 use std::path::PathBuf;
@@ -61,7 +62,10 @@ pub(crate) struct Eval {
 
 impl Predict {
     pub(crate) fn run(self) -> Result<()> {
-        self.output.iter().try_for_each(|path| output::check_path(path, &[&self.file], self.json))?;
+        if let Some(path) = &self.output {
+            let inputs = [self.read_args.inputs(&self.file), stored_inputs(&self.run)].concat();
+            output::check_path(path, &inputs, self.json)?;
+        }
         let predictor = self.limits.open(&self.run)?;
         let (saved_model, scratch) = (predictor.model(), predictor.scratch());
         let options = self.read_args.apply_to(saved_model.prediction_options())?;

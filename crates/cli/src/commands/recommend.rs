@@ -5,11 +5,12 @@ use dunlin::data::{LoadedData, ReadOptions, Reader, read_columnar_ids};
 use dunlin::model::SavedModel;
 use dunlin::util::humanize::did_you_mean;
 use dunlin::{Error, Result};
-use dunlin_models::recommend::{StreamedRecommender, ratings_by_user, training_sources};
+use dunlin_models::recommend::{StreamedRecommender, ratings_by_user};
 use dunlin_report::format::plural;
 use dunlin_report::output;
 use dunlin_report::recommendations::{self, Queries};
 use dunlin_runtime::console::log_line;
+use dunlin_runtime::output_paths::stored_inputs;
 use dunlin_runtime::train::log_data_warnings;
 use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader, Read};
@@ -61,8 +62,8 @@ pub(crate) struct Recommend {
 
 impl Recommend {
     pub(crate) fn run(self) -> Result<()> {
+        self.output.iter().try_for_each(|path| output::check_path(path, &self.inputs(), self.json))?;
         let predictor = self.limits.open(&self.run)?;
-        self.output.iter().try_for_each(|path| self.check_output(path, predictor.model()))?;
         let (saved_model, recommender) = (predictor.model(), StreamedRecommender::new(&predictor)?);
         let destination = (self.output.as_deref(), self.json);
         if let Some(item) = &self.similar {
@@ -89,11 +90,10 @@ impl Recommend {
         }
     }
 
-    fn check_output(&self, path: &Path, saved_model: &SavedModel) -> Result<()> {
-        let training_data = training_sources(&self.run, saved_model);
-        let ratings = training_data.iter().chain(&self.seen.seen).chain(&self.new).map(String::as_str);
-        let users = self.users.as_deref().and_then(Path::to_str);
-        output::check_path(path, &Vec::from_iter(ratings.chain(users)), self.json)
+    fn inputs(&self) -> Vec<String> {
+        let users = self.users.iter().map(|file| file.display().to_string());
+        let files = users.chain(self.seen.seen.clone()).chain(self.new.clone());
+        stored_inputs(&self.run).into_iter().chain(files).collect()
     }
 
     /// Returns the names and indices of the requested users.

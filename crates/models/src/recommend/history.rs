@@ -38,12 +38,6 @@ pub fn seen_batches(run: &Path, predictor: &Predictor, source: Option<&str>) -> 
     read_batches(run, predictor, source, Appended::Accept)
 }
 
-/// Returns the paths and patterns that [`seen_batches`] reads by default, if they are known.
-pub fn training_sources(run: &Path, saved: &SavedModel) -> Vec<String> {
-    let generations = generations(run, saved).unwrap_or_default();
-    generations.iter().flat_map(|generation| generation.source.lines()).map(String::from).collect()
-}
-
 fn read_in_memory(run: &Path, saved: &SavedModel, source: Option<&str>, appended: Appended) -> Result<Data> {
     let template = no_ratings(saved);
     let ratings = read_history(run, saved, source, &template, None, appended)?;

@@ -73,7 +73,8 @@ impl Replay {
     pub(crate) fn run(self) -> Result<()> {
         let notice = self.planner.notice()?;
         if let Some(file) = &self.html {
-            output_paths::check_file("--html", file, &[])?;
+            let inputs = [Some(self.trace.clone()), self.prices.clone(), self.planner.profile.clone()];
+            output_paths::check_file("--html", file, &Vec::from_iter(inputs.into_iter().flatten()))?;
         }
         let policies = self.policy_names()?;
         let cost_model = self.planner.cost_model()?;
