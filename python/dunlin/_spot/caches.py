@@ -70,7 +70,7 @@ class _ModuleState:
     """A shallow copy of a module's attributes, with copies of its small tensors."""
 
     def __init__(self, module: nn.Module, has_state_buffers: bool) -> None:
-        self.module = module
+        self.module, self.has_state_buffers = module, has_state_buffers
         #: The buffers that are training state, which `buffers.Snapshot` handles.
         self._state = module._buffers.keys() - module._non_persistent_buffers_set if has_state_buffers else set()
         attributes = vars(module)
@@ -170,9 +170,12 @@ class CacheSnapshot:
             has_weights = next(state.module.parameters(), None) is not None
             for entry in state.writes():
                 is_same_tensor = _are_identical_tensors(entry.old, entry.new)
+                is_buffer = entry.namespace is state.module._buffers
                 if is_same_tensor and was_read(entry.old if entry.in_place is None else entry.in_place):
-                    continue  # a value such as the maximum so far, which depends on earlier passes
-                if is_same_tensor and entry.namespace is state.module._buffers and not has_weights:
+                    # A value such as the maximum so far depends on earlier passes. Only a layer's buffer can keep it.
+                    if is_buffer and state.has_state_buffers:
+                        found.running.add(state.label(entry))
+                elif is_same_tensor and is_buffer and not has_weights:
                     found.recomputed.add(f"{name}.{entry.name}")
                 elif type(entry.new) is not int or _differs(entry):
                     found.running.add(state.label(entry))

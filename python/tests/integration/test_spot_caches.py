@@ -205,3 +205,20 @@ def test_statistics_and_lazily_created_tensors_are_kept():
     assert latest == (12, 12, 12, 7)
     assert np.diff(rows).tolist() == [12, 12, 7]
     assert all(noise is noises[0] for noise in noises)
+
+
+class RunningMaximum(nn.Module):
+    """A layer that divides by the largest magnitude so far."""
+
+    def __init__(self):
+        super().__init__()
+        self.register_buffer("largest", torch.ones(()), persistent=False)
+
+    def forward(self, x):
+        """Updates the maximum and applies it."""
+        self.largest.copy_(torch.maximum(self.largest, x.detach().abs().max()))
+        return x / self.largest.clone()
+
+
+def test_a_running_maximum_in_a_non_persistent_buffer_matches_plain_pytorch():
+    assert_matches_plain(lambda: classifier(RunningMaximum(), micro_batches=1))
