@@ -1,12 +1,13 @@
 """Handles what a forward pass leaves in a module besides its training state, such as dynamic rotary frequencies.
 
-A *cache* is a number or a tensor, in an attribute, a small dict or a non-persistent buffer, that a repetition of the
-same pass leaves alone. Processes do not share it, so every micro-batch starts from the same value, and no result
-depends on the passes that a process has run before. Plain PyTorch instead keeps one cache for all samples and steps.
-That makes no difference if the micro-batches agree on its values, which `CacheMonitor` checks.
+A *cache* is a small floating-point vector or matrix, in an attribute, a small dict or a non-persistent buffer, that a
+pass overwrites and a repetition of that pass leaves alone. Processes do not share it, so every micro-batch starts from
+the same values, and no result depends on the passes that a process has run before. Plain PyTorch instead keeps one
+cache for all samples and steps. That makes no difference if the micro-batches agree, which `CacheMonitor` checks.
 
-Two kinds of changes are kept. An entry that every pass overwrites is a counter or a statistic. A pass that only adds
-entries, or replaces `None`, initializes the module.
+Whatever the same pass changes in that module, such as a recorded length, is restored with the cache. All other changes
+are kept, because they may depend on state that is not restored: a flag may guard an initialization of the weights, and
+the length of a growing table may be stored elsewhere.
 """
 
 import warnings
@@ -18,7 +19,6 @@ import torch
 from torch import Tensor, nn
 
 from .buffers import MAX_CHECKED_ELEMENTS, identical, overwrite
-from .nested import leaves, tensors
 
 #: The size above which a dict is taken for data, such as a vocabulary.
 _MAX_DICT_ITEMS = 64
@@ -27,8 +27,8 @@ _COMPARED_VALUES, _TOLERANCE = 1024, 1e-5
 _MODULE_INTERNALS = frozenset(vars(nn.Module()))
 _MISSING = object()
 
-#: The leading values of each changed cache before and after a pass, by its qualified name.
-Changes = dict[str, tuple[list[Tensor], list[Tensor]]]
+#: A sample of the values of each changed cache before and after a pass, by its qualified name.
+Changes = dict[str, tuple[Tensor, Tensor]]
 
 
 class Repetition(NamedTuple):
@@ -59,11 +59,8 @@ class _Entry(NamedTuple):
             self.namespace[self.key] = value
 
     def is_cache(self) -> bool:
-        """Returns whether existing numbers or constant tensors have changed."""
-        values = leaves([self.old, self.new])
-        if self.old is None or self.old is _MISSING or any(map(_is_weight_or_activation, values)):
-            return False
-        return any(isinstance(value, Tensor) or type(value) in (int, float) for value in values)
+        """Returns whether a small table of floats has new values, but the same shape."""
+        return is_table(self.old) and is_table(self.new) and self.old.shape == self.new.shape
 
 
 class _ModuleState:
@@ -110,9 +107,10 @@ class _ModuleState:
         entries = [entry for entry in self.writes() if self.label(entry) not in running and _differs(entry)]
         if not any(entry.is_cache() for entry in entries):
             return []
-        # A flag such as `initialized` records a change to the training state, which is not undone.
-        sets_flag = any(isinstance(entry.new, bool) for entry in entries)
-        return [] if sets_flag and (self.module._parameters or self._state) else entries
+        # The pass may have initialized the training state, unless it has only recorded a new length.
+        has_state = bool(self.module._parameters or self._state)
+        has_length = any(type(entry.old) is int and entry.old > 0 for entry in entries)
+        return [] if any(_is_flag(entry.new) for entry in entries) or (has_state and not has_length) else entries
 
     def _is_state(self, namespace: dict[Any, Any], key: Any) -> bool:
         module = self.module
@@ -129,7 +127,9 @@ class CacheSnapshot:
     def __init__(
         self, modules: Mapping[nn.Module, str], running: Collection[str], unowned: Collection[nn.Module]
     ) -> None:
-        self._states = {name: _ModuleState(module, module not in unowned) for module, name in modules.items()}
+        self._states = {
+            name: _ModuleState(module, module not in unowned) for module, name in modules.items() if _has_table(module)
+        }
         self._running = running
         self._undone: dict[str, list[_Entry]] = {}
 
@@ -152,13 +152,13 @@ class CacheSnapshot:
                 entry.assign(entry.old)
 
     def changes(self) -> Changes:
-        """Describes what `rewind` undid. The numbers of a module count only if it has changed no table."""
-        changes = {}
-        for name, entries in self._undone.items():
-            tables = [entry for entry in entries if any(tensor.ndim for tensor in tensors(entry.new))]
-            for entry in tables or entries:
-                changes[f"{name}.{entry.name}"] = _leading_values(entry.old), _leading_values(entry.new)
-        return changes
+        """Describes the caches that `rewind` restored."""
+        return {
+            f"{name}.{entry.name}": (_sample(entry.old), _sample(entry.new))
+            for name, entries in self._undone.items()
+            for entry in entries
+            if entry.is_cache()
+        }
 
     def repetition(self, was_read: Callable[[Tensor], bool]) -> Repetition:
         """Classifies the writes since the snapshot, which must lie between two identical passes.
@@ -208,34 +208,36 @@ class CacheMonitor:
 
 
 def _disagreements(first: Changes, second: Changes) -> list[str]:
-    """Returns the caches that two micro-batches have left with different values. A longer table may agree."""
+    """Returns the caches that two micro-batches have left with different values."""
     names = []
     for name, (initial, _) in sorted((first | second).items()):
-        values = [changes[name][1] if name in changes else initial for changes in (first, second)]
-        if not all(map(_agree, *values)):
+        one, other = (changes[name][1] if name in changes else initial for changes in (first, second))
+        if one.shape != other.shape or not torch.allclose(one, other, _TOLERANCE, _TOLERANCE, equal_nan=True):
             names.append(name)
     return names
 
 
-def _agree(first: Tensor, second: Tensor) -> bool:
-    if first.ndim != second.ndim:  # one of them is an empty stand-in
-        return True
-    common = tuple(map(slice, map(min, first.shape, second.shape)))
-    return bool(torch.allclose(first[common], second[common], rtol=_TOLERANCE, atol=_TOLERANCE, equal_nan=True))
+def _sample(table: Tensor) -> Tensor:
+    """Returns evenly spaced values of a table."""
+    return table.detach().flatten()[:: 1 + table.numel() // _COMPARED_VALUES].to("cpu", torch.float32, copy=True)
 
 
-def _leading_values(value: Any) -> list[Tensor]:
-    """Returns the numbers in `value`, and the leading corner of each tensor."""
-    corners = []
-    for leaf in leaves(value):
-        if type(leaf) in (int, float):
-            corners.append(torch.tensor(float(leaf), dtype=torch.float64))
-        elif isinstance(leaf, Tensor) and leaf.layout == torch.strided and not leaf.is_meta:
-            side = max(2, int(_COMPARED_VALUES ** (1 / max(1, sum(size > 1 for size in leaf.shape)))))
-            corner = leaf.detach()[(slice(side),) * leaf.ndim].cpu()
-            corner = torch.view_as_real(corner.resolve_conj()) if corner.is_complex() else corner
-            corners.append(corner.to(torch.float64, copy=True))
-    return corners
+def _has_table(module: nn.Module) -> bool:
+    """Returns whether a module may have a cache. Most have none, and need no snapshot."""
+    values = [value for name, value in vars(module).items() if name not in _MODULE_INTERNALS]
+    values += [
+        item for value in values if type(value) is dict and len(value) <= _MAX_DICT_ITEMS for item in value.values()
+    ]
+    return any(map(is_table, [*values, *module._buffers.values()]))
+
+
+def is_table(value: Any) -> bool:
+    """Returns whether `value` has the size and the type of a cache."""
+    return _is_small_constant(value) and value.is_floating_point() and value.ndim > 0
+
+
+def _is_flag(value: object) -> bool:
+    return isinstance(value, bool) or (isinstance(value, Tensor) and value.dtype == torch.bool and value.numel() == 1)
 
 
 def _differs(entry: _Entry) -> bool:
@@ -246,10 +248,6 @@ def _differs(entry: _Entry) -> bool:
 
 def _are_identical_tensors(first: Any, second: Any) -> bool:
     return _is_small_constant(first) and _is_small_constant(second) and identical(first, second)
-
-
-def _is_weight_or_activation(value: object) -> bool:
-    return isinstance(value, nn.Parameter) or (isinstance(value, Tensor) and value.requires_grad)
 
 
 def _is_small_constant(value: Any) -> bool:

@@ -313,7 +313,7 @@ class Model:
     def dry_run(self, *, changes_weights: bool = False) -> Iterator[dict[nn.Parameter, Tensor]]:
         """Allows passes that leave the model unchanged, and yields a copy of each parameter that may change.
 
-        On exit, restores those parameters, the buffers, the caches and boolean attributes such as `initialized`. In a
+        On exit, restores those parameters, the buffers, the caches and flags such as `initialized`. In a
         distributed run, a forward pass must not change parameters, so large ones are only checked, unless they are
         trainable and the caller `changes_weights`.
         """
@@ -335,7 +335,7 @@ class Model:
             for root in self.roots
             for module in root.modules()
             for name, value in (vars(type(module)) | vars(module)).items()
-            if isinstance(value, bool)
+            if isinstance(value, bool) or (type(value) is int and value == 0)
         }
         try:
             with torch.enable_grad(), paged_out_after_use(self.layers):
@@ -345,7 +345,8 @@ class Model:
             for parameter, value in saved.items():
                 overwrite(parameter, value)
             for (module, name), flag in flags.items():
-                if name in vars(module):
+                current = vars(module).get(name)
+                if name in vars(module) and (isinstance(flag, bool) or (type(current) is int and current == 1)):
                     vars(module)[name] = flag
             caches.rewind()
             for snapshot in snapshots:

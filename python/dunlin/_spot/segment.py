@@ -20,6 +20,7 @@ import torch
 from torch import Tensor, nn
 
 from .buffers import buffers_of
+from .caches import is_table
 from .codec import construct, describe
 from .nested import map_tensors, tensors
 from .unavailable import Unavailable
@@ -144,8 +145,8 @@ class Segment(nn.Module):
 
     def _buffer_versions(self) -> list[int]:
         """Returns the versions of the buffers outside the units, except for those that may be caches."""
-        named = self.named_buffers(recurse=False)
-        return [buffer._version for name, buffer in named if name not in self._non_persistent_buffers_set]
+        named, temporary = self.named_buffers(recurse=False), self._non_persistent_buffers_set
+        return [buffer._version for name, buffer in named if not (name in temporary and is_table(buffer))]
 
     def _unavailable_error(self, source: Tensor | None) -> RuntimeError:
         names = [name for name, parameter in self._program.objective.named_parameters() if parameter is source]

@@ -1,6 +1,7 @@
 """The caches of modules must not make the result of `spot.train` depend on a process's earlier passes."""
 
 from itertools import pairwise
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -61,15 +62,6 @@ class InDict(Rescaled):
         self.named["scale"] = scale
 
 
-class OnlyLength(Rescaled):
-    """It keeps only a number."""
-
-    def forward(self, x):
-        """Divides by the longest length so far."""
-        self.length = max(self.length, x.shape[1])
-        return x * 2 / self.length
-
-
 class Minimum(Rescaled):
     """It assigns a new tensor in every pass."""
 
@@ -79,16 +71,16 @@ class Minimum(Rescaled):
         return x * self.plain
 
 
-HISTORY_DEPENDENT = [Rescaled, InPlace, InAttribute, InDict, OnlyLength, Minimum]
+HISTORY_DEPENDENT = [Rescaled, InPlace, InAttribute, InDict, Minimum]
 
 
 class GrowingTable(nn.Module):
     """Positional encodings that are extended on demand, which does not change the earlier ones."""
 
-    def __init__(self, persistent=False):
+    def __init__(self):
         super().__init__()
         self.length = 0
-        self.register_buffer("table", torch.zeros(0, 1), persistent=persistent)
+        self.register_buffer("table", torch.zeros(0, 1), persistent=False)
 
     def forward(self, x):
         """Adds the encodings."""
@@ -176,9 +168,9 @@ def test_a_list_of_layers_keeps_a_buffer_consistent_with_its_length():
     assert_matches_plain(lambda: classifier(nn.Unflatten(1, (8, 1)), Rescaled(), nn.Flatten(), nn.Linear(32, 8)))
 
 
-@pytest.mark.parametrize(("persistent", "is_inside"), [(False, False), (False, True), (True, False)])
-def test_a_table_that_only_grows_matches_plain_pytorch(persistent, is_inside):
-    found, expected = (program(GrowingTable(persistent), [5, 9, 3], is_inside) for _ in range(2))
+@pytest.mark.parametrize("is_inside", [False, True])
+def test_a_table_that_only_grows_matches_plain_pytorch(is_inside):
+    found, expected = (program(GrowingTable(), [5, 9, 3], is_inside) for _ in range(2))
     torch.testing.assert_close(found.train(), expected.train_plain(), rtol=1e-5, atol=1e-5)
 
 
@@ -222,3 +214,56 @@ class RunningMaximum(nn.Module):
 
 def test_a_running_maximum_in_a_non_persistent_buffer_matches_plain_pytorch():
     assert_matches_plain(lambda: classifier(RunningMaximum(), micro_batches=1))
+
+
+class DataDependentInit(nn.Module):
+    """A layer that centers its bias on the first batch."""
+
+    def __init__(self, flag):
+        super().__init__()
+        self.bias = nn.Parameter(torch.zeros(8))
+        if isinstance(flag, torch.Tensor):
+            self.register_buffer("is_ready", flag.clone(), persistent=False)
+        else:
+            self.is_ready = flag
+        self.register_buffer("first_mean", torch.zeros(8), persistent=False)
+
+    def forward(self, x):
+        """Initializes the bias if necessary, and adds it."""
+        if not self.is_ready:
+            self.is_ready |= True
+            self.bias.data.copy_(-self.first_mean.copy_(x.detach().mean(0)))
+        return x + self.bias
+
+
+@pytest.mark.parametrize("flag", [0, torch.tensor(False), torch.tensor(0)])
+def test_an_initialization_runs_only_once(flag):
+    assert_matches_plain(lambda: classifier(DataDependentInit(flag), micro_batches=1))
+
+
+class ConfiguredTable(GrowingTable):
+    """It keeps its length in another object."""
+
+    def __init__(self):
+        self.config = SimpleNamespace()
+        super().__init__()
+
+    length = property(lambda self: self.config.length, lambda self, length: vars(self.config).update(length=length))
+
+
+def test_a_growing_table_stays_consistent_with_a_length_in_another_object():
+    found, expected = (program(ConfiguredTable(), [5, 9, 3]) for _ in range(2))
+    torch.testing.assert_close(found.train(), expected.train_plain(), rtol=1e-5, atol=1e-5)
+
+
+class MovingAverage(Rescaled):
+    """It updates the buffer in every pass."""
+
+    def forward(self, x):
+        """Divides by the average magnitude."""
+        return x / self.scale.lerp_(x.abs().mean((0, 1)), 0.5).clone()
+
+
+def test_a_statistic_between_the_blocks_matches_plain_pytorch():
+    found, expected = (program(MovingAverage(), [5, 5, 5]) for _ in range(2))
+    torch.testing.assert_close(found.train(micro_batches=1), expected.train_plain(), rtol=1e-5, atol=1e-5)
