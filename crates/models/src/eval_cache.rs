@@ -31,5 +31,8 @@ impl<T> EvalCache<T> {
 }
 
 fn checksums(params: &Params, tables: &[usize]) -> Vec<String> {
-    tables.iter().map(|table| checksum(params.replicas[*table].values.bytes())).collect()
+    struct Checksum(String);
+    let of =
+        |table: usize| params.derived(table, || Checksum(checksum(params.replicas[table].values.bytes())));
+    tables.iter().map(|table| of(*table).0.clone()).collect()
 }

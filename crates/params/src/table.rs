@@ -9,6 +9,7 @@
 mod geometry;
 mod handle;
 pub mod io;
+mod memo;
 mod storage;
 pub mod sums;
 
@@ -331,6 +332,14 @@ impl Params {
         let Some(values) = T::slot(&replica.values) else { wrong_type(&replica.spec, T::TYPE) };
         let (stride, width) = (replica.spec.stride(), replica.spec.width);
         Table { values: values.as_slice(), offset: replica.first * stride, stride, width }
+    }
+
+    /// Returns the result of `compute`, which must depend only on the table at index `table`. The result is kept
+    /// until the next write access to that table, so work in proportion to its size is not repeated for every block.
+    ///
+    /// Results are identified by their type, so each use needs a type of its own.
+    pub fn derived<T: Send + Sync + 'static>(&self, table: usize, compute: impl FnOnce() -> T) -> &T {
+        self.replicas[table].values.memo().get_or_init(compute)
     }
 
     /// Returns a write handle for the table at index `table`.

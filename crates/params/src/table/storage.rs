@@ -1,6 +1,7 @@
 //! Table elements, and the cache-line-aligned arrays that hold them.
 
 use super::Type;
+use super::memo::Memo;
 use bytemuck::Pod;
 use dunlin_comm::Buffer;
 
@@ -60,6 +61,8 @@ elements! {
 #[derive(Clone, Debug, Default)]
 pub struct AlignedVec<T> {
     buffer: Buffer,
+    /// The values derived from the elements. Every write access clears them.
+    memo: Memo,
     element: std::marker::PhantomData<T>,
 }
 
@@ -78,7 +81,13 @@ impl<T: Pod> AlignedVec<T> {
     /// Returns the elements mutably.
     #[inline(always)]
     pub fn as_mut_slice(&mut self) -> &mut [T] {
-        bytemuck::cast_slice_mut(self.buffer.bytes_mut())
+        bytemuck::cast_slice_mut(self.bytes_mut())
+    }
+
+    #[inline(always)]
+    fn bytes_mut(&mut self) -> &mut [u8] {
+        self.memo.clear();
+        self.buffer.bytes_mut()
     }
 }
 
@@ -86,7 +95,7 @@ impl<T: Pod> From<Buffer> for AlignedVec<T> {
     /// Takes over `buffer`, dropping any trailing partial element.
     fn from(mut buffer: Buffer) -> AlignedVec<T> {
         buffer.resize(buffer.len() / size_of::<T>() * size_of::<T>());
-        AlignedVec { buffer, element: std::marker::PhantomData }
+        AlignedVec { buffer, memo: Memo::default(), element: std::marker::PhantomData }
     }
 }
 
@@ -128,9 +137,17 @@ impl Storage {
     /// Returns the underlying bytes mutably.
     pub fn bytes_mut(&mut self) -> &mut [u8] {
         match self {
-            Storage::F32(array) => array.buffer.bytes_mut(),
-            Storage::F64(array) => array.buffer.bytes_mut(),
-            Storage::I32(array) => array.buffer.bytes_mut(),
+            Storage::F32(array) => array.bytes_mut(),
+            Storage::F64(array) => array.bytes_mut(),
+            Storage::I32(array) => array.bytes_mut(),
+        }
+    }
+
+    pub(super) fn memo(&self) -> &Memo {
+        match self {
+            Storage::F32(array) => &array.memo,
+            Storage::F64(array) => &array.memo,
+            Storage::I32(array) => &array.memo,
         }
     }
 
