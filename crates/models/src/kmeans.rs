@@ -49,7 +49,7 @@ use dunlin::data::{Kind, Names, Rows};
 use dunlin::table::Type;
 use dunlin::{Algorithm, Axis, Block, Error, Params, Result, Shape, Sums, TableSpec, Unit};
 use dunlin_math::isa::{self, Isa};
-use exact::distances;
+use exact::{ExactCenter, distances};
 use kernel::{Nearest, accumulate, move_rows, nearest, nearest_for_rows};
 use serde::{Deserialize, Serialize};
 use settings::Options;
@@ -105,6 +105,9 @@ const MAX_TOTALS_AGE: f64 = 16.0;
 const MAX_LANES: usize = 4096;
 /// The maximum number of elements in the centers, which take 1 GiB, plus 2 GiB for the totals.
 const MAX_ELEMENTS: usize = 1 << 28;
+/// The number of features whose centers are updated together, because the totals are stored transposed.
+const TRANSPOSED_FEATURES: usize = 64;
+
 /// The k-means model.
 #[derive(Debug)]
 pub struct Kmeans {
@@ -179,7 +182,7 @@ impl Kmeans {
 
     /// Returns the centers, prepared for the nearest-center search.
     fn prepare_centers(params: &Params) -> Centers<'_> {
-        Centers::new(params.table(CENTERS), params.table::<f64>(SIZES).row(0))
+        Centers::new(params, params.table::<f64>(SIZES).row(0))
     }
 
     /// Returns the center of `cluster`.
@@ -201,7 +204,7 @@ impl Kmeans {
         let row = (0..row_distances.len())
             .reduce(|best, row| if row_distances[row] > row_distances[best] { row } else { best });
         let Some(row) = row else { return };
-        let center = Kmeans::center(params, local.clusters[row] as usize);
+        let center = ExactCenter::new(&Kmeans::center(params, local.clusters[row] as usize));
         distances(rows, row..row + 1, &center, |_, distance| {
             propose(params, unit.lane, 0, distance, unit.block.first_row + row);
         });
@@ -220,21 +223,30 @@ impl Kmeans {
         let sizes = sizes.row(0).to_vec();
         // The two tables have different element types and cannot be borrowed together, so the new centers go
         // through a buffer.
-        let (mut new_values, mut squared_shifts) = (vec![0.0f32; clusters], vec![0.0; clusters]);
-        for feature in 0..self.features {
+        let (mut buffer, mut squared_shifts) = (Vec::new(), vec![0.0; clusters]);
+        for first in (0..self.features).step_by(TRANSPOSED_FEATURES) {
+            let features = first..self.features.min(first + TRANSPOSED_FEATURES);
             let (totals, centers) = (params.table::<f64>(TOTALS), params.table::<f32>(CENTERS));
-            new_values.copy_from_slice(centers.row(feature));
-            for (k, center) in new_values.iter_mut().enumerate().filter(|(k, _)| counts[*k] > 0.0) {
-                let (old, total) = (f64::from(*center), totals.row(k)[feature]);
-                let mean = if is_mini_batch {
-                    old + (total - counts[k] * old) / sizes[k]
-                } else {
-                    total / counts[k]
-                };
-                *center = mean as f32;
-                squared_shifts[k] += (f64::from(*center) - old).powi(2);
+            buffer.clear();
+            features.clone().for_each(|feature| buffer.extend_from_slice(centers.row(feature)));
+            for k in (0..clusters).filter(|k| counts[*k] > 0.0) {
+                let mut squared_shift = squared_shifts[k];
+                for (row, total) in buffer.chunks_exact_mut(clusters).zip(&totals.row(k)[features.clone()]) {
+                    let old = f64::from(row[k]);
+                    let mean = if is_mini_batch {
+                        old + (total - counts[k] * old) / sizes[k]
+                    } else {
+                        total / counts[k]
+                    };
+                    row[k] = mean as f32;
+                    squared_shift += (f64::from(row[k]) - old).powi(2);
+                }
+                squared_shifts[k] = squared_shift;
             }
-            params.table_mut::<f32>(CENTERS).row_mut(feature).copy_from_slice(&new_values);
+            let mut centers = params.table_mut::<f32>(CENTERS);
+            for (feature, row) in features.zip(buffer.chunks_exact(clusters)) {
+                centers.row_mut(feature).copy_from_slice(row);
+            }
         }
         self.drifts().add(&squared_shifts);
         if self.tolerance > 0.0 {

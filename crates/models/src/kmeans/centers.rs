@@ -1,11 +1,12 @@
 //! The layout of the centers for the nearest-center search, and bounds on its single-precision rounding
 //! error.
 
-use dunlin::Table;
+use super::CENTERS;
+use dunlin::{Params, Table};
 use dunlin_math::isa;
-use std::borrow::Cow;
 use std::cell::OnceCell;
 use std::ops::Range;
+use std::sync::OnceLock;
 
 /// Returns the rounding error of a single-precision sum of `terms` values, relative to the sum of their
 /// magnitudes. Errors vary in sign, so they grow with the square root of `terms`; four times that is
@@ -14,10 +15,35 @@ pub(super) fn rounding_error(terms: usize) -> f32 {
     (4.0 * (terms as f32).sqrt() + 4.0) * (f32::EPSILON / 2.0)
 }
 
+/// The part of [`Centers`] that takes a pass over the table, and that all blocks share.
+#[derive(Debug)]
+struct Layout {
+    /// The table with a stride that is a multiple of 16, unless it has one already.
+    padded: Option<Vec<f32>>,
+    /// Half the squared norm of each center, in single precision and, from their first use, in double precision.
+    half_norms: Vec<[f32; 16]>,
+    exact_half_norms: OnceLock<Vec<f64>>,
+}
+
+impl Layout {
+    fn new(table: Table<f32>, stride: usize) -> Layout {
+        let padded = (stride != table.stride()).then(|| {
+            let mut flat = vec![0.0; table.rows() * stride];
+            for (row, padded_row) in flat.chunks_exact_mut(stride).enumerate() {
+                padded_row[..table.stride()].copy_from_slice(table.padded(row));
+            }
+            flat
+        });
+        let half_norms = isa::run(HalfNorms { flat: padded.as_deref().unwrap_or(table.flat()), stride });
+        Layout { padded, half_norms, exact_half_norms: OnceLock::new() }
+    }
+}
+
 /// The centers as a (features, stride) matrix whose stride is a multiple of 16, and half their squared norms.
 #[derive(Debug)]
 pub(super) struct Centers<'a> {
-    flat: Cow<'a, [f32]>,
+    layout: &'a Layout,
+    flat: &'a [f32],
     stride: usize,
     /// Half the squared norm of each center, or infinity for empty clusters and for padding.
     pub(super) half_norms: Vec<[f32; 16]>,
@@ -30,21 +56,12 @@ pub(super) struct Centers<'a> {
 }
 
 impl<'a> Centers<'a> {
-    /// Prepares the centers in a (features, clusters) table. Center k can be assigned rows only if `sizes[k]`
-    /// is positive.
-    pub(super) fn new(table: Table<'a, f32>, sizes: &[f64]) -> Centers<'a> {
+    /// Prepares the centers in the table [`CENTERS`]. Center k can be assigned rows only if `sizes[k]` is positive.
+    pub(super) fn new(params: &'a Params, sizes: &[f64]) -> Centers<'a> {
+        let table = params.table::<f32>(CENTERS);
         let stride = table.stride().next_multiple_of(16);
-        let flat = if stride == table.stride() {
-            Cow::Borrowed(table.flat())
-        } else {
-            let mut flat = vec![0.0; table.rows() * stride];
-            for (row, padded_row) in flat.chunks_exact_mut(stride).enumerate() {
-                padded_row[..table.stride()].copy_from_slice(table.padded(row));
-            }
-            Cow::Owned(flat)
-        };
-        let mut half_norms = vec![[f32::INFINITY; 16]; stride / 16];
-        isa::run(HalfNorms { flat: &flat, stride, half_norms: &mut half_norms });
+        let layout = params.derived(CENTERS, || Layout::new(table, stride));
+        let mut half_norms = layout.half_norms.clone();
         for (index, half_norm) in half_norms.as_flattened_mut().iter_mut().enumerate() {
             if sizes.get(index).is_none_or(|size| *size <= 0.0) {
                 *half_norm = f32::INFINITY;
@@ -58,7 +75,8 @@ impl<'a> Centers<'a> {
             .fold(0.0f32, |a, b| a.max(*b));
         let max_absolute_error = relative_error * largest;
         Centers {
-            flat,
+            layout,
+            flat: layout.padded.as_deref().unwrap_or(table.flat()),
             stride,
             half_norms,
             exact_half_norms: OnceCell::new(),
@@ -82,14 +100,17 @@ impl<'a> Centers<'a> {
     /// Returns ½‖c‖² in double precision, infinite wherever `half_norms` is.
     pub(super) fn exact_half_norms(&self) -> &[f64] {
         self.exact_half_norms.get_or_init(|| {
-            let initial_value = |half_norm: &f32| if half_norm.is_finite() { 0.0 } else { f64::INFINITY };
-            let mut half_norms: Vec<f64> = self.half_norms.as_flattened().iter().map(initial_value).collect();
-            for feature_row in self.flat.chunks_exact(self.stride) {
-                for (half_norm, center) in half_norms.iter_mut().zip(feature_row) {
-                    *half_norm += 0.5 * f64::from(*center) * f64::from(*center);
+            let all = self.layout.exact_half_norms.get_or_init(|| {
+                let mut half_norms = vec![0.0; self.stride];
+                for feature_row in self.flat.chunks_exact(self.stride) {
+                    for (half_norm, center) in half_norms.iter_mut().zip(feature_row) {
+                        *half_norm += 0.5 * f64::from(*center) * f64::from(*center);
+                    }
                 }
-            }
-            half_norms
+                half_norms
+            });
+            let pairs = all.iter().zip(self.half_norms.as_flattened());
+            pairs.map(|(exact, rounded)| if rounded.is_finite() { *exact } else { f64::INFINITY }).collect()
         })
     }
 
@@ -128,25 +149,24 @@ impl<'a> Centers<'a> {
 struct HalfNorms<'a> {
     flat: &'a [f32],
     stride: usize,
-    half_norms: &'a mut [[f32; 16]],
 }
 
 impl isa::Kernel for HalfNorms<'_> {
-    type Out = ();
+    type Out = Vec<[f32; 16]>;
 
     /// Computes the half norms with four accumulators per center, indexed by feature modulo four.
     #[inline(always)]
-    fn run(self) {
-        for (vector, half_norm) in self.half_norms.iter_mut().enumerate() {
-            let mut sums = [[0.0f32; 16]; 4];
-            for rows in self.flat.chunks(4 * self.stride) {
-                for (row, sums) in rows.chunks_exact(self.stride).zip(&mut sums) {
-                    let Some(row) = row[vector * 16..].first_chunk::<16>() else { continue };
-                    (0..16).for_each(|lane| sums[lane] += row[lane] * row[lane]);
-                }
-            }
-            *half_norm =
-                std::array::from_fn(|i| 0.5 * ((sums[0][i] + sums[1][i]) + (sums[2][i] + sums[3][i])));
+    fn run(self) -> Vec<[f32; 16]> {
+        let mut sums = vec![0.0f32; 4 * self.stride];
+        for rows in self.flat.chunks(sums.len()) {
+            sums.iter_mut().zip(rows).for_each(|(sum, value)| *sum += value * value);
         }
+        let sum = |row: usize, center: usize| sums[row * self.stride + center];
+        let half_norm =
+            |center| 0.5 * ((sum(0, center) + sum(1, center)) + (sum(2, center) + sum(3, center)));
+        (0..self.stride)
+            .step_by(16)
+            .map(|first| std::array::from_fn(|lane| half_norm(first + lane)))
+            .collect()
     }
 }

@@ -98,35 +98,52 @@ impl Centers<'_> {
     }
 }
 
+/// One center in double precision.
+pub(super) struct ExactCenter {
+    values: Vec<f64>,
+    squared_norm: f64,
+    nonzeros: usize,
+}
+
+impl ExactCenter {
+    pub(super) fn new(center: &[f32]) -> ExactCenter {
+        let values: Vec<f64> = center.iter().map(|c| f64::from(*c)).collect();
+        let nonzeros = values.iter().filter(|c| **c != 0.0).count();
+        ExactCenter { squared_norm: values.iter().map(|c| c * c).sum(), nonzeros, values }
+    }
+}
+
 /// Calls `visit(row, ‖x − c‖²)` for the rows in `row_range`. The distance is 0 if and only if the row equals
 /// the center.
-pub(super) fn distances(rows: Rows, row_range: Range<usize>, center: &[f32], visit: impl FnMut(usize, f64)) {
-    struct Distances<'a, F>(Rows<'a>, Range<usize>, &'a [f32], F);
+pub(super) fn distances(
+    rows: Rows,
+    row_range: Range<usize>,
+    center: &ExactCenter,
+    visit: impl FnMut(usize, f64),
+) {
+    struct Distances<'a, F>(Rows<'a>, Range<usize>, &'a ExactCenter, F);
     impl<F: FnMut(usize, f64)> isa::Kernel for Distances<'_, F> {
         type Out = ();
         #[inline(always)]
         fn run(self) {
             let Distances(rows, row_range, center, mut visit) = self;
-            let center: Vec<f64> = center.iter().map(|c| f64::from(*c)).collect();
             match rows {
                 Rows::Dense { width, values, .. } => {
                     for row in row_range {
-                        visit(row, dense_distance(&values[row * width..][..width], &center));
+                        visit(row, dense_distance(&values[row * width..][..width], &center.values));
                     }
                 }
                 Rows::Sparse { offsets, columns, values } => {
-                    let center_norm: f64 = center.iter().map(|c| c * c).sum();
-                    let center_nonzeros = center.iter().filter(|c| **c != 0.0).count();
                     for row in row_range {
                         let range = offsets[row] as usize..offsets[row + 1] as usize;
                         let (sum, covered_norm, covered_nonzeros) =
-                            sparse_sums(&columns[range.clone()], &values[range], &center);
+                            sparse_sums(&columns[range.clone()], &values[range], &center.values);
                         // Add the features that the row's entries do not cover, where only the center is
                         // nonzero.
-                        let uncovered_norm = if covered_nonzeros == center_nonzeros {
+                        let uncovered_norm = if covered_nonzeros == center.nonzeros {
                             0.0
                         } else {
-                            (center_norm - covered_norm).max(f64::EPSILON * center_norm)
+                            (center.squared_norm - covered_norm).max(f64::EPSILON * center.squared_norm)
                         };
                         visit(row, sum + uncovered_norm);
                     }

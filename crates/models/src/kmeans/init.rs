@@ -14,7 +14,7 @@
 //! With sample weights v, D² becomes v D². The first center, or all centers of a random initialization, are
 //! sampled in proportion to v before the first round.
 
-use super::exact::distances;
+use super::exact::{ExactCenter, distances};
 use super::{
     CENTERS, CHOSEN_ROW, InitMethod, Kmeans, MOVED_FRACTION, ROUND, RowState, SIZES, STATE, greedy, propose,
     take_proposals,
@@ -24,6 +24,7 @@ use dunlin::algorithm::Survey;
 use dunlin::data::Rows;
 use dunlin::rng::stream;
 use dunlin::{Block, Error, Params, Result, Unit};
+use std::sync::OnceLock;
 
 /// The purpose of a round. The k-means++ phases carry the index of the center being chosen.
 enum Phase {
@@ -92,6 +93,17 @@ pub(super) fn run_round(model: &Kmeans, unit: &Unit, params: &mut Params, local:
     }
 }
 
+/// The centers that blocks have needed in double precision, by cluster.
+struct ExactCenters(Vec<OnceLock<ExactCenter>>);
+
+impl ExactCenters {
+    fn get(params: &Params, cluster: usize) -> &ExactCenter {
+        let clusters = params.replicas[CENTERS].spec.width;
+        let all = params.derived(CENTERS, || ExactCenters((0..clusters).map(|_| OnceLock::new()).collect()));
+        all.0[cluster].get_or_init(|| ExactCenter::new(&Kmeans::center(params, cluster)))
+    }
+}
+
 /// Updates D² for the center `newest_center`, and enters the block in each trial's race.
 fn propose_rows(
     unit: &Unit,
@@ -101,10 +113,10 @@ fn propose_rows(
     newest_center: usize,
     trials: usize,
 ) {
-    let center = Kmeans::center(params, newest_center);
+    let center = ExactCenters::get(params, newest_center);
     let RowState { squared_norms, min_distances, .. } = local;
     min_distances.resize(squared_norms.len(), f64::INFINITY);
-    distances(rows, 0..squared_norms.len(), &center, |row, distance| {
+    distances(rows, 0..squared_norms.len(), center, |row, distance| {
         min_distances[row] = min_distances[row].min(distance);
     });
     let mut total_weight = 0.0;

@@ -78,7 +78,7 @@ fn instruction_sets_and_layouts_are_bitwise_identical() {
         }
         let sizes: Vec<f64> = (0..clusters).map(|k| if k % 7 == 3 { 0.0 } else { 1.0 }).collect();
         let [dense, sparse] = [true, false].map(|dense| data(&rows, 1, dense));
-        let prepared = Centers::new(params.table(CENTERS), &sizes);
+        let prepared = Centers::new(&params, &sizes);
         let find = |isa: Isa, data: &Data| {
             let rows = Rows::of(&data.blocks[0]).expect("rows");
             nearest(isa, rows, &rows.squared_norms(), &prepared)
