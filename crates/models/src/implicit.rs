@@ -66,6 +66,9 @@ const USER_GRAM: usize = 5;
 /// λ.
 const PAIR_COUNT: usize = 6;
 
+/// The number of items that are updated together. The copies of their rows stay in the CPU cache.
+const UPDATED_ITEMS: usize = 128;
+
 /// Weighted alternating least squares. See the module documentation.
 #[derive(Clone, Debug)]
 pub struct Implicit {
@@ -120,6 +123,18 @@ impl Implicit {
         } else {
             self.shape.entries
         }
+    }
+
+    /// Returns the padded copy of a table with one row per item, which all blocks share.
+    fn item_rows(&self, params: &Params, table: usize) -> Arc<PaddedRows> {
+        let copy = || Arc::new(PaddedRows::from_table(params.table(table), 0..self.items, self.config.rank));
+        params.derived(table, copy).clone()
+    }
+
+    /// Returns the Gram matrix of the item factors.
+    fn item_gram<'a>(&self, params: &'a Params) -> &'a PaddedRows {
+        struct Gram(PaddedRows);
+        &params.derived(ITEMS, || Gram(self.item_rows(params, ITEMS).gram())).0
     }
 
     /// Returns the counts of a block by the rows of `table`, which is [`USERS`] or [`ITEMS`].
@@ -246,13 +261,13 @@ impl Algorithm for Implicit {
             sums.add("last", 1.0);
         }
         if unit.visit > 0 {
-            let direction = PaddedRows::from_table(params.table(ITEM_DIRECTION), 0..self.items, rank);
+            let direction = self.item_rows(params, ITEM_DIRECTION);
             self.add_item_sums(SumKind::Product, &lists_by(ITEMS), &direction, &users, params);
             sums.add("product", 1.0);
             return Ok(());
         }
-        let items = PaddedRows::from_table(params.table(ITEMS), 0..self.items, rank);
-        let (gram, penalty, steps) = (&items.gram(), self.penalty(params), unit.visits - 1);
+        let items = self.item_rows(params, ITEMS);
+        let (gram, penalty, steps) = (self.item_gram(params), self.penalty(params), unit.visits - 1);
         simd::run(
             isa::level(),
             SolveRows { lists: &lists_by(USERS), unknowns: &mut users, fixed: &items, gram, penalty, steps },
@@ -272,10 +287,11 @@ impl Algorithm for Implicit {
         true
     }
 
-    /// Counts the four item tables that `end_clock` copies, and the offsets for sorting a block by item.
+    /// Counts the padded item factors, the two copies from which their Gram matrix is computed, and the offsets for
+    /// sorting a block by item.
     fn working_bytes(&self, _: usize) -> usize {
         self.items
-            * (4 * size_of::<f32>() * self.config.rank.next_multiple_of(rows::CHUNK_LEN)
+            * (3 * size_of::<f32>() * self.config.rank.next_multiple_of(rows::CHUNK_LEN)
                 + 3 * size_of::<usize>())
     }
 
@@ -286,29 +302,32 @@ impl Algorithm for Implicit {
             return Ok(()); // Only `begin` has run so far.
         }
         let rank = self.config.rank;
-        let read = |table: usize| PaddedRows::from_table(params.table(table), 0..self.items, rank);
-        let [mut x, mut item_sums, mut residual, mut direction] =
-            [ITEMS, ITEM_SUMS, ITEM_RESIDUAL, ITEM_DIRECTION].map(read);
         let gram = PaddedRows::from_table(params.table(USER_GRAM), 0..rank, rank);
         let penalty = self.penalty(params);
-        simd::run(
-            isa::level(),
-            ItemStep {
-                is_first_clock,
-                gram: &gram,
-                penalty,
-                x: &mut x,
-                residual: &mut residual,
-                direction: &mut direction,
-                sums: &mut item_sums,
-            },
-        );
-        if !x.is_finite() {
-            return Err(Error::Diverged("implicit: a factor is not finite".into()));
+        for first in (0..self.items).step_by(UPDATED_ITEMS) {
+            let items = first..self.items.min(first + UPDATED_ITEMS);
+            let read = |table: usize| PaddedRows::from_table(params.table(table), items.clone(), rank);
+            let [mut x, mut item_sums, mut residual, mut direction] =
+                [ITEMS, ITEM_SUMS, ITEM_RESIDUAL, ITEM_DIRECTION].map(read);
+            simd::run(
+                isa::level(),
+                ItemStep {
+                    is_first_clock,
+                    gram: &gram,
+                    penalty,
+                    x: &mut x,
+                    residual: &mut residual,
+                    direction: &mut direction,
+                    sums: &mut item_sums,
+                },
+            );
+            if !x.is_finite() {
+                return Err(Error::Diverged("implicit: a factor is not finite".into()));
+            }
+            x.copy_to(params.table_mut(ITEMS), first);
+            residual.copy_to(params.table_mut(ITEM_RESIDUAL), first);
+            direction.copy_to(params.table_mut(ITEM_DIRECTION), first);
         }
-        x.copy_to(params.table_mut(ITEMS), 0);
-        residual.copy_to(params.table_mut(ITEM_RESIDUAL), 0);
-        direction.copy_to(params.table_mut(ITEM_DIRECTION), 0);
         params.table_mut::<f32>(ITEM_SUMS).flat_mut().fill(0.0);
         if sums.get("last") > 0.0 {
             params.table_mut::<f32>(USER_GRAM).flat_mut().fill(0.0);
@@ -329,11 +348,10 @@ impl Algorithm for Implicit {
         };
         let lists = &self.count_lists(USERS, unit.block, ratings, local);
         let users = PaddedRows::from_table(users, unit.block.first_row..unit.block.end_row, rank);
-        let items = PaddedRows::from_table(params.table(ITEMS), 0..self.items, rank);
-        let gram = items.gram();
+        let (items, gram) = (self.item_rows(params, ITEMS), self.item_gram(params));
         sums.add(
             "objective",
-            simd::run(isa::level(), WeightedLoss { lists, users: &users, items: &items, gram: &gram }),
+            simd::run(isa::level(), WeightedLoss { lists, users: &users, items: &items, gram }),
         );
         sums.add("squares", users.squared_norm());
         if unit.counts_rows {
