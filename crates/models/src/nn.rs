@@ -203,7 +203,7 @@ impl<A: Architecture> Network<A> {
         params: &Params,
         mut on_batch: impl FnMut(&mut Pass, std::ops::Range<usize>),
     ) {
-        let input = Input::new(block, params.table(INPUT_SCALE), self.columns);
+        let input = Input::new(block, params, INPUT_SCALE, self.columns);
         self.with_pass(|pass| {
             for start in (0..block.rows()).step_by(EVAL_BATCH_ROWS) {
                 let rows = start..(start + EVAL_BATCH_ROWS).min(block.rows());
@@ -306,7 +306,7 @@ impl<A: Architecture> Algorithm for Network<A> {
         let rows = block_epoch.next_batch(unit);
         let scale = self.target_scale(params);
         let stats = self.with_pass(|pass| {
-            Input::new(unit.block, params.table(INPUT_SCALE), self.columns)
+            Input::new(unit.block, params, INPUT_SCALE, self.columns)
                 .fill(&mut pass.input, rows.iter().copied());
             let [parameters, mut gradient] = params.tables_mut([PARAMETERS, GRADIENT]);
             let gradient = gradient.row_mut(0);

@@ -1,7 +1,8 @@
 //! Fully connected layer, y = W x + b, with optional ReLU.
 
+use super::input::SparseBatch;
 use super::layers::{Layer, TensorSpec, Workspace};
-use dunlin_math::isa::{self, Kernel};
+use dunlin_math::isa::{self, Kernel, vectorize};
 
 /// A dense layer. Its parameters are W, with shape (outputs, inputs), followed by b.
 #[derive(Clone, Debug)]
@@ -10,6 +11,26 @@ pub(crate) struct Dense {
     pub(crate) outputs: usize,
     /// Whether to apply ReLU.
     pub(crate) relu: bool,
+}
+
+impl Dense {
+    /// Turns `grad_output` into the gradient of W x and adds that of b to `gradient`. Returns the part of `gradient`
+    /// that belongs to W.
+    fn backward_to_product<'a>(
+        &self,
+        output: &[f32],
+        grad_output: &mut [f32],
+        gradient: &'a mut [f32],
+    ) -> &'a mut [f32] {
+        if self.relu {
+            isa::run(ReluBackward { grad_output, output });
+        }
+        let (grad_weights, grad_bias) = gradient.split_at_mut(self.inputs * self.outputs);
+        for row in grad_output.chunks_exact(self.outputs) {
+            grad_bias.iter_mut().zip(row).for_each(|(sum, grad_output)| *sum += grad_output);
+        }
+        grad_weights
+    }
 }
 
 impl Layer for Dense {
@@ -52,15 +73,9 @@ impl Layer for Dense {
         gradient: &mut [f32],
         grad_input: Option<&mut [f32]>,
     ) {
-        let &Dense { inputs, outputs, relu } = self;
+        let &Dense { inputs, outputs, .. } = self;
         let rows = input.len() / inputs;
-        if relu {
-            isa::run(ReluBackward { grad_output, output });
-        }
-        let (grad_weights, grad_bias) = gradient.split_at_mut(inputs * outputs);
-        for row in grad_output.chunks_exact(outputs) {
-            grad_bias.iter_mut().zip(row).for_each(|(sum, grad_output)| *sum += grad_output);
-        }
+        let grad_weights = self.backward_to_product(output, grad_output, gradient);
         let (product, shape) = (&mut workspace.product, [outputs, rows, inputs]);
         product.add_skipping_zeros((grad_output, [1, outputs]), (input, [1, inputs]), shape, grad_weights);
         if let Some(grad_input) = grad_input {
@@ -73,6 +88,54 @@ impl Layer for Dense {
                 grad_input,
             );
         }
+    }
+
+    /// Adds the same terms in the same order as `forward`. The rows of W are far larger than the batch, so each is
+    /// visited once.
+    fn forward_sparse(&self, _: &mut Workspace, parameters: &[f32], input: &SparseBatch, output: &mut [f32]) {
+        let (weights, bias) = parameters.split_at(self.inputs * self.outputs);
+        vectorize(
+            #[inline(always)]
+            || {
+                for (unit, (weights, bias)) in weights.chunks_exact(self.inputs).zip(bias).enumerate() {
+                    for (entries, output) in input.0.iter().zip(output.chunks_exact_mut(self.outputs)) {
+                        let mut sum = *bias;
+                        for (column, value) in entries {
+                            sum = value.mul_add(weights[*column as usize], sum);
+                        }
+                        output[unit] = sum;
+                    }
+                }
+            },
+        );
+        if self.relu {
+            isa::run(Relu(output));
+        }
+    }
+
+    fn backward_sparse(
+        &self,
+        _: &mut Workspace,
+        _: &[f32],
+        (input, output): (&SparseBatch, &[f32]),
+        grad_output: &mut [f32],
+        gradient: &mut [f32],
+    ) {
+        let grad_weights = self.backward_to_product(output, grad_output, gradient);
+        vectorize(
+            #[inline(always)]
+            || {
+                for (unit, sums) in grad_weights.chunks_exact_mut(self.inputs).enumerate() {
+                    let rows = input.0.iter().zip(grad_output.chunks_exact(self.outputs));
+                    for (entries, grads) in rows.filter(|(_, grads)| grads[unit] != 0.0) {
+                        for (column, value) in entries {
+                            let sum = &mut sums[*column as usize];
+                            *sum = grads[unit].mul_add(*value, *sum);
+                        }
+                    }
+                }
+            },
+        );
     }
 }
 

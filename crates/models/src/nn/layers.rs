@@ -1,5 +1,6 @@
 //! The layer interface, and the layout and initialization of parameters.
 
+use super::input::SparseBatch;
 use dunlin::rng::stream;
 use dunlin_math::product::Product;
 use std::fmt::Debug;
@@ -55,6 +56,30 @@ pub(crate) trait Layer: Send + Sync + Debug {
         gradient: &mut [f32],
         grad_input: Option<&mut [f32]>,
     );
+
+    /// Works like [`Layer::forward`], for a first layer with a sparse `input`.
+    fn forward_sparse(
+        &self,
+        workspace: &mut Workspace,
+        parameters: &[f32],
+        input: &SparseBatch,
+        output: &mut [f32],
+    ) {
+        self.forward(workspace, parameters, &input.to_dense(self.widths()[0]), output);
+    }
+
+    /// Works like [`Layer::backward`], for a first layer with a sparse `input`.
+    fn backward_sparse(
+        &self,
+        workspace: &mut Workspace,
+        parameters: &[f32],
+        (input, output): (&SparseBatch, &[f32]),
+        grad_output: &mut [f32],
+        gradient: &mut [f32],
+    ) {
+        let input = input.to_dense(self.widths()[0]);
+        self.backward(workspace, parameters, [&input, output], grad_output, gradient, None);
+    }
 }
 
 impl TensorSpec {

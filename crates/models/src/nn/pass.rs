@@ -1,5 +1,6 @@
 //! The forward pass, loss and backward pass for one batch.
 
+use super::input::InputBatch;
 use super::layers::{Layer, Workspace, parameter_count};
 use super::task::TargetScale;
 use dunlin::Block;
@@ -32,8 +33,7 @@ impl BatchStats {
 /// The buffers of a forward and backward pass.
 #[derive(Debug)]
 pub(super) struct Pass {
-    /// The input batch, with shape (rows, columns).
-    pub(super) input: Vec<f32>,
+    pub(super) input: InputBatch,
     outputs: Vec<Vec<f32>>,
     /// The loss gradients with respect to the current layer's output and input.
     grads: [Vec<f32>; 2],
@@ -43,7 +43,12 @@ pub(super) struct Pass {
 impl Pass {
     pub(super) fn new(layers: &[Box<dyn Layer>]) -> Pass {
         let outputs = layers.iter().map(|_| Vec::new()).collect();
-        Pass { input: Vec::new(), outputs, grads: [Vec::new(), Vec::new()], workspace: Workspace::new() }
+        Pass {
+            input: InputBatch::Dense(Vec::new()),
+            outputs,
+            grads: [Vec::new(), Vec::new()],
+            workspace: Workspace::new(),
+        }
     }
 
     /// Runs all layers on `rows` input rows.
@@ -51,13 +56,16 @@ impl Pass {
         for (index, layer) in layers.iter().enumerate() {
             let (earlier_outputs, later_outputs) = self.outputs.split_at_mut(index);
             let (layer_parameters, remaining) = all_parameters.split_at(parameter_count(&**layer));
-            later_outputs[0].resize(rows * layer.widths()[1], 0.0);
-            layer.forward(
-                &mut self.workspace,
-                layer_parameters,
-                earlier_outputs.last().unwrap_or(&self.input),
-                &mut later_outputs[0],
-            );
+            let (workspace, output) = (&mut self.workspace, &mut later_outputs[0]);
+            output.resize(rows * layer.widths()[1], 0.0);
+            match (earlier_outputs.last(), &self.input) {
+                (Some(input), _) | (None, InputBatch::Dense(input)) => {
+                    layer.forward(workspace, layer_parameters, input, output)
+                }
+                (None, InputBatch::Sparse(input)) => {
+                    layer.forward_sparse(workspace, layer_parameters, input, output)
+                }
+            }
             all_parameters = remaining;
         }
     }
@@ -143,19 +151,28 @@ impl Pass {
         for (index, layer) in layers.iter().enumerate().rev() {
             let start = end - parameter_count(&**layer);
             let (earlier_outputs, later_outputs) = self.outputs.split_at(index);
-            let input = earlier_outputs.last().unwrap_or(&self.input);
+            let (workspace, output) = (&mut self.workspace, &later_outputs[0][..]);
             let [grad_output, grad_input] = &mut self.grads;
-            grad_input.resize(rows * layer.widths()[0], 0.0);
-            let grad_input_if_needed = (index > 0).then_some(&mut grad_input[..]);
-            let (layer_parameters, layer_gradient) = (&all_parameters[start..end], &mut gradient[start..end]);
-            layer.backward(
-                &mut self.workspace,
-                layer_parameters,
-                [input, &later_outputs[0]],
-                grad_output,
-                layer_gradient,
-                grad_input_if_needed,
-            );
+            let (parameters, sums) = (&all_parameters[start..end], &mut gradient[start..end]);
+            match (earlier_outputs.last(), &self.input) {
+                (Some(input), _) => {
+                    grad_input.resize(rows * layer.widths()[0], 0.0);
+                    layer.backward(
+                        workspace,
+                        parameters,
+                        [input, output],
+                        grad_output,
+                        sums,
+                        Some(grad_input),
+                    );
+                }
+                (None, InputBatch::Dense(input)) => {
+                    layer.backward(workspace, parameters, [input, output], grad_output, sums, None)
+                }
+                (None, InputBatch::Sparse(input)) => {
+                    layer.backward_sparse(workspace, parameters, (input, output), grad_output, sums)
+                }
+            }
             std::mem::swap(grad_output, grad_input);
             on_layer_done(gradient, start);
             end = start;

@@ -1,11 +1,13 @@
 //! Compares gradients and optimizer steps with PyTorch, and tests training end to end.
 
+use super::input::{Input, InputBatch};
 use super::optimizer::OptimizerStep;
 use super::pass::Pass;
 use super::settings::{AutoNumber, Config, Optimizer, TrainingConfig};
-use super::{Architecture, GRADIENT, Network, PARAMETERS, layers};
+use super::{Architecture, GRADIENT, INPUT_SCALE, Network, PARAMETERS, layers};
 use crate::testing::{context, data};
 use crate::{lenet, mlp};
+use dunlin::algorithm::serial::Serial;
 use dunlin::comm::Cluster;
 use dunlin::data::{Contents, DenseRows, ReadOptions, read};
 use dunlin::run::event::Outcome;
@@ -52,7 +54,7 @@ fn lenet_gradients_match_pytorch() {
     let layers = lenet::LeNetArchitecture::layers(&config, 256, 4).unwrap();
     let parameters = initial_parameters(layers::total_parameters(&layers));
     let mut pass = Pass::new(&layers);
-    pass.input = pseudo_random(3 * 256, 1);
+    pass.input = InputBatch::Dense(pseudo_random(3 * 256, 1));
     pass.forward(&layers, &parameters, 3);
     let stats = pass.cross_entropy_loss(&block(&[3, 2, 0]), [1, 2, 0].into_iter(), 4);
     assert_near(stats.loss, expected("lenet", "loss"));
@@ -91,7 +93,7 @@ fn ten_steps_of_every_optimizer_match_pytorch() {
         params.table_mut::<f32>(PARAMETERS).row_mut(0).copy_from_slice(&initial_parameters(length));
         for step in 0..10 {
             network.with_pass(|pass| {
-                pass.input = pseudo_random(4 * 6, step);
+                pass.input = InputBatch::Dense(pseudo_random(4 * 6, step));
                 let [parameters, mut gradient] = params.tables_mut([PARAMETERS, GRADIENT]);
                 pass.forward(&network.layers, parameters.row(0), 4);
                 pass.cross_entropy_loss(&block(&[0, 1, 2, 1]), 0..4, 3);
@@ -141,6 +143,30 @@ fn digits_are_learned_under_every_strategy() {
         let outcome = train("mlp", &overrides, strategy, lanes, 20).unwrap();
         assert!(outcome.metrics["test_accuracy"] > 0.93, "{strategy}, {lanes} lanes: {:?}", outcome.metrics);
     }
+}
+
+#[test]
+fn sparse_batches_train_like_dense_ones() {
+    // The first column is centered, so it is an input even where it is zero.
+    let row = |index: usize| {
+        let mut row = vec![0.0; 1000];
+        row[0] = (index % 4) as f32;
+        (row[1 + 7 * index % 13], row[999 - index % 5]) = (1.5, -(index as f32));
+        row
+    };
+    let rows: Vec<Vec<f32>> = (0..40).map(row).collect();
+    let settings = mlp::MODEL.settings([("hidden", "20"), ("batch", "8")]).unwrap();
+    let config = serde_json::from_value(settings).unwrap();
+    let [dense, sparse] = [true, false].map(|is_dense| {
+        let data = data(&rows, 1, is_dense, &[0, 1]);
+        let mut run = Serial::<Network<mlp::MlpArchitecture>>::new(&config, data, 1, 5, 1).unwrap();
+        crate::testing::train(&mut run, 3);
+        let mut batch = InputBatch::Dense(Vec::new());
+        Input::new(&run.blocks()[0], &run.params, INPUT_SCALE, 1000).fill(&mut batch, 0..1);
+        assert_eq!(matches!(batch, InputBatch::Dense(_)), is_dense);
+        run.params.table::<f32>(PARAMETERS).row(0).to_vec()
+    });
+    assert!(dense == sparse);
 }
 
 #[test]
