@@ -193,7 +193,7 @@ pub(crate) fn rank_items<'a, E>(
     visit: &mut dyn FnMut(usize, Vec<ScoredItem>),
 ) -> Result<(), E> {
     let (item_count, width) = items.shape();
-    let (mut product, mut scores) = (Product::new(isa::level()), Vec::new());
+    let (mut product, mut scores) = (Product::new(isa::matrix_level()), Vec::new());
     let batch_size = users_per_batch(n.min(item_count));
     for start in (0..users.count()).step_by(batch_size) {
         let batch = start..(start + batch_size).min(users.count());
