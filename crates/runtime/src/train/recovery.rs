@@ -131,7 +131,7 @@ impl TrainingRun {
         let workers =
             if self.is_multi_host { "with the surviving workers" } else { "with a replacement process" };
         // The leader may have another directory, or may still be committing a checkpoint.
-        let is_leader = lock(&self.job.run_writer).is_some();
+        let is_leader = !self.is_multi_host || lock(&self.job.run_writer).is_some();
         let starting_point = match self.run.checkpoint_dir().map(checkpoint::try_last) {
             _ if self.recovered_clock().is_some() => "from the current state".into(),
             Some(Ok(Some(name))) => format!("from checkpoint {name}"),
