@@ -121,7 +121,7 @@ class _ModuleState:
 class CacheSnapshot:
     """The saved caches of some modules, which are given with their names.
 
-    The entries in `running` are left alone. No layer holds the `unowned` modules, so all their buffers are caches.
+    The entries in `running` are left alone. No layer holds the `unowned` modules, so any buffer may be a cache.
     """
 
     def __init__(

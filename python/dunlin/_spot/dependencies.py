@@ -35,7 +35,7 @@ class Dependencies:
     external_state: str | None = None
     #: The name of an ordinary attribute that changes in every forward pass, and may or may not affect the result.
     counter: str | None = None
-    #: The caches that every pass computes anew.
+    #: The caches that are recomputed in every pass.
     recomputed_caches: set[str] = field(default_factory=set)
 
 

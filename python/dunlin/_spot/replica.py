@@ -60,7 +60,6 @@ class _InFlight:
     output: Any = None
     snapshots: list[buffers.Snapshot] = field(default_factory=list)
     changed_buffers: Buffers = field(default_factory=dict)
-    changed_caches: Changes = field(default_factory=dict)
     loss: LaneResult | None = None
     #: After `Replica.backward_input`: the rest of the backward pass, and the parameter gradients so far.
     postponed: tuple[SplitBackward, list[Tensor | None]] | None = None
@@ -166,7 +165,6 @@ class Replica:
         in_flight.output = value
         result = self._encode(value) if in_flight.loss is None else in_flight.loss.value
         in_flight.caches.rewind()
-        in_flight.changed_caches = in_flight.caches.changes()
         for index, snapshot in enumerate(in_flight.snapshots, first):
             if changed := snapshot.rewind():
                 in_flight.changed_buffers[index] = changed
@@ -220,7 +218,7 @@ class Replica:
         loss = in_flight.loss
         self._report = [lane, share, in_flight.changed_buffers, loss and loss.report, loss.value if loss else 0.0]
         self._report.append((in_flight.step, self._monitor_state) if loss and lane == 0 else None)
-        self._report.append(in_flight.changed_caches)
+        self._report.append(in_flight.caches.changes())
         upstream = self._encode(in_flight.input_gradients()) if first > 0 and in_flight.postponed is None else None
         return result, upstream
 
