@@ -143,6 +143,28 @@ fn communicator_is_reopened_after_a_failure() {
     assert_eq!(results, [[9, 4], [9, 0], [9, 4]]);
 }
 
+/// The recovery would time out if the leader took the open port for a sign that the failed worker is alive.
+#[test]
+fn recovery_does_not_wait_for_a_failed_worker_whose_port_is_reused() {
+    let addresses = addresses(3);
+    let member = |rank| Hosts {
+        rank: Some(rank),
+        goes_on: true,
+        return_within: Duration::from_secs(600),
+        ..dynamic_member(&addresses[0], 3)
+    };
+    let open = |hosts: &Hosts| {
+        let hosts = hosts.clone();
+        spawn(move || hosts.open().and_then(|mut comm| comm.barrier().map(|()| comm)).unwrap())
+    };
+    let [leader, failed, survivor] = [0, 1, 2].map(member);
+    let failing = open(&failed);
+    drop(connect(&addresses[1])); // It now has the first port for workers.
+    drop([failing, open(&survivor), open(&leader)].map(|run| run.join().unwrap()));
+    let recovered = [&leader, &survivor].map(open).map(|run| run.join().unwrap());
+    assert_eq!(recovered.each_ref().map(Comm::size), [2, 2]);
+}
+
 #[test]
 fn invalid_connections_do_not_end_the_run() {
     let addresses = addresses(2);

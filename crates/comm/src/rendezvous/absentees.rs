@@ -60,7 +60,12 @@ impl Absentees {
 
     fn probe(&mut self, state: &SharedState) {
         let absent = state.lock().absent_members();
+        let taken = state.lock().waiting_addresses();
         let connect = |address: &str| {
+            // A worker rejoins on the first free port of its host, which may be the one that an absent member has closed.
+            if taken.contains(address) {
+                return Err(ErrorKind::ConnectionRefused.into());
+            }
             let stream = open_probe(address)?;
             stream.set_nonblocking(true).map(|()| stream)
         };

@@ -179,6 +179,13 @@ impl NodeState {
         absent.map(|(number, peer)| (number, peer.address.clone())).collect()
     }
 
+    /// Returns the addresses of the members that wait for the next generation.
+    pub(crate) fn waiting_addresses(&self) -> BTreeSet<String> {
+        let peers =
+            self.table.iter().flat_map(|table| table.waiting().filter_map(|number| table.get(number)));
+        peers.map(|peer| peer.address.clone()).collect()
+    }
+
     /// Starts a generation for `job` if the waiting nodes satisfy `quorum`. Returns its description and the control
     /// connections of its workers in rank order.
     pub(crate) fn start_generation_if_ready(
