@@ -19,10 +19,18 @@ pub(super) struct Layout {
     pub(super) has_subheader: bool,
     /// The hints for detecting the dialect of the remaining files of a dataset.
     hints: Hints,
-    /// Whether repeated headers and footnotes below the header are recognized and skipped.
-    skips_extra_lines: bool,
-    /// Whether the remaining files are read as older releases did.
-    legacy_rules: bool,
+    rules: Rules,
+}
+
+/// How the lines below the first header are read.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Rules {
+    /// Repeated headers and footnotes are skipped.
+    Text,
+    /// As older releases read text.
+    LegacyText,
+    /// Every row is data.
+    Typed,
 }
 
 /// A line below the header that is not a row of data.
@@ -57,24 +65,18 @@ impl Layout {
         let from_first_line = Dialect { first_line: 1, ..dialect.clone() };
         let header = rows(head, &from_first_line).flatten().take_while(|row| row.line < dialect.first_line);
         let has_subheader = header.skip_while(|row| row.fields != dialect.names).count() > 1;
-        let legacy_rules = reader.legacy_rules;
-        Ok(Layout { dialect, has_subheader, hints, skips_extra_lines: !legacy_rules, legacy_rules })
+        let rules = if reader.legacy_rules { Rules::LegacyText } else { Rules::Text };
+        Ok(Layout { dialect, has_subheader, hints, rules })
     }
 
     /// Returns the layout of a table that is not stored as text.
     pub(super) fn of_typed_table(dialect: Dialect) -> Layout {
-        Layout {
-            dialect,
-            has_subheader: false,
-            hints: Hints::default(),
-            skips_extra_lines: false,
-            legacy_rules: false,
-        }
+        Layout { dialect, has_subheader: false, hints: Hints::default(), rules: Rules::Typed }
     }
 
     /// Returns the kind of non-data line that has these fields, or `None` for a row of data.
     pub(super) fn extra_line<'f>(&self, mut fields: impl Iterator<Item = &'f [u8]>) -> Option<ExtraLine> {
-        let (names, first) = (&self.dialect.names, fields.next().filter(|_| self.skips_extra_lines)?);
+        let (names, first) = (&self.dialect.names, fields.next().filter(|_| self.rules == Rules::Text)?);
         if names.len() > 1 && first == names[0].as_bytes() {
             let is_text = |name: &String| parse_number(name, Decimals::Plain).is_none();
             let is_header = fields.eq(names[1..].iter().map(String::as_bytes)) && names.iter().all(is_text);
@@ -122,7 +124,7 @@ impl Layout {
     /// Advances `input` to the first row.
     pub(super) fn skip_header(&self, input: &mut Input) -> Result<()> {
         input.skip(self.dialect.first_line - 1)?;
-        input.concatenate_files(Some((&self.dialect, self.hints, self.legacy_rules)));
+        input.concatenate_files(Some((&self.dialect, self.hints, self.rules == Rules::LegacyText)));
         Ok(())
     }
 }
