@@ -127,8 +127,9 @@ impl Implicit {
 
     /// Returns the padded copy of a table with one row per item, which all blocks share.
     fn item_rows(&self, params: &Params, table: usize) -> Arc<PaddedRows> {
-        let copy = || Arc::new(PaddedRows::from_table(params.table(table), 0..self.items, self.config.rank));
-        params.derived(table, copy).clone()
+        struct ItemRows(Arc<PaddedRows>);
+        let copy = || PaddedRows::from_table(params.table(table), 0..self.items, self.config.rank);
+        params.derived(table, || ItemRows(Arc::new(copy()))).0.clone()
     }
 
     /// Returns the Gram matrix of the item factors.
