@@ -58,14 +58,15 @@ pub fn selected_files(source: &str) -> Result<Vec<PathBuf>> {
 }
 
 /// Checks that writing `path`, the value of `flag`, replaces neither a file of one of the `sources` nor an essential file
-/// of a run directory.
+/// of a run directory. It asks for the sources only if `path` exists.
 ///
 /// # Errors
 /// Returns [`Error::Usage`] if it would.
-pub fn check_overwrite(flag: &str, path: &Path, sources: &[String]) -> Result<()> {
+pub fn check_overwrite(flag: &str, path: &Path, sources: impl FnOnce() -> Vec<String>) -> Result<()> {
     const RUN_FILES: [&str; 5] =
         ["model.safetensors", "model.json", "names.json", "run.json", "events.jsonl"];
     let Ok(target) = path.canonicalize() else { return Ok(()) };
+    let sources = sources();
     let local_sources = sources.iter().flat_map(|source| source.lines()).filter(|line| !is_remote(line));
     let mut inputs: Vec<PathBuf> = local_sources.clone().map(PathBuf::from).collect();
     // Reading reports a source that cannot be listed.
@@ -90,8 +91,9 @@ pub fn check_overwrite(flag: &str, path: &Path, sources: &[String]) -> Result<()
 }
 
 /// Returns a `source` that was given in the working directory `original`, for use in the current one. A relative path or
-/// pattern that selects files only in `original` becomes absolute.
-pub fn locate_source(source: &str, original: &Path) -> String {
+/// pattern that selects files only in `original` becomes absolute. Earlier releases did not record that directory.
+pub fn locate_source(source: &str, original: Option<&str>) -> String {
+    let Some(original) = original.map(Path::new) else { return source.to_owned() };
     let has_files = |line: &str| selected_files(line).is_ok_and(|files| !files.is_empty());
     let locate = |line: &str| {
         // Only `line` may be a pattern.

@@ -25,7 +25,7 @@ fn has_extension(path: &Path, expected: &str) -> bool {
 ///
 /// # Errors
 /// Returns [`Error::Usage`] with the reason.
-pub fn check_path(path: &Path, inputs: &[String], is_json: bool) -> Result<()> {
+pub fn check_path(path: &Path, inputs: impl FnOnce() -> Vec<String>, is_json: bool) -> Result<()> {
     dunlin::util::location::require_local(path)?;
     check_overwrite("--output", path, inputs)?;
     let problem = match path.parent() {

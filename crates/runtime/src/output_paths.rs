@@ -60,7 +60,7 @@ pub fn check_directory(flag: &str, directory: &Path) -> Result<()> {
 ///
 /// # Errors
 /// Returns [`Error::Usage`], naming `flag`, if the file is not writable or belongs to the `inputs` or to a run.
-pub fn check_file(flag: &str, file: &Path, inputs: &[String]) -> Result<()> {
+pub fn check_file(flag: &str, file: &Path, inputs: impl FnOnce() -> Vec<String>) -> Result<()> {
     let invalid =
         |cause: String| Error::Usage(format!("{flag} {}: cannot write the file: {cause}", file.display()));
     if file.as_os_str().is_empty() {
@@ -84,9 +84,9 @@ pub fn run_inputs(run: &Run) -> Vec<String> {
     let mut inputs: Vec<String> = files.chain(run.test.clone()).chain([run.train.clone()]).collect();
     if let Some(parent) = run.parent() {
         let mut directories = parent.origins.into_iter().map(|origin| origin?.working_directory);
-        inputs.extend(
-            parent.training_data.into_iter().map(|source| locate(source, directories.next().flatten())),
-        );
+        for source in &parent.training_data {
+            inputs.push(locate_source(source, directories.next().flatten().as_deref()));
+        }
     }
     inputs
 }
@@ -95,14 +95,7 @@ pub fn run_inputs(run: &Run) -> Vec<String> {
 pub fn stored_inputs(location: &Path) -> Vec<String> {
     let stored = registry::resolve(location).and_then(|directory| RunMetadata::read(&directory, &[]));
     let Ok(Some(RunMetadata { run, working_directory, .. })) = stored else { return Vec::new() };
-    run_inputs(&run).into_iter().map(|source| locate(source, working_directory.clone())).collect()
-}
-
-fn locate(source: String, working_directory: Option<String>) -> String {
-    match working_directory {
-        Some(directory) => locate_source(&source, Path::new(&directory)),
-        None => source,
-    }
+    run_inputs(&run).iter().map(|source| locate_source(source, working_directory.as_deref())).collect()
 }
 
 /// Converts an I/O error on the run directory to a usage error, since the user must choose another `--out`.

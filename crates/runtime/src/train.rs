@@ -370,7 +370,7 @@ impl TrainJob {
         };
         if let (Some(order_file), 0) = (&run.log_order, comm.rank()) {
             // The file may be inside the run directory, which exists only now.
-            check_file("--log-order", order_file, &run_inputs(&run))?;
+            check_file("--log-order", order_file, || run_inputs(&run))?;
         }
         let outcome =
             model.train(&run, source, comm, &mut observer).map_err(|error| match &observer.run_dir {

@@ -44,9 +44,8 @@ impl Compare {
         if let Some(metric) = &self.metric {
             compare::check_metric(&TrainFlags { strategy: None, ..self.flags.clone() }.check()?.run, metric)?;
         }
-        let inputs =
-            Vec::from_iter(runs.iter().flat_map(|validated| output_paths::run_inputs(&validated.run)));
-        self.html.iter().try_for_each(|file| output_paths::check_file("--html", file, &inputs))?;
+        let inputs = || runs.iter().flat_map(|validated| output_paths::run_inputs(&validated.run)).collect();
+        self.html.iter().try_for_each(|file| output_paths::check_file("--html", file, inputs))?;
         self.report(compare::train_all(runs, self.flags.out.as_deref(), self.quiet || self.json)?)
     }
 

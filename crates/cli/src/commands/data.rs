@@ -32,7 +32,7 @@ impl DataCommand {
     pub(crate) fn run(self) -> Result<()> {
         self.write
             .iter()
-            .try_for_each(|path| check_file("--write", path, &self.read_args.inputs(&self.source)))?;
+            .try_for_each(|path| check_file("--write", path, || self.read_args.inputs(&self.source)))?;
         let options =
             ReadOptions { targets: self.targets, ..self.read_args.apply_to(ReadOptions::default())? };
         let LoadedData { data, notes, .. } = Reader::new(&options).with_compact_names().read(&self.source)?;

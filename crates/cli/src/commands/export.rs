@@ -21,7 +21,7 @@ pub(crate) struct Export {
 
 impl Export {
     pub(crate) fn run(self) -> Result<()> {
-        check_overwrite("--output", &self.output, &stored_inputs(&self.run))?;
+        check_overwrite("--output", &self.output, || stored_inputs(&self.run))?;
         dunlin_onnx::export(&SavedModel::load(&self.run, dunlin_models::MODELS)?, &self.output)?;
         log_line(&format!("dunlin: wrote {}", self.output.display()));
         Ok(())

@@ -63,8 +63,8 @@ pub(crate) struct Eval {
 impl Predict {
     pub(crate) fn run(self) -> Result<()> {
         if let Some(path) = &self.output {
-            let inputs = [self.read_args.inputs(&self.file), stored_inputs(&self.run)].concat();
-            output::check_path(path, &inputs, self.json)?;
+            let inputs = || [self.read_args.inputs(&self.file), stored_inputs(&self.run)].concat();
+            output::check_path(path, inputs, self.json)?;
         }
         let predictor = self.limits.open(&self.run)?;
         let (saved_model, scratch) = (predictor.model(), predictor.scratch());

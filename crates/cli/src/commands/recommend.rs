@@ -62,7 +62,7 @@ pub(crate) struct Recommend {
 
 impl Recommend {
     pub(crate) fn run(self) -> Result<()> {
-        self.output.iter().try_for_each(|path| output::check_path(path, &self.inputs(), self.json))?;
+        self.output.iter().try_for_each(|path| output::check_path(path, || self.inputs(), self.json))?;
         let predictor = self.limits.open(&self.run)?;
         let (saved_model, recommender) = (predictor.model(), StreamedRecommender::new(&predictor)?);
         let destination = (self.output.as_deref(), self.json);

@@ -38,7 +38,7 @@ impl Show {
         if let Some(file) = &self.html {
             let file = file.clone().unwrap_or_else(|| self.run.join("report.html"));
             if !is_url(&file.to_string_lossy()) {
-                output_paths::check_file("--html", &file, &output_paths::stored_inputs(&self.run))?;
+                output_paths::check_file("--html", &file, || output_paths::stored_inputs(&self.run))?;
             }
             save_html(&file, &report.to_html(&self.run.display().to_string()), self.json)?;
         }

@@ -94,10 +94,7 @@ struct Generation {
 impl Generation {
     /// Describes `source`, which an earlier run has read with `origin` and `schema`.
     fn new(source: &str, origin: RatingsOrigin, schema: Schema) -> Generation {
-        let source = match &origin.working_directory {
-            Some(directory) => locate_source(source, Path::new(directory)),
-            None => source.to_owned(),
-        };
+        let source = locate_source(source, origin.working_directory.as_deref());
         Generation { source, options: origin.options, schema, pairs: origin.pairs }
     }
 }

@@ -74,7 +74,7 @@ impl Replay {
         let notice = self.planner.notice()?;
         if let Some(file) = &self.html {
             let inputs = [Some(self.trace.clone()), self.prices.clone(), self.planner.profile.clone()];
-            output_paths::check_file("--html", file, &Vec::from_iter(inputs.into_iter().flatten()))?;
+            output_paths::check_file("--html", file, || inputs.into_iter().flatten().collect())?;
         }
         let policies = self.policy_names()?;
         let cost_model = self.planner.cost_model()?;

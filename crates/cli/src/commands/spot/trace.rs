@@ -78,7 +78,7 @@ impl TraceCommand {
 
     fn show(&self, file: &str) -> Result<()> {
         if let Some(html_path) = &self.html {
-            output_paths::check_file("--html", html_path, &[file.into()])?;
+            output_paths::check_file("--html", html_path, || vec![file.into()])?;
         }
         let report = self.report(file)?;
         if self.json {
