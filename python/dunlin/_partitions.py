@@ -31,8 +31,21 @@ TRAIN, TEST = "train", "test"
 _FILE = re.compile(rf"\b({TRAIN}|{TEST})/part-(\d+)-\d+-(\d+)\.arrow(: row \d+)?")
 
 #: A script that waits for the end of its input, which also comes when this process is killed. It then kills the
-#: process whose ID was the last line, if any, and removes the directory `$1`.
-_CLEANUP_SCRIPT = 'while read -r line; do pid=$line; done; [ -z "$pid" ] || kill -KILL "$pid"; rm -rf -- "$1"'
+#: process whose ID was the last line, if any, and removes the directory `$1`. The line "closed" cancels it. It
+#: detaches itself, because Ray kills the children of an actor.
+_CLEANUP_SCRIPT = """
+exec 3<&0
+{
+    while read -r line; do
+        [ "$line" != closed ] || exit
+        pid=$line
+    done
+    [ -z "$pid" ] || kill -KILL "$pid"
+    rm -rf -- "$1"
+} <&3 &
+"""
+#: The time in seconds that this script has to detach itself.
+_DETACH_TIMEOUT = 60.0
 
 #: The start of the error that the other ranks raise, after the number of the failed rank.
 _FAILURE = "failed to supply its partitions"
@@ -116,7 +129,7 @@ class Spool:
         self.failure: Exception | None = None
         self._cli = os.path.abspath(find_cli())
         self._directory = Path(tempfile.mkdtemp(prefix="dunlin-", dir=parent)).absolute()
-        self._cleaner = subprocess.Popen(
+        shell = subprocess.Popen(
             ["/bin/sh", "-c", _CLEANUP_SCRIPT, "dunlin-cleanup", self._directory],
             stdin=subprocess.PIPE,
             stdout=subprocess.DEVNULL,
@@ -124,6 +137,9 @@ class Spool:
             bufsize=0,
             start_new_session=True,
         )
+        shell.wait(_DETACH_TIMEOUT)
+        assert shell.stdin is not None
+        self._cleaner = shell.stdin
 
     def __enter__(self) -> Spool:
         return self
@@ -137,8 +153,9 @@ class Spool:
 
         shutil.rmtree(self._directory, ignore_errors=True)
         # A forked child may hold a copy of the pipe, so closing it would not reliably end the cleaner.
-        self._cleaner.kill()
-        self._cleaner.communicate()
+        if not self._cleaner.closed:
+            with self._cleaner, suppress(BrokenPipeError):
+                self._cleaner.write(b"closed\n")
 
     def write(self, name: str, partitions: Iterable[tuple[int, Any]]) -> None:
         """Stores `partitions`, which are indices with their batches, as this rank's share of `TRAIN` or `TEST`.
@@ -226,8 +243,7 @@ class Spool:
         return _FILE.sub(name, message)
 
     def _kill_on_exit(self, pid: int | None) -> None:
-        assert self._cleaner.stdin is not None
-        self._cleaner.stdin.write(f"{pid or ''}\n".encode())
+        self._cleaner.write(f"{pid or ''}\n".encode())
 
 
 def _record_batches(data: Any) -> Iterator[Any]:

@@ -111,7 +111,7 @@ class _Rank:
 
     def __init__(self, rank: int, blocks: dict[str, list[tuple[int, Any]]]) -> None:
         # Removing the placement group sends SIGTERM twice. Ray's handler raises `SystemExit`, which prints a traceback
-        # if it interrupts a finalizer. Ray's shutdown then kills the process that would clean up after the `Spool`.
+        # if it interrupts a finalizer.
         signal.signal(signal.SIGTERM, signal.SIG_DFL)
         self._rank, self._blocks = rank, blocks
         self._is_written = False
@@ -177,7 +177,7 @@ def _start_actors(
                 closings = [rank.close.options(max_task_retries=0).remote() for rank in ranks]
                 _drain(calls + closings, exit_timeout)
     finally:
-        # Killing an actor, as Ray also does when the driver exits, kills the cleanup process of its `Spool` too.
+        # Wait until the actors have ended, so that their CPUs are free and Ray logs no errors of these calls.
         _drain(closings, _CANCEL_TIMEOUT)
         for rank in ranks:
             ray.kill(rank)  # Otherwise, Ray keeps trying to restart it.

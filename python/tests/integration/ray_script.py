@@ -146,6 +146,15 @@ def main():
         with killing_rank_1(out, kills_actor), pytest.raises(KeyboardInterrupt):
             # A linear model would converge and stop before it is killed.
             dunlin.train("mlp", dataset, **options, epochs=10**7, cluster=dunlin.ray(2, out=out))
+    # Ray also kills the children of the actor.
+    killed = ray.remote(dunlin._ray_data._Rank).remote(0, {"killed": [(0, dataset.to_arrow_refs()[0])]})
+    ray.get(killed.write.remote())
+    (blocks,) = Path(tempfile.gettempdir()).glob("dunlin-*/killed")
+    ray.kill(killed)
+    deadline = time.monotonic() + 60
+    while blocks.exists():
+        assert time.monotonic() < deadline, "the blocks of a killed actor were not removed"
+        time.sleep(0.05)
     ray.shutdown()
 
 
