@@ -189,6 +189,7 @@ def train(
     from ._spot.dataset_digest import checkpoint_digest, reproducible_digest
     from ._spot.fingerprint import take_fingerprint
     from ._spot.leader_copy import keeps_copy
+    from ._spot.local_state_check import LocalStateCheck
     from ._spot.optimizers import as_schedule
     from ._spot.replica import Replica
     from ._spot.side_effects import SideEffectGuard
@@ -267,7 +268,13 @@ def train(
         if data_plane != "dunlin":
             check_backend(data_plane, model.device)
         make_replica = partial(
-            Replica, model, schedule=set_hyperparameters, clip=clip, exact=exact, data_plane=data_plane
+            Replica,
+            model,
+            schedule=set_hyperparameters,
+            clip=clip,
+            exact=exact,
+            data_plane=data_plane,
+            local_state_check=LocalStateCheck(model),
         )
         workers = int(env.get("DUNLIN_SPOT_WORKERS", "1"))
         # Measure the memory before the checks enlarge the heap.
@@ -319,6 +326,7 @@ def train(
         leader = make_replica(
             loss_monitor=plan.loss_monitor,
             cache_monitor=plan.cache_monitor,
+            report_local_state=plan.report_local_state,
             fingerprint=fingerprint,
             after_step=after_step,
             step_hooks=step_hooks,

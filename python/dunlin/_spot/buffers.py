@@ -61,16 +61,19 @@ class Snapshot:
             or (buffer.is_persistent and buffer.tensor.numel() <= MAX_CHECKED_ELEMENTS)
         ]
         self._in_place: list[tuple[Tensor, Tensor]] = []
+        #: The buffers that the last `rewind` has restored.
+        self.restored: list[Buffer] = []
 
     def rewind(self) -> dict[str, Tensor]:
         """Restores the saved values, and returns the new values of the buffers that had changed."""
-        changed, self._in_place = {}, []
+        changed, self._in_place, self.restored = {}, [], []
         for buffer, saved in self._saved:
             current = getattr(buffer.module, buffer.attribute)
             if current is None or (not buffer.is_persistent and current.shape != saved.shape):
                 continue  # this is a cache, and restoring only the buffer could contradict the module's attributes
             if not identical(current, saved):
                 changed[buffer.name] = current.detach().clone()
+                self.restored.append(buffer)
                 if current is buffer.tensor:
                     self._in_place.append((current, changed[buffer.name]))
                 else:

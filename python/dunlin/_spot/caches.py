@@ -7,25 +7,20 @@ cache for all samples and steps. That makes no difference if the micro-batches a
 
 Whatever the same pass changes in that module, such as a recorded length, is restored with the cache. All other changes
 are kept, because they may depend on state that is not restored: a flag may guard an initialization of the weights, and
-the length of a growing table may be stored elsewhere.
+the length of a growing table may be stored elsewhere. They are `local_state`.
 """
 
 import warnings
-from collections.abc import Callable, Collection, Iterator, Mapping
-from operator import is_
+from collections.abc import Callable, Collection
 from typing import Any, NamedTuple
 
 import torch
-from torch import Tensor, nn
+from torch import Tensor
 
-from .buffers import MAX_CHECKED_ELEMENTS, identical, overwrite
+from .module_state import Entry, ModuleState, is_small_constant
 
-#: The size above which a dict is taken for data, such as a vocabulary.
-_MAX_DICT_ITEMS = 64
 #: The approximate number of values of a tensor that are compared between micro-batches, and their tolerance.
 _COMPARED_VALUES, _TOLERANCE = 1024, 1e-5
-_MODULE_INTERNALS = frozenset(vars(nn.Module()))
-_MISSING = object()
 
 #: A sample of the values of each changed cache before and after a pass, by its qualified name.
 Changes = dict[str, tuple[Tensor, Tensor]]
@@ -40,146 +35,44 @@ class Repetition(NamedTuple):
     recomputed: set[str]
 
 
-class _Entry(NamedTuple):
-    """An entry that a pass has changed. A tensor that was changed in place has copies as its values."""
-
-    name: str
-    namespace: dict[Any, Any]
-    key: Any
-    old: Any
-    new: Any
-    in_place: Tensor | None = None
-
-    def assign(self, value: Any) -> None:
-        if self.in_place is not None:
-            overwrite(self.in_place, value)
-        elif value is _MISSING:
-            self.namespace.pop(self.key, None)
-        else:
-            self.namespace[self.key] = value
-
-    def is_cache(self) -> bool:
-        """Returns whether a small table of floats has new values, but the same shape."""
-        return is_table(self.old) and is_table(self.new) and self.old.shape == self.new.shape
+def entries_to_restore(state: ModuleState, changes: list[Entry], running: Collection[str]) -> list[Entry]:
+    """Returns all `changes` if one is a cache, because a table and its length must be restored together."""
+    entries = [entry for entry in changes if state.label(entry) not in running]
+    if not any(map(_is_cache, entries)):
+        return []
+    # The pass may have initialized the training state, unless it has only recorded a new length.
+    has_state = bool(state.module._parameters or state.state_buffers)
+    has_length = any(type(entry.old) is int and entry.old > 0 for entry in entries)
+    return [] if any(_is_flag(entry.new) for entry in entries) or (has_state and not has_length) else entries
 
 
-class _ModuleState:
-    """A shallow copy of a module's attributes, with copies of its small tensors."""
-
-    def __init__(self, module: nn.Module, has_state_buffers: bool) -> None:
-        self.module, self.has_state_buffers = module, has_state_buffers
-        #: The buffers that are training state, which `buffers.Snapshot` handles.
-        self._state = module._buffers.keys() - module._non_persistent_buffers_set if has_state_buffers else set()
-        attributes = vars(module)
-        namespaces: dict[str, dict[Any, Any]] = {"": attributes}
-        candidates = [("", module._buffers, key) for key in module._buffers if key not in self._state]
-        for name in attributes.keys() - _MODULE_INTERNALS:
-            if type(value := attributes[name]) is dict and len(value) <= _MAX_DICT_ITEMS:
-                namespaces[name] = value
-                candidates += [(name, value, key) for key in value]
-            elif isinstance(value, Tensor):
-                candidates.append(("", attributes, name))
-        self._saved = [(owner, live, live.copy()) for owner, live in [*namespaces.items(), ("", module._buffers)]]
-        self._tensors = [
-            (owner, live, key, tensor, tensor.clone(), _version(tensor))
-            for owner, live, key in candidates
-            if _is_small_constant(tensor := live[key])
-        ]
-
-    def writes(self) -> Iterator[_Entry]:
-        """Yields the entries that have been written, even if with equal values."""
-        for owner, live, saved in self._saved:
-            if len(live) != len(saved) or not all(map(is_, live.values(), saved.values())):
-                for key in saved | live:
-                    old, new = saved.get(key, _MISSING), live.get(key, _MISSING)
-                    if old is not new and key not in _MODULE_INTERNALS and not self._is_state(live, key):
-                        yield _Entry(_entry_name(owner, key), live, key, old, new)
-        for owner, live, key, tensor, old, version in self._tensors:
-            if _version(tensor) != version or not identical(tensor, old):
-                yield _Entry(_entry_name(owner, key), live, key, old, tensor.detach().clone(), tensor)
-
-    def label(self, entry: _Entry) -> str:
-        """Returns the name of an entry in all modules of this class."""
-        return f"{type(self.module).__name__}.{entry.name}"
-
-    def changed_cache(self, running: Collection[str]) -> list[_Entry]:
-        """Returns all changed entries if one is a cache, because a table and its length must be restored together."""
-        entries = [entry for entry in self.writes() if self.label(entry) not in running and _differs(entry)]
-        if not any(entry.is_cache() for entry in entries):
-            return []
-        # The pass may have initialized the training state, unless it has only recorded a new length.
-        has_state = bool(self.module._parameters or self._state)
-        has_length = any(type(entry.old) is int and entry.old > 0 for entry in entries)
-        return [] if any(_is_flag(entry.new) for entry in entries) or (has_state and not has_length) else entries
-
-    def _is_state(self, namespace: dict[Any, Any], key: Any) -> bool:
-        module = self.module
-        is_new = key not in module._non_persistent_buffers_set and key not in self._saved[-1][2]
-        return namespace is module._buffers and (key in self._state or is_new)
+def describe(restored: list[tuple[ModuleState, Entry]]) -> Changes:
+    """Describes the caches among some entries."""
+    return {
+        f"{state.name}.{entry.name}": (_sample(entry.old), _sample(entry.new))
+        for state, entry in restored
+        if _is_cache(entry)
+    }
 
 
-class CacheSnapshot:
-    """The saved caches of some modules, which are given with their names.
+def classify_repetition(states: list[ModuleState], was_read: Callable[[Tensor], bool]) -> Repetition:
+    """Classifies the writes since some snapshots, which must lie between two identical passes.
 
-    The entries in `running` are left alone. No layer holds the `unowned` modules, so any buffer may be a cache.
+    `was_read` returns whether the second pass used the values that a tensor had at its start.
     """
-
-    def __init__(
-        self, modules: Mapping[nn.Module, str], running: Collection[str], unowned: Collection[nn.Module]
-    ) -> None:
-        self._states = {
-            name: _ModuleState(module, module not in unowned) for module, name in modules.items() if _has_table(module)
-        }
-        self._running = running
-        self._undone: dict[str, list[_Entry]] = {}
-
-    def rewind(self) -> None:
-        """Restores the caches."""
-        changed = {name: state.changed_cache(self._running) for name, state in self._states.items()}
-        self._undone = {name: entries for name, entries in changed.items() if entries}
-        self.undo_replay()
-
-    def replay(self) -> None:
-        """Reapplies what `rewind` undid, because the backward pass may read it or recompute a block."""
-        for entries in self._undone.values():
-            for entry in entries:
-                entry.assign(entry.new)
-
-    def undo_replay(self) -> None:
-        """Restores the entries that `rewind` has found, without searching for others."""
-        for entries in self._undone.values():
-            for entry in entries:
-                entry.assign(entry.old)
-
-    def changes(self) -> Changes:
-        """Describes the caches that `rewind` restored."""
-        return {
-            f"{name}.{entry.name}": (_sample(entry.old), _sample(entry.new))
-            for name, entries in self._undone.items()
-            for entry in entries
-            if entry.is_cache()
-        }
-
-    def repetition(self, was_read: Callable[[Tensor], bool]) -> Repetition:
-        """Classifies the writes since the snapshot, which must lie between two identical passes.
-
-        `was_read` returns whether the second pass used the values that a tensor had at its start.
-        """
-        found = Repetition(set(), set())
-        for name, state in self._states.items():
-            has_weights = next(state.module.parameters(), None) is not None
-            for entry in state.writes():
-                is_same_tensor = _are_identical_tensors(entry.old, entry.new)
-                is_buffer = entry.namespace is state.module._buffers
-                if is_same_tensor and was_read(entry.old if entry.in_place is None else entry.in_place):
-                    # A value such as the maximum so far depends on earlier passes. Only a layer's buffer can keep it.
-                    if is_buffer and state.has_state_buffers:
-                        found.running.add(state.label(entry))
-                elif is_same_tensor and is_buffer and not has_weights:
-                    found.recomputed.add(f"{name}.{entry.name}")
-                elif type(entry.new) is not int or _differs(entry):
+    found = Repetition(set(), set())
+    for state in states:
+        for entry in state.writes():
+            is_same_tensor, is_buffer = entry.has_identical_tensors(), entry.namespace is state.module._buffers
+            if is_same_tensor and was_read(entry.old if entry.in_place is None else entry.in_place):
+                # A value such as the maximum so far depends on earlier passes. Only a layer's buffer can keep it.
+                if is_buffer and state.has_state_buffers:
                     found.running.add(state.label(entry))
-        return found
+            elif is_same_tensor and is_buffer and next(state.module.parameters(), None) is None:
+                found.recomputed.add(f"{state.name}.{entry.name}")
+            elif type(entry.new) is not int or entry.differs():
+                found.running.add(state.label(entry))
+    return found
 
 
 class CacheMonitor:
@@ -222,43 +115,15 @@ def _sample(table: Tensor) -> Tensor:
     return table.detach().flatten()[:: 1 + table.numel() // _COMPARED_VALUES].to("cpu", torch.float32, copy=True)
 
 
-def _has_table(module: nn.Module) -> bool:
-    """Returns whether a module may have a cache. Most have none, and need no snapshot."""
-    values = [value for name, value in vars(module).items() if name not in _MODULE_INTERNALS]
-    values += [
-        item for value in values if type(value) is dict and len(value) <= _MAX_DICT_ITEMS for item in value.values()
-    ]
-    return any(map(is_table, [*values, *module._buffers.values()]))
+def _is_cache(entry: Entry) -> bool:
+    """Returns whether a small table of floats has new values, but the same shape."""
+    return is_table(entry.old) and is_table(entry.new) and entry.old.shape == entry.new.shape
 
 
 def is_table(value: Any) -> bool:
     """Returns whether `value` has the size and the type of a cache."""
-    return _is_small_constant(value) and value.is_floating_point() and value.ndim > 0
+    return is_small_constant(value) and value.is_floating_point() and value.ndim > 0
 
 
 def _is_flag(value: object) -> bool:
     return isinstance(value, bool) or (isinstance(value, Tensor) and value.dtype == torch.bool and value.numel() == 1)
-
-
-def _differs(entry: _Entry) -> bool:
-    if entry.in_place is not None:
-        return not identical(entry.old, entry.new)
-    return not (type(entry.old) is type(entry.new) and type(entry.new) in (int, float) and entry.old == entry.new)
-
-
-def _are_identical_tensors(first: Any, second: Any) -> bool:
-    return _is_small_constant(first) and _is_small_constant(second) and identical(first, second)
-
-
-def _is_small_constant(value: Any) -> bool:
-    if type(value) is not Tensor or value.requires_grad or value.is_meta or value.is_quantized or value.is_nested:
-        return False
-    return bool(value.layout == torch.strided and value.numel() <= MAX_CHECKED_ELEMENTS)
-
-
-def _version(tensor: Tensor) -> int | None:
-    return None if tensor.is_inference() else tensor._version
-
-
-def _entry_name(owner: str, key: object) -> str:
-    return f"{owner}[{key!r}]" if owner else str(key)

@@ -12,6 +12,7 @@ from torch import Tensor, nn
 
 from .autograd_graph import graph_leaves
 from .buffers import Snapshot, identical
+from .caches import classify_repetition
 from .dataflow import observe_call
 from .interception import Interceptor
 from .model import Model
@@ -46,9 +47,9 @@ def find_dependencies(model: Model, samples: int) -> Dependencies:
         loss_buffers = Snapshot(model.loss if isinstance(model.loss, nn.Module) else nn.Module())
         # The first pass fills caches. A leaf tensor that appears in both passes is not a temporary.
         first, attributes = _Tracker(model).run(samples), numeric_attributes(model)
-        caches = model.save_caches()
+        states = model.save_modules()
         second = _Tracker(model).run(samples)
-        running, dependencies.recomputed_caches = caches.repetition(second.was_read)
+        running, dependencies.recomputed_caches = classify_repetition(states, second.was_read)
         dependencies.counter = min(changed_names(attributes, numeric_attributes(model)), default=None)
         dependencies.cross_layer = second.cross_layer
         if changed := loss_buffers.rewind():

@@ -161,14 +161,8 @@ class _ConstantRecorder(Interceptor):
 
 def take_fingerprint(model: Model, samples: int, settings: dict[str, Any], *, scans: bool = True) -> Fingerprint:
     """Describes the model, the dataset and `settings`. Unless it `scans` the dataset, it reads only one micro-batch."""
-    facts = {"the dataset length": len(model.dataset), "the number of layers": len(model), **settings}
-    for index, layer in enumerate(model.layers):
-        facts[f"layer {index}"] = " ".join(map(_describe_module, layer.modules()))
-        if model.parameters[index]:
-            facts[f"the optimizer of layer {index}"] = _describe_optimizer(model, index)
-    facts["the list of shared parameters"] = model.ties.groups
     digests = scan(model) if scans else {}
-    result = Fingerprint(platform_of(model.device), digests, {name: str(value) for name, value in facts.items()})
+    result = Fingerprint(platform_of(model.device), digests, {})
     result.is_exact_on_cpu = settings["exact"] and model.device.type == "cpu"
     with model.dry_run():
         # One pass with the real state comes first, so that no cache is filled from the synthetic one.
@@ -179,6 +173,8 @@ def take_fingerprint(model: Model, samples: int, settings: dict[str, Any], *, sc
             # Only results that this process can reproduce are comparable.
             if not settings["exact"]:
                 _drop_irreproducible_probes(model, samples, result)
+    # The modules are described after a pass, which may register buffers.
+    result.facts = {name: str(value) for name, value in _describe_model(model, settings).items()} | result.facts
     for (name, constants), first in zip(result.constants.items(), first_pass, strict=False):
         result.constants[name] = sorted(set(constants) & set(first.calls))
     return result
@@ -229,6 +225,16 @@ def _drop_irreproducible_probes(model: Model, samples: int, result: Fingerprint)
         if not dist(expected, repeated.probes.get(name, [0, 0])) <= _SAME_PLATFORM_TOLERANCE * hypot(*expected):
             del result.probes[name]
     return repeated
+
+
+def _describe_model(model: Model, settings: dict[str, Any]) -> dict[str, Any]:
+    facts = {"the dataset length": len(model.dataset), "the number of layers": len(model), **settings}
+    for index, layer in enumerate(model.layers):
+        facts[f"layer {index}"] = " ".join(map(_describe_module, layer.modules()))
+        if model.parameters[index]:
+            facts[f"the optimizer of layer {index}"] = _describe_optimizer(model, index)
+    facts["the list of shared parameters"] = model.ties.groups
+    return facts
 
 
 def _describe_module(module: nn.Module) -> str:

@@ -17,10 +17,12 @@ from torch.utils.data import TensorDataset, default_collate
 from torch.utils.hooks import RemovableHandle
 
 from .buffers import Snapshot, buffers_of, overwrite
-from .caches import CacheSnapshot
 from .codec import checksum, describe
+from .local_state import LocalState
+from .module_state import ModuleState
 from .nested import call, differentiable, map_tensors, tensors
 from .paging import page_out, paged_out_after_use
+from .pass_snapshot import PassSnapshot
 from .placeholders import is_placeholder
 from .ties import Ties, trainable
 
@@ -101,6 +103,12 @@ class Model:
         held = {module for layer in self.layers for module in layer.modules()}
         #: The modules without weights between the blocks of a split model. Every segment may run them.
         self._unowned = set() if objective is None else set(objective.modules()) - held
+        self._module_names = _qualified_names(self.named_roots())
+        #: Those modules, and the ones whose tables a segment may use although another holds them.
+        self._shared = [
+            state.module for state in self.save_modules() if state.has_tensors or state.module in self._unowned
+        ]
+        self.local_state = LocalState()
         self.zero_grad()
 
     def __len__(self) -> int:
@@ -117,12 +125,25 @@ class Model:
             return list(self.objective.named_children())
         return [(f"layers[{index}]", layer) for index, layer in enumerate(self.layers)]
 
-    def save_caches(self, first: int = 0, last: int | None = None) -> CacheSnapshot:
-        """Returns the current caches of all modules that a range of layers and the loss may run."""
-        roots = self.named_roots() if self.objective is not None else self.named_roots()[first:last]
-        roots += [("loss", self.loss)] if isinstance(self.loss, nn.Module) else []
-        modules = {module: name for prefix, root in roots for name, module in root.named_modules(prefix=prefix)}
-        return CacheSnapshot(modules, self.running_attributes, self._unowned)
+    def save_modules(self, layers: range | None = None) -> list[ModuleState]:
+        """Returns the state of all modules that the loss and some `layers`, by default all, may run."""
+        if layers is None or len(layers) == len(self):
+            names = _qualified_names(self.named_roots())
+        elif self.objective is None:
+            names = _qualified_names(self.named_roots()[layers.start : layers.stop])
+        else:
+            held = [module for index in layers for unit in self.layers[index].children() for module in unit.modules()]
+            names = {module: self._module_names.get(module, type(module).__name__) for module in held + self._shared}
+        names |= _qualified_names([("loss", self.loss)] if isinstance(self.loss, nn.Module) else [])
+        return [ModuleState(module, name, module not in self._unowned) for module, name in names.items()]
+
+    def snapshot(self, layers: range, *, all_buffers: bool = False) -> PassSnapshot:
+        """Saves what a pass through some `layers` may change. By default, it omits buffers that seem constant."""
+        buffers = {
+            index: Snapshot(self.layers[index], None if all_buffers else self.mutable_buffers[index])
+            for index in layers
+        }
+        return PassSnapshot(self.save_modules(layers), buffers, self.running_attributes)
 
     def name(self, index: int) -> str:
         """Returns a layer's class name, or its name in the ordinary model."""
@@ -143,6 +164,13 @@ class Model:
             for buffer in buffers_of(layer)
             if buffer.is_persistent or buffer.name in mutable
         }
+
+    def local_buffers(self, index: int) -> set[str]:
+        """Returns the buffers of a layer that must match this process's local state, such as a table's length."""
+        changes = self.local_state.within(self.layers[index].modules())
+        owners = {change.module for change in changes if change.label not in self.running_attributes}
+        buffers = (buffer for buffer in buffers_of(self.layers[index]) if buffer.module in owners)
+        return {buffer.name for buffer in buffers if not buffer.is_persistent} - set(self.mutable_buffers[index])
 
     def reseed(self, step: int, lane: int, layer: int) -> None:
         """Seeds the global generators for a layer. `lane` is the micro-batch's index in the step."""
@@ -310,12 +338,14 @@ class Model:
                     parameter.requires_grad_(True)
 
     @contextmanager
-    def dry_run(self, *, changes_weights: bool = False) -> Iterator[dict[nn.Parameter, Tensor]]:
+    def dry_run(
+        self, *, changes_weights: bool = False, is_traceless: bool = False
+    ) -> Iterator[dict[nn.Parameter, Tensor]]:
         """Allows passes that leave the model unchanged, and yields a copy of each parameter that may change.
 
         On exit, restores those parameters, the buffers, the caches and flags such as `initialized`. In a
         distributed run, a forward pass must not change parameters, so large ones are only checked, unless they are
-        trainable and the caller `changes_weights`.
+        trainable and the caller `changes_weights`. Other attributes keep their changes unless it `is_traceless`.
         """
         saved, checksums = {}, {}
         for index, layer in enumerate(self.layers):
@@ -329,7 +359,7 @@ class Model:
                     saved[parameter] = parameter.detach().to("cpu", copy=True)
         # The segments of an ordinary model omit its modules without weights.
         modules = dict.fromkeys([*self.roots, *self.layers, *([self.loss] if isinstance(self.loss, nn.Module) else [])])
-        caches, snapshots = self.save_caches(), [Snapshot(module) for module in modules]
+        snapshot = PassSnapshot(self.save_modules(), dict(enumerate(map(Snapshot, modules))), self.running_attributes)
         flags = {
             (module, name): value
             for root in self.roots
@@ -344,13 +374,12 @@ class Model:
             self.zero_grad()
             for parameter, value in saved.items():
                 overwrite(parameter, value)
-            for (module, name), flag in flags.items():
-                current = vars(module).get(name)
-                if name in vars(module) and (isinstance(flag, bool) or (type(current) is int and current == 1)):
-                    vars(module)[name] = flag
-            caches.rewind()
-            for snapshot in snapshots:
-                snapshot.rewind()
+            reset_flags = _reset_flags(flags)
+            for state in snapshot.modules if is_traceless else []:
+                state.restore()
+            snapshot.discard_pass()
+            self.local_state.record(snapshot.changed_modules)
+            self.local_state.start(reset_flags)
         for (index, name), (parameter, expected) in checksums.items():
             if _checksum(parameter) != expected:
                 raise ValueError(
@@ -358,6 +387,21 @@ class Model:
                     "workers would diverge; constrain the layer's output instead, and do not merge or rescale weights "
                     "for evaluation"
                 )
+
+
+def _qualified_names(roots: list[tuple[str, nn.Module]]) -> dict[nn.Module, str]:
+    return {module: name for prefix, root in roots for name, module in root.named_modules(prefix=prefix)}
+
+
+def _reset_flags(flags: dict[tuple[nn.Module, str], int]) -> list[tuple[nn.Module, str]]:
+    """Restores the Booleans that have changed and the zeros that have become 1, and returns their keys."""
+    reset = []
+    for (module, name), flag in flags.items():
+        current = vars(module).get(name, flag)
+        if current is not flag and (isinstance(flag, bool) or (type(current) is int and current == 1)):
+            vars(module)[name] = flag
+            reset.append((module, name))
+    return reset
 
 
 def _checksum(parameter: Tensor) -> int:

@@ -31,12 +31,12 @@ class Objective(nn.Module):
             raise TypeError("pass either loss(output, target) or compute_loss(model, batch), not both")
         if autocast not in (None, torch.bfloat16):
             raise ValueError(f"autocast must be torch.bfloat16 or None, got {autocast!r}; there is no loss scaling")
-        self.model, self.loss, self.compute_loss, self._autocast = model, loss, compute_loss, autocast
+        self.model, self.loss, self.compute_loss, self.autocast = model, loss, compute_loss, autocast
         self._device_type = next((parameter.device.type for parameter in model.parameters()), "cpu")
 
     def forward(self, batch: Any) -> Tensor:
         """Returns the loss of a collated batch."""
-        with nullcontext() if self._autocast is None else torch.autocast(self._device_type, self._autocast):
+        with nullcontext() if self.autocast is None else torch.autocast(self._device_type, self.autocast):
             if self.compute_loss is not None:
                 return self.compute_loss(self.model, batch)
             if self.loss is None:

@@ -12,7 +12,7 @@ import torch
 from torch import Tensor, nn
 
 from . import fused_adam
-from .buffers import Snapshot, identical
+from .buffers import identical
 from .model import Model
 from .nested import detached, differentiable, map_tensors, tensors
 from .paging import page_out
@@ -131,7 +131,7 @@ def _profile_layers(model: Model, samples: int, exact: bool) -> tuple[list[Layer
 
 def _profile_layer(model: Model, index: int, inputs: Any, target: Any) -> tuple[Any, list[Tensor], float, float]:
     """Runs a layer once. Returns its output, all tensors that must be reproducible, and the time of both passes."""
-    inputs, caches, snapshot = detached(inputs), model.save_caches(index, index + 1), Snapshot(model.layers[index])
+    inputs, snapshot = detached(inputs), model.snapshot(range(index, index + 1), all_buffers=True)
     start = _milliseconds()
     output = model.run_layer(index, inputs)
     if index + 1 == len(model):
@@ -143,8 +143,7 @@ def _profile_layer(model: Model, index: int, inputs: Any, target: Any) -> tuple[
     gradients = [source.grad for source in [*tensors(inputs), *model.parameters[index]]]
     model.zero_grad()
     page_out(model.layers[index].parameters())
-    caches.rewind()
-    model.mutable_buffers[index] = list(snapshot.rewind())
+    model.mutable_buffers[index] = snapshot.discard_pass()
     output = detached(output)
     return output, tensors([output, gradients]), middle - start, end - middle
 

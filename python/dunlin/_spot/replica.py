@@ -2,7 +2,7 @@
 
 import warnings
 from collections import defaultdict
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass, field
 from math import isclose
@@ -18,7 +18,7 @@ from torch.optim import Optimizer
 from .. import _torch_state
 from . import buffers, codec, fused_adam
 from .allocator import MemoryBudget, release_free_memory
-from .caches import CacheMonitor, CacheSnapshot, Changes
+from .caches import CacheMonitor, Changes
 from .callbacks import AfterStep
 from .codec import Bytes, pack, pack_on, unpack
 from .data_plane import DataPlane, Link
@@ -26,11 +26,13 @@ from .devices import is_autocast_enabled
 from .divergence import Checksums
 from .fingerprint import Fingerprint
 from .gradients import GradientLayout, take_gradient
+from .local_state_check import LocalStateCheck
 from .loss_monitor import LossMonitor
 from .model import OPTIMIZER_STREAM, Model
 from .nested import differentiable, map_tensors, tensors
 from .optimizers import OptimizerVariables, Schedule
 from .paging import is_paged, load_on_demand, page_out, paged_copy
+from .pass_snapshot import Buffers, PassSnapshot
 from .placeholders import is_placeholder, placeholder
 from .split_backward import SplitBackward
 from .step_hooks import StepHooks, without_global_hooks
@@ -45,8 +47,6 @@ _RATE_TOLERANCE = 1e-6
 MicroBatch = tuple[int, int, NDArray[np.uint32], float]
 #: A step, and the learning rate of each parameter group in it as a multiple of the initial one.
 LastUpdate = tuple[int, list[float]]
-#: The values of some buffers, by layer and name.
-Buffers = dict[int, dict[str, Tensor]]
 
 
 @dataclass
@@ -55,11 +55,10 @@ class _InFlight:
 
     step: int
     inputs: Any
-    caches: CacheSnapshot
+    target: Any
+    snapshot: PassSnapshot
     recomputed: set[int] = field(default_factory=set)
     output: Any = None
-    snapshots: list[buffers.Snapshot] = field(default_factory=list)
-    changed_buffers: Buffers = field(default_factory=dict)
     loss: LaneResult | None = None
     #: After `Replica.backward_input`: the rest of the backward pass, and the parameter gradients so far.
     postponed: tuple[SplitBackward, list[Tensor | None]] | None = None
@@ -90,6 +89,8 @@ class Replica:
         exact: bool = True,
         loss_monitor: LossMonitor | None = None,
         cache_monitor: CacheMonitor | None = None,
+        local_state_check: LocalStateCheck | None = None,
+        report_local_state: Callable[[str], None] | None = None,
         fingerprint: Fingerprint | None = None,
         after_step: AfterStep | None = None,
         step_hooks: StepHooks | None = None,
@@ -100,6 +101,7 @@ class Replica:
     ) -> None:
         self._model, self._schedule, self._clip, self._fingerprint = model, schedule, clip, fingerprint
         self._loss_monitor, self._cache_monitor = loss_monitor or LossMonitor(), cache_monitor
+        self._local_state_check, self._report_local_state = local_state_check, report_local_state
         #: The state of the leader's monitor at the latest update. It is saved and transferred with the last layer.
         self._monitor_state = ""
         self.loss = StepLoss(model, self._loss_monitor)
@@ -149,10 +151,8 @@ class Replica:
         value, target = model.load(step, lane, samples.tolist()) if needs_samples else (None, ())
         if received is not None:
             value = unpack(received.flatten(), model.device)
-        in_flight = self._in_flight[lane] = _InFlight(step, value, model.save_caches(first, last))
-        in_flight.snapshots = [
-            buffers.Snapshot(model.layers[index], model.mutable_buffers[index]) for index in range(first, last)
-        ]
+        snapshot = model.snapshot(range(first, last))
+        in_flight = self._in_flight[lane] = _InFlight(step, value, target, snapshot)
         runs_last_layer = last == len(model) and self.loss.runs_last_layer
         with torch.enable_grad(), self._undone_on_error(in_flight):
             for index in range(first, last - runs_last_layer):
@@ -164,11 +164,10 @@ class Replica:
                 in_flight.loss = self.loss.evaluate((step, lane, indices, share), value, target)
         in_flight.output = value
         result = self._encode(value) if in_flight.loss is None else in_flight.loss.value
-        in_flight.caches.rewind()
-        for index, snapshot in enumerate(in_flight.snapshots, first):
-            if changed := snapshot.rewind():
-                in_flight.changed_buffers[index] = changed
-                self._active_buffers.update((index, name) for name in changed)
+        snapshot.rewind()
+        for index, changed in snapshot.changed_buffers.items():
+            self._active_buffers.update((index, name) for name in changed)
+        model.local_state.record(snapshot.changed_modules)
         return result
 
     def backward_input(self, lane: int, first: int, last: int, received: Vector | None) -> Vector | None:
@@ -177,7 +176,7 @@ class Replica:
         outputs, gradients = in_flight.roots(received, self._model.device)
         if (split := self._split_backward(in_flight, outputs)) is None:
             return None
-        with self._backward_state(in_flight, lane, first, last):
+        with self._backward_state(in_flight, lane, last):
             split.run_for_inputs(gradients)
         in_flight.postponed = split, list(map(take_gradient, self._parameters(first, last)))
         return self._encode(in_flight.input_gradients())
@@ -203,7 +202,7 @@ class Replica:
         factored = set() if is_autocast_enabled() else self._layout.worth_factoring(first, last, is_temporary)
         split = self._split_backward(in_flight, roots, factored) if factored else None
         summation = self._layout.collecting(total, first, last, roots)
-        with self._backward_state(in_flight, lane, first, last), summation as (result, captured):
+        with self._backward_state(in_flight, lane, last), summation as (result, captured):
             if in_flight.postponed is not None:
                 split, gradients_so_far = in_flight.postponed
                 for parameter in reversed(self._parameters(first, last)):
@@ -215,10 +214,13 @@ class Replica:
             if split is not None:
                 captured.update(split.take_factors(factored) if factored else {})
                 split.run_for_weights()
-        loss = in_flight.loss
-        self._report = [lane, share, in_flight.changed_buffers, loss and loss.report, loss.value if loss else 0.0]
+        loss, snapshot = in_flight.loss, in_flight.snapshot
+        if check := self._local_state_check:
+            origin = in_flight.step, lane
+            check.run_if_due(snapshot.modules, range(first, last), in_flight.inputs, in_flight.target, origin)
+        self._report = [lane, share, snapshot.changed_buffers, loss and loss.report, loss.value if loss else 0.0]
         self._report.append((in_flight.step, self._monitor_state) if loss and lane == 0 else None)
-        self._report.append(in_flight.caches.changes())
+        self._report += [snapshot.changed_caches(), check and check.finding]
         upstream = self._encode(in_flight.input_gradients()) if first > 0 and in_flight.postponed is None else None
         return result, upstream
 
@@ -231,7 +233,11 @@ class Replica:
         lanes: dict[int, tuple[float, Buffers]] = {}
         caches = defaultdict[int, Changes](dict)
         losses, total = [], 0.0
-        for lane, share, changed, loss, value, state, cached in sorted(map(unpack, reports), key=itemgetter(0)):
+        for report in sorted(map(unpack, reports), key=itemgetter(0)):
+            lane, share, changed, loss, value, state, cached, local_state = report
+            if local_state is not None and self._report_local_state is not None:
+                self._report_local_state(local_state)
+                self._report_local_state = None
             caches[lane].update(cached)
             if state is not None:
                 self._loss_monitor.load(*state)
@@ -445,10 +451,12 @@ class Replica:
                     f"{self._model.label(index)} has {expected}, but its saved state has {found}; "
                     "resume with the same model, or choose another `out`"
                 )
-        for name, tensor in local.items():
-            tensor.data = paged_copy(saved[name]) if tensor in paged else saved[name].to(tensor.device, copy=copies)
         self._model.mutable_buffers[index] = state["running"]
         self._model.running_attributes.update(state.get("running_attributes", ()))
+        for name in self._model.local_buffers(index):
+            local.pop(name, None)
+        for name, tensor in local.items():
+            tensor.data = paged_copy(saved[name]) if tensor in paged else saved[name].to(tensor.device, copy=copies)
         self._optimizers.pop(index, None)
         self._last_updates.pop(index, None)
         if state.get("last_update"):
@@ -498,24 +506,18 @@ class Replica:
         try:
             yield
         except BaseException:
-            in_flight.caches.rewind()
-            for snapshot in in_flight.snapshots:
-                snapshot.rewind()
+            in_flight.snapshot.discard_pass()
             self._model.zero_grad()
             raise
 
     @contextmanager
-    def _backward_state(self, in_flight: _InFlight, lane: int, first: int, last: int) -> Iterator[None]:
+    def _backward_state(self, in_flight: _InFlight, lane: int, last: int) -> Iterator[None]:
         """Seeds a backward pass, and reapplies the changes to caches, and to the buffers of layers not recomputed."""
         self._model.reseed_backward(in_flight.step, lane, last - 1)
-        for index in in_flight.changed_buffers.keys() - in_flight.recomputed:
-            in_flight.snapshots[index - first].replay()
-        in_flight.caches.replay()
+        in_flight.snapshot.replay(in_flight.recomputed)
         with self._layout.hooks_deferred(), self._undone_on_error(in_flight):
             yield
-        in_flight.caches.undo_replay()
-        for index in in_flight.changed_buffers:
-            in_flight.snapshots[index - first].rewind()
+        in_flight.snapshot.undo_replay()
 
     def _split_backward(
         self, in_flight: _InFlight, roots: list[Tensor], only_factors_of: set[Tensor] | None = None

@@ -181,13 +181,12 @@ class _Splitter:
         return False
 
     def _loss(self, cuts: list[int], batch: Any) -> float:
-        caches, snapshot = self._whole.save_caches(), Snapshot(self._program.objective)
+        snapshot = self._whole.snapshot(range(1), all_buffers=True)
         self._whole.reseed(0, 0, 0)
         value: Any = (batch,)
         try:
             for segment in self.segments(cuts):
                 value = segment(*map_tensors(torch.clone, detached(value)))
         finally:
-            caches.rewind()
-            snapshot.rewind()
+            snapshot.discard_pass()
         return float(value.detach())

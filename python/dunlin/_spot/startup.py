@@ -2,9 +2,10 @@
 
 import inspect
 import warnings
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import replace
+from functools import partial
 from typing import NamedTuple
 
 from torch import nn
@@ -33,6 +34,8 @@ class Plan(NamedTuple):
     stages: int | None
     loss_monitor: LossMonitor
     cache_monitor: CacheMonitor
+    #: Raises or warns if a worker has found that its local state affects training.
+    report_local_state: Callable[[str], None]
 
 
 def prepare(
@@ -110,7 +113,10 @@ def prepare(
         )
     with without_global_hooks():
         update_ms = estimate_update_ms(model) if is_distributed and stages != 1 else []
-    return Plan(profiles, update_ms, width, stages, monitor, CacheMonitor(dependencies.recomputed_caches))
+    caches = CacheMonitor(dependencies.recomputed_caches)
+    # One process keeps its local state, as plain PyTorch does, so its result may be the intended one.
+    report_local_state = partial(_report, strict=strict) if is_distributed else partial(warnings.warn, stacklevel=1)
+    return Plan(profiles, update_ms, width, stages, monitor, caches, report_local_state)
 
 
 def _warn_if_imprecise(findings: Findings) -> None:

@@ -1,0 +1,74 @@
+"""Undoes a pass's changes to buffers and caches, so that every micro-batch starts from the same values."""
+
+from collections.abc import Collection
+
+from torch import Tensor
+
+from . import buffers, caches
+from .module_state import Entry, ModuleState
+
+#: The values of some buffers, by layer and name.
+Buffers = dict[int, dict[str, Tensor]]
+
+
+class PassSnapshot:
+    """The state of some `modules` and the buffers of some `layers`. The entries in `running` are not caches."""
+
+    def __init__(
+        self, modules: list[ModuleState], layers: dict[int, buffers.Snapshot], running: Collection[str]
+    ) -> None:
+        self.modules, self._layers, self._running = modules, layers, running
+        #: After `rewind`: the new values of the buffers that had changed.
+        self.changed_buffers: Buffers = {}
+        #: After `rewind`: the modules that the pass had changed.
+        self.changed_modules: list[ModuleState] = []
+        self._caches: list[tuple[ModuleState, Entry]] = []
+
+    def rewind(self) -> None:
+        """Restores the caches and the buffers."""
+        changes = {state: entries for state in self.modules if (entries := state.changes())}
+        self.changed_modules = list(changes)
+        self._caches = [
+            (state, entry)
+            for state, entries in changes.items()
+            for entry in caches.entries_to_restore(state, entries, self._running)
+        ]
+        self._restore_caches()
+        self.changed_buffers = {index: new for index, layer in self._layers.items() if (new := layer.rewind())}
+
+    def discard_pass(self) -> list[str]:
+        """Like `rewind`, for a pass whose buffers are not applied later. Returns those that are training state.
+
+        A module that fills a table on demand also records its length, which must be restored with it. Such a table is
+        local state, unless it is persistent.
+        """
+        self.rewind()
+        restored = [buffer for layer in self._layers.values() for buffer in layer.restored]
+        owners, filling = {buffer.module for buffer in restored}, set()
+        for state in (state for state in self.changed_modules if state.module in owners):
+            for entry in filter(Entry.may_be_length, state.changes()):
+                entry.assign(entry.old)
+                if state.label(entry) not in self._running:
+                    filling.add(state.module)
+        return [buffer.name for buffer in restored if buffer.is_persistent or buffer.module not in filling]
+
+    def replay(self, recomputed: Collection[int]) -> None:
+        """Reapplies what `rewind` undid for the backward pass. The `recomputed` layers change their buffers again."""
+        for index in self.changed_buffers.keys() - recomputed:
+            self._layers[index].replay()
+        for _, entry in self._caches:
+            entry.assign(entry.new)
+
+    def undo_replay(self) -> None:
+        """Restores what `rewind` has found, without searching for other changes."""
+        self._restore_caches()
+        for index in self.changed_buffers:
+            self._layers[index].rewind()
+
+    def changed_caches(self) -> caches.Changes:
+        """Describes the caches that `rewind` restored."""
+        return caches.describe(self._caches)
+
+    def _restore_caches(self) -> None:
+        for _, entry in self._caches:
+            entry.assign(entry.old)

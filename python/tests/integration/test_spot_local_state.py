@@ -1,0 +1,257 @@
+"""`spot.train` must report state that stays in one process and affects training, and leave harmless state alone."""
+
+import sys
+from collections import defaultdict
+from types import SimpleNamespace
+
+import numpy as np
+import pytest
+import torch
+from dunlin._spot.fingerprint import take_fingerprint
+from dunlin._spot.replica import Replica
+from spot_support import Program, classifier, launch, layer_state
+from test_spot_caches import ConfiguredTable, GrowingTable, build, program
+from torch import nn
+from torch.nn import functional as F
+
+pytestmark = pytest.mark.filterwarnings("error:a forward pass has changed", "ignore:could not compare")
+
+
+class Halved(nn.Module):
+    """A layer that halves a non-persistent buffer in every third step."""
+
+    def __init__(self, shape=()):
+        super().__init__()
+        self.register_buffer("steps", torch.tensor(0))
+        self.register_buffer("scale", torch.ones(shape), persistent=False)
+
+    def forward(self, x):
+        """Applies the scale."""
+        if self.steps.add_(1) % 3 == 0:
+            self.scale.mul_(0.5)
+        return x * self.scale.clone()
+
+
+@pytest.mark.parametrize("shape", [(), (8,)])
+def test_a_buffer_that_changes_in_some_steps_is_a_warning_in_one_process(shape):
+    with pytest.warns(UserWarning, match=r"has changed layers\[1\]\.scale, which affects later passes"):
+        classifier(Halved(shape)).train()
+
+
+@pytest.mark.parametrize(("strict", "status"), [(True, 1), (False, 0)])
+def test_it_is_an_error_with_workers(strict, status):
+    result = launch(__file__, strict, workers=2, status=status)
+    assert "differ from plain PyTorch: a forward pass has changed layers[1].scale" in result.stderr
+
+
+class Shrinking(nn.Module):
+    """A layer whose window is at most as long as its shortest input so far."""
+
+    window = 5
+
+    def forward(self, x):
+        """Subtracts the mean of the window."""
+        if x.shape[1] < self.window:
+            self.window = x.shape[1]
+        return x - x[:, : self.window].mean(1, keepdim=True)
+
+
+class Latch(nn.Module):
+    """A layer that clamps all inputs after a short one."""
+
+    def __init__(self):
+        super().__init__()
+        self.clamps = False
+
+    def forward(self, x):
+        """Sets the flag if necessary."""
+        self.clamps |= x.shape[1] < 5
+        return x.clamp(max=0) if self.clamps else x
+
+
+class Replacing(nn.Module):
+    """A layer that replaces a submodule after a short input, as BigBird does."""
+
+    def __init__(self):
+        super().__init__()
+        self.inner = nn.Identity()
+
+    def forward(self, x):
+        """Applies the submodule."""
+        if x.shape[1] < 5:
+            self.inner = nn.ReLU()
+        return self.inner(x)
+
+
+class InDefaultDict(nn.Module):
+    """A layer that adds the largest padding so far."""
+
+    def __init__(self):
+        super().__init__()
+        self.seen = defaultdict(int)
+
+    def forward(self, x):
+        """Updates the maximum."""
+        self.seen["padding"] = max(self.seen["padding"], 5 - x.shape[1])
+        return x + self.seen["padding"]
+
+
+@pytest.mark.parametrize("is_inside", [False, True])
+@pytest.mark.parametrize(
+    ("layer", "name"), [(Shrinking, "window"), (Latch, "clamps"), (Replacing, "inner"), (InDefaultDict, "seen")]
+)
+def test_an_effect_on_later_inputs_is_reported(layer, name, is_inside):
+    with pytest.warns(UserWarning, match=rf"has changed model\.\S+\.{name}, which affects"):
+        program(layer(), [5, 3, 5], is_inside).train()
+
+
+def swin(sizes):
+    from transformers import SwinConfig, SwinForImageClassification
+
+    torch.manual_seed(0)
+    config = SwinConfig(image_size=16, patch_size=2, embed_dim=8, depths=[2], num_heads=[2], window_size=4)
+    data = [(image, index % 2) for size in sizes for index, image in enumerate(torch.randn(4, 3, size, size))]
+    model = SwinForImageClassification(config)
+    return Program(model, lambda out, y: F.cross_entropy(out.logits, y), data, global_batch=4, micro_batches=2)
+
+
+def test_swin_is_reported_only_with_images_of_several_sizes():
+    assert len(swin([8, 8, 8]).train()) == 3
+    with pytest.warns(UserWarning, match=r"has changed .*(shift|window)_size"):
+        swin([16, 8, 16]).train()
+
+
+class LastLength(nn.Module):
+    """A layer that stores the length of its input before it uses it."""
+
+    def forward(self, x):
+        """Divides by the length."""
+        self.length = x.shape[1]
+        return x / self.length
+
+
+class TableInHelper(nn.Module):
+    """A layer that keeps a growing table in another object, and its length in an attribute."""
+
+    def __init__(self):
+        super().__init__()
+        self.length, self.helper = 0, SimpleNamespace()
+
+    def forward(self, x):
+        """Adds the table."""
+        if x.shape[1] > self.length:
+            self.length, self.helper.table = x.shape[1], torch.arange(x.shape[1]).sin()[:, None]
+        return x + self.helper.table[: x.shape[1]]
+
+
+class TableInList(nn.Module):
+    """A layer that appends the missing rows of a table to a list."""
+
+    def __init__(self):
+        super().__init__()
+        self.length, self.rows = 0, []
+
+    def forward(self, x):
+        """Adds the table."""
+        self.rows += range(self.length, x.shape[1])
+        self.length = max(self.length, x.shape[1])
+        return x + torch.tensor(self.rows[: x.shape[1]]).sin()[:, None]
+
+
+class TableInClass(TableInHelper):
+    """It keeps that object in a class attribute."""
+
+    helper = SimpleNamespace()
+
+    def __init__(self):
+        super().__init__()
+        del self.helper
+
+
+class FilledBuffer(nn.Module):
+    """A layer that fills as much of a large buffer as it has needed so far."""
+
+    def __init__(self):
+        super().__init__()
+        self.length = 0
+        self.register_buffer("table", torch.zeros(80_000, 1), persistent=False)
+
+    def forward(self, x):
+        """Adds the table."""
+        if x.shape[1] > self.length:
+            self.length = x.shape[1]
+            self.table[: self.length, 0] = torch.arange(self.length).sin()
+        return x + self.table[: x.shape[1]]
+
+
+HARMLESS = [LastLength, GrowingTable, ConfiguredTable, TableInHelper, TableInList, TableInClass]
+LENGTHS = [5, 9, 7, 9, 12, 3]
+
+
+@pytest.mark.parametrize("is_inside", [False, True])
+@pytest.mark.parametrize("layer", HARMLESS)
+def test_harmless_state_is_neither_reported_nor_damaged(layer, is_inside):
+    found, expected = (program(layer(), LENGTHS, is_inside) for _ in range(2))
+    torch.testing.assert_close(found.train(), expected.train_plain(), rtol=1e-5, atol=1e-5)
+
+
+def test_a_buffer_that_is_filled_on_demand_stays_consistent_with_its_length():
+    for is_inside in (False, True):
+        found, expected = (program(FilledBuffer(), LENGTHS, is_inside) for _ in range(2))
+        torch.testing.assert_close(found.train(split=is_inside), expected.train_plain(), rtol=1e-5, atol=1e-5)
+    with pytest.raises(RuntimeError, match=r"modified a buffer outside its blocks.*pass split=False"):
+        program(FilledBuffer(), LENGTHS).train()
+
+
+def test_a_persistent_table_can_grow_between_the_blocks():
+    def make():
+        table = GrowingTable()
+        table.register_buffer("table", table.table)
+        return program(table, LENGTHS)
+
+    assert len(build(make())) == 3
+    torch.testing.assert_close(make().train(), make().train_plain(), rtol=1e-5, atol=1e-5)
+
+
+@pytest.mark.parametrize("layer", [GrowingTable, ConfiguredTable, FilledBuffer])
+def test_loading_a_layer_keeps_a_table_that_has_grown_further(layer):
+    models = [build(program(layer(), [5, 9], is_inside=True)) for _ in range(2)]
+    for model in models:
+        take_fingerprint(model, 2, {"exact": True})
+    source, worker = map(Replica, models)
+    long_samples = 0, 0, np.arange(4, 8, dtype=np.uint32), 1.0
+    expected = worker.forward(long_samples, 0, 3, None, False)
+    worker.restore(1, layer_state(source, 1))
+    assert worker.forward(long_samples, 0, 3, None, False) == expected
+
+
+class Noisy(nn.Module):
+    """A layer with its own random generator, which may also keep its input for logging."""
+
+    def __init__(self, logs):
+        super().__init__()
+        self.logs, self.generator = logs, torch.Generator().manual_seed(0)
+
+    def forward(self, x):
+        """Adds noise."""
+        self.latest = x.detach() if self.logs else None
+        return x + torch.randn(x.shape, generator=self.generator)
+
+
+def test_the_check_does_not_advance_a_generator():
+    assert classifier(Noisy(logs=True)).train(exact=False) == classifier(Noisy(logs=False)).train(exact=False)
+
+
+class LateBuffer(nn.Module):
+    """A layer that registers a buffer in its first pass."""
+
+    def forward(self, x):
+        """Adds the buffer."""
+        if not hasattr(self, "offset"):
+            self.register_buffer("offset", torch.ones(8), persistent=False)
+        return x + self.offset
+
+
+if __name__ == "__main__":
+    # The workers must be admitted although they describe `LateBuffer` after fewer passes than the leader.
+    classifier(Halved(), LateBuffer()).train(strict=sys.argv[1] == "True")
