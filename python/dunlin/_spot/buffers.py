@@ -7,6 +7,7 @@ A buffer that is only a cache is restored by `caches` first, and so does not cou
 from collections.abc import Collection, Iterator
 from typing import NamedTuple
 
+import torch
 from torch import Tensor, nn
 
 from .codec import flat_bytes
@@ -37,8 +38,14 @@ def buffers_of(layer: nn.Module) -> Iterator[Buffer]:
 
 def identical(first: Tensor, second: Tensor) -> bool:
     """Returns whether two tensors are bitwise identical."""
+    if first.shape != second.shape:
+        return False
     # Converting to NumPy would make the storage non-resizable, but quantization observers resize their buffers.
-    return first.shape == second.shape and bool(flat_bytes(first).equal(flat_bytes(second).to(first.device)))
+    one, other = flat_bytes(first), flat_bytes(second).to(first.device)
+    # PyTorch compares one element at a time, so wider elements are faster.
+    if all(size % 8 == 0 for each in (one, other) for size in (each.numel(), each.storage_offset())):
+        one, other = one.view(torch.int64), other.view(torch.int64)
+    return bool(one.equal(other))
 
 
 def overwrite(tensor: Tensor, value: Tensor) -> None:

@@ -16,7 +16,7 @@ from copy import copy, deepcopy
 from dataclasses import dataclass, field, replace
 from functools import cached_property, partial
 from itertools import accumulate, cycle, islice, pairwise
-from math import hypot, isfinite
+from math import hypot, isfinite, sqrt
 from typing import Any, cast
 
 import numpy as np
@@ -24,8 +24,11 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
+from .._core import squared_norm
 from .._optimizer_state import load_exactly
+from . import fused_adam
 from .buffers import MAX_CHECKED_ELEMENTS, buffers_of, overwrite
+from .codec import is_dense
 from .comparison_mode import ComparisonMode, comparison_mode
 from .loss_monitor import MAX_COMPARED_SAMPLES, Coverage, LossMonitor, Trigger, is_custom
 from .loss_policy import Gather, LossPolicy
@@ -131,6 +134,7 @@ def verify(
         if mismatch := reference.compare([single_batch_size], findings):
             findings.differences.append(
                 f"{mismatch}; check for modules or parameters that layers share, or a loss that reads tied weights"
+                + (", or pass split=False" if model.objective is not None and len(model) > 1 else "")
             )
         findings.differences += _compare_updates(model, reference.step)
         findings.differences += _find_shared_changes(model, optimizer, reference)
@@ -469,13 +473,13 @@ def _mismatch(
     loss_differs = exceeds(lambda step: [torch.tensor(step.loss, dtype=torch.float64)], tolerance * scale)
     if loss_differs or isfinite(actual.loss) != isfinite(expected.loss):
         return f"the loss is {actual.loss:.7g} instead of {expected.loss:.7g}"
-    total = hypot(*map(_norm, tensors(expected.gradients)))
+    norms = [hypot(*map(_norm, tensors(gradients))) for gradients in expected.gradients]
+    total = hypot(*norms)
     for index in reversed(range(len(model))):
-        layer_gradient_norm = hypot(*map(_norm, tensors(expected.gradients[index])))
         limit = (
             _LOW_PRECISION_GRADIENT_TOLERANCE * total
             if is_low_precision
-            else _GRADIENT_TOLERANCE * (layer_gradient_norm + total / 100)
+            else _GRADIENT_TOLERANCE * (norms[index] + total / 100)
         )
         if exceeds(partial(gradient, index), limit):
             return f"the gradient of {model.label(index)} differs"
@@ -488,13 +492,22 @@ def _loss_scale(expected: _Step, actual: _Step) -> float:
 
 
 def _norm(tensor: Tensor) -> float:
+    """Returns the norm of the finite values, computed in float64."""
+    if _is_plain_float32(tensor) and isfinite(squares := squared_norm(tensor.detach().contiguous().view(-1).numpy())):
+        return sqrt(squares)
     return float(tensor.detach().to_dense().real.cpu().double().nan_to_num(0, 0, 0).norm())
 
 
 def _distance(first: Tensor | None, second: Tensor | None) -> float:
     if first is None or second is None or first.shape != second.shape:
         return sum(map(_norm, tensors([first, second])))
+    if _is_plain_float32(first) and _is_plain_float32(second):
+        return _norm(first - second)  # the difference of close values is exact
     return _norm(first.to_dense().real.cpu().double() - second.to_dense().real.cpu().double())
+
+
+def _is_plain_float32(tensor: Tensor) -> bool:
+    return bool(is_dense(tensor) and tensor.is_cpu and tensor.dtype == torch.float32)
 
 
 def _first_batch_dependent_layer(model: Model, sizes: list[int], reference: _Reference) -> int | None:
@@ -532,7 +545,7 @@ class _LayerOptimizer:
     def step(self) -> None:
         parameters = [] if self._index is None else self._model.parameters[self._index]
         with self._model.ties.originals(parameters), self._variables.recording(self.optimizer):
-            self.optimizer.step()
+            fused_adam.step(self.optimizer)
 
     def move(self) -> None:
         """Continues with a new optimizer, as a worker does that receives the layer."""
