@@ -39,7 +39,7 @@ class ObservedCall(NamedTuple):
 
 def observe_call(name: str, function: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> ObservedCall:
     """Performs a call, given the arguments of `Interceptor.intercept`."""
-    versions = {tensor: _version(tensor) for tensor in tensors([args, kwargs])}
+    versions = {tensor: version_of(tensor) for tensor in tensors([args, kwargs])}
     result = function(*args, **kwargs)
     outputs = tensors(args[0] if name == "setitem" else result)
     is_read = not outputs and name in _READS
@@ -48,11 +48,11 @@ def observe_call(name: str, function: Any, args: tuple[Any, ...], kwargs: dict[s
     else:
         operands = tensors(args[:1]) if name in _CONVERSIONS else list(versions)
     # A call that has nothing to do may return its operand.
-    produced = [output for output in outputs if versions.get(output) != _version(output)]
+    produced = [output for output in outputs if versions.get(output) != version_of(output)]
     return ObservedCall(result, operands, produced, is_read)
 
 
-def _version(tensor: Tensor) -> object:
+def version_of(tensor: Tensor) -> object:
     """Returns a value that differs after a call that may have changed the tensor in place."""
     if not tensor.is_inference():
         return tensor._version

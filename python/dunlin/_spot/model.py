@@ -5,7 +5,8 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from copy import copy
 from hashlib import blake2b
-from typing import Any
+from itertools import groupby
+from typing import Any, NamedTuple
 from weakref import WeakValueDictionary
 
 import numpy as np
@@ -14,7 +15,6 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 from torch.utils.checkpoint import checkpoint
 from torch.utils.data import TensorDataset, default_collate
-from torch.utils.hooks import RemovableHandle
 
 from .buffers import Snapshot, buffers_of, overwrite
 from .codec import checksum, describe
@@ -24,6 +24,8 @@ from .nested import call, differentiable, map_tensors, tensors
 from .paging import page_out, paged_out_after_use
 from .pass_snapshot import PassSnapshot
 from .placeholders import is_placeholder
+from .segment import Segment
+from .tensor_hooks import count_other_hooks, make_gradients_contiguous
 from .ties import Ties, trainable
 
 #: The sentinel layer index that selects the random stream for data loading in `Model.reseed`.
@@ -32,6 +34,13 @@ DATA_STREAM = -1
 OPTIMIZER_STREAM = -1
 #: The size above which the startup checks avoid copies of a parameter and its gradient.
 _MAX_SMALL_ELEMENTS = 1 << 16
+
+
+class Span(NamedTuple):
+    """Consecutive layers, and the module that runs them."""
+
+    layers: range
+    module: nn.Module
 
 
 class Model:
@@ -222,8 +231,30 @@ class Model:
         self.batch_tensors.update({id(tensor): tensor for tensor in tensors([inputs, target])})
         return inputs, target
 
+    def is_joinable(self, index: int) -> bool:
+        """Returns whether a layer can share a pass with its neighbors. Random backward passes are seeded per layer."""
+        layer = self.layers[index]
+        return isinstance(layer, Segment) and layer.is_joinable and not self.has_random_backward
+
+    def spans(self, layers: range, recompute: bool) -> list[Span]:
+        """Divides some layers into as few passes as possible. Activations are recomputed for one layer at a time."""
+        spans = []
+        for is_joinable, group in groupby(layers, self.is_joinable):
+            indices = list(group)
+            if is_joinable and len(indices) > 1 and not recompute:
+                joined = Segment.join([self.layers[index] for index in indices])
+                spans.append(Span(range(indices[0], indices[-1] + 1), joined))
+            else:
+                spans += [Span(range(index, index + 1), self.layers[index]) for index in indices]
+        return spans
+
     def run_layer(self, index: int, inputs: Any, step: int = 0, lane: int = 0, recompute: bool = False) -> Any:
         """Returns the output of a layer, which does not depend on where the stage boundaries are."""
+        return self.run_span(Span(range(index, index + 1), self.layers[index]), inputs, step, lane, recompute)
+
+    def run_span(self, span: Span, inputs: Any, step: int, lane: int, recompute: bool) -> Any:
+        """Like `run_layer`, for layers that run in one pass."""
+        index, last = span.layers[0], span.layers[-1]
         copies_all = recompute or self.has_random_backward
 
         def run(*flat: Tensor) -> Any:
@@ -234,27 +265,27 @@ class Model:
             for tensor in differentiable(copies) if self.has_random_backward else []:
                 tensor.grad_fn.register_hook(lambda *_: self.reseed_backward(step, lane, index - 1))
             remaining = iter(copies)
-            registered_hooks = RemovableHandle.next_id  # the graph does not expose the hooks of its tensors
-            output = call(self.layers[index], map_tensors(lambda _: next(remaining), inputs))
-            self.has_backward_hooks |= RemovableHandle.next_id != registered_hooks
+            registered_hooks = count_other_hooks()
+            output = call(span.module, map_tensors(lambda _: next(remaining), inputs))
+            self.has_backward_hooks |= count_other_hooks() != registered_hooks
             return output
 
         try:  # outside `run`, because PyTorch ends a recomputation early by raising an exception in it
             output = checkpoint(run, *tensors(inputs), use_reentrant=False) if recompute else run(*tensors(inputs))
         except Exception as error:
             shapes = ", ".join("x".join(map(str, tensor.shape)) for tensor in tensors(inputs))
-            raise RuntimeError(f"{self.label(index)} failed on inputs of shape {shapes}: {error}") from error
+            label = self.label(index) + (f" or a later one up to {self.name(last)}," if last > index else "")
+            raise RuntimeError(f"{label} failed on inputs of shape {shapes}: {error}") from error
         try:
             describe(output, [])
         except TypeError as error:
-            raise TypeError(f"{self.label(index)} must return tensors, or tuples or dicts of them: {error}") from None
+            raise TypeError(f"{self.label(last)} must return tensors, or tuples or dicts of them: {error}") from None
         # Make the output contiguous, as it would be if it came from another process, because rounding depends on
         # strides.
         output = map_tensors(lambda tensor: tensor.contiguous(), output)
-        for tensor in differentiable(output):
-            self.last_layer_reduces |= tensor.ndim == 0 and index + 1 == len(self)
-            if not tensor.is_leaf:
-                tensor.register_hook(lambda gradient: None if gradient is None else gradient.contiguous())
+        make_gradients_contiguous(output)
+        if last + 1 == len(self):
+            self.last_layer_reduces |= any(tensor.ndim == 0 for tensor in differentiable(output))
         return output
 
     def run_loss(self, output: Any, target: Any) -> Tensor:

@@ -9,6 +9,7 @@ import torch
 from torch import Tensor, nn
 
 from .buffers import MAX_CHECKED_ELEMENTS, identical, overwrite
+from .dataflow import version_of
 
 #: The size above which a dict is taken for data, such as a vocabulary.
 _MAX_DICT_ITEMS = 64
@@ -80,7 +81,7 @@ class ModuleState:
                 candidates.append(("", attributes, attribute))
         self._saved = [(owner, live, dict(live)) for owner, live in [*namespaces, ("", buffers)]]
         self._tensors = [
-            (owner, live, key, tensor, tensor.clone(), _version(tensor))
+            (owner, live, key, tensor, tensor.clone(), version_of(tensor))
             for owner, live, key in candidates
             if is_small_constant(tensor := live[key])
         ]
@@ -99,7 +100,7 @@ class ModuleState:
                     if old is not new and key not in _MODULE_INTERNALS and not self._is_state(live, key):
                         yield Entry(owner, live, key, old, new)
         for owner, live, key, tensor, old, version in self._tensors:
-            if _version(tensor) != version or not identical(tensor, old):
+            if version_of(tensor) != version or not identical(tensor, old):
                 yield Entry(owner, live, key, old, tensor.detach().clone(), tensor)
 
     def changes(self) -> list[Entry]:
@@ -126,7 +127,3 @@ def is_small_constant(value: Any) -> bool:
     if type(value) is not Tensor or value.requires_grad or value.is_meta or value.is_quantized or value.is_nested:
         return False
     return bool(value.layout == torch.strided and value.numel() <= MAX_CHECKED_ELEMENTS)
-
-
-def _version(tensor: Tensor) -> int | None:
-    return None if tensor.is_inference() else tensor._version

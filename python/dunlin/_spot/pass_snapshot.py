@@ -43,14 +43,15 @@ class PassSnapshot:
         local state, unless it is persistent.
         """
         self.rewind()
-        restored = [buffer for layer in self._layers.values() for buffer in layer.restored]
-        owners, filling = {buffer.module for buffer in restored}, set()
-        for state in (state for state in self.changed_modules if state.module in owners):
-            for entry in filter(Entry.may_be_length, state.changes()):
-                entry.assign(entry.old)
-                if state.label(entry) not in self._running:
-                    filling.add(state.module)
-        return [buffer.name for buffer in restored if buffer.is_persistent or buffer.module not in filling]
+        local = [buffer for buffer in self.filled_tables() if not buffer.is_persistent]
+        for _, entry in self._lengths():
+            entry.assign(entry.old)
+        return [buffer.name for buffer in self._restored_buffers() if not any(buffer is table for table in local)]
+
+    def filled_tables(self) -> list[buffers.Buffer]:
+        """Returns the buffers that `rewind` has restored although their module has recorded a new length."""
+        owners = {state.module for state, entry in self._lengths() if state.label(entry) not in self._running}
+        return [buffer for buffer in self._restored_buffers() if buffer.module in owners]
 
     def replay(self, recomputed: Collection[int]) -> None:
         """Reapplies what `rewind` undid for the backward pass. The `recomputed` layers change their buffers again."""
@@ -68,6 +69,15 @@ class PassSnapshot:
     def changed_caches(self) -> caches.Changes:
         """Describes the caches that `rewind` restored."""
         return caches.describe(self._caches)
+
+    def _restored_buffers(self) -> list[buffers.Buffer]:
+        return [buffer for index in self.changed_buffers for buffer in self._layers[index].restored]
+
+    def _lengths(self) -> list[tuple[ModuleState, Entry]]:
+        """Returns the integers that have increased in the modules of the restored buffers."""
+        owners = {buffer.module for buffer in self._restored_buffers()}
+        states = (state for state in self.changed_modules if state.module in owners)
+        return [(state, entry) for state in states for entry in state.changes() if entry.may_be_length()]
 
     def _restore_caches(self) -> None:
         for _, entry in self._caches:

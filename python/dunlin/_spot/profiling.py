@@ -137,6 +137,8 @@ def _profile_layer(model: Model, index: int, inputs: Any, target: Any) -> tuple[
     if index + 1 == len(model):
         output = model.run_loss(output, map_tensors(torch.clone, target))
     middle = _milliseconds()
+    if model.is_joinable(index):  # a stage replays once, however many layers it has
+        start += model.layers[index].replay_ms
     if roots := differentiable(output):
         model.trial_backward(roots, [torch.ones_like(root) for root in roots])
     end = _milliseconds()

@@ -5,6 +5,7 @@ from collections import defaultdict
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass, field
+from functools import lru_cache
 from math import isclose
 from operator import itemgetter
 from typing import Any, cast
@@ -120,6 +121,7 @@ class Replica:
         #: The step and the learning rate multipliers of each layer's last update.
         self._last_updates: dict[int, LastUpdate] = {}
         self._has_compared_schedule = False
+        self._spans = lru_cache(maxsize=1)(model.spans)
         self._in_flight: dict[int, _InFlight] = {}
         self._report: list[Any] = []
         # The results of `review`, for `prepare_update` and `apply`.
@@ -155,10 +157,10 @@ class Replica:
         in_flight = self._in_flight[lane] = _InFlight(step, value, target, snapshot)
         runs_last_layer = last == len(model) and self.loss.runs_last_layer
         with torch.enable_grad(), self._undone_on_error(in_flight):
-            for index in range(first, last - runs_last_layer):
-                value = model.run_layer(index, value, step, lane, recompute)
+            for span in self._spans(range(first, last - runs_last_layer), recompute):
+                value = model.run_span(span, value, step, lane, recompute)
                 if recompute:
-                    in_flight.recomputed.add(index)
+                    in_flight.recomputed.update(span.layers)
             if last == len(model):
                 indices = torch.from_numpy(samples.astype(np.int64))
                 in_flight.loss = self.loss.evaluate((step, lane, indices, share), value, target)
@@ -167,6 +169,13 @@ class Replica:
         snapshot.rewind()
         for index, changed in snapshot.changed_buffers.items():
             self._active_buffers.update((index, name) for name in changed)
+        if share < 1 and (tables := snapshot.filled_tables()):
+            warnings.warn(
+                f"buffer {tables[0].attribute} of {type(tables[0].module).__name__} is restored after each "
+                "micro-batch, but an integer attribute that changed with it is not. Register a table that is filled "
+                "on demand with persistent=False, and keep any other count in a buffer too",
+                stacklevel=1,
+            )
         model.local_state.record(snapshot.changed_modules)
         return result
 

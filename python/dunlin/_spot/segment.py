@@ -5,11 +5,15 @@ part: the units there are skipped and return NaN, while the code between them re
 The block before the segment returns the received activations, and an exception ends the pass after the segment's own.
 
 A segment passes on the batch, the activations and a *history*. That is a seed, followed by one line for each unit call
-with the structure of its output. The generators are reseeded after every call, so replayed code draws the same numbers.
+with the structure of its output and the arguments that it has changed in place. The generators are reseeded after every
+call, so replayed code draws the same numbers.
+
+A replay takes milliseconds, so a stage *joins* its segments and replays only once. That builds the same autograd graph.
 """
 
 import json
 import random
+import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
@@ -22,7 +26,9 @@ from torch import Tensor, nn
 from .buffers import buffers_of
 from .caches import is_table
 from .codec import construct, describe
+from .dataflow import version_of
 from .nested import map_tensors, tensors
+from .tensor_hooks import make_gradients_contiguous
 from .unavailable import Unavailable
 from .units import EndOfPass, intercept_calls
 
@@ -52,6 +58,8 @@ class Part:
     units: list[nn.Module] = field(default_factory=list)
     #: The other parameters and buffers that it needs, by name.
     tensors: dict[str, Tensor] = field(default_factory=dict)
+    #: In a joined segment, the blocks after which the earlier members end.
+    inner_cuts: set[nn.Module] = field(default_factory=set)
 
 
 class Segment(nn.Module):
@@ -62,6 +70,8 @@ class Segment(nn.Module):
         self._program, self._part = program, part
         #: The name for error messages and profiles.
         self.title = "the head" if part.last is None else program.names[part.last]
+        #: The time that the latest pass took to reach this segment's own code.
+        self.replay_ms = 0.0
         for unit in part.units:
             self.add_module(program.names[unit].replace(".", "/"), unit)
         caches = {buffer.name for buffer in buffers_of(program.objective) if not buffer.is_persistent}
@@ -88,34 +98,57 @@ class Segment(nn.Module):
             if parameter is not None and parameter not in own_names
         ]
 
+    @property
+    def is_joinable(self) -> bool:
+        """Whether `join` accepts this segment. A pass can use only one copy of a parameter that has aliases."""
+        return self._part.last is not None and not self._aliases
+
+    @staticmethod
+    def join(segments: list["Segment"]) -> "Segment":
+        """Returns a segment that computes the same as some consecutive ones."""
+        joined = Part(segments[-1]._part.last, inner_cuts={segment._part.last for segment in segments[:-1]})
+        for segment in segments:
+            joined.called |= segment._part.called
+            joined.units += segment._part.units
+            joined.tensors |= segment._part.tensors
+        return Segment(segments[0]._program, joined)
+
     def forward(self, batch: Any, history: str = "", received: Any = None) -> Any:
         """Returns the arguments of the next segment, or the loss."""
-        program, part = self._program, self._part
+        program, part, start = self._program, self._part, time.perf_counter()
         seed, *calls = history.splitlines() or [str(random.getrandbits(56))]
         replayed, position, activations = len(calls), 0, []
         blanks: dict[str, Any] = {}
         unavailable = Unavailable(lambda: position < replayed, self._unavailable_error)
 
-        def run_unit(unit: nn.Module, _: Any, run: Callable[[], Any]) -> Any:
+        def run_unit(unit: nn.Module, arguments: Any, run: Callable[[], Any]) -> Any:
             nonlocal position
             name = program.names[unit]
             if position < replayed:
-                recorded_name, structure = calls[position].split("\t")
+                recorded_name, structure, *written = calls[position].split("\t")
                 if name != recorded_name:
                     raise _control_flow_error(f"called {name} in place of {recorded_name}")
+                for index in written:
+                    unavailable.mark_written(tensors(arguments)[int(index)])
                 if structure not in blanks:
                     blanks[structure] = construct(json.loads(structure), self._blank)
                     for blank in tensors(blanks[structure]):
                         unavailable.mark(blank)
-                output = received if position + 1 == replayed else blanks[structure]
+                output = blanks[structure]
+                if position + 1 == replayed:
+                    output, self.replay_ms = received, 1e3 * (time.perf_counter() - start)
             elif unit in part.called:
+                before = [(tensor, version_of(tensor)) for tensor in tensors(arguments)]
                 # Rounding depends on strides, which are lost at a cut.
                 output = map_tensors(Tensor.contiguous, run()) if unit in program.blocks else run()
                 if part.last is not None:
-                    calls.append(f"{name}\t{json.dumps(describe(output, []))}")
+                    written = [str(index) for index, (tensor, old) in enumerate(before) if version_of(tensor) != old]
+                    calls.append("\t".join([name, json.dumps(describe(output, [])), *written]))
                 if unit is part.last:
                     activations.append(output)
                     raise EndOfPass
+                if unit in part.inner_cuts:
+                    make_gradients_contiguous(output)
             else:
                 raise _control_flow_error(f"called {name} at an unexpected point")
             position += 1

@@ -53,6 +53,14 @@ class Unavailable:
             self._marked[id(tensor)] = weakref.ref(tensor), source
             tensor.__class__ = _marked_class(tensor.__class__)
 
+    def mark_written(self, tensor: Tensor, source: Tensor | None = None) -> None:
+        """Marks a tensor that is changed in place. A write to a view changes its base too."""
+        with _without_subclasses():
+            base = tensor._base
+        self.mark(tensor, source)
+        if base is not None:
+            self.mark(base, source)
+
     def call(self, function: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
         """Performs a call with a marked argument. Only replayed code may use its values, to compute more stand-ins."""
         call = observe_call(function_name(function), function, args, kwargs)
@@ -61,9 +69,7 @@ class Unavailable:
             if call.is_read or not self._is_replaying():
                 raise self._fail(source)
             for tensor in call.produced:
-                self.mark(tensor, source)
-                if tensor._base is not None and tensor in set(call.operands):  # a write to a view changes its base
-                    self.mark(tensor._base, source)
+                (self.mark_written if tensor in set(call.operands) else self.mark)(tensor, source)
         return call.result
 
 

@@ -203,14 +203,17 @@ def test_a_buffer_that_is_filled_on_demand_stays_consistent_with_its_length():
         program(FilledBuffer(), LENGTHS).train()
 
 
-def test_a_persistent_table_can_grow_between_the_blocks():
-    def make():
+def test_a_persistent_table_can_grow_only_between_the_blocks():
+    def make(is_inside=False):
         table = GrowingTable()
         table.register_buffer("table", table.table)
-        return program(table, LENGTHS)
+        return program(table, LENGTHS, is_inside)
 
     assert len(build(make())) == 3
     torch.testing.assert_close(make().train(), make().train_plain(), rtol=1e-5, atol=1e-5)
+    advice = pytest.warns(UserWarning, match="buffer table of GrowingTable .* persistent=False")
+    with advice, pytest.raises(RuntimeError, match="must match the size"):
+        make(is_inside=True).train()
 
 
 @pytest.mark.parametrize("layer", [GrowingTable, ConfiguredTable, FilledBuffer])

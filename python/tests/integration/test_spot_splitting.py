@@ -51,6 +51,13 @@ def shared_mask(net, x):
     return net.head(chain(net, x, lambda block, hidden: block(hidden * mask)))
 
 
+def transposes(net, x):
+    hidden = net.stem(x)
+    for block in net.blocks:
+        hidden = block(hidden.T.contiguous().sin().T)
+    return net.head(hidden + net.offset)
+
+
 def skip_connection(net, x):
     first = net.blocks[0](net.stem(x))
     return net.head(net.blocks[2](net.blocks[1](first)) + first)
@@ -86,6 +93,7 @@ def checkpoints(wrap=lambda block: block, reentrant=False):
 MODELS = {
     "plain": (plain, 4),
     "shared mask": (shared_mask, 4),
+    "transposes between blocks": (transposes, 4),
     "modifies its input": (modifies_input, 4),
     "functional weight tying": (lambda net, x: (chain(net, x) @ net.stem.weight)[:, :4], 4),
     "reuses a parameter": (lambda net, x: net.head(chain(net, x) * net.offset), 4),
@@ -163,6 +171,17 @@ def test_stages_need_no_other_weights(name):
     assert run_stages(function, stages, recompute=True) == expected
 
 
+@pytest.mark.parametrize(("name", "passes"), [("checkpoints blocks", 3), ("transposes between blocks", 2)])
+def test_the_blocks_of_a_stage_share_one_pass(name, passes):
+    calls, task = [], program(MODELS[name][0])
+    model = build(task)
+    task.model.register_forward_pre_hook(lambda *_: calls.append(1))
+    Replica(model).forward((0, 0, np.arange(5, dtype=np.uint32), 1.0), 0, 4, None, False)
+    # The head has a pass of its own, and so has the first block if it holds `offset`, which has no unit.
+    assert len(calls) == passes
+    assert not model.has_backward_hooks
+
+
 def test_every_stage_draws_the_same_noise():
     noises = []
 
@@ -179,8 +198,8 @@ def test_every_stage_draws_the_same_noise():
 
     model = build(program(layer_noise, dropout=0.3), denoise)
     noises.clear()
-    Replica(model).forward((0, 0, np.arange(5, dtype=np.uint32), 1.0), 0, 4, None, False)
-    # Three of the four layers draw the inner noise, and only the last reaches the end of the loss.
+    Replica(model).forward((0, 0, np.arange(5, dtype=np.uint32), 1.0), 0, 4, None, True)
+    # Recomputed layers are not joined. Three of the four draw the inner noise, and only the last finishes the loss.
     assert len(noises) == 4
     assert noises[0].equal(noises[1])
     assert noises[0].equal(noises[2])
@@ -309,6 +328,25 @@ def test_a_rare_branch_that_bypasses_a_cut_is_an_error(derive, source):
     with pytest.raises(RuntimeError, match=f"needed {source} for .*split=False"):
         Replica(model).forward((0, 0, np.arange(1, dtype=np.uint32), 1.0), 0, 4, None, False)
     assert {type(parameter) for parameter in model.objective.parameters()} == {nn.Parameter, TaggedParameter}
+
+
+@pytest.mark.parametrize("select", [lambda mask: mask, lambda mask: mask[:, :2]])
+def test_a_rare_change_of_a_shared_argument_is_an_error(select):
+    class Block(nn.Linear):
+        def forward(self, hidden, mask):
+            hidden.relu_()  # this change is harmless, because the caller does not use the tensor again
+            return super().forward(hidden) * (mask.mul_(0.5) if len(mask) == 1 else mask).sum(1, keepdim=True)
+
+    def masked(net, x):
+        mask = x.abs()
+        return net.head(chain(net, x, lambda block, hidden: block(hidden, select(mask))))
+
+    task = program(masked)
+    task.model.blocks = nn.ModuleList(Block(8, 8) for _ in range(3))
+    model = build(task)
+    assert len(model) == 4
+    with pytest.raises(RuntimeError, match=r"needed an earlier activation .*split=False"):
+        Replica(model).forward((0, 0, np.arange(1, dtype=np.uint32), 1.0), 0, 4, None, False)
 
 
 @pytest.mark.parametrize("draw", [lambda: torch.rand(()), np.random.uniform])
