@@ -48,7 +48,7 @@ class LocalStateCheck:
         if self.finding is None and changes and self._is_due(changes, inputs):
 
             def outputs(reverted: list[Change]) -> list[Tensor]:
-                with self._model.dry_run(is_traceless=True), preserved(modules):
+                with self._model.dry_run(restores_all=True), preserved(modules):
                     copy_tensors(changes)
                     revert(reverted)
                     return self._run(layers, inputs, target, origin)

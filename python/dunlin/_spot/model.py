@@ -113,7 +113,7 @@ class Model:
         #: The modules without weights between the blocks of a split model. Every segment may run them.
         self._unowned = set() if objective is None else set(objective.modules()) - held
         self._module_names = _qualified_names(self.named_roots())
-        #: Those modules, and the ones whose tables a segment may use although another holds them.
+        #: The modules that any segment may change: unowned ones, and those with tables that others may use.
         self._shared = [
             state.module for state in self.save_modules() if state.has_tensors or state.module in self._unowned
         ]
@@ -144,7 +144,11 @@ class Model:
             held = [module for index in layers for unit in self.layers[index].children() for module in unit.modules()]
             names = {module: self._module_names.get(module, type(module).__name__) for module in held + self._shared}
         names |= _qualified_names([("loss", self.loss)] if isinstance(self.loss, nn.Module) else [])
-        return [ModuleState(module, name, module not in self._unowned) for module, name in names.items()]
+        return [
+            ModuleState(module, name, module not in self._unowned)
+            for module, name in names.items()
+            if isinstance(module._buffers, dict)  # TorchScript keeps its attributes outside Python
+        ]
 
     def snapshot(self, layers: range, *, all_buffers: bool = False) -> PassSnapshot:
         """Saves what a pass through some `layers` may change. By default, it omits buffers that seem constant."""
@@ -370,13 +374,13 @@ class Model:
 
     @contextmanager
     def dry_run(
-        self, *, changes_weights: bool = False, is_traceless: bool = False
+        self, *, changes_weights: bool = False, restores_all: bool = False
     ) -> Iterator[dict[nn.Parameter, Tensor]]:
         """Allows passes that leave the model unchanged, and yields a copy of each parameter that may change.
 
         On exit, restores those parameters, the buffers, the caches and flags such as `initialized`. In a
         distributed run, a forward pass must not change parameters, so large ones are only checked, unless they are
-        trainable and the caller `changes_weights`. Other attributes keep their changes unless it `is_traceless`.
+        trainable and the caller `changes_weights`. Other attributes keep their changes unless it `restores_all`.
         """
         saved, checksums = {}, {}
         for index, layer in enumerate(self.layers):
@@ -406,7 +410,7 @@ class Model:
             for parameter, value in saved.items():
                 overwrite(parameter, value)
             reset_flags = _reset_flags(flags)
-            for state in snapshot.modules if is_traceless else []:
+            for state in snapshot.modules if restores_all else []:
                 state.restore()
             snapshot.discard_pass()
             self.local_state.record(snapshot.changed_modules)

@@ -44,8 +44,10 @@ class PassSnapshot:
         """
         self.rewind()
         local = [buffer for buffer in self.filled_tables() if not buffer.is_persistent]
-        for _, entry in self._lengths():
-            entry.assign(entry.old)
+        for state in {state for state, _ in self._lengths()}:
+            for entry in state.changes():
+                if entry.may_be_length() or isinstance(entry.old, Tensor):  # the length may belong to another table
+                    entry.assign(entry.old)
         return [buffer.name for buffer in self._restored_buffers() if not any(buffer is table for table in local)]
 
     def filled_tables(self) -> list[buffers.Buffer]:

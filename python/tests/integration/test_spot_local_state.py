@@ -203,6 +203,27 @@ def test_a_buffer_that_is_filled_on_demand_stays_consistent_with_its_length():
         program(FilledBuffer(), LENGTHS).train()
 
 
+class CountingTable(nn.Module):
+    """A layer that counts its steps in a buffer, and appends the missing rows to a table."""
+
+    def __init__(self):
+        super().__init__()
+        self.length, self.table = 0, torch.zeros(0)
+        self.register_buffer("steps", torch.tensor(0))
+
+    def forward(self, x):
+        """Adds the table."""
+        self.steps += 1
+        if x.shape[1] > self.length:
+            self.length, self.table = x.shape[1], torch.cat([self.table, torch.arange(self.length, x.shape[1]).sin()])
+        return x + self.table[: x.shape[1], None]
+
+
+def test_the_startup_checks_restore_a_length_together_with_its_table():
+    found, expected = (program(CountingTable(), LENGTHS, is_inside=True) for _ in range(2))
+    torch.testing.assert_close(found.train(micro_batches=1), expected.train_plain(), rtol=1e-5, atol=1e-5)
+
+
 def test_a_persistent_table_can_grow_only_between_the_blocks():
     def make(is_inside=False):
         table = GrowingTable()
