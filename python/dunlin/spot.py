@@ -297,6 +297,7 @@ def train(
         has_copy |= rendezvous is None
         if has_copy:
             paging.load_into_memory(model.layers)
+            model.ties.share()
         else:
             cleanup.enter_context(allocator.outside_heap())
         plan = prepare(

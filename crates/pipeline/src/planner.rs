@@ -17,7 +17,7 @@ mod tests;
 use crate::ledger::{Event, Goal, Line};
 use crate::partition::Partition;
 use crate::profile::{LinkProfile, ModelProfile};
-use crate::stage_memory::StageMemory;
+use crate::stage_memory::{Savings, StageMemory};
 pub use background::BackgroundPlanner;
 pub use budget::{Budget, Prices};
 use dunlin_comm::{Error, Result};
@@ -73,8 +73,7 @@ pub struct Planner {
     checkpoint_interval_s: Option<f64>,
     /// See [`Planner::with_gradient_memory`].
     min_stages: u32,
-    /// See [`Planner::with_sparse_gradients`].
-    sparse_gradient_bytes: Vec<f64>,
+    savings: Savings,
     /// See [`Planner::with_update_times`].
     update_ms: Vec<f64>,
 }
@@ -118,7 +117,7 @@ impl Planner {
             intervals: Vec::new(),
             checkpoint_interval_s: None,
             min_stages: 1,
-            sparse_gradient_bytes: Vec::new(),
+            savings: Savings::default(),
             update_ms: Vec::new(),
             model_profile,
         };
@@ -139,8 +138,17 @@ impl Planner {
     /// Declares, for each layer, the bytes of its gradient that take no memory in a sum over lanes, as with an embedding.
     /// They affect where the model is split, but not the layout.
     #[must_use]
-    pub fn with_sparse_gradients(self, bytes: Vec<f64>) -> Planner {
-        Planner { sparse_gradient_bytes: bytes, ..self }
+    pub fn with_sparse_gradients(mut self, bytes: Vec<f64>) -> Planner {
+        self.savings.sparse_gradients = bytes;
+        self
+    }
+
+    /// Declares, for each layer, the bytes of the [tied weights](crate::TiedCopies) that it borrows, which have no
+    /// optimizer state. They affect where the model is split, but not the layout.
+    #[must_use]
+    pub fn with_borrowed_weights(mut self, bytes: Vec<f64>) -> Planner {
+        self.savings.borrowed_weights = bytes;
+        self
     }
 
     /// Declares, for each layer, the milliseconds of its optimizer update. They affect where the model is split, but not

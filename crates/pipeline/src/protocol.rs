@@ -265,7 +265,12 @@ pub(crate) enum PipelineMessage {
         stack: String,
     },
     Resumed,
-    /// Between the stages of a pipeline. Body: the gradient of one copy of a tied parameter.
+    /// From the stage that owns a tied parameter to one that borrows it. Body: its weights.
+    TiedWeights {
+        tag: StepTag,
+        parameter: usize,
+    },
+    /// To the stage that owns a tied parameter. Body: the gradient of a borrowed copy.
     TiedGradient {
         tag: StepTag,
         parameter: usize,
@@ -323,6 +328,7 @@ impl PipelineMessage {
                 | PipelineMessage::ActivationGradient { .. }
                 | PipelineMessage::PartialSum { .. }
                 | PipelineMessage::ReducedShard { .. }
+                | PipelineMessage::TiedWeights { .. }
                 | PipelineMessage::TiedGradient { .. }
         )
     }

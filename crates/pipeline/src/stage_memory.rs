@@ -5,6 +5,8 @@ use crate::partition::{LayerSums, Partition, best_partition};
 use crate::profile::{LayerProfile, ModelProfile};
 use std::ops::Range;
 
+/// The size of the optimizer state that a profile assumes, relative to the trainable weights.
+const OPTIMIZER_COPIES: f64 = 2.0;
 /// Number of temporary tensors as large as a layer's gradient. Adam's update needs two.
 const TEMPORARY_COPIES: f64 = 2.0;
 /// The relative difference up to which two estimated step times count as equal. A profile is less precise than that.
@@ -13,6 +15,15 @@ const TIME_TOLERANCE: f64 = 0.02;
 pub(crate) const MEMORY_TOLERANCE: f64 = 0.02;
 /// The minimum relative saving of peak memory for which another partition is considered.
 const MIN_SAVING: f64 = 0.05;
+
+/// The memory that a model may save. Each list has the bytes for each layer, or is empty.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Savings {
+    /// See [`crate::Planner::with_sparse_gradients`].
+    pub(crate) sparse_gradients: Vec<f64>,
+    /// See [`crate::Planner::with_borrowed_weights`].
+    pub(crate) borrowed_weights: Vec<f64>,
+}
 
 /// The memory of a worker, and the needs of each layer. All sizes are in bytes.
 #[derive(Clone, Debug, Default)]
@@ -54,13 +65,19 @@ impl StageMemory {
 
     /// Returns the estimate for the best case: there is no all-reduce between pipelines, and the model adds each
     /// gradient to a partial sum as soon as it is complete.
-    fn best_case(&self, sparse_bytes: &[f64]) -> StageMemory {
-        let sizes = || self.gradients.iter().zip(sparse_bytes.iter().chain(std::iter::repeat(&0.0)));
+    fn best_case(&self, savings: &Savings) -> StageMemory {
+        let layers = || 0..self.gradients.len();
+        let sparse = |layer| savings.sparse_gradients.get(layer).copied().unwrap_or(0.0_f64);
+        let borrowed = |layer| savings.borrowed_weights.get(layer).copied().unwrap_or(0.0_f64);
+        let dense = |layer: usize| (self.gradients[layer] - sparse(layer)).max(0.0);
+        let expanded = |layer: usize| (sparse(layer) - borrowed(layer)).max(0.0);
+        let state = |layer: usize| self.state.of(&(layer..layer + 1)) - OPTIMIZER_COPIES * borrowed(layer);
         StageMemory {
-            gradients: sizes().map(|(all, sparse)| (all - sparse).max(0.0)).collect(),
+            state: layers().map(state).collect(),
+            gradients: layers().map(dense).collect(),
             partial_sums: (self.lanes + 1).ilog2(),
-            // A sparse gradient is dense when it is computed, and so is the gradient of a tied copy.
-            temporaries: sizes().map(|(all, sparse)| all + sparse).collect(),
+            // An update needs a sparse gradient in dense form.
+            temporaries: layers().map(|layer| dense(layer) + TEMPORARY_COPIES * expanded(layer)).collect(),
             ..self.clone()
         }
     }
@@ -102,10 +119,10 @@ impl StageMemory {
     pub(crate) fn fit_stages(
         &self,
         balanced: Partition,
-        sparse_bytes: &[f64],
+        savings: &Savings,
         step_ms: impl Fn(&Partition) -> f64,
     ) -> Vec<Stage> {
-        let best_case = self.best_case(sparse_bytes);
+        let best_case = self.best_case(savings);
         let preferred = best_case.reduce_peak(balanced, step_ms);
         let fitted = self.fit_partition(&preferred).or_else(|| best_case.fit_partition(&preferred));
         self.stages(fitted.unwrap_or(preferred))
@@ -176,5 +193,5 @@ impl StageMemory {
 /// Returns the size of a layer's gradient. A profile counts 4 bytes for each weight, and 8 more if it is trainable.
 fn gradient_bytes(layer: &LayerProfile) -> f64 {
     let weights = 4.0 * layer.parameters;
-    ((layer.bytes - weights) / 2.0).min(weights).max(0.0)
+    ((layer.bytes - weights) / OPTIMIZER_COPIES).min(weights).max(0.0)
 }

@@ -35,6 +35,8 @@ pub enum Review {
 }
 
 /// The copies of a parameter that several layers share. Each has its layer and its position in a gradient.
+///
+/// The last copy is the *owner*, which the model updates and stores. The others *borrow* its weights.
 pub type TiedCopies = Vec<(u32, Range<usize>)>;
 
 /// A model that owns its tensors. The methods that [`LayeredModel`] also has follow the rules given there.
@@ -195,9 +197,21 @@ pub trait TensorModel {
     }
 
     /// Lists all tied parameters of the model. Positions refer to the gradient of `layers`, and are ignored for
-    /// copies in other layers. Before a gradient is used, each copy's part becomes the sum over all copies.
+    /// copies in other layers. Before a gradient is used, the owner's part becomes the sum over all copies.
     fn tied_parameters(&mut self, _layers: Range<u32>) -> Result<Vec<TiedCopies>> {
         Ok(Vec::new())
+    }
+
+    /// Returns the weights of a tied parameter that this stage owns, given its index. They must not change until the
+    /// next update.
+    fn tied_weights(&mut self, parameter: usize) -> Result<Box<dyn Tensor>> {
+        Err(not_tied(parameter))
+    }
+
+    /// Sets the weights of a tied parameter that another stage owns, before the first pass of a step. `None` releases
+    /// them after the last pass.
+    fn set_borrowed_weights(&mut self, parameter: usize, _weights: Option<Box<dyn Tensor>>) -> Result<()> {
+        Err(not_tied(parameter))
     }
 
     /// Reduces the gradient of `layers` to what [`TensorModel::settle_summaries`] needs, such as its norm.
@@ -247,6 +261,10 @@ pub trait TensorModel {
     fn run_postponed_checks(&mut self, _steps: u64) -> Result<()> {
         Ok(())
     }
+}
+
+fn not_tied(parameter: usize) -> Error {
+    Error::Failed { status: 2, text: format!("this model cannot transfer its tied parameter {parameter}") }
 }
 
 fn needs_copy() -> Error {

@@ -391,8 +391,11 @@ impl Worker {
                 self.with_step(|current_step| current_step.reduced_shards.insert((stage, shard), tensor));
                 self.assemble_gradient(model)?;
             }
+            PipelineMessage::TiedWeights { parameter, .. } => {
+                self.receive_tied_weights(model, parameter, tensor)?
+            }
             PipelineMessage::TiedGradient { parameter, copy, .. } => {
-                self.with_step(|current_step| current_step.tied_gradients.insert((parameter, copy), tensor));
+                self.with_step(|step| step.ties.received_gradients.insert((parameter, copy), tensor));
                 self.complete_gradient(model)?;
             }
             _ => {}
@@ -487,6 +490,7 @@ fn tag_of(header: &PipelineMessage) -> Option<StepTag> {
         | PipelineMessage::ActivationGradient { tag, .. }
         | PipelineMessage::PartialSum { tag, .. }
         | PipelineMessage::ReducedShard { tag, .. }
+        | PipelineMessage::TiedWeights { tag, .. }
         | PipelineMessage::TiedGradient { tag, .. }
         | PipelineMessage::Report { tag } => Some(*tag),
         _ => None,

@@ -288,6 +288,21 @@ impl TensorModel for PyModel {
         Ok(ties.into_iter().map(|copies| copies.into_iter().map(to_copy).collect()).collect())
     }
 
+    fn tied_weights(&mut self, parameter: usize) -> comm::Result<Box<dyn Tensor>> {
+        self.with_object(|_, object| PyTensor::boxed(object.call_method1("tied_weights", (parameter,))?))
+    }
+
+    fn set_borrowed_weights(
+        &mut self,
+        parameter: usize,
+        weights: Option<Box<dyn Tensor>>,
+    ) -> comm::Result<()> {
+        self.with_object(|_, object| {
+            let weights = weights.as_deref().map(PyTensor::object).transpose()?;
+            object.call_method1("set_borrowed_weights", (parameter, weights)).map(|_| ())
+        })
+    }
+
     fn summarize(&mut self, step: u64, layers: Range<u32>, gradient: &dyn Tensor) -> comm::Result<Buffer> {
         self.with_object(|_, object| {
             let arguments = (step, layers.start, layers.end, PyTensor::object(gradient)?);
@@ -512,8 +527,12 @@ pub(crate) fn run_spot_leader(
     let is_elected = setup.terms.name.is_some();
     let copy = if leader_copy { LeaderCopy::Keep } else { LeaderCopy::Omit };
     let sparse_bytes = model.call_method0(py, "sparse_gradient_bytes")?.extract(py)?;
+    let borrowed_bytes = model.call_method0(py, "borrowed_weight_bytes")?.extract(py)?;
     let outcome = run_without_gil(py, (model, hooks, monitor), move |model, hooks| {
-        let planner = Planner::new(profile)?.with_sparse_gradients(sparse_bytes).with_update_times(update_ms);
+        let planner = Planner::new(profile)?
+            .with_sparse_gradients(sparse_bytes)
+            .with_borrowed_weights(borrowed_bytes)
+            .with_update_times(update_ms);
         let planner = if counts_gradients { planner.with_gradient_memory()? } else { planner };
         match dunlin_pipeline::run_tensor_leader(&setup, planner, model, hooks, copy) {
             Err(error) if error.status() == comm::RankFailure::DEPOSED => {

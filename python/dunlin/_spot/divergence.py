@@ -82,12 +82,12 @@ class Checksums:
 
     def _layer_checksum(self, index: int) -> tuple[int, Tensor]:
         if index not in self._cache:
-            layer = self._model.layers[index]
+            layer, parameters = self._model.layers[index], self._model.owned_parameters(index).values()
             total, values = 0, [torch.zeros(0)]
             dense_buffers = (buffer for buffer in buffers_of(layer) if buffer.tensor.layout == torch.strided)
-            for tensor in [*layer.parameters(), *(buffer.tensor for buffer in dense_buffers if buffer.is_persistent)]:
+            for tensor in [*parameters, *(buffer.tensor for buffer in dense_buffers if buffer.is_persistent)]:
                 total = (31 * total + checksum(tensor)) % 2**64
-            for parameter in self._model.parameters[index]:
+            for parameter in self._model.optimized(index):
                 values.append(parameter.detach().flatten()[:: parameter.numel() // _SAMPLED_VALUES + 1].float().cpu())
             self._cache[index] = total, torch.cat(values).nan_to_num().double()
         return self._cache[index]

@@ -2,7 +2,7 @@
 
 The default implementation makes eight passes over a parameter and allocates two temporary copies of it. The fused one
 makes a single pass, but can round differently. It is therefore chosen for each parameter and not for each optimizer,
-so that the copies of a tied parameter stay identical.
+so that the result does not depend on how the parameters are divided among layers.
 """
 
 import inspect

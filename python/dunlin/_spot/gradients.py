@@ -144,18 +144,18 @@ class GradientLayout:
                 is_large_table = parameter in tables and parameter.is_cpu and elements >= _MIN_EARLY_ELEMENTS
                 slots.append(Slot(parameter, end, elements, counters, is_large_table))
                 end = slots[-1].end
-        #: The layer and slot of each copy of each tied parameter. The first slot holds the original.
+        #: The layer and slot of each copy of each tied parameter. The first is the original, and the last the owner.
         self._ties = [
             [(layer, self._layers[layer][position]) for layer, position in group] for group in model.ties.groups
         ]
-        #: For the start of each further copy's slot, the start of the original's slot.
-        self._originals = {slot.start: first.start for (_, first), *others in self._ties for _, slot in others}
-        self._hooked = [slot for slot in self._slots(0, len(model)) if hooks(slot.parameter) and slot.counters == 1]
+        #: For each owner, the start of the original's slot.
+        self._original_starts = {owner.parameter: first.start for (_, first), *_, (_, owner) in self._ties}
+        self._hooked = [slot for slot, _ in self._owned(0, len(model)) if self._hooks(slot) and slot.counters == 1]
 
     @contextmanager
     def hooks_deferred(self) -> Iterator[None]:
         """Disables the parameter hooks that `run_hooks` runs."""
-        saved = [(hooks(slot.parameter), hooks(slot.parameter).copy()) for slot in self._hooked]
+        saved = [(self._hooks(slot), self._hooks(slot).copy()) for slot in self._hooked]
         for registered, _ in saved:
             registered.clear()
         try:
@@ -239,7 +239,7 @@ class GradientLayout:
         """Runs the parameter hooks on the whole gradient, and returns the slots that they have changed."""
         for slot in self._hooked:
             if (gradient := slot.decode(vector.slice(slot.start, slot.end).copy(), 0, scale)) is not None:
-                for hook in list(hooks(slot.parameter).values()):
+                for hook in list(self._hooks(slot).values()):
                     gradient = gradient if (result := hook(gradient)) is None else result
                 values = Vector([gradient.detach().float().reshape(-1) / scale])
                 vector.slice(slot.start, slot.start + slot.elements).overwrite(values)
@@ -247,19 +247,29 @@ class GradientLayout:
 
     def squared_norms(self, first: int, last: int, part: Vector) -> dict[int, float]:
         """Returns the squared gradient norm of each parameter in a range of layers, by slot. A tied one counts once."""
-        return {
-            slot.start: _squared_norm(part.flatten(start, start + slot.elements))
-            for slot, start in self._starts(first, last)
-            if slot.start not in self._originals
-        }
+        norms = {}
+        for slot, start in self._owned(first, last):
+            key = self._original_starts.get(slot.parameter, slot.start)
+            norms[key] = _squared_norm(part.flatten(start, start + slot.elements))
+        return norms
 
     def assign(self, first: int, last: int, part: Vector, hooked: list[Tensor], scale: float) -> None:
         """Sets the gradients of a range of layers from their `part` of the vector and the result of `run_hooks`."""
         replaced = {slot.start: contents for slot, contents in zip(self._hooked, hooked, strict=True)}
-        for slot, start in self._starts(first, last):
-            if (replacement := replaced.get(self._originals.get(slot.start, slot.start))) is not None:
+        for slot, start in self._owned(first, last):
+            if (replacement := replaced.get(slot.start)) is not None:
                 slot.within(part, start).overwrite(Vector([replacement]))
             slot.parameter.grad = slot.decode(part, start, scale)
+        for copy, owner in self._model.ties.owners.items():  # step hooks see the original
+            copy.grad = owner.grad
+
+    def _hooks(self, slot: Slot) -> dict[Any, Any]:
+        return hooks(self._model.ties.original(slot.parameter))
+
+    def _owned(self, first: int, last: int) -> list[tuple[Slot, int]]:
+        """Like `_starts`, but without the borrowed copies of tied parameters."""
+        owners = self._model.ties.owners
+        return [(slot, start) for slot, start in self._starts(first, last) if slot.parameter not in owners]
 
     def _starts(self, first: int, last: int) -> list[tuple[Slot, int]]:
         """Returns the slots of a range of layers, each with its position in their part of the vector."""

@@ -309,9 +309,17 @@ class Model:
         """Returns the name, within a layer, of each parameter that `make_optimizer` passes to the optimizer."""
         return {self.ties.original(parameter): name for name, parameter in self.layers[index].named_parameters()}
 
-    def make_optimizer(self, index: int) -> Optimizer:
-        """Creates the optimizer of a layer. Call its `step` within `ties.originals`."""
-        with self.ties.originals(self.parameters[index]) as parameters:
+    def optimized(self, index: int) -> list[nn.Parameter]:
+        """Returns the trainable parameters of a layer, except for the tied ones that it borrows."""
+        return [parameter for parameter in self.parameters[index] if parameter not in self.ties.owners]
+
+    def owned_parameters(self, index: int) -> dict[str, nn.Parameter]:
+        """Returns the parameters that a layer does not borrow, including frozen ones, by name."""
+        return {name: each for name, each in self.layers[index].named_parameters() if each not in self.ties.owners}
+
+    def make_optimizer(self, index: int, *, with_borrowed: bool = False) -> Optimizer:
+        """Creates the optimizer of a layer. Call its `step` within `ties.originals`, and then `ties.share`."""
+        with self.ties.originals(self.parameters[index] if with_borrowed else self.optimized(index)) as parameters:
             allowed, optimizer = set(parameters), self.optimizer_factory(parameters)
         for group in optimizer.param_groups:
             if any(parameter.requires_grad and parameter not in allowed for parameter in group["params"]):
@@ -329,6 +337,15 @@ class Model:
                 raise ValueError(
                     f"parameter {name} of {self.label(index)} was frozen at the start and cannot be unfrozen during "
                     "training; train each phase in a separate run"
+                )
+
+    def check_ties(self) -> None:
+        """Raises `ValueError` if a pass has replaced the values of only one copy of a tied parameter."""
+        for index, position in (use for group in self.ties.groups for use in group[:-1]):
+            if self.ties.is_replaced(self.parameters[index][position]):
+                raise ValueError(
+                    f"{self.label(index)} has a tied parameter whose `data` a forward pass has replaced, which the "
+                    "other layers do not see; change it in place, or constrain the layer's output instead"
                 )
 
     def zero_grad(self) -> None:

@@ -79,7 +79,7 @@ def estimate_update_ms(model: Model) -> list[float]:
 
     Only PyTorch's own optimizers are timed, because others may have side effects or depend on their parameters.
     """
-    sizes = [sum(map(Tensor.numel, parameters)) for parameters in model.parameters]
+    sizes = [sum(map(Tensor.numel, model.optimized(index))) for index in range(len(model))]
     if not any(sizes):
         return []
     original = model.make_optimizer(sizes.index(max(sizes)))

@@ -29,6 +29,7 @@ from .fingerprint import Fingerprint
 from .gradients import GradientLayout, take_gradient
 from .local_state_check import LocalStateCheck
 from .loss_monitor import LossMonitor
+from .migration import migrate_tied_parameters
 from .model import OPTIMIZER_STREAM, Model
 from .nested import differentiable, map_tensors, tensors
 from .optimizers import OptimizerVariables, Schedule
@@ -139,6 +140,7 @@ class Replica:
     def begin_step(self, correction: Bytes) -> None:
         """Starts an attempt at a step."""
         self._model.check_frozen()
+        self._model.ties.share()
         self.loss.begin(unpack(correction) if len(correction) else {})
         self._checksums.invalidate()
         if self._is_reference:
@@ -264,8 +266,21 @@ class Replica:
 
     def tied_parameters(self, first: int, last: int) -> list[list[tuple[int, int, int]]]:
         """Returns the copies of each tied parameter, whose gradients the pipeline sums."""
-        self._trim_heap()  # the exchange follows
+        self._trim_heap()  # the exchange of their weights follows
         return self._layout.tied_parameters(first, last)
+
+    def tied_weights(self, parameter: int) -> Vector:
+        """Returns the weights of a tied parameter, for the stages that borrow them."""
+        return Vector([self._model.ties.flat_weights(parameter)])
+
+    def set_borrowed_weights(self, parameter: int, weights: Vector | None) -> None:
+        """Loads the result of `tied_weights`, or releases it."""
+        self._model.ties.set_borrowed(parameter, None if weights is None else weights.flatten())
+
+    def borrowed_weight_bytes(self) -> list[int]:
+        """Returns the size, in float32, of the tied parameters that each layer borrows."""
+        owners = self._model.ties.owners
+        return [4 * sum(each.numel() for each in layer if each in owners) for layer in self._model.parameters]
 
     def sparse_gradient_bytes(self) -> list[int]:
         """Returns the size of each layer's gradients that are usually sparse in a sum."""
@@ -311,7 +326,7 @@ class Replica:
             return
         self._has_compared_schedule = True
         for index, (step, saved) in sorted(last_updates.items()):
-            if not self._model.parameters[index]:
+            if not self._model.optimized(index):
                 continue
             self._learning_rates(index, step)
             for old, new in zip(saved, self._multipliers(self._optimizer(index)), strict=False):
@@ -332,7 +347,7 @@ class Replica:
         return {} if self._clip is None else self._layout.squared_norms(first, last, gradient)
 
     def _learning_rates(self, index: int, step: int) -> list[float]:
-        if self._schedule is None or not self._model.parameters[index]:
+        if self._schedule is None or not self._model.optimized(index):
             return []
         self._schedule(self._optimizer(index), step)
         return [float(group["lr"]) for group in self._optimizer(index).param_groups]
@@ -357,8 +372,10 @@ class Replica:
 
     def apply(self, step: int, first: int, last: int, gradient: Vector, shared_update: Bytes) -> None:
         """Updates a range of layers with their part of the gradient."""
+        if not self._model.is_distributed:  # otherwise, passes must not change any parameter
+            self._model.check_ties()
         self.assign(first, last, gradient, shared_update)
-        optimizers = {index: self._optimizer(index) for index in range(first, last) if self._model.parameters[index]}
+        optimizers = {index: self._optimizer(index) for index in range(first, last) if self._model.optimized(index)}
         hooks = self._step_hooks.around_update(step, list(optimizers.values())) if self._step_hooks else nullcontext()
         with hooks, without_global_hooks():
             for index, optimizer in optimizers.items():
@@ -366,9 +383,10 @@ class Replica:
                 if self._schedule is not None:
                     self._schedule(optimizer, step)
                 self._last_updates[index] = step, self._multipliers(optimizer)
-                parameters = self._model.parameters[index]
+                parameters = self._model.optimized(index)
                 with self._model.ties.originals(parameters), self._variables[index].recording(optimizer):
                     fused_adam.step(optimizer)
+            self._model.ties.share()
         self._model.zero_grad()
         self.after_step(step + 1, self._step_loss, has_weights=True)
 
@@ -397,9 +415,9 @@ class Replica:
     def serialize(self, index: int) -> list[Bytes]:
         """Returns a layer's parameters, buffers and optimizer state, in chunks that are valid until it changes."""
         layer = self._model.layers[index]
-        parameters = dict(layer.named_parameters())
+        parameters = self._model.owned_parameters(index)
         stored = {name: found for name, parameter in parameters.items() if (found := self._files.find(parameter))}
-        optimizer = self._optimizer(index) if self._model.parameters[index] else None
+        optimizer = self._optimizer(index) if self._model.optimized(index) else None
         names = self._model.parameter_names(index)
         state = {
             "parameters": {name: parameter.data for name, parameter in parameters.items() if name not in stored},
@@ -427,31 +445,37 @@ class Replica:
         if self._model.load_obstacle:
             raise ValueError(self._model.load_obstacle)
         state = _torch_state.loads(encoded.data)
+        migrate_tied_parameters(self._model, index, state, with_optimizer=True)
         self._load_layer(index, state, self._paged, copies=False)
-        if state["optimizer"] is not None and self._model.parameters[index]:
+        if state["optimizer"] is not None and self._model.optimized(index):
             names, variables = self._model.parameter_names(index), state.get("optimizer_variables", {})
             self._variables[index].load(self._optimizer(index), names, state["optimizer"], variables)
 
     def restore_weights(self, index: int, encoded: Bytes) -> None:
         """Loads a layer without its optimizer."""
-        self._load_layer(index, load_on_demand(encoded.data), self._paged, copies=True)
+        self._load_weights(index, encoded, self._paged)
 
     def restore_temporary_weights(self, index: int, encoded: Bytes) -> None:
         """Like `restore_weights`, but keeps all large CPU parameters in files."""
         paged = {weight for weight in self._model.layers[index].parameters() if weight.is_cpu}
-        self._load_layer(index, load_on_demand(encoded.data), paged, copies=True)
+        self._load_weights(index, encoded, paged)
+
+    def _load_weights(self, index: int, encoded: Bytes, paged: set[Tensor]) -> None:
+        state = load_on_demand(encoded.data)
+        migrate_tied_parameters(self._model, index, state, with_optimizer=False)
+        self._load_layer(index, state, paged, copies=True)
 
     def _load_layer(self, index: int, state: dict[str, Any], paged: set[Tensor], *, copies: bool) -> None:
         """Loads the parameters and buffers. Unless it `copies` them, they may share the memory of `state`."""
-        layer = self._model.layers[index]
-        local = dict([*layer.named_parameters(), *layer.named_buffers()])
-        for parameter in layer.parameters():
+        parameters = self._model.owned_parameters(index)
+        local = parameters | dict(self._model.layers[index].named_buffers())
+        for parameter in parameters.values():
             self._files.forget(parameter)
         for name, reference in state.get("stored", {}).items():
             state["parameters"][name] = self._files.read(reference, local[name]) if name in local else torch.empty(0)
         # Clone the buffers, because they must be resizable and loaded tensors are not.
         saved = state["parameters"] | {name: buffer.clone() for name, buffer in state["buffers"].items()}
-        both = [dict(layer.named_parameters()), state["parameters"]]
+        both = [parameters, state["parameters"]]
         shapes = [{name: tuple(tensor.shape) for name, tensor in named.items()} for named in both]
         types = [{name: tensor.dtype for name, tensor in named.items()} for named in both]
         for expected, found in [(sorted(local), sorted(saved)), shapes, types]:
@@ -466,6 +490,7 @@ class Replica:
             local.pop(name, None)
         for name, tensor in local.items():
             tensor.data = paged_copy(saved[name]) if tensor in paged else saved[name].to(tensor.device, copy=copies)
+        self._model.ties.share()
         self._optimizers.pop(index, None)
         self._last_updates.pop(index, None)
         if state.get("last_update"):

@@ -166,7 +166,7 @@ def _first_batch_norm(model: Model) -> int | None:
 
 
 def _check_optimizers(model: Model) -> None:
-    for optimizer in (model.make_optimizer(index) for index in range(len(model)) if model.parameters[index]):
+    for optimizer in (model.make_optimizer(index) for index in range(len(model)) if model.optimized(index)):
         closure = inspect.signature(optimizer.step).parameters.get("closure")
         if closure is not None and closure.default is closure.empty:
             raise ValueError(f"the optimizer {type(optimizer).__name__} needs a closure, which is not supported")

@@ -1,6 +1,9 @@
 """Supports parameters and submodules that several layers share, such as tied embeddings.
 
-Each layer trains its own copy, so that layers can run in different processes. The copies' gradients are summed.
+Each layer gets its own copy, so that layers can run in different processes. The copies' gradients are summed. Only the
+last copy, the *owner*, is updated and saved. The others *borrow* its memory, or receive its values in every step.
+
+The last copy is usually the head of a language model. Its stage has few blocks and so has room for the optimizer state.
 """
 
 from collections import defaultdict
@@ -13,12 +16,13 @@ from types import SimpleNamespace
 from typing import Any
 
 import numpy as np
+import torch
 from numpy.typing import NDArray
 from torch import Tensor, nn
 
+from .buffers import identical
 from .codec import is_dense
-from .paging import is_paged, page_out, paged_copy
-from .placeholders import is_placeholder
+from .placeholders import is_placeholder, placeholder
 
 
 def trainable(module: nn.Module) -> list[nn.Parameter]:
@@ -60,6 +64,12 @@ def _addresses(tensor: Tensor) -> NDArray[Any]:
     return np.asarray(SimpleNamespace(__array_interface__=interface))
 
 
+def _dense_strides(parameter: Tensor) -> tuple[int, ...]:
+    """Returns the strides of a copy of `parameter`, or of the weights for which it is a placeholder."""
+    layout = torch.contiguous_format if is_placeholder(parameter) else torch.preserve_format
+    return tuple(torch.empty_like(parameter, device="meta", memory_format=layout).stride())
+
+
 def _swap(first: nn.Parameter, second: nn.Parameter) -> None:
     gradients, first.grad, second.grad = (second.grad, first.grad), None, None
     first.data, second.data = second.data, first.data
@@ -86,6 +96,33 @@ class Ties:
                 uses.setdefault(parameter, []).append((index, position))
         #: For each shared parameter, the layers that use it and its position among their trainable parameters.
         self.groups = [group for group in uses.values() if len(group) > 1]
+        self._copies = [[trainable(layers[index])[position] for index, position in group] for group in self.groups]
+        #: The owner of each borrowed copy.
+        self.owners = {copy: owner for *borrowed, owner in self._copies for copy in borrowed}
+        self._strides = [_dense_strides(copies[0]) for copies in self._copies]
+        self.share()
+
+    def share(self) -> None:
+        """Points the borrowed copies at their owners' memory, which loading or an update may have replaced."""
+        for copy, owner in self.owners.items():
+            copy.data = owner.data
+
+    def is_replaced(self, copy: nn.Parameter) -> bool:
+        """Returns whether a borrowed copy has been assigned other values than its owner, or the reverse."""
+        return copy.data_ptr() != self.owners[copy].data_ptr() and not identical(copy, self.owners[copy])
+
+    def flat_weights(self, group: int) -> Tensor:
+        """Returns the values of an owner as float32, if possible without a copy."""
+        return self._copies[group][-1].detach().float().contiguous().view(-1)
+
+    def set_borrowed(self, group: int, flat: Tensor | None) -> None:
+        """Assigns another process's `flat_weights` to the borrowed copies, or releases their memory."""
+        *borrowed, owner = self._copies[group]
+        values = placeholder(owner) if flat is None else flat.view(owner.shape).to(owner.device, owner.dtype)
+        if flat is not None and values.stride() != self._strides[group]:  # rounding depends on strides
+            values = values.new_empty_strided(owner.shape, self._strides[group]).copy_(values)
+        for copy in borrowed:
+            copy.data = values
 
     def restore(self) -> None:
         """Makes the layers share the original objects again."""
@@ -132,11 +169,7 @@ class Ties:
                 self._copy_shared_modules(child, partial(setattr, module, name), seen)
 
     def _copy_parameter(self, layer: nn.Module, shared: nn.Parameter) -> None:
-        if is_placeholder(shared):
-            copy = nn.Parameter(shared.data)
-        else:
-            copy = nn.Parameter(paged_copy(shared)) if is_paged(shared) else deepcopy(shared)
-            page_out([shared])
+        copy = nn.Parameter(shared.data) if type(shared) is nn.Parameter else deepcopy(shared)
         self._originals[copy] = shared
         for module in layer.modules():
             for name, parameter in list(module._parameters.items()):

@@ -442,8 +442,7 @@ def _pipeline_step(model: Model, sizes: list[int], policy: LossPolicy) -> _Step:
             total, *others = (gradient.slice(start, end) for _, start, end in copies)
             for other in others:
                 total.add(other)
-            for other in others:
-                other.overwrite(total)
+            others[-1].overwrite(total)
         replica.assign(0, len(model), gradient, replica.prepare_update(0, gradient))
         return _Step(loss * outcome, _gradients(model), _buffers(model), lanes=replica.loss.lane_losses)
 
@@ -543,9 +542,11 @@ class _LayerOptimizer:
         self._initial = deepcopy(self.optimizer.state_dict())
 
     def step(self) -> None:
-        parameters = [] if self._index is None else self._model.parameters[self._index]
+        parameters = [] if self._index is None else self._model.optimized(self._index)
         with self._model.ties.originals(parameters), self._variables.recording(self.optimizer):
             fused_adam.step(self.optimizer)
+        if self._index is not None:
+            self._model.ties.share()
 
     def move(self) -> None:
         """Continues with a new optimizer, as a worker does that receives the layer."""
@@ -575,7 +576,7 @@ def _compare_updates(model: Model, step: _Step) -> list[str]:
             ComparisonMode().active(),
         ):
             model.reseed(seed, OPTIMIZER_STREAM, 0)
-            indices = [index for index, group in enumerate(model.parameters) if group]
+            indices = list(filter(model.optimized, range(len(model))))
             optimizers = [_LayerOptimizer(model, index) for index in (indices if is_per_layer else [None])]
             for position, scale in enumerate(_UPDATE_SCALES):
                 for layer, gradients in zip(model.layers, step.gradients, strict=True):
@@ -617,7 +618,7 @@ def _compare_updates(model: Model, step: _Step) -> list[str]:
 
 def _find_shared_changes(model: Model, given: object, reference: _Reference) -> list[str]:
     """Checks that the step of a layer's optimizer changes nothing that another optimizer or the forward pass uses."""
-    indices = (index for index, group in enumerate(model.parameters) if group)
+    indices = filter(model.optimized, range(len(model)))
     custom = {index: code for index in indices if (code := describe_custom_code(model.make_optimizer(index)))}
     if not custom:
         return []

@@ -146,8 +146,8 @@ def test_training_does_not_restart_if_every_checkpoint_is_damaged(tmp_path):
 
 def test_a_newer_format_is_rejected(tmp_path):
     train(tmp_path, 2)
-    edit_manifest(tmp_path / "saved" / "2", format=2, samples=None)
-    with pytest.raises(ValueError, match="format 2 is newer"):
+    edit_manifest(tmp_path / "saved" / "2", format=3, samples=None)
+    with pytest.raises(ValueError, match="format 3 is newer"):
         train(tmp_path, 4)
 
 

@@ -156,6 +156,9 @@ def run_stages(function, bounds, recompute=False):
         for layer in range(first, last):
             stages[-1].restore(layer, layer_state(leader, layer))
         stages[-1].retain_layers(first, last)
+        for parameter, (*_, (owner, _, _)) in enumerate(leader.tied_parameters(first, last)):
+            if owner >= last:
+                stages[-1].set_borrowed_weights(parameter, leader.tied_weights(parameter))
         value = stages[-1].forward((0, 0, np.arange(5, dtype=np.uint32), 1.0), first, last, value, recompute)
     for stage, (first, last) in reversed(list(zip(stages, bounds, strict=True))):
         own, gradient = stage.backward((0, 0, 1.0), first, last, gradient)

@@ -1,7 +1,8 @@
 //! A checkpoint's manifest: the run settings, format version and checksums. Its file name, `course.json`, is
 //! kept for compatibility with earlier releases.
 //!
-//! Format 0 has only the settings. Format 1 adds `format` and `checksums`.
+//! Format 0 has only the settings. Format 1 adds `format` and `checksums`. In format 2, only the owner of a
+//! [tied parameter](crate::TiedCopies) stores it.
 
 use crate::model::TrainingSpec;
 use serde::{Deserialize, Serialize};
@@ -10,7 +11,7 @@ pub(super) use twox_hash::XxHash3_64 as Checksum;
 
 pub(super) const FILE: &str = "course.json";
 /// The format that this version writes, and the newest that it reads.
-pub(super) const FORMAT: u64 = 1;
+pub(super) const FORMAT: u64 = 2;
 
 #[derive(Serialize, Deserialize)]
 pub(super) struct Manifest {

@@ -285,11 +285,11 @@ impl LayoutPolicy for BackgroundPlanner {
     }
 
     fn cut(&self, count: u32) -> Vec<Stage> {
-        let Planner { model_profile, table, sparse_gradient_bytes, .. } = &self.planner;
+        let Planner { model_profile, table, savings, .. } = &self.planner;
         let balanced = partition_stages(table, &Settings::default(), count).unwrap_or_default();
         let balanced = balanced.into_iter().map(|(layers, _)| layers).collect();
         let step_ms = |partition: &_| self.planner.step_ms(partition);
-        StageMemory::new(model_profile).fit_stages(balanced, sparse_gradient_bytes, step_ms)
+        StageMemory::new(model_profile).fit_stages(balanced, savings, step_ms)
     }
 
     fn bytes(&self, layer: u32) -> f64 {

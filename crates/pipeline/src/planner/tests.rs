@@ -410,6 +410,18 @@ fn stages_that_fit_only_in_the_best_case_are_preferred_to_balanced_ones() {
 }
 
 #[test]
+fn a_borrowed_embedding_leaves_room_for_more_layers() {
+    let first_stage = |borrowed_bytes| {
+        let mut profile = model_profile(7, megabytes_to_gib(150.0));
+        profile.layers[0] = LayerProfile { parameters: 4e6, bytes: 48e6, ..LayerProfile::default() };
+        let planner = Planner::new(profile).unwrap().with_sparse_gradients(vec![16e6]);
+        let planner = planner.with_borrowed_weights(vec![borrowed_bytes]);
+        BackgroundPlanner::new(planner, None, None).cut(2).remove(0).layers
+    };
+    assert_eq!([0.0, 16e6].map(first_stage), [0..3, 0..4]);
+}
+
+#[test]
 fn the_largest_stage_shrinks_only_while_the_step_stays_as_fast() {
     let first_stage = |lanes, update_ms: f64, last_layer_ms| {
         let mut profile = ModelProfile { lanes, ..model_profile(10, 8.0) };

@@ -11,12 +11,15 @@ use std::sync::Arc;
 
 pub(super) const LAYERS: u32 = 7;
 const WIDTH: usize = 5;
-/// The layers whose gradients are summed, as if they shared their weights.
-const TIED_LAYERS: [u32; 3] = [0, 3, 6];
+/// The layers that share their weights, and the one that owns them.
+const TIED_LAYERS: [u32; 3] = [0, 3, OWNER];
+const OWNER: u32 = 6;
 
 pub(super) struct ToyModel {
     /// The weights and momentum of each layer.
     layers: Vec<[f32; 2 * WIDTH]>,
+    /// The tied weights, while this stage has borrowed them.
+    borrowed: Option<Vec<f32>>,
     /// Inputs of all layers of a stage, by lane.
     saved_inputs: BTreeMap<u32, Vec<Vec<f32>>>,
     /// The weight gradients of split backward passes, by lane.
@@ -48,6 +51,7 @@ impl ToyModel {
         };
         ToyModel {
             layers: (0..LAYERS).map(layer).collect(),
+            borrowed: None,
             saved_inputs: BTreeMap::new(),
             postponed: BTreeMap::new(),
             splits: true,
@@ -64,6 +68,15 @@ impl ToyModel {
 
     pub(super) fn bits(&self) -> Vec<u32> {
         self.layers.iter().flatten().map(|number| number.to_bits()).collect()
+    }
+
+    /// Returns the weights that `layer` uses in a pass through `stage`.
+    fn weights(&self, layer: u32, stage: &Range<u32>) -> &[f32] {
+        match (TIED_LAYERS.contains(&layer), stage.contains(&OWNER)) {
+            (true, false) => self.borrowed.as_ref().unwrap(),
+            (true, true) => &self.layers[OWNER as usize],
+            (false, _) => &self.layers[layer as usize],
+        }
     }
 
     /// Returns the gradients of the weights and, except in the first stage, of the input.
@@ -86,12 +99,20 @@ impl ToyModel {
             let mut layer_gradient = [0.0; WIDTH];
             for (index, (grad, value)) in values.iter_mut().zip(input).enumerate() {
                 layer_gradient[index % WIDTH] += *grad * value;
-                *grad *= self.layers[layer as usize][index % WIDTH];
+                *grad *= self.weights(layer, &layers)[index % WIDTH];
             }
             gradients.splice(0..0, layer_gradient);
         }
         (gradients, (layers.start > 0).then(|| HostTensor::boxed(&values[..])))
     }
+}
+
+/// Splits a stage's gradient. That of a borrowed copy is unspecified, so a constant keeps its layer's state changing.
+fn layer_gradients(layers: Range<u32>, gradient: &dyn Tensor) -> impl Iterator<Item = (u32, &[f32])> {
+    layers.zip(HostTensor::values(gradient).unwrap().chunks_exact(WIDTH)).map(|(layer, part)| {
+        let is_borrowed = TIED_LAYERS.contains(&layer) && layer != OWNER;
+        (layer, if is_borrowed { &[0.1; WIDTH] } else { part })
+    })
 }
 
 fn floats(buffer: &Buffer) -> Vec<f32> {
@@ -121,7 +142,7 @@ impl TensorModel for ToyModel {
             input.map_or_else(read_samples, |input| HostTensor::values(&*input).unwrap().to_vec());
         let mut inputs = Vec::new();
         for layer in layers.clone() {
-            let weights = &self.layers[layer as usize];
+            let weights = self.weights(layer, &layers);
             let next =
                 values.iter().enumerate().map(|(index, value)| value * weights[index % WIDTH]).collect();
             inputs.push(std::mem::replace(&mut values, next));
@@ -178,11 +199,19 @@ impl TensorModel for ToyModel {
         Ok(vec![TIED_LAYERS.map(|layer| (layer, start(layer)..start(layer) + WIDTH)).into()])
     }
 
+    fn tied_weights(&mut self, _: usize) -> Result<Box<dyn Tensor>> {
+        Ok(HostTensor::boxed(&self.layers[OWNER as usize][..WIDTH]))
+    }
+
+    fn set_borrowed_weights(&mut self, _: usize, weights: Option<Box<dyn Tensor>>) -> Result<()> {
+        self.borrowed = weights.map(|weights| HostTensor::values(&*weights).unwrap().into());
+        Ok(())
+    }
+
     fn summarize(&mut self, _: u64, layers: Range<u32>, gradient: &dyn Tensor) -> Result<Buffer> {
-        let squared_norms = HostTensor::values(gradient)?
-            .chunks(WIDTH)
-            .map(|part| part.iter().map(|value| value * value).sum());
-        let by_layer: Vec<(u32, f32)> = layers.zip(squared_norms).collect();
+        let by_layer: Vec<(u32, f32)> = layer_gradients(layers, gradient)
+            .map(|(layer, part)| (layer, part.iter().map(|value| value * value).sum()))
+            .collect();
         Ok(Buffer::from(&postcard::to_stdvec(&by_layer).unwrap()[..]))
     }
 
@@ -201,7 +230,7 @@ impl TensorModel for ToyModel {
         global_values: &Buffer,
     ) -> Result<()> {
         let scale = if self.diverges_at == Some(step) { 9.0 } else { floats(global_values)[0] };
-        for (layer, layer_gradient) in layers.zip(HostTensor::values(&*gradient)?.chunks_exact(WIDTH)) {
+        for (layer, layer_gradient) in layer_gradients(layers, &*gradient) {
             let (weights, momenta) = self.layers[layer as usize].split_at_mut(WIDTH);
             for ((weight, momentum), grad) in weights.iter_mut().zip(momenta).zip(layer_gradient) {
                 *momentum = 0.5 * *momentum + scale * grad;

@@ -4,11 +4,11 @@
 use super::Worker;
 use super::accumulator::{Accumulator, GradientSums, merge_sums};
 use super::review::review;
-use super::ties::{ReceivedCopies, has_all_copies, sum_tied_gradients};
+use super::ties::Ties;
 use crate::model::{MicroBatch, split_range};
 use crate::protocol::PipelineMessage;
 use crate::tensor::{self, Tensor};
-use crate::tensor_model::{StageOutput, TensorModel, TiedCopies};
+use crate::tensor_model::{StageOutput, TensorModel};
 use dunlin_comm::collective::Node;
 use dunlin_comm::{Buffer, Error, Result};
 use std::collections::{BTreeMap, VecDeque};
@@ -34,9 +34,9 @@ pub(super) struct StepState {
     pub(super) partial_sums: BTreeMap<u32, (Vec<Node>, Box<dyn Tensor>)>,
     /// Gradient shards summed over all lanes, by stage and shard.
     pub(super) reduced_shards: BTreeMap<(u32, u32), Box<dyn Tensor>>,
-    /// The gradient over all lanes and the tied parameters, while the gradients of other copies are missing.
-    awaiting_ties: Option<(Box<dyn Tensor>, Vec<TiedCopies>)>,
-    pub(super) tied_gradients: ReceivedCopies,
+    pub(super) ties: Ties,
+    /// The gradient over all lanes, while the gradients of borrowed copies are missing.
+    awaiting_ties: Option<Box<dyn Tensor>>,
     /// The complete gradient, until the leader has been notified.
     gradient: Option<Box<dyn Tensor>>,
     /// On the full-model replica, the step reports by worker name.
@@ -70,7 +70,10 @@ impl Worker {
         let correction = std::mem::take(&mut self.correction);
         self.accumulator.must_recompute = !correction.is_empty();
         model.begin_step(&correction)?;
-        self.current_step = Some(StepState { step, lanes, already_accumulated, ..StepState::default() });
+        let ties = Ties::new(model.tied_parameters(role.layers.clone())?, role.layers.clone());
+        self.current_step =
+            Some(StepState { step, lanes, already_accumulated, ties, ..StepState::default() });
+        self.send_tied_weights(model)?;
         self.scatter_if_finished(model)?;
         self.handle_deferred(model)
     }
@@ -86,10 +89,9 @@ impl Worker {
         let (Some(current_step), Some(role)) = (&mut self.current_step, &self.role) else { return Ok(false) };
         let in_flight =
             current_step.forward_count - current_step.backward_count + current_step.postponed.len();
-        let next_lane = current_step
-            .lanes
-            .get(current_step.forward_count)
-            .filter(|_| in_flight < role.max_in_flight as usize);
+        let next_lane = current_step.lanes.get(current_step.forward_count).filter(|_| {
+            in_flight < role.max_in_flight as usize && current_step.ties.missing_weights.is_empty()
+        });
         if next_lane.is_some_and(|lane| role.stage == 0 || current_step.inputs.contains_key(lane)) {
             self.run_forward(model)?;
         } else if current_step.backward_count < current_step.forward_count
@@ -315,30 +317,24 @@ impl Worker {
         self.exchange_tied_gradients(model, gradient)
     }
 
-    /// Sends the tied parts of the stage's `gradient` over all lanes to the other stages, and waits for theirs.
+    /// Sends the borrowed parts of the stage's `gradient` over all lanes, and waits for those of other stages.
     fn exchange_tied_gradients(
         &mut self,
         model: &mut dyn TensorModel,
         gradient: Box<dyn Tensor>,
     ) -> Result<()> {
-        let Some(role) = &self.role else { return Ok(()) };
-        let ties = model.tied_parameters(role.layers.clone())?;
-        self.send_tied_gradients(&ties, &*gradient)?;
-        self.with_step(|current_step| current_step.awaiting_ties = Some((gradient, ties)));
+        self.return_tied_gradients(model, &*gradient)?;
+        self.with_step(|current_step| current_step.awaiting_ties = Some(gradient));
         self.complete_gradient(model)
     }
 
     /// Sums the gradients of tied parameters once all have arrived, and reports the step for review.
     pub(super) fn complete_gradient(&mut self, model: &mut dyn TensorModel) -> Result<()> {
         let (Some(current_step), Some(role)) = (&mut self.current_step, &self.role) else { return Ok(()) };
-        let StepState { step, awaiting_ties, tied_gradients, .. } = current_step;
-        let Some((gradient, ties)) =
-            awaiting_ties.take_if(|(_, ties)| has_all_copies(ties, &role.layers, tied_gradients))
-        else {
-            return Ok(());
-        };
-        let (step, received) = (*step, std::mem::take(tied_gradients));
-        let gradient = sum_tied_gradients(&ties, &role.layers, gradient, received, self.has_data_plane)?;
+        let StepState { step, awaiting_ties, ties, .. } = current_step;
+        let Some(gradient) = awaiting_ties.take_if(|_| ties.has_all_gradients()) else { return Ok(()) };
+        let may_be_in_transit = self.has_data_plane && role.pipelines > 1;
+        let (step, gradient) = (*step, ties.sum_gradients(gradient, may_be_in_transit)?);
         if role.pipeline.is_some() {
             self.send_report(model, step, &*gradient)?;
         }

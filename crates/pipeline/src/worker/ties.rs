@@ -1,90 +1,151 @@
-//! Sums the gradients of tied parameters, of which several layers have a copy.
+//! Trains tied parameters, of which several layers have a copy.
 //!
-//! Once a stage has its gradient over all lanes, it sends the part of each copy to the stages of its pipeline
-//! that hold the other copies. Each of them adds the parts in the same order, so the copies stay identical.
+//! The last copy is the *owner*: only it is updated and has optimizer state. The others are *borrowed*. At the start of
+//! a step, the owner's stage sends its weights to the other stages of its pipeline that need them. At the end, these
+//! return their gradients over all lanes. A borrowed copy thus has no state that a recovery would have to restore.
 
 use super::Worker;
 use crate::protocol::PipelineMessage;
 use crate::tensor::{self, Tensor};
-use crate::tensor_model::TiedCopies;
+use crate::tensor_model::{TensorModel, TiedCopies};
 use dunlin_comm::{Error, Result};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
-/// The gradients of other stages' copies, by parameter and copy.
-pub(super) type ReceivedCopies = BTreeMap<(usize, usize), Box<dyn Tensor>>;
+/// A stage's view of the tied parameters during one step.
+#[derive(Debug, Default)]
+pub(super) struct Ties {
+    parameters: Vec<TiedCopies>,
+    layers: Range<u32>,
+    /// The borrowed parameters whose weights have not arrived.
+    pub(super) missing_weights: BTreeSet<usize>,
+    /// The gradients from other stages, by parameter and copy.
+    pub(super) received_gradients: BTreeMap<(usize, usize), Box<dyn Tensor>>,
+}
+
+impl Ties {
+    pub(super) fn new(parameters: Vec<TiedCopies>, layers: Range<u32>) -> Ties {
+        let missing_weights =
+            (0..parameters.len()).filter(|index| borrows(&layers, &parameters[*index])).collect();
+        Ties { parameters, layers, missing_weights, received_gradients: BTreeMap::new() }
+    }
+
+    /// Returns whether the stage has the gradients of all copies of the parameters that it owns.
+    pub(super) fn has_all_gradients(&self) -> bool {
+        owned(&self.parameters, &self.layers).all(|(parameter, copies)| {
+            copies.iter().enumerate().all(|(copy, (layer, _))| {
+                self.layers.contains(layer) || self.received_gradients.contains_key(&(parameter, copy))
+            })
+        })
+    }
+
+    /// Returns `gradient` with the part of each owner replaced by the sum over all copies, in their order. If
+    /// `gradient` `may_be_in_transit`, its original parts are not overwritten.
+    pub(super) fn sum_gradients(
+        &mut self,
+        mut gradient: Box<dyn Tensor>,
+        may_be_in_transit: bool,
+    ) -> Result<Box<dyn Tensor>> {
+        for (parameter, copies) in owned(&self.parameters, &self.layers) {
+            let mut terms = Vec::new();
+            for (copy, (_, range)) in copies.iter().enumerate() {
+                terms.push(match self.received_gradients.remove(&(parameter, copy)) {
+                    Some(term) => (term, true),
+                    None => (part(&*gradient, range.clone())?, !may_be_in_transit),
+                });
+            }
+            // The first addition is commutative. Start from the second term if it is writable, because the first is
+            // usually that of an embedding, which is sparse and would have to be expanded.
+            if matches!(terms[..], [_, (_, true), ..]) {
+                terms.swap(0, 1);
+            }
+            let (first, is_writable) = terms.remove(0);
+            let mut sum = if is_writable { first } else { first.copy()? };
+            terms.into_iter().try_for_each(|(term, _)| tensor::add(&mut *sum, &*term))?;
+            let (_, owner) = &copies[copies.len() - 1];
+            let (before, after) = (0..owner.start, owner.end..gradient.numel());
+            gradient = tensor::concatenate([gradient.slice(before)?, sum, gradient.slice(after)?])?;
+        }
+        Ok(gradient)
+    }
+}
 
 impl Worker {
-    /// Sends the gradients of this stage's copies to the other stages that need them.
-    pub(super) fn send_tied_gradients(&mut self, ties: &[TiedCopies], gradient: &dyn Tensor) -> Result<()> {
-        let Some(role) = self.role.clone() else { return Ok(()) };
-        for (parameter, copies) in ties.iter().enumerate() {
-            let holders = role.other_stages.iter().filter(|(layers, _)| holds_copy(layers, copies));
-            let holders: Vec<String> = holders.map(|(_, name)| name.clone()).collect();
+    /// Sends the weights that this stage owns to the stages that borrow them.
+    pub(super) fn send_tied_weights(&mut self, model: &mut dyn TensorModel) -> Result<()> {
+        let (parameters, layers) = self.tied_parameters();
+        for (parameter, copies) in owned(&parameters, &layers) {
+            let borrowers = self.other_stages(|layers| borrows(layers, copies));
+            if !borrowers.is_empty() {
+                let header = PipelineMessage::TiedWeights { tag: self.tag(), parameter };
+                self.send_tensor(&borrowers, &header, &*model.tied_weights(parameter)?)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Passes borrowed weights to the model, if the step is waiting for them.
+    pub(super) fn receive_tied_weights(
+        &mut self,
+        model: &mut dyn TensorModel,
+        parameter: usize,
+        weights: Box<dyn Tensor>,
+    ) -> Result<()> {
+        if self.current_step.as_mut().is_some_and(|step| step.ties.missing_weights.remove(&parameter)) {
+            model.set_borrowed_weights(parameter, Some(weights))?;
+        }
+        Ok(())
+    }
+
+    /// Releases the weights that this stage has borrowed, and sends their parts of `gradient` to their owners.
+    pub(super) fn return_tied_gradients(
+        &mut self,
+        model: &mut dyn TensorModel,
+        gradient: &dyn Tensor,
+    ) -> Result<()> {
+        let (parameters, layers) = self.tied_parameters();
+        for (parameter, copies) in
+            parameters.iter().enumerate().filter(|(_, copies)| borrows(&layers, copies))
+        {
+            model.set_borrowed_weights(parameter, None)?;
+            let owner = self.other_stages(|layers| owns(layers, copies));
             for (copy, (layer, range)) in copies.iter().enumerate() {
-                if role.layers.contains(layer) && !holders.is_empty() {
+                if layers.contains(layer) {
                     let header = PipelineMessage::TiedGradient { tag: self.tag(), parameter, copy };
-                    self.send_tensor(&holders, &header, &*part(gradient, range.clone())?)?;
+                    self.send_tensor(&owner, &header, &*part(gradient, range.clone())?)?;
                 }
             }
         }
         Ok(())
     }
-}
 
-/// Returns whether the stage of `layers` has received the gradients of all copies that it needs.
-pub(super) fn has_all_copies(ties: &[TiedCopies], layers: &Range<u32>, received: &ReceivedCopies) -> bool {
-    held_ties(ties, layers).all(|(parameter, copies)| {
-        let mut copies = copies.iter().enumerate();
-        copies.all(|(copy, (layer, _))| layers.contains(layer) || received.contains_key(&(parameter, copy)))
-    })
-}
-
-/// Returns `gradient` with the part of each copy in `layers` replaced by the sum over all copies. If `gradient`
-/// `may_be_in_transit`, its original parts are not overwritten.
-pub(super) fn sum_tied_gradients(
-    ties: &[TiedCopies],
-    layers: &Range<u32>,
-    mut gradient: Box<dyn Tensor>,
-    mut received: ReceivedCopies,
-    may_be_in_transit: bool,
-) -> Result<Box<dyn Tensor>> {
-    for (parameter, copies) in held_ties(ties, layers) {
-        let mut terms = Vec::new();
-        for (copy, (_, range)) in copies.iter().enumerate() {
-            terms.push(match received.remove(&(parameter, copy)) {
-                Some(term) => (term, true),
-                None => (part(&*gradient, range.clone())?, !may_be_in_transit),
-            });
-        }
-        // The first addition is commutative. Start from the second term if it is writable, because the first is
-        // usually that of an embedding, which is sparse and would have to be expanded.
-        if matches!(terms[..], [_, (_, true), ..]) {
-            terms.swap(0, 1);
-        }
-        let (first, is_writable) = terms.remove(0);
-        let mut sum = if is_writable { first } else { first.copy()? };
-        terms.into_iter().try_for_each(|(term, _)| tensor::add(&mut *sum, &*term))?;
-        let own_copies = copies.iter().filter(|(layer, _)| layers.contains(layer));
-        for (index, (_, range)) in own_copies.enumerate() {
-            let values = if index == 0 { sum.slice(0..sum.numel())? } else { sum.copy()? };
-            let (before, after) = (0..range.start, range.end..gradient.numel());
-            gradient = tensor::concatenate([gradient.slice(before)?, values, gradient.slice(after)?])?;
-        }
+    /// Returns the tied parameters and this stage's layers in the current step.
+    fn tied_parameters(&self) -> (Vec<TiedCopies>, Range<u32>) {
+        let ties = self.current_step.as_ref().map(|step| &step.ties);
+        ties.map(|ties| (ties.parameters.clone(), ties.layers.clone())).unwrap_or_default()
     }
-    Ok(gradient)
+
+    /// Returns the other workers of this pipeline whose layers satisfy `is_wanted`.
+    fn other_stages(&self, is_wanted: impl Fn(&Range<u32>) -> bool) -> Vec<String> {
+        let stages = self.role.iter().flat_map(|role| &role.other_stages);
+        stages.filter(|(layers, _)| is_wanted(layers)).map(|(_, name)| name.clone()).collect()
+    }
 }
 
-/// Returns the tied parameters of which `layers` have a copy, with their indices.
-fn held_ties<'a>(
-    ties: &'a [TiedCopies],
+/// Returns the parameters that `layers` own, with their indices.
+fn owned<'a>(
+    parameters: &'a [TiedCopies],
     layers: &Range<u32>,
 ) -> impl Iterator<Item = (usize, &'a TiedCopies)> {
-    ties.iter().enumerate().filter(|(_, copies)| holds_copy(layers, copies))
+    parameters.iter().enumerate().filter(|(_, copies)| owns(layers, copies))
 }
 
-fn holds_copy(layers: &Range<u32>, copies: &TiedCopies) -> bool {
-    copies.iter().any(|(layer, _)| layers.contains(layer))
+fn owns(layers: &Range<u32>, copies: &TiedCopies) -> bool {
+    copies.last().is_some_and(|(layer, _)| layers.contains(layer))
+}
+
+fn borrows(layers: &Range<u32>, copies: &TiedCopies) -> bool {
+    !owns(layers, copies) && copies.iter().any(|(layer, _)| layers.contains(layer))
 }
 
 fn part(gradient: &dyn Tensor, range: Range<usize>) -> Result<Box<dyn Tensor>> {
