@@ -274,7 +274,7 @@ def train(
             clip=clip,
             exact=exact,
             data_plane=data_plane,
-            local_state_check=LocalStateCheck(model),
+            local_state_check=LocalStateCheck(model, exact),
         )
         workers = int(env.get("DUNLIN_SPOT_WORKERS", "1"))
         # Measure the memory before the checks enlarge the heap.

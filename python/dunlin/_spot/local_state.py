@@ -1,16 +1,22 @@
-"""Records *local state*: the changes to modules that stay in the process whose passes have made them.
+"""Records *local state*: the changes to modules and `external_state` that stay in the process that made them.
 
 Most of it is harmless, such as a statistic for logging or a table that only grows. `local_state_check` tests that.
 """
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
+from contextlib import ExitStack, contextmanager
 from typing import NamedTuple
 
 import torch
 from torch import Tensor, nn
 
+from .external_state import ExternalState, Named
 from .module_state import Entry, ModuleState
 from .nested import differentiable, map_tensors
+from .watchers import Watcher, Write
+
+#: The size up to which a container is compared after every pass.
+_MAX_WATCHED_ITEMS = 1 << 10
 
 
 class Change(NamedTuple):
@@ -31,11 +37,45 @@ class LocalState:
     def __init__(self) -> None:
         self._changes: dict[tuple[nn.Module, str], Change] = {}
         self._initialization_flags: set[tuple[nn.Module, str]] | None = None
+        self._watchers: list[Watcher] = []
+        self._is_in_pass = False
+        #: The first write to each external variable, by its watcher and name.
+        self._writes: dict[Watcher, dict[str, Write]] = {}
 
-    def start(self, initialization_flags: Iterable[tuple[nn.Module, str]]) -> None:
+    def start(
+        self, initialization_flags: Iterable[tuple[nn.Module, str]], roots: list[Named], states: list[ModuleState]
+    ) -> None:
         """Marks the end of the first passes. Training sets their flags again. Later calls have no effect."""
         if self._initialization_flags is None:
             self._initialization_flags = set(initialization_flags)
+            current = (ModuleState(state.module, state.name, state.has_state_buffers) for state in states)
+            covered = [value for state in current for value in state.covered_objects()]
+            self._watchers = ExternalState(roots, covered, _MAX_WATCHED_ITEMS).watchers
+
+    @contextmanager
+    def watching(self, *, is_pass: bool) -> Iterator[None]:
+        """Records the changes to external state if the context `is_pass`. Callbacks and datasets may change it too."""
+        previous = self._is_in_pass
+        self._switch(is_pass)
+        try:
+            yield
+        finally:
+            self._switch(previous)
+
+    def _switch(self, is_in_pass: bool) -> None:
+        if is_in_pass == self._is_in_pass:
+            return
+        for watcher, writes in [(watcher, writes) for watcher in self._watchers if (writes := watcher.poll())]:
+            for write in writes if self._is_in_pass else []:
+                if not differentiable([write.old, write.read()]):
+                    self._writes.setdefault(watcher, {}).setdefault(write.name, write)
+            if watcher.size() > _MAX_WATCHED_ITEMS:  # a log would take longer to compare after every pass
+                self._watchers.remove(watcher)
+        self._is_in_pass = is_in_pass
+
+    def external_writes(self) -> list[Write]:
+        """Returns the first change of each external variable."""
+        return [write for writes in self._writes.values() for write in writes.values()]
 
     def record(self, states: Iterable[ModuleState]) -> None:
         """Adds the changes since some snapshots."""
@@ -57,10 +97,21 @@ class LocalState:
         return [change for change in self._changes.values() if change.module in wanted]
 
 
-def revert(changes: list[Change]) -> None:
+@contextmanager
+def restored(writes: list[Write]) -> Iterator[None]:
+    """Restores the current values of some variables on exit, however large they have become."""
+    with ExitStack() as undo:
+        for write in writes:
+            undo.callback(write.assign, write.read())
+        yield
+
+
+def revert(changes: list[Change], writes: list[Write]) -> None:
     """Assigns copies of the values that a new process has."""
     for change in changes:
         change.entry.assign(map_tensors(torch.clone, change.entry.old))
+    for write in writes:
+        write.assign(map_tensors(torch.clone, write.old))
 
 
 def copy_tensors(changes: list[Change]) -> None:

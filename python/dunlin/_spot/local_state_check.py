@@ -12,15 +12,19 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from .autograd_graph import graph_nodes
 from .devices import is_half
-from .local_state import Change, copy_tensors, revert
+from .external_state import preserved
+from .local_state import Change, copy_tensors, restored, revert
 from .model import Model
 from .module_state import ModuleState
 from .nested import detached, map_tensors, tensors
-from .preservation import preserved
+from .watchers import Write
 
-#: The most micro-batches between two checks, and the number of input shapes that are checked when they first occur.
-_MAX_INTERVAL, _MAX_SHAPES = 64, 32
+#: The most micro-batches between two checks.
+_MAX_INTERVAL = 64
+#: The number of input shapes, sizes of the autograd graph and external variables that cause a check when they appear.
+_MAX_KINDS = 32
 #: The relative difference that counts as rounding, in 32 and in 16 bits. A table's rounding can depend on its length.
 _TOLERANCE, _HALF_TOLERANCE = 1e-5, 1e-2
 #: The factor by which an effect must exceed the difference between two repetitions.
@@ -29,70 +33,84 @@ _MAX_NAMES = 3
 
 
 class LocalStateCheck:
-    """One process's check. It is most frequent after an attribute has first changed."""
+    """One process's check. It is most frequent after a variable has first changed.
 
-    def __init__(self, model: Model) -> None:
-        self._model = model
+    A module's own random generator counts as state only in an `exact` run.
+    """
+
+    def __init__(self, model: Model, exact: bool) -> None:
+        self._model, self._exact = model, exact
         self._names: set[str] = set()
         self._shapes: set[Hashable] = set()
+        self._graph_sizes: set[Hashable] = set()
         self._micro_batches = 0
         #: The description of an effect, once one has been found.
         self.finding: str | None = None
 
-    def run_if_due(
-        self, states: list[ModuleState], layers: range, inputs: Any, target: Any, origin: tuple[int, int]
-    ) -> None:
-        """Repeats a finished micro-batch, whose step and lane are `origin`, and updates `finding`."""
-        modules = [state.module for state in states]
-        changes = self._model.local_state.within(modules)
-        if self.finding is None and changes and self._is_due(changes, inputs):
-
-            def outputs(reverted: list[Change]) -> list[Tensor]:
-                with self._model.dry_run(restores_all=True), preserved(modules):
-                    copy_tensors(changes)
-                    revert(reverted)
-                    return self._run(layers, inputs, target, origin)
-
-            if self._has_effect(outputs, changes):
-                self.finding = self._describe(changes)
-
-    def _is_due(self, changes: list[Change], inputs: Any) -> bool:
-        if new_names := {change.name for change in changes} - self._names:
-            self._names, self._shapes, self._micro_batches = self._names | new_names, set(), 0
+    def is_due(self, states: list[ModuleState], inputs: Any, outputs: Any) -> bool:
+        """Returns whether to check the micro-batch whose forward pass has just ended."""
+        changes, writes = self._local_state(states)
+        if self.finding is not None or not (changes or writes):
+            return False
+        names = {change.name for change in changes} | {write.name for write in writes[:_MAX_KINDS]}
+        if not names <= self._names:
+            self._names, self._shapes, self._graph_sizes, self._micro_batches = self._names | names, set(), set(), 0
         self._micro_batches += 1
-        shapes = tuple(tensor.shape for tensor in tensors(inputs))
-        if shapes not in self._shapes and len(self._shapes) < _MAX_SHAPES:
-            self._shapes.add(shapes)
-            return True
-        return self._micro_batches.bit_count() == 1 or self._micro_batches % _MAX_INTERVAL == 0
+        has_new_shapes = _add_if_new(self._shapes, tuple(tensor.shape for tensor in tensors(inputs)))
+        has_new_branch = _add_if_new(self._graph_sizes, len(graph_nodes(outputs)))
+        is_routine = self._micro_batches.bit_count() == 1 or self._micro_batches % _MAX_INTERVAL == 0
+        return has_new_shapes or has_new_branch or is_routine
 
-    def _run(self, layers: range, value: Any, target: Any, origin: tuple[int, int]) -> list[Tensor]:
-        """Returns the outputs of all `layers`, because a loss alone is not sensitive enough."""
-        outputs = []
-        for index in layers:
-            outputs.append(value := detached(self._model.run_layer(index, detached(value), *origin)))
-        if layers.stop == len(self._model):
-            outputs.append(self._model.run_loss(*map_tensors(torch.clone, [value, target])))
-        return [tensor.detach() for tensor in tensors(outputs)]
+    def run(self, states: list[ModuleState], layers: range, inputs: Any, target: Any, origin: tuple[int, int]) -> None:
+        """Repeats a finished micro-batch, whose step and lane are `origin`, and updates `finding`."""
+        model, (changes, writes) = self._model, self._local_state(states)
 
-    def _has_effect(self, outputs: Callable[[list[Change]], list[Tensor]], changes: list[Change]) -> bool:
+        def outputs(is_reverted: bool) -> list[Tensor]:
+            """Returns the outputs of all `layers`, because a loss alone is not sensitive enough."""
+            with model.dry_run(restores_all=True), preserved(model.code_roots()), restored(writes):
+                copy_tensors(changes)
+                value, results = inputs, []
+                for index in layers:
+                    # With several stages, any layer may be the first in its process.
+                    if is_reverted and (index == layers.start or len(layers) < len(model)):
+                        revert(changes, writes)
+                    results.append(value := detached(model.run_layer(index, detached(value), *origin)))
+                if layers.stop == len(model):
+                    results.append(model.run_loss(*map_tensors(torch.clone, [value, target])))
+                return [tensor.detach() for tensor in tensors(results)]
+
+        if self._has_effect(outputs):
+            self.finding = self._describe(changes, writes)
+
+    def _local_state(self, states: list[ModuleState]) -> tuple[list[Change], list[Write]]:
+        recorded = self._model.local_state
+        writes = [write for write in recorded.external_writes() if self._exact or not write.is_generator]
+        return recorded.within(state.module for state in states), writes
+
+    def _has_effect(self, outputs: Callable[[bool], list[Tensor]]) -> bool:
         # A pass can fail if a reverted table no longer matches a length that is stored elsewhere.
-        with suppress(RuntimeError):
-            current = outputs([])
+        with suppress(Exception):
+            current = outputs(False)
             uses_autocast = getattr(self._model.objective, "autocast", None) is not None
             tolerance = _HALF_TOLERANCE if uses_autocast or any(map(is_half, current)) else _TOLERANCE
-            effect = _relative_difference(current, outputs(changes))
-            return effect > tolerance and effect > _MIN_NOISE_RATIO * _relative_difference(current, outputs([]))
+            effect = _relative_difference(current, outputs(True))
+            return effect > tolerance and effect > _MIN_NOISE_RATIO * _relative_difference(current, outputs(False))
         return False
 
-    def _describe(self, changes: list[Change]) -> str:
-        suspects = sorted(changes, key=lambda change: change.label in self._model.running_attributes)
-        names = list(dict.fromkeys(change.name for change in suspects))
+    def _describe(self, changes: list[Change], writes: list[Write]) -> str:
+        rare = [change.name for change in changes if change.label not in self._model.running_attributes]
+        names = list(dict.fromkeys([*rare, *(write.name for write in writes), *(change.name for change in changes)]))
         return (
             f"a forward pass has changed {', '.join(names[:_MAX_NAMES])}{', ...' * (len(names) > _MAX_NAMES)}, which "
             "affects later passes, but passes are repeated and spread over workers. Keep such state in a persistent "
             "buffer; if it follows the size of the input, as the windows of Swin do, give all samples one size"
         )
+
+
+def _add_if_new(seen: set[Hashable], kind: Hashable) -> bool:
+    if is_new := kind not in seen and len(seen) < _MAX_KINDS:
+        seen.add(kind)
+    return is_new
 
 
 def _relative_difference(first: list[Tensor], second: list[Tensor]) -> float:

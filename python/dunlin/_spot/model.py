@@ -134,6 +134,11 @@ class Model:
             return list(self.objective.named_children())
         return [(f"layers[{index}]", layer) for index, layer in enumerate(self.layers)]
 
+    def code_roots(self) -> list[tuple[str, Any]]:
+        """Returns `named_roots` and the script's loss function."""
+        functions = {"loss": self.loss} if self.objective is None else vars(self.objective)
+        return [*self.named_roots(), *((name, value) for name, value in functions.items() if name.endswith("loss"))]
+
     def save_modules(self, layers: range | None = None) -> list[ModuleState]:
         """Returns the state of all modules that the loss and some `layers`, by default all, may run."""
         if layers is None or len(layers) == len(self):
@@ -226,7 +231,8 @@ class Model:
         if type(self.dataset) is TensorDataset and self.collate is None:  # a subclass may transform single samples
             batch = self.dataset[indices]
         else:
-            batch = (self.collate or default_collate)([self.sample(index) for index in indices])
+            with self.local_state.watching(is_pass=False):
+                batch = (self.collate or default_collate)([self.sample(index) for index in indices])
         if self.objective is not None:
             batch = (batch,), ()
         if not isinstance(batch, list | tuple) or len(batch) != 2:
@@ -420,7 +426,7 @@ class Model:
             if isinstance(value, bool) or (type(value) is int and value == 0)
         }
         try:
-            with torch.enable_grad(), paged_out_after_use(self.layers):
+            with torch.enable_grad(), paged_out_after_use(self.layers), self.local_state.watching(is_pass=True):
                 yield saved
         finally:
             self.zero_grad()
@@ -431,7 +437,7 @@ class Model:
                 state.restore()
             snapshot.discard_pass()
             self.local_state.record(snapshot.changed_modules)
-            self.local_state.start(reset_flags)
+            self.local_state.start(reset_flags, self.code_roots(), snapshot.modules)
         for (index, name), (parameter, expected) in checksums.items():
             if _checksum(parameter) != expected:
                 raise ValueError(

@@ -15,7 +15,8 @@ from .dataflow import version_of
 _MAX_DICT_ITEMS = 64
 #: The types that count as dicts. Other subclasses may run code when they are read.
 DICT_TYPES = (dict, defaultdict, OrderedDict, Counter)
-_MODULE_INTERNALS = frozenset(vars(nn.Module()))
+#: The attributes that PyTorch manages in every module.
+MODULE_INTERNALS = frozenset(vars(nn.Module()))
 #: The value of an entry that does not exist.
 MISSING = object()
 
@@ -73,7 +74,7 @@ class ModuleState:
         self.state_buffers = buffers.keys() - module._non_persistent_buffers_set if has_state_buffers else set()
         namespaces: list[tuple[str, dict[Any, Any]]] = [("", attributes), ("", module._modules)]
         candidates = [("", buffers, key) for key in buffers if key not in self.state_buffers]
-        for attribute in attributes.keys() - _MODULE_INTERNALS:
+        for attribute in attributes.keys() - MODULE_INTERNALS:
             if type(value := attributes[attribute]) in DICT_TYPES and len(value) <= _MAX_DICT_ITEMS:
                 namespaces.append((attribute, value))
                 candidates += [(attribute, value, key) for key in value]
@@ -91,13 +92,18 @@ class ModuleState:
         """Whether the module has small tensors besides its training state."""
         return bool(self._tensors)
 
+    def covered_objects(self) -> list[object]:
+        """Returns the containers and tensors that this class or `buffers.Snapshot` compares."""
+        tensors = [*self.module._buffers.values(), *(tensor for _, _, _, tensor, _, _ in self._tensors)]
+        return [self.module, *(live for _, live, _ in self._saved), *tensors]
+
     def writes(self) -> Iterator[Entry]:
         """Yields the entries that have been written, even if with equal values."""
         for owner, live, saved in self._saved:
             if len(live) != len(saved) or not all(map(is_, live.values(), saved.values())):
                 for key in saved | live:
                     old, new = saved.get(key, MISSING), live.get(key, MISSING)
-                    if old is not new and key not in _MODULE_INTERNALS and not self._is_state(live, key):
+                    if old is not new and key not in MODULE_INTERNALS and not self._is_state(live, key):
                         yield Entry(owner, live, key, old, new)
         for owner, live, key, tensor, old, version in self._tensors:
             if version_of(tensor) != version or not identical(tensor, old):

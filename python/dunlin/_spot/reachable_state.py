@@ -62,7 +62,7 @@ class ReachableState:
             module = str(namespace.get("__name__"))
             if not module.startswith("dunlin."):
                 self._names.update([code.co_name, *code.co_names], (it for it in code.co_consts if isinstance(it, str)))
-            for name in () if _is_library(module) else code.co_names:
+            for name in () if is_library(module) else code.co_names:
                 self._globals[f"{module}.{name}".removeprefix("__main__.")] = namespace, name
 
     def snapshot(self, roots: list[tuple[str, Any]], ignored: Collection[Tensor]) -> dict[str, Any]:
@@ -113,7 +113,7 @@ class ReachableState:
     def _attributes(self, path: str, value: Any) -> Iterator[tuple[str, Any]]:
         is_class = isinstance(value, type)
         origin = value.__name__ if isinstance(value, ModuleType) else value.__module__ if is_class else ""
-        if _is_library(origin) or isinstance(value, Optimizer):
+        if is_library(origin) or isinstance(value, Optimizer):
             return
         for name, attribute in getattr(value, "__dict__", {}).items():
             if type(attribute) in _CONTAINERS and not attribute:  # every module has a dozen empty tables of hooks
@@ -124,9 +124,9 @@ class ReachableState:
                 self.unmentioned.add(f"{path}.{name}")
                 yield f"{path}.{name}", attribute
         for kind in value.__bases__ if is_class else [type(value)]:
-            if not _is_library(kind.__module__):
+            if not is_library(kind.__module__):
                 yield kind.__qualname__, kind
-        for name in () if is_class else _slots(type(value).__mro__):
+        for name in () if is_class else slot_names(type(value).__mro__):
             yield f"{path}.{name}", getattr(value, name, None)
 
 
@@ -168,10 +168,12 @@ def _expand_container(path: str, container: Any, pending: deque[tuple[str, Any]]
 
 
 @lru_cache(maxsize=1024)
-def _slots(classes: tuple[type, ...]) -> list[str]:
-    members = (item for kind in classes if not _is_library(kind.__module__) for item in vars(kind).items())
+def slot_names(classes: tuple[type, ...]) -> list[str]:
+    """Returns the `__slots__` that the script's own classes define."""
+    members = (item for kind in classes if not is_library(kind.__module__) for item in vars(kind).items())
     return [name for name, member in members if isinstance(member, MemberDescriptorType)]
 
 
-def _is_library(module: object) -> bool:
+def is_library(module: object) -> bool:
+    """Returns whether the globals and classes of the module with this name are known not to hold a script's state."""
     return str(module).partition(".")[0] in _LIBRARIES

@@ -62,6 +62,8 @@ class _InFlight:
     recomputed: set[int] = field(default_factory=set)
     output: Any = None
     loss: LaneResult | None = None
+    #: Whether `LocalStateCheck` repeats it after the backward pass.
+    is_checked: bool = False
     #: After `Replica.backward_input`: the rest of the backward pass, and the parameter gradients so far.
     postponed: tuple[SplitBackward, list[Tensor | None]] | None = None
 
@@ -158,7 +160,7 @@ class Replica:
         snapshot = model.snapshot(range(first, last))
         in_flight = self._in_flight[lane] = _InFlight(step, value, target, snapshot)
         runs_last_layer = last == len(model) and self.loss.runs_last_layer
-        with torch.enable_grad(), self._undone_on_error(in_flight):
+        with torch.enable_grad(), self._undone_on_error(in_flight), model.local_state.watching(is_pass=True):
             for span in self._spans(range(first, last - runs_last_layer), recompute):
                 value = model.run_span(span, value, step, lane, recompute)
                 if recompute:
@@ -179,6 +181,9 @@ class Replica:
                 stacklevel=1,
             )
         model.local_state.record(snapshot.changed_modules)
+        if check := self._local_state_check:
+            outputs = in_flight.loss.roots if in_flight.loss else value
+            in_flight.is_checked = check.is_due(snapshot.modules, in_flight.inputs, outputs)
         return result
 
     def backward_input(self, lane: int, first: int, last: int, received: Vector | None) -> Vector | None:
@@ -226,9 +231,8 @@ class Replica:
                 captured.update(split.take_factors(factored) if factored else {})
                 split.run_for_weights()
         loss, snapshot = in_flight.loss, in_flight.snapshot
-        if check := self._local_state_check:
-            origin = in_flight.step, lane
-            check.run_if_due(snapshot.modules, range(first, last), in_flight.inputs, in_flight.target, origin)
+        if (check := self._local_state_check) and in_flight.is_checked:
+            check.run(snapshot.modules, range(first, last), in_flight.inputs, in_flight.target, (in_flight.step, lane))
         self._report = [lane, share, snapshot.changed_buffers, loss and loss.report, loss.value if loss else 0.0]
         self._report.append((in_flight.step, self._monitor_state) if loss and lane == 0 else None)
         self._report += [snapshot.changed_caches(), check and check.finding]

@@ -5,7 +5,7 @@ part: the units there are skipped and return NaN, while the code between them re
 The block before the segment returns the received activations, and an exception ends the pass after the segment's own.
 
 A segment passes on the batch, the activations and a *history*. That is a seed, followed by one line for each unit call
-with the structure of its output and the arguments that it has changed in place. The generators are reseeded after every
+with the structure of its output and its changes to its arguments. The generators are reseeded after every
 call, so replayed code draws the same numbers.
 
 A replay takes milliseconds, so a stage *joins* its segments and replays only once. That builds the same autograd graph.
@@ -23,6 +23,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from .argument_changes import ArgumentSnapshot, apply_changes
 from .buffers import buffers_of
 from .caches import is_table
 from .codec import construct, describe
@@ -44,6 +45,8 @@ class Program:
     #: Seeds the global generators with a key.
     seed: Callable[[str], None]
     device: torch.device
+    #: The objects that outlive a pass, by `id`.
+    long_lived: dict[int, object]
 
 
 @dataclass
@@ -121,29 +124,36 @@ class Segment(nn.Module):
         blanks: dict[str, Any] = {}
         unavailable = Unavailable(lambda: position < replayed, self._unavailable_error)
 
+        def stand_in(structure: Any) -> Any:
+            value = construct(structure, self._blank)
+            for blank in tensors(value):
+                unavailable.mark(blank)
+            return value
+
         def run_unit(unit: nn.Module, arguments: Any, run: Callable[[], Any]) -> Any:
             nonlocal position
             name = program.names[unit]
             if position < replayed:
-                recorded_name, structure, *written = calls[position].split("\t")
+                recorded_name, structure, changes, *written = calls[position].split("\t")
                 if name != recorded_name:
                     raise _control_flow_error(f"called {name} in place of {recorded_name}")
                 for index in written:
                     unavailable.mark_written(tensors(arguments)[int(index)])
+                apply_changes(json.loads(changes), arguments, program.long_lived, stand_in)
                 if structure not in blanks:
-                    blanks[structure] = construct(json.loads(structure), self._blank)
-                    for blank in tensors(blanks[structure]):
-                        unavailable.mark(blank)
+                    blanks[structure] = stand_in(json.loads(structure))
                 output = blanks[structure]
                 if position + 1 == replayed:
                     output, self.replay_ms = received, 1e3 * (time.perf_counter() - start)
             elif unit in part.called:
                 before = [(tensor, version_of(tensor)) for tensor in tensors(arguments)]
+                containers = ArgumentSnapshot(arguments, program.long_lived)
                 # Rounding depends on strides, which are lost at a cut.
                 output = map_tensors(Tensor.contiguous, run()) if unit in program.blocks else run()
                 if part.last is not None:
                     written = [str(index) for index, (tensor, old) in enumerate(before) if version_of(tensor) != old]
-                    calls.append("\t".join([name, json.dumps(describe(output, [])), *written]))
+                    described = map(json.dumps, [describe(output, []), containers.describe_changes()])
+                    calls.append("\t".join([name, *described, *written]))
                 if unit is part.last:
                     activations.append(output)
                     raise EndOfPass

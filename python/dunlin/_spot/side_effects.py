@@ -119,11 +119,7 @@ class SideEffectGuard:
 
     def _snapshot(self) -> dict[str, Any]:
         model = self._model
-        roots = [*model.named_roots(), ("dataset", model.dataset), ("collate", model.collate)]
-        if model.objective is None:
-            roots.append(("loss", model.loss))
-        else:
-            roots += [(name, value) for name, value in vars(model.objective).items() if name.endswith("loss")]
+        roots = [*model.code_roots(), ("dataset", model.dataset), ("collate", model.collate)]
         return self._reachable.snapshot(roots, ignored=model.state_tensors())
 
     def _has_other_samples(self) -> bool:

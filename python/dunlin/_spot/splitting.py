@@ -17,6 +17,7 @@ from .buffers import Snapshot
 from .call_order import is_call_order_random
 from .codec import describe
 from .dataflow import Dataflow
+from .external_state import ExternalState
 from .model import Model
 from .nested import detached, map_tensors
 from .placeholders import is_placeholder, synthetic_state
@@ -103,7 +104,9 @@ class _Splitter:
                 flow.forbid(min(flow.uses[buffer]), len(flow.calls), f"{reason} and is used outside the blocks")
             flow.forbid(min(flow.uses[buffer], default=0), max(flow.uses[buffer], default=0), f"{reason} repeatedly")
         names, blocks = {unit: flow.name(unit) for unit in units}, {unit for unit in units if units[unit]}
-        self._program = Program(objective, names, blocks, whole.seed_generators, whole.device)
+        found = ExternalState(whole.code_roots()).objects
+        long_lived = {key: value for key, value in found.items() if not isinstance(value, Tensor)}
+        self._program = Program(objective, names, blocks, whole.seed_generators, whole.device, long_lived)
         #: For each block, the blocks of its list.
         self._siblings: dict[nn.Module, set[nn.Module]] = {}
         for module in objective.modules():

@@ -3,6 +3,7 @@
 from dataclasses import replace
 from functools import partial
 from itertools import combinations, product
+from types import SimpleNamespace
 
 import dunlin
 import numpy as np
@@ -350,6 +351,59 @@ def test_a_rare_change_of_a_shared_argument_is_an_error(select):
     assert len(model) == 4
     with pytest.raises(RuntimeError, match=r"needed an earlier activation .*split=False"):
         Replica(model).forward((0, 0, np.arange(1, dtype=np.uint32), 1.0), 0, 4, None, False)
+
+
+class Signaling(nn.Linear):
+    """A block that scales its output by the size of a shared object, and changes that object for a single sample."""
+
+    def forward(self, hidden, shared, change, size):
+        """Applies both functions."""
+        scale = size(shared)
+        if len(hidden) == 1:
+            change(shared, hidden)
+        return super().forward(hidden) * (1 + scale)
+
+
+def loss_with_signals(make, change, size):
+    """Returns the loss of one sample if each block has its own pass, and in plain PyTorch."""
+
+    def signals(net, x):
+        shared = make()
+        return net.head(chain(net, x, lambda block, hidden: block(hidden, shared, change, size=size)))
+
+    task = program(signals)
+    task.model.blocks = nn.ModuleList(Signaling(8, 8) for _ in range(3))
+    (inputs, target), model = task.data[:1], build(task)
+    assert len(model) == 4
+    found = Replica(model).forward((0, 0, np.arange(1, dtype=np.uint32), 1.0), 0, 4, None, True)
+    return found, task.loss(task.model(inputs), target).item()
+
+
+@pytest.mark.parametrize(
+    ("make", "change", "size"),
+    [
+        (dict, lambda shared, _: shared.update(flag=np.True_), len),
+        (lambda: dict.fromkeys("abc"), lambda shared, _: shared.popitem(), len),
+        (lambda: {"seen": []}, lambda shared, hidden: shared["seen"].append(hidden), lambda it: len(it["seen"])),
+        (lambda: [1, 2, 3], lambda shared, _: shared.pop(0), sum),
+        (set, lambda shared, _: shared.add(len(shared)), len),
+        (lambda: SimpleNamespace(n=0), lambda shared, _: setattr(shared, "n", shared.n + 1), lambda it: it.n),
+    ],
+)
+def test_a_rare_change_of_a_python_argument_reaches_later_stages(make, change, size):
+    found, expected = loss_with_signals(make, change, size)
+    assert found == pytest.approx(expected)
+
+
+def test_a_tensor_that_is_rarely_passed_in_a_python_argument_is_an_error():
+    with pytest.raises(RuntimeError, match=r"needed an earlier activation .*split=False"):
+        loss_with_signals(dict, lambda shared, hidden: shared.update(last=hidden), lambda it: it.get("last", 0))
+
+
+def test_changes_of_an_argument_that_outlives_the_pass_are_not_repeated():
+    log = []
+    loss_with_signals(lambda: log, lambda shared, _: shared.append(0), lambda _: 0)
+    assert len(log) == 2 * 3
 
 
 @pytest.mark.parametrize("draw", [lambda: torch.rand(()), np.random.uniform])

@@ -1,0 +1,173 @@
+"""Finds *external state*: the containers, helper objects, variables and random generators that modules can reach.
+
+The search follows the script's own code and the packages that define its modules. It leaves the objects of other
+packages alone, such as a logger that another thread uses.
+"""
+
+import sys
+from argparse import Namespace
+from collections import deque
+from collections.abc import Collection, Iterable, Iterator
+from contextlib import contextmanager, suppress
+from functools import cache, partial
+from operator import is_
+from pathlib import Path
+from types import CellType, CodeType, FunctionType, MethodType, ModuleType, SimpleNamespace
+from typing import Any
+
+import numpy as np
+from torch import nn
+
+from . import watchers
+from .module_state import DICT_TYPES, MISSING, MODULE_INTERNALS, is_small_constant
+from .reachable_state import is_library, slot_names
+from .watchers import Watcher, join
+
+#: The size above which a container is taken for data, and the size up to which its items are searched too.
+_MAX_SAVED_ITEMS, _MAX_SEARCHED_ITEMS = 1 << 16, 1 << 8
+_NEVER_SEARCHED = {"dunlin", "torch", *sys.stdlib_module_names}
+#: The members of a class that passes are not expected to use.
+_UNUSED_MEMBERS = {"__annotations__", "__dataclass_fields__", "__init__"}
+#: The attributes through which each kind of callable refers to other objects.
+_WRAPPERS: dict[type, list[str]] = {
+    MethodType: ["__self__", "__func__"],
+    partial: ["func", "args", "keywords"],
+    staticmethod: ["__func__"],
+    classmethod: ["__func__"],
+    property: ["fget"],
+}
+
+Named = tuple[str, Any]
+
+
+class ExternalState:
+    """Watchers for what the named `roots` can reach, except for the `ignored` objects and large containers."""
+
+    def __init__(
+        self, roots: Collection[Named], ignored: Iterable[object] = (), max_items: int = _MAX_SAVED_ITEMS
+    ) -> None:
+        modules = (module for _, root in roots if isinstance(root, nn.Module) for module in root.modules())
+        self._packages = {_package(base.__module__) for kind in set(map(type, modules)) for base in kind.__mro__}
+        self._max_items = max_items
+        #: The name of each module with global variables, its namespace and the variables in use, by `id`.
+        self._globals: dict[int, tuple[str, dict[str, Any], set[str]]] = {}
+        #: All objects that the search has found, by `id`.
+        self.objects: dict[int, object] = {}
+        self.watchers: list[Watcher] = []
+        pending, ignored_ids = deque(roots), set(map(id, ignored))
+        while pending:
+            name, value = pending.popleft()
+            if id(value) not in self.objects:
+                self.objects[id(value)] = value
+                pending += self._references(name, value)
+                if id(value) not in ignored_ids and (watcher := self._watch(name, value)):
+                    self.watchers.append(watcher)
+        self.watchers += [watchers.watch_dict(*variables) for variables in self._globals.values()]
+
+    def _watch(self, name: str, value: Any) -> Watcher | None:
+        kind = type(value)
+        if kind in (*DICT_TYPES, list, deque, set) and len(value) <= self._max_items:
+            return watchers.watch_dict(name, value) if kind in DICT_TYPES else watchers.watch_items(name, value)
+        if issubclass(kind, nn.Module):
+            return watchers.watch_dict(name, vars(value))
+        if is_small_constant(value):
+            return watchers.TensorWatcher(name, value)
+        if kind is np.ndarray and value.size <= self._max_items and value.flags.writeable:
+            return watchers.watch_array(name, value)
+        if kind is CellType:
+            assign = partial(setattr, value, "cell_contents")
+            return watchers.ValueWatcher(name, partial(_contents, value), assign, is_)
+        if issubclass(kind, type) and self._has_searched_code(value.__module__):
+            return watchers.watch_attributes(value.__qualname__, value, partial(vars, value))
+        if hasattr(kind, "__slots__") and self._is_searched(kind.__module__) and _slots(value):
+            return watchers.watch_attributes(name, value, partial(_slots, value))
+        return watchers.watch_generator(name, value)
+
+    def _references(self, name: str, value: Any) -> list[Named]:
+        kind = type(value)
+        if kind in (*DICT_TYPES, list, deque, tuple):
+            items = value.items() if kind in DICT_TYPES else enumerate(value)
+            return [(join(name, key), item) for key, item in list(items)] if len(value) <= _MAX_SEARCHED_ITEMS else []
+        if kind is FunctionType:
+            variables = self._variables(value) if self._has_searched_code(value.__globals__.get("__name__")) else []
+            return [*variables, (name, vars(value).get("__wrapped__"))]
+        if kind is CellType:
+            return [(name, _contents(value))]
+        if kind in _WRAPPERS:
+            return [(name, getattr(value, attribute)) for attribute in _WRAPPERS[kind]]
+        if issubclass(kind, type):
+            members = [*vars(value).items(), ("", value.__bases__)] if self._has_searched_code(value.__module__) else []
+            return [(join(value.__qualname__, key), each) for key, each in members if key not in _UNUSED_MEMBERS]
+        if issubclass(kind, nn.Module):
+            own = [(key, each) for key, each in vars(value).items() if key not in MODULE_INTERNALS]
+            hooks = [
+                ("hook", each) for table in (value._forward_pre_hooks, value._forward_hooks) for each in table.values()
+            ]
+            return [(name, kind), *((join(name, key), each) for key, each in [*own, *value._modules.items(), *hooks])]
+        if issubclass(kind, SimpleNamespace | Namespace) or self._is_searched(kind.__module__):
+            attributes = vars(value) if kind.__dictoffset__ else {}
+            slots = [(join(name, key), item) for key, item in _slots(value).items()]
+            return [(name, attributes), *slots, (name, kind)]
+        return []
+
+    def _variables(self, function: FunctionType) -> list[Named]:
+        """Returns the closure, defaults and global variables of a function, including those of imported modules."""
+        names = _mentioned_names(function.__code__)
+        imported = [module for name in names if type(module := function.__globals__.get(name)) is ModuleType]
+        found: list[Named] = [*zip(function.__code__.co_freevars, function.__closure__ or (), strict=True)]
+        for namespace in [
+            function.__globals__,
+            *(vars(each) for each in imported if self._has_searched_code(each.__name__)),
+        ]:
+            module = str(namespace.get("__name__")).removeprefix("__main__")
+            used = sorted(names & namespace.keys())
+            self._globals.setdefault(id(namespace), (module, namespace, set()))[2].update(used)
+            found += [(join(module, name), namespace[name]) for name in used]
+        return [*found, (f"{function.__name__}.__defaults__", function.__defaults__)]
+
+    def _has_searched_code(self, module: object) -> bool:
+        return self._is_searched(module) and not is_library(module)
+
+    def _is_searched(self, module: object) -> bool:
+        package = _package(module)
+        return package not in _NEVER_SEARCHED and (package in self._packages or not _is_installed(package))
+
+
+@contextmanager
+def preserved(roots: Collection[Named]) -> Iterator[None]:
+    """On exit, restores what the `roots` can reach. A pass with a reverted length rebuilds its table wherever it is."""
+    state = ExternalState(roots)
+    try:
+        yield
+    finally:
+        for watcher in state.watchers:
+            for write in watcher.poll():
+                write.assign(write.old)
+
+
+def _package(module: object) -> str:
+    return str(module).partition(".")[0]
+
+
+@cache
+def _is_installed(package: str) -> bool:
+    """Returns whether a package is a library, and not one of the script's own files."""
+    module = sys.modules.get(package)
+    path = getattr(module, "__file__", None) or next(iter(getattr(module, "__path__", ())), None)
+    return package != "__main__" and (
+        path is None or not {"site-packages", "dist-packages"}.isdisjoint(Path(path).parts)
+    )
+
+
+def _mentioned_names(code: CodeType) -> set[str]:
+    return set(code.co_names).union(*(_mentioned_names(each) for each in code.co_consts if isinstance(each, CodeType)))
+
+
+def _contents(cell: CellType) -> Any:
+    with suppress(ValueError):  # the variable is not assigned yet
+        return cell.cell_contents
+    return MISSING
+
+
+def _slots(value: object) -> dict[str, Any]:
+    return {name: getattr(value, name, MISSING) for name in slot_names(type(value).__mro__)}

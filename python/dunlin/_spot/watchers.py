@@ -1,0 +1,172 @@
+"""Notices changes in single Python objects, such as a dict or a random generator, and provides a way to undo them."""
+
+import pickle
+import random
+from collections import deque
+from collections.abc import Callable, Collection, Mapping
+from contextlib import suppress
+from functools import partial
+from operator import is_
+from typing import Any, NamedTuple, Protocol
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+from torch import Tensor
+
+from .buffers import identical, overwrite
+from .dataflow import version_of
+from .module_state import MISSING
+
+
+class Write(NamedTuple):
+    """A changed variable, with functions that return and replace its value."""
+
+    name: str
+    old: Any
+    read: Callable[[], Any]
+    assign: Callable[[Any], None]
+    is_generator: bool = False
+
+
+class Watcher(Protocol):
+    """A saved state of one object."""
+
+    def poll(self) -> list[Write]:
+        """Returns the changes since the previous call."""
+
+    def size(self) -> int:
+        """Returns the number of Python objects that `poll` compares."""
+
+
+class MappingWatcher:
+    """Watches the items of a mapping separately. `read` returns the mapping, and `assign` sets or deletes an item."""
+
+    def __init__(self, name: str, read: Callable[[], Mapping[Any, Any]], assign: Callable[[Any, Any], None]) -> None:
+        self._name, self._read, self._assign = name, read, assign
+        self._saved = dict(read())
+
+    def poll(self) -> list[Write]:
+        """Returns the items that are new, replaced or gone."""
+        saved, live = self._saved, self._read()
+        if has_same_items(saved.values(), live.values()):
+            return []
+        self._saved = current = dict(live)
+        keys = [key for key in saved | current if saved.get(key, MISSING) is not current.get(key, MISSING)]
+        return [
+            Write(join(self._name, key), saved.get(key, MISSING), partial(self._get, key), partial(self._assign, key))
+            for key in keys
+        ]
+
+    def size(self) -> int:
+        """Returns the number of items."""
+        return len(self._saved)
+
+    def _get(self, key: object) -> Any:
+        return self._read().get(key, MISSING)
+
+
+class ValueWatcher:
+    """Watches an object as a whole. `read` returns a copy of its state."""
+
+    def __init__(
+        self,
+        name: str,
+        read: Callable[[], Any],
+        assign: Callable[[Any], None],
+        is_same: Callable[[Any, Any], bool],
+        is_generator: bool = False,
+    ) -> None:
+        self._saved, self._is_same = Write(name, read(), read, assign, is_generator), is_same
+
+    def poll(self) -> list[Write]:
+        """Returns the object if it has changed."""
+        saved = self._saved
+        if self._is_same(saved.old, current := saved.read()):
+            return []
+        self._saved = saved._replace(old=current)
+        return [saved]
+
+    def size(self) -> int:
+        """Returns the number of items of a collection, and otherwise 1."""
+        return len(self._saved.old) if isinstance(self._saved.old, list) else 1
+
+
+class TensorWatcher(ValueWatcher):
+    """Watches a tensor. It compares the values only after PyTorch has counted an operation in place."""
+
+    def __init__(self, name: str, tensor: Tensor) -> None:
+        self._tensor, self._version = tensor, version_of(tensor)
+        super().__init__(name, lambda: tensor.detach().clone(), partial(overwrite, tensor), identical)
+
+    def poll(self) -> list[Write]:
+        """Returns the tensor if it has changed."""
+        previous, self._version = self._version, version_of(self._tensor)
+        return [] if previous == self._version else super().poll()
+
+
+def watch_dict(name: str, live: dict[Any, Any], keys: Collection[Any] | None = None) -> Watcher:
+    """Watches a dict, or some of its keys."""
+
+    def read() -> dict[Any, Any]:
+        return live if keys is None else {key: live.get(key, MISSING) for key in keys}
+
+    return MappingWatcher(name, read, partial(assign_item, live))
+
+
+def watch_attributes(name: str, live: object, read: Callable[[], Mapping[str, Any]]) -> Watcher:
+    """Watches the attributes that `read` returns, if they are not in an ordinary dict."""
+
+    def assign(attribute: str, value: Any) -> None:
+        with suppress(AttributeError):  # it is already deleted
+            delattr(live, attribute) if value is MISSING else setattr(live, attribute, value)
+
+    return MappingWatcher(name, read, assign)
+
+
+def watch_items(name: str, live: list[Any] | deque[Any] | set[Any]) -> Watcher:
+    """Watches which objects a collection holds."""
+    return ValueWatcher(name, partial(list, live), partial(replace_items, live), has_same_items)
+
+
+def watch_array(name: str, live: NDArray[Any]) -> Watcher:
+    """Watches the values of a NumPy array."""
+    return ValueWatcher(name, live.copy, partial(np.copyto, live), lambda old, new: old.tobytes() == new.tobytes())
+
+
+def watch_generator(name: str, live: Any) -> Watcher | None:
+    """Watches `live` if it is a random generator."""
+    watch = partial(ValueWatcher, name, is_same=_is_same_generator_state, is_generator=True)
+    if type(live) is torch.Generator or type(live) is np.random.RandomState:
+        return watch(live.get_state, live.set_state)
+    if type(live) is np.random.Generator:
+        return watch(partial(getattr, live.bit_generator, "state"), partial(setattr, live.bit_generator, "state"))
+    return watch(live.getstate, live.setstate) if type(live) is random.Random else None
+
+
+def _is_same_generator_state(old: Any, new: Any) -> bool:
+    return identical(old, new) if isinstance(old, Tensor) else pickle.dumps(old) == pickle.dumps(new)
+
+
+def has_same_items(old: Collection[Any], new: Collection[Any]) -> bool:
+    """Returns whether two collections hold the same objects in the same order."""
+    return len(old) == len(new) and all(map(is_, old, new))
+
+
+def assign_item(live: dict[Any, Any], key: object, value: Any) -> None:
+    """Sets an item, or deletes it if `value` is `MISSING`."""
+    if value is MISSING:
+        live.pop(key, None)
+    else:
+        live[key] = value
+
+
+def replace_items(live: list[Any] | deque[Any] | set[Any], items: list[Any]) -> None:
+    """Replaces the contents of a collection."""
+    live.clear()
+    (live.update if isinstance(live, set) else live.extend)(items)
+
+
+def join(name: str, key: object) -> str:
+    """Returns the name of an attribute or item."""
+    return f"{name}.{key}".removeprefix(".") if isinstance(key, str) else f"{name}[{key!r}]"
