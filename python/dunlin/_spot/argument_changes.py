@@ -1,80 +1,98 @@
 """Repeats a skipped block's changes to the Python objects in its arguments, such as a flag for later blocks.
 
-This covers the dicts, lists, sets and attributes that a pass creates. Objects that outlive it are `local_state`.
+This covers the containers and helper objects that a pass creates. Those that outlive it are `local_state`.
+The objects of known libraries are left alone, such as a key-value cache, in which each block has its own entry.
 """
 
+from collections import deque
 from collections.abc import Callable, Container
-from contextlib import suppress
+from enum import Enum
 from typing import Any
 
 import numpy as np
 from torch import Tensor
 
 from .codec import describe
+from .external_state import NAMESPACES, slots_of
 from .module_state import MISSING
-from .watchers import assign_item, has_same_items, replace_items
+from .reachable_state import is_library
+from .watchers import assign_attribute, assign_item, has_same_items, replace_items
 
-_IMMUTABLE = (Tensor, int, float, str, type(None))
-#: The number of levels that are searched in each argument, and the size up to which a container is searched.
-_MAX_DEPTH, _MAX_SEARCHED_ITEMS = 3, 64
+_LEAVES = (Tensor, int, float, str, type(None))
+_COLLECTIONS = (list, set, deque)
+#: The size up to which the items of a container are searched.
+_MAX_SEARCHED_ITEMS = 256
 
 #: The positional and keyword arguments of a call.
 Arguments = tuple[tuple[Any, ...], dict[str, Any]]
 
 
 class ArgumentSnapshot:
-    """Shallow copies of the containers in some arguments, except for those whose `id` is in `long_lived`."""
+    """Shallow copies of the mutable objects in some arguments, except for those whose `id` is in `long_lived`."""
 
     def __init__(self, arguments: Arguments, long_lived: Container[int]) -> None:
-        self._saved = {
-            path: (live, dict(live) if isinstance(live, dict) else list(live))
-            for path, live in _containers(arguments, long_lived).items()
-        }
+        self._saved = [(path, live, _contents(live)) for path, live in _find_mutable(arguments, long_lived).items()]
 
-    def describe_changes(self) -> list[Any]:
-        """Returns the changes as JSON data. It omits new values that are neither scalars, tensors nor containers."""
+    def describe_changes(self) -> Any:
+        """Returns the changes as JSON data. Raises `TypeError` if a new value cannot be sent to another process."""
         changes: list[list[Any]] = []
-        for path, (live, saved) in self._saved.items():
-            if isinstance(saved, dict):
-                changes += [[path, key] for key in saved if key not in live]
-                changes += [[path, key, new] for key, new in live.items() if saved.get(key, MISSING) is not new]
-            elif not has_same_items(saved, live):
-                kept = len(saved) if has_same_items(saved, list(live)[: len(saved)]) and isinstance(live, list) else 0
-                changes.append([path, kept, list(live)[kept:]])
-        described = []
-        for change in changes:
-            with suppress(TypeError):
-                described.append(describe([it.item() if isinstance(it, np.generic) else it for it in change], []))
-        return described
+        for path, live, old in self._saved:
+            new = _contents(live)
+            if isinstance(old, dict):
+                changes += [[path, key] for key in old if key not in new]
+                changes += [[path, key, _plain(item)] for key, item in new.items() if old.get(key, MISSING) is not item]
+            elif isinstance(old, bytes):
+                changes += [] if old == new else [[path, None, live.tolist()]]
+            elif not has_same_items(old, new):
+                kept = len(old) if not isinstance(live, set) and has_same_items(old, new[: len(old)]) else 0
+                changes.append([path, kept, list(map(_plain, new[kept:]))])
+        return [describe(change, []) for change in changes]
 
 
 def apply_changes(
     changes: list[Any], arguments: Arguments, long_lived: Container[int], construct: Callable[[Any], Any]
 ) -> None:
     """Applies the result of `describe_changes`. `construct` reverses `codec.describe`."""
-    containers = _containers(arguments, long_lived) if changes else {}
+    objects = _find_mutable(arguments, long_lived) if changes else {}
     for path, key, *new in map(construct, changes):
-        if isinstance(live := containers.get(path), dict):
-            assign_item(live, key, new[0] if new else MISSING)
-        elif live is not None:
+        if isinstance(live := objects[path], _COLLECTIONS):
             replace_items(live, list(live)[:key] + new[0])
+        elif isinstance(live, np.ndarray):
+            live[...] = new[0]
+        else:
+            assign = assign_item if isinstance(live, dict) else assign_attribute
+            assign(live, key, new[0] if new else MISSING)
 
 
-def _containers(arguments: Arguments, long_lived: Container[int]) -> dict[str, Any]:
-    """Returns the mutable containers by their paths. An argument that is an object counts as its attributes."""
-    found = {}
-
-    def search(path: str, value: Any, depth: int) -> None:
-        if isinstance(value, _IMMUTABLE) or id(value) in long_lived or depth == _MAX_DEPTH:
-            return
-        if isinstance(value, dict | list | set):
+def _find_mutable(arguments: Arguments, long_lived: Container[int]) -> dict[str, Any]:
+    """Returns the containers, arrays and helper objects by their paths."""
+    found, visited = {}, set()
+    pending = deque((str(name), value) for name, value in [*enumerate(arguments[0]), *arguments[1].items()])
+    while pending:
+        path, value = pending.popleft()
+        if isinstance(value, _LEAVES) or id(value) in long_lived or id(value) in visited:
+            continue
+        visited.add(id(value))
+        if isinstance(value, (dict, np.ndarray, *_COLLECTIONS, *NAMESPACES)) or not is_library(type(value).__module__):
             found[path] = value
-        if isinstance(value, dict | list | tuple) and len(value) <= _MAX_SEARCHED_ITEMS:
-            for key, item in value.items() if isinstance(value, dict) else enumerate(value):
-                search(f"{path}/{key}", item, depth + 1)
-        elif depth == 0 and not callable(value):
-            search(path, getattr(value, "__dict__", None), depth)
-
-    for name, argument in [*enumerate(arguments[0]), *arguments[1].items()]:
-        search(str(name), argument, 0)
+        elif not isinstance(value, tuple):
+            continue
+        if not isinstance(value, set | np.ndarray) and len(contents := _contents(value)) <= _MAX_SEARCHED_ITEMS:
+            items = contents.items() if isinstance(contents, dict) else enumerate(contents)
+            pending += [(f"{path}/{key}", item) for key, item in items]
     return found
+
+
+def _contents(value: Any) -> Any:
+    """Returns a copy of the items or attributes of an object, or the bytes of an array."""
+    if isinstance(value, (tuple, *_COLLECTIONS)):
+        return list(value)
+    if isinstance(value, np.ndarray):
+        return value.tobytes()
+    return dict(value) if isinstance(value, dict) else {**getattr(value, "__dict__", {}), **slots_of(value)}
+
+
+def _plain(value: Any) -> Any:
+    if isinstance(value, Enum):  # `describe` would take an `IntEnum` for a number
+        raise TypeError(f"a {type(value).__name__} cannot be sent to another process")
+    return value.item() if isinstance(value, np.generic) else value

@@ -1,15 +1,17 @@
 """Finds *external state*: the containers, helper objects, variables and random generators that modules can reach.
 
 The search follows the script's own code and the packages that define its modules. It leaves the objects of other
-packages alone, such as a logger that another thread uses.
+packages alone, and those that another thread can reach, because undoing their changes would lose its data.
 """
 
 import sys
+import threading
 from argparse import Namespace
 from collections import deque
 from collections.abc import Collection, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from functools import cache, partial
+from itertools import islice
 from operator import is_
 from pathlib import Path
 from types import CellType, CodeType, FunctionType, MethodType, ModuleType, SimpleNamespace
@@ -19,7 +21,7 @@ import numpy as np
 from torch import nn
 
 from . import watchers
-from .module_state import DICT_TYPES, MISSING, MODULE_INTERNALS, is_small_constant
+from .module_state import MISSING, MODULE_INTERNALS, is_small_constant
 from .reachable_state import is_library, slot_names
 from .watchers import Watcher, join
 
@@ -36,58 +38,67 @@ _WRAPPERS: dict[type, list[str]] = {
     classmethod: ["__func__"],
     property: ["fget"],
 }
+#: The classes of the standard library that only hold attributes.
+NAMESPACES = (SimpleNamespace, Namespace)
 
 Named = tuple[str, Any]
 
 
 class ExternalState:
-    """Watchers for what the named `roots` can reach, except for the `ignored` objects and large containers."""
+    """The objects that some named `roots` can reach. The search does not continue past the `boundaries`."""
 
-    def __init__(
-        self, roots: Collection[Named], ignored: Iterable[object] = (), max_items: int = _MAX_SAVED_ITEMS
-    ) -> None:
+    def __init__(self, roots: Collection[Named], boundaries: tuple[type, ...] = ()) -> None:
         modules = (module for _, root in roots if isinstance(root, nn.Module) for module in root.modules())
         self._packages = {_package(base.__module__) for kind in set(map(type, modules)) for base in kind.__mro__}
-        self._max_items = max_items
         #: The name of each module with global variables, its namespace and the variables in use, by `id`.
         self._globals: dict[int, tuple[str, dict[str, Any], set[str]]] = {}
-        #: All objects that the search has found, by `id`.
-        self.objects: dict[int, object] = {}
-        self.watchers: list[Watcher] = []
-        pending, ignored_ids = deque(roots), set(map(id, ignored))
+        #: The objects with their names, by `id`.
+        self.objects: dict[int, Named] = {}
+        pending = deque(roots)
         while pending:
             name, value = pending.popleft()
             if id(value) not in self.objects:
-                self.objects[id(value)] = value
-                pending += self._references(name, value)
-                if id(value) not in ignored_ids and (watcher := self._watch(name, value)):
-                    self.watchers.append(watcher)
-        self.watchers += [watchers.watch_dict(*variables) for variables in self._globals.values()]
+                self.objects[id(value)] = name, value
+                pending += [] if issubclass(type(value), boundaries) else self._references(name, value)
 
-    def _watch(self, name: str, value: Any) -> Watcher | None:
+    def watch(self, max_items: int, ignored: Iterable[object] = ()) -> list[Watcher]:
+        """Starts to watch the mutable objects, except for larger containers."""
+        concurrent = ExternalState(_other_threads(), boundaries=(nn.Module,))
+        skipped = {*map(id, ignored), *concurrent.objects}
+        found = [self._watch(*named, max_items) for key, named in self.objects.items() if key not in skipped]
+        for key, (module, namespace, variables) in self._globals.items():
+            _, _, shared = concurrent._globals.get(key, (module, namespace, set()))
+            found.append(watchers.watch_dict(module, namespace, variables - shared))
+        return [watcher for watcher in found if watcher is not None]
+
+    def _watch(self, name: str, value: Any, max_items: int) -> Watcher | None:
         kind = type(value)
-        if kind in (*DICT_TYPES, list, deque, set) and len(value) <= self._max_items:
-            return watchers.watch_dict(name, value) if kind in DICT_TYPES else watchers.watch_items(name, value)
+        if issubclass(kind, dict) and dict.__len__(value) <= max_items:
+            return watchers.watch_dict(name, value)
+        if kind in (list, deque, set) and len(value) <= max_items:
+            return watchers.watch_items(name, value)
         if issubclass(kind, nn.Module):
             return watchers.watch_dict(name, vars(value))
         if is_small_constant(value):
             return watchers.TensorWatcher(name, value)
-        if kind is np.ndarray and value.size <= self._max_items and value.flags.writeable:
+        if kind is np.ndarray and value.size <= max_items and value.flags.writeable:
             return watchers.watch_array(name, value)
         if kind is CellType:
             assign = partial(setattr, value, "cell_contents")
             return watchers.ValueWatcher(name, partial(_contents, value), assign, is_)
         if issubclass(kind, type) and self._has_searched_code(value.__module__):
             return watchers.watch_attributes(value.__qualname__, value, partial(vars, value))
-        if hasattr(kind, "__slots__") and self._is_searched(kind.__module__) and _slots(value):
-            return watchers.watch_attributes(name, value, partial(_slots, value))
+        if hasattr(kind, "__slots__") and self._is_searched(kind.__module__) and slots_of(value):
+            return watchers.watch_attributes(name, value, partial(slots_of, value))
         return watchers.watch_generator(name, value)
 
     def _references(self, name: str, value: Any) -> list[Named]:
         kind = type(value)
-        if kind in (*DICT_TYPES, list, deque, tuple):
-            items = value.items() if kind in DICT_TYPES else enumerate(value)
-            return [(join(name, key), item) for key, item in list(items)] if len(value) <= _MAX_SEARCHED_ITEMS else []
+        if issubclass(kind, dict | tuple) or kind in (list, deque):
+            items = list(
+                islice(dict.items(value) if issubclass(kind, dict) else enumerate(value), _MAX_SEARCHED_ITEMS + 1)
+            )
+            return [(join(name, key), item) for key, item in items] if len(items) <= _MAX_SEARCHED_ITEMS else []
         if kind is FunctionType:
             variables = self._variables(value) if self._has_searched_code(value.__globals__.get("__name__")) else []
             return [*variables, (name, vars(value).get("__wrapped__"))]
@@ -104,9 +115,9 @@ class ExternalState:
                 ("hook", each) for table in (value._forward_pre_hooks, value._forward_hooks) for each in table.values()
             ]
             return [(name, kind), *((join(name, key), each) for key, each in [*own, *value._modules.items(), *hooks])]
-        if issubclass(kind, SimpleNamespace | Namespace) or self._is_searched(kind.__module__):
+        if issubclass(kind, NAMESPACES) or self._is_searched(kind.__module__):
             attributes = vars(value) if kind.__dictoffset__ else {}
-            slots = [(join(name, key), item) for key, item in _slots(value).items()]
+            slots = [(join(name, key), item) for key, item in slots_of(value).items()]
             return [(name, attributes), *slots, (name, kind)]
         return []
 
@@ -123,7 +134,11 @@ class ExternalState:
             used = sorted(names & namespace.keys())
             self._globals.setdefault(id(namespace), (module, namespace, set()))[2].update(used)
             found += [(join(module, name), namespace[name]) for name in used]
-        return [*found, (f"{function.__name__}.__defaults__", function.__defaults__)]
+        return [
+            *found,
+            (function.__name__, vars(function)),
+            (f"{function.__name__}.__defaults__", function.__defaults__),
+        ]
 
     def _has_searched_code(self, module: object) -> bool:
         return self._is_searched(module) and not is_library(module)
@@ -136,13 +151,19 @@ class ExternalState:
 @contextmanager
 def preserved(roots: Collection[Named]) -> Iterator[None]:
     """On exit, restores what the `roots` can reach. A pass with a reverted length rebuilds its table wherever it is."""
-    state = ExternalState(roots)
+    saved = ExternalState(roots).watch(_MAX_SAVED_ITEMS)
     try:
         yield
     finally:
-        for watcher in state.watchers:
+        for watcher in saved:
             for write in watcher.poll():
                 write.assign(write.old)
+
+
+def _other_threads() -> list[Named]:
+    """Returns the other threads with their functions and arguments."""
+    threads = [thread for thread in threading.enumerate() if thread is not threading.current_thread()]
+    return [("", (thread, *map(vars(thread).get, ["_target", "_args", "_kwargs"]))) for thread in threads]
 
 
 def _package(module: object) -> str:
@@ -169,5 +190,6 @@ def _contents(cell: CellType) -> Any:
     return MISSING
 
 
-def _slots(value: object) -> dict[str, Any]:
+def slots_of(value: object) -> dict[str, Any]:
+    """Returns the attributes of an object that are not in its `__dict__`."""
     return {name: getattr(value, name, MISSING) for name in slot_names(type(value).__mro__)}

@@ -50,7 +50,7 @@ class LocalState:
             self._initialization_flags = set(initialization_flags)
             current = (ModuleState(state.module, state.name, state.has_state_buffers) for state in states)
             covered = [value for state in current for value in state.covered_objects()]
-            self._watchers = ExternalState(roots, covered, _MAX_WATCHED_ITEMS).watchers
+            self._watchers = ExternalState(roots).watch(_MAX_WATCHED_ITEMS, covered)
 
     @contextmanager
     def watching(self, *, is_pass: bool) -> Iterator[None]:
@@ -63,15 +63,18 @@ class LocalState:
             self._switch(previous)
 
     def _switch(self, is_in_pass: bool) -> None:
-        if is_in_pass == self._is_in_pass:
-            return
+        if is_in_pass != self._is_in_pass:
+            self.poll()
+            self._is_in_pass = is_in_pass
+
+    def poll(self) -> None:
+        """Looks for changes to external state. Call it within a pass to find those that the rest of it undoes."""
         for watcher, writes in [(watcher, writes) for watcher in self._watchers if (writes := watcher.poll())]:
             for write in writes if self._is_in_pass else []:
                 if not differentiable([write.old, write.read()]):
                     self._writes.setdefault(watcher, {}).setdefault(write.name, write)
             if watcher.size() > _MAX_WATCHED_ITEMS:  # a log would take longer to compare after every pass
                 self._watchers.remove(watcher)
-        self._is_in_pass = is_in_pass
 
     def external_writes(self) -> list[Write]:
         """Returns the first change of each external variable."""
@@ -97,13 +100,12 @@ class LocalState:
         return [change for change in self._changes.values() if change.module in wanted]
 
 
-@contextmanager
-def restored(writes: list[Write]) -> Iterator[None]:
-    """Restores the current values of some variables on exit, however large they have become."""
-    with ExitStack() as undo:
-        for write in writes:
-            undo.callback(write.assign, write.read())
-        yield
+def restored(writes: list[Write]) -> ExitStack:
+    """Returns a context that restores the current values of some variables when it closes."""
+    undo = ExitStack()
+    for write in writes:
+        undo.callback(write.assign, write.read())
+    return undo
 
 
 def revert(changes: list[Change], writes: list[Write]) -> None:

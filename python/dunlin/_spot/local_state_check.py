@@ -2,15 +2,16 @@
 
 Other workers and resumed runs lack that state, so the result would depend on the layout and on failures. A stage that
 has local state therefore runs some micro-batches twice more: as it is, and with the values of a new process.
+External state may also be meant for later stages, so a few checks continue through those, with synthetic weights.
 """
 
-from collections.abc import Callable, Hashable
-from contextlib import suppress
+from collections.abc import Callable, Hashable, Iterator
+from contextlib import ExitStack, contextmanager, suppress
 from math import inf
 from typing import Any
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 
 from .autograd_graph import graph_nodes
 from .devices import is_half
@@ -19,6 +20,8 @@ from .local_state import Change, copy_tensors, restored, revert
 from .model import Model
 from .module_state import ModuleState
 from .nested import detached, map_tensors, tensors
+from .placeholders import is_placeholder, synthetic_state
+from .segment import Segment
 from .watchers import Write
 
 #: The most micro-batches between two checks.
@@ -47,35 +50,46 @@ class LocalStateCheck:
         #: The description of an effect, once one has been found.
         self.finding: str | None = None
 
-    def is_due(self, states: list[ModuleState], inputs: Any, outputs: Any) -> bool:
-        """Returns whether to check the micro-batch whose forward pass has just ended."""
+    def layers_to_check(self, states: list[ModuleState], stage: range, inputs: Any, outputs: Any) -> range:
+        """Returns the layers, if any, for checking the micro-batch whose forward pass has just ended."""
         changes, writes = self._local_state(states)
         if self.finding is not None or not (changes or writes):
-            return False
+            return range(0)
         names = {change.name for change in changes} | {write.name for write in writes[:_MAX_KINDS]}
         if not names <= self._names:
             self._names, self._shapes, self._graph_sizes, self._micro_batches = self._names | names, set(), set(), 0
         self._micro_batches += 1
         has_new_shapes = _add_if_new(self._shapes, tuple(tensor.shape for tensor in tensors(inputs)))
         has_new_branch = _add_if_new(self._graph_sizes, len(graph_nodes(outputs)))
-        is_routine = self._micro_batches.bit_count() == 1 or self._micro_batches % _MAX_INTERVAL == 0
-        return has_new_shapes or has_new_branch or is_routine
+        is_power_of_two = self._micro_batches.bit_count() == 1
+        is_routine = is_power_of_two or self._micro_batches % _MAX_INTERVAL == 0
+        if writes and is_power_of_two:
+            return range(stage.start, len(self._model))
+        return stage if has_new_shapes or has_new_branch or is_routine else range(0)
 
-    def run(self, states: list[ModuleState], layers: range, inputs: Any, target: Any, origin: tuple[int, int]) -> None:
-        """Repeats a finished micro-batch, whose step and lane are `origin`, and updates `finding`."""
-        model, (changes, writes) = self._model, self._local_state(states)
+    def run(
+        self, states: list[ModuleState], stage: range, layers: range, batch: tuple[Any, Any], origin: tuple[int, int]
+    ) -> None:
+        """Repeats a finished micro-batch, given its inputs, target, step and lane, and updates `finding`."""
+        model, (changes, writes), (inputs, target) = self._model, self._local_state(states), batch
 
         def outputs(is_reverted: bool) -> list[Tensor]:
             """Returns the outputs of all `layers`, because a loss alone is not sensitive enough."""
-            with model.dry_run(restores_all=True), preserved(model.code_roots()), restored(writes):
+            with (
+                model.dry_run(restores_all=True),
+                preserved(model.code_roots()),
+                restored(writes),  # however large they have become
+                synthetic_state(model.layers[stage.stop : layers.stop], is_placeholder),
+                _carried_across_cuts(model.layers, [] if is_reverted else writes),
+            ):
                 copy_tensors(changes)
                 value, results = inputs, []
                 for index in layers:
                     # With several stages, any layer may be the first in its process.
-                    if is_reverted and (index == layers.start or len(layers) < len(model)):
+                    if is_reverted and (index == stage.start or len(stage) < len(model)):
                         revert(changes, writes)
                     results.append(value := detached(model.run_layer(index, detached(value), *origin)))
-                if layers.stop == len(model):
+                if stage.stop == len(model):
                     results.append(model.run_loss(*map_tensors(torch.clone, [value, target])))
                 return [tensor.detach() for tensor in tensors(results)]
 
@@ -99,12 +113,27 @@ class LocalStateCheck:
 
     def _describe(self, changes: list[Change], writes: list[Write]) -> str:
         rare = [change.name for change in changes if change.label not in self._model.running_attributes]
-        names = list(dict.fromkeys([*rare, *(write.name for write in writes), *(change.name for change in changes)]))
+        external = [write.name for write in writes if write.name.rpartition(".")[0] not in rare]
+        names = list(dict.fromkeys([*rare, *external, *(change.name for change in changes)]))
         return (
             f"a forward pass has changed {', '.join(names[:_MAX_NAMES])}{', ...' * (len(names) > _MAX_NAMES)}, which "
-            "affects later passes, but passes are repeated and spread over workers. Keep such state in a persistent "
-            "buffer; if it follows the size of the input, as the windows of Swin do, give all samples one size"
+            "affects later passes or layers, but passes are repeated and spread over workers. Keep such state in a "
+            "persistent buffer, or return it from the layer; if it follows the size of the input, as the windows of "
+            "Swin do, give all samples one size"
         )
+
+
+@contextmanager
+def _carried_across_cuts(layers: list[nn.Module], writes: list[Write]) -> Iterator[None]:
+    """Lets each segment continue with the variables that the previous one had at its cut, as the unsplit model does."""
+    segments, saved = [layer for layer in layers if isinstance(layer, Segment)], ExitStack()
+    for segment in segments:
+        segment.before_cut, segment.after_replay = lambda: saved.push(restored(writes)), saved.close
+    try:
+        yield
+    finally:
+        for segment in segments:
+            segment.before_cut = segment.after_replay = None
 
 
 def _add_if_new(seen: set[Hashable], kind: Hashable) -> bool:

@@ -93,9 +93,8 @@ class ModuleState:
         return bool(self._tensors)
 
     def covered_objects(self) -> list[object]:
-        """Returns the containers and tensors that this class or `buffers.Snapshot` compares."""
-        tensors = [*self.module._buffers.values(), *(tensor for _, _, _, tensor, _, _ in self._tensors)]
-        return [self.module, *(live for _, live, _ in self._saved), *tensors]
+        """Returns the module, and the tensors that this class or `buffers.Snapshot` compares."""
+        return [self.module, *self.module._buffers.values(), *(tensor for _, _, _, tensor, _, _ in self._tensors)]
 
     def writes(self) -> Iterator[Entry]:
         """Yields the entries that have been written, even if with equal values."""

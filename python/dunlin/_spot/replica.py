@@ -62,8 +62,8 @@ class _InFlight:
     recomputed: set[int] = field(default_factory=set)
     output: Any = None
     loss: LaneResult | None = None
-    #: Whether `LocalStateCheck` repeats it after the backward pass.
-    is_checked: bool = False
+    #: The layers through which `LocalStateCheck` repeats it after the backward pass.
+    checked_layers: range = range(0)
     #: After `Replica.backward_input`: the rest of the backward pass, and the parameter gradients so far.
     postponed: tuple[SplitBackward, list[Tensor | None]] | None = None
 
@@ -163,6 +163,8 @@ class Replica:
         with torch.enable_grad(), self._undone_on_error(in_flight), model.local_state.watching(is_pass=True):
             for span in self._spans(range(first, last - runs_last_layer), recompute):
                 value = model.run_span(span, value, step, lane, recompute)
+                if model.objective is not None:  # the next replay may reset a variable that a block has changed
+                    model.local_state.poll()
                 if recompute:
                     in_flight.recomputed.update(span.layers)
             if last == len(model):
@@ -183,7 +185,9 @@ class Replica:
         model.local_state.record(snapshot.changed_modules)
         if check := self._local_state_check:
             outputs = in_flight.loss.roots if in_flight.loss else value
-            in_flight.is_checked = check.is_due(snapshot.modules, in_flight.inputs, outputs)
+            in_flight.checked_layers = check.layers_to_check(
+                snapshot.modules, range(first, last), in_flight.inputs, outputs
+            )
         return result
 
     def backward_input(self, lane: int, first: int, last: int, received: Vector | None) -> Vector | None:
@@ -231,8 +235,9 @@ class Replica:
                 captured.update(split.take_factors(factored) if factored else {})
                 split.run_for_weights()
         loss, snapshot = in_flight.loss, in_flight.snapshot
-        if (check := self._local_state_check) and in_flight.is_checked:
-            check.run(snapshot.modules, range(first, last), in_flight.inputs, in_flight.target, (in_flight.step, lane))
+        if (check := self._local_state_check) and in_flight.checked_layers:
+            layers, samples = (range(first, last), in_flight.checked_layers), (in_flight.inputs, in_flight.target)
+            check.run(snapshot.modules, *layers, samples, (in_flight.step, lane))
         self._report = [lane, share, snapshot.changed_buffers, loss and loss.report, loss.value if loss else 0.0]
         self._report.append((in_flight.step, self._monitor_state) if loss and lane == 0 else None)
         self._report += [snapshot.changed_caches(), check and check.finding]

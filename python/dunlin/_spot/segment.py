@@ -75,6 +75,9 @@ class Segment(nn.Module):
         self.title = "the head" if part.last is None else program.names[part.last]
         #: The time that the latest pass took to reach this segment's own code.
         self.replay_ms = 0.0
+        #: Functions that run at that point, and after the segment's last block.
+        self.after_replay: Callable[[], None] | None = None
+        self.before_cut: Callable[[], object] | None = None
         for unit in part.units:
             self.add_module(program.names[unit].replace(".", "/"), unit)
         caches = {buffer.name for buffer in buffers_of(program.objective) if not buffer.is_persistent}
@@ -145,6 +148,8 @@ class Segment(nn.Module):
                 output = blanks[structure]
                 if position + 1 == replayed:
                     output, self.replay_ms = received, 1e3 * (time.perf_counter() - start)
+                    if self.after_replay is not None:
+                        self.after_replay()
             elif unit in part.called:
                 before = [(tensor, version_of(tensor)) for tensor in tensors(arguments)]
                 containers = ArgumentSnapshot(arguments, program.long_lived)
@@ -152,10 +157,12 @@ class Segment(nn.Module):
                 output = map_tensors(Tensor.contiguous, run()) if unit in program.blocks else run()
                 if part.last is not None:
                     written = [str(index) for index, (tensor, old) in enumerate(before) if version_of(tensor) != old]
-                    described = map(json.dumps, [describe(output, []), containers.describe_changes()])
+                    described = map(json.dumps, [describe(output, []), _describe_changes(containers, name)])
                     calls.append("\t".join([name, *described, *written]))
                 if unit is part.last:
                     activations.append(output)
+                    if self.before_cut is not None:
+                        self.before_cut()
                     raise EndOfPass
                 if unit in part.inner_cuts:
                     make_gradients_contiguous(output)
@@ -209,6 +216,13 @@ class Segment(nn.Module):
         finally:
             for (module, attribute, _), parameter in zip(self._aliases, saved, strict=True):
                 setattr(module, attribute, parameter)
+
+
+def _describe_changes(arguments: ArgumentSnapshot, unit: str) -> Any:
+    try:
+        return arguments.describe_changes()
+    except TypeError as error:
+        raise _control_flow_error(f"stored an object in an argument of {unit} ({error})") from None
 
 
 def _control_flow_error(event: str) -> RuntimeError:

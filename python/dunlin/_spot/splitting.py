@@ -105,7 +105,7 @@ class _Splitter:
             flow.forbid(min(flow.uses[buffer], default=0), max(flow.uses[buffer], default=0), f"{reason} repeatedly")
         names, blocks = {unit: flow.name(unit) for unit in units}, {unit for unit in units if units[unit]}
         found = ExternalState(whole.code_roots()).objects
-        long_lived = {key: value for key, value in found.items() if not isinstance(value, Tensor)}
+        long_lived = {key: value for key, (_, value) in found.items() if not isinstance(value, Tensor)}
         self._program = Program(objective, names, blocks, whole.seed_generators, whole.device, long_lived)
         #: For each block, the blocks of its list.
         self._siblings: dict[nn.Module, set[nn.Module]] = {}

@@ -16,7 +16,7 @@ from torch import Tensor
 
 from .buffers import identical, overwrite
 from .dataflow import version_of
-from .module_state import MISSING
+from .module_state import DICT_TYPES, MISSING
 
 
 class Write(NamedTuple):
@@ -109,19 +109,16 @@ def watch_dict(name: str, live: dict[Any, Any], keys: Collection[Any] | None = N
     """Watches a dict, or some of its keys."""
 
     def read() -> dict[Any, Any]:
-        return live if keys is None else {key: live.get(key, MISSING) for key in keys}
+        if keys is not None:
+            return {key: live.get(key, MISSING) for key in keys}
+        return live if type(live) in DICT_TYPES else dict(dict.items(live))
 
     return MappingWatcher(name, read, partial(assign_item, live))
 
 
 def watch_attributes(name: str, live: object, read: Callable[[], Mapping[str, Any]]) -> Watcher:
     """Watches the attributes that `read` returns, if they are not in an ordinary dict."""
-
-    def assign(attribute: str, value: Any) -> None:
-        with suppress(AttributeError):  # it is already deleted
-            delattr(live, attribute) if value is MISSING else setattr(live, attribute, value)
-
-    return MappingWatcher(name, read, assign)
+    return MappingWatcher(name, read, partial(assign_attribute, live))
 
 
 def watch_items(name: str, live: list[Any] | deque[Any] | set[Any]) -> Watcher:
@@ -159,6 +156,15 @@ def assign_item(live: dict[Any, Any], key: object, value: Any) -> None:
         live.pop(key, None)
     else:
         live[key] = value
+
+
+def assign_attribute(live: object, name: str, value: Any) -> None:
+    """Sets an attribute, or deletes it if `value` is `MISSING`."""
+    if value is not MISSING:
+        setattr(live, name, value)
+        return
+    with suppress(AttributeError):
+        delattr(live, name)
 
 
 def replace_items(live: list[Any] | deque[Any] | set[Any], items: list[Any]) -> None:

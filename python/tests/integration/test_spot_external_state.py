@@ -1,16 +1,19 @@
 """Local state outside the modules' own attributes: in containers, helper objects, variables and random generators."""
 
 import random
-import sys
 from argparse import Namespace
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
+from itertools import count
+from queue import Queue
+from threading import Thread
 
 import numpy as np
 import pytest
 import torch
-from spot_support import classifier, launch
+from spot_support import assert_matches_plain, classifier, launch
 from test_spot_caches import program
+from test_spot_splitting import Net, chain
 from torch import nn
 
 pytestmark = pytest.mark.filterwarnings("error:a forward pass has changed", "ignore:could not compare")
@@ -69,6 +72,7 @@ class Slotted:
 STATEFUL = {
     "list": lambda: partial(shortest_in_item, [5]),
     "large dict": lambda: partial(shortest_in_item, dict.fromkeys(range(500), 5)),
+    "dict subclass": lambda: partial(shortest_in_item, type("Config", (dict,), {})({0: 5})),
     "array": lambda: partial(shortest_in_item, np.array([5])),
     "tensor": lambda: partial(shortest_in_item, torch.tensor([5])),
     "set": lambda: partial(shortest_in_set, set()),
@@ -145,30 +149,74 @@ def test_a_micro_batch_that_takes_a_new_branch_is_checked():
         classifier(RareUse()).train(micro_batches=1, steps=21)
 
 
-class Signaling(nn.Module):
-    """A layer that tells the next one, through a shared object, whether this is step 3."""
+def test_data_from_another_thread_is_kept():
+    requests, received, lengths = Queue(), [], set()
+
+    def serve():
+        while length := requests.get(timeout=60):
+            received.append(length)
+            requests.task_done()
+
+    def request(length):
+        lengths.add(length)
+        requests.put(next(numbers))
+        requests.join()
+        return 0 * len(received)
+
+    numbers, thread = count(1), Thread(target=serve, daemon=True)
+    thread.start()
+    program(Shift(request), [5, 3, 4]).train()
+    requests.put(0)
+    assert received == list(range(1, next(numbers)))
+
+
+class Writer(nn.Linear):
+    """A layer that tells later ones, through a shared object, whether this is step 3."""
 
     def __init__(self, shared):
-        super().__init__()
-        self.shared, self.linear = shared, nn.Linear(8, 8)
+        super().__init__(8, 8)
+        self.shared = shared
         self.register_buffer("steps", torch.tensor(0))
 
     def forward(self, x):
-        """Doubles its output if the previous layer has set the flag."""
-        output = self.linear(x) * (1 + self.shared.flag)
-        self.shared.flag = bool(self.steps.add_(1) == 3) and not self.shared.flag
-        return output
+        """Sets the flag."""
+        self.shared.flag = bool(self.steps.add_(1) == 3)
+        return super().forward(x)
 
 
 def signaling():
     shared = Namespace(flag=False)
-    return classifier(*(Signaling(shared) for _ in range(2)))
+    return classifier(Writer(shared), nn.Linear(8, 8), Shift(lambda _: shared.flag))
 
 
 def test_a_signal_between_layers_is_an_error_only_with_stages():
-    assert len(signaling().train()) == 4
-    assert "has changed layers[1].shared.flag" in launch(__file__, 5, workers=5, status=1).stderr
+    assert_matches_plain(signaling)
+    assert "has changed layers[1].shared.flag" in launch(__file__, workers=6, status=1).stderr
+
+
+def test_a_signal_that_the_replay_resets_is_reported():
+    def forward(net, x):
+        shared.flag = False
+        return net.head(chain(net, x)) * (1 + shared.flag)
+
+    shared = Namespace(flag=False)
+    task = replace(classifier(), model=Net(forward))
+    task.model.blocks = nn.ModuleList(Writer(shared) for _ in range(3))
+    with pytest.warns(UserWarning, match=r"has changed \S*shared\.flag, which affects"):
+        task.train()
+
+
+def test_a_context_that_the_model_sets_and_clears_is_not_reported():
+    def forward(net, x):
+        shared.context = {"offset": 1}
+        try:
+            return net.head(chain(net, x, lambda block, hidden: block(hidden + len(shared.context))))
+        finally:
+            shared.context = {}
+
+    shared = Namespace()
+    assert_matches_plain(lambda: replace(classifier(), model=Net(forward)))
 
 
 if __name__ == "__main__":
-    signaling().train(stages=int(sys.argv[1]))
+    signaling().train(stages=6)

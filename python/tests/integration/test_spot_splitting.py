@@ -1,6 +1,7 @@
 """`spot.train` splits an ordinary module only where that preserves its result."""
 
-from dataclasses import replace
+from dataclasses import dataclass, replace
+from enum import IntEnum
 from functools import partial
 from itertools import combinations, product
 from types import SimpleNamespace
@@ -364,6 +365,13 @@ class Signaling(nn.Linear):
         return super().forward(hidden) * (1 + scale)
 
 
+@dataclass(slots=True)
+class Slotted:
+    """A helper without a `__dict__`."""
+
+    n: int
+
+
 def loss_with_signals(make, change, size):
     """Returns the loss of one sample if each block has its own pass, and in plain PyTorch."""
 
@@ -388,6 +396,9 @@ def loss_with_signals(make, change, size):
         (lambda: [1, 2, 3], lambda shared, _: shared.pop(0), sum),
         (set, lambda shared, _: shared.add(len(shared)), len),
         (lambda: SimpleNamespace(n=0), lambda shared, _: setattr(shared, "n", shared.n + 1), lambda it: it.n),
+        (lambda: [Slotted(0)], lambda shared, _: setattr(shared[0], "n", 2), lambda it: it[0].n),
+        (list, lambda shared, _: shared.append(np.float32(0.5)), lambda it: float(sum(it))),
+        (lambda: np.zeros(2), lambda shared, _: shared.fill(1), lambda it: float(it[0])),
     ],
 )
 def test_a_rare_change_of_a_python_argument_reaches_later_stages(make, change, size):
@@ -398,6 +409,12 @@ def test_a_rare_change_of_a_python_argument_reaches_later_stages(make, change, s
 def test_a_tensor_that_is_rarely_passed_in_a_python_argument_is_an_error():
     with pytest.raises(RuntimeError, match=r"needed an earlier activation .*split=False"):
         loss_with_signals(dict, lambda shared, hidden: shared.update(last=hidden), lambda it: it.get("last", 0))
+
+
+@pytest.mark.parametrize("value", [IntEnum("Mode", "FAST").FAST, object()])
+def test_an_object_that_is_rarely_passed_in_a_python_argument_is_an_error(value):
+    with pytest.raises(RuntimeError, match=r"stored an object in an argument of blocks\.0 .*split=False"):
+        loss_with_signals(list, lambda shared, _: shared.append(value), len)
 
 
 def test_changes_of_an_argument_that_outlives_the_pass_are_not_repeated():
