@@ -69,7 +69,7 @@ class SideEffectGuard:
         """Provides the user's model. Raises `ValueError` if the training state changes within the context."""
         model = self._model
         watching = self._watching(culprit) if model.is_distributed else nullcontext()
-        with watching, model.as_given(keeps_gradients=keeps_gradients):
+        with watching, model.ties.copying_settings(), model.as_given(keeps_gradients=keeps_gradients):
             tensors, settings, attributes = _tensor_summaries(model), _settings(optimizer), numeric_attributes(model)
             yield
             if name := _first_change(tensors, _tensor_summaries(model)):

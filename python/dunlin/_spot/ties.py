@@ -22,6 +22,8 @@ from torch import Tensor, nn
 
 from .buffers import identical
 from .codec import is_dense
+from .external_state import ExternalState
+from .module_state import MODULE_INTERNALS, ModuleState
 from .placeholders import is_placeholder, placeholder
 
 
@@ -64,6 +66,23 @@ def _addresses(tensor: Tensor) -> NDArray[Any]:
     return np.asarray(SimpleNamespace(__array_interface__=interface))
 
 
+def _has_tensors(module: nn.Module) -> bool:
+    return any(part._parameters or part._buffers for part in module.modules())
+
+
+def _uncopied_parts(module: nn.Module) -> list[object]:
+    """Returns what the copies of a module have in common: its parameters, and objects such as a configuration."""
+    parts: list[object] = [*module.parameters(), *(part for part in module.modules() if not _has_tensors(part))]
+    for owner in module.modules():
+        attributes = [value for name, value in vars(owner).items() if name not in MODULE_INTERNALS]
+        # An attribute may describe a table, of which each copy has its own.
+        for value in [*owner._forward_hooks.values(), *([] if owner._non_persistent_buffers_set else attributes)]:
+            reachable = ExternalState([("", value)], boundaries=(nn.Module,)).objects.values()
+            if not any(isinstance(each, nn.Module | Tensor) for _, each in reachable):
+                parts.append(value)
+    return parts
+
+
 def _dense_strides(parameter: Tensor) -> tuple[int, ...]:
     """Returns the strides of a copy of `parameter`, or of the weights for which it is a placeholder."""
     layout = torch.contiguous_format if is_placeholder(parameter) else torch.preserve_format
@@ -84,6 +103,8 @@ class Ties:
         self._replacements: list[tuple[Callable[[Any], None], Any, Any]] = []
         #: The shared parameter for each copy.
         self._originals: dict[nn.Parameter, nn.Parameter] = {}
+        #: Each submodule of a shared module, with its counterpart in a copy.
+        self._module_copies: list[tuple[nn.Module, nn.Module]] = []
         seen: set[nn.Module] = set()
         for index, layer in enumerate(layers):
             self._copy_shared_modules(layer, partial(layers.__setitem__, index), seen)
@@ -139,6 +160,17 @@ class Ties:
             for assign, _, copy in self._replacements:
                 assign(copy)
 
+    @contextmanager
+    def copying_settings(self) -> Iterator[None]:
+        """Passes the numbers and strings that a callback assigns to a shared module on to its copies."""
+        watched = [(ModuleState(shared, "", has_state_buffers=True), copy) for shared, copy in self._module_copies]
+        yield
+        for state, copy in watched:
+            changed = {entry.key: entry.new for entry in state.changes() if not entry.owner}
+            # A number that changes together with a table describes only that table.
+            if all(isinstance(value, int | float | str) for value in changed.values()):
+                vars(copy).update(changed)
+
     def original(self, parameter: nn.Parameter) -> nn.Parameter:
         """Returns the script's parameter, given that or a copy of it."""
         return self._originals.get(parameter, parameter)
@@ -160,9 +192,10 @@ class Ties:
 
     def _copy_shared_modules(self, module: nn.Module, assign: Callable[[Any], None], seen: set[nn.Module]) -> None:
         if module in seen:
-            self._replace(
-                assign, module, deepcopy(module, {id(parameter): parameter for parameter in module.parameters()})
-            )
+            if _has_tensors(module):
+                copy = deepcopy(module, {id(part): part for part in _uncopied_parts(module)})
+                self._replace(assign, module, copy)
+                self._module_copies += zip(module.modules(), copy.modules(), strict=True)
             return
         for name, child in module._modules.items():
             if child is not None:

@@ -3,6 +3,7 @@
 import sys
 from copy import deepcopy
 from io import BytesIO
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -125,6 +126,33 @@ def test_the_returned_model_is_the_trained_one_with_a_random_optimizer():
     one_step.train(steps=1)
     inputs, target = one_step.data[12:24]
     assert two_steps.train(steps=2)[1] == pytest.approx(one_step.loss(one_step.model(inputs), target).item())
+
+
+class Scaled(nn.Module):
+    """A layer with one factor in an attribute and one in a configuration."""
+
+    def __init__(self, inner):
+        super().__init__()
+        self.inner, self.factor, self.config = inner, 1.0, SimpleNamespace(factor=1.0)
+
+    def forward(self, x):
+        """Applies both factors."""
+        return self.inner(x) * self.factor * self.config.factor
+
+
+@pytest.mark.filterwarnings("ignore:a callback changed")
+@pytest.mark.parametrize("inner", [nn.Tanh, lambda: nn.Linear(8, 8)])
+def test_a_callback_changes_every_use_of_a_shared_module(inner):
+    def train(**options):
+        torch.manual_seed(0)
+        shared = Scaled(inner())
+
+        def anneal(progress):
+            shared.factor, shared.config.factor = 1 + progress.step, 1 + progress.step / 2
+
+        return classifier(shared, nn.Linear(8, 8), shared).train(callbacks=[anneal], **options)
+
+    assert train() == pytest.approx(train(split=False), rel=1e-5)
 
 
 def result(**options):
