@@ -115,7 +115,7 @@ pub struct SparseCoding {
     rows: usize,
     features: usize,
     has_parent: bool,
-    /// The rows to which the first atoms are fixed.
+    /// The rows from which the first atoms start.
     outliers: OnceLock<Vec<LargeRow>>,
 }
 
@@ -184,11 +184,9 @@ impl SparseCoding {
         }
         let mut unused = Vec::new();
         for (k, code_gram) in code_gram.chunks_exact(atom_count).enumerate() {
-            if self
-                .outliers()
-                .get(k)
-                .is_some_and(|outlier| outlier.has_atom(&atoms[k * features..][..features]))
-            {
+            if self.outliers().get(k).is_some_and(|outlier| {
+                outlier.is_fixed && outlier.has_atom(&atoms[k * features..][..features])
+            }) {
                 continue;
             }
             if code_gram[k] <= UNUSED_THRESHOLD * median {
@@ -311,9 +309,10 @@ impl Algorithm for SparseCoding {
 
     /// Finds the outliers, and returns the number of clocks per epoch, which is the number of mini-batches.
     fn survey_lanes(&self, data: &mut Survey) -> Result<usize> {
+        let batches = if self.config.batch == 0 { 1 } else { self.rows.div_ceil(self.config.batch) };
         // Another call finds the same rows, so the first result can stay.
-        let _ = self.outliers.set(init::find_outliers(data, self.config.atoms)?);
-        Ok(if self.config.batch == 0 { 1 } else { self.rows.div_ceil(self.config.batch) })
+        let _ = self.outliers.set(init::find_outliers(data, self.config.atoms, batches)?);
+        Ok(batches)
     }
 
     fn batch_setting(&self) -> Option<&'static str> {
@@ -321,7 +320,7 @@ impl Algorithm for SparseCoding {
     }
 
     /// Initializes the atoms to rows, normalized to unit length. An all-zero row leaves its atom unused. With a
-    /// parent, only outliers replace its atoms.
+    /// parent, only fixed outliers replace its atoms.
     fn begin(&self, unit: &Unit, params: &mut Params, _: Option<()>) -> Result<()> {
         check_rows(unit.block, "sparse-coding", self.features, f32::is_finite, "finite numbers")?;
         let Some(rows) = Rows::of(unit.block) else { return Ok(()) };
@@ -333,7 +332,8 @@ impl Algorithm for SparseCoding {
             false => init::initial_rows(unit.seed, self.rows, self.config.atoms, &outliers),
         };
         for (atom, row) in initial_rows.into_iter().enumerate() {
-            if !(first_row..unit.block.end_row).contains(&row) {
+            let keeps_parent = self.has_parent && !self.outliers()[atom].is_fixed;
+            if keeps_parent || !(first_row..unit.block.end_row).contains(&row) {
                 continue;
             }
             if self.has_parent {

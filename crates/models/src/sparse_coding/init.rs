@@ -4,6 +4,9 @@
 //! Otherwise, a single update would bend all atoms toward that row. It would then fit almost exactly, with a large
 //! code, and only the penalty on that code would move the atoms back, very slowly. An outlier's atom is never updated,
 //! because the mini-batches without the outlier would pull it away.
+//!
+//! If the outliers outnumber the atoms and the mini-batches, they are a *population*, which must share its atoms. Only the
+//! atoms for a single large value then stay fixed.
 
 use crate::factors::sample_distinct;
 use dunlin::algorithm::Survey;
@@ -23,6 +26,8 @@ pub(super) struct LargeRow {
     /// The column of the largest value. Rows that share it, as with a placeholder such as 99999, need only one atom.
     column: usize,
     largest_value: f32,
+    /// Whether its atom is never updated.
+    pub(super) is_fixed: bool,
 }
 
 impl LargeRow {
@@ -58,8 +63,13 @@ impl Norms {
             {
                 continue;
             }
-            let mut large =
-                LargeRow { row: block.first_row + row, squared_norm, column: 0, largest_value: 0.0 };
+            let mut large = LargeRow {
+                row: block.first_row + row,
+                squared_norm,
+                column: 0,
+                largest_value: 0.0,
+                is_fixed: true,
+            };
             rows.for_each_entry(row, |column, value| {
                 if value.abs() > large.largest_value.abs() {
                     (large.column, large.largest_value) = (column, value);
@@ -87,17 +97,29 @@ impl Norms {
 }
 
 /// Returns the outliers that get one of the `atoms`, at most half of them. Each has a larger squared norm than an atom's
-/// share of typical rows.
-pub(super) fn find_outliers(data: &mut Survey, atoms: usize) -> Result<Vec<LargeRow>> {
+/// share of typical rows. An epoch has this many `batches`.
+pub(super) fn find_outliers(data: &mut Survey, atoms: usize, batches: usize) -> Result<Vec<LargeRow>> {
     let limit = atoms / 2;
-    let Norms { count, log_sum, largest } = data.reduce(
+    let Norms { count, log_sum, mut largest } = data.reduce(
         Norms::default(),
         |norms, block| norms.add_block(block, limit),
         |norms, other| norms.merge(other, limit),
     )?;
     let typical = libm::exp(log_sum / count as f64);
     let threshold = typical * MIN_OUTLIER_RATIO.max(count as f64 / atoms as f64);
-    Ok(largest.into_iter().filter(|row| row.squared_norm > threshold).collect())
+    largest.retain(|row| row.squared_norm > threshold);
+    if !largest.is_empty() && count_rows_above(data, threshold)? > atoms.max(batches) {
+        for row in &mut largest {
+            row.is_fixed = 2.0 * f64::from(row.largest_value).powi(2) > row.squared_norm;
+        }
+    }
+    Ok(largest)
+}
+
+/// Returns the number of rows whose squared norm exceeds `threshold`.
+fn count_rows_above(data: &mut Survey, threshold: f64) -> Result<usize> {
+    let count = |rows: Rows| (0..rows.count()).filter(|row| rows.squared_norm(*row) > threshold).count();
+    data.reduce(0, |total, block| *total += Rows::of(block).map_or(0, count), |total, other| *total += other)
 }
 
 /// Returns the row, out of `rows`, for each of the `atoms`.

@@ -255,6 +255,22 @@ fn outliers_get_one_atom_per_column_and_do_not_disturb_the_other_rows() {
 }
 
 #[test]
+fn large_rows_share_their_atoms_if_they_outnumber_them() {
+    let fixed_atoms = |large_rows: usize| {
+        let mut rows = synthetic_rows(400, 40, 5);
+        rows[..large_rows].iter_mut().flatten().for_each(|value| *value *= 100.0);
+        let mut run = new_run(&Config { batch: 0, ..config(4) }, data(&rows, 8, true), 2, 2);
+        train(&mut run, 5);
+        let is_parallel = |atom: &[f64], row: &[f32]| {
+            let norm = row.iter().map(|value| f64::from(*value).powi(2)).sum::<f64>().sqrt();
+            atom.iter().zip(row).all(|(atom, value)| (atom - f64::from(*value) / norm).abs() < 1e-6)
+        };
+        atoms(&run).iter().filter(|atom| rows.iter().any(|row| is_parallel(atom, row))).count()
+    };
+    assert_eq!([3, 20].map(fixed_atoms), [2, 0]);
+}
+
+#[test]
 fn handles_degenerate_rows() {
     // Include a column of ones, a column of zeros, all-zero rows and duplicate rows, with more atoms than
     // features.
