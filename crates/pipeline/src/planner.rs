@@ -17,7 +17,6 @@ mod tests;
 use crate::ledger::{Event, Goal, Line};
 use crate::partition::Partition;
 use crate::profile::{LinkProfile, ModelProfile};
-use crate::stage_memory::{Savings, StageMemory};
 pub use background::BackgroundPlanner;
 pub use budget::{Budget, Prices};
 use dunlin_comm::{Error, Result};
@@ -73,7 +72,10 @@ pub struct Planner {
     checkpoint_interval_s: Option<f64>,
     /// See [`Planner::with_gradient_memory`].
     min_stages: u32,
-    savings: Savings,
+    /// See [`Planner::with_sparse_gradients`].
+    sparse_gradient_bytes: Vec<f64>,
+    /// See [`Planner::with_borrowed_weights`].
+    borrowed_weight_bytes: Vec<f64>,
     /// See [`Planner::with_update_times`].
     update_ms: Vec<f64>,
 }
@@ -117,7 +119,8 @@ impl Planner {
             intervals: Vec::new(),
             checkpoint_interval_s: None,
             min_stages: 1,
-            savings: Savings::default(),
+            sparse_gradient_bytes: Vec::new(),
+            borrowed_weight_bytes: Vec::new(),
             update_ms: Vec::new(),
             model_profile,
         };
@@ -131,24 +134,22 @@ impl Planner {
     /// # Errors
     /// Returns an error if no layout remains.
     pub fn with_gradient_memory(mut self) -> Result<Planner> {
-        self.require_stages(StageMemory::new(&self.model_profile).min_stages().unwrap_or(u32::MAX));
+        self.require_stages(self.stage_memory().min_stages().unwrap_or(u32::MAX));
         self.check_fit()
     }
 
     /// Declares, for each layer, the bytes of its gradient that take no memory in a sum over lanes, as with an embedding.
     /// They affect where the model is split, but not the layout.
     #[must_use]
-    pub fn with_sparse_gradients(mut self, bytes: Vec<f64>) -> Planner {
-        self.savings.sparse_gradients = bytes;
-        self
+    pub fn with_sparse_gradients(self, bytes: Vec<f64>) -> Planner {
+        Planner { sparse_gradient_bytes: bytes, ..self }
     }
 
     /// Declares, for each layer, the bytes of the [tied weights](crate::TiedCopies) that it borrows, which have no
-    /// optimizer state. They affect where the model is split, but not the layout.
+    /// optimizer state. Call it before [`Planner::with_gradient_memory`].
     #[must_use]
-    pub fn with_borrowed_weights(mut self, bytes: Vec<f64>) -> Planner {
-        self.savings.borrowed_weights = bytes;
-        self
+    pub fn with_borrowed_weights(self, bytes: Vec<f64>) -> Planner {
+        Planner { borrowed_weight_bytes: bytes, ..self }
     }
 
     /// Declares, for each layer, the milliseconds of its optimizer update. They affect where the model is split, but not

@@ -16,15 +16,6 @@ pub(crate) const MEMORY_TOLERANCE: f64 = 0.02;
 /// The minimum relative saving of peak memory for which another partition is considered.
 const MIN_SAVING: f64 = 0.05;
 
-/// The memory that a model may save. Each list has the bytes for each layer, or is empty.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct Savings {
-    /// See [`crate::Planner::with_sparse_gradients`].
-    pub(crate) sparse_gradients: Vec<f64>,
-    /// See [`crate::Planner::with_borrowed_weights`].
-    pub(crate) borrowed_weights: Vec<f64>,
-}
-
 /// The memory of a worker, and the needs of each layer. All sizes are in bytes.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct StageMemory {
@@ -39,6 +30,8 @@ pub(crate) struct StageMemory {
     partial_sums: u32,
     /// The memory that only one layer needs at a time.
     temporaries: Vec<f64>,
+    /// See [`StageMemory::with_borrowed_weights`].
+    borrowed: Vec<f64>,
     lanes: u32,
     milliseconds: LayerSums,
 }
@@ -58,26 +51,42 @@ impl StageMemory {
                 .iter()
                 .map(|layer| TEMPORARY_COPIES * gradient_bytes(layer))
                 .collect(),
+            borrowed: Vec::new(),
             lanes: profile.lanes.max(1),
             milliseconds: sums(|layer| layer.forward_ms + layer.backward_ms),
         }
     }
 
+    /// Accounts for the `bytes` of tied weights that each layer borrows, and so does not update.
+    pub(crate) fn with_borrowed_weights(self, bytes: &[f64]) -> StageMemory {
+        let layers = || (0..self.gradients.len()).zip(padded(bytes));
+        let state =
+            layers().map(|(layer, bytes)| self.state.of(&(layer..layer + 1)) - OPTIMIZER_COPIES * bytes);
+        let temporaries = layers().map(|(layer, bytes)| self.temporaries[layer] - TEMPORARY_COPIES * bytes);
+        StageMemory {
+            state: state.collect(),
+            temporaries: temporaries.collect(),
+            borrowed: bytes.into(),
+            ..self
+        }
+    }
+
     /// Returns the estimate for the best case: there is no all-reduce between pipelines, and the model adds each
     /// gradient to a partial sum as soon as it is complete.
-    fn best_case(&self, savings: &Savings) -> StageMemory {
-        let layers = || 0..self.gradients.len();
-        let sparse = |layer| savings.sparse_gradients.get(layer).copied().unwrap_or(0.0_f64);
-        let borrowed = |layer| savings.borrowed_weights.get(layer).copied().unwrap_or(0.0_f64);
-        let dense = |layer: usize| (self.gradients[layer] - sparse(layer)).max(0.0);
-        let expanded = |layer: usize| (sparse(layer) - borrowed(layer)).max(0.0);
-        let state = |layer: usize| self.state.of(&(layer..layer + 1)) - OPTIMIZER_COPIES * borrowed(layer);
+    fn best_case(&self, sparse_bytes: &[f64]) -> StageMemory {
+        let dense =
+            || self.gradients.iter().zip(padded(sparse_bytes)).map(|(all, sparse)| (all - sparse).max(0.0));
+        // An update needs a sparse gradient in dense form.
+        let expanded = padded(sparse_bytes)
+            .zip(padded(&self.borrowed))
+            .map(|(sparse, borrowed)| (sparse - borrowed).max(0.0));
         StageMemory {
-            state: layers().map(state).collect(),
-            gradients: layers().map(dense).collect(),
+            gradients: dense().collect(),
             partial_sums: (self.lanes + 1).ilog2(),
-            // An update needs a sparse gradient in dense form.
-            temporaries: layers().map(|layer| dense(layer) + TEMPORARY_COPIES * expanded(layer)).collect(),
+            temporaries: dense()
+                .zip(expanded)
+                .map(|(dense, expanded)| dense + TEMPORARY_COPIES * expanded)
+                .collect(),
             ..self.clone()
         }
     }
@@ -119,10 +128,10 @@ impl StageMemory {
     pub(crate) fn fit_stages(
         &self,
         balanced: Partition,
-        savings: &Savings,
+        sparse_bytes: &[f64],
         step_ms: impl Fn(&Partition) -> f64,
     ) -> Vec<Stage> {
-        let best_case = self.best_case(savings);
+        let best_case = self.best_case(sparse_bytes);
         let preferred = best_case.reduce_peak(balanced, step_ms);
         let fitted = self.fit_partition(&preferred).or_else(|| best_case.fit_partition(&preferred));
         self.stages(fitted.unwrap_or(preferred))
@@ -188,6 +197,11 @@ impl StageMemory {
         };
         partition.into_iter().enumerate().map(stage).collect()
     }
+}
+
+/// Returns a size for each layer, with zeros after the end of `sizes`.
+fn padded(sizes: &[f64]) -> impl Iterator<Item = f64> {
+    sizes.iter().copied().chain(std::iter::repeat(0.0))
 }
 
 /// Returns the size of a layer's gradient. A profile counts 4 bytes for each weight, and 8 more if it is trainable.

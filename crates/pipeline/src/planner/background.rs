@@ -8,7 +8,6 @@ use crate::layout_policy::{ClusterState, LayoutPolicy, Stage};
 use crate::ledger::{Event, Goal};
 use crate::profile::LinkProfile;
 use crate::protocol::Machine;
-use crate::stage_memory::StageMemory;
 use dunlin_comm::Result;
 use dunlin_spot::pipeline::{Settings, partition_stages};
 use dunlin_spot::{Interval, Layout};
@@ -285,11 +284,11 @@ impl LayoutPolicy for BackgroundPlanner {
     }
 
     fn cut(&self, count: u32) -> Vec<Stage> {
-        let Planner { model_profile, table, savings, .. } = &self.planner;
+        let Planner { table, sparse_gradient_bytes, .. } = &self.planner;
         let balanced = partition_stages(table, &Settings::default(), count).unwrap_or_default();
         let balanced = balanced.into_iter().map(|(layers, _)| layers).collect();
         let step_ms = |partition: &_| self.planner.step_ms(partition);
-        StageMemory::new(model_profile).fit_stages(balanced, savings, step_ms)
+        self.planner.stage_memory().fit_stages(balanced, sparse_gradient_bytes, step_ms)
     }
 
     fn bytes(&self, layer: u32) -> f64 {

@@ -12,10 +12,14 @@ fn is_close(mib: u64, other_mib: u64) -> bool {
 }
 
 impl Planner {
+    pub(super) fn stage_memory(&self) -> StageMemory {
+        StageMemory::new(&self.model_profile).with_borrowed_weights(&self.borrowed_weight_bytes)
+    }
+
     /// Sizes the stages for workers with `mib` MiB, which must also hold the gradients.
     pub(super) fn set_memory(&mut self, mib: u64) {
         self.model_profile.memory_gib = mib.max(1) as f64 / 1024.0;
-        self.min_stages = StageMemory::new(&self.model_profile).min_stages().unwrap_or(u32::MAX);
+        self.min_stages = self.stage_memory().min_stages().unwrap_or(u32::MAX);
         self.estimated_for = (None, 0);
     }
 

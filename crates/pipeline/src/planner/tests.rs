@@ -410,15 +410,19 @@ fn stages_that_fit_only_in_the_best_case_are_preferred_to_balanced_ones() {
 }
 
 #[test]
-fn a_borrowed_embedding_leaves_room_for_more_layers() {
-    let first_stage = |borrowed_bytes| {
-        let mut profile = model_profile(7, megabytes_to_gib(150.0));
+fn a_borrowed_embedding_needs_no_memory_for_its_update() {
+    let fits = |megabytes, borrowed_bytes| {
+        let mut profile = model_profile(7, megabytes_to_gib(megabytes));
         profile.layers[0] = LayerProfile { parameters: 4e6, bytes: 48e6, ..LayerProfile::default() };
-        let planner = Planner::new(profile).unwrap().with_sparse_gradients(vec![16e6]);
-        let planner = planner.with_borrowed_weights(vec![borrowed_bytes]);
-        BackgroundPlanner::new(planner, None, None).cut(2).remove(0).layers
+        Planner::new(profile)
+            .unwrap()
+            .with_borrowed_weights(vec![borrowed_bytes])
+            .stage_memory()
+            .fits(&(0..1), 0)
     };
-    assert_eq!([0.0, 16e6].map(first_stage), [0..3, 0..4]);
+    // The weights and four partial sums take 80 MB, and the optimizer's state and temporary tensors 64 MB.
+    assert_eq!([fits(143.0, 0.0), fits(145.0, 0.0)], [false, true]);
+    assert_eq!([fits(79.0, 16e6), fits(81.0, 16e6)], [false, true]);
 }
 
 #[test]
