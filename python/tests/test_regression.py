@@ -5,6 +5,7 @@ import subprocess
 import dunlin
 import numpy as np
 import pytest
+from scipy import sparse
 from sklearn.linear_model import Lasso, LassoCV, LinearRegression, Ridge, RidgeCV
 from sklearn.model_selection import LeaveOneOut, cross_val_predict
 from sklearn.preprocessing import StandardScaler
@@ -72,6 +73,18 @@ def test_every_solver_refits_all_rows_with_the_selected_penalty(options):
     scaled = StandardScaler().fit_transform(X)
     assert rmse(model.predict(X), Lasso(model.metrics["lambda"], tol=1e-10).fit(scaled, y).predict(scaled)) < 20
     assert model.metrics["train_rmse"] < 1.01 * rmse(LinearRegression().fit(scaled, y).predict(scaled), y)
+
+
+@pytest.mark.parametrize("settings", [{"l1_ratio": 0}, {"lambda": 100}])
+def test_wide_sparse_rows_with_empty_columns_give_the_model_of_dense_rows(settings):
+    X, y = houses(1000, 55)
+    used = sparse.csr_matrix(X)
+    spread = sparse.csr_matrix((used.data, 7 * used.indices + 3, used.indptr), (len(X), 7 * X.shape[1]))
+    expected, found = (
+        dunlin.train("lasso", (rows, y), set={"solver": "cg", **settings}, blocks=3) for rows in (X, spread)
+    )
+    np.testing.assert_allclose(found.predict(spread), expected.predict(X), rtol=1e-5)
+    assert found.metrics.get("cv_rmse", 0) == pytest.approx(expected.metrics.get("cv_rmse", 0), rel=1e-3)
 
 
 def test_an_explicit_penalty_does_not_standardize():

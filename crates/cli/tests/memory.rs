@@ -95,6 +95,35 @@ fn dual_variables_count_toward_the_budget_and_checkpoints_do_not_copy_them() {
 }
 
 #[test]
+fn the_working_memory_of_lasso_counts_toward_the_budget() {
+    let entries =
+        |row: usize| (1..=5000).map(|index| format!(" {}:1", 5000 * row + index)).collect::<String>();
+    let rows: String = (0..80).map(|row| format!("{row}.5{}\n", entries(row))).collect();
+    for (settings, [too_small, enough]) in [("solver=cg", [250, 360]), ("lambda=0.1", [70, 130])] {
+        let dir = TestDir::new();
+        dir.write("rows.svm", &rows);
+        let train = format!("train lasso --train rows.svm --set {settings} --epochs 1 --exports off");
+        dir.run_line(&format!("{train} --memory {too_small}MB"))
+            .assert_exit(2)
+            .assert_error(&["needs about"]);
+        dir.run_line(&format!("{train} --memory {enough}MB --lanes 2 --workers 2 --cluster processes"))
+            .assert_exit(2)
+            .assert_error(&["--workers 1 --lanes 1"]);
+        assert_within_budget(&dir, &format!("{train} --workers 1 --seconds 1"), f64::from(enough));
+    }
+}
+
+#[test]
+fn a_limit_that_changes_the_tables_is_named_on_resuming() {
+    let dir = TestDir::new();
+    let train = "train lasso --train synth:lasso?n=40&columns=300 --set lambda_fraction=0.05 --lanes 2";
+    dir.run_line(&format!("{train} --epochs 1 --checkpoint-epochs 1 --out run")).assert_exit(0);
+    dir.run_line("train --resume --epochs 9 --memory 1GB --out run")
+        .assert_exit(1)
+        .assert_error(&["resume without it"]);
+}
+
+#[test]
 fn resuming_and_keeping_the_best_model_stay_within_the_budget() {
     // The model takes 106 MB, and so does the best one.
     let train = "train mf --train synth:mf?n=200000&users=100000&items=100 --set rank=256 --epochs 2 --validation 0.1";

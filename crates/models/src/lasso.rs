@@ -388,6 +388,19 @@ impl Algorithm for Lasso {
         Ok(())
     }
 
+    fn working_bytes(&self, blocks: usize) -> usize {
+        if let Some(cg) = self.cg() {
+            return cg.working_bytes();
+        }
+        let selection = self.lambda_selector.as_ref().map_or(0, |selector| {
+            let tables = selector.plan().tables.into_iter().map(|spec| spec.rows * spec.bytes_per_row());
+            tables.sum::<usize>() + selector.working_bytes(blocks)
+        });
+        // Each `PreparedBlock` has about eight values per column, and an epoch six temporary ones.
+        let prepared = 8 * blocks * self.column_range(0).len();
+        selection.max(size_of::<f64>() * (prepared + 6 * self.width))
+    }
+
     fn needs_full_pass(&self, params: &Params) -> bool {
         self.cg().is_some_and(|cg| cg.reads_data(params))
     }

@@ -278,6 +278,9 @@ impl MemoryInputs {
             None if let Some(workers) = fewest_workers(&without_data) => format!(
                 "use a larger --memory, or more --blocks and {strategy_flag}at least --workers {workers} on more machines"
             ),
+            None if self.estimate_with_lanes(&larger_run, 1, [1, 1]).total() <= budget => {
+                "use a larger --memory, or --workers 1 --lanes 1, which needs no copies for exchanging the model".into()
+            }
             None => {
                 let reason =
                     without_data.estimate(&larger_run, 1000).infeasibility_reason(&larger_run, budget);

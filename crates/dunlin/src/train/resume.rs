@@ -68,7 +68,15 @@ pub(super) fn restore(state: &mut TrainingState, checkpoint: &VerifiedCheckpoint
     if let Some(plan) = &state.plan.schedule {
         scheduled::add_table(&mut state.params, plan);
     }
-    restore_tables(state, checkpoint)?;
+    let had_limit = checkpoint.manifest.run.has_memory_limit();
+    restore_tables(state, checkpoint).map_err(|error| match error {
+        // The files are verified, so the model has chosen other tables.
+        Error::Damaged(text) if had_limit != state.run.has_memory_limit() => Error::Damaged(format!(
+            "{text}; --memory affects how this model is partitioned, so resume {} it",
+            if had_limit { "with" } else { "without" }
+        )),
+        error => error,
+    })?;
     restore_lanes(state, checkpoint)?;
     state.position = checkpoint.manifest.position;
     Ok(())

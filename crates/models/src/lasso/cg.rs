@@ -8,6 +8,7 @@
 //! The module `products` makes the passes over the data, `fit` solves one regression problem, and `search`
 //! chooses the penalty.
 
+mod columns;
 mod fit;
 mod products;
 mod search;
@@ -17,13 +18,14 @@ use super::settings::LassoSettings;
 use super::{
     COEFFICIENTS, COLUMN_SUMS, HAS_GAP, INTERCEPT, LAMBDA, LAMBDAS_SOLVED, Lasso, Local, PATH, STATE,
 };
+use columns::UsedColumns;
 use dunlin::algorithm::{Plan, Survey};
 use dunlin::table::{Replica, Type};
 use dunlin::{Algorithm, Axis, Block, Error, Params, Result, Sums, TableSpec, Unit};
-use fit::Column;
-use products::Design;
+use products::{Design, InterleavedRequests};
 use search::{FOLDS, Problem, Search};
 use serde::{Deserialize, Serialize};
+use std::sync::Arc;
 
 /// The number of clocks between evaluations. One clock makes too little progress to justify an evaluation.
 pub(super) const CLOCKS_PER_EPOCH: usize = 50;
@@ -31,6 +33,8 @@ pub(super) const CLOCKS_PER_EPOCH: usize = 50;
 const MAX_GRAM_COLUMNS: usize = 512;
 /// Iterations per clock on stored Gram matrices.
 const GRAM_ITERATIONS: usize = 100;
+/// The number of values per column for its statistics and for the temporary vectors that the fits share.
+const WORKING_VECTORS: usize = 16;
 
 /// The table in which lanes sum the Gram matrix of a fold, or one product for each fit.
 const PRODUCTS: usize = 5;
@@ -92,26 +96,19 @@ impl Cg<'_> {
         Plan { rounds: 2, in_parts: true, ..Plan::new(tables) }
     }
 
-    fn columns(&self, params: &Params) -> Vec<Column> {
-        let (column_sums, rows) = (params.table::<f64>(COLUMN_SUMS), self.model.rows.max(1) as f64);
-        let column = |index: usize| {
-            let (scale, sums) = (self.model.scale(params, index), column_sums.row(index));
-            let variance = if scale.factor > 0.0 { sums[1] / rows } else { 0.0 };
-            let mean_square = variance + scale.centre * scale.centre;
-            Column {
-                std_dev: variance.sqrt(),
-                rms: mean_square.sqrt(),
-                // Subtract a column's mean from its values only if it exceeds the standard deviation. Such a
-                // column is mostly nonzero, so sparse rows stay sparse.
-                shift: if mean_square > 2.0 * variance { scale.centre } else { 0.0 },
-                is_indicator: (mean_square - sums[0] / rows).abs() < 1e-9 * mean_square,
-            }
-        };
-        (0..self.model.width).map(column).collect()
+    /// See [`Algorithm::working_bytes`]. A clock works on a copy of the search, and on vectors for each fit.
+    pub(super) fn working_bytes(&self) -> usize {
+        let width = self.model.width;
+        size_of::<f64>() * (Search::length(width, self.fits()) + width * (2 * self.fits() + WORKING_VECTORS))
     }
 
-    fn load(&self, params: &Params) -> Search {
-        Search::load(self.model.width, self.fits(), params.table::<f64>(SEARCH).row(0))
+    fn columns(&self, params: &Params) -> Arc<UsedColumns> {
+        let find = || Arc::new(UsedColumns::new(self.model, params, self.stores_grams()));
+        params.derived(COLUMN_SUMS, find).clone()
+    }
+
+    fn load(&self, params: &Params, columns: &UsedColumns) -> Search {
+        Search::load(columns, self.fits(), params.table::<f64>(SEARCH).row(0))
     }
 
     /// Returns whether the next clock computes products with the rows.
@@ -131,19 +128,25 @@ impl Cg<'_> {
         if !self.reads_data(params) {
             return;
         }
-        let design = Design {
-            block,
-            shifts: self.columns(params).iter().map(|column| column.shift).collect(),
-            target_shift: self.model.target_center(params),
-            folds: self.folds(),
-        };
-        let products = match self.stores_grams() {
-            true => design.gram(self.model.isa, fold),
-            false => design.multiply(self.model.isa, &self.load(params).requests()),
-        };
-        let mut table = params.table_mut::<f64>(PRODUCTS);
-        for (row, product) in products.iter().enumerate().filter(|(_, product)| !product.is_empty()) {
-            table.row_mut(row).iter_mut().zip(product).for_each(|(sum, value)| *sum += value);
+        let (columns, target_shift) = (self.columns(params), self.model.target_center(params));
+        let design = Design { block, columns: &columns, target_shift, folds: self.folds() };
+        if self.stores_grams() {
+            let mut table = params.table_mut::<f64>(PRODUCTS);
+            for (row, product) in design.gram(self.model.isa, fold).iter().enumerate() {
+                table.row_mut(row).iter_mut().zip(product).for_each(|(sum, value)| *sum += value);
+            }
+            return;
+        }
+        let requests = params.derived(SEARCH, || {
+            let requests = self.load(params, &columns).requests();
+            InterleavedRequests::new(&requests, &columns)
+        });
+        let products = design.multiply(self.model.isa, requests);
+        let active_fits: Vec<usize> = requests.active_fits().collect();
+        let (mut table, fits) = (params.table_mut::<f64>(PRODUCTS), self.fits());
+        for fit in active_fits {
+            let sums = table.row_mut(fit);
+            columns.positions().for_each(|position| sums[position] += products[position * fits + fit]);
         }
     }
 
@@ -156,13 +159,19 @@ impl Cg<'_> {
         if self.stores_grams() && fold < self.folds() {
             return self.store_gram(fold, params);
         }
+        let columns = self.columns(params);
         let problem = Problem {
             settings: self.settings,
-            columns: self.columns(params),
+            columns: &columns.statistics,
+            stores_grams: self.stores_grams(),
             rows: self.model.rows,
-            initial_weights: self.model.initial_weights.as_deref(),
+            initial_weights: self
+                .model
+                .initial_weights
+                .as_deref()
+                .map(|weights| columns.gather(weights).collect()),
         };
-        let mut search = self.load(params);
+        let mut search = self.load(params, &columns);
         if self.stores_grams() {
             for _ in 0..GRAM_ITERATIONS {
                 let products =
@@ -171,12 +180,15 @@ impl Cg<'_> {
             }
         } else {
             let mut table = params.table_mut::<f64>(PRODUCTS);
-            let products: Vec<Vec<f64>> = (0..self.fits()).map(|fit| table.row(fit).to_vec()).collect();
-            table.flat_mut().fill(0.0);
+            let take_product = |fit| {
+                let sums = table.row_mut(fit);
+                columns.positions().map(|position| std::mem::take(&mut sums[position])).collect()
+            };
+            let products: Vec<Vec<f64>> = (0..self.fits()).map(take_product).collect();
             search.advance(&problem, &products);
         }
         self.publish(&problem, &search, params);
-        search.store(params.table_mut::<f64>(SEARCH).row_mut(0));
+        search.store(&columns, params.table_mut::<f64>(SEARCH).row_mut(0));
     }
 
     /// Adds the Gram matrix of `fold` to every fit that trains on it.
@@ -196,11 +208,10 @@ impl Cg<'_> {
 
     /// Writes the best model so far, so that a run that stops early saves a usable one.
     fn publish(&self, problem: &Problem, search: &Search, params: &mut Params) {
-        let best = &search.best;
-        let centers: Vec<f64> = self.model.scales(params).iter().map(|scale| scale.centre).collect();
-        let intercept = self.model.target_center(params) - dot_f64(&centers, &best.weights);
+        let (best, columns) = (&search.best, self.columns(params));
+        let intercept = self.model.target_center(params) - dot_f64(&columns.centers, &best.weights);
         params.table_mut::<f64>(INTERCEPT).row_mut(0)[0] = intercept;
-        params.table_mut::<f64>(COEFFICIENTS).flat_mut()[..centers.len()].copy_from_slice(&best.weights);
+        columns.scatter(&best.weights, params.table_mut::<f64>(COEFFICIENTS).flat_mut());
         let penalty = problem.objective(best.scaling, best.lambda).penalty_of(&best.weights);
         let nonzeros = best.weights.iter().filter(|weight| **weight != 0.0).count() as f64;
         let summary = [best.lambda, nonzeros, 0.5 * best.train_error + penalty, search.relative_gap()];

@@ -28,8 +28,6 @@ pub(super) struct Column {
     pub(super) std_dev: f64,
     /// The root mean square before centering.
     pub(super) rms: f64,
-    /// The offset that is subtracted from the column's values to prevent cancellation.
-    pub(super) shift: f64,
     /// Whether the column has the moments of a 0/1 indicator.
     pub(super) is_indicator: bool,
 }
@@ -77,6 +75,12 @@ pub(super) struct Request {
     pub(super) needs_held_out_error: bool,
 }
 
+/// A part of the serialized state.
+pub(super) enum Part<'a> {
+    Scalars(&'a mut [f64]),
+    PerColumn(&'a mut [f64]),
+}
+
 /// The purpose of the matrix product that a fit has requested.
 #[derive(Clone, Copy, Default, PartialEq)]
 enum Phase {
@@ -94,7 +98,7 @@ enum Phase {
 }
 
 /// The state of one fit. Coefficients are in the units of the data.
-#[derive(Clone, Default)]
+#[derive(Default)]
 pub(super) struct Fit {
     pub(super) weights: Vec<f64>,
     /// The gradient of the loss, without the penalty.
@@ -131,10 +135,10 @@ impl Fit {
 
     /// Passes the complete state to `visit`, which may read or overwrite it. The order is part of the
     /// checkpoint format.
-    pub(super) fn visit(&mut self, visit: &mut dyn FnMut(&mut [f64])) {
+    pub(super) fn visit(&mut self, visit: &mut dyn FnMut(Part)) {
         let mut counters =
             [self.phase as usize, self.product_count, self.projection_count].map(|count| count as f64);
-        visit(&mut counters);
+        visit(Part::Scalars(&mut counters));
         let phases = [Phase::Means, Phase::Evaluate, Phase::Step, Phase::Project];
         self.phase = phases.get(counters[0] as usize).copied().unwrap_or(Phase::Idle);
         (self.product_count, self.projection_count) = (counters[1] as usize, counters[2] as usize);
@@ -147,11 +151,13 @@ impl Fit {
             &mut self.held_out_squared_error,
             &mut self.relative_gap,
         ] {
-            visit(std::slice::from_mut(value));
+            visit(Part::Scalars(std::slice::from_mut(value)));
         }
-        for values in [&mut self.weights, &mut self.gradient, &mut self.direction, &mut self.means] {
-            visit(values);
+        let (column_means, other_means) = self.means.split_at_mut(self.weights.len());
+        for values in [&mut self.weights[..], &mut self.gradient, &mut self.direction, column_means] {
+            visit(Part::PerColumn(values));
         }
+        visit(Part::Scalars(other_means));
     }
 
     pub(super) fn is_idle(&self) -> bool {

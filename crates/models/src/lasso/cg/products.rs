@@ -4,17 +4,46 @@
 //! A *fit* is one regression problem: fit 0 uses all rows, and fit k + 1 holds out fold k. Each fit may
 //! request the product with one vector.
 
+use super::columns::UsedColumns;
 use super::fit::Request;
+use super::search::FOLDS;
 use crate::lasso::kernel::{axpy, dot_f64};
 use dunlin::data::Rows;
+use dunlin::table::prefetch_slice;
 use dunlin::{Block, Table};
 use dunlin_math::isa::{Isa, Kernel, run_at};
+
+/// The requests of all fits. A column's values are adjacent, so that a sparse row misses the cache once per entry.
+pub(super) struct InterleavedRequests {
+    /// The vectors, of shape (columns of Z, fits).
+    values: Vec<f64>,
+    /// This field of each fit's [`Request`], if it has one.
+    needs_held_out_error: Vec<Option<bool>>,
+}
+
+impl InterleavedRequests {
+    pub(super) fn new(requests: &[Option<Request>], columns: &UsedColumns) -> InterleavedRequests {
+        let mut values = vec![0.0; (columns.width + 2) * requests.len()];
+        for (fit, request) in requests.iter().enumerate() {
+            let Some(Request { vector, .. }) = request else { continue };
+            for (position, value) in columns.positions().zip(vector) {
+                values[position * requests.len() + fit] = *value;
+            }
+        }
+        let needs = requests.iter().map(|request| Some(request.as_ref()?.needs_held_out_error));
+        InterleavedRequests { values, needs_held_out_error: needs.collect() }
+    }
+
+    /// Returns the fits that have a request.
+    pub(super) fn active_fits(&self) -> impl Iterator<Item = usize> {
+        (0..self.needs_held_out_error.len()).filter(|fit| self.needs_held_out_error[*fit].is_some())
+    }
+}
 
 /// The rows of Z in one block.
 pub(super) struct Design<'a> {
     pub(super) block: &'a Block,
-    /// Offsets that prevent cancellation in columns whose mean is far from zero.
-    pub(super) shifts: Vec<f64>,
+    pub(super) columns: &'a UsedColumns,
     pub(super) target_shift: f64,
     pub(super) folds: usize,
 }
@@ -25,10 +54,14 @@ impl Design<'_> {
         run_at(isa, Gram(self, fold))
     }
 
-    /// Returns one result per fit. If the fit requests a vector v, the result is ZᵀZ v over its training
-    /// rows, followed by ‖Z v‖² over its held-out rows. Otherwise it is empty.
-    pub(super) fn multiply(&self, isa: Isa, requests: &[Option<Request>]) -> Vec<Vec<f64>> {
-        run_at(isa, Multiply(self, requests))
+    /// Returns the interleaved results of all fits. For a requested vector v, that is ZᵀZ v over the fit's training
+    /// rows, followed by ‖Z v‖² over its held-out rows.
+    pub(super) fn multiply(&self, isa: Isa, requests: &InterleavedRequests) -> Vec<f64> {
+        match (Rows::of(self.block), self.folds) {
+            (Some(Rows::Sparse { .. }), 1) => run_at(isa, MultiplySparse::<1>(self, requests)),
+            (Some(Rows::Sparse { .. }), _) => run_at(isa, MultiplySparse::<{ FOLDS + 1 }>(self, requests)),
+            _ => run_at(isa, MultiplyDense(self, requests)),
+        }
     }
 
     /// Returns the fold of a row. Training rows are already shuffled, independently of the number of lanes.
@@ -37,7 +70,7 @@ impl Design<'_> {
     }
 }
 
-/// Computes the same results as [`Design::multiply`], from the stacked Gram matrices of all fits.
+/// Computes each fit's result of [`Design::multiply`] from the stacked Gram matrices of all fits.
 pub(super) fn multiply_grams(isa: Isa, grams: Table<f64>, requests: &[Option<Request>]) -> Vec<Vec<f64>> {
     let multiply = |(fit, request): (usize, &Option<Request>)| {
         let Some(Request { vector, needs_held_out_error }) = request else { return Vec::new() };
@@ -54,23 +87,17 @@ pub(super) fn multiply_grams(isa: Isa, grams: Table<f64>, requests: &[Option<Req
 }
 
 /// A buffer for one row of Z.
+#[derive(Default)]
 struct Row {
     /// The column of each value; empty for dense rows. The shifted columns come first.
     columns: Vec<usize>,
     values: Vec<f64>,
-    /// The columns with a shift, in ascending order.
-    shifted: Vec<usize>,
 }
 
 impl Row {
-    fn new(design: &Design) -> Row {
-        let shifted = (0..design.shifts.len()).filter(|column| design.shifts[*column] != 0.0).collect();
-        Row { columns: Vec::new(), values: Vec::new(), shifted }
-    }
-
     #[inline(always)]
     fn load(&mut self, design: &Design, row: usize) {
-        let shifts = &design.shifts;
+        let UsedColumns { shifts, shifted, .. } = design.columns;
         self.values.clear();
         match Rows::of(design.block) {
             Some(Rows::Dense { width, values, .. }) => {
@@ -78,15 +105,16 @@ impl Row {
                 self.values.extend(values.map(|(value, shift)| f64::from(*value) - shift));
             }
             Some(rows) => {
-                self.columns.clone_from(&self.shifted);
-                self.values.extend(self.shifted.iter().map(|column| -shifts[*column]));
+                self.columns.clone_from(shifted);
+                self.values.extend(shifted.iter().map(|column| -shifts[*column]));
+                // The one-hot columns of a table come last, and looking them up would miss the cache.
+                let leading = &shifts[..shifted.last().map_or(0, |last| last + 1)];
                 rows.for_each_entry(row, |column, value| {
-                    if shifts[column] == 0.0 {
+                    if leading.get(column).is_none_or(|shift| *shift == 0.0) {
                         self.columns.push(column);
                         self.values.push(f64::from(value));
                     } else {
-                        self.values[self.shifted.partition_point(|other| *other < column)] +=
-                            f64::from(value);
+                        self.values[shifted.partition_point(|other| *other < column)] += f64::from(value);
                     }
                 });
                 self.columns.extend([shifts.len(), shifts.len() + 1]);
@@ -94,14 +122,6 @@ impl Row {
             None => {}
         }
         self.values.extend([1.0, f64::from(design.block.targets()[row]) - design.target_shift]);
-    }
-
-    #[inline(always)]
-    fn dot(&self, vector: &[f64]) -> f64 {
-        if self.columns.is_empty() {
-            return dot_f64(vector, &self.values);
-        }
-        self.columns.iter().zip(&self.values).map(|(column, value)| vector[*column] * value).sum()
     }
 
     /// Adds `factor` times the row to `sums`, ignoring columns beyond its length.
@@ -127,8 +147,9 @@ impl Kernel for Gram<'_> {
     #[inline(always)]
     fn run(self) -> Vec<Vec<f64>> {
         let Gram(design, fold) = self;
-        let mut gram: Vec<Vec<f64>> = (1..=design.shifts.len() + 2).map(|length| vec![0.0; length]).collect();
-        let mut buffer = Row::new(design);
+        let mut gram: Vec<Vec<f64>> =
+            (1..=design.columns.width + 2).map(|length| vec![0.0; length]).collect();
+        let mut buffer = Row::default();
         for row in (0..design.block.rows()).filter(|row| design.fold(*row) == fold) {
             buffer.load(design, row);
             for (index, value) in buffer.values.iter().enumerate().filter(|(_, value)| **value != 0.0) {
@@ -140,32 +161,64 @@ impl Kernel for Gram<'_> {
     }
 }
 
-/// The kernel of [`Design::multiply`].
-struct Multiply<'a>(&'a Design<'a>, &'a [Option<Request>]);
+/// The kernel of [`Design::multiply`] for dense rows, which takes one fit at a time.
+struct MultiplyDense<'a>(&'a Design<'a>, &'a InterleavedRequests);
 
-impl Kernel for Multiply<'_> {
-    type Out = Vec<Vec<f64>>;
+impl Kernel for MultiplyDense<'_> {
+    type Out = Vec<f64>;
 
     #[inline(always)]
-    fn run(self) -> Vec<Vec<f64>> {
-        let Multiply(design, requests) = self;
-        let size = design.shifts.len() + 2;
-        let zeros = |request: &Option<Request>| vec![0.0; if request.is_some() { size + 1 } else { 0 }];
-        let mut products: Vec<Vec<f64>> = requests.iter().map(zeros).collect();
-        let mut buffer = Row::new(design);
+    fn run(self) -> Vec<f64> {
+        let MultiplyDense(design, requests) = self;
+        let (size, fits) = (design.columns.width + 2, requests.needs_held_out_error.len());
+        let vector = |fit| requests.values[fit..].iter().step_by(fits).copied().collect();
+        let vectors: Vec<Vec<f64>> = (0..fits).map(vector).collect();
+        let (mut products, mut buffer) = (vec![vec![0.0; size + 1]; fits], Row::default());
         for row in 0..design.block.rows() {
             buffer.load(design, row);
             let (weight, held_out_by) = (design.block.weight(row), design.fold(row) + 1);
-            for (fit, (request, product)) in requests.iter().zip(&mut products).enumerate() {
-                let Some(Request { vector, needs_held_out_error }) = request else { continue };
+            for fit in requests.active_fits() {
                 if fit != held_out_by {
-                    buffer.add_to(product, weight * buffer.dot(vector));
-                } else if *needs_held_out_error {
-                    product[size] += weight * buffer.dot(vector).powi(2);
+                    buffer.add_to(&mut products[fit], weight * dot_f64(&vectors[fit], &buffer.values));
+                } else if requests.needs_held_out_error[fit] == Some(true) {
+                    products[fit][size] += weight * dot_f64(&vectors[fit], &buffer.values).powi(2);
                 }
             }
         }
-        products
+        (0..=size).flat_map(|position| products.iter().map(move |product| product[position])).collect()
+    }
+}
+
+/// The kernel of [`Design::multiply`] for sparse rows, which takes all `FITS` at once.
+struct MultiplySparse<'a, const FITS: usize>(&'a Design<'a>, &'a InterleavedRequests);
+
+impl<const FITS: usize> Kernel for MultiplySparse<'_, FITS> {
+    type Out = Vec<f64>;
+
+    #[inline(always)]
+    fn run(self) -> Vec<f64> {
+        let MultiplySparse(design, requests) = self;
+        let vectors = requests.values.as_chunks::<FITS>().0;
+        let mut products = vec![[0.0; FITS]; vectors.len() + 1];
+        let mut buffer = Row::default();
+        for row in 0..design.block.rows() {
+            buffer.load(design, row);
+            let mut dots = [0.0; FITS];
+            for (column, value) in buffer.columns.iter().zip(&buffer.values) {
+                prefetch_slice(std::slice::from_ref(&products[*column]));
+                dots.iter_mut().zip(vectors[*column]).for_each(|(dot, entry)| *dot += entry * value);
+            }
+            let (weight, held_out_by) = (design.block.weight(row), design.fold(row) + 1);
+            if requests.needs_held_out_error.get(held_out_by) == Some(&Some(true)) {
+                products[vectors.len()][held_out_by] += weight * dots[held_out_by].powi(2);
+            }
+            let factors: [f64; FITS] =
+                std::array::from_fn(|fit| if fit == held_out_by { 0.0 } else { weight * dots[fit] });
+            for (column, value) in buffer.columns.iter().zip(&buffer.values) {
+                products[*column].iter_mut().zip(factors).for_each(|(sum, factor)| *sum += factor * value);
+            }
+        }
+        products.into_flattened()
     }
 }
 

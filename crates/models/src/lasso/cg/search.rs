@@ -4,8 +4,8 @@
 //! through a decreasing sequence of λs together, each starting from its previous solution. A fit on all rows
 //! accompanies them, so the best model so far is always available.
 
-use super::MAX_GRAM_COLUMNS;
-use super::fit::{Column, Fit, Objective, Request};
+use super::columns::UsedColumns;
+use super::fit::{Column, Fit, Objective, Part, Request};
 use crate::lasso::settings::{LassoSettings, Scaling};
 use crate::penalty::Penalty;
 
@@ -31,10 +31,12 @@ const INTERPOLATION: f64 = 1e-3;
 /// The settings and statistics that stay fixed during a run.
 pub(super) struct Problem<'a> {
     pub(super) settings: &'a LassoSettings,
-    pub(super) columns: Vec<Column>,
+    pub(super) columns: &'a [Column],
+    /// Whether iterations use stored Gram matrices instead of passes over the data.
+    pub(super) stores_grams: bool,
     pub(super) rows: usize,
     /// The coefficients from which a fit with a given penalty starts, if they are not zero.
-    pub(super) initial_weights: Option<&'a [f64]>,
+    pub(super) initial_weights: Option<Vec<f64>>,
 }
 
 impl Problem<'_> {
@@ -70,7 +72,7 @@ impl Problem<'_> {
         let (scales, preconditioner) =
             self.columns.iter().map(|column| (scale(column), diagonal(column))).unzip();
         Objective {
-            columns: &self.columns,
+            columns: self.columns,
             penalty,
             scales,
             preconditioner,
@@ -123,53 +125,60 @@ pub(super) struct Search {
 impl Search {
     fn new(width: usize, fits: usize) -> Search {
         let best = Candidate { weights: vec![0.0; width], ..Candidate::default() };
-        Search { fits: vec![Fit::new(width); fits], best, ..Search::default() }
+        Search { fits: (0..fits).map(|_| Fit::new(width)).collect(), best, ..Search::default() }
     }
 
     /// Passes the complete state to `visit`, which may read or overwrite it. The order is part of the
     /// checkpoint format.
-    fn visit(&mut self, visit: &mut dyn FnMut(&mut [f64])) {
+    fn visit(&mut self, visit: &mut dyn FnMut(Part)) {
         let mut stage = self.stage as usize;
         let Candidate { weights, scaling, lambda, train_error, held_out_error } = &mut self.best;
         for counter in [&mut stage, &mut self.scaling, &mut self.lambdas_since_min, scaling] {
             let mut value = [*counter as f64];
-            visit(&mut value);
+            visit(Part::Scalars(&mut value));
             *counter = value[0] as usize;
         }
         let stages = [Stage::Initialize, Stage::CrossValidate, Stage::Restore, Stage::Refit];
         self.stage = stages.get(stage).copied().unwrap_or(Stage::Finished);
         for value in [&mut self.lambda, &mut self.min_error, lambda, train_error, held_out_error] {
-            visit(std::slice::from_mut(value));
+            visit(Part::Scalars(std::slice::from_mut(value)));
         }
-        visit(weights);
+        visit(Part::PerColumn(weights));
         self.fits.iter_mut().for_each(|fit| fit.visit(visit));
     }
 
     /// Returns the length of the serialized state, without allocating it.
     pub(super) fn length(width: usize, fits: usize) -> usize {
-        let [fixed, with_one_column] = [0, 1].map(|width| {
-            let mut length = 0;
-            Search::new(width, fits).visit(&mut |values| length += values.len());
-            length
-        });
-        fixed + width * (with_one_column - fixed)
+        Search::new(0, fits).visit_with_offsets(width, |_, _| {})
     }
 
-    pub(super) fn load(width: usize, fits: usize, stored: &[f64]) -> Search {
-        let (mut search, mut offset) = (Search::new(width, fits), 0);
-        search.visit(&mut |values| {
-            values.copy_from_slice(&stored[offset..offset + values.len()]);
-            offset += values.len();
+    pub(super) fn load(columns: &UsedColumns, fits: usize, stored: &[f64]) -> Search {
+        let mut search = Search::new(columns.statistics.len(), fits);
+        search.visit_with_offsets(columns.width, |part, offset| match part {
+            Part::Scalars(values) => values.copy_from_slice(&stored[offset..][..values.len()]),
+            Part::PerColumn(values) => {
+                values.iter_mut().zip(columns.gather(&stored[offset..])).for_each(|(value, new)| *value = new)
+            }
         });
         search
     }
 
-    pub(super) fn store(mut self, stored: &mut [f64]) {
-        let mut offset = 0;
-        self.visit(&mut |values| {
-            stored[offset..offset + values.len()].copy_from_slice(values);
-            offset += values.len();
+    pub(super) fn store(mut self, columns: &UsedColumns, stored: &mut [f64]) {
+        self.visit_with_offsets(columns.width, |part, offset| match part {
+            Part::Scalars(values) => stored[offset..][..values.len()].copy_from_slice(values),
+            Part::PerColumn(values) => columns.scatter(values, &mut stored[offset..]),
         });
+    }
+
+    /// Passes each part to `visit` with its offset in the serialized state of `width` columns, and returns the length.
+    fn visit_with_offsets(&mut self, width: usize, mut visit: impl FnMut(Part, usize)) -> usize {
+        let mut offset = 0;
+        self.visit(&mut |part| {
+            let length = if let Part::Scalars(values) = &part { values.len() } else { width };
+            visit(part, offset);
+            offset += length;
+        });
+        offset
     }
 
     /// Returns whether the penalty is final.
@@ -225,11 +234,11 @@ impl Search {
             settings.lambda.or(settings.lambda_fraction.map(|fraction| fraction * max_lambda))
         {
             (self.stage, self.lambda) = (Stage::Restore, lambda);
-            if let Some(weights) = problem.initial_weights {
+            if let Some(weights) = &problem.initial_weights {
                 let feasible = |(weight, column): (&f64, &Column)| {
                     if column.std_dev == 0.0 || (settings.positive && *weight < 0.0) { 0.0 } else { *weight }
                 };
-                self.fits[0].reset(&weights.iter().zip(&problem.columns).map(feasible).collect::<Vec<_>>());
+                self.fits[0].reset(&weights.iter().zip(problem.columns).map(feasible).collect::<Vec<_>>());
             }
             return;
         }
@@ -278,7 +287,7 @@ impl Search {
             self.lambdas_since_min >= PATIENCE && (is_saturated || error > OVERFIT_FACTOR * self.min_error);
         let interpolates = problem.columns.len() >= problem.rows && fit.train_error < INTERPOLATION * error;
         let is_penalized = fit.target_std_dev > 0.0 && scaled_std_devs(&objective).any(has_effect);
-        !is_penalized || interpolates || (overfits && problem.columns.len() > MAX_GRAM_COLUMNS)
+        !is_penalized || interpolates || (overfits && !problem.stores_grams)
     }
 
     /// Makes the current fit on all rows the best model.
