@@ -307,3 +307,15 @@ fn estimates_fetch_only_the_items_that_they_need() {
     let (_, ring_bytes) = train("--cluster sim:5 --exact-metrics");
     assert!(bytes < 0.7 * ring_bytes, "{bytes} of {ring_bytes}");
 }
+
+#[test]
+fn test_data_without_metrics_is_a_warning() {
+    let dir = TestDir::new();
+    for (test, warnings) in [("sample:ratings", 1), ("sample:ratings-test", 0)] {
+        let train = format!("train implicit --train sample:ratings --test {test} --set rank=4 --epochs 2");
+        for line in [format!("{train} --out run{warnings}"), format!("eval run{warnings} {test}")] {
+            let output = dir.run_line(&line).assert_exit(0).to_string();
+            assert_eq!(output.matches("no metrics").count(), warnings, "{output}");
+        }
+    }
+}

@@ -125,6 +125,17 @@ impl Eval {
         log_data_warnings(&self.file, &notes);
         let seen_items = ranks_items.then(|| self.seen.read(&self.run, &predictor)).transpose()?;
         let metrics = predictor.evaluate(&data, seen_items.as_ref())?;
+        if metrics.is_empty() {
+            let cause = if ranks_items {
+                "is unknown to the model or counts as seen"
+            } else {
+                "is unknown to the model"
+            };
+            log_line(&format!(
+                "dunlin: {}: there are no metrics, because all of its data {cause}",
+                self.file
+            ));
+        }
         let report = || {
             Result::Ok((
                 predictor.evaluation(&data, seen_items.as_ref(), &metrics)?,

@@ -9,6 +9,7 @@ use super::fingerprint::test_checksum;
 use super::model_export::snapshot_tables;
 use super::state::TrainingState;
 use super::tables::has_replicas;
+use crate::algorithm::StrategyKind;
 use crate::checkpoint::{Position, VerifiedCheckpoint};
 use crate::run::Run;
 use crate::run::best_model::{Best, MetricValues, monitored_metric};
@@ -178,9 +179,11 @@ pub(super) fn check_supported(state: &TrainingState) -> Result<()> {
         )));
     }
     if run.keeps_best() && run.has_memory_limit() && state.is_partitioned() {
+        let supports_bsp = state.algorithm.model().check_strategy(StrategyKind::Bsp).is_ok();
+        let alternative = if supports_bsp { ", or use another strategy, such as bsp" } else { "" };
         return Err(Error::Usage(format!(
             "{option} with --memory and --strategy {}: the model is partitioned across workers and \
-             written only once, at the end; add --keep last, or use another strategy, such as bsp",
+             written only once, at the end; add --keep last{alternative}",
             run.strategy
         )));
     }

@@ -51,6 +51,8 @@ pub(super) struct Evaluator {
     position: Position,
     /// Number of strategy remarks already emitted.
     reported_remarks: usize,
+    /// Whether the user knows that the held-out data gives no metrics.
+    has_reported_missing_metrics: bool,
     /// The result of [`RowFetch::plan`], and the placement and sampling for which it holds.
     row_fetch: Option<((Placement, Sampling), Option<RowFetch>)>,
 }
@@ -72,6 +74,13 @@ impl Evaluator {
             state.observer.event(&Event::Remark { text: text.clone() });
         }
         self.reported_remarks = report.remarks.len();
+        if lacks_held_out_metrics(state, metrics)
+            && !std::mem::replace(&mut self.has_reported_missing_metrics, true)
+        {
+            let text = "the held-out data gives no metrics, so it cannot stop the run or select a model; check that it \
+                        has known IDs or words, and does not only repeat the training data";
+            state.observer.event(&Event::Warning { text: text.into() });
+        }
         let metrics = metrics.clone();
         state.observer.event(&Event::Evaluated {
             seconds,
@@ -145,6 +154,14 @@ impl Evaluator {
     pub(super) fn take_latest(&mut self) -> Option<Evaluation> {
         self.latest.take()
     }
+}
+
+/// Returns whether the run has held-out data that the model could evaluate, but none of `metrics` comes from it.
+fn lacks_held_out_metrics(state: &TrainingState, metrics: &MetricValues) -> bool {
+    let (pool, names) = (&state.source.pool, state.algorithm.model().details.held_out_metrics());
+    let is_reported =
+        |name: &&str| metrics.contains_key(*name) || metrics.contains_key(&validation_name(name));
+    (pool.has_test() || pool.has_validation()) && !names.is_empty() && !names.iter().any(is_reported)
 }
 
 /// Sums over the training, test and validation data.
