@@ -204,6 +204,15 @@ def test_periods_are_not_copied_as_their_ordinals(tmp_path):
     assert "astype(str)" in error.value.stderr
 
 
+def test_a_part_without_ids_does_not_change_their_type(tmp_path):
+    (parts := tmp_path / "parts").mkdir()
+    for part, ids in enumerate([[None, None], [7, 8]]):
+        pq.write_table(pa.table({"id": ids, "x": [0, 1], "label": [0, 1]}), parts / f"{part}.parquet")
+    run_cli("train", "logistic", "--train", parts, "--ignore=id", "--out", tmp_path / "run")
+    run_cli("predict", tmp_path / "run", parts, "--id-columns=id", "--output", tmp_path / "out.parquet")
+    assert pq.read_table(tmp_path / "out.parquet")["id"].to_pylist() == [None, None, 7, 8]
+
+
 def test_range_index_is_an_id_column(tmp_path):
     frame = pd.DataFrame({"x": np.arange(20_000) % 2, "label": np.arange(20_000) % 2})
     frame.index = pd.RangeIndex(50_000, -10_000, -3, name="id")

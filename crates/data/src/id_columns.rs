@@ -160,7 +160,7 @@ impl IdColumns {
     fn read_columnar(&self, source: &str) -> Result<(Spool, Vec<bool>)> {
         let mut spool = Spool { file: self.file.clone(), names: self.names.clone(), ..Spool::default() };
         // Files may order their columns differently, so positions refer to the first one.
-        let (mut is_integer, mut selected) = (vec![true; self.names.len()], None::<Vec<String>>);
+        let (mut types, mut selected) = (vec![(false, false); self.names.len()], None::<Vec<String>>);
         for name in multi_file::expand(source)?.unwrap_or_else(|| vec![source.into()]) {
             let size = storage::metadata(&name)?.map(|metadata| metadata.bytes);
             if size == Some(0) {
@@ -190,7 +190,10 @@ impl IdColumns {
                 }
             };
             for_each_batch(&file, &positions, &implicit, |rows, columns| {
-                is_integer.iter_mut().zip(columns).for_each(|(all, column)| *all &= column.is_integer);
+                for ((has_integers, has_text), column) in types.iter_mut().zip(columns) {
+                    *has_integers |= column.is_integer;
+                    *has_text |= !column.is_integer && column.values.iter().any(Option::is_some);
+                }
                 for row in 0..rows {
                     columns
                         .iter()
@@ -200,7 +203,7 @@ impl IdColumns {
                 Ok(())
             })?;
         }
-        Ok((spool, is_integer))
+        Ok((spool, types.into_iter().map(|(has_integers, has_text)| has_integers && !has_text).collect()))
     }
 }
 
