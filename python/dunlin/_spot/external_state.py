@@ -27,7 +27,10 @@ from .watchers import Watcher, join
 
 #: The size above which a container is taken for data, and the size up to which its items are searched too.
 _MAX_SAVED_ITEMS, _MAX_SEARCHED_ITEMS = 1 << 16, 1 << 8
+#: The number of objects after which only modules are searched, because the script may refer to a nested dataset.
+_MAX_OBJECTS = 1 << 15
 _NEVER_SEARCHED = {"dunlin", "torch", *sys.stdlib_module_names}
+_SCALARS = (bool, int, float, str, type(None))
 #: The members of a class that passes are not expected to use.
 _UNUSED_MEMBERS = {"__annotations__", "__dataclass_fields__", "__init__"}
 #: The attributes through which each kind of callable refers to other objects.
@@ -59,17 +62,20 @@ class ExternalState:
             name, value = pending.popleft()
             if id(value) not in self.objects:
                 self.objects[id(value)] = name, value
-                pending += [] if issubclass(type(value), boundaries) else self._references(name, value)
+                has_room = len(self.objects) + len(pending) < _MAX_OBJECTS or issubclass(type(value), nn.Module)
+                if has_room and not issubclass(type(value), boundaries):
+                    pending += [named for named in self._references(name, value) if type(named[1]) not in _SCALARS]
 
-    def watch(self, max_items: int, ignored: Iterable[object] = ()) -> list[Watcher]:
-        """Starts to watch the mutable objects, except for larger containers."""
+    def watch(self, max_items: int, ignored: Iterable[object] = ()) -> Iterator[Watcher]:
+        """Yields watchers for the mutable objects, except for larger containers. The nearest ones come first."""
         concurrent = ExternalState(_other_threads(), boundaries=(nn.Module,))
         skipped = {*map(id, ignored), *concurrent.objects}
-        found = [self._watch(*named, max_items) for key, named in self.objects.items() if key not in skipped]
         for key, (module, namespace, variables) in self._globals.items():
             _, _, shared = concurrent._globals.get(key, (module, namespace, set()))
-            found.append(watchers.watch_dict(module, namespace, variables - shared))
-        return [watcher for watcher in found if watcher is not None]
+            yield watchers.watch_dict(module, namespace, variables - shared)
+        for key, (name, value) in self.objects.items():
+            if key not in skipped and (watcher := self._watch(name, value, max_items)):
+                yield watcher
 
     def _watch(self, name: str, value: Any, max_items: int) -> Watcher | None:
         kind = type(value)
@@ -151,7 +157,7 @@ class ExternalState:
 @contextmanager
 def preserved(roots: Collection[Named]) -> Iterator[None]:
     """On exit, restores what the `roots` can reach. A pass with a reverted length rebuilds its table wherever it is."""
-    saved = ExternalState(roots).watch(_MAX_SAVED_ITEMS)
+    saved = list(ExternalState(roots).watch(_MAX_SAVED_ITEMS))
     try:
         yield
     finally:

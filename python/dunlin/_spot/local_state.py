@@ -5,6 +5,7 @@ Most of it is harmless, such as a statistic for logging or a table that only gro
 
 from collections.abc import Iterable, Iterator
 from contextlib import ExitStack, contextmanager
+from itertools import islice
 from typing import NamedTuple
 
 import torch
@@ -15,8 +16,8 @@ from .module_state import Entry, ModuleState
 from .nested import differentiable, map_tensors
 from .watchers import Watcher, Write
 
-#: The size up to which a container is compared after every pass.
-_MAX_WATCHED_ITEMS = 1 << 10
+#: The size up to which a container is compared after every pass, and the number of objects that are.
+_MAX_WATCHED_ITEMS, _MAX_WATCHERS = 1 << 10, 1 << 11
 
 
 class Change(NamedTuple):
@@ -50,7 +51,7 @@ class LocalState:
             self._initialization_flags = set(initialization_flags)
             current = (ModuleState(state.module, state.name, state.has_state_buffers) for state in states)
             covered = [value for state in current for value in state.covered_objects()]
-            self._watchers = ExternalState(roots).watch(_MAX_WATCHED_ITEMS, covered)
+            self._watchers = list(islice(ExternalState(roots).watch(_MAX_WATCHED_ITEMS, covered), _MAX_WATCHERS))
 
     @contextmanager
     def watching(self, *, is_pass: bool) -> Iterator[None]:
@@ -73,7 +74,8 @@ class LocalState:
             for write in writes if self._is_in_pass else []:
                 if not differentiable([write.old, write.read()]):
                     self._writes.setdefault(watcher, {}).setdefault(write.name, write)
-            if watcher.size() > _MAX_WATCHED_ITEMS:  # a log would take longer to compare after every pass
+            # A log, or a cache with ever new keys, would take longer after every pass.
+            if max(watcher.size(), len(self._writes.get(watcher, ()))) > _MAX_WATCHED_ITEMS:
                 self._watchers.remove(watcher)
 
     def external_writes(self) -> list[Write]:

@@ -175,4 +175,7 @@ def replace_items(live: list[Any] | deque[Any] | set[Any], items: list[Any]) -> 
 
 def join(name: str, key: object) -> str:
     """Returns the name of an attribute or item."""
-    return f"{name}.{key}".removeprefix(".") if isinstance(key, str) else f"{name}[{key!r}]"
+    if isinstance(key, str):
+        return f"{name}.{key}".removeprefix(".")
+    # Other keys, such as modules, may be expensive to format.
+    return f"{name}[{key}]" if isinstance(key, int | float) else f"{name}[{type(key).__name__} #{hash(key):x}]"

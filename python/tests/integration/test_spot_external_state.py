@@ -11,6 +11,7 @@ from threading import Thread
 import numpy as np
 import pytest
 import torch
+from dunlin._spot.external_state import ExternalState
 from spot_support import assert_matches_plain, classifier, launch
 from test_spot_caches import program
 from test_spot_splitting import Net, chain
@@ -103,6 +104,11 @@ def test_a_long_log_gets_one_entry_for_each_micro_batch():
     task = program(Shift(lambda length: log.extend([length] * (30_000 if sizes else 1)) or 0), [5] * 9)
     task.train(split=False, callbacks=[lambda _: sizes.append(len(log))])
     assert set(np.diff(sizes)) == {2 * 30_000}
+
+
+def test_the_search_stops_early_in_a_nested_dataset():
+    layer = Shift([[[[0] for _ in range(60)] for _ in range(60)] for _ in range(60)])
+    assert len(ExternalState([("model", layer)]).objects) < 60**3 / 5
 
 
 def test_a_callback_and_a_dataset_may_change_the_same_object():
