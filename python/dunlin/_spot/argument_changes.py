@@ -10,15 +10,14 @@ from enum import Enum
 from typing import Any
 
 import numpy as np
-from torch import Tensor
 
 from .codec import describe
 from .external_state import NAMESPACES, slots_of
-from .module_state import MISSING
+from .module_state import MISSING, assign_item, has_same_items
+from .nested import LEAF_TYPES
 from .reachable_state import is_library
-from .watchers import assign_attribute, assign_item, has_same_items, replace_items
+from .watchers import assign_attribute, replace_items
 
-_LEAVES = (Tensor, int, float, str, type(None))
 _COLLECTIONS = (list, set, deque)
 #: The size up to which the items of a container are searched.
 _MAX_SEARCHED_ITEMS = 256
@@ -70,7 +69,7 @@ def _find_mutable(arguments: Arguments, long_lived: Container[int]) -> dict[str,
     pending = deque((str(name), value) for name, value in [*enumerate(arguments[0]), *arguments[1].items()])
     while pending:
         path, value = pending.popleft()
-        if isinstance(value, _LEAVES) or id(value) in long_lived or id(value) in visited:
+        if isinstance(value, LEAF_TYPES) or id(value) in long_lived or id(value) in visited:
             continue
         visited.add(id(value))
         if isinstance(value, (dict, np.ndarray, *_COLLECTIONS, *NAMESPACES)) or not is_library(type(value).__module__):

@@ -1,7 +1,7 @@
 """Finds and undoes what a pass writes to a module's attributes, submodules, small dicts and non-persistent buffers."""
 
 from collections import Counter, OrderedDict, defaultdict
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from operator import is_
 from typing import Any, NamedTuple
 
@@ -41,10 +41,8 @@ class Entry(NamedTuple):
         """Writes `value` in the way that the pass did."""
         if self.in_place is not None:
             overwrite(self.in_place, value)
-        elif value is MISSING:
-            self.namespace.pop(self.key, None)
         else:
-            self.namespace[self.key] = value
+            assign_item(self.namespace, self.key, value)
 
     def differs(self) -> bool:
         """Returns whether there is a new object or a new number, or a tensor has new values."""
@@ -99,7 +97,7 @@ class ModuleState:
     def writes(self) -> Iterator[Entry]:
         """Yields the entries that have been written, even if with equal values."""
         for owner, live, saved in self._saved:
-            if len(live) != len(saved) or not all(map(is_, live.values(), saved.values())):
+            if not has_same_items(saved.values(), live.values()):
                 for key in saved | live:
                     old, new = saved.get(key, MISSING), live.get(key, MISSING)
                     if old is not new and key not in MODULE_INTERNALS and not self._is_state(live, key):
@@ -125,6 +123,19 @@ class ModuleState:
         module = self.module
         is_new = key not in module._non_persistent_buffers_set and key not in self._saved[-1][2]
         return namespace is module._buffers and (key in self.state_buffers or is_new)
+
+
+def has_same_items(old: Collection[Any], new: Collection[Any]) -> bool:
+    """Returns whether two collections hold the same objects in the same order."""
+    return len(old) == len(new) and all(map(is_, old, new))
+
+
+def assign_item(live: dict[Any, Any], key: object, value: Any) -> None:
+    """Sets an item, or deletes it if `value` is `MISSING`."""
+    if value is MISSING:
+        live.pop(key, None)
+    else:
+        live[key] = value
 
 
 def is_small_constant(value: Any) -> bool:

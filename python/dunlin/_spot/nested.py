@@ -7,7 +7,7 @@ from typing import Any
 from torch import Tensor, nn
 
 #: The usual leaves. Checking for them first avoids most of the slow checks for `Mapping`.
-_LEAF_TYPES = (Tensor, int, float, str, type(None))
+LEAF_TYPES = (Tensor, int, float, str, type(None))
 _SEQUENCE_TYPES = (list, tuple)
 
 
@@ -20,7 +20,7 @@ def leaves(value: Any) -> list[Any]:
 
 def _collect_leaves(items: Iterable[Any], found: list[Any]) -> None:
     for item in items:
-        if isinstance(item, _LEAF_TYPES):
+        if isinstance(item, LEAF_TYPES):
             found.append(item)
         elif isinstance(item, _SEQUENCE_TYPES):
             _collect_leaves(item, found)

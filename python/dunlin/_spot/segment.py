@@ -152,10 +152,10 @@ class Segment(nn.Module):
                         self.after_replay()
             elif unit in part.called:
                 before = [(tensor, version_of(tensor)) for tensor in tensors(arguments)]
-                containers = ArgumentSnapshot(arguments, program.long_lived)
+                containers = None if part.last is None else ArgumentSnapshot(arguments, program.long_lived)
                 # Rounding depends on strides, which are lost at a cut.
                 output = map_tensors(Tensor.contiguous, run()) if unit in program.blocks else run()
-                if part.last is not None:
+                if containers is not None:  # a later segment replays this call
                     written = [str(index) for index, (tensor, old) in enumerate(before) if version_of(tensor) != old]
                     described = map(json.dumps, [describe(output, []), _describe_changes(containers, name)])
                     calls.append("\t".join([name, *described, *written]))

@@ -6,7 +6,6 @@ from collections import deque
 from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
 from functools import partial
-from operator import is_
 from typing import Any, NamedTuple, Protocol
 
 import numpy as np
@@ -16,7 +15,7 @@ from torch import Tensor
 
 from .buffers import identical, overwrite
 from .dataflow import version_of
-from .module_state import DICT_TYPES, MISSING
+from .module_state import DICT_TYPES, MISSING, assign_item, has_same_items
 
 
 class Write(NamedTuple):
@@ -143,19 +142,6 @@ def watch_generator(name: str, live: Any) -> Watcher | None:
 
 def _is_same_generator_state(old: Any, new: Any) -> bool:
     return identical(old, new) if isinstance(old, Tensor) else pickle.dumps(old) == pickle.dumps(new)
-
-
-def has_same_items(old: Collection[Any], new: Collection[Any]) -> bool:
-    """Returns whether two collections hold the same objects in the same order."""
-    return len(old) == len(new) and all(map(is_, old, new))
-
-
-def assign_item(live: dict[Any, Any], key: object, value: Any) -> None:
-    """Sets an item, or deletes it if `value` is `MISSING`."""
-    if value is MISSING:
-        live.pop(key, None)
-    else:
-        live[key] = value
 
 
 def assign_attribute(live: object, name: str, value: Any) -> None:
