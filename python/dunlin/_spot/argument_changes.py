@@ -12,11 +12,9 @@ from typing import Any
 import numpy as np
 
 from .codec import describe
-from .external_state import NAMESPACES, slots_of
-from .module_state import MISSING, assign_item, has_same_items
 from .nested import LEAF_TYPES
-from .reachable_state import is_library
-from .watchers import assign_attribute, replace_items
+from .references import MISSING, NAMESPACES, is_library, slots_of
+from .watchers import assign_attribute, assign_item, has_same_items, replace_items
 
 _COLLECTIONS = (list, set, deque)
 #: The size up to which the items of a container are searched.

@@ -6,23 +6,31 @@ packages alone, and those that another thread can reach, because undoing their c
 
 import sys
 import threading
-from argparse import Namespace
 from collections import deque
 from collections.abc import Collection, Iterable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from functools import cache, partial
 from itertools import islice
 from operator import is_
 from pathlib import Path
-from types import CellType, CodeType, FunctionType, MethodType, ModuleType, SimpleNamespace
+from types import CellType, CodeType, FunctionType, ModuleType
 from typing import Any
 
 import numpy as np
 from torch import nn
 
 from . import watchers
-from .module_state import MISSING, MODULE_INTERNALS, is_small_constant
-from .reachable_state import is_library, slot_names
+from .module_state import MODULE_INTERNALS, is_small_constant
+from .references import (
+    NAMESPACES,
+    Named,
+    captured_objects,
+    cell_contents,
+    is_library,
+    package_of,
+    slots_of,
+    wrapped_objects,
+)
 from .watchers import Watcher, join
 
 #: The size above which a container is taken for data, and the size up to which its items are searched too.
@@ -33,18 +41,6 @@ _NEVER_SEARCHED = {"dunlin", "torch", *sys.stdlib_module_names}
 _SCALARS = (bool, int, float, str, type(None))
 #: The members of a class that passes are not expected to use.
 _UNUSED_MEMBERS = {"__annotations__", "__dataclass_fields__", "__init__"}
-#: The attributes through which each kind of callable refers to other objects.
-_WRAPPERS: dict[type, list[str]] = {
-    MethodType: ["__self__", "__func__"],
-    partial: ["func", "args", "keywords"],
-    staticmethod: ["__func__"],
-    classmethod: ["__func__"],
-    property: ["fget"],
-}
-#: The classes of the standard library that only hold attributes.
-NAMESPACES = (SimpleNamespace, Namespace)
-
-Named = tuple[str, Any]
 
 
 class ExternalState:
@@ -52,7 +48,7 @@ class ExternalState:
 
     def __init__(self, roots: Collection[Named], boundaries: tuple[type, ...] = ()) -> None:
         modules = (module for _, root in roots if isinstance(root, nn.Module) for module in root.modules())
-        self._packages = {_package(base.__module__) for kind in set(map(type, modules)) for base in kind.__mro__}
+        self._packages = {package_of(base.__module__) for kind in set(map(type, modules)) for base in kind.__mro__}
         #: The name of each module with global variables, its namespace and the variables in use, by `id`.
         self._globals: dict[int, tuple[str, dict[str, Any], set[str]]] = {}
         #: The objects with their names, by `id`.
@@ -91,7 +87,7 @@ class ExternalState:
             return watchers.watch_array(name, value)
         if kind is CellType:
             assign = partial(setattr, value, "cell_contents")
-            return watchers.ValueWatcher(name, partial(_contents, value), assign, is_)
+            return watchers.ValueWatcher(name, partial(cell_contents, value), assign, is_)
         if issubclass(kind, type) and self._has_searched_code(value.__module__):
             return watchers.watch_attributes(value.__qualname__, value, partial(vars, value))
         if hasattr(kind, "__slots__") and self._is_searched(kind.__module__) and slots_of(value):
@@ -109,9 +105,9 @@ class ExternalState:
             variables = self._variables(value) if self._has_searched_code(value.__globals__.get("__name__")) else []
             return [*variables, (name, vars(value).get("__wrapped__"))]
         if kind is CellType:
-            return [(name, _contents(value))]
-        if kind in _WRAPPERS:
-            return [(name, getattr(value, attribute)) for attribute in _WRAPPERS[kind]]
+            return [(name, cell_contents(value))]
+        if wrapped := wrapped_objects(value):
+            return [(name, each) for _, each in wrapped]
         if issubclass(kind, type):
             members = [*vars(value).items(), ("", value.__bases__)] if self._has_searched_code(value.__module__) else []
             return [(join(value.__qualname__, key), each) for key, each in members if key not in _UNUSED_MEMBERS]
@@ -131,7 +127,7 @@ class ExternalState:
         """Returns the closure, defaults and global variables of a function, including those of imported modules."""
         names = _mentioned_names(function.__code__)
         imported = [module for name in names if type(module := function.__globals__.get(name)) is ModuleType]
-        found: list[Named] = [*zip(function.__code__.co_freevars, function.__closure__ or (), strict=True)]
+        found = captured_objects(function)
         for namespace in [
             function.__globals__,
             *(vars(each) for each in imported if self._has_searched_code(each.__name__)),
@@ -140,17 +136,13 @@ class ExternalState:
             used = sorted(names & namespace.keys())
             self._globals.setdefault(id(namespace), (module, namespace, set()))[2].update(used)
             found += [(join(module, name), namespace[name]) for name in used]
-        return [
-            *found,
-            (function.__name__, vars(function)),
-            (f"{function.__name__}.__defaults__", function.__defaults__),
-        ]
+        return [*found, (function.__name__, vars(function))]
 
     def _has_searched_code(self, module: object) -> bool:
         return self._is_searched(module) and not is_library(module)
 
     def _is_searched(self, module: object) -> bool:
-        package = _package(module)
+        package = package_of(module)
         return package not in _NEVER_SEARCHED and (package in self._packages or not _is_installed(package))
 
 
@@ -172,10 +164,6 @@ def _other_threads() -> list[Named]:
     return [("", (thread, *map(vars(thread).get, ["_target", "_args", "_kwargs"]))) for thread in threads]
 
 
-def _package(module: object) -> str:
-    return str(module).partition(".")[0]
-
-
 @cache
 def _is_installed(package: str) -> bool:
     """Returns whether a package is a library, and not one of the script's own files."""
@@ -188,14 +176,3 @@ def _is_installed(package: str) -> bool:
 
 def _mentioned_names(code: CodeType) -> set[str]:
     return set(code.co_names).union(*(_mentioned_names(each) for each in code.co_consts if isinstance(each, CodeType)))
-
-
-def _contents(cell: CellType) -> Any:
-    with suppress(ValueError):  # the variable is not assigned yet
-        return cell.cell_contents
-    return MISSING
-
-
-def slots_of(value: object) -> dict[str, Any]:
-    """Returns the attributes of an object that are not in its `__dict__`."""
-    return {name: getattr(value, name, MISSING) for name in slot_names(type(value).__mro__)}

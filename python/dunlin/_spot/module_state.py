@@ -1,8 +1,6 @@
 """Finds and undoes what a pass writes to a module's attributes, submodules, small dicts and non-persistent buffers."""
 
-from collections import Counter, OrderedDict, defaultdict
-from collections.abc import Collection, Iterator
-from operator import is_
+from collections.abc import Iterator
 from typing import Any, NamedTuple
 
 import torch
@@ -10,15 +8,13 @@ from torch import Tensor, nn
 
 from .buffers import MAX_CHECKED_ELEMENTS, identical, overwrite
 from .dataflow import version_of
+from .references import MISSING
+from .watchers import DICT_TYPES, assign_item, changed_keys
 
 #: The size above which a dict is taken for data, such as a vocabulary.
 _MAX_DICT_ITEMS = 64
-#: The types that count as dicts. Other subclasses may run code when they are read.
-DICT_TYPES = (dict, defaultdict, OrderedDict, Counter)
 #: The attributes that PyTorch manages in every module.
 MODULE_INTERNALS = frozenset(vars(nn.Module()))
-#: The value of an entry that does not exist.
-MISSING = object()
 
 
 class Entry(NamedTuple):
@@ -97,11 +93,9 @@ class ModuleState:
     def writes(self) -> Iterator[Entry]:
         """Yields the entries that have been written, even if with equal values."""
         for owner, live, saved in self._saved:
-            if not has_same_items(saved.values(), live.values()):
-                for key in saved | live:
-                    old, new = saved.get(key, MISSING), live.get(key, MISSING)
-                    if old is not new and key not in MODULE_INTERNALS and not self._is_state(live, key):
-                        yield Entry(owner, live, key, old, new)
+            for key in changed_keys(saved, live):
+                if key not in MODULE_INTERNALS and not self._is_state(live, key):
+                    yield Entry(owner, live, key, saved.get(key, MISSING), live.get(key, MISSING))
         for owner, live, key, tensor, old, version in self._tensors:
             if version_of(tensor) != version or not identical(tensor, old):
                 yield Entry(owner, live, key, old, tensor.detach().clone(), tensor)
@@ -123,19 +117,6 @@ class ModuleState:
         module = self.module
         is_new = key not in module._non_persistent_buffers_set and key not in self._saved[-1][2]
         return namespace is module._buffers and (key in self.state_buffers or is_new)
-
-
-def has_same_items(old: Collection[Any], new: Collection[Any]) -> bool:
-    """Returns whether two collections hold the same objects in the same order."""
-    return len(old) == len(new) and all(map(is_, old, new))
-
-
-def assign_item(live: dict[Any, Any], key: object, value: Any) -> None:
-    """Sets an item, or deletes it if `value` is `MISSING`."""
-    if value is MISSING:
-        live.pop(key, None)
-    else:
-        live[key] = value
 
 
 def is_small_constant(value: Any) -> bool:

@@ -7,9 +7,8 @@ import sys
 from collections import Counter, OrderedDict, deque
 from collections.abc import Collection, Iterator
 from contextlib import contextmanager, suppress
-from functools import lru_cache, partial
 from itertools import islice
-from types import CodeType, FrameType, FunctionType, MemberDescriptorType, MethodType, ModuleType
+from types import CellType, CodeType, FrameType, FunctionType, ModuleType
 from typing import Any
 
 import numpy as np
@@ -19,6 +18,7 @@ from torch.optim import Optimizer
 
 from .codec import raw_bytes
 from .paging import page_out
+from .references import MISSING, Named, captured_objects, cell_contents, is_library, slots_of, wrapped_objects
 
 #: The approximate number of values that are compared per tensor or list of scalars, because training waits for that.
 _SAMPLED_VALUES = 1024
@@ -27,8 +27,6 @@ _MAX_ITEMS, _SAMPLED_ITEMS = 64, 8
 _MAX_ENTRIES = 100_000
 _SCALARS = (int, float, str, bytes, type(None), np.generic)
 _CONTAINERS = (dict, OrderedDict, set)
-#: The packages whose globals and classes do not hold a script's state.
-_LIBRARIES = {"dunlin", "numpy", "peft", "torch", "transformers", *sys.stdlib_module_names}
 
 
 class ReachableState:
@@ -65,7 +63,7 @@ class ReachableState:
             for name in () if is_library(module) else code.co_names:
                 self._globals[f"{module}.{name}".removeprefix("__main__.")] = namespace, name
 
-    def snapshot(self, roots: list[tuple[str, Any]], ignored: Collection[Tensor]) -> dict[str, Any]:
+    def snapshot(self, roots: list[Named], ignored: Collection[Tensor]) -> dict[str, Any]:
         """Returns a summary of each value that is reachable from the named `roots` or the globals, by its path."""
         variables = [(path, namespace[name]) for path, (namespace, name) in self._globals.items() if name in namespace]
         summaries: dict[str, Any] = {}
@@ -85,7 +83,7 @@ class ReachableState:
                     summaries[path] = self._expand(path, value, pending)
         return summaries
 
-    def _expand(self, path: str, value: Any, pending: deque[tuple[str, Any]]) -> object:
+    def _expand(self, path: str, value: Any, pending: deque[Named]) -> object:
         """Appends the parts of a value to `pending`, and returns a summary of the rest."""
         if isinstance(value, Tensor):
             return None if value.is_inference() else value._version, sampled_values(value)
@@ -94,23 +92,16 @@ class ReachableState:
         if isinstance(value, dict | list | tuple | set | deque):
             return _expand_container(path, value, pending)
         if isinstance(value, FunctionType):
-            for name, cell in zip(value.__code__.co_freevars, value.__closure__ or (), strict=True):
-                with suppress(ValueError):  # the variable is not assigned yet
-                    pending.append((name, cell.cell_contents))
-            pending += [(f"{value.__name__}.__defaults__", value.__defaults__)]
-        elif isinstance(value, MethodType):
-            pending += [(f"{path}.__self__", value.__self__), (f"{path}.__func__", value.__func__)]
-        elif isinstance(value, partial):
-            pending += [(f"{path}.{name}", getattr(value, name)) for name in ("func", "args", "keywords")]
-        elif isinstance(value, staticmethod | classmethod | property):
-            pending.append((f"{path}.__func__", value.fget if isinstance(value, property) else value.__func__))
+            captured = captured_objects(value)
+            pending += [(name, cell_contents(each) if type(each) is CellType else each) for name, each in captured]
         elif isinstance(value, nn.Module):
             members = [*value._parameters.items(), *value._buffers.items(), *value._modules.items()]
             pending += [(f"{path}.{name}", member) for name, member in members]
+        pending += [(f"{path}.{name}", each) for name, each in wrapped_objects(value)]
         pending += self._attributes(path, value)
         return id(value)
 
-    def _attributes(self, path: str, value: Any) -> Iterator[tuple[str, Any]]:
+    def _attributes(self, path: str, value: Any) -> Iterator[Named]:
         is_class = isinstance(value, type)
         origin = value.__name__ if isinstance(value, ModuleType) else value.__module__ if is_class else ""
         if is_library(origin) or isinstance(value, Optimizer):
@@ -126,15 +117,14 @@ class ReachableState:
         for kind in value.__bases__ if is_class else [type(value)]:
             if not is_library(kind.__module__):
                 yield kind.__qualname__, kind
-        for name in () if is_class else slot_names(type(value).__mro__):
-            yield f"{path}.{name}", getattr(value, name, None)
+        for name, attribute in () if is_class else slots_of(value).items():
+            yield f"{path}.{name}", attribute
 
 
 def changed_paths(old: dict[str, Any], new: dict[str, Any]) -> list[str]:
     """Returns the paths that differ between two snapshots, starting with those that both have."""
-    missing = object()
     # Unlike `!=`, the comparison of lists treats a NaN as equal to itself.
-    changed = [path for path in old | new if [old.get(path, missing)] != [new.get(path, missing)]]
+    changed = [path for path in old | new if [old.get(path, MISSING)] != [new.get(path, MISSING)]]
     return sorted(changed, key=lambda path: path not in old or path not in new)
 
 
@@ -150,7 +140,7 @@ def sampled_values(tensor: Tensor) -> bytes:
     return raw_bytes(sample).tobytes()
 
 
-def _expand_container(path: str, container: Any, pending: deque[tuple[str, Any]]) -> object:
+def _expand_container(path: str, container: Any, pending: deque[Named]) -> object:
     size = len(container)
     count = size if size <= _MAX_ITEMS else _SAMPLED_ITEMS
     if isinstance(container, dict):
@@ -165,15 +155,3 @@ def _expand_container(path: str, container: Any, pending: deque[tuple[str, Any]]
     sequence = container if is_indexed else sample
     pending += [(f"{path}[{index}]", sequence[index]) for index in range(0, len(sequence), len(sequence) // count)]
     return size
-
-
-@lru_cache(maxsize=1024)
-def slot_names(classes: tuple[type, ...]) -> list[str]:
-    """Returns the `__slots__` that the script's own classes define."""
-    members = (item for kind in classes if not is_library(kind.__module__) for item in vars(kind).items())
-    return [name for name, member in members if isinstance(member, MemberDescriptorType)]
-
-
-def is_library(module: object) -> bool:
-    """Returns whether the globals and classes of the module with this name are known not to hold a script's state."""
-    return str(module).partition(".")[0] in _LIBRARIES

@@ -2,10 +2,11 @@
 
 import pickle
 import random
-from collections import deque
+from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
 from functools import partial
+from operator import is_
 from typing import Any, NamedTuple, Protocol
 
 import numpy as np
@@ -15,7 +16,10 @@ from torch import Tensor
 
 from .buffers import identical, overwrite
 from .dataflow import version_of
-from .module_state import DICT_TYPES, MISSING, assign_item, has_same_items
+from .references import MISSING
+
+#: The types that count as dicts. Other subclasses may run code when they are read.
+DICT_TYPES = (dict, defaultdict, OrderedDict, Counter)
 
 
 class Write(NamedTuple):
@@ -48,10 +52,9 @@ class MappingWatcher:
     def poll(self) -> list[Write]:
         """Returns the items that are new, replaced or gone."""
         saved, live = self._saved, self._read()
-        if has_same_items(saved.values(), live.values()):
+        if not (keys := changed_keys(saved, live)):
             return []
-        self._saved = current = dict(live)
-        keys = [key for key in saved | current if saved.get(key, MISSING) is not current.get(key, MISSING)]
+        self._saved = dict(live)
         return [
             Write(join(self._name, key), saved.get(key, MISSING), partial(self._get, key), partial(self._assign, key))
             for key in keys
@@ -142,6 +145,26 @@ def watch_generator(name: str, live: Any) -> Watcher | None:
 
 def _is_same_generator_state(old: Any, new: Any) -> bool:
     return identical(old, new) if isinstance(old, Tensor) else pickle.dumps(old) == pickle.dumps(new)
+
+
+def changed_keys(old: Mapping[Any, Any], new: Mapping[Any, Any]) -> list[Any]:
+    """Returns the keys whose items are new, replaced or gone."""
+    if has_same_items(old.values(), new.values()):
+        return []
+    return [key for key in {**old, **new} if old.get(key, MISSING) is not new.get(key, MISSING)]
+
+
+def has_same_items(old: Collection[Any], new: Collection[Any]) -> bool:
+    """Returns whether two collections hold the same objects in the same order."""
+    return len(old) == len(new) and all(map(is_, old, new))
+
+
+def assign_item(live: dict[Any, Any], key: object, value: Any) -> None:
+    """Sets an item, or deletes it if `value` is `MISSING`."""
+    if value is MISSING:
+        live.pop(key, None)
+    else:
+        live[key] = value
 
 
 def assign_attribute(live: object, name: str, value: Any) -> None:
