@@ -188,13 +188,14 @@ def train(
     from ._spot.data_plane import check_backend
     from ._spot.dataset_digest import checkpoint_digest, reproducible_digest
     from ._spot.fingerprint import take_fingerprint
+    from ._spot.hidden_state import HiddenStateCheck
     from ._spot.leader_copy import keeps_copy
     from ._spot.local_state_check import LocalStateCheck
     from ._spot.optimizers import as_schedule
     from ._spot.replica import Replica
     from ._spot.side_effects import SideEffectGuard
     from ._spot.startup import prepare
-    from ._spot.step_hooks import StepHooks
+    from ._spot.step_hooks import StepHooks, script_hooks
     from ._spot.validation import Validation
 
     counts = {
@@ -267,6 +268,8 @@ def train(
         cleanup.callback(model.ties.restore)
         if data_plane != "dunlin":
             check_backend(data_plane, model.device)
+        # In one process, callbacks and step hooks may change any state on purpose.
+        checks_hidden_state = exact and (is_worker or not (callbacks or any(script_hooks(optimizer))))
         make_replica = partial(
             Replica,
             model,
@@ -275,6 +278,7 @@ def train(
             exact=exact,
             data_plane=data_plane,
             local_state_check=LocalStateCheck(model, exact),
+            hidden_state_check=HiddenStateCheck(model) if checks_hidden_state else None,
         )
         workers = int(env.get("DUNLIN_SPOT_WORKERS", "1"))
         # Measure the memory before the checks enlarge the heap.
@@ -296,7 +300,9 @@ def train(
         )
         has_copy |= rendezvous is None
         if has_copy:
-            paging.load_into_memory(model.layers)
+            paging.load_into_memory(
+                each for index in range(len(model)) for each in model.owned_parameters(index).values()
+            )
             model.ties.share()
         else:
             cleanup.enter_context(allocator.outside_heap())

@@ -11,8 +11,8 @@ from .ignored_writes import stop_ignoring_writes
 from .model import Model
 from .objective import Objective
 from .optimizers import as_factory
+from .shared_memory import find_shared_memory
 from .splitting import split
-from .ties import find_shared_memory
 
 
 def build_model(

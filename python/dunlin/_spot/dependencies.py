@@ -18,6 +18,7 @@ from .interception import Interceptor
 from .model import Model
 from .nested import detached, map_tensors, tensors
 from .optimizers import changed_names
+from .shared_memory import by_storage, overlap, storage_address
 from .side_effects import numeric_attributes
 
 #: Functions that do not use the values of their first argument.
@@ -34,6 +35,8 @@ class Dependencies:
     mutation: str | None = None
     #: State outside the layers, which is neither trained nor saved.
     external_state: str | None = None
+    #: A stored view of a parameter, which keeps its old values when the parameter is loaded.
+    alias: str | None = None
     #: The name of an ordinary attribute that changes in every forward pass, and may or may not affect the result.
     counter: str | None = None
     #: The caches that are recomputed in every pass.
@@ -52,6 +55,11 @@ def find_dependencies(model: Model, samples: int) -> Dependencies:
         running, dependencies.recomputed_caches = classify_repetition(states, second.was_read)
         dependencies.counter = min(changed_names(attributes, numeric_attributes(model)), default=None)
         dependencies.cross_layer = second.cross_layer
+        if kept := [name for view, name in second.views.items() if view in first.views]:
+            dependencies.alias = (
+                f"a stored tensor shares the memory of {kept[0]}, which workers and checkpoints cannot preserve; "
+                "create such views, and distributions that contain them, in the forward pass"
+            )
         if changed := loss_buffers.rewind():
             dependencies.external_state = (
                 f"the loss updates its buffer {min(changed)}; move that state into the last layer"
@@ -85,7 +93,12 @@ class _Tracker(Interceptor):
         super().__init__()
         self.cross_layer: str | None = None
         self.external_leaves: dict[Tensor, int] = {}
+        #: The views of trainable parameters whose values the pass has used, with the parameters' names.
+        self.views: dict[Tensor, str] = {}
         self._model, self._index = model, 0
+        self._parameters = by_storage(
+            named for prefix, root in model.named_roots() for named in root.named_parameters(prefix)
+        )
         #: Whether the first use of each tensor has read its values, by `id`.
         self._is_first_read: dict[int, bool] = {}
         self._owners: dict[int, tuple[weakref.ref[Tensor], set[int]]] = {}
@@ -114,6 +127,7 @@ class _Tracker(Interceptor):
         for operand in call.operands:
             is_overwritten = operand is (args[0] if name in _OVERWRITES else kwargs.get("out"))
             self._is_first_read.setdefault(id(operand), not is_overwritten)
+            self._record_view(operand)
         # Arguments count even if only their shape is used, because another process may not have them at all.
         arguments = set(tensors([args, kwargs]))
         for argument in arguments if call.operands or call.produced else ():
@@ -133,6 +147,12 @@ class _Tracker(Interceptor):
         for tensor in owned:
             owners = self._owners_of(tensor) | {min(index, len(self._model) - 1)}
             self._owners[id(tensor)] = weakref.ref(tensor), owners
+
+    def _record_view(self, tensor: Tensor) -> None:
+        if type(tensor) is Tensor:
+            for name, parameter in self._parameters.get(storage_address(tensor), []):
+                if parameter.requires_grad and overlap(tensor, parameter):
+                    self.views[tensor] = name
 
     def _record_use(self, tensor: Tensor) -> None:
         owners = self._owners_of(tensor)

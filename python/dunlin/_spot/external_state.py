@@ -39,6 +39,7 @@ _MAX_SAVED_ITEMS, _MAX_SEARCHED_ITEMS = 1 << 16, 1 << 8
 _MAX_OBJECTS = 1 << 15
 _NEVER_SEARCHED = {"dunlin", "torch", *sys.stdlib_module_names}
 _SCALARS = (bool, int, float, str, type(None))
+_MEMOIZED_FUNCTION = type(cache(abs))
 #: The members of a class that passes are not expected to use.
 _UNUSED_MEMBERS = {"__annotations__", "__dataclass_fields__", "__init__"}
 
@@ -156,6 +157,19 @@ def preserved(roots: Collection[Named]) -> Iterator[None]:
         for watcher in saved:
             for write in watcher.poll():
                 write.assign(write.old)
+
+
+@contextmanager
+def discarding_memoized(roots: Collection[Named]) -> Iterator[None]:
+    """On exit, clears each `functools.lru_cache` that the `roots` can reach and that has gained an entry."""
+    functions = [value for _, value in ExternalState(roots).objects.values() if type(value) is _MEMOIZED_FUNCTION]
+    misses = {function: function.cache_info().misses for function in functions}
+    try:
+        yield
+    finally:
+        for function, previous in misses.items():
+            if function.cache_info().misses != previous:
+                function.cache_clear()
 
 
 def _other_threads() -> list[Named]:

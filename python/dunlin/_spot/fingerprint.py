@@ -4,6 +4,8 @@ Scripts are compared by structure and behavior, so paths, logging and initial we
 each process runs a *probe*: it evaluates its layers and loss on the same micro-batch with the same synthetic weights.
 """
 
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import permutations, zip_longest
@@ -20,6 +22,7 @@ from .codec import Bytes, flat_bytes, unpack
 from .comparison_mode import comparison_mode
 from .dataset_digest import scan
 from .divergence import platform_of
+from .external_state import discarding_memoized, preserved
 from .gradients import hooks
 from .interception import Interceptor
 from .loss_terms import trace
@@ -168,7 +171,7 @@ def take_fingerprint(model: Model, samples: int, settings: dict[str, Any], *, sc
         # One pass with the real state comes first, so that no cache is filled from the synthetic one.
         with synthetic_state(model.layers, is_placeholder):
             first_pass = _record_pass(model, samples)
-        with synthetic_state(model.layers):
+        with _discarding_caches(model), synthetic_state(model.layers):
             _probe(model, samples, result)
             # Only results that this process can reproduce are comparable.
             if not settings["exact"]:
@@ -186,7 +189,7 @@ def probe_behavior(model: Model, samples: int) -> Fingerprint:
     with model.dry_run():
         with synthetic_state(model.layers, is_placeholder):
             first_pass = _record_pass(model, samples)  # as in `take_fingerprint`, this fills the caches
-        with synthetic_state(model.layers, model.state_tensors().__contains__):
+        with _discarding_caches(model), synthetic_state(model.layers, model.state_tensors().__contains__):
             _probe(model, samples, result)
             repeated = _drop_irreproducible_probes(model, samples, result)
     for name, constants in result.constants.items():
@@ -195,6 +198,15 @@ def probe_behavior(model: Model, samples: int) -> Fingerprint:
     outside = [crc32(sampled_values(parameter)) for parameter in _outside_parameters(model, first_pass)]
     result.facts["the parameters outside the model"] = str(outside)
     return result
+
+
+@contextmanager
+def _discarding_caches(model: Model) -> Iterator[None]:
+    """Discards what passes cache from synthetic state. Shapes that depend on the weights may need new entries."""
+    with ExitStack() as undo, preserved(model.code_roots()), discarding_memoized(model.code_roots()):
+        for state in model.save_modules():
+            undo.callback(state.restore)
+        yield
 
 
 def _outside_parameters(model: Model, recorders: list[_ConstantRecorder]) -> list[Tensor]:

@@ -51,8 +51,7 @@ class LocalState:
         if self._initialization_flags is None:
             self._initialization_flags = set(initialization_flags)
             current = (ModuleState(state.module, state.name, state.has_state_buffers) for state in states)
-            covered = [value for state in current for value in state.covered_objects()]
-            self._watchers = list(islice(ExternalState(roots).watch(_MAX_WATCHED_ITEMS, covered), _MAX_WATCHERS))
+            self._watchers = watch_external_state(roots, current)
 
     @contextmanager
     def watching(self, *, is_pass: bool) -> Iterator[None]:
@@ -101,6 +100,12 @@ class LocalState:
         """Returns the changes of some modules."""
         wanted = set(modules) if self._changes else set()
         return [change for change in self._changes.values() if change.module in wanted]
+
+
+def watch_external_state(roots: list[Named], states: Iterable[ModuleState]) -> list[Watcher]:
+    """Returns watchers for what the `roots` can reach and the `states` do not cover."""
+    covered = [value for state in states for value in state.covered_objects()]
+    return list(islice(ExternalState(roots).watch(_MAX_WATCHED_ITEMS, covered), _MAX_WATCHERS))
 
 
 def restored(writes: list[Write]) -> ExitStack:

@@ -2,25 +2,22 @@
 
 Other workers and resumed runs lack that state, so the result would depend on the layout and on failures. A stage that
 has local state therefore runs some micro-batches twice more: as it is, and with the values of a new process.
-External state may also be meant for later stages, so a few checks continue through those, with synthetic weights.
+The state may also be meant for later stages, so a few checks continue through those, with synthetic weights.
 """
 
 from collections.abc import Callable, Hashable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
-from math import inf
 from typing import Any
 
-import torch
 from torch import Tensor, nn
 
 from .autograd_graph import graph_nodes
-from .devices import is_half
-from .external_state import preserved
 from .local_state import Change, copy_tensors, restored, revert
 from .model import Model
 from .module_state import ModuleState
-from .nested import detached, map_tensors, tensors
+from .nested import tensors
 from .placeholders import is_placeholder, synthetic_state
+from .repeated_pass import StageBatch, relative_difference, tolerance, undone
 from .segment import Segment
 from .watchers import Write
 
@@ -28,8 +25,6 @@ from .watchers import Write
 _MAX_INTERVAL = 64
 #: The number of input shapes, sizes of the autograd graph and external variables that cause a check when they appear.
 _MAX_KINDS = 32
-#: The relative difference that counts as rounding, in 32 and in 16 bits. A table's rounding can depend on its length.
-_TOLERANCE, _HALF_TOLERANCE = 1e-5, 1e-2
 #: The factor by which an effect must exceed the difference between two repetitions.
 _MIN_NOISE_RATIO = 10
 _MAX_NAMES = 3
@@ -50,7 +45,7 @@ class LocalStateCheck:
         #: The description of an effect, once one has been found.
         self.finding: str | None = None
 
-    def layers_to_check(self, states: list[ModuleState], stage: range, inputs: Any, outputs: Any) -> range:
+    def layers_to_check(self, states: list[ModuleState], batch: StageBatch, outputs: Any) -> range:
         """Returns the layers, if any, for checking the micro-batch whose forward pass has just ended."""
         changes, writes = self._local_state(states)
         if self.finding is not None or not (changes or writes):
@@ -59,39 +54,32 @@ class LocalStateCheck:
         if not names <= self._names:
             self._names, self._shapes, self._graph_sizes, self._micro_batches = self._names | names, set(), set(), 0
         self._micro_batches += 1
-        has_new_shapes = _add_if_new(self._shapes, tuple(tensor.shape for tensor in tensors(inputs)))
+        has_new_shapes = _add_if_new(self._shapes, tuple(tensor.shape for tensor in tensors(batch.inputs)))
         has_new_branch = _add_if_new(self._graph_sizes, len(graph_nodes(outputs)))
         is_power_of_two = self._micro_batches.bit_count() == 1
         is_routine = is_power_of_two or self._micro_batches % _MAX_INTERVAL == 0
-        if writes and is_power_of_two:
-            return range(stage.start, len(self._model))
-        return stage if has_new_shapes or has_new_branch or is_routine else range(0)
+        if is_power_of_two and (writes or self._rare(changes)):
+            return range(batch.stage.start, len(self._model))
+        return batch.stage if has_new_shapes or has_new_branch or is_routine else range(0)
 
-    def run(
-        self, states: list[ModuleState], stage: range, layers: range, batch: tuple[Any, Any], origin: tuple[int, int]
-    ) -> None:
-        """Repeats a finished micro-batch, given its inputs, target, step and lane, and updates `finding`."""
-        model, (changes, writes), (inputs, target) = self._model, self._local_state(states), batch
+    def run(self, states: list[ModuleState], batch: StageBatch, layers: range) -> None:
+        """Repeats a finished micro-batch through the result of `layers_to_check`, and updates `finding`."""
+        model, stage, (changes, writes) = self._model, batch.stage, self._local_state(states)
+        variables = [*(change.entry.as_write() for change in self._rare(changes)), *writes]
+
+        def start_afresh(index: int) -> None:
+            # With several stages, any layer may be the first in its process.
+            if index == stage.start or len(stage) < len(model):
+                revert(changes, writes)
 
         def outputs(is_reverted: bool) -> list[Tensor]:
-            """Returns the outputs of all `layers`, because a loss alone is not sensitive enough."""
             with (
-                model.dry_run(restores_all=True),
-                preserved(model.code_roots()),
-                restored(writes),  # however large they have become
+                undone(model, writes),
                 synthetic_state(model.layers[stage.stop : layers.stop], is_placeholder),
-                _carried_across_cuts(model.layers, [] if is_reverted else writes),
+                _carried_across_cuts(model.layers, [] if is_reverted else variables),
             ):
                 copy_tensors(changes)
-                value, results = inputs, []
-                for index in layers:
-                    # With several stages, any layer may be the first in its process.
-                    if is_reverted and (index == stage.start or len(stage) < len(model)):
-                        revert(changes, writes)
-                    results.append(value := detached(model.run_layer(index, detached(value), *origin)))
-                if stage.stop == len(model):
-                    results.append(model.run_loss(*map_tensors(torch.clone, [value, target])))
-                return [tensor.detach() for tensor in tensors(results)]
+                return batch.outputs(model, layers, start_afresh if is_reverted else None)
 
         if self._has_effect(outputs):
             self.finding = self._describe(changes, writes)
@@ -101,18 +89,21 @@ class LocalStateCheck:
         writes = [write for write in recorded.external_writes() if self._exact or not write.is_generator]
         return recorded.within(state.module for state in states), writes
 
+    def _rare(self, changes: list[Change]) -> list[Change]:
+        """Omits the counters and statistics that every pass changes."""
+        return [change for change in changes if change.label not in self._model.running_attributes]
+
     def _has_effect(self, outputs: Callable[[bool], list[Tensor]]) -> bool:
         # A pass can fail if a reverted table no longer matches a length that is stored elsewhere.
         with suppress(Exception):
             current = outputs(False)
-            uses_autocast = getattr(self._model.objective, "autocast", None) is not None
-            tolerance = _HALF_TOLERANCE if uses_autocast or any(map(is_half, current)) else _TOLERANCE
-            effect = _relative_difference(current, outputs(True))
-            return effect > tolerance and effect > _MIN_NOISE_RATIO * _relative_difference(current, outputs(False))
+            effect = relative_difference(current, outputs(True))
+            if effect > tolerance(self._model, current):
+                return effect > _MIN_NOISE_RATIO * relative_difference(current, outputs(False))
         return False
 
     def _describe(self, changes: list[Change], writes: list[Write]) -> str:
-        rare = [change.name for change in changes if change.label not in self._model.running_attributes]
+        rare = [change.name for change in self._rare(changes)]
         external = [write.name for write in writes if write.name.rpartition(".")[0] not in rare]
         names = list(dict.fromkeys([*rare, *external, *(change.name for change in changes)]))
         return (
@@ -140,16 +131,3 @@ def _add_if_new(seen: set[Hashable], kind: Hashable) -> bool:
     if is_new := kind not in seen and len(seen) < _MAX_KINDS:
         seen.add(kind)
     return is_new
-
-
-def _relative_difference(first: list[Tensor], second: list[Tensor]) -> float:
-    """Returns the largest relative difference among pairs of tensors."""
-    if len(first) != len(second):
-        return inf
-    largest = 0.0
-    for pair in zip(first, second, strict=True):
-        if pair[0].shape == pair[1].shape:  # a layer may pass a growing table on
-            one, other = (tensor.to_dense().float().nan_to_num(0, 0, 0) for tensor in pair)
-            if difference := float((one - other).norm()):
-                largest = max(largest, difference / float(max(one.norm(), other.norm())))
-    return largest

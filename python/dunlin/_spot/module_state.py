@@ -1,6 +1,7 @@
 """Finds and undoes what a pass writes to a module's attributes, submodules, small dicts and non-persistent buffers."""
 
 from collections.abc import Iterator
+from functools import partial
 from typing import Any, NamedTuple
 
 import torch
@@ -9,7 +10,7 @@ from torch import Tensor, nn
 from .buffers import MAX_CHECKED_ELEMENTS, identical, overwrite
 from .dataflow import version_of
 from .references import MISSING
-from .watchers import DICT_TYPES, assign_item, changed_keys
+from .watchers import DICT_TYPES, Write, assign_item, changed_keys
 
 #: The size above which a dict is taken for data, such as a vocabulary.
 _MAX_DICT_ITEMS = 64
@@ -39,6 +40,11 @@ class Entry(NamedTuple):
             overwrite(self.in_place, value)
         else:
             assign_item(self.namespace, self.key, value)
+
+    def as_write(self) -> Write:
+        """Returns the entry in the form that watchers use."""
+        read = partial(self.namespace.get, self.key, MISSING) if self.in_place is None else self.in_place.clone
+        return Write(self.name, self.old, read, self.assign)
 
     def differs(self) -> bool:
         """Returns whether there is a new object or a new number, or a tensor has new values."""

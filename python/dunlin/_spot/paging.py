@@ -59,11 +59,10 @@ def is_paged(tensor: Tensor) -> bool:
     return bool(_MAPPINGS) and is_plain and tensor.untyped_storage().data_ptr() in _MAPPINGS
 
 
-def load_into_memory(layers: Iterable[nn.Module]) -> None:
-    """Replaces all paged parameters, because the OS would write each of their updates to disk."""
-    for layer in layers:
-        for parameter in filter(is_paged, layer.parameters()):
-            parameter.data = parameter.data.clone()
+def load_into_memory(parameters: Iterable[Tensor]) -> None:
+    """Replaces the paged parameters, because the OS would write each of their updates to disk."""
+    for parameter in filter(is_paged, parameters):
+        parameter.data = parameter.data.clone()
 
 
 def page_out(tensors: Iterable[Tensor]) -> None:

@@ -2,7 +2,7 @@
 
 from collections.abc import Collection
 
-from torch import Tensor
+from torch import Tensor, nn
 
 from . import buffers, caches
 from .module_state import Entry, ModuleState
@@ -49,6 +49,12 @@ class PassSnapshot:
                 if entry.may_be_length() or isinstance(entry.old, Tensor):  # the length may belong to another table
                     entry.assign(entry.old)
         return [buffer.name for buffer in self._restored_buffers() if not any(buffer is table for table in local)]
+
+    def changed_without_caches(self, layer: nn.Module) -> list[ModuleState]:
+        """During the pass, returns the changed modules of a layer in which `rewind` would restore nothing."""
+        modules = set(layer.modules())
+        changes = ((state, state.changes()) for state in self.modules if state.module in modules)
+        return [state for state, new in changes if new and not caches.entries_to_restore(state, new, self._running)]
 
     def filled_tables(self) -> list[buffers.Buffer]:
         """Returns the buffers that `rewind` has restored although their module has recorded a new length."""

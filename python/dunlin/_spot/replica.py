@@ -27,6 +27,7 @@ from .devices import is_autocast_enabled
 from .divergence import Checksums
 from .fingerprint import Fingerprint
 from .gradients import GradientLayout, take_gradient
+from .hidden_state import HiddenStateCheck
 from .local_state_check import LocalStateCheck
 from .loss_monitor import LossMonitor
 from .migration import migrate_tied_parameters
@@ -36,6 +37,7 @@ from .optimizers import OptimizerVariables, Schedule
 from .paging import is_paged, load_on_demand, page_out, paged_copy
 from .pass_snapshot import Buffers, PassSnapshot
 from .placeholders import is_placeholder, placeholder
+from .repeated_pass import StageBatch
 from .split_backward import SplitBackward
 from .step_hooks import StepHooks, without_global_hooks
 from .step_loss import LaneResult, StepLoss
@@ -55,9 +57,7 @@ LastUpdate = tuple[int, list[float]]
 class _InFlight:
     """A micro-batch between its forward and backward passes."""
 
-    step: int
-    inputs: Any
-    target: Any
+    batch: StageBatch
     snapshot: PassSnapshot
     recomputed: set[int] = field(default_factory=set)
     output: Any = None
@@ -78,7 +78,7 @@ class _InFlight:
 
     def input_gradients(self) -> list[Tensor | None]:
         """Returns the message for the previous stage."""
-        return [tensor.grad for tensor in differentiable(self.inputs)]
+        return [tensor.grad for tensor in differentiable(self.batch.inputs)]
 
 
 class Replica:
@@ -94,6 +94,7 @@ class Replica:
         loss_monitor: LossMonitor | None = None,
         cache_monitor: CacheMonitor | None = None,
         local_state_check: LocalStateCheck | None = None,
+        hidden_state_check: HiddenStateCheck | None = None,
         report_local_state: Callable[[str], None] | None = None,
         fingerprint: Fingerprint | None = None,
         after_step: AfterStep | None = None,
@@ -106,6 +107,7 @@ class Replica:
         self._model, self._schedule, self._clip, self._fingerprint = model, schedule, clip, fingerprint
         self._loss_monitor, self._cache_monitor = loss_monitor or LossMonitor(), cache_monitor
         self._local_state_check, self._report_local_state = local_state_check, report_local_state
+        self._hidden_state_check = hidden_state_check
         #: The state of the leader's monitor at the latest update. It is saved and transferred with the last layer.
         self._monitor_state = ""
         self.loss = StepLoss(model, self._loss_monitor)
@@ -143,6 +145,8 @@ class Replica:
         """Starts an attempt at a step."""
         self._model.check_frozen()
         self._model.ties.share()
+        if self._hidden_state_check:
+            self._hidden_state_check.begin_step()
         self.loss.begin(unpack(correction) if len(correction) else {})
         self._checksums.invalidate()
         if self._is_reference:
@@ -158,13 +162,19 @@ class Replica:
         if received is not None:
             value = unpack(received.flatten(), model.device)
         snapshot = model.snapshot(range(first, last))
-        in_flight = self._in_flight[lane] = _InFlight(step, value, target, snapshot)
+        in_flight = self._in_flight[lane] = _InFlight(
+            StageBatch(range(first, last), value, target, step, lane), snapshot
+        )
+        if self._hidden_state_check:
+            self._hidden_state_check.observe(in_flight.batch)
         runs_last_layer = last == len(model) and self.loss.runs_last_layer
         with torch.enable_grad(), self._undone_on_error(in_flight), model.local_state.watching(is_pass=True):
             for span in self._spans(range(first, last - runs_last_layer), recompute):
                 value = model.run_span(span, value, step, lane, recompute)
-                if model.objective is not None:  # the next replay may reset a variable that a block has changed
+                # The next replay may reset a variable that a block has changed.
+                if model.objective is not None and span.layers.stop < last:
                     model.local_state.poll()
+                    model.local_state.record(snapshot.changed_without_caches(span.module))
                 if recompute:
                     in_flight.recomputed.update(span.layers)
             if last == len(model):
@@ -185,9 +195,7 @@ class Replica:
         model.local_state.record(snapshot.changed_modules)
         if check := self._local_state_check:
             outputs = in_flight.loss.roots if in_flight.loss else value
-            in_flight.checked_layers = check.layers_to_check(
-                snapshot.modules, range(first, last), in_flight.inputs, outputs
-            )
+            in_flight.checked_layers = check.layers_to_check(snapshot.modules, in_flight.batch, outputs)
         return result
 
     def backward_input(self, lane: int, first: int, last: int, received: Vector | None) -> Vector | None:
@@ -236,11 +244,11 @@ class Replica:
                 split.run_for_weights()
         loss, snapshot = in_flight.loss, in_flight.snapshot
         if (check := self._local_state_check) and in_flight.checked_layers:
-            layers, samples = (range(first, last), in_flight.checked_layers), (in_flight.inputs, in_flight.target)
-            check.run(snapshot.modules, *layers, samples, (in_flight.step, lane))
+            check.run(snapshot.modules, in_flight.batch, in_flight.checked_layers)
+        finding = next((each.finding for each in (check, self._hidden_state_check) if each and each.finding), None)
         self._report = [lane, share, snapshot.changed_buffers, loss and loss.report, loss.value if loss else 0.0]
-        self._report.append((in_flight.step, self._monitor_state) if loss and lane == 0 else None)
-        self._report += [snapshot.changed_caches(), check and check.finding]
+        self._report.append((in_flight.batch.step, self._monitor_state) if loss and lane == 0 else None)
+        self._report += [snapshot.changed_caches(), finding]
         upstream = self._encode(in_flight.input_gradients()) if first > 0 and in_flight.postponed is None else None
         return result, upstream
 
@@ -510,6 +518,8 @@ class Replica:
     def retain_layers(self, first: int, last: int) -> None:
         """Frees the memory of all layers outside a range."""
         self._in_flight.clear()
+        if self._hidden_state_check:
+            self._hidden_state_check.set_stage(range(first, last))
         needed = {parameter for layer in self._model.layers[first:last] for parameter in layer.parameters()}
         has_freed = False
         for index, layer in enumerate(self._model.layers):
@@ -556,7 +566,7 @@ class Replica:
     @contextmanager
     def _backward_state(self, in_flight: _InFlight, lane: int, last: int) -> Iterator[None]:
         """Seeds a backward pass, and reapplies the changes to caches, and to the buffers of layers not recomputed."""
-        self._model.reseed_backward(in_flight.step, lane, last - 1)
+        self._model.reseed_backward(in_flight.batch.step, lane, last - 1)
         in_flight.snapshot.replay(in_flight.recomputed)
         with self._layout.hooks_deferred(), self._undone_on_error(in_flight):
             yield

@@ -56,6 +56,9 @@ def prepare(
     dependencies = find_dependencies(model, micro_batch)
     if dependencies.mutation and is_distributed:
         raise ValueError(f"{dependencies.mutation}, so workers would diverge; constrain the layer's output instead")
+    if dependencies.alias and is_distributed:
+        raise ValueError(dependencies.alias)
+    model.load_obstacle = model.load_obstacle or dependencies.alias
     # The segments of an ordinary model read earlier layers' tensors only in code whose results they discard.
     if dependencies.cross_layer and is_distributed and model.objective is None:
         if stages not in (None, 1):

@@ -6,81 +6,23 @@ last copy, the *owner*, is updated and saved. The others *borrow* its memory, or
 The last copy is usually the head of a language model. Its stage has few blocks and so has room for the optimizer state.
 """
 
-from collections import defaultdict
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from copy import deepcopy
 from functools import partial
-from itertools import combinations
-from types import SimpleNamespace
 from typing import Any
 
-import numpy as np
 import torch
-from numpy.typing import NDArray
 from torch import Tensor, nn
 
 from .buffers import identical
-from .codec import is_dense
-from .external_state import ExternalState
-from .module_state import MODULE_INTERNALS, ModuleState
+from .module_copy import ModuleCopy, has_tensors
 from .placeholders import is_placeholder, placeholder
 
 
 def trainable(module: nn.Module) -> list[nn.Parameter]:
     """Returns the parameters of `module` that require a gradient."""
     return [parameter for parameter in module.parameters() if parameter.requires_grad]
-
-
-def find_shared_memory(module: nn.Module) -> str | None:
-    """Describes a trainable parameter whose memory another tensor uses too. Transfers and checkpoints separate them."""
-    by_storage = defaultdict[int, list[tuple[str, Tensor]]](list)
-    for name, tensor in [*module.named_parameters(), *module.named_buffers()]:
-        if is_dense(tensor) and tensor.numel() and tensor.data_ptr() and not is_placeholder(tensor):
-            by_storage[tensor.untyped_storage().data_ptr()].append((name, tensor))
-    for named in by_storage.values():
-        for (name, tensor), (other_name, other) in combinations(named, 2):
-            if (tensor.requires_grad or other.requires_grad) and _overlap(tensor, other):
-                return (
-                    f"{name} and {other_name} share their memory, which workers and checkpoints cannot preserve; "
-                    "assign the same nn.Parameter to both, or clone one"
-                )
-    return None
-
-
-def _overlap(first: Tensor, second: Tensor) -> bool:
-    """Returns whether two tensors in the same storage have a byte in common."""
-    return np.shares_memory(_addresses(first), _addresses(second))
-
-
-def _addresses(tensor: Tensor) -> NDArray[Any]:
-    """Returns an array with the layout of `tensor`. It must not be read, because the tensor may be on a GPU."""
-    size = tensor.element_size()
-    interface = {
-        "version": 3,
-        "data": (tensor.data_ptr(), True),
-        "typestr": f"|V{size}",
-        "shape": tuple(tensor.shape),
-        "strides": tuple(size * stride for stride in tensor.stride()),
-    }
-    return np.asarray(SimpleNamespace(__array_interface__=interface))
-
-
-def _has_tensors(module: nn.Module) -> bool:
-    return any(part._parameters or part._buffers for part in module.modules())
-
-
-def _uncopied_parts(module: nn.Module) -> list[object]:
-    """Returns what the copies of a module have in common: its parameters, and objects such as a configuration."""
-    parts: list[object] = [*module.parameters(), *(part for part in module.modules() if not _has_tensors(part))]
-    for owner in module.modules():
-        attributes = [value for name, value in vars(owner).items() if name not in MODULE_INTERNALS]
-        # An attribute may describe a table, of which each copy has its own.
-        for value in [*owner._forward_hooks.values(), *([] if owner._non_persistent_buffers_set else attributes)]:
-            reachable = ExternalState([("", value)], boundaries=(nn.Module,)).objects.values()
-            if not any(isinstance(each, nn.Module | Tensor) for _, each in reachable):
-                parts.append(value)
-    return parts
 
 
 def _dense_strides(parameter: Tensor) -> tuple[int, ...]:
@@ -103,8 +45,7 @@ class Ties:
         self._replacements: list[tuple[Callable[[Any], None], Any, Any]] = []
         #: The shared parameter for each copy.
         self._originals: dict[nn.Parameter, nn.Parameter] = {}
-        #: Each submodule of a shared module, with its counterpart in a copy.
-        self._module_copies: list[tuple[nn.Module, nn.Module]] = []
+        self._module_copies: list[ModuleCopy] = []
         seen: set[nn.Module] = set()
         for index, layer in enumerate(layers):
             self._copy_shared_modules(layer, partial(layers.__setitem__, index), seen)
@@ -162,14 +103,11 @@ class Ties:
 
     @contextmanager
     def copying_settings(self) -> Iterator[None]:
-        """Passes the numbers and strings that a callback assigns to a shared module on to its copies."""
-        watched = [(ModuleState(shared, "", has_state_buffers=True), copy) for shared, copy in self._module_copies]
-        yield
-        for state, copy in watched:
-            changed = {entry.key: entry.new for entry in state.changes() if not entry.owner}
-            # A number that changes together with a table describes only that table.
-            if all(isinstance(value, int | float | str) for value in changed.values()):
-                vars(copy).update(changed)
+        """Passes a callback's changes to shared modules on to their copies."""
+        with ExitStack() as stack:
+            for copy in self._module_copies:
+                stack.enter_context(copy.following_changes())
+            yield
 
     def original(self, parameter: nn.Parameter) -> nn.Parameter:
         """Returns the script's parameter, given that or a copy of it."""
@@ -192,10 +130,9 @@ class Ties:
 
     def _copy_shared_modules(self, module: nn.Module, assign: Callable[[Any], None], seen: set[nn.Module]) -> None:
         if module in seen:
-            if _has_tensors(module):
-                copy = deepcopy(module, {id(part): part for part in _uncopied_parts(module)})
-                self._replace(assign, module, copy)
-                self._module_copies += zip(module.modules(), copy.modules(), strict=True)
+            if has_tensors(module):
+                self._module_copies.append(copy := ModuleCopy(module))
+                self._replace(assign, module, copy.module)
             return
         for name, child in module._modules.items():
             if child is not None:

@@ -1,6 +1,7 @@
 """Local state outside the modules' own attributes: in containers, helper objects, variables and random generators."""
 
 import random
+import sys
 from argparse import Namespace
 from dataclasses import dataclass, replace
 from functools import partial
@@ -190,14 +191,34 @@ class Writer(nn.Linear):
         return super().forward(x)
 
 
-def signaling():
-    shared = Namespace(flag=False)
-    return classifier(Writer(shared), nn.Linear(8, 8), Shift(lambda _: shared.flag))
+class Flagged(Writer):
+    """It keeps the flag in its own attribute."""
+
+    def __init__(self):
+        super().__init__(None)
+        vars(self).update(shared=self, flag=False)
 
 
-def test_a_signal_between_layers_is_an_error_only_with_stages():
-    assert_matches_plain(signaling)
-    assert "has changed layers[1].shared.flag" in launch(__file__, workers=6, status=1).stderr
+def signaling(variable):
+    writer = Flagged() if variable == "flag" else Writer(Namespace(flag=False))
+    return classifier(writer, nn.Linear(8, 8), Shift(lambda _: writer.shared.flag))
+
+
+@pytest.mark.parametrize("variable", ["shared.flag", "flag"])
+def test_a_signal_between_layers_is_an_error_only_with_stages(variable):
+    assert_matches_plain(partial(signaling, variable))
+    assert f"has changed layers[1].{variable}" in launch(__file__, variable, workers=6, status=1).stderr
+
+
+def test_a_flag_of_a_block_that_the_replay_resets_is_reported():
+    def forward(net, x):
+        net.blocks[0].flag = False
+        return net.head(chain(net, x)) * (1 + net.blocks[0].flag)
+
+    task = replace(classifier(), model=Net(forward))
+    task.model.blocks = nn.ModuleList(Flagged() for _ in range(3))
+    with pytest.warns(UserWarning, match=r"has changed \S*blocks\.0\.flag"):
+        task.train()
 
 
 def test_a_signal_that_the_replay_resets_is_reported():
@@ -225,4 +246,4 @@ def test_a_context_that_the_model_sets_and_clears_is_not_reported():
 
 
 if __name__ == "__main__":
-    signaling().train(stages=6)
+    signaling(sys.argv[1]).train(stages=6)

@@ -13,7 +13,7 @@ import torch
 from dunlin import spot
 from dunlin._spot.building import build_model
 from dunlin._spot.replica import Replica
-from dunlin._spot.ties import find_shared_memory
+from dunlin._spot.shared_memory import find_shared_memory
 from spot_support import assert_matches_plain, classifier, layer_state
 from torch import nn
 from torch.nn import functional as F

@@ -3,6 +3,7 @@
 import sys
 from copy import deepcopy
 from io import BytesIO
+from threading import Lock
 from types import SimpleNamespace
 
 import numpy as np
@@ -14,6 +15,7 @@ from dunlin._spot.placeholders import is_placeholder
 from dunlin._spot.replica import Replica
 from spot_support import assert_matches_plain, classifier, launch, layer_state
 from torch import nn
+from torch.nn.utils import prune
 
 
 def tied(**settings):
@@ -153,6 +155,54 @@ def test_a_callback_changes_every_use_of_a_shared_module(inner):
         return classifier(shared, nn.Linear(8, 8), shared).train(callbacks=[anneal], **options)
 
     assert train() == pytest.approx(train(split=False), rel=1e-5)
+
+
+class Tempered(Scaled):
+    """It has more factors in non-persistent buffers, and a replaceable activation."""
+
+    def __init__(self):
+        super().__init__(nn.Sequential(nn.Linear(8, 8), nn.Tanh()))
+        self.register_buffer("temperature", torch.tensor(1.0), persistent=False)
+        self.register_buffer("mask", torch.ones(70_000), persistent=False)
+
+    def forward(self, x):
+        """Applies all factors."""
+        return super().forward(x) * self.temperature * self.mask[:8]
+
+
+CHANGES = {
+    "helper": lambda shared, value: setattr(shared.config, "factor", value),
+    "new helper": lambda shared, value: setattr(shared, "config", SimpleNamespace(factor=value)),
+    "buffer": lambda shared, value: shared.temperature.fill_(value),
+    "tensor": lambda shared, value: setattr(shared, "factor", torch.tensor(value)),
+    "submodule": lambda shared, value: setattr(shared.inner, "1", nn.LeakyReLU(value)),
+    "wrapper": lambda shared, value: setattr(shared, "inner", nn.Sequential(shared.inner, nn.LeakyReLU(value))),
+    "hook": lambda shared, value: shared.register_forward_hook(lambda _module, _inputs, output: output * value),
+    "large buffer": lambda shared, value: shared.mask.fill_(value),
+    "snapshot": lambda shared, _: shared._modules.setdefault("best", deepcopy(shared.inner)),
+    "lock": lambda shared, _: setattr(shared, "lock", Lock()),
+}
+
+
+@pytest.mark.filterwarnings("ignore:a callback changed")
+@pytest.mark.parametrize("name", CHANGES)
+def test_a_callback_changes_every_use_of_a_shared_module_with_a_non_persistent_buffer(name):
+    def train(**options):
+        torch.manual_seed(0)
+        shared = Tempered()
+        callbacks = [lambda progress: CHANGES[name](shared, 1 + progress.step / 2)]
+        return classifier(shared, nn.Linear(8, 8), shared).train(callbacks=callbacks, **options)
+
+    assert train() == pytest.approx(train(split=False), rel=1e-5)
+
+
+def test_a_pruned_module_can_be_shared():
+    def make():
+        torch.manual_seed(0)
+        shared = prune.l1_unstructured(nn.Linear(8, 8), "weight", 0.3)
+        return classifier(shared, nn.Tanh(), shared)
+
+    assert make().train() == pytest.approx(make().train_plain(), rel=1e-5)
 
 
 def result(**options):

@@ -1,0 +1,104 @@
+"""Detects *hidden state*: local state that cannot be watched, such as an iterator or an object of another library.
+
+A stage runs the same micro-batch twice, many steps apart, with synthetic values for its trainable weights. The second
+pass gets the buffers and watched variables of the first, so a different output shows that something else has changed.
+"""
+
+from contextlib import suppress
+from operator import attrgetter
+
+import torch
+from torch import Tensor
+
+from .._tensor_summary import norm_and_projection
+from .buffers import Snapshot
+from .local_state import watch_external_state
+from .model import Model
+from .nested import detached, map_tensors
+from .placeholders import is_placeholder, synthetic_state
+from .repeated_pass import StageBatch, relative_difference, tolerance, undone
+from .watchers import Write
+
+#: The numbers of steps after which a process runs the passes. It continues at multiples of the last.
+_SCHEDULE = (1, 8, 32, 128)
+
+
+class HiddenStateCheck:
+    """One process's check. Its passes run between two steps, when synthetic weights can use the gradient's memory."""
+
+    def __init__(self, model: Model) -> None:
+        self._model, self._steps = model, 0
+        self._batch: StageBatch | None = None
+        self._baseline: _Baseline | None = None
+        #: The description of an effect, once one has been found.
+        self.finding: str | None = None
+
+    def observe(self, batch: StageBatch) -> None:
+        """Keeps a copy of the stage's first micro-batch."""
+        if self._batch is None:
+            inputs, target = detached(map_tensors(torch.clone, [batch.inputs, batch.target]))
+            self._batch = batch._replace(inputs=inputs, target=target)
+
+    def set_stage(self, stage: range) -> None:
+        """Starts again if this process now holds other layers."""
+        if self._batch is not None and self._batch.stage != stage:
+            self._batch, self._baseline, self._steps = None, None, 0
+
+    def begin_step(self) -> None:
+        """If it is due, compares the stage with the previous baseline, and takes a new one."""
+        model, batch = self._model, self._batch
+        # Tensors that share the memory of a weight would not get its synthetic values.
+        if batch is None or self.finding is not None or model.load_obstacle:
+            return
+        self._steps += 1
+        if self._steps not in _SCHEDULE and self._steps % _SCHEDULE[-1] != 0:
+            return
+        previous, self._baseline = self._baseline, None
+        with suppress(Exception):  # synthetic weights and reverted variables may be invalid for a layer
+            # A pass with the real weights comes first, so that no hidden cache is filled from synthetic ones.
+            with (
+                undone(model, model.local_state.external_writes()),
+                synthetic_state(model.layers[batch.stage.start : batch.stage.stop], is_placeholder),
+            ):
+                batch.outputs(model, batch.stage)
+            if previous is not None and previous.has_changed():
+                self.finding = (
+                    f"layers {batch.stage[0]} to {batch.stage[-1]}{' or the loss' * (batch.stage.stop == len(model))} "
+                    "no longer give the same output for the same input and weights. They depend on state that other "
+                    "workers and checkpoints lack, such as an iterator, a clock or an object of another library; keep "
+                    "it in a persistent buffer"
+                )
+            else:
+                self._baseline = _Baseline(model, batch)
+
+
+class _Baseline:
+    """A summary of a stage's outputs, and the watched variables with which it computed them."""
+
+    def __init__(self, model: Model, batch: StageBatch) -> None:
+        self._model, self._batch = model, batch
+        self._buffers = [Snapshot(model.layers[index]) for index in batch.stage]
+        outputs = self._outputs([])
+        self._summaries, self._tolerance = _summarize(outputs), tolerance(model, outputs)
+        self._modules = model.save_modules()
+        self._watchers = watch_external_state(model.code_roots(), self._modules)
+
+    def has_changed(self) -> bool:
+        """Repeats the pass. Call this only once, because the watchers then forget the old values."""
+        writes = [entry.as_write() for state in self._modules for entry in state.changes()]
+        writes += [write for watcher in self._watchers for write in watcher.poll()]
+        return relative_difference(self._summaries, _summarize(self._outputs(writes))) > self._tolerance
+
+    def _outputs(self, reverted: list[Write]) -> list[Tensor]:
+        model, stage = self._model, self._batch.stage
+        with undone(model, model.local_state.external_writes() + reverted):
+            for write in reverted:
+                write.assign(write.old)
+            for snapshot in self._buffers:
+                snapshot.rewind()
+            with synthetic_state(model.layers[stage.start : stage.stop], attrgetter("requires_grad")):
+                return self._batch.outputs(model, stage)
+
+
+def _summarize(outputs: list[Tensor]) -> list[Tensor]:
+    return [torch.tensor(norm_and_projection([output]), device="cpu") for output in outputs]
