@@ -165,11 +165,7 @@ impl Cg<'_> {
             columns: &columns.statistics,
             stores_grams: self.stores_grams(),
             rows: self.model.rows,
-            initial_weights: self
-                .model
-                .initial_weights
-                .as_deref()
-                .map(|weights| columns.gather(weights).collect()),
+            initial_weights: columns.initial_weights.as_deref(),
         };
         let mut search = self.load(params, &columns);
         if self.stores_grams() {

@@ -12,6 +12,8 @@ pub(super) struct UsedColumns {
     indices: Vec<usize>,
     pub(super) statistics: Vec<Column>,
     pub(super) centers: Vec<f64>,
+    /// The parent's coefficients, if the run has one.
+    pub(super) initial_weights: Option<Vec<f64>>,
     /// For every column, the offset that is subtracted from its values to prevent cancellation.
     pub(super) shifts: Vec<f64>,
     /// The columns with a nonzero offset, in ascending order.
@@ -42,6 +44,7 @@ impl UsedColumns {
                 is_indicator: (mean_square - sums[0] / rows).abs() < 1e-9 * mean_square,
             });
         }
+        used.initial_weights = model.initial_weights.as_deref().map(|weights| used.gather(weights).collect());
         used
     }
 

@@ -12,11 +12,14 @@ use dunlin::data::Rows;
 use dunlin::table::prefetch_slice;
 use dunlin::{Block, Table};
 use dunlin_math::isa::{Isa, Kernel, run_at};
+use std::sync::OnceLock;
 
 /// The requests of all fits. A column's values are adjacent, so that a sparse row misses the cache once per entry.
 pub(super) struct InterleavedRequests {
     /// The vectors, of shape (columns of Z, fits).
     values: Vec<f64>,
+    /// The vector of each fit, once a dense block has needed it.
+    by_fit: OnceLock<Vec<Vec<f64>>>,
     /// This field of each fit's [`Request`], if it has one.
     needs_held_out_error: Vec<Option<bool>>,
 }
@@ -31,7 +34,7 @@ impl InterleavedRequests {
             }
         }
         let needs = requests.iter().map(|request| Some(request.as_ref()?.needs_held_out_error));
-        InterleavedRequests { values, needs_held_out_error: needs.collect() }
+        InterleavedRequests { values, by_fit: OnceLock::new(), needs_held_out_error: needs.collect() }
     }
 
     /// Returns the fits that have a request.
@@ -172,7 +175,7 @@ impl Kernel for MultiplyDense<'_> {
         let MultiplyDense(design, requests) = self;
         let (size, fits) = (design.columns.width + 2, requests.needs_held_out_error.len());
         let vector = |fit| requests.values[fit..].iter().step_by(fits).copied().collect();
-        let vectors: Vec<Vec<f64>> = (0..fits).map(vector).collect();
+        let vectors = requests.by_fit.get_or_init(|| (0..fits).map(vector).collect());
         let (mut products, mut buffer) = (vec![vec![0.0; size + 1]; fits], Row::default());
         for row in 0..design.block.rows() {
             buffer.load(design, row);

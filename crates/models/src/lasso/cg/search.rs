@@ -36,7 +36,7 @@ pub(super) struct Problem<'a> {
     pub(super) stores_grams: bool,
     pub(super) rows: usize,
     /// The coefficients from which a fit with a given penalty starts, if they are not zero.
-    pub(super) initial_weights: Option<Vec<f64>>,
+    pub(super) initial_weights: Option<&'a [f64]>,
 }
 
 impl Problem<'_> {
@@ -234,7 +234,7 @@ impl Search {
             settings.lambda.or(settings.lambda_fraction.map(|fraction| fraction * max_lambda))
         {
             (self.stage, self.lambda) = (Stage::Restore, lambda);
-            if let Some(weights) = &problem.initial_weights {
+            if let Some(weights) = problem.initial_weights {
                 let feasible = |(weight, column): (&f64, &Column)| {
                     if column.std_dev == 0.0 || (settings.positive && *weight < 0.0) { 0.0 } else { *weight }
                 };
