@@ -116,22 +116,23 @@ impl Best {
 /// Returns the metric that `run` monitors and whether higher is better, or `None` if there is none. This is
 /// the metric that the run names, or else the model's preferred validation or test metric among `metrics`.
 pub fn monitored_metric(run: &Run, info: &ModelInfo, metrics: &MetricValues) -> Option<(String, bool)> {
-    let is_reported = |name: &String| metrics.contains_key(name);
-    let preferred = || {
-        let names = info.held_out_metrics().into_iter();
-        let validation = names.clone().map(validation_name).find(is_reported);
-        // A model may report metrics that it does not describe.
-        let undescribed = || {
-            ["validation_", "test_"]
-                .iter()
-                .find_map(|prefix| metrics.keys().find(|name| name.starts_with(prefix)))
-        };
-        validation.or_else(|| names.map(String::from).find(is_reported)).or_else(|| undescribed().cloned())
+    // A model may report metrics that it does not describe.
+    let undescribed = || {
+        ["validation_", "test_"]
+            .iter()
+            .find_map(|prefix| metrics.keys().find(|name| name.starts_with(prefix)))
     };
+    let preferred = || preferred_held_out_metric(info, metrics).or_else(|| undescribed().cloned());
     let requested = run.patience.as_ref().and_then(|patience| patience.metric.clone());
     let metric = requested.or_else(preferred)?;
     let higher_is_better = info.metric(&metric).is_some_and(|note| note.higher_is_better());
     Some((metric, higher_is_better))
+}
+
+/// Returns the first of the model's validation metrics among `metrics`, or else the first of its test metrics.
+pub(crate) fn preferred_held_out_metric(info: &ModelInfo, metrics: &MetricValues) -> Option<String> {
+    let names = info.held_out_metrics().into_iter();
+    names.clone().map(validation_name).chain(names.map(String::from)).find(|name| metrics.contains_key(name))
 }
 
 /// Serializes non-finite metrics as `null`, because JSON cannot represent them.

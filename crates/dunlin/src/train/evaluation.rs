@@ -19,7 +19,7 @@ use crate::algorithm::{Measured, Unit};
 use crate::checkpoint::Position;
 use crate::data::Block;
 use crate::placement::Placement;
-use crate::run::best_model::MetricValues;
+use crate::run::best_model::{MetricValues, preferred_held_out_metric};
 use crate::run::event::Event;
 use crate::strategy::allreduce::reduce_sums;
 use crate::strategy::rotation::visiting_row_block;
@@ -158,10 +158,10 @@ impl Evaluator {
 
 /// Returns whether the run has held-out data that the model could evaluate, but none of `metrics` comes from it.
 fn lacks_held_out_metrics(state: &TrainingState, metrics: &MetricValues) -> bool {
-    let (pool, names) = (&state.source.pool, state.algorithm.model().details.held_out_metrics());
-    let is_reported =
-        |name: &&str| metrics.contains_key(*name) || metrics.contains_key(&validation_name(name));
-    (pool.has_test() || pool.has_validation()) && !names.is_empty() && !names.iter().any(is_reported)
+    let (pool, info) = (&state.source.pool, state.algorithm.model().details);
+    (pool.has_test() || pool.has_validation())
+        && !info.held_out_metrics().is_empty()
+        && preferred_held_out_metric(info, metrics).is_none()
 }
 
 /// Sums over the training, test and validation data.
