@@ -70,8 +70,7 @@ pub(super) fn restore(state: &mut TrainingState, checkpoint: &VerifiedCheckpoint
     }
     let had_limit = checkpoint.manifest.run.has_memory_limit();
     restore_tables(state, checkpoint).map_err(|error| match error {
-        // The files are verified, so the model has chosen other tables.
-        Error::Damaged(text) if had_limit != state.run.has_memory_limit() => Error::Damaged(format!(
+        Error::Damaged(text) if had_other_partitioning(state, had_limit) => Error::Damaged(format!(
             "{text}; --memory affects how this model is partitioned, so resume {} it",
             if had_limit { "with" } else { "without" }
         )),
@@ -80,6 +79,13 @@ pub(super) fn restore(state: &mut TrainingState, checkpoint: &VerifiedCheckpoint
     restore_lanes(state, checkpoint)?;
     state.position = checkpoint.manifest.position;
     Ok(())
+}
+
+/// Returns whether the model partitioned its data differently in a run that `had_limit` on its memory, or none.
+fn had_other_partitioning(state: &TrainingState, had_limit: bool) -> bool {
+    let context = state.run.training_context(&state.source.shape, !had_limit);
+    let previous = state.algorithm.model().create(&state.run.settings, &context);
+    previous.is_ok_and(|previous| previous.plan().cut != state.algorithm.plan().cut)
 }
 
 /// Returns a hint for the error message if the block count differs from that of the run `previous`. The
