@@ -226,3 +226,15 @@ def test_range_index_is_an_id_column(tmp_path):
     with pytest.raises(subprocess.CalledProcessError) as error:
         run_cli(*predict, tmp_path / "slice.parquet")
     assert "index=True" in error.value.stderr
+
+
+def test_a_key_that_polars_also_stores_in_the_files_is_neither_the_label_nor_a_count(tmp_path):
+    rows = np.arange(200)
+    table = pd.DataFrame({"x": rows % 7, "y": rows % 7 // 4, "shard": rows % 3})
+    clicks = pd.DataFrame({"user": rows % 19, "item": rows % 23, "shard": rows % 3})
+    for model, frame in [("softmax", table), ("implicit", clicks)]:
+        paths = tmp_path / f"{model}-pandas", tmp_path / f"{model}-polars"
+        frame.to_parquet(paths[0], partition_cols=["shard"])
+        pl.from_pandas(frame).write_parquet(paths[1], partition_by="shard")
+        expected, found = (dunlin.train(model, path).metrics for path in paths)
+        assert found == expected

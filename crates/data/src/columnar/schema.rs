@@ -40,7 +40,7 @@ pub(crate) enum FieldKind {
         index: usize,
         length: usize,
     },
-    /// The names of `key=value` directories.
+    /// The names of `key=value` directories. Polars also stores these values in the files.
     Directory,
 }
 
@@ -230,8 +230,8 @@ pub(super) fn describe(
     let (schema, is_legacy) = (file.schema(), reader.legacy_rules);
     let (keys, index) = (keys(schema), pandas::index_columns(schema));
     let mut names: Vec<String> = keys.iter().map(|((name, _), _)| name.clone()).collect();
-    let mut directories = directory_keys(range.name, source, reader);
-    directories.retain(|key| !is_legacy && !names.contains(key));
+    let directories = directory_keys(range.name, source, reader).into_iter().filter(|_| !is_legacy);
+    let (stored_keys, directories): (Vec<_>, Vec<_>) = directories.partition(|key| names.contains(key));
     names.extend(directories.iter().cloned());
     let format = choose_format(&names, reader);
     let new_field = |key: Key, value_type, kind| {
@@ -251,7 +251,13 @@ pub(super) fn describe(
     let (mut fields, training_lengths) = (Vec::new(), training_list_lengths(reader));
     for (key, position) in keys {
         let data_type = schema.field(position).data_type();
-        let kind = if index.contains(&key.0) && !is_legacy { FieldKind::Index } else { FieldKind::Column };
+        let kind = if index.contains(&key.0) && !is_legacy {
+            FieldKind::Index
+        } else if stored_keys.contains(&key.0) {
+            FieldKind::Directory
+        } else {
+            FieldKind::Column
+        };
         let unsupported = || Type::Unsupported(format!("has type {data_type}"));
         // A DataFrame often comes from `read_csv`, which leaves numbers such as `$1,200` as text.
         let value_type =

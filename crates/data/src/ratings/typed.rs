@@ -19,9 +19,9 @@ pub(crate) fn read(splits: &Splits, table: &mut Table, reader: Reader) -> Result
     let hints = reader.options.hints(true);
     let dialect = table.dialect(hints.decimals.unwrap_or_default());
     let named_columns = find_named_columns(&dialect.names, reader.options);
-    // A column without sampled numbers is not guessed to be the rating, and a key such as `year=2024` must not be.
-    let stored =
-        (0..table.fields.len()).filter(|position| table.fields[*position].kind != FieldKind::Directory);
+    // A column without sampled numbers is not guessed to be the rating, and an index or a key such as `year=2024` must not be.
+    let stored = (0..table.fields.len())
+        .filter(|position| !matches!(table.fields[*position].kind, FieldKind::Directory | FieldKind::Index));
     let mut sampled_positions = named_columns.map_or_else(|| stored.collect(), Vec::from);
     sampled_positions.retain(|position| table.fields[*position].is_scalar());
     let layout = Layout::from_sample(
