@@ -398,3 +398,15 @@ def test_partial_fit_takes_the_online_steps_of_scikit_learn() -> None:
         estimator.partial_fit(X[200:])
     assert ours.n_batch_iter_ == theirs.n_batch_iter_
     np.testing.assert_allclose(ours.components_, theirs.components_, rtol=1e-2)
+
+
+def test_one_partition_keeps_the_key_that_the_parent_uses(tmp_path):
+    frame = table(0, ["Oslo", "Lima"], ["no", "yes"]).drop(columns="time")
+    frame.to_parquet(tmp_path, partition_cols=["city"])
+    parent = dunlin.train("logistic", tmp_path, categorical=["city"])
+    with pytest.warns(dunlin.DataWarning, match="city=Oslo"):
+        children = [
+            dunlin.train("logistic", data, parent=parent)
+            for data in (tmp_path / "city=Lima", frame[frame.city == "Lima"])
+        ]
+    np.testing.assert_allclose(*(child.predict(frame) for child in children), atol=1e-5)

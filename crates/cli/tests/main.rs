@@ -30,6 +30,7 @@ mod recovery;
 mod rendezvous;
 mod resume;
 mod retraining;
+mod retraining_columns;
 mod run;
 mod run_dir_lock;
 mod show;

@@ -335,6 +335,26 @@ impl ReadOptions {
         self.columns.iter().filter(move |(role, _)| !is_other(role))
     }
 
+    /// Replaces the positions of columns with their names in `schema`, so that the options fit any order of the columns.
+    pub fn with_names_of(mut self, schema: &super::Schema) -> ReadOptions {
+        let is_column =
+            |role: &str| [NUMERIC_ROLE, TEXT_ROLE].contains(&role) || RATING_ROLES.contains(&role);
+        let with_roles =
+            self.columns.iter_mut().filter(|(role, _)| is_column(role)).map(|(_, column)| column);
+        let others = self
+            .label
+            .iter_mut()
+            .chain(&mut self.weight)
+            .chain(&mut self.ignore)
+            .chain(&mut self.categorical);
+        for column in with_roles.chain(others).filter(|column| !schema.columns.contains(column)) {
+            if let Some(name) = column.parse().ok().and_then(|position: usize| schema.columns.get(position)) {
+                column.clone_from(name);
+            }
+        }
+        self
+    }
+
     /// Returns `b` if categorical values are hashed into 2^b features instead of being one-hot encoded. Set it
     /// as the option `hash-bits`.
     pub fn hash_bits(&self) -> Option<u32> {

@@ -90,10 +90,8 @@ pub struct Reader<'a> {
     /// [`OneHotNames`](super::OneHotNames)), and test ratings get no names.
     pub(crate) keeps_names_compact: bool,
     pub(crate) id_columns: Option<&'a super::IdColumns>,
-    /// The schema of the model that training starts from.
-    pub(crate) parent: Option<&'a Schema>,
-    /// The categorical columns of that model.
-    pub(crate) parent_categories: &'a [super::Category],
+    /// The names of the model that training starts from. `schema` is then that model's.
+    pub(crate) parent: Option<&'a Names>,
     /// The value of `--memory`.
     pub(crate) memory_budget: Option<u64>,
 }
@@ -122,7 +120,6 @@ impl<'a> Reader<'a> {
             keeps_names_compact: false,
             id_columns: None,
             parent: None,
-            parent_categories: &[],
             memory_budget: None,
         }
     }
@@ -157,11 +154,20 @@ impl<'a> Reader<'a> {
         Reader { schema: Some(schema), ..self }
     }
 
-    /// Reads the training data of a model that starts from one with this `schema`. The vocabulary of raw text then
-    /// includes the parent's. With TF-IDF it equals the parent's, because new words would change all weights. Hashed
-    /// columns are compared with the parent's, and the categorical columns in `names` are never taken for IDs.
+    /// Reads the training data of a model that starts from one with these `names` and `schema`. Columns keep their
+    /// roles and units, and hashed ones are compared with the parent's. The vocabulary of raw text includes the parent's.
+    /// With TF-IDF it equals the parent's, because new words would change all weights.
     pub fn with_parent(self, names: &'a Names, schema: &'a Schema) -> Reader<'a> {
-        Reader { parent: Some(schema), parent_categories: &names.categories, ..self }
+        Reader { parent: Some(names), ..self.with_schema(schema) }
+    }
+
+    /// Returns the schema that resolves ambiguous numbers. A parent's does not, since a wrong guess would spoil the model.
+    pub(crate) fn number_schema(self) -> Option<&'a Schema> {
+        self.schema.filter(|_| self.parent.is_none())
+    }
+
+    pub(crate) fn parent_schema(self) -> Option<&'a Schema> {
+        self.parent.and(self.schema)
     }
 
     /// Infers column types and classes as older releases did, which stored no schema, so that their runs can

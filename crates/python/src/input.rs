@@ -139,7 +139,8 @@ pub(crate) fn read(
 fn read_table(py: Python, table: &Table, options: &ReadOptions, purpose: Purpose) -> PyResult<Dataset> {
     let (name, mut options) = (&table.name, with_flags(options.clone(), &table.flags).map_err(to_py_err)?);
     let (training_label, schema) = match purpose {
-        Purpose::Training(_) | Purpose::LegacyTraining => (None, None),
+        Purpose::Training(parent) => (parent.and_then(|(names, _)| names.label.as_ref()), None),
+        Purpose::LegacyTraining => (None, None),
         Purpose::Evaluation(reference, schema) | Purpose::Prediction(reference, schema) => {
             (reference.names.label.as_ref(), Some(schema))
         }

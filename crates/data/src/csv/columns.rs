@@ -3,6 +3,7 @@
 
 mod inference;
 mod matching;
+mod parent;
 mod text;
 mod typed;
 
@@ -188,8 +189,11 @@ impl<'a> Columns<'a> {
             _ => position.to_string(),
         };
         let width = dialect.width.max(dialect.names.len());
-        let from_schema =
-            dialect.names.is_empty().then(|| matching::training_column_names(reader, width)).flatten();
+        let known_names = || {
+            matching::training_column_names(reader, width)
+                .or_else(|| parent::parent_column_names(reader, width))
+        };
+        let from_schema = dialect.names.is_empty().then(known_names).flatten();
         let names: Vec<String> = from_schema.unwrap_or_else(|| (0..width).map(column_name).collect());
         let location = format!("{file}:{}", (dialect.first_line - 1).max(1));
         let column_names = unique_names(&names);
@@ -309,6 +313,7 @@ impl<'a> Columns<'a> {
             Some(training_data) => self.plan_like_training(training_data, profile)?,
             None => self.plan_training(profile)?,
         };
+        self.compare_with_parent(&mut plan)?;
         self.check_renamed(&mut plan)?;
         self.apply_types(&mut plan)?;
         Ok(plan)
@@ -335,7 +340,10 @@ impl<'a> Columns<'a> {
                 plan.remarks.push("the unnamed first column is a row index and was left out".into());
             }
         }
-        for name in &options.ignore {
+        // The table may have lost a column that an ancestor ignored.
+        for name in
+            options.ignore.iter().filter(|name| self.reader.parent.is_none() || self.find(name).is_some())
+        {
             plan.roles[self.require("--ignore", name)?] = Role::Skip;
         }
         let mut categorical = Vec::new();
@@ -394,8 +402,11 @@ impl<'a> Columns<'a> {
             plan.names.label = Some(self.column_names[position].clone());
         }
         if options.infers_categorical() {
-            let declared = (0..self.fields.len()).filter(|position| self.fields[*position].is_categorical);
-            categorical.extend(declared.filter(|position| !plan.formats[*position].is_declared));
+            let is_declared =
+                |position: usize| self.fields.get(position).is_some_and(|field| field.is_categorical);
+            let known = (0..width)
+                .filter(|position| is_declared(*position) || self.has_only_parent_values(*position));
+            categorical.extend(known.filter(|position| !plan.formats[*position].is_declared));
         }
         self.plan_features(&mut plan, &categorical, profile);
         self.choose_decimals(&mut plan, profile);
@@ -469,13 +480,7 @@ impl<'a> Columns<'a> {
             };
             match column_type {
                 // In a small batch of new rows, each value of a parent's column may occur only once.
-                ColumnType::Date | ColumnType::Identifier
-                    if !self
-                        .reader
-                        .parent_categories
-                        .iter()
-                        .any(|category| category.column == *column_name) =>
-                {
+                ColumnType::Date | ColumnType::Identifier if self.parent_category(position).is_none() => {
                     plan.roles[position] = Role::Skip;
                     plan.needs_larger_sample |= column_type == ColumnType::Identifier;
                     let contents = if column_type == ColumnType::Date { "dates" } else { "IDs or free text" };
@@ -535,7 +540,7 @@ impl<'a> Columns<'a> {
         self.values(position).filter_map(|field| plan.number(position, field)).collect()
     }
 
-    /// Chooses the label column: by the option, else by a conventional name, else by its contents and
+    /// Chooses the label column: by the option, else by the parent's or a conventional name, else by its contents and
     /// position (usually the last column). For unsupervised models, only a single text column is guessed to
     /// be the label.
     ///
@@ -556,7 +561,9 @@ impl<'a> Columns<'a> {
         let is_unassigned = |position: &usize| {
             matches!(plan.roles[*position], Role::Number(_)) && !categorical.contains(position)
         };
-        if let Some(named_label) = self.find_conventional_label().filter(is_unassigned) {
+        if let Some(named_label) =
+            self.find_parent_label().into_iter().chain(self.find_conventional_label()).find(is_unassigned)
+        {
             return Ok(Some(named_label));
         }
         let is_unassigned = |position: &usize| is_unassigned(position) && self.may_guess_label(*position);

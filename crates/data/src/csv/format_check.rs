@@ -88,7 +88,7 @@ impl<'a> FormatCheck<'a> {
     pub(super) fn record(self, loaded: &mut LoadedData, reader: Reader) {
         let remarks = &mut loaded.notes.understood.remarks;
         let (reference, description) = match reader.is_training() {
-            true => (reader.parent, "the parent's training data"),
+            true => (reader.parent_schema(), "the parent's training data"),
             false => (reader.schema, "the training data"),
         };
         for column in self.0 {

@@ -36,7 +36,7 @@ impl Words {
         });
         let mut training = reader.is_training().then_some(reader.options);
         if let (Some(options), Some(parent)) =
-            (training, reader.parent.and_then(|parent| parent.text.as_ref()))
+            (training, reader.parent_schema().and_then(|parent| parent.text.as_ref()))
         {
             schema.inherit(parent, options)?;
             training = training.filter(|_| !options.uses_tfidf());

@@ -12,8 +12,8 @@ use crate::input::Input;
 use crate::multi_file::include_leading_rows;
 use crate::reader::{Purpose, Reader};
 use crate::{Names, ReadOptions, Schema};
-use dunlin_error::Result;
-use dunlin_text::{AmbiguousDialect, Decimals, Dialect, Hints, Row, Separator, rows, sniff};
+use dunlin_error::{Error, Result};
+use dunlin_text::{AmbiguousDialect, Decimals, Dialect, Hints, Row, Separator, parse_number, rows, sniff};
 
 /// The number of rows that the layout is inferred from.
 const SAMPLE_ROWS: usize = 200;
@@ -33,7 +33,7 @@ impl Layout {
         let empty = Schema::default();
         let training_schema = reader.schema.unwrap_or(&empty);
         let mut hints = reader.options.hints(true);
-        let training_decimals = training_schema.decimal_comma.filter(|_| hints.decimals.is_none());
+        let training_decimals = training_decimal_comma(reader).filter(|_| hints.decimals.is_none());
         let mut dialect = detect_dialect(head, hints, (reader, group), training_schema)?;
         if dialect.is_err() {
             hints.decimals = hints.decimals.or(training_decimals.map(decimals));
@@ -57,7 +57,7 @@ impl Layout {
         let empty = Schema::default();
         let training_schema = reader.schema.unwrap_or(&empty);
         let training_decimals =
-            training_schema.decimal_comma.filter(|_| reader.options.decimal_comma.is_none());
+            training_decimal_comma(reader).filter(|_| reader.options.decimal_comma.is_none());
         let mut columns = find_columns(file, &dialect, sample, (reader, group), training_schema)?;
         let mut warning = None;
         if is_rating_guessed(&dialect, &columns, reader, training_schema) {
@@ -84,7 +84,7 @@ impl Layout {
         if let Some(training_schema) = training_decimals {
             dialect.decimals = decimals(evidence.is_decimal_comma().unwrap_or(training_schema));
         }
-        let schema = Schema {
+        let mut schema = Schema {
             header: Some(!dialect.names.is_empty()),
             decimal_comma: match dialect.decimals {
                 Decimals::Plain => evidence.is_decimal_comma(),
@@ -99,7 +99,24 @@ impl Layout {
                 .collect(),
             ..Schema::default()
         };
+        if let Some(parent) = reader.parent_schema().filter(|_| dialect.names.is_empty()) {
+            inherit_column_names(&mut schema, parent);
+        }
         Ok(Layout { dialect, columns, hints, schema, warning })
+    }
+}
+
+/// Names the columns of a file without a header after the parent's with the same roles. Inherited options use these names.
+fn inherit_column_names(schema: &mut Schema, parent: &Schema) {
+    if (&schema.roles, schema.columns.len()) == (&parent.roles, parent.columns.len()) {
+        return schema.columns.clone_from(&parent.columns);
+    }
+    let positions = training_positions(schema).into_iter().zip(training_positions(parent));
+    for (own, inherited) in positions.filter_map(|(own, inherited)| own.zip(inherited)) {
+        let name = parent.columns.get(inherited).filter(|name| **name != inherited.to_string());
+        if let Some((column, name)) = schema.columns.get_mut(own).zip(name) {
+            column.clone_from(name);
+        }
     }
 }
 
@@ -118,6 +135,10 @@ fn is_rating_guessed(
         && find_training_columns(&dialect.names, training_schema)[RATING].is_none()
 }
 
+fn training_decimal_comma(reader: Reader) -> Option<bool> {
+    reader.number_schema()?.decimal_comma
+}
+
 fn decimals(is_comma: bool) -> Decimals {
     if is_comma { Decimals::Comma } else { Decimals::Point }
 }
@@ -132,8 +153,9 @@ fn training_positions(training_schema: &Schema) -> [Option<usize>; 3] {
 /// Returns the positions in `names` of the training file's user, item and rating columns.
 fn find_training_columns(names: &[String], training_schema: &Schema) -> [Option<usize>; 3] {
     training_positions(training_schema).map(|position| {
-        let training_name =
-            training_schema.columns.get(position?).filter(|_| training_schema.header == Some(true))?;
+        let position = position?;
+        let is_name = |name: &&String| training_schema.header == Some(true) || **name != position.to_string();
+        let training_name = training_schema.columns.get(position).filter(is_name)?;
         column_lookup::by_name(names, training_name)
     })
 }
@@ -142,7 +164,7 @@ fn find_training_columns(names: &[String], training_schema: &Schema) -> [Option<
 fn count_known((reader, group): (Reader, Group), [users, items]: [Vec<&str>; 2]) -> Result<usize> {
     let count =
         |names: &Names| names.find_rows(users).into_iter().chain(names.find_columns(items)).flatten().count();
-    group.compute_on(0, || Ok(reader.training_names().map_or(0, count)))
+    group.compute_on(0, || Ok(reader.training_names().or(reader.parent).map_or(0, count)))
 }
 
 /// Detects the dialect. If all fields are text, only the training data can distinguish a header from a first
@@ -209,6 +231,10 @@ fn find_columns(
     if !requested_columns(file, &training_schema.columns, options).is_ok_and(matches_training) {
         return inferred;
     }
+    // A new model stores the options that it inherits, so they must fit its own header.
+    if reader.parent.is_some() && !dialect.names.is_empty() {
+        requested_columns(file, &dialect.names, options)?;
+    }
     // The options describe the training file, whose column names this file may lack.
     let inferred = inferred.or_else(|error| infer(&[]).map_err(|_| error));
     let by_role = match (find_training_columns(&dialect.names, training_schema), rating) {
@@ -233,12 +259,25 @@ fn find_columns(
     };
     let known_id_count =
         |by_role: [usize; 3]| count_known((reader, group), [column(by_role[USER]), column(by_role[ITEM])]);
+    let has_only_text = |fields: Vec<&str>| {
+        !fields.is_empty() && fields.iter().all(|field| parse_number(field, dialect.decimals).is_none())
+    };
     // A file without a header may use the standard column order instead of that of the training file. The
     // order under which more of its IDs are known wins.
     let prefers_inferred = match &inferred {
+        Ok(other) if other.by_role == by_role => true,
+        // Training data may add counts that the parent's lacked.
+        Ok(other) if !dialect.names.is_empty() => {
+            reader.parent.is_some() && by_role == [other.by_role[USER], other.by_role[ITEM], ABSENT]
+        }
+        Ok(_) if reader.parent.is_some() && has_only_text(column(by_role[RATING])) => true,
         Ok(other) => {
-            other.by_role == by_role
-                || (dialect.names.is_empty() && known_id_count(other.by_role)? > known_id_count(by_role)?)
+            let [standard, as_in_training] = [known_id_count(other.by_role)?, known_id_count(by_role)?];
+            // Training data has new IDs, so only an order without any known one can be ruled out.
+            if reader.parent.is_some() && (standard == 0) == (as_in_training == 0) {
+                return Err(ambiguous_order_error(file, by_role, other.by_role));
+            }
+            standard > as_in_training
         }
         Err(_) => false,
     };
@@ -247,4 +286,15 @@ fn find_columns(
     }
     let rating = dialect.names.get(by_role[RATING]).cloned().unwrap_or_default();
     Ok(ColumnPositions { by_role, width: dialect.width..=dialect.width, rating, remark: None })
+}
+
+fn ambiguous_order_error(file: &str, parent: [usize; 3], standard: [usize; 3]) -> Error {
+    let [parent, standard] = [parent, standard].map(|positions| {
+        let present = ROLES.iter().zip(positions).filter(|(_, position)| *position != ABSENT);
+        Vec::from_iter(present.map(|(role, position)| format!("{role}={position}"))).join(",")
+    });
+    Error::Usage(format!(
+        "{file}: the order of the columns is unclear; add a header, or use --columns {parent} for the parent's order or \
+         --columns {standard} for the standard one"
+    ))
 }

@@ -6,10 +6,11 @@
 mod matching;
 mod reindex;
 
+use super::saved::NAMES;
 use super::{Card, DynAlgorithm, Metrics, Model, SavedModel, registry};
 use crate::algorithm::Unit;
 use crate::algorithm::warm_start::{Absent, WarmStart};
-use crate::data::{Block, Data, Kind, ReadOptions, Rows, TrainingPairs, UNKNOWN};
+use crate::data::{Block, Data, Kind, ReadOptions, Rows, Schema, TrainingPairs, UNKNOWN};
 use crate::evaluation::MIN_PROBABILITY;
 use crate::run::{PARENT_KEY, ParentId, RatingsOrigin, Run};
 use crate::{Error, Result, Sums};
@@ -35,11 +36,19 @@ struct StoredRun {
     working_directory: Option<String>,
 }
 
+/// The part of the parent's `names.json` that describes its columns. Loading the model reports any damage.
+#[derive(Default, serde::Deserialize)]
+struct StoredSchema {
+    schema: Schema,
+}
+
 /// The metadata of a model that a run may start from.
 #[derive(Clone, Debug)]
 pub struct ParentCard {
     card: Card,
     id: ParentId,
+    /// The read options, with names in place of the positions of columns.
+    options: ReadOptions,
 }
 
 impl ParentCard {
@@ -50,24 +59,32 @@ impl ParentCard {
     pub fn read(location: &Path, models: &[Model]) -> Result<ParentCard> {
         let location = registry::resolve(location)?;
         let card = Card::read(&location, models)?;
-        let metadata = RunReader::open(&location)?.get(registry::RUN_METADATA)?;
+        let files = RunReader::open(&location)?;
+        let (metadata, names) = (files.get(registry::RUN_METADATA)?, files.get(NAMES)?);
+        let StoredSchema { schema } =
+            names.and_then(|text| serde_json::from_slice(&text).ok()).unwrap_or_default();
+        let options = card.run.read.clone().with_names_of(&schema);
         let StoredRun { run, pairs, working_directory } =
             metadata.and_then(|text| serde_json::from_slice(&text).ok()).unwrap_or_default();
         let (location, xxh3) = (absolute(&location)?, card.xxh3.clone().unwrap_or_default());
         let mut id = ParentId { location, xxh3, ..run.parent().unwrap_or_default() };
         if card.shape.kind == Kind::Ratings {
             id.origins.resize(id.training_data.len(), None);
-            id.origins.push(Some(RatingsOrigin::new(run.read, pairs, working_directory)));
+            id.origins.push(Some(RatingsOrigin {
+                schema,
+                ..RatingsOrigin::new(run.read, pairs, working_directory)
+            }));
         }
         id.training_data.push(run.train);
-        Ok(ParentCard { id, card })
+        Ok(ParentCard { id, card, options })
     }
 
     /// Returns the card of a model in memory.
     pub fn of(parent: &SavedModel) -> ParentCard {
         let (card, training_data) = (parent.card.clone(), vec![String::new()]);
         let xxh3 = card.xxh3.clone().unwrap_or_default();
-        ParentCard { id: ParentId { xxh3, training_data, ..ParentId::default() }, card }
+        let options = card.run.read.clone().with_names_of(parent.schema());
+        ParentCard { id: ParentId { xxh3, training_data, ..ParentId::default() }, card, options }
     }
 
     /// Returns the contents of the model's `model.json`.
@@ -84,7 +101,7 @@ impl ParentCard {
     /// header and decimal mark are left to the new file.
     pub fn read_options(&self) -> ReadOptions {
         let ReadOptions { label, weight, missing, ignore, columns, categorical, zero_based, .. } =
-            self.card.run.read.clone();
+            self.options.clone();
         ReadOptions {
             label,
             weight,

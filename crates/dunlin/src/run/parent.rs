@@ -4,7 +4,7 @@
 //! reaches `run.json`, checkpoints and other ranks. Models never see it.
 
 use super::Run;
-use crate::data::{PairChecksum, ReadOptions, TrainingPairs};
+use crate::data::{PairChecksum, ReadOptions, Schema, TrainingPairs};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
@@ -37,6 +37,9 @@ pub struct RatingsOrigin {
     pub pairs: Option<PairChecksum>,
     /// The run's working directory. Earlier releases stored none.
     pub working_directory: Option<String>,
+    /// The layout of the files, which may come from the run's own parent. Earlier releases stored none.
+    #[serde(default)]
+    pub schema: Schema,
 }
 
 impl RatingsOrigin {
@@ -46,7 +49,12 @@ impl RatingsOrigin {
         pairs: Option<TrainingPairs>,
         working_directory: Option<String>,
     ) -> RatingsOrigin {
-        RatingsOrigin { options, pairs: pairs.map(|pairs| pairs.all), working_directory }
+        RatingsOrigin {
+            options,
+            pairs: pairs.map(|pairs| pairs.all),
+            working_directory,
+            schema: Schema::default(),
+        }
     }
 }
 

@@ -92,10 +92,10 @@ struct Generation {
 }
 
 impl Generation {
-    /// Describes `source`, which an earlier run has read with `origin` and `schema`.
-    fn new(source: &str, origin: RatingsOrigin, schema: Schema) -> Generation {
+    /// Describes `source`, which an earlier run has read with `origin`.
+    fn new(source: &str, origin: RatingsOrigin) -> Generation {
         let source = locate_source(source, origin.working_directory.as_deref());
-        Generation { source, options: origin.options, schema, pairs: origin.pairs }
+        Generation { source, options: origin.options, schema: origin.schema, pairs: origin.pairs }
     }
 }
 
@@ -216,16 +216,16 @@ fn generations(directory: &Path, saved: &SavedModel) -> Result<Vec<Generation>> 
         for source in &parent.training_data {
             let origin = origins.next().flatten();
             let origin = origin.unwrap_or_else(|| RatingsOrigin::new(saved.evaluation_options(), None, None));
-            // With the same options, the layout is detected as it was in training.
-            generations.push(Generation::new(source, origin, Schema::default()));
+            generations.push(Generation::new(source, origin));
         }
     }
     if !generations.iter().all(|generation| is_from_files(&generation.source)) {
         let text = "the location of the training data of a parent model is unknown";
         return Err(Error::Usage(format!("{}: {text}", directory.display())));
     }
-    let origin = RatingsOrigin::new(saved.card.run.read.clone(), pairs, working_directory);
-    generations.push(Generation::new(&run.train, origin, saved.schema().clone()));
+    let mut origin = RatingsOrigin::new(saved.card.run.read.clone(), pairs, working_directory);
+    origin.schema = saved.schema().clone();
+    generations.push(Generation::new(&run.train, origin));
     Ok(generations)
 }
 

@@ -79,7 +79,7 @@ impl Columns<'_> {
             !self.reader.legacy_rules && (explicit.is_none() || self.reader.is_dataframe);
         let is_typed_file = self.reader.is_dataframe && !self.reader.is_in_memory;
         for (position, format) in plan.formats.iter_mut().enumerate().filter(|_| allows_column_marks) {
-            let training_mark = self.reader.schema.and_then(|schema| {
+            let training_mark = self.reader.number_schema().and_then(|schema| {
                 schema
                     .column_decimal_comma(&self.column_names[position])
                     .or(schema.decimal_comma.filter(|_| is_typed_file))
@@ -92,7 +92,7 @@ impl Columns<'_> {
             numeric.into_iter().filter(|position| plan.formats[*position].decimal_comma.is_none()).collect();
         let mut evidence = DecimalEvidence::default();
         undecided.iter().for_each(|position| evidence.merge(&profile.columns[*position].decimals));
-        let training_has_comma = self.reader.schema.and_then(|schema| schema.decimal_comma);
+        let training_has_comma = self.reader.number_schema().and_then(|schema| schema.decimal_comma);
         let detected =
             (self.dialect.decimals != Decimals::Plain).then_some(self.dialect.decimals == Decimals::Comma);
         let from_evidence = evidence.is_decimal_comma().filter(|_| !self.reader.legacy_rules);
@@ -161,7 +161,7 @@ impl Columns<'_> {
         let (has_semicolons, is_euros) =
             (self.dialect.separator == Separator::Byte(b';'), field.contains('€'));
         let is_dollars = field.trim_start_matches(['-', '(']).starts_with(['$', '£', '¥']);
-        let training_has_comma = self.reader.schema.and_then(|schema| schema.decimal_comma);
+        let training_has_comma = self.reader.number_schema().and_then(|schema| schema.decimal_comma);
         match plan.decimal_comma {
             None if field.contains(',') && !is_dollars || is_euros => {
                 plan.suggests_comma = if is_euros { !field.contains(',') } else { has_semicolons };
@@ -185,6 +185,16 @@ impl Columns<'_> {
                 plan.remarks.push(format!(
                     "the decimal mark differs from that of the training data, so {field} is read as {}",
                     value(plan.decimals())
+                ));
+            }
+            Some(true)
+                if self.dialect.separator == Separator::Byte(b',')
+                    && !self.reader.is_dataframe
+                    && !evidence.has_commas
+                    && evidence.is_decimal_comma().or(self.reader.options.decimal_comma).is_none() =>
+            {
+                plan.remarks.push(format!(
+                    "{field} is read as {comma}, because the training data has decimal commas; --decimal point reads it as {point}"
                 ));
             }
             Some(_) => {}

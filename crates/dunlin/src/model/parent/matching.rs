@@ -131,6 +131,8 @@ impl Matching {
                     parent.names.column_name(0)
                 ));
             }
+            respell_ids(&mut names.rows, &users, &parent.names.rows);
+            respell_ids(&mut names.columns, &items, &parent.names.columns);
             self.warnings.extend(spelling_warning("user", (&names.rows, &users), &parent.names.rows));
             self.warnings.extend(spelling_warning("item", (&names.columns, &items), &parent.names.columns));
             self.users = Union::appended(users, parent.names.rows.len());
@@ -386,6 +388,26 @@ fn respell(labels: &[String], parent_labels: &[String]) -> Vec<String> {
         .collect()
 }
 
+/// Gives `ids` the parent's spelling, unless several of them match the same one. If the parent has integers, so do new
+/// IDs from a column of floats.
+fn respell_ids(ids: &mut [String], matches: &[Option<u32>], parent_ids: &[String]) {
+    let has_floats = ids.iter().all(|id| id.strip_suffix(".0").is_some_and(is_integer));
+    let drops_fraction = has_floats && parent_ids.iter().all(|id| is_integer(id));
+    let mut uses = vec![0_u32; parent_ids.len()];
+    matches.iter().flatten().for_each(|index| uses[*index as usize] += 1);
+    for (id, index) in ids.iter_mut().zip(matches) {
+        match index.map(|index| index as usize) {
+            Some(index) if uses[index] == 1 => id.clone_from(&parent_ids[index]),
+            None if drops_fraction => id.truncate(id.len() - ".0".len()),
+            _ => {}
+        }
+    }
+}
+
+fn is_integer(id: &str) -> bool {
+    !id.is_empty() && id.bytes().all(|byte| byte.is_ascii_digit())
+}
+
 /// Returns the zero-based ID that the file gives to each numbered column.
 fn column_ids(data: &Data) -> Vec<u32> {
     let far = &data.names.far_columns;
@@ -439,10 +461,9 @@ fn spelling_warning(
     (ids, matches): (&[String], &[Option<u32>]),
     parent_ids: &[String],
 ) -> Option<String> {
-    let is_integer = |id: &String| id.bytes().all(|byte| byte.is_ascii_digit());
     let new_ids = ids.iter().zip(matches).filter(|(_, index)| index.is_none()).map(|(id, _)| id);
     let others: Vec<&String> = new_ids.filter(|id| !is_integer(id)).collect();
-    (!others.is_empty() && parent_ids.iter().all(is_integer)).then(|| {
+    (!others.is_empty() && parent_ids.iter().all(|id| is_integer(id))).then(|| {
         format!(
             "the parent's {noun} IDs are plain integers, but the training data has others ({}), which count as new \
              {noun}s; if they are not, save the IDs without number formatting",
