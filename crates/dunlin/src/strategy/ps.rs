@@ -27,6 +27,10 @@ use dunlin_comm::collective::Node;
 use dunlin_comm::{Buffer, Comm, Message, Time};
 use std::sync::Arc;
 
+/// The number of clocks whose updates may be in flight under `asp`. A lane that computes faster than the network
+/// sends would otherwise queue updates without limit, and never see those of the other lanes.
+const MAX_UNCONFIRMED_CLOCKS: u64 = 4;
+
 /// The consistency model of reads.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Consistency {
@@ -36,7 +40,7 @@ enum Consistency {
     Pull,
     /// The worker waits for values that the shards push (`essp`).
     Push,
-    /// Values are pulled without waiting (`asp`).
+    /// Values are pulled without waiting for other lanes (`asp`).
     Unbounded,
 }
 
@@ -398,17 +402,11 @@ impl ParameterServer {
         self.unconfirmed[shard].retain(|update| tables.iter().any(|table| !views[*table].includes(update)));
     }
 
-    /// Returns the (shard, table) pairs whose values lack `min_clock(table)` clocks of some lane.
-    fn stale_views(&self, min_clock: impl Fn(usize) -> u64) -> Vec<(usize, usize)> {
-        let mut stale = Vec::new();
-        for (shard, tables) in self.views.iter().enumerate() {
-            for table in self.shared_tables.iter().copied() {
-                if tables[table].committed.iter().any(|committed| *committed < min_clock(table)) {
-                    stale.push((shard, table));
-                }
-            }
-        }
-        stale
+    /// Returns the (shard, table) pairs for which `condition(table, view)` holds.
+    fn views_where(&self, condition: impl Fn(usize, &View) -> bool) -> Vec<(usize, usize)> {
+        let pairs = (0..self.views.len())
+            .flat_map(|shard| self.shared_tables.iter().map(move |table| (shard, *table)));
+        pairs.filter(|(shard, table)| condition(*table, &self.views[*shard][*table])).collect()
     }
 
     fn pull(&mut self, comm: &mut Comm, shard: usize, table: usize, min_clock: u64) -> Result<()> {
@@ -424,6 +422,22 @@ impl ParameterServer {
             version: view.version,
         };
         Ok(comm.call(self.shard_ranks[shard], Message::new(&header, Default::default()))?)
+    }
+
+    /// Waits until every table includes the first `clocks` clocks of the hosted `lane`.
+    fn wait_until_confirmed(
+        &mut self,
+        comm: &mut Comm,
+        params: &mut Params,
+        lane: usize,
+        clocks: u64,
+    ) -> Result<()> {
+        loop {
+            let behind = self.views_where(|_, view| view.committed[lane] < clocks);
+            let Some((shard, _)) = behind.first() else { return Ok(()) };
+            behind.iter().try_for_each(|(shard, table)| self.pull(comm, *shard, *table, 0))?;
+            self.wait(comm, params, &format!("shard {shard} to confirm clock {clocks} of lane {lane}"))?;
+        }
     }
 
     /// Waits for the next shard message and handles it.
@@ -452,7 +466,8 @@ impl ParameterServer {
         min_clock: impl Fn(usize) -> u64,
     ) -> Result<()> {
         loop {
-            let stale = self.stale_views(&min_clock);
+            let stale = self
+                .views_where(|table, view| view.committed.iter().any(|clocks| *clocks < min_clock(table)));
             let Some((shard, table)) = stale.first().copied() else { return Ok(()) };
             if should_pull {
                 for (shard, table) in stale {
@@ -499,12 +514,11 @@ impl Strategy for ParameterServer {
             }
             Consistency::Unbounded => {
                 self.poll_shards(comm, params)?;
-                for shard in 0..self.shard_ranks.len() {
-                    for table in self.shared_tables.clone() {
-                        self.pull(comm, shard, table, 0)?;
-                    }
+                for (shard, table) in self.views_where(|_, view| !view.is_pull_pending) {
+                    self.pull(comm, shard, table, 0)?;
                 }
                 self.poll_shards(comm, params)?;
+                self.wait_until_confirmed(comm, params, lane, clock.saturating_sub(MAX_UNCONFIRMED_CLOCKS))?;
             }
         }
         self.budget.iter_mut().for_each(|budget| budget.begin(comm));
