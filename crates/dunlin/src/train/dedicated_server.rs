@@ -34,6 +34,7 @@ pub(super) fn serve(
 }
 
 fn wait_for_end(comm: &mut Comm) -> Result<Outcome> {
+    comm.set_status("serving parameters");
     while comm.recv_deadline(CONTROL, Some(0), comm.now() + Duration::from_secs(3600))?.is_none() {}
     Ok(Outcome::default())
 }

@@ -6,6 +6,7 @@ use crate::data::LabelKind;
 use crate::model::Model;
 use crate::run::Run;
 use crate::run::event::{EPOCH_LIMIT_REACHED, Event, Outcome};
+use crate::strategy::StrategySpec;
 
 /// The relative duality gap above which a model counts as far from the optimum.
 const LARGE_GAP: f64 = 0.01;
@@ -67,6 +68,14 @@ pub(super) fn overshoot_warning(
     (run.lanes > 1).then_some(Event::Warning { text })
 }
 
+/// Returns the likely fix for a run that diverges or stalls, if its scheduler does not check for correlations.
+pub(super) fn schedule_advice(run: &Run) -> Option<&'static str> {
+    let StrategySpec::Scheduled(schedule) = &run.strategy else { return None };
+    (run.lanes > 1 && schedule.correlation_bound().is_none()).then_some(
+        "this policy updates correlated variables together, so use --strategy scheduled:dependency or a smaller want=",
+    )
+}
+
 /// Returns the event that reports a run that reached its epoch limit without converging.
 ///
 /// It is a warning, which `--quiet` does not suppress, if the model is far from the optimum although the run
@@ -95,5 +104,6 @@ pub(super) fn convergence_warning(run: &Run, default_epochs: usize, outcome: &Ou
         }
         false => "standardize the features, strengthen the penalty or increase --epochs",
     };
+    let fix = schedule_advice(run).unwrap_or(fix);
     Some(Event::Warning { text: format!("{text}; the model may be far from the optimum: {fix}") })
 }

@@ -15,7 +15,7 @@ use super::recovery_state::{self, RecoveryPlan, ReplicaSnapshot};
 use super::state::TrainingState;
 use super::stop_protocol::{ClockLimit, StopProtocol};
 use super::strategy_factory::install_strategy;
-use super::warnings::{convergence_warning, label_warning};
+use super::warnings::{convergence_warning, label_warning, schedule_advice};
 use super::{resume, scheduled_rounds, step};
 use crate::checkpoint::{Position, VerifiedCheckpoint};
 use crate::run::Until;
@@ -447,10 +447,10 @@ impl<'a> Worker<'a> {
         self.checkpointer.wait(state.comm, state.observer)?;
         self.checkpointer.discard_diverged(state.comm, state.position)?;
         Err(Error::Diverged(format!(
-            "{} diverged in epoch {}: {name} is {value}; {}",
+            "{} diverged in epoch {}: {name} is {value:.3e}; {}",
             state.algorithm.model().name,
             state.position.epochs,
-            state.algorithm.model().diverged_advice
+            schedule_advice(state.run).unwrap_or(state.algorithm.model().diverged_advice)
         )))
     }
 

@@ -126,6 +126,16 @@ impl Schedule {
         Ok(())
     }
 
+    /// Returns the bound on the correlation within a round of parallel updates, or `None` if it is not checked.
+    pub fn correlation_bound(&self) -> Option<f64> {
+        let theta = match self.policy.unwrap_or(Policy::Dependency) {
+            Policy::All => None,
+            Policy::Dependency | Policy::WorkingSet => self.theta.or(Some(100_000)),
+            _ => self.theta,
+        };
+        theta.map(|theta| f64::from(theta) / MILLION).filter(|theta| *theta < 1.0)
+    }
+
     /// Resolves the options for `variables` variables and `lanes` lanes.
     ///
     /// # Errors
@@ -154,11 +164,7 @@ impl Schedule {
                 "--strategy scheduled:{self}: {variables} variables, {shards} shards, depth {depth}; {reason}"
             )));
         }
-        let checks_correlation =
-            matches!(policy, Policy::Dependency | Policy::WorkingSet) || self.theta.is_some();
-        let theta = f64::from(self.theta.unwrap_or(100_000)) / MILLION;
-        let theta = Some(theta)
-            .filter(|theta| checks_correlation && *theta < 1.0 && !is_serial && policy != Policy::All);
+        let theta = self.correlation_bound().filter(|_| !is_serial);
         let picks_per_round = match policy {
             Policy::All => variables,
             _ => (self.want.unwrap_or(32) as usize).min(shard_len / (depth + 1)),

@@ -231,8 +231,10 @@ pub fn outcome_table(outcome: &Outcome) -> String {
     row("peak memory, MB", format!("{:.1}", outcome.peak_rss_mb));
     for (table, histogram) in &outcome.report.staleness {
         if let Some((mean, variance)) = mean_and_variance(histogram) {
-            let bars: Vec<String> =
-                histogram.iter().map(|(clocks, count)| format!("{clocks}: {count}")).collect();
+            let bars: Vec<String> = bins(histogram, MAX_ROWS)
+                .iter()
+                .map(|(clocks, count)| format!("{clocks}: {count}"))
+                .collect();
             row(
                 &format!("staleness of {table}"),
                 format!("mean {mean:.2}, variance {variance:.2} clocks  ({})", bars.join(", ")),
