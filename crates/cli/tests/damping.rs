@@ -47,6 +47,31 @@ fn auto_damps_from_a_million_ratings_and_100_per_item() {
     }
 }
 
+const SAMPLE: &str =
+    "train mf --train sample:ratings --test sample:ratings-test --set rank=8 --compute-ns 20";
+
+#[test]
+fn stale_reads_and_many_lanes_reach_the_error_of_one_lane() {
+    let rmse = |flags: &str| {
+        let output = TestDir::new().run_line(&format!("{SAMPLE} --epochs 10 --json {flags}")).assert_exit(0);
+        assert!(!output.err.contains("warning"), "{output}");
+        output.json()["metrics"]["test_rmse"].as_f64().unwrap()
+    };
+    let expected = rmse("--cluster sim:1");
+    for flags in ["ssp --blocks 256", "essp --blocks 256", "asp --blocks 256", "bsp --lanes 64"] {
+        let found = rmse(&format!("--cluster sim:4 --strategy {flags}"));
+        assert!(found < 1.05 * expected, "{flags}: {found}, against {expected}");
+    }
+}
+
+#[test]
+fn stale_reads_give_a_warning_without_damping_or_beyond_an_epoch() {
+    for (flags, text) in [("ssp --set damping=off", "can overshoot"), ("ssp:1000", "must learn slowly")] {
+        let line = format!("{SAMPLE} --epochs 1 --cluster sim:2 --strategy {flags}");
+        assert_contains(&TestDir::new().run_line(&line).err, text);
+    }
+}
+
 #[test]
 fn the_model_is_the_same_after_resuming_and_after_a_worker_failure() {
     let (dir, line) = (ratings(), format!("{TRAIN} --set damping=on"));

@@ -28,8 +28,8 @@ pub use baseline::Baseline;
 use serde::{Serialize, de::DeserializeOwned};
 use std::ops::ControlFlow;
 use std::sync::Arc;
-pub(crate) use survey::CountsCache;
 pub use survey::Survey;
+pub(crate) use survey::{ClockLimits, CountsCache};
 
 /// A unit of work: one block, processed by one lane in one clock of one epoch.
 #[derive(Clone, Copy, Debug)]

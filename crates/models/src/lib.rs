@@ -34,6 +34,7 @@ pub mod ranking;
 pub mod recommend;
 pub mod softmax;
 pub mod sparse_coding;
+mod staleness;
 pub mod svm;
 #[cfg(test)]
 mod testing;

@@ -17,7 +17,7 @@
 //! Each user row belongs to one lane. Item rows are shared, and the lanes' updates are summed. Summed updates
 //! diverge if a clock is too long; [`Mf::suggested_clocks`] computes the clocks needed per epoch.
 //!
-//! On large data, frequent items get a lower learning rate; see `damping.rs`.
+//! On large data, and with stale reads or too few clocks, frequent items get a lower learning rate; see `damping.rs`.
 //!
 //! A row stores the factors followed by the bias, so that one fetch retrieves both.
 
@@ -32,8 +32,9 @@ mod settings;
 mod tests;
 
 use crate::exports::factors_tsv;
+use crate::staleness::concurrent_clocks;
 use als::{AlsState, Layout};
-use damping::{Damping, Multipliers};
+use damping::{Damping, MAX_GAIN, Multipliers, max_stable_rate_sum, overshoots};
 use dunlin::algorithm::metadata::ModelInfo;
 use dunlin::algorithm::warm_start::{Absent, RowInitializer, WarmStart, WarmStartRules};
 use dunlin::algorithm::{
@@ -84,8 +85,13 @@ pub struct Mf {
     is_in_memory: bool,
     /// The epoch of the learning rate schedule at which training starts.
     first_epoch: usize,
-    is_damped: bool,
-    /// The items' learning rate multipliers, which the survey computes if the model `is_damped`.
+    damping: Damping,
+    /// Whether frequent items are damped even if their updates are stable.
+    reduces_noise: bool,
+    /// See [`concurrent_clocks`].
+    concurrent_clocks: usize,
+    staleness_warning: OnceLock<Option<&'static str>>,
+    /// The items' learning rate multipliers, if the survey has found that any are needed.
     multipliers: OnceLock<Multipliers>,
 }
 
@@ -121,13 +127,25 @@ impl Mf {
     /// all lanes. The result is 1 if any clock length is safe, and `max_updates` (one update per clock) if there
     /// are too many lanes to meet the condition.
     pub fn suggested_clocks(&self, lanes: usize, max_updates: usize) -> usize {
-        let max_gain_per_lane = 1.5 / lanes as f64;
+        let max_gain_per_lane = MAX_GAIN / lanes as f64;
         let rate = self.config.rate_at(0).min(1.0);
         if max_gain_per_lane >= 1.0 || max_updates == 0 {
             return 1;
         }
         let updates = (1.0 - max_gain_per_lane).ln() / (1.0 - rate).ln();
         (max_updates as f64 / updates.max(1.0)).ceil() as usize
+    }
+
+    /// Returns [`Mf::suggested_clocks`] for the data of a run.
+    fn required_clocks(&self, data: &mut Survey) -> Result<usize> {
+        let max_counts = data.reduce(
+            vec![0; self.items],
+            |counts, block| count_items(block, counts),
+            |counts, others| {
+                counts.iter_mut().zip(others).for_each(|(count, other)| *count = other.max(*count))
+            },
+        )?;
+        Ok(self.suggested_clocks(data.lanes, max_counts.into_iter().max().unwrap_or(0)))
     }
 
     fn layout(&self) -> Layout {
@@ -210,10 +228,8 @@ impl Settings for Options {
 }
 
 impl Build<Mf> for Options {
-    fn build(
-        &self,
-        &TrainingContext { shape, strategy, lanes, at_hand: is_in_memory, .. }: &TrainingContext,
-    ) -> Result<(Mf, Plan)> {
+    fn build(&self, context: &TrainingContext) -> Result<(Mf, Plan)> {
+        let &TrainingContext { shape, strategy, lanes, at_hand: is_in_memory, .. } = context;
         let config = &self.config;
         config.check()?;
         if shape.kind != Kind::Ratings {
@@ -231,7 +247,10 @@ impl Build<Mf> for Options {
             rotates: strategy == StrategyKind::Rotation,
             is_in_memory,
             first_epoch: 0,
-            is_damped: config.solver == Solver::Sgd && self.damping.applies_to(shape),
+            reduces_noise: self.damping.applies_to(shape),
+            damping: self.damping,
+            staleness_warning: OnceLock::new(),
+            concurrent_clocks: concurrent_clocks(context),
             multipliers: OnceLock::new(),
         };
         let plan = model.plan(lanes);
@@ -259,24 +278,35 @@ impl Algorithm for Mf {
         self.survey_lanes(&mut Survey::new(lanes, seed, blocks))
     }
 
-    /// Returns enough clocks that updates of the most frequent item do not overshoot. Under `rotation` one
-    /// clock suffices, because only one lane holds a row at a time.
+    /// Returns enough clocks that updates of the most frequent item do not overshoot, and damps the items for which the
+    /// run has too few. Under `rotation` one clock suffices, because only one lane holds a row at a time.
     fn survey_lanes(&self, data: &mut Survey) -> Result<usize> {
-        if self.is_damped {
-            let counts = data.column_counts(self.items)?;
-            self.multipliers.get_or_init(|| Multipliers::new(counts.as_slice(), self.config.rate_at(0)));
-        }
-        if self.config.solver == Solver::Als || self.rotates {
+        if self.config.solver == Solver::Als {
             return Ok(1);
         }
-        let max_counts = data.reduce(
-            vec![0; self.items],
-            |counts, block| count_items(block, counts),
-            |counts, others| {
-                counts.iter_mut().zip(others).for_each(|(count, other)| *count = other.max(*count))
-            },
-        )?;
-        Ok(self.suggested_clocks(data.lanes, max_counts.into_iter().max().unwrap_or(0)))
+        let (rate, mut clocks, mut max_rate_sum) = (self.config.rate_at(0), 1, f64::INFINITY);
+        if !self.rotates && data.lanes > 1 {
+            clocks = self.required_clocks(data)?;
+            let limit =
+                max_stable_rate_sum(data.lanes, data.clocks_per_epoch(clocks), self.concurrent_clocks);
+            if self.concurrent_clocks > 1
+                && overshoots(data.column_counts(self.items)?.as_slice(), rate, limit)
+            {
+                self.staleness_warning.get_or_init(|| self.damping.staleness_warning(limit));
+            }
+            if self.damping != Damping::Off {
+                (clocks, max_rate_sum) = (data.clocks_per_epoch(clocks), limit);
+            }
+        }
+        if self.reduces_noise || max_rate_sum.is_finite() {
+            let counts = data.column_counts(self.items)?;
+            if let Some(multipliers) =
+                Multipliers::new(counts.as_slice(), rate, self.reduces_noise, max_rate_sum)
+            {
+                self.multipliers.get_or_init(|| multipliers);
+            }
+        }
+        Ok(clocks)
     }
 
     /// Orders ratings by groups of users whose rows fit in the L1 or L2 cache.
@@ -344,7 +374,7 @@ impl Algorithm for Mf {
     }
 
     fn settings_warning(&self, _: &Params) -> Option<String> {
-        self.scale_warning.clone()
+        self.scale_warning.clone().or_else(|| self.staleness_warning.get()?.map(String::from))
     }
 
     fn begin_uses_tables(&self) -> bool {
@@ -371,7 +401,7 @@ impl Algorithm for Mf {
             factor_rate: rate as f32 / self.unit,
             shrinkage: (1.0 - rate * self.config.regularisation) as f32,
             prefetches: !self.fits_in_cache(),
-            damping: self.multipliers.get().map(|multipliers| multipliers.in_epoch(epoch)),
+            damping: self.multipliers.get().map(|multipliers| multipliers.in_epoch(epoch, rate)),
         };
         let loss = kernel::run(self.isa, &pass, params.tables_mut([USERS, ITEMS]));
         let count = ratings.ratings.len() as f64;

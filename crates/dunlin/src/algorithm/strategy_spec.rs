@@ -140,6 +140,17 @@ impl StrategySpec {
         }
     }
 
+    /// Returns whether each lane runs its own optimizer, and the replicas are averaged without an outer optimizer.
+    pub(crate) fn averages_replicas(&self) -> bool {
+        match self {
+            StrategySpec::Replicas(ReplicaSpec::Local { momentum, rate, .. }) => {
+                (*momentum, *rate) == (0.0, 1.0)
+            }
+            StrategySpec::Replicas(spec) => !matches!(spec, ReplicaSpec::Backup { .. } | ReplicaSpec::Auto),
+            _ => false,
+        }
+    }
+
     /// Returns whether row blocks rotate between lanes.
     pub fn rotates(&self) -> bool {
         self.kind() == StrategyKind::Rotation

@@ -19,6 +19,21 @@ type LocalBlocks<'a> = dyn FnMut(&mut dyn FnMut(&Block) -> Result<()>) -> Result
 /// The result of [`Survey::column_counts`], which all ranks of a process share until they have planned the run.
 pub(crate) type CountsCache = Arc<Mutex<Option<Arc<ColumnCounts>>>>;
 
+/// What a run makes of the number of clocks per epoch that a model asks for.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct ClockLimits {
+    /// The user's choice.
+    pub(crate) fixed: Option<usize>,
+    /// The number of blocks per lane, if each clock needs one.
+    pub(crate) max: Option<usize>,
+}
+
+impl ClockLimits {
+    pub(crate) fn apply(self, requested: usize) -> usize {
+        self.fixed.unwrap_or(requested.min(self.max.unwrap_or(usize::MAX))).max(1)
+    }
+}
+
 /// The training data of all lanes, as [`Algorithm::survey_lanes`](super::Algorithm::survey_lanes) receives it.
 /// All ranks must make the same calls.
 #[non_exhaustive]
@@ -27,6 +42,9 @@ pub struct Survey<'a> {
     pub lanes: usize,
     /// The seed of the run.
     pub seed: u64,
+    /// Whether each lane runs its own optimizer, and the replicas are averaged without an outer optimizer.
+    pub averages_replicas: bool,
+    pub(crate) clock_limits: ClockLimits,
     group: Group<'a>,
     column_counts: CountsCache,
     blocks: Box<SharedBlocks<'a>>,
@@ -52,7 +70,20 @@ impl<'a> Survey<'a> {
         column_counts: CountsCache,
         blocks: Box<SharedBlocks<'a>>,
     ) -> Survey<'a> {
-        Survey { lanes, seed, group, column_counts, blocks }
+        Survey {
+            lanes,
+            seed,
+            averages_replicas: false,
+            clock_limits: ClockLimits::default(),
+            group,
+            column_counts,
+            blocks,
+        }
+    }
+
+    /// Returns the clocks per epoch that a run without rotation or scheduling uses if the model asks for `requested`.
+    pub fn clocks_per_epoch(&self, requested: usize) -> usize {
+        self.clock_limits.apply(requested)
     }
 
     /// Returns whether several ranks hold the lanes.

@@ -3,7 +3,7 @@
 
 use super::source::Source;
 use super::warnings::{batch_warning, overshoot_warning};
-use crate::algorithm::Cut;
+use crate::algorithm::{ClockLimits, Cut};
 use crate::checkpoint::Manifest;
 use crate::data::distributed::Group;
 use crate::data::{Contents, Shape};
@@ -66,6 +66,10 @@ impl Plan {
     ) -> Result<Plan> {
         let unsplittable_kind = unsplittable_kind(source)?;
         let mut survey = source.pool.survey(run.lanes, run.seed, (group, &source.shape));
+        // A clock without a block would change nothing.
+        let max = (!algorithm.plan().in_parts).then(|| (source.blocks() / run.lanes).max(1));
+        survey.clock_limits = ClockLimits { fixed: run.clocks_per_epoch, max };
+        survey.averages_replicas = run.strategy.averages_replicas();
         let requested = algorithm.survey_lanes(&mut survey)?;
         let plan = match (&run.strategy, algorithm.scheduled()) {
             _ if run.rotates() => {
@@ -87,7 +91,7 @@ impl Plan {
                 let plan = schedule.resolve(model.variables(), run.lanes)?;
                 Plan { clocks_per_epoch: plan.clocks_per_epoch(), schedule: Some(plan), ..Plan::default() }
             }
-            _ => Plan::unpartitioned(algorithm, run, source.blocks(), requested.max(1))?,
+            _ => Plan::unpartitioned(algorithm, run, survey.clock_limits, requested.max(1))?,
         };
         match algorithm.plan().cut {
             Cut::Columns => {
@@ -123,20 +127,17 @@ impl Plan {
     fn unpartitioned(
         algorithm: &dyn DynAlgorithm,
         run: &Run,
-        blocks: usize,
+        limits: ClockLimits,
         requested: usize,
     ) -> Result<Plan> {
-        // A clock without a block would change nothing.
-        let max_clocks = if algorithm.plan().in_parts { requested } else { (blocks / run.lanes).max(1) };
-        if let Some(clocks) =
-            run.clocks_per_epoch.filter(|clocks| !algorithm.plan().in_parts && *clocks > max_clocks)
-        {
+        let max_clocks = limits.max.unwrap_or(usize::MAX);
+        if let Some(clocks) = limits.fixed.filter(|clocks| *clocks > max_clocks) {
             return Err(Error::Usage(format!(
                 "--clocks-per-epoch {clocks}: each clock needs a block, but a lane has only {max_clocks} \
                  blocks; use at most {max_clocks}, or increase --blocks"
             )));
         }
-        let clocks = run.clocks_per_epoch.unwrap_or(requested.min(max_clocks)).max(1);
+        let clocks = limits.apply(requested);
         let warning = match algorithm.batch_setting() {
             _ if clocks >= requested || algorithm.plan().in_parts => None,
             Some(setting) => batch_warning(&algorithm.model(), run, setting, clocks, requested),

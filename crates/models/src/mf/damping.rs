@@ -4,6 +4,8 @@
 //! have rated the item. Under `rotation`, those ratings also come from a single lane, so more lanes need more epochs.
 //! Damping makes the rate of a frequent item inversely proportional to its number of ratings, so that its row averages
 //! over a fixed share of them. The objective is unchanged.
+//!
+//! The same form of damping keeps the sum of concurrent updates from overshooting; see [`max_stable_rate_sum`].
 
 use dunlin::Shape;
 use serde::{Deserialize, Serialize};
@@ -20,6 +22,9 @@ const MIN_MULTIPLIER: f64 = 0.01;
 /// mainly through the frequent items, which full damping would delay.
 const RAMP_EPOCHS: f32 = 4.0;
 
+/// The largest multiple of an item's error that all lanes together may correct in a clock. Above 2, the error grows.
+pub(super) const MAX_GAIN: f64 = 1.5;
+
 /// The setting `damping`. Saved settings without that key mean `off`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
@@ -35,22 +40,72 @@ impl Damping {
         let min_ratings = MIN_AUTO_RATINGS.max(MIN_AUTO_RATINGS_PER_ITEM.saturating_mul(shape.columns));
         self == Damping::On || (self == Damping::Auto && shape.entries >= min_ratings)
     }
+
+    /// Returns the warning, if any, for a run with stale reads in which an item [`overshoots`] at the full rate.
+    pub(super) fn staleness_warning(self, max_rate_sum: f64) -> Option<&'static str> {
+        match self {
+            Damping::Off => Some(
+                "with stale reads, the summed updates of frequent items can overshoot and ruin the model; use \
+                 damping=auto, or --strategy rotation",
+            ),
+            _ => (max_rate_sum < 1.0).then_some(
+                "reads can be more than an epoch old, so the items must learn slowly; use a lower staleness bound, more \
+                 --clocks-per-epoch, or --strategy rotation",
+            ),
+        }
+    }
 }
 
-/// The multiplier of each item's learning rate at full strength, before it is capped at 1.
+/// Returns the largest sum of the learning rates of an item's ratings in an epoch at which summed updates are stable.
+///
+/// A lane whose rates in a clock add up to r corrects 1 − exp(−r) of the item's error. If all lanes together correct g
+/// times the error that they saw s clocks earlier, it converges only for g < 2 sin(π / (4s + 2)) (Levin and May 1976).
+/// [`MAX_GAIN`] / (s + 1) is below that for every s, and s + 1 is `concurrent_clocks`.
+pub(super) fn max_stable_rate_sum(lanes: usize, clocks: usize, concurrent_clocks: usize) -> f64 {
+    let gain = MAX_GAIN / concurrent_clocks as f64;
+    -(-gain / lanes as f64).ln_1p() * (lanes * clocks) as f64
+}
+
+/// Returns whether an item with one of these `counts` of ratings exceeds the result of [`max_stable_rate_sum`].
+pub(super) fn overshoots(counts: &[u64], rate: f64, max_rate_sum: f64) -> bool {
+    counts.iter().any(|count| *count as f64 * rate > max_rate_sum)
+}
+
+/// The multipliers of the items' learning rates.
 #[derive(Clone, Debug)]
-pub(super) struct Multipliers(Vec<f32>);
+pub(super) struct Multipliers {
+    /// Each item's multiplier at full strength, before it is capped at 1.
+    at_full_strength: Vec<f32>,
+    /// Whether to damp frequent items even if their updates are stable.
+    reduces_noise: bool,
+    /// The largest stable learning rate of an item whose multiplier at full strength is 1.
+    max_rate: f64,
+}
 
 impl Multipliers {
-    /// Computes them from each item's number of ratings.
-    pub(super) fn new(counts: &[u64], initial_rate: f64) -> Multipliers {
+    /// Computes them from each item's number of ratings. Returns `None` if there is no reason to damp.
+    pub(super) fn new(
+        counts: &[u64],
+        initial_rate: f64,
+        reduces_noise: bool,
+        max_rate_sum: f64,
+    ) -> Option<Multipliers> {
         let limit = (MAX_RATE_SUM / initial_rate).max(MAX_UNDAMPED_RATINGS);
-        Multipliers(counts.iter().map(|count| (limit / *count as f64).max(MIN_MULTIPLIER) as f32).collect())
+        let is_unstable = overshoots(counts, initial_rate, max_rate_sum);
+        let (min, max_rate) =
+            if is_unstable { (0.0, max_rate_sum / limit) } else { (MIN_MULTIPLIER, f64::INFINITY) };
+        let at_full_strength = counts.iter().map(|count| (limit / *count as f64).max(min) as f32).collect();
+        (reduces_noise || is_unstable).then_some(Multipliers { at_full_strength, reduces_noise, max_rate })
     }
 
-    /// Returns the multipliers in the zero-based `epoch`.
-    pub(super) fn in_epoch(&self, epoch: usize) -> EpochMultipliers<'_> {
-        EpochMultipliers { at_full_strength: &self.0, boost: (RAMP_EPOCHS / (epoch + 1) as f32).max(1.0) }
+    /// Returns the multipliers in the zero-based `epoch`, which has the learning rate `rate`.
+    pub(super) fn in_epoch(&self, epoch: usize, rate: f64) -> EpochMultipliers<'_> {
+        let ramp =
+            if self.reduces_noise { (RAMP_EPOCHS / (epoch + 1) as f32).max(1.0) } else { f32::INFINITY };
+        EpochMultipliers {
+            at_full_strength: &self.at_full_strength,
+            boost: ramp.min((self.max_rate / rate) as f32),
+        }
     }
 }
 

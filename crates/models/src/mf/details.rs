@@ -40,7 +40,8 @@ pub(super) const ABOUT: ModelInfo = ModelInfo {
             "damping",
             "auto, on or off",
             "for solver=sgd: lower the learning rate of items with over 1,000 ratings; auto does so from a \
-             million ratings in total and 100 per item",
+             million ratings in total and 100 per item. Both also lower the rates at which the summed updates of lanes \
+             would overshoot",
         )
         .before("off"),
         setting("center", "true or false", "whether predictions add the mean rating").before("true"),

@@ -119,7 +119,8 @@ fn one_lane_matches_scalar_reference_for_every_rank_and_isa() {
             let mut model = Serial::<Mf>::new(&config, train.clone(), 1, 1, 7).unwrap();
             model.algorithm = model.algorithm.clone().with_isa(isa);
             if is_damped {
-                model.algorithm.multipliers = Multipliers::new(&counts, config.rate).into();
+                model.algorithm.multipliers =
+                    Multipliers::new(&counts, config.rate, true, f64::INFINITY).unwrap().into();
             }
             let rows = |model: &Serial<Mf>| {
                 [(USERS, 31), (ITEMS, 17)].map(|(table, rows)| -> Vec<Vec<f32>> {
