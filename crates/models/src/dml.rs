@@ -26,7 +26,8 @@
 //! δ is scaled to unit variance per feature and by 1/√(2d), so that the mean squared distance of two random
 //! rows is 1. Centering is unnecessary because the mean cancels in a difference. Each lane (logical worker)
 //! takes full steps on its own pairs, so updates are averaged; summing them would multiply the step size by
-//! the number of lanes.
+//! the number of lanes. With stale reads, several clocks correct the same error too. A clock then covers one block,
+//! and its update is divided by the number of such clocks.
 //!
 //! The `closed` solver computes the metric from covariances (`dml/closed_form.rs`). The `nca` solver
 //! optimizes nearest-neighbor classification directly (`dml/nca.rs`). It is the default for labeled rows when
@@ -41,6 +42,7 @@ mod settings;
 #[cfg(test)]
 mod tests;
 
+use crate::staleness::concurrent_clocks;
 use dunlin::algorithm::metadata::ModelInfo;
 use dunlin::algorithm::warm_start::{RowInitializer, WarmStart};
 use dunlin::algorithm::{Baseline, Build, LaneBlocks, Measured, Plan, StrategyKind, TrainingContext};
@@ -84,6 +86,8 @@ pub struct Dml {
     rank: usize,
     shape: Shape,
     is_closed_form: bool,
+    /// See [`concurrent_clocks`].
+    concurrent_clocks: usize,
     nca: Option<Nca>,
     /// The parent's Lᵀ with its feature scales folded in, from which `nca` starts.
     parent_transform: Option<Matrix>,
@@ -111,6 +115,22 @@ impl Build<Dml> for Options {
 }
 
 impl Dml {
+    /// Divides the change of L since it was `initial` among the concurrent clocks. Unchanged rows are not sent.
+    fn shrink_update(&self, initial: &[f32], params: &mut Params) {
+        let (stride, share) =
+            (params.replicas[TRANSFORM].spec.stride(), (self.concurrent_clocks as f32).recip());
+        let mut transform = params.table_mut::<f32>(TRANSFORM);
+        for (row, initial) in initial.chunks_exact(stride).enumerate() {
+            if !initial.starts_with(transform.row(row)) {
+                transform
+                    .row_mut(row)
+                    .iter_mut()
+                    .zip(initial)
+                    .for_each(|(new, old)| *new = old + share * (*new - old));
+            }
+        }
+    }
+
     /// Returns the plan. L is stored transposed, one row of `rank` values per feature, so that a sparse
     /// example touches only the rows of its features. `moments` holds each feature's sum and sum of squares.
     fn plan(&self) -> Plan {
@@ -432,10 +452,8 @@ impl Algorithm for Dml {
     type Local = Pairs;
 
     /// Builds the model. The closed form needs sums over all rows, and therefore a synchronous strategy.
-    fn new(
-        config: &Config,
-        &TrainingContext { shape, strategy, .. }: &TrainingContext,
-    ) -> Result<(Dml, Plan)> {
+    fn new(config: &Config, context: &TrainingContext) -> Result<(Dml, Plan)> {
+        let &TrainingContext { shape, strategy, .. } = context;
         if shape.kind != Kind::Labelled {
             return Err(Error::Usage(format!(
                 "dml: expected labeled rows, but the data is of kind {:?}",
@@ -456,6 +474,7 @@ impl Algorithm for Dml {
             rank: config.rank_for(shape.columns),
             shape: shape.clone(),
             is_closed_form: is_sync && config.is_closed_form(shape),
+            concurrent_clocks: concurrent_clocks(context),
             nca: None,
             parent_transform: None,
         };
@@ -471,7 +490,15 @@ impl Algorithm for Dml {
     }
 
     fn survey(&self, lanes: usize, seed: u64, blocks: &mut LaneBlocks) -> Result<usize> {
-        self.check_pairs(lanes, seed, blocks).map(|()| 1)
+        self.check_pairs(lanes, seed, blocks)?;
+        let mut count = 0;
+        for lane in (0..lanes).filter(|_| self.concurrent_clocks > 1) {
+            blocks(lane, &mut |_| {
+                count += 1;
+                ControlFlow::Continue(())
+            })?;
+        }
+        Ok((count / lanes).max(1))
     }
 
     /// Adds the block to the feature moments, samples its pairs and initializes a square L to the identity.
@@ -536,7 +563,11 @@ impl Algorithm for Dml {
         let (scales, order) = (self.scales(params), pairs::epoch_order(unit, pairs.train_count()));
         let rate = self.config.rate / (1.0 + self.config.decay * unit.epoch as f64);
         let pass = PairPass { rate: rate as f32, ..self.pair_pass(rows, pairs, &order, &scales) };
+        let initial = (self.concurrent_clocks > 1).then(|| params.table::<f32>(TRANSFORM).flat().to_vec());
         let loss = kernel::train(self.isa, &pass, &mut params.table_mut(TRANSFORM));
+        if let Some(initial) = initial {
+            self.shrink_update(&initial, params);
+        }
         let count = pairs.train_count() as f64;
         if !loss.is_finite() || loss > 1e6 * count.max(1.0) * (1.0 + self.config.margin) {
             return Err(Error::Diverged(format!(

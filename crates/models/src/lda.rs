@@ -39,12 +39,13 @@ pub(crate) mod tests;
 mod warm_start;
 
 use crate::plateau::Plateau;
+use crate::staleness::concurrent_clocks;
 pub use assignments::{Assignments, Cell};
 use assignments::{DocumentCounts, split_by_document};
 use dense::{Dense, Sweep};
 use dunlin::algorithm::metadata::ModelInfo;
 use dunlin::algorithm::warm_start::{Absent, RowInitializer, WarmStart, WarmStartRules};
-use dunlin::algorithm::{Baseline, Measured, Plan, Settings, TrainingContext};
+use dunlin::algorithm::{Baseline, LaneBlocks, Measured, Plan, Settings, TrainingContext};
 use dunlin::data::{Contents, Documents, Kind, Names};
 use dunlin::table::Type;
 use dunlin::{Algorithm, Axis, Block, Error, Merge, Params, Result, Shape, Sums, TableSpec, Unit};
@@ -134,6 +135,8 @@ pub struct Lda {
     tokens: usize,
     isa: Isa,
     plateau: Plateau,
+    /// See [`concurrent_clocks`].
+    concurrent_clocks: usize,
     /// The log-likelihood terms of the counts n_dk and n_wk.
     document_terms: LogRisingFactorial,
     word_terms: LogRisingFactorial,
@@ -157,7 +160,8 @@ impl Algorithm for Lda {
     type Config = Config;
     type Local = Assignments;
 
-    fn new(config: &Config, &TrainingContext { shape, .. }: &TrainingContext) -> Result<(Lda, Plan)> {
+    fn new(config: &Config, context: &TrainingContext) -> Result<(Lda, Plan)> {
+        let shape = context.shape;
         check(config, shape)?;
         let (config, plateau) = (config.clone(), Plateau::default());
         let (words, documents, tokens) = (shape.columns, shape.rows, shape.samples);
@@ -170,6 +174,7 @@ impl Algorithm for Lda {
             tokens,
             isa: isa::level(),
             plateau,
+            concurrent_clocks: concurrent_clocks(context),
             document_terms,
             word_terms,
             parent: None,
@@ -181,6 +186,12 @@ impl Algorithm for Lda {
     fn warm_start(&mut self, start: &Arc<WarmStart>, _: &mut Plan) -> Result<Vec<RowInitializer>> {
         self.parent = Some(ParentTopics::new(start, self.words, &self.config));
         Ok(Vec::new())
+    }
+
+    /// Returns enough clocks that the counts are at most a sweep old. With older ones, the lanes develop different topics,
+    /// and log p(z) levels off long before the model does.
+    fn survey(&self, _: usize, _: u64, _: &mut LaneBlocks) -> Result<usize> {
+        Ok(self.concurrent_clocks)
     }
 
     /// Assigns every token a random topic: uniformly, or according to the topics of a parent.
