@@ -27,6 +27,7 @@ mod partitioned_loading;
 mod preemption;
 mod recommend;
 mod recovery;
+mod relaxed_strategies;
 mod rendezvous;
 mod resume;
 mod retraining;

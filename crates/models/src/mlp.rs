@@ -96,12 +96,12 @@ const METRICS: &[MetricNote] = &{
 };
 
 const SETTINGS: &[Setting] = &{
-    let [hidden, a, b, c, d, e, f, g, h, i, j] = with_training_settings(setting(
+    let [hidden, a, b, c, d, e, f, g, h, i, j, k] = with_training_settings(setting(
         "hidden",
         "comma-separated sizes of at least 1",
         "widths of the hidden layers; empty for none",
     ));
-    [hidden, TASK, a, b, c, d, e, f, g, h, i, j]
+    [hidden, TASK, a, b, c, d, e, f, g, h, i, j, k]
 };
 
 impl Architecture for MlpArchitecture {

@@ -99,6 +99,8 @@ pub(crate) struct Network<A> {
     columns: usize,
     /// The input scale, target scale and initialization seed, set by `survey_lanes`.
     initialization: OnceLock<(InputScale, TargetScale, u64)>,
+    /// See [`TrainingConfig::rate_factor`]. `survey_lanes` sets it if the strategy averages replicas.
+    rate_factor: OnceLock<f64>,
     /// The parent, whose parameters replace the random ones.
     parent: Option<Arc<WarmStart>>,
     /// Reusable buffers from finished passes.
@@ -244,6 +246,7 @@ impl<A: Architecture> Algorithm for Network<A> {
             is_regression: task == Task::Regression,
             columns: *columns,
             initialization: OnceLock::new(),
+            rate_factor: OnceLock::new(),
             parent: None,
             pass_pool: Mutex::default(),
             architecture: PhantomData,
@@ -282,6 +285,9 @@ impl<A: Architecture> Algorithm for Network<A> {
         let scale = InputScale::new(&inputs, self.columns, A::IS_IMAGE);
         // Another call computes the same values, so the first result can stay.
         let _ = self.initialization.set((scale, targets.scale(), data.seed));
+        if data.averages_replicas {
+            self.rate_factor.get_or_init(|| self.training.rate_factor(data.lanes));
+        }
         Ok(max_rows.div_ceil((self.batch_size / data.lanes).max(1)))
     }
 
@@ -341,7 +347,8 @@ impl<A: Architecture> Algorithm for Network<A> {
         let samples = params.table::<f32>(GRADIENT).row(0)[layers::total_parameters(&self.layers)];
         if samples > 0.0 {
             let epoch = sums.get("epoch") / sums.get("units").max(1.0);
-            return OptimizerStep { training: &self.training, epoch, epochs: self.epochs }
+            let rate_factor = self.rate_factor.get().copied().unwrap_or(1.0);
+            return OptimizerStep { training: &self.training, epoch, epochs: self.epochs, rate_factor }
                 .apply(A::ABOUT.name, params);
         }
         // Initialize before the first step. A resumed run restores these tables from its checkpoint.

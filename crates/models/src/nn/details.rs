@@ -7,7 +7,7 @@ use dunlin::algorithm::metadata::{MetricNote, ModelInfo, Predicted, Setting, Tab
 use dunlin::data::Kind;
 
 /// The settings of [`super::settings::TrainingConfig`], in their order.
-const TRAINING_SETTINGS: [Setting; 10] = [
+const TRAINING_SETTINGS: [Setting; 11] = [
     setting(
         "batch",
         "auto, or 1 to the number of rows",
@@ -15,6 +15,7 @@ const TRAINING_SETTINGS: [Setting; 10] = [
     ),
     setting("optimiser", "adamw, sgd or rmsprop", "update rule; sgd uses Nesterov momentum"),
     setting("rate", "auto, or above 0, below 1000", "learning rate; auto: 0.001, or 0.05 for sgd"),
+    setting("scale_rate", "true or false", "for rate=auto, except with sgd: multiply it by √lanes, up to 8, under gossip, easgd, downpour and local:T").before("false"),
     setting(
         "schedule",
         "linear, cosine, constant, or epochs such as 10,15",
@@ -34,9 +35,9 @@ const TRAINING_SETTINGS: [Setting; 10] = [
 ];
 
 /// Returns the model-specific setting `model_setting` followed by the shared training settings.
-pub(crate) const fn with_training_settings(model_setting: Setting) -> [Setting; 11] {
-    let [a, b, c, d, e, f, g, h, i, j] = TRAINING_SETTINGS;
-    [model_setting, a, b, c, d, e, f, g, h, i, j]
+pub(crate) const fn with_training_settings(model_setting: Setting) -> [Setting; 12] {
+    let [a, b, c, d, e, f, g, h, i, j, k] = TRAINING_SETTINGS;
+    [model_setting, a, b, c, d, e, f, g, h, i, j, k]
 }
 
 /// The descriptions of the tables.

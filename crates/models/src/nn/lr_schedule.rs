@@ -2,7 +2,19 @@
 
 use super::settings::{Optimizer, TrainingConfig};
 
+/// The number of replicas beyond which the learning rate no longer grows.
+const MAX_SCALED_REPLICAS: usize = 64;
+
 impl TrainingConfig {
+    /// Returns the factor of the learning rate if that many `replicas` each run an optimizer and are then averaged.
+    ///
+    /// Adaptive optimizers divide by the gradient's magnitude, which is mostly noise. In a replica's share of the batch,
+    /// the noise is √replicas times as large, so the average moves that much less than a single optimizer would.
+    pub(super) fn rate_factor(&self, replicas: usize) -> f64 {
+        let is_scaled = self.scale_rate && self.rate.0.is_none() && self.optimizer != Optimizer::Sgd;
+        if is_scaled { (replicas.min(MAX_SCALED_REPLICAS) as f64).sqrt() } else { 1.0 }
+    }
+
     /// Returns the learning rate in `epoch` of `epochs`, after `steps` steps.
     pub(super) fn rate_at(&self, epoch: f64, epochs: usize, steps: f64) -> f64 {
         let default_rate = if self.optimizer == Optimizer::Sgd { 0.05 } else { 1e-3 };

@@ -31,6 +31,8 @@ pub(super) struct OptimizerStep<'a> {
     pub(super) training: &'a TrainingConfig,
     pub(super) epoch: f64,
     pub(super) epochs: usize,
+    /// See [`TrainingConfig::rate_factor`].
+    pub(super) rate_factor: f64,
 }
 
 impl OptimizerStep<'_> {
@@ -47,7 +49,7 @@ impl OptimizerStep<'_> {
             *steps
         };
         let parameter_count = params.replicas[PARAMETERS].spec.width;
-        let rate = training.rate_at(self.epoch, self.epochs, steps);
+        let rate = self.rate_factor * training.rate_at(self.epoch, self.epochs, steps);
         let average_table = if training.average > 0.0 { params.replicas.len() - 1 } else { 0 };
         let mut scale = 1.0 / f64::from(params.table::<f32>(GRADIENT).row(0)[parameter_count]);
         if training.clip > 0.0 {

@@ -139,6 +139,8 @@ pub(crate) struct TrainingConfig {
     pub(crate) optimizer: Optimizer,
     /// Learning rate, above 0. Default `auto`: 0.001, or 0.05 for `sgd`.
     pub(crate) rate: AutoNumber,
+    /// Whether the automatic rate grows with the number of averaged replicas. Default true.
+    pub(crate) scale_rate: bool,
     /// Learning-rate schedule. Default `linear`.
     #[serde(deserialize_with = "deserialize_text")]
     pub(crate) schedule: String,
@@ -162,6 +164,7 @@ impl Default for TrainingConfig {
             batch: AutoNumber(None),
             optimizer: Optimizer::AdamW,
             rate: AutoNumber(None),
+            scale_rate: true,
             schedule: "linear".into(),
             warmup: 0,
             momentum: 0.9,

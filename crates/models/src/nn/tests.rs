@@ -100,7 +100,7 @@ fn ten_steps_of_every_optimizer_match_pytorch() {
                 pass.backward(&network.layers, parameters.row(0), gradient.row_mut(0), 4, |_, _| {});
                 gradient.row_mut(0)[length] = 4.0;
             });
-            OptimizerStep { training: &config.training, epoch: 0.0, epochs: 1 }
+            OptimizerStep { training: &config.training, epoch: 0.0, epochs: 1, rate_factor: 1.0 }
                 .apply("mlp", &mut params)
                 .unwrap();
         }
