@@ -36,6 +36,7 @@ pub(crate) struct ModelSettings {
 
 impl settings::ModelSettings for ModelSettings {
     const MIN_PARALLEL_ROWS: Option<usize> = Some(5000);
+    const SCALES_RATE: bool = false;
 }
 
 impl Default for ModelSettings {

@@ -33,6 +33,7 @@ pub(crate) struct ModelSettings {
 
 impl settings::ModelSettings for ModelSettings {
     const MIN_PARALLEL_ROWS: Option<usize> = None;
+    const SCALES_RATE: bool = true;
 
     fn reading(&self, options: &mut ReadOptions) {
         if self.task == Task::Regression {

@@ -59,7 +59,7 @@ impl Damping {
 /// Returns the largest sum of the learning rates of an item's ratings in an epoch at which summed updates are stable.
 ///
 /// A lane whose rates in a clock add up to r corrects 1 − exp(−r) of the item's error. If all lanes together correct g
-/// times the error that they saw s clocks earlier, it converges only for g < 2 sin(π / (4s + 2)) (Levin and May 1976).
+/// times the error that they saw s clocks earlier, it converges only for g < 2 sin(π / (4s + 2)).
 /// [`MAX_GAIN`] / (s + 1) is below that for every s, and s + 1 is `concurrent_clocks`.
 pub(super) fn max_stable_rate_sum(lanes: usize, clocks: usize, concurrent_clocks: usize) -> f64 {
     let gain = MAX_GAIN / concurrent_clocks as f64;

@@ -9,7 +9,7 @@ use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::{Map, Value};
 
 /// The settings of a neural network.
-#[derive(Clone, Debug, Default, Serialize)]
+#[derive(Clone, Debug, Serialize)]
 pub(crate) struct Config<M> {
     /// The model-specific settings.
     #[serde(flatten)]
@@ -19,11 +19,22 @@ pub(crate) struct Config<M> {
     pub(crate) training: TrainingConfig,
 }
 
+impl<M: ModelSettings> Default for Config<M> {
+    fn default() -> Config<M> {
+        Config {
+            model: M::default(),
+            training: TrainingConfig { scale_rate: M::SCALES_RATE, ..TrainingConfig::default() },
+        }
+    }
+}
+
 /// The model-specific settings of a neural network.
 pub(crate) trait ModelSettings: Serialize + DeserializeOwned + Default + Clone + Send + Sync {
     /// The minimum number of rows at which several workers on one machine are faster, or `None` if steps are
     /// too short to benefit.
     const MIN_PARALLEL_ROWS: Option<usize>;
+    /// The default of [`TrainingConfig::scale_rate`]. Convolutions lose accuracy at the higher rate.
+    const SCALES_RATE: bool;
 
     /// Adds the reading options that these settings imply.
     fn reading(&self, _options: &mut ReadOptions) {}
@@ -139,7 +150,7 @@ pub(crate) struct TrainingConfig {
     pub(crate) optimizer: Optimizer,
     /// Learning rate, above 0. Default `auto`: 0.001, or 0.05 for `sgd`.
     pub(crate) rate: AutoNumber,
-    /// Whether the automatic rate grows with the number of averaged replicas. Default true.
+    /// Whether the automatic rate grows with the number of averaged replicas.
     pub(crate) scale_rate: bool,
     /// Learning-rate schedule. Default `linear`.
     #[serde(deserialize_with = "deserialize_text")]
@@ -164,7 +175,7 @@ impl Default for TrainingConfig {
             batch: AutoNumber(None),
             optimizer: Optimizer::AdamW,
             rate: AutoNumber(None),
-            scale_rate: true,
+            scale_rate: false,
             schedule: "linear".into(),
             warmup: 0,
             momentum: 0.9,
