@@ -210,7 +210,7 @@ fn divergence_on_another_rank_sets_the_exit_code() {
 fn diverged_run_keeps_its_last_checkpoint() {
     let dir = TestDir::new();
     let line = "train mf --train synth:mf?n=4000&users=200&items=20 --workers 2 --lanes 6 --clocks-per-epoch 1 \
-                --set schedule=constant --set rate=0.02 --checkpoint-epochs 1 --epochs 200 --quiet";
+                --set schedule=constant --set rate=0.02 --set damping=off --checkpoint-epochs 1 --epochs 200 --quiet";
     for cluster in ["threads", "processes"] {
         let output = dir.run_line(&format!("{line} --cluster {cluster} --out {cluster}")).assert_exit(5);
         let output = output.assert_error(&[
