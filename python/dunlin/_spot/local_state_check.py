@@ -67,7 +67,7 @@ class LocalStateCheck:
         model, stage, (changes, writes) = self._model, batch.stage, self._local_state(states)
         variables = [*(change.entry.as_write() for change in self._rare(changes)), *writes]
 
-        def start_afresh(index: int) -> None:
+        def revert_at_stage_start(index: int) -> None:
             # With several stages, any layer may be the first in its process.
             if index == stage.start or len(stage) < len(model):
                 revert(changes, writes)
@@ -79,7 +79,7 @@ class LocalStateCheck:
                 _carried_across_cuts(model.layers, [] if is_reverted else variables),
             ):
                 copy_tensors(changes)
-                return batch.outputs(model, layers, start_afresh if is_reverted else None)
+                return batch.outputs(model, layers, revert_at_stage_start if is_reverted else None)
 
         if self._has_effect(outputs):
             self.finding = self._describe(changes, writes)
