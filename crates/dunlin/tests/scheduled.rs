@@ -55,7 +55,8 @@ fn unchecked_updates_of_many_correlated_variables_diverge_and_checked_ones_desce
     for strategy in ["scheduled:all", "scheduled:random,want=45"] {
         let outcome = train_on(&Cluster::Threads(1), &lasso(strategy, 1, 2, 100));
         let error = outcome.unwrap_err().to_string();
-        assert!(error.contains("diverged") && error.contains("scheduled:dependency"), "{strategy}: {error}");
+        assert!(error.contains("diverged") && error.contains("want="), "{strategy}: {error}");
+        assert!(error.contains("scheduled:dependency"), "{strategy}: {error}");
     }
     for seed in 0..5 {
         for strategy in [
