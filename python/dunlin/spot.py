@@ -188,7 +188,6 @@ def train(
     from ._spot.data_plane import check_backend
     from ._spot.dataset_digest import checkpoint_digest, reproducible_digest
     from ._spot.fingerprint import take_fingerprint
-    from ._spot.hidden_state import HiddenStateCheck
     from ._spot.leader_copy import keeps_copy
     from ._spot.local_state_check import LocalStateCheck
     from ._spot.optimizers import as_schedule
@@ -277,8 +276,7 @@ def train(
             clip=clip,
             exact=exact,
             data_plane=data_plane,
-            local_state_check=LocalStateCheck(model, exact),
-            hidden_state_check=HiddenStateCheck(model) if checks_hidden_state else None,
+            local_state_check=LocalStateCheck(model, exact, checks_hidden_state),
         )
         workers = int(env.get("DUNLIN_SPOT_WORKERS", "1"))
         # Measure the memory before the checks enlarge the heap.

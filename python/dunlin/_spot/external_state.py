@@ -148,9 +148,9 @@ class ExternalState:
 
 
 @contextmanager
-def preserved(roots: Collection[Named]) -> Iterator[None]:
-    """On exit, restores what the `roots` can reach. A pass with a reverted length rebuilds its table wherever it is."""
-    saved = list(ExternalState(roots).watch(_MAX_SAVED_ITEMS))
+def preserved(state: ExternalState) -> Iterator[None]:
+    """On exit, restores `state`. A pass with a reverted length rebuilds its table wherever it is."""
+    saved = list(state.watch(_MAX_SAVED_ITEMS))
     try:
         yield
     finally:
@@ -160,9 +160,9 @@ def preserved(roots: Collection[Named]) -> Iterator[None]:
 
 
 @contextmanager
-def discarding_memoized(roots: Collection[Named]) -> Iterator[None]:
-    """On exit, clears each `functools.lru_cache` that the `roots` can reach and that has gained an entry."""
-    functions = [value for _, value in ExternalState(roots).objects.values() if type(value) is _MEMOIZED_FUNCTION]
+def discarding_memoized(state: ExternalState) -> Iterator[None]:
+    """On exit, clears each `functools.lru_cache` in `state` that has gained an entry."""
+    functions = [value for _, value in state.objects.values() if type(value) is _MEMOIZED_FUNCTION]
     misses = {function: function.cache_info().misses for function in functions}
     try:
         yield

@@ -22,7 +22,7 @@ from .codec import Bytes, flat_bytes, unpack
 from .comparison_mode import comparison_mode
 from .dataset_digest import scan
 from .divergence import platform_of
-from .external_state import discarding_memoized, preserved
+from .external_state import ExternalState, discarding_memoized, preserved
 from .gradients import hooks
 from .interception import Interceptor
 from .loss_terms import trace
@@ -203,7 +203,8 @@ def probe_behavior(model: Model, samples: int) -> Fingerprint:
 @contextmanager
 def _discarding_caches(model: Model) -> Iterator[None]:
     """Discards what passes cache from synthetic state. Shapes that depend on the weights may need new entries."""
-    with ExitStack() as undo, preserved(model.code_roots()), discarding_memoized(model.code_roots()):
+    external = ExternalState(model.code_roots())
+    with ExitStack() as undo, preserved(external), discarding_memoized(external):
         for state in model.save_modules():
             undo.callback(state.restore)
         yield

@@ -30,8 +30,6 @@ class HiddenStateCheck:
         self._model, self._steps = model, 0
         self._batch: StageBatch | None = None
         self._baseline: _Baseline | None = None
-        #: The description of an effect, once one has been found.
-        self.finding: str | None = None
 
     def observe(self, batch: StageBatch) -> None:
         """Keeps a copy of the stage's first micro-batch."""
@@ -44,15 +42,15 @@ class HiddenStateCheck:
         if self._batch is not None and self._batch.stage != stage:
             self._batch, self._baseline, self._steps = None, None, 0
 
-    def begin_step(self) -> None:
-        """If it is due, compares the stage with the previous baseline, and takes a new one."""
+    def run_if_due(self) -> str | None:
+        """Counts a step. If a check is due, describes a change since the previous baseline, or takes a new one."""
         model, batch = self._model, self._batch
         # Tensors that share the memory of a weight would not get its synthetic values.
-        if batch is None or self.finding is not None or model.load_obstacle:
-            return
+        if batch is None or model.load_obstacle:
+            return None
         self._steps += 1
         if self._steps not in _SCHEDULE and self._steps % _SCHEDULE[-1] != 0:
-            return
+            return None
         previous, self._baseline = self._baseline, None
         with suppress(Exception):  # synthetic weights and reverted variables may be invalid for a layer
             # A pass with the real weights comes first, so that no hidden cache is filled from synthetic ones.
@@ -62,14 +60,14 @@ class HiddenStateCheck:
             ):
                 batch.outputs(model, batch.stage)
             if previous is not None and previous.has_changed():
-                self.finding = (
+                return (
                     f"layers {batch.stage[0]} to {batch.stage[-1]}{' or the loss' * (batch.stage.stop == len(model))} "
                     "no longer give the same output for the same input and weights. They depend on state that other "
                     "workers and checkpoints lack, such as an iterator, a clock or an object of another library; keep "
                     "it in a persistent buffer"
                 )
-            else:
-                self._baseline = _Baseline(model, batch)
+            self._baseline = _Baseline(model, batch)
+        return None
 
 
 class _Baseline:

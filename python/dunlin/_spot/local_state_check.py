@@ -12,6 +12,7 @@ from typing import Any
 from torch import Tensor, nn
 
 from .autograd_graph import graph_nodes
+from .hidden_state import HiddenStateCheck
 from .local_state import Change, copy_tensors, restored, revert
 from .model import Model
 from .module_state import ModuleState
@@ -36,14 +37,28 @@ class LocalStateCheck:
     A module's own random generator counts as state only in an `exact` run.
     """
 
-    def __init__(self, model: Model, exact: bool) -> None:
+    def __init__(self, model: Model, exact: bool, checks_hidden_state: bool) -> None:
         self._model, self._exact = model, exact
+        self._hidden_state, self._checks_hidden_state = HiddenStateCheck(model), checks_hidden_state
         self._names: set[str] = set()
         self._shapes: set[Hashable] = set()
         self._graph_sizes: set[Hashable] = set()
         self._micro_batches = 0
         #: The description of an effect, once one has been found.
         self.finding: str | None = None
+
+    def set_stage(self, stage: range) -> None:
+        """Notes the layers that this process now holds."""
+        self._hidden_state.set_stage(stage)
+
+    def begin_step(self) -> None:
+        """Checks for hidden state if that is due, and updates `finding`."""
+        self.finding = self.finding or self._hidden_state.run_if_due()
+
+    def before_forward(self, batch: StageBatch) -> None:
+        """Sees a micro-batch before a layer can change it in place."""
+        if self._checks_hidden_state:
+            self._hidden_state.observe(batch)
 
     def layers_to_check(self, states: list[ModuleState], batch: StageBatch, outputs: Any) -> range:
         """Returns the layers, if any, for checking the micro-batch whose forward pass has just ended."""

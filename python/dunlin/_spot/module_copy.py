@@ -1,4 +1,4 @@
-"""Copies a module that several layers share, and keeps the copy's settings up to date."""
+"""Copies a module that several layers share, and keeps the copies' settings up to date."""
 
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -14,41 +14,48 @@ from .module_state import MODULE_INTERNALS, ModuleState
 from .watchers import watch_dict
 
 
-class ModuleCopy:
-    """A copy of `source` with the same parameters and its own buffers."""
+class ModuleCopies:
+    """The copies of `source`. Each has the same parameters and its own buffers."""
 
     def __init__(self, source: nn.Module) -> None:
         self._source = source
-        self.module = deepcopy(source, {id(part): part for part in _uncopied_parts(source)})
-        pairs = zip(source.modules(), self.module.modules(), strict=True)
-        #: The counterpart of each submodule that was copied.
-        self._copies = {original: copy for original, copy in pairs if copy is not original}
+        self._originals = [module for module in source.modules() if has_tensors(module)]
+        #: For each copy, the counterpart of each submodule that was copied.
+        self._counterparts: list[dict[nn.Module, nn.Module]] = []
+
+    def add(self) -> nn.Module:
+        """Returns a new copy."""
+        module = deepcopy(self._source, {id(part): part for part in _uncopied_parts(self._source)})
+        pairs = zip(self._source.modules(), module.modules(), strict=True)
+        self._counterparts.append({original: copy for original, copy in pairs if copy is not original})
+        return module
 
     @contextmanager
     def following_changes(self) -> Iterator[None]:
-        """Updates the copy if the source's attributes, hooks or non-persistent buffers change within the context."""
-        states = [ModuleState(module, "", has_state_buffers=True) for module in self._copies]
+        """Updates the copies if the source's attributes, hooks or non-persistent buffers change in the context."""
+        states = [ModuleState(module, "", has_state_buffers=True) for module in self._originals]
         watchers, versions = watch_external_state([("", self._source)], states), self._tensor_versions()
-        watchers += [watch_dict("", table) for module in self._copies for table in _hook_tables(module)]
+        watchers += [watch_dict("", table) for module in self._originals for table in _hook_tables(module)]
         yield
         has_changed = any(state.changes() for state in states) or any(watcher.poll() for watcher in watchers)
         if has_changed or versions != self._tensor_versions():
-            self._update()
+            for counterparts in self._counterparts:
+                self._update(counterparts)
 
     def _tensor_versions(self) -> list[object]:
         """Notices changes in place to the tensors that are too large to compare."""
-        values = (value for module in self._copies for value in [*vars(module).values(), *module._buffers.values()])
+        values = (value for each in self._originals for value in [*vars(each).values(), *each._buffers.values()])
         return [version_of(value) for value in values if isinstance(value, Tensor)]
 
-    def _update(self) -> None:
+    def _update(self, counterparts: dict[nn.Module, nn.Module]) -> None:
         """Copies all but the training state, because a length and its table must change together."""
         modules = [value for value in _reachable(self._source) if isinstance(value, nn.Module)]
-        unrelated = [module for module in modules if self._copies.keys().isdisjoint(module.modules())]
+        unrelated = [module for module in modules if counterparts.keys().isdisjoint(module.modules())]
         memo = {id(part): part for part in [*_uncopied_parts(self._source), *unrelated]}
-        for original, copy in self._copies.items():
+        for original, copy in counterparts.items():
             state = (copy._parameters.keys() | copy._buffers.keys()) - copy._non_persistent_buffers_set
             memo |= {id(original): copy} | {id(getattr(original, name)): getattr(copy, name) for name in state}
-        for original, copy in self._copies.items():
+        for original, copy in counterparts.items():
             attributes = {name: _copy_if_possible(value, memo) for name, value in vars(original).items()}
             copy._buffers.update(deepcopy(original._buffers, memo))
             attributes |= {"_parameters": copy._parameters, "_buffers": copy._buffers}  # segments refer to these

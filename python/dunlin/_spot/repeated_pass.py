@@ -9,7 +9,7 @@ import torch
 from torch import Tensor
 
 from .devices import is_half
-from .external_state import preserved
+from .external_state import ExternalState, preserved
 from .local_state import restored
 from .model import Model
 from .nested import detached, map_tensors, tensors
@@ -43,7 +43,7 @@ class StageBatch(NamedTuple):
 @contextmanager
 def undone(model: Model, writes: list[Write]) -> Iterator[None]:
     """Undoes the passes within the context. It restores the variables of `writes` however large they have become."""
-    with model.dry_run(restores_all=True), preserved(model.code_roots()), restored(writes):
+    with model.dry_run(restores_all=True), preserved(ExternalState(model.code_roots())), restored(writes):
         yield
 
 

@@ -27,7 +27,6 @@ from .devices import is_autocast_enabled
 from .divergence import Checksums
 from .fingerprint import Fingerprint
 from .gradients import GradientLayout, take_gradient
-from .hidden_state import HiddenStateCheck
 from .local_state_check import LocalStateCheck
 from .loss_monitor import LossMonitor
 from .migration import migrate_tied_parameters
@@ -94,7 +93,6 @@ class Replica:
         loss_monitor: LossMonitor | None = None,
         cache_monitor: CacheMonitor | None = None,
         local_state_check: LocalStateCheck | None = None,
-        hidden_state_check: HiddenStateCheck | None = None,
         report_local_state: Callable[[str], None] | None = None,
         fingerprint: Fingerprint | None = None,
         after_step: AfterStep | None = None,
@@ -107,7 +105,6 @@ class Replica:
         self._model, self._schedule, self._clip, self._fingerprint = model, schedule, clip, fingerprint
         self._loss_monitor, self._cache_monitor = loss_monitor or LossMonitor(), cache_monitor
         self._local_state_check, self._report_local_state = local_state_check, report_local_state
-        self._hidden_state_check = hidden_state_check
         #: The state of the leader's monitor at the latest update. It is saved and transferred with the last layer.
         self._monitor_state = ""
         self.loss = StepLoss(model, self._loss_monitor)
@@ -145,8 +142,8 @@ class Replica:
         """Starts an attempt at a step."""
         self._model.check_frozen()
         self._model.ties.share()
-        if self._hidden_state_check:
-            self._hidden_state_check.begin_step()
+        if self._local_state_check:
+            self._local_state_check.begin_step()
         self.loss.begin(unpack(correction) if len(correction) else {})
         self._checksums.invalidate()
         if self._is_reference:
@@ -165,8 +162,8 @@ class Replica:
         in_flight = self._in_flight[lane] = _InFlight(
             StageBatch(range(first, last), value, target, step, lane), snapshot
         )
-        if self._hidden_state_check:
-            self._hidden_state_check.observe(in_flight.batch)
+        if self._local_state_check:
+            self._local_state_check.before_forward(in_flight.batch)
         runs_last_layer = last == len(model) and self.loss.runs_last_layer
         with torch.enable_grad(), self._undone_on_error(in_flight), model.local_state.watching(is_pass=True):
             for span in self._spans(range(first, last - runs_last_layer), recompute):
@@ -245,10 +242,9 @@ class Replica:
         loss, snapshot = in_flight.loss, in_flight.snapshot
         if (check := self._local_state_check) and in_flight.checked_layers:
             check.run(snapshot.modules, in_flight.batch, in_flight.checked_layers)
-        finding = next((each.finding for each in (check, self._hidden_state_check) if each and each.finding), None)
         self._report = [lane, share, snapshot.changed_buffers, loss and loss.report, loss.value if loss else 0.0]
         self._report.append((in_flight.batch.step, self._monitor_state) if loss and lane == 0 else None)
-        self._report += [snapshot.changed_caches(), finding]
+        self._report += [snapshot.changed_caches(), check and check.finding]
         upstream = self._encode(in_flight.input_gradients()) if first > 0 and in_flight.postponed is None else None
         return result, upstream
 
@@ -518,8 +514,8 @@ class Replica:
     def retain_layers(self, first: int, last: int) -> None:
         """Frees the memory of all layers outside a range."""
         self._in_flight.clear()
-        if self._hidden_state_check:
-            self._hidden_state_check.set_stage(range(first, last))
+        if self._local_state_check:
+            self._local_state_check.set_stage(range(first, last))
         needed = {parameter for layer in self._model.layers[first:last] for parameter in layer.parameters()}
         has_freed = False
         for index, layer in enumerate(self._model.layers):

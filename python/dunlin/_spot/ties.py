@@ -16,7 +16,7 @@ import torch
 from torch import Tensor, nn
 
 from .buffers import identical
-from .module_copy import ModuleCopy, has_tensors
+from .module_copy import ModuleCopies, has_tensors
 from .placeholders import is_placeholder, placeholder
 
 
@@ -45,7 +45,7 @@ class Ties:
         self._replacements: list[tuple[Callable[[Any], None], Any, Any]] = []
         #: The shared parameter for each copy.
         self._originals: dict[nn.Parameter, nn.Parameter] = {}
-        self._module_copies: list[ModuleCopy] = []
+        self._module_copies: dict[nn.Module, ModuleCopies] = {}
         seen: set[nn.Module] = set()
         for index, layer in enumerate(layers):
             self._copy_shared_modules(layer, partial(layers.__setitem__, index), seen)
@@ -105,8 +105,8 @@ class Ties:
     def copying_settings(self) -> Iterator[None]:
         """Passes a callback's changes to shared modules on to their copies."""
         with ExitStack() as stack:
-            for copy in self._module_copies:
-                stack.enter_context(copy.following_changes())
+            for copies in self._module_copies.values():
+                stack.enter_context(copies.following_changes())
             yield
 
     def original(self, parameter: nn.Parameter) -> nn.Parameter:
@@ -131,8 +131,8 @@ class Ties:
     def _copy_shared_modules(self, module: nn.Module, assign: Callable[[Any], None], seen: set[nn.Module]) -> None:
         if module in seen:
             if has_tensors(module):
-                self._module_copies.append(copy := ModuleCopy(module))
-                self._replace(assign, module, copy.module)
+                copies = self._module_copies.setdefault(module, ModuleCopies(module))
+                self._replace(assign, module, copies.add())
             return
         for name, child in module._modules.items():
             if child is not None:
