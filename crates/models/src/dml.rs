@@ -314,10 +314,12 @@ impl Dml {
     /// Checks that there are both similar and dissimilar pairs. Similar pairs alone shrink L to zero, and
     /// dissimilar pairs alone are satisfied by any large L.
     ///
+    /// Returns the number of visited blocks. For `descent`, that is all of them.
+    ///
     /// # Errors
     /// Returns [`Error::Data`] if a kind of pair is missing or too many rows cannot be paired, and
     /// [`Error::Usage`] if explicit pairs were requested but not read.
-    fn check_pairs(&self, lanes: usize, seed: u64, blocks: &mut LaneBlocks) -> Result<()> {
+    fn check_pairs(&self, lanes: usize, seed: u64, blocks: &mut LaneBlocks) -> Result<usize> {
         let has_explicit_pairs =
             self.config.pairs_file.is_some() || self.config.source == PairSource::Adjacent;
         let [mut has_similar, mut has_dissimilar] = [false; 2];
@@ -371,7 +373,7 @@ impl Dml {
                     self.shape.rows
                 )));
             }
-            (true, true) => return Ok(()),
+            (true, true) => return Ok(block_count),
             (false, false) => "pair",
             (false, true) => "similar pair",
             (true, false) => "dissimilar pair",
@@ -490,15 +492,8 @@ impl Algorithm for Dml {
     }
 
     fn survey(&self, lanes: usize, seed: u64, blocks: &mut LaneBlocks) -> Result<usize> {
-        self.check_pairs(lanes, seed, blocks)?;
-        let mut count = 0;
-        for lane in (0..lanes).filter(|_| self.concurrent_clocks > 1) {
-            blocks(lane, &mut |_| {
-                count += 1;
-                ControlFlow::Continue(())
-            })?;
-        }
-        Ok((count / lanes).max(1))
+        let block_count = self.check_pairs(lanes, seed, blocks)?;
+        Ok(if self.concurrent_clocks > 1 { (block_count / lanes).max(1) } else { 1 })
     }
 
     /// Adds the block to the feature moments, samples its pairs and initializes a square L to the identity.

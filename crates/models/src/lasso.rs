@@ -48,7 +48,8 @@ mod working_set;
 
 use crate::linear::{is_within_tolerance, mean_per_row};
 use crate::penalty::Penalty;
-use crate::proximal::{POWER_ITERATIONS, POWER_VECTORS, ProximalState, max_delay};
+use crate::proximal::{POWER_ITERATIONS, POWER_VECTORS, ProximalState};
+use crate::staleness::max_delay;
 use columns::Columns;
 use dunlin::algorithm::metadata::ModelInfo;
 use dunlin::algorithm::warm_start::{RowInitializer, WarmStart};

@@ -62,7 +62,8 @@ use crate::linear::{
     add_accuracy_counts, check, check_rows, is_within_tolerance, listed_features, mean_per_row, quasi_newton,
     test_metrics, weights_tsv,
 };
-use crate::proximal::{ProximalState, max_delay};
+use crate::proximal::ProximalState;
+use crate::staleness::max_delay;
 use dual::{Duals, Pass};
 use dunlin::algorithm::metadata::ModelInfo;
 use dunlin::algorithm::warm_start::{RowInitializer, WarmStart};

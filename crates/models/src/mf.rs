@@ -374,7 +374,8 @@ impl Algorithm for Mf {
     }
 
     fn settings_warning(&self, _: &Params) -> Option<String> {
-        self.scale_warning.clone().or_else(|| self.staleness_warning.get()?.map(String::from))
+        let warnings = [self.scale_warning.as_deref(), self.staleness_warning.get().copied().flatten()];
+        warnings.into_iter().flatten().map(String::from).reduce(|first, second| format!("{first}; {second}"))
     }
 
     fn begin_uses_tables(&self) -> bool {

@@ -53,12 +53,6 @@ pub(crate) const POWER_VECTORS: usize = 4;
 /// The number of sums that each lane contributes to the lower bound.
 pub(crate) const BOUND_SUMS: usize = 2;
 
-/// Returns the maximum age τ, in clocks, of the weights that a step is computed from, given the staleness
-/// bound.
-pub(crate) fn max_delay(staleness: Option<u64>) -> u64 {
-    2 * staleness.unwrap_or(ASSUMED_STALENESS).min(1 << 20) + 1
-}
-
 /// The indices of the solver's `f64` tables.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Tables {
