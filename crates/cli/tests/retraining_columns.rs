@@ -79,6 +79,26 @@ fn an_unclear_order_and_obsolete_names_need_the_option_columns() {
 }
 
 #[test]
+fn implicit_can_ignore_the_rating() {
+    let plain = with_parent("user,sku", "implicit --set rank=2");
+    let expected = retrain(&plain, "parent", "child", table("user,sku", 0..390));
+    for contents in [table, rows] {
+        let dir = with_parent("user,sku,rating", "implicit --set rank=2 --columns rating=none");
+        assert_eq!(retrain(&dir, "parent", "child", contents("user,sku,rating", 0..390)), expected);
+        dir.run_line("recommend child 1").assert_exit(0);
+        dir.run_line("train mf --train parent.csv --columns rating=none").assert_exit(2);
+    }
+
+    let dir = with_parent("user,sku,order_id", "implicit --set rank=2");
+    dir.write("bare.csv", rows("user,sku,rating", 0..390));
+    let (line, remedy) =
+        ("train --from parent --train bare.csv --out child", "--columns user=0,item=1,rating=none");
+    dir.run_line(line).assert_exit(2).assert_error(&[remedy]);
+    dir.run_line(&format!("{line} {remedy}")).assert_exit(0);
+    assert!(dir.model("child") == plain.model("child"));
+}
+
+#[test]
 fn three_decimals_are_not_silently_read_as_thousands_after_decimal_commas() {
     let dir = TestDir::new();
     let rows: String = (1..50).map(|row| format!("{row}.125,{}\n", row / 25)).collect();

@@ -3,6 +3,7 @@
 use super::bag_of_words::DocumentUnit;
 use super::messages::count_with_noun;
 use super::{ClassWeights, Data, DetectedFormat, Kind, Pairing, SpillTarget};
+use crate::column_lookup::by_name_or_position;
 use dunlin_error::{Error, Result};
 use dunlin_text::{Decimals, Hints};
 use serde::{Deserialize, Serialize};
@@ -267,7 +268,11 @@ impl ReadOptions {
             (NUMERIC_ROLE | TEXT_ROLE, _) => self.set_role(name, values),
             ("columns", _) => {
                 let roles = values.iter().map(|text| parse_column_role(text)).collect::<Result<Vec<_>>>()?;
-                self.columns.retain(|(role, _)| !RATING_ROLES.contains(&role.as_str()));
+                // `rating=none` describes the model, not a file, so only another `rating` replaces it.
+                let has_rating = roles.iter().any(|(role, _)| role == "rating");
+                self.columns.retain(|column| {
+                    !RATING_ROLES.contains(&column.0.as_str()) || (is_no_rating(column) && !has_rating)
+                });
                 self.columns.extend(roles);
             }
             ("hash-bits", [value]) => {
@@ -347,9 +352,9 @@ impl ReadOptions {
             .chain(&mut self.weight)
             .chain(&mut self.ignore)
             .chain(&mut self.categorical);
-        for column in with_roles.chain(others).filter(|column| !schema.columns.contains(column)) {
-            if let Some(name) = column.parse().ok().and_then(|position: usize| schema.columns.get(position)) {
-                column.clone_from(name);
+        for column in with_roles.chain(others).filter(|column| column.parse::<usize>().is_ok()) {
+            if let Some(position) = by_name_or_position(&schema.columns, schema.columns.len(), column) {
+                column.clone_from(&schema.columns[position]);
             }
         }
         self
@@ -389,6 +394,11 @@ impl ReadOptions {
     /// Returns whether the model learns from implicit feedback rather than explicit ratings.
     pub(crate) fn is_implicit_feedback(&self) -> bool {
         self.deeds
+    }
+
+    /// Returns whether every row of implicit feedback counts once, because of `--columns rating=none`.
+    pub(crate) fn ignores_ratings(&self) -> bool {
+        self.is_implicit_feedback() && self.columns.iter().any(is_no_rating)
     }
 
     /// Returns whether the model allows an offset to be subtracted from a column.
@@ -442,6 +452,13 @@ fn parse_column_role(text: &str) -> Result<(String, String)> {
              time=NAME"
         ))),
     }
+}
+
+/// In `--columns`, the name that selects no rating, unless a column has this name.
+pub(crate) const NO_COLUMN: &str = "none";
+
+fn is_no_rating((role, name): &(String, String)) -> bool {
+    role == "rating" && name == NO_COLUMN
 }
 
 impl Default for ReadOptions {

@@ -251,18 +251,24 @@ impl RatingsParser {
     }
 
     /// Creates a parser for the Netflix Prize layout: `user,rating[,date]` lines below each item.
-    fn netflix(missing: Missing, builder: RatingsBuilder) -> RatingsParser {
+    fn netflix(options: &ReadOptions, builder: RatingsBuilder) -> RatingsParser {
         let separator = Separator::Byte(b',');
-        let (roles, current_item) = (vec![USER as u8, RATING as u8, OTHER_ROLE], Some(Vec::new()));
+        let (rating_role, rating_position, constant_rating) =
+            if options.ignores_ratings() { (OTHER_ROLE, ABSENT, Some(1.0)) } else { (RATING as u8, 1, None) };
+        let (roles, current_item) = (vec![USER as u8, rating_role, OTHER_ROLE], Some(Vec::new()));
         let format =
-            LineFormat { separator, decimals: Decimals::Plain, roles, constant_rating: None, current_item };
-        let columns =
-            ColumnPositions { by_role: [0, 3, 1], width: 2..=3, rating: String::new(), remark: None };
+            LineFormat { separator, decimals: Decimals::Plain, roles, constant_rating, current_item };
+        let columns = ColumnPositions {
+            by_role: [0, 3, rating_position],
+            width: 2..=3,
+            rating: String::new(),
+            remark: None,
+        };
         let splitter = FieldSplitter::new(separator);
         RatingsParser {
             format,
             columns,
-            missing,
+            missing: options.missing,
             keeps_empty_rows: false,
             pending_empty_rows: 0,
             stats: ParseStats::default(),
@@ -512,7 +518,7 @@ fn parse_split(
             input.skip(dialect.first_line - 1)?;
             RatingsParser::new(dialect, columns.clone(), reader, builder)
         }
-        None => RatingsParser::netflix(reader.options.missing, builder),
+        None => RatingsParser::netflix(reader.options, builder),
     };
     input.concatenate_files(layout.map(|layout| (&layout.dialect, layout.hints, reader.legacy_rules)));
     let mut ids = layout.map_or(Ok(None), |layout| reader.id_recorder(&layout.dialect))?;

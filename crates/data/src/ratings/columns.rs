@@ -3,6 +3,7 @@
 use crate::ReadOptions;
 use crate::column_lookup;
 use crate::messages::unknown_name_error;
+use crate::options::NO_COLUMN;
 use dunlin_error::{Error, Result};
 use dunlin_text::{Decimals, Dialect, LABEL_NAMES, Row, is_missing, parse_number};
 use std::ops::RangeInclusive;
@@ -360,8 +361,12 @@ pub(super) fn requested_columns(
         let Some(role) = ROLES.iter().position(|candidate| candidate == role) else {
             return Err(unknown_name_error("--columns role", role, &ROLES));
         };
-        let Some(position) = column_lookup::by_name_or_position(column_names, column_names.len(), name)
-        else {
+        let is_absent = role == RATING && options.ignores_ratings();
+        let position = column_lookup::by_name_or_position(column_names, column_names.len(), name);
+        let Some(position) = position.or(is_absent.then_some(ABSENT)) else {
+            if role == RATING && name == NO_COLUMN {
+                return Err(Error::Usage("--columns rating=none applies only to the model implicit".into()));
+            }
             let names: Vec<&str> = column_names.iter().map(String::as_str).take(100).collect();
             let problem = unknown_name_error(&format!("{} column", ROLES[role]), name, &names);
             return Err(Error::Usage(format!("{file}: --columns (a name, or a position from 0): {problem}")));

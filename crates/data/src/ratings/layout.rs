@@ -10,6 +10,7 @@ use crate::column_lookup;
 use crate::csv::numbers::DecimalEvidence;
 use crate::input::Input;
 use crate::multi_file::include_leading_rows;
+use crate::options::NO_COLUMN;
 use crate::reader::{Purpose, Reader};
 use crate::{Names, ReadOptions, Schema};
 use dunlin_error::{Error, Result};
@@ -223,10 +224,9 @@ fn find_columns(
         return inferred;
     };
     let matches_training = |requested: [Option<usize>; 4]| {
-        requested
-            .iter()
-            .zip(positions)
-            .all(|(requested, position)| requested.is_none() || *requested == position)
+        requested.iter().zip(positions).all(|(requested, position)| {
+            requested.is_none_or(|requested| requested == position.unwrap_or(ABSENT))
+        })
     };
     if !requested_columns(file, &training_schema.columns, options).is_ok_and(matches_training) {
         return inferred;
@@ -235,8 +235,9 @@ fn find_columns(
     if reader.parent.is_some() && !dialect.names.is_empty() {
         requested_columns(file, &dialect.names, options)?;
     }
-    // The options describe the training file, whose column names this file may lack.
-    let inferred = inferred.or_else(|error| infer(&[]).map_err(|_| error));
+    // The options describe the training file, whose column names this file may lack. `rating=none` fits any file.
+    let kept_roles = if rating.is_none() { &ROLES[RATING..=RATING] } else { &[] };
+    let inferred = inferred.or_else(|error| infer(kept_roles).map_err(|_| error));
     let by_role = match (find_training_columns(&dialect.names, training_schema), rating) {
         ([Some(user), Some(item), named_rating], _) => {
             let renamed = || {
@@ -290,8 +291,9 @@ fn find_columns(
 
 fn ambiguous_order_error(file: &str, parent: [usize; 3], standard: [usize; 3]) -> Error {
     let [parent, standard] = [parent, standard].map(|positions| {
-        let present = ROLES.iter().zip(positions).filter(|(_, position)| *position != ABSENT);
-        Vec::from_iter(present.map(|(role, position)| format!("{role}={position}"))).join(",")
+        let [user, item, rating] = positions
+            .map(|position| if position == ABSENT { NO_COLUMN.into() } else { position.to_string() });
+        format!("user={user},item={item},rating={rating}")
     });
     Error::Usage(format!(
         "{file}: the order of the columns is unclear; add a header, or use --columns {parent} for the parent's order or \

@@ -233,6 +233,19 @@ fn pairs_to_predict_need_no_rating() {
 }
 
 #[test]
+fn rating_none_applies_to_every_layout_until_a_rating_is_named() {
+    let mut options = ReadOptions { kind: Some(Kind::Ratings), deeds: true, ..one_block() };
+    let mut mean_with = |columns: &str, text: &str| {
+        options.set("columns", &Vec::from_iter(columns.split(',').map(String::from))).unwrap();
+        summary(&parse("x", text.as_bytes(), &options).unwrap().0).mean
+    };
+    assert_eq!(mean_with("rating=none", "1,10,3\n2,10,5\n"), 1.0);
+    assert_eq!(mean_with("rating=none", "10:\n1,3,2005-09-06\n2,5\n"), 1.0);
+    assert_eq!(mean_with("user=p,item=q", "p,q,r\n1,10,3\n2,10,5\n"), 1.0);
+    assert_eq!(mean_with("user=p,item=q,rating=r", "p,q,r\n1,10,3\n2,10,5\n"), 4.0);
+}
+
+#[test]
 fn implicit_feedback_counts_default_to_one() {
     let implicit = ReadOptions { kind: Some(Kind::Ratings), deeds: true, ..one_block() };
     for (text, expected) in [

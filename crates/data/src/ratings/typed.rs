@@ -23,7 +23,7 @@ pub(crate) fn read(splits: &Splits, table: &mut Table, reader: Reader) -> Result
     let stored = (0..table.fields.len())
         .filter(|position| !matches!(table.fields[*position].kind, FieldKind::Directory | FieldKind::Index));
     let mut sampled_positions = named_columns.map_or_else(|| stored.collect(), Vec::from);
-    sampled_positions.retain(|position| table.fields[*position].is_scalar());
+    sampled_positions.retain(|position| *position != ABSENT && table.fields[*position].is_scalar());
     let layout = Layout::from_sample(
         &table.file,
         dialect,
@@ -32,7 +32,11 @@ pub(crate) fn read(splits: &Splits, table: &mut Table, reader: Reader) -> Result
         (reader, splits.group()),
     )?;
     let [user, item, rating] = layout.columns.by_role;
-    if rating == ABSENT && reader.purpose != Purpose::Prediction && !reader.legacy_rules {
+    if rating == ABSENT
+        && named_columns.is_none()
+        && reader.purpose != Purpose::Prediction
+        && !reader.legacy_rules
+    {
         table.reject_later_column(|name| assign_roles_by_name(&[name.into()], [None; 4])[RATING].is_some());
     }
     let (table, mut positions) = (&*table, vec![user, item]);

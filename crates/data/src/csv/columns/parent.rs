@@ -32,10 +32,8 @@ impl Columns<'_> {
     pub(super) fn has_only_parent_values(&self, position: usize) -> bool {
         let Some(category) = self.parent_category(position) else { return false };
         let mut unknown: HashSet<&str> = self.values(position).filter(|value| !is_missing(value)).collect();
-        for (value, _) in &category.words {
-            unknown.remove(value.as_str());
-        }
         unknown.is_empty()
+            || category.words.iter().any(|(value, _)| unknown.remove(value.as_str()) && unknown.is_empty())
     }
 
     /// Gives plain numbers the parent's units, and warns about columns whose meaning is uncertain.
