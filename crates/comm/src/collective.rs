@@ -89,6 +89,24 @@ impl Comm {
         self.receive_from_all(message, "all_gather")
     }
 
+    /// Sends `message_for(i)` to the member with index i. Returns the messages for this rank, in rank order.
+    ///
+    /// # Blocking
+    /// Waits for all ranks.
+    ///
+    /// # Errors
+    /// Returns [`crate::Error::Timeout`] or [`crate::Error::Lost`].
+    pub fn all_to_all(&mut self, mut message_for: impl FnMut(usize) -> Message) -> Result<Vec<Message>> {
+        let mut others = self.other_members();
+        let own_index = others.partition_point(|(_, rank)| *rank < self.rank());
+        // Each rank starts with a different receiver, so that no link carries several messages at once.
+        others.rotate_left(own_index);
+        for (index, rank) in others {
+            self.send(rank, Channel::COLLECTIVE, message_for(index))?;
+        }
+        self.receive_from_all(message_for(own_index), "all_to_all")
+    }
+
     /// Returns the ranks of the other members.
     fn other_ranks(&self) -> Vec<usize> {
         self.other_members().into_iter().map(|(_, rank)| rank).collect()

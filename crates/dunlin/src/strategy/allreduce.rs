@@ -1,19 +1,18 @@
 //! `allreduce`: every worker holds all tables. Once per clock, the updates of all lanes are summed along the
 //! lane tree and every worker applies the same sum.
 //!
-//! Dense updates are reduced as full tables. Sparse updates, such as a few coefficients out of many, are
-//! all-gathered instead, and every worker sums them along the same tree. Both paths give bitwise identical
-//! results.
+//! The size of the updates decides how they are summed (`Reduction`). All methods give bitwise identical results.
 
 use super::ps::place_shards;
 use super::{GatherTarget, Lanes, Report, Strategy, Task};
 use crate::codec::update::AfterExtraction;
 use crate::codec::{Entry, Part, sum_subtrees};
-use crate::table::{Axis, Geometry, Params};
+use crate::table::{Axis, Geometry, Params, shard_of};
 use crate::{Result, Sums};
 use dunlin_comm::collective::{Node, TreeReducer};
 use dunlin_comm::{Buffer, Comm, Message};
 use dunlin_params::arithmetic::all_reduce_table;
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 /// The per-worker state of the `allreduce` strategy.
@@ -21,6 +20,7 @@ use std::sync::Arc;
 pub struct AllReduce {
     geometry: Vec<Geometry>,
     lanes: usize,
+    workers: usize,
     hosted: usize,
     /// Updates of the hosted lanes in the current clock. They are split in the same way as for
     /// parameter-server shards, so that no part is too large for a message.
@@ -37,6 +37,7 @@ impl AllReduce {
         AllReduce {
             geometry: params.geometry(),
             lanes: lanes.total,
+            workers: lanes.hosting.workers(),
             hosted: lanes.hosted.len(),
             updates: vec![Vec::new(); place_shards(params, 0..1).len()],
             free_buffers: Vec::new(),
@@ -61,17 +62,28 @@ impl AllReduce {
             part.entries.iter().for_each(|entry| counters[1 + usize::from(entry.table)] = 1);
         }
         let (sums, totals) = gather_sums(comm, self.lanes, &(std::mem::take(&mut self.sums), counters))?;
-        if MIN_SPARSE_RATIO * totals[0] <= dense_bytes(params, &totals[1..]) {
-            let parts = gather_parts(comm, groups, &self.geometry)?;
-            params.add(&parts, &self.geometry);
-            return Ok(sums);
-        }
-        for table_index in 0..self.geometry.len() {
-            // Skip tables that no lane wrote. Models also use tables for the results of `end_clock`.
-            if params.replicas[table_index].spec.axis == Axis::Example || totals[1 + table_index] == 0 {
-                continue;
+        let (geometry, workers) = (&self.geometry, self.workers);
+        match Reduction::choose(totals[0], dense_bytes(params, &totals[1..]), workers as u64) {
+            Reduction::Gather => {
+                let messages = comm.all_gather(encode_parts(&groups, |_| true))?;
+                params.add(&decode_parts(messages, geometry)?, geometry);
             }
-            all_reduce_table(comm, params, table_index, &groups, self.lanes, &self.geometry)?;
+            Reduction::Scatter => {
+                let owner = |entry: &Entry| shard_of(entry.table.into(), entry.chunk as usize, workers);
+                let messages =
+                    comm.all_to_all(|worker| encode_parts(&groups, |entry| owner(entry) == worker))?;
+                let shard =
+                    sum_subtrees(decode_parts(messages, geometry)?, self.lanes, geometry, &mut Vec::new());
+                for shard in decode_parts(comm.all_gather(encode_parts(&[shard], |_| true))?, geometry)? {
+                    params.add(&[shard], geometry);
+                }
+            }
+            // Skip tables that no lane wrote. Models also use tables for the results of `end_clock`.
+            Reduction::Dense => {
+                for table in (0..geometry.len()).filter(|table| totals[1 + table] > 0) {
+                    all_reduce_table(comm, params, table, &groups, self.lanes, geometry)?;
+                }
+            }
         }
         let parts = groups.into_iter().flatten();
         self.free_buffers.extend(parts.filter_map(|(_, part)| Arc::into_inner(part.body)));
@@ -86,29 +98,68 @@ fn dense_bytes(params: &Params, written: &[u64]) -> u64 {
     shared.map(|(replica, _)| (replica.spec.rows * replica.spec.bytes_per_row()) as u64).sum()
 }
 
-/// Updates are all-gathered if they are at least this many times smaller than the tables.
-const MIN_SPARSE_RATIO: u64 = 2;
+/// A method of summing the updates of all workers.
+#[derive(Debug, PartialEq)]
+enum Reduction {
+    /// Every worker receives and sums all updates. This takes only one round of messages.
+    Gather,
+    /// Every worker sums the updates of some chunks, and all-gathers the result in its sparse encoding. A row that
+    /// many workers have changed is then received only once.
+    Scatter,
+    /// The tables are all-reduced as dense arrays.
+    Dense,
+}
 
-/// All-gathers the local updates and returns those of all lanes in lane order.
-fn gather_parts(
-    comm: &mut Comm,
-    groups: Vec<Vec<(Node, Part)>>,
-    geometry: &[Geometry],
-) -> Result<Vec<(Node, Part)>> {
-    let (mut headers, mut body): (Vec<(Node, Vec<Entry>)>, _) = (Vec::new(), Buffer::new());
-    for (node, part) in groups.into_iter().flatten() {
-        body.resize(body.len().next_multiple_of(8));
-        let start = body.len() as u32;
-        let shifted = part.entries.iter().map(|entry| Entry { offset: entry.offset + start, ..*entry });
-        match headers.iter_mut().find(|(other, _)| *other == node) {
-            Some((_, entries)) => entries.extend(shifted),
-            None => headers.push((node, shifted.collect())),
+impl Reduction {
+    /// Updates count as sparse if they are at least this many times smaller than the tables.
+    const MIN_SPARSE_RATIO: u64 = 2;
+    /// The total size of the updates from which a second round of messages is worthwhile.
+    const MIN_SCATTERED_BYTES: u64 = 256 << 10;
+    /// A worker's share of the tables needs several chunks to be balanced, and must fit the 32-bit offsets of a part.
+    const SHARD_BYTES: RangeInclusive<u64> = 256 << 10..=256 << 20;
+
+    /// Chooses from the total size of all workers' updates and the size of the tables that they change.
+    fn choose(update_bytes: u64, table_bytes: u64, workers: u64) -> Reduction {
+        let is_sparse = |bytes: u64| bytes <= table_bytes / Self::MIN_SPARSE_RATIO;
+        let can_scatter =
+            update_bytes >= Self::MIN_SCATTERED_BYTES && Self::SHARD_BYTES.contains(&(table_bytes / workers));
+        if is_sparse(update_bytes) && (workers <= 2 || !can_scatter) {
+            Reduction::Gather
+        } else if is_sparse(update_bytes / workers) && can_scatter {
+            Reduction::Scatter
+        } else {
+            Reduction::Dense
         }
-        body.extend(part.body.bytes());
+    }
+}
+
+/// Returns a message with the chunks of local parts that `is_sent` accepts. It lists every subtree, even without chunks.
+fn encode_parts(groups: &[Vec<(Node, Part)>], is_sent: impl Fn(&Entry) -> bool) -> Message {
+    let (mut headers, mut body): (Vec<(Node, Vec<Entry>)>, _) = (Vec::new(), Buffer::new());
+    let chunks = |part| encoded_chunks(part).filter(|(entry, _)| is_sent(entry));
+    let all_chunks = groups.iter().flatten().flat_map(|(_, part)| chunks(part));
+    body.reserve(all_chunks.map(|(_, bytes)| bytes.len().next_multiple_of(8)).sum());
+    for (node, part) in groups.iter().flatten() {
+        let copied = chunks(part).map(|(entry, bytes)| Entry { offset: body.extend(bytes) as u32, ..*entry });
+        match headers.iter_mut().find(|(other, _)| other == node) {
+            Some((_, entries)) => entries.extend(copied),
+            None => headers.push((*node, copied.collect())),
+        }
     }
     headers.iter_mut().for_each(|(_, entries)| entries.sort_unstable_by_key(Entry::key));
+    Message::new(&headers, body)
+}
+
+/// Returns the bytes of each chunk of a part from a [`Writer`](crate::codec::Writer), which stores them in order.
+fn encoded_chunks(part: &Part) -> impl Iterator<Item = (&Entry, &[u8])> {
+    let ends = part.entries.iter().skip(1).map(|next| next.offset as usize).chain([part.body.len()]);
+    part.entries.iter().zip(ends).map(|(entry, end)| (entry, &part.body.bytes()[entry.offset as usize..end]))
+}
+
+/// Returns the parts in messages from [`encode_parts`], in lane order.
+fn decode_parts(messages: Vec<Message>, geometry: &[Geometry]) -> Result<Vec<(Node, Part)>> {
     let mut parts = Vec::new();
-    for message in comm.all_gather(Message::new(&headers, body))? {
+    for message in messages {
         for (node, entries) in message.head::<Vec<(Node, Vec<Entry>)>>()? {
             let mut local = Message { from: message.from, head: Vec::new(), body: message.body.clone() };
             parts.push((node, Part::received(&mut local, entries, geometry)?));
@@ -193,3 +244,6 @@ impl Strategy for AllReduce {
         &self.report
     }
 }
+
+#[cfg(test)]
+mod tests;
