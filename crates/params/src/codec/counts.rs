@@ -8,7 +8,7 @@
 //!     u64 mask of its nonzero counts, then each of those counts as a LEB128 number
 //! ```
 //!
-//! Floats are sent unchanged, because few are zero and a −0 would be lost.
+//! Floats are encoded by their bits, but only if nearly all are zero, as in a table of sums that has just been cleared.
 
 use super::{Encoding, Entry, Part};
 use crate::Result;
@@ -48,17 +48,25 @@ const ENCODED: Entry = Entry { table: 0, chunk: 0, offset: 0, encoding: Encoding
 /// assert_eq!(decoded.bytes(), numbers.bytes());
 /// ```
 pub fn pack_counts(element: Type, numbers: Arc<Buffer>) -> Part {
-    if element != Type::I32 || numbers.is_empty() {
+    let counts = bytemuck::cast_slice(numbers.bytes());
+    if counts.is_empty() || (element != Type::I32 && !seems_mostly_zero(counts)) {
         return Part { entries: Vec::new(), body: numbers };
     }
-    let body = isa::run(Pack { level: isa::level(), counts: bytemuck::cast_slice(numbers.bytes()) });
+    let body = isa::run(Pack { level: isa::level(), counts });
     match body.len() < numbers.len() {
         true => Part { entries: vec![ENCODED], body: Arc::new(body) },
         false => Part { entries: Vec::new(), body: numbers },
     }
 }
 
-/// Decodes `bytes` bytes of type `element` from `message`. Empty `entries` mean that they are unencoded.
+/// Returns whether at least seven in eight words are zero, in a few evenly spaced groups.
+fn seems_mostly_zero(words: &[u32]) -> bool {
+    const SAMPLED_GROUPS: usize = 16;
+    let sample = words.chunks(GROUP).step_by(words.len().div_ceil(GROUP * SAMPLED_GROUPS)).flatten();
+    8 * sample.clone().filter(|word| **word != 0).count() <= sample.count()
+}
+
+/// Decodes `bytes` bytes of any element type from `message`. Empty `entries` mean that they are unencoded.
 /// `description` describes them in errors.
 ///
 /// # Errors
@@ -66,7 +74,7 @@ pub fn pack_counts(element: Type, numbers: Arc<Buffer>) -> Part {
 pub fn unpack_counts(
     message: &mut Message,
     entries: Vec<Entry>,
-    element: Type,
+    _element: Type,
     bytes: usize,
     description: &str,
 ) -> Result<Arc<Buffer>> {
@@ -78,9 +86,6 @@ pub fn unpack_counts(
                 .into());
         }
         return Ok(std::mem::take(&mut message.body));
-    }
-    if element != Type::I32 {
-        return Err(message.bad(format!("{description} with floats encoded as counts")).into());
     }
     let mut numbers = Buffer::zeroed(bytes);
     let counts = bytemuck::cast_slice_mut(numbers.bytes_mut());
@@ -262,6 +267,18 @@ mod tests {
             assert!(part.body.len() <= 4 * length, "seed {seed}");
             assert_eq!(unpack(part.body.bytes(), &part.entries, length).unwrap(), counts, "seed {seed}");
         }
+    }
+
+    #[test]
+    fn floats_are_encoded_exactly_if_nearly_all_are_zero() {
+        let mut values = vec![0.0f32; 10_000];
+        values[5000..5003].copy_from_slice(&[-0.0, f32::NAN, 1.5]);
+        let part = pack_counts(Type::F32, Buffer::from(&values[..]).into());
+        assert!(part.body.len() < 100);
+        let decoded = unpack(part.body.bytes(), &part.entries, values.len()).unwrap();
+        assert_eq!(decoded, bytemuck::cast_slice::<f32, i32>(&values));
+        values[..5000].fill(1.0);
+        assert!(pack_counts(Type::F32, Buffer::from(&values[..]).into()).entries.is_empty());
     }
 
     #[test]
