@@ -153,6 +153,20 @@ fn workers_save_their_shards_and_exports_are_optional() {
     assert!(!dir.path("bare/users.tsv").exists() && dir.path("bare/names.json").exists());
 }
 
+#[test]
+fn workers_save_their_users_under_allreduce_and_resume_together() {
+    let dir = TestDir::new();
+    let train = "train implicit --train synth:mf?users=5000&items=40&n=20000 --set rank=4 --lanes 3 --checkpoint-epochs 1";
+    stdout(&dir, &format!("{train} --epochs 2 --workers 1 --out single"));
+    stdout(&dir, &format!("{train} --epochs 1 --workers 3 --cluster processes --out shared"));
+    let resumed = dir.run_line("train --resume --epochs 2 --cluster processes --out shared").assert_exit(0);
+    assert!(resumed.err.contains("3 workers"), "{}", resumed.err);
+    assert!(dir.model("shared") == dir.model("single"));
+    for file in ["users.tsv", "items.tsv"] {
+        assert!(dir.text(&format!("shared/{file}")) == dir.text(&format!("single/{file}")), "{file}");
+    }
+}
+
 /// The model is streamed under the first budget, and loaded under the one that `recommend` asks for.
 #[test]
 fn the_memory_that_an_error_asks_for_is_enough() {

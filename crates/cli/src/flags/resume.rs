@@ -41,7 +41,9 @@ fn saved_flags(run: &Run, flags: &TrainFlags) -> TrainFlags {
     };
     let columns = run.read.rating_columns().map(|(role, name)| format!("{role}={name}"));
     // The cluster options depend on each other, so restore either all of them or none.
-    let same_cluster = flags.workers.is_none() && flags.cluster.is_none() && flags.servers.is_none();
+    let same_cluster = flags.workers.is_none()
+        && flags.cluster.as_ref().is_none_or(|cluster| *cluster == run.cluster)
+        && flags.servers.is_none();
     let same_strategy = flags.strategy.is_none();
     TrainFlags {
         model: Some(run.model.clone()),

@@ -7,7 +7,7 @@ use super::lane_state::LaneSerializer;
 use super::observer::Observer;
 use super::sharded_epochs::gather_weights;
 use super::state::TrainingState;
-use crate::algorithm::TableAccess;
+use crate::algorithm::{StrategyKind, TableAccess};
 use crate::data::distributed::Group;
 use crate::loading::with_workers;
 use crate::model::write_shared_exports;
@@ -130,10 +130,14 @@ fn restore_best_tables(tables: &[u8], params: &mut Params) -> Result<()> {
 
 /// Returns, on all ranks, whether the model is written without gathering it.
 fn is_streamed(state: &mut TrainingState) -> Result<bool> {
-    if !state.is_partitioned() || state.run.has_memory_limit() {
+    let (run, access) = (state.run, state.algorithm.table_access());
+    // Under `allreduce`, rank 0 has all items of a recommender, but each worker has its own users.
+    let has_distributed_users =
+        access == TableAccess::RatedRows && run.strategy.kind() == StrategyKind::AllReduce && run.workers > 1;
+    if run.has_memory_limit() || !(state.is_partitioned() || has_distributed_users) {
         return Ok(state.is_partitioned());
     }
-    let can_stream = state.algorithm.table_access() != TableAccess::Whole && state.run.out.is_some();
+    let can_stream = access != TableAccess::Whole && run.out.is_some();
     state.ask_observer(|observer| can_stream && !observer.needs_tables())
 }
 
@@ -205,7 +209,7 @@ fn stream_model(state: &mut TrainingState) -> Result<Option<PathBuf>> {
         None => Ok(()),
     };
     for (table, replica) in state.params.replicas.iter().enumerate() {
-        if replica.spec.axis == Axis::Whole {
+        if replica.spec.axis == Axis::Whole || (replica.spec.axis.rotates() && !state.is_partitioned()) {
             write(table as u16, 0, replica.row_bytes(0..replica.spec.rows))?;
         }
     }
