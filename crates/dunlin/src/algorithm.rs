@@ -401,6 +401,12 @@ pub trait Algorithm: Sized + Send + Sync + 'static {
         Ok(())
     }
 
+    /// Returns the indices of tables that only [`Algorithm::end_clock`] writes. `allreduce` then needs no second copy of them
+    /// to find a lane's updates, and panics if a lane writes to one.
+    fn end_clock_tables(&self) -> &'static [usize] {
+        &[]
+    }
+
     /// Returns whether the epoch with index `epoch` can change the model or its metrics. The engine reuses the
     /// previous evaluation if it cannot, and rejects runs that would stop before the first change.
     fn changes_model(&self, _epoch: usize) -> bool {
@@ -449,9 +455,9 @@ pub trait Algorithm: Sized + Send + Sync + 'static {
         false
     }
 
-    /// Adds the evaluation terms of the available rows of the rotating tables to `sums`. If the engine uses this
-    /// method, it passes each row exactly once.
-    fn measure_rows(&self, _params: &Params, _sums: &mut Sums) {}
+    /// Adds the evaluation terms of `rows` of the first rotating table to `sums`, so that the workers share this work.
+    /// If the engine uses this method, it passes each row exactly once.
+    fn measure_rows(&self, _params: &Params, _rows: std::ops::Range<usize>, _sums: &mut Sums) {}
 
     /// Computes the metrics from the sums over all training blocks and any test blocks. Called on every rank
     /// with the same sums. It may read the tables, for example for regularization terms.

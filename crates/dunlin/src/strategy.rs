@@ -205,7 +205,13 @@ pub trait Strategy: Send {
 
     /// If the rotating tables stay distributed until [`Strategy::assemble`], calls `visit` with each row
     /// block that the hosted lane `lane` holds. Valid after [`Strategy::meet`].
-    fn visit_resident_rows(&mut self, _lane: usize, _params: &mut Params, _visit: &mut dyn FnMut(&Params)) {}
+    fn visit_resident_rows(
+        &mut self,
+        _lane: usize,
+        _params: &mut Params,
+        _visit: &mut dyn FnMut(&Params, Range<usize>),
+    ) {
+    }
 
     /// Returns the state of the hosted lane `lane` that is not in the tables. Valid after [`Strategy::meet`].
     #[doc(alias = "lane_state")]

@@ -10,6 +10,7 @@
 pub(crate) mod active_set;
 mod reseed;
 
+use crate::top_rows::top_rows;
 use dunlin::algorithm::Baseline;
 use dunlin::algorithm::warm_start::WarmStart;
 use dunlin::data::Rows;
@@ -357,14 +358,13 @@ pub(crate) fn components_tsv(
     let count = factors.rows().min(10);
     let mut text = format!("{noun}\tlength");
     (1..=count).for_each(|position| text += &format!("\tlargest_{position}"));
+    let largest = top_rows(factors, count, 0.0, f32::abs);
     for (component, length) in norms.enumerate() {
         let value = |feature: usize| factors.row(feature)[component];
-        let mut order: Vec<usize> = (0..factors.rows()).filter(|feature| value(*feature) != 0.0).collect();
-        order.sort_unstable_by(|a, b| value(*b).abs().total_cmp(&value(*a).abs()).then(a.cmp(b)));
         text += &format!("\n{component}\t{length:.4}");
         for position in 0..count {
             text.push('\t');
-            if let Some(&feature) = order.get(position) {
+            if let Some(&(_, feature)) = largest[component].get(position) {
                 text += &tsv_cell(&format!("{}:{:.4}", names.column_name(feature), value(feature)));
             }
         }

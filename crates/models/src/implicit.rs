@@ -296,6 +296,10 @@ impl Algorithm for Implicit {
                 + 3 * size_of::<usize>())
     }
 
+    fn end_clock_tables(&self) -> &'static [usize] {
+        &[ITEMS, ITEM_RESIDUAL, ITEM_DIRECTION]
+    }
+
     /// Advances the items by one conjugate-gradient step, using the sums of all lanes.
     fn end_clock(&self, sums: &Sums, params: &mut Params) -> Result<()> {
         let is_first_clock = sums.get("residual") > 0.0;

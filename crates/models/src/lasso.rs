@@ -121,6 +121,8 @@ pub struct Lasso {
     isa: Isa,
     /// For `solver=proximal`: the maximum staleness of the coefficients, in clocks.
     max_delay: u64,
+    /// If the data is partitioned by rows, the maximum number of new columns per round and the maximum working set size.
+    column_limits: (usize, usize),
     strategy: StrategyKind,
     /// The number of lanes, if the data is partitioned by columns.
     column_lanes: Option<usize>,
@@ -189,6 +191,7 @@ impl Lasso {
             max_delay: max_delay(staleness),
             strategy,
             column_lanes: column_lanes(config, solver, context)?,
+            column_limits: by_rows::column_limits(shape.columns),
             cg: None,
             lambda_selector: None,
             selected_lambda: OnceLock::new(),
@@ -211,7 +214,7 @@ impl Lasso {
         let (product_rows, product_width) = match (self.solver, self.column_lanes) {
             (Solver::Proximal, _) => (self.width, POWER_VECTORS),
             (_, Some(lanes)) => (by_columns::slot_count(lanes), self.rows),
-            _ => by_rows::column_limits(self.width),
+            _ => self.column_limits,
         };
         let correlation_rows = self.column_lanes.map_or(self.width, |lanes| product_rows + lanes);
         let product_type = if self.column_lanes.is_some() { Type::F32 } else { Type::F64 };
@@ -404,6 +407,10 @@ impl Algorithm for Lasso {
 
     fn needs_full_pass(&self, params: &Params) -> bool {
         self.cg().is_some_and(|cg| cg.reads_data(params))
+    }
+
+    fn end_clock_tables(&self) -> &'static [usize] {
+        if self.cg.is_some() { &cg::END_CLOCK_TABLES } else { &[] }
     }
 
     fn end_clock(&self, sums: &Sums, params: &mut Params) -> Result<()> {

@@ -40,6 +40,7 @@ mod warm_start;
 
 use crate::plateau::Plateau;
 use crate::staleness::concurrent_clocks;
+use crate::top_rows::top_rows;
 pub use assignments::{Assignments, Cell};
 use assignments::{DocumentCounts, split_by_document};
 use dense::{Dense, Sweep};
@@ -57,6 +58,7 @@ use prior::Prior;
 use quality::LogRisingFactorial;
 use serde::{Deserialize, Serialize};
 use sparse::{Sparse, TopicLists, word_entries};
+use std::ops::Range;
 use std::sync::Arc;
 use warm_start::ParentTopics;
 
@@ -326,8 +328,8 @@ impl Algorithm for Lda {
         true
     }
 
-    fn measure_rows(&self, params: &Params, sums: &mut Sums) {
-        sums.add("word_terms", self.word_terms(params));
+    fn measure_rows(&self, params: &Params, words: Range<usize>, sums: &mut Sums) {
+        sums.add("word_terms", self.word_terms(params, words));
         sums.add("row_blocks", 1.0);
     }
 
@@ -335,8 +337,11 @@ impl Algorithm for Lda {
     /// `heldout_loglik_per_token` (the mean log-likelihood of the held-out halves of the test documents).
     fn metrics(&self, train: &Sums, test: Option<&Sums>, params: &Params) -> Measured {
         self.plateau.update(train, train.get("tokens"), self.config.least_gain);
-        let word_terms =
-            if train.get("row_blocks") > 0.0 { train.get("word_terms") } else { self.word_terms(params) };
+        let word_terms = if train.get("row_blocks") > 0.0 {
+            train.get("word_terms")
+        } else {
+            self.word_terms(params, params.table::<i32>(WORD_TOPIC).range())
+        };
         let log_likelihood = train.get("documents_loglik") + self.words_loglik(params, word_terms);
         let per_token = log_likelihood / train.get("tokens").max(1.0);
         let mut metrics = vec![("train_loglik", log_likelihood), ("train_loglik_per_token", per_token)];
@@ -452,28 +457,7 @@ pub fn top_words(params: &Params, names: &Names, n: usize) -> Vec<Vec<String>> {
 
 /// Returns (count, word index) for the `n` most frequent words of each topic.
 fn top_word_counts(params: &Params, n: usize) -> Vec<Vec<(i32, usize)>> {
-    let counts = params.table::<i32>(WORD_TOPIC);
-    let topics = params.table::<i32>(TOTALS).row(0).len();
-    let mut by_topic: Vec<Vec<(i32, usize)>> = vec![Vec::new(); topics];
-    let keep_top = |words: &mut Vec<(i32, usize)>| {
-        words.sort_unstable_by_key(|(count, word)| (-count, *word));
-        words.truncate(n);
-    };
-    // The count that a word must exceed to enter each list.
-    let mut thresholds = vec![0; topics];
-    for word in 0..counts.rows() {
-        for ((count, threshold), words) in counts.row(word).iter().zip(&mut thresholds).zip(&mut by_topic) {
-            if count > threshold {
-                words.push((*count, word));
-                if words.len() / 2 > n {
-                    keep_top(words);
-                    *threshold = words.last().map_or(i32::MAX, |(count, _)| *count);
-                }
-            }
-        }
-    }
-    by_topic.iter_mut().for_each(keep_top);
-    by_topic
+    top_rows(params.table(WORD_TOPIC), n, 0, |count| count)
 }
 
 fn documents(block: &Block) -> Result<&Documents> {

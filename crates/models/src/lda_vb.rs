@@ -18,8 +18,8 @@
 //! never decreases with `start=warm`. Lanes add their expected counts to a working table, and `end_clock`
 //! applies the sum.
 //!
-//! `document` implements the E-step, `topics` the M-step and `bound` the lower bound. Held-out evaluation is
-//! shared with `lda`.
+//! `document` implements the E-step, `weights` its inputs, `topics` the M-step and `bound` the lower bound.
+//! Held-out evaluation is shared with `lda`.
 
 mod bound;
 mod details;
@@ -28,10 +28,12 @@ mod document;
 #[cfg(test)]
 mod tests;
 mod topics;
+mod weights;
 
 use crate::lda::options::Inference;
 use crate::lda::quality::{DocumentFitter, test_sample_size, unigram_baseline};
 use crate::plateau::{History, Plateau};
+use crate::top_rows::top_rows;
 use document::{EStep, EStepOptions, Posterior, Predict};
 use dunlin::algorithm::metadata::ModelInfo;
 use dunlin::algorithm::warm_start::{Absent, RowInitializer, WarmStart, WarmStartRules};
@@ -41,8 +43,9 @@ use dunlin::table::{Init, Type};
 use dunlin::{Algorithm, Axis, Block, Error, Params, Result, Shape, Sums, TableSpec, Unit};
 use dunlin_math::isa;
 use serde::{Deserialize, Serialize};
+use std::ops::Range;
 use std::sync::Arc;
-use topics::TopicTotals;
+use weights::{TopicTotals, WordWeights};
 
 /// The entry in [`crate::MODELS`].
 pub(crate) const MODEL: dunlin::model::Model = dunlin::model::model_with::<LdaVb, Options>();
@@ -53,11 +56,8 @@ pub const LAMBDA: usize = 0;
 pub const TOTALS: usize = 1;
 /// The index of the table of the current clock's expected word-topic counts, with shape (words, topics).
 const STATISTICS: usize = 2;
-/// The index of the table of word weights, with shape (words, topics + 1). Each row holds a word's exp E[log
-/// β], divided by a scale factor, followed by the logarithm of that factor.
-const WEIGHTS: usize = 3;
 /// The index of the table of scalar state, whose columns are [`CLOCK_COUNT`] and [`INITIALIZED`].
-const STATE: usize = 4;
+const STATE: usize = 3;
 
 /// The column that holds t, the number of completed batches.
 const CLOCK_COUNT: usize = 0;
@@ -168,7 +168,6 @@ impl LdaVb {
             // Save this table with the model, because prediction needs the totals.
             single_row("lambda_totals", topics),
             TableSpec::new("vb_statistics", words, topics).working(),
-            TableSpec::new("vb_weights", words, topics + 1).working(),
             single_row("vb_state", 2).working(),
         ];
         let stored_documents = if self.config.start == GammaInit::Warm { self.documents } else { 0 };
@@ -210,24 +209,18 @@ impl LdaVb {
         for word in (0..lambda.rows()).filter(is_new) {
             lambda.row_mut(word).iter_mut().for_each(|value| *value = (1.0 + *value).max(0.1));
         }
-        topics::update_totals_and_weights(params);
+        topics::update_totals(params);
         params.table_mut::<f64>(STATE).row_mut(0)[INITIALIZED] = 1.0;
     }
 
     /// Returns (probability, word index) for the `n` most probable words of each topic, in descending order.
     /// Words never assigned to the topic are omitted, and ties go to the lower index.
     fn top_word_probabilities(&self, params: &Params, n: usize) -> Vec<Vec<(f32, usize)>> {
-        let (lambda, totals) = (params.table::<f32>(LAMBDA), params.table::<f64>(TOTALS).row(0));
-        let top_words = |topic: usize| {
-            let words = (0..lambda.rows()).map(|word| (lambda.row(word)[topic], word));
-            let mut words: Vec<(f32, usize)> =
-                words.filter(|(value, _)| *value > self.config.beta as f32).collect();
-            words.sort_unstable_by(|a, b| b.0.total_cmp(&a.0).then(a.1.cmp(&b.1)));
-            words.truncate(n);
-            words.iter_mut().for_each(|(value, _)| *value = (f64::from(*value) / totals[topic]) as f32);
-            words
-        };
-        (0..self.config.topics).map(top_words).collect()
+        let mut by_topic = top_rows(params.table(LAMBDA), n, self.config.beta as f32, |lambda| lambda);
+        for (words, total) in by_topic.iter_mut().zip(params.table::<f64>(TOTALS).row(0)) {
+            words.iter_mut().for_each(|(value, _)| *value = (f64::from(*value) / total) as f32);
+        }
+        by_topic
     }
 }
 
@@ -300,7 +293,8 @@ impl Algorithm for LdaVb {
         if self.config.start == GammaInit::Warm {
             gamma.resize(count * self.config.topics, 0.0);
         }
-        let [statistics, weights] = params.tables_mut([STATISTICS, WEIGHTS]);
+        let weights = &WordWeights::of(params, &documents.words);
+        let statistics = params.table_mut(STATISTICS);
         let posterior = self.posterior();
         history.push(isa::run(EStep {
             documents,
@@ -312,6 +306,10 @@ impl Algorithm for LdaVb {
         }));
         sums.add("documents", count as f64);
         Ok(())
+    }
+
+    fn end_clock_tables(&self) -> &'static [usize] {
+        &[LAMBDA]
     }
 
     fn end_clock(&self, sums: &Sums, params: &mut Params) -> Result<()> {
@@ -332,7 +330,6 @@ impl Algorithm for LdaVb {
         };
         *clocks += 1.0;
         topics::blend(params, rho, self.config.beta, corpus_size / documents);
-        topics::update_totals_and_weights(params);
         Ok(())
     }
 
@@ -364,12 +361,27 @@ impl Algorithm for LdaVb {
         Some(test_sample_size(self.documents))
     }
 
+    fn measure_rows(&self, params: &Params, words: Range<usize>, sums: &mut Sums) {
+        sums.add("words", words.len() as f64);
+        sums.add("word_terms", self.word_terms(params, words));
+    }
+
+    /// Counts the [`WordWeights`].
+    fn working_bytes(&self, _: usize) -> usize {
+        self.words * WordWeights::bytes_per_word(self.config.topics)
+    }
+
     fn metrics(&self, train: &Sums, test: Option<&Sums>, params: &Params) -> Measured {
         // The documents' term may cover only a sample.
         let tokens = if train.is_empty() { 0.0 } else { self.tokens as f64 };
         let documents_bound = train.get("documents_bound") * (tokens / train.get("tokens").max(1.0));
         self.plateau.update(train, tokens, self.config.least_gain);
-        let bound = documents_bound + self.topics_bound(params);
+        let word_terms = if train.get("words") > 0.0 {
+            train.get("word_terms")
+        } else {
+            self.word_terms(params, 0..self.words)
+        };
+        let bound = documents_bound + self.topics_bound(params, word_terms);
         let mut metrics = vec![("train_bound_per_token", bound / tokens.max(1.0))];
         if let Some(test) = test {
             let (total, tokens) = (test.get("heldout_loglik"), test.get("heldout_tokens"));

@@ -40,6 +40,7 @@ pub mod svm;
 mod testing;
 #[cfg(test)]
 mod tests;
+mod top_rows;
 
 use dunlin::comm::Cluster;
 use dunlin::model::Model;

@@ -439,6 +439,10 @@ impl Algorithm for Nmf {
         Ok(())
     }
 
+    fn end_clock_tables(&self) -> &'static [usize] {
+        &[COMPONENTS]
+    }
+
     fn end_clock(&self, sums: &Sums, params: &mut Params) -> Result<()> {
         if sums.get("rows") == 0.0 {
             // This clock belongs to initialization. After its first round, the sums over X are known.

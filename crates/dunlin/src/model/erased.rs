@@ -75,7 +75,9 @@ pub(crate) trait DynAlgorithm: Send + Sync {
     /// Calls [`Algorithm::measures_rows`].
     fn measures_rows(&self) -> bool;
     /// Calls [`Algorithm::measure_rows`].
-    fn measure_rows(&self, params: &Params, sums: &mut Sums);
+    fn measure_rows(&self, params: &Params, rows: std::ops::Range<usize>, sums: &mut Sums);
+    /// Calls [`Algorithm::end_clock_tables`].
+    fn end_clock_tables(&self) -> &'static [usize];
     /// Calls [`Algorithm::metrics`].
     fn metrics(&self, train: &Sums, test: Option<&Sums>, params: &Params) -> Measured;
     /// Calls [`Algorithm::baseline`].
@@ -252,8 +254,12 @@ impl<A: Algorithm> DynAlgorithm for ErasedAlgorithm<A> {
         self.algorithm.measures_rows()
     }
 
-    fn measure_rows(&self, params: &Params, sums: &mut Sums) {
-        self.algorithm.measure_rows(params, sums);
+    fn measure_rows(&self, params: &Params, rows: std::ops::Range<usize>, sums: &mut Sums) {
+        self.algorithm.measure_rows(params, rows, sums);
+    }
+
+    fn end_clock_tables(&self) -> &'static [usize] {
+        self.algorithm.end_clock_tables()
     }
 
     fn metrics(&self, train: &Sums, test: Option<&Sums>, params: &Params) -> Measured {

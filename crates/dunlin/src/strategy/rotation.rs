@@ -359,15 +359,20 @@ impl Strategy for Rotation {
         if self.partitioned { Ok(()) } else { self.complete_tables(comm, params, clock, target) }
     }
 
-    fn visit_resident_rows(&mut self, lane: usize, params: &mut Params, visit: &mut dyn FnMut(&Params)) {
+    fn visit_resident_rows(
+        &mut self,
+        lane: usize,
+        params: &mut Params,
+        visit: &mut dyn FnMut(&Params, Range<usize>),
+    ) {
         if !self.defers_assembly {
             return;
         }
         let clock = self.clocks[lane - self.hosted.start];
         for clock in clock..clock + self.per_lane as u64 {
-            let first = self.row_blocks[self.row_block(lane, clock)].start;
+            let rows = self.row_blocks[self.row_block(lane, clock)].clone();
             let Some(resident) = self.resident.get_mut(&(lane, clock)) else { continue };
-            let mut first_rows = vec![first; resident.len()];
+            let mut first_rows = vec![rows.start; resident.len()];
             let mut swap = |params: &mut Params| {
                 for ((table, values), first) in
                     self.rotating.iter().zip(resident.iter_mut().flatten()).zip(&mut first_rows)
@@ -377,7 +382,7 @@ impl Strategy for Rotation {
                 }
             };
             swap(params);
-            visit(params);
+            visit(params, rows);
             swap(params);
         }
     }

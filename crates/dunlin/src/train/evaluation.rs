@@ -18,7 +18,7 @@ use crate::algorithm::metadata::validation_name;
 use crate::algorithm::{Measured, Unit};
 use crate::checkpoint::Position;
 use crate::data::Block;
-use crate::placement::Placement;
+use crate::placement::{Placement, share};
 use crate::run::best_model::{MetricValues, preferred_held_out_metric};
 use crate::run::event::Event;
 use crate::strategy::allreduce::reduce_sums;
@@ -223,10 +223,7 @@ fn evaluate_with(
     let statistics = scheduled_rounds::reduce_statistics(state)?;
     sharded_epochs::fetch_held_out_weights(state)?;
     let mut sums = evaluate_lanes(state)?;
-    for (lane, [train, ..]) in state.lanes.iter().zip(&mut sums) {
-        let measure = &mut |params: &Params| state.algorithm.measure_rows(params, train);
-        state.strategy.visit_resident_rows(lane.number, &mut state.params, measure);
-    }
+    measure_rows(state, &mut sums);
     let mut reduce = |split: usize| -> Result<Sums> {
         let lanes = state.lanes.iter().zip(&sums);
         let leaves = lanes.map(|(lane, sums)| (Node::leaf(lane.number), sums[split].clone()));
@@ -241,6 +238,23 @@ fn evaluate_with(
         model.judge(values, &state.params, &mut train);
     }
     Ok(Evaluation { sampling, ..compute_metrics(state, &train, [test.as_ref(), validation.as_ref()]) })
+}
+
+/// Adds the terms of the table rows to the `sums` of each hosted lane. A lane covers the rows that it holds under `rotation`,
+/// and otherwise an equal share.
+fn measure_rows(state: &mut TrainingState, sums: &mut [SplitSums]) {
+    let Some(table) = state.params.replicas.iter().position(|replica| replica.spec.axis.rotates()) else {
+        return;
+    };
+    for (lane, [train, ..]) in state.lanes.iter().zip(sums) {
+        if state.run.rotates() {
+            let measure = &mut |params: &Params, rows| state.algorithm.measure_rows(params, rows, train);
+            state.strategy.visit_resident_rows(lane.number, &mut state.params, measure);
+        } else {
+            let rows = share(state.params.replicas[table].spec.rows, state.run.lanes, lane.number);
+            state.algorithm.measure_rows(&state.params, rows, train);
+        }
+    }
 }
 
 /// Computes the metrics from the sums of the training data and of any test and validation data.

@@ -1,9 +1,10 @@
-//! Allocation and initialization of a rank's tables.
+//! Allocation, initialization and update tracking of a rank's tables.
 
 use crate::algorithm::StrategyKind;
 use crate::model::DynAlgorithm;
 use crate::run::Run;
 use crate::table::{Axis, Init, Params, Replica, TableSpec};
+use crate::{Result, Sums};
 use dunlin_os::memory::prefer_huge_pages;
 use std::ops::Range;
 
@@ -18,6 +19,32 @@ pub(super) fn has_replicas(run: &Run, algorithm: &dyn DynAlgorithm) -> bool {
     run.lanes > 1 && algorithm.plan().replicas.is_some() && kinds.contains(&run.strategy.kind())
 }
 
+/// Returns the tables that stay identical on all workers although their updates are not tracked.
+fn untracked_tables(run: &Run, algorithm: &dyn DynAlgorithm) -> &'static [usize] {
+    if run.strategy.kind() == StrategyKind::AllReduce { algorithm.end_clock_tables() } else { &[] }
+}
+
+/// Runs the model's `end_clock`, whose results are the base for the updates of the next clock.
+pub(super) fn end_clock(
+    run: &Run,
+    algorithm: &dyn DynAlgorithm,
+    sums: &Sums,
+    params: &mut Params,
+) -> Result<()> {
+    let untracked = untracked_tables(run, algorithm);
+    for Replica { spec, touched, .. } in untracked.iter().map(|table| &params.replicas[*table]) {
+        assert!(
+            !touched.contains(&1),
+            "a lane wrote to table {}, which is among the end_clock_tables",
+            spec.name
+        );
+    }
+    algorithm.end_clock(sums, params)?;
+    untracked.iter().for_each(|table| params.replicas[*table].touched.fill(0));
+    params.commit();
+    Ok(())
+}
+
 /// Creates and initializes all tables. Tables with one row per training example are initialized only in
 /// `rows`, and partitioned tables are left empty.
 pub(super) fn make_tables(algorithm: &dyn DynAlgorithm, run: &Run, rows: Range<usize>) -> Params {
@@ -25,7 +52,8 @@ pub(super) fn make_tables(algorithm: &dyn DynAlgorithm, run: &Run, rows: Range<u
         let is_per_example = spec.axis == Axis::Example;
         let rotates = run.strategy.rotates() && spec.axis.rotates();
         let is_private = is_per_example || has_replicas(run, algorithm) || algorithm.sharded().is_some();
-        let is_shared = run.lanes > 1 && !is_private && !rotates;
+        let is_shared =
+            run.lanes > 1 && !is_private && !rotates && !untracked_tables(run, algorithm).contains(&table);
         if rotates && is_partitioned(run, algorithm) {
             // Even untouched memory for the whole table would count toward `ulimit -d` and `ulimit -v`.
             let empty = Replica::new(TableSpec { rows: 0, ..spec.clone() }, false);

@@ -272,8 +272,7 @@ impl<'a> Worker<'a> {
                 }
                 Task::EndClock(_) if scheduled_rounds::pull(state) => {}
                 Task::EndClock(sums) => {
-                    state.algorithm.end_clock(&sums, &mut state.params)?;
-                    state.params.commit();
+                    super::tables::end_clock(state.run, &*state.algorithm, &sums, &mut state.params)?
                 }
                 Task::LookAround => {}
                 Task::LeaveOut(clock) => state.clocks.clocks.fill(clock),

@@ -93,7 +93,7 @@ deserialize_config!(
         "lambda_fraction" => value.is_null(),
         "standardise" => value == "auto" || value == "numeric",
         "solver" => value == "cg",
-        _ => matches!(key, "positive" | "shift_target"),
+        _ => matches!(key, "positive" | "shift_target" | "sparse_by_rows"),
     }
 );
 

@@ -23,16 +23,22 @@ use super::protocol::{ClockContext, Partitioning};
 use super::{CORRELATIONS, PRODUCTS};
 use crate::penalty::Penalty;
 use dunlin::placement::share;
-use dunlin::{Params, Result, Sums, Unit};
+use dunlin::{Params, Result, Shape, Sums, Unit};
 use dunlin_math::isa::{Isa, Kernel, run_at};
 use serde::{Deserialize, Serialize};
 
 /// The maximum number of new columns per round, unless there are more lanes than this.
-const MAX_NEW_COLUMNS: usize = 128;
+pub(super) const MAX_NEW_COLUMNS: usize = 128;
 /// The key of the sum that counts the lanes that have received the new columns.
 const LANES_RECEIVED: &str = "taken";
 /// The maximum size of the working set.
-const MAX_COLUMNS: usize = 4096;
+pub(super) const MAX_COLUMNS: usize = 4096;
+
+/// Returns whether the dense copies of one round's new columns, which every lane keeps, are large and exceed the whole dataset.
+pub(super) fn is_too_sparse(shape: &Shape) -> bool {
+    const MIN_ROWS: usize = 10_000;
+    shape.rows >= MIN_ROWS && shape.entries / shape.rows < MAX_NEW_COLUMNS
+}
 
 /// Returns the number of *slots*: table rows through which new columns are sent, one column per slot and
 /// round.

@@ -102,7 +102,7 @@ impl Partitioning for RowPartitioning {
 
     fn add_columns(&mut self, context: &mut ClockContext, mut violating_columns: Vec<u32>) -> Result<()> {
         let ClockContext { model, params, progress, prepared_block, .. } = context;
-        let (max_new_columns, max_columns) = column_limits(model.width);
+        let (max_new_columns, max_columns) = model.column_limits;
         if progress.working_set.gram_size < progress.working_set.len() {
             violating_columns.clear(); // Add no columns until the Gram matrix is complete again.
         }

@@ -42,6 +42,8 @@ const PRODUCTS: usize = 5;
 const GRAMS: usize = 6;
 /// The table with the serialized [`Search`].
 const SEARCH: usize = 7;
+/// The two largest tables, which only `end_clock` changes.
+pub(super) const END_CLOCK_TABLES: [usize; 2] = [GRAMS, SEARCH];
 
 /// The number of folds whose Gram matrices have been summed. This and the next two constants are fields of
 /// the state table, after those that all solvers share.
@@ -229,8 +231,7 @@ pub(super) fn select_lambda(lambda_selector: &Lasso, data: &mut Survey) -> Resul
     let Plan { tables, rounds, .. } = lambda_selector.plan();
     let replicas = tables.into_iter().map(|spec| Replica::new(spec, false)).collect();
     let (mut params, mut clock, mut block_count) = (Params { replicas, lanes: 1 }, 0, 0);
-    // Only `end_clock`, which every rank runs, changes the two largest tables.
-    let is_sent = |table: &usize| data.is_partitioned() && ![GRAMS, SEARCH].contains(table);
+    let is_sent = |table: &usize| data.is_partitioned() && !END_CLOCK_TABLES.contains(table);
     let sent: Vec<usize> = (0..params.replicas.len()).filter(is_sent).collect();
     while params.table::<f64>(STATE).row(0)[HAS_GAP] == 0.0 && (clock == 0 || block_count > 0) {
         let pass = Pass { tables: copy_tables(&sent, &params), sums: Sums::default(), block_count };

@@ -56,6 +56,8 @@ pub(super) const ABOUT: ModelInfo = ModelInfo {
             "how the data is partitioned among lanes; columns needs solver=workingset and the strategy \
              allreduce or scheduled. auto partitions by columns if the strategy is allreduce and there are more columns than rows, and otherwise by rows",
         ),
+        setting("sparse_by_rows", "true or false", "whether cut=auto uses rows for wide data too, if it has at least 10,000 rows with fewer than 128 values on average")
+            .before("false"),
     ],
     tables: &[
         table("coefficients", "columns x 1", "coefficients of the unscaled columns"),

@@ -293,7 +293,7 @@ impl Progress {
         let lambda = self.lambdas.get(self.lambdas_solved).copied().unwrap_or_default();
         Error::Usage(format!(
             "lasso: more than {max_columns} nonzero coefficients at lambda = {lambda:e}; increase lambda or \
-             lambda_fraction"
+             lambda_fraction, or use solver=cg"
         ))
     }
 

@@ -1,6 +1,6 @@
 //! The public [`Config`] of [`Lasso`], and its superset [`LassoSettings`], which the registry entry accepts.
 
-use super::Lasso;
+use super::{Lasso, by_columns};
 use dunlin::algorithm::warm_start::{Absent, WarmStartRules};
 use dunlin::algorithm::{Build, Plan, Settings, StrategyKind, TrainingContext};
 use dunlin::data::ReadOptions;
@@ -153,6 +153,7 @@ pub(super) struct LassoSettings {
     solver: SolverName,
     screening: Screening,
     cut: Cut,
+    sparse_by_rows: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -211,6 +212,7 @@ impl Default for LassoSettings {
             intercept,
             positive: false,
             shift_target: true,
+            sparse_by_rows: true,
             tolerance,
             solver: SolverName::Auto,
             screening,
@@ -340,6 +342,21 @@ impl LassoSettings {
         reasons.into_iter().find_map(|(applies, reason)| applies.then_some(reason))
     }
 
+    /// Builds a solver other than `cg`.
+    fn build_from_config(&self, context: &TrainingContext) -> Result<Lasso> {
+        let (mut model, shape) = (Lasso::from_config(&self.config(), context)?, context.shape);
+        if self.sparse_by_rows
+            && self.cut == Cut::Auto
+            && shape.columns > shape.rows
+            && by_columns::is_too_sparse(shape)
+        {
+            // These limits allow every solution that partitioning by columns would.
+            (model.column_lanes, model.column_limits) =
+                (None, (by_columns::MAX_NEW_COLUMNS, by_columns::MAX_COLUMNS));
+        }
+        Ok(model)
+    }
+
     fn build_cg(&self, context: &TrainingContext) -> Result<Lasso> {
         let config = Config {
             intercept: self.intercept,
@@ -362,15 +379,12 @@ impl Build<Lasso> for LassoSettings {
                     "lasso: {requirement} cannot be combined with {conflict}; remove one of them"
                 )));
             }
-            (None, _) if !self.selects_penalty() => Lasso::from_config(&config, context)?,
+            (None, _) if !self.selects_penalty() => self.build_from_config(context)?,
             (_, None) => self.build_cg(context)?,
             (None, Some(_)) => {
                 let standardise = if config.standardise { Scaling::All } else { Scaling::None };
                 let lambda_selector = LassoSettings { standardise, ..self.clone() }.build_cg(context)?;
-                Lasso {
-                    lambda_selector: Some(Box::new(lambda_selector)),
-                    ..Lasso::from_config(&config, context)?
-                }
+                Lasso { lambda_selector: Some(Box::new(lambda_selector)), ..self.build_from_config(context)? }
             }
         };
         let plan = model.plan();

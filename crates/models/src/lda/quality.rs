@@ -107,10 +107,10 @@ impl Lda {
         })
     }
 
-    /// Returns Σ_k (lgamma(n_wk + β) − lgamma(β)), summed over the available words.
-    pub(super) fn word_terms(&self, params: &Params) -> f64 {
+    /// Returns Σ_k (lgamma(n_wk + β) − lgamma(β)), summed over `words`.
+    pub(super) fn word_terms(&self, params: &Params, words: std::ops::Range<usize>) -> f64 {
         let counts = params.table::<i32>(WORD_TOPIC);
-        counts.range().fold(0.0, |sum, word| sum + self.word_terms.sum(counts.row(word)))
+        words.fold(0.0, |sum, word| sum + self.word_terms.sum(counts.row(word)))
     }
 
     /// Returns a document fitter for φ_wk = (n_wk + β) / (n_k + Vβ). With `start`, the words are those of the new model.

@@ -3,11 +3,13 @@
 
 use super::digamma::digamma;
 use super::document::InferDocuments;
-use super::{LAMBDA, LdaVb, TOTALS, WEIGHTS};
+use super::weights::WordWeights;
+use super::{LAMBDA, LdaVb, TOTALS};
 use dunlin::data::Documents;
 use dunlin::{Params, Sums};
 use dunlin_math::isa;
 use libm::lgamma;
+use std::ops::Range;
 
 /// The threshold for Σ_k θ_k β_wk below which the sum is recomputed in log space.
 const LOG_SPACE_THRESHOLD: f64 = 1e-9;
@@ -26,13 +28,14 @@ impl LdaVb {
         params: &Params,
         sums: &mut Sums,
     ) {
-        let document_bound = DocumentBound::new(self, params);
+        let weights = &WordWeights::of(params, &documents.words);
+        let document_bound = DocumentBound::new(self, params, weights);
         let mut bound = 0.0;
         isa::run(InferDocuments {
             documents,
             posterior: self.posterior(),
             warm_gamma,
-            weights: params.table(WEIGHTS),
+            weights,
             out: |document: usize, gamma: &[f32]| {
                 let range = documents.offsets[document] as usize..documents.offsets[document + 1] as usize;
                 bound +=
@@ -43,14 +46,20 @@ impl LdaVb {
         sums.add("tokens", documents.counts.iter().map(|count| f64::from(*count)).sum());
     }
 
-    /// Returns E[log p(β)] − E[log q(β)], summed over topics.
-    pub(super) fn topics_bound(&self, params: &Params) -> f64 {
+    /// Returns E[log p(β)] − E[log q(β)], summed over topics, given the `word_terms` of all words.
+    pub(super) fn topics_bound(&self, params: &Params, word_terms: f64) -> f64 {
+        let (totals, prior_sum) = (params.table::<f64>(TOTALS).row(0), self.words as f64 * self.config.beta);
+        totals.iter().map(|total| lgamma(prior_sum) - lgamma(*total)).sum::<f64>() + word_terms
+    }
+
+    /// Returns the terms of the topics' bound that belong to `words`.
+    pub(super) fn word_terms(&self, params: &Params, words: Range<usize>) -> f64 {
         let (prior, lambda) = (self.config.beta, params.table::<f32>(LAMBDA));
-        let (totals, prior_sum) = (params.table::<f64>(TOTALS).row(0), self.words as f64 * prior);
+        let totals = params.table::<f64>(TOTALS).row(0);
         let (prior_f32, log_prior) = (prior as f32, lgamma(prior));
         let digamma_totals: Vec<f64> = totals.iter().map(|total| digamma(*total)).collect();
-        let mut bound: f64 = totals.iter().map(|total| lgamma(prior_sum) - lgamma(*total)).sum();
-        for word in 0..lambda.rows() {
+        let mut bound = 0.0;
+        for word in words {
             for (value, digamma_total) in
                 lambda.row(word).iter().zip(&digamma_totals).filter(|(value, _)| **value != prior_f32)
             {
@@ -65,6 +74,7 @@ impl LdaVb {
 /// The topic-dependent values that a document's bound needs.
 struct DocumentBound<'a> {
     params: &'a Params,
+    weights: &'a WordWeights,
     alpha: f64,
     /// The constants lgamma(α) and lgamma(topics · α).
     prior_log_gammas: [f64; 2],
@@ -73,11 +83,11 @@ struct DocumentBound<'a> {
 }
 
 impl<'a> DocumentBound<'a> {
-    fn new(model: &LdaVb, params: &'a Params) -> DocumentBound<'a> {
+    fn new(model: &LdaVb, params: &'a Params, weights: &'a WordWeights) -> DocumentBound<'a> {
         let alpha = model.config.alpha;
         let digamma_totals = params.table::<f64>(TOTALS).row(0).iter().map(|total| digamma(*total)).collect();
         let prior_log_gammas = [lgamma(alpha), lgamma(alpha * model.config.topics as f64)];
-        DocumentBound { params, alpha, prior_log_gammas, digamma_totals }
+        DocumentBound { params, weights, alpha, prior_log_gammas, digamma_totals }
     }
 
     fn evaluate(&self, words: &[u32], counts: &[u32], gamma: &[f32]) -> f64 {
@@ -92,9 +102,8 @@ impl<'a> DocumentBound<'a> {
         }
         let largest = log_theta.iter().copied().fold(f64::NEG_INFINITY, f64::max);
         let theta: Vec<f64> = log_theta.iter().map(|log_term| (log_term - largest).exp()).collect();
-        let weights = self.params.table::<f32>(WEIGHTS);
         for (word, count) in words.iter().zip(counts) {
-            let (word_weights, scale) = weights.row(*word as usize).split_at(theta.len());
+            let (word_weights, scale) = self.weights.row(*word as usize).split_at(theta.len());
             let sum: f64 =
                 theta.iter().zip(word_weights).map(|(theta, weight)| theta * f64::from(*weight)).sum();
             let log_term = match sum > LOG_SPACE_THRESHOLD {

@@ -68,11 +68,6 @@ pub(super) const ABOUT: ModelInfo = ModelInfo {
             "words x topics",
             "expected counts of the current clock's documents; working memory, not saved",
         ),
-        table(
-            "vb_weights",
-            "words x (topics + 1)",
-            "exp E[log p(word | topic)] and its scale; working memory, not saved",
-        ),
         table("vb_state", "1 x 2", "batch count and initialization flag; working memory, not saved"),
     ],
     metrics: &[

@@ -4,7 +4,7 @@
 //! θ_k and β_wk are short for exp E[log θ_k] and exp E[log β_wk].
 
 use super::digamma::{digamma, exp_digamma};
-use super::topics::TopicTotals;
+use super::weights::{TopicTotals, WordWeights};
 use dunlin::data::Documents;
 use dunlin::model::Predictions;
 use dunlin::{Table, TableMut};
@@ -276,8 +276,7 @@ pub(super) struct EStep<'a> {
     /// Whether `warm_gamma` has been initialized.
     pub(super) is_gamma_initialized: bool,
     pub(super) statistics: TableMut<'a, f32>,
-    /// The weights exp E[log β], with one row per word.
-    pub(super) weights: TableMut<'a, f32>,
+    pub(super) weights: &'a WordWeights,
 }
 
 impl Kernel for EStep<'_> {
@@ -312,7 +311,7 @@ pub(super) struct InferDocuments<'a, F> {
     pub(super) posterior: Posterior,
     /// The initial γ of all documents. Empty for cold starts.
     pub(super) warm_gamma: &'a [f32],
-    pub(super) weights: Table<'a, f32>,
+    pub(super) weights: &'a WordWeights,
     pub(super) out: F,
 }
 

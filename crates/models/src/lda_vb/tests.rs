@@ -311,7 +311,7 @@ fn topics_file_lists_top_words() {
     for (word, row) in [[6.0, 0.01], [2.0, 1.0], [2.0, 3.0]].iter().enumerate() {
         table.row_mut(word).copy_from_slice(row);
     }
-    topics::update_totals_and_weights(&mut run.params);
+    topics::update_totals(&mut run.params);
     let names = Names { rows: vec![], columns: vec!["tea".into(), "cup".into()], ..Names::default() };
     let mut files = Vec::new();
     let mut out = |name: &str, text: String| files.push((name.to_string(), text));

@@ -5,7 +5,7 @@ use dunlin::data::{Contents, Data, Kind, ReadOptions, Shape, read};
 use dunlin::run::Run;
 use dunlin::run::event::Outcome;
 use dunlin::train::Source;
-use serde_json::json;
+use serde_json::{Value, json};
 use std::path::Path;
 
 const DENSE: &str = "synth:lasso?n=80&columns=700&correlation=0.7&support=9";
@@ -42,6 +42,19 @@ fn train(data: &str, workers_and_lanes: [usize; 2], customize: impl Fn(&mut Run)
         workers_and_lanes,
         customize,
     )
+}
+
+#[test]
+fn large_sparse_data_is_partitioned_by_rows() {
+    const LARGE: &str = "synth:correlated?n=10000&columns=11000&nonzeros=12&support=15";
+    let outcome = |key: &str, value: Value| train(LARGE, [2, 4], |run| run.settings[key] = value.clone());
+    let [auto, rows, columns] = ["auto", "rows", "columns"].map(|cut| outcome("cut", json!(cut)));
+    let stored = outcome("sparse_by_rows", json!(false));
+    assert_eq!((stored.epochs, &stored.metrics), (columns.epochs, &columns.metrics));
+    assert_ne!(auto.metrics, columns.metrics);
+    for other in [rows, columns] {
+        assert!((auto.metrics["train_objective"] / other.metrics["train_objective"] - 1.0).abs() < 2e-6);
+    }
 }
 
 #[test]
