@@ -46,6 +46,8 @@ pub(super) struct Posterior {
     accumulators: Vec<f32>,
     /// The weights exp E[log β] of the document's words, padded with zeros to whole vectors and groups.
     word_weights: Vec<f32>,
+    /// The index at which they start. It is aligned, so that no vector spans two cache lines.
+    first_weight: usize,
     /// The counts of those words.
     counts: Vec<f32>,
     /// The terms of Σ_k θ_k β_wk for each word, one per SIMD lane.
@@ -68,6 +70,7 @@ impl Posterior {
             theta: zeros(),
             accumulators: zeros(),
             word_weights: Vec::new(),
+            first_weight: 0,
             counts: Vec::new(),
             partial_sums: Vec::new(),
             normalized_counts: Vec::new(),
@@ -83,7 +86,9 @@ impl Posterior {
     #[inline(always)]
     fn load<'a>(&mut self, words: &[u32], counts: &[u32], weights: impl Fn(usize) -> &'a [f32]) {
         self.load_counts(counts);
-        for (row, word) in self.word_weights.chunks_exact_mut(self.theta.len()).zip(words) {
+        for (row, word) in
+            self.word_weights[self.first_weight..].chunks_exact_mut(self.theta.len()).zip(words)
+        {
             row[..self.topics].copy_from_slice(&weights(*word as usize)[..self.topics]);
         }
     }
@@ -93,7 +98,9 @@ impl Posterior {
     fn load_counts(&mut self, counts: &[u32]) {
         let padded = counts.len().next_multiple_of(WORDS_PER_GROUP);
         self.word_weights.clear();
-        self.word_weights.resize(padded * self.theta.len(), 0.0);
+        self.word_weights.reserve(SIMD_WIDTH + padded * self.theta.len());
+        self.first_weight = self.word_weights.as_ptr().align_offset(size_of::<[f32; SIMD_WIDTH]>());
+        self.word_weights.resize(self.first_weight + padded * self.theta.len(), 0.0);
         self.counts.clear();
         self.counts.extend(counts.iter().map(|count| *count as f32));
         self.counts.resize(padded, 0.0);
@@ -121,7 +128,7 @@ impl Posterior {
     /// Updates `normalized_counts`. Separate loops let the compiler vectorize first over topics and then over words.
     #[inline(always)]
     fn normalize_counts(&mut self) {
-        let groups = self.word_weights.chunks_exact(WORDS_PER_GROUP * self.theta.len());
+        let groups = self.word_weights[self.first_weight..].chunks_exact(WORDS_PER_GROUP * self.theta.len());
         for (rows, sums) in groups.zip(self.partial_sums.as_chunks_mut().0) {
             *sums = partial_sums(rows, &self.theta);
         }
@@ -138,8 +145,7 @@ impl Posterior {
         let width = self.theta.len();
         self.normalize_counts();
         self.accumulators.fill(0.0);
-        for (rows, normalized_counts) in self
-            .word_weights
+        for (rows, normalized_counts) in self.word_weights[self.first_weight..]
             .chunks_exact(WORDS_PER_GROUP * width)
             .zip(self.normalized_counts.as_chunks::<WORDS_PER_GROUP>().0.iter().copied())
         {
@@ -190,7 +196,7 @@ impl Posterior {
     #[inline(always)]
     fn add_statistics(&mut self, words: &[u32], statistics: &mut TableMut<f32>) {
         self.normalize_counts();
-        let rows = self.word_weights.chunks_exact(self.theta.len());
+        let rows = self.word_weights[self.first_weight..].chunks_exact(self.theta.len());
         for ((row, scale), word) in rows.zip(self.normalized_counts.iter().copied()).zip(words) {
             let sums = statistics.row_mut(*word as usize);
             for ((sum, weight), theta) in sums.iter_mut().zip(row).zip(&self.theta) {
@@ -202,8 +208,7 @@ impl Posterior {
     /// Returns Σ_w x_w log(Σ_k γ_k β_wk / Σ_k γ_k), with exp E[log β] in place of β.
     #[inline(always)]
     fn log_likelihood(&self) -> f64 {
-        let groups = self
-            .word_weights
+        let groups = self.word_weights[self.first_weight..]
             .chunks_exact(WORDS_PER_GROUP * self.gamma.len())
             .zip(self.counts.as_chunks::<WORDS_PER_GROUP>().0);
         let total: f32 = self.gamma.iter().sum();
@@ -355,7 +360,9 @@ impl Kernel for Predict<'_> {
                 .filter(|(word, _)| (*word as usize) < lambda.rows())
                 .unzip();
             posterior.load_counts(&counts);
-            for (row, word) in posterior.word_weights.chunks_exact_mut(width).zip(words) {
+            for (row, word) in
+                posterior.word_weights[posterior.first_weight..].chunks_exact_mut(width).zip(words)
+            {
                 totals.word_weights(lambda.row(word as usize), &mut row[..topics]);
             }
             posterior.fit(None);
