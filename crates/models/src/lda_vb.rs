@@ -366,7 +366,7 @@ impl Algorithm for LdaVb {
         sums.add("word_terms", self.word_terms(params, words));
     }
 
-    /// Counts the [`WordWeights`].
+    /// Counts the cached word weights.
     fn working_bytes(&self, _: usize) -> usize {
         self.words * WordWeights::bytes_per_word(self.config.topics)
     }
