@@ -13,12 +13,12 @@ output of `texts.py NAME 640000 1024 2000`. `--plot` needs Matplotlib.
 from __future__ import annotations
 
 import argparse
-import json
 import statistics
-import subprocess
 import sys
 import tempfile
-from dataclasses import astuple, dataclass
+from dataclasses import asdict, astuple, dataclass, replace
+from importlib import import_module
+from itertools import cycle
 from pathlib import Path
 
 MEASURE = Path(__file__).resolve().parents[2] / "shared/bench/scale/measure.py"
@@ -32,6 +32,9 @@ class Task:
     flags: tuple[str, ...]
     #: Further options that make a single worker faster than its defaults.
     single_flags: tuple[str, ...] = ()
+    #: Another model than that of `measure.py`, and the task whose training data it uses.
+    model: str = ""
+    data: str = ""
 
 
 TASKS = {
@@ -43,6 +46,16 @@ TASKS = {
         "ds-softmax, 640,000 rows", ("--set", "c=1", "--until", "train_objective<=1121758"), ("--lanes", "8")
     ),
 }
+#: Tasks that run only with `--only`. Their solvers need as many epochs on any number of workers, or run to convergence.
+OTHER_TASKS = {
+    "implicit": Task("implicit, ratings", ("--epochs", "3"), model="implicit", data="ratings"),
+    "als": Task("mf with ALS, ratings", ("--epochs", "2", "--set", "solver=als"), model="mf", data="ratings"),
+    "lda-vb": Task("lda-vb, documents", ("--epochs", "2"), model="lda-vb", data="documents"),
+    "lasso": Task("lasso, clicks", ("--set", "lambda_fraction=0.01"), model="lasso", data="clicks"),
+    "kmeans": Task("kmeans, clicks", ("--epochs", "5"), model="kmeans", data="clicks"),
+    "nmf": Task("nmf, clicks", ("--epochs", "2"), model="nmf", data="clicks"),
+}
+ALL_TASKS = TASKS | OTHER_TASKS
 
 
 @dataclass(frozen=True)
@@ -54,6 +67,8 @@ class Cost:
     train_seconds: float
     save_seconds: float
     peak_mb: float
+    #: The mean, not the maximum.
+    sent_mb: float
     epochs: float
 
     @property
@@ -64,24 +79,18 @@ class Cost:
 
 def measure(args: argparse.Namespace, name: str, workers: int) -> Cost:
     """Runs a task once."""
-    with tempfile.NamedTemporaryFile("r") as log:
-        command = [
-            sys.executable,
-            str(MEASURE),
-            args.dunlin,
-            args.data,
-            name,
-            "--workers",
-            str(workers),
-            "--most-mb=8000",
-            "--log",
-            log.name,
-        ]
-        flags = TASKS[name].flags + (TASKS[name].single_flags if workers == 1 else ())
-        subprocess.run([*command, "--", *flags], check=True, stdout=subprocess.DEVNULL, timeout=3600)
-        result = json.load(log)
+    task, harness = ALL_TASKS[name], import_module(MEASURE.stem)
+    inputs = harness.TASKS[task.data or name]
+    if task.model:
+        inputs = replace(inputs, model=task.model, test=None)
+    command = [*inputs.command(args.dunlin, args.data), *task.flags, *(task.single_flags if workers == 1 else ())]
+    options = argparse.Namespace(simulate=None, keep=None, port=24000, most_mb=8000, timeout=900)
+    with tempfile.TemporaryDirectory(dir=args.data) as directory:
+        result = asdict(harness.run(command, workers, Path(directory), options))
     ranks, outcome = result["ranks"], result["outcome"]
-    if outcome["reason"] in ("epochs", "epochs_used_up"):
+    if not outcome:
+        raise SystemExit(f"{name} failed on {workers} workers:\n{result['messages']}")
+    if name in TASKS and outcome["reason"] in ("epochs", "epochs_used_up"):
         raise SystemExit(f"{name} on {workers} workers did not reach its target quality: {outcome['metrics']}")
     return Cost(
         read_mb=max(rank["read_mb"] for rank in ranks),
@@ -89,6 +98,7 @@ def measure(args: argparse.Namespace, name: str, workers: int) -> Cost:
         train_seconds=max(rank["train_seconds"] for rank in ranks),
         save_seconds=max(rank["total_seconds"] - rank["load_seconds"] - rank["train_seconds"] for rank in ranks),
         peak_mb=max(rank["peak_mb"] for rank in ranks),
+        sent_mb=outcome["bytes_sent"] / workers / 1e6,
         epochs=outcome["epochs"],
     )
 
@@ -107,8 +117,8 @@ def plot(speedups: dict[str, list[float]], workers: list[int], path: Path) -> No
     figure = Figure(figsize=(5.5, 3.4), layout="constrained")
     axes = figure.subplots()
     axes.plot(workers, workers, color="gray", linestyle=":", label="linear")
-    for (name, values), marker in zip(speedups.items(), "os^D", strict=False):
-        axes.plot(workers, values, marker=marker, label=TASKS[name].title)
+    for (name, values), marker in zip(speedups.items(), cycle("os^D"), strict=False):
+        axes.plot(workers, values, marker=marker, label=ALL_TASKS[name].title)
     axes.set(xlabel="Machines", ylabel="Projected speedup", xticks=workers, ylim=(0, None))
     axes.spines[["top", "right"]].set_visible(False)
     axes.legend(frameon=False)
@@ -127,18 +137,19 @@ def main() -> None:
     args = parser.parse_args()
     if not MEASURE.exists():
         raise SystemExit(f"{MEASURE} is absent; this benchmark needs it")
+    sys.path.insert(0, str(MEASURE.parent))
     workers, speedups = [int(count) for count in args.workers.split(",")], {}
-    print("| Task | Processes | Epochs | Read, MB | Load | Train | Save | Speedup | Peak memory, MB |")
-    print("|---|" + "--:|" * 8)
+    print("| Task | Processes | Epochs | Read, MB | Load | Train | Save | Speedup | Peak memory, MB | Sent, MB |")
+    print("|---|" + "--:|" * 9)
     for name in args.only.split(","):
         rounds = [[measure(args, name, count) for count in workers] for _ in range(args.repeat)]
         costs = [median(list(runs)) for runs in zip(*rounds, strict=True)]
         speedups[name] = [costs[0].seconds / cost.seconds for cost in costs]
         for count, cost, speedup in zip(workers, costs, speedups[name], strict=True):
-            title = TASKS[name].title if cost is costs[0] else ""
+            title = ALL_TASKS[name].title if cost is costs[0] else ""
             phases = f"{cost.load_seconds:.2f} | {cost.train_seconds:.2f} | {cost.save_seconds:.2f}"
             row = f"{count} | {cost.epochs:g} | {cost.read_mb:.0f} | {phases} | {speedup:.1f} | {cost.peak_mb:.0f}"
-            print(f"| {title} | {row} |", flush=True)
+            print(f"| {title} | {row} | {cost.sent_mb:.0f} |", flush=True)
     if args.plot:
         plot(speedups, workers, args.plot)
 
