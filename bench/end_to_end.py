@@ -3,7 +3,7 @@
 usage: end_to_end.py DUNLIN DATA [--workers 1,2,4,8] [--repeat 3] [--only clicks,ratings] [--plot FILE.svg]
 
 Each process stands for one machine. The projected time of a run is the sum, over loading, training and saving, of the
-CPU time of the busiest process. Every run trains until it reaches the same quality.
+CPU time of the busiest process. The default tasks train until they reach the same quality.
 
 DATA is a directory that `../shared/bench/scale/generate.py` has written, and `measure.py` beside that script starts
 and measures the processes. For `classes`, replace the contents of DATA/classes and DATA/classes-test.svm with the
@@ -46,7 +46,7 @@ TASKS = {
         "ds-softmax, 640,000 rows", ("--set", "c=1", "--until", "train_objective<=1121758"), ("--lanes", "8")
     ),
 }
-#: Tasks that run only with `--only`. Their solvers need as many epochs on any number of workers, or run to convergence.
+#: Tasks that run only with `--only`. Except for lasso, they compare equal epochs instead of equal quality.
 OTHER_TASKS = {
     "implicit": Task("implicit, ratings", ("--epochs", "3"), model="implicit", data="ratings"),
     "als": Task("mf with ALS, ratings", ("--epochs", "2", "--set", "solver=als"), model="mf", data="ratings"),
@@ -90,7 +90,8 @@ def measure(args: argparse.Namespace, name: str, workers: int) -> Cost:
     ranks, outcome = result["ranks"], result["outcome"]
     if not outcome:
         raise SystemExit(f"{name} failed on {workers} workers:\n{result['messages']}")
-    if name in TASKS and outcome["reason"] in ("epochs", "epochs_used_up"):
+    has_fixed_epochs = "--epochs" in task.flags and "--until" not in task.flags
+    if not has_fixed_epochs and outcome["reason"] in ("epochs", "epochs_used_up"):
         raise SystemExit(f"{name} on {workers} workers did not reach its target quality: {outcome['metrics']}")
     return Cost(
         read_mb=max(rank["read_mb"] for rank in ranks),
