@@ -61,3 +61,8 @@ def _restore_types(loaded: Any, saved: Any) -> Any:
     elif type(loaded) in (list, tuple) and type(saved) is type(loaded) and len(saved) == len(loaded):
         return type(loaded)(map(_restore_types, loaded, saved))
     return loaded
+
+
+def has_evaluation_weights(optimizer: Optimizer) -> bool:
+    """Return whether `optimizer` can swap in other weights for evaluation, as schedule-free optimizers do."""
+    return all(callable(getattr(optimizer, name, None)) for name in ("train", "eval"))

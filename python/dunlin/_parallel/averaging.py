@@ -23,6 +23,7 @@ from .load_detector import LoadDetector
 from .replica import Replica, Slot, has_values
 from .sampler import Epoch, Sampler
 from .strategy import Strategy
+from .weight_copies import WeightCopyCheck
 
 
 def check_supported(model: nn.Module, strategy: str) -> None:
@@ -54,6 +55,7 @@ class Averaging(Strategy):
         self._detected_changes: list[Slot] | None = None
         self._has_stepped = False
         self._was_reset = False
+        self._weight_copies = WeightCopyCheck(group, options.strategy)
         self._is_between_steps = False
         #: On a late joiner: the epochs and learning rates of each optimizer's latest step.
         self._learning_rates: dict[str, tuple[list[Epoch], list[float | None]]] = {}
@@ -140,6 +142,7 @@ class Averaging(Strategy):
         return eager(prepared_closure)
 
     def after_step(self, optimizer: Optimizer) -> None:
+        self._weight_copies.after_step(optimizer)
         if self.options.is_diloco and not self.steps:
             self._broadcast_outer_momentum()
         self._loads.after_step(self._views, self.steps)

@@ -29,6 +29,7 @@ from dunlin._distributed.settings import Settings
 from dunlin._parallel.averaging import Averaging
 from dunlin._parallel.load_detector import LoadDetector
 from join_support import assert_identical, await_all_ranks, classification, die, launch, launcher_rank, mlp, sgd, train
+from optimizer_support import ScheduleFreeSgd, ShadowSgd
 from torch import nn
 from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import fp16_compress_hook
 from torch.nn.functional import cross_entropy
@@ -1019,6 +1020,19 @@ def backward_without_an_optimizer():
 def test_local_sgd_without_an_optimizer_is_an_error():
     results = launch(in_group, Settings("local:4"), backward_without_an_optimizer, may_fail=True)
     assert "saw no optimizer step" in results[0]
+
+
+def step_with_weight_copies():
+    model = DistributedDataParallel(mlp())
+    model(batch(0)[0]).mean().backward()
+    with pytest.warns(RuntimeWarning, match="ShadowSgd keeps a copy of the weights in its state 'z'"):
+        ShadowSgd(model.parameters()).step()
+    ScheduleFreeSgd(model.parameters()).step()
+
+
+def test_local_sgd_reports_weight_copies_that_it_does_not_average():
+    results = launch(in_group, Settings("local:4"), step_with_weight_copies, may_fail=True)
+    assert "optimizer.eval() would give a poor model" in results[0]
 
 
 def step_a_copy_first():
