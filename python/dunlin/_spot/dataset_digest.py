@@ -3,7 +3,9 @@
 import json
 import time
 import warnings
-from functools import lru_cache
+from collections.abc import Callable
+from copy import copy
+from functools import lru_cache, partial
 from hashlib import blake2b
 from math import gcd
 from typing import Any
@@ -26,7 +28,7 @@ _CHUNK_ELEMENTS = 1 << 22
 
 def checkpoint_digest(model: Model) -> int:
     """Hashes the dataset's length and up to nine samples. Checkpoints store the hash, so it must not change."""
-    count = len(model.dataset)
+    model, count = _for_single_samples(model), len(model.dataset)
     digest = blake2b(str(count).encode(), digest_size=7)
     for index in sorted({count * part // 8 for part in range(8)} | {count - 1}):
         inputs, target = model.load(0, 0, [index])
@@ -61,6 +63,7 @@ def scan(model: Model) -> dict[int, str]:
 
     Hosts of different speeds stop at different points, and compare the digests that both have.
     """
+    model = _for_single_samples(model)
     dataset, count, digest = model.dataset, len(model.dataset), blake2b(digest_size=8)
     if type(dataset) is TensorDataset and model.collate is None:
         for tensor in dataset.tensors:
@@ -81,6 +84,20 @@ def scan(model: Model) -> dict[int, str]:
         if elapsed > _MIN_SCAN_SECONDS and elapsed * count / scanned > _MAX_SCAN_SECONDS:
             break
     return digests
+
+
+def _for_single_samples(model: Model) -> Model:
+    model = copy(model)
+    if model.collate is not None:
+        model.collate = partial(_collate_single, model.collate)
+    return model
+
+
+def _collate_single(collate: Callable[[list[Any]], Any], samples: list[Any]) -> Any:
+    try:
+        return collate(samples)
+    except Exception:  # mixup and in-batch negatives need pairs
+        return collate(2 * samples)
 
 
 def _encode(leaf: Any) -> bytes:

@@ -138,7 +138,8 @@ class _SchedulerRecord:
         except Exception as error:
             raise ValueError(
                 f"the scheduler {type(scheduler).__name__} failed after step {len(self._changes)}: {error!r}. "
-                "It must cover all steps, and cannot read metrics or the optimizer's state"
+                "It must cover all steps, and cannot read metrics or the optimizer's state. If its step() needs "
+                "arguments, pass a function from the step to a learning rate multiplier as schedule= instead"
             ) from error
 
 
@@ -168,6 +169,14 @@ class OptimizerVariables:
         self._is_loaded = False
         for (names, values), old in zip(watched, before, strict=True):
             names.update(changed_names(old, plain_values(values)))
+
+    def values(self, optimizer: Optimizer) -> list[dict[str, Any]]:
+        """Returns the recorded attributes, and then the recorded entries of each parameter group that is not empty."""
+        groups = [(self._entries, group if group["params"] else {}) for group in optimizer.param_groups]
+        return [
+            plain_values({name: values[name] for name in names & values.keys()})
+            for names, values in [(self._attributes, vars(optimizer)), *groups]
+        ]
 
     def state(self, optimizer: Optimizer, names: dict[Tensor, str]) -> dict[str, Any]:
         """Returns what `load` needs besides the optimizer's `state_dict`, given the names of its parameters."""

@@ -10,6 +10,7 @@ Every comparison leaves the model unchanged.
 """
 
 import random
+from bisect import bisect_left
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
 from copy import copy, deepcopy
@@ -25,7 +26,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from .._core import squared_norm
-from .._optimizer_state import load_exactly
+from .._optimizer_state import has_evaluation_weights, load_exactly
 from . import fused_adam
 from .buffers import MAX_CHECKED_ELEMENTS, buffers_of, overwrite
 from .codec import is_dense
@@ -58,6 +59,9 @@ _ABSOLUTE_TOLERANCE = 1e-7
 _JITTER, _NOISE_MARGIN = 1e-5, 4
 #: The gradient scales of the compared optimizer steps. They expose thresholds and statistics over all parameters.
 _UPDATE_SCALES = (1.0, 1e3, 1e-3, 1.0)
+#: How long gradients keep their sign in the comparisons for a statistic that takes effect slowly, such as the step size
+#: estimate of Prodigy. Short ones come first, because such an estimate can grow exponentially.
+_FLIP_INTERVALS = (8, 24, 64)
 
 
 @dataclass
@@ -233,7 +237,10 @@ class _Reference:
             findings.policy = replace(findings.policy, normalize=False)
             mismatch = self.mismatch(sizes, findings.policy, findings)
         if mismatch and self.is_random:
-            findings.skip_reasons.append("the model or the loss uses randomness that cannot be disabled")
+            findings.skip_reasons.append(
+                f"{mismatch}, but the model or the loss uses randomness that cannot be disabled"
+                + (". If it combines the samples of a batch, use micro_batches=1" if self._is_split else "")
+            )
             return None
         return mismatch
 
@@ -548,6 +555,9 @@ class _LayerOptimizer:
         if self._index is not None:
             self._model.ties.share()
 
+    def variables(self) -> list[dict[str, Any]]:
+        return self._variables.values(self.optimizer)
+
     def move(self) -> None:
         """Continues with a new optimizer, as a worker does that receives the layer."""
         names = {} if self._index is None else self._model.parameter_names(self._index)
@@ -566,53 +576,99 @@ class _LayerOptimizer:
         return self._model.make_optimizer(self._index)
 
 
-def _compare_updates(model: Model, step: _Step) -> list[str]:
-    """Compares the optimizers on identical gradients, because Adam would amplify rounding differences."""
+@dataclass
+class _Update:
+    """The result of some optimizer steps."""
 
-    def update(is_per_layer: bool, is_moved: bool = False, seed: int = 0) -> list[list[Tensor]]:
-        with (
-            model.dry_run(changes_weights=True) as saved,
-            nullcontext() if is_per_layer else model.ties.restored(),
-            ComparisonMode().active(),
-        ):
-            model.reseed(seed, OPTIMIZER_STREAM, 0)
-            indices = list(filter(model.optimized, range(len(model))))
-            optimizers = [_LayerOptimizer(model, index) for index in (indices if is_per_layer else [None])]
-            for position, scale in enumerate(_UPDATE_SCALES):
-                for layer, gradients in zip(model.layers, step.gradients, strict=True):
-                    for parameter, gradient in zip(trainable(layer), gradients, strict=True):
-                        parameter.grad = None if gradient is None else gradient * scale
-                for optimizer in optimizers:
-                    if is_moved and position == len(_UPDATE_SCALES) // 2:
-                        optimizer.move()
-                    optimizer.step()
-            for optimizer in optimizers:
-                optimizer.reset()
-            return [[weight.detach().cpu() - saved[weight] for weight in trainable(layer)] for layer in model.layers]
+    #: The change of each layer's weights.
+    changes: list[list[Tensor]]
+    #: What each optimizer keeps outside of its `state`.
+    variables: list[list[dict[str, Any]]]
+    #: Whether the optimizer of the whole model then had other weights for evaluation.
+    swaps_weights: bool
 
-    def first_difference(expected: list[list[Tensor]], found: list[list[Tensor]]) -> int | None:
-        for index, (reference, actual) in enumerate(zip(expected, found, strict=True)):
+    def first_difference(self, other: "_Update") -> int | None:
+        """Returns the first layer that `other` has changed differently."""
+        for index, (reference, actual) in enumerate(zip(self.changes, other.changes, strict=True)):
             if hypot(*map(_distance, reference, actual)) > _GRADIENT_TOLERANCE * hypot(*map(_norm, reference)):
                 return index
         return None
 
-    expected = update(is_per_layer=False)
-    moved = update(is_per_layer=True, is_moved=True)
-    if first_difference(expected, moved) is None:
+    def has_same_variables(self, per_layer: "_Update") -> bool:
+        return not any(any(map(changed_names, self.variables[0], layer)) for layer in per_layer.variables)
+
+
+def _update(
+    model: Model, step: _Step, scales: list[list[float]], is_per_layer: bool, is_moved: bool = False, seed: int = 0
+) -> _Update:
+    """Takes an optimizer step for each list of `scales`, whose factors the optimized layers apply in turn to `step`."""
+    with (
+        model.dry_run(changes_weights=True) as saved,
+        nullcontext() if is_per_layer else model.ties.restored(),
+        ComparisonMode().active(),
+    ):
+        model.reseed(seed, OPTIMIZER_STREAM, 0)
+        indices = list(filter(model.optimized, range(len(model))))
+        optimizers = [_LayerOptimizer(model, index) for index in (indices if is_per_layer else [None])]
+        for position, factors in enumerate(scales):
+            for index, (layer, gradients) in enumerate(zip(model.layers, step.gradients, strict=True)):
+                scale = factors[bisect_left(indices, index) % len(factors)]
+                for parameter, gradient in zip(trainable(layer), gradients, strict=True):
+                    parameter.grad = None if gradient is None else gradient * scale
+            for optimizer in optimizers:
+                if is_moved and position == len(scales) // 2:
+                    optimizer.move()
+                optimizer.step()
+        variables = [optimizer.variables() for optimizer in optimizers]
+        swaps_weights = not is_per_layer and _swaps_weights(optimizers[0].optimizer)
+        for optimizer in optimizers:
+            optimizer.reset()
+        changes = [[weight.detach().cpu() - saved[weight] for weight in trainable(layer)] for layer in model.layers]
+        return _Update(changes, variables, swaps_weights)
+
+
+def _swaps_weights(optimizer: Any) -> bool:
+    if not has_evaluation_weights(optimizer):
+        return False
+    weights = [weight.detach() for group in optimizer.param_groups for weight in group["params"]]
+    before = list(map(_norm, weights))
+    optimizer.eval()
+    after = list(map(_norm, weights))
+    optimizer.train()
+    return before != after
+
+
+def _compare_updates(model: Model, step: _Step) -> list[str]:
+    """Compares the optimizers on identical gradients, because Adam would amplify rounding differences."""
+    update = partial(_update, model, step, [[scale] for scale in _UPDATE_SCALES])
+    expected, moved = update(is_per_layer=False), update(is_per_layer=True, is_moved=True)
+    if expected.swaps_weights:
+        return [
+            "validation and the result would lack the weights that optimizer.eval() swaps in, because each layer has "
+            "its own optimizer; use an optimizer with a schedule, or dunlin.join"
+        ]
+    # Differing variables may be only for logging. To reveal an effect, the layers' gradients flip at different rates.
+    for interval in () if expected.has_same_variables(moved) else _FLIP_INTERVALS:
+        if expected.first_difference(moved) is None:
+            signs = [[(-1.0) ** (position // interval), (-1.0) ** position] for position in range(2 * interval)]
+            update = partial(_update, model, step, signs)
+            expected, moved = update(is_per_layer=False), update(is_per_layer=True, is_moved=True)
+    if expected.first_difference(moved) is None:
         return []
     per_layer = update(is_per_layer=True)
-    if first_difference(per_layer, moved) is not None:
+    if per_layer.first_difference(moved) is not None:
         return [
             "the optimizer has state that its state_dict omits, so a new worker or a resumed run would lose it; keep "
             "that in optimizer.state"
         ]
-    index = first_difference(expected, per_layer)
+    index = expected.first_difference(per_layer)
     # An optimizer with stochastic rounding also disagrees with itself.
-    if index is None or first_difference(expected, update(is_per_layer=False, seed=1)) is not None:
+    if index is None or expected.first_difference(update(is_per_layer=False, seed=1)) is not None:
         return []
     return [
         f"the optimizer updates {model.label(index)} differently when it is created per layer; it must treat "
-        "each parameter independently of the others (use `clip` to limit the global gradient norm)"
+        "each parameter independently of the others (use `clip` to limit the global gradient norm), or the model must "
+        "train data-parallel with split=False"
     ]
 
 

@@ -5,15 +5,18 @@ import random
 from dataclasses import replace
 from functools import partial
 
+import dunlin.spot
 import pytest
 import torch
 from dunlin._spot.model import Model
 from dunlin._spot.startup import prepare
+from optimizer_support import ScheduleFreeSgd
 from spot_support import assert_matches_plain, classifier
 from torch import nn
 from torch.ao.quantization import FakeQuantize
 from torch.nn import functional as F
 from torch.utils.checkpoint import checkpoint
+from torch.utils.data import default_collate
 
 
 class Apply(nn.Module):
@@ -82,6 +85,22 @@ def private_momentum_instance():
     return replace(program, optimizer=PrivateMomentum(program.model.parameters()))
 
 
+class LateNormalization(torch.optim.SGD):
+    """SGD that tracks the norm of all gradients, and divides by it after `delay` steps."""
+
+    def __init__(self, parameters, delay):
+        super().__init__(parameters, lr=0.1)
+        self.delay = delay
+
+    def step(self):
+        """Updates the parameters."""
+        group, self.delay = self.param_groups[0], self.delay - 1
+        group["norm"] = sum(weight.grad.norm().item() for weight in group["params"])
+        for weight in group["params"] if self.delay < 0 else []:
+            weight.grad /= group["norm"]
+        super().step()
+
+
 STRAY = nn.Parameter(torch.ones(()))
 REJECTED = {
     "if it uses parameters directly": root_with_penalty,
@@ -97,6 +116,8 @@ REJECTED = {
     "the optimizer updates layer 0": lambda: classifier(optimizer=clipping_optimizer),
     "state that its state_dict omits": lambda: classifier(optimizer=PrivateMomentum),
     "keep that in optimizer.state": private_momentum_instance,
+    "data-parallel with split=False": lambda: classifier(optimizer=partial(LateNormalization, delay=20)),
+    r"optimizer.eval\(\) swaps in": lambda: classifier(optimizer=ScheduleFreeSgd),
     "LBFGS needs a closure": lambda: classifier(optimizer=torch.optim.LBFGS),
     "Doubled whose own forward": custom_forward,
 }
@@ -108,6 +129,24 @@ def test_rejected_programs_leave_the_model_unchanged(message):
     with pytest.raises(ValueError, match=message):
         program.train()
     torch.testing.assert_close(program.model.state_dict(), REJECTED[message]().model.state_dict(), rtol=0, atol=0)
+
+
+def test_an_optimizer_may_log_a_statistic_of_all_gradients():
+    assert_matches_plain(lambda: classifier(optimizer=partial(LateNormalization, delay=10**9)))
+
+
+def test_collate_may_need_pairs_of_samples():
+    def collate(samples):
+        assert len(samples) % 2 == 0
+        return default_collate(samples)
+
+    def train(**options):
+        torch.manual_seed(0)
+        model, data = nn.Linear(3, 1), list(zip(torch.randn(16, 3), torch.randn(16, 1), strict=True))
+        return dunlin.spot.train(model, F.mse_loss, data, global_batch=8, micro_batches=2, **options).losses
+
+    with pytest.warns(UserWarning, match="could not compare"):
+        assert train(collate=collate) == train()
 
 
 def autocast(x, layer):
