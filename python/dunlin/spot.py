@@ -236,6 +236,7 @@ def train(
     hooks = RunHooks(is_worker, "DUNLIN_SPOT" in env if verbose is None else verbose)
     batch = min(global_batch, samples)
     micro_batch = -(-batch // micro_batches)
+    steps_per_epoch = samples // batch + (samples % batch > 1)  # a single leftover sample joins the previous batch
     settings = {
         "global_batch": global_batch,
         "micro_batches": micro_batches,
@@ -276,7 +277,7 @@ def train(
             clip=clip,
             exact=exact,
             data_plane=data_plane,
-            local_state_check=LocalStateCheck(model, exact, checks_hidden_state),
+            local_state_check=LocalStateCheck(model, exact, checks_hidden_state, steps or epochs * steps_per_epoch),
         )
         workers = int(env.get("DUNLIN_SPOT_WORKERS", "1"))
         # Measure the memory before the checks enlarge the heap.

@@ -19,20 +19,23 @@ from .placeholders import is_placeholder, synthetic_state
 from .repeated_pass import StageBatch, relative_difference, tolerance, undone
 from .watchers import Write
 
-#: The numbers of steps after which a process runs the passes. It continues at multiples of the last.
+#: The numbers of steps after which a process runs the passes. It continues at multiples of the last, and also runs
+#: them before the last step of the run.
 _SCHEDULE = (1, 8, 32, 128)
 
 
 class HiddenStateCheck:
     """One process's check. Its passes run between two steps, when synthetic weights can use the gradient's memory."""
 
-    def __init__(self, model: Model) -> None:
-        self._model, self._steps = model, 0
+    def __init__(self, model: Model, total_steps: int) -> None:
+        self._model, self._steps, self._total_steps = model, 0, total_steps
+        self._is_before_last_step = False
         self._batch: StageBatch | None = None
         self._baseline: _Baseline | None = None
 
     def observe(self, batch: StageBatch) -> None:
         """Keeps a copy of the stage's first micro-batch."""
+        self._is_before_last_step = batch.step + 2 == self._total_steps
         if self._batch is None:
             inputs, target = detached(map_tensors(torch.clone, [batch.inputs, batch.target]))
             self._batch = batch._replace(inputs=inputs, target=target)
@@ -49,7 +52,8 @@ class HiddenStateCheck:
         if batch is None or model.load_obstacle:
             return None
         self._steps += 1
-        if self._steps not in _SCHEDULE and self._steps % _SCHEDULE[-1] != 0:
+        is_scheduled = self._steps in _SCHEDULE or self._steps % _SCHEDULE[-1] == 0
+        if not is_scheduled and not (self._is_before_last_step and self._baseline):
             return None
         previous, self._baseline = self._baseline, None
         with suppress(Exception):  # synthetic weights and reverted variables may be invalid for a layer
@@ -66,7 +70,7 @@ class HiddenStateCheck:
                     "workers and checkpoints lack, such as an iterator, a clock or an object of another library; keep "
                     "it in a persistent buffer"
                 )
-            self._baseline = _Baseline(model, batch)
+            self._baseline = None if self._is_before_last_step else _Baseline(model, batch)
         return None
 
 

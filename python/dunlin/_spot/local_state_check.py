@@ -37,9 +37,9 @@ class LocalStateCheck:
     A module's own random generator counts as state only in an `exact` run.
     """
 
-    def __init__(self, model: Model, exact: bool, checks_hidden_state: bool) -> None:
+    def __init__(self, model: Model, exact: bool, checks_hidden_state: bool, total_steps: int) -> None:
         self._model, self._exact = model, exact
-        self._hidden_state, self._checks_hidden_state = HiddenStateCheck(model), checks_hidden_state
+        self._hidden_state, self._checks_hidden_state = HiddenStateCheck(model, total_steps), checks_hidden_state
         self._names: set[str] = set()
         self._shapes: set[Hashable] = set()
         self._graph_sizes: set[Hashable] = set()

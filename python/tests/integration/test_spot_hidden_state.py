@@ -49,6 +49,19 @@ def test_a_counter_is_reported_once_it_has_an_effect(name):
         train_with_warmup(name, 150)
 
 
+@pytest.mark.parametrize("samples", [24, 25, 26])
+def test_a_change_shortly_before_the_end_is_reported(samples):
+    def train(passes):
+        counter = COUNTERS["iterator"]()
+        job = classifier(Shift(lambda _: counter() > passes))
+        job.train(data=[job.data[0]] * samples, global_batch=8, micro_batches=2, epochs=5, steps=None)
+        return counter()
+
+    total_passes = train(10**5)
+    with pytest.warns(UserWarning, match=FINDING):
+        train(total_passes - 6)
+
+
 def test_it_is_an_error_with_workers():
     assert "no longer give the same output" in launch(__file__, "iterator", workers=1, status=1).stderr
 
