@@ -1030,8 +1030,8 @@ def step_with_weight_copies():
     ScheduleFreeSgd(model.parameters()).step()
 
 
-def test_local_sgd_reports_weight_copies_that_it_does_not_average():
-    results = launch(in_group, Settings("local:4"), step_with_weight_copies, may_fail=True)
+def test_local_sgd_reports_weight_copies_that_it_does_not_average(tmp_path):
+    results = launch(in_group, Settings("local:4", state_dir=tmp_path), step_with_weight_copies, may_fail=True)
     assert "optimizer.eval() would give a poor model" in results[0]
 
 
