@@ -114,7 +114,13 @@ fn stacked_header_rows(rows: &[Row], width: usize, decimals: Decimals) -> Option
         column(position).next().is_some()
             && column(position).all(|field| parse_number(field, decimals).is_some())
     };
-    let needs_more_names = has_duplicates(&headings.first()?.fields);
+    let [first, second, ..] = headings else { return None };
+    if has_index_names(headings) && !data.is_empty() {
+        return Some(2);
+    }
+    let mut cells = first.fields.iter().zip(&second.fields).skip(1);
+    let has_merged_cell = cells.any(|(above, below)| above.is_empty() && !below.is_empty());
+    let needs_more_names = has_merged_cell || has_duplicates(&first.fields);
     // A row without numbers may also be a data row. It counts as one if it has the same placeholder in all
     // numeric columns, or if one of its values also occurs in a later row.
     let is_heading = |row: &&Row| {
@@ -126,6 +132,15 @@ fn stacked_header_rows(rows: &[Row], width: usize, decimals: Decimals) -> Option
     };
     let count = 1 + headings[1..].iter().take_while(is_heading).count();
     (2..=MAX_HEADER_ROWS).contains(&count).then_some(count)
+}
+
+/// Returns whether the second row names two or more leading columns, and the first row all others. pandas writes the names of
+/// an index like this.
+fn has_index_names(rows: &[Row]) -> bool {
+    let [first, second, ..] = rows else { return false };
+    let levels = first.fields.iter().take_while(|field| field.is_empty()).count();
+    let fits = |(position, field): (usize, &String)| field.is_empty() == (position >= levels);
+    (2..first.fields.len()).contains(&levels) && second.fields.iter().enumerate().all(fits)
 }
 
 /// Returns the column names of a stacked header: the first row that gives every column a distinct name, or
@@ -288,7 +303,7 @@ fn is_title(rows: &[Row], width: usize) -> bool {
         filled.clone().all(|field| parse_number(field, Decimals::Comma).is_none() && !is_missing(field));
     let (filled, fields) = (filled.by_ref().count(), first.fields.len());
     let is_short = filled <= 1 && width > 2 || fields < width && (filled <= 1 || fields + 1 < width);
-    is_text && is_short && rest.iter().any(|row| row.fields.len() == width)
+    is_text && is_short && !has_index_names(rows) && rest.iter().any(|row| row.fields.len() == width)
 }
 
 /// Detects whether commas in the sampled numbers are decimal marks or thousands separators.

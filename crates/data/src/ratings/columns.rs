@@ -269,6 +269,13 @@ pub(super) fn detect_columns(
         return assign_roles_by_order(dialect, rows, (requested, width), may_lack_rating).map_err(ambiguous);
     }
     let mut positions = assign_roles_by_name(&dialect.names, requested);
+    if let Some(row) = rows.first().filter(|row| positions[..=ITEM].contains(&None) && is_header(row)) {
+        return Err(Error::Data(format!(
+            "{file}:{}: this row looks like the header; remove the rows above it, or use --columns \
+             user=NAME,item=NAME if it is data",
+            row.line
+        )));
+    }
     let is_unnamed = |position: usize| {
         dialect.names[position].is_empty() || dialect.names[position].starts_with("Unnamed: ")
     };
@@ -289,7 +296,9 @@ pub(super) fn detect_columns(
         positions[RATING] = Some(ABSENT);
         unassigned.clear();
     }
-    if may_lack_rating && unassigned.len() == 3 && free_positions.len() == 2 {
+    // An unnamed column between the two others is not an index, and may be the item.
+    let is_pair = matches!(free_positions[..], [user, item] if !(user..item).any(is_unnamed));
+    if may_lack_rating && unassigned.len() == 3 && is_pair {
         positions[RATING] = Some(ABSENT); // the user and the item, in that order
         unassigned.pop();
     }
@@ -313,6 +322,13 @@ pub(super) fn detect_columns(
     let remark = (by_role[RATING] != ABSENT)
         .then(|| format!("user, item and rating: columns {user:?}, {item:?} and {rating:?}"));
     Ok(ColumnPositions { by_role, width: dialect.width..=dialect.width, rating, remark })
+}
+
+/// Returns whether `row` has no numbers, and conventional names for the user and the item. Single letters may be IDs.
+fn is_header(row: &Row) -> bool {
+    let [user, item, ..] = assign_roles_by_name(&row.fields, [None; 4]);
+    [user, item].iter().all(|position| position.is_some_and(|position| row.fields[position].len() > 1))
+        && row.fields.iter().all(|field| parse_number(field, Decimals::Plain).is_none())
 }
 
 /// Finds the columns of a table without a header. Roles that are not in `requested` take the remaining

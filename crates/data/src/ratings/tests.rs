@@ -275,6 +275,20 @@ fn implicit_feedback_counts_default_to_one() {
 }
 
 #[test]
+fn group_titles_are_not_taken_for_the_header() {
+    let options = ReadOptions { kind: Some(crate::Kind::Ratings), deeds: true, ..ReadOptions::default() };
+    let table = "Details,,Values\nuser,item,plays\na,x,3\nb,y,3\nb,z,3\n";
+    let shape = crate::testing::read_csv(Reader::new(&options), table).data.shape;
+    assert_eq!((shape.rows, shape.columns, shape.samples), (2, 3, 3));
+    for (text, message) in [
+        ("Who,What\nuser,item\na,x\n", "x:2: this row looks like the header"),
+        ("Kunde,,Anzahl\na,x,3\nb,y,1\n", "cannot find a column for the user"),
+    ] {
+        assert_rejected(parse("x", text.as_bytes(), &options), &[message]);
+    }
+}
+
+#[test]
 fn ids_that_were_written_as_floats_are_reported() {
     let options = ReadOptions { kind: Some(crate::Kind::Ratings), ..ReadOptions::default() };
     let warnings = |second: &str| {

@@ -81,7 +81,10 @@ fn headers_are_detected() {
         (",bay,bay\nday,warmth,salt\n1,9.5,31\n2,9.8,30\n", "day|warmth|salt", 3),
         (",bay,,cape,\nday,low,high,low,high\n1,2,3,4,5\n", "day|bay low|bay high|cape low|cape high", 3),
         ("bill,mass,kind\nmm,g,\n28,51,a\n31,60,b\n", "bill|mass|kind", 3),
+        ("Details,,Values\nuser,item,plays\na,x,3\nb,y,1\n", "user|item|plays", 3),
+        (",,plays\nuser,item,\na,x,3\nb,y,1\n", "user|item|plays", 3),
         // Data rows without a number are not headings.
+        ("user,item,plays,\nc,z,many,\na,x,3,\nb,y,1,\n", "user|item|plays|", 2),
         ("bill,mass,kind\nNA,,c\n28,51,a\n31,60,b\n", "bill|mass|kind", 2),
         ("bill,mass,kind\nunknown,unknown,c\n28,51,a\n31,60,b\n", "bill|mass|kind", 2),
         ("bill,mass,kind\nlong,heavy,a\n28,51,a\n31,60,b\n", "bill|mass|kind", 2),
