@@ -26,6 +26,8 @@ pub struct AllReduce {
     /// parameter-server shards, so that no part is too large for a message.
     updates: Vec<Vec<(Node, Part)>>,
     free_buffers: Vec<Buffer>,
+    /// This worker's last sum of [`Reduction::Scatter`]. It can be reused once the others have received it.
+    shard_body: Option<Arc<Buffer>>,
     sums: Vec<(Node, Sums)>,
     reduced_clocks: u64,
     report: Report,
@@ -41,6 +43,7 @@ impl AllReduce {
             hosted: lanes.hosted.len(),
             updates: vec![Vec::new(); place_shards(params, 0..1).len()],
             free_buffers: Vec::new(),
+            shard_body: None,
             sums: Vec::new(),
             reduced_clocks: clock,
             report: Report::default(),
@@ -72,9 +75,13 @@ impl AllReduce {
                 let owner = |entry: &Entry| shard_of(entry.table.into(), entry.chunk as usize, workers);
                 let messages =
                     comm.all_to_all(|worker| encode_parts(&groups, |entry| owner(entry) == worker))?;
-                let shard =
-                    sum_subtrees(decode_parts(messages, geometry)?, self.lanes, geometry, &mut Vec::new());
-                for shard in decode_parts(comm.all_gather(encode_parts(&[shard], |_| true))?, geometry)? {
+                let parts = decode_parts(messages, geometry)?;
+                let mut spare = Vec::from_iter(self.shard_body.take().and_then(Arc::into_inner));
+                let (root, shard) = sum_subtrees(parts, self.lanes, geometry, &mut spare).swap_remove(0);
+                self.shard_body = Some(shard.body.clone());
+                let header = Message::new(&vec![(root, shard.entries)], Buffer::new());
+                for shard in decode_parts(comm.all_gather(Message { body: shard.body, ..header })?, geometry)?
+                {
                     params.add(&[shard], geometry);
                 }
             }
