@@ -70,11 +70,13 @@ impl Buffer {
     }
 
     /// Returns the contents.
+    #[inline]
     pub fn bytes(&self) -> &[u8] {
         &bytemuck::cast_slice(&self.blocks[self.start..])[..self.length]
     }
 
     /// Returns the contents as a mutable slice.
+    #[inline]
     pub fn bytes_mut(&mut self) -> &mut [u8] {
         &mut bytemuck::cast_slice_mut(&mut self.blocks[self.start..])[..self.length]
     }

@@ -7,6 +7,7 @@ use super::digamma::{digamma, exp_digamma};
 use super::weights::{TopicTotals, WordWeights};
 use dunlin::data::Documents;
 use dunlin::model::Predictions;
+use dunlin::table::AlignedVec;
 use dunlin::{Table, TableMut};
 use dunlin_math::isa::Kernel;
 
@@ -45,9 +46,7 @@ pub(super) struct Posterior {
     /// The sums Σ_w x_w β_wk / Σ_j θ_j β_wj of the current iteration.
     accumulators: Vec<f32>,
     /// The weights exp E[log β] of the document's words, padded with zeros to whole vectors and groups.
-    word_weights: Vec<f32>,
-    /// The index at which they start. It is aligned, so that no vector spans two cache lines.
-    first_weight: usize,
+    word_weights: AlignedVec<f32>,
     /// The counts of those words.
     counts: Vec<f32>,
     /// The terms of Σ_k θ_k β_wk for each word, one per SIMD lane.
@@ -69,8 +68,7 @@ impl Posterior {
             gamma: zeros(),
             theta: zeros(),
             accumulators: zeros(),
-            word_weights: Vec::new(),
-            first_weight: 0,
+            word_weights: AlignedVec::default(),
             counts: Vec::new(),
             partial_sums: Vec::new(),
             normalized_counts: Vec::new(),
@@ -86,9 +84,7 @@ impl Posterior {
     #[inline(always)]
     fn load<'a>(&mut self, words: &[u32], counts: &[u32], weights: impl Fn(usize) -> &'a [f32]) {
         self.load_counts(counts);
-        for (row, word) in
-            self.word_weights[self.first_weight..].chunks_exact_mut(self.theta.len()).zip(words)
-        {
+        for (row, word) in self.word_weights.as_mut_slice().chunks_exact_mut(self.theta.len()).zip(words) {
             row[..self.topics].copy_from_slice(&weights(*word as usize)[..self.topics]);
         }
     }
@@ -97,10 +93,7 @@ impl Posterior {
     #[inline(always)]
     fn load_counts(&mut self, counts: &[u32]) {
         let padded = counts.len().next_multiple_of(WORDS_PER_GROUP);
-        self.word_weights.clear();
-        self.word_weights.reserve(SIMD_WIDTH + padded * self.theta.len());
-        self.first_weight = self.word_weights.as_ptr().align_offset(size_of::<[f32; SIMD_WIDTH]>());
-        self.word_weights.resize(self.first_weight + padded * self.theta.len(), 0.0);
+        self.word_weights.reset(padded * self.theta.len());
         self.counts.clear();
         self.counts.extend(counts.iter().map(|count| *count as f32));
         self.counts.resize(padded, 0.0);
@@ -127,10 +120,11 @@ impl Posterior {
 
     /// Updates `normalized_counts`. Separate loops let the compiler vectorize first over topics and then over words.
     #[inline(always)]
-    fn normalize_counts(&mut self) {
-        let groups = self.word_weights[self.first_weight..].chunks_exact(WORDS_PER_GROUP * self.theta.len());
+    fn normalize_counts(&mut self, width: usize) {
+        let (groups, theta) =
+            (self.word_weights.as_slice().chunks_exact(WORDS_PER_GROUP * width), &self.theta[..width]);
         for (rows, sums) in groups.zip(self.partial_sums.as_chunks_mut().0) {
-            *sums = partial_sums(rows, &self.theta);
+            *sums = partial_sums(rows, theta);
         }
         for ((normalized, sums), count) in
             self.normalized_counts.iter_mut().zip(&self.partial_sums).zip(&self.counts)
@@ -139,25 +133,30 @@ impl Posterior {
         }
     }
 
+    /// Updates `accumulators` for rows of length `WIDTH`, which is small enough to keep them in registers.
+    #[inline(always)]
+    fn accumulate_narrow<const WIDTH: usize>(&mut self) {
+        self.normalize_counts(WIDTH);
+        let mut sums = [0.0; WIDTH];
+        add_weighted_rows(self.word_weights.as_slice(), &self.normalized_counts, &mut sums);
+        self.accumulators.copy_from_slice(&sums);
+    }
+
     /// Updates γ_k = α + θ_k Σ_w x_w β_wk / Σ_j θ_j β_wj and returns Σ |change|.
     #[inline(always)]
     fn iterate(&mut self) -> f32 {
-        let width = self.theta.len();
-        self.normalize_counts();
-        self.accumulators.fill(0.0);
-        for (rows, normalized_counts) in self.word_weights[self.first_weight..]
-            .chunks_exact(WORDS_PER_GROUP * width)
-            .zip(self.normalized_counts.as_chunks::<WORDS_PER_GROUP>().0.iter().copied())
-        {
-            let (accumulators, _) = self.accumulators.as_chunks_mut::<SIMD_WIDTH>();
-            let rows = split_into_vectors(rows, width);
-            for (index, accumulators) in accumulators.iter_mut().enumerate() {
-                let vectors = rows.map(|row| row[index]);
-                for lane in 0..SIMD_WIDTH {
-                    accumulators[lane] += (normalized_counts[0] * vectors[0][lane]
-                        + normalized_counts[1] * vectors[1][lane])
-                        + (normalized_counts[2] * vectors[2][lane] + normalized_counts[3] * vectors[3][lane]);
-                }
+        match self.theta.len() {
+            8 => self.accumulate_narrow::<8>(),
+            16 => self.accumulate_narrow::<16>(),
+            24 => self.accumulate_narrow::<24>(),
+            width => {
+                self.normalize_counts(width);
+                self.accumulators.fill(0.0);
+                add_weighted_rows(
+                    self.word_weights.as_slice(),
+                    &self.normalized_counts,
+                    &mut self.accumulators,
+                );
             }
         }
         let (gamma, _) = self.gamma.as_chunks_mut::<SIMD_WIDTH>();
@@ -195,8 +194,8 @@ impl Posterior {
     /// Adds the expected count of every (word, topic) pair, x_w θ_k β_wk / Σ_j θ_j β_wj.
     #[inline(always)]
     fn add_statistics(&mut self, words: &[u32], statistics: &mut TableMut<f32>) {
-        self.normalize_counts();
-        let rows = self.word_weights[self.first_weight..].chunks_exact(self.theta.len());
+        self.normalize_counts(self.theta.len());
+        let rows = self.word_weights.as_slice().chunks_exact(self.theta.len());
         for ((row, scale), word) in rows.zip(self.normalized_counts.iter().copied()).zip(words) {
             let sums = statistics.row_mut(*word as usize);
             for ((sum, weight), theta) in sums.iter_mut().zip(row).zip(&self.theta) {
@@ -208,7 +207,9 @@ impl Posterior {
     /// Returns Σ_w x_w log(Σ_k γ_k β_wk / Σ_k γ_k), with exp E[log β] in place of β.
     #[inline(always)]
     fn log_likelihood(&self) -> f64 {
-        let groups = self.word_weights[self.first_weight..]
+        let groups = self
+            .word_weights
+            .as_slice()
             .chunks_exact(WORDS_PER_GROUP * self.gamma.len())
             .zip(self.counts.as_chunks::<WORDS_PER_GROUP>().0);
         let total: f32 = self.gamma.iter().sum();
@@ -239,6 +240,22 @@ pub(super) fn scaled_exp(values: &[f64], out: &mut [f32]) -> f64 {
 fn split_into_vectors(rows: &[f32], width: usize) -> [&[[f32; SIMD_WIDTH]]; WORDS_PER_GROUP] {
     let row = |index: usize| rows[index * width..][..width].as_chunks::<SIMD_WIDTH>().0;
     [row(0), row(1), row(2), row(3)]
+}
+
+/// Adds each of the `rows` times its factor to `sums`.
+#[inline(always)]
+fn add_weighted_rows(rows: &[f32], factors: &[f32], sums: &mut [f32]) {
+    let width = sums.len();
+    for (rows, &[a, b, c, d]) in rows.chunks_exact(WORDS_PER_GROUP * width).zip(factors.as_chunks().0) {
+        let rows = split_into_vectors(rows, width);
+        for (index, sums) in sums.as_chunks_mut::<SIMD_WIDTH>().0.iter_mut().enumerate() {
+            let vectors = rows.map(|row| row[index]);
+            for lane in 0..SIMD_WIDTH {
+                sums[lane] += (a * vectors[0][lane] + b * vectors[1][lane])
+                    + (c * vectors[2][lane] + d * vectors[3][lane]);
+            }
+        }
+    }
 }
 
 /// Returns the terms of Σ_k θ_k β_wk for four words, one per SIMD lane.
@@ -360,9 +377,7 @@ impl Kernel for Predict<'_> {
                 .filter(|(word, _)| (*word as usize) < lambda.rows())
                 .unzip();
             posterior.load_counts(&counts);
-            for (row, word) in
-                posterior.word_weights[posterior.first_weight..].chunks_exact_mut(width).zip(words)
-            {
+            for (row, word) in posterior.word_weights.as_mut_slice().chunks_exact_mut(width).zip(words) {
                 totals.word_weights(lambda.row(word as usize), &mut row[..topics]);
             }
             posterior.fit(None);

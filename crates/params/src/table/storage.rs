@@ -72,6 +72,13 @@ impl<T: Pod> AlignedVec<T> {
         AlignedVec::from(Buffer::zeroed(length * size_of::<T>()))
     }
 
+    /// Replaces the elements by `length` zeros, and keeps the allocation if it is large enough.
+    pub fn reset(&mut self, length: usize) {
+        self.buffer.clear();
+        self.buffer.resize(length * size_of::<T>());
+        self.bytes_mut().fill(0);
+    }
+
     /// Returns the elements.
     #[inline(always)]
     pub fn as_slice(&self) -> &[T] {
