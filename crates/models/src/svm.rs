@@ -313,6 +313,10 @@ impl Algorithm for Svm {
         self.preconditioned.map_or(0, Preconditioned::working_bytes)
     }
 
+    fn end_clock_tables(&self) -> &'static [usize] {
+        self.preconditioned.map_or(&[], Preconditioned::end_clock_tables)
+    }
+
     fn end_clock(&self, sums: &Sums, params: &mut Params) -> Result<()> {
         if let Some(solver) = &self.preconditioned {
             return solver.end_clock(sums, params);

@@ -58,6 +58,8 @@ const FEATURES: usize = 5;
 const VECTORS: usize = 6;
 /// A single row that holds the [`State`].
 const STATE: usize = 7;
+/// The large tables that only `end_clock` changes.
+pub(super) const END_CLOCK_TABLES: [usize; 2] = [TRIAL, VECTORS];
 
 /// Descriptions of the tables that only this solver has.
 pub(crate) const TABLE_DESCRIPTIONS: [TableNote; 4] = [

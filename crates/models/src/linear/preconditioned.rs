@@ -70,6 +70,10 @@ impl Preconditioned {
         self.plbfgs().map_or(Ok(()), |solver| solver.end_clock(sums, params))
     }
 
+    pub(crate) fn end_clock_tables(self) -> &'static [usize] {
+        if self.plbfgs().is_some() { &plbfgs::END_CLOCK_TABLES } else { &[] }
+    }
+
     pub(crate) fn working_bytes(self) -> usize {
         self.plbfgs().map_or(0, |solver| solver.working_bytes())
     }
