@@ -83,6 +83,7 @@ fn saved_flags(run: &Run, flags: &TrainFlags) -> TrainFlags {
         .filter(|_| same_cluster),
         cluster: Some(run.cluster.clone()).filter(|_| same_cluster),
         servers: Some(run.servers).filter(|servers| same_cluster && same_strategy && *servers > 0),
+        memory: run.memory.filter(|_| same_cluster).map(|bytes| format!("{bytes}B")),
         lanes: Some(run.lanes),
         seed: Some(run.seed),
         strategy: Some(run.strategy.to_string()),
