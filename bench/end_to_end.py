@@ -52,6 +52,7 @@ OTHER_TASKS = {
     "als": Task("mf with ALS, ratings", ("--epochs", "2", "--set", "solver=als"), model="mf", data="ratings"),
     "lda-vb": Task("lda-vb, documents", ("--epochs", "2"), model="lda-vb", data="documents"),
     "lasso": Task("lasso, clicks", ("--set", "lambda_fraction=0.01"), model="lasso", data="clicks"),
+    "lasso-cv": Task("lasso with cross-validation, clicks", ("--epochs", "1"), model="lasso", data="clicks"),
     "kmeans": Task("kmeans, clicks", ("--epochs", "5"), model="kmeans", data="clicks"),
     "nmf": Task("nmf, clicks", ("--epochs", "2"), model="nmf", data="clicks"),
 }

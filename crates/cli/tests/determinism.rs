@@ -44,6 +44,23 @@ fn lda_evaluates_rows_in_place_with_the_same_result() {
     assert!(dir.model("complete") == dir.model("in-place"));
 }
 
+#[test]
+fn models_with_sharded_features() {
+    let dir = TestDir::new();
+    let row = |row: usize| {
+        let entry =
+            |group: usize| format!(" {}:{}", 1500 * group + row * (group + 3) % (5 << group), 1 + row % 3);
+        format!("{}{}\n", row % 10, (1..=8).map(entry).collect::<String>())
+    };
+    dir.write("wide.svm", (0..300).map(row).collect::<String>());
+    for model in ["lasso --clocks-per-epoch 15", "nmf --set components=5", "kmeans --set clusters=7"] {
+        assert_deterministic(
+            &format!("{model} --train {}", dir.path("wide.svm").display()),
+            &["allreduce", "bsp"],
+        );
+    }
+}
+
 macro_rules! determinism_tests {
     ($($name:ident: $line:literal, $strategies:expr;)*) => {
         $(#[test]

@@ -94,14 +94,20 @@ fn dual_variables_count_toward_the_budget_and_checkpoints_do_not_copy_them() {
     }
 }
 
-#[test]
-fn the_working_memory_of_lasso_counts_toward_the_budget() {
+/// Writes `rows.svm`, whose 80 rows have 400,000 distinct columns.
+fn wide_rows() -> TestDir {
     let entries =
         |row: usize| (1..=5000).map(|index| format!(" {}:1", 5000 * row + index)).collect::<String>();
-    let rows: String = (0..80).map(|row| format!("{row}.5{}\n", entries(row))).collect();
-    for (settings, [too_small, enough]) in [("solver=cg", [250, 360]), ("lambda=0.1", [70, 130])] {
-        let dir = TestDir::new();
-        dir.write("rows.svm", &rows);
+    let rows: String = (0..80).map(|row| format!("{row}{}\n", entries(row))).collect();
+    let dir = TestDir::new();
+    dir.write("rows.svm", rows);
+    dir
+}
+
+#[test]
+fn the_working_memory_of_lasso_counts_toward_the_budget() {
+    for (settings, [too_small, enough]) in [("shard_features=false", [250, 360]), ("lambda=0.1", [70, 130])] {
+        let dir = wide_rows();
         let train = format!("train lasso --train rows.svm --set {settings} --epochs 1 --exports off");
         dir.run_line(&format!("{train} --memory {too_small}MB"))
             .assert_exit(2)
@@ -110,6 +116,31 @@ fn the_working_memory_of_lasso_counts_toward_the_budget() {
             .assert_exit(2)
             .assert_error(&["--workers 1 --lanes 1"]);
         assert_within_budget(&dir, &format!("{train} --workers 1 --seconds 1"), f64::from(enough));
+    }
+}
+
+#[test]
+fn sharded_features_count_toward_the_budget() {
+    for (model, [too_small, enough]) in
+        [("lasso --clocks-per-epoch 5", [180, 250]), ("nmf", [170, 290]), ("kmeans", [170, 250])]
+    {
+        let dir = wide_rows();
+        let train = format!("train {model} --train rows.svm --workers 1 --lanes 2 --epochs 1 --exports off");
+        dir.run_line(&format!("{train} --memory {too_small}MB"))
+            .assert_exit(2)
+            .assert_error(&["needs about"]);
+        assert_within_budget(&dir, &train, f64::from(enough));
+    }
+}
+
+#[test]
+fn resuming_keeps_the_limit_unless_the_workers_change() {
+    let dir = TestDir::new();
+    dir.run_line(&format!("train {MF} --workers 2 --epochs 1 --checkpoint-epochs 1 --memory 1GB --out run"))
+        .assert_exit(0);
+    for (flags, is_limited) in [("--epochs 2", true), ("--epochs 3 --workers 1", false)] {
+        let output = dir.run_line(&format!("train --resume --out run {flags}")).assert_exit(0);
+        assert_eq!(output.err.contains("estimated memory per worker"), is_limited, "{output}");
     }
 }
 

@@ -13,37 +13,44 @@ mod erased;
 mod exchange;
 mod ownership;
 
-pub use erased::{DynSharded, ShardedState};
+pub use erased::{DynSharded, ShardedState, WeightRows};
 pub(crate) use exchange::Exchange;
 pub(crate) use ownership::Shard;
 
 use crate::data::{Block, Contents};
-use crate::table::Params;
-use crate::{Result, Sums};
+use crate::table::{Element, Params};
+use crate::{Result, Sums, Unit};
+use bytemuck::Pod;
 use ownership::Routes;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use std::ops::Range;
+use std::ops::{Deref, DerefMut, Range};
 
 /// A solver that runs on sharded features.
 ///
-/// The model's first table must have one row of `f32` per feature, followed by any rows that belong to no feature,
-/// such as an intercept. The solver keeps all its state with the blocks, and the engine fills the table from
-/// [`Sharded::weights`]: for the features of held-out rows before an evaluation, and completely on rank 0 before it
-/// saves the model. The model must not reorder rows in [`arrange`](crate::Algorithm::arrange).
+/// The model's first table must start with one row per feature. The solver keeps all its state with the blocks, and the
+/// engine fills those rows from [`Sharded::weights`]: for the features of held-out rows before an evaluation, and completely
+/// on rank 0 before it saves the model. The model must not reorder rows in [`arrange`](crate::Algorithm::arrange), nor
+/// [refit](crate::Algorithm::refits_training_rows) them.
 pub trait Sharded {
     /// The state of a training block. It is checkpointed.
     type State: Serialize + DeserializeOwned + Send + 'static;
+    /// The element type of the model's first table.
+    type Weight: Element;
 
-    /// Returns the initial state of `block`.
-    fn begin(&self, block: &Block) -> Self::State;
+    /// Whether evaluating held-out rows needs the weights of all features, not only those of its own.
+    const EVALUATES_ALL_WEIGHTS: bool = false;
 
-    /// Runs one epoch on this worker's lanes. `states` holds the state of each block, by hosted lane. All
-    /// workers must call the collective methods of `group` in the same order.
+    /// Returns the initial state of the block in `unit`.
+    fn begin(&self, unit: &Unit) -> Self::State;
+
+    /// Makes one pass over this worker's lanes: once per epoch, or per clock if the model
+    /// [needs a full pass](crate::Algorithm::needs_full_pass). `states` holds the state of each block, by hosted lane.
+    /// All workers must call the collective methods of `group` in the same order.
     ///
     /// # Errors
     /// Returns [`crate::Error::Diverged`] if training cannot continue, or any error from `group`.
-    fn epoch(&self, group: &mut ShardGroup, states: Vec<Vec<&mut Self::State>>) -> Result<()>;
+    fn pass(&self, group: &mut ShardGroup, states: Vec<Vec<&mut Self::State>>) -> Result<()>;
 
     /// Evaluates a training block from its [`labels`](ShardGroup::labels) and its state. If it `is_first_block` of the
     /// dataset, this also adds the sums that describe the whole model.
@@ -53,9 +60,20 @@ pub trait Sharded {
     /// `--memory`, the engine checks them once the features are assigned, and the plan should not count them.
     fn feature_bytes(&self, used: usize, owned: usize) -> usize;
 
-    /// Writes the table's rows for a lane's features to `owned`, and those after the features to
-    /// `trailing`. `first` is the state of the lane's first block.
-    fn weights(&self, first: &Self::State, owned: &mut [f32], trailing: &mut [f32]);
+    /// Writes the parts of the model that belong to no feature, such as an intercept, to this worker's tables. The engine
+    /// calls it on all workers before it evaluates or saves the model, with the state of each hosted lane's first block.
+    ///
+    /// # Errors
+    /// Returns any error from `group`.
+    fn publish(
+        &self,
+        group: &mut ShardGroup,
+        first: &mut [&mut Self::State],
+        params: &mut Params,
+    ) -> Result<()>;
+
+    /// Writes the first table's rows for the features that a lane owns. `first` is the state of its first block.
+    fn weights(&self, first: &Self::State, owned: &mut [Self::Weight]);
 }
 
 /// A function that takes the index of a hosted lane and passes each of its blocks to a callback.
@@ -100,10 +118,23 @@ pub struct ShardGroup<'a> {
 }
 
 impl ShardGroup<'_> {
+    /// Returns the indices of the hosted lanes, which start at 0.
+    pub fn lanes(&self) -> Range<usize> {
+        0..self.shards.len()
+    }
+
     /// Returns the global index of each local feature of the hosted lane `lane`. The owned ones come first, in
     /// ascending order.
     pub fn features(&self, lane: usize) -> &[u32] {
         &self.shards[lane].training.features
+    }
+
+    /// Returns the position of `feature` among the [features](ShardGroup::features) of the hosted lane `lane`, if it uses it.
+    pub fn local_index(&self, lane: usize, feature: u32) -> Option<usize> {
+        let Routes { features, requested, .. } = &self.shards[lane].training;
+        requested
+            .iter()
+            .find_map(|range| Some(range.start + features[range.clone()].binary_search(&feature).ok()?))
     }
 
     /// Returns the number of features that the hosted lane `lane` owns.
@@ -136,6 +167,19 @@ impl ShardGroup<'_> {
         self.exchange.sum(parts)
     }
 
+    /// Works like [`ShardGroup::sum`], and computes each `part` from a hosted lane's index and [labels](ShardGroup::labels).
+    ///
+    /// # Errors
+    /// Returns an error if communication fails.
+    pub fn sum_each<const N: usize>(
+        &mut self,
+        part: impl Fn(usize, &[Block]) -> [f64; N],
+    ) -> Result<[f64; N]> {
+        let parts: Vec<Vec<f64>> = self.lanes().map(|lane| part(lane, self.labels(lane)).into()).collect();
+        let sums = self.sum(&parts)?;
+        Ok(std::array::from_fn(|index| sums[index]))
+    }
+
     /// Returns the `parts` of all lanes, concatenated in lane order. This is a collective.
     ///
     /// # Errors
@@ -149,7 +193,11 @@ impl ShardGroup<'_> {
     ///
     /// # Errors
     /// Returns an error if communication fails.
-    pub fn reduce<const N: usize>(&mut self, vectors: &mut [Vec<[f64; N]>], width: usize) -> Result<()> {
+    pub fn reduce<const N: usize>(
+        &mut self,
+        vectors: &mut [impl DerefMut<Target = [[f64; N]]>],
+        width: usize,
+    ) -> Result<()> {
         let (shards, first_lane) = (self.shards, self.exchange.hosted().start);
         let inbox = self.exchange.all_to_all(&mut |lane, owner, out: &mut Vec<f64>| {
             if owner != first_lane + lane {
@@ -178,7 +226,11 @@ impl ShardGroup<'_> {
     ///
     /// # Errors
     /// Returns an error if communication fails.
-    pub fn distribute(&mut self, vectors: &mut [Vec<f32>], width: usize) -> Result<()> {
+    pub fn distribute<T: Pod>(
+        &mut self,
+        vectors: &mut [impl DerefMut<Target = [T]>],
+        width: usize,
+    ) -> Result<()> {
         let routes: Vec<&Routes> = self.shards.iter().map(|shard| &shard.training).collect();
         let inbox = self.send_owned(&routes, vectors, width)?;
         let first_lane = self.exchange.hosted().start;
@@ -194,13 +246,13 @@ impl ShardGroup<'_> {
     }
 
     /// Sends each lane the entries of `owned` that it has requested in `routes`.
-    fn send_owned(
+    fn send_owned<T: Pod>(
         &mut self,
         routes: &[&Routes],
-        owned: &[Vec<f32>],
+        owned: &[impl Deref<Target = [T]>],
         width: usize,
     ) -> Result<exchange::Inbox> {
-        self.exchange.all_to_all(&mut |lane, reader, out: &mut Vec<f32>| {
+        self.exchange.all_to_all(&mut |lane, reader, out: &mut Vec<T>| {
             let starts = routes[lane].served[reader].iter().map(|index| *index as usize * width);
             match width {
                 1 => out.extend(starts.map(|start| owned[lane][start])),
@@ -211,15 +263,15 @@ impl ShardGroup<'_> {
 
     /// Writes the weights of the features in this worker's held-out rows to the model's table. `owned` holds
     /// the weights of each lane's own features. This is a collective.
-    pub(crate) fn fetch_held_out(&mut self, owned: &[Vec<f32>], params: &mut Params) -> Result<()> {
+    fn fetch_held_out<T: Element>(&mut self, owned: &[Vec<T>], params: &mut Params) -> Result<()> {
         let routes: Vec<&Routes> = self.shards.iter().map(|shard| &shard.held_out).collect();
         let width = params.replicas[0].spec.width;
         let inbox = self.send_owned(&routes, owned, width)?;
-        let mut table = params.table_mut::<f32>(0);
+        let mut table = params.table_mut::<T>(0);
         for (lane, routes) in routes.into_iter().enumerate() {
             for (owner, range) in routes.requested.iter().enumerate() {
                 let length = range.len() * width;
-                let rows = inbox.get::<f32>(lane, owner, length..=length)?.chunks_exact(width);
+                let rows = inbox.get::<T>(lane, owner, length..=length)?.chunks_exact(width);
                 for (feature, weights) in routes.features[range.clone()].iter().zip(rows) {
                     table.row_mut(*feature as usize).copy_from_slice(weights);
                 }
@@ -228,26 +280,33 @@ impl ShardGroup<'_> {
         Ok(())
     }
 
-    /// Writes the weights of all features to the model's table on rank 0. `owned` holds the weights of each
-    /// lane's own features. This is a collective.
-    pub(crate) fn gather(&mut self, owned: &[Vec<f32>], params: &mut Params) -> Result<()> {
+    /// Writes the weights of all features to the model's table on rank 0, or `on_all_ranks`. `owned` holds the
+    /// weights of each lane's own features. This is a collective.
+    fn gather<T: Element>(
+        &mut self,
+        owned: &[Vec<T>],
+        on_all_ranks: bool,
+        params: &mut Params,
+    ) -> Result<()> {
         // A record is a feature followed by the bits of its weights.
         let width = params.replicas[0].spec.width;
-        let mut records = Vec::with_capacity(self.shards.iter().map(|shard| shard.owned * (width + 1)).sum());
+        let record_length = 1 + width * size_of::<T>() / size_of::<u32>();
+        let mut records =
+            Vec::with_capacity(self.shards.iter().map(|shard| shard.owned * record_length).sum());
         for (shard, owned) in self.shards.iter().zip(owned) {
             for (feature, weights) in shard.training.features.iter().zip(owned.chunks_exact(width)) {
                 records.push(*feature);
-                records.extend(weights.iter().map(|weight| weight.to_bits()));
+                records.extend_from_slice(bytemuck::cast_slice(weights));
             }
         }
-        let mut table = params.table_mut::<f32>(0);
-        for message in self.exchange.gather(&records)? {
-            for record in message.numbers::<u32>(0, message.body.len() / 4)?.chunks_exact(width + 1) {
+        let mut table = params.table_mut::<T>(0);
+        for message in self.exchange.gather(&records, on_all_ranks)? {
+            for record in message.numbers::<u32>(0, message.body.len() / 4)?.chunks_exact(record_length) {
                 let feature = record[0] as usize;
                 if feature >= table.rows() {
                     return Err(message.bad(format!("a weight for the unknown feature {feature}")).into());
                 }
-                table.row_mut(feature).copy_from_slice(bytemuck::cast_slice(&record[1..]));
+                bytemuck::cast_slice_mut(table.row_mut(feature)).copy_from_slice(&record[1..]);
             }
         }
         Ok(())

@@ -347,6 +347,18 @@ pub(crate) fn flat(table: Table<f64>) -> Vec<f64> {
     (0..table.rows()).flat_map(|row| table.row(row)).copied().collect()
 }
 
+/// The number of features that [`components_tsv`] lists for each component.
+const LISTED_FEATURES: usize = 10;
+
+/// Returns the features that [`components_tsv`] names.
+pub(crate) fn listed_features(factors: Table<f32>) -> Vec<usize> {
+    top_rows(factors, LISTED_FEATURES, 0.0, f32::abs)
+        .into_iter()
+        .flatten()
+        .map(|(_, feature)| feature)
+        .collect()
+}
+
 /// Returns a TSV table with one line per entry of `norms`: the component's index, its norm, and its ten
 /// largest features as `name:value`.
 pub(crate) fn components_tsv(
@@ -355,7 +367,7 @@ pub(crate) fn components_tsv(
     norms: impl Iterator<Item = f64>,
     names: &Names,
 ) -> String {
-    let count = factors.rows().min(10);
+    let count = factors.rows().min(LISTED_FEATURES);
     let mut text = format!("{noun}\tlength");
     (1..=count).for_each(|position| text += &format!("\tlargest_{position}"));
     let largest = top_rows(factors, count, 0.0, f32::abs);

@@ -24,7 +24,8 @@
 //! seed the empty clusters, one row each.
 //!
 //! `kmeans/kernel.rs` and `kmeans/centers.rs` find the nearest centers in single precision. `kmeans/exact.rs`
-//! resolves near ties in double precision, so the data need not be centered.
+//! resolves near ties in double precision, so the data need not be centered. For wide sparse data, `kmeans/sharded.rs`
+//! runs the same steps on tables that hold only a lane's features.
 
 mod bounds;
 mod centers;
@@ -34,26 +35,30 @@ mod greedy;
 mod init;
 mod kernel;
 mod settings;
+mod sharded;
 #[cfg(test)]
 mod tests;
 
 use crate::eval_cache::EvalCache;
 use crate::factors::{check_rows, parent_factors, sparsify};
 use crate::linear::mean_per_row;
+use crate::sparse_sharding;
 use bounds::{Bounds, Drifts};
 use centers::Centers;
 use dunlin::algorithm::metadata::ModelInfo;
 use dunlin::algorithm::warm_start::{RowInitializer, WarmStart};
 use dunlin::algorithm::{Baseline, Build, LaneBlocks, Measured, Plan, Survey, TrainingContext};
 use dunlin::data::{Kind, Names, Rows};
+use dunlin::sharding::DynSharded;
 use dunlin::table::Type;
-use dunlin::{Algorithm, Axis, Block, Error, Params, Result, Shape, Sums, TableSpec, Unit};
+use dunlin::{Algorithm, Axis, Block, Error, Params, Result, Shape, Sums, Table, TableSpec, Unit};
 use dunlin_math::isa::{self, Isa};
 use exact::{ExactCenter, distances};
 use kernel::{Nearest, accumulate, move_rows, nearest, nearest_for_rows};
 use serde::{Deserialize, Serialize};
 use settings::Options;
 pub use settings::{Config, InitMethod};
+use sharded::ShardedKmeans;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
 /// The entry in [`crate::MODELS`].
@@ -81,6 +86,9 @@ const STATE: usize = 5;
 const CANDIDATES: usize = 6;
 /// The index of the table of statistics of those candidates, (3, trials); see `kmeans/greedy.rs`.
 const TRIAL_STATS: usize = 7;
+/// The index of the table of each center's squared norm and number of nonzeros, (2, clusters). Only a lane with sharded
+/// features has it.
+const NORMS: usize = 8;
 
 /// The number of completed initialization rounds (calls of `begin`).
 const ROUND: usize = 0;
@@ -105,6 +113,8 @@ const MAX_TOTALS_AGE: f64 = 16.0;
 const MAX_LANES: usize = 4096;
 /// The maximum number of elements in the centers, which take 1 GiB, plus 2 GiB for the totals.
 const MAX_ELEMENTS: usize = 1 << 28;
+/// The maximum number of values in `centres.tsv`.
+const MAX_EXPORTED_VALUES: usize = 1_000_000;
 /// The number of features whose centers are updated together, because the totals are stored transposed.
 const TRANSPOSED_FEATURES: usize = 64;
 
@@ -125,6 +135,8 @@ pub struct Kmeans {
     /// only if rows have weights.
     sampled_rows: OnceLock<Vec<usize>>,
     drifts: Mutex<Drifts>,
+    /// The solver that trains instead of `step` and `end_clock`, if the features are sharded.
+    sharded: Option<Box<ShardedKmeans>>,
 }
 
 /// The per-row state of a block.
@@ -151,7 +163,15 @@ impl Kmeans {
     /// Returns the tables and the size of the local state. For each row, that state holds a squared norm and
     /// a cluster, plus either a distance (during initialization) or two bounds and the cached evaluation.
     fn plan(&self, lanes: usize) -> Plan {
-        let (clusters, features) = (self.config.clusters, self.features);
+        let (rounds, features) =
+            if self.sharded.is_some() { (1, 1) } else { (init::round_count(self), self.features) };
+        let mut tables = self.tables(features, lanes);
+        tables[CENTERS].rows = self.features;
+        Plan { rounds, local_bytes: 44.0 * self.rows as f64, ..Plan::new(tables) }
+    }
+
+    fn tables(&self, features: usize, lanes: usize) -> Vec<TableSpec> {
+        let clusters = self.config.clusters;
         let shared_table =
             |name: &str, rows, width| TableSpec::new(name, rows, width).axis(Axis::Whole).element(Type::F64);
         // With one trial, keep `MAX_LANES` rows for compatibility with existing checkpoints.
@@ -168,7 +188,12 @@ impl Kmeans {
             tables.push(TableSpec::new("candidates", features, self.trials).working());
             tables.push(shared_table("trials", 3, self.trials).working());
         }
-        Plan { rounds: init::round_count(self), local_bytes: 44.0 * self.rows as f64, ..Plan::new(tables) }
+        tables
+    }
+
+    /// Returns the table [`NORMS`] if `params` holds only some features of the centers.
+    fn sharded_norms(params: &Params) -> Option<Table<'_, f64>> {
+        (params.replicas.len() > NORMS).then(|| params.table(NORMS))
     }
 
     /// Returns how far the centers have moved since this model instance was created.
@@ -204,28 +229,32 @@ impl Kmeans {
         let row = (0..row_distances.len())
             .reduce(|best, row| if row_distances[row] > row_distances[best] { row } else { best });
         let Some(row) = row else { return };
-        let center = ExactCenter::new(&Kmeans::center(params, local.clusters[row] as usize));
+        let center = ExactCenter::new(params, local.clusters[row] as usize);
         distances(rows, row..row + 1, &center, |_, distance| {
             propose(params, unit.lane, 0, distance, unit.block.first_row + row);
         });
     }
 
-    /// Updates the centers and sizes from the totals, and returns each cluster's row count in the totals.
-    fn update_centers(&self, params: &mut Params) -> Vec<f64> {
+    /// Returns each cluster's row count in the totals.
+    fn counts(params: &Params) -> Vec<f64> {
+        let (totals, features) = (params.table::<f64>(TOTALS), params.table::<f32>(CENTERS).rows());
+        (0..totals.rows()).map(|k| totals.row(k)[features]).collect()
+    }
+
+    /// Updates the sizes and the first `features` of the centers from the totals, and returns each center's squared movement.
+    fn update_centers(&self, features: usize, counts: &[f64], params: &mut Params) -> Vec<f64> {
         let clusters = self.config.clusters;
         let is_mini_batch = self.config.batch > 0;
-        let totals = params.table::<f64>(TOTALS);
-        let counts: Vec<f64> = (0..clusters).map(|k| totals.row(k)[self.features]).collect();
         let mut sizes = params.table_mut::<f64>(SIZES);
-        for (size, count) in sizes.row_mut(0).iter_mut().zip(&counts) {
+        for (size, count) in sizes.row_mut(0).iter_mut().zip(counts) {
             *size = if is_mini_batch { *size + count } else { *count };
         }
         let sizes = sizes.row(0).to_vec();
         // The two tables have different element types and cannot be borrowed together, so the new centers go
         // through a buffer.
         let (mut buffer, mut squared_shifts) = (Vec::new(), vec![0.0; clusters]);
-        for first in (0..self.features).step_by(TRANSPOSED_FEATURES) {
-            let features = first..self.features.min(first + TRANSPOSED_FEATURES);
+        for first in (0..features).step_by(TRANSPOSED_FEATURES) {
+            let features = first..features.min(first + TRANSPOSED_FEATURES);
             let (totals, centers) = (params.table::<f64>(TOTALS), params.table::<f32>(CENTERS));
             buffer.clear();
             features.clone().for_each(|feature| buffer.extend_from_slice(centers.row(feature)));
@@ -248,13 +277,16 @@ impl Kmeans {
                 centers.row_mut(feature).copy_from_slice(row);
             }
         }
-        self.drifts().add(&squared_shifts);
+        squared_shifts
+    }
+
+    /// Records whether the centers have moved by at most the tolerance, if there is one.
+    fn check_tolerance(&self, squared_shifts: &[f64], counts: &[f64], params: &mut Params) {
         if self.tolerance > 0.0 {
             let is_within_tolerance =
                 squared_shifts.iter().sum::<f64>() <= self.tolerance && !counts.contains(&0.0);
             params.table_mut::<f64>(STATE).row_mut(0)[WITHIN_TOLERANCE] = f64::from(is_within_tolerance);
         }
-        counts
     }
 
     /// Assigns the farthest proposed rows to the empty clusters, and returns how many were assigned.
@@ -301,7 +333,8 @@ fn take_proposals(params: &mut Params, trial: usize) -> Vec<(f64, usize)> {
 }
 
 impl Build<Kmeans> for Options {
-    fn build(&self, &TrainingContext { shape, lanes, .. }: &TrainingContext) -> Result<(Kmeans, Plan)> {
+    fn build(&self, context: &TrainingContext) -> Result<(Kmeans, Plan)> {
+        let &TrainingContext { shape, lanes, .. } = context;
         let usage = |text: String| Err(Error::Usage(format!("kmeans: {text}")));
         let (clusters, rows, features) = (self.config.clusters, shape.rows, shape.columns);
         if shape.kind != Kind::Labelled {
@@ -319,7 +352,7 @@ impl Build<Kmeans> for Options {
             return usage(text);
         }
         let is_plusplus = self.config.start == InitMethod::Plusplus && self.initial_centers.is_none();
-        let model = Kmeans {
+        let new_model = |sharded| Kmeans {
             config: self.config.clone(),
             trials: if is_plusplus { self.trials } else { 1 },
             tolerance: self.tolerance,
@@ -331,8 +364,12 @@ impl Build<Kmeans> for Options {
             is_weighted: shape.total_weight > 0.0,
             sampled_rows: OnceLock::new(),
             drifts: Mutex::new(Drifts::new(clusters)),
+            sharded,
         };
-        let plan = model.plan(lanes);
+        let can_shard = self.config.batch == 0 && self.initial_centers.is_none() && lanes > 1;
+        let is_sharded = self.shard_features && can_shard && sparse_sharding::suits(shape);
+        let model = new_model(is_sharded.then(|| Box::new(ShardedKmeans { model: new_model(None), lanes })));
+        let plan = sparse_sharding::with_state_bytes(model.plan(lanes), &model, context);
         Ok((model, plan))
     }
 }
@@ -343,7 +380,7 @@ impl Algorithm for Kmeans {
     type Local = RowState;
 
     fn new(config: &Config, context: &TrainingContext) -> Result<(Kmeans, Plan)> {
-        Options { config: config.clone(), ..Options::default() }.build(context)
+        Options { config: config.clone(), shard_features: false, ..Options::default() }.build(context)
     }
 
     /// Starts from the parent's centers, which are 0 in new columns. Clusters therefore keep their numbers.
@@ -354,7 +391,11 @@ impl Algorithm for Kmeans {
         }
         self.initial_centers = Some(centers);
         self.initial_sizes = start.params().table::<f64>(SIZES).row(0).to_vec();
-        plan.rounds = init::round_count(self);
+        match self.sharded.take() {
+            // The parent's centers may have features that no lane uses.
+            Some(solver) => *plan = self.plan(solver.lanes),
+            None => plan.rounds = init::round_count(self),
+        }
         Ok(Vec::new())
     }
 
@@ -370,6 +411,9 @@ impl Algorithm for Kmeans {
     /// Returns the number of clocks per epoch: 1 for Lloyd's algorithm, and otherwise the number of
     /// mini-batches. If rows have weights, it also samples the rows that become the initial centers.
     fn survey_lanes(&self, data: &mut Survey) -> Result<usize> {
+        if let Some(solver) = &self.sharded {
+            return solver.model.survey_lanes(data);
+        }
         if self.is_weighted {
             // Another call samples the same rows, so the first result can stay.
             let _ = self.sampled_rows.set(init::sample_by_weight(self, data)?);
@@ -390,6 +434,9 @@ impl Algorithm for Kmeans {
             Some(local) => local,
             None => {
                 check_rows(unit.block, "kmeans", self.features, f32::is_finite, "finite numbers")?;
+                if self.sharded.is_some() {
+                    return sparse_sharding::check_sparse(unit.block).map(|()| RowState::default());
+                }
                 let squared_norms = Rows::of(unit.block).map(|rows| rows.squared_norms()).unwrap_or_default();
                 let clusters = vec![self.config.clusters as u32; squared_norms.len()];
                 RowState { squared_norms, clusters, ..RowState::default() }
@@ -461,10 +508,10 @@ impl Algorithm for Kmeans {
             self.propose_farthest(unit, rows, params, local, &row_distances);
         }
         let recomputes_totals = params.table::<f64>(STATE).row(0)[TOTALS_AGE] == 0.0;
-        let mut totals = params.table_mut(TOTALS);
+        let (features, mut totals) = (params.table::<f32>(CENTERS).rows(), params.table_mut(TOTALS));
         match recomputes_totals {
-            true => accumulate(rows, unit.block.weights(), &local.clusters, self.features, &mut totals),
-            false => move_rows(rows, &changed, self.features, &mut totals),
+            true => accumulate(rows, unit.block.weights(), &local.clusters, features, &mut totals),
+            false => move_rows(rows, &changed, features, &mut totals),
         }
         sums.add("rows", rows.count() as f64);
         sums.add("moved", changed.len() as f64);
@@ -472,11 +519,17 @@ impl Algorithm for Kmeans {
     }
 
     fn end_clock(&self, sums: &Sums, params: &mut Params) -> Result<()> {
+        if self.sharded.is_some() {
+            return Ok(());
+        }
         let rows = sums.get("rows");
         if rows == 0.0 {
             return init::finish_round(self, params);
         }
-        let counts = self.update_centers(params);
+        let counts = Kmeans::counts(params);
+        let squared_shifts = self.update_centers(self.features, &counts, params);
+        self.drifts().add(&squared_shifts);
+        self.check_tolerance(&squared_shifts, &counts, params);
         let reseeded = if self.config.batch == 0 { self.reseed(params) } else { 0 };
         let moved_fraction = (sums.get("moved") + reseeded as f64) / rows;
         let age = params.table::<f64>(STATE).row(0)[TOTALS_AGE] + 1.0;
@@ -494,6 +547,10 @@ impl Algorithm for Kmeans {
         (state.row_mut(0)[MOVED_FRACTION], state.row_mut(0)[TOTALS_AGE]) =
             (moved_fraction, if reuses_totals { age } else { 0.0 });
         Ok(())
+    }
+
+    fn sharded(&self) -> Option<&dyn DynSharded> {
+        Some(self.sharded.as_deref()?)
     }
 
     fn measure(&self, unit: &Unit, params: &Params, local: Option<&RowState>, sums: &mut Sums) {
@@ -571,10 +628,14 @@ impl Algorithm for Kmeans {
         Ok(())
     }
 
+    fn named_columns(&self, _: &Params) -> Option<Vec<usize>> {
+        (self.config.clusters * self.features > MAX_EXPORTED_VALUES).then(Vec::new)
+    }
+
     /// Writes `centres.tsv`, with the size and center of one cluster per line, unless it would exceed a
     /// million values.
     fn readable(&self, _: &Shape, names: &Names, params: &Params, out: &mut dyn FnMut(&str, String)) {
-        if self.config.clusters * self.features > 1_000_000 {
+        if self.config.clusters * self.features > MAX_EXPORTED_VALUES {
             return;
         }
         let mut text = String::from("cluster\trows");

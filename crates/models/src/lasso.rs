@@ -49,13 +49,16 @@ mod working_set;
 use crate::linear::{is_within_tolerance, mean_per_row};
 use crate::penalty::Penalty;
 use crate::proximal::{POWER_ITERATIONS, POWER_VECTORS, ProximalState};
+use crate::sparse_sharding::check_sparse;
 use crate::staleness::max_delay;
+use cg::sharded::ShardedCg;
 use columns::Columns;
 use dunlin::algorithm::metadata::ModelInfo;
 use dunlin::algorithm::warm_start::{RowInitializer, WarmStart};
 use dunlin::algorithm::{self, LaneBlocks, Measured, Plan, Settings, StrategyKind, Survey, TrainingContext};
 use dunlin::data::{Contents, Kind, Names, ReadOptions};
 use dunlin::placement::share;
+use dunlin::sharding::DynSharded;
 use dunlin::table::Type;
 use dunlin::{Algorithm, Axis, Block, Error, Params, Result, Shape, Sums, TableSpec, Unit};
 use dunlin_math::isa::{self, Isa};
@@ -128,6 +131,8 @@ pub struct Lasso {
     column_lanes: Option<usize>,
     /// The settings of the conjugate gradient solver. If they are set, that solver runs instead of `solver`.
     cg: Option<LassoSettings>,
+    /// That solver on sharded columns, if the data suits it.
+    sharded_cg: Option<Box<ShardedCg>>,
     /// A second model that selects λ by cross-validation before `solver` starts, if no penalty is given.
     lambda_selector: Option<Box<Lasso>>,
     /// The λ that `lambda_selector` chose, and its cross-validated RMSE.
@@ -150,7 +155,7 @@ pub struct Local {
 }
 
 impl Lasso {
-    fn from_config(config: &Config, context: &TrainingContext) -> Result<Lasso> {
+    fn from_config(config: &Config, sparse_by_rows: bool, context: &TrainingContext) -> Result<Lasso> {
         let &TrainingContext { shape, strategy, staleness, .. } = context;
         let reject = |text: &str| Err(Error::Usage(format!("lasso: {text}")));
         if shape.kind != Kind::Labelled {
@@ -181,6 +186,15 @@ impl Lasso {
         if solver == Solver::Proximal && config.path > 1 {
             return reject(&format!("path = {} with solver = proximal; allowed: 1", config.path));
         }
+        let avoids_columns = sparse_by_rows
+            && config.cut == Cut::Auto
+            && shape.columns > shape.rows
+            && by_columns::is_too_sparse(shape);
+        let (column_lanes, column_limits) = match avoids_columns {
+            // These limits allow every solution that partitioning by columns would.
+            true => (None, (by_columns::MAX_NEW_COLUMNS, by_columns::MAX_COLUMNS)),
+            false => (column_lanes(config, solver, context)?, by_rows::column_limits(shape.columns)),
+        };
         Ok(Lasso {
             config: config.clone(),
             solver,
@@ -190,9 +204,10 @@ impl Lasso {
             isa: isa::level(),
             max_delay: max_delay(staleness),
             strategy,
-            column_lanes: column_lanes(config, solver, context)?,
-            column_limits: by_rows::column_limits(shape.columns),
+            column_lanes,
+            column_limits,
             cg: None,
+            sharded_cg: None,
             lambda_selector: None,
             selected_lambda: OnceLock::new(),
             initial_weights: None,
@@ -309,7 +324,7 @@ impl Algorithm for Lasso {
     type Local = Local;
 
     fn new(config: &Config, context: &TrainingContext) -> Result<(Lasso, Plan)> {
-        let model = Lasso::from_config(config, context)?;
+        let model = Lasso::from_config(config, false, context)?;
         let plan = model.plan();
         Ok((model, plan))
     }
@@ -321,7 +336,11 @@ impl Algorithm for Lasso {
         }
         let table = start.params().table::<f64>(COEFFICIENTS);
         let weight = |column| start.column(column).map_or(0.0, |column| table.row(column)[0]);
-        self.initial_weights = Some((0..self.width).map(weight).collect());
+        let weights = Some((0..self.width).map(weight).collect());
+        match &mut self.sharded_cg {
+            Some(solver) => solver.0.initial_weights = weights,
+            None => self.initial_weights = weights,
+        }
         Ok(Vec::new())
     }
 
@@ -340,6 +359,9 @@ impl Algorithm for Lasso {
     fn begin(&self, unit: &Unit, params: &mut Params, local: Option<Local>) -> Result<Local> {
         let mut local = local.unwrap_or_default();
         match unit.epoch {
+            _ if self.sharded_cg.is_some() => {
+                check_sparse(unit.block).and_then(|()| input::check(unit.block, self.width))?
+            }
             0 => self.add_column_sums(unit, params)?,
             1 => self.add_centered_squares(unit, params)?,
             _ => proximal::begin(self, unit, params, &mut local)?,
@@ -394,7 +416,7 @@ impl Algorithm for Lasso {
 
     fn working_bytes(&self, blocks: usize) -> usize {
         if let Some(cg) = self.cg() {
-            return cg.working_bytes();
+            return if self.sharded_cg.is_some() { 0 } else { cg.working_bytes() };
         }
         let selection = self.lambda_selector.as_ref().map_or(0, |selector| {
             let tables = selector.plan().tables.into_iter().map(|spec| spec.rows * spec.bytes_per_row());
@@ -410,12 +432,12 @@ impl Algorithm for Lasso {
     }
 
     fn end_clock_tables(&self) -> &'static [usize] {
-        if self.cg.is_some() { &cg::END_CLOCK_TABLES } else { &[] }
+        if self.cg.is_some() && self.sharded_cg.is_none() { &cg::END_CLOCK_TABLES } else { &[] }
     }
 
     fn end_clock(&self, sums: &Sums, params: &mut Params) -> Result<()> {
         if let Some(cg) = self.cg() {
-            cg.end_clock(sums, params);
+            cg.end_clock(sums, params)?;
         }
         self.column_lanes.into_iter().for_each(|lanes| by_columns::end_clock(lanes, sums, params));
         Ok(())
@@ -423,6 +445,10 @@ impl Algorithm for Lasso {
 
     fn scheduled(&self) -> Option<&dyn dunlin::schedule::Scheduled<Local>> {
         (self.cg.is_none() && self.config.path == 1 && self.solver == Solver::WorkingSet).then_some(self)
+    }
+
+    fn sharded(&self) -> Option<&dyn DynSharded> {
+        Some(self.sharded_cg.as_deref()?)
     }
 
     fn measure(&self, unit: &Unit, params: &Params, local: Option<&Local>, sums: &mut Sums) {
@@ -443,8 +469,10 @@ impl Algorithm for Lasso {
 
     fn metrics(&self, train: &Sums, test: Option<&Sums>, params: &Params) -> Measured {
         let mean_squared_error = |sums: &Sums| mean_per_row(sums, "squares");
-        let nonzeros =
-            params.table::<f64>(COEFFICIENTS).flat().iter().filter(|weight| **weight != 0.0).count();
+        let nonzeros = match self.sharded_cg {
+            Some(_) => params.table::<f64>(PATH).row(0)[1] as usize,
+            None => params.table::<f64>(COEFFICIENTS).flat().iter().filter(|weight| **weight != 0.0).count(),
+        };
         let objective = 0.5 * mean_squared_error(train) + self.total_penalty(params);
         let mut metrics = vec![
             ("train_objective", objective),
@@ -467,6 +495,13 @@ impl Algorithm for Lasso {
             out(row, &[value as f32]);
         }
         Ok(())
+    }
+
+    fn named_columns(&self, params: &Params) -> Option<Vec<usize>> {
+        let coefficients = params.table::<f64>(COEFFICIENTS).flat();
+        let nonzero: Vec<usize> = (0..self.width).filter(|column| coefficients[*column] != 0.0).collect();
+        // Looking up a listed column costs more than creating its name.
+        (nonzero.len() <= self.width / 10).then_some(nonzero)
     }
 
     /// Writes `coefficients.tsv` with the intercept and the nonzero coefficients, and `path.tsv` if there are

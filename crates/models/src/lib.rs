@@ -17,6 +17,7 @@ mod factors;
 pub mod implicit;
 mod kernel;
 pub mod kmeans;
+mod lane_tables;
 pub mod lasso;
 pub mod lda;
 pub mod lda_vb;
@@ -34,6 +35,7 @@ pub mod ranking;
 pub mod recommend;
 pub mod softmax;
 pub mod sparse_coding;
+mod sparse_sharding;
 mod staleness;
 pub mod svm;
 #[cfg(test)]

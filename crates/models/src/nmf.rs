@@ -20,30 +20,36 @@
 //! W and H start as absolute values of normal noise, scaled to the mean of X, like scikit-learn's `random`
 //! initialization. A component that is unused or all zero is replaced by the worst-fitting row
 //! (`factors/reseed.rs`).
+//!
+//! For wide sparse data, `nmf/sharded.rs` runs the same updates on tables that hold only a lane's features.
 
 mod details;
 pub(crate) mod product;
 mod settings;
+mod sharded;
 mod sweep;
 #[cfg(test)]
 mod tests;
 
 use crate::factors::active_set::Problem;
 use crate::factors::{
-    ReseedSlot, check_initial, check_rows, components_tsv, emit_coefficients, flat, parent_factors, sparsify,
-    squared_errors, worst_row, zero_baseline,
+    ReseedSlot, check_initial, check_rows, components_tsv, emit_coefficients, flat, listed_features,
+    parent_factors, sparsify, squared_errors, worst_row, zero_baseline,
 };
+use crate::sparse_sharding;
 use dunlin::algorithm::metadata::ModelInfo;
 use dunlin::algorithm::warm_start::{RowInitializer, WarmStart};
 use dunlin::algorithm::{Baseline, Build, Measured, Plan, TrainingContext};
 use dunlin::data::Rows;
 use dunlin::data::{Kind, Names};
+use dunlin::sharding::DynSharded;
 use dunlin::table::{Init, Type};
 use dunlin::{Algorithm, Axis, Block, Error, Params, Result, Shape, Sums, TableSpec, Unit};
 use product::{add_products, products};
 use serde::{Deserialize, Serialize};
 use settings::Options;
 pub use settings::{Config, Solver};
+use sharded::ShardedNmf;
 use std::sync::Arc;
 use sweep::{Subproblem, sweep};
 
@@ -106,6 +112,8 @@ pub struct Nmf {
     refit: bool,
     rows: usize,
     features: usize,
+    /// The solver that trains instead of `step` and `end_clock`, if the features are sharded.
+    sharded: Option<Box<ShardedNmf>>,
 }
 
 /// The weights W of a block's rows, of shape (rows, K).
@@ -114,11 +122,21 @@ pub struct Weights(Vec<f32>);
 
 impl Nmf {
     fn plan(&self) -> Plan {
-        let (rank, features) = (self.config.components, self.features);
+        let local_bytes = 4.0 * self.rows as f64 * self.config.components as f64;
+        if self.sharded.is_none() {
+            return Plan { rounds: 2, local_bytes, ..Plan::new(self.tables(self.features)) };
+        }
+        let mut tables = self.tables(1);
+        (tables[COMPONENTS].rows, tables[COMPONENTS].init) = (self.features, Init::Zero);
+        Plan { local_bytes, ..Plan::new(tables) }
+    }
+
+    fn tables(&self, features: usize) -> Vec<TableSpec> {
+        let rank = self.config.components;
         let working_table =
             |name: &str, rows, width| TableSpec::new(name, rows, width).axis(Axis::Whole).working();
         let working_f64 = |name: &str, rows, width| working_table(name, rows, width).element(Type::F64);
-        let tables = vec![
+        vec![
             TableSpec::new("components", features, rank).init(Init::Normal { deviation: 1.0 }),
             working_f64("nmf_totals", features, rank).axis(Axis::Feature),
             working_f64("nmf_squares", rank, rank),
@@ -126,8 +144,7 @@ impl Nmf {
             TableSpec::new("gram", rank, rank).axis(Axis::Whole).element(Type::F64),
             working_table("nmf_seed", features, 1).axis(Axis::Feature),
             working_f64("nmf_state", 1, STALLED_EPOCHS + usize::from(self.tolerance > 0.0)),
-        ];
-        Plan { rounds: 2, local_bytes: 4.0 * self.rows as f64 * rank as f64, ..Plan::new(tables) }
+        ]
     }
 
     /// Returns the subproblem for W or H, given the Gram matrix of the other factor.
@@ -151,17 +168,17 @@ impl Nmf {
         (weights, objective)
     }
 
-    /// Sets the initial components, or scales the noise to the data, after the first round of `begin`.
-    fn initialize(&self, params: &mut Params) {
+    /// Sets the initial components, or scales the noise to the data, after the first round of `begin`. The first rows of the
+    /// table belong to `features`.
+    fn initialize(&self, features: impl Iterator<Item = usize>, params: &mut Params) {
         let scale = self.initial_scale(params) as f32;
         let mut components = params.table_mut::<f32>(COMPONENTS);
-        for feature in 0..self.features {
-            for (component, value) in components.row_mut(feature).iter_mut().enumerate() {
+        for (row, feature) in features.enumerate() {
+            for (component, value) in components.row_mut(row).iter_mut().enumerate() {
                 *value =
                     self.initial.as_ref().map_or(scale * value.abs(), |initial| initial[component][feature]);
             }
         }
-        self.update_gram(params);
         let squared_norm = params.table::<f64>(STATE).row(0)[SQUARED_NORM];
         let mut state = params.table_mut::<f64>(STATE);
         let state = state.row_mut(0);
@@ -175,28 +192,35 @@ impl Nmf {
         (total / self.rows as f64 / self.features as f64 / self.config.components as f64).sqrt()
     }
 
-    fn update_gram(&self, params: &mut Params) {
+    /// Computes H Hᵀ over the first `features`.
+    fn update_gram(&self, features: usize, params: &mut Params) {
         let (table, rank) = (params.table::<f32>(COMPONENTS), self.config.components);
-        let mut values = Vec::with_capacity(self.features * rank);
-        for feature in 0..self.features {
+        let mut values = Vec::with_capacity(features * rank);
+        for feature in 0..features {
             values.extend_from_slice(table.row(feature));
         }
         let mut gram = params.table_mut::<f64>(COMPONENT_GRAM);
         gram.flat_mut().fill(0.0);
-        add_products(Rows::Dense { width: rank, values: &values, count: self.features }, &values, &mut gram);
+        add_products(Rows::Dense { width: rank, values: &values, count: features }, &values, &mut gram);
     }
 
-    /// Updates H from WᵀX and WᵀW.
-    fn update_components(&self, params: &mut Params) {
+    /// Updates the first `features` of H from WᵀX and WᵀW.
+    fn update_components(&self, features: usize, params: &mut Params) {
         let weight_data_products = params.table::<f64>(WEIGHT_DATA_PRODUCTS);
         let (stride, weight_gram) = (weight_data_products.stride(), to_f32(&flat(params.table(WEIGHT_GRAM))));
-        let linear_terms = to_f32(weight_data_products.flat());
+        let linear_terms = to_f32(&weight_data_products.flat()[..features * stride]);
         let [l1, l2] = self.component_penalties.map(|penalty| penalty as f32);
         let subproblem =
             Subproblem { l1, l2, ..self.subproblem(&weight_gram, self.config.solver, self.config.inner) };
         let mut components = params.table_mut::<f32>(COMPONENTS);
         let component_stride = components.stride();
-        sweep(&subproblem, &linear_terms, stride, components.flat_mut(), component_stride);
+        sweep(
+            &subproblem,
+            &linear_terms,
+            stride,
+            &mut components.flat_mut()[..features * component_stride],
+            component_stride,
+        );
     }
 
     /// Returns the penalties of H.
@@ -205,24 +229,35 @@ impl Nmf {
         (0..self.features).map(|feature| penalty_of(self.component_penalties, components.row(feature))).sum()
     }
 
-    /// Stores the objective for W and the updated H, and counts the epochs in which it has stalled.
-    fn update_objective(&self, sums: &Sums, params: &mut Params) -> Result<()> {
+    /// Returns ⟨WᵀX, H⟩ and Σ H over the first `features`.
+    fn component_sums(features: usize, params: &Params) -> [f64; 2] {
         let (weight_data_products, components) =
             (params.table::<f64>(WEIGHT_DATA_PRODUCTS), params.table::<f32>(COMPONENTS));
         let (mut cross_term, mut component_sum) = (0.0, 0.0);
-        for feature in 0..self.features {
+        for feature in 0..features {
             for (sum, value) in weight_data_products.row(feature).iter().zip(components.row(feature)) {
                 cross_term += sum * f64::from(*value);
                 component_sum += f64::from(*value);
             }
         }
+        [cross_term, component_sum]
+    }
+
+    /// Stores the objective for W and the updated H, given Σ W and the [`Nmf::component_sums`], and counts the epochs in which
+    /// it has stalled.
+    fn update_objective(
+        &self,
+        weight_sum: f64,
+        [cross_term, component_sum]: [f64; 2],
+        params: &mut Params,
+    ) -> Result<()> {
         let (weight_gram, gram) = (flat(params.table(WEIGHT_GRAM)), flat(params.table(COMPONENT_GRAM)));
         let quadratic: f64 = weight_gram.iter().zip(&gram).map(|(left, right)| left * right).sum();
         let diagonal_step = self.config.components + 1;
         let penalty = |[l1, l2]: [f64; 2], sum: f64, gram: &[f64]| {
             l1 * sum + 0.5 * l2 * gram.iter().step_by(diagonal_step).sum::<f64>()
         };
-        let penalties = penalty([self.config.l1, self.config.l2], sums.get("weights"), &weight_gram)
+        let penalties = penalty([self.config.l1, self.config.l2], weight_sum, &weight_gram)
             + penalty(self.component_penalties, component_sum, &gram);
         let mut state = params.table_mut::<f64>(STATE);
         let state = state.row_mut(0);
@@ -259,27 +294,38 @@ impl Nmf {
             error
         });
         let Some((row, error)) = worst_row(errors, 0.0) else { return };
-        let mut values = vec![0.0; self.features];
+        let mut values = vec![0.0; components.rows()];
         for_each_residual(row, &mut |feature, residual| values[feature] = residual as f32);
-        RESEED.store(params, Rows::Dense { width: self.features, values: &values, count: 1 }, 0, error);
+        RESEED.store(params, Rows::Dense { width: values.len(), values: &values, count: 1 }, 0, error);
     }
 
-    /// Replaces the first unused component with the row in [`RESEED_ROW`], if one is stored.
-    fn reseed(&self, params: &mut Params) {
+    /// Replaces the first unused component with the row in [`RESEED_ROW`], if one is stored. Returns whether it did.
+    fn reseed(&self, params: &mut Params) -> bool {
         let diagonal_step = self.config.components + 1;
         let (weight_gram, gram) = (flat(params.table(WEIGHT_GRAM)), flat(params.table(COMPONENT_GRAM)));
         let diagonals = weight_gram.iter().step_by(diagonal_step).zip(gram.iter().step_by(diagonal_step));
         let unused: Vec<usize> =
             diagonals.enumerate().filter(|(_, (w, h))| **w <= 0.0 || **h <= 0.0).map(|(k, _)| k).collect();
         params.table_mut::<f64>(STATE).row_mut(0)[UNUSED_COUNT] = unused.len() as f64;
-        let Some(row) = RESEED.take(params) else { return };
-        let Some(first_unused) = unused.first() else { return };
+        let Some(row) = RESEED.take(params) else { return false };
+        let Some(first_unused) = unused.first() else { return false };
         let mut components = params.table_mut::<f32>(COMPONENTS);
         row.iter()
             .enumerate()
             .for_each(|(feature, value)| components.row_mut(feature)[*first_unused] = *value);
-        self.update_gram(params);
+        true
     }
+
+    fn check_block(&self, block: &Block) -> Result<()> {
+        let is_valid = |value: f32| value.is_finite() && value >= 0.0;
+        check_rows(block, "nmf", self.features, is_valid, "finite numbers of at least 0")
+    }
+}
+
+/// Zeroes the tables in which lanes accumulate products.
+fn clear_products(params: &mut Params) {
+    params.table_mut::<f64>(WEIGHT_DATA_PRODUCTS).flat_mut().fill(0.0);
+    params.table_mut::<f64>(WEIGHT_GRAM).flat_mut().fill(0.0);
 }
 
 /// Returns l1 Σ v + ½ l2 ‖v‖².
@@ -292,8 +338,8 @@ fn to_f32(values: &[f64]) -> Vec<f32> {
 }
 
 impl Build<Nmf> for Options {
-    fn build(&self, &TrainingContext { shape, .. }: &TrainingContext) -> Result<(Nmf, Plan)> {
-        let config = &self.config;
+    fn build(&self, context: &TrainingContext) -> Result<(Nmf, Plan)> {
+        let (config, shape) = (&self.config, context.shape);
         let usage = |text: String| Err(Error::Usage(format!("nmf: {text}")));
         let (components, rows, features) = (config.components, shape.rows, shape.columns);
         if shape.kind != Kind::Labelled {
@@ -332,7 +378,7 @@ impl Build<Nmf> for Options {
                 return usage(format!("initial contains {value}; components must not be negative"));
             }
         }
-        let model = Nmf {
+        let mut model = Nmf {
             config: config.clone(),
             component_penalties: [l1, l2],
             initial: self.initial.clone(),
@@ -340,8 +386,13 @@ impl Build<Nmf> for Options {
             refit: self.refit,
             rows,
             features,
+            sharded: None,
         };
-        let plan = model.plan();
+        if self.shard_features && !self.refit && context.lanes > 1 && sparse_sharding::suits(shape) {
+            model.sharded =
+                Some(Box::new(ShardedNmf(Nmf { initial: model.initial.take(), ..model.clone() })));
+        }
+        let plan = sparse_sharding::with_state_bytes(model.plan(), &model, context);
         Ok((model, plan))
     }
 }
@@ -367,7 +418,10 @@ impl Algorithm for Nmf {
                 unused.iter().for_each(|feature| component[*feature] = floor);
             }
         }
-        self.initial = Some(components);
+        match &mut self.sharded {
+            Some(solver) => solver.0.initial = Some(components),
+            None => self.initial = Some(components),
+        }
         Ok(Vec::new())
     }
 
@@ -376,6 +430,10 @@ impl Algorithm for Nmf {
     }
 
     fn begin(&self, unit: &Unit, params: &mut Params, local: Option<Weights>) -> Result<Weights> {
+        if self.sharded.is_some() {
+            sparse_sharding::check_sparse(unit.block)?;
+            return self.check_block(unit.block).map(|()| Weights::default());
+        }
         let mut rng = unit.rng("nmf weights");
         if let Some(rows) = Rows::of(unit.block).filter(|_| local.is_some() && self.initial.is_some()) {
             let (mut weights, _) = self.fit_weights(rows, params);
@@ -391,8 +449,7 @@ impl Algorithm for Nmf {
             let (scale, count) = (self.initial_scale(params), unit.block.rows() * self.config.components);
             return Ok(Weights((0..count).map(|_| (scale * rng.normal().abs()) as f32).collect()));
         }
-        let is_valid = |value: f32| value.is_finite() && value >= 0.0;
-        check_rows(unit.block, "nmf", self.features, is_valid, "finite numbers of at least 0")?;
+        self.check_block(unit.block)?;
         if let Some(rows) = Rows::of(unit.block) {
             let (mut total, mut squared_norm) = (0.0, 0.0);
             for row in 0..rows.count() {
@@ -440,24 +497,30 @@ impl Algorithm for Nmf {
     }
 
     fn end_clock_tables(&self) -> &'static [usize] {
-        &[COMPONENTS]
+        if self.sharded.is_some() { &[] } else { &[COMPONENTS] }
     }
 
     fn end_clock(&self, sums: &Sums, params: &mut Params) -> Result<()> {
         if sums.get("rows") == 0.0 {
             // This clock belongs to initialization. After its first round, the sums over X are known.
-            if params.table::<f64>(STATE).row(0)[INITIALIZED] == 0.0 {
-                self.initialize(params);
+            if self.sharded.is_none() && params.table::<f64>(STATE).row(0)[INITIALIZED] == 0.0 {
+                self.initialize(0..self.features, params);
+                self.update_gram(self.features, params);
             }
             return Ok(());
         }
-        self.update_components(params);
-        self.update_gram(params);
-        self.update_objective(sums, params)?;
-        self.reseed(params);
-        params.table_mut::<f64>(WEIGHT_DATA_PRODUCTS).flat_mut().fill(0.0);
-        params.table_mut::<f64>(WEIGHT_GRAM).flat_mut().fill(0.0);
+        self.update_components(self.features, params);
+        self.update_gram(self.features, params);
+        self.update_objective(sums.get("weights"), Nmf::component_sums(self.features, params), params)?;
+        if self.reseed(params) {
+            self.update_gram(self.features, params);
+        }
+        clear_products(params);
         Ok(())
+    }
+
+    fn sharded(&self) -> Option<&dyn DynSharded> {
+        Some(self.sharded.as_deref()?)
     }
 
     fn measure(&self, unit: &Unit, params: &Params, local: Option<&Weights>, sums: &mut Sums) {
@@ -503,11 +566,14 @@ impl Algorithm for Nmf {
     }
 
     fn predict(&self, block: &Block, params: &Params, out: &mut dyn FnMut(usize, &[f32])) -> Result<()> {
-        let is_valid = |value: f32| value.is_finite() && value >= 0.0;
-        check_rows(block, "nmf", self.features, is_valid, "finite numbers of at least 0")?;
+        self.check_block(block)?;
         let Some(rows) = Rows::of(block) else { return Ok(()) };
         let (weights, _) = self.fit_weights(rows, params);
         emit_coefficients("nmf", block, &weights, self.config.components, out)
+    }
+
+    fn named_columns(&self, params: &Params) -> Option<Vec<usize>> {
+        Some(listed_features(params.table(COMPONENTS)))
     }
 
     /// Writes `components.tsv`, with the norm and the ten largest features of one component per line.

@@ -437,6 +437,10 @@ impl<A: Architecture> Algorithm for Network<A> {
         Ok(())
     }
 
+    fn named_columns(&self, _: &Params) -> Option<Vec<usize>> {
+        Some(Vec::new())
+    }
+
     fn readable(&self, _: &Shape, _: &Names, _: &Params, out: &mut dyn FnMut(&str, String)) {
         out("layers.txt", layers::summary(&self.layers));
     }

@@ -35,7 +35,7 @@ mod tests;
 use crate::factors::active_set::Problem;
 use crate::factors::{
     ReseedSlot, add_products, check_rows, components_tsv, emit_coefficients, flat, gains_from_workers, gram,
-    products, sparsify, squared_errors, worst_row, zero_baseline,
+    listed_features, products, sparsify, squared_errors, worst_row, zero_baseline,
 };
 use code::encode;
 use dunlin::algorithm::metadata::ModelInfo;
@@ -423,6 +423,10 @@ impl Algorithm for SparseCoding {
         let Some(rows) = Rows::of(block) else { return Ok(()) };
         let (codes, _) = self.optimal_codes(rows, params);
         emit_coefficients("sparse-coding", block, &codes, self.config.atoms, out)
+    }
+
+    fn named_columns(&self, params: &Params) -> Option<Vec<usize>> {
+        Some(listed_features(params.table(ATOMS)))
     }
 
     /// Writes `atoms.tsv`, with the norm and the ten largest features of one atom per line.

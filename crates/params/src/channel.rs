@@ -31,7 +31,5 @@ pub const LOADING: Channel = Channel(Channel::USER.0 + 13);
 pub const EVALUATION_ROWS: Channel = Channel(Channel::USER.0 + 14);
 /// Progress announcements of workers under replica strategies.
 pub const PROGRESS: Channel = Channel(Channel::USER.0 + 11);
-/// Values of sharded features.
-pub const SHARDS: Channel = Channel(Channel::USER.0 + 24);
 /// Messages between replicas.
 pub const LANE_MESSAGES: Channel = Channel(Channel::USER.0 + 10);

@@ -234,7 +234,12 @@ impl Replica {
 
     /// Initializes the rows `rows`. Each depends only on (seed, table, row).
     pub fn initialize(&mut self, table: usize, seed: u64, rows: std::ops::Range<usize>) {
-        self.spec.init_into(table, seed, rows, self.first, &mut self.values);
+        self.spec.init_into(table, seed, rows.map(|row| (row - self.first, row)), &mut self.values);
+    }
+
+    /// Gives the first rows the initial values that `rows` have in a complete table.
+    pub fn initialize_as(&mut self, table: usize, seed: u64, rows: impl Iterator<Item = usize>) {
+        self.spec.init_into(table, seed, rows.enumerate(), &mut self.values);
     }
 }
 
@@ -242,23 +247,23 @@ impl TableSpec {
     /// Returns the initial values of `rows`. `table` is the index of this table in the model.
     pub fn initial_values(&self, table: usize, seed: u64, rows: std::ops::Range<usize>) -> Storage {
         let mut values = Storage::zeroed(self.element, rows.len() * self.stride());
-        self.init_into(table, seed, rows.clone(), rows.start, &mut values);
+        self.init_into(table, seed, rows.enumerate(), &mut values);
         values
     }
 
+    /// Initializes `rows`, each given by its position in `values` and its index in the table.
     fn init_into(
         &self,
         table: usize,
         seed: u64,
-        rows: std::ops::Range<usize>,
-        first_row: usize,
+        rows: impl Iterator<Item = (usize, usize)>,
         values: &mut Storage,
     ) {
         if self.init == Init::Zero {
             return;
         }
         let stream = |row: usize| crate::rng::stream(seed, "init", &[table as u64, row as u64]);
-        let row_streams = rows.map(|row| (row - first_row, stream(row)));
+        let row_streams = rows.map(|(position, row)| (position, stream(row)));
         match values {
             Storage::F32(array) => init_rows(array.as_mut_slice(), self, row_streams),
             Storage::F64(array) => init_rows(array.as_mut_slice(), self, row_streams),

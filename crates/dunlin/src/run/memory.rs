@@ -266,6 +266,9 @@ impl MemoryInputs {
                 let caveat = if run.resume { ". A checkpoint fixes --blocks, so more of them need a new run" } else { "" };
                 more_blocks_advice(self.kind, blocks) + caveat
             }
+            _ if solver.is_sharded && run.lanes > run.workers => {
+                "use a larger --memory, fewer --lanes or more machines, because every lane stores the features that its rows use".into()
+            }
             Some(workers) if solver.is_sharded => format!(
                 "use a larger --memory, or at least --workers {workers} on more machines; more may be needed, because \
                  every lane stores the features that its rows use"
@@ -278,7 +281,7 @@ impl MemoryInputs {
             None if let Some(workers) = fewest_workers(&without_data) => format!(
                 "use a larger --memory, or more --blocks and {strategy_flag}at least --workers {workers} on more machines"
             ),
-            None if self.estimate_with_lanes(&larger_run, 1, [1, 1]).total() <= budget => {
+            None if !solver.is_sharded && self.estimate_with_lanes(&larger_run, 1, [1, 1]).total() <= budget => {
                 "use a larger --memory, or --workers 1 --lanes 1, which needs no copies for exchanging the model".into()
             }
             None => {

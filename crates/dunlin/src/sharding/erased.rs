@@ -3,7 +3,7 @@
 use super::{ShardGroup, Sharded};
 use crate::data::Block;
 use crate::util::state_encoding::write_state;
-use crate::{Result, Sums};
+use crate::{Params, Result, Sums, Unit};
 use std::any::Any;
 use std::io::Write;
 
@@ -21,21 +21,42 @@ impl ShardedState {
     }
 }
 
+/// The features whose weights are needed in the model's first table.
+#[derive(Clone, Copy, Debug, PartialEq)]
+#[non_exhaustive]
+pub enum WeightRows {
+    /// No features.
+    None,
+    /// On each worker, the features of its held-out rows.
+    HeldOut,
+    /// All features, on rank 0.
+    AllOnRank0,
+}
+
 /// The object-safe version of [`Sharded`], which every such solver implements.
 pub trait DynSharded {
     /// Calls [`Sharded::begin`].
-    fn begin(&self, block: &Block) -> ShardedState;
-    /// Calls [`Sharded::epoch`].
+    fn begin(&self, unit: &Unit) -> ShardedState;
+    /// Calls [`Sharded::pass`].
     ///
     /// # Errors
     /// Returns its errors.
-    fn epoch(&self, group: &mut ShardGroup, states: Vec<Vec<&mut ShardedState>>) -> Result<()>;
+    fn pass(&self, group: &mut ShardGroup, states: Vec<Vec<&mut ShardedState>>) -> Result<()>;
     /// Calls [`Sharded::measure`].
     fn measure(&self, labels: &Block, state: &ShardedState, is_first_block: bool, sums: &mut Sums);
     /// Calls [`Sharded::feature_bytes`].
     fn feature_bytes(&self, used: usize, owned: usize) -> usize;
-    /// Calls [`Sharded::weights`].
-    fn weights(&self, first: &ShardedState, owned: &mut [f32], trailing: &mut [f32]);
+    /// Calls [`Sharded::publish`], and fills `rows` of the first table from [`Sharded::weights`]. This is a collective.
+    ///
+    /// # Errors
+    /// Returns an error if communication fails.
+    fn update_tables(
+        &self,
+        group: &mut ShardGroup,
+        states: Vec<Vec<&mut ShardedState>>,
+        rows: WeightRows,
+        params: &mut Params,
+    ) -> Result<()>;
     /// Serializes a state.
     ///
     /// # Errors
@@ -46,13 +67,13 @@ pub trait DynSharded {
 }
 
 impl<S: Sharded> DynSharded for S {
-    fn begin(&self, block: &Block) -> ShardedState {
-        ShardedState(Box::new(Sharded::begin(self, block)))
+    fn begin(&self, unit: &Unit) -> ShardedState {
+        ShardedState(Box::new(Sharded::begin(self, unit)))
     }
 
-    fn epoch(&self, group: &mut ShardGroup, states: Vec<Vec<&mut ShardedState>>) -> Result<()> {
+    fn pass(&self, group: &mut ShardGroup, states: Vec<Vec<&mut ShardedState>>) -> Result<()> {
         let lanes = states.into_iter().map(|lane| lane.into_iter().map(ShardedState::get_mut).collect());
-        Sharded::epoch(self, group, lanes.collect())
+        Sharded::pass(self, group, lanes.collect())
     }
 
     fn measure(&self, labels: &Block, state: &ShardedState, is_first_block: bool, sums: &mut Sums) {
@@ -63,8 +84,27 @@ impl<S: Sharded> DynSharded for S {
         Sharded::feature_bytes(self, used, owned)
     }
 
-    fn weights(&self, first: &ShardedState, owned: &mut [f32], trailing: &mut [f32]) {
-        Sharded::weights(self, first.get(), owned, trailing);
+    fn update_tables(
+        &self,
+        group: &mut ShardGroup,
+        states: Vec<Vec<&mut ShardedState>>,
+        rows: WeightRows,
+        params: &mut Params,
+    ) -> Result<()> {
+        let first = states.into_iter().filter_map(|lane| lane.into_iter().next());
+        let mut first: Vec<&mut S::State> = first.map(ShardedState::get_mut).collect();
+        self.publish(group, &mut first, params)?;
+        if rows == WeightRows::None {
+            return Ok(());
+        }
+        let width = params.replicas[0].spec.width;
+        let mut owned: Vec<Vec<S::Weight>> =
+            (0..first.len()).map(|lane| bytemuck::zeroed_vec(group.owned(lane) * width)).collect();
+        first.iter().zip(&mut owned).for_each(|(state, owned)| self.weights(state, owned));
+        match rows {
+            WeightRows::HeldOut if !S::EVALUATES_ALL_WEIGHTS => group.fetch_held_out(&owned, params),
+            _ => group.gather(&owned, rows == WeightRows::HeldOut, params),
+        }
     }
 
     fn write_state(&self, state: &ShardedState, out: &mut dyn Write) -> Result<()> {

@@ -2,7 +2,6 @@
 
 use crate::Result;
 use crate::placement::Placement;
-use crate::util::channel::SHARDS;
 use bytemuck::Pod;
 use dunlin_comm::collective::{Node, Op, TreeReducer};
 use dunlin_comm::{Buffer, Comm, Message};
@@ -69,34 +68,25 @@ impl Exchange<'_> {
         &mut self,
         fill: &mut dyn FnMut(usize, usize, &mut Vec<T>),
     ) -> Result<Inbox> {
-        let (rank, workers, hosted) = (self.comm.rank(), self.placement.workers(), self.hosted().len());
-        let (mut local, mut values) = (None, Vec::new());
-        // Each worker starts with a different receiver, so that no link carries several messages at once.
-        for worker in (1..=workers).map(|offset| (rank + offset) % workers) {
+        let (placement, hosted, mut values) = (self.placement, self.hosted().len(), Vec::new());
+        let message_for = |worker| {
             let (mut lists, mut body) = (Vec::new(), Buffer::new());
             for lane in 0..hosted {
-                for receiver in self.placement.lanes_of(worker) {
+                for receiver in placement.lanes_of(worker) {
                     values.clear();
                     fill(lane, receiver, &mut values);
                     lists.push((body.extend(&values), values.len()));
                 }
             }
-            let message = Message::new(&lists, body);
-            match worker == rank {
-                true => local = Some(Message { from: rank, ..message }),
-                false => self.comm.send(worker, SHARDS, message)?,
-            }
-        }
-        let mut messages = Vec::with_capacity(workers);
-        for worker in 0..workers {
-            let message = match local.take_if(|_| worker == rank) {
-                Some(message) => message,
-                None => self.wait(|comm| comm.recv(SHARDS, Some(worker), "the values of shared features"))?,
-            };
+            Message::new(&lists, body)
+        };
+        let mut outgoing: Vec<Message> = (0..placement.workers()).map(message_for).collect();
+        let mut messages = Vec::with_capacity(outgoing.len());
+        for message in self.wait(|comm| comm.all_to_all(|worker| std::mem::take(&mut outgoing[worker])))? {
             let lists = message.head()?;
             messages.push((message, lists));
         }
-        Ok(Inbox { messages, placement: self.placement.clone(), hosted })
+        Ok(Inbox { messages, placement: placement.clone(), hosted })
     }
 
     /// Adds the `parts` of all lanes along the lane tree.
@@ -116,14 +106,15 @@ impl Exchange<'_> {
     /// Returns the `values` of all workers, concatenated in rank order.
     pub(super) fn concatenate(&mut self, values: &[f64]) -> Result<Vec<f64>> {
         let mut all = Vec::new();
-        for message in self.wait(|comm| comm.all_gather(Message::new(&(), Buffer::from(values))))? {
+        for message in self.gather(values, true)? {
             all.extend_from_slice(message.numbers::<f64>(0, message.body.len() / size_of::<f64>())?);
         }
         Ok(all)
     }
 
-    /// Returns the `values` of all workers on rank 0, and nothing elsewhere.
-    pub(super) fn gather<T: Pod>(&mut self, values: &[T]) -> Result<Vec<Message>> {
-        self.wait(|comm| comm.gather(0, Message::new(&(), Buffer::from(values))))
+    /// Returns the `values` of all workers `on_all_ranks`, or else on rank 0 and nothing elsewhere.
+    pub(super) fn gather<T: Pod>(&mut self, values: &[T], on_all_ranks: bool) -> Result<Vec<Message>> {
+        let message = Message::new(&(), Buffer::from(values));
+        self.wait(|comm| if on_all_ranks { comm.all_gather(message) } else { comm.gather(0, message) })
     }
 }

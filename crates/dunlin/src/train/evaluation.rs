@@ -221,7 +221,7 @@ fn evaluate_with(
     evaluate_lanes: impl FnOnce(&mut TrainingState) -> Result<Vec<SplitSums>>,
 ) -> Result<Evaluation> {
     let statistics = scheduled_rounds::reduce_statistics(state)?;
-    sharded_epochs::fetch_held_out_weights(state)?;
+    sharded_epochs::prepare_evaluation(state)?;
     let mut sums = evaluate_lanes(state)?;
     measure_rows(state, &mut sums);
     let mut reduce = |split: usize| -> Result<Sums> {

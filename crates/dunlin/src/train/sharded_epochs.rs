@@ -7,7 +7,7 @@ use super::lane::Lane;
 use super::state::TrainingState;
 use crate::data::Block;
 use crate::run::memory::SolverTraits;
-use crate::sharding::{DynSharded, Exchange, Shard, ShardGroup, ShardedState};
+use crate::sharding::{DynSharded, Exchange, Shard, ShardGroup, ShardedState, WeightRows};
 use crate::table::Params;
 use crate::{Error, Result};
 use std::rc::Rc;
@@ -127,49 +127,28 @@ fn with_group(
     Ok(blocked_seconds)
 }
 
-/// Runs an epoch of all hosted lanes.
-pub(super) fn run_epoch(state: &mut TrainingState) -> Result<()> {
+/// Makes a pass over all hosted lanes.
+pub(super) fn run_pass(state: &mut TrainingState) -> Result<()> {
     let samples_per_row = state.source.shape.samples as f64 / state.source.shape.rows.max(1) as f64;
     let rows: usize = state.lanes.iter().map(|lane| lane.rows.len()).sum();
     state.charge_compute(samples_per_row * rows as f64)?;
     state.sharding.blocked_seconds +=
-        with_group(state, |solver, group, locals, _| solver.epoch(group, locals))?;
+        with_group(state, |solver, group, locals, _| solver.pass(group, locals))?;
     Ok(())
 }
 
-/// Fetches the weights of the features in this worker's held-out rows, and stores them in its weight table.
-pub(super) fn fetch_held_out_weights(state: &mut TrainingState) -> Result<()> {
-    match state.source.pool.has_test() || state.source.pool.has_validation() {
-        true => update_table(state, |group, owned, params| group.fetch_held_out(owned, params)),
-        false => Ok(()),
-    }
+/// Fills this worker's tables with what an evaluation reads, which includes the weights for its held-out rows.
+pub(super) fn prepare_evaluation(state: &mut TrainingState) -> Result<()> {
+    let has_held_out = state.source.pool.has_test() || state.source.pool.has_validation();
+    update_tables(state, if has_held_out { WeightRows::HeldOut } else { WeightRows::None })
 }
 
 /// Gathers the weights of all features into the table on rank 0.
 pub(super) fn gather_weights(state: &mut TrainingState) -> Result<()> {
-    update_table(state, |group, owned, params| group.gather(owned, params))
+    update_tables(state, WeightRows::AllOnRank0)
 }
 
-/// Fills the rows of the weight table that follow the features, such as the bias. Then calls `transfer` with
-/// the weights of the features that each hosted lane owns.
-fn update_table(
-    state: &mut TrainingState,
-    transfer: fn(&mut ShardGroup, &[Vec<f32>], &mut Params) -> Result<()>,
-) -> Result<()> {
-    let features = state.source.shape.columns;
-    with_group(state, |solver, group, locals, params| {
-        let width = params.replicas[0].spec.width;
-        let mut table = params.table_mut::<f32>(0);
-        let mut trailing = vec![0.0; (table.rows() - features) * width];
-        let mut owned: Vec<Vec<f32>> =
-            (0..locals.len()).map(|lane| vec![0.0; group.owned(lane) * width]).collect();
-        for (locals, owned) in locals.iter().zip(&mut owned) {
-            locals.iter().take(1).for_each(|first| solver.weights(first, owned, &mut trailing));
-        }
-        (features..)
-            .zip(trailing.chunks(width))
-            .for_each(|(row, weights)| table.row_mut(row).copy_from_slice(weights));
-        transfer(group, &owned, params)
-    })?;
-    Ok(())
+fn update_tables(state: &mut TrainingState, rows: WeightRows) -> Result<()> {
+    with_group(state, |solver, group, locals, params| solver.update_tables(group, locals, rows, params))
+        .map(drop)
 }

@@ -105,8 +105,8 @@ fn train_lane(
     let (epoch, part) = (clock / state.plan.clocks_per_epoch, clock % state.plan.clocks_per_epoch);
     let mut sums = Sums::default();
     if state.algorithm.sharded().is_some() {
-        if (hosted_index, part) == (0, 0) {
-            sharded_epochs::run_epoch(state)?;
+        if hosted_index == 0 && (part == 0 || state.algorithm.needs_full_pass(&state.params)) {
+            sharded_epochs::run_pass(state)?;
         }
         return Ok(sums);
     }

@@ -73,7 +73,7 @@ deserialize_config!(implicit { rank: usize, alpha: f64, regularisation: f64, k: 
 
 deserialize_config!(kmeans { clusters: usize, batch: usize, start: kmeans::InitMethod }, |key, _| matches!(
     key,
-    "trials" | "tolerance" | "initial"
+    "trials" | "tolerance" | "initial" | "shard_features"
 ));
 
 deserialize_config!(
@@ -93,7 +93,7 @@ deserialize_config!(
         "lambda_fraction" => value.is_null(),
         "standardise" => value == "auto" || value == "numeric",
         "solver" => value == "cg",
-        _ => matches!(key, "positive" | "shift_target" | "sparse_by_rows"),
+        _ => matches!(key, "positive" | "shift_target" | "sparse_by_rows" | "shard_features"),
     }
 );
 
@@ -149,7 +149,10 @@ deserialize_config!(
 
 deserialize_config!(
     nmf { components: usize, solver: nmf::Solver, inner: usize, l1: f64, l2: f64 },
-    |key, _| matches!(key, "l1_components" | "l2_components" | "initial" | "tolerance" | "refit")
+    |key, _| matches!(
+        key,
+        "l1_components" | "l2_components" | "initial" | "tolerance" | "refit" | "shard_features"
+    )
 );
 
 deserialize_config!(

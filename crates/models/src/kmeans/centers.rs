@@ -1,12 +1,16 @@
 //! The layout of the centers for the nearest-center search, and bounds on its single-precision rounding
 //! error.
 
-use super::CENTERS;
+use super::{CENTERS, Kmeans};
 use dunlin::{Params, Table};
 use dunlin_math::isa;
 use std::cell::OnceCell;
 use std::ops::Range;
 use std::sync::OnceLock;
+
+/// The norms of wider centers are summed in double precision. Rare features have tiny squares, which a single-precision sum
+/// always rounds down.
+const MAX_SINGLE_PRECISION_FEATURES: usize = 1024;
 
 /// Returns the rounding error of a single-precision sum of `terms` values, relative to the sum of their
 /// magnitudes. Errors vary in sign, so they grow with the square root of `terms`; four times that is
@@ -26,7 +30,7 @@ struct Layout {
 }
 
 impl Layout {
-    fn new(table: Table<f32>, stride: usize) -> Layout {
+    fn new(table: Table<f32>, stride: usize, sharded_norms: Option<Table<f64>>) -> Layout {
         let padded = (stride != table.stride()).then(|| {
             let mut flat = vec![0.0; table.rows() * stride];
             for (row, padded_row) in flat.chunks_exact_mut(stride).enumerate() {
@@ -34,8 +38,19 @@ impl Layout {
             }
             flat
         });
-        let half_norms = isa::run(HalfNorms { flat: padded.as_deref().unwrap_or(table.flat()), stride });
-        Layout { padded, half_norms, exact_half_norms: OnceLock::new() }
+        let flat = padded.as_deref().unwrap_or(table.flat());
+        let mut exact = match sharded_norms {
+            Some(norms) => norms.row(0).iter().map(|squared_norm| 0.5 * squared_norm).collect(),
+            None if table.rows() > MAX_SINGLE_PRECISION_FEATURES => isa::run(ExactHalfNorms { flat, stride }),
+            None => {
+                let half_norms = isa::run(HalfNorms { flat, stride });
+                return Layout { padded, half_norms, exact_half_norms: OnceLock::new() };
+            }
+        };
+        exact.resize(stride, 0.0);
+        let half_norms =
+            exact.as_chunks().0.iter().map(|group| group.map(|half_norm| half_norm as f32)).collect();
+        Layout { padded, half_norms, exact_half_norms: exact.into() }
     }
 }
 
@@ -60,7 +75,7 @@ impl<'a> Centers<'a> {
     pub(super) fn new(params: &'a Params, sizes: &[f64]) -> Centers<'a> {
         let table = params.table::<f32>(CENTERS);
         let stride = table.stride().next_multiple_of(16);
-        let layout = params.derived(CENTERS, || Layout::new(table, stride));
+        let layout = params.derived(CENTERS, || Layout::new(table, stride, Kmeans::sharded_norms(params)));
         let mut half_norms = layout.half_norms.clone();
         for (index, half_norm) in half_norms.as_flattened_mut().iter_mut().enumerate() {
             if sizes.get(index).is_none_or(|size| *size <= 0.0) {
@@ -100,15 +115,10 @@ impl<'a> Centers<'a> {
     /// Returns ½‖c‖² in double precision, infinite wherever `half_norms` is.
     pub(super) fn exact_half_norms(&self) -> &[f64] {
         self.exact_half_norms.get_or_init(|| {
-            let all = self.layout.exact_half_norms.get_or_init(|| {
-                let mut half_norms = vec![0.0; self.stride];
-                for feature_row in self.flat.chunks_exact(self.stride) {
-                    for (half_norm, center) in half_norms.iter_mut().zip(feature_row) {
-                        *half_norm += 0.5 * f64::from(*center) * f64::from(*center);
-                    }
-                }
-                half_norms
-            });
+            let all = self
+                .layout
+                .exact_half_norms
+                .get_or_init(|| isa::run(ExactHalfNorms { flat: self.flat, stride: self.stride }));
             let pairs = all.iter().zip(self.half_norms.as_flattened());
             pairs.map(|(exact, rounded)| if rounded.is_finite() { *exact } else { f64::INFINITY }).collect()
         })
@@ -143,6 +153,26 @@ impl<'a> Centers<'a> {
             } else {
                 self.max_absolute_error
             }
+    }
+}
+
+struct ExactHalfNorms<'a> {
+    flat: &'a [f32],
+    stride: usize,
+}
+
+impl isa::Kernel for ExactHalfNorms<'_> {
+    type Out = Vec<f64>;
+
+    #[inline(always)]
+    fn run(self) -> Vec<f64> {
+        let mut half_norms = vec![0.0; self.stride];
+        for feature_row in self.flat.chunks_exact(self.stride) {
+            for (half_norm, center) in half_norms.iter_mut().zip(feature_row) {
+                *half_norm += 0.5 * f64::from(*center) * f64::from(*center);
+            }
+        }
+        half_norms
     }
 }
 

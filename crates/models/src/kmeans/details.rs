@@ -38,6 +38,8 @@ pub(super) const ABOUT: ModelInfo = ModelInfo {
             "a JSON list of centers, or null",
             "initial centers, such as [[0,1],[5,2]]; replaces start",
         ),
+        setting("shard_features", "true or false", "whether the lanes divide the centers, if the data is sparse and has at least 10,000 columns; not with batch, initial or --from")
+            .before("false"),
     ],
     tables: &[
         table("centres", "features x clusters", "one center per cluster; shared"),

@@ -3,8 +3,10 @@
 //! Both occur when rows are far from the origin compared with the distances between them, as with coordinates
 //! in degrees or meters and times in seconds.
 
+use super::Kmeans;
 use super::centers::Centers;
 use super::kernel::Nearest;
+use dunlin::Params;
 use dunlin::data::Rows;
 use dunlin_math::isa;
 use std::ops::Range;
@@ -106,8 +108,15 @@ pub(super) struct ExactCenter {
 }
 
 impl ExactCenter {
-    pub(super) fn new(center: &[f32]) -> ExactCenter {
-        let values: Vec<f64> = center.iter().map(|c| f64::from(*c)).collect();
+    pub(super) fn new(params: &Params, cluster: usize) -> ExactCenter {
+        let values: Vec<f64> = Kmeans::center(params, cluster).into_iter().map(f64::from).collect();
+        if let Some(norms) = Kmeans::sharded_norms(params) {
+            return ExactCenter {
+                values,
+                squared_norm: norms.row(0)[cluster],
+                nonzeros: norms.row(1)[cluster] as usize,
+            };
+        }
         let nonzeros = values.iter().filter(|c| **c != 0.0).count();
         ExactCenter { squared_norm: values.iter().map(|c| c * c).sum(), nonzeros, values }
     }

@@ -9,8 +9,8 @@ use dunlin::{Block, Params};
 /// Rows of [`TRIAL_STATS`]: each candidate's row index, its squared norm, and how much it would lower the
 /// objective.
 const ROW_INDEX: usize = 0;
-const SQUARED_NORM: usize = 1;
-const GAIN: usize = 2;
+pub(super) const SQUARED_NORM: usize = 1;
+pub(super) const GAIN: usize = 2;
 
 /// A distance is recomputed in double precision if its rounding error may exceed this fraction of the row's
 /// current distance.

@@ -27,7 +27,7 @@ use dunlin::{Block, Error, Params, Result, Unit};
 use std::sync::OnceLock;
 
 /// The purpose of a round. The k-means++ phases carry the index of the center being chosen.
-enum Phase {
+pub(super) enum Phase {
     /// Sets the first center, or all of them if they are random or given.
     SetInitial,
     /// Every block proposes rows, of which the earliest in each race wins.
@@ -50,7 +50,12 @@ pub(super) fn round_count(model: &Kmeans) -> usize {
     }
 }
 
-fn phase(model: &Kmeans, round: usize) -> Phase {
+/// Returns the number of centers that the first round sets to rows.
+pub(super) fn initial_count(model: &Kmeans) -> usize {
+    if model.config.start == InitMethod::Random { model.config.clusters } else { 1 }
+}
+
+pub(super) fn phase(model: &Kmeans, round: usize) -> Phase {
     let Some(round) = round.checked_sub(1) else { return Phase::SetInitial };
     let cluster = 1 + round / rounds_per_center(model);
     match round % rounds_per_center(model) {
@@ -100,7 +105,7 @@ impl ExactCenters {
     fn get(params: &Params, cluster: usize) -> &ExactCenter {
         let clusters = params.replicas[CENTERS].spec.width;
         let all = params.derived(CENTERS, || ExactCenters((0..clusters).map(|_| OnceLock::new()).collect()));
-        all.0[cluster].get_or_init(|| ExactCenter::new(&Kmeans::center(params, cluster)))
+        all.0[cluster].get_or_init(|| ExactCenter::new(params, cluster))
     }
 }
 
@@ -153,7 +158,7 @@ fn write_center(params: &mut Params, cluster: usize, rows: Rows, row: usize) {
 /// Samples the initial rows without replacement, in proportion to their weights. Each row draws an
 /// exponential time whose rate is its weight, and the earliest rows win.
 pub(super) fn sample_by_weight(model: &Kmeans, data: &mut Survey) -> Result<Vec<usize>> {
-    let count = if model.config.start == InitMethod::Random { model.config.clusters } else { 1 };
+    let count = initial_count(model);
     let keep_earliest = |earliest: &mut Vec<(f64, usize)>, others: Vec<(f64, usize)>| {
         earliest.extend(others);
         earliest.sort_by(|a, b| a.0.total_cmp(&b.0).then(a.1.cmp(&b.1)));

@@ -63,6 +63,9 @@ pub(super) struct Options {
     /// Initial centers, which replace `start`.
     #[serde(rename = "initial")]
     pub(super) initial_centers: Option<Vec<Vec<f32>>>,
+    /// Whether several lanes divide the features of wide sparse data. Saved settings without this key get `false`.
+    #[serde(default)]
+    pub(super) shard_features: bool,
 }
 
 fn default_trials_for_saved_settings() -> usize {
@@ -71,7 +74,13 @@ fn default_trials_for_saved_settings() -> usize {
 
 impl Default for Options {
     fn default() -> Options {
-        Options { config: Config::default(), trials: DEFAULT_TRIALS, tolerance: 0.0, initial_centers: None }
+        Options {
+            config: Config::default(),
+            trials: DEFAULT_TRIALS,
+            tolerance: 0.0,
+            initial_centers: None,
+            shard_features: true,
+        }
     }
 }
 

@@ -3,22 +3,25 @@
 //! The solver needs only products ZᵀZ v, where a row of Z is (features, 1, target). With few columns, the
 //! lanes (logical workers) sum ZᵀZ once and every worker continues without communication. With many, each
 //! clock (training step) is one pass over the data that multiplies one vector for each fold. All state is in
-//! tables and is updated in `end_clock`, so checkpoints and lane migration need nothing else.
+//! tables and is updated in `end_clock`, so checkpoints and lane migration need nothing else. For wide sparse
+//! data, the module `sharded` divides that state among the lanes instead.
 //!
 //! The module `products` makes the passes over the data, `fit` solves one regression problem, and `search`
 //! chooses the penalty.
 
 mod columns;
 mod fit;
+mod objective;
 mod products;
 mod search;
+pub(super) mod sharded;
+mod totals;
 
-use super::kernel::dot_f64;
 use super::settings::LassoSettings;
 use super::{
     COEFFICIENTS, COLUMN_SUMS, HAS_GAP, INTERCEPT, LAMBDA, LAMBDAS_SOLVED, Lasso, Local, PATH, STATE,
 };
-use columns::UsedColumns;
+use columns::{Column, UsedColumns};
 use dunlin::algorithm::{Plan, Survey};
 use dunlin::table::{Replica, Type};
 use dunlin::{Algorithm, Axis, Block, Error, Params, Result, Sums, TableSpec, Unit};
@@ -34,7 +37,7 @@ const MAX_GRAM_COLUMNS: usize = 512;
 /// Iterations per clock on stored Gram matrices.
 const GRAM_ITERATIONS: usize = 100;
 /// The number of values per column for its statistics and for the temporary vectors that the fits share.
-const WORKING_VECTORS: usize = 16;
+const WORKING_VECTORS: usize = 10;
 
 /// The table in which lanes sum the Gram matrix of a fold, or one product for each fit.
 const PRODUCTS: usize = 5;
@@ -89,8 +92,12 @@ impl Cg<'_> {
         let (products, grams) =
             if self.stores_grams() { (size, [self.fits() * size, size]) } else { (self.fits(), [1, 1]) };
         tables.truncate(STATE);
+        tables.push(table("lasso_state", 1, STATE_FIELDS));
+        if self.model.sharded_cg.is_some() {
+            tables[COLUMN_SUMS] = table("squares", 1, 1);
+            return Plan { in_parts: true, ..Plan::new(tables) };
+        }
         tables.extend([
-            table("lasso_state", 1, STATE_FIELDS),
             table("products", products, size + 1),
             table("grams", grams[0], grams[1]),
             table("search", 1, Search::length(self.model.width, self.fits())),
@@ -101,7 +108,7 @@ impl Cg<'_> {
     /// See [`Algorithm::working_bytes`]. A clock works on a copy of the search, and on vectors for each fit.
     pub(super) fn working_bytes(&self) -> usize {
         let width = self.model.width;
-        size_of::<f64>() * (Search::length(width, self.fits()) + width * (2 * self.fits() + WORKING_VECTORS))
+        size_of::<f64>() * (Search::length(width, self.fits()) + width * (3 * self.fits() + WORKING_VECTORS))
     }
 
     fn columns(&self, params: &Params) -> Arc<UsedColumns> {
@@ -131,7 +138,7 @@ impl Cg<'_> {
             return;
         }
         let (columns, target_shift) = (self.columns(params), self.model.target_center(params));
-        let design = Design { block, columns: &columns, target_shift, folds: self.folds() };
+        let design = Design { block, shifts: &columns.shifts, target_shift, folds: self.folds() };
         if self.stores_grams() {
             let mut table = params.table_mut::<f64>(PRODUCTS);
             for (row, product) in design.gram(self.model.isa, fold).iter().enumerate() {
@@ -153,18 +160,21 @@ impl Cg<'_> {
     }
 
     /// Advances the solver with the products of all lanes.
-    pub(super) fn end_clock(&self, sums: &Sums, params: &mut Params) {
+    pub(super) fn end_clock(&self, sums: &Sums, params: &mut Params) -> Result<()> {
         if sums.get(TRAINING_STEPS) == 0.0 {
-            return;
+            return Ok(());
         }
         let fold = params.table::<f64>(STATE).row(0)[FOLDS_SUMMED] as usize;
         if self.stores_grams() && fold < self.folds() {
-            return self.store_gram(fold, params);
+            self.store_gram(fold, params);
+            return Ok(());
         }
         let columns = self.columns(params);
         let problem = Problem {
             settings: self.settings,
             columns: &columns.statistics,
+            column_count: columns.statistics.len(),
+            has_indicators: columns.statistics.iter().any(Column::is_varying_indicator),
             stores_grams: self.stores_grams(),
             rows: self.model.rows,
             initial_weights: columns.initial_weights.as_deref(),
@@ -174,7 +184,7 @@ impl Cg<'_> {
             for _ in 0..GRAM_ITERATIONS {
                 let products =
                     products::multiply_grams(self.model.isa, params.table(GRAMS), &search.requests());
-                search.advance(&problem, &products);
+                search.advance(problem, &products)?;
             }
         } else {
             let mut table = params.table_mut::<f64>(PRODUCTS);
@@ -183,10 +193,12 @@ impl Cg<'_> {
                 columns.positions().map(|position| std::mem::take(&mut sums[position])).collect()
             };
             let products: Vec<Vec<f64>> = (0..self.fits()).map(take_product).collect();
-            search.advance(&problem, &products);
+            search.advance(problem, &products)?;
         }
-        self.publish(&problem, &search, params);
+        columns.scatter(&search.best.weights, params.table_mut::<f64>(COEFFICIENTS).flat_mut());
+        publish_summary(&search, self.model.target_center(params), search.best.sums(&problem), params);
         search.store(&columns, params.table_mut::<f64>(SEARCH).row_mut(0));
+        Ok(())
     }
 
     /// Adds the Gram matrix of `fold` to every fit that trains on it.
@@ -203,23 +215,20 @@ impl Cg<'_> {
         products.flat_mut().fill(0.0);
         state.row_mut(0)[FOLDS_SUMMED] += 1.0;
     }
+}
 
-    /// Writes the best model so far, so that a run that stops early saves a usable one.
-    fn publish(&self, problem: &Problem, search: &Search, params: &mut Params) {
-        let (best, columns) = (&search.best, self.columns(params));
-        let intercept = self.model.target_center(params) - dot_f64(&columns.centers, &best.weights);
-        params.table_mut::<f64>(INTERCEPT).row_mut(0)[0] = intercept;
-        columns.scatter(&best.weights, params.table_mut::<f64>(COEFFICIENTS).flat_mut());
-        let penalty = problem.objective(best.scaling, best.lambda).penalty_of(&best.weights);
-        let nonzeros = best.weights.iter().filter(|weight| **weight != 0.0).count() as f64;
-        let summary = [best.lambda, nonzeros, 0.5 * best.train_error + penalty, search.relative_gap()];
-        params.table_mut::<f64>(PATH).row_mut(0).copy_from_slice(&summary);
-        let mut state = params.table_mut::<f64>(STATE);
-        let state = state.row_mut(0);
-        (state[LAMBDA], state[PENALTY], state[CV_RMSE]) = (best.lambda, penalty, best.held_out_error.sqrt());
-        (state[HAS_GAP], state[LAMBDAS_SOLVED]) =
-            (f64::from(search.is_penalty_final()), f64::from(search.is_finished()));
-    }
+/// Writes the intercept and the metrics of the best model so far, so that a run that stops early saves a usable one. `sums` are
+/// those of that model over all shards.
+fn publish_summary(search: &Search, target_center: f64, sums: [f64; 3], params: &mut Params) {
+    let (best, [center_prediction, penalty, nonzeros]) = (&search.best, sums);
+    params.table_mut::<f64>(INTERCEPT).row_mut(0)[0] = target_center - center_prediction;
+    let summary = [best.lambda, nonzeros, 0.5 * best.train_error + penalty, search.relative_gap()];
+    params.table_mut::<f64>(PATH).row_mut(0).copy_from_slice(&summary);
+    let mut state = params.table_mut::<f64>(STATE);
+    let state = state.row_mut(0);
+    (state[LAMBDA], state[PENALTY], state[CV_RMSE]) = (best.lambda, penalty, best.held_out_error.sqrt());
+    (state[HAS_GAP], state[LAMBDAS_SOLVED]) =
+        (f64::from(search.is_penalty_final()), f64::from(search.is_finished()));
 }
 
 /// Runs the cross-validation of `lambda_selector` before training, for the solvers that cannot cross-validate.

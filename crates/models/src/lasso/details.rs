@@ -58,6 +58,8 @@ pub(super) const ABOUT: ModelInfo = ModelInfo {
         ),
         setting("sparse_by_rows", "true or false", "whether cut=auto uses rows for wide data too, if it has at least 10,000 rows with fewer than 128 values on average")
             .before("false"),
+        setting("shard_features", "true or false", "whether solver=cg divides its state among the lanes, if the data is sparse and has at least 10,000 columns")
+            .before("false"),
     ],
     tables: &[
         table("coefficients", "columns x 1", "coefficients of the unscaled columns"),

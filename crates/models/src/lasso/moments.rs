@@ -29,11 +29,15 @@ pub(super) fn squares(
         run_at(isa, Squares { values: &rows.values, centers, vector, out: &mut out });
         return out;
     }
-    let squares = match weights.is_empty() {
+    [sparse_squares(block, weights, centers), column_dots(block, vector, centers.len(), isa)]
+}
+
+/// Returns the first result of [`squares`] for a block that is sparse or has weights.
+pub(super) fn sparse_squares(block: &Block, weights: &[f64], centers: &[f64]) -> Vec<f64> {
+    match weights.is_empty() {
         true => unweighted_squares(block, centers),
         false => weighted_squares(block, weights, centers),
-    };
-    [squares, column_dots(block, vector, centers.len(), isa)]
+    }
 }
 
 fn unweighted_squares(block: &Block, centers: &[f64]) -> Vec<f64> {

@@ -1,6 +1,8 @@
 //! The public [`Config`] of [`Lasso`], and its superset [`LassoSettings`], which the registry entry accepts.
 
-use super::{Lasso, by_columns};
+use super::Lasso;
+use super::cg::sharded::ShardedCg;
+use crate::sparse_sharding;
 use dunlin::algorithm::warm_start::{Absent, WarmStartRules};
 use dunlin::algorithm::{Build, Plan, Settings, StrategyKind, TrainingContext};
 use dunlin::data::ReadOptions;
@@ -154,6 +156,7 @@ pub(super) struct LassoSettings {
     screening: Screening,
     cut: Cut,
     sparse_by_rows: bool,
+    shard_features: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -213,6 +216,7 @@ impl Default for LassoSettings {
             positive: false,
             shift_target: true,
             sparse_by_rows: true,
+            shard_features: true,
             tolerance,
             solver: SolverName::Auto,
             screening,
@@ -344,17 +348,7 @@ impl LassoSettings {
 
     /// Builds a solver other than `cg`.
     fn build_from_config(&self, context: &TrainingContext) -> Result<Lasso> {
-        let (mut model, shape) = (Lasso::from_config(&self.config(), context)?, context.shape);
-        if self.sparse_by_rows
-            && self.cut == Cut::Auto
-            && shape.columns > shape.rows
-            && by_columns::is_too_sparse(shape)
-        {
-            // These limits allow every solution that partitioning by columns would.
-            (model.column_lanes, model.column_limits) =
-                (None, (by_columns::MAX_NEW_COLUMNS, by_columns::MAX_COLUMNS));
-        }
-        Ok(model)
+        Lasso::from_config(&self.config(), self.sparse_by_rows, context)
     }
 
     fn build_cg(&self, context: &TrainingContext) -> Result<Lasso> {
@@ -364,7 +358,7 @@ impl LassoSettings {
             cut: Cut::Rows,
             ..Config::default()
         };
-        Ok(Lasso { cg: Some(self.clone()), ..Lasso::from_config(&config, context)? })
+        Ok(Lasso { cg: Some(self.clone()), ..Lasso::from_config(&config, false, context)? })
     }
 }
 
@@ -380,6 +374,10 @@ impl Build<Lasso> for LassoSettings {
                 )));
             }
             (None, _) if !self.selects_penalty() => self.build_from_config(context)?,
+            (_, None) if self.shard_features && sparse_sharding::suits(context.shape) => {
+                let model = self.build_cg(context)?;
+                Lasso { sharded_cg: Some(Box::new(ShardedCg(model.clone()))), ..model }
+            }
             (_, None) => self.build_cg(context)?,
             (None, Some(_)) => {
                 let standardise = if config.standardise { Scaling::All } else { Scaling::None };
@@ -387,7 +385,7 @@ impl Build<Lasso> for LassoSettings {
                 Lasso { lambda_selector: Some(Box::new(lambda_selector)), ..self.build_from_config(context)? }
             }
         };
-        let plan = model.plan();
+        let plan = sparse_sharding::with_state_bytes(model.plan(), &model, context);
         Ok((model, plan))
     }
 }

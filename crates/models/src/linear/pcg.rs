@@ -32,7 +32,7 @@ use super::{Bias, add_accuracy_counts};
 pub(crate) use direction::Products;
 use dunlin::algorithm::{Plan, TrainingContext};
 use dunlin::sharding::{ShardGroup, Sharded};
-use dunlin::{Block, Error, Result, Shape, Sums, TableSpec};
+use dunlin::{Block, Error, Params, Result, Shape, Sums, TableSpec, Unit};
 use dunlin_math::isa::{self, Isa, run_at};
 use kernels::{Gradient, ScoreDerivatives};
 use preconditioner::Preconditioner;
@@ -46,6 +46,7 @@ const MAX_DENSE_BLOCK_SIZE: usize = 256;
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Pcg {
     objective: Objective,
+    features: usize,
     outputs: usize,
     /// Maximum number of features in the dense block of the preconditioner.
     dense_block_size: usize,
@@ -134,7 +135,14 @@ impl Pcg {
             .min((16 * MAX_DENSE_BLOCK_SIZE.pow(2)).div_ceil(outputs).isqrt());
         let sample_stride =
             (shape.rows / (preconditioner::SAMPLES_PER_BLOCK_FEATURE * dense_block_size)).max(1);
-        Pcg { objective, outputs, dense_block_size, sample_stride, isa: isa::level() }
+        Pcg {
+            objective,
+            features: shape.columns,
+            outputs,
+            dense_block_size,
+            sample_stride,
+            isa: isa::level(),
+        }
     }
 
     /// Returns the plan for the table `weights`. If the data is on disk, [`Sharded::feature_bytes`] counts the state of the features
@@ -161,12 +169,13 @@ impl Pcg {
 
 impl Sharded for Pcg {
     type State = BlockState;
+    type Weight = f32;
 
-    fn begin(&self, block: &Block) -> BlockState {
+    fn begin(&self, Unit { block, .. }: &Unit) -> BlockState {
         BlockState { rows: RowState::new(vec![0.0; block.classes().len() * self.outputs]), lane: Vec::new() }
     }
 
-    fn epoch(&self, group: &mut ShardGroup, states: Vec<Vec<&mut BlockState>>) -> Result<()> {
+    fn pass(&self, group: &mut ShardGroup, states: Vec<Vec<&mut BlockState>>) -> Result<()> {
         let (mut rows, mut lanes) = (Vec::new(), Vec::new());
         for blocks in states {
             let (blocks, lane): (_, Vec<_>) =
@@ -218,15 +227,21 @@ impl Sharded for Pcg {
             + (self.outputs - 1) * (4 + 8) * owned
     }
 
-    fn weights(&self, first: &BlockState, owned: &mut [f32], trailing: &mut [f32]) {
+    fn publish(&self, _: &mut ShardGroup, first: &mut [&mut BlockState], params: &mut Params) -> Result<()> {
+        let mut table = params.table_mut::<f32>(0);
+        for row in self.features..table.rows() {
+            for (weight, state) in table.row_mut(row).iter_mut().zip(&first[0].lane) {
+                *weight = state.shared_state.intercept as f32;
+            }
+        }
+        Ok(())
+    }
+
+    fn weights(&self, first: &BlockState, owned: &mut [f32]) {
         for (output, state) in first.lane.iter().enumerate() {
             let rows = owned.chunks_exact_mut(self.outputs);
             rows.zip(&state.features).for_each(|(row, feature)| row[output] = feature.weight as f32);
         }
-        trailing
-            .iter_mut()
-            .zip(&first.lane)
-            .for_each(|(weight, state)| *weight = state.shared_state.intercept as f32);
     }
 }
 

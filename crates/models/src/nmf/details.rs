@@ -27,6 +27,8 @@ pub(super) const ABOUT: ModelInfo = ModelInfo {
         ),
         setting("tolerance", "at least 0", "stop when three epochs in a row change the objective by at most this fraction; 0 runs all epochs").before("0"),
         setting("refit", "true or false", "compute the final training metrics from the optimal W, which takes as long as about ten epochs"),
+        setting("shard_features", "true or false", "whether the lanes divide H, if the data is sparse and has at least 10,000 columns, and refit is false")
+            .before("false"),
     ],
     tables: &[
         table("components", "features x components", "H transposed; shared"),

@@ -51,7 +51,7 @@ impl Settings for Config {
 
 /// All settings. This extends the public [`Config`], which cannot gain fields without breaking its users.
 ///
-/// A `Config` keeps its results, because `tolerance` and `refit` are off if they are missing.
+/// A `Config` keeps its results, because `tolerance`, `refit` and `shard_features` are off if they are missing.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct Options {
@@ -69,6 +69,9 @@ pub(super) struct Options {
     /// Whether the final training metrics are those of the optimal W.
     #[serde(default)]
     pub(super) refit: bool,
+    /// Whether several lanes divide the features of wide sparse data.
+    #[serde(default)]
+    pub(super) shard_features: bool,
 }
 
 impl From<Config> for Options {
@@ -80,13 +83,14 @@ impl From<Config> for Options {
             initial: None,
             tolerance: 0.0,
             refit: false,
+            shard_features: false,
         }
     }
 }
 
 impl Default for Options {
     fn default() -> Options {
-        Options { tolerance: 1e-5, ..Config::default().into() }
+        Options { tolerance: 1e-5, shard_features: true, ..Config::default().into() }
     }
 }
 

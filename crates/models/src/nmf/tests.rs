@@ -223,7 +223,7 @@ fn unused_component_is_reseeded() {
         for feature in 0..10 {
             run.params.table_mut::<f32>(COMPONENTS).row_mut(feature)[1] = 0.0;
         }
-        run.algorithm.update_gram(&mut run.params);
+        run.algorithm.update_gram(run.algorithm.features, &mut run.params);
         train(&mut run, 1);
         assert_eq!(run.params.table::<f64>(STATE).row(0)[UNUSED_COUNT], 1.0);
         train(&mut run, 1);

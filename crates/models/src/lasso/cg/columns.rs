@@ -1,49 +1,92 @@
 //! The columns on which the solver works. It skips the empty ones of wide data, such as unused hash buckets.
 
-use super::fit::Column;
+use crate::lasso::problem::Scale;
 use crate::lasso::{COLUMN_SUMS, Lasso};
 use dunlin::Params;
+use serde::{Deserialize, Serialize};
+
+/// Statistics of a column over all rows.
+#[derive(Serialize, Deserialize)]
+pub(super) struct Column {
+    /// The mean, or 0 without an intercept.
+    pub(super) center: f64,
+    /// The root mean square after centering; 0 for a column that cannot be used.
+    pub(super) std_dev: f64,
+    /// The root mean square before centering.
+    pub(super) rms: f64,
+    /// Whether the column has the moments of a 0/1 indicator.
+    pub(super) is_indicator: bool,
+}
+
+impl Column {
+    /// Computes the statistics from the `sum` of the values and the sum of their `squares` after centering.
+    pub(super) fn new(rows: usize, sum: f64, squares: f64, has_intercept: bool) -> Column {
+        let Scale { centre: center, factor } = Scale::new(rows, sum, squares, has_intercept, false);
+        let rows = rows.max(1) as f64;
+        let variance = if factor > 0.0 { squares / rows } else { 0.0 };
+        let mean_square = variance + center * center;
+        let is_indicator = (mean_square - sum / rows).abs() < 1e-9 * mean_square;
+        Column { center, std_dev: variance.sqrt(), rms: mean_square.sqrt(), is_indicator }
+    }
+
+    /// Returns the mean if it exceeds the standard deviation, and otherwise 0. Such a column is mostly nonzero, so sparse
+    /// rows stay sparse if this is subtracted from it.
+    pub(super) fn shift(&self) -> f64 {
+        if self.center.abs() > self.std_dev { self.center } else { 0.0 }
+    }
+
+    pub(super) fn is_varying_indicator(&self) -> bool {
+        self.is_indicator && self.std_dev > 0.0
+    }
+}
+
+/// The offsets that are subtracted from the values of the columns to prevent cancellation.
+#[derive(Serialize, Deserialize)]
+pub(super) struct Shifts {
+    pub(super) offsets: Vec<f64>,
+    /// The columns with a nonzero offset, in ascending order.
+    pub(super) shifted: Vec<usize>,
+    /// The same as a bitmap, which stays in the cache.
+    bits: Vec<u64>,
+}
+
+impl Shifts {
+    pub(super) fn new(offsets: Vec<f64>) -> Shifts {
+        let shifted: Vec<usize> = (0..offsets.len()).filter(|column| offsets[*column] != 0.0).collect();
+        let mut bits = vec![0; offsets.len().div_ceil(64)];
+        shifted.iter().for_each(|column| bits[column / 64] |= 1 << (column % 64));
+        Shifts { offsets, shifted, bits }
+    }
+
+    #[inline(always)]
+    pub(super) fn is_shifted(&self, column: usize) -> bool {
+        self.bits[column / 64] >> (column % 64) & 1 == 1
+    }
+}
 
 /// The used columns. The solver's vectors have one value for each of them, and the tables one for every column.
-#[derive(Default)]
 pub(super) struct UsedColumns {
     /// The number of all columns.
     pub(super) width: usize,
     indices: Vec<usize>,
     pub(super) statistics: Vec<Column>,
-    pub(super) centers: Vec<f64>,
     /// The parent's coefficients, if the run has one.
     pub(super) initial_weights: Option<Vec<f64>>,
-    /// For every column, the offset that is subtracted from its values to prevent cancellation.
-    pub(super) shifts: Vec<f64>,
-    /// The columns with a nonzero offset, in ascending order.
-    pub(super) shifted: Vec<usize>,
+    /// The shifts of all columns.
+    pub(super) shifts: Shifts,
 }
 
 impl UsedColumns {
     pub(super) fn new(model: &Lasso, params: &Params, keeps_empty: bool) -> UsedColumns {
-        let (column_sums, rows) = (params.table::<f64>(COLUMN_SUMS), model.rows.max(1) as f64);
+        let (sums, width) = (params.table::<f64>(COLUMN_SUMS), model.width);
+        let indices: Vec<usize> =
+            (0..width).filter(|index| keeps_empty || sums.row(*index)[..2] != [0.0; 2]).collect();
+        let column = |sums: &[f64]| Column::new(model.rows, sums[0], sums[1], model.config.intercept);
+        let statistics: Vec<Column> = indices.iter().map(|index| column(sums.row(*index))).collect();
+        let mut offsets = vec![0.0; width];
+        indices.iter().zip(&statistics).for_each(|(index, column)| offsets[*index] = column.shift());
         let mut used =
-            UsedColumns { width: model.width, shifts: vec![0.0; model.width], ..UsedColumns::default() };
-        for index in (0..model.width).filter(|index| keeps_empty || column_sums.row(*index)[..2] != [0.0; 2])
-        {
-            let (scale, sums) = (model.scale(params, index), column_sums.row(index));
-            let variance = if scale.factor > 0.0 { sums[1] / rows } else { 0.0 };
-            let mean_square = variance + scale.centre * scale.centre;
-            // Subtract a column's mean from its values only if it exceeds the standard deviation. Such a
-            // column is mostly nonzero, so sparse rows stay sparse.
-            if mean_square > 2.0 * variance {
-                used.shifts[index] = scale.centre;
-                used.shifted.push(index);
-            }
-            used.indices.push(index);
-            used.centers.push(scale.centre);
-            used.statistics.push(Column {
-                std_dev: variance.sqrt(),
-                rms: mean_square.sqrt(),
-                is_indicator: (mean_square - sums[0] / rows).abs() < 1e-9 * mean_square,
-            });
-        }
+            UsedColumns { width, indices, statistics, initial_weights: None, shifts: Shifts::new(offsets) };
         used.initial_weights = model.initial_weights.as_deref().map(|weights| used.gather(weights).collect());
         used
     }

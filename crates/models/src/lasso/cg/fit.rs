@@ -5,68 +5,26 @@
 //! then tries to zero several coefficients at once. Zero coefficients are allowed to move again when they
 //! account for most of the gradient. Every step decreases the objective.
 //!
-//! Z is the matrix whose rows are (features, 1, target).
+//! Z is the matrix whose rows are (features, 1, target). A fit may hold only a shard of the columns. After a product,
+//! it therefore reports [`Totals`] over its columns, and continues with those over all shards.
 
+use super::columns::Column;
+use super::objective::Objective;
+use super::totals::Totals;
 use crate::lasso::problem::Point;
 use crate::linear::dot;
-use crate::penalty::{Penalty, soft_threshold};
+use serde::{Deserialize, Serialize};
 
 /// The maximum number of projected steps to try in a row, each a quarter as long as the previous one.
 const MAX_PROJECTIONS: usize = 3;
 /// The maximum number of matrix products per λ during cross-validation.
 const MAX_COARSE_PRODUCTS: usize = 300;
 /// During cross-validation, a fit stops once its gradient is at most `COARSE_GRADIENT` times the gradient of
-/// the penalty, or once the result of [`Fit::max_correlation`] is at most `COARSE_CORRELATION`.
+/// the penalty, or once the result of [`Fit::correlation`] for every column is at most `COARSE_CORRELATION`.
 const COARSE_GRADIENT: f64 = 0.01;
 const COARSE_CORRELATION: f64 = 1e-5;
 /// Standardized gradients and curvatures below this value are rounding errors.
 const ROUNDING_THRESHOLD: f64 = 1e-13;
-
-/// Statistics of a column over all rows.
-pub(super) struct Column {
-    /// The root mean square after centering; 0 for a column that cannot be used.
-    pub(super) std_dev: f64,
-    /// The root mean square before centering.
-    pub(super) rms: f64,
-    /// Whether the column has the moments of a 0/1 indicator.
-    pub(super) is_indicator: bool,
-}
-
-/// The function to minimize: half the mean squared error plus the penalty of the scaled coefficients.
-pub(super) struct Objective<'a> {
-    pub(super) columns: &'a [Column],
-    pub(super) penalty: Penalty,
-    /// The factor by which each coefficient is multiplied before the penalty is applied.
-    pub(super) scales: Vec<f64>,
-    /// The diagonal that gradients are divided by.
-    pub(super) preconditioner: Vec<f64>,
-    pub(super) positive: bool,
-    pub(super) intercept: bool,
-    pub(super) rows: usize,
-}
-
-impl Objective<'_> {
-    pub(super) fn penalty_of(&self, weights: &[f64]) -> f64 {
-        weights.iter().zip(&self.scales).map(|(weight, scale)| self.penalty.value(weight * scale)).sum()
-    }
-
-    /// Returns the subgradient of least magnitude for one coefficient, given the gradient of the loss.
-    fn subgradient(&self, index: usize, weight: f64, gradient: f64) -> f64 {
-        let (Penalty { l1, l2 }, scale) = (self.penalty, self.scales[index]);
-        if weight != 0.0 {
-            gradient + scale * (l1 * weight.signum() + l2 * scale * weight)
-        } else if self.columns[index].std_dev == 0.0 || (self.positive && gradient > 0.0) {
-            0.0
-        } else {
-            soft_threshold(gradient, l1 * scale)
-        }
-    }
-
-    /// Returns whether steps must stop where a coefficient reaches zero.
-    fn stops_at_zero(&self) -> bool {
-        self.positive || self.penalty.l1 > 0.0
-    }
-}
 
 /// A vector to multiply by ZᵀZ.
 pub(super) struct Request {
@@ -82,7 +40,7 @@ pub(super) enum Part<'a> {
 }
 
 /// The purpose of the matrix product that a fit has requested.
-#[derive(Clone, Copy, Default, PartialEq)]
+#[derive(Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
 enum Phase {
     /// Computes the column means.
     #[default]
@@ -97,8 +55,16 @@ enum Phase {
     Idle,
 }
 
+/// The decision for which a fit needs totals.
+#[derive(Clone, Copy)]
+enum Pending {
+    TrainingError,
+    Step,
+    Direction,
+}
+
 /// The state of one fit. Coefficients are in the units of the data.
-#[derive(Default)]
+#[derive(Default, Serialize, Deserialize)]
 pub(super) struct Fit {
     pub(super) weights: Vec<f64>,
     /// The gradient of the loss, without the penalty.
@@ -119,6 +85,11 @@ pub(super) struct Fit {
     /// The weighted sum of squared errors on the held-out rows.
     pub(super) held_out_squared_error: f64,
     pub(super) relative_gap: f64,
+    /// The last product, divided by `total_weight`. This and the next field are used only within a clock.
+    #[serde(skip)]
+    product: Vec<f64>,
+    #[serde(skip)]
+    pending: Option<Pending>,
 }
 
 impl Fit {
@@ -161,7 +132,11 @@ impl Fit {
     }
 
     pub(super) fn is_idle(&self) -> bool {
-        self.phase == Phase::Idle
+        self.phase == Phase::Idle && !self.needs_totals()
+    }
+
+    pub(super) fn needs_totals(&self) -> bool {
+        self.pending.is_some()
     }
 
     /// Replaces the coefficients and requests their gradient.
@@ -170,94 +145,161 @@ impl Fit {
         self.phase = Phase::Evaluate;
     }
 
-    /// Starts minimizing from the current coefficients, until the relative gap is at most `tolerance`.
-    /// Without a tolerance, it uses the coarse stopping rule of cross-validation.
-    pub(super) fn start(&mut self, objective: &Objective, tolerance: Option<f64>) {
-        (self.product_count, self.previous_norm_squared) = (0, 0.0);
-        self.choose_direction(objective, tolerance);
+    /// Starts minimizing from the current coefficients.
+    pub(super) fn start(&mut self) {
+        (self.product_count, self.previous_norm_squared, self.pending) = (0, 0.0, Some(Pending::Direction));
     }
 
-    /// Returns the vector whose product [`Fit::advance`] expects.
-    pub(super) fn request(&self) -> Option<Request> {
-        let width = self.weights.len();
-        let (mut vector, tail) = match self.phase {
-            Phase::Idle => return None,
-            Phase::Means => (vec![0.0; width], [1.0, 0.0]),
-            Phase::Evaluate => (self.weights.clone(), [0.0, -1.0]),
-            Phase::Step => (self.direction.clone(), [0.0; 2]),
-            Phase::Project => (self.projected_step(), [0.0; 2]),
-        };
-        vector.extend(tail);
-        vector[width] -= dot(&vector, &self.means); // Sets the intercept's entry to its optimum.
-        Some(Request { vector, needs_held_out_error: self.phase == Phase::Evaluate })
+    /// Returns whether the requested product must include the squared error on the held-out rows, or `None` if the
+    /// fit requests none.
+    pub(super) fn needs_held_out_error(&self) -> Option<bool> {
+        (self.phase != Phase::Idle).then_some(self.phase == Phase::Evaluate)
     }
 
-    /// Consumes the requested product.
-    pub(super) fn advance(&mut self, objective: &Objective, tolerance: Option<f64>, sums: &[f64]) {
-        let width = self.weights.len();
-        if self.phase == Phase::Means {
-            self.total_weight = sums[width].max(f64::MIN_POSITIVE);
-        }
-        let product: Vec<f64> = sums.iter().take(width + 2).map(|sum| sum / self.total_weight).collect();
-        self.product_count += 1;
+    /// Returns a column's entry of the requested vector.
+    #[inline(always)]
+    fn requested(&self, index: usize) -> f64 {
         match self.phase {
-            Phase::Means => {
-                if objective.intercept {
-                    self.means = product;
-                }
-                self.phase = Phase::Evaluate;
+            Phase::Idle | Phase::Means => 0.0,
+            Phase::Evaluate => self.weights[index],
+            Phase::Step => self.direction[index],
+            Phase::Project => {
+                // Coefficients that reach zero stay there.
+                let (weight, step) = (self.weights[index], self.projection_length * self.direction[index]);
+                if (weight + step) * weight > 0.0 { step } else { -weight }
             }
+        }
+    }
+
+    /// Writes the columns' entries of the requested vector, and returns their dot product with the means.
+    pub(super) fn write_request<'a>(&self, entries: impl Iterator<Item = &'a mut f64>) -> f64 {
+        let write = |(index, entry): (usize, &mut f64)| {
+            *entry = self.requested(index);
+            *entry * self.means[index]
+        };
+        (0..self.weights.len()).zip(entries).map(write).sum()
+    }
+
+    /// Returns the last two entries of the requested vector, given the sum of [`Fit::write_request`] over all shards. The
+    /// intercept's entry is at its optimum.
+    pub(super) fn request_tail(&self, mean_prediction: f64) -> [f64; 2] {
+        match self.phase {
+            Phase::Means => [1.0, 0.0],
+            Phase::Evaluate => [self.means[self.weights.len() + 1] - mean_prediction, -1.0],
+            _ => [-mean_prediction, 0.0],
+        }
+    }
+
+    /// Returns the request of a fit that holds all columns.
+    pub(super) fn request(&self) -> Option<Request> {
+        let needs_held_out_error = self.needs_held_out_error()?;
+        let mut vector = vec![0.0; self.weights.len() + 2];
+        let tail = self.request_tail(self.write_request(vector.iter_mut()));
+        vector[self.weights.len()..].copy_from_slice(&tail);
+        Some(Request { vector, needs_held_out_error })
+    }
+
+    /// Takes the requested product: its entries for the `columns`, and in `tail` those for the intercept, the target
+    /// and the held-out error.
+    pub(super) fn receive(
+        &mut self,
+        columns: impl Iterator<Item = f64>,
+        tail: [f64; 3],
+        has_intercept: bool,
+    ) {
+        let [intercept, target, held_out_error] = tail;
+        match self.phase {
+            Phase::Idle => return,
+            Phase::Means => self.total_weight = intercept.max(f64::MIN_POSITIVE),
             Phase::Evaluate => {
-                self.gradient.copy_from_slice(&product[..width]);
-                self.train_error = (dot(&self.weights, &product) - product[width + 1]).max(0.0);
+                (self.held_out_squared_error, self.pending) =
+                    (held_out_error.max(0.0), Some(Pending::TrainingError));
+            }
+            Phase::Step | Phase::Project => self.pending = Some(Pending::Step),
+        }
+        self.product_count += 1;
+        self.product.clear();
+        self.product.extend(columns.chain([intercept, target]).map(|sum| sum / self.total_weight));
+        if self.phase == Phase::Means {
+            if has_intercept {
+                self.means.copy_from_slice(&self.product);
+            }
+            self.phase = Phase::Evaluate;
+        }
+    }
+
+    /// Returns this shard's part of the totals that [`Fit::advance`] expects.
+    pub(super) fn totals(&self, objective: &Objective) -> Totals {
+        match self.pending {
+            None => Totals::default(),
+            Some(Pending::TrainingError) => Totals::with_sums([dot(&self.weights, &self.product)]),
+            Some(Pending::Step) => self.step_totals(objective),
+            Some(Pending::Direction) => self.gradient_totals(objective),
+        }
+    }
+
+    /// Makes the pending decision from the `totals` of all shards.
+    pub(super) fn advance(&mut self, objective: &Objective, totals: &Totals) {
+        match self.pending.take() {
+            None => {}
+            Some(Pending::TrainingError) => {
+                let width = self.weights.len();
+                self.gradient.copy_from_slice(&self.product[..width]);
+                self.train_error = (totals.sums[0] - self.product[width + 1]).max(0.0);
                 self.target_std_dev = self.target_std_dev.max(self.train_error.sqrt());
-                self.held_out_squared_error = sums[width + 2].max(0.0);
                 self.phase = Phase::Idle;
             }
-            Phase::Step => self.line_search(objective, tolerance, &product),
-            Phase::Project => self.try_projection(objective, tolerance, &product),
-            Phase::Idle => {}
+            Some(Pending::Step) if self.phase == Phase::Project => self.try_projection(totals),
+            Some(Pending::Step) => self.line_search(objective, totals),
+            Some(Pending::Direction) => self.choose_direction(objective, totals),
         }
     }
 
-    fn subgradients(&self, objective: &Objective) -> Vec<f64> {
-        (0..self.weights.len())
-            .map(|index| objective.subgradient(index, self.weights[index], self.gradient[index]))
-            .collect()
+    /// Iterates over the columns with their coefficients and gradients.
+    pub(super) fn coefficients<'a>(
+        &self,
+        objective: &Objective<'a>,
+    ) -> impl Iterator<Item = (&'a Column, f64, f64)> {
+        let values = self.weights.iter().zip(&self.gradient);
+        objective.columns.iter().zip(values).map(|(column, (weight, gradient))| (column, *weight, *gradient))
     }
 
-    /// Returns the first and second derivative of the objective along `step`.
-    fn derivatives(&self, objective: &Objective, step: &[f64], product: &[f64]) -> [f64; 2] {
-        let scaled_norm_squared: f64 =
-            step.iter().zip(&objective.scales).map(|(step, scale)| (step * scale).powi(2)).sum();
-        [
-            dot(&self.subgradients(objective), step),
-            dot(step, product) + objective.penalty.l2 * scaled_norm_squared,
-        ]
+    /// Returns the first two derivatives of the objective and of the loss along the requested step, and the step's squared
+    /// norm in standardized units. The minimum is the length at which the first coefficient reaches zero.
+    fn step_totals(&self, objective: &Objective) -> Totals {
+        let [mut slope, mut scaled_norm, mut loss_slope, mut loss_curvature, mut norm] = [0.0; 5];
+        let mut max_length = f64::INFINITY;
+        for (index, (column, weight, gradient)) in self.coefficients(objective).enumerate() {
+            let step = self.requested(index);
+            if step != 0.0 {
+                slope += objective.subgradient(column, weight, gradient) * step;
+                scaled_norm += (step * objective.scale(column)).powi(2);
+                loss_slope += gradient * step;
+                loss_curvature += step * self.product[index];
+                norm += (step * column.std_dev).powi(2);
+                max_length = max_length.min(objective.length_to_zero(weight, step));
+            }
+        }
+        let curvature = loss_curvature + objective.penalty.l2 * scaled_norm;
+        Totals {
+            minimum: max_length,
+            ..Totals::with_sums([slope, curvature, loss_slope, loss_curvature, norm])
+        }
     }
 
-    /// Adds `step` to the coefficients and updates the gradient and the training error. The product of the
-    /// Gram matrix and `step` must be `length` times `product`.
-    fn apply(&mut self, step: &[f64], product: &[f64], length: f64) {
-        let change = 2.0 * dot(&self.gradient, step) + length * dot(step, product);
-        self.train_error = (self.train_error + change).max(0.0);
-        self.weights.iter_mut().zip(step).for_each(|(weight, step)| *weight += step);
-        self.gradient.iter_mut().zip(product).for_each(|(gradient, product)| *gradient += length * product);
+    /// Updates the gradient and the training error for `length` times the requested step.
+    fn update_loss(&mut self, step_totals: &Totals, length: f64) {
+        let [_, _, slope, curvature, ..] = step_totals.sums;
+        self.train_error = (self.train_error + length * (2.0 * slope + length * curvature)).max(0.0);
+        self.gradient
+            .iter_mut()
+            .zip(&self.product)
+            .for_each(|(gradient, product)| *gradient += length * product);
     }
 
-    fn line_search(&mut self, objective: &Objective, tolerance: Option<f64>, product: &[f64]) {
-        let [slope, curvature] = self.derivatives(objective, &self.direction, product);
-        let step_to_zero = |index: usize| {
-            let length = -self.weights[index] / self.direction[index];
-            if objective.stops_at_zero() && length > 0.0 { length } else { f64::INFINITY }
-        };
-        let max_length = (0..self.weights.len()).map(step_to_zero).fold(f64::INFINITY, f64::min);
-        let standardized = self
-            .direction
-            .iter()
-            .zip(objective.columns)
-            .map(|(step, column)| (step * column.std_dev).powi(2));
-        let min_curvature = ROUNDING_THRESHOLD * standardized.sum::<f64>();
+    fn line_search(&mut self, objective: &Objective, totals: &Totals) {
+        let Totals { sums: [slope, curvature, _, _, norm, _], minimum: max_length, .. } = *totals;
+        let min_curvature = ROUNDING_THRESHOLD * norm;
         if curvature <= min_curvature && max_length.is_infinite() {
             // The columns are collinear along this direction, so following it would only fit their rounding
             // errors.
@@ -267,11 +309,11 @@ impl Fit {
         }
         let optimal_length = (-slope / curvature.max(min_curvature)).max(0.0);
         let length = optimal_length.min(max_length);
-        let change = |index: usize| {
-            if step_to_zero(index) <= length { -self.weights[index] } else { length * self.direction[index] }
-        };
-        let step: Vec<f64> = (0..self.weights.len()).map(change).collect();
-        self.apply(&step, product, length);
+        for (weight, direction) in self.weights.iter_mut().zip(&self.direction) {
+            let reaches_zero = objective.length_to_zero(*weight, *direction) <= length;
+            *weight = if reaches_zero { 0.0 } else { *weight + length * direction };
+        }
+        self.update_loss(totals, length);
         if optimal_length == 0.0 || optimal_length >= max_length {
             self.previous_norm_squared = 0.0;
         }
@@ -279,54 +321,65 @@ impl Fit {
             (self.phase, self.projection_count, self.projection_length) =
                 (Phase::Project, 0, optimal_length - max_length);
         } else {
-            self.choose_direction(objective, tolerance);
+            self.pending = Some(Pending::Direction);
         }
     }
 
-    /// Returns the step along the direction in which coefficients that reach zero stay there.
-    fn projected_step(&self) -> Vec<f64> {
-        let project = |(weight, direction): (&f64, &f64)| {
-            let step = self.projection_length * direction;
-            if (weight + step) * weight > 0.0 { step } else { -weight }
-        };
-        self.weights.iter().zip(&self.direction).map(project).collect()
-    }
-
-    fn try_projection(&mut self, objective: &Objective, tolerance: Option<f64>, product: &[f64]) {
-        let step = self.projected_step();
-        let [slope, curvature] = self.derivatives(objective, &step, product);
+    fn try_projection(&mut self, totals: &Totals) {
+        let [slope, curvature, ..] = totals.sums;
         let is_better = slope + 0.5 * curvature.abs() < 0.0;
         if is_better {
-            self.apply(&step, product, 1.0);
+            (0..self.weights.len()).for_each(|index| self.weights[index] += self.requested(index));
+            self.update_loss(totals, 1.0);
         }
         self.projection_count += 1;
         self.projection_length /= 4.0;
         if is_better || self.projection_count == MAX_PROJECTIONS {
-            self.choose_direction(objective, tolerance);
+            self.pending = Some(Pending::Direction);
         }
     }
 
-    /// Chooses the next search direction, or finishes if the fit has converged.
-    fn choose_direction(&mut self, objective: &Objective, tolerance: Option<f64>) {
-        let subgradients = self.subgradients(objective);
-        let (mut nonzero_norm, mut zero_norm, mut penalty_norm) = (0.0, 0.0, 0.0);
-        for (index, (subgradient, diagonal)) in subgradients.iter().zip(&objective.preconditioner).enumerate()
-        {
-            if self.weights[index] == 0.0 && objective.stops_at_zero() {
-                zero_norm += subgradient * subgradient / diagonal;
+    /// Returns the squared preconditioned gradient norms of the nonzero coefficients, of the zero ones and of the penalty,
+    /// followed by the terms of the duality gap. The maxima are of [`Fit::correlation`] and [`Objective::steepness`].
+    fn gradient_totals(&self, objective: &Objective) -> Totals {
+        let mut totals = Totals::default();
+        let [nonzero_norm, zero_norm, penalty_norm, dot_gradient, weights_square, penalty] = &mut totals.sums;
+        let [correlation, steepness] = &mut totals.maxima;
+        for (column, weight, gradient) in self.coefficients(objective) {
+            let subgradient = objective.subgradient(column, weight, gradient);
+            if weight == 0.0 && subgradient == 0.0 {
+                continue; // Its steepness is at most the L1 penalty, and so does not affect the gap.
+            }
+            let (diagonal, scaled) = (objective.diagonal(column), weight * objective.scale(column));
+            if weight == 0.0 && objective.stops_at_zero() {
+                *zero_norm += subgradient * subgradient / diagonal;
             } else {
-                nonzero_norm += subgradient * subgradient / diagonal;
-                penalty_norm += objective.subgradient(index, self.weights[index], 0.0).powi(2) / diagonal;
+                *nonzero_norm += subgradient * subgradient / diagonal;
+                *penalty_norm += objective.subgradient(column, weight, 0.0).powi(2) / diagonal;
+            }
+            *correlation = correlation.max(self.correlation(objective, column, subgradient));
+            if objective.tolerance.is_some() {
+                *dot_gradient += weight * gradient;
+                *weights_square += scaled * scaled;
+                *penalty += objective.penalty.value(scaled);
+                *steepness = steepness.max(objective.steepness(column, weight, gradient));
             }
         }
-        let has_converged = match tolerance {
+        totals
+    }
+
+    /// Chooses the next search direction, or finishes if the fit has converged.
+    fn choose_direction(&mut self, objective: &Objective, totals: &Totals) {
+        let Totals { sums: [nonzero_norm, zero_norm, penalty_norm, ..], maxima: [correlation, _], .. } =
+            *totals;
+        let has_converged = match objective.tolerance {
             Some(tolerance) => {
-                self.relative_gap = self.gap(objective, &subgradients);
+                self.relative_gap = self.gap(objective, totals);
                 self.relative_gap <= tolerance
             }
             None => {
                 nonzero_norm + zero_norm <= COARSE_GRADIENT.powi(2) * penalty_norm
-                    || self.max_correlation(objective, &subgradients, |_| 1.0) <= COARSE_CORRELATION
+                    || correlation <= COARSE_CORRELATION
                     || self.product_count >= MAX_COARSE_PRODUCTS
             }
         };
@@ -340,10 +393,11 @@ impl Fit {
         } else {
             nonzero_norm / self.previous_norm_squared
         };
-        for (index, direction) in self.direction.iter_mut().enumerate() {
-            let is_free = releases_zeros || self.weights[index] != 0.0 || !objective.stops_at_zero();
-            *direction = if is_free {
-                momentum * *direction - subgradients[index] / objective.preconditioner[index]
+        for (index, (direction, column)) in self.direction.iter_mut().zip(objective.columns).enumerate() {
+            let weight = self.weights[index];
+            *direction = if releases_zeros || weight != 0.0 || !objective.stops_at_zero() {
+                let subgradient = objective.subgradient(column, weight, self.gradient[index]);
+                momentum * *direction - subgradient / objective.diagonal(column)
             } else {
                 0.0
             };
@@ -352,61 +406,30 @@ impl Fit {
         self.phase = Phase::Step;
     }
 
-    /// Returns the largest correlation coefficient between a column and the residual, computed from the
-    /// `subgradients`. Each coefficient is first divided by the `unit` of its column.
-    fn max_correlation(
-        &self,
-        objective: &Objective,
-        subgradients: &[f64],
-        unit: impl Fn(&Column) -> f64,
-    ) -> f64 {
-        let residual_rms = self.train_error.sqrt();
-        let pairs = subgradients.iter().zip(objective.columns);
-        pairs
-            .filter(|(subgradient, column)| {
-                subgradient.abs() > ROUNDING_THRESHOLD * column.std_dev * self.target_std_dev
-            })
-            .map(|(subgradient, column)| subgradient.abs() / (column.std_dev * residual_rms * unit(column)))
-            .fold(0.0, f64::max)
-    }
-
-    /// Returns the largest gradient of the smooth part of the objective with respect to a scaled coefficient.
-    /// At zero coefficients this is the smallest L1 penalty that keeps them zero.
-    pub(super) fn max_gradient(&self, objective: &Objective) -> f64 {
-        let magnitude = |index: usize| {
-            let scale = objective.scales[index];
-            let gradient = self.gradient[index] / scale + objective.penalty.l2 * scale * self.weights[index];
-            if objective.positive { -gradient } else { gradient.abs() }
+    /// Returns the correlation coefficient between a column and the residual. With a tolerance, it is scaled so that
+    /// 1e-6 is about the correlation caused by rounding the column to single precision.
+    fn correlation(&self, objective: &Objective, column: &Column, subgradient: f64) -> f64 {
+        if subgradient.abs() <= ROUNDING_THRESHOLD * column.std_dev * self.target_std_dev {
+            return 0.0;
+        }
+        let unit = match objective.tolerance {
+            Some(_) => 0.1 * (column.rms / column.std_dev).min(100.0) / (objective.rows as f64).sqrt(),
+            None => 1.0,
         };
-        (0..self.weights.len())
-            .filter(|index| objective.columns[*index].std_dev > 0.0)
-            .map(magnitude)
-            .fold(0.0, f64::max)
+        subgradient.abs() / (column.std_dev * self.train_error.sqrt() * unit)
     }
 
     /// Returns the smaller of the relative duality gap, which needs an L1 penalty, and the relative gradient.
-    fn gap(&self, objective: &Objective, subgradients: &[f64]) -> f64 {
-        // The unit is chosen so that a relative gradient of 1e-6 is about the correlation caused by rounding
-        // a column to single precision.
-        let unit =
-            |column: &Column| 0.1 * (column.rms / column.std_dev).min(100.0) / (objective.rows as f64).sqrt();
-        let relative_gradient = self.max_correlation(objective, subgradients, unit).min(1.0);
+    fn gap(&self, objective: &Objective, totals: &Totals) -> f64 {
+        let Totals {
+            sums: [.., dot_gradient, weights_square, penalty], maxima: [correlation, greatest], ..
+        } = *totals;
+        let relative_gradient = correlation.min(1.0);
         if objective.penalty.l1 == 0.0 {
             return relative_gradient;
         }
-        let gap_terms = Point {
-            rows: 1.0,
-            square: self.train_error,
-            with_target: self.train_error - dot(&self.weights, &self.gradient),
-            weights_square: self
-                .weights
-                .iter()
-                .zip(&objective.scales)
-                .map(|(weight, scale)| (weight * scale).powi(2))
-                .sum(),
-            penalty: objective.penalty_of(&self.weights),
-            greatest: self.max_gradient(objective),
-        };
+        let (square, with_target) = (self.train_error, self.train_error - dot_gradient);
+        let gap_terms = Point { rows: 1.0, square, with_target, weights_square, penalty, greatest };
         relative_gradient.min(gap_terms.relative_gap(objective.penalty))
     }
 }

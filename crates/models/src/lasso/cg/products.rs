@@ -4,12 +4,12 @@
 //! A *fit* is one regression problem: fit 0 uses all rows, and fit k + 1 holds out fold k. Each fit may
 //! request the product with one vector.
 
-use super::columns::UsedColumns;
+use super::columns::{Shifts, UsedColumns};
 use super::fit::Request;
 use super::search::FOLDS;
 use crate::lasso::kernel::{axpy, dot_f64};
-use dunlin::data::Rows;
-use dunlin::table::prefetch_slice;
+use dunlin::data::{Contents, Rows};
+use dunlin::table::prefetch;
 use dunlin::{Block, Table};
 use dunlin_math::isa::{Isa, Kernel, run_at};
 use std::sync::OnceLock;
@@ -46,7 +46,7 @@ impl InterleavedRequests {
 /// The rows of Z in one block.
 pub(super) struct Design<'a> {
     pub(super) block: &'a Block,
-    pub(super) columns: &'a UsedColumns,
+    pub(super) shifts: &'a Shifts,
     pub(super) target_shift: f64,
     pub(super) folds: usize,
 }
@@ -60,11 +60,32 @@ impl Design<'_> {
     /// Returns the interleaved results of all fits. For a requested vector v, that is ZᵀZ v over the fit's training
     /// rows, followed by ‖Z v‖² over its held-out rows.
     pub(super) fn multiply(&self, isa: Isa, requests: &InterleavedRequests) -> Vec<f64> {
-        match (Rows::of(self.block), self.folds) {
-            (Some(Rows::Sparse { .. }), 1) => run_at(isa, MultiplySparse::<1>(self, requests)),
-            (Some(Rows::Sparse { .. }), _) => run_at(isa, MultiplySparse::<{ FOLDS + 1 }>(self, requests)),
-            _ => run_at(isa, MultiplyDense(self, requests)),
+        if self.block.contents.is_dense() {
+            return run_at(isa, MultiplyDense(self, requests));
         }
+        let InterleavedRequests { values, needs_held_out_error, .. } = requests;
+        let mut products = vec![0.0; values.len() + needs_held_out_error.len()];
+        self.add_sparse_products(isa, values, needs_held_out_error, &mut products);
+        products
+    }
+
+    /// Adds the results of [`Design::multiply`] for a sparse block and interleaved `vectors` to `products`.
+    pub(super) fn add_sparse_products(
+        &self,
+        isa: Isa,
+        vectors: &[f64],
+        needs_held_out_error: &[Option<bool>],
+        products: &mut [f64],
+    ) {
+        run_at(isa, MultiplySparse { design: self, vectors, needs_held_out_error, products });
+    }
+
+    /// Returns the columns and values of a row of a sparse block. They are empty after the last row.
+    #[inline(always)]
+    fn sparse_row(&self, row: usize) -> (&[u32], &[f32]) {
+        let Contents::Sparse(rows) = &self.block.contents else { return (&[], &[]) };
+        let entries = rows.offsets.get(row..row + 2).map_or(0..0, |ends| ends[0] as usize..ends[1] as usize);
+        (&rows.columns[entries.clone()], &rows.values[entries])
     }
 
     /// Returns the fold of a row. Training rows are already shuffled, independently of the number of lanes.
@@ -98,28 +119,44 @@ struct Row {
 }
 
 impl Row {
+    /// Writes the entries of a sparse row, which has a value in every shifted column.
+    #[inline(always)]
+    fn load_sparse(&mut self, shifts: &Shifts, (columns, values): (&[u32], &[f32])) {
+        let shifted = &shifts.shifted[..];
+        self.columns.clear();
+        self.columns.extend_from_slice(shifted);
+        self.columns.resize(shifted.len() + columns.len(), 0);
+        self.values.extend(shifted.iter().map(|column| -shifts.offsets[*column]));
+        self.values.resize(self.columns.len(), 0.0);
+        let (out_columns, out_values) = (&mut self.columns[..], &mut self.values[..]);
+        let (mut length, mut next_shifted) = (shifted.len(), 0);
+        for (column, value) in columns.iter().map(|column| *column as usize).zip(values) {
+            if !shifts.is_shifted(column) {
+                (out_columns[length], out_values[length]) = (column, f64::from(*value));
+                length += 1;
+                continue;
+            }
+            if shifted.get(next_shifted) != Some(&column) {
+                next_shifted = shifted.partition_point(|other| *other < column);
+            }
+            out_values[next_shifted] += f64::from(*value);
+            next_shifted += 1;
+        }
+        self.columns.truncate(length);
+        self.values.truncate(length);
+    }
+
     #[inline(always)]
     fn load(&mut self, design: &Design, row: usize) {
-        let UsedColumns { shifts, shifted, .. } = design.columns;
+        let shifts = &design.shifts.offsets;
         self.values.clear();
         match Rows::of(design.block) {
             Some(Rows::Dense { width, values, .. }) => {
                 let values = values[row * width..].iter().zip(shifts);
                 self.values.extend(values.map(|(value, shift)| f64::from(*value) - shift));
             }
-            Some(rows) => {
-                self.columns.clone_from(shifted);
-                self.values.extend(shifted.iter().map(|column| -shifts[*column]));
-                // The one-hot columns of a table come last, and looking them up would miss the cache.
-                let leading = &shifts[..shifted.last().map_or(0, |last| last + 1)];
-                rows.for_each_entry(row, |column, value| {
-                    if leading.get(column).is_none_or(|shift| *shift == 0.0) {
-                        self.columns.push(column);
-                        self.values.push(f64::from(value));
-                    } else {
-                        self.values[shifted.partition_point(|other| *other < column)] += f64::from(value);
-                    }
-                });
+            Some(Rows::Sparse { .. }) => {
+                self.load_sparse(design.shifts, design.sparse_row(row));
                 self.columns.extend([shifts.len(), shifts.len() + 1]);
             }
             None => {}
@@ -151,7 +188,7 @@ impl Kernel for Gram<'_> {
     fn run(self) -> Vec<Vec<f64>> {
         let Gram(design, fold) = self;
         let mut gram: Vec<Vec<f64>> =
-            (1..=design.columns.width + 2).map(|length| vec![0.0; length]).collect();
+            (1..=design.shifts.offsets.len() + 2).map(|length| vec![0.0; length]).collect();
         let mut buffer = Row::default();
         for row in (0..design.block.rows()).filter(|row| design.fold(*row) == fold) {
             buffer.load(design, row);
@@ -173,7 +210,7 @@ impl Kernel for MultiplyDense<'_> {
     #[inline(always)]
     fn run(self) -> Vec<f64> {
         let MultiplyDense(design, requests) = self;
-        let (size, fits) = (design.columns.width + 2, requests.needs_held_out_error.len());
+        let (size, fits) = (design.shifts.offsets.len() + 2, requests.needs_held_out_error.len());
         let vector = |fit| requests.values[fit..].iter().step_by(fits).copied().collect();
         let vectors = requests.by_fit.get_or_init(|| (0..fits).map(vector).collect());
         let (mut products, mut buffer) = (vec![vec![0.0; size + 1]; fits], Row::default());
@@ -192,27 +229,47 @@ impl Kernel for MultiplyDense<'_> {
     }
 }
 
-/// The kernel of [`Design::multiply`] for sparse rows, which takes all `FITS` at once.
-struct MultiplySparse<'a, const FITS: usize>(&'a Design<'a>, &'a InterleavedRequests);
+/// The kernel of [`Design::add_sparse_products`], which takes all fits at once.
+struct MultiplySparse<'a> {
+    design: &'a Design<'a>,
+    vectors: &'a [f64],
+    needs_held_out_error: &'a [Option<bool>],
+    products: &'a mut [f64],
+}
 
-impl<const FITS: usize> Kernel for MultiplySparse<'_, FITS> {
-    type Out = Vec<f64>;
+impl Kernel for MultiplySparse<'_> {
+    type Out = ();
 
     #[inline(always)]
-    fn run(self) -> Vec<f64> {
-        let MultiplySparse(design, requests) = self;
-        let vectors = requests.values.as_chunks::<FITS>().0;
-        let mut products = vec![[0.0; FITS]; vectors.len() + 1];
+    fn run(self) {
+        match self.needs_held_out_error.len() {
+            1 => self.multiply::<1>(),
+            _ => self.multiply::<{ FOLDS + 1 }>(),
+        }
+    }
+}
+
+impl MultiplySparse<'_> {
+    #[inline(always)]
+    fn multiply<const FITS: usize>(self) {
+        let MultiplySparse { design, vectors, needs_held_out_error, products } = self;
+        let (vectors, products) = (vectors.as_chunks::<FITS>().0, products.as_chunks_mut::<FITS>().0);
         let mut buffer = Row::default();
         for row in 0..design.block.rows() {
             buffer.load(design, row);
+            for column in design.sparse_row(row + 1).0.iter().map(|column| *column as usize) {
+                // A column's values may span two cache lines.
+                for values in [&vectors[column], &products[column]] {
+                    prefetch(values);
+                    prefetch(&values[FITS - 1..]);
+                }
+            }
             let mut dots = [0.0; FITS];
             for (column, value) in buffer.columns.iter().zip(&buffer.values) {
-                prefetch_slice(std::slice::from_ref(&products[*column]));
                 dots.iter_mut().zip(vectors[*column]).for_each(|(dot, entry)| *dot += entry * value);
             }
             let (weight, held_out_by) = (design.block.weight(row), design.fold(row) + 1);
-            if requests.needs_held_out_error.get(held_out_by) == Some(&Some(true)) {
+            if needs_held_out_error.get(held_out_by) == Some(&Some(true)) {
                 products[vectors.len()][held_out_by] += weight * dots[held_out_by].powi(2);
             }
             let factors: [f64; FITS] =
@@ -221,7 +278,6 @@ impl<const FITS: usize> Kernel for MultiplySparse<'_, FITS> {
                 products[*column].iter_mut().zip(factors).for_each(|(sum, factor)| *sum += factor * value);
             }
         }
-        products.into_flattened()
     }
 }
 

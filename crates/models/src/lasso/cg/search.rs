@@ -4,10 +4,14 @@
 //! through a decreasing sequence of λs together, each starting from its previous solution. A fit on all rows
 //! accompanies them, so the best model so far is always available.
 
-use super::columns::UsedColumns;
-use super::fit::{Column, Fit, Objective, Part, Request};
+use super::columns::{Column, UsedColumns};
+use super::fit::{Fit, Part, Request};
+use super::objective::Objective;
+use super::totals::Totals;
 use crate::lasso::settings::{LassoSettings, Scaling};
 use crate::penalty::Penalty;
+use dunlin::Result;
+use serde::{Deserialize, Serialize};
 
 /// The number of cross-validation folds.
 pub(super) const FOLDS: usize = 5;
@@ -29,9 +33,14 @@ const PATIENCE: usize = 5;
 const INTERPOLATION: f64 = 1e-3;
 
 /// The settings and statistics that stay fixed during a run.
+#[derive(Clone, Copy)]
 pub(super) struct Problem<'a> {
     pub(super) settings: &'a LassoSettings,
+    /// The columns of this shard.
     pub(super) columns: &'a [Column],
+    /// The number of used columns in all shards, and whether any is a 0/1 indicator.
+    pub(super) column_count: usize,
+    pub(super) has_indicators: bool,
     /// Whether iterations use stored Gram matrices instead of passes over the data.
     pub(super) stores_grams: bool,
     pub(super) rows: usize,
@@ -42,49 +51,30 @@ pub(super) struct Problem<'a> {
 impl Problem<'_> {
     /// Returns the scalings to compare.
     fn scalings(&self) -> &[Scaling] {
-        let has_indicators = || self.columns.iter().any(|column| column.is_indicator && column.std_dev > 0.0);
         match &self.settings.standardise {
             Scaling::Auto if !self.settings.selects_penalty() => &[Scaling::None],
-            Scaling::Auto if has_indicators() => &[Scaling::Numeric, Scaling::All],
+            Scaling::Auto if self.has_indicators => &[Scaling::Numeric, Scaling::All],
             Scaling::Auto => &[Scaling::All],
             explicit => std::slice::from_ref(explicit),
         }
     }
 
     /// Returns the objective for `lambda` and the candidate scaling with this index.
-    pub(super) fn objective(&self, scaling: usize, lambda: f64) -> Objective<'_> {
-        let &LassoSettings { l1_ratio, positive, intercept, .. } = self.settings;
-        let (scaling, penalty) = (self.scalings()[scaling], Penalty::new(lambda, l1_ratio));
-        let scale = |column: &Column| {
-            let is_scaled = scaling == Scaling::All || (scaling == Scaling::Numeric && !column.is_indicator);
-            if is_scaled && column.std_dev > 0.0 { column.std_dev } else { 1.0 }
-        };
-        // Least squares has many solutions if there are one-hot columns or too few rows. With equal entries
-        // in the preconditioner, conjugate gradients converge to the solution of minimum norm.
-        let diagonal = |column: &Column| {
-            let is_underdetermined =
-                lambda == 0.0 && (column.is_indicator || self.columns.len() >= self.rows);
-            match is_underdetermined || column.std_dev == 0.0 {
-                true => 1.0,
-                false => column.std_dev.powi(2) + penalty.l2 * scale(column).powi(2),
-            }
-        };
-        let (scales, preconditioner) =
-            self.columns.iter().map(|column| (scale(column), diagonal(column))).unzip();
+    fn objective(&self, scaling: usize, lambda: f64) -> Objective<'_> {
         Objective {
             columns: self.columns,
-            penalty,
-            scales,
-            preconditioner,
-            positive,
-            intercept,
+            penalty: Penalty::new(lambda, self.settings.l1_ratio),
+            scaling: self.scalings()[scaling],
+            positive: self.settings.positive,
             rows: self.rows,
+            is_wide: self.column_count >= self.rows,
+            tolerance: None,
         }
     }
 }
 
 /// The stage of the search.
-#[derive(Clone, Copy, Default, PartialEq)]
+#[derive(Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
 enum Stage {
     /// Computing the gradient at zero.
     #[default]
@@ -99,7 +89,7 @@ enum Stage {
 }
 
 /// A model trained on all rows, with its mean squared errors.
-#[derive(Default)]
+#[derive(Default, Serialize, Deserialize)]
 pub(super) struct Candidate {
     pub(super) weights: Vec<f64>,
     pub(super) scaling: usize,
@@ -108,11 +98,23 @@ pub(super) struct Candidate {
     pub(super) held_out_error: f64,
 }
 
-/// The complete state of the solver. The initial state is serialized as zeros.
-#[derive(Default)]
+impl Candidate {
+    /// Returns this shard's part of the prediction at the columns' centers, of the penalty and of the number of nonzeros.
+    pub(super) fn sums(&self, problem: &Problem) -> [f64; 3] {
+        let objective = problem.objective(self.scaling, self.lambda);
+        let nonzero = self.weights.iter().zip(problem.columns).filter(|(weight, _)| **weight != 0.0);
+        nonzero.fold([0.0; 3], |[prediction, penalty, count], (weight, column)| {
+            let scaled = weight * objective.scale(column);
+            [prediction + column.center * weight, penalty + objective.penalty.value(scaled), count + 1.0]
+        })
+    }
+}
+
+/// The state of the solver for all columns or a shard of them. In a table, the initial state is stored as zeros.
+#[derive(Default, Serialize, Deserialize)]
 pub(super) struct Search {
     /// The fit on all rows, then one for each fold.
-    fits: Vec<Fit>,
+    pub(super) fits: Vec<Fit>,
     stage: Stage,
     scaling: usize,
     lambda: f64,
@@ -123,7 +125,7 @@ pub(super) struct Search {
 }
 
 impl Search {
-    fn new(width: usize, fits: usize) -> Search {
+    pub(super) fn new(width: usize, fits: usize) -> Search {
         let best = Candidate { weights: vec![0.0; width], ..Candidate::default() };
         Search { fits: (0..fits).map(|_| Fit::new(width)).collect(), best, ..Search::default() }
     }
@@ -199,36 +201,81 @@ impl Search {
         self.fits.iter().map(Fit::request).collect()
     }
 
-    /// Consumes the requested products, and continues until more are needed.
-    pub(super) fn advance(&mut self, problem: &Problem, products: &[Vec<f64>]) {
-        let objective = problem.objective(self.scaling, self.lambda);
-        let tolerance = self.is_penalty_final().then_some(problem.settings.tolerance);
-        for (fit, product) in self.fits.iter_mut().zip(products).filter(|(fit, _)| !fit.is_idle()) {
-            fit.advance(&objective, tolerance, product);
-        }
-        while self.fits.iter().all(Fit::is_idle) {
-            match self.stage {
-                Stage::Initialize => self.start_sequence(problem),
-                Stage::CrossValidate => self.finish_lambda(problem),
-                Stage::Restore => {
-                    let objective = problem.objective(self.scaling, self.lambda);
-                    self.fits[0].start(&objective, Some(problem.settings.tolerance));
-                    self.stage = Stage::Refit;
-                }
-                Stage::Refit => self.stage = Stage::Finished,
-                Stage::Finished => break,
+    /// Consumes the requested products for all columns, and continues until more are needed.
+    pub(super) fn advance(&mut self, problem: Problem, products: &[Vec<f64>]) -> Result<()> {
+        for (fit, product) in self.fits.iter_mut().zip(products) {
+            if let Some((columns, tail)) = product.split_last_chunk() {
+                fit.receive(columns.iter().copied(), *tail, problem.settings.intercept);
             }
         }
-        if self.is_penalty_final() {
-            self.save_best(self.best.held_out_error);
+        Search::advance_shards(&mut [(self, problem)], |mut totals| Ok(totals.swap_remove(0)))
+    }
+
+    /// Continues the `shards` of a search, whose fits have received their products, until more are needed. `combine` takes
+    /// the totals of each of these shards, and returns those of all shards on all workers.
+    pub(super) fn advance_shards(
+        shards: &mut [(&mut Search, Problem)],
+        mut combine: impl FnMut(Vec<Vec<Totals>>) -> Result<Vec<Totals>>,
+    ) -> Result<()> {
+        while shards[0].0.needs_totals() {
+            let totals = combine(shards.iter().map(|(search, problem)| search.totals(problem)).collect())?;
+            shards.iter_mut().for_each(|(search, problem)| search.decide(problem, &totals));
+        }
+        for (search, _) in shards.iter_mut().filter(|(search, _)| search.is_penalty_final()) {
+            search.save_best(search.best.held_out_error);
+        }
+        Ok(())
+    }
+
+    fn objective<'a>(&self, problem: &'a Problem) -> Objective<'a> {
+        let tolerance = self.is_penalty_final().then_some(problem.settings.tolerance);
+        Objective { tolerance, ..problem.objective(self.scaling, self.lambda) }
+    }
+
+    fn are_fits_idle(&self) -> bool {
+        self.fits.iter().all(Fit::is_idle)
+    }
+
+    fn needs_totals(&self) -> bool {
+        self.fits.iter().any(Fit::needs_totals) || (self.are_fits_idle() && !self.is_finished())
+    }
+
+    /// Returns this shard's part of the totals that [`Search::decide`] expects.
+    fn totals(&self, problem: &Problem) -> Vec<Totals> {
+        let objective = self.objective(problem);
+        match self.are_fits_idle() {
+            true => vec![solution_totals(&self.fits[0], &objective)],
+            false => self.fits.iter().map(|fit| fit.totals(&objective)).collect(),
         }
     }
 
-    fn start_sequence(&mut self, problem: &Problem) {
-        let (settings, objective) = (problem.settings, problem.objective(self.scaling, 0.0));
+    /// Advances the fits or, once they have converged, the stage.
+    fn decide(&mut self, problem: &Problem, totals: &[Totals]) {
+        if !self.are_fits_idle() {
+            let objective = self.objective(problem);
+            return self
+                .fits
+                .iter_mut()
+                .zip(totals)
+                .for_each(|(fit, totals)| fit.advance(&objective, totals));
+        }
+        match self.stage {
+            Stage::Initialize => self.start_sequence(problem, &totals[0]),
+            Stage::CrossValidate => self.finish_lambda(problem, &totals[0]),
+            Stage::Restore => {
+                self.fits[0].start();
+                self.stage = Stage::Refit;
+            }
+            Stage::Refit | Stage::Finished => self.stage = Stage::Finished,
+        }
+    }
+
+    fn start_sequence(&mut self, problem: &Problem, solution: &Totals) {
+        let (settings, Totals { sums: [variance, ..], maxima: [steepness, _], .. }) =
+            (problem.settings, *solution);
         let max_lambda = match settings.l1_ratio > 0.0 {
-            true => (self.fits[0].max_gradient(&objective) / settings.l1_ratio).min(f64::MAX),
-            false => RIDGE_START * scaled_std_devs(&objective).map(|std_dev| std_dev * std_dev).sum::<f64>(),
+            true => (steepness / settings.l1_ratio).min(f64::MAX),
+            false => RIDGE_START * variance,
         };
         if let Some(lambda) =
             settings.lambda.or(settings.lambda_fraction.map(|fraction| fraction * max_lambda))
@@ -243,17 +290,16 @@ impl Search {
             return;
         }
         (self.stage, self.min_error) = (Stage::CrossValidate, f64::MAX);
-        self.start_lambda(problem, max_lambda);
+        self.start_lambda(max_lambda);
     }
 
-    fn start_lambda(&mut self, problem: &Problem, lambda: f64) {
+    fn start_lambda(&mut self, lambda: f64) {
         self.lambda = lambda;
-        let objective = problem.objective(self.scaling, lambda);
-        self.fits.iter_mut().for_each(|fit| fit.start(&objective, None));
+        self.fits.iter_mut().for_each(Fit::start);
     }
 
     /// Scores the current λ and moves on to the next λ, the next scaling or the final fit.
-    fn finish_lambda(&mut self, problem: &Problem) {
+    fn finish_lambda(&mut self, problem: &Problem, solution: &Totals) {
         let error = self.fits[1..].iter().map(|fit| fit.held_out_squared_error).sum::<f64>()
             / self.fits[0].total_weight;
         let is_first = self.scaling == 0 && self.min_error == f64::MAX;
@@ -262,9 +308,9 @@ impl Search {
         }
         self.lambdas_since_min = if error < self.min_error { 0 } else { self.lambdas_since_min + 1 };
         self.min_error = self.min_error.min(error);
-        if !self.ends_sequence(problem, error) {
+        if !self.ends_sequence(problem, solution, error) {
             let ratio = if problem.settings.l1_ratio > 0.0 { LASSO_RATIO } else { RIDGE_RATIO };
-            self.start_lambda(problem, ratio * self.lambda);
+            self.start_lambda(ratio * self.lambda);
         } else if self.scaling + 1 < problem.scalings().len() {
             let zeros = vec![0.0; problem.columns.len()];
             self.fits.iter_mut().for_each(|fit| fit.reset(&zeros));
@@ -275,18 +321,17 @@ impl Search {
         }
     }
 
-    fn ends_sequence(&self, problem: &Problem, error: f64) -> bool {
+    fn ends_sequence(&self, problem: &Problem, solution: &Totals, error: f64) -> bool {
         let (objective, fit) = (problem.objective(self.scaling, self.lambda), &self.fits[0]);
         let Penalty { l1, l2 } = objective.penalty;
-        let has_effect = |std_dev: f64| {
-            l1 > MIN_PENALTY * std_dev * fit.target_std_dev || l2 > MIN_PENALTY * std_dev * std_dev
-        };
-        let nonzeros = fit.weights.iter().filter(|weight| **weight != 0.0).count();
-        let is_saturated = l1 > 0.0 && 2 * nonzeros > problem.columns.len().min(problem.rows);
+        let Totals { sums: [_, nonzeros, ..], minimum: std_dev, .. } = *solution;
+        let has_effect =
+            l1 > MIN_PENALTY * std_dev * fit.target_std_dev || l2 > MIN_PENALTY * std_dev * std_dev;
+        let is_saturated = l1 > 0.0 && 2 * nonzeros as usize > problem.column_count.min(problem.rows);
         let overfits =
             self.lambdas_since_min >= PATIENCE && (is_saturated || error > OVERFIT_FACTOR * self.min_error);
-        let interpolates = problem.columns.len() >= problem.rows && fit.train_error < INTERPOLATION * error;
-        let is_penalized = fit.target_std_dev > 0.0 && scaled_std_devs(&objective).any(has_effect);
+        let interpolates = objective.is_wide && fit.train_error < INTERPOLATION * error;
+        let is_penalized = fit.target_std_dev > 0.0 && has_effect;
         !is_penalized || interpolates || (overfits && !problem.stores_grams)
     }
 
@@ -298,9 +343,18 @@ impl Search {
     }
 }
 
-/// Returns the standard deviations of the usable columns after scaling.
-fn scaled_std_devs(objective: &Objective) -> impl Iterator<Item = f64> {
-    let deviations =
-        objective.columns.iter().zip(&objective.scales).map(|(column, scale)| column.std_dev / scale);
-    deviations.filter(|std_dev| *std_dev > 0.0)
+/// Returns the total variance of the usable columns after scaling, and the number of nonzero coefficients. The maximum is of
+/// [`Objective::steepness`], and the minimum of the scaled standard deviations.
+fn solution_totals(fit: &Fit, objective: &Objective) -> Totals {
+    let mut totals = Totals { minimum: f64::INFINITY, ..Totals::default() };
+    for (column, weight, gradient) in fit.coefficients(objective).filter(|(column, ..)| column.std_dev > 0.0)
+    {
+        let std_dev = column.std_dev / objective.scale(column);
+        totals.merge(&Totals {
+            maxima: [objective.steepness(column, weight, gradient), 0.0],
+            minimum: std_dev,
+            ..Totals::with_sums([std_dev * std_dev, f64::from(weight != 0.0)])
+        });
+    }
+    totals
 }

@@ -1,0 +1,317 @@
+//! The solver on [sharded columns](dunlin::sharding), for wide sparse data.
+//!
+//! Each lane holds the [`Search`] for the columns that it owns. In a pass, the owners send their entries of the requested
+//! vectors to the lanes that use those columns, and receive the products of those lanes' rows.
+
+use super::columns::{Column, Shifts};
+use super::fit::Fit;
+use super::products::Design;
+use super::search::{Problem, Search};
+use super::totals::Totals;
+use super::{Cg, publish_summary};
+use crate::lasso::{Lasso, moments};
+use dunlin::sharding::{ShardGroup, Sharded};
+use dunlin::table::prefer_huge_pages;
+use dunlin::{Block, Params, Result, Sums, Unit};
+use serde::{Deserialize, Serialize};
+
+/// The number of values per used column for its shift and for computing its statistics.
+const STATISTICS_VECTORS: usize = 10;
+
+/// The sharded solver for a model with `solver=cg`.
+#[derive(Clone, Debug)]
+pub(in crate::lasso) struct ShardedCg(pub(in crate::lasso) Lasso);
+
+/// The state of a lane, which its first block holds.
+#[derive(Serialize, Deserialize)]
+pub(in crate::lasso) struct Lane {
+    statistics: Statistics,
+    search: Search,
+    /// Buffers for the interleaved vectors and products of the columns that the lane uses.
+    #[serde(skip)]
+    vectors: Vec<f64>,
+    #[serde(skip)]
+    products: Vec<[f64; 1]>,
+}
+
+/// The part of a lane's state that does not change.
+#[derive(Serialize, Deserialize)]
+struct Statistics {
+    /// The columns that the lane owns.
+    columns: Vec<Column>,
+    initial_weights: Option<Vec<f64>>,
+    /// The shifts of the columns that the lane uses.
+    shifts: Shifts,
+    column_count: usize,
+    has_indicators: bool,
+    target_center: f64,
+}
+
+impl Statistics {
+    fn problem<'a>(&'a self, solver: &Cg<'a>) -> Problem<'a> {
+        Problem {
+            settings: solver.settings,
+            columns: &self.columns,
+            column_count: self.column_count,
+            has_indicators: self.has_indicators,
+            stores_grams: false,
+            rows: solver.model.rows,
+            initial_weights: self.initial_weights.as_deref(),
+        }
+    }
+}
+
+impl Sharded for ShardedCg {
+    type State = Option<Lane>;
+    type Weight = f64;
+
+    fn begin(&self, _: &Unit) -> Option<Lane> {
+        None
+    }
+
+    fn pass(&self, group: &mut ShardGroup, states: Vec<Vec<&mut Option<Lane>>>) -> Result<()> {
+        let mut first: Vec<_> = states.into_iter().filter_map(|blocks| blocks.into_iter().next()).collect();
+        let mut lanes = self.lanes(group, &mut first)?;
+        if lanes[0].search.is_finished() {
+            return Ok(());
+        }
+        self.multiply(group, &mut lanes)?;
+        let solver = self.solver();
+        let mut shards: Vec<_> =
+            lanes.into_iter().map(|lane| (&mut lane.search, lane.statistics.problem(&solver))).collect();
+        Search::advance_shards(&mut shards, |totals| combine(group, totals))
+    }
+
+    fn measure(&self, _: &Block, state: &Option<Lane>, is_first_block: bool, sums: &mut Sums) {
+        if let Some(lane) = state.as_ref().filter(|_| is_first_block) {
+            let total_weight = self.0.mean_weight * self.0.rows as f64;
+            sums.add("squares", lane.search.best.train_error * total_weight);
+            sums.add("rows", total_weight);
+        }
+    }
+
+    fn feature_bytes(&self, used: usize, owned: usize) -> usize {
+        let fits = self.solver().fits();
+        // Shared columns are also in an incoming message, and twice in an outgoing one while it is built.
+        let buffers = (2 * fits + STATISTICS_VECTORS) * used + 3 * fits * (used - owned);
+        // The last product of each fit, and the initial, best and published coefficients.
+        let state = Search::length(owned, fits) + (fits + 3) * owned;
+        size_of::<f64>() * (buffers + state) + size_of::<Column>() * owned
+    }
+
+    fn publish(
+        &self,
+        group: &mut ShardGroup,
+        first: &mut [&mut Option<Lane>],
+        params: &mut Params,
+    ) -> Result<()> {
+        let (lanes, solver) = (self.lanes(group, first)?, self.solver());
+        let sums = group
+            .sum_each(|lane, _| lanes[lane].search.best.sums(&lanes[lane].statistics.problem(&solver)))?;
+        publish_summary(&lanes[0].search, lanes[0].statistics.target_center, sums, params);
+        Ok(())
+    }
+
+    fn weights(&self, first: &Option<Lane>, owned: &mut [f64]) {
+        first.iter().for_each(|lane| owned.copy_from_slice(&lane.search.best.weights));
+    }
+}
+
+impl ShardedCg {
+    fn solver(&self) -> Cg<'_> {
+        self.0.cg().expect("only a model with solver=cg is sharded")
+    }
+
+    /// Returns the states of the hosted lanes, and creates them on their first use.
+    fn lanes<'a>(
+        &self,
+        group: &mut ShardGroup,
+        first: &'a mut [&mut Option<Lane>],
+    ) -> Result<Vec<&'a mut Lane>> {
+        if first[0].is_none() {
+            first.iter_mut().zip(self.initialize(group)?).for_each(|(state, lane)| **state = Some(lane));
+        }
+        Ok(first.iter_mut().filter_map(|state| state.as_mut()).collect())
+    }
+
+    fn initialize(&self, group: &mut ShardGroup) -> Result<Vec<Lane>> {
+        let (model, columns) = (&self.0, self.column_statistics(group)?);
+        let [target_sum, column_count, indicator_count] = group.sum_each(|lane, labels| {
+            let count = |accepts: fn(&&Column) -> bool| columns[lane].0.iter().filter(accepts).count() as f64;
+            let target_sum = self.weighted_sum(labels, |target| target);
+            [target_sum, count(|column| column.rms > 0.0), count(|column| column.is_varying_indicator())]
+        })?;
+        let target_center = self.center(target_sum);
+        let [squares] = group
+            .sum_each(|_, labels| [self.weighted_sum(labels, |target| (target - target_center).powi(2))])?;
+        let lane = |(lane, (columns, shifts)): (usize, (Vec<Column>, Shifts))| {
+            let mut search = Search::new(columns.len(), self.solver().fits());
+            search.best.train_error = squares / model.rows as f64;
+            let owned = group.features(lane)[..columns.len()].iter();
+            let statistics = Statistics {
+                columns,
+                initial_weights: model
+                    .initial_weights
+                    .as_ref()
+                    .map(|all| owned.map(|column| all[*column as usize]).collect()),
+                shifts,
+                column_count: column_count as usize,
+                has_indicators: indicator_count > 0.0,
+                target_center,
+            };
+            Lane { statistics, search, vectors: Vec::new(), products: Vec::new() }
+        };
+        Ok(columns.into_iter().enumerate().map(lane).collect())
+    }
+
+    /// Returns the value that is subtracted from a column or the targets, given their weighted `sum`.
+    fn center(&self, sum: f64) -> f64 {
+        if self.0.config.intercept { sum / self.0.rows as f64 } else { 0.0 }
+    }
+
+    /// Sums a function of the targets, with sample weights that have a mean of 1.
+    fn weighted_sum(&self, labels: &[Block], term: impl Fn(f64) -> f64) -> f64 {
+        let rows = labels.iter().flat_map(|block| (0..block.rows()).map(move |row| (block, row)));
+        let terms = rows.map(|(block, row)| block.weight(row) * term(block.targets()[row].into()));
+        terms.sum::<f64>() / self.0.mean_weight
+    }
+
+    /// Returns, for each hosted lane, the statistics of the columns that it owns and the shifts of those that it uses.
+    fn column_statistics(&self, group: &mut ShardGroup) -> Result<Vec<(Vec<Column>, Shifts)>> {
+        let model = &self.0;
+        let lane_weight = |labels: &[Block]| {
+            let weight = self.weighted_sum(labels, |_| 1.0);
+            [weight, f64::from(weight > 0.0)]
+        };
+        let [total_weight, lane_count] = group.sum_each(|_, labels| lane_weight(labels))?;
+        let mut coverage: Vec<_> = group
+            .lanes()
+            .map(|lane| vec![lane_weight(group.labels(lane)); group.features(lane).len()])
+            .collect();
+        group.reduce(&mut coverage, 1)?;
+        let sums = sum_columns(group, |_, block, width| {
+            moments::sums(block, &model.sample_weights(block), width, model.isa)
+        })?;
+        let mut centers: Vec<Vec<f64>> =
+            sums.iter().map(|sums| sums.iter().map(|[sum]| self.center(*sum)).collect()).collect();
+        group.distribute(&mut centers, 1)?;
+        let squares = sum_columns(group, |lane, block, _| {
+            moments::sparse_squares(block, &model.sample_weights(block), &centers[lane])
+        })?;
+        let (mut columns, mut offsets) = (Vec::new(), centers);
+        for (lane, offsets) in offsets.iter_mut().enumerate() {
+            let column = |index: usize| {
+                let ([sum], [squares], [weight, lanes]) =
+                    (sums[lane][index], squares[lane][index], coverage[lane][index]);
+                // A lane that does not use the column has only zeros in it, and cannot shift them.
+                let is_in_all_lanes = lanes == lane_count;
+                let absent_weight = if is_in_all_lanes { 0.0 } else { total_weight - weight };
+                let squares = squares + absent_weight * self.center(sum).powi(2);
+                let column = Column::new(model.rows, sum, squares, model.config.intercept);
+                offsets[index] = if is_in_all_lanes { column.shift() } else { 0.0 };
+                column
+            };
+            columns.push((0..group.owned(lane)).map(column).collect());
+        }
+        group.distribute(&mut offsets, 1)?;
+        Ok(columns.into_iter().zip(offsets.into_iter().map(Shifts::new)).collect())
+    }
+
+    /// Computes the requested products, and passes them to the fits.
+    fn multiply(&self, group: &mut ShardGroup, lanes: &mut [&mut Lane]) -> Result<()> {
+        let mut requests: Vec<_> = lanes[0].search.fits.iter().map(Fit::needs_held_out_error).collect();
+        if requests[1..].iter().all(Option::is_none) {
+            requests.truncate(1);
+        }
+        let (fits, folds) = (requests.len(), self.solver().folds());
+        let vectors = distribute_requests(group, lanes, fits)?;
+        let (mut products, mut tails) = (Vec::new(), Vec::new());
+        for (index, (lane, vectors)) in lanes.iter_mut().zip(vectors).enumerate() {
+            let (mut sums, Statistics { shifts, target_center, .. }) =
+                (std::mem::take(&mut lane.products), &lane.statistics);
+            sums.clear();
+            resize(&mut sums, vectors.len() + fits);
+            group.for_each_block(index, &mut |_, rows| {
+                let design = Design { block: rows.block(), shifts, target_shift: *target_center, folds };
+                design.add_sparse_products(self.0.isa, &vectors, &requests, sums.as_flattened_mut());
+            })?;
+            tails.push(sums[sums.len() - 3 * fits..].as_flattened().to_vec());
+            products.push(sums);
+            lane.vectors = vectors;
+        }
+        group.reduce(&mut products, fits)?;
+        let tails = group.sum(&tails)?;
+        for (lane, products) in lanes.iter_mut().zip(products) {
+            let owned = &products.as_flattened()[..lane.statistics.columns.len() * fits];
+            for (index, fit) in lane.search.fits[..fits].iter_mut().enumerate() {
+                let tail = [0, 1, 2].map(|row| tails[row * fits + index]);
+                fit.receive(owned.chunks_exact(fits).map(|row| row[index]), tail, self.0.config.intercept);
+            }
+            lane.products = products;
+        }
+        Ok(())
+    }
+}
+
+/// Returns the interleaved requests of the first `fits` fits, for the columns of Z that each hosted lane uses.
+fn distribute_requests(
+    group: &mut ShardGroup,
+    lanes: &mut [&mut Lane],
+    fits: usize,
+) -> Result<Vec<Vec<f64>>> {
+    let (mut vectors, mut mean_predictions) = (Vec::new(), Vec::new());
+    for lane in lanes.iter_mut() {
+        let mut values = std::mem::take(&mut lane.vectors);
+        resize(&mut values, (lane.statistics.shifts.offsets.len() + 2) * fits);
+        let write = |(index, fit): (usize, &Fit)| {
+            fit.write_request(values.chunks_exact_mut(fits).map(|row| &mut row[index]))
+        };
+        mean_predictions.push(lane.search.fits[..fits].iter().enumerate().map(write).collect());
+        vectors.push(values);
+    }
+    group.distribute(&mut vectors, fits)?;
+    for (index, mean_prediction) in group.sum(&mean_predictions)?.into_iter().enumerate() {
+        let tail = lanes[0].search.fits[index].request_tail(mean_prediction);
+        for values in &mut vectors {
+            let start = values.len() - 2 * fits + index;
+            [values[start], values[start + fits]] = tail;
+        }
+    }
+    Ok(vectors)
+}
+
+/// Resizes a buffer that rows access at random.
+fn resize<T: Clone + Default>(buffer: &mut Vec<T>, length: usize) {
+    if length > buffer.capacity() {
+        *buffer = Vec::with_capacity(length);
+        prefer_huge_pages(buffer.spare_capacity_mut());
+    }
+    buffer.resize(length, T::default());
+}
+
+/// Adds up `block_sums(lane, block, width)`, which has a value for each column that the lane uses. The results for the columns
+/// that a lane owns cover all lanes.
+fn sum_columns(
+    group: &mut ShardGroup,
+    block_sums: impl Fn(usize, &Block, usize) -> Vec<f64>,
+) -> Result<Vec<Vec<[f64; 1]>>> {
+    let mut sums: Vec<_> = group.lanes().map(|lane| vec![[0.0]; group.features(lane).len()]).collect();
+    for (lane, sums) in sums.iter_mut().enumerate() {
+        group.for_each_block(lane, &mut |_, rows| {
+            let values = block_sums(lane, rows.block(), sums.len());
+            sums.iter_mut().zip(values).for_each(|([sum], value)| *sum += value);
+        })?;
+    }
+    group.reduce(&mut sums, 1)?;
+    Ok(sums)
+}
+
+/// Merges the totals of all lanes in order, given those of the `hosted` ones.
+fn combine(group: &mut ShardGroup, hosted: Vec<Vec<Totals>>) -> Result<Vec<Totals>> {
+    let parts: Vec<Vec<f64>> = hosted.into_iter().map(bytemuck::cast_vec).collect();
+    let all = group.concatenate(&parts)?;
+    let mut lanes = all.chunks_exact(parts[0].len()).map(bytemuck::cast_slice::<f64, Totals>);
+    let mut merged = lanes.next().unwrap_or_default().to_vec();
+    lanes.for_each(|lane| merged.iter_mut().zip(lane).for_each(|(merged, totals)| merged.merge(totals)));
+    Ok(merged)
+}

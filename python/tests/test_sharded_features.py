@@ -1,0 +1,140 @@
+"""`lasso`, `nmf` and `kmeans` on wide sparse data, compared with scikit-learn and with their unsharded solvers."""
+
+import dunlin
+import numpy as np
+import pytest
+from scipy import sparse
+from sklearn.linear_model import ElasticNet, Ridge
+from sklearn.metrics import pairwise_distances_argmin_min
+
+ROWS, COLUMNS = 600, 10_000
+
+
+def regression():
+    """Returns the used columns, the same ones among many empty ones, and the targets."""
+    random = np.random.default_rng(0)
+    years, sizes = random.integers(1950, 2020, ROWS), random.exponential(size=ROWS).round(2)
+    levels = [np.eye(150)[random.zipf(1.3, ROWS) % 150] for _ in range(2)]
+    dense = np.column_stack([years, *levels, sizes, np.full(ROWS, 3)])
+    y = dense @ np.r_[0.02, random.normal(size=300), 1, 0] + random.normal(0, 0.3, ROWS)
+    return dense, spread(dense), y.astype(np.float32).astype(float)
+
+
+def spread(dense):
+    used = sparse.csr_matrix(dense)
+    return sparse.csr_matrix((used.data, 31 * used.indices, used.indptr), (len(dense), COLUMNS))
+
+
+def counts():
+    """Returns a matrix in which every column is used, most of them by one or two rows."""
+    random = np.random.default_rng(0)
+    columns = np.r_[np.arange(COLUMNS), random.zipf(1.2, 20_000) % COLUMNS]
+    return sparse.csr_matrix((np.ones(len(columns)), (random.integers(ROWS, size=len(columns)), columns)))
+
+
+@pytest.mark.parametrize("lanes", [1, 5])
+@pytest.mark.parametrize(
+    ("settings", "reference"),
+    [
+        ({"l1_ratio": 0}, Ridge(0.003 * ROWS)),
+        ({"l1_ratio": 0, "intercept": False}, Ridge(0.003 * ROWS, fit_intercept=False)),
+        ({"l1_ratio": 0.5}, ElasticNet(0.003, tol=1e-10)),
+        ({"positive": True}, ElasticNet(0.003, l1_ratio=1, positive=True, tol=1e-10)),
+    ],
+)
+def test_weighted_regression_matches_scikit_learn(settings, reference, lanes):
+    dense, X, y = regression()
+    weights = np.resize([0.5, 1.5], ROWS)
+    settings = {"solver": "cg", "lambda": 0.003, "tolerance": 1e-9, **settings}
+    model = dunlin.train("lasso", (X, y, weights), (X[:50], y[:50]), set=settings, lanes=lanes, blocks=2 * lanes)
+    expected = reference.fit(dense, y, sample_weight=weights).predict(dense)
+    np.testing.assert_allclose(model.predict(X), expected, atol=1e-3)
+    errors = (expected - y) ** 2
+    assert model.metrics["train_rmse"] ** 2 == pytest.approx(np.average(errors, weights=weights), rel=1e-4)
+    assert model.metrics["test_rmse"] ** 2 == pytest.approx(errors[:50].mean(), rel=1e-3)
+    assert model.metrics["nonzeros"] == np.count_nonzero(model.table("coefficients"))
+
+
+def test_a_column_with_a_large_mean_may_be_absent_from_a_lane():
+    dense, y = np.c_[[0, 9, 8, 7, 9, 6], [1, 2, 0, 0, 1, 5]].astype(float), np.array([1.0, 4, 2, 2, 5, 3])
+    settings = {"l1_ratio": 0, "lambda": 0.5, "standardise": True}
+    model = dunlin.train("lasso", (spread(dense), y), set=settings, lanes=6)
+    scaled = dense / dense.std(axis=0)
+    np.testing.assert_allclose(model.predict(spread(dense)), Ridge(3).fit(scaled, y).predict(scaled), rtol=1e-5)
+
+
+@pytest.mark.parametrize("l1_ratio", [0, 1])
+def test_cross_validation_chooses_the_unsharded_penalty(l1_ratio):
+    _, X, y = regression()
+    expected, found = (
+        dunlin.train("lasso", (X, y), set={"l1_ratio": l1_ratio, "shard_features": is_sharded}, lanes=3)
+        for is_sharded in (False, True)
+    )
+    assert found.reason == "converged"
+    for metric in ("lambda", "cv_rmse", "train_objective"):
+        assert found.metrics[metric] == pytest.approx(expected.metrics[metric], rel=1e-3)
+
+
+def test_regression_starts_from_a_parent():
+    _, X, y = regression()
+    parent = dunlin.train("lasso", (X, y), set={"solver": "cg", "lambda": 1e-4})
+    child = dunlin.train("lasso", (X, y), parent=parent, lanes=3)
+    assert child.epochs == 1 < parent.epochs
+    np.testing.assert_allclose(child.predict(X), parent.predict(X), rtol=1e-5)
+
+
+@pytest.mark.parametrize(
+    "settings",
+    [
+        {},
+        {"solver": "multiplicative", "l1": 0.01, "l2": 0.1},
+        {"initial": [[1.0] * COLUMNS] + 4 * [[0.0] * COLUMNS]},  # The zero components must be reseeded.
+    ],
+    ids=["hals", "multiplicative", "reseeded"],
+)
+def test_nmf_matches_the_unsharded_solver(settings):
+    settings = {"components": 5, "tolerance": 0, **settings}
+    X, options = counts(), {"lanes": 3, "workers": 2, "blocks": 6, "epochs": 8}
+    expected, found = (
+        dunlin.train("nmf", X, X[:50], set={"shard_features": is_sharded, **settings}, **options)
+        for is_sharded in (False, True)
+    )
+    assert found.table("components").any(axis=0).all()
+    np.testing.assert_allclose(found.table("components"), expected.table("components"), rtol=1e-3, atol=1e-4)
+    np.testing.assert_allclose(found.predict(X), expected.predict(X), rtol=1e-3, atol=1e-4)
+    assert found.metrics == pytest.approx(expected.metrics, rel=1e-5)
+
+
+@pytest.mark.parametrize("settings", [{}, {"trials": 1, "tolerance": 0.5}, {"start": "random"}])
+@pytest.mark.parametrize("is_weighted", [False, True])
+def test_kmeans_matches_the_unsharded_solver(settings, is_weighted):
+    X = counts()
+    X.data *= np.random.default_rng(1).uniform(0.5, 1, X.nnz)
+    # Identical rows make random centers coincide, which leaves clusters empty.
+    X = X[np.r_[: ROWS // 2, [0] * (ROWS // 2)]]
+    weights = np.resize([0.5, 1.5], ROWS) if is_weighted else None
+    data, options = (X, None, weights) if is_weighted else X, {"lanes": 3, "workers": 2, "blocks": 6}
+    expected, found = (
+        dunlin.train("kmeans", data, X[:5], set={"clusters": 6, "shard_features": is_sharded, **settings}, **options)
+        for is_sharded in (False, True)
+    )
+    assert found.epochs == expected.epochs > 1
+    np.testing.assert_allclose(found.table("centres"), expected.table("centres"), atol=1e-6)
+    np.testing.assert_allclose(found.table("sizes"), expected.table("sizes"))
+    squares = pairwise_distances_argmin_min(X, found.table("centres").T)[1] ** 2
+    assert found.metrics["train_objective"] == pytest.approx(np.average(squares, weights=weights), rel=1e-5)
+    assert found.metrics["test_objective"] == pytest.approx(squares[:5].mean(), rel=1e-5)
+
+
+def test_kmeans_counts_the_distinct_rows():
+    with pytest.raises(ValueError, match="only 3 distinct rows"):
+        dunlin.train("kmeans", counts()[[0, 1, 2, 2, 1, 0]], set={"clusters": 4}, lanes=3)
+
+
+@pytest.mark.parametrize("lanes", [1, 2])
+def test_kmeans_distances_include_rare_features_beside_large_ones(lanes):
+    rows = 4000
+    X = sparse.hstack([np.full((rows, 4), 2.0), sparse.eye(rows, COLUMNS)], format="csr")
+    model = dunlin.train("kmeans", X, X[:10], set={"clusters": 1}, lanes=lanes)
+    for metric in ("train_objective", "test_objective"):
+        assert model.metrics[metric] == pytest.approx(1 - 1 / rows, abs=1e-5)
