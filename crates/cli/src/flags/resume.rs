@@ -19,6 +19,13 @@ impl TrainFlags {
         }
     }
 
+    /// Returns whether `--memory` is given, or saved in a local run that is being resumed. This makes no request to a bucket.
+    pub(crate) fn limits_memory(&self) -> bool {
+        let is_local = self.out.as_deref().is_some_and(|out| !dunlin_store::is_url(&out.to_string_lossy()));
+        self.memory.is_some()
+            || (is_local && matches!(self.saved_run(), Ok(Some(run)) if run.memory.is_some()))
+    }
+
     /// With `--resume`, fills in omitted flags from the run in `--out`.
     pub(crate) fn with_saved_run(self) -> Result<TrainFlags> {
         let Some(run) = self.saved_run()? else { return Ok(self) };
