@@ -19,7 +19,7 @@ pub(crate) use ownership::Shard;
 
 use crate::data::{Block, Contents};
 use crate::table::{Element, Params};
-use crate::{Result, Sums, Unit};
+use crate::{Result, Sums};
 use bytemuck::Pod;
 use ownership::Routes;
 use serde::Serialize;
@@ -41,8 +41,8 @@ pub trait Sharded {
     /// Whether evaluating held-out rows needs the weights of all features, not only those of its own.
     const EVALUATES_ALL_WEIGHTS: bool = false;
 
-    /// Returns the initial state of the block in `unit`.
-    fn begin(&self, unit: &Unit) -> Self::State;
+    /// Returns the initial state of `block`.
+    fn begin(&self, block: &Block) -> Self::State;
 
     /// Makes one pass over this worker's lanes: once per epoch, or per clock if the model
     /// [needs a full pass](crate::Algorithm::needs_full_pass). `states` holds the state of each block, by hosted lane.
@@ -115,12 +115,23 @@ pub struct ShardGroup<'a> {
     pub(crate) exchange: Exchange<'a>,
     pub(crate) shards: &'a [Shard],
     pub(crate) blocks: HostedBlocks<'a>,
+    pub(crate) seed: u64,
 }
 
 impl ShardGroup<'_> {
     /// Returns the indices of the hosted lanes, which start at 0.
     pub fn lanes(&self) -> Range<usize> {
         0..self.shards.len()
+    }
+
+    /// Returns the number that the hosted lane `lane` has among all lanes.
+    pub fn lane_number(&self, lane: usize) -> usize {
+        self.exchange.hosted().start + lane
+    }
+
+    /// Returns the seed of the run.
+    pub fn seed(&self) -> u64 {
+        self.seed
     }
 
     /// Returns the global index of each local feature of the hosted lane `lane`. The owned ones come first, in

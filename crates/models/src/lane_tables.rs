@@ -13,8 +13,6 @@ use std::ops::Range;
 #[derive(Default, Serialize, Deserialize)]
 pub(crate) struct BlockState<L> {
     pub(crate) local: L,
-    seed: u64,
-    lane: usize,
     /// The lane's part of the model. Only its first block has this and the next field, and only after the first epoch.
     shard: Option<Shard>,
     #[serde(skip)]
@@ -28,11 +26,7 @@ struct Shard {
     replicated: Vec<(usize, Vec<f64>)>,
 }
 
-impl<L: Default> BlockState<L> {
-    pub(crate) fn new(unit: &Unit) -> Self {
-        BlockState { seed: unit.seed, lane: unit.lane, ..BlockState::default() }
-    }
-
+impl<L> BlockState<L> {
     /// Writes those of the replicated tables that `params` has.
     pub(crate) fn write_replicated(&self, params: &mut Params) {
         let (replicated, count) =
@@ -76,7 +70,7 @@ pub(crate) struct LaneTables<'a, 'g, L> {
     states: Vec<Vec<&'a mut BlockState<L>>>,
 }
 
-impl<'a, 'g, L: Default> LaneTables<'a, 'g, L> {
+impl<'a, 'g, L> LaneTables<'a, 'g, L> {
     /// Takes the tables of the previous epoch, or creates them from the `specs` for a number of features. This is a collective.
     pub(crate) fn open(
         group: &'a mut ShardGroup<'g>,
@@ -114,10 +108,6 @@ impl<'a, 'g, L: Default> LaneTables<'a, 'g, L> {
         self.states[0][0].shard.is_none()
     }
 
-    pub(crate) fn seed(&self) -> u64 {
-        self.states[0][0].seed
-    }
-
     /// Calls `work` with the index of each hosted lane and each of its blocks, as the engine does in clock `clock`.
     pub(crate) fn for_each_unit(
         &mut self,
@@ -127,11 +117,10 @@ impl<'a, 'g, L: Default> LaneTables<'a, 'g, L> {
         let mut result = Ok(());
         for (hosted, (blocks, params)) in self.states.iter_mut().zip(&mut self.tables).enumerate() {
             self.group.for_each_block(hosted, &mut |index, rows| {
-                let BlockState { local, seed, lane, .. } = &mut *blocks[index];
-                let unit =
-                    Unit { epoch: clock, clock, lane: *lane, seed: *seed, ..Unit::single_lane(rows.block()) };
+                let (lane, seed) = (self.group.lane_number(hosted), self.group.seed());
+                let unit = Unit { epoch: clock, clock, lane, seed, ..Unit::single_lane(rows.block()) };
                 if result.is_ok() {
-                    result = work(hosted, &unit, params, local);
+                    result = work(hosted, &unit, params, &mut blocks[index].local);
                 }
             })?;
         }

@@ -214,7 +214,7 @@ impl<A: Algorithm> DynAlgorithm for ErasedAlgorithm<A> {
     fn begin(&self, unit: &Unit, params: &mut Params, local: Option<LocalState>) -> Result<LocalState> {
         let local = local.and_then(|state| state.model.downcast().ok()).map(|local| *local);
         let model = Box::new(self.algorithm.begin(unit, params, local)?);
-        Ok(LocalState { model, sharded: self.sharded().map(|solver| solver.begin(unit)) })
+        Ok(LocalState { model, sharded: self.sharded().map(|solver| solver.begin(unit.block)) })
     }
 
     fn begin_uses_tables(&self) -> bool {

@@ -3,7 +3,7 @@
 use super::{ShardGroup, Sharded};
 use crate::data::Block;
 use crate::util::state_encoding::write_state;
-use crate::{Params, Result, Sums, Unit};
+use crate::{Params, Result, Sums};
 use std::any::Any;
 use std::io::Write;
 
@@ -36,7 +36,7 @@ pub enum WeightRows {
 /// The object-safe version of [`Sharded`], which every such solver implements.
 pub trait DynSharded {
     /// Calls [`Sharded::begin`].
-    fn begin(&self, unit: &Unit) -> ShardedState;
+    fn begin(&self, block: &Block) -> ShardedState;
     /// Calls [`Sharded::pass`].
     ///
     /// # Errors
@@ -67,8 +67,8 @@ pub trait DynSharded {
 }
 
 impl<S: Sharded> DynSharded for S {
-    fn begin(&self, unit: &Unit) -> ShardedState {
-        ShardedState(Box::new(Sharded::begin(self, unit)))
+    fn begin(&self, block: &Block) -> ShardedState {
+        ShardedState(Box::new(Sharded::begin(self, block)))
     }
 
     fn pass(&self, group: &mut ShardGroup, states: Vec<Vec<&mut ShardedState>>) -> Result<()> {

@@ -122,7 +122,8 @@ fn with_group(
         placement: &state.clocks.hosting,
         blocked_seconds: &mut blocked_seconds,
     };
-    let mut group = ShardGroup { exchange, shards: &state.sharding.shards, blocks: &training };
+    let mut group =
+        ShardGroup { exchange, shards: &state.sharding.shards, blocks: &training, seed: state.run.seed };
     work(solver, &mut group, locals, &mut state.params)?;
     Ok(blocked_seconds)
 }

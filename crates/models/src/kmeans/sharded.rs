@@ -13,7 +13,7 @@ use super::{
 use crate::lane_tables::{BlockState, LaneTables, lane_bytes};
 use dunlin::sharding::{ShardGroup, Sharded};
 use dunlin::table::Type;
-use dunlin::{Algorithm, Block, Params, Result, Sums, TableSpec, Unit};
+use dunlin::{Algorithm, Block, Params, Result, Sums, TableSpec};
 use serde::{Deserialize, Serialize};
 use std::ops::Range;
 
@@ -39,8 +39,8 @@ impl Sharded for ShardedKmeans {
 
     const EVALUATES_ALL_WEIGHTS: bool = true;
 
-    fn begin(&self, unit: &Unit) -> Self::State {
-        BlockState::new(unit)
+    fn begin(&self, _: &Block) -> Self::State {
+        BlockState::default()
     }
 
     fn pass(&self, group: &mut ShardGroup, states: Vec<Vec<&mut Self::State>>) -> Result<()> {

@@ -32,7 +32,7 @@ use super::{Bias, add_accuracy_counts};
 pub(crate) use direction::Products;
 use dunlin::algorithm::{Plan, TrainingContext};
 use dunlin::sharding::{ShardGroup, Sharded};
-use dunlin::{Block, Error, Params, Result, Shape, Sums, TableSpec, Unit};
+use dunlin::{Block, Error, Params, Result, Shape, Sums, TableSpec};
 use dunlin_math::isa::{self, Isa, run_at};
 use kernels::{Gradient, ScoreDerivatives};
 use preconditioner::Preconditioner;
@@ -171,7 +171,7 @@ impl Sharded for Pcg {
     type State = BlockState;
     type Weight = f32;
 
-    fn begin(&self, Unit { block, .. }: &Unit) -> BlockState {
+    fn begin(&self, block: &Block) -> BlockState {
         BlockState { rows: RowState::new(vec![0.0; block.classes().len() * self.outputs]), lane: Vec::new() }
     }
 

@@ -8,7 +8,7 @@ use super::{
 };
 use crate::lane_tables::{BlockState, LaneTables, lane_bytes};
 use dunlin::sharding::{ShardGroup, Sharded};
-use dunlin::{Algorithm, Block, Params, Result, Sums, Unit};
+use dunlin::{Algorithm, Block, Params, Result, Sums};
 
 #[derive(Clone, Debug)]
 pub(super) struct ShardedNmf(pub(super) Nmf);
@@ -17,8 +17,8 @@ impl Sharded for ShardedNmf {
     type State = BlockState<Weights>;
     type Weight = f32;
 
-    fn begin(&self, unit: &Unit) -> Self::State {
-        BlockState::new(unit)
+    fn begin(&self, _: &Block) -> Self::State {
+        BlockState::default()
     }
 
     fn pass(&self, group: &mut ShardGroup, states: Vec<Vec<&mut Self::State>>) -> Result<()> {
@@ -52,7 +52,7 @@ impl Sharded for ShardedNmf {
 impl ShardedNmf {
     /// Runs the model's two rounds of initialization. Every feature gets the same noise as in a complete table.
     fn initialize(&self, lanes: &mut LaneTables<Weights>) -> Result<()> {
-        let (model, seed) = (&self.0, lanes.seed());
+        let (model, seed) = (&self.0, lanes.group.seed());
         lanes.for_each_unit(0, |_, unit, params, _| model.begin(unit, params, None).map(drop))?;
         lanes.sum_table(STATE)?;
         for (lane, params) in lanes.tables.iter_mut().enumerate() {

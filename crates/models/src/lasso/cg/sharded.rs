@@ -12,7 +12,7 @@ use super::{Cg, publish_summary};
 use crate::lasso::{Lasso, moments};
 use dunlin::sharding::{ShardGroup, Sharded};
 use dunlin::table::prefer_huge_pages;
-use dunlin::{Block, Params, Result, Sums, Unit};
+use dunlin::{Block, Params, Result, Sums};
 use serde::{Deserialize, Serialize};
 
 /// The number of values per used column for its shift and for computing its statistics.
@@ -65,7 +65,7 @@ impl Sharded for ShardedCg {
     type State = Option<Lane>;
     type Weight = f64;
 
-    fn begin(&self, _: &Unit) -> Option<Lane> {
+    fn begin(&self, _: &Block) -> Option<Lane> {
         None
     }
 
