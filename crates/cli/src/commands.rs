@@ -72,7 +72,7 @@ impl Command {
     /// Returns whether the command loads data without a memory limit, so that huge pages make it faster at no risk.
     fn prefers_huge_pages(&self) -> bool {
         match self {
-            Command::Train(command) => !command.flags.limits_memory(),
+            Command::Train(command) => !command.flags.may_limit_memory(),
             Command::Predict(predict::Predict { limits, .. })
             | Command::Eval(predict::Eval { limits, .. })
             | Command::Recommend(recommend::Recommend { limits, .. }) => limits.memory.is_none(),

@@ -19,11 +19,12 @@ impl TrainFlags {
         }
     }
 
-    /// Returns whether `--memory` is given, or saved in a local run that is being resumed. This makes no request to a bucket.
-    pub(crate) fn limits_memory(&self) -> bool {
-        let is_local = self.out.as_deref().is_some_and(|out| !dunlin_store::is_url(&out.to_string_lossy()));
+    /// Returns whether `--memory` is given, or may be saved in the run that is being resumed. This makes no request to a bucket.
+    pub(crate) fn may_limit_memory(&self) -> bool {
+        let is_remote = self.out.as_deref().is_some_and(|out| dunlin_store::is_url(&out.to_string_lossy()));
         self.memory.is_some()
-            || (is_local && matches!(self.saved_run(), Ok(Some(run)) if run.memory.is_some()))
+            || (self.resume && is_remote)
+            || matches!(self.saved_run(), Ok(Some(run)) if run.memory.is_some())
     }
 
     /// With `--resume`, fills in omitted flags from the run in `--out`.
