@@ -179,8 +179,7 @@ def run_spot_leader(
     samples: int,
     batch: int,
     lanes: int,
-    epochs: int,
-    steps: int | None,
+    steps: int,
     seed: int | None,
     dataset_digest: int,
     layers: list[tuple[str, float, float, float, float, float]],
@@ -195,7 +194,8 @@ def run_spot_leader(
     out: str | None,
     terms: str,
     leader_copy: bool,
-) -> tuple[int | None, int]: ...
+) -> int | None: ...
+def steps_per_epoch(samples: int, batch: int) -> int: ...
 def memory_limit() -> int | None: ...
 def squared_norm(values: NDArray[np.float32]) -> float: ...
 def run_spot_worker(

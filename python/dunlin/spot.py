@@ -20,7 +20,7 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, Literal
 
-from ._core import run_spot_leader, run_spot_worker
+from ._core import run_spot_leader, run_spot_worker, steps_per_epoch
 from ._paths import run_location
 from ._spot.callbacks import AfterStep, Progress, checked
 from ._spot.lazy_imports import StandardOptimizer, preload
@@ -233,10 +233,11 @@ def train(
         if _HAS_BEEN_LEADER.is_set():
             raise RuntimeError("train() can be called only once under `dunlin spot run`, because it ends the workers")
         _HAS_BEEN_LEADER.set()
-    hooks = RunHooks(is_worker, "DUNLIN_SPOT" in env if verbose is None else verbose)
+    epoch_steps = steps_per_epoch(samples, global_batch)
+    total = epochs * epoch_steps if steps is None else steps
+    hooks = RunHooks(is_worker, "DUNLIN_SPOT" in env if verbose is None else verbose, total, epoch_steps)
     batch = min(global_batch, samples)
     micro_batch = -(-batch // micro_batches)
-    steps_per_epoch = samples // batch + (samples % batch > 1)  # a single leftover sample joins the previous batch
     settings = {
         "global_batch": global_batch,
         "micro_batches": micro_batches,
@@ -277,7 +278,7 @@ def train(
             clip=clip,
             exact=exact,
             data_plane=data_plane,
-            local_state_check=LocalStateCheck(model, exact, checks_hidden_state, steps or epochs * steps_per_epoch),
+            local_state_check=LocalStateCheck(model, exact, checks_hidden_state, total),
         )
         workers = int(env.get("DUNLIN_SPOT_WORKERS", "1"))
         # Measure the memory before the checks enlarge the heap.
@@ -338,7 +339,7 @@ def train(
             step_hooks=step_hooks,
             has_copy=has_copy,
         )
-        completed, total = run_spot_leader(
+        completed = run_spot_leader(
             leader,
             hooks,
             monitor,
@@ -348,8 +349,7 @@ def train(
             samples=samples,
             batch=global_batch,
             lanes=micro_batches,
-            epochs=epochs,
-            steps=steps,
+            steps=total,
             seed=seed if shuffle else None,
             dataset_digest=digest,
             layers=list(plan.profiles),

@@ -444,10 +444,10 @@ type ProfileFields = (String, f64, f64, f64, f64, f64);
 ///
 /// `terms` holds the deadline and price options as JSON.
 ///
-/// Returns the completed steps (`None` if another leader finished the run) and the total steps.
+/// Returns the completed steps, or `None` if another leader finished the run.
 #[pyfunction]
 #[expect(clippy::too_many_arguments, reason = "Python passes them as keyword arguments")]
-#[pyo3(signature = (model, hooks, monitor, *, rendezvous, host, workers, samples, batch, lanes, epochs, steps, seed, dataset_digest, layers, update_ms, hidden, memory_gib, counts_gradients, name, stages, interval, save_every, out, terms, leader_copy))]
+#[pyo3(signature = (model, hooks, monitor, *, rendezvous, host, workers, samples, batch, lanes, steps, seed, dataset_digest, layers, update_ms, hidden, memory_gib, counts_gradients, name, stages, interval, save_every, out, terms, leader_copy))]
 pub(crate) fn run_spot_leader(
     py: Python,
     model: Py<PyAny>,
@@ -459,8 +459,7 @@ pub(crate) fn run_spot_leader(
     samples: u32,
     batch: u32,
     lanes: u32,
-    epochs: u64,
-    steps: Option<u64>,
+    steps: u64,
     seed: Option<u64>,
     dataset_digest: u64,
     layers: Vec<ProfileFields>,
@@ -475,7 +474,7 @@ pub(crate) fn run_spot_leader(
     out: Option<PathBuf>,
     terms: &str,
     leader_copy: bool,
-) -> PyResult<(Option<u64>, u64)> {
+) -> PyResult<Option<u64>> {
     if samples == 0 || batch == 0 || lanes == 0 || layers.is_empty() {
         return Err(PyValueError::new_err("samples, batch, lanes and layers must each be at least 1"));
     }
@@ -484,11 +483,11 @@ pub(crate) fn run_spot_leader(
     }
     let spot_options = serde_json::from_str(terms)
         .map_err(|error| PyValueError::new_err(format!("DUNLIN_SPOT_TERMS: {error}")))?;
-    let mut spec = TrainingSpec {
+    let spec = TrainingSpec {
         samples,
         batch,
         lanes,
-        steps: 0,
+        steps,
         seed,
         layers: layers.len() as u32,
         data: dataset_digest,
@@ -511,10 +510,6 @@ pub(crate) fn run_spot_leader(
         stages,
         layers: layers.into_iter().map(to_profile).collect(),
     };
-    spec.steps = steps.unwrap_or(epochs * spec.steps_per_epoch());
-    let total_steps = spec.steps;
-    hooks.setattr(py, "total_steps", total_steps)?;
-    hooks.setattr(py, "steps_per_epoch", spec.steps_per_epoch())?;
     let setup = LeaderConfig {
         hosts: rendezvous.map(to_hosts),
         host,
@@ -544,7 +539,13 @@ pub(crate) fn run_spot_leader(
     })?;
     // After the exit code of a failed process, the launcher follows the election.
     let deposed = || PySystemExit::new_err(if is_elected { comm::RankFailure::GONE } else { 2 });
-    Ok((outcome.ok_or_else(deposed)?, total_steps))
+    outcome.ok_or_else(deposed)
+}
+
+/// Returns the number of steps in an epoch of `samples` samples.
+#[pyfunction]
+pub(crate) fn steps_per_epoch(samples: u32, batch: u32) -> u64 {
+    TrainingSpec { samples, batch, lanes: 1, steps: 0, seed: None, layers: 0, data: 0 }.steps_per_epoch()
 }
 
 /// Returns the bytes of memory that this process may use, if known.

@@ -38,8 +38,9 @@ def print_message(text: str) -> None:
 class RunHooks:
     """Receives a run's events and supplies its stop and drain requests. As a context manager, it handles signals."""
 
-    def __init__(self, is_worker: bool, verbose: bool) -> None:
+    def __init__(self, is_worker: bool, verbose: bool, total_steps: int, steps_per_epoch: int) -> None:
         self._is_worker, self._verbose = is_worker, verbose
+        self.total_steps, self.steps_per_epoch = total_steps, steps_per_epoch
         #: The loss of each step that this process has committed, unless it was rolled back.
         self.losses: dict[int, float] = {}
         self.has_resigned = self.has_stopped_early = False
@@ -48,8 +49,6 @@ class RunHooks:
         self._requests: list[tuple[str, float | None]] = []
         self._previous_handlers: dict[int, Any] = {}
         self._last_progress, self._samples, self._layout = time.monotonic(), 0, ""
-        #: The length of the run, which `run_spot_leader` sets.
-        self.total_steps = self.steps_per_epoch = 0
 
     def __enter__(self) -> None:
         self._launcher = Launcher()
