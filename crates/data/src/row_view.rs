@@ -27,6 +27,7 @@ pub enum Rows<'a> {
 
 impl<'a> Rows<'a> {
     /// Returns a view of `block`, or `None` if it has no feature rows.
+    #[inline(always)]
     pub fn of(block: &'a Block) -> Option<Rows<'a>> {
         match &block.contents {
             Contents::Dense(rows) => {
@@ -54,6 +55,15 @@ impl<'a> Rows<'a> {
             Rows::Dense { width, .. } => *width,
             Rows::Sparse { offsets, .. } => (offsets[row + 1] - offsets[row]) as usize,
         }
+    }
+
+    /// Returns the columns and values of a sparse `row`. They are empty for dense rows and after the last row, so that a loop
+    /// can look ahead.
+    #[inline(always)]
+    pub fn sparse_entries(&self, row: usize) -> (&'a [u32], &'a [f32]) {
+        let Rows::Sparse { offsets, columns, values } = self else { return (&[], &[]) };
+        let entries = offsets.get(row..row + 2).map_or(0..0, |ends| ends[0] as usize..ends[1] as usize);
+        (&columns[entries.clone()], &values[entries])
     }
 
     /// Calls `visit` with the column and value of every stored entry of `row`.

@@ -17,7 +17,7 @@ pub use erased::{DynSharded, ShardedState, WeightRows};
 pub(crate) use exchange::Exchange;
 pub(crate) use ownership::Shard;
 
-use crate::data::{Block, Contents};
+use crate::data::{Block, Rows};
 use crate::table::{Element, Params};
 use crate::{Result, Sums};
 use bytemuck::Pod;
@@ -31,7 +31,8 @@ use std::ops::{Deref, DerefMut, Range};
 /// The model's first table must start with one row per feature. The solver keeps all its state with the blocks, and the
 /// engine fills those rows from [`Sharded::weights`]: for the features of held-out rows before an evaluation, and completely
 /// on rank 0 before it saves the model. The model must not reorder rows in [`arrange`](crate::Algorithm::arrange), nor
-/// [refit](crate::Algorithm::refits_training_rows) them.
+/// [refit](crate::Algorithm::refits_training_rows) them. The engine does not call its `step` and `end_clock`, and ignores its
+/// `working_bytes`.
 pub trait Sharded {
     /// The state of a training block. It is checkpointed.
     type State: Serialize + DeserializeOwned + Send + 'static;
@@ -56,8 +57,8 @@ pub trait Sharded {
     /// dataset, this also adds the sums that describe the whole model.
     fn measure(&self, labels: &Block, state: &Self::State, is_first_block: bool, sums: &mut Sums);
 
-    /// Returns the peak bytes of solver state for a lane that uses `used` features and owns `owned` of them. With
-    /// `--memory`, the engine checks them once the features are assigned, and the plan should not count them.
+    /// Returns the peak bytes of solver state for a lane that uses `used` features and owns `owned` of them. The
+    /// engine adds them to the plan.
     fn feature_bytes(&self, used: usize, owned: usize) -> usize;
 
     /// Writes the parts of the model that belong to no feature, such as an intercept, to this worker's tables. The engine
@@ -96,13 +97,9 @@ impl<'a> LocalRows<'a> {
     /// Returns the local feature indices and the values of `row`, which may include zeros.
     #[inline(always)]
     pub fn row(&self, row: usize) -> (&'a [u32], &'a [f32]) {
-        match &self.block.contents {
-            Contents::Sparse(rows) => {
-                let range = rows.offsets[row] as usize..rows.offsets[row + 1] as usize;
-                (&rows.columns[range.clone()], &rows.values[range])
-            }
-            Contents::Dense(rows) => (self.dense_columns, &rows.values[row * rows.width..][..rows.width]),
-            _ => (&[], &[]),
+        match Rows::of(self.block) {
+            Some(Rows::Dense { width, values, .. }) => (self.dense_columns, &values[row * width..][..width]),
+            rows => rows.map(|rows| rows.sparse_entries(row)).unwrap_or_default(),
         }
     }
 }

@@ -159,6 +159,14 @@ pub struct RowState {
     cached_nearest: EvalCache<Vec<Nearest>>,
 }
 
+impl RowState {
+    fn unassigned(block: &Block, clusters: usize) -> RowState {
+        let squared_norms = Rows::of(block).map(|rows| rows.squared_norms()).unwrap_or_default();
+        let clusters = vec![clusters as u32; squared_norms.len()];
+        RowState { squared_norms, clusters, ..RowState::default() }
+    }
+}
+
 impl Kmeans {
     /// Returns the tables and the size of the local state. For each row, that state holds a squared norm and
     /// a cluster, plus either a distance (during initialization) or two bounds and the cached evaluation.
@@ -369,7 +377,7 @@ impl Build<Kmeans> for Options {
         let can_shard = self.config.batch == 0 && self.initial_centers.is_none() && lanes > 1;
         let is_sharded = self.shard_features && can_shard && sparse_sharding::suits(shape);
         let model = new_model(is_sharded.then(|| Box::new(ShardedKmeans { model: new_model(None), lanes })));
-        let plan = sparse_sharding::with_state_bytes(model.plan(lanes), &model, context);
+        let plan = model.plan(lanes);
         Ok((model, plan))
     }
 }
@@ -437,9 +445,7 @@ impl Algorithm for Kmeans {
                 if self.sharded.is_some() {
                     return sparse_sharding::check_sparse(unit.block).map(|()| RowState::default());
                 }
-                let squared_norms = Rows::of(unit.block).map(|rows| rows.squared_norms()).unwrap_or_default();
-                let clusters = vec![self.config.clusters as u32; squared_norms.len()];
-                RowState { squared_norms, clusters, ..RowState::default() }
+                RowState::unassigned(unit.block, self.config.clusters)
             }
         };
         init::run_round(self, unit, params, &mut local);
@@ -485,7 +491,8 @@ impl Algorithm for Kmeans {
             .filter_map(|(k, row)| Some((k as u32, (*row as usize).checked_sub(first_row + 1)?)))
             .filter(|(_, row)| *row < rows.count())
             .collect();
-        if !has_empty_cluster {
+        // The sharded solver needs no bounds, because it searches all rows for its evaluation.
+        if !has_empty_cluster && Kmeans::sharded_norms(params).is_none() {
             local.bounds.update(
                 (rows, &local.squared_norms),
                 (&selected, &assignments),
@@ -519,9 +526,6 @@ impl Algorithm for Kmeans {
     }
 
     fn end_clock(&self, sums: &Sums, params: &mut Params) -> Result<()> {
-        if self.sharded.is_some() {
-            return Ok(());
-        }
         let rows = sums.get("rows");
         if rows == 0.0 {
             return init::finish_round(self, params);

@@ -416,7 +416,7 @@ impl Algorithm for Lasso {
 
     fn working_bytes(&self, blocks: usize) -> usize {
         if let Some(cg) = self.cg() {
-            return if self.sharded_cg.is_some() { 0 } else { cg.working_bytes() };
+            return cg.working_bytes();
         }
         let selection = self.lambda_selector.as_ref().map_or(0, |selector| {
             let tables = selector.plan().tables.into_iter().map(|spec| spec.rows * spec.bytes_per_row());
@@ -432,7 +432,7 @@ impl Algorithm for Lasso {
     }
 
     fn end_clock_tables(&self) -> &'static [usize] {
-        if self.cg.is_some() && self.sharded_cg.is_none() { &cg::END_CLOCK_TABLES } else { &[] }
+        if self.cg.is_some() { &cg::END_CLOCK_TABLES } else { &[] }
     }
 
     fn end_clock(&self, sums: &Sums, params: &mut Params) -> Result<()> {

@@ -322,6 +322,19 @@ impl Nmf {
     }
 }
 
+/// Adds the block's part of Σ X and ‖X‖² to the state table.
+fn add_data_sums(block: &Block, params: &mut Params) {
+    let Some(rows) = Rows::of(block) else { return };
+    let (mut total, mut squared_norm) = (0.0, 0.0);
+    for row in 0..rows.count() {
+        rows.for_each_entry(row, |_, value| total += f64::from(value));
+        squared_norm += rows.squared_norm(row);
+    }
+    let mut state = params.table_mut::<f64>(STATE);
+    state.row_mut(0)[DATA_SUM] += total;
+    state.row_mut(0)[SQUARED_NORM] += squared_norm;
+}
+
 /// Zeroes the tables in which lanes accumulate products.
 fn clear_products(params: &mut Params) {
     params.table_mut::<f64>(WEIGHT_DATA_PRODUCTS).flat_mut().fill(0.0);
@@ -392,7 +405,7 @@ impl Build<Nmf> for Options {
             model.sharded =
                 Some(Box::new(ShardedNmf(Nmf { initial: model.initial.take(), ..model.clone() })));
         }
-        let plan = sparse_sharding::with_state_bytes(model.plan(), &model, context);
+        let plan = model.plan();
         Ok((model, plan))
     }
 }
@@ -450,16 +463,7 @@ impl Algorithm for Nmf {
             return Ok(Weights((0..count).map(|_| (scale * rng.normal().abs()) as f32).collect()));
         }
         self.check_block(unit.block)?;
-        if let Some(rows) = Rows::of(unit.block) {
-            let (mut total, mut squared_norm) = (0.0, 0.0);
-            for row in 0..rows.count() {
-                rows.for_each_entry(row, |_, value| total += f64::from(value));
-                squared_norm += rows.squared_norm(row);
-            }
-            let mut state = params.table_mut::<f64>(STATE);
-            state.row_mut(0)[DATA_SUM] += total;
-            state.row_mut(0)[SQUARED_NORM] += squared_norm;
-        }
+        add_data_sums(unit.block, params);
         Ok(Weights::default())
     }
 
@@ -497,13 +501,13 @@ impl Algorithm for Nmf {
     }
 
     fn end_clock_tables(&self) -> &'static [usize] {
-        if self.sharded.is_some() { &[] } else { &[COMPONENTS] }
+        &[COMPONENTS]
     }
 
     fn end_clock(&self, sums: &Sums, params: &mut Params) -> Result<()> {
         if sums.get("rows") == 0.0 {
             // This clock belongs to initialization. After its first round, the sums over X are known.
-            if self.sharded.is_none() && params.table::<f64>(STATE).row(0)[INITIALIZED] == 0.0 {
+            if params.table::<f64>(STATE).row(0)[INITIALIZED] == 0.0 {
                 self.initialize(0..self.features, params);
                 self.update_gram(self.features, params);
             }

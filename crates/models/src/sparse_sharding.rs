@@ -1,7 +1,6 @@
 //! The conditions under which models with the setting `shard_features` use [sharded features](dunlin::sharding).
 
-use dunlin::algorithm::{Plan, TrainingContext};
-use dunlin::{Algorithm, Block, Error, Result, Shape};
+use dunlin::{Block, Error, Result, Shape};
 
 /// With fewer columns, the additional rounds of messages cost more than exchanging whole tables.
 const MIN_COLUMNS: usize = 10_000;
@@ -23,14 +22,4 @@ pub(crate) fn check_sparse(block: &Block) -> Result<()> {
         ))),
         false => Ok(()),
     }
-}
-
-/// Counts the state of the sharded solver of `model`, if any, in `plan`. With `--memory`, the engine counts it instead, once it has assigned the features.
-pub(crate) fn with_state_bytes(plan: Plan, model: &impl Algorithm, context: &TrainingContext) -> Plan {
-    let columns = context.shape.columns;
-    let bytes = model
-        .sharded()
-        .filter(|_| context.at_hand)
-        .map_or(0, |solver| solver.feature_bytes(columns, columns));
-    Plan { local_bytes: plan.local_bytes + bytes as f64, ..plan }
 }

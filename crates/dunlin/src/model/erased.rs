@@ -168,7 +168,11 @@ impl<A: Algorithm> ErasedAlgorithm<A> {
                  them, or choose a model that does (see `dunlin models NAME`)"
             )));
         }
-        let (algorithm, plan) = build()?;
+        let (algorithm, mut plan) = build()?;
+        // With `--memory`, this is counted once the features are assigned, because most hashed features may be unused.
+        if let Some(solver) = algorithm.sharded().filter(|_| context.at_hand) {
+            plan.local_bytes += solver.feature_bytes(context.shape.columns, context.shape.columns) as f64;
+        }
         Ok(ErasedAlgorithm { model, algorithm, plan, row_initializers: Vec::new() })
     }
 }
@@ -226,7 +230,7 @@ impl<A: Algorithm> DynAlgorithm for ErasedAlgorithm<A> {
     }
 
     fn end_clock(&self, sums: &Sums, params: &mut Params) -> Result<()> {
-        self.algorithm.end_clock(sums, params)
+        if self.sharded().is_some() { Ok(()) } else { self.algorithm.end_clock(sums, params) }
     }
 
     fn scheduled(&self) -> Option<Box<dyn Scheduled<LocalState> + '_>> {
@@ -259,7 +263,7 @@ impl<A: Algorithm> DynAlgorithm for ErasedAlgorithm<A> {
     }
 
     fn end_clock_tables(&self) -> &'static [usize] {
-        self.algorithm.end_clock_tables()
+        if self.sharded().is_some() { &[] } else { self.algorithm.end_clock_tables() }
     }
 
     fn metrics(&self, train: &Sums, test: Option<&Sums>, params: &Params) -> Measured {
@@ -283,7 +287,7 @@ impl<A: Algorithm> DynAlgorithm for ErasedAlgorithm<A> {
     }
 
     fn working_bytes(&self, blocks: usize) -> usize {
-        self.algorithm.working_bytes(blocks)
+        if self.sharded().is_some() { 0 } else { self.algorithm.working_bytes(blocks) }
     }
 
     fn needs_full_pass(&self, params: &Params) -> bool {

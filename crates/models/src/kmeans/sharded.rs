@@ -90,7 +90,10 @@ impl ShardedKmeans {
     fn initialize(&self, lanes: &mut LaneTables<Local>, round: usize) -> Result<()> {
         let model = &self.model;
         lanes.for_each_unit(round, |_, unit, params, Local { rows, .. }| {
-            *rows = model.begin(unit, params, (round > 0).then(|| std::mem::take(rows)))?;
+            if round == 0 {
+                *rows = RowState::unassigned(unit.block, model.config.clusters);
+            }
+            init::run_round(model, unit, params, rows);
             Ok(())
         })?;
         let new_centers = match init::phase(model, round) {
@@ -123,7 +126,6 @@ impl ShardedKmeans {
         let counts = reduce_totals(lanes)?;
         let shifts = lanes.map_owned(|owned, params| model.update_centers(owned, &counts, params));
         let shifts = lanes.group.sum(&shifts)?;
-        model.drifts().add(&shifts);
         for params in &mut lanes.tables {
             model.check_tolerance(&shifts, &counts, params);
             let reseeded = model.reseed(params);

@@ -385,7 +385,7 @@ impl Build<Lasso> for LassoSettings {
                 Lasso { lambda_selector: Some(Box::new(lambda_selector)), ..self.build_from_config(context)? }
             }
         };
-        let plan = sparse_sharding::with_state_bytes(model.plan(), &model, context);
+        let plan = model.plan();
         Ok((model, plan))
     }
 }

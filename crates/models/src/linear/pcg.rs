@@ -145,12 +145,11 @@ impl Pcg {
         }
     }
 
-    /// Returns the plan for the table `weights`. If the data is on disk, [`Sharded::feature_bytes`] counts the state of the features
-    /// instead, because most hashed features may be unused.
+    /// Returns the plan for the table `weights`.
     pub(crate) fn plan(&self, weights: TableSpec, context: &TrainingContext) -> Plan {
         let shape = context.shape;
-        let features = self.feature_bytes(shape.columns, shape.columns) + 4 * shape.entries;
-        let local_bytes = (8 + 24 * self.outputs) * shape.rows + if context.at_hand { features } else { 0 };
+        let local_bytes =
+            (8 + 24 * self.outputs) * shape.rows + if context.at_hand { 4 * shape.entries } else { 0 };
         Plan { local_bytes: local_bytes as f64, ..Plan::new(vec![weights]) }
     }
 

@@ -107,15 +107,15 @@ impl Products<'_> {
                 for row in (0..count).step_by(rows_per_step) {
                     let upcoming = row + rows_per_step..(row + 2 * rows_per_step).min(count);
                     for next in if needs_prefetch { upcoming } else { 0..0 } {
-                        for column in sparse_entries(self.rows, next).0 {
+                        for column in self.rows.sparse_entries(next).0 {
                             let start = *column as usize * self.stride + first_column;
                             self.factors.get(start..start + W).into_iter().for_each(prefetch_slice);
                         }
                     }
                     let is_pair = rows_per_step == 2 && row + 1 < count;
-                    let other = if is_pair { sparse_entries(self.rows, row + 1) } else { (&[][..], &[][..]) };
+                    let other = if is_pair { self.rows.sparse_entries(row + 1) } else { (&[][..], &[][..]) };
                     let sums =
-                        self.sparse_pair_products::<W>(first_column, [sparse_entries(self.rows, row), other]);
+                        self.sparse_pair_products::<W>(first_column, [self.rows.sparse_entries(row), other]);
                     for (sums, row) in sums.iter().zip(row..count).take(rows_per_step) {
                         self.out[row * self.stride + first_column..][..W].copy_from_slice(sums);
                     }
@@ -176,14 +176,6 @@ impl Products<'_> {
     }
 }
 
-/// Returns the columns and values of a sparse row.
-#[inline(always)]
-fn sparse_entries(rows: Rows<'_>, row: usize) -> (&[u32], &[f32]) {
-    let Rows::Sparse { offsets, columns, values } = rows else { return (&[], &[]) };
-    let range = offsets[row] as usize..offsets[row + 1] as usize;
-    (&columns[range.clone()], &values[range])
-}
-
 /// Adds `value` times `factor`, if present, to `sums`.
 #[inline(always)]
 fn add_scaled<const W: usize>(sums: &mut [f32; W], factor: Option<&[f32; W]>, value: f32) {
@@ -232,7 +224,7 @@ impl AddProducts<'_, '_, '_> {
             Rows::Sparse { .. } => {
                 for row in 0..count {
                     if needs_prefetch && row + 1 < count {
-                        for column in sparse_entries(self.rows, row + 1).0 {
+                        for column in self.rows.sparse_entries(row + 1).0 {
                             let totals = self.totals.padded(*column as usize);
                             for line in (first_column..first_column + W).step_by(8) {
                                 prefetch(&totals[line..]);
@@ -240,7 +232,7 @@ impl AddProducts<'_, '_, '_> {
                         }
                     }
                     let weights = self.padded_weights::<W>(row, first_column);
-                    let (columns, values) = sparse_entries(self.rows, row);
+                    let (columns, values) = self.rows.sparse_entries(row);
                     for (column, value) in columns.iter().zip(values) {
                         let totals =
                             self.totals.padded_mut(*column as usize)[first_column..].first_chunk_mut::<W>();

@@ -4,7 +4,7 @@
 
 use super::{
     COMPONENT_GRAM, COMPONENTS, Nmf, RESEED, RESEED_ERROR, RESEED_ROW, STATE, UNUSED_COUNT,
-    WEIGHT_DATA_PRODUCTS, WEIGHT_GRAM, Weights, clear_products,
+    WEIGHT_DATA_PRODUCTS, WEIGHT_GRAM, Weights, add_data_sums, clear_products,
 };
 use crate::lane_tables::{BlockState, LaneTables, lane_bytes};
 use dunlin::sharding::{ShardGroup, Sharded};
@@ -53,7 +53,10 @@ impl ShardedNmf {
     /// Runs the model's two rounds of initialization. Every feature gets the same noise as in a complete table.
     fn initialize(&self, lanes: &mut LaneTables<Weights>) -> Result<()> {
         let (model, seed) = (&self.0, lanes.group.seed());
-        lanes.for_each_unit(0, |_, unit, params, _| model.begin(unit, params, None).map(drop))?;
+        lanes.for_each_unit(0, |_, unit, params, _| {
+            add_data_sums(unit.block, params);
+            Ok(())
+        })?;
         lanes.sum_table(STATE)?;
         for (lane, params) in lanes.tables.iter_mut().enumerate() {
             let owned =

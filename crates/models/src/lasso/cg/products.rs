@@ -8,7 +8,7 @@ use super::columns::{Shifts, UsedColumns};
 use super::fit::Request;
 use super::search::FOLDS;
 use crate::lasso::kernel::{axpy, dot_f64};
-use dunlin::data::{Contents, Rows};
+use dunlin::data::Rows;
 use dunlin::table::prefetch;
 use dunlin::{Block, Table};
 use dunlin_math::isa::{Isa, Kernel, run_at};
@@ -80,14 +80,6 @@ impl Design<'_> {
         run_at(isa, MultiplySparse { design: self, vectors, needs_held_out_error, products });
     }
 
-    /// Returns the columns and values of a row of a sparse block. They are empty after the last row.
-    #[inline(always)]
-    fn sparse_row(&self, row: usize) -> (&[u32], &[f32]) {
-        let Contents::Sparse(rows) = &self.block.contents else { return (&[], &[]) };
-        let entries = rows.offsets.get(row..row + 2).map_or(0..0, |ends| ends[0] as usize..ends[1] as usize);
-        (&rows.columns[entries.clone()], &rows.values[entries])
-    }
-
     /// Returns the fold of a row. Training rows are already shuffled, independently of the number of lanes.
     fn fold(&self, row: usize) -> usize {
         (self.block.first_row + row) % self.folds
@@ -155,8 +147,8 @@ impl Row {
                 let values = values[row * width..].iter().zip(shifts);
                 self.values.extend(values.map(|(value, shift)| f64::from(*value) - shift));
             }
-            Some(Rows::Sparse { .. }) => {
-                self.load_sparse(design.shifts, design.sparse_row(row));
+            Some(rows @ Rows::Sparse { .. }) => {
+                self.load_sparse(design.shifts, rows.sparse_entries(row));
                 self.columns.extend([shifts.len(), shifts.len() + 1]);
             }
             None => {}
@@ -254,10 +246,10 @@ impl MultiplySparse<'_> {
     fn multiply<const FITS: usize>(self) {
         let MultiplySparse { design, vectors, needs_held_out_error, products } = self;
         let (vectors, products) = (vectors.as_chunks::<FITS>().0, products.as_chunks_mut::<FITS>().0);
-        let mut buffer = Row::default();
+        let (Some(rows), mut buffer) = (Rows::of(design.block), Row::default()) else { return };
         for row in 0..design.block.rows() {
             buffer.load(design, row);
-            for column in design.sparse_row(row + 1).0.iter().map(|column| *column as usize) {
+            for column in rows.sparse_entries(row + 1).0.iter().map(|column| *column as usize) {
                 // A column's values may span two cache lines.
                 for values in [&vectors[column], &products[column]] {
                     prefetch(values);
