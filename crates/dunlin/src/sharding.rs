@@ -12,10 +12,12 @@
 mod erased;
 mod exchange;
 mod ownership;
+mod subset;
 
 pub use erased::{DynSharded, ShardedState, WeightRows};
 pub(crate) use exchange::Exchange;
 pub(crate) use ownership::Shard;
+pub use subset::Subset;
 
 use crate::data::{Block, Rows};
 use crate::table::{Element, Params};
@@ -109,13 +111,30 @@ impl<'a> LocalRows<'a> {
 /// Arguments with one element per lane cover the hosted lanes, in order. Collective methods wait for all
 /// workers, and return an error on a worker failure, a timeout or an invalid message.
 pub struct ShardGroup<'a> {
-    pub(crate) exchange: Exchange<'a>,
-    pub(crate) shards: &'a [Shard],
-    pub(crate) blocks: HostedBlocks<'a>,
-    pub(crate) seed: u64,
+    exchange: Exchange<'a>,
+    shards: &'a [Shard],
+    /// The routes of the local vectors: those for training, or those of a [`Subset`].
+    routes: Vec<&'a Routes>,
+    blocks: HostedBlocks<'a>,
+    seed: u64,
 }
 
-impl ShardGroup<'_> {
+impl<'a> ShardGroup<'a> {
+    pub(crate) fn new(
+        exchange: Exchange<'a>,
+        shards: &'a [Shard],
+        blocks: HostedBlocks<'a>,
+        seed: u64,
+    ) -> Self {
+        ShardGroup {
+            exchange,
+            shards,
+            routes: shards.iter().map(|shard| &shard.training).collect(),
+            blocks,
+            seed,
+        }
+    }
+
     /// Returns the indices of the hosted lanes, which start at 0.
     pub fn lanes(&self) -> Range<usize> {
         0..self.shards.len()
@@ -206,18 +225,17 @@ impl ShardGroup<'_> {
         vectors: &mut [impl DerefMut<Target = [[f64; N]]>],
         width: usize,
     ) -> Result<()> {
-        let (shards, first_lane) = (self.shards, self.exchange.hosted().start);
+        let (routes, first_lane) = (&self.routes, self.exchange.hosted().start);
         let inbox = self.exchange.all_to_all(&mut |lane, owner, out: &mut Vec<f64>| {
             if owner != first_lane + lane {
-                let values =
-                    vectors[lane][entries(&shards[lane].training.requested[owner], width)].as_flattened();
+                let values = vectors[lane][entries(&routes[lane].requested[owner], width)].as_flattened();
                 // Statistics that only a few features have are mostly trailing zeros.
                 let length = values.iter().rposition(|value| *value != 0.0).map_or(0, |last| last + 1);
                 out.extend_from_slice(&values[..length.next_multiple_of(N * width)]);
             }
         })?;
-        for (lane, (vector, shard)) in vectors.iter_mut().zip(shards).enumerate() {
-            for (reader, served) in shard.training.served.iter().enumerate() {
+        for (lane, (vector, routes)) in vectors.iter_mut().zip(routes).enumerate() {
+            for (reader, served) in routes.served.iter().enumerate() {
                 let (values, sums) =
                     (inbox.get(lane, reader, 0..=served.len() * N * width)?, vector.as_flattened_mut());
                 match width {
@@ -239,7 +257,7 @@ impl ShardGroup<'_> {
         vectors: &mut [impl DerefMut<Target = [T]>],
         width: usize,
     ) -> Result<()> {
-        let routes: Vec<&Routes> = self.shards.iter().map(|shard| &shard.training).collect();
+        let routes = self.routes.clone();
         let inbox = self.send_owned(&routes, vectors, width)?;
         let first_lane = self.exchange.hosted().start;
         for (lane, (vector, routes)) in vectors.iter_mut().zip(routes).enumerate() {

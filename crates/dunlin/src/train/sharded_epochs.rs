@@ -122,8 +122,7 @@ fn with_group(
         placement: &state.clocks.hosting,
         blocked_seconds: &mut blocked_seconds,
     };
-    let mut group =
-        ShardGroup { exchange, shards: &state.sharding.shards, blocks: &training, seed: state.run.seed };
+    let mut group = ShardGroup::new(exchange, &state.sharding.shards, &training, state.run.seed);
     work(solver, &mut group, locals, &mut state.params)?;
     Ok(blocked_seconds)
 }
