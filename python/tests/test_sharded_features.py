@@ -71,6 +71,47 @@ def test_cross_validation_chooses_the_unsharded_penalty(l1_ratio):
         for is_sharded in (False, True)
     )
     assert found.reason == "converged"
+    # Two neighboring penalties of the lasso tie within the precision of the cross-validation.
+    assert 0.74 < found.metrics["lambda"] / expected.metrics["lambda"] < 1.34
+    for metric in ("cv_rmse",) if l1_ratio else ("lambda", "cv_rmse", "train_objective"):
+        assert found.metrics[metric] == pytest.approx(expected.metrics[metric], rel=1e-3)
+
+
+def documents():
+    """Returns word counts, and targets that depend on a few of the words."""
+    X, random = counts(), np.random.default_rng(1)
+    y = X[:, 1:31] @ random.normal(size=30) + random.normal(0, 1, ROWS)
+    return X, y.astype(np.float32).astype(float)
+
+
+def objective(model, X, y, penalty):
+    return 0.5 * np.mean((model.predict(X) - y) ** 2) + penalty * np.abs(model.table("coefficients")).sum()
+
+
+@pytest.mark.parametrize("positive", [False, True])
+def test_working_sets_reach_the_optimum_and_never_understate_the_gap(positive):
+    X, y = documents()
+    reference = ElasticNet(0.001, l1_ratio=1, positive=positive, tol=1e-10, max_iter=100_000).fit(X, y)
+    optimum = 0.5 * np.mean((reference.predict(X) - y) ** 2) + 0.001 * np.abs(reference.coef_).sum()
+    settings = {"solver": "cg", "lambda": 0.001, "positive": positive}
+    for epochs in (1, 2):
+        with pytest.warns(dunlin.ConvergenceWarning):
+            early = dunlin.train("lasso", (X, y), set=settings, lanes=3, epochs=epochs)
+        assert early.metrics["train_objective"] == pytest.approx(objective(early, X, y, 0.001), rel=1e-5)
+        assert early.metrics["relative_gap"] >= 1 - optimum / early.metrics["train_objective"]
+    model = dunlin.train("lasso", (X, y), set=settings, lanes=3)
+    assert model.reason == "converged"
+    assert objective(model, X, y, 0.001) == pytest.approx(optimum, rel=2e-6)
+
+
+@pytest.mark.parametrize("settings", [{}, {"l1_ratio": 0.5, "positive": True}])
+def test_cross_validation_on_text_needs_fewer_passes_than_unsharded(settings):
+    expected, found = (
+        dunlin.train("lasso", documents(), set={"shard_features": is_sharded, **settings}, lanes=2)
+        for is_sharded in (False, True)
+    )
+    assert found.reason == "converged"
+    assert found.epochs < expected.epochs
     for metric in ("lambda", "cv_rmse", "train_objective"):
         assert found.metrics[metric] == pytest.approx(expected.metrics[metric], rel=1e-3)
 

@@ -4,7 +4,8 @@
 //! lanes (logical workers) sum ZᵀZ once and every worker continues without communication. With many, each
 //! clock (training step) is one pass over the data that multiplies one vector for each fold. All state is in
 //! tables and is updated in `end_clock`, so checkpoints and lane migration need nothing else. For wide sparse
-//! data, the module `sharded` divides that state among the lanes instead.
+//! data, the module `sharded` divides that state among the lanes instead, and `restriction` limits most of its passes to a
+//! working set of columns.
 //!
 //! The module `products` makes the passes over the data, `fit` solves one regression problem, and `search`
 //! chooses the penalty.
@@ -13,6 +14,7 @@ mod columns;
 mod fit;
 mod objective;
 mod products;
+mod restriction;
 mod search;
 pub(super) mod sharded;
 mod totals;
@@ -25,6 +27,7 @@ use columns::{Column, UsedColumns};
 use dunlin::algorithm::{Plan, Survey};
 use dunlin::table::{Replica, Type};
 use dunlin::{Algorithm, Axis, Block, Error, Params, Result, Sums, TableSpec, Unit};
+use objective::ProductSource;
 use products::{Design, InterleavedRequests};
 use search::{FOLDS, Problem, Search};
 use serde::{Deserialize, Serialize};
@@ -175,7 +178,7 @@ impl Cg<'_> {
             columns: &columns.statistics,
             column_count: columns.statistics.len(),
             has_indicators: columns.statistics.iter().any(Column::is_varying_indicator),
-            stores_grams: self.stores_grams(),
+            source: if self.stores_grams() { ProductSource::Grams } else { ProductSource::Rows },
             rows: self.model.rows,
             initial_weights: columns.initial_weights.as_deref(),
         };

@@ -6,7 +6,7 @@ use dunlin::Params;
 use serde::{Deserialize, Serialize};
 
 /// Statistics of a column over all rows.
-#[derive(Serialize, Deserialize)]
+#[derive(Clone, Copy, Serialize, Deserialize)]
 pub(super) struct Column {
     /// The mean, or 0 without an intercept.
     pub(super) center: f64,

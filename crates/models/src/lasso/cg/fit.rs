@@ -5,14 +5,20 @@
 //! then tries to zero several coefficients at once. Zero coefficients are allowed to move again when they
 //! account for most of the gradient. Every step decreases the objective.
 //!
+//! On wide sparse data, thousands of signs change between two λs of the cross-validation, and each change would restart
+//! conjugate gradients. Those fits therefore begin with proximal gradient steps of Barzilai-Borwein length, which need
+//! about a third as many products there.
+//!
 //! Z is the matrix whose rows are (features, 1, target). A fit may hold only a shard of the columns. After a product,
 //! it therefore reports [`Totals`] over its columns, and continues with those over all shards.
 
 use super::columns::Column;
-use super::objective::Objective;
+use super::objective::{Objective, ProductSource};
+use super::restriction::{gather, scatter};
 use super::totals::Totals;
 use crate::lasso::problem::Point;
 use crate::linear::dot;
+use crate::penalty::Penalty;
 use serde::{Deserialize, Serialize};
 
 /// The maximum number of projected steps to try in a row, each a quarter as long as the previous one.
@@ -23,6 +29,15 @@ const MAX_COARSE_PRODUCTS: usize = 300;
 /// the penalty, or once the result of [`Fit::correlation`] for every column is at most `COARSE_CORRELATION`.
 const COARSE_GRADIENT: f64 = 0.01;
 const COARSE_CORRELATION: f64 = 1e-5;
+/// The number of products after which proximal steps give way to conjugate gradients, which suit correlated columns better.
+const MAX_PROXIMAL_PRODUCTS: usize = MAX_COARSE_PRODUCTS / 2;
+/// The length of the first proximal step, and the maximum one. A length of 1 solves for uncorrelated columns.
+const FIRST_PROXIMAL_LENGTH: f64 = 0.5;
+const MAX_PROXIMAL_LENGTH: f64 = 1e4;
+/// The fraction of the last true gap at which a fit on a working set stops, so that missing columns are found early.
+const WORKING_SET_GAP_RATIO: f64 = 0.01;
+/// A zero coefficient joins the working set if its steepness exceeds this fraction of the L1 penalty.
+const WORKING_SET_STEEPNESS: f64 = 0.9;
 /// Standardized gradients and curvatures below this value are rounding errors.
 const ROUNDING_THRESHOLD: f64 = 1e-13;
 
@@ -53,6 +68,10 @@ enum Phase {
     Project,
     /// Needs no product, because the fit has converged or has not been started.
     Idle,
+    /// Takes a proximal gradient step. This and the next phase occur only on sharded columns.
+    Proximal,
+    /// Works like `Evaluate` after a fit on a working set, and continues unless the fit has converged on all columns.
+    Verify,
 }
 
 /// The decision for which a fit needs totals.
@@ -75,7 +94,8 @@ pub(super) struct Fit {
     phase: Phase,
     product_count: usize,
     projection_count: usize,
-    projection_length: f64,
+    /// The length of the next projected or proximal step.
+    step_length: f64,
     /// The squared preconditioned gradient norm of the previous step; 0 restarts conjugate gradients.
     previous_norm_squared: f64,
     pub(super) total_weight: f64,
@@ -114,7 +134,7 @@ impl Fit {
         self.phase = phases.get(counters[0] as usize).copied().unwrap_or(Phase::Idle);
         (self.product_count, self.projection_count) = (counters[1] as usize, counters[2] as usize);
         for value in [
-            &mut self.projection_length,
+            &mut self.step_length,
             &mut self.previous_norm_squared,
             &mut self.total_weight,
             &mut self.target_std_dev,
@@ -150,10 +170,43 @@ impl Fit {
         (self.product_count, self.previous_norm_squared, self.pending) = (0, 0.0, Some(Pending::Direction));
     }
 
+    /// Requests the gradient of all columns, after [`Fit::expand`].
+    pub(super) fn verify(&mut self) {
+        (self.phase, self.previous_norm_squared) = (Phase::Verify, 0.0);
+    }
+
+    /// Returns whether the column at `index` belongs in the working set.
+    pub(super) fn needs_column(&self, objective: &Objective, index: usize) -> bool {
+        let (weight, gradient) = (self.weights[index], self.gradient[index]);
+        let steepness = objective.steepness(&objective.columns[index], weight, gradient);
+        weight != 0.0
+            || self.requested(index) != 0.0
+            || steepness > WORKING_SET_STEEPNESS * objective.penalty.l1
+    }
+
+    /// Keeps only the columns at `indices`, and returns the means of all columns.
+    pub(super) fn restrict(&mut self, indices: &[u32]) -> Vec<f64> {
+        let mut means = gather(&self.means, indices);
+        means.extend_from_slice(&self.means[self.weights.len()..]);
+        for values in [&mut self.weights, &mut self.gradient, &mut self.direction] {
+            *values = gather(values, indices);
+        }
+        self.product = Vec::new();
+        std::mem::replace(&mut self.means, means)
+    }
+
+    /// Reverses [`Fit::restrict`], with zeros for the other columns.
+    pub(super) fn expand(&mut self, indices: &[u32], means: Vec<f64>) {
+        for values in [&mut self.weights, &mut self.gradient, &mut self.direction] {
+            *values = scatter(values, indices, means.len() - 2);
+        }
+        (self.means, self.product) = (means, Vec::new());
+    }
+
     /// Returns whether the requested product must include the squared error on the held-out rows, or `None` if the
     /// fit requests none.
     pub(super) fn needs_held_out_error(&self) -> Option<bool> {
-        (self.phase != Phase::Idle).then_some(self.phase == Phase::Evaluate)
+        (self.phase != Phase::Idle).then_some(matches!(self.phase, Phase::Evaluate | Phase::Verify))
     }
 
     /// Returns a column's entry of the requested vector.
@@ -161,11 +214,11 @@ impl Fit {
     fn requested(&self, index: usize) -> f64 {
         match self.phase {
             Phase::Idle | Phase::Means => 0.0,
-            Phase::Evaluate => self.weights[index],
-            Phase::Step => self.direction[index],
+            Phase::Evaluate | Phase::Verify => self.weights[index],
+            Phase::Step | Phase::Proximal => self.direction[index],
             Phase::Project => {
                 // Coefficients that reach zero stay there.
-                let (weight, step) = (self.weights[index], self.projection_length * self.direction[index]);
+                let (weight, step) = (self.weights[index], self.step_length * self.direction[index]);
                 if (weight + step) * weight > 0.0 { step } else { -weight }
             }
         }
@@ -185,7 +238,7 @@ impl Fit {
     pub(super) fn request_tail(&self, mean_prediction: f64) -> [f64; 2] {
         match self.phase {
             Phase::Means => [1.0, 0.0],
-            Phase::Evaluate => [self.means[self.weights.len() + 1] - mean_prediction, -1.0],
+            Phase::Evaluate | Phase::Verify => [self.means[self.weights.len() + 1] - mean_prediction, -1.0],
             _ => [-mean_prediction, 0.0],
         }
     }
@@ -211,11 +264,11 @@ impl Fit {
         match self.phase {
             Phase::Idle => return,
             Phase::Means => self.total_weight = intercept.max(f64::MIN_POSITIVE),
-            Phase::Evaluate => {
+            Phase::Evaluate | Phase::Verify => {
                 (self.held_out_squared_error, self.pending) =
                     (held_out_error.max(0.0), Some(Pending::TrainingError));
             }
-            Phase::Step | Phase::Project => self.pending = Some(Pending::Step),
+            Phase::Step | Phase::Project | Phase::Proximal => self.pending = Some(Pending::Step),
         }
         self.product_count += 1;
         self.product.clear();
@@ -233,6 +286,7 @@ impl Fit {
         match self.pending {
             None => Totals::default(),
             Some(Pending::TrainingError) => Totals::with_sums([dot(&self.weights, &self.product)]),
+            Some(Pending::Step) if self.phase == Phase::Proximal => self.proximal_totals(objective),
             Some(Pending::Step) => self.step_totals(objective),
             Some(Pending::Direction) => self.gradient_totals(objective),
         }
@@ -247,9 +301,11 @@ impl Fit {
                 self.gradient.copy_from_slice(&self.product[..width]);
                 self.train_error = (totals.sums[0] - self.product[width + 1]).max(0.0);
                 self.target_std_dev = self.target_std_dev.max(self.train_error.sqrt());
+                self.pending = (self.phase == Phase::Verify).then_some(Pending::Direction);
                 self.phase = Phase::Idle;
             }
             Some(Pending::Step) if self.phase == Phase::Project => self.try_projection(totals),
+            Some(Pending::Step) if self.phase == Phase::Proximal => self.take_proximal_step(totals),
             Some(Pending::Step) => self.line_search(objective, totals),
             Some(Pending::Direction) => self.choose_direction(objective, totals),
         }
@@ -287,6 +343,42 @@ impl Fit {
         }
     }
 
+    /// Works like [`Fit::step_totals`] for a step that may change signs, whose slope includes the whole change of the L1 penalty.
+    /// The last two sums are the squared norms, under the preconditioner, of the step and of the change of the gradient.
+    fn proximal_totals(&self, objective: &Objective) -> Totals {
+        let (mut totals, Penalty { l1, l2 }) = (Totals::default(), objective.penalty);
+        let [slope, curvature, loss_slope, loss_curvature, step_norm, change_norm] = &mut totals.sums;
+        let steps = self.direction.iter().zip(&self.product);
+        for ((column, weight, gradient), (step, product)) in self.coefficients(objective).zip(steps) {
+            if *step != 0.0 {
+                let (scale, diagonal) = (objective.scale(column), objective.diagonal(column));
+                let change = product + l2 * scale * scale * step;
+                *slope += (gradient + l2 * scale * scale * weight) * step
+                    + l1 * scale * ((weight + step).abs() - weight.abs());
+                *curvature += step * change;
+                *loss_slope += gradient * step;
+                *loss_curvature += step * product;
+                *step_norm += step * step * diagonal;
+                *change_norm += change * change / diagonal;
+            }
+        }
+        totals
+    }
+
+    /// Takes the whole step if that decreases the objective, and otherwise the best part of it.
+    fn take_proximal_step(&mut self, totals: &Totals) {
+        let [slope, curvature, _, _, step_norm, change_norm] = totals.sums;
+        let is_better = slope + 0.5 * curvature <= 0.0;
+        let fraction = if is_better { 1.0 } else { (-slope / curvature.max(f64::MIN_POSITIVE)).max(0.0) };
+        self.weights.iter_mut().zip(&self.direction).for_each(|(weight, step)| *weight += fraction * step);
+        self.update_loss(totals, fraction);
+        // Alternating between the two rules of Barzilai and Borwein is faster than either.
+        let length =
+            if self.product_count % 2 == 1 { step_norm / curvature } else { curvature / change_norm };
+        self.step_length = if length > 0.0 { length.min(MAX_PROXIMAL_LENGTH) } else { FIRST_PROXIMAL_LENGTH };
+        self.pending = Some(Pending::Direction);
+    }
+
     /// Updates the gradient and the training error for `length` times the requested step.
     fn update_loss(&mut self, step_totals: &Totals, length: f64) {
         let [_, _, slope, curvature, ..] = step_totals.sums;
@@ -303,7 +395,9 @@ impl Fit {
         if curvature <= min_curvature && max_length.is_infinite() {
             // The columns are collinear along this direction, so following it would only fit their rounding
             // errors.
-            self.relative_gap = 0.0;
+            if objective.source != ProductSource::WorkingSet {
+                self.relative_gap = 0.0;
+            }
             self.phase = Phase::Evaluate;
             return;
         }
@@ -318,7 +412,7 @@ impl Fit {
             self.previous_norm_squared = 0.0;
         }
         if optimal_length > max_length {
-            (self.phase, self.projection_count, self.projection_length) =
+            (self.phase, self.projection_count, self.step_length) =
                 (Phase::Project, 0, optimal_length - max_length);
         } else {
             self.pending = Some(Pending::Direction);
@@ -333,7 +427,7 @@ impl Fit {
             self.update_loss(totals, 1.0);
         }
         self.projection_count += 1;
-        self.projection_length /= 4.0;
+        self.step_length /= 4.0;
         if is_better || self.projection_count == MAX_PROJECTIONS {
             self.pending = Some(Pending::Direction);
         }
@@ -373,6 +467,9 @@ impl Fit {
         let Totals { sums: [nonzero_norm, zero_norm, penalty_norm, ..], maxima: [correlation, _], .. } =
             *totals;
         let has_converged = match objective.tolerance {
+            Some(tolerance) if objective.source == ProductSource::WorkingSet => {
+                self.gap(objective, totals) <= tolerance.max(WORKING_SET_GAP_RATIO * self.relative_gap)
+            }
             Some(tolerance) => {
                 self.relative_gap = self.gap(objective, totals);
                 self.relative_gap <= tolerance
@@ -384,8 +481,14 @@ impl Fit {
             }
         };
         if has_converged {
-            self.phase = if self.product_count == 0 { Phase::Idle } else { Phase::Evaluate };
+            // An idle fit has not moved since its last evaluation.
+            self.phase = if self.phase == Phase::Idle { Phase::Idle } else { Phase::Evaluate };
             return;
+        }
+        let is_sparse = matches!(objective.source, ProductSource::SparseRows | ProductSource::WorkingSet);
+        let is_coarse_lasso = objective.tolerance.is_none() && objective.penalty.l1 > 0.0;
+        if is_sparse && is_coarse_lasso && self.product_count < MAX_PROXIMAL_PRODUCTS {
+            return self.choose_proximal_step(objective);
         }
         let releases_zeros = zero_norm > nonzero_norm;
         let momentum = if releases_zeros || self.previous_norm_squared == 0.0 {
@@ -404,6 +507,17 @@ impl Fit {
         }
         self.previous_norm_squared = nonzero_norm + if releases_zeros { zero_norm } else { 0.0 };
         self.phase = Phase::Step;
+    }
+
+    fn choose_proximal_step(&mut self, objective: &Objective) {
+        if self.phase != Phase::Proximal {
+            (self.phase, self.step_length) = (Phase::Proximal, FIRST_PROXIMAL_LENGTH);
+        }
+        for (index, (step, column)) in self.direction.iter_mut().zip(objective.columns).enumerate() {
+            let weight = self.weights[index];
+            *step =
+                objective.proximal_weight(column, weight, self.gradient[index], self.step_length) - weight;
+        }
     }
 
     /// Returns the correlation coefficient between a column and the residual. With a tolerance, it is scaled so that

@@ -4,12 +4,24 @@ use super::columns::Column;
 use crate::lasso::settings::Scaling;
 use crate::penalty::{Penalty, soft_threshold};
 
+/// The data from which the products of a fit are computed.
+#[derive(Clone, Copy, PartialEq)]
+pub(super) enum ProductSource {
+    Grams,
+    Rows,
+    /// Wide sparse rows, whose columns are sharded.
+    SparseRows,
+    /// Only some columns of such rows. The other coefficients are held at zero, so a fit cannot know its true gap.
+    WorkingSet,
+}
+
 pub(super) struct Objective<'a> {
     /// The columns of this shard.
     pub(super) columns: &'a [Column],
     pub(super) penalty: Penalty,
     pub(super) scaling: Scaling,
     pub(super) positive: bool,
+    pub(super) source: ProductSource,
     pub(super) rows: usize,
     /// Whether the dataset has at least as many used columns as rows.
     pub(super) is_wide: bool,
@@ -58,6 +70,18 @@ impl Objective<'_> {
         let scale = self.scale(column);
         let gradient = gradient / scale + self.penalty.l2 * (scale * weight);
         if self.positive { -gradient } else { gradient.abs() }
+    }
+
+    /// Returns the coefficient after a proximal gradient step of this `length`.
+    pub(super) fn proximal_weight(&self, column: &Column, weight: f64, gradient: f64, length: f64) -> f64 {
+        if column.std_dev == 0.0 {
+            return weight;
+        }
+        let (Penalty { l1, l2 }, scale, rate) =
+            (self.penalty, self.scale(column), length / self.diagonal(column));
+        let moved =
+            soft_threshold(weight - rate * (gradient + l2 * scale * scale * weight), rate * l1 * scale);
+        if self.positive { moved.max(0.0) } else { moved }
     }
 
     /// Returns whether steps must stop where a coefficient reaches zero.

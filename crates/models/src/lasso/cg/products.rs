@@ -116,6 +116,10 @@ impl Row {
     fn load_sparse(&mut self, shifts: &Shifts, (columns, values): (&[u32], &[f32])) {
         let shifted = &shifts.shifted[..];
         self.columns.clear();
+        if shifted.is_empty() {
+            self.columns.extend(columns.iter().map(|column| *column as usize));
+            return self.values.extend(values.iter().map(|value| f64::from(*value)));
+        }
         self.columns.extend_from_slice(shifted);
         self.columns.resize(shifted.len() + columns.len(), 0);
         self.values.extend(shifted.iter().map(|column| -shifts.offsets[*column]));

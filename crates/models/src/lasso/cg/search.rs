@@ -6,7 +6,8 @@
 
 use super::columns::{Column, UsedColumns};
 use super::fit::{Fit, Part, Request};
-use super::objective::Objective;
+use super::objective::{Objective, ProductSource};
+use super::restriction::{gather, scatter};
 use super::totals::Totals;
 use crate::lasso::settings::{LassoSettings, Scaling};
 use crate::penalty::Penalty;
@@ -24,9 +25,11 @@ const RIDGE_START: f64 = 100.0;
 const MIN_PENALTY: f64 = 1e-10;
 /// The thresholds for ending a sequence of λs early, which apply if each iteration is a pass over the data.
 /// The sequence ends once `PATIENCE` λs have passed since the minimum held-out error, provided that the error
-/// exceeds the minimum by `OVERFIT_FACTOR` or the lasso has selected most columns. With stored Gram matrices
-/// the sequence continues, because outliers and rare categories can give the error several local minima.
+/// exceeds the minimum by `OVERFIT_FACTOR`, the lasso has selected most columns, or the training error of wide data is below
+/// `NEAR_INTERPOLATION` times that error, so that little is left to learn. With stored Gram matrices the sequence continues,
+/// because outliers and rare categories can give the error several local minima.
 const OVERFIT_FACTOR: f64 = 1.25;
+const NEAR_INTERPOLATION: f64 = 0.02;
 const PATIENCE: usize = 5;
 /// With at least as many columns as rows, a sequence of λs also ends when the training error falls below this
 /// fraction of the held-out error, because the model then interpolates the training rows.
@@ -41,8 +44,7 @@ pub(super) struct Problem<'a> {
     /// The number of used columns in all shards, and whether any is a 0/1 indicator.
     pub(super) column_count: usize,
     pub(super) has_indicators: bool,
-    /// Whether iterations use stored Gram matrices instead of passes over the data.
-    pub(super) stores_grams: bool,
+    pub(super) source: ProductSource,
     pub(super) rows: usize,
     /// The coefficients from which a fit with a given penalty starts, if they are not zero.
     pub(super) initial_weights: Option<&'a [f64]>,
@@ -66,6 +68,7 @@ impl Problem<'_> {
             penalty: Penalty::new(lambda, self.settings.l1_ratio),
             scaling: self.scalings()[scaling],
             positive: self.settings.positive,
+            source: self.source,
             rows: self.rows,
             is_wide: self.column_count >= self.rows,
             tolerance: None,
@@ -217,7 +220,7 @@ impl Search {
         shards: &mut [(&mut Search, Problem)],
         mut combine: impl FnMut(Vec<Vec<Totals>>) -> Result<Vec<Totals>>,
     ) -> Result<()> {
-        while shards[0].0.needs_totals() {
+        while shards[0].0.needs_totals(&shards[0].1) {
             let totals = combine(shards.iter().map(|(search, problem)| search.totals(problem)).collect())?;
             shards.iter_mut().for_each(|(search, problem)| search.decide(problem, &totals));
         }
@@ -232,12 +235,45 @@ impl Search {
         Objective { tolerance, ..problem.objective(self.scaling, self.lambda) }
     }
 
-    fn are_fits_idle(&self) -> bool {
+    pub(super) fn are_fits_idle(&self) -> bool {
         self.fits.iter().all(Fit::is_idle)
     }
 
-    fn needs_totals(&self) -> bool {
-        self.fits.iter().any(Fit::needs_totals) || (self.are_fits_idle() && !self.is_finished())
+    /// Returns whether a decision is pending. A stage can end only after its fits have converged on all columns.
+    fn needs_totals(&self, problem: &Problem) -> bool {
+        let can_end_stage = !self.is_finished() && problem.source != ProductSource::WorkingSet;
+        self.fits.iter().any(Fit::needs_totals) || (can_end_stage && self.are_fits_idle())
+    }
+
+    /// Returns the number of fits, from the first, that the current stage uses.
+    fn used_fits(&self) -> usize {
+        if self.is_penalty_final() { 1 } else { self.fits.len() }
+    }
+
+    /// Returns the columns of this shard that are nonzero or likely to become so, or `None` unless the fits are minimizing
+    /// with an L1 penalty.
+    pub(super) fn working_set(&self, problem: &Problem) -> Option<Vec<u32>> {
+        let (objective, fits) = (self.objective(problem), &self.fits[..self.used_fits()]);
+        let is_needed = |index: &u32| {
+            let index = *index as usize;
+            self.best.weights[index] != 0.0 || fits.iter().any(|fit| fit.needs_column(&objective, index))
+        };
+        let applies = matches!(self.stage, Stage::CrossValidate | Stage::Refit) && objective.penalty.l1 > 0.0;
+        applies.then(|| (0..problem.columns.len() as u32).filter(is_needed).collect())
+    }
+
+    /// Keeps only the columns at `indices`, and returns each fit's means of all columns.
+    pub(super) fn restrict(&mut self, indices: &[u32]) -> Vec<Vec<f64>> {
+        self.best.weights = gather(&self.best.weights, indices);
+        self.fits.iter_mut().map(|fit| fit.restrict(indices)).collect()
+    }
+
+    /// Reverses [`Search::restrict`], and lets the fits check their solutions on all columns.
+    pub(super) fn expand(&mut self, indices: &[u32], means: Vec<Vec<f64>>) {
+        self.fits.iter_mut().zip(means).for_each(|(fit, means)| fit.expand(indices, means));
+        self.best.weights = scatter(&self.best.weights, indices, self.fits[0].weights.len());
+        let used_fits = self.used_fits();
+        self.fits[..used_fits].iter_mut().for_each(Fit::verify);
     }
 
     /// Returns this shard's part of the totals that [`Search::decide`] expects.
@@ -328,11 +364,11 @@ impl Search {
         let has_effect =
             l1 > MIN_PENALTY * std_dev * fit.target_std_dev || l2 > MIN_PENALTY * std_dev * std_dev;
         let is_saturated = l1 > 0.0 && 2 * nonzeros as usize > problem.column_count.min(problem.rows);
-        let overfits =
-            self.lambdas_since_min >= PATIENCE && (is_saturated || error > OVERFIT_FACTOR * self.min_error);
-        let interpolates = objective.is_wide && fit.train_error < INTERPOLATION * error;
+        let fits_within = |fraction: f64| objective.is_wide && fit.train_error < fraction * error;
+        let overfits = self.lambdas_since_min >= PATIENCE
+            && (is_saturated || error > OVERFIT_FACTOR * self.min_error || fits_within(NEAR_INTERPOLATION));
         let is_penalized = fit.target_std_dev > 0.0 && has_effect;
-        !is_penalized || interpolates || (overfits && !problem.stores_grams)
+        !is_penalized || fits_within(INTERPOLATION) || (overfits && problem.source != ProductSource::Grams)
     }
 
     /// Makes the current fit on all rows the best model.

@@ -5,7 +5,9 @@
 
 use super::columns::{Column, Shifts};
 use super::fit::Fit;
+use super::objective::ProductSource;
 use super::products::Design;
+use super::restriction::{Restriction, View, scatter};
 use super::search::{Problem, Search};
 use super::totals::Totals;
 use super::{Cg, publish_summary};
@@ -13,10 +15,14 @@ use crate::lasso::{Lasso, moments};
 use dunlin::sharding::{ShardGroup, Sharded};
 use dunlin::table::prefer_huge_pages;
 use dunlin::{Block, Params, Result, Sums};
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize};
+use std::sync::Arc;
 
 /// The number of values per used column for its shift and for computing its statistics.
 const STATISTICS_VECTORS: usize = 10;
+/// The largest fraction of the columns for which a working set is used. A restricted search then needs no more memory
+/// than a complete one.
+const MAX_WORKING_SET_FRACTION: f64 = 0.5;
 
 /// The sharded solver for a model with `solver=cg`.
 #[derive(Clone, Debug)]
@@ -27,6 +33,9 @@ pub(in crate::lasso) struct ShardedCg(pub(in crate::lasso) Lasso);
 pub(in crate::lasso) struct Lane {
     statistics: Statistics,
     search: Search,
+    /// The working set to which `search` is restricted, if any. Either all lanes have one or none.
+    #[serde(deserialize_with = "none_if_absent")]
+    restriction: Option<Restriction>,
     /// Buffers for the interleaved vectors and products of the columns that the lane uses.
     #[serde(skip)]
     vectors: Vec<f64>,
@@ -47,17 +56,38 @@ struct Statistics {
     target_center: f64,
 }
 
-impl Statistics {
-    fn problem<'a>(&'a self, solver: &Cg<'a>) -> Problem<'a> {
-        Problem {
+/// Deserializes a last field that older checkpoints end before.
+fn none_if_absent<'de, D: Deserializer<'de>>(input: D) -> std::result::Result<Option<Restriction>, D::Error> {
+    Ok(Option::deserialize(input).unwrap_or(None))
+}
+
+impl Lane {
+    /// Returns the search and the problem that it is working on.
+    fn split<'a>(&'a mut self, solver: &Cg<'a>) -> (&'a mut Search, Problem<'a>) {
+        let Lane { statistics, search, restriction, .. } = self;
+        let (columns, source) = match restriction {
+            Some(restriction) => (&restriction.columns, ProductSource::WorkingSet),
+            None => (&statistics.columns, ProductSource::SparseRows),
+        };
+        let problem = Problem {
             settings: solver.settings,
-            columns: &self.columns,
-            column_count: self.column_count,
-            has_indicators: self.has_indicators,
-            stores_grams: false,
+            columns,
+            column_count: statistics.column_count,
+            has_indicators: statistics.has_indicators,
+            source,
             rows: solver.model.rows,
-            initial_weights: self.initial_weights.as_deref(),
-        }
+            initial_weights: statistics.initial_weights.as_deref(),
+        };
+        (search, problem)
+    }
+
+    fn view(&self) -> Option<&Arc<View>> {
+        self.restriction.as_ref()?.view.as_ref()
+    }
+
+    /// Returns the shifts of the columns that a pass reads.
+    fn shifts(&self) -> &Shifts {
+        self.view().map_or(&self.statistics.shifts, |view| &view.shifts)
     }
 }
 
@@ -75,11 +105,24 @@ impl Sharded for ShardedCg {
         if lanes[0].search.is_finished() {
             return Ok(());
         }
-        self.multiply(group, &mut lanes)?;
+        let is_evaluation = lanes[0].search.fits.iter().any(|fit| fit.needs_held_out_error() == Some(true));
+        let views = views(group, &mut lanes)?;
+        match &views {
+            Some(views) => {
+                self.multiply(&mut group.restricted_to(views.iter().map(|view| &view.subset)), &mut lanes)?
+            }
+            None => self.multiply(group, &mut lanes)?,
+        }
         let solver = self.solver();
-        let mut shards: Vec<_> =
-            lanes.into_iter().map(|lane| (&mut lane.search, lane.statistics.problem(&solver))).collect();
-        Search::advance_shards(&mut shards, |totals| combine(group, totals))
+        let mut shards: Vec<_> = lanes.iter_mut().map(|lane| lane.split(&solver)).collect();
+        Search::advance_shards(&mut shards, |totals| combine(group, totals))?;
+        if views.is_none() && is_evaluation {
+            return self.restrict(group, &mut lanes);
+        }
+        for Lane { search, restriction, .. } in lanes.into_iter().filter(|lane| lane.search.are_fits_idle()) {
+            restriction.take().into_iter().for_each(|restriction| restriction.lift(search));
+        }
+        Ok(())
     }
 
     fn measure(&self, _: &Block, state: &Option<Lane>, is_first_block: bool, sums: &mut Sums) {
@@ -105,15 +148,21 @@ impl Sharded for ShardedCg {
         first: &mut [&mut Option<Lane>],
         params: &mut Params,
     ) -> Result<()> {
-        let (lanes, solver) = (self.lanes(group, first)?, self.solver());
-        let sums = group
-            .sum_each(|lane, _| lanes[lane].search.best.sums(&lanes[lane].statistics.problem(&solver)))?;
+        let (mut lanes, solver) = (self.lanes(group, first)?, self.solver());
+        let shards: Vec<_> = lanes.iter_mut().map(|lane| lane.split(&solver)).collect();
+        let sums = group.sum_each(|lane, _| shards[lane].0.best.sums(&shards[lane].1))?;
         publish_summary(&lanes[0].search, lanes[0].statistics.target_center, sums, params);
         Ok(())
     }
 
     fn weights(&self, first: &Option<Lane>, owned: &mut [f64]) {
-        first.iter().for_each(|lane| owned.copy_from_slice(&lane.search.best.weights));
+        let Some(Lane { search, restriction, .. }) = first else { return };
+        match restriction {
+            Some(Restriction { indices, .. }) => {
+                owned.copy_from_slice(&scatter(&search.best.weights, indices, owned.len()))
+            }
+            None => owned.copy_from_slice(&search.best.weights),
+        }
     }
 }
 
@@ -159,7 +208,7 @@ impl ShardedCg {
                 has_indicators: indicator_count > 0.0,
                 target_center,
             };
-            Lane { statistics, search, vectors: Vec::new(), products: Vec::new() }
+            Lane { statistics, search, restriction: None, vectors: Vec::new(), products: Vec::new() }
         };
         Ok(columns.into_iter().enumerate().map(lane).collect())
     }
@@ -217,6 +266,22 @@ impl ShardedCg {
         Ok(columns.into_iter().zip(offsets.into_iter().map(Shifts::new)).collect())
     }
 
+    /// Restricts the search to a working set, if it has a small one.
+    fn restrict(&self, group: &mut ShardGroup, lanes: &mut [&mut Lane]) -> Result<()> {
+        let solver = self.solver();
+        let shards = lanes.iter_mut().map(|lane| lane.split(&solver));
+        let sets: Option<Vec<_>> = shards.map(|(search, problem)| search.working_set(&problem)).collect();
+        let Some(sets) = sets else { return Ok(()) };
+        let [size] = group.sum_each(|lane, _| [sets[lane].len() as f64])?;
+        if size <= MAX_WORKING_SET_FRACTION * lanes[0].statistics.column_count as f64 {
+            for (lane, indices) in lanes.iter_mut().zip(sets) {
+                lane.restriction =
+                    Some(Restriction::apply(&mut lane.search, &lane.statistics.columns, indices));
+            }
+        }
+        Ok(())
+    }
+
     /// Computes the requested products, and passes them to the fits.
     fn multiply(&self, group: &mut ShardGroup, lanes: &mut [&mut Lane]) -> Result<()> {
         let mut requests: Vec<_> = lanes[0].search.fits.iter().map(Fit::needs_held_out_error).collect();
@@ -227,13 +292,17 @@ impl ShardedCg {
         let vectors = distribute_requests(group, lanes, fits)?;
         let (mut products, mut tails) = (Vec::new(), Vec::new());
         for (index, (lane, vectors)) in lanes.iter_mut().zip(vectors).enumerate() {
-            let (mut sums, Statistics { shifts, target_center, .. }) =
-                (std::mem::take(&mut lane.products), &lane.statistics);
+            let (mut sums, shifts, target_shift) =
+                (std::mem::take(&mut lane.products), lane.shifts(), lane.statistics.target_center);
             sums.clear();
             resize(&mut sums, vectors.len() + fits);
-            group.for_each_block(index, &mut |_, rows| {
-                let design = Design { block: rows.block(), shifts, target_shift: *target_center, folds };
+            let mut add_products = |block: &Block| {
+                let design = Design { block, shifts, target_shift, folds };
                 design.add_sparse_products(self.0.isa, &vectors, &requests, sums.as_flattened_mut());
+            };
+            group.for_each_block(index, &mut |_, rows| match lane.view() {
+                Some(view) => view.for_each_batch(rows.block(), &mut add_products),
+                None => add_products(rows.block()),
             })?;
             tails.push(sums[sums.len() - 3 * fits..].as_flattened().to_vec());
             products.push(sums);
@@ -242,7 +311,7 @@ impl ShardedCg {
         group.reduce(&mut products, fits)?;
         let tails = group.sum(&tails)?;
         for (lane, products) in lanes.iter_mut().zip(products) {
-            let owned = &products.as_flattened()[..lane.statistics.columns.len() * fits];
+            let owned = &products.as_flattened()[..lane.search.best.weights.len() * fits];
             for (index, fit) in lane.search.fits[..fits].iter_mut().enumerate() {
                 let tail = [0, 1, 2].map(|row| tails[row * fits + index]);
                 fit.receive(owned.chunks_exact(fits).map(|row| row[index]), tail, self.0.config.intercept);
@@ -251,6 +320,21 @@ impl ShardedCg {
         }
         Ok(())
     }
+}
+
+/// Returns the hosted lanes' views of the working set, if there is one. This is a collective.
+fn views(group: &mut ShardGroup, lanes: &mut [&mut Lane]) -> Result<Option<Vec<Arc<View>>>> {
+    let owned = lanes.iter().map(|lane| Some(&lane.restriction.as_ref()?.indices[..]));
+    let Some(owned) = owned.collect::<Option<Vec<_>>>() else { return Ok(None) };
+    // After a recovery, only some lanes may lack their views.
+    let [missing] = group.sum_each(|lane, _| [f64::from(lanes[lane].view().is_none())])?;
+    if missing > 0.0 {
+        for (subset, lane) in group.subsets(&owned)?.into_iter().zip(lanes.iter_mut()) {
+            let view = Arc::new(View::new(subset, &lane.statistics.shifts));
+            lane.restriction.iter_mut().for_each(|restriction| restriction.view = Some(Arc::clone(&view)));
+        }
+    }
+    Ok(lanes.iter().map(|lane| lane.view().cloned()).collect())
 }
 
 /// Returns the interleaved requests of the first `fits` fits, for the columns of Z that each hosted lane uses.
@@ -262,7 +346,7 @@ fn distribute_requests(
     let (mut vectors, mut mean_predictions) = (Vec::new(), Vec::new());
     for lane in lanes.iter_mut() {
         let mut values = std::mem::take(&mut lane.vectors);
-        resize(&mut values, (lane.statistics.shifts.offsets.len() + 2) * fits);
+        resize(&mut values, (lane.shifts().offsets.len() + 2) * fits);
         let write = |(index, fit): (usize, &Fit)| {
             fit.write_request(values.chunks_exact_mut(fits).map(|row| &mut row[index]))
         };
@@ -314,4 +398,26 @@ fn combine(group: &mut ShardGroup, hosted: Vec<Vec<Totals>>) -> Result<Vec<Total
     let mut merged = lanes.next().unwrap_or_default().to_vec();
     lanes.for_each(|lane| merged.iter_mut().zip(lane).for_each(|(merged, totals)| merged.merge(totals)));
     Ok(merged)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_state_from_before_working_sets_loads_without_one() {
+        let statistics = Statistics {
+            columns: vec![Column::new(4, 2.0, 1.0, true)],
+            initial_weights: None,
+            shifts: Shifts::new(vec![0.0]),
+            column_count: 1,
+            has_indicators: true,
+            target_center: 0.5,
+        };
+        let mut search = Search::new(1, 6);
+        search.best.weights[0] = 2.5;
+        let lane: Lane = postcard::from_bytes(&postcard::to_stdvec(&(statistics, search)).unwrap()).unwrap();
+        assert!(lane.restriction.is_none());
+        assert_eq!((lane.search.best.weights, lane.statistics.target_center), (vec![2.5], 0.5));
+    }
 }
