@@ -334,7 +334,8 @@ impl Build<Logistic> for ExtendedConfig<Config> {
         let mut objective =
             self.objective("logistic", plbfgs::Loss::Logistic, config.c, config.bias, context.shape);
         objective.is_l1 = config.penalty == Penalty::L1;
-        let preconditioned = self.select_preconditioned(objective, config.solver == Solver::Auto, context)?;
+        let preconditioned =
+            self.select_preconditioned(objective, config.tolerance, config.solver == Solver::Auto, context)?;
         let is_preconditioned = preconditioned.is_some();
         let bias = match is_preconditioned {
             true => config.bias.resolve("logistic", true)?,

@@ -271,7 +271,8 @@ impl Build<Softmax> for ExtendedConfig<Config> {
         let is_ill_conditioned = config.c * shape.mean_weight() * shape.mean_square > MAX_DUAL_CONDITION;
         let objective =
             self.objective("softmax", plbfgs::Loss::Softmax, config.c, config.bias, context.shape);
-        let preconditioned = self.select_preconditioned(objective, config.solver == Solver::Auto, context)?;
+        let preconditioned =
+            self.select_preconditioned(objective, config.tolerance, config.solver == Solver::Auto, context)?;
         let is_preconditioned = preconditioned.is_some();
         let solver = match config.solver {
             _ if is_preconditioned => Solver::Auto,

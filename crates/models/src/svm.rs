@@ -217,7 +217,8 @@ impl Build<Svm> for ExtendedConfig<Config> {
         let is_smooth = config.loss == Loss::SquaredHinge;
         let loss = if is_smooth { plbfgs::Loss::SquaredHinge } else { plbfgs::Loss::Hinge };
         let objective = self.objective("svm", loss, config.c, config.bias, context.shape);
-        let preconditioned = self.select_preconditioned(objective, config.solver == Solver::Auto, context)?;
+        let preconditioned =
+            self.select_preconditioned(objective, config.tolerance, config.solver == Solver::Auto, context)?;
         let is_preconditioned = preconditioned.is_some();
         let mut model = Svm {
             config: config.clone(),

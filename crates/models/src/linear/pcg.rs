@@ -9,7 +9,8 @@
 //!
 //! 1. Each feature's owner lane distributes its entry of the direction d, and each lane computes x·d for its
 //!    rows.
-//! 2. A line search on the cached scores finds the step. It reads no features.
+//! 2. A line search on the cached scores finds the step. It reads no features. Near the optimum, further ones minimize
+//!    over the intercepts.
 //! 3. Each lane computes the gradient g of its rows, and the owners add it up.
 //! 4. The owners set d ← −z + β d, with z = M⁻¹g and the β of Hestenes and Stiefel.
 //!
@@ -17,6 +18,7 @@
 //! *output*, or one per class. All outputs share the step and β.
 
 mod direction;
+mod intercepts;
 mod kernels;
 mod layout;
 mod line_search;
@@ -46,6 +48,8 @@ const MAX_DENSE_BLOCK_SIZE: usize = 256;
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Pcg {
     objective: Objective,
+    /// The relative gap at which training stops.
+    tolerance: f64,
     features: usize,
     outputs: usize,
     /// Maximum number of features in the dense block of the preconditioner.
@@ -128,7 +132,7 @@ struct Epoch<'a, 'g> {
 }
 
 impl Pcg {
-    pub(super) fn new(objective: Objective, shape: &Shape) -> Pcg {
+    pub(super) fn new(objective: Objective, tolerance: f64, shape: &Shape) -> Pcg {
         let (_, outputs) = objective.dimensions(shape);
         let dense_block_size = (4 * (shape.entries / shape.rows.max(1) + 1))
             .clamp(MAX_DENSE_BLOCK_SIZE / 2, MAX_DENSE_BLOCK_SIZE)
@@ -137,6 +141,7 @@ impl Pcg {
             (shape.rows / (preconditioner::SAMPLES_PER_BLOCK_FEATURE * dense_block_size)).max(1);
         Pcg {
             objective,
+            tolerance,
             features: shape.columns,
             outputs,
             dense_block_size,
@@ -258,13 +263,8 @@ impl Epoch<'_, '_> {
 
     fn iterate(&mut self) -> Result<()> {
         self.compute_score_derivatives()?;
-        let trial = self.line_search()?;
-        for rows in self.rows.iter_mut().flatten() {
-            rows.scores
-                .iter_mut()
-                .zip(&rows.score_derivatives)
-                .for_each(|(score, score_derivative)| *score += trial.step * score_derivative);
-        }
+        let (trial, decrease) = self.move_scores()?;
+        let trial = self.refit_intercepts(trial, decrease)?;
         self.update_preconditioner(&trial)?;
         self.compute_gradient()?;
         self.update_direction(&trial)

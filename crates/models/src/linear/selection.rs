@@ -136,6 +136,7 @@ impl<C> ExtendedConfig<C> {
     pub(crate) fn select_preconditioned(
         &self,
         objective: Objective,
+        tolerance: f64,
         is_solver_auto: bool,
         context: &TrainingContext,
     ) -> Result<Option<Preconditioned>> {
@@ -156,7 +157,7 @@ impl<C> ExtendedConfig<C> {
             (solver, _) => solver == Some(ExtraSolver::Pcg),
         };
         match is_sharded {
-            true => Ok(Some(Preconditioned::Pcg(Pcg::new(objective, context.shape)))),
+            true => Ok(Some(Preconditioned::Pcg(Pcg::new(objective, tolerance, context.shape)))),
             false => Ok(self.select_plbfgs(objective, is_solver_auto, context)?.map(Preconditioned::Plbfgs)),
         }
     }

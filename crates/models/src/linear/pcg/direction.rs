@@ -146,6 +146,14 @@ impl Products {
 }
 
 impl Feature {
+    /// Returns this weight's part of the gap. `centering` is the derivative with respect to an unpenalized intercept.
+    #[inline(always)]
+    pub(super) fn max_decrease(&self, centering: f64) -> f64 {
+        let slope = (self.gradient - centering * self.mean).abs();
+        slope
+            * (self.weight.abs() + f64::from(self.search_radius)).min(0.5 * slope / self.penalty_coefficient)
+    }
+
     /// Prefetches a later element of the same vector, because the hardware stops at page boundaries.
     #[inline(always)]
     fn prefetch_ahead(&self) {
@@ -193,9 +201,7 @@ impl OutputState {
             sums.penalty += 0.5 * coefficient * weight * weight;
             sums.nonzeros += f64::from(weight as f32 != 0.0);
             sums.mean_score += mean * weight;
-            let slope = (g - centering * mean).abs();
-            sums.max_decrease +=
-                slope * (weight.abs() + f64::from(feature.search_radius)).min(0.5 * slope / coefficient);
+            sums.max_decrease += feature.max_decrease(centering);
         }
         sums
     }

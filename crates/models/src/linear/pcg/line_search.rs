@@ -65,10 +65,23 @@ impl Epoch<'_, '_> {
         })
     }
 
+    /// Finds the step along the direction and applies it to the scores. Also returns the decrease of the objective.
+    pub(super) fn move_scores(&mut self) -> Result<(Trial, f64)> {
+        let start = self.evaluate(0.0)?;
+        let (initial_objective, trial) = (start.objective, self.line_search(start)?);
+        for rows in self.rows.iter_mut().flatten() {
+            rows.scores
+                .iter_mut()
+                .zip(&rows.score_derivatives)
+                .for_each(|(score, score_derivative)| *score += trial.step * score_derivative);
+        }
+        let decrease = initial_objective - trial.objective;
+        Ok((trial, decrease))
+    }
+
     /// Returns the step to take, which is the last one evaluated. It is 0 if the objective does not decrease
     /// along the direction.
-    pub(super) fn line_search(&mut self) -> Result<Trial> {
-        let start = self.evaluate(0.0)?;
+    fn line_search(&mut self, start: Trial) -> Result<Trial> {
         if !start.slope.is_finite() {
             return Err(self.solver.divergence_error());
         }

@@ -96,6 +96,31 @@ fn auto_needs_the_same_epochs_on_any_number_of_lanes() {
 }
 
 #[test]
+fn a_free_intercept_does_not_delay_the_convergence_test() {
+    for case in CASES {
+        let epochs = ["free", "true"].map(|bias| {
+            let run =
+                configure(case, 2, &[("solver", "pcg"), ("c", "1"), ("bias", bias), ("tolerance", "1e-5")]);
+            let (outcome, _) = train(&run, &load(&run));
+            assert_eq!(outcome.reason, "converged");
+            outcome.epochs
+        });
+        assert!(epochs[0] <= epochs[1], "{case:?}: {epochs:?}");
+    }
+}
+
+#[test]
+fn refitting_the_intercept_does_not_slow_down_an_ill_conditioned_problem() {
+    // One row is separable from all others. Without refitting, this takes about 500 epochs.
+    let (mut rows, _) = rows(1000, 60, 2);
+    rows.iter_mut().flatten().for_each(|value| *value = f32::from(*value > 0.0));
+    let labels: Vec<u32> = (0..rows.len()).map(|row| u32::from(row == 0)).collect();
+    let mut run = configure(("svm", 2), 1, &[("solver", "pcg"), ("c", "1000"), ("bias", "free")]);
+    run.stop.epochs = 800;
+    assert_eq!(train(&run, &Source::new(data(&rows, &labels, 2, 1, false), None)).0.reason, "converged");
+}
+
+#[test]
 fn earlier_rules_keep_plbfgs_and_nonsmooth_objectives_are_rejected() {
     let tables = |case: Case, settings: &[(&str, &str)]| {
         let run = configure(case, 1, &[settings, &[bias(case)]].concat());
