@@ -31,6 +31,7 @@ mod nn;
 mod penalty;
 mod plateau;
 pub mod proximal;
+mod radix_sort;
 pub mod ranking;
 pub mod recommend;
 pub mod softmax;

@@ -32,6 +32,7 @@ mod settings;
 mod tests;
 
 use crate::exports::factors_tsv;
+use crate::radix_sort::sort_indices;
 use crate::staleness::concurrent_clocks;
 use als::{AlsState, Layout};
 use damping::{Damping, MAX_GAIN, Multipliers, max_stable_rate_sum, overshoots};
@@ -334,11 +335,7 @@ impl Algorithm for Mf {
             if fits_in_cache {
                 rng.shuffle(run);
             } else {
-                // Sorting plain integers is several times as fast as looking up a key for each comparison.
-                let key = |index: &u32| u64::from(ratings.items[*index as usize]) << 32 | u64::from(*index);
-                let mut keys: Vec<u64> = run.iter().map(key).collect();
-                keys.sort_unstable();
-                run.iter_mut().zip(keys).for_each(|(index, key)| *index = key as u32);
+                sort_indices(run, &ratings.items);
             }
         }
         ratings.users = order.iter().map(|index| ratings.users[*index as usize]).collect();
