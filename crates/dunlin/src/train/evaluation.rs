@@ -7,7 +7,6 @@
 mod row_fetch;
 mod sampling;
 
-use super::block_cache::BlockGuard;
 use super::block_pool::is_validation;
 use super::cluster_status::ClusterStatus;
 use super::lane::Lane;
@@ -29,7 +28,7 @@ use crate::{Error, Params, Result, Sums};
 use dunlin_comm::collective::Node;
 use row_fetch::RowFetch;
 use sampling::Coverage;
-pub(super) use sampling::Sampling;
+pub(super) use sampling::{SampledRatings, Sampling};
 
 /// The factor by which the objective must exceed its first value to count as diverged.
 const DIVERGENCE_FACTOR: f64 = 1e3;
@@ -304,18 +303,21 @@ fn evaluate_complete_tables(state: &TrainingState, sampling: Sampling) -> Result
     let evaluate_lane = |lane: &Lane| {
         let mut sums = Sums::default();
         let labels = |index: usize| state.sharding.labels(lane.number - state.clocks.hosted.start, index);
-        lane.blocks.prefetch((0..lane.blocks.len()).filter(|index| labels(*index).is_none()));
+        sampling.prefetch(state, lane, (0..lane.blocks.len()).filter(|index| labels(*index).is_none()));
         for (index, local) in lane.locals.iter().enumerate() {
             sums.carried.clear();
             for cell in 0..lane.cells {
-                let block = match labels(index) {
-                    Some(labels) => BlockGuard::Memory(labels),
-                    None => lane.blocks.get(index * lane.cells + cell)?,
+                let mut measure = |block: &Block| {
+                    let mut unit = evaluation_unit(state, lane, block, cell, [cell, lane.cells]);
+                    unit.counts_rows = (lane.number, index, cell) == (0, 0, 0);
+                    state.algorithm.measure(&unit, &state.params, local.as_ref(), &mut sums);
                 };
-                let block = sampling.apply(&block, cell);
-                let mut unit = evaluation_unit(state, lane, &block, cell, [cell, lane.cells]);
-                unit.counts_rows = (lane.number, index, cell) == (0, 0, 0);
-                state.algorithm.measure(&unit, &state.params, local.as_ref(), &mut sums);
+                match labels(index) {
+                    Some(labels) => measure(labels),
+                    None => {
+                        sampling.visit_training_block(state, (lane, index * lane.cells + cell), measure)?
+                    }
+                }
             }
         }
         with_held_out_sums(state, lane, sampling, sums)
@@ -455,16 +457,17 @@ fn evaluate_row_block(
 ) -> Result<()> {
     let visits = state.plan.row_blocks.len();
     let [train_state, held_out_state] = carried;
-    lane.blocks.prefetch((0..lane.locals.len()).map(|index| index * lane.cells + row_block % lane.cells));
+    let cell_of = |index: usize| index * lane.cells + row_block % lane.cells;
+    sampling.prefetch(state, lane, (0..lane.locals.len()).map(cell_of));
     for (index, (local, carried)) in lane.locals.iter().zip(train_state).enumerate() {
-        let block = lane.blocks.get(index * lane.cells + row_block % lane.cells)?;
-        let block = sampling.apply(&block, row_block % lane.cells);
-        let mut unit = evaluation_unit(state, lane, &block, row_block, [visit, visits]);
-        // Every lane visits every row block once per ring pass, so this counts each row exactly once.
-        unit.counts_rows = index == 0 && row_block * state.run.lanes / visits == lane.number;
-        std::mem::swap(&mut sums[0].carried, carried);
-        state.algorithm.measure(&unit, &state.params, local.as_ref(), &mut sums[0]);
-        std::mem::swap(&mut sums[0].carried, carried);
+        sampling.visit_training_block(state, (lane, cell_of(index)), |block| {
+            let mut unit = evaluation_unit(state, lane, block, row_block, [visit, visits]);
+            // Every lane visits every row block once per ring pass, so this counts each row exactly once.
+            unit.counts_rows = index == 0 && row_block * state.run.lanes / visits == lane.number;
+            std::mem::swap(&mut sums[0].carried, carried);
+            state.algorithm.measure(&unit, &state.params, local.as_ref(), &mut sums[0]);
+            std::mem::swap(&mut sums[0].carried, carried);
+        })?;
     }
     for (index, carried) in held_out_state.iter_mut().enumerate() {
         let block = lane.held_out.get(index * lane.held_out_cells + row_block % lane.held_out_cells)?;

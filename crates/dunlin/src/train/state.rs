@@ -1,6 +1,7 @@
 //! The model, data and progress of one worker, which the components of the training loop operate on.
 
 use super::block_pool::is_validation;
+use super::evaluation::SampledRatings;
 use super::lane::Lane;
 use super::lane_state::LaneSerializer;
 use super::plan::Plan;
@@ -41,6 +42,7 @@ pub(super) struct TrainingState<'a> {
     pub(super) strategy: Box<dyn Strategy>,
     pub(super) restored: RestoredState,
     pub(super) sharding: Sharding,
+    pub(super) sampled_ratings: SampledRatings,
     /// Number of clocks before the first epoch, used by the initialization rounds of `Algorithm::begin`.
     pub(super) init_clocks: u64,
     /// Clocks spent rotating partitioned tables for evaluation. The strategy counts these clocks although
@@ -87,6 +89,7 @@ impl<'a> TrainingState<'a> {
             strategy: Box::new(SingleLane::default()),
             restored: RestoredState::default(),
             sharding: Sharding::default(),
+            sampled_ratings: SampledRatings::default(),
             init_clocks,
             evaluation_clocks: 0,
             visits: Vec::new(),

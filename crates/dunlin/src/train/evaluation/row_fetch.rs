@@ -149,7 +149,7 @@ fn needed_rows(state: &TrainingState, sampling: Sampling, table_rows: usize) -> 
     };
     for lane in &state.lanes {
         for index in 0..lane.blocks.len() {
-            add(&sampling.apply(&*lane.blocks.get(index)?, index % lane.cells));
+            sampling.visit_training_block(state, (lane, index), &mut add)?;
         }
         for index in 0..lane.held_out.len() {
             add(&*lane.held_out.get(index)?);

@@ -9,9 +9,12 @@ use crate::data::{Block, Contents, Kind};
 use crate::rng::stream;
 use crate::run::event::Event;
 use crate::train::block_pool::is_validation;
+use crate::train::lane::Lane;
 use crate::train::state::TrainingState;
 use std::borrow::Cow;
-use std::collections::BTreeSet;
+use std::cell::RefCell;
+use std::collections::btree_map::Entry;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// The smallest stride that saves enough time to be worth an estimate.
 const MIN_STRIDE: usize = 8;
@@ -46,6 +49,11 @@ impl Coverage {
         }
     }
 }
+
+/// The samples of training blocks with ratings, by lane and index. They take a few megabytes in total, and selecting them again
+/// would read all ratings. A run has only one stride.
+#[derive(Default)]
+pub(in crate::train) struct SampledRatings(RefCell<BTreeMap<(usize, usize), Block>>);
 
 /// The data that an evaluation covers. Validation data is never sampled.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -109,10 +117,38 @@ impl Sampling {
         }
     }
 
-    /// Returns the sample of a training `block`, which holds the data for the row block `cell`.
-    pub(super) fn apply(self, block: &Block, cell: usize) -> Cow<'_, Block> {
-        let Coverage::Stride(stride) = self.train else { return Cow::Borrowed(block) };
-        Cow::Owned(block.strided(random_start(block, cell, stride), stride))
+    /// Starts to read the training blocks at these `indices` of `lane`, unless their samples are in memory.
+    pub(super) fn prefetch(self, state: &TrainingState, lane: &Lane, indices: impl Iterator<Item = usize>) {
+        let kept = state.sampled_ratings.0.borrow();
+        let is_kept = |index: usize| {
+            matches!(self.train, Coverage::Stride(_)) && kept.contains_key(&(lane.number, index))
+        };
+        lane.blocks.prefetch(indices.filter(|index| !is_kept(*index)));
+    }
+
+    /// Calls `visit` with the sample of the training block at `index` of `lane`.
+    ///
+    /// # Errors
+    /// Returns an error if the block cannot be read from disk.
+    pub(super) fn visit_training_block(
+        self,
+        state: &TrainingState,
+        (lane, index): (&Lane, usize),
+        visit: impl FnOnce(&Block),
+    ) -> Result<()> {
+        let Coverage::Stride(stride) = self.train else {
+            return lane.blocks.get(index).map(|block| visit(&block));
+        };
+        let select = || {
+            let block = lane.blocks.get(index)?;
+            Result::Ok(block.strided(random_start(&block, index % lane.cells, stride), stride))
+        };
+        match state.sampled_ratings.0.borrow_mut().entry((lane.number, index)) {
+            Entry::Occupied(kept) => visit(kept.get()),
+            Entry::Vacant(slot) if state.source.shape.kind == Kind::Ratings => visit(slot.insert(select()?)),
+            Entry::Vacant(_) => visit(&select()?),
+        }
+        Ok(())
     }
 
     /// Returns the sample of a held-out `block`. It consists of whole users, whose ratings are ranked together.
