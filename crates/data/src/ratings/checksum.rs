@@ -4,12 +4,12 @@
 //! the pairs nor their indices, so it can be verified with the names of any model that descends from that run.
 
 use super::lookup::canonical;
-use crate::distributed::{Dataset, Group};
+use crate::distributed::{Dataset, Group, Part};
 use crate::{Block, Contents, Data, Kind, Names, Shape};
 use dunlin_error::Result;
 use serde::{Deserialize, Serialize};
 use std::iter::Sum;
-use std::ops::Add;
+use std::ops::{Add, Range};
 use twox_hash::XxHash3_64;
 
 /// The checksum of a multiset of user-item pairs. Adding two checksums gives that of their union.
@@ -39,6 +39,8 @@ impl Sum for PairChecksum {
 #[derive(Debug, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct PairHasher {
+    /// The index of the first of the `users`.
+    first_user: usize,
     users: Vec<u64>,
     items: Vec<u64>,
 }
@@ -47,17 +49,9 @@ impl PairHasher {
     /// Hashes the IDs in `names`, or their indices if there are none. Spellings that the reader treats as the same ID get
     /// the same hash.
     pub fn new(shape: &Shape, names: &Names) -> PairHasher {
-        let hash_all = |ids: &[String], count: usize| {
-            let hash = |index: usize| match ids.get(index) {
-                Some(id) => XxHash3_64::oneshot(canonical(id).as_bytes()),
-                None => XxHash3_64::oneshot(&(index as u64).to_le_bytes()),
-            };
-            (0..count).map(hash).collect()
-        };
-        PairHasher {
-            users: hash_all(&names.rows, shape.rows),
-            items: hash_all(&names.columns, shape.columns),
-        }
+        let (users, items) =
+            (hash_ids(&names.rows, 0..shape.rows), hash_ids(&names.columns, 0..shape.columns));
+        PairHasher { first_user: 0, users, items }
     }
 
     /// Returns the checksum of the pairs of `block`.
@@ -72,11 +66,20 @@ impl PairHasher {
             _ => (&[], &[]),
         };
         users.iter().zip(items).map(move |(user, item)| {
-            let hash = |hashes: &[u64], index: &u32| hashes.get(*index as usize).copied().unwrap_or(0);
-            let pair = u128::from(hash(&self.users, user)) << 64 | u128::from(hash(&self.items, item));
+            let hash = |hashes: &[u64], index: usize| u128::from(hashes.get(index).copied().unwrap_or(0));
+            let user = (*user as usize).wrapping_sub(self.first_user);
+            let pair = hash(&self.users, user) << 64 | hash(&self.items, *item as usize);
             PairChecksum { count: 1, sum: XxHash3_64::oneshot(&pair.to_le_bytes()) }
         })
     }
+}
+
+fn hash_ids(ids: &[String], indices: Range<usize>) -> Vec<u64> {
+    let hash = |index: usize| match ids.get(index) {
+        Some(id) => XxHash3_64::oneshot(canonical(id).as_bytes()),
+        None => XxHash3_64::oneshot(&(index as u64).to_le_bytes()),
+    };
+    indices.map(hash).collect()
 }
 
 /// The checksums of the pairs in the training files of a run.
@@ -109,10 +112,18 @@ impl TrainingPairs {
         if shape.kind != Kind::Ratings {
             return Ok(None);
         }
-        let hasher = group.broadcast(0, (group.rank() == 0).then(|| PairHasher::new(shape, names)))?;
-        let mut totals = [PairChecksum::default(); 2];
-        for (total, part) in totals.iter_mut().zip(std::iter::once(&dataset.train).chain(&dataset.validation))
-        {
+        let parts = std::iter::once(&dataset.train).chain(&dataset.validation);
+        // Rank 0 alone has the IDs. Each rank needs all items, but only the users of its own blocks.
+        let (first_user, users) = group.scatter(|rank| {
+            let blocks = parts.clone().flat_map(|Part { data, .. }| {
+                &data.blocks[group.transport().blocks_of(rank, data.blocks.len())]
+            });
+            let first = blocks.clone().map(|block| block.first_row).min().unwrap_or(0);
+            (first, hash_ids(&names.rows, first..blocks.map(|block| block.end_row).max().unwrap_or(0)))
+        })?;
+        let items = group.compute_on(0, || Ok(hash_ids(&names.columns, 0..shape.columns)))?;
+        let (hasher, mut totals) = (PairHasher { first_user, users, items }, [PairChecksum::default(); 2]);
+        for (total, part) in totals.iter_mut().zip(parts) {
             for index in group.local_blocks(part.data.blocks.len()) {
                 *total = *total + hasher.checksum(&*part.block(index)?);
             }
