@@ -20,10 +20,35 @@ use crate::table::{Axis, TableSpec};
 use crate::util::parallel::{Emit, available_threads, map_in_order};
 use crate::{Error, Result};
 use dunlin_os::fs::AtomicFile;
+use serde::{Deserialize, Serialize};
 use std::path::Path;
 
 /// The maximum number of tasks per worker and round.
 const TASKS_PER_ROUND: usize = 8;
+
+/// A list of IDs without an allocation for each, which rank 0 would have to make for all workers.
+#[derive(Serialize, Deserialize)]
+struct PackedIds {
+    text: String,
+    lengths: Vec<usize>,
+}
+
+impl PackedIds {
+    fn new(ids: &[String]) -> PackedIds {
+        PackedIds { text: ids.concat(), lengths: ids.iter().map(String::len).collect() }
+    }
+
+    /// Returns the IDs, or `None` if the lengths do not match the text.
+    fn unpack(&self) -> Option<Vec<String>> {
+        let mut rest = &self.text[..];
+        let next = |length: &usize| {
+            let id;
+            (id, rest) = rest.split_at_checked(*length)?;
+            Some(id.to_string())
+        };
+        self.lengths.iter().map(next).collect()
+    }
+}
 
 /// One worker's view of a saved model with [`TableAccess::RatedRows`](crate::algorithm::TableAccess).
 struct Exporter<'a> {
@@ -130,21 +155,21 @@ impl<'a> Exporter<'a> {
     }
 
     /// Returns the IDs for each task in this worker's share of the `tasks`.
-    fn scatter_ids(&self, group: Group, tasks: &[Task], names: &Names) -> Result<Vec<Vec<String>>> {
+    fn scatter_ids(&self, group: Group, tasks: &[Task], names: &Names) -> Result<Vec<PackedIds>> {
         let ids = |Task { table, rows }: &Task| {
             let ids = if self.specs()[*table].axis == Axis::Example { &names.rows } else { &names.columns };
-            ids.get(rows.clone()).unwrap_or_default().to_vec()
+            PackedIds::new(ids.get(rows.clone()).unwrap_or_default())
         };
         group.scatter(|rank| tasks[share(tasks.len(), group.size(), rank)].iter().map(ids).collect())
     }
 
     /// Returns the texts of the `tasks` for each file.
-    fn format(&self, tasks: &[Task], ids: &[Vec<String>]) -> Result<Vec<Vec<String>>> {
+    fn format(&self, tasks: &[Task], ids: &[PackedIds]) -> Result<Vec<Vec<String>>> {
         let produce = |index: usize, emit: Emit<Text>| {
             let (task, mut names) = (&tasks[index], Names::default());
             let mut params = task.load(self.specs(), Tables::File(&self.tables))?;
             let table = &mut params.replicas[task.table];
-            let mut ids = ids.get(index).cloned().unwrap_or_default();
+            let mut ids = ids.get(index).and_then(PackedIds::unpack).unwrap_or_default();
             if ids.len() != task.rows.len() {
                 return Err(Error::Damaged("some rows have no IDs".into()));
             }
