@@ -40,3 +40,14 @@ fn a_run_that_ends_far_from_the_optimum_warns_even_if_quiet() {
     let line = format!("{TRAIN} --strategy ssp:2 --set solver=proximal --eval-every 500 --quiet");
     assert_contains(&wide_table().run_line(&line).assert_exit(0).err, "may be far from the optimum");
 }
+
+#[test]
+fn warnings_about_the_training_data_are_logged_once_even_if_quiet() {
+    let dir = TestDir::new();
+    dir.write("gaps.csv", "x,label\n1.5,0\n,1\n2.5,1\n0.5,0\n");
+    for flags in ["", " --quiet", " --json"] {
+        let output =
+            dir.run_line(&format!("train logistic --train gaps.csv --missing drop{flags}")).assert_exit(0);
+        assert_eq!(output.err.matches("1 row lacks a value").count(), 1, "{output}");
+    }
+}

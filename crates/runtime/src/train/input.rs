@@ -10,7 +10,7 @@ use crate::console::log_line;
 use crate::output_paths::invalid_out_dir;
 use dunlin::checkpoint::{self, run_metadata::RunMetadata};
 use dunlin::data::distributed::{Backup, Dataset, Group, Inputs, Report};
-use dunlin::data::{Kind, Notes, Reader, Scratch, Shape, TrainingPairs};
+use dunlin::data::{DetectedFormat, Kind, Notes, Reader, Scratch, Shape, TrainingPairs};
 use dunlin::loading::load_on_threads;
 use dunlin::model::Parent;
 use dunlin::run::Run;
@@ -131,7 +131,11 @@ impl Loader<'_> {
         let _spinner = self.spinner();
         let reader = Reader::new(&run.read).with_memory_budget(run.memory);
         let source = read(reader, scratch.as_ref()).and_then(|(dataset, report)| {
-            self.log_training_data(&report.description, &report.full_shape, &dataset.train.data.shape);
+            self.log_training_data(
+                (&report.description, &dataset.format),
+                &report.full_shape,
+                &dataset.train.data.shape,
+            );
             self.log_test_warnings(&report.test_notes);
             self.to_source(dataset, scratch.as_ref(), group)
         });
@@ -184,10 +188,19 @@ impl Loader<'_> {
         self.log_format.then(|| Spinner::start(format!("loading {}", file_list(&self.run.train))))
     }
 
-    fn log_training_data(self, description: &str, full_shape: &Shape, remaining: &Shape) {
+    /// Logs the `description`, which includes the warnings in `format`, or else only those warnings.
+    fn log_training_data(
+        self,
+        (description, format): (&str, &DetectedFormat),
+        full_shape: &Shape,
+        remaining: &Shape,
+    ) {
         if self.log_format {
             log_line(&format!("dunlin: {}: {description}", file_list(&self.run.train)));
             log_validation_size(full_shape, remaining);
+        } else if self.log_warnings {
+            let files = file_list(&self.run.train);
+            format.remarks.iter().for_each(|remark| log_line(&format!("dunlin: {files}: {remark}")));
         }
     }
 

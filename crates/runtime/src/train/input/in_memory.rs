@@ -46,7 +46,7 @@ impl InMemory {
             let (rest, held_out) = hold_out(train, split, &run.read)?;
             (train, validation) = (rest, Some(held_out));
         }
-        loader.log_training_data(&description, &full_shape, &train.shape);
+        loader.log_training_data((&description, &format), &full_shape, &train.shape);
         let parent =
             parent.map(|saved| Parent::extend(saved, run, &mut train, validation.as_mut())).transpose()?;
         if let Some(parent) = parent.as_ref().filter(|_| loader.log_format) {
