@@ -77,9 +77,12 @@ fn respelled_integer_ids_are_matched_or_reported() {
             dunlin(&dir, &format!("train --from old --train {name} --out {name}.run --json")).assert_exit(0);
         (output.json()["data"]["rows"].as_u64().unwrap(), output.err)
     };
-    for (name, user, users) in [("a.tsv", "457.0", 2), ("b.tsv", "4.57E+02", 2), ("c.tsv", "458", 3)] {
+    for (name, user, users) in [("a.tsv", "457.0", 2), ("c.tsv", "458", 3)] {
         assert_eq!(retrain(name, user), (users, String::new()), "{user}");
     }
+    let (users, warning) = retrain("b.tsv", "4.57E+02");
+    assert_eq!(users, 2);
+    assert_contains(&warning, "may have been rounded");
     let (users, warning) = retrain("d.tsv", "1 187");
     assert_eq!(users, 3);
     assert_contains(&warning, "user IDs are plain integers, but the training data has others (\"1 187\")");
