@@ -75,6 +75,10 @@ def test_cross_validation_chooses_the_unsharded_penalty(l1_ratio):
     assert 0.74 < found.metrics["lambda"] / expected.metrics["lambda"] < 1.34
     for metric in ("cv_rmse",) if l1_ratio else ("lambda", "cv_rmse", "train_objective"):
         assert found.metrics[metric] == pytest.approx(expected.metrics[metric], rel=1e-3)
+    if l1_ratio:
+        settings = {"solver": "cg", "lambda": found.metrics["lambda"], "standardise": "numeric"}
+        refit = dunlin.train("lasso", (X, y), set={"shard_features": False, **settings}, lanes=3)
+        assert found.metrics["train_objective"] == pytest.approx(refit.metrics["train_objective"], rel=1e-5)
 
 
 def documents():
