@@ -198,7 +198,11 @@ impl Cg<'_> {
             let products: Vec<Vec<f64>> = (0..self.fits()).map(take_product).collect();
             search.advance(problem, &products)?;
         }
-        columns.scatter(&search.best.weights, params.table_mut::<f64>(COEFFICIENTS).flat_mut());
+        columns::scatter(
+            &search.best.weights,
+            &columns.indices,
+            params.table_mut::<f64>(COEFFICIENTS).flat_mut(),
+        );
         publish_summary(&search, self.model.target_center(params), search.best.sums(&problem), params);
         search.store(&columns, params.table_mut::<f64>(SEARCH).row_mut(0));
         Ok(())

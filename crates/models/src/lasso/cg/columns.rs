@@ -68,7 +68,7 @@ impl Shifts {
 pub(super) struct UsedColumns {
     /// The number of all columns.
     pub(super) width: usize,
-    indices: Vec<usize>,
+    pub(super) indices: Vec<u32>,
     pub(super) statistics: Vec<Column>,
     /// The parent's coefficients, if the run has one.
     pub(super) initial_weights: Option<Vec<f64>>,
@@ -79,30 +79,36 @@ pub(super) struct UsedColumns {
 impl UsedColumns {
     pub(super) fn new(model: &Lasso, params: &Params, keeps_empty: bool) -> UsedColumns {
         let (sums, width) = (params.table::<f64>(COLUMN_SUMS), model.width);
-        let indices: Vec<usize> =
-            (0..width).filter(|index| keeps_empty || sums.row(*index)[..2] != [0.0; 2]).collect();
+        let sums_of = |index: &u32| sums.row(*index as usize);
+        let indices: Vec<u32> =
+            (0..width as u32).filter(|index| keeps_empty || sums_of(index)[..2] != [0.0; 2]).collect();
         let column = |sums: &[f64]| Column::new(model.rows, sums[0], sums[1], model.config.intercept);
-        let statistics: Vec<Column> = indices.iter().map(|index| column(sums.row(*index))).collect();
+        let statistics: Vec<Column> = indices.iter().map(sums_of).map(column).collect();
         let mut offsets = vec![0.0; width];
-        indices.iter().zip(&statistics).for_each(|(index, column)| offsets[*index] = column.shift());
-        let mut used =
-            UsedColumns { width, indices, statistics, initial_weights: None, shifts: Shifts::new(offsets) };
-        used.initial_weights = model.initial_weights.as_deref().map(|weights| used.gather(weights).collect());
-        used
+        indices.iter().zip(&statistics).for_each(|(index, column)| offsets[*index as usize] = column.shift());
+        let initial_weights = model.initial_weights.as_deref().map(|weights| gather(weights, &indices));
+        UsedColumns { width, indices, statistics, initial_weights, shifts: Shifts::new(offsets) }
     }
 
     /// Returns the used positions in a product: the columns, the intercept, the target and the held-out error.
     pub(super) fn positions(&self) -> impl Iterator<Item = usize> {
-        self.indices.iter().copied().chain(self.width..self.width + 3)
+        self.indices.iter().map(|index| *index as usize).chain(self.width..self.width + 3)
     }
+}
 
-    /// Returns the values of the used columns, given those of `all`.
-    pub(super) fn gather(&self, all: &[f64]) -> impl Iterator<Item = f64> {
-        self.indices.iter().map(|index| all[*index])
-    }
+/// Returns the `values` at `indices`.
+pub(super) fn gather<T: Copy>(values: &[T], indices: &[u32]) -> Vec<T> {
+    indices.iter().map(|index| values[*index as usize]).collect()
+}
 
-    /// Reverses [`UsedColumns::gather`].
-    pub(super) fn scatter(&self, used: &[f64], all: &mut [f64]) {
-        self.indices.iter().zip(used).for_each(|(index, value)| all[*index] = *value);
-    }
+/// Reverses [`gather`], and leaves the rest of `all` unchanged.
+pub(super) fn scatter(values: &[f64], indices: &[u32], all: &mut [f64]) {
+    indices.iter().zip(values).for_each(|(index, value)| all[*index as usize] = *value);
+}
+
+/// Reverses [`gather`] for a vector of this `length`, with zeros elsewhere.
+pub(super) fn expand(values: &[f64], indices: &[u32], length: usize) -> Vec<f64> {
+    let mut all = vec![0.0; length];
+    scatter(values, indices, &mut all);
+    all
 }

@@ -13,8 +13,8 @@
 //! it therefore reports [`Totals`] over its columns, and continues with those over all shards.
 
 use super::columns::Column;
+use super::columns::{expand, gather};
 use super::objective::{Objective, ProductSource};
-use super::restriction::{gather, scatter};
 use super::totals::Totals;
 use crate::lasso::problem::Point;
 use crate::linear::dot;
@@ -198,7 +198,7 @@ impl Fit {
     /// Reverses [`Fit::restrict`], with zeros for the other columns.
     pub(super) fn expand(&mut self, indices: &[u32], means: Vec<f64>) {
         for values in [&mut self.weights, &mut self.gradient, &mut self.direction] {
-            *values = scatter(values, indices, means.len() - 2);
+            *values = expand(values, indices, means.len() - 2);
         }
         (self.means, self.product) = (means, Vec::new());
     }

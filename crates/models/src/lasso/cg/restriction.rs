@@ -4,7 +4,7 @@
 //! have only those columns, and a pass skips the other entries. Once they have converged, a pass over all columns either
 //! confirms the solutions or yields the next working set.
 
-use super::columns::{Column, Shifts};
+use super::columns::{Column, Shifts, gather};
 use super::search::Search;
 use dunlin::Block;
 use dunlin::data::{Contents, SparseRows};
@@ -98,16 +98,4 @@ impl View {
         out.columns.truncate(count);
         out.values.truncate(count);
     }
-}
-
-/// Returns the `values` at `indices`.
-pub(super) fn gather<T: Copy>(values: &[T], indices: &[u32]) -> Vec<T> {
-    indices.iter().map(|index| values[*index as usize]).collect()
-}
-
-/// Reverses [`gather`] for a vector of this `length`, with zeros elsewhere.
-pub(super) fn scatter(values: &[f64], indices: &[u32], length: usize) -> Vec<f64> {
-    let mut all = vec![0.0; length];
-    indices.iter().zip(values).for_each(|(index, value)| all[*index as usize] = *value);
-    all
 }

@@ -5,9 +5,9 @@
 //! accompanies them, so the best model so far is always available.
 
 use super::columns::{Column, UsedColumns};
+use super::columns::{expand, gather, scatter};
 use super::fit::{Fit, Part, Request};
 use super::objective::{Objective, ProductSource};
-use super::restriction::{gather, scatter};
 use super::totals::Totals;
 use crate::lasso::settings::{LassoSettings, Scaling};
 use crate::penalty::Penalty;
@@ -161,9 +161,7 @@ impl Search {
         let mut search = Search::new(columns.statistics.len(), fits);
         search.visit_with_offsets(columns.width, |part, offset| match part {
             Part::Scalars(values) => values.copy_from_slice(&stored[offset..][..values.len()]),
-            Part::PerColumn(values) => {
-                values.iter_mut().zip(columns.gather(&stored[offset..])).for_each(|(value, new)| *value = new)
-            }
+            Part::PerColumn(values) => values.copy_from_slice(&gather(&stored[offset..], &columns.indices)),
         });
         search
     }
@@ -171,7 +169,7 @@ impl Search {
     pub(super) fn store(mut self, columns: &UsedColumns, stored: &mut [f64]) {
         self.visit_with_offsets(columns.width, |part, offset| match part {
             Part::Scalars(values) => stored[offset..][..values.len()].copy_from_slice(values),
-            Part::PerColumn(values) => columns.scatter(values, &mut stored[offset..]),
+            Part::PerColumn(values) => scatter(values, &columns.indices, &mut stored[offset..]),
         });
     }
 
@@ -271,7 +269,7 @@ impl Search {
     /// Reverses [`Search::restrict`], and lets the fits check their solutions on all columns.
     pub(super) fn expand(&mut self, indices: &[u32], means: Vec<Vec<f64>>) {
         self.fits.iter_mut().zip(means).for_each(|(fit, means)| fit.expand(indices, means));
-        self.best.weights = scatter(&self.best.weights, indices, self.fits[0].weights.len());
+        self.best.weights = expand(&self.best.weights, indices, self.fits[0].weights.len());
         let used_fits = self.used_fits();
         self.fits[..used_fits].iter_mut().for_each(Fit::verify);
     }

@@ -3,11 +3,11 @@
 //! Each lane holds the [`Search`] for the columns that it owns. In a pass, the owners send their entries of the requested
 //! vectors to the lanes that use those columns, and receive the products of those lanes' rows.
 
-use super::columns::{Column, Shifts};
+use super::columns::{Column, Shifts, scatter};
 use super::fit::Fit;
 use super::objective::ProductSource;
 use super::products::Design;
-use super::restriction::{Restriction, View, scatter};
+use super::restriction::{Restriction, View};
 use super::search::{Problem, Search};
 use super::totals::Totals;
 use super::{Cg, publish_summary};
@@ -15,6 +15,7 @@ use crate::lasso::{Lasso, moments};
 use dunlin::sharding::{ShardGroup, Sharded};
 use dunlin::table::prefer_huge_pages;
 use dunlin::{Block, Params, Result, Sums};
+use serde::de::{self, SeqAccess, Unexpected, Visitor};
 use serde::{Deserialize, Deserializer, Serialize};
 use std::sync::Arc;
 
@@ -58,7 +59,24 @@ struct Statistics {
 
 /// Deserializes a last field that older checkpoints end before.
 fn none_if_absent<'de, D: Deserializer<'de>>(input: D) -> std::result::Result<Option<Restriction>, D::Error> {
-    Ok(Option::deserialize(input).unwrap_or(None))
+    struct TagAndValue;
+    impl<'de> Visitor<'de> for TagAndValue {
+        type Value = Option<Restriction>;
+
+        fn expecting(&self, out: &mut std::fmt::Formatter) -> std::fmt::Result {
+            out.write_str("an optional working set")
+        }
+
+        fn visit_seq<A: SeqAccess<'de>>(self, mut fields: A) -> std::result::Result<Self::Value, A::Error> {
+            // Reading the tag of the option as a byte fails only at the end of the input.
+            match fields.next_element::<u8>().unwrap_or(None) {
+                None | Some(0) => Ok(None),
+                Some(1) => fields.next_element(),
+                Some(tag) => Err(de::Error::invalid_value(Unexpected::Unsigned(tag.into()), &self)),
+            }
+        }
+    }
+    input.deserialize_tuple(2, TagAndValue)
 }
 
 impl Lane {
@@ -158,9 +176,7 @@ impl Sharded for ShardedCg {
     fn weights(&self, first: &Option<Lane>, owned: &mut [f64]) {
         let Some(Lane { search, restriction, .. }) = first else { return };
         match restriction {
-            Some(Restriction { indices, .. }) => {
-                owned.copy_from_slice(&scatter(&search.best.weights, indices, owned.len()))
-            }
+            Some(Restriction { indices, .. }) => scatter(&search.best.weights, indices, owned),
             None => owned.copy_from_slice(&search.best.weights),
         }
     }
@@ -405,7 +421,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_state_from_before_working_sets_loads_without_one() {
+    fn a_working_set_may_be_absent_from_a_state_but_not_damaged() {
         let statistics = Statistics {
             columns: vec![Column::new(4, 2.0, 1.0, true)],
             initial_weights: None,
@@ -416,7 +432,11 @@ mod tests {
         };
         let mut search = Search::new(1, 6);
         search.best.weights[0] = 2.5;
-        let lane: Lane = postcard::from_bytes(&postcard::to_stdvec(&(statistics, search)).unwrap()).unwrap();
+        let stored = postcard::to_stdvec(&(statistics, search)).unwrap();
+        for damaged_working_set in [&[1][..], &[1, 3, 0], &[2]] {
+            assert!(postcard::from_bytes::<Lane>(&[&stored, damaged_working_set].concat()).is_err());
+        }
+        let lane: Lane = postcard::from_bytes(&stored).unwrap();
         assert!(lane.restriction.is_none());
         assert_eq!((lane.search.best.weights, lane.statistics.target_center), (vec![2.5], 0.5));
     }
