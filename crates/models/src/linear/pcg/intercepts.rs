@@ -20,7 +20,11 @@ impl Epoch<'_, '_> {
     /// Moves the intercepts toward their optimum after the step of `trial`, until their part of the gap is below the step's
     /// `decrease` of the objective. Returns that trial with the loss and the derivatives at the new intercepts.
     pub(super) fn refit_intercepts(&mut self, mut trial: Trial, decrease: f64) -> Result<Trial> {
+        let is_close = |trial: &Trial| {
+            MAX_SCORE_CHANGE * trial.intercept_slopes.iter().map(|slope| slope.abs()).sum::<f64>() <= decrease
+        };
         if !self.solver.objective.bias.may_be_unpenalized()
+            || is_close(&trial)
             || !self.are_weights_nearly_optimal(&trial, decrease)?
         {
             return Ok(trial);
@@ -32,11 +36,6 @@ impl Epoch<'_, '_> {
             .for_each(|state| state.penalty_products = [0.0; 2]);
         let step = trial.step;
         for _ in 0..MAX_ROUNDS {
-            if MAX_SCORE_CHANGE * trial.intercept_slopes.iter().map(|slope| slope.abs()).sum::<f64>()
-                <= decrease
-            {
-                break;
-            }
             let direction = self.newton_direction(&trial);
             for rows in self.rows.iter_mut().flatten() {
                 let derivatives = rows.score_derivatives.iter_mut();
@@ -47,6 +46,9 @@ impl Epoch<'_, '_> {
             (trial, _) = self.move_scores()?;
             for (shared, entry) in self.shared_states.iter_mut().zip(direction) {
                 shared.intercept += trial.step * entry;
+            }
+            if is_close(&trial) {
+                break;
             }
         }
         trial.step = step;
@@ -62,9 +64,9 @@ impl Epoch<'_, '_> {
         let output_gap = |(state, shared): (&OutputState, &SharedState)| {
             state.features.iter().map(|feature| feature.max_decrease(shared.intercept_gradient)).sum::<f64>()
         };
-        let lane_gaps =
-            self.lanes.iter().map(|lane| vec![lane.iter().zip(&self.shared_states).map(output_gap).sum()]);
-        let gap = self.group.sum(&lane_gaps.collect::<Vec<_>>())?[0];
+        let [gap] = self
+            .group
+            .sum_each(|lane, _| [self.lanes[lane].iter().zip(&self.shared_states).map(output_gap).sum()])?;
         Ok(gap <= (self.solver.tolerance * objective).max(MAX_GAP_RATIO * decrease))
     }
 
