@@ -135,6 +135,8 @@ pub struct Kmeans {
     /// only if rows have weights.
     sampled_rows: OnceLock<Vec<usize>>,
     drifts: Mutex<Drifts>,
+    /// Whether `step` maintains the distance bounds. The sharded solver needs none, because its evaluation searches all rows.
+    keeps_bounds: bool,
     /// The solver that trains instead of `step` and `end_clock`, if the features are sharded.
     sharded: Option<Box<ShardedKmeans>>,
 }
@@ -372,11 +374,13 @@ impl Build<Kmeans> for Options {
             is_weighted: shape.total_weight > 0.0,
             sampled_rows: OnceLock::new(),
             drifts: Mutex::new(Drifts::new(clusters)),
+            keeps_bounds: true,
             sharded,
         };
         let can_shard = self.config.batch == 0 && self.initial_centers.is_none() && lanes > 1;
         let is_sharded = self.shard_features && can_shard && sparse_sharding::suits(shape);
-        let model = new_model(is_sharded.then(|| Box::new(ShardedKmeans { model: new_model(None), lanes })));
+        let solver = || ShardedKmeans { model: Kmeans { keeps_bounds: false, ..new_model(None) }, lanes };
+        let model = new_model(is_sharded.then(|| Box::new(solver())));
         let plan = model.plan(lanes);
         Ok((model, plan))
     }
@@ -491,8 +495,7 @@ impl Algorithm for Kmeans {
             .filter_map(|(k, row)| Some((k as u32, (*row as usize).checked_sub(first_row + 1)?)))
             .filter(|(_, row)| *row < rows.count())
             .collect();
-        // The sharded solver needs no bounds, because it searches all rows for its evaluation.
-        if !has_empty_cluster && Kmeans::sharded_norms(params).is_none() {
+        if self.keeps_bounds && !has_empty_cluster {
             local.bounds.update(
                 (rows, &local.squared_norms),
                 (&selected, &assignments),
