@@ -51,7 +51,7 @@ pub use driver::{
     run_tensor_worker, run_worker,
 };
 pub use layout_policy::{AvailableWorker, ClusterState, LayoutPolicy, Stage};
-pub use model::{ForwardOutput, Gradient, LayeredModel, MicroBatch, TrainingSpec};
+pub use model::{ForwardOutput, Gradient, LayeredModel, MicroBatch, TrainingSpec, steps_per_epoch};
 pub use planner::{BackgroundPlanner, Planner};
 pub use protocol::Machine;
 pub use serialized_layer::SerializedLayer;

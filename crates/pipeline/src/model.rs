@@ -144,12 +144,9 @@ pub struct TrainingSpec {
 }
 
 impl TrainingSpec {
-    /// Returns the number of steps per epoch. A single leftover sample joins the previous batch, because
-    /// batch statistics need at least two.
+    /// Returns the number of steps per epoch; see [`steps_per_epoch`].
     pub fn steps_per_epoch(&self) -> u64 {
-        let has_single_leftover =
-            self.batch > 1 && self.samples > self.batch && self.samples % self.batch == 1;
-        u64::from(self.samples.div_ceil(self.batch.max(1)) - u32::from(has_single_leftover))
+        steps_per_epoch(self.samples, self.batch)
     }
 
     /// Returns the positions of the samples of `step` within the order of its epoch.
@@ -166,6 +163,13 @@ impl TrainingSpec {
         let min_samples = if self.batch >= 2 * self.lanes { 2 } else { 1 };
         self.lanes.min((self.positions(step).len() as u32 / min_samples).max(1))
     }
+}
+
+/// Returns the number of steps in an epoch of `samples` samples. A single leftover sample joins the previous batch, because
+/// batch statistics need at least two.
+pub fn steps_per_epoch(samples: u32, batch: u32) -> u64 {
+    let has_single_leftover = batch > 1 && samples > batch && samples % batch == 1;
+    u64::from(samples.div_ceil(batch.max(1)) - u32::from(has_single_leftover))
 }
 
 /// Returns the range of part `index` when `length` items are split evenly into `parts`.

@@ -545,7 +545,7 @@ pub(crate) fn run_spot_leader(
 /// Returns the number of steps in an epoch of `samples` samples.
 #[pyfunction]
 pub(crate) fn steps_per_epoch(samples: u32, batch: u32) -> u64 {
-    TrainingSpec { samples, batch, lanes: 1, steps: 0, seed: None, layers: 0, data: 0 }.steps_per_epoch()
+    dunlin_pipeline::steps_per_epoch(samples, batch)
 }
 
 /// Returns the bytes of memory that this process may use, if known.
