@@ -199,8 +199,7 @@ impl Loader<'_> {
             log_line(&format!("dunlin: {}: {description}", file_list(&self.run.train)));
             log_validation_size(full_shape, remaining);
         } else if self.log_warnings {
-            let files = file_list(&self.run.train);
-            format.remarks.iter().for_each(|remark| log_line(&format!("dunlin: {files}: {remark}")));
+            log_warnings(&self.run.train, &format.remarks);
         }
     }
 
@@ -225,5 +224,9 @@ fn log_validation_size(full_shape: &Shape, remaining: &Shape) {
 
 /// Logs the warnings from reading `test`, such as values that do not occur in the training data.
 pub fn log_data_warnings(test: &str, notes: &Notes) {
-    notes.warnings().iter().for_each(|warning| log_line(&format!("dunlin: {}: {warning}", file_list(test))));
+    log_warnings(test, &notes.warnings());
+}
+
+fn log_warnings(files: &str, warnings: &[String]) {
+    warnings.iter().for_each(|warning| log_line(&format!("dunlin: {}: {warning}", file_list(files))));
 }
