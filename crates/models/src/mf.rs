@@ -75,6 +75,7 @@ pub struct Mf {
     isa: Isa,
     users: usize,
     items: usize,
+    rating_count: usize,
     mean: f32,
     range: (f32, f32),
     /// The rating scale s.
@@ -241,6 +242,7 @@ impl Build<Mf> for Options {
             isa: dunlin_math::isa::level(),
             users: shape.rows,
             items: shape.columns,
+            rating_count: shape.samples,
             mean: self.mean(shape),
             range: (shape.min_target, shape.max_target),
             unit: if config.unit > 0.0 { config.unit as f32 } else { rating_scale(shape) },
@@ -468,9 +470,10 @@ impl Algorithm for Mf {
         Ok(())
     }
 
-    /// Returns a size at which the standard error of an RMSE is about 0.15%.
+    /// Returns a sixteenth of the ratings, because a prediction takes almost as long as a step. The limits keep the standard
+    /// error of an RMSE between about 0.15% and 0.4%.
     fn evaluation_sample_size(&self) -> Option<usize> {
-        Some(250_000)
+        Some((self.rating_count / 16).clamp(32_000, 250_000))
     }
 
     fn table_access(&self) -> TableAccess {

@@ -5,7 +5,7 @@ use super::Model;
 use crate::Sums;
 use crate::algorithm::warm_start::{RowInitializer, WarmStart};
 use crate::algorithm::{Algorithm, Baseline, Measured, Plan, Survey, TableAccess, TrainingContext, Unit};
-use crate::data::{Block, Names, Shape};
+use crate::data::{Block, Kind, Names, Shape};
 use crate::run::Run;
 use crate::run::memory::MemoryInputs;
 use crate::schedule::{Change, Exchange, Pair, Scheduled};
@@ -132,6 +132,10 @@ impl dyn DynAlgorithm + '_ {
         inputs.tables.extend(
             (values > 0).then(|| TableSpec::new("working_memory", 1, values).axis(Axis::Example).working()),
         );
+        // Evaluations keep their sample of the ratings.
+        let is_sampled = |size: &usize| data.0.kind == Kind::Ratings && *size < data.0.samples;
+        let sampled_ratings = self.evaluation_sample_size().filter(is_sampled).unwrap_or(0);
+        inputs.local_bytes += (sampled_ratings * size_of::<(u32, u32, f32)>()) as f64;
         inputs
     }
 }
