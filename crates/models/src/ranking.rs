@@ -1,10 +1,13 @@
 //! Batched top-k item selection and ranking metrics.
 
+mod norm_tiers;
+
 use dunlin::algorithm::Baseline;
 use dunlin::data::{Contents, Ratings, UNKNOWN};
-use dunlin::{Block, Sums};
+use dunlin::{Block, Sums, Table};
 use dunlin_math::isa;
 use dunlin_math::product::Product;
+pub(crate) use norm_tiers::NormTiers;
 use std::cmp::{Ordering, Reverse};
 use std::collections::BinaryHeap;
 use std::convert::Infallible;
@@ -62,14 +65,20 @@ impl TopItems {
 
     /// Considers the items from `first_item` on, except those with a score of −∞.
     pub(crate) fn add(&mut self, first_item: u32, scores: &[f32]) {
+        self.add_selected(scores, |index| Some(first_item + index as u32));
+    }
+
+    /// Works like [`TopItems::add`]. `item_at` returns the item for an index in `scores`, or `None` to skip it.
+    fn add_selected(&mut self, scores: &[f32], item_at: impl Fn(usize) -> Option<u32>) {
         let (heap, n) = (&mut self.heap, self.n);
-        for (chunk_start, chunk) in (first_item..).step_by(32).zip(scores.chunks(32)) {
+        for (chunk_start, chunk) in (0..).step_by(32).zip(scores.chunks(32)) {
             let threshold = self.threshold;
             // Most chunks have no candidate, which a vectorized test detects.
             if !chunk.iter().fold(false, |has_candidate, score| has_candidate | (*score >= threshold)) {
                 continue;
             }
-            for (item, score) in (chunk_start..).zip(chunk).filter(|(_, score)| **score >= threshold) {
+            for (index, score) in (chunk_start..).zip(chunk).filter(|(_, score)| **score >= threshold) {
+                let Some(item) = item_at(index) else { continue };
                 let candidate = ScoredItem { item, score: *score };
                 if heap.len() < n {
                     heap.push(Reverse(candidate));
@@ -118,9 +127,19 @@ impl RowSource for Factors {
     }
 
     fn select(&self, rows: &[u32]) -> Result<Factors, Infallible> {
-        let mut values = Vec::with_capacity(rows.len() * self.width);
-        rows.iter().for_each(|row| values.extend_from_slice(self.row(*row as usize)));
-        Ok(Factors { width: self.width, values })
+        Ok(Factors::from_rows(self.width, rows.iter().map(|row| self.row(*row as usize))))
+    }
+}
+
+impl RowSource for Table<'_, f32> {
+    type Error = Infallible;
+
+    fn shape(&self) -> (usize, usize) {
+        (self.rows(), self.width())
+    }
+
+    fn select(&self, rows: &[u32]) -> Result<Factors, Infallible> {
+        Ok(Factors::from_rows(self.width(), rows.iter().map(|row| self.row(*row as usize))))
     }
 }
 
@@ -134,6 +153,12 @@ pub struct Factors {
 }
 
 impl Factors {
+    pub(crate) fn from_rows<'a>(width: usize, rows: impl ExactSizeIterator<Item = &'a [f32]>) -> Factors {
+        let mut values = Vec::with_capacity(rows.len() * width);
+        rows.for_each(|row| values.extend_from_slice(row));
+        Factors { width, values }
+    }
+
     /// Returns the number of rows.
     pub fn count(&self) -> usize {
         self.values.len() / self.width.max(1)
@@ -176,18 +201,28 @@ pub fn top_items<'a>(
 /// level.
 fn rank_in_memory<'a>(
     users: &Factors,
-    items: &Factors,
+    items: &dyn RowSource<Error = Infallible>,
     n: usize,
     seen: &dyn Fn(usize) -> &'a [u32],
     visit: &mut dyn FnMut(usize, Vec<ScoredItem>),
 ) {
-    let Ok(()) = rank_items(users, items, n, seen, visit);
+    let Ok(tiers) = NormTiers::new(items, users.count());
+    let Ok(()) = rank_items(users, (items, &tiers), n, seen, visit);
 }
 
-/// Implements [`top_items`] for any [`RowSource`], with one pass over `items` per batch of users.
+/// The search for one user's list.
+struct Search {
+    user: usize,
+    user_norm: f64,
+    /// The excluded items, in ascending order.
+    seen: Vec<u32>,
+    list: TopItems,
+}
+
+/// Implements [`top_items`] for any [`RowSource`]. Each batch of users reads each of the `items` at most once.
 pub(crate) fn rank_items<'a, E>(
     users: &Factors,
-    items: &dyn RowSource<Error = E>,
+    (items, tiers): (&dyn RowSource<Error = E>, &NormTiers),
     n: usize,
     seen: &dyn Fn(usize) -> &'a [u32],
     visit: &mut dyn FnMut(usize, Vec<ScoredItem>),
@@ -195,28 +230,32 @@ pub(crate) fn rank_items<'a, E>(
     let (item_count, width) = items.shape();
     let (mut product, mut scores) = (Product::new(isa::matrix_level()), Vec::new());
     let batch_size = users_per_batch(n.min(item_count));
+    let start_search = |user: usize| {
+        let mut seen = seen(user).to_vec();
+        seen.sort_unstable();
+        Search { user, user_norm: norm_tiers::norm(users.row(user)), seen, list: TopItems::new(n) }
+    };
     for start in (0..users.count()).step_by(batch_size) {
-        let batch = start..(start + batch_size).min(users.count());
-        product.left(&users.values[start * width..], [width, 1], batch.len(), width);
-        let mut lists = vec![TopItems::new(n); batch.len()];
-        // Each user's seen items in descending order, so that those of the next block are at the end.
-        let mut excluded: Vec<Vec<u32>> = batch.clone().map(|user| seen(user).to_vec()).collect();
-        excluded.iter_mut().for_each(|items| items.sort_unstable_by_key(|item| Reverse(*item)));
-        items.for_each_block(&mut |first, block| {
-            let count = block.count();
-            scores.clear();
-            scores.resize(batch.len() * count, 0.0);
-            product.right(&block.values, [width, 1], count, width).add_to(&mut scores, count);
-            for ((list, excluded), scores) in
-                lists.iter_mut().zip(&mut excluded).zip(scores.chunks_exact_mut(count))
-            {
-                while let Some(item) = excluded.pop_if(|item| ((*item - first) as usize) < count) {
-                    scores[(item - first) as usize] = f32::NEG_INFINITY;
-                }
-                list.add(first, scores);
+        let mut batch: Vec<Search> = (start..users.count()).take(batch_size).map(start_search).collect();
+        let mut open: Vec<&mut Search> = batch.iter_mut().collect();
+        for tier in tiers.tiers() {
+            open.retain(|search| !tier.is_below(search.user_norm, search.list.threshold));
+            if open.is_empty() {
+                break;
             }
-        })?;
-        batch.zip(lists).for_each(|(user, list)| visit(user, list.finish()));
+            let rows = Factors::from_rows(width, open.iter().map(|search| users.row(search.user)));
+            product.left(&rows.values, [width, 1], open.len(), width);
+            tiers.for_each_block(tier, items, &mut |items, block| {
+                scores.clear();
+                scores.resize(open.len() * items.len(), 0.0);
+                product.right(&block.values, [width, 1], items.len(), width).add_to(&mut scores, items.len());
+                for (search, scores) in open.iter_mut().zip(scores.chunks_exact(items.len())) {
+                    let is_unseen = |item: &u32| search.seen.binary_search(item).is_err();
+                    search.list.add_selected(scores, |index| Some(items[index]).filter(is_unseen));
+                }
+            })?;
+        }
+        batch.into_iter().for_each(|search| visit(search.user, search.list.finish()));
     }
     Ok(())
 }
@@ -231,7 +270,7 @@ pub(crate) fn users_per_batch(n: usize) -> usize {
 pub(crate) fn working_bytes(users: usize, (items, width): (usize, usize), n: usize) -> usize {
     let (users, block) = (users.min(users_per_batch(n.min(items))), items.min(ITEMS_PER_BLOCK));
     // Rows are read, copied and packed. A heap's capacity can be twice its length.
-    (users * block + 3 * (users + block) * width) * size_of::<f32>()
+    (users * block + (4 * users + 3 * block) * width) * size_of::<f32>()
         + 2 * users * n.min(items) * size_of::<ScoredItem>()
 }
 
@@ -283,16 +322,21 @@ pub fn add_test_metrics<'a>(
     k: usize,
     sums: &mut Sums,
 ) {
-    let users = TestUsers::new(test, train_block);
-    let values = users.users.iter().flat_map(|user| user_factors(*user)).copied().collect();
-    let mut totals = [0.0; 4];
-    top_items(
-        &Factors { width: items.width, values },
-        items,
-        k,
-        |index| users.seen[index],
-        |index, ranked| users.add_list(index, &ranked, k, &mut totals),
-    );
+    add_ranking_metrics((test, train_block), &user_factors, items, k, sums);
+}
+
+/// Implements [`add_test_metrics`] for any items in memory.
+pub(crate) fn add_ranking_metrics<'a>(
+    (test, train_block): (&Ratings, Option<&Block>),
+    user_factors: &dyn Fn(u32) -> &'a [f32],
+    items: &dyn RowSource<Error = Infallible>,
+    k: usize,
+    sums: &mut Sums,
+) {
+    let (users, mut totals) = (TestUsers::new(test, train_block), [0.0; 4]);
+    let rows = Factors::from_rows(items.shape().1, users.users.iter().map(|user| user_factors(*user)));
+    let add_list = &mut |index, ranked: Vec<ScoredItem>| users.add_list(index, &ranked, k, &mut totals);
+    rank_in_memory(&rows, items, k, &|index| users.seen[index], add_list);
     users.add_totals(totals, sums);
 }
 
@@ -383,6 +427,7 @@ pub use self::{
 #[cfg(test)]
 mod tests {
     use super::*;
+    use std::cell::Cell;
 
     /// With k = 4, the list contains two of the three relevant items: item 7 at position 1 and item 3 at
     /// position 3.
@@ -450,5 +495,65 @@ mod tests {
         };
         top_items(&users, &items, 20, |user| &seen[user % 3..], check);
         assert_eq!(visited, user_count);
+    }
+
+    /// Returns `count` rows whose norms span many orders of magnitude, some of them equal or zero.
+    fn long_tailed_factors(count: usize, width: usize) -> Factors {
+        let mut rng = dunlin::rng::stream(1, "factors", &[count as u64]);
+        let mut factors = Factors { width, values: Vec::new() };
+        for row in 0..count {
+            let scale = if row % 50 == 7 { 0.0 } else { rng.unit().powi(8) };
+            match row % 10 {
+                9 => factors.values.extend_from_within(row / 2 * width..(row / 2 + 1) * width),
+                _ => factors.values.extend((0..width).map(|_| (scale * (rng.unit() - 0.3)) as f32)),
+            }
+        }
+        factors
+    }
+
+    /// A source that counts the rows that are read.
+    struct CountedRows(Factors, Cell<usize>);
+
+    impl RowSource for CountedRows {
+        type Error = Infallible;
+
+        fn shape(&self) -> (usize, usize) {
+            self.0.shape()
+        }
+
+        fn select(&self, rows: &[u32]) -> Result<Factors, Infallible> {
+            self.1.set(self.1.get() + rows.len());
+            self.0.select(rows)
+        }
+    }
+
+    fn lists(users: &Factors, items: &CountedRows, tiers: &NormTiers, n: usize) -> Vec<Vec<ScoredItem>> {
+        let (seen, mut lists) = (Vec::from_iter((0..items.0.count() as u32).step_by(3)), Vec::new());
+        items.1.set(0);
+        let Ok(()) =
+            rank_items(users, (items, tiers), n, &|user| &seen[user..], &mut |_, list| lists.push(list));
+        lists
+    }
+
+    #[test]
+    fn pruning_by_norm_does_not_change_any_list() {
+        for (count, width, n) in [(513, 1, 5), (1024, 3, 1), (5000, 2, 700), (5000, 9, 10), (1500, 4, 2000)] {
+            let (users, mut items) = (long_tailed_factors(100, width), long_tailed_factors(count, width));
+            items.values[width] = -f32::NAN;
+            let items = CountedRows(items, Cell::new(0));
+            let Ok(tiers) = NormTiers::new(&items, users.count());
+            assert!(tiers.tiers().len() > 1);
+            let expected = lists(&users, &items, &NormTiers::single(count), n);
+            assert!(lists(&users, &items, &tiers, n) == expected, "{count} items of width {width}");
+        }
+    }
+
+    #[test]
+    fn items_with_short_factors_are_not_read() {
+        let users = Factors { width: 4, values: (0..400).map(|index| 1.0 + (index % 7) as f32).collect() };
+        let items = CountedRows(long_tailed_factors(20_000, 4), Cell::new(0));
+        let Ok(tiers) = NormTiers::new(&items, users.count());
+        assert!(lists(&users, &items, &tiers, 10).iter().all(|list| list.len() == 10));
+        assert!(items.1.get() <= 2048, "{} rows", items.1.get());
     }
 }

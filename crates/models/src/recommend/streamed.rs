@@ -2,7 +2,7 @@
 
 use super::{ITEMS, Scorer, USERS, add_offset};
 use crate::mf;
-use crate::ranking::{self, Factors, RowSource, ScoredItem, items_of};
+use crate::ranking::{self, Factors, NormTiers, RowSource, ScoredItem, items_of};
 use dunlin::data::Batches;
 use dunlin::model::Predictor;
 use dunlin::util::parallel::{Emit, map_in_order};
@@ -125,14 +125,25 @@ impl StreamedRecommender<'_> {
         let batch_size = ranking::users_per_batch(n);
         let queue_bytes = MAX_QUEUED_BATCHES * batch_size.min(count) * n * size_of::<ScoredItem>();
         let working_bytes = ranking::working_bytes(count, self.items.shape(), n);
-        let threads = self.predictor.threads_for(working_bytes + queue_bytes + load_bytes)?;
+        let (bytes, item_count) = (working_bytes + queue_bytes + load_bytes, self.items.shape().0);
+        let (threads, tiers) =
+            match self.predictor.threads_for(bytes + NormTiers::BYTES_PER_ITEM * item_count) {
+                Ok(threads) => (threads, NormTiers::new(&self.items, count)?),
+                Err(_) => (self.predictor.threads_for(bytes)?, NormTiers::single(item_count)),
+            };
         let produce = |task: usize, emit: Emit<Vec<(usize, Vec<ScoredItem>)>>| {
             let first = task * batch_size;
             let (rows, seen) = load(first..count.min(first + batch_size))?;
             let ((users, offsets), mut lists) = (self.scorer.split_offsets(rows), Vec::new());
-            ranking::rank_items(&users, &self.items, n, &|index| &seen[index], &mut |index, top_items| {
-                lists.push((first + index, add_offset(top_items, offsets[index])));
-            })?;
+            ranking::rank_items(
+                &users,
+                (&self.items, &tiers),
+                n,
+                &|index| &seen[index],
+                &mut |index, top_items| {
+                    lists.push((first + index, add_offset(top_items, offsets[index])));
+                },
+            )?;
             emit(lists)
         };
         map_in_order(

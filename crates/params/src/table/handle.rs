@@ -38,6 +38,11 @@ impl<'a, T: Element> Table<'a, T> {
         self.offset / self.stride..(self.offset + self.values.len()) / self.stride
     }
 
+    /// Returns the elements per row, without padding.
+    pub fn width(&self) -> usize {
+        self.width
+    }
+
     /// Returns the elements per row, including padding.
     pub fn stride(&self) -> usize {
         self.stride
@@ -114,6 +119,11 @@ impl<T: Element> TableMut<'_, T> {
     /// Returns the number of rows.
     pub fn rows(&self) -> usize {
         self.touched.len()
+    }
+
+    /// Returns the elements per row, without padding.
+    pub fn width(&self) -> usize {
+        self.width
     }
 
     /// Returns the elements per row, including padding.
