@@ -1,4 +1,4 @@
-"""`lasso`, `nmf` and `kmeans` on wide sparse data, compared with scikit-learn and with their unsharded solvers."""
+"""Models on wide sparse data, compared with scikit-learn, NumPy and their unsharded solvers."""
 
 import dunlin
 import numpy as np
@@ -183,3 +183,49 @@ def test_kmeans_distances_include_rare_features_beside_large_ones(lanes):
     model = dunlin.train("kmeans", X, X[:10], set={"clusters": 1}, lanes=lanes)
     for metric in ("train_objective", "test_objective"):
         assert model.metrics[metric] == pytest.approx(1 - 1 / rows, abs=1e-5)
+
+
+def write_interactions(path):
+    """Writes `counts()` as users and items, with each count as that many lines."""
+    matrix = counts().tocoo()
+    lines = np.repeat(np.c_[matrix.row, matrix.col, np.ones(matrix.nnz)], matrix.data.astype(int), axis=0)
+    np.savetxt(path, lines, "%d", ",", header="user,item,count", comments="")
+    return path
+
+
+@pytest.mark.parametrize("options", [{}, {"lanes": 1, "workers": 1}, {"blocks": 6}])
+@pytest.mark.parametrize("settings", [{"rank": 20}, {"rank": 3, "regularisation": 2, "alpha": 4}])
+def test_implicit_matches_the_unsharded_solver(tmp_path, settings, options):
+    train, test = write_interactions(tmp_path / "train.csv"), tmp_path / "test.csv"
+    test.write_text("user,item,count\n" + "".join(f"{user},{user % 9 + 1},1\n" for user in range(ROWS)))
+    options = {"lanes": 3, "workers": 2, "epochs": 3, **options}
+    expected, found = (
+        dunlin.train("implicit", train, test, set={"shard_features": is_sharded, **settings}, **options)
+        for is_sharded in (False, True)
+    )
+    for table in ("users", "items"):
+        np.testing.assert_allclose(found.table(table), expected.table(table), atol=2e-3)
+    assert found.metrics["train_objective"] == pytest.approx(expected.metrics["train_objective"], rel=1e-5)
+    assert found.metrics["test_ndcg"] == pytest.approx(expected.metrics["test_ndcg"], abs=2e-3)
+    assert found.metrics["test_ndcg"] > 0.1
+
+
+def test_implicit_items_solve_their_normal_equations(tmp_path):
+    train = write_interactions(tmp_path / "train.csv")
+    settings = {"rank": 4, "regularisation": 0.5, "alpha": 2, "cg_steps": 8}
+    model = dunlin.train("implicit", train, set=settings, lanes=4, epochs=2)
+    P, Q = (model.table(table).astype(float) for table in ("users", "items"))
+    matrix = counts().toarray()
+    confidences, preferences = 1 + 2 * matrix, matrix > 0
+    errors = preferences - P @ Q.T
+    np.testing.assert_allclose((confidences * errors).T @ P, 0.5 * Q, atol=2e-3)
+    objective = (confidences * errors**2).sum() + 0.5 * ((P**2).sum() + (Q**2).sum())
+    assert model.metrics["train_objective"] == pytest.approx(objective / ROWS, rel=1e-5)
+
+
+@pytest.mark.filterwarnings("error")
+def test_implicit_counts_the_pairs_of_all_workers(tmp_path):
+    """A worker's own pairs alone would give a mean count that draws a warning."""
+    train = write_interactions(tmp_path / "train.csv")
+    model = dunlin.train("implicit", train, set={"rank": 2, "alpha": 40}, workers=4, epochs=1)
+    assert model.table("pairs").item() == counts().nnz

@@ -61,6 +61,28 @@ fn models_with_sharded_features() {
     }
 }
 
+#[test]
+fn implicit_with_sharded_items() {
+    let data = "synth:mf?users=500&items=40000&n=16000";
+    assert_deterministic(
+        &format!("implicit --train {data} --set rank=5 --validation 0.1"),
+        &["allreduce", "bsp"],
+    );
+}
+
+#[test]
+fn sharded_items_follow_the_clocks_per_epoch_and_may_be_on_disk() {
+    let dir = TestDir::new();
+    let train = "train implicit --train synth:mf?users=500&items=40000&n=16000 --lanes 2 --epochs 2 --quiet";
+    let model = |out: &str, flags: &str| {
+        dunlin(&dir, &format!("{train} {flags} --out {out}")).assert_exit(0);
+        dir.model(out)
+    };
+    let (default, two_steps) = (model("default", ""), model("steps", "--set cg_steps=2"));
+    assert!(model("clocks", "--clocks-per-epoch 3") == two_steps && two_steps != default);
+    assert!(model("disk", "--blocks 2 --memory 300MB") == default);
+}
+
 macro_rules! determinism_tests {
     ($($name:ident: $line:literal, $strategies:expr;)*) => {
         $(#[test]

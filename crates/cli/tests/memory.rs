@@ -106,7 +106,11 @@ fn wide_rows() -> TestDir {
 
 #[test]
 fn the_working_memory_of_lasso_counts_toward_the_budget() {
-    for (settings, [too_small, enough]) in [("shard_features=false", [250, 360]), ("lambda=0.1", [70, 130])] {
+    for (settings, [too_small, enough]) in [
+        ("shard_features=false", [250, 360]),
+        ("shard_features=false --set lambda=0", [100, 140]),
+        ("lambda=0.1", [70, 130]),
+    ] {
         let dir = wide_rows();
         let train = format!("train lasso --train rows.svm --set {settings} --epochs 1 --exports off");
         dir.run_line(&format!("{train} --memory {too_small}MB"))
@@ -117,6 +121,18 @@ fn the_working_memory_of_lasso_counts_toward_the_budget() {
             .assert_error(&["--workers 1 --lanes 1"]);
         assert_within_budget(&dir, &format!("{train} --workers 1 --seconds 1"), f64::from(enough));
     }
+}
+
+#[test]
+fn sharded_items_count_toward_the_budget() {
+    let dir = TestDir::new();
+    dir.write(
+        "pairs.csv",
+        (0..120_000).map(|item| format!("u{},i{item},1\n", item % 100)).collect::<String>(),
+    );
+    let train = "train implicit --train pairs.csv --header no --workers 1 --lanes 2 --epochs 1 --exports off";
+    dir.run_line(&format!("{train} --memory 110MB")).assert_exit(2).assert_error(&["needs about"]);
+    assert_within_budget(&dir, train, 200.0);
 }
 
 #[test]

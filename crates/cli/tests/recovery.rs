@@ -79,17 +79,22 @@ fn killed_worker_is_replaced() {
     }
 }
 
-/// Surviving workers keep their blocks, whose features this solver renumbers in place.
+/// Surviving workers keep their blocks, whose features `pcg` renumbers in place.
 #[test]
-fn sharded_solver_recovers_with_its_original_features() {
-    let dir = TestDir::new();
-    let run = "train logistic --train synth:softmax?classes=2&n=600&columns=3000&nonzeros=10 --lanes 3 --epochs 12 \
-               --set solver=pcg --set c=100 --set tolerance=1e-12";
-    dir.run_line(&format!("{run} --quiet --out reference")).assert_exit(0);
-    let line = format!("{run} --slow random:1:100 --checkpoint-epochs 1 --workers 3 --cluster processes");
-    let output = train_with_kills(&dir, &line, &[(3, 0)], 12);
-    assert!(output.err.contains("recovering with a replacement process"), "{output}");
-    assert!(dir.model("killed") == dir.model("reference"), "{output}");
+fn sharded_solvers_recover_with_their_original_features() {
+    let logistic = "logistic --train synth:softmax?classes=2&n=600&columns=3000&nonzeros=10 --set solver=pcg --set c=100 \
+         --set tolerance=1e-12";
+    let implicit = "implicit --train synth:mf?users=500&items=40000&n=16000 --set rank=4";
+    // An epoch of `implicit` has four clocks.
+    for (model, delay) in [(logistic, 100), (implicit, 25)] {
+        let (dir, run) = (TestDir::new(), format!("train {model} --lanes 3 --epochs 12"));
+        dir.run_line(&format!("{run} --quiet --out reference")).assert_exit(0);
+        let line =
+            format!("{run} --slow random:1:{delay} --checkpoint-epochs 1 --workers 3 --cluster processes");
+        let output = train_with_kills(&dir, &line, &[(3, 0)], 12);
+        assert!(output.err.contains("recovering with a replacement process"), "{output}");
+        assert!(dir.model("killed") == dir.model("reference"), "{output}");
+    }
 }
 
 #[test]

@@ -20,17 +20,17 @@ pub(crate) use ownership::Shard;
 pub use subset::Subset;
 
 use crate::data::{Block, Rows};
-use crate::table::{Element, Params};
+use crate::table::{Element, Params, TableMut};
 use crate::{Result, Sums};
 use bytemuck::Pod;
 use ownership::Routes;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use std::ops::{Deref, DerefMut, Range};
+use std::ops::{AddAssign, Deref, DerefMut, Range};
 
 /// A solver that runs on sharded features.
 ///
-/// The model's first table must start with one row per feature. The solver keeps all its state with the blocks, and the
+/// The model's [weight table](Sharded::WEIGHT_TABLE) must start with one row per feature. The solver keeps all its state with the blocks, and the
 /// engine fills those rows from [`Sharded::weights`]: for the features of held-out rows before an evaluation, and completely
 /// on rank 0 before it saves the model. The model must not reorder rows in [`arrange`](crate::Algorithm::arrange), nor
 /// [refit](crate::Algorithm::refits_training_rows) them. The engine does not call its `step` and `end_clock`, and ignores its
@@ -38,9 +38,11 @@ use std::ops::{Deref, DerefMut, Range};
 pub trait Sharded {
     /// The state of a training block. It is checkpointed.
     type State: Serialize + DeserializeOwned + Send + 'static;
-    /// The element type of the model's first table.
+    /// The element type of the weight table.
     type Weight: Element;
 
+    /// The index of the model's table that has a row of weights for each feature.
+    const WEIGHT_TABLE: usize = 0;
     /// Whether evaluating held-out rows needs the weights of all features, not only those of its own.
     const EVALUATES_ALL_WEIGHTS: bool = false;
 
@@ -49,11 +51,17 @@ pub trait Sharded {
 
     /// Makes one pass over this worker's lanes: once per epoch, or per clock if the model
     /// [needs a full pass](crate::Algorithm::needs_full_pass). `states` holds the state of each block, by hosted lane.
-    /// All workers must call the collective methods of `group` in the same order.
+    /// All workers must call the collective methods of `group` in the same order. The solver may train the lanes' own rows of
+    /// [per-example](crate::Axis::Example) tables in `params`.
     ///
     /// # Errors
     /// Returns [`crate::Error::Diverged`] if training cannot continue, or any error from `group`.
-    fn pass(&self, group: &mut ShardGroup, states: Vec<Vec<&mut Self::State>>) -> Result<()>;
+    fn pass(
+        &self,
+        group: &mut ShardGroup,
+        states: Vec<Vec<&mut Self::State>>,
+        params: &mut Params,
+    ) -> Result<()>;
 
     /// Evaluates a training block from its [`labels`](ShardGroup::labels) and its state. If it `is_first_block` of the
     /// dataset, this also adds the sums that describe the whole model.
@@ -75,7 +83,7 @@ pub trait Sharded {
         params: &mut Params,
     ) -> Result<()>;
 
-    /// Writes the first table's rows for the features that a lane owns. `first` is the state of its first block.
+    /// Writes the weight table's rows for the features that a lane owns. `first` is the state of its first block.
     fn weights(&self, first: &Self::State, owned: &mut [Self::Weight]);
 }
 
@@ -91,7 +99,8 @@ pub struct LocalRows<'a> {
 }
 
 impl<'a> LocalRows<'a> {
-    /// Returns the block, for its labels and row numbers. A sparse block has local column indices.
+    /// Returns the block, for its labels and row numbers. A sparse block has local column indices, but ratings keep their
+    /// items.
     pub fn block(&self) -> &'a Block {
         self.block
     }
@@ -164,6 +173,18 @@ impl<'a> ShardGroup<'a> {
             .find_map(|range| Some(range.start + features[range.clone()].binary_search(&feature).ok()?))
     }
 
+    /// Returns the ascending local indices of the features that the hosted lane `lane` owns and another lane uses.
+    pub fn shared_features(&self, lane: usize) -> Vec<u32> {
+        let mut is_shared = vec![false; self.owned(lane)];
+        self.shards[lane]
+            .training
+            .served
+            .iter()
+            .flatten()
+            .for_each(|index| is_shared[*index as usize] = true);
+        (0..).zip(is_shared).filter_map(|(index, is_shared)| is_shared.then_some(index)).collect()
+    }
+
     /// Returns the number of features that the hosted lane `lane` owns.
     pub fn owned(&self, lane: usize) -> usize {
         self.shards[lane].owned
@@ -220,17 +241,18 @@ impl<'a> ShardGroup<'a> {
     ///
     /// # Errors
     /// Returns an error if communication fails.
-    pub fn reduce<const N: usize>(
+    pub fn reduce<T: Pod + PartialEq + AddAssign, const N: usize>(
         &mut self,
-        vectors: &mut [impl DerefMut<Target = [[f64; N]]>],
+        vectors: &mut [impl DerefMut<Target = [[T; N]]>],
         width: usize,
     ) -> Result<()> {
         let (routes, first_lane) = (&self.routes, self.exchange.hosted().start);
-        let inbox = self.exchange.all_to_all(&mut |lane, owner, out: &mut Vec<f64>| {
+        let inbox = self.exchange.all_to_all(&mut |lane, owner, out: &mut Vec<T>| {
             if owner != first_lane + lane {
                 let values = vectors[lane][entries(&routes[lane].requested[owner], width)].as_flattened();
                 // Statistics that only a few features have are mostly trailing zeros.
-                let length = values.iter().rposition(|value| *value != 0.0).map_or(0, |last| last + 1);
+                let length =
+                    values.iter().rposition(|value| *value != T::zeroed()).map_or(0, |last| last + 1);
                 out.extend_from_slice(&values[..length.next_multiple_of(N * width)]);
             }
         })?;
@@ -289,11 +311,10 @@ impl<'a> ShardGroup<'a> {
 
     /// Writes the weights of the features in this worker's held-out rows to the model's table. `owned` holds
     /// the weights of each lane's own features. This is a collective.
-    fn fetch_held_out<T: Element>(&mut self, owned: &[Vec<T>], params: &mut Params) -> Result<()> {
+    fn fetch_held_out<T: Element>(&mut self, owned: &[Vec<T>], mut table: TableMut<T>) -> Result<()> {
         let routes: Vec<&Routes> = self.shards.iter().map(|shard| &shard.held_out).collect();
-        let width = params.replicas[0].spec.width;
+        let width = table.width();
         let inbox = self.send_owned(&routes, owned, width)?;
-        let mut table = params.table_mut::<T>(0);
         for (lane, routes) in routes.into_iter().enumerate() {
             for (owner, range) in routes.requested.iter().enumerate() {
                 let length = range.len() * width;
@@ -312,20 +333,24 @@ impl<'a> ShardGroup<'a> {
         &mut self,
         owned: &[Vec<T>],
         on_all_ranks: bool,
-        params: &mut Params,
+        mut table: TableMut<T>,
     ) -> Result<()> {
         // A record is a feature followed by the bits of its weights.
-        let width = params.replicas[0].spec.width;
+        let width = table.width();
         let record_length = 1 + width * size_of::<T>() / size_of::<u32>();
-        let mut records =
-            Vec::with_capacity(self.shards.iter().map(|shard| shard.owned * record_length).sum());
+        let is_sent = self.exchange.placement.workers() > 1;
+        let owned_count: usize = self.shards.iter().map(|shard| shard.owned).sum();
+        let mut records = Vec::with_capacity(if is_sent { owned_count * record_length } else { 0 });
         for (shard, owned) in self.shards.iter().zip(owned) {
             for (feature, weights) in shard.training.features.iter().zip(owned.chunks_exact(width)) {
-                records.push(*feature);
-                records.extend_from_slice(bytemuck::cast_slice(weights));
+                if is_sent {
+                    records.push(*feature);
+                    records.extend_from_slice(bytemuck::cast_slice(weights));
+                } else {
+                    table.row_mut(*feature as usize).copy_from_slice(weights);
+                }
             }
         }
-        let mut table = params.table_mut::<T>(0);
         for message in self.exchange.gather(&records, on_all_ranks)? {
             for record in message.numbers::<u32>(0, message.body.len() / 4)?.chunks_exact(record_length) {
                 let feature = record[0] as usize;
@@ -346,11 +371,11 @@ fn entries(features: &Range<usize>, width: usize) -> Range<usize> {
 
 /// Adds the consecutive rows of `values` to the rows of `sums` at `indices`.
 #[inline(always)]
-fn add_rows(sums: &mut [f64], indices: &[u32], values: &[f64], width: usize) {
+fn add_rows<T: Copy + AddAssign>(sums: &mut [T], indices: &[u32], values: &[T], width: usize) {
     for (index, values) in indices.iter().zip(values.chunks_exact(width)) {
         sums[*index as usize * width..][..width]
             .iter_mut()
             .zip(values)
-            .for_each(|(sum, value)| *sum += value);
+            .for_each(|(sum, value)| *sum += *value);
     }
 }

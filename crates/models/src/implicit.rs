@@ -22,21 +22,26 @@
 //! terms in every lane. The first clock of an epoch therefore updates the users and computes the items'
 //! residuals, and each further clock is one conjugate-gradient step: the lanes sum their matrix-vector
 //! products, and [`Algorithm::end_clock`] applies the step.
+//!
+//! For large catalogs, `implicit/sharded.rs` takes the same steps, but divides the items among the lanes.
 
 mod details;
 mod rows;
 mod settings;
+mod sharded;
 mod solve;
 #[cfg(test)]
 mod tests;
 
 use crate::exports::factors_tsv;
 use crate::mf::ratings;
-use crate::ranking::{self, Factors};
+use crate::ranking;
+use crate::sparse_sharding;
 use dunlin::algorithm::metadata::ModelInfo;
 use dunlin::algorithm::warm_start::{RowInitializer, WarmStart};
-use dunlin::algorithm::{Baseline, Build, LaneBlocks, Measured, Plan, TableAccess, TrainingContext};
-use dunlin::data::{Kind, Names, Ratings};
+use dunlin::algorithm::{Baseline, Build, LaneBlocks, Measured, Plan, Survey, TableAccess, TrainingContext};
+use dunlin::data::{Kind, Names};
+use dunlin::sharding::DynSharded;
 use dunlin::table::Type;
 use dunlin::{Algorithm, Axis, Block, Error, Init, Params, Result, Shape, Sums, TableSpec, Unit};
 use dunlin_math::{isa, simd};
@@ -45,6 +50,7 @@ use serde::{Deserialize, Serialize};
 pub use settings::Config;
 use settings::Density;
 pub(crate) use settings::Options;
+use sharded::ShardedImplicit;
 use solve::{ItemStep, PartialSums, SolveRows, SumKind, WeightedLoss};
 use std::borrow::Cow;
 use std::sync::{Arc, OnceLock};
@@ -84,6 +90,8 @@ pub struct Implicit {
     has_pair_count: bool,
     /// Whether the pairs are in memory, so that their [`BlockCounts`] may be too.
     is_in_memory: bool,
+    /// The solver that trains instead of `step` and `end_clock`, if the items are sharded.
+    sharded: Option<Box<ShardedImplicit>>,
 }
 
 /// A block's counts, indexed by user (relative to the block's first user) and by item. They are rebuilt after
@@ -98,12 +106,14 @@ impl Implicit {
     fn plan(&self) -> Plan {
         let rank = self.config.rank;
         let init = Init::Uniform { scale: 0.1 / (rank as f64).sqrt() };
+        // The sharded solver has its own working memory.
+        let working_rows = if self.sharded.is_some() { 1 } else { self.items };
         let mut tables = vec![
             TableSpec::new("users", self.users, rank).axis(Axis::Example).init(init),
             TableSpec::new("items", self.items, rank).init(init),
-            TableSpec::new("item_sums", self.items, rank).working(),
-            TableSpec::new("item_rest", self.items, rank).working(),
-            TableSpec::new("item_along", self.items, rank).working(),
+            TableSpec::new("item_sums", working_rows, rank).working(),
+            TableSpec::new("item_rest", working_rows, rank).working(),
+            TableSpec::new("item_along", working_rows, rank).working(),
             TableSpec::new("user_gram", rank, rank).axis(Axis::Whole).working(),
         ];
         if self.has_pair_count {
@@ -114,7 +124,11 @@ impl Implicit {
 
     /// Returns the weight λ of the L2 penalty.
     pub(crate) fn penalty(&self, params: &Params) -> f32 {
-        self.config.penalty(&self.shape, self.pair_count(params))
+        self.penalty_for(self.pair_count(params))
+    }
+
+    fn penalty_for(&self, pair_count: usize) -> f32 {
+        self.config.penalty(&self.shape, pair_count)
     }
 
     fn pair_count(&self, params: &Params) -> usize {
@@ -123,6 +137,17 @@ impl Implicit {
         } else {
             self.shape.entries
         }
+    }
+
+    /// Returns the conjugate-gradient steps of an epoch with this number of `clocks`.
+    fn steps_in(&self, clocks: usize) -> Result<usize> {
+        let required = 1 + self.cg_steps;
+        if clocks < 2 || self.has_explicit_steps && clocks != required {
+            return Err(Error::Usage(format!(
+                "implicit: requires {required} clocks per epoch; omit --clocks-per-epoch"
+            )));
+        }
+        Ok(clocks - 1)
     }
 
     /// Returns the padded copy of a table with one row per item, which all blocks share.
@@ -139,25 +164,78 @@ impl Implicit {
     }
 
     /// Returns the counts of a block by the rows of `table`, which is [`USERS`] or [`ITEMS`].
-    fn count_lists<'a>(
+    fn count_lists<'a>(&self, table: usize, block: &Block, cache: &'a BlockCounts) -> Cow<'a, CountLists> {
+        self.renumbered_lists(table, block, cache, self.items, |item| item)
+    }
+
+    /// Works like [`Implicit::count_lists`], and replaces each item by its `index` among `items` items.
+    fn renumbered_lists<'a>(
         &self,
         table: usize,
         block: &Block,
-        ratings: &Ratings,
         cache: &'a BlockCounts,
+        items: usize,
+        index: impl Fn(u32) -> u32 + Copy,
     ) -> Cow<'a, CountLists> {
         let (first, alpha) = (block.first_row as u32, self.config.alpha as f32);
-        let counts = ratings.users.iter().zip(&ratings.items).zip(&ratings.ratings);
-        let counts = counts.map(|((user, item), count)| (*user - first, *item, *count));
-        let build = || match table {
-            USERS => CountLists::new(block.rows(), counts, alpha),
-            _ => CountLists::new(self.items, counts.map(|(user, item, count)| (item, user, count)), alpha),
+        let build = || {
+            let Some(ratings) = ratings(block) else { return CountLists::default() };
+            let counts = ratings.users.iter().zip(&ratings.items).zip(&ratings.ratings);
+            let counts = counts.map(|((user, item), count)| (*user - first, index(*item), *count));
+            match table {
+                USERS => CountLists::new(block.rows(), counts, alpha),
+                _ => CountLists::new(items, counts.map(|(user, item, count)| (item, user, count)), alpha),
+            }
         };
         if self.is_in_memory {
             Cow::Borrowed(cache.lists[table].get_or_init(build))
         } else {
             Cow::Owned(build())
         }
+    }
+
+    fn users_of(&self, block: &Block, params: &Params) -> PaddedRows {
+        PaddedRows::from_table(params.table(USERS), block.first_row..block.end_row, self.config.rank)
+    }
+
+    /// Updates the users of `block`, given the `items` and their Gram matrix, and returns their new factors.
+    fn solve_users(
+        &self,
+        block: &Block,
+        lists: &CountLists,
+        (items, gram): (&PaddedRows, &PaddedRows),
+        (penalty, steps): (f32, usize),
+        params: &mut Params,
+    ) -> PaddedRows {
+        let mut users = self.users_of(block, params);
+        simd::run(
+            isa::level(),
+            SolveRows {
+                lists,
+                unknowns: &mut users,
+                count: block.rows(),
+                fixed: items,
+                gram,
+                penalty,
+                steps,
+            },
+        );
+        users.copy_to(params.table_mut(USERS), block.first_row);
+        users
+    }
+
+    /// Adds the terms of the objective for the users of `block`, given the `items` and their Gram matrix.
+    fn add_user_terms(
+        &self,
+        block: &Block,
+        lists: &CountLists,
+        (items, gram): (&PaddedRows, &PaddedRows),
+        params: &Params,
+        sums: &mut Sums,
+    ) {
+        let users = &self.users_of(block, params);
+        sums.add("objective", simd::run(isa::level(), WeightedLoss { lists, users, items, gram }));
+        sums.add("squares", users.squared_norm());
     }
 
     /// Adds this lane's terms of each item's residual or matrix-vector product, as `kind` selects, to the
@@ -174,8 +252,15 @@ impl Implicit {
         let out = |item: usize, partial_sums: &[f32]| {
             sums.row_mut(item).iter_mut().zip(partial_sums).for_each(|(sum, value)| *sum += value);
         };
-        simd::run(isa::level(), PartialSums { lists, unknowns, fixed: users, kind, out });
+        simd::run(
+            isa::level(),
+            PartialSums { lists, first: 0, unknowns: unknowns.rows_from(0), fixed: users, kind, out },
+        );
     }
+}
+
+fn diverged() -> Error {
+    Error::Diverged("implicit: a factor is not finite".into())
 }
 
 impl Build<Implicit> for Options {
@@ -190,7 +275,7 @@ impl Build<Implicit> for Options {
                 shape.kind
             )));
         }
-        let model = Implicit {
+        let mut model = Implicit {
             config: self.config.clone(),
             users: shape.rows,
             items: shape.columns,
@@ -199,7 +284,11 @@ impl Build<Implicit> for Options {
             has_explicit_steps: self.cg_steps > 0,
             is_in_memory,
             has_pair_count: self.density == Density::Pairs && self.config.regularisation == 0.0,
+            sharded: None,
         };
+        if self.shard_features && sparse_sharding::suits(shape) {
+            model.sharded = Some(Box::new(ShardedImplicit { model: model.clone(), steps: OnceLock::new() }));
+        }
         let plan = model.plan();
         Ok((model, plan))
     }
@@ -211,7 +300,7 @@ impl Algorithm for Implicit {
     type Local = BlockCounts;
 
     fn new(config: &Config, context: &TrainingContext) -> Result<(Implicit, Plan)> {
-        Options { config: config.clone(), ..Options::default() }.build(context)
+        Options { config: config.clone(), shard_features: false, ..Options::default() }.build(context)
     }
 
     fn warm_start(&mut self, start: &Arc<WarmStart>, _: &mut Plan) -> Result<Vec<RowInitializer>> {
@@ -220,6 +309,15 @@ impl Algorithm for Implicit {
 
     /// Returns one clock for the users plus one per conjugate-gradient step of the items.
     fn survey(&self, _: usize, _: u64, _: &mut LaneBlocks) -> Result<usize> {
+        Ok(1 + self.cg_steps)
+    }
+
+    /// Also tells the sharded solver its steps, because it runs a whole epoch in the first clock.
+    fn survey_lanes(&self, data: &mut Survey) -> Result<usize> {
+        if let Some(solver) = &self.sharded {
+            let steps = self.steps_in(data.clocks_per_epoch(1 + self.cg_steps))?;
+            solver.steps.get_or_init(|| steps);
+        }
         Ok(1 + self.cg_steps)
     }
 
@@ -237,8 +335,8 @@ impl Algorithm for Implicit {
             )));
         }
         let block_counts = BlockCounts::default();
-        if self.has_pair_count {
-            let pairs = self.count_lists(USERS, unit.block, ratings, &block_counts).pair_count();
+        if self.has_pair_count && self.sharded.is_none() {
+            let pairs = self.count_lists(USERS, unit.block, &block_counts).pair_count();
             params.table_mut::<f64>(PAIR_COUNT).row_mut(0)[0] += pairs as f64;
         }
         Ok(block_counts)
@@ -248,32 +346,21 @@ impl Algorithm for Implicit {
     /// items' matrix-vector products in the other clocks. The sums `residual` and `product` tell `end_clock`
     /// which of the two was done, and `last` marks the last clock of the epoch.
     fn step(&self, unit: &Unit, params: &mut Params, local: &mut BlockCounts, sums: &mut Sums) -> Result<()> {
-        let Some(ratings) = ratings(unit.block) else { return Ok(()) };
-        if unit.visits < 2 || self.has_explicit_steps && unit.visits != 1 + self.cg_steps {
-            let clocks = 1 + self.cg_steps;
-            return Err(Error::Usage(format!(
-                "implicit: requires {clocks} clocks per epoch; omit --clocks-per-epoch"
-            )));
-        }
-        let lists_by = |table| self.count_lists(table, unit.block, ratings, local);
-        let (rank, range) = (self.config.rank, unit.block.first_row..unit.block.end_row);
-        let mut users = PaddedRows::from_table(params.table(USERS), range.clone(), rank);
+        let (rank, steps) = (self.config.rank, self.steps_in(unit.visits)?);
+        let lists_by = |table| self.count_lists(table, unit.block, local);
         if unit.is_last_visit() {
             sums.add("last", 1.0);
         }
         if unit.visit > 0 {
-            let direction = self.item_rows(params, ITEM_DIRECTION);
+            let (direction, users) =
+                (self.item_rows(params, ITEM_DIRECTION), self.users_of(unit.block, params));
             self.add_item_sums(SumKind::Product, &lists_by(ITEMS), &direction, &users, params);
             sums.add("product", 1.0);
             return Ok(());
         }
-        let items = self.item_rows(params, ITEMS);
-        let (gram, penalty, steps) = (self.item_gram(params), self.penalty(params), unit.visits - 1);
-        simd::run(
-            isa::level(),
-            SolveRows { lists: &lists_by(USERS), unknowns: &mut users, fixed: &items, gram, penalty, steps },
-        );
-        users.copy_to(params.table_mut(USERS), range.start);
+        let (items, gram) = (self.item_rows(params, ITEMS), self.item_gram(params).clone());
+        let settings = (self.penalty(params), steps);
+        let users = self.solve_users(unit.block, &lists_by(USERS), (&items, &gram), settings, params);
         let (gram, mut table) = (users.gram(), params.table_mut::<f32>(USER_GRAM));
         for row in 0..rank {
             let gram_row = gram.row(row).as_flattened();
@@ -285,15 +372,18 @@ impl Algorithm for Implicit {
     }
 
     fn needs_full_pass(&self, _: &Params) -> bool {
-        true
+        self.sharded.is_none()
     }
 
-    /// Counts the padded item factors, the two copies from which their Gram matrix is computed, and the offsets for
-    /// sorting a block by item.
+    fn sharded(&self) -> Option<&dyn DynSharded> {
+        Some(self.sharded.as_deref()?)
+    }
+
+    /// Counts the padded item factors and directions, and the offsets for sorting a block by item.
     fn working_bytes(&self, _: usize) -> usize {
         self.items
-            * (3 * size_of::<f32>() * self.config.rank.next_multiple_of(rows::CHUNK_LEN)
-                + 3 * size_of::<usize>())
+            * (2 * size_of::<f32>() * self.config.rank.next_multiple_of(rows::CHUNK_LEN)
+                + CountLists::BYTES_PER_ROW)
     }
 
     fn end_clock_tables(&self) -> &'static [usize] {
@@ -320,14 +410,14 @@ impl Algorithm for Implicit {
                     is_first_clock,
                     gram: &gram,
                     penalty,
-                    x: &mut x,
+                    x: x.rows_from_mut(0),
                     residual: &mut residual,
                     direction: &mut direction,
                     sums: &mut item_sums,
                 },
             );
             if !x.is_finite() {
-                return Err(Error::Diverged("implicit: a factor is not finite".into()));
+                return Err(diverged());
             }
             x.copy_to(params.table_mut(ITEMS), first);
             residual.copy_to(params.table_mut(ITEM_RESIDUAL), first);
@@ -343,22 +433,13 @@ impl Algorithm for Implicit {
     /// Computes the terms of the objective on training data, or ranking metrics on test data.
     fn measure(&self, unit: &Unit, params: &Params, local: Option<&BlockCounts>, sums: &mut Sums) {
         let Some(ratings) = ratings(unit.block) else { return };
-        let (rank, users) = (self.config.rank, params.table::<f32>(USERS));
         let Some(local) = local else {
-            let values =
-                (0..self.items).flat_map(|item| params.table::<f32>(ITEMS).row(item)).copied().collect();
-            let items = Factors { width: rank, values };
+            let (users, items) = (params.table::<f32>(USERS), params.table::<f32>(ITEMS));
             let row = |user: u32| users.row(user as usize);
-            return ranking::add_test_metrics((ratings, unit.beside), row, &items, self.config.k, sums);
+            return ranking::add_ranking_metrics((ratings, unit.beside), &row, &items, self.config.k, sums);
         };
-        let lists = &self.count_lists(USERS, unit.block, ratings, local);
-        let users = PaddedRows::from_table(users, unit.block.first_row..unit.block.end_row, rank);
-        let (items, gram) = (self.item_rows(params, ITEMS), self.item_gram(params));
-        sums.add(
-            "objective",
-            simd::run(isa::level(), WeightedLoss { lists, users: &users, items: &items, gram }),
-        );
-        sums.add("squares", users.squared_norm());
+        let (lists, items) = (self.count_lists(USERS, unit.block, local), self.item_rows(params, ITEMS));
+        self.add_user_terms(unit.block, &lists, (&items, self.item_gram(params)), params, sums);
         if unit.counts_rows {
             sums.add("squares", items.squared_norm());
         }

@@ -21,7 +21,7 @@ impl ShardedState {
     }
 }
 
-/// The features whose weights are needed in the model's first table.
+/// The features whose weights are needed in the model's weight table.
 #[derive(Clone, Copy, Debug, PartialEq)]
 #[non_exhaustive]
 pub enum WeightRows {
@@ -41,12 +41,17 @@ pub trait DynSharded {
     ///
     /// # Errors
     /// Returns its errors.
-    fn pass(&self, group: &mut ShardGroup, states: Vec<Vec<&mut ShardedState>>) -> Result<()>;
+    fn pass(
+        &self,
+        group: &mut ShardGroup,
+        states: Vec<Vec<&mut ShardedState>>,
+        params: &mut Params,
+    ) -> Result<()>;
     /// Calls [`Sharded::measure`].
     fn measure(&self, labels: &Block, state: &ShardedState, is_first_block: bool, sums: &mut Sums);
     /// Calls [`Sharded::feature_bytes`].
     fn feature_bytes(&self, used: usize, owned: usize) -> usize;
-    /// Calls [`Sharded::publish`], and fills `rows` of the first table from [`Sharded::weights`]. This is a collective.
+    /// Calls [`Sharded::publish`], and fills `rows` of the weight table from [`Sharded::weights`]. This is a collective.
     ///
     /// # Errors
     /// Returns an error if communication fails.
@@ -71,9 +76,14 @@ impl<S: Sharded> DynSharded for S {
         ShardedState(Box::new(Sharded::begin(self, block)))
     }
 
-    fn pass(&self, group: &mut ShardGroup, states: Vec<Vec<&mut ShardedState>>) -> Result<()> {
+    fn pass(
+        &self,
+        group: &mut ShardGroup,
+        states: Vec<Vec<&mut ShardedState>>,
+        params: &mut Params,
+    ) -> Result<()> {
         let lanes = states.into_iter().map(|lane| lane.into_iter().map(ShardedState::get_mut).collect());
-        Sharded::pass(self, group, lanes.collect())
+        Sharded::pass(self, group, lanes.collect(), params)
     }
 
     fn measure(&self, labels: &Block, state: &ShardedState, is_first_block: bool, sums: &mut Sums) {
@@ -97,13 +107,14 @@ impl<S: Sharded> DynSharded for S {
         if rows == WeightRows::None {
             return Ok(());
         }
-        let width = params.replicas[0].spec.width;
+        let width = params.replicas[S::WEIGHT_TABLE].spec.width;
         let mut owned: Vec<Vec<S::Weight>> =
             (0..first.len()).map(|lane| bytemuck::zeroed_vec(group.owned(lane) * width)).collect();
         first.iter().zip(&mut owned).for_each(|(state, owned)| self.weights(state, owned));
+        let table = params.table_mut(S::WEIGHT_TABLE);
         match rows {
-            WeightRows::HeldOut if !S::EVALUATES_ALL_WEIGHTS => group.fetch_held_out(&owned, params),
-            _ => group.gather(&owned, rows == WeightRows::HeldOut, params),
+            WeightRows::HeldOut if !S::EVALUATES_ALL_WEIGHTS => group.fetch_held_out(&owned, table),
+            _ => group.gather(&owned, rows == WeightRows::HeldOut, table),
         }
     }
 

@@ -56,10 +56,11 @@ fn renumber(block: &mut Block, indices: &[u32]) {
     }
 }
 
-/// Returns the feature of each entry of a sparse block, or of each column of a dense one.
+/// Returns the feature of each entry of a sparse block, the item of each rating, or each column of a dense block.
 fn stored_features(block: &Block) -> Cow<'_, [u32]> {
     match &block.contents {
         Contents::Sparse(rows) => Cow::Borrowed(&rows.columns),
+        Contents::Ratings(ratings) => Cow::Borrowed(&ratings.items),
         Contents::Dense(rows) => (0..rows.width as u32).collect(),
         _ => Cow::Borrowed(&[]),
     }

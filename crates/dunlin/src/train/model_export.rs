@@ -45,6 +45,7 @@ pub(super) fn save_model(
             restore_best_tables(&tables, &mut state.params)?;
         }
         None if is_streamed(state)? => {
+            gather_weights(state)?;
             let shared_dir = stream_model(state)?;
             extend_timeout_for_saving(state.comm);
             export_together(state, shared_dir)?;

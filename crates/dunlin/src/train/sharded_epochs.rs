@@ -133,7 +133,7 @@ pub(super) fn run_pass(state: &mut TrainingState) -> Result<()> {
     let rows: usize = state.lanes.iter().map(|lane| lane.rows.len()).sum();
     state.charge_compute(samples_per_row * rows as f64)?;
     state.sharding.blocked_seconds +=
-        with_group(state, |solver, group, locals, _| solver.pass(group, locals))?;
+        with_group(state, |solver, group, locals, params| solver.pass(group, locals, params))?;
     Ok(())
 }
 
@@ -141,6 +141,11 @@ pub(super) fn run_pass(state: &mut TrainingState) -> Result<()> {
 pub(super) fn prepare_evaluation(state: &mut TrainingState) -> Result<()> {
     let has_held_out = state.source.pool.has_test() || state.source.pool.has_validation();
     update_tables(state, if has_held_out { WeightRows::HeldOut } else { WeightRows::None })
+}
+
+/// Fills this worker's tables with the parts of the model that belong to no feature.
+pub(super) fn publish(state: &mut TrainingState) -> Result<()> {
+    update_tables(state, WeightRows::None)
 }
 
 /// Gathers the weights of all features into the table on rank 0.

@@ -16,7 +16,7 @@ use super::state::TrainingState;
 use super::stop_protocol::{ClockLimit, StopProtocol};
 use super::strategy_factory::install_strategy;
 use super::warnings::{convergence_warning, label_warning, schedule_advice};
-use super::{resume, scheduled_rounds, step};
+use super::{resume, scheduled_rounds, sharded_epochs, step};
 use crate::checkpoint::{Position, VerifiedCheckpoint};
 use crate::run::Until;
 use crate::run::best_model::{Best, MetricValues};
@@ -158,6 +158,7 @@ impl<'a> Worker<'a> {
             return self.finish(reason);
         }
         self.sampling.announce(&mut self.state);
+        sharded_epochs::publish(&mut self.state)?;
         if self.state.comm.rank() == 0
             && let Some(text) = self.state.algorithm.settings_warning(&self.state.params)
         {

@@ -33,6 +33,12 @@ pub(super) const ABOUT: ModelInfo = ModelInfo {
              confidence",
         )
         .before("3"),
+        setting(
+            "shard_features",
+            "true or false",
+            "whether the lanes divide the items, if there are at least 10,000 and the data is sparse",
+        )
+        .before("false"),
     ],
     tables: &[
         table("users", "users x rank", "user factors; stored on the user's lane"),

@@ -1,5 +1,6 @@
 //! Padded factor matrices and sparse count lists for the inner loops.
 
+use dunlin::table::prefer_huge_pages;
 use dunlin::{Table, TableMut};
 use dunlin_math::isa;
 use dunlin_math::product::Product;
@@ -8,13 +9,16 @@ use std::ops::Range;
 /// The number of values in a SIMD chunk.
 pub(super) const CHUNK_LEN: usize = 16;
 
+/// The number of rows that are added to a Gram matrix at a time, so that their packed copies stay in the CPU cache.
+const GRAM_BATCH_ROWS: usize = 512;
+
 pub(super) type Chunk = [f32; CHUNK_LEN];
 
 /// Rows of factors, zero-padded to a multiple of the chunk size.
 #[derive(Clone, Debug)]
 pub(super) struct PaddedRows {
     /// The row length without padding.
-    rank: usize,
+    pub(super) rank: usize,
     /// The number of chunks per row.
     pub(super) chunks: usize,
     values: Vec<Chunk>,
@@ -23,22 +27,29 @@ pub(super) struct PaddedRows {
 impl PaddedRows {
     pub(super) fn new(count: usize, rank: usize) -> PaddedRows {
         let chunks = rank.div_ceil(CHUNK_LEN);
-        PaddedRows { rank, chunks, values: vec![[0.0; CHUNK_LEN]; count * chunks] }
+        let mut values: Vec<Chunk> = bytemuck::zeroed_vec(count * chunks);
+        prefer_huge_pages(values.as_flattened_mut());
+        PaddedRows { rank, chunks, values }
     }
 
     /// Copies rows `range` of a table with `rank` columns.
     pub(super) fn from_table(table: Table<f32>, range: Range<usize>, rank: usize) -> PaddedRows {
-        let mut rows = PaddedRows::new(range.len(), rank);
-        for (index, row) in range.enumerate() {
-            rows.row_mut(index).as_flattened_mut()[..rank].copy_from_slice(table.row(row));
+        PaddedRows::from_rows(range.map(|row| table.row(row)), rank)
+    }
+
+    /// Copies `rows` of `rank` values.
+    pub(super) fn from_rows<'a>(rows: impl ExactSizeIterator<Item = &'a [f32]>, rank: usize) -> PaddedRows {
+        let mut padded = PaddedRows::new(rows.len(), rank);
+        for (index, row) in rows.enumerate() {
+            padded.row_mut(index).as_flattened_mut()[..rank].copy_from_slice(row);
         }
-        rows
+        padded
     }
 
     /// Copies these rows into `table`, starting at row `first`.
     pub(super) fn copy_to(&self, mut table: TableMut<f32>, first: usize) {
         for row in 0..self.count() {
-            table.row_mut(first + row).copy_from_slice(&self.row(row).as_flattened()[..self.rank]);
+            table.row_mut(first + row).copy_from_slice(self.unpadded_row(row));
         }
     }
 
@@ -56,6 +67,24 @@ impl PaddedRows {
         &mut self.values[row * self.chunks..][..self.chunks]
     }
 
+    pub(super) fn unpadded_row(&self, row: usize) -> &[f32] {
+        &self.row(row).as_flattened()[..self.rank]
+    }
+
+    /// Iterates over the values of all rows, without padding.
+    pub(super) fn values(&self) -> impl Iterator<Item = f32> {
+        (0..self.count()).flat_map(|row| self.unpadded_row(row)).copied()
+    }
+
+    /// Returns the chunks of all rows from `first` on.
+    pub(super) fn rows_from(&self, first: usize) -> &[Chunk] {
+        &self.values[first * self.chunks..]
+    }
+
+    pub(super) fn rows_from_mut(&mut self, first: usize) -> &mut [Chunk] {
+        &mut self.values[first * self.chunks..]
+    }
+
     pub(super) fn is_finite(&self) -> bool {
         self.values.as_flattened().iter().all(|value| value.is_finite())
     }
@@ -67,11 +96,18 @@ impl PaddedRows {
 
     /// Returns the Gram matrix Σ y yᵀ, summed over all rows y.
     pub(super) fn gram(&self) -> PaddedRows {
-        let (stride, count) = (self.chunks * CHUNK_LEN, self.count());
-        let (values, mut gram) = (self.values.as_flattened(), PaddedRows::new(self.rank, self.rank));
+        self.gram_of_first(self.count())
+    }
+
+    /// Returns the Gram matrix of the first `count` rows.
+    pub(super) fn gram_of_first(&self, count: usize) -> PaddedRows {
+        let (stride, mut gram) = (self.chunks * CHUNK_LEN, PaddedRows::new(self.rank, self.rank));
         let mut product = Product::new(isa::level());
-        product.left(values, [1, stride], self.rank, count).right(values, [1, stride], self.rank, count);
-        product.add_to(gram.values.as_flattened_mut(), stride);
+        for values in self.values.as_flattened()[..count * stride].chunks(GRAM_BATCH_ROWS * stride) {
+            let rows = values.len() / stride;
+            product.left(values, [1, stride], self.rank, rows).right(values, [1, stride], self.rank, rows);
+            product.add_to(gram.values.as_flattened_mut(), stride);
+        }
         gram
     }
 }
@@ -86,6 +122,9 @@ pub(super) struct CountLists {
 }
 
 impl CountLists {
+    /// The size of a row's offsets while the lists are built.
+    pub(super) const BYTES_PER_ROW: usize = 3 * size_of::<usize>();
+
     /// Builds the lists from (row, ID, count) entries with rows below `rows`, summing duplicates.
     pub(super) fn new(
         rows: usize,
@@ -119,10 +158,6 @@ impl CountLists {
     /// Returns the number of distinct pairs with a positive count.
     pub(super) fn pair_count(&self) -> usize {
         self.ids.len()
-    }
-
-    pub(super) fn rows(&self) -> usize {
-        self.starts.len().saturating_sub(1)
     }
 
     /// Returns the IDs and weights of the entries in `row`.

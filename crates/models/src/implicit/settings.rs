@@ -139,6 +139,9 @@ pub(crate) struct Options {
     /// Conjugate-gradient steps per epoch; 0 chooses them from the confidences.
     #[serde(default = "legacy_cg_steps")]
     pub(crate) cg_steps: usize,
+    /// Whether the lanes divide a large catalog of items. Off if missing.
+    #[serde(default)]
+    pub(crate) shard_features: bool,
 }
 
 /// Returns the steps of saved settings without a `cg_steps` key.
@@ -166,7 +169,7 @@ impl Options {
 
 impl Default for Options {
     fn default() -> Options {
-        Options { config: Config::default(), density: Density::Pairs, cg_steps: 0 }
+        Options { config: Config::default(), density: Density::Pairs, cg_steps: 0, shard_features: true }
     }
 }
 

@@ -117,11 +117,12 @@ pub(super) enum SumKind {
     Product,
 }
 
-/// A kernel that passes the sum that `kind` selects to `out` for each row r that has counts, with x = row r
-/// of `unknowns`.
+/// A kernel that passes r and the sum that `kind` selects to `out`, for each row r of `unknowns` that has counts. They
+/// are in row `first` + r of `lists`.
 pub(super) struct PartialSums<'a, Out> {
     pub(super) lists: &'a CountLists,
-    pub(super) unknowns: &'a PaddedRows,
+    pub(super) first: usize,
+    pub(super) unknowns: &'a [Chunk],
     pub(super) fixed: &'a PaddedRows,
     pub(super) kind: SumKind,
     pub(super) out: Out,
@@ -132,18 +133,14 @@ impl<Out: FnMut(usize, &[f32])> Kernel for PartialSums<'_, Out> {
 
     #[inline(always)]
     fn run<S: Simd>(mut self, simd: S) {
-        let (mut scratch, mut sums) = (Vec::new(), vec![[0.0; CHUNK_LEN]; self.unknowns.chunks]);
-        for row in (0..self.lists.rows()).filter(|row| !self.lists.row(*row).0.is_empty()) {
+        let (mut scratch, mut sums) = (Vec::new(), vec![[0.0; CHUNK_LEN]; self.fixed.chunks]);
+        for (row, x) in self.unknowns.chunks_exact(self.fixed.chunks).enumerate() {
+            let lists = self.lists.row(self.first + row);
+            if lists.0.is_empty() {
+                continue;
+            }
             sums.fill([0.0; CHUNK_LEN]);
-            add_partial_sum(
-                simd,
-                self.kind,
-                self.lists.row(row),
-                self.unknowns.row(row),
-                self.fixed,
-                &mut scratch,
-                &mut sums,
-            );
+            add_partial_sum(simd, self.kind, lists, x, self.fixed, &mut scratch, &mut sums);
             (self.out)(row, sums.as_flattened());
         }
     }
@@ -170,7 +167,7 @@ fn add_partial_sum<S: Simd>(
     add_weighted_rows(simd, fixed, ids, scratch, sums);
 }
 
-/// A kernel that improves every row x of `unknowns` by `steps` conjugate-gradient steps on the system
+/// A kernel that improves the first `count` rows x of `unknowns` by `steps` conjugate-gradient steps on the system
 ///
 /// ```text
 /// (G + Σ w y yᵀ + λ I) x = Σ (1 + w) y
@@ -180,6 +177,7 @@ fn add_partial_sum<S: Simd>(
 pub(super) struct SolveRows<'a> {
     pub(super) lists: &'a CountLists,
     pub(super) unknowns: &'a mut PaddedRows,
+    pub(super) count: usize,
     pub(super) fixed: &'a PaddedRows,
     pub(super) gram: &'a PaddedRows,
     pub(super) penalty: f32,
@@ -194,7 +192,7 @@ impl Kernel for SolveRows<'_> {
         let gram_rows: Vec<u32> = (0..self.gram.count() as u32).collect();
         let (chunks, mut scratch) = (self.unknowns.chunks, Vec::new());
         let [mut residual, mut direction, mut product] = [(); 3].map(|()| vec![[0.0f32; CHUNK_LEN]; chunks]);
-        for row in 0..self.lists.rows() {
+        for row in 0..self.count {
             let lists = self.lists.row(row);
             let x = self.unknowns.row_mut(row);
             if lists.0.is_empty() {
@@ -271,12 +269,12 @@ fn zip_apply(target: &mut [Chunk], operand: &[Chunk], op: impl Fn(f32, f32) -> f
 
 /// A kernel that updates the items once `sums` holds the contributions of all lanes. The first clock
 /// (`is_first_clock`) computes residuals and search directions, and later clocks take one step each. `gram`
-/// is the users' Gram matrix.
+/// is the users' Gram matrix. Only the items that have a row in `residual` are updated.
 pub(super) struct ItemStep<'a> {
     pub(super) is_first_clock: bool,
     pub(super) gram: &'a PaddedRows,
     pub(super) penalty: f32,
-    pub(super) x: &'a mut PaddedRows,
+    pub(super) x: &'a mut [Chunk],
     pub(super) residual: &'a mut PaddedRows,
     pub(super) direction: &'a mut PaddedRows,
     pub(super) sums: &'a mut PaddedRows,
@@ -288,9 +286,8 @@ impl Kernel for ItemStep<'_> {
     #[inline(always)]
     fn run<S: Simd>(self, simd: S) {
         let gram_rows: Vec<u32> = (0..self.gram.count() as u32).collect();
-        for item in 0..self.x.count() {
-            let (x, residual, direction) =
-                (self.x.row_mut(item), self.residual.row_mut(item), self.direction.row_mut(item));
+        for (item, x) in self.x.chunks_exact_mut(self.gram.chunks).enumerate().take(self.residual.count()) {
+            let (residual, direction) = (self.residual.row_mut(item), self.direction.row_mut(item));
             let product = self.sums.row_mut(item);
             if self.is_first_clock {
                 // An item without counts has a zero right-hand side, so it converges to 0.

@@ -4,7 +4,7 @@ use super::*;
 use crate::testing::dot;
 use dunlin::Data;
 use dunlin::algorithm::serial::Serial;
-use dunlin::data::ReadOptions;
+use dunlin::data::{Ratings, ReadOptions};
 use dunlin::rng::stream;
 
 /// One clock for the users, and three conjugate-gradient steps.

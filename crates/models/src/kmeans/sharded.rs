@@ -43,7 +43,7 @@ impl Sharded for ShardedKmeans {
         BlockState::default()
     }
 
-    fn pass(&self, group: &mut ShardGroup, states: Vec<Vec<&mut Self::State>>) -> Result<()> {
+    fn pass(&self, group: &mut ShardGroup, states: Vec<Vec<&mut Self::State>>, _: &mut Params) -> Result<()> {
         let mut lanes = LaneTables::open(group, states, |features| self.tables(features))?;
         if lanes.is_first_epoch() {
             (0..init::round_count(&self.model)).try_for_each(|round| self.initialize(&mut lanes, round))?;

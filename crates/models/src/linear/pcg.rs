@@ -179,7 +179,7 @@ impl Sharded for Pcg {
         BlockState { rows: RowState::new(vec![0.0; block.classes().len() * self.outputs]), lane: Vec::new() }
     }
 
-    fn pass(&self, group: &mut ShardGroup, states: Vec<Vec<&mut BlockState>>) -> Result<()> {
+    fn pass(&self, group: &mut ShardGroup, states: Vec<Vec<&mut BlockState>>, _: &mut Params) -> Result<()> {
         let (mut rows, mut lanes) = (Vec::new(), Vec::new());
         for blocks in states {
             let (blocks, lane): (_, Vec<_>) =

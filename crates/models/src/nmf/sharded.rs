@@ -21,7 +21,7 @@ impl Sharded for ShardedNmf {
         BlockState::default()
     }
 
-    fn pass(&self, group: &mut ShardGroup, states: Vec<Vec<&mut Self::State>>) -> Result<()> {
+    fn pass(&self, group: &mut ShardGroup, states: Vec<Vec<&mut Self::State>>, _: &mut Params) -> Result<()> {
         let mut lanes = LaneTables::open(group, states, |features| self.0.tables(features))?;
         if lanes.is_first_epoch() {
             self.initialize(&mut lanes)?;

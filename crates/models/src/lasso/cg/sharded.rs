@@ -117,7 +117,12 @@ impl Sharded for ShardedCg {
         None
     }
 
-    fn pass(&self, group: &mut ShardGroup, states: Vec<Vec<&mut Option<Lane>>>) -> Result<()> {
+    fn pass(
+        &self,
+        group: &mut ShardGroup,
+        states: Vec<Vec<&mut Option<Lane>>>,
+        _: &mut Params,
+    ) -> Result<()> {
         let mut first: Vec<_> = states.into_iter().filter_map(|blocks| blocks.into_iter().next()).collect();
         let mut lanes = self.lanes(group, &mut first)?;
         if lanes[0].search.is_finished() {

@@ -1,0 +1,330 @@
+//! Training on [sharded items](dunlin::sharding), for large catalogs.
+//!
+//! A lane holds only the items of its users. It solves for an item that no other block has as it does for a user, with all
+//! steps in the CPU cache. For each step of any other item, the owner receives the lanes' partial sums and returns the new
+//! direction. The users stay in the model's table, and items without training data are zero.
+
+mod layout;
+
+use super::rows::{CHUNK_LEN, CountLists, PaddedRows};
+use super::solve::{ItemStep, PartialSums, SolveRows, SumKind};
+use super::{ITEMS, Implicit, PAIR_COUNT, USERS, diverged};
+use dunlin::sharding::{ShardGroup, Sharded};
+use dunlin::{Block, Params, Result, Sums};
+use dunlin_math::reduce::add_squares;
+use dunlin_math::{isa, simd};
+use layout::Layout;
+use serde::{Deserialize, Serialize};
+use std::sync::OnceLock;
+
+#[derive(Clone, Debug)]
+pub(super) struct ShardedImplicit {
+    pub(super) model: Implicit,
+    /// The conjugate-gradient steps per epoch, which `--clocks-per-epoch` may override.
+    pub(super) steps: OnceLock<usize>,
+}
+
+/// The state of a block. Only a lane's first block has any.
+#[derive(Default, Serialize, Deserialize)]
+pub(super) struct State {
+    /// The factors of the items that the lane owns, unless they are still in the model's table.
+    owned_factors: Option<Vec<f32>>,
+    #[serde(skip)]
+    lane: Option<Lane>,
+}
+
+/// A lane's working state.
+struct Lane {
+    layout: Layout,
+    items: PaddedRows,
+    /// The Gram matrix of all lanes' items.
+    item_gram: PaddedRows,
+    /// The distinct pairs of all lanes, or the lines of the input if the penalty does not depend on the pairs.
+    pair_count: usize,
+    /// The partial sums and the directions of the shared items, and the residuals of those that the lane owns.
+    item_sums: PaddedRows,
+    direction: PaddedRows,
+    residual: PaddedRows,
+    /// The lane's terms of the objective, if they have been computed since the last epoch.
+    objective: Option<Sums>,
+}
+
+impl Sharded for ShardedImplicit {
+    type State = State;
+    type Weight = f32;
+
+    const WEIGHT_TABLE: usize = ITEMS;
+    const EVALUATES_ALL_WEIGHTS: bool = true;
+
+    fn begin(&self, _: &Block) -> State {
+        State::default()
+    }
+
+    fn pass(&self, group: &mut ShardGroup, states: Vec<Vec<&mut State>>, params: &mut Params) -> Result<()> {
+        let mut first: Vec<_> = states.into_iter().filter_map(|blocks| blocks.into_iter().next()).collect();
+        let mut lanes = self.lanes(group, &mut first, params)?;
+        let user_gram = self.solve_users(group, &lanes, params)?;
+        for (index, lane) in lanes.iter_mut().enumerate().filter(|(_, lane)| lane.layout.private_count > 0) {
+            self.solve_private_items(group, index, lane, &user_gram, params)?;
+        }
+        self.solve_shared_items(group, &mut lanes, &user_gram, params)?;
+        self.publish_items(group, &mut lanes)?;
+        first.into_iter().for_each(State::store_owned_factors);
+        Ok(())
+    }
+
+    fn measure(&self, _: &Block, state: &State, _: bool, sums: &mut Sums) {
+        state.lane.iter().flat_map(|lane| &lane.objective).for_each(|objective| sums.merge(objective));
+    }
+
+    /// Assumes that all items are shared.
+    fn feature_bytes(&self, used: usize, owned: usize) -> usize {
+        let row_bytes = size_of::<f32>() * self.model.config.rank.next_multiple_of(CHUNK_LEN);
+        // Owned items also have a residual and a copy for checkpoints. The others are in two messages.
+        let rows = 3 * used + 2 * owned + 2 * (used - owned);
+        let indices = 3 * used + self.model.items;
+        rows * row_bytes + CountLists::BYTES_PER_ROW * used + size_of::<u32>() * indices
+    }
+
+    fn publish(&self, group: &mut ShardGroup, first: &mut [&mut State], params: &mut Params) -> Result<()> {
+        for (index, lane) in self.lanes(group, first, params)?.into_iter().enumerate() {
+            if self.model.has_pair_count {
+                params.table_mut::<f64>(PAIR_COUNT).row_mut(0)[0] = lane.pair_count as f64;
+            }
+            if lane.objective.is_none() {
+                lane.objective = Some(self.objective(group, index, lane, params)?);
+            }
+        }
+        Ok(())
+    }
+
+    fn weights(&self, first: &State, owned: &mut [f32]) {
+        first.owned_factors.iter().for_each(|factors| owned.copy_from_slice(factors));
+    }
+}
+
+impl State {
+    fn store_owned_factors(&mut self) {
+        let Some(Lane { layout, items, .. }) = &self.lane else { return };
+        let factors = self.owned_factors.get_or_insert_default();
+        factors.clear();
+        factors.reserve_exact(layout.owned_rows.len() * items.rank);
+        layout.owned_rows.iter().for_each(|row| factors.extend_from_slice(items.unpadded_row(*row as usize)));
+    }
+}
+
+impl Lane {
+    /// Creates a state that has only the `owned_factors` of the lane's own items.
+    fn new<'a>(
+        layout: Layout,
+        owned_factors: impl Iterator<Item = &'a [f32]>,
+        rank: usize,
+        pair_count: usize,
+    ) -> Lane {
+        let matrix = |rows: usize| PaddedRows::new(rows, rank);
+        let (mut items, private) = (matrix(layout.used_count), layout.private_count);
+        for (row, factors) in layout.owned_rows.iter().zip(owned_factors) {
+            items.row_mut(*row as usize).as_flattened_mut()[..rank].copy_from_slice(factors);
+        }
+        Lane {
+            items,
+            item_gram: matrix(rank),
+            pair_count,
+            item_sums: matrix(layout.used_count - private),
+            direction: matrix(layout.used_count - private),
+            residual: matrix(layout.owned_rows.len() - private),
+            objective: None,
+            layout,
+        }
+    }
+}
+
+impl ShardedImplicit {
+    fn steps(&self) -> usize {
+        self.steps.get().copied().unwrap_or(self.model.cg_steps)
+    }
+
+    /// Returns the working state of the hosted lanes. It is created at the start of a run and after a resume.
+    fn lanes<'a>(
+        &self,
+        group: &mut ShardGroup,
+        first: &'a mut [&mut State],
+        params: &mut Params,
+    ) -> Result<Vec<&'a mut Lane>> {
+        let [missing] = group.sum_each(|lane, _| [f64::from(first[lane].lane.is_none())])?;
+        if missing > 0.0 {
+            self.create_lanes(group, first, params)?;
+        }
+        Ok(first.iter_mut().filter_map(|state| state.lane.as_mut()).collect())
+    }
+
+    fn create_lanes(
+        &self,
+        group: &mut ShardGroup,
+        first: &mut [&mut State],
+        params: &mut Params,
+    ) -> Result<()> {
+        let (rank, layouts) = (self.model.config.rank, Layout::of_lanes(group, self.model.items)?);
+        let (pair_count, table) = (self.count_pairs(group, &layouts)?, params.table(ITEMS));
+        for (index, (state, layout)) in first.iter_mut().zip(layouts).enumerate() {
+            let initial = group.features(index).iter().map(|item| table.row(*item as usize));
+            state.lane = Some(match &state.owned_factors {
+                Some(restored) => Lane::new(layout, restored.chunks_exact(rank), rank, pair_count),
+                None => Lane::new(layout, initial, rank, pair_count),
+            });
+            state.store_owned_factors();
+        }
+        params.table_mut::<f32>(ITEMS).flat_mut().fill(0.0);
+        self.publish_items(
+            group,
+            &mut Vec::from_iter(first.iter_mut().filter_map(|state| state.lane.as_mut())),
+        )
+    }
+
+    fn count_pairs(&self, group: &mut ShardGroup, layouts: &[Layout]) -> Result<usize> {
+        if !self.model.has_pair_count {
+            return Ok(self.model.shape.entries);
+        }
+        let mut counts = vec![0; layouts.len()];
+        for (lane, (layout, count)) in layouts.iter().zip(&mut counts).enumerate() {
+            group.for_each_block(lane, &mut |index, rows| {
+                *count += layout.lists(&self.model, USERS, index, rows.block()).pair_count();
+            })?;
+        }
+        Ok(group.sum_each(|lane, _| [counts[lane] as f64])?[0] as usize)
+    }
+
+    /// Updates the users, and returns their Gram matrix.
+    fn solve_users(
+        &self,
+        group: &mut ShardGroup,
+        lanes: &[&mut Lane],
+        params: &mut Params,
+    ) -> Result<PaddedRows> {
+        let (model, mut grams) = (&self.model, Vec::new());
+        for (index, Lane { layout, items, item_gram, pair_count, .. }) in
+            lanes.iter().map(|lane| &**lane).enumerate()
+        {
+            let (settings, mut gram) =
+                ((model.penalty_for(*pair_count), self.steps()), vec![0.0; items.rank.pow(2)]);
+            group.for_each_block(index, &mut |index, rows| {
+                let lists = layout.lists(model, USERS, index, rows.block());
+                let users = model.solve_users(rows.block(), &lists, (items, item_gram), settings, params);
+                gram.iter_mut().zip(users.gram().values()).for_each(|(sum, value)| *sum += f64::from(value));
+            })?;
+            grams.push(gram);
+        }
+        self.sum_grams(group, &grams)
+    }
+
+    /// Updates the private items of the hosted lane at `index`, which has one block.
+    fn solve_private_items(
+        &self,
+        group: &ShardGroup,
+        index: usize,
+        Lane { layout, items, pair_count, .. }: &mut Lane,
+        gram: &PaddedRows,
+        params: &Params,
+    ) -> Result<()> {
+        let (count, penalty, steps) =
+            (layout.private_count, self.model.penalty_for(*pair_count), self.steps());
+        group.for_each_block(index, &mut |index, rows| {
+            let lists = &layout.lists(&self.model, ITEMS, index, rows.block());
+            let fixed = &self.model.users_of(rows.block(), params);
+            simd::run(isa::level(), SolveRows { lists, unknowns: items, count, fixed, gram, penalty, steps });
+        })
+    }
+
+    /// Computes the residuals of the shared items, and takes the conjugate-gradient steps on their owners.
+    fn solve_shared_items(
+        &self,
+        group: &mut ShardGroup,
+        lanes: &mut [&mut Lane],
+        gram: &PaddedRows,
+        params: &Params,
+    ) -> Result<()> {
+        for step in 0..=self.steps() {
+            let kind = if step == 0 { SumKind::Residual } else { SumKind::Product };
+            for (index, lane) in lanes.iter_mut().enumerate().filter(|(_, lane)| lane.item_sums.count() > 0) {
+                self.compute_item_sums(group, index, lane, kind, params)?;
+            }
+            let (subsets, mut sums): (Vec<_>, Vec<_>) =
+                lanes.iter_mut().map(|lane| (&lane.layout.shared, lane.item_sums.rows_from_mut(0))).unzip();
+            group.restricted_to(subsets.into_iter()).reduce(&mut sums, gram.chunks)?;
+            for lane in lanes.iter_mut() {
+                let (is_first_clock, penalty) = (step == 0, self.model.penalty_for(lane.pair_count));
+                let Lane { layout, items, residual, direction, item_sums: sums, .. } = &mut **lane;
+                let x = items.rows_from_mut(layout.private_count);
+                simd::run(
+                    isa::level(),
+                    ItemStep { is_first_clock, gram, penalty, x, residual, direction, sums },
+                );
+            }
+            if step < self.steps() {
+                let (subsets, mut directions): (Vec<_>, Vec<_>) = lanes
+                    .iter_mut()
+                    .map(|lane| (&lane.layout.shared, lane.direction.rows_from_mut(0)))
+                    .unzip();
+                group.restricted_to(subsets.into_iter()).distribute(&mut directions, gram.chunks)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Computes a lane's terms of the shared items' residuals or matrix-vector products, as `kind` selects.
+    fn compute_item_sums(
+        &self,
+        group: &ShardGroup,
+        index: usize,
+        Lane { layout, items, item_sums, direction, .. }: &mut Lane,
+        kind: SumKind,
+        params: &Params,
+    ) -> Result<()> {
+        let first = layout.private_count;
+        let unknowns =
+            if kind == SumKind::Residual { items.rows_from(first) } else { direction.rows_from(0) };
+        item_sums.rows_from_mut(0).fill([0.0; CHUNK_LEN]);
+        group.for_each_block(index, &mut |index, rows| {
+            let lists = &layout.lists(&self.model, ITEMS, index, rows.block());
+            let fixed = &self.model.users_of(rows.block(), params);
+            let out = |item: usize, terms: &[f32]| {
+                let sums = item_sums.row_mut(item).as_flattened_mut();
+                sums.iter_mut().zip(terms).for_each(|(sum, term)| *sum += term);
+            };
+            simd::run(isa::level(), PartialSums { lists, first, unknowns, fixed, kind, out });
+        })
+    }
+
+    /// Gives every lane the current factors of its items, and the Gram matrix of all items.
+    fn publish_items(&self, group: &mut ShardGroup, lanes: &mut [&mut Lane]) -> Result<()> {
+        let owned_gram = |lane: &&mut Lane| lane.items.gram_of_first(lane.layout.owned_rows.len());
+        let grams = lanes.iter().map(|lane| owned_gram(lane).values().map(f64::from).collect());
+        let item_gram = self.sum_grams(group, &Vec::from_iter(grams))?;
+        let (mut subsets, mut shared_items) = (Vec::new(), Vec::new());
+        for lane in lanes.iter_mut() {
+            (lane.item_gram, lane.objective) = (item_gram.clone(), None);
+            subsets.push(&lane.layout.shared);
+            shared_items.push(lane.items.rows_from_mut(lane.layout.private_count));
+        }
+        group.restricted_to(subsets.into_iter()).distribute(&mut shared_items, item_gram.chunks)
+    }
+
+    /// Returns the sum of the Gram matrices of all lanes.
+    fn sum_grams(&self, group: &mut ShardGroup, grams: &[Vec<f64>]) -> Result<PaddedRows> {
+        let sum: Vec<f32> = group.sum(grams)?.into_iter().map(|value| value as f32).collect();
+        let gram = PaddedRows::from_rows(sum.chunks_exact(self.model.config.rank), self.model.config.rank);
+        if gram.is_finite() { Ok(gram) } else { Err(diverged()) }
+    }
+
+    /// Returns the terms of the objective for a lane's users and for the items that it owns.
+    fn objective(&self, group: &ShardGroup, index: usize, lane: &Lane, params: &Params) -> Result<Sums> {
+        let (Lane { layout, items, item_gram, .. }, mut sums) = (lane, Sums::default());
+        group.for_each_block(index, &mut |index, rows| {
+            let lists = layout.lists(&self.model, USERS, index, rows.block());
+            self.model.add_user_terms(rows.block(), &lists, (items, item_gram), params, &mut sums);
+        })?;
+        let owned = &items.rows_from(0)[..layout.owned_rows.len() * items.chunks];
+        sums.add("squares", add_squares([0.0; 8], owned.as_flattened()).iter().sum());
+        Ok(sums)
+    }
+}
