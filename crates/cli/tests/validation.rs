@@ -203,7 +203,7 @@ fn training_metrics_of_many_ratings_are_estimated_until_the_run_ends() {
     // Returns the training RMSE of each evaluation and then of the outcome, and whether estimates were announced.
     let train = |flags: &str| {
         let output = dir.run_line(&format!("{command} {flags}")).assert_exit(0);
-        (reported_values(&output.out, "train_rmse"), output.out.contains("estimated from 1 in 8 ratings"))
+        (reported_values(&output.out, "train_rmse"), output.out.contains("estimated from 1 in 16 ratings"))
     };
     let (exact, is_announced) = train("--exact-metrics");
     assert!(exact.len() == 3 && !is_announced);
