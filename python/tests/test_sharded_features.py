@@ -229,3 +229,14 @@ def test_implicit_counts_the_pairs_of_all_workers(tmp_path):
     train = write_interactions(tmp_path / "train.csv")
     model = dunlin.train("implicit", train, set={"rank": 2, "alpha": 40}, workers=4, epochs=1)
     assert model.table("pairs").item() == counts().nnz
+
+
+@pytest.mark.filterwarnings("ignore:the mean count")
+@pytest.mark.parametrize("is_sharded", [False, True])
+@pytest.mark.parametrize("count", [1e18, 1e30])
+def test_implicit_fails_if_a_count_overflows(tmp_path, is_sharded, count):
+    train = write_interactions(tmp_path / "train.csv")
+    train.write_text(train.read_text() + f"7,{COLUMNS},{count}\n")
+    settings = {"shard_features": is_sharded, "rank": 4, "regularisation": 5, "cg_steps": 3}
+    with pytest.raises(RuntimeError, match="not finite; if the counts are very large"):
+        dunlin.train("implicit", train, set=settings, lanes=3, epochs=2)

@@ -260,7 +260,7 @@ impl Implicit {
 }
 
 fn diverged() -> Error {
-    Error::Diverged("implicit: a factor is not finite".into())
+    Error::Diverged("implicit: a factor is not finite; if the counts are very large, lower `alpha`".into())
 }
 
 impl Build<Implicit> for Options {

@@ -235,7 +235,7 @@ impl Kernel for SolveRows<'_> {
 
 /// Takes one conjugate-gradient step from x. `product` is the system matrix times `direction`, and
 /// `squared_residual` is the squared norm of `residual`. Returns the new squared norm, or `None` if x has
-/// converged.
+/// converged. After an overflow, x is NaN, so that the run fails instead of leaving it untrained.
 #[inline(always)]
 fn cg_step<S: Simd>(
     simd: S,
@@ -246,6 +246,10 @@ fn cg_step<S: Simd>(
     squared_residual: f32,
 ) -> Option<f32> {
     let curvature = dot(simd, direction, product);
+    if !(squared_residual + curvature).is_finite() {
+        x[0][0] = f32::NAN;
+        return None;
+    }
     if !(squared_residual > 1e-20 && curvature > 0.0) {
         return None;
     }
