@@ -58,7 +58,7 @@ _FLAG = re.compile(rf"{_QUOTED}|(?<![\w/-])--({_FLAG_NAMES})(?![\w-])(?: ({_VALU
 #: Matches quoted text, or the name of a setting that is followed by its value.
 _NAME = re.compile(rf"{_QUOTED}|\b(\w+) = ")
 #: Matches the error for data with fewer blocks than lanes, and captures the option and the number of blocks.
-TOO_MANY_LANES = re.compile(r"(--lanes \d+): the data has (\d+) blocks, and every lane needs at least one")
+TOO_MANY_LANES = re.compile(r"(--lanes \d+): the data has (\d+) blocks, and every lane needs at least one.*")
 #: Matches the reader's notes that only confirm the roles of columns. They are not issued as warnings.
 _CONFIRMATION = re.compile(r'(^|: )(user, item and rating: columns .*"|column ".*" has the weights of rows)$')
 

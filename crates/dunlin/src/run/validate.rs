@@ -41,7 +41,8 @@ impl Run {
         if self.lanes > blocks {
             let lanes = self.lanes;
             return invalid(format!(
-                "--lanes {lanes}: the data has {blocks} blocks, and every lane needs at least one"
+                "--lanes {lanes}: the data has {blocks} blocks, and every lane needs at least one; use at most \
+                 {blocks} lanes, or more --blocks if the data has enough rows or users"
             ));
         }
         if self.servers > 1000 {
