@@ -30,9 +30,9 @@ use std::ops::{AddAssign, Deref, DerefMut, Range};
 
 /// A solver that runs on sharded features.
 ///
-/// The model's [weight table](Sharded::WEIGHT_TABLE) must start with one row per feature. The solver keeps all its state with the blocks, and the
-/// engine fills those rows from [`Sharded::weights`]: for the features of held-out rows before an evaluation, and completely
-/// on rank 0 before it saves the model. The model must not reorder rows in [`arrange`](crate::Algorithm::arrange), nor
+/// The model's [weight table](Sharded::WEIGHT_TABLE) must start with one row per feature. The solver keeps their state with
+/// the blocks, and the engine fills those rows from [`Sharded::weights`]: for the features of held-out rows before an evaluation,
+/// and completely on rank 0 before it saves the model. The model must not reorder rows in [`arrange`](crate::Algorithm::arrange), nor
 /// [refit](crate::Algorithm::refits_training_rows) them. The engine does not call its `step` and `end_clock`, and ignores its
 /// `working_bytes`.
 pub trait Sharded {

@@ -96,7 +96,7 @@ fn check_memory(state: &TrainingState, shards: &[Shard]) -> Result<()> {
     // The original blocks and the renumbered ones have separate caches.
     let mut inputs =
         state.algorithm.memory_inputs(state.run, 2 * block, (&state.source.shape, &state.source.names));
-    inputs.local_bytes += per_lane * state.run.lanes as f64;
+    inputs.local_bytes = state.algorithm.plan().local_bytes + per_lane * state.run.lanes as f64;
     inputs.check_solver(state.run, SolverTraits { is_sharded: true, supports_more_blocks: true }).map(drop)
 }
 

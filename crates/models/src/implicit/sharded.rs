@@ -80,8 +80,8 @@ impl Sharded for ShardedImplicit {
     /// Assumes that all items are shared.
     fn feature_bytes(&self, used: usize, owned: usize) -> usize {
         let row_bytes = size_of::<f32>() * self.model.config.rank.next_multiple_of(CHUNK_LEN);
-        // Owned items also have a residual and a copy for checkpoints. The others are in two messages.
-        let rows = 3 * used + 2 * owned + 2 * (used - owned);
+        // Owned items also have a residual, a copy for checkpoints and one for the model's table. The others are in two messages.
+        let rows = 3 * used + 3 * owned + 2 * (used - owned);
         let indices = 3 * used + self.model.items;
         rows * row_bytes + CountLists::BYTES_PER_ROW * used + size_of::<u32>() * indices
     }
