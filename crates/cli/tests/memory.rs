@@ -127,13 +127,13 @@ fn the_working_memory_of_lasso_counts_toward_the_budget() {
 fn sharded_items_count_toward_the_budget() {
     let pairs: String = (0..120_000).map(|item| format!("u{},i{item},1\n", item % 100)).collect();
     // With several blocks on a lane, no item is private.
-    for (layout, enough) in [("--lanes 2", 350.0), ("--lanes 1 --blocks 4", 270.0)] {
+    for (layout, enough) in [("--lanes 2", 320.0), ("--lanes 1 --blocks 4", 230.0)] {
         let dir = TestDir::new();
         dir.write("pairs.csv", &pairs);
         let train = format!(
             "train implicit --train pairs.csv --header no --set rank=64 --workers 1 --epochs 1 {layout}"
         );
-        let refused = dir.run_line(&format!("{train} --memory 220MB")).assert_exit(2);
+        let refused = dir.run_line(&format!("{train} --memory 190MB")).assert_exit(2);
         assert!(
             refused.err.contains("needs about") && !refused.err.contains("estimated memory"),
             "{refused}"

@@ -10,6 +10,7 @@ use super::rows::{CHUNK_LEN, CountLists, PaddedRows};
 use super::solve::{ItemStep, PartialSums, SolveRows, SumKind};
 use super::{ITEMS, Implicit, PAIR_COUNT, USERS, diverged};
 use dunlin::sharding::{ShardGroup, Sharded};
+use dunlin::table::prefer_huge_pages;
 use dunlin::{Block, Params, Result, Sums};
 use dunlin_math::reduce::add_squares;
 use dunlin_math::{isa, simd};
@@ -27,7 +28,7 @@ pub(super) struct ShardedImplicit {
 /// The state of a block. Only a lane's first block has any.
 #[derive(Default, Serialize, Deserialize)]
 pub(super) struct State {
-    /// The factors of the items that the lane owns, unless they are still in the model's table.
+    /// The factors of the items that the lane owns, between two epochs. They start in the model's table.
     owned_factors: Option<Vec<f32>>,
     #[serde(skip)]
     lane: Option<Lane>,
@@ -41,12 +42,17 @@ struct Lane {
     item_gram: PaddedRows,
     /// The distinct pairs of all lanes, or the lines of the input if the penalty does not depend on the pairs.
     pair_count: usize,
-    /// The partial sums and the directions of the shared items, and the residuals of those that the lane owns.
-    item_sums: PaddedRows,
-    direction: PaddedRows,
-    residual: PaddedRows,
     /// The lane's terms of the objective, if they have been computed since the last epoch.
     objective: Option<Sums>,
+}
+
+/// The vectors of the conjugate-gradient method for a lane's shared items. They exist only during an epoch, so that the copies
+/// for evaluations and checkpoints can use their memory.
+struct StepVectors {
+    sums: PaddedRows,
+    direction: PaddedRows,
+    /// Only the items that the lane owns have a residual.
+    residual: PaddedRows,
 }
 
 impl Sharded for ShardedImplicit {
@@ -62,7 +68,9 @@ impl Sharded for ShardedImplicit {
 
     fn pass(&self, group: &mut ShardGroup, states: Vec<Vec<&mut State>>, params: &mut Params) -> Result<()> {
         let mut first: Vec<_> = states.into_iter().filter_map(|blocks| blocks.into_iter().next()).collect();
-        let mut lanes = self.lanes(group, &mut first, params)?;
+        self.create_missing_lanes(group, &mut first, params)?;
+        first.iter_mut().for_each(|state| state.owned_factors = None);
+        let mut lanes = lanes_of(&mut first);
         let user_gram = self.solve_users(group, &lanes, params)?;
         for (index, lane) in lanes.iter_mut().enumerate().filter(|(_, lane)| lane.layout.private_count > 0) {
             self.solve_private_items(group, index, lane, &user_gram, params)?;
@@ -80,14 +88,15 @@ impl Sharded for ShardedImplicit {
     /// Assumes that all items are shared.
     fn feature_bytes(&self, used: usize, owned: usize) -> usize {
         let row_bytes = size_of::<f32>() * self.model.config.rank.next_multiple_of(CHUNK_LEN);
-        // Owned items also have a residual, a copy for checkpoints and one for the model's table. The others are in two messages.
-        let rows = 3 * used + 3 * owned + 2 * (used - owned);
+        // Owned items also have a residual, and a copy whose memory the allocator may keep. The others are in two messages.
+        let rows = 3 * used + 2 * owned + 2 * (used - owned);
         let indices = 3 * used + self.model.items;
         rows * row_bytes + CountLists::BYTES_PER_ROW * used + size_of::<u32>() * indices
     }
 
     fn publish(&self, group: &mut ShardGroup, first: &mut [&mut State], params: &mut Params) -> Result<()> {
-        for (index, lane) in self.lanes(group, first, params)?.into_iter().enumerate() {
+        self.create_missing_lanes(group, first, params)?;
+        for (index, lane) in lanes_of(first).into_iter().enumerate() {
             if self.model.has_pair_count {
                 params.table_mut::<f64>(PAIR_COUNT).row_mut(0)[0] = lane.pair_count as f64;
             }
@@ -106,11 +115,15 @@ impl Sharded for ShardedImplicit {
 impl State {
     fn store_owned_factors(&mut self) {
         let Some(Lane { layout, items, .. }) = &self.lane else { return };
-        let factors = self.owned_factors.get_or_insert_default();
-        factors.clear();
-        factors.reserve_exact(layout.owned_rows.len() * items.rank);
+        let mut factors = Vec::with_capacity(layout.owned_rows.len() * items.rank);
+        prefer_huge_pages(factors.spare_capacity_mut());
         layout.owned_rows.iter().for_each(|row| factors.extend_from_slice(items.unpadded_row(*row as usize)));
+        self.owned_factors = Some(factors);
     }
+}
+
+fn lanes_of<'a>(first: &'a mut [&mut State]) -> Vec<&'a mut Lane> {
+    first.iter_mut().filter_map(|state| state.lane.as_mut()).collect()
 }
 
 impl Lane {
@@ -121,21 +134,20 @@ impl Lane {
         rank: usize,
         pair_count: usize,
     ) -> Lane {
-        let matrix = |rows: usize| PaddedRows::new(rows, rank);
-        let (mut items, private) = (matrix(layout.used_count), layout.private_count);
+        let mut items = PaddedRows::new(layout.used_count, rank);
         for (row, factors) in layout.owned_rows.iter().zip(owned_factors) {
             items.row_mut(*row as usize).as_flattened_mut()[..rank].copy_from_slice(factors);
         }
-        Lane {
-            items,
-            item_gram: matrix(rank),
-            pair_count,
-            item_sums: matrix(layout.used_count - private),
-            direction: matrix(layout.used_count - private),
-            residual: matrix(layout.owned_rows.len() - private),
-            objective: None,
-            layout,
-        }
+        Lane { layout, items, item_gram: PaddedRows::new(rank, rank), pair_count, objective: None }
+    }
+}
+
+impl StepVectors {
+    fn new(Lane { layout, items, .. }: &Lane) -> StepVectors {
+        let shared_among = |count: usize| PaddedRows::new(count - layout.private_count, items.rank);
+        let [sums, direction, residual] =
+            [layout.used_count, layout.used_count, layout.owned_rows.len()].map(shared_among);
+        StepVectors { sums, direction, residual }
     }
 }
 
@@ -144,26 +156,16 @@ impl ShardedImplicit {
         self.steps.get().copied().unwrap_or(self.model.cg_steps)
     }
 
-    /// Returns the working state of the hosted lanes. It is created at the start of a run and after a resume.
-    fn lanes<'a>(
-        &self,
-        group: &mut ShardGroup,
-        first: &'a mut [&mut State],
-        params: &mut Params,
-    ) -> Result<Vec<&'a mut Lane>> {
-        let [missing] = group.sum_each(|lane, _| [f64::from(first[lane].lane.is_none())])?;
-        if missing > 0.0 {
-            self.create_lanes(group, first, params)?;
-        }
-        Ok(first.iter_mut().filter_map(|state| state.lane.as_mut()).collect())
-    }
-
-    fn create_lanes(
+    /// Creates the working state of the hosted lanes at the start of a run and after a resume.
+    fn create_missing_lanes(
         &self,
         group: &mut ShardGroup,
         first: &mut [&mut State],
         params: &mut Params,
     ) -> Result<()> {
+        if group.sum_each(|lane, _| [f64::from(first[lane].lane.is_none())])? == [0.0] {
+            return Ok(());
+        }
         let (rank, layouts) = (self.model.config.rank, Layout::of_lanes(group, self.model.items)?);
         let (pair_count, table) = (self.count_pairs(group, &layouts)?, params.table(ITEMS));
         for (index, (state, layout)) in first.iter_mut().zip(layouts).enumerate() {
@@ -175,10 +177,7 @@ impl ShardedImplicit {
             state.store_owned_factors();
         }
         params.table_mut::<f32>(ITEMS).flat_mut().fill(0.0);
-        self.publish_items(
-            group,
-            &mut Vec::from_iter(first.iter_mut().filter_map(|state| state.lane.as_mut())),
-        )
+        self.publish_items(group, &mut lanes_of(first))
     }
 
     fn count_pairs(&self, group: &mut ShardGroup, layouts: &[Layout]) -> Result<usize> {
@@ -243,29 +242,31 @@ impl ShardedImplicit {
         gram: &PaddedRows,
         params: &Params,
     ) -> Result<()> {
+        let mut vectors: Vec<StepVectors> = lanes.iter().map(|lane| StepVectors::new(lane)).collect();
         for step in 0..=self.steps() {
             let kind = if step == 0 { SumKind::Residual } else { SumKind::Product };
-            for (index, lane) in lanes.iter_mut().enumerate().filter(|(_, lane)| lane.item_sums.count() > 0) {
-                self.compute_item_sums(group, index, lane, kind, params)?;
+            for (index, vectors) in
+                vectors.iter_mut().enumerate().filter(|(_, vectors)| vectors.sums.count() > 0)
+            {
+                self.compute_item_sums(group, index, (lanes[index], vectors), kind, params)?;
             }
-            let (subsets, mut sums): (Vec<_>, Vec<_>) =
-                lanes.iter_mut().map(|lane| (&lane.layout.shared, lane.item_sums.rows_from_mut(0))).unzip();
-            group.restricted_to(subsets.into_iter()).reduce(&mut sums, gram.chunks)?;
-            for lane in lanes.iter_mut() {
+            let mut sums = Vec::from_iter(vectors.iter_mut().map(|vectors| vectors.sums.rows_from_mut(0)));
+            group
+                .restricted_to(lanes.iter().map(|lane| &lane.layout.shared))
+                .reduce(&mut sums, gram.chunks)?;
+            for (lane, StepVectors { sums, direction, residual }) in lanes.iter_mut().zip(&mut vectors) {
                 let (is_first_clock, penalty) = (step == 0, self.model.penalty_for(lane.pair_count));
-                let Lane { layout, items, residual, direction, item_sums: sums, .. } = &mut **lane;
-                let x = items.rows_from_mut(layout.private_count);
+                let x = lane.items.rows_from_mut(lane.layout.private_count);
                 simd::run(
                     isa::level(),
                     ItemStep { is_first_clock, gram, penalty, x, residual, direction, sums },
                 );
             }
             if step < self.steps() {
-                let (subsets, mut directions): (Vec<_>, Vec<_>) = lanes
-                    .iter_mut()
-                    .map(|lane| (&lane.layout.shared, lane.direction.rows_from_mut(0)))
-                    .unzip();
-                group.restricted_to(subsets.into_iter()).distribute(&mut directions, gram.chunks)?;
+                let mut directions =
+                    Vec::from_iter(vectors.iter_mut().map(|vectors| vectors.direction.rows_from_mut(0)));
+                let subsets = lanes.iter().map(|lane| &lane.layout.shared);
+                group.restricted_to(subsets).distribute(&mut directions, gram.chunks)?;
             }
         }
         Ok(())
@@ -276,20 +277,20 @@ impl ShardedImplicit {
         &self,
         group: &ShardGroup,
         index: usize,
-        Lane { layout, items, item_sums, direction, .. }: &mut Lane,
+        (Lane { layout, items, .. }, StepVectors { sums, direction, .. }): (&Lane, &mut StepVectors),
         kind: SumKind,
         params: &Params,
     ) -> Result<()> {
         let first = layout.private_count;
         let unknowns =
             if kind == SumKind::Residual { items.rows_from(first) } else { direction.rows_from(0) };
-        item_sums.rows_from_mut(0).fill([0.0; CHUNK_LEN]);
+        sums.rows_from_mut(0).fill([0.0; CHUNK_LEN]);
         group.for_each_block(index, &mut |index, rows| {
             let lists = &layout.lists(&self.model, ITEMS, index, rows.block());
             let fixed = &self.model.users_of(rows.block(), params);
             let out = |item: usize, terms: &[f32]| {
-                let sums = item_sums.row_mut(item).as_flattened_mut();
-                sums.iter_mut().zip(terms).for_each(|(sum, term)| *sum += term);
+                let row = sums.row_mut(item).as_flattened_mut();
+                row.iter_mut().zip(terms).for_each(|(sum, term)| *sum += term);
             };
             simd::run(isa::level(), PartialSums { lists, first, unknowns, fixed, kind, out });
         })
