@@ -58,8 +58,7 @@ impl Recommender {
         let scorer = Scorer::new(saved)?;
         let table = |index: usize| {
             let table = saved.params.table::<f32>(index);
-            let values: Vec<f32> = table.range().flat_map(|row| table.row(row)).copied().collect();
-            Factors { width: saved.params.replicas[index].spec.width, values }
+            Factors::from_rows(table.width(), table.range().map(|row| table.row(row)))
         };
         let (users, items) = (table(USERS), table(ITEMS));
         let Ok(initial_sums) = scorer.initial_sums(&items);

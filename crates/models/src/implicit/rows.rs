@@ -41,7 +41,7 @@ impl PaddedRows {
     pub(super) fn from_rows<'a>(rows: impl ExactSizeIterator<Item = &'a [f32]>, rank: usize) -> PaddedRows {
         let mut padded = PaddedRows::new(rows.len(), rank);
         for (index, row) in rows.enumerate() {
-            padded.row_mut(index).as_flattened_mut()[..rank].copy_from_slice(row);
+            padded.set_row(index, row);
         }
         padded
     }
@@ -69,6 +69,12 @@ impl PaddedRows {
 
     pub(super) fn unpadded_row(&self, row: usize) -> &[f32] {
         &self.row(row).as_flattened()[..self.rank]
+    }
+
+    /// Replaces `row` by unpadded `values`.
+    pub(super) fn set_row(&mut self, row: usize, values: &[f32]) {
+        let rank = self.rank;
+        self.row_mut(row).as_flattened_mut()[..rank].copy_from_slice(values);
     }
 
     /// Iterates over the values of all rows, without padding.

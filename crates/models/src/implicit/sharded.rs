@@ -136,7 +136,7 @@ impl Lane {
     ) -> Lane {
         let mut items = PaddedRows::new(layout.used_count, rank);
         for (row, factors) in layout.owned_rows.iter().zip(owned_factors) {
-            items.row_mut(*row as usize).as_flattened_mut()[..rank].copy_from_slice(factors);
+            items.set_row(*row as usize, factors);
         }
         Lane { layout, items, item_gram: PaddedRows::new(rank, rank), pair_count, objective: None }
     }

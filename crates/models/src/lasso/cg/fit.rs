@@ -12,8 +12,7 @@
 //! Z is the matrix whose rows are (features, 1, target). A fit may hold only a shard of the columns. After a product,
 //! it therefore reports [`Totals`] over its columns, and continues with those over all shards.
 
-use super::columns::Column;
-use super::columns::{expand, gather};
+use super::columns::{Column, expand, gather};
 use super::objective::{Objective, ProductSource};
 use super::totals::Totals;
 use crate::lasso::problem::Point;

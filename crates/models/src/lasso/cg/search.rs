@@ -4,8 +4,7 @@
 //! through a decreasing sequence of λs together, each starting from its previous solution. A fit on all rows
 //! accompanies them, so the best model so far is always available.
 
-use super::columns::{Column, UsedColumns};
-use super::columns::{expand, gather, scatter};
+use super::columns::{Column, UsedColumns, expand, gather, scatter};
 use super::fit::{Fit, Part, Request};
 use super::objective::{Objective, ProductSource};
 use super::totals::Totals;
@@ -161,7 +160,10 @@ impl Search {
         let mut search = Search::new(columns.statistics.len(), fits);
         search.visit_with_offsets(columns.width, |part, offset| match part {
             Part::Scalars(values) => values.copy_from_slice(&stored[offset..][..values.len()]),
-            Part::PerColumn(values) => values.copy_from_slice(&gather(&stored[offset..], &columns.indices)),
+            Part::PerColumn(values) => {
+                let entries = values.iter_mut().zip(&columns.indices);
+                entries.for_each(|(value, index)| *value = stored[offset + *index as usize]);
+            }
         });
         search
     }
