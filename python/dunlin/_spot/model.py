@@ -20,7 +20,7 @@ from .buffers import Snapshot, buffers_of, overwrite
 from .codec import checksum, describe
 from .local_state import LocalState
 from .module_state import ModuleState
-from .nested import call, differentiable, map_tensors, tensors
+from .nested import call, copied, differentiable, map_tensors, tensors
 from .paging import page_out, paged_out_after_use
 from .pass_snapshot import PassSnapshot
 from .placeholders import is_placeholder
@@ -219,9 +219,12 @@ class Model:
         np.random.seed(seed % 2**32)
 
     def sample(self, index: int) -> Any:
-        """Returns a sample of the dataset, or raises an error that names it."""
+        """Returns a sample of the dataset, or raises an error that names it.
+
+        The script's `collate` gets a copy, because it may change a sample that the checks use again.
+        """
         try:
-            return self.dataset[index]
+            return self.dataset[index] if self.collate is None else copied(self.dataset[index])
         except Exception as error:
             raise RuntimeError(f"loading sample {index} of the dataset failed: {error!r}") from error
 

@@ -1,9 +1,12 @@
 """Helpers for tensors that are nested in tuples, named tuples, lists and mappings."""
 
 import inspect
+from collections import UserDict
 from collections.abc import Callable, Iterable, Mapping
+from copy import copy
 from typing import Any
 
+import numpy as np
 from torch import Tensor, nn
 
 #: The usual leaves. Checking for them first avoids most of the slow checks for `Mapping`.
@@ -56,6 +59,24 @@ def map_tensors(function: Callable[[Any], Any], value: Any) -> Any:
         return rebuild(type(value), {key: map_tensors(function, item) for key, item in value.items()})
     if isinstance(value, list | tuple):
         return rebuild(type(value), [map_tensors(function, item) for item in value])
+    return value
+
+
+def copied(value: Any) -> Any:
+    """Returns `value` with new containers, tensors and arrays. Unlike `deepcopy`, it omits the base of a view."""
+    if isinstance(value, Tensor):
+        return value.clone()
+    if isinstance(value, np.ndarray):
+        return value.copy(order="K")
+    if isinstance(value, dict | UserDict):
+        result = copy(value)  # this keeps the attributes of a subclass, such as a tokenizer's word IDs
+        for key, item in value.items():
+            result[key] = copied(item)
+        return result
+    if type(value) is list and value and isinstance(value[0], int | float):
+        return value.copy()  # much faster for token IDs
+    if type(value) in _SEQUENCE_TYPES or (isinstance(value, tuple) and hasattr(value, "_fields")):
+        return rebuild(type(value), [copied(item) for item in value])
     return value
 
 

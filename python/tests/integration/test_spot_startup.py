@@ -149,6 +149,19 @@ def test_collate_may_need_pairs_of_samples():
         assert train(collate=collate) == train()
 
 
+@pytest.mark.filterwarnings("error:could not compare")
+def test_collate_may_change_its_samples():
+    def collate(samples):
+        for sample in samples:
+            sample["x"] /= 2
+            sample["y"].append(0)
+        return torch.stack([sample.pop("x") for sample in samples]), torch.tensor([sum(s["y"][-2:]) for s in samples])
+
+    expected, found = (classifier(loss=nn.CrossEntropyLoss(reduction="sum")) for _ in range(2))
+    found.data = [{"x": 2 * x, "y": [int(y)]} for x, y in found.data]
+    torch.testing.assert_close(found.train(collate=collate), expected.train_plain(), rtol=1e-5, atol=1e-5)
+
+
 def autocast(x, layer):
     with torch.autocast("cpu", torch.bfloat16):
         return layer(x).float()
