@@ -6,6 +6,7 @@ from typing import Any
 
 import torch
 from torch import Tensor
+from torch.autograd.graph import saved_tensors_hooks
 
 from .nested import differentiable
 
@@ -55,3 +56,12 @@ def is_saved_directly(node: Node, name: str) -> bool:
 def may_reenter(nodes: Iterable[Node]) -> bool:
     """Returns whether a node is a custom function, which may run its own backward pass, as in checkpointing."""
     return any(isinstance(node, torch.autograd.function.BackwardCFunction) for node in nodes)
+
+
+def discarding_activations() -> saved_tensors_hooks:
+    """Returns a context for forward passes without a backward pass. Unlike `no_grad`, the model cannot notice it."""
+    return saved_tensors_hooks(lambda _: None, _no_activation)
+
+
+def _no_activation(_: None) -> Tensor:
+    raise ValueError("it computes gradients in its forward pass")

@@ -171,7 +171,7 @@ def take_fingerprint(model: Model, samples: int, settings: dict[str, Any], *, sc
         # One pass with the real state comes first, so that no cache is filled from the synthetic one.
         with synthetic_state(model.layers, is_placeholder):
             first_pass = _record_pass(model, samples)
-        with _discarding_caches(model), synthetic_state(model.layers):
+        with discarding_caches(model), synthetic_state(model.layers):
             _probe(model, samples, result)
             # Only results that this process can reproduce are comparable.
             if not settings["exact"]:
@@ -189,7 +189,7 @@ def probe_behavior(model: Model, samples: int) -> Fingerprint:
     with model.dry_run():
         with synthetic_state(model.layers, is_placeholder):
             first_pass = _record_pass(model, samples)  # as in `take_fingerprint`, this fills the caches
-        with _discarding_caches(model), synthetic_state(model.layers, model.state_tensors().__contains__):
+        with discarding_caches(model), synthetic_state(model.layers, model.state_tensors().__contains__):
             _probe(model, samples, result)
             repeated = _drop_irreproducible_probes(model, samples, result)
     for name, constants in result.constants.items():
@@ -201,7 +201,7 @@ def probe_behavior(model: Model, samples: int) -> Fingerprint:
 
 
 @contextmanager
-def _discarding_caches(model: Model) -> Iterator[None]:
+def discarding_caches(model: Model) -> Iterator[None]:
     """Discards what passes cache from synthetic state. Shapes that depend on the weights may need new entries."""
     external = ExternalState(model.code_roots())
     with ExitStack() as undo, preserved(external), discarding_memoized(external):

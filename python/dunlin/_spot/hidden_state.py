@@ -48,8 +48,8 @@ class HiddenStateCheck:
     def run_if_due(self) -> str | None:
         """Counts a step. If a check is due, describes a change since the previous baseline, or takes a new one."""
         model, batch = self._model, self._batch
-        # Tensors that share the memory of a weight would not get its synthetic values.
-        if batch is None or model.load_obstacle:
+        # Tensors that share the memory of a weight would not get its synthetic values, nor would a frozen average.
+        if batch is None or model.load_obstacle or model.has_running_parameters:
             return None
         self._steps += 1
         is_scheduled = self._steps in _SCHEDULE or self._steps % _SCHEDULE[-1] == 0

@@ -95,6 +95,8 @@ class Model:
         self.mutable_buffers: list[list[str]] = [[] for _ in self.layers]
         #: The counters and statistics that modules change in every pass. Unlike caches, they are not restored.
         self.running_attributes: set[str] = set()
+        #: Whether every forward pass updates a parameter, such as a moving average. The startup checks set this.
+        self.has_running_parameters = False
         #: If set, all micro-batches of step 0 use the random streams of this step and lane.
         self.shared_streams: tuple[int, int] | None = None
         #: Whether a backward pass draws random numbers, for example in a hook. The startup passes set this.

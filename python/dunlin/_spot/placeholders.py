@@ -15,7 +15,7 @@ from torch import Tensor, nn
 from .._tensor_summary import synthetic_values
 
 #: Synthetic parameters up to this size have values of their own, which reveals a script that confuses two of them.
-_MAX_UNSHARED_ELEMENTS = 1 << 14
+MAX_UNSHARED_ELEMENTS = 1 << 14
 
 
 def placeholder(like: Tensor, device: torch.device | str | None = None) -> Tensor:
@@ -54,7 +54,7 @@ def synthetic_state(layers: Sequence[nn.Module], select: Callable[[Tensor], bool
                 if tensor.layout != torch.strided or tensor in saved:
                     continue
                 saved[tensor], is_offset = tensor.data, "bias" in name or "mean" in name
-                if isinstance(tensor, nn.Parameter) and tensor.numel() > _MAX_UNSHARED_ELEMENTS:
+                if isinstance(tensor, nn.Parameter) and tensor.numel() > MAX_UNSHARED_ELEMENTS:
                     key = tensor.shape, tensor.dtype, tensor.device, is_offset
                     if key not in shared:
                         shared[key] = _synthetic_weight(tensor, seed, is_offset)

@@ -13,6 +13,7 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor, nn
 
+from .autograd_graph import discarding_activations
 from .buffers import Snapshot
 from .call_order import is_call_order_random
 from .codec import describe
@@ -44,11 +45,9 @@ def split(whole: Model, samples: int) -> Split:
     if not any(units.values()):
         return Split(whole.layers, "it has no repeated blocks in an uncompiled nn.ModuleList or nn.Sequential")
     batches = _kinds_of_batches(whole, samples)
-    # There is no backward pass, so the saved activations are discarded.
-    discard_activations = torch.autograd.graph.saved_tensors_hooks(lambda _: None, _no_activation)
     try:
         describe(batches[0], [])  # the batch is sent with the activations
-        with whole.dry_run(), synthetic_state(whole.layers, is_placeholder), discard_activations:
+        with whole.dry_run(), synthetic_state(whole.layers, is_placeholder), discarding_activations():
             first = _Splitter(whole, units, batches[0])
             expected = first.unsplit_losses(batches)
             results = [(first, *first.choose_cuts(expected))]
@@ -82,10 +81,6 @@ def _kind(value: Any) -> Hashable:
     if isinstance(value, list | tuple):
         return (frozenset if isinstance(value, list) else tuple)(map(_kind, value))
     return value.ndim if isinstance(value, Tensor) else type(value).__name__
-
-
-def _no_activation(_: None) -> Tensor:
-    raise ValueError("it computes gradients in its forward pass")
 
 
 class _Splitter:

@@ -16,6 +16,7 @@ from .loss_monitor import LossMonitor, Trigger, warn_not_compared
 from .loss_policy import Gather, LossPolicy
 from .model import Model
 from .profiling import LayerProfile, estimate_update_ms, profile
+from .running_parameters import find_running_parameter
 from .step_hooks import without_global_hooks
 from .verification import Findings, verify, verify_micro_batches
 
@@ -54,6 +55,7 @@ def prepare(
     is_distributed = model.is_distributed
     _check_optimizers(model)
     dependencies = find_dependencies(model, micro_batch)
+    _check_running_parameters(model, micro_batch, lanes, strict)
     if dependencies.mutation and is_distributed:
         raise ValueError(f"{dependencies.mutation}, so workers would diverge; constrain the layer's output instead")
     if dependencies.alias and is_distributed:
@@ -77,7 +79,9 @@ def prepare(
             "If it affects the result, training differs from plain PyTorch; store it in a buffer",
             stacklevel=3,
         )
-    profiles, width = profile(model, micro_batch, exact, is_distributed)
+    # Even a constraint such as renormalizing can round differently when a pass applies it again.
+    is_repeatable = not (dependencies.mutation or model.has_running_parameters)
+    profiles, width = profile(model, micro_batch, exact and is_repeatable, is_distributed)
     container = container if model.objective is None else model.objective
 
     def compared_model() -> AbstractContextManager[Model]:
@@ -120,6 +124,19 @@ def prepare(
     # One process keeps its local state, as plain PyTorch does, so its result may be the intended one.
     report_local_state = partial(_report, strict=strict) if is_distributed else partial(warnings.warn, stacklevel=1)
     return Plan(profiles, update_ms, width, stages, monitor, caches, report_local_state)
+
+
+def _check_running_parameters(model: Model, micro_batch: int, lanes: int, strict: bool) -> None:
+    """Reports a parameter that each forward pass updates, unless a step consists of exactly one such pass."""
+    if (name := find_running_parameter(model, micro_batch)) is None:
+        return
+    model.has_running_parameters = True
+    text = f"every forward pass updates the parameter {name}, as for a moving average"
+    if model.is_distributed:
+        raise ValueError(f"{text}, so workers would diverge; keep it in a persistent buffer")
+    if lanes > 1 or (model.objective is not None and len(model) > 1):
+        fix = "micro_batches=1" + " and split=False" * (model.objective is not None)
+        _report(f"{text}, but a step has several passes; keep it in a persistent buffer, or use {fix}", strict)
 
 
 def _warn_if_imprecise(findings: Findings) -> None:

@@ -2,6 +2,7 @@
 
 import itertools
 import random
+from copy import deepcopy
 from dataclasses import replace
 from functools import partial
 
@@ -307,3 +308,29 @@ def test_modifying_parameters_in_the_forward_pass_needs_one_process():
     for layer in [Apply(clamped, nn.Linear(8, 8)), renormalized]:
         with pytest.raises(ValueError, match="layer 1, Apply, modifies its"):
             prepare_distributed(classifier(layer), None)
+
+
+def with_moving_average(momentum=0.9):
+    def forward(x, student, teacher):
+        teacher.weight.data.lerp_(student.weight.data, 1 - momentum)
+        return student(x) + teacher(x)
+
+    student = nn.Linear(8, 8)
+    return classifier(Apply(forward, student, deepcopy(student).requires_grad_(False)))
+
+
+@pytest.mark.filterwarnings("error::UserWarning")
+def test_a_moving_average_in_parameters_needs_one_pass_per_step():
+    with pytest.raises(ValueError, match=r"updates the parameter layers\[1\].parts.1.weight.*several passes"):
+        with_moving_average(0.9999).train()
+    with pytest.raises(ValueError, match="moving average, so workers would diverge"):
+        prepare_distributed(with_moving_average(), None)
+    assert_matches_plain(with_moving_average, micro_batches=1)
+
+
+def test_one_process_may_constrain_parameters_in_the_forward_pass():
+    def normalized(x, layer):
+        layer.weight.data = F.normalize(layer.weight.data)
+        return layer(x)
+
+    assert_matches_plain(lambda: classifier(Apply(normalized, nn.Linear(8, 8))))
