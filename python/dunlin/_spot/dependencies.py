@@ -39,6 +39,8 @@ class Dependencies:
     alias: str | None = None
     #: The name of an ordinary attribute that changes in every forward pass, and may or may not affect the result.
     counter: str | None = None
+    #: The first layer that normalizes with the statistics of its batch. The index `len(model)` denotes the loss.
+    batch_norm: int | None = None
     #: The caches that are recomputed in every pass.
     recomputed_caches: set[str] = field(default_factory=set)
 
@@ -54,7 +56,7 @@ def find_dependencies(model: Model, samples: int) -> Dependencies:
         second = _Tracker(model).run(samples)
         running, dependencies.recomputed_caches = classify_repetition(states, second.was_read)
         dependencies.counter = min(changed_names(attributes, numeric_attributes(model)), default=None)
-        dependencies.cross_layer = second.cross_layer
+        dependencies.cross_layer, dependencies.batch_norm = second.cross_layer, second.batch_norm
         if kept := [name for view, name in second.views.items() if view in first.views]:
             dependencies.alias = (
                 f"a stored tensor shares the memory of {kept[0]}, which workers and checkpoints cannot preserve; "
@@ -92,6 +94,7 @@ class _Tracker(Interceptor):
     def __init__(self, model: Model) -> None:
         super().__init__()
         self.cross_layer: str | None = None
+        self.batch_norm: int | None = None
         self.external_leaves: dict[Tensor, int] = {}
         #: The views of trainable parameters whose values the pass has used, with the parameters' names.
         self.views: dict[Tensor, str] = {}
@@ -123,6 +126,8 @@ class _Tracker(Interceptor):
         return self
 
     def intercept(self, name: str, function: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+        if name == "batch_norm" and kwargs.get("training") and self.batch_norm is None:
+            self.batch_norm = self._index
         call = observe_call(name, function, args, kwargs)
         for operand in call.operands:
             is_overwritten = operand is (args[0] if name in _OVERWRITES else kwargs.get("out"))

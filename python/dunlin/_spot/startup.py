@@ -112,7 +112,7 @@ def prepare(
     monitor = LossMonitor(findings.policy, findings.coverage, compare, exact=exact, has_copy=has_copy)
     if model.objective is not None:
         stages = _check_split(model, model.objective, stages, is_distributed)
-    if lanes > 1 and (index := _first_batch_norm(model)) is not None:
+    if lanes > 1 and (index := _first_batch_norm(model, dependencies.batch_norm, findings.policy)) is not None:
         warnings.warn(
             f"{model.label(index)} computes batch normalization statistics per micro-batch (size {micro_batch}), so "
             "training differs from plain PyTorch on the global batch; use micro_batches=1, LayerNorm or GroupNorm",
@@ -177,12 +177,13 @@ def _check_split(model: Model, objective: nn.Module, stages: int | None, is_dist
     return len(model) if exceeds_layers else stages
 
 
-def _first_batch_norm(model: Model) -> int | None:
+def _first_batch_norm(model: Model, observed: int | None, policy: LossPolicy) -> int | None:
+    """Returns a layer that normalizes each micro-batch, with a standard module or in a call that was `observed`."""
     for index, layer in enumerate(model.layers):
         for module in layer.modules():
             if isinstance(module, nn.modules.batchnorm._BatchNorm) and (module.training or module.running_mean is None):
                 return index
-    return None
+    return None if observed == len(model) and policy.gather is Gather.ALWAYS else observed
 
 
 def _check_optimizers(model: Model) -> None:

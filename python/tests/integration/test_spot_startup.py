@@ -217,6 +217,14 @@ def test_batch_normalization_per_micro_batch_is_a_warning():
         classifier(nn.BatchNorm1d(8)).train(steps=1)
 
 
+def test_batch_normalization_outside_the_standard_layers_is_a_warning():
+    normalize = partial(F.batch_norm, running_mean=None, running_var=None, training=True)
+    with pytest.warns(UserWarning, match="layer 1, Apply, computes batch normalization statistics"):
+        classifier(Apply(normalize)).train(steps=1)
+    with pytest.warns(UserWarning, match="the loss computes batch normalization statistics"):
+        classifier(loss=lambda x, y: F.cross_entropy(normalize(x), y)).train(steps=1)
+
+
 def test_rounding_in_an_ill_conditioned_model_is_not_a_difference():
     # The offset cancels, but rounds the activations differently for each batch size.
     layer = Apply(lambda x: ((x + 1e3 + len(x) / 7) - (1e3 + len(x) / 7)).relu())
