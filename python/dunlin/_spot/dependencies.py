@@ -33,6 +33,8 @@ class Dependencies:
     cross_layer: str | None = None
     #: A change to parameters in the forward pass, which works only in one process.
     mutation: str | None = None
+    #: The name of a trainable parameter to which the forward pass writes, even if that has no effect yet.
+    written: str | None = None
     #: State outside the layers, which is neither trained nor saved.
     external_state: str | None = None
     #: A stored view of a parameter, which keeps its old values when the parameter is loaded.
@@ -57,6 +59,7 @@ def find_dependencies(model: Model, samples: int) -> Dependencies:
         running, dependencies.recomputed_caches = classify_repetition(states, second.was_read)
         dependencies.counter = min(changed_names(attributes, numeric_attributes(model)), default=None)
         dependencies.cross_layer, dependencies.batch_norm = second.cross_layer, second.batch_norm
+        dependencies.written = min(second.written, default=None)
         if kept := [name for view, name in second.views.items() if view in first.views]:
             dependencies.alias = (
                 f"a stored tensor shares the memory of {kept[0]}, which workers and checkpoints cannot preserve; "
@@ -98,6 +101,8 @@ class _Tracker(Interceptor):
         self.external_leaves: dict[Tensor, int] = {}
         #: The views of trainable parameters whose values the pass has used, with the parameters' names.
         self.views: dict[Tensor, str] = {}
+        #: The names of the trainable parameters to which the pass has written.
+        self.written: set[str] = set()
         self._model, self._index = model, 0
         self._parameters = by_storage(
             named for prefix, root in model.named_roots() for named in root.named_parameters(prefix)
@@ -128,6 +133,8 @@ class _Tracker(Interceptor):
     def intercept(self, name: str, function: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
         if name == "batch_norm" and kwargs.get("training") and self.batch_norm is None:
             self.batch_norm = self._index
+        if function == Tensor.data.__set__:
+            self.written.update(self._parameters_sharing(args[0]))
         call = observe_call(name, function, args, kwargs)
         for operand in call.operands:
             is_overwritten = operand is (args[0] if name in _OVERWRITES else kwargs.get("out"))
@@ -137,6 +144,8 @@ class _Tracker(Interceptor):
         arguments = set(tensors([args, kwargs]))
         for argument in arguments if call.operands or call.produced else ():
             self._record_use(argument)
+        for changed in arguments.intersection(call.produced):
+            self.written.update(self._parameters_sharing(changed))
         self._assign_owner(list(set(call.produced) - arguments), self._index)
         return call.result
 
@@ -155,9 +164,13 @@ class _Tracker(Interceptor):
 
     def _record_view(self, tensor: Tensor) -> None:
         if type(tensor) is Tensor:
-            for name, parameter in self._parameters.get(storage_address(tensor), []):
-                if parameter.requires_grad and overlap(tensor, parameter):
-                    self.views[tensor] = name
+            for name in self._parameters_sharing(tensor):
+                self.views[tensor] = name
+
+    def _parameters_sharing(self, tensor: Tensor) -> list[str]:
+        """Returns the names of the trainable parameters that share memory with a tensor."""
+        candidates = self._parameters.get(storage_address(tensor), [])
+        return [name for name, parameter in candidates if parameter.requires_grad and overlap(tensor, parameter)]
 
     def _record_use(self, tensor: Tensor) -> None:
         owners = self._owners_of(tensor)

@@ -58,6 +58,12 @@ def prepare(
     _check_running_parameters(model, micro_batch, lanes, strict)
     if dependencies.mutation and is_distributed:
         raise ValueError(f"{dependencies.mutation}, so workers would diverge; constrain the layer's output instead")
+    if dependencies.written and is_distributed:
+        warnings.warn(
+            f"the forward pass writes to the parameter {dependencies.written}. Once that changes a value, workers can "
+            "diverge and be rejected; constrain a copy instead, as in `weight.clamp(max=1)`",
+            stacklevel=3,
+        )
     if dependencies.alias and is_distributed:
         raise ValueError(dependencies.alias)
     model.load_obstacle = model.load_obstacle or dependencies.alias

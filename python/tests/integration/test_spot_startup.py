@@ -318,6 +318,16 @@ def test_modifying_parameters_in_the_forward_pass_needs_one_process():
             prepare_distributed(classifier(layer), None)
 
 
+@pytest.mark.parametrize("write", [lambda x: x.data.clamp_(max=9), lambda x: setattr(x, "data", x.data.clamp(max=9))])
+def test_a_constraint_that_has_no_effect_yet_is_a_warning_with_workers(write):
+    def forward(x, layer):
+        write(layer.bias)
+        return layer(x)
+
+    with pytest.warns(UserWarning, match=r"writes to the parameter layers\[1\].parts.0.bias"):
+        prepare_distributed(classifier(Apply(forward, nn.Linear(8, 8))), None)
+
+
 def with_moving_average(momentum=0.9):
     def forward(x, student, teacher):
         teacher.weight.data.lerp_(student.weight.data, 1 - momentum)
