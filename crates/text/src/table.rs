@@ -113,10 +113,12 @@ impl FieldSplitter {
     /// Adds a line without its line ending. Returns whether the row is complete.
     ///
     /// # Errors
-    /// Returns a message if a quote stays open for more than 1 MiB.
+    /// Returns a message if a quote stays open for more than 1 MiB, or if text follows the closing quote of a field
+    /// with several lines.
     pub fn add(&mut self, line: &[u8]) -> Result<bool, String> {
-        if !self.is_open {
-            (self.length, self.count) = (0, 0);
+        match self.is_open {
+            true => self.check_closing_quote(line)?,
+            false => (self.length, self.count) = (0, 0),
         }
         match self.separator {
             Separator::Colons => {
@@ -141,6 +143,29 @@ impl FieldSplitter {
         let ends = &self.ends[..self.count];
         let starts = std::iter::once(&0).chain(ends);
         starts.zip(ends).map(|(start, end)| self.fields[*start..*end].trim_ascii())
+    }
+
+    /// Checks that the open field ends at its closing quote, if that is in `line`. Otherwise the two quotes belong to
+    /// different rows, which the parser would merge.
+    fn check_closing_quote(&self, line: &[u8]) -> Result<(), String> {
+        let Some(rest) = after_closing_quote(line) else { return Ok(()) };
+        let is_end_of_field = match self.separator {
+            Separator::Byte(byte) => rest
+                .iter()
+                .find(|next| **next == byte || !next.is_ascii_whitespace())
+                .is_none_or(|next| *next == byte),
+            Separator::Colons | Separator::Blanks => rest.first().is_none_or(u8::is_ascii_whitespace),
+        };
+        if is_end_of_field {
+            return Ok(());
+        }
+        let start = self.ends[..self.count].last().copied().unwrap_or(0);
+        let distance = memchr::memchr_iter(b'\n', &self.fields[start..self.length]).count();
+        let lines = if distance == 1 { "line" } else { "lines" };
+        Err(format!(
+            "a quoted field starts {distance} {lines} above and has no valid closing quote; enclose such a field in quotes and \
+             write a quote inside it as \"\" (in Spark, set the option escape to \")"
+        ))
     }
 
     fn push(&mut self, field: &[u8]) {
@@ -176,6 +201,17 @@ impl FieldSplitter {
                     None => return false,
                 }
             }
+        }
+    }
+}
+
+/// Returns the text after the first quote in `text` that is not doubled.
+fn after_closing_quote(mut text: &[u8]) -> Option<&[u8]> {
+    loop {
+        text = &text[memchr::memchr(b'"', text)? + 1..];
+        match text.strip_prefix(b"\"") {
+            Some(rest) => text = rest,
+            None => return Some(text),
         }
     }
 }
@@ -287,6 +323,25 @@ mod tests {
         assert_eq!(fields("1::Lee, Ann::5", Separator::Colons), ["1", "Lee, Ann", "5"]);
         assert_eq!(fields("  1 \t \"a  b\"   3 ", Separator::Blanks), ["1", "a  b", "3"]);
         assert_eq!(fields("1\t\t 3", Separator::Byte(b'\t')), ["1", "", "3"]);
+    }
+
+    #[test]
+    fn multiline_fields_must_end_at_their_closing_quote() {
+        for (separator, valid, invalid) in [
+            (Separator::Byte(b','), [r#"b""c" ,1"#, "b\"\r"], [r#"2,"b",1"#, r#"b"" "c"#]),
+            (Separator::Byte(b'\t'), ["b\"\t1", "b\" "], ["2\t12\" single\t1", "\"b"]),
+            (Separator::Blanks, ["b\" 1", "b\""], ["2 \"b\" 1", "b\",1"]),
+        ] {
+            let complete = |line: &str| {
+                let mut splitter = FieldSplitter::new(separator);
+                assert_eq!([splitter.add(b"\"a"), splitter.add(b"")], [Ok(false), Ok(false)]);
+                splitter.add(line.as_bytes())
+            };
+            assert_eq!(valid.map(complete), [Ok(true), Ok(true)], "{separator}");
+            for message in invalid.map(|line| complete(line).unwrap_err()) {
+                assert!(message.starts_with("a quoted field starts 2 lines above"), "{message}");
+            }
+        }
     }
 
     #[test]

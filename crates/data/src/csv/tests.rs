@@ -499,6 +499,20 @@ fn backslash_before_a_quote_gets_a_hint() {
 }
 
 #[test]
+fn unmatched_quotes_do_not_merge_rows() {
+    // Spark escapes a quote with a backslash, and many programs write tab-separated text without any quoting.
+    let spark = "x,item,label\n1,a,0\n2,\"27\\\"\",1\n3,b,0\n4,\"27\\\"\",1\n5,a,1\n";
+    let unquoted = "x\titem\tlabel\n1\ta\t0\n2\t\"Heroes\t1\n3\tb\t0\n4\t12\" single\t1\n5\ta\t1\n";
+    let options = ReadOptions { categorical: vec!["item".into()], ..one_block() };
+    for text in [spark, unquoted] {
+        assert_rejected(
+            parse(text.as_bytes(), &options, None),
+            &["x.csv:5: a quoted field starts 2 lines above"],
+        );
+    }
+}
+
+#[test]
 fn description_of_targets_includes_their_offset() {
     let mut options = ReadOptions { targets: true, ..one_block() };
     options.shift_targets();
