@@ -149,21 +149,20 @@ impl Entries {
         self.columns.push(column as u32);
     }
 
-    /// Reserves room for `count` more entries with a total of `bytes`.
-    fn reserve(&mut self, count: usize, bytes: usize) {
-        self.text.reserve_exact(bytes);
-        self.ends.reserve_exact(count);
-        self.columns.reserve_exact(count);
+    /// Returns an empty list that the caller is about to fill with `count` entries and a total of `bytes`.
+    fn to_fill((count, bytes): (usize, usize)) -> Entries {
+        let text = String::from_utf8(vec_to_fill(bytes)).unwrap_or_default();
+        Entries { text, ends: vec_to_fill(count), columns: vec_to_fill(count) }
     }
 
     /// Concatenates `lists` of entries from other ranks, whose columns must be less than `columns`.
-    pub(crate) fn concat(lists: Vec<Entries>, columns: usize) -> Result<Entries> {
+    pub(crate) fn concat(mut lists: Vec<Entries>, columns: usize) -> Result<Entries> {
         lists.iter().try_for_each(|list| list.check(columns))?;
-        let mut lists = lists.into_iter();
-        let mut all = lists.next().unwrap_or_default();
-        let (count, bytes) =
-            lists.as_slice().iter().fold((0, 0), |sum, list| (sum.0 + list.len(), sum.1 + list.text.len()));
-        all.reserve(count, bytes);
+        if lists.len() == 1 {
+            return Ok(lists.remove(0));
+        }
+        let size = lists.iter().fold((0, 0), |sum, list| (sum.0 + list.len(), sum.1 + list.text.len()));
+        let mut all = Entries::to_fill(size);
         for list in lists {
             let start = all.text.len();
             all.text.push_str(&list.text);
@@ -194,7 +193,12 @@ impl Keys for Entries {
     }
 
     fn partition(&self, lists: &[u32], count: usize) -> Vec<Entries> {
-        let mut parts = vec![Entries::default(); count];
+        let (mut sizes, mut start) = (vec![(0, 0); count], 0);
+        for (end, list) in self.ends.iter().zip(lists) {
+            let (count, bytes) = &mut sizes[*list as usize];
+            (*count, *bytes, start) = (*count + 1, *bytes + (end - start), *end);
+        }
+        let mut parts: Vec<Entries> = sizes.into_iter().map(Entries::to_fill).collect();
         self.iter().zip(lists).for_each(|((column, value), list)| parts[*list as usize].push(column, value));
         parts
     }

@@ -385,7 +385,9 @@ fn batches(rows: Range<usize>) -> impl Iterator<Item = Range<usize>> {
 
 /// Returns empty rows that the caller is about to fill with this number of `entries`.
 fn with_capacity(entries: usize) -> SparseRows {
-    let (columns, values) = (vec_to_fill(entries), vec_to_fill(entries));
+    // A block often gets a few more rows from the neighboring splits. Without room for them, it would be copied.
+    let capacity = entries + entries / 32;
+    let (columns, values) = (vec_to_fill(capacity), vec_to_fill(capacity));
     SparseRows { offsets: vec![0], columns, values, ..SparseRows::default() }
 }
 

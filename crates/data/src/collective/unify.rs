@@ -134,10 +134,12 @@ impl Assignment<'_> {
 /// value.
 pub(crate) fn partition<T>(
     values: impl Iterator<Item = T>,
-    lists: impl Iterator<Item = u32>,
+    lists: impl Iterator<Item = u32> + Clone,
     count: usize,
 ) -> Vec<Vec<T>> {
-    let mut parts: Vec<Vec<T>> = (0..count).map(|_| Vec::new()).collect();
+    let mut lengths = vec![0; count];
+    lists.clone().for_each(|list| lengths[list as usize] += 1);
+    let mut parts: Vec<Vec<T>> = lengths.into_iter().map(Vec::with_capacity).collect();
     for (value, list) in values.zip(lists) {
         parts[list as usize].push(value);
     }
