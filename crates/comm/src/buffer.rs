@@ -102,9 +102,14 @@ impl Buffer {
         self.length = length;
     }
 
+    /// Returns the length up to which the buffer grows without allocating.
+    pub(crate) fn capacity(&self) -> usize {
+        (self.blocks.len() - self.start) * size_of::<Block>()
+    }
+
     /// Ensures a total capacity of at least `length` bytes.
     pub fn reserve(&mut self, length: usize) {
-        let capacity = (self.blocks.len() - self.start) * size_of::<Block>();
+        let capacity = self.capacity();
         if length > capacity {
             let mut larger = Buffer::zeroed(length.max(2 * capacity));
             larger.bytes_mut()[..self.length].copy_from_slice(self.bytes());

@@ -37,9 +37,7 @@ impl ReceivePool {
     /// Returns a buffer of `length` bytes with unspecified contents.
     pub(super) fn take(&mut self, length: usize) -> Buffer {
         let is_reusable = |buffer: &Arc<Buffer>| {
-            Arc::strong_count(buffer) == 1
-                && buffer.len() >= length / 2
-                && buffer.len() <= length.saturating_mul(2)
+            Arc::strong_count(buffer) == 1 && (length..=length.saturating_mul(2)).contains(&buffer.capacity())
         };
         let index =
             if length < Self::MIN_BUFFER_BYTES { None } else { self.buffers.iter().position(is_reusable) };
@@ -47,7 +45,6 @@ impl ReceivePool {
         self.bytes -= reused.as_ref().map_or(0, |buffer| buffer.len());
         match reused.and_then(Arc::into_inner) {
             Some(mut buffer) => {
-                buffer.clear(); // Growing would copy the stale contents.
                 buffer.resize(length);
                 buffer
             }

@@ -148,11 +148,9 @@ impl Kernel for Pack<'_> {
 
     #[inline(always)]
     fn run(self) -> Buffer {
-        let (mut body, mut padded) = (Buffer::new(), [0; GROUP]);
+        // A `Buffer` would zero its memory whenever it grows.
+        let (mut body, mut out, mut padded) = (Vec::new(), [0; MAX_SECTION_BYTES], [0; GROUP]);
         for section in self.counts.chunks(SECTION) {
-            let start = body.len();
-            body.resize(start + MAX_SECTION_BYTES);
-            let out = &mut body.bytes_mut()[start..];
             let (mut groups, mut end) = (0u64, MASK_BYTES);
             for (index, group) in section.chunks(GROUP).enumerate() {
                 let group = match group.first_chunk() {
@@ -170,9 +168,9 @@ impl Kernel for Pack<'_> {
                 }
             }
             out[..MASK_BYTES].copy_from_slice(&groups.to_le_bytes());
-            body.resize(start + end);
+            body.extend_from_slice(&out[..end]);
         }
-        body
+        Buffer::from(&body[..])
     }
 }
 

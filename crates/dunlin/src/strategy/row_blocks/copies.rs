@@ -1,6 +1,6 @@
 //! Copies of row blocks, from which tables are assembled at a synchronization point.
 
-use crate::table::{Params, Storage};
+use crate::table::{Params, Storage, prefer_huge_pages};
 use crate::{Error, Result};
 use dunlin_comm::Buffer;
 use std::collections::BTreeMap;
@@ -63,6 +63,7 @@ impl Copies {
             let replica = &mut params.replicas[*table];
             replica.first = 0;
             replica.values = Storage::zeroed(replica.spec.element, replica.spec.rows * replica.spec.stride());
+            prefer_huge_pages(replica.values.bytes_mut());
         }
         let mut write_rows = |(row_block, slot, bytes): BlockPart| {
             let replica = &mut params.replicas[rotating[slot]];
