@@ -489,6 +489,12 @@ pub trait Algorithm: Sized + Send + Sync + 'static {
         0
     }
 
+    /// Returns the bytes that [`Algorithm::measure`] needs for a held-out block of this many `users`, if the model
+    /// [ranks items](ModelInfo::measures_beside). They count toward the `--memory` of `dunlin eval`.
+    fn ranking_bytes(&self, _users: usize) -> usize {
+        0
+    }
+
     /// Returns whether the next clock must call [`Algorithm::step`] on every block of a lane. By default, the blocks are
     /// divided among the clocks of an epoch.
     ///

@@ -386,6 +386,11 @@ impl Algorithm for Implicit {
                 + CountLists::BYTES_PER_ROW)
     }
 
+    fn ranking_bytes(&self, users: usize) -> usize {
+        let scoring = ranking::working_bytes(users, (self.items, self.config.rank), self.config.k);
+        scoring + ranking::NormTiers::BYTES_PER_ITEM * self.items
+    }
+
     fn end_clock_tables(&self) -> &'static [usize] {
         &[ITEMS, ITEM_RESIDUAL, ITEM_DIRECTION]
     }

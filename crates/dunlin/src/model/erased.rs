@@ -90,6 +90,8 @@ pub(crate) trait DynAlgorithm: Send + Sync {
     fn named_columns(&self, params: &Params) -> Option<Vec<usize>>;
     /// Calls [`Algorithm::working_bytes`].
     fn working_bytes(&self, blocks: usize) -> usize;
+    /// Calls [`Algorithm::ranking_bytes`].
+    fn ranking_bytes(&self, users: usize) -> usize;
     /// Calls [`Algorithm::needs_full_pass`].
     fn needs_full_pass(&self, params: &Params) -> bool;
     /// Calls [`Algorithm::training_sums`].
@@ -296,6 +298,10 @@ impl<A: Algorithm> DynAlgorithm for ErasedAlgorithm<A> {
 
     fn working_bytes(&self, blocks: usize) -> usize {
         if self.sharded().is_some() { 0 } else { self.algorithm.working_bytes(blocks) }
+    }
+
+    fn ranking_bytes(&self, users: usize) -> usize {
+        self.algorithm.ranking_bytes(users)
     }
 
     fn needs_full_pass(&self, params: &Params) -> bool {

@@ -26,10 +26,6 @@ const MAX_BUFFER_BYTES: usize = 64 << 20;
 const CHUNK_BYTES: usize = 64 << 10;
 /// The number of users in a block of ratings that is grouped by user.
 const USERS_PER_BLOCK: usize = 1024;
-/// The memory for the scores of a batch of users against a block of items.
-const MAX_RANKING_BYTES: usize = 2 << 20;
-/// The memory for an item's norm and two copies of its index.
-const SORTING_BYTES_PER_ITEM: usize = 12;
 /// The memory for the buffers of a thread that parses input.
 const PARSER_BYTES: usize = 32 << 20;
 /// The memory for each user and item on a thread that parses ratings. Every thread indexes the IDs of its own part.
@@ -424,12 +420,10 @@ impl Predictor {
         Ok(())
     }
 
-    /// Returns the memory for ranking items on one thread, which sorts them by their norms and holds a block of `seen`.
+    /// Returns the memory for ranking items on one thread, which also holds a block of `seen`.
     fn ranking_bytes(&self, seen: &Batches) -> usize {
-        let shape = &self.saved.card.shape;
-        let scores = shape.rows.min(USERS_PER_BLOCK) * shape.columns * size_of::<f32>();
         let largest = (0..seen.len()).map(|block| seen.bytes(block)).max().unwrap_or(0);
-        SORTING_BYTES_PER_ITEM * shape.columns + scores.min(MAX_RANKING_BYTES) + 2 * largest
+        self.saved.algorithm.ranking_bytes(self.saved.card.shape.rows.min(USERS_PER_BLOCK)) + 2 * largest
     }
 
     /// Returns the number of threads that fit in the budget if each needs `bytes`.
