@@ -115,7 +115,7 @@ fn the_working_memory_of_lasso_counts_toward_the_budget() {
         let train = format!("train lasso --train rows.svm --set {settings} --epochs 1 --exports off");
         dir.run_line(&format!("{train} --memory {too_small}MB"))
             .assert_exit(2)
-            .assert_error(&["needs about"]);
+            .assert_error(&["the worker needs"]);
         dir.run_line(&format!("{train} --memory {enough}MB --lanes 2 --workers 2 --cluster processes"))
             .assert_exit(2)
             .assert_error(&["--workers 1 --lanes 1"]);
@@ -135,7 +135,7 @@ fn sharded_items_count_toward_the_budget() {
         );
         let refused = dir.run_line(&format!("{train} --memory 190MB")).assert_exit(2);
         assert!(
-            refused.err.contains("needs about") && !refused.err.contains("estimated memory"),
+            refused.err.contains("needs at least") && !refused.err.contains("estimated memory"),
             "{refused}"
         );
         assert_within_budget(&dir, &train, enough);
@@ -151,7 +151,7 @@ fn sharded_features_count_toward_the_budget() {
         let train = format!("train {model} --train rows.svm --workers 1 --lanes 2 --epochs 1 --exports off");
         dir.run_line(&format!("{train} --memory {too_small}MB"))
             .assert_exit(2)
-            .assert_error(&["needs about"]);
+            .assert_error(&["needs at least"]);
         assert_within_budget(&dir, &train, f64::from(enough));
     }
 }

@@ -14,7 +14,7 @@ mod exchange;
 mod ownership;
 mod subset;
 
-pub use erased::{DynSharded, ShardedState, WeightRows};
+pub use erased::{DynSharded, LaneStates, ShardedState, WeightRows};
 pub(crate) use exchange::Exchange;
 pub(crate) use ownership::Shard;
 pub use subset::Subset;
@@ -49,6 +49,20 @@ pub trait Sharded {
     /// Returns the initial state of `block`.
     fn begin(&self, block: &Block) -> Self::State;
 
+    /// Completes the `states` that [`Sharded::begin`] has created or a checkpoint has restored, so that they describe a valid
+    /// model. The engine calls it on all workers when a run starts or resumes. A run may end without a pass.
+    ///
+    /// # Errors
+    /// Returns any error from `group`.
+    fn initialize(
+        &self,
+        _: &mut ShardGroup,
+        _states: Vec<Vec<&mut Self::State>>,
+        _: &mut Params,
+    ) -> Result<()> {
+        Ok(())
+    }
+
     /// Makes one pass over this worker's lanes: once per epoch, or per clock if the model
     /// [needs a full pass](crate::Algorithm::needs_full_pass). `states` holds the state of each block, by hosted lane.
     /// All workers must call the collective methods of `group` in the same order. The solver may train the lanes' own rows of
@@ -63,6 +77,15 @@ pub trait Sharded {
         params: &mut Params,
     ) -> Result<()>;
 
+    /// Computes what [`Sharded::measure`] reads, if a pass does not. The engine calls it on all workers before an evaluation and
+    /// after [`Sharded::publish`], with the state of each hosted lane's first block.
+    ///
+    /// # Errors
+    /// Returns any error from `group`.
+    fn prepare_measure(&self, _: &ShardGroup, _first: &mut [&mut Self::State], _: &Params) -> Result<()> {
+        Ok(())
+    }
+
     /// Evaluates a training block from its [`labels`](ShardGroup::labels) and its state. If it `is_first_block` of the
     /// dataset, this also adds the sums that describe the whole model.
     fn measure(&self, labels: &Block, state: &Self::State, is_first_block: bool, sums: &mut Sums);
@@ -71,20 +94,28 @@ pub trait Sharded {
     /// engine adds them to the plan.
     fn feature_bytes(&self, used: usize, owned: usize) -> usize;
 
+    /// Returns a lower bound on the [`Sharded::feature_bytes`] of all lanes together, which `--memory` checks before the
+    /// features are assigned.
+    fn min_feature_bytes(&self) -> usize {
+        0
+    }
+
     /// Writes the parts of the model that belong to no feature, such as an intercept, to this worker's tables. The engine
     /// calls it on all workers before it evaluates or saves the model, with the state of each hosted lane's first block.
     ///
     /// # Errors
     /// Returns any error from `group`.
-    fn publish(
-        &self,
-        group: &mut ShardGroup,
-        first: &mut [&mut Self::State],
-        params: &mut Params,
-    ) -> Result<()>;
+    fn publish(&self, _: &mut ShardGroup, _first: &mut [&mut Self::State], _: &mut Params) -> Result<()> {
+        Ok(())
+    }
 
     /// Writes the weight table's rows for the features that a lane owns. `first` is the state of its first block.
     fn weights(&self, first: &Self::State, owned: &mut [Self::Weight]);
+}
+
+/// Returns the state of each hosted lane's first block, given the `states` of all blocks.
+pub fn first_states<T>(states: Vec<Vec<&mut T>>) -> Vec<&mut T> {
+    states.into_iter().filter_map(|blocks| blocks.into_iter().next()).collect()
 }
 
 /// A function that takes the index of a hosted lane and passes each of its blocks to a callback.
@@ -338,7 +369,9 @@ impl<'a> ShardGroup<'a> {
         // A record is a feature followed by the bits of its weights.
         let width = table.width();
         let record_length = 1 + width * size_of::<T>() / size_of::<u32>();
-        let is_sent = self.exchange.placement.workers() > 1;
+        let rank = self.exchange.comm.rank();
+        let receivers = 0..if on_all_ranks { self.exchange.placement.workers() } else { 1 };
+        let (is_kept, is_sent) = (receivers.contains(&rank), receivers.clone().any(|other| other != rank));
         let owned_count: usize = self.shards.iter().map(|shard| shard.owned).sum();
         let mut records = Vec::with_capacity(if is_sent { owned_count * record_length } else { 0 });
         for (shard, owned) in self.shards.iter().zip(owned) {
@@ -346,12 +379,14 @@ impl<'a> ShardGroup<'a> {
                 if is_sent {
                     records.push(*feature);
                     records.extend_from_slice(bytemuck::cast_slice(weights));
-                } else {
+                }
+                if is_kept {
                     table.row_mut(*feature as usize).copy_from_slice(weights);
                 }
             }
         }
-        for message in self.exchange.gather(&records, on_all_ranks)? {
+        let messages = self.exchange.gather(&records, on_all_ranks)?.into_iter().enumerate();
+        for (_, message) in messages.filter(|(sender, _)| *sender != rank) {
             for record in message.numbers::<u32>(0, message.body.len() / 4)?.chunks_exact(record_length) {
                 let feature = record[0] as usize;
                 if feature >= table.rows() {

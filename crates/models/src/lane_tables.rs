@@ -13,7 +13,7 @@ use std::ops::Range;
 #[derive(Default, Serialize, Deserialize)]
 pub(crate) struct BlockState<L> {
     pub(crate) local: L,
-    /// The lane's part of the model. Only its first block has this and the next field, and only after the first epoch.
+    /// The lane's part of the model. Only its first block has this and the next field, and only after initialization.
     shard: Option<Shard>,
     #[serde(skip)]
     tables: Option<Params>,
@@ -27,6 +27,11 @@ struct Shard {
 }
 
 impl<L> BlockState<L> {
+    /// Returns whether the lane of this first block has a model.
+    pub(crate) fn is_initialized(&self) -> bool {
+        self.shard.is_some()
+    }
+
     /// Writes those of the replicated tables that `params` has.
     pub(crate) fn write_replicated(&self, params: &mut Params) {
         let (replicated, count) =
@@ -63,7 +68,7 @@ pub(crate) fn lane_bytes(tables: &[TableSpec], owned: usize) -> usize {
     tables.iter().map(|spec| spec.rows * spec.bytes_per_row()).sum::<usize>() + copies
 }
 
-/// The hosted lanes during an epoch.
+/// The hosted lanes during initialization or an epoch.
 pub(crate) struct LaneTables<'a, 'g, L> {
     pub(crate) group: &'a mut ShardGroup<'g>,
     pub(crate) tables: Vec<Params>,
@@ -90,7 +95,7 @@ impl<'a, 'g, L> LaneTables<'a, 'g, L> {
         Ok(lanes)
     }
 
-    /// Ends the epoch. The weights must have been distributed since they last changed.
+    /// Stores the tables in the states. The weights must have been distributed since they last changed.
     pub(crate) fn close(mut self, replicated: &[usize]) {
         for (lane, (blocks, params)) in self.states.iter_mut().zip(self.tables).enumerate() {
             let mut weights = blocks[0].shard.take().map(|shard| shard.weights).unwrap_or_default();
@@ -102,10 +107,6 @@ impl<'a, 'g, L> LaneTables<'a, 'g, L> {
                 replicated.iter().map(|table| (*table, params.table(*table).flat().to_vec())).collect();
             (blocks[0].shard, blocks[0].tables) = (Some(Shard { weights, replicated }), Some(params));
         }
-    }
-
-    pub(crate) fn is_first_epoch(&self) -> bool {
-        self.states[0][0].shard.is_none()
     }
 
     /// Calls `work` with the index of each hosted lane and each of its blocks, as the engine does in clock `clock`.

@@ -481,6 +481,8 @@ impl Algorithm for Lasso {
             ("train_rmse", mean_squared_error(train).sqrt()),
         ];
         if let Some([lambda, rmse]) = self.cv_selection(params) {
+            // Until the first λ has been scored, the model is a constant, which fits held-out rows no better.
+            let rmse = if rmse > 0.0 { rmse } else { mean_squared_error(train).sqrt() };
             metrics.extend([("lambda", lambda), ("cv_rmse", rmse)]);
         }
         metrics.extend(test.map(|test| ("test_rmse", mean_squared_error(test).sqrt())));

@@ -13,7 +13,7 @@ mod memo;
 mod storage;
 pub mod sums;
 
-pub use dunlin_os::memory::{prefer_huge_pages, prefetch, prefetch_at, prefetch_slice};
+pub use dunlin_os::memory::{prefer_huge_pages, prefetch, prefetch_at, prefetch_slice, vec_to_fill};
 pub(crate) use geometry::with_type;
 pub use geometry::{CHUNK_BYTES, Geometry, shard_of};
 pub use handle::{Table, TableMut};

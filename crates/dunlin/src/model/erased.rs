@@ -134,10 +134,7 @@ impl dyn DynAlgorithm + '_ {
         inputs.tables.extend(
             (values > 0).then(|| TableSpec::new("working_memory", 1, values).axis(Axis::Example).working()),
         );
-        // Every item is used, so this is a lower bound until the items are assigned to lanes.
-        if let Some(solver) = self.sharded().filter(|_| data.0.kind == Kind::Ratings) {
-            inputs.local_bytes += solver.feature_bytes(data.0.columns, data.0.columns) as f64;
-        }
+        inputs.local_bytes += self.sharded().map_or(0, DynSharded::min_feature_bytes) as f64;
         // Evaluations keep their sample of the ratings.
         let is_sampled = |size: &usize| data.0.kind == Kind::Ratings && *size < data.0.samples;
         let sampled_ratings = self.evaluation_sample_size().filter(is_sampled).unwrap_or(0);

@@ -290,8 +290,10 @@ impl MemoryInputs {
                 format!("no number of workers would be enough: {reason}; use a larger --memory")
             }
         };
+        // The state of a sharded solver is counted only once the rest has passed this check.
+        let bound = if solver.is_sharded { "at least" } else { "about" };
         Err(Error::Usage(format!(
-            "--memory {}: {} needs about {}; {advice}",
+            "--memory {}: {} needs {bound} {}; {advice}",
             format_bytes(budget),
             if run.workers == 1 { "the worker".into() } else { format!("each of {} workers", run.workers) },
             estimate.describe()

@@ -1,6 +1,6 @@
 //! Type erasure for the state of sharded solvers, so that several models can share a solver.
 
-use super::{ShardGroup, Sharded};
+use super::{ShardGroup, Sharded, first_states};
 use crate::data::Block;
 use crate::util::state_encoding::write_state;
 use crate::{Params, Result, Sums};
@@ -21,6 +21,9 @@ impl ShardedState {
     }
 }
 
+/// The state of each block, by hosted lane.
+pub type LaneStates<'a> = Vec<Vec<&'a mut ShardedState>>;
+
 /// The features whose weights are needed in the model's weight table.
 #[derive(Clone, Copy, Debug, PartialEq)]
 #[non_exhaustive]
@@ -31,26 +34,37 @@ pub enum WeightRows {
     HeldOut,
     /// All features, on rank 0.
     AllOnRank0,
+    /// All features, on all workers.
+    All,
 }
 
 /// The object-safe version of [`Sharded`], which every such solver implements.
 pub trait DynSharded {
     /// Calls [`Sharded::begin`].
     fn begin(&self, block: &Block) -> ShardedState;
+    /// Calls [`Sharded::initialize`].
+    ///
+    /// # Errors
+    /// Returns its errors.
+    fn initialize(&self, group: &mut ShardGroup, states: LaneStates, params: &mut Params) -> Result<()>;
     /// Calls [`Sharded::pass`].
     ///
     /// # Errors
     /// Returns its errors.
-    fn pass(
-        &self,
-        group: &mut ShardGroup,
-        states: Vec<Vec<&mut ShardedState>>,
-        params: &mut Params,
-    ) -> Result<()>;
+    fn pass(&self, group: &mut ShardGroup, states: LaneStates, params: &mut Params) -> Result<()>;
+    /// Calls [`Sharded::prepare_measure`].
+    ///
+    /// # Errors
+    /// Returns its errors.
+    fn prepare_measure(&self, group: &ShardGroup, states: LaneStates, params: &Params) -> Result<()>;
+    /// Returns the rows that an evaluation of held-out data needs.
+    fn held_out_rows(&self) -> WeightRows;
     /// Calls [`Sharded::measure`].
     fn measure(&self, labels: &Block, state: &ShardedState, is_first_block: bool, sums: &mut Sums);
     /// Calls [`Sharded::feature_bytes`].
     fn feature_bytes(&self, used: usize, owned: usize) -> usize;
+    /// Calls [`Sharded::min_feature_bytes`].
+    fn min_feature_bytes(&self) -> usize;
     /// Calls [`Sharded::publish`], and fills `rows` of the weight table from [`Sharded::weights`]. This is a collective.
     ///
     /// # Errors
@@ -58,7 +72,7 @@ pub trait DynSharded {
     fn update_tables(
         &self,
         group: &mut ShardGroup,
-        states: Vec<Vec<&mut ShardedState>>,
+        states: LaneStates,
         rows: WeightRows,
         params: &mut Params,
     ) -> Result<()>;
@@ -76,14 +90,20 @@ impl<S: Sharded> DynSharded for S {
         ShardedState(Box::new(Sharded::begin(self, block)))
     }
 
-    fn pass(
-        &self,
-        group: &mut ShardGroup,
-        states: Vec<Vec<&mut ShardedState>>,
-        params: &mut Params,
-    ) -> Result<()> {
-        let lanes = states.into_iter().map(|lane| lane.into_iter().map(ShardedState::get_mut).collect());
-        Sharded::pass(self, group, lanes.collect(), params)
+    fn initialize(&self, group: &mut ShardGroup, states: LaneStates, params: &mut Params) -> Result<()> {
+        Sharded::initialize(self, group, downcast(states), params)
+    }
+
+    fn pass(&self, group: &mut ShardGroup, states: LaneStates, params: &mut Params) -> Result<()> {
+        Sharded::pass(self, group, downcast(states), params)
+    }
+
+    fn prepare_measure(&self, group: &ShardGroup, states: LaneStates, params: &Params) -> Result<()> {
+        Sharded::prepare_measure(self, group, &mut first_states(downcast(states)), params)
+    }
+
+    fn held_out_rows(&self) -> WeightRows {
+        if S::EVALUATES_ALL_WEIGHTS { WeightRows::All } else { WeightRows::HeldOut }
     }
 
     fn measure(&self, labels: &Block, state: &ShardedState, is_first_block: bool, sums: &mut Sums) {
@@ -94,15 +114,18 @@ impl<S: Sharded> DynSharded for S {
         Sharded::feature_bytes(self, used, owned)
     }
 
+    fn min_feature_bytes(&self) -> usize {
+        Sharded::min_feature_bytes(self)
+    }
+
     fn update_tables(
         &self,
         group: &mut ShardGroup,
-        states: Vec<Vec<&mut ShardedState>>,
+        states: LaneStates,
         rows: WeightRows,
         params: &mut Params,
     ) -> Result<()> {
-        let first = states.into_iter().filter_map(|lane| lane.into_iter().next());
-        let mut first: Vec<&mut S::State> = first.map(ShardedState::get_mut).collect();
+        let mut first = first_states(downcast(states));
         self.publish(group, &mut first, params)?;
         if rows == WeightRows::None {
             return Ok(());
@@ -113,8 +136,8 @@ impl<S: Sharded> DynSharded for S {
         first.iter().zip(&mut owned).for_each(|(state, owned)| self.weights(state, owned));
         let table = params.table_mut(S::WEIGHT_TABLE);
         match rows {
-            WeightRows::HeldOut if !S::EVALUATES_ALL_WEIGHTS => group.fetch_held_out(&owned, table),
-            _ => group.gather(&owned, rows == WeightRows::HeldOut, table),
+            WeightRows::HeldOut => group.fetch_held_out(&owned, table),
+            _ => group.gather(&owned, rows == WeightRows::All, table),
         }
     }
 
@@ -125,4 +148,8 @@ impl<S: Sharded> DynSharded for S {
     fn read_state(&self, bytes: &[u8]) -> Option<ShardedState> {
         Some(ShardedState(Box::new(postcard::from_bytes::<Option<S::State>>(bytes).ok()??)))
     }
+}
+
+fn downcast<T: 'static>(states: LaneStates<'_>) -> Vec<Vec<&mut T>> {
+    states.into_iter().map(|lane| lane.into_iter().map(ShardedState::get_mut).collect()).collect()
 }

@@ -130,6 +130,11 @@ impl BlockPool {
         }
     }
 
+    /// Returns whether there is test or validation data.
+    pub(super) fn has_held_out(&self) -> bool {
+        self.has_test() || self.has_validation()
+    }
+
     /// Returns whether there is validation data.
     pub(super) fn has_validation(&self) -> bool {
         match &self.backing {

@@ -7,7 +7,7 @@ use super::lane::Lane;
 use super::state::TrainingState;
 use crate::data::Block;
 use crate::run::memory::SolverTraits;
-use crate::sharding::{DynSharded, Exchange, Shard, ShardGroup, ShardedState, WeightRows};
+use crate::sharding::{DynSharded, Exchange, LaneStates, Shard, ShardGroup, WeightRows};
 use crate::table::Params;
 use crate::{Error, Result};
 use std::rc::Rc;
@@ -15,11 +15,13 @@ use std::rc::Rc;
 /// A worker's sharding state.
 #[derive(Default)]
 pub(super) struct Sharding {
-    /// The shard of each hosted lane. Empty until its first use. Lanes with sharded features never migrate.
+    /// The shard of each hosted lane. Empty until [`initialize`]. Lanes with sharded features never migrate.
     pub(super) shards: Vec<Shard>,
     /// The training blocks of each hosted lane with local feature indices, if the data is on disk. Blocks in memory
     /// are renumbered in place.
     renumbered: Vec<Blocks>,
+    /// Whether rank 0 has received all weights since the last pass.
+    has_gathered_weights: bool,
     /// Total time that epochs have waited for other workers.
     pub(super) blocked_seconds: f64,
 }
@@ -39,9 +41,6 @@ impl Sharding {
     }
 }
 
-/// The state of each block, by hosted lane.
-type Locals<'a> = Vec<Vec<&'a mut ShardedState>>;
-
 fn visit_blocks(blocks: &Blocks, visit: &mut dyn FnMut(&Block)) -> Result<()> {
     blocks.prefetch(0..blocks.len());
     for index in 0..blocks.len() {
@@ -50,16 +49,15 @@ fn visit_blocks(blocks: &Blocks, visit: &mut dyn FnMut(&Block)) -> Result<()> {
     Ok(())
 }
 
-/// Assigns the features to lanes and renumbers the training blocks. Returns the seconds that it waited for other
-/// workers.
-fn create_shards(state: &mut TrainingState) -> Result<f64> {
-    let (lanes, mut blocked_seconds) = (&state.lanes, 0.0);
+/// Assigns the features to lanes and renumbers the training blocks.
+fn create_shards(state: &mut TrainingState) -> Result<()> {
+    let lanes = &state.lanes;
     let training = |lane: usize, visit: &mut dyn FnMut(&Block)| visit_blocks(&lanes[lane].blocks, visit);
     let held_out = |lane: usize, visit: &mut dyn FnMut(&Block)| visit_blocks(&lanes[lane].held_out, visit);
     let mut exchange = Exchange {
         comm: state.comm,
         placement: &state.clocks.hosting,
-        blocked_seconds: &mut blocked_seconds,
+        blocked_seconds: &mut state.sharding.blocked_seconds,
     };
     let mut shards = Shard::assign(&mut exchange, [&training, &held_out], state.source.shape.columns)?;
     check_memory(state, &shards)?;
@@ -82,7 +80,7 @@ fn create_shards(state: &mut TrainingState) -> Result<f64> {
             ranges.into_iter().map(|range| Blocks::Disk(Rc::clone(&cache), range)).collect();
     }
     state.sharding.shards = shards;
-    Ok(blocked_seconds)
+    Ok(())
 }
 
 /// Checks `--memory` again, now that the number of features that this worker's `shards` use is known.
@@ -96,17 +94,16 @@ fn check_memory(state: &TrainingState, shards: &[Shard]) -> Result<()> {
     // The original blocks and the renumbered ones have separate caches.
     let mut inputs =
         state.algorithm.memory_inputs(state.run, 2 * block, (&state.source.shape, &state.source.names));
-    inputs.local_bytes = state.algorithm.plan().local_bytes + per_lane * state.run.lanes as f64;
+    inputs.local_bytes += (per_lane * state.run.lanes as f64 - solver.min_feature_bytes() as f64).max(0.0);
     inputs.check_solver(state.run, SolverTraits { is_sharded: true, supports_more_blocks: true }).map(drop)
 }
 
 /// Runs `work` with the solver and the hosted lanes, and returns the seconds that it waited for other workers.
 fn with_group(
     state: &mut TrainingState,
-    work: impl FnOnce(&dyn DynSharded, &mut ShardGroup, Locals, &mut Params) -> Result<()>,
+    work: impl FnOnce(&dyn DynSharded, &mut ShardGroup, LaneStates, &mut Params) -> Result<()>,
 ) -> Result<f64> {
-    let needs_shards = state.algorithm.sharded().is_some() && state.sharding.shards.is_empty();
-    let mut blocked_seconds = if needs_shards { create_shards(state)? } else { 0.0 };
+    let mut blocked_seconds = 0.0;
     let Some(solver) = state.algorithm.sharded() else { return Ok(0.0) };
     let (mut blocks, mut locals) = (Vec::new(), Vec::new());
     for (hosted_index, Lane { blocks: original, locals: states, .. }) in state.lanes.iter_mut().enumerate() {
@@ -127,11 +124,20 @@ fn with_group(
     Ok(blocked_seconds)
 }
 
+/// Creates the shards and initializes the solver. It must precede the other functions.
+pub(super) fn initialize(state: &mut TrainingState) -> Result<()> {
+    if state.algorithm.sharded().is_some() {
+        create_shards(state)?;
+    }
+    with_group(state, |solver, group, locals, params| solver.initialize(group, locals, params)).map(drop)
+}
+
 /// Makes a pass over all hosted lanes.
 pub(super) fn run_pass(state: &mut TrainingState) -> Result<()> {
     let samples_per_row = state.source.shape.samples as f64 / state.source.shape.rows.max(1) as f64;
     let rows: usize = state.lanes.iter().map(|lane| lane.rows.len()).sum();
     state.charge_compute(samples_per_row * rows as f64)?;
+    state.sharding.has_gathered_weights = false;
     state.sharding.blocked_seconds +=
         with_group(state, |solver, group, locals, params| solver.pass(group, locals, params))?;
     Ok(())
@@ -139,21 +145,18 @@ pub(super) fn run_pass(state: &mut TrainingState) -> Result<()> {
 
 /// Fills this worker's tables with what an evaluation reads, which includes the weights for its held-out rows.
 pub(super) fn prepare_evaluation(state: &mut TrainingState) -> Result<()> {
-    let has_held_out = state.source.pool.has_test() || state.source.pool.has_validation();
-    update_tables(state, if has_held_out { WeightRows::HeldOut } else { WeightRows::None })
+    let solver = state.algorithm.sharded().filter(|_| state.source.pool.has_held_out());
+    update_tables(state, solver.map_or(WeightRows::None, DynSharded::held_out_rows))?;
+    with_group(state, |solver, group, locals, params| solver.prepare_measure(group, locals, params)).map(drop)
 }
 
-/// Fills this worker's tables with the parts of the model that belong to no feature.
-pub(super) fn publish(state: &mut TrainingState) -> Result<()> {
-    update_tables(state, WeightRows::None)
-}
-
-/// Gathers the weights of all features into the table on rank 0.
+/// Gathers the weights of all features into the table on rank 0, unless it has them.
 pub(super) fn gather_weights(state: &mut TrainingState) -> Result<()> {
-    update_tables(state, WeightRows::AllOnRank0)
+    if state.sharding.has_gathered_weights { Ok(()) } else { update_tables(state, WeightRows::AllOnRank0) }
 }
 
 fn update_tables(state: &mut TrainingState, rows: WeightRows) -> Result<()> {
-    with_group(state, |solver, group, locals, params| solver.update_tables(group, locals, rows, params))
-        .map(drop)
+    with_group(state, |solver, group, locals, params| solver.update_tables(group, locals, rows, params))?;
+    state.sharding.has_gathered_weights |= matches!(rows, WeightRows::AllOnRank0 | WeightRows::All);
+    Ok(())
 }

@@ -139,6 +139,7 @@ impl<'a> Worker<'a> {
             }
             self.start_seconds = self.training_seconds();
         }
+        sharded_epochs::initialize(&mut self.state)?;
         self.sampling = Sampling::choose(&mut self.state)?;
         if !are_metrics_known {
             let sampling = self.sampling.for_metric_names(&self.state);
@@ -158,7 +159,6 @@ impl<'a> Worker<'a> {
             return self.finish(reason);
         }
         self.sampling.announce(&mut self.state);
-        sharded_epochs::publish(&mut self.state)?;
         if self.state.comm.rank() == 0
             && let Some(text) = self.state.algorithm.settings_warning(&self.state.params)
         {

@@ -9,8 +9,8 @@ mod layout;
 use super::rows::{CHUNK_LEN, CountLists, PaddedRows};
 use super::solve::{ItemStep, PartialSums, SolveRows, SumKind};
 use super::{ITEMS, Implicit, PAIR_COUNT, USERS, diverged};
-use dunlin::sharding::{ShardGroup, Sharded};
-use dunlin::table::prefer_huge_pages;
+use dunlin::sharding::{ShardGroup, Sharded, first_states};
+use dunlin::table::vec_to_fill;
 use dunlin::{Block, Params, Result, Sums};
 use dunlin_math::reduce::add_squares;
 use dunlin_math::{isa, simd};
@@ -42,8 +42,8 @@ struct Lane {
     item_gram: PaddedRows,
     /// The distinct pairs of all lanes, or the lines of the input if the penalty does not depend on the pairs.
     pair_count: usize,
-    /// The lane's terms of the objective, if they have been computed since the last epoch.
-    objective: Option<Sums>,
+    /// The lane's terms of the objective in the current evaluation.
+    objective: Sums,
 }
 
 /// The vectors of the conjugate-gradient method for a lane's shared items. They exist only during an epoch, so that the copies
@@ -66,9 +66,32 @@ impl Sharded for ShardedImplicit {
         State::default()
     }
 
+    fn initialize(
+        &self,
+        group: &mut ShardGroup,
+        states: Vec<Vec<&mut State>>,
+        params: &mut Params,
+    ) -> Result<()> {
+        let mut first = first_states(states);
+        let (rank, layouts) = (self.model.config.rank, Layout::of_lanes(group, self.model.items)?);
+        let (pair_count, table) = (self.count_pairs(group, &layouts)?, params.table(ITEMS));
+        for (index, (state, layout)) in first.iter_mut().zip(layouts).enumerate() {
+            let initial = group.features(index).iter().map(|item| table.row(*item as usize));
+            state.lane = Some(match &state.owned_factors {
+                Some(restored) => Lane::new(layout, restored.chunks_exact(rank), rank, pair_count),
+                None => Lane::new(layout, initial, rank, pair_count),
+            });
+            state.store_owned_factors();
+        }
+        params.table_mut::<f32>(ITEMS).flat_mut().fill(0.0);
+        if self.model.has_pair_count {
+            params.table_mut::<f64>(PAIR_COUNT).row_mut(0)[0] = pair_count as f64;
+        }
+        self.publish_items(group, &mut lanes_of(&mut first))
+    }
+
     fn pass(&self, group: &mut ShardGroup, states: Vec<Vec<&mut State>>, params: &mut Params) -> Result<()> {
-        let mut first: Vec<_> = states.into_iter().filter_map(|blocks| blocks.into_iter().next()).collect();
-        self.create_missing_lanes(group, &mut first, params)?;
+        let mut first = first_states(states);
         first.iter_mut().for_each(|state| state.owned_factors = None);
         let mut lanes = lanes_of(&mut first);
         let user_gram = self.solve_users(group, &lanes, params)?;
@@ -81,8 +104,15 @@ impl Sharded for ShardedImplicit {
         Ok(())
     }
 
+    fn prepare_measure(&self, group: &ShardGroup, first: &mut [&mut State], params: &Params) -> Result<()> {
+        for (index, lane) in lanes_of(first).into_iter().enumerate() {
+            lane.objective = self.objective(group, index, lane, params)?;
+        }
+        Ok(())
+    }
+
     fn measure(&self, _: &Block, state: &State, _: bool, sums: &mut Sums) {
-        state.lane.iter().flat_map(|lane| &lane.objective).for_each(|objective| sums.merge(objective));
+        state.lane.iter().for_each(|lane| sums.merge(&lane.objective));
     }
 
     /// Assumes that all items are shared.
@@ -94,17 +124,9 @@ impl Sharded for ShardedImplicit {
         rows * row_bytes + CountLists::BYTES_PER_ROW * used + size_of::<u32>() * indices
     }
 
-    fn publish(&self, group: &mut ShardGroup, first: &mut [&mut State], params: &mut Params) -> Result<()> {
-        self.create_missing_lanes(group, first, params)?;
-        for (index, lane) in lanes_of(first).into_iter().enumerate() {
-            if self.model.has_pair_count {
-                params.table_mut::<f64>(PAIR_COUNT).row_mut(0)[0] = lane.pair_count as f64;
-            }
-            if lane.objective.is_none() {
-                lane.objective = Some(self.objective(group, index, lane, params)?);
-            }
-        }
-        Ok(())
+    /// Every item is used, because the items are those of the training data.
+    fn min_feature_bytes(&self) -> usize {
+        self.feature_bytes(self.model.items, self.model.items)
     }
 
     fn weights(&self, first: &State, owned: &mut [f32]) {
@@ -115,8 +137,7 @@ impl Sharded for ShardedImplicit {
 impl State {
     fn store_owned_factors(&mut self) {
         let Some(Lane { layout, items, .. }) = &self.lane else { return };
-        let mut factors = Vec::with_capacity(layout.owned_rows.len() * items.rank);
-        prefer_huge_pages(factors.spare_capacity_mut());
+        let mut factors = vec_to_fill(layout.owned_rows.len() * items.rank);
         layout.owned_rows.iter().for_each(|row| factors.extend_from_slice(items.unpadded_row(*row as usize)));
         self.owned_factors = Some(factors);
     }
@@ -138,7 +159,7 @@ impl Lane {
         for (row, factors) in layout.owned_rows.iter().zip(owned_factors) {
             items.set_row(*row as usize, factors);
         }
-        Lane { layout, items, item_gram: PaddedRows::new(rank, rank), pair_count, objective: None }
+        Lane { layout, items, item_gram: PaddedRows::new(rank, rank), pair_count, objective: Sums::default() }
     }
 }
 
@@ -154,30 +175,6 @@ impl StepVectors {
 impl ShardedImplicit {
     fn steps(&self) -> usize {
         self.steps.get().copied().unwrap_or(self.model.cg_steps)
-    }
-
-    /// Creates the working state of the hosted lanes at the start of a run and after a resume.
-    fn create_missing_lanes(
-        &self,
-        group: &mut ShardGroup,
-        first: &mut [&mut State],
-        params: &mut Params,
-    ) -> Result<()> {
-        if group.sum_each(|lane, _| [f64::from(first[lane].lane.is_none())])? == [0.0] {
-            return Ok(());
-        }
-        let (rank, layouts) = (self.model.config.rank, Layout::of_lanes(group, self.model.items)?);
-        let (pair_count, table) = (self.count_pairs(group, &layouts)?, params.table(ITEMS));
-        for (index, (state, layout)) in first.iter_mut().zip(layouts).enumerate() {
-            let initial = group.features(index).iter().map(|item| table.row(*item as usize));
-            state.lane = Some(match &state.owned_factors {
-                Some(restored) => Lane::new(layout, restored.chunks_exact(rank), rank, pair_count),
-                None => Lane::new(layout, initial, rank, pair_count),
-            });
-            state.store_owned_factors();
-        }
-        params.table_mut::<f32>(ITEMS).flat_mut().fill(0.0);
-        self.publish_items(group, &mut lanes_of(first))
     }
 
     fn count_pairs(&self, group: &mut ShardGroup, layouts: &[Layout]) -> Result<usize> {
@@ -303,7 +300,7 @@ impl ShardedImplicit {
         let item_gram = self.sum_grams(group, &Vec::from_iter(grams))?;
         let (mut subsets, mut shared_items) = (Vec::new(), Vec::new());
         for lane in lanes.iter_mut() {
-            (lane.item_gram, lane.objective) = (item_gram.clone(), None);
+            lane.item_gram = item_gram.clone();
             subsets.push(&lane.layout.shared);
             shared_items.push(lane.items.rows_from_mut(lane.layout.private_count));
         }

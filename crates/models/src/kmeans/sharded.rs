@@ -43,19 +43,24 @@ impl Sharded for ShardedKmeans {
         BlockState::default()
     }
 
+    fn initialize(
+        &self,
+        group: &mut ShardGroup,
+        states: Vec<Vec<&mut Self::State>>,
+        _: &mut Params,
+    ) -> Result<()> {
+        if states[0][0].is_initialized() {
+            return Ok(());
+        }
+        let mut lanes = LaneTables::open(group, states, |features| self.tables(features))?;
+        (0..init::round_count(&self.model)).try_for_each(|round| self.run_init_round(&mut lanes, round))?;
+        self.evaluate_and_close(lanes)
+    }
+
     fn pass(&self, group: &mut ShardGroup, states: Vec<Vec<&mut Self::State>>, _: &mut Params) -> Result<()> {
         let mut lanes = LaneTables::open(group, states, |features| self.tables(features))?;
-        if lanes.is_first_epoch() {
-            (0..init::round_count(&self.model)).try_for_each(|round| self.initialize(&mut lanes, round))?;
-        }
         self.iterate(&mut lanes)?;
-        lanes.for_each_unit(0, |_, unit, params, Local { rows, sums }| {
-            *sums = Sums::default();
-            self.model.measure(unit, params, Some(rows), sums);
-            Ok(())
-        })?;
-        lanes.close(&[SIZES, RESEEDS, STATE, NORMS]);
-        Ok(())
+        self.evaluate_and_close(lanes)
     }
 
     fn measure(&self, _: &Block, state: &Self::State, _: bool, sums: &mut Sums) {
@@ -87,7 +92,7 @@ impl ShardedKmeans {
     }
 
     /// Runs a round of the model's initialization, and shares what it has written with all lanes.
-    fn initialize(&self, lanes: &mut LaneTables<Local>, round: usize) -> Result<()> {
+    fn run_init_round(&self, lanes: &mut LaneTables<Local>, round: usize) -> Result<()> {
         let model = &self.model;
         lanes.for_each_unit(round, |_, unit, params, Local { rows, .. }| {
             if round == 0 {
@@ -110,6 +115,16 @@ impl ShardedKmeans {
         };
         lanes.tables.iter_mut().try_for_each(|params| init::finish_round(model, params))?;
         if new_centers.is_empty() { Ok(()) } else { update_norms(lanes, new_centers) }
+    }
+
+    fn evaluate_and_close(&self, mut lanes: LaneTables<Local>) -> Result<()> {
+        lanes.for_each_unit(0, |_, unit, params, Local { rows, sums }| {
+            *sums = Sums::default();
+            self.model.measure(unit, params, Some(rows), sums);
+            Ok(())
+        })?;
+        lanes.close(&[SIZES, RESEEDS, STATE, NORMS]);
+        Ok(())
     }
 
     /// Does the work of the model's `step` and `end_clock`. The totals are recomputed in every epoch.

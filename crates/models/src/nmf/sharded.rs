@@ -10,6 +10,9 @@ use crate::lane_tables::{BlockState, LaneTables, lane_bytes};
 use dunlin::sharding::{ShardGroup, Sharded};
 use dunlin::{Algorithm, Block, Params, Result, Sums};
 
+/// The tables that are identical on all lanes.
+const REPLICATED: &[usize] = &[COMPONENT_GRAM, STATE];
+
 #[derive(Clone, Debug)]
 pub(super) struct ShardedNmf(pub(super) Nmf);
 
@@ -21,14 +24,26 @@ impl Sharded for ShardedNmf {
         BlockState::default()
     }
 
+    fn initialize(
+        &self,
+        group: &mut ShardGroup,
+        states: Vec<Vec<&mut Self::State>>,
+        _: &mut Params,
+    ) -> Result<()> {
+        if states[0][0].is_initialized() {
+            return Ok(());
+        }
+        let mut lanes = LaneTables::open(group, states, |features| self.0.tables(features))?;
+        self.run_init_rounds(&mut lanes)?;
+        lanes.close(REPLICATED);
+        Ok(())
+    }
+
     fn pass(&self, group: &mut ShardGroup, states: Vec<Vec<&mut Self::State>>, _: &mut Params) -> Result<()> {
         let mut lanes = LaneTables::open(group, states, |features| self.0.tables(features))?;
-        if lanes.is_first_epoch() {
-            self.initialize(&mut lanes)?;
-        }
         let weight_sum = self.update_weights(&mut lanes)?;
         self.update_components(&mut lanes, weight_sum)?;
-        lanes.close(&[COMPONENT_GRAM, STATE]);
+        lanes.close(REPLICATED);
         Ok(())
     }
 
@@ -51,7 +66,7 @@ impl Sharded for ShardedNmf {
 
 impl ShardedNmf {
     /// Runs the model's two rounds of initialization. Every feature gets the same noise as in a complete table.
-    fn initialize(&self, lanes: &mut LaneTables<Weights>) -> Result<()> {
+    fn run_init_rounds(&self, lanes: &mut LaneTables<Weights>) -> Result<()> {
         let (model, seed) = (&self.0, lanes.group.seed());
         lanes.for_each_unit(0, |_, unit, params, _| {
             add_data_sums(unit.block, params);

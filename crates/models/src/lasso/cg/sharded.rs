@@ -12,8 +12,8 @@ use super::search::{Problem, Search};
 use super::totals::Totals;
 use super::{Cg, publish_summary};
 use crate::lasso::{Lasso, moments};
-use dunlin::sharding::{ShardGroup, Sharded};
-use dunlin::table::prefer_huge_pages;
+use dunlin::sharding::{ShardGroup, Sharded, first_states};
+use dunlin::table::vec_to_fill;
 use dunlin::{Block, Params, Result, Sums};
 use serde::de::{self, SeqAccess, Unexpected, Visitor};
 use serde::{Deserialize, Deserializer, Serialize};
@@ -117,14 +117,27 @@ impl Sharded for ShardedCg {
         None
     }
 
+    fn initialize(
+        &self,
+        group: &mut ShardGroup,
+        states: Vec<Vec<&mut Option<Lane>>>,
+        _: &mut Params,
+    ) -> Result<()> {
+        let first = first_states(states);
+        if first[0].is_none() {
+            first.into_iter().zip(self.create_lanes(group)?).for_each(|(state, lane)| *state = Some(lane));
+        }
+        Ok(())
+    }
+
     fn pass(
         &self,
         group: &mut ShardGroup,
         states: Vec<Vec<&mut Option<Lane>>>,
         _: &mut Params,
     ) -> Result<()> {
-        let mut first: Vec<_> = states.into_iter().filter_map(|blocks| blocks.into_iter().next()).collect();
-        let mut lanes = self.lanes(group, &mut first)?;
+        let mut first = first_states(states);
+        let mut lanes = lanes_of(&mut first);
         if lanes[0].search.is_finished() {
             return Ok(());
         }
@@ -171,7 +184,7 @@ impl Sharded for ShardedCg {
         first: &mut [&mut Option<Lane>],
         params: &mut Params,
     ) -> Result<()> {
-        let (mut lanes, solver) = (self.lanes(group, first)?, self.solver());
+        let (mut lanes, solver) = (lanes_of(first), self.solver());
         let shards: Vec<_> = lanes.iter_mut().map(|lane| lane.split(&solver)).collect();
         let sums = group.sum_each(|lane, _| shards[lane].0.best.sums(&shards[lane].1))?;
         publish_summary(&lanes[0].search, lanes[0].statistics.target_center, sums, params);
@@ -187,24 +200,16 @@ impl Sharded for ShardedCg {
     }
 }
 
+fn lanes_of<'a>(first: &'a mut [&mut Option<Lane>]) -> Vec<&'a mut Lane> {
+    first.iter_mut().filter_map(|state| state.as_mut()).collect()
+}
+
 impl ShardedCg {
     fn solver(&self) -> Cg<'_> {
         self.0.cg().expect("only a model with solver=cg is sharded")
     }
 
-    /// Returns the states of the hosted lanes, and creates them on their first use.
-    fn lanes<'a>(
-        &self,
-        group: &mut ShardGroup,
-        first: &'a mut [&mut Option<Lane>],
-    ) -> Result<Vec<&'a mut Lane>> {
-        if first[0].is_none() {
-            first.iter_mut().zip(self.initialize(group)?).for_each(|(state, lane)| **state = Some(lane));
-        }
-        Ok(first.iter_mut().filter_map(|state| state.as_mut()).collect())
-    }
-
-    fn initialize(&self, group: &mut ShardGroup) -> Result<Vec<Lane>> {
+    fn create_lanes(&self, group: &mut ShardGroup) -> Result<Vec<Lane>> {
         let (model, columns) = (&self.0, self.column_statistics(group)?);
         let [target_sum, column_count, indicator_count] = group.sum_each(|lane, labels| {
             let count = |accepts: fn(&&Column) -> bool| columns[lane].0.iter().filter(accepts).count() as f64;
@@ -388,8 +393,7 @@ fn distribute_requests(
 /// Resizes a buffer that rows access at random.
 fn resize<T: Clone + Default>(buffer: &mut Vec<T>, length: usize) {
     if length > buffer.capacity() {
-        *buffer = Vec::with_capacity(length);
-        prefer_huge_pages(buffer.spare_capacity_mut());
+        *buffer = vec_to_fill(length);
     }
     buffer.resize(length, T::default());
 }

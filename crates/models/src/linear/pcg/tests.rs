@@ -252,7 +252,7 @@ fn memory_limit_counts_only_the_features_in_use() {
     let (outcome, _) = train_on_disk(&run(100)).unwrap();
     assert_eq!(outcome.metrics["train_accuracy"], outcome.metrics["test_accuracy"]);
     let error = train_on_disk(&run(20_000)).err().unwrap().to_string();
-    assert!(error.contains("--memory 40.0 MB: the worker needs about"), "{error}");
+    assert!(error.contains("--memory 40.0 MB: the worker needs at least"), "{error}");
 }
 
 #[test]
