@@ -97,6 +97,67 @@ fn early_stopping_state_survives_a_resume() {
     assert!(shown.out.contains(&format!("from epoch {best_epoch}, the best by validation_rmse")), "{shown}");
 }
 
+/// Returns the outcome of the command `line`.
+fn outcome(dir: &TestDir, line: &str) -> Value {
+    dir.run_line(&format!("{line} --json")).assert_exit(0).json()
+}
+
+#[test]
+fn a_stop_before_the_first_epoch_reports_the_initial_model_and_resumes() {
+    let (dir, mut rng) = (TestDir::new(), dunlin::rng::stream(1, "rows", &[]));
+    let row = |row: usize| {
+        let entries = (0..30).map(|group| format!(" {}:1", 1 + 400 * group + rng.below(400)));
+        format!("{}{}\n", row % 3, entries.collect::<String>())
+    };
+    dir.write("rows.svm", (0..4000).map(row).collect::<String>());
+    for model in ["kmeans", "nmf"] {
+        let train = format!("train {model} --train rows.svm --lanes 2 --epochs 3 --checkpoint-epochs 1");
+        let stopped = outcome(&dir, &format!("{train} --seconds 1e-9 --out {model}"));
+        assert_eq!((stopped["reason"].as_str(), stopped["epochs"].as_u64()), (Some("seconds"), Some(0)));
+        let unsharded =
+            outcome(&dir, &format!("{train} --seconds 1e-9 --set shard_features=false --out {model}-u"));
+        let [found, expected] =
+            [stopped, unsharded].map(|run| run["metrics"]["train_objective"].as_f64().unwrap());
+        assert!(expected > 1.0 && (found - expected).abs() < 1e-6 * expected, "{model}: {found}, {expected}");
+        outcome(&dir, &format!("train --resume --seconds 1000 --out {model}"));
+        outcome(&dir, &format!("{train} --out {model}-whole"));
+        assert!(dir.model(model) == dir.model(&format!("{model}-whole")), "{model}");
+    }
+    let lasso = outcome(&dir, "train lasso --train rows.svm --epochs 0");
+    assert_eq!(lasso["metrics"]["cv_rmse"], lasso["metrics"]["train_rmse"]);
+}
+
+#[test]
+fn the_evaluation_at_a_stop_does_not_affect_the_resumed_run() {
+    let dir = TestDir::new();
+    // The initial factors are the smallest, so no later epoch has a lower test error on unrelated ratings.
+    let ratings = |factor: usize| {
+        (0..2000).map(move |row| format!("{},{},{}\n", row % 50, row / 50, 1 + row * row * factor % 101 % 5))
+    };
+    dir.write("train.csv", ratings(7).collect::<String>()).write("test.csv", ratings(11).collect::<String>());
+    let train = "train mf --train train.csv --test test.csv --header no --epochs 20 --patience 2 --eval-every 4 --checkpoint-epochs 1";
+    let whole = outcome(&dir, &format!("{train} --out whole"));
+    let stopped = outcome(&dir, &format!("{train} --seconds 1e-9 --out resumed"));
+    assert!(stopped["metrics"]["test_rmse"].as_f64() < whole["metrics"]["test_rmse"].as_f64());
+    let resumed = outcome(&dir, "train --resume --seconds 1000 --out resumed");
+    assert_eq!([&resumed["epochs"], &resumed["kept"]], [&whole["epochs"], &whole["kept"]]);
+    assert!(dir.model("resumed") == dir.model("whole"));
+}
+
+#[test]
+fn keeping_the_best_model_only_after_a_resume_is_a_warning() {
+    let dir = TestDir::new();
+    dir.run_line(
+        "train softmax --train sample:digits --validation 0.1 --epochs 2 --checkpoint-epochs 1 --out run",
+    )
+    .assert_exit(0);
+    for (epochs, warnings) in [(3, 1), (4, 0)] {
+        let output =
+            dir.run_line(&format!("train --resume --keep best --epochs {epochs} --out run")).assert_exit(0);
+        assert_eq!(output.to_string().matches("only the following epochs").count(), warnings, "{output}");
+    }
+}
+
 #[test]
 fn the_best_model_is_resumed_only_with_its_test_data() {
     let dir = TestDir::new();

@@ -13,6 +13,7 @@ use crate::algorithm::StrategyKind;
 use crate::checkpoint::{Position, VerifiedCheckpoint};
 use crate::run::Run;
 use crate::run::best_model::{Best, MetricValues, monitored_metric};
+use crate::run::event::Event;
 use crate::{Error, Result, Sums};
 use std::sync::Arc;
 
@@ -77,13 +78,18 @@ impl<'a> EarlyStopping<'a> {
         self.run.patience.as_ref().is_some_and(|patience| evaluations_since_best >= patience.evaluations)
     }
 
+    /// Returns whether a run evaluates the model at `position` even if it is not stopped there.
+    pub(super) fn is_scheduled(&self, Position { epochs, clock, .. }: Position) -> bool {
+        epochs > 0
+            && clock == 0
+            && (epochs.is_multiple_of(self.run.eval_every) || epochs == self.run.stop.epochs)
+    }
+
     /// Returns whether the checkpoint at `position` was written just before a scheduled evaluation. The
     /// resumed run must then perform that evaluation first, because early stopping has not yet counted it.
     pub(super) fn lacks_evaluation(&self, position: Position) -> bool {
-        let is_due =
-            position.epochs.is_multiple_of(self.run.eval_every) || position.epochs == self.run.stop.epochs;
         let is_evaluated = self.best_model.best.as_ref().is_some_and(|best| best.seen >= position.epochs);
-        self.run.tracks_best() && position.epochs > 0 && position.clock == 0 && is_due && !is_evaluated
+        self.run.tracks_best() && self.is_scheduled(position) && !is_evaluated
     }
 
     /// Restores the best evaluation from a checkpoint.
@@ -119,6 +125,12 @@ impl<'a> EarlyStopping<'a> {
             tables: tables.map(Arc::new),
         };
         self.restore(best_model, checkpoint.has_best());
+        let has_kept_last = !checkpoint.manifest.run.keeps_best() && state.position.epochs > 0;
+        if self.run.keeps_best() && has_kept_last && state.comm.rank() == 0 {
+            let text =
+                "the run has not kept its best model so far, so only the following epochs are candidates";
+            state.observer.event(&Event::Warning { text: text.into() });
+        }
         Ok(())
     }
 
@@ -171,7 +183,7 @@ pub(super) fn check_supported(state: &TrainingState) -> Result<()> {
         )));
     }
     let has_named_metric = run.patience.as_ref().is_some_and(|patience| patience.metric.is_some());
-    let has_held_out = state.source.pool.has_test() || state.source.pool.has_validation();
+    let has_held_out = state.source.pool.has_held_out();
     if run.tracks_best() && !has_named_metric && !has_held_out {
         return Err(Error::Usage(format!(
             "{option}: there is no held-out data to measure improvement on; add --validation 0.1 or \

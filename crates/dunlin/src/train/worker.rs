@@ -398,9 +398,15 @@ impl<'a> Worker<'a> {
     /// join, returns an error with the status [`RankFailure::JOINING`], so that the caller restarts the
     /// cluster with them.
     fn checkpoint_before_evaluation(&mut self, status: &ClusterStatus, is_stopped: bool) -> Result<()> {
+        // An evaluation that only the stop causes must not become the best one of the resumed run.
+        let precedes_extra_evaluation = is_stopped
+            && self.state.run.tracks_best()
+            && !self.early_stopping.is_scheduled(self.state.position)
+            && self.wants_final_checkpoint();
         let state = &mut self.state;
         let mut has_pending_join = status.has_pending_join && !is_stopped && state.run.out.is_some();
-        let must_save = state.run.out.is_some() && (status.is_interrupted || has_pending_join);
+        let must_save = state.run.out.is_some()
+            && (status.is_interrupted || has_pending_join || precedes_extra_evaluation);
         if must_save || (state.run.checkpoint_dir().is_some() && status.is_checkpoint_due) {
             if status.is_interrupted {
                 InterruptGuard::mark_saving();
@@ -468,7 +474,8 @@ impl<'a> Worker<'a> {
             Some("until")
         } else if converged == Some(true) {
             Some("converged")
-        } else if self.early_stopping.is_out_of_patience() {
+        } else if self.early_stopping.is_out_of_patience() && self.early_stopping.is_scheduled(state.position)
+        {
             Some("patience")
         } else if is_stopped {
             let is_out_of_time = stop.seconds.is_some_and(|limit| state.position.seconds >= limit);
@@ -479,16 +486,19 @@ impl<'a> Worker<'a> {
         let policy = &state.run.checkpoint;
         let is_due = policy.epochs > 0
             && state.position.epochs >= self.checkpointer.last_started().epochs + policy.epochs;
-        // Short runs skip the final checkpoint unless the user requested checkpoints.
-        let wants_final =
-            policy.is_explicit() || policy.seconds.is_some_and(|interval| state.position.seconds >= interval);
         let is_final = stop_reason.is_some() || state.position.epochs >= stop.epochs;
-        let is_requested = stop_reason == Some("interrupted") || (wants_final && is_final);
+        let is_requested = stop_reason == Some("interrupted") || (self.wants_final_checkpoint() && is_final);
         let is_saved = self.checkpointer.is_started_at(state.position);
         let has_run_dir = state.run.out.is_some();
         let checkpoint =
             !is_saved && ((has_run_dir && is_requested) || (state.run.checkpoint_dir().is_some() && is_due));
         Ok(Decision { stop_reason: stop_reason.map(String::from), checkpoint, ..Decision::default() })
+    }
+
+    /// Returns false for a short run, unless the user has requested checkpoints.
+    fn wants_final_checkpoint(&self) -> bool {
+        let (policy, seconds) = (&self.state.run.checkpoint, self.state.position.seconds);
+        policy.is_explicit() || policy.seconds.is_some_and(|interval| seconds >= interval)
     }
 
     /// Returns the exact evaluation of the final model. The latest one is reused unless it is an estimate. There is none
