@@ -370,6 +370,36 @@ fn estimates_fetch_only_the_items_that_they_need() {
 }
 
 #[test]
+fn lda_fetches_only_the_words_of_held_out_documents() {
+    let (dir, mut rng) = (TestDir::new(), dunlin::rng::stream(1, "documents", &[]));
+    for (name, documents) in [("docword.train.txt", 2000), ("docword.test.txt", 30)] {
+        let entry =
+            |index: usize| format!("{} {} 3\n", 1 + index / 40, 1 + 100 * (index % 40) + rng.below(100));
+        let entries: String = (0..40 * documents).map(entry).collect();
+        dir.write(name, format!("{documents}\n4000\n{}\n{entries}", 40 * documents));
+    }
+    // Returns the metrics of each epoch and the saved evaluation, and the bytes that an epoch and its evaluation send.
+    let train = |out: &str, flags: &str| {
+        let line = "train lda --train docword.train.txt --test docword.test.txt --set topics=20 --lanes 5 --blocks 10";
+        let output = dir.run_line(&format!("{line} --epochs 3 --events --out {out} {flags}")).assert_exit(0);
+        let events = output.out.lines().map(|line| serde_json::from_str::<Value>(line).unwrap());
+        let evaluations: Vec<_> = events.filter(|event| event["event"] == "evaluated").collect();
+        let sent = |index: usize| evaluations[index]["bytes_sent"].as_f64().unwrap();
+        let metrics = Vec::from_iter(evaluations.iter().map(|event| event["metrics"].clone()));
+        let saved = ["evaluation.json", "model.safetensors"]
+            .map(|name| std::fs::read(dir.path(out).join(name)).unwrap());
+        ((metrics, saved), sent(1) - sent(0))
+    };
+    // With a memory limit, every worker assembles the whole table.
+    let (expected, assembled_bytes) = train("assembled", "--cluster sim:4 --memory 1GB");
+    let (results, bytes) = train("fetched", "--cluster sim:4");
+    assert!(results == expected && bytes < 0.7 * assembled_bytes, "{bytes} of {assembled_bytes}");
+    for (out, flags) in [("one", "--workers 1"), ("checkpoints", "--workers 3 --checkpoint-epochs 1")] {
+        assert!(train(out, flags).0 == expected, "{flags}");
+    }
+}
+
+#[test]
 fn test_data_without_metrics_is_a_warning() {
     let dir = TestDir::new();
     for (test, warnings) in [("sample:ratings", 1), ("sample:ratings-test", 0)] {

@@ -449,8 +449,8 @@ pub trait Algorithm: Sized + Send + Sync + 'static {
     }
 
     /// Returns whether [`Algorithm::measure_rows`] covers everything that the training metrics need from the
-    /// rotating tables. Without held-out data, `rotation` then evaluates each row on the worker that holds it
-    /// instead of gathering the tables, and `measure` and `metrics` must not read those tables.
+    /// rotating tables. `rotation` then evaluates each row on the worker that holds it instead of gathering the tables.
+    /// `metrics` must not read those tables, and `measure` only for held-out blocks, as [`Plan::keeps_to_its_features`] allows.
     fn measures_rows(&self) -> bool {
         false
     }

@@ -23,7 +23,7 @@ pub(crate) mod index_set;
 pub mod ps;
 pub mod replicas;
 pub mod rotation;
-mod row_blocks;
+pub(crate) mod row_blocks;
 pub mod scheduled;
 pub mod server;
 pub mod solo;
@@ -203,8 +203,8 @@ pub trait Strategy: Send {
         Ok(())
     }
 
-    /// If the rotating tables stay distributed until [`Strategy::assemble`], calls `visit` with each row
-    /// block that the hosted lane `lane` holds. Valid after [`Strategy::meet`].
+    /// Under `rotation`, calls `visit` with each row block that the hosted lane `lane` holds. Valid after
+    /// [`Strategy::meet`].
     fn visit_resident_rows(
         &mut self,
         _lane: usize,

@@ -1,5 +1,6 @@
 //! A bit set of indices.
 
+use crate::data::{Block, Contents};
 use serde::{Deserialize, Serialize};
 use std::ops::Range;
 
@@ -30,6 +31,20 @@ impl IndexSet {
         if let Some(word) = self.0.get_mut(index / 64) {
             *word |= 1 << (index % 64);
         }
+    }
+
+    /// Adds the columns, items or words of `block` that are below `bound`. Test data may have others.
+    pub(crate) fn insert_features_of(&mut self, block: &Block, bound: usize) {
+        let features = match &block.contents {
+            Contents::Sparse(rows) => &rows.columns,
+            Contents::Ratings(ratings) => &ratings.items,
+            Contents::Documents(documents) => &documents.words,
+            Contents::Dense(_) | Contents::Pairs(_) => {
+                return (0..bound).for_each(|column| self.insert(column));
+            }
+        };
+        let known = features.iter().map(|feature| *feature as usize).filter(|feature| *feature < bound);
+        known.for_each(|feature| self.insert(feature));
     }
 
     pub(crate) fn count(&self) -> usize {

@@ -365,9 +365,6 @@ impl Strategy for Rotation {
         params: &mut Params,
         visit: &mut dyn FnMut(&Params, Range<usize>),
     ) {
-        if !self.defers_assembly {
-            return;
-        }
         let clock = self.clocks[lane - self.hosted.start];
         for clock in clock..clock + self.per_lane as u64 {
             let rows = self.row_blocks[self.row_block(lane, clock)].clone();

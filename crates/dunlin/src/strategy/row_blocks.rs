@@ -36,7 +36,7 @@ pub(super) fn rows_of(
 ///
 /// Counts are compressed, which is faster than sending them even within a host. Ranks that share memory pass a
 /// pointer.
-pub(super) fn encode_rows(comm: &Comm, element: Type, numbers: Arc<Buffer>) -> Part {
+pub(crate) fn encode_rows(comm: &Comm, element: Type, numbers: Arc<Buffer>) -> Part {
     match comm.locality() {
         Locality::Threads => Part { entries: Vec::new(), body: numbers },
         Locality::Host | Locality::Simulator | Locality::Network => pack_counts(element, numbers),

@@ -17,7 +17,7 @@
 
 use super::index_set::IndexSet;
 use crate::Result;
-use crate::data::{Block, Contents};
+use crate::data::Block;
 use crate::table::{Axis, Params, TableSpec};
 use crate::util::channel::FEATURE_USAGE;
 use bytemuck::{cast_slice, cast_slice_mut};
@@ -104,19 +104,7 @@ impl TouchedFeatures {
 
     /// Adds the features of `block`.
     pub(crate) fn add(&mut self, block: &Block) {
-        let touched = match &block.contents {
-            Contents::Sparse(rows) => &rows.columns,
-            Contents::Ratings(ratings) => &ratings.items,
-            Contents::Documents(documents) => &documents.words,
-            Contents::Dense(_) | Contents::Pairs(_) => {
-                self.set = IndexSet::all(self.bound);
-                return;
-            }
-        };
-        // Test data may contain features that the training data lacks.
-        let known =
-            touched.iter().map(|feature| *feature as usize).filter(|feature| *feature < self.features);
-        known.for_each(|feature| self.set.insert(feature));
+        self.set.insert_features_of(block, self.features);
     }
 }
 

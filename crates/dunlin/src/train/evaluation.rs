@@ -2,7 +2,7 @@
 //!
 //! The model is evaluated on complete tables or, if they are partitioned across workers, in one *ring pass*, in
 //! which every row block visits every lane once. An evaluation ring pass uses the training strategy to move the
-//! rows but does not modify them. An estimate from a sample of the ratings may fetch only the rows that it needs.
+//! rows but does not modify them. An evaluation that reads few rows may fetch only those.
 
 mod row_fetch;
 mod sampling;
@@ -23,7 +23,6 @@ use crate::run::event::Event;
 use crate::strategy::allreduce::reduce_sums;
 use crate::strategy::rotation::visiting_row_block;
 use crate::strategy::{GatherTarget, Task};
-use crate::table::Storage;
 use crate::{Error, Params, Result, Sums};
 use dunlin_comm::collective::Node;
 use row_fetch::RowFetch;
@@ -123,23 +122,18 @@ impl Evaluator {
         if let Some(latest) = latest {
             return Ok(latest);
         }
-        let Some(row_fetch) = self.row_fetch(state, sampling)? else {
-            return evaluate(state, stop_protocol, sampling);
-        };
-        evaluate_with(state, sampling, |state| evaluate_fetched_rows(state, row_fetch, sampling))
+        let row_fetch = self.row_fetch(state, sampling)?;
+        evaluate_fetching(state, stop_protocol, sampling, row_fetch)
     }
 
-    /// Returns the plan for fetching the rows of a sample, if that replaces the ring pass.
-    fn row_fetch(&mut self, state: &mut TrainingState, sampling: Sampling) -> Result<Option<&RowFetch>> {
-        if !matches!(sampling.train, Coverage::Stride(_)) {
-            return Ok(None);
-        }
+    /// Returns the plan for fetching the rows that an evaluation reads, if that is worthwhile.
+    fn row_fetch(&mut self, state: &mut TrainingState, sampling: Sampling) -> Result<Option<&mut RowFetch>> {
         let key = (state.clocks.hosting.clone(), sampling);
         let planned = match self.row_fetch.take().filter(|(planned_for, _)| *planned_for == key) {
             Some(planned) => planned,
             None => (key, RowFetch::plan(state, sampling)?),
         };
-        Ok(self.row_fetch.insert(planned).1.as_ref())
+        Ok(self.row_fetch.insert(planned).1.as_mut())
     }
 
     pub(super) fn set_latest(&mut self, evaluation: Evaluation) {
@@ -158,7 +152,7 @@ impl Evaluator {
 /// Returns whether the run has held-out data that the model could evaluate, but none of `metrics` comes from it.
 fn lacks_held_out_metrics(state: &TrainingState, metrics: &MetricValues) -> bool {
     let (pool, info) = (&state.source.pool, state.algorithm.model().details);
-    (pool.has_test() || pool.has_validation())
+    pool.has_held_out()
         && !info.held_out_metrics().is_empty()
         && preferred_held_out_metric(info, metrics).is_none()
 }
@@ -188,19 +182,57 @@ pub(super) fn evaluate(
     stop_protocol: &StopProtocol,
     sampling: Sampling,
 ) -> Result<Evaluation> {
+    evaluate_fetching(state, stop_protocol, sampling, None)
+}
+
+/// Works like [`evaluate`], and gets the rows of a rotating table from any `row_fetch`.
+fn evaluate_fetching(
+    state: &mut TrainingState,
+    stop_protocol: &StopProtocol,
+    sampling: Sampling,
+    row_fetch: Option<&mut RowFetch>,
+) -> Result<Evaluation> {
+    if row_fetch.is_none() {
+        assemble_for_held_out(state)?;
+    }
     if sampling.train == Coverage::FromSolver {
         // Only a pass over the training data may end the run.
         let estimate =
             evaluate_from_solver(state, sampling)?.filter(|estimate| estimate.converged != Some(true));
         return estimate.map_or_else(
-            || evaluate(state, stop_protocol, Sampling { train: Coverage::All, ..sampling }),
+            || {
+                evaluate_fetching(
+                    state,
+                    stop_protocol,
+                    Sampling { train: Coverage::All, ..sampling },
+                    row_fetch,
+                )
+            },
             Ok,
         );
     }
-    evaluate_with(state, sampling, |state| match state.is_partitioned() {
-        true => evaluate_by_ring_pass(state, stop_protocol, sampling),
-        false => evaluate_complete_tables(state, sampling),
+    evaluate_with(state, sampling, |state| match (state.is_partitioned(), row_fetch) {
+        (true, None) => evaluate_by_ring_pass(state, stop_protocol, sampling),
+        (true, Some(row_fetch)) => evaluate_fetched_rows(state, row_fetch, sampling),
+        (false, None) => evaluate_complete_tables(state, sampling),
+        (false, Some(row_fetch)) => {
+            let (fetched, rows) =
+                (row_fetch.fetch(state)?, 0..state.params.replicas[row_fetch.table].spec.rows);
+            row_fetch.with_rows(state, (&fetched, rows), |state| evaluate_complete_tables(state, sampling))
+        }
     })
+}
+
+/// Completes the tables on every worker if the run has held-out data. Partitioned tables stay partitioned.
+///
+/// # Blocking
+/// Waits for all workers.
+pub(super) fn assemble_for_held_out(state: &mut TrainingState) -> Result<()> {
+    let clock = state.slowest_clock();
+    match state.source.pool.has_held_out() {
+        true => state.strategy.assemble(state.comm, &mut state.params, clock, GatherTarget::Everywhere),
+        false => Ok(()),
+    }
 }
 
 /// Evaluates the model with a pass over only the held-out data, if the solver has the sums of the training data.
@@ -426,22 +458,22 @@ fn evaluate_by_ring_pass(
 /// Returns the same sums as [`evaluate_by_ring_pass`], by visiting fetched rows in the order of a ring pass.
 fn evaluate_fetched_rows(
     state: &mut TrainingState,
-    row_fetch: &RowFetch,
+    row_fetch: &mut RowFetch,
     sampling: Sampling,
 ) -> Result<Vec<SplitSums>> {
     let (fetched, visits) = (row_fetch.fetch(state)?, state.plan.row_blocks.len());
     let mut sums = vec![SplitSums::default(); state.lanes.len()];
-    for (lane, sums) in state.lanes.iter().zip(&mut sums) {
-        let mut carried = CarriedState::new(lane);
+    for (slot, sums) in sums.iter_mut().enumerate() {
+        let mut carried = CarriedState::new(&state.lanes[slot]);
         for visit in 0..visits {
-            let row_block = visiting_row_block(visits, state.run.lanes, lane.number, visit as u64);
+            let row_block =
+                visiting_row_block(visits, state.run.lanes, state.lanes[slot].number, visit as u64);
             let rows = state.plan.row_blocks[row_block].clone();
-            row_fetch.load(&fetched, rows, &mut state.params.replicas[row_fetch.table]);
-            evaluate_row_block(state, lane, row_block, visit, sampling, &mut carried, sums)?;
+            row_fetch.with_rows(state, (&fetched, rows), |state| {
+                evaluate_row_block(state, &state.lanes[slot], row_block, visit, sampling, &mut carried, sums)
+            })?;
         }
     }
-    let replica = &mut state.params.replicas[row_fetch.table];
-    replica.values = Storage::zeroed(replica.spec.element, 0);
     Ok(sums)
 }
 

@@ -198,8 +198,7 @@ fn make_rotation(state: &mut TrainingState, clock: u64) -> Result<Box<dyn Strate
     if run.strategy == StrategySpec::Rotation {
         let has_backpressure = state.comm.locality() != Locality::Threads;
         let rotation = Rotation::new(params, &state.clocks, row_blocks, clock, partitioned)?;
-        let has_held_out = state.source.pool.has_test() || state.source.pool.has_validation();
-        let rotation = rotation.with_deferred_assembly(state.algorithm.measures_rows() && !has_held_out);
+        let rotation = rotation.with_deferred_assembly(state.algorithm.measures_rows());
         return Ok(Box::new(rotation.with_backpressure(has_backpressure).with_sparse_transfer(usage)));
     }
     let interleaves = state.algorithm.model().interleaves_passes;

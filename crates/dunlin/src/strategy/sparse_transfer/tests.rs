@@ -1,6 +1,7 @@
 //! Tests of the sparse transfer of row blocks.
 
 use super::*;
+use crate::data::Contents;
 use crate::rng::{Stream, stream};
 use crate::table::Type;
 

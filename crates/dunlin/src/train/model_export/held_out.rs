@@ -9,7 +9,7 @@ use crate::run::best_model::MetricValues;
 use crate::table::{Params, Replica, io};
 use crate::train::block_pool::is_validation;
 use crate::train::early_stopping::BestModel;
-use crate::train::evaluation::measure_held_out;
+use crate::train::evaluation::{assemble_for_held_out, measure_held_out};
 use crate::train::observer::Observer;
 use crate::train::state::TrainingState;
 use crate::train::tables::has_replicas;
@@ -34,13 +34,13 @@ pub(super) fn evaluate(
     metrics: &MetricValues,
 ) -> Result<bool> {
     let source = state.source;
-    let has_held_out = source.pool.has_test() || source.pool.has_validation();
-    if !has_held_out || state.is_partitioned() {
+    if !source.pool.has_held_out() || state.is_partitioned() {
         return Ok(false);
     }
     if !state.ask_observer(Observer::wants_evaluation)? {
         return Ok(false);
     }
+    assemble_for_held_out(state)?;
     let details = state.algorithm.model().details;
     let task = Task::of(details, &state.run.read, &source.shape);
     // The baseline of a ranking depends on the training data alone, so its large tables need not be shared.
