@@ -18,6 +18,7 @@ from .interception import Interceptor
 from .model import Model
 from .nested import detached, map_tensors, tensors
 from .optimizers import changed_names
+from .parameter_slots import parameter_slots
 from .shared_memory import by_storage, overlap, storage_address
 from .side_effects import numeric_attributes
 
@@ -33,6 +34,8 @@ class Dependencies:
     cross_layer: str | None = None
     #: A change to parameters in the forward pass, which works only in one process.
     mutation: str | None = None
+    #: The name of a trainable parameter that the forward pass replaces with another object.
+    replaced: str | None = None
     #: The name of a trainable parameter to which the forward pass writes, even if that has no effect yet.
     written: str | None = None
     #: State outside the layers, which is neither trained nor saved.
@@ -52,6 +55,7 @@ def find_dependencies(model: Model, samples: int) -> Dependencies:
     dependencies = Dependencies()
     with model.dry_run() as saved_parameters:
         loss_buffers = Snapshot(model.loss if isinstance(model.loss, nn.Module) else nn.Module())
+        slots = parameter_slots([*model.roots, *model.layers])
         # The first pass fills caches. A leaf tensor that appears in both passes is not a temporary.
         first, attributes = _Tracker(model).run(samples), numeric_attributes(model)
         states = model.save_modules()
@@ -60,6 +64,8 @@ def find_dependencies(model: Model, samples: int) -> Dependencies:
         dependencies.counter = min(changed_names(attributes, numeric_attributes(model)), default=None)
         dependencies.cross_layer, dependencies.batch_norm = second.cross_layer, second.batch_norm
         dependencies.written = min(second.written, default=None)
+        if replaced := [slot for slot in slots if slot.parameter.requires_grad and slot.is_replaced()]:
+            dependencies.replaced = f"{replaced[0].attribute} of {type(replaced[0].module).__name__}"
         if kept := [name for view, name in second.views.items() if view in first.views]:
             dependencies.alias = (
                 f"a stored tensor shares the memory of {kept[0]}, which workers and checkpoints cannot preserve; "

@@ -22,6 +22,7 @@ from .local_state import LocalState
 from .module_state import ModuleState
 from .nested import call, copied, differentiable, map_tensors, tensors
 from .paging import page_out, paged_out_after_use
+from .parameter_slots import parameter_slots
 from .pass_snapshot import PassSnapshot
 from .placeholders import is_placeholder
 from .segment import Segment
@@ -430,11 +431,14 @@ class Model:
             for name, value in (vars(type(module)) | vars(module)).items()
             if isinstance(value, bool) or (type(value) is int and value == 0)
         }
+        slots = parameter_slots(modules)
         try:
             with torch.enable_grad(), paged_out_after_use(self.layers), self.local_state.watching(is_pass=True):
                 yield saved
         finally:
             self.zero_grad()
+            for slot in slots:
+                slot.restore()
             for parameter, value in saved.items():
                 overwrite(parameter, value)
             reset_flags = _reset_flags(flags)

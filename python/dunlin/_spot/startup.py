@@ -55,6 +55,11 @@ def prepare(
     is_distributed = model.is_distributed
     _check_optimizers(model)
     dependencies = find_dependencies(model, micro_batch)
+    if dependencies.replaced:
+        raise ValueError(
+            f"the forward pass replaces the parameter {dependencies.replaced}, so no optimizer would train it; compute "
+            "a temporary tensor instead, or keep a moving average in a persistent buffer"
+        )
     _check_running_parameters(model, micro_batch, lanes, strict)
     if dependencies.mutation and is_distributed:
         raise ValueError(f"{dependencies.mutation}, so workers would diverge; constrain the layer's output instead")

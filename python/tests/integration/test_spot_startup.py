@@ -102,6 +102,15 @@ class LateNormalization(torch.optim.SGD):
         super().step()
 
 
+def replaced_parameter():
+    def forward(x, layer):
+        layer.bias = nn.Parameter(0.9 * layer.bias + 0.1 * x.mean(0))
+        return layer(x)
+
+    torch.manual_seed(0)
+    return classifier(Apply(forward, nn.Linear(8, 8)), micro_batches=1)
+
+
 STRAY = nn.Parameter(torch.ones(()))
 REJECTED = {
     "if it uses parameters directly": root_with_penalty,
@@ -121,6 +130,7 @@ REJECTED = {
     r"optimizer.eval\(\) swaps in": lambda: classifier(optimizer=ScheduleFreeSgd),
     "LBFGS needs a closure": lambda: classifier(optimizer=torch.optim.LBFGS),
     "Doubled whose own forward": custom_forward,
+    "replaces the parameter bias of Linear": replaced_parameter,
 }
 
 
