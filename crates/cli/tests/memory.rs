@@ -63,7 +63,7 @@ fn blocks_are_chosen_to_fit_the_budget() {
     dir.write("rows.svm", format!("0{features}\n1{features} 201:1\n").repeat(5000));
     let train = "train logistic --train rows.svm --set solver=pcg --epochs 1 --memory 32MB";
     let rejected = dir.run_line(&format!("{train} --blocks 1"));
-    rejected.assert_exit(2).assert_error(&["the worker needs about", "more --blocks, such as 16"]);
+    rejected.assert_exit(2).assert_error(&["the worker needs at least", "more --blocks, such as 16"]);
     dir.run_line(&format!("{train} --blocks 16")).assert_exit(0);
     dir.run_line(&train.replace("32MB", "48MB")).assert_exit(0);
 
