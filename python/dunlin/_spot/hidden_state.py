@@ -20,7 +20,7 @@ from .repeated_pass import StageBatch, relative_difference, tolerance, undone
 from .watchers import Write
 
 #: The numbers of steps after which a process runs the passes. It continues at multiples of the last, and also runs
-#: them before the last step of the run.
+#: them before the last step of the run and before it changes its stage.
 _SCHEDULE = (1, 8, 32, 128)
 
 
@@ -40,22 +40,27 @@ class HiddenStateCheck:
             inputs, target = detached(map_tensors(torch.clone, [batch.inputs, batch.target]))
             self._batch = batch._replace(inputs=inputs, target=target)
 
-    def set_stage(self, stage: range) -> None:
-        """Starts again if this process now holds other layers."""
-        if self._batch is not None and self._batch.stage != stage:
-            self._batch, self._baseline, self._steps = None, None, 0
+    def set_stage(self, stage: range) -> str | None:
+        """Starts again if this process is about to hold other layers, and describes a change in the current ones."""
+        if self._batch is None or self._batch.stage == stage:
+            return None
+        finding = self._compare(self._batch, renews_baseline=False) if self._baseline else None
+        self._batch, self._steps = None, 0
+        return finding
 
     def run_if_due(self) -> str | None:
         """Counts a step. If a check is due, describes a change since the previous baseline, or takes a new one."""
-        model, batch = self._model, self._batch
         # Tensors that share the memory of a weight would not get its synthetic values, nor would a frozen average.
-        if batch is None or model.load_obstacle or model.has_running_parameters:
+        if self._batch is None or self._model.load_obstacle or self._model.has_running_parameters:
             return None
         self._steps += 1
         is_scheduled = self._steps in _SCHEDULE or self._steps % _SCHEDULE[-1] == 0
         if not is_scheduled and not (self._is_before_last_step and self._baseline):
             return None
-        previous, self._baseline = self._baseline, None
+        return self._compare(self._batch, renews_baseline=not self._is_before_last_step)
+
+    def _compare(self, batch: StageBatch, renews_baseline: bool) -> str | None:
+        model, previous, self._baseline = self._model, self._baseline, None
         with suppress(Exception):  # synthetic weights and reverted variables may be invalid for a layer
             # A pass with the real weights comes first, so that no hidden cache is filled from synthetic ones.
             with (
@@ -70,7 +75,7 @@ class HiddenStateCheck:
                     "workers and checkpoints lack, such as an iterator, a clock or an object of another library; keep "
                     "it in a persistent buffer"
                 )
-            self._baseline = None if self._is_before_last_step else _Baseline(model, batch)
+            self._baseline = _Baseline(model, batch) if renews_baseline else None
         return None
 
 

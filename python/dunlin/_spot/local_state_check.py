@@ -48,8 +48,8 @@ class LocalStateCheck:
         self.finding: str | None = None
 
     def set_stage(self, stage: range) -> None:
-        """Notes the layers that this process now holds."""
-        self._hidden_state.set_stage(stage)
+        """Notes the layers that this process keeps, before it releases the others, and updates `finding`."""
+        self.finding = self.finding or self._hidden_state.set_stage(stage)
 
     def begin_step(self) -> None:
         """Checks for hidden state if that is due, and updates `finding`."""

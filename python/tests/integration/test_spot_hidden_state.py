@@ -9,8 +9,10 @@ from itertools import count
 import numpy as np
 import pytest
 import torch
+from dunlin._spot.local_state_check import LocalStateCheck
+from dunlin._spot.replica import Replica
 from spot_support import classifier, launch
-from test_spot_caches import program
+from test_spot_caches import build, program
 from test_spot_external_state import Shift
 from test_spot_local_state import HARMLESS, LENGTHS, FilledBuffer
 from torch import nn
@@ -64,6 +66,21 @@ def test_a_change_shortly_before_the_end_is_reported(samples):
 
 def test_it_is_an_error_with_workers():
     assert "no longer give the same output" in launch(__file__, "iterator", workers=1, status=1).stderr
+
+
+@pytest.mark.parametrize("text", ["", "x"])
+def test_a_change_shortly_before_a_new_layout_is_reported(text):
+    log = StringIO()
+    model = build(classifier(Shift(lambda _: log.tell())))
+    check = LocalStateCheck(model, exact=True, checks_hidden_state=True, total_steps=100)
+    replica = Replica(model, local_state_check=check)
+    for step in range(3):
+        replica.begin_step(b"")
+        replica.forward((step, 0, np.arange(4, dtype=np.uint32), 1.0), 0, len(model), None, False)
+        replica.backward((step, 0, 1.0), 0, len(model), None)
+    log.write(text)
+    replica.retain_layers(2, len(model))
+    assert ("no longer give the same output" in (check.finding or "")) == bool(text)
 
 
 class Memoized(nn.Module):
