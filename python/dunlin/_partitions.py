@@ -29,6 +29,10 @@ TRAIN, TEST = "train", "test"
 
 #: Matches a file of a `Spool` in a message, with the row if there is one.
 _FILE = re.compile(rf"\b({TRAIN}|{TEST})/part-(\d+)-\d+-(\d+)\.arrow(: row \d+)?")
+#: Matches the error of the CLI if no rank has written a file.
+_NO_FILES = re.compile(rf"\b({TRAIN}|{TEST}) is a directory without data files")
+#: The name of each subdirectory in messages.
+_DATA_NAMES = {TRAIN: "the training data", TEST: "the test data"}
 
 #: A script that waits for the end of its input, which also comes when this process is killed. It then kills the
 #: process whose ID was the last line, if any, and removes the directory `$1`. The line "closed" cancels it. It
@@ -236,10 +240,11 @@ class Spool:
     def _name_partitions(self, message: str) -> str:
         def name(match: re.Match[str]) -> str:
             source, index, number, row = match.groups("")
-            partition = f"{self._term} {index} of the {'training' if source == TRAIN else 'test'} data"
+            partition = f"{self._term} {index} of {_DATA_NAMES[source]}"
             # Rows are counted from the start of the file, so only those of the first file match the partition's.
             return partition + row if number == "0" else f"a later batch of {partition}"
 
+        message = _NO_FILES.sub(lambda match: f"{_DATA_NAMES[match[1]]} has no rows", message)
         return _FILE.sub(name, message)
 
     def _kill_on_exit(self, pid: int | None) -> None:

@@ -129,6 +129,8 @@ def main():
     incomplete = ray.data.from_arrow([table, table.set_column(0, "x", pa.array([1.0, None] * 300))])
     with pytest.raises(ValueError, match='block 1 of the training data: row 2: no value in column "x"'):
         dunlin.train("logistic", incomplete, **options, cluster=dunlin.ray(2))
+    with pytest.raises(ValueError, match="the test data has no rows"):
+        dunlin.train("logistic", dataset, ray.data.from_arrow(table.slice(0, 0)), **options, cluster=dunlin.ray(2))
     with pytest.raises(ValueError, match=r"^workers=2: the data is too small"):
         dunlin.train("kmeans", np.ones((1, 2)), set={"clusters": 1}, cluster=dunlin.ray(2))
     broken = ray.data.from_arrow([table, table])
