@@ -28,8 +28,9 @@ def number(minimum: float, maximum: float = math.inf) -> Converter:
 
 
 def choice(*values: object) -> Converter:
-    """Returns a converter that accepts only `values`."""
-    return _restricted(lambda value: value, values.__contains__, " or ".join(map(repr, values)))
+    """Returns a converter to the equal one of `values`. Spark could not save a NumPy number, for example."""
+    check = _restricted(lambda value: value, values.__contains__, " or ".join(map(repr, values)))
+    return lambda value: values[values.index(check(value))]
 
 
 def _restricted(convert: Converter, is_valid: Callable[[Any], bool], expected: str) -> Converter:

@@ -18,6 +18,8 @@ from ._storage import Arrays
 
 #: The maximum number of scores that a task holds while it ranks items.
 _MAX_SCORES = 1 << 22
+#: The setting `scale` at which initial factors have a norm of about 1, as in MLlib. Smaller ones need more iterations.
+_INITIAL_SCALE = 3**0.5
 
 
 class _ALSParams(HasPrediction):
@@ -157,7 +159,7 @@ class ALS(Estimator, _ALSParams):
         flags = {"columns": ["user=user", "item=item", "rating=label"]}
         if self._get("implicitPrefs"):
             return self._make_options("implicit", {**settings, "alpha": self._get("alpha")}, flags=flags)
-        settings.update(solver="als", bias=False, center=False, unit=1)
+        settings.update(solver="als", bias=False, center=False, unit=1, scale=_INITIAL_SCALE)
         # An epoch of `mf` updates either the users or the items.
         return self._make_options("mf", settings, flags=flags, epochs=2 * self._get("maxIter"), eval_every=2)
 

@@ -97,6 +97,12 @@ def test_estimator_is_saved_with_its_parameters(spark, tmp_path):
         KMeansModel.load(str(tmp_path / "estimator"))
 
 
+def test_numpy_parameters_are_saved(spark, tmp_path):
+    LogisticRegression(elasticNetParam=np.int64(1), regParam=np.float64(0.5)).save(str(tmp_path / "estimator"))
+    loaded = LogisticRegression.load(str(tmp_path / "estimator"))
+    assert (loaded.getElasticNetParam(), loaded.getRegParam()) == (1.0, 0.5)
+
+
 @pytest.mark.parametrize(
     "options",
     [{}, {"labelCol": "class", "regParam": 0.02}, {"regParam": 0.03, "elasticNetParam": 1.0, "fitIntercept": False}],
@@ -184,6 +190,23 @@ def test_als_has_the_objective_of_mllib(spark):
     estimators = ALS(numWorkers=2, **options), recommendation.ALS(seed=1, **options).setNumBlocks(1)
     found, expected = (collect(estimator.fit(frame).transform(frame), "prediction") for estimator in estimators)
     np.testing.assert_allclose(found, expected, atol=0.03)
+
+
+def test_als_converges_as_fast_as_mllib(spark):
+    random, (users, items) = np.random.default_rng(0), np.divmod(np.arange(6000), 60)
+    ratings = 3.5 + random.normal(size=100)[users] / 2 + random.normal(size=6000)
+    frame = spark.createDataFrame(pa.table({"user": users, "item": items, "rating": ratings}))
+
+    def objective(model):
+        left, right = (
+            np.array([row[1] for row in sorted(f.collect())]) for f in (model.userFactors, model.itemFactors)
+        )
+        left, right = left[users], right[items]
+        return np.mean(((left * right).sum(axis=1) - ratings) ** 2 + 0.1 * (left**2 + right**2).sum(axis=1))
+
+    estimators = ALS(maxIter=4, numWorkers=2), recommendation.ALS(maxIter=4, seed=1).setNumBlocks(1)
+    found, expected = (objective(estimator.fit(frame)) for estimator in estimators)
+    assert found < 1.15 * expected
 
 
 def add_saved_parameter(model_path, name, value):
