@@ -5,6 +5,7 @@ from __future__ import annotations
 import inspect
 import os
 import sys
+import warnings
 from collections.abc import Callable
 from functools import partial, wraps
 from typing import Any
@@ -49,6 +50,9 @@ class Backend:
         modules = [distributed_c10d, dist, device_mesh]
         _wrap(modules, "init_process_group", self._init_process_group)
         _wrap(modules, "new_group", self._new_group)
+        # The function `spawn` hides the module with that name.
+        spawners = [sys.modules["torch.multiprocessing.spawn"], torch.multiprocessing]
+        _wrap(spawners, "start_processes", self._start_processes)
         checkpoints = CheckpointGather()
         _wrap([dist], "gather_object", partial(self._gather_objects, checkpoints.gather))
         _wrap([dist], "all_gather_object", partial(self._gather_objects, checkpoints.all_gather))
@@ -88,7 +92,7 @@ class Backend:
                 raise NotImplementedError("dunlin: init_process_group() cannot be called again after a rank has failed")
             self.job, self._local_sgd = Job(self._settings, connect(self._settings)), None
         if timeout := arguments.get("timeout"):
-            self.job.group.member.set_timeout(timeout)
+            self.job.set_timeout(timeout)
         self.is_used = True
         self.job.start()
         return original(NAME, store=dist.HashStore(), **position)
@@ -97,6 +101,17 @@ class Backend:
         if ranks is not None and list(ranks) != list(range(dist.get_world_size())):
             unsupported(f"a subgroup, here of ranks {list(ranks)},")
         return original(backend=NAME)
+
+    def _start_processes(self, original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        if not self.is_used:
+            warnings.warn(
+                "dunlin: --strategy and --compression do not apply to the processes that the script starts with "
+                "torch.multiprocessing. If those train the model, call their function directly instead, with the RANK "
+                "and WORLD_SIZE that dunlin run -n sets",
+                RuntimeWarning,
+                stacklevel=1,
+            )
+        return original(*args, **kwargs)
 
     def _gather_objects(
         self, for_checkpoints: Callable[..., None], original: Callable[..., None], *args: Any, **kwargs: Any

@@ -9,6 +9,7 @@ import sys
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from datetime import timedelta
 from pathlib import Path
 from threading import RLock
 from typing import Any, NoReturn, TypeVar, cast
@@ -55,11 +56,17 @@ class Job:
         self.has_left = False
         self.failure: JobFailed | None = None
         self._lock, self._is_communicating, self._must_stop = RLock(), False, False
+        self._timeout = timedelta(seconds=settings.options.timeout)
         self._id = f"{time.strftime('%Y%m%d-%H%M%S')}-{os.getpid()}"
 
     def start(self) -> None:
         """Wait for the other ranks to start, and adopt rank 0's name for the saved state."""
         self._id = self.run("init_process_group()", lambda headers: headers[0]["id"], id=self._id)
+
+    def set_timeout(self, timeout: timedelta) -> None:
+        """Set how long this rank waits for a rank that makes no progress."""
+        self._timeout = timeout
+        self.group.member.set_timeout(timeout)
 
     @property
     def failed_ranks(self) -> list[int]:
@@ -164,6 +171,10 @@ class Job:
         """
         steps = f" after {self.training.progress.steps} optimizer steps" if self.settings.options.interval else ""
         with self.communicating():
+            # The script chose its timeout for its own collectives, not for rank 0 to save or upload the result. Rank 0
+            # keeps that timeout, so it still evicts a rank that hangs.
+            if self.group.rank != 0:
+                self.set_timeout(max(self._timeout, timedelta(seconds=self.settings.options.timeout)))
             try:
                 self.barrier(f"the end of the script{steps}", has_exception=isinstance(sys.exc_info()[1], Exception))
             except _Withdrawn:

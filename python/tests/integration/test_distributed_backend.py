@@ -364,6 +364,31 @@ def test_training_continues_after_other_failures(way, failed_at):
     torch.testing.assert_close([first, last], [reference(10, failed_at=failed_at)] * 2)
 
 
+def upload_after_training():
+    Backend(settings := Settings(), connect(settings))
+    await_all_ranks()
+    dist.init_process_group(timeout=timedelta(seconds=3))
+    time.sleep(6 * (launcher_rank() == 0))
+    dist.destroy_process_group()
+    return "finished"
+
+
+def test_the_timeout_of_the_script_does_not_limit_the_last_call_of_rank_0():
+    assert launch(upload_after_training) == ["finished"] * 2
+
+
+def spawn_ranks():
+    Backend(settings := Settings(), connect(settings))
+    with pytest.warns(RuntimeWarning, match="do not apply to the processes that the script starts"):
+        torch.multiprocessing.spawn(print, nprocs=0)
+    dist.init_process_group()
+    dist.destroy_process_group()
+
+
+def test_a_script_that_spawns_its_own_ranks_gets_a_warning():
+    launch(spawn_ranks, ranks=1)
+
+
 class NeverEnding(Dataset):
     """A dataset whose loader worker would never notice the death of its parent."""
 
