@@ -327,6 +327,7 @@ def train(
         validate = Validation(
             model, validation, validate_every, plan.loss_monitor, hooks, micro_batch=micro_batch, global_batch=batch
         )
+        validate.check()
         guard = SideEffectGuard(model, optimizer, micro_batch, fingerprint)
         after_step = AfterStep(callbacks, validate, guard.for_callbacks, hooks.stop_early)
         step_hooks = StepHooks(model, optimizer, set_hyperparameters, guard.for_step_hooks)

@@ -1,6 +1,7 @@
 """Connects a run to its process: logs its events, and turns signals into stop and drain requests."""
 
 import json
+import math
 import os
 import signal
 import sys
@@ -122,12 +123,12 @@ class RunHooks:
         """Records the loss, and prints progress periodically."""
         if not self.losses:  # exclude the wait for the first workers from the throughput
             self._last_progress = time.monotonic() - event["seconds"]
-        self.losses[event["step"]] = event["loss"]
+        loss = self.losses[event["step"]] = math.nan if event["loss"] is None else event["loss"]  # JSON has no NaN
         self._samples += event["samples"]
         now, step, total = time.monotonic(), event["step"] + 1, self.total_steps
         if now - self._last_progress >= _PROGRESS_SECONDS or step == total:
             rate = self._samples / max(now - self._last_progress, 1e-9)
-            self.log(f"step {step} of {total} · loss {event['loss']:.4f} · {rate:.0f} samples/s{self._layout}")
+            self.log(f"step {step} of {total} · loss {loss:.4f} · {rate:.0f} samples/s{self._layout}")
             self._last_progress, self._samples = now, 0
 
     def log(self, text: str) -> None:

@@ -198,10 +198,17 @@ def _first_batch_norm(model: Model, observed: int | None, policy: LossPolicy) ->
 
 
 def _check_optimizers(model: Model) -> None:
+    sizes: list[int] = []
     for optimizer in (model.make_optimizer(index) for index in range(len(model)) if model.optimized(index)):
+        sizes.append(sum(len(group["params"]) for group in optimizer.param_groups))
         closure = inspect.signature(optimizer.step).parameters.get("closure")
         if closure is not None and closure.default is closure.empty:
             raise ValueError(f"the optimizer {type(optimizer).__name__} needs a closure, which is not supported")
+    if sizes and not any(sizes):
+        raise ValueError(
+            "the optimizer has none of the model's trainable parameters, so nothing would be trained; create it after "
+            "adding adapters or replacing layers"
+        )
 
 
 def _report(difference: str, strict: bool) -> None:

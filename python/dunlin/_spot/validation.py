@@ -1,8 +1,8 @@
 """Computes the loss on a validation set, with the leader's copy of the model or the weights of a checkpoint."""
 
 import warnings
-from collections.abc import Iterable
-from contextlib import suppress
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager, suppress
 from copy import copy
 from dataclasses import replace
 from functools import partial
@@ -83,18 +83,37 @@ class Validation:
         self._hooks.log(f"step {step} · validation loss {self.losses[step]:.4f}")
         return self.losses[step]
 
-    def _dataset_loss(self) -> float:
+    def check(self) -> None:
+        """Evaluates one batch before training, so that an unsuitable dataset does not end the run an epoch later."""
+        if self.interval is None:
+            return
+        with self._evaluating() as layers:
+            try:
+                self._evaluate(layers, next(self._batch_indices()))
+            except Exception as error:
+                raise RuntimeError(f"the first batch of the validation set failed: {error}") from error
+
+    def _batch_indices(self) -> Iterator[list[int]]:
         samples, policy = len(self._model.dataset), self._monitor.policy
         batch = self._micro_batch if policy.is_mean and policy.gather is Gather.NEVER else self._global_batch
         # As in training, a single leftover sample joins the previous batch.
         is_merged = batch > 1 and samples > 1
         bounds = [*range(0, samples - is_merged, batch), samples]
+        return (list(range(start, end)) for start, end in pairwise(bounds))
+
+    @contextmanager
+    def _evaluating(self) -> Iterator[list[nn.Module]]:
         # Evaluation mode may change weights and buffers, which workers would miss. The dry run also enables autograd,
         # through which the terms of the loss are found.
         with self._model.dry_run(), self._model.as_given() as layers:
             for layer in layers:
                 layer.eval()
-            batches = [self._evaluate(layers, list(range(start, end))) for start, end in pairwise(bounds)]
+            yield layers
+
+    def _dataset_loss(self) -> float:
+        policy = self._monitor.policy
+        with self._evaluating() as layers:
+            batches = [self._evaluate(layers, indices) for indices in self._batch_indices()]
             policy = self._best_policy(layers, batches, policy) if policy.is_mean else _AVERAGING
         with suppress(UnalignedTerms):
             return _combine(batches, policy)

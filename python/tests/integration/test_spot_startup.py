@@ -362,3 +362,34 @@ def test_one_process_may_constrain_parameters_in_the_forward_pass():
         return layer(x)
 
     assert_matches_plain(lambda: classifier(Apply(normalized, nn.Linear(8, 8))))
+
+
+def test_an_unsuitable_validation_set_fails_before_training():
+    program, steps = classifier(), []
+    validation = [(torch.zeros(5), 0)]
+    with pytest.raises(RuntimeError, match="first batch of the validation set"):
+        dunlin.spot.train(
+            program.model,
+            program.loss,
+            program.data,
+            validation=validation,
+            global_batch=8,
+            callbacks=[steps.append],
+        )
+    assert steps == []
+
+
+def test_an_optimizer_from_before_the_layers_were_replaced_is_an_error():
+    program = classifier()
+    optimizer = torch.optim.SGD(program.model.parameters(), lr=0.1)
+    program.model.requires_grad_(False)
+    program.model[-1] = nn.Linear(8, 4)
+    with pytest.raises(ValueError, match="none of the model's trainable parameters"):
+        dunlin.spot.train(program.model, program.loss, program.data, optimizer=optimizer)
+
+
+def test_a_nan_loss_is_reported_without_another_error(capfd):
+    program, optimizer = classifier(), dunlin.spot.SGD(lr=float("inf"))
+    with pytest.raises(RuntimeError, match="is NaN"):
+        dunlin.spot.train(program.model, program.loss, program.data, optimizer=optimizer, steps=2, verbose=True)
+    assert "step 2 of 2 · loss nan" in capfd.readouterr().err
