@@ -62,7 +62,7 @@ impl DecodingReader {
     /// As for [`DecodingReader::new`].
     pub fn continuing(reader: Box<dyn Read>, detected: DetectedEncoding) -> Result<DecodingReader> {
         let mut reader = DecodingReader::new(reader, detected.encoding)?;
-        reader.detected.how = detected.how;
+        (reader.detected.how, reader.detected.returns) = (detected.how, detected.returns);
         Ok(reader)
     }
 

@@ -143,14 +143,20 @@ pub(crate) fn detect_encoding(
             (encoding, source, 0)
         }
     };
-    // Searching for single bytes also works for UTF-16, which encodes `\r` and `\n` as these bytes and a zero
-    // byte.
-    let contains = |byte| memchr::memchr(byte, head).is_some();
-    let has_cr_line_endings = encoding.is_some() && contains(b'\r') && !contains(b'\n');
-    Ok((
-        DetectedEncoding { encoding: encoding.map(Encoding), how: source, returns: has_cr_line_endings },
-        bom_length,
-    ))
+    let returns = encoding.is_some() && has_cr_line_endings(head);
+    Ok((DetectedEncoding { encoding: encoding.map(Encoding), how: source, returns }, bom_length))
+}
+
+/// Returns whether lines end in a carriage return alone. The quoted fields of such a table may still contain line feeds.
+///
+/// Searching for single bytes also works for UTF-16, which encodes these characters as the same byte and a zero byte.
+fn has_cr_line_endings(head: &[u8]) -> bool {
+    let is_unquoted =
+        |wanted: u8| head.split(|byte| *byte == b'"').step_by(2).any(|text| text.contains(&wanted));
+    match head.contains(&b'\n') {
+        true => !is_unquoted(b'\n') && is_unquoted(b'\r'),
+        false => head.contains(&b'\r'),
+    }
 }
 
 /// Guesses the encoding of a text without a BOM. The encoding is `None` for binary data.

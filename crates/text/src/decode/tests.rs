@@ -93,6 +93,8 @@ fn carriage_returns_alone_end_lines() {
         assert_eq!((text.as_str(), detected.returns), ("a,b\n1,2\n", true));
         assert_eq!(read(&utf16("a,b\r1,2", true, u16::to_le_bytes), None, step).0, "a,b\n1,2");
     }
+    assert_eq!(read(b"a,b\r1,\"x\ny\"\r2,z\r", None, 100).0, "a,b\n1,\"x\ny\"\n2,z\n");
+    assert_eq!(read(b"a\",b\r\n1,2\r\n", None, 100).0, "a\",b\r\n1,2\r\n");
     assert_eq!(read(b"a,\"b\rc\"\n1,2\r\n", None, 100).0, "a,\"b\rc\"\n1,2\r\n");
 }
 
