@@ -68,7 +68,7 @@ const COMPONENT_GRAM: usize = 3;
 const RESEED_ROW: usize = 4;
 /// The table of scalar state, whose columns are the constants below. They hold Σ X, ‖X‖², the objective, the
 /// squared error of the factorization, the number of unused components, the error of the row in
-/// [`RESEED_ROW`], a flag that is 1 after initialization, and the number of consecutive epochs that met the
+/// [`RESEED_ROW`], the number of initializations and reseeds, and the number of consecutive epochs that met the
 /// tolerance. The last column exists only with a tolerance, so that earlier checkpoints keep their shape.
 const STATE: usize = 5;
 
@@ -78,7 +78,7 @@ const OBJECTIVE: usize = 2;
 const SQUARED_ERROR: usize = 3;
 const UNUSED_COUNT: usize = 4;
 const RESEED_ERROR: usize = 5;
-const INITIALIZED: usize = 6;
+const SEED_COUNT: usize = 6;
 const STALLED_EPOCHS: usize = 7;
 
 const RESEED: ReseedSlot = ReseedSlot { table: RESEED_ROW, state_table: STATE, error_column: RESEED_ERROR };
@@ -87,6 +87,8 @@ const RESEED: ReseedSlot = ReseedSlot { table: RESEED_ROW, state_table: STATE, e
 const MAX_ELEMENTS: usize = 1 << 28;
 /// The number of stalled epochs that end a run. A reseeded component first lowers the objective in the third.
 const MAX_STALLED_EPOCHS: f64 = 3.0;
+/// The number of reseeds per component in a run with a penalty, which can remove a new component again and again.
+const MAX_RESEEDS_PER_COMPONENT: usize = 2;
 /// The fraction of ‖X‖² up to which a change of the objective is due to rounding.
 const ROUNDING_ERROR: f64 = 1e-13;
 /// The number of sweeps that approximate the weights of new rows for the exact solver.
@@ -182,8 +184,7 @@ impl Nmf {
         let squared_norm = params.table::<f64>(STATE).row(0)[SQUARED_NORM];
         let mut state = params.table_mut::<f64>(STATE);
         let state = state.row_mut(0);
-        (state[OBJECTIVE], state[SQUARED_ERROR], state[INITIALIZED]) =
-            (0.5 * squared_norm, squared_norm, 1.0);
+        (state[OBJECTIVE], state[SQUARED_ERROR], state[SEED_COUNT]) = (0.5 * squared_norm, squared_norm, 1.0);
     }
 
     /// Returns the scale of the random initial values, √(mean(X) / K).
@@ -299,6 +300,15 @@ impl Nmf {
         RESEED.store(params, Rows::Dense { width: values.len(), values: &values, count: 1 }, 0, error);
     }
 
+    /// Returns whether a component is unused and may be replaced.
+    fn wants_reseed(&self, params: &Params) -> bool {
+        let state = params.table::<f64>(STATE).row(0);
+        let has_penalty =
+            [self.config.l1, self.config.l2] != [0.0; 2] || self.component_penalties != [0.0; 2];
+        let is_exhausted = state[SEED_COUNT] > (MAX_RESEEDS_PER_COMPONENT * self.config.components) as f64;
+        state[UNUSED_COUNT] > 0.0 && !(has_penalty && is_exhausted)
+    }
+
     /// Replaces the first unused component with the row in [`RESEED_ROW`], if one is stored. Returns whether it did.
     fn reseed(&self, params: &mut Params) -> bool {
         let diagonal_step = self.config.components + 1;
@@ -309,6 +319,7 @@ impl Nmf {
         params.table_mut::<f64>(STATE).row_mut(0)[UNUSED_COUNT] = unused.len() as f64;
         let Some(row) = RESEED.take(params) else { return false };
         let Some(first_unused) = unused.first() else { return false };
+        params.table_mut::<f64>(STATE).row_mut(0)[SEED_COUNT] += 1.0;
         let mut components = params.table_mut::<f32>(COMPONENTS);
         row.iter()
             .enumerate()
@@ -481,7 +492,7 @@ impl Algorithm for Nmf {
         let gram_f32 = to_f32(&gram_f64);
         let subproblem = self.subproblem(&gram_f32, self.config.solver, self.config.inner);
         sweep(&subproblem, &linear_terms, stride, &mut local.0, rank);
-        if unit.lane == 0 && params.table::<f64>(STATE).row(0)[UNUSED_COUNT] > 0.0 {
+        if unit.lane == 0 && self.wants_reseed(params) {
             let min_error = RESEED.error(params);
             let candidate = worst_row(squared_errors(rows, &local.0, &linear_terms, &gram_f64), min_error);
             if let Some((row, error)) =
@@ -507,7 +518,7 @@ impl Algorithm for Nmf {
     fn end_clock(&self, sums: &Sums, params: &mut Params) -> Result<()> {
         if sums.get("rows") == 0.0 {
             // This clock belongs to initialization. After its first round, the sums over X are known.
-            if params.table::<f64>(STATE).row(0)[INITIALIZED] == 0.0 {
+            if params.table::<f64>(STATE).row(0)[SEED_COUNT] == 0.0 {
                 self.initialize(0..self.features, params);
                 self.update_gram(self.features, params);
             }

@@ -3,8 +3,8 @@
 //! The owner of a feature receives its row of XᵀW from the other lanes, and updates its row of Hᵀ. Unused features stay 0.
 
 use super::{
-    COMPONENT_GRAM, COMPONENTS, Nmf, RESEED, RESEED_ERROR, RESEED_ROW, STATE, UNUSED_COUNT,
-    WEIGHT_DATA_PRODUCTS, WEIGHT_GRAM, Weights, add_data_sums, clear_products,
+    COMPONENT_GRAM, COMPONENTS, Nmf, RESEED, RESEED_ERROR, RESEED_ROW, STATE, WEIGHT_DATA_PRODUCTS,
+    WEIGHT_GRAM, Weights, add_data_sums, clear_products,
 };
 use crate::lane_tables::{BlockState, LaneTables, lane_bytes};
 use dunlin::sharding::{ShardGroup, Sharded};
@@ -106,7 +106,7 @@ impl ShardedNmf {
         });
         let sums = lanes.group.sum_each(|lane, _| parts[lane])?;
         self.update_gram(lanes)?;
-        if lanes.tables[0].table::<f64>(STATE).row(0)[UNUSED_COUNT] > 0.0 {
+        if self.0.wants_reseed(&lanes.tables[0]) {
             share_reseed_row(lanes)?;
         }
         let mut has_reseeded = false;

@@ -237,6 +237,23 @@ fn unused_component_is_reseeded() {
 }
 
 #[test]
+fn a_strong_penalty_leaves_components_unused() {
+    let (rows, config) = (synthetic_rows(60, 12, 4, 0.1), Config { l1: 15.0, ..config(8) });
+    let mut run = new_run(&config, data(&rows, 4, true), 2);
+    train(&mut run, 300);
+    let (weights, components) = factors(&run);
+    let unused = (0..8).filter(|component| components.iter().all(|row| row[*component] == 0.0)).count();
+    assert!((1..8).contains(&unused), "{unused}");
+    assert_eq!(run.params.table::<f64>(STATE).row(0)[SEED_COUNT], 17.0, "all 16 reseeds were tried");
+    // A component that has just been reseeded would add its penalty to the true objective.
+    for _ in 0..5 {
+        train(&mut run, 1);
+        let expected = reference_objective(&rows, &config, &weights, &components) / rows.len() as f64;
+        assert!((metric(&run, "train_objective") / expected - 1.0).abs() < 1e-5);
+    }
+}
+
+#[test]
 fn a_large_column_does_not_leave_components_unused() {
     let mut rng = stream(SEED, "test years", &[]);
     let mut value = |column: usize| if column == 0 { 2015.0 + 10.0 * rng.unit() } else { rng.unit() } as f32;
