@@ -189,36 +189,27 @@ pub(super) fn evaluate(
 fn evaluate_fetching(
     state: &mut TrainingState,
     stop_protocol: &StopProtocol,
-    sampling: Sampling,
+    mut sampling: Sampling,
     row_fetch: Option<&mut RowFetch>,
 ) -> Result<Evaluation> {
     if row_fetch.is_none() {
         assemble_for_held_out(state)?;
     }
     if sampling.train == Coverage::FromSolver {
-        // Only a pass over the training data may end the run.
-        let estimate =
-            evaluate_from_solver(state, sampling)?.filter(|estimate| estimate.converged != Some(true));
-        return estimate.map_or_else(
-            || {
-                evaluate_fetching(
-                    state,
-                    stop_protocol,
-                    Sampling { train: Coverage::All, ..sampling },
-                    row_fetch,
-                )
-            },
-            Ok,
-        );
+        match evaluate_from_solver(state, sampling)? {
+            // Only a pass over the training data may end the run.
+            Some(estimate) if estimate.converged != Some(true) => return Ok(estimate),
+            _ => sampling.train = Coverage::All,
+        }
     }
     evaluate_with(state, sampling, |state| match (state.is_partitioned(), row_fetch) {
         (true, None) => evaluate_by_ring_pass(state, stop_protocol, sampling),
         (true, Some(row_fetch)) => evaluate_fetched_rows(state, row_fetch, sampling),
         (false, None) => evaluate_complete_tables(state, sampling),
         (false, Some(row_fetch)) => {
-            let (fetched, rows) =
-                (row_fetch.fetch(state)?, 0..state.params.replicas[row_fetch.table].spec.rows);
-            row_fetch.with_rows(state, (&fetched, rows), |state| evaluate_complete_tables(state, sampling))
+            let fetched = row_fetch.fetch(state)?;
+            let rows = 0..state.params.replicas[row_fetch.table].spec.rows;
+            row_fetch.with_rows(state, &fetched, rows, |state| evaluate_complete_tables(state, sampling))
         }
     })
 }
@@ -469,7 +460,7 @@ fn evaluate_fetched_rows(
             let row_block =
                 visiting_row_block(visits, state.run.lanes, state.lanes[slot].number, visit as u64);
             let rows = state.plan.row_blocks[row_block].clone();
-            row_fetch.with_rows(state, (&fetched, rows), |state| {
+            row_fetch.with_rows(state, &fetched, rows, |state| {
                 evaluate_row_block(state, &state.lanes[slot], row_block, visit, sampling, &mut carried, sums)
             })?;
         }

@@ -121,7 +121,8 @@ impl RowFetch {
     pub(super) fn with_rows<T>(
         &mut self,
         state: &mut TrainingState,
-        (fetched, rows): (&[u8], Range<usize>),
+        fetched: &[u8],
+        rows: Range<usize>,
         evaluate: impl FnOnce(&TrainingState) -> T,
     ) -> T {
         let replica = &mut state.params.replicas[self.table];
@@ -169,12 +170,12 @@ fn fetchable_table(state: &TrainingState, sampling: Sampling) -> Option<usize> {
 /// Returns the rows that this worker's part of an evaluation reads, in ascending order.
 fn needed_rows(state: &TrainingState, sampling: Sampling, table_rows: usize) -> Result<Vec<u32>> {
     let mut rows = IndexSet::new(table_rows);
-    let mut add = |block: &Block| {
-        rows.insert_features_of(block, table_rows);
-    };
+    let mut add = |block: &Block| rows.insert_features_of(block, table_rows);
     for lane in &state.lanes {
-        for index in (0..lane.blocks.len()).filter(|_| !state.algorithm.measures_rows()) {
-            sampling.visit_training_block(state, (lane, index), &mut add)?;
+        if !state.algorithm.measures_rows() {
+            for index in 0..lane.blocks.len() {
+                sampling.visit_training_block(state, (lane, index), &mut add)?;
+            }
         }
         for index in 0..lane.held_out.len() {
             add(&sampling.apply_to_held_out(&*lane.held_out.get(index)?));
