@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import os
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
@@ -26,6 +27,10 @@ _USE_RANK_0_DATA = "--train=as-rank-0"
 _SEND_TIMEOUT = 120.0
 #: The time in seconds that the other ranks wait for rank 0, which may first have to finish an epoch.
 _RECEIVE_TIMEOUT = 3600.0
+#: The environment variable with the number of a call of `train`. Only ranks with the same number connect, because all
+#: calls use one port, and the ranks leave a failed call at different times.
+_CALL_VARIABLE = "DUNLIN_CALL"
+_call_numbers = itertools.count(1)
 
 
 class Cluster:
@@ -53,6 +58,9 @@ class Cluster:
         `words` are the command-line arguments, and `folder` is a temporary directory.
         """
         raise NotImplementedError
+
+    def _begin_call(self) -> None:
+        """Notes a call of `train`, before anything in it can fail."""
 
     def again(self) -> Cluster:
         """Returns the cluster on which to finish a run that was stopped in the middle of an epoch."""
@@ -197,11 +205,17 @@ def slurm(workers: int | None = None, *, out: str | PathLike[str] | None = None,
 class _Env(Cluster):
     def __init__(self, rank: int, ranks: int, out: str | PathLike[str] | None, resume: bool) -> None:
         super().__init__(ranks, out, resume)
-        self._rank = rank
+        self._rank, self._call = rank, 0
 
     @contextmanager
     def launched(self, words: list[str], folder: Path) -> Iterator[tuple[list[str], dict[str, str]]]:
-        yield [_find_cli(), *words, "--cluster=env"], {}
+        yield [_find_cli(), *words, "--cluster=env"], self._variables()
+
+    def _variables(self) -> dict[str, str]:
+        return {_CALL_VARIABLE: str(self._call)}
+
+    def _begin_call(self) -> None:
+        self._call = next(_call_numbers)
 
     def again(self) -> Cluster:
         return _Processes(self.workers, None, False)  # The other ranks have already exited.
@@ -217,14 +231,14 @@ class _Env(Cluster):
         if self._rank == 0:
             with self._reporting_failure():
                 trained = super().fit(options, train, test, watch, verbose)
-            _core.broadcast_model(trained, _SEND_TIMEOUT)
+            self._broadcast(trained, _SEND_TIMEOUT)
             return trained
         # The other ranks use the options and the data of rank 0.
         from . import _subprocess
 
         run = _subprocess.CliProcess(
             [_subprocess.find_cli(), "train", options["model"], _USE_RANK_0_DATA, "--cluster=env", "--quiet"],
-            {},
+            self._variables(),
             [],
             verbose,
         )
@@ -242,10 +256,10 @@ class _Env(Cluster):
         with self._reporting_failure(), Spool(self._rank) as spool:
             for name, dataset in datasets.items():
                 spool.write(name, dataset._by_index(self._rank).items())
-            result = spool.train(cli_arguments(options), {}, self.out, self.resume, verbose)
+            result = spool.train(cli_arguments(options), self._variables(), self.out, self.resume, verbose)
         if result is None:
             return Result(self._receive_model(), [])
-        _core.broadcast_model(result.trained, _SEND_TIMEOUT)
+        self._broadcast(result.trained, _SEND_TIMEOUT)
         return result
 
     @contextmanager
@@ -256,14 +270,22 @@ class _Env(Cluster):
         except BaseException:
             if self._rank == 0:
                 with suppress(Exception):  # The other ranks may already have exited.
-                    _core.broadcast_model(None, 1.0)
+                    self._broadcast(None, 1.0)
             raise
 
     def _receive_model(self) -> _core.Trained:
-        received = _core.broadcast_model(None, _RECEIVE_TIMEOUT)
+        received = self._broadcast(None, _RECEIVE_TIMEOUT)
         if received is None:
             raise KeyboardInterrupt("the run was interrupted; see the output of rank 0 for the reason")
         return received
+
+    def _broadcast(self, trained: _core.Trained | None, timeout: float) -> _core.Trained | None:
+        """Returns the model of rank 0, which it sends only to the ranks that are in the same call."""
+        os.environ.update(self._variables())
+        try:
+            return _core.broadcast_model(trained, timeout)
+        finally:
+            del os.environ[_CALL_VARIABLE]
 
 
 def from_env(*, out: str | PathLike[str] | None = None, resume: bool = False) -> Cluster:
@@ -271,7 +293,8 @@ def from_env(*, out: str | PathLike[str] | None = None, resume: bool = False) ->
 
     Every process calls `train` and receives the model. The arguments and data of rank 0 are used, and callbacks run
     only there. With `Partitions`, every process supplies its own share of the data instead. On several machines, set
-    ``DUNLIN_TOKEN`` to a shared secret of at least 16 characters.
+    ``DUNLIN_TOKEN`` to a shared secret of at least 16 characters. All processes must make the same calls in the same
+    order, and may continue after one has failed.
 
     Parameters
     ----------

@@ -219,6 +219,8 @@ def train(
     >>> run.reason, run.metrics["test_accuracy"] > 0.9
     ('converged', True)
     """
+    if cluster is not None:
+        cluster._begin_call()
     callbacks, is_local = list(callbacks), not (is_distributed(train) or is_distributed(test))
     if is_local:
         train, test = _tables.materialize(train), _tables.materialize(test)

@@ -99,6 +99,28 @@ def test_exception_in_the_batches_of_one_rank_is_reported_by_all(scratch, failed
     assert not list(scratch.iterdir())
 
 
+#: The first call fails on all ranks, and the third only on rank 0. The targets are the number of the call.
+LOOP_SCRIPT = """
+import os, sys, dunlin, pyarrow as pa
+for call in range(4):
+    table = pa.table({"x": [1.0, 2, 3, 4] * 10, "y": [call - 0.5, call + 0.5, call + 0.5, call - 0.5] * 10})
+    data = dunlin.Partitions(table) if sys.argv[1] == "partitions" else table
+    options = {"label": "y" if call else "missing", "set": {"lambda": 0}}
+    if (call, os.environ["RANK"]) == (2, "0"):
+        options["unknown"] = 1
+    try:
+        result = round(float(dunlin.train("lasso", data, **options, cluster=dunlin.from_env()).predict(table).mean()))
+    except (ValueError, TypeError, RuntimeError):
+        result = "failed"
+    print(result, file=sys.stderr)
+"""
+
+
+@pytest.mark.parametrize("data", ["partitions", "table"])
+def test_ranks_stay_in_the_same_call_after_a_failure(data):
+    assert [errors.split() for errors, _ in run_ranks(data, LOOP_SCRIPT)] == [["failed", "1", "failed", "3"]] * 3
+
+
 def test_dataframes_are_partitions_too():
     pytest.importorskip("pandas")
     write_table(1)

@@ -133,10 +133,16 @@ impl Rendezvous {
             true => Deadline::start(RECONNECT_TIMEOUT),
             false => deadline,
         };
-        let mut stream =
-            connect("rank 0", leader, Role::Control, &identity, connect_deadline, || check(None))?;
-        let (welcome, job) =
-            receive_welcome(&mut stream, &identity, &mut deadline, |is_full| check(Some(is_full)))?;
+        // A leader that is still in an earlier call closes the connection.
+        let may_be_early = identity.call.is_some() && identity.leader_contact == LeaderContact::None;
+        let (stream, (welcome, job)) = loop {
+            let mut stream =
+                connect("rank 0", leader, Role::Control, &identity, connect_deadline, || check(None))?;
+            match receive_welcome(&mut stream, &identity, &mut deadline, |is_full| check(Some(is_full))) {
+                Err(Error::Lost(_)) if may_be_early && !deadline.has_passed() => {}
+                reply => break (stream, reply?),
+            }
+        };
         if identity.token.is_empty() && peer_credentials::is_other_user(&stream.socket) {
             return Err(Error::Launch(format!(
                 "the process listening at {leader} as rank 0 belongs to another user of this host; pass \

@@ -18,6 +18,7 @@ pub(crate) use client::{connect, receive_welcome};
 use rustix::event::{PollFd, PollFlags};
 use rustix::net::{Shutdown, shutdown};
 use serde::{Deserialize, Serialize};
+use std::cmp::Ordering;
 use std::io::{ErrorKind, Read, Write};
 use std::net::{SocketAddr, TcpListener};
 use std::sync::Arc;
@@ -65,6 +66,14 @@ pub(crate) struct Hello {
     pub(crate) job: String,
     pub(crate) label: String,
     slurm_step: Option<String>,
+    call: Option<u64>,
+}
+
+impl Hello {
+    /// Compares the sender's [call](Identity::call) with that of `identity`, if both have one.
+    fn compare_calls(&self, identity: &Identity) -> Option<Ordering> {
+        Some(self.call?.cmp(&identity.call?))
+    }
 }
 
 /// The reply of rank 0 to an admitted process. The job is in the body of the frame.
@@ -111,6 +120,8 @@ pub(crate) struct Identity {
     pub(crate) label: String,
     /// The Slurm step that started all ranks, if one did. The steps of a job often share a token and a port.
     pub(crate) slurm_step: Option<String>,
+    /// The number of this run, if a script starts several with the same token and port.
+    pub(crate) call: Option<u64>,
     /// Whether connections use TLS, authenticated with the token.
     pub(crate) uses_tls: bool,
     /// Whether membership is dynamic, without a host list.
@@ -133,6 +144,7 @@ impl Identity {
             job,
             label,
             slurm_step: None,
+            call: None,
             uses_tls,
             is_dynamic,
         }
@@ -151,6 +163,7 @@ impl Identity {
             job: self.job.clone(),
             label: self.label.clone(),
             slurm_step: self.slurm_step.clone(),
+            call: self.call,
         }
     }
 
@@ -172,6 +185,11 @@ impl Identity {
                 "it belongs to the Slurm step {step}, but this run is step {local_step}; unset MASTER_PORT \
                  and DUNLIN_PORT, or give each step its own port"
             ));
+        }
+        if hello.compare_calls(self).is_some_and(Ordering::is_lt) {
+            return Some(
+                "rank 0 has already left this call of `train`; see its output for the reason".into(),
+            );
         }
         if *size != self.size {
             return Some(format!("it expects {size} ranks, but this run has {}", self.size));
@@ -397,6 +415,8 @@ impl HandshakeListener {
                             "it belongs to another user of this host; pass the same --token to all ranks";
                         self.reject(pending.stream, reason)
                     }
+                    // The sender reconnects until this process has reached its call.
+                    Ok(hello) if hello.compare_calls(identity).is_some_and(Ordering::is_gt) => {}
                     Ok(hello) => admitted.push((pending.stream, hello)),
                     Err(reason) => self.reject(pending.stream, &reason),
                 },

@@ -382,6 +382,7 @@ impl Hosts {
             job: job.into(),
             label: self.label.clone(),
             slurm_step: self.rank.and_then(|rank| environment::slurm_step(rank, self.meets?)),
+            call: environment::call_number(),
             uses_tls: self.is_remote(&resolved) && !self.insecure,
             is_dynamic: self.is_dynamic(),
             ..Identity::new(state.node, rank, self.size(), self.token.clone())
