@@ -18,6 +18,8 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
+from ._partitions import is_distributed
+
 if TYPE_CHECKING:
     from numpy.typing import NDArray
 
@@ -184,6 +186,8 @@ def _factorize_objects(source: Any) -> tuple[NDArray[np.int64], list[Any]]:
 
 def materialize(data: Any) -> Any:
     """Converts lazy tables, Arrow streams and records (dicts of values) to tables; returns other data unchanged."""
+    if is_distributed(data):
+        raise TypeError("only `train` reads distributed data; apply the model to each batch, as with Ray's map_batches")
     if isinstance(data, tuple) and data:
         return (materialize(data[0]), *data[1:])
     if type(data) is dict and not all(map(_is_sequence, data.values())):

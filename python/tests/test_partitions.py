@@ -129,6 +129,8 @@ def test_dataframes_are_partitions_too():
     partitions = dunlin.Partitions({0: frame[:100], 1: [frame[100:150], frame[150:]]})
     model = dunlin.train("logistic", partitions, **OPTIONS, cluster=dunlin.from_env())
     np.testing.assert_array_equal(model.table("weights"), expected.table("weights"))
+    with pytest.raises(TypeError, match="apply the model to each batch"):
+        model.predict(partitions)
 
 
 def test_killing_a_rank_ends_its_cli_and_removes_its_files(scratch):
