@@ -150,6 +150,17 @@ def test_nmf_matches_the_unsharded_solver(settings):
     assert found.metrics == pytest.approx(expected.metrics, rel=1e-5)
 
 
+@pytest.mark.filterwarnings("ignore::dunlin.ConvergenceWarning")
+@pytest.mark.parametrize("is_sharded", [False, True])
+@pytest.mark.parametrize(("epochs", "reason"), [(4, "epochs_used_up"), (50, "converged")])
+def test_nmf_reports_the_objective_of_components_that_a_penalty_removes(is_sharded, epochs, reason):
+    X, settings = counts(), {"components": 3, "l1": 1000, "shard_features": is_sharded}
+    model = dunlin.train("nmf", X, set=settings, lanes=3, workers=2, blocks=6, epochs=epochs)
+    components = model.table("components")
+    assert (model.reason, components.any()) == (reason, reason != "converged")
+    assert model.metrics["train_objective"] * ROWS == pytest.approx((X.data**2).sum() / 2 + 1000 * components.sum())
+
+
 @pytest.mark.parametrize("settings", [{}, {"trials": 1, "tolerance": 0.5}, {"start": "random"}])
 @pytest.mark.parametrize("is_weighted", [False, True])
 def test_kmeans_matches_the_unsharded_solver(settings, is_weighted):

@@ -303,28 +303,42 @@ impl Nmf {
     /// Returns whether a component is unused and may be replaced.
     fn wants_reseed(&self, params: &Params) -> bool {
         let state = params.table::<f64>(STATE).row(0);
-        let has_penalty =
-            [self.config.l1, self.config.l2] != [0.0; 2] || self.component_penalties != [0.0; 2];
         let is_exhausted = state[SEED_COUNT] > (MAX_RESEEDS_PER_COMPONENT * self.config.components) as f64;
-        state[UNUSED_COUNT] > 0.0 && !(has_penalty && is_exhausted)
+        state[UNUSED_COUNT] > 0.0 && !(self.has_penalty() && is_exhausted)
     }
 
-    /// Replaces the first unused component with the row in [`RESEED_ROW`], if one is stored. Returns whether it did.
-    fn reseed(&self, params: &mut Params) -> bool {
+    fn has_penalty(&self) -> bool {
+        [self.config.l1, self.config.l2] != [0.0; 2] || self.component_penalties != [0.0; 2]
+    }
+
+    /// Replaces the first unused component with the row in [`RESEED_ROW`], if one is stored. Returns how much that has
+    /// increased the penalty of the first `features`.
+    fn reseed(&self, features: usize, params: &mut Params) -> Option<f64> {
         let diagonal_step = self.config.components + 1;
         let (weight_gram, gram) = (flat(params.table(WEIGHT_GRAM)), flat(params.table(COMPONENT_GRAM)));
         let diagonals = weight_gram.iter().step_by(diagonal_step).zip(gram.iter().step_by(diagonal_step));
         let unused: Vec<usize> =
             diagonals.enumerate().filter(|(_, (w, h))| **w <= 0.0 || **h <= 0.0).map(|(k, _)| k).collect();
         params.table_mut::<f64>(STATE).row_mut(0)[UNUSED_COUNT] = unused.len() as f64;
-        let Some(row) = RESEED.take(params) else { return false };
-        let Some(first_unused) = unused.first() else { return false };
+        let (row, first_unused) = (RESEED.take(params)?, *unused.first()?);
         params.table_mut::<f64>(STATE).row_mut(0)[SEED_COUNT] += 1.0;
         let mut components = params.table_mut::<f32>(COMPONENTS);
-        row.iter()
-            .enumerate()
-            .for_each(|(feature, value)| components.row_mut(feature)[*first_unused] = *value);
-        true
+        let replace = |(feature, value): (usize, &f32)| {
+            std::mem::replace(&mut components.row_mut(feature)[first_unused], *value)
+        };
+        let previous: Vec<f32> = row.iter().enumerate().map(replace).collect();
+        let penalty = |values: &[f32]| penalty_of(self.component_penalties, &values[..features]);
+        Some(penalty(&row) - penalty(&previous))
+    }
+
+    /// Adds the `increase` from [`Nmf::reseed`] to the objective, because the run may end with this component. It has not
+    /// converged while a penalty may still remove it.
+    fn add_reseed_penalty(&self, increase: f64, params: &mut Params) {
+        let mut state = params.table_mut::<f64>(STATE);
+        state.row_mut(0)[OBJECTIVE] += increase;
+        if self.has_penalty() && self.tolerance > 0.0 {
+            state.row_mut(0)[STALLED_EPOCHS] = 0.0;
+        }
     }
 
     fn check_block(&self, block: &Block) -> Result<()> {
@@ -527,7 +541,8 @@ impl Algorithm for Nmf {
         self.update_components(self.features, params);
         self.update_gram(self.features, params);
         self.update_objective(sums.get("weights"), Nmf::component_sums(self.features, params), params)?;
-        if self.reseed(params) {
+        if let Some(increase) = self.reseed(self.features, params) {
+            self.add_reseed_penalty(increase, params);
             self.update_gram(self.features, params);
         }
         clear_products(params);

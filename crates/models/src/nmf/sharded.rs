@@ -109,13 +109,14 @@ impl ShardedNmf {
         if self.0.wants_reseed(&lanes.tables[0]) {
             share_reseed_row(lanes)?;
         }
-        let mut has_reseeded = false;
         for params in &mut lanes.tables {
             self.0.update_objective(weight_sum, sums, params)?;
-            has_reseeded = self.0.reseed(params);
-            clear_products(params);
         }
-        if has_reseeded {
+        let increases = lanes.map_owned(|owned, params| self.0.reseed(owned, params));
+        lanes.tables.iter_mut().for_each(clear_products);
+        if let Some(increases) = increases.into_iter().collect::<Option<Vec<f64>>>() {
+            let [increase] = lanes.group.sum_each(|lane, _| [increases[lane]])?;
+            lanes.tables.iter_mut().for_each(|params| self.0.add_reseed_penalty(increase, params));
             self.update_gram(lanes)?;
         }
         lanes.distribute_weights()

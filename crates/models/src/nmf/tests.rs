@@ -245,11 +245,25 @@ fn a_strong_penalty_leaves_components_unused() {
     let unused = (0..8).filter(|component| components.iter().all(|row| row[*component] == 0.0)).count();
     assert!((1..8).contains(&unused), "{unused}");
     assert_eq!(run.params.table::<f64>(STATE).row(0)[SEED_COUNT], 17.0, "all 16 reseeds were tried");
-    // A component that has just been reseeded would add its penalty to the true objective.
+    // The objective no longer oscillates.
     for _ in 0..5 {
         train(&mut run, 1);
         let expected = reference_objective(&rows, &config, &weights, &components) / rows.len() as f64;
         assert!((metric(&run, "train_objective") / expected - 1.0).abs() < 1e-5);
+    }
+}
+
+#[test]
+fn a_reseeded_component_counts_in_the_objective() {
+    let (rows, config) = (synthetic_rows(60, 12, 4, 0.1), Config { l1: 500.0, ..config(3) });
+    let mut run = new_run(&config, data(&rows, 4, true), 2);
+    for epoch in 1..10 {
+        train(&mut run, 1);
+        let (weights, components) = factors(&run);
+        let has_component = components.iter().flatten().any(|value| *value > 0.0);
+        assert_eq!(has_component, (2..8).contains(&epoch), "epoch {epoch}");
+        let expected = reference_objective(&rows, &config, &weights, &components) / rows.len() as f64;
+        assert!((metric(&run, "train_objective") / expected - 1.0).abs() < 1e-5, "epoch {epoch}");
     }
 }
 
