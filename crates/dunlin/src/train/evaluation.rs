@@ -196,7 +196,9 @@ fn evaluate_fetching(
         assemble_for_held_out(state)?;
     }
     if sampling.train == Coverage::FromSolver {
-        match evaluate_from_solver(state, sampling)? {
+        // Its pass over the held-out data reads complete tables.
+        let estimate = if row_fetch.is_none() { evaluate_from_solver(state, sampling)? } else { None };
+        match estimate {
             // Only a pass over the training data may end the run.
             Some(estimate) if estimate.converged != Some(true) => return Ok(estimate),
             _ => sampling.train = Coverage::All,
