@@ -56,7 +56,16 @@ OTHER_TASKS = {
     "kmeans": Task("kmeans, clicks", ("--epochs", "5"), model="kmeans", data="clicks"),
     "nmf": Task("nmf, clicks", ("--epochs", "2"), model="nmf", data="clicks"),
 }
-ALL_TASKS = TASKS | OTHER_TASKS
+#: Tasks for the output of `generate.py --size 10`, with the targets of the simulated clusters. `clicks` suits any size.
+LARGE_TASKS = {
+    "ratings-large": Task(
+        "mf, 100 million ratings", ("--epochs", "100", "--until", "test_rmse<=0.7632"), data="ratings"
+    ),
+    "documents-large": Task(
+        "lda, 30 million tokens", ("--epochs", "100", "--until", "train_loglik_per_token>=-12.566"), data="documents"
+    ),
+}
+ALL_TASKS = TASKS | OTHER_TASKS | LARGE_TASKS
 
 
 @dataclass(frozen=True)
