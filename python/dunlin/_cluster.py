@@ -293,8 +293,8 @@ def from_env(*, out: str | PathLike[str] | None = None, resume: bool = False) ->
 
     Every process calls `train` and receives the model. The arguments and data of rank 0 are used, and callbacks run
     only there. With `Partitions`, every process supplies its own share of the data instead. On several machines, set
-    ``DUNLIN_TOKEN`` to a shared secret of at least 16 characters. All processes must make the same calls in the same
-    order, and may continue after one has failed.
+    ``DUNLIN_TOKEN`` to a shared secret of at least 16 characters. All processes must make the same calls, with valid
+    arguments, or the others wait until a timeout. They may call `train` again after it has failed.
 
     Parameters
     ----------
