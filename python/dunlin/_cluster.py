@@ -38,6 +38,8 @@ class Cluster:
 
     #: The parent of the temporary directory for the data and the run, or `None` for the system default.
     scratch: str | None = None
+    #: The time in seconds that the CLI has to write a checkpoint and exit if this process dies.
+    _grace_period = 30
 
     def __init__(self, workers: int, out: str | PathLike[str] | None, resume: bool) -> None:
         if workers < 1:
@@ -124,6 +126,8 @@ def processes(workers: int, *, out: str | PathLike[str] | None = None, resume: b
 
 
 class _Ssh(Cluster):
+    _grace_period = 0  # SIGTERM would stop the job, but one with `out` outlives its launcher.
+
     def __init__(self, hosts: list[str], ssh: str | None, out: str | PathLike[str] | None, resume: bool) -> None:
         super().__init__(len(hosts), out, resume)
         self._hosts, self._ssh = hosts, ssh
@@ -235,14 +239,13 @@ class _Env(Cluster):
             return trained
         # The other ranks use the options and the data of rank 0.
         from . import _subprocess
+        from ._cleanup import Cleaner
 
-        run = _subprocess.CliProcess(
-            [_subprocess.find_cli(), "train", options["model"], _USE_RANK_0_DATA, "--cluster=env", "--quiet"],
-            self._variables(),
-            [],
-            verbose,
-        )
-        run.wait(None)
+        command = [_find_cli(), "train", options["model"], _USE_RANK_0_DATA, "--cluster=env", "--quiet"]
+        with Cleaner(None, self._grace_period) as cleaner:
+            run = _subprocess.CliProcess(command, self._variables(), [], verbose)
+            with cleaner.watching(run.pid):
+                run.wait(None)
         if run.exit_code not in (0, _subprocess.INTERRUPTED):
             raise run.error()
         return self._receive_model()

@@ -34,23 +34,6 @@ _NO_FILES = re.compile(rf"\b({TRAIN}|{TEST}) is a directory without data files")
 #: The name of each subdirectory in messages.
 _DATA_NAMES = {TRAIN: "the training data", TEST: "the test data"}
 
-#: A script that waits for the end of its input, which also comes when this process is killed. It then kills the
-#: process whose ID was the last line, if any, and removes the directory `$1`. The line "closed" cancels it. It
-#: detaches itself, because Ray kills the children of an actor.
-_CLEANUP_SCRIPT = """
-exec 3<&0
-{
-    while read -r line; do
-        [ "$line" != closed ] || exit
-        pid=$line
-    done
-    [ -z "$pid" ] || kill -KILL "$pid"
-    rm -rf -- "$1"
-} <&3 &
-"""
-#: The time in seconds that this script has to detach itself.
-_DETACH_TIMEOUT = 60.0
-
 #: The start of the error that the other ranks raise, after the number of the failed rank.
 _FAILURE = "failed to supply its partitions"
 #: The maximum number of characters of an error that is sent to the other ranks.
@@ -118,14 +101,14 @@ class Result:
 class Spool:
     """A temporary directory with the partitions of one rank. Use it as a context manager.
 
-    Schedulers cancel a task by killing it, so a separate process removes the directory and ends the CLI in that case.
+    If this process is killed, so is the CLI, which the other ranks then treat as a failed worker.
     Messages name the partitions instead of their files, with the scheduler's `term` for a partition.
     """
 
     def __init__(self, rank: int, parent: str | None = None, term: str = "partition") -> None:
-        import subprocess
         import tempfile
 
+        from ._cleanup import Cleaner
         from ._subprocess import find_cli
 
         self._rank, self._term = rank, term
@@ -133,17 +116,7 @@ class Spool:
         self.failure: Exception | None = None
         self._cli = os.path.abspath(find_cli())
         self._directory = Path(tempfile.mkdtemp(prefix="dunlin-", dir=parent)).absolute()
-        shell = subprocess.Popen(
-            ["/bin/sh", "-c", _CLEANUP_SCRIPT, "dunlin-cleanup", self._directory],
-            stdin=subprocess.PIPE,
-            stdout=subprocess.DEVNULL,
-            stderr=subprocess.DEVNULL,
-            bufsize=0,
-            start_new_session=True,
-        )
-        shell.wait(_DETACH_TIMEOUT)
-        assert shell.stdin is not None
-        self._cleaner = shell.stdin
+        self._cleaner = Cleaner(self._directory, grace_period=0)
 
     def __enter__(self) -> Spool:
         return self
@@ -153,13 +126,7 @@ class Spool:
 
     def close(self) -> None:
         """Removes the directory."""
-        import shutil
-
-        shutil.rmtree(self._directory, ignore_errors=True)
-        # A forked child may hold a copy of the pipe, so closing it would not reliably end the cleaner.
-        if not self._cleaner.closed:
-            with self._cleaner, suppress(BrokenPipeError):
-                self._cleaner.write(b"closed\n")
+        self._cleaner.close()
 
     def write(self, name: str, partitions: Iterable[tuple[int, Any]]) -> None:
         """Stores `partitions`, which are indices with their batches, as this rank's share of `TRAIN` or `TEST`.
@@ -223,11 +190,8 @@ class Spool:
         if self._rank == 0:
             command += [f"--out={run_directory}", "--events", *(["--resume"] if resume else [])]
         process = CliProcess(command, variables, [], verbose, self._directory)
-        self._kill_on_exit(process.pid)
-        try:
+        with self._cleaner.watching(process.pid):
             process.wait(None)
-        finally:
-            self._kill_on_exit(None)
         if process.exit_code != 0:
             error = process.error()
             error.args = (self._name_partitions(str(error)),)
@@ -246,9 +210,6 @@ class Spool:
 
         message = _NO_FILES.sub(lambda match: f"{_DATA_NAMES[match[1]]} has no rows", message)
         return _FILE.sub(name, message)
-
-    def _kill_on_exit(self, pid: int | None) -> None:
-        self._cleaner.write(f"{pid or ''}\n".encode())
 
 
 def _record_batches(data: Any) -> Iterator[Any]:

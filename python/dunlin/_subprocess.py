@@ -17,6 +17,7 @@ from threading import Thread
 from typing import IO, TYPE_CHECKING, Any
 
 from . import _core
+from ._cleanup import Cleaner
 
 if TYPE_CHECKING:
     from ._cluster import Cluster, JsonCallback
@@ -39,7 +40,8 @@ def fit(
     verbose: bool,
 ) -> _core.Trained:
     """Trains on `cluster`, like `_core.train`."""
-    with tempfile.TemporaryDirectory(prefix="dunlin-", dir=cluster.scratch) as directory:
+    directory = Path(tempfile.mkdtemp(prefix="dunlin-", dir=cluster.scratch)).absolute()
+    with Cleaner(directory, cluster._grace_period) as cleaner:
         arguments = cli_arguments(options)
         test_files = test[0] if isinstance(test, tuple) and isinstance(test[0], str) else None
         # The CLI splits lists at commas, so a column name with a comma cannot be passed to it.
@@ -49,17 +51,18 @@ def fit(
             arguments += [f"--train={name}" for name in files.split("\n")]
             arguments += [f"--test={name}" for name in (test_files.split("\n") if test_files else [])]
         else:
-            data = Path(directory, "data")
+            data = directory / "data"
             _core.pack(options, train, test, data, cluster.out if cluster.resume else None)
             arguments.append(f"--train={data}")
-        out = cluster.out or os.path.join(directory, "run")
+        out = cluster.out or str(directory / "run")
         arguments += [f"--out={out}", "--events", "--quiet"]
         history: list[dict[str, Any]] = []
 
         def run(cluster: Cluster, arguments: list[str], callback: JsonCallback | None) -> CliProcess:
-            with cluster.launched(arguments, Path(directory)) as (command, variables):
+            with cluster.launched(arguments, directory) as (command, variables):
                 process = CliProcess(command, variables, history, verbose)
-                process.wait(callback)
+                with cleaner.watching(process.pid):
+                    process.wait(callback)
             return process
 
         first_process = last_process = run(cluster, [*arguments, *(["--resume"] if cluster.resume else [])], callback)

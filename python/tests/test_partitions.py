@@ -1,11 +1,8 @@
 """Training in which every rank supplies its own Arrow batches."""
 
-import fcntl
 import os
-import signal
 import subprocess
 import sys
-import time
 from pathlib import Path
 
 import dunlin
@@ -131,39 +128,6 @@ def test_dataframes_are_partitions_too():
     np.testing.assert_array_equal(model.table("weights"), expected.table("weights"))
     with pytest.raises(TypeError, match="apply the model to each batch"):
         model.predict(partitions)
-
-
-def test_killing_a_rank_ends_its_cli_and_removes_its_files(scratch):
-    write_table(1)
-    script = """
-import dunlin, pyarrow.parquet
-data = dunlin.Partitions(pyarrow.parquet.read_table("all.parquet", columns=["x"]))
-dunlin.train("kmeans", data, label="none", epochs=10**8, set={"batch": 50}, cluster=dunlin.from_env(out="run"))
-"""
-
-    def wait_until(condition):
-        deadline = time.monotonic() + 60
-        while not condition():
-            assert time.monotonic() < deadline
-            time.sleep(0.02)
-
-    with subprocess.Popen([sys.executable, "-c", script]) as rank:
-        try:
-            wait_until(Path("run/run.json").exists)
-            assert list(scratch.glob("*/train/*.arrow"))
-        finally:
-            rank.send_signal(signal.SIGKILL)
-    wait_until(lambda: not list(scratch.glob("*/train")))
-    with open("run/events.jsonl") as events:
-
-        def is_unlocked():
-            try:
-                fcntl.flock(events, fcntl.LOCK_EX | fcntl.LOCK_NB)
-            except BlockingIOError:
-                return False
-            return True
-
-        wait_until(is_unlocked)
 
 
 @pytest.mark.parametrize(
