@@ -1,7 +1,7 @@
 """The user's layers, loss, dataset and optimizer factory, seeded so that every process computes the same results."""
 
 import random
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from copy import copy
 from hashlib import blake2b
@@ -291,7 +291,8 @@ class Model:
         except Exception as error:
             shapes = ", ".join("x".join(map(str, tensor.shape)) for tensor in tensors(inputs))
             label = self.label(index) + (f" or a later one up to {self.name(last)}," if last > index else "")
-            raise RuntimeError(f"{label} failed on inputs of shape {shapes}: {error}") from error
+            advice = self._collation_advice(inputs) if index == 0 else ""
+            raise RuntimeError(f"{label} failed on inputs of shape {shapes}: {error}{advice}") from error
         try:
             describe(output, [])
         except TypeError as error:
@@ -303,6 +304,15 @@ class Model:
         if last + 1 == len(self):
             self.last_layer_reduces |= any(tensor.ndim == 0 for tensor in differentiable(output))
         return output
+
+    def _collation_advice(self, inputs: Any) -> str:
+        """Explains a list of tensors in a batch, which `default_collate` makes of lists such as token IDs."""
+        batch = inputs if self.objective is None else inputs[0]
+        fields = batch.items() if self.collate is None and isinstance(batch, Mapping) else []
+        name = next((name for name, value in fields if isinstance(value, list) and tensors(value)), None)
+        if name is None:
+            return ""
+        return f'; the samples hold {name!r} as a list, so pass `collate`, or use dataset.with_format("torch")'
 
     def run_loss(self, output: Any, target: Any) -> Tensor:
         """Returns the loss for the output of the last layer."""

@@ -6,8 +6,9 @@ from collections.abc import Callable, Iterable
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import replace
 from functools import partial
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
+import torch
 from torch import nn
 
 from .caches import CacheMonitor
@@ -198,17 +199,29 @@ def _first_batch_norm(model: Model, observed: int | None, policy: LossPolicy) ->
 
 
 def _check_optimizers(model: Model) -> None:
-    sizes: list[int] = []
+    groups: list[dict[str, Any]] = []
     for optimizer in (model.make_optimizer(index) for index in range(len(model)) if model.optimized(index)):
-        sizes.append(sum(len(group["params"]) for group in optimizer.param_groups))
+        groups += optimizer.param_groups
         closure = inspect.signature(optimizer.step).parameters.get("closure")
         if closure is not None and closure.default is closure.empty:
             raise ValueError(f"the optimizer {type(optimizer).__name__} needs a closure, which is not supported")
-    if sizes and not any(sizes):
+    if groups and not any(group["params"] for group in groups):
         raise ValueError(
             "the optimizer has none of the model's trainable parameters, so nothing would be trained; create it after "
             "adding adapters or replacing layers"
         )
+    if any(map(_has_vanishing_epsilon, groups)):
+        warnings.warn(
+            "the model has trainable float16 weights, and the optimizer's eps is 0 in that precision, so the loss may "
+            "become NaN; load the model in float32 or bfloat16",
+            stacklevel=1,
+        )
+
+
+def _has_vanishing_epsilon(group: dict[str, Any]) -> bool:
+    """Returns whether Adam or a similar optimizer would divide by zero where a squared gradient underflows."""
+    is_half = any(parameter.dtype == torch.float16 for parameter in group["params"])
+    return is_half and isinstance(eps := group.get("eps"), float) and not torch.tensor(eps, dtype=torch.float16)
 
 
 def _report(difference: str, strict: bool) -> None:

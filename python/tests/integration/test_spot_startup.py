@@ -393,3 +393,23 @@ def test_a_nan_loss_is_reported_without_another_error(capfd):
     with pytest.raises(RuntimeError, match="is NaN"):
         dunlin.spot.train(program.model, program.loss, program.data, optimizer=optimizer, steps=2, verbose=True)
     assert "step 2 of 2 · loss nan" in capfd.readouterr().err
+
+
+@pytest.mark.parametrize(
+    ("dtype", "eps", "warns"),
+    [(torch.float16, 1e-8, True), (torch.float16, 1e-4, False), (torch.bfloat16, 1e-8, False)],
+)
+def test_an_epsilon_that_vanishes_in_float16_gives_a_warning(dtype, eps, warns, recwarn):
+    program = classifier(optimizer=dunlin.spot.AdamW(eps=eps))
+    program.model.to(dtype)
+    program.data = [(inputs.to(dtype), target) for inputs, target in program.data]
+    program.train(steps=1)
+    assert any("eps is 0 in that precision" in str(warning.message) for warning in recwarn) == warns
+
+
+def test_samples_with_lists_in_place_of_tensors_are_explained():
+    samples = [{"input_ids": [1, 2, 3]}] * 8
+    with pytest.raises(RuntimeError, match="the samples hold 'input_ids' as a list, so pass `collate`"):
+        dunlin.spot.train(
+            nn.Embedding(4, 2), dataset=samples, compute_loss=lambda model, batch: model(batch["input_ids"]).mean()
+        )
