@@ -1,11 +1,12 @@
 """The user's layers, loss, dataset and optimizer factory, seeded so that every process computes the same results."""
 
 import random
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from copy import copy
 from hashlib import blake2b
 from itertools import groupby
+from textwrap import shorten
 from typing import Any, NamedTuple
 from weakref import WeakValueDictionary
 
@@ -14,10 +15,11 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 from torch.utils.checkpoint import checkpoint
-from torch.utils.data import TensorDataset, default_collate
+from torch.utils.data import TensorDataset
 
 from .buffers import Snapshot, buffers_of, overwrite
 from .codec import checksum, describe
+from .collation import collate_without_padding, list_advice
 from .local_state import LocalState
 from .module_state import ModuleState
 from .nested import call, copied, differentiable, map_tensors, tensors
@@ -35,6 +37,8 @@ DATA_STREAM = -1
 OPTIMIZER_STREAM = -1
 #: The size above which the startup checks avoid copies of a parameter and its gradient.
 _MAX_SMALL_ELEMENTS = 1 << 16
+#: The maximum number of characters for the shapes of the inputs in an error message.
+_MAX_SHAPES_LENGTH = 200
 
 
 class Span(NamedTuple):
@@ -238,7 +242,7 @@ class Model:
             batch = self.dataset[indices]
         else:
             with self.local_state.watching(is_pass=False):
-                batch = (self.collate or default_collate)([self.sample(index) for index in indices])
+                batch = (self.collate or collate_without_padding)([self.sample(index) for index in indices])
         if self.objective is not None:
             batch = (batch,), ()
         if not isinstance(batch, list | tuple) or len(batch) != 2:
@@ -289,9 +293,9 @@ class Model:
         try:  # outside `run`, because PyTorch ends a recomputation early by raising an exception in it
             output = checkpoint(run, *tensors(inputs), use_reentrant=False) if recompute else run(*tensors(inputs))
         except Exception as error:
-            shapes = ", ".join("x".join(map(str, tensor.shape)) for tensor in tensors(inputs))
+            shapes = shorten(", ".join("x".join(map(str, it.shape)) for it in tensors(inputs)), _MAX_SHAPES_LENGTH)
             label = self.label(index) + (f" or a later one up to {self.name(last)}," if last > index else "")
-            advice = self._collation_advice(inputs) if index == 0 else ""
+            advice = self.collation_advice(inputs) if index == 0 else ""
             raise RuntimeError(f"{label} failed on inputs of shape {shapes}: {error}{advice}") from error
         try:
             describe(output, [])
@@ -305,14 +309,9 @@ class Model:
             self.last_layer_reduces |= any(tensor.ndim == 0 for tensor in differentiable(output))
         return output
 
-    def _collation_advice(self, inputs: Any) -> str:
-        """Explains a list of tensors in a batch, which `default_collate` makes of lists such as token IDs."""
-        batch = inputs if self.objective is None else inputs[0]
-        fields = batch.items() if self.collate is None and isinstance(batch, Mapping) else []
-        name = next((name for name, value in fields if isinstance(value, list) and tensors(value)), None)
-        if name is None:
-            return ""
-        return f'; the samples hold {name!r} as a list, so pass `collate`, or use dataset.with_format("torch")'
+    def collation_advice(self, inputs: Any) -> str:
+        """Returns text to append to an error on the `inputs` from `load`, if they lack a `collate` function."""
+        return "" if self.collate else list_advice(inputs if self.objective is None else inputs[0])
 
     def run_loss(self, output: Any, target: Any) -> Tensor:
         """Returns the loss for the output of the last layer."""

@@ -210,18 +210,18 @@ def _check_optimizers(model: Model) -> None:
             "the optimizer has none of the model's trainable parameters, so nothing would be trained; create it after "
             "adding adapters or replacing layers"
         )
-    if any(map(_has_vanishing_epsilon, groups)):
+    if any(map(_has_too_small_epsilon, groups)):
         warnings.warn(
-            "the model has trainable float16 weights, and the optimizer's eps is 0 in that precision, so the loss may "
-            "become NaN; load the model in float32 or bfloat16",
+            "the model has trainable float16 weights, and the optimizer's eps is too small for that precision, so the "
+            "loss may become NaN at any learning rate; load the model in float32 or bfloat16",
             stacklevel=1,
         )
 
 
-def _has_vanishing_epsilon(group: dict[str, Any]) -> bool:
-    """Returns whether Adam or a similar optimizer would divide by zero where a squared gradient underflows."""
+def _has_too_small_epsilon(group: dict[str, Any]) -> bool:
+    """Returns whether Adam or a similar optimizer would divide by almost zero where a squared gradient underflows."""
     is_half = any(parameter.dtype == torch.float16 for parameter in group["params"])
-    return is_half and isinstance(eps := group.get("eps"), float) and not torch.tensor(eps, dtype=torch.float16)
+    return is_half and isinstance(eps := group.get("eps"), float) and eps < torch.finfo(torch.float16).tiny
 
 
 def _report(difference: str, strict: bool) -> None:

@@ -88,10 +88,13 @@ class Validation:
         if self.interval is None:
             return
         with self._evaluating() as layers:
+            indices, advice = next(self._batch_indices()), ""
             try:
-                self._evaluate(layers, next(self._batch_indices()))
+                self._evaluate(layers, indices)
             except Exception as error:
-                raise RuntimeError(f"the first batch of the validation set failed: {error}") from error
+                with suppress(Exception):  # Loading may be what has failed.
+                    advice = self._model.collation_advice(self._model.load(0, 0, indices)[0])
+                raise RuntimeError(f"the first batch of the validation set failed: {error}{advice}") from error
 
     def _batch_indices(self) -> Iterator[list[int]]:
         samples, policy = len(self._model.dataset), self._monitor.policy

@@ -397,19 +397,29 @@ def test_a_nan_loss_is_reported_without_another_error(capfd):
 
 @pytest.mark.parametrize(
     ("dtype", "eps", "warns"),
-    [(torch.float16, 1e-8, True), (torch.float16, 1e-4, False), (torch.bfloat16, 1e-8, False)],
+    [(torch.float16, 1e-7, True), (torch.float16, 1e-4, False), (torch.bfloat16, 1e-8, False)],
 )
-def test_an_epsilon_that_vanishes_in_float16_gives_a_warning(dtype, eps, warns, recwarn):
+def test_an_epsilon_that_is_too_small_for_float16_gives_a_warning(dtype, eps, warns, recwarn):
     program = classifier(optimizer=dunlin.spot.AdamW(eps=eps))
     program.model.to(dtype)
     program.data = [(inputs.to(dtype), target) for inputs, target in program.data]
     program.train(steps=1)
-    assert any("eps is 0 in that precision" in str(warning.message) for warning in recwarn) == warns
+    assert any("eps is too small" in str(warning.message) for warning in recwarn) == warns
 
 
-def test_samples_with_lists_in_place_of_tensors_are_explained():
-    samples = [{"input_ids": [1, 2, 3]}] * 8
-    with pytest.raises(RuntimeError, match="the samples hold 'input_ids' as a list, so pass `collate`"):
-        dunlin.spot.train(
-            nn.Embedding(4, 2), dataset=samples, compute_loss=lambda model, batch: model(batch["input_ids"]).mean()
-        )
+LISTS, TENSORS = [{"ids": [1, 2, 3] * 200}] * 8, [{"ids": torch.tensor([1, 2, 3])}] * 8
+
+
+@pytest.mark.parametrize(
+    ("dataset", "validation", "message"),
+    [
+        (LISTS, None, "the samples hold 'ids' as a list, so pass `collate`"),
+        (TENSORS, LISTS, "validation set failed.*the samples hold 'ids' as a list"),
+        ([{"ids": [1] * length} for length in range(1, 9)], None, "pass a `collate` that pads them"),
+    ],
+)
+def test_samples_that_need_a_collate_function_are_explained(dataset, validation, message):
+    options = {"dataset": dataset, "validation": validation, "global_batch": 8, "micro_batches": 2}
+    with pytest.raises(RuntimeError, match=message) as raised:
+        dunlin.spot.train(nn.Embedding(4, 2), compute_loss=lambda model, batch: model(batch["ids"]).mean(), **options)
+    assert len(str(raised.value)) < 500
