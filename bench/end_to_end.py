@@ -56,8 +56,9 @@ OTHER_TASKS = {
     "kmeans": Task("kmeans, clicks", ("--epochs", "5"), model="kmeans", data="clicks"),
     "nmf": Task("nmf, clicks", ("--epochs", "2"), model="nmf", data="clicks"),
 }
-#: Tasks for the output of `generate.py --size 10`, with the targets of the simulated clusters. `clicks` suits any size.
+#: Tasks for the output of `generate.py --size 10`, with the targets of the simulated clusters.
 LARGE_TASKS = {
+    "clicks-large": replace(TASKS["clicks"], title="logistic, 8 million clicks", data="clicks"),
     "ratings-large": Task(
         "mf, 100 million ratings", ("--epochs", "100", "--until", "test_rmse<=0.7632"), data="ratings"
     ),
