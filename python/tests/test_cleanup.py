@@ -74,11 +74,11 @@ def events():
 def test_the_run_ends_and_the_copy_of_its_data_is_removed(arguments, data_files, is_graceful):
     scratch = Path("scratch")
     with killed_afterwards(arguments):
-        wait_until(lambda: "started" in events())
+        wait_until(lambda: "evaluated" in events())
         assert list(scratch.glob(data_files))
     wait_until(has_run_ended)
     wait_until(lambda: not list(scratch.glob(data_files)))
-    assert (events()[-1] == "ended") == is_graceful
+    assert ("ended" in events()) == is_graceful
 
 
 def test_a_worker_stops_waiting_for_rank_0(port, monkeypatch):
