@@ -2,6 +2,7 @@
 
 import fcntl
 import json
+import os
 import socket
 import subprocess
 import sys
@@ -9,9 +10,9 @@ import time
 from contextlib import contextmanager
 from pathlib import Path
 
-import dunlin
 import pytest
-from integration.ports import reserve_ports
+
+pytestmark = pytest.mark.usefixtures("scratch")
 
 SCRIPT = """
 import dunlin, numpy, pyarrow
@@ -20,18 +21,6 @@ partitions = dunlin.Partitions(pyarrow.table({"x": rows[:, 0]}))
 options = {"epochs": 10**8, "set": {"batch": 50}}
 dunlin.train("kmeans", %s, **options)
 """
-
-
-@pytest.fixture(autouse=True)
-def port(tmp_path, monkeypatch):
-    monkeypatch.chdir(tmp_path)
-    (tmp_path / "scratch").mkdir()
-    variables = {"TMPDIR": tmp_path / "scratch", "PYTHONPATH": Path(dunlin.__file__).parents[1]}
-    with reserve_ports() as (port,):
-        variables |= {"RANK": 0, "WORLD_SIZE": 1, "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": port}
-        for name, value in variables.items():
-            monkeypatch.setenv(name, str(value))
-        yield port
 
 
 @contextmanager
@@ -71,8 +60,7 @@ def events():
         ("partitions, label='none', cluster=dunlin.from_env(out='run')", "*/train/*.arrow", False),
     ],
 )
-def test_the_run_ends_and_the_copy_of_its_data_is_removed(arguments, data_files, is_graceful):
-    scratch = Path("scratch")
+def test_the_run_ends_and_the_copy_of_its_data_is_removed(arguments, data_files, is_graceful, scratch):
     with killed_afterwards(arguments):
         wait_until(lambda: "evaluated" in events())
         assert list(scratch.glob(data_files))
@@ -81,10 +69,10 @@ def test_the_run_ends_and_the_copy_of_its_data_is_removed(arguments, data_files,
     assert ("ended" in events()) == is_graceful
 
 
-def test_a_worker_stops_waiting_for_rank_0(port, monkeypatch):
+def test_a_worker_stops_waiting_for_rank_0(monkeypatch):
     monkeypatch.setenv("RANK", "1")
     monkeypatch.setenv("WORLD_SIZE", "2")
-    with socket.create_server(("127.0.0.1", port)) as server:
+    with socket.create_server(("127.0.0.1", int(os.environ["MASTER_PORT"]))) as server:
         server.settimeout(60)
         with killed_afterwards("rows, cluster=dunlin.from_env()"):
             server.accept()[0].close()

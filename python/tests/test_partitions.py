@@ -3,14 +3,14 @@
 import os
 import subprocess
 import sys
-from pathlib import Path
 
 import dunlin
 import numpy as np
 import pyarrow as pa
 import pyarrow.parquet
 import pytest
-from integration.ports import reserve_ports
+
+pytestmark = pytest.mark.usefixtures("scratch")
 
 OPTIONS = {"label": "y", "categorical": ["city"], "lanes": 3}
 
@@ -32,18 +32,6 @@ def write_table(seed):
     x, city = random.normal(size=300), random.choice(["Oslo", "Lima", "Pune"], 300)
     labels = (x + (city == "Lima") + random.normal(size=300) > 0).astype(int)
     pyarrow.parquet.write_table(pa.table({"x": x, "city": city, "y": labels}), "all.parquet")
-
-
-@pytest.fixture(autouse=True)
-def scratch(tmp_path, monkeypatch):
-    monkeypatch.chdir(tmp_path)
-    (tmp_path / "scratch").mkdir()
-    variables = {"TMPDIR": tmp_path / "scratch", "PYTHONPATH": Path(dunlin.__file__).parents[1]}
-    with reserve_ports() as (port,):
-        variables |= {"RANK": 0, "WORLD_SIZE": 1, "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": port}
-        for name, value in variables.items():
-            monkeypatch.setenv(name, str(value))
-        yield tmp_path / "scratch"
 
 
 def run_ranks(argument, script=SCRIPT):
