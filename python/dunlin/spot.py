@@ -278,7 +278,13 @@ def train(
             clip=clip,
             exact=exact,
             data_plane=data_plane,
-            local_state_check=LocalStateCheck(model, exact, checks_hidden_state, total),
+            local_state_check=LocalStateCheck(
+                model,
+                exact=exact,
+                is_strict=strict and is_worker,
+                checks_hidden_state=checks_hidden_state,
+                total_steps=total,
+            ),
         )
         workers = int(env.get("DUNLIN_SPOT_WORKERS", "1"))
         # Measure the memory before the checks enlarge the heap.

@@ -1,10 +1,11 @@
 """Detects local state that affects training, such as a window that shrinks for good after a small image.
 
 Other workers and resumed runs lack that state, so the result would depend on the layout and on failures. A stage that
-has local state therefore runs some micro-batches twice more: as it is, and with the values of a new process.
+has local state therefore runs micro-batches twice more: as it is, and with the values of a new process.
 The state may also be meant for later stages, so a few checks continue through those, with synthetic weights.
 """
 
+import warnings
 from collections.abc import Callable, Hashable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from typing import Any
@@ -13,6 +14,7 @@ from torch import Tensor, nn
 
 from .autograd_graph import graph_nodes
 from .hidden_state import HiddenStateCheck
+from .inert_state import are_statistics, without_grown_tables
 from .local_state import Change, copy_tensors, restored, revert
 from .model import Model
 from .module_state import ModuleState
@@ -32,18 +34,25 @@ _MAX_NAMES = 3
 
 
 class LocalStateCheck:
-    """One process's check. It is most frequent after a variable has first changed.
+    """One process's check.
 
+    It samples the micro-batches, most densely after a variable has first changed. If it `is_strict`, it also covers
+    every micro-batch of a stage whose state is not `inert_state`.
     A module's own random generator counts as state only in an `exact` run.
     """
 
-    def __init__(self, model: Model, exact: bool, checks_hidden_state: bool, total_steps: int) -> None:
-        self._model, self._exact = model, exact
+    def __init__(
+        self, model: Model, *, exact: bool, is_strict: bool, checks_hidden_state: bool, total_steps: int
+    ) -> None:
+        self._model, self._exact, self._is_strict = model, exact, is_strict
         self._hidden_state, self._checks_hidden_state = HiddenStateCheck(model, total_steps), checks_hidden_state
         self._names: set[str] = set()
         self._shapes: set[Hashable] = set()
         self._graph_sizes: set[Hashable] = set()
         self._micro_batches = 0
+        #: The variables that `are_statistics` has tested, and whether it has failed.
+        self._tested: set[str] = set()
+        self._is_exhaustive = False
         #: The description of an effect, once one has been found.
         self.finding: str | None = None
 
@@ -55,10 +64,12 @@ class LocalStateCheck:
         """Checks for hidden state if that is due, and updates `finding`."""
         self.finding = self.finding or self._hidden_state.run_if_due()
 
-    def before_forward(self, batch: StageBatch) -> None:
-        """Sees a micro-batch before a layer can change it in place."""
+    def before_forward(self, states: list[ModuleState], batch: StageBatch) -> None:
+        """Sees a micro-batch before a layer can change it in place, and updates `finding`."""
         if self._checks_hidden_state:
             self._hidden_state.observe(batch)
+        if self._is_strict and self.finding is None and self._may_have_rare_effect(states, batch):
+            self.run(states, batch, batch.stage)
 
     def layers_to_check(self, states: list[ModuleState], batch: StageBatch, outputs: Any) -> range:
         """Returns the layers, if any, for checking the micro-batch whose forward pass has just ended."""
@@ -78,7 +89,7 @@ class LocalStateCheck:
         return batch.stage if has_new_shapes or has_new_branch or is_routine else range(0)
 
     def run(self, states: list[ModuleState], batch: StageBatch, layers: range) -> None:
-        """Repeats a finished micro-batch through the result of `layers_to_check`, and updates `finding`."""
+        """Checks a micro-batch through `layers`, which start with its stage, and updates `finding`."""
         model, stage, (changes, writes) = self._model, batch.stage, self._local_state(states)
         variables = [*(change.entry.as_write() for change in self._rare(changes)), *writes]
 
@@ -98,6 +109,22 @@ class LocalStateCheck:
 
         if self._has_effect(outputs):
             self.finding = self._describe(changes, writes)
+
+    def _may_have_rare_effect(self, states: list[ModuleState], batch: StageBatch) -> bool:
+        changes, writes = self._local_state(states)
+        attributes = (change.entry.as_write()._replace(name=change.name) for change in changes)
+        variables = without_grown_tables([*attributes, *writes])
+        names = {variable.name for variable in variables}
+        if not self._is_exhaustive and not names <= self._tested:
+            self._tested |= names
+            self._is_exhaustive = not are_statistics(self._model, batch, variables)
+            if self._is_exhaustive:
+                warnings.warn(
+                    f"later passes may depend on {_list(sorted(names))}, which only this worker has changed. Checking "
+                    "that for every micro-batch doubles its time; use a persistent buffer, or pass strict=False",
+                    stacklevel=1,
+                )
+        return self._is_exhaustive and bool(variables)
 
     def _local_state(self, states: list[ModuleState]) -> tuple[list[Change], list[Write]]:
         recorded = self._model.local_state
@@ -122,11 +149,14 @@ class LocalStateCheck:
         external = [write.name for write in writes if write.name.rpartition(".")[0] not in rare]
         names = list(dict.fromkeys([*rare, *external, *(change.name for change in changes)]))
         return (
-            f"a forward pass has changed {', '.join(names[:_MAX_NAMES])}{', ...' * (len(names) > _MAX_NAMES)}, which "
-            "affects later passes or layers, but passes are repeated and spread over workers. Keep such state in a "
-            "persistent buffer, or return it from the layer; if it follows the size of the input, as the windows of "
-            "Swin do, give all samples one size"
+            f"a forward pass has changed {_list(names)}, which affects later passes or layers, but passes are repeated "
+            "and spread over workers. Keep such state in a persistent buffer, or return it from the layer; if it "
+            "follows the size of the input, as the windows of Swin do, give all samples one size"
         )
+
+
+def _list(names: list[str]) -> str:
+    return ", ".join(names[:_MAX_NAMES]) + ", ..." * (len(names) > _MAX_NAMES)
 
 
 @contextmanager

@@ -163,7 +163,7 @@ class Replica:
             StageBatch(range(first, last), value, target, step, lane), snapshot
         )
         if self._local_state_check:
-            self._local_state_check.before_forward(in_flight.batch)
+            self._local_state_check.before_forward(snapshot.modules, in_flight.batch)
         runs_last_layer = last == len(model) and self.loss.runs_last_layer
         with torch.enable_grad(), self._undone_on_error(in_flight), model.local_state.watching(is_pass=True):
             for span in self._spans(range(first, last - runs_last_layer), recompute):

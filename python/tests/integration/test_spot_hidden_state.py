@@ -72,7 +72,7 @@ def test_it_is_an_error_with_workers():
 def test_a_change_shortly_before_a_new_layout_is_reported(text):
     log = StringIO()
     model = build(classifier(Shift(lambda _: log.tell())))
-    check = LocalStateCheck(model, exact=True, checks_hidden_state=True, total_steps=100)
+    check = LocalStateCheck(model, exact=True, is_strict=False, checks_hidden_state=True, total_steps=100)
     replica = Replica(model, local_state_check=check)
     for step in range(3):
         replica.begin_step(b"")

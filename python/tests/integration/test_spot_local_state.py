@@ -8,6 +8,7 @@ import numpy as np
 import pytest
 import torch
 from dunlin._spot.fingerprint import take_fingerprint
+from dunlin._spot.local_state_check import LocalStateCheck
 from dunlin._spot.replica import Replica
 from spot_support import Program, classifier, launch, layer_state
 from test_spot_caches import ConfiguredTable, GrowingTable, build, program
@@ -266,6 +267,68 @@ def test_the_check_does_not_advance_a_generator():
     assert classifier(Noisy(logs=True)).train(exact=False) == classifier(Noisy(logs=False)).train(exact=False)
 
 
+class OutlierClip(nn.Module):
+    """A layer that limits its input to a multiple of a running maximum, or only logs that maximum."""
+
+    def __init__(self, clips):
+        super().__init__()
+        self.clips, self.peak = clips, torch.tensor(1.0)
+
+    def forward(self, x):
+        """Updates the maximum."""
+        limit, self.peak = 10 * self.peak, 0.9 * self.peak + 0.1 * x.detach().abs().max()
+        return x.clamp(-limit, limit) if self.clips else x
+
+
+class RareLatch(nn.Module):
+    """A layer that limits its input from its fourth pass on."""
+
+    def __init__(self):
+        super().__init__()
+        self.is_on = False
+        self.register_buffer("steps", torch.tensor(0))
+
+    def forward(self, x):
+        """Sets the flag if necessary."""
+        self.steps += 1
+        self.is_on |= bool(self.steps == 4)
+        return x.clamp(max=20 if self.is_on else 1e9)
+
+
+def with_one_outlier(layer):
+    """Returns a problem of 28 steps in which one sample of step 21 is far larger than the others."""
+    task = classifier(layer, global_batch=2, micro_batches=1)
+    inputs = torch.randn(56, 6)
+    inputs[43] *= 1000
+    task.data = torch.utils.data.TensorDataset(inputs, torch.randint(4, (56,)))
+    return task
+
+
+def finding_of_a_strict_worker(task):
+    model = build(task)
+    take_fingerprint(model, 2, {"exact": True})
+    check = LocalStateCheck(model, exact=True, is_strict=True, checks_hidden_state=False, total_steps=100)
+    replica = Replica(model, local_state_check=check)
+    for step, samples in enumerate(np.arange(len(task.data), dtype=np.uint32).reshape(-1, 2)):
+        replica.forward((step, 0, samples, 1.0), 0, len(model), None, False)
+        replica.backward((step, 0, 1.0), 0, len(model), None)
+    return check.finding
+
+
+@pytest.mark.parametrize(("layer", "name"), [("clip", "peak"), ("latch", "is_on")])
+def test_an_effect_on_a_single_micro_batch_ends_a_run_with_workers(layer, name):
+    errors = launch(__file__, layer, workers=1, status=1).stderr
+    assert f"later passes may depend on layers[1].{name}" in errors
+    assert f"a forward pass has changed layers[1].{name}, which affects later passes" in errors
+
+
+@pytest.mark.filterwarnings("error:later passes may depend")
+def test_statistics_and_growing_tables_are_not_checked_in_every_micro_batch():
+    tables = [program(layer(), LENGTHS, is_inside=True) for layer in HARMLESS if layer is not TableInList]
+    for task in [with_one_outlier(OutlierClip(clips=False)), *tables]:
+        assert finding_of_a_strict_worker(task) is None
+
+
 class LateBuffer(nn.Module):
     """A layer that registers a buffer in its first pass."""
 
@@ -276,6 +339,8 @@ class LateBuffer(nn.Module):
         return x + self.offset
 
 
-if __name__ == "__main__":
+if __name__ == "__main__" and sys.argv[1] in ("clip", "latch"):
+    with_one_outlier(OutlierClip(clips=True) if sys.argv[1] == "clip" else RareLatch()).train()
+elif __name__ == "__main__":
     # The workers must be admitted although they describe `LateBuffer` after fewer passes than the leader.
     classifier(Halved(), LateBuffer()).train(strict=sys.argv[1] == "True")
