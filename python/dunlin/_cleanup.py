@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import shutil
 import subprocess
-from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import suppress
 from pathlib import Path
 
 #: A script that waits for the end of its input, which also comes when this process is killed. It then ends the process
@@ -60,14 +59,9 @@ class Cleaner:
     def __exit__(self, *exception: object) -> None:
         self.close()
 
-    @contextmanager
-    def watching(self, pid: int) -> Iterator[None]:
-        """Names the CLI process while the body waits for it. Another process may get its ID afterwards."""
-        self._send(str(pid))
-        try:
-            yield
-        finally:
-            self._send("")
+    def watch(self, pid: int | None) -> None:
+        """Names the CLI process. Pass `None` once it has exited, because another process may then get its ID."""
+        self._send("" if pid is None else str(pid))
 
     def close(self) -> None:
         """Removes the directory and ends the cleaner."""

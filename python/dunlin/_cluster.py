@@ -243,9 +243,8 @@ class _Env(Cluster):
 
         command = [_find_cli(), "train", options["model"], _USE_RANK_0_DATA, "--cluster=env", "--quiet"]
         with Cleaner(None, self._grace_period) as cleaner:
-            run = _subprocess.CliProcess(command, self._variables(), [], verbose)
-            with cleaner.watching(run.pid):
-                run.wait(None)
+            run = _subprocess.CliProcess(command, self._variables(), cleaner, [], verbose)
+            run.wait(None)
         if run.exit_code not in (0, _subprocess.INTERRUPTED):
             raise run.error()
         return self._receive_model()

@@ -189,9 +189,8 @@ class Spool:
             command.append("--exports=off")
         if self._rank == 0:
             command += [f"--out={run_directory}", "--events", *(["--resume"] if resume else [])]
-        process = CliProcess(command, variables, [], verbose, self._directory)
-        with self._cleaner.watching(process.pid):
-            process.wait(None)
+        process = CliProcess(command, variables, self._cleaner, [], verbose, self._directory)
+        process.wait(None)
         if process.exit_code != 0:
             error = process.error()
             error.args = (self._name_partitions(str(error)),)

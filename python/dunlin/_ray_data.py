@@ -17,6 +17,7 @@ import ray
 from ray.util.placement_group import placement_group, remove_placement_group
 from ray.util.scheduling_strategies import PlacementGroupSchedulingStrategy
 
+from ._cleanup import Cleaner
 from ._partitions import Result, Spool, describe, rank_failure, reserve_port
 from ._subprocess import INTERRUPTED, CliProcess, find_cli
 
@@ -76,8 +77,9 @@ def leader_variables() -> dict[str, str]:
 
 def _run_rank(arguments: list[str], variables: dict[str, str]) -> None:
     """Runs the CLI, and raises `RuntimeError` if it is killed or fails in a way that a restart may fix."""
-    process = CliProcess([find_cli(), *arguments], variables, [], verbose=False)
-    process.wait(None)
+    with Cleaner(None, grace_period=0) as cleaner:
+        process = CliProcess([find_cli(), *arguments], variables, cleaner, [], verbose=False)
+        process.wait(None)
     if process.exit_code not in (0, INTERRUPTED):
         raise process.error()
 

@@ -60,9 +60,8 @@ def fit(
 
         def run(cluster: Cluster, arguments: list[str], callback: JsonCallback | None) -> CliProcess:
             with cluster.launched(arguments, directory) as (command, variables):
-                process = CliProcess(command, variables, history, verbose)
-                with cleaner.watching(process.pid):
-                    process.wait(callback)
+                process = CliProcess(command, variables, cleaner, history, verbose)
+                process.wait(callback)
             return process
 
         first_process = last_process = run(cluster, [*arguments, *(["--resume"] if cluster.resume else [])], callback)
@@ -122,12 +121,16 @@ def find_cli() -> str:
 
 
 class CliProcess:
-    """A running CLI process. It has its own process group, so that Python receives Ctrl-C and forwards it."""
+    """A running CLI process. It has its own process group, so that Python receives Ctrl-C and forwards it.
+
+    The `cleaner` ends it if Python is killed before `wait` returns.
+    """
 
     def __init__(
         self,
         command: list[str],
         variables: dict[str, str],
+        cleaner: Cleaner,
         history: list[dict[str, Any]],
         verbose: bool,
         directory: Path | None = None,
@@ -141,7 +144,8 @@ class CliProcess:
             cwd=directory,
             start_new_session=True,
         )
-        self.pid = self._process.pid
+        self._cleaner = cleaner
+        cleaner.watch(self._process.pid)
         self._stderr_lines: deque[str] = deque(maxlen=200)
         self._exception: BaseException | None = None
         #: Whether a callback asked to stop training.
@@ -178,6 +182,7 @@ class CliProcess:
                     os.killpg(self._process.pid, signal.SIGKILL)
                 self._exception = self._exception or error
                 self._process.terminate()
+        self._cleaner.watch(None)
         self._process.stdout.close()
         if self._exception is not None:
             raise self._exception
