@@ -28,9 +28,10 @@ _SEND_TIMEOUT = 120.0
 #: The time in seconds that the other ranks wait for rank 0, which may first have to finish an epoch.
 _RECEIVE_TIMEOUT = 3600.0
 #: The environment variable with the number of a call of `train`. Only ranks with the same number connect, because all
-#: calls use one port, and the ranks leave a failed call at different times.
+#: calls use one port, and the ranks leave a failed call at different times. The broadcast of the model that follows
+#: training has the next number.
 _CALL_VARIABLE = "DUNLIN_CALL"
-_call_numbers = itertools.count(1)
+_call_numbers = itertools.count(0, 2)
 
 
 class Cluster:
@@ -283,11 +284,7 @@ class _Env(Cluster):
 
     def _broadcast(self, trained: _core.Trained | None, timeout: float) -> _core.Trained | None:
         """Returns the model of rank 0, which it sends only to the ranks that are in the same call."""
-        os.environ.update(self._variables())
-        try:
-            return _core.broadcast_model(trained, timeout)
-        finally:
-            del os.environ[_CALL_VARIABLE]
+        return _core.broadcast_model(trained, self._call + 1, timeout)
 
 
 def from_env(*, out: str | PathLike[str] | None = None, resume: bool = False) -> Cluster:

@@ -95,8 +95,8 @@ for call in range(4):
         options["unknown"] = 1
     try:
         result = round(float(dunlin.train("lasso", data, **options, cluster=dunlin.from_env()).predict(table).mean()))
-    except (ValueError, TypeError, RuntimeError):
-        result = "failed"
+    except (ValueError, TypeError, RuntimeError) as error:
+        result = error if "cannot decode" in str(error) else "failed"
     print(result, file=sys.stderr)
 """
 

@@ -23,13 +23,14 @@ pub(crate) fn rank_and_world_size() -> PyResult<Option<(usize, usize)>> {
     Ok(launcher_env.map(|launcher_env| (launcher_env.rank, launcher_env.ranks)))
 }
 
-/// Returns the model of rank 0 in every process, or `None` if rank 0 has none. Processes that do not connect
-/// within `timeout` seconds do not receive it.
+/// Returns the model of rank 0 in every process, or `None` if rank 0 has none. Only the processes that
+/// connect within `timeout` seconds with the same [`call`](Hosts::with_call_number) receive it.
 #[pyfunction]
-#[pyo3(signature = (model, timeout))]
+#[pyo3(signature = (model, call, timeout))]
 pub(crate) fn broadcast_model(
     py: Python,
     model: Option<&Bound<TrainedModel>>,
+    call: u64,
     timeout: f64,
 ) -> PyResult<Option<TrainedModel>> {
     let local_model = model.map(|model| model.get().serialize()).transpose()?;
@@ -37,7 +38,8 @@ pub(crate) fn broadcast_model(
         let Some(hosts) = Hosts::from_env()? else { return Ok(local_model) };
         let token = std::env::var("DUNLIN_TOKEN").unwrap_or_default();
         let timeout = Duration::from_secs_f64(timeout);
-        let (hosts, clock) = (Hosts { patience: timeout, token, least: Some(1), ..hosts }, Clock::start());
+        let hosts = Hosts { patience: timeout, token, least: Some(1), ..hosts }.with_call_number(call);
+        let clock = Clock::start();
         let mut comm = loop {
             // Retry, because the training run that just finished may still occupy the rendezvous address.
             match hosts.open() {

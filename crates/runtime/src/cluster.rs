@@ -32,6 +32,8 @@ pub enum ClusterSpec {
     Sim(Option<usize>),
 }
 
+/// The environment variable in which the Python package passes [`Hosts::with_call_number`] to `--cluster env`.
+const CALL_VARIABLE: &str = "DUNLIN_CALL";
 /// The rendezvous timeout for dynamic clusters, in seconds. It is long because such hosts are often started
 /// one at a time.
 const DYNAMIC_RENDEZVOUS_TIMEOUT: f64 = 3600.0;
@@ -166,10 +168,11 @@ impl ClusterSpec {
             ClusterSpec::Env(launcher) => {
                 let (rank, join_timeout) =
                     (Some(launcher.rank), Duration::from_secs_f64(LAUNCHER_RENDEZVOUS_TIMEOUT));
-                options.configure_hosts(
-                    Hosts { rank, patience: join_timeout, ..Hosts::dynamic(launcher.address.clone(), ranks) },
-                    control,
-                )
+                let mut hosts = Hosts::dynamic(launcher.address.clone(), ranks);
+                if let Some(call) = std::env::var(CALL_VARIABLE).ok().and_then(|text| text.parse().ok()) {
+                    hosts = hosts.with_call_number(call);
+                }
+                options.configure_hosts(Hosts { rank, patience: join_timeout, ..hosts }, control)
             }
             ClusterSpec::Sim(_) => {
                 let mut config = SimConfig::new(ranks, options.seed);

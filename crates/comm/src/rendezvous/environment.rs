@@ -99,11 +99,6 @@ pub(crate) fn slurm_step(rank: usize, ranks: usize) -> Option<String> {
     Some(format!("{}.{}", job?, step?))
 }
 
-/// Returns the number that the Python package gives to each call of `train` on the ranks of a launcher.
-pub(crate) fn call_number() -> Option<u64> {
-    std::env::var("DUNLIN_CALL").ok()?.parse().ok()
-}
-
 fn detect_launcher(lookup: EnvLookup) -> Result<Option<LauncherEnv>> {
     let is_set = |launcher: &&Launcher| lookup(launcher.rank).is_some() && lookup(launcher.ranks).is_some();
     let Some(launcher) = LAUNCHERS.iter().find(is_set) else { return Ok(None) };

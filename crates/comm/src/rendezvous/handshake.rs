@@ -120,7 +120,7 @@ pub(crate) struct Identity {
     pub(crate) label: String,
     /// The Slurm step that started all ranks, if one did. The steps of a job often share a token and a port.
     pub(crate) slurm_step: Option<String>,
-    /// The number of this run, if a script starts several with the same token and port.
+    /// See [`Hosts::with_call_number`](crate::Hosts::with_call_number).
     pub(crate) call: Option<u64>,
     /// Whether connections use TLS, authenticated with the token.
     pub(crate) uses_tls: bool,

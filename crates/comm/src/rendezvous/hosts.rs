@@ -196,6 +196,14 @@ impl Hosts {
         Hosts { chair: Some(Arc::new(move |address| Some(election.campaign(address)?.address))), ..self }
     }
 
+    /// Numbers this cluster among several that a program opens in turn with the same address and token. A rank waits
+    /// for a leader with a lower number, and is rejected by one with a higher number.
+    #[must_use]
+    pub fn with_call_number(self, call: u64) -> Hosts {
+        self.state().lock().call = Some(call);
+        self
+    }
+
     /// Returns whether a new leader can take over when rank 0 fails.
     pub fn has_failover(&self) -> bool {
         self.chair.is_some()
@@ -382,7 +390,7 @@ impl Hosts {
             job: job.into(),
             label: self.label.clone(),
             slurm_step: self.rank.and_then(|rank| environment::slurm_step(rank, self.meets?)),
-            call: environment::call_number(),
+            call: state.call,
             uses_tls: self.is_remote(&resolved) && !self.insecure,
             is_dynamic: self.is_dynamic(),
             ..Identity::new(state.node, rank, self.size(), self.token.clone())

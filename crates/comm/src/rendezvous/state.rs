@@ -60,6 +60,8 @@ pub(crate) struct NodeState {
     pub(crate) node: NodeId,
     pub(crate) clock: Clock,
     pub(crate) election: Option<Arc<dyn Election>>,
+    /// See [`Hosts::with_call_number`](crate::Hosts::with_call_number).
+    pub(crate) call: Option<u64>,
     /// The rank that this process requested in its first rendezvous, and requests in later ones.
     pub(crate) requested_rank: Option<usize>,
     /// The last generation in which this process took part, if any.
@@ -82,6 +84,7 @@ impl Default for NodeState {
             node: NodeId::random(),
             clock: Clock::start(),
             election: None,
+            call: None,
             requested_rank: None,
             generation: None,
             nodes: Vec::new(),
