@@ -20,7 +20,7 @@ use crate::kernel::Rows;
 use dunlin::algorithm::Plan;
 use dunlin::algorithm::metadata::Setting;
 use dunlin::algorithm::warm_start::WarmStart;
-use dunlin::data::{Block, Kind, Names, UNKNOWN};
+use dunlin::data::{Block, Contents, Kind, Names, UNKNOWN};
 use dunlin::{Error, Result, Shape, Sums, Table, TableSpec};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -220,8 +220,17 @@ pub(crate) fn check_rows(model: &str, block: &Block, features: usize, classes: u
     let Some((mut rows, labels)) = Rows::new(block) else {
         return Err(Error::Data(format!("{location} contains no labeled rows")));
     };
+    // Unlike the searches below, these loops are vectorized.
+    let (is_in_range, values) = match &block.contents {
+        Contents::Sparse(rows) => (
+            rows.columns.iter().fold(true, |all, column| all & ((*column as usize) < features)),
+            &rows.values[..],
+        ),
+        Contents::Dense(rows) => (rows.width <= features, &rows.values[..]),
+        _ => (false, &[][..]),
+    };
+    let are_entries_valid = is_in_range && values.iter().fold(true, |all, value| all & value.is_finite());
     for (row, class) in labels.iter().enumerate() {
-        let (columns, values) = rows.row(row);
         let location = || format!("{model}: row {}", block.first_row + row);
         if *class as usize >= classes {
             return Err(Error::Data(format!(
@@ -229,11 +238,10 @@ pub(crate) fn check_rows(model: &str, block: &Block, features: usize, classes: u
                 location()
             )));
         }
-        // Unlike the searches below, these loops are vectorized.
-        let is_in_range = columns.iter().fold(true, |all, column| all & ((*column as usize) < features));
-        if is_in_range && values.iter().fold(true, |all, value| all & value.is_finite()) {
+        if are_entries_valid {
             continue;
         }
+        let (columns, values) = rows.row(row);
         if let Some(column) = columns.iter().find(|column| **column as usize >= features) {
             return Err(Error::Data(format!(
                 "{}: column {column} of {features} is out of range (indices start at 0)",
