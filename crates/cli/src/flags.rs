@@ -366,10 +366,11 @@ flags_with_data_options! {
         /// Timeout for waiting on another rank, in seconds [default: 120; for the rendezvous 30, or an hour
         /// with --cluster join or --min-workers]
         stall_timeout: Option<f64>, Anywhere;
-        /// Multi-host: heartbeat timeout in seconds. All ranks use the value set on rank 0 [default: 10]
+        /// Heartbeat timeout in seconds. All ranks use the value set on rank 0 [default: 10, or 1.5 with
+        /// --cluster processes]
         #[arg(visible_alias = "lost-after", value_name = "SECONDS")]
         #[serde(alias = "lost_after")]
-        heartbeat_timeout: Option<f64>, MultiHost;
+        heartbeat_timeout: Option<f64>, MultiProcess;
         /// Multi-host: elect the leader through a bucket (s3://BUCKET/RUN, gs://, az://), a shared directory
         /// (file:///PATH) or etcd (etcd://HOST:PORT,...[/NAME], etcds:// for TLS), so that the run survives
         /// the failure of rank 0. Requires --cluster join and an --out on shared storage [default NAME: the

@@ -115,6 +115,14 @@ fn a_stopped_rank_is_named() {
 }
 
 #[test]
+fn the_heartbeat_timeout_applies_to_local_processes() {
+    let output = inject_fault("--heartbeat-timeout 2.5", |_, children| {
+        kill_process(children[1], Signal::STOP).unwrap()
+    });
+    output.assert_exit(4).assert_error(&["rank 2 failed: no heartbeat for 2.5"]);
+}
+
+#[test]
 fn children_exit_when_the_launcher_is_killed() {
     for strategy in ["bsp", "asp"] {
         let output =

@@ -155,7 +155,11 @@ impl ClusterSpec {
         Ok(match self {
             ClusterSpec::Threads => Cluster::Threads(ranks),
             ClusterSpec::Processes => {
-                Cluster::Processes(Processes { goes_on: options.is_elastic, ..Processes::new(ranks) })
+                let mut processes = Processes { goes_on: options.is_elastic, ..Processes::new(ranks) };
+                if let Some(seconds) = options.heartbeat_timeout {
+                    processes = processes.with_heartbeat_timeout(Duration::from_secs_f64(seconds));
+                }
+                Cluster::Processes(processes)
             }
             ClusterSpec::Hosts(file) => options.configure_hosts(Hosts::new(read_addresses(file)?), control),
             ClusterSpec::Join(Some(address)) if options.coordinator.is_none() => {

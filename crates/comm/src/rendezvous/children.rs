@@ -5,6 +5,7 @@ use super::handshake::{HandshakeListener, Identity};
 use super::processes::{Processes, RANK_VARIABLE};
 use super::state::{JoinPolicy, SharedState};
 use crate::error::unreported_failure;
+use crate::failure_detector::HeartbeatTimeout;
 use crate::membership::NodeId;
 use crate::supervisor::{Driver, Exit, RestartPolicy};
 use crate::time::{Clock, Time};
@@ -37,6 +38,7 @@ struct ChildSet {
     new_ranks: BTreeSet<usize>,
     /// The authentication token shared by all ranks.
     token: String,
+    heartbeat_timeout: HeartbeatTimeout,
 }
 
 impl std::fmt::Debug for Children {
@@ -48,6 +50,14 @@ impl std::fmt::Debug for Children {
 impl Children {
     fn lock(&self) -> MutexGuard<'_, ChildSet> {
         lock(&self.set)
+    }
+
+    pub(super) fn heartbeat_timeout(&self) -> HeartbeatTimeout {
+        self.lock().heartbeat_timeout
+    }
+
+    pub(super) fn set_heartbeat_timeout(&self, timeout: HeartbeatTimeout) {
+        self.lock().heartbeat_timeout = timeout;
     }
 
     /// Takes the listener and token of the previous run. If there is no listener, kills all children and
@@ -126,7 +136,12 @@ impl ChildSet {
 impl Default for ChildSet {
     fn default() -> ChildSet {
         let processes = Driver::new(RestartPolicy::new(0));
-        ChildSet { processes, new_ranks: BTreeSet::new(), token: String::new() }
+        ChildSet {
+            processes,
+            new_ranks: BTreeSet::new(),
+            token: String::new(),
+            heartbeat_timeout: HeartbeatTimeout::ONE_HOST,
+        }
     }
 }
 

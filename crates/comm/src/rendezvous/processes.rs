@@ -55,6 +55,13 @@ impl Processes {
         }
     }
 
+    /// Sets the time without a heartbeat after which a process counts as failed. The default is 1.5 seconds.
+    #[must_use]
+    pub fn with_heartbeat_timeout(self, timeout: Duration) -> Processes {
+        self.children.set_heartbeat_timeout(HeartbeatTimeout(timeout));
+        self
+    }
+
     /// Returns the cluster in which a new process replaces `failed_rank`.
     pub(crate) fn without(&self, failed_rank: usize) -> Processes {
         self.children.kill_failed(failed_rank);
@@ -87,7 +94,7 @@ impl Processes {
             children_on_abort.wait_or_kill(SHUTDOWN_GRACE / 3);
             true
         });
-        let detection = (HeartbeatTimeout::ONE_HOST, abort_policy);
+        let detection = (self.children.heartbeat_timeout(), abort_policy);
         let job_bytes = encode_job(job)?;
         let quorum = (Quorum::new(self.ranks, self.ranks, Duration::ZERO), &children.state);
         let (leader_identity, clock) = (identity.clone(), Clock::start());
